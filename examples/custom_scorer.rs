@@ -1,16 +1,12 @@
 //! A router with a custom scorer that prefers workers started with `--label power=sun`.
 //!
 //! Run `cargo run --example custom_scorer -- HOST:PORT KEY_FILE`.
-#![allow(clippy::print_stdout)] 
+#![allow(clippy::print_stdout)]
 
-use starling::JoinConfig;
-use starling::Mesh;
-use starling::routing::ScoringContext;
-use starling::routing::Scorer;
+use starling::routing::{Scorer, ScoringContext};
+use starling::worker::{Node, NodeOptions};
+use starling::{JoinConfig, Mesh, routing};
 use starling_router::workers::table::Slot;
-use starling::routing;
-use starling::worker::Node;
-use starling::worker::NodeOptions;
 
 /// Penalty in milliseconds for workers without solar power.
 #[derive(Debug)]
@@ -22,19 +18,38 @@ impl Scorer for GridPenalty {
     }
 
     fn cost(&self, context: &ScoringContext<'_>, slot: Slot) -> f64 {
-        let power = context.workers.labels(slot).and_then(|labels| labels.get("power"));
-        if power.is_some_and(|power| power == "sun") { 0.0 } else { self.0 }
+        let power = context
+            .workers
+            .labels(slot)
+            .and_then(|labels| labels.get("power"));
+        if power.is_some_and(|power| power == "sun") {
+            0.0
+        } else {
+            self.0
+        }
     }
 }
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let [seed, key] = &args[..] else { return Err("usage: custom_scorer HOST:PORT KEY_FILE".into()) };
+    let [seed, key] = &args[..] else {
+        return Err("usage: custom_scorer HOST:PORT KEY_FILE".into());
+    };
     let policy = routing::policy("scorers = ['latency', { name = 'grid', ms = 2000 }]")?
-        .with_scorer("grid", |settings| Ok(GridPenalty(settings.number("ms", 0.0..=60_000.0, 50.0)?)));
+        .with_scorer("grid", |settings| {
+            Ok(GridPenalty(settings.number("ms", 0.0..=60_000.0, 50.0)?))
+        });
     let mesh = Mesh::join(JoinConfig::new("solar-router").key_file(key).seed(seed)).await?;
-    let node = Node::start(&mesh, NodeOptions { router: true, policy, ..NodeOptions::default() }).await?;
+    let node = Node::start(
+        &mesh,
+        NodeOptions {
+            router: true,
+            policy,
+            ..NodeOptions::default()
+        },
+    )
+    .await?;
     println!("ready {}", mesh.address());
     println!("node failed: {}", mesh.failed().await);
     drop(node);

@@ -1,26 +1,17 @@
 //! Joins a cluster as a worker and serves a custom model, `alphabet`, through the OpenAI API.
 //!
 //! Run `cargo run --example custom_worker -- HOST:PORT KEY_FILE`.
-#![allow(clippy::print_stdout)] 
+#![allow(clippy::print_stdout)]
 
 use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling::JoinConfig;
-use starling::Mesh;
-use starling::worker::Backend;
-use starling::worker::Batch;
-use starling::worker::BlockSlot;
-use starling::worker::ForwardOutput;
-use starling::worker::EngineError;
-use starling::worker::Node;
-use starling::worker::NodeOptions;
-use starling::worker::WorkerRole;
-use starling::worker::LogitsRow;
-use starling::worker::TextModel;
-use starling::worker::TokenId;
-use starling::worker::WorkerConfig;
+use starling::worker::{
+    Backend, Batch, BlockSlot, EngineError, ForwardOutput, LogitsRow, Node, NodeOptions, TextModel,
+    TokenId, WorkerConfig, WorkerRole,
+};
+use starling::{JoinConfig, Mesh};
 
 /// Predicts the next letter. The engine handles scheduling, caching, streaming and cancellation.
 struct Alphabet;
@@ -33,8 +24,12 @@ impl Backend for Alphabet {
             _ => TextModel::token(b'a'),
         };
         let to_sample = batch.items.iter().filter(|item| item.needs_logits);
-        let rows = to_sample.map(|item| LogitsRow::Token(next(item.tokens.last().copied().unwrap_or_default())));
-        Ok(ForwardOutput { rows: rows.collect(), simulated_time: Duration::from_millis(2) })
+        let rows = to_sample
+            .map(|item| LogitsRow::Token(next(item.tokens.last().copied().unwrap_or_default())));
+        Ok(ForwardOutput {
+            rows: rows.collect(),
+            simulated_time: Duration::from_millis(2),
+        })
     }
 
     fn read_block(&self, _slot: BlockSlot) -> Vec<u8> {
@@ -49,11 +44,25 @@ impl Backend for Alphabet {
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let [seed, key] = &args[..] else { return Err("usage: custom_worker HOST:PORT KEY_FILE".into()) };
+    let [seed, key] = &args[..] else {
+        return Err("usage: custom_worker HOST:PORT KEY_FILE".into());
+    };
     let mesh = Mesh::join(JoinConfig::new("alphabet-1").key_file(key).seed(seed)).await?;
     let model = Arc::new(TextModel::new("alphabet", || Alphabet)?);
-    let worker = WorkerConfig { model, engine: "alphabet".to_owned(), count: 1, role: WorkerRole::Both };
-    let node = Node::start(&mesh, NodeOptions { worker: Some(worker), ..NodeOptions::default() }).await?;
+    let worker = WorkerConfig {
+        model,
+        engine: "alphabet".to_owned(),
+        count: 1,
+        role: WorkerRole::Both,
+    };
+    let node = Node::start(
+        &mesh,
+        NodeOptions {
+            worker: Some(worker),
+            ..NodeOptions::default()
+        },
+    )
+    .await?;
     node.ready().await;
     println!("ready {}", mesh.address());
     println!("node failed: {}", mesh.failed().await);

@@ -6,18 +6,19 @@
 //! $ cargo run --example echo -- say 127.0.0.1:41234 "hello out there"
 //! hello out there
 //! ```
-#![allow(clippy::print_stdout)] 
+#![allow(clippy::print_stdout)]
 
 use std::error::Error;
 use std::time::Duration;
 
-use starling::Endpoint;
-use starling::JoinConfig;
-use starling::Mesh;
+use starling::{Endpoint, JoinConfig, Mesh};
 
 /// The endpoint definition shared by server and client.
 fn echo(mesh: &Mesh) -> Result<Endpoint<String, String>, Box<dyn Error>> {
-    Ok(mesh.namespace("examples")?.component("echo")?.endpoint("say")?)
+    Ok(mesh
+        .namespace("examples")?
+        .component("echo")?
+        .endpoint("say")?)
 }
 
 #[tokio::main]

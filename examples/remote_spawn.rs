@@ -6,18 +6,13 @@
 //! ready 127.0.0.1:41234
 //! $ cargo run --example remote_spawn -- spawn 127.0.0.1:41234
 //! ```
-#![allow(clippy::print_stdout)] 
+#![allow(clippy::print_stdout)]
 
 use std::error::Error;
 use std::time::Duration;
 
-use serde::Deserialize;
-use serde::Serialize;
-use starling::Actor;
-use starling::RpcError;
-use starling::JoinConfig;
-use starling::Mesh;
-use starling::NodeId;
+use serde::{Deserialize, Serialize};
+use starling::{Actor, JoinConfig, Mesh, NodeId, RpcError};
 
 /// An actor that tracks a balance.
 struct Account {
@@ -64,14 +59,20 @@ async fn main() -> Result<(), Box<dyn Error>> {
             let account = mesh.spawn_on::<Account>(&host, "account", &100).await?;
             let mut monitor = account.monitor();
             println!("{:?}", monitor.next().await);
-            println!("balance {}", account.call(&AccountRequest::Deposit(5)).await?);
+            println!(
+                "balance {}",
+                account.call(&AccountRequest::Deposit(5)).await?
+            );
             match account.call(&AccountRequest::Corrupt).await {
                 Ok(balance) => println!("balance {balance}"),
                 Err(error) => println!("{error}"),
             }
             println!("{:?}", monitor.next().await);
             // The restarted actor is rebuilt from its original arguments.
-            println!("balance {}", account.call(&AccountRequest::Deposit(1)).await?);
+            println!(
+                "balance {}",
+                account.call(&AccountRequest::Deposit(1)).await?
+            );
             account.stop().await?;
             println!("{:?}", monitor.next().await);
             mesh.leave().await;

@@ -6,20 +6,14 @@
 //! ready 127.0.0.1:41234
 //! $ cargo run --example word_count -- feed 127.0.0.1:41234 < README.md
 //! ```
-#![allow(clippy::print_stdout)] 
+#![allow(clippy::print_stdout)]
 
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::time::Duration;
 
-use serde::Deserialize;
-use serde::Serialize;
-use starling::Endpoint;
-use starling::RpcError;
-use starling::JoinConfig;
-use starling::Mesh;
-use starling::Receiver;
-use starling::Sender;
+use serde::{Deserialize, Serialize};
+use starling::{Endpoint, JoinConfig, Mesh, Receiver, RpcError, Sender};
 
 #[derive(Debug, Serialize, Deserialize)]
 enum WordCount {
@@ -30,16 +24,27 @@ enum WordCount {
 }
 
 fn word_count_endpoint(mesh: &Mesh) -> Result<Endpoint<String, WordCount>, Box<dyn Error>> {
-    Ok(mesh.namespace("examples")?.component("words")?.endpoint("count")?)
+    Ok(mesh
+        .namespace("examples")?
+        .component("words")?
+        .endpoint("count")?)
 }
 
 /// Handles one stream. Backpressure is per stream, so a slow client does not delay others.
-async fn count_words(mut lines: Receiver<String>, responses: Sender<WordCount>) -> Result<(), RpcError> {
+async fn count_words(
+    mut lines: Receiver<String>,
+    responses: Sender<WordCount>,
+) -> Result<(), RpcError> {
     let mut totals: BTreeMap<String, usize> = BTreeMap::new();
     while let Some(line) = lines.next().await {
         let line = line?.to_lowercase();
-        let words: Vec<&str> = line.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty()).collect();
-        words.iter().for_each(|word| *totals.entry((*word).to_owned()).or_default() += 1);
+        let words: Vec<&str> = line
+            .split(|c: char| !c.is_alphanumeric())
+            .filter(|word| !word.is_empty())
+            .collect();
+        words
+            .iter()
+            .for_each(|word| *totals.entry((*word).to_owned()).or_default() += 1);
         responses.send(&WordCount::Line(words.len())).await?;
     }
     let mut totals: Vec<_> = totals.into_iter().collect();

@@ -332,9 +332,9 @@
 //! repository describes the request path.
 #![forbid(unsafe_code)]
 
+pub mod admin;
 pub mod cli;
 pub mod config;
-pub mod admin;
 pub mod node;
 pub mod routing;
 pub mod worker;
@@ -345,87 +345,27 @@ pub use bytes;
 pub use futures;
 /// Re-exported because its types appear in the public API.
 pub use ractor;
-pub use starling_cluster::config::ClusterConfig;
-pub use starling_cluster::config::ConfigError;
-pub use starling_cluster::config::LinkTimeouts;
-pub use starling_cluster::discovery::Instance;
-pub use starling_cluster::discovery::InstanceKind;
-pub use starling_cluster::discovery::Lifecycle;
-pub use starling_cluster::discovery::NodeRecord;
-pub use starling_cluster::discovery::NodeState;
-pub use starling_cluster::discovery::NodeView;
-pub use starling_cluster::discovery::Snapshot;
-pub use starling_cluster::mesh::ClusterError;
-pub use starling_cluster::mesh::FatalError;
-pub use starling_cluster::mesh::LEAVE_TIMEOUT;
-pub use starling_sdk::Mesh;
-pub use starling_sdk::Actor;
-pub use starling_sdk::ActorEvent;
-pub use starling_sdk::ActorHandle;
-pub use starling_sdk::ResponseStream;
-pub use starling_sdk::InnerService;
-pub use starling_sdk::CallError;
-pub use starling_sdk::CallInfo;
-pub use starling_sdk::Candidate;
-pub use starling_sdk::Client;
-pub use starling_sdk::Component;
-pub use starling_sdk::DirectoryError;
-pub use starling_sdk::Duplex;
-pub use starling_sdk::Emitter;
-pub use starling_sdk::Endpoint;
-pub use starling_sdk::Group;
-pub use starling_sdk::GroupMember;
-pub use starling_sdk::InstanceEvent;
-pub use starling_sdk::InstanceId;
-pub use starling_sdk::InstanceView;
-pub use starling_sdk::InstanceWatch;
-pub use starling_sdk::JoinConfig;
-pub use starling_sdk::Lifetime;
-pub use starling_sdk::Monitor;
-pub use starling_sdk::Namespace;
-pub use starling_sdk::IncomingDuplex;
-pub use starling_sdk::Operator;
-pub use starling_sdk::Picker;
-pub use starling_sdk::Pipeline;
-pub use starling_sdk::Receiver;
-pub use starling_sdk::RemoteActor;
-pub use starling_sdk::RequestError;
-pub use starling_sdk::Sender;
-pub use starling_sdk::ServeError;
-pub use starling_sdk::ServedEndpoint;
-pub use starling_sdk::Service;
-pub use starling_sdk::SpawnError;
-pub use starling_sdk::SpawnOptions;
-pub use starling_sdk::StopReason;
-pub use starling_sdk::SendError;
-pub use starling_sdk::current_call;
-pub use starling_sdk::emit;
-pub use starling_sdk::service_fn;
-pub use starling_cluster::security::ClusterKey;
-pub use starling_cluster::security::KeyFileError;
-pub use starling_cluster::security::KeyRing;
+pub use starling_cluster::config::{ClusterConfig, ConfigError, LinkTimeouts};
+pub use starling_cluster::discovery::{
+    Instance, InstanceKind, Lifecycle, NodeRecord, NodeState, NodeView, Snapshot,
+};
+pub use starling_cluster::mesh::{ClusterError, FatalError, LEAVE_TIMEOUT};
+pub use starling_cluster::security::{ClusterKey, KeyFileError, KeyRing};
 pub use starling_cluster::supervision;
-pub use starling_cluster::transport::stream::Acceptor;
-pub use starling_cluster::transport::stream::RetryAdvice;
-pub use starling_cluster::transport::stream::Context;
-pub use starling_cluster::transport::stream::Endpoints;
-pub use starling_cluster::transport::stream::RpcError;
-pub use starling_cluster::transport::stream::RpcErrorKind;
-pub use starling_cluster::transport::stream::IncomingStream;
-pub use starling_cluster::transport::stream::ErrorLayer;
-pub use starling_cluster::transport::stream::OpenedStream;
-pub use starling_cluster::transport::stream::StreamError;
-pub use starling_cluster::transport::stream::StreamHandler;
-pub use starling_cluster::transport::stream::StreamRx;
-pub use starling_cluster::transport::stream::StreamTx;
-pub use starling_ids::EndpointName;
-pub use starling_ids::Incarnation;
-pub use starling_ids::ModelId;
-pub use starling_ids::NodeId;
-pub use starling_ids::RequestId;
-pub use starling_ids::WorkerId;
-pub use starling_ids::baggage::Baggage;
-pub use starling_ids::baggage::BaggageError;
+pub use starling_cluster::transport::stream::{
+    Acceptor, Context, Endpoints, ErrorLayer, IncomingStream, OpenedStream, RetryAdvice, RpcError,
+    RpcErrorKind, StreamError, StreamHandler, StreamRx, StreamTx,
+};
+pub use starling_ids::baggage::{Baggage, BaggageError};
+pub use starling_ids::{EndpointName, Incarnation, ModelId, NodeId, RequestId, WorkerId};
+pub use starling_sdk::{
+    Actor, ActorEvent, ActorHandle, CallError, CallInfo, Candidate, Client, Component,
+    DirectoryError, Duplex, Emitter, Endpoint, Group, GroupMember, IncomingDuplex, InnerService,
+    InstanceEvent, InstanceId, InstanceView, InstanceWatch, JoinConfig, Lifetime, Mesh, Monitor,
+    Namespace, Operator, Picker, Pipeline, Receiver, RemoteActor, RequestError, ResponseStream,
+    SendError, Sender, ServeError, ServedEndpoint, Service, SpawnError, SpawnOptions, StopReason,
+    current_call, emit, service_fn,
+};
 
 /// Source listings of the `examples/` directory.
 #[cfg(doc)]

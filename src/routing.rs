@@ -4,25 +4,15 @@
 //! workers. Both receive a [`ScoringContext`] with the request, the [`WorkerTable`] and each
 //! worker's prefix cache hits. See `examples/custom_scorer.rs`.
 
-pub use starling_protocol::constraints::Labels;
-pub use starling_protocol::constraints::LabelSelector;
-pub use starling_protocol::constraints::RoutingConstraints;
+pub use starling_protocol::constraints::{LabelSelector, Labels, RoutingConstraints};
 pub use starling_protocol::load::StepRates;
+pub use starling_router::policy::{
+    Filter, Params, PolicyConfig, PolicyError, PolicyName, Scorer, ScoringContext, Table, Value,
+};
 pub use starling_router::request::SchedulingRequest;
-pub use starling_router::workers::table::WorkerTable;
-pub use starling_router::workers::table::ReportedLoad;
-pub use starling_router::workers::table::WorkerLimits;
-pub use starling_router::workers::table::Slot;
-pub use starling_router::workers::table::WorkerHealth;
-pub use starling_router::policy::Filter;
-pub use starling_router::policy::Params;
-pub use starling_router::policy::PolicyConfig;
-pub use starling_router::policy::PolicyError;
-pub use starling_router::policy::PolicyName;
-pub use starling_router::policy::ScoringContext;
-pub use starling_router::policy::Scorer;
-pub use starling_router::policy::Table;
-pub use starling_router::policy::Value;
+pub use starling_router::workers::table::{
+    ReportedLoad, Slot, WorkerHealth, WorkerLimits, WorkerTable,
+};
 
 /// Parses the contents of a `[policy]` TOML table.
 ///
@@ -32,6 +22,7 @@ pub use starling_router::policy::Value;
 /// # Errors
 /// Fails on malformed TOML or an invalid key.
 pub fn policy(toml: &str) -> Result<PolicyConfig, PolicyError> {
-    let table: Table = toml::from_str(toml).map_err(|error| PolicyError::new("policy", error.message()))?;
+    let table: Table =
+        toml::from_str(toml).map_err(|error| PolicyError::new("policy", error.message()))?;
     PolicyConfig::try_from(table)
 }

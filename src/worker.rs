@@ -5,35 +5,24 @@
 //! no files; implement [`LoadedModel`] to supply another. [`Node::start`] registers the model as a
 //! worker.
 
-pub use starling_actors::tree::Node;
-pub use starling_actors::tree::NodeError;
-pub use starling_actors::tree::NodeOptions;
+pub use starling_actors::tree::{Node, NodeError, NodeOptions};
 pub use starling_actors::worker::config::WorkerConfig;
-pub use starling_engine::Engine;
-pub use starling_engine::EngineError;
-pub use crate::config::EngineKind;
-pub use starling_engine::IdentityOptions;
-pub use starling_engine::KvIdentity;
-pub use starling_engine::LoadError;
-pub use starling_engine::LoadedModel;
-pub use starling_engine::ModelOptions;
-pub use starling_engine::backend::Backend;
-pub use starling_engine::backend::Batch;
-pub use starling_engine::backend::BatchItem;
-pub use starling_engine::backend::BlockSlot;
-pub use starling_engine::backend::ForwardOutput;
-pub use starling_engine::backend::LogitsRow;
+pub use starling_engine::backend::{
+    Backend, Batch, BatchItem, BlockSlot, ForwardOutput, LogitsRow,
+};
 pub use starling_engine::core::CoreEngine;
+use starling_engine::simulated::SimulatedModel;
 pub use starling_engine::stall::report_progress;
+pub use starling_engine::{
+    Engine, EngineError, IdentityOptions, KvIdentity, LoadError, LoadedModel, ModelOptions,
+};
+use starling_ids::ModelId;
 pub use starling_ids::TokenId;
 pub use starling_protocol::disagg::WorkerRole;
-pub use starling_protocol::model::Capabilities;
-pub use starling_protocol::model::EngineLimits;
-pub use starling_protocol::model::ModelCard;
+pub use starling_protocol::model::{Capabilities, EngineLimits, ModelCard};
 pub use starling_protocol::tokenizer::TokenizerBundle;
 
-use starling_engine::simulated::SimulatedModel;
-use starling_ids::ModelId;
+pub use crate::config::EngineKind;
 
 /// KV cache size per engine.
 const KV_CACHE_BYTES: usize = 64 << 20;
@@ -62,7 +51,10 @@ impl TextModel {
     ///
     /// # Errors
     /// Returns [`LoadError::Options`] if `name` is not a valid model ID.
-    pub fn new<B>(name: &str, make_backend: impl Fn() -> B + Send + Sync + 'static) -> Result<Self, LoadError>
+    pub fn new<B>(
+        name: &str,
+        make_backend: impl Fn() -> B + Send + Sync + 'static,
+    ) -> Result<Self, LoadError>
     where
         B: Backend + 'static,
     {
@@ -78,8 +70,15 @@ impl TextModel {
         })?;
         let mut capabilities = base.create_engine().capabilities().clone();
         "custom".clone_into(&mut capabilities.card.architecture);
-        let make_engine = Box::new(move |capabilities| Box::new(CoreEngine::new(make_backend(), capabilities)) as Box<dyn Engine>);
-        Ok(Self { capabilities, bundle: base.bundle().clone(), make_engine }.with_revision(""))
+        let make_engine = Box::new(move |capabilities| {
+            Box::new(CoreEngine::new(make_backend(), capabilities)) as Box<dyn Engine>
+        });
+        Ok(Self {
+            capabilities,
+            bundle: base.bundle().clone(),
+            make_engine,
+        }
+        .with_revision(""))
     }
 
     /// Sets the model's revision. Change it whenever the backend's output changes: workers of
@@ -107,7 +106,10 @@ impl TextModel {
     /// Returns the byte that `token` encodes, or `None` for special tokens.
     #[must_use]
     pub fn byte(token: TokenId) -> Option<u8> {
-        byte_token_tables().1.get(usize::try_from(token).ok()?).copied()
+        byte_token_tables()
+            .1
+            .get(usize::try_from(token).ok()?)
+            .copied()
     }
 }
 
@@ -120,7 +122,11 @@ fn byte_token_tables() -> &'static ([u8; 256], [u8; 256]) {
         let all = || 0..=u8::MAX;
         let mut tokens = [0; 256];
         let mut bytes = [0; 256];
-        let numbered = (0..=u8::MAX).zip(all().filter(visible).chain(all().filter(|byte| !visible(byte))));
+        let numbered = (0..=u8::MAX).zip(
+            all()
+                .filter(visible)
+                .chain(all().filter(|byte| !visible(byte))),
+        );
         for (token, byte) in numbered {
             tokens[usize::from(byte)] = token;
             bytes[usize::from(token)] = byte;
@@ -167,15 +173,26 @@ mod tests {
     fn byte_mapping_matches_tokenizer_bundle() {
         let model = TextModel::new("silent", || FailingBackend).unwrap();
         assert_eq!(model.card().eos_ids, [TextModel::EOS]);
-        let bundle: serde_json::Value = serde_json::from_str(&model.bundle().tokenizer_json).unwrap();
+        let bundle: serde_json::Value =
+            serde_json::from_str(&model.bundle().tokenizer_json).unwrap();
         for byte in b'!'..=b'~' {
-            assert_eq!(bundle["model"]["vocab"][char::from(byte).to_string()], TextModel::token(byte));
+            assert_eq!(
+                bundle["model"]["vocab"][char::from(byte).to_string()],
+                TextModel::token(byte)
+            );
         }
-        assert_eq!(bundle["model"]["vocab"]["\u{120}"], TextModel::token(b' '), "a space is written as U+0120");
+        assert_eq!(
+            bundle["model"]["vocab"]["\u{120}"],
+            TextModel::token(b' '),
+            "a space is written as U+0120"
+        );
         for byte in 0..=u8::MAX {
             assert_eq!(TextModel::byte(TextModel::token(byte)), Some(byte));
         }
         assert_eq!(TextModel::byte(TextModel::EOS), None);
-        assert_eq!(model.create_engine().capabilities().card.id, ModelId::new("silent").unwrap());
+        assert_eq!(
+            model.create_engine().capabilities().card.id,
+            ModelId::new("silent").unwrap()
+        );
     }
 }

@@ -9,10 +9,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use serde::Deserialize;
-
 use arch::cycles::forbidden_cycles;
 use arch::modules::ModuleTree;
+use serde::Deserialize;
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
@@ -32,17 +31,47 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("protocol", &["ids", "kv"]),
     ("router", &["ids", "metrics", "balance", "kv", "protocol"]),
     ("engine", &["ids", "kv", "kv-transport", "protocol"]),
-    ("backend-cpu", &["ids", "kv", "kv-transport", "protocol", "engine"]),
-    ("backend-remote", &["ids", "metrics", "kv", "protocol", "engine"]),
-    ("actors", &["ids", "metrics", "balance", "cluster", "sdk", "kv", "kv-transport", "protocol", "router", "engine"]),
+    (
+        "backend-cpu",
+        &["ids", "kv", "kv-transport", "protocol", "engine"],
+    ),
+    (
+        "backend-remote",
+        &["ids", "metrics", "kv", "protocol", "engine"],
+    ),
+    (
+        "actors",
+        &[
+            "ids",
+            "metrics",
+            "balance",
+            "cluster",
+            "sdk",
+            "kv",
+            "kv-transport",
+            "protocol",
+            "router",
+            "engine",
+        ],
+    ),
     ("gateway", &["ids", "metrics", "protocol"]),
-    ("sim", &["ids", "balance", "kv", "protocol", "router", "engine"]),
+    (
+        "sim",
+        &["ids", "balance", "kv", "protocol", "router", "engine"],
+    ),
     ("membership-sim", &["ids", "cluster"]),
 ];
 
 /// The router and every workspace crate that it may depend on.
 const RUNTIME_FREE_CRATES: &[&str] = &["router", "protocol", "kv", "balance", "metrics", "ids"];
-const RUNTIME_CRATES: &[&str] = &["tokio", "ractor", "ractor_cluster", "axum", "hyper", "reqwest"];
+const RUNTIME_CRATES: &[&str] = &[
+    "tokio",
+    "ractor",
+    "ractor_cluster",
+    "axum",
+    "hyper",
+    "reqwest",
+];
 
 /// Files and folders that must use neither [`RUNTIME_CRATES`] nor [`IO_PATHS`], so that they can be
 /// simulated and tested deterministically.
@@ -102,8 +131,15 @@ const IO_FREE_EXCEPTIONS: &[&str] = &[
 ];
 
 /// Path fragments that indicate I/O, a clock or unseeded randomness.
-const IO_PATHS: &[&str] =
-    &["std::fs::", "net::Tcp", "net::Udp", "Instant::now", "SystemTime::now", "rand::rng::", "rand::random"];
+const IO_PATHS: &[&str] = &[
+    "std::fs::",
+    "net::Tcp",
+    "net::Udp",
+    "Instant::now",
+    "SystemTime::now",
+    "rand::rng::",
+    "rand::random",
+];
 
 #[derive(Deserialize)]
 struct Metadata {
@@ -127,23 +163,41 @@ struct Dependency {
 
 impl Package {
     fn non_dev_dependencies(&self) -> impl Iterator<Item = &Dependency> {
-        self.dependencies.iter().filter(|dependency| dependency.kind.as_deref() != Some("dev"))
+        self.dependencies
+            .iter()
+            .filter(|dependency| dependency.kind.as_deref() != Some("dev"))
     }
 
     fn module_trees(&self) -> impl Iterator<Item = ModuleTree> {
-        let roots = ["src/lib.rs", "src/main.rs"].map(|root| self.manifest_path.with_file_name(root));
-        roots.into_iter().filter(|root| root.exists()).map(|root| ModuleTree::parse(&root))
+        let roots =
+            ["src/lib.rs", "src/main.rs"].map(|root| self.manifest_path.with_file_name(root));
+        roots
+            .into_iter()
+            .filter(|root| root.exists())
+            .map(|root| ModuleTree::parse(&root))
     }
 }
 
 fn workspace_packages() -> Vec<Package> {
     let output = Command::new(env!("CARGO"))
-        .args(["metadata", "--format-version", "1", "--no-deps", "--offline"])
+        .args([
+            "metadata",
+            "--format-version",
+            "1",
+            "--no-deps",
+            "--offline",
+        ])
         .current_dir(ROOT)
         .output()
         .expect("failed to run cargo metadata");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    serde_json::from_slice::<Metadata>(&output.stdout).expect("invalid cargo metadata").packages
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    serde_json::from_slice::<Metadata>(&output.stdout)
+        .expect("invalid cargo metadata")
+        .packages
 }
 
 fn short_name(name: &str) -> &str {
@@ -151,12 +205,17 @@ fn short_name(name: &str) -> &str {
 }
 
 fn is_under(path: &Path, prefixes: &[&str]) -> bool {
-    prefixes.iter().any(|prefix| path.starts_with(Path::new(ROOT).join(prefix)))
+    prefixes
+        .iter()
+        .any(|prefix| path.starts_with(Path::new(ROOT).join(prefix)))
 }
 
 fn rust_files(directory: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
-    for entry in fs::read_dir(directory).expect("failed to list a source directory").flatten() {
+    for entry in fs::read_dir(directory)
+        .expect("failed to list a source directory")
+        .flatten()
+    {
         let path = entry.path();
         if path.is_dir() && !path.ends_with("target") {
             files.extend(rust_files(&path));
@@ -174,7 +233,10 @@ fn crates_depend_only_on_allowed_crates() {
         if name == "starling" || is_under(&package.manifest_path, &["bench"]) {
             continue;
         }
-        let Some((_, allowed)) = ALLOWED_DEPENDENCIES.iter().find(|(listed, _)| *listed == name) else {
+        let Some((_, allowed)) = ALLOWED_DEPENDENCIES
+            .iter()
+            .find(|(listed, _)| *listed == name)
+        else {
             panic!("add {name} to ALLOWED_DEPENDENCIES");
         };
         for dependency in package.non_dev_dependencies() {
@@ -190,9 +252,21 @@ fn crates_depend_only_on_allowed_crates() {
 
 #[test]
 fn only_benchmarks_depend_on_benchmarks() {
-    for package in workspace_packages().iter().filter(|package| !is_under(&package.manifest_path, &["bench"])) {
-        for path in package.dependencies.iter().filter_map(|dependency| dependency.path.as_ref()) {
-            assert!(!is_under(path, &["bench"]), "{} must not depend on {}", package.name, path.display());
+    for package in workspace_packages()
+        .iter()
+        .filter(|package| !is_under(&package.manifest_path, &["bench"]))
+    {
+        for path in package
+            .dependencies
+            .iter()
+            .filter_map(|dependency| dependency.path.as_ref())
+        {
+            assert!(
+                !is_under(path, &["bench"]),
+                "{} must not depend on {}",
+                package.name,
+                path.display()
+            );
         }
     }
 }
@@ -200,45 +274,67 @@ fn only_benchmarks_depend_on_benchmarks() {
 #[test]
 fn io_free_modules_use_no_io_clock_or_unseeded_randomness() {
     let mut violations = Vec::new();
-    for path in IO_FREE.iter().chain(IO_FREE_EXCEPTIONS).filter(|path| !Path::new(ROOT).join(path).exists()) {
+    for path in IO_FREE
+        .iter()
+        .chain(IO_FREE_EXCEPTIONS)
+        .filter(|path| !Path::new(ROOT).join(path).exists())
+    {
         violations.push(format!("{path} is listed but does not exist"));
     }
-    for module in
-        workspace_packages().iter().flat_map(Package::module_trees).flat_map(|tree| tree.modules.into_values())
+    for module in workspace_packages()
+        .iter()
+        .flat_map(Package::module_trees)
+        .flat_map(|tree| tree.modules.into_values())
     {
         if !is_under(&module.file, IO_FREE) || is_under(&module.file, IO_FREE_EXCEPTIONS) {
             continue;
         }
         for segments in module.references() {
             let path = segments.join("::");
-            let is_io = IO_PATHS.iter().any(|fragment| format!("{path}::").contains(fragment));
+            let is_io = IO_PATHS
+                .iter()
+                .any(|fragment| format!("{path}::").contains(fragment));
             if is_io || RUNTIME_CRATES.contains(&segments[0].as_str()) {
                 violations.push(format!("{} uses {path}", module.file.display()));
             }
         }
     }
-    assert!(violations.is_empty(), "return effects, and take time and seeds as arguments:\n{}", violations.join("\n"));
+    assert!(
+        violations.is_empty(),
+        "return effects, and take time and seeds as arguments:\n{}",
+        violations.join("\n")
+    );
 }
 
 #[test]
 fn every_source_file_has_a_module_header() {
     let has_header = |file: &Path| {
         let text = fs::read_to_string(file).expect("failed to read a source file");
-        text.lines().next().is_some_and(|line| line.starts_with("//! ") && line.len() >= 20 && !line.contains("TODO"))
+        text.lines().next().is_some_and(|line| {
+            line.starts_with("//! ") && line.len() >= 20 && !line.contains("TODO")
+        })
     };
-    let missing: Vec<_> = ["src", "cluster", "kv", "actors", "gateway", "bench", "tests", "examples"]
-        .iter()
-        .flat_map(|directory| rust_files(&Path::new(ROOT).join(directory)))
-        .filter(|file| !file.ends_with("tests.rs") && !has_header(file))
-        .collect();
-    assert!(missing.is_empty(), "files must start with a `//!` summary of at least 20 characters: {missing:#?}");
+    let missing: Vec<_> = [
+        "src", "cluster", "kv", "actors", "gateway", "bench", "tests", "examples",
+    ]
+    .iter()
+    .flat_map(|directory| rust_files(&Path::new(ROOT).join(directory)))
+    .filter(|file| !file.ends_with("tests.rs") && !has_header(file))
+    .collect();
+    assert!(
+        missing.is_empty(),
+        "files must start with a `//!` summary of at least 20 characters: {missing:#?}"
+    );
 }
 
 #[test]
 fn modules_have_no_forbidden_import_cycles() {
     let mut violations = Vec::new();
     for package in workspace_packages() {
-        for cycle in package.module_trees().flat_map(|tree| forbidden_cycles(&tree)) {
+        for cycle in package
+            .module_trees()
+            .flat_map(|tree| forbidden_cycles(&tree))
+        {
             violations.push(format!("{}: {cycle}", package.name));
         }
     }

@@ -1,26 +1,12 @@
 //! Runs the examples as separate processes and checks their output.
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use starling::Actor;
-use starling::ActorEvent;
-use starling::CallError;
-use starling::DirectoryError;
-use starling::RpcError;
-use starling::JoinConfig;
-use starling::Mesh;
-use starling::NodeId;
-use tokio::io::AsyncBufReadExt;
-use tokio::io::AsyncWriteExt;
-use tokio::io::BufReader;
-use tokio::io::Lines;
-use tokio::process::Child;
-use tokio::process::ChildStdout;
-use tokio::process::Command;
+use starling::{Actor, ActorEvent, CallError, DirectoryError, JoinConfig, Mesh, NodeId, RpcError};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
+use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -29,14 +15,26 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 fn example_path(name: &str) -> PathBuf {
     let binary = PathBuf::from(env!("CARGO_BIN_EXE_starling"));
     let path = binary.with_file_name("examples").join(name);
-    assert!(path.exists(), "{} is missing: run `cargo build --examples`", path.display());
+    assert!(
+        path.exists(),
+        "{} is missing: run `cargo build --examples`",
+        path.display()
+    );
     path
 }
 
 fn command(binary: &Path, dir: &Path, args: &[&str]) -> Command {
     let mut command = Command::new(binary);
-    command.args(args).current_dir(dir).env_clear().env("HOME", dir).kill_on_drop(true);
-    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::inherit());
+    command
+        .args(args)
+        .current_dir(dir)
+        .env_clear()
+        .env("HOME", dir)
+        .kill_on_drop(true);
+    command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::inherit());
     command
 }
 
@@ -61,30 +59,52 @@ async fn spawn_server(binary: &Path, dir: &Path, args: &[&str]) -> ServerProcess
         }
         panic!("{} {args:?} exited before it was ready", binary.display());
     };
-    let line = timeout(TIMEOUT, ready).await.expect("timed out waiting for the ready line");
+    let line = timeout(TIMEOUT, ready)
+        .await
+        .expect("timed out waiting for the ready line");
     let fields: Vec<String> = line.split(' ').map(str::to_owned).collect();
-    ServerProcess { address: fields[0].clone(), child, _stdout: stdout, fields }
+    ServerProcess {
+        address: fields[0].clone(),
+        child,
+        _stdout: stdout,
+        fields,
+    }
 }
 
 impl ServerProcess {
     fn field(&self, name: &str) -> &str {
-        let found = self.fields.iter().find_map(|field| field.strip_prefix(name)?.strip_prefix('='));
+        let found = self
+            .fields
+            .iter()
+            .find_map(|field| field.strip_prefix(name)?.strip_prefix('='));
         found.unwrap_or_else(|| panic!("no {name}= in {:?}", self.fields))
     }
 }
 
 /// Runs a process to completion and returns its output lines.
 async fn run(binary: &Path, dir: &Path, args: &[&str], input: &str) -> Vec<String> {
-    let mut child = command(binary, dir, args).stdin(Stdio::piped()).spawn().expect("spawn process");
+    let mut child = command(binary, dir, args)
+        .stdin(Stdio::piped())
+        .spawn()
+        .expect("spawn process");
     let mut stdin = child.stdin.take().expect("piped stdin");
     let work = async {
-        stdin.write_all(input.as_bytes()).await.expect("write stdin");
+        stdin
+            .write_all(input.as_bytes())
+            .await
+            .expect("write stdin");
         drop(stdin);
         child.wait_with_output().await.expect("wait for process")
     };
-    let output = timeout(TIMEOUT, work).await.unwrap_or_else(|_| panic!("{args:?} timed out"));
+    let output = timeout(TIMEOUT, work)
+        .await
+        .unwrap_or_else(|_| panic!("{args:?} timed out"));
     assert!(output.status.success(), "{args:?}: {}", output.status);
-    String::from_utf8(output.stdout).expect("UTF-8 output").lines().map(str::to_owned).collect()
+    String::from_utf8(output.stdout)
+        .expect("UTF-8 output")
+        .lines()
+        .map(str::to_owned)
+        .collect()
 }
 
 #[tokio::test]
@@ -92,7 +112,13 @@ async fn echo_responds_across_processes() {
     let dir = tempfile::tempdir().unwrap();
     let echo = example_path("echo");
     let server = spawn_server(&echo, dir.path(), &["serve"]).await;
-    let output = run(&echo, dir.path(), &["say", &server.address, "hello out there"], "").await;
+    let output = run(
+        &echo,
+        dir.path(),
+        &["say", &server.address, "hello out there"],
+        "",
+    )
+    .await;
     assert_eq!(output, ["hello out there"]);
 }
 
@@ -103,7 +129,16 @@ async fn word_count_streams_between_two_processes() {
     let server = spawn_server(&words, dir.path(), &["serve"]).await;
     let text = "The sea, the sea.\n\nNobody owns it\n";
     let output = run(&words, dir.path(), &["feed", &server.address], text).await;
-    let expected = ["line of 4", "line of 0", "line of 3", "2 sea", "2 the", "1 it", "1 nobody", "1 owns"];
+    let expected = [
+        "line of 4",
+        "line of 0",
+        "line of 3",
+        "2 sea",
+        "2 the",
+        "1 it",
+        "1 nobody",
+        "1 owns",
+    ];
     assert_eq!(output, expected);
     // Exceed the flow control window.
     let long_input = "a b c\n".repeat(5_000);
@@ -150,41 +185,96 @@ impl Actor for Account {
 async fn monitor_reports_node_down_when_host_is_killed() {
     let dir = tempfile::tempdir().unwrap();
     let mut host = spawn_server(&example_path("remote_spawn"), dir.path(), &["host"]).await;
-    let config = JoinConfig::new("watcher").key_file(dir.path().join("cluster.key")).seed(&host.address);
-    let mesh = Mesh::join(config.data_dir(dir.path().join("watcher"))).await.unwrap();
+    let config = JoinConfig::new("watcher")
+        .key_file(dir.path().join("cluster.key"))
+        .seed(&host.address);
+    let mesh = Mesh::join(config.data_dir(dir.path().join("watcher")))
+        .await
+        .unwrap();
     let node = NodeId::new("host").unwrap();
     mesh.wait_for_node(&node, TIMEOUT).await.unwrap();
-    let account = mesh.spawn_on::<Account>(&node, "account", &1).await.unwrap();
+    let account = mesh
+        .spawn_on::<Account>(&node, "account", &1)
+        .await
+        .unwrap();
     assert_eq!(account.call(&AccountRequest::Deposit(1)).await.unwrap(), 2);
     let mut monitor = account.monitor();
-    assert_eq!(timeout(TIMEOUT, monitor.next()).await.unwrap(), Some(ActorEvent::Started));
+    assert_eq!(
+        timeout(TIMEOUT, monitor.next()).await.unwrap(),
+        Some(ActorEvent::Started)
+    );
     let killed_at = Instant::now();
     host.child.kill().await.unwrap();
-    assert_eq!(timeout(TIMEOUT, monitor.next()).await.unwrap(), Some(ActorEvent::NodeDown));
-    println!("NodeDown received {:.2} s after the kill", killed_at.elapsed().as_secs_f64());
+    assert_eq!(
+        timeout(TIMEOUT, monitor.next()).await.unwrap(),
+        Some(ActorEvent::NodeDown)
+    );
+    println!(
+        "NodeDown received {:.2} s after the kill",
+        killed_at.elapsed().as_secs_f64()
+    );
     assert_eq!(monitor.next().await, None);
-    assert!(matches!(account.call(&AccountRequest::Deposit(1)).await.unwrap_err(), CallError::Directory(DirectoryError::Down(_))));
+    assert!(matches!(
+        account.call(&AccountRequest::Deposit(1)).await.unwrap_err(),
+        CallError::Directory(DirectoryError::Down(_))
+    ));
     mesh.leave().await;
 }
 
 #[tokio::test]
 async fn custom_worker_serves_through_gateway() {
     let source = include_str!("../examples/custom_worker.rs");
-    assert!(source.lines().count() < 60, "the example has {} lines", source.lines().count());
+    assert!(
+        source.lines().count() < 60,
+        "the example has {} lines",
+        source.lines().count()
+    );
     let dir = tempfile::tempdir().unwrap();
-    let starling = std::env::var_os("STARLING_TEST_BINARY").unwrap_or_else(|| env!("CARGO_BIN_EXE_starling").into());
-    let args = ["up", "--name", "front", "--bind", "127.0.0.1:0", "--http", "127.0.0.1:0", "--data-dir", "front"];
+    let starling = std::env::var_os("STARLING_TEST_BINARY")
+        .unwrap_or_else(|| env!("CARGO_BIN_EXE_starling").into());
+    let args = [
+        "up",
+        "--name",
+        "front",
+        "--bind",
+        "127.0.0.1:0",
+        "--http",
+        "127.0.0.1:0",
+        "--data-dir",
+        "front",
+    ];
     let roles = ["--role", "gateway", "--role", "router"];
-    let gateway = spawn_server(Path::new(&starling), dir.path(), &[&args[..], &roles[..]].concat()).await;
+    let gateway = spawn_server(
+        Path::new(&starling),
+        dir.path(),
+        &[&args[..], &roles[..]].concat(),
+    )
+    .await;
     let seed = gateway.field("node");
-    let _worker = spawn_server(&example_path("custom_worker"), dir.path(), &[seed, "front/cluster.key"]).await;
+    let _worker = spawn_server(
+        &example_path("custom_worker"),
+        dir.path(),
+        &[seed, "front/cluster.key"],
+    )
+    .await;
 
-    let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).timeout(TIMEOUT).build().unwrap();
+    let client = reqwest::Client::builder()
+        .no_proxy()
+        .tls_certs_only([])
+        .timeout(TIMEOUT)
+        .build()
+        .unwrap();
     let url = format!("http://{}/v1/chat/completions", gateway.field("http"));
-    let body = serde_json::json!({"model": "alphabet", "messages": [{"role": "user", "content": "Go"}]});
+    let body =
+        serde_json::json!({"model": "alphabet", "messages": [{"role": "user", "content": "Go"}]});
     let completion = async {
         loop {
-            let response = client.post(&url).json(&body).send().await.expect("gateway response");
+            let response = client
+                .post(&url)
+                .json(&body)
+                .send()
+                .await
+                .expect("gateway response");
             let status = response.status().as_u16();
             let completion: serde_json::Value = response.json().await.expect("JSON");
             if status == 200 {
@@ -195,39 +285,91 @@ async fn custom_worker_serves_through_gateway() {
             tokio::task::yield_now().await;
         }
     };
-    let completion = timeout(TIMEOUT, completion).await.expect("timed out waiting for a completion");
-    assert_eq!(completion["choices"][0]["message"]["content"], "abcdefghijklmnopqrstuvwxyz", "{completion}");
+    let completion = timeout(TIMEOUT, completion)
+        .await
+        .expect("timed out waiting for a completion");
+    assert_eq!(
+        completion["choices"][0]["message"]["content"], "abcdefghijklmnopqrstuvwxyz",
+        "{completion}"
+    );
     assert_eq!(completion["choices"][0]["finish_reason"], "stop");
 }
 
 #[tokio::test]
 async fn custom_scorer_determines_routing() {
     let source = include_str!("../examples/custom_scorer.rs");
-    assert!(source.lines().count() <= 40, "the example has {} lines", source.lines().count());
+    assert!(
+        source.lines().count() <= 40,
+        "the example has {} lines",
+        source.lines().count()
+    );
     let dir = tempfile::tempdir().unwrap();
-    let starling = std::env::var_os("STARLING_TEST_BINARY").unwrap_or_else(|| env!("CARGO_BIN_EXE_starling").into());
+    let starling = std::env::var_os("STARLING_TEST_BINARY")
+        .unwrap_or_else(|| env!("CARGO_BIN_EXE_starling").into());
     let starling = Path::new(&starling);
-    let up = ["up", "--name", "grid", "--bind", "127.0.0.1:0", "--http", "127.0.0.1:0", "--data-dir", "grid"];
+    let up = [
+        "up",
+        "--name",
+        "grid",
+        "--bind",
+        "127.0.0.1:0",
+        "--http",
+        "127.0.0.1:0",
+        "--data-dir",
+        "grid",
+    ];
     let simulated = ["--engine", "simulated", "--workers", "1"];
-    let roles = ["--role", "gateway", "--role", "worker", "--label", "power=grid"];
-    let gateway = spawn_server(starling, dir.path(), &[&up[..], &roles, &simulated].concat()).await;
+    let roles = [
+        "--role",
+        "gateway",
+        "--role",
+        "worker",
+        "--label",
+        "power=grid",
+    ];
+    let gateway = spawn_server(
+        starling,
+        dir.path(),
+        &[&up[..], &roles, &simulated].concat(),
+    )
+    .await;
     let seed = gateway.field("node");
     let key = "grid/cluster.key";
-    let join = ["join", seed, "--key-file", key, "--name", "sun", "--data-dir", "sun", "--label", "power=sun"];
+    let join = [
+        "join",
+        seed,
+        "--key-file",
+        key,
+        "--name",
+        "sun",
+        "--data-dir",
+        "sun",
+        "--label",
+        "power=sun",
+    ];
     let _sun = spawn_server(starling, dir.path(), &[&join[..], &simulated].concat()).await;
     let _router = spawn_server(&example_path("custom_scorer"), dir.path(), &[seed, key]).await;
 
-    let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).timeout(TIMEOUT).build().unwrap();
+    let client = reqwest::Client::builder()
+        .no_proxy()
+        .tls_certs_only([])
+        .timeout(TIMEOUT)
+        .build()
+        .unwrap();
     let url = format!("http://{}/v1/chat/completions", gateway.field("http"));
     let body = serde_json::json!({
         "model": gateway.field("model"), "max_tokens": 2, "messages": [{"role": "user", "content": "Go"}]
     });
     let fetch_decision = async || {
-        let request = client.post(&url).header("x-starling-receipt", "1").json(&body);
+        let request = client
+            .post(&url)
+            .header("x-starling-receipt", "1")
+            .json(&body);
         let response = request.send().await.expect("gateway response");
         let record = response.headers().get("x-starling-receipt").cloned();
-        let records: serde_json::Value =
-            record.map_or(serde_json::Value::Null, |line| serde_json::from_slice(line.as_bytes()).expect("JSON"));
+        let records: serde_json::Value = record.map_or(serde_json::Value::Null, |line| {
+            serde_json::from_slice(line.as_bytes()).expect("JSON")
+        });
         // Null while the gateway routes locally because it has not discovered the router yet.
         records[0].clone()
     };
@@ -240,15 +382,26 @@ async fn custom_scorer_determines_routing() {
             tokio::task::yield_now().await;
         }
     };
-    let mut record = timeout(TIMEOUT, both_discovered).await.expect("timed out waiting for the router to discover both workers");
+    let mut record = timeout(TIMEOUT, both_discovered)
+        .await
+        .expect("timed out waiting for the router to discover both workers");
     for _ in 0..8 {
         assert_eq!(record["policy"], "composed");
         let candidates = record["candidates"].as_array().expect("a list");
-        let chosen = &candidates[usize::try_from(record["chosen"].as_u64().expect("a number")).expect("small")];
+        let chosen = &candidates
+            [usize::try_from(record["chosen"].as_u64().expect("a number")).expect("small")];
         assert_eq!(chosen["worker"]["node"], "sun", "{record}");
-        let grid = candidates.iter().find(|candidate| candidate["worker"]["node"] == "grid").expect("grid worker is a candidate");
+        let grid = candidates
+            .iter()
+            .find(|candidate| candidate["worker"]["node"] == "grid")
+            .expect("grid worker is a candidate");
         let terms = grid["terms"].as_array().expect("terms");
-        assert!(terms.iter().any(|term| term[0] == "grid" && term[1] == 2000.0), "{grid}");
+        assert!(
+            terms
+                .iter()
+                .any(|term| term[0] == "grid" && term[1] == 2000.0),
+            "{grid}"
+        );
         record = fetch_decision().await;
     }
 }

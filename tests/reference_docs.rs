@@ -3,8 +3,7 @@
 
 use std::path::Path;
 
-use starling::config::settings::SETTINGS;
-use starling::config::settings::Setting;
+use starling::config::settings::{SETTINGS, Setting};
 use starling_metrics::Metric;
 
 const SETTINGS_HEADER: &str = "\
@@ -33,12 +32,19 @@ fn check_page(name: &str, body: &str) -> std::io::Result<()> {
         std::fs::write(&path, &expected)?;
     }
     let is_current = std::fs::read_to_string(&path).is_ok_and(|actual| actual == expected);
-    assert!(is_current, "docs/reference/{name} is stale; run `make docs-reference`");
+    assert!(
+        is_current,
+        "docs/reference/{name} is stale; run `make docs-reference`"
+    );
     Ok(())
 }
 
 fn format_default(text: &str) -> String {
-    if text.starts_with('<') { text.trim_matches(['<', '>']).to_owned() } else { format!("`{text}`") }
+    if text.starts_with('<') {
+        text.trim_matches(['<', '>']).to_owned()
+    } else {
+        format!("`{text}`")
+    }
 }
 
 fn format_setting(setting: &Setting) -> String {
@@ -47,7 +53,11 @@ fn format_setting(setting: &Setting) -> String {
         default += &format!("; for `join`: {}", format_default(setting.join));
     }
     let mut description = format!("{}. Must be {}.", setting.help, setting.rule);
-    description.extend(setting.aliases().map(|alias| format!(" Alias: `--{alias}`.")));
+    description.extend(
+        setting
+            .aliases()
+            .map(|alias| format!(" Alias: `--{alias}`.")),
+    );
     format!("| `--{}` | {default} | {description} |\n", setting.name)
 }
 
@@ -55,7 +65,10 @@ fn format_setting(setting: &Setting) -> String {
 fn settings_reference_is_current() -> std::io::Result<()> {
     let mut page = SETTINGS_HEADER.to_owned();
     for group in SETTINGS.chunk_by(|a, b| a.topic == b.topic) {
-        page += &format!("\n## {}\n\n| Flag | Default | Description |\n|---|---|---|\n", group[0].topic);
+        page += &format!(
+            "\n## {}\n\n| Flag | Default | Description |\n|---|---|---|\n",
+            group[0].topic
+        );
         page.extend(group.iter().map(format_setting));
     }
     check_page("settings.md", &page)
@@ -65,7 +78,12 @@ fn settings_reference_is_current() -> std::io::Result<()> {
 fn metrics_reference_is_current() -> std::io::Result<()> {
     let mut page = METRICS_HEADER.to_owned();
     for metric in Metric::ALL {
-        page += &format!("| `{}` | {:?} | {} |\n", metric.name(), metric.kind(), metric.help());
+        page += &format!(
+            "| `{}` | {:?} | {} |\n",
+            metric.name(),
+            metric.kind(),
+            metric.help()
+        );
     }
     check_page("metrics.md", &page)
 }

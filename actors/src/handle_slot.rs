@@ -14,7 +14,9 @@ pub(crate) struct HandleSlot<T> {
 
 impl<T> Default for HandleSlot<T> {
     fn default() -> Self {
-        Self { handle: ArcSwapOption::empty() }
+        Self {
+            handle: ArcSwapOption::empty(),
+        }
     }
 }
 
@@ -27,7 +29,10 @@ impl<T> HandleSlot<T> {
     /// Publishes `handle` until the guard is dropped or another handle is installed.
     pub(crate) fn install(self: &Arc<Self>, handle: Arc<T>) -> SlotGuard<T> {
         self.handle.store(Some(handle.clone()));
-        SlotGuard { slot: self.clone(), handle }
+        SlotGuard {
+            slot: self.clone(),
+            handle,
+        }
     }
 }
 

@@ -2,11 +2,9 @@
 //!
 //! The statistics are sent between nodes as MessagePack, so new fields must be appended.
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use starling_ids::WorkerId;
-use starling_kv::offload::TierUsage;
-use starling_kv::offload::OffloadStats;
+use starling_kv::offload::{OffloadStats, TierUsage};
 use starling_protocol::load::EngineLoad;
 
 /// Statistics for one cache tier of one worker. Counters reset when the engine restarts.
@@ -50,7 +48,11 @@ impl CacheTierStats {
 }
 
 /// Returns statistics for each enabled tier, device first.
-pub(crate) fn collect_tier_stats(worker: &WorkerId, load: &EngineLoad, stats: Option<&OffloadStats>) -> Vec<CacheTierStats> {
+pub(crate) fn collect_tier_stats(
+    worker: &WorkerId,
+    load: &EngineLoad,
+    stats: Option<&OffloadStats>,
+) -> Vec<CacheTierStats> {
     let device = CacheTierStats {
         worker: worker.to_string(),
         tier: "device".to_owned(),
@@ -80,8 +82,17 @@ pub(crate) fn collect_tier_stats(worker: &WorkerId, load: &EngineLoad, stats: Op
         bytes_per_second: load.bytes_per_second,
         ..device.clone()
     };
-    let offload_rows = stats.map(|stats| [offload_row(stats, "host", &stats.host), offload_row(stats, "disk", &stats.disk)]);
-    let enabled = offload_rows.into_iter().flatten().filter(|row| row.blocks_max > 0).collect::<Vec<_>>();
+    let offload_rows = stats.map(|stats| {
+        [
+            offload_row(stats, "host", &stats.host),
+            offload_row(stats, "disk", &stats.disk),
+        ]
+    });
+    let enabled = offload_rows
+        .into_iter()
+        .flatten()
+        .filter(|row| row.blocks_max > 0)
+        .collect::<Vec<_>>();
     std::iter::once(device.clone()).chain(enabled).collect()
 }
 
@@ -93,7 +104,10 @@ mod tests {
 
     #[test]
     fn only_enabled_tiers_are_reported() {
-        let worker = WorkerId { node: NodeId::new("n").expect("name"), index: 1 };
+        let worker = WorkerId {
+            node: NodeId::new("n").expect("name"),
+            index: 1,
+        };
         let load = EngineLoad {
             blocks_total: 10,
             blocks_cached: 4,
@@ -102,11 +116,26 @@ mod tests {
             ..EngineLoad::default()
         };
         assert_eq!(collect_tier_stats(&worker, &load, None).len(), 1);
-        let disk = TierUsage { blocks: 5, max_blocks: 100, fetched: 6, corrupt: 1, write_errors: 2, ..TierUsage::default() };
-        let stats = OffloadStats { block_bytes: 7, lookups: 12, disk, ..OffloadStats::default() };
+        let disk = TierUsage {
+            blocks: 5,
+            max_blocks: 100,
+            fetched: 6,
+            corrupt: 1,
+            write_errors: 2,
+            ..TierUsage::default()
+        };
+        let stats = OffloadStats {
+            block_bytes: 7,
+            lookups: 12,
+            disk,
+            ..OffloadStats::default()
+        };
         let rows = collect_tier_stats(&worker, &load, Some(&stats));
         let tiers: Vec<&str> = rows.iter().map(|row| row.tier.as_str()).collect();
         assert_eq!(tiers, ["device", "disk"]);
-        assert_eq!((rows[0].hit_rate(), rows[1].hit_rate(), rows[1].faults), (Some(0.75), Some(0.5), 3));
+        assert_eq!(
+            (rows[0].hit_rate(), rows[1].hit_rate(), rows[1].faults),
+            (Some(0.75), Some(0.5), 3)
+        );
     }
 }

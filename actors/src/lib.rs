@@ -8,15 +8,15 @@
 //! - [`catalog`] lists the models and workers in the cluster.
 #![forbid(unsafe_code)]
 
-mod engine_handle;
 pub mod catalog;
-pub mod kv_cache_stats;
 pub mod client;
+mod engine_handle;
+mod handle_slot;
 pub mod indexer;
+pub mod kv_cache_stats;
 pub mod planner;
 pub mod rate_limit;
 pub mod router;
-mod handle_slot;
 #[cfg(test)]
 mod test_harness;
 mod transfer;

@@ -1,12 +1,8 @@
 //! Test harness: a deterministic engine with fault injection and an in-process node.
 
-use std::collections::HashMap;
-use std::collections::HashSet;
-use std::collections::VecDeque;
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -14,44 +10,24 @@ use starling_cluster::config::ClusterConfig;
 use starling_cluster::discovery::InstanceKind;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::security::ClusterKey;
-use starling_engine::Engine;
-use starling_engine::EngineError;
-use starling_engine::LoadedModel;
-use starling_engine::SequenceDelta;
-use starling_engine::SequenceId;
-use starling_engine::SequenceRequest;
-use starling_engine::StepOutput;
-use starling_engine::SubmitError;
-use starling_engine::ExportedBlock;
-use starling_ids::BlockHash;
-use starling_ids::ModelId;
-use starling_ids::NodeId;
-use starling_ids::RequestId;
-use starling_ids::TokenId;
+use starling_engine::{
+    Engine, EngineError, ExportedBlock, LoadedModel, SequenceDelta, SequenceId, SequenceRequest,
+    StepOutput, SubmitError,
+};
+use starling_ids::{BlockHash, ModelId, NodeId, RequestId, TokenId};
 use starling_kv::events::KvEvent;
-use starling_kv::hash::HashSeed;
-use starling_kv::hash::SeedParts;
-use starling_kv::hash::block_hashes;
-use starling_protocol::load::EngineLoad;
-use starling_protocol::model::Capabilities;
-use starling_protocol::model::EngineLimits;
-use starling_protocol::model::ModelCard;
-use starling_protocol::sampling::FinishReason;
-use starling_protocol::sampling::SampledToken;
-use starling_protocol::sampling::SamplingParams;
-use starling_protocol::sampling::StopParams;
-use starling_protocol::tokenizer::TokenizerBundle;
-
-use crate::client::GenerateCall;
-use crate::client::GenerateStream;
-use crate::tree::Node;
-use crate::tree::NodeOptions;
-use crate::worker::config::WorkerConfig;
+use starling_kv::hash::{HashSeed, SeedParts, block_hashes};
 use starling_protocol::disagg::WorkerRole;
-use starling_protocol::generate::GenerateError;
-use starling_protocol::generate::GenerateFrame;
-use starling_protocol::generate::GenerateSpec;
+use starling_protocol::generate::{GenerateError, GenerateFrame, GenerateSpec};
+use starling_protocol::load::EngineLoad;
+use starling_protocol::model::{Capabilities, EngineLimits, ModelCard};
+use starling_protocol::sampling::{FinishReason, SampledToken, SamplingParams, StopParams};
+use starling_protocol::tokenizer::TokenizerBundle;
 use starling_router::queue::QueueConfig;
+
+use crate::client::{GenerateCall, GenerateStream};
+use crate::tree::{Node, NodeOptions};
+use crate::worker::config::WorkerConfig;
 
 /// A prompt with this token makes the engine panic in its next step.
 pub(crate) const PANIC_TOKEN: TokenId = 6_666;
@@ -86,7 +62,11 @@ impl TestModel {
             add_bos: false,
             sampling_defaults: Default::default(),
         };
-        let parts = SeedParts { model: "test", tokenizer_digest: "t", ..SeedParts::default() };
+        let parts = SeedParts {
+            model: "test",
+            tokenizer_digest: "t",
+            ..SeedParts::default()
+        };
         let card = ModelCard {
             id: ModelId::new("test").expect("name"),
             architecture: "test".to_owned(),
@@ -111,7 +91,10 @@ impl TestModel {
     }
 
     pub(crate) fn slow(ms: u64) -> Self {
-        Self { step_time: Duration::from_millis(ms), ..Self::new() }
+        Self {
+            step_time: Duration::from_millis(ms),
+            ..Self::new()
+        }
     }
 }
 
@@ -131,7 +114,11 @@ impl LoadedModel for TestModel {
             max_num_batched_tokens: 512,
             kv_blocks: 1_024,
         };
-        let capabilities = Capabilities { card: self.card.clone(), layout_digest: 1, limits };
+        let capabilities = Capabilities {
+            card: self.card.clone(),
+            layout_digest: 1,
+            limits,
+        };
         Box::new(TestEngine {
             capabilities,
             peak_sequences: self.peak_sequences.clone(),
@@ -169,7 +156,10 @@ struct TestEngine {
 impl TestEngine {
     fn start(&mut self, request: SequenceRequest, events: &mut Vec<KvEvent>) {
         let hashes = block_hashes(request.hash_seed, &request.prompt, BLOCK_SIZE);
-        let hits = hashes.iter().take_while(|hash| self.cache.contains(hash)).count();
+        let hits = hashes
+            .iter()
+            .take_while(|hash| self.cache.contains(hash))
+            .count();
         let cached = (hits * BLOCK_SIZE).min(request.prompt.len() - 1) as u32;
         self.load.tokens_cached += u64::from(cached);
         self.load.tokens_prefilled += request.prompt.len() as u64 - u64::from(cached);
@@ -181,10 +171,17 @@ impl TestEngine {
             previous = Some(*hash);
         }
         if hits < hashes.len() {
-            events.push(KvEvent::Stored { parent, blocks: hashes[hits..].to_vec() });
+            events.push(KvEvent::Stored {
+                parent,
+                blocks: hashes[hits..].to_vec(),
+            });
         }
         let sampled = request.resumed_tokens;
-        self.running.push(RunningSequence { request, sampled, cached });
+        self.running.push(RunningSequence {
+            request,
+            sampled,
+            cached,
+        });
     }
 }
 
@@ -199,10 +196,14 @@ impl Engine for TestEngine {
             return Err(SubmitError::EmptyPrompt);
         }
         if self.waiting.len() >= limit {
-            return Err(SubmitError::QueueFull { waiting: self.waiting.len(), limit });
+            return Err(SubmitError::QueueFull {
+                waiting: self.waiting.len(),
+                limit,
+            });
         }
         self.waiting.push_back(request);
-        self.peak_sequences.fetch_max(self.waiting.len() + self.running.len(), Ordering::Relaxed);
+        self.peak_sequences
+            .fetch_max(self.waiting.len() + self.running.len(), Ordering::Relaxed);
         Ok(())
     }
 
@@ -217,12 +218,18 @@ impl Engine for TestEngine {
         let mut output = StepOutput::default();
         let before = self.load.tokens_prefilled;
         while self.running.len() < self.capabilities.limits.max_num_seqs as usize {
-            let Some(request) = self.waiting.pop_front() else { break };
+            let Some(request) = self.waiting.pop_front() else {
+                break;
+            };
             self.start(request, &mut output.events);
         }
         output.idle = self.running.is_empty();
         let prefilled = u32::try_from(self.load.tokens_prefilled - before).unwrap_or(u32::MAX);
-        output.simulated_time = if output.idle { Duration::ZERO } else { self.step_time + self.prefill_time_per_token * prefilled };
+        output.simulated_time = if output.idle {
+            Duration::ZERO
+        } else {
+            self.step_time + self.prefill_time_per_token * prefilled
+        };
         for running in &mut self.running {
             let prompt = &running.request.prompt;
             assert!(!prompt.contains(&PANIC_TOKEN), "injected engine panic");
@@ -236,11 +243,16 @@ impl Engine for TestEngine {
             let finish = if prompt.contains(&ERROR_TOKEN) {
                 Some(FinishReason::Error)
             } else {
-                (running.sampled - running.request.resumed_tokens >= running.request.stop.max_tokens)
+                (running.sampled - running.request.resumed_tokens
+                    >= running.request.stop.max_tokens)
                     .then_some(FinishReason::Length)
             };
             let seed = running.request.sampling.seed as TokenId;
-            let token = SampledToken { id: seed * 1_000 + running.sampled, logprob: None, top: Vec::new() };
+            let token = SampledToken {
+                id: seed * 1_000 + running.sampled,
+                logprob: None,
+                top: Vec::new(),
+            };
             output.deltas.push(SequenceDelta {
                 id: running.request.id,
                 tokens: vec![token],
@@ -248,8 +260,14 @@ impl Engine for TestEngine {
                 finish,
             });
         }
-        let finished: Vec<_> = output.deltas.iter().filter(|delta| delta.finish.is_some()).map(|delta| delta.id).collect();
-        self.running.retain(|running| !finished.contains(&running.request.id));
+        let finished: Vec<_> = output
+            .deltas
+            .iter()
+            .filter(|delta| delta.finish.is_some())
+            .map(|delta| delta.id)
+            .collect();
+        self.running
+            .retain(|running| !finished.contains(&running.request.id));
         Ok(output)
     }
 
@@ -257,14 +275,21 @@ impl Engine for TestEngine {
         EngineLoad {
             running: self.running.len() as u32,
             waiting: self.waiting.len() as u32,
-            prefill_tokens: self.waiting.iter().map(|request| request.prompt.len() as u64).sum(),
+            prefill_tokens: self
+                .waiting
+                .iter()
+                .map(|request| request.prompt.len() as u64)
+                .sum(),
             blocks_cached: self.cache.len() as u32,
             ..self.load
         }
     }
 
     fn inventory(&self) -> Vec<(Option<BlockHash>, BlockHash)> {
-        self.parents.iter().map(|(hash, parent)| (*parent, *hash)).collect()
+        self.parents
+            .iter()
+            .map(|(hash, parent)| (*parent, *hash))
+            .collect()
     }
 
     fn export_block(&self, _hash: BlockHash) -> Option<ExportedBlock> {
@@ -272,7 +297,9 @@ impl Engine for TestEngine {
     }
 
     fn import_block(&mut self, _block: &ExportedBlock) -> Result<Vec<KvEvent>, EngineError> {
-        Err(EngineError::Block("the test engine does not import blocks".to_owned()))
+        Err(EngineError::Block(
+            "the test engine does not import blocks".to_owned(),
+        ))
     }
 
     fn clear_cache(&mut self) -> Vec<KvEvent> {
@@ -289,45 +316,117 @@ pub(crate) struct TestNode {
 }
 
 impl TestNode {
-    pub(crate) async fn start(name: &str, model: TestModel, num_workers: u16, router: bool) -> Self {
+    pub(crate) async fn start(
+        name: &str,
+        model: TestModel,
+        num_workers: u16,
+        router: bool,
+    ) -> Self {
         Self::join(name, Some((model, num_workers)), router, Vec::new()).await
     }
 
     /// Like [`Self::start_ready`], with any model.
-    pub(crate) async fn with_model(name: &str, model: Arc<dyn LoadedModel>, num_workers: u16) -> Self {
-        let worker_config = WorkerConfig { model, engine: "simulated".to_owned(), count: num_workers, role: WorkerRole::Both };
-        let options = NodeOptions { worker: Some(worker_config), router: true, ..NodeOptions::default() };
+    pub(crate) async fn with_model(
+        name: &str,
+        model: Arc<dyn LoadedModel>,
+        num_workers: u16,
+    ) -> Self {
+        let worker_config = WorkerConfig {
+            model,
+            engine: "simulated".to_owned(),
+            count: num_workers,
+            role: WorkerRole::Both,
+        };
+        let options = NodeOptions {
+            worker: Some(worker_config),
+            router: true,
+            ..NodeOptions::default()
+        };
         let harness = Self::with_options(name, options, Vec::new()).await;
         harness.wait_for_workers(num_workers).await;
         harness
     }
 
     /// Like [`Self::start_ready`], with a custom queue configuration.
-    pub(crate) async fn with_queue(name: &str, model: TestModel, num_workers: u16, queue: QueueConfig) -> Self {
-        let worker_config = WorkerConfig { model: Arc::new(model), engine: "test".to_owned(), count: num_workers, role: WorkerRole::Both };
-        let options = NodeOptions { worker: Some(worker_config), router: true, queue, ..NodeOptions::default() };
+    pub(crate) async fn with_queue(
+        name: &str,
+        model: TestModel,
+        num_workers: u16,
+        queue: QueueConfig,
+    ) -> Self {
+        let worker_config = WorkerConfig {
+            model: Arc::new(model),
+            engine: "test".to_owned(),
+            count: num_workers,
+            role: WorkerRole::Both,
+        };
+        let options = NodeOptions {
+            worker: Some(worker_config),
+            router: true,
+            queue,
+            ..NodeOptions::default()
+        };
         let harness = Self::with_options(name, options, Vec::new()).await;
         harness.wait_for_workers(num_workers).await;
         harness
     }
 
     /// Starts a worker-only node that joins through `seeds`, and waits until it is ready.
-    pub(crate) async fn join_with_model(name: &str, model: Arc<dyn LoadedModel>, num_workers: u16, seeds: Vec<String>) -> Self {
-        let worker_config = WorkerConfig { model, engine: "simulated".to_owned(), count: num_workers, role: WorkerRole::Both };
-        let harness = Self::with_options(name, NodeOptions { worker: Some(worker_config), ..NodeOptions::default() }, seeds).await;
+    pub(crate) async fn join_with_model(
+        name: &str,
+        model: Arc<dyn LoadedModel>,
+        num_workers: u16,
+        seeds: Vec<String>,
+    ) -> Self {
+        let worker_config = WorkerConfig {
+            model,
+            engine: "simulated".to_owned(),
+            count: num_workers,
+            role: WorkerRole::Both,
+        };
+        let harness = Self::with_options(
+            name,
+            NodeOptions {
+                worker: Some(worker_config),
+                ..NodeOptions::default()
+            },
+            seeds,
+        )
+        .await;
         with_timeout("ready", harness.node.ready()).await;
         harness
     }
 
     /// Starts a node that joins through `seeds`.
-    pub(crate) async fn join(name: &str, workers: Option<(TestModel, u16)>, router: bool, seeds: Vec<String>) -> Self {
-        let worker_config =
-            |(model, num_workers)| WorkerConfig { model: Arc::new(model), engine: "test".to_owned(), count: num_workers, role: WorkerRole::Both };
-        Self::with_options(name, NodeOptions { worker: workers.map(worker_config), router, ..NodeOptions::default() }, seeds).await
+    pub(crate) async fn join(
+        name: &str,
+        workers: Option<(TestModel, u16)>,
+        router: bool,
+        seeds: Vec<String>,
+    ) -> Self {
+        let worker_config = |(model, num_workers)| WorkerConfig {
+            model: Arc::new(model),
+            engine: "test".to_owned(),
+            count: num_workers,
+            role: WorkerRole::Both,
+        };
+        Self::with_options(
+            name,
+            NodeOptions {
+                worker: workers.map(worker_config),
+                router,
+                ..NodeOptions::default()
+            },
+            seeds,
+        )
+        .await
     }
 
     pub(crate) async fn with_options(name: &str, options: NodeOptions, seeds: Vec<String>) -> Self {
-        let options = NodeOptions { expects_peers: !seeds.is_empty(), ..options };
+        let options = NodeOptions {
+            expects_peers: !seeds.is_empty(),
+            ..options
+        };
         let dir = tempfile::tempdir().expect("a temporary folder");
         let config = ClusterConfig {
             name: NodeId::new(name).expect("name"),
@@ -344,7 +443,11 @@ impl TestNode {
         };
         let mesh = Mesh::start(config).await.expect("a mesh");
         let node = Node::start(&mesh, options).await.expect("a node");
-        Self { mesh, node, _dir: dir }
+        Self {
+            mesh,
+            node,
+            _dir: dir,
+        }
     }
 
     /// Starts a node with a router and waits until every worker is serving and indexed.
@@ -356,14 +459,21 @@ impl TestNode {
 
     pub(crate) async fn wait_for_workers(&self, num_workers: u16) {
         with_timeout("ready", self.node.ready()).await;
-        eventually("all workers are synced", || self.node.num_synced_workers() == usize::from(num_workers)).await;
+        eventually("all workers are synced", || {
+            self.node.num_synced_workers() == usize::from(num_workers)
+        })
+        .await;
         // Until the router is listed, clients route locally and hold no reservations.
         let routers = || self.mesh.snapshot().routable(InstanceKind::Router).count();
         eventually("the router is listed", || routers() > 0).await;
     }
 
-    pub(crate) async fn generate(&self, spec: GenerateSpec) -> Result<GenerateStream, GenerateError> {
-        self.generate_with_timeout(spec, Duration::from_secs(20)).await
+    pub(crate) async fn generate(
+        &self,
+        spec: GenerateSpec,
+    ) -> Result<GenerateStream, GenerateError> {
+        self.generate_with_timeout(spec, Duration::from_secs(20))
+            .await
     }
 
     pub(crate) async fn generate_with_timeout(
@@ -371,7 +481,10 @@ impl TestNode {
         spec: GenerateSpec,
         time_left: Duration,
     ) -> Result<GenerateStream, GenerateError> {
-        self.node.client().generate(self.call(spec, time_left)).await
+        self.node
+            .client()
+            .generate(self.call(spec, time_left))
+            .await
     }
 
     pub(crate) fn call(&self, spec: GenerateSpec, time_left: Duration) -> GenerateCall {
@@ -393,20 +506,30 @@ impl TestNode {
     }
 
     /// Generates and reads to the end.
-    pub(crate) async fn complete(&self, spec: GenerateSpec) -> Result<Vec<GenerateFrame>, GenerateError> {
+    pub(crate) async fn complete(
+        &self,
+        spec: GenerateSpec,
+    ) -> Result<Vec<GenerateFrame>, GenerateError> {
         collect_frames(self.generate(spec).await?).await
     }
 
     /// Waits until no request is in flight, reserved or queued.
     pub(crate) async fn wait_until_idle(&self) {
         eventually("nothing in flight and nothing reserved", || {
-            self.node.in_flight() == 0 && self.node.num_reservations() == 0 && self.node.num_queued() == 0
+            self.node.in_flight() == 0
+                && self.node.num_reservations() == 0
+                && self.node.num_queued() == 0
         })
         .await;
     }
 
     pub(crate) fn restarts(&self, path: &str) -> u64 {
-        self.mesh.actor_registry().snapshot().iter().find(|row| row.path == path).map_or(0, |row| row.restarts)
+        self.mesh
+            .actor_registry()
+            .snapshot()
+            .iter()
+            .find(|row| row.path == path)
+            .map_or(0, |row| row.restarts)
     }
 
     pub(crate) async fn shutdown(self) {
@@ -416,8 +539,13 @@ impl TestNode {
     }
 }
 
-pub(crate) async fn collect_frames(stream: GenerateStream) -> Result<Vec<GenerateFrame>, GenerateError> {
-    with_timeout("the complete output", stream.collect::<Vec<_>>()).await.into_iter().collect()
+pub(crate) async fn collect_frames(
+    stream: GenerateStream,
+) -> Result<Vec<GenerateFrame>, GenerateError> {
+    with_timeout("the complete output", stream.collect::<Vec<_>>())
+        .await
+        .into_iter()
+        .collect()
 }
 
 pub(crate) fn spec(prompt: Vec<TokenId>, max_tokens: u32) -> GenerateSpec {
@@ -426,7 +554,12 @@ pub(crate) fn spec(prompt: Vec<TokenId>, max_tokens: u32) -> GenerateSpec {
         prompt,
         choices: 1,
         sampling: SamplingParams::greedy(),
-        stop: StopParams { max_tokens, min_tokens: 0, token_ids: Vec::new(), ignore_eos: true },
+        stop: StopParams {
+            max_tokens,
+            min_tokens: 0,
+            token_ids: Vec::new(),
+            ignore_eos: true,
+        },
         logprobs: None,
         cache_salt: None,
         adapter: None,

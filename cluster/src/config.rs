@@ -1,19 +1,17 @@
 //! Cluster configuration of a node, validated at startup.
 
-pub use crate::transport::link::timeouts::LinkTimeouts;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use starling_ids::NameError;
-use starling_ids::NodeId;
+use starling_ids::{NameError, NodeId};
 use thiserror::Error;
 
-use crate::limits::MAX_LABEL_BYTES;
-use crate::membership::SeedError;
-use crate::membership::Seeds;
-use crate::security::KeyRing;
 use crate::limits;
+use crate::limits::MAX_LABEL_BYTES;
+use crate::membership::{SeedError, Seeds};
+use crate::security::KeyRing;
+pub use crate::transport::link::timeouts::LinkTimeouts;
 
 const MAX_LABELS: usize = 64;
 
@@ -47,8 +45,6 @@ pub struct ClusterConfig {
     pub timeouts: LinkTimeouts,
 }
 
-
-
 /// Error returned for an invalid setting.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{field}: {rule}")]
@@ -61,7 +57,10 @@ pub struct ConfigError {
 
 impl ConfigError {
     pub(crate) fn invalid_seeds(error: SeedError) -> Self {
-        Self { field: "seeds", rule: error.to_string() }
+        Self {
+            field: "seeds",
+            rule: error.to_string(),
+        }
     }
 }
 
@@ -107,21 +106,43 @@ impl ClusterConfig {
 
     /// Validates the settings without network access.
     pub fn validate(&self) -> Result<(), ConfigError> {
-        let invalid = |field, rule: &str| Err(ConfigError { field, rule: rule.to_owned() });
-        if self.advertise.is_some_and(|address| address.ip().is_unspecified()) {
-            return invalid("advertise", "0.0.0.0 and [::] cannot be dialed; specify an address of this machine");
+        let invalid = |field, rule: &str| {
+            Err(ConfigError {
+                field,
+                rule: rule.to_owned(),
+            })
+        };
+        if self
+            .advertise
+            .is_some_and(|address| address.ip().is_unspecified())
+        {
+            return invalid(
+                "advertise",
+                "0.0.0.0 and [::] cannot be dialed; specify an address of this machine",
+            );
         }
         Seeds::new(&self.seeds).map_err(ConfigError::invalid_seeds)?;
-        let is_invalid_label =
-            |(key, value): (&String, &String)| key.is_empty() || key.len() > MAX_LABEL_BYTES || value.len() > MAX_LABEL_BYTES;
+        let is_invalid_label = |(key, value): (&String, &String)| {
+            key.is_empty() || key.len() > MAX_LABEL_BYTES || value.len() > MAX_LABEL_BYTES
+        };
         if self.labels.len() > MAX_LABELS || self.labels.iter().any(is_invalid_label) {
-            let rule = format!("at most {MAX_LABELS} labels are allowed, with keys and values of at most {MAX_LABEL_BYTES} bytes");
+            let rule = format!(
+                "at most {MAX_LABELS} labels are allowed, with keys and values of at most {MAX_LABEL_BYTES} bytes"
+            );
             return invalid("labels", &rule);
         }
-        if self.timeouts.ping_interval.is_zero() || self.timeouts.keepalive_timeout < self.timeouts.ping_interval * 2 {
-            return invalid("timeouts", "ping_interval must be positive and at most half of keepalive_timeout");
+        if self.timeouts.ping_interval.is_zero()
+            || self.timeouts.keepalive_timeout < self.timeouts.ping_interval * 2
+        {
+            return invalid(
+                "timeouts",
+                "ping_interval must be positive and at most half of keepalive_timeout",
+            );
         }
-        limits::check().map_err(|rule| ConfigError { field: "limits", rule })
+        limits::check().map_err(|rule| ConfigError {
+            field: "limits",
+            rule,
+        })
     }
 }
 
@@ -155,18 +176,59 @@ mod tests {
     #[test]
     fn wildcard_advertise_address_is_rejected() {
         let bind: SocketAddr = "0.0.0.0:7000".parse().unwrap();
-        assert_eq!(ClusterConfig { advertise: Some(bind), ..config() }.validate().unwrap_err().field, "advertise");
+        assert_eq!(
+            ClusterConfig {
+                advertise: Some(bind),
+                ..config()
+            }
+            .validate()
+            .unwrap_err()
+            .field,
+            "advertise"
+        );
         let advertise = Some("10.0.0.1:7000".parse().unwrap());
-        assert_eq!(ClusterConfig { bind, advertise, ..config() }.validate(), Ok(()));
+        assert_eq!(
+            ClusterConfig {
+                bind,
+                advertise,
+                ..config()
+            }
+            .validate(),
+            Ok(())
+        );
     }
 
     #[test]
     fn errors_name_the_invalid_field() {
         let seeds = vec!["nowhere".to_owned()];
-        assert_eq!(ClusterConfig { seeds, ..config() }.validate().unwrap_err().field, "seeds");
+        assert_eq!(
+            ClusterConfig { seeds, ..config() }
+                .validate()
+                .unwrap_err()
+                .field,
+            "seeds"
+        );
         let labels = [(String::new(), "x".to_owned())].into();
-        assert_eq!(ClusterConfig { labels, ..config() }.validate().unwrap_err().field, "labels");
-        let timeouts = LinkTimeouts { keepalive_timeout: Duration::from_secs(1), ..LinkTimeouts::default() };
-        assert_eq!(ClusterConfig { timeouts, ..config() }.validate().unwrap_err().field, "timeouts");
+        assert_eq!(
+            ClusterConfig { labels, ..config() }
+                .validate()
+                .unwrap_err()
+                .field,
+            "labels"
+        );
+        let timeouts = LinkTimeouts {
+            keepalive_timeout: Duration::from_secs(1),
+            ..LinkTimeouts::default()
+        };
+        assert_eq!(
+            ClusterConfig {
+                timeouts,
+                ..config()
+            }
+            .validate()
+            .unwrap_err()
+            .field,
+            "timeouts"
+        );
     }
 }

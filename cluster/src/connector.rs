@@ -1,20 +1,15 @@
 //! Opens a stream to any node: in process for the local node, otherwise over a link.
 
 use bytes::Bytes;
-use starling_ids::EndpointName;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
+use starling_ids::{EndpointName, Incarnation, NodeId};
 use starling_metrics::Metric;
+
 use crate::discovery::DirectoryHandle;
+use crate::limits;
 use crate::supervision::TaskSpawner;
 use crate::transport::link::LinkLayer;
-use crate::transport::stream::Context;
-use crate::transport::stream::Endpoints;
-use crate::transport::stream::OpenedStream;
-use crate::transport::stream::StreamError;
-use crate::transport::stream::local;
+use crate::transport::stream::{Context, Endpoints, OpenedStream, StreamError, local};
 use crate::transport::wire::OpenHeader;
-use crate::limits;
 
 /// Resolves a stream's target through discovery and rejects stale incarnations.
 pub(crate) struct Connector {
@@ -41,7 +36,9 @@ impl Connector {
         context: Context,
         body: Bytes,
     ) -> Result<OpenedStream, StreamError> {
-        let opened = self.try_open(node, incarnation, endpoint, context, body).await;
+        let opened = self
+            .try_open(node, incarnation, endpoint, context, body)
+            .await;
         if let Err(error) = &opened {
             error.record_metric();
         }
@@ -50,24 +47,57 @@ impl Connector {
 
     async fn try_open(
         &self,
-        node: &NodeId, incarnation: Incarnation,
+        node: &NodeId,
+        incarnation: Incarnation,
         endpoint: &EndpointName,
         context: Context,
         body: Bytes,
     ) -> Result<OpenedStream, StreamError> {
         if body.len() > limits::MAX_FRAME_PAYLOAD {
-            return Err(StreamError::TooLarge { len: body.len(), limit: limits::MAX_FRAME_PAYLOAD });
+            return Err(StreamError::TooLarge {
+                len: body.len(),
+                limit: limits::MAX_FRAME_PAYLOAD,
+            });
         }
         let local = *node == self.node;
-        let current = if local { Some(self.incarnation) } else { self.known_incarnation(node) };
+        let current = if local {
+            Some(self.incarnation)
+        } else {
+            self.known_incarnation(node)
+        };
         match current {
             Some(current) if incarnation < current || (local && incarnation != current) => {
-                metrics::counter!(Metric::StaleIncarnationRejected.name(), "kind" => "stream").increment(1);
-                Err(StreamError::Stale { node: node.clone(), requested: incarnation, current })
+                metrics::counter!(Metric::StaleIncarnationRejected.name(), "kind" => "stream")
+                    .increment(1);
+                Err(StreamError::Stale {
+                    node: node.clone(),
+                    requested: incarnation,
+                    current,
+                })
             }
-            Some(_) if local => local::open(&self.endpoints, &self.handlers, node, endpoint, context, body).await,
+            Some(_) if local => {
+                local::open(
+                    &self.endpoints,
+                    &self.handlers,
+                    node,
+                    endpoint,
+                    context,
+                    body,
+                )
+                .await
+            }
             Some(_) => {
-                self.links.open(node, incarnation, OpenHeader { endpoint: endpoint.clone(), context }, body).await
+                self.links
+                    .open(
+                        node,
+                        incarnation,
+                        OpenHeader {
+                            endpoint: endpoint.clone(),
+                            context,
+                        },
+                        body,
+                    )
+                    .await
             }
             None => Err(self.non_member_error(node)),
         }
@@ -77,12 +107,18 @@ impl Connector {
     pub(crate) fn non_member_error(&self, node: &NodeId) -> StreamError {
         let node = node.clone();
         match self.directory.down_for(&node) {
-            Some(since) => StreamError::Down { node, since_ms: u64::try_from(since.as_millis()).unwrap_or(u64::MAX) },
+            Some(since) => StreamError::Down {
+                node,
+                since_ms: u64::try_from(since.as_millis()).unwrap_or(u64::MAX),
+            },
             None => StreamError::UnknownNode(node),
         }
     }
 
     pub(crate) fn known_incarnation(&self, node: &NodeId) -> Option<Incarnation> {
-        self.directory.snapshot().node(node).map(|view| view.record.incarnation)
+        self.directory
+            .snapshot()
+            .node(node)
+            .map(|view| view.record.incarnation)
     }
 }

@@ -1,9 +1,7 @@
 //! RPC and stream errors and their retry classification.
 
-use serde::Deserialize;
-use serde::Serialize;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
+use serde::{Deserialize, Serialize};
+use starling_ids::{Incarnation, NodeId};
 use starling_metrics::Metric;
 use thiserror::Error;
 
@@ -55,7 +53,14 @@ impl RpcErrorKind {
     /// Returns whether the request may succeed on another worker.
     #[must_use]
     pub const fn is_retryable_elsewhere(self) -> bool {
-        matches!(self, Self::Overloaded | Self::Draining | Self::StaleIncarnation | Self::Unavailable | Self::Internal)
+        matches!(
+            self,
+            Self::Overloaded
+                | Self::Draining
+                | Self::StaleIncarnation
+                | Self::Unavailable
+                | Self::Internal
+        )
     }
 
     /// Returns a stable name for metric labels and logs.
@@ -92,7 +97,12 @@ impl RpcError {
     /// Creates an error without `param` or a retry delay.
     #[must_use]
     pub fn new(kind: RpcErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into(), param: None, retry_after_ms: None }
+        Self {
+            kind,
+            message: message.into(),
+            param: None,
+            retry_after_ms: None,
+        }
     }
 
     /// Returns the recommended retry action. Failover is preferred; if no other instance exists,
@@ -100,7 +110,8 @@ impl RpcError {
     #[must_use]
     pub const fn retry_advice(&self) -> RetryAdvice {
         match (self.kind, self.retry_after_ms) {
-            (RpcErrorKind::Invalid | RpcErrorKind::DeadlineExceeded, _) | (RpcErrorKind::NotFound, None) => RetryAdvice::GiveUp,
+            (RpcErrorKind::Invalid | RpcErrorKind::DeadlineExceeded, _)
+            | (RpcErrorKind::NotFound, None) => RetryAdvice::GiveUp,
             (RpcErrorKind::NotFound, Some(ms)) => RetryAdvice::RetryAfter(ms),
             (
                 RpcErrorKind::Overloaded
@@ -200,8 +211,12 @@ impl StreamError {
     #[must_use]
     pub const fn retry_advice(&self) -> RetryAdvice {
         match self {
-            Self::UnknownNode(_) | Self::Down { .. } | Self::Connect { .. } => RetryAdvice::RetryElsewhere,
-            Self::Stale { requested, current, .. } if requested.0 < current.0 => RetryAdvice::RetrySame,
+            Self::UnknownNode(_) | Self::Down { .. } | Self::Connect { .. } => {
+                RetryAdvice::RetryElsewhere
+            }
+            Self::Stale {
+                requested, current, ..
+            } if requested.0 < current.0 => RetryAdvice::RetrySame,
             Self::Stale { .. } => RetryAdvice::RetryAfter(GOSSIP_DELAY_MS),
             Self::Rejected(error) | Self::Failed(error) => error.retry_advice(),
             Self::Broken(_) | Self::Inactive(_) => RetryAdvice::RetryElsewhere,
@@ -214,9 +229,16 @@ impl StreamError {
     #[must_use]
     pub const fn may_have_executed(&self) -> bool {
         match self {
-            Self::UnknownNode(_) | Self::Down { .. } | Self::Stale { .. } | Self::Connect { .. } => false,
+            Self::UnknownNode(_)
+            | Self::Down { .. }
+            | Self::Stale { .. }
+            | Self::Connect { .. } => false,
             Self::Rejected(_) | Self::TooLarge { .. } => false,
-            Self::Failed(_) | Self::Broken(_) | Self::Inactive(_) | Self::Deadline | Self::Cancelled => true,
+            Self::Failed(_)
+            | Self::Broken(_)
+            | Self::Inactive(_)
+            | Self::Deadline
+            | Self::Cancelled => true,
         }
     }
 
@@ -263,7 +285,11 @@ mod tests {
 
     fn stale(requested: u64, current: u64) -> StreamError {
         let node = NodeId::new("w").expect("name");
-        StreamError::Stale { node, requested: Incarnation(requested), current: Incarnation(current) }
+        StreamError::Stale {
+            node,
+            requested: Incarnation(requested),
+            current: Incarnation(current),
+        }
     }
 
     #[test]
@@ -271,32 +297,115 @@ mod tests {
         let node = NodeId::new("w").expect("name");
         let full = RpcError::new(RpcErrorKind::Overloaded, "full").retry_after_ms(9);
         let table = [
-            (StreamError::UnknownNode(node.clone()), ErrorLayer::Directory, RetryAdvice::RetryElsewhere, false),
-            (StreamError::Down { node: node.clone(), since_ms: 5 }, ErrorLayer::Directory, RetryAdvice::RetryElsewhere, false),
-            (stale(1, 2), ErrorLayer::Directory, RetryAdvice::RetrySame, false),
-            (stale(2, 1), ErrorLayer::Directory, RetryAdvice::RetryAfter(GOSSIP_DELAY_MS), false),
-            (StreamError::Connect { node, reason: "no".into() }, ErrorLayer::Request, RetryAdvice::RetryElsewhere, false),
-            (StreamError::Rejected(full.clone()), ErrorLayer::Request, RetryAdvice::RetryElsewhere, false),
-            (StreamError::Failed(full), ErrorLayer::Request, RetryAdvice::RetryElsewhere, true),
-            (StreamError::Broken("cut".into()), ErrorLayer::Request, RetryAdvice::RetryElsewhere, true),
-            (StreamError::Inactive(9), ErrorLayer::Request, RetryAdvice::RetryElsewhere, true),
-            (StreamError::Deadline, ErrorLayer::Request, RetryAdvice::GiveUp, true),
-            (StreamError::Cancelled, ErrorLayer::Request, RetryAdvice::GiveUp, true),
-            (StreamError::TooLarge { len: 2, limit: 1 }, ErrorLayer::Request, RetryAdvice::GiveUp, false),
+            (
+                StreamError::UnknownNode(node.clone()),
+                ErrorLayer::Directory,
+                RetryAdvice::RetryElsewhere,
+                false,
+            ),
+            (
+                StreamError::Down {
+                    node: node.clone(),
+                    since_ms: 5,
+                },
+                ErrorLayer::Directory,
+                RetryAdvice::RetryElsewhere,
+                false,
+            ),
+            (
+                stale(1, 2),
+                ErrorLayer::Directory,
+                RetryAdvice::RetrySame,
+                false,
+            ),
+            (
+                stale(2, 1),
+                ErrorLayer::Directory,
+                RetryAdvice::RetryAfter(GOSSIP_DELAY_MS),
+                false,
+            ),
+            (
+                StreamError::Connect {
+                    node,
+                    reason: "no".into(),
+                },
+                ErrorLayer::Request,
+                RetryAdvice::RetryElsewhere,
+                false,
+            ),
+            (
+                StreamError::Rejected(full.clone()),
+                ErrorLayer::Request,
+                RetryAdvice::RetryElsewhere,
+                false,
+            ),
+            (
+                StreamError::Failed(full),
+                ErrorLayer::Request,
+                RetryAdvice::RetryElsewhere,
+                true,
+            ),
+            (
+                StreamError::Broken("cut".into()),
+                ErrorLayer::Request,
+                RetryAdvice::RetryElsewhere,
+                true,
+            ),
+            (
+                StreamError::Inactive(9),
+                ErrorLayer::Request,
+                RetryAdvice::RetryElsewhere,
+                true,
+            ),
+            (
+                StreamError::Deadline,
+                ErrorLayer::Request,
+                RetryAdvice::GiveUp,
+                true,
+            ),
+            (
+                StreamError::Cancelled,
+                ErrorLayer::Request,
+                RetryAdvice::GiveUp,
+                true,
+            ),
+            (
+                StreamError::TooLarge { len: 2, limit: 1 },
+                ErrorLayer::Request,
+                RetryAdvice::GiveUp,
+                false,
+            ),
         ];
         for (error, layer, advice, executed) in table {
-            assert_eq!((error.layer(), error.retry_advice(), error.may_have_executed()), (layer, advice, executed), "{error}");
+            assert_eq!(
+                (
+                    error.layer(),
+                    error.retry_advice(),
+                    error.may_have_executed()
+                ),
+                (layer, advice, executed),
+                "{error}"
+            );
         }
     }
 
     #[test]
     fn permanent_errors_are_not_retried() {
         let advice = |kind| RpcError::new(kind, "").retry_advice();
-        for kind in [RpcErrorKind::Invalid, RpcErrorKind::NotFound, RpcErrorKind::DeadlineExceeded] {
+        for kind in [
+            RpcErrorKind::Invalid,
+            RpcErrorKind::NotFound,
+            RpcErrorKind::DeadlineExceeded,
+        ] {
             assert_eq!(advice(kind), RetryAdvice::GiveUp);
             assert!(!kind.is_retryable_elsewhere());
         }
         assert_eq!(advice(RpcErrorKind::Draining), RetryAdvice::RetryElsewhere);
-        assert_eq!(RpcError::new(RpcErrorKind::NotFound, "").retry_after_ms(3).retry_advice(), RetryAdvice::RetryAfter(3));
+        assert_eq!(
+            RpcError::new(RpcErrorKind::NotFound, "")
+                .retry_after_ms(3)
+                .retry_advice(),
+            RetryAdvice::RetryAfter(3)
+        );
     }
 }

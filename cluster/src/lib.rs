@@ -10,17 +10,17 @@
 //! contains no inference-specific code.
 #![forbid(unsafe_code)]
 
-pub mod limits;
-mod error;
-mod record;
 pub mod blobs;
 pub mod config;
 mod connector;
 pub mod control;
 pub mod discovery;
+mod error;
 pub mod key_rotation;
+pub mod limits;
 pub mod membership;
 pub mod mesh;
+mod record;
 pub mod security;
 pub mod supervision;
 pub mod transport;

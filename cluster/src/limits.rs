@@ -33,7 +33,8 @@ pub const LINK_UNREAD_BYTES: usize = 128 << 20;
 /// Upper bound on memory per stream, excluding payloads.
 pub const STREAM_OVERHEAD: usize = 2 << 10;
 /// Buffer memory per link: one partial frame plus the read, write and TLS buffers.
-pub const LINK_OVERHEAD: usize = MAX_FRAME_BYTES + 2 * READ_BUFFER_BYTES + 4 * WRITE_BATCH_BYTES + (256 << 10);
+pub const LINK_OVERHEAD: usize =
+    MAX_FRAME_BYTES + 2 * READ_BUFFER_BYTES + 4 * WRITE_BATCH_BYTES + (256 << 10);
 /// Upper bound on total memory per link, regardless of peer or receiver behavior.
 pub const MAX_LINK_BYTES: usize = 224 << 20;
 /// Target size of a coalesced write.
@@ -59,16 +60,46 @@ pub const STREAM_INACTIVITY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Verifies that the limits are consistent, returning the first violated constraint otherwise.
 pub fn check() -> Result<(), String> {
     let rules = [
-        (MAX_FRAME_PAYLOAD < MAX_FRAME_BYTES, "a frame must hold its largest payload"),
-        (MAX_FRAME_BYTES <= u32::MAX as usize, "the frame length must fit the length prefix"),
-        (MAX_FRAME_PAYLOAD <= LINK_QUEUE_BYTES, "the largest payload must fit the writer's queue"),
-        (COPY_THRESHOLD < WRITE_BATCH_BYTES, "copied payloads must fit one coalesced write"),
-        (WRITE_BATCH_BYTES <= READ_BUFFER_BYTES, "one coalesced write should fit one read"),
-        (STREAM_WINDOW_FRAMES >= 4, "credits are returned in quarters of a window"),
-        (STREAM_WINDOW_BYTES.is_multiple_of(4 * STREAM_WINDOW_FRAMES), "a window must divide into its frames"),
-        (STREAM_WINDOW_BYTES <= u32::MAX as usize, "a window must fit its field in the hello"),
-        (MAX_FRAME_BYTES <= LINK_CONTROL_BYTES / 2, "the largest reply must fit the control queue"),
-        (2 * MAX_FRAME_PAYLOAD + STREAM_WINDOW_BYTES <= LINK_UNREAD_BYTES, "a few full streams must fit a link"),
+        (
+            MAX_FRAME_PAYLOAD < MAX_FRAME_BYTES,
+            "a frame must hold its largest payload",
+        ),
+        (
+            MAX_FRAME_BYTES <= u32::MAX as usize,
+            "the frame length must fit the length prefix",
+        ),
+        (
+            MAX_FRAME_PAYLOAD <= LINK_QUEUE_BYTES,
+            "the largest payload must fit the writer's queue",
+        ),
+        (
+            COPY_THRESHOLD < WRITE_BATCH_BYTES,
+            "copied payloads must fit one coalesced write",
+        ),
+        (
+            WRITE_BATCH_BYTES <= READ_BUFFER_BYTES,
+            "one coalesced write should fit one read",
+        ),
+        (
+            STREAM_WINDOW_FRAMES >= 4,
+            "credits are returned in quarters of a window",
+        ),
+        (
+            STREAM_WINDOW_BYTES.is_multiple_of(4 * STREAM_WINDOW_FRAMES),
+            "a window must divide into its frames",
+        ),
+        (
+            STREAM_WINDOW_BYTES <= u32::MAX as usize,
+            "a window must fit its field in the hello",
+        ),
+        (
+            MAX_FRAME_BYTES <= LINK_CONTROL_BYTES / 2,
+            "the largest reply must fit the control queue",
+        ),
+        (
+            2 * MAX_FRAME_PAYLOAD + STREAM_WINDOW_BYTES <= LINK_UNREAD_BYTES,
+            "a few full streams must fit a link",
+        ),
         (
             LINK_QUEUE_BYTES
                 + LINK_CONTROL_BYTES
@@ -78,11 +109,23 @@ pub fn check() -> Result<(), String> {
                 <= MAX_LINK_BYTES,
             "per-link limits must not exceed the link memory limit",
         ),
-        (MAX_STREAMS_PER_LINK <= MAX_HANDLERS, "the handler limit must cover all streams of one link"),
-        (HANDSHAKE_GRACE < HANDSHAKE_TIMEOUT, "the handshake grace period must be shorter than the timeout"),
-        (DIAL_TIMEOUT < HANDSHAKE_TIMEOUT + DIAL_TIMEOUT, "the handshake timeout must be positive"),
+        (
+            MAX_STREAMS_PER_LINK <= MAX_HANDLERS,
+            "the handler limit must cover all streams of one link",
+        ),
+        (
+            HANDSHAKE_GRACE < HANDSHAKE_TIMEOUT,
+            "the handshake grace period must be shorter than the timeout",
+        ),
+        (
+            DIAL_TIMEOUT < HANDSHAKE_TIMEOUT + DIAL_TIMEOUT,
+            "the handshake timeout must be positive",
+        ),
     ];
-    rules.iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, rule)| Err((*rule).to_owned()))
+    rules
+        .iter()
+        .find(|(holds, _)| !holds)
+        .map_or(Ok(()), |(_, rule)| Err((*rule).to_owned()))
 }
 
 /// Maximum length of a label key or value.

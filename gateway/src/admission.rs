@@ -5,21 +5,15 @@
 //! disconnect.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use tokio::sync::watch;
 
 use crate::Limits;
 use crate::error::HttpError;
-use crate::metrics::GatewayMetrics;
-use crate::metrics::StatusClass;
-use crate::metrics::Route;
-use crate::quota::Quota;
-use crate::quota::Reservation;
-use crate::quota::Resource;
-use crate::quota::Tenant;
+use crate::metrics::{GatewayMetrics, Route, StatusClass};
+use crate::quota::{Quota, Reservation, Resource, Tenant};
 
 /// Per-request memory exempt from the budget, so that small requests are served even when large
 /// ones exhaust it.
@@ -52,8 +46,16 @@ pub(crate) struct AdmissionPermit {
 impl AdmissionController {
     pub(crate) fn new(limits: &Limits) -> Arc<Self> {
         Arc::new(Self {
-            permits: Quota::new(Resource { capacity: limits.max_requests, unit: "requests", flag: "max-concurrent-requests" }),
-            memory: Quota::new(Resource { capacity: limits.request_memory, unit: "bytes", flag: "request-memory" }),
+            permits: Quota::new(Resource {
+                capacity: limits.max_requests,
+                unit: "requests",
+                flag: "max-concurrent-requests",
+            }),
+            memory: Quota::new(Resource {
+                capacity: limits.request_memory,
+                unit: "bytes",
+                flag: "request-memory",
+            }),
             in_flight: watch::Sender::new(0),
             draining: AtomicBool::new(false),
             metrics: GatewayMetrics::new(),
@@ -92,7 +94,12 @@ impl AdmissionController {
     /// Waits until no request is in flight.
     pub(crate) async fn wait_idle(&self) {
         // The sender lives in `self`, so this cannot fail while it is borrowed.
-        let _closed = self.in_flight.subscribe().wait_for(|count| *count == 0).await.is_err();
+        let _closed = self
+            .in_flight
+            .subscribe()
+            .wait_for(|count| *count == 0)
+            .await
+            .is_err();
     }
 
     #[cfg(test)]

@@ -6,17 +6,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use starling_ids::ModelId;
-use starling_ids::RequestId;
 use starling_ids::baggage::Baggage;
+use starling_ids::{ModelId, RequestId};
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::decision_trace::DecisionTrace;
-use starling_protocol::generate::BatchPart;
-use starling_protocol::generate::GenerateError;
-use starling_protocol::generate::GenerateFrame;
-use starling_protocol::generate::GenerateSpec;
-use starling_protocol::model::ModelCard;
-use starling_protocol::model::ServedModel;
+use starling_protocol::generate::{BatchPart, GenerateError, GenerateFrame, GenerateSpec};
+use starling_protocol::model::{ModelCard, ServedModel};
 use starling_protocol::rate_limit::RateLimitStatus;
 use starling_protocol::tokenizer::TokenizerBundle;
 
@@ -86,7 +81,10 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Returns the versions of `model` that a request with these routing constraints should try.
     fn versions(&self, model: &ModelId, _constraints: &RoutingConstraints) -> Vec<ServedModel> {
-        self.models().into_iter().filter(|served| served.card.id == *model).collect()
+        self.models()
+            .into_iter()
+            .filter(|served| served.card.id == *model)
+            .collect()
     }
 
     /// Returns whether a worker announces this model or recently did, even if none is routable now.
@@ -101,11 +99,17 @@ pub trait Backend: Send + Sync + 'static {
     }
 
     /// Fetches a model's tokenizer and chat template. The gateway caches the result by digest.
-    fn bundle(&self, card: &ModelCard) -> BoxFuture<'static, Result<Arc<TokenizerBundle>, GenerateError>>;
+    fn bundle(
+        &self,
+        card: &ModelCard,
+    ) -> BoxFuture<'static, Result<Arc<TokenizerBundle>, GenerateError>>;
 
     /// Routes a request. Resolves once a worker accepts it, before the first token. Dropping the
     /// future cancels the request.
-    fn generate(&self, call: BackendRequest) -> BoxFuture<'static, Result<GenerationStream, GenerateError>>;
+    fn generate(
+        &self,
+        call: BackendRequest,
+    ) -> BoxFuture<'static, Result<GenerationStream, GenerateError>>;
 
     /// Returns this node's view of the tenant's rate limit, if it has one.
     fn rate_limit_status(&self, _identity: &RequestIdentity) -> Option<RateLimitStatus> {

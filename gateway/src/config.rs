@@ -1,19 +1,16 @@
 //! Gateway configuration.
 
-use crate::limits::ConfigError;
-use crate::limits::check_range;
-use std::net::Ipv4Addr;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::str::FromStr;
 use std::time::Duration;
 
 use hyper::header::HeaderName;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::Limits;
 use crate::auth::api_keys;
 use crate::auth::api_keys::ApiKeys;
+use crate::limits::{ConfigError, check_range};
 use crate::postprocess::reasoning_parser::ReasoningFormat;
 use crate::postprocess::tool_parsers::ToolFormat;
 
@@ -82,7 +79,6 @@ impl<F: FromStr> FromStr for ParserChoice<F> {
     }
 }
 
-
 impl Default for GatewayConfig {
     fn default() -> Self {
         Self {
@@ -123,11 +119,19 @@ impl GatewayConfig {
     pub fn validate(&self) -> Result<(), ConfigError> {
         self.limits.validate()?;
         check_range("request_timeout_ms", self.request_timeout_ms, 0, 86_400_000)?;
-        check_range("stream_idle_timeout_ms", self.stream_idle_timeout_ms, 100, 86_400_000)?;
+        check_range(
+            "stream_idle_timeout_ms",
+            self.stream_idle_timeout_ms,
+            100,
+            86_400_000,
+        )?;
         check_range("drain_timeout_ms", self.drain_timeout_ms, 0, 86_400_000)?;
         if HeaderName::from_lowercase(self.session_header.as_bytes()).is_err() {
             let rule = "must be a lowercase header name".to_owned();
-            return Err(ConfigError { field: "session_header", rule });
+            return Err(ConfigError {
+                field: "session_header",
+                rule,
+            });
         }
         api_keys::validate(&self.api_keys.load())
     }
@@ -145,7 +149,6 @@ impl GatewayConfig {
     }
 }
 
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -153,12 +156,23 @@ mod tests {
     #[test]
     fn validation_error_names_the_setting() {
         assert_eq!(GatewayConfig::default().validate(), Ok(()));
-        let error =
-            GatewayConfig { limits: Limits { max_requests: 0, ..Limits::default() }, ..GatewayConfig::default() }
-                .validate()
-                .expect_err("no permits");
-        assert_eq!(error.to_string(), "gateway.max_requests: 0 is not within 1 to 1000000");
-        let keyed = GatewayConfig { api_keys: vec!["secret-key".into()].into(), ..GatewayConfig::default() };
+        let error = GatewayConfig {
+            limits: Limits {
+                max_requests: 0,
+                ..Limits::default()
+            },
+            ..GatewayConfig::default()
+        }
+        .validate()
+        .expect_err("no permits");
+        assert_eq!(
+            error.to_string(),
+            "gateway.max_requests: 0 is not within 1 to 1000000"
+        );
+        let keyed = GatewayConfig {
+            api_keys: vec!["secret-key".into()].into(),
+            ..GatewayConfig::default()
+        };
         assert!(keyed.validate().is_ok() && !format!("{keyed:?}").contains("secret"));
     }
 }

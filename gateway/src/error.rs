@@ -7,21 +7,17 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::response::Response;
-use bytes::Bytes;
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use hyper::StatusCode;
-use hyper::header::CONTENT_TYPE;
-use hyper::header::HeaderValue;
-use hyper::header::RETRY_AFTER;
+use hyper::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use starling_protocol::generate::GenerateError;
 use thiserror::Error;
 
-
 use crate::openai::json_writer;
 use crate::openai::validate::ValidationError;
+use crate::postprocess::FrameError;
 use crate::preprocess::PromptError;
 use crate::quota::QuotaError;
-use crate::postprocess::FrameError;
 
 /// An HTTP, authentication or admission error.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -61,10 +57,7 @@ pub(crate) enum HttpError {
     #[error("viewing the cluster requires an API key with the scope \"view\"")]
     MissingViewScope,
     #[error("the header {name} {rule}")]
-    InvalidHeader {
-        name: String,
-        rule: String,
-    },
+    InvalidHeader { name: String, rule: String },
     /// A permit, a connection or memory is not available.
     #[error(transparent)]
     Quota(#[from] QuotaError),
@@ -89,7 +82,9 @@ pub(crate) enum RequestError {
     #[error("no token was generated for {0:?}; retry, or raise --stream-idle-timeout-secs")]
     StreamIdle(Duration),
     /// The client fell behind while the gateway's stream buffer was full.
-    #[error("the client fell behind and the stream buffer is full; read faster, or raise --stream-buffer-size")]
+    #[error(
+        "the client fell behind and the stream buffer is full; read faster, or raise --stream-buffer-size"
+    )]
     SlowReader,
 }
 
@@ -112,14 +107,35 @@ impl RequestError {
     pub(crate) fn to_api_error(&self) -> ApiError {
         let (status, code, param, retry_after) = match self {
             Self::Http(error) => map_http_error(error),
-            Self::Validation(error) => (StatusCode::BAD_REQUEST, error.code(), error.param().map(str::to_owned), None),
+            Self::Validation(error) => (
+                StatusCode::BAD_REQUEST,
+                error.code(),
+                error.param().map(str::to_owned),
+                None,
+            ),
             Self::Prompt(error) => map_prompt_error(error),
             Self::Generate(error) => map_generate_error(error),
-            Self::StreamIdle(_) => (StatusCode::GATEWAY_TIMEOUT, "stream_idle_timeout", None, None),
+            Self::StreamIdle(_) => (
+                StatusCode::GATEWAY_TIMEOUT,
+                "stream_idle_timeout",
+                None,
+                None,
+            ),
             Self::SlowReader => (StatusCode::REQUEST_TIMEOUT, "slow_reader", None, None),
-            Self::Frame(_) => (StatusCode::INTERNAL_SERVER_ERROR, "engine_error", None, None),
+            Self::Frame(_) => (
+                StatusCode::INTERNAL_SERVER_ERROR,
+                "engine_error",
+                None,
+                None,
+            ),
         };
-        ApiError { status, code, param, message: self.to_string(), retry_after }
+        ApiError {
+            status,
+            code,
+            param,
+            message: self.to_string(),
+            retry_after,
+        }
     }
 }
 
@@ -130,25 +146,45 @@ fn map_http_error(error: &HttpError) -> ErrorMapping {
         HttpError::BodyTooLarge { .. } => (StatusCode::PAYLOAD_TOO_LARGE, "request_too_large"),
         HttpError::BodyTimeout(_) => (StatusCode::REQUEST_TIMEOUT, "request_timeout"),
         HttpError::IncompleteBody => (StatusCode::BAD_REQUEST, "incomplete_body"),
-        HttpError::UnsupportedContentType(_) => (StatusCode::UNSUPPORTED_MEDIA_TYPE, "unsupported_content_type"),
-        HttpError::UnsupportedEncoding(_) => (StatusCode::UNSUPPORTED_MEDIA_TYPE, "unsupported_content_encoding"),
+        HttpError::UnsupportedContentType(_) => (
+            StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            "unsupported_content_type",
+        ),
+        HttpError::UnsupportedEncoding(_) => (
+            StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            "unsupported_content_encoding",
+        ),
         HttpError::UnknownRoute { .. } => (StatusCode::NOT_FOUND, "unknown_url"),
-        HttpError::MethodNotAllowed { .. } => (StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed"),
+        HttpError::MethodNotAllowed { .. } => {
+            (StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed")
+        }
         HttpError::Unauthorized => (StatusCode::UNAUTHORIZED, "invalid_api_key"),
-        HttpError::Forbidden { .. } | HttpError::MissingViewScope => (StatusCode::FORBIDDEN, "missing_scope"),
+        HttpError::Forbidden { .. } | HttpError::MissingViewScope => {
+            (StatusCode::FORBIDDEN, "missing_scope")
+        }
         HttpError::InvalidHeader { .. } => (StatusCode::BAD_REQUEST, "invalid_header"),
-        HttpError::Quota(QuotaError::Exhausted(_)) => (StatusCode::SERVICE_UNAVAILABLE, "overloaded"),
-        HttpError::Quota(QuotaError::TenantShare(_)) => (StatusCode::TOO_MANY_REQUESTS, "rate_limit_exceeded"),
-        HttpError::Quota(QuotaError::TooLarge(_)) => (StatusCode::PAYLOAD_TOO_LARGE, "request_too_large"),
+        HttpError::Quota(QuotaError::Exhausted(_)) => {
+            (StatusCode::SERVICE_UNAVAILABLE, "overloaded")
+        }
+        HttpError::Quota(QuotaError::TenantShare(_)) => {
+            (StatusCode::TOO_MANY_REQUESTS, "rate_limit_exceeded")
+        }
+        HttpError::Quota(QuotaError::TooLarge(_)) => {
+            (StatusCode::PAYLOAD_TOO_LARGE, "request_too_large")
+        }
         HttpError::Draining => (StatusCode::SERVICE_UNAVAILABLE, "shutting_down"),
     };
-    let retryable = matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS);
+    let retryable = matches!(
+        status,
+        StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS
+    );
     let retry = retryable.then_some(DEFAULT_RETRY_AFTER);
     (status, code, None, retry)
 }
 
 fn map_prompt_error(error: &PromptError) -> ErrorMapping {
-    let bad_request = |param: &str, code| (StatusCode::BAD_REQUEST, code, Some(param.to_owned()), None);
+    let bad_request =
+        |param: &str, code| (StatusCode::BAD_REQUEST, code, Some(param.to_owned()), None);
     match error {
         PromptError::NoTemplate => bad_request("messages", "no_chat_template"),
         PromptError::Rejected(_) => bad_request("messages", "invalid_value"),
@@ -162,26 +198,55 @@ fn map_prompt_error(error: &PromptError) -> ErrorMapping {
 }
 
 fn map_generate_error(error: &GenerateError) -> ErrorMapping {
-    let client_error = |status, code, param: Option<&str>| (status, code, param.map(str::to_owned), None);
+    let client_error =
+        |status, code, param: Option<&str>| (status, code, param.map(str::to_owned), None);
     match error {
-        GenerateError::UnknownModel(_) => client_error(StatusCode::NOT_FOUND, "model_not_found", Some("model")),
-        GenerateError::UnknownAdapter { .. } => client_error(StatusCode::NOT_FOUND, "adapter_not_found", Some(ADAPTER_HEADER)),
-        GenerateError::Invalid { param, .. } => client_error(StatusCode::BAD_REQUEST, "invalid_value", param.as_deref()),
-        GenerateError::ContextLength { .. } => client_error(StatusCode::BAD_REQUEST, "context_length_exceeded", None),
+        GenerateError::UnknownModel(_) => {
+            client_error(StatusCode::NOT_FOUND, "model_not_found", Some("model"))
+        }
+        GenerateError::UnknownAdapter { .. } => client_error(
+            StatusCode::NOT_FOUND,
+            "adapter_not_found",
+            Some(ADAPTER_HEADER),
+        ),
+        GenerateError::Invalid { param, .. } => {
+            client_error(StatusCode::BAD_REQUEST, "invalid_value", param.as_deref())
+        }
+        GenerateError::ContextLength { .. } => {
+            client_error(StatusCode::BAD_REQUEST, "context_length_exceeded", None)
+        }
         GenerateError::Overloaded { retry_after_ms } => {
             let retry_after = Some(Duration::from_millis(*retry_after_ms));
-            (StatusCode::SERVICE_UNAVAILABLE, "overloaded", None, retry_after)
+            (
+                StatusCode::SERVICE_UNAVAILABLE,
+                "overloaded",
+                None,
+                retry_after,
+            )
         }
         GenerateError::TenantLimit { retry_after_ms, .. } => {
             let retry_after = Some(Duration::from_millis(*retry_after_ms));
-            (StatusCode::TOO_MANY_REQUESTS, "rate_limit_exceeded", None, retry_after)
+            (
+                StatusCode::TOO_MANY_REQUESTS,
+                "rate_limit_exceeded",
+                None,
+                retry_after,
+            )
         }
-        GenerateError::Unavailable(_) => {
-            (StatusCode::SERVICE_UNAVAILABLE, "no_worker", None, Some(DEFAULT_RETRY_AFTER))
-        }
+        GenerateError::Unavailable(_) => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "no_worker",
+            None,
+            Some(DEFAULT_RETRY_AFTER),
+        ),
         GenerateError::WorkerLost { .. } => (StatusCode::BAD_GATEWAY, "worker_lost", None, None),
         GenerateError::Deadline => (StatusCode::GATEWAY_TIMEOUT, "deadline_exceeded", None, None),
-        GenerateError::Internal(_) => (StatusCode::INTERNAL_SERVER_ERROR, "internal_error", None, None),
+        GenerateError::Internal(_) => (
+            StatusCode::INTERNAL_SERVER_ERROR,
+            "internal_error",
+            None,
+            None,
+        ),
     }
 }
 
@@ -231,7 +296,9 @@ impl ApiError {
 pub(crate) fn json_response(status: StatusCode, body: Bytes) -> Response {
     let mut response = Response::new(Body::from(body));
     *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
 }
 
@@ -240,15 +307,16 @@ pub(crate) const ADAPTER_HEADER: &str = "x-starling-adapter";
 
 #[cfg(test)]
 mod tests {
-    use starling_ids::ModelId;
-    use starling_ids::NodeId;
-    use starling_ids::WorkerId;
+    use starling_ids::{ModelId, NodeId, WorkerId};
 
     use super::*;
 
     #[test]
     fn envelope_matches_the_openai_format() {
-        let error = RequestError::Generate(GenerateError::Invalid { message: "no \"x\"".into(), param: Some("x".into()) });
+        let error = RequestError::Generate(GenerateError::Invalid {
+            message: "no \"x\"".into(),
+            param: Some("x".into()),
+        });
         let mut body = BytesMut::new();
         error.to_api_error().write_json(&mut body);
         let value: serde_json::Value = serde_json::from_slice(&body).expect("JSON");
@@ -260,23 +328,64 @@ mod tests {
     #[test]
     fn generate_errors_map_to_status_codes() {
         let model = ModelId::new("m").expect("valid");
-        let worker = WorkerId { node: NodeId::new("n").expect("valid"), index: 0 };
+        let worker = WorkerId {
+            node: NodeId::new("n").expect("valid"),
+            index: 0,
+        };
         let table = [
-            (GenerateError::UnknownAdapter { model: model.clone(), adapter: "a".into(), available: Vec::new() }, 404),
+            (
+                GenerateError::UnknownAdapter {
+                    model: model.clone(),
+                    adapter: "a".into(),
+                    available: Vec::new(),
+                },
+                404,
+            ),
             (GenerateError::UnknownModel(model), 404),
-            (GenerateError::Invalid { message: String::new(), param: None }, 400),
-            (GenerateError::ContextLength { prompt: 2, context: 1 }, 400),
+            (
+                GenerateError::Invalid {
+                    message: String::new(),
+                    param: None,
+                },
+                400,
+            ),
+            (
+                GenerateError::ContextLength {
+                    prompt: 2,
+                    context: 1,
+                },
+                400,
+            ),
             (GenerateError::Overloaded { retry_after_ms: 1 }, 503),
-            (GenerateError::TenantLimit { reason: String::new(), retry_after_ms: 1 }, 429),
+            (
+                GenerateError::TenantLimit {
+                    reason: String::new(),
+                    retry_after_ms: 1,
+                },
+                429,
+            ),
             (GenerateError::Unavailable(String::new()), 503),
-            (GenerateError::WorkerLost { worker, reason: String::new() }, 502),
+            (
+                GenerateError::WorkerLost {
+                    worker,
+                    reason: String::new(),
+                },
+                502,
+            ),
             (GenerateError::Deadline, 504),
             (GenerateError::Internal(String::new()), 500),
         ];
         for (error, status) in table {
-            assert_eq!(RequestError::Generate(error).to_api_error().status.as_u16(), status);
+            assert_eq!(
+                RequestError::Generate(error).to_api_error().status.as_u16(),
+                status
+            );
         }
-        let busy = RequestError::Generate(GenerateError::Overloaded { retry_after_ms: 1_200 }).to_api_error().to_response();
+        let busy = RequestError::Generate(GenerateError::Overloaded {
+            retry_after_ms: 1_200,
+        })
+        .to_api_error()
+        .to_response();
         assert_eq!(busy.headers()[RETRY_AFTER], "2");
     }
 }

@@ -6,19 +6,17 @@
 //! The gateway accesses the cluster only through [`Backend`].
 #![forbid(unsafe_code)]
 
-mod http;
-mod routes;
-mod generation;
 mod auth;
 pub mod backend;
 pub mod config;
+mod generation;
+mod http;
 pub mod openai;
-pub mod preprocess;
 pub mod postprocess;
+pub mod preprocess;
+mod routes;
 
 mod admission;
-mod ui;
-mod state;
 mod error;
 #[cfg(test)]
 mod fixtures;
@@ -26,27 +24,15 @@ mod limits;
 mod metrics;
 mod quota;
 mod server;
+mod state;
 #[cfg(test)]
 mod tests;
+mod ui;
 
 pub use auth::api_keys::ApiKeys;
-pub use backend::Backend;
-pub use backend::BackendRequest;
-pub use backend::GenerationStream;
-pub use backend::Readiness;
-pub use backend::InspectionQuery;
-pub use auth::identity::ApiKey;
-pub use auth::identity::Caller;
-pub use limits::MAX_PRIORITY;
-pub use limits::MIN_PRIORITY;
-pub use auth::identity::Scope;
-pub use auth::identity::RequestIdentity;
-pub use limits::ConfigError;
-pub use config::GatewayConfig;
-pub use config::ParserChoice;
-pub use limits::Limits;
-pub use limits::RequestLimits;
-pub use server::DrainReport;
-pub use server::Gateway;
-pub use server::GatewayError;
+pub use auth::identity::{ApiKey, Caller, RequestIdentity, Scope};
+pub use backend::{Backend, BackendRequest, GenerationStream, InspectionQuery, Readiness};
+pub use config::{GatewayConfig, ParserChoice};
+pub use limits::{ConfigError, Limits, MAX_PRIORITY, MIN_PRIORITY, RequestLimits};
 pub use metrics::MetricsRenderer;
+pub use server::{DrainReport, Gateway, GatewayError};

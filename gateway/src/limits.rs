@@ -1,13 +1,9 @@
 //! Resource limits of a gateway. `docs/limits.md` describes how they interact.
 
-use thiserror::Error;
 use std::time::Duration;
 
-use serde::Deserialize;
-use serde::Serialize;
-
-
-
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
 
 /// Bounds on the connections, memory and CPU time that clients can consume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,7 +91,13 @@ impl Default for Limits {
 
 impl Default for RequestLimits {
     fn default() -> Self {
-        Self { max_json_values: 65_536, max_messages: 4096, max_tools: 1024, max_prompts: 128, max_choices: 256 }
+        Self {
+            max_json_values: 65_536,
+            max_messages: 4096,
+            max_tools: 1024,
+            max_prompts: 128,
+            max_choices: 256,
+        }
     }
 }
 
@@ -104,12 +106,42 @@ impl Limits {
     pub(crate) fn validate(&self) -> Result<(), ConfigError> {
         check_range("max_requests", self.max_requests as u64, 1, 1_000_000)?;
         check_range("max_connections", self.max_connections as u64, 1, 1_000_000)?;
-        check_range("max_http2_streams", self.max_http2_streams.into(), 1, 65_536)?;
-        check_range("max_header_size", self.max_header_size as u64, 8 << 10, 1 << 20)?;
-        check_range("max_body_size", self.max_body_size as u64, 1 << 10, 64 << 20)?;
-        check_range("request_memory", self.request_memory as u64, 1 << 20, 1 << 40)?;
-        check_range("tenant_share_percent", self.tenant_share_percent as u64, 1, 100)?;
-        check_range("tenant_slots_percent", self.tenant_slots_percent.into(), 1, 100)?;
+        check_range(
+            "max_http2_streams",
+            self.max_http2_streams.into(),
+            1,
+            65_536,
+        )?;
+        check_range(
+            "max_header_size",
+            self.max_header_size as u64,
+            8 << 10,
+            1 << 20,
+        )?;
+        check_range(
+            "max_body_size",
+            self.max_body_size as u64,
+            1 << 10,
+            64 << 20,
+        )?;
+        check_range(
+            "request_memory",
+            self.request_memory as u64,
+            1 << 20,
+            1 << 40,
+        )?;
+        check_range(
+            "tenant_share_percent",
+            self.tenant_share_percent as u64,
+            1,
+            100,
+        )?;
+        check_range(
+            "tenant_slots_percent",
+            self.tenant_slots_percent.into(),
+            1,
+            100,
+        )?;
         check_range("tokenizer_threads", self.tokenizer_threads as u64, 0, 1_024)?;
         let durations = [
             ("header_timeout", self.header_timeout),
@@ -118,10 +150,14 @@ impl Limits {
             ("write_timeout", self.write_timeout),
             ("sse_keep_alive", self.sse_keep_alive),
         ];
-        match durations.into_iter().find(|(_, duration)| !(100..=3_600_000).contains(&duration.as_millis())) {
-            Some((field, duration)) => {
-                Err(ConfigError { field, rule: format!("{duration:?} is not within 100ms to 1h") })
-            }
+        match durations
+            .into_iter()
+            .find(|(_, duration)| !(100..=3_600_000).contains(&duration.as_millis()))
+        {
+            Some((field, duration)) => Err(ConfigError {
+                field,
+                rule: format!("{duration:?} is not within 100ms to 1h"),
+            }),
             None => Ok(()),
         }
     }
@@ -137,11 +173,19 @@ pub struct ConfigError {
     pub rule: String,
 }
 
-pub(crate) fn check_range(field: &'static str, value: u64, min: u64, max: u64) -> Result<(), ConfigError> {
+pub(crate) fn check_range(
+    field: &'static str,
+    value: u64,
+    min: u64,
+    max: u64,
+) -> Result<(), ConfigError> {
     if (min..=max).contains(&value) {
         return Ok(());
     }
-    Err(ConfigError { field, rule: format!("{value} is not within {min} to {max}") })
+    Err(ConfigError {
+        field,
+        rule: format!("{value} is not within {min} to {max}"),
+    })
 }
 
 /// The most urgent priority value.

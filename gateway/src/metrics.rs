@@ -3,12 +3,8 @@
 //! Label values come from enums, so clients cannot increase cardinality.
 
 use std::sync::Arc;
-use metrics::Counter;
-use metrics::Gauge;
-use metrics::Histogram;
-use metrics::counter;
-use metrics::gauge;
-use metrics::histogram;
+
+use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 use starling_metrics::Metric;
 
 /// The `route` label.
@@ -33,7 +29,13 @@ pub(crate) enum StatusClass {
 }
 
 impl Route {
-    const ALL: [Self; 5] = [Self::Chat, Self::Completions, Self::Models, Self::Ui, Self::Unknown];
+    const ALL: [Self; 5] = [
+        Self::Chat,
+        Self::Completions,
+        Self::Models,
+        Self::Ui,
+        Self::Unknown,
+    ];
 
     const fn label(self) -> &'static str {
         match self {
@@ -47,7 +49,12 @@ impl Route {
 }
 
 impl StatusClass {
-    const ALL: [Self; 4] = [Self::Ok, Self::ClientError, Self::ServerError, Self::Cancelled];
+    const ALL: [Self; 4] = [
+        Self::Ok,
+        Self::ClientError,
+        Self::ServerError,
+        Self::Cancelled,
+    ];
 
     pub(crate) const fn from_status(status: u16) -> Self {
         match status {

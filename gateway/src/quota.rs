@@ -5,9 +5,7 @@
 //! without being partitioned in advance.
 
 use std::collections::HashMap;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use thiserror::Error;
 
@@ -76,16 +74,27 @@ pub(crate) struct Reservation {
 
 impl Quota {
     pub(crate) fn new(resource: Resource) -> Arc<Self> {
-        Arc::new(Self { resource, usage: Mutex::default() })
+        Arc::new(Self {
+            resource,
+            usage: Mutex::default(),
+        })
     }
 
     /// Returns a reservation of zero, to be resized later.
     pub(crate) fn empty_reservation(self: &Arc<Self>, tenant: &Tenant) -> Reservation {
-        Reservation { quota: self.clone(), tenant: tenant.clone(), amount: 0 }
+        Reservation {
+            quota: self.clone(),
+            tenant: tenant.clone(),
+            amount: 0,
+        }
     }
 
     /// Reserves `amount` for `tenant`. Never waits.
-    pub(crate) fn reserve(self: &Arc<Self>, tenant: &Tenant, amount: usize) -> Result<Reservation, QuotaError> {
+    pub(crate) fn reserve(
+        self: &Arc<Self>,
+        tenant: &Tenant,
+        amount: usize,
+    ) -> Result<Reservation, QuotaError> {
         let mut reservation = self.empty_reservation(tenant);
         reservation.resize(amount)?;
         Ok(reservation)
@@ -114,7 +123,11 @@ impl Reservation {
             return Err(QuotaError::TooLarge(resource));
         }
         let extra = amount - self.amount;
-        let mut usage = self.quota.usage.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut usage = self
+            .quota
+            .usage
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         if usage.total + extra > resource.capacity {
             return Err(QuotaError::Exhausted(resource));
         }
@@ -124,7 +137,9 @@ impl Reservation {
             return Err(QuotaError::TenantShare(resource));
         }
         usage.total += extra;
-        usage.by_tenant.insert(self.tenant.name.clone(), held + extra);
+        usage
+            .by_tenant
+            .insert(self.tenant.name.clone(), held + extra);
         self.amount = amount;
         Ok(())
     }
@@ -134,7 +149,11 @@ impl Reservation {
             return;
         }
         self.amount -= amount;
-        let mut usage = self.quota.usage.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut usage = self
+            .quota
+            .usage
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         usage.total -= amount;
         match usage.by_tenant.get_mut(&self.tenant.name) {
             Some(held) if *held > amount => *held -= amount,
@@ -153,13 +172,20 @@ impl Drop for Reservation {
 mod tests {
     use super::*;
 
-    const RESOURCE: Resource = Resource { capacity: 100, unit: "units", flag: "units-max" };
+    const RESOURCE: Resource = Resource {
+        capacity: 100,
+        unit: "units",
+        flag: "units-max",
+    };
 
     #[test]
     fn greedy_tenants_leave_capacity_for_the_next_tenant() {
         let quota = Quota::new(RESOURCE);
         let held = ["a", "b", "c"].map(|name| {
-            let tenant = Tenant { name: name.into(), share_percent: 50 };
+            let tenant = Tenant {
+                name: name.into(),
+                share_percent: 50,
+            };
             std::iter::from_fn(|| quota.reserve(&tenant, 1).ok()).collect::<Vec<_>>()
         });
         assert_eq!(held.each_ref().map(Vec::len), [50, 25, 13]);
@@ -171,7 +197,10 @@ mod tests {
     #[test]
     fn failed_resize_keeps_the_reservation() {
         let quota = Quota::new(RESOURCE);
-        let tenant = Tenant { name: "only".into(), share_percent: 100 };
+        let tenant = Tenant {
+            name: "only".into(),
+            share_percent: 100,
+        };
         let _other = quota.reserve(&tenant, 60).unwrap();
         let mut reservation = quota.reserve(&tenant, 40).unwrap();
         assert_eq!(reservation.resize(41), Err(QuotaError::Exhausted(RESOURCE)));

@@ -3,55 +3,37 @@
 //! On shutdown the gateway rejects new requests with 503 and keeps listening until the in-flight
 //! requests finish or the drain timeout expires. It then closes the connections.
 
-use crate::metrics::MetricsRenderer;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
 use axum::body::Body;
 use axum::extract::State;
-use axum::middleware;
 use axum::middleware::Next;
-use axum::response::IntoResponse;
-use axum::response::Response;
-use axum::routing::get;
-use axum::routing::post;
-use hyper::Request;
-use hyper::StatusCode;
-use hyper::header::CONTENT_TYPE;
-use hyper::header::HeaderValue;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use axum::{Router, middleware};
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::{Request, StatusCode};
 use thiserror::Error;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 
-use crate::Backend;
-use crate::ConfigError;
-use crate::GatewayConfig;
-use crate::Readiness;
 use crate::admission::AdmissionController;
-use crate::http::connection;
+use crate::error::{HttpError, RequestError};
 use crate::http::connection::Connections;
-use crate::ui;
-use crate::state::AppState;
-use crate::state::RequestContext;
-use crate::state::REQUEST_ID_HEADER;
-use crate::routes::dispatch;
-use crate::error::RequestError;
-use crate::error::HttpError;
-use crate::metrics::Route;
-use crate::routes::models;
-use crate::openai::request::ChatRequest;
-use crate::openai::request::CompletionRequest;
+use crate::http::{connection, json_response};
+use crate::metrics::{MetricsRenderer, Route};
+use crate::openai::request::{ChatRequest, CompletionRequest};
+use crate::preprocess::chat_template::TemplateLimits;
+use crate::quota::{Quota, Resource};
+use crate::routes::{dispatch, models};
 use crate::state::tokenizer_pool::TokenizerPool;
 use crate::state::tokenizer_registry::TokenizerRegistry;
-use crate::preprocess::chat_template::TemplateLimits;
-use crate::quota::Quota;
-use crate::quota::Resource;
-use crate::http::json_response;
-
+use crate::state::{AppState, REQUEST_ID_HEADER, RequestContext};
+use crate::{Backend, ConfigError, GatewayConfig, Readiness, ui};
 
 /// Time for idle connections to close after the drain.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -101,7 +83,12 @@ impl Gateway {
         let bind_error = |source| GatewayError::Bind { address, source };
         let listener = connection::listen(address).map_err(bind_error)?;
         let address = listener.local_addr().map_err(bind_error)?;
-        Ok(Self { listener, address, app: build_state(config, backend, render_metrics), routes: router })
+        Ok(Self {
+            listener,
+            address,
+            app: build_state(config, backend, render_metrics),
+            routes: router,
+        })
     }
 
     /// Like [`Self::bind`], but serves only `/health`, `/live`, `/metrics` and `/ui`.
@@ -123,7 +110,12 @@ impl Gateway {
 
     /// Serves until `shutdown` resolves, then drains. Returns when the last connection is closed.
     pub async fn serve(self, shutdown: impl Future<Output = ()>) -> DrainReport {
-        let Self { listener, app, routes, .. } = self;
+        let Self {
+            listener,
+            app,
+            routes,
+            ..
+        } = self;
         let mut connections = Connections::new(routes(app.clone()), app.config.limits);
         tokio::select! {
             () = shutdown => {}
@@ -137,10 +129,22 @@ impl Gateway {
                 () = connections.accept(&listener) => {}
             }
         };
-        let timed_out = tokio::time::timeout(app.config.drain_timeout(), drained).await.is_err();
-        let aborted = if timed_out { app.admission.in_flight() } else { 0 };
+        let timed_out = tokio::time::timeout(app.config.drain_timeout(), drained)
+            .await
+            .is_err();
+        let aborted = if timed_out {
+            app.admission.in_flight()
+        } else {
+            0
+        };
         drop(listener);
-        connections.close(if timed_out { Duration::ZERO } else { CLOSE_TIMEOUT }).await;
+        connections
+            .close(if timed_out {
+                Duration::ZERO
+            } else {
+                CLOSE_TIMEOUT
+            })
+            .await;
         DrainReport { aborted }
     }
 }
@@ -152,10 +156,19 @@ async fn preload_tokenizers(app: &AppState) {
     loop {
         ticks.tick().await;
         let models = app.backend.models();
-        app.tokenizers.retain(&models.iter().map(|served| served.card.bundle_digest.clone()).collect());
+        app.tokenizers.retain(
+            &models
+                .iter()
+                .map(|served| served.card.bundle_digest.clone())
+                .collect(),
+        );
         for served in models {
-            if let Err(error) =
-                app.with_timeout(std::time::Instant::now(), app.tokenizers.get(&*app.backend, &served.card)).await
+            if let Err(error) = app
+                .with_timeout(
+                    std::time::Instant::now(),
+                    app.tokenizers.get(&*app.backend, &served.card),
+                )
+                .await
             {
                 tracing::debug!(model = %served.card.id, error = %error, "failed to preload tokenizer");
             }
@@ -163,7 +176,11 @@ async fn preload_tokenizers(app: &AppState) {
     }
 }
 
-pub(crate) fn build_state(config: GatewayConfig, backend: Arc<dyn Backend>, render_metrics: MetricsRenderer) -> Arc<AppState> {
+pub(crate) fn build_state(
+    config: GatewayConfig,
+    backend: Arc<dyn Backend>,
+    render_metrics: MetricsRenderer,
+) -> Arc<AppState> {
     let pool = Arc::new(TokenizerPool::new(config.limits.tokenizer_threads));
     Arc::new(AppState {
         admission: AdmissionController::new(&config.limits),
@@ -185,7 +202,10 @@ pub(crate) fn build_state(config: GatewayConfig, backend: Arc<dyn Backend>, rend
 pub(crate) fn router(app: Arc<AppState>) -> Router {
     let api = Router::new()
         .route("/v1/chat/completions", post(dispatch::serve::<ChatRequest>))
-        .route("/v1/completions", post(dispatch::serve::<CompletionRequest>))
+        .route(
+            "/v1/completions",
+            post(dispatch::serve::<CompletionRequest>),
+        )
         .route("/v1/models", get(models::list))
         .route("/v1/models/{*id}", get(models::retrieve));
     with_admin(api, app)
@@ -224,28 +244,44 @@ async fn health(State(app): State<Arc<AppState>>) -> Response {
         Readiness::Ready => return "ok\n".into_response(),
         Readiness::NotReady(reason) => reason,
     };
-    (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n")).into_response()
+    (
+        StatusCode::SERVICE_UNAVAILABLE,
+        format!("not ready: {reason}\n"),
+    )
+        .into_response()
 }
 
 async fn metrics_text(State(app): State<Arc<AppState>>) -> Response {
     let mut response = (app.render_metrics)().into_response();
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8"));
+    response.headers_mut().insert(
+        CONTENT_TYPE,
+        HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8"),
+    );
     response
 }
 
 async fn unknown_route(State(app): State<Arc<AppState>>, request: Request<Body>) -> Response {
     let (method, path) = method_and_path(&request);
     let permit = app.admission.begin_request(Route::Unknown);
-    json_response::reject(&RequestError::Http(HttpError::UnknownRoute { method, path }), permit)
+    json_response::reject(
+        &RequestError::Http(HttpError::UnknownRoute { method, path }),
+        permit,
+    )
 }
 
 async fn method_not_allowed(State(app): State<Arc<AppState>>, request: Request<Body>) -> Response {
     let (method, path) = method_and_path(&request);
     let permit = app.admission.begin_request(Route::Unknown);
-    json_response::reject(&RequestError::Http(HttpError::MethodNotAllowed { method, path }), permit)
+    json_response::reject(
+        &RequestError::Http(HttpError::MethodNotAllowed { method, path }),
+        permit,
+    )
 }
 
 fn method_and_path(request: &Request<Body>) -> (String, String) {
     let truncate = |text: &str| text.chars().take(200).collect::<String>();
-    (truncate(request.method().as_str()), truncate(request.uri().path()))
+    (
+        truncate(request.method().as_str()),
+        truncate(request.uri().path()),
+    )
 }

@@ -5,11 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use serde::Deserialize;
-use serde::Serialize;
-use starling_ids::BlockHash;
-use starling_ids::Incarnation;
-use starling_ids::WorkerId;
+use serde::{Deserialize, Serialize};
+use starling_ids::{BlockHash, Incarnation, WorkerId};
 
 use crate::tier::Tier;
 
@@ -105,7 +102,12 @@ impl EventCursor {
     /// Creates a cursor at sequence number 0.
     #[must_use]
     pub fn new(incarnation: Incarnation) -> Self {
-        Self { incarnation, next_seq: 0, buffered: BTreeMap::new(), resyncing: false }
+        Self {
+            incarnation,
+            next_seq: 0,
+            buffered: BTreeMap::new(),
+            resyncing: false,
+        }
     }
 
     /// Returns the next expected sequence number, in the worker's numbering.
@@ -131,8 +133,14 @@ impl EventCursor {
         }
         if batch.seq > self.next_seq {
             output.resync = !std::mem::replace(&mut self.resyncing, true);
-            let longer = self.buffered.get(&batch.seq).is_none_or(|buffered| buffered.len() < batch.events.len());
-            if longer && (self.buffered.len() < MAX_BUFFERED_BATCHES || self.buffered.contains_key(&batch.seq)) {
+            let longer = self
+                .buffered
+                .get(&batch.seq)
+                .is_none_or(|buffered| buffered.len() < batch.events.len());
+            if longer
+                && (self.buffered.len() < MAX_BUFFERED_BATCHES
+                    || self.buffered.contains_key(&batch.seq))
+            {
                 self.buffered.insert(batch.seq, batch.events);
             }
             return Ok(output);
@@ -148,7 +156,11 @@ impl EventCursor {
     ///
     /// Returns `None` if the inventory is stale and must be discarded. Otherwise the caller
     /// replaces its state with the inventory, then applies the returned events.
-    pub fn finish_resync(&mut self, incarnation: Incarnation, next_seq: u64) -> Result<Option<CursorOutput>, WrongIncarnation> {
+    pub fn finish_resync(
+        &mut self,
+        incarnation: Incarnation,
+        next_seq: u64,
+    ) -> Result<Option<CursorOutput>, WrongIncarnation> {
         self.check_incarnation(incarnation)?;
         if next_seq < self.next_seq {
             return Ok(None);
@@ -164,7 +176,11 @@ impl EventCursor {
 
     fn check_incarnation(&self, received: Incarnation) -> Result<(), WrongIncarnation> {
         let current = self.incarnation;
-        if received == current { Ok(()) } else { Err(WrongIncarnation { received, current }) }
+        if received == current {
+            Ok(())
+        } else {
+            Err(WrongIncarnation { received, current })
+        }
     }
 
     /// Emits buffered batches up to the next gap.
@@ -180,7 +196,9 @@ impl EventCursor {
 
     /// Emits a batch that starts at or before `next_seq`, skipping duplicates.
     fn append_new(&mut self, seq: u64, mut events: Vec<KvEvent>, output: &mut CursorOutput) {
-        let duplicates = usize::try_from(self.next_seq.saturating_sub(seq)).unwrap_or(usize::MAX).min(events.len());
+        let duplicates = usize::try_from(self.next_seq.saturating_sub(seq))
+            .unwrap_or(usize::MAX)
+            .min(events.len());
         output.duplicates += duplicates;
         self.next_seq += (events.len() - duplicates) as u64;
         output.events.extend(events.drain(duplicates..));

@@ -2,7 +2,6 @@
 //!
 //! Only the `offload` module performs I/O or spawns threads.
 
-mod tier;
 pub mod engine_events;
 pub mod events;
 pub mod hash;
@@ -10,3 +9,4 @@ pub mod index;
 pub mod layout;
 pub mod offload;
 pub mod pool;
+mod tier;

@@ -2,12 +2,14 @@
 //!
 //! The production source file is compiled here against loom's synchronization primitives.
 
-#![allow(unreachable_pub, reason = "the included module is public in the library but not in this test")]
+#![allow(
+    unreachable_pub,
+    reason = "the included module is public in the library but not in this test"
+)]
 
 use std::collections::BTreeMap;
 
-use loom::sync::Arc;
-use loom::sync::Notify;
+use loom::sync::{Arc, Notify};
 use loom::thread;
 use starling_kv::pool::BlockSlot;
 
@@ -18,10 +20,8 @@ mod release_queue;
 mod sync {
     pub(crate) use std::sync::PoisonError;
 
-    pub(crate) use loom::sync::Mutex;
-    pub(crate) use loom::sync::MutexGuard;
-    pub(crate) use loom::sync::atomic::AtomicBool;
-    pub(crate) use loom::sync::atomic::Ordering;
+    pub(crate) use loom::sync::atomic::{AtomicBool, Ordering};
+    pub(crate) use loom::sync::{Mutex, MutexGuard};
 }
 
 use release_queue::ReleaseQueue;
@@ -74,7 +74,11 @@ fn release_never_loses_a_wakeup() {
     loom::model(|| {
         let queue = Arc::new(ReleaseQueue::default());
         let wake = Arc::new(Notify::new());
-        let pin = PinGuard { slots: vec![BlockSlot(3)], queue: queue.clone(), wake: wake.clone() };
+        let pin = PinGuard {
+            slots: vec![BlockSlot(3)],
+            queue: queue.clone(),
+            wake: wake.clone(),
+        };
         let releaser = thread::spawn(move || drop(pin));
         // Poll before sleeping, as the engine thread does after each step.
         let mut released = queue.take();

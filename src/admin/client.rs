@@ -2,14 +2,12 @@
 
 use std::net::SocketAddr;
 use std::path::Path;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use starling_cluster::security::KeyRing;
 use starling_cluster::transport::link::ControlClient;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use thiserror::Error;
 
 /// An error from an admin call.
@@ -27,22 +25,37 @@ pub enum AdminError {
 }
 
 /// Calls `op` on the node at `address` (`host:port`). The timeout includes connecting.
-pub async fn call(address: &str, key_file: &Path, op: &str, body: Vec<u8>, timeout: Duration) -> Result<Bytes, AdminError> {
+pub async fn call(
+    address: &str,
+    key_file: &Path,
+    op: &str,
+    body: Vec<u8>,
+    timeout: Duration,
+) -> Result<Bytes, AdminError> {
     let keys = KeyRing::load(key_file).map_err(|error| AdminError::Key(error.to_string()))?;
     let started = Instant::now();
     let connecting = tokio::time::timeout(timeout, connect(address, &keys));
-    let client = connecting.await.map_err(|_| AdminError::Unreachable("connection timed out".to_owned()))??;
+    let client = connecting
+        .await
+        .map_err(|_| AdminError::Unreachable("connection timed out".to_owned()))??;
     let remaining = timeout.saturating_sub(started.elapsed());
-    client.call(op, Bytes::from(body), remaining).await.map_err(|error| match error.kind {
-        RpcErrorKind::DeadlineExceeded | RpcErrorKind::Unavailable => AdminError::Unreachable(error.message),
-        _ => AdminError::Rejected(error),
-    })
+    client
+        .call(op, Bytes::from(body), remaining)
+        .await
+        .map_err(|error| match error.kind {
+            RpcErrorKind::DeadlineExceeded | RpcErrorKind::Unavailable => {
+                AdminError::Unreachable(error.message)
+            }
+            _ => AdminError::Rejected(error),
+        })
 }
 
 /// Resolves `address` and tries each result in order.
 async fn connect(address: &str, keys: &KeyRing) -> Result<ControlClient, AdminError> {
     let resolved = tokio::net::lookup_host(address).await;
-    let resolved: Vec<SocketAddr> = resolved.map_err(|error| AdminError::Unreachable(error.to_string()))?.collect();
+    let resolved: Vec<SocketAddr> = resolved
+        .map_err(|error| AdminError::Unreachable(error.to_string()))?
+        .collect();
     let mut reason = "host name resolved to no addresses".to_owned();
     for address in resolved {
         match ControlClient::connect(address, keys).await {

@@ -4,15 +4,11 @@
 //! over TLS.
 
 use bytes::Bytes;
-use serde::Deserialize;
-use serde::Serialize;
-use starling_cluster::key_rotation::NodeKeyStatus;
-use starling_cluster::key_rotation::RotationError;
-use starling_cluster::key_rotation::RotationReport;
+use serde::{Deserialize, Serialize};
+use starling_cluster::key_rotation::{NodeKeyStatus, RotationError, RotationReport};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::security::KeyRing;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 
 /// A cluster-wide key operation.
 #[derive(Serialize, Deserialize)]
@@ -60,7 +56,11 @@ impl KeysResponse {
     /// Returns the nodes on which the operation failed.
     #[must_use]
     pub fn failed_nodes(&self) -> Vec<&str> {
-        self.nodes.iter().filter(|row| row.result != OK).map(|row| row.node.as_str()).collect()
+        self.nodes
+            .iter()
+            .filter(|row| row.result != OK)
+            .map(|row| row.node.as_str())
+            .collect()
     }
 }
 
@@ -68,14 +68,22 @@ const OK: &str = "ok";
 
 pub(super) async fn handle(mesh: &Mesh, body: &[u8]) -> Result<Bytes, RpcError> {
     let invalid = |reason: String| RpcError::new(RpcErrorKind::Invalid, reason);
-    let request: KeysRequest = rmp_serde::from_slice(body).map_err(|_| invalid("malformed keys request".to_owned()))?;
-    let parse_id = |text: &str| text.parse().map_err(|error| invalid(format!("{text:?}: {error}")));
+    let request: KeysRequest =
+        rmp_serde::from_slice(body).map_err(|_| invalid("malformed keys request".to_owned()))?;
+    let parse_id = |text: &str| {
+        text.parse()
+            .map_err(|error| invalid(format!("{text:?}: {error}")))
+    };
     let keys = mesh.keys();
     let response = match request {
-        KeysRequest::List => KeysResponse { key: None, nodes: keys.list().await.iter().map(key_row).collect() },
+        KeysRequest::List => KeysResponse {
+            key: None,
+            nodes: keys.list().await.iter().map(key_row).collect(),
+        },
         KeysRequest::Add(None) => rotation_response(keys.add(None).await)?,
         KeysRequest::Add(Some(text)) => {
-            let ring = KeyRing::from_text(text).map_err(|error| invalid(format!("invalid key file: {error}")))?;
+            let ring = KeyRing::from_text(text)
+                .map_err(|error| invalid(format!("invalid key file: {error}")))?;
             rotation_response(keys.add(Some(ring.primary().clone())).await)?
         }
         KeysRequest::Use(key) => rotation_response(keys.promote(parse_id(&key)?).await)?,
@@ -84,15 +92,22 @@ pub(super) async fn handle(mesh: &Mesh, body: &[u8]) -> Result<Bytes, RpcError> 
     super::handlers::encode(&response)
 }
 
-fn rotation_response(rotation: Result<RotationReport, RotationError>) -> Result<KeysResponse, RpcError> {
+fn rotation_response(
+    rotation: Result<RotationReport, RotationError>,
+) -> Result<KeysResponse, RpcError> {
     let rotation = rotation.map_err(|error| {
         let kind = match error {
-            RotationError::Unresponsive { .. } | RotationError::Failed(_) => RpcErrorKind::Unavailable,
+            RotationError::Unresponsive { .. } | RotationError::Failed(_) => {
+                RpcErrorKind::Unavailable
+            }
             _ => RpcErrorKind::Invalid,
         };
         RpcError::new(kind, format!("no keys were changed: {error}"))
     })?;
-    Ok(KeysResponse { key: Some(rotation.key.to_string()), nodes: rotation.nodes.iter().map(key_row).collect() })
+    Ok(KeysResponse {
+        key: Some(rotation.key.to_string()),
+        nodes: rotation.nodes.iter().map(key_row).collect(),
+    })
 }
 
 fn key_row(node: &NodeKeyStatus) -> KeyRow {
@@ -100,8 +115,16 @@ fn key_row(node: &NodeKeyStatus) -> KeyRow {
         node: node.node.to_string(),
         before: node.before.as_ref().map(ToString::to_string),
         after: node.after.as_ref().map(ToString::to_string),
-        primary: node.after.as_ref().and_then(|ring| ring.primary()).map(|key| key.to_string()),
-        keys: node.after.iter().flat_map(|ring| ring.keys.iter().map(ToString::to_string)).collect(),
+        primary: node
+            .after
+            .as_ref()
+            .and_then(|ring| ring.primary())
+            .map(|key| key.to_string()),
+        keys: node
+            .after
+            .iter()
+            .flat_map(|ring| ring.keys.iter().map(ToString::to_string))
+            .collect(),
         version: node.after.as_ref().map(|ring| ring.version),
         result: node.error.clone().unwrap_or_else(|| OK.to_owned()),
     }
@@ -121,12 +144,35 @@ mod tests {
         let view = KeyRingSummary::from(&ring);
         let node = |name: &str, after: Option<KeyRingSummary>, error: Option<&str>| {
             let error = error.map(str::to_owned);
-            key_row(&NodeKeyStatus { node: NodeId::new(name).unwrap(), before: after.clone(), after, error })
+            key_row(&NodeKeyStatus {
+                node: NodeId::new(name).unwrap(),
+                before: after.clone(),
+                after,
+                error,
+            })
         };
-        let response = KeysResponse { key: None, nodes: vec![node("a", Some(view), None), node("b", None, Some("timed out"))] };
+        let response = KeysResponse {
+            key: None,
+            nodes: vec![
+                node("a", Some(view), None),
+                node("b", None, Some("timed out")),
+            ],
+        };
         let id = ring.primary().id().to_string();
-        assert_eq!((response.nodes[0].after.clone(), response.nodes[0].result.as_str()), (Some(format!("v0 {id}*")), "ok"));
-        assert_eq!((response.nodes[0].primary.clone(), response.nodes[0].keys.clone()), (Some(id.clone()), vec![id]));
+        assert_eq!(
+            (
+                response.nodes[0].after.clone(),
+                response.nodes[0].result.as_str()
+            ),
+            (Some(format!("v0 {id}*")), "ok")
+        );
+        assert_eq!(
+            (
+                response.nodes[0].primary.clone(),
+                response.nodes[0].keys.clone()
+            ),
+            (Some(id.clone()), vec![id])
+        );
         assert_eq!(response.failed_nodes(), ["b"]);
         assert!(!format!("{response:?}").contains("abab"));
     }

@@ -1,27 +1,18 @@
 //! The admin RPC API that every node serves for the CLI and the dashboard, and its client.
 
 mod client;
+mod handlers;
 mod key_rotation;
 mod responses;
-mod handlers;
 mod ui_data;
 
-pub use client::AdminError;
-pub use client::call;
-pub use key_rotation::KeyRow;
-pub use key_rotation::KeysRequest;
-pub use key_rotation::KeysResponse;
-pub use responses::ActorRow;
-pub use responses::CachesResponse;
-pub use responses::ActorsResponse;
-pub use responses::InstanceRow;
-pub use responses::NodeFailure;
-pub use responses::NodeRow;
-pub use responses::PlansResponse;
-pub use responses::RequestRow;
-pub use responses::RequestsResponse;
-pub use responses::ExplainResponse;
+pub use client::{AdminError, call};
 pub use handlers::serve;
+pub use key_rotation::{KeyRow, KeysRequest, KeysResponse};
+pub use responses::{
+    ActorRow, ActorsResponse, CachesResponse, ExplainResponse, InstanceRow, NodeFailure, NodeRow,
+    PlansResponse, RequestRow, RequestsResponse,
+};
 pub(crate) use ui_data::dashboard_json;
 
 /// Admin operation names.

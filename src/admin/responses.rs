@@ -3,30 +3,20 @@
 //! Responses are sent as MessagePack and printed as tables or JSON. For compatibility, only append
 //! fields.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use starling_actors::kv_cache_stats::CacheTierStats;
 use starling_actors::planner::status::ModelScalingStatus;
-use starling_cluster::discovery::Instance;
-use starling_cluster::discovery::InstanceKind;
-use starling_cluster::discovery::NodeView;
-use starling_cluster::discovery::Routability;
-use starling_cluster::discovery::Snapshot;
+use starling_cluster::discovery::{Instance, InstanceKind, NodeView, Routability, Snapshot};
 use starling_cluster::supervision;
-use starling_ids::ModelId;
-use starling_ids::NodeId;
-use starling_ids::WorkerId;
+use starling_ids::{ModelId, NodeId, WorkerId};
 use starling_protocol::constraints::REVISION_LABEL;
-use starling_protocol::decision::RequestOutcome;
-use starling_protocol::decision::DecisionRecord;
+use starling_protocol::decision::{DecisionRecord, RequestOutcome};
 use starling_protocol::endpoints;
-use starling_router::catalog::Catalog;
-use starling_router::catalog::MODEL_VERSION_LABEL;
+use starling_router::catalog::{Catalog, MODEL_VERSION_LABEL};
 
 /// A cluster member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -135,14 +125,21 @@ pub struct RequestsResponse {
 }
 
 #[must_use]
-pub(super) fn request_row(router: &NodeId, model: &ModelId, age: Duration, record: &DecisionRecord) -> RequestRow {
+pub(super) fn request_row(
+    router: &NodeId,
+    model: &ModelId,
+    age: Duration,
+    record: &DecisionRecord,
+) -> RequestRow {
     let chosen = record.candidates.get(record.chosen);
     RequestRow {
         request: record.request.to_string(),
         ago_ms: age.as_secs_f64() * 1e3,
         model: model.to_string(),
         router: router.to_string(),
-        worker: chosen.map(|worker| worker.worker.to_string()).unwrap_or_default(),
+        worker: chosen
+            .map(|worker| worker.worker.to_string())
+            .unwrap_or_default(),
         prompt_tokens: record.prompt_tokens,
         hit_blocks: chosen.map_or(0, |worker| worker.hit_blocks),
         waited_ms: record.waited_ms,
@@ -212,7 +209,11 @@ pub struct ActorsResponse {
 
 /// Lists members by name. `name_conflict` applies to the local node only.
 #[must_use]
-pub(super) fn node_rows(snapshot: &Snapshot, local_node: &NodeId, name_conflict: Option<SocketAddr>) -> Vec<NodeRow> {
+pub(super) fn node_rows(
+    snapshot: &Snapshot,
+    local_node: &NodeId,
+    name_conflict: Option<SocketAddr>,
+) -> Vec<NodeRow> {
     let row = |view: &starling_cluster::discovery::NodeView| NodeRow {
         name: view.record.node.to_string(),
         state: view.state.label().to_owned(),
@@ -224,7 +225,9 @@ pub(super) fn node_rows(snapshot: &Snapshot, local_node: &NodeId, name_conflict:
         software: view.record.software.clone(),
         lifecycle: view.record.lifecycle().label().to_owned(),
         labels: view.record.labels.clone(),
-        name_conflict: name_conflict.filter(|_| view.record.node == *local_node).map(|address| address.to_string()),
+        name_conflict: name_conflict
+            .filter(|_| view.record.node == *local_node)
+            .map(|address| address.to_string()),
     };
     snapshot.nodes.iter().map(row).collect()
 }
@@ -234,20 +237,40 @@ pub(super) fn node_rows(snapshot: &Snapshot, local_node: &NodeId, name_conflict:
 pub(super) fn instance_rows(snapshot: &Snapshot, catalog: &Catalog) -> Vec<InstanceRow> {
     let routed: BTreeSet<&WorkerId> = catalog.workers().map(|(_, worker)| &worker.id).collect();
     let exclusion_reason = |view: &NodeView, instance: &Instance| {
-        let id = WorkerId { node: view.record.node.clone(), index: endpoints::worker_index(&instance.endpoint)? };
-        if instance.kind != InstanceKind::Worker || view.routable(instance) == Routability::No || routed.contains(&id) {
+        let id = WorkerId {
+            node: view.record.node.clone(),
+            index: endpoints::worker_index(&instance.endpoint)?,
+        };
+        if instance.kind != InstanceKind::Worker
+            || view.routable(instance) == Routability::No
+            || routed.contains(&id)
+        {
             return None;
         }
         let rejection = catalog.rejected.iter().find(|(worker, _)| *worker == id);
-        Some(rejection.map_or("model card not fetched yet", |(_, reason)| reason).to_owned())
+        Some(
+            rejection
+                .map_or("model card not fetched yet", |(_, reason)| reason)
+                .to_owned(),
+        )
     };
     let views = snapshot.nodes.iter();
-    let pairs = views.flat_map(|view| view.record.instances.iter().map(move |instance| (view, instance)));
+    let pairs = views.flat_map(|view| {
+        view.record
+            .instances
+            .iter()
+            .map(move |instance| (view, instance))
+    });
     let mut rows: Vec<InstanceRow> = pairs
         .map(|(view, instance)| {
             let excluded = exclusion_reason(view, instance);
             let mut labels = instance.labels.clone();
-            if let Some(revision) = view.record.labels.get(REVISION_LABEL).filter(|_| instance.kind == InstanceKind::Worker) {
+            if let Some(revision) = view
+                .record
+                .labels
+                .get(REVISION_LABEL)
+                .filter(|_| instance.kind == InstanceKind::Worker)
+            {
                 labels.insert(REVISION_LABEL.to_owned(), revision.clone());
             }
             InstanceRow {
@@ -261,7 +284,12 @@ pub(super) fn instance_rows(snapshot: &Snapshot, catalog: &Catalog) -> Vec<Insta
                 version: labels.remove(MODEL_VERSION_LABEL),
                 labels,
                 capacity: instance.capacity,
-                routable: routable_label(if excluded.is_some() { Routability::No } else { view.routable(instance) }).to_owned(),
+                routable: routable_label(if excluded.is_some() {
+                    Routability::No
+                } else {
+                    view.routable(instance)
+                })
+                .to_owned(),
                 excluded,
             }
         })
@@ -306,18 +334,12 @@ fn kind_label(kind_label: InstanceKind) -> &'static str {
 mod tests {
     use std::sync::Arc;
 
+    use starling_actors::catalog::builder::{CardState, build_catalog};
     use starling_cluster::blobs::BlobDigest;
-    use starling_cluster::discovery::Lifecycle;
-    use starling_cluster::discovery::NodeRecord;
-    use starling_cluster::discovery::NodeState;
-    use starling_ids::EndpointName;
-    use starling_ids::Incarnation;
+    use starling_cluster::discovery::{Lifecycle, NodeRecord, NodeState};
+    use starling_ids::{EndpointName, Incarnation};
     use starling_kv::hash::HashSeed;
-    use starling_protocol::model::Capabilities;
-    use starling_protocol::model::EngineLimits;
-    use starling_protocol::model::ModelCard;
-    use starling_actors::catalog::builder::CardState;
-    use starling_actors::catalog::builder::build_catalog;
+    use starling_protocol::model::{Capabilities, EngineLimits, ModelCard};
 
     use super::*;
 
@@ -326,7 +348,11 @@ mod tests {
             labels: [("engine".to_owned(), "simulated".to_owned())].into(),
             capacity: Some(16),
             card: Some(BlobDigest([1; 32])),
-            ..Instance::new(EndpointName::new(endpoint).unwrap(), kind, Lifecycle::Serving)
+            ..Instance::new(
+                EndpointName::new(endpoint).unwrap(),
+                kind,
+                Lifecycle::Serving,
+            )
         };
         let view = |name: &str, state, instances| NodeView {
             record: Arc::new(NodeRecord {
@@ -335,7 +361,11 @@ mod tests {
                 software: "starling 0.1.0".into(),
                 labels: [("zone".to_owned(), "north".to_owned())].into(),
                 instances,
-                ..NodeRecord::new(NodeId::new(name).unwrap(), Incarnation(3), "10.0.0.1:7400".parse().unwrap())
+                ..NodeRecord::new(
+                    NodeId::new(name).unwrap(),
+                    Incarnation(3),
+                    "10.0.0.1:7400".parse().unwrap(),
+                )
             }),
             state,
         };
@@ -357,7 +387,12 @@ mod tests {
     fn excluded_worker_is_not_listed_as_routable() {
         for card in [CardState::Missing, CardState::Unreadable] {
             let rows = rows_with_card(&card);
-            assert_eq!(rows.iter().map(|row| row.routable.as_str()).collect::<Vec<_>>(), ["yes", "no", "no"]);
+            assert_eq!(
+                rows.iter()
+                    .map(|row| row.routable.as_str())
+                    .collect::<Vec<_>>(),
+                ["yes", "no", "no"]
+            );
             assert!(rows[1].excluded.is_some());
         }
     }
@@ -375,12 +410,30 @@ mod tests {
             eos_ids: Vec::new(),
             hash_seed: HashSeed(0),
         };
-        let limits = EngineLimits { max_num_seqs: 16, max_waiting: 1, max_num_batched_tokens: 16, kv_blocks: 4 };
-        let rows = rows_with_card(&CardState::Loaded(Arc::new(Capabilities { card, layout_digest: 0, limits })));
-        let order: Vec<_> = rows.iter().map(|row| (row.kind.as_str(), row.node.as_str())).collect();
+        let limits = EngineLimits {
+            max_num_seqs: 16,
+            max_waiting: 1,
+            max_num_batched_tokens: 16,
+            kv_blocks: 4,
+        };
+        let rows = rows_with_card(&CardState::Loaded(Arc::new(Capabilities {
+            card,
+            layout_digest: 0,
+            limits,
+        })));
+        let order: Vec<_> = rows
+            .iter()
+            .map(|row| (row.kind.as_str(), row.node.as_str()))
+            .collect();
         assert_eq!(order, [("router", "a"), ("worker", "a"), ("worker", "b")]);
-        assert_eq!((rows[2].node_state.as_str(), rows[2].routable.as_str()), ("suspect", "last resort"));
-        assert_eq!((rows[1].routable.as_str(), rows[1].capacity), ("yes", Some(16)));
+        assert_eq!(
+            (rows[2].node_state.as_str(), rows[2].routable.as_str()),
+            ("suspect", "last resort")
+        );
+        assert_eq!(
+            (rows[1].routable.as_str(), rows[1].capacity),
+            ("yes", Some(16))
+        );
     }
 
     #[test]
@@ -388,13 +441,20 @@ mod tests {
         let local_node = NodeId::new("a").unwrap();
         let conflict = Some("10.0.0.9:7400".parse().unwrap());
         let rows = node_rows(&snapshot(), &local_node, conflict);
-        assert_eq!(rows[1].name_conflict, None, "the conflict applies only to the local node");
+        assert_eq!(
+            rows[1].name_conflict, None,
+            "the conflict applies only to the local node"
+        );
         let text = serde_json::to_string(&rows[0]).unwrap();
-        let expected = r#"{"name":"a","state":"alive","incarnation":3,"address":"10.0.0.1:7400","http":null,"#;
+        let expected =
+            r#"{"name":"a","state":"alive","incarnation":3,"address":"10.0.0.1:7400","http":null,"#;
         assert!(text.starts_with(expected), "{text}");
         let middle = r#""roles":["worker"],"instances":2,"software":"starling 0.1.0","lifecycle":"serving","#;
         assert!(text.contains(middle), "{text}");
-        assert!(text.ends_with(r#""labels":{"zone":"north"},"name_conflict":"10.0.0.9:7400"}"#), "{text}");
+        assert!(
+            text.ends_with(r#""labels":{"zone":"north"},"name_conflict":"10.0.0.9:7400"}"#),
+            "{text}"
+        );
     }
 
     #[test]
@@ -409,7 +469,14 @@ mod tests {
             owner: Some("b programs/parent".into()),
         };
         let rows = actor_rows(&NodeId::new("a").unwrap(), &[actor]);
-        assert_eq!((rows[0].node.as_str(), rows[0].state.as_str(), rows[0].uptime_secs), ("a", "running", 2));
+        assert_eq!(
+            (
+                rows[0].node.as_str(),
+                rows[0].state.as_str(),
+                rows[0].uptime_secs
+            ),
+            ("a", "running", 2)
+        );
         assert_eq!(rows[0].owner.as_deref(), Some("b programs/parent"));
     }
 }

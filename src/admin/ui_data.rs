@@ -3,18 +3,14 @@
 use bytes::Bytes;
 use serde::Serialize;
 use starling_cluster::mesh::Mesh;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_gateway::InspectionQuery;
 use starling_router::catalog::Catalog;
 
-use super::responses::instance_rows;
-use super::responses::node_rows;
-use super::handlers::collect_actors;
-use super::handlers::collect_caches;
-use super::handlers::collect_plans;
-use super::handlers::recent_requests;
-use super::handlers::explain_request;
+use super::handlers::{
+    collect_actors, collect_caches, collect_plans, explain_request, recent_requests,
+};
+use super::responses::{instance_rows, node_rows};
 
 const MAX_RECENT_REQUESTS: u32 = 50;
 
@@ -23,19 +19,29 @@ const MAX_RECENT_REQUESTS: u32 = 50;
 /// # Errors
 /// Fails if serialization fails.
 pub(crate) async fn dashboard_json(
-    mesh: &Mesh, catalog: &Catalog, kind: InspectionQuery) -> Result<Bytes, RpcError> {
+    mesh: &Mesh,
+    catalog: &Catalog,
+    kind: InspectionQuery,
+) -> Result<Bytes, RpcError> {
     match kind {
-        InspectionQuery::Nodes => to_json(&node_rows(&mesh.snapshot(), mesh.node(), mesh.conflicting_address())),
+        InspectionQuery::Nodes => to_json(&node_rows(
+            &mesh.snapshot(),
+            mesh.node(),
+            mesh.conflicting_address(),
+        )),
         InspectionQuery::Instances => to_json(&instance_rows(&mesh.snapshot(), catalog)),
         InspectionQuery::Actors => to_json(&collect_actors(mesh).await),
         InspectionQuery::Caches => to_json(&collect_caches(mesh).await),
         InspectionQuery::Plan => to_json(&collect_plans(mesh).await),
         InspectionQuery::Requests => to_json(&recent_requests(mesh, MAX_RECENT_REQUESTS).await?),
-        InspectionQuery::Why(request) => to_json(&explain_request(mesh, request.to_string().into()).await),
+        InspectionQuery::Why(request) => {
+            to_json(&explain_request(mesh, request.to_string().into()).await)
+        }
     }
 }
 
 fn to_json<T: Serialize>(rows: &T) -> Result<Bytes, RpcError> {
     let text = serde_json::to_vec(rows);
-    text.map(Bytes::from).map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))
+    text.map(Bytes::from)
+        .map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))
 }

@@ -2,12 +2,10 @@
 
 use clap::Args;
 
+use super::admin_args::{AdminArgs, print_json};
 use super::error::CliError;
-use super::admin_args::AdminArgs;
-use super::admin_args::print_json;
 use super::table;
-use crate::admin::ActorsResponse;
-use crate::admin::op;
+use crate::admin::{ActorsResponse, op};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -34,7 +32,9 @@ impl ActorsArgs {
         if self.admin.json {
             return print_json(&response);
         }
-        let mut out = table::with_columns(&["node", "actor", "kind", "state", "restarts", "mailbox", "uptime", "owner"]);
+        let mut out = table::with_columns(&[
+            "node", "actor", "kind", "state", "restarts", "mailbox", "uptime", "owner",
+        ]);
         for row in response.actors {
             out.add_row([
                 row.node,

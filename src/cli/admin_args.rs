@@ -8,8 +8,8 @@ use serde::de::DeserializeOwned;
 
 use super::error::CliError;
 use super::table;
-use crate::config::env_var;
 use crate::admin;
+use crate::config::env_var;
 use crate::node::data_dir;
 
 /// Must exceed the node's own fan-out timeout.
@@ -35,31 +35,43 @@ pub(super) struct AdminArgs {
 
 impl AdminArgs {
     fn explicit_data_dir(&self) -> Option<PathBuf> {
-        self.data_dir.clone().or_else(|| env_var("STARLING_DATA_DIR").filter(|v| !v.is_empty()).map(PathBuf::from))
+        self.data_dir.clone().or_else(|| {
+            env_var("STARLING_DATA_DIR")
+                .filter(|v| !v.is_empty())
+                .map(PathBuf::from)
+        })
     }
 
     /// Returns the address and key file of the node to query.
     fn resolve_target(&self) -> Result<(String, PathBuf), CliError> {
-        let explicit_key = self
-            .key_file
-            .clone()
-            .or_else(|| env_var("STARLING_KEY_FILE").filter(|v| !v.is_empty()).map(PathBuf::from));
+        let explicit_key = self.key_file.clone().or_else(|| {
+            env_var("STARLING_KEY_FILE")
+                .filter(|v| !v.is_empty())
+                .map(PathBuf::from)
+        });
         if let (Some(node), Some(key)) = (&self.node, &explicit_key) {
             return Ok((node.clone(), key.clone()));
         }
         let local = find_local_node(self.explicit_data_dir());
         match (&self.node, local) {
-            (None, Ok(file)) => Ok((file.address.to_string(), explicit_key.unwrap_or(file.key_file))),
+            (None, Ok(file)) => Ok((
+                file.address.to_string(),
+                explicit_key.unwrap_or(file.key_file),
+            )),
             (Some(node), Ok(file)) => Ok((node.clone(), file.key_file)),
             (None, Err(error)) => Err(error),
-            (Some(_), Err(_)) => {
-                Err(CliError::Usage("--node requires --key-file FILE when no local node is running".into()))
-            }
+            (Some(_), Err(_)) => Err(CliError::Usage(
+                "--node requires --key-file FILE when no local node is running".into(),
+            )),
         }
     }
 
     /// Calls an admin operation and decodes the response.
-    pub(super) async fn call<T: DeserializeOwned>(&self, op: &str, body: Vec<u8>) -> Result<T, CliError> {
+    pub(super) async fn call<T: DeserializeOwned>(
+        &self,
+        op: &str,
+        body: Vec<u8>,
+    ) -> Result<T, CliError> {
         self.call_with_timeout(op, body, ADMIN_TIMEOUT).await
     }
 
@@ -74,22 +86,35 @@ impl AdminArgs {
         let bytes = response.map_err(|error| match error {
             admin::AdminError::Rejected(error) => CliError::Failed(format!("{address}: {error}")),
             admin::AdminError::Key(reason) => CliError::Usage(reason),
-            admin::AdminError::Unreachable(reason) => CliError::Unreachable(format!("no response from {address}: {reason}")),
+            admin::AdminError::Unreachable(reason) => {
+                CliError::Unreachable(format!("no response from {address}: {reason}"))
+            }
         })?;
-        rmp_serde::from_slice(&bytes)
-            .map_err(|e| CliError::Failed(format!("failed to decode response from {address} (possible version mismatch): {e}")))
+        rmp_serde::from_slice(&bytes).map_err(|e| {
+            CliError::Failed(format!(
+                "failed to decode response from {address} (possible version mismatch): {e}"
+            ))
+        })
     }
 }
 
 /// Returns the first running node under `dir` or the default data directory. Lists any others on
 /// standard error.
 pub(super) fn find_local_node(dir: Option<PathBuf>) -> Result<data_dir::NodeFile, CliError> {
-    let mut nodes = data_dir::find_running_nodes(dir.as_deref()).map_err(|error| CliError::Unreachable(error.to_string()))?;
+    let mut nodes = data_dir::find_running_nodes(dir.as_deref())
+        .map_err(|error| CliError::Unreachable(error.to_string()))?;
     let (dir, file) = nodes.remove(0);
     if !nodes.is_empty() {
-        let others: Vec<String> =
-            nodes.iter().map(|(dir, other)| format!("{} ({})", other.name, dir.display())).collect();
-        eprintln!("querying {} ({}); other local nodes: {}", file.name, dir.display(), others.join(", "));
+        let others: Vec<String> = nodes
+            .iter()
+            .map(|(dir, other)| format!("{} ({})", other.name, dir.display()))
+            .collect();
+        eprintln!(
+            "querying {} ({}); other local nodes: {}",
+            file.name,
+            dir.display(),
+            others.join(", ")
+        );
     }
     Ok(file)
 }

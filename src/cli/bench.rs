@@ -4,30 +4,19 @@
 //! SVG.
 
 use std::io::IsTerminal;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use clap::Args;
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use serde::Serialize;
 use starling_router::policy::PolicyName;
+use starling_sim::config::{FaultSchedule, SimConfig};
 use starling_sim::plot::render_svg;
-use starling_sim::report::Quantiles;
-use starling_sim::report::Slo;
-use starling_sim::config::FaultSchedule;
-use starling_sim::config::SimConfig;
-use starling_sim::sweep::ArrivalMode;
-use starling_sim::sweep::SweepPoint;
-use starling_sim::sweep::Sweep;
-use starling_sim::trace::TraceRequest;
-use starling_sim::trace::read_mooncake;
-use starling_sim::workload::AgentWorkload;
-use starling_sim::workload::SessionWorkload;
-use starling_sim::workload::generate_agents;
-use starling_sim::workload::generate_sessions;
+use starling_sim::report::{Quantiles, Slo};
+use starling_sim::sweep::{ArrivalMode, Sweep, SweepPoint};
+use starling_sim::trace::{TraceRequest, read_mooncake};
+use starling_sim::workload::{AgentWorkload, SessionWorkload, generate_agents, generate_sessions};
 
 use super::error::CliError;
 use super::table;
@@ -83,22 +72,49 @@ struct ReplayArgs {
     #[arg(value_name = "TRACE", conflicts_with_all = ["sessions", "agentic"])]
     trace: Option<PathBuf>,
     /// Generate N multi-turn sessions instead of reading a trace
-    #[arg(long, value_name = "N", conflicts_with = "agentic", help_heading = "Workload")]
+    #[arg(
+        long,
+        value_name = "N",
+        conflicts_with = "agentic",
+        help_heading = "Workload"
+    )]
     sessions: Option<usize>,
     /// Generate N branching agent sessions instead of reading a trace
     #[arg(long, value_name = "N", help_heading = "Workload")]
     agentic: Option<usize>,
     /// Session arrivals per second
-    #[arg(long, value_name = "R", default_value_t = 10.0, help_heading = "Workload")]
+    #[arg(
+        long,
+        value_name = "R",
+        default_value_t = 10.0,
+        help_heading = "Workload"
+    )]
     rate: f64,
     /// Mean number of turns per session
-    #[arg(long, value_name = "T", default_value_t = 4.0, help_heading = "Workload")]
+    #[arg(
+        long,
+        value_name = "T",
+        default_value_t = 4.0,
+        help_heading = "Workload"
+    )]
     turns: f64,
     /// Worker counts to sweep
-    #[arg(long, value_name = "N,..", value_delimiter = ',', default_value = "8", help_heading = "Cluster")]
+    #[arg(
+        long,
+        value_name = "N,..",
+        value_delimiter = ',',
+        default_value = "8",
+        help_heading = "Cluster"
+    )]
     workers: Vec<usize>,
     /// Gateway counts to sweep
-    #[arg(long, value_name = "G,..", value_delimiter = ',', default_value = "1", help_heading = "Cluster")]
+    #[arg(
+        long,
+        value_name = "G,..",
+        value_delimiter = ',',
+        default_value = "1",
+        help_heading = "Cluster"
+    )]
     gateways: Vec<usize>,
     /// Policies: starling, dynamo, round-robin, random, p2c, least-loaded, session, prefix-hash
     #[arg(long, value_name = "P,..", value_delimiter = ',', value_parser = PolicyName::from_str,
@@ -108,38 +124,91 @@ struct ReplayArgs {
     #[arg(long, value_name = "L,..", value_delimiter = ',', conflicts_with_all = ["speedup", "concurrency"], help_heading = "Workload")]
     load: Vec<f64>,
     /// Arrival rate multipliers [default for synthetic workloads: 1]
-    #[arg(long, value_name = "S,..", value_delimiter = ',', conflicts_with = "concurrency", help_heading = "Workload")]
+    #[arg(
+        long,
+        value_name = "S,..",
+        value_delimiter = ',',
+        conflicts_with = "concurrency",
+        help_heading = "Workload"
+    )]
     speedup: Vec<f64>,
     /// Run closed-loop with N concurrent requests
-    #[arg(long, value_name = "N,..", value_delimiter = ',', help_heading = "Workload")]
+    #[arg(
+        long,
+        value_name = "N,..",
+        value_delimiter = ',',
+        help_heading = "Workload"
+    )]
     concurrency: Vec<usize>,
     /// Replay only the first N requests
     #[arg(long, value_name = "N", help_heading = "Workload")]
     requests: Option<usize>,
     /// SLO for time to first token
-    #[arg(long, value_name = "MS", default_value_t = 2_000.0, help_heading = "Report")]
+    #[arg(
+        long,
+        value_name = "MS",
+        default_value_t = 2_000.0,
+        help_heading = "Report"
+    )]
     slo_ttft_ms: f64,
     /// SLO for mean inter-token latency
-    #[arg(long, value_name = "MS", default_value_t = 50.0, help_heading = "Report")]
+    #[arg(
+        long,
+        value_name = "MS",
+        default_value_t = 50.0,
+        help_heading = "Report"
+    )]
     slo_itl_ms: f64,
     /// KV cache size per worker, in 16-token blocks
-    #[arg(long, value_name = "N", default_value_t = 65_536, help_heading = "Engine")]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 65_536,
+        help_heading = "Engine"
+    )]
     blocks: u32,
     /// Maximum number of sequences per batch
-    #[arg(long = "max-num-seqs", alias = "sequences-max", value_name = "N", default_value_t = 256, help_heading = "Engine")]
+    #[arg(
+        long = "max-num-seqs",
+        alias = "sequences-max",
+        value_name = "N",
+        default_value_t = 256,
+        help_heading = "Engine"
+    )]
     sequences_max: u32,
     /// Maximum number of tokens per engine step
-    #[arg(long = "max-num-batched-tokens", alias = "batch-tokens-max", value_name = "N", default_value_t = 8_192, help_heading = "Engine")]
+    #[arg(
+        long = "max-num-batched-tokens",
+        alias = "batch-tokens-max",
+        value_name = "N",
+        default_value_t = 8_192,
+        help_heading = "Engine"
+    )]
     batch_tokens_max: u32,
     /// Step latency model: dynamo (the polynomial of Dynamo's mock engine), analytical or a TOML
     /// file
-    #[arg(long, value_name = "NAME|FILE", default_value = "dynamo", help_heading = "Engine")]
+    #[arg(
+        long,
+        value_name = "NAME|FILE",
+        default_value = "dynamo",
+        help_heading = "Engine"
+    )]
     timing: String,
     /// One-way network latency in microseconds
-    #[arg(long, value_name = "US", default_value_t = 200, help_heading = "Cluster")]
+    #[arg(
+        long,
+        value_name = "US",
+        default_value_t = 200,
+        help_heading = "Cluster"
+    )]
     link_us: u64,
     /// Time for a router failure to propagate to all gateways
-    #[arg(long, value_name = "MS", default_value_t = 200, help_heading = "Cluster")]
+    #[arg(
+        long,
+        value_name = "MS",
+        default_value_t = 200,
+        help_heading = "Cluster"
+    )]
     gossip_ms: u64,
     /// Kill the router that owns the shard at this time (requires the starling policy and two or
     /// more gateways)
@@ -180,7 +249,10 @@ impl ReplayArgs {
     fn run(&self) -> Result<(), CliError> {
         self.validate()?;
         let (workload, traffic) = self.load_workload()?;
-        let slo = Slo { ttft_ms: self.slo_ttft_ms, itl_ms: self.slo_itl_ms };
+        let slo = Slo {
+            ttft_ms: self.slo_ttft_ms,
+            itl_ms: self.slo_itl_ms,
+        };
         let mut points = Vec::new();
         for workers in &self.workers {
             for gateways in &self.gateways {
@@ -190,25 +262,46 @@ impl ReplayArgs {
                 points.extend(sweep_points);
             }
         }
-        let report = ReplayReport { traffic, requests: workload.len(), seed: self.seed, slo, points };
+        let report = ReplayReport {
+            traffic,
+            requests: workload.len(),
+            seed: self.seed,
+            slo,
+            points,
+        };
         self.write_report(&report)?;
         let failed: usize = report.points.iter().map(|point| point.summary.failed).sum();
-        if failed > 0 { Err(CliError::Failed(format!("{failed} requests failed"))) } else { Ok(()) }
+        if failed > 0 {
+            Err(CliError::Failed(format!("{failed} requests failed")))
+        } else {
+            Ok(())
+        }
     }
 
     fn validate(&self) -> Result<(), CliError> {
-        let positive = [("--rate", &[self.rate][..]), ("--load", &self.load), ("--speedup", &self.speedup)];
+        let positive = [
+            ("--rate", &[self.rate][..]),
+            ("--load", &self.load),
+            ("--speedup", &self.speedup),
+        ];
         for (flag, values) in positive {
             if let Some(invalid) = values.iter().find(|value| !(1e-6..=1e6).contains(*value)) {
-                return Err(CliError::Usage(format!("{flag} {invalid}: must be a number from 0.000001 to 1000000")));
+                return Err(CliError::Usage(format!(
+                    "{flag} {invalid}: must be a number from 0.000001 to 1000000"
+                )));
             }
         }
         if self.turns < 1.0 || !self.turns.is_finite() {
-            return Err(CliError::Usage(format!("--turns {}: must be at least 1", self.turns)));
+            return Err(CliError::Usage(format!(
+                "--turns {}: must be at least 1",
+                self.turns
+            )));
         }
         for (flag, values) in [("--workers", &self.workers), ("--gateways", &self.gateways)] {
             if values.iter().any(|value| !(1..=10_000).contains(value)) {
-                return Err(CliError::Usage(format!("{flag}: must be integers from 1 to 10000")));
+                return Err(CliError::Usage(format!(
+                    "{flag}: must be integers from 1 to 10000"
+                )));
             }
         }
         let injects_faults = self.kill_owner_at.is_some() || self.freeze_gateway_at.is_some();
@@ -216,8 +309,13 @@ impl ReplayArgs {
             let message = "--kill-owner-at and --freeze-gateway-at need --gateways 2 or more";
             return Err(CliError::Usage(message.to_owned()));
         }
-        if self.kill_owner_at.is_some_and(|at| !(0.0..=1e9).contains(&at)) {
-            return Err(CliError::Usage("--kill-owner-at: must be a non-negative number of seconds".to_owned()));
+        if self
+            .kill_owner_at
+            .is_some_and(|at| !(0.0..=1e9).contains(&at))
+        {
+            return Err(CliError::Usage(
+                "--kill-owner-at: must be a non-negative number of seconds".to_owned(),
+            ));
         }
         Ok(())
     }
@@ -231,16 +329,31 @@ impl ReplayArgs {
                 Ok((workload, path.display().to_string()))
             }
             (None, Some(count), _) => {
-                let config = SessionWorkload { count: count.max(1), rate: self.rate, turns: self.turns, ..SessionWorkload::default() };
-                Ok((generate_sessions(&config, self.seed), format!("{count} sessions at {}/s", self.rate)))
+                let config = SessionWorkload {
+                    count: count.max(1),
+                    rate: self.rate,
+                    turns: self.turns,
+                    ..SessionWorkload::default()
+                };
+                Ok((
+                    generate_sessions(&config, self.seed),
+                    format!("{count} sessions at {}/s", self.rate),
+                ))
             }
             (None, None, Some(count)) => {
-                let config = AgentWorkload { count: count.max(1), rate: self.rate, ..AgentWorkload::default() };
-                Ok((generate_agents(&config, self.seed), format!("{count} agents at {}/s", self.rate)))
+                let config = AgentWorkload {
+                    count: count.max(1),
+                    rate: self.rate,
+                    ..AgentWorkload::default()
+                };
+                Ok((
+                    generate_agents(&config, self.seed),
+                    format!("{count} agents at {}/s", self.rate),
+                ))
             }
-            (None, None, None) => {
-                Err(CliError::Usage("no workload: pass a TRACE, --sessions N or --agentic N".to_owned()))
-            }
+            (None, None, None) => Err(CliError::Usage(
+                "no workload: pass a TRACE, --sessions N or --agentic N".to_owned(),
+            )),
         }
     }
 
@@ -258,7 +371,9 @@ impl ReplayArgs {
             seed: self.seed,
             faults: FaultSchedule {
                 kill_owner: self.kill_owner_at.map(seconds),
-                freeze_gateway: self.freeze_gateway_at.map(|(at, duration)| (seconds(at), seconds(duration))),
+                freeze_gateway: self
+                    .freeze_gateway_at
+                    .map(|(at, duration)| (seconds(at), seconds(duration))),
             },
             ..SimConfig::default()
         })
@@ -270,26 +385,46 @@ impl ReplayArgs {
         let total = sweep.trace.len();
         let mut capacity = 0.0;
         let load_levels: Vec<ArrivalMode> = if !self.concurrency.is_empty() {
-            self.concurrency.iter().map(|limit| ArrivalMode::ClosedLoop((*limit).max(1))).collect()
+            self.concurrency
+                .iter()
+                .map(|limit| ArrivalMode::ClosedLoop((*limit).max(1)))
+                .collect()
         } else if !self.speedup.is_empty() {
-            self.speedup.iter().map(|speedup| ArrivalMode::Speedup(*speedup)).collect()
+            self.speedup
+                .iter()
+                .map(|speedup| ArrivalMode::Speedup(*speedup))
+                .collect()
         } else if !self.load.is_empty() {
-            self.load.iter().map(|load| ArrivalMode::Load(*load)).collect()
+            self.load
+                .iter()
+                .map(|load| ArrivalMode::Load(*load))
+                .collect()
         } else if self.trace.is_some() {
-            [0.5, 0.7, 0.8, 0.9, 1.0, 1.2].map(ArrivalMode::Load).to_vec()
+            [0.5, 0.7, 0.8, 0.9, 1.0, 1.2]
+                .map(ArrivalMode::Load)
+                .to_vec()
         } else {
             vec![ArrivalMode::Speedup(1.0)]
         };
-        println!("{workers} workers, {gateways} gateways, {total} requests, seed {}", self.seed);
+        println!(
+            "{workers} workers, {gateways} gateways, {total} requests, seed {}",
+            self.seed
+        );
         if matches!(load_levels.first(), Some(ArrivalMode::Load(_))) {
-            capacity = sweep.measure_capacity(progress_reporter("capacity", total)).map_err(CliError::failed)?;
+            capacity = sweep
+                .measure_capacity(progress_reporter("capacity", total))
+                .map_err(CliError::failed)?;
             println!("capacity {capacity:.2} requests/s");
         }
         let mut points = Vec::new();
         for level in load_levels {
             for policy in &self.policy {
                 let name = format!("{level:?} {}", policy.as_str());
-                points.push(sweep.run(*policy, level, capacity, progress_reporter(&name, total)).map_err(CliError::failed)?);
+                points.push(
+                    sweep
+                        .run(*policy, level, capacity, progress_reporter(&name, total))
+                        .map_err(CliError::failed)?,
+                );
             }
         }
         Ok(points)
@@ -297,17 +432,36 @@ impl ReplayArgs {
 
     fn write_report(&self, report: &ReplayReport) -> Result<(), CliError> {
         let write_file = |flag: &str, path: &Path, text: String| {
-            std::fs::write(path, text).map_err(|error| CliError::Failed(format!("{flag} {}: {error}", path.display())))
+            std::fs::write(path, text)
+                .map_err(|error| CliError::Failed(format!("{flag} {}: {error}", path.display())))
         };
         if let Some(path) = &self.json {
-            write_file("--json", path, serde_json::to_string_pretty(report).map_err(CliError::failed)?)?;
+            write_file(
+                "--json",
+                path,
+                serde_json::to_string_pretty(report).map_err(CliError::failed)?,
+            )?;
         }
         if let Some(path) = &self.svg {
-            let first = report.points.first().map(|point| (point.workers, point.gateways));
-            let sweep_points: Vec<SweepPoint> =
-                report.points.iter().filter(|point| Some((point.workers, point.gateways)) == first).cloned().collect();
+            let first = report
+                .points
+                .first()
+                .map(|point| (point.workers, point.gateways));
+            let sweep_points: Vec<SweepPoint> = report
+                .points
+                .iter()
+                .filter(|point| Some((point.workers, point.gateways)) == first)
+                .cloned()
+                .collect();
             let (workers, gateways) = first.unwrap_or_default();
-            write_file("--svg", path, render_svg(&sweep_points, &format!("{}: {workers} workers, {gateways} gateways", report.traffic)))?;
+            write_file(
+                "--svg",
+                path,
+                render_svg(
+                    &sweep_points,
+                    &format!("{}: {workers} workers, {gateways} gateways", report.traffic),
+                ),
+            )?;
         }
         Ok(())
     }
@@ -321,31 +475,75 @@ fn progress_reporter(name: &str, total: usize) -> impl FnMut(usize, Duration) + 
     move |finished, now| {
         if is_terminal && last_update.elapsed() >= Duration::from_millis(500) {
             last_update = Instant::now();
-            eprint!("\r\x1b[K{name}: {finished} of {total} requests finished after {:.0} s\r", now.as_secs_f64());
+            eprint!(
+                "\r\x1b[K{name}: {finished} of {total} requests finished after {:.0} s\r",
+                now.as_secs_f64()
+            );
         }
     }
 }
 
 fn parse_freeze(text: &str) -> Result<(f64, f64), String> {
-    let number = |part: &str| part.parse::<f64>().ok().filter(|number| (0.0..=1e9).contains(number));
-    let parts = text.split_once(':').and_then(|(at, duration)| Some((number(at)?, number(duration)?)));
+    let number = |part: &str| {
+        part.parse::<f64>()
+            .ok()
+            .filter(|number| (0.0..=1e9).contains(number))
+    };
+    let parts = text
+        .split_once(':')
+        .and_then(|(at, duration)| Some((number(at)?, number(duration)?)));
     parts.ok_or_else(|| "must be SECS:FOR, for example 90:60".to_owned())
 }
 
 fn print_results(points: &[SweepPoint]) {
     let columns = [
-        "load", "policy", "rate", "ttft p50", "p90", "p99", "ideal", "itl p50", "p90", "p99", "e2e p50", "p90", "p99",
-        "goodput", "hit", "follow-up", "cov", "regret", "fallbacks", "failed",
+        "load",
+        "policy",
+        "rate",
+        "ttft p50",
+        "p90",
+        "p99",
+        "ideal",
+        "itl p50",
+        "p90",
+        "p99",
+        "e2e p50",
+        "p90",
+        "p99",
+        "goodput",
+        "hit",
+        "follow-up",
+        "cov",
+        "regret",
+        "fallbacks",
+        "failed",
     ];
     let mut out = table::with_columns(&columns);
-    let format_quantiles = |q: &Quantiles, digits: usize| [q.p50, q.p90, q.p99].map(|ms| format!("{ms:.digits$}"));
-    for SweepPoint { load, policy, rate, summary, .. } in points {
-        let mut row = vec![table::or_dash(load.map(|load| format!("{load:.2}"))), policy.clone(), format!("{rate:.1}")];
+    let format_quantiles =
+        |q: &Quantiles, digits: usize| [q.p50, q.p90, q.p99].map(|ms| format!("{ms:.digits$}"));
+    for SweepPoint {
+        load,
+        policy,
+        rate,
+        summary,
+        ..
+    } in points
+    {
+        let mut row = vec![
+            table::or_dash(load.map(|load| format!("{load:.2}"))),
+            policy.clone(),
+            format!("{rate:.1}"),
+        ];
         row.extend(format_quantiles(&summary.ttft, 0));
         row.push(format!("{:.0}", summary.ttft_ideal.p99));
         row.extend(format_quantiles(&summary.itl, 1));
         row.extend(format_quantiles(&summary.e2e, 0));
-        let ratios = [summary.goodput, summary.hit_rate, summary.follow_up_share, summary.load_cov];
+        let ratios = [
+            summary.goodput,
+            summary.hit_rate,
+            summary.follow_up_share,
+            summary.load_cov,
+        ];
         row.extend(ratios.map(|ratio| format!("{ratio:.3}")));
         row.push(format!("{:.1}", summary.regret.mean));
         row.extend([summary.fallbacks, summary.failed].map(|count| count.to_string()));
@@ -361,6 +559,10 @@ mod tests {
     #[test]
     fn parses_freeze_start_and_duration() {
         assert_eq!(parse_freeze("90:60"), Ok((90.0, 60.0)));
-        assert!(parse_freeze("90").is_err() && parse_freeze("-1:2").is_err() && parse_freeze("a:b").is_err());
+        assert!(
+            parse_freeze("90").is_err()
+                && parse_freeze("-1:2").is_err()
+                && parse_freeze("a:b").is_err()
+        );
     }
 }

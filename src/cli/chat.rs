@@ -1,23 +1,18 @@
 //! `starling chat`: a terminal chat client for the gateway's OpenAI API.
 
-use std::io::IsTerminal;
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use futures::StreamExt;
-use reqwest::header::AUTHORIZATION;
-use reqwest::header::HeaderMap;
-use reqwest::header::HeaderValue;
+use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use serde::Deserialize;
-use serde_json::Value;
-use serde_json::json;
-
+use serde_json::{Value, json};
 use starling_backend_remote::sse;
-use super::error::CliError;
+
 use super::admin_args::find_local_node;
+use super::error::CliError;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -54,7 +49,12 @@ pub(super) struct ChatArgs {
     #[arg(long, value_name = "URL")]
     url: Option<String>,
     /// API key
-    #[arg(long, value_name = "KEY", env = "STARLING_API_KEY", hide_env_values = true)]
+    #[arg(
+        long,
+        value_name = "KEY",
+        env = "STARLING_API_KEY",
+        hide_env_values = true
+    )]
     api_key: Option<String>,
     /// Data directory of the local node
     #[arg(long, value_name = "DIR")]
@@ -84,7 +84,9 @@ impl ChatArgs {
         let piped = self.message.is_none() && !std::io::stdin().is_terminal();
         let message = match &self.message {
             Some(text) => Some(text.clone()),
-            None if piped => Some(std::io::read_to_string(std::io::stdin()).map_err(CliError::failed)?),
+            None if piped => {
+                Some(std::io::read_to_string(std::io::stdin()).map_err(CliError::failed)?)
+            }
             None => None,
         };
         if message.as_ref().is_some_and(|text| text.trim().is_empty()) {
@@ -117,7 +119,9 @@ impl ChatArgs {
         let mut headers = HeaderMap::new();
         if let Some(key) = &self.api_key {
             let value = HeaderValue::from_str(&format!("Bearer {key}"));
-            let mut value = value.map_err(|_| CliError::Usage("--api-key: visible ASCII characters only".to_owned()))?;
+            let mut value = value.map_err(|_| {
+                CliError::Usage("--api-key: visible ASCII characters only".to_owned())
+            })?;
             value.set_sensitive(true);
             headers.insert(AUTHORIZATION, value);
         }
@@ -127,8 +131,16 @@ impl ChatArgs {
 
 /// Strips a trailing `/v1` and defaults the scheme to `http`.
 fn base_url(text: &str) -> String {
-    let text = text.trim().trim_end_matches('/').trim_end_matches("/v1").trim_end_matches('/');
-    if text.contains("://") { text.to_owned() } else { format!("http://{text}") }
+    let text = text
+        .trim()
+        .trim_end_matches('/')
+        .trim_end_matches("/v1")
+        .trim_end_matches('/');
+    if text.contains("://") {
+        text.to_owned()
+    } else {
+        format!("http://{text}")
+    }
 }
 
 impl ChatSession {
@@ -139,18 +151,35 @@ impl ChatSession {
             .connect_timeout(Duration::from_secs(5))
             .default_headers(options.auth_headers()?);
         // Plain HTTP skips loading the system certificates, which may be missing.
-        let http = if url.starts_with("https:") { http } else { http.tls_certs_only([]) };
+        let http = if url.starts_with("https:") {
+            http
+        } else {
+            http.tls_certs_only([])
+        };
         let http = http.build().map_err(CliError::failed)?;
         let model = match &options.model {
             Some(model) => model.clone(),
             None => first_model(&http, &url).await?,
         };
-        let messages = options.system.iter().map(|text| json!({"role": "system", "content": text})).collect();
-        Ok(Self { http, url, model, messages, options })
+        let messages = options
+            .system
+            .iter()
+            .map(|text| json!({"role": "system", "content": text}))
+            .collect();
+        Ok(Self {
+            http,
+            url,
+            model,
+            messages,
+            options,
+        })
     }
 
     async fn run_interactive(&mut self) -> Result<(), CliError> {
-        eprintln!("{} at {}. Ctrl-C cancels a response, Ctrl-D exits.", self.model, self.url);
+        eprintln!(
+            "{} at {}. Ctrl-C cancels a response, Ctrl-D exits.",
+            self.model, self.url
+        );
         while let Some(text) = read_input_line().await? {
             if text.trim().is_empty() {
                 continue;
@@ -180,7 +209,8 @@ impl ChatSession {
         }
         let output = self.stream_response(&body).await?;
         let (ChatOutput::Complete(text) | ChatOutput::Interrupted(text)) = output;
-        self.messages.push(json!({"role": "assistant", "content": text}));
+        self.messages
+            .push(json!({"role": "assistant", "content": text}));
         Ok(())
     }
 
@@ -188,14 +218,25 @@ impl ChatSession {
     /// worker.
     async fn stream_response(&self, body: &Value) -> Result<ChatOutput, CliError> {
         let started = Instant::now();
-        let request = self.http.post(format!("{}/v1/chat/completions", self.url)).json(body).send();
-        let response = request.await.map_err(|e| CliError::Unreachable(format!("{}: {}", self.url, format_error_chain(&e))))?;
+        let request = self
+            .http
+            .post(format!("{}/v1/chat/completions", self.url))
+            .json(body)
+            .send();
+        let response = request.await.map_err(|e| {
+            CliError::Unreachable(format!("{}: {}", self.url, format_error_chain(&e)))
+        })?;
         if !response.status().is_success() {
             return Err(response_error(response).await);
         }
         let mut events = sse::SseDecoder::default();
         let mut text = String::new();
-        let mut stats = ResponseStats { started, first_token_at: None, prompt_tokens: 0, output_tokens: 0 };
+        let mut stats = ResponseStats {
+            started,
+            first_token_at: None,
+            prompt_tokens: 0,
+            output_tokens: 0,
+        };
         let mut chunks = response.bytes_stream();
         loop {
             let chunk = tokio::select! {
@@ -205,10 +246,19 @@ impl ChatSession {
                 }
                 chunk = chunks.next() => chunk,
             };
-            let Some(chunk) = chunk else { return Err(CliError::failed("response stream ended unexpectedly")) };
-            let chunk = chunk.map_err(|e| CliError::Failed(format!("response stream failed: {}", format_error_chain(&e))))?;
+            let Some(chunk) = chunk else {
+                return Err(CliError::failed("response stream ended unexpectedly"));
+            };
+            let chunk = chunk.map_err(|e| {
+                CliError::Failed(format!(
+                    "response stream failed: {}",
+                    format_error_chain(&e)
+                ))
+            })?;
             let mut payloads = Vec::new();
-            events.push(&chunk, &mut payloads).map_err(CliError::failed)?;
+            events
+                .push(&chunk, &mut payloads)
+                .map_err(CliError::failed)?;
             for payload in payloads {
                 let data = String::from_utf8_lossy(&payload);
                 if data == "[DONE]" {
@@ -221,8 +271,14 @@ impl ChatSession {
         }
     }
 
-    fn print_event(&self, data: &str, text: &mut String, stats: &mut ResponseStats) -> Result<(), CliError> {
-        let event: CompletionChunk = serde_json::from_str(data).map_err(|e| CliError::Failed(format!("{e}: {data}")))?;
+    fn print_event(
+        &self,
+        data: &str,
+        text: &mut String,
+        stats: &mut ResponseStats,
+    ) -> Result<(), CliError> {
+        let event: CompletionChunk =
+            serde_json::from_str(data).map_err(|e| CliError::Failed(format!("{e}: {data}")))?;
         if let Some(error) = event.error {
             println!();
             return Err(CliError::Failed(error.message));
@@ -232,7 +288,9 @@ impl ChatSession {
             stats.output_tokens = usage.completion_tokens;
         }
         for choice in event.choices {
-            let Some(content) = choice.delta.content.filter(|content| !content.is_empty()) else { continue };
+            let Some(content) = choice.delta.content.filter(|content| !content.is_empty()) else {
+                continue;
+            };
             stats.first_token_at.get_or_insert_with(Instant::now);
             text.push_str(&content);
             print!("{content}");
@@ -279,12 +337,21 @@ struct ResponseStats {
 
 impl ResponseStats {
     fn print(&self, enabled: bool) {
-        let (true, Some(first)) = (enabled, self.first_token_at) else { return };
+        let (true, Some(first)) = (enabled, self.first_token_at) else {
+            return;
+        };
         let ttft_ms = first.duration_since(self.started).as_millis();
         // Decode throughput excludes the first token.
         let secs = first.elapsed().as_secs_f64();
-        #[expect(clippy::cast_precision_loss, reason = "token counts are far below 2^52")]
-        let rate = if secs > 0.0 { self.output_tokens.saturating_sub(1) as f64 / secs } else { 0.0 };
+        #[expect(
+            clippy::cast_precision_loss,
+            reason = "token counts are far below 2^52"
+        )]
+        let rate = if secs > 0.0 {
+            self.output_tokens.saturating_sub(1) as f64 / secs
+        } else {
+            0.0
+        };
         eprintln!(
             "prompt {} tokens, TTFT {ttft_ms} ms, output {} tokens, {rate:.1} tokens/s",
             self.prompt_tokens, self.output_tokens
@@ -297,7 +364,9 @@ async fn read_input_line() -> Result<Option<String>, CliError> {
     // The blocking read cannot be canceled, so it continues across Ctrl-C.
     let mut line = tokio::task::spawn_blocking(|| {
         let mut text = String::new();
-        std::io::stdin().read_line(&mut text).map(|bytes| (bytes > 0).then_some(text))
+        std::io::stdin()
+            .read_line(&mut text)
+            .map(|bytes| (bytes > 0).then_some(text))
     });
     loop {
         eprint!("> ");
@@ -310,12 +379,20 @@ async fn read_input_line() -> Result<Option<String>, CliError> {
 }
 
 async fn first_model(http: &reqwest::Client, url: &str) -> Result<String, CliError> {
-    let response = http.get(format!("{url}/v1/models")).timeout(Duration::from_secs(10)).send().await;
-    let response = response.map_err(|e| CliError::Unreachable(format!("{url}: {}", format_error_chain(&e))))?;
+    let response = http
+        .get(format!("{url}/v1/models"))
+        .timeout(Duration::from_secs(10))
+        .send()
+        .await;
+    let response = response
+        .map_err(|e| CliError::Unreachable(format!("{url}: {}", format_error_chain(&e))))?;
     if !response.status().is_success() {
         return Err(response_error(response).await);
     }
-    let list: Value = response.json().await.map_err(|e| CliError::Failed(format_error_chain(&e)))?;
+    let list: Value = response
+        .json()
+        .await
+        .map_err(|e| CliError::Failed(format_error_chain(&e)))?;
     let first = list["data"][0]["id"].as_str().map(str::to_owned);
     first.ok_or_else(|| CliError::failed("the gateway serves no model yet: no worker is ready"))
 }
@@ -324,7 +401,11 @@ async fn first_model(http: &reqwest::Client, url: &str) -> Result<String, CliErr
 async fn response_error(response: reqwest::Response) -> CliError {
     let status = response.status();
     let body: Value = response.json().await.unwrap_or_default();
-    CliError::Failed(body["error"]["message"].as_str().map_or_else(|| status.to_string(), str::to_owned))
+    CliError::Failed(
+        body["error"]["message"]
+            .as_str()
+            .map_or_else(|| status.to_string(), str::to_owned),
+    )
 }
 
 /// Formats an error and its sources on one line.
@@ -345,9 +426,17 @@ mod tests {
 
     #[test]
     fn base_url_is_normalized() {
-        for text in ["127.0.0.1:8000", "http://127.0.0.1:8000/", "http://127.0.0.1:8000/v1", " 127.0.0.1:8000/v1/ "] {
+        for text in [
+            "127.0.0.1:8000",
+            "http://127.0.0.1:8000/",
+            "http://127.0.0.1:8000/v1",
+            " 127.0.0.1:8000/v1/ ",
+        ] {
             assert_eq!(base_url(text), "http://127.0.0.1:8000");
         }
-        assert_eq!(base_url("https://models.example/v1"), "https://models.example");
+        assert_eq!(
+            base_url("https://models.example/v1"),
+            "https://models.example"
+        );
     }
 }

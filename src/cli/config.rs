@@ -3,9 +3,9 @@
 use clap::Args;
 use serde::Serialize;
 
+use super::admin_args::print_json;
 use super::error::CliError;
 use super::node_flags::NodeFlags;
-use super::admin_args::print_json;
 use super::table;
 use crate::config::Config;
 use crate::config::settings::SETTINGS;
@@ -69,8 +69,11 @@ impl ConfigArgs {
             SettingRow {
                 name: setting.name,
                 value: configured.map(|value| value.text.clone()),
-                source: configured.map_or_else(|| "default".to_owned(), |value| value.source.to_string()),
-                derived: configured.is_none().then(|| derived.trim_matches(['<', '>'])),
+                source: configured
+                    .map_or_else(|| "default".to_owned(), |value| value.source.to_string()),
+                derived: configured
+                    .is_none()
+                    .then(|| derived.trim_matches(['<', '>'])),
                 help: setting.help,
             }
         });
@@ -79,7 +82,9 @@ impl ConfigArgs {
         }
         let mut out = table::with_columns(&["setting", "value", "source"]);
         for row in rows {
-            let value = row.value.unwrap_or_else(|| format!("({})", row.derived.unwrap_or("-")));
+            let value = row
+                .value
+                .unwrap_or_else(|| format!("({})", row.derived.unwrap_or("-")));
             out.add_row([row.name.to_owned(), value, row.source]);
         }
         table::print(out);

@@ -1,10 +1,9 @@
 //! `starling debug`: fault injection for testing supervision.
 
-use clap::Args;
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 
-use super::error::CliError;
 use super::admin_args::AdminArgs;
+use super::error::CliError;
 use crate::admin::op;
 
 /// Inject faults to test supervision.
@@ -30,6 +29,10 @@ impl DebugArgs {
         let DebugCommand::Panic { path, admin } = self.command;
         let body = rmp_serde::to_vec_named(&path).map_err(CliError::failed)?;
         let found: bool = admin.call(op::PANIC, body).await?;
-        if found { Ok(()) } else { Err(CliError::Failed(format!("no actor {path:?} on that node"))) }
+        if found {
+            Ok(())
+        } else {
+            Err(CliError::Failed(format!("no actor {path:?} on that node")))
+        }
     }
 }

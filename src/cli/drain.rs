@@ -1,13 +1,11 @@
 //! `starling drain`: stops admission at a worker and migrates its running requests.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 
+use super::admin_args::{AdminArgs, print_json};
 use super::error::CliError;
-use super::admin_args::AdminArgs;
-use super::admin_args::print_json;
 use crate::admin::op;
 
 const EXAMPLES: &str = "\
@@ -50,9 +48,18 @@ impl DrainArgs {
         if self.admin.json {
             print_json(&in_flight)?;
         } else {
-            println!("{} stopped admitting requests; {in_flight} requests in flight", self.worker);
+            println!(
+                "{} stopped admitting requests; {in_flight} requests in flight",
+                self.worker
+            );
         }
         let done = in_flight == 0 || self.wait == 0;
-        if done { Ok(()) } else { Err(CliError::failed(format!("{in_flight} requests are still in flight"))) }
+        if done {
+            Ok(())
+        } else {
+            Err(CliError::failed(format!(
+                "{in_flight} requests are still in flight"
+            )))
+        }
     }
 }

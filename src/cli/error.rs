@@ -1,6 +1,5 @@
 //! Subcommand errors and their exit codes.
 
-
 /// A subcommand error.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CliError {

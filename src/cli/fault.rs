@@ -3,9 +3,8 @@
 use clap::Args;
 use starling_engine::simulated::faults::InjectedFault;
 
+use super::admin_args::{AdminArgs, print_json};
 use super::error::CliError;
-use super::admin_args::AdminArgs;
-use super::admin_args::print_json;
 use crate::admin::op;
 
 const EXAMPLES: &str = "\

@@ -3,10 +3,9 @@
 use clap::Args;
 
 use super::error::CliError;
-use crate::config::Config;
-use crate::config::DEFAULT_MODEL;
-use crate::node::model_loader;
+use crate::config::{Config, DEFAULT_MODEL};
 use crate::node::load_progress::LoadProgress;
+use crate::node::model_loader;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -36,12 +35,22 @@ pub(super) struct FetchArgs {
 impl FetchArgs {
     pub(super) async fn run(self) -> Result<(), CliError> {
         // The simulated engine needs the same files as a remote engine but requires no URL.
-        let engine = if self.engine == "embedded" { "embedded" } else { "simulated" };
-        let flags = [("model", self.model), ("role", "worker".to_owned()), ("engine", engine.to_owned())];
+        let engine = if self.engine == "embedded" {
+            "embedded"
+        } else {
+            "simulated"
+        };
+        let flags = [
+            ("model", self.model),
+            ("role", "worker".to_owned()),
+            ("engine", engine.to_owned()),
+        ];
         let config = Config::load(false, None, &flags)?;
         crate::node::logging::init(config.log, &config.log_level).map_err(CliError::failed)?;
         let mut progress = LoadProgress::start(&model_loader::display_name(&config));
-        let path = model_loader::resolve_path(&config, &mut progress).await.map_err(CliError::failed)?;
+        let path = model_loader::resolve_path(&config, &mut progress)
+            .await
+            .map_err(CliError::failed)?;
         drop(progress);
         let path = path.ok_or_else(|| CliError::failed("no model cache directory; set HF_HOME"))?;
         println!("{}", path.display());

@@ -2,12 +2,10 @@
 
 use clap::Args;
 
+use super::admin_args::{AdminArgs, print_json};
 use super::error::CliError;
-use super::admin_args::AdminArgs;
-use super::admin_args::print_json;
 use super::table;
-use crate::admin::InstanceRow;
-use crate::admin::op;
+use crate::admin::{InstanceRow, op};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -35,8 +33,18 @@ impl InstancesArgs {
         if self.admin.json {
             return print_json(&rows);
         }
-        let columns =
-            ["endpoint", "node", "kind", "lifecycle", "node state", "routable", "capacity", "model", "version", "labels"];
+        let columns = [
+            "endpoint",
+            "node",
+            "kind",
+            "lifecycle",
+            "node state",
+            "routable",
+            "capacity",
+            "model",
+            "version",
+            "labels",
+        ];
         let mut out = table::with_columns(&columns);
         for row in rows {
             out.add_row([
@@ -45,7 +53,8 @@ impl InstancesArgs {
                 row.kind,
                 row.lifecycle,
                 row.node_state,
-                row.excluded.map_or(row.routable, |reason| format!("no: {reason}")),
+                row.excluded
+                    .map_or(row.routable, |reason| format!("no: {reason}")),
                 table::or_dash(row.capacity),
                 table::or_dash(row.model),
                 table::or_dash(row.version),

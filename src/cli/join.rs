@@ -47,8 +47,16 @@ impl JoinArgs {
     pub(super) async fn run(self) -> Result<(), CliError> {
         let mut flags = self.flags.values;
         if !self.members.is_empty() {
-            let flag_seeds = flags.iter().position(|(name, _)| *name == "seeds").map(|index| flags.swap_remove(index).1);
-            let seeds = self.members.into_iter().chain(flag_seeds).collect::<Vec<_>>().join(",");
+            let flag_seeds = flags
+                .iter()
+                .position(|(name, _)| *name == "seeds")
+                .map(|index| flags.swap_remove(index).1);
+            let seeds = self
+                .members
+                .into_iter()
+                .chain(flag_seeds)
+                .collect::<Vec<_>>()
+                .join(",");
             flags.push(("seeds", seeds));
         }
         run_node(Config::load(true, self.flags.file, &flags)?).await

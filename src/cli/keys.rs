@@ -3,20 +3,14 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::Args;
-use clap::Subcommand;
-use starling_cluster::security::ClusterKey;
-use starling_cluster::security::KeyRing;
+use clap::{Args, Subcommand};
+use starling_cluster::security::{ClusterKey, KeyRing};
 
+use super::admin_args::{AdminArgs, find_local_node, print_json};
 use super::error::CliError;
-use super::admin_args::AdminArgs;
-use super::admin_args::find_local_node;
-use super::admin_args::print_json;
 use super::table;
+use crate::admin::{KeysRequest, KeysResponse, op};
 use crate::config;
-use crate::admin::KeysRequest;
-use crate::admin::KeysResponse;
-use crate::admin::op;
 use crate::node::data_dir::KEY_FILE;
 
 const EXAMPLES: &str = "\
@@ -97,16 +91,27 @@ enum KeysCommand {
 impl KeysArgs {
     pub(super) async fn run(self) -> Result<(), CliError> {
         match self.command {
-            KeysCommand::New { file } => ClusterKey::generate().store(&file).map_err(CliError::failed),
+            KeysCommand::New { file } => ClusterKey::generate()
+                .store(&file)
+                .map_err(CliError::failed),
             KeysCommand::Path { data_dir } => print_key_path(data_dir),
             KeysCommand::List { admin } => list_keys(&admin).await,
             KeysCommand::Add { file, admin } => {
-                let text = file.map(|file| KeyRing::load(&file).map(|ring| KeyRing::from(ring.primary()).to_text()));
-                let text = text.transpose().map_err(|error| CliError::Usage(error.to_string()))?;
+                let text = file.map(|file| {
+                    KeyRing::load(&file).map(|ring| KeyRing::from(ring.primary()).to_text())
+                });
+                let text = text
+                    .transpose()
+                    .map_err(|error| CliError::Usage(error.to_string()))?;
                 run_rotation_step(&admin, KeysRequest::Add(text), "added").await
             }
-            KeysCommand::Use { id, admin } => run_rotation_step(&admin, KeysRequest::Use(validate_key_id(id)?), "in use").await,
-            KeysCommand::Remove { id, admin } => run_rotation_step(&admin, KeysRequest::Remove(validate_key_id(id)?), "removed").await,
+            KeysCommand::Use { id, admin } => {
+                run_rotation_step(&admin, KeysRequest::Use(validate_key_id(id)?), "in use").await
+            }
+            KeysCommand::Remove { id, admin } => {
+                run_rotation_step(&admin, KeysRequest::Remove(validate_key_id(id)?), "removed")
+                    .await
+            }
         }
     }
 }
@@ -114,7 +119,9 @@ impl KeysArgs {
 fn print_key_path(data_dir: Option<PathBuf>) -> Result<(), CliError> {
     let file = find_local_node(data_dir.clone()).map(|node| node.key_file);
     let file = file.or_else(|error| {
-        let path = data_dir.or_else(config::default_data_dir).map(|dir| dir.join(KEY_FILE));
+        let path = data_dir
+            .or_else(config::default_data_dir)
+            .map(|dir| dir.join(KEY_FILE));
         path.filter(|path| path.exists()).ok_or(error)
     })?;
     println!("{}", file.display());
@@ -130,7 +137,9 @@ fn validate_key_id(id: String) -> Result<String, CliError> {
 
 async fn call_keys(admin: &AdminArgs, request: &KeysRequest) -> Result<KeysResponse, CliError> {
     let body = rmp_serde::to_vec_named(request).map_err(CliError::failed)?;
-    admin.call_with_timeout(op::KEYS, body, ROTATION_TIMEOUT).await
+    admin
+        .call_with_timeout(op::KEYS, body, ROTATION_TIMEOUT)
+        .await
 }
 
 async fn list_keys(admin: &AdminArgs) -> Result<(), CliError> {
@@ -145,7 +154,11 @@ async fn list_keys(admin: &AdminArgs) -> Result<(), CliError> {
             row.node.clone(),
             table::or_dash(row.version),
             table::or_dash(row.primary.as_ref()),
-            if row.keys.is_empty() { "-".to_owned() } else { row.keys.join(" ") },
+            if row.keys.is_empty() {
+                "-".to_owned()
+            } else {
+                row.keys.join(" ")
+            },
             row.result.clone(),
         ]);
     }
@@ -153,7 +166,11 @@ async fn list_keys(admin: &AdminArgs) -> Result<(), CliError> {
     ensure_all_succeeded(&response, "failed to report their keys")
 }
 
-async fn run_rotation_step(admin: &AdminArgs, request: KeysRequest, action: &str) -> Result<(), CliError> {
+async fn run_rotation_step(
+    admin: &AdminArgs,
+    request: KeysRequest,
+    action: &str,
+) -> Result<(), CliError> {
     let response = call_keys(admin, &request).await?;
     if admin.json {
         print_json(&response)?;
@@ -178,5 +195,10 @@ fn ensure_all_succeeded(response: &KeysResponse, description: &str) -> Result<()
     if failed.is_empty() {
         return Ok(());
     }
-    Err(CliError::Failed(format!("{} of {} nodes {description}: {}", failed.len(), response.nodes.len(), failed.join(", "))))
+    Err(CliError::Failed(format!(
+        "{} of {} nodes {description}: {}",
+        failed.len(),
+        response.nodes.len(),
+        failed.join(", ")
+    )))
 }

@@ -3,12 +3,10 @@
 use clap::Args;
 use starling_actors::kv_cache_stats::CacheTierStats;
 
+use super::admin_args::{AdminArgs, print_json};
 use super::error::CliError;
-use super::admin_args::AdminArgs;
-use super::admin_args::print_json;
 use super::table;
-use crate::admin::CachesResponse;
-use crate::admin::op;
+use crate::admin::{CachesResponse, op};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -44,8 +42,19 @@ impl KvArgs {
         if self.admin.json {
             return print_json(&response);
         }
-        let columns =
-            ["worker", "tier", "blocks", "capacity", "size", "hit rate", "stored", "dropped", "errors", "timeouts", "load bandwidth"];
+        let columns = [
+            "worker",
+            "tier",
+            "blocks",
+            "capacity",
+            "size",
+            "hit rate",
+            "stored",
+            "dropped",
+            "errors",
+            "timeouts",
+            "load bandwidth",
+        ];
         let mut out = table::with_columns(&columns);
         for row in &response.caches {
             out.add_row(format_row(row));
@@ -63,13 +72,18 @@ fn format_row(row: &CacheTierStats) -> [String; 11] {
         row.tier.clone(),
         row.blocks.to_string(),
         row.blocks_max.to_string(),
-        table::or_dash((row.block_bytes > 0).then(|| format_bytes(row.blocks as f64 * row.block_bytes as f64))),
+        table::or_dash(
+            (row.block_bytes > 0).then(|| format_bytes(row.blocks as f64 * row.block_bytes as f64)),
+        ),
         table::or_dash(row.hit_rate().map(|rate| format!("{:.1} %", rate * 100.0))),
         offload_cell(row.stored),
         offload_cell(row.evicted + row.refused),
         offload_cell(row.faults),
         offload_cell(row.late),
-        table::or_dash((row.bytes_per_second > 0.0).then(|| format!("{}/s", format_bytes(row.bytes_per_second)))),
+        table::or_dash(
+            (row.bytes_per_second > 0.0)
+                .then(|| format!("{}/s", format_bytes(row.bytes_per_second))),
+        ),
     ]
 }
 
@@ -90,6 +104,13 @@ mod tests {
 
     #[test]
     fn formats_bytes_with_binary_units() {
-        assert_eq!([format_bytes(0.0), format_bytes(2_048.0), format_bytes(5.0e9)], ["0 B", "2 KiB", "4.7 GiB"]);
+        assert_eq!(
+            [
+                format_bytes(0.0),
+                format_bytes(2_048.0),
+                format_bytes(5.0e9)
+            ],
+            ["0 B", "2 KiB", "4.7 GiB"]
+        );
     }
 }

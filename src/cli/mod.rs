@@ -2,23 +2,26 @@
 //!
 //! Results (the `ready` line, tables, JSON, model output) go to standard output. Diagnostics go to
 //! standard error.
-#![expect(clippy::print_stdout, reason = "the CLI prints results to standard output")]
+#![expect(
+    clippy::print_stdout,
+    reason = "the CLI prints results to standard output"
+)]
 
-mod error;
 mod actors;
+mod admin_args;
 mod bench;
 mod chat;
 mod config;
 mod debug;
 mod drain;
+mod error;
 mod fault;
 mod fetch;
-mod node_flags;
-mod admin_args;
 mod instances;
 mod join;
 mod keys;
 mod kv;
+mod node_flags;
 mod nodes;
 mod plan;
 mod requests;
@@ -27,11 +30,10 @@ mod table;
 mod up;
 mod why;
 
-use error::CliError;
 use std::process::ExitCode;
 
-use clap::Parser;
-use clap::Subcommand;
+use clap::{Parser, Subcommand};
+use error::CliError;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -95,14 +97,14 @@ enum CliCommand {
     Debug(debug::DebugArgs),
 }
 
-
-
-
 /// Parses the command line, runs the subcommand and returns its exit code.
 #[must_use]
 pub fn run() -> ExitCode {
     let cli = Cli::parse();
-    let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
+    let runtime = match tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()
+    {
         Ok(runtime) => runtime,
         Err(error) => {
             eprintln!("starling: failed to start the async runtime: {error}");
@@ -158,9 +160,16 @@ mod tests {
     #[test]
     fn every_subcommand_help_has_examples() {
         let mut command = Cli::command();
-        for subcommand in command.get_subcommands_mut().filter(|subcommand| !subcommand.is_hide_set()) {
+        for subcommand in command
+            .get_subcommands_mut()
+            .filter(|subcommand| !subcommand.is_hide_set())
+        {
             let help = subcommand.render_long_help().to_string();
-            assert!(help.contains("Example"), "{} has no example", subcommand.get_name());
+            assert!(
+                help.contains("Example"),
+                "{} has no example",
+                subcommand.get_name()
+            );
         }
     }
 
@@ -169,8 +178,15 @@ mod tests {
         for setting in crate::config::settings::SETTINGS {
             for alias in setting.aliases() {
                 let mut up = Cli::command().find_subcommand("up").unwrap().clone();
-                assert!(!up.render_long_help().to_string().contains(&format!("--{alias} ")), "{alias}");
-                let matches = up.try_get_matches_from(["up", &format!("--{alias}"), "77"]).unwrap();
+                assert!(
+                    !up.render_long_help()
+                        .to_string()
+                        .contains(&format!("--{alias} ")),
+                    "{alias}"
+                );
+                let matches = up
+                    .try_get_matches_from(["up", &format!("--{alias}"), "77"])
+                    .unwrap();
                 assert_eq!(matches.get_one::<String>(setting.name).unwrap(), "77");
             }
         }

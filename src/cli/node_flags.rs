@@ -2,16 +2,9 @@
 
 use std::path::PathBuf;
 
-use clap::Arg;
-use clap::ArgAction;
-use clap::ArgMatches;
-use clap::Args;
-use clap::Command;
-use clap::FromArgMatches;
-use clap::value_parser;
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, value_parser};
 
-use crate::config::settings::SETTINGS;
-use crate::config::settings::Setting;
+use crate::config::settings::{SETTINGS, Setting};
 
 /// Parsed flags as `(setting, value)` pairs. `JOIN` selects the defaults shown in the help.
 #[derive(Debug, Default)]
@@ -37,7 +30,11 @@ impl<const JOIN: bool> NodeFlags<JOIN> {
             .help(format!("{} [default: {default}]", setting.help))
             .long_help(long)
             .help_heading(setting.topic)
-            .action(if matches!(setting.name, "role" | "label") { ArgAction::Append } else { ArgAction::Set })
+            .action(if matches!(setting.name, "role" | "label") {
+                ArgAction::Append
+            } else {
+                ArgAction::Set
+            })
     }
 }
 
@@ -48,7 +45,9 @@ impl<const JOIN: bool> Args for NodeFlags<JOIN> {
             .value_name("FILE")
             .value_parser(value_parser!(PathBuf))
             .help("TOML configuration file with one key per flag; overrides STARLING_CONFIG");
-        SETTINGS.iter().fold(command.arg(file), |command, setting| command.arg(Self::build_arg(setting)))
+        SETTINGS.iter().fold(command.arg(file), |command, setting| {
+            command.arg(Self::build_arg(setting))
+        })
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -66,8 +65,11 @@ impl<const JOIN: bool> FromArgMatches for NodeFlags<JOIN> {
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
         self.file = matches.get_one::<PathBuf>("config").cloned();
         for setting in SETTINGS {
-            let occurrences: Vec<&str> =
-                matches.get_many::<String>(setting.name).unwrap_or_default().map(String::as_str).collect();
+            let occurrences: Vec<&str> = matches
+                .get_many::<String>(setting.name)
+                .unwrap_or_default()
+                .map(String::as_str)
+                .collect();
             if !occurrences.is_empty() {
                 self.values.push((setting.name, occurrences.join(",")));
             }

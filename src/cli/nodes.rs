@@ -2,12 +2,10 @@
 
 use clap::Args;
 
+use super::admin_args::{AdminArgs, print_json};
 use super::error::CliError;
-use super::admin_args::AdminArgs;
-use super::admin_args::print_json;
 use super::table;
-use crate::admin::NodeRow;
-use crate::admin::op;
+use crate::admin::{NodeRow, op};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -40,10 +38,23 @@ impl NodesArgs {
         if self.admin.json {
             return print_json(&rows);
         }
-        let columns = ["name", "state", "lifecycle", "incarnation", "address", "http", "roles", "instances", "labels", "software"];
+        let columns = [
+            "name",
+            "state",
+            "lifecycle",
+            "incarnation",
+            "address",
+            "http",
+            "roles",
+            "instances",
+            "labels",
+            "software",
+        ];
         let mut out = table::with_columns(&columns);
         for row in rows {
-            let name = row.name_conflict.map_or(row.name.clone(), |conflict| format!("{} (also {conflict})", row.name));
+            let name = row.name_conflict.map_or(row.name.clone(), |conflict| {
+                format!("{} (also {conflict})", row.name)
+            });
             out.add_row([
                 name,
                 row.state,

@@ -1,17 +1,15 @@
 //! `starling plan`: shows desired replicas and autoscaling decisions per model.
 
 use clap::Args;
-use starling_actors::planner::status::ModelScalingStatus;
 use starling_actors::planner::policy::Evaluation;
 use starling_actors::planner::policy::decision::LoadMetrics;
+use starling_actors::planner::status::ModelScalingStatus;
 use starling_protocol::disagg::WorkerRole;
 
+use super::admin_args::{AdminArgs, print_json};
 use super::error::CliError;
-use super::admin_args::AdminArgs;
-use super::admin_args::print_json;
 use super::table;
-use crate::admin::PlansResponse;
-use crate::admin::op;
+use crate::admin::{PlansResponse, op};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -70,7 +68,9 @@ impl PlanArgs {
         table::print(out);
         for plan in &response.plans {
             println!();
-            decision_lines(plan).iter().for_each(|line| println!("{line}"));
+            decision_lines(plan)
+                .iter()
+                .for_each(|line| println!("{line}"));
         }
         Ok(())
     }
@@ -78,10 +78,13 @@ impl PlanArgs {
 
 /// Returns one row per role with current or desired workers.
 fn format_rows(plan: &ModelScalingStatus) -> Vec<[String; 12]> {
-    let Some(evaluation) = &plan.evaluation else { return vec![placeholder_row(plan)] };
+    let Some(evaluation) = &plan.evaluation else {
+        return vec![placeholder_row(plan)];
+    };
     let metrics = &evaluation.metrics;
     let roles = [WorkerRole::Both, WorkerRole::Prefill, WorkerRole::Decode].into_iter();
-    let active_roles = roles.filter(|role| evaluation.current.count(*role) + evaluation.desired.count(*role) > 0);
+    let active_roles =
+        roles.filter(|role| evaluation.current.count(*role) + evaluation.desired.count(*role) > 0);
     let row = |role: WorkerRole| {
         let (required, utilization) = role_demand(evaluation, role);
         [
@@ -113,17 +116,30 @@ fn placeholder_row(plan: &ModelScalingStatus) -> [String; 12] {
 
 /// Returns a role's required worker count and formatted utilization.
 fn role_demand(evaluation: &Evaluation, role: WorkerRole) -> (f64, String) {
-    let LoadMetrics { prefill_utilization, decode_utilization, .. } = evaluation.metrics;
+    let LoadMetrics {
+        prefill_utilization,
+        decode_utilization,
+        ..
+    } = evaluation.metrics;
     let percent = |fraction: f64| format!("{:.0} %", fraction * 100.0);
     match role {
         WorkerRole::Both if !evaluation.current.is_disaggregated() => {
             let required = evaluation.demand.prefill + evaluation.demand.decode;
-            (required, format!("{} + {}", percent(prefill_utilization), percent(decode_utilization)))
+            (
+                required,
+                format!(
+                    "{} + {}",
+                    percent(prefill_utilization),
+                    percent(decode_utilization)
+                ),
+            )
         }
         // Aggregated workers cover the demand that dedicated workers cannot.
         WorkerRole::Both => {
-            let shortfall = |required: f64, dedicated: u32| (required - f64::from(dedicated)).max(0.0);
-            let required = shortfall(evaluation.demand.prefill, evaluation.current.prefill) + shortfall(evaluation.demand.decode, evaluation.current.decode);
+            let shortfall =
+                |required: f64, dedicated: u32| (required - f64::from(dedicated)).max(0.0);
+            let required = shortfall(evaluation.demand.prefill, evaluation.current.prefill)
+                + shortfall(evaluation.demand.decode, evaluation.current.decode);
             (required, "-".to_owned())
         }
         WorkerRole::Prefill => (evaluation.demand.prefill, percent(prefill_utilization)),
@@ -142,12 +158,20 @@ fn format_latency(p50: Option<f64>, p99: Option<f64>, target: f64) -> String {
 fn decision_lines(plan: &ModelScalingStatus) -> Vec<String> {
     let current = plan.evaluation.as_ref().map_or_else(
         || "waiting for the first full planner interval".to_owned(),
-        |evaluation| format!("{}: {}", evaluation.decision.action, evaluation.decision.reason),
+        |evaluation| {
+            format!(
+                "{}: {}",
+                evaluation.decision.action, evaluation.decision.reason
+            )
+        },
     );
     let mut lines = vec![format!("{}: {current}", plan.model)];
     lines.extend(plan.history.iter().map(|entry| {
         let age = table::format_duration(entry.ago_secs);
-        format!("  {age} ago, {}: {} ({})", entry.outcome, entry.action, entry.reason)
+        format!(
+            "  {age} ago, {}: {} ({})",
+            entry.outcome, entry.action, entry.reason
+        )
     }));
     lines
 }
@@ -156,17 +180,23 @@ fn decision_lines(plan: &ModelScalingStatus) -> Vec<String> {
 mod tests {
     use std::time::Duration;
 
-    use starling_actors::planner::policy::ScalingAction;
-    use starling_actors::planner::policy::ScalingDecision;
-    use starling_actors::planner::policy::ReplicaCounts;
-    use starling_actors::planner::policy::PlannerMode;
     use starling_actors::planner::policy::capacity::PhaseReplicas;
+    use starling_actors::planner::policy::{
+        PlannerMode, ReplicaCounts, ScalingAction, ScalingDecision,
+    };
 
     use super::*;
 
     fn plan() -> ModelScalingStatus {
-        let decision = ScalingDecision { action: ScalingAction::Hold, reason: "the workers suffice".to_owned() };
-        let current = ReplicaCounts { both: 0, prefill: 1, decode: 3 };
+        let decision = ScalingDecision {
+            action: ScalingAction::Hold,
+            reason: "the workers suffice".to_owned(),
+        };
+        let current = ReplicaCounts {
+            both: 0,
+            prefill: 1,
+            decode: 3,
+        };
         let metrics = LoadMetrics {
             rate: 2.04,
             ttft_p50_ms: Some(120.4),
@@ -175,8 +205,19 @@ mod tests {
             decode_utilization: 0.251,
             ..LoadMetrics::default()
         };
-        let required = PhaseReplicas { prefill: 0.62, decode: 0.9 };
-        let evaluation = Evaluation { decision, current, desired: current, demand: required, load_ratio: 0.62, metrics, cooldown_remaining: Duration::ZERO };
+        let required = PhaseReplicas {
+            prefill: 0.62,
+            decode: 0.9,
+        };
+        let evaluation = Evaluation {
+            decision,
+            current,
+            desired: current,
+            demand: required,
+            load_ratio: 0.62,
+            metrics,
+            cooldown_remaining: Duration::ZERO,
+        };
         ModelScalingStatus {
             model: "m".to_owned(),
             leader: "a".to_owned(),
@@ -200,8 +241,17 @@ mod tests {
         let rows = format_rows(&plan());
         assert_eq!(rows.len(), 2);
         assert_eq!(rows[0][1..7], ["prefill", "1", "1", "0.6", "50 %", "2.0"]);
-        assert_eq!(rows[1][7..], ["0", "120/480 (target 500)", "- (target 50)", "advise", "a"]);
+        assert_eq!(
+            rows[1][7..],
+            ["0", "120/480 (target 500)", "- (target 50)", "advise", "a"]
+        );
         assert_eq!(decision_lines(&plan()), ["m: hold: the workers suffice"]);
-        assert_eq!(format_rows(&ModelScalingStatus { evaluation: None, ..plan() })[0][1], "-");
+        assert_eq!(
+            format_rows(&ModelScalingStatus {
+                evaluation: None,
+                ..plan()
+            })[0][1],
+            "-"
+        );
     }
 }

@@ -2,12 +2,10 @@
 
 use clap::Args;
 
+use super::admin_args::{AdminArgs, print_json};
 use super::error::CliError;
-use super::admin_args::AdminArgs;
-use super::admin_args::print_json;
 use super::table;
-use crate::admin::RequestRow;
-use crate::admin::op;
+use crate::admin::{RequestRow, op};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -37,13 +35,26 @@ impl RequestsArgs {
         let body = rmp_serde::to_vec(&self.last).map_err(CliError::failed)?;
         let response: crate::admin::RequestsResponse = self.admin.call(op::REQUESTS, body).await?;
         for missing in &response.missing {
-            eprintln!("no response from router {}: {}", missing.node, missing.reason);
+            eprintln!(
+                "no response from router {}: {}",
+                missing.node, missing.reason
+            );
         }
         if self.admin.json {
             return print_json(&response);
         }
-        let columns =
-            ["request", "age", "worker", "prompt", "hit blocks", "queued", "predicted ttft", "ttft", "output", "e2e"];
+        let columns = [
+            "request",
+            "age",
+            "worker",
+            "prompt",
+            "hit blocks",
+            "queued",
+            "predicted ttft",
+            "ttft",
+            "output",
+            "e2e",
+        ];
         let mut out = table::with_columns(&columns);
         for row in &response.requests {
             out.add_row(format_row(row));

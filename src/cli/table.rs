@@ -1,17 +1,18 @@
 //! Table output: with borders on a terminal, as plain columns otherwise.
 
 use std::collections::BTreeMap;
-use std::io::IsTerminal;
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 
-use comfy_table::ContentArrangement;
-use comfy_table::Table;
-use comfy_table::presets;
+use comfy_table::{ContentArrangement, Table, presets};
 
 pub(super) fn with_columns(columns: &[&str]) -> Table {
     let mut table = Table::new();
     let is_terminal = std::io::stdout().is_terminal();
-    table.load_style(if is_terminal { presets::UTF8_HORIZONTAL_ONLY } else { presets::NOTHING });
+    table.load_style(if is_terminal {
+        presets::UTF8_HORIZONTAL_ONLY
+    } else {
+        presets::NOTHING
+    });
     table.set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(columns.iter().map(|column| column.to_uppercase()));
     table
@@ -26,7 +27,10 @@ fn set_padding(table: &mut Table) {
 /// Prints the table without trailing whitespace.
 pub(super) fn print(mut table: Table) {
     set_padding(&mut table);
-    let lines: Vec<String> = table.lines().map(|line| line.trim_end().to_owned()).collect();
+    let lines: Vec<String> = table
+        .lines()
+        .map(|line| line.trim_end().to_owned())
+        .collect();
     print_line(&lines.join("\n"));
 }
 
@@ -41,7 +45,10 @@ pub(super) fn or_dash<T: ToString>(value: Option<T>) -> String {
 
 /// Formats labels as `key=value` pairs, or a dash if there are none.
 pub(super) fn labels(labels: &BTreeMap<String, String>) -> String {
-    let pairs: Vec<String> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    let pairs: Vec<String> = labels
+        .iter()
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect();
     or_dash((!pairs.is_empty()).then(|| pairs.join(" ")))
 }
 
@@ -61,6 +68,14 @@ mod tests {
 
     #[test]
     fn durations_show_two_units() {
-        assert_eq!([format_duration(8), format_duration(312), format_duration(7_260), format_duration(90_000)], ["8s", "5m 12s", "2h 1m", "1d 1h"]);
+        assert_eq!(
+            [
+                format_duration(8),
+                format_duration(312),
+                format_duration(7_260),
+                format_duration(90_000)
+            ],
+            ["8s", "5m 12s", "2h 1m", "1d 1h"]
+        );
     }
 }

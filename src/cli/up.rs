@@ -5,10 +5,8 @@ use clap::Args;
 use super::error::CliError;
 use super::node_flags::NodeFlags;
 use crate::config::Config;
-use crate::node::ExitReason;
-use crate::node::Node;
-use crate::node::StartError;
 use crate::node::shutdown::ShutdownSignals;
+use crate::node::{ExitReason, Node, StartError};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -62,7 +60,9 @@ pub(super) async fn run_node(config: Config) -> Result<(), CliError> {
     let mut signals = ShutdownSignals::listen().map_err(CliError::failed)?;
     for _ in 1..MAX_START_ATTEMPTS {
         match run_once(config.clone(), &mut signals).await? {
-            ExitReason::StaleIncarnation => tracing::warn!("boot counter was lost; restarting the node with a higher incarnation"),
+            ExitReason::StaleIncarnation => tracing::warn!(
+                "boot counter was lost; restarting the node with a higher incarnation"
+            ),
             reason => return exit_result(reason),
         }
     }
@@ -91,6 +91,8 @@ fn exit_result(reason: ExitReason) -> Result<(), CliError> {
     match reason {
         ExitReason::Graceful => Ok(()),
         ExitReason::Forced => Err(CliError::failed("shutdown forced by a second signal")),
-        ExitReason::Fatal | ExitReason::StaleIncarnation => Err(CliError::failed("node stopped after a fatal error; see the log for details")),
+        ExitReason::Fatal | ExitReason::StaleIncarnation => Err(CliError::failed(
+            "node stopped after a fatal error; see the log for details",
+        )),
     }
 }

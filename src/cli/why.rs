@@ -2,13 +2,11 @@
 
 use clap::Args;
 use starling_ids::RequestId;
-use starling_protocol::decision::OffloadEstimate;
-use starling_protocol::decision::DecisionRecord;
+use starling_protocol::decision::{DecisionRecord, OffloadEstimate};
 use starling_protocol::disagg::KvSource;
 
+use super::admin_args::{AdminArgs, print_json};
 use super::error::CliError;
-use super::admin_args::AdminArgs;
-use super::admin_args::print_json;
 use super::table;
 use crate::admin::op;
 
@@ -36,15 +34,24 @@ pub(super) struct WhyArgs {
 
 impl WhyArgs {
     pub(super) async fn run(self) -> Result<(), CliError> {
-        let response: crate::admin::ExplainResponse = self.admin.call(op::WHY, self.request.to_string().into_bytes()).await?;
+        let response: crate::admin::ExplainResponse = self
+            .admin
+            .call(op::WHY, self.request.to_string().into_bytes())
+            .await?;
         for missing in &response.missing {
-            eprintln!("no response from router {}: {}", missing.node, missing.reason);
+            eprintln!(
+                "no response from router {}: {}",
+                missing.node, missing.reason
+            );
         }
         if self.admin.json {
             return print_json(&response);
         }
         if response.receipts.is_empty() {
-            return Err(CliError::Failed(format!("no routing decision found for request {}", self.request)));
+            return Err(CliError::Failed(format!(
+                "no routing decision found for request {}",
+                self.request
+            )));
         }
         for (router, record) in &response.receipts {
             print_decision(router, record);
@@ -60,7 +67,14 @@ fn print_decision(router: &str, record: &DecisionRecord) {
         record.policy, record.workers, record.prompt_tokens, record.near_equals
     );
     let terms = term_names(record);
-    let mut columns = vec!["", "worker", "hit blocks", "in flight", "queued tokens", "cost"];
+    let mut columns = vec![
+        "",
+        "worker",
+        "hit blocks",
+        "in flight",
+        "queued tokens",
+        "cost",
+    ];
     columns.extend(&terms);
     let mut out = table::with_columns(&columns);
     for (index, candidate) in record.candidates.iter().enumerate() {
@@ -81,12 +95,22 @@ fn print_decision(router: &str, record: &DecisionRecord) {
     table::print(out);
     for candidate in &record.candidates {
         if let Some(offloaded) = &candidate.lower {
-            println!("{}", format_offloaded_hits(&candidate.worker.to_string(), offloaded));
+            println!(
+                "{}",
+                format_offloaded_hits(&candidate.worker.to_string(), offloaded)
+            );
         }
     }
     if record.waited_ms > 0.0 {
-        let reason = if record.waited_for.is_empty() { "worker capacity" } else { &record.waited_for };
-        println!("queued at the router for {:.0} ms, waiting for {reason}", record.waited_ms);
+        let reason = if record.waited_for.is_empty() {
+            "worker capacity"
+        } else {
+            &record.waited_for
+        };
+        println!(
+            "queued at the router for {:.0} ms, waiting for {reason}",
+            record.waited_ms
+        );
     }
     for (worker, breaker) in &record.cut_off {
         println!("{worker} skipped after repeated failures: circuit breaker {breaker}");
@@ -95,7 +119,9 @@ fn print_decision(router: &str, record: &DecisionRecord) {
         println!("{}, decode on {decode}", format_kv_source(source));
     }
     if let Some((target, source_step_ms, target_step_ms)) = &record.shifted {
-        println!("migration requested: step time {source_step_ms:.0} ms, estimated {target_step_ms:.0} ms on {target}");
+        println!(
+            "migration requested: step time {source_step_ms:.0} ms, estimated {target_step_ms:.0} ms on {target}"
+        );
     }
     match record.outcome {
         Some(outcome) => println!(
@@ -114,7 +140,11 @@ fn print_decision(router: &str, record: &DecisionRecord) {
 /// Returns the distinct cost term names in order of first appearance.
 fn term_names(record: &DecisionRecord) -> Vec<&str> {
     let mut names: Vec<&str> = Vec::new();
-    for (name, _) in record.candidates.iter().flat_map(|candidate| &candidate.terms) {
+    for (name, _) in record
+        .candidates
+        .iter()
+        .flat_map(|candidate| &candidate.terms)
+    {
         if !names.contains(&name.as_str()) {
             names.push(name);
         }
@@ -124,23 +154,46 @@ fn term_names(record: &DecisionRecord) -> Vec<&str> {
 
 /// Describes a remote prefill or a KV pull from a peer.
 fn format_kv_source(source: &KvSource) -> String {
-    let KvSource { worker, compute, blocks, host, disk, reading_ms, .. } = source;
+    let KvSource {
+        worker,
+        compute,
+        blocks,
+        host,
+        disk,
+        reading_ms,
+        ..
+    } = source;
     if *compute {
         return format!("remote prefill on {worker} ({blocks} blocks)");
     }
-    let tiers = [(*host, "host memory"), (*disk, "disk")].into_iter().filter(|(blocks, _)| *blocks > 0);
-    let tiers: Vec<String> = tiers.map(|(blocks, tier)| format!("{blocks} from {tier}")).collect();
-    let tier_details =
-        if tiers.is_empty() { String::new() } else { format!(", {}, read in {reading_ms} ms", tiers.join(" and ")) };
+    let tiers = [(*host, "host memory"), (*disk, "disk")]
+        .into_iter()
+        .filter(|(blocks, _)| *blocks > 0);
+    let tiers: Vec<String> = tiers
+        .map(|(blocks, tier)| format!("{blocks} from {tier}"))
+        .collect();
+    let tier_details = if tiers.is_empty() {
+        String::new()
+    } else {
+        format!(", {}, read in {reading_ms} ms", tiers.join(" and "))
+    };
     format!("prefix pulled from {worker} ({blocks} blocks{tier_details})")
 }
 
 /// Describes a candidate's offloaded blocks and their estimated load cost.
 fn format_offloaded_hits(worker: &str, offloaded: &OffloadEstimate) -> String {
-    let OffloadEstimate { host_blocks, disk_blocks, loaded, rates } = offloaded;
+    let OffloadEstimate {
+        host_blocks,
+        disk_blocks,
+        loaded,
+        rates,
+    } = offloaded;
     let mut tiers = Vec::new();
     if *host_blocks > 0 {
-        tiers.push(format!("{host_blocks} blocks in host memory, {:.2} ms each", rates.host_ms));
+        tiers.push(format!(
+            "{host_blocks} blocks in host memory, {:.2} ms each",
+            rates.host_ms
+        ));
     }
     if *disk_blocks > 0 {
         tiers.push(format!(
@@ -159,16 +212,17 @@ fn format_offloaded_hits(worker: &str, offloaded: &OffloadEstimate) -> String {
 
 #[cfg(test)]
 mod tests {
-    use starling_ids::Incarnation;
-    use starling_ids::NodeId;
-    use starling_ids::WorkerId;
+    use starling_ids::{Incarnation, NodeId, WorkerId};
     use starling_protocol::load::TierRates;
 
     use super::*;
 
     #[test]
     fn formats_kv_source_with_tiers() {
-        let worker = WorkerId { node: NodeId::new("a").expect("name"), index: 0 };
+        let worker = WorkerId {
+            node: NodeId::new("a").expect("name"),
+            index: 0,
+        };
         let mut source = KvSource {
             worker,
             incarnation: Incarnation(1),
@@ -178,7 +232,10 @@ mod tests {
             disk: 0,
             reading_ms: 0,
         };
-        assert_eq!(format_kv_source(&source), "prefix pulled from a/0 (93 blocks)");
+        assert_eq!(
+            format_kv_source(&source),
+            "prefix pulled from a/0 (93 blocks)"
+        );
         source.host = 20;
         source.disk = 40;
         source.reading_ms = 61;
@@ -187,13 +244,26 @@ mod tests {
             "prefix pulled from a/0 (93 blocks, 20 from host memory and 40 from disk, read in 61 ms)"
         );
         source.compute = true;
-        assert_eq!(format_kv_source(&source), "remote prefill on a/0 (93 blocks)");
+        assert_eq!(
+            format_kv_source(&source),
+            "remote prefill on a/0 (93 blocks)"
+        );
     }
 
     #[test]
     fn formats_offload_cost_estimates() {
-        let rates = TierRates { host_ms: 0.1, disk_ms: 1.5, disk_wait_ms: 0.5, lends: true };
-        let mut offloaded = OffloadEstimate { host_blocks: 60, disk_blocks: 30, loaded: 90, rates };
+        let rates = TierRates {
+            host_ms: 0.1,
+            disk_ms: 1.5,
+            disk_wait_ms: 0.5,
+            lends: true,
+        };
+        let mut offloaded = OffloadEstimate {
+            host_blocks: 60,
+            disk_blocks: 30,
+            loaded: 90,
+            rates,
+        };
         assert_eq!(
             format_offloaded_hits("a/0", &offloaded),
             "a/0 has 60 blocks in host memory, 0.10 ms each and 30 blocks on disk, 1.50 ms each after 0.5 ms: \
@@ -201,7 +271,14 @@ mod tests {
         );
         offloaded.loaded = 60;
         assert!(format_offloaded_hits("a/0", &offloaded).ends_with("loads 60, recomputes 30"));
-        offloaded = OffloadEstimate { host_blocks: 0, loaded: 0, ..offloaded };
-        assert!(format_offloaded_hits("a/0", &offloaded).ends_with("after 0.5 ms: recomputing is faster"));
+        offloaded = OffloadEstimate {
+            host_blocks: 0,
+            loaded: 0,
+            ..offloaded
+        };
+        assert!(
+            format_offloaded_hits("a/0", &offloaded)
+                .ends_with("after 0.5 ms: recomputing is faster")
+        );
     }
 }

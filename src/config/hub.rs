@@ -5,8 +5,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use starling_hub::HubOptions;
-use starling_hub::AccessToken;
+use starling_hub::{AccessToken, HubOptions};
 
 const DEFAULT_ENDPOINT: &str = "https://huggingface.co";
 const MAX_TIMEOUT_SECS: f64 = 86_400.0;
@@ -18,19 +17,32 @@ pub(super) fn resolve_options(
     cache: Option<PathBuf>,
     env_var: &dyn Fn(&str) -> Option<String>,
 ) -> Option<HubOptions> {
-    let env_text = |name: &str| env_var(name).map(|text| text.trim().to_owned()).filter(|text| !text.is_empty());
+    let env_text = |name: &str| {
+        env_var(name)
+            .map(|text| text.trim().to_owned())
+            .filter(|text| !text.is_empty())
+    };
     let env_path = |name: &str| env_text(name).map(PathBuf::from);
     let home = env_path("HF_HOME")
         .or_else(|| env_path("XDG_CACHE_HOME").map(|cache| cache.join("huggingface")))
         .or_else(|| env_path("HOME").map(|home| home.join(".cache/huggingface")));
-    let cache = cache.or_else(|| env_path("HF_HUB_CACHE")).or_else(|| home.as_ref().map(|home| home.join("hub")))?;
+    let cache = cache
+        .or_else(|| env_path("HF_HUB_CACHE"))
+        .or_else(|| home.as_ref().map(|home| home.join("hub")))?;
     let token_file = env_path("HF_TOKEN_PATH").or_else(|| home.map(|home| home.join("token")));
-    let stored_token = || Some(std::fs::read_to_string(token_file?).ok()?.trim().to_owned()).filter(|token| !token.is_empty());
+    let stored_token = || {
+        Some(std::fs::read_to_string(token_file?).ok()?.trim().to_owned())
+            .filter(|token| !token.is_empty())
+    };
     let env_timeout = |name: &str, default_secs: f64| {
-        let configured = env_text(name).and_then(|text| text.parse::<f64>().ok()).filter(|secs| *secs > 0.0);
+        let configured = env_text(name)
+            .and_then(|text| text.parse::<f64>().ok())
+            .filter(|secs| *secs > 0.0);
         Duration::from_secs_f64(configured.unwrap_or(default_secs).min(MAX_TIMEOUT_SECS))
     };
-    let endpoint = endpoint.or_else(|| env_text("HF_ENDPOINT")).unwrap_or_else(|| DEFAULT_ENDPOINT.to_owned());
+    let endpoint = endpoint
+        .or_else(|| env_text("HF_ENDPOINT"))
+        .unwrap_or_else(|| DEFAULT_ENDPOINT.to_owned());
     Some(HubOptions {
         endpoint: endpoint.trim_end_matches('/').to_owned(),
         cache,
@@ -48,7 +60,11 @@ mod tests {
     use super::*;
 
     fn options_from_env(vars: &[(&str, &str)]) -> Option<HubOptions> {
-        let lookup = |name: &str| vars.iter().find(|(key, _)| *key == name).map(|(_, text)| (*text).to_owned());
+        let lookup = |name: &str| {
+            vars.iter()
+                .find(|(key, _)| *key == name)
+                .map(|(_, text)| (*text).to_owned())
+        };
         resolve_options(None, None, &lookup)
     }
 
@@ -56,10 +72,19 @@ mod tests {
     fn cache_dir_matches_huggingface_hub() {
         let cache = |vars: &[(&str, &str)]| options_from_env(vars).unwrap().cache;
         let home = ("HOME", "/home/ada");
-        assert_eq!(cache(&[home]), PathBuf::from("/home/ada/.cache/huggingface/hub"));
-        assert_eq!(cache(&[home, ("XDG_CACHE_HOME", "/c")]), PathBuf::from("/c/huggingface/hub"));
+        assert_eq!(
+            cache(&[home]),
+            PathBuf::from("/home/ada/.cache/huggingface/hub")
+        );
+        assert_eq!(
+            cache(&[home, ("XDG_CACHE_HOME", "/c")]),
+            PathBuf::from("/c/huggingface/hub")
+        );
         assert_eq!(cache(&[home, ("HF_HOME", "/hf")]), PathBuf::from("/hf/hub"));
-        assert_eq!(cache(&[home, ("HF_HOME", "/hf"), ("HF_HUB_CACHE", "/models")]), PathBuf::from("/models"));
+        assert_eq!(
+            cache(&[home, ("HF_HOME", "/hf"), ("HF_HUB_CACHE", "/models")]),
+            PathBuf::from("/models")
+        );
         assert!(options_from_env(&[]).is_none());
     }
 
@@ -69,12 +94,31 @@ mod tests {
         std::fs::write(dir.path().join("token"), "hf_kept\n").unwrap();
         let home = ("HF_HOME", dir.path().to_str().unwrap());
         let defaults = options_from_env(&[home]).unwrap();
-        assert_eq!((defaults.token, defaults.endpoint.as_str()), (Some(AccessToken("hf_kept".into())), DEFAULT_ENDPOINT));
-        let overrides = [("HF_TOKEN", "hf_env"), ("HF_ENDPOINT", "http://mirror:1/hub/"), ("HF_HUB_OFFLINE", "yes")];
-        let timeouts = [("HF_HUB_ETAG_TIMEOUT", "1500000000"), ("HF_HUB_DOWNLOAD_TIMEOUT", "2.5")];
+        assert_eq!(
+            (defaults.token, defaults.endpoint.as_str()),
+            (Some(AccessToken("hf_kept".into())), DEFAULT_ENDPOINT)
+        );
+        let overrides = [
+            ("HF_TOKEN", "hf_env"),
+            ("HF_ENDPOINT", "http://mirror:1/hub/"),
+            ("HF_HUB_OFFLINE", "yes"),
+        ];
+        let timeouts = [
+            ("HF_HUB_ETAG_TIMEOUT", "1500000000"),
+            ("HF_HUB_DOWNLOAD_TIMEOUT", "2.5"),
+        ];
         let options = options_from_env(&[&[home], &overrides[..], &timeouts[..]].concat()).unwrap();
-        assert_eq!((options.endpoint.as_str(), options.offline), ("http://mirror:1/hub", true));
-        assert_eq!((options.metadata_timeout.as_secs(), options.read_timeout.as_millis()), (86_400, 2_500));
+        assert_eq!(
+            (options.endpoint.as_str(), options.offline),
+            ("http://mirror:1/hub", true)
+        );
+        assert_eq!(
+            (
+                options.metadata_timeout.as_secs(),
+                options.read_timeout.as_millis()
+            ),
+            (86_400, 2_500)
+        );
         assert_eq!(options.token, Some(AccessToken("hf_env".into())));
         assert!(!format!("{options:?}").contains("hf_"));
     }

@@ -8,11 +8,7 @@ use std::fmt;
 use std::path::PathBuf;
 
 use super::ConfigError;
-use super::settings::SETTINGS;
-use super::settings::Setting;
-use super::settings::setting;
-use super::settings::suggest;
-use super::settings::env_var_name;
+use super::settings::{SETTINGS, Setting, env_var_name, setting, suggest};
 
 /// The layer that supplied a value, in increasing order of precedence.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -61,12 +57,24 @@ pub(super) fn merge(
     let mut values = MergedSettings::new();
     for setting in SETTINGS {
         if let Some(text) = setting.default_value(join) {
-            values.insert(setting.name, SettingValue { text: text.to_owned(), source: SettingSource::Default });
+            values.insert(
+                setting.name,
+                SettingValue {
+                    text: text.to_owned(),
+                    source: SettingSource::Default,
+                },
+            );
         }
     }
     if let Some((path, text)) = file {
         for (setting, text) in parse_file(&path, &text)? {
-            values.insert(setting.name, SettingValue { text, source: SettingSource::File(path.clone()) });
+            values.insert(
+                setting.name,
+                SettingValue {
+                    text,
+                    source: SettingSource::File(path.clone()),
+                },
+            );
         }
     }
     for setting in SETTINGS {
@@ -74,24 +82,47 @@ pub(super) fn merge(
             let text = env_var(&name).filter(|text| !text.is_empty())?;
             Some((name, text))
         });
-        let Some((name, text)) = defined.next() else { continue };
+        let Some((name, text)) = defined.next() else {
+            continue;
+        };
         if let Some((alias, _)) = defined.find(|(_, other)| *other != text) {
-            return Err(ConfigError::Invalid(format!("{name} conflicts with its alias {alias}; unset {alias}")));
+            return Err(ConfigError::Invalid(format!(
+                "{name} conflicts with its alias {alias}; unset {alias}"
+            )));
         }
-        values.insert(setting.name, SettingValue { text, source: SettingSource::Environment(name) });
+        values.insert(
+            setting.name,
+            SettingValue {
+                text,
+                source: SettingSource::Environment(name),
+            },
+        );
     }
     for (name, text) in flags {
         let name = setting(name).map_or(*name, |definition| definition.name);
-        values.insert(name, SettingValue { text: text.clone(), source: SettingSource::Flag });
+        values.insert(
+            name,
+            SettingValue {
+                text: text.clone(),
+                source: SettingSource::Flag,
+            },
+        );
     }
     Ok(values)
 }
 
 /// Parses a TOML file into settings, rejecting unknown keys.
-fn parse_file(path: &std::path::Path, text: &str) -> Result<Vec<(&'static Setting, String)>, ConfigError> {
-    let malformed = |reason: String| ConfigError::File { path: path.to_owned(), reason };
-    let table: toml::Table =
-        text.parse().map_err(|e: toml::de::Error| malformed(e.to_string().trim_end().to_owned()))?;
+fn parse_file(
+    path: &std::path::Path,
+    text: &str,
+) -> Result<Vec<(&'static Setting, String)>, ConfigError> {
+    let malformed = |reason: String| ConfigError::File {
+        path: path.to_owned(),
+        reason,
+    };
+    let table: toml::Table = text
+        .parse()
+        .map_err(|e: toml::de::Error| malformed(e.to_string().trim_end().to_owned()))?;
     let mut values = Vec::with_capacity(table.len());
     for (key, value) in &table {
         let Some(definition) = setting(key) else {
@@ -102,15 +133,23 @@ fn parse_file(path: &std::path::Path, text: &str) -> Result<Vec<(&'static Settin
             return Err(malformed(format!("unknown key `{key}`: {hint}")));
         };
         if key != definition.name && table.contains_key(definition.name) {
-            return Err(malformed(format!("`{}` conflicts with its alias `{key}`; remove `{key}`", definition.name)));
+            return Err(malformed(format!(
+                "`{}` conflicts with its alias `{key}`; remove `{key}`",
+                definition.name
+            )));
         }
         let text = match value {
             // Only `policy` may be a table. Its contents are validated later.
             toml::Value::Table(_) if definition.name == "policy" => Some(value.to_string()),
             _ => value_to_text(value),
         };
-        let text =
-            text.ok_or_else(|| malformed(format!("key `{key}` is a {}; it must be {}", value.type_str(), definition.rule)))?;
+        let text = text.ok_or_else(|| {
+            malformed(format!(
+                "key `{key}` is a {}; it must be {}",
+                value.type_str(),
+                definition.rule
+            ))
+        })?;
         values.push((definition, text));
     }
     Ok(values)
@@ -124,7 +163,11 @@ fn value_to_text(value: &toml::Value) -> Option<String> {
         toml::Value::Float(number) => Some(number.to_string()),
         toml::Value::Boolean(flag) => Some(flag.to_string()),
         toml::Value::Array(items) => {
-            let items: Option<Vec<String>> = items.iter().filter(|item| !item.is_array()).map(value_to_text).collect();
+            let items: Option<Vec<String>> = items
+                .iter()
+                .filter(|item| !item.is_array())
+                .map(value_to_text)
+                .collect();
             items.map(|items| items.join(","))
         }
         toml::Value::Datetime(_) | toml::Value::Table(_) => None,
@@ -145,22 +188,55 @@ mod tests {
 
     #[test]
     fn precedence_is_flag_env_file_default() {
-        let env = |name: &str| (name == "STARLING_WORKERS" || name == "STARLING_KV_CACHE_MEMORY_MIB").then(|| "5".to_owned());
-        let values =
-            merge(false, file("workers = 4\nkv-cache-memory-mib = 64\nthreads = 3"), &env, &[("workers", "6".into())]).unwrap();
-        assert_eq!((values["workers"].text.as_str(), &values["workers"].source), ("6", &SettingSource::Flag));
-        assert_eq!(values["kv-cache-memory-mib"].source, SettingSource::Environment("STARLING_KV_CACHE_MEMORY_MIB".into()));
-        assert_eq!(values["threads"].source, SettingSource::File("/etc/starling.toml".into()));
-        assert_eq!(values["max-num-waiting-seqs"].source, SettingSource::Default);
-        assert!(!values.contains_key("model"), "derived settings must stay unset");
+        let env = |name: &str| {
+            (name == "STARLING_WORKERS" || name == "STARLING_KV_CACHE_MEMORY_MIB")
+                .then(|| "5".to_owned())
+        };
+        let values = merge(
+            false,
+            file("workers = 4\nkv-cache-memory-mib = 64\nthreads = 3"),
+            &env,
+            &[("workers", "6".into())],
+        )
+        .unwrap();
+        assert_eq!(
+            (values["workers"].text.as_str(), &values["workers"].source),
+            ("6", &SettingSource::Flag)
+        );
+        assert_eq!(
+            values["kv-cache-memory-mib"].source,
+            SettingSource::Environment("STARLING_KV_CACHE_MEMORY_MIB".into())
+        );
+        assert_eq!(
+            values["threads"].source,
+            SettingSource::File("/etc/starling.toml".into())
+        );
+        assert_eq!(
+            values["max-num-waiting-seqs"].source,
+            SettingSource::Default
+        );
+        assert!(
+            !values.contains_key("model"),
+            "derived settings must stay unset"
+        );
     }
 
     #[test]
     fn unknown_key_is_rejected_with_suggestion() {
-        let error = merge(false, file("worker = 4"), &empty_env, &[]).unwrap_err().to_string();
-        assert!(error.contains("`worker`") && error.contains("`workers`"), "{error}");
-        let error = merge(false, file("[engine]\nkind = 1"), &empty_env, &[]).unwrap_err().to_string();
-        assert!(error.contains("`engine`") && error.contains("table"), "{error}");
+        let error = merge(false, file("worker = 4"), &empty_env, &[])
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains("`worker`") && error.contains("`workers`"),
+            "{error}"
+        );
+        let error = merge(false, file("[engine]\nkind = 1"), &empty_env, &[])
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains("`engine`") && error.contains("table"),
+            "{error}"
+        );
     }
 
     #[test]
@@ -168,8 +244,16 @@ mod tests {
         let text = "[policy]\nscorers = [\"latency\", { name = \"load\", weight = 2 }]\n[policy.picker]\nname = \"softmin\"";
         let values = merge(false, file(text), &empty_env, &[]).unwrap();
         let line = &values["policy"].text;
-        assert!(line.starts_with('{') && !line.contains('\n') && line.contains("weight = 2"), "{line}");
-        assert!(merge(false, file("[workers]\na = 1"), &empty_env, &[]).unwrap_err().to_string().contains("table"));
+        assert!(
+            line.starts_with('{') && !line.contains('\n') && line.contains("weight = 2"),
+            "{line}"
+        );
+        assert!(
+            merge(false, file("[workers]\na = 1"), &empty_env, &[])
+                .unwrap_err()
+                .to_string()
+                .contains("table")
+        );
     }
 
     #[test]
@@ -200,8 +284,16 @@ mod tests {
         let alias = setting("max-num-seqs").unwrap().aliases().next().unwrap();
         let both_keys = file(&format!("max-num-seqs = 1\n{alias} = 2"));
         let distinct_values = |name: &str| Some(name.to_owned());
-        for result in [merge(false, both_keys, &empty_env, &[]), merge(false, None, &distinct_values, &[])] {
-            assert!(result.unwrap_err().to_string().contains("conflicts with its alias"));
+        for result in [
+            merge(false, both_keys, &empty_env, &[]),
+            merge(false, None, &distinct_values, &[]),
+        ] {
+            assert!(
+                result
+                    .unwrap_err()
+                    .to_string()
+                    .contains("conflicts with its alias")
+            );
         }
     }
 }

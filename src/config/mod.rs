@@ -16,32 +16,24 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+pub use layers::{MergedSettings, SettingSource, SettingValue};
 use starling_actors::planner::PlannerOptions;
-use starling_backend_cpu::ActivationPrecision;
-use starling_backend_remote::EngineProtocol;
-use starling_backend_cpu::KernelChoice;
 use starling_actors::worker::config::EngineOptions;
-use starling_hub::HubModel;
-use starling_backend_remote::ServerOptions;
+use starling_backend_cpu::{ActivationPrecision, KernelChoice};
+use starling_backend_remote::{EngineProtocol, ServerOptions};
 use starling_engine::simulated::TimingModel;
 use starling_engine::simulated::faults::InjectedFault;
-use starling_gateway::Limits;
-use starling_gateway::ParserChoice;
 use starling_gateway::postprocess::reasoning_parser::ReasoningFormat;
 use starling_gateway::postprocess::tool_parsers::ToolFormat;
-use starling_ids::ModelId;
-use starling_ids::NodeId;
+use starling_gateway::{Limits, ParserChoice};
+use starling_hub::{HubModel, HubOptions};
+use starling_ids::{ModelId, NodeId};
 use starling_kv_transport::TransportKind;
 use starling_protocol::disagg::WorkerRole;
 use starling_router::policy::PolicyConfig;
 use starling_router::queue::QueueConfig;
 use starling_router::sharding::partitioning::PartitionConfig;
 use thiserror::Error;
-
-use starling_hub::HubOptions;
-pub use layers::MergedSettings;
-pub use layers::SettingSource;
-pub use layers::SettingValue;
 
 /// The default model: a small chat model under the Apache-2.0 license.
 pub const DEFAULT_MODEL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
@@ -72,7 +64,12 @@ impl ModelSource {
     pub fn resolve(text: &str) -> Self {
         let path = PathBuf::from(text);
         match text.parse() {
-            Ok(model) if !path.exists() && path.extension().is_none_or(|extension| extension != "gguf") => Self::Hub(model),
+            Ok(model)
+                if !path.exists()
+                    && path.extension().is_none_or(|extension| extension != "gguf") =>
+            {
+                Self::Hub(model)
+            }
             _ => Self::Path(path),
         }
     }
@@ -129,8 +126,15 @@ impl NodeRoles {
     /// Returns the names of the enabled roles, sorted.
     #[must_use]
     pub fn names(self) -> Vec<String> {
-        let all = [(self.gateway, "gateway"), (self.router, "router"), (self.worker, "worker")];
-        all.into_iter().filter(|(enabled, _)| *enabled).map(|(_, name)| name.to_owned()).collect()
+        let all = [
+            (self.gateway, "gateway"),
+            (self.router, "router"),
+            (self.worker, "worker"),
+        ];
+        all.into_iter()
+            .filter(|(enabled, _)| *enabled)
+            .map(|(_, name)| name.to_owned())
+            .collect()
     }
 }
 
@@ -245,17 +249,32 @@ impl Config {
     /// Merges, parses and validates all configuration layers.
     ///
     /// `flags` holds `(setting, value)` pairs. `file` overrides `STARLING_CONFIG`.
-    pub fn load(join: bool, file: Option<PathBuf>, flags: &[(&'static str, String)]) -> Result<Self, ConfigError> {
+    pub fn load(
+        join: bool,
+        file: Option<PathBuf>,
+        flags: &[(&'static str, String)],
+    ) -> Result<Self, ConfigError> {
         Self::from_layers(join, &Self::layers(join, file, flags)?)?.validate()
     }
 
     /// Returns the merged, unparsed values with their sources.
-    pub fn layers(join: bool, file: Option<PathBuf>, flags: &[(&'static str, String)]) -> Result<MergedSettings, ConfigError> {
-        let path = file.or_else(|| env_var("STARLING_CONFIG").filter(|p| !p.is_empty()).map(PathBuf::from));
+    pub fn layers(
+        join: bool,
+        file: Option<PathBuf>,
+        flags: &[(&'static str, String)],
+    ) -> Result<MergedSettings, ConfigError> {
+        let path = file.or_else(|| {
+            env_var("STARLING_CONFIG")
+                .filter(|p| !p.is_empty())
+                .map(PathBuf::from)
+        });
         let file = path
             .map(|path| match std::fs::read_to_string(&path) {
                 Ok(text) => Ok((path, text)),
-                Err(e) => Err(ConfigError::File { path, reason: format!("cannot be read: {e}") }),
+                Err(e) => Err(ConfigError::File {
+                    path,
+                    reason: format!("cannot be read: {e}"),
+                }),
             })
             .transpose()?;
         layers::merge(join, file, &env_var, flags)
@@ -272,7 +291,9 @@ impl Config {
         let remote_engine = parser.remote_engine(engine)?;
         let workers = parser.workers(remote_engine.is_some())?;
         let (max_num_seqs, max_num_batched_tokens) = parser.batch_limits(engine)?;
-        let no_event_source = remote_engine.as_ref().is_some_and(|server| server.events.is_none());
+        let no_event_source = remote_engine
+            .as_ref()
+            .is_some_and(|server| server.events.is_none());
         Ok(Self {
             join,
             name: parser.parse_optional("name")?,
@@ -280,8 +301,14 @@ impl Config {
             bind: parser.parse_optional("bind")?,
             advertise: parser.advertise()?,
             http: parser.http()?.unwrap_or(gateway_http),
-            model: parser.model()?.or_else(|| embedded.then(|| ModelSource::resolve(DEFAULT_MODEL))),
-            hub: hub::resolve_options(parser.hub_endpoint()?, parser.path("download-dir")?, &env_var),
+            model: parser
+                .model()?
+                .or_else(|| embedded.then(|| ModelSource::resolve(DEFAULT_MODEL))),
+            hub: hub::resolve_options(
+                parser.hub_endpoint()?,
+                parser.path("download-dir")?,
+                &env_var,
+            ),
             served_model_name: parser.parse_optional("served-model-name")?,
             engine,
             remote_engine,
@@ -307,8 +334,12 @@ impl Config {
             key_file: parser.path("key-file")?,
             policy: parser.policy()?,
             session_header: parser.session_header()?,
-            tool_call_parser: parser.parse_optional("tool-call-parser")?.unwrap_or_default(),
-            reasoning_parser: parser.parse_optional("reasoning-parser")?.unwrap_or_default(),
+            tool_call_parser: parser
+                .parse_optional("tool-call-parser")?
+                .unwrap_or_default(),
+            reasoning_parser: parser
+                .parse_optional("reasoning-parser")?
+                .unwrap_or_default(),
             limits: parser.limits()?,
             queue: parser.queue()?,
             planner: parser.planner()?,
@@ -327,7 +358,9 @@ impl Config {
     pub fn validate(self) -> Result<Self, ConfigError> {
         let invalid = |text: &str| Err(ConfigError::Invalid(text.to_owned()));
         if self.join && self.seeds.is_empty() {
-            return invalid("no seed node: `starling join HOST:PORT` requires the address of at least one member");
+            return invalid(
+                "no seed node: `starling join HOST:PORT` requires the address of at least one member",
+            );
         }
         if self.roles.gateway && self.http.is_none() {
             return invalid("the gateway role requires an HTTP address; pass --http ADDR");
@@ -344,14 +377,11 @@ impl Config {
             return invalid("planner-min-replicas must not exceed planner-max-replicas");
         }
         if !self.engine_options.adapters.is_empty() && self.engine != EngineKind::Simulated {
-            return invalid(
-                "--adapters requires --engine simulated",
-            );
+            return invalid("--adapters requires --engine simulated");
         }
-        if self.engine_options.fault != InjectedFault::None && self.engine != EngineKind::Simulated {
-            return invalid(
-                "--fault requires --engine simulated",
-            );
+        if self.engine_options.fault != InjectedFault::None && self.engine != EngineKind::Simulated
+        {
+            return invalid("--fault requires --engine simulated");
         }
         if self.roles.worker && self.engine != EngineKind::Simulated {
             self.check_model()?;
@@ -384,7 +414,10 @@ fn narrow<T: TryFrom<u64> + Default>(number: u64) -> T {
 }
 
 /// Reads an environment variable. A non-UTF-8 value counts as unset.
-#[expect(clippy::disallowed_methods, reason = "all environment reads go through this function")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "all environment reads go through this function"
+)]
 pub(crate) fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
@@ -397,19 +430,28 @@ pub(crate) fn default_data_dir() -> Option<PathBuf> {
 /// Returns the XDG variable `name` if it is an absolute path, otherwise `home_fallback` under
 /// `$HOME`.
 fn xdg_dir(name: &str, home_fallback: &str) -> Option<PathBuf> {
-    let from_env = env_var(name).map(PathBuf::from).filter(|path| path.is_absolute());
-    from_env.or_else(|| env_var("HOME").filter(|home| !home.is_empty()).map(|home| PathBuf::from(home).join(home_fallback)))
+    let from_env = env_var(name)
+        .map(PathBuf::from)
+        .filter(|path| path.is_absolute());
+    from_env.or_else(|| {
+        env_var("HOME")
+            .filter(|home| !home.is_empty())
+            .map(|home| PathBuf::from(home).join(home_fallback))
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use starling_actors::planner::scaling_hook::ScalingHook;
     use starling_actors::planner::policy::PlannerMode;
+    use starling_actors::planner::scaling_hook::ScalingHook;
 
     use super::*;
 
     fn parse_config(join: bool, flags: &[(&'static str, &str)]) -> Result<Config, ConfigError> {
-        let flags: Vec<_> = flags.iter().map(|(name, text)| (*name, (*text).to_owned())).collect();
+        let flags: Vec<_> = flags
+            .iter()
+            .map(|(name, text)| (*name, (*text).to_owned()))
+            .collect();
         let layered = layers::merge(join, None, &|_| None, &flags)?;
         Config::from_layers(join, &layered)?.validate()
     }
@@ -425,49 +467,108 @@ mod tests {
 
     #[test]
     fn join_defaults_to_one_worker_and_ephemeral_ports() {
-        let config = parse_config(true, &[("engine", "simulated"), ("seeds", "127.0.0.1:7400")]).unwrap();
+        let config = parse_config(
+            true,
+            &[("engine", "simulated"), ("seeds", "127.0.0.1:7400")],
+        )
+        .unwrap();
         assert_eq!((config.bind, config.http, config.workers), (None, None, 1));
-        let config = parse_config(true, &[("role", "router,gateway"), ("seeds", "a:1,b:2")]).unwrap();
+        let config =
+            parse_config(true, &[("role", "router,gateway"), ("seeds", "a:1,b:2")]).unwrap();
         assert_eq!(config.http.map(|a| a.port()), Some(0));
         assert_eq!(config.workers, 0);
         assert_eq!(config.seeds, ["a:1", "b:2"]);
-        let config =
-            parse_config(true, &[("engine", "simulated"), ("seeds", "a:1"), ("label", "zone=north, rack=7=b")]).unwrap();
-        assert_eq!(config.labels, [("rack", "7=b"), ("zone", "north")].map(|(k, v)| (k.into(), v.into())).into());
+        let config = parse_config(
+            true,
+            &[
+                ("engine", "simulated"),
+                ("seeds", "a:1"),
+                ("label", "zone=north, rack=7=b"),
+            ],
+        )
+        .unwrap();
+        assert_eq!(
+            config.labels,
+            [("rack", "7=b"), ("zone", "north")]
+                .map(|(k, v)| (k.into(), v.into()))
+                .into()
+        );
     }
 
     #[test]
     fn model_resolves_to_existing_path_or_hub_id() {
-        let model =
-            |text: &str| parse_config(false, &[("model", text), ("download-dir", "/c")]).map(|config| config.model.unwrap());
+        let model = |text: &str| {
+            parse_config(false, &[("model", text), ("download-dir", "/c")])
+                .map(|config| config.model.unwrap())
+        };
         let hub = |text: &str| ModelSource::Hub(text.parse().unwrap());
         assert_eq!(model("org/name@v1").unwrap(), hub("org/name@v1"));
-        assert_eq!(parse_config(false, &[("download-dir", "/c")]).unwrap().model, Some(hub(DEFAULT_MODEL)));
-        assert_eq!(model("src/config").unwrap(), ModelSource::Path("src/config".into()), "the path exists in the working directory");
+        assert_eq!(
+            parse_config(false, &[("download-dir", "/c")])
+                .unwrap()
+                .model,
+            Some(hub(DEFAULT_MODEL))
+        );
+        assert_eq!(
+            model("src/config").unwrap(),
+            ModelSource::Path("src/config".into()),
+            "the path exists in the working directory"
+        );
         for text in ["models/x.gguf", "./org/name", "name", "a/b/c"] {
             let error = model(text).unwrap_err().to_string();
-            assert!(error.contains(text) && error.contains("ORG/NAME"), "{error}");
+            assert!(
+                error.contains(text) && error.contains("ORG/NAME"),
+                "{error}"
+            );
         }
-        assert!(parse_config(false, &[("hub-endpoint", "huggingface.co")]).unwrap_err().to_string().contains("hub-endpoint"));
+        assert!(
+            parse_config(false, &[("hub-endpoint", "huggingface.co")])
+                .unwrap_err()
+                .to_string()
+                .contains("hub-endpoint")
+        );
     }
 
     #[test]
     fn gateway_limits_are_settings_with_the_library_defaults() {
-        assert_eq!(parse_config(false, &[("engine", "simulated")]).unwrap().limits, Limits::default());
-        let flags = [("engine", "simulated"), ("request-memory", "1GiB"), ("write-timeout-secs", "5")];
-        let expected = Limits { request_memory: 1 << 30, write_timeout: Duration::from_secs(5), ..Limits::default() };
+        assert_eq!(
+            parse_config(false, &[("engine", "simulated")])
+                .unwrap()
+                .limits,
+            Limits::default()
+        );
+        let flags = [
+            ("engine", "simulated"),
+            ("request-memory", "1GiB"),
+            ("write-timeout-secs", "5"),
+        ];
+        let expected = Limits {
+            request_memory: 1 << 30,
+            write_timeout: Duration::from_secs(5),
+            ..Limits::default()
+        };
         assert_eq!(parse_config(false, &flags).unwrap().limits, expected);
     }
 
     #[test]
     fn offload_tier_sizes_accept_units() {
-        let flags = [("engine", "simulated"), ("kv-host-size", "2 GiB"), ("kv-disk-dir", "/tmp/x"), ("kv-disk-size", "100MiB")];
+        let flags = [
+            ("engine", "simulated"),
+            ("kv-host-size", "2 GiB"),
+            ("kv-disk-dir", "/tmp/x"),
+            ("kv-disk-size", "100MiB"),
+        ];
         let config = parse_config(false, &flags).unwrap();
-        assert_eq!((config.kv_host_size, config.kv_disk_size), (2 << 30, 100 << 20));
+        assert_eq!(
+            (config.kv_host_size, config.kv_disk_size),
+            (2 << 30, 100 << 20)
+        );
         assert_eq!(config.kv_disk_dir, Some(PathBuf::from("/tmp/x")));
-        let config = parse_config(false, &[("engine", "simulated"), ("kv-transport", "ucx")]).unwrap();
+        let config =
+            parse_config(false, &[("engine", "simulated"), ("kv-transport", "ucx")]).unwrap();
         assert_eq!(config.kv_transport, Some(TransportKind::Ucx));
-        let config = parse_config(false, &[("engine", "simulated"), ("kv-host-size", "4096")]).unwrap();
+        let config =
+            parse_config(false, &[("engine", "simulated"), ("kv-host-size", "4096")]).unwrap();
         assert_eq!(config.kv_transport, None);
         assert_eq!((config.kv_host_size, config.kv_disk_dir), (4_096, None));
     }
@@ -475,30 +576,73 @@ mod tests {
     #[test]
     fn planner_defaults_to_advise_mode() {
         let planner = |flags: &[(&'static str, &str)]| {
-            parse_config(false, &[&[("engine", "simulated")], flags].concat()).map(|config| config.planner)
+            parse_config(false, &[&[("engine", "simulated")], flags].concat())
+                .map(|config| config.planner)
         };
         let default = planner(&[]).unwrap();
-        assert_eq!((default.config.mode, default.hook), (PlannerMode::Advise, None));
-        let hook = [("planner", "act"), ("planner-hook", "/bin/true"), ("planner-hook-timeout-secs", "5")];
+        assert_eq!(
+            (default.config.mode, default.hook),
+            (PlannerMode::Advise, None)
+        );
+        let hook = [
+            ("planner", "act"),
+            ("planner-hook", "/bin/true"),
+            ("planner-hook-timeout-secs", "5"),
+        ];
         let acting = planner(&hook).unwrap();
-        assert_eq!((acting.config.mode, acting.config.max_replicas), (PlannerMode::Act, 8));
-        assert_eq!(acting.hook, Some(ScalingHook { path: "/bin/true".into(), time_limit: Duration::from_secs(5) }));
-        let error = planner(&[("planner-min-replicas", "9")]).unwrap_err().to_string();
+        assert_eq!(
+            (acting.config.mode, acting.config.max_replicas),
+            (PlannerMode::Act, 8)
+        );
+        assert_eq!(
+            acting.hook,
+            Some(ScalingHook {
+                path: "/bin/true".into(),
+                time_limit: Duration::from_secs(5)
+            })
+        );
+        let error = planner(&[("planner-min-replicas", "9")])
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("planner-max-replicas"), "{error}");
     }
 
     #[test]
     fn faults_and_adapters_require_simulated_engine() {
-        let flags = [("engine", "simulated"), ("fault", "slow=2.5"), ("kv-events", "off"), ("adapters", "law, poems")];
+        let flags = [
+            ("engine", "simulated"),
+            ("fault", "slow=2.5"),
+            ("kv-events", "off"),
+            ("adapters", "law, poems"),
+        ];
         let engine_options = parse_config(false, &flags).unwrap().engine_options;
-        assert_eq!((engine_options.fault, engine_options.kv_events_disabled), (InjectedFault::Slow(2.5), true));
+        assert_eq!(
+            (engine_options.fault, engine_options.kv_events_disabled),
+            (InjectedFault::Slow(2.5), true)
+        );
         assert_eq!(engine_options.adapters, ["law", "poems"]);
-        let engine_options = parse_config(false, &[("engine", "simulated")]).unwrap().engine_options;
-        assert_eq!((engine_options.fault, engine_options.adapters.len()), (InjectedFault::None, 0));
+        let engine_options = parse_config(false, &[("engine", "simulated")])
+            .unwrap()
+            .engine_options;
+        assert_eq!(
+            (engine_options.fault, engine_options.adapters.len()),
+            (InjectedFault::None, 0)
+        );
         let result = parse_config(false, &[("engine", "embedded"), ("adapters", "law")]);
-        assert!(result.unwrap_err().to_string().contains("--adapters requires --engine simulated"));
-        let result = parse_config(false, &[("engine", "embedded"), ("fault", "hang")]).and_then(Config::validate);
-        assert!(result.unwrap_err().to_string().contains("--engine simulated"));
+        assert!(
+            result
+                .unwrap_err()
+                .to_string()
+                .contains("--adapters requires --engine simulated")
+        );
+        let result = parse_config(false, &[("engine", "embedded"), ("fault", "hang")])
+            .and_then(Config::validate);
+        assert!(
+            result
+                .unwrap_err()
+                .to_string()
+                .contains("--engine simulated")
+        );
     }
 
     #[test]
@@ -508,18 +652,39 @@ mod tests {
         let vllm = ("engine", "vllm");
         let url = ("engine-url", "http://127.0.0.1:8001");
         let config = parse_config(false, &[vllm, url, ("model", path)]).unwrap();
-        assert_eq!((config.workers, config.engine_options.kv_events_disabled), (1, true));
-        assert_eq!(config.remote_engine.unwrap().url.to_string(), "http://127.0.0.1:8001");
+        assert_eq!(
+            (config.workers, config.engine_options.kv_events_disabled),
+            (1, true)
+        );
+        assert_eq!(
+            config.remote_engine.unwrap().url.to_string(),
+            "http://127.0.0.1:8001"
+        );
         let events = ("kv-events-endpoint", "tcp://127.0.0.1:5557");
         let config = parse_config(false, &[vllm, url, events, ("model", path)]).unwrap();
-        assert!(!config.engine_options.kv_events_disabled && config.remote_engine.unwrap().events.is_some());
-        let error = |flags: &[(&'static str, &str)]| parse_config(false, flags).unwrap_err().to_string();
+        assert!(
+            !config.engine_options.kv_events_disabled
+                && config.remote_engine.unwrap().events.is_some()
+        );
+        let error =
+            |flags: &[(&'static str, &str)]| parse_config(false, flags).unwrap_err().to_string();
         assert!(error(&[vllm, ("model", path)]).contains("--engine-url"));
         assert!(error(&[vllm, url]).contains("--model"));
         assert!(error(&[url]).contains("engine-url requires a remote engine"));
         assert!(error(&[vllm, url, ("workers", "2"), ("model", path)]).contains("workers"));
-        assert!(error(&[vllm, url, ("kv-events-replay-endpoint", "tcp://a:1"), ("model", path)]).contains("--kv-events-endpoint"));
-        assert!(error(&[("engine", "llama.cpp"), url, events, ("model", path)]).contains("kv-events-endpoint"));
+        assert!(
+            error(&[
+                vllm,
+                url,
+                ("kv-events-replay-endpoint", "tcp://a:1"),
+                ("model", path)
+            ])
+            .contains("--kv-events-endpoint")
+        );
+        assert!(
+            error(&[("engine", "llama.cpp"), url, events, ("model", path)])
+                .contains("kv-events-endpoint")
+        );
     }
 
     #[test]
@@ -527,15 +692,29 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().to_str().unwrap();
         let batch = |engine: &'static str, extra_flags: &[(&'static str, &str)]| {
-            let common = [("engine", engine), ("engine-url", "http://127.0.0.1:8001"), ("model", path)];
+            let common = [
+                ("engine", engine),
+                ("engine-url", "http://127.0.0.1:8001"),
+                ("model", path),
+            ];
             let config = parse_config(false, &[&common[..], extra_flags].concat()).unwrap();
             (config.max_num_seqs, config.max_num_batched_tokens)
         };
         assert_eq!(
-            [batch("vllm", &[]), batch("sglang", &[]), batch("llama.cpp", &[])],
+            [
+                batch("vllm", &[]),
+                batch("sglang", &[]),
+                batch("llama.cpp", &[])
+            ],
             [(256, 8_192), (256, 8_192), (16, 512)]
         );
-        assert_eq!(batch("vllm", &[("max-num-seqs", "8"), ("max-num-batched-tokens", "2048")]), (8, 2_048));
+        assert_eq!(
+            batch(
+                "vllm",
+                &[("max-num-seqs", "8"), ("max-num-batched-tokens", "2048")]
+            ),
+            (8, 2_048)
+        );
     }
 
     #[test]
@@ -573,36 +752,64 @@ mod tests {
             ("planner-hook", "/nowhere/hook"),
             ("planner-hook", "/"),
         ] {
-            let error =
-                parse_config(true, &[("seeds", "a:1"), ("engine", "simulated"), (name, text)]).unwrap_err().to_string();
-            assert!(error.starts_with(name) && error.contains("flag") && error.contains("must be"), "{error}");
+            let error = parse_config(
+                true,
+                &[("seeds", "a:1"), ("engine", "simulated"), (name, text)],
+            )
+            .unwrap_err()
+            .to_string();
+            assert!(
+                error.starts_with(name) && error.contains("flag") && error.contains("must be"),
+                "{error}"
+            );
         }
     }
 
     #[test]
     fn policy_accepts_preset_or_table_and_errors_name_the_key() {
-        let policy =
-            |text: &str| parse_config(false, &[("engine", "simulated"), ("policy", text)]).map(|config| config.policy);
+        let policy = |text: &str| {
+            parse_config(false, &[("engine", "simulated"), ("policy", text)])
+                .map(|config| config.policy)
+        };
         assert_eq!(policy("p2c").unwrap().label(), "p2c");
         let composed = policy("{ scorers = ['prefix', { name = 'batch-utilization', weight = 2.0 }], picker = 'softmin' }").unwrap();
         assert_eq!((composed.label(), composed.scorers.len()), ("composed", 2));
         for (text, key, hint) in [
             ("robin", "policy.name", "round-robin"),
-            ("{ scorers = ['prefx'] }", "policy.scorers[0].name", "did you mean prefix?"),
-            ("{ picker = { name = 'softmin', temperature = 'hot' } }", "policy.picker.temperature", "a number"),
+            (
+                "{ scorers = ['prefx'] }",
+                "policy.scorers[0].name",
+                "did you mean prefix?",
+            ),
+            (
+                "{ picker = { name = 'softmin', temperature = 'hot' } }",
+                "policy.picker.temperature",
+                "a number",
+            ),
             ("{ scorers = ", "policy", ""),
         ] {
             let error = policy(text).unwrap_err().to_string();
-            assert!(error.contains(key) && error.contains(hint) && error.contains("flag"), "{error}");
+            assert!(
+                error.contains(key) && error.contains(hint) && error.contains("flag"),
+                "{error}"
+            );
         }
     }
 
     #[test]
     fn conflicting_settings_are_rejected() {
-        let error = |join, flags: &[(&'static str, &str)]| parse_config(join, flags).unwrap_err().to_string();
+        let error = |join, flags: &[(&'static str, &str)]| {
+            parse_config(join, flags).unwrap_err().to_string()
+        };
         assert!(error(true, &[("engine", "simulated")]).contains("seed"));
         assert!(error(false, &[("engine", "simulated"), ("http", "none")]).contains("--http"));
         assert!(error(false, &[("model", "/nowhere/x.gguf")]).contains("does not exist; expected"));
-        assert!(error(false, &[("engine", "simulated"), ("advertise", "[::1]:7400")]).contains("famil"));
+        assert!(
+            error(
+                false,
+                &[("engine", "simulated"), ("advertise", "[::1]:7400")]
+            )
+            .contains("famil")
+        );
     }
 }

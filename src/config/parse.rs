@@ -8,38 +8,27 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use super::ConfigError;
-use super::LogFormat;
-use super::ModelSource;
-use super::NodeRoles;
-use super::layers::MergedSettings;
-use super::layers::SettingSource;
-use super::layers::SettingValue;
-use super::narrow;
-use super::settings::setting;
 use starling_actors::planner::PlannerOptions;
-use starling_actors::planner::scaling_hook::ScalingHook;
 use starling_actors::planner::policy::AutoscalerConfig;
+use starling_actors::planner::scaling_hook::ScalingHook;
 use starling_actors::worker::config::EngineOptions;
+use starling_backend_cpu::{ActivationPrecision, KernelChoice};
+use starling_backend_remote::{EngineProtocol, ServerOptions};
 use starling_cluster::discovery::MAX_LABEL_BYTES;
 use starling_cluster::membership::Seeds;
-use starling_backend_cpu::ActivationPrecision;
-use crate::config::EngineKind;
-use starling_backend_cpu::KernelChoice;
-use starling_backend_remote::EngineProtocol;
-use starling_backend_remote::ServerOptions;
 use starling_engine::simulated::TimingModel;
 use starling_engine::stall::StallConfig;
-use starling_gateway::Limits;
-use starling_gateway::RequestLimits;
+use starling_gateway::{Limits, RequestLimits};
 use starling_kv_transport::TransportKind;
-use starling_router::policy::PolicyConfig;
-use starling_router::policy::PolicyError;
-use starling_router::policy::Table;
-use starling_router::queue::QueueOrder;
-use starling_router::queue::QueueConfig;
-use starling_router::workers::admission::AdmissionThresholds;
+use starling_router::policy::{PolicyConfig, PolicyError, Table};
+use starling_router::queue::{QueueConfig, QueueOrder};
 use starling_router::sharding::partitioning::PartitionConfig;
+use starling_router::workers::admission::AdmissionThresholds;
+
+use super::layers::{MergedSettings, SettingSource, SettingValue};
+use super::settings::setting;
+use super::{ConfigError, LogFormat, ModelSource, NodeRoles, narrow};
+use crate::config::EngineKind;
 
 pub(super) struct SettingsParser<'a>(pub(super) &'a MergedSettings);
 
@@ -49,54 +38,99 @@ impl SettingsParser<'_> {
     }
 
     fn invalid(&self, name: &'static str) -> ConfigError {
-        let (text, origin) = self
-            .value(name)
-            .map_or_else(|| (String::new(), "default".to_owned()), |v| (v.text.clone(), v.source.to_string()));
+        let (text, origin) = self.value(name).map_or_else(
+            || (String::new(), "default".to_owned()),
+            |v| (v.text.clone(), v.source.to_string()),
+        );
         let rule = setting(name).map_or("", |definition| definition.rule);
-        ConfigError::Value { name, text: text.chars().take(120).collect(), origin, rule }
+        ConfigError::Value {
+            name,
+            text: text.chars().take(120).collect(),
+            origin,
+            rule,
+        }
     }
 
     /// Parses a value with `FromStr`. Returns `None` if the setting is unset.
-    pub(super) fn parse_optional<T: FromStr>(&self, name: &'static str) -> Result<Option<T>, ConfigError> {
-        self.value(name).map(|v| v.text.trim().parse().map_err(|_| self.invalid(name))).transpose()
+    pub(super) fn parse_optional<T: FromStr>(
+        &self,
+        name: &'static str,
+    ) -> Result<Option<T>, ConfigError> {
+        self.value(name)
+            .map(|v| v.text.trim().parse().map_err(|_| self.invalid(name)))
+            .transpose()
     }
 
     /// Parses a required integer within `range`.
-    pub(super) fn number(&self, name: &'static str, range: RangeInclusive<u64>) -> Result<u64, ConfigError> {
-        self.parse_optional(name)?.filter(|n| range.contains(n)).ok_or_else(|| self.invalid(name))
+    pub(super) fn number(
+        &self,
+        name: &'static str,
+        range: RangeInclusive<u64>,
+    ) -> Result<u64, ConfigError> {
+        self.parse_optional(name)?
+            .filter(|n| range.contains(n))
+            .ok_or_else(|| self.invalid(name))
     }
 
     /// Parses a preset name or an inline TOML table.
     pub(super) fn policy(&self) -> Result<PolicyConfig, ConfigError> {
         let text = self.value("policy").map_or("", |v| v.text.trim());
-        let table = if text.starts_with('{') { format!("policy = {text}") } else { String::new() };
+        let table = if text.starts_with('{') {
+            format!("policy = {text}")
+        } else {
+            String::new()
+        };
         let read = || -> Result<PolicyConfig, String> {
             if table.is_empty() {
-                return Ok(PolicyConfig::named(text.parse().map_err(|error: PolicyError| error.to_string())?));
+                return Ok(PolicyConfig::named(
+                    text.parse()
+                        .map_err(|error: PolicyError| error.to_string())?,
+                ));
             }
             let mut document: BTreeMap<String, Table> =
                 toml::from_str(&table).map_err(|error| format!("policy: {}", error.message()))?;
             let config = PolicyConfig::try_from(document.remove("policy").unwrap_or_default());
             config.map_err(|error| error.to_string())
         };
-        let origin = || self.value("policy").map_or_else(String::new, |v| v.source.to_string());
-        let invalid = |reason: String| ConfigError::Policy { origin: origin(), reason };
+        let origin = || {
+            self.value("policy")
+                .map_or_else(String::new, |v| v.source.to_string())
+        };
+        let invalid = |reason: String| ConfigError::Policy {
+            origin: origin(),
+            reason,
+        };
         let config = read().map_err(invalid)?;
         config.build().map_err(|error| invalid(error.to_string()))?;
         Ok(config)
     }
 
     pub(super) fn session_header(&self) -> Result<String, ConfigError> {
-        let text = self.value("session-header").map_or("", |v| v.text.trim()).to_ascii_lowercase();
-        let is_valid = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'_');
+        let text = self
+            .value("session-header")
+            .map_or("", |v| v.text.trim())
+            .to_ascii_lowercase();
+        let is_valid = |byte: u8| {
+            byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'_')
+        };
         let valid = (1..=64).contains(&text.len()) && text.bytes().all(is_valid);
-        if valid { Ok(text) } else { Err(self.invalid("session-header")) }
+        if valid {
+            Ok(text)
+        } else {
+            Err(self.invalid("session-header"))
+        }
     }
 
     /// Parses a byte size with an optional binary unit.
-    pub(super) fn bytes(&self, name: &'static str, range: RangeInclusive<u64>) -> Result<u64, ConfigError> {
+    pub(super) fn bytes(
+        &self,
+        name: &'static str,
+        range: RangeInclusive<u64>,
+    ) -> Result<u64, ConfigError> {
         let text = self.value(name).map_or("", |v| v.text.trim());
-        let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+        let digits = text
+            .find(|c: char| !c.is_ascii_digit())
+            .unwrap_or(text.len());
         let (number, unit) = text.split_at(digits);
         let shift = match unit.trim() {
             "" | "B" => 0,
@@ -106,8 +140,13 @@ impl SettingsParser<'_> {
             "TiB" => 40,
             _ => return Err(self.invalid(name)),
         };
-        let bytes = number.parse::<u64>().ok().and_then(|number| number.checked_mul(1 << shift));
-        bytes.filter(|bytes| range.contains(bytes)).ok_or_else(|| self.invalid(name))
+        let bytes = number
+            .parse::<u64>()
+            .ok()
+            .and_then(|number| number.checked_mul(1 << shift));
+        bytes
+            .filter(|bytes| range.contains(bytes))
+            .ok_or_else(|| self.invalid(name))
     }
 
     pub(super) fn path(&self, name: &'static str) -> Result<Option<PathBuf>, ConfigError> {
@@ -125,7 +164,10 @@ impl SettingsParser<'_> {
     }
 
     pub(super) fn hub_endpoint(&self) -> Result<Option<String>, ConfigError> {
-        let is_http_url = |text: &str| reqwest::Url::parse(text).is_ok_and(|is_http_url| matches!(is_http_url.scheme(), "http" | "https"));
+        let is_http_url = |text: &str| {
+            reqwest::Url::parse(text)
+                .is_ok_and(|is_http_url| matches!(is_http_url.scheme(), "http" | "https"))
+        };
         match self.value("hub-endpoint") {
             Some(v) if !is_http_url(&v.text) => Err(self.invalid("hub-endpoint")),
             value => Ok(value.map(|v| v.text.clone())),
@@ -142,28 +184,47 @@ impl SettingsParser<'_> {
 
     pub(super) fn advertise(&self) -> Result<Option<SocketAddr>, ConfigError> {
         let address: Option<SocketAddr> = self.parse_optional("advertise")?;
-        if address.is_some_and(|a| a.ip().is_unspecified()) { Err(self.invalid("advertise")) } else { Ok(address) }
+        if address.is_some_and(|a| a.ip().is_unspecified()) {
+            Err(self.invalid("advertise"))
+        } else {
+            Ok(address)
+        }
     }
 
     pub(super) fn seeds(&self) -> Result<Vec<String>, ConfigError> {
         let text = self.value("seeds").map_or("", |v| v.text.as_str());
-        let seeds: Vec<String> = text.split(',').map(str::trim).filter(|s| !s.is_empty()).map(str::to_owned).collect();
-        if Seeds::new(&seeds).is_ok() { Ok(seeds) } else { Err(self.invalid("seeds")) }
+        let seeds: Vec<String> = text
+            .split(',')
+            .map(str::trim)
+            .filter(|s| !s.is_empty())
+            .map(str::to_owned)
+            .collect();
+        if Seeds::new(&seeds).is_ok() {
+            Ok(seeds)
+        } else {
+            Err(self.invalid("seeds"))
+        }
     }
 
     /// Parses comma-separated `KEY=VALUE` pairs. The last value of a repeated key wins.
     pub(super) fn labels(&self) -> Result<BTreeMap<String, String>, ConfigError> {
         let text = self.value("label").map_or("", |v| v.text.as_str());
-        let pairs = text.split(',').map(str::trim).filter(|pair| !pair.is_empty());
+        let pairs = text
+            .split(',')
+            .map(str::trim)
+            .filter(|pair| !pair.is_empty());
         let pair = |pair: &str| {
             let (key, value) = pair.split_once('=')?;
             let key = key.trim();
             let value = value.trim();
-            let valid = !key.is_empty() && key.len() <= MAX_LABEL_BYTES && value.len() <= MAX_LABEL_BYTES;
+            let valid =
+                !key.is_empty() && key.len() <= MAX_LABEL_BYTES && value.len() <= MAX_LABEL_BYTES;
             valid.then(|| (key.to_owned(), value.to_owned()))
         };
         let labels: Option<BTreeMap<String, String>> = pairs.map(pair).collect();
-        labels.filter(|labels| labels.len() <= 64).ok_or_else(|| self.invalid("label"))
+        labels
+            .filter(|labels| labels.len() <= 64)
+            .ok_or_else(|| self.invalid("label"))
     }
 
     /// Returns `None` for `auto`.
@@ -212,21 +273,44 @@ impl SettingsParser<'_> {
             Some("shortest-miss") => QueueOrder::ShortestMiss,
             _ => return Err(self.invalid("queue-order")),
         };
-        let max_queued = usize::try_from(self.number("max-queued-requests", 0..=1_048_576)?).unwrap_or(usize::MAX);
-        let max_wait_ms = self.number("queue-timeout-secs", 1..=86_400)?.saturating_mul(1_000);
+        let max_queued = usize::try_from(self.number("max-queued-requests", 0..=1_048_576)?)
+            .unwrap_or(usize::MAX);
+        let max_wait_ms = self
+            .number("queue-timeout-secs", 1..=86_400)?
+            .saturating_mul(1_000);
         // Limit each named tenant to half the queue so that it cannot starve the others.
         let max_queued_per_tenant = max_queued.div_ceil(2);
-        let prefill_steps = u32::try_from(self.number("queue-prefill-steps", 0..=1_024)?).unwrap_or(u32::MAX);
+        let prefill_steps =
+            u32::try_from(self.number("queue-prefill-steps", 0..=1_024)?).unwrap_or(u32::MAX);
         let defaults = QueueConfig::default();
-        let reorder_window_ms = self.number("queue-reorder-window-secs", 0..=3_600)?.saturating_mul(1_000);
-        let kv_percent = u32::try_from(self.number("queue-kv-percent", 0..=1_000)?).unwrap_or(u32::MAX);
-        let thresholds = AdmissionThresholds { prefill_steps, kv_percent, ..defaults.thresholds };
-        Ok(QueueConfig { capacity: max_queued, tenant_capacity: max_queued_per_tenant, max_wait_ms, order, reorder_window_ms, thresholds, ..defaults })
+        let reorder_window_ms = self
+            .number("queue-reorder-window-secs", 0..=3_600)?
+            .saturating_mul(1_000);
+        let kv_percent =
+            u32::try_from(self.number("queue-kv-percent", 0..=1_000)?).unwrap_or(u32::MAX);
+        let thresholds = AdmissionThresholds {
+            prefill_steps,
+            kv_percent,
+            ..defaults.thresholds
+        };
+        Ok(QueueConfig {
+            capacity: max_queued,
+            tenant_capacity: max_queued_per_tenant,
+            max_wait_ms,
+            order,
+            reorder_window_ms,
+            thresholds,
+            ..defaults
+        })
     }
 
     pub(super) fn sharding(&self) -> Result<PartitionConfig, ConfigError> {
-        let per_second = u32::try_from(self.number("max-shard-decisions-per-sec", 1..=1_000_000)?).unwrap_or(u32::MAX);
-        Ok(PartitionConfig { max_rate: f64::from(per_second), ..PartitionConfig::default() })
+        let per_second = u32::try_from(self.number("max-shard-decisions-per-sec", 1..=1_000_000)?)
+            .unwrap_or(u32::MAX);
+        Ok(PartitionConfig {
+            max_rate: f64::from(per_second),
+            ..PartitionConfig::default()
+        })
     }
 
     pub(super) fn planner(&self) -> Result<PlannerOptions, ConfigError> {
@@ -240,7 +324,9 @@ impl SettingsParser<'_> {
             min_replicas: count("planner-min-replicas", 1..=1_024)?,
             max_replicas: count("planner-max-replicas", 1..=65_536)?,
             interval: Duration::from_secs(self.number("planner-interval-secs", 1..=3_600)?),
-            predictor: self.parse_optional("planner-predictor")?.unwrap_or_default(),
+            predictor: self
+                .parse_optional("planner-predictor")?
+                .unwrap_or_default(),
             ..AutoscalerConfig::default()
         };
         let timeout = Duration::from_secs(self.number("planner-hook-timeout-secs", 1..=3_600)?);
@@ -252,20 +338,39 @@ impl SettingsParser<'_> {
         if path.as_ref().is_some_and(|path| !is_executable(path)) {
             return Err(self.invalid("planner-hook"));
         }
-        Ok(PlannerOptions { config, hook: path.map(|path| ScalingHook { path, time_limit: timeout }) })
+        Ok(PlannerOptions {
+            config,
+            hook: path.map(|path| ScalingHook {
+                path,
+                time_limit: timeout,
+            }),
+        })
     }
 
     /// `no_event_source` is set for a remote engine without a KV events endpoint.
-    pub(super) fn engine_options(&self, no_event_source: bool) -> Result<EngineOptions, ConfigError> {
-        let events_disabled = match self.value("kv-events").map_or("on", |value| value.text.as_str()) {
+    pub(super) fn engine_options(
+        &self,
+        no_event_source: bool,
+    ) -> Result<EngineOptions, ConfigError> {
+        let events_disabled = match self
+            .value("kv-events")
+            .map_or("on", |value| value.text.as_str())
+        {
             "on" => false,
             "off" => true,
             _ => return Err(self.invalid("kv-events")),
         };
-        let names = self.value("adapters").map_or("", |value| value.text.as_str());
-        let names = names.split(',').map(str::trim).filter(|_| !names.trim().is_empty());
+        let names = self
+            .value("adapters")
+            .map_or("", |value| value.text.as_str());
+        let names = names
+            .split(',')
+            .map(str::trim)
+            .filter(|_| !names.trim().is_empty());
         let adapters: Vec<String> = names.map(str::to_owned).collect();
-        let is_valid = |name: &String| (1..=128).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic());
+        let is_valid = |name: &String| {
+            (1..=128).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic())
+        };
         if adapters.len() > 64 || !adapters.iter().all(is_valid) {
             return Err(self.invalid("adapters"));
         }
@@ -292,7 +397,13 @@ impl SettingsParser<'_> {
                 "worker" => roles.worker = true,
                 "router" => roles.router = true,
                 "gateway" => roles.gateway = true,
-                "all" => roles = NodeRoles { worker: true, router: true, gateway: true },
+                "all" => {
+                    roles = NodeRoles {
+                        worker: true,
+                        router: true,
+                        gateway: true,
+                    }
+                }
                 _ => return Err(self.invalid("role")),
             }
         }
@@ -303,19 +414,36 @@ impl SettingsParser<'_> {
         match self.value("engine").map(|v| v.text.trim()) {
             Some("embedded") => Ok(EngineKind::Embedded),
             Some("simulated") => Ok(EngineKind::Simulated),
-            Some(name) => name.parse().map(EngineKind::Remote).map_err(|_| self.invalid("engine")),
+            Some(name) => name
+                .parse()
+                .map(EngineKind::Remote)
+                .map_err(|_| self.invalid("engine")),
             None => Err(self.invalid("engine")),
         }
     }
 
     /// Returns `None` for in-process engines.
-    pub(super) fn remote_engine(&self, engine: EngineKind) -> Result<Option<ServerOptions>, ConfigError> {
+    pub(super) fn remote_engine(
+        &self,
+        engine: EngineKind,
+    ) -> Result<Option<ServerOptions>, ConfigError> {
         let url = self.parse_optional("engine-url")?;
-        let (events, replay) = (self.parse_optional("kv-events-endpoint")?, self.parse_optional("kv-events-replay-endpoint")?);
+        let (events, replay) = (
+            self.parse_optional("kv-events-endpoint")?,
+            self.parse_optional("kv-events-replay-endpoint")?,
+        );
         let key_file = self.path("engine-api-key-file")?;
         let EngineKind::Remote(protocol) = engine else {
-            let remote_settings = ["engine-url", "kv-events-endpoint", "kv-events-replay-endpoint", "engine-api-key-file"];
-            return match remote_settings.into_iter().find(|name| self.value(name).is_some()) {
+            let remote_settings = [
+                "engine-url",
+                "kv-events-endpoint",
+                "kv-events-replay-endpoint",
+                "engine-api-key-file",
+            ];
+            return match remote_settings
+                .into_iter()
+                .find(|name| self.value(name).is_some())
+            {
                 None => Ok(None),
                 Some(name) => Err(ConfigError::Invalid(format!(
                     "{name} requires a remote engine; pass --engine vllm, sglang, llama.cpp or openai"
@@ -326,39 +454,61 @@ impl SettingsParser<'_> {
             ConfigError::Invalid(format!("engine {protocol} requires --engine-url URL"))
         })?;
         if events.is_some() && !protocol.supports_kv_events() {
-            let text = format!("kv-events-endpoint is not supported: engine {protocol} does not publish KV events");
+            let text = format!(
+                "kv-events-endpoint is not supported: engine {protocol} does not publish KV events"
+            );
             return Err(ConfigError::Invalid(text));
         }
         if replay.is_some() && events.is_none() {
             let text = "kv-events-replay-endpoint requires --kv-events-endpoint".to_owned();
             return Err(ConfigError::Invalid(text));
         }
-        Ok(Some(ServerOptions { protocol, url, events, replay, key_file, stall: self.stall()? }))
+        Ok(Some(ServerOptions {
+            protocol,
+            url,
+            events,
+            replay,
+            key_file,
+            stall: self.stall()?,
+        }))
     }
 
     /// Returns the worker count. A remote engine has one worker, since more would share the same
     /// server.
     pub(super) fn workers(&self, is_remote: bool) -> Result<u64, ConfigError> {
         let count = self.number("workers", 1..=64)?;
-        let is_explicit = self.value("workers").is_some_and(|value| value.source != SettingSource::Default);
+        let is_explicit = self
+            .value("workers")
+            .is_some_and(|value| value.source != SettingSource::Default);
         match (is_remote, is_explicit && count > 1) {
             (false, _) => Ok(count),
             (true, false) => Ok(1),
             (true, true) => Err(ConfigError::Invalid(
-                "workers must be 1 with a remote engine; start one process per engine server".to_owned(),
+                "workers must be 1 with a remote engine; start one process per engine server"
+                    .to_owned(),
             )),
         }
     }
 
     /// Returns `(max_num_seqs, max_num_batched_tokens)`, with larger defaults for vLLM and SGLang.
     pub(super) fn batch_limits(&self, engine: EngineKind) -> Result<(u32, u32), ConfigError> {
-        let large_batches = matches!(engine, EngineKind::Remote(EngineProtocol::Vllm | EngineProtocol::Sglang));
-        let (sequences, tokens) = if large_batches { (256, 8_192) } else { (16, 512) };
+        let large_batches = matches!(
+            engine,
+            EngineKind::Remote(EngineProtocol::Vllm | EngineProtocol::Sglang)
+        );
+        let (sequences, tokens) = if large_batches {
+            (256, 8_192)
+        } else {
+            (16, 512)
+        };
         let read = |name, range, fallback| match self.value(name) {
             Some(_) => self.number(name, range).map(narrow),
             None => Ok(fallback),
         };
-        Ok((read("max-num-seqs", 1..=1024, sequences)?, read("max-num-batched-tokens", 16..=65_536, tokens)?))
+        Ok((
+            read("max-num-seqs", 1..=1024, sequences)?,
+            read("max-num-batched-tokens", 16..=65_536, tokens)?,
+        ))
     }
 
     pub(super) fn kernel(&self) -> Result<KernelChoice, ConfigError> {
@@ -397,7 +547,11 @@ impl SettingsParser<'_> {
         let text = self.value("log-level").map_or("info", |v| v.text.trim());
         let is_single_directive = !text.contains(['=', ',']);
         let is_level = matches!(text, "error" | "warn" | "info" | "debug" | "trace" | "off");
-        if is_single_directive != is_level || text.parse::<tracing_subscriber::filter::EnvFilter>().is_err() {
+        if is_single_directive != is_level
+            || text
+                .parse::<tracing_subscriber::filter::EnvFilter>()
+                .is_err()
+        {
             return Err(self.invalid("log-level"));
         }
         Ok(text.to_owned())

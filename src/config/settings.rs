@@ -36,7 +36,10 @@ impl Setting {
 
     /// Returns the former names that are still accepted.
     pub fn aliases(&self) -> impl Iterator<Item = &'static str> {
-        ALIASES.iter().filter(|(_, name)| *name == self.name).map(|(alias, _)| *alias)
+        ALIASES
+            .iter()
+            .filter(|(_, name)| *name == self.name)
+            .map(|(alias, _)| *alias)
     }
 
     /// Returns the canonical name followed by the aliases.
@@ -402,7 +405,9 @@ pub(super) fn env_var_name(name: &str) -> String {
 /// Looks up a setting by name or alias.
 #[must_use]
 pub fn setting(name: &str) -> Option<&'static Setting> {
-    SETTINGS.iter().find(|setting| setting.names().any(|candidate| candidate == name))
+    SETTINGS
+        .iter()
+        .find(|setting| setting.names().any(|candidate| candidate == name))
 }
 
 /// Returns the setting that `text` most likely misspells, if any.
@@ -420,7 +425,11 @@ mod tests {
     #[test]
     fn settings_are_unique_and_documented() {
         let mut names: Vec<_> = SETTINGS.iter().map(|s| s.name).collect();
-        assert!(SETTINGS.iter().all(|s| !s.help.is_empty() && !s.rule.is_empty()));
+        assert!(
+            SETTINGS
+                .iter()
+                .all(|s| !s.help.is_empty() && !s.rule.is_empty())
+        );
         names.sort_unstable();
         names.dedup();
         assert_eq!(names.len(), SETTINGS.len());
@@ -438,12 +447,18 @@ mod tests {
     fn every_alias_resolves_to_its_setting() {
         for &(alias, name) in ALIASES {
             assert_eq!(setting(alias).map(|found| found.name), Some(name));
-            assert!(SETTINGS.iter().all(|other| other.name != alias), "{alias} shadows a setting");
+            assert!(
+                SETTINGS.iter().all(|other| other.name != alias),
+                "{alias} shadows a setting"
+            );
         }
     }
 
     #[test]
     fn env_var_is_derived_from_name() {
-        assert_eq!(setting("key-file").map(Setting::env_var), Some("STARLING_KEY_FILE".to_owned()));
+        assert_eq!(
+            setting("key-file").map(Setting::env_var),
+            Some("STARLING_KEY_FILE".to_owned())
+        );
     }
 }

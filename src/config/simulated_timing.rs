@@ -12,12 +12,15 @@ pub(crate) fn load_timing(text: &str) -> Result<TimingModel, String> {
         "dynamo" | "published" => TimingModel::dynamo_mocker(),
         "analytical" | "terms" => TimingModel::default(),
         path => {
-            let text = std::fs::read_to_string(path)
-                .map_err(|error| format!("timing {path}: expected analytical, dynamo or a readable file: {error}"))?;
+            let text = std::fs::read_to_string(path).map_err(|error| {
+                format!("timing {path}: expected analytical, dynamo or a readable file: {error}")
+            })?;
             toml::from_str(&text).map_err(|error| format!("timing {path}: {error}"))?
         }
     };
-    timing.validated().map_err(|error| format!("timing {text}: {error}"))
+    timing
+        .validated()
+        .map_err(|error| format!("timing {text}: {error}"))
 }
 
 #[cfg(test)]
@@ -26,7 +29,10 @@ mod tests {
 
     #[test]
     fn loads_presets_and_validates_files() {
-        assert_eq!(load_timing("published").unwrap(), TimingModel::dynamo_mocker());
+        assert_eq!(
+            load_timing("published").unwrap(),
+            TimingModel::dynamo_mocker()
+        );
         assert_eq!(load_timing("dynamo"), load_timing("published"));
         assert_eq!(load_timing("analytical"), load_timing("terms"));
         let error = load_timing("/nowhere/rates.toml").unwrap_err();

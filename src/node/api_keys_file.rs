@@ -9,20 +9,13 @@
 //! c91d-another-one       tenant=search weight=4 priority=-10 budget=60000
 //! ```
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use starling_gateway::ApiKey;
-use starling_gateway::ApiKeys;
-use starling_gateway::Caller;
-use starling_gateway::Scope;
+use starling_gateway::{ApiKey, ApiKeys, Caller, Scope};
 use thiserror::Error;
-use tokio::signal::unix::Signal;
-use tokio::signal::unix::SignalKind;
-use tokio::signal::unix::signal;
-use tokio::time::sleep;
-use tokio::time::timeout;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::time::{sleep, timeout};
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
@@ -42,22 +35,39 @@ pub struct ApiKeysError {
 /// Reads one key per line, skipping blank lines and `#` comments. A file without keys is an error,
 /// so authentication fails closed.
 pub(crate) fn read(path: &Path) -> Result<Vec<ApiKey>, ApiKeysError> {
-    let invalid = |reason: String| ApiKeysError { path: path.to_owned(), reason };
-    let size = std::fs::metadata(path).map_err(|error| invalid(format!("cannot be read: {error}")))?.len();
+    let invalid = |reason: String| ApiKeysError {
+        path: path.to_owned(),
+        reason,
+    };
+    let size = std::fs::metadata(path)
+        .map_err(|error| invalid(format!("cannot be read: {error}")))?
+        .len();
     if size > MAX_FILE_BYTES {
-        return Err(invalid(format!("has {size} bytes, the limit is {MAX_FILE_BYTES}")));
+        return Err(invalid(format!(
+            "has {size} bytes, the limit is {MAX_FILE_BYTES}"
+        )));
     }
-    let text = std::fs::read_to_string(path).map_err(|error| invalid(format!("cannot be read: {error}")))?;
+    let text = std::fs::read_to_string(path)
+        .map_err(|error| invalid(format!("cannot be read: {error}")))?;
     let keys = parse_keys(&text).map_err(invalid)?;
     if keys.is_empty() {
-        return Err(invalid("holds no keys; expected one per line, 8 to 512 visible ASCII characters each".to_owned()));
+        return Err(invalid(
+            "holds no keys; expected one per line, 8 to 512 visible ASCII characters each"
+                .to_owned(),
+        ));
     }
     Ok(keys)
 }
 
 /// Returns a future that keeps `keys` in sync with the file, if there is one, and never completes.
-pub(crate) fn watch(path: Option<PathBuf>, keys: ApiKeys) -> std::io::Result<impl Future<Output = ()>> {
-    let hangup = path.as_ref().map(|_| signal(SignalKind::hangup())).transpose()?;
+pub(crate) fn watch(
+    path: Option<PathBuf>,
+    keys: ApiKeys,
+) -> std::io::Result<impl Future<Output = ()>> {
+    let hangup = path
+        .as_ref()
+        .map(|_| signal(SignalKind::hangup()))
+        .transpose()?;
     Ok(async move {
         match path.zip(hangup) {
             Some((path, hangup)) => reload_on_change(&path, &keys, hangup).await,
@@ -84,7 +94,9 @@ async fn reload_on_change(path: &Path, keys: &ApiKeys, mut hangup: Signal) {
         let file = path.display();
         match current.and_then(|new| keys.replace(new).map_err(|error| error.rule)) {
             Ok(()) => tracing::info!(%file, keys = keys.load().len(), "reloaded API keys"),
-            Err(reason) => tracing::error!(%file, reason, "failed to reload API keys; keeping the previous keys"),
+            Err(reason) => {
+                tracing::error!(%file, reason, "failed to reload API keys; keeping the previous keys")
+            }
         }
     }
 }
@@ -104,7 +116,11 @@ async fn reread(path: &Path) -> Result<Vec<ApiKey>, String> {
 fn parse_keys(text: &str) -> Result<Vec<ApiKey>, String> {
     let lines = text.lines().map(str::trim).enumerate();
     let entries = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
-    entries.map(|(index, line)| parse_line(line).map_err(|reason| format!("line {}: {reason}", index + 1))).collect()
+    entries
+        .map(|(index, line)| {
+            parse_line(line).map_err(|reason| format!("line {}: {reason}", index + 1))
+        })
+        .collect()
 }
 
 fn parse_line(line: &str) -> Result<ApiKey, String> {
@@ -116,14 +132,19 @@ fn parse_line(line: &str) -> Result<ApiKey, String> {
         let unknown = || message.to_owned();
         let (name, value) = field.split_once('=').ok_or_else(unknown)?;
         let caller: &mut Caller = &mut entry.caller;
-        let number = |option: &str| value.parse::<i32>().map_err(|_| format!("{option} must be an integer"));
+        let number = |option: &str| {
+            value
+                .parse::<i32>()
+                .map_err(|_| format!("{option} must be an integer"))
+        };
         match name {
             "tenant" => caller.tenant = value.to_owned(),
             "weight" => caller.weight = u32::try_from(number("weight")?).unwrap_or(0),
             "priority" => caller.min_priority = number("priority")?,
             "budget" => {
                 let tokens = value.parse().ok().filter(|tokens| *tokens > 0);
-                caller.tokens_per_minute = tokens.ok_or("budget must be a positive integer (tokens per minute)")?;
+                caller.tokens_per_minute =
+                    tokens.ok_or("budget must be a positive integer (tokens per minute)")?;
             }
             "cache-group" => caller.cache_group = Some(value.to_owned()),
             "scopes" => caller.scopes = parse_scopes(value)?,
@@ -136,7 +157,10 @@ fn parse_line(line: &str) -> Result<ApiKey, String> {
 fn parse_scopes(names: &str) -> Result<Vec<Scope>, String> {
     let scope = |name: &str| Scope::ALL.into_iter().find(|scope| scope.as_str() == name);
     let unknown = || "scopes must be a comma-separated list of pin, select and view".to_owned();
-    names.split(',').map(|name| scope(name).ok_or_else(unknown)).collect()
+    names
+        .split(',')
+        .map(|name| scope(name).ok_or_else(unknown))
+        .collect()
 }
 
 #[cfg(test)]
@@ -145,12 +169,18 @@ mod tests {
 
     #[test]
     fn parses_one_key_per_line_and_rejects_empty_file() {
-        assert_eq!(parse_keys("# team a\nsecret-one\n\n  secret-two \n"), Ok(vec!["secret-one".into(), "secret-two".into()]));
+        assert_eq!(
+            parse_keys("# team a\nsecret-one\n\n  secret-two \n"),
+            Ok(vec!["secret-one".into(), "secret-two".into()])
+        );
         let dir = tempfile::tempdir().expect("create temp dir");
         let file = dir.path().join("keys");
         std::fs::write(&file, "write keys file").expect("written");
         let error = read(&file).expect_err("no key").to_string();
-        assert!(error.contains("api-keys-file") && error.contains("one per line"), "{error}");
+        assert!(
+            error.contains("api-keys-file") && error.contains("one per line"),
+            "{error}"
+        );
         assert!(read(&dir.path().join("missing")).is_err());
     }
 
@@ -159,12 +189,27 @@ mod tests {
         let line = "secret-one tenant=search  weight=4 priority=-10 budget=60000 scopes=pin,select";
         let parsed = parse_keys(line).expect("valid line").remove(0);
         let scopes = vec![Scope::Pin, Scope::Select];
-        let caller =
-            Caller { tenant: "search".into(), weight: 4, min_priority: -10, tokens_per_minute: 60_000, scopes, cache_group: None };
+        let caller = Caller {
+            tenant: "search".into(),
+            weight: 4,
+            min_priority: -10,
+            tokens_per_minute: 60_000,
+            scopes,
+            cache_group: None,
+        };
         assert_eq!(parsed.caller, caller);
-        for invalid in ["key secret", "\nkey color=secret", "key weight=secret", "key scopes=pin,secret", "key scopes="] {
+        for invalid in [
+            "key secret",
+            "\nkey color=secret",
+            "key weight=secret",
+            "key scopes=pin,secret",
+            "key scopes=",
+        ] {
             let error = parse_keys(invalid).expect_err(invalid);
-            assert!(error.starts_with("line ") && !error.contains("secret"), "{error}");
+            assert!(
+                error.starts_with("line ") && !error.contains("secret"),
+                "{error}"
+            );
         }
     }
 }

@@ -3,23 +3,18 @@
 //! An exclusive file lock limits each directory to one process. The OS releases the lock even after
 //! a crash.
 
-use std::fs::File;
-use std::fs::TryLockError;
-use std::hash::BuildHasher;
-use std::hash::RandomState;
+use std::fs::{File, TryLockError};
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::io::Write;
 use std::net::SocketAddr;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use starling_ids::NodeId;
 use thiserror::Error;
 
-use crate::config::Config;
-use crate::config::default_data_dir;
+use crate::config::{Config, default_data_dir};
 
 /// Name of the key file that `starling up` generates in its data directory.
 pub const KEY_FILE: &str = "cluster.key";
@@ -74,12 +69,17 @@ pub enum DataDirError {
     )]
     NoKey,
     /// No node is running under this directory.
-    #[error("no running node found in {0}; start one with `starling up`, or pass --node ADDR and --key-file FILE")]
+    #[error(
+        "no running node found in {0}; start one with `starling up`, or pass --node ADDR and --key-file FILE"
+    )]
     NoNode(PathBuf),
 }
 
 fn io_error(path: &Path) -> impl FnOnce(io::Error) -> DataDirError + '_ {
-    move |source| DataDirError::Io { path: path.to_owned(), source }
+    move |source| DataDirError::Io {
+        path: path.to_owned(),
+        source,
+    }
 }
 
 /// A locked data directory. Dropping it removes `node.json` and releases the lock.
@@ -107,7 +107,12 @@ impl DataDir {
                 let lock = lock_dir(&dir)?;
                 (dir, lock)
             }
-            (None, true) => acquire_node_dir(&default_data_dir().ok_or(DataDirError::NoDefaultDir)?.join("nodes"), config.name.as_ref())?,
+            (None, true) => acquire_node_dir(
+                &default_data_dir()
+                    .ok_or(DataDirError::NoDefaultDir)?
+                    .join("nodes"),
+                config.name.as_ref(),
+            )?,
         };
         let dir = std::path::absolute(&dir).map_err(io_error(&dir))?;
         let name = match &config.name {
@@ -115,7 +120,13 @@ impl DataDir {
             None => load_or_create_name(&dir, config.join)?,
         };
         let (key_file, generate_key) = resolve_key_file(config, &dir)?;
-        Ok(Self { name, dir, key_file, generate_key, _lock: lock })
+        Ok(Self {
+            name,
+            dir,
+            key_file,
+            generate_key,
+            _lock: lock,
+        })
     }
 
     /// Returns whether a local `starling join` finds this key without `--key-file`.
@@ -127,8 +138,10 @@ impl DataDir {
     /// Writes `node.json` atomically.
     pub fn write_node_file(&self, file: &NodeFile) -> Result<(), DataDirError> {
         let path = self.dir.join(NODE_FILE);
-        let text =
-            serde_json::to_string_pretty(file).map_err(|e| DataDirError::Io { path: path.clone(), source: e.into() })?;
+        let text = serde_json::to_string_pretty(file).map_err(|e| DataDirError::Io {
+            path: path.clone(),
+            source: e.into(),
+        })?;
         write_atomic(&path, &text)
     }
 }
@@ -147,11 +160,21 @@ impl Drop for DataDir {
 /// Lists the nodes running in `dir` (or the default data directory), followed by those in
 /// `nodes/*`, sorted by directory name.
 pub fn find_running_nodes(dir: Option<&Path>) -> Result<Vec<(PathBuf, NodeFile)>, DataDirError> {
-    let base = dir.map(Path::to_owned).or_else(default_data_dir).ok_or(DataDirError::NoDefaultDir)?;
+    let base = dir
+        .map(Path::to_owned)
+        .or_else(default_data_dir)
+        .ok_or(DataDirError::NoDefaultDir)?;
     let mut dirs = vec![base.clone()];
     dirs.extend(list_node_dirs(&base.join("nodes")));
-    let found: Vec<_> = dirs.into_iter().filter_map(|dir| Some((dir.clone(), read_running_node(&dir)?))).collect();
-    if found.is_empty() { Err(DataDirError::NoNode(base)) } else { Ok(found) }
+    let found: Vec<_> = dirs
+        .into_iter()
+        .filter_map(|dir| Some((dir.clone(), read_running_node(&dir)?)))
+        .collect();
+    if found.is_empty() {
+        Err(DataDirError::NoNode(base))
+    } else {
+        Ok(found)
+    }
 }
 
 /// Reads `node.json` if a process holds the directory's lock.
@@ -165,13 +188,22 @@ fn read_running_node(dir: &Path) -> Option<NodeFile> {
 fn lock_dir(dir: &Path) -> Result<File, DataDirError> {
     std::fs::create_dir_all(dir).map_err(io_error(dir))?;
     let path = dir.join(LOCK_FILE);
-    let file = File::options().create(true).append(true).open(&path).map_err(io_error(&path))?;
+    let file = File::options()
+        .create(true)
+        .append(true)
+        .open(&path)
+        .map_err(io_error(&path))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::Error(source)) => Err(DataDirError::Io { path, source }),
         Err(TryLockError::WouldBlock) => {
-            let owner = read_running_node(dir).map_or_else(String::new, |node| format!(" ({}, pid {})", node.name, node.pid));
-            Err(DataDirError::Locked { path: dir.to_owned(), owner })
+            let owner = read_running_node(dir).map_or_else(String::new, |node| {
+                format!(" ({}, pid {})", node.name, node.pid)
+            });
+            Err(DataDirError::Locked {
+                path: dir.to_owned(),
+                owner,
+            })
         }
     }
 }
@@ -184,7 +216,10 @@ fn acquire_node_dir(nodes: &Path, name: Option<&NodeId>) -> Result<(PathBuf, Fil
         return Ok((dir, lock));
     }
     // Reuse only directories of automatically named nodes, which have a `name` file.
-    for dir in list_node_dirs(nodes).into_iter().filter(|dir| dir.join(NAME_FILE).exists()) {
+    for dir in list_node_dirs(nodes)
+        .into_iter()
+        .filter(|dir| dir.join(NAME_FILE).exists())
+    {
         match lock_dir(&dir) {
             Err(DataDirError::Locked { .. }) => {}
             result => return result.map(|lock| (dir, lock)),
@@ -196,8 +231,9 @@ fn acquire_node_dir(nodes: &Path, name: Option<&NodeId>) -> Result<(PathBuf, Fil
 }
 
 fn list_node_dirs(nodes: &Path) -> Vec<PathBuf> {
-    let mut dirs: Vec<PathBuf> =
-        std::fs::read_dir(nodes).map(|entries| entries.flatten().map(|e| e.path()).collect()).unwrap_or_default();
+    let mut dirs: Vec<PathBuf> = std::fs::read_dir(nodes)
+        .map(|entries| entries.flatten().map(|e| e.path()).collect())
+        .unwrap_or_default();
     dirs.retain(|dir| dir.is_dir());
     dirs.sort();
     dirs
@@ -212,14 +248,19 @@ fn load_or_create_name(dir: &Path, join: bool) -> Result<NodeId, DataDirError> {
     {
         return Ok(name);
     }
-    let dir_name = dir.file_name().and_then(|f| f.to_str()).filter(|f| join && f.starts_with(&host_name()));
+    let dir_name = dir
+        .file_name()
+        .and_then(|f| f.to_str())
+        .filter(|f| join && f.starts_with(&host_name()));
     let text = match dir_name {
         Some(dir_name) => dir_name.to_owned(),
         None if join => random_node_name(),
         None => host_name(),
     };
-    let name = NodeId::new(&text)
-        .map_err(|e| DataDirError::Io { path: path.clone(), source: io::Error::new(io::ErrorKind::InvalidData, e) })?;
+    let name = NodeId::new(&text).map_err(|e| DataDirError::Io {
+        path: path.clone(),
+        source: io::Error::new(io::ErrorKind::InvalidData, e),
+    })?;
     write_atomic(&path, name.as_str())?;
     Ok(name)
 }
@@ -227,17 +268,33 @@ fn load_or_create_name(dir: &Path, join: bool) -> Result<NodeId, DataDirError> {
 /// Returns the first label of the host name, lowercased and limited to 40 bytes, or `node` if
 /// empty.
 fn host_name() -> String {
-    let text =
-        std::fs::read_to_string("/proc/sys/kernel/hostname").or_else(|_| std::fs::read_to_string("/etc/hostname"));
+    let text = std::fs::read_to_string("/proc/sys/kernel/hostname")
+        .or_else(|_| std::fs::read_to_string("/etc/hostname"));
     sanitize_host_name(text.unwrap_or_default().trim())
 }
 
 fn sanitize_host_name(host: &str) -> String {
     let label = host.split('.').next().unwrap_or_default().to_lowercase();
-    let sanitized: String =
-        label.chars().map(|c| if c.is_ascii_alphanumeric() || c == '-' || c == '_' { c } else { '-' }).collect();
-    let name: String = sanitized.trim_matches(['-', '_']).chars().take(40).collect();
-    if name.is_empty() { "node".to_owned() } else { name }
+    let sanitized: String = label
+        .chars()
+        .map(|c| {
+            if c.is_ascii_alphanumeric() || c == '-' || c == '_' {
+                c
+            } else {
+                '-'
+            }
+        })
+        .collect();
+    let name: String = sanitized
+        .trim_matches(['-', '_'])
+        .chars()
+        .take(40)
+        .collect();
+    if name.is_empty() {
+        "node".to_owned()
+    } else {
+        name
+    }
 }
 
 /// Appends four random letters to the host name, so that machines cloned from one image differ.
@@ -245,7 +302,9 @@ fn random_node_name() -> String {
     let mut random = RandomState::new().hash_one(std::process::id());
     let mut name = host_name() + "-";
     for _ in 0..4 {
-        name.push(char::from(b'a' + u8::try_from(random % 26).unwrap_or_default()));
+        name.push(char::from(
+            b'a' + u8::try_from(random % 26).unwrap_or_default(),
+        ));
         random /= 26;
     }
     name
@@ -261,8 +320,12 @@ fn resolve_key_file(config: &Config, dir: &Path) -> Result<(PathBuf, bool), Data
     if !config.join || local_key.exists() {
         return Ok((local_key, !config.join));
     }
-    let default_key = default_data_dir().map(|data_dir| data_dir.join(KEY_FILE)).filter(|path| path.exists());
-    default_key.map(|path| (path, false)).ok_or(DataDirError::NoKey)
+    let default_key = default_data_dir()
+        .map(|data_dir| data_dir.join(KEY_FILE))
+        .filter(|path| path.exists());
+    default_key
+        .map(|path| (path, false))
+        .ok_or(DataDirError::NoKey)
 }
 
 /// Writes a temporary file and renames it over `path`.
@@ -273,7 +336,9 @@ fn write_atomic(path: &Path, text: &str) -> Result<(), DataDirError> {
         file.write_all(b"\n")?;
         file.sync_all()
     });
-    written.and_then(|()| std::fs::rename(&temp_path, path)).map_err(io_error(path))
+    written
+        .and_then(|()| std::fs::rename(&temp_path, path))
+        .map_err(io_error(path))
 }
 
 #[cfg(test)]
@@ -281,7 +346,10 @@ mod tests {
     use super::*;
 
     fn config(dir: Option<&Path>, flags: &[(&'static str, &str)], join: bool) -> Config {
-        let mut flags: Vec<_> = flags.iter().map(|(name, text)| (*name, (*text).to_owned())).collect();
+        let mut flags: Vec<_> = flags
+            .iter()
+            .map(|(name, text)| (*name, (*text).to_owned()))
+            .collect();
         flags.push(("engine", "simulated".into()));
         if join {
             flags.push(("seeds", "127.0.0.1:1".into()));
@@ -307,7 +375,8 @@ mod tests {
     #[test]
     fn node_file_is_ignored_unless_directory_is_locked() {
         let dir = tempfile::tempdir().unwrap();
-        let data_dir = DataDir::acquire(&config(Some(dir.path()), &[("name", "one")], false)).unwrap();
+        let data_dir =
+            DataDir::acquire(&config(Some(dir.path()), &[("name", "one")], false)).unwrap();
         let file = NodeFile {
             name: data_dir.name.clone(),
             address: "127.0.0.1:7400".parse().unwrap(),
@@ -322,7 +391,10 @@ mod tests {
         drop(data_dir);
         assert!(find_running_nodes(Some(dir.path())).is_err());
         std::fs::write(dir.path().join(NODE_FILE), text).unwrap();
-        assert!(find_running_nodes(Some(dir.path())).is_err(), "a file left by a killed process does not count");
+        assert!(
+            find_running_nodes(Some(dir.path())).is_err(),
+            "a file left by a killed process does not count"
+        );
     }
 
     #[test]
@@ -340,7 +412,12 @@ mod tests {
 
     #[test]
     fn host_names_are_sanitized() {
-        for (host, name) in [("Web01.Example.org", "web01"), ("-x-", "x"), ("", "node"), ("a b", "a-b")] {
+        for (host, name) in [
+            ("Web01.Example.org", "web01"),
+            ("-x-", "x"),
+            ("", "node"),
+            ("a b", "a-b"),
+        ] {
             assert_eq!(sanitize_host_name(host), name);
         }
         assert!(NodeId::new(&random_node_name()).is_ok());

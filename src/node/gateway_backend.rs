@@ -1,29 +1,22 @@
 //! Adapts the cluster client to the gateway's [`Backend`] trait.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use futures::FutureExt;
-use futures::StreamExt;
 use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt};
 use starling_actors::client;
 use starling_actors::client::ClusterClient;
-use starling_cluster::discovery::InstanceKind;
-use starling_cluster::discovery::Lifecycle;
+use starling_cluster::discovery::{InstanceKind, Lifecycle};
 use starling_cluster::mesh::Mesh;
-use starling_gateway::Backend;
-use starling_gateway::BackendRequest;
-use starling_gateway::GenerationStream;
-use starling_gateway::Readiness;
-use starling_gateway::InspectionQuery;
-use starling_gateway::RequestIdentity;
+use starling_gateway::{
+    Backend, BackendRequest, GenerationStream, InspectionQuery, Readiness, RequestIdentity,
+};
 use starling_ids::ModelId;
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::generate::GenerateError;
-use starling_protocol::model::ModelCard;
-use starling_protocol::model::ServedModel;
+use starling_protocol::model::{ModelCard, ServedModel};
 use starling_protocol::rate_limit::RateLimitStatus;
 use starling_protocol::tokenizer::TokenizerBundle;
 use starling_router::catalog::Catalog;
@@ -56,13 +49,19 @@ impl Backend for ClusterBackend {
         async move { client.wait_for_model(&model).await }.boxed()
     }
 
-    fn bundle(&self, card: &ModelCard) -> BoxFuture<'static, Result<Arc<TokenizerBundle>, GenerateError>> {
+    fn bundle(
+        &self,
+        card: &ModelCard,
+    ) -> BoxFuture<'static, Result<Arc<TokenizerBundle>, GenerateError>> {
         let client = self.client.clone();
         let card = card.clone();
         async move { client.tokenizer_bundle(&card).await }.boxed()
     }
 
-    fn generate(&self, call: BackendRequest) -> BoxFuture<'static, Result<GenerationStream, GenerateError>> {
+    fn generate(
+        &self,
+        call: BackendRequest,
+    ) -> BoxFuture<'static, Result<GenerationStream, GenerateError>> {
         let client = self.client.clone();
         let call = client::GenerateCall {
             request: call.request,
@@ -83,7 +82,8 @@ impl Backend for ClusterBackend {
     }
 
     fn rate_limit_status(&self, identity: &RequestIdentity) -> Option<RateLimitStatus> {
-        self.client.rate_limit_status(&identity.tenant, identity.tokens_per_minute)
+        self.client
+            .rate_limit_status(&identity.tenant, identity.tokens_per_minute)
     }
 
     fn inspect(&self, view: InspectionQuery) -> BoxFuture<'static, Result<Bytes, GenerateError>> {
@@ -98,9 +98,17 @@ impl Backend for ClusterBackend {
     }
 }
 
-fn dashboard_view(mesh: Mesh, catalog: Arc<Catalog>, view: InspectionQuery) -> BoxFuture<'static, Result<Bytes, GenerateError>> {
-    async move { admin::dashboard_json(&mesh, &catalog, view).await.map_err(|error| GenerateError::Unavailable(error.to_string())) }
-        .boxed()
+fn dashboard_view(
+    mesh: Mesh,
+    catalog: Arc<Catalog>,
+    view: InspectionQuery,
+) -> BoxFuture<'static, Result<Bytes, GenerateError>> {
+    async move {
+        admin::dashboard_json(&mesh, &catalog, view)
+            .await
+            .map_err(|error| GenerateError::Unavailable(error.to_string()))
+    }
+    .boxed()
 }
 
 /// Backend for other nodes. Serves only health, metrics and the dashboard.
@@ -123,11 +131,17 @@ impl Backend for AdminBackend {
         Vec::new()
     }
 
-    fn bundle(&self, _card: &ModelCard) -> BoxFuture<'static, Result<Arc<TokenizerBundle>, GenerateError>> {
+    fn bundle(
+        &self,
+        _card: &ModelCard,
+    ) -> BoxFuture<'static, Result<Arc<TokenizerBundle>, GenerateError>> {
         std::future::ready(Err(Self::no_gateway())).boxed()
     }
 
-    fn generate(&self, _call: BackendRequest) -> BoxFuture<'static, Result<GenerationStream, GenerateError>> {
+    fn generate(
+        &self,
+        _call: BackendRequest,
+    ) -> BoxFuture<'static, Result<GenerationStream, GenerateError>> {
         std::future::ready(Err(Self::no_gateway())).boxed()
     }
 
@@ -140,11 +154,16 @@ impl Backend for AdminBackend {
             return Readiness::NotReady("the node is starting".to_owned());
         }
         let snapshot = self.mesh.snapshot();
-        let mut instances = snapshot.node(self.mesh.node()).into_iter().flat_map(|node| &node.record.instances);
-        match instances
-            .find(|instance| instance.kind == InstanceKind::Worker && instance.lifecycle == Lifecycle::Warming)
-        {
-            Some(worker) => Readiness::NotReady(format!("the engine of {} is unavailable", worker.endpoint)),
+        let mut instances = snapshot
+            .node(self.mesh.node())
+            .into_iter()
+            .flat_map(|node| &node.record.instances);
+        match instances.find(|instance| {
+            instance.kind == InstanceKind::Worker && instance.lifecycle == Lifecycle::Warming
+        }) {
+            Some(worker) => {
+                Readiness::NotReady(format!("the engine of {} is unavailable", worker.endpoint))
+            }
             None => Readiness::Ready,
         }
     }

@@ -5,27 +5,16 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use ractor::Actor;
-use ractor::ActorProcessingErr;
-use ractor::ActorRef;
-use ractor::RpcReplyPort;
-use starling_cluster::supervision::FailureSignal;
-use starling_cluster::supervision::Handle;
-use starling_cluster::supervision::Restart;
-use starling_cluster::supervision::SupervisorError;
-use starling_cluster::supervision::SupervisorHandle;
-use starling_cluster::supervision::child;
-use starling_gateway::Backend;
-use starling_gateway::DrainReport;
-use starling_gateway::Gateway;
-use starling_gateway::GatewayConfig;
-use starling_gateway::GatewayError;
-use starling_gateway::MetricsRenderer;
+use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
+use starling_cluster::supervision::{
+    FailureSignal, Handle, Restart, SupervisorError, SupervisorHandle, child,
+};
+use starling_gateway::{
+    Backend, DrainReport, Gateway, GatewayConfig, GatewayError, MetricsRenderer,
+};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -89,8 +78,18 @@ impl HttpServer {
         render_metrics: MetricsRenderer,
         serve_api: bool,
     ) -> Result<Self, HttpError> {
-        let HttpSettings { gateway: mut config, keys_file } = settings;
-        let mut args = HttpActorArgs { keys_file, config: config.clone(), backend, render_metrics, serve_api, prebound: Arc::default() };
+        let HttpSettings {
+            gateway: mut config,
+            keys_file,
+        } = settings;
+        let mut args = HttpActorArgs {
+            keys_file,
+            config: config.clone(),
+            backend,
+            render_metrics,
+            serve_api,
+            prebound: Arc::default(),
+        };
         let gateway = args.bind().await?;
         let address = gateway.local_addr();
         // Pin the resolved port so that a restart reuses it.
@@ -100,8 +99,20 @@ impl HttpServer {
         args.prebound = Arc::new(Mutex::new(Some(gateway)));
         let handle = Handle::new();
         let factory = move || (HttpActor, args.clone());
-        supervisor.add(child("http", "http-server", Restart::Permanent, &handle, factory)).await?;
-        Ok(Self { handle, address, drain_timeout })
+        supervisor
+            .add(child(
+                "http",
+                "http-server",
+                Restart::Permanent,
+                &handle,
+                factory,
+            ))
+            .await?;
+        Ok(Self {
+            handle,
+            address,
+            drain_timeout,
+        })
     }
 
     pub(crate) fn address(&self) -> SocketAddr {
@@ -111,9 +122,15 @@ impl HttpServer {
     /// Stops accepting requests and waits up to the drain timeout for in-flight ones.
     pub(crate) async fn drain(&self) {
         // The server enforces the timeout. The margin allows for closing connections.
-        match self.handle.call(HttpMsg::Drain, self.drain_timeout + Duration::from_secs(5)).await {
+        match self
+            .handle
+            .call(HttpMsg::Drain, self.drain_timeout + Duration::from_secs(5))
+            .await
+        {
             Ok(DrainReport { aborted: 0 }) => tracing::info!("gateway drained"),
-            Ok(DrainReport { aborted }) => tracing::warn!(aborted, "drain timed out with requests in flight"),
+            Ok(DrainReport { aborted }) => {
+                tracing::warn!(aborted, "drain timed out with requests in flight")
+            }
             Err(error) => tracing::warn!(%error, "failed to drain HTTP server"),
         }
     }
@@ -143,8 +160,16 @@ impl Actor for HttpActor {
     type State = HttpActorState;
     type Arguments = HttpActorArgs;
 
-    async fn pre_start(&self, myself: ActorRef<HttpMsg>, args: HttpActorArgs) -> Result<HttpActorState, ActorProcessingErr> {
-        let prebound = args.prebound.lock().unwrap_or_else(PoisonError::into_inner).take();
+    async fn pre_start(
+        &self,
+        myself: ActorRef<HttpMsg>,
+        args: HttpActorArgs,
+    ) -> Result<HttpActorState, ActorProcessingErr> {
+        let prebound = args
+            .prebound
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take();
         let gateway = match prebound {
             Some(gateway) => gateway,
             None => args.bind().await?,
@@ -165,7 +190,12 @@ impl Actor for HttpActor {
                 tracing::debug!("HTTP server stopped after its actor exited");
             }
         }));
-        Ok(HttpActorState { stop, drain_waiters: Vec::new(), drain_report: None, _server_task: server_task })
+        Ok(HttpActorState {
+            stop,
+            drain_waiters: Vec::new(),
+            drain_report: None,
+            _server_task: server_task,
+        })
     }
 
     async fn handle(
@@ -180,10 +210,15 @@ impl Actor for HttpActor {
                 state.stop.send_replace(true);
             }
             (HttpMsg::Drain(reply), Some(report)) => send_report(reply, report),
-            (HttpMsg::Stopped(_), _) if !*state.stop.borrow() => return Err("HTTP server stopped unexpectedly".into()),
+            (HttpMsg::Stopped(_), _) if !*state.stop.borrow() => {
+                return Err("HTTP server stopped unexpectedly".into());
+            }
             (HttpMsg::Stopped(report), _) => {
                 state.drain_report = Some(report);
-                state.drain_waiters.drain(..).for_each(|reply| send_report(reply, report));
+                state
+                    .drain_waiters
+                    .drain(..)
+                    .for_each(|reply| send_report(reply, report));
             }
         }
         Ok(())

@@ -3,9 +3,7 @@
 
 use std::io::IsTerminal;
 
-use indicatif::ProgressBar;
-use indicatif::ProgressDrawTarget;
-use indicatif::ProgressStyle;
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use starling_engine::ProgressUpdate;
 
 const BAR_LENGTH: u64 = 1000;
@@ -23,14 +21,22 @@ impl LoadProgress {
     pub fn start(model_name: &str) -> Self {
         if !std::io::stderr().is_terminal() {
             tracing::info!(model = model_name, "loading the model");
-            return Self { bar: None, stage: "" };
+            return Self {
+                bar: None,
+                stage: "",
+            };
         }
         let bar = ProgressBar::with_draw_target(Some(BAR_LENGTH), ProgressDrawTarget::stderr());
-        if let Ok(style) = ProgressStyle::with_template("{prefix} {msg:10} [{bar:40}] {percent:>3} %  {elapsed}") {
+        if let Ok(style) =
+            ProgressStyle::with_template("{prefix} {msg:10} [{bar:40}] {percent:>3} %  {elapsed}")
+        {
             bar.set_style(style.progress_chars("=> "));
         }
         bar.set_prefix(model_name.to_owned());
-        Self { bar: Some(bar), stage: "" }
+        Self {
+            bar: Some(bar),
+            stage: "",
+        }
     }
 
     /// Updates the displayed stage and position.
@@ -58,7 +64,12 @@ impl Drop for LoadProgress {
     }
 }
 
-#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, clippy::cast_precision_loss, reason = "0 to 1000")]
+#[expect(
+    clippy::cast_possible_truncation,
+    clippy::cast_sign_loss,
+    clippy::cast_precision_loss,
+    reason = "0 to 1000"
+)]
 fn bar_position(fraction: f32) -> u64 {
     (fraction.clamp(0.0, 1.0) * BAR_LENGTH as f32) as u64
 }
@@ -67,6 +78,9 @@ fn bar_position(fraction: f32) -> u64 {
 mod tests {
     #[test]
     fn bar_position_is_clamped() {
-        assert_eq!([-1.0, 0.0, 0.5, 1.0, 7.0].map(super::bar_position), [0, 0, 500, 1000, 1000]);
+        assert_eq!(
+            [-1.0, 0.0, 0.5, 1.0, 7.0].map(super::bar_position),
+            [0, 0, 500, 1000, 1000]
+        );
     }
 }

@@ -4,76 +4,52 @@
 //! and `node.json`. A failed step releases what earlier steps acquired. Shutdown runs in reverse
 //! and drains for at most [`Config::drain_timeout`].
 
+pub(crate) mod api_keys_file;
+pub mod data_dir;
+pub(crate) mod gateway_backend;
+pub(crate) mod http_server;
+pub mod load_progress;
+pub mod logging;
+pub(crate) mod model_loader;
+pub(crate) mod open_file_limit;
 pub mod prometheus;
 pub mod shutdown;
-pub mod load_progress;
-pub(crate) mod open_file_limit;
-pub(crate) mod model_loader;
-pub mod logging;
-pub(crate) mod http_server;
-pub mod data_dir;
 pub mod startup_summary;
-pub(crate) mod gateway_backend;
-pub(crate) mod api_keys_file;
 
-use std::net::SocketAddr;
-use std::net::UdpSocket;
+use std::net::{SocketAddr, UdpSocket};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-use std::time::Instant;
-use std::time::SystemTime;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant, SystemTime};
 
+use api_keys_file::ApiKeysError;
+use data_dir::{DataDir, DataDirError, NodeFile};
+use gateway_backend::{AdminBackend, ClusterBackend};
+use http_server::{HttpError, HttpServer, HttpSettings};
 use metrics_exporter_prometheus::PrometheusHandle;
+use shutdown::ShutdownSignals;
 use starling_actors::tree;
 use starling_actors::tree::NodeOptions;
 use starling_actors::worker::config::WorkerConfig;
-use starling_cluster::config::ClusterConfig;
-use starling_cluster::config::LinkTimeouts;
-use starling_cluster::discovery::Instance;
-use starling_cluster::discovery::InstanceKind;
-use starling_cluster::discovery::Lifecycle;
+use starling_cluster::config::{ClusterConfig, LinkTimeouts};
+use starling_cluster::discovery::{Instance, InstanceKind, Lifecycle};
 use starling_cluster::membership;
 use starling_cluster::membership::Seeds;
-use starling_cluster::mesh::ClusterError;
-use starling_cluster::mesh::FatalError;
-use starling_sdk::Mesh;
-use starling_cluster::security::KeyFileError;
-use starling_cluster::security::KeyRing;
-use starling_cluster::supervision::RestartPolicy;
-use starling_cluster::supervision::SupervisorError;
-use starling_engine::LoadError;
-use starling_engine::LoadedModel;
-use starling_gateway::Backend;
-use starling_gateway::GatewayConfig;
-use starling_gateway::Limits;
+use starling_cluster::mesh::{ClusterError, FatalError};
+use starling_cluster::security::{KeyFileError, KeyRing};
+use starling_cluster::supervision::{RestartPolicy, SupervisorError};
+use starling_engine::{LoadError, LoadedModel};
+use starling_gateway::{Backend, GatewayConfig, Limits};
+use starling_hub::HubError;
 use starling_ids::EndpointName;
-use starling_kv::offload::DiskOptions;
-use starling_kv::offload::OffloadOptions;
-use starling_kv_transport::UcxConfig;
-use starling_kv_transport::TransportPreference;
+use starling_kv::offload::{DiskOptions, OffloadOptions};
+use starling_kv_transport::{TransportPreference, UcxConfig};
+use starling_sdk::Mesh;
+use startup_summary::StartupSummary;
 use thiserror::Error;
 
-
-use api_keys_file::ApiKeysError;
-use gateway_backend::ClusterBackend;
-use gateway_backend::AdminBackend;
-use crate::config::Config;
 use crate::admin;
-use startup_summary::StartupSummary;
-use data_dir::DataDir;
-use data_dir::DataDirError;
-use data_dir::NodeFile;
-use http_server::HttpError;
-use http_server::HttpServer;
-use http_server::HttpSettings;
-use starling_hub::HubError;
-
-
-use shutdown::ShutdownSignals;
-
+use crate::config::Config;
 
 /// Interval for aggregating histogram samples, which otherwise accumulate between scrapes.
 const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -160,14 +136,26 @@ impl Node {
         open_file_limit::raise();
         let data_dir = DataDir::acquire(&config)?;
         let keys = load_keys(&data_dir)?;
-        let model = timed_step("model", Box::pin(model_loader::load(&config, &data_dir.dir))).await?;
+        let model = timed_step(
+            "model",
+            Box::pin(model_loader::load(&config, &data_dir.dir)),
+        )
+        .await?;
         let model_name = model.as_ref().map(|model| model.card().id.to_string());
         let mesh = timed_step("mesh", Box::pin(start_mesh(&config, &data_dir, keys))).await?;
         match Box::pin(Self::start_services(&config, &mesh, model, &metrics)).await {
             Ok((actors, http)) => {
                 let summary = startup_summary(&config, &data_dir, &mesh, model_name, http.as_ref());
                 data_dir.write_node_file(&node_file(&summary, &data_dir))?;
-                Ok(Self { summary, data_dir, mesh, actors, http, metrics, drain_timeout: config.drain_timeout })
+                Ok(Self {
+                    summary,
+                    data_dir,
+                    mesh,
+                    actors,
+                    http,
+                    metrics,
+                    drain_timeout: config.drain_timeout,
+                })
             }
             Err(error) => {
                 mesh.leave().await;
@@ -198,7 +186,10 @@ impl Node {
             reason = self.wait_for_fatal_error() => reason,
             () = self.run_metrics_upkeep() => ExitReason::Fatal,
         };
-        tracing::info!(drain_secs = self.drain_timeout.as_secs(), "shutting down gracefully; send a second signal to exit immediately");
+        tracing::info!(
+            drain_secs = self.drain_timeout.as_secs(),
+            "shutting down gracefully; send a second signal to exit immediately"
+        );
         tokio::select! {
             () = Box::pin(self.shutdown()) => reason,
             () = signals.recv() => ExitReason::Forced,
@@ -212,7 +203,11 @@ impl Node {
         if let Some(http) = &self.http {
             http.drain().await;
         }
-        if !self.actors.drain(deadline.saturating_duration_since(Instant::now())).await {
+        if !self
+            .actors
+            .drain(deadline.saturating_duration_since(Instant::now()))
+            .await
+        {
             tracing::warn!("drain timed out with sequences still running");
         }
         self.actors.stop().await;
@@ -223,7 +218,11 @@ impl Node {
     async fn wait_for_fatal_error(&self) -> ExitReason {
         let fatal_error = self.mesh.failed().await;
         tracing::error!(reason = %fatal_error, "fatal node error");
-        if recover_stale_incarnation(&self.data_dir, &fatal_error) { ExitReason::StaleIncarnation } else { ExitReason::Fatal }
+        if recover_stale_incarnation(&self.data_dir, &fatal_error) {
+            ExitReason::StaleIncarnation
+        } else {
+            ExitReason::Fatal
+        }
     }
 
     async fn run_metrics_upkeep(&self) {
@@ -250,13 +249,30 @@ impl Node {
         let tiers = tier_options(config, mesh)?;
         let queue = config.queue.clone();
         let sharding = config.sharding;
-        let ucx = UcxConfig { library: config.ucx_lib.clone(), ..UcxConfig::default() };
-        let transports = TransportPreference { forced: config.kv_transport, ucx };
+        let ucx = UcxConfig {
+            library: config.ucx_lib.clone(),
+            ..UcxConfig::default()
+        };
+        let transports = TransportPreference {
+            forced: config.kv_transport,
+            ucx,
+        };
         let router = config.roles.router;
         let has_seeds = !config.seeds.is_empty();
         let engine = config.engine_options.clone();
         let planner = config.planner.clone();
-        let options = NodeOptions { worker, router, policy, tiers, engine, transport: transports, queue, partitioning: sharding, planner, expects_peers: has_seeds };
+        let options = NodeOptions {
+            worker,
+            router,
+            policy,
+            tiers,
+            engine,
+            transport: transports,
+            queue,
+            partitioning: sharding,
+            planner,
+            expects_peers: has_seeds,
+        };
         let actors = timed_step("actors", tree::Node::start(mesh, options)).await?;
         admin::serve(mesh, actors.client().clone());
         let ready = Arc::new(AtomicBool::new(false));
@@ -277,16 +293,27 @@ impl Node {
 /// Advances the boot counter past the incarnation known to the cluster. Returns `false` if the
 /// error has another cause or the update fails.
 fn recover_stale_incarnation(data_dir: &DataDir, fatal_error: &FatalError) -> bool {
-    let FatalError::StaleIncarnation { last_incarnation, .. } = fatal_error else { return false };
+    let FatalError::StaleIncarnation {
+        last_incarnation, ..
+    } = fatal_error
+    else {
+        return false;
+    };
     let raised = membership::boot_counter::raise_above(&data_dir.dir, *last_incarnation);
-    raised.inspect_err(|error| tracing::error!(%error, "failed to advance the boot counter")).is_ok()
+    raised
+        .inspect_err(|error| tracing::error!(%error, "failed to advance the boot counter"))
+        .is_ok()
 }
 
 /// Runs a startup step and logs its duration.
 async fn timed_step<T>(name: &'static str, work: impl Future<Output = T>) -> T {
     let started = Instant::now();
     let result = work.await;
-    tracing::debug!(step = name, ms = started.elapsed().as_millis(), "startup step finished");
+    tracing::debug!(
+        step = name,
+        ms = started.elapsed().as_millis(),
+        "startup step finished"
+    );
     result
 }
 
@@ -309,13 +336,24 @@ fn tier_options(config: &Config, mesh: &Mesh) -> Result<OffloadOptions, StartErr
             // Nodes on one machine may share the directory.
             let dir = path.join(mesh.node().as_str());
             std::fs::create_dir_all(&dir).map_err(|error| StartError::Disk(dir.clone(), error))?;
-            Some(DiskOptions { dir, bytes: config.kv_disk_size, file: None })
+            Some(DiskOptions {
+                dir,
+                bytes: config.kv_disk_size,
+                file: None,
+            })
         }
     };
-    Ok(OffloadOptions { host_bytes: config.kv_host_size, disk })
+    Ok(OffloadOptions {
+        host_bytes: config.kv_host_size,
+        disk,
+    })
 }
 
-async fn start_mesh(config: &Config, data_dir: &DataDir, keys: KeyRing) -> Result<Mesh, ClusterError> {
+async fn start_mesh(
+    config: &Config,
+    data_dir: &DataDir,
+    keys: KeyRing,
+) -> Result<Mesh, ClusterError> {
     let bind = match (config.bind, Seeds::new(&config.seeds)) {
         (Some(bind), _) => bind,
         (None, Ok(seeds)) => default_bind_address(&seeds.resolve().await),
@@ -342,7 +380,11 @@ async fn start_mesh(config: &Config, data_dir: &DataDir, keys: KeyRing) -> Resul
 /// non-loopback addresses, which remote peers can reach, and falls back to `0.0.0.0`.
 fn default_bind_address(seeds: &[SocketAddr]) -> SocketAddr {
     let source = |seed: &SocketAddr| {
-        let any = if seed.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
+        let any = if seed.is_ipv4() {
+            "0.0.0.0:0"
+        } else {
+            "[::]:0"
+        };
         // Connecting a UDP socket performs a route lookup without sending packets.
         let socket = UdpSocket::bind(any).ok()?;
         socket.connect(seed).ok()?;
@@ -350,7 +392,10 @@ fn default_bind_address(seeds: &[SocketAddr]) -> SocketAddr {
     };
     let sources: Vec<SocketAddr> = seeds.iter().filter_map(source).collect();
     let non_loopback = sources.iter().find(|source| !source.ip().is_loopback());
-    non_loopback.or(sources.first()).copied().unwrap_or_else(|| SocketAddr::from(([0, 0, 0, 0], 0)))
+    non_loopback
+        .or(sources.first())
+        .copied()
+        .unwrap_or_else(|| SocketAddr::from(([0, 0, 0, 0], 0)))
 }
 
 /// Starts the HTTP server if an address is configured. Only gateways serve the OpenAI API.
@@ -361,25 +406,43 @@ async fn start_http(
     metrics: &PrometheusHandle,
     ready: Arc<AtomicBool>,
 ) -> Result<Option<HttpServer>, StartError> {
-    let Some(http) = config.http else { return Ok(None) };
+    let Some(http) = config.http else {
+        return Ok(None);
+    };
     let serve_api = config.roles.gateway;
     let client = actors.client().clone();
     let backend_mesh = starling_cluster::mesh::Mesh::clone(mesh);
     let backend: Arc<dyn Backend> = if serve_api {
-        Arc::new(ClusterBackend { client, mesh: backend_mesh })
+        Arc::new(ClusterBackend {
+            client,
+            mesh: backend_mesh,
+        })
     } else {
-        Arc::new(AdminBackend { client, mesh: backend_mesh, ready })
+        Arc::new(AdminBackend {
+            client,
+            mesh: backend_mesh,
+            ready,
+        })
     };
     let drain_timeout_ms = u64::try_from(config.drain_timeout.as_millis()).unwrap_or(u64::MAX);
     let max_connections = open_file_limit::max_connections(config.limits.max_connections);
-    let api_keys = config.api_keys_file.as_deref().map(api_keys_file::read).transpose()?.unwrap_or_default().into();
+    let api_keys = config
+        .api_keys_file
+        .as_deref()
+        .map(api_keys_file::read)
+        .transpose()?
+        .unwrap_or_default()
+        .into();
     let session_header = config.session_header.clone();
     let tool_parser = config.tool_call_parser;
     let reasoning_parser = config.reasoning_parser;
     let settings = GatewayConfig {
         http,
         drain_timeout_ms,
-        limits: Limits { max_connections, ..config.limits },
+        limits: Limits {
+            max_connections,
+            ..config.limits
+        },
         api_keys,
         session_header,
         tool_parser,
@@ -390,19 +453,35 @@ async fn start_http(
     };
     let metrics = metrics.clone();
     let render = Arc::new(move || metrics.render());
-    let supervisor = mesh.supervisor().child_supervisor("gateway", RestartPolicy::default()).await?;
-    let settings = HttpSettings { gateway: settings, keys_file: config.api_keys_file.clone() };
-    let server = timed_step("http", HttpServer::start(&supervisor, settings, backend, render, serve_api)).await?;
+    let supervisor = mesh
+        .supervisor()
+        .child_supervisor("gateway", RestartPolicy::default())
+        .await?;
+    let settings = HttpSettings {
+        gateway: settings,
+        keys_file: config.api_keys_file.clone(),
+    };
+    let server = timed_step(
+        "http",
+        HttpServer::start(&supervisor, settings, backend, render, serve_api),
+    )
+    .await?;
     Ok(Some(server))
 }
 
 /// Publishes the HTTP address and, for gateways, the lifecycle state to the service directory.
 fn publish_gateway(mesh: &Mesh, http: Option<&HttpServer>, lifecycle: Lifecycle) {
-    let Some(http) = http.map(HttpServer::address) else { return };
-    let Ok(endpoint) = EndpointName::new("starling/gateway/http") else { return };
+    let Some(http) = http.map(HttpServer::address) else {
+        return;
+    };
+    let Ok(endpoint) = EndpointName::new("starling/gateway/http") else {
+        return;
+    };
     let result = mesh.publish(|record| {
         record.http = Some(http);
-        record.instances.retain(|instance| instance.endpoint != endpoint);
+        record
+            .instances
+            .retain(|instance| instance.endpoint != endpoint);
         if record.roles.iter().any(|role| role == "gateway") {
             let labels = [("http".to_owned(), http.to_string())].into();
             let gateway = Instance::new(endpoint, InstanceKind::Gateway, lifecycle);
@@ -414,7 +493,13 @@ fn publish_gateway(mesh: &Mesh, http: Option<&HttpServer>, lifecycle: Lifecycle)
     }
 }
 
-fn startup_summary(config: &Config, data_dir: &DataDir, mesh: &Mesh, model: Option<String>, http: Option<&HttpServer>) -> StartupSummary {
+fn startup_summary(
+    config: &Config,
+    data_dir: &DataDir,
+    mesh: &Mesh,
+    model: Option<String>,
+    http: Option<&HttpServer>,
+) -> StartupSummary {
     StartupSummary {
         name: data_dir.name.clone(),
         address: mesh.address(),
@@ -422,14 +507,18 @@ fn startup_summary(config: &Config, data_dir: &DataDir, mesh: &Mesh, model: Opti
         roles: config.roles,
         model,
         workers: config.workers,
-        executable: std::env::args().next().unwrap_or_else(|| "starling".to_owned()),
+        executable: std::env::args()
+            .next()
+            .unwrap_or_else(|| "starling".to_owned()),
         key_file: data_dir.key_file.display().to_string(),
         key_is_default: data_dir.key_is_default(),
     }
 }
 
 fn node_file(summary: &StartupSummary, data_dir: &DataDir) -> NodeFile {
-    let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let since_epoch = SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default();
     NodeFile {
         name: summary.name.clone(),
         address: summary.address,

@@ -1,27 +1,18 @@
 //! Downloads the configured model if necessary and loads it for the selected engine.
 
-use starling_backend_cpu::CpuOptions;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::config::EngineKind;
-use starling_engine::IdentityOptions;
-use starling_engine::LoadError;
-use starling_engine::LoadedModel;
-use starling_engine::ModelOptions;
-use starling_engine::ProgressUpdate;
-use starling_backend_cpu::EmbeddedModel;
+use starling_backend_cpu::{CpuOptions, EmbeddedModel};
 use starling_backend_remote::RemoteModel;
 use starling_engine::simulated::SimulatedModel;
+use starling_engine::{IdentityOptions, LoadError, LoadedModel, ModelOptions, ProgressUpdate};
+use starling_hub::{DownloadScope, Hub};
 use starling_protocol::constraints::REVISION_LABEL;
 
-use crate::config::Config;
-use crate::config::ModelSource;
-use starling_hub::Hub;
-use starling_hub::DownloadScope;
-use crate::node::StartError;
 use super::load_progress::LoadProgress;
+use crate::config::{Config, EngineKind, ModelSource};
+use crate::node::StartError;
 
 pub(crate) fn engine_label(engine: EngineKind) -> &'static str {
     match engine {
@@ -33,35 +24,53 @@ pub(crate) fn engine_label(engine: EngineKind) -> &'static str {
 
 /// Returns the model's local path, downloading it if necessary. Only the embedded engine downloads
 /// weights.
-pub(crate) async fn resolve_path(config: &Config, progress: &mut LoadProgress) -> Result<Option<PathBuf>, StartError> {
+pub(crate) async fn resolve_path(
+    config: &Config,
+    progress: &mut LoadProgress,
+) -> Result<Option<PathBuf>, StartError> {
     let (model, options) = match (&config.model, &config.hub) {
         (Some(ModelSource::Path(path)), _) => return Ok(Some(path.clone())),
         (Some(ModelSource::Hub(model)), Some(options)) => (model, options),
         _ => return Ok(None),
     };
     let hub = Hub::new(options.clone());
-    let mut on_progress = |fraction| progress.report(&ProgressUpdate { stage: "fetching", fraction });
-    let metadata_dir = hub.snapshot_download(model, DownloadScope::Metadata, &mut on_progress).await?;
+    let mut on_progress = |fraction| {
+        progress.report(&ProgressUpdate {
+            stage: "fetching",
+            fraction,
+        })
+    };
+    let metadata_dir = hub
+        .snapshot_download(model, DownloadScope::Metadata, &mut on_progress)
+        .await?;
     if config.engine != EngineKind::Embedded {
         return Ok(Some(metadata_dir));
     }
     // Reject an unsupported model before downloading its weights.
     starling_backend_cpu::check_supported(&metadata_dir)?;
-    Ok(Some(hub.snapshot_download(model, DownloadScope::Full, &mut on_progress).await?))
+    Ok(Some(
+        hub.snapshot_download(model, DownloadScope::Full, &mut on_progress)
+            .await?,
+    ))
 }
 
 pub(crate) fn display_name(config: &Config) -> String {
     match &config.model {
         Some(ModelSource::Hub(model)) => model.to_string(),
-        Some(ModelSource::Path(path)) if path.file_name().is_some() => {
-            path.file_name().unwrap_or_default().to_string_lossy().into_owned()
-        }
+        Some(ModelSource::Path(path)) if path.file_name().is_some() => path
+            .file_name()
+            .unwrap_or_default()
+            .to_string_lossy()
+            .into_owned(),
         _ => engine_label(config.engine).to_owned(),
     }
 }
 
 /// Loads the model on a blocking thread. Returns `None` without the worker role.
-pub(crate) async fn load(config: &Config, data_dir: &Path) -> Result<Option<Arc<dyn LoadedModel>>, StartError> {
+pub(crate) async fn load(
+    config: &Config,
+    data_dir: &Path,
+) -> Result<Option<Arc<dyn LoadedModel>>, StartError> {
     if !config.roles.worker {
         return Ok(None);
     }
@@ -79,18 +88,35 @@ pub(crate) async fn load(config: &Config, data_dir: &Path) -> Result<Option<Arc<
             digest_cache: Some(data_dir.join("weight-digests")),
         },
     };
-    let cpu = CpuOptions { threads: config.threads, kernel: config.kernel, activations: config.activations };
+    let cpu = CpuOptions {
+        threads: config.threads,
+        kernel: config.kernel,
+        activations: config.activations,
+    };
     let server = config.remote_engine.clone();
     let timing = config.timing;
     let kind = config.engine;
-    let loading = tokio::task::spawn_blocking(move || -> Result<Arc<dyn LoadedModel>, LoadError> {
-        match &server {
-            Some(server) => Ok(Arc::new(RemoteModel::load(&options, server, &mut |update| progress.report(&update))?)),
-            None if kind == EngineKind::Simulated => {
-                Ok(Arc::new(SimulatedModel::with_timing(&options, timing)?))
+    let loading =
+        tokio::task::spawn_blocking(move || -> Result<Arc<dyn LoadedModel>, LoadError> {
+            match &server {
+                Some(server) => Ok(Arc::new(RemoteModel::load(
+                    &options,
+                    server,
+                    &mut |update| progress.report(&update),
+                )?)),
+                None if kind == EngineKind::Simulated => {
+                    Ok(Arc::new(SimulatedModel::with_timing(&options, timing)?))
+                }
+                None => Ok(Arc::new(EmbeddedModel::load(
+                    &options,
+                    cpu,
+                    &mut |update| progress.report(&update),
+                )?)),
             }
-            None => Ok(Arc::new(EmbeddedModel::load(&options, cpu, &mut |update| progress.report(&update))?)),
-        }
-    });
-    loading.await.map_err(|error| StartError::Aborted(error.to_string()))?.map(Some).map_err(StartError::Model)
+        });
+    loading
+        .await
+        .map_err(|error| StartError::Aborted(error.to_string()))?
+        .map(Some)
+        .map_err(StartError::Model)
 }

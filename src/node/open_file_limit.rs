@@ -2,10 +2,7 @@
 //!
 //! A gateway exhausts the common soft limit of 1,024 descriptors long before any other resource.
 
-use rustix::process::Resource;
-use rustix::process::Rlimit;
-use rustix::process::getrlimit;
-use rustix::process::setrlimit;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Raises the soft limit to the hard limit.
 pub(crate) fn raise() {
@@ -13,7 +10,13 @@ pub(crate) fn raise() {
     if current == maximum {
         return;
     }
-    match setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
+    match setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: maximum,
+            maximum,
+        },
+    ) {
         Ok(()) => tracing::debug!(from = ?current, to = ?maximum, "raised open file limit"),
         Err(error) => tracing::warn!(%error, "failed to raise open file limit"),
     }
@@ -23,7 +26,11 @@ pub(crate) fn raise() {
 pub(crate) fn max_connections(requested: usize) -> usize {
     let connections = cap_connections(requested, getrlimit(Resource::Nofile).current);
     if connections < requested {
-        tracing::warn!(connections, requested = requested, "max-connections lowered to fit the open file limit; raise the limit (ulimit -Hn)");
+        tracing::warn!(
+            connections,
+            requested = requested,
+            "max-connections lowered to fit the open file limit; raise the limit (ulimit -Hn)"
+        );
     }
     connections
 }

@@ -2,23 +2,23 @@
 //!
 //! Installation must precede the first recorded metric.
 
-use std::sync::Mutex;
-use std::sync::PoisonError;
+use std::sync::{Mutex, PoisonError};
 
-use metrics_exporter_prometheus::BuildError;
-use metrics_exporter_prometheus::Matcher;
-use metrics_exporter_prometheus::PrometheusBuilder;
-use metrics_exporter_prometheus::PrometheusHandle;
-use starling_metrics::Metric;
-use starling_metrics::MetricKind;
+use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
+use starling_metrics::{Metric, MetricKind};
 
 /// In seconds, from a cache hit to a long prefill on a slow machine.
-const TTFT_BUCKETS: &[f64] = &[0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0];
+const TTFT_BUCKETS: &[f64] = &[
+    0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0,
+];
 /// In seconds, with finer resolution around the 60 ms target.
-const MIGRATION_PAUSE_BUCKETS: &[f64] =
-    &[0.002_5, 0.005, 0.01, 0.02, 0.03, 0.04, 0.05, 0.06, 0.08, 0.1, 0.15, 0.25, 0.5, 1.0, 5.0];
+const MIGRATION_PAUSE_BUCKETS: &[f64] = &[
+    0.002_5, 0.005, 0.01, 0.02, 0.03, 0.04, 0.05, 0.06, 0.08, 0.1, 0.15, 0.25, 0.5, 1.0, 5.0,
+];
 /// In seconds, on the scale of one token or engine step.
-const STEP_BUCKETS: &[f64] = &[0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.02, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0];
+const STEP_BUCKETS: &[f64] = &[
+    0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.02, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0,
+];
 
 /// Installs the global recorder. Later calls return the same handle.
 pub fn install() -> Result<PrometheusHandle, BuildError> {
@@ -34,13 +34,19 @@ pub fn install() -> Result<PrometheusHandle, BuildError> {
 
 fn build() -> Result<PrometheusHandle, BuildError> {
     let mut builder = PrometheusBuilder::new();
-    for metric in Metric::ALL.iter().filter(|metric| metric.kind() == MetricKind::Histogram) {
+    for metric in Metric::ALL
+        .iter()
+        .filter(|metric| metric.kind() == MetricKind::Histogram)
+    {
         let buckets = match metric {
             Metric::GatewayTtftSeconds => TTFT_BUCKETS,
-            Metric::WorkerMigrationPauseSeconds | Metric::GatewayMigrationPauseSeconds => MIGRATION_PAUSE_BUCKETS,
+            Metric::WorkerMigrationPauseSeconds | Metric::GatewayMigrationPauseSeconds => {
+                MIGRATION_PAUSE_BUCKETS
+            }
             _ => STEP_BUCKETS,
         };
-        builder = builder.set_buckets_for_metric(Matcher::Full(metric.name().to_owned()), buckets)?;
+        builder =
+            builder.set_buckets_for_metric(Matcher::Full(metric.name().to_owned()), buckets)?;
     }
     let handle = builder.install_recorder()?;
     describe();

@@ -35,32 +35,55 @@ impl StartupSummary {
     /// A model name that contains spaces or quotes is written as a JSON string.
     #[must_use]
     pub fn ready_line(&self) -> String {
-        let http = self.http.map_or_else(|| "-".to_owned(), |http| http.to_string());
+        let http = self
+            .http
+            .map_or_else(|| "-".to_owned(), |http| http.to_string());
         let model = self.model.as_deref().unwrap_or("-");
-        let quoted = model.contains([' ', '"']).then(|| serde_json::Value::from(model).to_string());
+        let quoted = model
+            .contains([' ', '"'])
+            .then(|| serde_json::Value::from(model).to_string());
         let model = quoted.as_deref().unwrap_or(model);
-        format!("ready name={} node={} http={http} model={model} workers={}", self.name, self.address, self.workers)
+        format!(
+            "ready name={} node={} http={http} model={model} workers={}",
+            self.name, self.address, self.workers
+        )
     }
 
     /// Formats the human-readable banner with suggested commands.
     #[must_use]
     pub fn banner(&self) -> String {
-        let key = if self.key_is_default { String::new() } else { format!(" --key-file {}", self.key_file) };
-        let mut lines = vec![format!("starling {} · node {}", env!("CARGO_PKG_VERSION"), self.name)];
+        let key = if self.key_is_default {
+            String::new()
+        } else {
+            format!(" --key-file {}", self.key_file)
+        };
+        let mut lines = vec![format!(
+            "starling {} · node {}",
+            env!("CARGO_PKG_VERSION"),
+            self.name
+        )];
         lines.push(format!("  roles     {}", self.components().join(", ")));
         if let Some(model) = &self.model {
             lines.push(format!("  model     {model}"));
         }
-        lines.push(format!("  cluster   {}   key {}", self.address, self.key_file));
+        lines.push(format!(
+            "  cluster   {}   key {}",
+            self.address, self.key_file
+        ));
         if let (Some(http), true) = (self.http, self.roles.gateway) {
             let base = format!("http://{}", connect_address(http));
-            lines.push(format!("  API       {base}/v1   (OpenAI), metrics at {base}/metrics"));
+            lines.push(format!(
+                "  API       {base}/v1   (OpenAI), metrics at {base}/metrics"
+            ));
             lines.push(format!("  dashboard {base}/ui"));
             lines.push("\nTry it:".to_owned());
             lines.push(self.curl_example(&base));
             lines.push(format!("  {} chat", self.executable));
         }
-        lines.push(format!("\nAdd a worker:\n  {} join {}{key}\n", self.executable, self.address));
+        lines.push(format!(
+            "\nAdd a worker:\n  {} join {}{key}\n",
+            self.executable, self.address
+        ));
         lines.join("\n")
     }
 
@@ -88,7 +111,9 @@ impl StartupSummary {
             "messages": [{"role": "user", "content": "Why is the sky blue?"}],
         });
         let body = body.to_string().replace('\'', "'\\''");
-        format!("  curl -N {base}/v1/chat/completions -H 'content-type: application/json' -d '{body}'")
+        format!(
+            "  curl -N {base}/v1/chat/completions -H 'content-type: application/json' -d '{body}'"
+        )
     }
 }
 
@@ -97,7 +122,9 @@ fn connect_address(listen_address: SocketAddr) -> SocketAddr {
     let mut address = listen_address;
     match listen_address {
         SocketAddr::V4(v4) if v4.ip().is_unspecified() => address.set_ip([127, 0, 0, 1].into()),
-        SocketAddr::V6(v6) if v6.ip().is_unspecified() => address.set_ip(std::net::Ipv6Addr::LOCALHOST.into()),
+        SocketAddr::V6(v6) if v6.ip().is_unspecified() => {
+            address.set_ip(std::net::Ipv6Addr::LOCALHOST.into())
+        }
         _ => {}
     }
     address
@@ -112,7 +139,11 @@ mod tests {
             name: NodeId::new("one").unwrap(),
             address: "127.0.0.1:7400".parse().unwrap(),
             http: Some("0.0.0.0:8000".parse().unwrap()),
-            roles: NodeRoles { worker: true, router: true, gateway: true },
+            roles: NodeRoles {
+                worker: true,
+                router: true,
+                gateway: true,
+            },
             model: model.map(str::to_owned),
             workers: 2,
             executable: "target/release/starling".into(),
@@ -124,16 +155,29 @@ mod tests {
     #[test]
     fn ready_line_format_is_stable() {
         let line = summary(Some("SmolLM2")).ready_line();
-        assert_eq!(line, "ready name=one node=127.0.0.1:7400 http=0.0.0.0:8000 model=SmolLM2 workers=2");
-        assert!(summary(Some("a \"b")).ready_line().contains("model=\"a \\\"b\" workers"));
+        assert_eq!(
+            line,
+            "ready name=one node=127.0.0.1:7400 http=0.0.0.0:8000 model=SmolLM2 workers=2"
+        );
+        assert!(
+            summary(Some("a \"b"))
+                .ready_line()
+                .contains("model=\"a \\\"b\" workers")
+        );
         assert!(summary(None).ready_line().contains("model=- "));
     }
 
     #[test]
     fn curl_example_is_shell_escaped() {
         let banner = summary(Some("it's")).banner();
-        assert!(banner.contains("http://127.0.0.1:8000/v1/chat/completions"), "{banner}");
+        assert!(
+            banner.contains("http://127.0.0.1:8000/v1/chat/completions"),
+            "{banner}"
+        );
         assert!(banner.contains("it'\\''s"), "{banner}");
-        assert!(banner.contains("target/release/starling join 127.0.0.1:7400 --key-file /k"), "{banner}");
+        assert!(
+            banner.contains("target/release/starling join 127.0.0.1:7400 --key-file /k"),
+            "{banner}"
+        );
     }
 }

@@ -21,13 +21,19 @@ pub(crate) fn forbidden_cycles(tree: &ModuleTree) -> Vec<String> {
     for (scope, module) in &tree.modules {
         let from = &module.file_module;
         folders.extend((1..from.len()).map(|length| &from[..length]));
-        for dependency in module.references().filter_map(|path| tree.resolve(scope, path)) {
+        for dependency in module
+            .references()
+            .filter_map(|path| tree.resolve(scope, path))
+        {
             let to = &dependency.file_module;
             if from != to {
                 files.entry(from).or_default().insert(to);
             }
             if let Some(fork) = from.iter().zip(to).position(|(left, right)| left != right) {
-                siblings.entry(&from[..=fork]).or_default().insert(&to[..=fork]);
+                siblings
+                    .entry(&from[..=fork])
+                    .or_default()
+                    .insert(&to[..=fork]);
             }
         }
     }
@@ -50,12 +56,20 @@ pub(crate) fn forbidden_cycles(tree: &ModuleTree) -> Vec<String> {
 
 /// Returns the strongly connected components with more than one node, using the transitive closure.
 fn cyclic_components<'a>(graph: &Graph<'a>) -> BTreeSet<Nodes<'a>> {
-    let closure: Graph = graph.keys().map(|&node| (node, reachable(graph, node))).collect();
+    let closure: Graph = graph
+        .keys()
+        .map(|&node| (node, reachable(graph, node)))
+        .collect();
     closure
         .iter()
         .map(|(node, successors)| {
-            let leads_back = |other: &&[String]| closure.get(other).is_some_and(|nodes| nodes.contains(node));
-            successors.iter().copied().filter(leads_back).collect::<Nodes>()
+            let leads_back =
+                |other: &&[String]| closure.get(other).is_some_and(|nodes| nodes.contains(node));
+            successors
+                .iter()
+                .copied()
+                .filter(leads_back)
+                .collect::<Nodes>()
         })
         .filter(|component| component.len() > 1)
         .collect()
@@ -73,10 +87,20 @@ fn reachable<'a>(graph: &Graph<'a>, start: &'a [String]) -> Nodes<'a> {
 }
 
 fn describe<'a>(graph: &Graph<'a>, cycle: &Nodes<'a>) -> String {
-    let name = |path: &[String]| if path.is_empty() { "crate".to_owned() } else { path.join("::") };
+    let name = |path: &[String]| {
+        if path.is_empty() {
+            "crate".to_owned()
+        } else {
+            path.join("::")
+        }
+    };
     let mut edges = Vec::new();
     for from in cycle {
-        edges.extend(graph[from].intersection(cycle).map(|to| format!("{} -> {}", name(from), name(to))));
+        edges.extend(
+            graph[from]
+                .intersection(cycle)
+                .map(|to| format!("{} -> {}", name(from), name(to))),
+        );
     }
     edges.join(", ")
 }
@@ -100,7 +124,10 @@ mod tests {
     /// Checks a crate in which folder `a` imports from file `b`, and `b` contains `source`.
     fn cycles_with(source: &str) -> Vec<String> {
         cycles_in(&[
-            ("lib.rs", "mod a; mod b; pub use a::{inner::{A as Renamed}}; pub use a::inner::*;"),
+            (
+                "lib.rs",
+                "mod a; mod b; pub use a::{inner::{A as Renamed}}; pub use a::inner::*;",
+            ),
             ("a/mod.rs", "pub mod inner;"),
             ("a/inner.rs", "use crate::b::B; pub struct A(B);"),
             ("b.rs", &format!("pub struct B; {source}")),
@@ -118,7 +145,11 @@ mod tests {
             "fn f() { vec![(1, crate::Renamed::new())]; }",
             "mod inline { use super::super::a::inner::*; }",
         ] {
-            assert_eq!(cycles_with(source), ["folder cycle: a -> b, b -> a"], "{source}");
+            assert_eq!(
+                cycles_with(source),
+                ["folder cycle: a -> b, b -> a"],
+                "{source}"
+            );
         }
     }
 
@@ -149,6 +180,9 @@ mod tests {
             ])
         };
         assert!(ring("use crate::b;").is_empty());
-        assert_eq!(ring("use crate::a;"), ["file cycle: a -> b, b -> c, c -> d, d -> e, e -> f, f -> a"]);
+        assert_eq!(
+            ring("use crate::a;"),
+            ["file cycle: a -> b, b -> c, c -> d, d -> e, e -> f, f -> a"]
+        );
     }
 }

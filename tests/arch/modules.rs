@@ -38,27 +38,42 @@ impl Module {
     pub(crate) fn references(&self) -> impl Iterator<Item = &Segments> {
         self.imports
             .iter()
-            .filter(|import| !import.is_reexport || self.code_paths.iter().any(|path| path[0] == import.name))
+            .filter(|import| {
+                !import.is_reexport || self.code_paths.iter().any(|path| path[0] == import.name)
+            })
             .map(|import| &import.path)
             .chain(self.code_paths.iter().filter(|path| path.len() > 1))
     }
 
     fn add_imports(&mut self, tree: &UseTree, prefix: &[String], is_reexport: bool) {
         let leaf = match tree {
-            UseTree::Path(path) => return self.add_imports(&path.tree, &child(prefix, &path.ident), is_reexport),
+            UseTree::Path(path) => {
+                return self.add_imports(&path.tree, &child(prefix, &path.ident), is_reexport);
+            }
             UseTree::Group(group) => {
-                return group.items.iter().for_each(|tree| self.add_imports(tree, prefix, is_reexport));
+                return group
+                    .items
+                    .iter()
+                    .for_each(|tree| self.add_imports(tree, prefix, is_reexport));
             }
             UseTree::Name(name) => name.ident.to_string(),
             UseTree::Rename(rename) => rename.ident.to_string(),
             UseTree::Glob(_) => "*".to_owned(),
         };
-        let path = if leaf == "self" { prefix.to_vec() } else { child(prefix, &leaf) };
+        let path = if leaf == "self" {
+            prefix.to_vec()
+        } else {
+            child(prefix, &leaf)
+        };
         let name = match tree {
             UseTree::Rename(rename) => rename.rename.to_string(),
             _ => path.last().cloned().unwrap_or_default(),
         };
-        self.imports.push(Import { path, name, is_reexport });
+        self.imports.push(Import {
+            path,
+            name,
+            is_reexport,
+        });
     }
 
     /// Collects paths from macro arguments, which `syn` leaves unparsed.
@@ -91,7 +106,12 @@ impl Visit<'_> for Module {
     }
 
     fn visit_path(&mut self, path: &syn::Path) {
-        self.code_paths.insert(path.segments.iter().map(|segment| segment.ident.to_string()).collect());
+        self.code_paths.insert(
+            path.segments
+                .iter()
+                .map(|segment| segment.ident.to_string())
+                .collect(),
+        );
         visit::visit_path(self, path);
     }
 
@@ -118,16 +138,31 @@ impl ModuleTree {
     }
 
     fn add_file(&mut self, path: &[String], file: &Path, directory: &Path) {
-        let text = fs::read_to_string(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
-        let syntax = syn::parse_file(&text).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
+        let text =
+            fs::read_to_string(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
+        let syntax =
+            syn::parse_file(&text).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
         self.add_module(path, file, path, directory, &syntax.items);
     }
 
-    fn add_module(&mut self, path: &[String], file: &Path, file_module: &[String], directory: &Path, items: &[Item]) {
-        let mut module = Module { file: file.to_owned(), file_module: file_module.to_vec(), ..Module::default() };
+    fn add_module(
+        &mut self,
+        path: &[String],
+        file: &Path,
+        file_module: &[String],
+        directory: &Path,
+        items: &[Item],
+    ) {
+        let mut module = Module {
+            file: file.to_owned(),
+            file_module: file_module.to_vec(),
+            ..Module::default()
+        };
         for item in items {
             let Item::Mod(declaration) = item else {
-                module.definitions.extend(defined_name(item).map(ToString::to_string));
+                module
+                    .definitions
+                    .extend(defined_name(item).map(ToString::to_string));
                 module.visit_item(item);
                 continue;
             };
@@ -155,9 +190,20 @@ impl ModuleTree {
 
     /// `is_local` is set once a segment has named a module of this crate. An unknown name, such as
     /// one that a macro defines, is then attributed to that module.
-    fn walk(&self, scope: &[String], path: &[String], depth: usize, is_local: bool) -> Option<&Module> {
-        let module = self.modules.get(scope).filter(|_| depth <= MAX_REEXPORT_DEPTH)?;
-        let Some((name, rest)) = path.split_first() else { return Some(module) };
+    fn walk(
+        &self,
+        scope: &[String],
+        path: &[String],
+        depth: usize,
+        is_local: bool,
+    ) -> Option<&Module> {
+        let module = self
+            .modules
+            .get(scope)
+            .filter(|_| depth <= MAX_REEXPORT_DEPTH)?;
+        let Some((name, rest)) = path.split_first() else {
+            return Some(module);
+        };
         let next = match name.as_str() {
             "*" => return Some(module),
             "crate" => Vec::new(),
@@ -174,8 +220,9 @@ impl ModuleTree {
         if !is_local {
             return None;
         }
-        let follow =
-            |prefix: &[String], suffix: &[String]| self.walk(scope, &[prefix, suffix].concat(), depth + 1, false);
+        let follow = |prefix: &[String], suffix: &[String]| {
+            self.walk(scope, &[prefix, suffix].concat(), depth + 1, false)
+        };
         let origin = match module.imports.iter().find(|import| import.name == *name) {
             Some(import) => follow(&import.path, rest),
             None => module
@@ -194,10 +241,13 @@ fn child(parent: &[String], name: &impl ToString) -> Segments {
 }
 
 fn is_test_only(attributes: &[Attribute]) -> bool {
-    attributes.iter().filter_map(|attribute| attribute.meta.require_list().ok()).any(|list| {
-        let condition = list.tokens.to_string().replace(' ', "");
-        list.path.is_ident("cfg") && (condition == "test" || condition.starts_with("all(test,"))
-    })
+    attributes
+        .iter()
+        .filter_map(|attribute| attribute.meta.require_list().ok())
+        .any(|list| {
+            let condition = list.tokens.to_string().replace(' ', "");
+            list.path.is_ident("cfg") && (condition == "test" || condition.starts_with("all(test,"))
+        })
 }
 
 fn defined_name(item: &Item) -> Option<&syn::Ident> {

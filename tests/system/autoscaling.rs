@@ -5,18 +5,21 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use futures::future::join_all;
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::support::harness::Cluster;
-use crate::support::harness::Node;
-use crate::support::harness::fixed_length_request;
-use crate::support::harness::wait_until;
+use crate::support::harness::{Cluster, Node, fixed_length_request, wait_until};
 
 /// Allows for the planner's warm-up intervals on a slow machine.
 const PLANNER_TIMEOUT: Duration = Duration::from_secs(90);
 
-const PLANNER_ARGS: [&str; 6] = ["--role", "router,gateway", "--planner", "act", "--planner-interval-secs", "1"];
+const PLANNER_ARGS: [&str; 6] = [
+    "--role",
+    "router,gateway",
+    "--planner",
+    "act",
+    "--planner-interval-secs",
+    "1",
+];
 
 /// Returns the planner status of the only model, or null if there is no leader.
 async fn planner_status(cluster: &Cluster, node: &Node) -> Value {
@@ -24,7 +27,9 @@ async fn planner_status(cluster: &Cluster, node: &Node) -> Value {
 }
 
 async fn replica_count(cluster: &Cluster, node: &Node, role: &str) -> u64 {
-    planner_status(cluster, node).await["outlook"]["now"][role].as_u64().unwrap_or(0)
+    planner_status(cluster, node).await["outlook"]["now"][role]
+        .as_u64()
+        .unwrap_or(0)
 }
 
 /// Runs closed-loop clients until `condition` holds.
@@ -53,21 +58,65 @@ async fn wait_under_load<F: Future<Output = bool>>(
 async fn planner_rebalances_prefill_and_decode_workers_as_load_shifts() {
     let cluster = Cluster::new().await;
     let targets = ["--planner-ttft-ms", "5000", "--planner-itl-ms", "1000"];
-    let mut frontend = cluster.up("front", &[&PLANNER_ARGS[..], &targets].concat()).await;
+    let mut frontend = cluster
+        .up("front", &[&PLANNER_ARGS[..], &targets].concat())
+        .await;
     // Keep the workers the bottleneck even on a busy machine: 0.7 s per prompt, 0.14 s per token.
-    let common = ["--role", "worker", "--max-num-seqs", "2", "--fault", "slow=20"];
-    let prefill_node =
-        cluster.join("prefill-node", &[&frontend.address], &[&common[..], &["--worker-role", "prefill"]].concat()).await;
+    let common = [
+        "--role",
+        "worker",
+        "--max-num-seqs",
+        "2",
+        "--fault",
+        "slow=20",
+    ];
+    let prefill_node = cluster
+        .join(
+            "prefill-node",
+            &[&frontend.address],
+            &[&common[..], &["--worker-role", "prefill"]].concat(),
+        )
+        .await;
     let decode_args = ["--worker-role", "decode", "--workers", "3"];
-    let decode_node = cluster.join("decode-node", &[&frontend.address], &[&common[..], &decode_args].concat()).await;
+    let decode_node = cluster
+        .join(
+            "decode-node",
+            &[&frontend.address],
+            &[&common[..], &decode_args].concat(),
+        )
+        .await;
     frontend.model.clone_from(&prefill_node.model);
     let model = frontend.model.clone();
     let replicas = |role: &'static str| replica_count(&cluster, &frontend, role);
-    wait_until("the planner sees all workers", PLANNER_TIMEOUT, async || replicas("prefill").await == 1 && replicas("decode").await == 3).await;
+    wait_until(
+        "the planner sees all workers",
+        PLANNER_TIMEOUT,
+        async || replicas("prefill").await == 1 && replicas("decode").await == 3,
+    )
+    .await;
     // Long uncached prompts with short outputs.
-    let prefill_heavy = |client_index: usize, request_index: usize| fixed_length_request(&model, &format!("{client_index} {request_index} {}", "of the sea ".repeat(90)), 2);
-    wait_under_load("a decode worker switches to prefill", &frontend, 6, prefill_heavy, async || replicas("prefill").await >= 2).await;
-    assert!(cluster.lists_instances_of("decode-node", &frontend).await && replicas("decode").await >= 1, "at least one decode worker should remain");
+    let prefill_heavy = |client_index: usize, request_index: usize| {
+        fixed_length_request(
+            &model,
+            &format!(
+                "{client_index} {request_index} {}",
+                "of the sea ".repeat(90)
+            ),
+            2,
+        )
+    };
+    wait_under_load(
+        "a decode worker switches to prefill",
+        &frontend,
+        6,
+        prefill_heavy,
+        async || replicas("prefill").await >= 2,
+    )
+    .await;
+    assert!(
+        cluster.lists_instances_of("decode-node", &frontend).await && replicas("decode").await >= 1,
+        "at least one decode worker should remain"
+    );
     let status = planner_status(&cluster, &frontend).await;
     // The history is newest first and may also hold scaling advice.
     let first = status["past"]
@@ -75,12 +124,25 @@ async fn planner_rebalances_prefill_and_decode_workers_as_load_shifts() {
         .and_then(|past| past.iter().rfind(|row| row["outcome"] != "advised"))
         .expect("a decision");
     assert_eq!(first["outcome"], "done", "{first}");
-    assert!(first["reason"].as_str().is_some_and(|reason| reason.contains("prompts need")), "{first}");
+    assert!(
+        first["reason"]
+            .as_str()
+            .is_some_and(|reason| reason.contains("prompts need")),
+        "{first}"
+    );
     // Under decode-heavy load, a prefill worker may become a decode or an aggregated worker.
     let before = replicas("prefill").await;
-    let decode_heavy = |client_index: usize, request_index: usize| fixed_length_request(&model, &format!("{client_index} {request_index}"), 16);
-    wait_under_load("a prefill worker switches back", &frontend, 10, decode_heavy, async || replicas("decode").await + replicas("both").await > 4 - before)
-        .await;
+    let decode_heavy = |client_index: usize, request_index: usize| {
+        fixed_length_request(&model, &format!("{client_index} {request_index}"), 16)
+    };
+    wait_under_load(
+        "a prefill worker switches back",
+        &frontend,
+        10,
+        decode_heavy,
+        async || replicas("decode").await + replicas("both").await > 4 - before,
+    )
+    .await;
     drop(decode_node);
 }
 
@@ -88,14 +150,19 @@ async fn planner_rebalances_prefill_and_decode_workers_as_load_shifts() {
 fn write_hook_script(cluster: &Cluster, name: &str) -> (PathBuf, PathBuf) {
     let path = cluster.path().join(format!("{name}.sh"));
     let out = cluster.path().join(format!("{name}.json"));
-    let text = format!("#!/bin/sh\ncat > {0}.new && mv {0}.new {0}\necho invoked >&2\n", out.display());
+    let text = format!(
+        "#!/bin/sh\ncat > {0}.new && mv {0}.new {0}\necho invoked >&2\n",
+        out.display()
+    );
     std::fs::write(&path, text).unwrap();
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).unwrap();
     (path, out)
 }
 
 fn read_hook_payload(files: &[PathBuf]) -> Option<Value> {
-    let read = |file: &PathBuf| Some(serde_json::from_str(&std::fs::read_to_string(file).ok()?).expect("JSON"));
+    let read = |file: &PathBuf| {
+        Some(serde_json::from_str(&std::fs::read_to_string(file).ok()?).expect("JSON"))
+    };
     files.iter().find_map(read)
 }
 
@@ -106,47 +173,130 @@ async fn hook_receives_scaling_decisions_and_planner_leader_fails_over() {
     let (two_hook, two_file) = write_hook_script(&cluster, "two");
     let files = [one_file, two_file];
     let args_with_hook = |hook: &PathBuf| {
-        let hook_args = ["--planner-max-replicas", "2", "--planner-hook", hook.to_str().unwrap()].map(str::to_owned);
-        PLANNER_ARGS.map(str::to_owned).into_iter().chain(hook_args).collect::<Vec<String>>()
+        let hook_args = [
+            "--planner-max-replicas",
+            "2",
+            "--planner-hook",
+            hook.to_str().unwrap(),
+        ]
+        .map(str::to_owned);
+        PLANNER_ARGS
+            .map(str::to_owned)
+            .into_iter()
+            .chain(hook_args)
+            .collect::<Vec<String>>()
     };
     let args = args_with_hook(&one_hook);
-    let one = cluster.up("one", &args.iter().map(String::as_str).collect::<Vec<_>>()).await;
+    let one = cluster
+        .up("one", &args.iter().map(String::as_str).collect::<Vec<_>>())
+        .await;
     let args = args_with_hook(&two_hook);
-    let mut two = cluster.join("two", &[&one.address], &args.iter().map(String::as_str).collect::<Vec<_>>()).await;
+    let mut two = cluster
+        .join(
+            "two",
+            &[&one.address],
+            &args.iter().map(String::as_str).collect::<Vec<_>>(),
+        )
+        .await;
     let worker = ["--role", "worker", "--workers", "1", "--max-num-seqs", "2"];
     let first = cluster.join("first", &[&one.address], &worker).await;
     two.model.clone_from(&first.model);
     let model = two.model.clone();
-    wait_until("a planner leader is elected", PLANNER_TIMEOUT, async || replica_count(&cluster, &one, "both").await == 1).await;
-    let body = |client_index: usize, request_index: usize| fixed_length_request(&model, &format!("{client_index} {request_index}"), 100);
-    wait_under_load("the hook receives a scale-up", &two, 8, body, async || read_hook_payload(&files).is_some()).await;
+    wait_until("a planner leader is elected", PLANNER_TIMEOUT, async || {
+        replica_count(&cluster, &one, "both").await == 1
+    })
+    .await;
+    let body = |client_index: usize, request_index: usize| {
+        fixed_length_request(&model, &format!("{client_index} {request_index}"), 100)
+    };
+    wait_under_load("the hook receives a scale-up", &two, 8, body, async || {
+        read_hook_payload(&files).is_some()
+    })
+    .await;
     let payload = read_hook_payload(&files).unwrap();
-    assert_eq!((&payload["version"], &payload["model"]), (&json!(1), &json!(model)), "{payload}");
-    assert_eq!(payload["roles"][0], json!({"role": "both", "now": 1, "wanted": 2}), "{payload}");
     assert_eq!(
-        (&payload["workers"][0]["worker"], &payload["workers"][0]["role"]),
+        (&payload["version"], &payload["model"]),
+        (&json!(1), &json!(model)),
+        "{payload}"
+    );
+    assert_eq!(
+        payload["roles"][0],
+        json!({"role": "both", "now": 1, "wanted": 2}),
+        "{payload}"
+    );
+    assert_eq!(
+        (
+            &payload["workers"][0]["worker"],
+            &payload["workers"][0]["role"]
+        ),
         (&json!("first/0"), &json!("both")),
         "{payload}"
     );
     assert_eq!(payload["remove"], json!([]));
     // Act as the orchestrator and start the requested worker.
     let second = cluster.join("second", &[&one.address], &worker).await;
-    wait_until("the planner sees the new worker", PLANNER_TIMEOUT, async || replica_count(&cluster, &two, "both").await == 2).await;
-    files.iter().for_each(|file| drop(std::fs::remove_file(file)));
+    wait_until(
+        "the planner sees the new worker",
+        PLANNER_TIMEOUT,
+        async || replica_count(&cluster, &two, "both").await == 2,
+    )
+    .await;
+    files
+        .iter()
+        .for_each(|file| drop(std::fs::remove_file(file)));
     // Without load, the planner drains one worker and passes it to the hook for removal.
-    wait_until("the hook receives a scale-down", PLANNER_TIMEOUT, async || read_hook_payload(&files).is_some()).await;
+    wait_until(
+        "the hook receives a scale-down",
+        PLANNER_TIMEOUT,
+        async || read_hook_payload(&files).is_some(),
+    )
+    .await;
     let payload = read_hook_payload(&files).unwrap();
-    assert_eq!(payload["roles"][0], json!({"role": "both", "now": 1, "wanted": 1}), "{payload}");
-    let drained = payload["remove"][0].as_str().expect("a worker to remove").to_owned();
-    assert!(["first/0", "second/0"].contains(&drained.as_str()), "{payload}");
+    assert_eq!(
+        payload["roles"][0],
+        json!({"role": "both", "now": 1, "wanted": 1}),
+        "{payload}"
+    );
+    let drained = payload["remove"][0]
+        .as_str()
+        .expect("a worker to remove")
+        .to_owned();
+    assert!(
+        ["first/0", "second/0"].contains(&drained.as_str()),
+        "{payload}"
+    );
     let row = cluster.inspect("instances", &one).await;
-    let drained_row = row.as_array().unwrap().iter().find(|row| drained.starts_with(row["node"].as_str().unwrap()));
-    assert_eq!(drained_row.expect("the drained worker should be listed")["lifecycle"], "draining");
-    let leader = planner_status(&cluster, &two).await["leader"].as_str().expect("a leader").to_owned();
-    let (killed, survivor) = if leader == one.name { (&one, &two) } else { (&two, &one) };
+    let drained_row = row
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|row| drained.starts_with(row["node"].as_str().unwrap()));
+    assert_eq!(
+        drained_row.expect("the drained worker should be listed")["lifecycle"],
+        "draining"
+    );
+    let leader = planner_status(&cluster, &two).await["leader"]
+        .as_str()
+        .expect("a leader")
+        .to_owned();
+    let (killed, survivor) = if leader == one.name {
+        (&one, &two)
+    } else {
+        (&two, &one)
+    };
     killed.signal("KILL").await;
     let survivor_status = async || planner_status(&cluster, survivor).await;
-    wait_until("the surviving router becomes leader", PLANNER_TIMEOUT, async || survivor_status().await["leader"] == survivor.name.as_str()).await;
-    wait_until("the new leader sees the worker", PLANNER_TIMEOUT, async || replica_count(&cluster, survivor, "both").await == 1).await;
+    wait_until(
+        "the surviving router becomes leader",
+        PLANNER_TIMEOUT,
+        async || survivor_status().await["leader"] == survivor.name.as_str(),
+    )
+    .await;
+    wait_until(
+        "the new leader sees the worker",
+        PLANNER_TIMEOUT,
+        async || replica_count(&cluster, survivor, "both").await == 1,
+    )
+    .await;
     drop((first, second));
 }

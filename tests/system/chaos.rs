@@ -6,27 +6,19 @@
 //! and `STARLING_CHAOS_SECONDS` select the schedule and its length.
 
 use std::cell::Cell;
-use std::net::TcpListener;
-use std::net::UdpSocket;
-use std::time::Duration;
-use std::time::Instant;
+use std::net::{TcpListener, UdpSocket};
+use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use rand::RngExt;
-use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
 use serde_json::Value;
-use tokio::time::sleep;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
-use crate::support::harness::Cluster;
-use crate::support::harness::SseStream;
-use crate::support::harness::Node;
-use crate::support::harness::WAIT_TIMEOUT;
-use crate::support::harness::fixed_length_request;
-use crate::support::harness::client;
-use crate::support::harness::wait_until;
+use crate::support::harness::{
+    Cluster, Node, SseStream, WAIT_TIMEOUT, client, fixed_length_request, wait_until,
+};
 
 const API_KEY: &str = "chaos-test-key";
 const CLIENTS: usize = 12;
@@ -77,47 +69,85 @@ struct Deployment {
 impl Deployment {
     async fn new() -> Self {
         let cluster = Cluster::new().await;
-        std::fs::write(cluster.path().join("api-keys"), format!("{API_KEY} scopes=pin\n")).unwrap();
+        std::fs::write(
+            cluster.path().join("api-keys"),
+            format!("{API_KEY} scopes=pin\n"),
+        )
+        .unwrap();
         // Below the ephemeral range, so that no outgoing connection takes the port of a node that
         // is restarting.
         let addresses = (10_000 + std::process::id() % 1_000 * 10..32_768)
             .map(|port| format!("127.0.0.1:{port}"))
-            .filter(|address| TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok())
+            .filter(|address| {
+                TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok()
+            })
             .take(TOPOLOGY.len())
             .collect();
         Self { cluster, addresses }
     }
 
     async fn start(&self, name: &str) -> Node {
-        let index = TOPOLOGY.iter().position(|(known, _)| *known == name).unwrap();
+        let index = TOPOLOGY
+            .iter()
+            .position(|(known, _)| *known == name)
+            .unwrap();
         let keys = self.cluster.path().join("api-keys");
-        let mut command = vec!["up", "--bind", &self.addresses[index], "--http", "127.0.0.1:0", "--workers", "1"];
+        let mut command = vec![
+            "up",
+            "--bind",
+            &self.addresses[index],
+            "--http",
+            "127.0.0.1:0",
+            "--workers",
+            "1",
+        ];
         command.extend(["--api-keys-file", keys.to_str().unwrap()]);
         if index > 0 {
             command.extend(["--seeds", &self.addresses[0]]);
         }
-        self.cluster.launch(name, &command, TOPOLOGY[index].1).ready().await
+        self.cluster
+            .launch(name, &command, TOPOLOGY[index].1)
+            .ready()
+            .await
     }
 
     /// Injects one fault at a time until `duration` has passed and each kind of fault has occurred.
     async fn inject_faults(&self, domain: &mut [Node], mut rng: StdRng, duration: Duration) {
         let started = Instant::now();
         let kinds = [Fault::Kill, Fault::Terminate, Fault::Freeze];
-        for (count, fault) in kinds.into_iter().cycle().skip(rng.random_range(0..kinds.len())).enumerate() {
+        for (count, fault) in kinds
+            .into_iter()
+            .cycle()
+            .skip(rng.random_range(0..kinds.len()))
+            .enumerate()
+        {
             if count >= kinds.len() && started.elapsed() >= duration {
                 break;
             }
             sleep(Duration::from_millis(rng.random_range(1_000..4_000))).await;
             let node = &mut domain[rng.random_range(0..domain.len())];
             let outage =
-                Duration::from_millis(*[0, 500, 2_000, 5_000, 12_000].choose(&mut rng).unwrap()).min(duration / 4);
-            eprintln!("{:.1?}: {fault:?} {} for {outage:?}", started.elapsed(), node.name);
-            assert_eq!(node.child.try_wait().unwrap(), None, "{} exited on its own", node.name);
+                Duration::from_millis(*[0, 500, 2_000, 5_000, 12_000].choose(&mut rng).unwrap())
+                    .min(duration / 4);
+            eprintln!(
+                "{:.1?}: {fault:?} {} for {outage:?}",
+                started.elapsed(),
+                node.name
+            );
+            assert_eq!(
+                node.child.try_wait().unwrap(),
+                None,
+                "{} exited on its own",
+                node.name
+            );
             match fault {
                 Fault::Kill => node.child.kill().await.unwrap(),
                 Fault::Terminate => {
                     node.signal("TERM").await;
-                    let status = timeout(HANG_TIMEOUT, node.child.wait()).await.expect("shutdown hung").unwrap();
+                    let status = timeout(HANG_TIMEOUT, node.child.wait())
+                        .await
+                        .expect("shutdown hung")
+                        .unwrap();
                     assert!(status.success(), "{}: {status}", node.name);
                 }
                 Fault::Freeze => node.signal("STOP").await,
@@ -139,13 +169,24 @@ struct Sample {
 
 /// Streams one completion, optionally pinned to a worker, and returns its text.
 async fn complete(gateway: &Node, body: &Value, worker: Option<&str>) -> Result<String, String> {
-    let mut request = client().post(gateway.url("/v1/chat/completions")).bearer_auth(API_KEY).timeout(HANG_TIMEOUT);
+    let mut request = client()
+        .post(gateway.url("/v1/chat/completions"))
+        .bearer_auth(API_KEY)
+        .timeout(HANG_TIMEOUT);
     if let Some(worker) = worker {
         request = request.header("x-starling-worker", worker);
     }
-    let response = request.json(body).send().await.map_err(|error| format!("{error:?}"))?;
+    let response = request
+        .json(body)
+        .send()
+        .await
+        .map_err(|error| format!("{error:?}"))?;
     if response.status() != 200 {
-        return Err(format!("{}: {:?}", response.status(), response.text().await));
+        return Err(format!(
+            "{}: {:?}",
+            response.status(),
+            response.text().await
+        ));
     }
     let output = SseStream::from(response).read_to_end().await;
     if output.done && output.finish_reason.is_some() && output.error.is_none() {
@@ -160,19 +201,33 @@ async fn complete(gateway: &Node, body: &Value, worker: Option<&str>) -> Result<
 async fn record_samples(gateway: &Node, rng: &mut StdRng) -> Vec<Sample> {
     let mut requests = Vec::new();
     for words in [4, 100, 600, 1_500] {
-        let prefix: Vec<String> = (0..words).map(|_| rng.random_range(0..10_000).to_string()).collect();
+        let prefix: Vec<String> = (0..words)
+            .map(|_| rng.random_range(0..10_000).to_string())
+            .collect();
         for tokens in [20, 80, 200] {
-            let mut request = fixed_length_request("simulated", &format!("{} {tokens}", prefix.join(" ")), tokens);
+            let mut request = fixed_length_request(
+                "simulated",
+                &format!("{} {tokens}", prefix.join(" ")),
+                tokens,
+            );
             request["stream"] = true.into();
             requests.push(request);
         }
     }
-    let record = async |request| Sample { expected: complete(gateway, &request, None).await.unwrap(), request };
+    let record = async |request| Sample {
+        expected: complete(gateway, &request, None).await.unwrap(),
+        request,
+    };
     join_all(requests.into_iter().map(record)).await
 }
 
 /// Replays samples until `stop` is set and returns their number. Half of them miss every cache.
-async fn run_client(gateways: &[Node], samples: &[Sample], mut rng: StdRng, stop: &Cell<bool>) -> usize {
+async fn run_client(
+    gateways: &[Node],
+    samples: &[Sample],
+    mut rng: StdRng,
+    stop: &Cell<bool>,
+) -> usize {
     let mut completed = 0;
     while !stop.get() {
         let sample = samples.choose(&mut rng).unwrap();
@@ -181,7 +236,12 @@ async fn run_client(gateways: &[Node], samples: &[Sample], mut rng: StdRng, stop
         if rng.random() {
             request["cache_salt"] = rng.random::<u64>().to_string().into();
         }
-        assert_eq!(complete(gateway, &request, None).await.as_ref(), Ok(&sample.expected), "at {}", gateway.name);
+        assert_eq!(
+            complete(gateway, &request, None).await.as_ref(),
+            Ok(&sample.expected),
+            "at {}",
+            gateway.name
+        );
         completed += 1;
         sleep(Duration::from_millis(100)).await;
     }
@@ -189,37 +249,58 @@ async fn run_client(gateways: &[Node], samples: &[Sample], mut rng: StdRng, stop
 }
 
 async fn wait_until_healthy(node: &Node) {
-    let healthy = async || client().get(node.url("/health")).send().await.is_ok_and(|reply| reply.status() == 200);
+    let healthy = async || {
+        client()
+            .get(node.url("/health"))
+            .send()
+            .await
+            .is_ok_and(|reply| reply.status() == 200)
+    };
     wait_until(&format!("{} is healthy", node.name), WAIT_TIMEOUT, healthy).await;
 }
 
 async fn wait_until_converged_and_idle(nodes: &[Node]) {
     for node in nodes {
         wait_until_healthy(node).await;
-        let converged = async || node.metric("starling_gossip_members", "").await as usize == nodes.len();
-        wait_until(&format!("{} sees every member", node.name), WAIT_TIMEOUT, converged).await;
+        let converged =
+            async || node.metric("starling_gossip_members", "").await as usize == nodes.len();
+        wait_until(
+            &format!("{} sees every member", node.name),
+            WAIT_TIMEOUT,
+            converged,
+        )
+        .await;
         for gauge in ZERO_WHEN_IDLE {
-            wait_until(&format!("{gauge} is 0 on {}", node.name), HANG_TIMEOUT, async || {
-                node.metric(gauge, "").await == 0.0
-            })
+            wait_until(
+                &format!("{gauge} is 0 on {}", node.name),
+                HANG_TIMEOUT,
+                async || node.metric(gauge, "").await == 0.0,
+            )
             .await;
         }
     }
 }
 
 fn open_fds(node: &Node) -> usize {
-    std::fs::read_dir(format!("/proc/{}/fd", node.pid)).unwrap().count()
+    std::fs::read_dir(format!("/proc/{}/fd", node.pid))
+        .unwrap()
+        .count()
 }
 
 fn env_number(name: &str, default: u64) -> u64 {
-    std::env::var_os(name).map_or(default, |value| value.to_string_lossy().parse().expect(name))
+    std::env::var_os(name).map_or(default, |value| {
+        value.to_string_lossy().parse().expect(name)
+    })
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn streams_survive_killed_terminated_and_frozen_nodes() {
     let seed = env_number("STARLING_CHAOS_SEED", 1);
     let duration = Duration::from_secs(env_number("STARLING_CHAOS_SECONDS", 10));
-    eprintln!("STARLING_CHAOS_SEED={seed} STARLING_CHAOS_SECONDS={}", duration.as_secs());
+    eprintln!(
+        "STARLING_CHAOS_SEED={seed} STARLING_CHAOS_SECONDS={}",
+        duration.as_secs()
+    );
     let mut rng = StdRng::seed_from_u64(seed);
     let deployment = Deployment::new().await;
     let mut nodes = Vec::new();
@@ -228,31 +309,61 @@ async fn streams_survive_killed_terminated_and_frozen_nodes() {
     }
     wait_until_converged_and_idle(&nodes).await;
     let samples = record_samples(&nodes[0], &mut rng).await;
-    let baseline: Vec<_> = nodes.iter().map(|node| (node.resident_kib(), open_fds(node))).collect();
+    let baseline: Vec<_> = nodes
+        .iter()
+        .map(|node| (node.resident_kib(), open_fds(node)))
+        .collect();
 
     let (gateways, targets) = nodes.split_at_mut(2);
     let stop = Cell::new(false);
-    let load = join_all((0..CLIENTS).map(|_| run_client(gateways, &samples, StdRng::from_rng(&mut rng), &stop)));
-    let faults = async {
-        let domains = targets.chunks_mut(2);
-        join_all(domains.map(|domain| deployment.inject_faults(domain, StdRng::from_rng(&mut rng), duration))).await;
-        stop.set(true);
-    };
+    let load = join_all(
+        (0..CLIENTS).map(|_| run_client(gateways, &samples, StdRng::from_rng(&mut rng), &stop)),
+    );
+    let faults =
+        async {
+            let domains = targets.chunks_mut(2);
+            join_all(domains.map(|domain| {
+                deployment.inject_faults(domain, StdRng::from_rng(&mut rng), duration)
+            }))
+            .await;
+            stop.set(true);
+        };
     let (completed, ()) = tokio::join!(load, faults);
     eprintln!("{} streams completed", completed.iter().sum::<usize>());
 
     for gateway in gateways.iter() {
         for worker in ["w0/0", "w1/0", "w2/0"] {
             let Sample { request, expected } = &samples[0];
-            let served = async || complete(gateway, request, Some(worker)).await.as_ref() == Ok(expected);
-            wait_until(&format!("{} can use {worker}", gateway.name), WAIT_TIMEOUT, served).await;
+            let served =
+                async || complete(gateway, request, Some(worker)).await.as_ref() == Ok(expected);
+            wait_until(
+                &format!("{} can use {worker}", gateway.name),
+                WAIT_TIMEOUT,
+                served,
+            )
+            .await;
         }
     }
     wait_until_converged_and_idle(&nodes).await;
     for (node, (rss_kib, fds)) in nodes.iter().zip(baseline) {
-        assert!(node.resident_kib() <= rss_kib + MAX_RSS_GROWTH_KIB, "{} leaks memory", node.name);
-        assert!(open_fds(node) <= fds + MAX_FD_GROWTH, "{} leaks file descriptors", node.name);
-        let log = std::fs::read_to_string(deployment.cluster.path().join(format!("{}.log", node.name))).unwrap();
-        assert_eq!(log.lines().find(|line| line.contains("panicked")), None, "in the log of {}", node.name);
+        assert!(
+            node.resident_kib() <= rss_kib + MAX_RSS_GROWTH_KIB,
+            "{} leaks memory",
+            node.name
+        );
+        assert!(
+            open_fds(node) <= fds + MAX_FD_GROWTH,
+            "{} leaks file descriptors",
+            node.name
+        );
+        let log =
+            std::fs::read_to_string(deployment.cluster.path().join(format!("{}.log", node.name)))
+                .unwrap();
+        assert_eq!(
+            log.lines().find(|line| line.contains("panicked")),
+            None,
+            "in the log of {}",
+            node.name
+        );
     }
 }

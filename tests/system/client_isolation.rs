@@ -3,20 +3,12 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use rustix::process::Resource;
-use rustix::process::Rlimit;
-use rustix::process::getrlimit;
-use rustix::process::setrlimit;
-use serde_json::Value;
-use serde_json::json;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use serde_json::{Value, json};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::support::harness::Cluster;
-use crate::support::harness::Node;
-use crate::support::harness::WAIT_TIMEOUT;
-use crate::support::harness::client;
-use crate::support::harness::wait_until;
+use crate::support::harness::{Cluster, Node, WAIT_TIMEOUT, client, wait_until};
 
 const ALICE: &str = "test-key-of-alice";
 const BOB: &str = "test-key-of-bob";
@@ -27,11 +19,19 @@ const LIMITED: &str = "test-key-with-a-limit";
 /// time.
 async fn start(cluster: &Cluster, speedup: u32, args: &[&str]) -> Node {
     let keys = cluster.path().join("api-keys");
-    let lines = format!("{ALICE} tenant=alice\n{BOB} tenant=bob\n{LIMITED} tenant=limited budget=6000\n");
+    let lines =
+        format!("{ALICE} tenant=alice\n{BOB} tenant=bob\n{LIMITED} tenant=limited budget=6000\n");
     std::fs::write(&keys, lines).unwrap();
     let timing = cluster.path().join("timing.toml");
     std::fs::write(&timing, format!("speedup = {speedup}.0\n")).unwrap();
-    let common = ["--workers", "1", "--api-keys-file", keys.to_str().unwrap(), "--timing", timing.to_str().unwrap()];
+    let common = [
+        "--workers",
+        "1",
+        "--api-keys-file",
+        keys.to_str().unwrap(),
+        "--timing",
+        timing.to_str().unwrap(),
+    ];
     cluster.up("node", &[&common, args].concat()).await
 }
 
@@ -40,11 +40,19 @@ fn completion(prompt: impl Into<Value>, max_tokens: u32) -> Value {
 }
 
 async fn send(node: &Node, key: &str, body: &Value) -> reqwest::Response {
-    client().post(node.url("/v1/completions")).bearer_auth(key).json(body).send().await.unwrap()
+    client()
+        .post(node.url("/v1/completions"))
+        .bearer_auth(key)
+        .json(body)
+        .send()
+        .await
+        .unwrap()
 }
 
 async fn complete(node: &Node, key: &str, body: &Value) -> Value {
-    let response = timeout(WAIT_TIMEOUT, send(node, key, body)).await.expect("the request stalled");
+    let response = timeout(WAIT_TIMEOUT, send(node, key, body))
+        .await
+        .expect("the request stalled");
     assert_eq!(response.status(), 200, "{:?}", response.text().await);
     response.json().await.unwrap()
 }
@@ -69,13 +77,25 @@ async fn batch_above_cluster_capacity_completes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_streams_do_not_hold_a_worker() {
     let cluster = Cluster::new().await;
-    let node = start(&cluster, 1_000, &["--max-num-seqs", "2", "--queue-timeout-secs", "2"]).await;
+    let node = start(
+        &cluster,
+        1_000,
+        &["--max-num-seqs", "2", "--queue-timeout-secs", "2"],
+    )
+    .await;
     // Each response is larger than the socket buffers.
     let mut body = completion("a", 30_000);
     body["stream"] = true.into();
     body["logprobs"] = 5.into();
     let unread = join_all((0..3).map(|_| send(&node, ALICE, &body))).await;
-    assert!(unread.iter().filter(|response| response.status() == 200).count() >= 2, "{unread:?}");
+    assert!(
+        unread
+            .iter()
+            .filter(|response| response.status() == 200)
+            .count()
+            >= 2,
+        "{unread:?}"
+    );
     let served = async || send(&node, BOB, &completion("x", 4)).await.status() == 200;
     wait_until("another tenant is served", 3 * WAIT_TIMEOUT, served).await;
 }
@@ -86,25 +106,51 @@ async fn body_of_tiny_objects_uses_bounded_memory() {
     let node = start(&cluster, 1, &[]).await;
     let before = node.memory_kib("VmHWM");
     let tools = vec![r#"{"a":1}"#; 1_000_000].join(",");
-    let body = format!(r#"{{"model":"simulated","messages":[{{"role":"user","content":"a"}}],"tools":[{tools}]}}"#);
-    let request = client().post(node.url("/v1/chat/completions")).bearer_auth(ALICE);
-    let response = request.header("content-type", "application/json").body(body).send().await.unwrap();
-    assert!(matches!(response.status().as_u16(), 400 | 413), "{response:?}");
+    let body = format!(
+        r#"{{"model":"simulated","messages":[{{"role":"user","content":"a"}}],"tools":[{tools}]}}"#
+    );
+    let request = client()
+        .post(node.url("/v1/chat/completions"))
+        .bearer_auth(ALICE);
+    let response = request
+        .header("content-type", "application/json")
+        .body(body)
+        .send()
+        .await
+        .unwrap();
+    assert!(
+        matches!(response.status().as_u16(), 400 | 413),
+        "{response:?}"
+    );
     let growth_mib = node.memory_kib("VmHWM").saturating_sub(before) >> 10;
-    assert!(growth_mib <= 100, "peak RSS grew by {growth_mib} MiB for a body of 8 MB");
+    assert!(
+        growth_mib <= 100,
+        "peak RSS grew by {growth_mib} MiB for a body of 8 MB"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_connections_do_not_lock_out_clients() {
     let limit = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).unwrap();
+    setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: limit.maximum,
+            ..limit
+        },
+    )
+    .unwrap();
     let cluster = Cluster::new().await;
     let node = start(&cluster, 1, &[]).await;
     let mut idle = Vec::new();
     // More than the default connection limit.
     for _ in 0..9_000 {
         let connection = timeout(Duration::from_secs(10), TcpStream::connect(&node.http)).await;
-        idle.push(connection.expect("the gateway stopped accepting").expect("connect; check `ulimit -Hn`"));
+        idle.push(
+            connection
+                .expect("the gateway stopped accepting")
+                .expect("connect; check `ulimit -Hn`"),
+        );
     }
     complete(&node, BOB, &completion("x", 4)).await;
 }
@@ -115,7 +161,9 @@ async fn prefix_cache_is_isolated_per_tenant() {
     let node = start(&cluster, 10, &[]).await;
     let body = completion("A confidential system prompt. ".repeat(60), 4);
     let cached_tokens = async |key| {
-        complete(&node, key, &body).await["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap()
+        complete(&node, key, &body).await["usage"]["prompt_tokens_details"]["cached_tokens"]
+            .as_u64()
+            .unwrap()
     };
     assert_eq!(cached_tokens(ALICE).await, 0);
     assert!(cached_tokens(ALICE).await > 0);
@@ -128,8 +176,15 @@ async fn removed_api_key_stops_working() {
     let node = start(&cluster, 1, &[]).await;
     let body = completion("x", 4);
     complete(&node, ALICE, &body).await;
-    std::fs::write(cluster.path().join("api-keys"), format!("{BOB} tenant=bob\n")).unwrap();
-    wait_until("the removed key is rejected", WAIT_TIMEOUT, async || send(&node, ALICE, &body).await.status() == 401).await;
+    std::fs::write(
+        cluster.path().join("api-keys"),
+        format!("{BOB} tenant=bob\n"),
+    )
+    .unwrap();
+    wait_until("the removed key is rejected", WAIT_TIMEOUT, async || {
+        send(&node, ALICE, &body).await.status() == 401
+    })
+    .await;
     complete(&node, BOB, &body).await;
 }
 
@@ -140,10 +195,18 @@ async fn token_rate_limit_holds_under_parallel_requests() {
     let body = completion("a", 1_400);
     let mut spent = 0;
     for response in join_all((0..16).map(|_| send(&node, LIMITED, &body))).await {
-        assert!(matches!(response.status().as_u16(), 200 | 429), "{response:?}");
-        spent += response.json::<Value>().await.unwrap()["usage"]["total_tokens"].as_u64().unwrap_or(0);
+        assert!(
+            matches!(response.status().as_u16(), 200 | 429),
+            "{response:?}"
+        );
+        spent += response.json::<Value>().await.unwrap()["usage"]["total_tokens"]
+            .as_u64()
+            .unwrap_or(0);
     }
-    assert!((1..=7_500).contains(&spent), "{spent} tokens; one minute plus the burst allows 7,500");
+    assert!(
+        (1..=7_500).contains(&spent),
+        "{spent} tokens; one minute plus the burst allows 7,500"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -152,7 +215,11 @@ async fn long_generations_of_one_tenant_leave_a_slot_for_another() {
     let node = start(&cluster, 1, &[]).await;
     let long = completion("a", 30_000);
     let other_tenant = async {
-        let saturated = async || node.metric("starling_router_decisions_total", "queued").await >= 10.0;
+        let saturated = async || {
+            node.metric("starling_router_decisions_total", "queued")
+                .await
+                >= 10.0
+        };
         wait_until("requests queue", WAIT_TIMEOUT, saturated).await;
         complete(&node, BOB, &completion("x", 4)).await;
     };

@@ -2,23 +2,26 @@
 
 use serde_json::json;
 
-use crate::support::harness::Cluster;
-use crate::support::harness::Node;
-use crate::support::harness::WAIT_TIMEOUT;
-use crate::support::harness::chat_request;
-use crate::support::harness::model_path;
-use crate::support::harness::wait_until;
+use crate::support::harness::{Cluster, Node, WAIT_TIMEOUT, chat_request, model_path, wait_until};
 use crate::support::network::measurements::check_duration;
 
 /// Picks a port for a seed that has not started yet.
 fn free_port() -> u16 {
     // The node also needs the UDP port, which is almost always free if the TCP port is.
-    std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
+    std::net::TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap()
+        .port()
 }
 
 async fn sees_all_alive(cluster: &Cluster, node: &Node, names: &[&str]) -> bool {
     let rows = cluster.inspect("nodes", node).await;
-    let alive = rows.as_array().into_iter().flatten().filter(|row| row["state"] == "alive");
+    let alive = rows
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|row| row["state"] == "alive");
     let alive: Vec<&str> = alive.filter_map(|row| row["name"].as_str()).collect();
     names.iter().all(|name| alive.contains(name))
 }
@@ -31,7 +34,11 @@ async fn three_processes_join_in_any_order() {
     // Start the workers before either seed is listening.
     let w1 = cluster.launch("w1", &["join", &a, &b], &[]);
     let w2 = cluster.launch("w2", &["join", &b, &a], &["--bind", &b]);
-    let gateway = cluster.launch("gw", &["join", &b], &["--role", "router,gateway", "--bind", &a]);
+    let gateway = cluster.launch(
+        "gw",
+        &["join", &b],
+        &["--role", "router,gateway", "--bind", &a],
+    );
     let w1 = w1.ready().await;
     let w2 = w2.ready().await;
     let gateway = gateway.ready().await;
@@ -41,20 +48,32 @@ async fn three_processes_join_in_any_order() {
         eprintln!("{} saw all after {elapsed:?}", node.name);
     }
     let served = async || gateway.chat(&chat_request(&w1.model, "hello", 4)).await.0 == 200;
-    wait_until("the gateway serves the workers' model", WAIT_TIMEOUT, served).await;
+    wait_until(
+        "the gateway serves the workers' model",
+        WAIT_TIMEOUT,
+        served,
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn new_worker_receives_traffic_soon_after_ready() {
     let cluster = Cluster::new().await;
     let first = cluster.up("one", &["--workers", "1"]).await;
-    let second = cluster.join("two", &[&first.address], &["--http", "127.0.0.1:0"]).await;
+    let second = cluster
+        .join("two", &[&first.address], &["--http", "127.0.0.1:0"])
+        .await;
     let counter = std::sync::atomic::AtomicU32::new(0);
     let has_traffic = async || {
         let n = counter.fetch_add(4, std::sync::atomic::Ordering::Relaxed);
-        let bodies: Vec<_> = (n..n + 4).map(|n| chat_request(&first.model, &format!("{n} is a number"), 2)).collect();
+        let bodies: Vec<_> = (n..n + 4)
+            .map(|n| chat_request(&first.model, &format!("{n} is a number"), 2))
+            .collect();
         futures::future::join_all(bodies.iter().map(|body| first.chat(body))).await;
-        second.metric("starling_worker_tokens_generated_total", "").await > 0.0
+        second
+            .metric("starling_worker_tokens_generated_total", "")
+            .await
+            > 0.0
     };
     let elapsed = wait_until("the new worker gets traffic", WAIT_TIMEOUT, has_traffic).await;
     check_duration("first request on a new worker", elapsed, 2.0);
@@ -64,32 +83,68 @@ async fn new_worker_receives_traffic_soon_after_ready() {
 async fn request_is_routed_to_worker_with_cached_prefix() {
     let cluster = Cluster::new().await;
     let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
-    let w1 = cluster.join("w1", &[&gateway.address], &["--http", "127.0.0.1:0"]).await;
-    let w2 = cluster.join("w2", &[&gateway.address], &["--http", "127.0.0.1:0"]).await;
-    let both_serving =
-        async || cluster.serving_workers("w1", &gateway).await + cluster.serving_workers("w2", &gateway).await == 2;
+    let w1 = cluster
+        .join("w1", &[&gateway.address], &["--http", "127.0.0.1:0"])
+        .await;
+    let w2 = cluster
+        .join("w2", &[&gateway.address], &["--http", "127.0.0.1:0"])
+        .await;
+    let both_serving = async || {
+        cluster.serving_workers("w1", &gateway).await
+            + cluster.serving_workers("w2", &gateway).await
+            == 2
+    };
     wait_until("both workers are serving", WAIT_TIMEOUT, both_serving).await;
     let story = "The river bends to the east before it meets the hills. ".repeat(30);
     for turn in 0..6 {
-        let (status, body) = gateway.chat(&chat_request(&w1.model, &format!("{story} Question {turn}?"), 4)).await;
+        let (status, body) = gateway
+            .chat(&chat_request(
+                &w1.model,
+                &format!("{story} Question {turn}?"),
+                4,
+            ))
+            .await;
         assert_eq!(status, 200, "{body}\n{}", gateway.log_tail());
-        let cached = body["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap();
+        let cached = body["usage"]["prompt_tokens_details"]["cached_tokens"]
+            .as_u64()
+            .unwrap();
         let prompt = body["usage"]["prompt_tokens"].as_u64().unwrap();
-        assert!(turn == 0 || cached * 10 > prompt * 8, "turn {turn}: {cached} of {prompt} tokens were cached");
+        assert!(
+            turn == 0 || cached * 10 > prompt * 8,
+            "turn {turn}: {cached} of {prompt} tokens were cached"
+        );
         // KV events are asynchronous, so wait for the index before the next turn.
-        let indexed = async || gateway.metric("starling_index_blocks", "").await * 16.0 >= prompt as f64 * 0.8;
+        let indexed = async || {
+            gateway.metric("starling_index_blocks", "").await * 16.0 >= prompt as f64 * 0.8
+        };
         wait_until("the blocks are indexed", WAIT_TIMEOUT, indexed).await;
     }
-    let a = w1.metric("starling_worker_tokens_prefilled_total", "").await;
-    let b = w2.metric("starling_worker_tokens_prefilled_total", "").await;
-    assert!(a == 0.0 || b == 0.0, "one worker should do all prefill, got {a} and {b} tokens");
+    let a = w1
+        .metric("starling_worker_tokens_prefilled_total", "")
+        .await;
+    let b = w2
+        .metric("starling_worker_tokens_prefilled_total", "")
+        .await;
+    assert!(
+        a == 0.0 || b == 0.0,
+        "one worker should do all prefill, got {a} and {b} tokens"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn greedy_outputs_match_between_one_and_three_processes() {
     let cluster = Cluster::new().await;
     let path = model_path();
-    let engine_args = ["--engine", "embedded", "--model", path.to_str().unwrap(), "--workers", "1", "--kv-cache-memory-mib", "128"];
+    let engine_args = [
+        "--engine",
+        "embedded",
+        "--model",
+        path.to_str().unwrap(),
+        "--workers",
+        "1",
+        "--kv-cache-memory-mib",
+        "128",
+    ];
     let prompts = [
         "Name three rivers.",
         "Write a Python function that adds two numbers.",
@@ -100,7 +155,10 @@ async fn greedy_outputs_match_between_one_and_three_processes() {
         "Continue: one, two, three,",
         "Who wrote Hamlet?",
     ];
-    let bodies: Vec<_> = prompts.iter().map(|prompt| chat_request("PLACEHOLDER", prompt, 32)).collect();
+    let bodies: Vec<_> = prompts
+        .iter()
+        .map(|prompt| chat_request("PLACEHOLDER", prompt, 32))
+        .collect();
     let generate_all = async |node: &Node, model: &str| {
         let bodies: Vec<_> = bodies
             .iter()
@@ -113,7 +171,10 @@ async fn greedy_outputs_match_between_one_and_three_processes() {
         let responses = futures::future::join_all(bodies.iter().map(|body| node.chat(body))).await;
         let text = |(status, body): (u16, serde_json::Value)| {
             assert_eq!(status, 200, "{body}");
-            body["choices"][0]["message"]["content"].as_str().unwrap().to_owned()
+            body["choices"][0]["message"]["content"]
+                .as_str()
+                .unwrap()
+                .to_owned()
         };
         responses.into_iter().map(text).collect::<Vec<_>>()
     };
@@ -123,8 +184,14 @@ async fn greedy_outputs_match_between_one_and_three_processes() {
     let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
     let w1 = cluster.join("w1", &[&gateway.address], &engine_args).await;
     let _w2 = cluster.join("w2", &[&gateway.address], &engine_args).await;
-    let both_serving =
-        async || cluster.serving_workers("w1", &gateway).await + cluster.serving_workers("w2", &gateway).await == 2;
+    let both_serving = async || {
+        cluster.serving_workers("w1", &gateway).await
+            + cluster.serving_workers("w2", &gateway).await
+            == 2
+    };
     wait_until("both workers are serving", WAIT_TIMEOUT, both_serving).await;
-    assert_eq!(generate_all(&gateway, &w1.model).await, single_process_outputs);
+    assert_eq!(
+        generate_all(&gateway, &w1.model).await,
+        single_process_outputs
+    );
 }

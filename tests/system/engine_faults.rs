@@ -3,23 +3,32 @@
 use std::process::Output;
 use std::time::Duration;
 
-use crate::support::harness::Cluster;
-use crate::support::harness::Node;
-use crate::support::harness::WAIT_TIMEOUT;
-use crate::support::harness::chat_request;
-use crate::support::harness::fixed_length_request;
-use crate::support::harness::wait_until;
+use crate::support::harness::{
+    Cluster, Node, WAIT_TIMEOUT, chat_request, fixed_length_request, wait_until,
+};
 
 async fn run_fault_command(cluster: &Cluster, node: &Node, args: [&str; 2]) -> Output {
     let key = cluster.key_path();
-    let subcommand = ["fault", args[0], args[1], "--node", &node.address, "--key-file", key.to_str().unwrap()];
+    let subcommand = [
+        "fault",
+        args[0],
+        args[1],
+        "--node",
+        &node.address,
+        "--key-file",
+        key.to_str().unwrap(),
+    ];
     cluster.run(&subcommand).await
 }
 
 /// Runs `starling fault`, asserts success and returns its stdout.
 pub(crate) async fn inject_fault(cluster: &Cluster, node: &Node, args: [&str; 2]) -> String {
     let output = run_fault_command(cluster, node, args).await;
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     String::from_utf8(output.stdout).unwrap()
 }
 
@@ -27,43 +36,95 @@ pub(crate) async fn inject_fault(cluster: &Cluster, node: &Node, args: [&str; 2]
 async fn index_is_repaired_per_bucket_after_incorrect_kv_events() {
     let cluster = Cluster::new().await;
     let node = cluster.up("one", &["--fault", "wrong-events"]).await;
-    let (status, body) =
-        node.chat(&chat_request(&node.model, "a story about a lighthouse keeper and the sea ".repeat(8).as_str(), 4)).await;
+    let (status, body) = node
+        .chat(&chat_request(
+            &node.model,
+            "a story about a lighthouse keeper and the sea "
+                .repeat(8)
+                .as_str(),
+            4,
+        ))
+        .await;
     assert_eq!(status, 200, "{body}");
     let resyncs = node.metric("starling_index_resyncs_total", "").await;
     let repaired = async || node.metric("starling_index_repairs_total", "").await > 0.0;
-    wait_until("a digest mismatch triggers a repair", Duration::from_secs(20), repaired).await;
-    assert_eq!(inject_fault(&cluster, &node, ["one/0", "none"]).await, "one/0: wrong-events before, none now\n");
-    assert_eq!(node.metric("starling_index_resyncs_total", "").await, resyncs, "the repair should not need a full resync");
+    wait_until(
+        "a digest mismatch triggers a repair",
+        Duration::from_secs(20),
+        repaired,
+    )
+    .await;
+    assert_eq!(
+        inject_fault(&cluster, &node, ["one/0", "none"]).await,
+        "one/0: wrong-events before, none now\n"
+    );
+    assert_eq!(
+        node.metric("starling_index_resyncs_total", "").await,
+        resyncs,
+        "the repair should not need a full resync"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn engine_crash_and_rejection_fail_no_request() {
     let cluster = Cluster::new().await;
     let node = cluster.up("two", &["--workers", "2"]).await;
-    wait_until("both workers are serving", WAIT_TIMEOUT, async || cluster.serving_workers("two", &node).await == 2).await;
+    wait_until("both workers are serving", WAIT_TIMEOUT, async || {
+        cluster.serving_workers("two", &node).await == 2
+    })
+    .await;
     let mut streams = Vec::new();
     for n in 0..4 {
-        let mut events = node.stream(&fixed_length_request(&node.model, &format!("{n}: a story"), 300)).await;
+        let mut events = node
+            .stream(&fixed_length_request(
+                &node.model,
+                &format!("{n}: a story"),
+                300,
+            ))
+            .await;
         events.first_text().await;
         streams.push(events);
     }
-    assert_eq!(inject_fault(&cluster, &node, ["two/1", "crash"]).await, "two/1: none before, crash now\n");
-    let outputs = futures::future::join_all(streams.into_iter().map(|events| events.read_to_end())).await;
-    assert!(outputs.iter().all(|output| output.error.is_none() && output.done), "{outputs:?}");
-    wait_until("the worker is serving again", WAIT_TIMEOUT, async || cluster.serving_workers("two", &node).await == 2).await;
+    assert_eq!(
+        inject_fault(&cluster, &node, ["two/1", "crash"]).await,
+        "two/1: none before, crash now\n"
+    );
+    let outputs =
+        futures::future::join_all(streams.into_iter().map(|events| events.read_to_end())).await;
+    assert!(
+        outputs
+            .iter()
+            .all(|output| output.error.is_none() && output.done),
+        "{outputs:?}"
+    );
+    wait_until("the worker is serving again", WAIT_TIMEOUT, async || {
+        cluster.serving_workers("two", &node).await == 2
+    })
+    .await;
     // The crash fault clears itself after firing once.
-    assert_eq!(inject_fault(&cluster, &node, ["two/0", "reject"]).await, "two/0: none before, reject now\n");
+    assert_eq!(
+        inject_fault(&cluster, &node, ["two/0", "reject"]).await,
+        "two/0: none before, reject now\n"
+    );
     for n in 0..6 {
-        let (status, body) = node.chat(&chat_request(&node.model, &format!("{n}: hello"), 2)).await;
+        let (status, body) = node
+            .chat(&chat_request(&node.model, &format!("{n}: hello"), 2))
+            .await;
         assert_eq!(status, 200, "{body}");
     }
-    assert_eq!(inject_fault(&cluster, &node, ["two/1", "slow=2"]).await, "two/1: none before, slow=2 now\n");
+    assert_eq!(
+        inject_fault(&cluster, &node, ["two/1", "slow=2"]).await,
+        "two/1: none before, slow=2 now\n"
+    );
     // Three byte tokens followed by EOS must decode to a single character.
     inject_fault(&cluster, &node, ["two/1", "output=158,224,105"]).await;
     inject_fault(&cluster, &node, ["two/0", "output=158,224,105"]).await;
     let (status, body) = node.chat(&chat_request(&node.model, "say it", 9)).await;
-    assert_eq!((status, &body["choices"][0]["message"]["content"]), (200, &"\u{20ac}".into()), "{body}");
+    assert_eq!(
+        (status, &body["choices"][0]["message"]["content"]),
+        (200, &"\u{20ac}".into()),
+        "{body}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -78,9 +139,18 @@ async fn invalid_fault_commands_report_correct_usage() {
     ] {
         let output = run_fault_command(&cluster, &node, args).await;
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.code() == Some(code) && stderr.contains(expected), "{args:?}: {:?} {stderr}", output.status);
+        assert!(
+            output.status.code() == Some(code) && stderr.contains(expected),
+            "{args:?}: {:?} {stderr}",
+            output.status
+        );
     }
-    let rejected = cluster.run(&["up", "--engine", "embedded", "--fault", "hang"]).await;
+    let rejected = cluster
+        .run(&["up", "--engine", "embedded", "--fault", "hang"])
+        .await;
     let stderr = String::from_utf8_lossy(&rejected.stderr).into_owned();
-    assert!(!rejected.status.success() && stderr.contains("--engine simulated"), "{stderr}");
+    assert!(
+        !rejected.status.success() && stderr.contains("--engine simulated"),
+        "{stderr}"
+    );
 }

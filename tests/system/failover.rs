@@ -1,23 +1,16 @@
 //! Failover: streams of a killed worker continue on another worker with identical output.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::support::harness::Cluster;
-use crate::support::harness::SseStream;
-use crate::support::harness::Node;
-use crate::support::harness::WAIT_TIMEOUT;
-use crate::support::harness::chat_request;
-use crate::support::harness::fixed_length_request;
-use crate::support::harness::model_path;
-use crate::support::harness::wait_until;
+use crate::support::harness::{
+    Cluster, Node, SseStream, WAIT_TIMEOUT, chat_request, fixed_length_request, model_path,
+    wait_until,
+};
 
 #[derive(Debug, Default, Clone, PartialEq)]
 struct ChoiceOutput {
@@ -41,20 +34,37 @@ impl RecordedStream {
     async fn record(mut events: SseStream, chunk_count: Arc<AtomicUsize>) -> Self {
         let mut recording = Self::default();
         while let Some(data) = events.next().await {
-            let Ok(event) = serde_json::from_str::<Value>(&data) else { continue };
+            let Ok(event) = serde_json::from_str::<Value>(&data) else {
+                continue;
+            };
             recording.error = recording.error.or_else(|| event.get("error").cloned());
             if event["usage"].is_object() {
                 recording.usage = event["usage"]["completion_tokens"].clone();
             }
             for choice in event["choices"].as_array().into_iter().flatten() {
                 let index = choice["index"].as_u64().unwrap() as usize;
-                recording.choices.resize_with(recording.choices.len().max(index + 1), ChoiceOutput::default);
+                recording.choices.resize_with(
+                    recording.choices.len().max(index + 1),
+                    ChoiceOutput::default,
+                );
                 let output = &mut recording.choices[index];
                 output.text += choice["delta"]["content"].as_str().unwrap_or_default();
-                let tokens = choice["logprobs"]["content"].as_array().into_iter().flatten();
-                output.tokens.extend(tokens.map(|token| token["bytes"].to_string()));
-                output.finish = choice["finish_reason"].as_str().map(str::to_owned).or(output.finish.take());
-                if !choice["delta"]["content"].as_str().unwrap_or_default().is_empty() {
+                let tokens = choice["logprobs"]["content"]
+                    .as_array()
+                    .into_iter()
+                    .flatten();
+                output
+                    .tokens
+                    .extend(tokens.map(|token| token["bytes"].to_string()));
+                output.finish = choice["finish_reason"]
+                    .as_str()
+                    .map(str::to_owned)
+                    .or(output.finish.take());
+                if !choice["delta"]["content"]
+                    .as_str()
+                    .unwrap_or_default()
+                    .is_empty()
+                {
                     recording.chunk_times.push(Instant::now());
                     chunk_count.fetch_add(1, Ordering::Relaxed);
                 }
@@ -82,34 +92,68 @@ fn median(mut times: Vec<Duration>) -> Duration {
 
 /// Streams all requests concurrently and kills `victim`, if any, once each has produced the given
 /// number of chunks. Returns the recordings and the time of the kill.
-#[expect(clippy::disallowed_methods, reason = "all reader tasks are joined before returning")]
-async fn run_streams(gateway: &Node, bodies: &[Value], victim: Option<(&mut Node, usize)>) -> (Vec<RecordedStream>, Instant) {
+#[expect(
+    clippy::disallowed_methods,
+    reason = "all reader tasks are joined before returning"
+)]
+async fn run_streams(
+    gateway: &Node,
+    bodies: &[Value],
+    victim: Option<(&mut Node, usize)>,
+) -> (Vec<RecordedStream>, Instant) {
     let mut readers = Vec::new();
     for body in bodies {
         let events = gateway.stream(body).await;
         let chunk_count = Arc::new(AtomicUsize::new(0));
-        readers.push((chunk_count.clone(), tokio::spawn(RecordedStream::record(events, chunk_count))));
+        readers.push((
+            chunk_count.clone(),
+            tokio::spawn(RecordedStream::record(events, chunk_count)),
+        ));
     }
     let mut killed_at = Instant::now();
     if let Some((victim, min_chunks)) = victim {
-        let all_streaming = async || readers.iter().all(|(chunk_count, _)| chunk_count.load(Ordering::Relaxed) >= min_chunks);
+        let all_streaming = async || {
+            readers
+                .iter()
+                .all(|(chunk_count, _)| chunk_count.load(Ordering::Relaxed) >= min_chunks)
+        };
         wait_until("every stream has started", 3 * WAIT_TIMEOUT, all_streaming).await;
         let running = victim.metric("starling_worker_sequences_running", "").await;
-        let expected: u64 = bodies.iter().map(|body| body["n"].as_u64().unwrap_or(1)).sum();
-        assert_eq!(running, expected as f64, "all sequences should run on the worker to be killed");
+        let expected: u64 = bodies
+            .iter()
+            .map(|body| body["n"].as_u64().unwrap_or(1))
+            .sum();
+        assert_eq!(
+            running, expected as f64,
+            "all sequences should run on the worker to be killed"
+        );
         killed_at = Instant::now();
         victim.child.kill().await.unwrap();
     }
-    let recording = join_all(readers.into_iter().map(async |(_, task)| task.await.unwrap())).await;
+    let recording = join_all(
+        readers
+            .into_iter()
+            .map(async |(_, task)| task.await.unwrap()),
+    )
+    .await;
     (recording, killed_at)
 }
 
 fn assert_same_outputs(interrupted: &[RecordedStream], baseline: &[RecordedStream]) {
     for (index, (interrupted, baseline)) in interrupted.iter().zip(baseline).enumerate() {
-        assert!(interrupted.error.is_none() && baseline.error.is_none(), "request {index}: {interrupted:?}");
+        assert!(
+            interrupted.error.is_none() && baseline.error.is_none(),
+            "request {index}: {interrupted:?}"
+        );
         assert_eq!(interrupted.choices, baseline.choices, "request {index}");
         assert_eq!(interrupted.usage, baseline.usage, "request {index}");
-        assert!(interrupted.choices.iter().all(|output| output.finish.is_some()), "request {index}: {interrupted:?}");
+        assert!(
+            interrupted
+                .choices
+                .iter()
+                .all(|output| output.finish.is_some()),
+            "request {index}: {interrupted:?}"
+        );
     }
 }
 
@@ -117,13 +161,26 @@ fn assert_same_outputs(interrupted: &[RecordedStream], baseline: &[RecordedStrea
 async fn set_worker_role(cluster: &Cluster, name: &str, role: &str, observer: &Node) {
     let worker = format!("{name}/0");
     let key = cluster.key_path();
-    let node_args = ["--node", &observer.address, "--key-file", key.to_str().unwrap()];
-    let output = cluster.run(&[&["role", &worker, role], &node_args[..]].concat()).await;
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let node_args = [
+        "--node",
+        &observer.address,
+        "--key-file",
+        key.to_str().unwrap(),
+    ];
+    let output = cluster
+        .run(&[&["role", &worker, role], &node_args[..]].concat())
+        .await;
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     let role_visible = async || {
         let rows = cluster.inspect("instances", observer).await;
         let mut rows = rows.as_array().into_iter().flatten();
-        rows.any(|row| row["node"] == name && row["kind"] == "worker" && row["labels"]["role"] == role)
+        rows.any(|row| {
+            row["node"] == name && row["kind"] == "worker" && row["labels"]["role"] == role
+        })
     };
     wait_until("the role change propagates", WAIT_TIMEOUT, role_visible).await;
 }
@@ -131,7 +188,9 @@ async fn set_worker_role(cluster: &Cluster, name: &str, role: &str, observer: &N
 /// Requests that depend on sampler state: penalties, `min_tokens` and the RNG position.
 fn stateful_sampling_requests(model: &str) -> Vec<Value> {
     let merge = |mut body: Value, extra: Value| {
-        body.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
+        body.as_object_mut()
+            .unwrap()
+            .extend(extra.as_object().unwrap().clone());
         body["stream_options"] = json!({"include_usage": true});
         body
     };
@@ -139,18 +198,44 @@ fn stateful_sampling_requests(model: &str) -> Vec<Value> {
     let penalties = json!({"presence_penalty": 0.7, "frequency_penalty": 0.5});
     let repetition = json!({"temperature": 1.0, "seed": 3, "repetition_penalty": 1.1});
     vec![
-        merge(merge(fixed_length_request(model, "Describe the sea.", 50), sampling), penalties),
-        merge(chat_request(model, "Answer with yes.", 60), json!({"min_tokens": 40})),
-        merge(fixed_length_request(model, "Write this again and again: ありがとう 😀🎉 Привет, мир", 60), repetition),
-        merge(fixed_length_request(model, "Name ten animals.", 50), json!({"logprobs": true, "frequency_penalty": 1.0})),
+        merge(
+            merge(
+                fixed_length_request(model, "Describe the sea.", 50),
+                sampling,
+            ),
+            penalties,
+        ),
+        merge(
+            chat_request(model, "Answer with yes.", 60),
+            json!({"min_tokens": 40}),
+        ),
+        merge(
+            fixed_length_request(
+                model,
+                "Write this again and again: ありがとう 😀🎉 Привет, мир",
+                60,
+            ),
+            repetition,
+        ),
+        merge(
+            fixed_length_request(model, "Name ten animals.", 50),
+            json!({"logprobs": true, "frequency_penalty": 1.0}),
+        ),
     ]
 }
 
 /// Returns a substring that first occurs in the second half of `text`.
 fn late_stop_string(text: &str) -> String {
-    let starts = text.char_indices().map(|(index, _)| index).skip(text.chars().count() / 2);
-    let mut candidates = starts.map(|index| (index, text[index..].chars().take(14).collect::<String>()));
-    candidates.find(|(index, candidate)| text.find(candidate) == Some(*index)).expect("the second half should contain a new substring").1
+    let starts = text
+        .char_indices()
+        .map(|(index, _)| index)
+        .skip(text.chars().count() / 2);
+    let mut candidates =
+        starts.map(|index| (index, text[index..].chars().take(14).collect::<String>()));
+    candidates
+        .find(|(index, candidate)| text.find(candidate) == Some(*index))
+        .expect("the second half should contain a new substring")
+        .1
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -158,7 +243,16 @@ async fn failover_preserves_output_with_greedy_and_stateful_sampling() {
     let cluster = Cluster::new().await;
     let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
     let path = model_path();
-    let engine_args = ["--engine", "embedded", "--model", path.to_str().unwrap(), "--threads", "1", "--kv-cache-memory-mib", "128"];
+    let engine_args = [
+        "--engine",
+        "embedded",
+        "--model",
+        path.to_str().unwrap(),
+        "--threads",
+        "1",
+        "--kv-cache-memory-mib",
+        "128",
+    ];
     let args = [&engine_args[..], &["--http", "127.0.0.1:0"]].concat();
     // Prefill workers decode only as a last resort, so all requests start on w1.
     let standby_args = [&args[..], &["--worker-role", "prefill"]].concat();
@@ -167,10 +261,15 @@ async fn failover_preserves_output_with_greedy_and_stateful_sampling() {
     let _w3 = cluster.join("w3", &[&gateway.address], &standby_args).await;
     let model = w1.model.clone();
     for name in ["w1", "w2", "w3"] {
-        wait_until("the worker is serving", WAIT_TIMEOUT, async || cluster.serving_workers(name, &gateway).await == 1).await;
+        wait_until("the worker is serving", WAIT_TIMEOUT, async || {
+            cluster.serving_workers(name, &gateway).await == 1
+        })
+        .await;
     }
 
-    let stories: Vec<Value> = (0..8).map(|n| fixed_length_request(&model, &format!("{n}: tell me a long story"), 80)).collect();
+    let stories: Vec<Value> = (0..8)
+        .map(|n| fixed_length_request(&model, &format!("{n}: tell me a long story"), 80))
+        .collect();
     let (interrupted, killed_at) = run_streams(&gateway, &stories, Some((&mut w1, 6))).await;
     let baseline = run_streams(&gateway, &stories, None).await.0;
     assert_same_outputs(&interrupted, &baseline);
@@ -183,20 +282,62 @@ async fn failover_preserves_output_with_greedy_and_stateful_sampling() {
     stopped["stop"] = json!([stop, "never said by anyone"]);
     bodies.push(stopped);
     let baseline = run_streams(&gateway, &bodies, None).await.0;
-    assert_eq!(baseline[4].choices[0].finish.as_deref(), Some("stop"), "{baseline:?}");
+    assert_eq!(
+        baseline[4].choices[0].finish.as_deref(),
+        Some("stop"),
+        "{baseline:?}"
+    );
     let (interrupted, _) = run_streams(&gateway, &bodies, Some((&mut w2, 10))).await;
     assert_same_outputs(&interrupted, &baseline);
-    assert!(interrupted[2].choices[0].text.chars().any(|character| character.len_utf8() > 2), "{:?}", interrupted[2].choices[0].text);
+    assert!(
+        interrupted[2].choices[0]
+            .text
+            .chars()
+            .any(|character| character.len_utf8() > 2),
+        "{:?}",
+        interrupted[2].choices[0].text
+    );
 }
 
 /// Prints the failover stall next to the prefill time of comparable prompts.
-async fn report_stalls(gateway: &Node, model: &str, interrupted: &[RecordedStream], killed_at: Instant) {
-    let stalls: Vec<Duration> = interrupted.iter().map(|recording| recording.max_gap_after(killed_at)).collect();
-    let added = interrupted.iter().map(|recording| recording.max_gap_after(killed_at).saturating_sub(recording.median_gap_before(killed_at))).collect();
-    let chunks_before_kill = interrupted.iter().map(|recording| recording.chunk_times.iter().filter(|time| **time < killed_at).count()).max().unwrap_or(0);
+async fn report_stalls(
+    gateway: &Node,
+    model: &str,
+    interrupted: &[RecordedStream],
+    killed_at: Instant,
+) {
+    let stalls: Vec<Duration> = interrupted
+        .iter()
+        .map(|recording| recording.max_gap_after(killed_at))
+        .collect();
+    let added = interrupted
+        .iter()
+        .map(|recording| {
+            recording
+                .max_gap_after(killed_at)
+                .saturating_sub(recording.median_gap_before(killed_at))
+        })
+        .collect();
+    let chunks_before_kill = interrupted
+        .iter()
+        .map(|recording| {
+            recording
+                .chunk_times
+                .iter()
+                .filter(|time| **time < killed_at)
+                .count()
+        })
+        .max()
+        .unwrap_or(0);
     let filler = "word ".repeat(chunks_before_kill);
     let prefills = join_all((0..8).map(async |n| {
-        let mut events = gateway.stream(&fixed_length_request(model, &format!("{n} {n} another: {filler}"), 2)).await;
+        let mut events = gateway
+            .stream(&fixed_length_request(
+                model,
+                &format!("{n} {n} another: {filler}"),
+                2,
+            ))
+            .await;
         let started = Instant::now();
         events.first_text().await;
         started.elapsed()
@@ -207,5 +348,8 @@ async fn report_stalls(gateway: &Node, model: &str, interrupted: &[RecordedStrea
     eprintln!(
         "after the kill: added stall p50 {added:?}, longest stall {longest:?}; p50 of 8 concurrent prefills {prefill:?}"
     );
-    assert!(longest < Duration::from_secs(60), "stream stalled for {longest:?}");
+    assert!(
+        longest < Duration::from_secs(60),
+        "stream stalled for {longest:?}"
+    );
 }

@@ -3,38 +3,22 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::SeqCst;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use serde_json::Value;
-use serde_json::json;
-use starling::ClusterConfig;
-use starling::KeyRing;
-use starling::Mesh;
-use starling::worker::Backend;
-use starling::worker::Batch;
-use starling::worker::BlockSlot;
-use starling::worker::ForwardOutput;
-use starling::worker::EngineError;
-use starling::worker::NodeOptions;
-use starling::worker::LogitsRow;
-use starling::worker::TextModel;
-use starling::worker::WorkerConfig;
+use serde_json::{Value, json};
+use starling::worker::{
+    Backend, Batch, BlockSlot, EngineError, ForwardOutput, LogitsRow, NodeOptions, TextModel,
+    WorkerConfig,
+};
+use starling::{ClusterConfig, KeyRing, Mesh};
 use starling_protocol::disagg::WorkerRole;
-use tokio::io::AsyncReadExt;
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::support::harness::Cluster;
-use crate::support::harness::Node;
-use crate::support::harness::WAIT_TIMEOUT;
-use crate::support::harness::chat_request;
-use crate::support::harness::fixed_length_request;
-use crate::support::harness::client;
-use crate::support::harness::wait_until;
-use crate::support::network::measurements::check_target;
-use crate::support::network::measurements::fault_duration;
-use crate::support::network::measurements::check_duration;
+use crate::support::harness::{
+    Cluster, Node, WAIT_TIMEOUT, chat_request, client, fixed_length_request, wait_until,
+};
+use crate::support::network::measurements::{check_duration, check_target, fault_duration};
 
 fn raw_http_request(body: &Value) -> String {
     let body = body.to_string();
@@ -62,37 +46,66 @@ async fn wait_until_idle(node: &Node, after: &str) {
         "starling_router_reservations",
     ] {
         let zero = async || node.metric(name, "").await == 0.0;
-        wait_until(&format!("{name} is 0 after {after}"), Duration::from_secs(5), zero).await;
+        wait_until(
+            &format!("{name} is 0 after {after}"),
+            Duration::from_secs(5),
+            zero,
+        )
+        .await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn client_disconnect_cancels_request_in_every_phase() {
     let cluster = Cluster::new().await;
-    let node = cluster.up("one", &["--workers", "1", "--max-num-seqs", "1"]).await;
+    let node = cluster
+        .up("one", &["--workers", "1", "--max-num-seqs", "1"])
+        .await;
     let long = streamed(fixed_length_request(&node.model, "a long story", 1500));
     let wait_for_running = async |count: f64| {
-        let count_matches = async || node.metric("starling_worker_sequences_running", "").await == count;
+        let count_matches =
+            async || node.metric("starling_worker_sequences_running", "").await == count;
         wait_until("the request is running", WAIT_TIMEOUT, count_matches).await;
     };
 
     let raw_request = raw_http_request(&long);
     let mut socket = connect(&node).await;
-    socket.write_all(&raw_request.as_bytes()[..raw_request.len() - 20]).await.unwrap();
+    socket
+        .write_all(&raw_request.as_bytes()[..raw_request.len() - 20])
+        .await
+        .unwrap();
     drop(socket);
     wait_until_idle(&node, "a disconnect during upload").await;
 
     // Occupy the only slot so that later requests wait.
     let mut slot_occupant = connect(&node).await;
-    slot_occupant.write_all(raw_request.as_bytes()).await.unwrap();
+    slot_occupant
+        .write_all(raw_request.as_bytes())
+        .await
+        .unwrap();
     wait_for_running(1.0).await;
-    for body in [streamed(chat_request(&node.model, "in the queue", 4)), chat_request(&node.model, "in the queue, unary", 4)] {
+    for body in [
+        streamed(chat_request(&node.model, "in the queue", 4)),
+        chat_request(&node.model, "in the queue, unary", 4),
+    ] {
         let mut socket = connect(&node).await;
-        socket.write_all(raw_http_request(&body).as_bytes()).await.unwrap();
-        let waiting = async |count: f64| node.metric("starling_worker_sequences_waiting", "").await == count;
-        wait_until("the request is waiting", WAIT_TIMEOUT, async || waiting(1.0).await).await;
+        socket
+            .write_all(raw_http_request(&body).as_bytes())
+            .await
+            .unwrap();
+        let waiting =
+            async |count: f64| node.metric("starling_worker_sequences_waiting", "").await == count;
+        wait_until("the request is waiting", WAIT_TIMEOUT, async || {
+            waiting(1.0).await
+        })
+        .await;
         drop(socket);
-        wait_until("the waiting request is canceled", Duration::from_secs(5), async || waiting(0.0).await).await;
+        wait_until(
+            "the waiting request is canceled",
+            Duration::from_secs(5),
+            async || waiting(0.0).await,
+        )
+        .await;
     }
     let mut buffer = [0; 64];
     slot_occupant.read_exact(&mut buffer).await.unwrap();
@@ -100,16 +113,25 @@ async fn client_disconnect_cancels_request_in_every_phase() {
     wait_until_idle(&node, "a disconnect mid-stream").await;
 
     let mut socket = connect(&node).await;
-    socket.write_all(raw_http_request(&fixed_length_request(&node.model, "unary", 1500)).as_bytes()).await.unwrap();
+    socket
+        .write_all(raw_http_request(&fixed_length_request(&node.model, "unary", 1500)).as_bytes())
+        .await
+        .unwrap();
     wait_for_running(1.0).await;
     drop(socket);
     wait_until_idle(&node, "a disconnect during a unary request").await;
 
     // A half-close is indistinguishable from a disconnect until the server writes, so it also
     // cancels. Otherwise an abandoned unary request would run to completion.
-    for body in [streamed(fixed_length_request(&node.model, "half", 1500)), fixed_length_request(&node.model, "half, unary", 1500)] {
+    for body in [
+        streamed(fixed_length_request(&node.model, "half", 1500)),
+        fixed_length_request(&node.model, "half, unary", 1500),
+    ] {
         let mut socket = connect(&node).await;
-        socket.write_all(raw_http_request(&body).as_bytes()).await.unwrap();
+        socket
+            .write_all(raw_http_request(&body).as_bytes())
+            .await
+            .unwrap();
         wait_for_running(1.0).await;
         socket.shutdown().await.unwrap();
         let mut response = Vec::new();
@@ -124,7 +146,14 @@ async fn client_disconnect_cancels_request_in_every_phase() {
 #[tokio::test(flavor = "multi_thread")]
 async fn health_check_stays_fast_with_many_slow_readers() {
     let cluster = Cluster::new().await;
-    let args = ["--workers", "2", "--max-num-seqs", "512", "--max-num-waiting-seqs", "1024"];
+    let args = [
+        "--workers",
+        "2",
+        "--max-num-seqs",
+        "512",
+        "--max-num-waiting-seqs",
+        "1024",
+    ];
     let node = cluster.up("one", &args).await;
     let count = fault_duration(300, 1500).as_secs() as usize;
     let body = raw_http_request(&streamed(fixed_length_request(&node.model, "slowly", 2000)));
@@ -134,7 +163,8 @@ async fn health_check_stays_fast_with_many_slow_readers() {
         socket.write_all(body.as_bytes()).await.unwrap();
         readers.push(socket);
     }
-    let in_flight = async || node.metric("starling_gateway_requests_in_flight", "").await >= count as f64;
+    let in_flight =
+        async || node.metric("starling_gateway_requests_in_flight", "").await >= count as f64;
     wait_until("all requests are in flight", WAIT_TIMEOUT, in_flight).await;
     let health = client();
     let mut latencies_ms = Vec::new();
@@ -144,20 +174,37 @@ async fn health_check_stays_fast_with_many_slow_readers() {
         // Read too slowly to keep up with the streams.
         for socket in readers.iter_mut().step_by(10) {
             if let Err(error) = socket.try_read(&mut buffer) {
-                assert_eq!(error.kind(), std::io::ErrorKind::WouldBlock, "a slow reader was cut off");
+                assert_eq!(
+                    error.kind(),
+                    std::io::ErrorKind::WouldBlock,
+                    "a slow reader was cut off"
+                );
             }
         }
         let sent_at = Instant::now();
-        let status = health.get(node.url("/health")).send().await.unwrap().status();
+        let status = health
+            .get(node.url("/health"))
+            .send()
+            .await
+            .unwrap()
+            .status();
         assert_eq!(status, 200);
         latencies_ms.push(sent_at.elapsed().as_secs_f64() * 1000.0);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     latencies_ms.sort_by(f64::total_cmp);
     // The maximum is dominated by OS scheduling on a busy machine, so its target is looser.
-    check_target(&format!("median /health latency with {count} slow readers, ms"), latencies_ms[latencies_ms.len() / 2], 100.0);
+    check_target(
+        &format!("median /health latency with {count} slow readers, ms"),
+        latencies_ms[latencies_ms.len() / 2],
+        100.0,
+    );
     let slowest = Duration::from_secs_f64(latencies_ms[latencies_ms.len() - 1] / 1e3);
-    check_duration(&format!("max /health latency with {count} slow readers"), slowest, 1.0);
+    check_duration(
+        &format!("max /health latency with {count} slow readers"),
+        slowest,
+        1.0,
+    );
     drop(readers);
     wait_until_idle(&node, "all slow readers disconnected").await;
 }
@@ -174,8 +221,13 @@ impl Backend for FailingBackend {
             return Err(EngineError::Step("the device is lost".to_owned()));
         }
         let sampled_items = batch.items.iter().filter(|item| item.needs_logits);
-        let rows = sampled_items.map(|_| LogitsRow::Token(TextModel::token(b'a'))).collect();
-        Ok(ForwardOutput { rows, simulated_time: Duration::from_millis(2) })
+        let rows = sampled_items
+            .map(|_| LogitsRow::Token(TextModel::token(b'a')))
+            .collect();
+        Ok(ForwardOutput {
+            rows,
+            simulated_time: Duration::from_millis(2),
+        })
     }
 
     fn read_block(&self, _slot: BlockSlot) -> Vec<u8> {
@@ -192,17 +244,38 @@ async fn transient_engine_failure_loses_no_tokens() {
     let cluster = Cluster::new().await;
     let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
     let key = KeyRing::load(&cluster.key_path()).unwrap();
-    let config = ClusterConfig::application("fragile", key).unwrap().seed(&gateway.address);
-    let mesh = Mesh::join(ClusterConfig { data_dir: cluster.data_dir("fragile"), ..config }).await.unwrap();
+    let config = ClusterConfig::application("fragile", key)
+        .unwrap()
+        .seed(&gateway.address);
+    let mesh = Mesh::join(ClusterConfig {
+        data_dir: cluster.data_dir("fragile"),
+        ..config
+    })
+    .await
+    .unwrap();
     let steps = Arc::new(AtomicU32::new(0));
     let fails_at = Arc::new(AtomicU32::new(u32::MAX));
     let shared = (steps.clone(), fails_at.clone());
-    let make_backend = move || FailingBackend { steps: shared.0.clone(), fails_at: shared.1.clone() };
+    let make_backend = move || FailingBackend {
+        steps: shared.0.clone(),
+        fails_at: shared.1.clone(),
+    };
     let model = Arc::new(TextModel::new("fragile", make_backend).unwrap());
-    let role = WorkerConfig { model, engine: "fragile".to_owned(), count: 1, role: WorkerRole::Both };
-    let worker = starling::worker::Node::start(&mesh, NodeOptions { worker: Some(role), ..NodeOptions::default() })
-        .await
-        .unwrap();
+    let role = WorkerConfig {
+        model,
+        engine: "fragile".to_owned(),
+        count: 1,
+        role: WorkerRole::Both,
+    };
+    let worker = starling::worker::Node::start(
+        &mesh,
+        NodeOptions {
+            worker: Some(role),
+            ..NodeOptions::default()
+        },
+    )
+    .await
+    .unwrap();
     worker.ready().await;
     let body = fixed_length_request("fragile", "go on", 12);
     let is_serving = async || gateway.chat(&body).await.0 == 200;
@@ -214,16 +287,28 @@ async fn transient_engine_failure_loses_no_tokens() {
             fails_at.store(failing_step, SeqCst);
             let mut body = body.clone();
             body["stream"] = json!(stream);
-            let response = client().post(gateway.url("/v1/chat/completions")).json(&body).send().await.unwrap();
+            let response = client()
+                .post(gateway.url("/v1/chat/completions"))
+                .json(&body)
+                .send()
+                .await
+                .unwrap();
             let status = response.status().as_u16();
             let text = response.text().await.unwrap();
             fails_at.store(u32::MAX, SeqCst);
             eprintln!("fails at step {failing_step}, stream {stream}: {status} {text:.300}");
             // The request resumes after the engine restarts; the client sees only a pause.
             assert_eq!(status, 200, "{text}");
-            assert!(!text.contains("\"error\"") && text.contains("\"finish_reason\":\"length\""), "{text}");
+            assert!(
+                !text.contains("\"error\"") && text.contains("\"finish_reason\":\"length\""),
+                "{text}"
+            );
             assert_eq!(text.contains("[DONE]"), stream, "{text}");
-            for name in ["starling_router_reservations", "starling_gateway_permits_in_use", "starling_streams_open"] {
+            for name in [
+                "starling_router_reservations",
+                "starling_gateway_permits_in_use",
+                "starling_streams_open",
+            ] {
                 let zero = async || gateway.metric(name, "").await == 0.0;
                 wait_until(&format!("{name} is 0"), Duration::from_secs(5), zero).await;
             }
@@ -239,61 +324,113 @@ async fn late_completions_from_old_incarnation_do_not_affect_new_one() {
     let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
     let with_http = ["--http", "127.0.0.1:0"];
     let mut old = cluster.join("w1", &[&gateway.address], &with_http).await;
-    wait_until("the worker is serving", WAIT_TIMEOUT, async || cluster.serving_workers("w1", &gateway).await == 1).await;
+    wait_until("the worker is serving", WAIT_TIMEOUT, async || {
+        cluster.serving_workers("w1", &gateway).await == 1
+    })
+    .await;
     let mut slow = Vec::new();
     for n in 0..4 {
-        let mut events = gateway.stream(&fixed_length_request(&old.model, &format!("{n} slow"), 1500)).await;
+        let mut events = gateway
+            .stream(&fixed_length_request(
+                &old.model,
+                &format!("{n} slow"),
+                1500,
+            ))
+            .await;
         events.first_text().await;
         slow.push(events);
     }
     let w2 = cluster.join("w2", &[&gateway.address], &with_http).await;
-    wait_until("the worker is serving", WAIT_TIMEOUT, async || cluster.serving_workers("w2", &gateway).await == 1).await;
+    wait_until("the worker is serving", WAIT_TIMEOUT, async || {
+        cluster.serving_workers("w2", &gateway).await == 1
+    })
+    .await;
     // Freeze the old incarnation so that its requests end after the new one has started.
     old.signal("STOP").await;
     let is_down = async || cluster.serving_workers("w1", &gateway).await == 0;
     wait_until("the frozen worker is marked down", WAIT_TIMEOUT, is_down).await;
     let args = ["--http", "127.0.0.1:0", "--name", "w1"];
     let new = cluster.join("w1-again", &[&gateway.address], &args).await;
-    wait_until("the worker is serving", WAIT_TIMEOUT, async || cluster.serving_workers("w1", &gateway).await == 1).await;
+    wait_until("the worker is serving", WAIT_TIMEOUT, async || {
+        cluster.serving_workers("w1", &gateway).await == 1
+    })
+    .await;
     old.signal("CONT").await;
     for events in slow {
         let output = events.read_to_end().await;
         assert!(output.error.is_some() || output.done, "{output:?}");
     }
-    let exit_status = tokio::time::timeout(WAIT_TIMEOUT, old.child.wait()).await.expect("the old incarnation should exit").unwrap();
+    let exit_status = tokio::time::timeout(WAIT_TIMEOUT, old.child.wait())
+        .await
+        .expect("the old incarnation should exit")
+        .unwrap();
     assert_eq!(exit_status.code(), Some(1), "{}", old.log_tail());
     wait_until("nothing is reserved", Duration::from_secs(5), async || {
         gateway.metric("starling_router_reservations", "").await == 0.0
     })
     .await;
     for n in 0..20 {
-        let (status, body) = gateway.chat(&chat_request(&w2.model, &format!("{n} {n} and so on"), 1)).await;
+        let (status, body) = gateway
+            .chat(&chat_request(&w2.model, &format!("{n} {n} and so on"), 1))
+            .await;
         assert_eq!(status, 200, "{body}");
         assert!(gateway.metric("starling_router_reservations", "").await >= 0.0);
         // Completions from the old incarnation must not change the load tracked for the new one.
         let workers = latest_candidates(&cluster, &gateway).await;
-        let idle = |candidate: &Value| candidate["in_flight"] == 0 && candidate["queued_tokens"] == 0;
-        assert!(workers.len() == 2 && workers.iter().all(idle), "{workers:?}");
+        let idle =
+            |candidate: &Value| candidate["in_flight"] == 0 && candidate["queued_tokens"] == 0;
+        assert!(
+            workers.len() == 2 && workers.iter().all(idle),
+            "{workers:?}"
+        );
     }
     let before = [generated_tokens(&new).await, generated_tokens(&w2).await];
-    let prompts: Vec<Value> = (0..8).map(|n| fixed_length_request(&w2.model, &format!("{n} at once"), 40)).collect();
-    let responses = futures::future::join_all(prompts.iter().map(|prompt| gateway.chat(prompt))).await;
-    assert!(responses.iter().all(|(status, _)| *status == 200), "{responses:?}");
-    let tokens_per_worker = [generated_tokens(&new).await - before[0], generated_tokens(&w2).await - before[1]];
-    assert!(tokens_per_worker.iter().all(|tokens| *tokens >= 80.0), "uneven distribution of 8 outputs of 40 tokens: {tokens_per_worker:?}");
+    let prompts: Vec<Value> = (0..8)
+        .map(|n| fixed_length_request(&w2.model, &format!("{n} at once"), 40))
+        .collect();
+    let responses =
+        futures::future::join_all(prompts.iter().map(|prompt| gateway.chat(prompt))).await;
+    assert!(
+        responses.iter().all(|(status, _)| *status == 200),
+        "{responses:?}"
+    );
+    let tokens_per_worker = [
+        generated_tokens(&new).await - before[0],
+        generated_tokens(&w2).await - before[1],
+    ];
+    assert!(
+        tokens_per_worker.iter().all(|tokens| *tokens >= 80.0),
+        "uneven distribution of 8 outputs of 40 tokens: {tokens_per_worker:?}"
+    );
 }
 
 /// Returns the routing candidates of the latest request.
 async fn latest_candidates(cluster: &Cluster, node: &Node) -> Vec<Value> {
-    let newest = cluster.inspect("requests", node).await["requests"][0]["request"].as_str().unwrap().to_owned();
+    let newest = cluster.inspect("requests", node).await["requests"][0]["request"]
+        .as_str()
+        .unwrap()
+        .to_owned();
     let key = cluster.key_path();
-    let args = ["why", &newest, "--json", "--node", &node.address, "--key-file", key.to_str().unwrap()];
-    let output: Value = serde_json::from_slice(&cluster.run(&args).await.stdout).expect("--json prints JSON");
-    output["receipts"][0][1]["candidates"].as_array().cloned().unwrap_or_default()
+    let args = [
+        "why",
+        &newest,
+        "--json",
+        "--node",
+        &node.address,
+        "--key-file",
+        key.to_str().unwrap(),
+    ];
+    let output: Value =
+        serde_json::from_slice(&cluster.run(&args).await.stdout).expect("--json prints JSON");
+    output["receipts"][0][1]["candidates"]
+        .as_array()
+        .cloned()
+        .unwrap_or_default()
 }
 
 async fn generated_tokens(node: &Node) -> f64 {
-    node.metric("starling_worker_tokens_generated_total", "").await
+    node.metric("starling_worker_tokens_generated_total", "")
+        .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -302,9 +439,20 @@ async fn model_is_servable_as_soon_as_it_is_listed() {
     let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
     for round in 0..5 {
         let model = format!("model-{round}");
-        let launched = cluster.launch(&model, &["join", &gateway.address], &["--served-model-name", &model]);
+        let launched = cluster.launch(
+            &model,
+            &["join", &gateway.address],
+            &["--served-model-name", &model],
+        );
         let listed = async || {
-            let list = client().get(gateway.url("/v1/models")).send().await.unwrap().text().await.unwrap();
+            let list = client()
+                .get(gateway.url("/v1/models"))
+                .send()
+                .await
+                .unwrap()
+                .text()
+                .await
+                .unwrap();
             list.contains(&model)
         };
         let started = Instant::now();
@@ -322,16 +470,31 @@ async fn concurrent_requests_are_balanced_across_workers() {
     let cluster = Cluster::new().await;
     let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
     let workers = [
-        cluster.join("w1", &[&gateway.address], &["--http", "127.0.0.1:0"]).await,
-        cluster.join("w2", &[&gateway.address], &["--http", "127.0.0.1:0"]).await,
+        cluster
+            .join("w1", &[&gateway.address], &["--http", "127.0.0.1:0"])
+            .await,
+        cluster
+            .join("w2", &[&gateway.address], &["--http", "127.0.0.1:0"])
+            .await,
     ];
     for worker in &workers {
-        wait_until("the worker is serving", WAIT_TIMEOUT, async || cluster.serving_workers(&worker.name, &gateway).await == 1).await;
+        wait_until("the worker is serving", WAIT_TIMEOUT, async || {
+            cluster.serving_workers(&worker.name, &gateway).await == 1
+        })
+        .await;
     }
-    let mut first = gateway.stream(&fixed_length_request(&workers[0].model, "one ahead", 3000)).await;
+    let mut first = gateway
+        .stream(&fixed_length_request(&workers[0].model, "one ahead", 3000))
+        .await;
     first.first_text().await;
     let opened = (0..8).map(async |n| {
-        let mut events = gateway.stream(&fixed_length_request(&workers[0].model, &format!("{n} at once"), 3000)).await;
+        let mut events = gateway
+            .stream(&fixed_length_request(
+                &workers[0].model,
+                &format!("{n} at once"),
+                3000,
+            ))
+            .await;
         events.first_text().await;
         events
     });
@@ -341,7 +504,10 @@ async fn concurrent_requests_are_balanced_across_workers() {
         running.push(worker.metric("starling_worker_sequences_running", "").await);
     }
     eprintln!("running: {running:?}");
-    assert!(running.iter().all(|count| (4.0..=5.0).contains(count)), "uneven distribution of 9 streams: {running:?}");
+    assert!(
+        running.iter().all(|count| (4.0..=5.0).contains(count)),
+        "uneven distribution of 9 streams: {running:?}"
+    );
     drop((first, streams));
 }
 
@@ -351,13 +517,26 @@ async fn sequential_requests_use_every_worker() {
     let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
     let mut workers = Vec::new();
     for name in ["w1", "w2", "w3", "w4"] {
-        workers.push(cluster.join(name, &[&gateway.address], &["--http", "127.0.0.1:0"]).await);
+        workers.push(
+            cluster
+                .join(name, &[&gateway.address], &["--http", "127.0.0.1:0"])
+                .await,
+        );
     }
     for worker in &workers {
-        wait_until("the worker is serving", WAIT_TIMEOUT, async || cluster.serving_workers(&worker.name, &gateway).await == 1).await;
+        wait_until("the worker is serving", WAIT_TIMEOUT, async || {
+            cluster.serving_workers(&worker.name, &gateway).await == 1
+        })
+        .await;
     }
     for n in 0..200 {
-        let (status, body) = gateway.chat(&chat_request(&workers[0].model, &format!("{n} is one of many prompts"), 1)).await;
+        let (status, body) = gateway
+            .chat(&chat_request(
+                &workers[0].model,
+                &format!("{n} is one of many prompts"),
+                1,
+            ))
+            .await;
         assert_eq!(status, 200, "{body}");
     }
     let mut tokens_per_worker = Vec::new();
@@ -365,5 +544,10 @@ async fn sequential_requests_use_every_worker() {
         tokens_per_worker.push(generated_tokens(worker).await);
     }
     eprintln!("distribution of 200 sequential requests: {tokens_per_worker:?}");
-    assert!(tokens_per_worker.iter().all(|tokens| (30.0..=70.0).contains(tokens)), "uneven distribution of 200 sequential requests: {tokens_per_worker:?}");
+    assert!(
+        tokens_per_worker
+            .iter()
+            .all(|tokens| (30.0..=70.0).contains(tokens)),
+        "uneven distribution of 200 sequential requests: {tokens_per_worker:?}"
+    );
 }

@@ -1,23 +1,17 @@
 //! Cluster key rotation under load, and exclusion of nodes that have only the old key.
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicU32;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::support::harness::Cluster;
-use crate::support::harness::StartingNode;
-use crate::support::harness::Node;
-use crate::support::harness::WAIT_TIMEOUT;
-use crate::support::harness::fixed_length_request;
-use crate::support::harness::wait_until;
-use crate::support::network::observer::wait_until_ok;
+use crate::support::harness::{
+    Cluster, Node, StartingNode, WAIT_TIMEOUT, fixed_length_request, wait_until,
+};
 use crate::support::network::cluster::NetworkCluster;
+use crate::support::network::observer::wait_until_ok;
 
 /// A copy of the cluster's key file, as on another machine.
 fn copy_key_file(cluster: &Cluster, name: &str) -> PathBuf {
@@ -32,22 +26,50 @@ fn path_str(path: &Path) -> &str {
 }
 
 /// Runs `starling keys` against a node. Returns the exit code, JSON output and stderr.
-async fn run_keys_command(cluster: &Cluster, node: &Node, key: &Path, args: &[&str]) -> (i32, Value, String) {
+async fn run_keys_command(
+    cluster: &Cluster,
+    node: &Node,
+    key: &Path,
+    args: &[&str],
+) -> (i32, Value, String) {
     let mut command = vec!["keys"];
     command.extend(args);
-    command.extend(["--json", "--node", &node.address, "--key-file", path_str(key)]);
+    command.extend([
+        "--json",
+        "--node",
+        &node.address,
+        "--key-file",
+        path_str(key),
+    ]);
     let out = cluster.run(&command).await;
     let error = String::from_utf8_lossy(&out.stderr).into_owned();
-    (out.status.code().unwrap(), serde_json::from_slice(&out.stdout).unwrap_or_default(), error)
+    (
+        out.status.code().unwrap(),
+        serde_json::from_slice(&out.stdout).unwrap_or_default(),
+        error,
+    )
 }
 
 /// Runs one rotation step, asserts that every node applied it and returns the key ID.
-async fn run_rotation_step(cluster: &Cluster, node: &Node, key: &Path, args: &[&str], names: &[&str]) -> String {
+async fn run_rotation_step(
+    cluster: &Cluster,
+    node: &Node,
+    key: &Path,
+    args: &[&str],
+    names: &[&str],
+) -> String {
     let (code, report, error) = run_keys_command(cluster, node, key, args).await;
     assert_eq!(code, 0, "{args:?}: {report}\n{error}\n{}", node.log_tail());
     let rows = report["nodes"].as_array().unwrap();
-    let results: Vec<_> =
-        rows.iter().map(|row| (row["node"].as_str().unwrap(), row["result"].as_str().unwrap())).collect();
+    let results: Vec<_> = rows
+        .iter()
+        .map(|row| {
+            (
+                row["node"].as_str().unwrap(),
+                row["result"].as_str().unwrap(),
+            )
+        })
+        .collect();
     let expected: Vec<_> = names.iter().map(|name| (*name, "ok")).collect();
     assert_eq!(results, expected, "{args:?}");
     report["key"].as_str().unwrap().to_owned()
@@ -82,9 +104,19 @@ impl BackgroundLoad {
                 let mut number = 0;
                 while !stopped.load(Ordering::Relaxed) {
                     number += 1;
-                    let body = fixed_length_request(&model, &format!("{client_index} {number} tell me of the cormorant"), 64);
-                    let output = crate::support::harness::open_stream(&url, &body).await.read_to_end().await;
-                    if output.error.is_some() || !output.done || output.finish_reason.as_deref() != Some("length") {
+                    let body = fixed_length_request(
+                        &model,
+                        &format!("{client_index} {number} tell me of the cormorant"),
+                        64,
+                    );
+                    let output = crate::support::harness::open_stream(&url, &body)
+                        .await
+                        .read_to_end()
+                        .await;
+                    if output.error.is_some()
+                        || !output.done
+                        || output.finish_reason.as_deref() != Some("length")
+                    {
                         failures.push(format!("{output:?}"));
                     }
                     completed.fetch_add(1, Ordering::Relaxed);
@@ -92,7 +124,11 @@ impl BackgroundLoad {
                 failures
             });
         }
-        Self { stopped, completed, clients }
+        Self {
+            stopped,
+            completed,
+            clients,
+        }
     }
 
     async fn wait_for_progress(&self) {
@@ -111,16 +147,43 @@ impl BackgroundLoad {
 
 /// Asserts that a node with the old key stays isolated, logs its rejection and learns no member
 /// names.
-async fn assert_excluded(stale_node: StartingNode, cluster: &Cluster, old_key: &Path, names: &[&str]) -> Node {
+async fn assert_excluded(
+    stale_node: StartingNode,
+    cluster: &Cluster,
+    old_key: &Path,
+    names: &[&str],
+) -> Node {
     let stale_node = stale_node.ready().await;
-    let rejected = async || stale_node.log_tail().contains("accepts none of this node's keys");
+    let rejected = async || {
+        stale_node
+            .log_tail()
+            .contains("accepts none of this node's keys")
+    };
     wait_until("the rejection is logged", WAIT_TIMEOUT, rejected).await;
-    let out = cluster.run(&["keys", "list", "--json", "--node", &stale_node.address, "--key-file", path_str(old_key)]).await;
+    let out = cluster
+        .run(&[
+            "keys",
+            "list",
+            "--json",
+            "--node",
+            &stale_node.address,
+            "--key-file",
+            path_str(old_key),
+        ])
+        .await;
     let report: Value = serde_json::from_slice(&out.stdout).unwrap_or_default();
-    let members: Vec<_> = report["nodes"].as_array().into_iter().flatten().filter_map(|row| row["node"].as_str()).collect();
+    let members: Vec<_> = report["nodes"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(|row| row["node"].as_str())
+        .collect();
     assert_eq!(members, [stale_node.name.as_str()]);
     let log = stale_node.log_tail();
-    assert!(!names.iter().any(|name| log.contains(name)), "a member name leaked to the excluded node:\n{log}");
+    assert!(
+        !names.iter().any(|name| log.contains(name)),
+        "a member name leaked to the excluded node:\n{log}"
+    );
     stale_node
 }
 
@@ -131,33 +194,72 @@ async fn key_rotation_under_load_fails_no_request_and_revokes_old_key() {
     let w1_key = copy_key_file(&cluster, "egret");
     let w2_key = copy_key_file(&cluster, "stork");
     let gateway = cluster.up("heron", &["--role", "router,gateway"]).await;
-    let w1 = cluster.join("egret", &[&gateway.address], &["--key-file", path_str(&w1_key)]).await;
-    let w2 = cluster.join("stork", &[&gateway.address], &["--key-file", path_str(&w2_key)]).await;
+    let w1 = cluster
+        .join(
+            "egret",
+            &[&gateway.address],
+            &["--key-file", path_str(&w1_key)],
+        )
+        .await;
+    let w2 = cluster
+        .join(
+            "stork",
+            &[&gateway.address],
+            &["--key-file", path_str(&w2_key)],
+        )
+        .await;
     let names = ["egret", "heron", "stork"];
     let nodes = [&gateway, &w1, &w2];
     let both_serving = async |cluster: &Cluster| {
-        cluster.serving_workers("egret", &gateway).await + cluster.serving_workers("stork", &gateway).await == 2
+        cluster.serving_workers("egret", &gateway).await
+            + cluster.serving_workers("stork", &gateway).await
+            == 2
     };
-    wait_until("both workers are serving", WAIT_TIMEOUT, async || both_serving(&cluster).await).await;
+    wait_until("both workers are serving", WAIT_TIMEOUT, async || {
+        both_serving(&cluster).await
+    })
+    .await;
     let old_key_id = primary_key_id(&cluster, &w1, &w1_key).await;
     let traffic = BackgroundLoad::start(&gateway, &w1.model);
     traffic.wait_for_progress().await;
 
     let (code, _, error) = run_keys_command(&cluster, &w1, &w1_key, &["use", "00000000"]).await;
-    assert!(code == 1 && error.contains("not in the ring"), "{code} {error}");
+    assert!(
+        code == 1 && error.contains("not in the ring"),
+        "{code} {error}"
+    );
     let (code, _, error) = run_keys_command(&cluster, &w1, &w1_key, &["remove", "first"]).await;
-    assert!(code == 2 && error.contains("8 hex digits"), "{code} {error}");
+    assert!(
+        code == 2 && error.contains("8 hex digits"),
+        "{code} {error}"
+    );
     let (code, _, error) = run_keys_command(&cluster, &w1, &w1_key, &["remove", &old_key_id]).await;
-    assert!(code == 1 && error.contains("is the one in use"), "{code} {error}");
+    assert!(
+        code == 1 && error.contains("is the one in use"),
+        "{code} {error}"
+    );
 
     // Run each step against a different node, with that node's key file.
     let new_key_id = run_rotation_step(&cluster, &w1, &w1_key, &["add"], &names).await;
     traffic.wait_for_progress().await;
-    assert_eq!(primary_key_id(&cluster, &gateway, &cluster.key_path()).await, old_key_id);
+    assert_eq!(
+        primary_key_id(&cluster, &gateway, &cluster.key_path()).await,
+        old_key_id
+    );
     run_rotation_step(&cluster, &w2, &w2_key, &["use", &new_key_id], &names).await;
     traffic.wait_for_progress().await;
-    assert_eq!(primary_key_id(&cluster, &gateway, &cluster.key_path()).await, new_key_id);
-    run_rotation_step(&cluster, &gateway, &cluster.key_path(), &["remove", &old_key_id], &names).await;
+    assert_eq!(
+        primary_key_id(&cluster, &gateway, &cluster.key_path()).await,
+        new_key_id
+    );
+    run_rotation_step(
+        &cluster,
+        &gateway,
+        &cluster.key_path(),
+        &["remove", &old_key_id],
+        &names,
+    )
+    .await;
     traffic.wait_for_progress().await;
     let (completed, failures) = traffic.stop().await;
     eprintln!("{completed} requests were streamed during the rotation");
@@ -168,16 +270,24 @@ async fn key_rotation_under_load_fails_no_request_and_revokes_old_key() {
     }
     for file in [&w1_key, &w2_key, &cluster.key_path()] {
         let contents = std::fs::read_to_string(file).unwrap();
-        assert!(contents.starts_with("starling cluster key ring v1\nversion 3\n") && contents.lines().count() == 3);
+        assert!(
+            contents.starts_with("starling cluster key ring v1\nversion 3\n")
+                && contents.lines().count() == 3
+        );
         assert_eq!(
-            std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(file).unwrap().permissions()) & 0o777,
+            std::os::unix::fs::PermissionsExt::mode(
+                &std::fs::metadata(file).unwrap().permissions()
+            ) & 0o777,
             0o600
         );
     }
 
     // The old key is rejected for both CLI clients and nodes.
     let (code, _, error) = run_keys_command(&cluster, &gateway, &old_key, &["list"]).await;
-    assert!(code == 3 && error.contains("none of this node's cluster keys"), "{code} {error}");
+    assert!(
+        code == 3 && error.contains("none of this node's cluster keys"),
+        "{code} {error}"
+    );
     let seeds = [gateway.address.as_str(), &w1.address];
     let args = ["--key-file", path_str(&old_key)];
     let stale_node = cluster.launch("late", &[&["join"], &seeds[..]].concat(), &args);
@@ -189,15 +299,33 @@ async fn key_rotation_under_load_fails_no_request_and_revokes_old_key() {
     // A restarted node rejoins with its persisted key ring.
     let mut w2 = w2;
     w2.signal("TERM").await;
-    tokio::time::timeout(WAIT_TIMEOUT, w2.child.wait()).await.expect("the process should exit").unwrap();
-    let _w2 = cluster.join("stork", &[&gateway.address], &["--key-file", path_str(&w2_key)]).await;
-    wait_until("both workers serve again", WAIT_TIMEOUT, async || both_serving(&cluster).await).await;
+    tokio::time::timeout(WAIT_TIMEOUT, w2.child.wait())
+        .await
+        .expect("the process should exit")
+        .unwrap();
+    let _w2 = cluster
+        .join(
+            "stork",
+            &[&gateway.address],
+            &["--key-file", path_str(&w2_key)],
+        )
+        .await;
+    wait_until("both workers serve again", WAIT_TIMEOUT, async || {
+        both_serving(&cluster).await
+    })
+    .await;
 }
 
 async fn alive_node_names(cluster: &Cluster, node: &Node) -> Vec<String> {
     let rows = cluster.inspect("nodes", node).await;
-    let alive = rows.as_array().into_iter().flatten().filter(|row| row["state"] == "alive");
-    alive.filter_map(|row| row["name"].as_str().map(str::to_owned)).collect()
+    let alive = rows
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|row| row["state"] == "alive");
+    alive
+        .filter_map(|row| row["name"].as_str().map(str::to_owned))
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -206,23 +334,56 @@ async fn key_rotation_leaks_no_names_or_keys_on_the_wire() {
     net.fabric.with_state(|state| state.capture = true);
     let old_key = copy_key_file(&net.cluster, "old");
     let egret_key = copy_key_file(&net.cluster, "egret");
-    let heron = net.start(0, "heron-gateway", &[], &["--role", "router,gateway"]).await;
-    let args = ["--served-model-name", "ibis-model", "--key-file", path_str(&egret_key)];
+    let heron = net
+        .start(0, "heron-gateway", &[], &["--role", "router,gateway"])
+        .await;
+    let args = [
+        "--served-model-name",
+        "ibis-model",
+        "--key-file",
+        path_str(&egret_key),
+    ];
     let egret = net.start(1, "egret-worker", &[0], &args).await;
     let names = ["egret-worker", "heron-gateway"];
     let nodes = [&heron, &egret];
-    wait_until_ok("membership converges", WAIT_TIMEOUT, || net.observer.check_membership(&nodes, &names)).await;
+    wait_until_ok("membership converges", WAIT_TIMEOUT, || {
+        net.observer.check_membership(&nodes, &names)
+    })
+    .await;
     let run = async |args: &[&str]| {
         let mut command = vec!["keys"];
         command.extend(args);
         let key = net.cluster.key_path();
-        command.extend(["--json", "--node", &heron.address, "--key-file", path_str(&key)]);
+        command.extend([
+            "--json",
+            "--node",
+            &heron.address,
+            "--key-file",
+            path_str(&key),
+        ]);
         let out = net.run(1, &command).await;
-        assert!(out.status.success(), "{args:?}: {}", String::from_utf8_lossy(&out.stderr));
+        assert!(
+            out.status.success(),
+            "{args:?}: {}",
+            String::from_utf8_lossy(&out.stderr)
+        );
         let report: Value = serde_json::from_slice(&out.stdout).unwrap();
         report["key"].as_str().unwrap().to_owned()
     };
-    let list = net.run(1, &["keys", "list", "--json", "--node", &heron.address, "--key-file", path_str(&old_key)]).await;
+    let list = net
+        .run(
+            1,
+            &[
+                "keys",
+                "list",
+                "--json",
+                "--node",
+                &heron.address,
+                "--key-file",
+                path_str(&old_key),
+            ],
+        )
+        .await;
     let list: Value = serde_json::from_slice(&list.stdout).unwrap();
     let old_key_id = list["nodes"][0]["primary"].as_str().unwrap().to_owned();
     let watch = net.observer.watch(&nodes, &names);
@@ -230,26 +391,88 @@ async fn key_rotation_leaks_no_names_or_keys_on_the_wire() {
     let ring = std::fs::read_to_string(&egret_key).unwrap();
     run(&["use", &new_key_id]).await;
     run(&["remove", &old_key_id]).await;
-    let (status, body) = heron.chat(&crate::support::harness::chat_request("ibis-model", "the secret cormorant", 8)).await;
+    let (status, body) = heron
+        .chat(&crate::support::harness::chat_request(
+            "ibis-model",
+            "the secret cormorant",
+            8,
+        ))
+        .await;
     assert_eq!(status, 200, "{body}");
-    let stale_node = net.launch(2, "bittern-late", &[0, 1], &["--key-file", path_str(&old_key)]).ready().await;
-    let rejected = async || stale_node.log_tail().contains("accepts none of this node's keys");
+    let stale_node = net
+        .launch(
+            2,
+            "bittern-late",
+            &[0, 1],
+            &["--key-file", path_str(&old_key)],
+        )
+        .ready()
+        .await;
+    let rejected = async || {
+        stale_node
+            .log_tail()
+            .contains("accepts none of this node's keys")
+    };
     wait_until("the rejection is logged", WAIT_TIMEOUT, rejected).await;
     // Let the stale node retry for a while.
     tokio::time::sleep(Duration::from_secs(3)).await;
-    assert!(!names.iter().any(|name| stale_node.log_tail().contains(name)), "{}", stale_node.log_tail());
+    assert!(
+        !names
+            .iter()
+            .any(|name| stale_node.log_tail().contains(name)),
+        "{}",
+        stale_node.log_tail()
+    );
     assert_eq!(watch.finish(), [], "all members should stay alive");
-    wait_until_ok("membership is unchanged", WAIT_TIMEOUT, || net.observer.check_membership(&nodes, &names)).await;
+    wait_until_ok("membership is unchanged", WAIT_TIMEOUT, || {
+        net.observer.check_membership(&nodes, &names)
+    })
+    .await;
     let stats = net.finish();
-    assert!(stats.captured.len() > 30_000, "only {} bytes were captured", stats.captured.len());
-    let was_captured = |needle: &[u8]| stats.captured.windows(needle.len()).any(|window| window == needle);
-    assert!(was_captured(b"starling-link/1"), "the capture should contain the plaintext preamble");
-    for secret in ["heron", "egret", "ibis", "bittern", "cormorant", "worker-0", "gateway"] {
-        assert!(!was_captured(secret.as_bytes()), "{secret} can be read on the wire");
+    assert!(
+        stats.captured.len() > 30_000,
+        "only {} bytes were captured",
+        stats.captured.len()
+    );
+    let was_captured = |needle: &[u8]| {
+        stats
+            .captured
+            .windows(needle.len())
+            .any(|window| window == needle)
+    };
+    assert!(
+        was_captured(b"starling-link/1"),
+        "the capture should contain the plaintext preamble"
+    );
+    for secret in [
+        "heron",
+        "egret",
+        "ibis",
+        "bittern",
+        "cormorant",
+        "worker-0",
+        "gateway",
+    ] {
+        assert!(
+            !was_captured(secret.as_bytes()),
+            "{secret} can be read on the wire"
+        );
     }
-    for digits in ring.lines().filter_map(|line| line.split(' ').next_back()).filter(|field| field.len() == 64) {
-        let pairs = digits.as_bytes().chunks(2).map(|pair| std::str::from_utf8(pair).unwrap());
-        let bytes: Vec<u8> = pairs.map(|pair| u8::from_str_radix(pair, 16).unwrap()).collect();
-        assert!(!was_captured(&bytes) && !was_captured(digits.as_bytes()), "a key can be read on the wire");
+    for digits in ring
+        .lines()
+        .filter_map(|line| line.split(' ').next_back())
+        .filter(|field| field.len() == 64)
+    {
+        let pairs = digits
+            .as_bytes()
+            .chunks(2)
+            .map(|pair| std::str::from_utf8(pair).unwrap());
+        let bytes: Vec<u8> = pairs
+            .map(|pair| u8::from_str_radix(pair, 16).unwrap())
+            .collect();
+        assert!(
+            !was_captured(&bytes) && !was_captured(digits.as_bytes()),
+            "a key can be read on the wire"
+        );
     }
 }

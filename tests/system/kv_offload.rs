@@ -6,22 +6,34 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::support::harness::Cluster;
-use crate::support::harness::SseStream;
-use crate::support::harness::Node;
-use crate::support::harness::WAIT_TIMEOUT;
-use crate::support::harness::fixed_length_request;
-use crate::support::harness::post;
-use crate::support::harness::wait_until;
+use crate::support::harness::{
+    Cluster, Node, SseStream, WAIT_TIMEOUT, fixed_length_request, post, wait_until,
+};
 
 /// One sequence slot and a KV cache of about 4,000 tokens.
-const SMALL_WORKER_ARGS: [&str; 6] = ["--workers", "1", "--max-num-seqs", "1", "--kv-cache-memory-mib", "16"];
+const SMALL_WORKER_ARGS: [&str; 6] = [
+    "--workers",
+    "1",
+    "--max-num-seqs",
+    "1",
+    "--kv-cache-memory-mib",
+    "16",
+];
 
 /// Builds a prompt of over 1,000 tokens with a unique prefix. Two fit in the producer's device
 /// cache.
 fn unique_request(model: &str, prompt_id: usize) -> Value {
-    let phrases = (0..75).map(|index| format!("stone {prompt_id} beside {}", (index * index + prompt_id) % 97));
-    fixed_length_request(model, &format!("{prompt_id}: {}", phrases.collect::<Vec<_>>().join(", ")), 12)
+    let phrases = (0..75).map(|index| {
+        format!(
+            "stone {prompt_id} beside {}",
+            (index * index + prompt_id) % 97
+        )
+    });
+    fixed_length_request(
+        model,
+        &format!("{prompt_id}: {}", phrases.collect::<Vec<_>>().join(", ")),
+        12,
+    )
 }
 
 async fn complete(node: &Node, body: &Value) -> Value {
@@ -31,9 +43,21 @@ async fn complete(node: &Node, body: &Value) -> Value {
 }
 
 async fn explain_latest_request(cluster: &Cluster, frontend: &Node) -> String {
-    let newest = cluster.inspect("requests", frontend).await["requests"][0]["request"].as_str().unwrap().to_owned();
+    let newest = cluster.inspect("requests", frontend).await["requests"][0]["request"]
+        .as_str()
+        .unwrap()
+        .to_owned();
     let key = cluster.key_path();
-    let out = cluster.run(&["why", &newest, "--node", &frontend.address, "--key-file", key.to_str().unwrap()]).await;
+    let out = cluster
+        .run(&[
+            "why",
+            &newest,
+            "--node",
+            &frontend.address,
+            "--key-file",
+            key.to_str().unwrap(),
+        ])
+        .await;
     String::from_utf8_lossy(&out.stdout).into_owned()
 }
 
@@ -55,10 +79,23 @@ impl Fixture {
         let cluster = Cluster::new().await;
         let mut frontend = cluster.up("front", &["--role", "router,gateway"]).await;
         let dir = cluster.path().join("blocks");
-        let tier_args = if tier == "host" { ["--kv-host-size", "64MiB"] } else { ["--kv-disk-dir", dir.to_str().unwrap()] };
+        let tier_args = if tier == "host" {
+            ["--kv-host-size", "64MiB"]
+        } else {
+            ["--kv-disk-dir", dir.to_str().unwrap()]
+        };
         let worker = ["--role", "worker", "--http", "127.0.0.1:0"];
-        let producer = cluster.join("producer", &[&frontend.address], &[&worker[..], &SMALL_WORKER_ARGS, &tier_args].concat()).await;
-        wait_until("the producer is serving", WAIT_TIMEOUT, async || cluster.serving_workers("producer", &frontend).await == 1).await;
+        let producer = cluster
+            .join(
+                "producer",
+                &[&frontend.address],
+                &[&worker[..], &SMALL_WORKER_ARGS, &tier_args].concat(),
+            )
+            .await;
+        wait_until("the producer is serving", WAIT_TIMEOUT, async || {
+            cluster.serving_workers("producer", &frontend).await == 1
+        })
+        .await;
         frontend.model.clone_from(&producer.model);
         let mut offloaded = Vec::new();
         for prompt_id in 1..=prompts {
@@ -66,30 +103,80 @@ impl Fixture {
             offloaded.push((complete(&frontend, &body).await, body));
         }
         // Evict the prompts from the device with unrelated requests.
-        let stored = async || producer.metric("starling_kv_tier_stored_blocks_total", &format!("tier=\"{tier}\"")).await;
+        let stored = async || {
+            producer
+                .metric(
+                    "starling_kv_tier_stored_blocks_total",
+                    &format!("tier=\"{tier}\""),
+                )
+                .await
+        };
         let initially_stored = stored().await;
-        let cached = async || producer.metric("starling_worker_kv_blocks_cached", "").await;
+        let cached = async || {
+            producer
+                .metric("starling_worker_kv_blocks_cached", "")
+                .await
+        };
         for prompt_id in 100..160 {
             if stored().await > initially_stored + 1.5 * cached().await {
                 break;
             }
             complete(&frontend, &unique_request(&frontend.model, prompt_id)).await;
         }
-        assert!(stored().await > initially_stored + 1.5 * cached().await, "too few blocks were offloaded\n{}", producer.log_tail());
+        assert!(
+            stored().await > initially_stored + 1.5 * cached().await,
+            "too few blocks were offloaded\n{}",
+            producer.log_tail()
+        );
         // Make the producer busy and slow so that the router prefers the consumer.
-        let busy = frontend.stream(&fixed_length_request(&frontend.model, "Tell a long story.", 1_000)).await;
+        let busy = frontend
+            .stream(&fixed_length_request(
+                &frontend.model,
+                "Tell a long story.",
+                1_000,
+            ))
+            .await;
         let key = cluster.key_path();
-        let slow = ["fault", "producer/0", "slow=300", "--node", &frontend.address, "--key-file", key.to_str().unwrap()];
+        let slow = [
+            "fault",
+            "producer/0",
+            "slow=300",
+            "--node",
+            &frontend.address,
+            "--key-file",
+            key.to_str().unwrap(),
+        ];
         assert!(cluster.run(&slow).await.status.success());
-        let consumer = cluster.join("consumer", &[&frontend.address], &[&worker[..], &["--workers", "1"]].concat()).await;
-        wait_until("the consumer is serving", WAIT_TIMEOUT, async || cluster.serving_workers("consumer", &frontend).await == 1).await;
+        let consumer = cluster
+            .join(
+                "consumer",
+                &[&frontend.address],
+                &[&worker[..], &["--workers", "1"]].concat(),
+            )
+            .await;
+        wait_until("the consumer is serving", WAIT_TIMEOUT, async || {
+            cluster.serving_workers("consumer", &frontend).await == 1
+        })
+        .await;
         // One request lets the router learn the consumer's speed.
         complete(&frontend, &unique_request(&frontend.model, 200)).await;
-        Self { cluster, frontend, producer, consumer, offloaded, _busy: busy }
+        Self {
+            cluster,
+            frontend,
+            producer,
+            consumer,
+            offloaded,
+            _busy: busy,
+        }
     }
 
     async fn completed_pulls(&self) -> f64 {
-        self.consumer.metric("starling_worker_remote_kv_requests_total", "kind=\"pull\",outcome=\"complete\"").await
+        self.consumer
+            .metric(
+                "starling_worker_remote_kv_requests_total",
+                "kind=\"pull\",outcome=\"complete\"",
+            )
+            .await
     }
 
     async fn wait_for_lease_release(&self, nodes: &[&Node]) {
@@ -103,23 +190,54 @@ impl Fixture {
 /// Asserts that the consumer pulls blocks from `tier` and that `starling why` reports it.
 async fn assert_pulls_from_tier(tier: &str, expected_explanation: &str) {
     let fixture = Fixture::new(tier, 3).await;
-    let Fixture { frontend, producer, consumer, offloaded, .. } = &fixture;
-    let prefilled = async || consumer.metric("starling_worker_tokens_prefilled_total", "").await;
+    let Fixture {
+        frontend,
+        producer,
+        consumer,
+        offloaded,
+        ..
+    } = &fixture;
+    let prefilled = async || {
+        consumer
+            .metric("starling_worker_tokens_prefilled_total", "")
+            .await
+    };
     let mut explanation = String::new();
     for (text, body) in offloaded {
         let before = prefilled().await;
-        assert_eq!(complete(frontend, body).await, *text, "output mismatch\n{}", consumer.log_tail());
+        assert_eq!(
+            complete(frontend, body).await,
+            *text,
+            "output mismatch\n{}",
+            consumer.log_tail()
+        );
         explanation = explain_latest_request(&fixture.cluster, frontend).await;
         if fixture.completed_pulls().await > 0.0 {
             let computed = prefilled().await - before;
-            assert!(computed < 500.0, "prefilled {computed} tokens despite the pull\n{explanation}");
+            assert!(
+                computed < 500.0,
+                "prefilled {computed} tokens despite the pull\n{explanation}"
+            );
             break;
         }
     }
-    assert!(fixture.completed_pulls().await > 0.0, "nothing was pulled:\n{explanation}\n{}\n{}", consumer.log_tail(), producer.log_tail());
+    assert!(
+        fixture.completed_pulls().await > 0.0,
+        "nothing was pulled:\n{explanation}\n{}\n{}",
+        consumer.log_tail(),
+        producer.log_tail()
+    );
     assert!(explanation.contains(expected_explanation), "{explanation}");
-    let onboarded = producer.metric("starling_transfer_onboarded_blocks_total", &format!("outcome=\"{tier}\"")).await;
-    assert!(onboarded > 16.0, "only {onboarded} blocks were onboarded for the consumer");
+    let onboarded = producer
+        .metric(
+            "starling_transfer_onboarded_blocks_total",
+            &format!("outcome=\"{tier}\""),
+        )
+        .await;
+    assert!(
+        onboarded > 16.0,
+        "only {onboarded} blocks were onboarded for the consumer"
+    );
     fixture.wait_for_lease_release(&[producer, consumer]).await;
 }
 
@@ -134,10 +252,19 @@ async fn blocks_on_a_peers_disk_are_pulled_between_processes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[expect(clippy::disallowed_methods, reason = "the request task is joined after the fault is injected")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the request task is joined after the fault is injected"
+)]
 async fn producer_freeze_or_kill_during_disk_read_fails_no_request() {
     let fixture = Fixture::new("disk", 4).await;
-    let Fixture { frontend, producer, consumer, offloaded, .. } = &fixture;
+    let Fixture {
+        frontend,
+        producer,
+        consumer,
+        offloaded,
+        ..
+    } = &fixture;
     for (index, (text, body)) in offloaded.iter().enumerate() {
         let url = frontend.url("/v1/chat/completions");
         let request = body.clone();
@@ -148,11 +275,19 @@ async fn producer_freeze_or_kill_during_disk_read_fails_no_request() {
         producer.signal(if last { "KILL" } else { "STOP" }).await;
         let (status, response) = request_task.await.unwrap();
         assert_eq!(status, 200, "{response}\n{}", frontend.log_tail());
-        assert_eq!(response["choices"][0]["message"]["content"], *text, "output mismatch\n{}", consumer.log_tail());
+        assert_eq!(
+            response["choices"][0]["message"]["content"],
+            *text,
+            "output mismatch\n{}",
+            consumer.log_tail()
+        );
         if !last {
             producer.signal("CONT").await;
             fixture.wait_for_lease_release(&[producer]).await;
-            wait_until("the producer rejoins", WAIT_TIMEOUT, async || fixture.cluster.serving_workers("producer", frontend).await == 1).await;
+            wait_until("the producer rejoins", WAIT_TIMEOUT, async || {
+                fixture.cluster.serving_workers("producer", frontend).await == 1
+            })
+            .await;
         }
         fixture.wait_for_lease_release(&[consumer]).await;
     }

@@ -5,19 +5,15 @@
 //! block changes the text. `STARLING_TRANSFER_FAULTS` sets the number of runs per test and
 //! `STARLING_TRANSFER_SEED` the first seed.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::support::harness::Cluster;
-use crate::support::harness::Node;
-use crate::support::harness::WAIT_TIMEOUT;
-use crate::support::harness::fixed_length_request;
-use crate::support::harness::post;
-use crate::support::harness::wait_until;
-use crate::support::network::measurements::check_duration;
+use crate::support::harness::{
+    Cluster, Node, WAIT_TIMEOUT, fixed_length_request, post, wait_until,
+};
 use crate::support::network::cluster::NetworkCluster;
+use crate::support::network::measurements::check_duration;
 
 const ZERO_WHEN_IDLE: [&str; 6] = [
     "starling_transfer_leases_open",
@@ -57,14 +53,21 @@ impl Topology {
 
     async fn start(&self, host: usize, name: &str, seed: Option<&Node>, args: &[&str]) -> Node {
         match self {
-            Self::Namespaces(namespaces) => namespaces.start(host, name, if seed.is_some() { &[0] } else { &[] }, args).await,
+            Self::Namespaces(namespaces) => {
+                namespaces
+                    .start(host, name, if seed.is_some() { &[0] } else { &[] }, args)
+                    .await
+            }
             Self::Loopback(cluster) => {
                 let http = ["--http", "127.0.0.1:0"];
                 let subcommand = match seed {
                     None => vec!["up", "--bind", "127.0.0.1:0"],
                     Some(seed) => vec!["join", &seed.address],
                 };
-                cluster.launch(name, &[&subcommand[..], &http].concat(), args).ready().await
+                cluster
+                    .launch(name, &[&subcommand[..], &http].concat(), args)
+                    .ready()
+                    .await
             }
         }
     }
@@ -88,30 +91,58 @@ fn splitmix64(state: &mut u64) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-#[expect(clippy::disallowed_methods, reason = "environment variables select the run count and seed")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "environment variables select the run count and seed"
+)]
 fn env_number(name: &str, default: u64) -> u64 {
-    std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
+    std::env::var(name)
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(default)
 }
 
 async fn start_worker(topology: &Topology, worker_index: usize, gateway: &Node) -> Node {
     let (name, role) = WORKERS[worker_index];
     let args = ["--role", "worker", "--worker-role", role];
-    topology.start(worker_index + 1, name, Some(gateway), &[&args[..], &SLOW_PREFILL_ARGS].concat()).await
+    topology
+        .start(
+            worker_index + 1,
+            name,
+            Some(gateway),
+            &[&args[..], &SLOW_PREFILL_ARGS].concat(),
+        )
+        .await
 }
 
 impl Fixture {
     async fn new(topology: Topology) -> Self {
-        let gateway = topology.start(0, "gateway", None, &["--role", "router,gateway"]).await;
-        let workers = [start_worker(&topology, 0, &gateway).await, start_worker(&topology, 1, &gateway).await];
+        let gateway = topology
+            .start(0, "gateway", None, &["--role", "router,gateway"])
+            .await;
+        let workers = [
+            start_worker(&topology, 0, &gateway).await,
+            start_worker(&topology, 1, &gateway).await,
+        ];
         let reference = topology.cluster().up("reference", &SLOW_PREFILL_ARGS).await;
-        let mut fixture = Self { topology, gateway, workers, reference, request_count: 0, baseline_latency: Duration::from_secs(1) };
+        let mut fixture = Self {
+            topology,
+            gateway,
+            workers,
+            reference,
+            request_count: 0,
+            baseline_latency: Duration::from_secs(1),
+        };
         fixture.wait_for_disaggregation().await;
         let body = fixture.next_request();
         let started = Instant::now();
         let (status, response) = fixture.gateway.chat(&body).await;
         assert_eq!(status, 200, "{response}");
         fixture.baseline_latency = started.elapsed();
-        eprintln!("disaggregated request latency: {:?}", fixture.baseline_latency);
+        eprintln!(
+            "disaggregated request latency: {:?}",
+            fixture.baseline_latency
+        );
         fixture
     }
 
@@ -119,8 +150,17 @@ impl Fixture {
     fn next_request(&mut self) -> Value {
         self.request_count += 1;
         let prompt_id = self.request_count;
-        let phrases = (0..160).map(|index| format!("stone {prompt_id} beside {} and water", (index * index + prompt_id) % 97));
-        fixed_length_request(&self.reference.model, &format!("{prompt_id}: {}", phrases.collect::<Vec<_>>().join(", ")), 12)
+        let phrases = (0..160).map(|index| {
+            format!(
+                "stone {prompt_id} beside {} and water",
+                (index * index + prompt_id) % 97
+            )
+        });
+        fixed_length_request(
+            &self.reference.model,
+            &format!("{prompt_id}: {}", phrases.collect::<Vec<_>>().join(", ")),
+            12,
+        )
     }
 
     /// Sends requests until one uses disaggregated prefill.
@@ -128,17 +168,28 @@ impl Fixture {
         let started = Instant::now();
         loop {
             let labels = "kind=\"remote_prefill\",outcome=\"complete\"";
-            let before = self.workers[1].metric("starling_worker_remote_kv_requests_total", labels).await;
+            let before = self.workers[1]
+                .metric("starling_worker_remote_kv_requests_total", labels)
+                .await;
             let request = self.next_request();
             let response = self.gateway.chat(&request).await;
             // Just after a fault the gateway may know of no worker yet.
-            let after = self.workers[1].metric("starling_worker_remote_kv_requests_total", labels).await;
+            let after = self.workers[1]
+                .metric("starling_worker_remote_kv_requests_total", labels)
+                .await;
             if response.0 == 200 && after > before {
                 return;
             }
             if started.elapsed() >= 2 * WAIT_TIMEOUT {
-                let rows = self.topology.cluster().inspect("instances", &self.gateway).await;
-                panic!("no request used disaggregated prefill: {response:?}\n{rows}\n{}", self.gateway.log_tail());
+                let rows = self
+                    .topology
+                    .cluster()
+                    .inspect("instances", &self.gateway)
+                    .await;
+                panic!(
+                    "no request used disaggregated prefill: {response:?}\n{rows}\n{}",
+                    self.gateway.log_tail()
+                );
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -148,8 +199,12 @@ impl Fixture {
         match (fault, &self.topology) {
             (Fault::Kill, _) => self.workers[worker_index].signal("KILL").await,
             (Fault::Freeze, _) => self.workers[worker_index].signal("STOP").await,
-            (Fault::Partition, Topology::Namespaces(namespaces)) => namespaces.partition(&[worker_index + 1], &[0, 2 - worker_index]),
-            (Fault::Partition, Topology::Loopback(_)) => unreachable!("loopback cannot be partitioned"),
+            (Fault::Partition, Topology::Namespaces(namespaces)) => {
+                namespaces.partition(&[worker_index + 1], &[0, 2 - worker_index])
+            }
+            (Fault::Partition, Topology::Loopback(_)) => {
+                unreachable!("loopback cannot be partitioned")
+            }
         }
     }
 
@@ -157,7 +212,8 @@ impl Fixture {
         match (fault, &self.topology) {
             (Fault::Kill, topology) => {
                 self.workers[worker_index].child.wait().await.unwrap();
-                self.workers[worker_index] = start_worker(topology, worker_index, &self.gateway).await;
+                self.workers[worker_index] =
+                    start_worker(topology, worker_index, &self.gateway).await;
             }
             (Fault::Freeze, _) => self.workers[worker_index].signal("CONT").await,
             (Fault::Partition, Topology::Namespaces(namespaces)) => namespaces.heal(),
@@ -175,7 +231,12 @@ impl Fixture {
             }
             true
         };
-        wait_until(&format!("{} is idle", node.name), LEASE_RELEASE_TARGET + WAIT_TIMEOUT, is_idle).await
+        wait_until(
+            &format!("{} is idle", node.name),
+            LEASE_RELEASE_TARGET + WAIT_TIMEOUT,
+            is_idle,
+        )
+        .await
     }
 
     /// Runs one request with a fault. Returns the resource release times of the healthy nodes (from
@@ -184,7 +245,12 @@ impl Fixture {
         clippy::disallowed_methods,
         reason = "the request task is joined after the fault is injected"
     )]
-    async fn run_with_fault(&mut self, fault: Fault, worker_index: usize, delay: Duration) -> (Duration, Duration) {
+    async fn run_with_fault(
+        &mut self,
+        fault: Fault,
+        worker_index: usize,
+        delay: Duration,
+    ) -> (Duration, Duration) {
         let body = self.next_request();
         let (status, expected) = self.reference.chat(&body).await;
         assert_eq!(status, 200, "{expected}");
@@ -194,15 +260,30 @@ impl Fixture {
         tokio::time::sleep(delay).await;
         self.inject(fault, worker_index).await;
         let result = tokio::time::timeout(RESPONSE_TIMEOUT, request_task).await;
-        let (status, response) = result.unwrap_or_else(|_| panic!("request timed out\n{}", self.gateway.log_tail())).unwrap();
+        let (status, response) = result
+            .unwrap_or_else(|_| panic!("request timed out\n{}", self.gateway.log_tail()))
+            .unwrap();
         assert_eq!(status, 200, "{response}\n{}", self.gateway.log_tail());
         let text = |response: &Value| response["choices"][0]["message"]["content"].clone();
-        assert_eq!(text(&response), text(&expected), "output mismatch\n{}", self.gateway.log_tail());
-        let healthy_release_time = self.wait_until_idle(&self.workers[1 - worker_index]).await.max(self.wait_until_idle(&self.gateway).await);
+        assert_eq!(
+            text(&response),
+            text(&expected),
+            "output mismatch\n{}",
+            self.gateway.log_tail()
+        );
+        let healthy_release_time = self
+            .wait_until_idle(&self.workers[1 - worker_index])
+            .await
+            .max(self.wait_until_idle(&self.gateway).await);
         self.recover(fault, worker_index).await;
         let faulted_release_time = self.wait_until_idle(&self.workers[worker_index]).await;
         for node in self.workers.iter_mut().chain([&mut self.gateway]) {
-            assert!(node.child.try_wait().unwrap().is_none(), "{} exited unexpectedly\n{}", node.name, node.log_tail());
+            assert!(
+                node.child.try_wait().unwrap().is_none(),
+                "{} exited unexpectedly\n{}",
+                node.name,
+                node.log_tail()
+            );
         }
         (healthy_release_time, faulted_release_time)
     }
@@ -219,16 +300,38 @@ async fn run_fault_schedule(topology: Topology, kinds: &[Fault], default_runs: u
         let mut state = seed;
         let worker_index = (seed % 2) as usize;
         let fault = kinds[(seed / 2) as usize % kinds.len()];
-        let delay = fixture.baseline_latency.mul_f64(1.1 * (splitmix64(&mut state) % 1_000) as f64 / 1_000.0);
-        eprintln!("seed {seed}: {fault:?} {} after {delay:?}", WORKERS[worker_index].0);
-        let (healthy_release_time, faulted_release_time) = fixture.run_with_fault(fault, worker_index, delay).await;
-        slowest = [slowest[0].max(healthy_release_time), slowest[1].max(faulted_release_time)];
-        *counts.entry(format!("{} {fault:?}", WORKERS[worker_index].0)).or_default() += 1;
+        let delay = fixture
+            .baseline_latency
+            .mul_f64(1.1 * (splitmix64(&mut state) % 1_000) as f64 / 1_000.0);
+        eprintln!(
+            "seed {seed}: {fault:?} {} after {delay:?}",
+            WORKERS[worker_index].0
+        );
+        let (healthy_release_time, faulted_release_time) =
+            fixture.run_with_fault(fault, worker_index, delay).await;
+        slowest = [
+            slowest[0].max(healthy_release_time),
+            slowest[1].max(faulted_release_time),
+        ];
+        *counts
+            .entry(format!("{} {fault:?}", WORKERS[worker_index].0))
+            .or_default() += 1;
         fixture.wait_for_disaggregation().await;
     }
-    eprintln!("{runs} runs: {counts:?}; max release time: healthy {:?}, faulted {:?}", slowest[0], slowest[1]);
-    check_duration("transfer faults: resource release on healthy nodes", slowest[0], LEASE_RELEASE_TARGET.as_secs_f64());
-    check_duration("transfer faults: resource release on the faulted node", slowest[1], LEASE_RELEASE_TARGET.as_secs_f64());
+    eprintln!(
+        "{runs} runs: {counts:?}; max release time: healthy {:?}, faulted {:?}",
+        slowest[0], slowest[1]
+    );
+    check_duration(
+        "transfer faults: resource release on healthy nodes",
+        slowest[0],
+        LEASE_RELEASE_TARGET.as_secs_f64(),
+    );
+    check_duration(
+        "transfer faults: resource release on the faulted node",
+        slowest[1],
+        LEASE_RELEASE_TARGET.as_secs_f64(),
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -240,5 +343,10 @@ async fn kill_or_freeze_during_transfer_leaks_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn partition_kill_or_freeze_during_transfer_leaks_nothing() {
     let namespaces = NetworkCluster::new(3).await;
-    run_fault_schedule(Topology::Namespaces(namespaces), &[Fault::Partition, Fault::Freeze, Fault::Kill], 6).await;
+    run_fault_schedule(
+        Topology::Namespaces(namespaces),
+        &[Fault::Partition, Fault::Freeze, Fault::Kill],
+        6,
+    )
+    .await;
 }

@@ -1,17 +1,11 @@
 //! Membership and serving under packet loss and delay.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use crate::support::harness::Node;
-use crate::support::harness::WAIT_TIMEOUT;
-use crate::support::harness::chat_request;
-use crate::support::network::observer::wait_until_ok;
-use crate::support::network::observer::wait_until_stable;
-use crate::support::network::measurements::check_target;
-use crate::support::network::measurements::fault_duration;
-use crate::support::network::measurements::check_duration;
+use crate::support::harness::{Node, WAIT_TIMEOUT, chat_request};
 use crate::support::network::cluster::NetworkCluster;
+use crate::support::network::measurements::{check_duration, check_target, fault_duration};
+use crate::support::network::observer::{wait_until_ok, wait_until_stable};
 
 /// Counts failed requests and keeps the first few for diagnostics.
 #[derive(Debug, Default)]
@@ -36,11 +30,18 @@ async fn run_with_packet_loss(loss: f64, max_false_positives: f64) {
     let mut nodes = vec![net.start(0, "n0", &[], gateway).await];
     net.set_loss_and_delay(loss, Duration::from_millis(2));
     let percent = loss * 100.0;
-    let launched: Vec<_> = (1..8).map(|host| net.launch(host, &format!("n{host}"), &[0], &[])).collect();
-    nodes.extend(futures::future::join_all(launched.into_iter().map(|launched| launched.ready())).await);
+    let launched: Vec<_> = (1..8)
+        .map(|host| net.launch(host, &format!("n{host}"), &[0], &[]))
+        .collect();
+    nodes.extend(
+        futures::future::join_all(launched.into_iter().map(|launched| launched.ready())).await,
+    );
     let all: Vec<&Node> = nodes.iter().collect();
     let names = ["n0", "n1", "n2", "n3", "n4", "n5", "n6", "n7"];
-    let elapsed = wait_until_ok("membership converges", WAIT_TIMEOUT, || net.observer.check_membership(&all, &names)).await;
+    let elapsed = wait_until_ok("membership converges", WAIT_TIMEOUT, || {
+        net.observer.check_membership(&all, &names)
+    })
+    .await;
     eprintln!("joined at {percent} % loss {elapsed:?} after ready");
     let watch = net.observer.watch(&all, &names);
     let started = Instant::now();
@@ -50,30 +51,68 @@ async fn run_with_packet_loss(loss: f64, max_false_positives: f64) {
     let mut max_latency = Duration::ZERO;
     while started.elapsed() < duration {
         let sent_at = Instant::now();
-        let (status, body) = nodes[0].chat(&chat_request(&nodes[1].model, &format!("{succeeded} in the rain"), 8)).await;
+        let (status, body) = nodes[0]
+            .chat(&chat_request(
+                &nodes[1].model,
+                &format!("{succeeded} in the rain"),
+                8,
+            ))
+            .await;
         max_latency = max_latency.max(sent_at.elapsed());
         if status == 200 {
             succeeded += 1;
         } else {
             failed.record(started.elapsed(), &body);
             if failed.count == 1 {
-                eprintln!("at the first failure n0 lists {:?}", net.observer.instances(&nodes[0]).await);
+                eprintln!(
+                    "at the first failure n0 lists {:?}",
+                    net.observer.instances(&nodes[0]).await
+                );
             }
         }
     }
     let observations = watch.finish();
-    let down: Vec<_> = observations.iter().filter(|(observation, _)| observation.state == "down").collect();
-    eprintln!("{succeeded} succeeded, max latency {max_latency:?}; failed: {failed:?}; marked down: {down:?}");
+    let down: Vec<_> = observations
+        .iter()
+        .filter(|(observation, _)| observation.state == "down")
+        .collect();
+    eprintln!(
+        "{succeeded} succeeded, max latency {max_latency:?}; failed: {failed:?}; marked down: {down:?}"
+    );
     let scenario = format!("{percent} % loss, {} s", duration.as_secs());
-    check_target(&format!("{scenario}: pairs in which a healthy node was declared down"), down.len() as f64, max_false_positives);
-    check_target(&format!("{scenario}: requests that failed"), f64::from(failed.count), 0.0);
-    wait_until_ok("all nodes are alive again", Duration::from_secs(10), || net.observer.check_membership(&all, &names)).await;
+    check_target(
+        &format!("{scenario}: pairs in which a healthy node was declared down"),
+        down.len() as f64,
+        max_false_positives,
+    );
+    check_target(
+        &format!("{scenario}: requests that failed"),
+        f64::from(failed.count),
+        0.0,
+    );
+    wait_until_ok("all nodes are alive again", Duration::from_secs(10), || {
+        net.observer.check_membership(&all, &names)
+    })
+    .await;
     nodes[7].child.kill().await.unwrap();
     let remaining: Vec<&Node> = nodes[..7].iter().collect();
-    let elapsed = wait_until_ok("all members see the node down", WAIT_TIMEOUT, || net.observer.check_membership(&remaining, &names[..7])).await;
-    check_duration(&format!("{scenario}: detection of a killed node"), elapsed, 6.0);
+    let elapsed = wait_until_ok("all members see the node down", WAIT_TIMEOUT, || {
+        net.observer.check_membership(&remaining, &names[..7])
+    })
+    .await;
+    check_duration(
+        &format!("{scenario}: detection of a killed node"),
+        elapsed,
+        6.0,
+    );
     net.set_loss_and_delay(0.0, Duration::ZERO);
-    wait_until_stable("membership stays stable", WAIT_TIMEOUT, Duration::from_secs(2), || net.observer.check_membership(&remaining, &names[..7])).await;
+    wait_until_stable(
+        "membership stays stable",
+        WAIT_TIMEOUT,
+        Duration::from_secs(2),
+        || net.observer.check_membership(&remaining, &names[..7]),
+    )
+    .await;
     net.finish();
 }
 

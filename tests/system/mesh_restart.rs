@@ -2,14 +2,10 @@
 
 use std::time::Duration;
 
-use crate::support::harness::Node;
-use crate::support::harness::WAIT_TIMEOUT;
-use crate::support::harness::chat_request;
-use crate::support::harness::wait_until;
-use crate::support::network::observer::wait_until_ok;
-use crate::support::network::observer::wait_until_stable;
-use crate::support::network::measurements::check_duration;
+use crate::support::harness::{Node, WAIT_TIMEOUT, chat_request, wait_until};
 use crate::support::network::cluster::NetworkCluster;
+use crate::support::network::measurements::check_duration;
+use crate::support::network::observer::{wait_until_ok, wait_until_stable};
 
 const GATEWAY_ARGS: &[&str] = &["--role", "router,gateway"];
 const STABLE_PERIOD: Duration = Duration::from_secs(2);
@@ -22,16 +18,31 @@ async fn start_nodes(net: &NetworkCluster) -> [Node; 3] {
         net.start(2, "w2", &[0], &[]).await,
     ];
     let all: Vec<&Node> = nodes.iter().collect();
-    wait_until_ok("membership converges", WAIT_TIMEOUT, || net.observer.check_membership(&all, &["seed", "w1", "w2"])).await;
+    wait_until_ok("membership converges", WAIT_TIMEOUT, || {
+        net.observer.check_membership(&all, &["seed", "w1", "w2"])
+    })
+    .await;
     nodes
 }
 
 /// Checks that all `nodes` see `name` alive at `address` with a newer incarnation.
-async fn check_rejoined(net: &NetworkCluster, nodes: &[&Node], name: &str, address: &str, old_incarnation: u64) -> Result<(), String> {
+async fn check_rejoined(
+    net: &NetworkCluster,
+    nodes: &[&Node],
+    name: &str,
+    address: &str,
+    old_incarnation: u64,
+) -> Result<(), String> {
     for node in nodes {
-        let rows = net.observer.nodes(node).await.ok_or(format!("{} does not respond", node.name))?;
+        let rows = net
+            .observer
+            .nodes(node)
+            .await
+            .ok_or(format!("{} does not respond", node.name))?;
         let found: Vec<_> = rows.iter().filter(|row| row.name == name).collect();
-        let [row] = found[..] else { return Err(format!("{} lists {found:?}", node.name)) };
+        let [row] = found[..] else {
+            return Err(format!("{} lists {found:?}", node.name));
+        };
         if row.state != "alive" || row.address != address || row.incarnation <= old_incarnation {
             return Err(format!("{} sees {row:?}", node.name));
         }
@@ -41,7 +52,10 @@ async fn check_rejoined(net: &NetworkCluster, nodes: &[&Node], name: &str, addre
 
 async fn terminate(node: &mut Node) {
     node.signal("TERM").await;
-    let exit_status = tokio::time::timeout(WAIT_TIMEOUT, node.child.wait()).await.expect("the process should exit").unwrap();
+    let exit_status = tokio::time::timeout(WAIT_TIMEOUT, node.child.wait())
+        .await
+        .expect("the process should exit")
+        .unwrap();
     assert_eq!(exit_status.code(), Some(0), "{}", node.log_tail());
 }
 
@@ -53,11 +67,22 @@ async fn killed_node_rejoins_within_seconds() {
     let restarted = net.launch(1, "w1", &[0], &[]);
     let observers = [&seed, &w2];
     let address = net.host(1).mesh_address();
-    let rejoin_time = wait_until_stable("the node rejoins", WAIT_TIMEOUT, STABLE_PERIOD, || check_rejoined(&net, &observers, "w1", &address, 1)).await;
-    check_duration("rejoin after a kill and immediate restart", rejoin_time, 3.0);
+    let rejoin_time = wait_until_stable("the node rejoins", WAIT_TIMEOUT, STABLE_PERIOD, || {
+        check_rejoined(&net, &observers, "w1", &address, 1)
+    })
+    .await;
+    check_duration(
+        "rejoin after a kill and immediate restart",
+        rejoin_time,
+        3.0,
+    );
     let restarted = restarted.ready().await;
-    wait_until_ok("membership converges", WAIT_TIMEOUT, async || net.observer.check_membership(&[&seed, &restarted, &w2], &["seed", "w1", "w2"]).await)
-        .await;
+    wait_until_ok("membership converges", WAIT_TIMEOUT, async || {
+        net.observer
+            .check_membership(&[&seed, &restarted, &w2], &["seed", "w1", "w2"])
+            .await
+    })
+    .await;
     net.finish();
 }
 
@@ -68,9 +93,15 @@ async fn node_marked_down_rejoins_within_seconds() {
     w1.child.kill().await.unwrap();
     let observers = [&seed, &w2];
     let address = net.host(1).mesh_address();
-    wait_until_ok("the killed node is marked down", WAIT_TIMEOUT, || net.observer.check_membership(&observers, &["seed", "w2"])).await;
+    wait_until_ok("the killed node is marked down", WAIT_TIMEOUT, || {
+        net.observer.check_membership(&observers, &["seed", "w2"])
+    })
+    .await;
     let restarted = net.launch(1, "w1", &[0], &[]);
-    let rejoin_time = wait_until_stable("the node rejoins", WAIT_TIMEOUT, STABLE_PERIOD, || check_rejoined(&net, &observers, "w1", &address, 1)).await;
+    let rejoin_time = wait_until_stable("the node rejoins", WAIT_TIMEOUT, STABLE_PERIOD, || {
+        check_rejoined(&net, &observers, "w1", &address, 1)
+    })
+    .await;
     check_duration("rejoin after being marked down", rejoin_time, 3.0);
     restarted.ready().await;
     net.finish();
@@ -84,7 +115,10 @@ async fn node_started_before_its_seed_joins_once_the_seed_is_up() {
     tokio::time::sleep(crate::support::network::measurements::fault_duration(6, 60)).await;
     let seed = net.start(0, "seed", &[], GATEWAY_ARGS).await;
     let all = [&early, &seed];
-    let join_time = wait_until_stable("joined", WAIT_TIMEOUT, STABLE_PERIOD, || net.observer.check_membership(&all, &["early", "seed"])).await;
+    let join_time = wait_until_stable("joined", WAIT_TIMEOUT, STABLE_PERIOD, || {
+        net.observer.check_membership(&all, &["early", "seed"])
+    })
+    .await;
     check_duration("join after a late seed is ready", join_time, 3.0);
     let served = async || seed.chat(&chat_request(&early.model, "hello", 4)).await.0 == 200;
     wait_until("the worker is serving", WAIT_TIMEOUT, served).await;
@@ -99,23 +133,49 @@ async fn node_rejoins_from_a_new_address_within_seconds() {
     w1.child.kill().await.unwrap();
     let new_port_address = format!("{}:7777", net.host(1).ip);
     let launched = net.launch(1, "w1", &[0], &["--bind", &new_port_address]);
-    let rejoin_time = wait_until_stable("the node rejoins on a new port", WAIT_TIMEOUT, STABLE_PERIOD, || check_rejoined(&net, &observers, "w1", &new_port_address, 1)).await;
+    let rejoin_time = wait_until_stable(
+        "the node rejoins on a new port",
+        WAIT_TIMEOUT,
+        STABLE_PERIOD,
+        || check_rejoined(&net, &observers, "w1", &new_port_address, 1),
+    )
+    .await;
     check_duration("rejoin on a new port after a kill", rejoin_time, 5.0);
     let mut w1 = launched.ready().await;
     terminate(&mut w1).await;
     let new_host_address = net.host(3).mesh_address();
     let launched = net.launch(3, "w1", &[0], &[]);
-    let rejoin_time = wait_until_stable("the node rejoins on a new host", WAIT_TIMEOUT, STABLE_PERIOD, || check_rejoined(&net, &observers, "w1", &new_host_address, 2)).await;
-    check_duration("rejoin on a new host after a graceful leave", rejoin_time, 5.0);
+    let rejoin_time = wait_until_stable(
+        "the node rejoins on a new host",
+        WAIT_TIMEOUT,
+        STABLE_PERIOD,
+        || check_rejoined(&net, &observers, "w1", &new_host_address, 2),
+    )
+    .await;
+    check_duration(
+        "rejoin on a new host after a graceful leave",
+        rejoin_time,
+        5.0,
+    );
     let mut w1 = launched.ready().await;
     w1.child.kill().await.unwrap();
     let original_address = net.host(1).mesh_address();
     let launched = net.launch(1, "w1", &[0], &[]);
-    let rejoin_time = wait_until_stable("the node rejoins on the original host", WAIT_TIMEOUT, STABLE_PERIOD, || check_rejoined(&net, &observers, "w1", &original_address, 3)).await;
+    let rejoin_time = wait_until_stable(
+        "the node rejoins on the original host",
+        WAIT_TIMEOUT,
+        STABLE_PERIOD,
+        || check_rejoined(&net, &observers, "w1", &original_address, 3),
+    )
+    .await;
     check_duration("rejoin on the original host after a kill", rejoin_time, 5.0);
     let w1 = launched.ready().await;
-    wait_until_ok("membership converges", WAIT_TIMEOUT, async || net.observer.check_membership(&[&seed, &w1, &w2], &["seed", "w1", "w2"]).await)
-        .await;
+    wait_until_ok("membership converges", WAIT_TIMEOUT, async || {
+        net.observer
+            .check_membership(&[&seed, &w1, &w2], &["seed", "w1", "w2"])
+            .await
+    })
+    .await;
     let served = async || seed.chat(&chat_request(&w1.model, "hello", 4)).await.0 == 200;
     wait_until("the worker is serving", WAIT_TIMEOUT, served).await;
     net.finish();
@@ -129,7 +189,13 @@ async fn new_name_at_an_old_address_replaces_the_old_member() {
     let renamed = net.start(1, "other", &[0], &[]).await;
     let all = [&seed, &renamed, &w2];
     let names = ["other", "seed", "w2"];
-    let elapsed = wait_until_stable("the new member replaces the old one", WAIT_TIMEOUT, STABLE_PERIOD, || net.observer.check_membership(&all, &names)).await;
+    let elapsed = wait_until_stable(
+        "the new member replaces the old one",
+        WAIT_TIMEOUT,
+        STABLE_PERIOD,
+        || net.observer.check_membership(&all, &names),
+    )
+    .await;
     check_duration("replacement of a member at the same address", elapsed, 5.0);
     net.finish();
 }
@@ -144,7 +210,11 @@ async fn node_rejoins_immediately_after_graceful_leave() {
         let address = net.host(1).mesh_address();
         let launched = net.launch(1, "w1", &[0], &[]);
         let stable_period = Duration::from_secs(1);
-        let rejoin_time = wait_until_stable("the node rejoins", WAIT_TIMEOUT, stable_period, || check_rejoined(&net, &observers, "w1", &address, old_incarnation)).await;
+        let rejoin_time =
+            wait_until_stable("the node rejoins", WAIT_TIMEOUT, stable_period, || {
+                check_rejoined(&net, &observers, "w1", &address, old_incarnation)
+            })
+            .await;
         check_duration("rejoin after a graceful leave", rejoin_time, 3.0);
         w1 = launched.ready().await;
     }
@@ -159,7 +229,11 @@ async fn twenty_nodes_converge_after_simultaneous_restart() {
     // There is no bootstrap node: all nodes, including the seeds, join through the same three
     // seeds.
     let start = |host: usize| {
-        let role: &[&str] = if host < 3 { GATEWAY_ARGS } else { &["--role", "worker"] };
+        let role: &[&str] = if host < 3 {
+            GATEWAY_ARGS
+        } else {
+            &["--role", "worker"]
+        };
         net.launch(host, &names[host], &[0, 1, 2], role)
     };
     let all_ready = async || {
@@ -169,8 +243,15 @@ async fn twenty_nodes_converge_after_simultaneous_restart() {
     let expected: Vec<&str> = names.iter().map(String::as_str).collect();
     let mut nodes = all_ready().await;
     let all: Vec<&Node> = nodes.iter().collect();
-    let elapsed = wait_until_stable("membership converges", WAIT_TIMEOUT, STABLE_PERIOD, || net.observer.check_membership(&all, &expected)).await;
-    check_duration("convergence of 20 nodes after a simultaneous start", elapsed, 10.0);
+    let elapsed = wait_until_stable("membership converges", WAIT_TIMEOUT, STABLE_PERIOD, || {
+        net.observer.check_membership(&all, &expected)
+    })
+    .await;
+    check_duration(
+        "convergence of 20 nodes after a simultaneous start",
+        elapsed,
+        10.0,
+    );
     for node in &mut nodes {
         node.child.start_kill().unwrap();
     }
@@ -179,8 +260,21 @@ async fn twenty_nodes_converge_after_simultaneous_restart() {
     }
     let nodes = all_ready().await;
     let all: Vec<&Node> = nodes.iter().collect();
-    let elapsed = wait_until_stable("membership converges after the restart", WAIT_TIMEOUT, STABLE_PERIOD, || net.observer.check_membership(&all, &expected)).await;
-    check_duration("convergence of 20 nodes after a simultaneous restart", elapsed, 10.0);
-    wait_until_ok("the directory converges", WAIT_TIMEOUT, || net.observer.check_instances(&all, COUNT - 3 + 6)).await;
+    let elapsed = wait_until_stable(
+        "membership converges after the restart",
+        WAIT_TIMEOUT,
+        STABLE_PERIOD,
+        || net.observer.check_membership(&all, &expected),
+    )
+    .await;
+    check_duration(
+        "convergence of 20 nodes after a simultaneous restart",
+        elapsed,
+        10.0,
+    );
+    wait_until_ok("the directory converges", WAIT_TIMEOUT, || {
+        net.observer.check_instances(&all, COUNT - 3 + 6)
+    })
+    .await;
     net.finish();
 }

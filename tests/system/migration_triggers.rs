@@ -7,13 +7,9 @@ use futures::future::join_all;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use crate::support::harness::Cluster;
-use crate::support::harness::SseStream;
-use crate::support::harness::Node;
-use crate::support::harness::WAIT_TIMEOUT;
-use crate::support::harness::StreamOutput;
-use crate::support::harness::fixed_length_request;
-use crate::support::harness::wait_until;
+use crate::support::harness::{
+    Cluster, Node, SseStream, StreamOutput, WAIT_TIMEOUT, fixed_length_request, wait_until,
+};
 
 const STREAMS: usize = 8;
 /// At 0.14 s per step, far longer than detecting a slow worker takes.
@@ -33,33 +29,68 @@ impl Fixture {
     async fn start(output_tokens: u32) -> Self {
         let cluster = Cluster::new().await;
         let mut frontend = cluster.up("front", &["--role", "router,gateway"]).await;
-        let args = ["--role", "worker", "--http", "127.0.0.1:0", "--workers", "1"];
+        let args = [
+            "--role",
+            "worker",
+            "--http",
+            "127.0.0.1:0",
+            "--workers",
+            "1",
+        ];
         let one = cluster.join("one", &[&frontend.address], &args).await;
         let two = cluster.join("two", &[&frontend.address], &args).await;
         for node in [&one, &two] {
-            wait_until("the worker is serving", WAIT_TIMEOUT, async || cluster.serving_workers(&node.name, &frontend).await == 1).await;
+            wait_until("the worker is serving", WAIT_TIMEOUT, async || {
+                cluster.serving_workers(&node.name, &frontend).await == 1
+            })
+            .await;
         }
         frontend.model.clone_from(&one.model);
-        Self { cluster, frontend, workers: [one, two], output_tokens }
+        Self {
+            cluster,
+            frontend,
+            workers: [one, two],
+            output_tokens,
+        }
     }
 
     async fn run_cli(&self, args: &[&str]) {
         let key = self.cluster.key_path();
         let mut command = args.to_vec();
-        command.extend(["--node", &self.frontend.address, "--key-file", key.to_str().unwrap()]);
+        command.extend([
+            "--node",
+            &self.frontend.address,
+            "--key-file",
+            key.to_str().unwrap(),
+        ]);
         let out = self.cluster.run(&command).await;
-        assert!(out.status.success(), "{args:?}: {}", String::from_utf8_lossy(&out.stderr));
+        assert!(
+            out.status.success(),
+            "{args:?}: {}",
+            String::from_utf8_lossy(&out.stderr)
+        );
     }
 
     fn story_request(&self, index: usize, salt: &str) -> Value {
-        let mut body = fixed_length_request(&self.frontend.model, &format!("{index}: tell a story of the sea"), self.output_tokens);
+        let mut body = fixed_length_request(
+            &self.frontend.model,
+            &format!("{index}: tell a story of the sea"),
+            self.output_tokens,
+        );
         body["cache_salt"] = salt.into();
         body
     }
 
     /// Returns the outputs without migration.
     async fn baseline(&self) -> Vec<StreamOutput> {
-        join_all((0..STREAMS).map(async |index| self.frontend.stream(&self.story_request(index, "whole")).await.read_to_end().await)).await
+        join_all((0..STREAMS).map(async |index| {
+            self.frontend
+                .stream(&self.story_request(index, "whole"))
+                .await
+                .read_to_end()
+                .await
+        }))
+        .await
     }
 
     /// Starts streams on both workers. Retries because the router may avoid a worker that appears
@@ -68,16 +99,32 @@ impl Fixture {
         for attempt in 0..5 {
             let salt = format!("moved {attempt}");
             let start_stream = async |index| {
-                let mut stream = self.frontend.stream(&self.story_request(index, &salt)).await;
+                let mut stream = self
+                    .frontend
+                    .stream(&self.story_request(index, &salt))
+                    .await;
                 (stream.first_text().await, stream)
             };
             let streams = join_all((0..STREAMS).map(start_stream)).await;
             let [one, two] = &self.workers;
-            let both_busy = async || self.running_sequences(one).await > 1.0 && self.running_sequences(two).await > 1.0;
-            if timeout(Duration::from_secs(2), wait_until("both workers are busy", WAIT_TIMEOUT, both_busy)).await.is_ok() {
+            let both_busy = async || {
+                self.running_sequences(one).await > 1.0 && self.running_sequences(two).await > 1.0
+            };
+            if timeout(
+                Duration::from_secs(2),
+                wait_until("both workers are busy", WAIT_TIMEOUT, both_busy),
+            )
+            .await
+            .is_ok()
+            {
                 return streams;
             }
-            join_all(streams.into_iter().map(async |(_, stream)| stream.read_to_end().await)).await;
+            join_all(
+                streams
+                    .into_iter()
+                    .map(async |(_, stream)| stream.read_to_end().await),
+            )
+            .await;
         }
         panic!("one worker never received at least 2 of {STREAMS} streams");
     }
@@ -87,19 +134,42 @@ impl Fixture {
     }
 
     async fn migration_count(&self) -> f64 {
-        self.frontend.metric("starling_gateway_migrations_total", "outcome=\"migrated\"").await
+        self.frontend
+            .metric("starling_gateway_migrations_total", "outcome=\"migrated\"")
+            .await
     }
 
     /// Asserts that the outputs match `baseline` and that nothing was recomputed or leaked.
-    async fn assert_streams_complete(&self, streams: Vec<(String, SseStream)>, baseline: &[StreamOutput]) {
-        let outputs = join_all(streams.into_iter().map(async |(first, stream)| (first, stream.read_to_end().await))).await;
+    async fn assert_streams_complete(
+        &self,
+        streams: Vec<(String, SseStream)>,
+        baseline: &[StreamOutput],
+    ) {
+        let outputs = join_all(
+            streams
+                .into_iter()
+                .map(async |(first, stream)| (first, stream.read_to_end().await)),
+        )
+        .await;
         for ((first, output), baseline) in outputs.iter().zip(baseline) {
             assert!(output.done && output.error.is_none(), "{output:?}");
-            assert_eq!((format!("{first}{}", output.text), &output.finish_reason), (baseline.text.clone(), &baseline.finish_reason));
+            assert_eq!(
+                (format!("{first}{}", output.text), &output.finish_reason),
+                (baseline.text.clone(), &baseline.finish_reason)
+            );
         }
         for node in &self.workers {
-            assert_eq!(node.metric("starling_worker_tokens_recomputed_total", "").await, 0.0, "{}", node.name);
-            for name in ["starling_worker_kv_blocks_pinned", "starling_transfer_leases_open"] {
+            assert_eq!(
+                node.metric("starling_worker_tokens_recomputed_total", "")
+                    .await,
+                0.0,
+                "{}",
+                node.name
+            );
+            for name in [
+                "starling_worker_kv_blocks_pinned",
+                "starling_transfer_leases_open",
+            ] {
                 let is_zero = async || node.metric(name, "").await == 0.0;
                 wait_until(name, WAIT_TIMEOUT, is_zero).await;
             }
@@ -112,11 +182,22 @@ async fn requests_migrate_off_a_slow_worker() {
     let fixture = Fixture::start(SLOW_WORKER_TOKENS).await;
     let baseline = fixture.baseline().await;
     let streams = fixture.start_streams().await;
-    let rebalance_count = async || fixture.frontend.metric("starling_router_rebalanced_total", "").await;
+    let rebalance_count = async || {
+        fixture
+            .frontend
+            .metric("starling_router_rebalanced_total", "")
+            .await
+    };
     // 20x stays well above the 2x migration threshold even if the machine slows the other worker.
     fixture.run_cli(&["fault", "one/0", "slow=20"]).await;
-    wait_until("two requests migrate", WAIT_TIMEOUT, async || fixture.migration_count().await >= 2.0).await;
-    assert!(rebalance_count().await >= 2.0, "the router should have triggered the migrations");
+    wait_until("two requests migrate", WAIT_TIMEOUT, async || {
+        fixture.migration_count().await >= 2.0
+    })
+    .await;
+    assert!(
+        rebalance_count().await >= 2.0,
+        "the router should have triggered the migrations"
+    );
     fixture.run_cli(&["fault", "one/0", "none"]).await;
     fixture.assert_streams_complete(streams, &baseline).await;
 }
@@ -128,8 +209,16 @@ async fn requests_migrate_when_worker_role_changes() {
     let streams = fixture.start_streams().await;
     let running_before = fixture.running_sequences(&fixture.workers[0]).await;
     fixture.run_cli(&["role", "one/0", "prefill"]).await;
-    wait_until("the prefill worker has no running sequences", WAIT_TIMEOUT, async || fixture.running_sequences(&fixture.workers[0]).await == 0.0).await;
-    assert!(fixture.migration_count().await > 0.0, "none of {running_before} running requests migrated");
+    wait_until(
+        "the prefill worker has no running sequences",
+        WAIT_TIMEOUT,
+        async || fixture.running_sequences(&fixture.workers[0]).await == 0.0,
+    )
+    .await;
+    assert!(
+        fixture.migration_count().await > 0.0,
+        "none of {running_before} running requests migrated"
+    );
     fixture.run_cli(&["role", "one/0", "both"]).await;
     fixture.assert_streams_complete(streams, &baseline).await;
 }

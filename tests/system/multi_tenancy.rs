@@ -5,17 +5,11 @@ use std::os::unix::fs::symlink;
 use std::time::Instant;
 
 use futures::future::join_all;
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::batch_admission::fast_node;
 use crate::support::fake_engine::FakeEngine;
-use crate::support::harness::Cluster;
-use crate::support::harness::Node;
-use crate::support::harness::WAIT_TIMEOUT;
-use crate::support::harness::client;
-use crate::support::harness::model_path;
-use crate::support::harness::wait_until;
+use crate::support::harness::{Cluster, Node, WAIT_TIMEOUT, client, model_path, wait_until};
 
 fn key_file(cluster: &Cluster, lines: &[&str]) -> String {
     let path = cluster.path().join("api-keys");
@@ -25,15 +19,37 @@ fn key_file(cluster: &Cluster, lines: &[&str]) -> String {
 
 async fn send(node: &Node, path: &str, key: &str, mut body: Value) -> Value {
     body["model"] = json!(node.model);
-    client().post(node.url(path)).bearer_auth(key).json(&body).send().await.unwrap().json().await.unwrap()
+    client()
+        .post(node.url(path))
+        .bearer_auth(key)
+        .json(&body)
+        .send()
+        .await
+        .unwrap()
+        .json()
+        .await
+        .unwrap()
 }
 
 async fn complete(node: &Node, key: &str) -> Value {
-    send(node, "/v1/completions", key, json!({"prompt": "a secret prompt ".repeat(20), "max_tokens": 1})).await
+    send(
+        node,
+        "/v1/completions",
+        key,
+        json!({"prompt": "a secret prompt ".repeat(20), "max_tokens": 1}),
+    )
+    .await
 }
 
 async fn accepts(node: &Node, key: &str) -> bool {
-    client().get(node.url("/v1/models")).bearer_auth(key).send().await.unwrap().status() == 200
+    client()
+        .get(node.url("/v1/models"))
+        .bearer_auth(key)
+        .send()
+        .await
+        .unwrap()
+        .status()
+        == 200
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -48,10 +64,24 @@ async fn prefix_cache_is_shared_only_within_a_tenant_or_cache_group() {
         ("test-key-6", false),
         ("test-key-7 tenant=e cache-group=public", true),
     ];
-    let node = fast_node(&cluster, &["--api-keys-file", &key_file(&cluster, &cases.map(|(line, _)| line))]).await;
+    let node = fast_node(
+        &cluster,
+        &[
+            "--api-keys-file",
+            &key_file(&cluster, &cases.map(|(line, _)| line)),
+        ],
+    )
+    .await;
     for (line, hit) in cases {
         let reply = complete(&node, line.split(' ').next().unwrap()).await;
-        assert_eq!(reply["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap() > 0, hit, "{line}");
+        assert_eq!(
+            reply["usage"]["prompt_tokens_details"]["cached_tokens"]
+                .as_u64()
+                .unwrap()
+                > 0,
+            hit,
+            "{line}"
+        );
     }
 }
 
@@ -59,12 +89,33 @@ async fn prefix_cache_is_shared_only_within_a_tenant_or_cache_group() {
 async fn engine_without_cache_control_serves_only_keys_that_opt_out_of_isolation() {
     let cluster = Cluster::new().await;
     let server = FakeEngine::start();
-    let keys = key_file(&cluster, &["test-key-1 tenant=a", "test-key-2 tenant=b cache-group=public"]);
+    let keys = key_file(
+        &cluster,
+        &[
+            "test-key-1 tenant=a",
+            "test-key-2 tenant=b cache-group=public",
+        ],
+    );
     let model = model_path();
-    let engine = ["--engine", "openai", "--engine-url", &server.url(), "--model", model.to_str().unwrap()];
-    let node = cluster.up("a", &[&engine[..], &["--api-keys-file", &keys]].concat()).await;
+    let engine = [
+        "--engine",
+        "openai",
+        "--engine-url",
+        &server.url(),
+        "--model",
+        model.to_str().unwrap(),
+    ];
+    let node = cluster
+        .up("a", &[&engine[..], &["--api-keys-file", &keys]].concat())
+        .await;
     let reply = complete(&node, "test-key-1").await;
-    assert!(reply["error"]["message"].as_str().unwrap().contains("cache-group=public"), "{reply}");
+    assert!(
+        reply["error"]["message"]
+            .as_str()
+            .unwrap()
+            .contains("cache-group=public"),
+        "{reply}"
+    );
     let reply = complete(&node, "test-key-2").await;
     assert!(reply["error"].is_null(), "{reply}");
 }
@@ -72,17 +123,29 @@ async fn engine_without_cache_control_serves_only_keys_that_opt_out_of_isolation
 #[tokio::test(flavor = "multi_thread")]
 async fn rate_limit_holds_under_parallel_requests_with_and_without_max_tokens() {
     let cluster = Cluster::new().await;
-    let keys = key_file(&cluster, &["test-key-1 tenant=a budget=1200", "test-key-2 tenant=b budget=1200"]);
+    let keys = key_file(
+        &cluster,
+        &[
+            "test-key-1 tenant=a budget=1200",
+            "test-key-2 tenant=b budget=1200",
+        ],
+    );
     let node = fast_node(&cluster, &["--api-keys-file", &keys]).await;
     for (key, max_tokens) in [("test-key-1", Some(1_000)), ("test-key-2", None)] {
-        let body =
-            json!({"messages": [{"role": "user", "content": "a"}], "max_tokens": max_tokens, "ignore_eos": true});
+        let body = json!({"messages": [{"role": "user", "content": "a"}], "max_tokens": max_tokens, "ignore_eos": true});
         let started = Instant::now();
-        let replies = join_all((0..16).map(|_| send(&node, "/v1/chat/completions", key, body.clone()))).await;
-        let spent: Vec<u64> = replies.iter().filter_map(|reply| reply["usage"]["total_tokens"].as_u64()).collect();
+        let replies =
+            join_all((0..16).map(|_| send(&node, "/v1/chat/completions", key, body.clone()))).await;
+        let spent: Vec<u64> = replies
+            .iter()
+            .filter_map(|reply| reply["usage"]["total_tokens"].as_u64())
+            .collect();
         // A minute's budget, the refill, and a second burst in case a lease request timed out.
         let bound = 1_200 + 20 * started.elapsed().as_secs() + 600;
-        assert!(!spent.is_empty() && spent.iter().sum::<u64>() <= bound, "{max_tokens:?}: {spent:?}");
+        assert!(
+            !spent.is_empty() && spent.iter().sum::<u64>() <= bound,
+            "{max_tokens:?}: {spent:?}"
+        );
     }
 }
 
@@ -100,11 +163,22 @@ async fn keys_reload_on_symlink_swap_and_survive_an_unusable_file() {
     };
     publish("v1", Some("secret-old"));
     symlink("..data/keys", root.join("keys")).unwrap();
-    let node = cluster.up("a", &["--api-keys-file", root.join("keys").to_str().unwrap()]).await;
+    let node = cluster
+        .up(
+            "a",
+            &["--api-keys-file", root.join("keys").to_str().unwrap()],
+        )
+        .await;
     node.signal("HUP").await;
-    wait_until("SIGHUP reloads", WAIT_TIMEOUT, async || node.log_tail().contains("reloaded API keys")).await;
+    wait_until("SIGHUP reloads", WAIT_TIMEOUT, async || {
+        node.log_tail().contains("reloaded API keys")
+    })
+    .await;
     publish("v2", Some("secret-new"));
-    wait_until("the new key works", WAIT_TIMEOUT, async || accepts(&node, "secret-new").await).await;
+    wait_until("the new key works", WAIT_TIMEOUT, async || {
+        accepts(&node, "secret-new").await
+    })
+    .await;
     for (content, reason) in [
         (Some("secret-old secret-typo"), "line 1"),
         (Some("secret-old weight=0"), "key number 1"),
@@ -113,7 +187,10 @@ async fn keys_reload_on_symlink_swap_and_survive_an_unusable_file() {
     ] {
         publish(reason, content);
         node.signal("HUP").await;
-        wait_until(reason, WAIT_TIMEOUT, async || node.log_tail().contains(reason)).await;
+        wait_until(reason, WAIT_TIMEOUT, async || {
+            node.log_tail().contains(reason)
+        })
+        .await;
         assert!(accepts(&node, "secret-new").await && !accepts(&node, "secret-old").await);
         assert!(!node.log_tail().contains("secret-"));
     }

@@ -3,19 +3,12 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::support::fake_engine::FakeEngine;
-use crate::support::fake_engine::InjectedFault;
-use crate::support::fake_engine::expected_tokens;
-use crate::support::harness::Cluster;
-use crate::support::harness::Node;
-use crate::support::harness::WAIT_TIMEOUT;
-use crate::support::harness::model_path;
-use crate::support::harness::post;
-use crate::support::harness::open_stream;
-use crate::support::harness::wait_until;
+use crate::support::fake_engine::{FakeEngine, InjectedFault, expected_tokens};
+use crate::support::harness::{
+    Cluster, Node, WAIT_TIMEOUT, model_path, open_stream, post, wait_until,
+};
 
 /// Two nodes, each with one worker backed by a fake engine.
 struct Fixture {
@@ -29,9 +22,21 @@ fn engine_flags(server: &FakeEngine) -> Vec<String> {
     let replay = format!("tcp://{}", server.replay);
     let model: PathBuf = model_path();
     let model = model.to_str().unwrap();
-    let flags =
-        ["--engine", "vllm", "--engine-url", &server.url(), "--kv-events-endpoint", &events, "--kv-events-replay-endpoint", &replay];
-    flags.into_iter().chain(["--model", model]).map(str::to_owned).collect()
+    let flags = [
+        "--engine",
+        "vllm",
+        "--engine-url",
+        &server.url(),
+        "--kv-events-endpoint",
+        &events,
+        "--kv-events-replay-endpoint",
+        &replay,
+    ];
+    flags
+        .into_iter()
+        .chain(["--model", model])
+        .map(str::to_owned)
+        .collect()
 }
 
 impl Fixture {
@@ -43,8 +48,15 @@ impl Fixture {
         let second: Vec<&str> = second.iter().map(String::as_str).collect();
         let up = cluster.up("a", &first).await;
         let join = cluster.join("b", &[&up.address], &second).await;
-        let fixture = Self { cluster, nodes: [up, join], servers };
-        wait_until("both workers are serving", WAIT_TIMEOUT, async || fixture.serving_workers().await == 2).await;
+        let fixture = Self {
+            cluster,
+            nodes: [up, join],
+            servers,
+        };
+        wait_until("both workers are serving", WAIT_TIMEOUT, async || {
+            fixture.serving_workers().await == 2
+        })
+        .await;
         fixture
     }
 
@@ -64,9 +76,17 @@ impl Fixture {
     }
 
     fn count_requests_with_prefix(&self, server: usize, prefix: &[u64]) -> usize {
-        let prompts = self.servers[server].calls().into_iter().map(|(_, body)| body["prompt"].clone());
+        let prompts = self.servers[server]
+            .calls()
+            .into_iter()
+            .map(|(_, body)| body["prompt"].clone());
         let has_prefix = |prompt: &Value| {
-            let ids: Vec<u64> = prompt.as_array().into_iter().flatten().filter_map(Value::as_u64).collect();
+            let ids: Vec<u64> = prompt
+                .as_array()
+                .into_iter()
+                .flatten()
+                .filter_map(Value::as_u64)
+                .collect();
             ids.starts_with(prefix)
         };
         prompts.filter(has_prefix).count()
@@ -74,21 +94,34 @@ impl Fixture {
 }
 
 fn prompt(seed: u64, len: u64) -> Vec<u64> {
-    (0..len).map(|index| (index * 13 + seed * 101 + 5) % 199).collect()
+    (0..len)
+        .map(|index| (index * 13 + seed * 101 + 5) % 199)
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stream_fails_over_when_remote_engine_dies() {
     let mut fixture = Fixture::new().await;
-    fixture.servers.iter().for_each(|server| server.set_token_delay(Duration::from_millis(20)));
+    fixture
+        .servers
+        .iter()
+        .for_each(|server| server.set_token_delay(Duration::from_millis(20)));
     let expected = {
-        let (status, response) = post(&fixture.url(), &fixture.completion_request(&prompt(1, 40), 60)).await;
+        let (status, response) = post(
+            &fixture.url(),
+            &fixture.completion_request(&prompt(1, 40), 60),
+        )
+        .await;
         assert_eq!(status, 200, "{response}");
         response["choices"][0]["text"].as_str().unwrap().to_owned()
     };
     // Cache the prompt on both engines, since either may be the failover target.
     for server in &fixture.servers {
-        post(&format!("{}/v1/completions", server.url()), &fixture.completion_request(&prompt(1, 40), 1)).await;
+        post(
+            &format!("{}/v1/completions", server.url()),
+            &fixture.completion_request(&prompt(1, 40), 1),
+        )
+        .await;
     }
     let mut request = fixture.completion_request(&prompt(1, 40), 60);
     request["stream_options"] = json!({"include_usage": true});
@@ -98,63 +131,126 @@ async fn stream_fails_over_when_remote_engine_dies() {
     let mut finish = None;
     let mut killed = None;
     while let Some(data) = events.next().await {
-        let Ok(event) = serde_json::from_str::<Value>(&data) else { continue };
+        let Ok(event) = serde_json::from_str::<Value>(&data) else {
+            continue;
+        };
         assert!(event.get("error").is_none(), "{event}");
         text += event["choices"][0]["text"].as_str().unwrap_or_default();
         usage = event["usage"].clone();
-        finish = event["choices"][0]["finish_reason"].as_str().map(str::to_owned).or(finish);
+        finish = event["choices"][0]["finish_reason"]
+            .as_str()
+            .map(str::to_owned)
+            .or(finish);
         if killed.is_none() && text.len() > 20 {
-            let busy = fixture.servers.iter().position(|server| server.active_requests() > 0).expect("one engine should be streaming");
+            let busy = fixture
+                .servers
+                .iter()
+                .position(|server| server.active_requests() > 0)
+                .expect("one engine should be streaming");
             let ports = fixture.servers[busy].ports();
             // The placeholder uses other ports, so the worker cannot reach it.
-            drop(std::mem::replace(&mut fixture.servers[busy], FakeEngine::start()));
+            drop(std::mem::replace(
+                &mut fixture.servers[busy],
+                FakeEngine::start(),
+            ));
             killed = Some((busy, ports));
         }
     }
     let (busy, ports) = killed.expect("the engine should be killed mid-stream");
     assert_eq!((text, finish.as_deref()), (expected, Some("length")));
-    assert!(fixture.count_requests_with_prefix(1 - busy, &prompt(1, 40)) > 1, "the other engine should continue the stream");
+    assert!(
+        fixture.count_requests_with_prefix(1 - busy, &prompt(1, 40)) > 1,
+        "the other engine should continue the stream"
+    );
     // The first engine died before reporting usage, and cache hits after failover do not count.
-    assert_eq!((&usage["prompt_tokens"], &usage["prompt_tokens_details"]["cached_tokens"]), (&json!(40), &json!(0)));
-    wait_until("the worker stops serving", WAIT_TIMEOUT, async || fixture.serving_workers().await == 1).await;
+    assert_eq!(
+        (
+            &usage["prompt_tokens"],
+            &usage["prompt_tokens_details"]["cached_tokens"]
+        ),
+        (&json!(40), &json!(0))
+    );
+    wait_until("the worker stops serving", WAIT_TIMEOUT, async || {
+        fixture.serving_workers().await == 1
+    })
+    .await;
     fixture.servers[busy] = FakeEngine::start_on_ports(ports);
-    wait_until("the worker is serving again", WAIT_TIMEOUT, async || fixture.serving_workers().await == 2).await;
+    wait_until("the worker is serving again", WAIT_TIMEOUT, async || {
+        fixture.serving_workers().await == 2
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kv_events_route_requests_to_the_cached_prefix() {
     let fixture = Fixture::new().await;
     for server in &fixture.servers {
-        wait_until("the worker subscribes to KV events", WAIT_TIMEOUT, async || server.subscriber_count() == 1).await;
+        wait_until(
+            "the worker subscribes to KV events",
+            WAIT_TIMEOUT,
+            async || server.subscriber_count() == 1,
+        )
+        .await;
     }
     // Long enough that prefill costs more than queueing.
     let shared = prompt(3, 640);
     let (status, first) = post(&fixture.url(), &fixture.completion_request(&shared, 4)).await;
     assert_eq!(status, 200, "{first}");
-    let cache_owner = (0..2).find(|server| fixture.count_requests_with_prefix(*server, &shared) == 1).expect("one engine should have received the prompt");
+    let cache_owner = (0..2)
+        .find(|server| fixture.count_requests_with_prefix(*server, &shared) == 1)
+        .expect("one engine should have received the prompt");
     let indexed = async || fixture.nodes[0].metric("starling_index_blocks", "").await >= 40.0;
     wait_until("the blocks are indexed", WAIT_TIMEOUT, indexed).await;
     for turn in 0..4 {
         let mut longer = shared.clone();
         longer.extend(expected_tokens(&prompt(turn, 8), 12));
-        let (status, response) = post(&fixture.url(), &fixture.completion_request(&longer, 4)).await;
+        let (status, response) =
+            post(&fixture.url(), &fixture.completion_request(&longer, 4)).await;
         assert_eq!(status, 200, "{response}");
     }
-    assert_eq!((fixture.count_requests_with_prefix(cache_owner, &shared), fixture.count_requests_with_prefix(1 - cache_owner, &shared)), (5, 0));
+    assert_eq!(
+        (
+            fixture.count_requests_with_prefix(cache_owner, &shared),
+            fixture.count_requests_with_prefix(1 - cache_owner, &shared)
+        ),
+        (5, 0)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn remote_400_is_propagated_and_503_is_retried() {
     let fixture = Fixture::new().await;
-    fixture.servers.iter().for_each(|server| server.set_fault(InjectedFault::Status(400)));
-    let (status, response) = post(&fixture.url(), &fixture.completion_request(&prompt(1, 20), 4)).await;
-    assert_eq!((status, response["error"]["type"].as_str()), (400, Some("invalid_request_error")), "{response}");
-    let calls: usize = fixture.servers.iter().map(|server| server.calls().len()).sum();
+    fixture
+        .servers
+        .iter()
+        .for_each(|server| server.set_fault(InjectedFault::Status(400)));
+    let (status, response) = post(
+        &fixture.url(),
+        &fixture.completion_request(&prompt(1, 20), 4),
+    )
+    .await;
+    assert_eq!(
+        (status, response["error"]["type"].as_str()),
+        (400, Some("invalid_request_error")),
+        "{response}"
+    );
+    let calls: usize = fixture
+        .servers
+        .iter()
+        .map(|server| server.calls().len())
+        .sum();
     assert_eq!(calls, 1, "an invalid request should not be retried");
     fixture.servers[0].set_fault(InjectedFault::None);
     fixture.servers[1].set_fault(InjectedFault::Status(503));
     for seed in 0..6 {
-        let (status, response) = post(&fixture.url(), &fixture.completion_request(&prompt(seed, 20), 4)).await;
-        assert_eq!(status, 200, "a 503 should be retried on the other engine: {response}");
+        let (status, response) = post(
+            &fixture.url(),
+            &fixture.completion_request(&prompt(seed, 20), 4),
+        )
+        .await;
+        assert_eq!(
+            status, 200,
+            "a 503 should be retried on the other engine: {response}"
+        );
     }
 }

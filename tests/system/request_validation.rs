@@ -1,15 +1,10 @@
 //! Malformed requests get a 4xx OpenAI error that names the field, and the node keeps serving.
 
-use serde_json::Value;
-use serde_json::json;
-use tokio::io::AsyncReadExt;
-use tokio::io::AsyncWriteExt;
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::support::harness::Cluster;
-use crate::support::harness::Node;
-use crate::support::harness::chat_request;
-use crate::support::harness::post;
+use crate::support::harness::{Cluster, Node, chat_request, post};
 
 /// Returns `(description, body, field that the error must name)` for each case.
 fn invalid_chat_requests(model: &str) -> Vec<(&'static str, Value, &'static str)> {
@@ -21,32 +16,94 @@ fn invalid_chat_requests(model: &str) -> Vec<(&'static str, Value, &'static str)
     let message = |message: Value| json!({"model": model, "messages": [message]});
     vec![
         ("no messages", json!({"model": model}), "messages"),
-        ("messages is empty", json!({"model": model, "messages": []}), "messages"),
-        ("messages is a string", json!({"model": model, "messages": "hi"}), "messages"),
-        ("messages is null", json!({"model": model, "messages": null}), "messages"),
+        (
+            "messages is empty",
+            json!({"model": model, "messages": []}),
+            "messages",
+        ),
+        (
+            "messages is a string",
+            json!({"model": model, "messages": "hi"}),
+            "messages",
+        ),
+        (
+            "messages is null",
+            json!({"model": model, "messages": null}),
+            "messages",
+        ),
         ("a message is a number", message(json!(7)), "messages"),
-        ("a message has no role", message(json!({"content": "x"})), "messages"),
-        ("an unknown role", message(json!({"role": "boss", "content": "x"})), "messages"),
-        ("content is a number", message(json!({"role": "user", "content": 5})), "messages"),
-        ("an unknown content part", message(json!({"role": "user", "content": [{"type": "smell"}]})), "messages"),
-        ("no model", json!({"messages": [{"role": "user", "content": "x"}]}), "model"),
+        (
+            "a message has no role",
+            message(json!({"content": "x"})),
+            "messages",
+        ),
+        (
+            "an unknown role",
+            message(json!({"role": "boss", "content": "x"})),
+            "messages",
+        ),
+        (
+            "content is a number",
+            message(json!({"role": "user", "content": 5})),
+            "messages",
+        ),
+        (
+            "an unknown content part",
+            message(json!({"role": "user", "content": [{"type": "smell"}]})),
+            "messages",
+        ),
+        (
+            "no model",
+            json!({"messages": [{"role": "user", "content": "x"}]}),
+            "model",
+        ),
         ("model is a number", with("model", json!(1)), "model"),
         ("unknown model", with("model", json!("gpt-99")), "model"),
         ("model is empty", with("model", json!("")), "model"),
-        ("temperature is text", with("temperature", json!("hot")), "temperature"),
-        ("temperature is negative", with("temperature", json!(-1)), "temperature"),
-        ("temperature is above 2", with("temperature", json!(2.5)), "temperature"),
+        (
+            "temperature is text",
+            with("temperature", json!("hot")),
+            "temperature",
+        ),
+        (
+            "temperature is negative",
+            with("temperature", json!(-1)),
+            "temperature",
+        ),
+        (
+            "temperature is above 2",
+            with("temperature", json!(2.5)),
+            "temperature",
+        ),
         ("top_p is 0", with("top_p", json!(0)), "top_p"),
         ("top_p is above 1", with("top_p", json!(1.5)), "top_p"),
-        ("max_tokens is 0", with("max_tokens", json!(0)), "max_tokens"),
-        ("max_tokens is negative", with("max_tokens", json!(-5)), "max_tokens"),
-        ("max_tokens is a fraction", with("max_tokens", json!(1.5)), "max_tokens"),
+        (
+            "max_tokens is 0",
+            with("max_tokens", json!(0)),
+            "max_tokens",
+        ),
+        (
+            "max_tokens is negative",
+            with("max_tokens", json!(-5)),
+            "max_tokens",
+        ),
+        (
+            "max_tokens is a fraction",
+            with("max_tokens", json!(1.5)),
+            "max_tokens",
+        ),
         ("n is 0", with("n", json!(0)), "n"),
         ("n is a hundred", with("n", json!(100)), "n"),
         ("stream is text", with("stream", json!("yes")), "stream"),
         (
             "stop has too many",
-            with("stop", json!(["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l", "m", "n", "o", "p", "q"])),
+            with(
+                "stop",
+                json!([
+                    "a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l", "m", "n", "o", "p",
+                    "q"
+                ]),
+            ),
             "stop",
         ),
         ("stop is a number", with("stop", json!(3)), "stop"),
@@ -55,10 +112,26 @@ fn invalid_chat_requests(model: &str) -> Vec<(&'static str, Value, &'static str)
             json!({"model": model, "messages": [{"role": "user", "content": "x"}], "logprobs": true, "top_logprobs": 21}),
             "top_logprobs",
         ),
-        ("presence_penalty above 2", with("presence_penalty", json!(3)), "presence_penalty"),
-        ("frequency_penalty below -2", with("frequency_penalty", json!(-3)), "frequency_penalty"),
-        ("logit_bias above 100", with("logit_bias", json!({"5": 101})), "logit_bias"),
-        ("logit_bias of no token", with("logit_bias", json!({"five": 1})), "logit_bias"),
+        (
+            "presence_penalty above 2",
+            with("presence_penalty", json!(3)),
+            "presence_penalty",
+        ),
+        (
+            "frequency_penalty below -2",
+            with("frequency_penalty", json!(-3)),
+            "frequency_penalty",
+        ),
+        (
+            "logit_bias above 100",
+            with("logit_bias", json!({"5": 101})),
+            "logit_bias",
+        ),
+        (
+            "logit_bias of no token",
+            with("logit_bias", json!({"five": 1})),
+            "logit_bias",
+        ),
         ("seed is text", with("seed", json!("lucky")), "seed"),
     ]
 }
@@ -74,14 +147,28 @@ async fn send_raw(node: &Node, head: &str, body: &[u8]) -> (u16, Value) {
     let mut response = Vec::new();
     let (written, read) = tokio::join!(write, reader.read_to_end(&mut response));
     if let Err(error) = written.and(read) {
-        eprintln!("server closed the connection after {} response bytes: {error}", response.len());
+        eprintln!(
+            "server closed the connection after {} response bytes: {error}",
+            response.len()
+        );
     }
     let response = String::from_utf8_lossy(&response).into_owned();
-    let status = response.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap_or(0);
-    let start = response.find("\r\n\r\n").map_or(response.len(), |offset| offset + 4);
-    let json = response[start..].find('{').map_or("", |offset| &response[start + offset..]);
+    let status = response
+        .split(' ')
+        .nth(1)
+        .and_then(|code| code.parse().ok())
+        .unwrap_or(0);
+    let start = response
+        .find("\r\n\r\n")
+        .map_or(response.len(), |offset| offset + 4);
+    let json = response[start..]
+        .find('{')
+        .map_or("", |offset| &response[start + offset..]);
     let json = json.rfind('}').map_or("", |end| &json[..=end]);
-    (status, serde_json::from_str(json).unwrap_or(Value::String(response)))
+    (
+        status,
+        serde_json::from_str(json).unwrap_or(Value::String(response)),
+    )
 }
 
 fn request_head(length: usize) -> String {
@@ -92,14 +179,26 @@ fn request_head(length: usize) -> String {
 
 /// A 4xx with `error.message`, `error.type`, `error.param`, `error.code`.
 fn assert_client_error(description: &str, status: u16, body: &Value, field: Option<&str>) {
-    assert!((400..500).contains(&status), "{description}: status {status}: {body}");
+    assert!(
+        (400..500).contains(&status),
+        "{description}: status {status}: {body}"
+    );
     let error = &body["error"];
-    assert!(error["message"].as_str().is_some_and(|m| !m.is_empty()), "{description}: no message: {body}");
+    assert!(
+        error["message"].as_str().is_some_and(|m| !m.is_empty()),
+        "{description}: no message: {body}"
+    );
     assert!(error["type"].is_string(), "{description}: no type: {body}");
-    assert!(error.get("param").is_some() && error.get("code").is_some(), "{description}: incomplete error object: {body}");
+    assert!(
+        error.get("param").is_some() && error.get("code").is_some(),
+        "{description}: incomplete error object: {body}"
+    );
     if let Some(field) = field {
         let param = error["param"].as_str().unwrap_or_default();
-        assert!(param.starts_with(field), "{description}: names {param:?}, not {field}: {body}");
+        assert!(
+            param.starts_with(field),
+            "{description}: names {param:?}, not {field}: {body}"
+        );
     }
 }
 
@@ -133,6 +232,8 @@ async fn malformed_requests_are_rejected_with_the_field_name() {
     let (status, response) = post(&node.url("/v1/nothing-here"), &json!({})).await;
     assert_client_error("unknown path", status, &response, None);
     assert_eq!(sent + 1, 40);
-    let (status, body) = node.chat(&chat_request(&node.model, "still here?", 4)).await;
+    let (status, body) = node
+        .chat(&chat_request(&node.model, "still here?", 4))
+        .await;
     assert_eq!(status, 200, "{body}");
 }

@@ -1,11 +1,8 @@
 //! Resource gauges return to zero after load, and memory usage stays flat.
 
-use crate::support::harness::Cluster;
-use crate::support::harness::Node;
-use crate::support::harness::WAIT_TIMEOUT;
-use crate::support::harness::chat_request;
-use crate::support::harness::fixed_length_request;
-use crate::support::harness::wait_until;
+use crate::support::harness::{
+    Cluster, Node, WAIT_TIMEOUT, chat_request, fixed_length_request, wait_until,
+};
 
 const ZERO_WHEN_IDLE: &[&str] = &[
     "starling_gateway_requests_in_flight",
@@ -21,7 +18,12 @@ const ZERO_WHEN_IDLE: &[&str] = &[
 async fn wait_until_idle(node: &Node) {
     for name in ZERO_WHEN_IDLE {
         let is_zero = async || node.metric(name, "").await == 0.0;
-        wait_until(&format!("{name} of {} is 0", node.name), WAIT_TIMEOUT, is_zero).await;
+        wait_until(
+            &format!("{name} of {} is 0", node.name),
+            WAIT_TIMEOUT,
+            is_zero,
+        )
+        .await;
     }
 }
 
@@ -29,13 +31,19 @@ async fn wait_until_idle(node: &Node) {
 async fn gauges_return_to_zero_after_finished_canceled_and_rejected_requests() {
     let cluster = Cluster::new().await;
     let gateway = cluster.up("gw", &["--workers", "1"]).await;
-    let worker = cluster.join("w1", &[&gateway.address], &["--http", "127.0.0.1:0"]).await;
+    let worker = cluster
+        .join("w1", &[&gateway.address], &["--http", "127.0.0.1:0"])
+        .await;
     let served = async || cluster.serving_workers("w1", &gateway).await == 1;
     wait_until("the worker is serving", WAIT_TIMEOUT, served).await;
     for round in 0..10 {
-        let bodies: Vec<_> = (0..8).map(|n| chat_request(&gateway.model, &format!("{round} {n} words"), 12)).collect();
+        let bodies: Vec<_> = (0..8)
+            .map(|n| chat_request(&gateway.model, &format!("{round} {n} words"), 12))
+            .collect();
         futures::future::join_all(bodies.iter().map(|body| gateway.chat(body))).await;
-        let mut abandoned = gateway.stream(&fixed_length_request(&gateway.model, "someone leaves", 900)).await;
+        let mut abandoned = gateway
+            .stream(&fixed_length_request(&gateway.model, "someone leaves", 900))
+            .await;
         abandoned.first_text().await;
         drop(abandoned);
         gateway.chat(&chat_request("no such model", "x", 1)).await;
@@ -51,9 +59,15 @@ async fn memory_is_flat_over_two_thousand_short_requests() {
     let node = cluster.up("one", &["--kv-cache-memory-mib", "32"]).await;
     let load = async |from: u32, count: u32| {
         for start in (from..from + count).step_by(20) {
-            let bodies: Vec<_> = (start..start + 20).map(|n| chat_request(&node.model, &format!("request {n}"), 4)).collect();
-            let responses = futures::future::join_all(bodies.iter().map(|body| node.chat(body))).await;
-            assert!(responses.iter().all(|(status, _)| *status == 200), "{responses:?}");
+            let bodies: Vec<_> = (start..start + 20)
+                .map(|n| chat_request(&node.model, &format!("request {n}"), 4))
+                .collect();
+            let responses =
+                futures::future::join_all(bodies.iter().map(|body| node.chat(body))).await;
+            assert!(
+                responses.iter().all(|(status, _)| *status == 200),
+                "{responses:?}"
+            );
         }
     };
     // Warm up caches, pools and thread stacks.
@@ -62,6 +76,9 @@ async fn memory_is_flat_over_two_thousand_short_requests() {
     load(600, 2_000).await;
     let after = node.resident_kib();
     eprintln!("resident: {before} KiB, then {after} KiB");
-    assert!(after < before + 6 * 1024 + before / 50, "grew from {before} to {after} KiB");
+    assert!(
+        after < before + 6 * 1024 + before / 50,
+        "grew from {before} to {after} KiB"
+    );
     wait_until_idle(&node).await;
 }

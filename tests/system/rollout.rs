@@ -1,27 +1,17 @@
 //! Model updates: versions serve side by side and never share KV blocks or streams.
 
-use std::cell::Cell;
-use std::cell::RefCell;
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use futures::future::join;
-use futures::future::join_all;
-use serde_json::Value;
-use serde_json::json;
+use futures::future::{join, join_all};
+use serde_json::{Value, json};
 
 use crate::support::fake_engine::FakeEngine;
-use crate::support::harness::Cluster;
-use crate::support::harness::Node;
-use crate::support::harness::WAIT_TIMEOUT;
-use crate::support::harness::chat_request;
-use crate::support::harness::fixed_length_request;
-use crate::support::harness::client;
-use crate::support::harness::model_path;
-use crate::support::harness::wait_until;
+use crate::support::harness::{
+    Cluster, Node, WAIT_TIMEOUT, chat_request, client, fixed_length_request, model_path, wait_until,
+};
 
 const MODEL: &str = "model";
 
@@ -31,7 +21,11 @@ fn copy_model(cluster: &Cluster, name: &str, with_weights: bool) -> PathBuf {
     fs::create_dir(&directory).unwrap();
     for entry in fs::read_dir(model_path()).unwrap().map(Result::unwrap) {
         if entry.path().is_file() && (with_weights || entry.file_name() != "model.safetensors") {
-            fs::write(directory.join(entry.file_name()), fs::read(entry.path()).unwrap()).unwrap();
+            fs::write(
+                directory.join(entry.file_name()),
+                fs::read(entry.path()).unwrap(),
+            )
+            .unwrap();
         }
     }
     directory
@@ -44,9 +38,15 @@ fn negate_value_projections(directory: &Path) {
     let mut bytes = fs::read(&path).unwrap();
     let data_start = 8 + u64::from_le_bytes(bytes[..8].try_into().unwrap()) as usize;
     let header: BTreeMap<String, Value> = serde_json::from_slice(&bytes[8..data_start]).unwrap();
-    for (_, tensor) in header.iter().filter(|(name, _)| name.contains("v_proj") || name.contains("o_proj")) {
-        let [start, end] = [0, 1].map(|index| data_start + tensor["data_offsets"][index].as_u64().unwrap() as usize);
-        bytes[start..end].chunks_exact_mut(2).for_each(|value| value[1] ^= 0x80);
+    for (_, tensor) in header
+        .iter()
+        .filter(|(name, _)| name.contains("v_proj") || name.contains("o_proj"))
+    {
+        let [start, end] = [0, 1]
+            .map(|index| data_start + tensor["data_offsets"][index].as_u64().unwrap() as usize);
+        bytes[start..end]
+            .chunks_exact_mut(2)
+            .for_each(|value| value[1] ^= 0x80);
     }
     fs::write(path, bytes).unwrap();
 }
@@ -61,7 +61,8 @@ fn edit_json(path: &Path, edit: impl FnOnce(&mut Value)) {
 /// blocks.
 fn edit_template(directory: &Path) {
     edit_json(&directory.join("tokenizer_config.json"), |config| {
-        config["chat_template"] = format!("{}In short,", config["chat_template"].as_str().unwrap()).into();
+        config["chat_template"] =
+            format!("{}In short,", config["chat_template"].as_str().unwrap()).into();
     });
 }
 
@@ -80,57 +81,116 @@ struct Completion {
 impl Deployment {
     async fn start() -> Self {
         let cluster = Cluster::new().await;
-        Self { gateway: cluster.up("gateway", &["--role", "router,gateway"]).await, cluster }
+        Self {
+            gateway: cluster.up("gateway", &["--role", "router,gateway"]).await,
+            cluster,
+        }
     }
 
     async fn add_worker(&self, name: &str, args: &[&str]) -> Node {
-        let args = [args, &["--served-model-name", MODEL, "--http", "127.0.0.1:0"]].concat();
-        let node = self.cluster.join(name, &[&self.gateway.address], &args).await;
-        wait_until("the worker is routable", WAIT_TIMEOUT, async || self.routable_version(name).await.is_some()).await;
+        let args = [
+            args,
+            &["--served-model-name", MODEL, "--http", "127.0.0.1:0"],
+        ]
+        .concat();
+        let node = self
+            .cluster
+            .join(name, &[&self.gateway.address], &args)
+            .await;
+        wait_until("the worker is routable", WAIT_TIMEOUT, async || {
+            self.routable_version(name).await.is_some()
+        })
+        .await;
         node
     }
 
     async fn add_embedded_worker(&self, name: &str, model: &Path, args: &[&str]) -> Node {
         let disk = self.cluster.path().join("kv");
-        let mut all = vec!["--engine", "embedded", "--threads", "1", "--model", model.to_str().unwrap()];
-        all.extend(["--kv-cache-memory-mib", "16", "--kv-disk-dir", disk.to_str().unwrap(), "--kv-disk-size", "128MiB"]);
+        let mut all = vec![
+            "--engine",
+            "embedded",
+            "--threads",
+            "1",
+            "--model",
+            model.to_str().unwrap(),
+        ];
+        all.extend([
+            "--kv-cache-memory-mib",
+            "16",
+            "--kv-disk-dir",
+            disk.to_str().unwrap(),
+            "--kv-disk-size",
+            "128MiB",
+        ]);
         all.extend(args);
         self.add_worker(name, &all).await
     }
 
     async fn stop_worker(&self, mut node: Node) {
         node.signal("TERM").await;
-        assert!(tokio::time::timeout(2 * WAIT_TIMEOUT, node.child.wait()).await.unwrap().unwrap().success());
-        wait_until("the worker has left", WAIT_TIMEOUT, async || !self.cluster.lists_instances_of(&node.name, &self.gateway).await).await;
+        assert!(
+            tokio::time::timeout(2 * WAIT_TIMEOUT, node.child.wait())
+                .await
+                .unwrap()
+                .unwrap()
+                .success()
+        );
+        wait_until("the worker has left", WAIT_TIMEOUT, async || {
+            !self
+                .cluster
+                .lists_instances_of(&node.name, &self.gateway)
+                .await
+        })
+        .await;
     }
 
     /// Returns the version that `starling instances` shows for a node's routable worker.
     async fn routable_version(&self, node: &str) -> Option<String> {
         let rows = self.cluster.inspect("instances", &self.gateway).await;
-        let row = rows.as_array()?.iter().find(|row| row["node"] == node && row["routable"] == "yes")?;
+        let row = rows
+            .as_array()?
+            .iter()
+            .find(|row| row["node"] == node && row["routable"] == "yes")?;
         row["version"].as_str().map(str::to_owned)
     }
 
     async fn send(&self, body: &Value) -> reqwest::Response {
-        client().post(self.gateway.url("/v1/chat/completions")).json(body).send().await.unwrap()
+        client()
+            .post(self.gateway.url("/v1/chat/completions"))
+            .json(body)
+            .send()
+            .await
+            .unwrap()
     }
 
     async fn complete(&self, body: &Value) -> Completion {
         let response = self.send(body).await;
         assert_eq!(response.status(), 200, "{}", response.text().await.unwrap());
-        let version = response.headers()["x-starling-model-version"].to_str().unwrap().to_owned();
+        let version = response.headers()["x-starling-model-version"]
+            .to_str()
+            .unwrap()
+            .to_owned();
         let reply: Value = response.json().await.unwrap();
         Completion {
             version,
-            text: reply["choices"][0]["message"]["content"].as_str().unwrap().to_owned(),
-            cached_tokens: reply["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap(),
+            text: reply["choices"][0]["message"]["content"]
+                .as_str()
+                .unwrap()
+                .to_owned(),
+            cached_tokens: reply["usage"]["prompt_tokens_details"]["cached_tokens"]
+                .as_u64()
+                .unwrap(),
         }
     }
 }
 
 fn story_request(index: usize) -> Value {
     let preamble = "A ferry crosses the cold lake twice a day with mail and bread. ".repeat(4);
-    fixed_length_request(MODEL, &format!("{preamble}Describe passenger number {index}."), 12)
+    fixed_length_request(
+        MODEL,
+        &format!("{preamble}Describe passenger number {index}."),
+        12,
+    )
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -138,7 +198,9 @@ async fn disk_tier_is_reused_only_by_the_same_weights_revision_and_precision() {
     let deployment = Deployment::start().await;
     let directory = copy_model(&deployment.cluster, "in-place", true);
     let run = async |args: &[&str]| {
-        let worker = deployment.add_embedded_worker("worker", &directory, args).await;
+        let worker = deployment
+            .add_embedded_worker("worker", &directory, args)
+            .await;
         let completion = deployment.complete(&story_request(0)).await;
         deployment.stop_worker(worker).await;
         completion
@@ -155,7 +217,13 @@ async fn disk_tier_is_reused_only_by_the_same_weights_revision_and_precision() {
     let quantized = run(&["--label", "revision=2", "--activations", "int8"]).await;
     let runs = [original, updated, relabeled, quantized];
     assert!(runs.iter().all(|completion| completion.cached_tokens == 0));
-    assert_eq!(runs.iter().map(|completion| &completion.version).collect::<BTreeSet<_>>().len(), runs.len());
+    assert_eq!(
+        runs.iter()
+            .map(|completion| &completion.version)
+            .collect::<BTreeSet<_>>()
+            .len(),
+        runs.len()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -168,7 +236,10 @@ async fn rolling_update_under_load_fails_no_request_and_mixes_no_versions() {
     edit_template(&updated);
 
     let mut expected = BTreeMap::new();
-    for (name, directory) in [("reference-old", &model_path()), ("reference-new", &updated)] {
+    for (name, directory) in [
+        ("reference-old", &model_path()),
+        ("reference-new", &updated),
+    ] {
         let worker = deployment.add_embedded_worker(name, directory, &[]).await;
         for index in 0..PROMPTS {
             let completion = deployment.complete(&story_request(index)).await;
@@ -178,21 +249,35 @@ async fn rolling_update_under_load_fails_no_request_and_mixes_no_versions() {
     }
     assert_eq!(expected.len(), 2 * PROMPTS);
 
-    let workers =
-        join_all(["a", "b", "c"].map(async |name| deployment.add_embedded_worker(name, &model_path(), &[]).await)).await;
+    let workers = join_all(["a", "b", "c"].map(async |name| {
+        deployment
+            .add_embedded_worker(name, &model_path(), &[])
+            .await
+    }))
+    .await;
     let served = RefCell::new(BTreeMap::<String, usize>::new());
     let finished = Cell::new(false);
     let load = join_all((0..CLIENTS).map(async |client| {
-        for index in (0..PROMPTS).cycle().skip(client).take_while(|_| !finished.get()) {
+        for index in (0..PROMPTS)
+            .cycle()
+            .skip(client)
+            .take_while(|_| !finished.get())
+        {
             let completion = deployment.complete(&story_request(index)).await;
-            assert_eq!(completion.text, expected[&(completion.version.clone(), index)]);
+            assert_eq!(
+                completion.text,
+                expected[&(completion.version.clone(), index)]
+            );
             *served.borrow_mut().entry(completion.version).or_default() += 1;
         }
     }));
     let wait_for_traffic = async || {
         let total = || served.borrow().values().sum::<usize>();
         let target = total() + 2 * CLIENTS;
-        wait_until("more requests complete", 2 * WAIT_TIMEOUT, async || total() >= target).await;
+        wait_until("more requests complete", 2 * WAIT_TIMEOUT, async || {
+            total() >= target
+        })
+        .await;
     };
     let rollout = async {
         let mut replacements = Vec::new();
@@ -216,14 +301,29 @@ async fn worker_with_another_template_and_a_short_context_gets_only_its_share() 
     let deployment = Deployment::start().await;
     let edited = copy_model(&deployment.cluster, "edited", false);
     edit_template(&edited);
-    edit_json(&edited.join("config.json"), |config| config["max_position_embeddings"] = json!(128));
-    let _stable = deployment.add_worker("m", &["--workers", "3", "--model", model_path().to_str().unwrap()]).await;
-    let _canary = deployment.add_worker("a", &["--model", edited.to_str().unwrap()]).await;
+    edit_json(&edited.join("config.json"), |config| {
+        config["max_position_embeddings"] = json!(128)
+    });
+    let _stable = deployment
+        .add_worker(
+            "m",
+            &["--workers", "3", "--model", model_path().to_str().unwrap()],
+        )
+        .await;
+    let _canary = deployment
+        .add_worker("a", &["--model", edited.to_str().unwrap()])
+        .await;
     let canary = deployment.routable_version("a").await.unwrap();
 
     let mut on_canary = 0;
     for index in 0..100 {
-        on_canary += usize::from(deployment.complete(&chat_request(MODEL, &index.to_string(), 1)).await.version == canary);
+        on_canary += usize::from(
+            deployment
+                .complete(&chat_request(MODEL, &index.to_string(), 1))
+                .await
+                .version
+                == canary,
+        );
         let long = chat_request(MODEL, &format!("{index} {}", "word ".repeat(150)), 1);
         assert_ne!(deployment.complete(&long).await.version, canary);
     }
@@ -233,25 +333,45 @@ async fn worker_with_another_template_and_a_short_context_gets_only_its_share() 
 #[tokio::test(flavor = "multi_thread")]
 async fn stream_fails_instead_of_continuing_on_another_version() {
     let deployment = Deployment::start().await;
-    let old = deployment.add_worker("old", &["--label", "revision=1"]).await;
-    let mut stream = deployment.gateway.stream(&fixed_length_request(MODEL, "hello", 20_000)).await;
+    let old = deployment
+        .add_worker("old", &["--label", "revision=1"])
+        .await;
+    let mut stream = deployment
+        .gateway
+        .stream(&fixed_length_request(MODEL, "hello", 20_000))
+        .await;
     stream.first_text().await;
-    let _new = deployment.add_worker("new", &["--label", "revision=2"]).await;
+    let _new = deployment
+        .add_worker("new", &["--label", "revision=2"])
+        .await;
     old.signal("KILL").await;
-    assert_eq!(stream.read_to_end().await.error.expect("an error event")["code"], "worker_lost");
+    assert_eq!(
+        stream.read_to_end().await.error.expect("an error event")["code"],
+        "worker_lost"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn request_queued_for_a_draining_version_is_served_by_its_successor() {
     let deployment = Deployment::start().await;
-    let old = deployment.add_worker("old", &["--label", "revision=1", "--max-num-seqs", "1"]).await;
+    let old = deployment
+        .add_worker("old", &["--label", "revision=1", "--max-num-seqs", "1"])
+        .await;
     let long = fixed_length_request(MODEL, "hello", 20_000);
     let mut running = deployment.gateway.stream(&long).await;
     running.first_text().await;
     let rollout = async {
-        let queued = async || deployment.gateway.metric("starling_router_decisions_total", "queued").await > 0.0;
+        let queued = async || {
+            deployment
+                .gateway
+                .metric("starling_router_decisions_total", "queued")
+                .await
+                > 0.0
+        };
         wait_until("a request is queued", WAIT_TIMEOUT, queued).await;
-        let new = deployment.add_worker("new", &["--label", "revision=2"]).await;
+        let new = deployment
+            .add_worker("new", &["--label", "revision=2"])
+            .await;
         old.signal("TERM").await;
         let drained = async || deployment.routable_version("old").await.is_none();
         wait_until("the old worker is draining", WAIT_TIMEOUT, drained).await;
@@ -259,9 +379,17 @@ async fn request_queued_for_a_draining_version_is_served_by_its_successor() {
         new
     };
     let short = chat_request(MODEL, "hi", 2);
-    let (completions, _new) = join(join_all((0..6).map(|_| deployment.complete(&short))), rollout).await;
+    let (completions, _new) = join(
+        join_all((0..6).map(|_| deployment.complete(&short))),
+        rollout,
+    )
+    .await;
     let successor = deployment.routable_version("new").await.unwrap();
-    assert!(completions.iter().any(|completion| completion.version == successor));
+    assert!(
+        completions
+            .iter()
+            .any(|completion| completion.version == successor)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -270,29 +398,62 @@ async fn external_engine_with_new_weights_never_serves_as_the_old_version() {
     let directory = copy_model(&deployment.cluster, "external", false);
     fs::write(directory.join("model.safetensors"), "old").unwrap();
     let engine = FakeEngine::start();
-    let args = ["--engine", "vllm", "--engine-url", &engine.url(), "--model", directory.to_str().unwrap()];
+    let args = [
+        "--engine",
+        "vllm",
+        "--engine-url",
+        &engine.url(),
+        "--model",
+        directory.to_str().unwrap(),
+    ];
     let worker = deployment.add_worker("worker", &args).await;
     let before = deployment.complete(&chat_request(MODEL, "hello", 2)).await;
 
     let ports = engine.ports();
     drop(engine);
-    wait_until("the engine is down", WAIT_TIMEOUT, async || deployment.routable_version("worker").await.is_none()).await;
+    wait_until("the engine is down", WAIT_TIMEOUT, async || {
+        deployment.routable_version("worker").await.is_none()
+    })
+    .await;
     fs::write(directory.join("model.safetensors"), "new").unwrap();
     let _engine = FakeEngine::start_on_ports(ports);
-    wait_until("the change is detected", WAIT_TIMEOUT, async || worker.log_tail().contains("the model files changed")).await;
-    assert_eq!(deployment.send(&chat_request(MODEL, "hello", 2)).await.status(), 503);
+    wait_until("the change is detected", WAIT_TIMEOUT, async || {
+        worker.log_tail().contains("the model files changed")
+    })
+    .await;
+    assert_eq!(
+        deployment
+            .send(&chat_request(MODEL, "hello", 2))
+            .await
+            .status(),
+        503
+    );
 
     deployment.stop_worker(worker).await;
     let _worker = deployment.add_worker("worker", &args).await;
-    assert_ne!(deployment.complete(&chat_request(MODEL, "hello", 2)).await.version, before.version);
+    assert_ne!(
+        deployment
+            .complete(&chat_request(MODEL, "hello", 2))
+            .await
+            .version,
+        before.version
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn known_model_without_workers_is_503_with_retry_after() {
     let deployment = Deployment::start().await;
-    deployment.stop_worker(deployment.add_worker("worker", &[]).await).await;
+    deployment
+        .stop_worker(deployment.add_worker("worker", &[]).await)
+        .await;
     let response = deployment.send(&chat_request(MODEL, "hello", 1)).await;
     assert_eq!(response.status(), 503);
     assert!(response.headers().contains_key("retry-after"));
-    assert_eq!(deployment.send(&chat_request("unknown", "hello", 1)).await.status(), 404);
+    assert_eq!(
+        deployment
+            .send(&chat_request("unknown", "hello", 1))
+            .await
+            .status(),
+        404
+    );
 }

@@ -2,14 +2,9 @@
 
 use serde_json::json;
 
-use crate::support::harness::Cluster;
-use crate::support::harness::WAIT_TIMEOUT;
-use crate::support::harness::chat_request;
-use crate::support::harness::fixed_length_request;
-use crate::support::harness::client;
-use crate::support::harness::model_path;
-use crate::support::harness::post;
-use crate::support::harness::wait_until;
+use crate::support::harness::{
+    Cluster, WAIT_TIMEOUT, chat_request, client, fixed_length_request, model_path, post, wait_until,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn simulated_engine_serves_unary_and_streaming_chat() {
@@ -20,47 +15,111 @@ async fn simulated_engine_serves_unary_and_streaming_chat() {
     assert_eq!(body["object"], "chat.completion");
     assert_eq!(body["usage"]["completion_tokens"], 16, "{body}");
     assert_eq!(body["choices"][0]["finish_reason"], "length");
-    let output = node.stream(&chat_request(&node.model, "hello", 16)).await.read_to_end().await;
+    let output = node
+        .stream(&chat_request(&node.model, "hello", 16))
+        .await
+        .read_to_end()
+        .await;
     assert!(output.done && output.error.is_none(), "{output:?}");
-    assert_eq!(output.text, body["choices"][0]["message"]["content"].as_str().unwrap(), "streaming and unary agree");
+    assert_eq!(
+        output.text,
+        body["choices"][0]["message"]["content"].as_str().unwrap(),
+        "streaming and unary agree"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn real_model_serves_chat_and_reuses_prefix() {
     let cluster = Cluster::new().await;
     let path = model_path();
-    let node = cluster.up("one", &["--engine", "embedded", "--model", path.to_str().unwrap(), "--workers", "1"]).await;
-    let (status, body) = node.chat(&chat_request(&node.model, "What is the capital of France? Answer briefly.", 24)).await;
+    let node = cluster
+        .up(
+            "one",
+            &[
+                "--engine",
+                "embedded",
+                "--model",
+                path.to_str().unwrap(),
+                "--workers",
+                "1",
+            ],
+        )
+        .await;
+    let (status, body) = node
+        .chat(&chat_request(
+            &node.model,
+            "What is the capital of France? Answer briefly.",
+            24,
+        ))
+        .await;
     assert_eq!(status, 200, "{body}\n{}", node.log_tail());
     let text = body["choices"][0]["message"]["content"].as_str().unwrap();
     assert!(text.contains("Paris"), "{text}");
-    let (_, repeated) = node.chat(&chat_request(&node.model, "What is the capital of France? Answer briefly.", 24)).await;
-    assert_eq!(repeated["choices"][0]["message"]["content"], text, "a cached prefix changes nothing");
-    let cached = repeated["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap();
+    let (_, repeated) = node
+        .chat(&chat_request(
+            &node.model,
+            "What is the capital of France? Answer briefly.",
+            24,
+        ))
+        .await;
+    assert_eq!(
+        repeated["choices"][0]["message"]["content"], text,
+        "a cached prefix changes nothing"
+    );
+    let cached = repeated["usage"]["prompt_tokens_details"]["cached_tokens"]
+        .as_u64()
+        .unwrap();
     assert!(cached >= 16 && cached % 16 == 0, "{repeated}");
-    let output = node.stream(&chat_request(&node.model, "What is the capital of France? Answer briefly.", 24)).await.read_to_end().await;
+    let output = node
+        .stream(&chat_request(
+            &node.model,
+            "What is the capital of France? Answer briefly.",
+            24,
+        ))
+        .await
+        .read_to_end()
+        .await;
     assert_eq!(output.text, text);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn models_health_and_completions_endpoints_respond() {
     let cluster = Cluster::new().await;
-    let node = cluster.up("one", &["--served-model-name", "test model"]).await;
-    let list: serde_json::Value = client().get(node.url("/v1/models")).send().await.unwrap().json().await.unwrap();
+    let node = cluster
+        .up("one", &["--served-model-name", "test model"])
+        .await;
+    let list: serde_json::Value = client()
+        .get(node.url("/v1/models"))
+        .send()
+        .await
+        .unwrap()
+        .json()
+        .await
+        .unwrap();
     assert_eq!(list["data"][0]["id"], "test model");
     for path in ["/health", "/live", "/metrics"] {
-        assert_eq!(client().get(node.url(path)).send().await.unwrap().status(), 200, "{path}");
+        assert_eq!(
+            client().get(node.url(path)).send().await.unwrap().status(),
+            200,
+            "{path}"
+        );
     }
     let body = json!({"model": "test model", "prompt": "once", "max_tokens": 8, "temperature": 0});
     let (status, body) = post(&node.url("/v1/completions"), &body).await;
-    assert_eq!((status, &body["object"]), (200, &json!("text_completion")), "{body}");
+    assert_eq!(
+        (status, &body["object"]),
+        (200, &json!("text_completion")),
+        "{body}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn client_disconnect_cancels_the_sequence() {
     let cluster = Cluster::new().await;
     let node = cluster.up("one", &[]).await;
-    let mut events = node.stream(&fixed_length_request(&node.model, "a long story", 30_000)).await;
+    let mut events = node
+        .stream(&fixed_length_request(&node.model, "a long story", 30_000))
+        .await;
     events.first_text().await;
     let is_running = async || node.metric("starling_worker_sequences_running", "").await >= 1.0;
     wait_until("the sequence is counted", WAIT_TIMEOUT, is_running).await;
@@ -74,12 +133,20 @@ async fn client_disconnect_cancels_the_sequence() {
 async fn sigterm_finishes_running_requests_and_exits_cleanly() {
     let cluster = Cluster::new().await;
     let mut node = cluster.up("one", &[]).await;
-    let mut events = node.stream(&fixed_length_request(&node.model, "a story", 200)).await;
+    let mut events = node
+        .stream(&fixed_length_request(&node.model, "a story", 200))
+        .await;
     events.first_text().await;
     node.signal("TERM").await;
     let output = events.read_to_end().await;
-    assert!(output.done && output.finish_reason.is_some(), "the running request should complete: {output:?}");
-    let exit_status = tokio::time::timeout(WAIT_TIMEOUT, node.child.wait()).await.expect("the process should exit").unwrap();
+    assert!(
+        output.done && output.finish_reason.is_some(),
+        "the running request should complete: {output:?}"
+    );
+    let exit_status = tokio::time::timeout(WAIT_TIMEOUT, node.child.wait())
+        .await
+        .expect("the process should exit")
+        .unwrap();
     assert!(exit_status.success(), "{exit_status}\n{}", node.log_tail());
     assert!(!cluster.data_dir("one").join("node.json").exists());
 }

@@ -6,16 +6,10 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::engine_faults::inject_fault;
-use crate::support::fake_engine::FakeEngine;
-use crate::support::fake_engine::InjectedFault;
-use crate::support::harness::Cluster;
-use crate::support::harness::Node;
-use crate::support::harness::WAIT_TIMEOUT;
-use crate::support::harness::chat_request;
-use crate::support::harness::fixed_length_request;
-use crate::support::harness::client;
-use crate::support::harness::model_path;
-use crate::support::harness::wait_until;
+use crate::support::fake_engine::{FakeEngine, InjectedFault};
+use crate::support::harness::{
+    Cluster, Node, WAIT_TIMEOUT, chat_request, client, fixed_length_request, model_path, wait_until,
+};
 
 async fn actors(cluster: &Cluster, node: &Node) -> Vec<Value> {
     let all = cluster.inspect("actors", node).await;
@@ -47,19 +41,48 @@ async fn panicked_actors_restart_and_node_keeps_serving() {
         if kind == "supervisor" || kinds.contains(&kind) || path.contains("client") {
             continue;
         }
-        let args = ["debug", "panic", &path, "--node", &node.address, "--key-file", key.to_str().unwrap()];
+        let args = [
+            "debug",
+            "panic",
+            &path,
+            "--node",
+            &node.address,
+            "--key-file",
+            key.to_str().unwrap(),
+        ];
         let out = cluster.run(&args).await;
-        assert!(out.status.success(), "{path}: {}", String::from_utf8_lossy(&out.stderr));
+        assert!(
+            out.status.success(),
+            "{path}: {}",
+            String::from_utf8_lossy(&out.stderr)
+        );
         let restarted = async || {
             let rows = actors(&cluster, &node).await;
             let row = rows.iter().find(|row| row["path"] == path.as_str());
             // A link is redialed on demand instead of restarted, so its restart count stays zero.
             let was_restarted = |row: &Value| kind == "link" || row["restarts"].as_u64() > Some(0);
-            row.map_or(kind == "link", |row| was_restarted(row) && row["state"] == "running")
+            row.map_or(kind == "link", |row| {
+                was_restarted(row) && row["state"] == "running"
+            })
         };
-        wait_until(&format!("{path} is restarted"), Duration::from_secs(10), restarted).await;
-        let serving = async || node.chat(&chat_request(&node.model, &format!("after {kind}"), 4)).await.0 == 200;
-        wait_until(&format!("the node serves after a panic of {path}"), Duration::from_secs(10), serving).await;
+        wait_until(
+            &format!("{path} is restarted"),
+            Duration::from_secs(10),
+            restarted,
+        )
+        .await;
+        let serving = async || {
+            node.chat(&chat_request(&node.model, &format!("after {kind}"), 4))
+                .await
+                .0
+                == 200
+        };
+        wait_until(
+            &format!("the node serves after a panic of {path}"),
+            Duration::from_secs(10),
+            serving,
+        )
+        .await;
         kinds.push(kind);
     }
     eprintln!("panicked: {kinds:?}");
@@ -73,10 +96,23 @@ async fn peer_chat(node: &Node, peer: &Node) -> (u16, Value) {
     node.chat(&chat_request(&peer.model, "all done", 4)).await
 }
 
-const WORKER_ARGS: [&str; 6] = ["--role", "worker", "--http", "127.0.0.1:0", "--engine-stall-timeout-secs", "3"];
+const WORKER_ARGS: [&str; 6] = [
+    "--role",
+    "worker",
+    "--http",
+    "127.0.0.1:0",
+    "--engine-stall-timeout-secs",
+    "3",
+];
 
 async fn health(node: &Node) -> u16 {
-    client().get(node.url("/health")).send().await.unwrap().status().as_u16()
+    client()
+        .get(node.url("/health"))
+        .send()
+        .await
+        .unwrap()
+        .status()
+        .as_u16()
 }
 
 async fn worker_restarts(node: &Node) -> u64 {
@@ -86,11 +122,20 @@ async fn worker_restarts(node: &Node) -> u64 {
 /// Waits until both the worker's `/health` and `starling instances` report the given readiness.
 async fn wait_for_readiness(cluster: &Cluster, frontend: &Node, worker: &Node, ready: bool) {
     let status = if ready { 200 } else { 503 };
-    wait_until(&format!("{} has readiness {ready}", worker.name), WAIT_TIMEOUT, async || {
-        let rows = cluster.inspect("instances", frontend).await;
-        let row = rows.as_array().into_iter().flatten().find(|row| row["node"] == worker.name.as_str());
-        row.is_some_and(|row| (row["routable"] == "yes") == ready) && health(worker).await == status
-    })
+    wait_until(
+        &format!("{} has readiness {ready}", worker.name),
+        WAIT_TIMEOUT,
+        async || {
+            let rows = cluster.inspect("instances", frontend).await;
+            let row = rows
+                .as_array()
+                .into_iter()
+                .flatten()
+                .find(|row| row["node"] == worker.name.as_str());
+            row.is_some_and(|row| (row["routable"] == "yes") == ready)
+                && health(worker).await == status
+        },
+    )
     .await;
 }
 
@@ -98,18 +143,32 @@ async fn wait_for_readiness(cluster: &Cluster, frontend: &Node, worker: &Node, r
 async fn hung_engine_fails_readiness_restarts_and_its_stream_fails_over() {
     let cluster = Cluster::new().await;
     let frontend = cluster.up("front", &["--role", "router,gateway"]).await;
-    let hung = cluster.join("hung", &[&frontend.address], &[&WORKER_ARGS[..], &["--fault", "slow=50"]].concat()).await;
+    let hung = cluster
+        .join(
+            "hung",
+            &[&frontend.address],
+            &[&WORKER_ARGS[..], &["--fault", "slow=50"]].concat(),
+        )
+        .await;
     wait_for_readiness(&cluster, &frontend, &hung, true).await;
     let request = fixed_length_request(&hung.model, "a story", 200);
     let mut stream = frontend.stream(&request).await;
     let first = stream.first_text().await;
-    let _healthy = cluster.join("healthy", &[&frontend.address], &WORKER_ARGS).await;
+    let _healthy = cluster
+        .join("healthy", &[&frontend.address], &WORKER_ARGS)
+        .await;
 
     inject_fault(&cluster, &frontend, ["hung/0", "hang"]).await;
     let rest = stream.read_to_end().await;
     assert!(rest.done && rest.error.is_none(), "{rest:?}");
-    assert_eq!(first + &rest.text, frontend.stream(&request).await.read_to_end().await.text);
-    wait_until("the worker restarts", WAIT_TIMEOUT, async || worker_restarts(&hung).await > 0).await;
+    assert_eq!(
+        first + &rest.text,
+        frontend.stream(&request).await.read_to_end().await.text
+    );
+    wait_until("the worker restarts", WAIT_TIMEOUT, async || {
+        worker_restarts(&hung).await > 0
+    })
+    .await;
     wait_for_readiness(&cluster, &frontend, &hung, false).await;
     assert_eq!(health(&frontend).await, 200);
 
@@ -124,14 +183,29 @@ async fn hung_external_server_is_out_of_service_until_a_probe_completes() {
     let join = async |name, server: &FakeEngine| {
         let url = server.url();
         let path = model_path();
-        let engine = ["--engine", "vllm", "--engine-url", &url, "--model", path.to_str().unwrap()];
-        cluster.join(name, &[&frontend.address], &[&WORKER_ARGS[..], &engine].concat()).await
+        let engine = [
+            "--engine",
+            "vllm",
+            "--engine-url",
+            &url,
+            "--model",
+            path.to_str().unwrap(),
+        ];
+        cluster
+            .join(
+                name,
+                &[&frontend.address],
+                &[&WORKER_ARGS[..], &engine].concat(),
+            )
+            .await
     };
     let hung_server = FakeEngine::start();
     hung_server.set_token_delay(Duration::from_millis(300));
     let hung = join("hung", &hung_server).await;
     wait_for_readiness(&cluster, &frontend, &hung, true).await;
-    let mut stream = frontend.stream(&fixed_length_request(&hung.model, "a story", 200)).await;
+    let mut stream = frontend
+        .stream(&fixed_length_request(&hung.model, "a story", 200))
+        .await;
     stream.first_text().await;
     let healthy_server = FakeEngine::start();
     let _healthy = join("healthy", &healthy_server).await;
@@ -148,8 +222,12 @@ async fn hung_external_server_is_out_of_service_until_a_probe_completes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn suspended_process_does_not_restart_its_engine() {
     let cluster = Cluster::new().await;
-    let node = cluster.up("one", &["--engine-stall-timeout-secs", "2"]).await;
-    let mut stream = node.stream(&fixed_length_request(&node.model, "a story", 200)).await;
+    let node = cluster
+        .up("one", &["--engine-stall-timeout-secs", "2"])
+        .await;
+    let mut stream = node
+        .stream(&fixed_length_request(&node.model, "a story", 200))
+        .await;
     stream.first_text().await;
     node.signal("STOP").await;
     // The injected fault: a suspension longer than the stall timeout.

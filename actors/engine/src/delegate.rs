@@ -107,7 +107,11 @@ macro_rules! delegate_engine_method {
         }
     };
     (migrate_out) => {
-        fn migrate_out(&mut self, id: $crate::SequenceId, from: usize) -> Option<$crate::MigratedSequence> {
+        fn migrate_out(
+            &mut self,
+            id: $crate::SequenceId,
+            from: usize,
+        ) -> Option<$crate::MigratedSequence> {
             self.inner.migrate_out(id, from)
         }
     };

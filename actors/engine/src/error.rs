@@ -1,9 +1,10 @@
 //! Errors of model loading, engines and individual sequences.
 
 use std::path::PathBuf;
+
 use starling_ids::TokenId;
-use thiserror::Error;
 use starling_protocol::structured_output::StructuredOutputError;
+use thiserror::Error;
 
 /// Why a sequence was rejected. The engine retains no state for it.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]

@@ -1,32 +1,20 @@
 //! The [`Engine`] trait and its input and output types.
 
-use crate::error::EngineError;
-use crate::error::SubmitError;
-use crate::error::SequenceError;
-use starling_protocol::load::EngineLoad;
-use starling_protocol::model::Capabilities;
-use starling_protocol::sampling::FinishReason;
-use starling_protocol::sampling::SampledToken;
-use starling_protocol::sampling::SamplingParams;
-use starling_protocol::sampling::StopParams;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::Deserialize;
-use serde::Serialize;
-use starling_ids::BlockHash;
-use starling_ids::TokenId;
+use serde::{Deserialize, Serialize};
+use starling_ids::{BlockHash, TokenId};
 use starling_kv::events::KvEvent;
 use starling_kv::hash::HashSeed;
-use starling_kv::offload::DiskError;
-use starling_kv::offload::TierInventory;
-use starling_kv::offload::OffloadOptions;
-use starling_kv::offload::TierReader;
-use starling_kv::offload::OffloadStats;
-
-use crate::backend::BlockSlot;
-use crate::backend::KvMemory;
+use starling_kv::offload::{DiskError, OffloadOptions, OffloadStats, TierInventory, TierReader};
+use starling_protocol::load::EngineLoad;
+use starling_protocol::model::Capabilities;
+use starling_protocol::sampling::{FinishReason, SampledToken, SamplingParams, StopParams};
 use starling_protocol::structured_output::StructuredOutput;
+
+use crate::backend::{BlockSlot, KvMemory};
+use crate::error::{EngineError, SequenceError, SubmitError};
 
 /// Identifies a sequence within one engine. The caller assigns IDs and must not reuse them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -98,12 +86,8 @@ pub struct StepOutput {
     pub measurements: Option<Vec<StepMeasurement>>,
 }
 
-
-
-
 /// Wakes the thread that steps an engine.
 pub type Waker = Arc<dyn Fn() + Send + Sync>;
-
 
 /// An inference engine: scheduler, KV cache and model executor.
 ///
@@ -146,7 +130,12 @@ pub trait Engine: Send {
     /// Pins the cached prefix of `tokens` until [`Engine::release_blocks`], skipping the first
     /// `from` blocks, which the caller has already pinned. Both `hashes` (one per full block) and
     /// tokens must match.
-    fn pin_prefix(&mut self, _hashes: &[BlockHash], _tokens: &[TokenId], _from: usize) -> Vec<BlockSlot> {
+    fn pin_prefix(
+        &mut self,
+        _hashes: &[BlockHash],
+        _tokens: &[TokenId],
+        _from: usize,
+    ) -> Vec<BlockSlot> {
         Vec::new()
     }
     /// Releases pinned or reserved blocks. Each must be released exactly once, after all writes to
@@ -159,8 +148,17 @@ pub trait Engine: Send {
     /// Adds received and verified blocks to the prefix cache. The reserved `slots` hold the blocks
     /// of `tokens` starting at index `first`. Takes ownership of all slots, including those not
     /// committed.
-    fn commit_blocks(&mut self, _seed: HashSeed, _tokens: &[TokenId], _first: usize, slots: &[BlockSlot]) -> CommittedBlocks {
-        CommittedBlocks { committed: 0, released: slots.len() }
+    fn commit_blocks(
+        &mut self,
+        _seed: HashSeed,
+        _tokens: &[TokenId],
+        _first: usize,
+        slots: &[BlockSlot],
+    ) -> CommittedBlocks {
+        CommittedBlocks {
+            committed: 0,
+            released: slots.len(),
+        }
     }
     /// Pins the full blocks of a sequence without pausing it, skipping the first `from`, which the
     /// caller has already pinned. Returns `None` if the sequence is unknown.
@@ -177,7 +175,11 @@ pub trait Engine: Send {
     ///
     /// # Errors
     /// Same as [`Engine::submit`].
-    fn migrate_in(&mut self, request: SequenceRequest, incoming: IncomingBlocks) -> Result<(), SubmitError> {
+    fn migrate_in(
+        &mut self,
+        request: SequenceRequest,
+        incoming: IncomingBlocks,
+    ) -> Result<(), SubmitError> {
         self.release_blocks(&incoming.received);
         self.release_blocks(&incoming.local);
         self.submit(request)

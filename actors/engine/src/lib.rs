@@ -8,38 +8,24 @@
 
 #![deny(unsafe_code)]
 
-pub mod model_files;
-mod error;
-mod delegate;
 pub mod backend;
-mod interface;
 pub mod core;
+mod delegate;
+mod error;
 pub mod identity;
+mod interface;
 mod model;
+pub mod model_files;
 pub mod sampling;
 pub mod scheduler;
 pub mod simulated;
 pub mod stall;
 pub mod structured_output;
 
-pub use interface::CommittedBlocks;
-pub use interface::IncomingBlocks;
-pub use interface::ExportedBlock;
-pub use interface::MigratedSequence;
-pub use model::CacheIsolation;
-pub use interface::Engine;
-pub use error::EngineError;
-pub use interface::StepMeasurement;
-pub use interface::SequenceDelta;
-pub use error::SequenceError;
-pub use interface::SequenceId;
-pub use interface::SequenceRequest;
-pub use interface::StepOutput;
-pub use error::SubmitError;
-pub use interface::Waker;
-pub use identity::IdentityOptions;
-pub use identity::KvIdentity;
-pub use error::LoadError;
-pub use model::LoadedModel;
-pub use model::ModelOptions;
-pub use model::ProgressUpdate;
+pub use error::{EngineError, LoadError, SequenceError, SubmitError};
+pub use identity::{IdentityOptions, KvIdentity};
+pub use interface::{
+    CommittedBlocks, Engine, ExportedBlock, IncomingBlocks, MigratedSequence, SequenceDelta,
+    SequenceId, SequenceRequest, StepMeasurement, StepOutput, Waker,
+};
+pub use model::{CacheIsolation, LoadedModel, ModelOptions, ProgressUpdate};

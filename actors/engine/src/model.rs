@@ -4,13 +4,13 @@ use std::path::PathBuf;
 
 use starling_ids::ModelId;
 use starling_kv::layout::KvLayout;
-
-use crate::interface::Engine;
-use crate::error::SubmitError;
-use crate::identity::IdentityOptions;
 use starling_protocol::model::ModelCard;
 use starling_protocol::structured_output::StructuredOutput;
 use starling_protocol::tokenizer::TokenizerBundle;
+
+use crate::error::SubmitError;
+use crate::identity::IdentityOptions;
+use crate::interface::Engine;
 
 /// Model location and per-engine limits.
 #[derive(Debug, Clone)]
@@ -39,7 +39,6 @@ pub struct ProgressUpdate {
     /// Work done, 0 to 1.
     pub fraction: f32,
 }
-
 
 /// Loaded weights and tokenizer, shared between engines.
 pub trait LoadedModel: Send + Sync {

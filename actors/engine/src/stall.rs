@@ -2,8 +2,7 @@
 
 use std::cell::RefCell;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// How often a [`StallTimer`] is ticked.
@@ -27,14 +26,18 @@ pub struct StallConfig {
 
 impl Default for StallConfig {
     fn default() -> Self {
-        Self { timeout: Duration::from_secs(20), min_prefill_rate: 50 }
+        Self {
+            timeout: Duration::from_secs(20),
+            min_prefill_rate: 50,
+        }
     }
 }
 
 impl StallConfig {
     /// Returns how long an external server may take to prefill `tokens`.
     pub fn prefill_allowance(&self, tokens: u64) -> Duration {
-        Duration::from_millis(tokens.saturating_mul(1_000) / self.min_prefill_rate.max(1)).min(MAX_ALLOWANCE)
+        Duration::from_millis(tokens.saturating_mul(1_000) / self.min_prefill_rate.max(1))
+            .min(MAX_ALLOWANCE)
     }
 }
 

@@ -3,11 +3,9 @@
 //! The layout is shared with `huggingface_hub`:
 //! `models--ORG--NAME/{refs,blobs,snapshots/COMMIT,.no_exist/COMMIT}`.
 
-use std::fmt;
-use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
+use std::{fmt, fs};
 
 use thiserror::Error;
 
@@ -44,14 +42,19 @@ impl HubModel {
 impl fmt::Display for HubModel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.repo)?;
-        if self.revision == DEFAULT_REVISION { Ok(()) } else { write!(f, "@{}", self.revision) }
+        if self.revision == DEFAULT_REVISION {
+            Ok(())
+        } else {
+            write!(f, "@{}", self.revision)
+        }
     }
 }
 
 /// Accepts only the characters that the Hub allows, and rejects path traversal.
 fn is_valid_segment(text: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
-    let well_formed = !text.starts_with(['.', '-']) && !text.ends_with(['.', '-']) && !text.contains("..");
+    let well_formed =
+        !text.starts_with(['.', '-']) && !text.ends_with(['.', '-']) && !text.contains("..");
     (1..=MAX_NAME_BYTES).contains(&text.len()) && text.bytes().all(is_allowed) && well_formed
 }
 
@@ -62,9 +65,20 @@ impl FromStr for HubModel {
         let (repo, revision) = text.split_once('@').unwrap_or((text, DEFAULT_REVISION));
         let (org, name) = repo.split_once('/').ok_or(HubModelError)?;
         // `--` is the separator in cache directory names.
-        let valid_repo = [org, name].iter().all(|segment| is_valid_segment(segment) && !segment.contains("--"));
-        let valid = valid_repo && revision.len() <= MAX_NAME_BYTES && revision.split('/').all(is_valid_segment);
-        if valid { Ok(Self { repo: repo.to_owned(), revision: revision.to_owned() }) } else { Err(HubModelError) }
+        let valid_repo = [org, name]
+            .iter()
+            .all(|segment| is_valid_segment(segment) && !segment.contains("--"));
+        let valid = valid_repo
+            && revision.len() <= MAX_NAME_BYTES
+            && revision.split('/').all(is_valid_segment);
+        if valid {
+            Ok(Self {
+                repo: repo.to_owned(),
+                revision: revision.to_owned(),
+            })
+        } else {
+            Err(HubModelError)
+        }
     }
 }
 
@@ -90,7 +104,10 @@ impl RepoCache {
     /// Locates `model` under `cache`. The directory need not exist.
     #[must_use]
     pub fn new(cache: &Path, model: &HubModel) -> Self {
-        Self { cache: cache.to_owned(), name: format!("models--{}", model.repo.replace('/', "--")) }
+        Self {
+            cache: cache.to_owned(),
+            name: format!("models--{}", model.repo.replace('/', "--")),
+        }
     }
 
     /// Returns the `models--ORG--NAME` directory.
@@ -114,7 +131,8 @@ impl RepoCache {
     /// Resolves a revision to a commit hash using the cached refs.
     #[must_use]
     pub fn commit(&self, revision: &str) -> Option<String> {
-        let is_commit = |text: &str| text.len() == 40 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let is_commit =
+            |text: &str| text.len() == 40 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         if is_commit(revision) {
             return Some(revision.to_owned());
         }
@@ -137,7 +155,10 @@ impl RepoCache {
     /// Returns the file locked while a blob is downloaded.
     #[must_use]
     pub fn lock_path(&self, digest: &str) -> PathBuf {
-        self.cache.join(".locks").join(&self.name).join(format!("{digest}.lock"))
+        self.cache
+            .join(".locks")
+            .join(&self.name)
+            .join(format!("{digest}.lock"))
     }
 
     /// Returns the marker recording that `file` does not exist at `commit`.
@@ -152,7 +173,11 @@ impl RepoCache {
         if self.snapshot(commit).join(file).exists() {
             return FileStatus::Cached;
         }
-        if self.no_exist_path(commit, file).exists() { FileStatus::Absent } else { FileStatus::Unknown }
+        if self.no_exist_path(commit, file).exists() {
+            FileStatus::Absent
+        } else {
+            FileStatus::Unknown
+        }
     }
 }
 
@@ -163,7 +188,10 @@ mod tests {
     #[test]
     fn parses_repo_and_optional_revision() {
         let model: HubModel = "HuggingFaceTB/SmolLM2-135M-Instruct".parse().unwrap();
-        assert_eq!((model.repo(), model.revision()), ("HuggingFaceTB/SmolLM2-135M-Instruct", "main"));
+        assert_eq!(
+            (model.repo(), model.revision()),
+            ("HuggingFaceTB/SmolLM2-135M-Instruct", "main")
+        );
         assert_eq!(model.to_string(), "HuggingFaceTB/SmolLM2-135M-Instruct");
         let model: HubModel = "a/b.1_c@refs/pr/7".parse().unwrap();
         assert_eq!((model.repo(), model.revision()), ("a/b.1_c", "refs/pr/7"));
@@ -205,7 +233,10 @@ mod tests {
         let repo_cache = RepoCache::new(cache.path(), &model);
         assert_eq!(repo_cache.path(), cache.path().join("models--org--name"));
         let commit = "0123456789abcdef0123456789abcdef01234567";
-        assert_eq!((repo_cache.commit("main"), repo_cache.commit(commit)), (None, Some(commit.to_owned())));
+        assert_eq!(
+            (repo_cache.commit("main"), repo_cache.commit(commit)),
+            (None, Some(commit.to_owned()))
+        );
         for (path, text) in [
             (repo_cache.ref_path("main"), commit),
             (repo_cache.snapshot(commit).join("config.json"), "{}"),
@@ -215,8 +246,12 @@ mod tests {
             fs::write(path, text).unwrap();
         }
         assert_eq!(repo_cache.commit("main").as_deref(), Some(commit));
-        let statuses = ["config.json", "chat_template.jinja", "tokenizer.json"].map(|file| repo_cache.file_status(commit, file));
-        assert_eq!(statuses, [FileStatus::Cached, FileStatus::Absent, FileStatus::Unknown]);
+        let statuses = ["config.json", "chat_template.jinja", "tokenizer.json"]
+            .map(|file| repo_cache.file_status(commit, file));
+        assert_eq!(
+            statuses,
+            [FileStatus::Cached, FileStatus::Absent, FileStatus::Unknown]
+        );
         let snapshot = repo_cache.cached_snapshot("main").unwrap();
         assert_eq!(snapshot, repo_cache.path().join("snapshots").join(commit));
         assert_eq!(repo_cache.cached_snapshot("v2"), None);

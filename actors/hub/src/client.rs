@@ -5,22 +5,14 @@
 
 use std::time::Duration;
 
-use reqwest::Method;
-use reqwest::Response;
-use reqwest::StatusCode;
-use reqwest::Url;
-use reqwest::header::AUTHORIZATION;
-use reqwest::header::CONTENT_LENGTH;
-use reqwest::header::ETAG;
-use reqwest::header::HeaderMap;
-use reqwest::header::HeaderValue;
-use reqwest::header::LOCATION;
-use reqwest::header::RANGE;
+use reqwest::header::{
+    AUTHORIZATION, CONTENT_LENGTH, ETAG, HeaderMap, HeaderValue, LOCATION, RANGE,
+};
 use reqwest::redirect::Policy;
-use super::cache::HubModel;
+use reqwest::{Method, Response, StatusCode, Url};
 
-use super::HubError;
-use super::HubOptions;
+use super::cache::HubModel;
+use super::{HubError, HubOptions};
 
 const MAX_REDIRECTS: usize = 10;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -52,7 +44,11 @@ struct RequestParams {
 impl<'a> HubClient<'a> {
     pub(super) fn new(options: &'a HubOptions, model: &'a HubModel) -> Result<Self, HubError> {
         if options.offline {
-            return Err(unreachable_error(options, model, "HF_HUB_OFFLINE is set".to_owned()));
+            return Err(unreachable_error(
+                options,
+                model,
+                "HF_HUB_OFFLINE is set".to_owned(),
+            ));
         }
         let http = reqwest::Client::builder()
             .connect_timeout(CONNECT_TIMEOUT)
@@ -60,37 +56,57 @@ impl<'a> HubClient<'a> {
             .user_agent(concat!("starling/", env!("CARGO_PKG_VERSION")))
             .build()
             .map_err(|error| unreachable_error(options, model, root_cause(&error)))?;
-        let token = options.token.as_ref().and_then(|token| HeaderValue::from_str(&format!("Bearer {}", token.0)).ok());
+        let token = options
+            .token
+            .as_ref()
+            .and_then(|token| HeaderValue::from_str(&format!("Bearer {}", token.0)).ok());
         let token = token.map(|mut value| {
             value.set_sensitive(true);
             value
         });
-        Ok(Self { options, model, http, token })
+        Ok(Self {
+            options,
+            model,
+            http,
+            token,
+        })
     }
 
     pub(super) async fn resolve_commit(&self) -> Result<String, HubError> {
         let response = self.head(self.model.revision(), "config.json").await?;
         // The header is present even if the file does not exist.
         match header(response.headers(), "x-repo-commit") {
-            Some(commit) if commit.len() == 40 && commit.bytes().all(|byte| byte.is_ascii_hexdigit()) => Ok(commit),
+            Some(commit)
+                if commit.len() == 40 && commit.bytes().all(|byte| byte.is_ascii_hexdigit()) =>
+            {
+                Ok(commit)
+            }
             _ if response.status() == StatusCode::NOT_FOUND => Err(self.model_not_found()),
             _ => Err(self.unexpected_response("missing x-repo-commit header")),
         }
     }
 
     /// Returns a file's digest and size, or `None` if it does not exist at `commit`.
-    pub(super) async fn file_metadata(&self, commit: &str, file: &str) -> Result<Option<RemoteFile>, HubError> {
+    pub(super) async fn file_metadata(
+        &self,
+        commit: &str,
+        file: &str,
+    ) -> Result<Option<RemoteFile>, HubError> {
         let response = self.head(commit, file).await?;
         if response.status() == StatusCode::NOT_FOUND {
             return Ok(None);
         }
         let headers = response.headers();
-        let header_or = |name, fallback: &str| header(headers, name).or_else(|| header(headers, fallback));
+        let header_or =
+            |name, fallback: &str| header(headers, name).or_else(|| header(headers, fallback));
         let digest = header_or("x-linked-etag", ETAG.as_str());
         let digest = digest.map(|tag| tag.trim_start_matches("W/").trim_matches('"').to_owned());
         // The digest is used as a file name.
-        let digest = digest.filter(|digest| !digest.is_empty() && digest.bytes().all(|b| b.is_ascii_alphanumeric()));
-        let size = header_or("x-linked-size", CONTENT_LENGTH.as_str()).and_then(|size| size.parse().ok());
+        let digest = digest.filter(|digest| {
+            !digest.is_empty() && digest.bytes().all(|b| b.is_ascii_alphanumeric())
+        });
+        let size =
+            header_or("x-linked-size", CONTENT_LENGTH.as_str()).and_then(|size| size.parse().ok());
         let (Some(digest), Some(size)) = (digest, size) else {
             return Err(self.unexpected_response(&format!("missing digest or size for {file}")));
         };
@@ -99,20 +115,40 @@ impl<'a> HubClient<'a> {
 
     /// Requests a file from `offset` on. A server without range support returns the whole file with
     /// status 200.
-    pub(super) async fn read(&self, commit: &str, file: &str, offset: u64) -> Result<Response, HubError> {
-        let params = RequestParams { method: Method::GET, offset, follow_cross_origin: true, timeout: self.options.read_timeout };
+    pub(super) async fn read(
+        &self,
+        commit: &str,
+        file: &str,
+        offset: u64,
+    ) -> Result<Response, HubError> {
+        let params = RequestParams {
+            method: Method::GET,
+            offset,
+            follow_cross_origin: true,
+            timeout: self.options.read_timeout,
+        };
         let response = self.send(commit, file, &params).await?;
         self.check_status(response)
     }
 
     async fn head(&self, revision: &str, file: &str) -> Result<Response, HubError> {
         // The metadata headers come from the Hub, not from the storage server it redirects to.
-        let params = RequestParams { method: Method::HEAD, offset: 0, follow_cross_origin: false, timeout: self.options.metadata_timeout };
+        let params = RequestParams {
+            method: Method::HEAD,
+            offset: 0,
+            follow_cross_origin: false,
+            timeout: self.options.metadata_timeout,
+        };
         let response = self.send(revision, file, &params).await?;
         self.check_status(response)
     }
 
-    async fn send(&self, revision: &str, file: &str, params: &RequestParams) -> Result<Response, HubError> {
+    async fn send(
+        &self,
+        revision: &str,
+        file: &str,
+        params: &RequestParams,
+    ) -> Result<Response, HubError> {
         let hub = &self.options.endpoint;
         let repo = self.model.repo();
         let revision = revision.replace('/', "%2F");
@@ -121,19 +157,30 @@ impl<'a> HubClient<'a> {
         let mut url = initial_url.clone();
         for _ in 0..MAX_REDIRECTS {
             let mut request = self.http.request(params.method.clone(), url.clone());
-            if let Some(token) = self.token.as_ref().filter(|_| url.origin() == initial_url.origin()) {
+            if let Some(token) = self
+                .token
+                .as_ref()
+                .filter(|_| url.origin() == initial_url.origin())
+            {
                 request = request.header(AUTHORIZATION, token.clone());
             }
             if params.offset > 0 {
                 request = request.header(RANGE, format!("bytes={}-", params.offset));
             }
             let result = tokio::time::timeout(params.timeout, request.send()).await;
-            let result = result.map_err(|_| self.unreachable_error(format!("no response within {} s", params.timeout.as_secs())))?;
+            let result = result.map_err(|_| {
+                self.unreachable_error(format!("no response within {} s", params.timeout.as_secs()))
+            })?;
             let response = result.map_err(|error| self.unreachable_error(root_cause(&error)))?;
-            let next = response.headers().get(LOCATION).filter(|_| response.status().is_redirection());
+            let next = response
+                .headers()
+                .get(LOCATION)
+                .filter(|_| response.status().is_redirection());
             let next = next.and_then(|next| url.join(next.to_str().ok()?).ok());
             match next {
-                Some(next) if params.follow_cross_origin || next.origin() == url.origin() => url = next,
+                Some(next) if params.follow_cross_origin || next.origin() == url.origin() => {
+                    url = next
+                }
                 _ => return Ok(response),
             }
         }
@@ -150,7 +197,9 @@ impl<'a> HubClient<'a> {
             (_, "GatedRepo") => Err(HubError::Gated { model, hub }),
             (_, "RevisionNotFound") => Err(HubError::RevisionNotFound { model, hub }),
             // The Hub does not distinguish private repositories from missing ones.
-            (_, "RepoNotFound") | (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, _) => Err(self.model_not_found()),
+            (_, "RepoNotFound") | (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, _) => {
+                Err(self.model_not_found())
+            }
             (StatusCode::NOT_FOUND, _) => Ok(response),
             (status, _) if status.is_success() || status.is_redirection() => Ok(response),
             (status, _) if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS => {
@@ -161,13 +210,20 @@ impl<'a> HubClient<'a> {
     }
 
     fn model_not_found(&self) -> HubError {
-        HubError::ModelNotFound { model: self.model.clone(), hub: self.options.endpoint.clone() }
+        HubError::ModelNotFound {
+            model: self.model.clone(),
+            hub: self.options.endpoint.clone(),
+        }
     }
 
     fn unexpected_response(&self, reason: &str) -> HubError {
         let model = self.model.clone();
         let hub = self.options.endpoint.clone();
-        HubError::UnexpectedResponse { model, hub, reason: reason.to_owned() }
+        HubError::UnexpectedResponse {
+            model,
+            hub,
+            reason: reason.to_owned(),
+        }
     }
 
     /// Builds the error for a retryable failure.
@@ -179,11 +235,19 @@ impl<'a> HubClient<'a> {
 fn unreachable_error(options: &HubOptions, model: &HubModel, reason: String) -> HubError {
     let hub = options.endpoint.clone();
     let cache = options.cache.clone();
-    HubError::Unreachable { model: model.clone(), hub, reason, cache }
+    HubError::Unreachable {
+        model: model.clone(),
+        hub,
+        reason,
+        cache,
+    }
 }
 
 fn header(headers: &HeaderMap, name: &str) -> Option<String> {
-    headers.get(name).and_then(|value| value.to_str().ok()).map(str::to_owned)
+    headers
+        .get(name)
+        .and_then(|value| value.to_str().ok())
+        .map(str::to_owned)
 }
 
 /// Returns the innermost error message, which omits the possibly signed URL.

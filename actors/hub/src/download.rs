@@ -3,32 +3,19 @@
 //! Data is written to an `.incomplete` blob, verified, renamed and only then linked into the
 //! snapshot. Processes coordinate through the same lock files as `huggingface_hub`.
 
-use std::fs;
-use std::fs::File;
-use std::fs::TryLockError;
-use std::io;
-use std::io::Read;
-use std::io::Seek;
-use std::io::SeekFrom;
-use std::io::Write;
-use std::path::Path;
-use std::path::PathBuf;
-use std::sync::atomic::AtomicU32;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-use std::time::Instant;
+use std::fs::{File, TryLockError};
+use std::io::{Read, Seek, SeekFrom, Write};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, Instant};
+use std::{fs, io};
 
-use aws_lc_rs::digest::Context;
-use aws_lc_rs::digest::SHA1_FOR_LEGACY_USE_ONLY;
-use aws_lc_rs::digest::SHA256;
+use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
 use reqwest::StatusCode;
 use reqwest::header::CONTENT_RANGE;
 
-use super::SnapshotDownload;
-use super::HubError;
-use super::client::RemoteFile;
-use super::client::root_cause;
-use super::io_error;
+use super::client::{RemoteFile, root_cause};
+use super::{HubError, SnapshotDownload, io_error};
 
 /// Maximum consecutive attempts without progress.
 pub(super) const MAX_ATTEMPTS: u32 = 5;
@@ -41,7 +28,9 @@ pub(super) fn write_atomic(path: &Path, text: &str) -> Result<(), HubError> {
     fs::create_dir_all(dir).map_err(io_error(dir))?;
     let temp_id = NEXT_TEMP_ID.fetch_add(1, Ordering::Relaxed);
     let temp_path = path.with_extension(format!("{}-{temp_id}.new", std::process::id()));
-    fs::write(&temp_path, text).and_then(|()| fs::rename(&temp_path, path)).map_err(io_error(path))
+    fs::write(&temp_path, text)
+        .and_then(|()| fs::rename(&temp_path, path))
+        .map_err(io_error(path))
 }
 
 /// Downloads `file` and links it into the snapshot. `on_progress` receives the bytes downloaded so
@@ -53,7 +42,9 @@ pub(super) async fn download_file(
     on_progress: &mut (dyn FnMut(u64) + Send),
 ) -> Result<(), HubError> {
     let blob = fetch.repo_cache.blob_path(&remote.digest);
-    let partial = fetch.repo_cache.blob_path(&format!("{}.incomplete", remote.digest));
+    let partial = fetch
+        .repo_cache
+        .blob_path(&format!("{}.incomplete", remote.digest));
     let _lock = lock_blob(fetch, remote, &partial).await?;
     if !blob.exists() {
         let dir = blob.parent().unwrap_or(&blob);
@@ -63,7 +54,11 @@ pub(super) async fn download_file(
         if !verified && !download_and_verify(fetch, file, remote, &partial, on_progress).await? {
             let model = fetch.client.model.clone();
             let digest = remote.digest.clone();
-            return Err(HubError::Checksum { model, file: file.to_owned(), digest });
+            return Err(HubError::Checksum {
+                model,
+                file: file.to_owned(),
+                digest,
+            });
         }
         fs::rename(&partial, &blob).map_err(io_error(&blob))?;
     }
@@ -76,11 +71,19 @@ pub(super) async fn download_file(
 }
 
 /// Acquires the blob's lock, waiting as long as the other process's download makes progress.
-async fn lock_blob(fetch: &SnapshotDownload<'_>, remote: &RemoteFile, partial: &Path) -> Result<File, HubError> {
+async fn lock_blob(
+    fetch: &SnapshotDownload<'_>,
+    remote: &RemoteFile,
+    partial: &Path,
+) -> Result<File, HubError> {
     let path = fetch.repo_cache.lock_path(&remote.digest);
     let dir = path.parent().unwrap_or(&path);
     fs::create_dir_all(dir).map_err(io_error(dir))?;
-    let file = File::options().create(true).append(true).open(&path).map_err(io_error(&path))?;
+    let file = File::options()
+        .create(true)
+        .append(true)
+        .open(&path)
+        .map_err(io_error(&path))?;
     let size = || fs::metadata(partial).map_or(0, |partial| partial.len());
     let mut last_size = size();
     let mut last_progress = Instant::now();
@@ -96,7 +99,10 @@ async fn lock_blob(fetch: &SnapshotDownload<'_>, remote: &RemoteFile, partial: &
         }
         if last_progress.elapsed() > fetch.client.options.read_timeout {
             let message = "locked by another process whose download has stalled";
-            return Err(io_error(&path)(io::Error::new(io::ErrorKind::TimedOut, message)));
+            return Err(io_error(&path)(io::Error::new(
+                io::ErrorKind::TimedOut,
+                message,
+            )));
         }
     }
 }
@@ -122,9 +128,19 @@ fn new_hasher(remote: &RemoteFile) -> Context {
 impl PartialFile {
     /// Opens or creates the file and hashes its existing contents.
     async fn open(path: &Path, remote: &RemoteFile) -> Result<Self, HubError> {
-        let file = File::options().read(true).write(true).create(true).truncate(false).open(path);
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(path);
         let file = file.map_err(io_error(path))?;
-        let mut partial = Self { path: path.to_owned(), file, bytes: 0, hasher: new_hasher(remote) };
+        let mut partial = Self {
+            path: path.to_owned(),
+            file,
+            bytes: 0,
+            hasher: new_hasher(remote),
+        };
         let mut buffer = vec![0; 1 << 20];
         loop {
             let read = partial.file.read(&mut buffer).map_err(io_error(path))?;
@@ -146,7 +162,10 @@ impl PartialFile {
     }
 
     fn restart(&mut self, remote: &RemoteFile) -> Result<(), HubError> {
-        let truncated = self.file.set_len(0).and_then(|()| self.file.seek(SeekFrom::Start(0)));
+        let truncated = self
+            .file
+            .set_len(0)
+            .and_then(|()| self.file.seek(SeekFrom::Start(0)));
         truncated.map_err(io_error(&self.path))?;
         self.bytes = 0;
         self.hasher = new_hasher(remote);
@@ -170,17 +189,32 @@ async fn download_and_verify(
     let mut failed_attempts = 0;
     while partial.bytes < remote.size {
         let before = partial.bytes;
-        let Err(error) = download_attempt(fetch, file, remote, &mut partial, on_progress).await else { continue };
-        failed_attempts = if partial.bytes > before { 1 } else { failed_attempts + 1 };
+        let Err(error) = download_attempt(fetch, file, remote, &mut partial, on_progress).await
+        else {
+            continue;
+        };
+        failed_attempts = if partial.bytes > before {
+            1
+        } else {
+            failed_attempts + 1
+        };
         if !matches!(error, HubError::Unreachable { .. }) || failed_attempts >= MAX_ATTEMPTS {
             return Err(error);
         }
         tracing::warn!(file, %error, "download interrupted; resuming");
-        tokio::time::sleep(fetch.client.options.initial_backoff * (1 << (failed_attempts - 1))).await;
+        tokio::time::sleep(fetch.client.options.initial_backoff * (1 << (failed_attempts - 1)))
+            .await;
     }
-    let actual_digest: String = partial.hasher.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+    let actual_digest: String = partial
+        .hasher
+        .finish()
+        .as_ref()
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect();
     // Mirrors may use opaque ETags, in which case only the size is verified.
-    let verifiable = matches!(remote.digest.len(), 40 | 64) && remote.digest.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let verifiable = matches!(remote.digest.len(), 40 | 64)
+        && remote.digest.bytes().all(|byte| byte.is_ascii_hexdigit());
     if partial.bytes == remote.size && (actual_digest == remote.digest || !verifiable) {
         partial.file.sync_all().map_err(io_error(path))?;
         return Ok(true);
@@ -200,7 +234,10 @@ async fn download_attempt(
     let client = &fetch.client;
     let mut response = client.read(&fetch.commit, file, partial.bytes).await?;
     let resumes_at_offset = |range: &str| range.starts_with(&format!("bytes {}-", partial.bytes));
-    let range = response.headers().get(CONTENT_RANGE).and_then(|range| range.to_str().ok());
+    let range = response
+        .headers()
+        .get(CONTENT_RANGE)
+        .and_then(|range| range.to_str().ok());
     match response.status() {
         StatusCode::PARTIAL_CONTENT if range.is_some_and(resumes_at_offset) => {}
         StatusCode::OK => partial.restart(remote)?,
@@ -208,11 +245,19 @@ async fn download_attempt(
     }
     while partial.bytes < remote.size {
         let chunk = tokio::time::timeout(client.options.read_timeout, response.chunk()).await;
-        let chunk = chunk.map_err(|_| client.unreachable_error(format!("no data received for {} s", client.options.read_timeout.as_secs())))?;
+        let chunk = chunk.map_err(|_| {
+            client.unreachable_error(format!(
+                "no data received for {} s",
+                client.options.read_timeout.as_secs()
+            ))
+        })?;
         let chunk = chunk.map_err(|error| client.unreachable_error(root_cause(&error)))?;
-        let chunk = chunk.ok_or_else(|| client.unreachable_error("the connection ended early".to_owned()))?;
+        let chunk = chunk
+            .ok_or_else(|| client.unreachable_error("the connection ended early".to_owned()))?;
         partial.push(&chunk).map_err(|error| match error.kind() {
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => disk_full(fetch, file, remote.size - partial.bytes),
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+                disk_full(fetch, file, remote.size - partial.bytes)
+            }
             _ => io_error(&partial.path)(error),
         })?;
         on_progress(partial.bytes);
@@ -223,13 +268,24 @@ async fn download_attempt(
 /// Fails before downloading if the disk has too little free space.
 fn check_disk_space(fetch: &SnapshotDownload<'_>, file: &str, bytes: u64) -> Result<(), HubError> {
     // Proceed if the file system does not report free space.
-    let Ok(disk) = rustix::fs::statvfs(fetch.repo_cache.path()) else { return Ok(()) };
+    let Ok(disk) = rustix::fs::statvfs(fetch.repo_cache.path()) else {
+        return Ok(());
+    };
     let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-    if bytes <= free { Ok(()) } else { Err(disk_full(fetch, file, bytes - free)) }
+    if bytes <= free {
+        Ok(())
+    } else {
+        Err(disk_full(fetch, file, bytes - free))
+    }
 }
 
 fn disk_full(fetch: &SnapshotDownload<'_>, file: &str, bytes: u64) -> HubError {
     let model = fetch.client.model.clone();
     let cache = fetch.client.options.cache.clone();
-    HubError::DiskFull { model, file: file.to_owned(), bytes, cache }
+    HubError::DiskFull {
+        model,
+        file: file.to_owned(),
+        bytes,
+        cache,
+    }
 }

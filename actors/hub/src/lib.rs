@@ -15,22 +15,22 @@ mod tests;
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-pub use self::cache::RepoCache;
-pub use self::cache::HubModel;
-pub use self::cache::FileStatus;
 use thiserror::Error;
 
-pub use self::cache::HubModelError;
-use self::client::HubClient;
-use self::client::RemoteFile;
+pub use self::cache::{FileStatus, HubModel, HubModelError, RepoCache};
+use self::client::{HubClient, RemoteFile};
 
 /// Configuration and tokenizer files, in download order.
-const METADATA_FILES: [&str; 5] =
-    ["config.json", "generation_config.json", "tokenizer_config.json", "chat_template.jinja", "tokenizer.json"];
+const METADATA_FILES: [&str; 5] = [
+    "config.json",
+    "generation_config.json",
+    "tokenizer_config.json",
+    "chat_template.jinja",
+    "tokenizer.json",
+];
 /// Assumed to have been looked up by any tool that fetched `tokenizer_config.json`.
 const TEMPLATE_FILE: &str = "chat_template.jinja";
 /// Lists the shards of a sharded checkpoint.
@@ -118,7 +118,9 @@ pub enum HubError {
         hint: &'static str,
     },
     /// A connection failure, timeout or transient server error, or offline mode.
-    #[error("{model}: {hub} cannot be reached ({reason}), and the cache {cache} has no complete copy")]
+    #[error(
+        "{model}: {hub} cannot be reached ({reason}), and the cache {cache} has no complete copy"
+    )]
     Unreachable {
         /// Requested model.
         model: HubModel,
@@ -140,7 +142,9 @@ pub enum HubError {
         reason: String,
     },
     /// A download failed checksum verification twice.
-    #[error("{model}: {file} failed checksum verification twice (expected {digest}) and was discarded")]
+    #[error(
+        "{model}: {file} failed checksum verification twice (expected {digest}) and was discarded"
+    )]
     Checksum {
         /// Requested model.
         model: HubModel,
@@ -172,7 +176,10 @@ pub enum HubError {
 }
 
 fn io_error(path: &Path) -> impl FnOnce(std::io::Error) -> HubError + '_ {
-    move |source| HubError::Io { path: path.to_owned(), source }
+    move |source| HubError::Io {
+        path: path.to_owned(),
+        source,
+    }
 }
 
 /// A model downloader backed by the local Hub cache.
@@ -205,12 +212,22 @@ impl Hub {
     ) -> Result<PathBuf, HubError> {
         let repo_cache = RepoCache::new(&self.options.cache, model);
         let commit = repo_cache.commit(model.revision());
-        let status = commit.as_deref().map_or(SnapshotStatus::Incomplete, |commit| snapshot_status(&repo_cache, commit, scope));
+        let status = commit
+            .as_deref()
+            .map_or(SnapshotStatus::Incomplete, |commit| {
+                snapshot_status(&repo_cache, commit, scope)
+            });
         if let (SnapshotStatus::Complete, Some(commit)) = (&status, &commit) {
             return Ok(repo_cache.snapshot(commit));
         }
-        match (self.fetch(model, &repo_cache, commit.clone(), scope, on_progress).await, commit) {
-            (Err(HubError::Unreachable { reason, .. }), Some(commit)) if status == SnapshotStatus::Usable => {
+        match (
+            self.fetch(model, &repo_cache, commit.clone(), scope, on_progress)
+                .await,
+            commit,
+        ) {
+            (Err(HubError::Unreachable { reason, .. }), Some(commit))
+                if status == SnapshotStatus::Usable =>
+            {
                 tracing::info!(%model, reason, "hub is unreachable; using the cached model without checking for optional files");
                 Ok(repo_cache.snapshot(&commit))
             }
@@ -231,20 +248,32 @@ impl Hub {
             Some(commit) => commit,
             None => client.resolve_commit().await?,
         };
-        let fetch = SnapshotDownload { client, repo_cache, commit };
+        let fetch = SnapshotDownload {
+            client,
+            repo_cache,
+            commit,
+        };
         download::write_atomic(&repo_cache.ref_path(model.revision()), &fetch.commit)?;
         let metadata = fetch.resolve_missing(&METADATA_FILES).await?;
         fetch.download_files(metadata, &mut |_| {}).await?;
-        fetch.require_file("config.json", "the model must be in Hugging Face transformers format")?;
+        fetch.require_file(
+            "config.json",
+            "the model must be in Hugging Face transformers format",
+        )?;
         fetch.require_file("tokenizer.json", "only fast tokenizers are supported")?;
         if scope == DownloadScope::Full {
             let index = fetch.resolve_missing(&[INDEX_FILE]).await?;
             fetch.download_files(index, &mut |_| {}).await?;
             let files = weight_files(&fetch.snapshot())?;
-            let files = fetch.resolve_missing(&files.iter().map(String::as_str).collect::<Vec<_>>()).await?;
+            let files = fetch
+                .resolve_missing(&files.iter().map(String::as_str).collect::<Vec<_>>())
+                .await?;
             fetch.download_files(files, on_progress).await?;
             if !fetch.snapshot().join(INDEX_FILE).exists() {
-                fetch.require_file(WEIGHTS_FILE, "weights must be safetensors; for a GGUF file, pass its local path")?;
+                fetch.require_file(
+                    WEIGHTS_FILE,
+                    "weights must be safetensors; for a GGUF file, pass its local path",
+                )?;
             }
         }
         Ok(fetch.snapshot())
@@ -266,13 +295,19 @@ impl SnapshotDownload<'_> {
             }
             match self.client.file_metadata(&self.commit, file).await? {
                 Some(remote) => found.push(((*file).to_owned(), remote)),
-                None => download::write_atomic(&self.repo_cache.no_exist_path(&self.commit, file), "")?,
+                None => {
+                    download::write_atomic(&self.repo_cache.no_exist_path(&self.commit, file), "")?
+                }
             }
         }
         Ok(found)
     }
 
-    async fn download_files(&self, files: Vec<(String, RemoteFile)>, on_progress: &mut (dyn FnMut(f32) + Send)) -> Result<(), HubError> {
+    async fn download_files(
+        &self,
+        files: Vec<(String, RemoteFile)>,
+        on_progress: &mut (dyn FnMut(f32) + Send),
+    ) -> Result<(), HubError> {
         let total: u64 = files.iter().map(|(_, remote)| remote.size).sum();
         if total > 10_000_000 {
             let model = self.client.model;
@@ -282,7 +317,8 @@ impl SnapshotDownload<'_> {
         let mut done_bytes = 0;
         for (file, remote) in &files {
             #[expect(clippy::cast_precision_loss, reason = "progress is approximate")]
-            let mut on_bytes = |bytes: u64| on_progress((done_bytes + bytes) as f32 / total.max(1) as f32);
+            let mut on_bytes =
+                |bytes: u64| on_progress((done_bytes + bytes) as f32 / total.max(1) as f32);
             download::download_file(self, file, remote, &mut on_bytes).await?;
             done_bytes += remote.size;
         }
@@ -292,7 +328,11 @@ impl SnapshotDownload<'_> {
     fn require_file(&self, file: &'static str, hint: &'static str) -> Result<(), HubError> {
         let exists = self.snapshot().join(file).exists();
         let model = self.client.model.clone();
-        if exists { Ok(()) } else { Err(HubError::MissingFile { model, file, hint }) }
+        if exists {
+            Ok(())
+        } else {
+            Err(HubError::MissingFile { model, file, hint })
+        }
     }
 }
 
@@ -306,16 +346,28 @@ enum SnapshotStatus {
 }
 
 fn snapshot_status(repo_cache: &RepoCache, commit: &str, scope: DownloadScope) -> SnapshotStatus {
-    let has_status = |file: &str, status: FileStatus| repo_cache.file_status(commit, file) == status;
+    let has_status =
+        |file: &str, status: FileStatus| repo_cache.file_status(commit, file) == status;
     let has_weights = || {
-        let files = weight_files(&repo_cache.snapshot(commit)).unwrap_or_else(|_| vec![INDEX_FILE.to_owned()]);
-        files.iter().all(|file| has_status(file, FileStatus::Cached))
+        let files = weight_files(&repo_cache.snapshot(commit))
+            .unwrap_or_else(|_| vec![INDEX_FILE.to_owned()]);
+        files
+            .iter()
+            .all(|file| has_status(file, FileStatus::Cached))
     };
-    if !has_status("config.json", FileStatus::Cached) || !has_status("tokenizer.json", FileStatus::Cached) || (scope == DownloadScope::Full && !has_weights()) {
+    if !has_status("config.json", FileStatus::Cached)
+        || !has_status("tokenizer.json", FileStatus::Cached)
+        || (scope == DownloadScope::Full && !has_weights())
+    {
         return SnapshotStatus::Incomplete;
     }
-    let is_resolved = |file: &&str| **file == *TEMPLATE_FILE || !has_status(file, FileStatus::Unknown);
-    if METADATA_FILES.iter().all(is_resolved) { SnapshotStatus::Complete } else { SnapshotStatus::Usable }
+    let is_resolved =
+        |file: &&str| **file == *TEMPLATE_FILE || !has_status(file, FileStatus::Unknown);
+    if METADATA_FILES.iter().all(is_resolved) {
+        SnapshotStatus::Complete
+    } else {
+        SnapshotStatus::Usable
+    }
 }
 
 /// Returns the shards listed in the index, or the single weight file if there is no index.
@@ -326,12 +378,22 @@ fn weight_files(snapshot: &Path) -> Result<Vec<String>, HubError> {
     }
     let text = std::fs::read_to_string(&path).map_err(io_error(&path))?;
     let index: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
-    let listed = index["weight_map"].as_object().into_iter().flat_map(|map| map.values());
-    let files: BTreeSet<String> = listed.filter_map(|file| file.as_str().map(str::to_owned)).collect();
+    let listed = index["weight_map"]
+        .as_object()
+        .into_iter()
+        .flat_map(|map| map.values());
+    let files: BTreeSet<String> = listed
+        .filter_map(|file| file.as_str().map(str::to_owned))
+        .collect();
     // Prevents path traversal.
-    let is_safe_name = |file: &String| file.ends_with(".safetensors") && !file.contains('/') && !file.starts_with('.');
+    let is_safe_name = |file: &String| {
+        file.ends_with(".safetensors") && !file.contains('/') && !file.starts_with('.')
+    };
     if files.is_empty() || !files.iter().all(is_safe_name) {
-        let error = std::io::Error::new(std::io::ErrorKind::InvalidData, "weight_map must name safetensors files");
+        let error = std::io::Error::new(
+            std::io::ErrorKind::InvalidData,
+            "weight_map must name safetensors files",
+        );
         return Err(io_error(&path)(error));
     }
     Ok(files.into_iter().collect())

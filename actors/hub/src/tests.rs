@@ -1,23 +1,14 @@
 //! Tests downloads against a mock Hub and storage server.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
-use std::sync::Arc;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
+use std::{fs, io};
 
-use axum::body::Body;
-use axum::body::Bytes;
-use axum::extract::Request;
-use axum::extract::State;
-use axum::http::HeaderMap;
-use axum::http::Method;
-use axum::http::StatusCode;
-use axum::http::header;
-use axum::response::IntoResponse;
-use axum::response::Response;
-use futures::StreamExt;
-use futures::stream;
+use axum::body::{Body, Bytes};
+use axum::extract::{Request, State};
+use axum::http::{HeaderMap, Method, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use futures::{StreamExt, stream};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
@@ -57,11 +48,20 @@ fn weights() -> Vec<u8> {
 
 /// Returns a repository with a single weight file.
 fn mock_repo() -> MockRepo {
-    let texts = [("config.json", "{}"), ("tokenizer_config.json", "{\"a\":1}"), ("tokenizer.json", "{\"b\":2}")];
-    let mut files: BTreeMap<_, _> =
-        texts.iter().map(|(name, text)| ((*name).to_owned(), text.as_bytes().to_vec())).collect();
+    let texts = [
+        ("config.json", "{}"),
+        ("tokenizer_config.json", "{\"a\":1}"),
+        ("tokenizer.json", "{\"b\":2}"),
+    ];
+    let mut files: BTreeMap<_, _> = texts
+        .iter()
+        .map(|(name, text)| ((*name).to_owned(), text.as_bytes().to_vec()))
+        .collect();
     files.insert(WEIGHTS_FILE.to_owned(), weights());
-    MockRepo { files, ..MockRepo::default() }
+    MockRepo {
+        files,
+        ..MockRepo::default()
+    }
 }
 
 fn hex(digest: &[u8]) -> String {
@@ -71,7 +71,10 @@ fn hex(digest: &[u8]) -> String {
 async fn hub(State(repo): State<Arc<MockRepo>>, request: Request) -> Response {
     let path = request.uri().path().to_owned();
     let file = path.rsplit('/').next().unwrap_or_default();
-    repo.requests.lock().unwrap().push(format!("{} {file}", request.method()));
+    repo.requests
+        .lock()
+        .unwrap()
+        .push(format!("{} {file}", request.method()));
     assert_eq!(request.headers()[header::AUTHORIZATION], "Bearer hf_secret");
     if let Some((status, code)) = repo.error_response {
         return (status, [("x-error-code", code)]).into_response();
@@ -80,22 +83,46 @@ async fn hub(State(repo): State<Arc<MockRepo>>, request: Request) -> Response {
     if let Some(rest) = path.strip_prefix("/cached/") {
         let content = repo.files[rest].clone();
         let digest = [format!("blob {}\0", content.len()).as_bytes(), &content].concat();
-        let digest = hex(aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA1_FOR_LEGACY_USE_ONLY, &digest).as_ref());
+        let digest = hex(aws_lc_rs::digest::digest(
+            &aws_lc_rs::digest::SHA1_FOR_LEGACY_USE_ONLY,
+            &digest,
+        )
+        .as_ref());
         let tag = format!("W/\"{digest}\"");
         let size = content.len().to_string();
-        let headers = [("etag", tag.as_str()), ("x-repo-commit", COMMIT), ("content-length", &size)];
+        let headers = [
+            ("etag", tag.as_str()),
+            ("x-repo-commit", COMMIT),
+            ("content-length", &size),
+        ];
         return (headers, content).into_response();
     }
-    let revision = path.strip_prefix("/org/tiny/resolve/").and_then(|rest| rest.split('/').next());
-    assert!(matches!(revision, Some("main" | COMMIT | "refs%2Fpr%2F1")), "{path}");
+    let revision = path
+        .strip_prefix("/org/tiny/resolve/")
+        .and_then(|rest| rest.split('/').next());
+    assert!(
+        matches!(revision, Some("main" | COMMIT | "refs%2Fpr%2F1")),
+        "{path}"
+    );
     let Some(content) = repo.files.get(file) else {
-        return (StatusCode::NOT_FOUND, [("x-error-code", "EntryNotFound"), ("x-repo-commit", COMMIT)]).into_response();
+        return (
+            StatusCode::NOT_FOUND,
+            [("x-error-code", "EntryNotFound"), ("x-repo-commit", COMMIT)],
+        )
+            .into_response();
     };
     if !file.ends_with(".safetensors") {
-        return (StatusCode::TEMPORARY_REDIRECT, [("location", format!("/cached/{file}"))]).into_response();
+        return (
+            StatusCode::TEMPORARY_REDIRECT,
+            [("location", format!("/cached/{file}"))],
+        )
+            .into_response();
     }
     let digest = hex(aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, content).as_ref());
-    let size = repo.advertised_size.unwrap_or(content.len() as u64).to_string();
+    let size = repo
+        .advertised_size
+        .unwrap_or(content.len() as u64)
+        .to_string();
     let headers = [
         ("location", format!("{}/{file}?signature=s", repo.store_url)),
         ("x-linked-etag", format!("\"{digest}\"")),
@@ -105,12 +132,29 @@ async fn hub(State(repo): State<Arc<MockRepo>>, request: Request) -> Response {
     (StatusCode::FOUND, headers).into_response()
 }
 
-async fn store(State(repo): State<Arc<MockRepo>>, method: Method, headers: HeaderMap, request: Request) -> Response {
-    assert_eq!((method, headers.get(header::AUTHORIZATION)), (Method::GET, None), "the token must not reach the storage server");
+async fn store(
+    State(repo): State<Arc<MockRepo>>,
+    method: Method,
+    headers: HeaderMap,
+    request: Request,
+) -> Response {
+    assert_eq!(
+        (method, headers.get(header::AUTHORIZATION)),
+        (Method::GET, None),
+        "the token must not reach the storage server"
+    );
     let file = request.uri().path().trim_start_matches('/');
-    let range = headers.get(header::RANGE).and_then(|range| range.to_str().ok()).unwrap_or("-");
-    repo.requests.lock().unwrap().push(format!("{file} {range}"));
-    let from = range.strip_prefix("bytes=").and_then(|range| range.strip_suffix('-')?.parse().ok());
+    let range = headers
+        .get(header::RANGE)
+        .and_then(|range| range.to_str().ok())
+        .unwrap_or("-");
+    repo.requests
+        .lock()
+        .unwrap()
+        .push(format!("{file} {range}"));
+    let from = range
+        .strip_prefix("bytes=")
+        .and_then(|range| range.strip_suffix('-')?.parse().ok());
     let from: usize = from.filter(|_| !repo.ignore_range).unwrap_or(0);
     let mut rest = repo.files[file][from..].to_vec();
     if repo.corrupt {
@@ -124,9 +168,18 @@ async fn store(State(repo): State<Arc<MockRepo>>, method: Method, headers: Heade
         tokio::task::yield_now().await;
         Err(io::Error::other("injected disconnect"))
     });
-    let status = if from > 0 { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
-    let headers =
-        [("content-length", size.to_string()), ("content-range", format!("bytes {from}-{}/{size}", from + size))];
+    let status = if from > 0 {
+        StatusCode::PARTIAL_CONTENT
+    } else {
+        StatusCode::OK
+    };
+    let headers = [
+        ("content-length", size.to_string()),
+        (
+            "content-range",
+            format!("bytes {from}-{}/{size}", from + size),
+        ),
+    ];
     (status, headers, Body::from_stream(sent.chain(disconnect))).into_response()
 }
 
@@ -142,7 +195,12 @@ impl MockHub {
         let store = axum::Router::new().fallback(store);
         servers.spawn(axum::serve(hub_listener, hub.with_state(repo.clone())).into_future());
         servers.spawn(axum::serve(store_listener, store.with_state(repo.clone())).into_future());
-        Self { repo, endpoint, cache: tempfile::tempdir().unwrap(), _servers: servers }
+        Self {
+            repo,
+            endpoint,
+            cache: tempfile::tempdir().unwrap(),
+            _servers: servers,
+        }
     }
 
     fn options(&self) -> HubOptions {
@@ -159,7 +217,9 @@ impl MockHub {
     }
 
     async fn get(&self, scope: DownloadScope) -> Result<PathBuf, HubError> {
-        Hub::new(self.options()).snapshot_download(&NAME.parse().unwrap(), scope, &mut |_| {}).await
+        Hub::new(self.options())
+            .snapshot_download(&NAME.parse().unwrap(), scope, &mut |_| {})
+            .await
     }
 
     fn take_requests(&self) -> Vec<String> {
@@ -176,18 +236,42 @@ async fn downloads_once_into_standard_cache_layout() {
     let server = MockHub::new(mock_repo()).await;
     let mut progress = Vec::new();
     let hub = Hub::new(server.options());
-    let snapshot = hub.snapshot_download(&NAME.parse().unwrap(), DownloadScope::Full, &mut |fraction| progress.push(fraction)).await.unwrap();
+    let snapshot = hub
+        .snapshot_download(
+            &NAME.parse().unwrap(),
+            DownloadScope::Full,
+            &mut |fraction| progress.push(fraction),
+        )
+        .await
+        .unwrap();
     let model = server.cache.path().join("models--org--tiny");
     assert_eq!(snapshot, model.join("snapshots").join(COMMIT));
     assert_eq!(fs::read(snapshot.join(WEIGHTS_FILE)).unwrap(), weights());
-    assert!(fs::read_link(snapshot.join(WEIGHTS_FILE)).unwrap().starts_with("../../blobs"));
+    assert!(
+        fs::read_link(snapshot.join(WEIGHTS_FILE))
+            .unwrap()
+            .starts_with("../../blobs")
+    );
     assert_eq!(fs::read_to_string(model.join("refs/main")).unwrap(), COMMIT);
-    assert!(model.join(".no_exist").join(COMMIT).join("generation_config.json").exists());
+    assert!(
+        model
+            .join(".no_exist")
+            .join(COMMIT)
+            .join("generation_config.json")
+            .exists()
+    );
     assert_eq!(server.blob_count(), 4);
-    assert!(progress.is_sorted() && progress.last() == Some(&1.0), "{progress:?}");
+    assert!(
+        progress.is_sorted() && progress.last() == Some(&1.0),
+        "{progress:?}"
+    );
     server.take_requests();
     server.get(DownloadScope::Full).await.unwrap();
-    assert_eq!(server.take_requests(), [""; 0], "a cached model needs no requests");
+    assert_eq!(
+        server.take_requests(),
+        [""; 0],
+        "a cached model needs no requests"
+    );
 }
 
 #[tokio::test]
@@ -195,46 +279,95 @@ async fn metadata_scope_skips_weights_and_records_revision() {
     let server = MockHub::new(mock_repo()).await;
     let snapshot = server.get(DownloadScope::Metadata).await.unwrap();
     assert!(snapshot.join("tokenizer.json").exists() && !snapshot.join(WEIGHTS_FILE).exists());
-    assert!(server.take_requests().iter().all(|request| !request.contains("safetensors")));
+    assert!(
+        server
+            .take_requests()
+            .iter()
+            .all(|request| !request.contains("safetensors"))
+    );
     let hub = Hub::new(server.options());
-    let again = hub.snapshot_download(&format!("{NAME}@refs/pr/1").parse().unwrap(), DownloadScope::Metadata, &mut |_| {}).await.unwrap();
+    let again = hub
+        .snapshot_download(
+            &format!("{NAME}@refs/pr/1").parse().unwrap(),
+            DownloadScope::Metadata,
+            &mut |_| {},
+        )
+        .await
+        .unwrap();
     assert_eq!(again, snapshot, "the same commit");
-    assert!(server.cache.path().join("models--org--tiny/refs/refs/pr/1").exists());
+    assert!(
+        server
+            .cache
+            .path()
+            .join("models--org--tiny/refs/refs/pr/1")
+            .exists()
+    );
 }
 
 #[tokio::test]
 async fn interrupted_download_resumes() {
-    let server = MockHub::new(MockRepo { disconnect_after: Mutex::new(vec![50_000, 0, 100_000]), ..mock_repo() }).await;
+    let server = MockHub::new(MockRepo {
+        disconnect_after: Mutex::new(vec![50_000, 0, 100_000]),
+        ..mock_repo()
+    })
+    .await;
     let snapshot = server.get(DownloadScope::Full).await.unwrap();
     assert_eq!(fs::read(snapshot.join(WEIGHTS_FILE)).unwrap(), weights());
-    let requests: Vec<String> = server.take_requests().into_iter().filter(|request| request.starts_with(WEIGHTS_FILE)).collect();
+    let requests: Vec<String> = server
+        .take_requests()
+        .into_iter()
+        .filter(|request| request.starts_with(WEIGHTS_FILE))
+        .collect();
     let from = ["-", "bytes=100000-", "bytes=100000-", "bytes=150000-"];
-    assert_eq!(requests, from.map(|range| format!("{WEIGHTS_FILE} {range}")));
+    assert_eq!(
+        requests,
+        from.map(|range| format!("{WEIGHTS_FILE} {range}"))
+    );
 }
 
 #[tokio::test]
 async fn download_fails_after_max_attempts_and_resumes_later() {
-    let server = MockHub::new(MockRepo { disconnect_after: Mutex::new([vec![0; 5], vec![7_000]].concat()), ..mock_repo() }).await;
+    let server = MockHub::new(MockRepo {
+        disconnect_after: Mutex::new([vec![0; 5], vec![7_000]].concat()),
+        ..mock_repo()
+    })
+    .await;
     let error = server.get(DownloadScope::Full).await.unwrap_err();
     assert!(matches!(error, HubError::Unreachable { .. }), "{error}");
     server.repo.disconnect_after.lock().unwrap().clear();
     server.take_requests();
     server.get(DownloadScope::Full).await.unwrap();
-    assert!(server.take_requests().contains(&format!("{WEIGHTS_FILE} bytes=7000-")));
+    assert!(
+        server
+            .take_requests()
+            .contains(&format!("{WEIGHTS_FILE} bytes=7000-"))
+    );
 }
 
 #[tokio::test]
 async fn download_restarts_without_range_support() {
-    let server = MockHub::new(MockRepo { disconnect_after: Mutex::new(vec![100_000]), ignore_range: true, ..mock_repo() }).await;
+    let server = MockHub::new(MockRepo {
+        disconnect_after: Mutex::new(vec![100_000]),
+        ignore_range: true,
+        ..mock_repo()
+    })
+    .await;
     let snapshot = server.get(DownloadScope::Full).await.unwrap();
     assert_eq!(fs::read(snapshot.join(WEIGHTS_FILE)).unwrap(), weights());
 }
 
 #[tokio::test]
 async fn corrupt_download_is_discarded() {
-    let server = MockHub::new(MockRepo { corrupt: true, ..mock_repo() }).await;
+    let server = MockHub::new(MockRepo {
+        corrupt: true,
+        ..mock_repo()
+    })
+    .await;
     let error = server.get(DownloadScope::Full).await.unwrap_err();
-    assert!(matches!(&error, HubError::Checksum { file, .. } if file == WEIGHTS_FILE), "{error}");
+    assert!(
+        matches!(&error, HubError::Checksum { file, .. } if file == WEIGHTS_FILE),
+        "{error}"
+    );
     assert_eq!(server.blob_count(), 3, "only metadata files remain");
 }
 
@@ -268,61 +401,129 @@ async fn downloads_shards_listed_in_index() {
 #[tokio::test]
 async fn concurrent_downloads_fetch_weights_once() {
     let server = MockHub::new(mock_repo()).await;
-    let (one, two) = tokio::join!(server.get(DownloadScope::Full), server.get(DownloadScope::Full));
+    let (one, two) = tokio::join!(
+        server.get(DownloadScope::Full),
+        server.get(DownloadScope::Full)
+    );
     assert_eq!(one.unwrap(), two.unwrap());
-    assert_eq!(server.take_requests().iter().filter(|request| request.starts_with(WEIGHTS_FILE)).count(), 1);
+    assert_eq!(
+        server
+            .take_requests()
+            .iter()
+            .filter(|request| request.starts_with(WEIGHTS_FILE))
+            .count(),
+        1
+    );
 }
 
 #[tokio::test]
 async fn http_errors_have_actionable_messages() {
     for (status, code, expected) in [
         (StatusCode::FORBIDDEN, "GatedRepo", "accept its terms"),
-        (StatusCode::UNAUTHORIZED, "RepoNotFound", "no such local path, and no such model"),
+        (
+            StatusCode::UNAUTHORIZED,
+            "RepoNotFound",
+            "no such local path, and no such model",
+        ),
         (StatusCode::FORBIDDEN, "", "no such model"),
-        (StatusCode::NOT_FOUND, "RevisionNotFound", "no revision \"main\""),
+        (
+            StatusCode::NOT_FOUND,
+            "RevisionNotFound",
+            "no revision \"main\"",
+        ),
         (StatusCode::SERVICE_UNAVAILABLE, "", "503"),
         (StatusCode::IM_A_TEAPOT, "", "418"),
     ] {
-        let server = MockHub::new(MockRepo { error_response: Some((status, code)), ..mock_repo() }).await;
-        let error = server.get(DownloadScope::Full).await.unwrap_err().to_string();
-        assert!(error.starts_with(NAME) && error.contains(expected) && !error.contains("hf_secret"), "{error}");
+        let server = MockHub::new(MockRepo {
+            error_response: Some((status, code)),
+            ..mock_repo()
+        })
+        .await;
+        let error = server
+            .get(DownloadScope::Full)
+            .await
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.starts_with(NAME) && error.contains(expected) && !error.contains("hf_secret"),
+            "{error}"
+        );
     }
 }
 
 #[tokio::test]
 async fn missing_required_file_is_reported() {
-    for (file, expected) in
-        [(WEIGHTS_FILE, "GGUF"), ("tokenizer.json", "fast tokenizers"), ("config.json", "config.json")]
-    {
+    for (file, expected) in [
+        (WEIGHTS_FILE, "GGUF"),
+        ("tokenizer.json", "fast tokenizers"),
+        ("config.json", "config.json"),
+    ] {
         let mut repo = mock_repo();
         repo.files.remove(file);
-        let error = MockHub::new(repo).await.get(DownloadScope::Full).await.unwrap_err();
-        assert!(error.to_string().contains(file) && error.to_string().contains(expected), "{error}");
+        let error = MockHub::new(repo)
+            .await
+            .get(DownloadScope::Full)
+            .await
+            .unwrap_err();
+        assert!(
+            error.to_string().contains(file) && error.to_string().contains(expected),
+            "{error}"
+        );
     }
 }
 
 #[tokio::test]
 async fn insufficient_disk_space_fails_before_download() {
-    let server = MockHub::new(MockRepo { advertised_size: Some(1 << 60), ..mock_repo() }).await;
+    let server = MockHub::new(MockRepo {
+        advertised_size: Some(1 << 60),
+        ..mock_repo()
+    })
+    .await;
     let error = server.get(DownloadScope::Full).await.unwrap_err();
-    assert!(matches!(error, HubError::DiskFull { .. }) && error.to_string().contains("free up space"), "{error}");
-    assert!(server.take_requests().iter().all(|request| !request.starts_with(WEIGHTS_FILE)));
+    assert!(
+        matches!(error, HubError::DiskFull { .. }) && error.to_string().contains("free up space"),
+        "{error}"
+    );
+    assert!(
+        server
+            .take_requests()
+            .iter()
+            .all(|request| !request.starts_with(WEIGHTS_FILE))
+    );
 }
 
 #[tokio::test]
 async fn unreachable_hub_falls_back_to_cache() {
     let server = MockHub::new(mock_repo()).await;
-    let unreachable_hub =
-        |offline| Hub::new(HubOptions { endpoint: "http://127.0.0.1:1".to_owned(), offline, ..server.options() });
+    let unreachable_hub = |offline| {
+        Hub::new(HubOptions {
+            endpoint: "http://127.0.0.1:1".to_owned(),
+            offline,
+            ..server.options()
+        })
+    };
     let model: HubModel = NAME.parse().unwrap();
     for offline in [false, true] {
-        let error = unreachable_hub(offline).snapshot_download(&model, DownloadScope::Full, &mut |_| {}).await.unwrap_err().to_string();
-        assert!(error.contains("cannot be reached") && error.contains("the cache"), "{error}");
+        let error = unreachable_hub(offline)
+            .snapshot_download(&model, DownloadScope::Full, &mut |_| {})
+            .await
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains("cannot be reached") && error.contains("the cache"),
+            "{error}"
+        );
     }
     // Simulates a cache written by a tool that never looked up the optional files.
     let snapshot = server.get(DownloadScope::Full).await.unwrap();
     fs::remove_dir_all(server.cache.path().join("models--org--tiny/.no_exist")).unwrap();
     for offline in [false, true] {
-        assert_eq!(unreachable_hub(offline).snapshot_download(&model, DownloadScope::Full, &mut |_| {}).await.unwrap(), snapshot);
+        assert_eq!(
+            unreachable_hub(offline)
+                .snapshot_download(&model, DownloadScope::Full, &mut |_| {})
+                .await
+                .unwrap(),
+            snapshot
+        );
     }
 }

@@ -3,8 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use starling_ids::WorkerId;
 
 /// A worker's node labels merged with its instance labels.
@@ -49,16 +48,29 @@ impl RoutingConstraints {
     pub fn describe(&self) -> Option<String> {
         let mut clauses = Vec::new();
         clauses.extend(self.worker.as_ref().map(|worker| format!("is {worker}")));
-        clauses.extend((!self.selector.is_empty()).then(|| format!("has the labels {:?}", self.selector)));
-        clauses.extend(self.revision.as_ref().map(|revision| format!("has revision {revision:?}")));
-        clauses.extend(self.adapter.as_ref().map(|adapter| format!("has adapter {adapter:?}")));
+        clauses.extend(
+            (!self.selector.is_empty()).then(|| format!("has the labels {:?}", self.selector)),
+        );
+        clauses.extend(
+            self.revision
+                .as_ref()
+                .map(|revision| format!("has revision {revision:?}")),
+        );
+        clauses.extend(
+            self.adapter
+                .as_ref()
+                .map(|adapter| format!("has adapter {adapter:?}")),
+        );
         (!clauses.is_empty()).then(|| clauses.join(" and "))
     }
 
     /// Returns whether a worker, selector, revision or adapter is required.
     #[must_use]
     pub fn is_restricted(&self) -> bool {
-        self.worker.is_some() || !self.selector.is_empty() || self.revision.is_some() || self.adapter.is_some()
+        self.worker.is_some()
+            || !self.selector.is_empty()
+            || self.revision.is_some()
+            || self.adapter.is_some()
     }
 
     /// Returns whether the worker satisfies every constraint.
@@ -68,7 +80,9 @@ impl RoutingConstraints {
             && self.tolerates(labels)
             && self.matches_revision(labels)
             && self.matches_adapter(labels)
-            && (self.selector.is_empty() || LabelSelector::parse(&self.selector).is_ok_and(|selector| selector.matches(labels)))
+            && (self.selector.is_empty()
+                || LabelSelector::parse(&self.selector)
+                    .is_ok_and(|selector| selector.matches(labels)))
     }
 
     /// Returns whether `labels` match the required revision, if any.
@@ -80,15 +94,26 @@ impl RoutingConstraints {
     /// Returns whether `labels` advertise the required adapter, if any.
     #[must_use]
     pub fn matches_adapter(&self, labels: &Labels) -> bool {
-        let has_adapter = |name: &String| labels.keys().any(|key| key.strip_prefix(ADAPTER_LABEL_PREFIX) == Some(name));
+        let has_adapter = |name: &String| {
+            labels
+                .keys()
+                .any(|key| key.strip_prefix(ADAPTER_LABEL_PREFIX) == Some(name))
+        };
         self.adapter.as_ref().is_none_or(has_adapter)
     }
 
     /// Returns whether every taint in `labels` is tolerated.
     #[must_use]
     pub fn tolerates(&self, labels: &Labels) -> bool {
-        let is_tolerated = |taint: &str| self.tolerations.iter().any(|toleration| toleration == taint || toleration == "*");
-        labels.keys().filter_map(|key| key.strip_prefix(TAINT_LABEL_PREFIX)).all(is_tolerated)
+        let is_tolerated = |taint: &str| {
+            self.tolerations
+                .iter()
+                .any(|toleration| toleration == taint || toleration == "*")
+        };
+        labels
+            .keys()
+            .filter_map(|key| key.strip_prefix(TAINT_LABEL_PREFIX))
+            .all(is_tolerated)
     }
 }
 
@@ -113,7 +138,10 @@ impl LabelSelector {
     /// Returns a user-facing message if a term is invalid or the selector is too large.
     pub fn parse(text: &str) -> Result<Self, String> {
         if text.len() > MAX_SELECTOR_BYTES {
-            return Err(format!("has {} bytes; the limit is {MAX_SELECTOR_BYTES}", text.len()));
+            return Err(format!(
+                "has {} bytes; the limit is {MAX_SELECTOR_BYTES}",
+                text.len()
+            ));
         }
         let terms = text.split(',').map(str::trim).map(|term| {
             SelectorTerm::parse(term).ok_or_else(|| {
@@ -122,7 +150,10 @@ impl LabelSelector {
         });
         let terms: Vec<SelectorTerm> = terms.collect::<Result<_, _>>()?;
         if terms.len() > MAX_SELECTOR_TERMS {
-            return Err(format!("has {} terms; the limit is {MAX_SELECTOR_TERMS}", terms.len()));
+            return Err(format!(
+                "has {} terms; the limit is {MAX_SELECTOR_TERMS}",
+                terms.len()
+            ));
         }
         Ok(Self { terms })
     }
@@ -154,9 +185,19 @@ impl SelectorTerm {
             },
         };
         let key = key.trim();
-        let is_valid = !key.is_empty() && !key.contains(['!', '|', '=']) && !key.contains(char::is_whitespace);
-        let values = values.map(|values| values.split('|').map(|value| value.trim().to_owned()).collect());
-        is_valid.then(|| Self { key: key.to_owned(), values, negated })
+        let is_valid =
+            !key.is_empty() && !key.contains(['!', '|', '=']) && !key.contains(char::is_whitespace);
+        let values = values.map(|values| {
+            values
+                .split('|')
+                .map(|value| value.trim().to_owned())
+                .collect()
+        });
+        is_valid.then(|| Self {
+            key: key.to_owned(),
+            values,
+            negated,
+        })
     }
 }
 
@@ -168,42 +209,101 @@ mod tests {
     use super::*;
 
     fn labels(pairs: &[(&str, &str)]) -> Labels {
-        pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
+        pairs
+            .iter()
+            .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
+            .collect()
     }
 
     #[test]
     fn selector_supports_positive_and_negated_terms() {
         let north = labels(&[("zone", "north"), ("gpu", "h200")]);
         let matches = |text: &str| LabelSelector::parse(text).expect(text).matches(&north);
-        for matching in ["zone=north", "zone=south|north", "gpu", "!spot", "zone!=south", "gpu, zone=north,!spot", "x!=y"] {
+        for matching in [
+            "zone=north",
+            "zone=south|north",
+            "gpu",
+            "!spot",
+            "zone!=south",
+            "gpu, zone=north,!spot",
+            "x!=y",
+        ] {
             assert!(matches(matching), "{matching}");
         }
-        for non_matching in ["zone=south", "!gpu", "spot", "zone!=north", "gpu,zone=south", "zone="] {
+        for non_matching in [
+            "zone=south",
+            "!gpu",
+            "spot",
+            "zone!=north",
+            "gpu,zone=south",
+            "zone=",
+        ] {
             assert!(!matches(non_matching), "{non_matching}");
         }
         for invalid in ["", ",", "=north", "a b", "!!x", "!a=b", "a=b,,c"] {
             assert!(LabelSelector::parse(invalid).is_err(), "{invalid:?}");
         }
-        assert!(LabelSelector::parse(&"a,".repeat(20)).is_err() && LabelSelector::parse(&"a".repeat(600)).is_err());
+        assert!(
+            LabelSelector::parse(&"a,".repeat(20)).is_err()
+                && LabelSelector::parse(&"a".repeat(600)).is_err()
+        );
     }
 
     #[test]
     fn constraints_filter_workers() {
-        let worker = |index| WorkerId { node: NodeId::new("n").expect("name"), index };
+        let worker = |index| WorkerId {
+            node: NodeId::new("n").expect("name"),
+            index,
+        };
         let tainted = labels(&[("taint.batch", "yes"), ("zone", "north")]);
         let unconstrained = RoutingConstraints::default();
-        assert!(unconstrained.allows(&worker(0), &Labels::new()) && !unconstrained.allows(&worker(0), &tainted));
+        assert!(
+            unconstrained.allows(&worker(0), &Labels::new())
+                && !unconstrained.allows(&worker(0), &tainted)
+        );
         assert_eq!(unconstrained.describe(), None);
-        let tolerant = RoutingConstraints { tolerations: vec!["batch".to_owned()], selector: "zone=north".to_owned(), ..unconstrained.clone() };
-        assert!(tolerant.allows(&worker(0), &tainted) && !tolerant.allows(&worker(0), &Labels::new()));
-        assert!(RoutingConstraints { tolerations: vec!["*".to_owned()], ..unconstrained.clone() }.allows(&worker(0), &tainted));
+        let tolerant = RoutingConstraints {
+            tolerations: vec!["batch".to_owned()],
+            selector: "zone=north".to_owned(),
+            ..unconstrained.clone()
+        };
+        assert!(
+            tolerant.allows(&worker(0), &tainted) && !tolerant.allows(&worker(0), &Labels::new())
+        );
+        assert!(
+            RoutingConstraints {
+                tolerations: vec!["*".to_owned()],
+                ..unconstrained.clone()
+            }
+            .allows(&worker(0), &tainted)
+        );
         let adapter = labels(&[("adapter.law", "yes"), ("adapterless", "yes")]);
-        let with_adapter = |name: &str| RoutingConstraints { adapter: Some(name.to_owned()), ..unconstrained.clone() };
-        assert!(unconstrained.allows(&worker(0), &adapter) && with_adapter("law").allows(&worker(0), &adapter));
-        assert!(!with_adapter("less").allows(&worker(0), &adapter) && !with_adapter("law").allows(&worker(0), &Labels::new()));
-        assert!(with_adapter("law").is_restricted() && with_adapter("law").describe().expect("limits").contains("law"));
-        let pinned = RoutingConstraints { worker: Some(worker(1)), ..unconstrained };
-        assert!(pinned.allows(&worker(1), &Labels::new()) && !pinned.allows(&worker(0), &Labels::new()));
+        let with_adapter = |name: &str| RoutingConstraints {
+            adapter: Some(name.to_owned()),
+            ..unconstrained.clone()
+        };
+        assert!(
+            unconstrained.allows(&worker(0), &adapter)
+                && with_adapter("law").allows(&worker(0), &adapter)
+        );
+        assert!(
+            !with_adapter("less").allows(&worker(0), &adapter)
+                && !with_adapter("law").allows(&worker(0), &Labels::new())
+        );
+        assert!(
+            with_adapter("law").is_restricted()
+                && with_adapter("law")
+                    .describe()
+                    .expect("limits")
+                    .contains("law")
+        );
+        let pinned = RoutingConstraints {
+            worker: Some(worker(1)),
+            ..unconstrained
+        };
+        assert!(
+            pinned.allows(&worker(1), &Labels::new()) && !pinned.allows(&worker(0), &Labels::new())
+        );
         assert!(pinned.describe().expect("limits").contains("n/1"));
     }
 

@@ -1,14 +1,13 @@
 //! The record of a routing decision: candidate scores, the selected worker and the request's
 //! measured outcome.
 
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use starling_ids::{Incarnation, RequestId, WorkerId};
+
 use crate::disagg::KvSource;
 use crate::load::TierRates;
-use serde::Deserialize;
-use serde::Serialize;
-use starling_ids::Incarnation;
-use starling_ids::RequestId;
-use starling_ids::WorkerId;
-use std::time::Duration;
 
 /// Maximum number of candidates in a record, including the selected one.
 pub const MAX_RECORDED_CANDIDATES: usize = 8;

@@ -1,13 +1,9 @@
 //! Collects the routing decisions of one request, one per worker that accepted it. Local to a
 //! process.
 
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::decision::RequestOutcome;
-use crate::decision::DecisionRecord;
+use crate::decision::{DecisionRecord, RequestOutcome};
 
 /// A request's decision records. Clones share the same list.
 #[derive(Debug, Clone, Default)]

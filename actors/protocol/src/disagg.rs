@@ -1,12 +1,11 @@
 //! Disaggregated prefill and decode: worker roles, KV transfer cost and the remote source of KV
 //! blocks.
 
-use serde::Deserialize;
-use serde::Serialize;
-use starling_ids::Incarnation;
-use starling_ids::WorkerId;
 use std::fmt;
 use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+use starling_ids::{Incarnation, WorkerId};
 
 /// The inference phases that a worker runs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -48,13 +48,17 @@ pub fn router_traffic() -> EndpointName {
 /// Parses the worker index from a generate endpoint. Returns `None` for other endpoints.
 #[must_use]
 pub fn worker_index(endpoint: &EndpointName) -> Option<u16> {
-    let digits = endpoint.as_str().strip_prefix("starling/worker-")?.strip_suffix("/generate")?;
+    let digits = endpoint
+        .as_str()
+        .strip_prefix("starling/worker-")?
+        .strip_suffix("/generate")?;
     let index = digits.parse().ok()?;
     (worker_generate(index) == *endpoint).then_some(index)
 }
 
 fn endpoint_name(name: &str) -> EndpointName {
-    EndpointName::new(name).unwrap_or_else(|error| unreachable!("invalid built-in endpoint name: {error}"))
+    EndpointName::new(name)
+        .unwrap_or_else(|error| unreachable!("invalid built-in endpoint name: {error}"))
 }
 
 /// Router operation: takes a request ID as text and returns its `Vec<DecisionRecord>`.
@@ -78,7 +82,12 @@ mod tests {
     fn worker_index_parses_only_canonical_generate_endpoints() {
         assert_eq!(worker_index(&worker_generate(0)), Some(0));
         assert_eq!(worker_index(&worker_generate(u16::MAX)), Some(u16::MAX));
-        for other in [worker_events(1), worker_kv(1), router_route(), endpoint_name("starling/worker-01/generate")] {
+        for other in [
+            worker_events(1),
+            worker_kv(1),
+            router_route(),
+            endpoint_name("starling/worker-01/generate"),
+        ] {
             assert_eq!(worker_index(&other), None, "{other}");
         }
     }

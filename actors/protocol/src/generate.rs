@@ -1,23 +1,16 @@
 //! Generation requests, streamed output frames, migration events and errors.
 
-use crate::disagg::KvSource;
 use std::time::Duration;
 
-use crate::model::ModelVersion;
-use crate::sampling::FinishReason;
-use crate::sampling::SampledToken;
-use crate::sampling::SamplingParams;
-use crate::sampling::StopParams;
-use crate::structured_output::StructuredOutput;
-use serde::Deserialize;
-use serde::Serialize;
-use starling_ids::AttemptId;
-use starling_ids::Incarnation;
-use starling_ids::ModelId;
-use starling_ids::TokenId;
-use starling_ids::WorkerId;
+use serde::{Deserialize, Serialize};
+use starling_ids::{AttemptId, Incarnation, ModelId, TokenId, WorkerId};
 use starling_kv::hash::HashSeed;
 use thiserror::Error;
+
+use crate::disagg::KvSource;
+use crate::model::ModelVersion;
+use crate::sampling::{FinishReason, SampledToken, SamplingParams, StopParams};
+use crate::structured_output::StructuredOutput;
 
 /// Timeout for requests without a deadline: never reached, but safe to add to any clock.
 pub const NO_DEADLINE: Duration = Duration::from_secs(365 * 86_400);
@@ -80,7 +73,10 @@ impl GenerateSpec {
     #[must_use]
     pub fn choice_progress(&self, choice: u32) -> (&[TokenId], bool) {
         match self.partial_outputs.get(choice as usize) {
-            Some(output) => (&output.tokens, !output.finished && output.tokens.len() < self.stop.max_tokens as usize),
+            Some(output) => (
+                &output.tokens,
+                !output.finished && output.tokens.len() < self.stop.max_tokens as usize,
+            ),
             None => (&[], true),
         }
     }
@@ -262,8 +258,15 @@ fn describe_adapters(available: &[String]) -> String {
     match available.len() {
         0 => "no adapters are available".to_owned(),
         count => {
-            let more = if count > MAX_LISTED { format!(" and {} more", count - MAX_LISTED) } else { String::new() };
-            format!("available adapters: {}{more}", available[..count.min(MAX_LISTED)].join(", "))
+            let more = if count > MAX_LISTED {
+                format!(" and {} more", count - MAX_LISTED)
+            } else {
+                String::new()
+            };
+            format!(
+                "available adapters: {}{more}",
+                available[..count.min(MAX_LISTED)].join(", ")
+            )
         }
     }
 }
@@ -274,16 +277,40 @@ mod tests {
 
     #[test]
     fn decode_distinguishes_frames_from_migration_events() {
-        let token = SampledToken { id: 7, logprob: None, top: Vec::new() };
+        let token = SampledToken {
+            id: 7,
+            logprob: None,
+            top: Vec::new(),
+        };
         for tokens in [Vec::new(), vec![token; 40]] {
-            let frame = GenerateFrame { choice: 3, tokens, cached_tokens: Some(5), finish: None };
+            let frame = GenerateFrame {
+                choice: 3,
+                tokens,
+                cached_tokens: Some(5),
+                finish: None,
+            };
             let bytes = rmp_serde::to_vec(&frame).expect("encodes");
-            assert_eq!(WorkerMessage::decode(&bytes).expect("reads"), WorkerMessage::Frame(frame));
+            assert_eq!(
+                WorkerMessage::decode(&bytes).expect("reads"),
+                WorkerMessage::Frame(frame)
+            );
         }
-        for event in [MigrationEvent::Requested, MigrationEvent::Completed, MigrationEvent::ResumedAt(0), MigrationEvent::ResumedAt(100_000)] {
+        for event in [
+            MigrationEvent::Requested,
+            MigrationEvent::Completed,
+            MigrationEvent::ResumedAt(0),
+            MigrationEvent::ResumedAt(100_000),
+        ] {
             let bytes = rmp_serde::to_vec(&event).expect("encodes");
-            assert_eq!(WorkerMessage::decode(&bytes).expect("reads"), WorkerMessage::Migration(event));
+            assert_eq!(
+                WorkerMessage::decode(&bytes).expect("reads"),
+                WorkerMessage::Migration(event)
+            );
         }
-        assert!(WorkerMessage::decode(&[]).is_err() && WorkerMessage::decode(&[0x94, 1]).is_err() && WorkerMessage::decode(&[0xc1]).is_err());
+        assert!(
+            WorkerMessage::decode(&[]).is_err()
+                && WorkerMessage::decode(&[0x94, 1]).is_err()
+                && WorkerMessage::decode(&[0xc1]).is_err()
+        );
     }
 }

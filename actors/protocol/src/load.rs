@@ -1,10 +1,9 @@
 //! Worker load reports: queue depth, KV cache usage and measured throughput.
 
+use serde::{Deserialize, Serialize};
+use starling_ids::{Incarnation, WorkerId};
+
 use crate::disagg::KvTransferRate;
-use serde::Deserialize;
-use serde::Serialize;
-use starling_ids::Incarnation;
-use starling_ids::WorkerId;
 
 /// An engine's authoritative queue and KV cache counters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,7 +59,11 @@ pub struct StepRates {
 impl Default for StepRates {
     /// Typical of a small model on a few CPU cores. Used until the worker reports its own rates.
     fn default() -> Self {
-        Self { prefill_ms_per_token: 1.0, decode_ms_per_sequence: 4.0, step_ms: 8.0 }
+        Self {
+            prefill_ms_per_token: 1.0,
+            decode_ms_per_sequence: 4.0,
+            step_ms: 8.0,
+        }
     }
 }
 
@@ -69,10 +72,19 @@ impl StepRates {
     /// measurement noise does not favor one of several identical machines.
     #[must_use]
     pub fn snap_to(self, baseline: Self) -> Self {
-        let snap = |rate: f64, baseline: f64| if rate * 2.0 >= baseline && rate <= baseline * 2.0 { baseline } else { rate };
+        let snap = |rate: f64, baseline: f64| {
+            if rate * 2.0 >= baseline && rate <= baseline * 2.0 {
+                baseline
+            } else {
+                rate
+            }
+        };
         Self {
             prefill_ms_per_token: snap(self.prefill_ms_per_token, baseline.prefill_ms_per_token),
-            decode_ms_per_sequence: snap(self.decode_ms_per_sequence, baseline.decode_ms_per_sequence),
+            decode_ms_per_sequence: snap(
+                self.decode_ms_per_sequence,
+                baseline.decode_ms_per_sequence,
+            ),
             step_ms: snap(self.step_ms, baseline.step_ms),
         }
     }
@@ -108,8 +120,12 @@ impl LoadReport {
     /// Returns whether the change since `previous` should be reported before the next heartbeat.
     #[must_use]
     pub fn differs_significantly(&self, previous: &Self) -> bool {
-        let sequences = |report: &Self| u64::from(report.load.running) + u64::from(report.load.waiting);
-        let token_delta = self.load.prefill_tokens.abs_diff(previous.load.prefill_tokens);
+        let sequences =
+            |report: &Self| u64::from(report.load.running) + u64::from(report.load.waiting);
+        let token_delta = self
+            .load
+            .prefill_tokens
+            .abs_diff(previous.load.prefill_tokens);
         self.draining != previous.draining
             || (sequences(self) == 0) != (sequences(previous) == 0)
             || sequences(self).abs_diff(sequences(previous)) * 4 > sequences(previous)
@@ -125,10 +141,17 @@ mod tests {
 
     fn report(running: u32, prefill_tokens: u64) -> LoadReport {
         LoadReport {
-            worker: WorkerId { node: NodeId::new("n").expect("name"), index: 0 },
+            worker: WorkerId {
+                node: NodeId::new("n").expect("name"),
+                index: 0,
+            },
             incarnation: Incarnation(1),
             draining: false,
-            load: EngineLoad { running, prefill_tokens, ..EngineLoad::default() },
+            load: EngineLoad {
+                running,
+                prefill_tokens,
+                ..EngineLoad::default()
+            },
             rates: None,
             heartbeat_age_ms: 0,
             admitted: 0,
@@ -146,6 +169,12 @@ mod tests {
         assert!(report(12, 0).differs_significantly(&report(8, 0)));
         assert!(!report(8, 1_030).differs_significantly(&report(8, 1_000)));
         assert!(report(8, 2_000).differs_significantly(&report(8, 1_000)));
-        assert!(LoadReport { draining: true, ..report(1, 0) }.differs_significantly(&report(1, 0)));
+        assert!(
+            LoadReport {
+                draining: true,
+                ..report(1, 0)
+            }
+            .differs_significantly(&report(1, 0))
+        );
     }
 }

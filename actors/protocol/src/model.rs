@@ -1,12 +1,11 @@
 //! Model cards, engine limits and capabilities, and the content hash that identifies a model
 //! version.
 
-use serde::Deserialize;
-use serde::Serialize;
-use starling_ids::ModelId;
-use starling_ids::TokenId;
-use starling_kv::hash::HashSeed;
 use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use starling_ids::{ModelId, TokenId};
+use starling_kv::hash::HashSeed;
 use twox_hash::XxHash3_128;
 
 /// Model metadata that workers publish for gateways and routers.
@@ -80,7 +79,9 @@ impl ModelVersion {
             eos_ids,
             hash_seed,
         } = card;
-        let numbers = [context_length, vocab_size, block_size].into_iter().chain(eos_ids);
+        let numbers = [context_length, vocab_size, block_size]
+            .into_iter()
+            .chain(eos_ids);
         let numbers: Vec<u8> = numbers.flat_map(|number| number.to_le_bytes()).collect();
         let digest = hash_fields([
             id.as_str().as_bytes(),
@@ -124,7 +125,10 @@ impl VersionedModel {
     /// Returns the name and version of `card`.
     #[must_use]
     pub fn from_card(card: &ModelCard) -> Self {
-        Self { name: card.id.clone(), version: ModelVersion::from_card(card) }
+        Self {
+            name: card.id.clone(),
+            version: ModelVersion::from_card(card),
+        }
     }
 }
 

@@ -4,17 +4,13 @@
 //! [`RequestProgress`]s. The open stream reserves capacity on the selected worker; closing it
 //! releases the reservation.
 
+use serde::{Deserialize, Serialize};
+use starling_ids::{BlockHash, Incarnation, RequestId, WorkerId};
+
 use crate::constraints::RoutingConstraints;
-use crate::decision::RequestOutcome;
-use crate::decision::DecisionRecord;
+use crate::decision::{DecisionRecord, RequestOutcome};
 use crate::disagg::KvSource;
 use crate::model::VersionedModel;
-use serde::Deserialize;
-use serde::Serialize;
-use starling_ids::BlockHash;
-use starling_ids::Incarnation;
-use starling_ids::RequestId;
-use starling_ids::WorkerId;
 
 /// A request to select and reserve a worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,9 +1,8 @@
 //! Sampling parameters and their model defaults, stop conditions, sampled tokens and finish
 //! reasons.
 
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use serde::Deserialize;
-use serde::Serialize;
 use starling_ids::TokenId;
 
 /// Token sampling parameters.
@@ -119,7 +118,9 @@ impl SamplingDefaults {
         Self {
             temperature: number("temperature").filter(|number| (0.0..=2.0).contains(number)),
             top_p: number("top_p").filter(positive(1.0)),
-            top_k: generation["top_k"].as_u64().and_then(|count| u32::try_from(count).ok()),
+            top_k: generation["top_k"]
+                .as_u64()
+                .and_then(|count| u32::try_from(count).ok()),
             min_p: number("min_p").filter(|number| (0.0..=1.0).contains(number)),
             repetition_penalty: number("repetition_penalty").filter(positive(2.0)),
         }
@@ -146,12 +147,32 @@ mod tests {
 
     #[test]
     fn request_values_override_generation_config() {
-        let model_defaults =
-            SamplingDefaults::from_generation_config(&json!({"temperature": 0.6, "top_k": 20, "top_p": 0.95, "min_p": 7, "eos_token_id": 2}));
-        let expected = SamplingDefaults { temperature: Some(0.6), top_p: Some(0.95), top_k: Some(20), ..SamplingDefaults::default() };
+        let model_defaults = SamplingDefaults::from_generation_config(
+            &json!({"temperature": 0.6, "top_k": 20, "top_p": 0.95, "min_p": 7, "eos_token_id": 2}),
+        );
+        let expected = SamplingDefaults {
+            temperature: Some(0.6),
+            top_p: Some(0.95),
+            top_k: Some(20),
+            ..SamplingDefaults::default()
+        };
         assert_eq!(model_defaults, expected);
-        let client = SamplingDefaults { temperature: Some(0.0), min_p: Some(0.1), ..SamplingDefaults::default() };
-        assert_eq!(client.or(model_defaults), SamplingDefaults { temperature: Some(0.0), min_p: Some(0.1), ..expected });
-        assert_eq!(SamplingDefaults::from_generation_config(&Value::Null), SamplingDefaults::default());
+        let client = SamplingDefaults {
+            temperature: Some(0.0),
+            min_p: Some(0.1),
+            ..SamplingDefaults::default()
+        };
+        assert_eq!(
+            client.or(model_defaults),
+            SamplingDefaults {
+                temperature: Some(0.0),
+                min_p: Some(0.1),
+                ..expected
+            }
+        );
+        assert_eq!(
+            SamplingDefaults::from_generation_config(&Value::Null),
+            SamplingDefaults::default()
+        );
     }
 }

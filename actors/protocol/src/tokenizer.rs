@@ -1,10 +1,9 @@
 //! The tokenizer and chat template that workers distribute to gateways, identified by digest.
 
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
 use crate::sampling::SamplingDefaults;
-use serde::Deserialize;
-use serde::Serialize;
-use sha2::Digest;
-use sha2::Sha256;
 
 /// A tokenizer, a chat template and the special tokens, self-contained. Named by
 /// [`TokenizerBundle::digest`].
@@ -30,9 +29,16 @@ impl TokenizerBundle {
     #[must_use]
     pub fn digest(&self) -> String {
         let mut hasher = Sha256::new();
-        let option = |text: &Option<String>| text.clone().map_or_else(|| "-".to_owned(), |t| format!("+{t}"));
-        let parts =
-            [&self.tokenizer_json, &option(&self.chat_template), &option(&self.bos_token), &option(&self.eos_token)];
+        let option = |text: &Option<String>| {
+            text.clone()
+                .map_or_else(|| "-".to_owned(), |t| format!("+{t}"))
+        };
+        let parts = [
+            &self.tokenizer_json,
+            &option(&self.chat_template),
+            &option(&self.bos_token),
+            &option(&self.eos_token),
+        ];
         for part in parts {
             hasher.update((part.len() as u64).to_le_bytes());
             hasher.update(part.as_bytes());
@@ -41,6 +47,10 @@ impl TokenizerBundle {
         if self.sampling_defaults != SamplingDefaults::default() {
             hasher.update(format!("{:?}", self.sampling_defaults));
         }
-        hasher.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
+        hasher
+            .finalize()
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect()
     }
 }

@@ -5,14 +5,15 @@
 //! version and the request's key. Gateways agree on the order without coordination, and a capacity
 //! change moves only as many keys as it must.
 
-use crate::model::ModelVersion;
 use twox_hash::XxHash3_64;
 
-use crate::model::ServedModel;
+use crate::model::{ModelVersion, ServedModel};
 
 /// Sorts the versions of one model by preference for `key`. Versions without capacity come last.
 pub fn rank(versions: &mut [ServedModel], key: u64) {
-    versions.sort_by(|a, b| score(b.version, b.capacity, key).total_cmp(&score(a.version, a.capacity, key)));
+    versions.sort_by(|a, b| {
+        score(b.version, b.capacity, key).total_cmp(&score(a.version, a.capacity, key))
+    });
 }
 
 fn score(version: ModelVersion, capacity: u32, key: u64) -> f64 {
@@ -26,8 +27,9 @@ mod tests {
     use super::*;
 
     fn keys_on_new_version(old_capacity: u32, new_capacity: u32) -> Vec<u64> {
-        let prefers_new =
-            |key: &u64| score(ModelVersion(2), new_capacity, *key) > score(ModelVersion(1), old_capacity, *key);
+        let prefers_new = |key: &u64| {
+            score(ModelVersion(2), new_capacity, *key) > score(ModelVersion(1), old_capacity, *key)
+        };
         (0..4_000).filter(prefers_new).collect()
     }
 
@@ -40,6 +42,10 @@ mod tests {
     #[test]
     fn keys_never_move_back_during_a_rollout() {
         let later = keys_on_new_version(16, 32);
-        assert!(keys_on_new_version(32, 16).iter().all(|key| later.contains(key)));
+        assert!(
+            keys_on_new_version(32, 16)
+                .iter()
+                .all(|key| later.contains(key))
+        );
     }
 }

@@ -1,15 +1,13 @@
 //! A worker's event stream: KV cache snapshots, incremental KV events, anti-entropy digests and
 //! load reports.
 
-use crate::load::LoadReport;
-use serde::Deserialize;
-use serde::Serialize;
-use starling_ids::BlockHash;
-use starling_ids::Incarnation;
-use starling_ids::WorkerId;
+use serde::{Deserialize, Serialize};
+use starling_ids::{BlockHash, Incarnation, WorkerId};
 use starling_kv::events::EventBatch;
 use starling_kv::hash::SetDigest;
 use starling_kv::index::Tier;
+
+use crate::load::LoadReport;
 
 /// Maximum blocks per snapshot part, which keeps a frame below 64 KiB.
 pub const SNAPSHOT_PART_BLOCKS: usize = 1_024;
@@ -141,11 +139,24 @@ mod tests {
 
     #[test]
     fn snapshot_part_fits_in_one_frame() {
-        let blocks = (0..SNAPSHOT_PART_BLOCKS as u128).map(|index| (Some(BlockHash(!index)), BlockHash(index << 64))).collect();
-        let worker = WorkerId { node: NodeId::new(&"n".repeat(48)).expect("name"), index: u16::MAX };
+        let blocks = (0..SNAPSHOT_PART_BLOCKS as u128)
+            .map(|index| (Some(BlockHash(!index)), BlockHash(index << 64)))
+            .collect();
+        let worker = WorkerId {
+            node: NodeId::new(&"n".repeat(48)).expect("name"),
+            index: u16::MAX,
+        };
         let incarnation = Incarnation(u64::MAX);
         let tier = Tier::Disk;
-        let part = SnapshotPart { worker, incarnation, seq: u64::MAX, has_more: true, blocks, tier, epoch: u64::MAX };
+        let part = SnapshotPart {
+            worker,
+            incarnation,
+            seq: u64::MAX,
+            has_more: true,
+            blocks,
+            tier,
+            epoch: u64::MAX,
+        };
         let bytes = rmp_serde::to_vec(&WorkerEvent::Snapshot(part.clone())).expect("encodes");
         assert!(bytes.len() <= 60 * 1024, "{}", bytes.len());
         let decoded: WorkerEvent = rmp_serde::from_slice(&bytes).expect("decodes");

@@ -3,24 +3,15 @@
 //! Model listing, indexing and routing share this view. A worker is included once it is routable
 //! and its model card has been fetched. Workers are grouped by model version.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use starling_ids::Incarnation;
-use starling_ids::ModelId;
-use starling_ids::NodeId;
-use starling_ids::WorkerId;
-use starling_protocol::model::EngineLimits;
-use starling_protocol::model::ModelCard;
-use starling_protocol::model::ModelVersion;
-
-use starling_protocol::constraints::ADAPTER_LABEL_PREFIX;
-use starling_protocol::constraints::Labels;
-use starling_protocol::constraints::RoutingConstraints;
+use starling_ids::{Incarnation, ModelId, NodeId, WorkerId};
+use starling_protocol::constraints::{ADAPTER_LABEL_PREFIX, Labels, RoutingConstraints};
 use starling_protocol::disagg::WorkerRole;
-use starling_protocol::model::ServedModel;
-use starling_protocol::model::VersionedModel;
+use starling_protocol::model::{
+    EngineLimits, ModelCard, ModelVersion, ServedModel, VersionedModel,
+};
 
 /// The worker label that is set to `off` if the worker publishes no KV events.
 pub const KV_EVENTS_LABEL: &str = "kv-events";
@@ -56,7 +47,9 @@ impl CatalogWorker {
     /// approximated.
     #[must_use]
     pub fn kv_events_disabled(&self) -> bool {
-        self.labels.get(KV_EVENTS_LABEL).is_some_and(|value| value == "off")
+        self.labels
+            .get(KV_EVENTS_LABEL)
+            .is_some_and(|value| value == "off")
     }
 }
 
@@ -74,8 +67,17 @@ pub struct CatalogModel {
 
 impl CatalogModel {
     /// Summarizes the workers that satisfy `is_eligible`.
-    pub fn summarize(&self, version: ModelVersion, is_eligible: impl Fn(&CatalogWorker) -> bool) -> ServedModel {
-        let mut served = ServedModel { card: self.card.clone(), version, workers: 0, capacity: 0 };
+    pub fn summarize(
+        &self,
+        version: ModelVersion,
+        is_eligible: impl Fn(&CatalogWorker) -> bool,
+    ) -> ServedModel {
+        let mut served = ServedModel {
+            card: self.card.clone(),
+            version,
+            workers: 0,
+            capacity: 0,
+        };
         for worker in self.workers.iter().filter(|worker| is_eligible(worker)) {
             served.workers += 1;
             if !worker.suspect && worker.role.can_decode() {
@@ -89,7 +91,9 @@ impl CatalogModel {
     #[must_use]
     pub fn adapters(&self) -> BTreeSet<&str> {
         let labels = self.workers.iter().flat_map(|worker| worker.labels.keys());
-        labels.filter_map(|key| key.strip_prefix(ADAPTER_LABEL_PREFIX)).collect()
+        labels
+            .filter_map(|key| key.strip_prefix(ADAPTER_LABEL_PREFIX))
+            .collect()
     }
 }
 
@@ -123,22 +127,41 @@ pub struct Catalog {
 impl Catalog {
     /// Iterates over all workers with their model cards.
     pub fn workers(&self) -> impl Iterator<Item = (&ModelCard, &CatalogWorker)> {
-        self.models.values().flat_map(|model| model.workers.iter().map(move |worker| (&model.card, worker)))
+        self.models.values().flat_map(|model| {
+            model
+                .workers
+                .iter()
+                .map(move |worker| (&model.card, worker))
+        })
     }
 
     /// Iterates over the routable versions of a model.
-    pub fn versions(&self, name: &ModelId) -> impl Iterator<Item = (ModelVersion, &CatalogModel)> + use<'_> {
-        let bound = |version| VersionedModel { name: name.clone(), version: ModelVersion(version) };
-        self.models.range(bound(0)..=bound(u64::MAX)).map(|(key, model)| (key.version, model))
+    pub fn versions(
+        &self,
+        name: &ModelId,
+    ) -> impl Iterator<Item = (ModelVersion, &CatalogModel)> + use<'_> {
+        let bound = |version| VersionedModel {
+            name: name.clone(),
+            version: ModelVersion(version),
+        };
+        self.models
+            .range(bound(0)..=bound(u64::MAX))
+            .map(|(key, model)| (key.version, model))
     }
 
     /// Returns the versions of a model that have a worker satisfying `constraints`. If none has,
     /// returns all versions, so that the router can report which constraint failed.
     #[must_use]
-    pub fn eligible_versions(&self, name: &ModelId, constraints: &RoutingConstraints) -> Vec<ServedModel> {
+    pub fn eligible_versions(
+        &self,
+        name: &ModelId,
+        constraints: &RoutingConstraints,
+    ) -> Vec<ServedModel> {
         let is_eligible = |worker: &CatalogWorker| constraints.allows(&worker.id, &worker.labels);
-        let mut versions: Vec<_> =
-            self.versions(name).map(|(version, model)| model.summarize(version, is_eligible)).collect();
+        let mut versions: Vec<_> = self
+            .versions(name)
+            .map(|(version, model)| model.summarize(version, is_eligible))
+            .collect();
         if versions.iter().any(|served| served.workers > 0) {
             versions.retain(|served| served.workers > 0);
         }

@@ -1,6 +1,5 @@
 //! Deterministic integer hashing for tie-breaking and affinity.
 
-
 /// Hashes two integers, with the same result on every node.
 #[must_use]
 pub(crate) fn mix(a: u64, b: u64) -> u64 {

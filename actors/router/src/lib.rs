@@ -5,16 +5,16 @@
 //! and holds requests in a [`queue`] while all workers are saturated. [`explain`] records each
 //! decision and [`sharding`] assigns requests to shards.
 
-pub mod stats;
-pub mod sharding;
-pub mod explain;
-pub mod workers;
-pub mod core;
-mod hash;
-pub mod request;
 pub mod catalog;
+pub mod core;
+pub mod disagg;
+pub mod explain;
+mod hash;
 pub mod policy;
 pub mod queue;
 pub mod recent_models;
-pub mod disagg;
+pub mod request;
+pub mod sharding;
+pub mod stats;
 pub mod tenant_slots;
+pub mod workers;

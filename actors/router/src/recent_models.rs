@@ -2,8 +2,7 @@
 //! instead of "not found".
 
 use std::collections::BTreeMap;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use starling_ids::ModelId;
 
@@ -21,7 +20,11 @@ impl RecentModels {
     pub fn record(&mut self, model: &ModelId, now: Instant) {
         self.last_seen.insert(model.clone(), now);
         if self.last_seen.len() > MAX_MODELS
-            && let Some(oldest) = self.last_seen.iter().min_by_key(|(_, seen)| **seen).map(|(model, _)| model.clone())
+            && let Some(oldest) = self
+                .last_seen
+                .iter()
+                .min_by_key(|(_, seen)| **seen)
+                .map(|(model, _)| model.clone())
         {
             self.last_seen.remove(&oldest);
         }
@@ -30,7 +33,9 @@ impl RecentModels {
     /// Returns whether `model` had a worker within the retention period.
     #[must_use]
     pub fn contains(&self, model: &ModelId, now: Instant) -> bool {
-        self.last_seen.get(model).is_some_and(|seen| now.saturating_duration_since(*seen) < RETENTION)
+        self.last_seen
+            .get(model)
+            .is_some_and(|seen| now.saturating_duration_since(*seen) < RETENTION)
     }
 }
 

@@ -1,12 +1,9 @@
 //! The request attributes used for worker selection, and reservation IDs.
 
-use starling_ids::BlockHash;
-use starling_ids::RequestId;
-use starling_ids::WorkerId;
+use starling_ids::{BlockHash, RequestId, WorkerId};
+use starling_protocol::constraints::{Labels, RoutingConstraints};
 
 use super::tenant_slots::TenantCap;
-use starling_protocol::constraints::Labels;
-use starling_protocol::constraints::RoutingConstraints;
 
 /// A borrowed view of a request for filters and scorers.
 #[derive(Debug, Clone, Copy)]
@@ -52,7 +49,11 @@ impl SchedulingRequest<'_> {
     /// and needs only one.
     #[must_use]
     pub fn max_prefill_tokens(&self) -> u32 {
-        if self.migration_source.is_some() { 1 } else { self.prompt_tokens }
+        if self.migration_source.is_some() {
+            1
+        } else {
+            self.prompt_tokens
+        }
     }
 }
 
@@ -80,7 +81,6 @@ impl Default for SchedulingRequest<'_> {
     }
 }
 
-
 /// Identifies a reservation within one model router.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReservationId(pub(super) u64);
@@ -90,5 +90,8 @@ pub struct ReservationId(pub(super) u64);
 pub(super) fn uncached_demand(request: &SchedulingRequest<'_>, hit_blocks: u32) -> (u64, u64) {
     let hit_tokens = u64::from(hit_blocks) * u64::from(request.block_size);
     let uncached = |tokens: u32| u64::from(tokens).saturating_sub(hit_tokens).max(1);
-    (uncached(request.max_prefill_tokens()), uncached(request.prompt_tokens).div_ceil(u64::from(request.block_size.max(1))))
+    (
+        uncached(request.max_prefill_tokens()),
+        uncached(request.prompt_tokens).div_ceil(u64::from(request.block_size.max(1))),
+    )
 }

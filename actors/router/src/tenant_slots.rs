@@ -24,8 +24,15 @@ pub(super) struct TenantSlots {
 impl TenantSlots {
     /// Returns whether the tenant may reserve `sequences` more. A tenant that holds none always
     /// may.
-    pub(super) fn allows(&self, cap: TenantCap<'_>, sequences: u32, total_slots: impl FnOnce() -> u64) -> bool {
-        let Some(held) = self.held.get(cap.tenant) else { return true };
+    pub(super) fn allows(
+        &self,
+        cap: TenantCap<'_>,
+        sequences: u32,
+        total_slots: impl FnOnce() -> u64,
+    ) -> bool {
+        let Some(held) = self.held.get(cap.tenant) else {
+            return true;
+        };
         let total = total_slots();
         let limit = (total * u64::from(cap.percent)).div_ceil(100);
         limit >= total || held + u64::from(sequences) <= limit

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use starling_engine::simulated::TimingModel;
-use starling_router::policy::PolicyConfig;
-use starling_router::policy::PolicyName;
+use starling_router::policy::{PolicyConfig, PolicyName};
 use starling_router::queue::QueueConfig;
 
 /// Tokens per block.
@@ -79,7 +78,12 @@ impl SimConfig {
     pub fn with_policy(&self, name: PolicyName) -> Self {
         let per_gateway_routing = name != PolicyName::Starling;
         let queue = self.queue.clone().filter(|_| !per_gateway_routing);
-        Self { policy: PolicyConfig::named(name), per_gateway_routing, queue, ..self.clone() }
+        Self {
+            policy: PolicyConfig::named(name),
+            per_gateway_routing,
+            queue,
+            ..self.clone()
+        }
     }
 }
 
@@ -87,5 +91,10 @@ impl SimConfig {
 fn unbounded_queue() -> QueueConfig {
     let capacity = usize::MAX;
     let max_wait_ms = 1_000_000_000;
-    QueueConfig { capacity, tenant_capacity: capacity, max_wait_ms, ..QueueConfig::default() }
+    QueueConfig {
+        capacity,
+        tenant_capacity: capacity,
+        max_wait_ms,
+        ..QueueConfig::default()
+    }
 }

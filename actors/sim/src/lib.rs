@@ -5,9 +5,9 @@
 #![forbid(unsafe_code)]
 
 pub mod cluster;
+pub mod config;
 pub mod plot;
 pub mod report;
-pub mod config;
 pub mod sweep;
 #[cfg(test)]
 mod tests;

@@ -4,9 +4,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::cluster::SimResult;
-use super::cluster::RequestStats;
-use super::cluster::unloaded_ttft_ms;
+use super::cluster::{RequestStats, SimResult, unloaded_ttft_ms};
 use crate::config::SimConfig;
 
 /// Latency objectives that define goodput.
@@ -20,7 +18,10 @@ pub struct Slo {
 
 impl Default for Slo {
     fn default() -> Self {
-        Self { ttft_ms: 2_000.0, itl_ms: 50.0 }
+        Self {
+            ttft_ms: 2_000.0,
+            itl_ms: 50.0,
+        }
     }
 }
 
@@ -96,18 +97,34 @@ pub struct SimSummary {
 /// Summarizes a simulation. `ideal_cached` holds each request's cached tokens under a perfect
 /// cache.
 #[must_use]
-pub fn summarize(result: &SimResult, config: &SimConfig, ideal_cached: &[u32], slo: Slo) -> SimSummary {
+pub fn summarize(
+    result: &SimResult,
+    config: &SimConfig,
+    ideal_cached: &[u32],
+    slo: Slo,
+) -> SimSummary {
     let completed = &result.completed;
-    let meets_slo = |request: &&RequestStats| ms(request.ttft) <= slo.ttft_ms && ms(request.itl_mean) <= slo.itl_ms;
+    let meets_slo = |request: &&RequestStats| {
+        ms(request.ttft) <= slo.ttft_ms && ms(request.itl_mean) <= slo.itl_ms
+    };
     let total = completed.len().max(1) as f64;
     let busy: Vec<f64> = result.busy_time.iter().map(Duration::as_secs_f64).collect();
     let mut request_counts = vec![0.0; result.busy_time.len()];
-    completed.iter().for_each(|request| request_counts[request.worker] += 1.0);
+    completed
+        .iter()
+        .for_each(|request| request_counts[request.worker] += 1.0);
     let ideal = |request: &RequestStats| {
         let cached = ideal_cached.get(request.index).copied().unwrap_or(0);
-        unloaded_ttft_ms(&config.timing, request.prompt_tokens.saturating_sub(cached), config.max_num_batched_tokens)
+        unloaded_ttft_ms(
+            &config.timing,
+            request.prompt_tokens.saturating_sub(cached),
+            config.max_num_batched_tokens,
+        )
     };
-    let follow_ups: Vec<&RequestStats> = completed.iter().filter(|request| request.parent_tokens > 0).collect();
+    let follow_ups: Vec<&RequestStats> = completed
+        .iter()
+        .filter(|request| request.parent_tokens > 0)
+        .collect();
     let block_size = crate::config::BLOCK_SIZE;
     SimSummary {
         requests: completed.len(),
@@ -116,13 +133,24 @@ pub fn summarize(result: &SimResult, config: &SimConfig, ideal_cached: &[u32], s
         per_second: completed.len() as f64 / result.duration.as_secs_f64().max(1e-9),
         ttft: quantiles(completed.iter().map(|request| ms(request.ttft))),
         ttft_ideal: quantiles(completed.iter().map(ideal)),
-        itl: quantiles(completed.iter().filter(|request| request.output_tokens > 1).map(|request| ms(request.itl_mean))),
+        itl: quantiles(
+            completed
+                .iter()
+                .filter(|request| request.output_tokens > 1)
+                .map(|request| ms(request.itl_mean)),
+        ),
         e2e: quantiles(completed.iter().map(|request| ms(request.e2e))),
         slowest: tail_breakdown(completed, config),
         hit_rate: prompt_fraction(completed.iter(), |request| request.cached_tokens),
-        predicted_rate: prompt_fraction(completed.iter(), |request| request.predicted_cached_tokens),
-        follow_up_share: prompt_fraction(follow_ups.iter().copied(), |request| request.cached_tokens),
-        follow_up_ideal: prompt_fraction(follow_ups.iter().copied(), |request| request.parent_tokens / block_size * block_size),
+        predicted_rate: prompt_fraction(completed.iter(), |request| {
+            request.predicted_cached_tokens
+        }),
+        follow_up_share: prompt_fraction(follow_ups.iter().copied(), |request| {
+            request.cached_tokens
+        }),
+        follow_up_ideal: prompt_fraction(follow_ups.iter().copied(), |request| {
+            request.parent_tokens / block_size * block_size
+        }),
         goodput: completed.iter().filter(meets_slo).count() as f64 / total,
         load_cov: coefficient_of_variation(&busy),
         request_cov: coefficient_of_variation(&request_counts),
@@ -140,9 +168,16 @@ fn total_worker_secs(result: &SimResult, workers: usize) -> f64 {
     result.duration.as_secs_f64().max(1e-9) * workers.max(1) as f64
 }
 
-fn prompt_fraction<'a>(completed: impl Iterator<Item = &'a RequestStats>, metric: impl Fn(&RequestStats) -> u32) -> f64 {
-    let (part, total) =
-        completed.fold((0.0, 0.0), |(part, total), request| (part + f64::from(metric(request)), total + f64::from(request.prompt_tokens)));
+fn prompt_fraction<'a>(
+    completed: impl Iterator<Item = &'a RequestStats>,
+    metric: impl Fn(&RequestStats) -> u32,
+) -> f64 {
+    let (part, total) = completed.fold((0.0, 0.0), |(part, total), request| {
+        (
+            part + f64::from(metric(request)),
+            total + f64::from(request.prompt_tokens),
+        )
+    });
     if total > 0.0 { part / total } else { 0.0 }
 }
 
@@ -151,9 +186,18 @@ fn tail_breakdown(completed: &[RequestStats], config: &SimConfig) -> TailBreakdo
     tail.sort_by_key(|request| std::cmp::Reverse(request.ttft));
     tail.truncate(completed.len().div_ceil(100));
     let count = tail.len().max(1) as f64;
-    let mean = |metric: &dyn Fn(&RequestStats) -> f64| tail.iter().map(|request| metric(request)).sum::<f64>() / count;
-    let uncached = |request: &RequestStats| request.prompt_tokens.saturating_sub(request.cached_tokens);
-    let prefill = |request: &RequestStats| unloaded_ttft_ms(&config.timing, uncached(request), config.max_num_batched_tokens);
+    let mean = |metric: &dyn Fn(&RequestStats) -> f64| {
+        tail.iter().map(|request| metric(request)).sum::<f64>() / count
+    };
+    let uncached =
+        |request: &RequestStats| request.prompt_tokens.saturating_sub(request.cached_tokens);
+    let prefill = |request: &RequestStats| {
+        unloaded_ttft_ms(
+            &config.timing,
+            uncached(request),
+            config.max_num_batched_tokens,
+        )
+    };
     TailBreakdown {
         queued: mean(&|request| ms(request.queue_time)),
         prefill: mean(&prefill),
@@ -166,17 +210,31 @@ fn tail_breakdown(completed: &[RequestStats], config: &SimConfig) -> TailBreakdo
 fn coefficient_of_variation(values: &[f64]) -> f64 {
     let count = values.len().max(1) as f64;
     let mean = values.iter().sum::<f64>() / count;
-    let variance = values.iter().map(|value| (value - mean).powi(2)).sum::<f64>() / count;
-    if mean > 0.0 { variance.sqrt() / mean } else { 0.0 }
+    let variance = values
+        .iter()
+        .map(|value| (value - mean).powi(2))
+        .sum::<f64>()
+        / count;
+    if mean > 0.0 {
+        variance.sqrt() / mean
+    } else {
+        0.0
+    }
 }
 
 fn quantiles(values: impl Iterator<Item = f64>) -> Quantiles {
     let mut values: Vec<f64> = values.collect();
     values.sort_by(f64::total_cmp);
     let quantile = |fraction: f64| {
-        let rank = ((values.len() as f64 * fraction).ceil() as usize).clamp(1, values.len().max(1)) - 1;
+        let rank =
+            ((values.len() as f64 * fraction).ceil() as usize).clamp(1, values.len().max(1)) - 1;
         values.get(rank).copied().unwrap_or_default()
     };
     let mean = values.iter().sum::<f64>() / values.len().max(1) as f64;
-    Quantiles { p50: quantile(0.5), p90: quantile(0.9), p99: quantile(0.99), mean }
+    Quantiles {
+        p50: quantile(0.5),
+        p90: quantile(0.9),
+        p99: quantile(0.99),
+        mean,
+    }
 }

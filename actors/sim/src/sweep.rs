@@ -7,16 +7,10 @@ use std::time::Duration;
 use serde::Serialize;
 use starling_router::policy::PolicyName;
 
-use super::cluster::SimCluster;
-use super::cluster::SimError;
-use super::report::Slo;
-use super::report::SimSummary;
-use super::report::summarize;
+use super::cluster::{SimCluster, SimError};
+use super::report::{SimSummary, Slo, summarize};
+use super::trace::{TraceRequest, ideal_cached_tokens, request_rate, scale_arrivals};
 use crate::config::SimConfig;
-use super::trace::TraceRequest;
-use super::trace::request_rate;
-use super::trace::ideal_cached_tokens;
-use super::trace::scale_arrivals;
 
 /// How request arrivals are timed.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -62,7 +56,12 @@ impl<'a> Sweep<'a> {
     /// Creates a sweep and precomputes the trace's ideal cache hits.
     #[must_use]
     pub fn new(trace: &'a [TraceRequest], base: SimConfig, slo: Slo) -> Self {
-        Self { trace, base, slo, ideal_cached: ideal_cached_tokens(trace) }
+        Self {
+            trace,
+            base,
+            slo,
+            ideal_cached: ideal_cached_tokens(trace),
+        }
     }
 
     /// Measures saturated throughput in requests per second over the middle 60% of completions.
@@ -71,14 +70,25 @@ impl<'a> Sweep<'a> {
     /// Fails if the simulation fails or the trace is too short.
     pub fn measure_capacity(&self, progress: impl FnMut(usize, Duration)) -> Result<f64, SimError> {
         let max_inflight = self.base.workers * self.base.max_num_seqs as usize;
-        let config = SimConfig { concurrency: Some(max_inflight), faults: crate::config::FaultSchedule::default(), ..self.base.clone() };
+        let config = SimConfig {
+            concurrency: Some(max_inflight),
+            faults: crate::config::FaultSchedule::default(),
+            ..self.base.clone()
+        };
         let config = config.with_policy(PolicyName::Dynamo);
-        let completion_times = SimCluster::new(&config, self.trace)?.run(progress)?.completion_times;
+        let completion_times = SimCluster::new(&config, self.trace)?
+            .run(progress)?
+            .completion_times;
         let from = completion_times.len() / 5;
         let to = completion_times.len() * 4 / 5;
-        let elapsed_secs = completion_times.get(to).zip(completion_times.get(from)).map_or(0.0, |(to, from)| (*to - *from).as_secs_f64());
+        let elapsed_secs = completion_times
+            .get(to)
+            .zip(completion_times.get(from))
+            .map_or(0.0, |(to, from)| (*to - *from).as_secs_f64());
         if elapsed_secs <= 0.0 {
-            return Err(SimError::InvalidConfig("too few requests to measure the capacity; use --speedup".to_owned()));
+            return Err(SimError::InvalidConfig(
+                "too few requests to measure the capacity; use --speedup".to_owned(),
+            ));
         }
         Ok((to - from) as f64 / elapsed_secs)
     }
@@ -100,16 +110,32 @@ impl<'a> Sweep<'a> {
             ArrivalMode::ClosedLoop(_) => 1.0,
         };
         let scaled_trace = scale_arrivals(self.trace, factor);
-        let concurrency = if let ArrivalMode::ClosedLoop(max_inflight) = mode { Some(max_inflight) } else { None };
-        let config = SimConfig { concurrency, ..self.base.clone() }.with_policy(policy);
+        let concurrency = if let ArrivalMode::ClosedLoop(max_inflight) = mode {
+            Some(max_inflight)
+        } else {
+            None
+        };
+        let config = SimConfig {
+            concurrency,
+            ..self.base.clone()
+        }
+        .with_policy(policy);
         let run = SimCluster::new(&config, &scaled_trace)?.run(progress)?;
         let summary = summarize(&run, &config, &self.ideal_cached, self.slo);
         Ok(SweepPoint {
             workers: config.workers,
             gateways: config.gateways,
             policy: policy.as_str().to_owned(),
-            load: if let ArrivalMode::Load(load) = mode { Some(load) } else { None },
-            rate: if concurrency.is_some() { summary.per_second } else { request_rate(&scaled_trace) },
+            load: if let ArrivalMode::Load(load) = mode {
+                Some(load)
+            } else {
+                None
+            },
+            rate: if concurrency.is_some() {
+                summary.per_second
+            } else {
+                request_rate(&scaled_trace)
+            },
             summary,
         })
     }

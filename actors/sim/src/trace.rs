@@ -83,10 +83,16 @@ struct MooncakeRecord {
 impl MooncakeRecord {
     fn validate(&self) -> Result<(), String> {
         if !(0.0..=1e12).contains(&self.timestamp) {
-            return Err(format!("timestamp {} must be between 0 and 10^12 ms", self.timestamp));
+            return Err(format!(
+                "timestamp {} must be between 0 and 10^12 ms",
+                self.timestamp
+            ));
         }
         if self.input_length == 0 || self.input_length > MAX_PROMPT_TOKENS {
-            return Err(format!("input_length {} must be between 1 and {MAX_PROMPT_TOKENS}", self.input_length));
+            return Err(format!(
+                "input_length {} must be between 1 and {MAX_PROMPT_TOKENS}",
+                self.input_length
+            ));
         }
         Ok(())
     }
@@ -103,7 +109,10 @@ impl MooncakeRecord {
         }
         if remaining > 0 {
             // Tokens not covered by a hash ID are unique to this request.
-            segments.push(PromptSegment { id: unique_id, tokens: remaining });
+            segments.push(PromptSegment {
+                id: unique_id,
+                tokens: remaining,
+            });
         }
         TraceRequest {
             arrival_offset: Duration::from_secs_f64(self.timestamp / 1e3),
@@ -124,11 +133,23 @@ impl MooncakeRecord {
 /// Fails if the file is unreadable, malformed or empty.
 pub fn read_mooncake(path: &Path) -> Result<Vec<TraceRequest>, TraceError> {
     let name = || path.display().to_string();
-    let text = fs::read_to_string(path).map_err(|source| TraceError::Io { path: name(), source })?;
+    let text = fs::read_to_string(path).map_err(|source| TraceError::Io {
+        path: name(),
+        source,
+    })?;
     let mut trace = Vec::new();
-    for (number, line) in text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty()) {
-        let line_error = |reason: String| TraceError::InvalidLine { path: name(), line: number + 1, reason };
-        let line: MooncakeRecord = serde_json::from_str(line).map_err(|error| line_error(error.to_string()))?;
+    for (number, line) in text
+        .lines()
+        .enumerate()
+        .filter(|(_, line)| !line.trim().is_empty())
+    {
+        let line_error = |reason: String| TraceError::InvalidLine {
+            path: name(),
+            line: number + 1,
+            reason,
+        };
+        let line: MooncakeRecord =
+            serde_json::from_str(line).map_err(|error| line_error(error.to_string()))?;
         line.validate().map_err(line_error)?;
         trace.push(line.into_request(mix(u64::MAX, number as u64)));
     }
@@ -145,8 +166,12 @@ fn spread_equal_timestamps(trace: &mut [TraceRequest]) {
     let mut from = 0;
     while from < trace.len() {
         let at = trace[from].arrival_offset;
-        let to = (from..trace.len()).find(|next| trace[*next].arrival_offset > at).unwrap_or(trace.len());
-        let gap = trace.get(to).map_or(Duration::ZERO, |next| next.arrival_offset - at);
+        let to = (from..trace.len())
+            .find(|next| trace[*next].arrival_offset > at)
+            .unwrap_or(trace.len());
+        let gap = trace
+            .get(to)
+            .map_or(Duration::ZERO, |next| next.arrival_offset - at);
         for (offset, request) in trace[from..to].iter_mut().enumerate() {
             request.arrival_offset = at + gap.mul_f64(offset as f64 / (to - from) as f64);
         }
@@ -158,7 +183,10 @@ fn spread_equal_timestamps(trace: &mut [TraceRequest]) {
 #[must_use]
 pub fn scale_arrivals(trace: &[TraceRequest], factor: f64) -> Vec<TraceRequest> {
     let mut trace = trace.to_vec();
-    for request in trace.iter_mut().filter(|request| request.dependencies.is_empty()) {
+    for request in trace
+        .iter_mut()
+        .filter(|request| request.dependencies.is_empty())
+    {
         request.arrival_offset = request.arrival_offset.mul_f64(factor);
     }
     trace
@@ -167,7 +195,12 @@ pub fn scale_arrivals(trace: &[TraceRequest], factor: f64) -> Vec<TraceRequest> 
 /// Returns the mean requests per second, counting all turns of a session at its first arrival.
 #[must_use]
 pub fn request_rate(trace: &[TraceRequest]) -> f64 {
-    let last = trace.iter().filter(|request| request.dependencies.is_empty()).map(|request| request.arrival_offset).max().unwrap_or_default();
+    let last = trace
+        .iter()
+        .filter(|request| request.dependencies.is_empty())
+        .map(|request| request.arrival_offset)
+        .max()
+        .unwrap_or_default();
     trace.len() as f64 / last.as_secs_f64().max(1e-3)
 }
 
@@ -177,7 +210,9 @@ pub fn write_tokens(segments: &[PromptSegment], vocab_size: u32, tokens: &mut Ve
         let mut state = mix(segment.id, 0);
         for _ in 0..segment.tokens {
             // A linear congruential generator is sufficient for token IDs.
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            state = state
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1_442_695_040_888_963_407);
             tokens.push(((state >> 33) % u64::from(vocab_size.max(1))) as TokenId);
         }
     }
@@ -192,7 +227,11 @@ pub fn ideal_cached_tokens(trace: &[TraceRequest]) -> Vec<u32> {
     let mut final_hashes = vec![0u64; trace.len()];
     let mut cached = Vec::with_capacity(trace.len());
     for (index, request) in trace.iter().enumerate() {
-        let parent = request.dependencies.first().copied().filter(|parent| *parent < index);
+        let parent = request
+            .dependencies
+            .first()
+            .copied()
+            .filter(|parent| *parent < index);
         let mut chain = parent.map_or(0, |parent| final_hashes[parent]);
         let new_tokens: u32 = request.segments.iter().map(|segment| segment.tokens).sum();
         let mut tokens = request.prompt_tokens.saturating_sub(new_tokens);

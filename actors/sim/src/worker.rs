@@ -2,20 +2,12 @@
 
 use std::time::Duration;
 
-use starling_engine::Engine;
-use starling_engine::EngineError;
-use starling_engine::SequenceId;
-use starling_engine::SequenceRequest;
-use starling_engine::StepOutput;
-use starling_engine::SubmitError;
 use starling_engine::core::CoreEngine;
 use starling_engine::simulated::SimBackend;
-use starling_ids::Incarnation;
-use starling_ids::WorkerId;
-use starling_protocol::load::EngineLoad;
-use starling_protocol::load::LoadReport;
-use starling_router::workers::step_time_model::StepTimeModel;
-use starling_router::workers::step_time_model::StepSample;
+use starling_engine::{Engine, EngineError, SequenceId, SequenceRequest, StepOutput, SubmitError};
+use starling_ids::{Incarnation, WorkerId};
+use starling_protocol::load::{EngineLoad, LoadReport};
+use starling_router::workers::step_time_model::{StepSample, StepTimeModel};
 
 /// An unchanged load is reported again after this interval.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
@@ -79,7 +71,10 @@ impl SimWorker {
     ///
     /// # Errors
     /// Fails if the engine step fails.
-    pub fn begin_step(&mut self, now: Duration) -> Result<Option<(Duration, Vec<SequenceId>)>, EngineError> {
+    pub fn begin_step(
+        &mut self,
+        now: Duration,
+    ) -> Result<Option<(Duration, Vec<SequenceId>)>, EngineError> {
         if self.current_step.is_some() {
             return Ok(None);
         }
@@ -100,7 +95,11 @@ impl SimWorker {
         });
         self.current_step = Some(output);
         let scheduler = self.engine.scheduler();
-        let is_scheduled = |id: &SequenceId| scheduler.sequence(*id).is_none_or(|sequence| !sequence.blocks().is_empty());
+        let is_scheduled = |id: &SequenceId| {
+            scheduler
+                .sequence(*id)
+                .is_none_or(|sequence| !sequence.blocks().is_empty())
+        };
         let started: Vec<SequenceId> = self.queued.extract_if(.., |id| is_scheduled(id)).collect();
         Ok(Some((duration, started)))
     }
@@ -116,7 +115,10 @@ impl SimWorker {
     #[must_use]
     pub fn load(&self) -> EngineLoad {
         let load = self.engine.load();
-        EngineLoad { prefill_tokens: load.prefill_tokens + self.inflight_prefill_tokens, ..load }
+        EngineLoad {
+            prefill_tokens: load.prefill_tokens + self.inflight_prefill_tokens,
+            ..load
+        }
     }
 
     /// Returns a load report if the load changed significantly or a heartbeat is due.
@@ -132,7 +134,9 @@ impl SimWorker {
             transfer_rate: starling_protocol::disagg::KvTransferRate::default(),
             tiers: None,
         };
-        let due = self.last_report.as_ref().is_none_or(|(at, last_report)| now >= *at + HEARTBEAT_INTERVAL || report.differs_significantly(last_report));
+        let due = self.last_report.as_ref().is_none_or(|(at, last_report)| {
+            now >= *at + HEARTBEAT_INTERVAL || report.differs_significantly(last_report)
+        });
         if !due {
             return None;
         }

@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use super::trace::TraceRequest;
-use super::trace::PromptSegment;
-use super::trace::mix;
+use super::trace::{PromptSegment, TraceRequest, mix};
 
 /// Multi-turn chat workload. Lengths are uniform within 50% of their means.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -95,8 +93,17 @@ pub fn generate_sessions(workload: &SessionWorkload, seed: u64) -> Vec<TraceRequ
         start_secs += rng.exponential(1.0 / workload.rate.max(1e-9));
         let application = rng.next_bounded(workload.applications.max(1));
         let segment_seed = mix(mix(seed, 2), session);
-        let system = PromptSegment { id: mix(mix(seed, 3), application), tokens: workload.system_tokens };
-        let mut segments = vec![system, PromptSegment { id: segment_seed, tokens: rng.sample_length(workload.first_turn_tokens) }];
+        let system = PromptSegment {
+            id: mix(mix(seed, 3), application),
+            tokens: workload.system_tokens,
+        };
+        let mut segments = vec![
+            system,
+            PromptSegment {
+                id: segment_seed,
+                tokens: rng.sample_length(workload.first_turn_tokens),
+            },
+        ];
         let mut last: Option<usize> = None;
         let mut turn: u64 = 0;
         loop {
@@ -105,13 +112,22 @@ pub fn generate_sessions(workload: &SessionWorkload, seed: u64) -> Vec<TraceRequ
                 Some(_) => rng.sample_delay(workload.think_time),
             };
             let output_tokens = rng.sample_length(workload.output_tokens);
-            trace.push(build_request(&trace, std::mem::take(&mut segments), last.into_iter().collect(), arrival_offset, output_tokens));
+            trace.push(build_request(
+                &trace,
+                std::mem::take(&mut segments),
+                last.into_iter().collect(),
+                arrival_offset,
+                output_tokens,
+            ));
             if rng.next_f64() >= 1.0 - 1.0 / workload.turns.max(1.0) {
                 break;
             }
             last = Some(trace.len() - 1);
             turn = turn + 1;
-            segments.push(PromptSegment { id: mix(segment_seed, turn), tokens: rng.sample_length(workload.follow_up_tokens) });
+            segments.push(PromptSegment {
+                id: mix(segment_seed, turn),
+                tokens: rng.sample_length(workload.follow_up_tokens),
+            });
         }
     }
     trace
@@ -125,14 +141,31 @@ pub fn generate_agents(workload: &AgentWorkload, seed: u64) -> Vec<TraceRequest>
     let mut start_secs = 0.0;
     for agent in 0..workload.count as u64 {
         start_secs += rng.exponential(1.0 / workload.rate.max(1e-9));
-        let mut builder = AgentTraceBuilder { workload, rng: &mut rng, trace: &mut trace, segment_seed: mix(mix(seed, 12), agent), num_segments: 0 };
-        let system = PromptSegment { id: mix(seed, 13), tokens: workload.system_tokens };
+        let mut builder = AgentTraceBuilder {
+            workload,
+            rng: &mut rng,
+            trace: &mut trace,
+            segment_seed: mix(mix(seed, 12), agent),
+            num_segments: 0,
+        };
+        let system = PromptSegment {
+            id: mix(seed, 13),
+            tokens: workload.system_tokens,
+        };
         let task = builder.next_segment();
-        let first = builder.add_request(vec![system, task], Vec::new(), Duration::from_secs_f64(start_secs));
+        let first = builder.add_request(
+            vec![system, task],
+            Vec::new(),
+            Duration::from_secs_f64(start_secs),
+        );
         let fork_point = builder.add_steps(first, workload.steps.saturating_sub(1));
-        let subagents: Vec<usize> = (0..workload.branches).map(|_| builder.add_subagent(fork_point)).collect();
+        let subagents: Vec<usize> = (0..workload.branches)
+            .map(|_| builder.add_subagent(fork_point))
+            .collect();
         // Join: append the subagents' results to the agent's context.
-        let results: Vec<PromptSegment> = (0..workload.branches.max(1)).map(|_| builder.next_segment()).collect();
+        let results: Vec<PromptSegment> = (0..workload.branches.max(1))
+            .map(|_| builder.next_segment())
+            .collect();
         let pause = builder.rng.sample_delay(workload.tool_latency);
         let dependencies = std::iter::once(fork_point).chain(subagents).collect();
         let joined = builder.add_request(results, dependencies, pause);
@@ -153,12 +186,26 @@ struct AgentTraceBuilder<'a> {
 impl AgentTraceBuilder<'_> {
     fn next_segment(&mut self) -> PromptSegment {
         self.num_segments += 1;
-        PromptSegment { id: mix(self.segment_seed, self.num_segments), tokens: self.rng.sample_length(self.workload.tool_result_tokens) }
+        PromptSegment {
+            id: mix(self.segment_seed, self.num_segments),
+            tokens: self.rng.sample_length(self.workload.tool_result_tokens),
+        }
     }
 
-    fn add_request(&mut self, segments: Vec<PromptSegment>, dependencies: Vec<usize>, arrival_offset: Duration) -> usize {
+    fn add_request(
+        &mut self,
+        segments: Vec<PromptSegment>,
+        dependencies: Vec<usize>,
+        arrival_offset: Duration,
+    ) -> usize {
         let output_tokens = self.rng.sample_length(self.workload.output_tokens);
-        self.trace.push(build_request(self.trace, segments, dependencies, arrival_offset, output_tokens));
+        self.trace.push(build_request(
+            self.trace,
+            segments,
+            dependencies,
+            arrival_offset,
+            output_tokens,
+        ));
         self.trace.len() - 1
     }
 
@@ -179,10 +226,25 @@ impl AgentTraceBuilder<'_> {
     }
 }
 
-fn build_request(earlier: &[TraceRequest], segments: Vec<PromptSegment>, dependencies: Vec<usize>, arrival_offset: Duration, output_tokens: u32) -> TraceRequest {
-    let base = dependencies.first().and_then(|base| earlier.get(*base)).map_or(0, |base| base.prompt_tokens + base.output_tokens);
+fn build_request(
+    earlier: &[TraceRequest],
+    segments: Vec<PromptSegment>,
+    dependencies: Vec<usize>,
+    arrival_offset: Duration,
+    output_tokens: u32,
+) -> TraceRequest {
+    let base = dependencies
+        .first()
+        .and_then(|base| earlier.get(*base))
+        .map_or(0, |base| base.prompt_tokens + base.output_tokens);
     let prompt_tokens = base + segments.iter().map(|segment| segment.tokens).sum::<u32>();
-    TraceRequest { arrival_offset, prompt_tokens, output_tokens, segments, dependencies }
+    TraceRequest {
+        arrival_offset,
+        prompt_tokens,
+        output_tokens,
+        segments,
+        dependencies,
+    }
 }
 
 /// Counter-based pseudorandom number generator.

@@ -3,12 +3,8 @@
 //! Background tasks watch the directory and fetch missing cards. Dropping the cache stops them.
 
 use std::collections::BTreeSet;
-use std::panic::AssertUnwindSafe;
-use std::panic::catch_unwind;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
-use std::sync::Weak;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
@@ -17,14 +13,13 @@ use starling_cluster::discovery::Snapshot;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::TaskOwner;
 use starling_ids::ModelId;
-use tokio::sync::watch;
-use tokio::time::Instant;
-use tokio::time::timeout_at;
-
-use super::model_cards::ModelCardCache;
-use super::builder::build_catalog;
 use starling_router::catalog::Catalog;
 use starling_router::recent_models::RecentModels;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+
+use super::builder::build_catalog;
+use super::model_cards::ModelCardCache;
 
 /// How long a request waits for temporarily unreachable workers. Long enough for links to reconnect
 /// or gossip to declare the node dead.
@@ -86,27 +81,42 @@ impl CatalogCache {
             return cached.catalog.clone();
         }
         let blobs = self.mesh.blobs();
-        let catalog = Arc::new(build_catalog(&snapshot, |digest| self.cards.get(&blobs, digest)));
-        catalog.missing_cards.iter().for_each(|digest| self.spawn_fetch(BlobDigest(*digest)));
+        let catalog = Arc::new(build_catalog(&snapshot, |digest| {
+            self.cards.get(&blobs, digest)
+        }));
+        catalog
+            .missing_cards
+            .iter()
+            .for_each(|digest| self.spawn_fetch(BlobDigest(*digest)));
         // Recorded before the new catalog is visible, so that a departing model is never briefly
         // unknown.
         if let Some(previous) = self.cached.load().as_ref() {
             for model in previous.catalog.announced.difference(&catalog.announced) {
-                self.recent_models().record(model, Instant::now().into_std());
+                self.recent_models()
+                    .record(model, Instant::now().into_std());
             }
         }
-        self.cached.store(Some(Arc::new(CachedCatalog { snapshot, generation, catalog: catalog.clone() })));
+        self.cached.store(Some(Arc::new(CachedCatalog {
+            snapshot,
+            generation,
+            catalog: catalog.clone(),
+        })));
         catalog
     }
 
     /// Returns whether a worker announces this model or recently did.
     #[must_use]
     pub fn is_known_model(self: &Arc<Self>, model: &ModelId) -> bool {
-        self.catalog().announced.contains(model) || self.recent_models().contains(model, Instant::now().into_std())
+        self.catalog().announced.contains(model)
+            || self
+                .recent_models()
+                .contains(model, Instant::now().into_std())
     }
 
     fn recent_models(&self) -> std::sync::MutexGuard<'_, RecentModels> {
-        self.recent_models.lock().unwrap_or_else(PoisonError::into_inner)
+        self.recent_models
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Subscribes to catalog changes.
@@ -118,7 +128,8 @@ impl CatalogCache {
     /// Waits until the model is routable, no worker for it is pending, or `deadline` passes.
     pub async fn wait_for_model(self: &Arc<Self>, model: &ModelId, deadline: Instant) {
         let mut changes = self.watch();
-        let settled = async { while self.catalog().is_pending(model) && changes.changed().await.is_ok() {} };
+        let settled =
+            async { while self.catalog().is_pending(model) && changes.changed().await.is_ok() {} };
         // Callers recheck the catalog, so a timeout is not an error.
         timeout_at(deadline, settled).await.ok();
     }
@@ -130,7 +141,9 @@ impl CatalogCache {
     }
 
     fn pending_fetches(&self) -> std::sync::MutexGuard<'_, BTreeSet<BlobDigest>> {
-        self.pending_fetches.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending_fetches
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Fetches a card in the background. At the concurrency limit, the fetch is deferred to the
@@ -139,7 +152,11 @@ impl CatalogCache {
         if !self.pending_fetches().insert(digest) {
             return;
         }
-        if !self.tasks.spawner().spawn(fetch_card(Arc::downgrade(self), digest)) {
+        if !self
+            .tasks
+            .spawner()
+            .spawn(fetch_card(Arc::downgrade(self), digest))
+        {
             self.pending_fetches().remove(&digest);
         }
     }
@@ -153,7 +170,9 @@ impl CatalogCache {
 /// them.
 async fn watch_directory(cache: Weak<CatalogCache>, mut snapshots: watch::Receiver<Arc<Snapshot>>) {
     loop {
-        let Some(strong) = cache.upgrade() else { return };
+        let Some(strong) = cache.upgrade() else {
+            return;
+        };
         strong.invalidate();
         // No actor restarts this task. The catalog is rebuilt from each snapshot, so a panic leaves
         // no partial state.
@@ -168,7 +187,9 @@ async fn watch_directory(cache: Weak<CatalogCache>, mut snapshots: watch::Receiv
 /// Fetches one card and rebuilds the catalog. After a failure, the delayed rebuild triggers a
 /// retry.
 async fn fetch_card(cache: Weak<CatalogCache>, digest: BlobDigest) {
-    let Some(blobs) = cache.upgrade().map(|cache| cache.mesh.blobs()) else { return };
+    let Some(blobs) = cache.upgrade().map(|cache| cache.mesh.blobs()) else {
+        return;
+    };
     let fetched = blobs.get(digest, FETCH_TIMEOUT).await;
     drop(blobs);
     if let Err(error) = &fetched {

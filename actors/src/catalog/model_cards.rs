@@ -1,13 +1,9 @@
 //! Publishes model cards as content-addressed blobs and caches the decoded cards.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use starling_cluster::blobs::BlobDigest;
-use starling_cluster::blobs::Blobs;
+use starling_cluster::blobs::{BlobDigest, Blobs};
 use starling_cluster::mesh::Mesh;
 
 use super::builder::CardState;
@@ -38,11 +34,15 @@ impl ModelCardCache {
         if let Some(card) = self.lock().get(&digest) {
             return card.clone();
         }
-        blobs.get_local(digest).map_or(CardState::Missing, |bytes| self.decode_and_insert(digest, &bytes))
+        blobs.get_local(digest).map_or(CardState::Missing, |bytes| {
+            self.decode_and_insert(digest, &bytes)
+        })
     }
 
     pub(crate) fn decode_and_insert(&self, digest: BlobDigest, bytes: &[u8]) -> CardState {
-        let card = rmp_serde::from_slice(bytes).map_or(CardState::Unreadable, |card| CardState::Loaded(Arc::new(card)));
+        let card = rmp_serde::from_slice(bytes).map_or(CardState::Unreadable, |card| {
+            CardState::Loaded(Arc::new(card))
+        });
         let mut decoded = self.lock();
         if decoded.len() >= MAX_CACHED_CARDS {
             decoded.clear();

@@ -8,7 +8,10 @@ use starling_ids::EndpointName;
 /// where unset.
 pub(crate) fn register_instance(mesh: &Mesh, mut instance: Instance) {
     let published = mesh.publish(move |record| {
-        match record.instances.binary_search_by(|existing| existing.endpoint.cmp(&instance.endpoint)) {
+        match record
+            .instances
+            .binary_search_by(|existing| existing.endpoint.cmp(&instance.endpoint))
+        {
             Ok(index) => {
                 let existing = &mut record.instances[index];
                 instance.card = instance.card.or(existing.card);
@@ -27,7 +30,11 @@ pub(crate) fn register_instance(mesh: &Mesh, mut instance: Instance) {
 }
 
 pub(crate) fn deregister_instance(mesh: &Mesh, endpoint: &EndpointName) {
-    log_publish_error(mesh.publish(|record| record.instances.retain(|existing| existing.endpoint != *endpoint)));
+    log_publish_error(mesh.publish(|record| {
+        record
+            .instances
+            .retain(|existing| existing.endpoint != *endpoint)
+    }));
 }
 
 /// Publishing fails on an oversized record or an invalid lifecycle transition, leaving the entry

@@ -1,12 +1,9 @@
 //! One attempt at a request: the worker's response stream and the router reservation held for it.
 
-use starling_cluster::transport::stream::OpenedStream;
-use starling_cluster::transport::stream::StreamRx;
-use starling_ids::AttemptId;
-use starling_ids::Incarnation;
-use starling_ids::WorkerId;
-use super::routing::ReservationGuard;
-use super::routing::WorkerAssignment;
+use starling_cluster::transport::stream::{OpenedStream, StreamRx};
+use starling_ids::{AttemptId, Incarnation, WorkerId};
+
+use super::routing::{ReservationGuard, WorkerAssignment};
 
 pub(super) struct Attempt {
     pub(super) rx: StreamRx,
@@ -22,7 +19,19 @@ impl Attempt {
         let OpenedStream { tx, rx, .. } = opened;
         // The request was in the first body; nothing more is sent.
         tx.end();
-        let WorkerAssignment { worker, incarnation, reservation, .. } = routed;
-        Self { rx, worker, incarnation, id, reservation: Some(reservation), has_first_token: false }
+        let WorkerAssignment {
+            worker,
+            incarnation,
+            reservation,
+            ..
+        } = routed;
+        Self {
+            rx,
+            worker,
+            incarnation,
+            id,
+            reservation: Some(reservation),
+            has_first_token: false,
+        }
     }
 }

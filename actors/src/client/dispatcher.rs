@@ -9,39 +9,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
-use starling_cluster::transport::stream::Context;
-use starling_cluster::transport::stream::RpcErrorKind;
-use starling_cluster::transport::stream::OpenedStream;
-use starling_cluster::transport::stream::StreamError;
-use starling_ids::AttemptId;
-use starling_ids::Incarnation;
-use starling_ids::WorkerId;
+use starling_cluster::transport::stream::{Context, OpenedStream, RpcErrorKind, StreamError};
+use starling_ids::{AttemptId, Incarnation, WorkerId};
 use starling_metrics::Metric;
-use tokio::time::Instant;
-use tokio::time::timeout;
-use tokio::time::timeout_at;
-
-use super::state::ClientState;
-use crate::catalog::cache::MODEL_WAIT_TIMEOUT;
-use super::error_classification::AttemptHistory;
-use super::error_classification::is_worker_failure;
-use super::route_request::RouteRequestBuilder;
-use super::routing::ReservationGuard;
-use super::routing::WorkerAssignment;
-use super::routing::route;
-use super::attempt::Attempt;
 use starling_protocol::constraints::REVISION_LABEL;
 use starling_protocol::decision_trace::DecisionTrace;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::endpoints;
-use starling_protocol::generate::AdmissionAck;
-use starling_protocol::generate::GenerateError;
-use starling_protocol::generate::GenerateFrame;
-use starling_protocol::generate::GenerateSpec;
-use starling_protocol::generate::MigrationSource;
-use starling_protocol::generate::PartialOutput;
-use starling_protocol::routing::RequestProgress;
-use starling_protocol::routing::RouteRequest;
+use starling_protocol::generate::{
+    AdmissionAck, GenerateError, GenerateFrame, GenerateSpec, MigrationSource, PartialOutput,
+};
+use starling_protocol::routing::{RequestProgress, RouteRequest};
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::attempt::Attempt;
+use super::error_classification::{AttemptHistory, is_worker_failure};
+use super::route_request::RouteRequestBuilder;
+use super::routing::{ReservationGuard, WorkerAssignment, route};
+use super::state::ClientState;
+use crate::catalog::cache::MODEL_WAIT_TIMEOUT;
 
 /// Maximum number of workers tried per dispatch.
 const MAX_ATTEMPTS: u32 = 3;
@@ -102,11 +88,25 @@ impl RequestDispatcher {
         let started_at = Instant::now();
         let num_failovers = 0;
         let failovers_without_progress = 0;
-        Self { client, route_request, route_builder, spec, context, deadline, started_at, num_failovers, trace: None, failovers_without_progress, migrate_from: None }
+        Self {
+            client,
+            route_request,
+            route_builder,
+            spec,
+            context,
+            deadline,
+            started_at,
+            num_failovers,
+            trace: None,
+            failovers_without_progress,
+            migrate_from: None,
+        }
     }
 
     /// Finds a worker that accepts the request before its deadline and returns the open stream.
-    pub(super) async fn dispatch(&mut self) -> Result<(OpenedStream, WorkerAssignment), GenerateError> {
+    pub(super) async fn dispatch(
+        &mut self,
+    ) -> Result<(OpenedStream, WorkerAssignment), GenerateError> {
         self.client.failures.record_request();
         let dispatched = timeout_at(self.deadline, self.dispatch_or_wait()).await;
         let dispatched = dispatched.map_err(|_| GenerateError::Deadline)??;
@@ -117,17 +117,29 @@ impl RequestDispatcher {
 
     /// Dispatches the request, waiting briefly for links to reconnect if all of the model's workers
     /// are unreachable.
-    async fn dispatch_or_wait(&mut self) -> Result<(OpenedStream, WorkerAssignment), GenerateError> {
+    async fn dispatch_or_wait(
+        &mut self,
+    ) -> Result<(OpenedStream, WorkerAssignment), GenerateError> {
         let wait_deadline = Instant::now() + MODEL_WAIT_TIMEOUT;
         loop {
             let dispatched = self.dispatch_with_retries(AttemptHistory::default()).await;
             let is_unavailable = matches!(dispatched, Err(GenerateError::Unavailable(_)));
             let catalog_cache = self.client.catalog_cache.clone();
-            if !is_unavailable || !catalog_cache.catalog().is_pending(&self.spec.model) || Instant::now() >= wait_deadline {
+            if !is_unavailable
+                || !catalog_cache.catalog().is_pending(&self.spec.model)
+                || Instant::now() >= wait_deadline
+            {
                 return dispatched;
             }
-            catalog_cache.wait_for_model(&self.spec.model, wait_deadline).await;
-            if !catalog_cache.catalog().models.contains_key(&self.route_request.model) || !self.client.failures.try_acquire_retry() {
+            catalog_cache
+                .wait_for_model(&self.spec.model, wait_deadline)
+                .await;
+            if !catalog_cache
+                .catalog()
+                .models
+                .contains_key(&self.route_request.model)
+                || !self.client.failures.try_acquire_retry()
+            {
                 return dispatched;
             }
         }
@@ -136,10 +148,14 @@ impl RequestDispatcher {
     /// Records received tokens so that another worker can resume from them.
     pub(super) fn record_output(&mut self, frame: &GenerateFrame) {
         if self.spec.partial_outputs.is_empty() {
-            self.spec.partial_outputs.resize_with(self.spec.choices as usize, PartialOutput::default);
+            self.spec
+                .partial_outputs
+                .resize_with(self.spec.choices as usize, PartialOutput::default);
         }
         if let Some(output) = self.spec.partial_outputs.get_mut(frame.choice as usize) {
-            output.tokens.extend(frame.tokens.iter().map(|token| token.id));
+            output
+                .tokens
+                .extend(frame.tokens.iter().map(|token| token.id));
             output.finished |= frame.finish.is_some();
             self.failovers_without_progress = 0;
         }
@@ -147,7 +163,11 @@ impl RequestDispatcher {
 
     /// Resumes the request after `worker` failed. Returns `None` if the error is not retryable or
     /// no worker accepts in time.
-    pub(super) async fn fail_over(&mut self, worker: &WorkerId, error: &StreamError) -> Option<(OpenedStream, WorkerAssignment)> {
+    pub(super) async fn fail_over(
+        &mut self,
+        worker: &WorkerId,
+        error: &StreamError,
+    ) -> Option<(OpenedStream, WorkerAssignment)> {
         if !can_fail_over(error) {
             return None;
         }
@@ -174,7 +194,11 @@ impl RequestDispatcher {
             }
         });
         let outcome = outcome.await.ok().flatten();
-        count_failover(if outcome.is_some() { "resumed" } else { "failed" });
+        count_failover(if outcome.is_some() {
+            "resumed"
+        } else {
+            "failed"
+        });
         outcome
     }
 
@@ -182,19 +206,35 @@ impl RequestDispatcher {
     pub(super) fn fork_for_migration(&mut self, migrate_from: MigrationSource) -> Self {
         let fork = Self {
             client: self.client.clone(),
-            route_request: RouteRequest { is_resumed: true, migrate_from: Some(migrate_from.worker.clone()), ..self.route_request.clone() },
+            route_request: RouteRequest {
+                is_resumed: true,
+                migrate_from: Some(migrate_from.worker.clone()),
+                ..self.route_request.clone()
+            },
             spec: self.spec.clone(),
             context: self.context.clone(),
             migrate_from: Some(migrate_from),
             trace: self.trace.clone(),
             ..*self
         };
-        self.context.attempt = AttemptId(self.context.attempt.0.saturating_add(MAX_ATTEMPTS + MAX_REQUEUES));
+        self.context.attempt = AttemptId(
+            self.context
+                .attempt
+                .0
+                .saturating_add(MAX_ATTEMPTS + MAX_REQUEUES),
+        );
         fork
     }
 
     pub(super) async fn open_migration_target(mut self) -> Option<Attempt> {
-        match self.dispatch_with_retries(AttemptHistory::excluding(self.migrate_from.as_ref().map(|migrate_from| &migrate_from.worker))).await {
+        match self
+            .dispatch_with_retries(AttemptHistory::excluding(
+                self.migrate_from
+                    .as_ref()
+                    .map(|migrate_from| &migrate_from.worker),
+            ))
+            .await
+        {
             Ok((opened, routed)) => Some(Attempt::new(opened, routed, self.last_attempt_id())),
             Err(error) => {
                 tracing::debug!(request = %self.route_request.request, %error, "no migration target available");
@@ -209,13 +249,22 @@ impl RequestDispatcher {
 
     /// Returns the number of tokens received for choices that have not finished.
     pub(super) fn num_unfinished_output_tokens(&self) -> usize {
-        self.spec.partial_outputs.iter().filter(|output| !output.finished).map(|output| output.tokens.len()).sum()
+        self.spec
+            .partial_outputs
+            .iter()
+            .filter(|output| !output.finished)
+            .map(|output| output.tokens.len())
+            .sum()
     }
 
-    async fn dispatch_with_retries(&mut self, mut history: AttemptHistory) -> Result<(OpenedStream, WorkerAssignment), GenerateError> {
+    async fn dispatch_with_retries(
+        &mut self,
+        mut history: AttemptHistory,
+    ) -> Result<(OpenedStream, WorkerAssignment), GenerateError> {
         let mut attempt = 0;
         let mut num_requeues = 0;
-        self.route_builder.update_for_resume(&mut self.route_request, &self.spec);
+        self.route_builder
+            .update_for_resume(&mut self.route_request, &self.spec);
         while attempt < MAX_ATTEMPTS {
             if attempt > 0 && !self.client.failures.try_acquire_retry() {
                 metrics::counter!(Metric::GatewayRetriesDenied.name()).increment(1);
@@ -224,9 +273,22 @@ impl RequestDispatcher {
             self.context.time_left = self.deadline.saturating_duration_since(Instant::now());
             self.route_request.exclude.clone_from(&history.exclude);
             self.route_request.failed.clone_from(&history.failed);
-            let Some(routed) = route(&self.client, &self.route_request, &self.context, &mut history).await else { break };
+            let Some(routed) = route(
+                &self.client,
+                &self.route_request,
+                &self.context,
+                &mut history,
+            )
+            .await
+            else {
+                break;
+            };
             // A shard running an older release may assign a queued migration to its own source.
-            if self.migrate_from.as_ref().is_some_and(|migrate_from| migrate_from.worker == routed.worker) {
+            if self
+                .migrate_from
+                .as_ref()
+                .is_some_and(|migrate_from| migrate_from.worker == routed.worker)
+            {
                 break;
             }
             if attempt + num_requeues > 0 {
@@ -244,20 +306,36 @@ impl RequestDispatcher {
                     if let Ok(accepted) = rmp_serde::from_slice::<AdmissionAck>(&opened.reply)
                         && accepted.admission_seq > 0
                     {
-                        routed.reservation.report_progress(RequestProgress::Admitted(accepted.admission_seq));
+                        routed
+                            .reservation
+                            .report_progress(RequestProgress::Admitted(accepted.admission_seq));
                     }
                     return Ok((opened, routed));
                 }
                 Err(error) => {
                     if is_worker_failure(&error) && Instant::now() < self.deadline {
-                        self.record_worker_failure(&routed.worker, routed.incarnation, Some(&routed.reservation));
+                        self.record_worker_failure(
+                            &routed.worker,
+                            routed.incarnation,
+                            Some(&routed.reservation),
+                        );
                     }
                     // An overload rejection means the shard's load view was stale, so the request
                     // queues again.
                     let is_overloaded = matches!(&error, StreamError::Rejected(rpc_error) if rpc_error.kind == RpcErrorKind::Overloaded);
-                    let should_requeue = is_overloaded && routed.reservation.is_from_shard() && num_requeues < MAX_REQUEUES;
-                    (attempt, num_requeues) = if should_requeue { (attempt, num_requeues + 1) } else { (attempt + 1, num_requeues) };
-                    let WorkerAssignment { worker, reservation, .. } = routed;
+                    let should_requeue = is_overloaded
+                        && routed.reservation.is_from_shard()
+                        && num_requeues < MAX_REQUEUES;
+                    (attempt, num_requeues) = if should_requeue {
+                        (attempt, num_requeues + 1)
+                    } else {
+                        (attempt + 1, num_requeues)
+                    };
+                    let WorkerAssignment {
+                        worker,
+                        reservation,
+                        ..
+                    } = routed;
                     // Release the reservation before routing again.
                     drop(reservation);
                     tracing::debug!(request = %self.route_request.request, %worker, %error, "failed to dispatch request to worker");
@@ -273,15 +351,25 @@ impl RequestDispatcher {
     fn pin_revision(&mut self, worker: &WorkerId) {
         let catalog = self.client.catalog_cache.catalog();
         if let Some(model) = catalog.models.get(&self.route_request.model)
-            && let Ok(index) = model.workers.binary_search_by(|candidate| candidate.id.cmp(worker))
+            && let Ok(index) = model
+                .workers
+                .binary_search_by(|candidate| candidate.id.cmp(worker))
         {
-            self.route_request.constraints.revision = model.workers[index].labels.get(REVISION_LABEL).cloned();
+            self.route_request.constraints.revision =
+                model.workers[index].labels.get(REVISION_LABEL).cloned();
         }
     }
 
     /// Reports a failure before the first token to the shard's and the client's circuit breakers.
-    pub(super) fn record_worker_failure(&self, worker: &WorkerId, incarnation: Incarnation, reservation: Option<&ReservationGuard>) {
-        reservation.iter().for_each(|reservation| reservation.report_progress(RequestProgress::Failed));
+    pub(super) fn record_worker_failure(
+        &self,
+        worker: &WorkerId,
+        incarnation: Incarnation,
+        reservation: Option<&ReservationGuard>,
+    ) {
+        reservation
+            .iter()
+            .for_each(|reservation| reservation.report_progress(RequestProgress::Failed));
         self.client.failures.record_failure(worker, incarnation);
     }
 
@@ -290,19 +378,25 @@ impl RequestDispatcher {
             spec: &self.spec,
             worker: &routed.worker,
             incarnation: routed.incarnation,
-            source: routed.source.as_ref().filter(|_| self.migrate_from.is_none()),
+            source: routed
+                .source
+                .as_ref()
+                .filter(|_| self.migrate_from.is_none()),
             migrate_from: self.migrate_from.as_ref(),
             supports_migration: true,
         };
         // Preallocate for the worst case of five bytes per token.
         let mut body = Vec::with_capacity(REQUEST_OVERHEAD_BYTES + 5 * self.spec.prompt.len());
-        rmp_serde::encode::write(&mut body, &request).map_err(|error| StreamError::Broken(error.to_string()))?;
+        rmp_serde::encode::write(&mut body, &request)
+            .map_err(|error| StreamError::Broken(error.to_string()))?;
         let endpoint = endpoints::worker_generate(routed.worker.index);
         let mesh = self.client.catalog_cache.mesh();
         let node = &routed.worker.node;
         let context = self.context.clone();
         let opening = mesh.open(node, routed.incarnation, &endpoint, context, body.into());
-        timeout(ACCEPT_TIMEOUT, opening).await.map_err(|_| StreamError::Deadline)?
+        timeout(ACCEPT_TIMEOUT, opening)
+            .await
+            .map_err(|_| StreamError::Deadline)?
     }
 }
 
@@ -312,8 +406,10 @@ fn can_fail_over(error: &StreamError) -> bool {
         StreamError::Broken(_) | StreamError::Inactive(_) | StreamError::Connect { .. } => true,
         StreamError::Failed(rpc_error) => {
             // A remote engine may report overload only after its worker accepted the request.
-            let is_worker_unavailable =
-                matches!(rpc_error.kind, RpcErrorKind::Unavailable | RpcErrorKind::Draining | RpcErrorKind::StaleIncarnation);
+            let is_worker_unavailable = matches!(
+                rpc_error.kind,
+                RpcErrorKind::Unavailable | RpcErrorKind::Draining | RpcErrorKind::StaleIncarnation
+            );
             is_worker_unavailable || rpc_error.kind == RpcErrorKind::Overloaded
         }
         _ => false,

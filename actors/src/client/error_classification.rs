@@ -1,10 +1,7 @@
 //! Classifies stream errors as retryable or terminal and maps them to [`GenerateError`].
 
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
-use starling_cluster::transport::stream::StreamError;
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind, StreamError};
 use starling_ids::WorkerId;
-
 use starling_protocol::generate::GenerateError;
 use starling_protocol::routing::TENANT_PARAM;
 
@@ -26,17 +23,27 @@ pub(super) struct AttemptHistory {
 impl AttemptHistory {
     /// Starts with the migration source excluded, since older shards honor only the exclusion list.
     pub(super) fn excluding(worker: Option<&WorkerId>) -> Self {
-        Self { exclude: worker.into_iter().cloned().collect(), ..Self::default() }
+        Self {
+            exclude: worker.into_iter().cloned().collect(),
+            ..Self::default()
+        }
     }
 
     /// Records a failed attempt. Returns an error if retrying on another worker cannot help.
-    pub(super) fn record_worker_error(&mut self, worker: &WorkerId, error: StreamError) -> Result<(), GenerateError> {
+    pub(super) fn record_worker_error(
+        &mut self,
+        worker: &WorkerId,
+        error: StreamError,
+    ) -> Result<(), GenerateError> {
         let reason = format!("{worker}: {error}");
         match error {
             StreamError::Rejected(rpc_error) => self.record_worker_rejection(worker, rpc_error)?,
             StreamError::TooLarge { len, limit } => {
                 let message = format!("the request has {len} bytes; the limit is {limit}");
-                return Err(GenerateError::Invalid { message, param: None });
+                return Err(GenerateError::Invalid {
+                    message,
+                    param: None,
+                });
             }
             _ => self.failed.push(worker.clone()),
         }
@@ -50,7 +57,10 @@ impl AttemptHistory {
         self.terminal_error = match rpc_error.kind {
             RpcErrorKind::DeadlineExceeded => Some(GenerateError::Deadline),
             RpcErrorKind::Overloaded if rpc_error.param.as_deref() == Some(TENANT_PARAM) => {
-                Some(GenerateError::TenantLimit { reason: rpc_error.message.clone(), retry_after_ms })
+                Some(GenerateError::TenantLimit {
+                    reason: rpc_error.message.clone(),
+                    retry_after_ms,
+                })
             }
             _ => None,
         };
@@ -73,20 +83,30 @@ impl AttemptHistory {
         }
     }
 
-    fn record_worker_rejection(&mut self, worker: &WorkerId, rpc_error: RpcError) -> Result<(), GenerateError> {
+    fn record_worker_rejection(
+        &mut self,
+        worker: &WorkerId,
+        rpc_error: RpcError,
+    ) -> Result<(), GenerateError> {
         match rpc_error.kind {
             RpcErrorKind::Invalid => {
-                return Err(GenerateError::Invalid { message: rpc_error.message, param: rpc_error.param });
+                return Err(GenerateError::Invalid {
+                    message: rpc_error.message,
+                    param: rpc_error.param,
+                });
             }
             RpcErrorKind::DeadlineExceeded => return Err(GenerateError::Deadline),
             RpcErrorKind::Overloaded => {
                 let ms = rpc_error.retry_after_ms.unwrap_or(DEFAULT_RETRY_AFTER_MS);
-                self.retry_after_ms = Some(self.retry_after_ms.map_or(ms, |previous| previous.min(ms)));
+                self.retry_after_ms =
+                    Some(self.retry_after_ms.map_or(ms, |previous| previous.min(ms)));
             }
             RpcErrorKind::Draining | RpcErrorKind::StaleIncarnation => {}
             // `NotFound` means the directory is stale, so other requests should avoid the worker
             // too.
-            RpcErrorKind::NotFound | RpcErrorKind::Unavailable | RpcErrorKind::Internal => self.failed.push(worker.clone()),
+            RpcErrorKind::NotFound | RpcErrorKind::Unavailable | RpcErrorKind::Internal => {
+                self.failed.push(worker.clone())
+            }
         }
         Ok(())
     }
@@ -95,10 +115,16 @@ impl AttemptHistory {
 /// Returns whether `error` counts toward the worker's circuit breaker. Stale discovery, overload,
 /// draining and client errors do not.
 pub(super) fn is_worker_failure(error: &StreamError) -> bool {
-    let is_server_error = |kind: RpcErrorKind| matches!(kind, RpcErrorKind::Internal | RpcErrorKind::Unavailable);
+    let is_server_error =
+        |kind: RpcErrorKind| matches!(kind, RpcErrorKind::Internal | RpcErrorKind::Unavailable);
     match error {
-        StreamError::Connect { .. } | StreamError::Broken(_) | StreamError::Inactive(_) | StreamError::Deadline => true,
-        StreamError::Rejected(rpc_error) | StreamError::Failed(rpc_error) => is_server_error(rpc_error.kind),
+        StreamError::Connect { .. }
+        | StreamError::Broken(_)
+        | StreamError::Inactive(_)
+        | StreamError::Deadline => true,
+        StreamError::Rejected(rpc_error) | StreamError::Failed(rpc_error) => {
+            is_server_error(rpc_error.kind)
+        }
         StreamError::UnknownNode(_) | StreamError::Down { .. } | StreamError::Stale { .. } => false,
         StreamError::Cancelled | StreamError::TooLarge { .. } => false,
     }
@@ -108,8 +134,13 @@ pub(super) fn is_worker_failure(error: &StreamError) -> bool {
 pub(super) fn to_generate_error(worker: &WorkerId, error: StreamError) -> GenerateError {
     match error {
         StreamError::Deadline => GenerateError::Deadline,
-        StreamError::Failed(rpc_error) if rpc_error.kind == RpcErrorKind::DeadlineExceeded => GenerateError::Deadline,
-        other => GenerateError::WorkerLost { worker: worker.clone(), reason: other.to_string() },
+        StreamError::Failed(rpc_error) if rpc_error.kind == RpcErrorKind::DeadlineExceeded => {
+            GenerateError::Deadline
+        }
+        other => GenerateError::WorkerLost {
+            worker: worker.clone(),
+            reason: other.to_string(),
+        },
     }
 }
 
@@ -120,7 +151,10 @@ mod tests {
     use super::*;
 
     fn worker() -> WorkerId {
-        WorkerId { node: NodeId::new("n").expect("name"), index: 0 }
+        WorkerId {
+            node: NodeId::new("n").expect("name"),
+            index: 0,
+        }
     }
 
     fn rejected(kind: RpcErrorKind) -> StreamError {
@@ -130,11 +164,25 @@ mod tests {
     #[test]
     fn client_errors_are_not_retried() {
         let mut history = AttemptHistory::default();
-        let rpc_error = RpcError { param: Some("prompt".to_owned()), ..RpcError::new(RpcErrorKind::Invalid, "bad") };
-        let error = history.record_worker_error(&worker(), StreamError::Rejected(rpc_error)).expect_err("final");
-        assert_eq!(error, GenerateError::Invalid { message: "bad".to_owned(), param: Some("prompt".to_owned()) });
+        let rpc_error = RpcError {
+            param: Some("prompt".to_owned()),
+            ..RpcError::new(RpcErrorKind::Invalid, "bad")
+        };
+        let error = history
+            .record_worker_error(&worker(), StreamError::Rejected(rpc_error))
+            .expect_err("final");
+        assert_eq!(
+            error,
+            GenerateError::Invalid {
+                message: "bad".to_owned(),
+                param: Some("prompt".to_owned())
+            }
+        );
         assert!(history.exclude.is_empty() && history.failed.is_empty());
-        assert_eq!(history.record_worker_error(&worker(), rejected(RpcErrorKind::DeadlineExceeded)), Err(GenerateError::Deadline));
+        assert_eq!(
+            history.record_worker_error(&worker(), rejected(RpcErrorKind::DeadlineExceeded)),
+            Err(GenerateError::Deadline)
+        );
     }
 
     #[test]
@@ -148,31 +196,60 @@ mod tests {
             (RpcErrorKind::Internal, true),
         ] {
             let mut history = AttemptHistory::default();
-            history.record_worker_error(&worker(), rejected(kind)).expect("retryable");
-            assert_eq!((history.exclude.len(), history.failed.len()), (1, usize::from(failed)), "{kind:?}");
+            history
+                .record_worker_error(&worker(), rejected(kind))
+                .expect("retryable");
+            assert_eq!(
+                (history.exclude.len(), history.failed.len()),
+                (1, usize::from(failed)),
+                "{kind:?}"
+            );
         }
     }
 
     #[test]
     fn client_errors_and_overload_are_not_worker_failures() {
-        for kind in [RpcErrorKind::Invalid, RpcErrorKind::Overloaded, RpcErrorKind::Draining, RpcErrorKind::StaleIncarnation] {
+        for kind in [
+            RpcErrorKind::Invalid,
+            RpcErrorKind::Overloaded,
+            RpcErrorKind::Draining,
+            RpcErrorKind::StaleIncarnation,
+        ] {
             assert!(!is_worker_failure(&rejected(kind)), "{kind:?}");
         }
-        assert!(!is_worker_failure(&StreamError::Cancelled) && !is_worker_failure(&rejected(RpcErrorKind::DeadlineExceeded)));
+        assert!(
+            !is_worker_failure(&StreamError::Cancelled)
+                && !is_worker_failure(&rejected(RpcErrorKind::DeadlineExceeded))
+        );
         let node = NodeId::new("n").expect("name");
         assert!(
-            is_worker_failure(&StreamError::Connect { node, reason: String::new() }) && is_worker_failure(&rejected(RpcErrorKind::Internal))
+            is_worker_failure(&StreamError::Connect {
+                node,
+                reason: String::new()
+            }) && is_worker_failure(&rejected(RpcErrorKind::Internal))
         );
-        assert!(is_worker_failure(&StreamError::Broken(String::new())) && is_worker_failure(&StreamError::Inactive(1)));
+        assert!(
+            is_worker_failure(&StreamError::Broken(String::new()))
+                && is_worker_failure(&StreamError::Inactive(1))
+        );
     }
 
     #[test]
     fn tenant_limit_and_deadline_rejections_are_preserved() {
         let mut history = AttemptHistory::default();
-        let rpc_error = RpcError { param: Some(TENANT_PARAM.to_owned()), ..RpcError::new(RpcErrorKind::Overloaded, "tenant limit") };
+        let rpc_error = RpcError {
+            param: Some(TENANT_PARAM.to_owned()),
+            ..RpcError::new(RpcErrorKind::Overloaded, "tenant limit")
+        };
         history.record_router_rejection(rpc_error.retry_after_ms(3_000));
         let reason = "tenant limit".to_owned();
-        assert_eq!(history.into_error(), GenerateError::TenantLimit { reason, retry_after_ms: 3_000 });
+        assert_eq!(
+            history.into_error(),
+            GenerateError::TenantLimit {
+                reason,
+                retry_after_ms: 3_000
+            }
+        );
         let mut history = AttemptHistory::default();
         history.record_router_rejection(RpcError::new(RpcErrorKind::DeadlineExceeded, "late"));
         assert_eq!(history.into_error(), GenerateError::Deadline);
@@ -182,13 +259,33 @@ mod tests {
     fn final_error_reports_retry_delay_or_failed_worker() {
         let mut history = AttemptHistory::default();
         history
-            .record_worker_error(&worker(), StreamError::Rejected(RpcError::new(RpcErrorKind::Overloaded, "").retry_after_ms(700)))
+            .record_worker_error(
+                &worker(),
+                StreamError::Rejected(
+                    RpcError::new(RpcErrorKind::Overloaded, "").retry_after_ms(700),
+                ),
+            )
             .unwrap();
-        history.record_worker_error(&worker(), StreamError::Broken("gone".to_owned())).expect("retryable");
-        assert_eq!(history.into_error(), GenerateError::Overloaded { retry_after_ms: 700 });
+        history
+            .record_worker_error(&worker(), StreamError::Broken("gone".to_owned()))
+            .expect("retryable");
+        assert_eq!(
+            history.into_error(),
+            GenerateError::Overloaded {
+                retry_after_ms: 700
+            }
+        );
         let mut history = AttemptHistory::default();
-        history.record_worker_error(&worker(), StreamError::Broken("gone".to_owned())).expect("retryable");
-        history.record_router_rejection(RpcError::new(RpcErrorKind::Overloaded, "every worker rejected the request"));
-        assert_eq!(history.into_error(), GenerateError::Unavailable("n/0: stream broken: gone".to_owned()));
+        history
+            .record_worker_error(&worker(), StreamError::Broken("gone".to_owned()))
+            .expect("retryable");
+        history.record_router_rejection(RpcError::new(
+            RpcErrorKind::Overloaded,
+            "every worker rejected the request",
+        ));
+        assert_eq!(
+            history.into_error(),
+            GenerateError::Unavailable("n/0: stream broken: gone".to_owned())
+        );
     }
 }

@@ -3,18 +3,12 @@
 //! Router shards keep their own breakers. The client's breakers apply only to fallback routing.
 
 use std::collections::HashMap;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
-use starling_ids::Incarnation;
-use starling_ids::WorkerId;
-
+use starling_balance::{RetryBudget, RetryBudgetConfig};
+use starling_ids::{Incarnation, WorkerId};
 use starling_router::workers::circuit_breaker::CircuitBreaker;
-use starling_balance::RetryBudget;
-use starling_balance::RetryBudgetConfig;
 
 /// All breakers are reset when this many workers are tracked.
 const MAX_TRACKED_WORKERS: usize = 1_024;
@@ -33,8 +27,14 @@ pub(super) struct FailureTracker {
 
 impl Default for FailureTracker {
     fn default() -> Self {
-        let state = TrackerState { breakers: HashMap::new(), retry_budget: RetryBudget::new(RetryBudgetConfig::INFERENCE) };
-        Self { created_at: Instant::now(), state: Mutex::new(state) }
+        let state = TrackerState {
+            breakers: HashMap::new(),
+            retry_budget: RetryBudget::new(RetryBudgetConfig::INFERENCE),
+        };
+        Self {
+            created_at: Instant::now(),
+            state: Mutex::new(state),
+        }
     }
 }
 
@@ -43,7 +43,10 @@ impl FailureTracker {
     pub(super) fn allows(&self, worker: &WorkerId, incarnation: Incarnation) -> bool {
         let now = self.now();
         let state = self.lock();
-        state.breakers.get(&(worker.clone(), incarnation)).is_none_or(|breaker| breaker.allows(now))
+        state
+            .breakers
+            .get(&(worker.clone(), incarnation))
+            .is_none_or(|breaker| breaker.allows(now))
     }
 
     /// Records a failure before the first token.
@@ -53,7 +56,11 @@ impl FailureTracker {
         if state.breakers.len() >= MAX_TRACKED_WORKERS {
             state.breakers.clear();
         }
-        state.breakers.entry((worker.clone(), incarnation)).or_default().record_failure(now);
+        state
+            .breakers
+            .entry((worker.clone(), incarnation))
+            .or_default()
+            .record_failure(now);
     }
 
     /// Resets the worker's breaker after it produced a first token.
@@ -85,16 +92,21 @@ impl FailureTracker {
 #[cfg(test)]
 mod tests {
     use starling_ids::NodeId;
+    use starling_router::workers::circuit_breaker::FAILURE_THRESHOLD;
 
     use super::*;
-    use starling_router::workers::circuit_breaker::FAILURE_THRESHOLD;
 
     #[test]
     fn new_incarnation_starts_with_a_closed_breaker() {
         let tracker = FailureTracker::default();
-        let worker = WorkerId { node: NodeId::new("n").expect("name"), index: 0 };
+        let worker = WorkerId {
+            node: NodeId::new("n").expect("name"),
+            index: 0,
+        };
         (0..FAILURE_THRESHOLD).for_each(|_| tracker.record_failure(&worker, Incarnation(1)));
-        assert!(!tracker.allows(&worker, Incarnation(1)) && tracker.allows(&worker, Incarnation(2)));
+        assert!(
+            !tracker.allows(&worker, Incarnation(1)) && tracker.allows(&worker, Incarnation(2))
+        );
         tracker.record_success(&worker, Incarnation(1));
         assert!(tracker.allows(&worker, Incarnation(1)) && tracker.lock().breakers.is_empty());
     }

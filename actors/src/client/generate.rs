@@ -5,26 +5,33 @@ use std::sync::Arc;
 
 use starling_cluster::transport::stream::Context;
 use starling_ids::RequestId;
-use tokio::time::Instant;
-use tokio::time::timeout_at;
+use starling_protocol::constraints::RoutingConstraints;
+use starling_protocol::generate::{GenerateError, NO_DEADLINE};
+use starling_protocol::model::ServedModel;
+use starling_protocol::version_selection;
+use tokio::time::{Instant, timeout_at};
 use twox_hash::XxHash3_64;
 
+use super::dispatcher::RequestDispatcher;
 use super::request::GenerateCall;
 use super::response_stream::GenerateStream;
+use super::route_request::RouteRequestBuilder;
 use super::state::ClientState;
 use crate::catalog::cache::MODEL_WAIT_TIMEOUT;
 use crate::rate_limit::limiter::ChargeRequest;
-use super::dispatcher::RequestDispatcher;
-use super::route_request::RouteRequestBuilder;
-use starling_protocol::constraints::RoutingConstraints;
-use starling_protocol::generate::GenerateError;
-use starling_protocol::generate::NO_DEADLINE;
-use starling_protocol::model::ServedModel;
-use starling_protocol::version_selection;
 
-pub(super) async fn generate(client: &Arc<ClientState>, mut call: GenerateCall) -> Result<GenerateStream, GenerateError> {
+pub(super) async fn generate(
+    client: &Arc<ClientState>,
+    mut call: GenerateCall,
+) -> Result<GenerateStream, GenerateError> {
     let deadline = Instant::now() + call.time_left.min(NO_DEADLINE);
-    client.catalog_cache.wait_for_model(&call.spec.model, deadline.min(Instant::now() + MODEL_WAIT_TIMEOUT)).await;
+    client
+        .catalog_cache
+        .wait_for_model(
+            &call.spec.model,
+            deadline.min(Instant::now() + MODEL_WAIT_TIMEOUT),
+        )
+        .await;
     let ServedModel { card, version, .. } = select_version(client, &call)?;
     call.spec.version = Some(version);
     let request = ChargeRequest {
@@ -46,7 +53,14 @@ pub(super) async fn generate(client: &Arc<ClientState>, mut call: GenerateCall) 
     context.baggage = call.baggage;
     context.tenant = call.tenant;
     context.priority = call.priority;
-    let mut dispatcher = RequestDispatcher::new(client.clone(), route_request, route_builder, call.spec, context, deadline);
+    let mut dispatcher = RequestDispatcher::new(
+        client.clone(),
+        route_request,
+        route_builder,
+        call.spec,
+        context,
+        deadline,
+    );
     dispatcher.trace = call.trace;
     let (opened, routed) = dispatcher.dispatch().await?;
     Ok(GenerateStream::new(opened, routed, dispatcher).metered(charge))
@@ -58,26 +72,49 @@ fn select_version(client: &ClientState, call: &GenerateCall) -> Result<ServedMod
     let spec = &call.spec;
     let name = &spec.model;
     let catalog = client.catalog_cache.catalog();
-    let constraints = RoutingConstraints { adapter: spec.adapter.clone(), ..call.constraints.clone() };
+    let constraints = RoutingConstraints {
+        adapter: spec.adapter.clone(),
+        ..call.constraints.clone()
+    };
     let mut candidates = catalog.eligible_versions(name, &constraints);
     candidates.retain(|served| spec.version.is_none_or(|version| version == served.version));
-    let Some(context) = candidates.iter().map(|served| served.card.context_length as usize).max() else {
+    let Some(context) = candidates
+        .iter()
+        .map(|served| served.card.context_length as usize)
+        .max()
+    else {
         return Err(if client.catalog_cache.is_known_model(name) {
-            GenerateError::Unavailable(format!("the workers for `{name}` are starting or shutting down"))
+            GenerateError::Unavailable(format!(
+                "the workers for `{name}` are starting or shutting down"
+            ))
         } else {
             GenerateError::UnknownModel(name.clone())
         });
     };
     if let Some(adapter) = &spec.adapter {
-        let available: BTreeSet<&str> = catalog.versions(name).flat_map(|(_, model)| model.adapters()).collect();
+        let available: BTreeSet<&str> = catalog
+            .versions(name)
+            .flat_map(|(_, model)| model.adapters())
+            .collect();
         if !available.contains(adapter.as_str()) {
             let available = available.into_iter().map(str::to_owned).collect();
-            return Err(GenerateError::UnknownAdapter { model: name.clone(), adapter: adapter.clone(), available });
+            return Err(GenerateError::UnknownAdapter {
+                model: name.clone(),
+                adapter: adapter.clone(),
+                available,
+            });
         }
     }
-    let key = call.session.as_ref().map_or(call.request.0 as u64, |session| XxHash3_64::oneshot(session.as_bytes()));
+    let key = call
+        .session
+        .as_ref()
+        .map_or(call.request.0 as u64, |session| {
+            XxHash3_64::oneshot(session.as_bytes())
+        });
     version_selection::rank(&mut candidates, key);
     let prompt = spec.prompt.len();
-    let fitting = candidates.into_iter().find(|served| prompt < served.card.context_length as usize);
+    let fitting = candidates
+        .into_iter()
+        .find(|served| prompt < served.card.context_length as usize);
     fitting.ok_or(GenerateError::ContextLength { prompt, context })
 }

@@ -10,13 +10,11 @@ use futures::future::BoxFuture;
 use starling_cluster::transport::stream::StreamError;
 use starling_ids::WorkerId;
 use starling_metrics::Metric;
+use starling_protocol::generate::{MigrationEvent, MigrationSource, WorkerMessage};
 use tokio::time::timeout;
 
-use super::dispatcher::RequestDispatcher;
 use super::attempt::Attempt;
-use starling_protocol::generate::MigrationSource;
-use starling_protocol::generate::WorkerMessage;
-use starling_protocol::generate::MigrationEvent;
+use super::dispatcher::RequestDispatcher;
 
 const TARGET_SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -39,9 +37,18 @@ impl MigrationState {
         if !matches!(self, Self::Idle) {
             return;
         }
-        let source = MigrationSource { worker: attempt.worker.clone(), incarnation: attempt.incarnation, attempt: attempt.id };
+        let source = MigrationSource {
+            worker: attempt.worker.clone(),
+            incarnation: attempt.incarnation,
+            attempt: attempt.id,
+        };
         let fork = dispatcher.fork_for_migration(source);
-        *self = Self::Searching(Box::pin(async move { timeout(TARGET_SEARCH_TIMEOUT, fork.open_migration_target()).await.ok().flatten() }));
+        *self = Self::Searching(Box::pin(async move {
+            timeout(TARGET_SEARCH_TIMEOUT, fork.open_migration_target())
+                .await
+                .ok()
+                .flatten()
+        }));
     }
 
     /// Drives the migration by one step, or stays pending if there is nothing to do. Cancel safe.
@@ -53,12 +60,18 @@ impl MigrationState {
                 if target.is_none() {
                     count_migration("no_target");
                 }
-                *self = target.map_or(Self::Idle, |attempt| Self::AwaitingCutover(Box::new(attempt)));
+                *self = target.map_or(Self::Idle, |attempt| {
+                    Self::AwaitingCutover(Box::new(attempt))
+                });
             }
             Self::AwaitingCutover(attempt) => match attempt.rx.recv().await {
                 Some(Ok(bytes)) if bytes.is_empty() => {}
                 // The target is draining too. It repeats the event after the cutover.
-                Some(Ok(bytes)) if matches!(WorkerMessage::decode(&bytes), Ok(WorkerMessage::Migration(MigrationEvent::Requested))) => {}
+                Some(Ok(bytes))
+                    if matches!(
+                        WorkerMessage::decode(&bytes),
+                        Ok(WorkerMessage::Migration(MigrationEvent::Requested))
+                    ) => {}
                 Some(Ok(bytes)) => {
                     if let Self::AwaitingCutover(attempt) = std::mem::take(self) {
                         *self = Self::Resumed(attempt, bytes);
@@ -88,9 +101,14 @@ impl MigrationState {
 
     /// After a source failure, returns the target if it already resumed at exactly
     /// `num_output_tokens`.
-    pub(super) fn take_resumed_target(&mut self, num_output_tokens: usize) -> Option<(Attempt, Bytes)> {
+    pub(super) fn take_resumed_target(
+        &mut self,
+        num_output_tokens: usize,
+    ) -> Option<(Attempt, Bytes)> {
         match std::mem::take(self) {
-            Self::Resumed(attempt, bytes) if resume_position(&bytes) == Some(num_output_tokens) => Some((*attempt, bytes)),
+            Self::Resumed(attempt, bytes) if resume_position(&bytes) == Some(num_output_tokens) => {
+                Some((*attempt, bytes))
+            }
             _ => None,
         }
     }
@@ -99,7 +117,9 @@ impl MigrationState {
 /// Returns the output position if `bytes` encodes a `ResumedAt` event.
 pub(super) fn resume_position(bytes: &[u8]) -> Option<usize> {
     match WorkerMessage::decode(bytes) {
-        Ok(WorkerMessage::Migration(MigrationEvent::ResumedAt(num_output_tokens))) => Some(num_output_tokens as usize),
+        Ok(WorkerMessage::Migration(MigrationEvent::ResumedAt(num_output_tokens))) => {
+            Some(num_output_tokens as usize)
+        }
         _ => None,
     }
 }

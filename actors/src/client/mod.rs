@@ -5,39 +5,37 @@
 //! and releases them on drop.
 
 mod attempt;
-mod request;
-mod state;
-mod tokenizer_cache;
+mod dispatcher;
+mod error_classification;
 mod failure_tracker;
 mod generate;
-mod dispatcher;
 mod migration;
-mod error_classification;
+mod request;
+mod response_stream;
 mod route_request;
 mod routing;
-mod response_stream;
+mod state;
+mod tokenizer_cache;
 
-use crate::catalog::cache::MODEL_WAIT_TIMEOUT;
-pub use request::GenerateCall;
-use state::ClientState;
-use crate::rate_limit::limiter::RateLimiter;
 use std::sync::Arc;
 
+use failure_tracker::FailureTracker;
+pub use request::GenerateCall;
+pub use response_stream::GenerateStream;
+use starling_balance::InFlightCounts;
 use starling_ids::ModelId;
-use starling_protocol::model::ModelCard;
+use starling_protocol::generate::GenerateError;
+use starling_protocol::model::{ModelCard, ServedModel};
+use starling_protocol::rate_limit::RateLimitStatus;
 use starling_protocol::tokenizer::TokenizerBundle;
+use starling_router::catalog::Catalog;
+use state::ClientState;
+use tokenizer_cache::TokenizerCache;
 use tokio::time::Instant;
 
+use crate::catalog::cache::{CatalogCache, MODEL_WAIT_TIMEOUT};
 use crate::indexer::handle::IndexHandle;
-use crate::catalog::cache::CatalogCache;
-use tokenizer_cache::TokenizerCache;
-use failure_tracker::FailureTracker;
-use starling_balance::InFlightCounts;
-use starling_protocol::generate::GenerateError;
-use starling_protocol::model::ServedModel;
-use starling_protocol::rate_limit::RateLimitStatus;
-use starling_router::catalog::Catalog;
-pub use response_stream::GenerateStream;
+use crate::rate_limit::limiter::RateLimiter;
 
 /// Submits generation requests to the cluster. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -58,13 +56,19 @@ impl ClusterClient {
             in_flight: InFlightCounts::default(),
             failures: FailureTracker::default(),
         };
-        Self { inner: Arc::new(inner) }
+        Self {
+            inner: Arc::new(inner),
+        }
     }
 
     /// Returns every routable model version, sorted by name.
     #[must_use]
     pub fn models(&self) -> Vec<ServedModel> {
-        self.catalog().models.iter().map(|(key, model)| model.summarize(key.version, |_| true)).collect()
+        self.catalog()
+            .models
+            .iter()
+            .map(|(key, model)| model.summarize(key.version, |_| true))
+            .collect()
     }
 
     /// Returns this node's current view of the routable workers.
@@ -95,7 +99,10 @@ impl ClusterClient {
     /// Waits up to 5 s for a temporarily unreachable model. Returns immediately if the model is
     /// routable or has no workers.
     pub async fn wait_for_model(&self, model: &ModelId) {
-        self.inner.catalog_cache.wait_for_model(model, Instant::now() + MODEL_WAIT_TIMEOUT).await;
+        self.inner
+            .catalog_cache
+            .wait_for_model(model, Instant::now() + MODEL_WAIT_TIMEOUT)
+            .await;
     }
 
     /// Returns whether at least one model is routable.
@@ -106,8 +113,14 @@ impl ClusterClient {
 
     /// Fetches a model's tokenizer and chat template. Results are cached by digest, and concurrent
     /// calls share one fetch.
-    pub async fn tokenizer_bundle(&self, card: &ModelCard) -> Result<Arc<TokenizerBundle>, GenerateError> {
-        self.inner.tokenizers.get(&self.inner.catalog_cache, card).await
+    pub async fn tokenizer_bundle(
+        &self,
+        card: &ModelCard,
+    ) -> Result<Arc<TokenizerBundle>, GenerateError> {
+        self.inner
+            .tokenizers
+            .get(&self.inner.catalog_cache, card)
+            .await
     }
 
     /// Routes a request and returns its output stream once a worker accepts it. Dropping the future

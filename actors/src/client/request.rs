@@ -1,12 +1,12 @@
 //! A generation request as submitted to the client.
 
-use starling_protocol::generate::BatchPart;
 use std::time::Duration;
+
 use starling_ids::RequestId;
 use starling_ids::baggage::Baggage;
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::decision_trace::DecisionTrace;
-use starling_protocol::generate::GenerateSpec;
+use starling_protocol::generate::{BatchPart, GenerateSpec};
 
 /// One prompt to complete.
 #[derive(Debug, Clone)]

@@ -3,39 +3,26 @@
 //! Dropping the stream cancels the worker's sequences and releases the router reservation. A stream
 //! that ends early always yields an error.
 
-use super::attempt::Attempt;
 use std::pin::Pin;
-use std::task::Context;
-use std::task::Poll;
+use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use futures::Stream;
-use futures::StreamExt;
-use futures::stream;
 use futures::stream::BoxStream;
-use starling_cluster::transport::stream::RpcErrorKind;
-use starling_cluster::transport::stream::OpenedStream;
-use starling_cluster::transport::stream::StreamError;
-use starling_ids::Incarnation;
-use starling_ids::WorkerId;
+use futures::{Stream, StreamExt, stream};
+use starling_cluster::transport::stream::{OpenedStream, RpcErrorKind, StreamError};
+use starling_ids::{Incarnation, WorkerId};
 use starling_metrics::Metric;
+use starling_protocol::decision::RequestOutcome;
+use starling_protocol::generate::{GenerateError, GenerateFrame, MigrationEvent, WorkerMessage};
+use starling_protocol::routing::RequestProgress;
 use tokio::time::Instant;
 
-use crate::rate_limit::limiter::QuotaCharge;
+use super::attempt::Attempt;
 use super::dispatcher::RequestDispatcher;
-use super::migration::MigrationState;
-use super::migration::resume_position;
-use super::migration::count_migration;
-use super::error_classification::is_worker_failure;
-use super::error_classification::to_generate_error;
-use super::routing::ReservationGuard;
-use super::routing::WorkerAssignment;
-use starling_protocol::decision::RequestOutcome;
-use starling_protocol::generate::GenerateError;
-use starling_protocol::generate::GenerateFrame;
-use starling_protocol::generate::WorkerMessage;
-use starling_protocol::generate::MigrationEvent;
-use starling_protocol::routing::RequestProgress;
+use super::error_classification::{is_worker_failure, to_generate_error};
+use super::migration::{MigrationState, count_migration, resume_position};
+use super::routing::{ReservationGuard, WorkerAssignment};
+use crate::rate_limit::limiter::QuotaCharge;
 
 /// Ordered output frames. Ends after the last choice finishes or after the first error.
 pub struct GenerateStream {
@@ -63,7 +50,11 @@ impl Stream for GenerateStream {
 }
 
 impl GenerateStream {
-    pub(super) fn new(opened: OpenedStream, routed: WorkerAssignment, dispatcher: RequestDispatcher) -> Self {
+    pub(super) fn new(
+        opened: OpenedStream,
+        routed: WorkerAssignment,
+        dispatcher: RequestDispatcher,
+    ) -> Self {
         let worker = routed.worker.clone();
         let incarnation = routed.incarnation;
         let hit_blocks = routed.hit_blocks;
@@ -83,13 +74,21 @@ impl GenerateStream {
             let item = reader.next().await?;
             Some((item, reader))
         });
-        Self { worker, incarnation, hit_blocks, frames: frames.boxed() }
+        Self {
+            worker,
+            incarnation,
+            hit_blocks,
+            frames: frames.boxed(),
+        }
     }
 
     /// Charges the output to the tenant's rate limit, if it has one.
     pub(super) fn metered(self, charge: Option<QuotaCharge>) -> Self {
         match charge {
-            Some(charge) => Self { frames: charge.meter(self.frames), ..self },
+            Some(charge) => Self {
+                frames: charge.meter(self.frames),
+                ..self
+            },
             None => self,
         }
     }
@@ -164,7 +163,10 @@ impl ResponseReader {
     }
 
     /// Handles one worker message and returns the item to yield, if any.
-    async fn handle_message(&mut self, bytes: &[u8]) -> Option<Result<GenerateFrame, GenerateError>> {
+    async fn handle_message(
+        &mut self,
+        bytes: &[u8],
+    ) -> Option<Result<GenerateFrame, GenerateError>> {
         let decode_error = |error| self.worker_lost(&format!("failed to decode frame: {error}"));
         match WorkerMessage::decode(bytes).map_err(decode_error) {
             Err(error) => Some(Err(error)),
@@ -177,10 +179,15 @@ impl ResponseReader {
             }
             Ok(WorkerMessage::Migration(MigrationEvent::Completed)) => {
                 let target = self.migration.wait_for_target().await;
-                self.complete_migration(target, StreamError::Broken("the migration target failed to resume the request".to_owned()))
-                    .await
-                    .err()
-                    .map(Err)
+                self.complete_migration(
+                    target,
+                    StreamError::Broken(
+                        "the migration target failed to resume the request".to_owned(),
+                    ),
+                )
+                .await
+                .err()
+                .map(Err)
             }
             Ok(WorkerMessage::Migration(MigrationEvent::ResumedAt(_))) => None,
         }
@@ -188,7 +195,11 @@ impl ResponseReader {
 
     /// Switches to the migration target. Fails over if the target is missing or resumed at a
     /// different position.
-    async fn complete_migration(&mut self, target: Option<(Attempt, Bytes)>, error: StreamError) -> Result<(), GenerateError> {
+    async fn complete_migration(
+        &mut self,
+        target: Option<(Attempt, Bytes)>,
+        error: StreamError,
+    ) -> Result<(), GenerateError> {
         let num_output_tokens = self.dispatcher.num_unfinished_output_tokens();
         match target.filter(|(_, bytes)| resume_position(bytes) == Some(num_output_tokens)) {
             Some((attempt, _)) => {
@@ -212,21 +223,42 @@ impl ResponseReader {
         if let StreamError::Failed(rpc_error) = &error
             && rpc_error.kind == RpcErrorKind::Invalid
         {
-            return Err(GenerateError::Invalid { message: rpc_error.message.clone(), param: rpc_error.param.clone() });
+            return Err(GenerateError::Invalid {
+                message: rpc_error.message.clone(),
+                param: rpc_error.param.clone(),
+            });
         }
-        if !self.attempt.has_first_token && is_worker_failure(&error) && Instant::now() < self.dispatcher.deadline {
-            self.dispatcher.record_worker_failure(&self.attempt.worker, self.attempt.incarnation, self.attempt.reservation.as_ref());
+        if !self.attempt.has_first_token
+            && is_worker_failure(&error)
+            && Instant::now() < self.dispatcher.deadline
+        {
+            self.dispatcher.record_worker_failure(
+                &self.attempt.worker,
+                self.attempt.incarnation,
+                self.attempt.reservation.as_ref(),
+            );
         }
         // Release the failed worker's reservation before routing again.
         self.attempt.reservation = None;
-        if let Some((attempt, _)) = self.migration.take_resumed_target(self.dispatcher.num_unfinished_output_tokens()) {
+        if let Some((attempt, _)) = self
+            .migration
+            .take_resumed_target(self.dispatcher.num_unfinished_output_tokens())
+        {
             count_migration("migrated");
             self.switch_to(attempt);
             return Ok(());
         }
-        match self.dispatcher.fail_over(&self.attempt.worker, &error).await {
+        match self
+            .dispatcher
+            .fail_over(&self.attempt.worker, &error)
+            .await
+        {
             Some((opened, routed)) => {
-                self.switch_to(Attempt::new(opened, routed, self.dispatcher.last_attempt_id()));
+                self.switch_to(Attempt::new(
+                    opened,
+                    routed,
+                    self.dispatcher.last_attempt_id(),
+                ));
                 Ok(())
             }
             None => Err(to_generate_error(&self.attempt.worker, error)),
@@ -237,7 +269,11 @@ impl ResponseReader {
     /// output, since they would include this request's own blocks. That also applies if the first
     /// worker never reported a count, as remote engines do so only at the end.
     fn switch_to(&mut self, attempt: Attempt) {
-        for (reported, output) in self.cached_tokens_reported.iter_mut().zip(&self.dispatcher.spec.partial_outputs) {
+        for (reported, output) in self
+            .cached_tokens_reported
+            .iter_mut()
+            .zip(&self.dispatcher.spec.partial_outputs)
+        {
             *reported |= !output.tokens.is_empty();
         }
         self.attempt = attempt;
@@ -246,7 +282,9 @@ impl ResponseReader {
     fn handle_frame(&mut self, mut handle_frame: GenerateFrame) -> GenerateFrame {
         self.dispatcher.record_output(&handle_frame);
         // Report cached tokens at most once per choice.
-        if let Some(reported) = self.cached_tokens_reported.get_mut(handle_frame.choice as usize)
+        if let Some(reported) = self
+            .cached_tokens_reported
+            .get_mut(handle_frame.choice as usize)
             && std::mem::replace(reported, *reported || handle_frame.cached_tokens.is_some())
         {
             handle_frame.cached_tokens = None;
@@ -270,7 +308,8 @@ impl ResponseReader {
             if std::mem::take(&mut self.pause.migrated)
                 && let Some(previous) = previous
             {
-                metrics::histogram!(Metric::GatewayMigrationPauseSeconds.name()).record(previous.elapsed().as_secs_f64());
+                metrics::histogram!(Metric::GatewayMigrationPauseSeconds.name())
+                    .record(previous.elapsed().as_secs_f64());
             }
         }
         if self.outcome.answer_tokens == 0 && !frame.tokens.is_empty() {
@@ -278,8 +317,14 @@ impl ResponseReader {
         }
         if !self.attempt.has_first_token && !frame.tokens.is_empty() {
             self.attempt.has_first_token = true;
-            self.attempt.reservation.iter().for_each(|reservation| reservation.report_progress(RequestProgress::Prefilled));
-            self.dispatcher.client.failures.record_success(&self.attempt.worker, self.attempt.incarnation);
+            self.attempt
+                .reservation
+                .iter()
+                .for_each(|reservation| reservation.report_progress(RequestProgress::Prefilled));
+            self.dispatcher
+                .client
+                .failures
+                .record_success(&self.attempt.worker, self.attempt.incarnation);
         }
         self.outcome.cached_tokens += frame.cached_tokens.unwrap_or(0);
         self.outcome.answer_tokens += u32::try_from(frame.tokens.len()).unwrap_or(u32::MAX);
@@ -291,14 +336,24 @@ impl ResponseReader {
         if let Some(reservation) = self.attempt.reservation.take() {
             let total_ms = elapsed_ms(self.dispatcher.started_at);
             let resumed = self.dispatcher.num_failovers;
-            let outcome = RequestOutcome { total_ms, resumed, ..self.outcome };
+            let outcome = RequestOutcome {
+                total_ms,
+                resumed,
+                ..self.outcome
+            };
             reservation.report_progress(RequestProgress::Completed(outcome));
-            self.dispatcher.trace.iter().for_each(|trace| trace.set_outcome(outcome));
+            self.dispatcher
+                .trace
+                .iter()
+                .for_each(|trace| trace.set_outcome(outcome));
         }
     }
 
     fn worker_lost(&self, reason: &str) -> GenerateError {
-        GenerateError::WorkerLost { worker: self.attempt.worker.clone(), reason: reason.to_owned() }
+        GenerateError::WorkerLost {
+            worker: self.attempt.worker.clone(),
+            reason: reason.to_owned(),
+        }
     }
 }
 

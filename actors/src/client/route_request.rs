@@ -3,17 +3,13 @@
 //! A resumed request is routed as if its output so far were part of the prompt, because the next
 //! worker must prefill both and may have either cached.
 
-use starling_kv::hash::HashSeed;
-use starling_kv::hash::block_hash;
-use starling_kv::hash::block_hashes;
-use starling_protocol::model::ModelCard;
-use starling_protocol::model::ModelVersion;
-
-use super::request::GenerateCall;
+use starling_kv::hash::{HashSeed, block_hash, block_hashes};
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::generate::GenerateSpec;
-use starling_protocol::model::VersionedModel;
+use starling_protocol::model::{ModelCard, ModelVersion, VersionedModel};
 use starling_protocol::routing::RouteRequest;
+
+use super::request::GenerateCall;
 
 /// The model version and block hashing parameters of one request.
 #[derive(Debug, Clone, Copy)]
@@ -26,14 +22,21 @@ pub(super) struct RouteRequestBuilder {
 impl RouteRequestBuilder {
     pub(super) fn new(spec: &GenerateSpec, card: &ModelCard) -> Self {
         let seed = spec.hash_seed(card.hash_seed);
-        Self { version: ModelVersion::from_card(card), seed, block_size: (card.block_size as usize).max(1) }
+        Self {
+            version: ModelVersion::from_card(card),
+            seed,
+            block_size: (card.block_size as usize).max(1),
+        }
     }
 
     pub(super) fn build(self, call: &GenerateCall) -> RouteRequest {
         let spec = &call.spec;
         RouteRequest {
             request: call.request,
-            model: VersionedModel { name: spec.model.clone(), version: self.version },
+            model: VersionedModel {
+                name: spec.model.clone(),
+                version: self.version,
+            },
             hashes: block_hashes(self.seed, &spec.prompt, self.block_size),
             prompt_tokens: saturating_u32(spec.prompt.len()),
             max_output_tokens: spec.choices.saturating_mul(spec.stop.max_tokens),
@@ -46,25 +49,44 @@ impl RouteRequestBuilder {
             best_effort: call.part.best_effort,
             is_resumed: false,
             weight: call.weight,
-            constraints: RoutingConstraints { explain: call.trace.is_some(), adapter: spec.adapter.clone(), ..call.constraints.clone() },
+            constraints: RoutingConstraints {
+                explain: call.trace.is_some(),
+                adapter: spec.adapter.clone(),
+                ..call.constraints.clone()
+            },
         }
     }
 
     /// Extends `request` with the output of the longest unfinished choice. Does nothing if there is
     /// no output yet.
     pub(super) fn update_for_resume(self, request: &mut RouteRequest, spec: &GenerateSpec) {
-        let unfinished = (0..spec.choices).map(|choice| spec.choice_progress(choice)).filter(|(_, is_unfinished)| *is_unfinished);
-        let remaining = |num_generated: usize| u64::from(spec.stop.max_tokens).saturating_sub(num_generated as u64);
-        let (num_unfinished, remaining_tokens) = unfinished.clone().fold((0, 0), |(n, sum), (output, _)| (n + 1, sum + remaining(output.len())));
-        let Some((output, _)) = unfinished.max_by_key(|(output, _)| output.len()).filter(|(output, _)| !output.is_empty()) else {
+        let unfinished = (0..spec.choices)
+            .map(|choice| spec.choice_progress(choice))
+            .filter(|(_, is_unfinished)| *is_unfinished);
+        let remaining = |num_generated: usize| {
+            u64::from(spec.stop.max_tokens).saturating_sub(num_generated as u64)
+        };
+        let (num_unfinished, remaining_tokens) =
+            unfinished.clone().fold((0, 0), |(n, sum), (output, _)| {
+                (n + 1, sum + remaining(output.len()))
+            });
+        let Some((output, _)) = unfinished
+            .max_by_key(|(output, _)| output.len())
+            .filter(|(output, _)| !output.is_empty())
+        else {
             return;
         };
         // Keep only the prompt's full blocks, since a different choice may now be the longest.
         request.hashes.truncate(spec.prompt.len() / self.block_size);
-        let rest = spec.prompt.get(request.hashes.len() * self.block_size..).unwrap_or_default();
+        let rest = spec
+            .prompt
+            .get(request.hashes.len() * self.block_size..)
+            .unwrap_or_default();
         let tail = [rest, output].concat();
         for block in tail.chunks_exact(self.block_size) {
-            request.hashes.push(block_hash(self.seed, request.hashes.last().copied(), block));
+            request
+                .hashes
+                .push(block_hash(self.seed, request.hashes.last().copied(), block));
         }
         request.prompt_tokens = saturating_u32(spec.prompt.len() + output.len());
         request.max_output_tokens = u32::try_from(remaining_tokens).unwrap_or(u32::MAX);
@@ -79,14 +101,11 @@ fn saturating_u32(count: usize) -> u32 {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use starling_ids::ModelId;
-    use starling_ids::RequestId;
-    use starling_ids::TokenId;
+    use starling_ids::{ModelId, RequestId, TokenId};
+    use starling_protocol::generate::PartialOutput;
 
     use super::*;
-    use crate::test_harness::TestModel;
-    use crate::test_harness::spec;
-    use starling_protocol::generate::PartialOutput;
+    use crate::test_harness::{TestModel, spec};
 
     fn build_request(spec: &GenerateSpec, builder: RouteRequestBuilder) -> RouteRequest {
         builder.build(&GenerateCall {
@@ -131,12 +150,25 @@ mod tests {
     #[test]
     fn resumed_request_uses_longest_unfinished_choice() {
         let card = TestModel::new().card;
-        let mut resumed =
-            GenerateSpec { choices: 3, model: ModelId::new("test").expect("name"), ..spec(vec![7; 20], 100) };
+        let mut resumed = GenerateSpec {
+            choices: 3,
+            model: ModelId::new("test").expect("name"),
+            ..spec(vec![7; 20], 100)
+        };
         let builder = RouteRequestBuilder::new(&resumed, &card);
         let mut request = build_request(&resumed, builder);
-        assert_eq!((request.choices, request.max_output_tokens, request.hashes.len()), (3, 300, 1));
-        let output = |len: usize, finished| PartialOutput { tokens: vec![9; len], finished };
+        assert_eq!(
+            (
+                request.choices,
+                request.max_output_tokens,
+                request.hashes.len()
+            ),
+            (3, 300, 1)
+        );
+        let output = |len: usize, finished| PartialOutput {
+            tokens: vec![9; len],
+            finished,
+        };
         resumed.partial_outputs = vec![output(90, true), output(13, false), output(2, false)];
         builder.update_for_resume(&mut request, &resumed);
         assert_eq!((request.choices, request.max_output_tokens), (2, 87 + 98));
@@ -145,7 +177,14 @@ mod tests {
         resumed.partial_outputs[1].finished = true;
         resumed.partial_outputs[2].tokens = vec![8; 40];
         builder.update_for_resume(&mut request, &resumed);
-        assert_eq!((request.prompt_tokens, request.hashes.len(), request.max_output_tokens), (60, 3, 60));
+        assert_eq!(
+            (
+                request.prompt_tokens,
+                request.hashes.len(),
+                request.max_output_tokens
+            ),
+            (60, 3, 60)
+        );
         let expected = build_request(&spec([vec![7; 20], vec![8; 40]].concat(), 60), builder);
         assert_eq!(request.hashes, expected.hashes);
     }

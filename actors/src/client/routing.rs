@@ -6,37 +6,25 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use starling_cluster::transport::stream::Context;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
-use starling_cluster::transport::stream::OpenedStream;
-use starling_cluster::transport::stream::StreamError;
-use starling_cluster::transport::stream::StreamRx;
-use starling_cluster::transport::stream::StreamTx;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
-use starling_ids::WorkerId;
+use starling_balance::{InFlightGuard, PickStrategy};
+use starling_cluster::transport::stream::{
+    Context, OpenedStream, RpcError, RpcErrorKind, StreamError, StreamRx, StreamTx,
+};
+use starling_ids::{Incarnation, NodeId, WorkerId};
 use starling_metrics::Metric;
-use tokio::time::timeout;
-
-use super::state::ClientState;
-use super::error_classification::AttemptHistory;
-use starling_balance::InFlightGuard;
-use crate::indexer::handle::WorkerStatus;
-use crate::router::MIGRATE_FRAME;
 use starling_protocol::decision::DecisionRecord;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::endpoints;
-use starling_protocol::routing::RequestProgress;
-use starling_protocol::routing::RouteReply;
-use starling_protocol::routing::RouteRequest;
-use starling_protocol::routing::CONSTRAINTS_PARAM;
-use starling_router::catalog::Catalog;
-use starling_router::catalog::CatalogWorker;
-use starling_balance::PickStrategy;
+use starling_protocol::routing::{CONSTRAINTS_PARAM, RequestProgress, RouteReply, RouteRequest};
+use starling_router::catalog::{Catalog, CatalogWorker};
+use starling_router::sharding::rendezvous::{partition_for, rank_routers};
 use starling_router::workers::admission::best_effort_limit;
-use starling_router::sharding::rendezvous::rank_routers;
-use starling_router::sharding::rendezvous::partition_for;
+use tokio::time::timeout;
+
+use super::error_classification::AttemptHistory;
+use super::state::ClientState;
+use crate::indexer::handle::WorkerStatus;
+use crate::router::MIGRATE_FRAME;
 
 /// Routing takes microseconds, so exceeding this timeout indicates a dead or hung node.
 const SHARD_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -83,8 +71,14 @@ impl RouteStream {
     async fn wait_for_reply(&mut self) -> Result<Bytes, StreamError> {
         loop {
             let frame = timeout(QUEUE_KEEPALIVE_TIMEOUT, self.rx.recv()).await;
-            let timed_out = |_| StreamError::Inactive(u64::try_from(QUEUE_KEEPALIVE_TIMEOUT.as_millis()).unwrap_or(u64::MAX));
-            let closed = || StreamError::Broken("the router shard closed the stream without a reply".to_owned());
+            let timed_out = |_| {
+                StreamError::Inactive(
+                    u64::try_from(QUEUE_KEEPALIVE_TIMEOUT.as_millis()).unwrap_or(u64::MAX),
+                )
+            };
+            let closed = || {
+                StreamError::Broken("the router shard closed the stream without a reply".to_owned())
+            };
             let frame = frame.map_err(timed_out)?.ok_or_else(closed)??;
             if !frame.is_empty() {
                 return Ok(frame);
@@ -135,7 +129,12 @@ impl ReservationGuard {
 
 /// Selects a worker for one attempt. On failure, records the reason in `history` and returns
 /// `None`.
-pub(super) async fn route(client: &ClientState, request: &RouteRequest, context: &Context, history: &mut AttemptHistory) -> Option<WorkerAssignment> {
+pub(super) async fn route(
+    client: &ClientState,
+    request: &RouteRequest,
+    context: &Context,
+    history: &mut AttemptHistory,
+) -> Option<WorkerAssignment> {
     for num_resubmits in 0..=MAX_RESUBMITS {
         match query_shards(client, request, context).await {
             ShardOutcome::Routed(routed) => return Some(*routed),
@@ -143,11 +142,19 @@ pub(super) async fn route(client: &ClientState, request: &RouteRequest, context:
                 history.record_router_rejection(rejection);
                 return None;
             }
-            ShardOutcome::QueueEntryLost | ShardOutcome::Unavailable if client.catalog_cache.catalog().is_superseded(&request.model) => break,
+            ShardOutcome::QueueEntryLost | ShardOutcome::Unavailable
+                if client.catalog_cache.catalog().is_superseded(&request.model) =>
+            {
+                break;
+            }
             // Wait for the shard to restart. Routing locally would send its whole queue to
             // saturated workers.
-            ShardOutcome::QueueEntryLost if num_resubmits < MAX_RESUBMITS => tokio::time::sleep(RESUBMIT_DELAY).await,
-            ShardOutcome::Unavailable if num_resubmits > 0 && num_resubmits < MAX_RESUBMITS => tokio::time::sleep(RESUBMIT_DELAY).await,
+            ShardOutcome::QueueEntryLost if num_resubmits < MAX_RESUBMITS => {
+                tokio::time::sleep(RESUBMIT_DELAY).await
+            }
+            ShardOutcome::Unavailable if num_resubmits > 0 && num_resubmits < MAX_RESUBMITS => {
+                tokio::time::sleep(RESUBMIT_DELAY).await
+            }
             ShardOutcome::QueueEntryLost | ShardOutcome::Unavailable => break,
         }
     }
@@ -155,8 +162,14 @@ pub(super) async fn route(client: &ClientState, request: &RouteRequest, context:
     match route_locally(client, &client.catalog_cache.catalog(), request) {
         Some(reply) => Some(new_assignment(client, reply, None)),
         None => {
-            let constraints = request.constraints.describe().map_or_else(String::new, |constraints| format!(" that {constraints}"));
-            let message = format!("no worker is available for `{}`{constraints}", request.model);
+            let constraints = request
+                .constraints
+                .describe()
+                .map_or_else(String::new, |constraints| format!(" that {constraints}"));
+            let message = format!(
+                "no worker is available for `{}`{constraints}",
+                request.model
+            );
             history.record_router_rejection(RpcError::new(RpcErrorKind::NotFound, message));
             None
         }
@@ -172,20 +185,38 @@ enum ShardOutcome {
     Unavailable,
 }
 
-async fn query_shards(client: &ClientState, request: &RouteRequest, context: &Context) -> ShardOutcome {
+async fn query_shards(
+    client: &ClientState,
+    request: &RouteRequest,
+    context: &Context,
+) -> ShardOutcome {
     let catalog = client.catalog_cache.catalog();
-    let slot = partition_for(request.session.as_deref(), request.hashes.first().copied(), catalog.num_partitions(&request.model.name));
+    let slot = partition_for(
+        request.session.as_deref(),
+        request.hashes.first().copied(),
+        catalog.num_partitions(&request.model.name),
+    );
     let mut shards = rank_routers(&request.model.name, slot, catalog.routers.clone());
-    shards.extend(rank_routers(&request.model.name, slot, catalog.suspect_routers.clone()));
+    shards.extend(rank_routers(
+        &request.model.name,
+        slot,
+        catalog.suspect_routers.clone(),
+    ));
     let is_terminal = |rejection: &RpcError| match rejection.kind {
         RpcErrorKind::Overloaded | RpcErrorKind::DeadlineExceeded => true,
-        kind => kind == RpcErrorKind::Invalid && rejection.param.as_deref() == Some(CONSTRAINTS_PARAM),
+        kind => {
+            kind == RpcErrorKind::Invalid && rejection.param.as_deref() == Some(CONSTRAINTS_PARAM)
+        }
     };
     for shard in shards.iter().take(MAX_SHARDS_TRIED) {
         let mut was_queued = false;
         match query_shard(client, shard, request, context, &mut was_queued).await {
-            Ok((reply, stream)) => return ShardOutcome::Routed(Box::new(new_assignment(client, reply, Some(stream)))),
-            Err(StreamError::Rejected(rejection) | StreamError::Failed(rejection)) if is_terminal(&rejection) => {
+            Ok((reply, stream)) => {
+                return ShardOutcome::Routed(Box::new(new_assignment(client, reply, Some(stream))));
+            }
+            Err(StreamError::Rejected(rejection) | StreamError::Failed(rejection))
+                if is_terminal(&rejection) =>
+            {
                 return ShardOutcome::Rejected(rejection);
             }
             Err(error) => {
@@ -207,13 +238,27 @@ async fn query_shard(
     was_queued: &mut bool,
 ) -> Result<(RouteReply, RouteStream), StreamError> {
     let mesh = client.catalog_cache.mesh();
-    let codec_error = |error: &dyn std::fmt::Display| StreamError::Broken(format!("invalid route message: {error}"));
+    let codec_error = |error: &dyn std::fmt::Display| {
+        StreamError::Broken(format!("invalid route message: {error}"))
+    };
     let snapshot = mesh.snapshot();
-    let node = snapshot.node(shard).ok_or_else(|| StreamError::UnknownNode(shard.clone()))?;
-    let body: Bytes = rmp_serde::to_vec(request).map_err(|error| codec_error(&error))?.into();
+    let node = snapshot
+        .node(shard)
+        .ok_or_else(|| StreamError::UnknownNode(shard.clone()))?;
+    let body: Bytes = rmp_serde::to_vec(request)
+        .map_err(|error| codec_error(&error))?
+        .into();
     let endpoint = endpoints::router_route();
-    let opening = mesh.open(shard, node.record.incarnation, &endpoint, context.clone(), body);
-    let opened = timeout(SHARD_TIMEOUT, opening).await.map_err(|_| StreamError::Deadline)?;
+    let opening = mesh.open(
+        shard,
+        node.record.incarnation,
+        &endpoint,
+        context.clone(),
+        body,
+    );
+    let opened = timeout(SHARD_TIMEOUT, opening)
+        .await
+        .map_err(|_| StreamError::Deadline)?;
     let OpenedStream { mut reply, tx, rx } = opened?;
     let mut stream = RouteStream { tx: Some(tx), rx };
     if reply.is_empty() {
@@ -226,44 +271,97 @@ async fn query_shard(
 
 /// Fallback routing by power of two choices. Suspect workers and those with open breakers are a
 /// last resort.
-fn route_locally(client: &ClientState, catalog: &Catalog, request: &RouteRequest) -> Option<RouteReply> {
+fn route_locally(
+    client: &ClientState,
+    catalog: &Catalog,
+    request: &RouteRequest,
+) -> Option<RouteReply> {
     let model = catalog.models.get(&request.model)?;
-    let is_eligible =
-        |worker: &&CatalogWorker| !request.exclude.contains(&worker.id) && request.constraints.allows(&worker.id, &worker.labels);
+    let is_eligible = |worker: &&CatalogWorker| {
+        !request.exclude.contains(&worker.id)
+            && request.constraints.allows(&worker.id, &worker.labels)
+    };
     let eligible = || model.workers.iter().filter(is_eligible);
     let mut workers: Vec<&CatalogWorker> = eligible().filter(|worker| !worker.suspect).collect();
     if workers.is_empty() {
         workers = eligible().collect();
     }
-    let breaker_allows = |worker: &&CatalogWorker| client.failures.allows(&worker.id, worker.incarnation);
+    let breaker_allows =
+        |worker: &&CatalogWorker| client.failures.allows(&worker.id, worker.incarnation);
     if workers.iter().any(breaker_allows) {
         workers.retain(breaker_allows);
     }
     if request.best_effort {
         workers.retain(|worker| {
-            client.in_flight.get(&(worker.id.clone(), worker.incarnation)) + request.choices <= best_effort_limit(worker.limits.max_num_seqs)
+            client
+                .in_flight
+                .get(&(worker.id.clone(), worker.incarnation))
+                + request.choices
+                <= best_effort_limit(worker.limits.max_num_seqs)
         });
     }
-    let incarnations = workers.iter().map(|worker| (&worker.id, worker.incarnation));
+    let incarnations = workers
+        .iter()
+        .map(|worker| (&worker.id, worker.incarnation));
     let statuses = match &client.index {
         Some(index) => index.worker_statuses(incarnations, &[]),
         None => vec![None; workers.len()],
     };
-    let loads: Vec<u32> = workers.iter().zip(statuses).map(|(worker, status)| estimate_load(client, worker, status)).collect();
-    let chosen = workers.get(PickStrategy::PowerOfTwoChoices(rand::random()).pick(loads.len(), |index| loads[index])?)?;
+    let loads: Vec<u32> = workers
+        .iter()
+        .zip(statuses)
+        .map(|(worker, status)| estimate_load(client, worker, status))
+        .collect();
+    let chosen = workers.get(
+        PickStrategy::PowerOfTwoChoices(rand::random()).pick(loads.len(), |index| loads[index])?,
+    )?;
     let worker = chosen.id.clone();
     let incarnation = chosen.incarnation;
-    Some(RouteReply { worker, incarnation, hit_blocks: 0, source: None, record: None })
+    Some(RouteReply {
+        worker,
+        incarnation,
+        hit_blocks: 0,
+        source: None,
+        record: None,
+    })
 }
 
-fn estimate_load(client: &ClientState, worker: &CatalogWorker, status: Option<WorkerStatus>) -> u32 {
-    let local = client.in_flight.get(&(worker.id.clone(), worker.incarnation));
-    let reported = status.and_then(|status| status.report).map(|(_, report)| report.load);
+fn estimate_load(
+    client: &ClientState,
+    worker: &CatalogWorker,
+    status: Option<WorkerStatus>,
+) -> u32 {
+    let local = client
+        .in_flight
+        .get(&(worker.id.clone(), worker.incarnation));
+    let reported = status
+        .and_then(|status| status.report)
+        .map(|(_, report)| report.load);
     local.max(reported.map_or(0, |load| load.running.saturating_add(load.waiting)))
 }
 
-fn new_assignment(client: &ClientState, reply: RouteReply, stream: Option<RouteStream>) -> WorkerAssignment {
-    let RouteReply { worker, incarnation, hit_blocks, source, record } = reply;
-    let reservation = ReservationGuard { stream, _in_flight: client.in_flight.track((worker.clone(), incarnation)) };
-    WorkerAssignment { worker, incarnation, hit_blocks, source, record, reservation }
+fn new_assignment(
+    client: &ClientState,
+    reply: RouteReply,
+    stream: Option<RouteStream>,
+) -> WorkerAssignment {
+    let RouteReply {
+        worker,
+        incarnation,
+        hit_blocks,
+        source,
+        record,
+    } = reply;
+    let reservation = ReservationGuard {
+        stream,
+        _in_flight: client.in_flight.track((worker.clone(), incarnation)),
+    };
+    WorkerAssignment {
+        worker,
+        incarnation,
+        hit_blocks,
+        source,
+        record,
+        reservation,
+    }
 }

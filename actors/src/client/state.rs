@@ -1,14 +1,15 @@
 //! State shared by all requests of one client.
 
 use std::sync::Arc;
-use crate::indexer::handle::IndexHandle;
-use crate::catalog::cache::CatalogCache;
-use crate::rate_limit::limiter::RateLimiter;
-use super::tokenizer_cache::TokenizerCache;
-use super::failure_tracker::FailureTracker;
+
 use starling_balance::InFlightCounts;
-use starling_ids::Incarnation;
-use starling_ids::WorkerId;
+use starling_ids::{Incarnation, WorkerId};
+
+use super::failure_tracker::FailureTracker;
+use super::tokenizer_cache::TokenizerCache;
+use crate::catalog::cache::CatalogCache;
+use crate::indexer::handle::IndexHandle;
+use crate::rate_limit::limiter::RateLimiter;
 
 #[derive(Debug)]
 pub(super) struct ClientState {

@@ -1,21 +1,18 @@
 //! Fetches tokenizer bundles from the mesh's blob store and caches them by digest.
 
 use std::collections::HashMap;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use starling_cluster::blobs::BlobDigest;
+use starling_protocol::generate::GenerateError;
 use starling_protocol::model::ModelCard;
 use starling_protocol::tokenizer::TokenizerBundle;
+use starling_router::catalog::CatalogModel;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
-use crate::catalog::cache::MODEL_WAIT_TIMEOUT;
-use crate::catalog::cache::CatalogCache;
-use starling_protocol::generate::GenerateError;
-use starling_cluster::blobs::BlobDigest;
-use starling_router::catalog::CatalogModel;
+use crate::catalog::cache::{CatalogCache, MODEL_WAIT_TIMEOUT};
 
 const MAX_CACHED_BUNDLES: usize = 64;
 
@@ -30,9 +27,15 @@ pub(super) struct TokenizerCache {
 
 impl TokenizerCache {
     /// Returns the model's bundle, fetching it on a miss. Concurrent calls share one fetch.
-    pub(super) async fn get(&self, catalog_cache: &Arc<CatalogCache>, card: &ModelCard) -> Result<Arc<TokenizerBundle>, GenerateError> {
+    pub(super) async fn get(
+        &self,
+        catalog_cache: &Arc<CatalogCache>,
+        card: &ModelCard,
+    ) -> Result<Arc<TokenizerBundle>, GenerateError> {
         let cell = self.cell(&card.bundle_digest);
-        cell.get_or_try_init(|| fetch(catalog_cache, card)).await.cloned()
+        cell.get_or_try_init(|| fetch(catalog_cache, card))
+            .await
+            .cloned()
     }
 
     fn cell(&self, digest: &str) -> BundleCell {
@@ -46,17 +49,36 @@ impl TokenizerCache {
 }
 
 /// Fetches the bundle that the model's workers advertise and verifies its digest against the card.
-async fn fetch(catalog_cache: &Arc<CatalogCache>, card: &ModelCard) -> Result<Arc<TokenizerBundle>, GenerateError> {
+async fn fetch(
+    catalog_cache: &Arc<CatalogCache>,
+    card: &ModelCard,
+) -> Result<Arc<TokenizerBundle>, GenerateError> {
     let unavailable = |reason: &dyn std::fmt::Display| {
-        GenerateError::Unavailable(format!("failed to fetch the tokenizer for `{}`: {reason}", card.id))
+        GenerateError::Unavailable(format!(
+            "failed to fetch the tokenizer for `{}`: {reason}",
+            card.id
+        ))
     };
-    catalog_cache.wait_for_model(&card.id, Instant::now() + MODEL_WAIT_TIMEOUT).await;
+    catalog_cache
+        .wait_for_model(&card.id, Instant::now() + MODEL_WAIT_TIMEOUT)
+        .await;
     let catalog = catalog_cache.catalog();
     let has_bundle = |model: &&CatalogModel| model.card.bundle_digest == card.bundle_digest;
-    let blob = catalog.models.values().filter(has_bundle).find_map(|model| model.bundle).map(BlobDigest);
+    let blob = catalog
+        .models
+        .values()
+        .filter(has_bundle)
+        .find_map(|model| model.bundle)
+        .map(BlobDigest);
     let blob = blob.ok_or_else(|| unavailable(&"no node serves it"))?;
-    let bytes = catalog_cache.mesh().blobs().get(blob, FETCH_TIMEOUT).await.map_err(|error| unavailable(&error))?;
-    let bundle: TokenizerBundle = rmp_serde::from_slice(&bytes).map_err(|error| unavailable(&error))?;
+    let bytes = catalog_cache
+        .mesh()
+        .blobs()
+        .get(blob, FETCH_TIMEOUT)
+        .await
+        .map_err(|error| unavailable(&error))?;
+    let bundle: TokenizerBundle =
+        rmp_serde::from_slice(&bytes).map_err(|error| unavailable(&error))?;
     if bundle.digest() != card.bundle_digest {
         return Err(unavailable(&"its content does not match its digest"));
     }

@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 
 use starling_engine::Waker;
-use starling_engine::backend::BlockSlot;
-use starling_engine::backend::KvMemory;
+use starling_engine::backend::{BlockSlot, KvMemory};
 use starling_kv::layout::KvLayout;
 use starling_kv::offload::TierReader;
 use starling_kv::pool::ReleaseQueue;
@@ -22,13 +21,17 @@ pub(crate) struct BlockReleaser {
 
 impl BlockReleaser {
     pub(crate) fn new(wake: SyncSender<EngineCommand>) -> Arc<Self> {
-        Arc::new(Self { queue: ReleaseQueue::default(), wake })
+        Arc::new(Self {
+            queue: ReleaseQueue::default(),
+            wake,
+        })
     }
 
     /// Queues blocks for release before the next step.
     pub(crate) fn push(&self, slots: &[BlockSlot]) {
         // A full channel also wakes the thread; a closed one means the pool no longer exists.
-        self.queue.push(slots, || drop(self.wake.try_send(EngineCommand::Wake)));
+        self.queue
+            .push(slots, || drop(self.wake.try_send(EngineCommand::Wake)));
     }
 
     /// Returns a callback that wakes the engine thread.
@@ -53,7 +56,10 @@ pub(crate) struct BlockGuard {
 
 impl BlockGuard {
     pub(crate) fn new(slots: Vec<BlockSlot>, release_queue: &Arc<BlockReleaser>) -> Self {
-        Self { slots, release_queue: release_queue.clone() }
+        Self {
+            slots,
+            release_queue: release_queue.clone(),
+        }
     }
 
     pub(crate) fn slots(&self) -> &[BlockSlot] {
@@ -63,7 +69,10 @@ impl BlockGuard {
     /// Splits off up to `count` leading blocks into a separate guard.
     pub(crate) fn split_front(&mut self, count: usize) -> Self {
         let rest = self.slots.split_off(count.min(self.slots.len()));
-        Self::new(std::mem::replace(&mut self.slots, rest), &self.release_queue)
+        Self::new(
+            std::mem::replace(&mut self.slots, rest),
+            &self.release_queue,
+        )
     }
 
     /// Disarms the guard. The caller must release the blocks.

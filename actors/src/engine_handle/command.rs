@@ -3,19 +3,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use starling_ids::BlockHash;
-use starling_ids::TokenId;
+use starling_ids::{BlockHash, TokenId};
 use starling_kv::hash::HashSeed;
-use starling_protocol::worker_events::ResyncRequest;
-use starling_protocol::worker_events::SubscribeRequest;
-use tokio::sync::mpsc;
-use tokio::sync::oneshot;
+use starling_protocol::worker_events::{ResyncRequest, SubscribeRequest};
+use tokio::sync::{mpsc, oneshot};
 
 use super::blocks::BlockGuard;
-use super::migration::OutboundMigration;
-use super::migration::InboundMigration;
-use super::request::RequestKey;
-use super::request::Submission;
+use super::migration::{InboundMigration, OutboundMigration};
+use super::request::{RequestKey, Submission};
 
 /// Capacity of the command channel, which is drained between steps.
 pub(crate) const MAX_QUEUED_COMMANDS: usize = 1_024;

@@ -3,31 +3,20 @@
 //! Cancellations bypass the bounded command channel, so they cannot be rejected. Their queue holds
 //! at most one entry per request.
 
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::OnceLock;
-use std::sync::PoisonError;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::SyncSender;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use starling_cluster::supervision::TaskSpawner;
-use starling_ids::BlockHash;
-use starling_ids::TokenId;
+use starling_ids::{BlockHash, TokenId};
 use starling_kv::offload::OffloadStats;
 use starling_protocol::load::LoadReport;
 use starling_protocol::model::EngineLimits;
-use tokio::sync::oneshot;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 use super::blocks::BlockReleaser;
-use super::command::EngineCommand;
-use super::command::BlockReservation;
-use super::command::ReserveRequest;
-use super::migration::PendingMigrations;
-use super::migration::ActiveRequests;
+use super::command::{BlockReservation, EngineCommand, ReserveRequest};
+use super::migration::{ActiveRequests, PendingMigrations};
 use super::request::RequestKey;
 use super::watchdog::Watchdog;
 
@@ -65,7 +54,14 @@ impl EngineHandle {
     ) -> Result<Option<BlockReservation>, oneshot::error::RecvError> {
         let (reply, response) = oneshot::channel();
         // A rejected command drops `reply`, which fails the receiver.
-        self.commands.try_send(EngineCommand::ReserveBlocks(Box::new(ReserveRequest { hashes, tokens, extra, reply }))).ok();
+        self.commands
+            .try_send(EngineCommand::ReserveBlocks(Box::new(ReserveRequest {
+                hashes,
+                tokens,
+                extra,
+                reply,
+            })))
+            .ok();
         response.await
     }
 
@@ -90,7 +86,11 @@ impl CancelQueue {
 
     /// Drains the queue. Cheap when empty.
     pub(crate) fn take(&self) -> Vec<RequestKey> {
-        if self.non_empty.swap(false, Ordering::Acquire) { std::mem::take(&mut *self.lock()) } else { Vec::new() }
+        if self.non_empty.swap(false, Ordering::Acquire) {
+            std::mem::take(&mut *self.lock())
+        } else {
+            Vec::new()
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<RequestKey>> {

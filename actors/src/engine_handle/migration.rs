@@ -1,22 +1,15 @@
 //! Migration state exchanged with the engine thread.
 
 use std::collections::HashMap;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
 use std::sync::atomic::AtomicBool;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
-use starling_ids::AttemptId;
-use starling_ids::RequestId;
-use starling_ids::TokenId;
+use starling_ids::{AttemptId, RequestId, TokenId};
 use tokio::sync::mpsc;
 
 use super::blocks::BlockGuard;
-use super::request::RequestKey;
-use super::request::Submission;
+use super::request::{RequestKey, Submission};
 
 /// Maps cluster-wide request and attempt IDs to this engine's request keys.
 #[derive(Debug, Default)]
@@ -28,10 +21,19 @@ impl ActiveRequests {
     }
 
     /// Registers a request until the returned guard is dropped.
-    pub(crate) fn register(self: &Arc<Self>, request: RequestId, attempt: AttemptId, key: RequestKey) -> ActiveRequestGuard {
+    pub(crate) fn register(
+        self: &Arc<Self>,
+        request: RequestId,
+        attempt: AttemptId,
+        key: RequestKey,
+    ) -> ActiveRequestGuard {
         let id = (request, attempt);
         self.lock().insert(id, key);
-        ActiveRequestGuard { active_requests: self.clone(), id, key }
+        ActiveRequestGuard {
+            active_requests: self.clone(),
+            id,
+            key,
+        }
     }
 
     pub(crate) fn find(&self, request: RequestId, attempt: AttemptId) -> Option<RequestKey> {
@@ -139,7 +141,9 @@ impl PendingMigrations {
         if state.count == 0 {
             state.paused_since = None;
         }
-        state.paused_since.map(|paused_since| paused_since + timeout)
+        state
+            .paused_since
+            .map(|paused_since| paused_since + timeout)
     }
 
     /// Stops delaying steps until another sequence pauses.

@@ -1,9 +1,9 @@
 //! The interface between async tasks and an engine thread: a bounded command channel, and guards
 //! that release requests and KV blocks on drop.
 
-pub(crate) mod migration;
+pub(crate) mod blocks;
 pub(crate) mod command;
+pub(crate) mod handle;
+pub(crate) mod migration;
 pub(crate) mod request;
 pub(crate) mod watchdog;
-pub(crate) mod handle;
-pub(crate) mod blocks;

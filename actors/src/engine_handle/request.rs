@@ -8,11 +8,9 @@ use starling_engine::SubmitError;
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
 use starling_protocol::generate::GenerateFrame;
-use starling_protocol::sampling::SamplingParams;
-use starling_protocol::sampling::StopParams;
+use starling_protocol::sampling::{SamplingParams, StopParams};
 use starling_protocol::structured_output::StructuredOutput;
-use tokio::sync::mpsc;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 
 /// Worker-local request ID, unique within an engine epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

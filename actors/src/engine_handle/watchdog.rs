@@ -1,14 +1,10 @@
 //! Detects an engine thread that has stopped making progress.
 
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::SyncSender;
 use std::time::Duration;
 
-use starling_engine::stall::CHECK_INTERVAL;
-use starling_engine::stall::Heartbeat;
-use starling_engine::stall::StallTimer;
+use starling_engine::stall::{CHECK_INTERVAL, Heartbeat, StallTimer};
 
 use super::command::EngineCommand;
 
@@ -31,7 +27,11 @@ impl Watchdog {
     }
 
     /// Resolves when the engine has made no progress for `timeout`.
-    pub(crate) async fn wait_for_stall(&self, timeout: Duration, commands: &SyncSender<EngineCommand>) {
+    pub(crate) async fn wait_for_stall(
+        &self,
+        timeout: Duration,
+        commands: &SyncSender<EngineCommand>,
+    ) {
         let mut timer = StallTimer::default();
         let mut previous = 0;
         while !timer.exceeds(timeout) {
@@ -49,7 +49,10 @@ impl Watchdog {
                 timer.tick(Duration::ZERO);
             }
             previous = count;
-            self.ms_since_progress.store(u64::try_from(timer.silence().as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
+            self.ms_since_progress.store(
+                u64::try_from(timer.silence().as_millis()).unwrap_or(u64::MAX),
+                Ordering::Relaxed,
+            );
         }
         self.stalled.store(true, Ordering::Relaxed);
     }

@@ -4,8 +4,7 @@
 //! The estimate is an LRU set with a TTL, bounded by the worker's block pool. As in an engine's
 //! prefix cache, a prompt's last blocks are evicted first.
 
-use std::collections::HashMap;
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
 use starling_ids::BlockHash;
@@ -23,7 +22,12 @@ pub(super) struct ApproxIndex {
 impl ApproxIndex {
     /// Inserts or refreshes a prompt's blocks and returns those evicted to stay within
     /// `max_blocks`.
-    pub(super) fn insert(&mut self, chain: &[BlockHash], max_blocks: usize, now: Duration) -> Vec<BlockHash> {
+    pub(super) fn insert(
+        &mut self,
+        chain: &[BlockHash],
+        max_blocks: usize,
+        now: Duration,
+    ) -> Vec<BlockHash> {
         let expires_at = now + APPROX_TTL;
         for hash in chain.iter().rev() {
             self.expiries.insert(*hash, expires_at);
@@ -36,7 +40,10 @@ impl ApproxIndex {
             self.remove_if_current(expiry, hash, &mut removed);
         }
         if self.expiry_queue.len() > 2 * self.expiries.len() + 1_024 {
-            let Self { expiries, expiry_queue } = self;
+            let Self {
+                expiries,
+                expiry_queue,
+            } = self;
             expiry_queue.retain(|(expiry, hash)| expiries.get(hash) == Some(expiry));
         }
         removed
@@ -45,7 +52,12 @@ impl ApproxIndex {
     /// Removes and returns the expired blocks.
     pub(super) fn expire(&mut self, now: Duration) -> Vec<BlockHash> {
         let mut removed = Vec::new();
-        while let Some((expiry, hash)) = self.expiry_queue.front().copied().filter(|(expiry, _)| *expiry <= now) {
+        while let Some((expiry, hash)) = self
+            .expiry_queue
+            .front()
+            .copied()
+            .filter(|(expiry, _)| *expiry <= now)
+        {
             self.expiry_queue.pop_front();
             self.remove_if_current(expiry, hash, &mut removed);
         }
@@ -57,7 +69,12 @@ impl ApproxIndex {
         self.expiry_queue.front().map(|(expiry, _)| *expiry)
     }
 
-    fn remove_if_current(&mut self, expiry: Duration, hash: BlockHash, removed: &mut Vec<BlockHash>) {
+    fn remove_if_current(
+        &mut self,
+        expiry: Duration,
+        hash: BlockHash,
+        removed: &mut Vec<BlockHash>,
+    ) {
         if self.expiries.get(&hash) == Some(&expiry) {
             self.expiries.remove(&hash);
             removed.push(hash);
@@ -85,7 +102,11 @@ mod tests {
         index.insert(&chain(10..12), 100, secs(1));
         index.insert(&chain(0..2), 100, secs(60));
         assert_eq!(index.expire(secs(119)), []);
-        assert_eq!(index.expire(secs(120)), [BlockHash(2)], "the other blocks were refreshed");
+        assert_eq!(
+            index.expire(secs(120)),
+            [BlockHash(2)],
+            "the other blocks were refreshed"
+        );
         assert_eq!(index.expire(secs(125)), [BlockHash(11), BlockHash(10)]);
         assert_eq!(index.insert(&chain(20..22), 3, secs(126)), [BlockHash(1)]);
     }

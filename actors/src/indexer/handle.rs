@@ -4,27 +4,16 @@
 //! channel. Only the indexer writes to either. The two updates that originate in the router are
 //! sent to the indexer as messages.
 
-use std::collections::HashMap;
-use std::collections::HashSet;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
-use std::time::Duration;
-use std::time::Instant;
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
-use starling_ids::BlockHash;
-use starling_ids::Incarnation;
-use starling_ids::WorkerId;
-use starling_kv::index::CacheOwner;
-use starling_kv::index::IndexLimits;
-use starling_kv::index::Overlap;
-use starling_kv::index::PrefixIndex;
+use starling_ids::{BlockHash, Incarnation, WorkerId};
+use starling_kv::index::{CacheOwner, IndexLimits, Overlap, PrefixIndex};
 use starling_protocol::load::LoadReport;
 use tokio::sync::watch;
 
-use super::message::IndexerMsg;
-use super::message::IndexerSender;
+use super::message::{IndexerMsg, IndexerSender};
 use crate::handle_slot::HandleSlot;
 
 /// A worker that sends no event for this long is unhealthy and used only as a last resort.
@@ -66,8 +55,12 @@ pub(super) struct PublishedStatus {
 
 impl PublishedStatus {
     pub(super) fn is_healthy(&self, now: Duration) -> bool {
-        let Some(last_event_at) = self.last_event_at else { return now.saturating_sub(self.discovered_at) < FIRST_EVENT_TIMEOUT };
-        let is_serving = self.report.as_ref().is_none_or(|(_, report)| !report.draining && report.heartbeat_age_ms < STALL_THRESHOLD_MS);
+        let Some(last_event_at) = self.last_event_at else {
+            return now.saturating_sub(self.discovered_at) < FIRST_EVENT_TIMEOUT;
+        };
+        let is_serving = self.report.as_ref().is_none_or(|(_, report)| {
+            !report.draining && report.heartbeat_age_ms < STALL_THRESHOLD_MS
+        });
         self.connected && is_serving && now.saturating_sub(last_event_at) < EVENT_TIMEOUT
     }
 }
@@ -115,15 +108,26 @@ impl IndexHandle {
         let now = self.now();
         let mut depths: HashMap<(WorkerId, Incarnation), usize> = HashMap::new();
         for prefix_match in self.index.matches(hashes, usize::MAX) {
-            let deepest = depths.entry((prefix_match.worker, prefix_match.incarnation)).or_default();
+            let deepest = depths
+                .entry((prefix_match.worker, prefix_match.incarnation))
+                .or_default();
             *deepest = prefix_match.depth.max(*deepest);
         }
         let statuses = self.statuses.borrow();
         let status = |(worker, incarnation): (&WorkerId, Incarnation)| {
-            let status = statuses.get(worker).filter(|status| status.incarnation == incarnation)?;
-            let prefix_depth = depths.get(&(worker.clone(), incarnation)).copied().unwrap_or(0);
+            let status = statuses
+                .get(worker)
+                .filter(|status| status.incarnation == incarnation)?;
+            let prefix_depth = depths
+                .get(&(worker.clone(), incarnation))
+                .copied()
+                .unwrap_or(0);
             let hit_blocks = u32::try_from(prefix_depth).unwrap_or(u32::MAX);
-            Some(WorkerStatus { hit_blocks, report: status.report.clone(), is_healthy: status.is_healthy(now) })
+            Some(WorkerStatus {
+                hit_blocks,
+                report: status.report.clone(),
+                is_healthy: status.is_healthy(now),
+            })
         };
         workers.into_iter().map(status).collect()
     }
@@ -152,7 +156,11 @@ impl IndexHandle {
     /// Returns each tracked worker and whether it is healthy.
     pub(crate) fn worker_health(&self) -> Vec<(WorkerId, bool)> {
         let now = self.now();
-        self.statuses.borrow().iter().map(|(worker, status)| (worker.clone(), status.is_healthy(now))).collect()
+        self.statuses
+            .borrow()
+            .iter()
+            .map(|(worker, status)| (worker.clone(), status.is_healthy(now)))
+            .collect()
     }
 
     /// Returns the caches that hold a prefix of `chain`, with the prefix lengths.
@@ -182,14 +190,23 @@ impl IndexHandle {
     #[must_use]
     pub fn num_synced_workers(&self) -> usize {
         let now = self.now();
-        self.statuses.borrow().values().filter(|status| status.synced && status.is_healthy(now)).count()
+        self.statuses
+            .borrow()
+            .values()
+            .filter(|status| status.synced && status.is_healthy(now))
+            .count()
     }
 
     /// Returns whether the snapshots of all `workers` have been indexed.
-    pub(crate) fn is_synced_with<'a>(&self, workers: impl IntoIterator<Item = (&'a WorkerId, Incarnation)>) -> bool {
+    pub(crate) fn is_synced_with<'a>(
+        &self,
+        workers: impl IntoIterator<Item = (&'a WorkerId, Incarnation)>,
+    ) -> bool {
         let statuses = self.statuses.borrow();
         workers.into_iter().all(|(worker, incarnation)| {
-            let status = statuses.get(worker).filter(|status| status.incarnation == incarnation);
+            let status = statuses
+                .get(worker)
+                .filter(|status| status.incarnation == incarnation);
             status.is_some_and(|status| status.synced)
         })
     }
@@ -198,8 +215,20 @@ impl IndexHandle {
     ///
     /// The update is asynchronous and is dropped if the indexer is overloaded or restarting, which
     /// can only cost a cache hit.
-    pub(crate) fn record_routed_prompt(&self, worker: &WorkerId, incarnation: Incarnation, chain: &[BlockHash], max_blocks: u32) {
-        if !chain.is_empty() && self.statuses.borrow().get(worker).is_some_and(|status| status.approximate) {
+    pub(crate) fn record_routed_prompt(
+        &self,
+        worker: &WorkerId,
+        incarnation: Incarnation,
+        chain: &[BlockHash],
+        max_blocks: u32,
+    ) {
+        if !chain.is_empty()
+            && self
+                .statuses
+                .borrow()
+                .get(worker)
+                .is_some_and(|status| status.approximate)
+        {
             self.send(IndexerMsg::PromptRouted {
                 worker: worker.clone(),
                 incarnation,
@@ -212,7 +241,13 @@ impl IndexHandle {
     /// Requests removal of expired approximate entries, if there are any.
     pub(crate) fn expire_approximate(&self) {
         let now = self.now();
-        if self.statuses.borrow().values().filter_map(|status| status.next_expiry).any(|expiry| expiry <= now) {
+        if self
+            .statuses
+            .borrow()
+            .values()
+            .filter_map(|status| status.next_expiry)
+            .any(|expiry| expiry <= now)
+        {
             self.send(IndexerMsg::ExpireApproximate);
         }
     }
@@ -226,7 +261,9 @@ impl IndexHandle {
     /// Coalescing queue from the indexer to the router: the workers whose latest load report is
     /// unread.
     pub(super) fn unread_reports(&self) -> MutexGuard<'_, HashSet<WorkerId>> {
-        self.unread_reports.lock().unwrap_or_else(PoisonError::into_inner)
+        self.unread_reports
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn send(&self, message: IndexerMsg) {

@@ -4,12 +4,9 @@ use std::sync::Arc;
 
 use ractor::ActorRef;
 use starling_cluster::transport::stream::StreamTx;
-use starling_ids::BlockHash;
-use starling_ids::Incarnation;
-use starling_ids::WorkerId;
+use starling_ids::{BlockHash, Incarnation, WorkerId};
 use starling_protocol::worker_events::WorkerEvent;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Identifies one subscription to a worker's event stream. Messages with a superseded token are
 /// ignored.
@@ -22,13 +19,30 @@ pub(crate) enum IndexerMsg {
     /// Subscribe to new workers and remove departed ones from the index.
     CatalogChanged,
     /// A subscription opened its stream. `sender` carries resync requests back to the worker.
-    Connected { worker: WorkerId, token: SubscriptionToken, sender: StreamTx },
+    Connected {
+        worker: WorkerId,
+        token: SubscriptionToken,
+        sender: StreamTx,
+    },
     /// Apply a snapshot part, KV event batch, load report, digest set or resynced bucket.
-    Event { worker: WorkerId, token: SubscriptionToken, event: Box<WorkerEvent> },
+    Event {
+        worker: WorkerId,
+        token: SubscriptionToken,
+        event: Box<WorkerEvent>,
+    },
     /// A subscription failed to connect or lost its stream; resubscribe with backoff.
-    Disconnected { worker: WorkerId, token: SubscriptionToken, reason: String },
+    Disconnected {
+        worker: WorkerId,
+        token: SubscriptionToken,
+        reason: String,
+    },
     /// Add a routed prompt to the approximate index of a worker that publishes no KV events.
-    PromptRouted { worker: WorkerId, incarnation: Incarnation, hashes: Vec<BlockHash>, capacity_blocks: u32 },
+    PromptRouted {
+        worker: WorkerId,
+        incarnation: Incarnation,
+        hashes: Vec<BlockHash>,
+        capacity_blocks: u32,
+    },
     /// Remove approximate index entries whose TTL has elapsed.
     ExpireApproximate,
     /// Spawn a task that panics.
@@ -55,13 +69,18 @@ pub(super) struct IndexerSender {
 
 impl IndexerSender {
     pub(super) fn new(actor: &ActorRef<IndexerEnvelope>, capacity: usize) -> Self {
-        Self { actor: actor.clone(), permits: Arc::new(Semaphore::new(capacity)) }
+        Self {
+            actor: actor.clone(),
+            permits: Arc::new(Semaphore::new(capacity)),
+        }
     }
 
     /// Waits for capacity and sends. The message is dropped if the actor has stopped.
     pub(super) async fn send(&self, message: IndexerMsg) {
         if let Ok(permit) = self.permits.clone().acquire_owned().await {
-            self.actor.send_message(IndexerEnvelope { message, permit }).ok();
+            self.actor
+                .send_message(IndexerEnvelope { message, permit })
+                .ok();
         }
     }
 
@@ -69,7 +88,9 @@ impl IndexerSender {
     /// stopped.
     pub(super) fn send_or_drop(&self, message: IndexerMsg) {
         if let Ok(permit) = self.permits.clone().try_acquire_owned() {
-            self.actor.send_message(IndexerEnvelope { message, permit }).ok();
+            self.actor
+                .send_message(IndexerEnvelope { message, permit })
+                .ok();
         }
     }
 }

@@ -18,27 +18,20 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ractor::Actor;
-use ractor::ActorProcessingErr;
-use ractor::ActorRef;
+use handle::IndexHandle;
+use message::{IndexerEnvelope, IndexerMsg, IndexerSender, SubscriptionToken};
+use ractor::{Actor, ActorProcessingErr, ActorRef};
 use starling_cluster::supervision::FailureSignal;
 use starling_cluster::transport::stream::StreamTx;
-use starling_ids::Incarnation;
-use starling_ids::WorkerId;
+use starling_ids::{Incarnation, WorkerId};
 use starling_protocol::worker_events::WorkerEvent;
+use subscription::SubscriptionTask;
 use tokio::sync::watch;
-use tokio::task::AbortHandle;
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
+use writer::IndexWriter;
 
 use crate::catalog::cache::CatalogCache;
 use crate::handle_slot::SlotGuard;
-use handle::IndexHandle;
-use message::IndexerEnvelope;
-use message::IndexerMsg;
-use message::IndexerSender;
-use message::SubscriptionToken;
-use subscription::SubscriptionTask;
-use writer::IndexWriter;
 
 /// Initial resubscription delay, doubled after each failure.
 const MIN_BACKOFF: Duration = Duration::from_millis(50);
@@ -92,14 +85,21 @@ impl Actor for Indexer {
     type State = IndexerState;
     type Arguments = IndexerArgs;
 
-    async fn pre_start(&self, myself: ActorRef<Self::Msg>, args: IndexerArgs) -> Result<IndexerState, ActorProcessingErr> {
+    async fn pre_start(
+        &self,
+        myself: ActorRef<Self::Msg>,
+        args: IndexerArgs,
+    ) -> Result<IndexerState, ActorProcessingErr> {
         let watcher = watch_catalog(args.catalog_cache.watch(), IndexerSender::new(&myself, 1));
         let mut state = IndexerState {
             writer: IndexWriter::new(args.index.clone()),
             subscriptions: HashMap::new(),
             tasks: JoinSet::new(),
             warned: Vec::new(),
-            _router_sender: args.index.indexer.install(Arc::new(IndexerSender::new(&myself, ROUTER_CAPACITY))),
+            _router_sender: args
+                .index
+                .indexer
+                .install(Arc::new(IndexerSender::new(&myself, ROUTER_CAPACITY))),
             args,
             myself,
         };
@@ -107,20 +107,44 @@ impl Actor for Indexer {
         Ok(state)
     }
 
-    async fn handle(&self, _myself: ActorRef<Self::Msg>, envelope: IndexerEnvelope, state: &mut IndexerState) -> Result<(), ActorProcessingErr> {
+    async fn handle(
+        &self,
+        _myself: ActorRef<Self::Msg>,
+        envelope: IndexerEnvelope,
+        state: &mut IndexerState,
+    ) -> Result<(), ActorProcessingErr> {
         match envelope.message {
             IndexerMsg::CatalogChanged => state.reconcile_subscriptions(),
-            IndexerMsg::Connected { worker, token, sender } => {
+            IndexerMsg::Connected {
+                worker,
+                token,
+                sender,
+            } => {
                 if state.writer.mark_connected(&worker, token).is_ok()
                     && let Some(subscription) = state.subscriptions.get_mut(&worker)
                 {
                     subscription.sender = Some(sender);
                 }
             }
-            IndexerMsg::Event { worker, token, event } => state.apply_event(&worker, token, *event),
-            IndexerMsg::Disconnected { worker, token, reason } => state.resubscribe(&worker, token, &reason),
-            IndexerMsg::PromptRouted { worker, incarnation, hashes, capacity_blocks } => {
-                state.writer.record_routed_prompt(&worker, incarnation, hashes, capacity_blocks);
+            IndexerMsg::Event {
+                worker,
+                token,
+                event,
+            } => state.apply_event(&worker, token, *event),
+            IndexerMsg::Disconnected {
+                worker,
+                token,
+                reason,
+            } => state.resubscribe(&worker, token, &reason),
+            IndexerMsg::PromptRouted {
+                worker,
+                incarnation,
+                hashes,
+                capacity_blocks,
+            } => {
+                state
+                    .writer
+                    .record_routed_prompt(&worker, incarnation, hashes, capacity_blocks);
             }
             IndexerMsg::ExpireApproximate => {
                 let now = state.args.index.now();
@@ -140,12 +164,19 @@ impl IndexerState {
     /// Subscribes to new and restarted workers and removes those that left the catalog.
     fn reconcile_subscriptions(&mut self) {
         let catalog = self.args.catalog_cache.catalog();
-        let routable: HashMap<_, _> = catalog.workers().map(|(_, worker)| (&worker.id, worker)).collect();
+        let routable: HashMap<_, _> = catalog
+            .workers()
+            .map(|(_, worker)| (&worker.id, worker))
+            .collect();
         self.subscriptions.retain(|id, subscription| {
             // An unreachable worker keeps its blocks: within seconds it either reconnects or is
             // declared dead.
-            let keep = routable.get(id).is_some_and(|worker| worker.incarnation == subscription.incarnation)
-                || catalog.disconnected.contains(&(id.clone(), subscription.incarnation));
+            let keep = routable
+                .get(id)
+                .is_some_and(|worker| worker.incarnation == subscription.incarnation)
+                || catalog
+                    .disconnected
+                    .contains(&(id.clone(), subscription.incarnation));
             if !keep {
                 self.writer.remove_worker(id);
             }
@@ -155,13 +186,22 @@ impl IndexerState {
             if self.subscriptions.contains_key(id) {
                 continue;
             }
-            match self.writer.add_worker(id, worker.incarnation, worker.kv_events_disabled()) {
+            match self
+                .writer
+                .add_worker(id, worker.incarnation, worker.kv_events_disabled())
+            {
                 Ok(token) => self.subscribe(id, worker.incarnation, token, Duration::ZERO),
-                Err(error) => tracing::warn!(worker = %id, %error, "failed to add worker to the KV index"),
+                Err(error) => {
+                    tracing::warn!(worker = %id, %error, "failed to add worker to the KV index")
+                }
             }
         }
         if self.warned != catalog.rejected {
-            for (worker, reason) in catalog.rejected.iter().filter(|rejected| !self.warned.contains(rejected)) {
+            for (worker, reason) in catalog
+                .rejected
+                .iter()
+                .filter(|rejected| !self.warned.contains(rejected))
+            {
                 tracing::warn!(%worker, reason, "worker excluded from routing");
             }
             self.warned.clone_from(&catalog.rejected);
@@ -169,7 +209,9 @@ impl IndexerState {
     }
 
     fn apply_event(&mut self, worker: &WorkerId, token: SubscriptionToken, event: WorkerEvent) {
-        let Some(subscription) = self.subscriptions.get_mut(worker) else { return };
+        let Some(subscription) = self.subscriptions.get_mut(worker) else {
+            return;
+        };
         match self.writer.apply(worker, token, event) {
             Ok(resync) => {
                 subscription.backoff = MIN_BACKOFF;
@@ -196,7 +238,13 @@ impl IndexerState {
         }
     }
 
-    fn subscribe(&mut self, worker: &WorkerId, incarnation: Incarnation, token: SubscriptionToken, delay: Duration) {
+    fn subscribe(
+        &mut self,
+        worker: &WorkerId,
+        incarnation: Incarnation,
+        token: SubscriptionToken,
+        delay: Duration,
+    ) {
         let task = SubscriptionTask {
             mesh: self.args.catalog_cache.mesh().clone(),
             indexer: IndexerSender::new(&self.myself, SUBSCRIPTION_CAPACITY),
@@ -207,13 +255,22 @@ impl IndexerState {
         };
         let task = self.spawn(task.run(delay));
         let backoff = (delay * 2).clamp(MIN_BACKOFF, MAX_BACKOFF);
-        self.subscriptions.insert(worker.clone(), Subscription { incarnation, task, sender: None, backoff });
+        self.subscriptions.insert(
+            worker.clone(),
+            Subscription {
+                incarnation,
+                task,
+                sender: None,
+                backoff,
+            },
+        );
     }
 
     /// Spawns a task whose panic restarts the actor, and reaps finished tasks.
     fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
         while self.tasks.try_join_next().is_some() {}
-        self.tasks.spawn(FailureSignal::new(&self.myself).monitor(task))
+        self.tasks
+            .spawn(FailureSignal::new(&self.myself).monitor(task))
     }
 }
 

@@ -4,21 +4,13 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use starling_cluster::mesh::Mesh;
-use starling_cluster::transport::stream::Context;
-use starling_cluster::transport::stream::OpenedStream;
-use starling_cluster::transport::stream::StreamError;
-use starling_ids::Incarnation;
-use starling_ids::RequestId;
-use starling_ids::WorkerId;
+use starling_cluster::transport::stream::{Context, OpenedStream, StreamError};
+use starling_ids::{Incarnation, RequestId, WorkerId};
 use starling_protocol::endpoints;
-use starling_protocol::worker_events::EventPosition;
-use starling_protocol::worker_events::SubscribeRequest;
-use starling_protocol::worker_events::WorkerEvent;
+use starling_protocol::worker_events::{EventPosition, SubscribeRequest, WorkerEvent};
 use tokio::time::timeout;
 
-use super::message::IndexerMsg;
-use super::message::IndexerSender;
-use super::message::SubscriptionToken;
+use super::message::{IndexerMsg, IndexerSender, SubscriptionToken};
 
 /// Timeout for opening the stream and for each frame. Workers report their load every 200 ms.
 const INACTIVITY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -54,18 +46,42 @@ impl SubscriptionTask {
         }
         let Err(error) = self.forward_events().await;
         let reason = error.to_string();
-        self.indexer.send(IndexerMsg::Disconnected { worker: self.worker, token: self.token, reason }).await;
+        self.indexer
+            .send(IndexerMsg::Disconnected {
+                worker: self.worker,
+                token: self.token,
+                reason,
+            })
+            .await;
     }
 
     async fn forward_events(&self) -> Result<Infallible, SubscriptionError> {
         let endpoint = endpoints::worker_events(self.worker.index);
         let context = Context::subscription(RequestId::default());
-        let body = rmp_serde::to_vec(&SubscribeRequest { digests: true, resume_from: self.resume_from }).unwrap_or_default();
-        let opening = self.mesh.open(&self.worker.node, self.incarnation, &endpoint, context, body.into());
-        let OpenedStream { mut rx, tx, .. } = timeout(INACTIVITY_TIMEOUT, opening).await.map_err(|_| StreamError::Deadline)??;
+        let body = rmp_serde::to_vec(&SubscribeRequest {
+            digests: true,
+            resume_from: self.resume_from,
+        })
+        .unwrap_or_default();
+        let opening = self.mesh.open(
+            &self.worker.node,
+            self.incarnation,
+            &endpoint,
+            context,
+            body.into(),
+        );
+        let OpenedStream { mut rx, tx, .. } = timeout(INACTIVITY_TIMEOUT, opening)
+            .await
+            .map_err(|_| StreamError::Deadline)??;
         rx.set_inactivity_timeout(Some(INACTIVITY_TIMEOUT));
         let token = self.token;
-        self.indexer.send(IndexerMsg::Connected { worker: self.worker.clone(), token, sender: tx }).await;
+        self.indexer
+            .send(IndexerMsg::Connected {
+                worker: self.worker.clone(),
+                token,
+                sender: tx,
+            })
+            .await;
         loop {
             let frame = rx.recv().await.ok_or(SubscriptionError::Closed)??;
             let event: Box<WorkerEvent> = rmp_serde::from_slice(&frame)?;
@@ -75,7 +91,13 @@ impl SubscriptionTask {
             }
             // While this waits, the stream is not read and its flow control applies backpressure to
             // the worker.
-            self.indexer.send(IndexerMsg::Event { worker, token, event }).await;
+            self.indexer
+                .send(IndexerMsg::Event {
+                    worker,
+                    token,
+                    event,
+                })
+                .await;
         }
     }
 }

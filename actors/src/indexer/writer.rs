@@ -9,30 +9,17 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_ids::BlockHash;
-use starling_ids::Incarnation;
-use starling_ids::WorkerId;
-use starling_kv::events::EventBatch;
-use starling_kv::events::EventCursor;
-use starling_kv::events::KvEvent;
-use starling_kv::events::WrongIncarnation;
-use starling_kv::index::BucketContents;
-use starling_kv::index::CacheId;
-use starling_kv::index::IndexError;
-use starling_kv::index::IndexLimits;
-use starling_kv::index::Tier;
+use starling_ids::{BlockHash, Incarnation, WorkerId};
+use starling_kv::events::{EventBatch, EventCursor, KvEvent, WrongIncarnation};
+use starling_kv::index::{BucketContents, CacheId, IndexError, IndexLimits, Tier};
 use starling_metrics::Metric;
+use starling_protocol::load::LoadReport;
+use starling_protocol::worker_events::{
+    BucketPart, CacheDigests, EventPosition, ResyncRequest, SnapshotPart, WorkerEvent,
+};
 
 use super::approx_index::ApproxIndex;
-use starling_protocol::load::LoadReport;
-use starling_protocol::worker_events::ResyncRequest;
-use starling_protocol::worker_events::BucketPart;
-use starling_protocol::worker_events::CacheDigests;
-use starling_protocol::worker_events::SnapshotPart;
-use starling_protocol::worker_events::EventPosition;
-use starling_protocol::worker_events::WorkerEvent;
-use super::handle::IndexHandle;
-use super::handle::PublishedStatus;
+use super::handle::{IndexHandle, PublishedStatus};
 use super::message::SubscriptionToken;
 
 /// Why an event could not be applied. The subscription must be restarted unless it is stale.
@@ -81,13 +68,22 @@ impl IndexWriter {
     pub(super) fn new(handle: Arc<IndexHandle>) -> Self {
         handle.statuses.send_modify(HashMap::clear);
         handle.index.clear();
-        let writer = Self { handle, workers: HashMap::new(), last_token: SubscriptionToken(0) };
+        let writer = Self {
+            handle,
+            workers: HashMap::new(),
+            last_token: SubscriptionToken(0),
+        };
         writer.update_gauge();
         writer
     }
 
     /// Adds a worker and returns the token of its first subscription.
-    pub(super) fn add_worker(&mut self, worker: &WorkerId, incarnation: Incarnation, approximate: bool) -> Result<SubscriptionToken, IndexError> {
+    pub(super) fn add_worker(
+        &mut self,
+        worker: &WorkerId,
+        incarnation: Incarnation,
+        approximate: bool,
+    ) -> Result<SubscriptionToken, IndexError> {
         self.handle.index.add_worker(worker.clone(), incarnation)?;
         self.last_token.0 += 1;
         let tracked = TrackedWorker {
@@ -128,7 +124,11 @@ impl IndexWriter {
     }
 
     /// Marks the worker's stream as open.
-    pub(super) fn mark_connected(&mut self, worker: &WorkerId, token: SubscriptionToken) -> Result<(), ApplyError> {
+    pub(super) fn mark_connected(
+        &mut self,
+        worker: &WorkerId,
+        token: SubscriptionToken,
+    ) -> Result<(), ApplyError> {
         self.worker_mut(worker, token)?;
         self.publish(worker, |status| status.connected = true);
         Ok(())
@@ -136,7 +136,11 @@ impl IndexWriter {
 
     /// Ends a subscription and returns the token for the next one. Indexed blocks and the cursor
     /// are kept.
-    pub(super) fn disconnect(&mut self, worker: &WorkerId, token: SubscriptionToken) -> Result<SubscriptionToken, ApplyError> {
+    pub(super) fn disconnect(
+        &mut self,
+        worker: &WorkerId,
+        token: SubscriptionToken,
+    ) -> Result<SubscriptionToken, ApplyError> {
         let next_token = SubscriptionToken(self.last_token.0 + 1);
         let tracked = self.worker_mut(worker, token)?;
         tracked.token = next_token;
@@ -149,7 +153,12 @@ impl IndexWriter {
 
     /// Applies one event. Returns the buckets to request from the worker if its digests differ from
     /// the index.
-    pub(super) fn apply(&mut self, worker: &WorkerId, token: SubscriptionToken, event: WorkerEvent) -> Result<Option<ResyncRequest>, ApplyError> {
+    pub(super) fn apply(
+        &mut self,
+        worker: &WorkerId,
+        token: SubscriptionToken,
+        event: WorkerEvent,
+    ) -> Result<Option<ResyncRequest>, ApplyError> {
         match event {
             WorkerEvent::Snapshot(part) => self.apply_snapshot(worker, token, part)?,
             WorkerEvent::Events(batch) => self.apply_events(worker, token, batch)?,
@@ -162,16 +171,31 @@ impl IndexWriter {
 
     /// Returns the position at which the next subscription resumes, or `None` if it needs a
     /// snapshot.
-    pub(super) fn resume_position(&mut self, worker: &WorkerId, token: SubscriptionToken) -> Option<EventPosition> {
-        let tracked = self.worker_mut(worker, token).ok().filter(|tracked| tracked.epoch > 0)?;
+    pub(super) fn resume_position(
+        &mut self,
+        worker: &WorkerId,
+        token: SubscriptionToken,
+    ) -> Option<EventPosition> {
+        let tracked = self
+            .worker_mut(worker, token)
+            .ok()
+            .filter(|tracked| tracked.epoch > 0)?;
         let cursor = tracked.cursor.as_ref()?;
         // Fall back to a snapshot if a replay did not close the gap.
         let already_requested = std::mem::replace(&mut tracked.replay_requested, cursor.has_gap());
-        (!(already_requested && cursor.has_gap())).then(|| EventPosition { epoch: tracked.epoch, seq: cursor.next_seq() })
+        (!(already_requested && cursor.has_gap())).then(|| EventPosition {
+            epoch: tracked.epoch,
+            seq: cursor.next_seq(),
+        })
     }
 
     /// Buffers a snapshot part. The last part replaces the worker's indexed blocks.
-    fn apply_snapshot(&mut self, worker: &WorkerId, token: SubscriptionToken, part: SnapshotPart) -> Result<(), ApplyError> {
+    fn apply_snapshot(
+        &mut self,
+        worker: &WorkerId,
+        token: SubscriptionToken,
+        part: SnapshotPart,
+    ) -> Result<(), ApplyError> {
         let tracked = self.record_activity(worker, token)?;
         tracked.snapshot_parts[part.tier as usize].extend(part.blocks);
         if part.has_more {
@@ -186,12 +210,22 @@ impl IndexWriter {
         cursor.finish_resync(part.incarnation, part.seq)?;
         tracked.cursor = Some(cursor);
         tracked.epoch = part.epoch;
-        self.handle.index.reset(worker, part.incarnation, &blocks[Tier::Device as usize])?;
+        self.handle
+            .index
+            .reset(worker, part.incarnation, &blocks[Tier::Device as usize])?;
         for tier in [Tier::Host, Tier::Disk] {
             let cache = CacheId { rank: 0, tier };
             let blocks = &blocks[tier as usize];
-            if !blocks.is_empty() || !self.handle.index.cached_blocks(worker, cache, None).is_empty() {
-                self.handle.index.reset_cache(worker, part.incarnation, cache, blocks)?;
+            if !blocks.is_empty()
+                || !self
+                    .handle
+                    .index
+                    .cached_blocks(worker, cache, None)
+                    .is_empty()
+            {
+                self.handle
+                    .index
+                    .reset_cache(worker, part.incarnation, cache, blocks)?;
             }
         }
         self.publish(worker, |status| status.synced = true);
@@ -201,7 +235,12 @@ impl IndexWriter {
     }
 
     /// Applies a batch of KV events, ignoring duplicates.
-    fn apply_events(&mut self, worker: &WorkerId, token: SubscriptionToken, batch: EventBatch) -> Result<(), ApplyError> {
+    fn apply_events(
+        &mut self,
+        worker: &WorkerId,
+        token: SubscriptionToken,
+        batch: EventBatch,
+    ) -> Result<(), ApplyError> {
         let tracked = self.record_activity(worker, token)?;
         let cursor = tracked.cursor.as_mut().ok_or(ApplyError::MissingSnapshot)?;
         let expected = cursor.next_seq();
@@ -227,27 +266,52 @@ impl IndexWriter {
         reported: &CacheDigests,
     ) -> Result<Option<ResyncRequest>, ApplyError> {
         let tracked = self.record_activity(worker, token)?;
-        let next_seq = tracked.cursor.as_ref().ok_or(ApplyError::MissingSnapshot)?.next_seq();
+        let next_seq = tracked
+            .cursor
+            .as_ref()
+            .ok_or(ApplyError::MissingSnapshot)?
+            .next_seq();
         let incarnation = tracked.incarnation;
         // A full index evicts blocks deliberately. Resyncing them would only evict others.
-        let is_full = self.handle.index.num_entries() >= IndexLimits::default().max_entries / 100 * 99;
+        let is_full =
+            self.handle.index.num_entries() >= IndexLimits::default().max_entries / 100 * 99;
         if reported.incarnation != incarnation || reported.seq != next_seq || is_full {
             return Ok(None);
         }
-        let indexed = self.handle.index.digests(worker, CacheId { rank: 0, tier: reported.tier });
+        let indexed = self.handle.index.digests(
+            worker,
+            CacheId {
+                rank: 0,
+                tier: reported.tier,
+            },
+        );
         let pairs = indexed.buckets().iter().zip(&reported.digests).enumerate();
-        let differing = pairs.filter(|(_, (indexed, reported))| indexed != reported).map(|(bucket, _)| bucket);
+        let differing = pairs
+            .filter(|(_, (indexed, reported))| indexed != reported)
+            .map(|(bucket, _)| bucket);
         let buckets = differing.fold(0, |mask, bucket| mask | 1u64 << bucket);
         if buckets != 0 {
             tracing::warn!(%worker, tier = ?reported.tier, buckets = buckets.count_ones(), "KV index digest mismatch; resyncing buckets");
         }
-        Ok((buckets != 0).then_some(ResyncRequest { tier: reported.tier, buckets }))
+        Ok((buckets != 0).then_some(ResyncRequest {
+            tier: reported.tier,
+            buckets,
+        }))
     }
 
     /// Buffers a bucket part. The last part replaces that bucket in the index.
-    fn apply_bucket(&mut self, worker: &WorkerId, token: SubscriptionToken, part: BucketPart) -> Result<(), ApplyError> {
+    fn apply_bucket(
+        &mut self,
+        worker: &WorkerId,
+        token: SubscriptionToken,
+        part: BucketPart,
+    ) -> Result<(), ApplyError> {
         let tracked = self.record_activity(worker, token)?;
-        let next_seq = tracked.cursor.as_ref().ok_or(ApplyError::MissingSnapshot)?.next_seq();
+        let next_seq = tracked
+            .cursor
+            .as_ref()
+            .ok_or(ApplyError::MissingSnapshot)?
+            .next_seq();
         if part.incarnation != tracked.incarnation || part.seq != next_seq {
             tracked.bucket_blocks = Vec::new();
             return Ok(());
@@ -257,31 +321,64 @@ impl IndexWriter {
             return Ok(());
         }
         let blocks = std::mem::take(&mut tracked.bucket_blocks);
-        let cache = CacheId { rank: 0, tier: part.tier };
-        let contents = BucketContents { bucket: usize::from(part.bucket), blocks: &blocks };
-        self.handle.index.repair(worker, part.incarnation, cache, contents)?;
+        let cache = CacheId {
+            rank: 0,
+            tier: part.tier,
+        };
+        let contents = BucketContents {
+            bucket: usize::from(part.bucket),
+            blocks: &blocks,
+        };
+        self.handle
+            .index
+            .repair(worker, part.incarnation, cache, contents)?;
         metrics::counter!(Metric::IndexRepairs.name()).increment(1);
         self.update_gauge();
         Ok(())
     }
 
     /// Adds a routed prompt to the worker's approximate index, if it has one.
-    pub(super) fn record_routed_prompt(&mut self, worker: &WorkerId, incarnation: Incarnation, chain: Vec<BlockHash>, max_blocks: u32) {
+    pub(super) fn record_routed_prompt(
+        &mut self,
+        worker: &WorkerId,
+        incarnation: Incarnation,
+        chain: Vec<BlockHash>,
+        max_blocks: u32,
+    ) {
         let now = self.handle.now();
-        let tracked = self.workers.get_mut(worker).filter(|tracked| tracked.incarnation == incarnation);
-        let Some(approx_index) = tracked.and_then(|tracked| tracked.approx_index.as_mut()) else { return };
+        let tracked = self
+            .workers
+            .get_mut(worker)
+            .filter(|tracked| tracked.incarnation == incarnation);
+        let Some(approx_index) = tracked.and_then(|tracked| tracked.approx_index.as_mut()) else {
+            return;
+        };
         let mut removed = approx_index.expire(now);
         removed.extend(approx_index.insert(&chain, max_blocks as usize, now));
         let next_expiry = approx_index.next_expiry();
         self.publish(worker, |status| status.next_expiry = next_expiry);
-        self.apply_approximate(worker, incarnation, &KvEvent::Stored { parent: None, blocks: chain });
+        self.apply_approximate(
+            worker,
+            incarnation,
+            &KvEvent::Stored {
+                parent: None,
+                blocks: chain,
+            },
+        );
         self.apply_approximate(worker, incarnation, &KvEvent::Removed { blocks: removed });
         self.update_gauge();
     }
 
     /// Removes a worker's approximate entries that have expired by `now`.
     pub(super) fn expire_approximate(&mut self, worker: &WorkerId, now: Duration) {
-        let Some(TrackedWorker { approx_index: Some(approx_index), incarnation, .. }) = self.workers.get_mut(worker) else { return };
+        let Some(TrackedWorker {
+            approx_index: Some(approx_index),
+            incarnation,
+            ..
+        }) = self.workers.get_mut(worker)
+        else {
+            return;
+        };
         let incarnation = *incarnation;
         let blocks = approx_index.expire(now);
         let next_expiry = approx_index.next_expiry();
@@ -304,7 +401,12 @@ impl IndexWriter {
     }
 
     /// Publishes a load report and queues it for the router.
-    fn apply_load_report(&mut self, worker: &WorkerId, token: SubscriptionToken, report: LoadReport) -> Result<(), ApplyError> {
+    fn apply_load_report(
+        &mut self,
+        worker: &WorkerId,
+        token: SubscriptionToken,
+        report: LoadReport,
+    ) -> Result<(), ApplyError> {
         self.worker_mut(worker, token)?;
         let now = self.handle.now();
         self.publish(worker, |status| {
@@ -316,19 +418,34 @@ impl IndexWriter {
     }
 
     /// Like [`Self::worker_mut`], and also publishes that the worker is responsive.
-    fn record_activity(&mut self, worker: &WorkerId, token: SubscriptionToken) -> Result<&mut TrackedWorker, ApplyError> {
+    fn record_activity(
+        &mut self,
+        worker: &WorkerId,
+        token: SubscriptionToken,
+    ) -> Result<&mut TrackedWorker, ApplyError> {
         self.worker_mut(worker, token)?;
-        self.publish(worker, |status| status.last_event_at = Some(self.handle.now()));
+        self.publish(worker, |status| {
+            status.last_event_at = Some(self.handle.now())
+        });
         self.worker_mut(worker, token)
     }
 
     /// Returns a worker's state if `token` belongs to its current subscription.
-    fn worker_mut(&mut self, worker: &WorkerId, token: SubscriptionToken) -> Result<&mut TrackedWorker, ApplyError> {
-        self.workers.get_mut(worker).filter(|tracked| tracked.token == token).ok_or(ApplyError::StaleSubscription)
+    fn worker_mut(
+        &mut self,
+        worker: &WorkerId,
+        token: SubscriptionToken,
+    ) -> Result<&mut TrackedWorker, ApplyError> {
+        self.workers
+            .get_mut(worker)
+            .filter(|tracked| tracked.token == token)
+            .ok_or(ApplyError::StaleSubscription)
     }
 
     fn publish(&self, worker: &WorkerId, update: impl FnOnce(&mut PublishedStatus)) {
-        self.handle.statuses.send_if_modified(|statuses| statuses.get_mut(worker).map(update).is_some());
+        self.handle
+            .statuses
+            .send_if_modified(|statuses| statuses.get_mut(worker).map(update).is_some());
     }
 }
 

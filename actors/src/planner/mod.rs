@@ -7,51 +7,34 @@
 //! After a restart or failover, the planner starts with a cooldown and no history. Workers already
 //! drained for removal stay drained and are not passed to the hook again.
 
-mod rpc;
-pub mod status;
-pub mod scaling_hook;
 pub mod policy;
+mod rpc;
+pub mod scaling_hook;
+pub mod status;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::collections::VecDeque;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-use std::time::Instant;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
-use ractor::Actor;
-use ractor::ActorProcessingErr;
-use ractor::ActorRef;
-use starling_cluster::supervision::Handle;
-use starling_cluster::supervision::TaskOwner;
-use starling_ids::ModelId;
-use starling_ids::NodeId;
+use policy::{
+    Autoscaler, AutoscalerConfig, DeltaTracker, Evaluation, Observation, PlannerMode, ScalingAction,
+};
+use ractor::{Actor, ActorProcessingErr, ActorRef};
+use scaling_hook::{ScaleRequest, ScalingHook};
+use starling_cluster::supervision::{Handle, TaskOwner};
+use starling_ids::{ModelId, NodeId};
 use starling_metrics::Metric;
-use tokio::time::MissedTickBehavior;
-
-use crate::router::ShardHandle;
-use crate::catalog::cache::CatalogCache;
-use status::PlannerStatus;
-use status::ModelScalingStatus;
-use scaling_hook::ScalingHook;
-use scaling_hook::ScaleRequest;
-use policy::ScalingAction;
-use policy::DeltaTracker;
-use policy::PlannerMode;
-use policy::Observation;
-use policy::Evaluation;
-use policy::Autoscaler;
-use policy::AutoscalerConfig;
 use starling_protocol::disagg::WorkerRole;
 use starling_router::catalog::Catalog;
 use starling_router::sharding::rendezvous;
+use status::{ModelScalingStatus, PlannerStatus};
+use tokio::time::MissedTickBehavior;
+
+use crate::catalog::cache::CatalogCache;
+use crate::router::ShardHandle;
 
 /// Maximum models led by one node, selected in name order.
 const MAX_MODELS: usize = 256;
@@ -78,15 +61,30 @@ pub(crate) struct PlannerShared {
 
 impl PlannerShared {
     /// Creates the shared state and registers the planner's RPC handlers.
-    pub(crate) fn new(catalog_cache: &Arc<CatalogCache>, shard: &Arc<ShardHandle>, options: PlannerOptions) -> Arc<Self> {
+    pub(crate) fn new(
+        catalog_cache: &Arc<CatalogCache>,
+        shard: &Arc<ShardHandle>,
+        options: PlannerOptions,
+    ) -> Arc<Self> {
         let PlannerOptions { config, hook } = options;
-        let config = AutoscalerConfig { can_scale: hook.is_some(), ..config };
+        let config = AutoscalerConfig {
+            can_scale: hook.is_some(),
+            ..config
+        };
         let catalog_cache = catalog_cache.clone();
         let shard = shard.clone();
         let status = Mutex::new(PlannerStatus::default());
         let started_at = Instant::now();
         let handle = Handle::new();
-        let shared = Arc::new(Self { catalog_cache, shard, config, hook, started_at, status, handle });
+        let shared = Arc::new(Self {
+            catalog_cache,
+            shard,
+            config,
+            hook,
+            started_at,
+            status,
+            handle,
+        });
         rpc::serve(&shared);
         shared
     }
@@ -101,7 +99,11 @@ impl PlannerShared {
 
     /// Returns the status of each model this node leads.
     pub(crate) fn model_statuses(&self) -> Vec<ModelScalingStatus> {
-        lock(&self.status).model_statuses(self.catalog_cache.mesh().node(), &self.config, self.started_at.elapsed())
+        lock(&self.status).model_statuses(
+            self.catalog_cache.mesh().node(),
+            &self.config,
+            self.started_at.elapsed(),
+        )
     }
 }
 
@@ -144,10 +146,20 @@ impl Actor for Planner {
         *lock(&shared.status) = PlannerStatus::default();
         let tasks = TaskOwner::new(2, &myself);
         let tick_pending = Arc::<AtomicBool>::default();
-        if !tasks.spawner().spawn(run_ticker(shared.config.interval, tick_pending.clone(), myself)) {
+        if !tasks.spawner().spawn(run_ticker(
+            shared.config.interval,
+            tick_pending.clone(),
+            myself,
+        )) {
             return Err("failed to spawn the planner ticker".into());
         }
-        Ok(PlannerState { shared, models: BTreeMap::new(), tick_pending, scale_requests: VecDeque::new(), tasks })
+        Ok(PlannerState {
+            shared,
+            models: BTreeMap::new(),
+            tick_pending,
+            scale_requests: VecDeque::new(),
+            tasks,
+        })
     }
 
     async fn handle(
@@ -171,12 +183,18 @@ impl Actor for Planner {
     }
 }
 
-async fn run_ticker(interval: Duration, tick_pending: Arc<AtomicBool>, planner: ActorRef<PlannerMsg>) {
+async fn run_ticker(
+    interval: Duration,
+    tick_pending: Arc<AtomicBool>,
+    planner: ActorRef<PlannerMsg>,
+) {
     let mut ticks = tokio::time::interval(interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        if !tick_pending.swap(true, Ordering::SeqCst) && planner.send_message(PlannerMsg::Tick).is_err() {
+        if !tick_pending.swap(true, Ordering::SeqCst)
+            && planner.send_message(PlannerMsg::Tick).is_err()
+        {
             return;
         }
     }
@@ -199,16 +217,25 @@ impl PlannerState {
         let now = self.now();
         let models: Vec<ModelId> = self.models.keys().cloned().collect();
         for model in models {
-            let Some(snapshot) = rpc::build_snapshot(&self.shared, &catalog, &model, &traffic) else { continue };
-            let Some(model_state) = self.models.get_mut(&model) else { continue };
+            let Some(snapshot) = rpc::build_snapshot(&self.shared, &catalog, &model, &traffic)
+            else {
+                continue;
+            };
+            let Some(model_state) = self.models.get_mut(&model) else {
+                continue;
+            };
             if let Some(worker) = model_state.autoscaler.draining_worker().cloned()
                 && rpc::is_drained(self.shared.catalog_cache.mesh(), &worker).await
             {
                 model_state.autoscaler.on_worker_drained(&worker);
             }
-            let Some(observation) = model_state.tracker.update(snapshot, now) else { continue };
+            let Some(observation) = model_state.tracker.update(snapshot, now) else {
+                continue;
+            };
             let evaluation = model_state.autoscaler.evaluate(&observation, now);
-            let should_apply = model_state.autoscaler.should_apply(&evaluation.decision.action);
+            let should_apply = model_state
+                .autoscaler
+                .should_apply(&evaluation.decision.action);
             publish_metrics(&model, &evaluation);
             self.record_decision(&model, &evaluation, should_apply);
             if should_apply {
@@ -221,9 +248,16 @@ impl PlannerState {
     fn update_leadership(&mut self, catalog: &Catalog, routers: &[NodeId]) {
         let local_node = self.shared.catalog_cache.mesh().node().clone();
         let now = self.now();
-        let is_leader = |model: &ModelId| rendezvous::rank_routers(model, 0, routers.to_vec()).first() == Some(&local_node);
+        let is_leader = |model: &ModelId| {
+            rendezvous::rank_routers(model, 0, routers.to_vec()).first() == Some(&local_node)
+        };
         let names: BTreeSet<&ModelId> = catalog.models.keys().map(|model| &model.name).collect();
-        let owned: Vec<ModelId> = names.into_iter().filter(|model| is_leader(model)).take(MAX_MODELS).cloned().collect();
+        let owned: Vec<ModelId> = names
+            .into_iter()
+            .filter(|model| is_leader(model))
+            .take(MAX_MODELS)
+            .cloned()
+            .collect();
         let mut status = lock(&self.shared.status);
         self.models.retain(|model, _| {
             let is_owned = owned.contains(model);
@@ -234,14 +268,21 @@ impl PlannerState {
             }
             is_owned
         });
-        self.scale_requests.retain(|(model, _)| owned.contains(model));
+        self.scale_requests
+            .retain(|(model, _)| owned.contains(model));
         for model in owned {
             if !self.models.contains_key(&model) {
                 tracing::info!(%model, mode = %self.shared.config.mode, "acquired planner leadership");
                 status.add_model(&model, now);
                 let autoscaler = Autoscaler::new(self.shared.config, now);
                 let tracker = DeltaTracker::default();
-                self.models.insert(model, ModelState { autoscaler, tracker });
+                self.models.insert(
+                    model,
+                    ModelState {
+                        autoscaler,
+                        tracker,
+                    },
+                );
             }
         }
         // The count is far below 2^52, so the cast is exact.
@@ -250,7 +291,12 @@ impl PlannerState {
 
     /// Updates the status, and logs and counts the decision if it is new.
     fn record_decision(&self, model: &ModelId, evaluation: &Evaluation, should_apply: bool) {
-        let is_new = lock(&self.shared.status).record_evaluation(model, evaluation, should_apply, self.now());
+        let is_new = lock(&self.shared.status).record_evaluation(
+            model,
+            evaluation,
+            should_apply,
+            self.now(),
+        );
         if is_new {
             let outcome = if should_apply { "started" } else { "advised" };
             let action = evaluation.decision.action.label();
@@ -267,8 +313,13 @@ impl PlannerState {
             ScalingAction::Drain { worker, .. } => rpc::drain(mesh, worker).await.map(|_| ()),
             ScalingAction::Scale { .. } => {
                 let leader = mesh.node();
-                let request =
-                    ScaleRequest::new(model, leader, &evaluation.decision, observation, lock(&self.shared.status).next_request_id());
+                let request = ScaleRequest::new(
+                    model,
+                    leader,
+                    &evaluation.decision,
+                    observation,
+                    lock(&self.shared.status).next_request_id(),
+                );
                 self.scale_requests.push_back((model.clone(), request));
                 return;
             }
@@ -278,7 +329,9 @@ impl PlannerState {
 
     fn record_result(&mut self, model: &ModelId, result: Result<(), String>) {
         let now = self.now();
-        let Some(model_state) = self.models.get_mut(model) else { return };
+        let Some(model_state) = self.models.get_mut(model) else {
+            return;
+        };
         match &result {
             Ok(()) => model_state.autoscaler.on_action_succeeded(now),
             Err(error) => {
@@ -291,12 +344,19 @@ impl PlannerState {
 
     /// Starts the hook for the next request unless a hook is still running.
     fn run_hook(&mut self, myself: &ActorRef<PlannerMsg>, previous_finished: bool) {
-        let running = self.scale_requests.front().is_some_and(|(_, request)| request.is_running());
+        let running = self
+            .scale_requests
+            .front()
+            .is_some_and(|(_, request)| request.is_running());
         if running && !previous_finished {
             return;
         }
-        let Some(hook) = self.shared.hook.clone() else { return };
-        let Some((model, request)) = self.scale_requests.front_mut() else { return };
+        let Some(hook) = self.shared.hook.clone() else {
+            return;
+        };
+        let Some((model, request)) = self.scale_requests.front_mut() else {
+            return;
+        };
         request.mark_running();
         let model = model.clone();
         let payload = request.to_json();
@@ -305,32 +365,47 @@ impl PlannerState {
             let result = hook.run(payload).await;
             let outcome = if result.is_ok() { "ok" } else { "failed" };
             metrics::counter!(Metric::PlannerHookRuns.name(), "outcome" => outcome).increment(1);
-            planner.send_message(PlannerMsg::HookFinished(model, result)).ok();
+            planner
+                .send_message(PlannerMsg::HookFinished(model, result))
+                .ok();
         };
         if !self.tasks.spawner().spawn(task)
             && let Some((model, _)) = self.scale_requests.pop_front()
         {
-            self.record_result(&model, Err("failed to start scaling hook: the previous invocation is still running".to_owned()));
+            self.record_result(
+                &model,
+                Err(
+                    "failed to start scaling hook: the previous invocation is still running"
+                        .to_owned(),
+                ),
+            );
         }
     }
 
     fn on_hook_finished(&mut self, model: &ModelId, result: Result<(), String>) {
-        self.scale_requests.retain(|(queued_model, request)| queued_model != model || !request.is_running());
+        self.scale_requests
+            .retain(|(queued_model, request)| queued_model != model || !request.is_running());
         self.record_result(model, result);
     }
 }
 
 /// Returns the leader candidates: healthy routers, or suspect ones if none is healthy.
 fn live_routers(catalog: &Catalog) -> Vec<NodeId> {
-    if catalog.routers.is_empty() { catalog.suspect_routers.clone() } else { catalog.routers.clone() }
+    if catalog.routers.is_empty() {
+        catalog.suspect_routers.clone()
+    } else {
+        catalog.routers.clone()
+    }
 }
 
 fn publish_metrics(model: &ModelId, evaluation: &Evaluation) {
     for role in [WorkerRole::Both, WorkerRole::Prefill, WorkerRole::Decode] {
         let labels = [("model", model.to_string()), ("role", role.to_string())];
-        metrics::gauge!(Metric::PlannerDesiredReplicas.name(), &labels).set(f64::from(evaluation.desired.count(role)));
+        metrics::gauge!(Metric::PlannerDesiredReplicas.name(), &labels)
+            .set(f64::from(evaluation.desired.count(role)));
     }
-    metrics::gauge!(Metric::PlannerLoadRatio.name(), "model" => model.to_string()).set(evaluation.load_ratio);
+    metrics::gauge!(Metric::PlannerLoadRatio.name(), "model" => model.to_string())
+        .set(evaluation.load_ratio);
 }
 
 fn clear_metrics(model: &ModelId) {

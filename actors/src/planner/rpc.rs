@@ -8,24 +8,18 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use serde::Serialize;
-use starling_cluster::discovery::InstanceKind;
-use starling_cluster::discovery::Snapshot;
+use starling_cluster::discovery::{InstanceKind, Snapshot};
 use starling_cluster::mesh::Mesh;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
-use starling_ids::ModelId;
-use starling_ids::NodeId;
-use starling_ids::WorkerId;
-
-use super::PlannerShared;
-use super::policy::CounterSnapshot;
-use starling_router::stats::traffic::TrafficSnapshot;
-use super::policy::WorkerObservation;
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_ids::{ModelId, NodeId, WorkerId};
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::endpoints;
-use starling_router::catalog::Catalog;
-use starling_router::catalog::CatalogWorker;
+use starling_router::catalog::{Catalog, CatalogWorker};
+use starling_router::stats::traffic::TrafficSnapshot;
 use starling_sdk::Endpoint;
+
+use super::PlannerShared;
+use super::policy::{CounterSnapshot, WorkerObservation};
 use crate::worker::commands;
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
@@ -41,12 +35,17 @@ pub(super) fn serve(shared: &Arc<PlannerShared>) {
     let planner = shared.clone();
     traffic_endpoint(&mesh).serve_unlisted(move |()| {
         let shard = planner.shard.clone();
-        async move { shard.traffic().await.ok_or_else(|| RpcError::new(RpcErrorKind::Unavailable, "the router shard is starting")) }
+        async move {
+            shard.traffic().await.ok_or_else(|| {
+                RpcError::new(RpcErrorKind::Unavailable, "the router shard is starting")
+            })
+        }
     });
     let planner = shared.clone();
-    let status_handler = move |_from: NodeId, _body: Bytes| -> BoxFuture<'static, Result<Bytes, RpcError>> {
-        Box::pin(std::future::ready(encode(&planner.model_statuses())))
-    };
+    let status_handler =
+        move |_from: NodeId, _body: Bytes| -> BoxFuture<'static, Result<Bytes, RpcError>> {
+            Box::pin(std::future::ready(encode(&planner.model_statuses())))
+        };
     mesh.serve_op(endpoints::OP_PLAN, Arc::new(status_handler));
 }
 
@@ -56,31 +55,66 @@ fn traffic_endpoint(mesh: &Mesh) -> Endpoint<(), TrafficSnapshot> {
 
 fn encode<T: Serialize>(value: &T) -> Result<Bytes, RpcError> {
     let bytes = rmp_serde::to_vec_named(value);
-    bytes.map(Bytes::from).map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))
+    bytes
+        .map(Bytes::from)
+        .map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))
 }
 
 pub(super) async fn fetch_traffic(mesh: &Mesh, routers: &[NodeId]) -> TrafficByRouter {
     let fetch = |router: NodeId| async move {
-        let response = traffic_endpoint(mesh).client().on_node(&router).deadline(RPC_TIMEOUT).unary(&()).await;
-        let response = response.inspect_err(|error| tracing::debug!(%router, %error, "failed to fetch router traffic counters"));
+        let response = traffic_endpoint(mesh)
+            .client()
+            .on_node(&router)
+            .deadline(RPC_TIMEOUT)
+            .unary(&())
+            .await;
+        let response = response.inspect_err(
+            |error| tracing::debug!(%router, %error, "failed to fetch router traffic counters"),
+        );
         (router, response.ok())
     };
-    futures::stream::iter(routers.iter().cloned().map(fetch)).buffer_unordered(MAX_CONCURRENT_RPCS).collect().await
+    futures::stream::iter(routers.iter().cloned().map(fetch))
+        .buffer_unordered(MAX_CONCURRENT_RPCS)
+        .collect()
+        .await
 }
 
 /// Collects a model's counters, or returns `None` if the model is not in the catalog.
-pub(super) fn build_snapshot(shared: &PlannerShared, catalog: &Catalog, model: &ModelId, traffic: &TrafficByRouter) -> Option<CounterSnapshot> {
+pub(super) fn build_snapshot(
+    shared: &PlannerShared,
+    catalog: &Catalog,
+    model: &ModelId,
+    traffic: &TrafficByRouter,
+) -> Option<CounterSnapshot> {
     // The planner sizes the model as a whole, across versions.
-    let (_, largest) = catalog.versions(model).max_by_key(|(_, served)| served.workers.len())?;
-    let mut workers: Vec<&CatalogWorker> = catalog.versions(model).flat_map(|(_, served)| &served.workers).collect();
+    let (_, largest) = catalog
+        .versions(model)
+        .max_by_key(|(_, served)| served.workers.len())?;
+    let mut workers: Vec<&CatalogWorker> = catalog
+        .versions(model)
+        .flat_map(|(_, served)| &served.workers)
+        .collect();
     workers.sort_by_key(|worker| &worker.id);
-    let routers = traffic.iter().map(|(router, counters)| (router.clone(), counters.as_ref().map(|counters| counters.for_model(model))));
-    let incarnations = || workers.iter().map(|worker| (&worker.id, worker.incarnation));
+    let routers = traffic.iter().map(|(router, counters)| {
+        (
+            router.clone(),
+            counters.as_ref().map(|counters| counters.for_model(model)),
+        )
+    });
+    let incarnations = || {
+        workers
+            .iter()
+            .map(|worker| (&worker.id, worker.incarnation))
+    };
     let statuses = shared.shard.index.worker_statuses(incarnations(), &[]);
     let snapshot = shared.catalog_cache.mesh().snapshot();
     let worker = |(worker, status): (&CatalogWorker, _)| observe_worker(&snapshot, worker, status);
     let workers = workers.iter().copied().zip(statuses).map(worker).collect();
-    Some(CounterSnapshot { routers: routers.collect(), workers, block_size: largest.card.block_size })
+    Some(CounterSnapshot {
+        routers: routers.collect(),
+        workers,
+        block_size: largest.card.block_size,
+    })
 }
 
 fn observe_worker(
@@ -88,9 +122,17 @@ fn observe_worker(
     worker: &CatalogWorker,
     status: Option<crate::indexer::handle::WorkerStatus>,
 ) -> WorkerObservation {
-    let healthy = status.as_ref().is_some_and(|status| status.is_healthy && status.report.is_some()) && !worker.suspect;
-    let report = status.and_then(|status| status.report).map(|(_, report)| report);
-    let load = report.as_ref().map(|report| report.load).unwrap_or_default();
+    let healthy = status
+        .as_ref()
+        .is_some_and(|status| status.is_healthy && status.report.is_some())
+        && !worker.suspect;
+    let report = status
+        .and_then(|status| status.report)
+        .map(|(_, report)| report);
+    let load = report
+        .as_ref()
+        .map(|report| report.load)
+        .unwrap_or_default();
     WorkerObservation {
         id: worker.id.clone(),
         incarnation: worker.incarnation,
@@ -113,19 +155,31 @@ fn observe_worker(
 /// Returns whether the worker's node runs no other worker or role.
 fn has_dedicated_process(snapshot: &Snapshot, worker: &WorkerId) -> bool {
     snapshot.node(&worker.node).is_some_and(|view| {
-        let workers = view.record.instances.iter().filter(|instance| instance.kind == InstanceKind::Worker);
+        let workers = view
+            .record
+            .instances
+            .iter()
+            .filter(|instance| instance.kind == InstanceKind::Worker);
         view.record.roles == ["worker"] && workers.count() == 1
     })
 }
 
-pub(super) async fn set_role(mesh: &Mesh, worker: &WorkerId, role: WorkerRole) -> Result<(), String> {
-    commands::send(commands::set_role(mesh), worker, role, RPC_TIMEOUT).await.map_err(|error| error.to_string())?;
+pub(super) async fn set_role(
+    mesh: &Mesh,
+    worker: &WorkerId,
+    role: WorkerRole,
+) -> Result<(), String> {
+    commands::send(commands::set_role(mesh), worker, role, RPC_TIMEOUT)
+        .await
+        .map_err(|error| error.to_string())?;
     Ok(())
 }
 
 /// Drains a worker and returns its remaining request count.
 pub(super) async fn drain(mesh: &Mesh, worker: &WorkerId) -> Result<u64, String> {
-    commands::send(commands::drain(mesh), worker, (), RPC_TIMEOUT).await.map_err(|error| error.to_string())
+    commands::send(commands::drain(mesh), worker, (), RPC_TIMEOUT)
+        .await
+        .map_err(|error| error.to_string())
 }
 
 /// Returns whether a draining worker is idle or has left the cluster.

@@ -10,19 +10,13 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use serde::Serialize;
-use starling_ids::ModelId;
-use starling_ids::NodeId;
-use tokio::io::AsyncReadExt;
-use tokio::io::AsyncWriteExt;
-use tokio::process::Child;
-use tokio::process::Command;
+use starling_ids::{ModelId, NodeId};
+use starling_protocol::disagg::WorkerRole;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use super::policy::ScalingAction;
-use super::policy::ScalingDecision;
-use super::policy::ReplicaCounts;
-use super::policy::Observation;
-use starling_protocol::disagg::WorkerRole;
+use super::policy::{Observation, ReplicaCounts, ScalingAction, ScalingDecision};
 
 /// JSON schema version. Adding a field keeps the version; changing a field's meaning bumps it.
 pub const VERSION: u32 = 1;
@@ -87,17 +81,28 @@ impl ScaleRequest {
             ScalingAction::Scale { desired, remove } => (*desired, remove.as_slice()),
             _ => (current, &[][..]),
         };
-        let count = |role: WorkerRole| RoleReplicas { role, current: current.count(role), desired: desired.count(role) };
+        let count = |role: WorkerRole| RoleReplicas {
+            role,
+            current: current.count(role),
+            desired: desired.count(role),
+        };
         let workers = observation.workers.iter();
-        let workers =
-            workers.map(|worker| HookWorker { worker: worker.id.to_string(), role: worker.role, healthy: worker.healthy }).collect();
+        let workers = workers
+            .map(|worker| HookWorker {
+                worker: worker.id.to_string(),
+                role: worker.role,
+                healthy: worker.healthy,
+            })
+            .collect();
         Self {
             version: VERSION,
             id: format!("{leader}-{sequence}"),
             model: model.to_string(),
             leader: leader.to_string(),
             reason: decision.reason.clone(),
-            roles: [WorkerRole::Both, WorkerRole::Prefill, WorkerRole::Decode].map(count).into(),
+            roles: [WorkerRole::Both, WorkerRole::Prefill, WorkerRole::Decode]
+                .map(count)
+                .into(),
             remove: remove.iter().map(ToString::to_string).collect(),
             workers,
             is_running: false,
@@ -135,14 +140,28 @@ impl ScalingHook {
         let path = self.path.display();
         let mut command = Command::new(&self.path);
         // `kill_on_drop` stops the hook on timeout or planner shutdown.
-        command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
-        let child = command.spawn().map_err(|error| format!("failed to start {path}: {error}"))?;
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped())
+            .kill_on_drop(true);
+        let child = command
+            .spawn()
+            .map_err(|error| format!("failed to start {path}: {error}"))?;
         let result = timeout(self.time_limit, communicate(child, &document)).await;
-        let (code, stderr_output) = result.map_err(|_| format!("{path} timed out after {} s", self.time_limit.as_secs()))??;
+        let (code, stderr_output) = result
+            .map_err(|_| format!("{path} timed out after {} s", self.time_limit.as_secs()))??;
         for line in stderr_output.lines().filter(|line| !line.trim().is_empty()) {
             tracing::info!(hook = %path, "{line}");
         }
-        let last_line = || stderr_output.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or("no stderr output").to_owned();
+        let last_line = || {
+            stderr_output
+                .lines()
+                .rev()
+                .find(|line| !line.trim().is_empty())
+                .unwrap_or("no stderr output")
+                .to_owned()
+        };
         match code {
             Some(0) => Ok(()),
             Some(code) => Err(format!("{path} exited with code {code}: {}", last_line())),
@@ -166,9 +185,15 @@ async fn communicate(mut child: Child, document: &str) -> Result<(Option<i32>, S
     let wait_for_exit = async {
         let reading = async {
             if let Some(mut stderr) = stderr {
-                (&mut stderr).take(MAX_STDERR_BYTES).read_to_end(&mut stderr_output).await.ok();
+                (&mut stderr)
+                    .take(MAX_STDERR_BYTES)
+                    .read_to_end(&mut stderr_output)
+                    .await
+                    .ok();
                 // Discard the rest so the hook never blocks on a full pipe.
-                tokio::io::copy(&mut stderr, &mut tokio::io::sink()).await.ok();
+                tokio::io::copy(&mut stderr, &mut tokio::io::sink())
+                    .await
+                    .ok();
             }
         };
         tokio::pin!(reading);

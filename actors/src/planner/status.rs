@@ -1,18 +1,12 @@
 //! Planner status: the latest evaluation and recent decisions for each model.
 
-use std::collections::BTreeMap;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use serde::Deserialize;
-use serde::Serialize;
-use starling_ids::ModelId;
-use starling_ids::NodeId;
+use serde::{Deserialize, Serialize};
+use starling_ids::{ModelId, NodeId};
 
-use super::policy::ScalingAction;
-use super::policy::PlannerMode;
-use super::policy::Evaluation;
-use super::policy::AutoscalerConfig;
+use super::policy::{AutoscalerConfig, Evaluation, PlannerMode, ScalingAction};
 
 /// Maximum decisions retained per model.
 pub const MAX_HISTORY: usize = 16;
@@ -89,7 +83,14 @@ pub(super) struct PlannerStatus {
 
 impl PlannerStatus {
     pub(super) fn add_model(&mut self, model: &ModelId, now: Duration) {
-        self.entries.insert(model.clone(), ModelEntry { leader_since: now, last_evaluation: None, history: VecDeque::new() });
+        self.entries.insert(
+            model.clone(),
+            ModelEntry {
+                leader_since: now,
+                last_evaluation: None,
+                history: VecDeque::new(),
+            },
+        );
     }
 
     pub(super) fn remove_model(&mut self, model: &ModelId) {
@@ -104,8 +105,16 @@ impl PlannerStatus {
 
     /// Stores an evaluation and returns whether it entered the history. Holds and repeated
     /// recommendations do not.
-    pub(super) fn record_evaluation(&mut self, model: &ModelId, evaluation: &Evaluation, applied: bool, now: Duration) -> bool {
-        let Some(entry) = self.entries.get_mut(model) else { return false };
+    pub(super) fn record_evaluation(
+        &mut self,
+        model: &ModelId,
+        evaluation: &Evaluation,
+        applied: bool,
+        now: Duration,
+    ) -> bool {
+        let Some(entry) = self.entries.get_mut(model) else {
+            return false;
+        };
         let previous = entry.last_evaluation.replace((now, evaluation.clone()));
         let action = &evaluation.decision.action;
         let is_repeat = previous.is_some_and(|(_, previous)| previous.decision.action == *action);
@@ -114,14 +123,22 @@ impl PlannerStatus {
         }
         let outcome = if applied { "started" } else { "advised" }.to_owned();
         let reason = evaluation.decision.reason.clone();
-        entry.history.push_front(HistoryEntry { at: now, action: action.clone(), reason, outcome });
+        entry.history.push_front(HistoryEntry {
+            at: now,
+            action: action.clone(),
+            reason,
+            outcome,
+        });
         entry.history.truncate(MAX_HISTORY);
         true
     }
 
     /// Records the outcome of the most recently started action.
     pub(super) fn record_result(&mut self, model: &ModelId, result: Result<(), String>) {
-        let newest = self.entries.get_mut(model).and_then(|entry| entry.history.front_mut());
+        let newest = self
+            .entries
+            .get_mut(model)
+            .and_then(|entry| entry.history.front_mut());
         if let Some(event) = newest.filter(|event| event.outcome == "started") {
             event.outcome = match result {
                 Ok(()) => "done".to_owned(),
@@ -130,7 +147,12 @@ impl PlannerStatus {
         }
     }
 
-    pub(super) fn model_statuses(&self, leader: &NodeId, config: &AutoscalerConfig, now: Duration) -> Vec<ModelScalingStatus> {
+    pub(super) fn model_statuses(
+        &self,
+        leader: &NodeId,
+        config: &AutoscalerConfig,
+        now: Duration,
+    ) -> Vec<ModelScalingStatus> {
         let ago = |at: Duration| now.saturating_sub(at).as_secs();
         let to_event = |event: &HistoryEntry| ScalingEvent {
             ago_secs: ago(event.at),
@@ -151,7 +173,10 @@ impl PlannerStatus {
             max: config.max_replicas,
             predictor: config.predictor.to_string(),
             hook: config.can_scale,
-            evaluation: entry.last_evaluation.as_ref().map(|(_, evaluation)| evaluation.clone()),
+            evaluation: entry
+                .last_evaluation
+                .as_ref()
+                .map(|(_, evaluation)| evaluation.clone()),
             history: entry.history.iter().map(to_event).collect(),
         };
         self.entries.iter().map(row).collect()

@@ -4,24 +4,18 @@
 //! refills all buckets, adding one burst to the bound in [`super::quota`]. Clients fall back to
 //! their local share while the actor is down.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use ractor::Actor;
-use ractor::ActorProcessingErr;
-use ractor::ActorRef;
-use ractor::RpcReplyPort;
+use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::Handle;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_metrics::Metric;
-
-use super::quota::QuotaLease;
-use super::quota::LeaseRequest;
-use super::quota::server::QuotaServer;
 use starling_protocol::endpoints;
 use starling_sdk::Endpoint;
+
+use super::quota::server::QuotaServer;
+use super::quota::{LeaseRequest, QuotaLease};
 
 /// Timeout of the actor call. A grant normally takes microseconds.
 const GRANT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -45,8 +39,15 @@ impl Actor for QuotaActor {
     type State = QuotaActorState;
     type Arguments = ();
 
-    async fn pre_start(&self, _myself: ActorRef<QuotaMsg>, (): ()) -> Result<QuotaActorState, ActorProcessingErr> {
-        Ok(QuotaActorState { server: QuotaServer::default(), started_at: Instant::now() })
+    async fn pre_start(
+        &self,
+        _myself: ActorRef<QuotaMsg>,
+        (): (),
+    ) -> Result<QuotaActorState, ActorProcessingErr> {
+        Ok(QuotaActorState {
+            server: QuotaServer::default(),
+            started_at: Instant::now(),
+        })
     }
 
     async fn handle(
@@ -76,7 +77,9 @@ pub(crate) fn serve(mesh: &Mesh, handle: &Handle<QuotaMsg>) {
     lease_endpoint(mesh).serve_unlisted(move |request| {
         let handle = handle.clone();
         async move {
-            let lease = handle.call(|reply| QuotaMsg::Lease(request, reply), GRANT_TIMEOUT).await;
+            let lease = handle
+                .call(|reply| QuotaMsg::Lease(request, reply), GRANT_TIMEOUT)
+                .await;
             lease.map_err(|error| RpcError::new(RpcErrorKind::Unavailable, error.to_string()))
         }
     });

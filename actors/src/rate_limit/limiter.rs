@@ -3,37 +3,23 @@
 //! This module adds the clock, locking and RPCs to [`super::quota::client`]. Each tenant has at
 //! most one renewal in flight, which concurrent requests wait for.
 
-use std::hash::BuildHasher;
-use std::hash::RandomState;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
-use std::time::Duration;
-use std::time::Instant;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
-use futures::StreamExt;
-use futures::stream;
 use futures::stream::BoxStream;
+use futures::{StreamExt, stream};
 use starling_cluster::discovery::InstanceKind;
 use starling_metrics::Metric;
-use starling_protocol::sampling::FinishReason;
-
-use crate::rate_limit::quota::QuotaLease;
-use crate::rate_limit::quota::LeaseRequest;
-use crate::rate_limit::quota::burst_capacity;
-use super::quota::client::QuotaClient;
-use super::quota::client::OutputLimit;
-use super::quota::client::ChargeOutcome;
-use crate::rate_limit::quota::rank_owners;
-use starling_protocol::generate::GenerateError;
-use starling_protocol::generate::GenerateFrame;
+use starling_protocol::generate::{BatchPart, GenerateError, GenerateFrame, GenerateSpec};
 use starling_protocol::rate_limit::RateLimitStatus;
-use crate::catalog::cache::CatalogCache;
-use super::actor::lease_endpoint;
-use starling_protocol::generate::BatchPart;
-use starling_protocol::generate::GenerateSpec;
+use starling_protocol::sampling::FinishReason;
 use starling_sdk::Client;
+
+use super::actor::lease_endpoint;
+use super::quota::client::{ChargeOutcome, OutputLimit, QuotaClient};
+use crate::catalog::cache::CatalogCache;
+use crate::rate_limit::quota::{LeaseRequest, QuotaLease, burst_capacity, rank_owners};
 
 /// On timeout, the gateway falls back to its local share of the quota.
 const LEASE_RPC_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -88,24 +74,30 @@ impl QuotaCharge {
     /// its unfinished choices with [`FinishReason::Length`].
     pub(crate) fn meter(mut self, frames: Frames) -> Frames {
         self.generated = Some(0);
-        let metered = stream::unfold((self, Some(frames)), |(mut charge, mut frames)| async move {
-            let item = match &mut frames {
-                Some(frames) => frames.next().await?,
-                None => Ok(GenerateFrame {
-                    choice: charge.unfinished.pop()?,
-                    tokens: Vec::new(),
-                    cached_tokens: None,
-                    finish: Some(FinishReason::Length),
-                }),
-            };
-            if let Ok(frame) = &item
-                && !charge.record(frame).await
-            {
-                tracing::debug!(tenant = charge.tenant, "token rate limit exceeded; truncating the response");
-                frames = None;
-            }
-            Some((item, (charge, frames)))
-        });
+        let metered = stream::unfold(
+            (self, Some(frames)),
+            |(mut charge, mut frames)| async move {
+                let item = match &mut frames {
+                    Some(frames) => frames.next().await?,
+                    None => Ok(GenerateFrame {
+                        choice: charge.unfinished.pop()?,
+                        tokens: Vec::new(),
+                        cached_tokens: None,
+                        finish: Some(FinishReason::Length),
+                    }),
+                };
+                if let Ok(frame) = &item
+                    && !charge.record(frame).await
+                {
+                    tracing::debug!(
+                        tenant = charge.tenant,
+                        "token rate limit exceeded; truncating the response"
+                    );
+                    frames = None;
+                }
+                Some((item, (charge, frames)))
+            },
+        );
         metered.boxed()
     }
 
@@ -122,15 +114,27 @@ impl QuotaCharge {
         }
         self.reserved = generated;
         let limiter = &self.limiter;
-        let share = self.per_minute / *self.gateways.get_or_insert_with(|| limiter.count_gateways()) as u64;
-        limiter.quota().charge_output(&self.tenant, excess, limiter.now());
-        let is_due = || limiter.quota().is_renewal_due(&self.tenant, share, limiter.now());
+        let share = self.per_minute
+            / *self
+                .gateways
+                .get_or_insert_with(|| limiter.count_gateways()) as u64;
+        limiter
+            .quota()
+            .charge_output(&self.tenant, excess, limiter.now());
+        let is_due = || {
+            limiter
+                .quota()
+                .is_renewal_due(&self.tenant, share, limiter.now())
+        };
         if !is_due() {
             return true;
         }
         let _renewal = limiter.lock_renewal(&self.tenant).await;
         if is_due() {
-            let request = limiter.quota().lease_request(&self.tenant, self.per_minute, limiter.now());
+            let request =
+                limiter
+                    .quota()
+                    .lease_request(&self.tenant, self.per_minute, limiter.now());
             Box::pin(limiter.renew(&request)).await;
         }
         !limiter.quota().is_overdrawn(&self.tenant, share)
@@ -150,9 +154,20 @@ impl Drop for QuotaCharge {
 
 impl RateLimiter {
     pub(crate) fn new(catalog_cache: Arc<CatalogCache>) -> Arc<Self> {
-        let lease_client = lease_endpoint(catalog_cache.mesh()).client().deadline(LEASE_RPC_TIMEOUT);
-        let renewal_locks = std::iter::repeat_with(tokio::sync::Mutex::default).take(RENEWAL_LOCK_STRIPES).collect();
-        Arc::new(Self { catalog_cache, lease_client, started_at: Instant::now(), quota: Mutex::default(), hasher: RandomState::new(), renewal_locks })
+        let lease_client = lease_endpoint(catalog_cache.mesh())
+            .client()
+            .deadline(LEASE_RPC_TIMEOUT);
+        let renewal_locks = std::iter::repeat_with(tokio::sync::Mutex::default)
+            .take(RENEWAL_LOCK_STRIPES)
+            .collect();
+        Arc::new(Self {
+            catalog_cache,
+            lease_client,
+            started_at: Instant::now(),
+            quota: Mutex::default(),
+            hasher: RandomState::new(),
+            renewal_locks,
+        })
     }
 
     /// Returns the local view of the tenant's rate limit, or `None` if unlimited.
@@ -161,38 +176,69 @@ impl RateLimiter {
     }
 
     /// Charges the prompt and reserves output tokens. Returns `None` for unlimited tenants.
-    pub(crate) async fn admit(self: &Arc<Self>, request: ChargeRequest<'_>) -> Result<Option<QuotaCharge>, GenerateError> {
-        let ChargeRequest { tenant, per_minute, spec, part, context_length } = request;
+    pub(crate) async fn admit(
+        self: &Arc<Self>,
+        request: ChargeRequest<'_>,
+    ) -> Result<Option<QuotaCharge>, GenerateError> {
+        let ChargeRequest {
+            tenant,
+            per_minute,
+            spec,
+            part,
+            context_length,
+        } = request;
         if per_minute == 0 {
             return Ok(None);
         }
-        let prompt = if part.prompt_charged { 0 } else { spec.prompt.len() as u64 };
+        let prompt = if part.prompt_charged {
+            0
+        } else {
+            spec.prompt.len() as u64
+        };
         let limit = OutputLimit {
             tokens: u64::from(spec.stop.max_tokens),
-            fills_context: spec.prompt.len() + spec.stop.max_tokens as usize >= context_length as usize,
+            fills_context: spec.prompt.len() + spec.stop.max_tokens as usize
+                >= context_length as usize,
         };
         self.quota().set_limit(tenant, per_minute, self.now());
-        let reserved = u64::from(spec.choices) * self.quota().reservation(tenant, per_minute, limit, self.now());
-        if part.best_effort && spec.choices > 1 && reserved as f64 > burst_capacity(per_minute as f64) {
+        let reserved = u64::from(spec.choices)
+            * self
+                .quota()
+                .reservation(tenant, per_minute, limit, self.now());
+        if part.best_effort
+            && spec.choices > 1
+            && reserved as f64 > burst_capacity(per_minute as f64)
+        {
             // The gateway then dispatches the choices one by one, each with its own admission
             // check.
-            return Err(GenerateError::Overloaded { retry_after_ms: RETRY_AFTER_MS });
+            return Err(GenerateError::Overloaded {
+                retry_after_ms: RETRY_AFTER_MS,
+            });
         }
         let mut renewal_guard = None;
         let mut renewals = 0;
         loop {
-            let outcome = self.quota().try_charge(tenant, prompt + reserved, self.now());
+            let outcome = self
+                .quota()
+                .try_charge(tenant, prompt + reserved, self.now());
             match outcome {
                 ChargeOutcome::Charged => break,
-                ChargeOutcome::Denied(wait) => return Err(rate_limit_error(tenant, wait.as_millis())),
+                ChargeOutcome::Denied(wait) => {
+                    return Err(rate_limit_error(tenant, wait.as_millis()));
+                }
                 ChargeOutcome::NeedsLease { .. } if renewal_guard.is_none() => {
                     // Recheck after locking, because another request may have renewed the lease.
                     renewal_guard = Some(self.lock_renewal(tenant).await);
                 }
-                ChargeOutcome::NeedsLease { .. } if renewals == MAX_RENEWALS => return Err(rate_limit_error(tenant, u128::from(RETRY_AFTER_MS))),
+                ChargeOutcome::NeedsLease { .. } if renewals == MAX_RENEWALS => {
+                    return Err(rate_limit_error(tenant, u128::from(RETRY_AFTER_MS)));
+                }
                 ChargeOutcome::NeedsLease { requested, .. } => {
                     renewals += 1;
-                    let lease_request = LeaseRequest { requested, ..self.quota().lease_request(tenant, per_minute, self.now()) };
+                    let lease_request = LeaseRequest {
+                        requested,
+                        ..self.quota().lease_request(tenant, per_minute, self.now())
+                    };
                     self.renew(&lease_request).await;
                 }
             }
@@ -213,23 +259,43 @@ impl RateLimiter {
     async fn renew(&self, request: &LeaseRequest) {
         let requested_at = self.now();
         if let Some(lease) = self.request_lease(request).await {
-            self.quota().apply_lease(&request.tenant, lease, requested_at);
+            self.quota()
+                .apply_lease(&request.tenant, lease, requested_at);
             return;
         }
-        metrics::counter!(Metric::RateLimitLeases.name(), "outcome" => "local_fallback").increment(1);
+        metrics::counter!(Metric::RateLimitLeases.name(), "outcome" => "local_fallback")
+            .increment(1);
         let gateways = self.count_gateways();
-        self.quota().grant_local_share(&request.tenant, request.per_minute, gateways, self.now());
+        self.quota()
+            .grant_local_share(&request.tenant, request.per_minute, gateways, self.now());
     }
 
     fn count_gateways(&self) -> usize {
-        self.catalog_cache.mesh().snapshot().routable(InstanceKind::Gateway).count().max(1)
+        self.catalog_cache
+            .mesh()
+            .snapshot()
+            .routable(InstanceKind::Gateway)
+            .count()
+            .max(1)
     }
 
     async fn request_lease(&self, request: &LeaseRequest) -> Option<QuotaLease> {
         let catalog = self.catalog_cache.catalog();
-        let live = if catalog.routers.is_empty() { &catalog.suspect_routers } else { &catalog.routers };
-        let owner = rank_owners(&request.tenant, live.clone()).into_iter().next()?;
-        match self.lease_client.clone().on_node(&owner).unary(request).await {
+        let live = if catalog.routers.is_empty() {
+            &catalog.suspect_routers
+        } else {
+            &catalog.routers
+        };
+        let owner = rank_owners(&request.tenant, live.clone())
+            .into_iter()
+            .next()?;
+        match self
+            .lease_client
+            .clone()
+            .on_node(&owner)
+            .unary(request)
+            .await
+        {
             Ok(lease) => Some(lease),
             Err(error) => {
                 tracing::debug!(%owner, %error, "quota lease request failed");
@@ -244,7 +310,9 @@ impl RateLimiter {
 
     /// Serializes the lease requests of one tenant.
     async fn lock_renewal(&self, tenant: &str) -> tokio::sync::MutexGuard<'_, ()> {
-        self.renewal_locks[self.hasher.hash_one(tenant) as usize % RENEWAL_LOCK_STRIPES].lock().await
+        self.renewal_locks[self.hasher.hash_one(tenant) as usize % RENEWAL_LOCK_STRIPES]
+            .lock()
+            .await
     }
 
     fn quota(&self) -> MutexGuard<'_, QuotaClient> {
@@ -255,5 +323,8 @@ impl RateLimiter {
 fn rate_limit_error(tenant: &str, wait_ms: u128) -> GenerateError {
     metrics::counter!(Metric::RateLimitRejected.name()).increment(1);
     let reason = format!("tenant `{tenant}` exceeded its rate limit in tokens per minute");
-    GenerateError::TenantLimit { reason, retry_after_ms: u64::try_from(wait_ms).unwrap_or(u64::MAX) }
+    GenerateError::TenantLimit {
+        reason,
+        retry_after_ms: u64::try_from(wait_ms).unwrap_or(u64::MAX),
+    }
 }

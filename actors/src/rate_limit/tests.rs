@@ -1,20 +1,13 @@
 //! Rate limiting tests with several gateways on a real mesh.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use starling_cluster::discovery::InstanceKind;
+use starling_protocol::generate::GenerateError;
 
 use crate::client::GenerateCall;
-use crate::rate_limit::quota::BURST_SECS;
-use crate::rate_limit::quota::rank_owners;
-use crate::test_harness::TestNode;
-use crate::test_harness::TestModel;
-use crate::test_harness::collect_frames;
-use crate::test_harness::eventually;
-use crate::test_harness::prompt;
-use crate::test_harness::spec;
-use starling_protocol::generate::GenerateError;
+use crate::rate_limit::quota::{BURST_SECS, rank_owners};
+use crate::test_harness::{TestModel, TestNode, collect_frames, eventually, prompt, spec};
 
 /// 10 tokens/s with a burst of 150.
 const PER_MINUTE: u64 = 600;
@@ -23,7 +16,11 @@ const COST: f64 = 25.0;
 
 fn call(fixture: &TestNode, tenant: &str, seed: u32) -> GenerateCall {
     let call = fixture.call(spec(prompt(seed * 40, 20), 5), Duration::from_secs(20));
-    GenerateCall { tenant: tenant.to_owned(), tokens_per_minute: PER_MINUTE, ..call }
+    GenerateCall {
+        tenant: tenant.to_owned(),
+        tokens_per_minute: PER_MINUTE,
+        ..call
+    }
 }
 
 /// Tokens admitted until every gateway rejected a request.
@@ -36,7 +33,12 @@ struct Usage {
 }
 
 async fn exhaust_quota(gateways: &[&TestNode], tenant: &str) -> Usage {
-    let mut usage = Usage { tokens: 0.0, started_at: Instant::now(), may_have_timed_out: false, retry_after_ms: 0 };
+    let mut usage = Usage {
+        tokens: 0.0,
+        started_at: Instant::now(),
+        may_have_timed_out: false,
+        retry_after_ms: 0,
+    };
     let mut rejected = vec![false; gateways.len()];
     for seed in 0.. {
         let index = seed as usize % gateways.len();
@@ -45,12 +47,20 @@ async fn exhaust_quota(gateways: &[&TestNode], tenant: &str) -> Usage {
         }
         let gateway = gateways[index];
         let start = Instant::now();
-        match gateway.node.client().generate(call(gateway, tenant, seed)).await {
+        match gateway
+            .node
+            .client()
+            .generate(call(gateway, tenant, seed))
+            .await
+        {
             Ok(stream) => {
                 collect_frames(stream).await.expect("request completes");
                 usage.tokens += COST;
             }
-            Err(GenerateError::TenantLimit { retry_after_ms, reason }) => {
+            Err(GenerateError::TenantLimit {
+                retry_after_ms,
+                reason,
+            }) => {
                 assert!(reason.contains(tenant), "{reason}");
                 rejected[index] = true;
                 usage.retry_after_ms = retry_after_ms;
@@ -65,16 +75,33 @@ async fn exhaust_quota(gateways: &[&TestNode], tenant: &str) -> Usage {
 impl Usage {
     /// Asserts the admission bound documented in the `quota` module.
     fn assert_within_bound(&self, server_instances: f64, clients: f64) {
-        let (server_instances, concurrent_servers) = if self.may_have_timed_out { (server_instances + clients, 2.0) } else { (server_instances, 1.0) };
+        let (server_instances, concurrent_servers) = if self.may_have_timed_out {
+            (server_instances + clients, 2.0)
+        } else {
+            (server_instances, 1.0)
+        };
         let rate = PER_MINUTE as f64 / 60.0;
-        let bound =
-            concurrent_servers * rate * self.started_at.elapsed().as_secs_f64() + server_instances * rate * BURST_SECS + clients * (COST + 1.0);
-        assert!(self.tokens <= bound, "{} tokens, bound {bound}", self.tokens);
+        let bound = concurrent_servers * rate * self.started_at.elapsed().as_secs_f64()
+            + server_instances * rate * BURST_SECS
+            + clients * (COST + 1.0);
+        assert!(
+            self.tokens <= bound,
+            "{} tokens, bound {bound}",
+            self.tokens
+        );
     }
 }
 
 async fn wait_for_routers(fixture: &TestNode, count: usize) {
-    eventually("routers are discovered", || fixture.mesh.snapshot().routable(InstanceKind::Router).count() == count).await;
+    eventually("routers are discovered", || {
+        fixture
+            .mesh
+            .snapshot()
+            .routable(InstanceKind::Router)
+            .count()
+            == count
+    })
+    .await;
     eventually("worker is discovered", || fixture.node.client().is_ready()).await;
 }
 
@@ -88,12 +115,33 @@ async fn two_gateways_share_one_rate_limit() {
     wait_for_routers(&gateway_b, 1).await;
     let usage = exhaust_quota(&[&gateway_a, &gateway_b], "search").await;
     usage.assert_within_bound(1.0, 2.0);
-    assert!(usage.tokens >= 3.0 * COST, "admitted only {} tokens of a 150-token burst", usage.tokens);
-    assert!((100..=60_000).contains(&usage.retry_after_ms), "{}", usage.retry_after_ms);
+    assert!(
+        usage.tokens >= 3.0 * COST,
+        "admitted only {} tokens of a 150-token burst",
+        usage.tokens
+    );
+    assert!(
+        (100..=60_000).contains(&usage.retry_after_ms),
+        "{}",
+        usage.retry_after_ms
+    );
     // Other tenants and unlimited requests are unaffected.
-    let other = gateway_a.node.client().generate(call(&gateway_a, "ads", 1)).await.expect("other tenant has its own quota");
-    let unlimited = GenerateCall { tokens_per_minute: 0, ..call(&gateway_a, "search", 2) };
-    let unlimited = gateway_a.node.client().generate(unlimited).await.expect("unlimited request is admitted");
+    let other = gateway_a
+        .node
+        .client()
+        .generate(call(&gateway_a, "ads", 1))
+        .await
+        .expect("other tenant has its own quota");
+    let unlimited = GenerateCall {
+        tokens_per_minute: 0,
+        ..call(&gateway_a, "search", 2)
+    };
+    let unlimited = gateway_a
+        .node
+        .client()
+        .generate(unlimited)
+        .await
+        .expect("unlimited request is admitted");
     collect_frames(other).await.expect("request completes");
     collect_frames(unlimited).await.expect("request completes");
     for fixture in [gateway_a, gateway_b, backend] {
@@ -105,13 +153,23 @@ async fn two_gateways_share_one_rate_limit() {
 async fn quota_ownership_fails_over_to_next_router() {
     let first = TestNode::start_ready("budget-r1", TestModel::new(), 1).await;
     let seeds = vec![first.mesh.address().to_string()];
-    let second = TestNode::join("budget-r2", Some((TestModel::new(), 1)), true, seeds.clone()).await;
+    let second = TestNode::join(
+        "budget-r2",
+        Some((TestModel::new(), 1)),
+        true,
+        seeds.clone(),
+    )
+    .await;
     let gateway = TestNode::join("budget-r-gw", None, false, seeds).await;
     wait_for_routers(&gateway, 2).await;
     let nodes = [first.mesh.node().clone(), second.mesh.node().clone()];
     let before = exhaust_quota(&[&gateway], "search").await;
     before.assert_within_bound(1.0, 1.0);
-    let (owner, successor) = if rank_owners("search", nodes.to_vec())[0] == nodes[0] { (first, second) } else { (second, first) };
+    let (owner, successor) = if rank_owners("search", nodes.to_vec())[0] == nodes[0] {
+        (first, second)
+    } else {
+        (second, first)
+    };
     owner.shutdown().await;
     wait_for_routers(&gateway, 1).await;
     // The gateway may still be backing off, so retry until a request is admitted.
@@ -122,7 +180,11 @@ async fn quota_ownership_fails_over_to_next_router() {
         after = exhaust_quota(&[&gateway], "search").await;
     }
     assert!(after.tokens > 0.0, "the new owner should grant leases");
-    let total = Usage { tokens: before.tokens + after.tokens, may_have_timed_out: before.may_have_timed_out || after.may_have_timed_out, ..before };
+    let total = Usage {
+        tokens: before.tokens + after.tokens,
+        may_have_timed_out: before.may_have_timed_out || after.may_have_timed_out,
+        ..before
+    };
     total.assert_within_bound(2.0, 1.0);
     gateway.shutdown().await;
     successor.shutdown().await;

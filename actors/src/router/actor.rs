@@ -5,36 +5,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use ractor::Actor;
-use ractor::ActorProcessingErr;
-use ractor::ActorRef;
-use starling_cluster::supervision::Handle;
-use starling_cluster::supervision::TaskOwner;
-use starling_ids::BlockHash;
-use starling_ids::ModelId;
-use starling_ids::WorkerId;
-use starling_kv::index::CacheOwner;
-use starling_kv::index::Overlap;
+use ractor::{Actor, ActorProcessingErr, ActorRef};
+use starling_cluster::supervision::{Handle, TaskOwner};
+use starling_ids::{BlockHash, ModelId, WorkerId};
+use starling_kv::index::{CacheOwner, Overlap};
 use starling_metrics::Metric;
-use starling_protocol::routing::RequestProgress;
-use starling_protocol::routing::RouteReply;
-use starling_router::core::Assignment;
-use starling_router::core::Effect;
-use starling_router::core::QUEUE_TICK_INTERVAL;
-use starling_router::core::RouteId;
-use starling_router::core::RouterCore;
+use starling_protocol::routing::{RequestProgress, RouteReply};
 use starling_router::core::decision::RoutingDecision;
 use starling_router::core::dispatch::CacheIndex;
+use starling_router::core::{Assignment, Effect, QUEUE_TICK_INTERVAL, RouteId, RouterCore};
 use starling_router::explain::regret::RegretStats;
 use starling_router::sharding::partitioning::WINDOW;
 
 use super::MIGRATE_FRAME;
 use super::handle::ShardHandle;
-use super::message::ShardMsg;
-use super::message::ShardQuery;
-use super::ownership::WARMUP_POLL_INTERVAL;
-use super::ownership::WARMUP_TIMEOUT;
-use super::ownership::is_ready;
+use super::message::{ShardMsg, ShardQuery};
+use super::ownership::{WARMUP_POLL_INTERVAL, WARMUP_TIMEOUT, is_ready};
 use super::rejection::to_rpc_error;
 use super::route_stream::RouteStreams;
 use crate::indexer::handle::IndexHandle;
@@ -67,13 +53,21 @@ impl Actor for RouterShard {
     type State = ShardState;
     type Arguments = Arc<ShardHandle>;
 
-    async fn pre_start(&self, myself: ActorRef<ShardMsg>, shared: Arc<ShardHandle>) -> Result<ShardState, ActorProcessingErr> {
+    async fn pre_start(
+        &self,
+        myself: ActorRef<ShardMsg>,
+        shared: Arc<ShardHandle>,
+    ) -> Result<ShardState, ActorProcessingErr> {
         // Route permits already bound the task count, and spawning a timer must not fail.
         let tasks = TaskOwner::new(usize::MAX, &myself);
         let mailbox = shared.handle().pinned_to(myself);
         shared.index.mark_reports_unread();
         Ok(ShardState {
-            core: RouterCore::new(shared.config.policy.clone(), Some(shared.config.queue.clone()), rand::random())?,
+            core: RouterCore::new(
+                shared.config.policy.clone(),
+                Some(shared.config.queue.clone()),
+                rand::random(),
+            )?,
             streams: RouteStreams::new(mailbox.clone(), tasks.spawner()),
             warmup_deadline: shared.index.now() + WARMUP_TIMEOUT,
             shared,
@@ -85,25 +79,42 @@ impl Actor for RouterShard {
         })
     }
 
-    async fn post_start(&self, _myself: ActorRef<ShardMsg>, state: &mut ShardState) -> Result<(), ActorProcessingErr> {
+    async fn post_start(
+        &self,
+        _myself: ActorRef<ShardMsg>,
+        state: &mut ShardState,
+    ) -> Result<(), ActorProcessingErr> {
         state.shared.publish();
         state.update_ownership(state.shared.index.now());
         state.schedule(REBALANCE_INTERVAL, ShardMsg::Rebalance);
         Ok(())
     }
 
-    async fn handle(&self, _myself: ActorRef<ShardMsg>, message: ShardMsg, state: &mut ShardState) -> Result<(), ActorProcessingErr> {
+    async fn handle(
+        &self,
+        _myself: ActorRef<ShardMsg>,
+        message: ShardMsg,
+        state: &mut ShardState,
+    ) -> Result<(), ActorProcessingErr> {
         let now = state.shared.index.now();
         match message {
-            ShardMsg::Route { input, overlaps, stream } => {
+            ShardMsg::Route {
+                input,
+                overlaps,
+                stream,
+            } => {
                 state.refresh_workers(now);
                 let id = state.streams.register(stream);
-                state.core.route(id, *input, &overlaps, &*state.shared.index, now);
+                state
+                    .core
+                    .route(id, *input, &overlaps, &*state.shared.index, now);
             }
             ShardMsg::Progress(id, progress) => state.core.record_progress(id, progress, now),
             ShardMsg::Release { id, outcome, .. } => {
                 if let Some(outcome) = outcome {
-                    state.core.record_progress(id, RequestProgress::Completed(outcome), now);
+                    state
+                        .core
+                        .record_progress(id, RequestProgress::Completed(outcome), now);
                 }
                 state.release(id, now);
             }
@@ -130,9 +141,11 @@ impl ShardState {
     /// Copies the latest catalog, load reports and worker health into the core.
     fn refresh_workers(&mut self, now: Duration) {
         let index = &self.shared.index;
-        self.core.update_catalog(self.shared.catalog_cache.catalog());
+        self.core
+            .update_catalog(self.shared.catalog_cache.catalog());
         for (worker, incarnation, received_at, report) in index.take_reports() {
-            self.core.update_load(&worker, incarnation, received_at, &report);
+            self.core
+                .update_load(&worker, incarnation, received_at, &report);
         }
         if now >= self.next_health_scan {
             self.next_health_scan = now + HEALTH_SCAN_INTERVAL;
@@ -172,17 +185,26 @@ impl ShardState {
     fn update_ownership(&mut self, now: Duration) {
         let shared = &self.shared;
         if !shared.ownership.is_warm() {
-            if !is_ready(&shared.catalog_cache, &shared.index, shared.config.expects_peers) {
+            if !is_ready(
+                &shared.catalog_cache,
+                &shared.index,
+                shared.config.expects_peers,
+            ) {
                 if now < self.warmup_deadline {
                     return self.schedule(WARMUP_POLL_INTERVAL, ShardMsg::UpdateOwnership);
                 }
-                tracing::info!("router warm-up timed out; taking slots with an incomplete KV index");
+                tracing::info!(
+                    "router warm-up timed out; taking slots with an incomplete KV index"
+                );
             }
             shared.ownership.mark_warm();
             shared.publish();
         }
         self.core.update_catalog(shared.catalog_cache.catalog());
-        if shared.ownership.update_partitions(self.core.update_partitions(shared.config.partitioning, now)) {
+        if shared
+            .ownership
+            .update_partitions(self.core.update_partitions(shared.config.partitioning, now))
+        {
             shared.publish();
         }
         self.schedule(WINDOW, ShardMsg::UpdateOwnership);
@@ -192,20 +214,43 @@ impl ShardState {
         // Sending fails only if the caller has stopped waiting.
         match query {
             ShardQuery::Explain(request, reply) => reply.send(self.core.explain(request)).ok(),
-            ShardQuery::RecentDecisions(count, reply) => reply.send(self.core.recent_decisions(count, now)).ok(),
+            ShardQuery::RecentDecisions(count, reply) => {
+                reply.send(self.core.recent_decisions(count, now)).ok()
+            }
             ShardQuery::Traffic(reply) => reply.send(self.core.traffic()).ok(),
         };
     }
 
     fn apply_effect(&mut self, effect: Effect, now: Duration) -> Result<(), ActorProcessingErr> {
         match effect {
-            Effect::Routed(id, Assignment { decision, record, queue_time }) => {
-                let RoutingDecision { worker, incarnation, hit_blocks, source, .. } = decision;
-                metrics::counter!(Metric::RouterHitBlocksPredicted.name()).increment(u64::from(hit_blocks));
+            Effect::Routed(
+                id,
+                Assignment {
+                    decision,
+                    record,
+                    queue_time,
+                },
+            ) => {
+                let RoutingDecision {
+                    worker,
+                    incarnation,
+                    hit_blocks,
+                    source,
+                    ..
+                } = decision;
+                metrics::counter!(Metric::RouterHitBlocksPredicted.name())
+                    .increment(u64::from(hit_blocks));
                 if let Some(queue_time) = queue_time {
-                    metrics::histogram!(Metric::RouterQueueWaitSeconds.name()).record(queue_time.as_secs_f64());
+                    metrics::histogram!(Metric::RouterQueueWaitSeconds.name())
+                        .record(queue_time.as_secs_f64());
                 }
-                let reply = RouteReply { worker, incarnation, hit_blocks, source, record: record.map(|record| *record) };
+                let reply = RouteReply {
+                    worker,
+                    incarnation,
+                    hit_blocks,
+                    source,
+                    record: record.map(|record| *record),
+                };
                 if !self.streams.send(id, rmp_serde::to_vec(&reply)?.into()) {
                     self.release(id, now);
                     self.publish_gauges();
@@ -218,7 +263,11 @@ impl ShardState {
             Effect::Rejected(id, rejection) => self.streams.fail(id, to_rpc_error(rejection)),
             Effect::Migrate(id, migration) => {
                 metrics::counter!(Metric::RouterRebalanced.name()).increment(1);
-                tracing::info!(from_ms = migration.source_step_ms, to_ms = migration.target_step_ms, "migrating a request to rebalance load");
+                tracing::info!(
+                    from_ms = migration.source_step_ms,
+                    to_ms = migration.target_step_ms,
+                    "migrating a request to rebalance load"
+                );
                 self.streams.send(id, Bytes::from_static(MIGRATE_FRAME));
             }
             Effect::BreakerOpened => self.record_breaker_transition("open", now),
@@ -238,7 +287,11 @@ impl ShardState {
     }
 
     fn publish_gauges(&self) {
-        self.shared.set_gauges(self.core.num_reservations(), self.core.num_running(), self.core.num_queued());
+        self.shared.set_gauges(
+            self.core.num_reservations(),
+            self.core.num_running(),
+            self.core.num_queued(),
+        );
     }
 
     fn record_breaker_transition(&self, to: &'static str, now: Duration) {
@@ -247,7 +300,8 @@ impl ShardState {
     }
 
     fn publish_open_breakers(&self, now: Duration) {
-        metrics::gauge!(Metric::RouterBreakersOpen.name()).set(self.core.num_open_breakers(now) as f64);
+        metrics::gauge!(Metric::RouterBreakersOpen.name())
+            .set(self.core.num_open_breakers(now) as f64);
     }
 }
 
@@ -267,7 +321,13 @@ impl CacheIndex for IndexHandle {
     }
 
     fn record_dispatch(&self, decision: &RoutingDecision, chain: &[BlockHash], max_blocks: u32) {
-        Self::record_routed_prompt(self, &decision.worker, decision.incarnation, chain, max_blocks);
+        Self::record_routed_prompt(
+            self,
+            &decision.worker,
+            decision.incarnation,
+            chain,
+            max_blocks,
+        );
     }
 }
 

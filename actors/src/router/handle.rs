@@ -2,42 +2,32 @@
 //! directory entry.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use ractor::RpcReplyPort;
-use starling_cluster::discovery::Instance;
-use starling_cluster::discovery::InstanceKind;
+use starling_cluster::discovery::{Instance, InstanceKind};
 use starling_cluster::supervision::Handle;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
-use starling_cluster::transport::stream::IncomingStream;
-use starling_cluster::transport::stream::StreamHandler;
-use starling_ids::ModelId;
-use starling_ids::RequestId;
+use starling_cluster::transport::stream::{IncomingStream, RpcError, RpcErrorKind, StreamHandler};
+use starling_ids::{ModelId, RequestId};
 use starling_metrics::Metric;
 use starling_protocol::decision::DecisionRecord;
 use starling_protocol::endpoints;
 use starling_protocol::routing::RouteRequest;
 use starling_router::core::RouteInput;
-use starling_router::policy::PolicyConfig;
-use starling_router::policy::PolicyError;
+use starling_router::policy::{PolicyConfig, PolicyError};
 use starling_router::queue::QueueConfig;
 use starling_router::sharding::partitioning::PartitionConfig;
 use starling_router::stats::traffic::TrafficSnapshot;
 use tokio::sync::Semaphore;
 
-use super::message::PendingStream;
-use super::message::ShardMsg;
-use super::message::ShardQuery;
+use super::message::{PendingStream, ShardMsg, ShardQuery};
 use super::ownership::OwnershipState;
 use super::route_stream::reject;
 use crate::catalog::cache::CatalogCache;
-use crate::catalog::registration::register_instance;
-use crate::catalog::registration::deregister_instance;
+use crate::catalog::registration::{deregister_instance, register_instance};
 use crate::indexer::handle::IndexHandle;
 
 const MAX_ROUTE_STREAMS: usize = 65_536;
@@ -69,7 +59,11 @@ pub(crate) struct ShardHandle {
 }
 
 impl ShardHandle {
-    pub(crate) fn new(catalog_cache: &Arc<CatalogCache>, index: &Arc<IndexHandle>, config: ShardConfig) -> Result<Arc<Self>, PolicyError> {
+    pub(crate) fn new(
+        catalog_cache: &Arc<CatalogCache>,
+        index: &Arc<IndexHandle>,
+        config: ShardConfig,
+    ) -> Result<Arc<Self>, PolicyError> {
         config.policy.build()?;
         let shared = Arc::new(Self {
             catalog_cache: catalog_cache.clone(),
@@ -83,7 +77,10 @@ impl ShardHandle {
             num_running: AtomicUsize::new(0),
             num_queued: AtomicUsize::new(0),
         });
-        catalog_cache.mesh().endpoints().serve(endpoints::router_route(), Arc::new(RouteHandler(shared.clone())));
+        catalog_cache.mesh().endpoints().serve(
+            endpoints::router_route(),
+            Arc::new(RouteHandler(shared.clone())),
+        );
         Ok(shared)
     }
 
@@ -94,17 +91,39 @@ impl ShardHandle {
     /// Decodes a route request, looks up its prefix and sends it to the actor. Runs on the stream's
     /// task, so lookups for concurrent requests proceed in parallel.
     fn submit(&self, incoming: IncomingStream) {
-        let IncomingStream { peer, context, body, acceptor } = incoming;
+        let IncomingStream {
+            peer,
+            context,
+            body,
+            acceptor,
+        } = incoming;
         let request: RouteRequest = match rmp_serde::from_slice(&body) {
             Ok(request) => request,
-            Err(error) => return reject(acceptor, RpcError::new(RpcErrorKind::Invalid, format!("malformed route request: {error}"))),
+            Err(error) => {
+                return reject(
+                    acceptor,
+                    RpcError::new(
+                        RpcErrorKind::Invalid,
+                        format!("malformed route request: {error}"),
+                    ),
+                );
+            }
         };
         // `Unavailable` makes the client try the next shard or route locally.
         if !self.handle.is_running() {
-            return reject(acceptor, RpcError::new(RpcErrorKind::Unavailable, "the router shard is starting"));
+            return reject(
+                acceptor,
+                RpcError::new(RpcErrorKind::Unavailable, "the router shard is starting"),
+            );
         }
         let Ok(permit) = self.route_permits.clone().try_acquire_owned() else {
-            return reject(acceptor, RpcError::new(RpcErrorKind::Unavailable, "the router shard has too many open streams"));
+            return reject(
+                acceptor,
+                RpcError::new(
+                    RpcErrorKind::Unavailable,
+                    "the router shard has too many open streams",
+                ),
+            );
         };
         let overlaps = self.index.overlaps(&request.hashes);
         let input = Box::new(RouteInput {
@@ -112,21 +131,43 @@ impl ShardHandle {
             tenant: context.tenant.as_str().into(),
             priority: context.priority,
             deadline: self.index.now().saturating_add(context.time_left),
-            origin: self.catalog_cache.mesh().snapshot().node(&peer).map(|node| node.record.labels.clone()),
+            origin: self
+                .catalog_cache
+                .mesh()
+                .snapshot()
+                .node(&peer)
+                .map(|node| node.record.labels.clone()),
         });
-        let stream = PendingStream { acceptor, time_left: context.time_left, permit };
+        let stream = PendingStream {
+            acceptor,
+            time_left: context.time_left,
+            permit,
+        };
         // If the actor has just stopped, dropping the message rejects the stream.
-        self.handle.cast(ShardMsg::Route { input, overlaps, stream }).ok();
+        self.handle
+            .cast(ShardMsg::Route {
+                input,
+                overlaps,
+                stream,
+            })
+            .ok();
     }
 
     /// Returns the decision records that this shard retains for a request.
     pub(crate) async fn explain(&self, request: RequestId) -> Vec<DecisionRecord> {
-        self.query(|reply| ShardQuery::Explain(request, reply)).await.unwrap_or_default()
+        self.query(|reply| ShardQuery::Explain(request, reply))
+            .await
+            .unwrap_or_default()
     }
 
     /// Returns up to `count` decision records with their model and age, newest first.
-    pub(crate) async fn recent_decisions(&self, count: usize) -> Vec<(ModelId, Duration, DecisionRecord)> {
-        self.query(|reply| ShardQuery::RecentDecisions(count.min(MAX_RECENT_DECISIONS), reply)).await.unwrap_or_default()
+    pub(crate) async fn recent_decisions(
+        &self,
+        count: usize,
+    ) -> Vec<(ModelId, Duration, DecisionRecord)> {
+        self.query(|reply| ShardQuery::RecentDecisions(count.min(MAX_RECENT_DECISIONS), reply))
+            .await
+            .unwrap_or_default()
     }
 
     /// Returns the traffic counters since the actor last started, or `None` if the actor is
@@ -135,16 +176,28 @@ impl ShardHandle {
         self.query(ShardQuery::Traffic).await
     }
 
-    async fn query<T: Send + 'static>(&self, build: impl FnOnce(RpcReplyPort<T>) -> ShardQuery) -> Option<T> {
-        let permit = tokio::time::timeout(QUERY_TIMEOUT, self.query_permits.clone().acquire_owned()).await.ok()?.ok()?;
-        self.handle.call(|reply| ShardMsg::Query(build(reply), permit), QUERY_TIMEOUT).await.ok()
+    async fn query<T: Send + 'static>(
+        &self,
+        build: impl FnOnce(RpcReplyPort<T>) -> ShardQuery,
+    ) -> Option<T> {
+        let permit =
+            tokio::time::timeout(QUERY_TIMEOUT, self.query_permits.clone().acquire_owned())
+                .await
+                .ok()?
+                .ok()?;
+        self.handle
+            .call(|reply| ShardMsg::Query(build(reply), permit), QUERY_TIMEOUT)
+            .await
+            .ok()
     }
 
     /// Requests migration of every running request and returns their number.
     #[cfg(test)]
     pub(crate) fn migrate_all(&self) -> usize {
         let running = self.num_running.load(Ordering::Relaxed);
-        self.handle.cast(ShardMsg::MigrateAll).map_or(0, |()| running)
+        self.handle
+            .cast(ShardMsg::MigrateAll)
+            .map_or(0, |()| running)
     }
 
     /// Returns the number of reservations last published by the actor.
@@ -157,8 +210,14 @@ impl ShardHandle {
         self.num_queued.load(Ordering::Relaxed)
     }
 
-    pub(super) fn set_gauges(&self, num_reservations: usize, num_running: usize, num_queued: usize) {
-        self.num_reservations.store(num_reservations, Ordering::Relaxed);
+    pub(super) fn set_gauges(
+        &self,
+        num_reservations: usize,
+        num_running: usize,
+        num_queued: usize,
+    ) {
+        self.num_reservations
+            .store(num_reservations, Ordering::Relaxed);
         for (metric, published, value) in [
             (Metric::RouterReservations, &self.num_running, num_running),
             (Metric::RouterQueueDepth, &self.num_queued, num_queued),
@@ -180,13 +239,19 @@ impl ShardHandle {
     /// Publishes the shard's directory entry.
     pub(super) fn publish(&self) {
         let (lifecycle, labels) = self.ownership.directory_entry();
-        let entry = Instance { labels, ..Instance::new(endpoints::router_route(), InstanceKind::Router, lifecycle) };
+        let entry = Instance {
+            labels,
+            ..Instance::new(endpoints::router_route(), InstanceKind::Router, lifecycle)
+        };
         register_instance(self.catalog_cache.mesh(), entry);
     }
 
     /// Removes the route endpoint and the directory entry.
     pub(crate) fn close(&self) {
-        self.catalog_cache.mesh().endpoints().remove(&endpoints::router_route());
+        self.catalog_cache
+            .mesh()
+            .endpoints()
+            .remove(&endpoints::router_route());
         deregister_instance(self.catalog_cache.mesh(), &endpoints::router_route());
     }
 }

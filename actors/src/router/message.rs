@@ -9,26 +9,31 @@ use std::time::Duration;
 
 use ractor::RpcReplyPort;
 use starling_cluster::transport::stream::Acceptor;
-use starling_ids::ModelId;
-use starling_ids::RequestId;
+use starling_ids::{ModelId, RequestId};
 use starling_kv::index::Overlap;
-use starling_protocol::decision::RequestOutcome;
-use starling_protocol::decision::DecisionRecord;
+use starling_protocol::decision::{DecisionRecord, RequestOutcome};
 use starling_protocol::routing::RequestProgress;
-use starling_router::core::RouteId;
-use starling_router::core::RouteInput;
+use starling_router::core::{RouteId, RouteInput};
 use starling_router::stats::traffic::TrafficSnapshot;
 use tokio::sync::OwnedSemaphorePermit;
 
 pub(crate) enum ShardMsg {
     /// Routes, queues or rejects a request. The sender has already looked up `overlaps` in the
     /// prefix index.
-    Route { input: Box<RouteInput>, overlaps: Vec<Overlap>, stream: PendingStream },
+    Route {
+        input: Box<RouteInput>,
+        overlaps: Vec<Overlap>,
+        stream: PendingStream,
+    },
     /// Records that a worker admitted, prefilled or failed a request.
     Progress(RouteId, RequestProgress),
     /// Frees the reservation or queue entry of a closed stream. `outcome` is set if the request
     /// completed.
-    Release { id: RouteId, outcome: Option<RequestOutcome>, _permit: OwnedSemaphorePermit },
+    Release {
+        id: RouteId,
+        outcome: Option<RequestOutcome>,
+        _permit: OwnedSemaphorePermit,
+    },
     /// Timer, armed only while requests are queued: expires and dispatches them, and sends
     /// keepalives.
     TickQueues,
@@ -49,7 +54,10 @@ pub(crate) enum ShardQuery {
     /// Returns the decision records of a request.
     Explain(RequestId, RpcReplyPort<Vec<DecisionRecord>>),
     /// Returns up to this many recent decision records with their model and age.
-    RecentDecisions(usize, RpcReplyPort<Vec<(ModelId, Duration, DecisionRecord)>>),
+    RecentDecisions(
+        usize,
+        RpcReplyPort<Vec<(ModelId, Duration, DecisionRecord)>>,
+    ),
     /// Returns the traffic counters used for autoscaling.
     Traffic(RpcReplyPort<TrafficSnapshot>),
 }

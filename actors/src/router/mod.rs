@@ -19,8 +19,7 @@ mod route_stream;
 mod tests;
 
 pub(crate) use actor::RouterShard;
-pub(crate) use handle::ShardConfig;
-pub(crate) use handle::ShardHandle;
+pub(crate) use handle::{ShardConfig, ShardHandle};
 
 /// Frame sent on a route stream to make the client migrate its request.
 pub(crate) const MIGRATE_FRAME: &[u8] = b"leave";

@@ -5,20 +5,15 @@
 //! loses its slots immediately but still serves requests.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use starling_cluster::discovery::Lifecycle;
-use starling_ids::ModelId;
-use starling_ids::NodeId;
+use starling_ids::{ModelId, NodeId};
+use starling_router::catalog::{Catalog, PARTITIONS_LABEL_PREFIX};
 
 use crate::catalog::cache::CatalogCache;
 use crate::indexer::handle::IndexHandle;
-use starling_router::catalog::Catalog;
-use starling_router::catalog::PARTITIONS_LABEL_PREFIX;
 
 pub(super) const WARMUP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -49,7 +44,12 @@ impl OwnershipState {
             (false, true) => Lifecycle::Serving,
             (false, false) => Lifecycle::Warming,
         };
-        let labels = inner.partitions.iter().map(|(model, partitions)| (format!("{PARTITIONS_LABEL_PREFIX}{model}"), partitions.to_string()));
+        let labels = inner.partitions.iter().map(|(model, partitions)| {
+            (
+                format!("{PARTITIONS_LABEL_PREFIX}{model}"),
+                partitions.to_string(),
+            )
+        });
         (lifecycle, labels.collect())
     }
 
@@ -79,19 +79,35 @@ impl OwnershipState {
 }
 
 /// Returns whether the shard knows the cluster well enough to own slots.
-pub(super) fn is_ready(catalog_cache: &Arc<CatalogCache>, index: &IndexHandle, expects_peers: bool) -> bool {
+pub(super) fn is_ready(
+    catalog_cache: &Arc<CatalogCache>,
+    index: &IndexHandle,
+    expects_peers: bool,
+) -> bool {
     let catalog = catalog_cache.catalog();
     let is_isolated = expects_peers && catalog_cache.mesh().snapshot().nodes.len() < 2;
-    should_own_slots(&catalog, catalog_cache.mesh().node(), is_isolated, || index.is_synced_with(non_suspect_workers(&catalog)))
+    should_own_slots(&catalog, catalog_cache.mesh().node(), is_isolated, || {
+        index.is_synced_with(non_suspect_workers(&catalog))
+    })
 }
 
 /// Returns the workers that can be expected to send a snapshot.
-fn non_suspect_workers(catalog: &Catalog) -> impl Iterator<Item = (&starling_ids::WorkerId, starling_ids::Incarnation)> {
-    catalog.workers().filter(|(_, worker)| !worker.suspect).map(|(_, worker)| (&worker.id, worker.incarnation))
+fn non_suspect_workers(
+    catalog: &Catalog,
+) -> impl Iterator<Item = (&starling_ids::WorkerId, starling_ids::Incarnation)> {
+    catalog
+        .workers()
+        .filter(|(_, worker)| !worker.suspect)
+        .map(|(_, worker)| (&worker.id, worker.incarnation))
 }
 
 /// Requires a complete catalog, and also a complete index unless this is the only router.
-fn should_own_slots(catalog: &Catalog, local_node: &NodeId, is_isolated: bool, is_index_synced: impl FnOnce() -> bool) -> bool {
+fn should_own_slots(
+    catalog: &Catalog,
+    local_node: &NodeId,
+    is_isolated: bool,
+    is_index_synced: impl FnOnce() -> bool,
+) -> bool {
     if is_isolated || catalog.is_syncing || !catalog.missing_cards.is_empty() {
         return false;
     }
@@ -108,25 +124,61 @@ mod tests {
         let local_node = NodeId::new("own").expect("name");
         let other = NodeId::new("other").expect("name");
         let first = Catalog::default();
-        assert!(should_own_slots(&first, &local_node, false, || false), "no other router exists");
-        assert!(!should_own_slots(&first, &local_node, true, || true), "the node has not found its peers");
-        let second = Catalog { routers: vec![other, local_node.clone()], ..Catalog::default() };
-        assert!(!should_own_slots(&second, &local_node, false, || false) && should_own_slots(&second, &local_node, false, || true));
-        let unsynced = Catalog { is_syncing: true, ..Catalog::default() };
-        assert!(!should_own_slots(&unsynced, &local_node, false, || true), "node records have not arrived");
+        assert!(
+            should_own_slots(&first, &local_node, false, || false),
+            "no other router exists"
+        );
+        assert!(
+            !should_own_slots(&first, &local_node, true, || true),
+            "the node has not found its peers"
+        );
+        let second = Catalog {
+            routers: vec![other, local_node.clone()],
+            ..Catalog::default()
+        };
+        assert!(
+            !should_own_slots(&second, &local_node, false, || false)
+                && should_own_slots(&second, &local_node, false, || true)
+        );
+        let unsynced = Catalog {
+            is_syncing: true,
+            ..Catalog::default()
+        };
+        assert!(
+            !should_own_slots(&unsynced, &local_node, false, || true),
+            "node records have not arrived"
+        );
     }
 
     #[test]
     fn directory_entry_reflects_lifecycle_and_partition_counts() {
         let ownership = OwnershipState::default();
         let model = ModelId::new("m").expect("name");
-        assert_eq!(ownership.directory_entry(), (Lifecycle::Warming, BTreeMap::new()));
+        assert_eq!(
+            ownership.directory_entry(),
+            (Lifecycle::Warming, BTreeMap::new())
+        );
         ownership.mark_warm();
-        assert!(!ownership.update_partitions(vec![(model.clone(), 1)]), "one partition is the default");
-        assert!(ownership.update_partitions(vec![(model.clone(), 4)]) && !ownership.update_partitions(vec![(model.clone(), 4)]));
+        assert!(
+            !ownership.update_partitions(vec![(model.clone(), 1)]),
+            "one partition is the default"
+        );
+        assert!(
+            ownership.update_partitions(vec![(model.clone(), 4)])
+                && !ownership.update_partitions(vec![(model.clone(), 4)])
+        );
         assert_eq!(ownership.directory_entry().1["parts.m"], "4");
-        assert!(ownership.update_partitions(vec![(model, 1)]), "labels persist, so a return to 1 must be published");
-        assert_eq!(ownership.directory_entry(), (Lifecycle::Serving, BTreeMap::from([("parts.m".to_owned(), "1".to_owned())])));
+        assert!(
+            ownership.update_partitions(vec![(model, 1)]),
+            "labels persist, so a return to 1 must be published"
+        );
+        assert_eq!(
+            ownership.directory_entry(),
+            (
+                Lifecycle::Serving,
+                BTreeMap::from([("parts.m".to_owned(), "1".to_owned())])
+            )
+        );
         ownership.drain();
         assert_eq!(ownership.directory_entry().0, Lifecycle::Draining);
     }

@@ -1,13 +1,10 @@
 //! Converts routing rejections to stream errors.
 
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_metrics::Metric;
-use starling_protocol::routing::TENANT_PARAM;
-use starling_protocol::routing::CONSTRAINTS_PARAM;
+use starling_protocol::routing::{CONSTRAINTS_PARAM, TENANT_PARAM};
 use starling_router::core::RouteRejection;
-use starling_router::queue::ShedReason;
-use starling_router::queue::QueueRejection;
+use starling_router::queue::{QueueRejection, ShedReason};
 
 /// Marks the rejection of a best-effort request. The gateway dispatches it again, so it is not
 /// counted as overload.
@@ -15,38 +12,61 @@ pub(super) const NO_SPARE_CAPACITY: &str = "no_spare_capacity";
 
 pub(super) fn to_rpc_error(rejection: RouteRejection) -> RpcError {
     match rejection {
-        RouteRejection::ModelNotServed(model) => RpcError::new(RpcErrorKind::NotFound, format!("no worker serves `{model}` now")),
+        RouteRejection::ModelNotServed(model) => RpcError::new(
+            RpcErrorKind::NotFound,
+            format!("no worker serves `{model}` now"),
+        ),
         RouteRejection::NoSpareCapacity => RpcError {
             param: Some(NO_SPARE_CAPACITY.to_owned()),
             ..RpcError::new(RpcErrorKind::Overloaded, "no worker has spare capacity")
         },
         RouteRejection::UnsatisfiedConstraints { model, constraints } => {
-            let message =
-                format!("no worker of `{model}` that {constraints} is available; tainted workers need x-starling-tolerate");
-            RpcError { param: Some(CONSTRAINTS_PARAM.to_owned()), ..RpcError::new(RpcErrorKind::Invalid, message) }
+            let message = format!(
+                "no worker of `{model}` that {constraints} is available; tainted workers need x-starling-tolerate"
+            );
+            RpcError {
+                param: Some(CONSTRAINTS_PARAM.to_owned()),
+                ..RpcError::new(RpcErrorKind::Invalid, message)
+            }
         }
-        RouteRejection::NoWorkerAvailable => {
-            RpcError::new(RpcErrorKind::Overloaded, "every worker rejected this request").retry_after_ms(1_000)
-        }
+        RouteRejection::NoWorkerAvailable => RpcError::new(
+            RpcErrorKind::Overloaded,
+            "every worker rejected this request",
+        )
+        .retry_after_ms(1_000),
         RouteRejection::Queue(rejection) => queue_rejection_error(rejection),
     }
 }
 
 /// Counts a queue rejection and converts it to a stream error.
 fn queue_rejection_error(rejection: QueueRejection) -> RpcError {
-    let QueueRejection { reason, retry_after } = rejection;
+    let QueueRejection {
+        reason,
+        retry_after,
+    } = rejection;
     metrics::counter!(Metric::RouterQueueRejected.name(), "reason" => reason.label()).increment(1);
     let retry_ms = u64::try_from(retry_after.as_millis()).unwrap_or(u64::MAX);
-    let overloaded = |message: &str| RpcError::new(RpcErrorKind::Overloaded, message).retry_after_ms(retry_ms);
+    let overloaded =
+        |message: &str| RpcError::new(RpcErrorKind::Overloaded, message).retry_after_ms(retry_ms);
     match reason {
         ShedReason::TenantShare => {
             let message = "this tenant has reached its limit of queued requests";
-            RpcError { param: Some(TENANT_PARAM.to_owned()), ..overloaded(message) }
+            RpcError {
+                param: Some(TENANT_PARAM.to_owned()),
+                ..overloaded(message)
+            }
         }
         ShedReason::Full => overloaded("the queue is full"),
-        ShedReason::PredictedTimeout => overloaded("the estimated queue time exceeds the time the request can wait"),
-        ShedReason::Displaced => overloaded("the request was evicted from the queue for a higher-priority request or another tenant's fair share"),
+        ShedReason::PredictedTimeout => {
+            overloaded("the estimated queue time exceeds the time the request can wait")
+        }
+        ShedReason::Displaced => overloaded(
+            "the request was evicted from the queue for a higher-priority request or another tenant's fair share",
+        ),
         ShedReason::Timeout => overloaded("the request exceeded the maximum queue time"),
-        ShedReason::Deadline => RpcError::new(RpcErrorKind::DeadlineExceeded, "the request's deadline expired in the queue"),
+        ShedReason::Deadline => RpcError::new(
+            RpcErrorKind::DeadlineExceeded,
+            "the request's deadline expired in the queue",
+        ),
     }
 }

@@ -7,12 +7,8 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use starling_cluster::supervision::Handle;
-use starling_cluster::supervision::TaskSpawner;
-use starling_cluster::transport::stream::Acceptor;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::StreamRx;
-use starling_cluster::transport::stream::StreamTx;
+use starling_cluster::supervision::{Handle, TaskSpawner};
+use starling_cluster::transport::stream::{Acceptor, RpcError, StreamRx, StreamTx};
 use starling_metrics::Metric;
 use starling_protocol::decision::RequestOutcome;
 use starling_protocol::generate::NO_DEADLINE;
@@ -20,8 +16,7 @@ use starling_protocol::routing::RequestProgress;
 use starling_router::core::RouteId;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::message::PendingStream;
-use super::message::ShardMsg;
+use super::message::{PendingStream, ShardMsg};
 use super::rejection::NO_SPARE_CAPACITY;
 
 /// How long a reservation may outlive its request's deadline if the client never closes the stream.
@@ -43,7 +38,13 @@ pub(super) struct RouteStreams {
 
 impl RouteStreams {
     pub(super) fn new(mailbox: Handle<ShardMsg>, tasks: TaskSpawner) -> Self {
-        Self { mailbox, tasks, next_id: 0, pending: None, open: HashMap::new() }
+        Self {
+            mailbox,
+            tasks,
+            next_id: 0,
+            pending: None,
+            open: HashMap::new(),
+        }
     }
 
     /// Assigns an ID to a new stream, which must be accepted or failed before the next one is
@@ -59,11 +60,21 @@ impl RouteStreams {
     /// request is queued. Returns `false` if the client is gone or not reading.
     pub(super) fn send(&mut self, id: RouteId, frame: Bytes) -> bool {
         let Some(stream) = self.take_pending(id) else {
-            return self.open.get(&id).is_some_and(|tx| tx.try_send(frame).is_ok());
+            return self
+                .open
+                .get(&id)
+                .is_some_and(|tx| tx.try_send(frame).is_ok());
         };
         count_decision(if frame.is_empty() { "queued" } else { "routed" });
-        let guard = ReleaseGuard { mailbox: self.mailbox.clone(), id, outcome: None, permit: Some(stream.permit) };
-        let Some((tx, rx)) = stream.acceptor.accept(frame) else { return false };
+        let guard = ReleaseGuard {
+            mailbox: self.mailbox.clone(),
+            id,
+            outcome: None,
+            permit: Some(stream.permit),
+        };
+        let Some((tx, rx)) = stream.acceptor.accept(frame) else {
+            return false;
+        };
         self.open.insert(id, tx);
         self.tasks.spawn(read_progress(guard, rx, stream.time_left))
     }
@@ -90,14 +101,20 @@ impl RouteStreams {
     }
 
     fn take_pending(&mut self, id: RouteId) -> Option<PendingStream> {
-        self.pending.take_if(|(pending, _)| *pending == id).map(|(_, stream)| stream)
+        self.pending
+            .take_if(|(pending, _)| *pending == id)
+            .map(|(_, stream)| stream)
     }
 }
 
 /// Rejects a stream that has not been accepted and counts the outcome.
 pub(super) fn reject(acceptor: Acceptor, error: RpcError) {
     let is_best_effort = error.param.as_deref() == Some(NO_SPARE_CAPACITY);
-    count_decision(if is_best_effort { NO_SPARE_CAPACITY } else { error.kind.label() });
+    count_decision(if is_best_effort {
+        NO_SPARE_CAPACITY
+    } else {
+        error.kind.label()
+    });
     acceptor.reject(error);
 }
 
@@ -117,7 +134,13 @@ impl Drop for ReleaseGuard {
     fn drop(&mut self) {
         if let Some(permit) = self.permit.take() {
             // If the actor has stopped, its reservations are already gone.
-            self.mailbox.cast(ShardMsg::Release { id: self.id, outcome: self.outcome, _permit: permit }).ok();
+            self.mailbox
+                .cast(ShardMsg::Release {
+                    id: self.id,
+                    outcome: self.outcome,
+                    _permit: permit,
+                })
+                .ok();
         }
     }
 }
@@ -133,14 +156,23 @@ async fn read_progress(mut guard: ReleaseGuard, mut rx: StreamRx, time_left: Dur
                 Ok(RequestProgress::Completed(outcome)) => guard.outcome = Some(outcome),
                 Ok(progress) if forwarded < MAX_PROGRESS_MESSAGES => {
                     forwarded += 1;
-                    guard.mailbox.cast(ShardMsg::Progress(guard.id, progress)).ok();
+                    guard
+                        .mailbox
+                        .cast(ShardMsg::Progress(guard.id, progress))
+                        .ok();
                 }
                 Ok(_) => {}
                 Err(error) => tracing::debug!(%error, "ignoring malformed progress frame"),
             }
         }
     };
-    if tokio::time::timeout(time_left.saturating_add(DEADLINE_GRACE).min(NO_DEADLINE), read).await.is_err() {
+    if tokio::time::timeout(
+        time_left.saturating_add(DEADLINE_GRACE).min(NO_DEADLINE),
+        read,
+    )
+    .await
+    .is_err()
+    {
         tracing::debug!("releasing a reservation that outlived its request's deadline");
     }
 }

@@ -4,38 +4,25 @@
 //! is renewed while the producer is responsive; the caller enforces the request deadline.
 
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use starling_cluster::mesh::Mesh;
-use starling_cluster::transport::stream::Context;
-use starling_cluster::transport::stream::OpenedStream;
-use starling_cluster::transport::stream::StreamTx;
-use starling_ids::AttemptId;
-use starling_ids::TokenId;
+use starling_cluster::transport::stream::{Context, OpenedStream, StreamTx};
+use starling_ids::{AttemptId, TokenId};
 use starling_kv::layout::KvLayout;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::endpoints;
-use starling_protocol::generate::GenerateFrame;
-use starling_protocol::generate::GenerateSpec;
+use starling_protocol::generate::{GenerateFrame, GenerateSpec};
 use tokio::time::timeout;
 
-use crate::engine_handle::blocks::BlockGuard;
 use super::agent::connector::KvConnector;
 use super::agent::lease_guards::ConsumerLease;
-use super::agent::message::ConsumerOp;
-use super::agent::message::LeaseEvent;
-use super::agent::message::TransferRoute;
-use super::lease::LeaseOutcome;
-use super::lease::ProducerLeaseId;
-use super::lease::TransferPeer;
+use super::agent::message::{ConsumerOp, LeaseEvent, TransferRoute};
 use super::lease::consumer::ConsumerLeaseSpec;
-use super::lease::producer::LeaseRequest;
-use super::lease::producer::LeaseOp;
-use super::wire::KvTransferRequest;
-use super::wire::KvTransferAccepted;
-use super::wire::ConsumerMsg;
-use super::wire::ProducerMsg;
+use super::lease::producer::{LeaseOp, LeaseRequest};
+use super::lease::{LeaseOutcome, ProducerLeaseId, TransferPeer};
+use super::wire::{ConsumerMsg, KvTransferAccepted, KvTransferRequest, ProducerMsg};
+use crate::engine_handle::blocks::BlockGuard;
 
 /// A healthy producer accepts or rejects a lease immediately, so a longer wait means it is frozen.
 const OPEN_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -87,8 +74,15 @@ pub(crate) enum PullEvent {
 
 /// Pulls blocks into `reserved`. Once no transfer is in flight, returns the contiguous blocks
 /// received from `first_block` on and the lease outcome.
-pub(crate) async fn pull_blocks(request: &PullRequest<'_>, reserved: BlockGuard, mut on_event: impl FnMut(PullEvent) + Send) -> (Option<BlockGuard>, LeaseOutcome) {
-    let producer = TransferPeer { worker: request.source.worker.clone(), incarnation: request.source.incarnation };
+pub(crate) async fn pull_blocks(
+    request: &PullRequest<'_>,
+    reserved: BlockGuard,
+    mut on_event: impl FnMut(PullEvent) + Send,
+) -> (Option<BlockGuard>, LeaseOutcome) {
+    let producer = TransferPeer {
+        worker: request.source.worker.clone(),
+        incarnation: request.source.incarnation,
+    };
     let attempt = AttemptId(request.context.attempt.0.saturating_add(1));
     let spec = ConsumerLeaseSpec {
         producer: producer.clone(),
@@ -96,7 +90,9 @@ pub(crate) async fn pull_blocks(request: &PullRequest<'_>, reserved: BlockGuard,
         reserved: reserved.slots().to_vec(),
         block_bytes: request.kv.memory.block_bytes,
     };
-    let Ok(mut lease) = request.kv.open_consumer_lease(spec, reserved).await else { return (None, LeaseOutcome::Failed) };
+    let Ok(mut lease) = request.kv.open_consumer_lease(spec, reserved).await else {
+        return (None, LeaseOutcome::Failed);
+    };
     let outcome = match open_stream(request, &lease, &producer, attempt).await {
         Ok(lease_stream) => receive_blocks(request, &mut lease, lease_stream, &mut on_event).await,
         Err(outcome) => outcome,
@@ -105,7 +101,10 @@ pub(crate) async fn pull_blocks(request: &PullRequest<'_>, reserved: BlockGuard,
     // In-flight transfers have their own deadlines, so this wait is bounded.
     loop {
         match lease.events.recv().await {
-            Some(LeaseEvent::Settled { outcome: final_outcome, received }) => return (Some(received), final_outcome),
+            Some(LeaseEvent::Settled {
+                outcome: final_outcome,
+                received,
+            }) => return (Some(received), final_outcome),
             Some(LeaseEvent::Renew | LeaseEvent::Ended) => {}
             None => return (None, LeaseOutcome::Failed),
         }
@@ -121,11 +120,23 @@ struct LeaseStream {
 
 impl LeaseStream {
     fn send(&self, op: LeaseOp) {
-        send_to_producer(&self.stream.tx, ConsumerMsg { lease_id: self.remote_id, attempt: self.attempt, op });
+        send_to_producer(
+            &self.stream.tx,
+            ConsumerMsg {
+                lease_id: self.remote_id,
+                attempt: self.attempt,
+                op,
+            },
+        );
     }
 }
 
-async fn open_stream(request: &PullRequest<'_>, lease: &ConsumerLease, producer: &TransferPeer, attempt: AttemptId) -> Result<LeaseStream, LeaseOutcome> {
+async fn open_stream(
+    request: &PullRequest<'_>,
+    lease: &ConsumerLease,
+    producer: &TransferPeer,
+    attempt: AttemptId,
+) -> Result<LeaseStream, LeaseOutcome> {
     let kv = request.kv;
     let lease_request = LeaseRequest {
         consumer: kv.peer_id.clone(),
@@ -152,7 +163,13 @@ async fn open_stream(request: &PullRequest<'_>, lease: &ConsumerLease, producer:
     let body = rmp_serde::to_vec(&transfer_request).map_err(|_| LeaseOutcome::Failed)?;
     let node = &producer.worker.node;
     let endpoint = endpoints::worker_kv(producer.worker.index);
-    let opening = request.mesh.open(node, producer.incarnation, &endpoint, request.context.clone(), body.into());
+    let opening = request.mesh.open(
+        node,
+        producer.incarnation,
+        &endpoint,
+        request.context.clone(),
+        body.into(),
+    );
     let opened = tokio::select! {
         biased;
         opened = timeout(OPEN_TIMEOUT, opening) => opened,
@@ -166,7 +183,8 @@ async fn open_stream(request: &PullRequest<'_>, lease: &ConsumerLease, producer:
         }
         Err(_) => return Err(LeaseOutcome::PeerLost),
     };
-    let opened: KvTransferAccepted = rmp_serde::from_slice(&stream.reply).map_err(|_| LeaseOutcome::Failed)?;
+    let opened: KvTransferAccepted =
+        rmp_serde::from_slice(&stream.reply).map_err(|_| LeaseOutcome::Failed)?;
     let region = opened.memory.region;
     let convert_from = layout_to_convert(kv, &opened)?;
     let session = tokio::select! {
@@ -178,17 +196,38 @@ async fn open_stream(request: &PullRequest<'_>, lease: &ConsumerLease, producer:
         tracing::warn!(producer = %producer.worker, %error, "failed to connect to producer's KV pool; recomputing locally");
         LeaseOutcome::Failed
     })?;
-    let route = TransferRoute { session, region, convert_from };
-    lease.call(|reply| ConsumerOp::Accepted { remote: opened.lease_id, route, reply }).await.map_err(|_| LeaseOutcome::Expired)?;
-    Ok(LeaseStream { remote_id: opened.lease_id, attempt, stream })
+    let route = TransferRoute {
+        session,
+        region,
+        convert_from,
+    };
+    lease
+        .call(|reply| ConsumerOp::Accepted {
+            remote: opened.lease_id,
+            route,
+            reply,
+        })
+        .await
+        .map_err(|_| LeaseOutcome::Expired)?;
+    Ok(LeaseStream {
+        remote_id: opened.lease_id,
+        attempt,
+        stream,
+    })
 }
 
 /// Returns the producer's layout if its blocks need conversion.
-fn layout_to_convert(kv: &KvConnector, opened: &KvTransferAccepted) -> Result<Option<KvLayout>, LeaseOutcome> {
+fn layout_to_convert(
+    kv: &KvConnector,
+    opened: &KvTransferAccepted,
+) -> Result<Option<KvLayout>, LeaseOutcome> {
     if opened.memory.layout_digest == kv.layout_digest {
         return Ok(None);
     }
-    let remote = opened.kv_layout.filter(|remote| kv.kv_layout.is_some_and(|local| local.differs_only_in_order(remote)));
+    let remote = opened.kv_layout.filter(|remote| {
+        kv.kv_layout
+            .is_some_and(|local| local.differs_only_in_order(remote))
+    });
     // The producer accepts a different layout only if the numerics digests match.
     remote.map(Some).ok_or(LeaseOutcome::Failed)
 }
@@ -208,7 +247,11 @@ async fn receive_blocks(
     let mut needs_cutover = request.migrating_attempt.is_some();
     let mut cutover_at = None;
     let outcome = loop {
-        if sealed && first_token_done && !lease.events.is_closed() && *lease.progress.borrow() >= granted {
+        if sealed
+            && first_token_done
+            && !lease.events.is_closed()
+            && *lease.progress.borrow() >= granted
+        {
             if !needs_cutover {
                 break LeaseOutcome::Complete;
             }
@@ -263,7 +306,11 @@ async fn receive_blocks(
             () = request.wait_for_deadline() => break LeaseOutcome::TimedOut,
         }
     };
-    lease_stream.send(if outcome == LeaseOutcome::Complete { LeaseOp::Complete } else { LeaseOp::Abort });
+    lease_stream.send(if outcome == LeaseOutcome::Complete {
+        LeaseOp::Complete
+    } else {
+        LeaseOp::Abort
+    });
     let OpenedStream { tx, .. } = lease_stream.stream;
     tx.end();
     outcome
@@ -276,11 +323,18 @@ async fn receive_blocks(
 /// the current time.
 fn estimate_pause_start(cutover_at: Option<(Instant, i64)>, paused_for_us: u64) -> Instant {
     let now = Instant::now();
-    let subtract_us = |instant: Instant, us: u64| instant.checked_sub(Duration::from_micros(us)).unwrap_or(instant);
-    let from_cutover = cutover_at.map(|(cutover_at, cutover_delay_us)| match u64::try_from(cutover_delay_us) {
-        Ok(after) => cutover_at + Duration::from_micros(after),
-        Err(_) => subtract_us(cutover_at, cutover_delay_us.unsigned_abs()),
-    });
+    let subtract_us = |instant: Instant, us: u64| {
+        instant
+            .checked_sub(Duration::from_micros(us))
+            .unwrap_or(instant)
+    };
+    let from_cutover =
+        cutover_at.map(
+            |(cutover_at, cutover_delay_us)| match u64::try_from(cutover_delay_us) {
+                Ok(after) => cutover_at + Duration::from_micros(after),
+                Err(_) => subtract_us(cutover_at, cutover_delay_us.unsigned_abs()),
+            },
+        );
     let from_now = subtract_us(now, paused_for_us);
     from_cutover.map_or(from_now, |from_cutover| from_cutover.min(from_now))
 }

@@ -14,13 +14,8 @@ mod tests;
 mod wire;
 
 pub(crate) use agent::TransferAgent;
-pub(crate) use agent::connector::TransferAgentHandle;
-pub(crate) use agent::connector::KvConnector;
-pub(crate) use consumer::PullEvent;
-pub(crate) use consumer::PullRequest;
-pub(crate) use consumer::pull_blocks;
-pub(crate) use lease::LeaseOutcome;
-pub(crate) use lease::TransferPeer;
-pub(crate) use producer::ProducerTask;
-pub(crate) use producer::serve_lease;
+pub(crate) use agent::connector::{KvConnector, TransferAgentHandle};
+pub(crate) use consumer::{PullEvent, PullRequest, pull_blocks};
+pub(crate) use lease::{LeaseOutcome, TransferPeer};
+pub(crate) use producer::{ProducerTask, serve_lease};
 pub(crate) use wire::KvTransferRequest;

@@ -3,20 +3,14 @@
 //!
 //! The encoding is MessagePack. New fields must be appended and have a default.
 
-use serde::Deserialize;
-use serde::Serialize;
-use starling_ids::AttemptId;
-use starling_ids::TokenId;
+use serde::{Deserialize, Serialize};
+use starling_ids::{AttemptId, TokenId};
 use starling_kv::layout::KvLayout;
-use starling_kv_transport::RegionDescriptor;
-use starling_kv_transport::GrantToken;
-use starling_protocol::generate::GenerateFrame;
-use starling_protocol::generate::GenerateSpec;
+use starling_kv_transport::{GrantToken, RegionDescriptor};
+use starling_protocol::generate::{GenerateFrame, GenerateSpec};
 
-use super::lease::GrantedBlock;
-use super::lease::ProducerLeaseId;
-use super::lease::producer::LeaseRequest;
-use super::lease::producer::LeaseOp;
+use super::lease::producer::{LeaseOp, LeaseRequest};
+use super::lease::{GrantedBlock, ProducerLeaseId};
 
 /// Opens a stream to a worker's KV endpoint.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

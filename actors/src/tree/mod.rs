@@ -18,61 +18,41 @@
 #[cfg(test)]
 mod tests;
 
-use crate::worker::config::WorkerConfig;
-use crate::worker::config::EngineOptions;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use starling_cluster::discovery::Lifecycle;
-use starling_cluster::discovery::Snapshot;
+use starling_cluster::discovery::{Lifecycle, Snapshot};
 use starling_cluster::mesh::Mesh;
-use starling_cluster::supervision::Handle;
-use starling_cluster::supervision::RestartPolicy;
-use starling_cluster::supervision::Restart;
-use starling_cluster::supervision::SupervisorError;
-use starling_cluster::supervision::SupervisorHandle;
-use starling_cluster::supervision::child;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
-use starling_ids::BlockHash;
-use starling_ids::ModelId;
-use starling_ids::NodeId;
-use starling_ids::RequestId;
-use starling_ids::WorkerId;
+use starling_cluster::supervision::{
+    Handle, Restart, RestartPolicy, SupervisorError, SupervisorHandle, child,
+};
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_ids::{BlockHash, ModelId, NodeId, RequestId, WorkerId};
 use starling_kv::offload::OffloadOptions;
 use starling_kv_transport::TransportPreference;
-use thiserror::Error;
-
-use crate::catalog::model_cards;
-use crate::client::ClusterClient;
-use crate::indexer::Indexer;
-use crate::indexer::IndexerArgs;
-use crate::indexer::handle::IndexHandle;
-use crate::planner::Planner;
-use crate::planner::PlannerOptions;
-use crate::planner::PlannerShared;
-use crate::rate_limit::actor;
-use crate::rate_limit::actor::QuotaActor;
-use crate::router::RouterShard;
-use crate::router::ShardConfig;
-use crate::router::ShardHandle;
-use crate::transfer::TransferAgentHandle;
-use crate::transfer::TransferAgent;
-use crate::catalog::cache::CatalogCache;
-use crate::worker::Worker;
-use crate::worker::admin::register_admin_ops;
-use crate::worker::register_endpoints;
-use crate::worker::context::WorkerContext;
 use starling_protocol::decision::DecisionRecord;
 use starling_protocol::endpoints;
-use starling_router::policy::PolicyConfig;
-use starling_router::policy::PolicyError;
+use starling_router::policy::{PolicyConfig, PolicyError};
 use starling_router::queue::QueueConfig;
 use starling_router::sharding::partitioning::PartitionConfig;
+use thiserror::Error;
 
-
+use crate::catalog::cache::CatalogCache;
+use crate::catalog::model_cards;
+use crate::client::ClusterClient;
+use crate::indexer::handle::IndexHandle;
+use crate::indexer::{Indexer, IndexerArgs};
+use crate::planner::{Planner, PlannerOptions, PlannerShared};
+use crate::rate_limit::actor;
+use crate::rate_limit::actor::QuotaActor;
+use crate::router::{RouterShard, ShardConfig, ShardHandle};
+use crate::transfer::{TransferAgent, TransferAgentHandle};
+use crate::worker::admin::register_admin_ops;
+use crate::worker::config::{EngineOptions, WorkerConfig};
+use crate::worker::context::WorkerContext;
+use crate::worker::{Worker, register_endpoints};
 
 /// Selects and configures the actors that a node runs.
 #[derive(Clone, Default)]
@@ -127,7 +107,12 @@ pub struct Node {
 
 impl std::fmt::Debug for Node {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Node({}, {} workers)", self.mesh.node(), self.workers.len())
+        write!(
+            f,
+            "Node({}, {} workers)",
+            self.mesh.node(),
+            self.workers.len()
+        )
     }
 }
 
@@ -141,13 +126,37 @@ impl Node {
         let workers = Vec::new();
         let shard = None;
         let supervisors = Vec::new();
-        let mut node = Self { mesh: mesh.clone(), client, workers, shard, supervisors };
+        let mut node = Self {
+            mesh: mesh.clone(),
+            client,
+            workers,
+            shard,
+            supervisors,
+        };
         if let Some(worker_config) = options.worker {
-            node.start_workers(worker_config, &options.tiers, &options.engine, options.transport).await?;
+            node.start_workers(
+                worker_config,
+                &options.tiers,
+                &options.engine,
+                options.transport,
+            )
+            .await?;
         }
         if let Some(index) = index {
-            let NodeOptions { policy, queue, partitioning, expects_peers, planner, .. } = options;
-            let config = ShardConfig { policy, queue, partitioning, expects_peers };
+            let NodeOptions {
+                policy,
+                queue,
+                partitioning,
+                expects_peers,
+                planner,
+                ..
+            } = options;
+            let config = ShardConfig {
+                policy,
+                queue,
+                partitioning,
+                expects_peers,
+            };
             let shard = node.start_router(&catalog_cache, &index, config).await?;
             node.start_planner(&catalog_cache, &shard, planner).await?;
         }
@@ -173,7 +182,11 @@ impl Node {
             let endpoint = endpoints::worker_generate(worker.id().index);
             let is_listed = |snapshot: &Arc<Snapshot>| {
                 snapshot.node(self.mesh.node()).is_some_and(|node| {
-                    let registered = node.record.instances.iter().find(|instance| instance.endpoint == endpoint);
+                    let registered = node
+                        .record
+                        .instances
+                        .iter()
+                        .find(|instance| instance.endpoint == endpoint);
                     registered.is_some_and(|instance| instance.lifecycle >= Lifecycle::Serving)
                 })
             };
@@ -200,13 +213,18 @@ impl Node {
     /// Returns the number of requests in flight on this node's workers.
     #[must_use]
     pub fn in_flight(&self) -> usize {
-        self.workers.iter().map(|worker| *worker.in_flight.borrow()).sum()
+        self.workers
+            .iter()
+            .map(|worker| *worker.in_flight.borrow())
+            .sum()
     }
 
     /// Returns the number of reservations held by this node's shard.
     #[must_use]
     pub fn num_reservations(&self) -> usize {
-        self.shard.as_ref().map_or(0, |shard| shard.num_reservations())
+        self.shard
+            .as_ref()
+            .map_or(0, |shard| shard.num_reservations())
     }
 
     /// Returns the number of requests queued at this node's shard.
@@ -218,19 +236,25 @@ impl Node {
     /// Returns the number of (worker, block) pairs in this node's prefix index.
     #[must_use]
     pub fn indexed_blocks(&self) -> usize {
-        self.shard.as_ref().map_or(0, |shard| shard.index.num_entries())
+        self.shard
+            .as_ref()
+            .map_or(0, |shard| shard.index.num_entries())
     }
 
     /// Returns how many leading blocks of `chain` are indexed for `worker`.
     #[must_use]
     pub fn hit_blocks(&self, worker: &WorkerId, chain: &[BlockHash]) -> usize {
-        self.shard.as_ref().map_or(0, |shard| shard.index.prefix_depth(worker, chain))
+        self.shard
+            .as_ref()
+            .map_or(0, |shard| shard.index.prefix_depth(worker, chain))
     }
 
     /// Returns the number of healthy workers whose snapshot this node has indexed.
     #[must_use]
     pub fn num_synced_workers(&self) -> usize {
-        self.shard.as_ref().map_or(0, |shard| shard.index.num_synced_workers())
+        self.shard
+            .as_ref()
+            .map_or(0, |shard| shard.index.num_synced_workers())
     }
 
     /// Returns the number of partitions that a model's routing is sharded into.
@@ -249,7 +273,8 @@ impl Node {
             // The shard keeps serving until clients switch to other shards.
             shard.drain();
         }
-        let all_drained = futures::future::join_all(self.workers.iter().map(|worker| worker.wait_drained()));
+        let all_drained =
+            futures::future::join_all(self.workers.iter().map(|worker| worker.wait_drained()));
         tokio::time::timeout(timeout, all_drained).await.is_ok()
     }
 
@@ -275,21 +300,49 @@ impl Node {
         engine_options: &EngineOptions,
         transport: TransportPreference,
     ) -> Result<(), NodeError> {
-        let supervisor = self.mesh.supervisor().child_supervisor("workers", RestartPolicy::default()).await?;
+        let supervisor = self
+            .mesh
+            .supervisor()
+            .child_supervisor("workers", RestartPolicy::default())
+            .await?;
         self.supervisors.push(supervisor.clone());
-        let bundle = model_cards::publish_blob(&self.mesh, worker_config.model.bundle()).ok_or(NodeError::Bundle)?;
+        let bundle = model_cards::publish_blob(&self.mesh, worker_config.model.bundle())
+            .ok_or(NodeError::Bundle)?;
         let agent = TransferAgentHandle::new(&self.mesh, transport);
         let handle = agent.handle().clone();
         let shared = agent.clone();
         let factory = move || (TransferAgent, shared.clone());
-        supervisor.add(child("transfer", "transfer-agent", Restart::Permanent, &handle, factory)).await?;
+        supervisor
+            .add(child(
+                "transfer",
+                "transfer-agent",
+                Restart::Permanent,
+                &handle,
+                factory,
+            ))
+            .await?;
         for index in 0..worker_config.count {
-            let shared =
-                WorkerContext::new(&self.mesh, index, &worker_config, Some(bundle), &agent, tiers.clone(), engine_options.clone());
+            let shared = WorkerContext::new(
+                &self.mesh,
+                index,
+                &worker_config,
+                Some(bundle),
+                &agent,
+                tiers.clone(),
+                engine_options.clone(),
+            );
             self.workers.push(shared.clone());
             register_endpoints(&shared);
             let factory = move || (Worker, shared.clone());
-            supervisor.add(child(index.to_string(), "worker", Restart::Permanent, &Handle::new(), factory)).await?;
+            supervisor
+                .add(child(
+                    index.to_string(),
+                    "worker",
+                    Restart::Permanent,
+                    &Handle::new(),
+                    factory,
+                ))
+                .await?;
         }
         register_admin_ops(&self.mesh, &self.workers);
         Ok(())
@@ -303,11 +356,26 @@ impl Node {
     ) -> Result<Arc<ShardHandle>, NodeError> {
         // Clients can route without a shard, so requests that keep crashing a scorer must not shut
         // the node down.
-        let supervisor = self.mesh.supervisor().child_supervisor("router", RestartPolicy::without_escalation()).await?;
+        let supervisor = self
+            .mesh
+            .supervisor()
+            .child_supervisor("router", RestartPolicy::without_escalation())
+            .await?;
         self.supervisors.push(supervisor.clone());
-        let args = IndexerArgs { catalog_cache: catalog_cache.clone(), index: index.clone() };
+        let args = IndexerArgs {
+            catalog_cache: catalog_cache.clone(),
+            index: index.clone(),
+        };
         let factory = move || (Indexer, args.clone());
-        supervisor.add(child("indexer", "indexer", Restart::Permanent, &Handle::new(), factory)).await?;
+        supervisor
+            .add(child(
+                "indexer",
+                "indexer",
+                Restart::Permanent,
+                &Handle::new(),
+                factory,
+            ))
+            .await?;
         let shared = ShardHandle::new(catalog_cache, index, config)?;
         serve_explain(&self.mesh, &shared);
         serve_recent_decisions(&self.mesh, &shared);
@@ -315,10 +383,26 @@ impl Node {
         let handle = shared.handle().clone();
         let shard = shared.clone();
         let factory = move || (RouterShard, shard.clone());
-        supervisor.add(child("shard", "router-shard", Restart::Permanent, &handle, factory)).await?;
+        supervisor
+            .add(child(
+                "shard",
+                "router-shard",
+                Restart::Permanent,
+                &handle,
+                factory,
+            ))
+            .await?;
         let handle = Handle::new();
         actor::serve(&self.mesh, &handle);
-        supervisor.add(child("budgets", "budget-owner", Restart::Permanent, &handle, || (QuotaActor, ()))).await?;
+        supervisor
+            .add(child(
+                "budgets",
+                "budget-owner",
+                Restart::Permanent,
+                &handle,
+                || (QuotaActor, ()),
+            ))
+            .await?;
         Ok(shared)
     }
 
@@ -334,47 +418,71 @@ impl Node {
         if !shared.is_enabled() {
             return Ok(());
         }
-        let supervisor = self.mesh.supervisor().child_supervisor("planner", RestartPolicy::default()).await?;
+        let supervisor = self
+            .mesh
+            .supervisor()
+            .child_supervisor("planner", RestartPolicy::default())
+            .await?;
         self.supervisors.push(supervisor.clone());
         let handle = shared.handle().clone();
         let factory = move || (Planner, shared.clone());
-        supervisor.add(child("lead", "planner", Restart::Permanent, &handle, factory)).await?;
+        supervisor
+            .add(child(
+                "lead",
+                "planner",
+                Restart::Permanent,
+                &handle,
+                factory,
+            ))
+            .await?;
         Ok(())
     }
 }
 
-
-
-
-
 /// Registers the control operation that returns a request's decision records.
 fn serve_explain(mesh: &Mesh, shard: &Arc<ShardHandle>) {
     let shard = shard.clone();
-    let handler = move |_from: NodeId, body: Bytes| -> BoxFuture<'static, Result<Bytes, RpcError>> {
-        let shard = shard.clone();
-        Box::pin(async move {
-            let text = std::str::from_utf8(&body).ok();
-            let request = text.and_then(|text| text.parse().ok());
-            let invalid = || RpcError::new(RpcErrorKind::Invalid, "the body must be a request id: 32 hex digits");
-            let records = shard.explain(request.ok_or_else(invalid)?).await;
-            let bytes = rmp_serde::to_vec(&records);
-            bytes.map(Bytes::from).map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))
-        })
-    };
+    let handler =
+        move |_from: NodeId, body: Bytes| -> BoxFuture<'static, Result<Bytes, RpcError>> {
+            let shard = shard.clone();
+            Box::pin(async move {
+                let text = std::str::from_utf8(&body).ok();
+                let request = text.and_then(|text| text.parse().ok());
+                let invalid = || {
+                    RpcError::new(
+                        RpcErrorKind::Invalid,
+                        "the body must be a request id: 32 hex digits",
+                    )
+                };
+                let records = shard.explain(request.ok_or_else(invalid)?).await;
+                let bytes = rmp_serde::to_vec(&records);
+                bytes
+                    .map(Bytes::from)
+                    .map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))
+            })
+        };
     mesh.serve_op(endpoints::OP_EXPLAIN, Arc::new(handler));
 }
 
 /// Registers the control operation that returns the most recent decision records.
 fn serve_recent_decisions(mesh: &Mesh, shard: &Arc<ShardHandle>) {
     let shard = shard.clone();
-    let handler = move |_from: NodeId, body: Bytes| -> BoxFuture<'static, Result<Bytes, RpcError>> {
-        let shard = shard.clone();
-        Box::pin(async move {
-            let count: Result<u32, _> = rmp_serde::from_slice(&body);
-            let count = count.map_err(|error| RpcError::new(RpcErrorKind::Invalid, error.to_string()))?;
-            let bytes = rmp_serde::to_vec(&shard.recent_decisions(usize::try_from(count).unwrap_or(usize::MAX)).await);
-            bytes.map(Bytes::from).map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))
-        })
-    };
+    let handler =
+        move |_from: NodeId, body: Bytes| -> BoxFuture<'static, Result<Bytes, RpcError>> {
+            let shard = shard.clone();
+            Box::pin(async move {
+                let count: Result<u32, _> = rmp_serde::from_slice(&body);
+                let count = count
+                    .map_err(|error| RpcError::new(RpcErrorKind::Invalid, error.to_string()))?;
+                let bytes = rmp_serde::to_vec(
+                    &shard
+                        .recent_decisions(usize::try_from(count).unwrap_or(usize::MAX))
+                        .await,
+                );
+                bytes
+                    .map(Bytes::from)
+                    .map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))
+            })
+        };
     mesh.serve_op(endpoints::OP_RECENT_DECISIONS, Arc::new(handler));
 }

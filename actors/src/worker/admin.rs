@@ -7,23 +7,24 @@ use futures::future::BoxFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use starling_cluster::mesh::Mesh;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_ids::NodeId;
 use starling_protocol::endpoints;
 
-use super::context::WorkerContext;
 use super::commands;
 use super::commands::WorkerCommand;
+use super::context::WorkerContext;
 
 /// Registers the control operations for this node's workers.
 pub(crate) fn register_admin_ops(mesh: &Mesh, workers: &[Arc<WorkerContext>]) {
     let all = workers.to_vec();
-    let caches = move |_from: NodeId, _body: Bytes| -> BoxFuture<'static, Result<Bytes, RpcError>> {
-        let rows: Vec<_> = all.iter().flat_map(|worker| worker.cache_stats()).collect();
-        let response = rmp_serde::to_vec(&rows).map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()));
-        Box::pin(std::future::ready(response.map(Bytes::from)))
-    };
+    let caches =
+        move |_from: NodeId, _body: Bytes| -> BoxFuture<'static, Result<Bytes, RpcError>> {
+            let rows: Vec<_> = all.iter().flat_map(|worker| worker.cache_stats()).collect();
+            let response = rmp_serde::to_vec(&rows)
+                .map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()));
+            Box::pin(std::future::ready(response.map(Bytes::from)))
+        };
     mesh.serve_op(endpoints::OP_CACHES, Arc::new(caches));
     serve(&commands::set_role(mesh), workers, |worker, role| {
         let previous = worker.role();
@@ -37,21 +38,33 @@ pub(crate) fn register_admin_ops(mesh: &Mesh, workers: &[Arc<WorkerContext>]) {
     serve(&commands::inject_fault(mesh), workers, |worker, fault| {
         let invalid = |text: String| RpcError::new(RpcErrorKind::Invalid, text);
         let name = fault.to_string();
-        let fault = fault.validated().ok_or_else(|| invalid(format!("invalid fault: {name}")))?;
-        let unsupported = || invalid(format!("worker {} does not support fault injection; use the simulated engine", worker.id()));
+        let fault = fault
+            .validated()
+            .ok_or_else(|| invalid(format!("invalid fault: {name}")))?;
+        let unsupported = || {
+            invalid(format!(
+                "worker {} does not support fault injection; use the simulated engine",
+                worker.id()
+            ))
+        };
         worker.set_fault(fault).ok_or_else(unsupported)
     });
 }
 
-fn serve<Arg, Resp>(command: &WorkerCommand<Arg, Resp>, workers: &[Arc<WorkerContext>], handler: fn(&WorkerContext, Arg) -> Result<Resp, RpcError>)
-where
+fn serve<Arg, Resp>(
+    command: &WorkerCommand<Arg, Resp>,
+    workers: &[Arc<WorkerContext>],
+    handler: fn(&WorkerContext, Arg) -> Result<Resp, RpcError>,
+) where
     Arg: Serialize + DeserializeOwned + Send + 'static,
     Resp: Serialize + DeserializeOwned + Send + 'static,
 {
     let workers = workers.to_vec();
     command.serve_unlisted(move |(index, argument)| {
         let worker = workers.iter().find(|worker| worker.id().index == index);
-        let worker = worker.ok_or_else(|| RpcError::new(RpcErrorKind::NotFound, format!("no worker {index} here")));
+        let worker = worker.ok_or_else(|| {
+            RpcError::new(RpcErrorKind::NotFound, format!("no worker {index} here"))
+        });
         std::future::ready(worker.and_then(|worker| handler(worker, argument)))
     });
 }

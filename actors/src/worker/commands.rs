@@ -5,15 +5,12 @@ use std::time::Duration;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use starling_cluster::mesh::Mesh;
-use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_engine::simulated::faults::InjectedFault as EngineFault;
 use starling_ids::WorkerId;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::endpoints;
-use starling_sdk::Endpoint;
-use starling_engine::simulated::faults::InjectedFault as EngineFault;
-use starling_cluster::transport::stream::RpcErrorKind;
-use starling_sdk::CallError;
-use starling_sdk::DirectoryError;
+use starling_sdk::{CallError, DirectoryError, Endpoint};
 
 /// An endpoint of a worker node. Its requests are `(worker index, argument)`.
 pub type WorkerCommand<Arg, Resp> = Endpoint<(u16, Arg), Resp>;
@@ -37,14 +34,25 @@ pub fn inject_fault(mesh: &Mesh) -> WorkerCommand<EngineFault, EngineFault> {
 }
 
 /// Sends `command` to `worker` once and waits up to `timeout` for the response.
-pub async fn send<Arg, Resp>(command: WorkerCommand<Arg, Resp>, worker: &WorkerId, argument: Arg, timeout: Duration) -> Result<Resp, RpcError>
+pub async fn send<Arg, Resp>(
+    command: WorkerCommand<Arg, Resp>,
+    worker: &WorkerId,
+    argument: Arg,
+    timeout: Duration,
+) -> Result<Resp, RpcError>
 where
     Arg: Serialize,
     Resp: DeserializeOwned + Send + 'static,
 {
     let client = command.client().on_node(&worker.node).deadline(timeout);
-    client.unary(&(worker.index, argument)).await.map_err(|error| match error {
-        CallError::Directory(DirectoryError::Down(node)) => RpcError::new(RpcErrorKind::NotFound, format!("node {node} is not a member")),
-        error => error.into(),
-    })
+    client
+        .unary(&(worker.index, argument))
+        .await
+        .map_err(|error| match error {
+            CallError::Directory(DirectoryError::Down(node)) => RpcError::new(
+                RpcErrorKind::NotFound,
+                format!("node {node} is not a member"),
+            ),
+            error => error.into(),
+        })
 }

@@ -3,44 +3,32 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use starling_cluster::blobs::BlobDigest;
-use starling_cluster::discovery::Instance;
-use starling_cluster::discovery::InstanceKind;
-use starling_cluster::discovery::Lifecycle;
+use starling_cluster::discovery::{Instance, InstanceKind, Lifecycle};
 use starling_cluster::mesh::Mesh;
 use starling_engine::LoadedModel;
-use starling_engine::simulated::faults::InjectedFault;
-use starling_engine::simulated::faults::FaultSwitch;
-use starling_ids::Incarnation;
-use starling_ids::WorkerId;
+use starling_engine::simulated::faults::{FaultSwitch, InjectedFault};
+use starling_ids::{Incarnation, WorkerId};
 use starling_kv::offload::OffloadOptions;
 use starling_protocol::constraints::ADAPTER_LABEL_PREFIX;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::endpoints;
 use starling_protocol::generate::GenerateSpec;
-use starling_protocol::model::Capabilities;
-use starling_protocol::model::ModelVersion;
-use starling_router::catalog::MODEL_VERSION_LABEL;
-use starling_router::catalog::KV_EVENTS_LABEL;
-use tokio::sync::Semaphore;
-use tokio::sync::watch;
+use starling_protocol::model::{Capabilities, ModelVersion};
+use starling_router::catalog::{KV_EVENTS_LABEL, MODEL_VERSION_LABEL};
+use tokio::sync::{Semaphore, watch};
 
+use super::config::{EngineOptions, WorkerConfig};
 use crate::catalog::model_cards;
-use crate::catalog::registration::register_instance;
-use crate::catalog::registration::deregister_instance;
+use crate::catalog::registration::{deregister_instance, register_instance};
 use crate::engine_handle::handle::EngineHandle;
 use crate::handle_slot::HandleSlot;
-use crate::kv_cache_stats::CacheTierStats;
 use crate::kv_cache_stats;
-use crate::transfer::TransferAgentHandle;
-use crate::transfer::KvConnector;
-use super::config::EngineOptions;
-use super::config::WorkerConfig;
+use crate::kv_cache_stats::CacheTierStats;
+use crate::transfer::{KvConnector, TransferAgentHandle};
 
 /// Engines per worker, including abandoned ones. Each holds a KV pool until its thread exits.
 pub(crate) const MAX_ENGINES: usize = 3;
@@ -104,13 +92,21 @@ impl WorkerContext {
         if let Some(disk) = &mut tiers.disk {
             disk.dir.push(format!("worker-{index}"));
         }
-        let EngineOptions { kv_events_disabled, fault, adapters, stall } = options;
+        let EngineOptions {
+            kv_events_disabled,
+            fault,
+            adapters,
+            stall,
+        } = options;
         let faults = (config.engine == SIMULATED_ENGINE).then(FaultSwitch::default);
         if let Some(switch) = &faults {
             switch.set(fault);
         }
         Arc::new(Self {
-            id: WorkerId { node: mesh.node().clone(), index },
+            id: WorkerId {
+                node: mesh.node().clone(),
+                index,
+            },
             incarnation: mesh.incarnation(),
             mesh: mesh.clone(),
             model: config.model.clone(),
@@ -177,11 +173,14 @@ impl WorkerContext {
     /// name another.
     pub(crate) fn serves(&self, spec: &GenerateSpec) -> bool {
         spec.model == self.model.card().id
-            && spec.version.is_none_or(|version| version.0 == self.version.load(Ordering::SeqCst))
+            && spec
+                .version
+                .is_none_or(|version| version.0 == self.version.load(Ordering::SeqCst))
     }
 
     fn update_should_migrate(&self) {
-        self.should_migrate.send_replace(self.draining.load(Ordering::SeqCst) || !self.role().can_decode());
+        self.should_migrate
+            .send_replace(self.draining.load(Ordering::SeqCst) || !self.role().can_decode());
     }
 
     /// Returns the KV connector of `engine`, if that engine is running and supports KV transfer.
@@ -191,7 +190,9 @@ impl WorkerContext {
 
     /// Returns statistics per cache tier, device first. Empty while the worker starts.
     pub(crate) fn cache_stats(&self) -> Vec<CacheTierStats> {
-        let Some(engine) = self.engine_handle.get() else { return Vec::new() };
+        let Some(engine) = self.engine_handle.get() else {
+            return Vec::new();
+        };
         let load = engine.load.borrow().load;
         let tiers = *engine.tier_stats.borrow();
         kv_cache_stats::collect_tier_stats(&self.id, &load, tiers.as_ref())
@@ -212,15 +213,25 @@ impl WorkerContext {
     /// Waits until no request is in flight, then publishes the `Drained` state.
     pub(crate) async fn wait_drained(&self) {
         // The sender of the watch lives in `self`, so waiting cannot fail.
-        self.in_flight.subscribe().wait_for(|count| *count == 0).await.ok();
+        self.in_flight
+            .subscribe()
+            .wait_for(|count| *count == 0)
+            .await
+            .ok();
         self.publish(Lifecycle::Drained, None);
     }
 
     /// Unregisters the worker's endpoints and directory entry.
     pub(crate) fn close(&self) {
-        self.mesh.endpoints().remove(&endpoints::worker_generate(self.id.index));
-        self.mesh.endpoints().remove(&endpoints::worker_events(self.id.index));
-        self.mesh.endpoints().remove(&endpoints::worker_kv(self.id.index));
+        self.mesh
+            .endpoints()
+            .remove(&endpoints::worker_generate(self.id.index));
+        self.mesh
+            .endpoints()
+            .remove(&endpoints::worker_events(self.id.index));
+        self.mesh
+            .endpoints()
+            .remove(&endpoints::worker_kv(self.id.index));
         deregister_instance(&self.mesh, &endpoints::worker_generate(self.id.index));
         // An injected hang would prevent the engine from stopping.
         if let Some(switch) = &self.faults {
@@ -234,8 +245,15 @@ impl WorkerContext {
         let mut labels = BTreeMap::new();
         labels.insert("engine".to_owned(), self.engine_name.clone());
         labels.insert("role".to_owned(), self.role().to_string());
-        labels.insert("epoch".to_owned(), self.epoch.load(Ordering::Relaxed).to_string());
-        labels.extend(self.adapters.iter().map(|name| (format!("{ADAPTER_LABEL_PREFIX}{name}"), "yes".to_owned())));
+        labels.insert(
+            "epoch".to_owned(),
+            self.epoch.load(Ordering::Relaxed).to_string(),
+        );
+        labels.extend(
+            self.adapters
+                .iter()
+                .map(|name| (format!("{ADAPTER_LABEL_PREFIX}{name}"), "yes".to_owned())),
+        );
         if let Some(capabilities) = capabilities {
             let version = ModelVersion::from_card(&capabilities.card);
             self.version.store(version.0, Ordering::SeqCst);
@@ -248,7 +266,8 @@ impl WorkerContext {
         let instance = Instance {
             model: Some(self.model.card().id.clone()),
             labels,
-            card: capabilities.and_then(|capabilities| model_cards::publish_blob(&self.mesh, capabilities)),
+            card: capabilities
+                .and_then(|capabilities| model_cards::publish_blob(&self.mesh, capabilities)),
             bundle: self.bundle,
             capacity: capabilities.map(|capabilities| capabilities.limits.max_num_seqs),
             layout: capabilities.map(|capabilities| capabilities.layout_digest),
@@ -272,6 +291,8 @@ impl InFlightGuard {
 
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
-        self.0.in_flight.send_modify(|count| *count = count.saturating_sub(1));
+        self.0
+            .in_flight
+            .send_modify(|count| *count = count.saturating_sub(1));
     }
 }

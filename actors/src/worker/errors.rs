@@ -1,7 +1,6 @@
 //! Maps admission failures to stream errors.
 
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_engine::SubmitError;
 use starling_protocol::generate::STRUCTURED_OUTPUT_PARAM;
 
@@ -13,9 +12,9 @@ const RETRY_AFTER_MS: u64 = 1_000;
 pub(super) fn admission_error(error: &SubmitError) -> RpcError {
     match error {
         SubmitError::QueueFull { .. } => overloaded(&error.to_string()),
-        SubmitError::EmptyPrompt | SubmitError::TooLong { .. } | SubmitError::PoolTooSmall { .. } => {
-            invalid(error.to_string(), "prompt")
-        }
+        SubmitError::EmptyPrompt
+        | SubmitError::TooLong { .. }
+        | SubmitError::PoolTooSmall { .. } => invalid(error.to_string(), "prompt"),
         SubmitError::UnknownToken { .. } => invalid(error.to_string(), "prompt"),
         SubmitError::StructuredOutput(_) => invalid(error.to_string(), STRUCTURED_OUTPUT_PARAM),
         SubmitError::Unsupported { param, .. } => invalid(error.to_string(), param),
@@ -24,7 +23,10 @@ pub(super) fn admission_error(error: &SubmitError) -> RpcError {
 }
 
 pub(super) fn invalid(message: String, param: &str) -> RpcError {
-    RpcError { param: Some(param.to_owned()), ..RpcError::new(RpcErrorKind::Invalid, message) }
+    RpcError {
+        param: Some(param.to_owned()),
+        ..RpcError::new(RpcErrorKind::Invalid, message)
+    }
 }
 
 pub(super) fn overloaded(message: &str) -> RpcError {
@@ -32,7 +34,10 @@ pub(super) fn overloaded(message: &str) -> RpcError {
 }
 
 pub(super) fn draining(shared: &WorkerContext) -> RpcError {
-    RpcError::new(RpcErrorKind::Draining, format!("worker {} is draining", shared.id))
+    RpcError::new(
+        RpcErrorKind::Draining,
+        format!("worker {} is draining", shared.id),
+    )
 }
 
 pub(super) fn restarting() -> RpcError {

@@ -6,26 +6,18 @@
 //! the publisher sends periodic cache digests and, on request, the contents of mismatched buckets.
 
 use std::collections::VecDeque;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use starling_ids::BlockHash;
-use starling_ids::Incarnation;
-use starling_ids::WorkerId;
-use starling_kv::events::EventBatch;
-use starling_kv::events::KvEvent;
+use starling_ids::{BlockHash, Incarnation, WorkerId};
+use starling_kv::events::{EventBatch, KvEvent};
 use starling_kv::hash::BucketDigests;
 use starling_kv::index::Tier;
 use starling_kv::offload::TierInventory;
-use starling_protocol::worker_events::BUCKET_PART_BLOCKS;
-use starling_protocol::worker_events::ResyncRequest;
-use starling_protocol::worker_events::BucketPart;
-use starling_protocol::worker_events::CacheDigests;
-use starling_protocol::worker_events::SNAPSHOT_PART_BLOCKS;
-use starling_protocol::worker_events::SnapshotPart;
-use starling_protocol::worker_events::SubscribeRequest;
-use starling_protocol::worker_events::WorkerEvent;
+use starling_protocol::worker_events::{
+    BUCKET_PART_BLOCKS, BucketPart, CacheDigests, ResyncRequest, SNAPSHOT_PART_BLOCKS,
+    SnapshotPart, SubscribeRequest, WorkerEvent,
+};
 use tokio::sync::mpsc;
 
 use crate::engine_handle::command::SubscriberId;
@@ -72,7 +64,12 @@ pub(crate) struct KvEventPublisher {
 }
 
 impl KvEventPublisher {
-    pub(crate) fn new(worker: WorkerId, incarnation: Incarnation, epoch: u64, disabled: bool) -> Self {
+    pub(crate) fn new(
+        worker: WorkerId,
+        incarnation: Incarnation,
+        epoch: u64,
+        disabled: bool,
+    ) -> Self {
         let subscribers = Vec::new();
         let next_seq = 0;
         let last_subscriber_id = 0;
@@ -81,21 +78,49 @@ impl KvEventPublisher {
         let replay_buffer = VecDeque::new();
         let replay_bytes = 0;
         let digest_interval = DIGEST_INTERVAL;
-        Self { worker, incarnation, disabled, next_seq, subscribers, last_subscriber_id, dirty, last_digest_at, digest_interval, epoch, replay_buffer, replay_bytes }
+        Self {
+            worker,
+            incarnation,
+            disabled,
+            next_seq,
+            subscribers,
+            last_subscriber_id,
+            dirty,
+            last_digest_at,
+            digest_interval,
+            epoch,
+            replay_buffer,
+            replay_bytes,
+        }
     }
 
     /// Resumes a subscription from the replay buffer. Returns `None` if the missed events were
     /// evicted or belong to another epoch.
-    pub(crate) fn resume(&mut self, options: SubscribeRequest) -> Option<(SubscriberId, mpsc::Receiver<Bytes>)> {
-        let from = options.resume_from.filter(|from| from.epoch == self.epoch && from.seq <= self.next_seq && !self.disabled)?;
-        self.subscribers.retain(|subscriber| !subscriber.queue.is_closed());
-        let oldest = self.replay_buffer.front().map_or(self.next_seq, |(seq, _)| *seq);
+    pub(crate) fn resume(
+        &mut self,
+        options: SubscribeRequest,
+    ) -> Option<(SubscriberId, mpsc::Receiver<Bytes>)> {
+        let from = options.resume_from.filter(|from| {
+            from.epoch == self.epoch && from.seq <= self.next_seq && !self.disabled
+        })?;
+        self.subscribers
+            .retain(|subscriber| !subscriber.queue.is_closed());
+        let oldest = self
+            .replay_buffer
+            .front()
+            .map_or(self.next_seq, |(seq, _)| *seq);
         if from.seq < oldest || self.subscribers.len() >= MAX_SUBSCRIBERS {
             return None;
         }
         // Replay starts at a batch boundary; the subscriber skips duplicates.
-        let first = self.replay_buffer.partition_point(|(seq, _)| *seq <= from.seq).saturating_sub(1);
-        let missed = self.replay_buffer.range(first..).map(|(_, frame)| frame.clone());
+        let first = self
+            .replay_buffer
+            .partition_point(|(seq, _)| *seq <= from.seq)
+            .saturating_sub(1);
+        let missed = self
+            .replay_buffer
+            .range(first..)
+            .map(|(_, frame)| frame.clone());
         let (sender, queue) = mpsc::channel(missed.len() + MAX_QUEUED_FRAMES);
         for frame in missed {
             sender.try_send(frame).ok()?;
@@ -103,10 +128,18 @@ impl KvEventPublisher {
         Some((self.add_subscriber(sender, options), queue))
     }
 
-    fn add_subscriber(&mut self, queue: mpsc::Sender<Bytes>, options: SubscribeRequest) -> SubscriberId {
+    fn add_subscriber(
+        &mut self,
+        queue: mpsc::Sender<Bytes>,
+        options: SubscribeRequest,
+    ) -> SubscriberId {
         self.last_subscriber_id += 1;
         let id = SubscriberId(self.last_subscriber_id);
-        self.subscribers.push(Subscriber { id, queue, digests: options.digests && !self.disabled });
+        self.subscribers.push(Subscriber {
+            id,
+            queue,
+            digests: options.digests && !self.disabled,
+        });
         id
     }
 
@@ -117,15 +150,26 @@ impl KvEventPublisher {
         offloaded: &[TierInventory],
         options: SubscribeRequest,
     ) -> Option<(SubscriberId, mpsc::Receiver<Bytes>)> {
-        self.subscribers.retain(|subscriber| !subscriber.queue.is_closed());
+        self.subscribers
+            .retain(|subscriber| !subscriber.queue.is_closed());
         if self.subscribers.len() >= MAX_SUBSCRIBERS {
             return None;
         }
-        let (inventory, offloaded) = if self.disabled { Default::default() } else { (inventory, offloaded) };
-        let device = inventory.chunks(SNAPSHOT_PART_BLOCKS).map(|blocks| (Tier::Device, blocks));
+        let (inventory, offloaded) = if self.disabled {
+            Default::default()
+        } else {
+            (inventory, offloaded)
+        };
+        let device = inventory
+            .chunks(SNAPSHOT_PART_BLOCKS)
+            .map(|blocks| (Tier::Device, blocks));
         let mut parts: Vec<_> = device.collect();
         for (tier, blocks) in offloaded {
-            parts.extend(blocks.chunks(SNAPSHOT_PART_BLOCKS).map(|blocks| (*tier, blocks)));
+            parts.extend(
+                blocks
+                    .chunks(SNAPSHOT_PART_BLOCKS)
+                    .map(|blocks| (*tier, blocks)),
+            );
         }
         if parts.is_empty() {
             parts.push((Tier::Device, &[]));
@@ -159,14 +203,20 @@ impl KvEventPublisher {
             // The first subscriber starts from a snapshot, so nothing needs buffering yet.
             return;
         }
-        let batch = EventBatch { worker: self.worker.clone(), incarnation: self.incarnation, seq, events };
+        let batch = EventBatch {
+            worker: self.worker.clone(),
+            incarnation: self.incarnation,
+            seq,
+            events,
+        };
         let Some(frame) = encode(&WorkerEvent::Events(batch)) else {
             self.replay_buffer.clear();
             self.subscribers.clear();
             return;
         };
         self.buffer_for_replay(seq, frame.clone());
-        self.subscribers.retain(|subscriber| subscriber.queue.try_send(frame.clone()).is_ok());
+        self.subscribers
+            .retain(|subscriber| subscriber.queue.try_send(frame.clone()).is_ok());
     }
 
     fn buffer_for_replay(&mut self, seq: u64, frame: Bytes) {
@@ -188,7 +238,9 @@ impl KvEventPublisher {
     /// ones.
     pub(crate) fn time_until_digests(&self, now: Instant) -> Option<Duration> {
         let needed = self.dirty && self.subscribers.iter().any(|subscriber| subscriber.digests);
-        let elapsed = self.last_digest_at.map_or(Duration::MAX, |sent_at| now.saturating_duration_since(sent_at));
+        let elapsed = self.last_digest_at.map_or(Duration::MAX, |sent_at| {
+            now.saturating_duration_since(sent_at)
+        });
         needed.then(|| self.digest_interval.saturating_sub(elapsed))
     }
 
@@ -201,8 +253,13 @@ impl KvEventPublisher {
     ) {
         self.dirty = false;
         self.last_digest_at = Some(now);
-        let blocks = device.len() + offloaded.iter().map(|(_, blocks)| blocks.len()).sum::<usize>();
-        self.digest_interval = DIGEST_INTERVAL * u32::try_from(1 + blocks / BLOCKS_PER_DIGEST_INTERVAL).unwrap_or(u32::MAX);
+        let blocks = device.len()
+            + offloaded
+                .iter()
+                .map(|(_, blocks)| blocks.len())
+                .sum::<usize>();
+        self.digest_interval = DIGEST_INTERVAL
+            * u32::try_from(1 + blocks / BLOCKS_PER_DIGEST_INTERVAL).unwrap_or(u32::MAX);
         for (tier, blocks) in blocks_by_tier(device, offloaded) {
             let mut digests = BucketDigests::default();
             blocks.iter().for_each(|(_, hash)| digests.toggle(*hash));
@@ -210,8 +267,16 @@ impl KvEventPublisher {
             let incarnation = self.incarnation;
             let seq = self.next_seq;
             let digests = digests.buckets().to_vec();
-            let message = CacheDigests { worker, incarnation, seq, tier, digests };
-            self.send_to(&WorkerEvent::Digests(message), |subscriber| subscriber.digests);
+            let message = CacheDigests {
+                worker,
+                incarnation,
+                seq,
+                tier,
+                digests,
+            };
+            self.send_to(&WorkerEvent::Digests(message), |subscriber| {
+                subscriber.digests
+            });
         }
     }
 
@@ -224,9 +289,18 @@ impl KvEventPublisher {
         device: &[(Option<BlockHash>, BlockHash)],
         offloaded: &[TierInventory],
     ) {
-        let Some((tier, blocks)) = blocks_by_tier(device, offloaded).find(|(tier, _)| *tier == request.tier) else { return };
-        for bucket in (0..BucketDigests::BUCKETS).filter(|bucket| request.buckets >> bucket & 1 == 1) {
-            let hashes = blocks.iter().map(|(_, hash)| *hash).filter(|hash| BucketDigests::bucket(*hash) == bucket);
+        let Some((tier, blocks)) =
+            blocks_by_tier(device, offloaded).find(|(tier, _)| *tier == request.tier)
+        else {
+            return;
+        };
+        for bucket in
+            (0..BucketDigests::BUCKETS).filter(|bucket| request.buckets >> bucket & 1 == 1)
+        {
+            let hashes = blocks
+                .iter()
+                .map(|(_, hash)| *hash)
+                .filter(|hash| BucketDigests::bucket(*hash) == bucket);
             let hashes: Vec<BlockHash> = hashes.collect();
             let mut parts: Vec<&[BlockHash]> = hashes.chunks(BUCKET_PART_BLOCKS).collect();
             if parts.is_empty() {
@@ -240,8 +314,18 @@ impl KvEventPublisher {
                 let bucket = bucket as u8;
                 let has_more = index < last;
                 let blocks = part.to_vec();
-                let message = BucketPart { worker, incarnation, seq, tier, bucket, has_more, blocks };
-                self.send_to(&WorkerEvent::Bucket(message), |subscriber| subscriber.id == subscriber_id);
+                let message = BucketPart {
+                    worker,
+                    incarnation,
+                    seq,
+                    tier,
+                    bucket,
+                    has_more,
+                    blocks,
+                };
+                self.send_to(&WorkerEvent::Bucket(message), |subscriber| {
+                    subscriber.id == subscriber_id
+                });
             }
         }
     }
@@ -249,9 +333,9 @@ impl KvEventPublisher {
     /// Sends `event` to matching subscribers, disconnecting those whose queue is full.
     fn send_to(&mut self, event: &WorkerEvent, filter: impl Fn(&Subscriber) -> bool) {
         match encode(event) {
-            Some(frame) => self
-                .subscribers
-                .retain(|subscriber| !filter(subscriber) || subscriber.queue.try_send(frame.clone()).is_ok()),
+            Some(frame) => self.subscribers.retain(|subscriber| {
+                !filter(subscriber) || subscriber.queue.try_send(frame.clone()).is_ok()
+            }),
             None => self.subscribers.clear(),
         }
     }
@@ -264,7 +348,13 @@ fn blocks_by_tier<'a>(
 ) -> impl Iterator<Item = (Tier, &'a [(Option<BlockHash>, BlockHash)])> {
     Tier::ALL.into_iter().map(move |tier| match tier {
         Tier::Device => (tier, device),
-        offload_tier => (offload_tier, offloaded.iter().find(|(candidate, _)| *candidate == offload_tier).map_or(&[][..], |(_, blocks)| blocks)),
+        offload_tier => (
+            offload_tier,
+            offloaded
+                .iter()
+                .find(|(candidate, _)| *candidate == offload_tier)
+                .map_or(&[][..], |(_, blocks)| blocks),
+        ),
     })
 }
 
@@ -282,51 +372,90 @@ pub(crate) fn encode(event: &WorkerEvent) -> Option<Bytes> {
 #[cfg(test)]
 mod tests {
     use starling_ids::NodeId;
-
-    use super::*;
     use starling_protocol::worker_events::EventPosition;
 
-    const EVENTS_ONLY: SubscribeRequest = SubscribeRequest { digests: false, resume_from: None };
+    use super::*;
+
+    const EVENTS_ONLY: SubscribeRequest = SubscribeRequest {
+        digests: false,
+        resume_from: None,
+    };
 
     fn publisher() -> KvEventPublisher {
-        KvEventPublisher::new(WorkerId { node: NodeId::new("n").expect("name"), index: 0 }, Incarnation(1), 3, false)
+        KvEventPublisher::new(
+            WorkerId {
+                node: NodeId::new("n").expect("name"),
+                index: 0,
+            },
+            Incarnation(1),
+            3,
+            false,
+        )
     }
 
     fn stored(hash: u128) -> Vec<KvEvent> {
-        vec![KvEvent::Stored { parent: None, blocks: vec![BlockHash(hash)] }]
+        vec![KvEvent::Stored {
+            parent: None,
+            blocks: vec![BlockHash(hash)],
+        }]
     }
 
     fn read(queue: &mut mpsc::Receiver<Bytes>) -> Option<WorkerEvent> {
-        queue.try_recv().ok().map(|bytes| rmp_serde::from_slice(&bytes).expect("decodes"))
+        queue
+            .try_recv()
+            .ok()
+            .map(|bytes| rmp_serde::from_slice(&bytes).expect("decodes"))
     }
 
     #[test]
     fn snapshot_precedes_events_and_carries_next_seq() {
         let mut publisher = publisher();
         publisher.publish(stored(1));
-        let blocks: Vec<_> = (0..SNAPSHOT_PART_BLOCKS as u128 + 1).map(|index| (None, BlockHash(index))).collect();
-        let mut queue = publisher.subscribe(&blocks, &[], EVENTS_ONLY).expect("subscribed").1;
+        let blocks: Vec<_> = (0..SNAPSHOT_PART_BLOCKS as u128 + 1)
+            .map(|index| (None, BlockHash(index)))
+            .collect();
+        let mut queue = publisher
+            .subscribe(&blocks, &[], EVENTS_ONLY)
+            .expect("subscribed")
+            .1;
         publisher.publish(stored(2));
-        let Some(WorkerEvent::Snapshot(first)) = read(&mut queue) else { panic!("inventory") };
+        let Some(WorkerEvent::Snapshot(first)) = read(&mut queue) else {
+            panic!("inventory")
+        };
         assert!(first.has_more && first.seq == 1 && first.blocks.len() == SNAPSHOT_PART_BLOCKS);
-        let Some(WorkerEvent::Snapshot(second)) = read(&mut queue) else { panic!("inventory") };
+        let Some(WorkerEvent::Snapshot(second)) = read(&mut queue) else {
+            panic!("inventory")
+        };
         assert!(!second.has_more && second.blocks.len() == 1);
-        let Some(WorkerEvent::Events(batch)) = read(&mut queue) else { panic!("events") };
+        let Some(WorkerEvent::Events(batch)) = read(&mut queue) else {
+            panic!("events")
+        };
         assert_eq!((batch.seq, batch.events), (1, stored(2)));
     }
 
     #[test]
     fn empty_snapshot_is_sent() {
-        let mut queue = publisher().subscribe(&[], &[], EVENTS_ONLY).expect("subscribed").1;
-        assert!(matches!(read(&mut queue), Some(WorkerEvent::Snapshot(part)) if !part.has_more && part.blocks.is_empty()));
+        let mut queue = publisher()
+            .subscribe(&[], &[], EVENTS_ONLY)
+            .expect("subscribed")
+            .1;
+        assert!(
+            matches!(read(&mut queue), Some(WorkerEvent::Snapshot(part)) if !part.has_more && part.blocks.is_empty())
+        );
     }
 
     #[test]
     fn lagging_subscriber_is_disconnected_without_affecting_others() {
         let mut publisher = publisher();
-        let mut slow = publisher.subscribe(&[], &[], EVENTS_ONLY).expect("subscribed").1;
+        let mut slow = publisher
+            .subscribe(&[], &[], EVENTS_ONLY)
+            .expect("subscribed")
+            .1;
         let mut fast_count = 0;
-        let mut fast = publisher.subscribe(&[], &[], EVENTS_ONLY).expect("subscribed").1;
+        let mut fast = publisher
+            .subscribe(&[], &[], EVENTS_ONLY)
+            .expect("subscribed")
+            .1;
         for index in 0..MAX_QUEUED_FRAMES as u128 + 10 {
             publisher.publish(stored(index));
             while read(&mut fast).is_some() {
@@ -338,15 +467,28 @@ mod tests {
         while read(&mut slow).is_some() {
             slow_count += 1;
         }
-        assert_eq!(slow_count, MAX_QUEUED_FRAMES + 1, "frames queued before the disconnect are delivered");
-        assert!(matches!(slow.try_recv(), Err(mpsc::error::TryRecvError::Disconnected)));
+        assert_eq!(
+            slow_count,
+            MAX_QUEUED_FRAMES + 1,
+            "frames queued before the disconnect are delivered"
+        );
+        assert!(matches!(
+            slow.try_recv(),
+            Err(mpsc::error::TryRecvError::Disconnected)
+        ));
     }
 
     #[test]
     fn subscriber_limit_excludes_closed_queues() {
         let mut publisher = publisher();
-        let mut queues: Vec<_> =
-            (0..MAX_SUBSCRIBERS).map(|_| publisher.subscribe(&[], &[], EVENTS_ONLY).expect("subscribed").1).collect();
+        let mut queues: Vec<_> = (0..MAX_SUBSCRIBERS)
+            .map(|_| {
+                publisher
+                    .subscribe(&[], &[], EVENTS_ONLY)
+                    .expect("subscribed")
+                    .1
+            })
+            .collect();
         assert!(publisher.subscribe(&[], &[], EVENTS_ONLY).is_none());
         queues.pop();
         assert!(publisher.subscribe(&[], &[], EVENTS_ONLY).is_some());
@@ -355,49 +497,121 @@ mod tests {
     #[test]
     fn digests_and_buckets_go_only_to_requesting_subscribers() {
         let mut publisher = publisher();
-        let mut plain = publisher.subscribe(&[], &[], EVENTS_ONLY).expect("subscribed").1;
+        let mut plain = publisher
+            .subscribe(&[], &[], EVENTS_ONLY)
+            .expect("subscribed")
+            .1;
         let now = Instant::now();
         publisher.mark_dirty();
-        assert_eq!(publisher.time_until_digests(now), None, "no subscriber requested digests");
-        let (id, mut queue) = publisher.subscribe(&[], &[], SubscribeRequest { digests: true, resume_from: None }).expect("subscribed");
+        assert_eq!(
+            publisher.time_until_digests(now),
+            None,
+            "no subscriber requested digests"
+        );
+        let (id, mut queue) = publisher
+            .subscribe(
+                &[],
+                &[],
+                SubscribeRequest {
+                    digests: true,
+                    resume_from: None,
+                },
+            )
+            .expect("subscribed");
         assert_eq!(publisher.time_until_digests(now), Some(Duration::ZERO));
-        assert!(read(&mut plain).is_some() && read(&mut queue).is_some(), "initial snapshots");
-        let cached = [(None, BlockHash(5)), (None, BlockHash(6)), (None, BlockHash(28 << 122))];
+        assert!(
+            read(&mut plain).is_some() && read(&mut queue).is_some(),
+            "initial snapshots"
+        );
+        let cached = [
+            (None, BlockHash(5)),
+            (None, BlockHash(6)),
+            (None, BlockHash(28 << 122)),
+        ];
         publisher.publish_digests(&cached, &[], now);
-        assert_eq!(publisher.time_until_digests(now), None, "no activity since the last digest");
+        assert_eq!(
+            publisher.time_until_digests(now),
+            None,
+            "no activity since the last digest"
+        );
         publisher.mark_dirty();
-        assert_eq!(publisher.time_until_digests(now + Duration::from_secs(1)), Some(Duration::from_secs(4)));
-        let Some(WorkerEvent::Digests(message)) = read(&mut queue) else { panic!("digests") };
-        assert_eq!((message.tier, message.digests[3], message.digests.len()), (Tier::Device, Default::default(), 64));
+        assert_eq!(
+            publisher.time_until_digests(now + Duration::from_secs(1)),
+            Some(Duration::from_secs(4))
+        );
+        let Some(WorkerEvent::Digests(message)) = read(&mut queue) else {
+            panic!("digests")
+        };
+        assert_eq!(
+            (message.tier, message.digests[3], message.digests.len()),
+            (Tier::Device, Default::default(), 64)
+        );
         assert_ne!(message.digests[28], Default::default());
         assert!(
-            std::iter::from_fn(|| read(&mut queue)).all(|event| matches!(event, WorkerEvent::Digests(message)
+            std::iter::from_fn(|| read(&mut queue))
+                .all(|event| matches!(event, WorkerEvent::Digests(message)
             if message.digests == vec![Default::default(); 64])),
             "offload tiers are empty"
         );
-        publisher.send_buckets(id, ResyncRequest { tier: Tier::Device, buckets: 1 | 1 << 3 }, &cached, &[]);
-        let Some(WorkerEvent::Bucket(part)) = read(&mut queue) else { panic!("a bucket") };
-        assert_eq!((part.bucket, part.has_more, part.blocks), (0, false, vec![BlockHash(5), BlockHash(6)]));
-        let Some(WorkerEvent::Bucket(part)) = read(&mut queue) else { panic!("a bucket") };
-        assert_eq!((part.bucket, part.has_more, part.blocks), (3, false, Vec::new()));
+        publisher.send_buckets(
+            id,
+            ResyncRequest {
+                tier: Tier::Device,
+                buckets: 1 | 1 << 3,
+            },
+            &cached,
+            &[],
+        );
+        let Some(WorkerEvent::Bucket(part)) = read(&mut queue) else {
+            panic!("a bucket")
+        };
+        assert_eq!(
+            (part.bucket, part.has_more, part.blocks),
+            (0, false, vec![BlockHash(5), BlockHash(6)])
+        );
+        let Some(WorkerEvent::Bucket(part)) = read(&mut queue) else {
+            panic!("a bucket")
+        };
+        assert_eq!(
+            (part.bucket, part.has_more, part.blocks),
+            (3, false, Vec::new())
+        );
         assert!(read(&mut queue).is_none() && read(&mut plain).is_none());
     }
 
     #[test]
     fn subscription_resumes_from_replay_buffer() {
         let mut publisher = publisher();
-        let from = |epoch, seq| SubscribeRequest { digests: false, resume_from: Some(EventPosition { epoch, seq }) };
+        let from = |epoch, seq| SubscribeRequest {
+            digests: false,
+            resume_from: Some(EventPosition { epoch, seq }),
+        };
         publisher.publish(stored(1));
-        let mut queue = publisher.subscribe(&[], &[], EVENTS_ONLY).expect("subscribed").1;
-        assert!(matches!(read(&mut queue), Some(WorkerEvent::Snapshot(part)) if part.epoch == 3 && part.seq == 1));
+        let mut queue = publisher
+            .subscribe(&[], &[], EVENTS_ONLY)
+            .expect("subscribed")
+            .1;
+        assert!(
+            matches!(read(&mut queue), Some(WorkerEvent::Snapshot(part)) if part.epoch == 3 && part.seq == 1)
+        );
         publisher.publish([stored(2), stored(3)].concat());
         publisher.publish(stored(4));
         let seqs = |queue: &mut mpsc::Receiver<Bytes>| {
             let events = std::iter::from_fn(|| read(queue));
-            events.map(|event| if let WorkerEvent::Events(batch) = event { batch.seq } else { u64::MAX }).collect::<Vec<_>>()
+            events
+                .map(|event| {
+                    if let WorkerEvent::Events(batch) = event {
+                        batch.seq
+                    } else {
+                        u64::MAX
+                    }
+                })
+                .collect::<Vec<_>>()
         };
         let resumed = |publisher: &mut KvEventPublisher, epoch, seq| {
-            publisher.resume(from(epoch, seq)).map(|(_, mut queue)| (seqs(&mut queue), queue))
+            publisher
+                .resume(from(epoch, seq))
+                .map(|(_, mut queue)| (seqs(&mut queue), queue))
         };
         // Resuming within a batch replays the whole batch.
         assert_eq!(resumed(&mut publisher, 3, 1).expect("replayable").0, [1, 3]);
@@ -405,34 +619,68 @@ mod tests {
         let (missed, mut queue) = resumed(&mut publisher, 3, 4).expect("replayable");
         publisher.publish(stored(5));
         assert_eq!((missed, seqs(&mut queue)), (vec![3], vec![4]));
-        assert!(resumed(&mut publisher, 3, 0).is_none(), "events before the first subscription are not buffered");
+        assert!(
+            resumed(&mut publisher, 3, 0).is_none(),
+            "events before the first subscription are not buffered"
+        );
         assert!(resumed(&mut publisher, 2, 3).is_none(), "different epoch");
-        assert!(resumed(&mut publisher, 3, 99).is_none() && publisher.resume(EVENTS_ONLY).is_none());
+        assert!(
+            resumed(&mut publisher, 3, 99).is_none() && publisher.resume(EVENTS_ONLY).is_none()
+        );
     }
 
     #[test]
     fn replay_buffer_is_bounded() {
         let mut publisher = publisher();
-        let queue = publisher.subscribe(&[], &[], EVENTS_ONLY).expect("subscribed");
+        let queue = publisher
+            .subscribe(&[], &[], EVENTS_ONLY)
+            .expect("subscribed");
         for index in 0..20_000u128 {
-            publisher
-                .publish(vec![KvEvent::Removed { blocks: (0..16).map(|hash| BlockHash(index << 64 | hash)).collect() }]);
+            publisher.publish(vec![KvEvent::Removed {
+                blocks: (0..16).map(|hash| BlockHash(index << 64 | hash)).collect(),
+            }]);
         }
-        assert!(publisher.replay_bytes <= MAX_REPLAY_BYTES && publisher.replay_buffer.len() > 1_000);
-        let first = publisher.replay_buffer[0].0;
-        assert!(first > 0 && publisher.replay_buffer.iter().enumerate().all(|(index, (seq, _))| *seq == first + index as u64));
         assert!(
-            publisher.resume(SubscribeRequest { digests: false, resume_from: Some(EventPosition { epoch: 3, seq: first - 1 }) }).is_none()
+            publisher.replay_bytes <= MAX_REPLAY_BYTES && publisher.replay_buffer.len() > 1_000
+        );
+        let first = publisher.replay_buffer[0].0;
+        assert!(
+            first > 0
+                && publisher
+                    .replay_buffer
+                    .iter()
+                    .enumerate()
+                    .all(|(index, (seq, _))| *seq == first + index as u64)
+        );
+        assert!(
+            publisher
+                .resume(SubscribeRequest {
+                    digests: false,
+                    resume_from: Some(EventPosition {
+                        epoch: 3,
+                        seq: first - 1
+                    })
+                })
+                .is_none()
         );
         drop(queue);
     }
 
     #[test]
     fn disabled_publisher_sends_only_an_empty_snapshot() {
-        let worker = WorkerId { node: NodeId::new("n").expect("name"), index: 0 };
+        let worker = WorkerId {
+            node: NodeId::new("n").expect("name"),
+            index: 0,
+        };
         let mut publisher = KvEventPublisher::new(worker, Incarnation(1), 3, true);
-        let options = SubscribeRequest { digests: true, resume_from: None };
-        let mut queue = publisher.subscribe(&[(None, BlockHash(1))], &[], options).expect("subscribed").1;
+        let options = SubscribeRequest {
+            digests: true,
+            resume_from: None,
+        };
+        let mut queue = publisher
+            .subscribe(&[(None, BlockHash(1))], &[], options)
+            .expect("subscribed")
+            .1;
         publisher.publish(stored(2));
         publisher.mark_dirty();
         assert_eq!(publisher.time_until_digests(Instant::now()), None);

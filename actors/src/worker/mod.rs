@@ -7,54 +7,46 @@
 //! A restart loses the KV cache and fails open streams with a typed error. Indexers then
 //! resubscribe and receive a new snapshot.
 
-mod errors;
-pub mod context;
 pub(crate) mod admin;
 pub mod commands;
 pub mod config;
+pub mod context;
 mod disagg;
-mod migration;
-mod handlers;
 mod engine_loop;
-mod structured_output;
-mod request_table;
+mod errors;
+mod handlers;
 mod kv_event_publisher;
+mod migration;
+mod request_table;
+mod structured_output;
 #[cfg(test)]
 mod tests;
 
-use std::sync::Arc;
-use std::sync::OnceLock;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::sync_channel;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use ractor::Actor;
-use ractor::ActorProcessingErr;
-use ractor::ActorRef;
+use context::WorkerContext;
+use engine_loop::thread::EngineThread;
+use engine_loop::{EngineArgs, EngineLoopEvent};
+use handlers::generate::GenerateHandler;
+use handlers::kv_events::KvEventsHandler;
+use handlers::kv_transfer::KvTransferHandler;
+use ractor::{Actor, ActorProcessingErr, ActorRef};
 use starling_cluster::discovery::Lifecycle;
 use starling_cluster::supervision::TaskOwner;
 use starling_protocol::disagg::KvTransferRate;
 use starling_protocol::endpoints;
-use starling_protocol::load::EngineLoad;
-use starling_protocol::load::LoadReport;
+use starling_protocol::load::{EngineLoad, LoadReport};
 use starling_protocol::model::ModelVersion;
 use tokio::sync::watch;
 
-use context::WorkerContext;
 use crate::engine_handle::blocks::BlockReleaser;
 use crate::engine_handle::command::MAX_QUEUED_COMMANDS;
-use crate::engine_handle::handle::CancelQueue;
-use crate::engine_handle::handle::EngineHandle;
+use crate::engine_handle::handle::{CancelQueue, EngineHandle};
 use crate::handle_slot::SlotGuard;
-use crate::transfer::KvConnector;
-use crate::transfer::TransferPeer;
-use engine_loop::EngineArgs;
-use engine_loop::EngineLoopEvent;
-use engine_loop::thread::EngineThread;
-use handlers::generate::GenerateHandler;
-use handlers::kv_events::KvEventsHandler;
-use handlers::kv_transfer::KvTransferHandler;
+use crate::transfer::{KvConnector, TransferPeer};
 
 /// Limit on a worker's streams, including requests and subscriptions.
 const MAX_STREAMS: usize = 16_384;
@@ -63,9 +55,18 @@ const MAX_STREAMS: usize = 16_384;
 pub(crate) fn register_endpoints(shared: &Arc<WorkerContext>) {
     let registry = shared.mesh.endpoints();
     let index = shared.id.index;
-    registry.serve(endpoints::worker_generate(index), Arc::new(GenerateHandler(shared.clone())));
-    registry.serve(endpoints::worker_events(index), Arc::new(KvEventsHandler(shared.clone())));
-    registry.serve(endpoints::worker_kv(index), Arc::new(KvTransferHandler(shared.clone())));
+    registry.serve(
+        endpoints::worker_generate(index),
+        Arc::new(GenerateHandler(shared.clone())),
+    );
+    registry.serve(
+        endpoints::worker_events(index),
+        Arc::new(KvEventsHandler(shared.clone())),
+    );
+    registry.serve(
+        endpoints::worker_kv(index),
+        Arc::new(KvTransferHandler(shared.clone())),
+    );
 }
 
 #[derive(Debug)]
@@ -134,7 +135,11 @@ impl Actor for Worker {
             next_key: AtomicU64::new(0),
             active_requests: Arc::default(),
         });
-        engine.tasks.spawn(report_stall(engine.clone(), shared.stall_timeout, myself.clone()));
+        engine.tasks.spawn(report_stall(
+            engine.clone(),
+            shared.stall_timeout,
+            myself.clone(),
+        ));
         let args = EngineArgs {
             worker: shared.id.clone(),
             incarnation: shared.incarnation,
@@ -155,7 +160,14 @@ impl Actor for Worker {
         };
         let engine_thread = EngineThread::start(args, commands, shared.engine_slots.clone())?;
         let routing_guard = RoutingGuard(shared.clone());
-        Ok(WorkerState { _handle_guard: shared.engine_handle.install(engine.clone()), _connector: None, engine, _engine_thread: engine_thread, _tasks: tasks, _routing_guard: routing_guard })
+        Ok(WorkerState {
+            _handle_guard: shared.engine_handle.install(engine.clone()),
+            _connector: None,
+            engine,
+            _engine_thread: engine_thread,
+            _tasks: tasks,
+            _routing_guard: routing_guard,
+        })
     }
 
     async fn handle(
@@ -167,8 +179,12 @@ impl Actor for Worker {
         let shared = &state._routing_guard.0;
         match message {
             WorkerMsg::Engine(EngineLoopEvent::KvPool(pool)) => {
-                let peer_id = TransferPeer { worker: shared.id.clone(), incarnation: shared.incarnation };
-                let connector = KvConnector::new(peer_id, *pool, state.engine.clone(), shared.agent.clone());
+                let peer_id = TransferPeer {
+                    worker: shared.id.clone(),
+                    incarnation: shared.incarnation,
+                };
+                let connector =
+                    KvConnector::new(peer_id, *pool, state.engine.clone(), shared.agent.clone());
                 state._connector = Some(shared.kv.install(Arc::new(connector)));
                 Ok(())
             }
@@ -200,15 +216,23 @@ impl Actor for Worker {
             WorkerMsg::Stalled => {
                 shared.model.recover_from_stall();
                 let timeout = shared.stall_timeout;
-                Err(format!("the engine made no progress within --engine-stall-timeout-secs ({timeout:?})").into())
+                Err(format!(
+                    "the engine made no progress within --engine-stall-timeout-secs ({timeout:?})"
+                )
+                .into())
             }
-            WorkerMsg::Engine(EngineLoopEvent::Exited(reason)) => Err(format!("engine thread exited: {reason}").into()),
+            WorkerMsg::Engine(EngineLoopEvent::Exited(reason)) => {
+                Err(format!("engine thread exited: {reason}").into())
+            }
         }
     }
 }
 
 async fn report_stall(engine: Arc<EngineHandle>, timeout: Duration, worker: ActorRef<WorkerMsg>) {
-    engine.watchdog.wait_for_stall(timeout, &engine.commands).await;
+    engine
+        .watchdog
+        .wait_for_stall(timeout, &engine.commands)
+        .await;
     // Fails only if the worker has already stopped.
     worker.send_message(WorkerMsg::Stalled).ok();
 }

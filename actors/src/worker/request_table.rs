@@ -2,8 +2,7 @@
 
 use std::collections::HashMap;
 
-use starling_engine::SequenceDelta;
-use starling_engine::SequenceId;
+use starling_engine::{SequenceDelta, SequenceId};
 use starling_protocol::generate::GenerateFrame;
 use starling_protocol::sampling::FinishReason;
 
@@ -22,7 +21,11 @@ pub(crate) enum DeltaOutcome {
     /// The sequence was already removed.
     Unknown,
     /// Output of one choice. `last` is set if it finishes the request.
-    Frame { key: RequestKey, frame: GenerateFrame, last: bool },
+    Frame {
+        key: RequestKey,
+        frame: GenerateFrame,
+        last: bool,
+    },
     /// The engine failed or unexpectedly canceled the sequence.
     Failed { key: RequestKey },
 }
@@ -37,7 +40,11 @@ pub(crate) struct RequestTable<O> {
 
 impl<O> RequestTable<O> {
     pub(crate) fn new() -> Self {
-        Self { next_id: 0, sequences: HashMap::new(), requests: HashMap::new() }
+        Self {
+            next_id: 0,
+            sequences: HashMap::new(),
+            requests: HashMap::new(),
+        }
     }
 
     /// Adds a request and returns one sequence ID per choice, in order.
@@ -56,18 +63,31 @@ impl<O> RequestTable<O> {
                 id
             })
             .collect();
-        self.requests.insert(key, Entry { outbox, unfinished: unfinished.clone(), num_output_tokens: 0 });
+        self.requests.insert(
+            key,
+            Entry {
+                outbox,
+                unfinished: unfinished.clone(),
+                num_output_tokens: 0,
+            },
+        );
         unfinished
     }
 
     /// Returns the sequence of an unfinished choice.
     pub(crate) fn sequence(&self, key: RequestKey, choice: u32) -> Option<SequenceId> {
         let unfinished = &self.requests.get(&key)?.unfinished;
-        unfinished.iter().copied().find(|id| self.sequences.get(id).is_some_and(|(_, candidate)| *candidate == choice))
+        unfinished.iter().copied().find(|id| {
+            self.sequences
+                .get(id)
+                .is_some_and(|(_, candidate)| *candidate == choice)
+        })
     }
 
     pub(crate) fn num_unfinished(&self, key: RequestKey) -> usize {
-        self.requests.get(&key).map_or(0, |entry| entry.unfinished.len())
+        self.requests
+            .get(&key)
+            .map_or(0, |entry| entry.unfinished.len())
     }
 
     /// Removes a migrated sequence. If it was the last, also removes the request and returns its
@@ -77,11 +97,17 @@ impl<O> RequestTable<O> {
         let entry = self.requests.get_mut(&key)?;
         entry.unfinished.retain(|other| *other != id);
         let is_empty = entry.unfinished.is_empty();
-        if is_empty { self.remove(key).map(|(outbox, _)| outbox) } else { None }
+        if is_empty {
+            self.remove(key).map(|(outbox, _)| outbox)
+        } else {
+            None
+        }
     }
 
     pub(crate) fn num_output_tokens(&self, key: RequestKey) -> u64 {
-        self.requests.get(&key).map_or(0, |entry| entry.num_output_tokens)
+        self.requests
+            .get(&key)
+            .map_or(0, |entry| entry.num_output_tokens)
     }
 
     pub(crate) fn outbox(&self, key: RequestKey) -> Option<&O> {
@@ -99,21 +125,42 @@ impl<O> RequestTable<O> {
 
     /// Applies a step delta. A finished or failed request stays until [`Self::remove`].
     pub(crate) fn apply(&mut self, delta: SequenceDelta) -> DeltaOutcome {
-        let Some(&(key, choice)) = self.sequences.get(&delta.id) else { return DeltaOutcome::Unknown };
+        let Some(&(key, choice)) = self.sequences.get(&delta.id) else {
+            return DeltaOutcome::Unknown;
+        };
         if delta.finish.is_some() {
             self.sequences.remove(&delta.id);
         }
-        let Some(entry) = self.requests.get_mut(&key) else { return DeltaOutcome::Unknown };
+        let Some(entry) = self.requests.get_mut(&key) else {
+            return DeltaOutcome::Unknown;
+        };
         if delta.finish.is_some() {
             entry.unfinished.retain(|id| *id != delta.id);
         }
-        if matches!(delta.finish, Some(FinishReason::Cancelled | FinishReason::Error)) {
+        if matches!(
+            delta.finish,
+            Some(FinishReason::Cancelled | FinishReason::Error)
+        ) {
             return DeltaOutcome::Failed { key };
         }
         entry.num_output_tokens += delta.tokens.len() as u64;
         let last = entry.unfinished.is_empty();
-        let SequenceDelta { tokens, cached_tokens, finish, .. } = delta;
-        DeltaOutcome::Frame { key, frame: GenerateFrame { choice, tokens, cached_tokens, finish }, last }
+        let SequenceDelta {
+            tokens,
+            cached_tokens,
+            finish,
+            ..
+        } = delta;
+        DeltaOutcome::Frame {
+            key,
+            frame: GenerateFrame {
+                choice,
+                tokens,
+                cached_tokens,
+                finish,
+            },
+            last,
+        }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -128,7 +175,12 @@ mod tests {
     use super::*;
 
     fn delta(id: SequenceId, finish: Option<FinishReason>) -> SequenceDelta {
-        SequenceDelta { id, tokens: Vec::new(), cached_tokens: None, finish }
+        SequenceDelta {
+            id,
+            tokens: Vec::new(),
+            cached_tokens: None,
+            finish,
+        }
     }
 
     #[test]
@@ -147,8 +199,14 @@ mod tests {
     fn failed_choice_fails_request_and_returns_sequences_to_cancel() {
         let mut table = RequestTable::new();
         let ids = table.insert(RequestKey(1), 0..3, ());
-        assert_eq!(table.apply(delta(ids[1], Some(FinishReason::Error))), DeltaOutcome::Failed { key: RequestKey(1) });
-        assert_eq!(table.remove(RequestKey(1)), Some(((), vec![ids[0], ids[2]])));
+        assert_eq!(
+            table.apply(delta(ids[1], Some(FinishReason::Error))),
+            DeltaOutcome::Failed { key: RequestKey(1) }
+        );
+        assert_eq!(
+            table.remove(RequestKey(1)),
+            Some(((), vec![ids[0], ids[2]]))
+        );
         assert_eq!(table.apply(delta(ids[0], None)), DeltaOutcome::Unknown);
     }
 

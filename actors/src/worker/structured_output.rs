@@ -3,26 +3,37 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_protocol::structured_output::StructuredOutput;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::context::WorkerContext;
-use super::errors::overloaded;
-use super::errors::admission_error;
+use super::errors::{admission_error, overloaded};
 
 /// Must be well below the client's accept timeout.
 const COMPILE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Compiles the grammar unless it is cached. An invalid or unsupported grammar is a client error.
-pub(crate) async fn compile_grammar(shared: &WorkerContext, structured_output: Option<&StructuredOutput>) -> Result<(), RpcError> {
-    let Some(structured_output) = structured_output.cloned() else { return Ok(()) };
+pub(crate) async fn compile_grammar(
+    shared: &WorkerContext,
+    structured_output: Option<&StructuredOutput>,
+) -> Result<(), RpcError> {
+    let Some(structured_output) = structured_output.cloned() else {
+        return Ok(());
+    };
     let model = Arc::clone(&shared.model);
-    match timeout(COMPILE_TIMEOUT, spawn_blocking(move || model.compile_grammar(&structured_output))).await {
+    match timeout(
+        COMPILE_TIMEOUT,
+        spawn_blocking(move || model.compile_grammar(&structured_output)),
+    )
+    .await
+    {
         Ok(Ok(compiled)) => compiled.map_err(|error| admission_error(&error)),
-        Ok(Err(error)) => Err(RpcError::new(RpcErrorKind::Internal, format!("grammar compilation failed: {error}"))),
+        Ok(Err(error)) => Err(RpcError::new(
+            RpcErrorKind::Internal,
+            format!("grammar compilation failed: {error}"),
+        )),
         // Compilation continues in the background, so a retry finds the grammar cached.
         Err(_) => Err(overloaded("timed out waiting for grammar compilation")),
     }

@@ -2,46 +2,55 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use starling_cluster::transport::stream::Context;
-use starling_cluster::transport::stream::RpcErrorKind;
-use starling_cluster::transport::stream::IncomingStream;
-use starling_cluster::transport::stream::StreamError;
-use starling_cluster::transport::stream::StreamHandler;
-use starling_ids::Incarnation;
-use starling_ids::RequestId;
+use starling_cluster::transport::stream::{
+    Context, IncomingStream, RpcErrorKind, StreamError, StreamHandler,
+};
+use starling_ids::{Incarnation, RequestId};
+use starling_protocol::generate::{GenerateError, WorkerRequest};
 use starling_protocol::sampling::FinishReason;
+use starling_router::queue::QueueConfig;
 
 use super::*;
-use crate::test_harness::ERROR_TOKEN;
-use crate::test_harness::PANIC_TOKEN;
-use crate::test_harness::TestNode;
-use crate::test_harness::TestModel;
-use crate::test_harness::collect_frames;
-use crate::test_harness::eventually;
-use crate::test_harness::prompt;
-use crate::test_harness::spec;
-use crate::test_harness::with_timeout;
-use starling_protocol::generate::GenerateError;
-use starling_protocol::generate::WorkerRequest;
-use starling_router::queue::QueueConfig;
+use crate::test_harness::{
+    ERROR_TOKEN, PANIC_TOKEN, TestModel, TestNode, collect_frames, eventually, prompt, spec,
+    with_timeout,
+};
 
 fn restarted(harness: &TestNode, path: &str) -> impl FnMut() -> bool {
     let registry = harness.mesh.actor_registry().clone();
     let path = path.to_owned();
-    move || registry.snapshot().iter().any(|row| row.path == path && row.restarts == 1)
+    move || {
+        registry
+            .snapshot()
+            .iter()
+            .any(|row| row.path == path && row.restarts == 1)
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn streams_tokens_in_order_with_finish_reason() {
     let harness = TestNode::start_ready("worker-order", TestModel::new(), 1).await;
-    let frames = harness.complete(spec(prompt(1, 40), 20)).await.expect("request succeeds");
-    let tokens: Vec<_> = frames.iter().flat_map(|frame| frame.tokens.iter().map(|token| token.id)).collect();
+    let frames = harness
+        .complete(spec(prompt(1, 40), 20))
+        .await
+        .expect("request succeeds");
+    let tokens: Vec<_> = frames
+        .iter()
+        .flat_map(|frame| frame.tokens.iter().map(|token| token.id))
+        .collect();
     assert_eq!(tokens, (1..=20).collect::<Vec<_>>());
     assert_eq!(frames[0].cached_tokens, Some(0));
     let finishes: Vec<_> = frames.iter().filter_map(|frame| frame.finish).collect();
     assert_eq!(finishes, [FinishReason::Length]);
-    let again = harness.complete(spec(prompt(1, 40), 1)).await.expect("request succeeds");
-    assert_eq!(again[0].cached_tokens, Some(32), "two full blocks of the first prompt");
+    let again = harness
+        .complete(spec(prompt(1, 40), 1))
+        .await
+        .expect("request succeeds");
+    assert_eq!(
+        again[0].cached_tokens,
+        Some(32),
+        "two full blocks of the first prompt"
+    );
     harness.shutdown().await;
 }
 
@@ -53,9 +62,20 @@ async fn each_choice_has_its_own_frames_and_its_own_seed() {
     request.sampling.seed = 7;
     let frames = harness.complete(request).await.expect("request succeeds");
     for choice in 0..3 {
-        let own: Vec<_> = frames.iter().filter(|frame| frame.choice == choice).collect();
-        let tokens: Vec<_> = own.iter().flat_map(|frame| frame.tokens.iter().map(|token| token.id)).collect();
-        assert_eq!(tokens, (1..=5).map(|index| (7 + choice) * 1_000 + index).collect::<Vec<_>>());
+        let own: Vec<_> = frames
+            .iter()
+            .filter(|frame| frame.choice == choice)
+            .collect();
+        let tokens: Vec<_> = own
+            .iter()
+            .flat_map(|frame| frame.tokens.iter().map(|token| token.id))
+            .collect();
+        assert_eq!(
+            tokens,
+            (1..=5)
+                .map(|index| (7 + choice) * 1_000 + index)
+                .collect::<Vec<_>>()
+        );
         assert_eq!(own.iter().filter(|frame| frame.finish.is_some()).count(), 1);
     }
     harness.shutdown().await;
@@ -64,17 +84,37 @@ async fn each_choice_has_its_own_frames_and_its_own_seed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_disconnect_frees_sequences() {
     let harness = TestNode::start_ready("worker-cancel", TestModel::slow(5), 1).await;
-    let engine = harness.node.workers()[0].engine_handle.get().expect("engine is running");
+    let engine = harness.node.workers()[0]
+        .engine_handle
+        .get()
+        .expect("engine is running");
     let running = || engine.load.borrow().load.running;
-    let mut stream = harness.generate(spec(prompt(1, 20), 4_000)).await.expect("accepted");
-    with_timeout("a token", stream.next()).await.expect("a frame").expect("a token");
+    let mut stream = harness
+        .generate(spec(prompt(1, 20), 4_000))
+        .await
+        .expect("accepted");
+    with_timeout("a token", stream.next())
+        .await
+        .expect("a frame")
+        .expect("a token");
     assert_eq!(harness.node.in_flight(), 1);
     drop(stream);
     harness.wait_until_idle().await;
     eventually("the sequence is canceled", || running() == 0).await;
     // Disconnect before the first token, then before the worker accepts.
-    drop(harness.generate(spec(prompt(2, 20), 4_000)).await.expect("accepted"));
-    drop(tokio::time::timeout(Duration::from_micros(50), harness.generate(spec(prompt(3, 20), 4_000))).await);
+    drop(
+        harness
+            .generate(spec(prompt(2, 20), 4_000))
+            .await
+            .expect("accepted"),
+    );
+    drop(
+        tokio::time::timeout(
+            Duration::from_micros(50),
+            harness.generate(spec(prompt(3, 20), 4_000)),
+        )
+        .await,
+    );
     harness.wait_until_idle().await;
     eventually("the sequences are canceled", || running() == 0).await;
     drop(engine);
@@ -84,10 +124,18 @@ async fn client_disconnect_frees_sequences() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_client_does_not_block_other_requests() {
     let harness = TestNode::start_ready("worker-slow-reader", TestModel::new(), 1).await;
-    let stuck = harness.generate(spec(prompt(1, 20), 2_000)).await.expect("accepted");
-    let frames = harness.complete(spec(prompt(2, 20), 500)).await.expect("request succeeds");
+    let stuck = harness
+        .generate(spec(prompt(1, 20), 2_000))
+        .await
+        .expect("accepted");
+    let frames = harness
+        .complete(spec(prompt(2, 20), 500))
+        .await
+        .expect("request succeeds");
     assert_eq!(frames.len(), 500);
-    let late = collect_frames(stuck).await.expect("buffered output is complete");
+    let late = collect_frames(stuck)
+        .await
+        .expect("buffered output is complete");
     assert_eq!(late.len(), 2_000);
     harness.shutdown().await;
 }
@@ -108,8 +156,15 @@ async fn rejects_stale_incarnation() {
     let body = Bytes::from(rmp_serde::to_vec(&request).expect("encodes"));
     let context = Context::new(RequestId(1), Duration::from_secs(5));
     let own = (harness.mesh.node(), harness.mesh.incarnation());
-    let error = harness.mesh.open(own.0, own.1, &endpoints::worker_generate(0), context, body).await.expect_err("rejected");
-    assert!(matches!(&error, StreamError::Rejected(fault) if fault.kind == RpcErrorKind::StaleIncarnation), "{error}");
+    let error = harness
+        .mesh
+        .open(own.0, own.1, &endpoints::worker_generate(0), context, body)
+        .await
+        .expect_err("rejected");
+    assert!(
+        matches!(&error, StreamError::Rejected(fault) if fault.kind == RpcErrorKind::StaleIncarnation),
+        "{error}"
+    );
     harness.shutdown().await;
 }
 
@@ -118,7 +173,9 @@ struct RecordingHandler(Arc<dyn StreamHandler>, std::sync::mpsc::Sender<Context>
 
 impl StreamHandler for RecordingHandler {
     fn open(&self, incoming: IncomingStream) -> futures::future::BoxFuture<'static, ()> {
-        self.1.send(incoming.context.clone()).expect("receiver is open");
+        self.1
+            .send(incoming.context.clone())
+            .expect("receiver is open");
         self.0.open(incoming)
     }
 }
@@ -126,32 +183,82 @@ impl StreamHandler for RecordingHandler {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn request_context_propagates_to_worker() {
     let harness = TestNode::start_ready("worker-context", TestModel::new(), 1).await;
-    let handler = harness.mesh.endpoints().get(&endpoints::worker_generate(0)).expect("a worker");
+    let handler = harness
+        .mesh
+        .endpoints()
+        .get(&endpoints::worker_generate(0))
+        .expect("a worker");
     let (sender, contexts) = std::sync::mpsc::channel();
-    harness.mesh.endpoints().serve(endpoints::worker_generate(0), Arc::new(RecordingHandler(handler, sender)));
+    harness.mesh.endpoints().serve(
+        endpoints::worker_generate(0),
+        Arc::new(RecordingHandler(handler, sender)),
+    );
     let mut call = harness.call(spec(prompt(1, 20), 1), Duration::from_secs(20));
     call.trace_parent = Some("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01".to_owned());
     call.baggage.set("user", "Ada").expect("fits");
     call.tenant = "acme".to_owned();
     call.priority = 2;
     let sent = call.clone();
-    collect_frames(harness.node.client().generate(call).await.expect("accepted")).await.expect("request succeeds");
+    collect_frames(
+        harness
+            .node
+            .client()
+            .generate(call)
+            .await
+            .expect("accepted"),
+    )
+    .await
+    .expect("request succeeds");
     let context = contexts.try_recv().expect("one request");
-    assert_eq!((context.request, &context.trace_parent), (sent.request, &sent.trace_parent));
-    assert_eq!((&context.tenant, context.priority, &context.baggage), (&sent.tenant, 2, &sent.baggage));
+    assert_eq!(
+        (context.request, &context.trace_parent),
+        (sent.request, &sent.trace_parent)
+    );
+    assert_eq!(
+        (&context.tenant, context.priority, &context.baggage),
+        (&sent.tenant, 2, &sent.baggage)
+    );
     assert!(context.time_left <= sent.time_left);
     harness.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_worker_rejects_at_admission() {
-    let model = TestModel { max_num_seqs: 1, max_waiting: 1, ..TestModel::slow(5) };
-    let harness = TestNode::with_queue("worker-full", model, 1, QueueConfig { capacity: 0, ..QueueConfig::default() }).await;
-    let mut first = harness.generate(spec(prompt(1, 20), 4_000)).await.expect("accepted");
-    with_timeout("the request starts", first.next()).await.expect("a frame").expect("a token");
-    let second = harness.generate(spec(prompt(2, 20), 1)).await.expect("waits");
-    let third = harness.generate(spec(prompt(3, 20), 1)).await.expect_err("rejected");
-    assert!(matches!(third, GenerateError::Overloaded { retry_after_ms } if retry_after_ms > 0), "{third:?}");
+    let model = TestModel {
+        max_num_seqs: 1,
+        max_waiting: 1,
+        ..TestModel::slow(5)
+    };
+    let harness = TestNode::with_queue(
+        "worker-full",
+        model,
+        1,
+        QueueConfig {
+            capacity: 0,
+            ..QueueConfig::default()
+        },
+    )
+    .await;
+    let mut first = harness
+        .generate(spec(prompt(1, 20), 4_000))
+        .await
+        .expect("accepted");
+    with_timeout("the request starts", first.next())
+        .await
+        .expect("a frame")
+        .expect("a token");
+    let second = harness
+        .generate(spec(prompt(2, 20), 1))
+        .await
+        .expect("waits");
+    let third = harness
+        .generate(spec(prompt(3, 20), 1))
+        .await
+        .expect_err("rejected");
+    assert!(
+        matches!(third, GenerateError::Overloaded { retry_after_ms } if retry_after_ms > 0),
+        "{third:?}"
+    );
     drop(first);
     assert_eq!(collect_frames(second).await.expect("runs now").len(), 1);
     harness.shutdown().await;
@@ -160,25 +267,58 @@ async fn full_worker_rejects_at_admission() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_requests_are_client_errors() {
     let harness = TestNode::start_ready("worker-bad", TestModel::new(), 1).await;
-    let empty = harness.generate(spec(Vec::new(), 1)).await.expect_err("rejected");
-    assert!(matches!(&empty, GenerateError::Invalid { param: Some(param), .. } if param == "prompt"), "{empty:?}");
-    let long = harness.generate(spec(prompt(1, 5_000), 1)).await.expect_err("rejected");
-    assert_eq!(long, GenerateError::ContextLength { prompt: 5_000, context: 4_096 });
+    let empty = harness
+        .generate(spec(Vec::new(), 1))
+        .await
+        .expect_err("rejected");
+    assert!(
+        matches!(&empty, GenerateError::Invalid { param: Some(param), .. } if param == "prompt"),
+        "{empty:?}"
+    );
+    let long = harness
+        .generate(spec(prompt(1, 5_000), 1))
+        .await
+        .expect_err("rejected");
+    assert_eq!(
+        long,
+        GenerateError::ContextLength {
+            prompt: 5_000,
+            context: 4_096
+        }
+    );
     let mut unknown = spec(prompt(1, 20), 1);
     unknown.model = starling_ids::ModelId::new("other").expect("name");
-    assert!(matches!(harness.generate(unknown).await, Err(GenerateError::UnknownModel(_))));
+    assert!(matches!(
+        harness.generate(unknown).await,
+        Err(GenerateError::UnknownModel(_))
+    ));
     let mut many = spec(prompt(1, 20), 1);
     many.choices = 17;
-    assert!(matches!(harness.generate(many).await, Err(GenerateError::Invalid { param: Some(param), .. }) if param == "n"));
+    assert!(
+        matches!(harness.generate(many).await, Err(GenerateError::Invalid { param: Some(param), .. }) if param == "n")
+    );
     harness.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sequence_error_fails_request_instead_of_truncating() {
     let harness = TestNode::start_ready("worker-error", TestModel::new(), 1).await;
-    let error = harness.complete(spec(vec![1, 2, ERROR_TOKEN], 5)).await.expect_err("failed");
-    assert!(matches!(error, GenerateError::WorkerLost { .. }), "{error:?}");
-    assert_eq!(harness.complete(spec(prompt(1, 20), 3)).await.expect("the worker keeps serving").len(), 3);
+    let error = harness
+        .complete(spec(vec![1, 2, ERROR_TOKEN], 5))
+        .await
+        .expect_err("failed");
+    assert!(
+        matches!(error, GenerateError::WorkerLost { .. }),
+        "{error:?}"
+    );
+    assert_eq!(
+        harness
+            .complete(spec(prompt(1, 20), 3))
+            .await
+            .expect("the worker keeps serving")
+            .len(),
+        3
+    );
     assert_eq!(harness.restarts("workers/0"), 0);
     harness.shutdown().await;
 }
@@ -186,13 +326,33 @@ async fn sequence_error_fails_request_instead_of_truncating() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn poison_request_fails_and_other_requests_recover() {
     let harness = TestNode::start_ready("worker-panic", TestModel::slow(2), 1).await;
-    let running = harness.generate(spec(prompt(1, 40), 1_000)).await.expect("accepted");
-    let error = harness.complete(spec(vec![1, 2, PANIC_TOKEN], 5)).await.expect_err("failed");
-    assert!(matches!(&error, GenerateError::WorkerLost { reason, .. } if reason.contains("or restarting")), "{error:?}");
+    let running = harness
+        .generate(spec(prompt(1, 40), 1_000))
+        .await
+        .expect("accepted");
+    let error = harness
+        .complete(spec(vec![1, 2, PANIC_TOKEN], 5))
+        .await
+        .expect_err("failed");
+    assert!(
+        matches!(&error, GenerateError::WorkerLost { reason, .. } if reason.contains("or restarting")),
+        "{error:?}"
+    );
     eventually("tried three times", || harness.restarts("workers/0") == 3).await;
-    let tokens: Vec<_> = collect_frames(running).await.expect("stream continues").into_iter().flat_map(|frame| frame.tokens).collect();
-    assert!(tokens.iter().map(|token| token.id).eq(1..=1_000), "no token lost, none repeated");
-    let frames = harness.complete(spec(prompt(1, 40), 3)).await.expect("the worker recovers");
+    let tokens: Vec<_> = collect_frames(running)
+        .await
+        .expect("stream continues")
+        .into_iter()
+        .flat_map(|frame| frame.tokens)
+        .collect();
+    assert!(
+        tokens.iter().map(|token| token.id).eq(1..=1_000),
+        "no token lost, none repeated"
+    );
+    let frames = harness
+        .complete(spec(prompt(1, 40), 3))
+        .await
+        .expect("the worker recovers");
     assert_eq!(frames.len(), 3);
     harness.shutdown().await;
 }
@@ -202,34 +362,87 @@ async fn worker_panic_fails_no_requests() {
     let harness = TestNode::start_ready("worker-inject", TestModel::slow(2), 2).await;
     let mut streams = Vec::new();
     for variant in 0..4 {
-        streams.push(harness.generate(spec(prompt(variant, 40), 300)).await.expect("accepted"));
+        streams.push(
+            harness
+                .generate(spec(prompt(variant, 40), 300))
+                .await
+                .expect("accepted"),
+        );
     }
-    let affected = streams.iter().filter(|stream| stream.worker.index == 0).count();
+    let affected = streams
+        .iter()
+        .filter(|stream| stream.worker.index == 0)
+        .count();
     assert_eq!(affected, 2, "two requests per worker");
-    assert!(harness.mesh.actor_registry().inject_panic("workers/0").await);
+    assert!(
+        harness
+            .mesh
+            .actor_registry()
+            .inject_panic("workers/0")
+            .await
+    );
     for stream in streams {
-        let frames = collect_frames(stream).await.expect("affected requests fail over");
-        assert!(frames.iter().flat_map(|frame| &frame.tokens).map(|token| token.id).eq(1..=300));
+        let frames = collect_frames(stream)
+            .await
+            .expect("affected requests fail over");
+        assert!(
+            frames
+                .iter()
+                .flat_map(|frame| &frame.tokens)
+                .map(|token| token.id)
+                .eq(1..=300)
+        );
     }
-    assert_eq!(harness.complete(spec(prompt(9, 40), 3)).await.expect("the other worker serves").len(), 3);
+    assert_eq!(
+        harness
+            .complete(spec(prompt(9, 40), 3))
+            .await
+            .expect("the other worker serves")
+            .len(),
+        3
+    );
     eventually("restarted", restarted(&harness, "workers/0")).await;
-    eventually("both workers are serving", || harness.node.client().models().first().is_some_and(|model| model.workers == 2)).await;
+    eventually("both workers are serving", || {
+        harness
+            .node
+            .client()
+            .models()
+            .first()
+            .is_some_and(|model| model.workers == 2)
+    })
+    .await;
     harness.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn drain_finishes_running_requests_and_rejects_new_ones() {
     let harness = TestNode::start_ready("worker-drain", TestModel::slow(3), 2).await;
-    let first = harness.generate(spec(prompt(1, 40), 100)).await.expect("accepted");
-    let second = harness.generate(spec(prompt(2, 40), 100)).await.expect("accepted");
-    let (drained, first, second, ()) =
-        futures::join!(harness.node.drain(Duration::from_secs(15)), collect_frames(first), collect_frames(second), async {
+    let first = harness
+        .generate(spec(prompt(1, 40), 100))
+        .await
+        .expect("accepted");
+    let second = harness
+        .generate(spec(prompt(2, 40), 100))
+        .await
+        .expect("accepted");
+    let (drained, first, second, ()) = futures::join!(
+        harness.node.drain(Duration::from_secs(15)),
+        collect_frames(first),
+        collect_frames(second),
+        async {
             eventually("not listed", || harness.node.client().models().is_empty()).await;
-            let error = harness.generate(spec(prompt(3, 40), 1)).await.expect_err("rejected while draining");
+            let error = harness
+                .generate(spec(prompt(3, 40), 1))
+                .await
+                .expect_err("rejected while draining");
             assert!(matches!(error, GenerateError::Unavailable(_)), "{error:?}");
-        });
+        }
+    );
     assert!(drained);
-    assert_eq!((first.expect("whole").len(), second.expect("whole").len()), (100, 100));
+    assert_eq!(
+        (first.expect("whole").len(), second.expect("whole").len()),
+        (100, 100)
+    );
     for worker in harness.node.workers() {
         assert_eq!(*worker.lifecycle().borrow(), Lifecycle::Drained);
     }
@@ -239,7 +452,10 @@ async fn drain_finishes_running_requests_and_rejects_new_ones() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn request_fails_at_deadline() {
     let harness = TestNode::start_ready("worker-deadline", TestModel::slow(10), 1).await;
-    let stream = harness.generate_with_timeout(spec(prompt(1, 20), 4_000), Duration::from_secs(2)).await.expect("accepted");
+    let stream = harness
+        .generate_with_timeout(spec(prompt(1, 20), 4_000), Duration::from_secs(2))
+        .await
+        .expect("accepted");
     assert_eq!(collect_frames(stream).await, Err(GenerateError::Deadline));
     harness.shutdown().await;
 }

@@ -1,34 +1,17 @@
 //! GPU-to-GPU transfer through host staging buffers: gather, transfer, verify, scatter.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use starling_cuda::DeviceMemory;
-use starling_cuda::BufferRef;
-use starling_cuda::Gpu;
-use starling_cuda::Span;
-use starling_cuda::StagingPool;
-use starling_cuda::Stream;
-use starling_kv_transport::Batch;
-use starling_kv_transport::Checksums;
-use starling_kv_transport::Direction;
-use starling_kv_transport::Fabric;
-use starling_kv_transport::FabricConfig;
-use starling_kv_transport::Grant;
-use starling_kv_transport::GrantToken;
-use starling_kv_transport::HostId;
-use starling_kv_transport::Page;
-use starling_kv_transport::TransportKind;
+use starling_cuda::{BufferRef, DeviceMemory, Gpu, Span, StagingPool, Stream};
+use starling_kv_transport::{
+    Batch, Checksums, Direction, Fabric, FabricConfig, Grant, GrantToken, HostId, Page,
+    TransportKind,
+};
 
-use crate::workload::BenchResult;
-use crate::workload::GPU_TIMEOUT;
-use crate::workload::wait_for_fence;
-use crate::workload::reverse_spans;
-use crate::workload::check;
-use crate::workload::median_time;
-use crate::workload::pattern;
-use crate::workload::report_bandwidth;
-use crate::workload::gather_spans;
+use crate::workload::{
+    BenchResult, GPU_TIMEOUT, check, gather_spans, median_time, pattern, report_bandwidth,
+    reverse_spans, wait_for_fence,
+};
 
 const PAGE_BYTES: u64 = 16 << 10;
 const PAGES: u64 = 2000;
@@ -47,7 +30,12 @@ impl TransferPeer {
         config.listen = Some(([127, 0, 0, 1], 0).into());
         let staging = StagingPool::new(gpu, BYTES)?;
         let stream = Stream::new(gpu)?;
-        Ok(Self { memory: DeviceMemory::new(gpu, 2 * BYTES)?, staging, stream, fabric: Fabric::start(config)? })
+        Ok(Self {
+            memory: DeviceMemory::new(gpu, 2 * BYTES)?,
+            staging,
+            stream,
+            fabric: Fabric::start(config)?,
+        })
     }
 }
 
@@ -70,7 +58,8 @@ fn measure_transport(gpu: &Gpu, kind: TransportKind) -> BenchResult<()> {
     let recv_buffer = consumer.staging.allocate(BYTES)?;
     let token = GrantToken([99; 16]);
     let direction = Direction::Pull;
-    let ranges = std::iter::once(send_buffer.offset()..send_buffer.offset() + BYTES as u64).collect();
+    let ranges =
+        std::iter::once(send_buffer.offset()..send_buffer.offset() + BYTES as u64).collect();
     producer.fabric.grants().issue(Grant {
         token,
         direction,
@@ -79,17 +68,50 @@ fn measure_transport(gpu: &Gpu, kind: TransportKind) -> BenchResult<()> {
         expires: Instant::now() + Duration::from_secs(600),
     })?;
     let spans = gather_spans(PAGES, PAGE_BYTES, 2 * PAGES);
-    let page = |span: &Span| Page { local: recv_buffer.offset() + span.to, remote: send_buffer.offset() + span.to, len: PAGE_BYTES as u32 };
+    let page = |span: &Span| Page {
+        local: recv_buffer.offset() + span.to,
+        remote: send_buffer.offset() + span.to,
+        len: PAGE_BYTES as u32,
+    };
     let pages: Vec<Page> = spans.iter().map(page).collect();
     let elapsed = median_time(|| {
-        let checksums = producer.stream.checksums(BufferRef::Device(&producer.memory), &spans)?;
-        wait_for_fence(&producer.stream.copy(BufferRef::Device(&producer.memory), BufferRef::Staged(&send_buffer), &spans)?)?;
+        let checksums = producer
+            .stream
+            .checksums(BufferRef::Device(&producer.memory), &spans)?;
+        wait_for_fence(&producer.stream.copy(
+            BufferRef::Device(&producer.memory),
+            BufferRef::Staged(&send_buffer),
+            &spans,
+        )?)?;
         let checksums = checksums.wait(GPU_TIMEOUT)?.ok_or("checksums timed out")?;
-        let batch = Batch::new(direction, consumer.staging.region(), peer.region, pages.clone(), token);
-        session.submit(batch.with_checksums(Checksums::Pages(checksums))).wait()?;
-        wait_for_fence(&consumer.stream.copy(BufferRef::Staged(&recv_buffer), BufferRef::Device(&consumer.memory), &reverse_spans(&spans))?)
+        let batch = Batch::new(
+            direction,
+            consumer.staging.region(),
+            peer.region,
+            pages.clone(),
+            token,
+        );
+        session
+            .submit(batch.with_checksums(Checksums::Pages(checksums)))
+            .wait()?;
+        wait_for_fence(&consumer.stream.copy(
+            BufferRef::Staged(&recv_buffer),
+            BufferRef::Device(&consumer.memory),
+            &reverse_spans(&spans),
+        )?)
     })?;
-    report_bandwidth(&format!("GPU to GPU over {kind:?}, 2,000 pages of 16 KiB, verified"), BYTES as u64, elapsed);
-    let checksums = |peer: &TransferPeer| peer.stream.checksums(BufferRef::Device(&peer.memory), &spans)?.wait(GPU_TIMEOUT);
-    check(&format!("checksums match after transfer over {kind:?}"), checksums(&producer)? == checksums(&consumer)?)
+    report_bandwidth(
+        &format!("GPU to GPU over {kind:?}, 2,000 pages of 16 KiB, verified"),
+        BYTES as u64,
+        elapsed,
+    );
+    let checksums = |peer: &TransferPeer| {
+        peer.stream
+            .checksums(BufferRef::Device(&peer.memory), &spans)?
+            .wait(GPU_TIMEOUT)
+    };
+    check(
+        &format!("checksums match after transfer over {kind:?}"),
+        checksums(&producer)? == checksums(&consumer)?,
+    )
 }

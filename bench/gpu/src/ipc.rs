@@ -2,21 +2,12 @@
 
 use std::process::Command;
 
-use starling_cuda::DeviceMemory;
-use starling_cuda::BufferRef;
-use starling_cuda::Gpu;
-use starling_cuda::PeerMemory;
-use starling_cuda::Span;
-use starling_cuda::Stream;
+use starling_cuda::{BufferRef, DeviceMemory, Gpu, PeerMemory, Span, Stream};
 
-use crate::workload::BenchResult;
-use crate::workload::GPU_TIMEOUT;
-use crate::workload::wait_for_fence;
-use crate::workload::check;
-use crate::workload::median_time;
-use crate::workload::pattern;
-use crate::workload::report_bandwidth;
-use crate::workload::gather_spans;
+use crate::workload::{
+    BenchResult, GPU_TIMEOUT, check, gather_spans, median_time, pattern, report_bandwidth,
+    wait_for_fence,
+};
 
 const PAGE_BYTES: u64 = 16 << 10;
 const SLOTS: u64 = 16_384;
@@ -28,11 +19,23 @@ pub(crate) fn run_parent(gpu: &Gpu) -> BenchResult<()> {
     memory.write(0, &bytes)?;
     let ipc_handle = memory.export_ipc()?;
     let self_import = PeerMemory::open(gpu, &ipc_handle);
-    check("a process cannot open its own IPC handle", self_import.is_err())?;
+    check(
+        "a process cannot open its own IPC handle",
+        self_import.is_err(),
+    )?;
     let executable = std::env::current_exe()?;
-    let output = Command::new(executable).args(["peer", &ipc_handle.to_string(), "2000"]).output()?;
-    print!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    check("child process copied pages over CUDA IPC", output.status.success())
+    let output = Command::new(executable)
+        .args(["peer", &ipc_handle.to_string(), "2000"])
+        .output()?;
+    print!(
+        "{}{}",
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr)
+    );
+    check(
+        "child process copied pages over CUDA IPC",
+        output.status.success(),
+    )
 }
 
 /// Imports the parent's memory, then times and verifies copies from it.
@@ -43,14 +46,49 @@ pub(crate) fn run_child(ipc_handle: &str, pages: &str) -> BenchResult<()> {
     let stream = Stream::new(&gpu)?;
     let local = DeviceMemory::new(&gpu, (pages * PAGE_BYTES) as usize)?;
     let spans = gather_spans(pages, PAGE_BYTES, SLOTS);
-    let elapsed = median_time(|| wait_for_fence(&stream.copy(BufferRef::Peer(&remote), BufferRef::Device(&local), &spans)?))?;
-    report_bandwidth(&format!("CUDA IPC, {pages} pages of 16 KiB, kernel"), pages * PAGE_BYTES, elapsed);
-    let full_span = Span { from: 0, to: 0, len: pages * PAGE_BYTES };
+    let elapsed = median_time(|| {
+        wait_for_fence(&stream.copy(BufferRef::Peer(&remote), BufferRef::Device(&local), &spans)?)
+    })?;
+    report_bandwidth(
+        &format!("CUDA IPC, {pages} pages of 16 KiB, kernel"),
+        pages * PAGE_BYTES,
+        elapsed,
+    );
+    let full_span = Span {
+        from: 0,
+        to: 0,
+        len: pages * PAGE_BYTES,
+    };
     let other = DeviceMemory::new(&gpu, (pages * PAGE_BYTES) as usize)?;
-    let elapsed = median_time(|| wait_for_fence(&stream.copy_contiguous(BufferRef::Peer(&remote), BufferRef::Device(&other), full_span)?))?;
-    report_bandwidth("the same bytes in one plain copy", pages * PAGE_BYTES, elapsed);
-    let local_spans: Vec<Span> = spans.iter().map(|span| Span { from: span.to, ..*span }).collect();
-    let remote_checksums = stream.checksums(BufferRef::Peer(&remote), &spans)?.wait(GPU_TIMEOUT)?.ok_or("checksums timed out")?;
-    let local_checksums = stream.checksums(BufferRef::Device(&local), &local_spans)?.wait(GPU_TIMEOUT)?.ok_or("checksums timed out")?;
-    check("copied pages match the source", remote_checksums == local_checksums)
+    let elapsed = median_time(|| {
+        wait_for_fence(&stream.copy_contiguous(
+            BufferRef::Peer(&remote),
+            BufferRef::Device(&other),
+            full_span,
+        )?)
+    })?;
+    report_bandwidth(
+        "the same bytes in one plain copy",
+        pages * PAGE_BYTES,
+        elapsed,
+    );
+    let local_spans: Vec<Span> = spans
+        .iter()
+        .map(|span| Span {
+            from: span.to,
+            ..*span
+        })
+        .collect();
+    let remote_checksums = stream
+        .checksums(BufferRef::Peer(&remote), &spans)?
+        .wait(GPU_TIMEOUT)?
+        .ok_or("checksums timed out")?;
+    let local_checksums = stream
+        .checksums(BufferRef::Device(&local), &local_spans)?
+        .wait(GPU_TIMEOUT)?
+        .ok_or("checksums timed out")?;
+    check(
+        "copied pages match the source",
+        remote_checksums == local_checksums,
+    )
 }

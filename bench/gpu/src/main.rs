@@ -5,23 +5,24 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, reason = "benchmarks print their results")]
 
-mod checks;
-mod ipc;
 mod bandwidth;
+mod checks;
 mod host_staging;
+mod ipc;
 mod workload;
 
 use std::process::ExitCode;
 
-use starling_cuda::CudaError;
-use starling_cuda::Gpu;
+use starling_cuda::{CudaError, Gpu};
 use workload::BenchResult;
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let outcome = match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         [] => run_all(),
-        ["compile"] => starling_cuda::compile().map(|ptx| print!("{ptx}")).map_err(Into::into),
+        ["compile"] => starling_cuda::compile()
+            .map(|ptx| print!("{ptx}"))
+            .map_err(Into::into),
         ["peer", ipc_handle, pages] => ipc::run_child(ipc_handle, pages),
         _ => Err("usage: starling-gpu-check [compile]".into()),
     };
@@ -43,7 +44,13 @@ fn run_all() -> BenchResult<()> {
         opened => opened?,
     };
     let (free, total) = gpu.memory_info()?;
-    println!("{}, {:.1} of {:.1} GiB free; seed {}", gpu.name(), workload::gib(free), workload::gib(total), workload::SEED);
+    println!(
+        "{}, {:.1} of {:.1} GiB free; seed {}",
+        gpu.name(),
+        workload::gib(free),
+        workload::gib(total),
+        workload::SEED
+    );
     checks::run(&gpu)?;
     bandwidth::run(&gpu)?;
     host_staging::run(&gpu)?;

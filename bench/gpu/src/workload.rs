@@ -1,10 +1,8 @@
 //! Test data, timing and reporting helpers for the GPU benchmarks.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use starling_cuda::Fence;
-use starling_cuda::Span;
+use starling_cuda::{Fence, Span};
 
 pub(crate) type BenchResult<T> = Result<T, Box<dyn std::error::Error>>;
 
@@ -28,26 +26,47 @@ pub(crate) fn splitmix64(index: u64) -> u64 {
 
 /// Returns deterministic pseudorandom bytes.
 pub(crate) fn pattern(len: usize, salt: u64) -> Vec<u8> {
-    (0..len.div_ceil(8) as u64).flat_map(|index| splitmix64(index ^ (salt << 40)).to_le_bytes()).take(len).collect()
+    (0..len.div_ceil(8) as u64)
+        .flat_map(|index| splitmix64(index ^ (salt << 40)).to_le_bytes())
+        .take(len)
+        .collect()
 }
 
 /// Returns spans that gather `count` pages from distinct random slots into a contiguous buffer.
 pub(crate) fn gather_spans(count: u64, bytes: u64, slots: u64) -> Vec<Span> {
     let mut order: Vec<u64> = (0..slots).collect();
     for index in (1..order.len()).rev() {
-        order.swap(index, (splitmix64(index as u64) % (index as u64 + 1)) as usize);
+        order.swap(
+            index,
+            (splitmix64(index as u64) % (index as u64 + 1)) as usize,
+        );
     }
-    let span = |(row, slot): (u64, &u64)| Span { from: slot * bytes, to: row * bytes, len: bytes };
+    let span = |(row, slot): (u64, &u64)| Span {
+        from: slot * bytes,
+        to: row * bytes,
+        len: bytes,
+    };
     (0..count).zip(&order).map(span).collect()
 }
 
 /// Swaps the source and destination of each span.
 pub(crate) fn reverse_spans(spans: &[Span]) -> Vec<Span> {
-    spans.iter().map(|span| Span { from: span.to, to: span.from, len: span.len }).collect()
+    spans
+        .iter()
+        .map(|span| Span {
+            from: span.to,
+            to: span.from,
+            len: span.len,
+        })
+        .collect()
 }
 
 pub(crate) fn wait_for_fence(fence: &Fence) -> BenchResult<()> {
-    if fence.wait(GPU_TIMEOUT)? { Ok(()) } else { Err("the GPU did not finish in time".into()) }
+    if fence.wait(GPU_TIMEOUT)? {
+        Ok(())
+    } else {
+        Err("the GPU did not finish in time".into())
+    }
 }
 
 /// Returns the median duration of `run` after one warmup run.
@@ -66,12 +85,19 @@ pub(crate) fn median_time(mut run: impl FnMut() -> BenchResult<()>) -> BenchResu
 /// Prints a result row and returns the bandwidth in GB/s.
 pub(crate) fn report_bandwidth(label: &str, bytes: u64, elapsed: Duration) -> f64 {
     let rate = bytes as f64 / elapsed.as_secs_f64() / 1e9;
-    println!("{label:<64} {:>9.3} ms {rate:>9.1} GB/s", elapsed.as_secs_f64() * 1e3);
+    println!(
+        "{label:<64} {:>9.3} ms {rate:>9.1} GB/s",
+        elapsed.as_secs_f64() * 1e3
+    );
     rate
 }
 
 /// Prints the result of a check and returns an error if it failed.
 pub(crate) fn check(label: &str, passed: bool) -> BenchResult<()> {
     println!("{} {label}", if passed { "ok  " } else { "FAIL" });
-    if passed { Ok(()) } else { Err(format!("check failed: {label}").into()) }
+    if passed {
+        Ok(())
+    } else {
+        Err(format!("check failed: {label}").into())
+    }
 }

@@ -6,25 +6,20 @@
 use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::rc::Rc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use http_body_util::BodyExt;
-use http_body_util::Full;
+use http_body_util::{BodyExt, Full};
 use hyper::Request;
 use hyper::client::conn::http1::SendRequest;
-use hyper::header::CONTENT_TYPE;
-use hyper::header::HOST;
+use hyper::header::{CONTENT_TYPE, HOST};
 use hyper_util::rt::TokioIo;
 use serde_json::json;
 use tokio::net::TcpStream;
 use tokio::task::LocalSet;
 
-use crate::BoxError;
-use crate::parse_flag;
-use crate::prompts::PromptGenerator;
-use crate::prompts::RequestSpec;
+use crate::prompts::{PromptGenerator, RequestSpec};
+use crate::{BoxError, parse_flag};
 
 #[derive(Debug)]
 pub(crate) struct LoadConfig {
@@ -87,8 +82,11 @@ struct LoadStats {
 
 /// Generates the load and prints the results as JSON.
 pub(crate) async fn run(address: SocketAddr, config: &LoadConfig) -> Result<(), BoxError> {
-    let mut prompts = PromptGenerator::new(&config.text_path, config.seed, config.request_spec.clone())?;
-    let pool = (0..config.distinct_prompts).map(|_| prompts.next_body().into()).collect();
+    let mut prompts =
+        PromptGenerator::new(&config.text_path, config.seed, config.request_spec.clone())?;
+    let pool = (0..config.distinct_prompts)
+        .map(|_| prompts.next_body().into())
+        .collect();
     let start = Instant::now();
     let generator = Rc::new(LoadGenerator {
         address,
@@ -103,7 +101,8 @@ pub(crate) async fn run(address: SocketAddr, config: &LoadConfig) -> Result<(), 
         stats: RefCell::default(),
     });
     let tasks = LocalSet::new();
-    (0..config.connections).for_each(|_| drop(tasks.spawn_local(generator.clone().run_connection())));
+    (0..config.connections)
+        .for_each(|_| drop(tasks.spawn_local(generator.clone().run_connection())));
     tasks.await;
     generator.print_report();
     Ok(())
@@ -147,15 +146,23 @@ impl LoadGenerator {
         Some((body, if self.rate > 0.0 { due } else { Instant::now() }))
     }
 
-    async fn send_request(&self, cached_sender: &mut Option<SendRequest<Full<Bytes>>>, body: Bytes, due: Instant) -> Result<(), BoxError> {
+    async fn send_request(
+        &self,
+        cached_sender: &mut Option<SendRequest<Full<Bytes>>>,
+        body: Bytes,
+        due: Instant,
+    ) -> Result<(), BoxError> {
         if cached_sender.as_ref().is_none_or(SendRequest::is_closed) {
             let socket = TcpStream::connect(self.address).await?;
             socket.set_nodelay(true)?;
-            let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(socket)).await?;
+            let (sender, connection) =
+                hyper::client::conn::http1::handshake(TokioIo::new(socket)).await?;
             tokio::task::spawn_local(connection);
             *cached_sender = Some(sender);
         }
-        let Some(sender) = cached_sender else { return Err("no connection".into()) };
+        let Some(sender) = cached_sender else {
+            return Err("no connection".into());
+        };
         sender.ready().await?;
         let request = Request::post("/v1/chat/completions")
             .header(HOST, "gateway")
@@ -210,6 +217,11 @@ impl LoadGenerator {
 /// The median and the 99th percentile.
 fn quantiles(values: &mut [f64]) -> [f64; 2] {
     values.sort_by(f64::total_cmp);
-    let value_at = |quantile: f64| values.get((values.len() as f64 * quantile) as usize).copied().unwrap_or(f64::NAN);
+    let value_at = |quantile: f64| {
+        values
+            .get((values.len() as f64 * quantile) as usize)
+            .copied()
+            .unwrap_or(f64::NAN)
+    };
     [value_at(0.5), value_at(0.99)]
 }

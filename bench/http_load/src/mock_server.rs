@@ -6,27 +6,20 @@
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::task::Context;
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::BodyExt;
-use http_body_util::Either;
-use http_body_util::Full;
-use hyper::Request;
-use hyper::Response;
-use hyper::body::Frame;
-use hyper::body::Incoming;
+use http_body_util::{BodyExt, Either, Full};
+use hyper::body::{Frame, Incoming};
 use hyper::header::CONTENT_TYPE;
 use hyper::service::service_fn;
+use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::task::LocalSet;
-use tokio::time::Instant;
-use tokio::time::Sleep;
+use tokio::time::{Instant, Sleep};
 
 use crate::BoxError;
 
@@ -35,13 +28,17 @@ type MockResponse = Response<Either<Full<Bytes>, TokenStream>>;
 /// Serves until it is killed.
 pub(crate) async fn serve(address: SocketAddr, step_ms: u64) -> Result<(), BoxError> {
     let listener = TcpListener::bind(address).await?;
-    let clock = StepClock { start: Instant::now(), step: Duration::from_millis(step_ms) };
+    let clock = StepClock {
+        start: Instant::now(),
+        step: Duration::from_millis(step_ms),
+    };
     let accepting = async {
         loop {
             let (socket, _) = listener.accept().await?;
             socket.set_nodelay(true)?;
             let service = service_fn(move |request| handle_request(request, clock));
-            let served = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(socket), service);
+            let served = hyper::server::conn::http1::Builder::new()
+                .serve_connection(TokioIo::new(socket), service);
             // Ignore client disconnects.
             tokio::task::spawn_local(async { served.await.ok() });
         }
@@ -63,12 +60,17 @@ impl StepClock {
     }
 }
 
-async fn handle_request(request: Request<Incoming>, clock: StepClock) -> Result<MockResponse, hyper::Error> {
+async fn handle_request(
+    request: Request<Incoming>,
+    clock: StepClock,
+) -> Result<MockResponse, hyper::Error> {
     let path = request.uri().path().to_owned();
     let body = request.into_body().collect().await?.to_bytes();
-    let json_response = |value: Value| Response::new(Either::Left(Full::new(value.to_string().into())));
+    let json_response =
+        |value: Value| Response::new(Either::Left(Full::new(value.to_string().into())));
     if !path.ends_with("/completions") {
-        let model = json!({"id": "mock", "object": "model", "owned_by": "mock", "max_model_len": 32_768});
+        let model =
+            json!({"id": "mock", "object": "model", "owned_by": "mock", "max_model_len": 32_768});
         return Ok(json_response(match path.as_str() {
             "/v1/models" => json!({"object": "list", "data": [model]}),
             _ => json!({"model_path": "mock", "served_model_name": "mock", "status": "ok"}),
@@ -76,19 +78,32 @@ async fn handle_request(request: Request<Incoming>, clock: StepClock) -> Result<
     }
     let params: Value = serde_json::from_slice(&body).unwrap_or_default();
     // Some routers rewrite `max_tokens` to `max_completion_tokens`.
-    let tokens = ["max_tokens", "max_completion_tokens"].iter().find_map(|name| params[name].as_u64());
+    let tokens = ["max_tokens", "max_completion_tokens"]
+        .iter()
+        .find_map(|name| params[name].as_u64());
     let tokens = tokens.unwrap_or(16) as usize;
     let mut response = if params["stream"] == true {
         Response::new(Either::Right(TokenStream::new(tokens, clock)))
     } else {
         let message = json!({"role": "assistant", "content": " word".repeat(tokens)});
-        let choice = json!({"index": 0, "message": message, "logprobs": null, "finish_reason": "length"});
-        let usage = json!({"prompt_tokens": 1, "completion_tokens": tokens, "total_tokens": tokens + 1});
-        json_response(json!({"id": "chatcmpl-mock", "object": "chat.completion", "created": 1_700_000_000, "model": "mock",
-            "choices": [choice], "usage": usage}))
+        let choice =
+            json!({"index": 0, "message": message, "logprobs": null, "finish_reason": "length"});
+        let usage =
+            json!({"prompt_tokens": 1, "completion_tokens": tokens, "total_tokens": tokens + 1});
+        json_response(
+            json!({"id": "chatcmpl-mock", "object": "chat.completion", "created": 1_700_000_000, "model": "mock",
+            "choices": [choice], "usage": usage}),
+        )
     };
-    let content_type = if params["stream"] == true { "text/event-stream" } else { "application/json" };
-    response.headers_mut().insert(CONTENT_TYPE, hyper::header::HeaderValue::from_static(content_type));
+    let content_type = if params["stream"] == true {
+        "text/event-stream"
+    } else {
+        "application/json"
+    };
+    response.headers_mut().insert(
+        CONTENT_TYPE,
+        hyper::header::HeaderValue::from_static(content_type),
+    );
     Ok(response)
 }
 
@@ -104,8 +119,14 @@ struct TokenStream {
 
 impl TokenStream {
     fn new(tokens: usize, clock: StepClock) -> Self {
-        let step_timer = (!clock.step.is_zero()).then(|| Box::pin(tokio::time::sleep_until(clock.next_step())));
-        Self { remaining: tokens + 1, clock, step_timer, needs_flush: false }
+        let step_timer =
+            (!clock.step.is_zero()).then(|| Box::pin(tokio::time::sleep_until(clock.next_step())));
+        Self {
+            remaining: tokens + 1,
+            clock,
+            step_timer,
+            needs_flush: false,
+        }
     }
 }
 
@@ -113,7 +134,10 @@ impl hyper::body::Body for TokenStream {
     type Data = Bytes;
     type Error = Infallible;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         const EVENT: &[u8] =
             b"data: {\"id\":\"chatcmpl-mock\",\"object\":\"chat.completion.chunk\",\"created\":1700000000,\
             \"model\":\"mock\",\"choices\":[{\"index\":0,\"delta\":{\"content\":\" word\"},\"logprobs\":null,\
@@ -136,6 +160,8 @@ impl hyper::body::Body for TokenStream {
         }
         self.needs_flush = true;
         self.remaining -= 1;
-        Poll::Ready(Some(Ok(Frame::data(Bytes::from_static(if self.remaining == 0 { END } else { EVENT })))))
+        Poll::Ready(Some(Ok(Frame::data(Bytes::from_static(
+            if self.remaining == 0 { END } else { EVENT },
+        )))))
     }
 }

@@ -29,11 +29,27 @@ pub(crate) struct PromptGenerator {
 impl PromptGenerator {
     /// Builds the vocabulary from the alphabetic words in `file`.
     pub(crate) fn new(file: &str, seed: u64, spec: RequestSpec) -> Result<Self, BoxError> {
-        let text = std::fs::read_to_string(file).map_err(|error| format!("--text {file}: {error}"))?;
-        let is_alphabetic =
-            |word: &&str| word.trim_end_matches(['.', ',', ';', ':']).bytes().all(|byte| byte.is_ascii_alphabetic());
-        let vocabulary: Vec<String> = text.split_whitespace().filter(is_alphabetic).map(str::to_owned).collect();
-        if vocabulary.is_empty() { Err("--text has no words".into()) } else { Ok(Self { vocabulary, rng_state: seed, spec }) }
+        let text =
+            std::fs::read_to_string(file).map_err(|error| format!("--text {file}: {error}"))?;
+        let is_alphabetic = |word: &&str| {
+            word.trim_end_matches(['.', ',', ';', ':'])
+                .bytes()
+                .all(|byte| byte.is_ascii_alphabetic())
+        };
+        let vocabulary: Vec<String> = text
+            .split_whitespace()
+            .filter(is_alphabetic)
+            .map(str::to_owned)
+            .collect();
+        if vocabulary.is_empty() {
+            Err("--text has no words".into())
+        } else {
+            Ok(Self {
+                vocabulary,
+                rng_state: seed,
+                spec,
+            })
+        }
     }
 
     /// Returns a request body with a new random prompt.
@@ -48,16 +64,23 @@ impl PromptGenerator {
             }
             prompt.push(' ');
         }
-        let RequestSpec { model, max_tokens, stream, .. } = &self.spec;
+        let RequestSpec {
+            model,
+            max_tokens,
+            stream,
+            ..
+        } = &self.spec;
         let messages = json!([{"role": "user", "content": prompt}]);
-        let body =
-            json!({"model": model, "messages": messages, "max_tokens": max_tokens, "stream": stream, "ignore_eos": true});
+        let body = json!({"model": model, "messages": messages, "max_tokens": max_tokens, "stream": stream, "ignore_eos": true});
         body.to_string().into_bytes()
     }
 
     fn next_below(&mut self, bound: usize) -> usize {
         // Linear congruential generator.
-        self.rng_state = self.rng_state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.rng_state = self
+            .rng_state
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         (self.rng_state >> 33) as usize % bound
     }
 }

@@ -1,12 +1,12 @@
 //! Microbenchmarks and their shared helpers for run metadata, statistics and argument parsing.
 
-pub mod prefix_index;
 #[allow(
     clippy::print_stdout,
     clippy::disallowed_methods,
     reason = "benchmarks print their results, and their tasks end with the process"
 )]
 pub mod links;
+pub mod prefix_index;
 pub mod worker_selection;
 
 use std::path::PathBuf;
@@ -38,11 +38,19 @@ impl RunMetadata {
     #[must_use]
     pub fn capture(seed: u64, threads: usize, kernels: &str) -> Self {
         let cpu = read("/proc/cpuinfo");
-        let name = cpu.lines().find_map(|line| line.strip_prefix("model name")).unwrap_or("unknown CPU");
+        let name = cpu
+            .lines()
+            .find_map(|line| line.strip_prefix("model name"))
+            .unwrap_or("unknown CPU");
         let name = name.trim_start_matches(['\t', ':', ' ']);
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let load = read("/proc/loadavg").split(' ').next().unwrap_or("").to_owned();
-        let dirty = git(&["status", "--porcelain", "--untracked-files=no"]).is_some_and(|text| !text.is_empty());
+        let load = read("/proc/loadavg")
+            .split(' ')
+            .next()
+            .unwrap_or("")
+            .to_owned();
+        let dirty = git(&["status", "--porcelain", "--untracked-files=no"])
+            .is_some_and(|text| !text.is_empty());
         let commit = git(&["rev-parse", "--short", "HEAD"]).unwrap_or_else(|| "unknown".to_owned());
         Self {
             machine: format!("{name}, {cores} cores"),
@@ -60,8 +68,14 @@ fn read(path: &str) -> String {
 }
 
 fn git(arguments: &[&str]) -> Option<String> {
-    let output = Command::new("git").args(arguments).output().ok().filter(|output| output.status.success())?;
-    String::from_utf8(output.stdout).ok().map(|text| text.trim().to_owned())
+    let output = Command::new("git")
+        .args(arguments)
+        .output()
+        .ok()
+        .filter(|output| output.status.success())?;
+    String::from_utf8(output.stdout)
+        .ok()
+        .map(|text| text.trim().to_owned())
 }
 
 /// Returns the median, or 0 for an empty slice.
@@ -83,8 +97,18 @@ pub fn cpu_seconds() -> f64 {
     const TICKS_PER_SECOND: f64 = 100.0;
     let stat = read("/proc/self/stat");
     // Skip the command name, which may contain spaces and parentheses.
-    let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or("").split_whitespace().collect();
-    let ticks = |index: usize| fields.get(index).and_then(|field| field.parse::<f64>().ok()).unwrap_or(0.0);
+    let fields: Vec<&str> = stat
+        .rsplit(')')
+        .next()
+        .unwrap_or("")
+        .split_whitespace()
+        .collect();
+    let ticks = |index: usize| {
+        fields
+            .get(index)
+            .and_then(|field| field.parse::<f64>().ok())
+            .unwrap_or(0.0)
+    };
     (ticks(11) + ticks(12)) / TICKS_PER_SECOND
 }
 
@@ -101,7 +125,10 @@ impl SeededRng {
 
     /// Returns a number in `0..bound`.
     pub fn next_below(&mut self, bound: u32) -> u32 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.0 = self
+            .0
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         ((self.0 >> 33) % u64::from(bound.max(1))) as u32
     }
 }
@@ -110,18 +137,31 @@ impl SeededRng {
 ///
 /// # Errors
 /// Fails if the value is missing or invalid.
-pub fn parse_flag<T: std::str::FromStr>(arguments: &[String], name: &str, default: T) -> Result<T, String> {
-    let Some(index) = arguments.iter().position(|argument| argument == name) else { return Ok(default) };
-    let value = arguments.get(index + 1).ok_or_else(|| format!("{name} needs a value"))?;
-    value.parse().map_err(|_| format!("invalid value {value:?} for {name}"))
+pub fn parse_flag<T: std::str::FromStr>(
+    arguments: &[String],
+    name: &str,
+    default: T,
+) -> Result<T, String> {
+    let Some(index) = arguments.iter().position(|argument| argument == name) else {
+        return Ok(default);
+    };
+    let value = arguments
+        .get(index + 1)
+        .ok_or_else(|| format!("{name} needs a value"))?;
+    value
+        .parse()
+        .map_err(|_| format!("invalid value {value:?} for {name}"))
 }
 
 /// Returns the path of the default model, as downloaded by `make model`.
 #[must_use]
 pub fn model_path() -> PathBuf {
-    let cache = std::env::home_dir().unwrap_or_default().join(".cache/huggingface/hub");
+    let cache = std::env::home_dir()
+        .unwrap_or_default()
+        .join(".cache/huggingface/hub");
     let name = "HuggingFaceTB/SmolLM2-135M-Instruct".parse().ok();
-    name.and_then(|name| RepoCache::new(&cache, &name).cached_snapshot("main")).unwrap_or(cache)
+    name.and_then(|name| RepoCache::new(&cache, &name).cached_snapshot("main"))
+        .unwrap_or(cache)
 }
 
 /// Parses `--activations`.
@@ -132,7 +172,9 @@ pub fn parse_activations(arguments: &[String]) -> Result<ActivationPrecision, St
     match parse_flag(arguments, "--activations", "int16".to_owned())?.as_str() {
         "int8" => Ok(ActivationPrecision::Int8),
         "int16" => Ok(ActivationPrecision::Int16),
-        other => Err(format!("invalid value {other:?} for --activations: expected int8 or int16")),
+        other => Err(format!(
+            "invalid value {other:?} for --activations: expected int8 or int16"
+        )),
     }
 }
 
@@ -149,9 +191,15 @@ mod tests {
 
     #[test]
     fn parse_flag_handles_present_absent_and_invalid_values() {
-        let line: Vec<String> = ["--threads", "2", "--runs", "x"].map(str::to_owned).to_vec();
+        let line: Vec<String> = ["--threads", "2", "--runs", "x"]
+            .map(str::to_owned)
+            .to_vec();
         assert_eq!(parse_flag(&line, "--threads", 0usize), Ok(2));
         assert_eq!(parse_flag(&line, "--seed", 7u64), Ok(7));
-        assert!(parse_flag(&line, "--runs", 1usize).unwrap_err().contains("--runs"));
+        assert!(
+            parse_flag(&line, "--runs", 1usize)
+                .unwrap_err()
+                .contains("--runs")
+        );
     }
 }

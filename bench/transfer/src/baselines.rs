@@ -1,44 +1,65 @@
 //! Baselines without checksums: memcpy between shared and between private mappings, and raw
 //! loopback TCP.
 
-use std::io::IoSlice;
-use std::io::IoSliceMut;
-use std::io::Read;
-use std::io::Write;
-use std::net::TcpListener;
-use std::net::TcpStream;
+use std::io::{IoSlice, IoSliceMut, Read, Write};
+use std::net::{TcpListener, TcpStream};
 use std::ptr;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use starling_kv_transport::Region;
 
 use crate::BoxError;
-use crate::workloads::PageSampler;
-use crate::workloads::WORKLOADS;
-use crate::workloads::Workload;
-use crate::workloads::REGION_BYTES;
-use crate::workloads::format_result;
 use crate::peer::spawn;
+use crate::workloads::{PageSampler, REGION_BYTES, WORKLOADS, Workload, format_result};
 
 const MAX_IOVECS: usize = 512;
 
 /// Prints one line per baseline and workload.
 #[allow(clippy::print_stdout, reason = "benchmarks print their results")]
 pub(crate) fn measure() -> Result<(), BoxError> {
-    let shared = (prefault(Region::shared("a", REGION_BYTES)?)?, prefault(Region::shared("b", REGION_BYTES)?)?);
+    let shared = (
+        prefault(Region::shared("a", REGION_BYTES)?)?,
+        prefault(Region::shared("b", REGION_BYTES)?)?,
+    );
     for workload in WORKLOADS {
-        println!("{}", format_result("memcpy", "copy", workload, &measure_memcpy(&shared, workload)?));
+        println!(
+            "{}",
+            format_result(
+                "memcpy",
+                "copy",
+                workload,
+                &measure_memcpy(&shared, workload)?
+            )
+        );
     }
     drop(shared);
-    let private = (prefault(Region::private(REGION_BYTES)?)?, prefault(Region::private(REGION_BYTES)?)?);
+    let private = (
+        prefault(Region::private(REGION_BYTES)?)?,
+        prefault(Region::private(REGION_BYTES)?)?,
+    );
     for workload in WORKLOADS {
-        println!("{}", format_result("memcpy, private memory", "copy", workload, &measure_memcpy(&private, workload)?));
+        println!(
+            "{}",
+            format_result(
+                "memcpy, private memory",
+                "copy",
+                workload,
+                &measure_memcpy(&private, workload)?
+            )
+        );
     }
     drop(private);
     let (mut child, address) = spawn("serve-bare")?;
     let outcome = WORKLOADS.into_iter().try_for_each(|workload| {
-        println!("{}", format_result("raw tcp", "pull", workload, &measure_tcp_pulls(address.trim(), workload)?));
+        println!(
+            "{}",
+            format_result(
+                "raw tcp",
+                "pull",
+                workload,
+                &measure_tcp_pulls(address.trim(), workload)?
+            )
+        );
         Ok(())
     });
     child.kill()?;
@@ -48,15 +69,22 @@ pub(crate) fn measure() -> Result<(), BoxError> {
 
 fn prefault(region: Region) -> Result<Region, BoxError> {
     region.populate()?;
-    region.write(0, &vec![7; REGION_BYTES]).ok_or("region is too small")?;
+    region
+        .write(0, &vec![7; REGION_BYTES])
+        .ok_or("region is too small")?;
     Ok(region)
 }
 
 fn page_ptr(region: &Region, offset: usize, bytes: usize) -> Result<*mut u8, BoxError> {
-    Ok(region.ptr_at(offset as u64, bytes as u64).ok_or("page is out of bounds")?)
+    Ok(region
+        .ptr_at(offset as u64, bytes as u64)
+        .ok_or("page is out of bounds")?)
 }
 
-fn measure_memcpy((from, to): &(Region, Region), workload: Workload) -> Result<Vec<Duration>, BoxError> {
+fn measure_memcpy(
+    (from, to): &(Region, Region),
+    workload: Workload,
+) -> Result<Vec<Duration>, BoxError> {
     let mut sampler = PageSampler::new(5);
     let mut durations = Vec::with_capacity(workload.repeats);
     for _ in 0..workload.repeats {
@@ -86,14 +114,18 @@ fn measure_tcp_pulls(address: &str, workload: Workload) -> Result<Vec<Duration>,
         let mut request = Vec::with_capacity(16 + pages.len() * 8);
         request.extend_from_slice(&(pages.len() as u64).to_le_bytes());
         request.extend_from_slice(&(workload.page_bytes as u64).to_le_bytes());
-        pages.iter().for_each(|(_, remote)| request.extend_from_slice(&(*remote as u64).to_le_bytes()));
+        pages
+            .iter()
+            .for_each(|(_, remote)| request.extend_from_slice(&(*remote as u64).to_le_bytes()));
         socket.write_all(&request)?;
         for chunk in pages.chunks(MAX_IOVECS) {
             let mut slices = Vec::with_capacity(chunk.len());
             for (local, _) in chunk {
                 let start = page_ptr(&memory, *local, workload.page_bytes)?;
                 // SAFETY: the range is bounds-checked, and the pages of one transfer are disjoint.
-                slices.push(IoSliceMut::new(unsafe { std::slice::from_raw_parts_mut(start, workload.page_bytes) }));
+                slices.push(IoSliceMut::new(unsafe {
+                    std::slice::from_raw_parts_mut(start, workload.page_bytes)
+                }));
             }
             let mut remaining = &mut slices[..];
             while !remaining.is_empty() {
@@ -111,7 +143,10 @@ fn measure_tcp_pulls(address: &str, workload: Workload) -> Result<Vec<Duration>,
 }
 
 /// Runs the TCP server in the child process, serving one connection at a time.
-#[allow(clippy::print_stdout, reason = "reports the address to the parent process")]
+#[allow(
+    clippy::print_stdout,
+    reason = "reports the address to the parent process"
+)]
 pub(crate) fn serve() -> Result<(), BoxError> {
     let memory = prefault(Region::shared("there", REGION_BYTES)?)?;
     let listener = TcpListener::bind(("127.0.0.1", 0))?;
@@ -142,7 +177,9 @@ fn serve_connection(mut socket: TcpStream, memory: &Region) -> Result<(), BoxErr
             for offset in chunk {
                 let start = page_ptr(memory, *offset, page_bytes)?;
                 // SAFETY: the range is bounds-checked, and the mapping has no writers.
-                slices.push(IoSlice::new(unsafe { std::slice::from_raw_parts(start, page_bytes) }));
+                slices.push(IoSlice::new(unsafe {
+                    std::slice::from_raw_parts(start, page_bytes)
+                }));
             }
             let mut remaining = &mut slices[..];
             while !remaining.is_empty() {

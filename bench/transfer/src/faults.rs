@@ -1,28 +1,17 @@
 //! Measures how quickly transfers detect a killed or stopped peer, and the CPU usage of idle
 //! sessions.
 
-use std::fs;
-use std::thread;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use rustix::process::Signal;
 use serde_json::json;
-use starling_kv_transport::Batch;
-use starling_kv_transport::Direction;
-use starling_kv_transport::Fabric;
-use starling_kv_transport::Page;
-use starling_kv_transport::Region;
-use starling_kv_transport::Session;
-use starling_kv_transport::TransferError;
-use starling_kv_transport::TransportKind;
+use starling_kv_transport::{
+    Batch, Direction, Fabric, Page, Region, Session, TransferError, TransportKind,
+};
 
 use crate::BoxError;
-use crate::peer::DIRECTIONS;
-use crate::peer::Peer;
-use crate::peer::start_fabric;
-use crate::peer::register_region;
-use crate::peer::token;
+use crate::peer::{DIRECTIONS, Peer, register_region, start_fabric, token};
 
 /// Transfer timeout when the peer is stopped with `SIGSTOP`.
 const DEADLINE: Duration = Duration::from_millis(500);
@@ -33,13 +22,21 @@ const PAGE_BYTES: usize = 4 << 20;
 pub(crate) fn measure(runs: usize) -> Result<(), BoxError> {
     let local_fabric = start_fabric()?;
     let (local, _) = register_region(&local_fabric)?;
-    for kind in local_fabric.kinds().into_iter().filter(|kind| *kind != TransportKind::Mem) {
+    for kind in local_fabric
+        .kinds()
+        .into_iter()
+        .filter(|kind| *kind != TransportKind::Mem)
+    {
         for (direction, direction_name) in DIRECTIONS {
             for (fault, name) in [(Signal::KILL, "killed"), (Signal::STOP, "stopped")] {
                 let mut ms = Vec::new();
                 let mut outcomes = Vec::new();
                 for _ in 0..runs {
-                    let Some((elapsed, outcome)) = inject_fault(&local_fabric, &local, kind, direction, fault)? else { break };
+                    let Some((elapsed, outcome)) =
+                        inject_fault(&local_fabric, &local, kind, direction, fault)?
+                    else {
+                        break;
+                    };
                     ms.push(elapsed.as_secs_f64() * 1e3);
                     outcomes.push(outcome);
                 }
@@ -58,15 +55,31 @@ pub(crate) fn measure(runs: usize) -> Result<(), BoxError> {
     Ok(())
 }
 
-#[allow(clippy::disallowed_methods, reason = "measurement windows and push progress have no event to wait on")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "measurement windows and push progress have no event to wait on"
+)]
 fn sleep(duration: Duration) {
     thread::sleep(duration);
 }
 
 /// Builds a batch that is too large to finish before the fault.
 fn large_batch(local: &Region, peer: &Peer, direction: Direction) -> Batch {
-    let pages = vec![Page { local: 0, remote: 0, len: PAGE_BYTES as u32 }; 8_000];
-    Batch::new(direction, local, peer.descriptor.region, pages, token(direction))
+    let pages = vec![
+        Page {
+            local: 0,
+            remote: 0,
+            len: PAGE_BYTES as u32
+        };
+        8_000
+    ];
+    Batch::new(
+        direction,
+        local,
+        peer.descriptor.region,
+        pages,
+        token(direction),
+    )
 }
 
 /// Posts a batch and waits until data is flowing.
@@ -74,7 +87,11 @@ fn start_transfer(session: &Session, batch: Batch) -> starling_kv_transport::Tra
     let pull = batch.direction == Direction::Pull;
     let transfer = session.submit(batch);
     let deadline = Instant::now() + Duration::from_secs(10);
-    while pull && transfer.pages_done() == 0 && transfer.outcome().is_none() && Instant::now() < deadline {
+    while pull
+        && transfer.pages_done() == 0
+        && transfer.outcome().is_none()
+        && Instant::now() < deadline
+    {
         thread::yield_now();
     }
     if !pull {
@@ -101,11 +118,19 @@ fn inject_fault(
     }
     let session = local_fabric.connect(&peer.descriptor, kind)?;
     let stopped = fault == Signal::STOP;
-    let batch = large_batch(local, &peer, direction).with_timeout(if stopped { DEADLINE } else { Duration::from_secs(60) });
+    let batch = large_batch(local, &peer, direction).with_timeout(if stopped {
+        DEADLINE
+    } else {
+        Duration::from_secs(60)
+    });
     let posted = Instant::now();
     let transfer = start_transfer(&session, batch);
     peer.signal(fault)?;
-    let start = if stopped { posted + DEADLINE } else { Instant::now() };
+    let start = if stopped {
+        posted + DEADLINE
+    } else {
+        Instant::now()
+    };
     let outcome = match transfer.wait() {
         Ok(_) => "done before the fault".to_owned(),
         Err(TransferError::PeerDisconnected) => "peer disconnected".to_owned(),
@@ -119,25 +144,43 @@ fn inject_fault(
 pub(crate) fn measure_idle(seconds: u64) -> Result<(), BoxError> {
     let local_fabric = start_fabric()?;
     let (local, _) = register_region(&local_fabric)?;
-    for kind in local_fabric.kinds().into_iter().filter(|kind| *kind != TransportKind::Mem) {
+    for kind in local_fabric
+        .kinds()
+        .into_iter()
+        .filter(|kind| *kind != TransportKind::Mem)
+    {
         let peer = Peer::start()?;
         if peer.descriptor.address(kind).is_none() {
             continue;
         }
         let session = local_fabric.connect(&peer.descriptor, kind)?;
-        let page = vec![Page { local: 0, remote: 0, len: PAGE_BYTES as u32 }];
+        let page = vec![Page {
+            local: 0,
+            remote: 0,
+            len: PAGE_BYTES as u32,
+        }];
         session
-            .submit(Batch::new(Direction::Pull, &local, peer.descriptor.region, page, token(Direction::Pull)))
+            .submit(Batch::new(
+                Direction::Pull,
+                &local,
+                peer.descriptor.region,
+                page,
+                token(Direction::Pull),
+            ))
             .wait()?;
         let pid = std::process::id();
         sleep(Duration::from_millis(500));
         let before = (cpu_time_ns(pid)?, cpu_time_ns(peer.pid())?);
         sleep(Duration::from_secs(seconds));
         let after = (cpu_time_ns(pid)?, cpu_time_ns(peer.pid())?);
-        let utilization = |before: u64, after: u64| (after - before) as f64 / (seconds as f64 * 1e9);
+        let utilization =
+            |before: u64, after: u64| (after - before) as f64 / (seconds as f64 * 1e9);
         let initiator_cpu = utilization(before.0, after.0);
         let owner_cpu = utilization(before.1, after.1);
-        println!("{}", json!({"transport": kind.to_string(), "idle": {"initiator": initiator_cpu, "owner": owner_cpu}}));
+        println!(
+            "{}",
+            json!({"transport": kind.to_string(), "idle": {"initiator": initiator_cpu, "owner": owner_cpu}})
+        );
     }
     Ok(())
 }
@@ -147,7 +190,11 @@ fn cpu_time_ns(pid: u32) -> Result<u64, BoxError> {
     let mut sum = 0;
     for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
         let text = fs::read_to_string(thread?.path().join("schedstat")).unwrap_or_default();
-        sum += text.split(' ').next().and_then(|ns| ns.parse::<u64>().ok()).unwrap_or(0);
+        sum += text
+            .split(' ')
+            .next()
+            .and_then(|ns| ns.parse::<u64>().ok())
+            .unwrap_or(0);
     }
     Ok(sum)
 }

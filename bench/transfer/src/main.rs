@@ -10,11 +10,11 @@
 //! Prints one JSON line per measurement. `bench/peers/compare_transfer.py` compares the results
 //! with other libraries.
 
-mod faults;
 mod baselines;
-mod workloads;
-mod transports;
+mod faults;
 mod peer;
+mod transports;
+mod workloads;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 

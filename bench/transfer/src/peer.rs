@@ -1,28 +1,14 @@
 //! The peer process, which serves a memory region until its stdin closes and so exits with its
 //! parent.
 
-use std::io::BufRead;
-use std::io::BufReader;
-use std::process::Child;
-use std::process::Command;
-use std::process::Stdio;
-use std::time::Duration;
-use std::time::Instant;
-use std::time::SystemTime;
-use std::time::UNIX_EPOCH;
+use std::io::{BufRead, BufReader};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use rustix::process::Pid;
-use rustix::process::Signal;
-use rustix::process::kill_process;
-use starling_kv_transport::RegionDescriptor;
-use starling_kv_transport::Direction;
-use starling_kv_transport::Fabric;
-use starling_kv_transport::FabricConfig;
-use starling_kv_transport::Grant;
-use starling_kv_transport::GrantToken;
-use starling_kv_transport::HostId;
-use starling_kv_transport::Region;
-use starling_kv_transport::RegionId;
+use rustix::process::{Pid, Signal, kill_process};
+use starling_kv_transport::{
+    Direction, Fabric, FabricConfig, Grant, GrantToken, HostId, Region, RegionDescriptor, RegionId,
+};
 
 use crate::BoxError;
 use crate::workloads::REGION_BYTES;
@@ -33,7 +19,8 @@ pub(crate) fn token(direction: Direction) -> GrantToken {
 }
 
 /// Transfer directions and their display names.
-pub(crate) const DIRECTIONS: [(Direction, &str); 2] = [(Direction::Pull, "pull"), (Direction::Push, "push")];
+pub(crate) const DIRECTIONS: [(Direction, &str); 2] =
+    [(Direction::Pull, "pull"), (Direction::Push, "push")];
 
 /// Starts a data plane with a unique host ID.
 pub(crate) fn start_fabric() -> Result<Fabric, BoxError> {
@@ -44,7 +31,11 @@ pub(crate) fn start_fabric() -> Result<Fabric, BoxError> {
 
 /// Returns the initial contents of every region.
 pub(crate) fn pattern() -> Vec<u8> {
-    let chunk = |index: usize| (index as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15).to_le_bytes();
+    let chunk = |index: usize| {
+        (index as u64)
+            .wrapping_mul(0x9E37_79B9_7F4A_7C15)
+            .to_le_bytes()
+    };
     (0..REGION_BYTES / 8).flat_map(chunk).collect()
 }
 
@@ -62,13 +53,22 @@ pub(crate) fn grant_region(fabric: &Fabric, region: RegionId) -> Result<(), BoxE
     for (direction, _) in DIRECTIONS {
         let ranges = std::iter::once(0..REGION_BYTES as u64).collect();
         let expires = Instant::now() + Duration::from_secs(3_600);
-        fabric.grants().issue(Grant { token: token(direction), direction, region, ranges, expires })?;
+        fabric.grants().issue(Grant {
+            token: token(direction),
+            direction,
+            region,
+            ranges,
+            expires,
+        })?;
     }
     Ok(())
 }
 
 /// Entry point of the peer process.
-#[allow(clippy::print_stdout, reason = "reports the descriptor to the parent process")]
+#[allow(
+    clippy::print_stdout,
+    reason = "reports the descriptor to the parent process"
+)]
 pub(crate) fn serve() -> Result<(), BoxError> {
     let fabric = start_fabric()?;
     let (_region, id) = register_region(&fabric)?;
@@ -91,7 +91,10 @@ impl Peer {
     /// Spawns the peer and waits until it is ready.
     pub(crate) fn start() -> Result<Self, BoxError> {
         let (child, line) = spawn("serve")?;
-        Ok(Self { descriptor: serde_json::from_str(&line)?, child })
+        Ok(Self {
+            descriptor: serde_json::from_str(&line)?,
+            child,
+        })
     }
 
     pub(crate) fn pid(&self) -> u32 {
@@ -114,7 +117,11 @@ impl Drop for Peer {
 /// Runs this executable with `subcommand` and reads its first line of output.
 pub(crate) fn spawn(subcommand: &str) -> Result<(Child, String), BoxError> {
     let mut command = Command::new(std::env::current_exe()?);
-    let mut child = command.arg(subcommand).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+    let mut child = command
+        .arg(subcommand)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()?;
     let mut line = String::new();
     BufReader::new(child.stdout.take().ok_or("no pipe")?).read_line(&mut line)?;
     if line.is_empty() {

@@ -1,33 +1,16 @@
 //! Measures checksummed pulls and pushes over every transport that both processes support.
 
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use starling_kv_transport::Batch;
-use starling_kv_transport::Checksums;
-use starling_kv_transport::Direction;
-use starling_kv_transport::Fabric;
-use starling_kv_transport::Page;
-use starling_kv_transport::Region;
-use starling_kv_transport::RegionId;
-use starling_kv_transport::Session;
-use starling_kv_transport::TransportKind;
-use starling_kv_transport::page_checksum;
+use starling_kv_transport::{
+    Batch, Checksums, Direction, Fabric, Page, Region, RegionId, Session, TransportKind,
+    page_checksum,
+};
 
 use crate::BoxError;
-use crate::workloads::PageSampler;
-use crate::workloads::WORKLOADS;
-use crate::workloads::Workload;
-use crate::workloads::REGION_BYTES;
-use crate::workloads::format_result;
-use crate::peer::DIRECTIONS;
-use crate::peer::Peer;
-use crate::peer::start_fabric;
-use crate::peer::grant_region;
-use crate::peer::register_region;
-use crate::peer::pattern;
-use crate::peer::token;
+use crate::peer::{DIRECTIONS, Peer, grant_region, pattern, register_region, start_fabric, token};
+use crate::workloads::{PageSampler, REGION_BYTES, WORKLOADS, Workload, format_result};
 
 const WARMUP_PAGE_BYTES: usize = 1 << 20;
 
@@ -65,7 +48,10 @@ pub(crate) fn measure(only: &[String]) -> Result<(), BoxError> {
                 warm_up(fixture, direction)?;
                 for workload in WORKLOADS {
                     let durations = measure_workload(fixture, direction, workload, &mut sampler)?;
-                    println!("{}", format_result(&kind.to_string(), direction_name, workload, &durations));
+                    println!(
+                        "{}",
+                        format_result(&kind.to_string(), direction_name, workload, &durations)
+                    );
                 }
             }
             Ok(())
@@ -85,45 +71,96 @@ fn with_peer(
         let remote_fabric = start_fabric()?;
         let (_memory, remote) = register_region(&remote_fabric)?;
         grant_region(&remote_fabric, remote)?;
-        return run(&make_fixture(local_fabric.connect(&remote_fabric.describe(remote, 0)?, kind)?, remote));
+        return run(&make_fixture(
+            local_fabric.connect(&remote_fabric.describe(remote, 0)?, kind)?,
+            remote,
+        ));
     }
     let peer = Peer::start()?;
     if peer.descriptor.address(kind).is_none() {
         return Ok(());
     }
-    run(&make_fixture(local_fabric.connect(&peer.descriptor, kind)?, peer.descriptor.region))
+    run(&make_fixture(
+        local_fabric.connect(&peer.descriptor, kind)?,
+        peer.descriptor.region,
+    ))
 }
 
 /// Transfers the whole region once, so that page faults do not affect the measurements.
 fn warm_up(fixture: &TransferFixture, direction: Direction) -> Result<(), BoxError> {
-    let local = if direction == Direction::Pull { &fixture.pull_target } else { &fixture.push_source };
-    let page = |offset: usize| Page { local: offset as u64, remote: offset as u64, len: WARMUP_PAGE_BYTES as u32 };
-    let pages = (0..REGION_BYTES).step_by(WARMUP_PAGE_BYTES).map(page).collect();
-    fixture.session.submit(Batch::new(direction, local, fixture.remote, pages, token(direction))).wait()?;
+    let local = if direction == Direction::Pull {
+        &fixture.pull_target
+    } else {
+        &fixture.push_source
+    };
+    let page = |offset: usize| Page {
+        local: offset as u64,
+        remote: offset as u64,
+        len: WARMUP_PAGE_BYTES as u32,
+    };
+    let pages = (0..REGION_BYTES)
+        .step_by(WARMUP_PAGE_BYTES)
+        .map(page)
+        .collect();
+    fixture
+        .session
+        .submit(Batch::new(
+            direction,
+            local,
+            fixture.remote,
+            pages,
+            token(direction),
+        ))
+        .wait()?;
     Ok(())
 }
 
 /// Returns the duration of each transfer, after one warmup.
-fn measure_workload(fixture: &TransferFixture, direction: Direction, workload: Workload, sampler: &mut PageSampler) -> Result<Vec<Duration>, BoxError> {
+fn measure_workload(
+    fixture: &TransferFixture,
+    direction: Direction,
+    workload: Workload,
+    sampler: &mut PageSampler,
+) -> Result<Vec<Duration>, BoxError> {
     let mut durations = Vec::with_capacity(workload.repeats);
     for _ in 0..=workload.repeats {
-        durations.push(time_transfer(fixture, direction, sampler.sample_pages(workload), workload.page_bytes)?);
+        durations.push(time_transfer(
+            fixture,
+            direction,
+            sampler.sample_pages(workload),
+            workload.page_bytes,
+        )?);
     }
     durations.remove(0);
     Ok(durations)
 }
 
 /// Times one batch. Checksums are precomputed, as they are for sealed blocks.
-fn time_transfer(fixture: &TransferFixture, direction: Direction, offsets: Vec<(usize, usize)>, page_bytes: usize) -> Result<Duration, BoxError> {
-    let to_page = |(local, remote): (usize, usize)| Page { local: local as u64, remote: remote as u64, len: page_bytes as u32 };
+fn time_transfer(
+    fixture: &TransferFixture,
+    direction: Direction,
+    offsets: Vec<(usize, usize)>,
+    page_bytes: usize,
+) -> Result<Duration, BoxError> {
+    let to_page = |(local, remote): (usize, usize)| Page {
+        local: local as u64,
+        remote: remote as u64,
+        len: page_bytes as u32,
+    };
     let pages: Vec<Page> = offsets.into_iter().map(to_page).collect();
     let (local, source): (_, fn(&Page) -> u64) = match direction {
         Direction::Pull => (&fixture.pull_target, |page| page.remote),
         Direction::Push => (&fixture.push_source, |page| page.local),
     };
     let bytes = |offset: u64| &fixture.bytes[offset as usize..offset as usize + page_bytes];
-    let checksums = Checksums::Pages(pages.iter().map(|page| page_checksum(bytes(source(page)))).collect());
-    let batch = Batch::new(direction, local, fixture.remote, pages, token(direction)).with_checksums(checksums);
+    let checksums = Checksums::Pages(
+        pages
+            .iter()
+            .map(|page| page_checksum(bytes(source(page))))
+            .collect(),
+    );
+    let batch = Batch::new(direction, local, fixture.remote, pages, token(direction))
+        .with_checksums(checksums);
     let start = Instant::now();
     fixture.session.submit(batch).wait()?;
     Ok(start.elapsed())

@@ -19,10 +19,30 @@ pub(crate) struct Workload {
 }
 
 pub(crate) const WORKLOADS: [Workload; 4] = [
-    Workload { name: "pages", page_bytes: 16 << 10, pages: 2_000, repeats: 9 },
-    Workload { name: "64k", page_bytes: 64 << 10, pages: 1, repeats: 200 },
-    Workload { name: "1m", page_bytes: 1 << 20, pages: 1, repeats: 50 },
-    Workload { name: "64m", page_bytes: 64 << 20, pages: 1, repeats: 7 },
+    Workload {
+        name: "pages",
+        page_bytes: 16 << 10,
+        pages: 2_000,
+        repeats: 9,
+    },
+    Workload {
+        name: "64k",
+        page_bytes: 64 << 10,
+        pages: 1,
+        repeats: 200,
+    },
+    Workload {
+        name: "1m",
+        page_bytes: 1 << 20,
+        pages: 1,
+        repeats: 50,
+    },
+    Workload {
+        name: "64m",
+        page_bytes: 64 << 20,
+        pages: 1,
+        repeats: 7,
+    },
 ];
 
 /// Samples page offsets with a deterministic xorshift generator.
@@ -50,19 +70,33 @@ impl PageSampler {
             slots.swap(index, other);
         }
         slots.truncate(workload.pages);
-        slots.into_iter().map(|slot| slot * workload.page_bytes).collect()
+        slots
+            .into_iter()
+            .map(|slot| slot * workload.page_bytes)
+            .collect()
     }
 
     /// Returns the `(local, remote)` offsets for one transfer.
     pub(crate) fn sample_pages(&mut self, workload: Workload) -> Vec<(usize, usize)> {
         let local = self.sample_offsets(workload);
-        local.into_iter().zip(self.sample_offsets(workload)).collect()
+        local
+            .into_iter()
+            .zip(self.sample_offsets(workload))
+            .collect()
     }
 }
 
 /// Formats a measurement as one JSON line, with durations in milliseconds.
-pub(crate) fn format_result(transport: &str, direction: &str, workload: Workload, durations: &[Duration]) -> String {
-    let ms: Vec<f64> = durations.iter().map(|duration| duration.as_secs_f64() * 1e3).collect();
+pub(crate) fn format_result(
+    transport: &str,
+    direction: &str,
+    workload: Workload,
+    durations: &[Duration],
+) -> String {
+    let ms: Vec<f64> = durations
+        .iter()
+        .map(|duration| duration.as_secs_f64() * 1e3)
+        .collect();
     let bytes = workload.page_bytes * workload.pages;
     json!({"transport": transport, "direction": direction, "load": workload.name, "bytes": bytes, "ms": ms}).to_string()
 }

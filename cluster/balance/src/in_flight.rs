@@ -2,10 +2,7 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// In-flight requests by instance. Clones share their counts; idle instances have no entry.
 #[derive(Debug, Clone)]
@@ -22,7 +19,10 @@ impl<K: Clone + Eq + Hash> InFlightCounts<K> {
     #[must_use]
     pub fn track(&self, instance: K) -> InFlightGuard<K> {
         *self.lock().entry(instance.clone()).or_default() += 1;
-        InFlightGuard { counts: self.clone(), instance }
+        InFlightGuard {
+            counts: self.clone(),
+            instance,
+        }
     }
 
     /// Returns the number of requests in flight at `instance`.

@@ -7,8 +7,6 @@ mod in_flight;
 mod picker;
 mod retry_budget;
 
-pub use in_flight::InFlightCounts;
-pub use in_flight::InFlightGuard;
+pub use in_flight::{InFlightCounts, InFlightGuard};
 pub use picker::PickStrategy;
-pub use retry_budget::RetryBudget;
-pub use retry_budget::RetryBudgetConfig;
+pub use retry_budget::{RetryBudget, RetryBudgetConfig};

@@ -21,11 +21,19 @@ impl PickStrategy {
         match self {
             Self::RoundRobin(counter) => counter.checked_rem(count),
             Self::Random(random) => (random as usize).checked_rem(count),
-            Self::LeastLoaded(counter) => (0..count).map(|step| (counter + step) % count).min_by_key(|index| load(*index)),
+            Self::LeastLoaded(counter) => (0..count)
+                .map(|step| (counter + step) % count)
+                .min_by_key(|index| load(*index)),
             Self::PowerOfTwoChoices(random) => {
                 let first = (random as u32 as usize).checked_rem(count)?;
-                let second = ((random >> 32) as usize).checked_rem(count - 1).map(|skip| (first + 1 + skip) % count);
-                Some(second.filter(|second| load(*second) < load(first)).unwrap_or(first))
+                let second = ((random >> 32) as usize)
+                    .checked_rem(count - 1)
+                    .map(|skip| (first + 1 + skip) % count);
+                Some(
+                    second
+                        .filter(|second| load(*second) < load(first))
+                        .unwrap_or(first),
+                )
             }
         }
     }

@@ -12,9 +12,17 @@ pub struct RetryBudgetConfig {
 
 impl RetryBudgetConfig {
     /// For inference requests, with one deposit per request: 20% of requests plus 5/s, burst 50.
-    pub const INFERENCE: Self = Self { deposits_per_retry: 5.0, retries_per_second: 5.0, burst: 50.0 };
+    pub const INFERENCE: Self = Self {
+        deposits_per_retry: 5.0,
+        retries_per_second: 5.0,
+        burst: 50.0,
+    };
     /// For endpoint calls, with one deposit per success: 10% of successes, burst 10.
-    pub const RPC: Self = Self { deposits_per_retry: 10.0, retries_per_second: 0.0, burst: 10.0 };
+    pub const RPC: Self = Self {
+        deposits_per_retry: 10.0,
+        retries_per_second: 0.0,
+        burst: 10.0,
+    };
 }
 
 /// Limits retries to a fraction of the traffic. `now` is the time since any fixed origin.
@@ -30,7 +38,11 @@ impl RetryBudget {
     /// Creates a full budget.
     #[must_use]
     pub fn new(config: RetryBudgetConfig) -> Self {
-        Self { config, balance: config.burst * config.deposits_per_retry, refilled_at: Duration::ZERO }
+        Self {
+            config,
+            balance: config.burst * config.deposits_per_retry,
+            refilled_at: Duration::ZERO,
+        }
     }
 
     /// Credits one request.
@@ -50,10 +62,15 @@ impl RetryBudget {
     }
 
     fn refill(&mut self, now: Duration) {
-        let RetryBudgetConfig { deposits_per_retry, retries_per_second, burst } = self.config;
+        let RetryBudgetConfig {
+            deposits_per_retry,
+            retries_per_second,
+            burst,
+        } = self.config;
         let retries = now.saturating_sub(self.refilled_at).as_secs_f64() * retries_per_second;
         self.refilled_at = self.refilled_at.max(now);
-        self.balance = (self.balance + retries * deposits_per_retry).min(burst * deposits_per_retry);
+        self.balance =
+            (self.balance + retries * deposits_per_retry).min(burst * deposits_per_retry);
     }
 }
 
@@ -76,11 +93,19 @@ mod tests {
         for tick in 0..60_000u64 {
             budget.deposit(Duration::from_millis(tick));
             requests += 1;
-            retries += (0..2).filter(|_| budget.try_withdraw(Duration::from_millis(tick))).count() as u32;
+            retries += (0..2)
+                .filter(|_| budget.try_withdraw(Duration::from_millis(tick)))
+                .count() as u32;
         }
         let max_retries = BURST + f64::from(requests) * RETRY_RATIO + 60.0 * RETRIES_PER_SECOND;
-        assert!(f64::from(retries) <= max_retries, "{retries} retries for {requests} requests");
-        assert!(f64::from(retries) > max_retries * 0.95, "budget is underused: {retries} retries");
+        assert!(
+            f64::from(retries) <= max_retries,
+            "{retries} retries for {requests} requests"
+        );
+        assert!(
+            f64::from(retries) > max_retries * 0.95,
+            "budget is underused: {retries} retries"
+        );
     }
 
     #[test]
@@ -116,10 +141,25 @@ mod tests {
     #[test]
     fn rpc_budget_allows_burst_then_one_retry_per_ten_successes() {
         let mut budget = RetryBudget::new(RetryBudgetConfig::RPC);
-        assert_eq!((0..100).filter(|_| budget.try_withdraw(Duration::ZERO)).count(), 10);
+        assert_eq!(
+            (0..100)
+                .filter(|_| budget.try_withdraw(Duration::ZERO))
+                .count(),
+            10
+        );
         (0..55).for_each(|_| budget.deposit(Duration::ZERO));
-        assert_eq!((0..100).filter(|_| budget.try_withdraw(Duration::ZERO)).count(), 5);
+        assert_eq!(
+            (0..100)
+                .filter(|_| budget.try_withdraw(Duration::ZERO))
+                .count(),
+            5
+        );
         (0..10_000).for_each(|_| budget.deposit(Duration::ZERO));
-        assert_eq!((0..100).filter(|_| budget.try_withdraw(Duration::ZERO)).count(), 10);
+        assert_eq!(
+            (0..100)
+                .filter(|_| budget.try_withdraw(Duration::ZERO))
+                .count(),
+            10
+        );
     }
 }

@@ -2,8 +2,7 @@
 //!
 //! Size limits are enforced both on insertion and on deserialization.
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 /// Error returned when a baggage entry is invalid or exceeds a limit.
@@ -13,13 +12,18 @@ pub enum BaggageError {
     #[error("baggage: at most {} pairs are allowed", Baggage::MAX_PAIRS)]
     TooManyPairs,
     /// The baggage would exceed [`Baggage::MAX_BYTES`].
-    #[error("baggage: keys and values total {bytes} bytes, at most {} are allowed", Baggage::MAX_BYTES)]
+    #[error(
+        "baggage: keys and values total {bytes} bytes, at most {} are allowed",
+        Baggage::MAX_BYTES
+    )]
     TooLarge {
         /// Total size including the rejected pair.
         bytes: usize,
     },
     /// The key is not a valid HTTP token.
-    #[error("baggage: the key {0:?} is not one or more of a-z A-Z 0-9 ! # $ % & ' * + - . ^ _ ` | ~")]
+    #[error(
+        "baggage: the key {0:?} is not one or more of a-z A-Z 0-9 ! # $ % & ' * + - . ^ _ ` | ~"
+    )]
     InvalidKey(String),
     /// The value has a control character.
     #[error("baggage: the value of {0:?} has a control character")]
@@ -53,7 +57,11 @@ impl Baggage {
     ///
     /// # Errors
     /// Fails without modifying the baggage if the pair is invalid or would exceed a limit.
-    pub fn set(&mut self, key: impl Into<String>, value: impl Into<String>) -> Result<(), BaggageError> {
+    pub fn set(
+        &mut self,
+        key: impl Into<String>,
+        value: impl Into<String>,
+    ) -> Result<(), BaggageError> {
         let key = key.into();
         let value = value.into();
         if key.is_empty() || !key.bytes().all(is_token_char) {
@@ -79,7 +87,10 @@ impl Baggage {
     /// Returns the value for `key`.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<&str> {
-        self.0.iter().find(|(existing, _)| existing == key).map(|(_, value)| value.as_str())
+        self.0
+            .iter()
+            .find(|(existing, _)| existing == key)
+            .map(|(_, value)| value.as_str())
     }
 
     /// Removes `key` and returns its value.
@@ -90,7 +101,9 @@ impl Baggage {
 
     /// Iterates over the pairs in insertion order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.0.iter().map(|(key, value)| (key.as_str(), value.as_str()))
+        self.0
+            .iter()
+            .map(|(key, value)| (key.as_str(), value.as_str()))
     }
 
     /// Returns the number of pairs.
@@ -108,7 +121,10 @@ impl Baggage {
     /// Returns the combined size of all keys and values.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.0.iter().map(|(key, value)| key.len() + value.len()).sum()
+        self.0
+            .iter()
+            .map(|(key, value)| key.len() + value.len())
+            .sum()
     }
 
     /// Parses an HTTP `baggage` header, discarding entry properties (after `;`). Also returns the
@@ -117,9 +133,17 @@ impl Baggage {
     pub fn from_header(text: &str) -> (Self, usize) {
         let mut baggage = Self::default();
         let mut skipped = 0;
-        for member in text.split(',').map(str::trim).filter(|member| !member.is_empty()) {
-            let pair = member.split(';').next().and_then(|pair| pair.split_once('='));
-            let pair = pair.and_then(|(key, value)| Some((key.trim(), percent_decode(value.trim())?)));
+        for member in text
+            .split(',')
+            .map(str::trim)
+            .filter(|member| !member.is_empty())
+        {
+            let pair = member
+                .split(';')
+                .next()
+                .and_then(|pair| pair.split_once('='));
+            let pair =
+                pair.and_then(|(key, value)| Some((key.trim(), percent_decode(value.trim())?)));
             let inserted = pair.is_some_and(|(key, value)| baggage.set(key, value).is_ok());
             skipped += usize::from(!inserted);
         }
@@ -183,11 +207,25 @@ mod tests {
             baggage.set("more", "v").unwrap_err().to_string(),
             "baggage: at most 32 pairs are allowed"
         );
-        let long = baggage.set("k0", "x".repeat(Baggage::MAX_BYTES)).unwrap_err();
-        assert!(long.to_string().ends_with("at most 4096 are allowed"), "{long}");
-        assert!(matches!(baggage.set("a b", "v"), Err(BaggageError::InvalidKey(_))));
-        assert!(matches!(baggage.set("", "v"), Err(BaggageError::InvalidKey(_))));
-        assert!(matches!(baggage.set("a", "line\n"), Err(BaggageError::InvalidValue(_))));
+        let long = baggage
+            .set("k0", "x".repeat(Baggage::MAX_BYTES))
+            .unwrap_err();
+        assert!(
+            long.to_string().ends_with("at most 4096 are allowed"),
+            "{long}"
+        );
+        assert!(matches!(
+            baggage.set("a b", "v"),
+            Err(BaggageError::InvalidKey(_))
+        ));
+        assert!(matches!(
+            baggage.set("", "v"),
+            Err(BaggageError::InvalidKey(_))
+        ));
+        assert!(matches!(
+            baggage.set("a", "line\n"),
+            Err(BaggageError::InvalidValue(_))
+        ));
         assert_eq!(baggage, full);
         baggage.set("k0", "other").unwrap();
         assert_eq!((baggage.get("k0"), baggage.len()), (Some("other"), 32));
@@ -197,8 +235,12 @@ mod tests {
 
     #[test]
     fn header_parsing_skips_invalid_entries() {
-        let (baggage, skipped) = Baggage::from_header("user=Ada%20L, zone = north;ttl=3 ,, broken, x=%zz,=v,user=Bo");
-        assert_eq!(baggage.iter().collect::<Vec<_>>(), [("user", "Bo"), ("zone", "north")]);
+        let (baggage, skipped) =
+            Baggage::from_header("user=Ada%20L, zone = north;ttl=3 ,, broken, x=%zz,=v,user=Bo");
+        assert_eq!(
+            baggage.iter().collect::<Vec<_>>(),
+            [("user", "Bo"), ("zone", "north")]
+        );
         assert_eq!(skipped, 3);
         let many: Vec<_> = (0..40).map(|n| format!("k{n}=v")).collect();
         let (baggage, skipped) = Baggage::from_header(&many.join(","));

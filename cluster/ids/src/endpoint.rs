@@ -4,11 +4,9 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use crate::name::NameError;
-use crate::name::is_label;
+use crate::name::{NameError, is_label};
 
 /// The name of an endpoint: three labels of 1 to 48 bytes of `a-z 0-9 . _ -`, joined by `/`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -21,7 +19,11 @@ impl EndpointName {
         if name.split('/').count() == 3 && name.split('/').all(|label| is_label(label, 48)) {
             return Ok(Self(name.into()));
         }
-        Err(NameError::new("endpoint", name, "namespace/component/endpoint, each 1 to 48 of a-z 0-9 . _ -"))
+        Err(NameError::new(
+            "endpoint",
+            name,
+            "namespace/component/endpoint, each 1 to 48 of a-z 0-9 . _ -",
+        ))
     }
 
     /// Returns the name as a string slice.

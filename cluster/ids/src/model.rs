@@ -4,8 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::name::NameError;
 
@@ -22,7 +21,11 @@ impl ModelId {
         if valid_len && name.trim() == name && !name.chars().any(char::is_control) {
             return Ok(Self(name.into()));
         }
-        Err(NameError::new("model", name, "1 to 256 bytes, no control characters, no space at either end"))
+        Err(NameError::new(
+            "model",
+            name,
+            "1 to 256 bytes, no control characters, no space at either end",
+        ))
     }
 
     /// Returns the name as a string slice.

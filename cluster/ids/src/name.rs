@@ -16,14 +16,22 @@ pub struct NameError {
 
 impl NameError {
     pub(crate) fn new(field: &'static str, value: &str, rule: &'static str) -> Self {
-        Self { field, value: value.chars().take(80).collect(), rule }
+        Self {
+            field,
+            value: value.chars().take(80).collect(),
+            rule,
+        }
     }
 }
 
 /// Lower-case letters, digits, `.`, `_` and `-`, starting with a letter or digit.
 pub(crate) fn is_label(text: &str, max_len: usize) -> bool {
     let mut bytes = text.bytes();
-    let Some(first) = bytes.next() else { return false };
+    let Some(first) = bytes.next() else {
+        return false;
+    };
     let is_alphanumeric = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
-    text.len() <= max_len && is_alphanumeric(first) && bytes.all(|b| is_alphanumeric(b) || matches!(b, b'.' | b'_' | b'-'))
+    text.len() <= max_len
+        && is_alphanumeric(first)
+        && bytes.all(|b| is_alphanumeric(b) || matches!(b, b'.' | b'_' | b'-'))
 }

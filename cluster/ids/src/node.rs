@@ -4,11 +4,9 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use crate::name::NameError;
-use crate::name::is_label;
+use crate::name::{NameError, is_label};
 
 /// Stable node name: 1 to 48 bytes of `a-z 0-9 . _ -`, starting with a letter or digit.
 ///
@@ -26,7 +24,11 @@ impl NodeId {
         if is_label(name, Self::MAX_LEN) {
             return Ok(Self(name.into()));
         }
-        Err(NameError::new("node name", name, "1 to 48 of a-z 0-9 . _ - starting with a letter or digit"))
+        Err(NameError::new(
+            "node name",
+            name,
+            "1 to 48 of a-z 0-9 . _ - starting with a letter or digit",
+        ))
     }
 
     /// Returns the name as a string slice.
@@ -72,7 +74,9 @@ impl From<NodeId> for String {
 ///
 /// A higher incarnation of the same [`NodeId`] means that all in-memory state of the lower one is
 /// lost.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
 #[serde(transparent)]
 pub struct Incarnation(pub u64);
 

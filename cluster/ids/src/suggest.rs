@@ -18,7 +18,11 @@ pub fn hint<'a>(input: &str, names: impl Iterator<Item = &'a str>, fallback: &st
     if similar.is_empty() {
         let listed: Vec<&str> = names.iter().copied().take(MAX_SUGGESTIONS).collect();
         let more = names.len() - listed.len();
-        let mut text = format!("; there {} {}", if names.len() == 1 { "is" } else { "are" }, quoted(&listed));
+        let mut text = format!(
+            "; there {} {}",
+            if names.len() == 1 { "is" } else { "are" },
+            quoted(&listed)
+        );
         if more > 0 {
             // Writing to a string cannot fail.
             write!(text, " and {more} more").ok();
@@ -32,13 +36,23 @@ pub fn hint<'a>(input: &str, names: impl Iterator<Item = &'a str>, fallback: &st
 pub fn similar<'a>(input: &str, names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
     let max_distance = (input.chars().count() / 4).clamp(1, 4);
     let distances = names.map(|name| (strsim::osa_distance(input, name), name));
-    let mut similar: Vec<(usize, &str)> = distances.filter(|(distance, _)| *distance <= max_distance).collect();
+    let mut similar: Vec<(usize, &str)> = distances
+        .filter(|(distance, _)| *distance <= max_distance)
+        .collect();
     similar.sort_unstable();
-    similar.into_iter().map(|(_, name)| name).take(MAX_SUGGESTIONS).collect()
+    similar
+        .into_iter()
+        .map(|(_, name)| name)
+        .take(MAX_SUGGESTIONS)
+        .collect()
 }
 
 fn quoted(names: &[&str]) -> String {
-    names.iter().map(|name| format!("{name:?}")).collect::<Vec<_>>().join(", ")
+    names
+        .iter()
+        .map(|name| format!("{name:?}"))
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 #[cfg(test)]
@@ -47,13 +61,30 @@ mod tests {
 
     #[test]
     fn suggests_similar_names_or_lists_candidates() {
-        let names = ["shop/front/greet", "shop/front/count", "shop/stock/count", "shop/till/pay"];
+        let names = [
+            "shop/front/greet",
+            "shop/front/count",
+            "shop/stock/count",
+            "shop/till/pay",
+        ];
         let hint = |input| hint(input, names.into_iter(), "; there is none");
-        assert_eq!(hint("shop/front/gret"), "; did you mean \"shop/front/greet\"?");
-        assert_eq!(hint("shop/stock/cuont"), "; did you mean \"shop/stock/count\"?");
+        assert_eq!(
+            hint("shop/front/gret"),
+            "; did you mean \"shop/front/greet\"?"
+        );
+        assert_eq!(
+            hint("shop/stock/cuont"),
+            "; did you mean \"shop/stock/count\"?"
+        );
         let listed = "; there are \"shop/front/count\", \"shop/front/greet\", \"shop/stock/count\" and 1 more";
         assert_eq!(hint("bank/vault/open"), listed);
-        assert_eq!(super::hint("a", std::iter::empty(), "; there is none"), "; there is none");
-        assert_eq!(super::hint("a", ["counter"].into_iter(), ""), "; there is \"counter\"");
+        assert_eq!(
+            super::hint("a", std::iter::empty(), "; there is none"),
+            "; there is none"
+        );
+        assert_eq!(
+            super::hint("a", ["counter"].into_iter(), ""),
+            "; there is \"counter\""
+        );
     }
 }

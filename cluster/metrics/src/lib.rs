@@ -146,7 +146,11 @@ mod tests {
         names.dedup();
         assert_eq!(names.len(), Metric::ALL.len());
         for metric in Metric::ALL {
-            assert_eq!(metric.kind() == MetricKind::Counter, metric.name().ends_with("_total"), "{metric:?}");
+            assert_eq!(
+                metric.kind() == MetricKind::Counter,
+                metric.name().ends_with("_total"),
+                "{metric:?}"
+            );
         }
     }
 }

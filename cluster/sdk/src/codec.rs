@@ -3,13 +3,13 @@
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 
 use crate::error::RequestError;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
 
 pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Bytes, RequestError> {
-    let encoded = rmp_serde::to_vec_named(value).map_err(|error| RequestError::Encode(error.to_string()))?;
+    let encoded =
+        rmp_serde::to_vec_named(value).map_err(|error| RequestError::Encode(error.to_string()))?;
     Ok(encoded.into())
 }
 
@@ -29,8 +29,7 @@ pub(crate) fn decode_request<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Rpc
 
 #[cfg(test)]
 mod tests {
-    use serde::Deserialize;
-    use serde::Serialize;
+    use serde::{Deserialize, Serialize};
 
     use super::*;
 
@@ -48,9 +47,27 @@ mod tests {
 
     #[test]
     fn added_fields_are_backward_and_forward_compatible() {
-        assert_eq!(decode::<New>(&encode(&Old { a: 7 }).unwrap()), Ok(New { a: 7, b: None }));
-        assert_eq!(decode::<Old>(&encode(&New { a: 7, b: Some("x".into()) }).unwrap()), Ok(Old { a: 7 }));
-        assert_eq!(decode_request::<Old>(b"\xc1").unwrap_err().kind, RpcErrorKind::Invalid);
-        assert!(!encode(&()).unwrap().is_empty(), "an empty body is reserved for deferred responses");
+        assert_eq!(
+            decode::<New>(&encode(&Old { a: 7 }).unwrap()),
+            Ok(New { a: 7, b: None })
+        );
+        assert_eq!(
+            decode::<Old>(
+                &encode(&New {
+                    a: 7,
+                    b: Some("x".into())
+                })
+                .unwrap()
+            ),
+            Ok(Old { a: 7 })
+        );
+        assert_eq!(
+            decode_request::<Old>(b"\xc1").unwrap_err().kind,
+            RpcErrorKind::Invalid
+        );
+        assert!(
+            !encode(&()).unwrap().is_empty(),
+            "an empty body is reserved for deferred responses"
+        );
     }
 }

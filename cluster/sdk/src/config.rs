@@ -3,9 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use starling_cluster::config::ClusterConfig;
-use starling_cluster::config::ConfigError;
-use starling_cluster::config::LinkTimeouts;
+use starling_cluster::config::{ClusterConfig, ConfigError, LinkTimeouts};
 use starling_cluster::mesh::ClusterError;
 use starling_cluster::security::KeyRing;
 
@@ -126,7 +124,8 @@ impl TryFrom<JoinConfig> for ClusterConfig {
     fn try_from(config: JoinConfig) -> Result<Self, ClusterError> {
         let missing = || ConfigError {
             field: "key",
-            rule: "set the cluster key with `key_file`, or create a cluster with `key_file_or_new`".to_owned(),
+            rule: "set the cluster key with `key_file`, or create a cluster with `key_file_or_new`"
+                .to_owned(),
         };
         let keys = match config.key.ok_or_else(missing)? {
             KeySource::Inline(key) => key,
@@ -152,8 +151,9 @@ impl TryFrom<JoinConfig> for ClusterConfig {
 mod tests {
     use std::path::Path;
 
-    use super::*;
     use starling_cluster::security::ClusterKey;
+
+    use super::*;
 
     fn validation_error(config: JoinConfig) -> String {
         ClusterConfig::try_from(config).unwrap_err().to_string()
@@ -165,17 +165,35 @@ mod tests {
         let path = dir.path().join("cluster.key");
         let missing = validation_error(JoinConfig::new("shop-1").key_file(&path));
         assert!(missing.starts_with("key file /"), "{missing}");
-        let created = ClusterConfig::try_from(JoinConfig::new("shop-1").key_file_or_new(&path)).unwrap();
+        let created =
+            ClusterConfig::try_from(JoinConfig::new("shop-1").key_file_or_new(&path)).unwrap();
         assert_eq!(created.data_dir, Path::new(".starling/shop-1"));
-        let joined = JoinConfig::new("shop-2").key_file(&path).seed("10.0.0.1:7400").data_dir("d");
+        let joined = JoinConfig::new("shop-2")
+            .key_file(&path)
+            .seed("10.0.0.1:7400")
+            .data_dir("d");
         let joined = ClusterConfig::try_from(joined).unwrap();
-        assert_eq!((joined.keys.ids(), joined.data_dir.as_path()), (created.keys.ids(), Path::new("d")));
+        assert_eq!(
+            (joined.keys.ids(), joined.data_dir.as_path()),
+            (created.keys.ids(), Path::new("d"))
+        );
         let key = ClusterKey::generate;
         for (config, field) in [
             (JoinConfig::new("shop-1"), "key: "),
-            (JoinConfig::new("Shop 1").key(key()), "node name: \"Shop 1\""),
-            (JoinConfig::new("shop-1").key(key()).seed("nowhere"), "seeds: \"nowhere\""),
-            (JoinConfig::new("shop-1").key(key()).advertise(([0, 0, 0, 0], 1).into()), "advertise: "),
+            (
+                JoinConfig::new("Shop 1").key(key()),
+                "node name: \"Shop 1\"",
+            ),
+            (
+                JoinConfig::new("shop-1").key(key()).seed("nowhere"),
+                "seeds: \"nowhere\"",
+            ),
+            (
+                JoinConfig::new("shop-1")
+                    .key(key())
+                    .advertise(([0, 0, 0, 0], 1).into()),
+                "advertise: ",
+            ),
         ] {
             let message = validation_error(config);
             assert!(message.starts_with(field), "{message}");

@@ -5,11 +5,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_ids::NodeId;
-use starling_ids::RequestId;
-use tokio::time::Instant;
-
 use starling_cluster::transport::stream::Context;
+use starling_ids::{NodeId, RequestId};
+use tokio::time::Instant;
 
 tokio::task_local! {
     static CURRENT_CALL: Arc<CallInfo>;
@@ -30,13 +28,19 @@ pub struct CallInfo {
 impl CallInfo {
     pub(crate) fn new(peer: NodeId, context: Context) -> Arc<Self> {
         let deadline = context.deadline();
-        Arc::new(Self { peer, context, received_at: Instant::now(), deadline })
+        Arc::new(Self {
+            peer,
+            context,
+            received_at: Instant::now(),
+            deadline,
+        })
     }
 
     /// Returns the time until the deadline, or `None` if there is no deadline.
     #[must_use]
     pub fn time_left(&self) -> Option<Duration> {
-        self.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()))
+        self.deadline
+            .map(|deadline| deadline.saturating_duration_since(Instant::now()))
     }
 
     /// Returns the context for a downstream call, with the elapsed time deducted.
@@ -67,7 +71,10 @@ pub(crate) fn outgoing_context(timeout: Duration) -> Context {
     match current_call() {
         Some(call) => {
             let context = call.child();
-            Context { time_left: context.time_left.min(timeout), ..context }
+            Context {
+                time_left: context.time_left.min(timeout),
+                ..context
+            }
         }
         None => Context::new(RequestId(rand::random()), timeout),
     }

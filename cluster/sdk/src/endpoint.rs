@@ -6,34 +6,29 @@
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::sync::Arc;
-
-use starling_ids::EndpointName;
-use starling_ids::NameError;
-
-use crate::client::Client;
-use crate::discovery::instances;
-use crate::discovery::instances::InstanceView;
-use crate::client::balancer::LoadBalancer;
-use crate::discovery::watch::InstanceWatch;
-use starling_cluster::mesh::Mesh;
 use std::time::Duration;
+
 use futures::Stream;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use crate::typed_stream::Receiver;
-use crate::typed_stream::Sender;
-use crate::server::handlers;
-use crate::server::handlers::HandlerFn;
-use crate::server::duplex::IncomingDuplex;
+use starling_cluster::mesh::Mesh;
+use starling_cluster::supervision::{ActorUnavailable, Handle};
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_ids::{EndpointName, NameError};
+
+use crate::client::Client;
+use crate::client::balancer::LoadBalancer;
+use crate::discovery::instances;
+use crate::discovery::instances::InstanceView;
+use crate::discovery::watch::InstanceWatch;
 use crate::pipeline::Service;
-use starling_cluster::supervision::Handle;
-use starling_cluster::supervision::ActorUnavailable;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
-use crate::server::registration::ServeError;
-use crate::server::registration::ServedEndpoint;
 use crate::server::admission::ConcurrencyLimiter;
 use crate::server::drain::DrainState;
+use crate::server::duplex::IncomingDuplex;
+use crate::server::handlers;
+use crate::server::handlers::HandlerFn;
+use crate::server::registration::{ServeError, ServedEndpoint};
+use crate::typed_stream::{Receiver, Sender};
 
 pub(crate) const DEFAULT_MAX_IN_FLIGHT: usize = 4_096;
 
@@ -48,7 +43,10 @@ impl Namespace {
     /// Returns the named component, or an error if the name is invalid.
     pub fn component(&self, name: &str) -> Result<Component, NameError> {
         EndpointName::new(&format!("{}/{name}/e", self.name))?;
-        Ok(Component { mesh: self.mesh.clone(), path: format!("{}/{name}", self.name) })
+        Ok(Component {
+            mesh: self.mesh.clone(),
+            path: format!("{}/{name}", self.name),
+        })
     }
 }
 
@@ -70,7 +68,9 @@ impl Component {
     #[must_use]
     pub fn list_instances(&self) -> Vec<InstanceView> {
         let prefix = format!("{}/", self.path);
-        instances::list(&self.mesh.current_snapshot(), |view| view.id.endpoint.as_str().starts_with(&prefix))
+        instances::list(&self.mesh.current_snapshot(), |view| {
+            view.id.endpoint.as_str().starts_with(&prefix)
+        })
     }
 }
 
@@ -111,7 +111,14 @@ impl<Req, Resp> Endpoint<Req, Resp> {
         let labels = BTreeMap::new();
         let max_in_flight = DEFAULT_MAX_IN_FLIGHT;
         let balancer = LoadBalancer::new();
-        Self { mesh: mesh.clone(), name, labels, max_in_flight, balancer, _marker: PhantomData }
+        Self {
+            mesh: mesh.clone(),
+            name,
+            labels,
+            max_in_flight,
+            balancer,
+            _marker: PhantomData,
+        }
     }
 
     /// Returns the full `namespace/component/endpoint` name.
@@ -181,8 +188,14 @@ where
         F: Fn(Req) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<Resp, RpcError>> + Send + 'static,
     {
-        let handler = DrainState::from_mesh(&self.mesh).endpoint_handler(&self.mesh, ConcurrencyLimiter::new(self.max_in_flight), handlers::unary(handler));
-        self.mesh.endpoints().serve(self.name.clone(), Arc::new(handler));
+        let handler = DrainState::from_mesh(&self.mesh).endpoint_handler(
+            &self.mesh,
+            ConcurrencyLimiter::new(self.max_in_flight),
+            handlers::unary(handler),
+        );
+        self.mesh
+            .endpoints()
+            .serve(self.name.clone(), Arc::new(handler));
     }
 
     /// Serves server-streaming calls. An error from the future rejects the request, and an error
@@ -230,7 +243,12 @@ where
     ///
     /// Callers get `Unavailable` if the actor is not running, `Internal` if it drops the port, and
     /// `DeadlineExceeded` after `timeout`. In the last two cases the request may have executed.
-    pub fn serve_actor<M, W>(&self, actor: &Handle<M>, timeout: Duration, wrap: W) -> Result<ServedEndpoint, ServeError>
+    pub fn serve_actor<M, W>(
+        &self,
+        actor: &Handle<M>,
+        timeout: Duration,
+        wrap: W,
+    ) -> Result<ServedEndpoint, ServeError>
     where
         M: ractor::Message,
         W: Fn(Req, ractor::RpcReplyPort<Result<Resp, RpcError>>) -> M + Send + Sync + 'static,
@@ -240,7 +258,12 @@ where
         self.serve(move |request: Req| {
             let actor = actor.clone();
             let wrap = wrap.clone();
-            async move { actor.call(move |port| wrap(request, port), timeout).await.map_err(actor_call_error)? }
+            async move {
+                actor
+                    .call(move |port| wrap(request, port), timeout)
+                    .await
+                    .map_err(actor_call_error)?
+            }
         })
     }
 

@@ -1,14 +1,8 @@
 //! Client errors and their retry classification.
 
-use starling_ids::EndpointName;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
+use starling_cluster::transport::stream::{RetryAdvice, RpcError, RpcErrorKind, StreamError};
+use starling_ids::{EndpointName, Incarnation, NodeId};
 use thiserror::Error;
-
-use starling_cluster::transport::stream::RetryAdvice;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
-use starling_cluster::transport::stream::StreamError;
 
 /// Time for gossip to update the directory before a retry.
 const GOSSIP_RETRY_DELAY_MS: u64 = 200;
@@ -110,7 +104,9 @@ impl CallError {
     pub fn advice(&self) -> RetryAdvice {
         match self {
             Self::Directory(DirectoryError::Down(_)) => RetryAdvice::RetryElsewhere,
-            Self::Directory(DirectoryError::Stale { wanted, current, .. }) if wanted < current => RetryAdvice::RetrySame,
+            Self::Directory(DirectoryError::Stale {
+                wanted, current, ..
+            }) if wanted < current => RetryAdvice::RetrySame,
             Self::Directory(_) => RetryAdvice::RetryAfter(GOSSIP_RETRY_DELAY_MS),
             Self::Request(rpc_error) => rpc_error.advice(),
         }
@@ -130,7 +126,9 @@ impl CallError {
     #[must_use]
     pub fn rpc_error(&self) -> Option<&RpcError> {
         match self {
-            Self::Request(RequestError::Rejected(rpc_error) | RequestError::Failed(rpc_error)) => Some(rpc_error),
+            Self::Request(RequestError::Rejected(rpc_error) | RequestError::Failed(rpc_error)) => {
+                Some(rpc_error)
+            }
             _ => None,
         }
     }
@@ -141,7 +139,9 @@ impl RequestError {
     #[must_use]
     pub fn advice(&self) -> RetryAdvice {
         match self {
-            Self::Connect { .. } | Self::Broken(_) | Self::Inactive(_) => RetryAdvice::RetryElsewhere,
+            Self::Connect { .. } | Self::Broken(_) | Self::Inactive(_) => {
+                RetryAdvice::RetryElsewhere
+            }
             Self::Rejected(rpc_error) | Self::Failed(rpc_error) => rpc_error.retry_advice(),
             Self::Deadline | Self::Cancelled => RetryAdvice::GiveUp,
             Self::TooLarge { .. } | Self::Encode(_) | Self::Decode(_) => RetryAdvice::GiveUp,
@@ -175,12 +175,23 @@ impl From<StreamError> for CallError {
             StreamError::UnknownNode(node) | StreamError::Down { node, .. } => {
                 return DirectoryError::Down(node).into();
             }
-            StreamError::Stale { node, requested, current } => {
-                return DirectoryError::Stale { node, wanted: requested, current }.into();
+            StreamError::Stale {
+                node,
+                requested,
+                current,
+            } => {
+                return DirectoryError::Stale {
+                    node,
+                    wanted: requested,
+                    current,
+                }
+                .into();
             }
             StreamError::Connect { node, reason } => RequestError::Connect { node, reason },
             // Report the same error whichever side notices the deadline first.
-            StreamError::Rejected(rpc_error) | StreamError::Failed(rpc_error) if rpc_error.kind == RpcErrorKind::DeadlineExceeded => {
+            StreamError::Rejected(rpc_error) | StreamError::Failed(rpc_error)
+                if rpc_error.kind == RpcErrorKind::DeadlineExceeded =>
+            {
                 RequestError::Deadline
             }
             StreamError::Rejected(rpc_error) => RequestError::Rejected(rpc_error),
@@ -199,11 +210,13 @@ impl From<StreamError> for CallError {
 impl From<CallError> for RpcError {
     fn from(error: CallError) -> Self {
         let kind = match &error {
-            CallError::Request(RequestError::Rejected(rpc_error) | RequestError::Failed(rpc_error)) => return rpc_error.clone(),
+            CallError::Request(
+                RequestError::Rejected(rpc_error) | RequestError::Failed(rpc_error),
+            ) => return rpc_error.clone(),
             CallError::Request(RequestError::Deadline) => RpcErrorKind::DeadlineExceeded,
-            CallError::Request(RequestError::Encode(_) | RequestError::Decode(_) | RequestError::TooLarge { .. }) => {
-                RpcErrorKind::Internal
-            }
+            CallError::Request(
+                RequestError::Encode(_) | RequestError::Decode(_) | RequestError::TooLarge { .. },
+            ) => RpcErrorKind::Internal,
             _ => RpcErrorKind::Unavailable,
         };
         RpcError::new(kind, error.to_string())
@@ -221,23 +234,51 @@ mod tests {
             let error = CallError::from(error);
             (error.advice(), error.may_have_executed())
         };
-        assert_eq!(advice(StreamError::UnknownNode(node.clone())), (RetryAdvice::RetryElsewhere, false));
-        assert_eq!(advice(StreamError::Connect { node, reason: "refused".into() }), (RetryAdvice::RetryElsewhere, false));
+        assert_eq!(
+            advice(StreamError::UnknownNode(node.clone())),
+            (RetryAdvice::RetryElsewhere, false)
+        );
+        assert_eq!(
+            advice(StreamError::Connect {
+                node,
+                reason: "refused".into()
+            }),
+            (RetryAdvice::RetryElsewhere, false)
+        );
         let overloaded = RpcError::new(RpcErrorKind::Overloaded, "full").retry_after_ms(5);
-        assert_eq!(advice(StreamError::Rejected(overloaded.clone())), (RetryAdvice::RetryElsewhere, false));
-        assert_eq!(advice(StreamError::Failed(overloaded)), (RetryAdvice::RetryElsewhere, true));
+        assert_eq!(
+            advice(StreamError::Rejected(overloaded.clone())),
+            (RetryAdvice::RetryElsewhere, false)
+        );
+        assert_eq!(
+            advice(StreamError::Failed(overloaded)),
+            (RetryAdvice::RetryElsewhere, true)
+        );
         let internal = RpcError::new(RpcErrorKind::Internal, "panic");
-        assert_eq!(advice(StreamError::Rejected(internal)), (RetryAdvice::RetryElsewhere, true), "the handler had started");
-        assert_eq!(advice(StreamError::Broken("cut".into())), (RetryAdvice::RetryElsewhere, true));
+        assert_eq!(
+            advice(StreamError::Rejected(internal)),
+            (RetryAdvice::RetryElsewhere, true),
+            "the handler had started"
+        );
+        assert_eq!(
+            advice(StreamError::Broken("cut".into())),
+            (RetryAdvice::RetryElsewhere, true)
+        );
         let invalid = RpcError::new(RpcErrorKind::Invalid, "no");
-        assert_eq!(advice(StreamError::Rejected(invalid)), (RetryAdvice::GiveUp, false));
+        assert_eq!(
+            advice(StreamError::Rejected(invalid)),
+            (RetryAdvice::GiveUp, false)
+        );
         assert_eq!(advice(StreamError::Deadline), (RetryAdvice::GiveUp, true));
     }
 
     #[test]
     fn propagated_error_keeps_its_kind() {
         let rpc_error = RpcError::new(RpcErrorKind::Invalid, "unknown key");
-        assert_eq!(RpcError::from(CallError::from(StreamError::Rejected(rpc_error.clone()))), rpc_error);
+        assert_eq!(
+            RpcError::from(CallError::from(StreamError::Rejected(rpc_error.clone()))),
+            rpc_error
+        );
         let down = CallError::from(StreamError::UnknownNode(NodeId::new("a").unwrap()));
         assert_eq!(RpcError::from(down).kind, RpcErrorKind::Unavailable);
     }

@@ -9,27 +9,20 @@ use std::sync::Arc;
 use futures::StreamExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use starling_cluster::discovery::{Instance, InstanceKind, Lifecycle};
+use starling_cluster::mesh::Mesh;
 use starling_ids::EndpointName;
 
-use crate::actor::local::Actor;
-use crate::actor::local::ActorHandle;
-use crate::client::Client;
-use crate::error::CallError;
-use crate::discovery::instances;
-use crate::discovery::instances::InstanceId;
-use crate::discovery::instances::InstanceView;
-use crate::server::registration::ServeError;
-use crate::server::registration::ServedEndpoint;
-use crate::server::registration::update_instance;
+use crate::actor::local::{Actor, ActorHandle};
 use crate::actor::protocol::actor_endpoint;
+use crate::actor::registry::{SdkRegistry, unpublish_actor};
+use crate::client::Client;
 use crate::client::balancer::LoadBalancer;
+use crate::discovery::instances;
+use crate::discovery::instances::{InstanceId, InstanceView};
 use crate::discovery::watch::InstanceWatch;
-use starling_cluster::discovery::Instance;
-use starling_cluster::discovery::InstanceKind;
-use starling_cluster::discovery::Lifecycle;
-use starling_cluster::mesh::Mesh;
-use crate::actor::registry::unpublish_actor;
-use crate::actor::registry::SdkRegistry;
+use crate::error::CallError;
+use crate::server::registration::{ServeError, ServedEndpoint, update_instance};
 
 const ACTOR_ENDPOINT_PREFIX: &str = "starling/program/";
 const BROADCAST_CONCURRENCY: usize = 128;
@@ -43,7 +36,11 @@ pub struct Group<Req, Resp> {
 
 impl<Req, Resp> Clone for Group<Req, Resp> {
     fn clone(&self) -> Self {
-        Self { mesh: self.mesh.clone(), label: self.label.clone(), _marker: PhantomData }
+        Self {
+            mesh: self.mesh.clone(),
+            label: self.label.clone(),
+            _marker: PhantomData,
+        }
     }
 }
 
@@ -55,14 +52,22 @@ impl<Req, Resp> std::fmt::Debug for Group<Req, Resp> {
 
 impl<Req, Resp> Group<Req, Resp> {
     pub(crate) fn new(mesh: &Mesh, name: &str) -> Self {
-        Self { mesh: mesh.clone(), label: Arc::from(format!("group.{name}")), _marker: PhantomData }
+        Self {
+            mesh: mesh.clone(),
+            label: Arc::from(format!("group.{name}")),
+            _marker: PhantomData,
+        }
     }
 
     /// Adds a local endpoint until the guard is dropped or the endpoint is unregistered.
     pub fn join(&self, served: &ServedEndpoint) -> Result<GroupMember, ServeError> {
         served.set_label(self.label.as_ref(), "member")?;
         let endpoint = served.id().endpoint;
-        Ok(GroupMember { mesh: self.mesh.clone(), label: self.label.clone(), endpoint })
+        Ok(GroupMember {
+            mesh: self.mesh.clone(),
+            label: self.label.clone(),
+            endpoint,
+        })
     }
 
     /// Adds a local actor until the guard is dropped or the actor terminates. Membership survives
@@ -74,32 +79,50 @@ impl<Req, Resp> Group<Req, Resp> {
         let endpoint = actor_endpoint(actor.name())?;
         let label = self.label.as_ref().to_owned();
         actor.mesh.publish(|record| {
-            let existing = record.instances.iter_mut().find(|instance| instance.endpoint == endpoint);
+            let existing = record
+                .instances
+                .iter_mut()
+                .find(|instance| instance.endpoint == endpoint);
             if let Some(instance) = existing {
                 instance.labels.insert(label, "member".to_owned());
                 return;
             }
-            let instance = Instance::new(endpoint.clone(), InstanceKind::Service, Lifecycle::Serving);
-            record.instances.push(Instance { labels: [(label, "member".to_owned())].into(), ..instance });
+            let instance =
+                Instance::new(endpoint.clone(), InstanceKind::Service, Lifecycle::Serving);
+            record.instances.push(Instance {
+                labels: [(label, "member".to_owned())].into(),
+                ..instance
+            });
         })?;
         // If the actor terminated concurrently, its cleanup may have run before the publish above.
-        if SdkRegistry::from_mesh(&actor.mesh).status(actor.name()).is_none() {
+        if SdkRegistry::from_mesh(&actor.mesh)
+            .status(actor.name())
+            .is_none()
+        {
             unpublish_actor(&actor.mesh, &endpoint);
         }
-        Ok(GroupMember { mesh: actor.mesh.clone(), label: self.label.clone(), endpoint })
+        Ok(GroupMember {
+            mesh: actor.mesh.clone(),
+            label: self.label.clone(),
+            endpoint,
+        })
     }
 
     /// Returns all known members, callable or not, sorted by (endpoint, node).
     #[must_use]
     pub fn members(&self) -> Vec<InstanceView> {
-        instances::list(&self.mesh.current_snapshot(), |view| view.labels.contains_key(self.label.as_ref()))
+        instances::list(&self.mesh.current_snapshot(), |view| {
+            view.labels.contains_key(self.label.as_ref())
+        })
     }
 
     /// Watches the group's membership.
     #[must_use]
     pub fn watch(&self) -> InstanceWatch {
         let label = self.label.clone();
-        InstanceWatch::new(&self.mesh, move |view| view.labels.contains_key(label.as_ref()))
+        InstanceWatch::new(&self.mesh, move |view| {
+            view.labels.contains_key(label.as_ref())
+        })
     }
 }
 
@@ -111,14 +134,25 @@ where
     /// Calls every callable member, up to 128 concurrently, and returns the results in member
     /// order.
     pub async fn broadcast(&self, request: &Req) -> Vec<(InstanceId, Result<Resp, CallError>)> {
-        let callable: Vec<InstanceView> = self.members().into_iter().filter(InstanceView::is_callable).collect();
+        let callable: Vec<InstanceView> = self
+            .members()
+            .into_iter()
+            .filter(InstanceView::is_callable)
+            .collect();
         let calls = callable.into_iter().map(|member| async move {
-            let client = Client::<Req, Resp>::new(&self.mesh, member.id.endpoint.clone(), LoadBalancer::new());
+            let client = Client::<Req, Resp>::new(
+                &self.mesh,
+                member.id.endpoint.clone(),
+                LoadBalancer::new(),
+            );
             let client = client.direct(&member.id);
             let response = client.unary(request).await;
             (member.id, response)
         });
-        futures::stream::iter(calls).buffered(BROADCAST_CONCURRENCY).collect().await
+        futures::stream::iter(calls)
+            .buffered(BROADCAST_CONCURRENCY)
+            .collect()
+            .await
     }
 }
 
@@ -139,11 +173,13 @@ impl Drop for GroupMember {
         if let Err(error) = result {
             tracing::debug!(%error, "failed to leave group");
         }
-        let has_no_groups = |instance: &Instance| instance.endpoint == self.endpoint && instance.labels.is_empty();
+        let has_no_groups =
+            |instance: &Instance| instance.endpoint == self.endpoint && instance.labels.is_empty();
         // Actors are listed in the directory only while they belong to a group.
-        if self.endpoint.as_str().starts_with(ACTOR_ENDPOINT_PREFIX) && self.mesh.local_record().instances.iter().any(has_no_groups) {
+        if self.endpoint.as_str().starts_with(ACTOR_ENDPOINT_PREFIX)
+            && self.mesh.local_record().instances.iter().any(has_no_groups)
+        {
             unpublish_actor(&self.mesh, &self.endpoint);
         }
     }
 }
-

@@ -4,43 +4,29 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_cluster::mesh::Mesh as CoreMesh;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_bytes::ByteBuf;
 use starling_cluster::config::ClusterConfig;
-use starling_cluster::mesh::ClusterError;
+use starling_cluster::mesh::{ClusterError, Mesh as CoreMesh};
 use starling_cluster::supervision::Restart;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
-use starling_ids::EndpointName;
-use starling_ids::NameError;
-use starling_ids::NodeId;
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_ids::{EndpointName, NameError, NodeId};
 use tokio::time::Instant;
 
-use crate::actor::local::Actor;
-use crate::actor::local::ActorHandle;
+use crate::actor::local::{Actor, ActorHandle};
 use crate::actor::owner::Owner;
+use crate::actor::protocol::{OP_SPAWN, SpawnError, SpawnRequest, actor_endpoint};
 use crate::actor::registry::SdkRegistry;
-use crate::actor::remote::Lifetime;
-use crate::actor::remote::RemoteActor;
-use crate::actor::remote::SpawnOptions;
-use crate::actor::spawn::SpawnParams;
-use crate::actor::protocol::OP_SPAWN;
-use crate::actor::protocol::SpawnError;
-use crate::actor::protocol::SpawnRequest;
-use crate::actor::protocol::actor_endpoint;
-use crate::actor::spawn::install;
-use crate::actor::spawn::spawn_named;
-use crate::codec::decode_request;
-use crate::codec::encode_reply;
+use crate::actor::remote::{Lifetime, RemoteActor, SpawnOptions};
+use crate::actor::spawn::{SpawnParams, install, spawn_named};
+use crate::codec::{decode_request, encode_reply};
 use crate::discovery::instances;
-use crate::discovery::instances::InstanceView;
+use crate::discovery::instances::{InstanceView, RESERVED_NAMESPACE};
 use crate::discovery::watch::InstanceWatch;
 use crate::endpoint::Namespace;
-use crate::discovery::instances::RESERVED_NAMESPACE;
 use crate::group::Group;
 use crate::server::drain::DrainState;
 
@@ -93,10 +79,17 @@ impl Mesh {
     pub fn namespace(&self, name: &str) -> Result<Namespace, NameError> {
         if name == RESERVED_NAMESPACE {
             let rule = "this namespace is reserved for Starling";
-            return Err(NameError { field: "namespace", value: name.to_owned(), rule });
+            return Err(NameError {
+                field: "namespace",
+                value: name.to_owned(),
+                rule,
+            });
         }
         EndpointName::new(&format!("{name}/c/e"))?;
-        Ok(Namespace { mesh: self.0.clone(), name: name.to_owned() })
+        Ok(Namespace {
+            mesh: self.0.clone(),
+            name: name.to_owned(),
+        })
     }
 
     /// Returns all instances in the local directory, sorted by (endpoint, node).
@@ -128,7 +121,11 @@ impl Mesh {
         restart: Restart,
         constructor: impl Fn() -> A + Send + Sync + 'static,
     ) -> Result<ActorHandle<A>, SpawnError> {
-        let params = SpawnParams { restart, id: rand::random(), owner: None };
+        let params = SpawnParams {
+            restart,
+            id: rand::random(),
+            owner: None,
+        };
         spawn_named(self, name, params, Arc::new(move || Ok(constructor()))).await
     }
 
@@ -136,20 +133,36 @@ impl Mesh {
     ///
     /// `constructor` runs on every start and restart. An error on the first start is returned to
     /// the spawner.
-    pub fn register_factory<Args, A>(&self, name: &str, constructor: impl Fn(Args) -> Result<A, RpcError> + Send + Sync + 'static)
-    where
+    pub fn register_factory<Args, A>(
+        &self,
+        name: &str,
+        constructor: impl Fn(Args) -> Result<A, RpcError> + Send + Sync + 'static,
+    ) where
         Args: DeserializeOwned + Send + 'static,
         A: Actor,
     {
         let constructor = Arc::new(constructor);
-        let factory = move |mesh: CoreMesh, request: SpawnRequest| -> BoxFuture<'static, Result<(), RpcError>> {
+        let factory = move |mesh: CoreMesh,
+                            request: SpawnRequest|
+              -> BoxFuture<'static, Result<(), RpcError>> {
             let constructor = constructor.clone();
             async move {
-                let SpawnRequest { name, id, args, restart, owner, .. } = request;
+                let SpawnRequest {
+                    name,
+                    id,
+                    args,
+                    restart,
+                    owner,
+                    ..
+                } = request;
                 // Reject malformed arguments before spawning. Each start decodes its own copy.
                 decode_request::<Args>(&args)?;
                 let construct = move || constructor(decode_request(&args)?);
-                let params = SpawnParams { restart: restart.into(), id, owner };
+                let params = SpawnParams {
+                    restart: restart.into(),
+                    id,
+                    owner,
+                };
                 spawn_named(&mesh, &name, params, Arc::new(construct)).await?;
                 Ok(())
             }
@@ -166,7 +179,8 @@ impl Mesh {
         factory: &str,
         args: &(impl Serialize + Sync),
     ) -> Result<RemoteActor<A>, SpawnError> {
-        self.spawn_on_with(node, factory, args, SpawnOptions::default()).await
+        self.spawn_on_with(node, factory, args, SpawnOptions::default())
+            .await
     }
 
     /// Like [`Self::spawn_on`], with explicit [`SpawnOptions`].
@@ -178,11 +192,14 @@ impl Mesh {
         options: SpawnOptions,
     ) -> Result<RemoteActor<A>, SpawnError> {
         let id: u64 = rand::random();
-        let name = options.name.unwrap_or_else(|| format!("{factory}-{:08x}", id >> 32));
+        let name = options
+            .name
+            .unwrap_or_else(|| format!("{factory}-{:08x}", id >> 32));
         actor_endpoint(&name)?;
         let owner = Owner::current(self);
         // An actor needs no link to its own node.
-        let linked = options.lifetime == Lifetime::Linked && (owner.actor.is_some() || node != self.node());
+        let linked =
+            options.lifetime == Lifetime::Linked && (owner.actor.is_some() || node != self.node());
         let request = encode_reply(&SpawnRequest {
             factory: factory.to_owned(),
             name: name.clone(),
@@ -195,9 +212,13 @@ impl Mesh {
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
             match self.call(node, OP_SPAWN, request.clone(), remaining).await {
-                Ok(reply) => return Ok(RemoteActor::new(self, node, decode_request(&reply)?, name)?),
+                Ok(reply) => {
+                    return Ok(RemoteActor::new(self, node, decode_request(&reply)?, name)?);
+                }
                 // Safe to retry: the target deduplicates by `id`.
-                Err(error) if error.kind == RpcErrorKind::Unavailable && Instant::now() < deadline => {
+                Err(error)
+                    if error.kind == RpcErrorKind::Unavailable && Instant::now() < deadline =>
+                {
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
                 Err(error) => return Err(error.into()),
@@ -208,22 +229,45 @@ impl Mesh {
     /// Waits until `node` is a cluster member. Fails with `NotFound` on timeout.
     pub async fn wait_for_node(&self, node: &NodeId, timeout: Duration) -> Result<(), RpcError> {
         let mut snapshots = self.watch();
-        let result = tokio::time::timeout(timeout, snapshots.wait_for(|snapshot| snapshot.node(node).is_some())).await;
+        let result = tokio::time::timeout(
+            timeout,
+            snapshots.wait_for(|snapshot| snapshot.node(node).is_some()),
+        )
+        .await;
         match result {
             Ok(Ok(_)) => Ok(()),
-            _ => Err(RpcError::new(RpcErrorKind::NotFound, format!("node {node} is not a member"))),
+            _ => Err(RpcError::new(
+                RpcErrorKind::NotFound,
+                format!("node {node} is not a member"),
+            )),
         }
     }
 
     /// Returns a handle to the named actor on the current incarnation of `node`, without checking
     /// that the actor exists. Fails with `NotFound` if the node is not a member.
-    pub fn actor_on<A: Actor>(&self, node: &NodeId, name: &str) -> Result<RemoteActor<A>, SpawnError> {
+    pub fn actor_on<A: Actor>(
+        &self,
+        node: &NodeId,
+        name: &str,
+    ) -> Result<RemoteActor<A>, SpawnError> {
         let incarnation = if node == self.node() {
             Some(self.incarnation())
         } else {
-            self.snapshot().node(node).map(|view| view.record.incarnation)
+            self.snapshot()
+                .node(node)
+                .map(|view| view.record.incarnation)
         };
-        let unknown = || RpcError::new(RpcErrorKind::NotFound, format!("node {node} is not a member"));
-        Ok(RemoteActor::new(self, node, incarnation.ok_or_else(unknown)?, name.to_owned())?)
+        let unknown = || {
+            RpcError::new(
+                RpcErrorKind::NotFound,
+                format!("node {node} is not a member"),
+            )
+        };
+        Ok(RemoteActor::new(
+            self,
+            node,
+            incarnation.ok_or_else(unknown)?,
+            name.to_owned(),
+        )?)
     }
 }

@@ -7,17 +7,16 @@
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use futures::FutureExt;
-use futures::StreamExt;
 use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use starling_cluster::transport::stream::RpcError;
 
 use crate::RequestError;
-use crate::client::response_stream::ResponseStream;
 use crate::client::Client;
+use crate::client::response_stream::ResponseStream;
 use crate::error::CallError;
-use starling_cluster::transport::stream::RpcError;
 
 /// An asynchronous function from a request to a stream of responses.
 pub trait Service: Send + Sync + 'static {
@@ -26,7 +25,10 @@ pub trait Service: Send + Sync + 'static {
     /// The item type of the response stream.
     type Response: Send + 'static;
     /// Resolves once the request is accepted or rejected. Dropping the stream cancels the call.
-    fn call(&self, request: Self::Request) -> BoxFuture<'static, Result<ResponseStream<Self::Response>, CallError>>;
+    fn call(
+        &self,
+        request: Self::Request,
+    ) -> BoxFuture<'static, Result<ResponseStream<Self::Response>, CallError>>;
 }
 
 /// Middleware that wraps a [`Service`] and can transform its requests, responses and errors.
@@ -86,7 +88,10 @@ pub trait Operator: Send + Sync + 'static {
         Self: Sized,
         S: Service<Request = Self::InnerRequest, Response = Self::InnerResponse>,
     {
-        Pipeline { operator: Arc::new(self), inner: InnerService(Arc::new(service)) }
+        Pipeline {
+            operator: Arc::new(self),
+            inner: InnerService(Arc::new(service)),
+        }
     }
 }
 
@@ -121,7 +126,10 @@ pub struct Pipeline<O: Operator> {
 
 impl<O: Operator> Clone for Pipeline<O> {
     fn clone(&self) -> Self {
-        Self { operator: self.operator.clone(), inner: self.inner.clone() }
+        Self {
+            operator: self.operator.clone(),
+            inner: self.inner.clone(),
+        }
     }
 }
 
@@ -135,7 +143,10 @@ impl<O: Operator> Service for Pipeline<O> {
     type Request = O::Request;
     type Response = O::Response;
 
-    fn call(&self, request: O::Request) -> BoxFuture<'static, Result<ResponseStream<O::Response>, CallError>> {
+    fn call(
+        &self,
+        request: O::Request,
+    ) -> BoxFuture<'static, Result<ResponseStream<O::Response>, CallError>> {
         let operator = self.operator.clone();
         let inner = self.inner.clone();
         async move { operator.call(request, inner).await }.boxed()
@@ -175,7 +186,10 @@ where
     Fut: Future<Output = Result<S, RpcError>> + Send + 'static,
     S: futures::Stream<Item = Result<Resp, RpcError>> + Send + 'static,
 {
-    ServiceFn { function, _marker: PhantomData }
+    ServiceFn {
+        function,
+        _marker: PhantomData,
+    }
 }
 
 impl<Req, Resp, F, Fut, S> Service for ServiceFn<Req, F>
@@ -194,7 +208,9 @@ where
         async move {
             let failed = |error| CallError::Request(RequestError::Failed(error));
             let responses = responses.await?;
-            Ok(ResponseStream::new(responses.map(move |response| response.map_err(failed))))
+            Ok(ResponseStream::new(
+                responses.map(move |response| response.map_err(failed)),
+            ))
         }
         .boxed()
     }

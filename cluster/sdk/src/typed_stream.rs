@@ -4,14 +4,11 @@ use std::marker::PhantomData;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use starling_cluster::transport::stream::{RpcError, StreamRx, StreamTx};
 use tokio::sync::oneshot;
 
-use crate::codec::decode;
-use crate::codec::encode;
+use crate::codec::{decode, encode};
 use crate::error::CallError;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::StreamRx;
-use starling_cluster::transport::stream::StreamTx;
 
 /// The send half of a typed stream.
 ///
@@ -27,13 +24,24 @@ pub struct Sender<T> {
 
 impl<T: Serialize> Sender<T> {
     pub(crate) fn new(tx: StreamTx) -> Self {
-        Self { tx: Some(tx), return_to: None, _marker: PhantomData }
+        Self {
+            tx: Some(tx),
+            return_to: None,
+            _marker: PhantomData,
+        }
     }
 
     /// Creates a sender that returns `tx` on drop, so that the handler's result can end the stream.
     pub(crate) fn with_return_channel(tx: StreamTx) -> (Self, oneshot::Receiver<StreamTx>) {
         let (return_to, returned_tx) = oneshot::channel();
-        (Self { tx: Some(tx), return_to: Some(return_to), _marker: PhantomData }, returned_tx)
+        (
+            Self {
+                tx: Some(tx),
+                return_to: Some(return_to),
+                _marker: PhantomData,
+            },
+            returned_tx,
+        )
     }
 
     /// Sends a value, waiting under backpressure.
@@ -85,7 +93,10 @@ pub struct Receiver<T> {
 
 impl<T: DeserializeOwned> Receiver<T> {
     pub(crate) fn new(rx: StreamRx) -> Self {
-        Self { rx, _marker: PhantomData }
+        Self {
+            rx,
+            _marker: PhantomData,
+        }
     }
 
     /// Returns the next value, or `None` at the end of the stream. Stream errors are final.

@@ -7,41 +7,20 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use metrics::Counter;
-use metrics::Gauge;
-use metrics::GaugeFn;
-use metrics::Histogram;
-use metrics::Key;
-use metrics::KeyName;
-use metrics::Metadata;
-use metrics::Recorder;
-use metrics::SharedString;
-use metrics::Unit;
-use starling_sdk::Mesh;
-use starling_sdk::Actor;
-use starling_sdk::CallError;
-use starling_sdk::Endpoint;
-use starling_sdk::JoinConfig;
-use starling_sdk::Lifetime;
-use starling_sdk::Receiver;
-use starling_sdk::RemoteActor;
-use starling_sdk::Sender;
-use starling_sdk::ServedEndpoint;
-use starling_sdk::SpawnOptions;
-use starling_sdk::SendError;
-use starling_sdk::current_call;
-use starling_sdk::emit;
+use metrics::{
+    Counter, Gauge, GaugeFn, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit,
+};
 use starling_cluster::security::ClusterKey;
 use starling_cluster::supervision::Restart;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_sdk::{
+    Actor, CallError, Endpoint, JoinConfig, Lifetime, Mesh, Receiver, RemoteActor, SendError,
+    Sender, ServedEndpoint, SpawnOptions, current_call, emit,
+};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -112,7 +91,12 @@ impl Actor for Sum {
 }
 
 fn endpoint<Req, Resp>(mesh: &Mesh, name: &str) -> Endpoint<Req, Resp> {
-    mesh.namespace("chaos").unwrap().component("c").unwrap().endpoint(name).unwrap()
+    mesh.namespace("chaos")
+        .unwrap()
+        .component("c")
+        .unwrap()
+        .endpoint(name)
+        .unwrap()
 }
 
 struct TestNode {
@@ -122,13 +106,19 @@ struct TestNode {
 
 async fn start(key: &ClusterKey, name: &str, dir: &Path, seed: Option<&Mesh>) -> TestNode {
     let bind = "127.0.0.1:0".parse().unwrap();
-    let mut config = JoinConfig::new(name).key(key.clone()).bind(bind).data_dir(dir.join(name));
+    let mut config = JoinConfig::new(name)
+        .key(key.clone())
+        .bind(bind)
+        .data_dir(dir.join(name));
     if let Some(seed) = seed {
         config = config.seed(seed.address().to_string());
     }
     let mesh = Mesh::join(config).await.unwrap();
     mesh.register_factory("sum", |from: u64| Ok(Sum(from)));
-    let sum = mesh.spawn("sum", Restart::Permanent, || Sum(0)).await.unwrap();
+    let sum = mesh
+        .spawn("sum", Restart::Permanent, || Sum(0))
+        .await
+        .unwrap();
     let unary = endpoint::<u64, u64>(&mesh, "one").serve(move |amount| {
         let sum = sum.clone();
         async move {
@@ -151,7 +141,10 @@ async fn start(key: &ClusterKey, name: &str, dir: &Path, seed: Option<&Mesh>) ->
         }))
     });
     let duplex = endpoint::<u64, u64>(&mesh, "both").serve_duplex(double_numbers);
-    TestNode { mesh, _served: vec![unary.unwrap(), streaming.unwrap(), duplex.unwrap()] }
+    TestNode {
+        mesh,
+        _served: vec![unary.unwrap(), streaming.unwrap(), duplex.unwrap()],
+    }
 }
 
 async fn double_numbers(mut numbers: Receiver<u64>, doubled: Sender<u64>) -> Result<(), RpcError> {
@@ -173,7 +166,12 @@ impl CallStats {
         match outcome {
             Ok(_) => self.succeeded.fetch_add(1, Ordering::Relaxed),
             Err(error) => {
-                *self.errors.lock().unwrap().entry(format!("{label}: {error}")).or_default() += 1;
+                *self
+                    .errors
+                    .lock()
+                    .unwrap()
+                    .entry(format!("{label}: {error}"))
+                    .or_default() += 1;
                 self.failed.fetch_add(1, Ordering::Relaxed)
             }
         };
@@ -183,18 +181,33 @@ impl CallStats {
 /// Returns the error's variant name without its fields.
 fn error_variant(error: &CallError) -> String {
     let text = format!("{error:?}");
-    text.split(['{', '"']).next().unwrap_or("").trim_end_matches([' ', '(']).to_owned()
+    text.split(['{', '"'])
+        .next()
+        .unwrap_or("")
+        .trim_end_matches([' ', '('])
+        .to_owned()
 }
 
 async fn call_unary(mesh: &Mesh, n: u64) -> Result<u64, CallError> {
-    endpoint::<u64, u64>(mesh, "one").client().deadline(CALL_TIMEOUT).unary(&n).await
+    endpoint::<u64, u64>(mesh, "one")
+        .client()
+        .deadline(CALL_TIMEOUT)
+        .unary(&n)
+        .await
 }
 
 async fn call_streaming(mesh: &Mesh, n: u64) -> Result<(), CallError> {
-    let mut responses = endpoint::<u64, u64>(mesh, "many").client().deadline(CALL_TIMEOUT).stream(&n).await?;
+    let mut responses = endpoint::<u64, u64>(mesh, "many")
+        .client()
+        .deadline(CALL_TIMEOUT)
+        .stream(&n)
+        .await?;
     let mut next = 0;
     while let Some(response) = responses.next().await {
-        assert_eq!(response?, next, "responses must arrive in order, exactly once");
+        assert_eq!(
+            response?, next,
+            "responses must arrive in order, exactly once"
+        );
         next += 1;
         if n.is_multiple_of(5) && next == n / 2 {
             return Ok(());
@@ -205,7 +218,11 @@ async fn call_streaming(mesh: &Mesh, n: u64) -> Result<(), CallError> {
 }
 
 async fn call_duplex(mesh: &Mesh, n: u64) -> Result<(), CallError> {
-    let mut call = endpoint::<u64, u64>(mesh, "both").client().deadline(CALL_TIMEOUT).duplex().await?;
+    let mut call = endpoint::<u64, u64>(mesh, "both")
+        .client()
+        .deadline(CALL_TIMEOUT)
+        .duplex()
+        .await?;
     for number in 0..n {
         call.send(&number).await?;
         if n.is_multiple_of(3) {
@@ -220,22 +237,44 @@ async fn call_duplex(mesh: &Mesh, n: u64) -> Result<(), CallError> {
 
 /// Spawns an actor on `target`, messages it and stops it.
 async fn exercise_remote_actor(from: &Mesh, target: &Mesh, n: u64) -> Result<(), String> {
-    let lifetime = if n.is_multiple_of(2) { Lifetime::Linked } else { Lifetime::Detached };
-    let options = SpawnOptions { lifetime, timeout: CALL_TIMEOUT, ..SpawnOptions::default() };
-    let spawned = from.spawn_on_with::<Sum>(target.node(), "sum", &n, options).await;
-    let sum: RemoteActor<Sum> = spawned.map_err(|error| format!("spawn {:?}", RpcError::from(error).kind))?;
+    let lifetime = if n.is_multiple_of(2) {
+        Lifetime::Linked
+    } else {
+        Lifetime::Detached
+    };
+    let options = SpawnOptions {
+        lifetime,
+        timeout: CALL_TIMEOUT,
+        ..SpawnOptions::default()
+    };
+    let spawned = from
+        .spawn_on_with::<Sum>(target.node(), "sum", &n, options)
+        .await;
+    let sum: RemoteActor<Sum> =
+        spawned.map_err(|error| format!("spawn {:?}", RpcError::from(error).kind))?;
     for amount in 1..10 {
         match sum.send(&amount) {
             Ok(()) | Err(SendError::Full | SendError::Directory(_) | SendError::Closed) => {}
             Err(error) => return Err(format!("send {error}")),
         }
     }
-    sum.client().deadline(CALL_TIMEOUT).unary(&1).await.map_err(|error| error_variant(&error))?;
+    sum.client()
+        .deadline(CALL_TIMEOUT)
+        .unary(&1)
+        .await
+        .map_err(|error| error_variant(&error))?;
     if n.is_multiple_of(4) {
         // Crash the actor to force a restart.
-        sum.client().deadline(CALL_TIMEOUT).unary(&0).await.map_err(|error| error_variant(&error)).ok();
+        sum.client()
+            .deadline(CALL_TIMEOUT)
+            .unary(&0)
+            .await
+            .map_err(|error| error_variant(&error))
+            .ok();
     }
-    sum.stop().await.map_err(|error| format!("stop {:?}", error.kind))?;
+    sum.stop()
+        .await
+        .map_err(|error| format!("stop {:?}", error.kind))?;
     Ok(())
 }
 
@@ -247,16 +286,46 @@ async fn run_caller(number: u64, nodes: SharedNodes, stop: Arc<AtomicBool>, stat
     while !stop.load(Ordering::Relaxed) {
         let (from, target) = {
             let nodes = nodes.lock().unwrap();
-            (nodes[(number % 3) as usize].clone(), nodes[rng.next_below(3) as usize].clone())
+            (
+                nodes[(number % 3) as usize].clone(),
+                nodes[rng.next_below(3) as usize].clone(),
+            )
         };
         let n = 1 + rng.next_below(400);
         let (label, call) = match rng.next_below(4) {
-            0 => ("unary", Box::pin(async { call_unary(&from, n).await.map(drop).map_err(|error| error_variant(&error)) }) as CallFuture<'_>),
-            1 => ("stream", Box::pin(async { call_streaming(&from, n).await.map_err(|error| error_variant(&error)) }) as CallFuture<'_>),
-            2 => ("duplex", Box::pin(async { call_duplex(&from, n).await.map_err(|error| error_variant(&error)) }) as CallFuture<'_>),
-            _ => ("remote", Box::pin(exercise_remote_actor(&from, &target, n)) as CallFuture<'_>),
+            0 => (
+                "unary",
+                Box::pin(async {
+                    call_unary(&from, n)
+                        .await
+                        .map(drop)
+                        .map_err(|error| error_variant(&error))
+                }) as CallFuture<'_>,
+            ),
+            1 => (
+                "stream",
+                Box::pin(async {
+                    call_streaming(&from, n)
+                        .await
+                        .map_err(|error| error_variant(&error))
+                }) as CallFuture<'_>,
+            ),
+            2 => (
+                "duplex",
+                Box::pin(async {
+                    call_duplex(&from, n)
+                        .await
+                        .map_err(|error| error_variant(&error))
+                }) as CallFuture<'_>,
+            ),
+            _ => (
+                "remote",
+                Box::pin(exercise_remote_actor(&from, &target, n)) as CallFuture<'_>,
+            ),
         };
-        let Ok(outcome) = timeout(HANG_TIMEOUT, call).await else { panic!("a {label} call from {from:?} hangs") };
+        let Ok(outcome) = timeout(HANG_TIMEOUT, call).await else {
+            panic!("a {label} call from {from:?} hangs")
+        };
         if outcome.is_err() {
             // Calls on a dead node fail immediately, so avoid spinning.
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -273,20 +342,38 @@ async fn wait_until(label: &str, condition: impl Fn() -> bool) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(TEST_TIMEOUT, poll).await.unwrap_or_else(|_| panic!("timed out after {TEST_TIMEOUT:?}: {label}"));
+    timeout(TEST_TIMEOUT, poll)
+        .await
+        .unwrap_or_else(|_| panic!("timed out after {TEST_TIMEOUT:?}: {label}"));
 }
 
 fn has_converged(nodes: &[TestNode]) -> bool {
     let sees = |mesh: &Mesh, other: &Mesh| {
-        let is_member = mesh.snapshot().node(other.node()).map(|view| view.record.incarnation) == Some(other.incarnation());
+        let is_member = mesh
+            .snapshot()
+            .node(other.node())
+            .map(|view| view.record.incarnation)
+            == Some(other.incarnation());
         is_member
-            && endpoint::<u64, u64>(mesh, "one").list_instances().iter().filter(|view| view.is_callable()).count() == 3
+            && endpoint::<u64, u64>(mesh, "one")
+                .list_instances()
+                .iter()
+                .filter(|view| view.is_callable())
+                .count()
+                == 3
     };
-    nodes.iter().all(|from| nodes.iter().all(|to| sees(&from.mesh, &to.mesh)))
+    nodes
+        .iter()
+        .all(|from| nodes.iter().all(|to| sees(&from.mesh, &to.mesh)))
 }
 
 /// Kills and restarts a node, or panics one of its actors.
-async fn inject_fault(rng: &mut XorShift, nodes: &mut [TestNode], shared: &SharedNodes, restart: impl AsyncFn(&str) -> TestNode) {
+async fn inject_fault(
+    rng: &mut XorShift,
+    nodes: &mut [TestNode],
+    shared: &SharedNodes,
+    restart: impl AsyncFn(&str) -> TestNode,
+) {
     let index = 1 + rng.next_below(2) as usize;
     match rng.next_below(3) {
         0 | 1 => {
@@ -294,13 +381,17 @@ async fn inject_fault(rng: &mut XorShift, nodes: &mut [TestNode], shared: &Share
             nodes[index].mesh.supervisor().stop_all().await.unwrap();
             if rng.next_below(2) == 0 {
                 let dead = nodes[index].mesh.node().clone();
-                wait_until("the dead node is down", || nodes[0].mesh.snapshot().node(&dead).is_none()).await;
+                wait_until("the dead node is down", || {
+                    nodes[0].mesh.snapshot().node(&dead).is_none()
+                })
+                .await;
             }
             nodes[index] = restart(&name).await;
             shared.lock().unwrap()[index] = nodes[index].mesh.clone();
         }
         _ => {
-            let path = ["handlers", "programs/sum", "links/a", "program-owners"][rng.next_below(4) as usize];
+            let path = ["handlers", "programs/sum", "links/a", "program-owners"]
+                [rng.next_below(4) as usize];
             nodes[index].mesh.actor_registry().inject_panic(path).await;
         }
     }
@@ -311,7 +402,9 @@ async fn calls_complete_without_leaks_under_crashes() {
     let gauges = Gauges::default();
     metrics::set_global_recorder(gauges.clone()).ok().unwrap();
     let rounds = std::env::vars().find(|(key, _)| key == "STARLING_CHAOS_ROUNDS");
-    let rounds: u32 = rounds.and_then(|(_, value)| value.parse().ok()).unwrap_or(8);
+    let rounds: u32 = rounds
+        .and_then(|(_, value)| value.parse().ok())
+        .unwrap_or(8);
     let key = ClusterKey::generate();
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = vec![start(&key, "a", dir.path(), None).await];
@@ -321,18 +414,28 @@ async fn calls_complete_without_leaks_under_crashes() {
     let first = nodes[0].mesh.clone();
     let restart = async |name: &str| start(&key, name, dir.path(), Some(&first)).await;
     wait_until("cluster converges", || has_converged(&nodes)).await;
-    let shared: SharedNodes = Arc::new(Mutex::new(nodes.iter().map(|node| node.mesh.clone()).collect()));
+    let shared: SharedNodes = Arc::new(Mutex::new(
+        nodes.iter().map(|node| node.mesh.clone()).collect(),
+    ));
     let stop = Arc::new(AtomicBool::new(false));
     let stats = Arc::new(CallStats::default());
     let mut callers = JoinSet::new();
     for number in 0..9 {
-        callers.spawn(run_caller(number, shared.clone(), stop.clone(), stats.clone()));
+        callers.spawn(run_caller(
+            number,
+            shared.clone(),
+            stop.clone(),
+            stats.clone(),
+        ));
     }
     let mut rng = XorShift(0x5851_f42d_4c95_7f2d);
     for _ in 0..rounds {
         let before = stats.succeeded.load(Ordering::Relaxed);
         inject_fault(&mut rng, &mut nodes, &shared, &restart).await;
-        wait_until("calls succeed after the fault", || stats.succeeded.load(Ordering::Relaxed) > before + 20).await;
+        wait_until("calls succeed after the fault", || {
+            stats.succeeded.load(Ordering::Relaxed) > before + 20
+        })
+        .await;
     }
     stop.store(true, Ordering::Relaxed);
     while let Some(result) = callers.join_next().await {
@@ -356,13 +459,22 @@ async fn calls_complete_without_leaks_under_crashes() {
         stats.errors
     );
     let gauge = |name: &str| gauges.0.lock().unwrap().get(name).copied().unwrap_or(0.0);
-    for name in
-        ["starling_streams_open", "starling_stream_credit_bytes_outstanding", "starling_sdk_requests_in_flight"]
-    {
-        wait_until(&format!("{name} returns to zero from {}", gauge(name)), || gauge(name) == 0.0).await;
+    for name in [
+        "starling_streams_open",
+        "starling_stream_credit_bytes_outstanding",
+        "starling_sdk_requests_in_flight",
+    ] {
+        wait_until(
+            &format!("{name} returns to zero from {}", gauge(name)),
+            || gauge(name) == 0.0,
+        )
+        .await;
     }
     for node in nodes.iter().rev() {
         node.mesh.leave().await;
     }
-    wait_until("no subscription is left", || gauge("starling_subscriptions_open") == 0.0).await;
+    wait_until("no subscription is left", || {
+        gauge("starling_subscriptions_open") == 0.0
+    })
+    .await;
 }

@@ -11,26 +11,14 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use rand::seq::SliceRandom;
-use starling_ids::EndpointName;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
-use starling_ids::RequestId;
+use starling_ids::{EndpointName, Incarnation, NodeId, RequestId};
 use starling_metrics::Metric;
 use tokio::time::Instant;
 
-use super::BLOB_ENDPOINT;
-use super::MAX_BLOB_BYTES;
-use super::BlobDigest;
-use super::BlobError;
-use super::Blobs;
-use super::lock;
-use crate::record::NodeState;
-use crate::record::NodeView;
-use crate::record::Snapshot;
-use crate::transport::stream::Context;
-use crate::error::RpcErrorKind;
-use crate::transport::stream::OpenedStream;
-use crate::error::StreamError;
+use super::{BLOB_ENDPOINT, BlobDigest, BlobError, Blobs, MAX_BLOB_BYTES, lock};
+use crate::error::{RpcErrorKind, StreamError};
+use crate::record::{NodeState, NodeView, Snapshot};
+use crate::transport::stream::{Context, OpenedStream};
 
 const PEER_FETCH_TIMEOUT: Duration = Duration::from_secs(15);
 /// Peers tried per round that do not advertise the blob.
@@ -44,7 +32,11 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
 /// Retries until the blob arrives or all peers repeatedly report `NotFound`.
-pub(super) async fn fetch(blobs: &Blobs, digest: BlobDigest, last_error: &Mutex<String>) -> Result<Bytes, BlobError> {
+pub(super) async fn fetch(
+    blobs: &Blobs,
+    digest: BlobDigest,
+    last_error: &Mutex<String>,
+) -> Result<Bytes, BlobError> {
     let _permit = blobs.cache.inner.fetch_permits.acquire().await;
     let mut not_found_rounds = 0;
     for round in 0_u32.. {
@@ -57,7 +49,9 @@ pub(super) async fn fetch(blobs: &Blobs, digest: BlobDigest, last_error: &Mutex<
                 matches!(&error, StreamError::Rejected(rejection) if rejection.kind == RpcErrorKind::NotFound)
             })
         };
-        let all_not_found = match first_success(select_candidates(blobs, digest), request, &timer).await {
+        let all_not_found = match first_success(select_candidates(blobs, digest), request, &timer)
+            .await
+        {
             Ok(bytes) => {
                 metrics::counter!(Metric::BlobsFetched.name(), "outcome" => "fetched").increment(1);
                 // The caller gets the blob even if the cache is full.
@@ -72,7 +66,12 @@ pub(super) async fn fetch(blobs: &Blobs, digest: BlobDigest, last_error: &Mutex<
         if not_found_rounds >= MAX_NOT_FOUND_ROUNDS {
             break;
         }
-        tokio::time::sleep(INITIAL_BACKOFF.saturating_mul(1 << round.min(8)).min(MAX_BACKOFF)).await;
+        tokio::time::sleep(
+            INITIAL_BACKOFF
+                .saturating_mul(1 << round.min(8))
+                .min(MAX_BACKOFF),
+        )
+        .await;
     }
     metrics::counter!(Metric::BlobsFetched.name(), "outcome" => "not_found").increment(1);
     Err(BlobError::NotFound(digest))
@@ -90,7 +89,10 @@ struct HedgeTimer {
 
 impl HedgeTimer {
     fn new(delay: Duration) -> Self {
-        Self { last_progress: Mutex::new(Instant::now()), delay }
+        Self {
+            last_progress: Mutex::new(Instant::now()),
+            delay,
+        }
     }
 
     fn reset(&self) {
@@ -117,7 +119,8 @@ where
     let mut all_not_found = true;
     let mut start_next = true;
     loop {
-        let should_hedge = Instant::now() >= timer.deadline() && inflight.len() < MAX_HEDGED_REQUESTS;
+        let should_hedge =
+            Instant::now() >= timer.deadline() && inflight.len() < MAX_HEDGED_REQUESTS;
         if (std::mem::take(&mut start_next) || should_hedge)
             && let Some(candidate) = remaining.next()
         {
@@ -143,23 +146,33 @@ fn select_candidates(blobs: &Blobs, digest: BlobDigest) -> Vec<Candidate> {
         let mut instances = view.record.instances.iter();
         instances.any(|instance| instance.card == Some(digest) || instance.bundle == Some(digest))
     };
-    let (mut advertisers, mut fallbacks): (Vec<&NodeView>, Vec<&NodeView>) = peers.partition(advertises_blob);
+    let (mut advertisers, mut fallbacks): (Vec<&NodeView>, Vec<&NodeView>) =
+        peers.partition(advertises_blob);
     advertisers.shuffle(&mut rand::rng());
     fallbacks.shuffle(&mut rand::rng());
     // Suspect nodes may be slow, so they sort last.
     advertisers.sort_by_key(|view| view.state);
     fallbacks.truncate(MAX_FALLBACK_PEERS);
-    advertisers.into_iter().chain(fallbacks).map(|view| (view.record.node.clone(), view.record.incarnation)).collect()
+    advertisers
+        .into_iter()
+        .chain(fallbacks)
+        .map(|view| (view.record.node.clone(), view.record.incarnation))
+        .collect()
 }
 
-fn reachable_peers<'a>(snapshot: &'a Snapshot, local_node: &'a NodeId) -> impl Iterator<Item = &'a NodeView> {
+fn reachable_peers<'a>(
+    snapshot: &'a Snapshot,
+    local_node: &'a NodeId,
+) -> impl Iterator<Item = &'a NodeView> {
     let nodes = snapshot.nodes.iter();
-    nodes.filter(move |view| view.record.node != *local_node && view.state != NodeState::Unreachable)
+    nodes
+        .filter(move |view| view.record.node != *local_node && view.state != NodeState::Unreachable)
 }
 
 async fn fetch_from_peer(
     blobs: &Blobs,
-    node: &NodeId, incarnation: Incarnation,
+    node: &NodeId,
+    incarnation: Incarnation,
     digest: BlobDigest,
     timer: &HedgeTimer,
 ) -> Result<Bytes, StreamError> {
@@ -167,11 +180,18 @@ async fn fetch_from_peer(
     let endpoint = EndpointName::new(BLOB_ENDPOINT).map_err(|error| broken(&error.to_string()))?;
     let context = Context::new(RequestId::default(), PEER_FETCH_TIMEOUT);
     let body = Bytes::copy_from_slice(&digest.0);
-    let OpenedStream { reply, tx, mut rx } = blobs.connector.open(node, incarnation, &endpoint, context, body).await?;
+    let OpenedStream { reply, tx, mut rx } = blobs
+        .connector
+        .open(node, incarnation, &endpoint, context, body)
+        .await?;
     tx.end();
     timer.reset();
-    let length = <[u8; 8]>::try_from(reply.as_ref()).map(u64::from_le_bytes).map_err(|_| broken("invalid blob length header"))?;
-    let length = usize::try_from(length).ok().filter(|length| *length <= MAX_BLOB_BYTES);
+    let length = <[u8; 8]>::try_from(reply.as_ref())
+        .map(u64::from_le_bytes)
+        .map_err(|_| broken("invalid blob length header"))?;
+    let length = usize::try_from(length)
+        .ok()
+        .filter(|length| *length <= MAX_BLOB_BYTES);
     let length = length.ok_or_else(|| broken("blob exceeds the size limit"))?;
     let mut bytes = Vec::new();
     while let Some(chunk) = rx.recv().await {
@@ -191,13 +211,14 @@ async fn fetch_from_peer(
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::AtomicUsize;
-    use std::sync::atomic::Ordering;
+    use std::sync::atomic::{AtomicUsize, Ordering};
 
     use super::*;
 
     fn nodes(count: usize) -> Vec<Candidate> {
-        (0..count).map(|n| (NodeId::new(&format!("n{n}")).unwrap(), Incarnation(1))).collect()
+        (0..count)
+            .map(|n| (NodeId::new(&format!("n{n}")).unwrap(), Incarnation(1)))
+            .collect()
     }
 
     const SHORT_DELAY: Duration = Duration::from_millis(1);
@@ -213,7 +234,13 @@ mod tests {
             }
             Ok::<_, bool>(node)
         };
-        assert_eq!(first_success(nodes(3), request, &timer).await.unwrap().as_str(), "n1");
+        assert_eq!(
+            first_success(nodes(3), request, &timer)
+                .await
+                .unwrap()
+                .as_str(),
+            "n1"
+        );
     }
 
     #[tokio::test]
@@ -222,7 +249,10 @@ mod tests {
         let inflight = AtomicUsize::new(0);
         let peak = AtomicUsize::new(0);
         let request = |(node, _): Candidate, _: &HedgeTimer| {
-            peak.fetch_max(inflight.fetch_add(1, Ordering::Relaxed) + 1, Ordering::Relaxed);
+            peak.fetch_max(
+                inflight.fetch_add(1, Ordering::Relaxed) + 1,
+                Ordering::Relaxed,
+            );
             let inflight = &inflight;
             async move {
                 match node.as_str() {
@@ -262,9 +292,20 @@ mod tests {
     async fn not_found_requires_all_peers_to_agree() {
         let timer = HedgeTimer::new(LONG_DELAY);
         let all_missing = |_: Candidate, _: &HedgeTimer| async { Err::<(), _>(true) };
-        assert_eq!(first_success(nodes(4), all_missing, &timer).await, Err(true));
-        let one_failing = |(node, _): Candidate, _: &HedgeTimer| async move { Err::<(), _>(node.as_str() != "n2") };
-        assert_eq!(first_success(nodes(4), one_failing, &timer).await, Err(false));
-        assert_eq!(first_success(Vec::new(), one_failing, &timer).await, Err(true));
+        assert_eq!(
+            first_success(nodes(4), all_missing, &timer).await,
+            Err(true)
+        );
+        let one_failing = |(node, _): Candidate, _: &HedgeTimer| async move {
+            Err::<(), _>(node.as_str() != "n2")
+        };
+        assert_eq!(
+            first_success(nodes(4), one_failing, &timer).await,
+            Err(false)
+        );
+        assert_eq!(
+            first_success(Vec::new(), one_failing, &timer).await,
+            Err(true)
+        );
     }
 }

@@ -7,32 +7,27 @@
 //!
 //! A node fetches a blob once, verifies its digest, caches it and then serves it to other nodes.
 
-mod server;
 mod fetch;
+mod server;
 mod store;
 
 #[cfg(test)]
 mod tests;
 
 use std::collections::HashMap;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
 use std::sync::atomic::AtomicUsize;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+pub(crate) use server::{BLOB_ENDPOINT, BlobHandler};
 use starling_metrics::Metric;
 use thiserror::Error;
-use tokio::sync::OnceCell;
-use tokio::sync::Semaphore;
+use tokio::sync::{OnceCell, Semaphore};
 
-pub use crate::record::BlobDigest;
-pub(crate) use server::BLOB_ENDPOINT;
-pub(crate) use server::BlobHandler;
 use self::store::BlobStore;
 use crate::connector::Connector;
+pub use crate::record::BlobDigest;
 
 /// Maximum size of one blob.
 pub const MAX_BLOB_BYTES: usize = 64 << 20;
@@ -95,7 +90,9 @@ impl Default for BlobCache {
             fetch_permits: Semaphore::new(MAX_CONCURRENT_FETCHES),
             active_uploads: AtomicUsize::new(0),
         };
-        Self { inner: Arc::new(inner) }
+        Self {
+            inner: Arc::new(inner),
+        }
     }
 }
 
@@ -146,7 +143,10 @@ impl Blobs {
         if let Some(bytes) = self.get_local(digest) {
             return Ok(bytes);
         }
-        let pending = lock(&self.cache.inner.inflight).entry(digest).or_default().clone();
+        let pending = lock(&self.cache.inner.inflight)
+            .entry(digest)
+            .or_default()
+            .clone();
         let last_error = Mutex::new("no peer responded".to_owned());
         let fetched = pending.get_or_try_init(|| fetch::fetch(self, digest, &last_error));
         let outcome = match tokio::time::timeout(timeout, fetched).await {
@@ -154,7 +154,11 @@ impl Blobs {
             Err(_) => {
                 let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
                 let reason = lock(&last_error).clone();
-                Err(BlobError::Unavailable { digest, timeout_ms, reason })
+                Err(BlobError::Unavailable {
+                    digest,
+                    timeout_ms,
+                    reason,
+                })
             }
         };
         self.finish_fetch(digest, pending);
@@ -165,7 +169,10 @@ impl Blobs {
     fn finish_fetch(&self, digest: BlobDigest, pending: InflightFetch) {
         drop(pending);
         let mut inflight = lock(&self.cache.inner.inflight);
-        if inflight.get(&digest).is_some_and(|pending| Arc::strong_count(pending) == 1) {
+        if inflight
+            .get(&digest)
+            .is_some_and(|pending| Arc::strong_count(pending) == 1)
+        {
             inflight.remove(&digest);
         }
     }

@@ -6,13 +6,9 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
-use super::BlobDigest;
-use super::MAX_CONCURRENT_UPLOADS;
-use super::BlobCache;
-use crate::error::RpcError;
-use crate::error::RpcErrorKind;
-use crate::transport::stream::IncomingStream;
-use crate::transport::stream::StreamHandler;
+use super::{BlobCache, BlobDigest, MAX_CONCURRENT_UPLOADS};
+use crate::error::{RpcError, RpcErrorKind};
+use crate::transport::stream::{IncomingStream, StreamHandler};
 
 pub(crate) const BLOB_ENDPOINT: &str = "starling/blobs/get";
 const CHUNK_BYTES: usize = 60 * 1024;
@@ -36,13 +32,20 @@ impl StreamHandler for BlobHandler {
         let guard = UploadGuard(self.0.clone());
         async move {
             let error = match digest {
-                Err(_) => RpcError::new(RpcErrorKind::Invalid, "blob request must be a 32-byte digest"),
+                Err(_) => RpcError::new(
+                    RpcErrorKind::Invalid,
+                    "blob request must be a 32-byte digest",
+                ),
                 Ok(_) if active >= MAX_CONCURRENT_UPLOADS => {
-                    RpcError::new(RpcErrorKind::Overloaded, "too many concurrent blob uploads").retry_after_ms(200)
+                    RpcError::new(RpcErrorKind::Overloaded, "too many concurrent blob uploads")
+                        .retry_after_ms(200)
                 }
                 Ok(digest) => match guard.0.get(&digest) {
                     Some(bytes) => return send(incoming, bytes).await,
-                    None => RpcError::new(RpcErrorKind::NotFound, format!("blob {digest} not found on this node")),
+                    None => RpcError::new(
+                        RpcErrorKind::NotFound,
+                        format!("blob {digest} not found on this node"),
+                    ),
                 },
             };
             incoming.acceptor.reject(error);
@@ -54,7 +57,9 @@ impl StreamHandler for BlobHandler {
 /// Sends the length as a little-endian `u64`, then the content in chunks.
 async fn send(incoming: IncomingStream, bytes: Bytes) {
     let length = Bytes::copy_from_slice(&(bytes.len() as u64).to_le_bytes());
-    let Some((tx, rx)) = incoming.acceptor.accept(length) else { return };
+    let Some((tx, rx)) = incoming.acceptor.accept(length) else {
+        return;
+    };
     let mut remaining = bytes;
     while !remaining.is_empty() {
         let chunk = remaining.split_to(remaining.len().min(CHUNK_BYTES));

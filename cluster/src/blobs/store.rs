@@ -4,9 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::MAX_BLOB_BYTES;
-use super::BlobDigest;
-use super::BlobError;
+use super::{BlobDigest, BlobError, MAX_BLOB_BYTES};
 
 #[derive(Debug)]
 struct StoredBlob {
@@ -26,10 +24,20 @@ pub(super) struct BlobStore {
 
 impl BlobStore {
     pub(super) const fn new(max_bytes: usize) -> Self {
-        Self { entries: BTreeMap::new(), used_bytes: 0, max_bytes, clock: 0 }
+        Self {
+            entries: BTreeMap::new(),
+            used_bytes: 0,
+            max_bytes,
+            clock: 0,
+        }
     }
 
-    pub(super) fn put(&mut self, digest: BlobDigest, bytes: Bytes, pinned: bool) -> Result<(), BlobError> {
+    pub(super) fn put(
+        &mut self,
+        digest: BlobDigest,
+        bytes: Bytes,
+        pinned: bool,
+    ) -> Result<(), BlobError> {
         if bytes.len() > MAX_BLOB_BYTES {
             return Err(BlobError::TooLarge { len: bytes.len() });
         }
@@ -39,17 +47,38 @@ impl BlobStore {
             entry.last_used = self.clock;
             return Ok(());
         }
-        let pinned_bytes: usize = self.entries.values().filter(|entry| entry.pinned).map(|entry| entry.bytes.len()).sum();
+        let pinned_bytes: usize = self
+            .entries
+            .values()
+            .filter(|entry| entry.pinned)
+            .map(|entry| entry.bytes.len())
+            .sum();
         if pinned_bytes + bytes.len() > self.max_bytes {
             return Err(BlobError::Full);
         }
         while self.used_bytes + bytes.len() > self.max_bytes {
-            let oldest = self.entries.iter().filter(|(_, entry)| !entry.pinned).min_by_key(|(_, entry)| entry.last_used);
-            let Some(oldest) = oldest.map(|(digest, _)| *digest) else { return Err(BlobError::Full) };
-            self.used_bytes -= self.entries.remove(&oldest).map_or(0, |entry| entry.bytes.len());
+            let oldest = self
+                .entries
+                .iter()
+                .filter(|(_, entry)| !entry.pinned)
+                .min_by_key(|(_, entry)| entry.last_used);
+            let Some(oldest) = oldest.map(|(digest, _)| *digest) else {
+                return Err(BlobError::Full);
+            };
+            self.used_bytes -= self
+                .entries
+                .remove(&oldest)
+                .map_or(0, |entry| entry.bytes.len());
         }
         self.used_bytes += bytes.len();
-        self.entries.insert(digest, StoredBlob { bytes, pinned, last_used: self.clock });
+        self.entries.insert(
+            digest,
+            StoredBlob {
+                bytes,
+                pinned,
+                last_used: self.clock,
+            },
+        );
         Ok(())
     }
 
@@ -77,11 +106,21 @@ mod tests {
         store.put(a, a_bytes.clone(), true).expect("fits");
         store.put(b, b_bytes, false).expect("fits");
         store.put(c, c_bytes.clone(), false).expect("evicts b");
-        assert_eq!((store.get(&a), store.get(&b), store.get(&c)), (Some(a_bytes), None, Some(c_bytes)));
-        store.put(c, Bytes::new(), true).expect("pins the existing entry");
+        assert_eq!(
+            (store.get(&a), store.get(&b), store.get(&c)),
+            (Some(a_bytes), None, Some(c_bytes))
+        );
+        store
+            .put(c, Bytes::new(), true)
+            .expect("pins the existing entry");
         assert_eq!(store.put(d, d_bytes, true), Err(BlobError::Full));
         assert_eq!(store.used_bytes(), 8);
         let oversized = Bytes::from(vec![0; MAX_BLOB_BYTES + 1]);
-        assert_eq!(store.put(d, oversized, false), Err(BlobError::TooLarge { len: MAX_BLOB_BYTES + 1 }));
+        assert_eq!(
+            store.put(d, oversized, false),
+            Err(BlobError::TooLarge {
+                len: MAX_BLOB_BYTES + 1
+            })
+        );
     }
 }

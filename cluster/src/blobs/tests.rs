@@ -3,36 +3,49 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use starling_ids::EndpointName;
-use starling_ids::NodeId;
+use starling_ids::{EndpointName, NodeId};
 
 use super::*;
 use crate::config::ClusterConfig;
-use crate::record::Instance;
-use crate::record::InstanceKind;
-use crate::record::Lifecycle;
-use crate::security::ClusterKey;
 use crate::mesh::Mesh;
+use crate::record::{Instance, InstanceKind, Lifecycle};
+use crate::security::ClusterKey;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn start(key: &ClusterKey, name: &str, dir: &Path, seeds: &[SocketAddr]) -> Mesh {
     let mut config = ClusterConfig::application(name, key.clone()).unwrap();
-    config = config.bind("127.0.0.1:0".parse().unwrap()).data_dir(dir.join(name));
+    config = config
+        .bind("127.0.0.1:0".parse().unwrap())
+        .data_dir(dir.join(name));
     config.seeds = seeds.iter().map(SocketAddr::to_string).collect();
     Mesh::start(config).await.unwrap()
 }
 
-async fn wait_for(mesh: &Mesh, description: &str, condition: impl Fn(&crate::record::Snapshot) -> bool) {
+async fn wait_for(
+    mesh: &Mesh,
+    description: &str,
+    condition: impl Fn(&crate::record::Snapshot) -> bool,
+) {
     let mut watch = mesh.watch();
     let wait = tokio::time::timeout(TIMEOUT, watch.wait_for(|snapshot| condition(snapshot)));
-    assert!(wait.await.is_ok(), "{mesh:?} timed out waiting for {description}: {:?}", mesh.snapshot());
+    assert!(
+        wait.await.is_ok(),
+        "{mesh:?} timed out waiting for {description}: {:?}",
+        mesh.snapshot()
+    );
 }
 
 fn advertise(mesh: &Mesh, digest: BlobDigest) {
     let endpoint = EndpointName::new("t/worker/run").unwrap();
     let instance = Instance::new(endpoint, InstanceKind::Worker, Lifecycle::Serving);
-    mesh.publish(|record| record.instances.push(Instance { bundle: Some(digest), ..instance })).unwrap();
+    mesh.publish(|record| {
+        record.instances.push(Instance {
+            bundle: Some(digest),
+            ..instance
+        })
+    })
+    .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -45,7 +58,9 @@ async fn fetched_blob_is_cached_and_served_to_peers() {
     let digest = a.blobs().put(bytes.clone()).unwrap();
     advertise(&a, digest);
     let is_advertised = |snapshot: &crate::record::Snapshot| {
-        snapshot.instances(InstanceKind::Worker).any(|(_, instance)| instance.bundle == Some(digest))
+        snapshot
+            .instances(InstanceKind::Worker)
+            .any(|(_, instance)| instance.bundle == Some(digest))
     };
     wait_for(&b, "the advertisement", is_advertised).await;
     let fetches = (0..5).map(|_| {
@@ -55,7 +70,10 @@ async fn fetched_blob_is_cached_and_served_to_peers() {
     for fetched in futures::future::join_all(fetches).await {
         assert!(fetched.unwrap() == bytes);
     }
-    assert!(b.blobs().cache.inner.inflight.lock().unwrap().is_empty(), "in-flight entry leaked");
+    assert!(
+        b.blobs().cache.inner.inflight.lock().unwrap().is_empty(),
+        "in-flight entry leaked"
+    );
 
     // After `a` leaves, `b` serves its cached copy although no record advertises the blob.
     let c = start(&key, "blob-c", dir.path(), &[b.address()]).await;
@@ -67,9 +85,15 @@ async fn fetched_blob_is_cached_and_served_to_peers() {
     assert!(c.blobs().get(digest, TIMEOUT).await.unwrap() == bytes);
 
     let missing = BlobDigest::compute(b"missing blob");
-    assert_eq!(c.blobs().get(missing, TIMEOUT).await, Err(BlobError::NotFound(missing)));
+    assert_eq!(
+        c.blobs().get(missing, TIMEOUT).await,
+        Err(BlobError::NotFound(missing))
+    );
     let timed_out = c.blobs().get(missing, Duration::from_millis(1)).await;
-    assert!(matches!(timed_out, Err(BlobError::Unavailable { timeout_ms: 1, .. })), "{timed_out:?}");
+    assert!(
+        matches!(timed_out, Err(BlobError::Unavailable { timeout_ms: 1, .. })),
+        "{timed_out:?}"
+    );
     for mesh in [c, b] {
         mesh.leave().await;
     }
@@ -84,11 +108,19 @@ async fn peer_with_corrupt_blob_is_skipped() {
     let reader = start(&key, "lc", dir.path(), &[corrupt.address()]).await;
     let digest = healthy.blobs().put(&b"the truth"[..]).unwrap();
     // Store content that does not match the digest.
-    lock(&corrupt.blobs().cache.inner.store).put(digest, Bytes::from_static(b"something else"), true).unwrap();
+    lock(&corrupt.blobs().cache.inner.store)
+        .put(digest, Bytes::from_static(b"something else"), true)
+        .unwrap();
     advertise(&corrupt, digest);
     advertise(&healthy, digest);
-    wait_for(&reader, "both advertisements", |snapshot| snapshot.instances(InstanceKind::Worker).count() == 2).await;
-    assert_eq!(reader.blobs().get(digest, TIMEOUT).await.unwrap(), &b"the truth"[..]);
+    wait_for(&reader, "both advertisements", |snapshot| {
+        snapshot.instances(InstanceKind::Worker).count() == 2
+    })
+    .await;
+    assert_eq!(
+        reader.blobs().get(digest, TIMEOUT).await.unwrap(),
+        &b"the truth"[..]
+    );
     for mesh in [reader, healthy, corrupt] {
         mesh.leave().await;
     }

@@ -2,18 +2,13 @@
 //!
 //! Malformed input produces an error response, never a panic.
 
-use ractor::Message;
-use ractor::RpcReplyPort;
-use ractor::message::BoxedDowncastErr;
-use ractor::message::SerializedMessage;
-use serde::Deserialize;
-use serde::Serialize;
+use ractor::message::{BoxedDowncastErr, SerializedMessage};
+use ractor::{Message, RpcReplyPort};
+use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
+use starling_ids::{Incarnation, NodeId};
 
-use crate::error::RpcError;
-use crate::error::RpcErrorKind;
+use crate::error::{RpcError, RpcErrorKind};
 
 /// Maximum size of a request or response body.
 pub const MAX_BODY_BYTES: usize = 256 << 10;
@@ -52,25 +47,40 @@ impl Message for ControlMsg {
 
     fn serialize(self) -> Result<SerializedMessage, BoxedDowncastErr> {
         let Self { envelope, reply } = self;
-        Ok(SerializedMessage::Call { variant: String::new(), args: envelope, reply, metadata: None })
+        Ok(SerializedMessage::Call {
+            variant: String::new(),
+            args: envelope,
+            reply,
+            metadata: None,
+        })
     }
 
     fn deserialize(message: SerializedMessage) -> Result<Self, BoxedDowncastErr> {
         match message {
-            SerializedMessage::Call { args, reply, .. } => Ok(Self { envelope: args, reply }),
-            SerializedMessage::Cast { .. } | SerializedMessage::CallReply(..) => Err(BoxedDowncastErr),
+            SerializedMessage::Call { args, reply, .. } => Ok(Self {
+                envelope: args,
+                reply,
+            }),
+            SerializedMessage::Cast { .. } | SerializedMessage::CallReply(..) => {
+                Err(BoxedDowncastErr)
+            }
         }
     }
 }
 
 pub(super) fn encode_request(envelope: &Envelope) -> Result<Vec<u8>, RpcError> {
     check_body_size(envelope.body.len(), RpcErrorKind::Invalid)?;
-    rmp_serde::to_vec(envelope).map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))
+    rmp_serde::to_vec(envelope)
+        .map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))
 }
 
 pub(super) fn decode_request(bytes: &[u8]) -> Result<Envelope, RpcError> {
-    let envelope: Envelope = rmp_serde::from_slice(bytes)
-        .map_err(|error| RpcError::new(RpcErrorKind::Invalid, format!("failed to decode control request: {error}")))?;
+    let envelope: Envelope = rmp_serde::from_slice(bytes).map_err(|error| {
+        RpcError::new(
+            RpcErrorKind::Invalid,
+            format!("failed to decode control request: {error}"),
+        )
+    })?;
     check_body_size(envelope.body.len(), RpcErrorKind::Invalid)?;
     Ok(envelope)
 }
@@ -78,7 +88,8 @@ pub(super) fn decode_request(bytes: &[u8]) -> Result<Envelope, RpcError> {
 /// Encodes a response, replacing an oversized body with an error.
 pub(super) fn encode_response(response: ControlResponse) -> Vec<u8> {
     let response = match response {
-        ControlResponse::Success(body) => match check_body_size(body.len(), RpcErrorKind::Internal) {
+        ControlResponse::Success(body) => match check_body_size(body.len(), RpcErrorKind::Internal)
+        {
             Ok(()) => ControlResponse::Success(body),
             Err(error) => ControlResponse::Error(error),
         },
@@ -89,14 +100,22 @@ pub(super) fn encode_response(response: ControlResponse) -> Vec<u8> {
 }
 
 pub(super) fn decode_response(bytes: &[u8]) -> Result<ControlResponse, RpcError> {
-    rmp_serde::from_slice(bytes).map_err(|error| RpcError::new(RpcErrorKind::Internal, format!("failed to decode control response: {error}")))
+    rmp_serde::from_slice(bytes).map_err(|error| {
+        RpcError::new(
+            RpcErrorKind::Internal,
+            format!("failed to decode control response: {error}"),
+        )
+    })
 }
 
 fn check_body_size(length: usize, kind: RpcErrorKind) -> Result<(), RpcError> {
     if length <= MAX_BODY_BYTES {
         return Ok(());
     }
-    Err(RpcError::new(kind, format!("body of {length} bytes exceeds the limit of {MAX_BODY_BYTES}")))
+    Err(RpcError::new(
+        kind,
+        format!("body of {length} bytes exceeds the limit of {MAX_BODY_BYTES}"),
+    ))
 }
 
 /// Returns the two parts of the session name `NAME.INCARNATION@NAME`. The host part keeps
@@ -108,14 +127,18 @@ pub(super) fn session_name(node: &NodeId, incarnation: Incarnation) -> (String, 
 pub(super) fn parse_session_name(name: &str) -> Option<(NodeId, Incarnation)> {
     let (prefix, host) = name.split_once('@')?;
     let (node, boot) = prefix.rsplit_once('.')?;
-    let node = NodeId::new(node).ok().filter(|node| node.as_str() == host)?;
+    let node = NodeId::new(node)
+        .ok()
+        .filter(|node| node.as_str() == host)?;
     Some((node, Incarnation(boot.parse().ok()?)))
 }
 
 /// Encodes `bytes` as lowercase hexadecimal.
 #[must_use]
 pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |text, byte| text + &format!("{byte:02x}"))
+    bytes
+        .iter()
+        .fold(String::new(), |text, byte| text + &format!("{byte:02x}"))
 }
 
 #[cfg(test)]
@@ -132,16 +155,36 @@ mod tests {
         let to = peer_id("a", 1);
         let from = peer_id("b", 2);
         let op = "x/y".to_owned();
-        Envelope { to, from, op, deadline_ms: 5, body: ByteBuf::from(vec![1; length]) }
+        Envelope {
+            to,
+            from,
+            op,
+            deadline_ms: 5,
+            body: ByteBuf::from(vec![1; length]),
+        }
     }
 
     #[test]
     fn envelope_round_trips_and_enforces_body_limit() {
         let request = envelope(MAX_BODY_BYTES);
-        assert_eq!(decode_request(&encode_request(&request).expect("encodes")), Ok(request));
-        assert_eq!(encode_request(&envelope(MAX_BODY_BYTES + 1)).expect_err("too long").kind, RpcErrorKind::Invalid);
-        let long = encode_response(ControlResponse::Success(ByteBuf::from(vec![0; MAX_BODY_BYTES + 1])));
-        assert!(matches!(decode_response(&long), Ok(ControlResponse::Error(error)) if error.kind == RpcErrorKind::Internal));
+        assert_eq!(
+            decode_request(&encode_request(&request).expect("encodes")),
+            Ok(request)
+        );
+        assert_eq!(
+            encode_request(&envelope(MAX_BODY_BYTES + 1))
+                .expect_err("too long")
+                .kind,
+            RpcErrorKind::Invalid
+        );
+        let long = encode_response(ControlResponse::Success(ByteBuf::from(vec![
+            0;
+            MAX_BODY_BYTES
+                + 1
+        ])));
+        assert!(
+            matches!(decode_response(&long), Ok(ControlResponse::Error(error)) if error.kind == RpcErrorKind::Internal)
+        );
     }
 
     #[test]
@@ -149,7 +192,10 @@ mod tests {
         for (name, boot) in [("w1", 1), ("gpu-07.rack_2", 12), ("1.2.3", 4)] {
             let (node, incarnation) = peer_id(name, boot);
             let (left, right) = session_name(&node, incarnation);
-            assert_eq!(parse_session_name(&format!("{left}@{right}")), Some((node, incarnation)));
+            assert_eq!(
+                parse_session_name(&format!("{left}@{right}")),
+                Some((node, incarnation))
+            );
         }
         for bad in ["", "w1", "w1@w1", "w1.x@w1", "w1.1@w2", "W.1@W"] {
             assert_eq!(parse_session_name(bad), None, "{bad}");

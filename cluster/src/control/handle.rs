@@ -2,35 +2,29 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::PoisonError;
-use std::sync::RwLock;
+use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
-use tokio::sync::oneshot;
-use tokio::sync::watch;
-use tokio::time::Instant;
-use tokio::time::timeout;
-use tokio::time::timeout_at;
+use starling_ids::{Incarnation, NodeId};
+use tokio::sync::{oneshot, watch};
+use tokio::time::{Instant, timeout, timeout_at};
 
-use super::MAX_BODY_BYTES;
-use super::OpRegistry;
-use super::SessionStream;
-use super::sessions::SessionsMsg;
 use super::rpc::PendingCall;
 use super::session_table::PeerId;
+use super::sessions::SessionsMsg;
+use super::{MAX_BODY_BYTES, OpRegistry, SessionStream};
+use crate::error::{RpcError, RpcErrorKind};
 use crate::record::Snapshot;
 use crate::supervision::Handle;
-use crate::error::RpcError;
-use crate::error::RpcErrorKind;
 
 /// Type-erased control RPC client. Takes the node, operation, body and timeout.
-pub type ControlCaller =
-    Arc<dyn Fn(NodeId, &'static str, Bytes, Duration) -> BoxFuture<'static, Result<Bytes, RpcError>> + Send + Sync>;
+pub type ControlCaller = Arc<
+    dyn Fn(NodeId, &'static str, Bytes, Duration) -> BoxFuture<'static, Result<Bytes, RpcError>>
+        + Send
+        + Sync,
+>;
 
 /// A node just discovered through gossip may briefly be missing from the directory snapshot.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_millis(300);
@@ -59,9 +53,22 @@ impl std::fmt::Debug for SessionsHandle {
 impl SessionsHandle {
     /// Creates a handle that serves `ops` and resolves peers through the directory's `snapshots`.
     #[must_use]
-    pub fn new(node: NodeId, incarnation: Incarnation, ops: OpRegistry, snapshots: watch::Receiver<Arc<Snapshot>>) -> Self {
-        let inner = Inner { handle: Handle::new(), local_id: (node, incarnation), ops, snapshots, open_peers: RwLock::default() };
-        Self { inner: Arc::new(inner) }
+    pub fn new(
+        node: NodeId,
+        incarnation: Incarnation,
+        ops: OpRegistry,
+        snapshots: watch::Receiver<Arc<Snapshot>>,
+    ) -> Self {
+        let inner = Inner {
+            handle: Handle::new(),
+            local_id: (node, incarnation),
+            ops,
+            snapshots,
+            open_peers: RwLock::default(),
+        };
+        Self {
+            inner: Arc::new(inner),
+        }
     }
 
     /// Calls `op` on the current incarnation of `node`.
@@ -71,25 +78,53 @@ impl SessionsHandle {
     /// - `Unavailable`: the session failed. The request may have been executed.
     /// - `Invalid`: the body exceeds [`MAX_BODY_BYTES`].
     /// - `DeadlineExceeded`: no response arrived within `timeout`.
-    pub async fn call(&self, node: &NodeId, op: &str, body: Bytes, timeout: Duration) -> Result<Bytes, RpcError> {
+    pub async fn call(
+        &self,
+        node: &NodeId,
+        op: &str,
+        body: Bytes,
+        timeout: Duration,
+    ) -> Result<Bytes, RpcError> {
         let deadline = Instant::now() + timeout;
-        let timeout_error = || RpcError::new(RpcErrorKind::DeadlineExceeded, format!("{op} request to {node} timed out"));
+        let timeout_error = || {
+            RpcError::new(
+                RpcErrorKind::DeadlineExceeded,
+                format!("{op} request to {node} timed out"),
+            )
+        };
         if body.len() > MAX_BODY_BYTES {
-            let message = format!("body of {} bytes exceeds the limit of {MAX_BODY_BYTES}", body.len());
+            let message = format!(
+                "body of {} bytes exceeds the limit of {MAX_BODY_BYTES}",
+                body.len()
+            );
             return Err(RpcError::new(RpcErrorKind::Invalid, message));
         }
         if *node == self.inner.local_id.0 {
             let response = self.inner.ops.dispatch(node.clone(), op, body);
-            return timeout_at(deadline, response).await.map_err(|_| timeout_error())?;
+            return timeout_at(deadline, response)
+                .await
+                .map_err(|_| timeout_error())?;
         }
         let (incarnation, address) = self.resolve(node, timeout.min(DISCOVERY_TIMEOUT)).await?;
         let (response_tx, response_rx) = oneshot::channel();
         let to = (node.clone(), incarnation);
-        let request = PendingCall { to, from: self.inner.local_id.clone(), op: op.to_owned(), body, deadline, response_tx };
-        self.inner.handle.cast(SessionsMsg::Call(request, address))?;
+        let request = PendingCall {
+            to,
+            from: self.inner.local_id.clone(),
+            op: op.to_owned(),
+            body,
+            deadline,
+            response_tx,
+        };
+        self.inner
+            .handle
+            .cast(SessionsMsg::Call(request, address))?;
         match timeout_at(deadline, response_rx).await {
             Ok(Ok(response)) => response,
-            Ok(Err(_)) => Err(RpcError::new(RpcErrorKind::Unavailable, "sessions actor dropped the request")),
+            Ok(Err(_)) => Err(RpcError::new(
+                RpcErrorKind::Unavailable,
+                "sessions actor dropped the request",
+            )),
             Err(_) => Err(timeout_error()),
         }
     }
@@ -114,12 +149,20 @@ impl SessionsHandle {
     /// Returns whether a session to this incarnation is already established.
     #[must_use]
     pub fn is_open(&self, node: &NodeId, incarnation: Incarnation) -> bool {
-        let open_peers = self.inner.open_peers.read().unwrap_or_else(PoisonError::into_inner);
+        let open_peers = self
+            .inner
+            .open_peers
+            .read()
+            .unwrap_or_else(PoisonError::into_inner);
         open_peers.contains(&(node.clone(), incarnation))
     }
 
     pub(super) fn set_open_peers(&self, open_peers: BTreeSet<PeerId>) {
-        *self.inner.open_peers.write().unwrap_or_else(PoisonError::into_inner) = open_peers;
+        *self
+            .inner
+            .open_peers
+            .write()
+            .unwrap_or_else(PoisonError::into_inner) = open_peers;
     }
 
     /// Returns the operations that this node serves.
@@ -147,14 +190,29 @@ impl SessionsHandle {
         }
     }
 
-    async fn resolve(&self, node: &NodeId, wait: Duration) -> Result<(Incarnation, SocketAddr), RpcError> {
+    async fn resolve(
+        &self,
+        node: &NodeId,
+        wait: Duration,
+    ) -> Result<(Incarnation, SocketAddr), RpcError> {
         let mut snapshots = self.inner.snapshots.clone();
-        let lookup = timeout(wait, snapshots.wait_for(|snapshot| snapshot.node(node).is_some())).await;
+        let lookup = timeout(
+            wait,
+            snapshots.wait_for(|snapshot| snapshot.node(node).is_some()),
+        )
+        .await;
         let snapshot = match lookup {
             Ok(Ok(snapshot)) => snapshot.clone(),
-            _ => return Err(RpcError::new(RpcErrorKind::NotFound, format!("node {node} is not a member"))),
+            _ => {
+                return Err(RpcError::new(
+                    RpcErrorKind::NotFound,
+                    format!("node {node} is not a member"),
+                ));
+            }
         };
-        let view = snapshot.node(node).ok_or_else(|| RpcError::new(RpcErrorKind::NotFound, "not a member"))?;
+        let view = snapshot
+            .node(node)
+            .ok_or_else(|| RpcError::new(RpcErrorKind::NotFound, "not a member"))?;
         Ok((view.record.incarnation, view.record.address))
     }
 }

@@ -13,13 +13,13 @@
 //!
 //! No `ractor_cluster` type is visible outside this module.
 
-mod sessions;
-mod rpc;
-mod server;
 mod envelope;
 mod handle;
 mod ops;
+mod rpc;
+mod server;
 mod session_table;
+mod sessions;
 mod transport;
 
 #[cfg(test)]
@@ -27,14 +27,9 @@ mod tests;
 #[cfg(test)]
 mod tls_tests;
 
-pub use sessions::SessionDialer;
-pub use sessions::sessions_child;
+pub use envelope::{MAX_BODY_BYTES, hex};
+pub use handle::{ControlCaller, SessionsHandle};
+pub use ops::{OpHandler, OpRegistry};
 pub use server::control_child;
-pub use envelope::MAX_BODY_BYTES;
-pub use envelope::hex;
-pub use handle::ControlCaller;
-pub use handle::SessionsHandle;
-pub use ops::OpHandler;
-pub use ops::OpRegistry;
-pub use transport::Duplex;
-pub use transport::SessionStream;
+pub use sessions::{SessionDialer, sessions_child};
+pub use transport::{Duplex, SessionStream};

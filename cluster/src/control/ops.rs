@@ -3,19 +3,17 @@
 //! Callers are responsible for limiting concurrency.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::PoisonError;
-use std::sync::RwLock;
+use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use starling_ids::NodeId;
 
-use crate::error::RpcError;
-use crate::error::RpcErrorKind;
+use crate::error::{RpcError, RpcErrorKind};
 
 /// Handler for a control operation. Takes the calling node and the request body.
-pub type OpHandler = Arc<dyn Fn(NodeId, Bytes) -> BoxFuture<'static, Result<Bytes, RpcError>> + Send + Sync>;
+pub type OpHandler =
+    Arc<dyn Fn(NodeId, Bytes) -> BoxFuture<'static, Result<Bytes, RpcError>> + Send + Sync>;
 
 /// Maps operation names to handlers. Clones share the same table.
 #[derive(Clone, Default)]
@@ -33,17 +31,33 @@ impl std::fmt::Debug for OpRegistry {
 impl OpRegistry {
     /// Registers or replaces an operation, named `subject/verb`.
     pub fn serve(&self, op: &'static str, handler: OpHandler) {
-        self.table.write().unwrap_or_else(PoisonError::into_inner).insert(op, handler);
+        self.table
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(op, handler);
     }
 
     /// Runs the handler for `op`, or fails with `NotFound`.
-    pub fn dispatch(&self, from: NodeId, op: &str, body: Bytes) -> BoxFuture<'static, Result<Bytes, RpcError>> {
-        let handler = self.table.read().unwrap_or_else(PoisonError::into_inner).get(op).cloned();
+    pub fn dispatch(
+        &self,
+        from: NodeId,
+        op: &str,
+        body: Bytes,
+    ) -> BoxFuture<'static, Result<Bytes, RpcError>> {
+        let handler = self
+            .table
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get(op)
+            .cloned();
         match handler {
             Some(handler) => handler(from, body),
             None => {
                 let op: String = op.chars().take(80).collect();
-                let error = RpcError::new(RpcErrorKind::NotFound, format!("this node has no operation {op:?}"));
+                let error = RpcError::new(
+                    RpcErrorKind::NotFound,
+                    format!("this node has no operation {op:?}"),
+                );
                 Box::pin(std::future::ready(Err(error)))
             }
         }

@@ -3,24 +3,15 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use ractor::ActorCell;
-use ractor::ActorId;
-use ractor::ActorRef;
 use ractor::rpc::CallResult;
+use ractor::{ActorCell, ActorId, ActorRef};
 use ractor_cluster::NodeSessionMessage;
 use tokio::sync::oneshot;
-use tokio::time::Instant;
-use tokio::time::sleep;
-use tokio::time::timeout_at;
+use tokio::time::{Instant, sleep, timeout_at};
 
-use super::envelope::ControlResponse;
-use super::envelope::ControlMsg;
-use super::envelope::Envelope;
-use super::envelope::decode_response;
-use super::envelope::encode_request;
+use super::envelope::{ControlMsg, ControlResponse, Envelope, decode_response, encode_request};
 use super::session_table::PeerId;
-use crate::error::RpcError;
-use crate::error::RpcErrorKind;
+use crate::error::{RpcError, RpcErrorKind};
 
 /// Makes our deadline fire before ractor's timeout, which is indistinguishable from a lost peer.
 const TIMEOUT_MARGIN: Duration = Duration::from_millis(500);
@@ -42,8 +33,20 @@ pub(super) fn reject(request: PendingCall, error: RpcError) {
 }
 
 pub(super) async fn execute_call(session: ActorRef<NodeSessionMessage>, request: PendingCall) {
-    let PendingCall { to, from, op, body, deadline, response_tx: reply_tx } = request;
-    let timeout_error = || RpcError::new(RpcErrorKind::DeadlineExceeded, format!("{op} request to {} timed out", to.0));
+    let PendingCall {
+        to,
+        from,
+        op,
+        body,
+        deadline,
+        response_tx: reply_tx,
+    } = request;
+    let timeout_error = || {
+        RpcError::new(
+            RpcErrorKind::DeadlineExceeded,
+            format!("{op} request to {} timed out", to.0),
+        )
+    };
     let remaining = deadline.saturating_duration_since(Instant::now());
     let deadline_ms = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
     let envelope = Envelope {
@@ -54,7 +57,12 @@ pub(super) async fn execute_call(session: ActorRef<NodeSessionMessage>, request:
         body: serde_bytes::ByteBuf::from(Vec::from(body)),
     };
     let result = match encode_request(&envelope) {
-        Ok(bytes) => match timeout_at(deadline, call_control_actors(&session, &bytes, remaining + TIMEOUT_MARGIN)).await {
+        Ok(bytes) => match timeout_at(
+            deadline,
+            call_control_actors(&session, &bytes, remaining + TIMEOUT_MARGIN),
+        )
+        .await
+        {
             Ok(result) => result,
             Err(_) => Err(timeout_error()),
         },
@@ -65,13 +73,20 @@ pub(super) async fn execute_call(session: ActorRef<NodeSessionMessage>, request:
 
 /// Tries each Control actor of the peer process. There are several only if that process hosts
 /// several nodes.
-async fn call_control_actors(session: &ActorRef<NodeSessionMessage>, envelope: &[u8], timeout: Duration) -> Result<Bytes, RpcError> {
+async fn call_control_actors(
+    session: &ActorRef<NodeSessionMessage>,
+    envelope: &[u8],
+    timeout: Duration,
+) -> Result<Bytes, RpcError> {
     let mut tried: Vec<ActorId> = Vec::new();
     loop {
         let remote = |cell: &ActorCell| matches!(cell.get_id(), ActorId::Remote { .. });
         let children = session.get_children().into_iter().filter(remote);
         let mut failed = false;
-        for control in children.filter(|cell| !tried.contains(&cell.get_id())).collect::<Vec<_>>() {
+        for control in children
+            .filter(|cell| !tried.contains(&cell.get_id()))
+            .collect::<Vec<_>>()
+        {
             tried.push(control.get_id());
             match call_actor(&ActorRef::from(control), envelope.to_vec(), timeout).await {
                 Ok(ControlResponse::Success(body)) => return Ok(Bytes::from(body.into_vec())),
@@ -92,15 +107,25 @@ async fn call_control_actors(session: &ActorRef<NodeSessionMessage>, envelope: &
     }
 }
 
-async fn call_actor(control: &ActorRef<ControlMsg>, envelope: Vec<u8>, timeout: Duration) -> Result<ControlResponse, RpcError> {
-    match control.call(|reply| ControlMsg { envelope, reply }, Some(timeout)).await {
+async fn call_actor(
+    control: &ActorRef<ControlMsg>,
+    envelope: Vec<u8>,
+    timeout: Duration,
+) -> Result<ControlResponse, RpcError> {
+    match control
+        .call(|reply| ControlMsg { envelope, reply }, Some(timeout))
+        .await
+    {
         Ok(CallResult::Success(bytes)) => decode_response(&bytes),
         Ok(CallResult::Timeout | CallResult::SenderError) | Err(_) => Err(session_lost_error()),
     }
 }
 
 fn session_lost_error() -> RpcError {
-    RpcError::new(RpcErrorKind::Unavailable, "session closed before the response arrived")
+    RpcError::new(
+        RpcErrorKind::Unavailable,
+        "session closed before the response arrived",
+    )
 }
 
 fn respond(reply_tx: oneshot::Sender<Result<Bytes, RpcError>>, result: Result<Bytes, RpcError>) {

@@ -8,28 +8,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use ractor::Actor;
-use ractor::ActorProcessingErr;
-use ractor::ActorRef;
-use ractor::RpcReplyPort;
+use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
 use serde_bytes::ByteBuf;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
+use starling_ids::{Incarnation, NodeId};
 use starling_metrics::Metric;
 
 use super::SessionsHandle;
-use super::envelope::ControlResponse;
-use super::envelope::ControlMsg;
-use super::envelope::Envelope;
-use super::envelope::decode_request;
-use super::envelope::encode_response;
-use crate::supervision::ChildSpec;
-use crate::supervision::Handle;
-use crate::supervision::Restart;
-use crate::supervision::TaskOwner;
-use crate::supervision::child;
-use crate::error::RpcError;
-use crate::error::RpcErrorKind;
+use super::envelope::{ControlMsg, ControlResponse, Envelope, decode_request, encode_response};
+use crate::error::{RpcError, RpcErrorKind};
+use crate::supervision::{ChildSpec, Handle, Restart, TaskOwner, child};
 
 const MAX_INFLIGHT_REQUESTS: usize = 1024;
 /// Upper bound on the timeout requested by the caller.
@@ -40,7 +27,13 @@ const MAX_HANDLER_TIMEOUT: Duration = Duration::from_secs(60);
 pub fn control_child(sessions: &SessionsHandle) -> ChildSpec {
     let handle: Handle<ControlMsg> = Handle::new();
     let sessions = sessions.clone();
-    child("control", "control", Restart::Permanent, &handle, move || (Control, sessions.clone()))
+    child(
+        "control",
+        "control",
+        Restart::Permanent,
+        &handle,
+        move || (Control, sessions.clone()),
+    )
 }
 
 struct Control;
@@ -60,7 +53,10 @@ impl Actor for Control {
         _myself: ActorRef<ControlMsg>,
         sessions: SessionsHandle,
     ) -> Result<State, ActorProcessingErr> {
-        Ok(State { sessions, tasks: TaskOwner::isolated(MAX_INFLIGHT_REQUESTS) })
+        Ok(State {
+            sessions,
+            tasks: TaskOwner::isolated(MAX_INFLIGHT_REQUESTS),
+        })
     }
 
     async fn handle(
@@ -89,17 +85,27 @@ impl State {
             return Ok(None);
         }
         if *requested != current {
-            metrics::counter!(Metric::StaleIncarnationRejected.name(), "kind" => "control").increment(1);
+            metrics::counter!(Metric::StaleIncarnationRejected.name(), "kind" => "control")
+                .increment(1);
             return Err(stale_incarnation_error(node, *requested, current));
         }
         Ok(Some(envelope))
     }
 
     fn spawn_handler(&self, envelope: Envelope, reply: RpcReplyPort<Vec<u8>>) {
-        let Envelope { from, op, deadline_ms, body, .. } = envelope;
+        let Envelope {
+            from,
+            op,
+            deadline_ms,
+            body,
+            ..
+        } = envelope;
         self.sessions.touch(&from);
         let timeout = Duration::from_millis(deadline_ms).min(MAX_HANDLER_TIMEOUT);
-        let handler = self.sessions.ops().dispatch(from.0, &op, Bytes::from(body.into_vec()));
+        let handler = self
+            .sessions
+            .ops()
+            .dispatch(from.0, &op, Bytes::from(body.into_vec()));
         // Share the reply port so that an error can still be sent if the spawn is rejected.
         let port = Arc::new(std::sync::Mutex::new(Some(reply)));
         let task_port = port.clone();
@@ -108,25 +114,41 @@ impl State {
             let response = match result {
                 Ok(Ok(body)) => ControlResponse::Success(ByteBuf::from(Vec::from(body))),
                 Ok(Err(error)) => ControlResponse::Error(error),
-                Err(_) => ControlResponse::Error(RpcError::new(RpcErrorKind::DeadlineExceeded, format!("{op} timed out"))),
+                Err(_) => ControlResponse::Error(RpcError::new(
+                    RpcErrorKind::DeadlineExceeded,
+                    format!("{op} timed out"),
+                )),
             };
             if let Some(reply) = take_reply_port(&task_port) {
                 send(reply, response);
             }
         });
         if !started && let Some(reply) = take_reply_port(&port) {
-            let error = RpcError::new(RpcErrorKind::Overloaded, "too many in-flight control requests").retry_after_ms(100);
+            let error = RpcError::new(
+                RpcErrorKind::Overloaded,
+                "too many in-flight control requests",
+            )
+            .retry_after_ms(100);
             send(reply, ControlResponse::Error(error));
         }
     }
 }
 
-fn take_reply_port(port: &std::sync::Mutex<Option<RpcReplyPort<Vec<u8>>>>) -> Option<RpcReplyPort<Vec<u8>>> {
-    port.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take()
+fn take_reply_port(
+    port: &std::sync::Mutex<Option<RpcReplyPort<Vec<u8>>>>,
+) -> Option<RpcReplyPort<Vec<u8>>> {
+    port.lock()
+        .unwrap_or_else(std::sync::PoisonError::into_inner)
+        .take()
 }
 
-fn stale_incarnation_error(node: &NodeId, requested: Incarnation, current: Incarnation) -> RpcError {
-    let message = format!("node {node} is in incarnation {current}, but the request targeted {requested}");
+fn stale_incarnation_error(
+    node: &NodeId,
+    requested: Incarnation,
+    current: Incarnation,
+) -> RpcError {
+    let message =
+        format!("node {node} is in incarnation {current}, but the request targeted {requested}");
     RpcError::new(RpcErrorKind::StaleIncarnation, message)
 }
 

@@ -5,11 +5,9 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
+use starling_ids::{Incarnation, NodeId};
 
 /// Identifies one incarnation of a node.
 pub(super) type PeerId = (NodeId, Incarnation);
@@ -69,12 +67,19 @@ pub(super) struct SessionTable<S, W> {
 
 impl<S: Clone, W> SessionTable<S, W> {
     pub(super) fn new() -> Self {
-        Self { peers: BTreeMap::new() }
+        Self {
+            peers: BTreeMap::new(),
+        }
     }
 
     /// Records the peer's address. A changed address means a different process, so this resets the
     /// connection state and returns the old session to close.
-    pub(super) fn update_address(&mut self, peer_id: &PeerId, address: SocketAddr, now: Instant) -> Option<S> {
+    pub(super) fn update_address(
+        &mut self,
+        peer_id: &PeerId,
+        address: SocketAddr,
+        now: Instant,
+    ) -> Option<S> {
         if !self.peers.contains_key(peer_id) && self.peers.len() >= MAX_PEERS {
             return None;
         }
@@ -89,7 +94,12 @@ impl<S: Clone, W> SessionTable<S, W> {
         peer.session.take()
     }
 
-    pub(super) fn acquire(&mut self, peer_id: &PeerId, waiter: W, now: Instant) -> SessionAction<S, W> {
+    pub(super) fn acquire(
+        &mut self,
+        peer_id: &PeerId,
+        waiter: W,
+        now: Instant,
+    ) -> SessionAction<S, W> {
         if !self.peers.contains_key(peer_id) && self.peers.len() >= MAX_PEERS {
             return SessionAction::Full(waiter);
         }
@@ -125,15 +135,32 @@ impl<S: Clone, W> SessionTable<S, W> {
     }
 
     pub(super) fn on_dialed(&mut self, peer_id: &PeerId, now: Instant) {
-        if let Some(peer) = self.peers.get_mut(peer_id).filter(|peer| peer.connect_deadline.is_some()) {
+        if let Some(peer) = self
+            .peers
+            .get_mut(peer_id)
+            .filter(|peer| peer.connect_deadline.is_some())
+        {
             peer.connect_deadline = Some(now + READY_TIMEOUT);
         }
     }
 
     /// Starts a backoff and returns the waiters to fail. `jitter` is in the range 0 to 1.
-    pub(super) fn on_connect_failed(&mut self, peer_id: &PeerId, now: Instant, jitter: f64) -> Vec<W> {
-        let Some(peer) = self.peers.get_mut(peer_id).filter(|peer| peer.session.is_none()) else { return Vec::new() };
-        let backoff = INITIAL_BACKOFF.saturating_mul(1 << peer.failures.min(10)).min(MAX_BACKOFF);
+    pub(super) fn on_connect_failed(
+        &mut self,
+        peer_id: &PeerId,
+        now: Instant,
+        jitter: f64,
+    ) -> Vec<W> {
+        let Some(peer) = self
+            .peers
+            .get_mut(peer_id)
+            .filter(|peer| peer.session.is_none())
+        else {
+            return Vec::new();
+        };
+        let backoff = INITIAL_BACKOFF
+            .saturating_mul(1 << peer.failures.min(10))
+            .min(MAX_BACKOFF);
         peer.retry_at = now + backoff.mul_f64(0.5 + jitter / 2.0);
         peer.failures = peer.failures.saturating_add(1);
         peer.connect_deadline = None;
@@ -141,7 +168,11 @@ impl<S: Clone, W> SessionTable<S, W> {
     }
 
     pub(super) fn remove_sessions(&mut self, predicate: impl Fn(&S) -> bool) {
-        for peer in self.peers.values_mut().filter(|peer| peer.session.as_ref().is_some_and(&predicate)) {
+        for peer in self
+            .peers
+            .values_mut()
+            .filter(|peer| peer.session.as_ref().is_some_and(&predicate))
+        {
             peer.session = None;
         }
     }
@@ -154,20 +185,37 @@ impl<S: Clone, W> SessionTable<S, W> {
     }
 
     /// Expires stalled dials, idle sessions and sessions to non-members.
-    pub(super) fn sweep(&mut self, is_member: impl Fn(&PeerId) -> bool, now: Instant, jitter: f64) -> SweepResult<S, W> {
-        let mut swept = SweepResult { close: Vec::new(), fail: Vec::new() };
-        let overdue = |peer: &PeerState<S, W>| peer.connect_deadline.is_some_and(|deadline| now > deadline);
-        let timed_out: Vec<PeerId> =
-            self.peers.iter().filter(|(_, peer)| overdue(peer)).map(|(peer_id, _)| peer_id.clone()).collect();
+    pub(super) fn sweep(
+        &mut self,
+        is_member: impl Fn(&PeerId) -> bool,
+        now: Instant,
+        jitter: f64,
+    ) -> SweepResult<S, W> {
+        let mut swept = SweepResult {
+            close: Vec::new(),
+            fail: Vec::new(),
+        };
+        let overdue =
+            |peer: &PeerState<S, W>| peer.connect_deadline.is_some_and(|deadline| now > deadline);
+        let timed_out: Vec<PeerId> = self
+            .peers
+            .iter()
+            .filter(|(_, peer)| overdue(peer))
+            .map(|(peer_id, _)| peer_id.clone())
+            .collect();
         for peer_id in timed_out {
-            swept.fail.extend(self.on_connect_failed(&peer_id, now, jitter));
+            swept
+                .fail
+                .extend(self.on_connect_failed(&peer_id, now, jitter));
         }
         self.peers.retain(|peer_id, peer| {
             if is_member(peer_id) {
                 peer.last_seen_as_member = now;
             }
             let membership_expired = now - peer.last_seen_as_member > NON_MEMBER_TIMEOUT;
-            if !membership_expired && (now - peer.last_used <= IDLE_TIMEOUT || peer.connect_deadline.is_some()) {
+            if !membership_expired
+                && (now - peer.last_used <= IDLE_TIMEOUT || peer.connect_deadline.is_some())
+            {
                 return true;
             }
             swept.close.extend(peer.session.take());
@@ -178,20 +226,25 @@ impl<S: Clone, W> SessionTable<S, W> {
     }
 
     pub(super) fn open_peers(&self) -> impl Iterator<Item = &PeerId> {
-        self.peers.iter().filter(|(_, peer)| peer.session.is_some()).map(|(peer_id, _)| peer_id)
+        self.peers
+            .iter()
+            .filter(|(_, peer)| peer.session.is_some())
+            .map(|(peer_id, _)| peer_id)
     }
 
     fn get_or_insert_peer(&mut self, peer_id: &PeerId, now: Instant) -> &mut PeerState<S, W> {
-        self.peers.entry(peer_id.clone()).or_insert_with(|| PeerState {
-            address: None,
-            session: None,
-            waiters: Vec::new(),
-            connect_deadline: None,
-            failures: 0,
-            retry_at: now,
-            last_used: now,
-            last_seen_as_member: now,
-        })
+        self.peers
+            .entry(peer_id.clone())
+            .or_insert_with(|| PeerState {
+                address: None,
+                session: None,
+                waiters: Vec::new(),
+                connect_deadline: None,
+                failures: 0,
+                retry_at: now,
+                last_used: now,
+                last_seen_as_member: now,
+            })
     }
 }
 
@@ -210,7 +263,10 @@ mod tests {
         assert_eq!(table.acquire(&peer_id(1), 1, now), SessionAction::Dial);
         assert_eq!(table.acquire(&peer_id(1), 2, now), SessionAction::Wait);
         assert_eq!(table.on_ready(&peer_id(1), 9, now), [1, 2]);
-        assert_eq!(table.acquire(&peer_id(1), 3, now), SessionAction::Send(9, 3));
+        assert_eq!(
+            table.acquire(&peer_id(1), 3, now),
+            SessionAction::Send(9, 3)
+        );
         assert_eq!(table.open_peers().count(), 1);
         table.remove_sessions(|session| *session == 9);
         assert_eq!(table.acquire(&peer_id(1), 4, now), SessionAction::Dial);
@@ -224,9 +280,16 @@ mod tests {
         assert_eq!(table.acquire(&peer_id(1), 1, now), SessionAction::Dial);
         assert_eq!(table.update_address(&peer_id(1), one, now), None);
         assert_eq!(table.on_connect_failed(&peer_id(1), now, 1.0), [1]);
-        assert!(matches!(table.acquire(&peer_id(1), 2, now), SessionAction::Backoff(..)));
+        assert!(matches!(
+            table.acquire(&peer_id(1), 2, now),
+            SessionAction::Backoff(..)
+        ));
         assert_eq!(table.update_address(&peer_id(1), other, now), None);
-        assert_eq!(table.acquire(&peer_id(1), 3, now), SessionAction::Dial, "backoff must reset for a new address");
+        assert_eq!(
+            table.acquire(&peer_id(1), 3, now),
+            SessionAction::Dial,
+            "backoff must reset for a new address"
+        );
         assert_eq!(table.on_ready(&peer_id(1), 9, now), [3]);
         assert_eq!(table.update_address(&peer_id(1), other, now), None);
         assert_eq!(table.update_address(&peer_id(1), one, now), Some(9));
@@ -240,14 +303,22 @@ mod tests {
         for _ in 0..12 {
             assert_eq!(table.acquire(&peer_id(1), 1, now), SessionAction::Dial);
             assert_eq!(table.on_connect_failed(&peer_id(1), now, 1.0), [1]);
-            let SessionAction::Backoff(1, wait) = table.acquire(&peer_id(1), 1, now) else { panic!("backs off") };
+            let SessionAction::Backoff(1, wait) = table.acquire(&peer_id(1), 1, now) else {
+                panic!("backs off")
+            };
             waits.push(wait);
             now += wait;
         }
-        assert_eq!((waits[0], waits[1], waits[11]), (INITIAL_BACKOFF, 2 * INITIAL_BACKOFF, MAX_BACKOFF));
+        assert_eq!(
+            (waits[0], waits[1], waits[11]),
+            (INITIAL_BACKOFF, 2 * INITIAL_BACKOFF, MAX_BACKOFF)
+        );
         assert_eq!(table.on_connect_failed(&peer_id(1), now, 0.0), [0u8; 0]);
         assert!(table.on_ready(&peer_id(1), 7, now).is_empty());
-        assert_eq!(table.acquire(&peer_id(1), 1, now), SessionAction::Send(7, 1));
+        assert_eq!(
+            table.acquire(&peer_id(1), 1, now),
+            SessionAction::Send(7, 1)
+        );
     }
 
     #[test]
@@ -258,14 +329,45 @@ mod tests {
         assert!(table.on_ready(&peer_id(2), 2, start).is_empty());
         assert_eq!(table.acquire(&peer_id(3), 33, start), SessionAction::Dial);
         let members = |peer_id: &PeerId| peer_id.1 != Incarnation(2);
-        assert!(table.sweep(members, start + NON_MEMBER_TIMEOUT, 0.0).close.is_empty());
-        let swept = table.sweep(members, start + NON_MEMBER_TIMEOUT + Duration::from_millis(1), 0.0);
-        assert_eq!((swept.close, swept.fail), (vec![2], Vec::new()), "no longer a member");
-        let swept = table.sweep(|_: &PeerId| true, start + DIAL_TIMEOUT + Duration::from_millis(1), 0.0);
-        assert_eq!((swept.close, swept.fail), (Vec::new(), vec![33]), "never became ready");
+        assert!(
+            table
+                .sweep(members, start + NON_MEMBER_TIMEOUT, 0.0)
+                .close
+                .is_empty()
+        );
+        let swept = table.sweep(
+            members,
+            start + NON_MEMBER_TIMEOUT + Duration::from_millis(1),
+            0.0,
+        );
+        assert_eq!(
+            (swept.close, swept.fail),
+            (vec![2], Vec::new()),
+            "no longer a member"
+        );
+        let swept = table.sweep(
+            |_: &PeerId| true,
+            start + DIAL_TIMEOUT + Duration::from_millis(1),
+            0.0,
+        );
+        assert_eq!(
+            (swept.close, swept.fail),
+            (Vec::new(), vec![33]),
+            "never became ready"
+        );
         table.touch(&peer_id(1), start + Duration::from_secs(30));
-        assert!(table.sweep(members, start + Duration::from_secs(70), 0.0).close.is_empty());
-        assert_eq!(table.sweep(members, start + Duration::from_secs(95), 0.0).close, [1]);
+        assert!(
+            table
+                .sweep(members, start + Duration::from_secs(70), 0.0)
+                .close
+                .is_empty()
+        );
+        assert_eq!(
+            table
+                .sweep(members, start + Duration::from_secs(95), 0.0)
+                .close,
+            [1]
+        );
         assert_eq!(table.open_peers().count(), 0);
     }
 
@@ -274,12 +376,18 @@ mod tests {
         let mut table = SessionTable::<u8, usize>::new();
         let now = Instant::now();
         for waiter in 0..MAX_WAITERS_PER_PEER {
-            assert!(matches!(table.acquire(&peer_id(1), waiter, now), SessionAction::Dial | SessionAction::Wait));
+            assert!(matches!(
+                table.acquire(&peer_id(1), waiter, now),
+                SessionAction::Dial | SessionAction::Wait
+            ));
         }
         assert_eq!(table.acquire(&peer_id(1), 7, now), SessionAction::Full(7));
         for boot in 2..=MAX_PEERS as u64 {
             assert_eq!(table.acquire(&peer_id(boot), 0, now), SessionAction::Dial);
         }
-        assert_eq!(table.acquire(&peer_id(9_999_999), 5, now), SessionAction::Full(5));
+        assert_eq!(
+            table.acquire(&peer_id(9_999_999), 5, now),
+            SessionAction::Full(5)
+        );
     }
 }

@@ -5,45 +5,26 @@
 //! A restart closes all sessions and fails in-flight requests as unavailable. Later requests
 //! redial.
 
-use std::collections::BTreeSet;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
-use ractor::Actor;
-use ractor::ActorId;
-use ractor::ActorProcessingErr;
-use ractor::ActorRef;
-use ractor_cluster::NodeEventSubscription;
-use ractor_cluster::NodeServer;
-use ractor_cluster::NodeServerMessage;
-use ractor_cluster::NodeSessionMessage;
-use ractor_cluster::node::NodeConnectionMode;
-use ractor_cluster::node::NodeServerSessionInformation;
+use ractor::{Actor, ActorId, ActorProcessingErr, ActorRef};
+use ractor_cluster::node::{NodeConnectionMode, NodeServerSessionInformation};
+use ractor_cluster::{NodeEventSubscription, NodeServer, NodeServerMessage, NodeSessionMessage};
 use starling_ids::NodeId;
 use starling_metrics::Metric;
 
 use super::SessionsHandle;
-use super::rpc::PendingCall;
-use super::rpc::execute_call;
-use super::rpc::reject;
-use super::envelope::parse_session_name;
-use super::envelope::session_name;
-use super::session_table::PeerId;
-use super::session_table::SessionAction;
-use super::session_table::SessionTable;
-use super::transport::SessionStream;
-use super::transport::SessionTransport;
-use crate::supervision::ChildSpec;
-use crate::supervision::Restart;
-use crate::supervision::TaskOwner;
-use crate::supervision::child;
-use crate::error::RpcError;
-use crate::error::RpcErrorKind;
+use super::envelope::{parse_session_name, session_name};
+use super::rpc::{PendingCall, execute_call, reject};
+use super::session_table::{PeerId, SessionAction, SessionTable};
+use super::transport::{SessionStream, SessionTransport};
+use crate::error::{RpcError, RpcErrorKind};
+use crate::supervision::{ChildSpec, Restart, TaskOwner, child};
 
 /// Limit on concurrent dials and requests.
 const MAX_TASKS: usize = 8192;
@@ -54,16 +35,30 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Connects to a node at the given address.
-pub type SessionDialer = Arc<dyn Fn(NodeId, SocketAddr) -> BoxFuture<'static, io::Result<SessionStream>> + Send + Sync>;
+pub type SessionDialer =
+    Arc<dyn Fn(NodeId, SocketAddr) -> BoxFuture<'static, io::Result<SessionStream>> + Send + Sync>;
 
 /// Returns the child specification of the Sessions actor. `cookie` only detects misconfiguration;
 /// the streams must already be authenticated.
 #[must_use]
 pub fn sessions_child(handle: &SessionsHandle, cookie: String, dial: SessionDialer) -> ChildSpec {
     let sessions = handle.clone();
-    child("sessions", "sessions", Restart::Permanent, handle.actor(), move || {
-        (Sessions, SessionsArgs { sessions: sessions.clone(), cookie: cookie.clone(), dial: dial.clone() })
-    })
+    child(
+        "sessions",
+        "sessions",
+        Restart::Permanent,
+        handle.actor(),
+        move || {
+            (
+                Sessions,
+                SessionsArgs {
+                    sessions: sessions.clone(),
+                    cookie: cookie.clone(),
+                    dial: dial.clone(),
+                },
+            )
+        },
+    )
 }
 
 pub(crate) enum SessionsMsg {
@@ -107,7 +102,11 @@ impl Actor for Sessions {
     type State = State;
     type Arguments = SessionsArgs;
 
-    async fn pre_start(&self, myself: ActorRef<SessionsMsg>, args: SessionsArgs) -> Result<State, ActorProcessingErr> {
+    async fn pre_start(
+        &self,
+        myself: ActorRef<SessionsMsg>,
+        args: SessionsArgs,
+    ) -> Result<State, ActorProcessingErr> {
         let (node, incarnation) = args.sessions.local_id();
         let (name, host) = session_name(node, incarnation);
         let mode = Some(NodeConnectionMode::Isolated);
@@ -115,14 +114,24 @@ impl Actor for Sessions {
         let server = NodeServer::new(0, args.cookie.clone(), name, host, None, mode)
             .with_listen_addr(std::net::Ipv4Addr::LOCALHOST.into())
             .with_max_inbound_frame_size(MAX_FRAME_BYTES);
-        let (server, _join_handle) = Actor::spawn_linked(None, server, (), myself.get_cell()).await?;
+        let (server, _join_handle) =
+            Actor::spawn_linked(None, server, (), myself.get_cell()).await?;
         let subscription = Box::new(SessionEventForwarder(myself.clone()));
-        server.cast(NodeServerMessage::SubscribeToEvents { id: "sessions".into(), subscription })?;
+        server.cast(NodeServerMessage::SubscribeToEvents {
+            id: "sessions".into(),
+            subscription,
+        })?;
         let tasks = TaskOwner::new(MAX_TASKS, &myself);
         if !tasks.spawner().spawn(run_sweep_timer(myself)) {
             return Err("failed to start the session sweep timer".into());
         }
-        Ok(State { args, server, table: SessionTable::new(), handshaking: HashMap::new(), tasks })
+        Ok(State {
+            args,
+            server,
+            table: SessionTable::new(),
+            handshaking: HashMap::new(),
+            tasks,
+        })
     }
 
     async fn handle(
@@ -140,9 +149,14 @@ impl Actor for Sessions {
                 state.open(stream, peer_id.0.to_string(), false)?;
             }
             SessionsMsg::Dialed(peer_id, Err(error)) => {
-                let rpc_error = RpcError::new(RpcErrorKind::Unavailable, format!("no session to {}: {error}", peer_id.0));
+                let rpc_error = RpcError::new(
+                    RpcErrorKind::Unavailable,
+                    format!("no session to {}: {error}", peer_id.0),
+                );
                 let waiters = state.table.on_connect_failed(&peer_id, now, rand::random());
-                waiters.into_iter().for_each(|request| reject(request, rpc_error.clone()));
+                waiters
+                    .into_iter()
+                    .for_each(|request| reject(request, rpc_error.clone()));
             }
             SessionsMsg::Opened(session) => {
                 state.handshaking.insert(session.get_id(), (session, now));
@@ -157,7 +171,13 @@ impl Actor for Sessions {
 }
 
 impl State {
-    fn route_call(&mut self, myself: &ActorRef<SessionsMsg>, request: PendingCall, address: SocketAddr, now: Instant) {
+    fn route_call(
+        &mut self,
+        myself: &ActorRef<SessionsMsg>,
+        request: PendingCall,
+        address: SocketAddr,
+        now: Instant,
+    ) {
         let peer_id = request.to.clone();
         if let Some(stale_session) = self.table.update_address(&peer_id, address, now) {
             stale_session.stop(Some("peer address changed".into()));
@@ -167,11 +187,23 @@ impl State {
             SessionAction::Dial => self.dial(myself, peer_id, address, now),
             SessionAction::Wait => {}
             SessionAction::Backoff(request, wait) => {
-                let error = RpcError::new(RpcErrorKind::Unavailable, format!("the last dial of {} failed", peer_id.0));
-                reject(request, error.retry_after_ms(u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)));
+                let error = RpcError::new(
+                    RpcErrorKind::Unavailable,
+                    format!("the last dial of {} failed", peer_id.0),
+                );
+                reject(
+                    request,
+                    error.retry_after_ms(u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)),
+                );
             }
             SessionAction::Full(request) => {
-                reject(request, RpcError::new(RpcErrorKind::Overloaded, format!("too many requests queued for {}", peer_id.0)));
+                reject(
+                    request,
+                    RpcError::new(
+                        RpcErrorKind::Overloaded,
+                        format!("too many requests queued for {}", peer_id.0),
+                    ),
+                );
             }
         }
     }
@@ -183,7 +215,13 @@ impl State {
         }
     }
 
-    fn dial(&mut self, myself: &ActorRef<SessionsMsg>, peer_id: PeerId, address: SocketAddr, now: Instant) {
+    fn dial(
+        &mut self,
+        myself: &ActorRef<SessionsMsg>,
+        peer_id: PeerId,
+        address: SocketAddr,
+        now: Instant,
+    ) {
         let stream = (self.args.dial)(peer_id.0.clone(), address);
         let actor = myself.clone();
         let dialed_peer = peer_id.clone();
@@ -192,15 +230,27 @@ impl State {
             notify(&actor, SessionsMsg::Dialed(dialed_peer, result));
         });
         if !started {
-            let error = RpcError::new(RpcErrorKind::Overloaded, "too many in-flight dials and control requests");
+            let error = RpcError::new(
+                RpcErrorKind::Overloaded,
+                "too many in-flight dials and control requests",
+            );
             let waiters = self.table.on_connect_failed(&peer_id, now, 0.0);
-            waiters.into_iter().for_each(|request| reject(request, error.clone()));
+            waiters
+                .into_iter()
+                .for_each(|request| reject(request, error.clone()));
         }
     }
 
-    fn open(&self, stream: SessionStream, peer: String, is_server: bool) -> Result<(), ActorProcessingErr> {
+    fn open(
+        &self,
+        stream: SessionStream,
+        peer: String,
+        is_server: bool,
+    ) -> Result<(), ActorProcessingErr> {
         let stream = Box::new(SessionTransport { stream, peer });
-        Ok(self.server.cast(NodeServerMessage::ConnectionOpenedExternal { stream, is_server })?)
+        Ok(self
+            .server
+            .cast(NodeServerMessage::ConnectionOpenedExternal { stream, is_server })?)
     }
 
     fn on_ready(&mut self, session: ActorRef<NodeSessionMessage>, name: &str, now: Instant) {
@@ -217,7 +267,8 @@ impl State {
 
     fn on_closed(&mut self, session: ActorId) {
         self.handshaking.remove(&session);
-        self.table.remove_sessions(|existing| existing.get_id() == session);
+        self.table
+            .remove_sessions(|existing| existing.get_id() == session);
         self.publish_open_peers();
     }
 
@@ -231,14 +282,19 @@ impl State {
         });
         let snapshot = self.args.sessions.snapshot();
         let is_member = |(node, incarnation): &PeerId| {
-            snapshot.node(node).is_some_and(|view| view.record.incarnation == *incarnation)
+            snapshot
+                .node(node)
+                .is_some_and(|view| view.record.incarnation == *incarnation)
         };
         let swept = self.table.sweep(is_member, now, rand::random());
         for session in swept.close {
             session.stop(Some("peer is idle or no longer a member".into()));
         }
         for request in swept.fail {
-            let error = RpcError::new(RpcErrorKind::Unavailable, format!("failed to establish a session to {}", request.to.0));
+            let error = RpcError::new(
+                RpcErrorKind::Unavailable,
+                format!("failed to establish a session to {}", request.to.0),
+            );
             reject(request, error);
         }
         self.publish_open_peers();

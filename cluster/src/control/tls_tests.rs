@@ -4,27 +4,20 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use tokio::io::AsyncReadExt;
-use tokio::io::AsyncWriteExt;
-use tokio::net::TcpListener;
-use tokio::net::TcpStream;
-use tokio::net::UdpSocket;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::MAX_BODY_BYTES;
 use crate::config::ClusterConfig;
-use crate::transport::link::timeouts::LinkTimeouts;
+use crate::error::{RpcError, RpcErrorKind};
 use crate::mesh::Mesh;
-use crate::security::Alpn;
-use crate::security::ClusterKey;
-use crate::security::ClusterTls;
-use crate::error::RpcError;
-use crate::error::RpcErrorKind;
+use crate::security::{Alpn, ClusterKey, ClusterTls};
+use crate::transport::link::timeouts::LinkTimeouts;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -42,20 +35,28 @@ async fn start_proxy(upstream: SocketAddr, frozen: watch::Receiver<bool>) -> Pro
     tasks.spawn(async move {
         let mut buffer = [0; 2000];
         while let Ok((length, _)) = datagrams.recv_from(&mut buffer).await {
-            datagrams.send_to(&buffer[..length], upstream).await.unwrap();
+            datagrams
+                .send_to(&buffer[..length], upstream)
+                .await
+                .unwrap();
         }
     });
     tasks.spawn(async move {
         let mut copy_tasks = JoinSet::new();
         while let Ok((outside, _)) = listener.accept().await {
-            let Ok(inside) = TcpStream::connect(upstream).await else { continue };
+            let Ok(inside) = TcpStream::connect(upstream).await else {
+                continue;
+            };
             let (from_outside, to_outside) = outside.into_split();
             let (from_inside, to_inside) = inside.into_split();
             copy_tasks.spawn(copy(from_outside, to_inside, frozen.clone()));
             copy_tasks.spawn(copy(from_inside, to_outside, frozen.clone()));
         }
     });
-    Proxy { address, _tasks: tasks }
+    Proxy {
+        address,
+        _tasks: tasks,
+    }
 }
 
 async fn copy(
@@ -65,8 +66,12 @@ async fn copy(
 ) {
     let mut buffer = vec![0; 16 << 10];
     loop {
-        let Ok(length @ 1..) = from.read(&mut buffer).await else { return };
-        if frozen.wait_for(|frozen| !frozen).await.is_err() || to.write_all(&buffer[..length]).await.is_err() {
+        let Ok(length @ 1..) = from.read(&mut buffer).await else {
+            return;
+        };
+        if frozen.wait_for(|frozen| !frozen).await.is_err()
+            || to.write_all(&buffer[..length]).await.is_err()
+        {
             return;
         }
     }
@@ -76,7 +81,8 @@ async fn start(
     key: &ClusterKey,
     name: &str,
     dir: &Path,
-    bind: SocketAddr, advertise: SocketAddr,
+    bind: SocketAddr,
+    advertise: SocketAddr,
     seed: Option<SocketAddr>,
 ) -> Mesh {
     let advertise = Some(advertise);
@@ -90,8 +96,14 @@ async fn start(
         ..ClusterConfig::application(name, key.clone()).unwrap()
     });
     let mesh = mesh.await.unwrap();
-    mesh.serve_op("test/echo", Arc::new(|_, body| Box::pin(std::future::ready(Ok(body)))));
-    mesh.serve_op("test/huge", Arc::new(|_, _| Box::pin(std::future::ready(Ok(vec![0; MAX_BODY_BYTES + 1].into())))));
+    mesh.serve_op(
+        "test/echo",
+        Arc::new(|_, body| Box::pin(std::future::ready(Ok(body)))),
+    );
+    mesh.serve_op(
+        "test/huge",
+        Arc::new(|_, _| Box::pin(std::future::ready(Ok(vec![0; MAX_BODY_BYTES + 1].into())))),
+    );
     mesh
 }
 
@@ -117,14 +129,37 @@ impl NodePair {
         let frozen = watch::Sender::new(false);
         let address_a = free_port();
         let address_b = free_port();
-        let proxies = [start_proxy(address_a, frozen.subscribe()).await, start_proxy(address_b, frozen.subscribe()).await];
+        let proxies = [
+            start_proxy(address_a, frozen.subscribe()).await,
+            start_proxy(address_b, frozen.subscribe()).await,
+        ];
         let b = start(&key, "tb", dir.path(), address_b, proxies[1].address, None).await;
-        let a = start(&key, "ta", dir.path(), address_a, proxies[0].address, Some(proxies[1].address)).await;
+        let a = start(
+            &key,
+            "ta",
+            dir.path(),
+            address_a,
+            proxies[0].address,
+            Some(proxies[1].address),
+        )
+        .await;
         let mut watch = a.watch();
         let discovered = watch.wait_for(|snapshot| snapshot.node(b.node()).is_some());
-        tokio::time::timeout(TIMEOUT, discovered).await.expect("a sees b").unwrap();
-        let pair = Self { a, b, proxies, frozen, key, _dir: dir };
-        tokio::time::timeout(TIMEOUT, pair.wait_for_stable_session()).await.expect("one session");
+        tokio::time::timeout(TIMEOUT, discovered)
+            .await
+            .expect("a sees b")
+            .unwrap();
+        let pair = Self {
+            a,
+            b,
+            proxies,
+            frozen,
+            key,
+            _dir: dir,
+        };
+        tokio::time::timeout(TIMEOUT, pair.wait_for_stable_session())
+            .await
+            .expect("one session");
         pair
     }
 
@@ -151,13 +186,22 @@ impl NodePair {
                 Err(error) => assert_eq!(error.kind, RpcErrorKind::Unavailable, "{error}"),
             }
             self.frozen.send_replace(false);
-            tokio::time::timeout(TIMEOUT, self.wait_for_stable_session()).await.expect("one session");
+            tokio::time::timeout(TIMEOUT, self.wait_for_stable_session())
+                .await
+                .expect("one session");
         }
         panic!("session was lost on every attempt");
     }
 
     async fn echo(&self, text: &'static str, timeout: Duration) -> Result<Bytes, RpcError> {
-        self.a.call(self.b.node(), "test/echo", Bytes::from_static(text.as_bytes()), timeout).await
+        self.a
+            .call(
+                self.b.node(),
+                "test/echo",
+                Bytes::from_static(text.as_bytes()),
+                timeout,
+            )
+            .await
     }
 
     async fn stop(self) {
@@ -175,12 +219,18 @@ async fn call_to_frozen_peer_times_out_and_session_recovers() {
         assert_eq!(pair.echo("one", TIMEOUT).await?, "one");
         pair.frozen.send_replace(true);
         let started = Instant::now();
-        let error = pair.echo("two", Duration::from_millis(700)).await.expect_err("peer is frozen");
+        let error = pair
+            .echo("two", Duration::from_millis(700))
+            .await
+            .expect_err("peer is frozen");
         let elapsed = started.elapsed();
         if error.kind != RpcErrorKind::DeadlineExceeded {
             return Err(error);
         }
-        assert!(elapsed >= Duration::from_millis(700) && elapsed < Duration::from_secs(20), "{elapsed:?}");
+        assert!(
+            elapsed >= Duration::from_millis(700) && elapsed < Duration::from_secs(20),
+            "{elapsed:?}"
+        );
         pair.frozen.send_replace(false);
         assert_eq!(pair.echo("three", TIMEOUT).await?, "three");
         Ok(())
@@ -192,7 +242,11 @@ async fn call_to_frozen_peer_times_out_and_session_recovers() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn oversized_body_is_rejected_and_session_survives() {
     let pair = NodePair::start().await;
-    let assert_rejected = async |op: &str, body: Bytes, kind| match pair.a.call(pair.b.node(), op, body, TIMEOUT).await {
+    let assert_rejected = async |op: &str, body: Bytes, kind| match pair
+        .a
+        .call(pair.b.node(), op, body, TIMEOUT)
+        .await
+    {
         Err(error) if error.kind == RpcErrorKind::Unavailable => Err(error),
         other => {
             assert_eq!(other.map_err(|error| error.kind), Err(kind), "{op}");
@@ -201,21 +255,47 @@ async fn oversized_body_is_rejected_and_session_survives() {
     };
     let scenario = async || {
         assert_eq!(pair.echo("one", TIMEOUT).await?, "one");
-        assert_rejected("test/echo", vec![0; MAX_BODY_BYTES + 1].into(), RpcErrorKind::Invalid).await?;
+        assert_rejected(
+            "test/echo",
+            vec![0; MAX_BODY_BYTES + 1].into(),
+            RpcErrorKind::Invalid,
+        )
+        .await?;
         assert_rejected("test/huge", Bytes::new(), RpcErrorKind::Internal).await?;
-        let full = pair.a.call(pair.b.node(), "test/echo", vec![7; MAX_BODY_BYTES].into(), TIMEOUT).await?;
-        assert_eq!(full.len(), MAX_BODY_BYTES, "a body at the limit must be accepted");
+        let full = pair
+            .a
+            .call(
+                pair.b.node(),
+                "test/echo",
+                vec![7; MAX_BODY_BYTES].into(),
+                TIMEOUT,
+            )
+            .await?;
+        assert_eq!(
+            full.len(),
+            MAX_BODY_BYTES,
+            "a body at the limit must be accepted"
+        );
         assert_eq!(pair.echo("two", TIMEOUT).await?, "two");
 
         // An oversized frame from an authenticated peer closes only that peer's connection.
         let tls = ClusterTls::new(&pair.key, &"tc".parse().unwrap()).unwrap();
-        let dialed = tls.connect(pair.proxies[1].address, Some(pair.b.node()), Alpn::Session, TIMEOUT).await;
+        let dialed = tls
+            .connect(
+                pair.proxies[1].address,
+                Some(pair.b.node()),
+                Alpn::Session,
+                TIMEOUT,
+            )
+            .await;
         let mut rogue = dialed.unwrap();
         rogue.write_all(&u64::MAX.to_be_bytes()).await.unwrap();
         rogue.write_all(&[0; 1024]).await.unwrap();
         let mut rest = Vec::new();
         // Both EOF and a reset are acceptable.
-        let _result = tokio::time::timeout(TIMEOUT, rogue.read_to_end(&mut rest)).await.expect("connection should close");
+        let _result = tokio::time::timeout(TIMEOUT, rogue.read_to_end(&mut rest))
+            .await
+            .expect("connection should close");
         assert_eq!(pair.echo("three", TIMEOUT).await?, "three");
         Ok(())
     };

@@ -1,11 +1,7 @@
 //! Adapts a byte stream to the `ractor_cluster` transport interface.
 
-use ractor_cluster::BoxRead;
-use ractor_cluster::BoxWrite;
-use ractor_cluster::ClusterBidiStream;
-use tokio::io::AsyncRead;
-use tokio::io::AsyncWrite;
-use tokio::io::BufReader;
+use ractor_cluster::{BoxRead, BoxWrite, ClusterBidiStream};
+use tokio::io::{AsyncRead, AsyncWrite, BufReader};
 
 /// `ractor_cluster` issues two reads per message, so reads are buffered.
 const READ_BUFFER_BYTES: usize = 64 << 10;
@@ -26,7 +22,10 @@ pub(super) struct SessionTransport {
 impl ClusterBidiStream for SessionTransport {
     fn split(self: Box<Self>) -> (BoxRead, BoxWrite) {
         let (read, write) = tokio::io::split(self.stream);
-        (Box::new(BufReader::with_capacity(READ_BUFFER_BYTES, read)), Box::new(write))
+        (
+            Box::new(BufReader::with_capacity(READ_BUFFER_BYTES, read)),
+            Box::new(write),
+        )
     }
 
     fn peer_label(&self) -> Option<String> {

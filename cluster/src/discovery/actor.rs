@@ -8,38 +8,20 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
-use ractor::Actor;
-use ractor::ActorProcessingErr;
-use ractor::ActorRef;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
+use ractor::{Actor, ActorProcessingErr, ActorRef};
+use starling_ids::{Incarnation, NodeId};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::COALESCE_INTERVAL;
-use super::COALESCE_THRESHOLD;
-use super::DirectoryEffect;
-use super::DirectoryStateMachine;
-use super::NodeRecord;
-use super::LocalRecord;
-use super::MAX_CONCURRENT_PULLS;
-use super::PublishError;
-use super::Snapshot;
-use super::rpc;
+use super::protocol::{DirectoryRequest, DirectoryResponse};
 use super::tombstones::Tombstones;
-use super::protocol::DirectoryRequest;
-use super::protocol::DirectoryResponse;
-use crate::control::ControlCaller;
-use crate::control::OpRegistry;
-use crate::membership::MembershipHandle;
-use crate::membership::MembershipView;
-use crate::membership::RecordBroadcast;
-use crate::supervision::ChildSpec;
-use crate::supervision::Handle;
-use crate::supervision::Restart;
-use crate::supervision::TaskOwner;
-use crate::supervision::child;
-use crate::membership::MembershipListener;
+use super::{
+    COALESCE_INTERVAL, COALESCE_THRESHOLD, DirectoryEffect, DirectoryStateMachine, LocalRecord,
+    MAX_CONCURRENT_PULLS, NodeRecord, PublishError, Snapshot, rpc,
+};
+use crate::control::{ControlCaller, OpRegistry};
+use crate::membership::{MembershipHandle, MembershipListener, MembershipView, RecordBroadcast};
+use crate::supervision::{ChildSpec, Handle, Restart, TaskOwner, child};
 
 /// Name of the RPC operation between directories.
 pub const OP_DIRECTORY: &str = "directory/ask";
@@ -89,12 +71,19 @@ impl DirectoryHandle {
         let local_record = LocalRecord::new(local_record);
         let initial = super::RecordStore::new(local_record.get()).snapshot();
         let snapshots = Arc::new(watch::Sender::new(Arc::new(initial)));
-        Self { handle: Handle::new(), local_record, snapshots, tombstones: Arc::default() }
+        Self {
+            handle: Handle::new(),
+            local_record,
+            snapshots,
+            tombstones: Arc::default(),
+        }
     }
 
     /// Updates the local record, increments its version and broadcasts the change.
     pub fn publish(&self, change: impl FnOnce(&mut NodeRecord)) -> Result<(), PublishError> {
-        self.local_record.update(change).inspect_err(|error| tracing::warn!(%error, "local record update rejected"))?;
+        self.local_record
+            .update(change)
+            .inspect_err(|error| tracing::warn!(%error, "local record update rejected"))?;
         self.notify(DirectoryMsg::LocalRecordChanged);
         Ok(())
     }
@@ -144,12 +133,23 @@ pub fn directory_child(handle: &DirectoryHandle, args: DirectoryArgs) -> ChildSp
     let inflight = Arc::new(AtomicUsize::new(0));
     args.ops.serve(
         OP_DIRECTORY,
-        Arc::new(move |from, body| Box::pin(rpc::handle_request(actor.clone(), inflight.clone(), from, body))),
+        Arc::new(move |from, body| {
+            Box::pin(rpc::handle_request(
+                actor.clone(),
+                inflight.clone(),
+                from,
+                body,
+            ))
+        }),
     );
     let directory = handle.clone();
-    child("directory", "directory", Restart::Permanent, &handle.handle, move || {
-        (DirectoryActor, (directory.clone(), args.clone()))
-    })
+    child(
+        "directory",
+        "directory",
+        Restart::Permanent,
+        &handle.handle,
+        move || (DirectoryActor, (directory.clone(), args.clone())),
+    )
 }
 
 pub(crate) enum DirectoryMsg {
@@ -158,7 +158,11 @@ pub(crate) enum DirectoryMsg {
     RecordBroadcast(RecordBroadcast),
     Reachable(NodeId, Incarnation, bool),
     /// Incoming request from a peer.
-    Request(NodeId, DirectoryRequest, tokio::sync::oneshot::Sender<DirectoryResponse>),
+    Request(
+        NodeId,
+        DirectoryRequest,
+        tokio::sync::oneshot::Sender<DirectoryResponse>,
+    ),
     /// Result of an outgoing request; `None` if it failed.
     Response(u64, Option<DirectoryResponse>),
     Tick,
@@ -190,15 +194,31 @@ impl Actor for DirectoryActor {
         myself: ActorRef<DirectoryMsg>,
         (directory, args): Self::Arguments,
     ) -> Result<DirectoryState, ActorProcessingErr> {
-        let machine = DirectoryStateMachine::new(directory.local_record.get(), rand::random(), Duration::ZERO);
+        let machine = DirectoryStateMachine::new(
+            directory.local_record.get(),
+            rand::random(),
+            Duration::ZERO,
+        );
         let tasks = TaskOwner::new(4 * MAX_CONCURRENT_PULLS, &myself);
         let started_at = Instant::now();
         let deadline = watch::Sender::new(started_at);
-        if !tasks.spawner().spawn(rpc::run_timer(myself.clone(), deadline.subscribe())) {
+        if !tasks
+            .spawner()
+            .spawn(rpc::run_timer(myself.clone(), deadline.subscribe()))
+        {
             return Err("failed to spawn the directory timer".into());
         }
         myself.cast(DirectoryMsg::MembersChanged)?;
-        Ok(DirectoryState { machine, directory, args, started_at, deadline, members_refreshed_at: None, members_stale: true, tasks })
+        Ok(DirectoryState {
+            machine,
+            directory,
+            args,
+            started_at,
+            deadline,
+            members_refreshed_at: None,
+            members_stale: true,
+            tasks,
+        })
     }
 
     async fn handle(
@@ -209,7 +229,9 @@ impl Actor for DirectoryActor {
     ) -> Result<(), ActorProcessingErr> {
         let now = state.started_at.elapsed();
         // Check on every message, because notifications sent during a restart are lost.
-        if state.directory.local_record.get().version != state.machine.store().local_record().version {
+        if state.directory.local_record.get().version
+            != state.machine.store().local_record().version
+        {
             let (local_record, delta) = state.directory.local_record.get_with_delta();
             state.machine.set_local_record(local_record, delta, now);
         }
@@ -219,12 +241,18 @@ impl Actor for DirectoryActor {
             DirectoryMsg::MembersChanged => state.members_stale = true,
             DirectoryMsg::RecordBroadcast(broadcast) => state.machine.on_broadcast(&broadcast, now),
             DirectoryMsg::Reachable(node, incarnation, reachable) => {
-                state.machine.set_reachable(&node, incarnation, reachable, now);
+                state
+                    .machine
+                    .set_reachable(&node, incarnation, reachable, now);
             }
             DirectoryMsg::Request(from, request, reply) => {
-                let _closed = reply.send(state.machine.handle_request(&from, &request, now)).is_err();
+                let _closed = reply
+                    .send(state.machine.handle_request(&from, &request, now))
+                    .is_err();
             }
-            DirectoryMsg::Response(request_id, response) => state.machine.on_response(request_id, response, now),
+            DirectoryMsg::Response(request_id, response) => {
+                state.machine.on_response(request_id, response, now)
+            }
             DirectoryMsg::Tick => state.machine.tick(now),
         }
         state.refresh_members(now);
@@ -235,8 +263,12 @@ impl Actor for DirectoryActor {
 
 impl DirectoryState {
     fn refresh_members(&mut self, now: Duration) {
-        let throttled = self.members_refreshed_at.is_some_and(|refreshed_at| refreshed_at.elapsed() < COALESCE_INTERVAL);
-        if !self.members_stale || (throttled && self.machine.store().num_peers() >= COALESCE_THRESHOLD) {
+        let throttled = self
+            .members_refreshed_at
+            .is_some_and(|refreshed_at| refreshed_at.elapsed() < COALESCE_INTERVAL);
+        if !self.members_stale
+            || (throttled && self.machine.store().num_peers() >= COALESCE_THRESHOLD)
+        {
             return;
         }
         self.members_stale = false;
@@ -248,20 +280,38 @@ impl DirectoryState {
     fn apply_effects(&mut self, myself: &ActorRef<DirectoryMsg>) {
         for effect in self.machine.take_effects() {
             match effect {
-                DirectoryEffect::SendRequest { request_id, to, request } => {
-                    let call = rpc::send_request(self.args.caller.clone(), request_id, to, request, myself.clone());
-                    if !self.tasks.spawner().spawn(call) && myself.cast(DirectoryMsg::Response(request_id, None)).is_err() {
+                DirectoryEffect::SendRequest {
+                    request_id,
+                    to,
+                    request,
+                } => {
+                    let call = rpc::send_request(
+                        self.args.caller.clone(),
+                        request_id,
+                        to,
+                        request,
+                        myself.clone(),
+                    );
+                    if !self.tasks.spawner().spawn(call)
+                        && myself
+                            .cast(DirectoryMsg::Response(request_id, None))
+                            .is_err()
+                    {
                         tracing::debug!("directory actor is stopping");
                     }
                 }
-                DirectoryEffect::Publish(snapshot) => drop(self.directory.snapshots.send_replace(snapshot)),
+                DirectoryEffect::Publish(snapshot) => {
+                    drop(self.directory.snapshots.send_replace(snapshot))
+                }
                 DirectoryEffect::Announce(version, delta) => {
                     if let Err(error) = self.args.membership.announce_version(version, delta) {
                         tracing::debug!(%error, "failed to broadcast record version; relying on anti-entropy");
                     }
                 }
                 DirectoryEffect::Down(node, incarnation) => {
-                    self.directory.tombstones.insert(node, incarnation, std::time::Instant::now());
+                    self.directory
+                        .tombstones
+                        .insert(node, incarnation, std::time::Instant::now());
                 }
             }
         }
@@ -270,6 +320,7 @@ impl DirectoryState {
             Some(refreshed_at) if self.members_stale => next.min(refreshed_at + COALESCE_INTERVAL),
             _ => next,
         };
-        self.deadline.send_if_modified(|deadline| std::mem::replace(deadline, next) != next);
+        self.deadline
+            .send_if_modified(|deadline| std::mem::replace(deadline, next) != next);
     }
 }

@@ -1,24 +1,16 @@
 //! Validates and versions updates to the local node's record.
 
-use crate::limits::MAX_LABEL_BYTES;
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use starling_ids::EndpointName;
 use thiserror::Error;
 
-use super::InvalidTransition;
-use super::Instance;
-use super::NodeRecord;
-use crate::record::delta::RecentChanges;
-use crate::record::RecordDelta;
 use super::patch::MAX_RECORD_BYTES;
-use crate::record::delta::encoded_len;
-use crate::record::endpoint_hash;
-
+use super::{Instance, InvalidTransition, NodeRecord};
+use crate::limits::MAX_LABEL_BYTES;
+use crate::record::delta::{RecentChanges, encoded_len};
+use crate::record::{RecordDelta, endpoint_hash};
 
 /// A rejected update of the local record. The record is unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -59,8 +51,13 @@ impl LocalRecord {
     #[must_use]
     pub fn new(mut record: NodeRecord) -> Self {
         record.version = record.version.max(1);
-        let shared = Shared { record: Arc::new(record), recent: RecentChanges::default() };
-        Self { shared: Arc::new(Mutex::new(shared)) }
+        let shared = Shared {
+            record: Arc::new(record),
+            recent: RecentChanges::default(),
+        };
+        Self {
+            shared: Arc::new(Mutex::new(shared)),
+        }
     }
 
     /// Returns the current record.
@@ -78,7 +75,10 @@ impl LocalRecord {
 
     /// Applies `change` and increments the version. Changes to the node ID and incarnation are
     /// ignored. Instances are sorted and deduplicated by endpoint.
-    pub fn update(&self, change: impl FnOnce(&mut NodeRecord)) -> Result<Arc<NodeRecord>, PublishError> {
+    pub fn update(
+        &self,
+        change: impl FnOnce(&mut NodeRecord),
+    ) -> Result<Arc<NodeRecord>, PublishError> {
         let mut shared = self.lock();
         let before = shared.record.clone();
         let mut record = NodeRecord::clone(&before);
@@ -90,7 +90,9 @@ impl LocalRecord {
         record.removals = before.removals.clone();
         record.roles.sort_unstable();
         record.instances.sort_by(|a, b| a.endpoint.cmp(&b.endpoint));
-        record.instances.dedup_by(|later, first| later.endpoint == first.endpoint);
+        record
+            .instances
+            .dedup_by(|later, first| later.endpoint == first.endpoint);
         validate_and_track_changes(&before, &mut record)?;
         let len = encoded_len(&record);
         if len > MAX_RECORD_BYTES {
@@ -108,7 +110,10 @@ impl LocalRecord {
 
 /// Validates labels and lifecycle transitions, and records the version at which each instance was
 /// changed or removed.
-fn validate_and_track_changes(before: &NodeRecord, record: &mut NodeRecord) -> Result<(), PublishError> {
+fn validate_and_track_changes(
+    before: &NodeRecord,
+    record: &mut NodeRecord,
+) -> Result<(), PublishError> {
     check_labels(&record.labels)?;
     for instance in &mut record.instances {
         check_labels(&instance.labels)?;
@@ -117,7 +122,10 @@ fn validate_and_track_changes(before: &NodeRecord, record: &mut NodeRecord) -> R
             let mut lifecycle = previous.lifecycle;
             lifecycle
                 .transition_to(instance.lifecycle)
-                .map_err(|transition| PublishError::InvalidTransition { endpoint: instance.endpoint.clone(), transition })?;
+                .map_err(|transition| PublishError::InvalidTransition {
+                    endpoint: instance.endpoint.clone(),
+                    transition,
+                })?;
             instance.modified_version = previous.modified_version;
         }
         if previous != Some(&*instance) {
@@ -125,13 +133,22 @@ fn validate_and_track_changes(before: &NodeRecord, record: &mut NodeRecord) -> R
         }
     }
     let is_removed = |previous: &&Instance| record.instance(&previous.endpoint).is_none();
-    let removed: Vec<u64> = before.instances.iter().filter(is_removed).map(|previous| endpoint_hash(&previous.endpoint)).collect();
-    removed.into_iter().for_each(|endpoint| record.removals.add(endpoint, record.version));
+    let removed: Vec<u64> = before
+        .instances
+        .iter()
+        .filter(is_removed)
+        .map(|previous| endpoint_hash(&previous.endpoint))
+        .collect();
+    removed
+        .into_iter()
+        .for_each(|endpoint| record.removals.add(endpoint, record.version));
     Ok(())
 }
 
 fn check_labels(labels: &BTreeMap<String, String>) -> Result<(), PublishError> {
-    let is_invalid = |(key, value): &(&String, &String)| key.is_empty() || key.len() > MAX_LABEL_BYTES || value.len() > MAX_LABEL_BYTES;
+    let is_invalid = |(key, value): &(&String, &String)| {
+        key.is_empty() || key.len() > MAX_LABEL_BYTES || value.len() > MAX_LABEL_BYTES
+    };
     match labels.iter().find(is_invalid) {
         Some((key, _)) => Err(PublishError::InvalidLabel(key.chars().take(80).collect())),
         None => Ok(()),

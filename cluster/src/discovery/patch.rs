@@ -2,25 +2,16 @@
 //!
 //! Any node with a replica of a record can produce patches for it.
 
-use crate::record::delta::encoded_len;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use serde::Deserialize;
-use serde::Serialize;
-use starling_ids::EndpointName;
-use starling_ids::Incarnation;
-use starling_ids::ModelId;
-use starling_ids::NodeId;
+use serde::{Deserialize, Serialize};
+use starling_ids::{EndpointName, Incarnation, ModelId, NodeId};
 use thiserror::Error;
 
-use super::Instance;
-use super::InstanceKind;
-use super::Lifecycle;
-use super::NodeRecord;
-use crate::record::RemovalLog;
-use crate::record::endpoint_hash;
-use crate::record::BlobDigest;
+use super::{Instance, InstanceKind, Lifecycle, NodeRecord};
+use crate::record::delta::encoded_len;
+use crate::record::{BlobDigest, RemovalLog, endpoint_hash};
 
 /// Maximum encoded record size, chosen so that a patch always fits in one session message.
 pub const MAX_RECORD_BYTES: usize = 192 * 1024;
@@ -61,7 +52,13 @@ struct RecordDetails {
 
 /// Labels, card, bundle, capacity and KV layout.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct InstanceDetails(BTreeMap<String, String>, Option<BlobDigest>, Option<BlobDigest>, Option<u32>, Option<u64>);
+struct InstanceDetails(
+    BTreeMap<String, String>,
+    Option<BlobDigest>,
+    Option<BlobDigest>,
+    Option<u32>,
+    Option<u64>,
+);
 
 /// Failure to apply a patch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -79,19 +76,39 @@ impl RecordPatch {
     /// `base_version` is 0 or no diff can be computed.
     #[must_use]
     pub fn full(record: &NodeRecord, base_version: u64) -> Self {
-        let can_diff = base_version > 0 && base_version >= record.removals.truncated_version && base_version <= record.version && !record.partial;
+        let can_diff = base_version > 0
+            && base_version >= record.removals.truncated_version
+            && base_version <= record.version
+            && !record.partial;
         let base_version = if can_diff { base_version } else { 0 };
-        let included: Vec<&Instance> =
-            record.instances.iter().filter(|instance| base_version == 0 || instance.modified_version > base_version).collect();
+        let included: Vec<&Instance> = record
+            .instances
+            .iter()
+            .filter(|instance| base_version == 0 || instance.modified_version > base_version)
+            .collect();
         let instance_details = included.iter().map(|instance| {
-            let Instance { labels, card, bundle, capacity, layout, .. } = instance;
+            let Instance {
+                labels,
+                card,
+                bundle,
+                capacity,
+                layout,
+                ..
+            } = instance;
             InstanceDetails(labels.clone(), *card, *bundle, *capacity, *layout)
         });
-        let record_details =
-            RecordDetails { labels: record.labels.clone(), withdrawn: record.removals.clone(), instance_details: instance_details.collect() };
+        let record_details = RecordDetails {
+            labels: record.labels.clone(),
+            withdrawn: record.removals.clone(),
+            instance_details: instance_details.collect(),
+        };
         // A partial replica can only produce a summary.
         let record_details = (!record.partial).then_some(record_details);
-        Self { base_version, record_details, ..Self::with_instances(record, &included) }
+        Self {
+            base_version,
+            record_details,
+            ..Self::with_instances(record, &included)
+        }
     }
 
     /// Builds a summary: the identity, addresses and endpoints that a joining node needs first.
@@ -102,8 +119,21 @@ impl RecordPatch {
 
     fn with_instances(record: &NodeRecord, included: &[&Instance]) -> Self {
         let summarize = |instance: &&Instance| {
-            let Instance { endpoint, kind, lifecycle, model, modified_version, .. } = instance;
-            InstanceSummary(endpoint.clone(), *kind, *lifecycle, model.clone(), *modified_version)
+            let Instance {
+                endpoint,
+                kind,
+                lifecycle,
+                model,
+                modified_version,
+                ..
+            } = instance;
+            InstanceSummary(
+                endpoint.clone(),
+                *kind,
+                *lifecycle,
+                model.clone(),
+                *modified_version,
+            )
         };
         Self {
             node: record.node.clone(),
@@ -128,12 +158,24 @@ impl RecordPatch {
 
     /// Applies the patch to `current`, which must belong to the same incarnation.
     pub fn apply(self, current: &NodeRecord) -> Result<NodeRecord, PatchError> {
-        if self.base_version > 0 && (current.version < self.base_version || current.version > self.version || current.partial) {
+        if self.base_version > 0
+            && (current.version < self.base_version
+                || current.version > self.version
+                || current.partial)
+        {
             return Err(PatchError::VersionGap);
         }
         let partial = self.record_details.is_none();
         let (labels, removals, instance_details) = match self.record_details {
-            Some(record_details) if record_details.instance_details.len() == self.summaries.len() => (record_details.labels, record_details.withdrawn, record_details.instance_details),
+            Some(record_details)
+                if record_details.instance_details.len() == self.summaries.len() =>
+            {
+                (
+                    record_details.labels,
+                    record_details.withdrawn,
+                    record_details.instance_details,
+                )
+            }
             Some(_) => return Err(PatchError::Malformed),
             None if self.base_version > 0 => return Err(PatchError::Malformed),
             None => (BTreeMap::new(), RemovalLog::default(), Vec::new()),
@@ -142,21 +184,43 @@ impl RecordPatch {
         if self.base_version > 0 {
             let is_retained = |instance: &&Instance| {
                 let hash = endpoint_hash(&instance.endpoint);
-                !removals.recent.iter().any(|(removed, version)| *removed == hash && *version >= instance.modified_version)
+                !removals.recent.iter().any(|(removed, version)| {
+                    *removed == hash && *version >= instance.modified_version
+                })
             };
             let retained = current.instances.iter().filter(is_retained);
-            instances.extend(retained.map(|instance| (instance.endpoint.clone(), instance.clone())));
+            instances
+                .extend(retained.map(|instance| (instance.endpoint.clone(), instance.clone())));
         }
         let mut instance_details = instance_details.into_iter();
         for InstanceSummary(endpoint, kind, lifecycle, model, modified_version) in self.summaries {
-            let mut instance = Instance { model, modified_version, ..Instance::new(endpoint.clone(), kind, lifecycle) };
-            if let Some(InstanceDetails(labels, card, bundle, capacity, layout)) = instance_details.next() {
-                instance = Instance { labels, card, bundle, capacity, layout, ..instance };
+            let mut instance = Instance {
+                model,
+                modified_version,
+                ..Instance::new(endpoint.clone(), kind, lifecycle)
+            };
+            if let Some(InstanceDetails(labels, card, bundle, capacity, layout)) =
+                instance_details.next()
+            {
+                instance = Instance {
+                    labels,
+                    card,
+                    bundle,
+                    capacity,
+                    layout,
+                    ..instance
+                };
             }
             instances.insert(endpoint, instance);
         }
-        if instances.len() != self.num_instances as usize || removals.recent.len() > RemovalLog::MAX_ENTRIES {
-            return Err(if self.base_version > 0 { PatchError::VersionGap } else { PatchError::Malformed });
+        if instances.len() != self.num_instances as usize
+            || removals.recent.len() > RemovalLog::MAX_ENTRIES
+        {
+            return Err(if self.base_version > 0 {
+                PatchError::VersionGap
+            } else {
+                PatchError::Malformed
+            });
         }
         let record = NodeRecord {
             node: self.node,
@@ -171,7 +235,10 @@ impl RecordPatch {
             removals,
             partial,
         };
-        if encoded_len(&record) > MAX_RECORD_BYTES { Err(PatchError::Malformed) } else { Ok(record) }
+        if encoded_len(&record) > MAX_RECORD_BYTES {
+            Err(PatchError::Malformed)
+        } else {
+            Ok(record)
+        }
     }
 }
-

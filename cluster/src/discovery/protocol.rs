@@ -7,17 +7,12 @@
 //! Pull         -> Patches               records, as diffs where possible
 //! ```
 
-use serde::Deserialize;
-use serde::Serialize;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
+use serde::{Deserialize, Serialize};
+use starling_ids::{Incarnation, NodeId};
 
-use super::RecordStore;
-use super::DigestEntry;
-use super::RecordPatch;
-use super::VersionDigest;
-use crate::record::delta::encoded_len;
 use super::version_digest::NUM_BUCKETS;
+use super::{DigestEntry, RecordPatch, RecordStore, VersionDigest};
+use crate::record::delta::encoded_len;
 
 /// Maximum number of digest entries per message.
 pub const MAX_DIGEST_ENTRIES: usize = 512;
@@ -126,39 +121,66 @@ impl DirectoryResponse {
 #[must_use]
 pub(super) fn handle_request(store: &RecordStore, request: &DirectoryRequest) -> DirectoryResponse {
     match request {
-        DirectoryRequest::CompareRoot(root) if *root == store.digest().root() => DirectoryResponse::InSync,
-        DirectoryRequest::CompareRoot(_) => DirectoryResponse::BucketSums(store.digest().sums().to_vec()),
+        DirectoryRequest::CompareRoot(root) if *root == store.digest().root() => {
+            DirectoryResponse::InSync
+        }
+        DirectoryRequest::CompareRoot(_) => {
+            DirectoryResponse::BucketSums(store.digest().sums().to_vec())
+        }
         DirectoryRequest::ListVersions(buckets, after) => {
             let mut buckets = buckets.clone();
             buckets.sort_unstable();
             buckets.dedup();
-            let (entries, has_more) = store.digest().entries(&buckets, after.as_ref(), MAX_DIGEST_ENTRIES);
+            let (entries, has_more) =
+                store
+                    .digest()
+                    .entries(&buckets, after.as_ref(), MAX_DIGEST_ENTRIES);
             DirectoryResponse::Entries(entries, has_more)
         }
         DirectoryRequest::Hint(_) => DirectoryResponse::Ack,
-        DirectoryRequest::Pull { summary_only, queries } => handle_pull(store, *summary_only, queries),
+        DirectoryRequest::Pull {
+            summary_only,
+            queries,
+        } => handle_pull(store, *summary_only, queries),
     }
 }
 
-fn handle_pull(store: &RecordStore, summary_only: bool, queries: &[RecordQuery]) -> DirectoryResponse {
+fn handle_pull(
+    store: &RecordStore,
+    summary_only: bool,
+    queries: &[RecordQuery],
+) -> DirectoryResponse {
     let mut remaining_bytes = MAX_PULL_RESPONSE_BYTES;
     let mut patches = Vec::new();
     for (index, query) in queries.iter().enumerate() {
-        let Some(record) = store.record(&query.node).filter(|record| record.incarnation == query.incarnation) else {
+        let Some(record) = store
+            .record(&query.node)
+            .filter(|record| record.incarnation == query.incarnation)
+        else {
             continue;
         };
-        let patch = if summary_only { RecordPatch::summary(record) } else { RecordPatch::full(record, query.base_version) };
+        let patch = if summary_only {
+            RecordPatch::summary(record)
+        } else {
+            RecordPatch::full(record, query.base_version)
+        };
         if !summary_only && (record.partial || record.version <= query.base_version) {
             continue;
         }
         let len = encoded_len(&patch);
         if len > remaining_bytes && !patches.is_empty() {
-            return DirectoryResponse::Patches { num_processed: u32::try_from(index).unwrap_or(u32::MAX), patches };
+            return DirectoryResponse::Patches {
+                num_processed: u32::try_from(index).unwrap_or(u32::MAX),
+                patches,
+            };
         }
         remaining_bytes = remaining_bytes.saturating_sub(len);
         patches.push(patch);
     }
-    DirectoryResponse::Patches { num_processed: u32::try_from(queries.len()).unwrap_or(u32::MAX), patches }
+    DirectoryResponse::Patches {
+        num_processed: u32::try_from(queries.len()).unwrap_or(u32::MAX),
+        patches,
+    }
 }
 
 /// Compares a page of remote entries with the local digest. Returns the entries that are newer on
@@ -170,16 +192,38 @@ pub(super) fn diff_page(
     local: &VersionDigest,
     buckets: &[u8],
     after: Option<&NodeId>,
-    remote: &[DigestEntry], has_more: bool,
+    remote: &[DigestEntry],
+    has_more: bool,
 ) -> (Vec<DigestEntry>, Vec<DigestEntry>) {
-    let newer = remote.iter().filter(|entry| local.stamp(&entry.node).is_none_or(|stamp| stamp < entry.stamp));
+    let newer = remote.iter().filter(|entry| {
+        local
+            .stamp(&entry.node)
+            .is_none_or(|stamp| stamp < entry.stamp)
+    });
     let newer: Vec<DigestEntry> = newer.cloned().collect();
     // A well-formed page is sorted, so its last entry ends the range.
     let (local_entries, _) = local.entries(buckets, after, usize::MAX);
     let sort_key = |node: &NodeId| (VersionDigest::bucket(node), node.clone());
-    let end = remote.last().filter(|_| has_more).map(|entry| sort_key(&entry.node));
-    let remote_stamps: std::collections::BTreeMap<&NodeId, _> = remote.iter().map(|entry| (&entry.node, entry.stamp)).collect();
-    let in_page = |entry: &DigestEntry| end.as_ref().is_none_or(|end| sort_key(&entry.node) <= *end);
-    let is_stale_on_peer = |entry: &DigestEntry| remote_stamps.get(&entry.node).is_none_or(|stamp| *stamp < entry.stamp);
-    (newer, local_entries.into_iter().filter(|entry| in_page(entry) && is_stale_on_peer(entry)).collect())
+    let end = remote
+        .last()
+        .filter(|_| has_more)
+        .map(|entry| sort_key(&entry.node));
+    let remote_stamps: std::collections::BTreeMap<&NodeId, _> = remote
+        .iter()
+        .map(|entry| (&entry.node, entry.stamp))
+        .collect();
+    let in_page =
+        |entry: &DigestEntry| end.as_ref().is_none_or(|end| sort_key(&entry.node) <= *end);
+    let is_stale_on_peer = |entry: &DigestEntry| {
+        remote_stamps
+            .get(&entry.node)
+            .is_none_or(|stamp| *stamp < entry.stamp)
+    };
+    (
+        newer,
+        local_entries
+            .into_iter()
+            .filter(|entry| in_page(entry) && is_stale_on_peer(entry))
+            .collect(),
+    )
 }

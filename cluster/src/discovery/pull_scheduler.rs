@@ -12,9 +12,7 @@ use rand::rngs::StdRng;
 use starling_ids::NodeId;
 
 use super::RecordStore;
-use super::protocol::DirectoryRequest;
-use super::protocol::MAX_RECORDS_PER_PULL;
-use super::protocol::RecordQuery;
+use super::protocol::{DirectoryRequest, MAX_RECORDS_PER_PULL, RecordQuery};
 
 /// Maximum number of in-flight pull requests.
 pub const MAX_CONCURRENT_PULLS: usize = 8;
@@ -53,10 +51,19 @@ pub(super) struct PullScheduler {
 
 impl PullScheduler {
     /// Queues a pull of `node`'s record. `preferred_peer` is known to have the record.
-    pub(super) fn enqueue(&mut self, node: &NodeId, preferred_peer: Option<&NodeId>, not_before: Duration) {
+    pub(super) fn enqueue(
+        &mut self,
+        node: &NodeId,
+        preferred_peer: Option<&NodeId>,
+        not_before: Duration,
+    ) {
         let already_pending = self.pending.contains_key(node);
         let pull = self.pending.entry(node.clone()).or_default();
-        pull.not_before = if already_pending { pull.not_before.min(not_before) } else { not_before };
+        pull.not_before = if already_pending {
+            pull.not_before.min(not_before)
+        } else {
+            not_before
+        };
         if preferred_peer.is_some() {
             pull.preferred_peer = preferred_peer.cloned();
             pull.failures = 0;
@@ -79,11 +86,20 @@ impl PullScheduler {
 
     /// Returns when [`Self::schedule`] next has work, or `None` if idle.
     pub(super) fn next_deadline(&self) -> Option<Duration> {
-        let expiry = self.inflight.values().map(|request| request.sent_at + PULL_TIMEOUT).min();
+        let expiry = self
+            .inflight
+            .values()
+            .map(|request| request.sent_at + PULL_TIMEOUT)
+            .min();
         if self.inflight.len() >= MAX_CONCURRENT_PULLS {
             return expiry;
         }
-        let due = self.pending.values().filter(|pull| !pull.inflight).map(|pull| pull.not_before).min();
+        let due = self
+            .pending
+            .values()
+            .filter(|pull| !pull.inflight)
+            .map(|pull| pull.not_before)
+            .min();
         due.into_iter().chain(expiry).min()
     }
 
@@ -95,8 +111,14 @@ impl PullScheduler {
         rng: &mut StdRng,
         now: Duration,
     ) -> Vec<(u64, NodeId, DirectoryRequest)> {
-        let expired = self.inflight.iter().filter(|(_, request)| request.sent_at + PULL_TIMEOUT <= now);
-        for request_id in expired.map(|(request_id, _)| *request_id).collect::<Vec<_>>() {
+        let expired = self
+            .inflight
+            .iter()
+            .filter(|(_, request)| request.sent_at + PULL_TIMEOUT <= now);
+        for request_id in expired
+            .map(|(request_id, _)| *request_id)
+            .collect::<Vec<_>>()
+        {
             self.on_failure(request_id, rng, now);
         }
         let mut free_slots = MAX_CONCURRENT_PULLS.saturating_sub(self.inflight.len());
@@ -104,16 +126,30 @@ impl PullScheduler {
             return Vec::new();
         }
         let due = |(_, pull): &(&NodeId, &PendingPull)| !pull.inflight && pull.not_before <= now;
-        let due = self.pending.iter().filter(due).map(|(node, _)| node.clone());
-        let (missing, stale): (Vec<NodeId>, Vec<NodeId>) = due.partition(|node| store.record(node).is_none());
+        let due = self
+            .pending
+            .iter()
+            .filter(due)
+            .map(|(node, _)| node.clone());
+        let (missing, stale): (Vec<NodeId>, Vec<NodeId>) =
+            due.partition(|node| store.record(node).is_none());
         let summary_only = missing.len() > SUMMARY_THRESHOLD;
         let mut batches: Vec<(NodeId, bool, Vec<NodeId>)> = Vec::new();
         let mut random_peer = None;
-        for (node, summary_only) in missing.into_iter().map(|node| (node, summary_only)).chain(stale.into_iter().map(|n| (n, false))) {
-            let Some(peer) = self.select_peer(&node, store, &mut random_peer, rng) else { continue };
-            let can_join = |(batch_peer, batch_summary_only, nodes): &&mut (NodeId, bool, Vec<NodeId>)| {
-                *batch_peer == peer && *batch_summary_only == summary_only && nodes.len() < MAX_RECORDS_PER_PULL
+        for (node, summary_only) in missing
+            .into_iter()
+            .map(|node| (node, summary_only))
+            .chain(stale.into_iter().map(|n| (n, false)))
+        {
+            let Some(peer) = self.select_peer(&node, store, &mut random_peer, rng) else {
+                continue;
             };
+            let can_join =
+                |(batch_peer, batch_summary_only, nodes): &&mut (NodeId, bool, Vec<NodeId>)| {
+                    *batch_peer == peer
+                        && *batch_summary_only == summary_only
+                        && nodes.len() < MAX_RECORDS_PER_PULL
+                };
             match batches.iter_mut().find(can_join) {
                 Some((.., nodes)) => nodes.push(node),
                 None if free_slots == 0 => continue,
@@ -122,31 +158,64 @@ impl PullScheduler {
                     batches.push((peer, summary_only, vec![node]));
                 }
             }
-            if batches.last().is_some_and(|(.., nodes)| nodes.len() == MAX_RECORDS_PER_PULL) {
+            if batches
+                .last()
+                .is_some_and(|(.., nodes)| nodes.len() == MAX_RECORDS_PER_PULL)
+            {
                 random_peer = None;
             }
         }
-        batches.into_iter().map(|(peer, summary_only, nodes)| self.start_request(store, peer, summary_only, nodes, last_request_id, now)).collect()
+        batches
+            .into_iter()
+            .map(|(peer, summary_only, nodes)| {
+                self.start_request(store, peer, summary_only, nodes, last_request_id, now)
+            })
+            .collect()
     }
 
     fn start_request(
         &mut self,
         store: &RecordStore,
-        peer: NodeId, summary_only: bool, nodes: Vec<NodeId>,
+        peer: NodeId,
+        summary_only: bool,
+        nodes: Vec<NodeId>,
         last_request_id: &mut u64,
         now: Duration,
     ) -> (u64, NodeId, DirectoryRequest) {
         let mut queries = Vec::with_capacity(nodes.len());
         for node in &nodes {
-            let Some((member, pull)) = store.member(node).zip(self.pending.get_mut(node)) else { continue };
+            let Some((member, pull)) = store.member(node).zip(self.pending.get_mut(node)) else {
+                continue;
+            };
             pull.inflight = true;
-            let base = store.record(node).filter(|record| !record.partial && !pull.needs_full_record);
+            let base = store
+                .record(node)
+                .filter(|record| !record.partial && !pull.needs_full_record);
             let base_version = base.map_or(0, |record| record.version);
-            queries.push(RecordQuery { node: node.clone(), incarnation: member.incarnation, base_version });
+            queries.push(RecordQuery {
+                node: node.clone(),
+                incarnation: member.incarnation,
+                base_version,
+            });
         }
         *last_request_id += 1;
-        self.inflight.insert(*last_request_id, InflightRequest { peer: peer.clone(), summary_only, nodes, sent_at: now });
-        (*last_request_id, peer, DirectoryRequest::Pull { summary_only, queries })
+        self.inflight.insert(
+            *last_request_id,
+            InflightRequest {
+                peer: peer.clone(),
+                summary_only,
+                nodes,
+                sent_at: now,
+            },
+        );
+        (
+            *last_request_id,
+            peer,
+            DirectoryRequest::Pull {
+                summary_only,
+                queries,
+            },
+        )
     }
 
     fn select_peer(
@@ -157,7 +226,11 @@ impl PullScheduler {
         rng: &mut StdRng,
     ) -> Option<NodeId> {
         let pull = self.pending.get(node)?;
-        let is_healthy = |peer: &&NodeId| store.member(peer).is_some_and(|is_healthy| !is_healthy.suspect);
+        let is_healthy = |peer: &&NodeId| {
+            store
+                .member(peer)
+                .is_some_and(|is_healthy| !is_healthy.suspect)
+        };
         if let Some(preferred_peer) = pull.preferred_peer.as_ref().filter(is_healthy) {
             return Some(preferred_peer.clone());
         }
@@ -174,17 +247,22 @@ impl PullScheduler {
     pub(super) fn on_response(
         &mut self,
         store: &RecordStore,
-        request_id: u64, num_processed: usize,
+        request_id: u64,
+        num_processed: usize,
         rng: &mut StdRng,
         now: Duration,
     ) {
-        let Some(request) = self.inflight.remove(&request_id) else { return };
+        let Some(request) = self.inflight.remove(&request_id) else {
+            return;
+        };
         for (index, node) in request.nodes.iter().enumerate() {
             if !store.outdated().contains(node) {
                 self.pending.remove(node);
                 continue;
             }
-            let Some(pull) = self.pending.get_mut(node) else { continue };
+            let Some(pull) = self.pending.get_mut(node) else {
+                continue;
+            };
             pull.inflight = false;
             let summary_received = request.summary_only && store.record(node).is_some();
             if summary_received || (index >= num_processed && num_processed > 0) {
@@ -198,7 +276,9 @@ impl PullScheduler {
 
     /// Schedules retries for a failed request. Returns `false` if the ID is unknown.
     pub(super) fn on_failure(&mut self, request_id: u64, rng: &mut StdRng, now: Duration) -> bool {
-        let Some(request) = self.inflight.remove(&request_id) else { return false };
+        let Some(request) = self.inflight.remove(&request_id) else {
+            return false;
+        };
         for node in &request.nodes {
             if let Some(pull) = self.pending.get_mut(node) {
                 pull.inflight = false;
@@ -216,7 +296,9 @@ impl PullScheduler {
 impl PendingPull {
     /// Applies jittered exponential backoff and clears the preferred peer.
     fn back_off(&mut self, rng: &mut StdRng, now: Duration) {
-        let backoff = INITIAL_BACKOFF.saturating_mul(1 << self.failures.min(8)).min(MAX_BACKOFF);
+        let backoff = INITIAL_BACKOFF
+            .saturating_mul(1 << self.failures.min(8))
+            .min(MAX_BACKOFF);
         self.preferred_peer = None;
         self.failures = self.failures.saturating_add(1);
         self.not_before = now + backoff.mul_f64(rng.random_range(0.5..1.0));

@@ -1,8 +1,7 @@
 //! RPC client, RPC handler and timer of the directory actor.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,25 +9,23 @@ use ractor::ActorRef;
 use starling_ids::NodeId;
 use starling_metrics::Metric;
 use tokio::sync::watch;
-use tokio::time::Instant;
-use tokio::time::sleep_until;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep_until, timeout};
 
-use super::actor::DirectoryMsg;
-use super::actor::OP_DIRECTORY;
-use super::protocol::DirectoryRequest;
-use super::protocol::DirectoryResponse;
+use super::actor::{DirectoryMsg, OP_DIRECTORY};
+use super::protocol::{DirectoryRequest, DirectoryResponse};
 use crate::control::ControlCaller;
+use crate::error::{RpcError, RpcErrorKind};
 use crate::supervision::Handle;
-use crate::error::RpcError;
-use crate::error::RpcErrorKind;
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 /// Incoming requests beyond this limit are rejected as overloaded.
 const MAX_CONCURRENT_REQUESTS: usize = 16;
 
 /// Sends a tick whenever the deadline set by the actor expires.
-pub(super) async fn run_timer(directory: ActorRef<DirectoryMsg>, mut deadline: watch::Receiver<Instant>) {
+pub(super) async fn run_timer(
+    directory: ActorRef<DirectoryMsg>,
+    mut deadline: watch::Receiver<Instant>,
+) {
     loop {
         let wake_at = *deadline.borrow_and_update();
         tokio::select! {
@@ -44,10 +41,24 @@ pub(super) async fn run_timer(directory: ActorRef<DirectoryMsg>, mut deadline: w
 
 /// Sends a request and forwards the result to the actor.
 pub(super) async fn send_request(
-    caller: ControlCaller, request_id: u64, to: NodeId, request: DirectoryRequest, reply_to: ActorRef<DirectoryMsg>) {
-    let response = async { decode::<DirectoryResponse>(&caller(to.clone(), OP_DIRECTORY, encode(&request)?, RPC_TIMEOUT).await?) };
-    let response = response.await.inspect_err(|error| tracing::debug!(%to, %error, kind = request.label(), "directory request failed"));
-    if reply_to.cast(DirectoryMsg::Response(request_id, response.ok())).is_err() {
+    caller: ControlCaller,
+    request_id: u64,
+    to: NodeId,
+    request: DirectoryRequest,
+    reply_to: ActorRef<DirectoryMsg>,
+) {
+    let response = async {
+        decode::<DirectoryResponse>(
+            &caller(to.clone(), OP_DIRECTORY, encode(&request)?, RPC_TIMEOUT).await?,
+        )
+    };
+    let response = response.await.inspect_err(
+        |error| tracing::debug!(%to, %error, kind = request.label(), "directory request failed"),
+    );
+    if reply_to
+        .cast(DirectoryMsg::Response(request_id, response.ok()))
+        .is_err()
+    {
         tracing::debug!("directory actor stopped; dropping response");
     }
 }
@@ -61,14 +72,22 @@ pub(super) async fn handle_request(
 ) -> Result<Bytes, RpcError> {
     let request: DirectoryRequest = decode(&body)?;
     if !request.is_within_limits() {
-        return Err(RpcError::new(RpcErrorKind::Invalid, "directory request exceeds the size limit"));
+        return Err(RpcError::new(
+            RpcErrorKind::Invalid,
+            "directory request exceeds the size limit",
+        ));
     }
     metrics::counter!(Metric::DiscoveryRequests.name(), "kind" => request.label()).increment(1);
-    let _permit = RequestPermit::try_acquire(&inflight).ok_or_else(|| RpcError::new(RpcErrorKind::Overloaded, "the directory is busy"))?;
+    let _permit = RequestPermit::try_acquire(&inflight)
+        .ok_or_else(|| RpcError::new(RpcErrorKind::Overloaded, "the directory is busy"))?;
     let (reply, response_rx) = tokio::sync::oneshot::channel();
     directory.cast(DirectoryMsg::Request(from, request, reply))?;
-    let unavailable = || RpcError::new(RpcErrorKind::Unavailable, "directory actor did not respond");
-    let response = timeout(RPC_TIMEOUT, response_rx).await.map_err(|_| unavailable())?.map_err(|_| unavailable())?;
+    let unavailable =
+        || RpcError::new(RpcErrorKind::Unavailable, "directory actor did not respond");
+    let response = timeout(RPC_TIMEOUT, response_rx)
+        .await
+        .map_err(|_| unavailable())?
+        .map_err(|_| unavailable())?;
     encode(&response)
 }
 
@@ -89,10 +108,12 @@ impl Drop for RequestPermit {
 }
 
 fn encode<T: serde::Serialize>(value: &T) -> Result<Bytes, RpcError> {
-    let bytes = rmp_serde::to_vec(value).map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))?;
+    let bytes = rmp_serde::to_vec(value)
+        .map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))?;
     Ok(bytes.into())
 }
 
 fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, RpcError> {
-    rmp_serde::from_slice(bytes).map_err(|error| RpcError::new(RpcErrorKind::Invalid, error.to_string()))
+    rmp_serde::from_slice(bytes)
+        .map_err(|error| RpcError::new(RpcErrorKind::Invalid, error.to_string()))
 }

@@ -7,28 +7,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rand::RngExt;
-use rand::SeedableRng;
 use rand::rngs::StdRng;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
+use rand::{RngExt, SeedableRng};
+use starling_ids::{Incarnation, NodeId};
 use starling_metrics::Metric;
 
-use super::RecordStore;
-use super::DigestEntry;
-use super::BroadcastOutcome;
-use super::NodeRecord;
-use super::RecordDelta;
-use super::PatchRejectReason;
-use super::Snapshot;
-use super::VersionStamp;
-use super::protocol;
-use super::protocol::DirectoryRequest;
-use super::protocol::MAX_DIGEST_ENTRIES;
-use super::protocol::DirectoryResponse;
+use super::protocol::{DirectoryRequest, DirectoryResponse, MAX_DIGEST_ENTRIES};
 use super::pull_scheduler::PullScheduler;
-use crate::membership::MemberView;
-use crate::membership::RecordBroadcast;
+use super::{
+    BroadcastOutcome, DigestEntry, NodeRecord, PatchRejectReason, RecordDelta, RecordStore,
+    Snapshot, VersionStamp, protocol,
+};
+use crate::membership::{MemberView, RecordBroadcast};
 
 /// Clusters with more nodes than this publish at most one snapshot per [`COALESCE_INTERVAL`].
 pub const COALESCE_THRESHOLD: usize = 256;
@@ -118,14 +108,26 @@ impl DirectoryStateMachine {
     /// Returns the deadline for the next call to [`Self::tick`].
     #[must_use]
     pub fn next_tick(&self) -> Duration {
-        let publish = self.published_at.filter(|_| self.stale_snapshot).map(|last| last + COALESCE_INTERVAL);
+        let publish = self
+            .published_at
+            .filter(|_| self.stale_snapshot)
+            .map(|last| last + COALESCE_INTERVAL);
         let sync_deadline = self.sync.as_ref().map(|sync| sync.sent_at + SYNC_TIMEOUT);
-        let due = [publish, sync_deadline, self.pulls.next_deadline()].into_iter().flatten().min();
-        due.map_or(self.next_sync, |due| due.min(self.next_sync)).max(self.now)
+        let due = [publish, sync_deadline, self.pulls.next_deadline()]
+            .into_iter()
+            .flatten()
+            .min();
+        due.map_or(self.next_sync, |due| due.min(self.next_sync))
+            .max(self.now)
     }
 
     /// Replaces the local record and announces its version, with `delta` if there is one.
-    pub fn set_local_record(&mut self, local_record: Arc<NodeRecord>, delta: Option<RecordDelta>, now: Duration) {
+    pub fn set_local_record(
+        &mut self,
+        local_record: Arc<NodeRecord>,
+        delta: Option<RecordDelta>,
+        now: Duration,
+    ) {
         let version = local_record.version;
         if version == self.store.local_record().version {
             return;
@@ -148,11 +150,18 @@ impl DirectoryStateMachine {
         }
         let just_joined = was_alone && !diff.added.is_empty();
         if just_joined {
-            self.effects.push(DirectoryEffect::Announce(self.store.local_record().version, None));
+            self.effects.push(DirectoryEffect::Announce(
+                self.store.local_record().version,
+                None,
+            ));
             self.next_sync = now;
         }
         // Small clusters and joining nodes do not need the delay to spread load.
-        let wait = if just_joined || self.store.num_peers() <= 16 { Duration::ZERO } else { BROADCAST_GRACE_PERIOD };
+        let wait = if just_joined || self.store.num_peers() <= 16 {
+            Duration::ZERO
+        } else {
+            BROADCAST_GRACE_PERIOD
+        };
         for node in diff.added {
             let not_before = now + wait + self.jitter();
             self.pulls.enqueue(&node, None, not_before);
@@ -164,52 +173,92 @@ impl DirectoryStateMachine {
     pub fn on_broadcast(&mut self, broadcast: &RecordBroadcast, now: Duration) {
         if self.store.on_broadcast(broadcast) == BroadcastOutcome::NeedsPull {
             let not_before = now + self.jitter();
-            self.pulls.enqueue(&broadcast.node, broadcast.sender.as_ref(), not_before);
+            self.pulls
+                .enqueue(&broadcast.node, broadcast.sender.as_ref(), not_before);
         }
         self.flush(now);
     }
 
     /// Records whether the link layer can reach this incarnation of `node`.
-    pub fn set_reachable(&mut self, node: &NodeId, incarnation: Incarnation, reachable: bool, now: Duration) {
+    pub fn set_reachable(
+        &mut self,
+        node: &NodeId,
+        incarnation: Incarnation,
+        reachable: bool,
+        now: Duration,
+    ) {
         self.store.set_reachable(node, incarnation, reachable);
         self.flush(now);
     }
 
     /// Runs expired timers.
     pub fn tick(&mut self, now: Duration) {
-        if self.sync.as_ref().is_some_and(|sync| sync.sent_at + SYNC_TIMEOUT <= now) {
+        if self
+            .sync
+            .as_ref()
+            .is_some_and(|sync| sync.sent_at + SYNC_TIMEOUT <= now)
+        {
             self.sync = None;
         }
         if now >= self.next_sync {
-            self.next_sync = now + sync_interval(self.store.num_peers()).mul_f64(self.rng.random_range(0.75..1.25));
+            self.next_sync = now
+                + sync_interval(self.store.num_peers()).mul_f64(self.rng.random_range(0.75..1.25));
             self.begin_sync(now);
         }
         self.flush(now);
     }
 
     /// Handles a request from a peer.
-    pub fn handle_request(&mut self, from: &NodeId, request: &DirectoryRequest, now: Duration) -> DirectoryResponse {
+    pub fn handle_request(
+        &mut self,
+        from: &NodeId,
+        request: &DirectoryRequest,
+        now: Duration,
+    ) -> DirectoryResponse {
         if let DirectoryRequest::Hint(entries) = request {
-            entries.iter().take(MAX_DIGEST_ENTRIES).for_each(|entry| self.on_remote_entry(entry, from, now));
+            entries
+                .iter()
+                .take(MAX_DIGEST_ENTRIES)
+                .for_each(|entry| self.on_remote_entry(entry, from, now));
             self.flush(now);
         }
         protocol::handle_request(&self.store, request)
     }
 
     /// Handles the result of an outgoing request; `None` means that the request failed.
-    pub fn on_response(&mut self, request_id: u64, response: Option<DirectoryResponse>, now: Duration) {
-        let is_sync_response = self.sync.as_ref().is_some_and(|sync| sync.request_id == request_id);
+    pub fn on_response(
+        &mut self,
+        request_id: u64,
+        response: Option<DirectoryResponse>,
+        now: Duration,
+    ) {
+        let is_sync_response = self
+            .sync
+            .as_ref()
+            .is_some_and(|sync| sync.request_id == request_id);
         match response.filter(DirectoryResponse::is_within_limits) {
             Some(response) if is_sync_response => self.advance_sync(response, now),
             None if is_sync_response => self.sync = None,
-            Some(DirectoryResponse::Patches { num_processed, patches }) if self.pulls.inflight_peer(request_id).is_some() => {
-                patches.into_iter().for_each(|patch| self.apply_patch(patch));
-                self.pulls.on_response(&self.store, request_id, num_processed as usize, &mut self.rng, now);
+            Some(DirectoryResponse::Patches {
+                num_processed,
+                patches,
+            }) if self.pulls.inflight_peer(request_id).is_some() => {
+                patches
+                    .into_iter()
+                    .for_each(|patch| self.apply_patch(patch));
+                self.pulls.on_response(
+                    &self.store,
+                    request_id,
+                    num_processed as usize,
+                    &mut self.rng,
+                    now,
+                );
                 metrics::counter!(Metric::DiscoveryPulls.name(), "outcome" => "ok").increment(1);
             }
             _ => {
                 if self.pulls.on_failure(request_id, &mut self.rng, now) {
-                    metrics::counter!(Metric::DiscoveryPulls.name(), "outcome" => "failed").increment(1);
+                    metrics::counter!(Metric::DiscoveryPulls.name(), "outcome" => "failed")
+                        .increment(1);
                 }
             }
         }
@@ -223,7 +272,8 @@ impl DirectoryStateMachine {
             Ok(_) => {}
             Err(PatchRejectReason::VersionGap) => self.pulls.require_full_record(&node),
             Err(PatchRejectReason::Stale) => {
-                metrics::counter!(Metric::StaleIncarnationRejected.name(), "kind" => "record").increment(1);
+                metrics::counter!(Metric::StaleIncarnationRejected.name(), "kind" => "record")
+                    .increment(1);
             }
             Err(reason) => tracing::debug!(%node, %reason, "record patch rejected"),
         }
@@ -234,22 +284,41 @@ impl DirectoryStateMachine {
             return;
         }
         let random_index = self.rng.random_range(0..usize::MAX);
-        let Some(peer) = self.store.pick_peer(random_index).cloned() else { return };
+        let Some(peer) = self.store.pick_peer(random_index).cloned() else {
+            return;
+        };
         let request = DirectoryRequest::CompareRoot(self.store.digest().root());
         let request_id = self.send_request(peer.clone(), request);
-        self.sync = Some(SyncRound { request_id, peer, sent_at: now, buckets: Vec::new(), after: None, pages: 0 });
+        self.sync = Some(SyncRound {
+            request_id,
+            peer,
+            sent_at: now,
+            buckets: Vec::new(),
+            after: None,
+            pages: 0,
+        });
     }
 
     fn advance_sync(&mut self, response: DirectoryResponse, now: Duration) {
-        let Some(mut sync) = self.sync.take() else { return };
+        let Some(mut sync) = self.sync.take() else {
+            return;
+        };
         let should_continue = match response {
             DirectoryResponse::BucketSums(sums) if sync.pages == 0 => {
                 sync.buckets = self.store.digest().differing_buckets(&sums);
                 !sync.buckets.is_empty()
             }
             DirectoryResponse::Entries(entries, has_more) if sync.pages > 0 => {
-                let (newer_on_peer, stale_on_peer) = protocol::diff_page(self.store.digest(), &sync.buckets, sync.after.as_ref(), entries.as_slice(), has_more);
-                newer_on_peer.iter().for_each(|entry| self.on_remote_entry(entry, &sync.peer, now));
+                let (newer_on_peer, stale_on_peer) = protocol::diff_page(
+                    self.store.digest(),
+                    &sync.buckets,
+                    sync.after.as_ref(),
+                    entries.as_slice(),
+                    has_more,
+                );
+                newer_on_peer
+                    .iter()
+                    .for_each(|entry| self.on_remote_entry(entry, &sync.peer, now));
                 for hint in stale_on_peer.chunks(MAX_DIGEST_ENTRIES) {
                     self.send_request(sync.peer.clone(), DirectoryRequest::Hint(hint.to_vec()));
                 }
@@ -260,7 +329,10 @@ impl DirectoryStateMachine {
         };
         sync.pages += 1;
         if should_continue && sync.pages <= MAX_SYNC_PAGES {
-            sync.request_id = self.send_request(sync.peer.clone(), DirectoryRequest::ListVersions(sync.buckets.clone(), sync.after.clone()));
+            sync.request_id = self.send_request(
+                sync.peer.clone(),
+                DirectoryRequest::ListVersions(sync.buckets.clone(), sync.after.clone()),
+            );
             sync.sent_at = now;
             self.sync = Some(sync);
         }
@@ -268,8 +340,20 @@ impl DirectoryStateMachine {
 
     /// Queues a pull from `peer` if its digest entry improves on the local replica.
     fn on_remote_entry(&mut self, entry: &DigestEntry, peer: &NodeId, now: Duration) {
-        let VersionStamp { incarnation, address_hash, version, .. } = entry.stamp;
-        let broadcast = RecordBroadcast { node: entry.node.clone(), incarnation, addr_hash: address_hash, version, delta: None, sender: None };
+        let VersionStamp {
+            incarnation,
+            address_hash,
+            version,
+            ..
+        } = entry.stamp;
+        let broadcast = RecordBroadcast {
+            node: entry.node.clone(),
+            incarnation,
+            addr_hash: address_hash,
+            version,
+            delta: None,
+            sender: None,
+        };
         let is_current = self.store.is_current_process(&broadcast);
         self.store.on_broadcast(&broadcast);
         let useful = entry.stamp.is_full || self.store.record(&entry.node).is_none();
@@ -280,28 +364,46 @@ impl DirectoryStateMachine {
 
     fn send_request(&mut self, to: NodeId, request: DirectoryRequest) -> u64 {
         self.last_request_id += 1;
-        self.effects.push(DirectoryEffect::SendRequest { request_id: self.last_request_id, to, request });
+        self.effects.push(DirectoryEffect::SendRequest {
+            request_id: self.last_request_id,
+            to,
+            request,
+        });
         self.last_request_id
     }
 
     /// Starts due pulls and publishes a snapshot if needed.
     fn flush(&mut self, now: Duration) {
         self.now = self.now.max(now);
-        for (request_id, to, request) in self.pulls.schedule(&self.store, &mut self.last_request_id, &mut self.rng, self.now) {
-            self.effects.push(DirectoryEffect::SendRequest { request_id, to, request });
+        for (request_id, to, request) in self.pulls.schedule(
+            &self.store,
+            &mut self.last_request_id,
+            &mut self.rng,
+            self.now,
+        ) {
+            self.effects.push(DirectoryEffect::SendRequest {
+                request_id,
+                to,
+                request,
+            });
         }
         self.stale_snapshot |= self.store.take_changed();
-        let interval_elapsed = self.published_at.is_none_or(|last| self.now >= last + COALESCE_INTERVAL);
-        if self.stale_snapshot && (interval_elapsed || self.store.num_peers() < COALESCE_THRESHOLD) {
+        let interval_elapsed = self
+            .published_at
+            .is_none_or(|last| self.now >= last + COALESCE_INTERVAL);
+        if self.stale_snapshot && (interval_elapsed || self.store.num_peers() < COALESCE_THRESHOLD)
+        {
             self.stale_snapshot = false;
             self.published_at = Some(self.now);
-            self.effects.push(DirectoryEffect::Publish(Arc::new(self.store.snapshot())));
+            self.effects
+                .push(DirectoryEffect::Publish(Arc::new(self.store.snapshot())));
         }
     }
 
     /// Spreads out pulls of one record: up to 1 ms with 5 peers, 2 s with 10,000.
     fn jitter(&mut self) -> Duration {
-        let max_jitter = Duration::from_micros(200 * self.store.num_peers() as u64).min(Duration::from_secs(2));
+        let max_jitter =
+            Duration::from_micros(200 * self.store.num_peers() as u64).min(Duration::from_secs(2));
         max_jitter.mul_f64(self.rng.random_range(0.0..1.0))
     }
 }

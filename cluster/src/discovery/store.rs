@@ -3,25 +3,15 @@
 //! A replica belongs to the process that gossip currently identifies by node ID, incarnation and
 //! address. It is dropped when that process goes down or loses a name conflict.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
+use starling_ids::{Incarnation, NodeId};
 use thiserror::Error;
 
-use super::NodeRecord;
-use super::NodeState;
-use super::NodeView;
-use super::RecordPatch;
-use super::Snapshot;
-use super::VersionStamp;
-use super::VersionDigest;
 use super::patch::PatchError;
-use crate::membership::MemberView;
-use crate::membership::RecordBroadcast;
-use crate::membership::address_hash;
+use super::{NodeRecord, NodeState, NodeView, RecordPatch, Snapshot, VersionDigest, VersionStamp};
+use crate::membership::{MemberView, RecordBroadcast, address_hash};
 
 /// Reason why the store rejected a patch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -71,13 +61,18 @@ impl PeerState {
     }
 
     fn view(&self) -> NodeView {
-        let unreachable = self.link.is_some_and(|(incarnation, reachable)| incarnation > self.member.incarnation || !reachable);
+        let unreachable = self.link.is_some_and(|(incarnation, reachable)| {
+            incarnation > self.member.incarnation || !reachable
+        });
         let state = match (self.member.suspect, unreachable) {
             (true, _) => NodeState::Suspect,
             (false, true) => NodeState::Unreachable,
             (false, false) => NodeState::Alive,
         };
-        NodeView { record: self.record.clone(), state }
+        NodeView {
+            record: self.record.clone(),
+            state,
+        }
     }
 }
 
@@ -99,14 +94,28 @@ impl RecordStore {
     pub fn new(local_record: Arc<NodeRecord>) -> Self {
         let mut digest = VersionDigest::default();
         digest.set(&local_record.node, Some(stamp(&local_record)));
-        let views = vec![NodeView { record: local_record.clone(), state: NodeState::Alive }];
-        Self { local_record, peers: BTreeMap::new(), outdated: BTreeSet::new(), digest, views, changed: true }
+        let views = vec![NodeView {
+            record: local_record.clone(),
+            state: NodeState::Alive,
+        }];
+        Self {
+            local_record,
+            peers: BTreeMap::new(),
+            outdated: BTreeSet::new(),
+            digest,
+            views,
+            changed: true,
+        }
     }
 
     /// Replaces the local record.
     pub fn set_local_record(&mut self, local_record: Arc<NodeRecord>) {
-        self.digest.set(&local_record.node, Some(stamp(&local_record)));
-        self.upsert_view(NodeView { record: local_record.clone(), state: NodeState::Alive });
+        self.digest
+            .set(&local_record.node, Some(stamp(&local_record)));
+        self.upsert_view(NodeView {
+            record: local_record.clone(),
+            state: NodeState::Alive,
+        });
         self.local_record = local_record;
     }
 
@@ -116,7 +125,9 @@ impl RecordStore {
         let mut diff = MembershipDiff::default();
         let removed_entry = |(node, peer): (&NodeId, &PeerState)| {
             let peer = &peer.member;
-            let same = |member: &MemberView| member.incarnation == peer.incarnation && member.address == peer.address;
+            let same = |member: &MemberView| {
+                member.incarnation == peer.incarnation && member.address == peer.address
+            };
             let current = members.get(node).is_some_and(same);
             (!current).then(|| (node.clone(), peer.incarnation))
         };
@@ -134,8 +145,17 @@ impl RecordStore {
                     self.upsert_view(view);
                 }
                 None => {
-                    let record = Arc::new(NodeRecord::new(node.clone(), member.incarnation, member.address));
-                    let peer = PeerState { member: member.clone(), record, latest_version: 0, link: None };
+                    let record = Arc::new(NodeRecord::new(
+                        node.clone(),
+                        member.incarnation,
+                        member.address,
+                    ));
+                    let peer = PeerState {
+                        member: member.clone(),
+                        record,
+                        latest_version: 0,
+                        link: None,
+                    };
                     self.upsert_view(peer.view());
                     self.peers.insert(node.clone(), peer);
                     self.outdated.insert(node.clone());
@@ -161,13 +181,19 @@ impl RecordStore {
         if !self.is_current_process(broadcast) {
             return BroadcastOutcome::Ignored;
         }
-        let Some(peer) = self.peers.get_mut(&broadcast.node) else { return BroadcastOutcome::Ignored };
+        let Some(peer) = self.peers.get_mut(&broadcast.node) else {
+            return BroadcastOutcome::Ignored;
+        };
         if broadcast.version <= peer.record.version {
             return BroadcastOutcome::Ignored;
         }
         let is_newer = broadcast.version > peer.latest_version;
         peer.latest_version = peer.latest_version.max(broadcast.version);
-        match broadcast.delta.as_ref().and_then(|delta| delta.apply(&peer.record, broadcast.version)) {
+        match broadcast
+            .delta
+            .as_ref()
+            .and_then(|delta| delta.apply(&peer.record, broadcast.version))
+        {
             Some(record) => {
                 self.store_record(record);
                 BroadcastOutcome::Applied
@@ -183,8 +209,10 @@ impl RecordStore {
     /// Returns whether the broadcast matches the member's current incarnation and address.
     #[must_use]
     pub fn is_current_process(&self, broadcast: &RecordBroadcast) -> bool {
-        let same_process =
-            |member: &MemberView| member.incarnation == broadcast.incarnation && address_hash(member.address) == broadcast.addr_hash;
+        let same_process = |member: &MemberView| {
+            member.incarnation == broadcast.incarnation
+                && address_hash(member.address) == broadcast.addr_hash
+        };
         self.member(&broadcast.node).is_some_and(same_process)
     }
 
@@ -199,18 +227,30 @@ impl RecordStore {
         if patch.node == self.local_record.node {
             return Err(PatchRejectReason::Invalid);
         }
-        let peer = self.peers.get(&patch.node).ok_or(PatchRejectReason::NotMember)?;
+        let peer = self
+            .peers
+            .get(&patch.node)
+            .ok_or(PatchRejectReason::NotMember)?;
         if patch.incarnation != peer.member.incarnation || patch.address != peer.member.address {
             return Err(PatchRejectReason::Stale);
         }
         let incarnation = patch.incarnation;
         let address_hash = address_hash(patch.address);
-        let incoming = VersionStamp { incarnation, address_hash, version: patch.version, is_full: patch.is_full() };
+        let incoming = VersionStamp {
+            incarnation,
+            address_hash,
+            version: patch.version,
+            is_full: patch.is_full(),
+        };
         match peer.stamp() {
             _ if incoming.version == 0 => return Err(PatchRejectReason::Invalid),
-            Some(current) if incoming.version < current.version => return Err(PatchRejectReason::Stale),
+            Some(current) if incoming.version < current.version => {
+                return Err(PatchRejectReason::Stale);
+            }
             // Do not discard labels and cards for a newer summary; the full record will follow.
-            Some(current) if incoming <= current || (current.is_full && !incoming.is_full) => return Ok(false),
+            Some(current) if incoming <= current || (current.is_full && !incoming.is_full) => {
+                return Ok(false);
+            }
             _ => {}
         }
         let record = patch.apply(&peer.record).map_err(|error| match error {
@@ -223,7 +263,9 @@ impl RecordStore {
 
     fn store_record(&mut self, record: NodeRecord) {
         let node = record.node.clone();
-        let Some(peer) = self.peers.get_mut(&node) else { return };
+        let Some(peer) = self.peers.get_mut(&node) else {
+            return;
+        };
         peer.record = Arc::new(record);
         let stamp = peer.stamp();
         let outdated = peer.is_outdated();
@@ -237,8 +279,15 @@ impl RecordStore {
 
     /// Records link reachability and returns whether the node's state changed. Nodes start out
     /// reachable. A link to a newer incarnation marks the gossiped incarnation unreachable.
-    pub fn set_reachable(&mut self, node: &NodeId, incarnation: Incarnation, reachable: bool) -> bool {
-        let Some(peer) = self.peers.get_mut(node) else { return false };
+    pub fn set_reachable(
+        &mut self,
+        node: &NodeId,
+        incarnation: Incarnation,
+        reachable: bool,
+    ) -> bool {
+        let Some(peer) = self.peers.get_mut(node) else {
+            return false;
+        };
         if incarnation < peer.member.incarnation {
             return false;
         }
@@ -258,7 +307,10 @@ impl RecordStore {
         if *node == self.local_record.node {
             return Some(&self.local_record);
         }
-        self.peers.get(node).map(|peer| &peer.record).filter(|record| record.version > 0)
+        self.peers
+            .get(node)
+            .map(|peer| &peer.record)
+            .filter(|record| record.version > 0)
     }
 
     /// Returns the gossip state of a peer.
@@ -279,9 +331,15 @@ impl RecordStore {
     pub fn pick_peer(&self, random_index: usize) -> Option<&NodeId> {
         const MAX_SCAN: usize = 64;
         let count = self.views.len();
-        let alive = |view: &&NodeView| view.state == NodeState::Alive && view.record.node != self.local_record.node;
-        let candidates = (0..count.min(MAX_SCAN)).map(|step| &self.views[(random_index.wrapping_add(step)) % count]);
-        candidates.into_iter().find(alive).map(|view| &view.record.node)
+        let alive = |view: &&NodeView| {
+            view.state == NodeState::Alive && view.record.node != self.local_record.node
+        };
+        let candidates = (0..count.min(MAX_SCAN))
+            .map(|step| &self.views[(random_index.wrapping_add(step)) % count]);
+        candidates
+            .into_iter()
+            .find(alive)
+            .map(|view| &view.record.node)
     }
 
     /// Returns the digest of all stored record versions.
@@ -299,7 +357,9 @@ impl RecordStore {
     /// All members, this node included, sorted by name.
     #[must_use]
     pub fn snapshot(&self) -> Snapshot {
-        Snapshot { nodes: self.views.clone() }
+        Snapshot {
+            nodes: self.views.clone(),
+        }
     }
 
     /// Returns whether the snapshot changed since the previous call.
@@ -317,7 +377,8 @@ impl RecordStore {
     }
 
     fn view_index(&self, node: &NodeId) -> Result<usize, usize> {
-        self.views.binary_search_by(|view| view.record.node.cmp(node))
+        self.views
+            .binary_search_by(|view| view.record.node.cmp(node))
     }
 }
 
@@ -333,5 +394,10 @@ pub struct MembershipDiff {
 pub(super) fn stamp(record: &NodeRecord) -> VersionStamp {
     let incarnation = record.incarnation;
     let address_hash = address_hash(record.address);
-    VersionStamp { incarnation, address_hash, version: record.version, is_full: !record.partial }
+    VersionStamp {
+        incarnation,
+        address_hash,
+        version: record.version,
+        is_full: !record.partial,
+    }
 }

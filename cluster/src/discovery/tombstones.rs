@@ -1,13 +1,10 @@
 //! Bounded set of recently removed nodes, so that errors can distinguish "down" from "unknown".
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
-use std::sync::PoisonError;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
+use starling_ids::{Incarnation, NodeId};
 
 const MAX_TOMBSTONES: usize = 1024;
 const TOMBSTONE_TTL: Duration = Duration::from_secs(600);
@@ -31,7 +28,10 @@ impl Tombstones {
 
     pub(super) fn age(&self, node: &NodeId, now: Instant) -> Option<Duration> {
         let nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
-        nodes.get(node).map(|(_, removed_at)| now.saturating_duration_since(*removed_at)).filter(|age| *age < TOMBSTONE_TTL)
+        nodes
+            .get(node)
+            .map(|(_, removed_at)| now.saturating_duration_since(*removed_at))
+            .filter(|age| *age < TOMBSTONE_TTL)
     }
 }
 
@@ -46,10 +46,21 @@ mod tests {
         let name = |i: usize| NodeId::new(&format!("n{i}")).expect("name");
         (0..=MAX_TOMBSTONES).for_each(|i| tombstones.insert(name(i), Incarnation(1), now));
         let later = now + Duration::from_secs(3);
-        assert_eq!(tombstones.age(&name(0), later), Some(Duration::from_secs(3)));
-        assert_eq!(tombstones.age(&name(MAX_TOMBSTONES), later), None, "table is full");
+        assert_eq!(
+            tombstones.age(&name(0), later),
+            Some(Duration::from_secs(3))
+        );
+        assert_eq!(
+            tombstones.age(&name(MAX_TOMBSTONES), later),
+            None,
+            "table is full"
+        );
         assert_eq!(tombstones.age(&name(0), now + TOMBSTONE_TTL), None);
         tombstones.insert(name(MAX_TOMBSTONES), Incarnation(1), now + TOMBSTONE_TTL);
-        assert_eq!(tombstones.age(&name(MAX_TOMBSTONES), now + TOMBSTONE_TTL), Some(Duration::ZERO), "expired entries are evicted");
+        assert_eq!(
+            tombstones.age(&name(MAX_TOMBSTONES), now + TOMBSTONE_TTL),
+            Some(Duration::ZERO),
+            "expired entries are evicted"
+        );
     }
 }

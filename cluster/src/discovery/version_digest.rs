@@ -6,10 +6,8 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use serde::Deserialize;
-use serde::Serialize;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
+use serde::{Deserialize, Serialize};
+use starling_ids::{Incarnation, NodeId};
 use twox_hash::XxHash3_64;
 
 /// Number of hash buckets in a digest.
@@ -47,7 +45,10 @@ pub struct VersionDigest {
 
 impl Default for VersionDigest {
     fn default() -> Self {
-        Self { entries: vec![BTreeMap::new(); NUM_BUCKETS], sums: vec![0; NUM_BUCKETS] }
+        Self {
+            entries: vec![BTreeMap::new(); NUM_BUCKETS],
+            sums: vec![0; NUM_BUCKETS],
+        }
     }
 }
 
@@ -66,13 +67,17 @@ impl VersionDigest {
             None => self.entries[bucket].remove(node),
         };
         let hash = |stamp: Option<VersionStamp>| stamp.map_or(0, |stamp| entry_hash(node, stamp));
-        self.sums[bucket] = self.sums[bucket].wrapping_sub(hash(before)).wrapping_add(hash(stamp));
+        self.sums[bucket] = self.sums[bucket]
+            .wrapping_sub(hash(before))
+            .wrapping_add(hash(stamp));
     }
 
     /// Returns the root hash, which is equal on nodes that store the same versions.
     #[must_use]
     pub fn root(&self) -> u64 {
-        self.sums.iter().fold(0, |root, sum| root.wrapping_add(*sum))
+        self.sums
+            .iter()
+            .fold(0, |root, sum| root.wrapping_add(*sum))
     }
 
     /// Returns the checksum of each bucket.
@@ -84,26 +89,41 @@ impl VersionDigest {
     /// Returns the buckets whose checksums differ from `remote_sums`.
     #[must_use]
     pub fn differing_buckets(&self, remote_sums: &[u64]) -> Vec<u8> {
-        (0..=u8::MAX).filter(|index| remote_sums.get(usize::from(*index)) != self.sums.get(usize::from(*index))).collect()
+        (0..=u8::MAX)
+            .filter(|index| {
+                remote_sums.get(usize::from(*index)) != self.sums.get(usize::from(*index))
+            })
+            .collect()
     }
 
     /// Returns up to `max` entries following the cursor `after`, and whether more remain. Entries
     /// are ordered by position in `buckets`, then by node ID.
     #[must_use]
-    pub fn entries(&self, buckets: &[u8], after: Option<&NodeId>, max: usize) -> (Vec<DigestEntry>, bool) {
+    pub fn entries(
+        &self,
+        buckets: &[u8],
+        after: Option<&NodeId>,
+        max: usize,
+    ) -> (Vec<DigestEntry>, bool) {
         let resume = after.map(|node| (Self::bucket(node), node));
-        let start = resume.and_then(|(bucket, _)| buckets.iter().position(|index| *index == bucket)).unwrap_or(0);
+        let start = resume
+            .and_then(|(bucket, _)| buckets.iter().position(|index| *index == bucket))
+            .unwrap_or(0);
         let mut page = Vec::new();
         for bucket in &buckets[start..] {
             let from = match resume {
                 Some((index, node)) if index == *bucket => Bound::Excluded(node.clone()),
                 _ => Bound::Unbounded,
             };
-            for (node, stamp) in self.entries[usize::from(*bucket)].range((from, Bound::Unbounded)) {
+            for (node, stamp) in self.entries[usize::from(*bucket)].range((from, Bound::Unbounded))
+            {
                 if page.len() == max {
                     return (page, true);
                 }
-                page.push(DigestEntry { node: node.clone(), stamp: *stamp });
+                page.push(DigestEntry {
+                    node: node.clone(),
+                    stamp: *stamp,
+                });
             }
         }
         (page, false)
@@ -124,7 +144,9 @@ impl VersionDigest {
     /// Returns the stamp of `node`'s record.
     #[must_use]
     pub fn stamp(&self, node: &NodeId) -> Option<VersionStamp> {
-        self.entries[usize::from(Self::bucket(node))].get(node).copied()
+        self.entries[usize::from(Self::bucket(node))]
+            .get(node)
+            .copied()
     }
 }
 
@@ -149,7 +171,12 @@ mod tests {
     }
 
     fn stamp(version: u64) -> VersionStamp {
-        VersionStamp { incarnation: Incarnation(1), address_hash: 3, version, is_full: version.is_multiple_of(2) }
+        VersionStamp {
+            incarnation: Incarnation(1),
+            address_hash: 3,
+            version,
+            is_full: version.is_multiple_of(2),
+        }
     }
 
     proptest! {
@@ -201,8 +228,15 @@ mod tests {
         (0..1000).for_each(|index| digest.set(&name(index), Some(stamp(1))));
         let before = digest.clone();
         digest.set(&name(7), Some(stamp(3)));
-        assert_eq!(digest.differing_buckets(before.sums()), [VersionDigest::bucket(&name(7))]);
+        assert_eq!(
+            digest.differing_buckets(before.sums()),
+            [VersionDigest::bucket(&name(7))]
+        );
         assert_ne!(digest.root(), before.root());
-        assert_eq!(digest.differing_buckets(&[]).len(), NUM_BUCKETS, "missing checksums count as different");
+        assert_eq!(
+            digest.differing_buckets(&[]).len(),
+            NUM_BUCKETS,
+            "missing checksums count as different"
+        );
     }
 }

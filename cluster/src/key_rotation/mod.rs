@@ -8,20 +8,16 @@
 //! Rotation does not recover from a compromised key, because any accepted key can fetch the new
 //! ring. In that case, generate a new key, copy it to every node and restart them.
 
-mod protocol;
-mod sync;
-mod rotator;
 mod preconditions;
+mod protocol;
+mod rotator;
 mod status;
+mod sync;
 
 #[cfg(test)]
 mod tests;
 
-pub(crate) use sync::KeySyncArgs;
-pub(crate) use sync::catch_up;
-pub(crate) use sync::key_sync_child;
-pub use rotator::KeyRotator;
-pub use rotator::RotationReport;
 pub use preconditions::RotationError;
-pub use status::NodeKeyStatus;
-pub use status::KeyRingSummary;
+pub use rotator::{KeyRotator, RotationReport};
+pub use status::{KeyRingSummary, NodeKeyStatus};
+pub(crate) use sync::{KeySyncArgs, catch_up, key_sync_child};

@@ -3,12 +3,8 @@
 use starling_ids::NodeId;
 use thiserror::Error;
 
-use super::status::NodeKeyStatus;
-use super::status::KeyRingSummary;
-use crate::security::ClusterKey;
-use crate::security::KeyId;
-use crate::security::KeyRing;
-use crate::security::KeyRingError;
+use super::status::{KeyRingSummary, NodeKeyStatus};
+use crate::security::{ClusterKey, KeyId, KeyRing, KeyRingError};
 
 #[derive(Debug, Clone)]
 pub(super) enum RotationStep {
@@ -35,7 +31,9 @@ pub enum RotationError {
         key: KeyId,
     },
     /// The key is still a member's primary.
-    #[error("{node} still uses key {key} as primary; promote another key with `starling keys use` first")]
+    #[error(
+        "{node} still uses key {key} as primary; promote another key with `starling keys use` first"
+    )]
     StillPrimary {
         /// Member that uses the key.
         node: NodeId,
@@ -77,10 +75,16 @@ impl RotationStep {
             Self::Add(_) => Ok(()),
             Self::Promote(key) => reports.into_iter().try_for_each(|report| match report? {
                 (_, ring) if ring.contains(key) => Ok(()),
-                (node, _) => Err(RotationError::KeyMissing { node: node.clone(), key }),
+                (node, _) => Err(RotationError::KeyMissing {
+                    node: node.clone(),
+                    key,
+                }),
             }),
             Self::Remove(key) => reports.into_iter().try_for_each(|report| match report? {
-                (node, ring) if ring.primary() == Some(key) => Err(RotationError::StillPrimary { node: node.clone(), key }),
+                (node, ring) if ring.primary() == Some(key) => Err(RotationError::StillPrimary {
+                    node: node.clone(),
+                    key,
+                }),
                 _ => Ok(()),
             }),
         }
@@ -88,14 +92,19 @@ impl RotationStep {
 
     /// Returns the updated ring, or `None` if the step was already applied and only needs to be
     /// pushed again.
-    pub(super) fn apply(&self, ring: &KeyRing, peers: &[NodeKeyStatus]) -> Result<Option<KeyRing>, KeyRingError> {
+    pub(super) fn apply(
+        &self,
+        ring: &KeyRing,
+        peers: &[NodeKeyStatus],
+    ) -> Result<Option<KeyRing>, KeyRingError> {
         let result = match self {
             Self::Add(key) => ring.add(key.clone()),
             Self::Promote(key) => ring.promote(*key),
             Self::Remove(key) => ring.remove(*key),
         };
         let any_peer_has = |key: KeyId| {
-            let has_key = |peer: &NodeKeyStatus| peer.after.as_ref().is_some_and(|ring| ring.contains(key));
+            let has_key =
+                |peer: &NodeKeyStatus| peer.after.as_ref().is_some_and(|ring| ring.contains(key));
             peers.iter().any(has_key)
         };
         match (result, self) {
@@ -111,15 +120,26 @@ impl RotationStep {
 pub(super) fn node_status(
     node: NodeId,
     target: &KeyRingSummary,
-    before: KeyRingSummary, after: KeyRingSummary,
+    before: KeyRingSummary,
+    after: KeyRingSummary,
     persist_error: Option<String>,
 ) -> NodeKeyStatus {
     let mismatch = (after != *target).then(|| {
-        let cause = if after.supersedes(target) { "concurrent key ring update" } else { "key ring was not adopted" };
+        let cause = if after.supersedes(target) {
+            "concurrent key ring update"
+        } else {
+            "key ring was not adopted"
+        };
         format!("{cause}: run the command again")
     });
-    let persist_error = persist_error.map(|reason| format!("key ring is active but was not persisted: {reason}"));
-    NodeKeyStatus { node, before: Some(before), after: Some(after), error: mismatch.or(persist_error) }
+    let persist_error =
+        persist_error.map(|reason| format!("key ring is active but was not persisted: {reason}"));
+    NodeKeyStatus {
+        node,
+        before: Some(before),
+        after: Some(after),
+        error: mismatch.or(persist_error),
+    }
 }
 
 #[cfg(test)]
@@ -132,7 +152,12 @@ mod tests {
 
     fn status(name: &str, ring: &KeyRing) -> NodeKeyStatus {
         let view = KeyRingSummary::from(ring);
-        NodeKeyStatus { node: NodeId::new(name).unwrap(), before: Some(view.clone()), after: Some(view), error: None }
+        NodeKeyStatus {
+            node: NodeId::new(name).unwrap(),
+            before: Some(view.clone()),
+            after: Some(view),
+            error: None,
+        }
     }
 
     #[test]
@@ -143,16 +168,44 @@ mod tests {
         let unresponsive = NodeKeyStatus::unresponsive(NodeId::new("c").unwrap(), "frozen".into());
         let old_id = key(1).id();
         let new_id = key(2).id();
-        assert!(RotationStep::Add(key(2)).check(&[status("b", &first), unresponsive.clone()]).is_ok());
-        let key_missing = RotationError::KeyMissing { node: NodeId::new("b").unwrap(), key: new_id };
-        assert_eq!(RotationStep::Promote(new_id).check(&[status("a", &added), status("b", &first)]), Err(key_missing));
-        assert_eq!(RotationStep::Promote(new_id).check(&[status("a", &added), status("b", &promoted)]), Ok(()));
-        let still_primary = RotationError::StillPrimary { node: NodeId::new("b").unwrap(), key: old_id };
-        assert_eq!(RotationStep::Remove(old_id).check(&[status("a", &promoted), status("b", &added)]), Err(still_primary));
-        assert_eq!(RotationStep::Remove(old_id).check(&[status("a", &promoted), status("b", &promoted)]), Ok(()));
+        assert!(
+            RotationStep::Add(key(2))
+                .check(&[status("b", &first), unresponsive.clone()])
+                .is_ok()
+        );
+        let key_missing = RotationError::KeyMissing {
+            node: NodeId::new("b").unwrap(),
+            key: new_id,
+        };
+        assert_eq!(
+            RotationStep::Promote(new_id).check(&[status("a", &added), status("b", &first)]),
+            Err(key_missing)
+        );
+        assert_eq!(
+            RotationStep::Promote(new_id).check(&[status("a", &added), status("b", &promoted)]),
+            Ok(())
+        );
+        let still_primary = RotationError::StillPrimary {
+            node: NodeId::new("b").unwrap(),
+            key: old_id,
+        };
+        assert_eq!(
+            RotationStep::Remove(old_id).check(&[status("a", &promoted), status("b", &added)]),
+            Err(still_primary)
+        );
+        assert_eq!(
+            RotationStep::Remove(old_id).check(&[status("a", &promoted), status("b", &promoted)]),
+            Ok(())
+        );
         for step in [RotationStep::Promote(new_id), RotationStep::Remove(old_id)] {
-            let error = step.check(&[status("a", &promoted), unresponsive.clone()]).unwrap_err();
-            assert!(matches!(error, RotationError::Unresponsive { .. }) && error.to_string().contains("frozen"), "{error}");
+            let error = step
+                .check(&[status("a", &promoted), unresponsive.clone()])
+                .unwrap_err();
+            assert!(
+                matches!(error, RotationError::Unresponsive { .. })
+                    && error.to_string().contains("frozen"),
+                "{error}"
+            );
         }
     }
 
@@ -161,16 +214,35 @@ mod tests {
         let first = KeyRing::from(key(1));
         let promoted = first.add(key(2)).unwrap().promote(key(2).id()).unwrap();
         let removed = promoted.remove(key(1).id()).unwrap();
-        let is_noop =
-            |step: RotationStep, ring: &KeyRing, peers: &[NodeKeyStatus]| step.apply(ring, peers).map(|ring| ring.is_none());
+        let is_noop = |step: RotationStep, ring: &KeyRing, peers: &[NodeKeyStatus]| {
+            step.apply(ring, peers).map(|ring| ring.is_none())
+        };
         assert_eq!(is_noop(RotationStep::Add(key(2)), &promoted, &[]), Ok(true));
-        assert_eq!(is_noop(RotationStep::Promote(key(2).id()), &promoted, &[]), Ok(true));
+        assert_eq!(
+            is_noop(RotationStep::Promote(key(2).id()), &promoted, &[]),
+            Ok(true)
+        );
         let lagging = [status("b", &promoted)];
-        assert_eq!(is_noop(RotationStep::Remove(key(1).id()), &removed, &lagging), Ok(true));
-        assert_eq!(is_noop(RotationStep::Remove(key(1).id()), &removed, &[]), Err(KeyRingError::Unknown(key(1).id())));
-        assert_eq!(is_noop(RotationStep::Promote(key(9).id()), &promoted, &lagging), Err(KeyRingError::Unknown(key(9).id())));
-        assert_eq!(is_noop(RotationStep::Remove(key(2).id()), &promoted, &[]), Err(KeyRingError::CannotRemovePrimary(key(2).id())));
-        assert_eq!(is_noop(RotationStep::Remove(key(1).id()), &promoted, &[]), Ok(false));
+        assert_eq!(
+            is_noop(RotationStep::Remove(key(1).id()), &removed, &lagging),
+            Ok(true)
+        );
+        assert_eq!(
+            is_noop(RotationStep::Remove(key(1).id()), &removed, &[]),
+            Err(KeyRingError::Unknown(key(1).id()))
+        );
+        assert_eq!(
+            is_noop(RotationStep::Promote(key(9).id()), &promoted, &lagging),
+            Err(KeyRingError::Unknown(key(9).id()))
+        );
+        assert_eq!(
+            is_noop(RotationStep::Remove(key(2).id()), &promoted, &[]),
+            Err(KeyRingError::CannotRemovePrimary(key(2).id()))
+        );
+        assert_eq!(
+            is_noop(RotationStep::Remove(key(1).id()), &promoted, &[]),
+            Ok(false)
+        );
     }
 
     #[test]
@@ -179,12 +251,28 @@ mod tests {
         let target = KeyRingSummary::from(&first.add(key(2)).unwrap());
         let node = || NodeId::new("b").unwrap();
         let status_error = |after: &KeyRingSummary, persist_error: Option<&str>| {
-            node_status(node(), &target, KeyRingSummary::from(&first), after.clone(), persist_error.map(str::to_owned)).error
+            node_status(
+                node(),
+                &target,
+                KeyRingSummary::from(&first),
+                after.clone(),
+                persist_error.map(str::to_owned),
+            )
+            .error
         };
         assert_eq!(status_error(&target, None), None);
-        assert!(status_error(&target, Some("disk full")).is_some_and(|error| error.contains("disk full")));
-        assert!(status_error(&KeyRingSummary::from(&first), None).is_some_and(|error| error.contains("again")));
-        let later = KeyRingSummary { version: 9, ..target.clone() };
+        assert!(
+            status_error(&target, Some("disk full"))
+                .is_some_and(|error| error.contains("disk full"))
+        );
+        assert!(
+            status_error(&KeyRingSummary::from(&first), None)
+                .is_some_and(|error| error.contains("again"))
+        );
+        let later = KeyRingSummary {
+            version: 9,
+            ..target.clone()
+        };
         assert!(status_error(&later, None).is_some_and(|error| error.contains("concurrent")));
     }
 }

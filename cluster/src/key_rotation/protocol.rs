@@ -7,22 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use starling_ids::NodeId;
 use tokio::task::spawn_blocking;
 
 use super::status::KeyRingSummary;
-use crate::control::ControlCaller;
-use crate::control::OpRegistry;
-use crate::security::KeyRing;
-use crate::security::LiveKeyRing;
-use crate::security::SecretText;
-use crate::security::TlsError;
-use crate::transport::link::ClientError;
-use crate::transport::link::ControlClient;
-use crate::error::RpcError;
-use crate::error::RpcErrorKind;
+use crate::control::{ControlCaller, OpRegistry};
+use crate::error::{RpcError, RpcErrorKind};
+use crate::security::{KeyRing, LiveKeyRing, SecretText, TlsError};
+use crate::transport::link::{ClientError, ControlClient};
 
 pub(super) const OP_EXCHANGE: &str = "keys/exchange";
 pub(super) const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -76,57 +69,98 @@ async fn handle_request(keys: &LiveKeyRing, from: &NodeId, body: &[u8]) -> Resul
     }
     let ring = keys.ring();
     let after = KeyRingSummary::from(&*ring);
-    let newer = after.supersedes(&request.current).then(|| ring.to_secret_text());
-    encode(&ExchangeResponse { before, after, ring: newer, persist_error })
+    let newer = after
+        .supersedes(&request.current)
+        .then(|| ring.to_secret_text());
+    encode(&ExchangeResponse {
+        before,
+        after,
+        ring: newer,
+        persist_error,
+    })
 }
 
 /// Adopts `incoming` if it is newer. Returns the error message if persisting it failed.
 async fn adopt(keys: &LiveKeyRing, incoming: KeyRing) -> Result<Option<String>, RpcError> {
     let keys = keys.clone();
     let adopted = spawn_blocking(move || keys.adopt(incoming)).await;
-    let adopted = adopted.map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))?;
+    let adopted =
+        adopted.map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))?;
     Ok(adopted.err().map(|error| error.to_string()))
 }
 
 fn encode<T: Serialize>(value: &T) -> Result<Bytes, RpcError> {
-    let encoded = rmp_serde::to_vec_named(value).map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))?;
+    let encoded = rmp_serde::to_vec_named(value)
+        .map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))?;
     Ok(encoded.into())
 }
 
 /// Includes the secret keys only if `push` is set.
 fn encode_request(keys: &LiveKeyRing, push: bool) -> Result<Bytes, RpcError> {
     let ring = keys.ring();
-    encode(&ExchangeRequest { current: KeyRingSummary::from(&*ring), ring: push.then(|| ring.to_secret_text()) })
+    encode(&ExchangeRequest {
+        current: KeyRingSummary::from(&*ring),
+        ring: push.then(|| ring.to_secret_text()),
+    })
 }
 
 /// Decodes a response and adopts its ring if newer.
 async fn handle_response(keys: &LiveKeyRing, response: &[u8]) -> Result<ExchangeOutcome, RpcError> {
     let malformed = || RpcError::new(RpcErrorKind::Invalid, "malformed key exchange response");
-    let ExchangeResponse { before, after, ring, persist_error } = rmp_serde::from_slice(response).map_err(|_| malformed())?;
+    let ExchangeResponse {
+        before,
+        after,
+        ring,
+        persist_error,
+    } = rmp_serde::from_slice(response).map_err(|_| malformed())?;
     if let Some(text) = ring {
         let incoming = KeyRing::parse(text.as_str()).map_err(|_| malformed())?;
         // Persistence errors are already logged.
         adopt(keys, incoming).await?;
     }
-    Ok(ExchangeOutcome { before, after, persist_error })
+    Ok(ExchangeOutcome {
+        before,
+        after,
+        persist_error,
+    })
 }
 
 /// Exchanges rings over an actor session.
-pub(super) async fn exchange_with_member(keys: &LiveKeyRing, caller: &ControlCaller, node: &NodeId, push: bool) -> Result<ExchangeOutcome, RpcError> {
-    let response = caller(node.clone(), OP_EXCHANGE, encode_request(keys, push)?, EXCHANGE_TIMEOUT).await?;
+pub(super) async fn exchange_with_member(
+    keys: &LiveKeyRing,
+    caller: &ControlCaller,
+    node: &NodeId,
+    push: bool,
+) -> Result<ExchangeOutcome, RpcError> {
+    let response = caller(
+        node.clone(),
+        OP_EXCHANGE,
+        encode_request(keys, push)?,
+        EXCHANGE_TIMEOUT,
+    )
+    .await?;
     handle_response(keys, &response).await
 }
 
 /// Exchanges rings over a direct connection, which works before joining and when gossip cannot be
 /// decrypted. Pushes the local ring if it is newer.
-pub(super) async fn exchange_with_address(keys: &LiveKeyRing, address: SocketAddr) -> Result<ExchangeOutcome, ExchangeError> {
+pub(super) async fn exchange_with_address(
+    keys: &LiveKeyRing,
+    address: SocketAddr,
+) -> Result<ExchangeOutcome, ExchangeError> {
     let client = ControlClient::connect(address, keys).await?;
     let exchange = async |push| {
-        let response = client.call(OP_EXCHANGE, encode_request(keys, push)?, EXCHANGE_TIMEOUT).await?;
+        let response = client
+            .call(OP_EXCHANGE, encode_request(keys, push)?, EXCHANGE_TIMEOUT)
+            .await?;
         handle_response(keys, &response).await
     };
     let outcome = exchange(false).await?;
-    if KeyRingSummary::from(&*keys.ring()).supersedes(&outcome.after) { Ok(exchange(true).await?) } else { Ok(outcome) }
+    if KeyRingSummary::from(&*keys.ring()).supersedes(&outcome.after) {
+        Ok(exchange(true).await?)
+    } else {
+        Ok(outcome)
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -140,6 +174,9 @@ pub(super) enum ExchangeError {
 impl ExchangeError {
     /// Returns whether the peer accepts none of this node's keys.
     pub(super) fn is_key_rejected(&self) -> bool {
-        matches!(self, Self::Client(ClientError::Tls(TlsError::NoSharedKey(_))))
+        matches!(
+            self,
+            Self::Client(ClientError::Tls(TlsError::NoSharedKey(_)))
+        )
     }
 }

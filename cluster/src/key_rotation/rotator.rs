@@ -6,26 +6,17 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use starling_ids::NodeId;
-use tokio::sync::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::task::spawn_blocking;
 
+use super::preconditions::{RotationError, RotationStep, node_status};
 use super::protocol;
-use super::protocol::ExchangeOutcome;
-use super::protocol::exchange_with_member;
-use super::preconditions::RotationError;
-use super::preconditions::RotationStep;
-use super::preconditions::node_status;
-use super::status::NodeKeyStatus;
-use super::status::KeyRingSummary;
-use crate::control::ControlCaller;
-use crate::control::OpRegistry;
-use crate::record::Snapshot;
-use crate::security::KeyRingUpdate;
-use crate::security::ClusterKey;
-use crate::security::KeyId;
-use crate::security::LiveKeyRing;
+use super::protocol::{ExchangeOutcome, exchange_with_member};
+use super::status::{KeyRingSummary, NodeKeyStatus};
+use crate::control::{ControlCaller, OpRegistry};
 use crate::error::RpcError;
+use crate::record::Snapshot;
+use crate::security::{ClusterKey, KeyId, KeyRingUpdate, LiveKeyRing};
 
 const MAX_CONCURRENT_EXCHANGES: usize = 32;
 const MAX_ATTEMPTS: usize = 3;
@@ -62,7 +53,10 @@ impl RotationReport {
     /// Returns the members that failed to adopt or persist the ring.
     #[must_use]
     pub fn failed(&self) -> Vec<&NodeKeyStatus> {
-        self.nodes.iter().filter(|node| node.error.is_some()).collect()
+        self.nodes
+            .iter()
+            .filter(|node| node.error.is_some())
+            .collect()
     }
 }
 
@@ -71,11 +65,18 @@ impl KeyRotator {
     pub(crate) fn new(
         node: NodeId,
         keys: LiveKeyRing,
-        caller: ControlCaller, ops: &OpRegistry,
+        caller: ControlCaller,
+        ops: &OpRegistry,
         snapshots: watch::Receiver<Arc<Snapshot>>,
     ) -> Self {
         protocol::serve(ops, &keys);
-        Self(Arc::new(Inner { node, keys, caller, snapshots, step_lock: Mutex::new(()) }))
+        Self(Arc::new(Inner {
+            node,
+            keys,
+            caller,
+            snapshots,
+            step_lock: Mutex::new(()),
+        }))
     }
 
     /// Returns the local ring's version and key IDs.
@@ -86,7 +87,10 @@ impl KeyRotator {
 
     /// Adopts `ring` as if a peer had pushed it. Returns whether it was newer.
     #[cfg(test)]
-    pub(super) fn adopt(&self, ring: crate::security::KeyRing) -> Result<bool, crate::security::KeyFileError> {
+    pub(super) fn adopt(
+        &self,
+        ring: crate::security::KeyRing,
+    ) -> Result<bool, crate::security::KeyFileError> {
         self.0.keys.adopt(ring)
     }
 
@@ -99,7 +103,8 @@ impl KeyRotator {
 
     /// Adds a key on all members. `None` generates a new key.
     pub async fn add(&self, key: Option<ClusterKey>) -> Result<RotationReport, RotationError> {
-        self.step(RotationStep::Add(key.unwrap_or_else(ClusterKey::generate))).await
+        self.step(RotationStep::Add(key.unwrap_or_else(ClusterKey::generate)))
+            .await
     }
 
     /// Makes `key` the primary on all members. Every member must already have it.
@@ -121,10 +126,17 @@ impl KeyRotator {
         step.check(&peers)?;
         let key = step.key();
         let before = self.ring();
-        let previous_views: BTreeMap<NodeId, KeyRingSummary> =
-            peers.iter().filter_map(|peer| Some((peer.node.clone(), peer.after.clone()?))).collect();
+        let previous_views: BTreeMap<NodeId, KeyRingSummary> = peers
+            .iter()
+            .filter_map(|peer| Some((peer.node.clone(), peer.after.clone()?)))
+            .collect();
         let persist_error = match next {
-            Some(_) => self.apply_locally(step, peers).await?.persisted.err().map(|error| error.to_string()),
+            Some(_) => self
+                .apply_locally(step, peers)
+                .await?
+                .persisted
+                .err()
+                .map(|error| error.to_string()),
             None => None,
         };
         let target = self.ring();
@@ -133,28 +145,55 @@ impl KeyRotator {
             // After a retry, the peer's `before` may already include this step.
             let before = previous_views.get(&peer.node).cloned().or(peer.before);
             match (before, peer.after) {
-                (Some(before), Some(after)) => node_status(peer.node, &target, before, after, peer.error),
-                (before, after) => NodeKeyStatus { node: peer.node, before, after, error: peer.error },
+                (Some(before), Some(after)) => {
+                    node_status(peer.node, &target, before, after, peer.error)
+                }
+                (before, after) => NodeKeyStatus {
+                    node: peer.node,
+                    before,
+                    after,
+                    error: peer.error,
+                },
             }
         });
-        Ok(RotationReport { key, nodes: self.with_local_status(peers.collect(), before, target, persist_error) })
+        Ok(RotationReport {
+            key,
+            nodes: self.with_local_status(peers.collect(), before, target, persist_error),
+        })
     }
 
-    async fn apply_locally(&self, step: RotationStep, peers: Vec<NodeKeyStatus>) -> Result<KeyRingUpdate, RotationError> {
+    async fn apply_locally(
+        &self,
+        step: RotationStep,
+        peers: Vec<NodeKeyStatus>,
+    ) -> Result<KeyRingUpdate, RotationError> {
         let keys = self.0.keys.clone();
         // Reapply the step under the lock, because the ring may have changed since the check.
-        let update =
-            move || keys.update(|ring| step.apply(ring, &peers).map(|next| next.unwrap_or_else(|| ring.clone())));
-        Ok(spawn_blocking(update).await.map_err(|error| RotationError::Failed(error.to_string()))??)
+        let update = move || {
+            keys.update(|ring| {
+                step.apply(ring, &peers)
+                    .map(|next| next.unwrap_or_else(|| ring.clone()))
+            })
+        };
+        Ok(spawn_blocking(update)
+            .await
+            .map_err(|error| RotationError::Failed(error.to_string()))??)
     }
 
     fn with_local_status(
         &self,
         mut nodes: Vec<NodeKeyStatus>,
-        before: KeyRingSummary, after: KeyRingSummary,
+        before: KeyRingSummary,
+        after: KeyRingSummary,
         persist_error: Option<String>,
     ) -> Vec<NodeKeyStatus> {
-        nodes.push(node_status(self.0.node.clone(), &after.clone(), before, after, persist_error));
+        nodes.push(node_status(
+            self.0.node.clone(),
+            &after.clone(),
+            before,
+            after,
+            persist_error,
+        ));
         nodes.sort_by(|a, b| a.node.cmp(&b.node));
         nodes
     }
@@ -162,20 +201,38 @@ impl KeyRotator {
     /// A status with both a ring and an error means that the peer failed to persist the ring.
     async fn exchange_with_peers(&self, push: bool) -> Vec<NodeKeyStatus> {
         let snapshot = self.0.snapshots.borrow().clone();
-        let peers = snapshot.nodes.iter().map(|view| view.record.node.clone()).filter(|node| *node != self.0.node);
+        let peers = snapshot
+            .nodes
+            .iter()
+            .map(|view| view.record.node.clone())
+            .filter(|node| *node != self.0.node);
         let exchanges = peers.map(|node| async move {
             match self.exchange_with_retries(&node, push).await {
-                Ok(ExchangeOutcome { before, after, persist_error }) => {
-                    NodeKeyStatus { node, before: Some(before), after: Some(after), error: persist_error }
-                }
+                Ok(ExchangeOutcome {
+                    before,
+                    after,
+                    persist_error,
+                }) => NodeKeyStatus {
+                    node,
+                    before: Some(before),
+                    after: Some(after),
+                    error: persist_error,
+                },
                 Err(error) => NodeKeyStatus::unresponsive(node, error.to_string()),
             }
         });
         let exchanges: Vec<_> = exchanges.collect();
-        futures::stream::iter(exchanges).buffer_unordered(MAX_CONCURRENT_EXCHANGES).collect().await
+        futures::stream::iter(exchanges)
+            .buffer_unordered(MAX_CONCURRENT_EXCHANGES)
+            .collect()
+            .await
     }
 
-    async fn exchange_with_retries(&self, node: &NodeId, push: bool) -> Result<ExchangeOutcome, RpcError> {
+    async fn exchange_with_retries(
+        &self,
+        node: &NodeId,
+        push: bool,
+    ) -> Result<ExchangeOutcome, RpcError> {
         let mut attempts = 0;
         loop {
             attempts += 1;

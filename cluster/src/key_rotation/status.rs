@@ -2,12 +2,10 @@
 
 use std::fmt;
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use starling_ids::NodeId;
 
-use crate::security::KeyId;
-use crate::security::KeyRing;
+use crate::security::{KeyId, KeyRing};
 
 /// Version and key IDs of a ring.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,7 +18,10 @@ pub struct KeyRingSummary {
 
 impl From<&KeyRing> for KeyRingSummary {
     fn from(ring: &KeyRing) -> Self {
-        Self { version: ring.version(), keys: ring.ids() }
+        Self {
+            version: ring.version(),
+            keys: ring.ids(),
+        }
     }
 }
 
@@ -70,7 +71,12 @@ pub struct NodeKeyStatus {
 
 impl NodeKeyStatus {
     pub(super) fn unresponsive(node: NodeId, reason: String) -> Self {
-        Self { node, before: None, after: None, error: Some(reason) }
+        Self {
+            node,
+            before: None,
+            after: None,
+            error: Some(reason),
+        }
     }
 }
 

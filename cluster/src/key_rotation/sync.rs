@@ -7,32 +7,24 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures::StreamExt;
-use ractor::Actor;
-use ractor::ActorProcessingErr;
-use ractor::ActorRef;
+use ractor::{Actor, ActorProcessingErr, ActorRef};
 use rand::RngExt;
 use rand::seq::IteratorRandom;
 use starling_ids::NodeId;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::protocol::ExchangeError;
-use super::protocol::ExchangeOutcome;
-use super::protocol::exchange_with_address;
-use super::protocol::exchange_with_member;
+use super::protocol::{
+    ExchangeError, ExchangeOutcome, exchange_with_address, exchange_with_member,
+};
 use crate::control::ControlCaller;
-use crate::record::Snapshot;
 use crate::membership::Seeds;
+use crate::record::Snapshot;
 use crate::security::LiveKeyRing;
-use crate::supervision::ChildSpec;
-use crate::supervision::FailureSignal;
-use crate::supervision::Handle;
-use crate::supervision::Restart;
-use crate::supervision::child;
+use crate::supervision::{ChildSpec, FailureSignal, Handle, Restart, child};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Mean interval; jittered by 50%.
@@ -57,8 +49,14 @@ pub(crate) struct KeySyncArgs {
 /// Syncs with the seeds before gossip starts, since a stale ring cannot decrypt gossip. Returns
 /// after the first successful exchange or [`CATCH_UP_TIMEOUT`].
 pub(crate) async fn catch_up(keys: &LiveKeyRing, seeds: &[SocketAddr], local_address: SocketAddr) {
-    let remote_seeds = seeds.iter().copied().filter(|seed| *seed != local_address).take(MAX_SEEDS);
-    let exchanges: Vec<_> = remote_seeds.map(|seed| async move { (seed, exchange_with_address(keys, seed).await) }).collect();
+    let remote_seeds = seeds
+        .iter()
+        .copied()
+        .filter(|seed| *seed != local_address)
+        .take(MAX_SEEDS);
+    let exchanges: Vec<_> = remote_seeds
+        .map(|seed| async move { (seed, exchange_with_address(keys, seed).await) })
+        .collect();
     let mut results = futures::stream::iter(exchanges).buffer_unordered(MAX_SEEDS);
     let first_success = async {
         let mut rejections = RejectionLogger::default();
@@ -68,7 +66,10 @@ pub(crate) async fn catch_up(keys: &LiveKeyRing, seeds: &[SocketAddr], local_add
             }
         }
     };
-    if tokio::time::timeout(CATCH_UP_TIMEOUT, first_success).await.is_err() {
+    if tokio::time::timeout(CATCH_UP_TIMEOUT, first_success)
+        .await
+        .is_err()
+    {
         tracing::debug!("initial key sync with seeds timed out");
     }
 }
@@ -79,7 +80,12 @@ struct RejectionLogger(Option<Instant>);
 
 impl RejectionLogger {
     /// Logs a failed exchange. Returns whether the exchange succeeded.
-    fn record(&mut self, keys: &LiveKeyRing, from: SocketAddr, outcome: &Result<ExchangeOutcome, ExchangeError>) -> bool {
+    fn record(
+        &mut self,
+        keys: &LiveKeyRing,
+        from: SocketAddr,
+        outcome: &Result<ExchangeOutcome, ExchangeError>,
+    ) -> bool {
         let error = match outcome {
             Ok(_) => {
                 self.0 = None;
@@ -87,7 +93,9 @@ impl RejectionLogger {
             }
             Err(error) => error,
         };
-        let logged_recently = self.0.is_some_and(|logged_at| logged_at.elapsed() < REJECTION_LOG_INTERVAL);
+        let logged_recently = self
+            .0
+            .is_some_and(|logged_at| logged_at.elapsed() < REJECTION_LOG_INTERVAL);
         if error.is_key_rejected() && !logged_recently {
             self.0 = Some(Instant::now());
             tracing::error!(
@@ -104,7 +112,13 @@ impl RejectionLogger {
 
 /// Returns the supervisor spec of the key sync actor.
 pub(crate) fn key_sync_child(args: KeySyncArgs) -> ChildSpec {
-    child("keys", "keys", Restart::Permanent, &Handle::new(), move || (KeySync, args.clone()))
+    child(
+        "keys",
+        "keys",
+        Restart::Permanent,
+        &Handle::new(),
+        move || (KeySync, args.clone()),
+    )
 }
 
 struct KeySync;
@@ -173,12 +187,19 @@ impl KeySyncLoop {
         let snapshot = self.args.snapshots.borrow().clone();
         self.record_addresses(&snapshot);
         let now = Instant::now();
-        let peer = snapshot.nodes.iter().map(|view| &view.record.node).filter(|node| **node != self.args.node);
+        let peer = snapshot
+            .nodes
+            .iter()
+            .map(|view| &view.record.node)
+            .filter(|node| **node != self.args.node);
         let peer = peer.choose(&mut rand::rng());
         match peer {
             Some(peer) if now >= self.next_member_sync => {
-                self.next_member_sync = now + MEMBER_SYNC_INTERVAL.mul_f64(rand::rng().random_range(0.5..1.5));
-                if let Err(error) = exchange_with_member(&self.args.keys, &self.args.caller, peer, false).await {
+                self.next_member_sync =
+                    now + MEMBER_SYNC_INTERVAL.mul_f64(rand::rng().random_range(0.5..1.5));
+                if let Err(error) =
+                    exchange_with_member(&self.args.keys, &self.args.caller, peer, false).await
+                {
                     tracing::debug!(%peer, %error, "key exchange failed");
                 }
             }
@@ -195,7 +216,9 @@ impl KeySyncLoop {
     /// A node may be isolated because its ring differs from the seeds' rings.
     async fn sync_with_seeds(&mut self) {
         let resolved = self.args.seeds.resolve().await;
-        let remote_seeds = resolved.into_iter().filter(|seed| *seed != self.args.address);
+        let remote_seeds = resolved
+            .into_iter()
+            .filter(|seed| *seed != self.args.address);
         let chosen = remote_seeds.sample(&mut rand::rng(), MAX_SEEDS);
         for seed in chosen {
             let outcome = exchange_with_address(&self.args.keys, seed).await;
@@ -209,7 +232,8 @@ impl KeySyncLoop {
     async fn on_unknown_key(&mut self, from: SocketAddr) {
         let snapshot = self.args.snapshots.borrow().clone();
         self.record_addresses(&snapshot);
-        let known = self.addresses.contains(&from) || self.args.seeds.resolve().await.contains(&from);
+        let known =
+            self.addresses.contains(&from) || self.args.seeds.resolve().await.contains(&from);
         if known {
             let outcome = exchange_with_address(&self.args.keys, from).await;
             self.rejections.record(&self.args.keys, from, &outcome);
@@ -220,7 +244,8 @@ impl KeySyncLoop {
 
     fn record_addresses(&mut self, snapshot: &Snapshot) {
         if self.addresses.len() < MAX_KNOWN_ADDRESSES {
-            self.addresses.extend(snapshot.nodes.iter().map(|view| view.record.address));
+            self.addresses
+                .extend(snapshot.nodes.iter().map(|view| view.record.address));
         }
     }
 }

@@ -8,22 +8,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use starling_ids::EndpointName;
-use starling_ids::NodeId;
-use starling_ids::RequestId;
+use starling_ids::{EndpointName, NodeId, RequestId};
 
 use super::*;
 use crate::config::ClusterConfig;
-use crate::mesh::Mesh;
-use crate::security::ClusterKey;
-use crate::security::KeyId;
-use crate::security::KeyRing;
-use crate::security::KeyRingError;
-use crate::transport::stream::Context;
-use crate::transport::stream::IncomingStream;
-use crate::transport::stream::OpenedStream;
 use crate::error::StreamError;
-use crate::transport::stream::StreamHandler;
+use crate::mesh::Mesh;
+use crate::security::{ClusterKey, KeyId, KeyRing, KeyRingError};
+use crate::transport::stream::{Context, IncomingStream, OpenedStream, StreamHandler};
 
 const TIMEOUT: Duration = Duration::from_secs(40);
 
@@ -32,7 +24,9 @@ struct Echo;
 impl StreamHandler for Echo {
     fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let Some((tx, mut rx)) = incoming.acceptor.accept(Bytes::new()) else { return };
+            let Some((tx, mut rx)) = incoming.acceptor.accept(Bytes::new()) else {
+                return;
+            };
             while let Some(Ok(frame)) = rx.recv().await {
                 if tx.send(frame).await.is_err() {
                     return;
@@ -48,9 +42,13 @@ fn endpoint() -> EndpointName {
 }
 
 async fn start(keys: impl Into<KeyRing>, name: &str, dir: &Path, seeds: &[SocketAddr]) -> Mesh {
-    let config = ClusterConfig::application(name, keys).unwrap().bind("127.0.0.1:0".parse().unwrap());
+    let config = ClusterConfig::application(name, keys)
+        .unwrap()
+        .bind("127.0.0.1:0".parse().unwrap());
     let config = config.data_dir(dir.join(name));
-    let config = seeds.iter().fold(config, |config, seed| config.seed(seed.to_string()));
+    let config = seeds
+        .iter()
+        .fold(config, |config, seed| config.seed(seed.to_string()));
     let mesh = Mesh::start(config).await.unwrap();
     mesh.endpoints().serve(endpoint(), Arc::new(Echo));
     mesh
@@ -59,27 +57,48 @@ async fn start(keys: impl Into<KeyRing>, name: &str, dir: &Path, seeds: &[Socket
 /// Waits until `mesh` sees exactly these nodes.
 async fn wait_for_members(mesh: &Mesh, names: &[&str]) {
     let mut watch = mesh.watch();
-    let wait = watch
-        .wait_for(|snapshot| snapshot.nodes.iter().map(|view| view.record.node.as_str()).eq(names.iter().copied()));
-    assert!(tokio::time::timeout(TIMEOUT, wait).await.is_ok(), "{mesh:?} sees {:?}, not {names:?}", mesh.snapshot());
+    let wait = watch.wait_for(|snapshot| {
+        snapshot
+            .nodes
+            .iter()
+            .map(|view| view.record.node.as_str())
+            .eq(names.iter().copied())
+    });
+    assert!(
+        tokio::time::timeout(TIMEOUT, wait).await.is_ok(),
+        "{mesh:?} sees {:?}, not {names:?}",
+        mesh.snapshot()
+    );
 }
 
 async fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let started = std::time::Instant::now();
     while !condition() {
-        assert!(started.elapsed() < TIMEOUT, "timed out after {TIMEOUT:?}: {description}");
+        assert!(
+            started.elapsed() < TIMEOUT,
+            "timed out after {TIMEOUT:?}: {description}"
+        );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
 async fn open(from: &Mesh, to: &Mesh) -> Result<OpenedStream, StreamError> {
     let context = Context::new(RequestId(1), Duration::from_secs(300));
-    from.open(to.node(), to.incarnation(), &endpoint(), context, Bytes::new()).await
+    from.open(
+        to.node(),
+        to.incarnation(),
+        &endpoint(),
+        context,
+        Bytes::new(),
+    )
+    .await
 }
 
 async fn assert_echo(opened: &mut OpenedStream, n: u8) {
     opened.tx.send(Bytes::from(vec![n])).await.unwrap();
-    let echoed = tokio::time::timeout(TIMEOUT, opened.rx.recv()).await.expect("echo response");
+    let echoed = tokio::time::timeout(TIMEOUT, opened.rx.recv())
+        .await
+        .expect("echo response");
     assert_eq!(echoed, Some(Ok(Bytes::from(vec![n]))));
 }
 
@@ -100,7 +119,9 @@ async fn rotation_preserves_streams_and_membership() {
     // Each node has a copy of the key file, as on three machines.
     let files = ["r-a", "r-b", "r-c"].map(|name| dir.path().join(format!("{name}.key")));
     let old = KeyRing::load_or_create(&files[0]).unwrap();
-    files[1..].iter().for_each(|file| old.primary().store(file).unwrap());
+    files[1..]
+        .iter()
+        .for_each(|file| old.primary().store(file).unwrap());
     let load = |index: usize| KeyRing::load(&files[index]).unwrap();
     let a = start(load(0), "r-a", dir.path(), &[]).await;
     let b = start(load(1), "r-b", dir.path(), &[a.address()]).await;
@@ -127,12 +148,18 @@ async fn rotation_preserves_streams_and_membership() {
     let old_id = old.primary().id();
 
     let unknown_id = "00000000".parse().unwrap();
-    assert_eq!(b.keys().promote(unknown_id).await.unwrap_err(), RotationError::Ring(KeyRingError::Unknown(unknown_id)));
+    assert_eq!(
+        b.keys().promote(unknown_id).await.unwrap_err(),
+        RotationError::Ring(KeyRingError::Unknown(unknown_id))
+    );
     let added = b.keys().add(None).await.unwrap();
     assert_adopted(&added, &all);
     let new_id = added.key;
     assert_echo(&mut stream, 1).await;
-    assert_eq!(b.keys().remove(old_id).await.unwrap_err(), RotationError::Ring(KeyRingError::CannotRemovePrimary(old_id)));
+    assert_eq!(
+        b.keys().remove(old_id).await.unwrap_err(),
+        RotationError::Ring(KeyRingError::CannotRemovePrimary(old_id))
+    );
 
     assert_adopted(&c.keys().promote(new_id).await.unwrap(), &all);
     assert_echo(&mut stream, 2).await;
@@ -144,7 +171,11 @@ async fn rotation_preserves_streams_and_membership() {
     for (mesh, file) in [&a, &b, &c].into_iter().zip(&files) {
         assert_eq!(ring_state(mesh), (3, vec![new_id]));
         let persisted = KeyRing::load(file).unwrap();
-        assert_eq!((persisted.version(), persisted.ids()), (3, vec![new_id]), "ring is persisted");
+        assert_eq!(
+            (persisted.version(), persisted.ids()),
+            (3, vec![new_id]),
+            "ring is persisted"
+        );
     }
     // The old link drains: its existing stream continues, but it accepts no new streams.
     assert_echo(&mut stream, 3).await;
@@ -156,14 +187,27 @@ async fn rotation_preserves_streams_and_membership() {
     assert_echo(&mut stream, 4).await;
     stream.tx.end();
     assert_eq!(stream.rx.recv().await, None);
-    assert!(down.lock().unwrap().is_empty(), "members went down: {down:?}");
+    assert!(
+        down.lock().unwrap().is_empty(),
+        "members went down: {down:?}"
+    );
 
     // A node that has only the removed key is rejected and discovers no members.
     let late = dir.path().join("late.key");
     old.primary().store(&late).unwrap();
-    let late = start(KeyRing::load(&late).unwrap(), "r-late", dir.path(), &[a.address(), b.address()]).await;
+    let late = start(
+        KeyRing::load(&late).unwrap(),
+        "r-late",
+        dir.path(),
+        &[a.address(), b.address()],
+    )
+    .await;
     let result = crate::transport::link::ControlClient::connect(a.address(), old.primary()).await;
-    assert!(result.is_err_and(|error| error.to_string().contains("none of this node's cluster keys")));
+    assert!(result.is_err_and(|error| {
+        error
+            .to_string()
+            .contains("none of this node's cluster keys")
+    }));
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(late.snapshot().nodes.len(), 1);
     assert_eq!(ring_state(&late).0, 0);
@@ -211,12 +255,22 @@ async fn unresponsive_member_blocks_promotion() {
     let b = start(&key, "w-b", dir.path(), &[a.address()]).await;
     wait_for_members(&a, &["w-a", "w-b"]).await;
     // Make key exchanges with `b` hang.
-    b.serve_op("keys/exchange", Arc::new(|_, _| Box::pin(std::future::pending())));
+    b.serve_op(
+        "keys/exchange",
+        Arc::new(|_, _| Box::pin(std::future::pending())),
+    );
     let added = a.keys().add(None).await.unwrap();
-    let failed: Vec<_> = added.failed().into_iter().map(|row| row.node.clone()).collect();
+    let failed: Vec<_> = added
+        .failed()
+        .into_iter()
+        .map(|row| row.node.clone())
+        .collect();
     assert_eq!(failed, [NodeId::new("w-b").unwrap()], "{added:?}");
     let error = a.keys().promote(added.key).await.unwrap_err();
-    assert!(matches!(&error, RotationError::Unresponsive { node, .. } if node.as_str() == "w-b"), "{error}");
+    assert!(
+        matches!(&error, RotationError::Unresponsive { node, .. } if node.as_str() == "w-b"),
+        "{error}"
+    );
     assert_eq!(ring_state(&a).1[0], key.id(), "nothing was changed");
     for mesh in [b, a] {
         mesh.leave().await;
@@ -231,14 +285,30 @@ async fn removing_key_disconnects_peers_that_still_use_it() {
     let b = start(&key, "x-b", dir.path(), &[a.address()]).await;
     wait_for_members(&a, &["x-a", "x-b"]).await;
     assert_echo(&mut open(&a, &b).await.unwrap(), 1).await;
-    let links = |mesh: &Mesh| mesh.actor_registry().snapshot().iter().filter(|row| row.kind == "link").count();
+    let links = |mesh: &Mesh| {
+        mesh.actor_registry()
+            .snapshot()
+            .iter()
+            .filter(|row| row.kind == "link")
+            .count()
+    };
     assert_eq!((links(&a), links(&b)), (1, 1));
     // Make key exchanges with `b` hang, then force the rotation on `a`.
-    b.serve_op("keys/exchange", Arc::new(|_, _| Box::pin(std::future::pending())));
+    b.serve_op(
+        "keys/exchange",
+        Arc::new(|_, _| Box::pin(std::future::pending())),
+    );
     let ring = KeyRing::from(&key).add(ClusterKey::generate()).unwrap();
-    let ring = ring.promote(ring.ids()[1]).unwrap().remove(key.id()).unwrap();
+    let ring = ring
+        .promote(ring.ids()[1])
+        .unwrap()
+        .remove(key.id())
+        .unwrap();
     assert!(a.keys().adopt(ring.clone()).unwrap());
-    wait_until("the link of the removed key is closed", || links(&a) == 0 && links(&b) == 0).await;
+    wait_until("the link of the removed key is closed", || {
+        links(&a) == 0 && links(&b) == 0
+    })
+    .await;
     wait_for_members(&a, &["x-a"]).await;
     wait_for_members(&b, &["x-b"]).await;
     assert_eq!(ring_state(&b), (0, vec![key.id()]));

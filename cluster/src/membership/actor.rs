@@ -3,50 +3,26 @@
 //! Gossip pauses during a restart, and the new thread refutes any resulting suspicion. The
 //! published member list and the generation survive a restart.
 
-use std::net::SocketAddr;
-use std::net::UdpSocket;
+use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use ractor::Actor;
-use ractor::ActorProcessingErr;
-use ractor::ActorRef;
-use ractor::RpcReplyPort;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
-use tokio::sync::mpsc;
-use tokio::sync::oneshot;
-use tokio::sync::watch;
+use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
+use starling_ids::{Incarnation, NodeId};
+use tokio::sync::{mpsc, oneshot, watch};
 
-use super::Identity;
-use super::MembershipView;
-use super::RecordBroadcast;
-use super::Seeds;
-use super::driver::TcpProbeKind;
-use super::driver::Peer;
-use super::tcp_tasks;
+use super::driver::{Peer, TcpProbeKind};
+use super::gossip_thread::{GossipCommand, GossipObserver, GossipThread, ThreadArgs};
+use super::tcp_probe::{TcpProber, register_ping_handler};
 use super::tcp_tasks::OP_PUSH_PULL;
-use super::gossip_thread::GossipCommand;
-use super::gossip_thread::GossipThread;
-use super::gossip_thread::GossipObserver;
-use super::gossip_thread::ThreadArgs;
-use super::tcp_probe::TcpProber;
-use super::tcp_probe::register_ping_handler;
-use crate::control::ControlCaller;
-use crate::control::OpRegistry;
+use super::{Identity, MembershipView, RecordBroadcast, Seeds, tcp_tasks};
+use crate::control::{ControlCaller, OpRegistry};
+use crate::error::{RpcError, RpcErrorKind};
 use crate::record::RecordDelta;
 use crate::security::LiveKeyRing;
-use crate::supervision::ChildSpec;
-use crate::supervision::Handle;
-use crate::supervision::Restart;
-use crate::supervision::TaskOwner;
-use crate::supervision::ActorUnavailable;
-use crate::supervision::child;
-use crate::error::RpcError;
-use crate::error::RpcErrorKind;
+use crate::supervision::{ActorUnavailable, ChildSpec, Handle, Restart, TaskOwner, child};
 
 /// Limit on concurrent tasks: one per liveness check, plus headroom for push/pull.
 const MAX_TASKS: usize = 72;
@@ -99,14 +75,22 @@ pub struct MembershipHandle {
 
 impl MembershipHandle {
     /// Broadcasts a new version of this node's record, with the delta if it is small.
-    pub fn announce_version(&self, version: u64, delta: Option<RecordDelta>) -> Result<(), ActorUnavailable> {
-        self.handle.cast(MembershipMsg::AnnounceVersion(version, delta))
+    pub fn announce_version(
+        &self,
+        version: u64,
+        delta: Option<RecordDelta>,
+    ) -> Result<(), ActorUnavailable> {
+        self.handle
+            .cast(MembershipMsg::AnnounceVersion(version, delta))
     }
 
     /// Triggers an immediate liveness check after a link to the member failed. Best effort:
     /// periodic probes cover a lost report.
     pub fn report_link_failure(&self, node: &NodeId, incarnation: Incarnation) {
-        if let Err(error) = self.handle.cast(MembershipMsg::LinkFailed(node.clone(), incarnation)) {
+        if let Err(error) = self
+            .handle
+            .cast(MembershipMsg::LinkFailed(node.clone(), incarnation))
+        {
             tracing::debug!(%node, %error, "failed to report link failure to membership actor");
         }
     }
@@ -124,11 +108,24 @@ pub fn membership_child(handle: &MembershipHandle, args: MembershipArgs) -> Chil
     let generation = handle.generation.clone();
     let rpc_handle = handle.handle.clone();
     register_ping_handler(&args.ops, args.address);
-    args.ops.serve(OP_PUSH_PULL, Arc::new(move |_from, body| Box::pin(forward_push_pull(rpc_handle.clone(), body))));
-    child("membership", "membership", Restart::Permanent, &handle.handle, move || {
-        let start = StartArgs { args: args.clone(), handle: inner.clone(), generation: generation.clone() };
-        (Membership, start)
-    })
+    args.ops.serve(
+        OP_PUSH_PULL,
+        Arc::new(move |_from, body| Box::pin(forward_push_pull(rpc_handle.clone(), body))),
+    );
+    child(
+        "membership",
+        "membership",
+        Restart::Permanent,
+        &handle.handle,
+        move || {
+            let start = StartArgs {
+                args: args.clone(),
+                handle: inner.clone(),
+                generation: generation.clone(),
+            };
+            (Membership, start)
+        },
+    )
 }
 
 pub(crate) enum MembershipMsg {
@@ -163,11 +160,23 @@ impl Actor for Membership {
     type State = State;
     type Arguments = StartArgs;
 
-    async fn pre_start(&self, myself: ActorRef<MembershipMsg>, start: StartArgs) -> Result<State, ActorProcessingErr> {
-        let StartArgs { args, handle, generation } = start;
+    async fn pre_start(
+        &self,
+        myself: ActorRef<MembershipMsg>,
+        start: StartArgs,
+    ) -> Result<State, ActorProcessingErr> {
+        let StartArgs {
+            args,
+            handle,
+            generation,
+        } = start;
         let first_generation = generation.load(Ordering::Relaxed);
-        let identity = Identity::new(args.node.clone(), args.address, args.incarnation).with_generation(first_generation);
-        let observer = Box::new(EventForwarder { listener: args.listener.clone(), handle });
+        let identity = Identity::new(args.node.clone(), args.address, args.incarnation)
+            .with_generation(first_generation);
+        let observer = Box::new(EventForwarder {
+            listener: args.listener.clone(),
+            handle,
+        });
         let (thread, ended) = GossipThread::start(ThreadArgs {
             identity,
             generation,
@@ -189,7 +198,12 @@ impl Actor for Membership {
         if !spawned {
             return Err("failed to spawn the gossip thread watcher".into());
         }
-        Ok(State { args, thread, tasks, left: false })
+        Ok(State {
+            args,
+            thread,
+            tasks,
+            left: false,
+        })
     }
 
     async fn handle(
@@ -199,8 +213,12 @@ impl Actor for Membership {
         state: &mut State,
     ) -> Result<(), ActorProcessingErr> {
         match message {
-            MembershipMsg::AnnounceVersion(version, delta) => state.send_command(GossipCommand::AnnounceVersion(version, delta)),
-            MembershipMsg::LinkFailed(node, incarnation) => state.send_command(GossipCommand::LinkFailed(node, incarnation)),
+            MembershipMsg::AnnounceVersion(version, delta) => {
+                state.send_command(GossipCommand::AnnounceVersion(version, delta))
+            }
+            MembershipMsg::LinkFailed(node, incarnation) => {
+                state.send_command(GossipCommand::LinkFailed(node, incarnation))
+            }
             MembershipMsg::PushPull(peer) => state.spawn_push_pull(peer),
             MembershipMsg::TcpProbe(peer, kind) => state.spawn_tcp_probe(peer, kind),
             MembershipMsg::ServePushPull(request, reply) => state.serve_push_pull(request, reply),
@@ -230,7 +248,12 @@ impl State {
     }
 
     fn spawn_tcp_probe(&self, peer: Peer, kind: TcpProbeKind) {
-        let task = tcp_tasks::run_tcp_probe(self.args.tcp_prober.clone(), peer, kind, self.thread.commands());
+        let task = tcp_tasks::run_tcp_probe(
+            self.args.tcp_prober.clone(),
+            peer,
+            kind,
+            self.thread.commands(),
+        );
         if !self.tasks.spawner().spawn(task) {
             tracing::debug!("skipping TCP probe: task limit reached");
         }
@@ -241,7 +264,10 @@ impl State {
         let commands = self.thread.commands();
         let local_address = self.args.address;
         let spawned = self.tasks.spawner().spawn(async move {
-            if reply.send(tcp_tasks::serve_push_pull(commands, local_address, request).await).is_err() {
+            if reply
+                .send(tcp_tasks::serve_push_pull(commands, local_address, request).await)
+                .is_err()
+            {
                 tracing::debug!("push/pull request was canceled");
             }
         });
@@ -254,7 +280,9 @@ impl State {
         self.left = true;
         let (done_tx, done_rx) = oneshot::channel();
         if send_with_timeout(&self.thread.commands(), GossipCommand::Leave(done_tx)).await
-            && tokio::time::timeout(LEAVE_TIMEOUT / 2, done_rx).await.is_err()
+            && tokio::time::timeout(LEAVE_TIMEOUT / 2, done_rx)
+                .await
+                .is_err()
         {
             tracing::warn!("graceful leave timed out");
         }
@@ -267,19 +295,34 @@ impl State {
     fn on_thread_ended(&self) -> Result<(), ActorProcessingErr> {
         // The mesh reports name conflicts to the application, which exits or restarts the node.
         let outranked = self.args.view.borrow().name_conflict.is_some();
-        if outranked || self.left { Ok(()) } else { Err("the gossip thread ended".into()) }
+        if outranked || self.left {
+            Ok(())
+        } else {
+            Err("the gossip thread ended".into())
+        }
     }
 }
 
 async fn send_with_timeout(commands: &mpsc::Sender<GossipCommand>, command: GossipCommand) -> bool {
-    matches!(tokio::time::timeout(LEAVE_TIMEOUT / 2, commands.send(command)).await, Ok(Ok(())))
+    matches!(
+        tokio::time::timeout(LEAVE_TIMEOUT / 2, commands.send(command)).await,
+        Ok(Ok(()))
+    )
 }
 
 /// Serves a push/pull request through the actor, so that the task is canceled when the actor stops.
-async fn forward_push_pull(handle: Handle<MembershipMsg>, request: Bytes) -> Result<Bytes, RpcError> {
+async fn forward_push_pull(
+    handle: Handle<MembershipMsg>,
+    request: Bytes,
+) -> Result<Bytes, RpcError> {
     let (reply, response) = oneshot::channel();
     handle.cast(MembershipMsg::ServePushPull(request, reply))?;
-    response.await.map_err(|_| RpcError::new(RpcErrorKind::Unavailable, "membership is busy or was restarted"))?
+    response.await.map_err(|_| {
+        RpcError::new(
+            RpcErrorKind::Unavailable,
+            "membership is busy or was restarted",
+        )
+    })?
 }
 
 /// Forwards gossip thread events to the listener and the membership actor.

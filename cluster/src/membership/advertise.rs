@@ -2,11 +2,7 @@
 //!
 //! Queries the kernel's routing table by connecting a UDP socket. No packets are sent.
 
-use std::net::IpAddr;
-use std::net::Ipv4Addr;
-use std::net::Ipv6Addr;
-use std::net::SocketAddr;
-use std::net::UdpSocket;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use thiserror::Error;
 
@@ -17,7 +13,9 @@ pub enum AdvertiseError {
     #[error("--advertise {0} is a wildcard address; use an address of this machine")]
     Unspecified(SocketAddr),
     /// Bound to all interfaces of a machine without a route.
-    #[error("--bind {0} is a wildcard address and this machine has no default route; set --advertise")]
+    #[error(
+        "--bind {0} is a wildcard address and this machine has no default route; set --advertise"
+    )]
     NoRoute(SocketAddr),
     /// Bound to loopback, and a seed is on another machine.
     #[error(
@@ -50,7 +48,11 @@ fn select_address(
     source: impl Fn(IpAddr) -> Option<IpAddr>,
 ) -> Result<SocketAddr, AdvertiseError> {
     if let Some(configured) = advertise {
-        let port = if configured.port() == 0 { bound.port() } else { configured.port() };
+        let port = if configured.port() == 0 {
+            bound.port()
+        } else {
+            configured.port()
+        };
         let unspecified = configured.ip().is_unspecified();
         return if unspecified {
             Err(AdvertiseError::Unspecified(configured))
@@ -60,16 +62,32 @@ fn select_address(
     }
     if !bound.ip().is_unspecified() {
         let is_local = |ip: IpAddr| ip.is_loopback() || source(ip) == Some(ip);
-        let remote_seed = seeds.iter().find(|seed| bound.ip().is_loopback() && !is_local(seed.ip()));
-        return remote_seed.map_or(Ok(bound), |seed| Err(AdvertiseError::LoopbackOnly(bound, *seed)));
+        let remote_seed = seeds
+            .iter()
+            .find(|seed| bound.ip().is_loopback() && !is_local(seed.ip()));
+        return remote_seed.map_or(Ok(bound), |seed| {
+            Err(AdvertiseError::LoopbackOnly(bound, *seed))
+        });
     }
-    let external = if bound.is_ipv4() { vec![EXTERNAL_V4] } else { vec![EXTERNAL_V4, EXTERNAL_V6] };
+    let external = if bound.is_ipv4() {
+        vec![EXTERNAL_V4]
+    } else {
+        vec![EXTERNAL_V4, EXTERNAL_V6]
+    };
     let reachable = |ip: &IpAddr| bound.is_ipv6() || ip.is_ipv4();
-    let ips = seeds.iter().map(SocketAddr::ip).filter(|ip| !ip.is_loopback()).chain(external).filter(reachable);
+    let ips = seeds
+        .iter()
+        .map(SocketAddr::ip)
+        .filter(|ip| !ip.is_loopback())
+        .chain(external)
+        .filter(reachable);
     let routed = ips.filter_map(source).find(is_routable);
     let all_local = !seeds.is_empty() && seeds.iter().all(|seed| seed.ip().is_loopback());
     let local = all_local.then(|| seeds[0].ip());
-    routed.or(local).map(|ip| SocketAddr::new(ip, bound.port())).ok_or(AdvertiseError::NoRoute(bound))
+    routed
+        .or(local)
+        .map(|ip| SocketAddr::new(ip, bound.port()))
+        .ok_or(AdvertiseError::NoRoute(bound))
 }
 
 /// Link-local addresses need an interface scope, which peers do not know.
@@ -82,7 +100,11 @@ fn is_routable(ip: &IpAddr) -> bool {
 
 /// Returns the source address of the route to `ip`.
 fn route_source(ip: IpAddr) -> Option<IpAddr> {
-    let any: IpAddr = if ip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let any: IpAddr = if ip.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
     let socket = UdpSocket::bind((any, 0)).ok()?;
     socket.connect((ip, 9)).ok()?;
     let source = socket.local_addr().ok()?.ip();
@@ -101,12 +123,16 @@ mod tests {
     fn never_advertises_wildcard_address() {
         for bound in ["0.0.0.0:7", "[::]:7"] {
             match choose(addr(bound), None, &[]) {
-                Ok(chosen) => assert!(!chosen.ip().is_unspecified() && !chosen.ip().is_loopback(), "{chosen}"),
+                Ok(chosen) => assert!(
+                    !chosen.ip().is_unspecified() && !chosen.ip().is_loopback(),
+                    "{chosen}"
+                ),
                 Err(error) => assert!(error.to_string().contains("--advertise"), "{error}"),
             }
             assert!(choose(addr(bound), Some(addr("0.0.0.0:7")), &[]).is_err());
         }
-        let local = choose(addr("0.0.0.0:7"), None, &[addr("127.0.0.1:9")]).expect("a seed on this machine");
+        let local = choose(addr("0.0.0.0:7"), None, &[addr("127.0.0.1:9")])
+            .expect("a seed on this machine");
         assert!(!local.ip().is_unspecified());
         assert_eq!(local.port(), 7);
     }
@@ -114,7 +140,10 @@ mod tests {
     /// Routing table that uses the first of `addresses` in each family as the source.
     fn fake_routes(addresses: &'static [&'static str]) -> impl Fn(IpAddr) -> Option<IpAddr> {
         move |to| {
-            let local: Vec<IpAddr> = addresses.iter().map(|text| text.parse().expect("ip")).collect();
+            let local: Vec<IpAddr> = addresses
+                .iter()
+                .map(|text| text.parse().expect("ip"))
+                .collect();
             if to.is_loopback() || local.contains(&to) {
                 return Some(to);
             }
@@ -127,19 +156,54 @@ mod tests {
         let wildcard = addr("0.0.0.0:7");
         let wildcard_v6 = addr("[::]:7");
         let ipv4_only = || fake_routes(&["10.0.0.5"]);
-        assert_eq!(select_address(wildcard, None, &[], ipv4_only()), Ok(addr("10.0.0.5:7")));
-        assert_eq!(select_address(wildcard_v6, None, &[], ipv4_only()), Ok(addr("10.0.0.5:7")), "[::] takes IPv4 too");
-        assert_eq!(select_address(wildcard_v6, None, &[], fake_routes(&["fd00::5"])), Ok(addr("[fd00::5]:7")));
-        assert_eq!(select_address(wildcard_v6, None, &[addr("[fd00::9]:7")], fake_routes(&["10.0.0.5", "fd00::5"])), Ok(addr("[fd00::5]:7")));
-        assert_eq!(select_address(wildcard, None, &[addr("[fd00::9]:7")], fake_routes(&["10.0.0.5", "fd00::5"])), Ok(addr("10.0.0.5:7")));
+        assert_eq!(
+            select_address(wildcard, None, &[], ipv4_only()),
+            Ok(addr("10.0.0.5:7"))
+        );
+        assert_eq!(
+            select_address(wildcard_v6, None, &[], ipv4_only()),
+            Ok(addr("10.0.0.5:7")),
+            "[::] takes IPv4 too"
+        );
+        assert_eq!(
+            select_address(wildcard_v6, None, &[], fake_routes(&["fd00::5"])),
+            Ok(addr("[fd00::5]:7"))
+        );
+        assert_eq!(
+            select_address(
+                wildcard_v6,
+                None,
+                &[addr("[fd00::9]:7")],
+                fake_routes(&["10.0.0.5", "fd00::5"])
+            ),
+            Ok(addr("[fd00::5]:7"))
+        );
+        assert_eq!(
+            select_address(
+                wildcard,
+                None,
+                &[addr("[fd00::9]:7")],
+                fake_routes(&["10.0.0.5", "fd00::5"])
+            ),
+            Ok(addr("10.0.0.5:7"))
+        );
         // Hosts with only loopback or link-local addresses.
         for unroutable in [fake_routes(&[]), fake_routes(&["fe80::5"])] {
             for bound in [wildcard, wildcard_v6] {
-                assert_eq!(select_address(bound, None, &[], &unroutable), Err(AdvertiseError::NoRoute(bound)));
-                assert_eq!(select_address(bound, None, &[addr("10.0.0.9:7")], &unroutable), Err(AdvertiseError::NoRoute(bound)));
+                assert_eq!(
+                    select_address(bound, None, &[], &unroutable),
+                    Err(AdvertiseError::NoRoute(bound))
+                );
+                assert_eq!(
+                    select_address(bound, None, &[addr("10.0.0.9:7")], &unroutable),
+                    Err(AdvertiseError::NoRoute(bound))
+                );
                 let port = bound.port();
                 let local = SocketAddr::new(addr("127.0.0.1:1").ip(), port);
-                assert_eq!(select_address(bound, None, &[addr("127.0.0.1:9")], &unroutable), Ok(local));
+                assert_eq!(
+                    select_address(bound, None, &[addr("127.0.0.1:9")], &unroutable),
+                    Ok(local)
+                );
             }
         }
     }
@@ -149,9 +213,14 @@ mod tests {
         let bound = addr("127.0.0.1:7");
         let local = addr("10.0.0.5:9");
         let other = addr("10.0.0.9:9");
-        let select_address = |seeds: &[SocketAddr]| select_address(bound, None, seeds, fake_routes(&["10.0.0.5"]));
+        let select_address =
+            |seeds: &[SocketAddr]| select_address(bound, None, seeds, fake_routes(&["10.0.0.5"]));
         assert_eq!(select_address(&[]), Ok(bound));
-        assert_eq!(select_address(&[addr("127.0.0.1:9"), local]), Ok(bound), "both on this machine");
+        assert_eq!(
+            select_address(&[addr("127.0.0.1:9"), local]),
+            Ok(bound),
+            "both on this machine"
+        );
         let error = select_address(&[addr("rejected"), other]).expect_err("refused");
         assert_eq!(error, AdvertiseError::LoopbackOnly(bound, other));
         assert!(error.to_string().contains("--bind"), "{error}");
@@ -159,8 +228,17 @@ mod tests {
 
     #[test]
     fn advertised_port_defaults_to_bound_port() {
-        assert_eq!(choose(addr("127.0.0.1:7"), Some(addr("10.0.0.9:8")), &[]), Ok(addr("10.0.0.9:8")));
-        assert_eq!(choose(addr("127.0.0.1:7"), Some(addr("10.0.0.9:0")), &[]), Ok(addr("10.0.0.9:7")));
-        assert_eq!(choose(addr("127.0.0.1:7"), None, &[]), Ok(addr("127.0.0.1:7")));
+        assert_eq!(
+            choose(addr("127.0.0.1:7"), Some(addr("10.0.0.9:8")), &[]),
+            Ok(addr("10.0.0.9:8"))
+        );
+        assert_eq!(
+            choose(addr("127.0.0.1:7"), Some(addr("10.0.0.9:0")), &[]),
+            Ok(addr("10.0.0.9:7"))
+        );
+        assert_eq!(
+            choose(addr("127.0.0.1:7"), None, &[]),
+            Ok(addr("127.0.0.1:7"))
+        );
     }
 }

@@ -1,11 +1,9 @@
 //! Persistent boot counter that provides the node's incarnation, independent of the wall clock.
 
-use std::fs;
 use std::fs::File;
-use std::io;
 use std::io::Write;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use starling_ids::Incarnation;
 use thiserror::Error;
@@ -16,7 +14,9 @@ const FILE: &str = "incarnation";
 #[derive(Debug, Error)]
 pub enum BootCounterError {
     /// The directory or the file in it cannot be read or written.
-    #[error("failed to access boot counter {path}: {source}; the data directory must exist and be writable")]
+    #[error(
+        "failed to access boot counter {path}: {source}; the data directory must exist and be writable"
+    )]
     Io {
         /// The file or directory.
         path: PathBuf,
@@ -24,7 +24,9 @@ pub enum BootCounterError {
         source: io::Error,
     },
     /// The file does not contain a valid number.
-    #[error("boot counter {path} contains invalid value {found:?}; write a number higher than any previous incarnation")]
+    #[error(
+        "boot counter {path} contains invalid value {found:?}; write a number higher than any previous incarnation"
+    )]
     Corrupt {
         /// Path of the counter file.
         path: PathBuf,
@@ -41,7 +43,10 @@ pub fn increment(data_dir: &Path) -> Result<Incarnation, BootCounterError> {
 /// Raises the counter above its stored value and above `floor`, for a node whose counter was lost.
 pub fn raise_above(data_dir: &Path, floor: Incarnation) -> Result<Incarnation, BootCounterError> {
     let path = data_dir.join(FILE);
-    fs::create_dir_all(data_dir).map_err(|source| BootCounterError::Io { path: data_dir.into(), source })?;
+    fs::create_dir_all(data_dir).map_err(|source| BootCounterError::Io {
+        path: data_dir.into(),
+        source,
+    })?;
     let stored = read(&path)?;
     let raised = Incarnation(stored.0.max(floor.0) + 1);
     write(data_dir, &path, raised).map_err(|source| BootCounterError::Io { path, source })?;
@@ -52,13 +57,21 @@ fn read(path: &Path) -> Result<Incarnation, BootCounterError> {
     let text = match fs::read(path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Incarnation(0)),
-        Err(source) => return Err(BootCounterError::Io { path: path.into(), source }),
+        Err(source) => {
+            return Err(BootCounterError::Io {
+                path: path.into(),
+                source,
+            });
+        }
     };
     let text = String::from_utf8_lossy(&text);
     // Reject `u64::MAX` so that incrementing cannot overflow.
     match text.trim().parse::<u64>() {
         Ok(value) if value < u64::MAX => Ok(Incarnation(value)),
-        _ => Err(BootCounterError::Corrupt { path: path.into(), found: text.chars().take(40).collect() }),
+        _ => Err(BootCounterError::Corrupt {
+            path: path.into(),
+            found: text.chars().take(40).collect(),
+        }),
     }
 }
 
@@ -83,15 +96,24 @@ mod tests {
         assert_eq!(increment(&data).expect("boots"), Incarnation(1));
         assert_eq!(increment(&data).expect("boots"), Incarnation(2));
         let ancient = std::time::SystemTime::UNIX_EPOCH;
-        File::open(data.join(FILE)).expect("file").set_modified(ancient).expect("sets");
+        File::open(data.join(FILE))
+            .expect("file")
+            .set_modified(ancient)
+            .expect("sets");
         assert_eq!(increment(&data).expect("boots"), Incarnation(3));
     }
 
     #[test]
     fn raise_above_exceeds_floor_and_stored_value() {
         let dir = tempfile::tempdir().expect("dir");
-        assert_eq!(raise_above(dir.path(), Incarnation(7)).expect("boots"), Incarnation(8));
-        assert_eq!(raise_above(dir.path(), Incarnation(3)).expect("boots"), Incarnation(9));
+        assert_eq!(
+            raise_above(dir.path(), Incarnation(7)).expect("boots"),
+            Incarnation(8)
+        );
+        assert_eq!(
+            raise_above(dir.path(), Incarnation(3)).expect("boots"),
+            Incarnation(9)
+        );
     }
 
     #[test]

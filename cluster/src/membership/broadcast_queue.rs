@@ -4,13 +4,9 @@
 //! reports, suspicions and refutations are sent before joins. A full queue evicts the most
 //! transmitted update, joins first.
 
-use std::collections::HashMap;
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 
-use foca::Codec;
-use foca::Member;
-use foca::PostcardCodec;
-use foca::State;
+use foca::{Codec, Member, PostcardCodec, State};
 
 use super::Identity;
 
@@ -61,8 +57,20 @@ impl BroadcastQueue {
         let seq = self.seq;
         let urgent = member.state() != State::Alive || member.incarnation() > 0;
         let is_failure_report = member.state() != State::Alive;
-        self.items.insert(key, Broadcast { bytes: bytes.into(), is_failure_report, limit, seq });
-        let queue = if urgent { &mut self.urgent } else { &mut self.joins };
+        self.items.insert(
+            key,
+            Broadcast {
+                bytes: bytes.into(),
+                is_failure_report,
+                limit,
+                seq,
+            },
+        );
+        let queue = if urgent {
+            &mut self.urgent
+        } else {
+            &mut self.joins
+        };
         queue.push(0, (key, seq));
     }
 
@@ -77,7 +85,11 @@ impl BroadcastQueue {
 
     fn evict_if_full(&mut self) {
         while self.items.len() >= MAX_BROADCASTS {
-            let Some((key, seq)) = self.joins.pop_most_transmitted().or_else(|| self.urgent.pop_most_transmitted()) else {
+            let Some((key, seq)) = self
+                .joins
+                .pop_most_transmitted()
+                .or_else(|| self.urgent.pop_most_transmitted())
+            else {
                 self.items.clear();
                 return;
             };
@@ -108,7 +120,10 @@ impl TransmitQueue {
     }
 
     fn pop_most_transmitted(&mut self) -> Option<(u64, u32)> {
-        self.by_transmits.iter_mut().rev().find_map(VecDeque::pop_front)
+        self.by_transmits
+            .iter_mut()
+            .rev()
+            .find_map(VecDeque::pop_front)
     }
 
     fn fill(&mut self, items: &mut HashMap<u64, Broadcast>, end: usize, out: &mut Vec<u8>) -> u16 {
@@ -117,8 +132,12 @@ impl TransmitQueue {
         let mut requeue: Vec<(usize, (u64, u32))> = Vec::new();
         'full: for transmits in 0..self.by_transmits.len() {
             for _ in 0..self.by_transmits[transmits].len() {
-                let Some((key, seq)) = self.by_transmits[transmits].pop_front() else { break };
-                let Some(item) = items.get(&key).filter(|item| item.seq == seq) else { continue };
+                let Some((key, seq)) = self.by_transmits[transmits].pop_front() else {
+                    break;
+                };
+                let Some(item) = items.get(&key).filter(|item| item.seq == seq) else {
+                    continue;
+                };
                 if out.len() + item.bytes.len() > end {
                     self.by_transmits[transmits].push_front((key, seq));
                     misses += 1;
@@ -148,17 +167,22 @@ impl TransmitQueue {
 mod tests {
     use std::net::SocketAddr;
 
-    use starling_ids::Incarnation;
-    use starling_ids::NodeId;
+    use starling_ids::{Incarnation, NodeId};
 
     use super::*;
 
     fn id(name: &str) -> Identity {
-        Identity::new(NodeId::new(name).expect("name"), SocketAddr::from(([10, 0, 0, 1], 7)), Incarnation(1))
+        Identity::new(
+            NodeId::new(name).expect("name"),
+            SocketAddr::from(([10, 0, 0, 1], 7)),
+            Incarnation(1),
+        )
     }
 
     fn decode(count: u16, mut bytes: &[u8]) -> Vec<Member<Identity>> {
-        let members = (0..count).map(|_| PostcardCodec.decode_member(&mut bytes).expect("decodes")).collect();
+        let members = (0..count)
+            .map(|_| PostcardCodec.decode_member(&mut bytes).expect("decodes"))
+            .collect();
         assert!(bytes.is_empty());
         members
     }
@@ -180,7 +204,8 @@ mod tests {
             if packets < 3 {
                 assert_eq!(members[0], Member::down(id("dead")));
             }
-            let names: std::collections::BTreeSet<u64> = members.iter().map(|member| member.id().key()).collect();
+            let names: std::collections::BTreeSet<u64> =
+                members.iter().map(|member| member.id().key()).collect();
             assert_eq!(names.len(), members.len(), "nothing twice in one packet");
             for member in members {
                 *transmits.entry(member.id().key()).or_insert(0) += 1;

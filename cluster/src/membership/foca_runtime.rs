@@ -4,18 +4,11 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use foca::Codec;
-use foca::Header;
-use foca::Message;
-use foca::Notification;
-use foca::PostcardCodec;
-use foca::Runtime;
-use foca::Timer;
+use foca::{Codec, Header, Message, Notification, PostcardCodec, Runtime, Timer};
 use starling_ids::NodeId;
 
-use super::Identity;
-use super::message;
 use super::broadcast_queue::BroadcastQueue;
+use super::{Identity, message};
 
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
@@ -54,7 +47,11 @@ impl Outbox {
         }
         let payload = if message::carries_updates(&header.message) {
             let broadcasts = &mut self.broadcasts;
-            message::encode_swim_with_updates(packet, packet.len() - rest.len(), |max_bytes, out| broadcasts.fill(max_bytes, out))
+            message::encode_swim_with_updates(
+                packet,
+                packet.len() - rest.len(),
+                |max_bytes, out| broadcasts.fill(max_bytes, out),
+            )
         } else {
             message::encode_swim(packet)
         };
@@ -65,7 +62,9 @@ impl Outbox {
 impl Runtime<Identity> for Outbox {
     fn notify(&mut self, notification: Notification<'_, Identity>) {
         match notification {
-            Notification::MemberUp(id) | Notification::MemberDown(id) | Notification::Rename(_, id) => {
+            Notification::MemberUp(id)
+            | Notification::MemberDown(id)
+            | Notification::Rename(_, id) => {
                 self.members_changed = true;
                 self.changed.extend(id.node.clone());
             }
@@ -114,6 +113,9 @@ impl Timers {
     /// Moves all timers by the length of a pause.
     pub(super) fn postpone(&mut self, delay: Duration) {
         let due = std::mem::take(&mut self.due);
-        self.due = due.into_iter().map(|((at, stage, order), timer)| ((at + delay, stage, order), timer)).collect();
+        self.due = due
+            .into_iter()
+            .map(|((at, stage, order), timer)| ((at + delay, stage, order), timer))
+            .collect();
     }
 }

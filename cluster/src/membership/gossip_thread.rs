@@ -6,33 +6,21 @@
 use std::io;
 use std::net::UdpSocket as StdSocket;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread::JoinHandle;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
+use starling_ids::{Incarnation, NodeId};
 use starling_metrics::Metric;
-use tokio::sync::mpsc;
-use tokio::sync::oneshot;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
-use super::SwimDriver;
-use super::SwimEffect;
-use super::Identity;
-use super::MembershipView;
-use super::NameConflict;
-use super::RecordBroadcast;
-use super::Seeds;
-use super::driver::TcpProbeKind;
-use super::driver::Peer;
-use super::driver::TcpProbeResult;
-use super::socket::SealedSocket;
-use super::socket::count_dropped;
+use super::driver::{Peer, TcpProbeKind, TcpProbeResult};
+use super::socket::{SealedSocket, count_dropped};
+use super::{
+    Identity, MembershipView, NameConflict, RecordBroadcast, Seeds, SwimDriver, SwimEffect,
+};
 use crate::record::RecordDelta;
 use crate::security::LiveKeyRing;
 
@@ -95,17 +83,30 @@ impl GossipThread {
         let (commands, inbox) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
         let (alive, ended) = oneshot::channel();
         let (stop, stopped) = oneshot::channel();
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let thread = std::thread::Builder::new().name("gossip".into()).spawn(move || {
-            let _alive: oneshot::Sender<()> = alive;
-            match runtime.block_on(async { GossipLoop::new(args).map(|gossip| gossip.run(inbox, stopped)) }) {
-                Ok(run) => runtime.block_on(run),
-                Err(error) => tracing::error!(%error, "failed to open gossip socket"),
-            }
-            // A resolver that hangs in the C library must not hold up a leaving node.
-            runtime.shutdown_background();
-        })?;
-        Ok((Self { commands, stop: Some(stop), thread: Some(thread) }, ended))
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        let thread = std::thread::Builder::new()
+            .name("gossip".into())
+            .spawn(move || {
+                let _alive: oneshot::Sender<()> = alive;
+                match runtime.block_on(async {
+                    GossipLoop::new(args).map(|gossip| gossip.run(inbox, stopped))
+                }) {
+                    Ok(run) => runtime.block_on(run),
+                    Err(error) => tracing::error!(%error, "failed to open gossip socket"),
+                }
+                // A resolver that hangs in the C library must not hold up a leaving node.
+                runtime.shutdown_background();
+            })?;
+        Ok((
+            Self {
+                commands,
+                stop: Some(stop),
+                thread: Some(thread),
+            },
+            ended,
+        ))
     }
 
     pub(super) fn commands(&self) -> mpsc::Sender<GossipCommand> {
@@ -145,8 +146,19 @@ struct GossipLoop {
 
 impl GossipLoop {
     fn new(args: ThreadArgs) -> io::Result<Self> {
-        let ThreadArgs { identity, generation, socket, keys, cluster, seeds, view, observer } = args;
-        let Some(node) = identity.node.clone() else { return Err(io::Error::other("a member needs a name")) };
+        let ThreadArgs {
+            identity,
+            generation,
+            socket,
+            keys,
+            cluster,
+            seeds,
+            view,
+            observer,
+        } = args;
+        let Some(node) = identity.node.clone() else {
+            return Err(io::Error::other("a member needs a name"));
+        };
         let socket = SealedSocket::new(&socket, &keys, &cluster, &node, identity.incarnation)?;
         Ok(Self {
             driver: SwimDriver::new(identity, rand::random(), Duration::ZERO),
@@ -168,7 +180,11 @@ impl GossipLoop {
     }
 
     /// Runs until the node leaves or loses its name, or the actor stops.
-    async fn run(mut self, mut inbox: mpsc::Receiver<GossipCommand>, mut stopped: oneshot::Receiver<()>) {
+    async fn run(
+        mut self,
+        mut inbox: mpsc::Receiver<GossipCommand>,
+        mut stopped: oneshot::Receiver<()>,
+    ) {
         // Report this node in the gauge even before it has peers.
         set_member_gauge(self.driver.member_count());
         while !self.finished {
@@ -204,9 +220,16 @@ impl GossipLoop {
     fn handle_command(&mut self, command: GossipCommand) {
         let now = self.epoch.elapsed();
         match command {
-            GossipCommand::AnnounceVersion(version, delta) => self.driver.announce_version(version, delta),
-            GossipCommand::LinkFailed(node, incarnation) => self.driver.suspect_hint(&node, incarnation, now),
-            GossipCommand::TcpProbeDone(peer, result) => self.driver.on_tcp_probe_result(&peer.node, peer.incarnation, result, now),
+            GossipCommand::AnnounceVersion(version, delta) => {
+                self.driver.announce_version(version, delta)
+            }
+            GossipCommand::LinkFailed(node, incarnation) => {
+                self.driver.suspect_hint(&node, incarnation, now)
+            }
+            GossipCommand::TcpProbeDone(peer, result) => {
+                self.driver
+                    .on_tcp_probe_result(&peer.node, peer.incarnation, result, now)
+            }
             GossipCommand::StartPushPull(reply) => drop(reply.send(self.driver.start_push_pull())),
             GossipCommand::ServePushPull(request, reply) => {
                 let response = self.driver.serve_push_pull(&request, now);
@@ -214,7 +237,12 @@ impl GossipLoop {
             }
             GossipCommand::PushPullResponse(response, reply) => {
                 let next = self.driver.on_push_pull_response(&response, now);
-                drop(reply.send(next.inspect_err(|dropped| count_dropped(*dropped)).unwrap_or(None)));
+                drop(
+                    reply.send(
+                        next.inspect_err(|dropped| count_dropped(*dropped))
+                            .unwrap_or(None),
+                    ),
+                );
             }
             GossipCommand::PushPullFailed => self.driver.on_push_pull_failed(now),
             GossipCommand::Leave(reply) => {
@@ -232,7 +260,12 @@ impl GossipLoop {
             return;
         }
         let alone = self.driver.member_count() == 0;
-        self.next_resolve = now + if alone { ISOLATED_RESOLVE_INTERVAL } else { RESOLVE_INTERVAL };
+        self.next_resolve = now
+            + if alone {
+                ISOLATED_RESOLVE_INTERVAL
+            } else {
+                RESOLVE_INTERVAL
+            };
         let seeds = self.seeds.clone();
         self.resolving.spawn(async move { seeds.resolve().await });
     }
@@ -250,11 +283,19 @@ impl GossipLoop {
         }
     }
 
-    fn on_seeds_resolved(&mut self, result: Result<Vec<std::net::SocketAddr>, tokio::task::JoinError>) {
+    fn on_seeds_resolved(
+        &mut self,
+        result: Result<Vec<std::net::SocketAddr>, tokio::task::JoinError>,
+    ) {
         match result {
             Ok(addresses) if !addresses.is_empty() => {
                 let local_address = self.driver.identity().address();
-                self.driver.set_seeds(addresses.into_iter().filter(|seed| *seed != local_address).collect());
+                self.driver.set_seeds(
+                    addresses
+                        .into_iter()
+                        .filter(|seed| *seed != local_address)
+                        .collect(),
+                );
             }
             // Keep the previous addresses until the seeds resolve again.
             Ok(_) => {}
@@ -268,7 +309,9 @@ impl GossipLoop {
             match effect {
                 SwimEffect::Send { to, payload } => self.socket.send(to, &payload),
                 SwimEffect::MembersChanged(_) => self.unpublished = true,
-                SwimEffect::RecordBroadcast(broadcast) => self.observer.on_record_broadcast(broadcast),
+                SwimEffect::RecordBroadcast(broadcast) => {
+                    self.observer.on_record_broadcast(broadcast)
+                }
                 SwimEffect::PushPull(peer) => self.observer.request_push_pull(peer),
                 SwimEffect::TcpProbe(peer, kind) => self.observer.request_tcp_probe(peer, kind),
                 SwimEffect::DuplicateName(duplicate) => self.on_duplicate_name(duplicate),
@@ -284,13 +327,20 @@ impl GossipLoop {
             self.publish();
         }
         // A restarted thread must use a higher generation than this one.
-        self.generation.fetch_max(self.driver.identity().generation.saturating_add(1), Ordering::Relaxed);
+        self.generation.fetch_max(
+            self.driver.identity().generation.saturating_add(1),
+            Ordering::Relaxed,
+        );
     }
 
     /// Counts a rejected claim to this node's name, and warns once per process.
     fn on_duplicate_name(&mut self, duplicate: Identity) {
         metrics::counter!(Metric::NameConflicts.name()).increment(1);
-        if self.duplicate.as_ref().is_some_and(|previous| previous.same_process(&duplicate)) {
+        if self
+            .duplicate
+            .as_ref()
+            .is_some_and(|previous| previous.same_process(&duplicate))
+        {
             return;
         }
         let address = duplicate.address();
@@ -308,7 +358,11 @@ impl GossipLoop {
         self.next_publish = Instant::now() + PUBLISH_INTERVAL;
         let members = self.driver.members();
         set_member_gauge(members.len());
-        let view = MembershipView { members, name_conflict: self.name_conflict.clone(), duplicate: self.duplicate.clone() };
+        let view = MembershipView {
+            members,
+            name_conflict: self.name_conflict.clone(),
+            duplicate: self.duplicate.clone(),
+        };
         self.view.send_replace(Arc::new(view));
         self.observer.on_members_changed();
     }

@@ -3,19 +3,11 @@
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::fmt;
-use std::net::IpAddr;
-use std::net::SocketAddr;
-use std::net::SocketAddrV4;
-use std::net::SocketAddrV6;
+use std::net::{IpAddr, SocketAddr, SocketAddrV4, SocketAddrV6};
 use std::sync::Arc;
 
-use serde::Deserialize;
-use serde::Deserializer;
-use serde::Serialize;
-use serde::Serializer;
-use serde::de;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+use starling_ids::{Incarnation, NodeId};
 use twox_hash::XxHash3_64;
 
 /// Identity of a member in gossip.
@@ -122,7 +114,9 @@ impl de::Visitor<'_> for NameVisitor {
         if text.is_empty() {
             return Ok(WireName(None));
         }
-        intern(text).map(|node| WireName(Some(node))).map_err(E::custom)
+        intern(text)
+            .map(|node| WireName(Some(node)))
+            .map_err(E::custom)
     }
 }
 
@@ -150,7 +144,12 @@ fn intern(text: &str) -> Result<NodeId, starling_ids::NameError> {
 
 impl From<Wire> for Identity {
     fn from(wire: Wire) -> Self {
-        let Wire { node: WireName(node), address, incarnation, generation } = wire;
+        let Wire {
+            node: WireName(node),
+            address,
+            incarnation,
+            generation,
+        } = wire;
         Self::from_parts(node, address, incarnation, generation)
     }
 }
@@ -158,8 +157,18 @@ impl From<Wire> for Identity {
 impl From<Identity> for Wire {
     fn from(identity: Identity) -> Self {
         let address = identity.address();
-        let Identity { node, incarnation, generation, .. } = identity;
-        Self { node: WireName(node), address, incarnation, generation }
+        let Identity {
+            node,
+            incarnation,
+            generation,
+            ..
+        } = identity;
+        Self {
+            node: WireName(node),
+            address,
+            incarnation,
+            generation,
+        }
     }
 }
 
@@ -170,13 +179,24 @@ impl Identity {
         Self::from_parts(Some(node), address, incarnation, 0)
     }
 
-    fn from_parts(node: Option<NodeId>, address: SocketAddr, incarnation: Incarnation, generation: u32) -> Self {
+    fn from_parts(
+        node: Option<NodeId>,
+        address: SocketAddr,
+        incarnation: Incarnation,
+        generation: u32,
+    ) -> Self {
         let key = node.as_ref().map_or(NameKey(0), NameKey::from_name);
         let compact = match address {
             SocketAddr::V4(address) => CompactAddr::V4(address),
             SocketAddr::V6(address) => CompactAddr::V6(Arc::new(address)),
         };
-        Self { key, node, address: compact, incarnation, generation }
+        Self {
+            key,
+            node,
+            address: compact,
+            incarnation,
+            generation,
+        }
     }
 
     /// Replaces the generation.
@@ -210,7 +230,9 @@ impl Identity {
     /// Whether the identities are equal apart from the generation.
     #[must_use]
     pub fn same_process(&self, other: &Self) -> bool {
-        self.node == other.node && self.incarnation == other.incarnation && self.address == other.address
+        self.node == other.node
+            && self.incarnation == other.incarnation
+            && self.address == other.address
     }
 
     /// Whether this identity takes precedence over `other` of the same name. Compares incarnation,
@@ -227,7 +249,10 @@ impl foca::Identity for Identity {
 
     fn renew(&self) -> Option<Self> {
         let generation = self.generation.checked_add(1)?;
-        Some(Self { generation, ..self.clone() })
+        Some(Self {
+            generation,
+            ..self.clone()
+        })
     }
 
     fn addr(&self) -> NameKey {
@@ -247,7 +272,11 @@ mod tests {
     use super::*;
 
     fn identity(name: &str, port: u16, boot: u64) -> Identity {
-        Identity::new(NodeId::new(name).expect("name"), SocketAddr::from(([10, 0, 0, 1], port)), Incarnation(boot))
+        Identity::new(
+            NodeId::new(name).expect("name"),
+            SocketAddr::from(([10, 0, 0, 1], port)),
+            Incarnation(boot),
+        )
     }
 
     #[test]
@@ -277,13 +306,27 @@ mod tests {
 
     #[test]
     fn identity_is_compact_and_round_trips() {
-        assert!(size_of::<Identity>() <= 56, "{} bytes for each member of each node", size_of::<Identity>());
+        assert!(
+            size_of::<Identity>() <= 56,
+            "{} bytes for each member of each node",
+            size_of::<Identity>()
+        );
         assert!(size_of::<foca::Member<Identity>>() <= 64);
-        let ipv6 =
-            Identity::new(NodeId::new("w6").expect("name"), "[fe80::1]:7".parse().expect("address"), Incarnation(9));
-        for identity in [identity("w1", 1, 3), ipv6, Identity::wildcard(SocketAddr::from(([10, 0, 0, 9], 1)))] {
+        let ipv6 = Identity::new(
+            NodeId::new("w6").expect("name"),
+            "[fe80::1]:7".parse().expect("address"),
+            Incarnation(9),
+        );
+        for identity in [
+            identity("w1", 1, 3),
+            ipv6,
+            Identity::wildcard(SocketAddr::from(([10, 0, 0, 9], 1))),
+        ] {
             let bytes = rmp_serde::to_vec(&identity).expect("encodes");
-            assert_eq!(rmp_serde::from_slice::<Identity>(&bytes).expect("decodes"), identity);
+            assert_eq!(
+                rmp_serde::from_slice::<Identity>(&bytes).expect("decodes"),
+                identity
+            );
         }
     }
 

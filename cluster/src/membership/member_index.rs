@@ -4,15 +4,12 @@
 //! entry per member, including down members.
 
 use std::collections::HashMap;
-use std::hash::BuildHasherDefault;
-use std::hash::Hasher;
+use std::hash::{BuildHasherDefault, Hasher};
 
-use foca::Member;
-use foca::State;
+use foca::{Member, State};
 use starling_ids::Incarnation;
 
-use super::Identity;
-use super::identity;
+use super::{Identity, identity};
 
 /// Number of push/pull digest buckets. The digests take a few hundred bytes, and one difference
 /// among 10,000 members transfers about 160 of them.
@@ -40,7 +37,12 @@ impl MemberEntry {
             State::Down => 2,
         };
         let packed = id.generation.min(MAX_GENERATION) << 2 | state;
-        Self { incarnation: id.incarnation.0, packed, swim_incarnation: member.incarnation(), addr_hash: addr_hash(id) }
+        Self {
+            incarnation: id.incarnation.0,
+            packed,
+            swim_incarnation: member.incarnation(),
+            addr_hash: addr_hash(id),
+        }
     }
 
     pub(super) fn incarnation(&self) -> Incarnation {
@@ -72,7 +74,10 @@ impl MemberEntry {
     /// lasts only seconds.
     fn digest(&self, key: u64) -> u64 {
         let (incarnation, generation) = self.version();
-        mix(mix(mix(key, incarnation), u64::from(generation)), u64::from(self.swim_incarnation) << 16 | u64::from(self.addr_hash))
+        mix(
+            mix(mix(key, incarnation), u64::from(generation)),
+            u64::from(self.swim_incarnation) << 16 | u64::from(self.addr_hash),
+        )
     }
 
     fn fingerprint(&self, key: u64) -> u64 {
@@ -102,7 +107,13 @@ pub(super) struct MemberIndex {
 
 impl Default for MemberIndex {
     fn default() -> Self {
-        Self { entries: HashMap::default(), num_active: 0, buckets: [0; NUM_BUCKETS], sizes: [0; NUM_BUCKETS], fingerprint: 0 }
+        Self {
+            entries: HashMap::default(),
+            num_active: 0,
+            buckets: [0; NUM_BUCKETS],
+            sizes: [0; NUM_BUCKETS],
+            fingerprint: 0,
+        }
     }
 }
 
@@ -113,7 +124,8 @@ impl MemberIndex {
 
     /// Whether this exact identity is alive or suspect.
     pub(super) fn is_active(&self, id: &Identity) -> bool {
-        self.get(id.key()).is_some_and(|entry| entry.matches(id) && entry.is_active())
+        self.get(id.key())
+            .is_some_and(|entry| entry.matches(id) && entry.is_active())
     }
 
     /// Number of alive and suspect members.
@@ -123,7 +135,9 @@ impl MemberIndex {
 
     /// Compares by incarnation and generation, then by SWIM's override rules.
     pub(super) fn classify(&self, update: &Member<Identity>) -> UpdateStatus {
-        let Some(entry) = self.get(update.id().key()) else { return UpdateStatus::New };
+        let Some(entry) = self.get(update.id().key()) else {
+            return UpdateStatus::New;
+        };
         let is_new = if entry.matches(update.id()) {
             let later = update.incarnation() > entry.swim_incarnation;
             match (entry.state(), update.state()) {
@@ -137,7 +151,11 @@ impl MemberIndex {
         } else {
             version(update.id()) > entry.version()
         };
-        if is_new { UpdateStatus::New } else { UpdateStatus::Stale }
+        if is_new {
+            UpdateStatus::New
+        } else {
+            UpdateStatus::Stale
+        }
     }
 
     pub(super) fn set(&mut self, member: &Member<Identity>) {
@@ -183,7 +201,8 @@ impl MemberIndex {
 
     /// Order-independent hash of the names and incarnations of `local` and all active members.
     pub(super) fn fingerprint(&self, local: &Identity) -> u64 {
-        self.fingerprint.wrapping_add(mix(local.key(), local.incarnation.0))
+        self.fingerprint
+            .wrapping_add(mix(local.key(), local.incarnation.0))
     }
 }
 
@@ -201,7 +220,10 @@ fn addr_hash(id: &Identity) -> u16 {
 
 /// Combines two values with the SplitMix64 finalizer, so that sums of results work as set hashes.
 fn mix(one: u64, two: u64) -> u64 {
-    let mut mixed = one.rotate_left(23).wrapping_add(two).wrapping_add(0x9e37_79b9_7f4a_7c15);
+    let mut mixed = one
+        .rotate_left(23)
+        .wrapping_add(two)
+        .wrapping_add(0x9e37_79b9_7f4a_7c15);
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     mixed ^ (mixed >> 31)
@@ -238,7 +260,12 @@ mod tests {
 
     fn id(name: u8, port: u16, boot: u64, generation: u32) -> Identity {
         let node = NodeId::new(&format!("n{name}")).expect("name");
-        Identity::new(node, SocketAddr::from(([10, 0, 0, 1], port)), Incarnation(boot)).with_generation(generation)
+        Identity::new(
+            node,
+            SocketAddr::from(([10, 0, 0, 1], port)),
+            Incarnation(boot),
+        )
+        .with_generation(generation)
     }
 
     fn state(number: u8) -> State {
@@ -259,11 +286,18 @@ mod tests {
         index_a.set(&b);
         index_b.set(&a);
         for index in 0..NUM_BUCKETS {
-            assert_eq!(index_a.bucket_digest(index, &a), index_b.bucket_digest(index, &b));
+            assert_eq!(
+                index_a.bucket_digest(index, &a),
+                index_b.bucket_digest(index, &b)
+            );
         }
         assert_eq!(index_a.fingerprint(a.id()), index_b.fingerprint(b.id()));
         index_b.set(&Member::new(a.id().clone(), 1, State::Alive));
-        assert!((0..NUM_BUCKETS).any(|index| index_a.bucket_digest(index, &a) != index_b.bucket_digest(index, &b)), "a refutation is a difference");
+        assert!(
+            (0..NUM_BUCKETS)
+                .any(|index| index_a.bucket_digest(index, &a) != index_b.bucket_digest(index, &b)),
+            "a refutation is a difference"
+        );
     }
 
     proptest! {

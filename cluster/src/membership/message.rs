@@ -1,15 +1,8 @@
 //! Wire format of gossip payloads: a tag byte followed by a SWIM packet or a control message.
 
-use foca::Codec;
-use foca::Header;
-use foca::Member;
-use foca::Message;
-use foca::PostcardCodec;
-use foca::State;
-use serde::Deserialize;
-use serde::Serialize;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
+use foca::{Codec, Header, Member, Message, PostcardCodec, State};
+use serde::{Deserialize, Serialize};
+use starling_ids::{Incarnation, NodeId};
 
 use super::Identity;
 use super::member_index::MAX_GENERATION;
@@ -78,7 +71,9 @@ pub(super) fn encode_swim(packet: &[u8]) -> Vec<u8> {
     payload
 }
 
-pub(super) fn encode_control(control: &ControlMessage) -> Result<Vec<u8>, rmp_serde::encode::Error> {
+pub(super) fn encode_control(
+    control: &ControlMessage,
+) -> Result<Vec<u8>, rmp_serde::encode::Error> {
     let mut payload = vec![CONTROL_TAG];
     rmp_serde::encode::write(&mut payload, control)?;
     Ok(payload)
@@ -87,14 +82,18 @@ pub(super) fn encode_control(control: &ControlMessage) -> Result<Vec<u8>, rmp_se
 pub(super) fn decode(payload: &[u8]) -> Result<GossipPayload<'_>, DropReason> {
     match payload.split_first() {
         Some((&SWIM_TAG, packet)) => decode_swim(packet),
-        Some((&CONTROL_TAG, rest)) => rmp_serde::from_slice(rest).map(GossipPayload::Control).map_err(|_| DropReason::Malformed),
+        Some((&CONTROL_TAG, rest)) => rmp_serde::from_slice(rest)
+            .map(GossipPayload::Control)
+            .map_err(|_| DropReason::Malformed),
         _ => Err(DropReason::Malformed),
     }
 }
 
 fn decode_swim(packet: &[u8]) -> Result<GossipPayload<'_>, DropReason> {
     let mut rest = packet;
-    let header: Header<Identity> = PostcardCodec.decode_header(&mut rest).map_err(|_| DropReason::Malformed)?;
+    let header: Header<Identity> = PostcardCodec
+        .decode_header(&mut rest)
+        .map_err(|_| DropReason::Malformed)?;
     let head = &packet[..packet.len() - rest.len()];
     let mut valid = is_valid_member(&header.src);
     if let Message::PingReq { target: other, .. }
@@ -110,12 +109,23 @@ fn decode_swim(packet: &[u8]) -> Result<GossipPayload<'_>, DropReason> {
     {
         rest = members;
         for _ in 0..u16::from_be_bytes(*count) {
-            let member: Member<Identity> = PostcardCodec.decode_member(&mut rest).map_err(|_| DropReason::Malformed)?;
+            let member: Member<Identity> = PostcardCodec
+                .decode_member(&mut rest)
+                .map_err(|_| DropReason::Malformed)?;
             valid &= is_valid_member(member.id());
             updates.push(member);
         }
     }
-    if valid { Ok(GossipPayload::Swim { header, updates, head, tail: rest }) } else { Err(DropReason::Malformed) }
+    if valid {
+        Ok(GossipPayload::Swim {
+            header,
+            updates,
+            head,
+            tail: rest,
+        })
+    } else {
+        Err(DropReason::Malformed)
+    }
 }
 
 /// Rejects out-of-range generations, and wildcards, which would overwrite an arbitrary member.
@@ -125,7 +135,10 @@ pub(super) fn is_valid_member(id: &Identity) -> bool {
 
 /// Whether packets of this kind carry updates.
 pub(super) fn carries_updates(message: &Message<Identity>) -> bool {
-    !matches!(message, Message::Announce | Message::TurnUndead | Message::Broadcast)
+    !matches!(
+        message,
+        Message::Announce | Message::TurnUndead | Message::Broadcast
+    )
 }
 
 /// Rebuilds a packet for foca without the updates, which the driver has already applied.
@@ -141,7 +154,11 @@ pub(super) fn without_updates(head: &[u8], tail: &[u8], message: &Message<Identi
 
 /// Tags a foca packet and piggybacks updates on it. `fill` receives the free space in bytes and the
 /// output buffer, and returns the number of updates it appended.
-pub(super) fn encode_swim_with_updates(packet: &[u8], header_len: usize, fill: impl FnOnce(usize, &mut Vec<u8>) -> u16) -> Vec<u8> {
+pub(super) fn encode_swim_with_updates(
+    packet: &[u8],
+    header_len: usize,
+    fill: impl FnOnce(usize, &mut Vec<u8>) -> u16,
+) -> Vec<u8> {
     let mut payload = Vec::with_capacity(MAX_PACKET_BYTES + 1);
     payload.push(SWIM_TAG);
     let (header, rest) = packet.split_at(header_len.min(packet.len()));
@@ -160,7 +177,10 @@ pub(super) fn encode_swim_with_updates(packet: &[u8], header_len: usize, fill: i
 }
 
 /// Encodes an untagged foca packet with at most one update.
-pub(super) fn build_packet(header: &Header<Identity>, update: Option<&Member<Identity>>) -> Option<Vec<u8>> {
+pub(super) fn build_packet(
+    header: &Header<Identity>,
+    update: Option<&Member<Identity>>,
+) -> Option<Vec<u8>> {
     let mut packet = Vec::with_capacity(160);
     PostcardCodec.encode_header(header, &mut packet).ok()?;
     packet.extend_from_slice(&u16::from(update.is_some()).to_be_bytes());
@@ -185,16 +205,29 @@ mod tests {
     use super::*;
 
     fn id(name: &str) -> Identity {
-        Identity::new(NodeId::new(name).expect("name"), SocketAddr::from(([127, 0, 0, 1], 1)), Incarnation(1))
+        Identity::new(
+            NodeId::new(name).expect("name"),
+            SocketAddr::from(([127, 0, 0, 1], 1)),
+            Incarnation(1),
+        )
     }
 
     fn gossip(src: Identity, updates: &[Member<Identity>]) -> Vec<u8> {
-        let header = Header { src, src_incarnation: 0, dst: id("b"), message: Message::Gossip };
+        let header = Header {
+            src,
+            src_incarnation: 0,
+            dst: id("b"),
+            message: Message::Gossip,
+        };
         let mut packet = Vec::new();
-        PostcardCodec.encode_header(&header, &mut packet).expect("encodes");
+        PostcardCodec
+            .encode_header(&header, &mut packet)
+            .expect("encodes");
         packet.extend_from_slice(&u16::try_from(updates.len()).expect("few").to_be_bytes());
         for update in updates {
-            PostcardCodec.encode_member(update, &mut packet).expect("encodes");
+            PostcardCodec
+                .encode_member(update, &mut packet)
+                .expect("encodes");
         }
         encode_swim(&packet)
     }
@@ -202,28 +235,53 @@ mod tests {
     #[test]
     fn swim_and_control_messages_round_trip() {
         let payload = gossip(id("a"), &[Member::alive(id("c"))]);
-        let Ok(GossipPayload::Swim { header, updates, head, tail }) = decode(&payload) else { panic!("opens") };
+        let Ok(GossipPayload::Swim {
+            header,
+            updates,
+            head,
+            tail,
+        }) = decode(&payload)
+        else {
+            panic!("opens")
+        };
         let stripped = encode_swim(&without_updates(head, tail, &header.message));
         assert_eq!(
             decode(&stripped).map(|decoded| matches!(decoded, GossipPayload::Swim { updates, .. } if updates.is_empty())),
             Ok(true)
         );
         let rebuilt = encode_swim_with_updates(&stripped[1..], head.len(), |_max_bytes, out| {
-            PostcardCodec.encode_member(&Member::alive(id("c")), out).expect("encodes");
+            PostcardCodec
+                .encode_member(&Member::alive(id("c")), out)
+                .expect("encodes");
             1
         });
         assert_eq!(rebuilt, payload);
-        assert_eq!((header.src, updates), (id("a"), vec![Member::alive(id("c"))]));
-        for control in [ControlMessage::NameLookup(NodeId::new("a").expect("name")), ControlMessage::NameTaken(id("a"), true)] {
-            assert_eq!(decode(&encode_control(&control).expect("encodes")), Ok(GossipPayload::Control(control)));
+        assert_eq!(
+            (header.src, updates),
+            (id("a"), vec![Member::alive(id("c"))])
+        );
+        for control in [
+            ControlMessage::NameLookup(NodeId::new("a").expect("name")),
+            ControlMessage::NameTaken(id("a"), true),
+        ] {
+            assert_eq!(
+                decode(&encode_control(&control).expect("encodes")),
+                Ok(GossipPayload::Control(control))
+            );
         }
     }
 
     #[test]
     fn wildcard_member_is_rejected() {
         let wildcard = Identity::wildcard(SocketAddr::from(([127, 0, 0, 1], 1)));
-        assert_eq!(decode(&gossip(wildcard.clone(), &[])), Err(DropReason::Malformed));
-        assert_eq!(decode(&gossip(id("a"), &[Member::down(wildcard)])), Err(DropReason::Malformed));
+        assert_eq!(
+            decode(&gossip(wildcard.clone(), &[])),
+            Err(DropReason::Malformed)
+        );
+        assert_eq!(
+            decode(&gossip(id("a"), &[Member::down(wildcard)])),
+            Err(DropReason::Malformed)
+        );
     }
 
     proptest! {

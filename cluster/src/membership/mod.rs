@@ -19,56 +19,38 @@
 mod actor;
 mod advertise;
 pub mod boot_counter;
-mod name_claim;
+mod broadcast_queue;
 mod driver;
+mod foca_runtime;
+mod gossip_thread;
 mod identity;
 mod member_index;
 mod message;
-mod broadcast_queue;
-mod tcp_tasks;
+mod name_claim;
 mod record_broadcast;
-mod foca_runtime;
 mod seeds;
-mod tuning;
 mod socket;
-mod gossip_thread;
 mod tcp_probe;
+mod tcp_tasks;
+mod tuning;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-pub use actor::MembershipArgs;
-pub use actor::MembershipHandle;
-pub use actor::MembershipListener;
-pub use actor::membership_child;
-pub use advertise::AdvertiseError;
-pub use advertise::choose as advertise;
-pub use name_claim::NameClaim;
-pub use name_claim::NameClaimError;
-pub use name_claim::claim;
-pub use driver::SwimDriver;
-pub use driver::MAX_PUSH_PULL_BYTES;
-pub use driver::SwimEffect;
-pub use driver::TcpProbeKind;
-pub use driver::MemberView;
-pub use driver::NameConflict;
-pub use driver::Peer;
-pub use driver::TcpProbeResult;
-pub use driver::TCP_PROBE_TIMEOUT;
-pub use identity::Identity;
-pub use identity::address_hash;
+pub use actor::{MembershipArgs, MembershipHandle, MembershipListener, membership_child};
+pub use advertise::{AdvertiseError, choose as advertise};
+pub use driver::{
+    MAX_PUSH_PULL_BYTES, MemberView, NameConflict, Peer, SwimDriver, SwimEffect, TCP_PROBE_TIMEOUT,
+    TcpProbeKind, TcpProbeResult,
+};
+pub use identity::{Identity, address_hash};
 pub use message::RecordBroadcast;
-pub use tcp_tasks::OP_PUSH_PULL;
-pub use seeds::DnsResolver;
-pub use seeds::Seed;
-pub use seeds::SeedError;
-pub use seeds::Seeds;
+pub use name_claim::{NameClaim, NameClaimError, claim};
+pub use seeds::{DnsResolver, Seed, SeedError, Seeds};
 pub use socket::bind_pair;
 use starling_ids::NodeId;
-pub use tcp_probe::ConnectionPinger;
-pub use tcp_probe::TcpProber;
-pub use tcp_probe::session_pinger;
-pub use tcp_probe::new_tcp_prober;
+pub use tcp_probe::{ConnectionPinger, TcpProber, new_tcp_prober, session_pinger};
+pub use tcp_tasks::OP_PUSH_PULL;
 
 /// Snapshot of the member list, published through a watch channel.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

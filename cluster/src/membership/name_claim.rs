@@ -9,19 +9,14 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
+use starling_ids::{Incarnation, NodeId};
 use thiserror::Error;
-use tokio::time::Instant;
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout_at};
 
-use super::Identity;
-use super::boot_counter;
 use super::boot_counter::BootCounterError;
-use super::message;
-use super::message::GossipPayload;
-use super::message::ControlMessage;
+use super::message::{ControlMessage, GossipPayload};
 use super::socket::SealedSocket;
+use super::{Identity, boot_counter, message};
 use crate::security::LiveKeyRing;
 
 /// The claim succeeds if no seed responds within this time.
@@ -34,7 +29,9 @@ const QUERY_INTERVAL: Duration = Duration::from_millis(150);
 #[derive(Debug, Error)]
 pub enum NameClaimError {
     /// A live node already uses the name.
-    #[error("node {name} already runs at {address} in incarnation {incarnation}; stop it or choose another --name")]
+    #[error(
+        "node {name} already runs at {address} in incarnation {incarnation}; stop it or choose another --name"
+    )]
     Taken {
         /// The requested name.
         name: NodeId,
@@ -74,11 +71,22 @@ pub struct NameClaim<'a> {
 /// the name.
 pub async fn claim(claim: NameClaim<'_>) -> Result<Incarnation, NameClaimError> {
     let incarnation = boot_counter::increment(claim.data_dir)?;
-    let seeds: Vec<SocketAddr> = claim.seeds.iter().copied().filter(|seed| *seed != claim.address).collect();
+    let seeds: Vec<SocketAddr> = claim
+        .seeds
+        .iter()
+        .copied()
+        .filter(|seed| *seed != claim.address)
+        .collect();
     if seeds.is_empty() {
         return Ok(incarnation);
     }
-    let mut socket = SealedSocket::new(claim.socket, claim.keys, claim.cluster, claim.node, incarnation)?;
+    let mut socket = SealedSocket::new(
+        claim.socket,
+        claim.keys,
+        claim.cluster,
+        claim.node,
+        incarnation,
+    )?;
     let started = Instant::now();
     let mut deadline = started + SEED_TIMEOUT;
     let mut live_owner = None;
@@ -89,7 +97,10 @@ pub async fn claim(claim: NameClaim<'_>) -> Result<Incarnation, NameClaimError> 
                 live_owner = Some(owner);
             }
             Some(Some((owner, true))) if owner.incarnation >= incarnation => {
-                return Ok(boot_counter::raise_above(claim.data_dir, owner.incarnation)?);
+                return Ok(boot_counter::raise_above(
+                    claim.data_dir,
+                    owner.incarnation,
+                )?);
             }
             Some(_) => return Ok(incarnation),
             None => {}
@@ -97,10 +108,18 @@ pub async fn claim(claim: NameClaim<'_>) -> Result<Incarnation, NameClaimError> 
     }
     match live_owner {
         Some(owner) => {
-            notify_owner(&mut socket, &owner, Identity::new(claim.node.clone(), claim.address, incarnation));
+            notify_owner(
+                &mut socket,
+                &owner,
+                Identity::new(claim.node.clone(), claim.address, incarnation),
+            );
             let address = owner.address();
             let incarnation = owner.incarnation;
-            Err(NameClaimError::Taken { name: claim.node.clone(), address, incarnation })
+            Err(NameClaimError::Taken {
+                name: claim.node.clone(),
+                address,
+                incarnation,
+            })
         }
         None => Ok(incarnation),
     }
@@ -116,7 +135,11 @@ fn notify_owner(socket: &mut SealedSocket, owner: &Identity, duplicate: Identity
 
 /// Queries all seeds once and returns the owner with the highest precedence. The outer `None` means
 /// that no seed responded.
-async fn query_owner(socket: &mut SealedSocket, seeds: &[SocketAddr], node: &NodeId) -> Option<Option<(Identity, bool)>> {
+async fn query_owner(
+    socket: &mut SealedSocket,
+    seeds: &[SocketAddr],
+    node: &NodeId,
+) -> Option<Option<(Identity, bool)>> {
     match message::encode_control(&ControlMessage::NameLookup(node.clone())) {
         Ok(request) => seeds.iter().for_each(|seed| socket.send(*seed, &request)),
         Err(error) => tracing::error!(%error, "failed to encode gossip control message"),
@@ -124,7 +147,11 @@ async fn query_owner(socket: &mut SealedSocket, seeds: &[SocketAddr], node: &Nod
     let deadline = Instant::now() + QUERY_INTERVAL;
     let mut best: Option<Option<(Identity, bool)>> = None;
     while let Ok((_, payload)) = timeout_at(deadline, socket.receive()).await {
-        let Ok(GossipPayload::Control(ControlMessage::NameOwner(name, owner))) = message::decode(&payload) else { continue };
+        let Ok(GossipPayload::Control(ControlMessage::NameOwner(name, owner))) =
+            message::decode(&payload)
+        else {
+            continue;
+        };
         if name != *node {
             continue;
         }

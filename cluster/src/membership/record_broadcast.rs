@@ -3,10 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::mpsc;
 
-use foca::BroadcastHandler;
-use foca::Invalidates;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
+use foca::{BroadcastHandler, Invalidates};
+use starling_ids::{Incarnation, NodeId};
 
 use super::Identity;
 use super::message::RecordBroadcast;
@@ -32,7 +30,9 @@ impl Invalidates for BroadcastKey {
     fn invalidates(&self, other: &Self) -> bool {
         let new = &self.0;
         let old = &other.0;
-        let same = new.incarnation == old.incarnation && new.addr_hash == old.addr_hash && new.version >= old.version;
+        let same = new.incarnation == old.incarnation
+            && new.addr_hash == old.addr_hash
+            && new.version >= old.version;
         new.node == old.node && (same || new.incarnation > old.incarnation)
     }
 }
@@ -40,7 +40,10 @@ impl Invalidates for BroadcastKey {
 impl RecordBroadcastHandler {
     /// New broadcasts are delivered to `tx`, which the driver drains after each call.
     pub(super) fn new(tx: mpsc::Sender<RecordBroadcast>) -> Self {
-        Self { latest: BTreeMap::new(), tx }
+        Self {
+            latest: BTreeMap::new(),
+            tx,
+        }
     }
 }
 
@@ -52,14 +55,23 @@ impl BroadcastHandler<Identity> for RecordBroadcastHandler {
     type Key = BroadcastKey;
     type Error = InvalidBroadcast;
 
-    fn receive_item(&mut self, data: &[u8], sender: Option<&Identity>) -> Result<Option<BroadcastKey>, InvalidBroadcast> {
+    fn receive_item(
+        &mut self,
+        data: &[u8],
+        sender: Option<&Identity>,
+    ) -> Result<Option<BroadcastKey>, InvalidBroadcast> {
         if data.len() > MAX_BROADCAST_BYTES {
             return Err(InvalidBroadcast);
         }
-        let broadcast: RecordBroadcast = rmp_serde::from_slice(data).map_err(|_| InvalidBroadcast)?;
+        let broadcast: RecordBroadcast =
+            rmp_serde::from_slice(data).map_err(|_| InvalidBroadcast)?;
         let version = (broadcast.incarnation, broadcast.version);
         let process = (broadcast.node.clone(), broadcast.addr_hash);
-        if self.latest.get(&process).is_some_and(|latest| *latest >= version) {
+        if self
+            .latest
+            .get(&process)
+            .is_some_and(|latest| *latest >= version)
+        {
             return Ok(None);
         }
         if self.latest.len() >= MAX_TRACKED_NODES {
@@ -68,7 +80,14 @@ impl BroadcastHandler<Identity> for RecordBroadcastHandler {
         self.latest.insert(process, version);
         // The driver owns both this handler and the receiver, so the channel stays open.
         let sender = sender.and_then(|sender| sender.node.clone());
-        if self.tx.send(RecordBroadcast { sender, ..broadcast.clone() }).is_err() {
+        if self
+            .tx
+            .send(RecordBroadcast {
+                sender,
+                ..broadcast.clone()
+            })
+            .is_err()
+        {
             return Err(InvalidBroadcast);
         }
         Ok(Some(BroadcastKey(broadcast)))
@@ -87,13 +106,33 @@ mod tests {
         let mut offer_at = |addr_hash, incarnation, version| {
             let node = node.clone();
             let incarnation = Incarnation(incarnation);
-            let broadcast = RecordBroadcast { node, incarnation, addr_hash, version, delta: None, sender: None };
-            handler.receive_item(&rmp_serde::to_vec(&broadcast).expect("encodes"), None).expect("valid broadcast").is_some()
+            let broadcast = RecordBroadcast {
+                node,
+                incarnation,
+                addr_hash,
+                version,
+                delta: None,
+                sender: None,
+            };
+            handler
+                .receive_item(&rmp_serde::to_vec(&broadcast).expect("encodes"), None)
+                .expect("valid broadcast")
+                .is_some()
         };
         let mut offer = |incarnation, version| offer_at(5, incarnation, version);
-        let forwarded = [offer(1, 1), offer(1, 1), offer(1, 3), offer(1, 2), offer(2, 1), offer(1, 9)];
+        let forwarded = [
+            offer(1, 1),
+            offer(1, 1),
+            offer(1, 3),
+            offer(1, 2),
+            offer(2, 1),
+            offer(1, 9),
+        ];
         assert_eq!(forwarded, [true, false, true, false, true, false]);
-        assert!(offer_at(6, 2, 1) && !offer_at(6, 2, 1), "same name and incarnation at another address");
+        assert!(
+            offer_at(6, 2, 1) && !offer_at(6, 2, 1),
+            "same name and incarnation at another address"
+        );
         assert_eq!(rx.try_iter().count(), 4);
         assert!(handler.receive_item(b"\xc1 no", None).is_err());
         let longest = RecordBroadcast {
@@ -104,6 +143,9 @@ mod tests {
             delta: None,
             sender: None,
         };
-        assert!(rmp_serde::to_vec(&longest).expect("encodes").len() <= MAX_BROADCAST_BYTES - MAX_DELTA_BYTES);
+        assert!(
+            rmp_serde::to_vec(&longest).expect("encodes").len()
+                <= MAX_BROADCAST_BYTES - MAX_DELTA_BYTES
+        );
     }
 }

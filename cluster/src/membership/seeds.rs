@@ -5,17 +5,13 @@
 //! last addresses.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::io;
 use std::io::Read;
 use std::net::SocketAddr;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+use std::{fmt, io};
 
 use futures::future::BoxFuture;
 use starling_metrics::Metric;
@@ -58,16 +54,27 @@ impl FromStr for Seed {
     fn from_str(text: &str) -> Result<Self, SeedError> {
         let invalid = || SeedError(text.chars().take(120).collect());
         if let Some(path) = text.strip_prefix("file:") {
-            return if path.is_empty() { Err(invalid()) } else { Ok(Self::File(path.into())) };
+            return if path.is_empty() {
+                Err(invalid())
+            } else {
+                Ok(Self::File(path.into()))
+            };
         }
         if let Ok(address) = text.parse::<SocketAddr>() {
             let usable = address.port() != 0 && !address.ip().is_unspecified();
-            return if usable { Ok(Self::Address(address)) } else { Err(invalid()) };
+            return if usable {
+                Ok(Self::Address(address))
+            } else {
+                Err(invalid())
+            };
         }
         let (host, port) = text.rsplit_once(':').ok_or_else(invalid)?;
-        let is_host_char = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
+        let is_host_char =
+            |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
         // A host without letters is a malformed IP address.
-        let is_hostname = host.bytes().all(is_host_char) && host.bytes().any(|byte| byte.is_ascii_alphabetic()) && host.len() <= 253;
+        let is_hostname = host.bytes().all(is_host_char)
+            && host.bytes().any(|byte| byte.is_ascii_alphabetic())
+            && host.len() <= 253;
         match port.parse() {
             Ok(port) if port > 0 && is_hostname => Ok(Self::Name(host.to_owned(), port)),
             _ => Err(invalid()),
@@ -76,7 +83,8 @@ impl FromStr for Seed {
 }
 
 /// Looks up the addresses of a host and port.
-pub type DnsResolver = Arc<dyn Fn(String, u16) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> + Send + Sync>;
+pub type DnsResolver =
+    Arc<dyn Fn(String, u16) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> + Send + Sync>;
 
 /// A node's seeds and their cached resolutions. Clones share the cache.
 #[derive(Clone)]
@@ -112,16 +120,25 @@ impl fmt::Display for Seeds {
 impl Seeds {
     /// Parses seeds for use with the system resolver. Fails on the first invalid seed.
     pub fn new(texts: &[String]) -> Result<Self, SeedError> {
-        let system: DnsResolver =
-            Arc::new(|host, port| Box::pin(async move { Ok(tokio::net::lookup_host((host, port)).await?.collect()) }));
-        let list = texts.iter().map(|text| text.parse()).collect::<Result<_, _>>()?;
+        let system: DnsResolver = Arc::new(|host, port| {
+            Box::pin(async move { Ok(tokio::net::lookup_host((host, port)).await?.collect()) })
+        });
+        let list = texts
+            .iter()
+            .map(|text| text.parse())
+            .collect::<Result<_, _>>()?;
         Ok(Self::with_lookup(list, system, RESOLVE_TIMEOUT))
     }
 
     /// Uses a custom resolver with a timeout per lookup.
     #[must_use]
     pub fn with_lookup(list: Vec<Seed>, lookup: DnsResolver, lookup_timeout: Duration) -> Self {
-        Self(Arc::new(Inner { list, lookup, lookup_timeout, cache: Mutex::default() }))
+        Self(Arc::new(Inner {
+            list,
+            lookup,
+            lookup_timeout,
+            cache: Mutex::default(),
+        }))
     }
 
     /// Whether no seeds are configured.
@@ -142,8 +159,13 @@ impl Seeds {
                         results.push((seed.to_string(), Ok(Vec::new())));
                         for (line, text) in listed {
                             match text.parse() {
-                                Ok(entry @ (Seed::Address(_) | Seed::Name(..))) => entries.push(entry),
-                                _ => results.push((format!("{seed} line {line}"), Err("not HOST:PORT".to_owned()))),
+                                Ok(entry @ (Seed::Address(_) | Seed::Name(..))) => {
+                                    entries.push(entry)
+                                }
+                                _ => results.push((
+                                    format!("{seed} line {line}"),
+                                    Err("not HOST:PORT".to_owned()),
+                                )),
                             }
                         }
                     }
@@ -155,7 +177,9 @@ impl Seeds {
                 seed => entries.push(seed.clone()),
             }
         }
-        let lookups = entries.iter().map(|entry| async move { (entry.to_string(), self.look_up(entry).await) });
+        let lookups = entries
+            .iter()
+            .map(|entry| async move { (entry.to_string(), self.look_up(entry).await) });
         results.extend(futures::future::join_all(lookups).await);
         self.update_cache(results)
     }
@@ -164,14 +188,22 @@ impl Seeds {
     #[must_use]
     pub fn errors(&self) -> BTreeMap<String, String> {
         let cache = self.0.cache.lock().unwrap_or_else(PoisonError::into_inner);
-        cache.iter().filter_map(|(seed, entry)| Some((seed.clone(), entry.error.clone()?))).collect()
+        cache
+            .iter()
+            .filter_map(|(seed, entry)| Some((seed.clone(), entry.error.clone()?)))
+            .collect()
     }
 
     /// Returns the cached seeds that came from files, as a fallback while a file is unreadable.
     fn cached_file_seeds(&self) -> Vec<Seed> {
         let cache = self.0.cache.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_from_file = |seed: &Seed| !matches!(seed, Seed::File(_)) && !self.0.list.contains(seed);
-        cache.keys().filter_map(|seed| seed.parse().ok()).filter(is_from_file).collect()
+        let is_from_file =
+            |seed: &Seed| !matches!(seed, Seed::File(_)) && !self.0.list.contains(seed);
+        cache
+            .keys()
+            .filter_map(|seed| seed.parse().ok())
+            .filter(is_from_file)
+            .collect()
     }
 
     async fn look_up(&self, seed: &Seed) -> Result<Vec<SocketAddr>, String> {
@@ -184,12 +216,18 @@ impl Seeds {
             Ok(Ok(addresses)) if addresses.is_empty() => Err("the name has no address".to_owned()),
             Ok(Ok(addresses)) => Ok(addresses),
             Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err(format!("DNS lookup timed out after {:?}", self.0.lookup_timeout)),
+            Err(_) => Err(format!(
+                "DNS lookup timed out after {:?}",
+                self.0.lookup_timeout
+            )),
         }
     }
 
     /// Caches the results, logs changes and returns all addresses.
-    fn update_cache(&self, results: Vec<(String, Result<Vec<SocketAddr>, String>)>) -> Vec<SocketAddr> {
+    fn update_cache(
+        &self,
+        results: Vec<(String, Result<Vec<SocketAddr>, String>)>,
+    ) -> Vec<SocketAddr> {
         let mut cache = self.0.cache.lock().unwrap_or_else(PoisonError::into_inner);
         let mut next = BTreeMap::new();
         for (seed, result) in results {
@@ -212,8 +250,12 @@ impl Seeds {
         }
         *cache = next;
         let failing = cache.values().filter(|entry| entry.error.is_some()).count();
-        metrics::gauge!(Metric::SeedsFailing.name()).set(f64::from(u32::try_from(failing).unwrap_or(u32::MAX)));
-        let mut addresses: Vec<SocketAddr> = cache.values().flat_map(|entry| entry.addresses.iter().copied()).collect();
+        metrics::gauge!(Metric::SeedsFailing.name())
+            .set(f64::from(u32::try_from(failing).unwrap_or(u32::MAX)));
+        let mut addresses: Vec<SocketAddr> = cache
+            .values()
+            .flat_map(|entry| entry.addresses.iter().copied())
+            .collect();
         addresses.sort_unstable();
         addresses.dedup();
         addresses.truncate(MAX_ADDRESSES);
@@ -227,7 +269,9 @@ async fn read_seed_file(path: &Path) -> io::Result<Vec<(usize, String)>> {
     // Reads from a network file system can block.
     let reading = tokio::task::spawn_blocking(move || {
         let mut text = String::new();
-        std::fs::File::open(&path)?.take(MAX_FILE_BYTES).read_to_string(&mut text)?;
+        std::fs::File::open(&path)?
+            .take(MAX_FILE_BYTES)
+            .read_to_string(&mut text)?;
         Ok::<_, io::Error>(text)
     });
     let text = match tokio::time::timeout(RESOLVE_TIMEOUT, reading).await {
@@ -235,7 +279,10 @@ async fn read_seed_file(path: &Path) -> io::Result<Vec<(usize, String)>> {
         Err(_) => return Err(io::Error::from(io::ErrorKind::TimedOut)),
     };
     let strip_comment = |line: &str| line.split('#').next().unwrap_or_default().trim().to_owned();
-    let lines = text.lines().enumerate().map(|(index, line)| (index + 1, strip_comment(line)));
+    let lines = text
+        .lines()
+        .enumerate()
+        .map(|(index, line)| (index + 1, strip_comment(line)));
     Ok(lines.filter(|(_, line)| !line.is_empty()).collect())
 }
 
@@ -259,23 +306,43 @@ mod tests {
                     std::future::pending::<()>().await;
                 }
                 let found = found.ok_or_else(|| io::Error::other("no such name"))?;
-                Ok(found.iter().map(|ip| SocketAddr::new(ip.parse().expect("ip"), port)).collect())
+                Ok(found
+                    .iter()
+                    .map(|ip| SocketAddr::new(ip.parse().expect("ip"), port))
+                    .collect())
             })
         });
-        let list = texts.iter().map(|text| text.parse().expect("seed")).collect();
+        let list = texts
+            .iter()
+            .map(|text| text.parse().expect("seed"))
+            .collect();
         Seeds::with_lookup(list, lookup, Duration::from_millis(20))
     }
 
     fn set(zone: &Zone, name: &str, ips: &[&'static str]) {
-        zone.lock().expect("zone").insert(name.to_owned(), ips.to_vec());
+        zone.lock()
+            .expect("zone")
+            .insert(name.to_owned(), ips.to_vec());
     }
 
     #[test]
     fn parses_addresses_names_and_files() {
-        assert_eq!("10.0.0.5:7400".parse(), Ok(Seed::Address(addr("10.0.0.5:7400"))));
-        assert_eq!("[fd00::5]:7400".parse(), Ok(Seed::Address(addr("[fd00::5]:7400"))));
-        assert_eq!("starling-0.svc_a.local:7400".parse(), Ok(Seed::Name("starling-0.svc_a.local".into(), 7400)));
-        assert_eq!("file:/etc/seeds".parse(), Ok(Seed::File("/etc/seeds".into())));
+        assert_eq!(
+            "10.0.0.5:7400".parse(),
+            Ok(Seed::Address(addr("10.0.0.5:7400")))
+        );
+        assert_eq!(
+            "[fd00::5]:7400".parse(),
+            Ok(Seed::Address(addr("[fd00::5]:7400")))
+        );
+        assert_eq!(
+            "starling-0.svc_a.local:7400".parse(),
+            Ok(Seed::Name("starling-0.svc_a.local".into(), 7400))
+        );
+        assert_eq!(
+            "file:/etc/seeds".parse(),
+            Ok(Seed::File("/etc/seeds".into()))
+        );
         for bad in [
             "",
             "nowhere",
@@ -291,7 +358,10 @@ mod tests {
             "http://a:1",
         ] {
             let error = bad.parse::<Seed>().expect_err(bad).to_string();
-            assert!(error.contains("HOST:PORT") && error.contains("file:PATH"), "{error}");
+            assert!(
+                error.contains("HOST:PORT") && error.contains("file:PATH"),
+                "{error}"
+            );
         }
     }
 
@@ -299,8 +369,18 @@ mod tests {
     async fn resolve_sorts_and_deduplicates() {
         let zone = Zone::default();
         set(&zone, "pods", &["10.0.0.2", "10.0.0.1", "fd00::1"]);
-        let seeds = seeds(&["10.0.0.1:7", "pods:7", "pods:7", "[fd00::1]:7", "pods:8"], &zone);
-        let all = ["10.0.0.1:7", "10.0.0.1:8", "10.0.0.2:7", "10.0.0.2:8", "[fd00::1]:7", "[fd00::1]:8"];
+        let seeds = seeds(
+            &["10.0.0.1:7", "pods:7", "pods:7", "[fd00::1]:7", "pods:8"],
+            &zone,
+        );
+        let all = [
+            "10.0.0.1:7",
+            "10.0.0.1:8",
+            "10.0.0.2:7",
+            "10.0.0.2:8",
+            "[fd00::1]:7",
+            "[fd00::1]:8",
+        ];
         assert_eq!(seeds.resolve().await, all.map(addr));
         assert!(seeds.errors().is_empty());
     }
@@ -311,15 +391,27 @@ mod tests {
         let seeds = seeds(&["pods:7", "10.0.0.9:7", "hangs:7"], &zone);
         assert_eq!(seeds.resolve().await, [addr("10.0.0.9:7")]);
         let errors = seeds.errors();
-        assert!(errors["pods:7"].contains("no such name") && errors["hangs:7"].contains("timed out"), "{errors:?}");
+        assert!(
+            errors["pods:7"].contains("no such name") && errors["hangs:7"].contains("timed out"),
+            "{errors:?}"
+        );
         set(&zone, "pods", &["10.0.0.1", "10.0.0.2"]);
-        assert_eq!(seeds.resolve().await, ["10.0.0.1:7", "10.0.0.2:7", "10.0.0.9:7"].map(addr));
+        assert_eq!(
+            seeds.resolve().await,
+            ["10.0.0.1:7", "10.0.0.2:7", "10.0.0.9:7"].map(addr)
+        );
         assert!(!seeds.errors().contains_key("pods:7"));
         // Pods come and go.
         set(&zone, "pods", &["10.0.0.3"]);
-        assert_eq!(seeds.resolve().await, ["10.0.0.3:7", "10.0.0.9:7"].map(addr));
+        assert_eq!(
+            seeds.resolve().await,
+            ["10.0.0.3:7", "10.0.0.9:7"].map(addr)
+        );
         set(&zone, "pods", &[]);
-        assert_eq!(seeds.resolve().await, ["10.0.0.3:7", "10.0.0.9:7"].map(addr));
+        assert_eq!(
+            seeds.resolve().await,
+            ["10.0.0.3:7", "10.0.0.9:7"].map(addr)
+        );
         assert_eq!(seeds.errors()["pods:7"], "the name has no address");
     }
 
@@ -331,18 +423,35 @@ mod tests {
         let path = dir.path().join("seeds");
         let text = format!("file:{}", path.display());
         let seeds = seeds(&[&text, "10.0.0.9:7"], &zone);
-        assert_eq!(seeds.resolve().await, [addr("10.0.0.9:7")], "a missing file is not fatal");
+        assert_eq!(
+            seeds.resolve().await,
+            [addr("10.0.0.9:7")],
+            "a missing file is not fatal"
+        );
         assert!(seeds.errors().contains_key(&text));
-        std::fs::write(&path, "# our nodes\n\npods:7   # all of them\n10.0.0.2:7\nnonsense\nfile:/etc/passwd\n")
-            .expect("written");
-        assert_eq!(seeds.resolve().await, ["10.0.0.1:7", "10.0.0.2:7", "10.0.0.9:7"].map(addr));
+        std::fs::write(
+            &path,
+            "# our nodes\n\npods:7   # all of them\n10.0.0.2:7\nnonsense\nfile:/etc/passwd\n",
+        )
+        .expect("written");
+        assert_eq!(
+            seeds.resolve().await,
+            ["10.0.0.1:7", "10.0.0.2:7", "10.0.0.9:7"].map(addr)
+        );
         let errors: Vec<_> = seeds.errors().into_keys().collect();
         assert_eq!(errors, [format!("{text} line 5"), format!("{text} line 6")]);
         std::fs::write(&path, "10.0.0.3:7").expect("written");
-        assert_eq!(seeds.resolve().await, ["10.0.0.3:7", "10.0.0.9:7"].map(addr));
+        assert_eq!(
+            seeds.resolve().await,
+            ["10.0.0.3:7", "10.0.0.9:7"].map(addr)
+        );
         assert!(seeds.errors().is_empty());
         std::fs::remove_file(&path).expect("removed");
-        assert_eq!(seeds.resolve().await, ["10.0.0.3:7", "10.0.0.9:7"].map(addr), "cached addresses are kept");
+        assert_eq!(
+            seeds.resolve().await,
+            ["10.0.0.3:7", "10.0.0.9:7"].map(addr),
+            "cached addresses are kept"
+        );
         assert_eq!(seeds.errors().len(), 1);
     }
 
@@ -350,8 +459,12 @@ mod tests {
     async fn system_resolver_resolves_localhost() {
         let seeds = Seeds::new(&["localhost:7".to_owned()]).expect("seeds");
         let found = seeds.resolve().await;
-        assert!(!found.is_empty() && found.iter().all(|address| address.ip().is_loopback()), "{found:?}");
-        let error = Seeds::new(&["10.0.0.1:7".to_owned(), "nonsense".to_owned()]).expect_err("refused");
+        assert!(
+            !found.is_empty() && found.iter().all(|address| address.ip().is_loopback()),
+            "{found:?}"
+        );
+        let error =
+            Seeds::new(&["10.0.0.1:7".to_owned(), "nonsense".to_owned()]).expect_err("refused");
         assert!(error.to_string().contains("nonsense"));
     }
 

@@ -3,26 +3,18 @@
 //! Sending never blocks: a full send buffer drops the packet, and gossip retransmits.
 
 use std::io;
-use std::net::SocketAddr;
-use std::net::TcpListener;
-use std::net::UdpSocket as StdSocket;
+use std::net::{SocketAddr, TcpListener, UdpSocket as StdSocket};
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
+use starling_ids::{Incarnation, NodeId};
 use starling_metrics::Metric;
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
 
-use crate::security::MAX_DATAGRAM_BYTES;
-use crate::security::DropReason;
-use crate::security::KeyRing;
-use crate::security::LiveKeyRing;
-use crate::security::GossipOpener;
-use crate::security::GossipSealer;
-use crate::security::SenderId;
+use crate::security::{
+    DropReason, GossipOpener, GossipSealer, KeyRing, LiveKeyRing, MAX_DATAGRAM_BYTES, SenderId,
+};
 
 /// Attempts to find a port that is free for both TCP and UDP.
 const MAX_BIND_ATTEMPTS: usize = 16;
@@ -71,11 +63,14 @@ impl SealedSocket {
         socket: &StdSocket,
         keys: &LiveKeyRing,
         cluster: &str,
-        node: &NodeId, incarnation: Incarnation,
+        node: &NodeId,
+        incarnation: Incarnation,
     ) -> io::Result<Self> {
         let mut ring = keys.watch();
         let seal_keys = ring.borrow_and_update().gossip_keys();
-        let primary = seal_keys.first().ok_or_else(|| io::Error::other("gossip needs a key"))?;
+        let primary = seal_keys
+            .first()
+            .ok_or_else(|| io::Error::other("gossip needs a key"))?;
         let (socket, send_socket) = (socket.try_clone()?, socket.try_clone()?);
         socket.set_nonblocking(true)?;
         let is_ipv6 = socket.local_addr()?.is_ipv6();
@@ -113,9 +108,12 @@ impl SealedSocket {
         };
         let to = if self.is_ipv6 { to_ipv6_mapped(to) } else { to };
         match self.send_socket.send_to(&datagram, to) {
-            Ok(_) => metrics::counter!(Metric::GossipPackets.name(), "direction" => "out").increment(1),
+            Ok(_) => {
+                metrics::counter!(Metric::GossipPackets.name(), "direction" => "out").increment(1)
+            }
             Err(error) => {
-                metrics::counter!(Metric::GossipPacketsDropped.name(), "reason" => "send").increment(1);
+                metrics::counter!(Metric::GossipPacketsDropped.name(), "reason" => "send")
+                    .increment(1);
                 tracing::debug!(%to, %error, "failed to send gossip packet");
             }
         }
@@ -137,7 +135,8 @@ impl SealedSocket {
             let from = SocketAddr::new(from.ip().to_canonical(), from.port());
             match self.opener.open(&self.buffer[..length]) {
                 Ok(payload) => {
-                    metrics::counter!(Metric::GossipPackets.name(), "direction" => "in").increment(1);
+                    metrics::counter!(Metric::GossipPackets.name(), "direction" => "in")
+                        .increment(1);
                     return (from, payload);
                 }
                 Err(dropped) => {
@@ -173,7 +172,8 @@ fn to_ipv6_mapped(address: SocketAddr) -> SocketAddr {
 }
 
 pub(super) fn count_dropped(dropped: DropReason) {
-    metrics::counter!(Metric::GossipPacketsDropped.name(), "reason" => dropped.label()).increment(1);
+    metrics::counter!(Metric::GossipPacketsDropped.name(), "reason" => dropped.label())
+        .increment(1);
 }
 
 #[cfg(test)]
@@ -185,11 +185,16 @@ mod tests {
         let socket = StdSocket::bind(bind).expect("binds");
         let address = socket.local_addr().expect("address");
         let node = NodeId::new(name).expect("name");
-        (SealedSocket::new(&socket, keys, "c", &node, Incarnation(1)).expect("opens"), address)
+        (
+            SealedSocket::new(&socket, keys, "c", &node, Incarnation(1)).expect("opens"),
+            address,
+        )
     }
 
     async fn recv(socket: &mut SealedSocket) -> (SocketAddr, Vec<u8>) {
-        tokio::time::timeout(Duration::from_secs(20), socket.receive()).await.expect("within 20 s")
+        tokio::time::timeout(Duration::from_secs(20), socket.receive())
+            .await
+            .expect("within 20 s")
     }
 
     #[tokio::test]
@@ -215,7 +220,9 @@ mod tests {
             keys.update(|ring| ring.promote(new.id())).expect("used");
             assert_delivered(&mut a, &mut b).await;
         }
-        keys_b.update(|ring| ring.remove(old.id())).expect("removed");
+        keys_b
+            .update(|ring| ring.remove(old.id()))
+            .expect("removed");
         assert_delivered(&mut a, &mut b).await;
         // A node that missed the rotation is rejected and its address is reported.
         let (mut late, _) = socket("127.0.0.1:0", &LiveKeyRing::from(&old), "c").await;
@@ -232,8 +239,15 @@ mod tests {
         let (mut ipv4, ipv4_address) = socket("127.0.0.1:0", &keys, "four").await;
         StdSocket::bind("[::]:0").expect("this test needs IPv6; see docs/testing.md");
         let (mut dual_stack, dual_stack_address) = socket("[::]:0", &keys, "all").await;
-        ipv4.send(SocketAddr::from(([127, 0, 0, 1], dual_stack_address.port())), b"to all");
-        assert_eq!(recv(&mut dual_stack).await, (ipv4_address, b"to all".to_vec()), "as an IPv4 address");
+        ipv4.send(
+            SocketAddr::from(([127, 0, 0, 1], dual_stack_address.port())),
+            b"to all",
+        );
+        assert_eq!(
+            recv(&mut dual_stack).await,
+            (ipv4_address, b"to all".to_vec()),
+            "as an IPv4 address"
+        );
         dual_stack.send(ipv4_address, b"back");
         assert_eq!(recv(&mut ipv4).await.1, b"back");
     }

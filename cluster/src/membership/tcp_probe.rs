@@ -6,12 +6,8 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -19,19 +15,11 @@ use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::driver::TcpProbeKind;
-use super::driver::Peer;
-use super::driver::TcpProbeResult;
-use super::driver::TCP_PROBE_TIMEOUT;
-use super::tcp_tasks::with_destination;
-use super::tcp_tasks::strip_destination;
-use crate::control::ControlCaller;
-use crate::control::OpRegistry;
-use crate::security::Alpn;
-use crate::security::ClusterTls;
-use crate::security::TlsError;
-use crate::error::RpcError;
-use crate::error::RpcErrorKind;
+use super::driver::{Peer, TCP_PROBE_TIMEOUT, TcpProbeKind, TcpProbeResult};
+use super::tcp_tasks::{strip_destination, with_destination};
+use crate::control::{ControlCaller, OpRegistry};
+use crate::error::{RpcError, RpcErrorKind};
+use crate::security::{Alpn, ClusterTls, TlsError};
 
 /// RPC operation for liveness pings.
 pub(super) const OP_PING: &str = "membership/here";
@@ -43,11 +31,13 @@ const MAX_HANDSHAKES: usize = 2;
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(8));
 
 /// Probes a member over TCP. Returns `None` if the probe is inconclusive or was throttled.
-pub type TcpProber = Arc<dyn Fn(Peer, TcpProbeKind) -> BoxFuture<'static, Option<TcpProbeResult>> + Send + Sync>;
+pub type TcpProber =
+    Arc<dyn Fn(Peer, TcpProbeKind) -> BoxFuture<'static, Option<TcpProbeResult>> + Send + Sync>;
 
 /// Pings a member over an existing connection. Returns whether it responded in time, or `None`
 /// without a connection.
-pub type ConnectionPinger = Arc<dyn Fn(Peer, Duration) -> BoxFuture<'static, Option<bool>> + Send + Sync>;
+pub type ConnectionPinger =
+    Arc<dyn Fn(Peer, Duration) -> BoxFuture<'static, Option<bool>> + Send + Sync>;
 
 /// Creates a prober that tries `pingers` in order and falls back to a TLS handshake.
 #[must_use]
@@ -69,7 +59,11 @@ pub fn new_tcp_prober(pingers: Vec<ConnectionPinger>, tls: ClusterTls) -> TcpPro
                 TcpProbeKind::Ping => {
                     for pinger in pingers.iter() {
                         if let Some(responded) = pinger(peer.clone(), ATTEMPT_TIMEOUT).await {
-                            return Some(if responded { TcpProbeResult::Alive } else { TcpProbeResult::NoResponse });
+                            return Some(if responded {
+                                TcpProbeResult::Alive
+                            } else {
+                                TcpProbeResult::NoResponse
+                            });
                         }
                     }
                     let permit = limiter.try_acquire(Instant::now())?;
@@ -84,7 +78,9 @@ pub fn new_tcp_prober(pingers: Vec<ConnectionPinger>, tls: ClusterTls) -> TcpPro
 
 async fn probe_connect(address: SocketAddr) -> Option<TcpProbeResult> {
     match timeout(ATTEMPT_TIMEOUT, TcpStream::connect(address)).await {
-        Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => Some(TcpProbeResult::Refused),
+        Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
+            Some(TcpProbeResult::Refused)
+        }
         _ => None,
     }
 }
@@ -95,7 +91,11 @@ async fn probe_handshake(tls: &ClusterTls, peer: &Peer) -> TcpProbeResult {
     let handshake = tls.connect(peer.address, Some(&peer.node), Alpn::Link, ATTEMPT_TIMEOUT);
     match timeout(ATTEMPT_TIMEOUT, handshake).await {
         Ok(Ok(_connection)) => TcpProbeResult::Alive,
-        Ok(Err(TlsError::Connect(_, error))) if error.kind() == io::ErrorKind::ConnectionRefused => TcpProbeResult::Refused,
+        Ok(Err(TlsError::Connect(_, error)))
+            if error.kind() == io::ErrorKind::ConnectionRefused =>
+        {
+            TcpProbeResult::Refused
+        }
         Ok(Err(error)) => {
             tracing::debug!(node = %peer.node, %error, "TLS handshake probe failed");
             TcpProbeResult::NoResponse
@@ -106,12 +106,20 @@ async fn probe_handshake(tls: &ClusterTls, peer: &Peer) -> TcpProbeResult {
 
 /// Creates a pinger that uses the peer's actor session if one is open.
 #[must_use]
-pub fn session_pinger(caller: ControlCaller, is_open: Arc<dyn Fn(&Peer) -> bool + Send + Sync>) -> ConnectionPinger {
+pub fn session_pinger(
+    caller: ControlCaller,
+    is_open: Arc<dyn Fn(&Peer) -> bool + Send + Sync>,
+) -> ConnectionPinger {
     Arc::new(move |peer, limit| {
         if !is_open(&peer) {
             return Box::pin(std::future::ready(None));
         }
-        let response = caller(peer.node.clone(), OP_PING, with_destination(peer.address, &[]), limit);
+        let response = caller(
+            peer.node.clone(),
+            OP_PING,
+            with_destination(peer.address, &[]),
+            limit,
+        );
         Box::pin(async move {
             match response.await {
                 Ok(_) => Some(true),
@@ -127,9 +135,15 @@ pub fn session_pinger(caller: ControlCaller, is_open: Arc<dyn Fn(&Peer) -> bool 
 pub(super) fn register_ping_handler(ops: &OpRegistry, local_address: SocketAddr) {
     let handler = move |body: &Bytes| match strip_destination(local_address, body) {
         Some(_) => Ok(Bytes::new()),
-        None => Err(RpcError::new(RpcErrorKind::NotFound, format!("request for another node was received at {local_address}"))),
+        None => Err(RpcError::new(
+            RpcErrorKind::NotFound,
+            format!("request for another node was received at {local_address}"),
+        )),
     };
-    ops.serve(OP_PING, Arc::new(move |_from, body| Box::pin(std::future::ready(handler(&body)))));
+    ops.serve(
+        OP_PING,
+        Arc::new(move |_from, body| Box::pin(std::future::ready(handler(&body)))),
+    );
 }
 
 /// Concurrency limit and backoff for handshake probes.
@@ -167,7 +181,9 @@ impl HandshakePermit {
     fn record_result(&self, result: TcpProbeResult) {
         let mut state = self.0.lock();
         state.backoff = match result {
-            TcpProbeResult::NoResponse => (state.backoff.max(BACKOFF_RANGE.0) * 2).min(BACKOFF_RANGE.1),
+            TcpProbeResult::NoResponse => {
+                (state.backoff.max(BACKOFF_RANGE.0) * 2).min(BACKOFF_RANGE.1)
+            }
             TcpProbeResult::Alive | TcpProbeResult::Refused => BACKOFF_RANGE.0,
         };
     }
@@ -188,9 +204,17 @@ mod tests {
         let limiter = HandshakeLimiter::default();
         let mut now = Instant::now();
         let first = limiter.try_acquire(now).expect("the first one");
-        assert!(limiter.try_acquire(now).is_none(), "minimum interval applies");
-        let second = limiter.try_acquire(now + BACKOFF_RANGE.0).expect("a second one");
-        assert!(limiter.try_acquire(now + 9 * BACKOFF_RANGE.0).is_none(), "two at a time");
+        assert!(
+            limiter.try_acquire(now).is_none(),
+            "minimum interval applies"
+        );
+        let second = limiter
+            .try_acquire(now + BACKOFF_RANGE.0)
+            .expect("a second one");
+        assert!(
+            limiter.try_acquire(now + 9 * BACKOFF_RANGE.0).is_none(),
+            "two at a time"
+        );
         drop(second);
         first.record_result(TcpProbeResult::NoResponse);
         drop(first);
@@ -199,10 +223,15 @@ mod tests {
         third.record_result(TcpProbeResult::NoResponse);
         drop(third);
         assert!(limiter.try_acquire(now + BACKOFF_RANGE.0).is_none());
-        let fourth = limiter.try_acquire(now + 2 * BACKOFF_RANGE.0).expect("backoff has elapsed");
+        let fourth = limiter
+            .try_acquire(now + 2 * BACKOFF_RANGE.0)
+            .expect("backoff has elapsed");
         fourth.record_result(TcpProbeResult::Alive);
         drop(fourth);
         assert!(limiter.try_acquire(now + 7 * BACKOFF_RANGE.0).is_some());
-        assert!(limiter.try_acquire(now + 8 * BACKOFF_RANGE.0).is_some(), "success resets the backoff");
+        assert!(
+            limiter.try_acquire(now + 8 * BACKOFF_RANGE.0).is_some(),
+            "success resets the backoff"
+        );
     }
 }

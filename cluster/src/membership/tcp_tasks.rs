@@ -6,17 +6,14 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::mpsc;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-use super::driver::TcpProbeKind;
-use super::driver::Peer;
+use super::driver::{Peer, TcpProbeKind};
 use super::gossip_thread::GossipCommand;
 use super::tcp_probe::TcpProber;
 use crate::control::ControlCaller;
-use crate::error::RpcError;
-use crate::error::RpcErrorKind;
+use crate::error::{RpcError, RpcErrorKind};
 
 /// RPC operation for one push/pull round trip.
 pub const OP_PUSH_PULL: &str = "membership/exchange";
@@ -27,14 +24,23 @@ const MAX_ROUNDS: usize = 80;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Probes `peer` and reports the result to the gossip thread.
-pub(super) async fn run_tcp_probe(prober: TcpProber, peer: Peer, kind: TcpProbeKind, commands: mpsc::Sender<GossipCommand>) {
+pub(super) async fn run_tcp_probe(
+    prober: TcpProber,
+    peer: Peer,
+    kind: TcpProbeKind,
+    commands: mpsc::Sender<GossipCommand>,
+) {
     if let Some(result) = prober(peer.clone(), kind).await {
         send_command(&commands, GossipCommand::TcpProbeDone(peer, result)).await;
     }
 }
 
 /// Syncs with `peer` and reports a failure to the gossip thread.
-pub(super) async fn run_push_pull(caller: ControlCaller, peer: Peer, commands: mpsc::Sender<GossipCommand>) {
+pub(super) async fn run_push_pull(
+    caller: ControlCaller,
+    peer: Peer,
+    commands: mpsc::Sender<GossipCommand>,
+) {
     let node = peer.node.clone();
     if let Err(error) = push_pull_rounds(caller, peer, &commands).await {
         tracing::debug!(peer = %node, %error, "push/pull sync failed; will retry");
@@ -42,14 +48,30 @@ pub(super) async fn run_push_pull(caller: ControlCaller, peer: Peer, commands: m
     }
 }
 
-async fn push_pull_rounds(caller: ControlCaller, peer: Peer, commands: &mpsc::Sender<GossipCommand>) -> Result<(), RpcError> {
+async fn push_pull_rounds(
+    caller: ControlCaller,
+    peer: Peer,
+    commands: &mpsc::Sender<GossipCommand>,
+) -> Result<(), RpcError> {
     let mut request = Some(call_thread(commands, GossipCommand::StartPushPull).await?);
     for _ in 0..MAX_ROUNDS {
         let Some(body) = request else { return Ok(()) };
-        let reply = caller(peer.node.clone(), OP_PUSH_PULL, with_destination(peer.address, &body), REQUEST_TIMEOUT).await?;
-        request = call_thread(commands, |reply_tx| GossipCommand::PushPullResponse(reply, reply_tx)).await?;
+        let reply = caller(
+            peer.node.clone(),
+            OP_PUSH_PULL,
+            with_destination(peer.address, &body),
+            REQUEST_TIMEOUT,
+        )
+        .await?;
+        request = call_thread(commands, |reply_tx| {
+            GossipCommand::PushPullResponse(reply, reply_tx)
+        })
+        .await?;
     }
-    Err(RpcError::new(RpcErrorKind::Internal, "push/pull sync exceeded the round limit"))
+    Err(RpcError::new(
+        RpcErrorKind::Internal,
+        "push/pull sync exceeded the round limit",
+    ))
 }
 
 /// Prefixes a request with its destination, so that a node with the same name at another address
@@ -72,12 +94,23 @@ pub(super) fn strip_destination(local_address: SocketAddr, body: &Bytes) -> Opti
 }
 
 /// Handles an [`OP_PUSH_PULL`] request.
-pub(super) async fn serve_push_pull(commands: mpsc::Sender<GossipCommand>, local_address: SocketAddr, body: Bytes) -> Result<Bytes, RpcError> {
+pub(super) async fn serve_push_pull(
+    commands: mpsc::Sender<GossipCommand>,
+    local_address: SocketAddr,
+    body: Bytes,
+) -> Result<Bytes, RpcError> {
     let request = strip_destination(local_address, &body).ok_or_else(|| {
-        RpcError::new(RpcErrorKind::NotFound, format!("request for another node was received at {local_address}"))
+        RpcError::new(
+            RpcErrorKind::NotFound,
+            format!("request for another node was received at {local_address}"),
+        )
     })?;
-    let reply: Option<Vec<u8>> = call_thread(&commands, |reply_tx| GossipCommand::ServePushPull(request, reply_tx)).await?;
-    let reply = reply.ok_or_else(|| RpcError::new(RpcErrorKind::Invalid, "malformed push/pull request"))?;
+    let reply: Option<Vec<u8>> = call_thread(&commands, |reply_tx| {
+        GossipCommand::ServePushPull(request, reply_tx)
+    })
+    .await?;
+    let reply =
+        reply.ok_or_else(|| RpcError::new(RpcErrorKind::Invalid, "malformed push/pull request"))?;
     Ok(reply.into())
 }
 
@@ -85,15 +118,23 @@ async fn call_thread<T>(
     commands: &mpsc::Sender<GossipCommand>,
     command: impl FnOnce(oneshot::Sender<T>) -> GossipCommand,
 ) -> Result<T, RpcError> {
-    let unavailable = || RpcError::new(RpcErrorKind::Unavailable, "gossip thread is not responding");
+    let unavailable =
+        || RpcError::new(RpcErrorKind::Unavailable, "gossip thread is not responding");
     let (reply_tx, reply_rx) = oneshot::channel();
     let sent = timeout(COMMAND_TIMEOUT, commands.send(command(reply_tx))).await;
-    sent.map_err(|_| unavailable())?.map_err(|_| unavailable())?;
-    timeout(COMMAND_TIMEOUT, reply_rx).await.map_err(|_| unavailable())?.map_err(|_| unavailable())
+    sent.map_err(|_| unavailable())?
+        .map_err(|_| unavailable())?;
+    timeout(COMMAND_TIMEOUT, reply_rx)
+        .await
+        .map_err(|_| unavailable())?
+        .map_err(|_| unavailable())
 }
 
 async fn send_command(commands: &mpsc::Sender<GossipCommand>, command: GossipCommand) {
-    if !matches!(timeout(COMMAND_TIMEOUT, commands.send(command)).await, Ok(Ok(()))) {
+    if !matches!(
+        timeout(COMMAND_TIMEOUT, commands.send(command)).await,
+        Ok(Ok(()))
+    ) {
         tracing::debug!("gossip command queue is full or closed");
     }
 }
@@ -104,13 +145,26 @@ mod tests {
 
     #[test]
     fn request_for_another_address_is_rejected() {
-        let [local_address, other]: [SocketAddr; 2] = ["10.0.0.1:7", "[fe80::1]:7"].map(|text| text.parse().expect("address"));
+        let [local_address, other]: [SocketAddr; 2] =
+            ["10.0.0.1:7", "[fe80::1]:7"].map(|text| text.parse().expect("address"));
         let request = Bytes::from_static(b"who is here");
-        assert_eq!(strip_destination(local_address, &with_destination(local_address, &request)), Some(request.clone()));
-        assert_eq!(strip_destination(other, &with_destination(other, &request)), Some(request.clone()));
-        assert_eq!(strip_destination(local_address, &with_destination(other, &request)), None);
+        assert_eq!(
+            strip_destination(local_address, &with_destination(local_address, &request)),
+            Some(request.clone())
+        );
+        assert_eq!(
+            strip_destination(other, &with_destination(other, &request)),
+            Some(request.clone())
+        );
+        assert_eq!(
+            strip_destination(local_address, &with_destination(other, &request)),
+            None
+        );
         for bad in [&b""[..], b"\xff10.0.0.1:7", b"\x03abc"] {
-            assert_eq!(strip_destination(local_address, &Bytes::from_static(bad)), None);
+            assert_eq!(
+                strip_destination(local_address, &Bytes::from_static(bad)),
+                None
+            );
         }
     }
 }

@@ -1,14 +1,11 @@
 //! SWIM timing and retransmission parameters by cluster size.
 
-use std::num::NonZeroU8;
-use std::num::NonZeroUsize;
+use std::num::{NonZeroU8, NonZeroUsize};
 use std::time::Duration;
 
-use foca::Config;
-use foca::PeriodicParams;
+use foca::{Config, PeriodicParams};
 
-use crate::security::MAX_DATAGRAM_BYTES;
-use crate::security::SEAL_OVERHEAD;
+use crate::security::{MAX_DATAGRAM_BYTES, SEAL_OVERHEAD};
 
 /// SWIM protocol period. Independent of cluster size because foca cannot change it at runtime.
 pub(super) const PROBE_PERIOD: Duration = Duration::from_millis(500);
@@ -94,7 +91,12 @@ const SIZE_CLASSES: [SizeClass; 4] = [
 /// `current`.
 #[must_use]
 pub(super) fn size_class(members: usize, current: usize) -> usize {
-    let class_for = |members: usize| SIZE_CLASSES.iter().position(|class| members <= class.max_members).unwrap_or(SIZE_CLASSES.len() - 1);
+    let class_for = |members: usize| {
+        SIZE_CLASSES
+            .iter()
+            .position(|class| members <= class.max_members)
+            .unwrap_or(SIZE_CLASSES.len() - 1)
+    };
     let up = class_for(members);
     let down = class_for(members.saturating_mul(HYSTERESIS.1) / HYSTERESIS.0);
     if up > current { up } else { down.min(current) }
@@ -107,7 +109,12 @@ pub(super) fn settings(class: usize) -> &'static SizeClass {
 
 #[must_use]
 pub(super) fn foca_config(class: usize) -> Config {
-    let SizeClass { max_transmits, suspicion_timeout, announce_interval, .. } = *settings(class);
+    let SizeClass {
+        max_transmits,
+        suspicion_timeout,
+        announce_interval,
+        ..
+    } = *settings(class);
     Config {
         probe_period: PROBE_PERIOD,
         probe_rtt: PROBE_RTT,
@@ -117,7 +124,10 @@ pub(super) fn foca_config(class: usize) -> Config {
         remove_down_after: Some(TOMBSTONE_TTL),
         max_packet_size: at_least_one(MAX_FOCA_PACKET_BYTES),
         notify_down_members: true,
-        periodic_announce: Some(PeriodicParams { frequency: announce_interval, num_members: at_least_one(1) }),
+        periodic_announce: Some(PeriodicParams {
+            frequency: announce_interval,
+            num_members: at_least_one(1),
+        }),
         // The driver announces to down members, because foca stops doing so once it has no peers.
         periodic_announce_to_down_members: None,
         // The driver owns the broadcast queue, so it schedules gossip rounds.
@@ -135,13 +145,27 @@ mod tests {
 
     #[test]
     fn suspicion_timeout_grows_with_size_but_probe_timing_is_fixed() {
-        assert_eq!((size_class(1, 0), size_class(50, 0), size_class(51, 0), size_class(100_000, 0)), (0, 0, 1, 3));
+        assert_eq!(
+            (
+                size_class(1, 0),
+                size_class(50, 0),
+                size_class(51, 0),
+                size_class(100_000, 0)
+            ),
+            (0, 0, 1, 3)
+        );
         for class in 0..SIZE_CLASSES.len() - 1 {
             let smaller = foca_config(class);
             let larger = foca_config(class + 1);
             assert!(smaller.suspect_to_down_after <= larger.suspect_to_down_after);
-            assert_eq!((smaller.probe_period, smaller.probe_rtt), (larger.probe_period, larger.probe_rtt));
-            assert!(smaller.suspect_to_down_after > 2 * smaller.probe_period, "a suspect has time to refute");
+            assert_eq!(
+                (smaller.probe_period, smaller.probe_rtt),
+                (larger.probe_period, larger.probe_rtt)
+            );
+            assert!(
+                smaller.suspect_to_down_after > 2 * smaller.probe_period,
+                "a suspect has time to refute"
+            );
         }
     }
 
@@ -152,6 +176,14 @@ mod tests {
             current = size_class(members, current);
             assert_eq!(current, 1, "{members}");
         }
-        assert_eq!((size_class(39, current), size_class(3, 3), size_class(201, 1), size_class(199, 2)), (0, 0, 2, 2));
+        assert_eq!(
+            (
+                size_class(39, current),
+                size_class(3, 3),
+                size_class(201, 1),
+                size_class(199, 2)
+            ),
+            (0, 0, 2, 2)
+        );
     }
 }

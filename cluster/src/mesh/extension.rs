@@ -2,21 +2,14 @@
 //! weak handles.
 
 use std::any::Any;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
-use std::sync::Weak;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
-use futures::future::join_all;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
+use futures::future::{BoxFuture, join_all};
+use starling_ids::{Incarnation, NodeId};
 
-use super::Inner;
-use super::Mesh;
-use crate::discovery::NodeRecord;
-use crate::discovery::Snapshot;
+use super::{Inner, Mesh};
+use crate::discovery::{NodeRecord, Snapshot};
 use crate::transport::stream::StreamError;
 
 /// Per-node state of a higher layer, keyed by type. See [`Mesh::extension`].
@@ -33,8 +26,15 @@ pub(super) struct Extensions(Mutex<Vec<Arc<dyn Extension>>>);
 
 impl Extensions {
     pub(super) async fn before_leave(&self, mesh: &Mesh, timeout: Duration) {
-        let extensions = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let hooks: Vec<_> = extensions.iter().map(|extension| extension.before_leave(mesh, timeout)).collect();
+        let extensions = self
+            .0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
+        let hooks: Vec<_> = extensions
+            .iter()
+            .map(|extension| extension.before_leave(mesh, timeout))
+            .collect();
         join_all(hooks).await;
     }
 }
@@ -60,9 +60,13 @@ impl Mesh {
     pub fn current_snapshot(&self) -> Arc<Snapshot> {
         let snapshot = self.snapshot();
         let local = self.inner.directory.local_record();
-        let found = snapshot.nodes.binary_search_by(|view| view.record.node.cmp(&local.node));
+        let found = snapshot
+            .nodes
+            .binary_search_by(|view| view.record.node.cmp(&local.node));
         let is_stale = |index: &usize| snapshot.nodes[*index].record.version != local.version;
-        let Some(index) = found.ok().filter(is_stale) else { return snapshot };
+        let Some(index) = found.ok().filter(is_stale) else {
+            return snapshot;
+        };
         let mut current = Snapshot::clone(&snapshot);
         current.nodes[index].record = local;
         Arc::new(current)
@@ -78,9 +82,11 @@ impl Mesh {
         let local = (*node == self.inner.node).then_some(self.inner.incarnation);
         match local.or_else(|| self.inner.connector.known_incarnation(node)) {
             None => Err(self.inner.connector.non_member_error(node)),
-            Some(current) if incarnation < current => {
-                Err(StreamError::Stale { node: node.clone(), requested: incarnation, current })
-            }
+            Some(current) if incarnation < current => Err(StreamError::Stale {
+                node: node.clone(),
+                requested: incarnation,
+                current,
+            }),
             Some(_) => Ok(()),
         }
     }
@@ -97,7 +103,12 @@ impl Mesh {
 
     /// Returns this node's instance of `T`, creating it on first use.
     pub fn extension<T: Extension + Default>(&self) -> Arc<T> {
-        let mut extensions = self.inner.extensions.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut extensions = self
+            .inner
+            .extensions
+            .0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         for extension in extensions.iter() {
             let extension: Arc<dyn Any + Send + Sync> = extension.clone();
             if let Ok(found) = extension.downcast() {

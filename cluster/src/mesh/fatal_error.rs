@@ -2,8 +2,7 @@
 
 use std::net::SocketAddr;
 
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
+use starling_ids::{Incarnation, NodeId};
 use thiserror::Error;
 
 use super::Mesh;
@@ -25,7 +24,9 @@ pub enum FatalError {
     },
     /// The cluster knows a newer incarnation of this node that is down, so the local boot counter
     /// was lost. The node can rejoin after [`crate::membership::boot_counter::raise_above`].
-    #[error("boot counter of {node} was lost: the cluster has already seen incarnation {last_incarnation}")]
+    #[error(
+        "boot counter of {node} was lost: the cluster has already seen incarnation {last_incarnation}"
+    )]
     StaleIncarnation {
         /// Name of this node.
         node: NodeId,
@@ -37,8 +38,14 @@ pub enum FatalError {
 impl FatalError {
     fn from_name_conflict(node: &NodeId, conflict: &NameConflict) -> Self {
         match &conflict.owner {
-            Some(owner) if conflict.down => Self::StaleIncarnation { node: node.clone(), last_incarnation: owner.incarnation },
-            owner => Self::NameInUse { node: node.clone(), owner: owner.as_ref().map(|owner| owner.address()) },
+            Some(owner) if conflict.down => Self::StaleIncarnation {
+                node: node.clone(),
+                last_incarnation: owner.incarnation,
+            },
+            owner => Self::NameInUse {
+                node: node.clone(),
+                owner: owner.as_ref().map(|owner| owner.address()),
+            },
         }
     }
 }
@@ -72,13 +79,39 @@ mod tests {
     #[test]
     fn down_incarnation_is_not_a_name_conflict() {
         let node = NodeId::new("w").expect("name");
-        let owner = Identity::new(node.clone(), SocketAddr::from(([10, 0, 0, 9], 7)), Incarnation(41));
-        let conflict = |down| NameConflict { owner: Some(owner.clone()), down };
-        let expected = FatalError::StaleIncarnation { node: node.clone(), last_incarnation: Incarnation(41) };
-        assert_eq!(FatalError::from_name_conflict(&node, &conflict(true)), expected);
+        let owner = Identity::new(
+            node.clone(),
+            SocketAddr::from(([10, 0, 0, 9], 7)),
+            Incarnation(41),
+        );
+        let conflict = |down| NameConflict {
+            owner: Some(owner.clone()),
+            down,
+        };
+        let expected = FatalError::StaleIncarnation {
+            node: node.clone(),
+            last_incarnation: Incarnation(41),
+        };
+        assert_eq!(
+            FatalError::from_name_conflict(&node, &conflict(true)),
+            expected
+        );
         let text = FatalError::from_name_conflict(&node, &conflict(false)).to_string();
-        assert_eq!(text, "the name w is held by the node at 10.0.0.9:7; choose another --name");
-        let unknown = FatalError::from_name_conflict(&node, &NameConflict { owner: None, down: false }).to_string();
-        assert_eq!(unknown, "the name w is held by another node; choose another --name");
+        assert_eq!(
+            text,
+            "the name w is held by the node at 10.0.0.9:7; choose another --name"
+        );
+        let unknown = FatalError::from_name_conflict(
+            &node,
+            &NameConflict {
+                owner: None,
+                down: false,
+            },
+        )
+        .to_string();
+        assert_eq!(
+            unknown,
+            "the name w is held by another node; choose another --name"
+        );
     }
 }

@@ -21,54 +21,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use starling_ids::EndpointName;
-use starling_ids::Incarnation;
-use starling_ids::NameError;
-use starling_ids::NodeId;
+pub use fatal_error::FatalError;
+use starling_ids::{EndpointName, Incarnation, NameError, NodeId};
+use startup::NodeStartup;
 use thiserror::Error;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-pub use fatal_error::FatalError;
-pub use self::extension::Extension;
 use self::extension::Extensions;
-pub use self::extension::WeakMesh;
-use startup::NodeStartup;
-use crate::blobs::Blobs;
-use crate::blobs::BlobCache;
-use crate::config::ClusterConfig;
-use crate::config::ConfigError;
-use crate::control::OpHandler;
-use crate::control::SessionsHandle;
-use crate::discovery::DirectoryHandle;
-use crate::discovery::NodeRecord;
-use crate::discovery::PublishError;
-use crate::discovery::Snapshot;
-use crate::key_rotation::KeyRotator;
-use crate::key_rotation::catch_up;
-use crate::membership::AdvertiseError;
-use crate::membership::NameClaim;
-use crate::membership::NameClaimError;
-use crate::membership::MembershipHandle;
-use crate::membership::MembershipView;
-use crate::membership::Seeds;
-use crate::membership::advertise;
-use crate::membership::bind_pair;
-use crate::membership::claim;
-use crate::security::KeyFileError;
-use crate::security::LiveKeyRing;
-use crate::security::ClusterTls;
-use crate::security::TlsError;
-use crate::supervision::ActorRegistry;
-use crate::supervision::RestartPolicy;
-use crate::supervision::SupervisorError;
-use crate::supervision::SupervisorHandle;
-use crate::transport::stream::Context;
-use crate::transport::stream::Endpoints;
-use crate::transport::stream::RpcError;
-use crate::transport::stream::OpenedStream;
-use crate::transport::stream::StreamError;
+pub use self::extension::{Extension, WeakMesh};
+use crate::blobs::{BlobCache, Blobs};
+use crate::config::{ClusterConfig, ConfigError};
 use crate::connector::Connector;
+use crate::control::{OpHandler, SessionsHandle};
+use crate::discovery::{DirectoryHandle, NodeRecord, PublishError, Snapshot};
+use crate::key_rotation::{KeyRotator, catch_up};
+use crate::membership::{
+    AdvertiseError, MembershipHandle, MembershipView, NameClaim, NameClaimError, Seeds, advertise,
+    bind_pair, claim,
+};
+use crate::security::{ClusterTls, KeyFileError, LiveKeyRing, TlsError};
+use crate::supervision::{ActorRegistry, RestartPolicy, SupervisorError, SupervisorHandle};
+use crate::transport::stream::{Context, Endpoints, OpenedStream, RpcError, StreamError};
 
 /// Cluster name used in gossip authentication. It is constant because the key already separates
 /// clusters.
@@ -146,8 +120,11 @@ impl Mesh {
     pub async fn start(config: ClusterConfig) -> Result<Self, ClusterError> {
         config.validate()?;
         let seeds = Seeds::new(&config.seeds).map_err(ConfigError::invalid_seeds)?;
-        let (listener, gossip) = bind_pair(config.bind).map_err(|error| ClusterError::Bind(config.bind, error))?;
-        let bound = listener.local_addr().map_err(|error| ClusterError::Bind(config.bind, error))?;
+        let (listener, gossip) =
+            bind_pair(config.bind).map_err(|error| ClusterError::Bind(config.bind, error))?;
+        let bound = listener
+            .local_addr()
+            .map_err(|error| ClusterError::Bind(config.bind, error))?;
         let seed_addresses = seeds.resolve().await;
         let address = advertise(bound, config.advertise, &seed_addresses)?;
         let keys = LiveKeyRing::from(&config.keys);
@@ -162,13 +139,24 @@ impl Mesh {
             data_dir: &config.data_dir,
         })
         .await?;
-        let listener = TcpListener::from_std(listener).map_err(|error| ClusterError::Bind(bound, error))?;
+        let listener =
+            TcpListener::from_std(listener).map_err(|error| ClusterError::Bind(bound, error))?;
         let tls = ClusterTls::new(&keys, &config.name)?;
         // All root children share this limit. A single crash-looping child is throttled by its
         // backoff instead.
-        let policy = RestartPolicy { max_failures: 20, ..RestartPolicy::default() };
+        let policy = RestartPolicy {
+            max_failures: 20,
+            ..RestartPolicy::default()
+        };
         let root = SupervisorHandle::root(ActorRegistry::default(), policy).await?;
-        let startup = NodeStartup { config, address, incarnation, tls, seeds, root: root.clone() };
+        let startup = NodeStartup {
+            config,
+            address,
+            incarnation,
+            tls,
+            seeds,
+            root: root.clone(),
+        };
         let started = startup.run(listener, gossip).await;
         if started.is_err() {
             root.stop_all().await?;
@@ -250,13 +238,21 @@ impl Mesh {
         context: Context,
         body: Bytes,
     ) -> Result<OpenedStream, StreamError> {
-        self.inner.connector.open(node, incarnation, endpoint, context, body).await
+        self.inner
+            .connector
+            .open(node, incarnation, endpoint, context, body)
+            .await
     }
 
     /// Returns the address of the last live process that unsuccessfully claimed this node's name.
     #[must_use]
     pub fn conflicting_address(&self) -> Option<SocketAddr> {
-        self.inner.view.borrow().duplicate.as_ref().map(|claimant| claimant.address())
+        self.inner
+            .view
+            .borrow()
+            .duplicate
+            .as_ref()
+            .map(|claimant| claimant.address())
     }
 
     /// Returns a handle for sharing content-addressed blobs between nodes.
@@ -266,7 +262,13 @@ impl Mesh {
     }
 
     /// Calls a control operation on `node`, which may be the local node.
-    pub async fn call(&self, node: &NodeId, op: &str, body: Bytes, timeout: Duration) -> Result<Bytes, RpcError> {
+    pub async fn call(
+        &self,
+        node: &NodeId,
+        op: &str,
+        body: Bytes,
+        timeout: Duration,
+    ) -> Result<Bytes, RpcError> {
         self.inner.sessions.call(node, op, body, timeout).await
     }
 

@@ -3,64 +3,33 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use ractor::Actor;
-use ractor::ActorProcessingErr;
-use ractor::ActorRef;
-use starling_ids::EndpointName;
-use starling_ids::Incarnation;
+use ractor::{Actor, ActorProcessingErr, ActorRef};
+use starling_ids::{EndpointName, Incarnation};
 use tokio::net::TcpListener;
 
-use super::CLUSTER_NAME;
-use super::ClusterError;
-use super::Inner;
-use super::Mesh;
 use super::extension::Extensions;
-use crate::blobs::BLOB_ENDPOINT;
-use crate::blobs::BlobHandler;
-use crate::blobs::BlobCache;
+use super::{CLUSTER_NAME, ClusterError, Inner, Mesh};
+use crate::blobs::{BLOB_ENDPOINT, BlobCache, BlobHandler};
 use crate::config::ClusterConfig;
-use crate::control::ControlCaller;
-use crate::control::SessionDialer;
-use crate::control::OpRegistry;
-use crate::control::SessionStream;
-use crate::control::SessionsHandle;
-use crate::control::control_child;
-use crate::control::sessions_child;
-use crate::discovery::DirectoryArgs;
-use crate::discovery::DirectoryHandle;
-use crate::discovery::NodeRecord;
-use crate::discovery::directory_child;
-use crate::key_rotation::KeySyncArgs;
-use crate::key_rotation::KeyRotator;
-use crate::key_rotation::key_sync_child;
-use crate::membership::ConnectionPinger;
-use crate::membership::MembershipArgs;
-use crate::membership::MembershipHandle;
-use crate::membership::Peer;
-use crate::membership::Seeds;
-use crate::membership::TcpProber;
-use crate::membership::session_pinger;
-use crate::membership::membership_child;
-use crate::membership::view_watch;
-use crate::membership::new_tcp_prober;
-use crate::security::Alpn;
-use crate::security::ClusterTls;
-use crate::supervision::ChildSpec;
-use crate::supervision::Handle;
-use crate::supervision::Restart;
-use crate::supervision::SupervisorHandle;
-use crate::supervision::TaskOwner;
-use crate::supervision::TaskSpawner;
-use crate::supervision::child;
-use crate::transport::link::CONTROL_ENDPOINT;
-use crate::transport::link::ControlEndpoint;
-use crate::transport::link::LinkLayer;
-use crate::transport::link::LinkLayerArgs;
-use crate::transport::stream::Endpoints;
-use crate::transport::wire::Hello;
-use crate::transport::wire::PeerKind;
-use crate::limits;
 use crate::connector::Connector;
+use crate::control::{
+    ControlCaller, OpRegistry, SessionDialer, SessionStream, SessionsHandle, control_child,
+    sessions_child,
+};
+use crate::discovery::{DirectoryArgs, DirectoryHandle, NodeRecord, directory_child};
+use crate::key_rotation::{KeyRotator, KeySyncArgs, key_sync_child};
+use crate::limits;
+use crate::membership::{
+    ConnectionPinger, MembershipArgs, MembershipHandle, Peer, Seeds, TcpProber, membership_child,
+    new_tcp_prober, session_pinger, view_watch,
+};
+use crate::security::{Alpn, ClusterTls};
+use crate::supervision::{
+    ChildSpec, Handle, Restart, SupervisorHandle, TaskOwner, TaskSpawner, child,
+};
+use crate::transport::link::{CONTROL_ENDPOINT, ControlEndpoint, LinkLayer, LinkLayerArgs};
+use crate::transport::stream::Endpoints;
+use crate::transport::wire::{Hello, PeerKind};
 
 pub(super) struct NodeStartup {
     pub(super) config: ClusterConfig,
@@ -72,21 +41,41 @@ pub(super) struct NodeStartup {
 }
 
 impl NodeStartup {
-    pub(super) async fn run(self, listener: TcpListener, gossip: std::net::UdpSocket) -> Result<Mesh, ClusterError> {
+    pub(super) async fn run(
+        self,
+        listener: TcpListener,
+        gossip: std::net::UdpSocket,
+    ) -> Result<Mesh, ClusterError> {
         let ops = OpRegistry::default();
         let endpoints = Endpoints::default();
         let root = self.root.clone();
-        endpoints.serve(EndpointName::new(CONTROL_ENDPOINT)?, Arc::new(ControlEndpoint(ops.clone())));
+        endpoints.serve(
+            EndpointName::new(CONTROL_ENDPOINT)?,
+            Arc::new(ControlEndpoint(ops.clone())),
+        );
         let blob_store = BlobCache::default();
-        endpoints.serve(EndpointName::new(BLOB_ENDPOINT)?, Arc::new(BlobHandler(blob_store.clone())));
+        endpoints.serve(
+            EndpointName::new(BLOB_ENDPOINT)?,
+            Arc::new(BlobHandler(blob_store.clone())),
+        );
         let directory = DirectoryHandle::new(self.initial_record());
         let membership = MembershipHandle::default();
-        let sessions = SessionsHandle::new(self.config.name.clone(), self.incarnation, ops.clone(), directory.watch());
+        let sessions = SessionsHandle::new(
+            self.config.name.clone(),
+            self.incarnation,
+            ops.clone(),
+            directory.watch(),
+        );
         let handlers = start_handlers(&root).await?;
         let setup = self.link_setup(&endpoints, &handlers, &directory, &membership, &sessions);
         let links = LinkLayer::start(&root, setup).await?;
         // The cookie only detects misconfiguration. TLS has already authenticated both ends.
-        root.add(sessions_child(&sessions, CLUSTER_NAME.to_owned(), self.session_dialer())).await?;
+        root.add(sessions_child(
+            &sessions,
+            CLUSTER_NAME.to_owned(),
+            self.session_dialer(),
+        ))
+        .await?;
         root.add(control_child(&sessions)).await?;
         let view = view_watch();
         let watch = view.subscribe();
@@ -140,7 +129,9 @@ impl NodeStartup {
             blob_store,
             keys: rotator,
         };
-        Ok(Mesh { inner: Arc::new(inner) })
+        Ok(Mesh {
+            inner: Arc::new(inner),
+        })
     }
 
     /// Builds the fallback probe for members that do not respond over UDP.
@@ -151,12 +142,27 @@ impl NodeStartup {
             let links = links.clone();
             Box::pin(async move { links.probe(&peer.node, peer.incarnation, timeout).await })
         });
-        let is_open = Arc::new(move |peer: &Peer| open_sessions.is_open(&peer.node, peer.incarnation));
-        new_tcp_prober(vec![link_probe, session_pinger(sessions.caller(), is_open)], self.tls.clone())
+        let is_open =
+            Arc::new(move |peer: &Peer| open_sessions.is_open(&peer.node, peer.incarnation));
+        new_tcp_prober(
+            vec![link_probe, session_pinger(sessions.caller(), is_open)],
+            self.tls.clone(),
+        )
     }
 
-    fn key_rotator(&self, caller: &ControlCaller, ops: &OpRegistry, directory: &DirectoryHandle) -> KeyRotator {
-        KeyRotator::new(self.config.name.clone(), self.tls.keys().clone(), caller.clone(), ops, directory.watch())
+    fn key_rotator(
+        &self,
+        caller: &ControlCaller,
+        ops: &OpRegistry,
+        directory: &DirectoryHandle,
+    ) -> KeyRotator {
+        KeyRotator::new(
+            self.config.name.clone(),
+            self.tls.keys().clone(),
+            caller.clone(),
+            ops,
+            directory.watch(),
+        )
     }
 
     fn key_sync_spec(&self, caller: &ControlCaller, directory: &DirectoryHandle) -> ChildSpec {
@@ -184,7 +190,8 @@ impl NodeStartup {
         &self,
         endpoints: &Endpoints,
         handlers: &TaskSpawner,
-        directory: &DirectoryHandle, membership: &MembershipHandle,
+        directory: &DirectoryHandle,
+        membership: &MembershipHandle,
         sessions: &SessionsHandle,
     ) -> LinkLayerArgs {
         let reachability_sink = directory.clone();
@@ -192,7 +199,12 @@ impl NodeStartup {
         let membership = membership.clone();
         let tls = self.tls.clone();
         LinkLayerArgs {
-            hello: Hello::new(PeerKind::Node, self.config.name.clone(), self.incarnation, self.config.software.clone()),
+            hello: Hello::new(
+                PeerKind::Node,
+                self.config.name.clone(),
+                self.incarnation,
+                self.config.software.clone(),
+            ),
             tls: self.tls.clone(),
             timeouts: self.config.timeouts,
             endpoints: endpoints.clone(),
@@ -204,7 +216,9 @@ impl NodeStartup {
                     membership.report_link_failure(node, incarnation);
                 }
             }),
-            sessions: Arc::new(move |connection, from| session_sink.accept(Box::new(tls.revocable(connection)), from)),
+            sessions: Arc::new(move |connection, from| {
+                session_sink.accept(Box::new(tls.revocable(connection)), from)
+            }),
         }
     }
 
@@ -214,7 +228,9 @@ impl NodeStartup {
         Arc::new(move |node, address| {
             let tls = tls.clone();
             Box::pin(async move {
-                let connection = tls.connect(address, Some(&node), Alpn::Session, dial_timeout).await;
+                let connection = tls
+                    .connect(address, Some(&node), Alpn::Session, dial_timeout)
+                    .await;
                 let connection = connection.map_err(std::io::Error::other)?;
                 Ok(Box::new(tls.revocable(connection)) as SessionStream)
             })
@@ -227,7 +243,14 @@ async fn start_handlers(root: &SupervisorHandle) -> Result<TaskSpawner, ClusterE
     let handle = Handle::new();
     let actor_tasks = tasks.clone();
     let factory = move || (Handlers, actor_tasks.clone());
-    root.add(child("handlers", "handlers", Restart::Permanent, &handle, factory)).await?;
+    root.add(child(
+        "handlers",
+        "handlers",
+        Restart::Permanent,
+        &handle,
+        factory,
+    ))
+    .await?;
     Ok(tasks)
 }
 
@@ -243,7 +266,11 @@ impl Actor for Handlers {
     type State = TaskOwner;
     type Arguments = TaskSpawner;
 
-    async fn pre_start(&self, _myself: ActorRef<HandlersMsg>, tasks: TaskSpawner) -> Result<TaskOwner, ActorProcessingErr> {
+    async fn pre_start(
+        &self,
+        _myself: ActorRef<HandlersMsg>,
+        tasks: TaskSpawner,
+    ) -> Result<TaskOwner, ActorProcessingErr> {
         Ok(TaskOwner::open(&tasks))
     }
 }

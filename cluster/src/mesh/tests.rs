@@ -7,22 +7,20 @@ use futures::future::BoxFuture;
 use starling_ids::RequestId;
 
 use super::*;
-use crate::transport::link::timeouts::LinkTimeouts;
-use crate::discovery::Instance;
-use crate::discovery::InstanceKind;
-use crate::discovery::Lifecycle;
+use crate::discovery::{Instance, InstanceKind, Lifecycle};
 use crate::security::ClusterKey;
 use crate::transport::link::ControlClient;
-use crate::transport::stream::RpcErrorKind;
-use crate::transport::stream::IncomingStream;
-use crate::transport::stream::StreamHandler;
+use crate::transport::link::timeouts::LinkTimeouts;
+use crate::transport::stream::{IncomingStream, RpcErrorKind, StreamHandler};
 
 struct Echo;
 
 impl StreamHandler for Echo {
     fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let Some((tx, mut rx)) = incoming.acceptor.accept(incoming.body) else { return };
+            let Some((tx, mut rx)) = incoming.acceptor.accept(incoming.body) else {
+                return;
+            };
             while let Some(Ok(frame)) = rx.recv().await {
                 if tx.send(frame).await.is_err() {
                     return;
@@ -74,14 +72,23 @@ async fn start(key: &ClusterKey, name: &str, data_dir: &Path, seeds: &[SocketAdd
 
 async fn wait_for_snapshot(mesh: &Mesh, description: &str, condition: impl Fn(&Snapshot) -> bool) {
     let mut watch = mesh.watch();
-    let wait = tokio::time::timeout(Duration::from_secs(30), watch.wait_for(|snapshot| condition(snapshot)));
-    assert!(wait.await.is_ok(), "{mesh:?} timed out waiting for {description}; snapshot: {:?}", mesh.snapshot());
+    let wait = tokio::time::timeout(
+        Duration::from_secs(30),
+        watch.wait_for(|snapshot| condition(snapshot)),
+    );
+    assert!(
+        wait.await.is_ok(),
+        "{mesh:?} timed out waiting for {description}; snapshot: {:?}",
+        mesh.snapshot()
+    );
 }
 
 async fn echo(from: &Mesh, to: &Mesh) -> Result<(), StreamError> {
     let context = Context::new(RequestId(1), Duration::from_secs(30));
     let body = Bytes::from_static(b"first");
-    let mut opened = from.open(to.node(), to.incarnation(), &endpoint(), context, body).await?;
+    let mut opened = from
+        .open(to.node(), to.incarnation(), &endpoint(), context, body)
+        .await?;
     assert_eq!(opened.reply, "first");
     for n in 0..50u8 {
         opened.tx.send(Bytes::from(vec![n])).await?;
@@ -103,33 +110,74 @@ async fn nodes_join_communicate_and_leave() {
     wait_for_snapshot(&b, "a", |snapshot| snapshot.node(&id("mesh-a")).is_some()).await;
     for (from, to) in [(&a, &b), (&b, &a), (&a, &a)] {
         echo(from, to).await.unwrap();
-        let response = from.call(to.node(), "test/hello", Bytes::from_static(b"hi"), Duration::from_secs(20)).await;
+        let response = from
+            .call(
+                to.node(),
+                "test/hello",
+                Bytes::from_static(b"hi"),
+                Duration::from_secs(20),
+            )
+            .await;
         assert_eq!(response.unwrap(), format!("{} sent hi", from.node()));
     }
     b.publish(|record| {
-        record.instances.push(Instance::new(endpoint(), InstanceKind::Service, Lifecycle::Serving));
+        record.instances.push(Instance::new(
+            endpoint(),
+            InstanceKind::Service,
+            Lifecycle::Serving,
+        ));
     })
     .unwrap();
-    wait_for_snapshot(&a, "the instance of b", |snapshot| snapshot.instances(InstanceKind::Service).count() == 1).await;
+    wait_for_snapshot(&a, "the instance of b", |snapshot| {
+        snapshot.instances(InstanceKind::Service).count() == 1
+    })
+    .await;
 
     // A non-member client can call the same operations.
     let client = ControlClient::connect(a.address(), &key).await.unwrap();
-    let response = client.call("test/hello", Bytes::from_static(b"yo"), Duration::from_secs(20)).await;
+    let response = client
+        .call(
+            "test/hello",
+            Bytes::from_static(b"yo"),
+            Duration::from_secs(20),
+        )
+        .await;
     assert_eq!(response.unwrap(), "client sent yo");
 
     let context = || Context::new(RequestId(1), Duration::from_secs(9));
-    let stale = a.open(b.node(), Incarnation(0), &endpoint(), context(), Bytes::new()).await;
+    let stale = a
+        .open(
+            b.node(),
+            Incarnation(0),
+            &endpoint(),
+            context(),
+            Bytes::new(),
+        )
+        .await;
     assert!(matches!(stale, Err(StreamError::Stale { .. })));
-    let unknown = a.open(&id("z"), Incarnation(1), &endpoint(), context(), Bytes::new()).await;
+    let unknown = a
+        .open(
+            &id("z"),
+            Incarnation(1),
+            &endpoint(),
+            context(),
+            Bytes::new(),
+        )
+        .await;
     assert!(matches!(unknown, Err(StreamError::UnknownNode(_))));
 
     b.leave().await;
-    wait_for_snapshot(&a, "b to leave", |snapshot| snapshot.node(&id("mesh-b")).is_none()).await;
+    wait_for_snapshot(&a, "b to leave", |snapshot| {
+        snapshot.node(&id("mesh-b")).is_none()
+    })
+    .await;
     assert!(b.actor_registry().snapshot().is_empty());
     let restarted = start(&key, "mesh-b", dir.path(), &[a.address()]).await;
     assert!(restarted.incarnation() > b.incarnation());
     wait_for_snapshot(&a, "b to rejoin", |snapshot| {
-        snapshot.node(&id("mesh-b")).is_some_and(|view| view.record.incarnation == restarted.incarnation())
+        snapshot
+            .node(&id("mesh-b"))
+            .is_some_and(|view| view.record.incarnation == restarted.incarnation())
     })
     .await;
     echo(&a, &restarted).await.unwrap();
@@ -153,12 +201,17 @@ async fn node_recovers_from_actor_panics() {
     }
     let has_restarted = |path: &'static str| {
         let rows = a.actor_registry().snapshot();
-        rows.into_iter().any(|row| row.path == path && row.state.label() == "running" && row.restarts == 1)
+        rows.into_iter()
+            .any(|row| row.path == path && row.state.label() == "running" && row.restarts == 1)
     };
     for path in ["handlers", "dialler", "listener"] {
         let started = std::time::Instant::now();
         while !has_restarted(path) {
-            assert!(started.elapsed() < Duration::from_secs(20), "{path} is not up: {:?}", a.actor_registry().snapshot());
+            assert!(
+                started.elapsed() < Duration::from_secs(20),
+                "{path} is not up: {:?}",
+                a.actor_registry().snapshot()
+            );
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }

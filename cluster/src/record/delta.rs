@@ -2,17 +2,12 @@
 //!
 //! Deltas cover instance lifecycle and label updates. Peers must pull all other changes.
 
-use std::collections::BTreeMap;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
-use serde::Deserialize;
-use serde::Serialize;
-
-use super::Instance;
-use super::Lifecycle;
-use super::NodeRecord;
+use serde::{Deserialize, Serialize};
 
 use super::node::endpoint_hash;
+use super::{Instance, Lifecycle, NodeRecord};
 
 /// Maximum encoded size of a [`RecordDelta`], chosen so that ten fit in a gossip packet.
 pub const MAX_DELTA_BYTES: usize = 120;
@@ -43,13 +38,17 @@ impl RecordDelta {
     /// Returns the record at `version`, or `None` if the delta does not apply to `current`.
     #[must_use]
     pub fn apply(&self, current: &NodeRecord, version: u64) -> Option<NodeRecord> {
-        if current.version < self.base_version || current.version >= version || current.version == 0 {
+        if current.version < self.base_version || current.version >= version || current.version == 0
+        {
             return None;
         }
         let mut record = current.clone();
         for change in &self.changes {
             let (InstanceChange::Lifecycle(hash, _) | InstanceChange::Label(hash, ..)) = change;
-            let target = record.instances.iter_mut().find(|instance| endpoint_hash(&instance.endpoint) == *hash)?;
+            let target = record
+                .instances
+                .iter_mut()
+                .find(|instance| endpoint_hash(&instance.endpoint) == *hash)?;
             match change {
                 InstanceChange::Lifecycle(_, lifecycle) => target.lifecycle = *lifecycle,
                 InstanceChange::Label(_, key, value) if !current.partial => {
@@ -97,8 +96,10 @@ impl RecentChanges {
                 };
                 latest.entry(key).or_insert(change);
             }
-            let delta =
-                RecordDelta { base_version: *base_version, changes: latest.values().map(|change| (*change).clone()).collect() };
+            let delta = RecordDelta {
+                base_version: *base_version,
+                changes: latest.values().map(|change| (*change).clone()).collect(),
+            };
             if encoded_len(&delta) > MAX_DELTA_BYTES {
                 break;
             }
@@ -126,13 +127,25 @@ fn diff_instances(before: &NodeRecord, after: &NodeRecord) -> Option<Vec<Instanc
         if new.lifecycle != old.lifecycle {
             changes.push(InstanceChange::Lifecycle(hash, new.lifecycle));
         }
-        let label_change = |(key, value): (&String, &String)| InstanceChange::Label(hash, key.clone(), value.clone());
-        changes.extend(new.labels.iter().filter(|(key, value)| old.labels.get(*key) != Some(value)).map(label_change));
+        let label_change = |(key, value): (&String, &String)| {
+            InstanceChange::Label(hash, key.clone(), value.clone())
+        };
+        changes.extend(
+            new.labels
+                .iter()
+                .filter(|(key, value)| old.labels.get(*key) != Some(value))
+                .map(label_change),
+        );
         let lifecycle = old.lifecycle;
         let modified_version = old.modified_version;
         let labels = old.labels.clone();
         let label_removed = old.labels.keys().any(|key| !new.labels.contains_key(key));
-        let reverted = Instance { lifecycle, modified_version, labels, ..new.clone() };
+        let reverted = Instance {
+            lifecycle,
+            modified_version,
+            labels,
+            ..new.clone()
+        };
         if label_removed || reverted != *old {
             return None;
         }

@@ -2,8 +2,7 @@
 
 use std::fmt;
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 /// Lifecycle state of an instance. Only [`Lifecycle::Serving`] accepts requests.
@@ -44,7 +43,14 @@ pub struct InvalidTransition {
 
 impl Lifecycle {
     /// All states, in lifecycle order.
-    pub const ALL: [Self; 6] = [Self::Joining, Self::Warming, Self::Serving, Self::Draining, Self::Drained, Self::Gone];
+    pub const ALL: [Self; 6] = [
+        Self::Joining,
+        Self::Warming,
+        Self::Serving,
+        Self::Draining,
+        Self::Drained,
+        Self::Gone,
+    ];
 
     /// Returns whether the transition is valid. Self-transitions always are.
     #[must_use]
@@ -53,8 +59,13 @@ impl Lifecycle {
             (Self::Joining, Self::Joining) | (Self::Gone, Self::Gone) => true,
             (Self::Gone, _) | (_, Self::Joining) => false,
             (_, Self::Gone) => true,
-            (Self::Joining | Self::Warming | Self::Serving, Self::Warming | Self::Serving | Self::Draining) => true,
-            (Self::Draining, Self::Draining | Self::Drained) | (Self::Drained, Self::Drained) => true,
+            (
+                Self::Joining | Self::Warming | Self::Serving,
+                Self::Warming | Self::Serving | Self::Draining,
+            ) => true,
+            (Self::Draining, Self::Draining | Self::Drained) | (Self::Drained, Self::Drained) => {
+                true
+            }
             _ => false,
         }
     }
@@ -62,7 +73,10 @@ impl Lifecycle {
     /// Transitions to `next`. The state is unchanged on error.
     pub const fn transition_to(&mut self, next: Self) -> Result<(), InvalidTransition> {
         if !self.can_transition_to(next) {
-            return Err(InvalidTransition { from: *self, to: next });
+            return Err(InvalidTransition {
+                from: *self,
+                to: next,
+            });
         }
         *self = next;
         Ok(())
@@ -98,7 +112,10 @@ impl TryFrom<u8> for Lifecycle {
     type Error = &'static str;
 
     fn try_from(number: u8) -> Result<Self, &'static str> {
-        Self::ALL.get(usize::from(number)).copied().ok_or("invalid lifecycle state")
+        Self::ALL
+            .get(usize::from(number))
+            .copied()
+            .ok_or("invalid lifecycle state")
     }
 }
 
@@ -110,12 +127,7 @@ mod tests {
 
     #[test]
     fn only_listed_transitions_are_valid() {
-        use Lifecycle::Drained;
-        use Lifecycle::Draining;
-        use Lifecycle::Gone;
-        use Lifecycle::Joining;
-        use Lifecycle::Serving;
-        use Lifecycle::Warming;
+        use Lifecycle::{Drained, Draining, Gone, Joining, Serving, Warming};
         let legal = [
             (Joining, vec![Joining, Warming, Serving, Draining, Gone]),
             (Warming, vec![Warming, Serving, Draining, Gone]),
@@ -125,7 +137,10 @@ mod tests {
             (Gone, vec![Gone]),
         ];
         for (from, next) in legal {
-            let allowed: Vec<_> = Lifecycle::ALL.into_iter().filter(|to| from.can_transition_to(*to)).collect();
+            let allowed: Vec<_> = Lifecycle::ALL
+                .into_iter()
+                .filter(|to| from.can_transition_to(*to))
+                .collect();
             assert_eq!(allowed, next, "{from}");
             assert_eq!(Lifecycle::try_from(u8::from(from)), Ok(from));
         }

@@ -6,17 +6,9 @@ mod lifecycle;
 mod node;
 
 pub use blob_digest::BlobDigest;
-pub use delta::MAX_DELTA_BYTES;
-pub use delta::RecordDelta;
-pub use delta::InstanceChange;
-pub use lifecycle::InvalidTransition;
-pub use lifecycle::Lifecycle;
-pub use node::Instance;
-pub use node::InstanceKind;
-pub use node::NodeRecord;
-pub use node::NodeState;
-pub use node::NodeView;
-pub use node::Routability;
-pub use node::Snapshot;
-pub use node::RemovalLog;
-pub use node::endpoint_hash;
+pub use delta::{InstanceChange, MAX_DELTA_BYTES, RecordDelta};
+pub use lifecycle::{InvalidTransition, Lifecycle};
+pub use node::{
+    Instance, InstanceKind, NodeRecord, NodeState, NodeView, RemovalLog, Routability, Snapshot,
+    endpoint_hash,
+};

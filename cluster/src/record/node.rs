@@ -4,16 +4,11 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use serde::Deserialize;
-use serde::Serialize;
-use starling_ids::EndpointName;
-use starling_ids::Incarnation;
-use starling_ids::ModelId;
-use starling_ids::NodeId;
+use serde::{Deserialize, Serialize};
+use starling_ids::{EndpointName, Incarnation, ModelId, NodeId};
 use twox_hash::XxHash3_64;
 
-use super::Lifecycle;
-use super::BlobDigest;
+use super::{BlobDigest, Lifecycle};
 
 /// The kind of service that an instance provides.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -44,7 +39,10 @@ impl TryFrom<u8> for InstanceKind {
     type Error = &'static str;
 
     fn try_from(number: u8) -> Result<Self, &'static str> {
-        Self::ALL.get(usize::from(number)).copied().ok_or("invalid instance kind")
+        Self::ALL
+            .get(usize::from(number))
+            .copied()
+            .ok_or("invalid instance kind")
     }
 }
 
@@ -84,7 +82,18 @@ impl Instance {
         let bundle = None;
         let capacity = None;
         let layout = None;
-        Self { endpoint, kind, lifecycle, model, modified_version: 0, labels, card, bundle, capacity, layout }
+        Self {
+            endpoint,
+            kind,
+            lifecycle,
+            model,
+            modified_version: 0,
+            labels,
+            card,
+            bundle,
+            capacity,
+            layout,
+        }
     }
 }
 
@@ -175,14 +184,25 @@ impl NodeRecord {
             Lifecycle::Drained => 1,
             Lifecycle::Gone => 0,
         };
-        let most_active = self.instances.iter().map(|instance| instance.lifecycle).max_by_key(rank);
-        most_active.unwrap_or(if self.version == 0 { Lifecycle::Joining } else { Lifecycle::Serving })
+        let most_active = self
+            .instances
+            .iter()
+            .map(|instance| instance.lifecycle)
+            .max_by_key(rank);
+        most_active.unwrap_or(if self.version == 0 {
+            Lifecycle::Joining
+        } else {
+            Lifecycle::Serving
+        })
     }
 
     /// Looks up an instance by endpoint.
     #[must_use]
     pub fn instance(&self, endpoint: &EndpointName) -> Option<&Instance> {
-        let index = self.instances.binary_search_by(|instance| instance.endpoint.cmp(endpoint)).ok()?;
+        let index = self
+            .instances
+            .binary_search_by(|instance| instance.endpoint.cmp(endpoint))
+            .ok()?;
         Some(&self.instances[index])
     }
 }
@@ -264,20 +284,33 @@ impl Snapshot {
     /// Looks up a member by ID.
     #[must_use]
     pub fn node(&self, node: &NodeId) -> Option<&NodeView> {
-        self.nodes.binary_search_by(|view| view.record.node.cmp(node)).ok().map(|index| &self.nodes[index])
+        self.nodes
+            .binary_search_by(|view| view.record.node.cmp(node))
+            .ok()
+            .map(|index| &self.nodes[index])
     }
 
     /// All instances of a kind with their node, in order of (node, endpoint).
     pub fn instances(&self, kind: InstanceKind) -> impl Iterator<Item = (&NodeView, &Instance)> {
         self.nodes
             .iter()
-            .flat_map(|view| view.record.instances.iter().map(move |instance| (view, instance)))
+            .flat_map(|view| {
+                view.record
+                    .instances
+                    .iter()
+                    .map(move |instance| (view, instance))
+            })
             .filter(move |(_, instance)| instance.kind == kind)
     }
 
     /// Returns the routable instances of a kind, including [`Routability::LastResort`] ones.
-    pub fn routable(&self, kind: InstanceKind) -> impl Iterator<Item = (&NodeView, &Instance, Routability)> {
-        let classified = self.instances(kind).map(|(view, instance)| (view, instance, view.routable(instance)));
+    pub fn routable(
+        &self,
+        kind: InstanceKind,
+    ) -> impl Iterator<Item = (&NodeView, &Instance, Routability)> {
+        let classified = self
+            .instances(kind)
+            .map(|(view, instance)| (view, instance, view.routable(instance)));
         classified.filter(|(.., routable)| *routable != Routability::No)
     }
 }
@@ -291,8 +324,13 @@ mod tests {
         let address = SocketAddr::from(([127, 0, 0, 1], 1));
         let mut record = NodeRecord::new(node, Incarnation(1), address);
         let endpoint = EndpointName::new("a/b/c").expect("name");
-        record.instances.push(Instance::new(endpoint, InstanceKind::Worker, lifecycle));
-        NodeView { record: Arc::new(record), state }
+        record
+            .instances
+            .push(Instance::new(endpoint, InstanceKind::Worker, lifecycle));
+        NodeView {
+            record: Arc::new(record),
+            state,
+        }
     }
 
     #[test]
@@ -318,7 +356,11 @@ mod tests {
         let mut record = NodeRecord::clone(&view(NodeState::Alive, Lifecycle::Drained).record);
         assert_eq!(record.lifecycle(), Lifecycle::Drained);
         let endpoint = EndpointName::new("a/b/d").expect("name");
-        record.instances.push(Instance::new(endpoint, InstanceKind::Worker, Lifecycle::Warming));
+        record.instances.push(Instance::new(
+            endpoint,
+            InstanceKind::Worker,
+            Lifecycle::Warming,
+        ));
         assert_eq!(record.lifecycle(), Lifecycle::Warming);
         record.instances.clear();
         assert_eq!(record.lifecycle(), Lifecycle::Joining);
@@ -332,9 +374,16 @@ mod tests {
         for version in 1..=RemovalLog::MAX_ENTRIES as u64 + 2 {
             removals.add(version, version);
         }
-        assert_eq!((removals.recent.len(), removals.truncated_version), (RemovalLog::MAX_ENTRIES, 2));
+        assert_eq!(
+            (removals.recent.len(), removals.truncated_version),
+            (RemovalLog::MAX_ENTRIES, 2)
+        );
         removals.add(5, 99);
-        assert_eq!(removals.recent.last(), Some(&(5, 99)), "one entry for an endpoint");
+        assert_eq!(
+            removals.recent.last(),
+            Some(&(5, 99)),
+            "one entry for an endpoint"
+        );
         assert_eq!(removals.recent.len(), RemovalLog::MAX_ENTRIES);
     }
 }

@@ -2,21 +2,15 @@
 //! `STARLING_FUZZ_SECONDS` (default 1).
 
 use std::net::SocketAddr;
-use std::panic::AssertUnwindSafe;
-use std::panic::catch_unwind;
-use std::time::Duration;
-use std::time::Instant;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::{Duration, Instant};
 
-use rand::RngExt;
-use rand::SeedableRng;
 use rand::rngs::StdRng;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
+use rand::{RngExt, SeedableRng};
+use starling_ids::{Incarnation, NodeId};
 
 use super::*;
-use crate::membership::SwimDriver;
-use crate::membership::SwimEffect;
-use crate::membership::Identity;
+use crate::membership::{Identity, SwimDriver, SwimEffect};
 
 const CLUSTER: &str = "fuzz";
 /// Limits how many fake members an attacker with a valid key can create.
@@ -28,13 +22,22 @@ fn address(port: u16) -> SocketAddr {
 
 fn driver(name: &str, port: u16, seed: u64) -> SwimDriver {
     let node = NodeId::new(name).expect("name");
-    SwimDriver::new(Identity::new(node, address(port), Incarnation(2)), seed, Duration::from_secs(1))
+    SwimDriver::new(
+        Identity::new(node, address(port), Incarnation(2)),
+        seed,
+        Duration::from_secs(1),
+    )
 }
 
 /// Captures the gossip payloads of a four-node cluster during its first ten seconds.
 fn corpus(seed: u64) -> Vec<Vec<u8>> {
-    let mut drivers: Vec<SwimDriver> = (0..4).map(|n| driver(&format!("n{n}"), 1 + n, seed + u64::from(n))).collect();
-    drivers.iter_mut().skip(1).for_each(|driver| driver.set_seeds(vec![address(1)]));
+    let mut drivers: Vec<SwimDriver> = (0..4)
+        .map(|n| driver(&format!("n{n}"), 1 + n, seed + u64::from(n)))
+        .collect();
+    drivers
+        .iter_mut()
+        .skip(1)
+        .for_each(|driver| driver.set_seeds(vec![address(1)]));
     let mut payloads = Vec::new();
     let mut now = Duration::from_secs(1);
     for step in 0..200u64 {
@@ -59,7 +62,11 @@ fn corpus(seed: u64) -> Vec<Vec<u8>> {
             payloads.push(payload);
         }
     }
-    assert!(payloads.len() > 100 && drivers[0].members().len() == 3, "{} payloads", payloads.len());
+    assert!(
+        payloads.len() > 100 && drivers[0].members().len() == 3,
+        "{} payloads",
+        payloads.len()
+    );
     payloads
 }
 
@@ -96,7 +103,13 @@ impl Harness {
         let ring = ring.add(ClusterKey::from_bytes([2; 32])).expect("added");
         let keys = ring.gossip_keys();
         let outsider_keys = KeyRing::from(ClusterKey::from_bytes([3; 32])).gossip_keys();
-        let sender = |salt| SenderId::new(&NodeId::new("attacker").expect("name"), Incarnation(1), salt);
+        let sender = |salt| {
+            SenderId::new(
+                &NodeId::new("attacker").expect("name"),
+                Incarnation(1),
+                salt,
+            )
+        };
         Self {
             opener: GossipOpener::new(keys.clone(), CLUSTER),
             victim: driver("n0", 1, seed),
@@ -123,7 +136,9 @@ impl Harness {
                 self.insider.seal(&payload).expect("within the limit")
             }
             1 => self.outsider.seal(&payload).expect("within the limit"),
-            2 if !self.captured.is_empty() => self.captured[rng.random_range(0..self.captured.len())].clone(),
+            2 if !self.captured.is_empty() => {
+                self.captured[rng.random_range(0..self.captured.len())].clone()
+            }
             _ => self.insider.seal(&payload).expect("within the limit"),
         };
         if rng.random_bool(0.3) {
@@ -138,14 +153,18 @@ impl Harness {
             (first, replay)
         }));
         let (_, replay) = outcome.unwrap_or_else(|_| panic!("panicked on input {datagram:?}"));
-        assert!(replay.is_err(), "replayed datagram was accepted: {datagram:?}");
+        assert!(
+            replay.is_err(),
+            "replayed datagram was accepted: {datagram:?}"
+        );
         datagram
     }
 }
 
 #[test]
 fn fuzz_gossip_datagrams() {
-    let seconds = std::env::var_os("STARLING_FUZZ_SECONDS").and_then(|text| text.to_str()?.parse::<u64>().ok());
+    let seconds = std::env::var_os("STARLING_FUZZ_SECONDS")
+        .and_then(|text| text.to_str()?.parse::<u64>().ok());
     let end = Instant::now() + Duration::from_secs(seconds.unwrap_or(1));
     let seed = crate::transport::wire::fuzz::initial_seed();
     let mut rng = StdRng::seed_from_u64(seed);
@@ -157,14 +176,30 @@ fn fuzz_gossip_datagrams() {
         if rounds.is_multiple_of(ROUNDS_PER_RESET) {
             harness = Harness::new(seed.wrapping_add(rounds));
         }
-        harness.round(&mut rng, &corpus, Duration::from_secs(1) + Duration::from_millis(rounds));
-        let sent = harness.victim.take_effects().into_iter().filter_map(|effect| match effect {
-            SwimEffect::Send { payload, .. } => Some(payload.len()),
-            _ => None,
+        harness.round(
+            &mut rng,
+            &corpus,
+            Duration::from_secs(1) + Duration::from_millis(rounds),
+        );
+        let sent = harness
+            .victim
+            .take_effects()
+            .into_iter()
+            .filter_map(|effect| match effect {
+                SwimEffect::Send { payload, .. } => Some(payload.len()),
+                _ => None,
+            });
+        let (packets, longest) = sent.fold((0, 0), |(packets, longest), length| {
+            (packets + 1, longest.max(length))
         });
-        let (packets, longest) = sent.fold((0, 0), |(packets, longest), length| (packets + 1, longest.max(length)));
-        assert!(packets <= 200, "one datagram triggered {packets} packets, seed {seed}, round {rounds}");
-        assert!(longest + SEAL_OVERHEAD <= MAX_DATAGRAM_BYTES, "response of {longest} bytes, seed {seed}, round {rounds}");
+        assert!(
+            packets <= 200,
+            "one datagram triggered {packets} packets, seed {seed}, round {rounds}"
+        );
+        assert!(
+            longest + SEAL_OVERHEAD <= MAX_DATAGRAM_BYTES,
+            "response of {longest} bytes, seed {seed}, round {rounds}"
+        );
     }
     println!("{rounds} datagrams");
 }
@@ -179,10 +214,26 @@ fn drop_reasons_have_distinct_labels() {
     versioned[0] = 9;
     let wrong_key = harness.outsider.seal(b"x").expect("seals");
     let now = Duration::from_secs(1);
-    let actual: Vec<&str> = [&forged[..], &versioned, &wrong_key, &good[..10], &[0; MAX_DATAGRAM_BYTES + 1], &good, &good]
-        .iter()
-        .map(|datagram| harness.receive(datagram, now).expect_err("dropped").label())
-        .collect();
-    let labels = ["forged", "version", "unknown_key", "short", "oversized", "malformed", "replayed"];
+    let actual: Vec<&str> = [
+        &forged[..],
+        &versioned,
+        &wrong_key,
+        &good[..10],
+        &[0; MAX_DATAGRAM_BYTES + 1],
+        &good,
+        &good,
+    ]
+    .iter()
+    .map(|datagram| harness.receive(datagram, now).expect_err("dropped").label())
+    .collect();
+    let labels = [
+        "forged",
+        "version",
+        "unknown_key",
+        "short",
+        "oversized",
+        "malformed",
+        "replayed",
+    ];
     assert_eq!(actual, labels);
 }

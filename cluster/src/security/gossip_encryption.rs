@@ -13,15 +13,10 @@
 
 use std::collections::HashMap;
 
-use aws_lc_rs::aead::Aad;
-use aws_lc_rs::aead::CHACHA20_POLY1305;
-use aws_lc_rs::aead::LessSafeKey;
-use aws_lc_rs::aead::Nonce;
-use aws_lc_rs::aead::UnboundKey;
+use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use hkdf::Hkdf;
 use sha2::Sha256;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
+use starling_ids::{Incarnation, NodeId};
 use thiserror::Error;
 use twox_hash::XxHash3_64;
 
@@ -119,12 +114,19 @@ impl GossipKey {
     pub fn new(secret: [u8; 32]) -> Self {
         let mut id = [0u8; 4];
         expand(&secret, &[b"starling gossip key id"], &mut id);
-        Self { id: u32::from_be_bytes(id), secret }
+        Self {
+            id: u32::from_be_bytes(id),
+            secret,
+        }
     }
 
     fn cipher(&self, sender: SenderId) -> Cipher {
         let mut key = [0u8; 32];
-        expand(&self.secret, &[b"starling gossip sender", &sender.0.to_be_bytes()], &mut key);
+        expand(
+            &self.secret,
+            &[b"starling gossip sender", &sender.0.to_be_bytes()],
+            &mut key,
+        );
         let aead_key = UnboundKey::new(&CHACHA20_POLY1305, &key).map(LessSafeKey::new);
         super::keys::cluster_key::zeroize(&mut key);
         debug_assert!(aead_key.is_ok(), "any 32-byte key is valid");
@@ -139,15 +141,18 @@ impl Cipher {
     /// Encrypts `message` in place and appends the tag.
     fn seal(&self, counter: u64, aad: &[u8], message: &mut Vec<u8>) -> Result<(), DropReason> {
         let key = self.0.as_ref().ok_or(DropReason::Oversized)?;
-        key.seal_in_place_append_tag(nonce(counter), Aad::from(aad), message).map_err(|_| DropReason::Oversized)
+        key.seal_in_place_append_tag(nonce(counter), Aad::from(aad), message)
+            .map_err(|_| DropReason::Oversized)
     }
 
     /// Verifies the tag and returns the plaintext.
     fn open(&self, counter: u64, aad: &[u8], sealed: &[u8]) -> Result<Vec<u8>, DropReason> {
         let key = self.0.as_ref().ok_or(DropReason::Forged)?;
         let mut message = sealed.to_vec();
-        let plaintext_len =
-            key.open_in_place(nonce(counter), Aad::from(aad), &mut message).map_err(|_| DropReason::Forged)?.len();
+        let plaintext_len = key
+            .open_in_place(nonce(counter), Aad::from(aad), &mut message)
+            .map_err(|_| DropReason::Forged)?
+            .len();
         message.truncate(plaintext_len);
         Ok(message)
     }
@@ -170,7 +175,11 @@ pub struct GossipSealer {
 
 impl std::fmt::Debug for GossipSealer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "GossipSealer({:08x}, {:?}, {})", self.key_id, self.sender, self.counter)
+        write!(
+            f,
+            "GossipSealer({:08x}, {:?}, {})",
+            self.key_id, self.sender, self.counter
+        )
     }
 }
 
@@ -178,7 +187,13 @@ impl GossipSealer {
     /// Creates a sealer for the primary `key`, bound to the cluster name.
     #[must_use]
     pub fn new(key: &GossipKey, cluster: &str, sender: SenderId) -> Self {
-        Self { key_id: key.id, cipher: key.cipher(sender), sender, counter: 0, cluster: cluster.as_bytes().to_vec() }
+        Self {
+            key_id: key.id,
+            cipher: key.cipher(sender),
+            sender,
+            counter: 0,
+            cluster: cluster.as_bytes().to_vec(),
+        }
     }
 
     /// Switches keys. The counter is not reset, so that returning to an earlier key cannot reuse a
@@ -228,7 +243,12 @@ struct SenderState {
 
 impl std::fmt::Debug for GossipOpener {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "GossipOpener({:?}, {} senders)", self.keys, self.senders.len())
+        write!(
+            f,
+            "GossipOpener({:?}, {} senders)",
+            self.keys,
+            self.senders.len()
+        )
     }
 }
 
@@ -236,12 +256,19 @@ impl GossipOpener {
     /// Creates an opener that accepts any of `keys`.
     #[must_use]
     pub fn new(keys: Vec<GossipKey>, cluster: &str) -> Self {
-        Self { keys, cluster: cluster.as_bytes().to_vec(), senders: HashMap::new(), clock: 0, max_senders: MAX_SENDERS }
+        Self {
+            keys,
+            cluster: cluster.as_bytes().to_vec(),
+            senders: HashMap::new(),
+            clock: 0,
+            max_senders: MAX_SENDERS,
+        }
     }
 
     /// Replaces the accepted keys, preserving replay state for keys that remain.
     pub fn set_keys(&mut self, keys: Vec<GossipKey>) {
-        self.senders.retain(|(key_id, _), _| keys.iter().any(|key| key.id == *key_id));
+        self.senders
+            .retain(|(key_id, _), _| keys.iter().any(|key| key.id == *key_id));
         self.keys = keys;
     }
 
@@ -259,13 +286,24 @@ impl GossipOpener {
             return Ok(payload);
         }
         // Allocate sender state only after authentication.
-        let key = self.keys.iter().find(|key| key.id == key_id).ok_or(DropReason::UnknownKey)?;
+        let key = self
+            .keys
+            .iter()
+            .find(|key| key.id == key_id)
+            .ok_or(DropReason::UnknownKey)?;
         let cipher = key.cipher(sender);
         let payload = cipher.open(counter, &aad, sealed)?;
         let mut window = ReplayWindow::default();
         window.mark_seen(counter);
         self.evict_if_full();
-        self.senders.insert((key_id, sender), SenderState { cipher, window, last_seen: self.clock });
+        self.senders.insert(
+            (key_id, sender),
+            SenderState {
+                cipher,
+                window,
+                last_seen: self.clock,
+            },
+        );
         Ok(payload)
     }
 
@@ -274,7 +312,11 @@ impl GossipOpener {
         if self.senders.len() < self.max_senders {
             return;
         }
-        let mut last_seen: Vec<u64> = self.senders.values().map(|sender| sender.last_seen).collect();
+        let mut last_seen: Vec<u64> = self
+            .senders
+            .values()
+            .map(|sender| sender.last_seen)
+            .collect();
         last_seen.sort_unstable();
         let cutoff = last_seen[(last_seen.len() / 8).max(1).min(last_seen.len() - 1)];
         self.senders.retain(|_, sender| sender.last_seen >= cutoff);
@@ -285,7 +327,9 @@ fn parse_header(datagram: &[u8]) -> Result<(u32, SenderId, u64), DropReason> {
     if datagram.len() > MAX_DATAGRAM_BYTES {
         return Err(DropReason::Oversized);
     }
-    let Some((header, rest)) = datagram.split_first_chunk::<HEADER_LEN>() else { return Err(DropReason::TooShort) };
+    let Some((header, rest)) = datagram.split_first_chunk::<HEADER_LEN>() else {
+        return Err(DropReason::TooShort);
+    };
     if rest.len() < TAG_LEN {
         return Err(DropReason::TooShort);
     }
@@ -293,12 +337,18 @@ fn parse_header(datagram: &[u8]) -> Result<(u32, SenderId, u64), DropReason> {
         return Err(DropReason::UnknownVersion);
     }
     let key_id = u32::from_be_bytes([header[1], header[2], header[3], header[4]]);
-    Ok((key_id, SenderId(be_u64(&header[5..13])), be_u64(&header[13..21])))
+    Ok((
+        key_id,
+        SenderId(be_u64(&header[5..13])),
+        be_u64(&header[13..21]),
+    ))
 }
 
 /// Big-endian; `bytes` holds at most eight.
 fn be_u64(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0, |value, byte| value << 8 | u64::from(*byte))
+    bytes
+        .iter()
+        .fold(0, |value, byte| value << 8 | u64::from(*byte))
 }
 
 fn nonce(counter: u64) -> Nonce {
@@ -321,7 +371,10 @@ const BITMAP_LEN: usize = (REPLAY_WINDOW / 64) as usize;
 
 impl Default for ReplayWindow {
     fn default() -> Self {
-        Self { newest: 0, seen: [0; BITMAP_LEN] }
+        Self {
+            newest: 0,
+            seen: [0; BITMAP_LEN],
+        }
     }
 }
 
@@ -369,7 +422,10 @@ mod tests {
 
     fn pair(sender: u64) -> (GossipSealer, GossipOpener) {
         let key = GossipKey::new([7; 32]);
-        (GossipSealer::new(&key, "c", SenderId(sender)), GossipOpener::new(vec![key], "c"))
+        (
+            GossipSealer::new(&key, "c", SenderId(sender)),
+            GossipOpener::new(vec![key], "c"),
+        )
     }
 
     #[test]
@@ -382,15 +438,26 @@ mod tests {
             assert_eq!(opener.open(&datagram).expect("opens"), payload);
             assert_eq!(opener.open(&datagram), Err(DropReason::Replayed));
         }
-        assert_eq!(sealer.seal(&[0; MAX_DATAGRAM_BYTES]), Err(DropReason::Oversized));
+        assert_eq!(
+            sealer.seal(&[0; MAX_DATAGRAM_BYTES]),
+            Err(DropReason::Oversized)
+        );
     }
 
     /// The wire format must stay stable across releases and crypto libraries.
     #[test]
     fn datagram_matches_golden_bytes() {
         let (mut sealer, _) = pair(0x0102_0304_0506_0708);
-        let hex: String = sealer.seal(b"hello").expect("seals").iter().map(|byte| format!("{byte:02x}")).collect();
-        assert_eq!(hex, "0182d6eb7101020304050607080000000000000001bc90fb74b680cba39f3ecbb3cf52a853702074da3c");
+        let hex: String = sealer
+            .seal(b"hello")
+            .expect("seals")
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect();
+        assert_eq!(
+            hex,
+            "0182d6eb7101020304050607080000000000000001bc90fb74b680cba39f3ecbb3cf52a853702074da3c"
+        );
     }
 
     #[test]
@@ -404,9 +471,18 @@ mod tests {
         let mut versioned = datagram.clone();
         versioned[0] = 9;
         assert_eq!(opener.open(&versioned), Err(DropReason::UnknownVersion));
-        assert_eq!(opener.open(&datagram[..OVERHEAD - 1]), Err(DropReason::TooShort));
-        assert_eq!(opener.open(&[1; MAX_DATAGRAM_BYTES + 1]), Err(DropReason::Oversized));
-        assert!(opener.open(&datagram).is_ok(), "rejected datagrams must not affect replay state");
+        assert_eq!(
+            opener.open(&datagram[..OVERHEAD - 1]),
+            Err(DropReason::TooShort)
+        );
+        assert_eq!(
+            opener.open(&[1; MAX_DATAGRAM_BYTES + 1]),
+            Err(DropReason::Oversized)
+        );
+        assert!(
+            opener.open(&datagram).is_ok(),
+            "rejected datagrams must not affect replay state"
+        );
     }
 
     #[test]
@@ -424,10 +500,16 @@ mod tests {
     #[test]
     fn accepts_reordering_only_within_window() {
         let (mut sealer, mut opener) = pair(1);
-        let datagrams: Vec<_> = (0..REPLAY_WINDOW + 10).map(|_| sealer.seal(b"x").expect("seals")).collect();
+        let datagrams: Vec<_> = (0..REPLAY_WINDOW + 10)
+            .map(|_| sealer.seal(b"x").expect("seals"))
+            .collect();
         let last = datagrams.len() - 1;
         assert!(opener.open(&datagrams[last]).is_ok());
-        assert_eq!(opener.open(&datagrams[0]), Err(DropReason::Replayed), "older than the window");
+        assert_eq!(
+            opener.open(&datagrams[0]),
+            Err(DropReason::Replayed),
+            "older than the window"
+        );
         let inside = last - REPLAY_WINDOW as usize + 1;
         assert!(opener.open(&datagrams[inside]).is_ok());
         assert_eq!(opener.open(&datagrams[inside]), Err(DropReason::Replayed));

@@ -4,22 +4,13 @@
 //! before the supervisor is notified.
 
 use std::panic::AssertUnwindSafe;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use ractor::Actor;
-use ractor::ActorCell;
-use ractor::ActorProcessingErr;
-use ractor::ActorRef;
-use ractor::SpawnErr;
-use ractor::SupervisionEvent;
+use ractor::{Actor, ActorCell, ActorProcessingErr, ActorRef, SpawnErr, SupervisionEvent};
 
-use super::ActorState;
-use super::ActorStats;
-use super::Handle;
+use super::{ActorState, ActorStats, Handle};
 
 /// Determines whether a terminated child is restarted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,7 +40,11 @@ pub struct ChildSpec {
 
 impl std::fmt::Debug for ChildSpec {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "ChildSpec({}, {}, {:?})", self.name, self.kind, self.restart)
+        write!(
+            f,
+            "ChildSpec({}, {}, {:?})",
+            self.name, self.kind, self.restart
+        )
     }
 }
 
@@ -71,13 +66,23 @@ pub fn child<A: Actor>(
         let (inner, arguments) = (factory.lock().unwrap_or_else(PoisonError::into_inner))();
         let handle = handle.clone();
         async move {
-            let actor = Supervised { inner, stats: handle.stats().clone() };
-            let (actor, _join_handle) = Actor::spawn_linked(None, actor, arguments, supervisor).await?;
+            let actor = Supervised {
+                inner,
+                stats: handle.stats().clone(),
+            };
+            let (actor, _join_handle) =
+                Actor::spawn_linked(None, actor, arguments, supervisor).await?;
             Ok(handle.set(actor))
         }
         .boxed()
     };
-    ChildSpec { name: name.into(), kind, restart, stats, start: Arc::new(start) }
+    ChildSpec {
+        name: name.into(),
+        kind,
+        restart,
+        stats,
+        start: Arc::new(start),
+    }
 }
 
 impl ChildSpec {
@@ -109,12 +114,21 @@ pub(crate) struct StateSlot<A: Actor>(Option<A::State>);
 
 impl<A: Actor> Supervised<A> {
     /// Runs a handler and converts a panic into an error.
-    async fn run_handler<'a, F>(&self, slot: &'a mut StateSlot<A>, run: impl FnOnce(&'a mut A::State) -> F) -> HandlerResult
+    async fn run_handler<'a, F>(
+        &self,
+        slot: &'a mut StateSlot<A>,
+        run: impl FnOnce(&'a mut A::State) -> F,
+    ) -> HandlerResult
     where
         F: Future<Output = HandlerResult>,
     {
-        let Some(state) = slot.0.as_mut() else { return Err("actor state was already dropped".into()) };
-        match AssertUnwindSafe(async { run(state).await }).catch_unwind().await {
+        let Some(state) = slot.0.as_mut() else {
+            return Err("actor state was already dropped".into());
+        };
+        match AssertUnwindSafe(async { run(state).await })
+            .catch_unwind()
+            .await
+        {
             Ok(result) => result,
             Err(panic) => Err(panic_message(panic.as_ref()).into()),
         }
@@ -134,23 +148,34 @@ impl<A: Actor> Actor for Supervised<A> {
         arguments: A::Arguments,
     ) -> Result<StateSlot<A>, ActorProcessingErr> {
         self.stats.record_start();
-        Ok(StateSlot(Some(self.inner.pre_start(myself, arguments).await?)))
+        Ok(StateSlot(Some(
+            self.inner.pre_start(myself, arguments).await?,
+        )))
     }
 
     async fn post_start(&self, myself: ActorRef<A::Msg>, slot: &mut StateSlot<A>) -> HandlerResult {
         self.stats.set_state(ActorState::Running);
-        let result = self.run_handler(slot, |state| self.inner.post_start(myself, state)).await;
+        let result = self
+            .run_handler(slot, |state| self.inner.post_start(myself, state))
+            .await;
         drop_state_on_error(slot, result)
     }
 
     async fn post_stop(&self, myself: ActorRef<A::Msg>, slot: &mut StateSlot<A>) -> HandlerResult {
         self.stats.set_state(ActorState::Stopping);
-        let result = self.run_handler(slot, |state| self.inner.post_stop(myself, state)).await;
+        let result = self
+            .run_handler(slot, |state| self.inner.post_stop(myself, state))
+            .await;
         drop(slot.0.take());
         result
     }
 
-    async fn handle(&self, myself: ActorRef<A::Msg>, message: A::Msg, slot: &mut StateSlot<A>) -> HandlerResult {
+    async fn handle(
+        &self,
+        myself: ActorRef<A::Msg>,
+        message: A::Msg,
+        slot: &mut StateSlot<A>,
+    ) -> HandlerResult {
         self.stats.record_dequeue();
         let run = |state| async move {
             self.stats.panic_if_injected();
@@ -183,6 +208,9 @@ fn drop_state_on_error<A: Actor>(slot: &mut StateSlot<A>, result: HandlerResult)
 }
 
 pub(super) fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
-    let text = panic.downcast_ref::<&str>().copied().or_else(|| panic.downcast_ref::<String>().map(String::as_str));
+    let text = panic
+        .downcast_ref::<&str>()
+        .copied()
+        .or_else(|| panic.downcast_ref::<String>().map(String::as_str));
     format!("panic: {}", text.unwrap_or("no message"))
 }

@@ -4,12 +4,9 @@
 //! not own. Both kill the actor, which interrupts a running handler and skips `post_stop`. The
 //! supervisor then applies its restart policy.
 
-use std::ops::Deref;
-use std::ops::DerefMut;
+use std::ops::{Deref, DerefMut};
 use std::panic::AssertUnwindSafe;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 
 use futures::FutureExt;
@@ -66,7 +63,10 @@ pub struct StateLock<T> {
 impl<T> StateLock<T> {
     /// Wraps state that belongs to the actor behind `signal`.
     pub fn new(state: T, signal: FailureSignal) -> Self {
-        Self { state: Mutex::new(state), signal }
+        Self {
+            state: Mutex::new(state),
+            signal,
+        }
     }
 
     /// Locks the state. Returns `None` if the lock is poisoned, in which case the actor is already
@@ -82,7 +82,11 @@ impl<T> StateLock<T> {
     }
 
     fn guard<'a>(&'a self, state: MutexGuard<'a, T>) -> StateGuard<'a, T> {
-        StateGuard { state, signal: &self.signal, was_panicking: thread::panicking() }
+        StateGuard {
+            state,
+            signal: &self.signal,
+            was_panicking: thread::panicking(),
+        }
     }
 }
 

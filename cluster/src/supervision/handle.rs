@@ -7,16 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use ractor::ActorCell;
-use ractor::ActorRef;
-use ractor::ActorStatus;
-use ractor::Message;
-use ractor::RpcReplyPort;
+use ractor::{ActorCell, ActorRef, ActorStatus, Message, RpcReplyPort};
 use thiserror::Error;
 
 use super::ActorStats;
-use crate::error::RpcError;
-use crate::error::RpcErrorKind;
+use crate::error::{RpcError, RpcErrorKind};
 
 /// Error from sending to or calling an actor.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -55,7 +50,9 @@ struct Inner<M> {
 
 impl<M> Clone for Handle<M> {
     fn clone(&self) -> Self {
-        Self { inner: self.inner.clone() }
+        Self {
+            inner: self.inner.clone(),
+        }
     }
 }
 
@@ -75,20 +72,32 @@ impl<M: Message> Handle<M> {
     /// Creates an unbound handle.
     #[must_use]
     pub fn new() -> Self {
-        Self { inner: Arc::new(Inner { slot: ArcSwapOption::empty(), stats: Arc::new(ActorStats::default()) }) }
+        Self {
+            inner: Arc::new(Inner {
+                slot: ArcSwapOption::empty(),
+                stats: Arc::new(ActorStats::default()),
+            }),
+        }
     }
 
     /// Returns a handle that stays bound to `actor` instead of following restarts. It shares this
     /// handle's statistics.
     #[must_use]
     pub fn pinned_to(&self, actor: ActorRef<M>) -> Self {
-        Self { inner: Arc::new(Inner { slot: ArcSwapOption::from_pointee(actor), stats: self.inner.stats.clone() }) }
+        Self {
+            inner: Arc::new(Inner {
+                slot: ArcSwapOption::from_pointee(actor),
+                stats: self.inner.stats.clone(),
+            }),
+        }
     }
 
     /// Sends a message without waiting. `Ok` means that the message was enqueued.
     pub fn cast(&self, message: M) -> Result<(), ActorUnavailable> {
         let slot = self.inner.slot.load();
-        let Some(actor) = slot.as_ref() else { return Err(self.not_running()) };
+        let Some(actor) = slot.as_ref() else {
+            return Err(self.not_running());
+        };
         self.inner.stats.record_enqueue();
         actor.send_message(message).map_err(|_| {
             self.inner.stats.record_dequeue();
@@ -117,13 +126,18 @@ impl<M: Message> Handle<M> {
     /// Returns whether the actor currently accepts messages.
     #[must_use]
     pub fn is_running(&self) -> bool {
-        self.actor().is_some_and(|actor| actor.get_status() <= ActorStatus::Upgrading)
+        self.actor()
+            .is_some_and(|actor| actor.get_status() <= ActorStatus::Upgrading)
     }
 
     /// Returns the current instance. A restart invalidates the reference.
     #[must_use]
     pub fn actor(&self) -> Option<ActorRef<M>> {
-        self.inner.slot.load().as_ref().map(|actor| actor.as_ref().clone())
+        self.inner
+            .slot
+            .load()
+            .as_ref()
+            .map(|actor| actor.as_ref().clone())
     }
 
     /// Returns the actor's mailbox depth, restart count and state.

@@ -5,32 +5,22 @@
 //! [`ActorRegistry`]. Actors implement plain [`ractor::Actor`] and keep their resources in their
 //! state, which is dropped on every exit path.
 
-mod registry;
 mod child;
 mod failure;
 mod handle;
+mod registry;
 mod restart_policy;
 mod supervisor;
-mod tasks;
 mod supervisor_handle;
+mod tasks;
 
 #[cfg(test)]
 mod tests;
 
-pub use registry::ActorRegistry;
-pub use registry::ActorInfo;
-pub use registry::ActorState;
-pub use registry::ActorStats;
-pub use child::ChildSpec;
-pub use child::Restart;
-pub use child::child;
-pub use failure::FailureSignal;
-pub use failure::StateGuard;
-pub use failure::StateLock;
-pub use handle::Handle;
-pub use handle::ActorUnavailable;
+pub use child::{ChildSpec, Restart, child};
+pub use failure::{FailureSignal, StateGuard, StateLock};
+pub use handle::{ActorUnavailable, Handle};
+pub use registry::{ActorInfo, ActorRegistry, ActorState, ActorStats};
 pub use restart_policy::RestartPolicy;
-pub use tasks::TaskOwner;
-pub use tasks::TaskSpawner;
-pub use supervisor_handle::SupervisorError;
-pub use supervisor_handle::SupervisorHandle;
+pub use supervisor_handle::{SupervisorError, SupervisorHandle};
+pub use tasks::{TaskOwner, TaskSpawner};

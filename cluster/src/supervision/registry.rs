@@ -3,25 +3,12 @@
 //! Supervisors add and remove entries along with their children.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::OnceLock;
-use std::sync::PoisonError;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicI64;
-use std::sync::atomic::AtomicU8;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
 
-use ractor::Actor;
-use ractor::ActorCell;
-use ractor::ActorProcessingErr;
-use ractor::ActorRef;
-use serde::Deserialize;
-use serde::Serialize;
+use ractor::{Actor, ActorCell, ActorProcessingErr, ActorRef};
+use serde::{Deserialize, Serialize};
 
 /// Lifecycle state of an actor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,7 +26,13 @@ pub enum ActorState {
 }
 
 impl ActorState {
-    const ALL: [Self; 5] = [Self::Starting, Self::Running, Self::Restarting, Self::Stopping, Self::Stopped];
+    const ALL: [Self; 5] = [
+        Self::Starting,
+        Self::Running,
+        Self::Restarting,
+        Self::Stopping,
+        Self::Stopped,
+    ];
 
     /// Returns the lowercase display name.
     #[must_use]
@@ -85,7 +78,10 @@ impl ActorStats {
 
     /// Returns the lifecycle state.
     pub fn state(&self) -> ActorState {
-        ActorState::ALL.get(usize::from(self.state.load(Ordering::Relaxed))).copied().unwrap_or(ActorState::Stopped)
+        ActorState::ALL
+            .get(usize::from(self.state.load(Ordering::Relaxed)))
+            .copied()
+            .unwrap_or(ActorState::Stopped)
     }
 
     /// Returns the time since the last start.
@@ -110,7 +106,9 @@ impl ActorStats {
     /// Saturates at zero because messages that an actor sends to itself are not counted on enqueue.
     pub(crate) fn record_dequeue(&self) {
         let decrement = |depth: i64| (depth > 0).then_some(depth - 1);
-        self.depth.fetch_update(Ordering::Relaxed, Ordering::Relaxed, decrement).ok();
+        self.depth
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, decrement)
+            .ok();
     }
 
     /// Resets per-instance statistics. A new instance starts with an empty mailbox.
@@ -130,7 +128,11 @@ impl ActorStats {
 
     /// Fires a pending injected panic. Runs inside the actor before each handler.
     pub(crate) fn panic_if_injected(&self) {
-        assert!(!self.panic_next.swap(false, Ordering::Relaxed), "panic injected into {}", self.path());
+        assert!(
+            !self.panic_next.swap(false, Ordering::Relaxed),
+            "panic injected into {}",
+            self.path()
+        );
     }
 }
 
@@ -191,8 +193,13 @@ impl ActorRegistry {
     /// Makes the actor at `path` panic before it handles its next message. Returns `false` if the
     /// actor is not running.
     pub async fn inject_panic(&self, path: &str) -> bool {
-        let target = self.lock().get(path).and_then(|entry| Some((entry.stats.clone(), entry.cell.clone()?)));
-        let Some((stats, cell)) = target else { return false };
+        let target = self
+            .lock()
+            .get(path)
+            .and_then(|entry| Some((entry.stats.clone(), entry.cell.clone()?)));
+        let Some((stats, cell)) = target else {
+            return false;
+        };
         stats.panic_next.store(true, Ordering::Relaxed);
         // Spawning a child wakes the target with a supervision event, regardless of its message
         // type.
@@ -205,8 +212,15 @@ impl ActorRegistry {
         }
     }
 
-    pub(crate) fn insert(&self, path: &str, kind: &'static str, stats: Arc<ActorStats>, cell: Option<ActorCell>) {
-        self.lock().insert(path.to_owned(), Entry { kind, stats, cell });
+    pub(crate) fn insert(
+        &self,
+        path: &str,
+        kind: &'static str,
+        stats: Arc<ActorStats>,
+        cell: Option<ActorCell>,
+    ) {
+        self.lock()
+            .insert(path.to_owned(), Entry { kind, stats, cell });
     }
 
     pub(crate) fn remove(&self, path: &str) {
@@ -234,7 +248,11 @@ impl Actor for WakeupActor {
     type State = ();
     type Arguments = ();
 
-    async fn pre_start(&self, _myself: ActorRef<WakeupMsg>, (): ()) -> Result<(), ActorProcessingErr> {
+    async fn pre_start(
+        &self,
+        _myself: ActorRef<WakeupMsg>,
+        (): (),
+    ) -> Result<(), ActorProcessingErr> {
         Ok(())
     }
 }

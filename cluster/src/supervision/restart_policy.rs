@@ -1,8 +1,7 @@
 //! Restart policy: exponential backoff with a sliding-window intensity limit.
 
 use std::collections::VecDeque;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// How a supervisor restarts its children.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,14 +37,19 @@ impl RestartPolicy {
     /// Restarts with backoff indefinitely and never fails the supervisor.
     #[must_use]
     pub fn without_escalation() -> Self {
-        Self { max_failures: usize::MAX, ..Self::default() }
+        Self {
+            max_failures: usize::MAX,
+            ..Self::default()
+        }
     }
 
     /// Returns the restart delay after `consecutive_failures` failures, counting from 1.
     #[must_use]
     pub fn delay(&self, consecutive_failures: u32) -> Duration {
         let doublings = consecutive_failures.saturating_sub(1).min(20);
-        self.min_backoff.saturating_mul(1 << doublings).min(self.max_backoff)
+        self.min_backoff
+            .saturating_mul(1 << doublings)
+            .min(self.max_backoff)
     }
 }
 
@@ -58,7 +62,11 @@ pub(crate) struct FailureLog {
 impl FailureLog {
     /// Records a failure and returns whether the intensity limit is exceeded.
     pub(crate) fn record(&mut self, now: Instant, policy: &RestartPolicy) -> bool {
-        while self.times.front().is_some_and(|first| now.saturating_duration_since(*first) > policy.window) {
+        while self
+            .times
+            .front()
+            .is_some_and(|first| now.saturating_duration_since(*first) > policy.window)
+        {
             self.times.pop_front();
         }
         self.times.push_back(now);
@@ -74,13 +82,20 @@ mod tests {
     fn backoff_doubles_up_to_limit() {
         let policy = RestartPolicy::default();
         let delays: Vec<u128> = (1..=9).map(|n| policy.delay(n).as_millis()).collect();
-        assert_eq!(delays, [100, 200, 400, 800, 1600, 3200, 6400, 10_000, 10_000]);
+        assert_eq!(
+            delays,
+            [100, 200, 400, 800, 1600, 3200, 6400, 10_000, 10_000]
+        );
         assert_eq!(policy.delay(u32::MAX), policy.max_backoff);
     }
 
     #[test]
     fn only_failures_within_the_window_count() {
-        let policy = RestartPolicy { max_failures: 2, window: Duration::from_secs(10), ..RestartPolicy::default() };
+        let policy = RestartPolicy {
+            max_failures: 2,
+            window: Duration::from_secs(10),
+            ..RestartPolicy::default()
+        };
         let mut log = FailureLog::default();
         let start = Instant::now();
         let at = |s| start + Duration::from_secs(s);

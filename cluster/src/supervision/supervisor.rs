@@ -8,23 +8,13 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use ractor::Actor;
-use ractor::ActorCell;
-use ractor::ActorProcessingErr;
-use ractor::ActorRef;
-use ractor::SupervisionEvent;
+use ractor::{Actor, ActorCell, ActorProcessingErr, ActorRef, SupervisionEvent};
 use starling_metrics::Metric;
 use tokio::task::JoinSet;
 
-use super::ActorState;
-use super::ChildSpec;
-use super::Restart;
 use super::restart_policy::FailureLog;
-use super::supervisor_handle::Reply;
-use super::supervisor_handle::SupervisorShared;
-use super::supervisor_handle::SupervisorError;
-use super::supervisor_handle::SupervisorMsg;
-use super::supervisor_handle::stop;
+use super::supervisor_handle::{Reply, SupervisorError, SupervisorMsg, SupervisorShared, stop};
+use super::{ActorState, ChildSpec, Restart};
 
 pub(crate) struct Supervisor;
 
@@ -57,10 +47,18 @@ impl Actor for Supervisor {
         shared: Arc<SupervisorShared>,
     ) -> Result<State, ActorProcessingErr> {
         // Temporary children do not survive a supervisor restart.
-        let (restartable, temporary): (Vec<_>, Vec<_>) =
-            shared.specs().iter().cloned().partition(|spec| spec.restart != Restart::Temporary);
+        let (restartable, temporary): (Vec<_>, Vec<_>) = shared
+            .specs()
+            .iter()
+            .cloned()
+            .partition(|spec| spec.restart != Restart::Temporary);
         temporary.iter().for_each(|spec| shared.unregister(spec));
-        let mut state = State { shared, children: Vec::new(), failures: FailureLog::default(), tasks: JoinSet::new() };
+        let mut state = State {
+            shared,
+            children: Vec::new(),
+            failures: FailureLog::default(),
+            tasks: JoinSet::new(),
+        };
         for spec in restartable {
             spec.stats.record_restart();
             state.start(&myself, spec).await?;
@@ -81,7 +79,9 @@ impl Actor for Supervisor {
                 reply.send(result).ok();
             }
             SupervisorMsg::Remove(name, reply) => state.remove(&name, reply),
-            SupervisorMsg::Restart { name, epoch } => return state.restart(&myself, &name, epoch).await,
+            SupervisorMsg::Restart { name, epoch } => {
+                return state.restart(&myself, &name, epoch).await;
+            }
         }
         Ok(())
     }
@@ -93,7 +93,9 @@ impl Actor for Supervisor {
         state: &mut State,
     ) -> Result<(), ActorProcessingErr> {
         match event {
-            SupervisionEvent::ActorFailed(cell, error) => state.on_child_exit(&myself, &cell, Some(error.to_string())),
+            SupervisionEvent::ActorFailed(cell, error) => {
+                state.on_child_exit(&myself, &cell, Some(error.to_string()))
+            }
             SupervisionEvent::ActorTerminated(cell, last_state, reason) => {
                 // Release the child's resources before its replacement starts.
                 drop(last_state);
@@ -103,7 +105,11 @@ impl Actor for Supervisor {
         }
     }
 
-    async fn post_stop(&self, _myself: ActorRef<SupervisorMsg>, state: &mut State) -> Result<(), ActorProcessingErr> {
+    async fn post_stop(
+        &self,
+        _myself: ActorRef<SupervisorMsg>,
+        state: &mut State,
+    ) -> Result<(), ActorProcessingErr> {
         state.tasks.abort_all();
         for child in state.children.drain(..).rev() {
             if let Some(cell) = &child.cell {
@@ -116,35 +122,65 @@ impl Actor for Supervisor {
 }
 
 impl State {
-    async fn add(&mut self, myself: &ActorRef<SupervisorMsg>, spec: ChildSpec) -> Result<(), SupervisorError> {
+    async fn add(
+        &mut self,
+        myself: &ActorRef<SupervisorMsg>,
+        spec: ChildSpec,
+    ) -> Result<(), SupervisorError> {
         let path = self.shared.child_path(&spec.name);
-        if self.children.iter().any(|child| child.spec.name == spec.name) {
+        if self
+            .children
+            .iter()
+            .any(|child| child.spec.name == spec.name)
+        {
             return Err(SupervisorError::Duplicate(path));
         }
         self.shared.specs().push(spec.clone());
         let started = self.start(myself, spec.clone()).await;
         started.map_err(|error| {
             self.shared.unregister(&spec);
-            SupervisorError::Start { path, reason: error.to_string() }
+            SupervisorError::Start {
+                path,
+                reason: error.to_string(),
+            }
         })
     }
 
-    async fn start(&mut self, myself: &ActorRef<SupervisorMsg>, spec: ChildSpec) -> Result<(), ActorProcessingErr> {
+    async fn start(
+        &mut self,
+        myself: &ActorRef<SupervisorMsg>,
+        spec: ChildSpec,
+    ) -> Result<(), ActorProcessingErr> {
         let path = self.shared.child_path(&spec.name);
         spec.stats.set_path(&path);
         spec.stats.set_state(ActorState::Starting);
         let cell = (spec.start)(myself.get_cell()).await?;
-        self.shared.registry.insert(&path, spec.kind, spec.stats.clone(), Some(cell.clone()));
+        self.shared
+            .registry
+            .insert(&path, spec.kind, spec.stats.clone(), Some(cell.clone()));
         let started = Instant::now();
-        self.children.push(Child { spec, cell: Some(cell), started, consecutive_failures: 0, epoch: 0, removal_waiters: None });
+        self.children.push(Child {
+            spec,
+            cell: Some(cell),
+            started,
+            consecutive_failures: 0,
+            epoch: 0,
+            removal_waiters: None,
+        });
         Ok(())
     }
 
     /// Stops the child in a task to keep the supervisor responsive. [`Self::on_child_exit`]
     /// completes the removal.
     fn remove(&mut self, name: &str, reply: Reply) {
-        let Some(index) = self.children.iter().position(|child| child.spec.name == name) else {
-            reply.send(Err(SupervisorError::Unknown(self.shared.child_path(name)))).ok();
+        let Some(index) = self
+            .children
+            .iter()
+            .position(|child| child.spec.name == name)
+        else {
+            reply
+                .send(Err(SupervisorError::Unknown(self.shared.child_path(name))))
+                .ok();
             return;
         };
         let child = &mut self.children[index];
@@ -170,8 +206,15 @@ impl State {
         cell: &ActorCell,
         failure: Option<String>,
     ) -> Result<(), ActorProcessingErr> {
-        let has_cell = |child: &Child| child.cell.as_ref().is_some_and(|child_cell| child_cell.get_id() == cell.get_id());
-        let Some(index) = self.children.iter().position(has_cell) else { return Ok(()) };
+        let has_cell = |child: &Child| {
+            child
+                .cell
+                .as_ref()
+                .is_some_and(|child_cell| child_cell.get_id() == cell.get_id())
+        };
+        let Some(index) = self.children.iter().position(has_cell) else {
+            return Ok(());
+        };
         let child = &mut self.children[index];
         child.cell = None;
         let should_restart = match child.spec.restart {
@@ -185,10 +228,18 @@ impl State {
             if let Some(reason) = failure {
                 tracing::warn!(actor = %child.spec.stats.path(), reason, "actor failed");
             }
-            child.removal_waiters.into_iter().flatten().for_each(|reply| drop(reply.send(Ok(()))));
+            child
+                .removal_waiters
+                .into_iter()
+                .flatten()
+                .for_each(|reply| drop(reply.send(Ok(()))));
             return Ok(());
         }
-        self.schedule_restart(myself, index, &failure.unwrap_or_else(|| "exited normally".to_owned()))
+        self.schedule_restart(
+            myself,
+            index,
+            &failure.unwrap_or_else(|| "exited normally".to_owned()),
+        )
     }
 
     /// Schedules a restart, or fails the supervisor if the intensity limit is exceeded.
@@ -213,7 +264,11 @@ impl State {
             .into());
         }
         let healthy = now.saturating_duration_since(child.started) >= policy.healthy_after;
-        child.consecutive_failures = if healthy { 1 } else { child.consecutive_failures.saturating_add(1) };
+        child.consecutive_failures = if healthy {
+            1
+        } else {
+            child.consecutive_failures.saturating_add(1)
+        };
         child.epoch += 1;
         let delay = policy.delay(child.consecutive_failures);
         tracing::warn!(actor = %path, reason, delay_ms = delay.as_millis() as u64, "actor failed, will be restarted");
@@ -222,7 +277,9 @@ impl State {
         let epoch = child.epoch;
         self.tasks.spawn(async move {
             tokio::time::sleep(delay).await;
-            myself.send_message(SupervisorMsg::Restart { name, epoch }).ok();
+            myself
+                .send_message(SupervisorMsg::Restart { name, epoch })
+                .ok();
         });
         Ok(())
     }
@@ -233,14 +290,22 @@ impl State {
         name: &str,
         epoch: u64,
     ) -> Result<(), ActorProcessingErr> {
-        let due = |child: &Child| child.spec.name == name && child.epoch == epoch && child.cell.is_none();
-        let Some(index) = self.children.iter().position(due) else { return Ok(()) };
+        let due =
+            |child: &Child| child.spec.name == name && child.epoch == epoch && child.cell.is_none();
+        let Some(index) = self.children.iter().position(due) else {
+            return Ok(());
+        };
         let spec = self.children[index].spec.clone();
         spec.stats.record_restart();
         metrics::counter!(Metric::ActorRestarts.name(), "kind" => spec.kind).increment(1);
         match (spec.start)(myself.get_cell()).await {
             Ok(cell) => {
-                self.shared.registry.insert(&spec.stats.path(), spec.kind, spec.stats.clone(), Some(cell.clone()));
+                self.shared.registry.insert(
+                    &spec.stats.path(),
+                    spec.kind,
+                    spec.stats.clone(),
+                    Some(cell.clone()),
+                );
                 let child = &mut self.children[index];
                 child.cell = Some(cell);
                 child.started = Instant::now();

@@ -1,26 +1,16 @@
 //! Supervisor handle for adding and removing children and stopping a subtree.
 
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use ractor::Actor;
-use ractor::ActorCell;
-use ractor::RpcReplyPort;
+use ractor::{Actor, ActorCell, RpcReplyPort};
 use thiserror::Error;
 
-use super::ActorRegistry;
-use super::ActorState;
-use super::ChildSpec;
-use super::Handle;
-use super::RestartPolicy;
-use super::Restart;
-use super::ActorUnavailable;
-use super::child::Supervised;
-use super::child::child;
+use super::child::{Supervised, child};
 use super::supervisor::Supervisor;
+use super::{
+    ActorRegistry, ActorState, ActorUnavailable, ChildSpec, Handle, Restart, RestartPolicy,
+};
 
 /// Timeout for supervisor calls, including the child's startup.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -71,7 +61,11 @@ pub(crate) struct SupervisorShared {
 
 impl SupervisorShared {
     pub(super) fn child_path(&self, name: &str) -> String {
-        if self.path.is_empty() { name.to_owned() } else { format!("{}/{name}", self.path) }
+        if self.path.is_empty() {
+            name.to_owned()
+        } else {
+            format!("{}/{name}", self.path)
+        }
     }
 
     pub(super) fn specs(&self) -> MutexGuard<'_, Vec<ChildSpec>> {
@@ -102,40 +96,89 @@ impl std::fmt::Debug for SupervisorHandle {
 
 impl SupervisorHandle {
     /// Starts a node's root supervisor, registered as `root`. Paths of its children have no prefix.
-    pub async fn root(registry: ActorRegistry, policy: RestartPolicy) -> Result<Self, SupervisorError> {
+    pub async fn root(
+        registry: ActorRegistry,
+        policy: RestartPolicy,
+    ) -> Result<Self, SupervisorError> {
         let handle = Handle::new();
-        let shared = Arc::new(SupervisorShared { path: String::new(), registry, policy, specs: Mutex::default() });
+        let shared = Arc::new(SupervisorShared {
+            path: String::new(),
+            registry,
+            policy,
+            specs: Mutex::default(),
+        });
         handle.stats().set_path("root");
-        let actor = Supervised { inner: Supervisor, stats: handle.stats().clone() };
+        let actor = Supervised {
+            inner: Supervisor,
+            stats: handle.stats().clone(),
+        };
         let started = Actor::spawn(None, actor, shared.clone()).await;
-        let (actor, _join_handle) =
-            started.map_err(|error| SupervisorError::Start { path: "root".to_owned(), reason: error.to_string() })?;
+        let (actor, _join_handle) = started.map_err(|error| SupervisorError::Start {
+            path: "root".to_owned(),
+            reason: error.to_string(),
+        })?;
         let cell = handle.set(actor);
-        shared.registry.insert("root", "supervisor", handle.stats().clone(), Some(cell));
-        Ok(Self { handle, shared, parent: None })
+        shared
+            .registry
+            .insert("root", "supervisor", handle.stats().clone(), Some(cell));
+        Ok(Self {
+            handle,
+            shared,
+            parent: None,
+        })
     }
 
     /// Starts a child and keeps it running. A child that fails its first start is not added.
     pub async fn add(&self, spec: ChildSpec) -> Result<(), SupervisorError> {
-        self.handle.call(|reply| SupervisorMsg::Add(Box::new(spec), reply), START_TIMEOUT).await?
+        self.handle
+            .call(
+                |reply| SupervisorMsg::Add(Box::new(spec), reply),
+                START_TIMEOUT,
+            )
+            .await?
     }
 
     /// Stops a child and waits for it to exit, killing it after the policy's `stop_timeout`.
     pub async fn remove(&self, name: &str) -> Result<(), SupervisorError> {
         let timeout = self.shared.policy.stop_timeout * 2 + START_TIMEOUT;
-        self.handle.call(|reply| SupervisorMsg::Remove(name.to_owned(), reply), timeout).await?
+        self.handle
+            .call(
+                |reply| SupervisorMsg::Remove(name.to_owned(), reply),
+                timeout,
+            )
+            .await?
     }
 
     /// Adds a supervisor as a child.
-    pub async fn child_supervisor(&self, name: &str, policy: RestartPolicy) -> Result<Self, SupervisorError> {
+    pub async fn child_supervisor(
+        &self,
+        name: &str,
+        policy: RestartPolicy,
+    ) -> Result<Self, SupervisorError> {
         let path = self.shared.child_path(name);
         let registry = self.shared.registry.clone();
-        let shared = Arc::new(SupervisorShared { path, registry, policy, specs: Mutex::default() });
+        let shared = Arc::new(SupervisorShared {
+            path,
+            registry,
+            policy,
+            specs: Mutex::default(),
+        });
         let handle = Handle::new();
         let args = shared.clone();
         let factory = move || (Supervisor, args.clone());
-        self.add(child::<Supervisor>(name, "supervisor", Restart::Permanent, &handle, factory)).await?;
-        Ok(Self { handle, shared, parent: Some((Box::new(self.clone()), name.to_owned())) })
+        self.add(child::<Supervisor>(
+            name,
+            "supervisor",
+            Restart::Permanent,
+            &handle,
+            factory,
+        ))
+        .await?;
+        Ok(Self {
+            handle,
+            shared,
+            parent: Some((Box::new(self.clone()), name.to_owned())),
+        })
     }
 
     /// Recursively stops all children in reverse start order, then the supervisor.

@@ -3,10 +3,7 @@
 //! The actor keeps a [`TaskOwner`] in its state, so any exit aborts the tasks. Other components
 //! spawn into the set through a [`TaskSpawner`].
 
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use ractor::ActorCell;
 use tokio::task::JoinSet;
@@ -31,7 +28,10 @@ impl TaskOwner {
     /// Creates a set of at most `max` running tasks. A panic in any of them fails `actor`.
     #[must_use]
     pub fn new(max: usize, actor: &ActorCell) -> Self {
-        Self::open(&TaskSpawner { signal: FailureSignal::new(actor), ..TaskSpawner::closed(max) })
+        Self::open(&TaskSpawner {
+            signal: FailureSignal::new(actor),
+            ..TaskSpawner::closed(max)
+        })
     }
 
     /// Creates a set of at most `max` independent tasks. A panic is logged and ends only the task
@@ -52,7 +52,9 @@ impl TaskOwner {
     pub fn open(tasks: &TaskSpawner) -> Self {
         let previous = tasks.lock().replace(JoinSet::new());
         drop(previous);
-        Self { tasks: tasks.clone() }
+        Self {
+            tasks: tasks.clone(),
+        }
     }
 }
 
@@ -69,7 +71,11 @@ impl TaskSpawner {
     /// is called.
     #[must_use]
     pub fn closed(max: usize) -> Self {
-        Self { set: Arc::new(Mutex::new(None)), max, signal: FailureSignal::detached() }
+        Self {
+            set: Arc::new(Mutex::new(None)),
+            max,
+            signal: FailureSignal::detached(),
+        }
     }
 
     /// Returns the signal that fails the owner of this set.
@@ -81,7 +87,9 @@ impl TaskSpawner {
     /// Spawns a task. Drops it and returns `false` if the set is full or closed.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> bool {
         let mut guard = self.lock();
-        let Some(set) = guard.as_mut() else { return false };
+        let Some(set) = guard.as_mut() else {
+            return false;
+        };
         if reap(set) >= self.max {
             return false;
         }

@@ -1,16 +1,10 @@
 //! Tests restarts, escalation, shutdown order and resource cleanup with real actors.
 
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
-use ractor::Actor;
-use ractor::ActorProcessingErr;
-use ractor::ActorRef;
-use ractor::RpcReplyPort;
+use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
 
 use super::*;
 
@@ -37,7 +31,11 @@ struct ResourceTracker {
 impl ResourceTracker {
     fn acquire(&self, name: &'static str) -> ResourceGuard {
         self.count.fetch_add(1, Ordering::SeqCst);
-        ResourceGuard { name, count: self.count.clone(), released: self.released.clone() }
+        ResourceGuard {
+            name,
+            count: self.count.clone(),
+            released: self.released.clone(),
+        }
     }
 
     fn live_count(&self) -> usize {
@@ -78,7 +76,9 @@ impl Actor for TestActor {
     ) -> Result<(), ActorProcessingErr> {
         match message {
             TestMsg::Ping(reply) => reply.send(7).map_err(|_| "caller dropped".into()),
-            TestMsg::Cell(reply) => reply.send(myself.get_cell()).map_err(|_| "caller dropped".into()),
+            TestMsg::Cell(reply) => reply
+                .send(myself.get_cell())
+                .map_err(|_| "caller dropped".into()),
             TestMsg::Panic => panic!("injected"),
             TestMsg::Fail => Err("injected".into()),
             TestMsg::Hang => std::future::pending().await,
@@ -87,31 +87,53 @@ impl Actor for TestActor {
 }
 
 fn fast_policy() -> RestartPolicy {
-    RestartPolicy { min_backoff: Duration::from_millis(1), stop_timeout: Duration::from_millis(500), ..RestartPolicy::default() }
+    RestartPolicy {
+        min_backoff: Duration::from_millis(1),
+        stop_timeout: Duration::from_millis(500),
+        ..RestartPolicy::default()
+    }
 }
 
 async fn wait_until(description: &str, condition: impl Fn() -> bool) {
     let start = Instant::now();
     while !condition() {
-        assert!(start.elapsed() < Duration::from_secs(20), "timed out waiting for: {description}");
+        assert!(
+            start.elapsed() < Duration::from_secs(20),
+            "timed out waiting for: {description}"
+        );
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
 
 async fn ping(handle: &Handle<TestMsg>) -> Option<u32> {
-    handle.call(TestMsg::Ping, Duration::from_secs(5)).await.ok()
+    handle
+        .call(TestMsg::Ping, Duration::from_secs(5))
+        .await
+        .ok()
 }
 
-async fn spawn_test_actor(supervisor: &SupervisorHandle, name: &'static str, tracker: &ResourceTracker, restart: Restart) -> Handle<TestMsg> {
+async fn spawn_test_actor(
+    supervisor: &SupervisorHandle,
+    name: &'static str,
+    tracker: &ResourceTracker,
+    restart: Restart,
+) -> Handle<TestMsg> {
     let handle = Handle::new();
     let tracker = tracker.clone();
-    supervisor.add(child(name, "test", restart, &handle, move || (TestActor, (name, tracker.clone())))).await.unwrap();
+    supervisor
+        .add(child(name, "test", restart, &handle, move || {
+            (TestActor, (name, tracker.clone()))
+        }))
+        .await
+        .unwrap();
     handle
 }
 
 #[tokio::test]
 async fn resources_are_released_on_every_exit_path() {
-    let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy()).await.unwrap();
+    let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy())
+        .await
+        .unwrap();
     type ExitCase = (&'static str, fn(&Handle<TestMsg>));
     let cases: [ExitCase; 6] = [
         ("panic", |handle| handle.cast(TestMsg::Panic).unwrap()),
@@ -130,27 +152,38 @@ async fn resources_are_released_on_every_exit_path() {
         assert_eq!(tracker.live_count(), 1, "{case}");
         terminate(&handle);
         wait_until(case, || tracker.live_count() == 0).await;
-        wait_until("actor unregistered", || !handle.is_running() && handle.stats().state() == ActorState::Stopped).await;
+        wait_until("actor unregistered", || {
+            !handle.is_running() && handle.stats().state() == ActorState::Stopped
+        })
+        .await;
         assert!(ping(&handle).await.is_none(), "{case}");
     }
     // Resources are also released when the parent panics or stops.
     for kill in [true, false] {
         let tracker = ResourceTracker::default();
-        let parent = root.child_supervisor("parent", fast_policy()).await.unwrap();
+        let parent = root
+            .child_supervisor("parent", fast_policy())
+            .await
+            .unwrap();
         spawn_test_actor(&parent, "leaf", &tracker, Restart::Temporary).await;
         if kill {
             let panicked = root.registry().inject_panic("parent").await;
             assert!(panicked);
         }
         parent.stop_all().await.ok();
-        wait_until("child stopped with its parent", || tracker.live_count() == 0).await;
+        wait_until("child stopped with its parent", || {
+            tracker.live_count() == 0
+        })
+        .await;
     }
     root.stop_all().await.unwrap();
 }
 
 #[tokio::test]
 async fn permanent_child_restarts_and_handle_stays_valid() {
-    let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy()).await.unwrap();
+    let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy())
+        .await
+        .unwrap();
     let tracker = ResourceTracker::default();
     let handle = spawn_test_actor(&root, "a", &tracker, Restart::Permanent).await;
     for restarts in 1..=3u64 {
@@ -159,13 +192,19 @@ async fn permanent_child_restarts_and_handle_stays_valid() {
             2 => handle.actor().unwrap().kill(),
             _ => assert!(root.registry().inject_panic("a").await),
         }
-        wait_until("restarted", || handle.stats().restarts() == restarts && handle.is_running()).await;
+        wait_until("restarted", || {
+            handle.stats().restarts() == restarts && handle.is_running()
+        })
+        .await;
         assert_eq!(ping(&handle).await, Some(7));
         assert_eq!(tracker.live_count(), 1);
         assert_eq!(handle.stats().mailbox_depth(), 0);
     }
     let rows = root.registry().snapshot();
-    assert_eq!(rows.iter().map(|row| row.path.as_str()).collect::<Vec<_>>(), ["a", "root"]);
+    assert_eq!(
+        rows.iter().map(|row| row.path.as_str()).collect::<Vec<_>>(),
+        ["a", "root"]
+    );
     assert_eq!((rows[0].restarts, rows[0].state), (3, ActorState::Running));
     root.stop_all().await.unwrap();
     assert!(root.registry().snapshot().is_empty());
@@ -173,31 +212,64 @@ async fn permanent_child_restarts_and_handle_stays_valid() {
 
 #[tokio::test]
 async fn transient_child_is_not_restarted_after_normal_stop() {
-    let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy()).await.unwrap();
+    let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy())
+        .await
+        .unwrap();
     let tracker = ResourceTracker::default();
     let handle = spawn_test_actor(&root, "t", &tracker, Restart::Transient).await;
     handle.cast(TestMsg::Fail).unwrap();
-    wait_until("restarted after a failure", || handle.stats().restarts() == 1 && handle.is_running()).await;
+    wait_until("restarted after a failure", || {
+        handle.stats().restarts() == 1 && handle.is_running()
+    })
+    .await;
     handle.actor().unwrap().stop(None);
-    wait_until("unregistered after a stop", || root.registry().snapshot().len() == 1).await;
-    assert_eq!(root.remove("t").await, Err(SupervisorError::Unknown("t".into())));
+    wait_until("unregistered after a stop", || {
+        root.registry().snapshot().len() == 1
+    })
+    .await;
+    assert_eq!(
+        root.remove("t").await,
+        Err(SupervisorError::Unknown("t".into()))
+    );
     root.stop_all().await.unwrap();
 }
 
 #[tokio::test]
 async fn exceeding_restart_limit_escalates_and_restarts_subtree() {
-    let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy()).await.unwrap();
-    let branch = root.child_supervisor("branch", RestartPolicy { max_failures: 2, ..fast_policy() }).await.unwrap();
+    let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy())
+        .await
+        .unwrap();
+    let branch = root
+        .child_supervisor(
+            "branch",
+            RestartPolicy {
+                max_failures: 2,
+                ..fast_policy()
+            },
+        )
+        .await
+        .unwrap();
     let tracker = ResourceTracker::default();
     let bad = spawn_test_actor(&branch, "bad", &tracker, Restart::Permanent).await;
     let good = spawn_test_actor(&branch, "good", &tracker, Restart::Permanent).await;
     for restarts in 0..3 {
-        wait_until("up", || bad.is_running() && bad.stats().restarts() == restarts).await;
+        wait_until("up", || {
+            bad.is_running() && bad.stats().restarts() == restarts
+        })
+        .await;
         bad.cast(TestMsg::Panic).unwrap();
     }
-    wait_until("the branch was restarted", || good.stats().restarts() == 1 && good.is_running() && bad.is_running()).await;
+    wait_until("the branch was restarted", || {
+        good.stats().restarts() == 1 && good.is_running() && bad.is_running()
+    })
+    .await;
     assert_eq!(ping(&good).await, Some(7));
-    let branch_row = root.registry().snapshot().into_iter().find(|row| row.path == "branch").unwrap();
+    let branch_row = root
+        .registry()
+        .snapshot()
+        .into_iter()
+        .find(|row| row.path == "branch")
+        .unwrap();
     assert_eq!(branch_row.restarts, 1);
     root.stop_all().await.unwrap();
     wait_until("resources released", || tracker.live_count() == 0).await;
@@ -205,46 +277,78 @@ async fn exceeding_restart_limit_escalates_and_restarts_subtree() {
 
 #[tokio::test]
 async fn root_stops_when_restart_limit_is_exceeded() {
-    let root = SupervisorHandle::root(ActorRegistry::default(), RestartPolicy { max_failures: 0, ..fast_policy() }).await.unwrap();
+    let root = SupervisorHandle::root(
+        ActorRegistry::default(),
+        RestartPolicy {
+            max_failures: 0,
+            ..fast_policy()
+        },
+    )
+    .await
+    .unwrap();
     let tracker = ResourceTracker::default();
     let handle = spawn_test_actor(&root, "a", &tracker, Restart::Permanent).await;
     handle.cast(TestMsg::Panic).unwrap();
-    tokio::time::timeout(Duration::from_secs(20), root.stopped()).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(20), root.stopped())
+        .await
+        .unwrap();
     wait_until("resources released", || tracker.live_count() == 0).await;
 }
 
 #[tokio::test]
 async fn tree_stops_in_reverse_order_and_kills_hung_child() {
-    let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy()).await.unwrap();
+    let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy())
+        .await
+        .unwrap();
     let tracker = ResourceTracker::default();
     spawn_test_actor(&root, "first", &tracker, Restart::Permanent).await;
-    let branch = root.child_supervisor("branch", fast_policy()).await.unwrap();
+    let branch = root
+        .child_supervisor("branch", fast_policy())
+        .await
+        .unwrap();
     spawn_test_actor(&branch, "leaf-1", &tracker, Restart::Permanent).await;
     spawn_test_actor(&branch, "leaf-2", &tracker, Restart::Permanent).await;
     spawn_test_actor(&root, "last", &tracker, Restart::Permanent).await;
     root.stop_all().await.unwrap();
-    assert_eq!(*tracker.released.lock().unwrap(), ["last", "leaf-2", "leaf-1", "first"]);
+    assert_eq!(
+        *tracker.released.lock().unwrap(),
+        ["last", "leaf-2", "leaf-1", "first"]
+    );
 
-    let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy()).await.unwrap();
+    let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy())
+        .await
+        .unwrap();
     let hung = spawn_test_actor(&root, "hung", &tracker, Restart::Permanent).await;
     hung.cast(TestMsg::Hang).unwrap();
-    tokio::time::timeout(Duration::from_secs(20), root.stop_all()).await.unwrap().unwrap();
+    tokio::time::timeout(Duration::from_secs(20), root.stop_all())
+        .await
+        .unwrap()
+        .unwrap();
     wait_until("resources released", || tracker.live_count() == 0).await;
 }
 
 #[tokio::test]
 async fn add_rejects_duplicate_name_and_failed_start() {
-    let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy()).await.unwrap();
+    let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy())
+        .await
+        .unwrap();
     let tracker = ResourceTracker::default();
     spawn_test_actor(&root, "a", &tracker, Restart::Permanent).await;
     let second = Handle::<TestMsg>::new();
     let child_handle = second.clone();
     let child_tracker = tracker.clone();
-    let spec = child("a", "test", Restart::Permanent, &child_handle, move || (TestActor, ("a", child_tracker.clone())));
-    assert_eq!(root.add(spec).await, Err(SupervisorError::Duplicate("a".into())));
+    let spec = child("a", "test", Restart::Permanent, &child_handle, move || {
+        (TestActor, ("a", child_tracker.clone()))
+    });
+    assert_eq!(
+        root.add(spec).await,
+        Err(SupervisorError::Duplicate("a".into()))
+    );
 
     let failing = Handle::<FailingMsg>::new();
-    let spec = child("no", "failing", Restart::Permanent, &failing, || (FailingActor, ()));
+    let spec = child("no", "failing", Restart::Permanent, &failing, || {
+        (FailingActor, ())
+    });
     let error = root.add(spec).await.unwrap_err().to_string();
     assert!(error.contains("no such port"), "{error}");
     assert_eq!(root.registry().snapshot().len(), 2);
@@ -262,24 +366,39 @@ impl Actor for FailingActor {
     type State = ();
     type Arguments = ();
 
-    async fn pre_start(&self, _myself: ActorRef<FailingMsg>, (): ()) -> Result<(), ActorProcessingErr> {
+    async fn pre_start(
+        &self,
+        _myself: ActorRef<FailingMsg>,
+        (): (),
+    ) -> Result<(), ActorProcessingErr> {
         Err("no such port".into())
     }
 }
 
 #[tokio::test]
 async fn drain_processes_all_enqueued_messages() {
-    let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy()).await.unwrap();
+    let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy())
+        .await
+        .unwrap();
     let handled = Arc::new(AtomicUsize::new(0));
     let handle = Handle::<CountMsg>::new();
     let child_count = handled.clone();
-    let spec = child("count", "counter", Restart::Temporary, &handle, move || (Counter, child_count.clone()));
+    let spec = child("count", "counter", Restart::Temporary, &handle, move || {
+        (Counter, child_count.clone())
+    });
     root.add(spec).await.unwrap();
     let sender = handle.clone();
-    let sending = tokio::task::spawn_blocking(move || (0..100_000).filter(|_| sender.cast(CountMsg).is_ok()).count());
+    let sending = tokio::task::spawn_blocking(move || {
+        (0..100_000)
+            .filter(|_| sender.cast(CountMsg).is_ok())
+            .count()
+    });
     wait_until("some were sent", || handled.load(Ordering::Relaxed) > 100).await;
     let actor = handle.actor().unwrap();
-    actor.drain_and_wait(Some(Duration::from_secs(20))).await.unwrap();
+    actor
+        .drain_and_wait(Some(Duration::from_secs(20)))
+        .await
+        .unwrap();
     assert_eq!(sending.await.unwrap(), handled.load(Ordering::Relaxed));
     root.stop_all().await.unwrap();
 }
@@ -333,14 +452,25 @@ async fn task_set_is_bounded_and_aborts_on_owner_drop() {
 
 /// Starts a supervised actor and returns its handle and its current instance.
 async fn supervised(root: &SupervisorHandle) -> (Handle<TestMsg>, ractor::ActorCell) {
-    let handle = spawn_test_actor(root, "owner", &ResourceTracker::default(), Restart::Transient).await;
-    let cell = handle.call(TestMsg::Cell, Duration::from_secs(20)).await.unwrap();
+    let handle = spawn_test_actor(
+        root,
+        "owner",
+        &ResourceTracker::default(),
+        Restart::Transient,
+    )
+    .await;
+    let cell = handle
+        .call(TestMsg::Cell, Duration::from_secs(20))
+        .await
+        .unwrap();
     (handle, cell)
 }
 
 #[tokio::test]
 async fn task_panic_restarts_the_owner_even_during_a_handler() {
-    let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy()).await.unwrap();
+    let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy())
+        .await
+        .unwrap();
     let (handle, cell) = supervised(&root).await;
     handle.cast(TestMsg::Hang).unwrap();
     let owner = TaskOwner::new(1, &cell);
@@ -350,7 +480,9 @@ async fn task_panic_restarts_the_owner_even_during_a_handler() {
 
 #[tokio::test]
 async fn poisoned_state_lock_restarts_the_owner_and_denies_access() {
-    let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy()).await.unwrap();
+    let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy())
+        .await
+        .unwrap();
     let (handle, cell) = supervised(&root).await;
     let state = StateLock::new(0, FailureSignal::new(&cell));
     let poison = std::panic::AssertUnwindSafe(|| {

@@ -5,13 +5,11 @@
 
 use std::time::Duration;
 
-use serde::Deserialize;
-use serde::Serialize;
-use starling_ids::AttemptId;
-use starling_ids::RequestId;
+use serde::{Deserialize, Serialize};
+use starling_ids::baggage::Baggage;
+use starling_ids::{AttemptId, RequestId};
 
 use crate::limits::STREAM_INACTIVITY_TIMEOUT;
-use starling_ids::baggage::Baggage;
 
 /// Request metadata carried by every stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,19 +62,30 @@ impl Context {
     /// Creates a context for a long-lived internal stream without timeouts.
     #[must_use]
     pub fn subscription(request: RequestId) -> Self {
-        Self { subscription: true, ..Self::new(request, Duration::MAX) }
+        Self {
+            subscription: true,
+            ..Self::new(request, Duration::MAX)
+        }
     }
 
     /// Derives the context for a downstream request, subtracting `elapsed` from the remaining time.
     /// The result is never a subscription.
     #[must_use]
     pub fn child(&self, elapsed: Duration) -> Self {
-        Self { time_left: self.time_left.saturating_sub(elapsed), subscription: false, ..self.clone() }
+        Self {
+            time_left: self.time_left.saturating_sub(elapsed),
+            subscription: false,
+            ..self.clone()
+        }
     }
 
     /// Returns the local time `time_left` from now, or `None` for a subscription.
     pub fn deadline(&self) -> Option<tokio::time::Instant> {
-        if self.subscription { None } else { tokio::time::Instant::now().checked_add(self.time_left) }
+        if self.subscription {
+            None
+        } else {
+            tokio::time::Instant::now().checked_add(self.time_left)
+        }
     }
 
     /// Returns how long to wait for the stream to be accepted or rejected.
@@ -102,19 +111,36 @@ mod tests {
     #[test]
     fn child_context_subtracts_elapsed_time() {
         let child = full_context().child(Duration::from_secs(4));
-        assert_eq!(child, Context { time_left: Duration::from_secs(5), ..full_context() });
-        assert_eq!(full_context().child(Duration::from_secs(99)).time_left, Duration::ZERO);
-        assert!(!Context::subscription(RequestId(1)).child(Duration::ZERO).subscription);
+        assert_eq!(
+            child,
+            Context {
+                time_left: Duration::from_secs(5),
+                ..full_context()
+            }
+        );
+        assert_eq!(
+            full_context().child(Duration::from_secs(99)).time_left,
+            Duration::ZERO
+        );
+        assert!(
+            !Context::subscription(RequestId(1))
+                .child(Duration::ZERO)
+                .subscription
+        );
     }
 
     #[test]
     fn encoding_omits_defaults_and_ignores_unknown_fields() {
-        for context in [full_context(), Context::new(RequestId(1), Duration::from_secs(1)), Context::subscription(RequestId(2))]
-        {
+        for context in [
+            full_context(),
+            Context::new(RequestId(1), Duration::from_secs(1)),
+            Context::subscription(RequestId(2)),
+        ] {
             let bytes = rmp_serde::to_vec_named(&context).unwrap();
             assert_eq!(rmp_serde::from_slice::<Context>(&bytes).unwrap(), context);
         }
-        let plain = rmp_serde::to_vec_named(&Context::new(RequestId(1), Duration::from_secs(1))).unwrap();
+        let plain =
+            rmp_serde::to_vec_named(&Context::new(RequestId(1), Duration::from_secs(1))).unwrap();
         assert!(plain.len() <= 60, "{} bytes", plain.len());
 
         #[derive(Serialize)]
@@ -123,8 +149,13 @@ mod tests {
             time_left: Duration,
             unknown_field: u8,
         }
-        let newer = NewerContext { request: RequestId(1), time_left: Duration::from_secs(1), unknown_field: 42 };
-        let decoded: Context = rmp_serde::from_slice(&rmp_serde::to_vec_named(&newer).unwrap()).unwrap();
+        let newer = NewerContext {
+            request: RequestId(1),
+            time_left: Duration::from_secs(1),
+            unknown_field: 42,
+        };
+        let decoded: Context =
+            rmp_serde::from_slice(&rmp_serde::to_vec_named(&newer).unwrap()).unwrap();
         assert_eq!(decoded, Context::new(RequestId(1), Duration::from_secs(1)));
     }
 }

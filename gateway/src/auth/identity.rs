@@ -1,18 +1,15 @@
 //! The tenant, scheduling limits and scopes associated with an API key.
 
-use crate::limits::MIN_PRIORITY;
-use crate::limits::MAX_PRIORITY;
 use hyper::HeaderMap;
 use serde::Deserialize;
-use sha2::Digest;
-use sha2::Sha256;
+use sha2::{Digest, Sha256};
 
 use crate::error::HttpError;
+use crate::limits::{MAX_PRIORITY, MIN_PRIORITY};
 use crate::openai::validate::ValidationError;
 
 /// The body's `priority` field takes precedence over this header.
 pub(crate) const PRIORITY_HEADER: &str = "x-starling-priority";
-
 
 /// The cache group that shares the unsalted prefix cache of keys without a tenant.
 const PUBLIC_CACHE_GROUP: &str = "public";
@@ -67,7 +64,14 @@ pub struct Caller {
 
 impl Default for Caller {
     fn default() -> Self {
-        Self { tenant: String::new(), weight: 1, min_priority: 0, tokens_per_minute: 0, scopes: Vec::new(), cache_group: None }
+        Self {
+            tenant: String::new(),
+            weight: 1,
+            min_priority: 0,
+            tokens_per_minute: 0,
+            scopes: Vec::new(),
+            cache_group: None,
+        }
     }
 }
 
@@ -91,7 +95,10 @@ impl std::fmt::Debug for ApiKey {
 
 impl From<&str> for ApiKey {
     fn from(key: &str) -> Self {
-        Self { key: key.to_owned(), caller: Caller::default() }
+        Self {
+            key: key.to_owned(),
+            caller: Caller::default(),
+        }
     }
 }
 
@@ -111,19 +118,38 @@ pub struct RequestIdentity {
 impl Caller {
     /// The caller used when authentication is disabled.
     pub(crate) fn anonymous() -> Self {
-        Self { min_priority: MIN_PRIORITY, ..Self::default() }
+        Self {
+            min_priority: MIN_PRIORITY,
+            ..Self::default()
+        }
     }
 
     /// Resolves the request's priority (the body overrides the header) and checks that the key
     /// allows it.
-    pub(crate) fn request_identity(&self, headers: Option<i32>, body: Option<i32>) -> Result<RequestIdentity, ValidationError> {
+    pub(crate) fn request_identity(
+        &self,
+        headers: Option<i32>,
+        body: Option<i32>,
+    ) -> Result<RequestIdentity, ValidationError> {
         let priority = body.or(headers).unwrap_or(self.min_priority.max(0));
         if priority < self.min_priority {
-            let param = if body.is_some() { "priority" } else { PRIORITY_HEADER };
-            let rule = format!("must be {} or more with this API key, not {priority}", self.min_priority);
+            let param = if body.is_some() {
+                "priority"
+            } else {
+                PRIORITY_HEADER
+            };
+            let rule = format!(
+                "must be {} or more with this API key, not {priority}",
+                self.min_priority
+            );
             return Err(ValidationError::invalid_value(param, rule));
         }
-        Ok(RequestIdentity { tenant: self.tenant.clone(), weight: self.weight, priority, tokens_per_minute: self.tokens_per_minute })
+        Ok(RequestIdentity {
+            tenant: self.tenant.clone(),
+            weight: self.weight,
+            priority,
+            tokens_per_minute: self.tokens_per_minute,
+        })
     }
 
     /// Combines the key's cache namespace with the client's `cache_salt`.
@@ -146,14 +172,29 @@ impl Caller {
             digest.update([0]);
             digest.update(salt);
         }
-        let truncated = digest.finalize().iter().take(16).fold(0, |bits, byte| bits << 8 | u128::from(*byte));
+        let truncated = digest
+            .finalize()
+            .iter()
+            .take(16)
+            .fold(0, |bits, byte| bits << 8 | u128::from(*byte));
         Some(format!("{truncated:032x}"))
     }
 
     /// Fails, naming `header`, if the caller lacks `scope`.
-    pub(crate) fn require_scope(&self, scope: Scope, header: &'static str) -> Result<(), HttpError> {
+    pub(crate) fn require_scope(
+        &self,
+        scope: Scope,
+        header: &'static str,
+    ) -> Result<(), HttpError> {
         let scopes = &self.scopes;
-        if scopes.contains(&scope) { Ok(()) } else { Err(HttpError::Forbidden { header, scope: scope.as_str() }) }
+        if scopes.contains(&scope) {
+            Ok(())
+        } else {
+            Err(HttpError::Forbidden {
+                header,
+                scope: scope.as_str(),
+            })
+        }
     }
 
     pub(crate) fn violated_constraint(&self) -> Option<&'static str> {
@@ -161,16 +202,23 @@ impl Caller {
             return Some("a tenant name must have at most 64 visible ASCII characters");
         }
         if let Some(group) = &self.cache_group {
-            let well_formed = (1..=64).contains(&group.len()) && group.bytes().all(|byte| byte.is_ascii_graphic());
+            let well_formed = (1..=64).contains(&group.len())
+                && group.bytes().all(|byte| byte.is_ascii_graphic());
             if !well_formed || self.tenant.is_empty() {
-                return Some("a cache-group has 1 to 64 visible ASCII characters and requires a tenant");
+                return Some(
+                    "a cache-group has 1 to 64 visible ASCII characters and requires a tenant",
+                );
             }
         }
         if !(1..=1_000).contains(&self.weight) {
             return Some("weight must be 1 to 1000");
         }
-        if self.tokens_per_minute > MAX_TOKENS_PER_MINUTE || (self.tokens_per_minute > 0 && self.tenant.is_empty()) {
-            return Some("budget must be at most 1000000000000 tokens per minute and requires a tenant");
+        if self.tokens_per_minute > MAX_TOKENS_PER_MINUTE
+            || (self.tokens_per_minute > 0 && self.tenant.is_empty())
+        {
+            return Some(
+                "budget must be at most 1000000000000 tokens per minute and requires a tenant",
+            );
         }
         let priority_range = MIN_PRIORITY..=MAX_PRIORITY;
         (!priority_range.contains(&self.min_priority)).then_some("priority must be -100 to 100")
@@ -179,11 +227,19 @@ impl Caller {
 
 /// Parses `x-starling-priority`.
 pub(crate) fn header_priority(headers: &HeaderMap) -> Result<Option<i32>, ValidationError> {
-    let Some(value) = headers.get(PRIORITY_HEADER) else { return Ok(None) };
-    let number = value.to_str().ok().and_then(|text| text.trim().parse::<i32>().ok());
+    let Some(value) = headers.get(PRIORITY_HEADER) else {
+        return Ok(None);
+    };
+    let number = value
+        .to_str()
+        .ok()
+        .and_then(|text| text.trim().parse::<i32>().ok());
     match number.filter(|number| (MIN_PRIORITY..=MAX_PRIORITY).contains(number)) {
         Some(number) => Ok(Some(number)),
-        None => Err(ValidationError::invalid_value(PRIORITY_HEADER, format!("must be within {MIN_PRIORITY} to {MAX_PRIORITY}"))),
+        None => Err(ValidationError::invalid_value(
+            PRIORITY_HEADER,
+            format!("must be within {MIN_PRIORITY} to {MAX_PRIORITY}"),
+        )),
     }
 }
 
@@ -201,21 +257,73 @@ mod tests {
 
     #[test]
     fn body_priority_overrides_header_within_key_limit() {
-        let caller = Caller { min_priority: -5, tenant: "t".into(), weight: 3, tokens_per_minute: 9, ..Caller::default() };
-        assert_eq!(caller.request_identity(Some(7), Some(-5)).map(|identity| identity.priority), Ok(-5));
-        assert_eq!(caller.request_identity(Some(7), None).map(|identity| identity.priority), Ok(7));
-        assert_eq!(caller.request_identity(None, None), Ok(RequestIdentity { tenant: "t".into(), weight: 3, priority: 0, tokens_per_minute: 9 }));
-        assert_eq!(caller.request_identity(None, Some(-6)).expect_err("too urgent").param(), Some("priority"));
-        assert_eq!(caller.request_identity(Some(-6), None).expect_err("too urgent").param(), Some(PRIORITY_HEADER));
-        assert_eq!(Caller { min_priority: 9, ..Caller::default() }.request_identity(None, None).map(|identity| identity.priority), Ok(9));
-        assert_eq!(Caller::anonymous().request_identity(None, Some(MIN_PRIORITY)).map(|identity| identity.priority), Ok(MIN_PRIORITY));
+        let caller = Caller {
+            min_priority: -5,
+            tenant: "t".into(),
+            weight: 3,
+            tokens_per_minute: 9,
+            ..Caller::default()
+        };
+        assert_eq!(
+            caller
+                .request_identity(Some(7), Some(-5))
+                .map(|identity| identity.priority),
+            Ok(-5)
+        );
+        assert_eq!(
+            caller
+                .request_identity(Some(7), None)
+                .map(|identity| identity.priority),
+            Ok(7)
+        );
+        assert_eq!(
+            caller.request_identity(None, None),
+            Ok(RequestIdentity {
+                tenant: "t".into(),
+                weight: 3,
+                priority: 0,
+                tokens_per_minute: 9
+            })
+        );
+        assert_eq!(
+            caller
+                .request_identity(None, Some(-6))
+                .expect_err("too urgent")
+                .param(),
+            Some("priority")
+        );
+        assert_eq!(
+            caller
+                .request_identity(Some(-6), None)
+                .expect_err("too urgent")
+                .param(),
+            Some(PRIORITY_HEADER)
+        );
+        assert_eq!(
+            Caller {
+                min_priority: 9,
+                ..Caller::default()
+            }
+            .request_identity(None, None)
+            .map(|identity| identity.priority),
+            Ok(9)
+        );
+        assert_eq!(
+            Caller::anonymous()
+                .request_identity(None, Some(MIN_PRIORITY))
+                .map(|identity| identity.priority),
+            Ok(MIN_PRIORITY)
+        );
     }
 
     #[test]
     fn invalid_priority_header_is_rejected() {
         assert_eq!(header(" -100 "), Ok(Some(-100)));
         for invalid in ["", "high", "101", "1.5", "-101"] {
-            assert_eq!(header(invalid).expect_err(invalid).param(), Some(PRIORITY_HEADER));
+            assert_eq!(
+                header(invalid).expect_err(invalid).param(),
+                Some(PRIORITY_HEADER)
+            );
         }
     }
 
@@ -228,9 +336,24 @@ mod tests {
         };
         let victim = caller("ab", None).cache_salt(None);
         let mut salts = std::collections::HashSet::new();
-        for caller in [caller("", None), caller("a", None), caller("ab", None), caller("c", Some("ab"))] {
-            for salt in [None, Some(""), Some("b"), Some("\0"), Some("tenant:ab"), victim.as_deref()] {
-                assert!(salts.insert(caller.cache_salt(salt)), "{caller:?} with {salt:?}");
+        for caller in [
+            caller("", None),
+            caller("a", None),
+            caller("ab", None),
+            caller("c", Some("ab")),
+        ] {
+            for salt in [
+                None,
+                Some(""),
+                Some("b"),
+                Some("\0"),
+                Some("tenant:ab"),
+                victim.as_deref(),
+            ] {
+                assert!(
+                    salts.insert(caller.cache_salt(salt)),
+                    "{caller:?} with {salt:?}"
+                );
             }
         }
         assert_eq!(caller("", None).cache_salt(None), None);

@@ -1,4 +1,4 @@
 //! API key authentication and tenant identity.
 
-pub(crate) mod identity;
 pub(crate) mod api_keys;
+pub(crate) mod identity;

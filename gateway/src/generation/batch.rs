@@ -13,29 +13,18 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::Context;
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures::StreamExt;
-use futures::TryFutureExt;
-use futures::TryStreamExt;
-use futures::stream;
 use futures::stream::BoxStream;
-use starling_protocol::generate::BatchPart;
-use starling_protocol::generate::GenerateError;
-use starling_protocol::generate::GenerateFrame;
-use starling_protocol::generate::NO_DEADLINE;
-use tokio::time::Instant;
-use tokio::time::Sleep;
-use tokio::time::sleep;
+use futures::{StreamExt, TryFutureExt, TryStreamExt, stream};
+use starling_protocol::generate::{BatchPart, GenerateError, GenerateFrame, NO_DEADLINE};
+use tokio::time::{Instant, Sleep, sleep};
 
-use crate::Backend;
-use crate::BackendRequest;
+use super::read_ahead::{BufferBudget, ReadAhead};
 use crate::error::RequestError;
-use super::read_ahead::BufferBudget;
-use super::read_ahead::ReadAhead;
 use crate::postprocess::FrameError;
+use crate::{Backend, BackendRequest};
 
 const SLOW_START_GROWTH: usize = 4;
 /// Sequences that one request may have in flight regardless of spare capacity.
@@ -101,8 +90,13 @@ impl BatchDispatcher {
         buffer: Option<BufferBudget>,
         capacity: u32,
     ) -> Self {
-        let unsent =
-            prompts.iter().enumerate().map(|(prompt, call)| SequenceRange { prompt, choices: 0..call.spec.choices });
+        let unsent = prompts
+            .iter()
+            .enumerate()
+            .map(|(prompt, call)| SequenceRange {
+                prompt,
+                choices: 0..call.spec.choices,
+            });
         Self {
             unsent: unsent.collect(),
             backend,
@@ -123,17 +117,29 @@ impl BatchDispatcher {
     /// Ready once a worker has accepted the first call.
     pub(crate) fn poll_admitted(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), RequestError>> {
         self.dispatch(cx)?;
-        if self.admitted { Poll::Ready(Ok(())) } else { Poll::Pending }
+        if self.admitted {
+            Poll::Ready(Ok(()))
+        } else {
+            Poll::Pending
+        }
     }
 
     /// The next frame and the index of its prompt, or `None` when every call has been retired.
-    pub(crate) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<(usize, GenerateFrame)>, RequestError>> {
+    pub(crate) fn poll_frame(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Option<(usize, GenerateFrame)>, RequestError>> {
         self.dispatch(cx)?;
         for index in 0..self.running.len() {
-            let InflightPart { sequences, events, .. } = &mut self.running[index];
-            let Poll::Ready(event) = events.poll_next_unpin(cx) else { continue };
+            let InflightPart {
+                sequences, events, ..
+            } = &mut self.running[index];
+            let Poll::Ready(event) = events.poll_next_unpin(cx) else {
+                continue;
+            };
             let Some(PartEvent::Frame(mut frame)) = event.transpose()? else {
-                let message = "the worker's stream ended before the response was complete".to_owned();
+                let message =
+                    "the worker's stream ended before the response was complete".to_owned();
                 return Poll::Ready(Err(GenerateError::Internal(message).into()));
             };
             let choice = sequences.choices.clone().nth(frame.choice as usize);
@@ -142,15 +148,20 @@ impl BatchDispatcher {
             self.running.rotate_left(index + 1);
             return Poll::Ready(Ok(Some((prompt, frame))));
         }
-        if self.is_idle() && self.unsent.is_empty() { Poll::Ready(Ok(None)) } else { Poll::Pending }
+        if self.is_idle() && self.unsent.is_empty() {
+            Poll::Ready(Ok(None))
+        } else {
+            Poll::Pending
+        }
     }
 
     /// Drops the calls of `prompt` whose choices have all finished. After a stop string, this
     /// cancels the sequences.
     pub(crate) fn retire(&mut self, prompt: usize, is_finished: impl Fn(u32) -> bool) {
         let before = self.running.len();
-        self.running
-            .retain(|part| part.sequences.prompt != prompt || !part.sequences.choices.clone().all(&is_finished));
+        self.running.retain(|part| {
+            part.sequences.prompt != prompt || !part.sequences.choices.clone().all(&is_finished)
+        });
         self.credits += before - self.running.len();
     }
 
@@ -162,8 +173,15 @@ impl BatchDispatcher {
     }
 
     fn may_queue(&self) -> bool {
-        let in_flight = self.pending.iter().chain(&self.running).take(self.queue_limit);
-        in_flight.map(|part| part.sequences.choices.len()).sum::<usize>() < self.queue_limit
+        let in_flight = self
+            .pending
+            .iter()
+            .chain(&self.running)
+            .take(self.queue_limit);
+        in_flight
+            .map(|part| part.sequences.choices.len())
+            .sum::<usize>()
+            < self.queue_limit
     }
 
     fn is_idle(&self) -> bool {
@@ -173,7 +191,11 @@ impl BatchDispatcher {
     /// Sends calls and handles their acceptance or rejection until nothing more is ready.
     fn dispatch(&mut self, cx: &mut Context<'_>) -> Result<(), RequestError> {
         loop {
-            if self.retry.take_if(|retry| retry.as_mut().poll(cx).is_ready()).is_some() {
+            if self
+                .retry
+                .take_if(|retry| retry.as_mut().poll(cx).is_ready())
+                .is_some()
+            {
                 self.credits += 1;
             }
             while self.credits > 0
@@ -183,12 +205,17 @@ impl BatchDispatcher {
                 self.credits -= 1;
                 self.send(sequences);
             }
-            let ready =
-                self.pending.iter_mut().enumerate().find_map(|(index, part)| match part.events.poll_next_unpin(cx) {
+            let ready = self
+                .pending
+                .iter_mut()
+                .enumerate()
+                .find_map(|(index, part)| match part.events.poll_next_unpin(cx) {
                     Poll::Ready(event) => Some((index, event)),
                     Poll::Pending => None,
                 });
-            let Some((index, event)) = ready else { return Ok(()) };
+            let Some((index, event)) = ready else {
+                return Ok(());
+            };
             let part = self.pending.remove(index);
             if let Some(Err(error)) = event {
                 self.requeue(part, error)?;
@@ -207,31 +234,46 @@ impl BatchDispatcher {
         let best_effort = end - start > 1 || !self.may_queue();
         let mut call = self.prompts[sequences.prompt].clone();
         let index = sequences.prompt as u32 * call.spec.choices + start;
-        call.part = BatchPart { index, best_effort, prompt_charged: start > 0 };
+        call.part = BatchPart {
+            index,
+            best_effort,
+            prompt_charged: start > 0,
+        };
         call.spec.choices = end - start;
         call.spec.sampling.seed = call.spec.sampling.seed.wrapping_add(start.into());
-        call.deadline = self.deadline.map_or(NO_DEADLINE, |deadline| deadline.saturating_duration_since(Instant::now()));
+        call.deadline = self.deadline.map_or(NO_DEADLINE, |deadline| {
+            deadline.saturating_duration_since(Instant::now())
+        });
         let mut events: PartStream = self
             .backend
             .generate(call)
-            .map_ok(|frames| stream::iter([Ok(PartEvent::Accepted)]).chain(frames.map_ok(PartEvent::Frame)))
+            .map_ok(|frames| {
+                stream::iter([Ok(PartEvent::Accepted)]).chain(frames.map_ok(PartEvent::Frame))
+            })
             .try_flatten_stream()
             .err_into()
             .boxed();
         if let Some(budget) = &self.buffer {
             events = ReadAhead::new(events, budget).boxed();
         }
-        self.pending.push(InflightPart { sequences, best_effort, events });
+        self.pending.push(InflightPart {
+            sequences,
+            best_effort,
+            events,
+        });
     }
 
     /// Requeues a rejected call as single sequences, or returns the error if it is not retryable.
     fn requeue(&mut self, part: InflightPart, error: RequestError) -> Result<(), RequestError> {
         let retryable = match &error {
-            RequestError::Generate(GenerateError::Overloaded { .. }) => self.admitted || part.best_effort,
+            RequestError::Generate(GenerateError::Overloaded { .. }) => {
+                self.admitted || part.best_effort
+            }
             RequestError::Generate(GenerateError::TenantLimit { .. }) => self.admitted,
             RequestError::Generate(GenerateError::Unavailable(_)) => {
                 self.unavailable_retries += u32::from(!part.best_effort);
-                part.best_effort || (self.admitted && self.unavailable_retries <= MAX_UNAVAILABLE_RETRIES)
+                part.best_effort
+                    || (self.admitted && self.unavailable_retries <= MAX_UNAVAILABLE_RETRIES)
             }
             _ => false,
         };
@@ -240,7 +282,10 @@ impl BatchDispatcher {
         }
         let SequenceRange { prompt, choices } = part.sequences;
         for choice in choices.rev() {
-            self.unsent.push_front(SequenceRange { prompt, choices: choice..choice + 1 });
+            self.unsent.push_front(SequenceRange {
+                prompt,
+                choices: choice..choice + 1,
+            });
         }
         // Retry at once if the next call can join the router queue.
         self.credits = usize::from(part.best_effort && self.may_queue());

@@ -6,37 +6,26 @@
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::Context;
-use std::task::Poll;
-use std::time::Duration;
-use std::time::Instant;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
 
 use starling_protocol::decision_trace::DecisionTrace;
-use starling_protocol::generate::BatchPart;
-use starling_protocol::generate::GenerateError;
-use starling_protocol::generate::GenerateSpec;
-use starling_protocol::generate::NO_DEADLINE;
+use starling_protocol::generate::{BatchPart, GenerateError, GenerateSpec, NO_DEADLINE};
 use tokio::time::Sleep;
 
+use super::batch::BatchDispatcher;
+use super::read_ahead::BufferBudget;
 use crate::BackendRequest;
 use crate::admission::AdmissionPermit;
-use super::batch::BatchDispatcher;
 use crate::auth::identity::RequestIdentity;
-use crate::state::AppState;
-use crate::state::RequestContext;
 use crate::error::RequestError;
 use crate::http::routing_headers::RoutingHeaders;
 use crate::metrics::StatusClass;
-use crate::openai::structured_output;
+use crate::openai::generate_spec::{PromptOrigin, to_validation_error};
 use crate::openai::response::buffered_bytes;
-use crate::openai::generate_spec::PromptOrigin;
-use crate::openai::generate_spec::to_validation_error;
-use super::read_ahead::BufferBudget;
-use crate::postprocess::FrameDecoder;
-use crate::postprocess::ChoiceDelta;
-use crate::postprocess::PostprocessConfig;
-use crate::postprocess::AggregatedOutput;
-use crate::postprocess::Usage;
+use crate::openai::structured_output;
+use crate::postprocess::{AggregatedOutput, ChoiceDelta, FrameDecoder, PostprocessConfig, Usage};
+use crate::state::{AppState, RequestContext};
 
 struct PromptState {
     decoder: FrameDecoder,
@@ -73,36 +62,64 @@ pub(crate) struct OutputStreamParams<'a> {
 
 impl OutputStream {
     /// Starts dispatching. Resolves when a worker has accepted the first call.
-    pub(crate) async fn start(permit: AdmissionPermit, start: OutputStreamParams<'_>, specs: Vec<GenerateSpec>) -> Result<Self, FailedRequest> {
+    pub(crate) async fn start(
+        permit: AdmissionPermit,
+        start: OutputStreamParams<'_>,
+        specs: Vec<GenerateSpec>,
+    ) -> Result<Self, FailedRequest> {
         let app = start.app;
         let choices_per_prompt = specs.first().map_or(1, |spec| spec.choices);
-        let deadline = app.config.request_timeout().map(|limit| (permit.arrived_at() + limit).into());
+        let deadline = app
+            .config
+            .request_timeout()
+            .map(|limit| (permit.arrived_at() + limit).into());
         let new_state = |spec: &GenerateSpec| PromptState {
             decoder: FrameDecoder::new(&start.postprocess, choices_per_prompt),
             prompt_tokens: spec.prompt.len() as u64,
         };
         let prompts = specs.iter().map(new_state).collect();
-        let decision_traces = specs.iter().filter(|_| start.routing.constraints.explain).map(|_| DecisionTrace::default());
+        let decision_traces = specs
+            .iter()
+            .filter(|_| start.routing.constraints.explain)
+            .map(|_| DecisionTrace::default());
         let decision_traces: Vec<DecisionTrace> = decision_traces.collect();
-        let calls = specs.into_iter().enumerate().map(|(index, spec)| BackendRequest {
-            request: start.context.request_id,
-            spec: GenerateSpec { adapter: start.routing.adapter.clone(), ..spec },
-            part: BatchPart::default(),
-            deadline: NO_DEADLINE,
-            trace_parent: start.context.trace_parent.clone(),
-            baggage: start.context.baggage.clone(),
-            identity: start.identity.clone(),
-            session: start.routing.session.clone(),
-            constraints: start.routing.constraints.clone(),
-            decision_trace: decision_traces.get(index).cloned(),
-        });
+        let calls = specs
+            .into_iter()
+            .enumerate()
+            .map(|(index, spec)| BackendRequest {
+                request: start.context.request_id,
+                spec: GenerateSpec {
+                    adapter: start.routing.adapter.clone(),
+                    ..spec
+                },
+                part: BatchPart::default(),
+                deadline: NO_DEADLINE,
+                trace_parent: start.context.trace_parent.clone(),
+                baggage: start.context.baggage.clone(),
+                identity: start.identity.clone(),
+                session: start.routing.session.clone(),
+                constraints: start.routing.constraints.clone(),
+                decision_trace: decision_traces.get(index).cloned(),
+            });
         let tenant = permit.tenant().filter(|_| start.streaming).cloned();
-        let buffer = tenant.map(|tenant| BufferBudget { quota: app.stream_buffer.clone(), tenant });
+        let buffer = tenant.map(|tenant| BufferBudget {
+            quota: app.stream_buffer.clone(),
+            tenant,
+        });
         let mut stream = Self {
             prompts,
             choices_per_prompt,
-            batch: BatchDispatcher::new(app.backend.clone(), calls.collect(), deadline, buffer, start.capacity),
-            timeouts: Timeouts::new(deadline, Duration::from_millis(app.config.stream_idle_timeout_ms)),
+            batch: BatchDispatcher::new(
+                app.backend.clone(),
+                calls.collect(),
+                deadline,
+                buffer,
+                start.capacity,
+            ),
+            timeouts: Timeouts::new(
+                deadline,
+                Duration::from_millis(app.config.stream_idle_timeout_ms),
+            ),
             origin: start.origin,
             permit,
             last_token_at: None,
@@ -115,14 +132,23 @@ impl OutputStream {
         });
         match admitted.await {
             Ok(()) => Ok(stream),
-            Err(error) => Err(FailedRequest { error: stream.with_field_name(error), permit: stream.permit }),
+            Err(error) => Err(FailedRequest {
+                error: stream.with_field_name(error),
+                permit: stream.permit,
+            }),
         }
     }
 
     /// Attributes a worker's rejection to the request field that caused it.
     fn with_field_name(&self, error: RequestError) -> RequestError {
-        let RequestError::Generate(error) = error else { return error };
-        to_validation_error(structured_output::with_client_field_name(error, self.structured_output_field), self.origin).map_or_else(RequestError::Generate, RequestError::Validation)
+        let RequestError::Generate(error) = error else {
+            return error;
+        };
+        to_validation_error(
+            structured_output::with_client_field_name(error, self.structured_output_field),
+            self.origin,
+        )
+        .map_or_else(RequestError::Generate, RequestError::Validation)
     }
 
     /// Returns the routing decision records as one line of JSON, if the client requested them.
@@ -130,7 +156,11 @@ impl OutputStream {
         if self.decision_traces.is_empty() {
             return None;
         }
-        let decision_records = self.decision_traces.iter().flat_map(DecisionTrace::records).map(|record| record.truncate_candidates(max_candidates));
+        let decision_records = self
+            .decision_traces
+            .iter()
+            .flat_map(DecisionTrace::records)
+            .map(|record| record.truncate_candidates(max_candidates));
         serde_json::to_string(&decision_records.collect::<Vec<_>>())
             .inspect_err(|error| tracing::warn!(%error, "failed to serialize decision records"))
             .ok()
@@ -158,7 +188,11 @@ impl OutputStream {
     }
 
     /// Fills `delta` and returns its choice index, or `None` once all choices have finished.
-    pub(crate) fn poll_delta(&mut self, cx: &mut Context<'_>, delta: &mut ChoiceDelta) -> Poll<Result<Option<u32>, RequestError>> {
+    pub(crate) fn poll_delta(
+        &mut self,
+        cx: &mut Context<'_>,
+        delta: &mut ChoiceDelta,
+    ) -> Poll<Result<Option<u32>, RequestError>> {
         delta.clear();
         while let Poll::Ready(next) = self.batch.poll_frame(cx) {
             let Some((prompt, frame)) = next.map_err(|error| self.with_field_name(error))? else {
@@ -171,10 +205,13 @@ impl OutputStream {
                 record_token_latency(&mut self.last_token_at, &self.permit);
             }
             if decoder.is_finished(frame.choice) {
-                self.batch.retire(prompt, |choice| decoder.is_finished(choice));
+                self.batch
+                    .retire(prompt, |choice| decoder.is_finished(choice));
             }
             if !delta.is_empty() {
-                return Poll::Ready(Ok(Some(prompt as u32 * self.choices_per_prompt + frame.choice)));
+                return Poll::Ready(Ok(Some(
+                    prompt as u32 * self.choices_per_prompt + frame.choice,
+                )));
             }
         }
         self.timeouts.poll_expired(cx).map(Err)
@@ -188,14 +225,29 @@ impl OutputStream {
             match poll_fn(|cx| self.poll_delta(cx, &mut delta)).await {
                 Ok(Some(choice)) => match self.permit.add_memory(buffered_bytes(&delta)) {
                     Ok(()) => output.append(choice as usize, &mut delta),
-                    Err(error) => return Err(FailedRequest { error: error.into(), permit: self.permit }),
+                    Err(error) => {
+                        return Err(FailedRequest {
+                            error: error.into(),
+                            permit: self.permit,
+                        });
+                    }
                 },
                 Ok(None) => {
                     let usage = self.usage();
                     let decision_records = self.decision_records(MAX_HEADER_CANDIDATES);
-                    return Ok(CollectedOutput { output, usage, decision_records, permit: self.permit });
+                    return Ok(CollectedOutput {
+                        output,
+                        usage,
+                        decision_records,
+                        permit: self.permit,
+                    });
                 }
-                Err(error) => return Err(FailedRequest { error, permit: self.permit }),
+                Err(error) => {
+                    return Err(FailedRequest {
+                        error,
+                        permit: self.permit,
+                    });
+                }
             }
         }
     }
@@ -222,12 +274,22 @@ struct Timeouts {
 impl Timeouts {
     fn new(deadline: Option<tokio::time::Instant>, idle_timeout: Duration) -> Self {
         let idle_at = tokio::time::Instant::now() + idle_timeout;
-        let timer = Box::pin(tokio::time::sleep_until(deadline.map_or(idle_at, |at| at.min(idle_at))));
-        Self { deadline, idle_timeout, idle_since: None, timer }
+        let timer = Box::pin(tokio::time::sleep_until(
+            deadline.map_or(idle_at, |at| at.min(idle_at)),
+        ));
+        Self {
+            deadline,
+            idle_timeout,
+            idle_since: None,
+            timer,
+        }
     }
 
     fn poll_expired(&mut self, cx: &mut Context<'_>) -> Poll<RequestError> {
-        let idle_at = *self.idle_since.get_or_insert_with(tokio::time::Instant::now) + self.idle_timeout;
+        let idle_at = *self
+            .idle_since
+            .get_or_insert_with(tokio::time::Instant::now)
+            + self.idle_timeout;
         let due = self.deadline.map_or(idle_at, |at| at.min(idle_at));
         while self.timer.as_mut().poll(cx).is_ready() {
             if self.timer.deadline() >= due {
@@ -265,8 +327,14 @@ pub(crate) struct FailedRequest {
 fn record_token_latency(last_token_at: &mut Option<Instant>, permit: &AdmissionPermit) {
     let now = Instant::now();
     match last_token_at.replace(now) {
-        None => permit.metrics().ttft_s.record((now - permit.arrived_at()).as_secs_f64()),
-        Some(previous) => permit.metrics().itl_s.record((now - previous).as_secs_f64()),
+        None => permit
+            .metrics()
+            .ttft_s
+            .record((now - permit.arrived_at()).as_secs_f64()),
+        Some(previous) => permit
+            .metrics()
+            .itl_s
+            .record((now - previous).as_secs_f64()),
     }
 }
 
@@ -281,8 +349,15 @@ mod tests {
         // The timer set for an earlier wait fires after a token has arrived.
         timeouts.timer.as_mut().reset(now);
         timeouts.timer.as_mut().await;
-        assert!(poll_fn(|cx| Poll::Ready(timeouts.poll_expired(cx))).await.is_pending());
+        assert!(
+            poll_fn(|cx| Poll::Ready(timeouts.poll_expired(cx)))
+                .await
+                .is_pending()
+        );
         let mut timeouts = Timeouts::new(Some(now), Duration::from_secs(3_600));
-        assert_eq!(poll_fn(|cx| timeouts.poll_expired(cx)).await, GenerateError::Deadline.into());
+        assert_eq!(
+            poll_fn(|cx| timeouts.poll_expired(cx)).await,
+            GenerateError::Deadline.into()
+        );
     }
 }

@@ -11,27 +11,18 @@
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::Weak;
-use std::task::Context;
-use std::task::Poll;
-use std::task::Waker;
-use std::task::ready;
+use std::sync::{Arc, Mutex, Weak};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
-use futures::Stream;
-use futures::StreamExt;
+use futures::{Stream, StreamExt};
 use starling_protocol::generate::GenerateError;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::batch::PartEvent;
-use super::batch::PartStream;
+use super::batch::{PartEvent, PartStream};
 use crate::error::RequestError;
-use crate::quota::Quota;
-use crate::quota::Reservation;
-use crate::quota::Tenant;
+use crate::quota::{Quota, Reservation, Tenant};
 
 /// How often the task checks whether the consumer lags.
 const LAG_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -52,7 +43,11 @@ fn item_bytes(item: &Item) -> usize {
         Ok(PartEvent::Frame(frame)) => frame.tokens.as_slice(),
         _ => &[],
     };
-    size_of::<Item>() + tokens.iter().map(|token| size_of_val(token) + size_of_val(&*token.top)).sum::<usize>()
+    size_of::<Item>()
+        + tokens
+            .iter()
+            .map(|token| size_of_val(token) + size_of_val(&*token.top))
+            .sum::<usize>()
 }
 
 struct State {
@@ -70,7 +65,9 @@ impl State {
     /// Returns false if the quota does not allow the buffer to grow to `bytes`.
     fn charge(&mut self, bytes: usize) -> bool {
         self.buffered_bytes = bytes;
-        self.reservation.resize(bytes - bytes % CHARGE_UNIT_BYTES).is_ok()
+        self.reservation
+            .resize(bytes - bytes % CHARGE_UNIT_BYTES)
+            .is_ok()
     }
 
     fn push(&mut self, mut item: Item) {
@@ -92,7 +89,9 @@ impl State {
     /// Buffers the source's output while the consumer lags. Ready when the source has ended.
     fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         while !self.caught_up {
-            let Some(source) = &mut self.source else { return Poll::Ready(()) };
+            let Some(source) = &mut self.source else {
+                return Poll::Ready(());
+            };
             match ready!(source.poll_next_unpin(cx)) {
                 Some(item) => self.push(item),
                 None => self.source = None,
@@ -131,12 +130,17 @@ impl Stream for ReadAhead {
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Item>> {
         let Ok(mut state) = self.state.lock() else {
-            return Poll::Ready(Some(Err(GenerateError::Internal("the read-ahead task panicked".to_owned()).into())));
+            return Poll::Ready(Some(Err(GenerateError::Internal(
+                "the read-ahead task panicked".to_owned(),
+            )
+            .into())));
         };
         if let Some(item) = state.pop() {
             return Poll::Ready(Some(item));
         }
-        let Some(source) = &mut state.source else { return Poll::Ready(None) };
+        let Some(source) = &mut state.source else {
+            return Poll::Ready(None);
+        };
         let polled = source.poll_next_unpin(cx);
         match polled {
             Poll::Pending => {
@@ -152,7 +156,9 @@ impl Stream for ReadAhead {
 }
 
 async fn fill(state: Weak<Mutex<State>>) {
-    let poll = |cx: &mut Context<'_>| with_state(&state, |state| state.poll_fill(cx)).unwrap_or(Poll::Ready(()));
+    let poll = |cx: &mut Context<'_>| {
+        with_state(&state, |state| state.poll_fill(cx)).unwrap_or(Poll::Ready(()))
+    };
     while timeout(LAG_CHECK_INTERVAL, poll_fn(poll)).await.is_err() {
         with_state(&state, |state| state.caught_up = false);
     }
@@ -160,7 +166,11 @@ async fn fill(state: Weak<Mutex<State>>) {
 
 /// `None` when the consumer is gone or has panicked.
 fn with_state<T>(state: &Weak<Mutex<State>>, action: impl FnOnce(&mut State) -> T) -> Option<T> {
-    state.upgrade()?.lock().ok().map(|mut state| action(&mut state))
+    state
+        .upgrade()?
+        .lock()
+        .ok()
+        .map(|mut state| action(&mut state))
 }
 
 #[cfg(test)]
@@ -174,7 +184,11 @@ mod tests {
     const CAPACITY: usize = 1 << 20;
 
     fn quota() -> Arc<Quota> {
-        Quota::new(Resource { capacity: CAPACITY, unit: "bytes", flag: "stream-buffer-size" })
+        Quota::new(Resource {
+            capacity: CAPACITY,
+            unit: "bytes",
+            flag: "stream-buffer-size",
+        })
     }
 
     fn events_in(bytes: usize) -> usize {
@@ -188,7 +202,13 @@ mod tests {
             let _held = &guard;
             Ok(PartEvent::Accepted)
         });
-        let budget = BufferBudget { quota: quota.clone(), tenant: Tenant { name: tenant.into(), share_percent: 50 } };
+        let budget = BufferBudget {
+            quota: quota.clone(),
+            tenant: Tenant {
+                name: tenant.into(),
+                share_percent: 50,
+            },
+        };
         let stream = ReadAhead::new(source.boxed(), &budget);
         dropped.await.expect_err("the source is dropped");
         stream
@@ -207,7 +227,13 @@ mod tests {
         let quota = quota();
         let _whole_share = unread_stream(&quota, "a", events_in(CAPACITY / 2)).await;
         let events = events_in(CAPACITY / 8);
-        assert!(matches!(unread_stream(&quota, "a", events).await.next().await, Some(Err(RequestError::SlowReader))));
-        assert_eq!(unread_stream(&quota, "b", events).await.count().await, events);
+        assert!(matches!(
+            unread_stream(&quota, "a", events).await.next().await,
+            Some(Err(RequestError::SlowReader))
+        ));
+        assert_eq!(
+            unread_stream(&quota, "b", events).await.count().await,
+            events
+        );
     }
 }

@@ -8,28 +8,18 @@ use hyper::header::HeaderValue;
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::ModelCard;
 
+use super::output_stream::{CollectedOutput, FailedRequest, OutputStream, OutputStreamParams};
+use super::sse;
 use crate::admission::AdmissionPermit;
 use crate::auth::identity::RequestIdentity;
-use crate::state::AppState;
-use crate::state::RequestContext;
-use crate::state::unix_time_secs;
-use crate::http::routing_headers::RoutingHeaders;
-use crate::http::routing_headers::DECISION_RECORD_HEADER;
-use crate::openai::request::ResponseMode;
-use crate::openai::request::CommonParams;
-use crate::openai::response::ResponseMetadata;
-use crate::openai::response::ResponseWriter;
-use crate::openai::response::CompletionKind;
-use crate::openai::generate_spec::PromptOrigin;
-use crate::preprocess::ModelTokenizer;
 use crate::http::json_response;
-use super::output_stream::CollectedOutput;
-use super::output_stream::OutputStream;
-use super::output_stream::FailedRequest;
-use super::output_stream::OutputStreamParams;
-use super::sse;
-use crate::postprocess::MessageParserConfig;
-use crate::postprocess::PostprocessConfig;
+use crate::http::routing_headers::{DECISION_RECORD_HEADER, RoutingHeaders};
+use crate::openai::generate_spec::PromptOrigin;
+use crate::openai::request::{CommonParams, ResponseMode};
+use crate::openai::response::{CompletionKind, ResponseMetadata, ResponseWriter};
+use crate::postprocess::{MessageParserConfig, PostprocessConfig};
+use crate::preprocess::ModelTokenizer;
+use crate::state::{AppState, RequestContext, unix_time_secs};
 
 /// Roughly how much faster a byte is serialized than tokenized; scales the size of a tokenizer pool
 /// job.
@@ -65,13 +55,21 @@ pub(crate) async fn respond(
     permit: AdmissionPermit,
     job: PreprocessedRequest,
 ) -> Result<Response, FailedRequest> {
-    let RequestMeta { context, identity, routing, capacity } = meta;
+    let RequestMeta {
+        context,
+        identity,
+        routing,
+        capacity,
+    } = meta;
     let postprocess = PostprocessConfig {
         decoder: job.tokenizer.decoder().clone(),
         stop_strings: job.params.stop_strings.as_slice().into(),
         min_tokens: job.params.min_tokens,
         skip_special_tokens: job.params.skip_special_tokens,
-        preserved_tokens: job.tokenizer.special_token_ids(&job.parser_config.tags()).into(),
+        preserved_tokens: job
+            .tokenizer
+            .special_token_ids(&job.parser_config.tags())
+            .into(),
         logprobs: job.params.logprobs.is_some(),
         parser_config: job.parser_config,
     };
@@ -91,28 +89,50 @@ pub(crate) async fn respond(
         routing: routing.clone(),
         capacity,
         origin: job.origin,
-        structured_output_field: job.params.structured_output.as_ref().map(|requested| requested.field),
+        structured_output_field: job
+            .params
+            .structured_output
+            .as_ref()
+            .map(|requested| requested.field),
         postprocess: Arc::new(postprocess),
         streaming: matches!(job.params.response_mode, ResponseMode::Stream { .. }),
     };
     let choices = job.params.choices as usize;
     // The echoed prompt is prepended to each of its choices.
-    let echo: Vec<String> = job.echo.into_iter().flat_map(|text| std::iter::repeat_n(text, choices)).collect();
+    let echo: Vec<String> = job
+        .echo
+        .into_iter()
+        .flat_map(|text| std::iter::repeat_n(text, choices))
+        .collect();
     let mut stream = OutputStream::start(permit, stream_params, job.specs).await?;
     match job.params.response_mode {
         ResponseMode::Stream { include_usage } => {
             let writer = ResponseWriter::new(metadata, stream.num_choices(), include_usage);
             stream.release_body();
-            let options = sse::SseOptions { include_usage, keep_alive: app.config.limits.sse_keep_alive, echo };
+            let options = sse::SseOptions {
+                include_usage,
+                keep_alive: app.config.limits.sse_keep_alive,
+                echo,
+            };
             Ok(sse::respond(stream, writer, options))
         }
         ResponseMode::Unary => respond_unary(app, stream, metadata, echo).await,
     }
 }
 
-async fn respond_unary(app: &AppState, stream: OutputStream, metadata: ResponseMetadata, echo: Vec<String>) -> Result<Response, FailedRequest> {
+async fn respond_unary(
+    app: &AppState,
+    stream: OutputStream,
+    metadata: ResponseMetadata,
+    echo: Vec<String>,
+) -> Result<Response, FailedRequest> {
     let writer = ResponseWriter::new(metadata, stream.num_choices(), false);
-    let CollectedOutput { mut output, usage, decision_records, permit } = stream.collect().await?;
+    let CollectedOutput {
+        mut output,
+        usage,
+        decision_records,
+        permit,
+    } = stream.collect().await?;
     let estimate = permit.memory_bytes();
     let serialize = move || {
         for (choice, prompt) in output.outputs.iter_mut().zip(echo) {
@@ -122,7 +142,11 @@ async fn respond_unary(app: &AppState, stream: OutputStream, metadata: ResponseM
         writer.write_response(&mut out, &output, &usage);
         out.freeze()
     };
-    let mut response = match app.pool.run(permit.tenant(), estimate / SERIALIZE_SPEEDUP, serialize).await {
+    let mut response = match app
+        .pool
+        .run(permit.tenant(), estimate / SERIALIZE_SPEEDUP, serialize)
+        .await
+    {
         Ok(document) => json_response::ok(document, permit),
         Err(error) => return Err(FailedRequest { error, permit }),
     };

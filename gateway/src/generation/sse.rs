@@ -6,30 +6,24 @@
 
 use std::convert::Infallible;
 use std::pin::Pin;
-use std::task::Context;
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::response::Response;
-use bytes::Bytes;
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use hyper::body::Frame;
-use hyper::header::CACHE_CONTROL;
-use hyper::header::CONTENT_TYPE;
-use hyper::header::HeaderValue;
-use tokio::time::Instant;
-use tokio::time::Sleep;
-
+use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
 use starling_protocol::decision::MAX_RECORDED_CANDIDATES;
+use tokio::time::{Instant, Sleep};
 
-use crate::state::response_buffer;
+use super::output_stream::OutputStream;
 use crate::error::RequestError;
 use crate::http::routing_headers::DECISION_RECORD_HEADER;
 use crate::metrics::StatusClass;
 use crate::openai::response::ResponseWriter;
-use super::output_stream::OutputStream;
 use crate::postprocess::ChoiceDelta;
+use crate::state::response_buffer;
 
 /// Coalescing stops once the buffer reaches this size.
 const MAX_WRITE_BYTES: usize = 32 * 1024;
@@ -55,7 +49,11 @@ pub(crate) struct SseOptions {
 }
 
 /// Builds the response once a worker has accepted the request.
-pub(crate) fn respond(stream: OutputStream, writer: ResponseWriter, options: SseOptions) -> Response {
+pub(crate) fn respond(
+    stream: OutputStream,
+    writer: ResponseWriter,
+    options: SseOptions,
+) -> Response {
     let now = Instant::now();
     let mut body = SseBody {
         stream,
@@ -69,8 +67,12 @@ pub(crate) fn respond(stream: OutputStream, writer: ResponseWriter, options: Sse
         ended: false,
     };
     for (choice, text) in options.echo.into_iter().enumerate() {
-        let delta = ChoiceDelta { text, ..ChoiceDelta::default() };
-        body.writer.write_delta(&mut body.buffer, choice as u32, &delta);
+        let delta = ChoiceDelta {
+            text,
+            ..ChoiceDelta::default()
+        };
+        body.writer
+            .write_delta(&mut body.buffer, choice as u32, &delta);
     }
     let mut response = Response::new(Body::new(body));
     let headers = response.headers_mut();
@@ -87,7 +89,10 @@ impl SseBody {
         while self.buffer.len() < MAX_WRITE_BYTES {
             match self.stream.poll_delta(cx, &mut self.delta) {
                 Poll::Pending => return false,
-                Poll::Ready(Ok(Some(choice))) => self.writer.write_delta(&mut self.buffer, choice, &self.delta),
+                Poll::Ready(Ok(Some(choice))) => {
+                    self.writer
+                        .write_delta(&mut self.buffer, choice, &self.delta)
+                }
                 Poll::Ready(Ok(None)) => {
                     self.finish();
                     return true;
@@ -103,7 +108,8 @@ impl SseBody {
 
     fn finish(&mut self) {
         if self.include_usage {
-            self.writer.write_usage_chunk(&mut self.buffer, &self.stream.usage());
+            self.writer
+                .write_usage_chunk(&mut self.buffer, &self.stream.usage());
         }
         self.write_decision_records();
         self.buffer.extend_from_slice(b"data: [DONE]\n\n");
@@ -126,7 +132,8 @@ impl SseBody {
         self.buffer.extend_from_slice(b"data: ");
         api_error.write_json(&mut self.buffer);
         self.buffer.extend_from_slice(b"\n\n");
-        self.stream.finish(StatusClass::from_status(api_error.status.as_u16()));
+        self.stream
+            .finish(StatusClass::from_status(api_error.status.as_u16()));
     }
 
     /// Writes a keep-alive comment if the stream has been idle for `keep_alive`.
@@ -150,7 +157,10 @@ impl hyper::body::Body for SseBody {
     type Data = Bytes;
     type Error = Infallible;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let this = &mut *self;
         if this.ended {
             return Poll::Ready(None);

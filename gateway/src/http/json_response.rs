@@ -2,17 +2,14 @@
 
 use std::convert::Infallible;
 use std::pin::Pin;
-use std::task::Context;
-use std::task::Poll;
+use std::task::{Context, Poll};
 
 use axum::body::Body;
 use axum::response::Response;
 use bytes::Bytes;
 use hyper::StatusCode;
-use hyper::body::Frame;
-use hyper::body::SizeHint;
-use hyper::header::CONTENT_TYPE;
-use hyper::header::HeaderValue;
+use hyper::body::{Frame, SizeHint};
+use hyper::header::{CONTENT_TYPE, HeaderValue};
 
 use crate::admission::AdmissionPermit;
 use crate::error::RequestError;
@@ -40,7 +37,10 @@ impl AsRef<[u8]> for AccountedBytes {
 /// Builds a 200 response and records the outcome.
 pub(crate) fn ok(bytes: Bytes, mut permit: AdmissionPermit) -> Response {
     permit.set_outcome(StatusClass::Ok);
-    let bytes = Bytes::from_owner(AccountedBytes { bytes, _memory: permit.take_memory() });
+    let bytes = Bytes::from_owner(AccountedBytes {
+        bytes,
+        _memory: permit.take_memory(),
+    });
     with_permit(StatusCode::OK, bytes, permit)
 }
 
@@ -56,9 +56,14 @@ pub(crate) fn reject(error: &RequestError, mut permit: AdmissionPermit) -> Respo
 }
 
 fn with_permit(status: StatusCode, bytes: Bytes, permit: AdmissionPermit) -> Response {
-    let mut response = Response::new(Body::new(PermitBody { document: Some(bytes), _permit: permit }));
+    let mut response = Response::new(Body::new(PermitBody {
+        document: Some(bytes),
+        _permit: permit,
+    }));
     *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
 }
 
@@ -66,7 +71,10 @@ impl hyper::body::Body for PermitBody {
     type Data = Bytes;
     type Error = Infallible;
 
-    fn poll_frame(mut self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        _cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         Poll::Ready(self.document.take().map(|bytes| Ok(Frame::data(bytes))))
     }
 

@@ -1,6 +1,6 @@
 //! HTTP connection handling, headers and response bodies.
 
+pub(crate) mod connection;
 pub(crate) mod json_response;
 pub(crate) mod rate_limit_headers;
 pub(crate) mod routing_headers;
-pub(crate) mod connection;

@@ -15,8 +15,16 @@ const REMAINING: &str = "x-ratelimit-remaining-tokens";
 const RESET: &str = "x-ratelimit-reset-tokens";
 
 pub(crate) fn insert(headers: &mut HeaderMap, status: RateLimitStatus) {
-    let RateLimitStatus { limit, remaining, reset } = status;
-    let values = [(LIMIT, limit.to_string()), (REMAINING, remaining.to_string()), (RESET, format_duration(reset))];
+    let RateLimitStatus {
+        limit,
+        remaining,
+        reset,
+    } = status;
+    let values = [
+        (LIMIT, limit.to_string()),
+        (REMAINING, remaining.to_string()),
+        (RESET, format_duration(reset)),
+    ];
     for (name, text) in values {
         // Cannot fail for visible ASCII.
         if let Ok(value) = HeaderValue::from_str(&text) {
@@ -37,7 +45,11 @@ fn format_duration(time: Duration) -> String {
             let hours = seconds / 3_600;
             let minutes = seconds / 60 % 60;
             let seconds = seconds % 60;
-            let hours = if hours > 0 { format!("{hours}h") } else { String::new() };
+            let hours = if hours > 0 {
+                format!("{hours}h")
+            } else {
+                String::new()
+            };
             format!("{hours}{minutes}m{seconds}s")
         }
     }
@@ -50,14 +62,27 @@ mod tests {
     #[test]
     fn durations_use_the_openai_format() {
         let formatted = |ms| format_duration(Duration::from_millis(ms));
-        assert_eq!([0, 7, 999, 1_000, 1_500, 59_990].map(formatted), ["0s", "7ms", "999ms", "1s", "1.5s", "59.99s"]);
-        assert_eq!([60_000, 360_001, 3_600_000].map(formatted), ["1m0s", "6m1s", "1h0m0s"]);
+        assert_eq!(
+            [0, 7, 999, 1_000, 1_500, 59_990].map(formatted),
+            ["0s", "7ms", "999ms", "1s", "1.5s", "59.99s"]
+        );
+        assert_eq!(
+            [60_000, 360_001, 3_600_000].map(formatted),
+            ["1m0s", "6m1s", "1h0m0s"]
+        );
     }
 
     #[test]
     fn headers_use_the_openai_names() {
         let mut headers = HeaderMap::new();
-        insert(&mut headers, RateLimitStatus { limit: 600, remaining: 42, reset: Duration::from_millis(10_800) });
+        insert(
+            &mut headers,
+            RateLimitStatus {
+                limit: 600,
+                remaining: 42,
+                reset: Duration::from_millis(10_800),
+            },
+        );
         assert_eq!(headers["x-ratelimit-limit-tokens"], "600");
         assert_eq!(headers["x-ratelimit-remaining-tokens"], "42");
         assert_eq!(headers["x-ratelimit-reset-tokens"], "10.8s");

@@ -3,12 +3,9 @@
 //! Each getter consumes its field and returns `None` if the field is absent or `null`. Leftover
 //! fields are rejected by name.
 
-use serde_json::Map;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
-use super::json_parser::JsonNode;
-use super::json_parser::ParsedBody;
-use super::json_parser::ValueBudget;
+use super::json_parser::{JsonNode, ParsedBody, ValueBudget};
 use crate::openai::validate::ValidationError;
 
 /// The fields of one object that have not been read yet.
@@ -27,8 +24,16 @@ impl FieldReader {
     /// Wraps `value`, which must be an object. `param` is its path in error messages.
     pub fn new(param: &str, value: Value) -> Result<Self, ValidationError> {
         match value {
-            Value::Object(map) if param.is_empty() => Ok(Self { path: String::new(), map, prompt: None }),
-            Value::Object(map) => Ok(Self { path: format!("{param}."), map, prompt: None }),
+            Value::Object(map) if param.is_empty() => Ok(Self {
+                path: String::new(),
+                map,
+                prompt: None,
+            }),
+            Value::Object(map) => Ok(Self {
+                path: format!("{param}."),
+                map,
+                prompt: None,
+            }),
             other => Err(type_error(param, "an object", &other)),
         }
     }
@@ -38,19 +43,35 @@ impl FieldReader {
         let text = std::str::from_utf8(body).map_err(|error| {
             let position = error.valid_up_to();
             let reason = format!("invalid UTF-8 at byte {position}");
-            ValidationError::Json { reason, param: enclosing_field(&body[..position]) }
+            ValidationError::Json {
+                reason,
+                param: enclosing_field(&body[..position]),
+            }
         })?;
         match budget.parse_body(text) {
-            Ok(ParsedBody { root: Value::Object(map), prompt }) => Ok(Self { path: String::new(), map, prompt }),
+            Ok(ParsedBody {
+                root: Value::Object(map),
+                prompt,
+            }) => Ok(Self {
+                path: String::new(),
+                map,
+                prompt,
+            }),
             Ok(ParsedBody { root: other, .. }) => {
                 let reason = format!("expected an object, not {}", type_name(&other));
-                Err(ValidationError::Json { reason, param: None })
+                Err(ValidationError::Json {
+                    reason,
+                    param: None,
+                })
             }
             Err(error) => {
                 let position = byte_offset(body, error.line(), error.column());
                 let param = enclosing_field(&body[..position]);
                 budget.check(param.as_deref())?;
-                Err(ValidationError::Json { reason: error.to_string(), param })
+                Err(ValidationError::Json {
+                    reason: error.to_string(),
+                    param,
+                })
             }
         }
     }
@@ -63,7 +84,9 @@ impl FieldReader {
 
     /// Takes a field of any type.
     pub fn take(&mut self, field: &str) -> Option<Value> {
-        self.map.shift_remove(field).filter(|value| !value.is_null())
+        self.map
+            .shift_remove(field)
+            .filter(|value| !value.is_null())
     }
 
     /// Takes the top-level `prompt` field.
@@ -94,26 +117,37 @@ impl FieldReader {
 
     /// Takes an integer in `min..=max`.
     pub fn integer(&mut self, field: &str, min: i64, max: i64) -> FieldResult<i64> {
-        let Some(value) = self.take(field) else { return Ok(None) };
+        let Some(value) = self.take(field) else {
+            return Ok(None);
+        };
         parse_integer(&self.field_path(field), &value, min, max).map(Some)
     }
 
     /// Takes a number in `min..=max`.
     pub fn number(&mut self, field: &str, min: f64, max: f64) -> FieldResult<f32> {
-        let Some(value) = self.take(field) else { return Ok(None) };
+        let Some(value) = self.take(field) else {
+            return Ok(None);
+        };
         parse_number(&self.field_path(field), &value, min, max).map(Some)
     }
 
     /// Takes a number in `(0, max]`.
     pub fn positive(&mut self, field: &str, max: f64) -> FieldResult<f32> {
-        let Some(value) = self.take(field) else { return Ok(None) };
+        let Some(value) = self.take(field) else {
+            return Ok(None);
+        };
         let param = self.field_path(field);
-        let number = value.as_f64().ok_or_else(|| type_error(&param, "a number", &value))?;
+        let number = value
+            .as_f64()
+            .ok_or_else(|| type_error(&param, "a number", &value))?;
         // Reject values that underflow to 0 as `f32`.
         if number <= max && number as f32 > 0.0 {
             return Ok(Some(number as f32));
         }
-        Err(ValidationError::invalid_value(param, format!("must be above 0 and at most {max}, not {number}")))
+        Err(ValidationError::invalid_value(
+            param,
+            format!("must be above 0 and at most {max}, not {number}"),
+        ))
     }
 
     /// Takes an array.
@@ -127,14 +161,22 @@ impl FieldReader {
 
     /// Takes a nested object.
     pub fn object(&mut self, field: &str) -> FieldResult<FieldReader> {
-        let Some(value) = self.take(field) else { return Ok(None) };
+        let Some(value) = self.take(field) else {
+            return Ok(None);
+        };
         FieldReader::new(&self.field_path(field), value).map(Some)
     }
 
     /// Rejects any unread field. `unsupported` maps known but unsupported fields to hints.
     pub fn finish(self, unsupported: &[(&str, &'static str)]) -> Result<(), ValidationError> {
-        let Some((field, _)) = self.map.iter().find(|(_, value)| !value.is_null()) else { return Ok(()) };
-        let param = format!("{}{}", self.path, field.chars().take(100).collect::<String>());
+        let Some((field, _)) = self.map.iter().find(|(_, value)| !value.is_null()) else {
+            return Ok(());
+        };
+        let param = format!(
+            "{}{}",
+            self.path,
+            field.chars().take(100).collect::<String>()
+        );
         match unsupported.iter().find(|(name, _)| name == field) {
             Some((_, hint)) => Err(ValidationError::Unsupported { param, hint }),
             None => Err(ValidationError::Unknown(param)),
@@ -159,36 +201,65 @@ pub fn type_name(value: &Value) -> &'static str {
 /// Builds a type mismatch error.
 #[must_use]
 pub fn type_error(param: &str, expected: &'static str, found: &Value) -> ValidationError {
-    ValidationError::Type { param: param.to_owned(), expected, found: type_name(found) }
+    ValidationError::Type {
+        param: param.to_owned(),
+        expected,
+        found: type_name(found),
+    }
 }
 
 /// Parses an integer in `min..=max`.
-pub fn parse_integer(param: &str, value: &Value, min: i64, max: i64) -> Result<i64, ValidationError> {
-    let Value::Number(number) = value else { return Err(type_error(param, "an integer", value)) };
+pub fn parse_integer(
+    param: &str,
+    value: &Value,
+    min: i64,
+    max: i64,
+) -> Result<i64, ValidationError> {
+    let Value::Number(number) = value else {
+        return Err(type_error(param, "an integer", value));
+    };
     if number.is_f64() {
         return Err(type_error(param, "an integer", value));
     }
     // No field accepts values above `i64::MAX`.
     match number.as_i64() {
         Some(integer) if (min..=max).contains(&integer) => Ok(integer),
-        _ => Err(ValidationError::invalid_value(param, format!("must be within {min} to {max}, not {number}"))),
+        _ => Err(ValidationError::invalid_value(
+            param,
+            format!("must be within {min} to {max}, not {number}"),
+        )),
     }
 }
 
 /// Parses a number in `min..=max`.
-pub fn parse_number(param: &str, value: &Value, min: f64, max: f64) -> Result<f32, ValidationError> {
-    let Some(number) = value.as_f64() else { return Err(type_error(param, "a number", value)) };
+pub fn parse_number(
+    param: &str,
+    value: &Value,
+    min: f64,
+    max: f64,
+) -> Result<f32, ValidationError> {
+    let Some(number) = value.as_f64() else {
+        return Err(type_error(param, "a number", value));
+    };
     if (min..=max).contains(&number) {
         return Ok(number as f32);
     }
-    Err(ValidationError::invalid_value(param, format!("must be within {min} to {max}, not {number}")))
+    Err(ValidationError::invalid_value(
+        param,
+        format!("must be within {min} to {max}, not {number}"),
+    ))
 }
 
 /// Converts the position of a parse error to a byte offset.
 fn byte_offset(body: &[u8], line: usize, column: usize) -> usize {
     let start = match line {
         0 | 1 => 0,
-        _ => body.iter().enumerate().filter(|(_, byte)| **byte == b'\n').nth(line - 2).map_or(0, |(position, _)| position + 1),
+        _ => body
+            .iter()
+            .enumerate()
+            .filter(|(_, byte)| **byte == b'\n')
+            .nth(line - 2)
+            .map_or(0, |(position, _)| position + 1),
     };
     (start + column).min(body.len())
 }
@@ -246,30 +317,65 @@ mod tests {
         let mut reader = fields(json!({"a": null, "b": 1, "c": null, "old": 2}));
         assert_eq!(reader.string("a"), Ok(None));
         assert_eq!(reader.integer("b", 0, 1), Ok(Some(1)));
-        let error = reader.finish(&[("old", "")]).expect_err("one field is left");
-        assert_eq!((error.code(), error.param()), ("unsupported_parameter", Some("old")));
+        let error = reader
+            .finish(&[("old", "")])
+            .expect_err("one field is left");
+        assert_eq!(
+            (error.code(), error.param()),
+            ("unsupported_parameter", Some("old"))
+        );
     }
 
     #[test]
     fn numbers_are_checked_for_type_and_range() {
-        let mut reader = fields(json!({"a": 1.5, "b": "1", "c": 9, "d": 1e20, "e": 18446744073709551615u64, "f": 1}));
-        assert_eq!(reader.integer("a", 0, 9).expect_err("decimal").code(), "invalid_type");
-        assert_eq!(reader.number("b", 0.0, 9.0).expect_err("string").to_string(), "`b` must be a number, not a string");
-        assert_eq!(reader.integer("c", 0, 8).expect_err("large").to_string(), "`c` must be within 0 to 8, not 9");
-        assert_eq!(reader.integer("d", 0, 8).expect_err("decimal").code(), "invalid_type");
-        assert_eq!(reader.integer("e", 0, 8).expect_err("huge").code(), "invalid_value");
+        let mut reader = fields(
+            json!({"a": 1.5, "b": "1", "c": 9, "d": 1e20, "e": 18446744073709551615u64, "f": 1}),
+        );
+        assert_eq!(
+            reader.integer("a", 0, 9).expect_err("decimal").code(),
+            "invalid_type"
+        );
+        assert_eq!(
+            reader
+                .number("b", 0.0, 9.0)
+                .expect_err("string")
+                .to_string(),
+            "`b` must be a number, not a string"
+        );
+        assert_eq!(
+            reader.integer("c", 0, 8).expect_err("large").to_string(),
+            "`c` must be within 0 to 8, not 9"
+        );
+        assert_eq!(
+            reader.integer("d", 0, 8).expect_err("decimal").code(),
+            "invalid_type"
+        );
+        assert_eq!(
+            reader.integer("e", 0, 8).expect_err("huge").code(),
+            "invalid_value"
+        );
         assert_eq!(reader.number("f", 0.0, 1.0), Ok(Some(1.0)));
         let mut reader = fields(json!({"a": 0, "b": 1e-60, "c": 1, "d": "x"}));
         let error = reader.positive("a", 1.0).expect_err("zero").to_string();
         assert_eq!(error, "`a` must be above 0 and at most 1, not 0");
-        assert_eq!(reader.positive("b", 1.0).expect_err("no f32").code(), "invalid_value");
+        assert_eq!(
+            reader.positive("b", 1.0).expect_err("no f32").code(),
+            "invalid_value"
+        );
         assert_eq!(reader.positive("c", 1.0), Ok(Some(1.0)));
-        assert_eq!(reader.positive("d", 1.0).expect_err("string").code(), "invalid_type");
+        assert_eq!(
+            reader.positive("d", 1.0).expect_err("string").code(),
+            "invalid_type"
+        );
     }
 
     #[test]
     fn syntax_errors_name_the_enclosing_field() {
-        let deep = format!(r#"{{"model": "m", "messages": {}1{}}}"#, "[".repeat(200), "]".repeat(200));
+        let deep = format!(
+            r#"{{"model": "m", "messages": {}1{}}}"#,
+            "[".repeat(200),
+            "]".repeat(200)
+        );
         let cases: [(&[u8], Option<&str>); 8] = [
             (deep.as_bytes(), Some("messages")),
             (b"{\"model\": \"\xFF\"}", Some("model")),
@@ -282,7 +388,11 @@ mod tests {
         ];
         for (body, param) in cases {
             let error = FieldReader::parse(body, &ValueBudget::new(100)).expect_err("rejected");
-            assert_eq!((error.code(), error.param()), ("invalid_json", param), "{error}");
+            assert_eq!(
+                (error.code(), error.param()),
+                ("invalid_json", param),
+                "{error}"
+            );
         }
     }
 }

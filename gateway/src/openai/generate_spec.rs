@@ -1,12 +1,10 @@
 //! Converts a validated OpenAI request and its prompt tokens into a [`GenerateSpec`].
 
 use starling_ids::TokenId;
-use starling_protocol::generate::GenerateError;
-use starling_protocol::generate::GenerateSpec;
-use starling_protocol::model::ModelCard;
-use starling_protocol::model::ModelVersion;
-use starling_protocol::sampling::SamplingParams;
-use starling_protocol::sampling::StopParams;
+use starling_protocol::generate::{GenerateError, GenerateSpec};
+use starling_protocol::model::{ModelCard, ModelVersion};
+use starling_protocol::sampling::{SamplingParams, StopParams};
+
 use super::request::CommonParams;
 use super::validate::ValidationError;
 
@@ -29,7 +27,11 @@ pub fn build_spec(
     let context = card.context_length as usize;
     let remaining_context = context.saturating_sub(prompt.len());
     if remaining_context == 0 {
-        return Err(ValidationError::PromptTooLong { param: origin.param, prompt: prompt.len(), context });
+        return Err(ValidationError::PromptTooLong {
+            param: origin.param,
+            prompt: prompt.len(),
+            context,
+        });
     }
     check_token_ids(origin.param, &prompt, card.vocab_size)?;
     check_token_ids("stop_token_ids", &params.stop_token_ids, card.vocab_size)?;
@@ -49,7 +51,10 @@ pub fn build_spec(
         Some(limit) => limit.tokens,
     };
     if params.min_tokens > max_tokens {
-        return Err(ValidationError::invalid_value("min_tokens", format!("must be at most {max_tokens}, the output token limit")));
+        return Err(ValidationError::invalid_value(
+            "min_tokens",
+            format!("must be at most {max_tokens}, the output token limit"),
+        ));
     }
     Ok(GenerateSpec {
         partial_outputs: Vec::new(),
@@ -77,26 +82,38 @@ pub fn build_spec(
         },
         logprobs: params.logprobs,
         cache_salt: params.cache_salt.clone(),
-        structured_output: params.structured_output.as_ref().map(|requested| requested.constraint.clone()),
+        structured_output: params
+            .structured_output
+            .as_ref()
+            .map(|requested| requested.constraint.clone()),
     })
 }
 
 fn check_token_ids(param: &str, ids: &[TokenId], vocab_size: u32) -> Result<(), ValidationError> {
     match ids.iter().find(|id| **id >= vocab_size) {
         None => Ok(()),
-        Some(id) => {
-            Err(ValidationError::invalid_value(param, format!("contains token {id}; this model has tokens 0 to {}", vocab_size - 1)))
-        }
+        Some(id) => Err(ValidationError::invalid_value(
+            param,
+            format!(
+                "contains token {id}; this model has tokens 0 to {}",
+                vocab_size - 1
+            ),
+        )),
     }
 }
 
 /// Attributes a worker's context length error to the prompt field. Returns other errors unchanged
 /// as `Err`.
-pub fn to_validation_error(error: GenerateError, origin: PromptOrigin) -> Result<ValidationError, GenerateError> {
+pub fn to_validation_error(
+    error: GenerateError,
+    origin: PromptOrigin,
+) -> Result<ValidationError, GenerateError> {
     match error {
-        GenerateError::ContextLength { prompt, context } => {
-            Ok(ValidationError::PromptTooLong { param: origin.param, prompt, context })
-        }
+        GenerateError::ContextLength { prompt, context } => Ok(ValidationError::PromptTooLong {
+            param: origin.param,
+            prompt,
+            context,
+        }),
         other => Err(other),
     }
 }

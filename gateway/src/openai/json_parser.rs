@@ -7,14 +7,8 @@
 use std::cell::Cell;
 use std::fmt;
 
-use serde::de::DeserializeSeed;
-use serde::de::Deserializer;
-use serde::de::Error;
-use serde::de::MapAccess;
-use serde::de::SeqAccess;
-use serde::de::Visitor;
-use serde_json::Map;
-use serde_json::Value;
+use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
+use serde_json::{Map, Value};
 use starling_ids::TokenId;
 
 use crate::openai::validate::ValidationError;
@@ -53,7 +47,10 @@ impl ValueBudget {
     /// A budget of `limit` values.
     #[must_use]
     pub fn new(limit: usize) -> Self {
-        Self { limit, used: Cell::new(0) }
+        Self {
+            limit,
+            used: Cell::new(0),
+        }
     }
 
     /// Parses a request body. After an error, [`Self::check`] distinguishes an exhausted budget
@@ -61,7 +58,10 @@ impl ValueBudget {
     pub fn parse_body(&self, text: &str) -> serde_json::Result<ParsedBody> {
         let prompt = Cell::new(None);
         let root = self.parse_at(text, Position::Root(&prompt))?;
-        Ok(ParsedBody { root, prompt: prompt.take() })
+        Ok(ParsedBody {
+            root,
+            prompt: prompt.take(),
+        })
     }
 
     /// Parses the JSON in the string field `param`. Returns `None` if the string is not JSON.
@@ -75,12 +75,19 @@ impl ValueBudget {
         if self.used.get() <= self.limit {
             return Ok(());
         }
-        Err(ValidationError::TooManyValues { param: param.map(str::to_owned), limit: self.limit })
+        Err(ValidationError::TooManyValues {
+            param: param.map(str::to_owned),
+            limit: self.limit,
+        })
     }
 
     fn parse_at(&self, text: &str, position: Position<'_>) -> serde_json::Result<Value> {
         let mut deserializer = serde_json::Deserializer::from_str(text);
-        let node = NodeSeed { budget: self, position }.deserialize(&mut deserializer)?;
+        let node = NodeSeed {
+            budget: self,
+            position,
+        }
+        .deserialize(&mut deserializer)?;
         deserializer.end()?;
         Ok(node.into_value())
     }
@@ -102,7 +109,9 @@ impl JsonNode {
     }
 
     fn as_token_id(&self) -> Option<TokenId> {
-        let Self::Value(value) = self else { return None };
+        let Self::Value(value) = self else {
+            return None;
+        };
         value.as_u64()?.try_into().ok()
     }
 }
@@ -113,9 +122,14 @@ pub fn heap_bytes(value: &Value) -> usize {
     const MEMBER_BYTES: usize = size_of::<(String, Value)>() + 3 * size_of::<usize>();
     match value {
         Value::String(text) => text.capacity(),
-        Value::Array(items) => items.capacity() * size_of::<Value>() + items.iter().map(heap_bytes).sum::<usize>(),
+        Value::Array(items) => {
+            items.capacity() * size_of::<Value>() + items.iter().map(heap_bytes).sum::<usize>()
+        }
         Value::Object(members) => {
-            let contents: usize = members.iter().map(|(key, value)| key.len() + heap_bytes(value)).sum();
+            let contents: usize = members
+                .iter()
+                .map(|(key, value)| key.len() + heap_bytes(value))
+                .sum();
             members.len().max(3) * MEMBER_BYTES + contents
         }
         Value::Null | Value::Bool(_) | Value::Number(_) => 0,
@@ -178,7 +192,10 @@ impl<'de> Visitor<'de> for NodeSeed<'_> {
     fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<JsonNode, A::Error> {
         if !matches!(self.position, Position::Prompt) {
             let mut items = Vec::new();
-            while let Some(node) = elements.next_element_seed(Self { position: Position::Other, ..self })? {
+            while let Some(node) = elements.next_element_seed(Self {
+                position: Position::Other,
+                ..self
+            })? {
                 self.budget.spend()?;
                 items.push(node.into_value());
             }
@@ -204,7 +221,10 @@ impl<'de> Visitor<'de> for NodeSeed<'_> {
             self.budget.spend()?;
             let value = match self.position {
                 Position::Root(prompt) if key == "prompt" => {
-                    match members.next_value_seed(Self { position: Position::Prompt, ..self })? {
+                    match members.next_value_seed(Self {
+                        position: Position::Prompt,
+                        ..self
+                    })? {
                         JsonNode::Value(value) => value,
                         list => {
                             prompt.set(Some(list));
@@ -212,7 +232,12 @@ impl<'de> Visitor<'de> for NodeSeed<'_> {
                         }
                     }
                 }
-                _ => members.next_value_seed(Self { position: Position::Other, ..self })?.into_value(),
+                _ => members
+                    .next_value_seed(Self {
+                        position: Position::Other,
+                        ..self
+                    })?
+                    .into_value(),
             };
             map.insert(key, value);
         }

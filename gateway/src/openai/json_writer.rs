@@ -75,7 +75,11 @@ const MIN_LOGPROB: f32 = -9999.0;
 
 /// Writes a logprob, clamped to `-9999..=0`.
 pub fn write_logprob(out: &mut BytesMut, value: f32) {
-    let value = if value.is_nan() { MIN_LOGPROB } else { value.clamp(MIN_LOGPROB, 0.0) };
+    let value = if value.is_nan() {
+        MIN_LOGPROB
+    } else {
+        value.clamp(MIN_LOGPROB, 0.0)
+    };
     out.extend_from_slice(value.to_string().as_bytes());
 }
 

@@ -1,41 +1,57 @@
 //! Validates chat messages and normalizes them for chat templates.
 
-use serde_json::Map;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
-use super::field_reader::FieldReader;
-use super::field_reader::type_error;
+use super::field_reader::{FieldReader, type_error};
 use super::json_parser::ValueBudget;
-use crate::openai::validate::MAX_NAME_BYTES;
-use crate::openai::validate::ValidationError;
+use crate::openai::validate::{MAX_NAME_BYTES, ValidationError};
 
 const ROLES: [&str; 5] = ["system", "developer", "user", "assistant", "tool"];
 
 /// Validates `messages`. Each returned object has `role`, `content` (string or null) and, if
 /// present, `name`, `tool_calls`, `tool_call_id` and `reasoning_content`.
-pub fn parse_messages(value: Option<Value>, max: usize, budget: &ValueBudget) -> Result<Vec<Value>, ValidationError> {
+pub fn parse_messages(
+    value: Option<Value>,
+    max: usize,
+    budget: &ValueBudget,
+) -> Result<Vec<Value>, ValidationError> {
     let items = match value {
         None => return Err(ValidationError::Missing("messages".into())),
         Some(Value::Array(items)) => items,
         Some(other) => return Err(type_error("messages", "a list", &other)),
     };
     if items.is_empty() || items.len() > max {
-        let rule = format!("must contain 1 to {max} messages (--max-messages), not {}", items.len());
+        let rule = format!(
+            "must contain 1 to {max} messages (--max-messages), not {}",
+            items.len()
+        );
         return Err(ValidationError::invalid_value("messages", rule));
     }
-    items.into_iter().enumerate().map(|(index, item)| parse_message(&format!("messages[{index}]"), item, budget)).collect()
+    items
+        .into_iter()
+        .enumerate()
+        .map(|(index, item)| parse_message(&format!("messages[{index}]"), item, budget))
+        .collect()
 }
 
 fn parse_message(param: &str, item: Value, budget: &ValueBudget) -> Result<Value, ValidationError> {
     let mut fields = FieldReader::new(param, item)?;
-    let role = fields.string("role")?.ok_or_else(|| ValidationError::Missing(fields.field_path("role")))?;
+    let role = fields
+        .string("role")?
+        .ok_or_else(|| ValidationError::Missing(fields.field_path("role")))?;
     if !ROLES.contains(&role.as_str()) {
-        return Err(ValidationError::invalid_value(fields.field_path("role"), format!("must be one of {}", ROLES.join(", "))));
+        return Err(ValidationError::invalid_value(
+            fields.field_path("role"),
+            format!("must be one of {}", ROLES.join(", ")),
+        ));
     }
     let content = parse_content(&mut fields)?;
     let tool_calls = parse_tool_calls(&mut fields, budget)?;
     if tool_calls.is_some() && role != "assistant" {
-        return Err(ValidationError::invalid_value(fields.field_path("tool_calls"), "is only allowed in assistant messages"));
+        return Err(ValidationError::invalid_value(
+            fields.field_path("tool_calls"),
+            "is only allowed in assistant messages",
+        ));
     }
     let reasoning = fields.string("reasoning_content")?;
     // Output that was truncated during reasoning also has no content.
@@ -59,10 +75,20 @@ fn parse_message(param: &str, item: Value, budget: &ValueBudget) -> Result<Value
         normalized.insert("reasoning_content".into(), reasoning.into());
     }
     // Clients send response messages back verbatim, including an empty `annotations`.
-    if fields.list("annotations")?.is_some_and(|list| !list.is_empty()) {
-        return Err(ValidationError::Unsupported { param: fields.field_path("annotations"), hint: "" });
+    if fields
+        .list("annotations")?
+        .is_some_and(|list| !list.is_empty())
+    {
+        return Err(ValidationError::Unsupported {
+            param: fields.field_path("annotations"),
+            hint: "",
+        });
     }
-    fields.finish(&[("refusal", ""), ("audio", ""), ("function_call", ": use tool_calls")])?;
+    fields.finish(&[
+        ("refusal", ""),
+        ("audio", ""),
+        ("function_call", ": use tool_calls"),
+    ])?;
     Ok(Value::Object(normalized))
 }
 
@@ -76,16 +102,28 @@ fn parse_content(fields: &mut FieldReader) -> Result<Option<String>, ValidationE
         Some(other) => return Err(type_error(&param, "a string or a list of parts", &other)),
     };
     if parts.is_empty() {
-        return Err(ValidationError::invalid_value(param, "must not be an empty list"));
+        return Err(ValidationError::invalid_value(
+            param,
+            "must not be an empty list",
+        ));
     }
     let mut texts = Vec::with_capacity(parts.len());
     for (index, part) in parts.into_iter().enumerate() {
         let mut fields = FieldReader::new(&format!("{param}[{index}]"), part)?;
-        let kind = fields.string("type")?.ok_or_else(|| ValidationError::Missing(fields.field_path("type")))?;
+        let kind = fields
+            .string("type")?
+            .ok_or_else(|| ValidationError::Missing(fields.field_path("type")))?;
         if kind != "text" {
-            return Err(ValidationError::invalid_value(fields.field_path("type"), "must be \"text\": this server supports only text input"));
+            return Err(ValidationError::invalid_value(
+                fields.field_path("type"),
+                "must be \"text\": this server supports only text input",
+            ));
         }
-        texts.push(fields.string("text")?.ok_or_else(|| ValidationError::Missing(fields.field_path("text")))?);
+        texts.push(
+            fields
+                .string("text")?
+                .ok_or_else(|| ValidationError::Missing(fields.field_path("text")))?,
+        );
         fields.finish(&[])?;
     }
     Ok(Some(texts.join("\n")))
@@ -93,9 +131,14 @@ fn parse_content(fields: &mut FieldReader) -> Result<Option<String>, ValidationE
 
 /// Parses the arguments into objects, as templates expect. An empty string becomes `{}`, and any
 /// other string that is not a JSON object is kept as is.
-fn parse_tool_calls(fields: &mut FieldReader, budget: &ValueBudget) -> Result<Option<Value>, ValidationError> {
+fn parse_tool_calls(
+    fields: &mut FieldReader,
+    budget: &ValueBudget,
+) -> Result<Option<Value>, ValidationError> {
     let param = fields.field_path("tool_calls");
-    let Some(items) = fields.list("tool_calls")? else { return Ok(None) };
+    let Some(items) = fields.list("tool_calls")? else {
+        return Ok(None);
+    };
     if items.is_empty() {
         return Ok(None);
     }
@@ -104,10 +147,16 @@ fn parse_tool_calls(fields: &mut FieldReader, budget: &ValueBudget) -> Result<Op
         let mut call = FieldReader::new(&format!("{param}[{index}]"), item)?;
         let id = take_bounded_string(&mut call, "id")?;
         if call.string("type")?.is_some_and(|kind| kind != "function") {
-            return Err(ValidationError::invalid_value(call.field_path("type"), "must be \"function\""));
+            return Err(ValidationError::invalid_value(
+                call.field_path("type"),
+                "must be \"function\"",
+            ));
         }
-        let mut function = call.object("function")?.ok_or_else(|| ValidationError::Missing(call.field_path("function")))?;
-        let name = take_bounded_string(&mut function, "name")?.ok_or_else(|| ValidationError::Missing(function.field_path("name")))?;
+        let mut function = call
+            .object("function")?
+            .ok_or_else(|| ValidationError::Missing(call.field_path("function")))?;
+        let name = take_bounded_string(&mut function, "name")?
+            .ok_or_else(|| ValidationError::Missing(function.field_path("name")))?;
         let arguments = match function.string("arguments")? {
             None => Value::Object(Map::new()),
             Some(text) if text.trim().is_empty() => Value::Object(Map::new()),
@@ -125,17 +174,29 @@ fn parse_tool_calls(fields: &mut FieldReader, budget: &ValueBudget) -> Result<Op
             normalized.insert("id".into(), id.into());
         }
         normalized.insert("type".into(), "function".into());
-        normalized.insert("function".into(), serde_json::json!({"name": name, "arguments": arguments}));
+        normalized.insert(
+            "function".into(),
+            serde_json::json!({"name": name, "arguments": arguments}),
+        );
         calls.push(Value::Object(normalized));
     }
     Ok(Some(Value::Array(calls)))
 }
 
 /// Takes a non-empty string of bounded length.
-pub(super) fn take_bounded_string(fields: &mut FieldReader, field: &str) -> Result<Option<String>, ValidationError> {
+pub(super) fn take_bounded_string(
+    fields: &mut FieldReader,
+    field: &str,
+) -> Result<Option<String>, ValidationError> {
     let text = fields.string(field)?;
-    if text.as_ref().is_some_and(|text| text.is_empty() || text.len() > MAX_NAME_BYTES) {
-        return Err(ValidationError::invalid_value(fields.field_path(field), format!("must have 1 to {MAX_NAME_BYTES} bytes")));
+    if text
+        .as_ref()
+        .is_some_and(|text| text.is_empty() || text.len() > MAX_NAME_BYTES)
+    {
+        return Err(ValidationError::invalid_value(
+            fields.field_path(field),
+            format!("must have 1 to {MAX_NAME_BYTES} bytes"),
+        ));
     }
     Ok(text)
 }
@@ -153,7 +214,10 @@ mod tests {
     #[test]
     fn missing_or_empty_messages_are_rejected() {
         for value in [None, Some(json!([])), Some(json!("hi"))] {
-            assert_eq!(parse_messages(value).expect_err("rejected").param(), Some("messages"));
+            assert_eq!(
+                parse_messages(value).expect_err("rejected").param(),
+                Some("messages")
+            );
         }
     }
 
@@ -169,26 +233,59 @@ mod tests {
         ]);
         let parsed = parse_messages(Some(history)).expect("valid");
         assert_eq!(parsed[0], json!({"role": "user", "content": "a\nb"}));
-        assert_eq!(parsed[1]["tool_calls"][0]["function"].to_string(), r#"{"name":"f","arguments":{"b":1,"a":2}}"#);
-        assert_eq!(parsed[1]["tool_calls"][1]["function"]["arguments"], json!({}));
-        assert_eq!(parsed[1]["tool_calls"][2]["function"]["arguments"], "{broken");
-        assert_eq!(parsed[2], json!({"role": "tool", "content": "42", "tool_call_id": "c1"}));
+        assert_eq!(
+            parsed[1]["tool_calls"][0]["function"].to_string(),
+            r#"{"name":"f","arguments":{"b":1,"a":2}}"#
+        );
+        assert_eq!(
+            parsed[1]["tool_calls"][1]["function"]["arguments"],
+            json!({})
+        );
+        assert_eq!(
+            parsed[1]["tool_calls"][2]["function"]["arguments"],
+            "{broken"
+        );
+        assert_eq!(
+            parsed[2],
+            json!({"role": "tool", "content": "42", "tool_call_id": "c1"})
+        );
     }
 
     #[test]
     fn errors_name_the_field_path() {
         let cases = [
             (json!([{"content": "a"}]), "messages[0].role"),
-            (json!([{"role": "user", "content": "a"}, {"role": "tool_use", "content": "a"}]), "messages[1].role"),
+            (
+                json!([{"role": "user", "content": "a"}, {"role": "tool_use", "content": "a"}]),
+                "messages[1].role",
+            ),
             (json!([{"role": "user"}]), "messages[0].content"),
-            (json!([{"role": "user", "content": 5}]), "messages[0].content"),
-            (json!([{"role": "user", "content": [{"type": "image_url"}]}]), "messages[0].content[0].type"),
-            (json!([{"role": "user", "content": "a", "mood": "x"}]), "messages[0].mood"),
-            (json!([{"role": "user", "content": "a", "tool_calls": [{}]}]), "messages[0].tool_calls[0].function"),
+            (
+                json!([{"role": "user", "content": 5}]),
+                "messages[0].content",
+            ),
+            (
+                json!([{"role": "user", "content": [{"type": "image_url"}]}]),
+                "messages[0].content[0].type",
+            ),
+            (
+                json!([{"role": "user", "content": "a", "mood": "x"}]),
+                "messages[0].mood",
+            ),
+            (
+                json!([{"role": "user", "content": "a", "tool_calls": [{}]}]),
+                "messages[0].tool_calls[0].function",
+            ),
             (json!(["hi"]), "messages[0]"),
         ];
         for (messages, param) in cases {
-            assert_eq!(parse_messages(Some(messages.clone())).expect_err("rejected").param(), Some(param), "{messages}");
+            assert_eq!(
+                parse_messages(Some(messages.clone()))
+                    .expect_err("rejected")
+                    .param(),
+                Some(param),
+                "{messages}"
+            );
         }
     }
 }

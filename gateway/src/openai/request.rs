@@ -2,33 +2,22 @@
 
 use serde_json::Value;
 use starling_ids::TokenId;
-use starling_protocol::structured_output::StructuredOutput;
 use starling_protocol::sampling::SamplingDefaults;
+use starling_protocol::structured_output::StructuredOutput;
 
-use crate::RequestLimits;
-use crate::limits::MAX_PRIORITY;
-use crate::limits::MIN_PRIORITY;
-use super::field_reader::FieldReader;
-use super::field_reader::parse_integer;
-use super::field_reader::parse_number;
-use super::field_reader::type_error;
+use super::field_reader::{FieldReader, parse_integer, parse_number, type_error};
+use super::json_parser::{JsonNode, ValueBudget, heap_bytes};
 use super::structured_output;
 use super::structured_output::StructuredOutputParam;
-use crate::openai::messages;
+use crate::RequestLimits;
+use crate::limits::{MAX_PRIORITY, MIN_PRIORITY};
 use crate::openai::messages::take_bounded_string;
-use super::json_parser::JsonNode;
-use super::json_parser::ValueBudget;
-use super::json_parser::heap_bytes;
-use crate::openai::tools;
 use crate::openai::tools::ToolParams;
-use crate::openai::validate::MAX_CHOICES;
-use crate::openai::validate::MAX_LOGIT_BIAS_ENTRIES;
-use crate::openai::validate::MAX_STOP_BYTES;
-use crate::openai::validate::MAX_STOP_TOKENS;
-use crate::openai::validate::MAX_STOP_STRINGS;
-use crate::openai::validate::MAX_TOP_LOGPROBS;
-use crate::openai::validate::UNSUPPORTED_FIELDS;
-use crate::openai::validate::ValidationError;
+use crate::openai::validate::{
+    MAX_CHOICES, MAX_LOGIT_BIAS_ENTRIES, MAX_STOP_BYTES, MAX_STOP_STRINGS, MAX_STOP_TOKENS,
+    MAX_TOP_LOGPROBS, UNSUPPORTED_FIELDS, ValidationError,
+};
+use crate::openai::{messages, tools};
 
 /// Upper bound on token counts, larger than any model's context.
 const MAX_TOKEN_LIMIT: i64 = 100_000_000;
@@ -134,13 +123,27 @@ impl CommonParams {
     pub fn generation_bytes(&self, prompt_tokens: usize) -> usize {
         /// Detokenizer and stream state.
         const CHOICE_BYTES: usize = 2 << 10;
-        let grammar_bytes = match self.structured_output.as_ref().map(|requested| &requested.constraint) {
+        let grammar_bytes = match self
+            .structured_output
+            .as_ref()
+            .map(|requested| &requested.constraint)
+        {
             None | Some(StructuredOutput::Object) => 0,
-            Some(StructuredOutput::Schema(text) | StructuredOutput::Regex(text) | StructuredOutput::Grammar(text)) => text.len(),
-            Some(StructuredOutput::Choice(texts)) => texts.iter().map(|text| size_of::<String>() + text.len()).sum(),
+            Some(
+                StructuredOutput::Schema(text)
+                | StructuredOutput::Regex(text)
+                | StructuredOutput::Grammar(text),
+            ) => text.len(),
+            Some(StructuredOutput::Choice(texts)) => texts
+                .iter()
+                .map(|text| size_of::<String>() + text.len())
+                .sum(),
         };
         let choices = self.choices as usize * CHOICE_BYTES;
-        prompt_tokens * size_of::<TokenId>() + size_of_val(self.logit_bias.as_slice()) + grammar_bytes + choices
+        prompt_tokens * size_of::<TokenId>()
+            + size_of_val(self.logit_bias.as_slice())
+            + grammar_bytes
+            + choices
     }
 }
 
@@ -162,21 +165,28 @@ impl ParsedRequest for ChatRequest {
     }
 
     fn heap_bytes(&self) -> usize {
-        self.messages.iter().map(heap_bytes).sum::<usize>() + self.tools.heap_bytes() + heap_bytes(&self.template_kwargs)
+        self.messages.iter().map(heap_bytes).sum::<usize>()
+            + self.tools.heap_bytes()
+            + heap_bytes(&self.template_kwargs)
     }
 
     fn parse(body: &[u8], limits: &RequestLimits) -> Result<Self, ValidationError> {
         let value_budget = ValueBudget::new(limits.max_json_values);
         let mut fields = FieldReader::parse(body, &value_budget)?;
         let model = parse_model(&mut fields)?;
-        let messages = messages::parse_messages(fields.take("messages"), limits.max_messages, &value_budget)?;
+        let messages =
+            messages::parse_messages(fields.take("messages"), limits.max_messages, &value_budget)?;
         let token_limit = parse_token_limit(&mut fields, "max_tokens")?;
         // `max_completion_tokens` takes precedence.
-        let token_limit = self::parse_token_limit(&mut fields, "max_completion_tokens")?.or(token_limit);
+        let token_limit =
+            self::parse_token_limit(&mut fields, "max_completion_tokens")?.or(token_limit);
         let logprobs_enabled = fields.boolean("logprobs")?.unwrap_or(false);
         let top_logprobs = fields.integer("top_logprobs", 0, MAX_TOP_LOGPROBS as i64)?;
         if top_logprobs.is_some() && !logprobs_enabled {
-            return Err(ValidationError::invalid_value("top_logprobs", "needs `logprobs` to be true"));
+            return Err(ValidationError::invalid_value(
+                "top_logprobs",
+                "needs `logprobs` to be true",
+            ));
         }
         let logprobs = logprobs_enabled.then_some(top_logprobs.unwrap_or(0) as u8);
         check_default_only_fields(&mut fields)?;
@@ -184,7 +194,12 @@ impl ParsedRequest for ChatRequest {
         let template_kwargs = parse_template_kwargs(&mut fields)?;
         let params = parse_common_params(&mut fields, model, token_limit, logprobs)?;
         fields.finish(UNSUPPORTED_FIELDS)?;
-        Ok(Self { messages, tools, template_kwargs, params })
+        Ok(Self {
+            messages,
+            tools,
+            template_kwargs,
+            params,
+        })
     }
 }
 
@@ -207,45 +222,76 @@ impl ParsedRequest for CompletionRequest {
         let model = parse_model(&mut fields)?;
         let prompts = parse_prompts(fields.prompt(), limits.max_prompts)?;
         let token_limit = parse_token_limit(&mut fields, "max_tokens")?;
-        let logprobs = fields.integer("logprobs", 0, MAX_TOP_LOGPROBS as i64)?.map(|count| count as u8);
+        let logprobs = fields
+            .integer("logprobs", 0, MAX_TOP_LOGPROBS as i64)?
+            .map(|count| count as u8);
         let echo = fields.boolean("echo")?.unwrap_or(false);
         if echo && logprobs.is_some() {
-            return Err(ValidationError::invalid_value("echo", "cannot be combined with `logprobs` on this server"));
+            return Err(ValidationError::invalid_value(
+                "echo",
+                "cannot be combined with `logprobs` on this server",
+            ));
         }
         let params = parse_common_params(&mut fields, model, token_limit, logprobs)?;
         if prompts.len() * params.choices as usize > limits.max_choices {
             return Err(ValidationError::invalid_value(
                 "n",
-                format!("results in more than {} choices over all prompts (--max-choices)", limits.max_choices),
+                format!(
+                    "results in more than {} choices over all prompts (--max-choices)",
+                    limits.max_choices
+                ),
             ));
         }
         fields.finish(UNSUPPORTED_FIELDS)?;
-        Ok(Self { prompts, echo, params })
+        Ok(Self {
+            prompts,
+            echo,
+            params,
+        })
     }
 }
 
 fn parse_model(fields: &mut FieldReader) -> Result<String, ValidationError> {
     match fields.string("model")? {
         None => Err(ValidationError::Missing("model".into())),
-        Some(name) if name.is_empty() => Err(ValidationError::invalid_value("model", "must not be empty")),
+        Some(name) if name.is_empty() => {
+            Err(ValidationError::invalid_value("model", "must not be empty"))
+        }
         Some(name) => Ok(name),
     }
 }
 
-fn parse_token_limit(fields: &mut FieldReader, param: &'static str) -> Result<Option<TokenLimit>, ValidationError> {
+fn parse_token_limit(
+    fields: &mut FieldReader,
+    param: &'static str,
+) -> Result<Option<TokenLimit>, ValidationError> {
     let tokens = fields.integer(param, 1, MAX_TOKEN_LIMIT)?;
-    Ok(tokens.map(|tokens| TokenLimit { tokens: tokens as u32, param }))
+    Ok(tokens.map(|tokens| TokenLimit {
+        tokens: tokens as u32,
+        param,
+    }))
 }
 
 /// Parses `chat_template_kwargs`, which must not override variables set by the server.
 fn parse_template_kwargs(fields: &mut FieldReader) -> Result<Value, ValidationError> {
     const FIELD: &str = "chat_template_kwargs";
-    let reserved = ["messages", "tools", "documents", "add_generation_prompt", "bos_token", "eos_token", "unix_s_now"];
+    let reserved = [
+        "messages",
+        "tools",
+        "documents",
+        "add_generation_prompt",
+        "bos_token",
+        "eos_token",
+        "unix_s_now",
+    ];
     match fields.take(FIELD) {
         None => Ok(Value::Null),
         Some(Value::Object(map)) => match map.keys().find(|key| reserved.contains(&key.as_str())) {
             None => Ok(Value::Object(map)),
-            Some(key) => Err(ValidationError::invalid_value(format!("{FIELD}.{key}"), "is set by the server")),
+            Some(key) => Err(ValidationError::invalid_value(
+                format!("{FIELD}.{key}"),
+                "is set by the server",
+            )),
         },
         Some(other) => Err(type_error(FIELD, "an object", &other)),
     }
@@ -253,19 +299,30 @@ fn parse_template_kwargs(fields: &mut FieldReader) -> Result<Value, ValidationEr
 
 /// Accepts unsupported chat fields only with values that have no effect.
 fn check_default_only_fields(fields: &mut FieldReader) -> Result<(), ValidationError> {
-    let mut allow_only = |field: &'static str, is_default: &dyn Fn(&Value) -> bool| match fields.take(field) {
-        None => Ok(()),
-        Some(value) if is_default(&value) => Ok(()),
-        Some(_) => {
-            let hint = UNSUPPORTED_FIELDS.iter().find(|(name, _)| *name == field).map_or("", |(_, hint)| hint);
-            Err(ValidationError::Unsupported { param: field.into(), hint })
-        }
-    };
-    allow_only("functions", &|value| value.as_array().is_some_and(Vec::is_empty))?;
+    let mut allow_only =
+        |field: &'static str, is_default: &dyn Fn(&Value) -> bool| match fields.take(field) {
+            None => Ok(()),
+            Some(value) if is_default(&value) => Ok(()),
+            Some(_) => {
+                let hint = UNSUPPORTED_FIELDS
+                    .iter()
+                    .find(|(name, _)| *name == field)
+                    .map_or("", |(_, hint)| hint);
+                Err(ValidationError::Unsupported {
+                    param: field.into(),
+                    hint,
+                })
+            }
+        };
+    allow_only("functions", &|value| {
+        value.as_array().is_some_and(Vec::is_empty)
+    })?;
     allow_only("function_call", &|value| value == "none")?;
     allow_only("modalities", &|value| *value == serde_json::json!(["text"]))?;
     allow_only("store", &|value| *value == Value::Bool(false))?;
-    allow_only("service_tier", &|value| value == "auto" || value == "default")
+    allow_only("service_tier", &|value| {
+        value == "auto" || value == "default"
+    })
 }
 
 fn parse_common_params(
@@ -278,23 +335,34 @@ fn parse_common_params(
     let best_of = fields.integer("best_of", 1, i64::from(MAX_CHOICES))?;
     let choices = fields.integer("n", 1, i64::from(MAX_CHOICES))?.unwrap_or(1);
     if best_of.is_some_and(|count| count != choices) {
-        return Err(ValidationError::Unsupported { param: "best_of".into(), hint: " unless it equals `n`" });
+        return Err(ValidationError::Unsupported {
+            param: "best_of".into(),
+            hint: " unless it equals `n`",
+        });
     }
     Ok(CommonParams {
         model,
         max_tokens,
-        min_tokens: fields.integer("min_tokens", 0, MAX_TOKEN_LIMIT)?.unwrap_or(0) as u32,
+        min_tokens: fields
+            .integer("min_tokens", 0, MAX_TOKEN_LIMIT)?
+            .unwrap_or(0) as u32,
         sampling: SamplingDefaults {
             temperature: fields.number("temperature", 0.0, 2.0)?,
             top_p: fields.positive("top_p", 1.0)?,
             // vLLM clients send -1 to disable top-k.
-            top_k: fields.integer("top_k", -1, MAX_TOKEN_LIMIT)?.map(|count| count.max(0) as u32),
+            top_k: fields
+                .integer("top_k", -1, MAX_TOKEN_LIMIT)?
+                .map(|count| count.max(0) as u32),
             min_p: fields.number("min_p", 0.0, 1.0)?,
             repetition_penalty: fields.positive("repetition_penalty", 2.0)?,
         },
-        seed: fields.integer("seed", i64::MIN, i64::MAX)?.map(i64::cast_unsigned),
+        seed: fields
+            .integer("seed", i64::MIN, i64::MAX)?
+            .map(i64::cast_unsigned),
         presence_penalty: fields.number("presence_penalty", -2.0, 2.0)?.unwrap_or(0.0),
-        frequency_penalty: fields.number("frequency_penalty", -2.0, 2.0)?.unwrap_or(0.0),
+        frequency_penalty: fields
+            .number("frequency_penalty", -2.0, 2.0)?
+            .unwrap_or(0.0),
         logit_bias: parse_logit_bias(fields)?,
         stop_strings: parse_stop_strings(fields)?,
         stop_token_ids: take_token_ids(fields, "stop_token_ids", MAX_STOP_TOKENS)?,
@@ -304,7 +372,9 @@ fn parse_common_params(
         logprobs,
         response_mode: parse_response_mode(fields)?,
         cache_salt: take_bounded_string(fields, "cache_salt")?,
-        priority: fields.integer("priority", i64::from(MIN_PRIORITY), i64::from(MAX_PRIORITY))?.map(|p| p as i32),
+        priority: fields
+            .integer("priority", i64::from(MIN_PRIORITY), i64::from(MAX_PRIORITY))?
+            .map(|p| p as i32),
         structured_output: structured_output::parse(fields)?,
     })
 }
@@ -324,10 +394,19 @@ fn check_metadata_fields(fields: &mut FieldReader) -> Result<(), ValidationError
 fn parse_response_mode(fields: &mut FieldReader) -> Result<ResponseMode, ValidationError> {
     let stream = fields.boolean("stream")?.unwrap_or(false);
     let Some(mut options) = fields.object("stream_options")? else {
-        return Ok(if stream { ResponseMode::Stream { include_usage: false } } else { ResponseMode::Unary });
+        return Ok(if stream {
+            ResponseMode::Stream {
+                include_usage: false,
+            }
+        } else {
+            ResponseMode::Unary
+        });
     };
     if !stream {
-        return Err(ValidationError::invalid_value("stream_options", "needs `stream` to be true"));
+        return Err(ValidationError::invalid_value(
+            "stream_options",
+            "needs `stream` to be true",
+        ));
     }
     let include_usage = options.boolean("include_usage")?.unwrap_or(false);
     // Padding against traffic analysis is not implemented.
@@ -349,12 +428,21 @@ fn parse_stop_strings(fields: &mut FieldReader) -> Result<Vec<String>, Validatio
         Some(other) => return Err(type_error("stop", "a string or a list of strings", &other)),
     };
     if items.len() > MAX_STOP_STRINGS {
-        return Err(ValidationError::invalid_value("stop", format!("may contain at most {MAX_STOP_STRINGS} strings, not {}", items.len())));
+        return Err(ValidationError::invalid_value(
+            "stop",
+            format!(
+                "may contain at most {MAX_STOP_STRINGS} strings, not {}",
+                items.len()
+            ),
+        ));
     }
     let parse_entry = |(index, item): (usize, Value)| match item {
         Value::String(text) if (1..=MAX_STOP_BYTES).contains(&text.len()) => Ok(text),
         Value::String(text) => {
-            let rule = format!("strings must have 1 to {MAX_STOP_BYTES} bytes, not {}", text.len());
+            let rule = format!(
+                "strings must have 1 to {MAX_STOP_BYTES} bytes, not {}",
+                text.len()
+            );
             Err(ValidationError::invalid_value("stop", rule))
         }
         other => Err(type_error(&format!("stop[{index}]"), "a string", &other)),
@@ -366,46 +454,77 @@ fn parse_logit_bias(fields: &mut FieldReader) -> Result<Vec<(TokenId, f32)>, Val
     let map = match fields.take("logit_bias") {
         None => return Ok(Vec::new()),
         Some(Value::Object(map)) => map,
-        Some(other) => return Err(type_error("logit_bias", "an object of token ids and biases", &other)),
+        Some(other) => {
+            return Err(type_error(
+                "logit_bias",
+                "an object of token ids and biases",
+                &other,
+            ));
+        }
     };
     if map.len() > MAX_LOGIT_BIAS_ENTRIES {
-        return Err(ValidationError::invalid_value("logit_bias", format!("may contain at most {MAX_LOGIT_BIAS_ENTRIES} tokens")));
+        return Err(ValidationError::invalid_value(
+            "logit_bias",
+            format!("may contain at most {MAX_LOGIT_BIAS_ENTRIES} tokens"),
+        ));
     }
     let parse_entry = |(key, value): (&String, &Value)| {
         let id = key.parse::<TokenId>().map_err(|_| {
             let truncated: String = key.chars().take(40).collect();
-            ValidationError::invalid_value("logit_bias", format!("keys must be token ids, not {truncated:?}"))
+            ValidationError::invalid_value(
+                "logit_bias",
+                format!("keys must be token ids, not {truncated:?}"),
+            )
         })?;
         Ok((id, parse_number("logit_bias", value, -100.0, 100.0)?))
     };
     map.iter().map(parse_entry).collect()
 }
 
-fn take_token_ids(fields: &mut FieldReader, field: &str, max: usize) -> Result<Vec<TokenId>, ValidationError> {
+fn take_token_ids(
+    fields: &mut FieldReader,
+    field: &str,
+    max: usize,
+) -> Result<Vec<TokenId>, ValidationError> {
     let items = fields.list(field)?.unwrap_or_default();
     if items.len() > max {
-        return Err(ValidationError::invalid_value(field, format!("may contain at most {max} tokens, not {}", items.len())));
+        return Err(ValidationError::invalid_value(
+            field,
+            format!("may contain at most {max} tokens, not {}", items.len()),
+        ));
     }
     parse_token_ids(field, &items)
 }
 
 fn parse_token_ids(param: &str, items: &[Value]) -> Result<Vec<TokenId>, ValidationError> {
-    items.iter().map(|item| parse_integer(param, item, 0, i64::from(u32::MAX)).map(|id| id as TokenId)).collect()
+    items
+        .iter()
+        .map(|item| parse_integer(param, item, 0, i64::from(u32::MAX)).map(|id| id as TokenId))
+        .collect()
 }
 
 fn parse_prompts(node: Option<JsonNode>, max: usize) -> Result<Vec<PromptInput>, ValidationError> {
     match node {
         None => Err(ValidationError::Missing("prompt".into())),
-        Some(JsonNode::Value(other)) if !other.is_string() => {
-            Err(type_error("prompt", "a string, a list of strings, or token ids", &other))
-        }
+        Some(JsonNode::Value(other)) if !other.is_string() => Err(type_error(
+            "prompt",
+            "a string, a list of strings, or token ids",
+            &other,
+        )),
         Some(JsonNode::List { ids, rest })
-            if ids.is_empty() && !matches!(rest.first(), None | Some(JsonNode::Value(Value::Number(_)))) =>
+            if ids.is_empty()
+                && !matches!(rest.first(), None | Some(JsonNode::Value(Value::Number(_)))) =>
         {
             if rest.len() > max {
-                return Err(ValidationError::invalid_value("prompt", format!("may contain at most {max} prompts (--max-prompts)")));
+                return Err(ValidationError::invalid_value(
+                    "prompt",
+                    format!("may contain at most {max} prompts (--max-prompts)"),
+                ));
             }
-            rest.into_iter().enumerate().map(|(index, node)| parse_prompt(&format!("prompt[{index}]"), node)).collect()
+            rest.into_iter()
+                .enumerate()
+                .map(|(index, node)| parse_prompt(&format!("prompt[{index}]"), node))
+                .collect()
         }
         Some(single) => Ok(vec![parse_prompt("prompt", single)?]),
     }
@@ -416,9 +535,18 @@ fn parse_prompt(param: &str, node: JsonNode) -> Result<PromptInput, ValidationEr
         JsonNode::Value(Value::String(text)) => Ok(PromptInput::Text(text)),
         JsonNode::Value(other) => Err(type_error(param, "a string or a list of token ids", &other)),
         JsonNode::List { mut ids, rest } => {
-            ids.extend(parse_token_ids(param, &rest.into_iter().map(JsonNode::into_value).collect::<Vec<_>>())?);
+            ids.extend(parse_token_ids(
+                param,
+                &rest
+                    .into_iter()
+                    .map(JsonNode::into_value)
+                    .collect::<Vec<_>>(),
+            )?);
             if ids.is_empty() {
-                return Err(ValidationError::invalid_value(param, "must not be an empty list"));
+                return Err(ValidationError::invalid_value(
+                    param,
+                    "must not be an empty list",
+                ));
             }
             Ok(PromptInput::Tokens(ids))
         }

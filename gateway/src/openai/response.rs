@@ -4,21 +4,15 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use bytes::BytesMut;
-use starling_ids::RequestId;
-use starling_ids::TokenId;
-use starling_protocol::sampling::SampledToken;
-use starling_protocol::sampling::TokenLogprob;
+use bytes::{Bytes, BytesMut};
+use starling_ids::{RequestId, TokenId};
+use starling_protocol::sampling::{SampledToken, TokenLogprob};
 
 use super::json_writer;
-use crate::postprocess::ChoiceOutput;
-use crate::postprocess::TokenDecoder;
-use crate::postprocess::ChoiceFinishReason;
-use crate::postprocess::ChoiceDelta;
-use crate::postprocess::LogprobEntry;
-use crate::postprocess::AggregatedOutput;
-use crate::postprocess::Usage;
+use crate::postprocess::{
+    AggregatedOutput, ChoiceDelta, ChoiceFinishReason, ChoiceOutput, LogprobEntry, TokenDecoder,
+    Usage,
+};
 
 /// The response object type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,21 +65,31 @@ impl ResponseWriter {
             CompletionKind::Text => "text_completion",
         };
         write_prefix(&mut chunk_prefix, &metadata, object);
-        let chunk_suffix: &[u8] = if include_usage { b"}],\"usage\":null}\n\n" } else { b"}]}\n\n" };
-        Self { metadata, chunk_prefix: chunk_prefix.freeze(), chunk_suffix, role_sent: vec![false; choices] }
+        let chunk_suffix: &[u8] = if include_usage {
+            b"}],\"usage\":null}\n\n"
+        } else {
+            b"}]}\n\n"
+        };
+        Self {
+            metadata,
+            chunk_prefix: chunk_prefix.freeze(),
+            chunk_suffix,
+            role_sent: vec![false; choices],
+        }
     }
 
     /// Writes the chunks of one delta: the role (once per choice), the content and the finish
     /// reason.
-    pub fn write_delta(
-        &mut self, out: &mut BytesMut, choice: u32, delta: &ChoiceDelta) {
+    pub fn write_delta(&mut self, out: &mut BytesMut, choice: u32, delta: &ChoiceDelta) {
         if let Some(role_sent) = self.role_sent.get_mut(choice as usize)
             && !*role_sent
         {
             *role_sent = true;
             if self.metadata.kind == CompletionKind::Chat {
                 self.write_chunk(out, choice, None, |out| {
-                    out.extend_from_slice(br#""delta":{"role":"assistant","content":""},"logprobs":null"#)
+                    out.extend_from_slice(
+                        br#""delta":{"role":"assistant","content":""},"logprobs":null"#,
+                    )
                 });
             }
         }
@@ -100,9 +104,12 @@ impl ResponseWriter {
             };
             self.write_content_chunk(out, choice, entries.take(), write_reasoning);
         }
-        let only_logprobs = delta.reasoning.is_empty() && delta.tool_calls.is_empty() && !delta.logprobs.is_empty();
+        let only_logprobs =
+            delta.reasoning.is_empty() && delta.tool_calls.is_empty() && !delta.logprobs.is_empty();
         if !delta.text.is_empty() || only_logprobs {
-            self.write_content_chunk(out, choice, entries.take(), |out| self.write_text(out, &delta.text));
+            self.write_content_chunk(out, choice, entries.take(), |out| {
+                self.write_text(out, &delta.text)
+            });
         }
         for call in &delta.tool_calls {
             if let Some(name) = &call.name {
@@ -112,7 +119,9 @@ impl ResponseWriter {
                 });
             }
             if !call.arguments.is_empty() {
-                self.write_content_chunk(out, choice, entries.take(), |out| write_call_delta(out, call.index, None, &call.arguments));
+                self.write_content_chunk(out, choice, entries.take(), |out| {
+                    write_call_delta(out, call.index, None, &call.arguments)
+                });
             }
         }
         if let Some(finish) = delta.finish_reason {
@@ -155,7 +164,9 @@ impl ResponseWriter {
         match self.metadata.kind {
             CompletionKind::Chat => {
                 out.extend_from_slice(br#","message":{"role":"assistant","content":"#);
-                if output.text.is_empty() && !(output.tool_calls.is_empty() && output.reasoning.is_empty()) {
+                if output.text.is_empty()
+                    && !(output.tool_calls.is_empty() && output.reasoning.is_empty())
+                {
                     out.extend_from_slice(b"null");
                 } else {
                     json_writer::write_string(out, &output.text);
@@ -169,7 +180,12 @@ impl ResponseWriter {
                     out.extend_from_slice(b",\"tool_calls\":[");
                     let numbered: Vec<_> = (0..).zip(&output.tool_calls).collect();
                     write_comma_separated(out, &numbered, |out, (number, call)| {
-                        write_call(out, &self.call_id(index as u32, *number), &call.name, &call.arguments);
+                        write_call(
+                            out,
+                            &self.call_id(index as u32, *number),
+                            &call.name,
+                            &call.arguments,
+                        );
                     });
                     out.extend_from_slice(b"]");
                 }
@@ -186,7 +202,13 @@ impl ResponseWriter {
         out.extend_from_slice(b"}");
     }
 
-    fn write_chunk(&self, out: &mut BytesMut, choice: u32, finish: Option<ChoiceFinishReason>, body: impl FnOnce(&mut BytesMut)) {
+    fn write_chunk(
+        &self,
+        out: &mut BytesMut,
+        choice: u32,
+        finish: Option<ChoiceFinishReason>,
+        body: impl FnOnce(&mut BytesMut),
+    ) {
         out.reserve(self.chunk_prefix.len() + 160);
         out.extend_from_slice(&self.chunk_prefix);
         out.extend_from_slice(b"{\"index\":");
@@ -197,7 +219,13 @@ impl ResponseWriter {
         out.extend_from_slice(self.chunk_suffix);
     }
 
-    fn write_content_chunk(&self, out: &mut BytesMut, choice: u32, entries: Option<&[LogprobEntry]>, delta: impl FnOnce(&mut BytesMut)) {
+    fn write_content_chunk(
+        &self,
+        out: &mut BytesMut,
+        choice: u32,
+        entries: Option<&[LogprobEntry]>,
+        delta: impl FnOnce(&mut BytesMut),
+    ) {
         self.write_chunk(out, choice, None, |out| {
             delta(out);
             out.extend_from_slice(b",\"logprobs\":");
@@ -211,8 +239,14 @@ impl ResponseWriter {
     /// Returns nine alphanumeric characters, the only ID format that Mistral's templates accept.
     fn call_id(&self, choice: u32, call: u32) -> String {
         const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
-        let number = self.metadata.tool_call_id_seed.wrapping_add(u64::from(choice) << 16).wrapping_add(u64::from(call));
-        (0..9).map(|exponent| char::from(DIGITS[(number / 62u64.pow(exponent) % 62) as usize])).collect()
+        let number = self
+            .metadata
+            .tool_call_id_seed
+            .wrapping_add(u64::from(choice) << 16)
+            .wrapping_add(u64::from(call));
+        (0..9)
+            .map(|exponent| char::from(DIGITS[(number / 62u64.pow(exponent) % 62) as usize]))
+            .collect()
     }
 
     fn write_text(&self, out: &mut BytesMut, text: &str) {
@@ -259,7 +293,9 @@ impl ResponseWriter {
         out.extend_from_slice(b",\"logprob\":");
         json_writer::write_logprob(out, value);
         out.extend_from_slice(b",\"bytes\":[");
-        write_comma_separated(out, &bytes, |out, byte| json_writer::write_integer(out, u64::from(*byte)));
+        write_comma_separated(out, &bytes, |out, byte| {
+            json_writer::write_integer(out, u64::from(*byte))
+        });
         out.extend_from_slice(b"]");
     }
 
@@ -268,7 +304,12 @@ impl ResponseWriter {
     fn write_text_top_logprobs(&self, out: &mut BytesMut, token: &SampledToken) {
         let mut names: Vec<(String, f32)> = Vec::with_capacity(token.top.len() + 1);
         let sampled = (token.id, sampled_logprob(token));
-        for (id, logprob) in token.top.iter().map(|top| (top.id, top.logprob)).chain([sampled]) {
+        for (id, logprob) in token
+            .top
+            .iter()
+            .map(|top| (top.id, top.logprob))
+            .chain([sampled])
+        {
             let name = self.token_text(id);
             if names.iter().all(|(other, _)| *other != name) {
                 names.push((name, logprob));
@@ -284,21 +325,27 @@ impl ResponseWriter {
     }
 
     fn token_text(&self, id: TokenId) -> String {
-        String::from_utf8(self.metadata.decoder.token_bytes(id)).unwrap_or_else(|error| escape_bytes(error.as_bytes()))
+        String::from_utf8(self.metadata.decoder.token_bytes(id))
+            .unwrap_or_else(|error| escape_bytes(error.as_bytes()))
     }
 
     fn write_text_logprobs(&self, out: &mut BytesMut, entries: &[LogprobEntry]) {
-        let name = |out: &mut BytesMut, id: TokenId| json_writer::write_string(out, &self.token_text(id));
+        let name =
+            |out: &mut BytesMut, id: TokenId| json_writer::write_string(out, &self.token_text(id));
         out.extend_from_slice(b"{\"tokens\":[");
         write_comma_separated(out, entries, |out, entry| name(out, entry.token.id));
         out.extend_from_slice(b"],\"token_logprobs\":[");
-        write_comma_separated(out, entries, |out, entry| json_writer::write_logprob(out, sampled_logprob(&entry.token)));
+        write_comma_separated(out, entries, |out, entry| {
+            json_writer::write_logprob(out, sampled_logprob(&entry.token))
+        });
         out.extend_from_slice(b"],\"top_logprobs\":[");
         write_comma_separated(out, entries, |out, entry| {
             self.write_text_top_logprobs(out, &entry.token);
         });
         out.extend_from_slice(b"],\"text_offset\":[");
-        write_comma_separated(out, entries, |out, entry| json_writer::write_integer(out, entry.char_offset as u64));
+        write_comma_separated(out, entries, |out, entry| {
+            json_writer::write_integer(out, entry.char_offset as u64)
+        });
         out.extend_from_slice(b"]}");
     }
 }
@@ -310,14 +357,23 @@ pub fn buffered_bytes(delta: &ChoiceDelta) -> usize {
     /// One log-probability with its token's text and bytes.
     const LOGPROB_BYTES: usize = 96;
     let arguments = delta.tool_calls.iter().map(|call| &call.arguments);
-    let texts = arguments.chain([&delta.text, &delta.reasoning]).map(|text| text.len() + json_writer::escaped_len(text));
-    let entries =
-        delta.logprobs.iter().map(|entry| size_of::<LogprobEntry>() + (1 + entry.token.top.len()) * LOGPROB_BYTES);
+    let texts = arguments
+        .chain([&delta.text, &delta.reasoning])
+        .map(|text| text.len() + json_writer::escaped_len(text));
+    let entries = delta
+        .logprobs
+        .iter()
+        .map(|entry| size_of::<LogprobEntry>() + (1 + entry.token.top.len()) * LOGPROB_BYTES);
     texts.chain(entries).sum()
 }
 
 /// `id_and_name` is set for the first delta of a call.
-fn write_call_delta(out: &mut BytesMut, index: u32, id_and_name: Option<(&str, &str)>, arguments: &str) {
+fn write_call_delta(
+    out: &mut BytesMut,
+    index: u32,
+    id_and_name: Option<(&str, &str)>,
+    arguments: &str,
+) {
     out.extend_from_slice(br#""delta":{"tool_calls":[{"index":"#);
     json_writer::write_integer(out, u64::from(index));
     out.extend_from_slice(b",");
@@ -349,7 +405,9 @@ fn write_call_fields(out: &mut BytesMut, id: &str, name: &str) {
 
 /// Formats invalid UTF-8 as OpenAI does: `bytes:\xe2\x80`.
 fn escape_bytes(bytes: &[u8]) -> String {
-    bytes.iter().fold("bytes:".to_owned(), |name, byte| name + &format!("\\x{byte:02x}"))
+    bytes.iter().fold("bytes:".to_owned(), |name, byte| {
+        name + &format!("\\x{byte:02x}")
+    })
 }
 
 /// Engines always report this value when logprobs are requested.
@@ -357,7 +415,11 @@ fn sampled_logprob(token: &SampledToken) -> f32 {
     token.logprob.unwrap_or(f32::NEG_INFINITY)
 }
 
-fn write_comma_separated<T>(out: &mut BytesMut, items: &[T], write_item: impl Fn(&mut BytesMut, &T)) {
+fn write_comma_separated<T>(
+    out: &mut BytesMut,
+    items: &[T],
+    write_item: impl Fn(&mut BytesMut, &T),
+) {
     for (index, item) in items.iter().enumerate() {
         if index > 0 {
             out.extend_from_slice(b",");

@@ -4,12 +4,10 @@
 //! Schemas and grammars are compiled and validated by the worker.
 
 use serde_json::Value;
-use starling_protocol::generate::STRUCTURED_OUTPUT_PARAM;
-use starling_protocol::generate::GenerateError;
+use starling_protocol::generate::{GenerateError, STRUCTURED_OUTPUT_PARAM};
 use starling_protocol::structured_output::StructuredOutput;
 
-use super::field_reader::FieldReader;
-use super::field_reader::type_error;
+use super::field_reader::{FieldReader, type_error};
 use super::json_parser::ValueBudget;
 use crate::openai::validate::ValidationError;
 
@@ -33,42 +31,71 @@ pub fn parse(fields: &mut FieldReader) -> ParseResult {
     let mut requested = Vec::new();
     requested.extend(parse_response_format(fields)?);
     requested.extend(parse_structured_outputs(fields)?);
-    let legacy_fields = ["guided_json", "guided_regex", "guided_choice", "guided_grammar"];
+    let legacy_fields = [
+        "guided_json",
+        "guided_regex",
+        "guided_choice",
+        "guided_grammar",
+    ];
     for (name, kind) in legacy_fields.into_iter().zip(KINDS) {
         requested.extend(parse_constraint(fields, name, name, kind)?);
     }
     if let [first, second, ..] = requested.as_slice() {
-        return Err(ValidationError::invalid_value(second.field, format!("cannot be combined with `{}`", first.field)));
+        return Err(ValidationError::invalid_value(
+            second.field,
+            format!("cannot be combined with `{}`", first.field),
+        ));
     }
-    let Some(requested) = requested.pop() else { return Ok(None) };
+    let Some(requested) = requested.pop() else {
+        return Ok(None);
+    };
     match requested.constraint.validate() {
         Ok(()) => Ok(Some(requested)),
-        Err(error) => Err(ValidationError::invalid_value(requested.field, format!("cannot be enforced: {error}"))),
+        Err(error) => Err(ValidationError::invalid_value(
+            requested.field,
+            format!("cannot be enforced: {error}"),
+        )),
     }
 }
 
 fn parse_response_format(fields: &mut FieldReader) -> ParseResult {
-    let Some(mut format) = fields.object("response_format")? else { return Ok(None) };
-    let kind = format.string("type")?.ok_or_else(|| ValidationError::Missing(format.field_path("type")))?;
+    let Some(mut format) = fields.object("response_format")? else {
+        return Ok(None);
+    };
+    let kind = format
+        .string("type")?
+        .ok_or_else(|| ValidationError::Missing(format.field_path("type")))?;
     let requested = match kind.as_str() {
         "text" => None,
-        "json_object" => Some(StructuredOutputParam { constraint: StructuredOutput::Object, field: "response_format" }),
+        "json_object" => Some(StructuredOutputParam {
+            constraint: StructuredOutput::Object,
+            field: "response_format",
+        }),
         "json_schema" => {
             const FIELD: &str = "response_format.json_schema.schema";
             let json_schema = format.object("json_schema")?;
-            let mut json_schema = json_schema.ok_or_else(|| ValidationError::Missing(format.field_path("json_schema")))?;
+            let mut json_schema = json_schema
+                .ok_or_else(|| ValidationError::Missing(format.field_path("json_schema")))?;
             check_schema_name(&mut json_schema)?;
             // Ignored: the description is not added to the prompt.
             json_schema.string("description")?;
             // Ignored: the schema is always enforced.
             json_schema.boolean("strict")?;
-            let schema = json_schema.take("schema").ok_or_else(|| ValidationError::Missing(FIELD.to_owned()))?;
+            let schema = json_schema
+                .take("schema")
+                .ok_or_else(|| ValidationError::Missing(FIELD.to_owned()))?;
             json_schema.finish(&[])?;
-            Some(StructuredOutputParam { constraint: parse_schema(schema, FIELD)?, field: FIELD })
+            Some(StructuredOutputParam {
+                constraint: parse_schema(schema, FIELD)?,
+                field: FIELD,
+            })
         }
         _ => {
             let rule = "must be \"text\", \"json_object\" or \"json_schema\"";
-            return Err(ValidationError::invalid_value(format.field_path("type"), rule));
+            return Err(ValidationError::invalid_value(
+                format.field_path("type"),
+                rule,
+            ));
         }
     };
     format.finish(&[])?;
@@ -77,16 +104,23 @@ fn parse_response_format(fields: &mut FieldReader) -> ParseResult {
 
 fn check_schema_name(json_schema: &mut FieldReader) -> Result<(), ValidationError> {
     let field = json_schema.field_path("name");
-    let name = json_schema.string("name")?.ok_or_else(|| ValidationError::Missing(field.clone()))?;
+    let name = json_schema
+        .string("name")?
+        .ok_or_else(|| ValidationError::Missing(field.clone()))?;
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
     if (1..=MAX_SCHEMA_NAME_LEN).contains(&name.len()) && name.chars().all(is_allowed) {
         return Ok(());
     }
-    Err(ValidationError::invalid_value(field, format!("must have 1 to {MAX_SCHEMA_NAME_LEN} letters, digits, `_` and `-`")))
+    Err(ValidationError::invalid_value(
+        field,
+        format!("must have 1 to {MAX_SCHEMA_NAME_LEN} letters, digits, `_` and `-`"),
+    ))
 }
 
 fn parse_structured_outputs(fields: &mut FieldReader) -> ParseResult {
-    let Some(mut options) = fields.object("structured_outputs")? else { return Ok(None) };
+    let Some(mut options) = fields.object("structured_outputs")? else {
+        return Ok(None);
+    };
     let names = [
         ("json", "structured_outputs.json"),
         ("regex", "structured_outputs.regex"),
@@ -98,12 +132,21 @@ fn parse_structured_outputs(fields: &mut FieldReader) -> ParseResult {
         requested.extend(parse_constraint(&mut options, key, name, kind)?);
     }
     if options.boolean("json_object")? == Some(true) {
-        requested.push(StructuredOutputParam { constraint: StructuredOutput::Object, field: "structured_outputs.json_object" });
+        requested.push(StructuredOutputParam {
+            constraint: StructuredOutput::Object,
+            field: "structured_outputs.json_object",
+        });
     }
-    let unsupported = ["structural_tag", "whitespace_pattern", "disable_any_whitespace", "disable_additional_properties"];
+    let unsupported = [
+        "structural_tag",
+        "whitespace_pattern",
+        "disable_any_whitespace",
+        "disable_additional_properties",
+    ];
     options.finish(&unsupported.map(|other| (other, "")))?;
     if requested.len() != 1 {
-        let rule = "must contain exactly one of `json`, `regex`, `choice`, `grammar` and `json_object`";
+        let rule =
+            "must contain exactly one of `json`, `regex`, `choice`, `grammar` and `json_object`";
         return Err(ValidationError::invalid_value("structured_outputs", rule));
     }
     Ok(requested.pop())
@@ -117,11 +160,24 @@ enum ConstraintKind {
     Grammar,
 }
 
-const KINDS: [ConstraintKind; 4] = [ConstraintKind::Json, ConstraintKind::Regex, ConstraintKind::Choice, ConstraintKind::Grammar];
+const KINDS: [ConstraintKind; 4] = [
+    ConstraintKind::Json,
+    ConstraintKind::Regex,
+    ConstraintKind::Choice,
+    ConstraintKind::Grammar,
+];
 
-fn parse_constraint(fields: &mut FieldReader, key: &str, field: &'static str, kind: ConstraintKind) -> ParseResult {
+fn parse_constraint(
+    fields: &mut FieldReader,
+    key: &str,
+    field: &'static str,
+    kind: ConstraintKind,
+) -> ParseResult {
     let constraint = match kind {
-        ConstraintKind::Json => fields.take(key).map(|schema| parse_schema(schema, field)).transpose()?,
+        ConstraintKind::Json => fields
+            .take(key)
+            .map(|schema| parse_schema(schema, field))
+            .transpose()?,
         ConstraintKind::Regex => fields.string(key)?.map(StructuredOutput::Regex),
         ConstraintKind::Grammar => fields.string(key)?.map(StructuredOutput::Grammar),
         ConstraintKind::Choice => {
@@ -129,7 +185,9 @@ fn parse_constraint(fields: &mut FieldReader, key: &str, field: &'static str, ki
                 Value::String(text) => Ok(text),
                 other => Err(type_error(field, "a list of strings", &other)),
             };
-            let texts = fields.list(key)?.map(|items| items.into_iter().map(text).collect::<Result<_, _>>());
+            let texts = fields
+                .list(key)?
+                .map(|items| items.into_iter().map(text).collect::<Result<_, _>>());
             texts.transpose()?.map(StructuredOutput::Choice)
         }
     };
@@ -140,10 +198,19 @@ fn parse_constraint(fields: &mut FieldReader, key: &str, field: &'static str, ki
 fn parse_schema(schema: Value, field: &'static str) -> Result<StructuredOutput, ValidationError> {
     match schema {
         Value::Object(_) | Value::Bool(_) => Ok(StructuredOutput::Schema(schema.to_string())),
-        Value::String(text) => match ValueBudget::new(MAX_SCHEMA_VALUES).parse_nested(field, &text) {
-            Ok(Some(schema @ (Value::Object(_) | Value::Bool(_)))) => Ok(StructuredOutput::Schema(schema.to_string())),
-            Err(_) => Err(ValidationError::invalid_value(field, format!("may contain at most {MAX_SCHEMA_VALUES} JSON values"))),
-            Ok(_) => Err(ValidationError::invalid_value(field, "must be a JSON schema, or a string that contains one")),
+        Value::String(text) => match ValueBudget::new(MAX_SCHEMA_VALUES).parse_nested(field, &text)
+        {
+            Ok(Some(schema @ (Value::Object(_) | Value::Bool(_)))) => {
+                Ok(StructuredOutput::Schema(schema.to_string()))
+            }
+            Err(_) => Err(ValidationError::invalid_value(
+                field,
+                format!("may contain at most {MAX_SCHEMA_VALUES} JSON values"),
+            )),
+            Ok(_) => Err(ValidationError::invalid_value(
+                field,
+                "must be a JSON schema, or a string that contains one",
+            )),
         },
         other => Err(type_error(field, "a JSON schema", &other)),
     }
@@ -156,10 +223,17 @@ pub fn with_client_field_name(error: GenerateError, field: Option<&'static str>)
     let internal_name = format!("`{STRUCTURED_OUTPUT_PARAM}`");
     match (error, field) {
         (GenerateError::Invalid { message, param }, Some(field))
-            if param.as_deref().map_or(message.contains(&internal_name), |param| param == STRUCTURED_OUTPUT_PARAM) =>
+            if param
+                .as_deref()
+                .map_or(message.contains(&internal_name), |param| {
+                    param == STRUCTURED_OUTPUT_PARAM
+                }) =>
         {
             let message = message.replace(&internal_name, &format!("`{field}`"));
-            GenerateError::Invalid { message, param: Some(field.to_owned()) }
+            GenerateError::Invalid {
+                message,
+                param: Some(field.to_owned()),
+            }
         }
         (error, _) => error,
     }

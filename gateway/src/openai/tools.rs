@@ -2,14 +2,11 @@
 
 use std::sync::Arc;
 
-use serde_json::Map;
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Map, Value, json};
 
-use super::field_reader::FieldReader;
-use super::field_reader::type_error;
-use crate::openai::messages::take_bounded_string;
+use super::field_reader::{FieldReader, type_error};
 use super::json_parser::heap_bytes;
+use crate::openai::messages::take_bounded_string;
 use crate::openai::validate::ValidationError;
 use crate::postprocess::tool_parsers::Tool;
 
@@ -41,8 +38,13 @@ impl ToolParams {
     /// Estimates the heap memory held.
     #[must_use]
     pub fn heap_bytes(&self) -> usize {
-        let available = self.available.iter().map(|tool| tool.name.len() + heap_bytes(&tool.parameters));
-        available.chain(self.definitions.iter().map(heap_bytes)).sum()
+        let available = self
+            .available
+            .iter()
+            .map(|tool| tool.name.len() + heap_bytes(&tool.parameters));
+        available
+            .chain(self.definitions.iter().map(heap_bytes))
+            .sum()
     }
 
     /// Returns the tools that satisfy a forced choice; empty for `auto`.
@@ -64,11 +66,18 @@ pub fn parse_tools(fields: &mut FieldReader, max: usize) -> Result<ToolParams, V
     if items.len() > max {
         return Err(ValidationError::invalid_value(
             "tools",
-            format!("may contain at most {max} tools (--max-tools), not {}", items.len()),
+            format!(
+                "may contain at most {max} tools (--max-tools), not {}",
+                items.len()
+            ),
         ));
     }
     let parse_item = |(index, item)| parse_tool(&format!("tools[{index}]"), item);
-    let mut tools = items.into_iter().enumerate().map(parse_item).collect::<Result<Vec<_>, _>>()?;
+    let mut tools = items
+        .into_iter()
+        .enumerate()
+        .map(parse_item)
+        .collect::<Result<Vec<_>, _>>()?;
     let parallel = fields.boolean("parallel_tool_calls")?.unwrap_or(true);
     let forced = parse_tool_choice(fields.take("tool_choice"), &tools)?;
     if forced.is_none() {
@@ -77,7 +86,12 @@ pub fn parse_tools(fields: &mut FieldReader, max: usize) -> Result<ToolParams, V
     let choice = forced.unwrap_or(ToolChoice::Auto);
     let parallel = parallel && !matches!(choice, ToolChoice::Named(_));
     let (definitions, available): (Vec<_>, Vec<_>) = tools.into_iter().unzip();
-    Ok(ToolParams { definitions, available: available.into(), parallel, choice })
+    Ok(ToolParams {
+        definitions,
+        available: available.into(),
+        parallel,
+        choice,
+    })
 }
 
 fn parse_tool(param: &str, item: Value) -> Result<(Value, Tool), ValidationError> {
@@ -85,65 +99,112 @@ fn parse_tool(param: &str, item: Value) -> Result<(Value, Tool), ValidationError
     match fields.string("type")? {
         None => return Err(ValidationError::Missing(fields.field_path("type"))),
         Some(kind) if kind == "function" => {}
-        Some(_) => return Err(ValidationError::invalid_value(fields.field_path("type"), "must be \"function\"")),
+        Some(_) => {
+            return Err(ValidationError::invalid_value(
+                fields.field_path("type"),
+                "must be \"function\"",
+            ));
+        }
     }
-    let mut function = fields.object("function")?.ok_or_else(|| ValidationError::Missing(fields.field_path("function")))?;
+    let mut function = fields
+        .object("function")?
+        .ok_or_else(|| ValidationError::Missing(fields.field_path("function")))?;
     fields.finish(&[])?;
-    let name = take_bounded_string(&mut function, "name")?.ok_or_else(|| ValidationError::Missing(function.field_path("name")))?;
+    let name = take_bounded_string(&mut function, "name")?
+        .ok_or_else(|| ValidationError::Missing(function.field_path("name")))?;
     // Names appear unescaped inside tags and quotes.
-    if !name.chars().all(|c| c.is_alphanumeric() || "_-.:/".contains(c)) {
-        return Err(ValidationError::invalid_value(function.field_path("name"), "may contain only letters, digits and _ - . : /"));
+    if !name
+        .chars()
+        .all(|c| c.is_alphanumeric() || "_-.:/".contains(c))
+    {
+        return Err(ValidationError::invalid_value(
+            function.field_path("name"),
+            "may contain only letters, digits and _ - . : /",
+        ));
     }
     let mut definition = Map::new();
     definition.insert("name".into(), name.clone().into());
     // Some templates concatenate the description without a null check.
-    definition.insert("description".into(), function.string("description")?.unwrap_or_default().into());
+    definition.insert(
+        "description".into(),
+        function.string("description")?.unwrap_or_default().into(),
+    );
     let parameters = match function.take("parameters") {
         None => json!({"type": "object", "properties": {}}),
         Some(schema @ Value::Object(_)) => schema,
-        Some(other) => return Err(type_error(&function.field_path("parameters"), "an object", &other)),
+        Some(other) => {
+            return Err(type_error(
+                &function.field_path("parameters"),
+                "an object",
+                &other,
+            ));
+        }
     };
     definition.insert("parameters".into(), parameters.clone());
     // Ignored: the schema is enforced if and only if the tool choice is forced.
     function.boolean("strict")?;
     function.finish(&[])?;
-    Ok((json!({"type": "function", "function": definition}), Tool { name, parameters }))
+    Ok((
+        json!({"type": "function", "function": definition}),
+        Tool { name, parameters },
+    ))
 }
 
 /// Returns `None` for `tool_choice: none`.
-fn parse_tool_choice(value: Option<Value>, tools: &[(Value, Tool)]) -> Result<Option<ToolChoice>, ValidationError> {
+fn parse_tool_choice(
+    value: Option<Value>,
+    tools: &[(Value, Tool)],
+) -> Result<Option<ToolChoice>, ValidationError> {
     let function_name = match value {
         None => return Ok(Some(ToolChoice::Auto)),
         Some(Value::String(mode)) => match mode.as_str() {
             "none" => return Ok(None),
             "auto" => return Ok(Some(ToolChoice::Auto)),
             "required" => None,
-            _ => return Err(ValidationError::invalid_value("tool_choice", TOOL_CHOICE_RULE)),
+            _ => {
+                return Err(ValidationError::invalid_value(
+                    "tool_choice",
+                    TOOL_CHOICE_RULE,
+                ));
+            }
         },
         Some(choice @ Value::Object(_)) => Some(parse_named_choice(choice)?),
         Some(other) => return Err(type_error("tool_choice", "a string or an object", &other)),
     };
     if tools.is_empty() {
-        return Err(ValidationError::invalid_value("tool_choice", "needs `tools` to choose from"));
+        return Err(ValidationError::invalid_value(
+            "tool_choice",
+            "needs `tools` to choose from",
+        ));
     }
     match function_name {
         None => Ok(Some(ToolChoice::Required)),
-        Some(name) if tools.iter().any(|(_, tool)| tool.name == name) => Ok(Some(ToolChoice::Named(name))),
-        Some(_) => Err(ValidationError::invalid_value("tool_choice.function.name", "must be the name of one of `tools`")),
+        Some(name) if tools.iter().any(|(_, tool)| tool.name == name) => {
+            Ok(Some(ToolChoice::Named(name)))
+        }
+        Some(_) => Err(ValidationError::invalid_value(
+            "tool_choice.function.name",
+            "must be the name of one of `tools`",
+        )),
     }
 }
 
-const TOOL_CHOICE_RULE: &str =
-    "must be \"none\", \"auto\", \"required\" or a function: {\"type\": \"function\", \"function\": {\"name\": …}}";
+const TOOL_CHOICE_RULE: &str = "must be \"none\", \"auto\", \"required\" or a function: {\"type\": \"function\", \"function\": {\"name\": …}}";
 
 fn parse_named_choice(choice: Value) -> Result<String, ValidationError> {
     let mut fields = FieldReader::new("tool_choice", choice)?;
     if fields.string("type")?.is_none_or(|kind| kind != "function") {
-        return Err(ValidationError::invalid_value("tool_choice", TOOL_CHOICE_RULE));
+        return Err(ValidationError::invalid_value(
+            "tool_choice",
+            TOOL_CHOICE_RULE,
+        ));
     }
-    let mut function = fields.object("function")?.ok_or_else(|| ValidationError::Missing(fields.field_path("function")))?;
+    let mut function = fields
+        .object("function")?
+        .ok_or_else(|| ValidationError::Missing(fields.field_path("function")))?;
     fields.finish(&[])?;
-    let name = take_bounded_string(&mut function, "name")?.ok_or_else(|| ValidationError::Missing(function.field_path("name")))?;
+    let name = take_bounded_string(&mut function, "name")?
+        .ok_or_else(|| ValidationError::Missing(function.field_path("name")))?;
     function.finish(&[])?;
     Ok(name)
 }
@@ -164,14 +225,29 @@ mod tests {
         let schema = json!({"type": "object", "properties": {"b": {"type": "string"}, "a": {}}});
         let input = json!([{"function": {"strict": true, "parameters": schema, "name": "f"}, "type": "function"},
             {"type": "function", "function": {"name": "g", "description": "does g", "strict": null}}]);
-        let tools = parse_tools(json!({"tools": input, "parallel_tool_calls": false})).expect("valid");
+        let tools =
+            parse_tools(json!({"tools": input, "parallel_tool_calls": false})).expect("valid");
         assert_eq!(
             Value::from(tools.definitions).to_string(),
             r#"[{"type":"function","function":{"name":"f","description":"","parameters":{"type":"object","properties":{"b":{"type":"string"},"a":{}}}}},{"type":"function","function":{"name":"g","description":"does g","parameters":{"type":"object","properties":{}}}}]"#
         );
-        assert_eq!((tools.available[0].parameters.clone(), tools.parallel), (schema, false));
-        assert!(parse_tools(json!({"tools": input, "tool_choice": "none"})).expect("valid").available.is_empty());
-        assert_eq!(parse_tools(json!({"tools": input, "tool_choice": "auto"})).expect("valid").available.len(), 2);
+        assert_eq!(
+            (tools.available[0].parameters.clone(), tools.parallel),
+            (schema, false)
+        );
+        assert!(
+            parse_tools(json!({"tools": input, "tool_choice": "none"}))
+                .expect("valid")
+                .available
+                .is_empty()
+        );
+        assert_eq!(
+            parse_tools(json!({"tools": input, "tool_choice": "auto"}))
+                .expect("valid")
+                .available
+                .len(),
+            2
+        );
     }
 
     #[test]
@@ -185,22 +261,41 @@ mod tests {
         let cases = [
             (json!({"tools": 5}), "tools"),
             (json!({"tools": vec![0; 17]}), "tools"),
-            (json!({"tools": [{"function": {"name": "f"}}]}), "tools[0].type"),
+            (
+                json!({"tools": [{"function": {"name": "f"}}]}),
+                "tools[0].type",
+            ),
             (json!({"tools": [{"type": "web_search"}]}), "tools[0].type"),
-            (json!({"tools": [{"type": "function"}]}), "tools[0].function"),
+            (
+                json!({"tools": [{"type": "function"}]}),
+                "tools[0].function",
+            ),
             (tool(json!({})), "tools[0].function.name"),
             (tool(json!({"name": "a b"})), "tools[0].function.name"),
-            (tool(json!({"name": "f", "parameters": "{}"})), "tools[0].function.parameters"),
-            (tool(json!({"name": "f", "strict": "yes"})), "tools[0].function.strict"),
+            (
+                tool(json!({"name": "f", "parameters": "{}"})),
+                "tools[0].function.parameters",
+            ),
+            (
+                tool(json!({"name": "f", "strict": "yes"})),
+                "tools[0].function.strict",
+            ),
             (tool(json!({"name": "f", "x": 1})), "tools[0].function.x"),
             (with_choice(json!("always")), "tool_choice"),
             (with_choice(json!({"type": "allowed_tools"})), "tool_choice"),
-            (with_choice(json!({"type": "function", "function": {"name": "g"}})), "tool_choice.function.name"),
+            (
+                with_choice(json!({"type": "function", "function": {"name": "g"}})),
+                "tool_choice.function.name",
+            ),
             (json!({"tool_choice": "required"}), "tool_choice"),
             (json!({"parallel_tool_calls": "no"}), "parallel_tool_calls"),
         ];
         for (body, param) in cases {
-            assert_eq!(parse_tools(body.clone()).expect_err("rejected").param(), Some(param), "{body}");
+            assert_eq!(
+                parse_tools(body.clone()).expect_err("rejected").param(),
+                Some(param),
+                "{body}"
+            );
         }
     }
 }

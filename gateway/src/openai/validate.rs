@@ -2,7 +2,6 @@
 
 use thiserror::Error;
 
-
 /// Maximum `n`.
 pub const MAX_CHOICES: u32 = 16;
 /// Maximum entries in `stop`.
@@ -22,7 +21,10 @@ pub const MAX_NAME_BYTES: usize = 256;
 pub const UNSUPPORTED_FIELDS: &[(&str, &str)] = &[
     ("tools", " on this endpoint; use /v1/chat/completions"),
     ("tool_choice", " on this endpoint; use /v1/chat/completions"),
-    ("parallel_tool_calls", " on this endpoint; use /v1/chat/completions"),
+    (
+        "parallel_tool_calls",
+        " on this endpoint; use /v1/chat/completions",
+    ),
     ("functions", ": use `tools`"),
     ("function_call", ": use `tool_choice`"),
     ("modalities", " unless it is [\"text\"]"),
@@ -35,7 +37,10 @@ pub const UNSUPPORTED_FIELDS: &[(&str, &str)] = &[
     ("service_tier", " unless it is \"auto\" or \"default\""),
     ("suffix", ""),
     ("chat_template", ""),
-    ("chat_template_kwargs", " on this endpoint; use /v1/chat/completions"),
+    (
+        "chat_template_kwargs",
+        " on this endpoint; use /v1/chat/completions",
+    ),
     ("add_generation_prompt", ""),
     ("continue_final_message", ""),
     ("include_stop_str_in_output", ""),
@@ -56,7 +61,9 @@ pub enum ValidationError {
         param: Option<String>,
     },
     /// The body holds more JSON values than the gateway parses.
-    #[error("the request has more than {limit} JSON values (--max-json-values); send fewer messages, tools or fields")]
+    #[error(
+        "the request has more than {limit} JSON values (--max-json-values); send fewer messages, tools or fields"
+    )]
     TooManyValues {
         /// The field in which the limit was reached.
         param: Option<String>,
@@ -96,7 +103,9 @@ pub enum ValidationError {
     #[error("unknown field `{0}`")]
     Unknown(String),
     /// The prompt plus the requested output exceeds the context length.
-    #[error("this model's context length is {context} tokens; the prompt has {prompt} and `{param}` requests {max_tokens}")]
+    #[error(
+        "this model's context length is {context} tokens; the prompt has {prompt} and `{param}` requests {max_tokens}"
+    )]
     MaxTokensTooLarge {
         /// The field that sets the output limit.
         param: &'static str,
@@ -123,7 +132,10 @@ impl ValidationError {
     /// Builds a [`Self::Value`] error. `rule` follows the field name, as in `must be positive`.
     #[must_use]
     pub fn invalid_value(param: impl Into<String>, rule: impl Into<String>) -> Self {
-        Self::Value { param: param.into(), rule: rule.into() }
+        Self::Value {
+            param: param.into(),
+            rule: rule.into(),
+        }
     }
 
     /// Returns the machine-readable error code.
@@ -137,7 +149,9 @@ impl ValidationError {
             Self::Value { .. } => "invalid_value",
             Self::Unsupported { .. } => "unsupported_parameter",
             Self::Unknown(_) => "unknown_parameter",
-            Self::MaxTokensTooLarge { .. } | Self::PromptTooLong { .. } => "context_length_exceeded",
+            Self::MaxTokensTooLarge { .. } | Self::PromptTooLong { .. } => {
+                "context_length_exceeded"
+            }
         }
     }
 
@@ -147,12 +161,12 @@ impl ValidationError {
         match self {
             Self::Json { param, .. } | Self::TooManyValues { param, .. } => param.as_deref(),
             Self::Missing(param) | Self::Unknown(param) => Some(param),
-            Self::Type { param, .. } | Self::Value { param, .. } | Self::Unsupported { param, .. } => Some(param),
-            Self::MaxTokensTooLarge { param, .. } | Self::PromptTooLong { param, .. } => Some(param),
+            Self::Type { param, .. }
+            | Self::Value { param, .. }
+            | Self::Unsupported { param, .. } => Some(param),
+            Self::MaxTokensTooLarge { param, .. } | Self::PromptTooLong { param, .. } => {
+                Some(param)
+            }
         }
     }
 }
-
-
-
-

@@ -8,11 +8,7 @@ use starling_protocol::generate::GenerateFrame;
 use starling_protocol::sampling::FinishReason;
 use thiserror::Error;
 
-use super::ChoiceDecoder;
-use super::ChoiceFinishReason;
-use super::ChoiceDelta;
-use super::PostprocessConfig;
-use super::LogprobEntry;
+use super::{ChoiceDecoder, ChoiceDelta, ChoiceFinishReason, LogprobEntry, PostprocessConfig};
 
 /// A worker frame that fails the request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -40,18 +36,31 @@ impl FrameDecoder {
     /// Creates an independent decoder for each choice.
     #[must_use]
     pub fn new(config: &Arc<PostprocessConfig>, choices: u32) -> Self {
-        let choices: Vec<_> = (0..choices).map(|_| ChoiceDecoder::new(config.clone())).collect();
-        Self { unfinished: choices.len(), choices, cached_tokens: None }
+        let choices: Vec<_> = (0..choices)
+            .map(|_| ChoiceDecoder::new(config.clone()))
+            .collect();
+        Self {
+            unfinished: choices.len(),
+            choices,
+            cached_tokens: None,
+        }
     }
 
     /// Decodes `frame` and appends the result to `out`, the delta of `frame.choice`.
-    pub fn decode_frame(&mut self, frame: &GenerateFrame, out: &mut ChoiceDelta) -> Result<(), FrameError> {
+    pub fn decode_frame(
+        &mut self,
+        frame: &GenerateFrame,
+        out: &mut ChoiceDelta,
+    ) -> Result<(), FrameError> {
         match frame.finish {
             Some(FinishReason::Error) => return Err(FrameError::EngineFailed),
             Some(FinishReason::Cancelled) => return Err(FrameError::Cancelled),
             Some(FinishReason::Stop | FinishReason::Length) | None => {}
         }
-        let choice = self.choices.get_mut(frame.choice as usize).ok_or(FrameError::UnknownChoice(frame.choice))?;
+        let choice = self
+            .choices
+            .get_mut(frame.choice as usize)
+            .ok_or(FrameError::UnknownChoice(frame.choice))?;
         // Later choices hit the blocks cached by the first, so only its count is meaningful.
         if frame.choice == 0 && self.cached_tokens.is_none() {
             self.cached_tokens = frame.cached_tokens;
@@ -73,7 +82,9 @@ impl FrameDecoder {
     /// Whether one choice has a finish reason.
     #[must_use]
     pub fn is_finished(&self, choice: u32) -> bool {
-        self.choices.get(choice as usize).is_some_and(|choice| choice.finish_reason().is_some())
+        self.choices
+            .get(choice as usize)
+            .is_some_and(|choice| choice.finish_reason().is_some())
     }
 
     /// Prompt tokens that came from a cache.
@@ -91,7 +102,10 @@ impl FrameDecoder {
     /// The completion tokens spent on reasoning.
     #[must_use]
     pub fn reasoning_tokens(&self) -> u64 {
-        self.choices.iter().map(ChoiceDecoder::reasoning_tokens).sum()
+        self.choices
+            .iter()
+            .map(ChoiceDecoder::reasoning_tokens)
+            .sum()
     }
 }
 
@@ -130,17 +144,24 @@ impl AggregatedOutput {
     /// Creates `choices` empty outputs.
     #[must_use]
     pub fn new(choices: usize) -> Self {
-        Self { outputs: vec![ChoiceOutput::default(); choices] }
+        Self {
+            outputs: vec![ChoiceOutput::default(); choices],
+        }
     }
 
     /// Appends `delta` to the output of `choice`.
     pub fn append(&mut self, choice: usize, delta: &mut ChoiceDelta) {
-        let Some(output) = self.outputs.get_mut(choice) else { return };
+        let Some(output) = self.outputs.get_mut(choice) else {
+            return;
+        };
         output.text.push_str(&delta.text);
         output.reasoning.push_str(&delta.reasoning);
         for call_delta in delta.tool_calls.drain(..) {
             if let Some(name) = call_delta.name {
-                output.tool_calls.push(ToolCall { name, arguments: String::new() });
+                output.tool_calls.push(ToolCall {
+                    name,
+                    arguments: String::new(),
+                });
             }
             if let Some(call) = output.tool_calls.get_mut(call_delta.index as usize) {
                 call.arguments.push_str(&call_delta.arguments);

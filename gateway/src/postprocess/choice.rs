@@ -1,21 +1,16 @@
 //! The postprocessing pipeline of one choice: detokenize, match stop strings, parse reasoning and
 //! tool calls.
 
-use super::delta::ChoiceFinishReason;
-use super::delta::LogprobEntry;
-use super::delta::ChoiceDelta;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use starling_ids::TokenId;
-use starling_protocol::sampling::FinishReason;
-use starling_protocol::sampling::SampledToken;
+use starling_protocol::sampling::{FinishReason, SampledToken};
 
-use super::TokenDecoder;
-use super::Detokenizer;
-use super::MessageParserConfig;
+use super::delta::{ChoiceDelta, ChoiceFinishReason, LogprobEntry};
 use super::message_parser::MessageParser;
 use super::stop_strings::StopMatcher;
+use super::{Detokenizer, MessageParserConfig, TokenDecoder};
 
 /// Postprocessing settings shared by all choices of a request.
 #[derive(Debug)]
@@ -35,12 +30,6 @@ pub struct PostprocessConfig {
     /// Reasoning and tool call parsing.
     pub parser_config: MessageParserConfig,
 }
-
-
-
-
-
-
 
 /// A logprob entry whose text has not been emitted yet.
 #[derive(Debug)]
@@ -74,7 +63,8 @@ impl ChoiceDecoder {
     #[must_use]
     pub fn new(config: Arc<PostprocessConfig>) -> Self {
         Self {
-            detokenizer: Detokenizer::new(config.decoder.clone(), config.skip_special_tokens).with_preserved_tokens(config.preserved_tokens.clone()),
+            detokenizer: Detokenizer::new(config.decoder.clone(), config.skip_special_tokens)
+                .with_preserved_tokens(config.preserved_tokens.clone()),
             stop_matcher: StopMatcher::new(config.stop_strings.clone()),
             parser: MessageParser::new(&config.parser_config),
             decoded_bytes: 0,
@@ -110,7 +100,12 @@ impl ChoiceDecoder {
     /// Decodes `tokens` and appends the result to `out`. Does nothing once the choice has finished.
     ///
     /// With [`FinishReason::Stop`], the last token is counted but not emitted.
-    pub fn push(&mut self, tokens: &[SampledToken], finish_reason: Option<FinishReason>, out: &mut ChoiceDelta) {
+    pub fn push(
+        &mut self,
+        tokens: &[SampledToken],
+        finish_reason: Option<FinishReason>,
+        out: &mut ChoiceDelta,
+    ) {
         for (index, token) in tokens.iter().enumerate() {
             if self.finish_reason.is_some() {
                 return;
@@ -134,8 +129,14 @@ impl ChoiceDecoder {
 
     fn push_token(&mut self, token: &SampledToken, out: &mut ChoiceDelta) {
         if self.config.logprobs {
-            let entry = LogprobEntry { token: token.clone(), char_offset: self.decoded_chars };
-            self.pending_logprobs.push_back(PendingLogprob { entry, start: self.decoded_bytes });
+            let entry = LogprobEntry {
+                token: token.clone(),
+                char_offset: self.decoded_chars,
+            };
+            self.pending_logprobs.push_back(PendingLogprob {
+                entry,
+                start: self.decoded_bytes,
+            });
         }
         self.parser.record_token(self.decoded_bytes);
         self.scratch.clear();
@@ -159,7 +160,8 @@ impl ChoiceDecoder {
         self.emitted_text.clear();
         let check_stops = self.num_tokens > u64::from(self.config.min_tokens);
         let stopped = if check_stops {
-            self.stop_matcher.push(&self.scratch, &mut self.emitted_text)
+            self.stop_matcher
+                .push(&self.scratch, &mut self.emitted_text)
         } else {
             self.emitted_text.push_str(&self.scratch);
             false
@@ -172,7 +174,11 @@ impl ChoiceDecoder {
         while let Some(first) = self.pending_logprobs.front()
             && first.start < end
         {
-            out.logprobs.extend(self.pending_logprobs.pop_front().map(|pending| pending.entry));
+            out.logprobs.extend(
+                self.pending_logprobs
+                    .pop_front()
+                    .map(|pending| pending.entry),
+            );
         }
     }
 

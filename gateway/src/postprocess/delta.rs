@@ -73,7 +73,8 @@ impl ChoiceDelta {
     /// Whether there is nothing to send to the client.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        let no_content = self.text.is_empty() && self.reasoning.is_empty() && self.tool_calls.is_empty();
+        let no_content =
+            self.text.is_empty() && self.reasoning.is_empty() && self.tool_calls.is_empty();
         no_content && self.logprobs.is_empty() && self.finish_reason.is_none()
     }
 }

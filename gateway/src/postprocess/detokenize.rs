@@ -9,8 +9,7 @@ use std::sync::Arc;
 use starling_ids::TokenId;
 use tokenizers::Tokenizer;
 
-use super::token_table::TokenDecoder;
-use super::token_table::TokenTable;
+use super::token_table::{TokenDecoder, TokenTable};
 
 /// Maximum tokens buffered while the window's text ends in U+FFFD; enough for any character.
 const MAX_WINDOW_TOKENS: usize = 16;
@@ -41,28 +40,47 @@ impl Detokenizer {
     #[must_use]
     pub fn new(decoder: Arc<TokenDecoder>, skip_special_tokens: bool) -> Self {
         let preserved_tokens = Arc::default();
-        Self { decoder, skip_special_tokens, preserved_tokens, partial_char: Vec::new(), at_start: true, window: DecodeWindow::default() }
+        Self {
+            decoder,
+            skip_special_tokens,
+            preserved_tokens,
+            partial_char: Vec::new(),
+            at_start: true,
+            window: DecodeWindow::default(),
+        }
     }
 
     /// Exempts these special tokens from skipping. A window decoder cannot skip selectively and
     /// then keeps all special tokens.
     #[must_use]
     pub fn with_preserved_tokens(self, preserved_tokens: Arc<[TokenId]>) -> Self {
-        let preserve_all = matches!(*self.decoder, TokenDecoder::Window(_)) && !preserved_tokens.is_empty();
-        Self { skip_special_tokens: self.skip_special_tokens && !preserve_all, preserved_tokens, ..self }
+        let preserve_all =
+            matches!(*self.decoder, TokenDecoder::Window(_)) && !preserved_tokens.is_empty();
+        Self {
+            skip_special_tokens: self.skip_special_tokens && !preserve_all,
+            preserved_tokens,
+            ..self
+        }
     }
 
     /// Appends the text completed by `id` to `out`.
     pub fn push(&mut self, id: TokenId, out: &mut String) {
         match &*self.decoder {
             TokenDecoder::Table(table) => {
-                let hidden = self.skip_special_tokens && table.is_special(id) && !self.preserved_tokens.contains(&id);
-                let bytes = if hidden { &[] } else { visible_bytes(table, id, &mut self.at_start) };
+                let hidden = self.skip_special_tokens
+                    && table.is_special(id)
+                    && !self.preserved_tokens.contains(&id);
+                let bytes = if hidden {
+                    &[]
+                } else {
+                    visible_bytes(table, id, &mut self.at_start)
+                };
                 append_utf8(&mut self.partial_char, bytes, out);
             }
             TokenDecoder::Window(tokenizer) => {
                 self.window.ids.push(id);
-                self.window.advance(tokenizer, self.skip_special_tokens, false, out);
+                self.window
+                    .advance(tokenizer, self.skip_special_tokens, false, out);
             }
         }
     }
@@ -76,7 +94,10 @@ impl Detokenizer {
                     self.partial_char.clear();
                 }
             }
-            TokenDecoder::Window(tokenizer) => self.window.advance(tokenizer, self.skip_special_tokens, true, out),
+            TokenDecoder::Window(tokenizer) => {
+                self.window
+                    .advance(tokenizer, self.skip_special_tokens, true, out)
+            }
         }
     }
 }
@@ -93,9 +114,19 @@ fn visible_bytes<'a>(table: &'a TokenTable, id: TokenId, at_start: &mut bool) ->
 }
 
 impl DecodeWindow {
-    fn advance(&mut self, tokenizer: &Tokenizer, skip_special_tokens: bool, is_final: bool, out: &mut String) {
+    fn advance(
+        &mut self,
+        tokenizer: &Tokenizer,
+        skip_special_tokens: bool,
+        is_final: bool,
+        out: &mut String,
+    ) {
         // The IDs are valid, so a decoder error yields no text instead of failing the request.
-        let decode = |ids: &[TokenId]| tokenizer.decode(ids, skip_special_tokens).unwrap_or_default();
+        let decode = |ids: &[TokenId]| {
+            tokenizer
+                .decode(ids, skip_special_tokens)
+                .unwrap_or_default()
+        };
         let prefix_text = decode(&self.ids[..self.read_offset]);
         let full_text = decode(&self.ids);
         let pending = self.ids.len() - self.read_offset;
@@ -133,7 +164,8 @@ fn append_utf8(partial_char: &mut Vec<u8>, bytes: &[u8], out: &mut String) {
         if invalid.is_empty() {
             continue;
         }
-        let unfinished = std::str::from_utf8(invalid).is_err_and(|error| error.error_len().is_none());
+        let unfinished =
+            std::str::from_utf8(invalid).is_err_and(|error| error.error_len().is_none());
         if unfinished && chunks.peek().is_none() {
             partial_char.extend_from_slice(invalid);
         } else {
@@ -171,7 +203,10 @@ mod tests {
         }
         assert_eq!(out, text);
         assert_eq!(decode(&ids[..ids.len() - 1]), "삼겹살🙂\u{FFFD}");
-        assert_eq!(decode(&[fixtures::byte_token(0xFF), fixtures::byte_token(b'a')]), "\u{FFFD}a");
+        assert_eq!(
+            decode(&[fixtures::byte_token(0xFF), fixtures::byte_token(b'a')]),
+            "\u{FFFD}a"
+        );
     }
 
     #[test]
@@ -192,7 +227,10 @@ mod tests {
             .map(|token| tokenizer.token_to_id(token).expect("in the vocabulary"))
             .collect();
         let expected = tokenizer.decode(&ids, true).expect("decodes");
-        for decoder in [TokenDecoder::Window(Box::new(tokenizer.clone())), TokenDecoder::new(&tokenizer)] {
+        for decoder in [
+            TokenDecoder::Window(Box::new(tokenizer.clone())),
+            TokenDecoder::new(&tokenizer),
+        ] {
             let mut detokenizer = Detokenizer::new(Arc::new(decoder), true);
             let mut out = String::new();
             ids.iter().for_each(|id| detokenizer.push(*id, &mut out));

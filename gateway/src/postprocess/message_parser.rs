@@ -2,12 +2,9 @@
 //!
 //! Runs after stop string matching, so a stop string ends the output in any of the three.
 
-use super::ChoiceFinishReason;
-use super::ChoiceDelta;
-use super::reasoning_parser::ReasoningConfig;
-use super::reasoning_parser::ReasoningParser;
-use super::tool_parsers::ToolParserConfig;
-use super::tool_parsers::ToolCallExtractor;
+use super::reasoning_parser::{ReasoningConfig, ReasoningParser};
+use super::tool_parsers::{ToolCallExtractor, ToolParserConfig};
+use super::{ChoiceDelta, ChoiceFinishReason};
 
 /// The parsers of a request. By default, all output is content.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -22,8 +19,14 @@ impl MessageParserConfig {
     /// Returns the tags that the enabled parsers scan for.
     #[must_use]
     pub fn tags(&self) -> Vec<&'static str> {
-        let reasoning = self.reasoning.iter().flat_map(|config| config.format.tags());
-        reasoning.chain(self.tools.iter().flat_map(|config| config.format.tags())).copied().collect()
+        let reasoning = self
+            .reasoning
+            .iter()
+            .flat_map(|config| config.format.tags());
+        reasoning
+            .chain(self.tools.iter().flat_map(|config| config.format.tags()))
+            .copied()
+            .collect()
     }
 }
 
@@ -36,11 +39,16 @@ pub(super) struct MessageParser {
 
 impl MessageParser {
     pub(super) fn new(config: &MessageParserConfig) -> Self {
-        Self { reasoning: config.reasoning.map(ReasoningParser::new), tools: config.tools.as_ref().map(ToolCallExtractor::new) }
+        Self {
+            reasoning: config.reasoning.map(ReasoningParser::new),
+            tools: config.tools.as_ref().map(ToolCallExtractor::new),
+        }
     }
 
     pub(super) fn reasoning_tokens(&self) -> u64 {
-        self.reasoning.as_ref().map_or(0, ReasoningParser::num_tokens)
+        self.reasoning
+            .as_ref()
+            .map_or(0, ReasoningParser::num_tokens)
     }
 
     /// Records a token that starts at byte offset `start`.
@@ -52,7 +60,11 @@ impl MessageParser {
 
     /// Returns true if the choice must end because its only allowed tool call is complete.
     pub(super) fn push(&mut self, text: &str, delta: &mut ChoiceDelta) -> bool {
-        let Some(reasoning) = self.reasoning.as_mut().filter(|reasoning| !reasoning.is_done()) else {
+        let Some(reasoning) = self
+            .reasoning
+            .as_mut()
+            .filter(|reasoning| !reasoning.is_done())
+        else {
             return self.push_content(text, delta);
         };
         let mut content = String::new();
@@ -61,15 +73,26 @@ impl MessageParser {
     }
 
     /// Flushes the parsers and returns the finish reason to report.
-    pub(super) fn finish(&mut self, finish: ChoiceFinishReason, delta: &mut ChoiceDelta) -> ChoiceFinishReason {
+    pub(super) fn finish(
+        &mut self,
+        finish: ChoiceFinishReason,
+        delta: &mut ChoiceDelta,
+    ) -> ChoiceFinishReason {
         if let Some(reasoning) = &mut self.reasoning {
             let mut content = String::new();
             reasoning.finish(delta, &mut content);
             self.push_content(&content, delta);
         }
         let truncated = finish == ChoiceFinishReason::Length;
-        let has_calls = self.tools.as_mut().is_some_and(|tools| tools.finish(truncated, delta));
-        if has_calls && !truncated { ChoiceFinishReason::ToolCalls } else { finish }
+        let has_calls = self
+            .tools
+            .as_mut()
+            .is_some_and(|tools| tools.finish(truncated, delta));
+        if has_calls && !truncated {
+            ChoiceFinishReason::ToolCalls
+        } else {
+            finish
+        }
     }
 
     fn push_content(&mut self, text: &str, delta: &mut ChoiceDelta) -> bool {

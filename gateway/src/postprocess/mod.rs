@@ -3,30 +3,22 @@
 //! Invariant: text, logprobs, finish reasons and token counts do not depend on how the tokens are
 //! split into frames.
 
-pub mod delta;
-pub mod choice;
-pub mod detokenize;
 pub mod aggregator;
-mod tag_scanner;
+pub mod choice;
+pub mod delta;
+pub mod detokenize;
 pub mod message_parser;
 pub mod reasoning_parser;
 pub mod stop_strings;
+mod tag_scanner;
 pub mod token_table;
 pub mod tool_parsers;
 pub mod usage;
 
-pub use delta::ToolCallDelta;
-pub use choice::ChoiceDecoder;
-pub use delta::ChoiceFinishReason;
-pub use delta::ChoiceDelta;
-pub use choice::PostprocessConfig;
-pub use delta::LogprobEntry;
+pub use aggregator::{AggregatedOutput, ChoiceOutput, FrameDecoder, FrameError, ToolCall};
+pub use choice::{ChoiceDecoder, PostprocessConfig};
+pub use delta::{ChoiceDelta, ChoiceFinishReason, LogprobEntry, ToolCallDelta};
 pub use detokenize::Detokenizer;
-pub use aggregator::ChoiceOutput;
-pub use aggregator::FrameDecoder;
-pub use aggregator::FrameError;
-pub use aggregator::ToolCall;
-pub use aggregator::AggregatedOutput;
 pub use message_parser::MessageParserConfig;
 pub use token_table::TokenDecoder;
 pub use usage::Usage;

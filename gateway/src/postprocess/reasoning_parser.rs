@@ -6,12 +6,10 @@
 use std::collections::VecDeque;
 use std::str::FromStr;
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use super::ChoiceDelta;
-use super::UnknownParser;
 use super::tag_scanner::TagScanner;
+use super::{ChoiceDelta, UnknownParser};
 
 /// How a model delimits reasoning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,14 +25,20 @@ pub enum ReasoningFormat {
 
 impl ReasoningFormat {
     /// All formats, with their vLLM names.
-    pub const NAMES: [(&str, Self); 3] =
-        [("deepseek_r1", Self::DeepseekR1), ("qwen3", Self::Qwen3), ("mistral", Self::Mistral)];
+    pub const NAMES: [(&str, Self); 3] = [
+        ("deepseek_r1", Self::DeepseekR1),
+        ("qwen3", Self::Qwen3),
+        ("mistral", Self::Mistral),
+    ];
 
     /// Detects the format from a chat template's source.
     #[must_use]
     pub fn from_template(source: &str) -> Option<Self> {
         let known = [("<think>", Self::Qwen3), ("[THINK]", Self::Mistral)];
-        known.into_iter().find(|(tag, _)| source.contains(tag)).map(|(_, format)| format)
+        known
+            .into_iter()
+            .find(|(tag, _)| source.contains(tag))
+            .map(|(_, format)| format)
     }
 
     /// Returns the opening and closing tags.
@@ -59,7 +63,11 @@ impl FromStr for ReasoningFormat {
     type Err = UnknownParser;
 
     fn from_str(text: &str) -> Result<Self, UnknownParser> {
-        Self::NAMES.iter().find(|(name, _)| *name == text).map(|(_, format)| *format).ok_or(UnknownParser)
+        Self::NAMES
+            .iter()
+            .find(|(name, _)| *name == text)
+            .map(|(_, format)| *format)
+            .ok_or(UnknownParser)
     }
 }
 
@@ -130,7 +138,10 @@ impl ReasoningParser {
 
     /// Records a token that starts at byte offset `start`.
     pub(super) fn record_token(&mut self, start: usize) {
-        if matches!(self.state, ParserState::Start | ParserState::AfterOpenTag | ParserState::Reasoning) {
+        if matches!(
+            self.state,
+            ParserState::Start | ParserState::AfterOpenTag | ParserState::Reasoning
+        ) {
             self.counter.starts.push_back(start);
         }
     }
@@ -198,7 +209,9 @@ impl ReasoningParser {
         let pending = std::mem::take(&mut self.pending);
         if self.starts_in_reasoning {
             self.state = ParserState::AfterOpenTag;
-            pending.chars().for_each(|c| self.push_char(c, delta, content));
+            pending
+                .chars()
+                .for_each(|c| self.push_char(c, delta, content));
         } else {
             self.state = ParserState::Content;
             self.counter = ReasoningTokenCounter::default();
@@ -241,7 +254,10 @@ mod tests {
 
     /// Returns the reasoning, content and reasoning token count, with one token per character.
     fn parse(format: ReasoningFormat, prompt: &str, text: &str) -> (String, String, u64) {
-        let mut parser = ReasoningParser::new(ReasoningConfig { format, starts_in_reasoning: format.starts_in_reasoning(prompt) });
+        let mut parser = ReasoningParser::new(ReasoningConfig {
+            format,
+            starts_in_reasoning: format.starts_in_reasoning(prompt),
+        });
         let mut delta = ChoiceDelta::default();
         let mut content = String::new();
         for (offset, c) in text.char_indices() {
@@ -254,15 +270,18 @@ mod tests {
 
     #[test]
     fn extracts_reasoning_between_tags() {
-        use ReasoningFormat::DeepseekR1;
-        use ReasoningFormat::Mistral;
-        use ReasoningFormat::Qwen3;
+        use ReasoningFormat::{DeepseekR1, Mistral, Qwen3};
         let tagged = "<think>\nhm <b>\n</think>\n\nYes. </think>";
         let cases = [
             (Qwen3, "", tagged, ("hm <b>", "Yes. </think>", 23)),
             (Qwen3, "a<think>\n", "hm</think> Yes", ("hm", "Yes", 10)),
             (Qwen3, "a<think>\n", "</think>Yes", ("", "Yes", 8)),
-            (Qwen3, "a<think></think>", " <thin air", ("", " <thin air", 0)),
+            (
+                Qwen3,
+                "a<think></think>",
+                " <thin air",
+                ("", " <thin air", 0),
+            ),
             (Qwen3, "", "\n<think>cut </thi", ("cut </thi", "", 17)),
             (Qwen3, "", "<thi", ("", "<thi", 0)),
             (DeepseekR1, "", "hm</think>Yes", ("hm", "Yes", 10)),
@@ -270,7 +289,11 @@ mod tests {
             (Mistral, "", "[THINK]hm[/THINK]Yes", ("hm", "Yes", 17)),
         ];
         for (format, prompt, text, (reasoning, content, tokens)) in cases {
-            assert_eq!(parse(format, prompt, text), (reasoning.into(), content.into(), tokens), "{format:?} {text:?}");
+            assert_eq!(
+                parse(format, prompt, text),
+                (reasoning.into(), content.into(), tokens),
+                "{format:?} {text:?}"
+            );
         }
     }
 }

@@ -16,7 +16,10 @@ impl StopMatcher {
     /// Creates a matcher. Stop strings must not be empty.
     #[must_use]
     pub fn new(stops: Arc<[String]>) -> Self {
-        Self { stops, pending: String::new() }
+        Self {
+            stops,
+            pending: String::new(),
+        }
     }
 
     /// Appends text that cannot be part of a stop string to `out`. Returns true on a match.
@@ -45,17 +48,30 @@ impl StopMatcher {
 
     /// Returns the start of the match that ends first.
     fn find_match(&self) -> Option<usize> {
-        let match_span = |stop: &String| self.pending.find(stop.as_str()).map(|start| (start + stop.len(), start));
-        self.stops.iter().filter_map(match_span).min().map(|(_, start)| start)
+        let match_span = |stop: &String| {
+            self.pending
+                .find(stop.as_str())
+                .map(|start| (start + stop.len(), start))
+        };
+        self.stops
+            .iter()
+            .filter_map(match_span)
+            .min()
+            .map(|(_, start)| start)
     }
 
     /// Returns the start of the longest suffix that is a prefix of a stop string.
     fn partial_match_start(&self) -> usize {
         let longest = self.stops.iter().map(String::len).max().unwrap_or(0);
         let earliest = self.pending.len().saturating_sub(longest.saturating_sub(1));
-        let is_partial_match =
-            |offset: usize| self.pending.get(offset..).is_some_and(|tail| self.stops.iter().any(|stop| stop.starts_with(tail)));
-        (earliest..self.pending.len()).find(|offset| is_partial_match(*offset)).unwrap_or(self.pending.len())
+        let is_partial_match = |offset: usize| {
+            self.pending
+                .get(offset..)
+                .is_some_and(|tail| self.stops.iter().any(|stop| stop.starts_with(tail)))
+        };
+        (earliest..self.pending.len())
+            .find(|offset| is_partial_match(*offset))
+            .unwrap_or(self.pending.len())
     }
 }
 
@@ -81,13 +97,22 @@ mod tests {
     fn earliest_match_wins_regardless_of_list_order() {
         assert_eq!(run_matcher(&["re", "he"], &["there"]), ("t".into(), true));
         assert_eq!(run_matcher(&["he", "re"], &["there"]), ("t".into(), true));
-        assert_eq!(run_matcher(&["he", "re"], &["t", "h", "e", "r", "e"]), ("t".into(), true));
+        assert_eq!(
+            run_matcher(&["he", "re"], &["t", "h", "e", "r", "e"]),
+            ("t".into(), true)
+        );
     }
 
     #[test]
     fn matches_across_chunks_and_flushes_partial_matches() {
-        assert_eq!(run_matcher(&["END"], &["a E", "N", "D b"]), ("a ".into(), true));
-        assert_eq!(run_matcher(&["END"], &["a E", "N", "d b"]), ("a ENd b".into(), false));
+        assert_eq!(
+            run_matcher(&["END"], &["a E", "N", "D b"]),
+            ("a ".into(), true)
+        );
+        assert_eq!(
+            run_matcher(&["END"], &["a E", "N", "d b"]),
+            ("a ENd b".into(), false)
+        );
         assert_eq!(run_matcher(&["END"], &["a E", "N"]), ("a EN".into(), false));
         assert_eq!(run_matcher(&["살"], &["삼겹", "살"]), ("삼겹".into(), true));
     }

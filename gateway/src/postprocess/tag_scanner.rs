@@ -12,7 +12,10 @@ pub(super) struct TagScanner {
 impl TagScanner {
     /// No tag may be a prefix of another.
     pub(super) const fn new(tags: &'static [&'static str]) -> Self {
-        Self { tags, pending: String::new() }
+        Self {
+            tags,
+            pending: String::new(),
+        }
     }
 
     /// Appends text that cannot be part of a tag to `out`. Returns the index of the tag that `c`
@@ -53,8 +56,14 @@ mod tests {
     fn finds_tag_after_failed_partial_match() {
         let mut scanner = TagScanner::new(&["<a>", "<bc>"]);
         let mut out = String::new();
-        let found: Vec<_> = "x<<a>y<b<bc>z<a".chars().filter_map(|c| scanner.push(c, &mut out)).collect();
-        assert_eq!((out.as_str(), found.as_slice()), ("x<y<bz", [0, 1].as_slice()));
+        let found: Vec<_> = "x<<a>y<b<bc>z<a"
+            .chars()
+            .filter_map(|c| scanner.push(c, &mut out))
+            .collect();
+        assert_eq!(
+            (out.as_str(), found.as_slice()),
+            ("x<y<bz", [0, 1].as_slice())
+        );
         scanner.finish(&mut out);
         assert_eq!(out, "x<y<bz<a");
     }

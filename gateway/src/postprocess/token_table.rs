@@ -30,7 +30,10 @@ impl TokenDecoder {
     pub fn token_bytes(&self, id: TokenId) -> Vec<u8> {
         match self {
             Self::Table(table) => table.bytes(id).to_vec(),
-            Self::Window(tokenizer) => tokenizer.decode(&[id], false).map(String::into_bytes).unwrap_or_default(),
+            Self::Window(tokenizer) => tokenizer
+                .decode(&[id], false)
+                .map(String::into_bytes)
+                .unwrap_or_default(),
         }
     }
 }
@@ -59,8 +62,11 @@ impl TokenTable {
     pub fn new(tokenizer: &Tokenizer) -> Option<Self> {
         let options = DecoderOptions::from_tokenizer(tokenizer)?;
         let added = tokenizer.get_added_tokens_decoder();
-        let mut texts: Vec<(TokenId, String)> =
-            tokenizer.get_vocab(true).into_iter().map(|(text, id)| (id, text)).collect();
+        let mut texts: Vec<(TokenId, String)> = tokenizer
+            .get_vocab(true)
+            .into_iter()
+            .map(|(text, id)| (id, text))
+            .collect();
         texts.sort_unstable();
         let size = texts.last().map_or(0, |(id, _)| *id as usize + 1);
         let mut table = Self {
@@ -94,7 +100,9 @@ impl TokenTable {
     #[must_use]
     pub fn bytes(&self, id: TokenId) -> &[u8] {
         let index = id as usize;
-        let Some(&end) = self.ends.get(index) else { return &[] };
+        let Some(&end) = self.ends.get(index) else {
+            return &[];
+        };
         let start = if index == 0 { 0 } else { self.ends[index - 1] };
         &self.bytes[start as usize..end as usize]
     }
@@ -109,9 +117,16 @@ impl TokenTable {
 impl DecoderOptions {
     fn from_tokenizer(tokenizer: &Tokenizer) -> Option<Self> {
         let decoder = serde_json::to_value(tokenizer.get_decoder()?).ok()?;
-        let mut options = Self { byte_level: false, byte_fallback: false, strips_first_space: false };
+        let mut options = Self {
+            byte_level: false,
+            byte_fallback: false,
+            strips_first_space: false,
+        };
         let mut uses_metaspace = false;
-        let steps = match decoder.get("decoders").and_then(serde_json::Value::as_array) {
+        let steps = match decoder
+            .get("decoders")
+            .and_then(serde_json::Value::as_array)
+        {
             Some(list) => list.clone(),
             None => vec![decoder],
         };
@@ -120,7 +135,9 @@ impl DecoderOptions {
                 "ByteLevel" => options.byte_level = true,
                 "ByteFallback" => options.byte_fallback = true,
                 "Fuse" => {}
-                "Replace" if step["pattern"]["String"] == "\u{2581}" && step["content"] == " " => uses_metaspace = true,
+                "Replace" if step["pattern"]["String"] == "\u{2581}" && step["content"] == " " => {
+                    uses_metaspace = true
+                }
                 "Strip" if step["content"] == " " && step["start"] == 1 && step["stop"] == 0 => {
                     options.strips_first_space = true;
                 }
@@ -149,7 +166,9 @@ impl DecoderOptions {
             return;
         }
         if self.byte_fallback
-            && let Some(byte) = text.strip_prefix("<0x").and_then(|rest| rest.strip_suffix('>'))
+            && let Some(byte) = text
+                .strip_prefix("<0x")
+                .and_then(|rest| rest.strip_suffix('>'))
             && byte.len() == 2
             && let Ok(byte) = u8::from_str_radix(byte, 16)
         {
@@ -172,7 +191,9 @@ fn char_to_byte(c: char) -> Option<u8> {
     if code < 256 {
         return u8::try_from(code).ok().filter(|byte| is_printable(*byte));
     }
-    (0..=255u8).filter(|byte| !is_printable(*byte)).nth(code as usize - 256)
+    (0..=255u8)
+        .filter(|byte| !is_printable(*byte))
+        .nth(code as usize - 256)
 }
 
 /// Maps a byte to GPT-2's byte-level alphabet.
@@ -216,7 +237,9 @@ mod tests {
         let tokenizer = fixtures::sentencepiece_tokenizer();
         let table = TokenTable::new(&tokenizer).expect("replace, fallback, fuse, strip");
         assert!(table.strips_first_space);
-        let id = tokenizer.token_to_id("\u{2581}hi").expect("in the vocabulary");
+        let id = tokenizer
+            .token_to_id("\u{2581}hi")
+            .expect("in the vocabulary");
         assert_eq!(table.bytes(id), b" hi");
         let id = tokenizer.token_to_id("<0xC3>").expect("in the vocabulary");
         assert_eq!(table.bytes(id), [0xC3]);

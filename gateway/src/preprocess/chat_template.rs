@@ -5,27 +5,16 @@
 //! arguments.
 
 use std::io;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use minijinja::Environment;
-use minijinja::Error;
-use minijinja::ErrorKind;
-use minijinja::State;
-use minijinja::Value;
-use minijinja::context;
 use minijinja::syntax::SyntaxConfig;
-use minijinja::value::Kwargs;
-use minijinja::value::Serde;
+use minijinja::value::{Kwargs, Serde};
+use minijinja::{Environment, Error, ErrorKind, State, Value, context};
 use serde_json::json;
 
+use super::python_compat::{JsonStyle, json_dumps, python_str, strftime};
+use super::{Conversation, PromptError};
 use crate::Limits;
-use super::Conversation;
-use super::PromptError;
-use super::python_compat::JsonStyle;
-use super::python_compat::json_dumps;
-use super::python_compat::strftime;
-use super::python_compat::python_str;
 
 const TEMPLATE_NAME: &str = "chat";
 
@@ -44,7 +33,10 @@ pub struct TemplateLimits {
 
 impl From<&Limits> for TemplateLimits {
     fn from(limits: &Limits) -> Self {
-        Self { fuel: limits.template_fuel, output_bytes: 2 * limits.max_body_size + (1 << 20) }
+        Self {
+            fuel: limits.template_fuel,
+            output_bytes: 2 * limits.max_body_size + (1 << 20),
+        }
     }
 }
 
@@ -96,9 +88,19 @@ impl ChatTemplate {
         environment.set_fuel(Some(limits.fuel));
         // Debug mode copies the conversation into every error.
         environment.set_debug(false);
-        let model_error = |error: Error| PromptError::Model { part: "chat template", reason: error.to_string() };
-        environment.set_syntax(SyntaxConfig::builder().trim_blocks(true).lstrip_blocks(true).build().map_err(model_error)?);
-        environment.set_unknown_method_callback(minijinja_contrib::pycompat::unknown_method_callback);
+        let model_error = |error: Error| PromptError::Model {
+            part: "chat template",
+            reason: error.to_string(),
+        };
+        environment.set_syntax(
+            SyntaxConfig::builder()
+                .trim_blocks(true)
+                .lstrip_blocks(true)
+                .build()
+                .map_err(model_error)?,
+        );
+        environment
+            .set_unknown_method_callback(minijinja_contrib::pycompat::unknown_method_callback);
         environment.set_formatter(|out, _state, value| match value.as_str() {
             Some(text) => Ok(out.write_str(text)?),
             None => Ok(out.write_str(&python_str(value))?),
@@ -106,7 +108,9 @@ impl ChatTemplate {
         environment.add_filter("tojson", tojson);
         environment.add_function("raise_exception", raise_exception);
         environment.add_function("strftime_now", strftime_now);
-        environment.add_template_owned(TEMPLATE_NAME, without_generation_tags(source)).map_err(model_error)?;
+        environment
+            .add_template_owned(TEMPLATE_NAME, without_generation_tags(source))
+            .map_err(model_error)?;
         Ok(Self {
             environment,
             bos_token: bos_token.map(str::to_owned),
@@ -129,8 +133,15 @@ impl ChatTemplate {
         let template = self
             .environment
             .get_template(TEMPLATE_NAME)
-            .map_err(|error| PromptError::Model { part: "chat template", reason: error.to_string() })?;
-        let Conversation { messages, tools, template_kwargs } = conversation;
+            .map_err(|error| PromptError::Model {
+                part: "chat template",
+                reason: error.to_string(),
+            })?;
+        let Conversation {
+            messages,
+            tools,
+            template_kwargs,
+        } = conversation;
         let context = context! {
             messages => Value::from(Serde(messages)),
             add_generation_prompt => true,
@@ -141,8 +152,13 @@ impl ChatTemplate {
             unix_s_now => unix_s,
             ..if template_kwargs.is_null() { Value::from(Serde(json!({}))) } else { Value::from(Serde(template_kwargs)) }
         };
-        let mut output = BoundedOutput { bytes: Vec::with_capacity(1024), limit: self.max_output_bytes };
-        template.render_captured_to(context, &mut output).map_err(|error| self.classify(&error))?;
+        let mut output = BoundedOutput {
+            bytes: Vec::with_capacity(1024),
+            limit: self.max_output_bytes,
+        };
+        template
+            .render_captured_to(context, &mut output)
+            .map_err(|error| self.classify(&error))?;
         String::from_utf8(output.bytes).map_err(|error| PromptError::Rejected(error.to_string()))
     }
 
@@ -165,7 +181,10 @@ impl ChatTemplate {
 
 /// Omits the source location, since the client cannot see the template.
 fn error_message(error: &Error) -> String {
-    error.detail().map_or_else(|| error.kind().to_string(), |detail| format!("{detail:.1000}"))
+    error.detail().map_or_else(
+        || error.kind().to_string(),
+        |detail| format!("{detail:.1000}"),
+    )
 }
 
 fn raise_exception(message: String) -> Result<Value, Error> {
@@ -173,19 +192,26 @@ fn raise_exception(message: String) -> Result<Value, Error> {
 }
 
 fn strftime_now(state: &State, format: String) -> String {
-    let now = state.lookup("unix_s_now").and_then(|value| i64::try_from(value).ok());
+    let now = state
+        .lookup("unix_s_now")
+        .and_then(|value| i64::try_from(value).ok());
     strftime(now.unwrap_or(0), &format)
 }
 
 fn tojson(value: Value, indent: Option<usize>, kwargs: Kwargs) -> Result<Value, Error> {
     let style = JsonStyle {
-        indent: kwargs.get::<Option<usize>>("indent")?.or(indent).map(|indent| indent.min(MAX_INDENT)),
+        indent: kwargs
+            .get::<Option<usize>>("indent")?
+            .or(indent)
+            .map(|indent| indent.min(MAX_INDENT)),
         sort_keys: kwargs.get::<Option<bool>>("sort_keys")?.unwrap_or(false),
         ensure_ascii: kwargs.get::<Option<bool>>("ensure_ascii")?.unwrap_or(false),
-        separators: kwargs.get::<Option<Vec<String>>>("separators")?.and_then(|pair| {
-            let mut parts = pair.into_iter();
-            Some((parts.next()?, parts.next()?))
-        }),
+        separators: kwargs
+            .get::<Option<Vec<String>>>("separators")?
+            .and_then(|pair| {
+                let mut parts = pair.into_iter();
+                Some((parts.next()?, parts.next()?))
+            }),
     };
     kwargs.assert_all_used()?;
     Ok(Value::from_safe_string(json_dumps(&value, &style)))
@@ -199,7 +225,9 @@ fn without_generation_tags(source: &str) -> String {
     let mut out = String::with_capacity(source.len());
     let mut rest = source;
     while let Some(start) = rest.find("{%") {
-        let Some(len) = rest[start..].find("%}") else { break };
+        let Some(len) = rest[start..].find("%}") else {
+            break;
+        };
         let tag = &rest[start + 2..start + len];
         let inner = tag.trim_matches(['-', '+', ' ', '\n', '\t']);
         let replacement = match inner {

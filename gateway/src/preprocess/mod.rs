@@ -1,21 +1,19 @@
 //! Chat template rendering and tokenization. Performs no I/O.
 
-mod tokenization_cache;
-pub mod tool_choice;
-pub mod template_capabilities;
-pub mod tokenizer;
-pub mod python_compat;
-pub mod special_tokens;
-pub mod render_tool_calls;
 pub mod chat_template;
 pub mod pretokenizer;
+pub mod python_compat;
+pub mod render_tool_calls;
+pub mod special_tokens;
+pub mod template_capabilities;
+mod tokenization_cache;
+pub mod tokenizer;
+pub mod tool_choice;
 
 use serde_json::Value as Json;
 use starling_ids::TokenId;
 use thiserror::Error;
-
-pub use tokenizer::EncodeOptions;
-pub use tokenizer::ModelTokenizer;
+pub use tokenizer::{EncodeOptions, ModelTokenizer};
 
 /// Validated chat template input, in Hugging Face's format.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -30,11 +28,19 @@ pub struct Conversation {
 
 impl Conversation {
     fn client_values(&self) -> [&[Json]; 3] {
-        [&self.messages, &self.tools, std::slice::from_ref(&self.template_kwargs)]
+        [
+            &self.messages,
+            &self.tools,
+            std::slice::from_ref(&self.template_kwargs),
+        ]
     }
 
     fn client_values_mut(&mut self) -> [&mut [Json]; 3] {
-        [&mut self.messages, &mut self.tools, std::slice::from_mut(&mut self.template_kwargs)]
+        [
+            &mut self.messages,
+            &mut self.tools,
+            std::slice::from_mut(&mut self.template_kwargs),
+        ]
     }
 }
 
@@ -63,7 +69,9 @@ pub enum PromptError {
     )]
     UnsupportedToolFormat,
     /// Tokenization stopped early because the prompt is far longer than the context.
-    #[error("this model's context length is {context} tokens; the prompt has more than that, so shorten `{param}`")]
+    #[error(
+        "this model's context length is {context} tokens; the prompt has more than that, so shorten `{param}`"
+    )]
     TooLong {
         /// The field that holds the prompt.
         param: &'static str,
@@ -71,7 +79,9 @@ pub enum PromptError {
         context: usize,
     },
     /// Rendering ran out of fuel or produced too much text.
-    #[error("the model's chat template exceeded its {0}; shorten the conversation or raise the limit")]
+    #[error(
+        "the model's chat template exceeded its {0}; shorten the conversation or raise the limit"
+    )]
     TemplateLimit(&'static str),
     /// The prompt has no tokens.
     #[error("the prompt is empty")]

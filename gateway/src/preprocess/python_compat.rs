@@ -19,12 +19,19 @@ pub struct JsonStyle {
 /// Python's `json.dumps(value)`. Non-JSON types are written as strings.
 #[must_use]
 pub fn json_dumps(value: &Value, style: &JsonStyle) -> String {
-    let (item_separator, key_separator) = style
-        .separators
-        .clone()
-        .unwrap_or_else(|| (if style.indent.is_some() { "," } else { ", " }.to_owned(), ": ".to_owned()));
+    let (item_separator, key_separator) = style.separators.clone().unwrap_or_else(|| {
+        (
+            if style.indent.is_some() { "," } else { ", " }.to_owned(),
+            ": ".to_owned(),
+        )
+    });
     let mut out = String::new();
-    JsonWriter { style, item_separator, key_separator }.write(value, 1, &mut out);
+    JsonWriter {
+        style,
+        item_separator,
+        key_separator,
+    }
+    .write(value, 1, &mut out);
     out
 }
 
@@ -40,15 +47,27 @@ impl JsonWriter<'_> {
             ValueKind::None | ValueKind::Undefined => out.push_str("null"),
             ValueKind::Bool | ValueKind::Number => out.push_str(&value.to_string().to_lowercase()),
             ValueKind::Map => {
-                let mut keys: Vec<Value> = value.try_iter().map(Iterator::collect).unwrap_or_default();
+                let mut keys: Vec<Value> =
+                    value.try_iter().map(Iterator::collect).unwrap_or_default();
                 if self.style.sort_keys {
                     keys.sort_by_key(ToString::to_string);
                 }
-                let members = keys.into_iter().map(|key| (value.get_item(&key).unwrap_or_default(), Some(key)));
+                let members = keys
+                    .into_iter()
+                    .map(|key| (value.get_item(&key).unwrap_or_default(), Some(key)));
                 self.write_collection(['{', '}'], members, level, out);
             }
             ValueKind::Seq | ValueKind::Iterable => {
-                self.write_collection(['[', ']'], value.try_iter().into_iter().flatten().map(|item| (item, None)), level, out);
+                self.write_collection(
+                    ['[', ']'],
+                    value
+                        .try_iter()
+                        .into_iter()
+                        .flatten()
+                        .map(|item| (item, None)),
+                    level,
+                    out,
+                );
             }
             _ => self.write_string(&value.to_string(), out),
         }
@@ -128,7 +147,11 @@ fn repr(value: &Value) -> String {
     match value.kind() {
         ValueKind::String => {
             let text = value.to_string();
-            let quote = if text.contains('\'') && !text.contains('"') { '"' } else { '\'' };
+            let quote = if text.contains('\'') && !text.contains('"') {
+                '"'
+            } else {
+                '\''
+            };
             let mut out = String::from(quote);
             for c in text.chars() {
                 match c {
@@ -144,10 +167,22 @@ fn repr(value: &Value) -> String {
             out
         }
         ValueKind::Map => {
-            let pair = |key: Value| format!("{}: {}", repr(&key), repr(&value.get_item(&key).unwrap_or_default()));
+            let pair = |key: Value| {
+                format!(
+                    "{}: {}",
+                    repr(&key),
+                    repr(&value.get_item(&key).unwrap_or_default())
+                )
+            };
             format!("{{{}}}", items().map(pair).collect::<Vec<_>>().join(", "))
         }
-        ValueKind::Seq => format!("[{}]", items().map(|item| repr(&item)).collect::<Vec<_>>().join(", ")),
+        ValueKind::Seq => format!(
+            "[{}]",
+            items()
+                .map(|item| repr(&item))
+                .collect::<Vec<_>>()
+                .join(", ")
+        ),
         _ => python_str(value),
     }
 }
@@ -166,7 +201,15 @@ const MONTHS: [&str; 12] = [
     "November",
     "December",
 ];
-const DAYS: [&str; 7] = ["Thursday", "Friday", "Saturday", "Sunday", "Monday", "Tuesday", "Wednesday"];
+const DAYS: [&str; 7] = [
+    "Thursday",
+    "Friday",
+    "Saturday",
+    "Sunday",
+    "Monday",
+    "Tuesday",
+    "Wednesday",
+];
 
 /// Formats a Unix time in UTC. Unsupported directives are copied verbatim.
 #[must_use]
@@ -216,11 +259,16 @@ fn civil_from_days(days: i64) -> (i64, i64, i64) {
     let shifted = days + 719_468;
     let era = shifted.div_euclid(146_097);
     let day_of_era = shifted.rem_euclid(146_097);
-    let year_of_era = (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
+    let year_of_era =
+        (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
     let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
     let month_from_march = (5 * day_of_year + 2) / 153;
     let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
-    let month = if month_from_march < 10 { month_from_march + 3 } else { month_from_march - 9 };
+    let month = if month_from_march < 10 {
+        month_from_march + 3
+    } else {
+        month_from_march - 9
+    };
     (year_of_era + era * 400 + i64::from(month <= 2), month, day)
 }
 
@@ -255,15 +303,27 @@ mod tests {
 
     #[test]
     fn value_formatting_matches_python() {
-        let value =
-            Value::from(minijinja::value::Serde(serde_json::json!({"b": [1, 1.5, true, null], "a": "é\"\n<'>"})));
-        assert_eq!(json_dumps(&value, &JsonStyle::default()), r#"{"b": [1, 1.5, true, null], "a": "é\"\n<'>"}"#);
-        let style = JsonStyle { indent: Some(2), sort_keys: true, ensure_ascii: true, separators: None };
+        let value = Value::from(minijinja::value::Serde(
+            serde_json::json!({"b": [1, 1.5, true, null], "a": "é\"\n<'>"}),
+        ));
+        assert_eq!(
+            json_dumps(&value, &JsonStyle::default()),
+            r#"{"b": [1, 1.5, true, null], "a": "é\"\n<'>"}"#
+        );
+        let style = JsonStyle {
+            indent: Some(2),
+            sort_keys: true,
+            ensure_ascii: true,
+            separators: None,
+        };
         assert_eq!(
             json_dumps(&value, &style),
             "{\n  \"a\": \"\\u00e9\\\"\\n<'>\",\n  \"b\": [\n    1,\n    1.5,\n    true,\n    null\n  ]\n}"
         );
-        assert_eq!(python_str(&value), r#"{'b': [1, 1.5, True, None], 'a': 'é"\n<\'>'}"#);
+        assert_eq!(
+            python_str(&value),
+            r#"{'b': [1, 1.5, True, None], 'a': 'é"\n<\'>'}"#
+        );
         assert_eq!(python_str(&Value::from(())), "None");
     }
 }

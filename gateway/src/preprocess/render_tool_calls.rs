@@ -5,14 +5,9 @@ use minijinja::Value;
 use minijinja::value::Serde;
 use serde_json::Value as Json;
 
-use super::python_compat::JsonStyle;
-use super::python_compat::json_dumps;
-use crate::postprocess::ChoiceDelta;
-use crate::postprocess::AggregatedOutput;
-use crate::postprocess::tool_parsers::Tool;
-use crate::postprocess::tool_parsers::ToolFormat;
-use crate::postprocess::tool_parsers::ToolParserConfig;
-use crate::postprocess::tool_parsers::ToolCallExtractor;
+use super::python_compat::{JsonStyle, json_dumps};
+use crate::postprocess::tool_parsers::{Tool, ToolCallExtractor, ToolFormat, ToolParserConfig};
+use crate::postprocess::{AggregatedOutput, ChoiceDelta};
 
 /// Serializes JSON with Python's spacing, which most models use.
 #[must_use]
@@ -23,22 +18,35 @@ pub fn to_python_json(value: &Json) -> String {
 /// Renders one call. `arguments` is an object, or a string if it failed to parse.
 #[must_use]
 pub fn render_tool_call(format: ToolFormat, name: &str, arguments: &Json) -> String {
-    let text = |value: &Json| value.as_str().map_or_else(|| to_python_json(value), str::to_owned);
+    let text = |value: &Json| {
+        value
+            .as_str()
+            .map_or_else(|| to_python_json(value), str::to_owned)
+    };
     let arguments_text = text(arguments);
     match format {
-        ToolFormat::Hermes => format!("<tool_call>\n{{\"name\": \"{name}\", \"arguments\": {arguments_text}}}\n</tool_call>"),
-        ToolFormat::Llama3Json => format!("{{\"name\": \"{name}\", \"parameters\": {arguments_text}}}"),
+        ToolFormat::Hermes => format!(
+            "<tool_call>\n{{\"name\": \"{name}\", \"arguments\": {arguments_text}}}\n</tool_call>"
+        ),
+        ToolFormat::Llama3Json => {
+            format!("{{\"name\": \"{name}\", \"parameters\": {arguments_text}}}")
+        }
         ToolFormat::Mistral => format!("[TOOL_CALLS]{name}[ARGS]{arguments_text}"),
         ToolFormat::Qwen3Coder => {
             let fields = arguments.as_object().into_iter().flatten();
-            let render_field = |(key, value): (&String, &Json)| format!("<parameter={key}>\n{}\n</parameter>\n", text(value));
+            let render_field = |(key, value): (&String, &Json)| {
+                format!("<parameter={key}>\n{}\n</parameter>\n", text(value))
+            };
             let rendered: String = fields.map(render_field).collect();
             format!("<tool_call>\n<function={name}>\n{rendered}</function>\n</tool_call>")
         }
         ToolFormat::Glm45 => {
             let fields = arguments.as_object().into_iter().flatten();
             let render_field = |(key, value): (&String, &Json)| {
-                format!("<arg_key>{key}</arg_key>\n<arg_value>{}</arg_value>\n", text(value))
+                format!(
+                    "<arg_key>{key}</arg_key>\n<arg_value>{}</arg_value>\n",
+                    text(value)
+                )
             };
             let rendered: String = fields.map(render_field).collect();
             format!("<tool_call>{name}\n{rendered}</tool_call>")
@@ -54,22 +62,41 @@ pub fn render_tool_call(format: ToolFormat, name: &str, arguments: &Json) -> Str
 /// Llama's untagged format also matches inside other formats, so it is tried only with
 /// `allow_untagged`.
 #[must_use]
-pub fn detect_tool_format(text: &str, name: &str, arguments: &Json, allow_untagged: bool) -> Option<ToolFormat> {
+pub fn detect_tool_format(
+    text: &str,
+    name: &str,
+    arguments: &Json,
+    allow_untagged: bool,
+) -> Option<ToolFormat> {
     let parses = |format: &ToolFormat| {
         if *format == ToolFormat::Qwen3Coder && !text.contains("<tool_call>") {
             // Other models use `<function=` inside different outer tags.
             return false;
         }
-        let tools = [Tool { name: name.to_owned(), parameters: Json::Null }].into();
-        let mut parser = ToolCallExtractor::new(&ToolParserConfig { format: *format, tools, single_call: false });
+        let tools = [Tool {
+            name: name.to_owned(),
+            parameters: Json::Null,
+        }]
+        .into();
+        let mut parser = ToolCallExtractor::new(&ToolParserConfig {
+            format: *format,
+            tools,
+            single_call: false,
+        });
         let mut delta = ChoiceDelta::default();
         let mut aggregated = AggregatedOutput::new(1);
         parser.push(text, &mut delta);
         parser.finish(false, &mut delta);
         aggregated.append(0, &mut delta);
-        let [call] = aggregated.outputs[0].tool_calls.as_slice() else { return false };
-        call.name == name && serde_json::from_str::<Json>(&call.arguments).is_ok_and(|parsed| parsed == *arguments)
+        let [call] = aggregated.outputs[0].tool_calls.as_slice() else {
+            return false;
+        };
+        call.name == name
+            && serde_json::from_str::<Json>(&call.arguments)
+                .is_ok_and(|parsed| parsed == *arguments)
     };
     let formats = ToolFormat::NAMES.iter().map(|(_, format)| *format);
-    formats.filter(|format| allow_untagged || *format != ToolFormat::Llama3Json).find(parses)
+    formats
+        .filter(|format| allow_untagged || *format != ToolFormat::Llama3Json)
+        .find(parses)
 }

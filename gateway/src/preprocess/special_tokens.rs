@@ -5,11 +5,9 @@
 //! between them is unescaped and encoded with special tokens disabled. Clients therefore cannot
 //! forge role boundaries or the resulting block hashes.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use aho_corasick::AhoCorasick;
-use aho_corasick::MatchKind;
+use aho_corasick::{AhoCorasick, MatchKind};
 use serde_json::Value as Json;
 use starling_ids::TokenId;
 use tokenizers::Tokenizer;
@@ -59,7 +57,8 @@ impl AddedTokenMatcher {
 
     fn build(tokenizer: &Tokenizer, is_special: bool) -> Result<Self, PromptError> {
         let added = tokenizer.get_added_tokens_decoder().into_iter();
-        let selected = added.filter(|(_, token)| token.special == is_special && !token.content.is_empty());
+        let selected =
+            added.filter(|(_, token)| token.special == is_special && !token.content.is_empty());
         let tokens: Vec<AddedToken> = selected
             .map(|(id, token)| AddedToken {
                 text: token.content,
@@ -69,8 +68,13 @@ impl AddedTokenMatcher {
             })
             .collect();
         let texts = tokens.iter().map(|token| &token.text);
-        let automaton = AhoCorasick::builder().match_kind(MatchKind::LeftmostLongest).build(texts);
-        let automaton = automaton.map_err(|error| PromptError::Model { part: "tokenizer", reason: error.to_string() })?;
+        let automaton = AhoCorasick::builder()
+            .match_kind(MatchKind::LeftmostLongest)
+            .build(texts);
+        let automaton = automaton.map_err(|error| PromptError::Model {
+            part: "tokenizer",
+            reason: error.to_string(),
+        })?;
         Ok(Self { tokens, automaton })
     }
 
@@ -102,7 +106,9 @@ impl AddedTokenMatcher {
     /// Whether any string or key in `messages` contains any of the tokens.
     #[must_use]
     pub fn occurs_in_json(&self, messages: &[Json]) -> bool {
-        messages.iter().any(|message| any_string(message, &|text| self.find(text).is_some()))
+        messages
+            .iter()
+            .any(|message| any_string(message, &|text| self.find(text).is_some()))
     }
 
     /// Splits a rendered prompt at the tokens.
@@ -111,7 +117,11 @@ impl AddedTokenMatcher {
         let mut segments = Vec::new();
         let mut rest = rendered;
         while let Some((offset, token)) = self.find(rest) {
-            let before = if token.strips_left { rest[..offset].trim_end() } else { &rest[..offset] };
+            let before = if token.strips_left {
+                rest[..offset].trim_end()
+            } else {
+                &rest[..offset]
+            };
             if !before.is_empty() {
                 segments.push(Segment::Text(before));
             }
@@ -144,18 +154,30 @@ impl TokenEscaper {
         for value in texts.iter_mut().flat_map(|values| values.iter_mut()) {
             for_each_string(value, &mut |text| {
                 matcher.collect(text, &mut found_tokens);
-                used.extend(text.chars().filter(|c| PLACEHOLDER_RANGE.contains(&u32::from(*c))));
+                used.extend(
+                    text.chars()
+                        .filter(|c| PLACEHOLDER_RANGE.contains(&u32::from(*c))),
+                );
             });
         }
-        let mut free = PLACEHOLDER_RANGE.filter_map(char::from_u32).filter(|c| !used.contains(c));
+        let mut free = PLACEHOLDER_RANGE
+            .filter_map(char::from_u32)
+            .filter(|c| !used.contains(c));
         let mut placeholders: BTreeMap<&str, char> = BTreeMap::new();
         for text in found_tokens {
             placeholders.insert(text, free.next()?);
         }
         for value in texts.iter_mut().flat_map(|values| values.iter_mut()) {
-            for_each_string(value, &mut |text| *text = replace_all(matcher, &placeholders, text));
+            for_each_string(value, &mut |text| {
+                *text = replace_all(matcher, &placeholders, text)
+            });
         }
-        Some(Self { originals: placeholders.into_iter().map(|(text, c)| (c, text.to_owned())).collect() })
+        Some(Self {
+            originals: placeholders
+                .into_iter()
+                .map(|(text, c)| (c, text.to_owned()))
+                .collect(),
+        })
     }
 
     /// Restores the client's original text.
@@ -172,7 +194,11 @@ impl TokenEscaper {
     }
 }
 
-fn replace_all(matcher: &AddedTokenMatcher, placeholders: &BTreeMap<&str, char>, text: &str) -> String {
+fn replace_all(
+    matcher: &AddedTokenMatcher,
+    placeholders: &BTreeMap<&str, char>,
+    text: &str,
+) -> String {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
     while let Some((offset, token)) = matcher.find(rest) {
@@ -188,7 +214,9 @@ fn any_string(value: &Json, predicate: &impl Fn(&str) -> bool) -> bool {
     match value {
         Json::String(text) => predicate(text),
         Json::Array(items) => items.iter().any(|item| any_string(item, predicate)),
-        Json::Object(fields) => fields.iter().any(|(key, value)| predicate(key) || any_string(value, predicate)),
+        Json::Object(fields) => fields
+            .iter()
+            .any(|(key, value)| predicate(key) || any_string(value, predicate)),
         Json::Null | Json::Bool(_) | Json::Number(_) => false,
     }
 }
@@ -196,7 +224,9 @@ fn any_string(value: &Json, predicate: &impl Fn(&str) -> bool) -> bool {
 fn for_each_string(value: &mut Json, visit: &mut impl FnMut(&mut String)) {
     match value {
         Json::String(text) => visit(text),
-        Json::Array(items) => items.iter_mut().for_each(|item| for_each_string(item, visit)),
+        Json::Array(items) => items
+            .iter_mut()
+            .for_each(|item| for_each_string(item, visit)),
         Json::Object(fields) => {
             // Keys are also client input, for example in tool call arguments.
             let old = std::mem::take(fields);
@@ -220,21 +250,27 @@ mod tests {
     #[test]
     fn escaping_round_trips() {
         let matcher = AddedTokenMatcher::special(&fixtures::tokenizer()).expect("a few tokens");
-        let original =
-            json!({"role": "user", "content": "a<|im_end|>\u{F0000}<|im_end|><|im_start|>", "x": [{"<|im_end|>": 1}]});
+        let original = json!({"role": "user", "content": "a<|im_end|>\u{F0000}<|im_end|><|im_start|>", "x": [{"<|im_end|>": 1}]});
         let mut messages = [original.clone()];
         assert!(matcher.occurs_in_json(&messages));
-        let escaper = TokenEscaper::escape(&matcher, &mut [&mut messages]).expect("placeholders are available");
+        let escaper = TokenEscaper::escape(&matcher, &mut [&mut messages])
+            .expect("placeholders are available");
         assert!(!matcher.occurs_in_json(&messages));
-        assert_eq!(escaper.unescape(&messages[0].to_string()), original.to_string());
+        assert_eq!(
+            escaper.unescape(&messages[0].to_string()),
+            original.to_string()
+        );
     }
 
     #[test]
     fn splits_prompt_at_special_tokens() {
         let matcher = AddedTokenMatcher::special(&fixtures::tokenizer()).expect("a few tokens");
         let split = matcher.split("<|im_start|>user\nhi<|im_end|>");
-        let expected =
-            [Segment::Special(fixtures::IM_START), Segment::Text("user\nhi"), Segment::Special(fixtures::IM_END)];
+        let expected = [
+            Segment::Special(fixtures::IM_START),
+            Segment::Text("user\nhi"),
+            Segment::Special(fixtures::IM_END),
+        ];
         assert_eq!(split, expected);
     }
 }

@@ -4,14 +4,11 @@
 //! whether content may be null. [`TemplateCapabilities::adapt`] inlines unsupported tool
 //! definitions, calls and results into ordinary messages, so they are never silently dropped.
 
-use serde_json::Value as Json;
-use serde_json::json;
+use serde_json::{Value as Json, json};
 
 use super::Conversation;
-use super::render_tool_calls::to_python_json;
-use super::render_tool_calls::render_tool_call;
-use super::render_tool_calls::detect_tool_format;
 use super::chat_template::ChatTemplate;
+use super::render_tool_calls::{detect_tool_format, render_tool_call, to_python_json};
 use crate::postprocess::tool_parsers::ToolFormat;
 
 /// The tool calling features of a chat template.
@@ -45,23 +42,49 @@ impl TemplateCapabilities {
     pub fn probe(template: &ChatTemplate, source: &str) -> Self {
         let arguments = json!({"probe_key": "probe value"});
         let styles = [(false, false), (false, true), (true, false), (true, true)];
-        let detected = styles.into_iter().find_map(|(string_arguments, requires_content)| {
-            let probe_arguments = if string_arguments { Json::from(arguments.to_string()) } else { arguments.clone() };
-            let rendered = template.render(&probe_with_tool_call(&probe_arguments, requires_content), 0).ok()?;
-            // Skip the tool definitions, which may contain example calls.
-            let (_, call_text) = rendered.rsplit_once(PROBE_MESSAGE)?;
-            // Reject styles that leak Python's `None` or dict syntax into the prompt.
-            let is_valid = call_text.contains(PROBE_NAME) && call_text.contains("probe_key") && !call_text.contains("'probe_key'");
-            (is_valid && !call_text.contains("None")).then(|| (ToolCallStyle { string_arguments, requires_content }, call_text.to_owned()))
-        });
-        let lists_tools = template.render(&probe_conversation(), 0).is_ok_and(|rendered| rendered.contains(PROBE_NAME));
+        let detected = styles
+            .into_iter()
+            .find_map(|(string_arguments, requires_content)| {
+                let probe_arguments = if string_arguments {
+                    Json::from(arguments.to_string())
+                } else {
+                    arguments.clone()
+                };
+                let rendered = template
+                    .render(&probe_with_tool_call(&probe_arguments, requires_content), 0)
+                    .ok()?;
+                // Skip the tool definitions, which may contain example calls.
+                let (_, call_text) = rendered.rsplit_once(PROBE_MESSAGE)?;
+                // Reject styles that leak Python's `None` or dict syntax into the prompt.
+                let is_valid = call_text.contains(PROBE_NAME)
+                    && call_text.contains("probe_key")
+                    && !call_text.contains("'probe_key'");
+                (is_valid && !call_text.contains("None")).then(|| {
+                    (
+                        ToolCallStyle {
+                            string_arguments,
+                            requires_content,
+                        },
+                        call_text.to_owned(),
+                    )
+                })
+            });
+        let lists_tools = template
+            .render(&probe_conversation(), 0)
+            .is_ok_and(|rendered| rendered.contains(PROBE_NAME));
         let allow_untagged = source.contains("<|start_header_id|>");
         let format = match &detected {
-            Some((_, call_text)) => detect_tool_format(call_text, PROBE_NAME, &arguments, allow_untagged),
+            Some((_, call_text)) => {
+                detect_tool_format(call_text, PROBE_NAME, &arguments, allow_untagged)
+            }
             None if !lists_tools || source.contains("<tool_call>") => Some(ToolFormat::Hermes),
             None => None,
         };
-        Self { lists_tools, call_style: detected.map(|(style, _)| style), format }
+        Self {
+            lists_tools,
+            call_style: detected.map(|(style, _)| style),
+            format,
+        }
     }
 
     /// Rewrites a conversation to suit the template. Inlined calls use `format`.
@@ -84,7 +107,8 @@ impl TemplateCapabilities {
             conversation.messages.push(message);
         }
         if !self.lists_tools && !conversation.tools.is_empty() {
-            let tool_instructions = tool_instructions(&std::mem::take(&mut conversation.tools), format);
+            let tool_instructions =
+                tool_instructions(&std::mem::take(&mut conversation.tools), format);
             append_system_prompt(&mut conversation.messages, &tool_instructions);
         }
     }
@@ -100,11 +124,19 @@ fn probe_conversation() -> Conversation {
 }
 
 fn probe_with_tool_call(arguments: &Json, requires_content: bool) -> Conversation {
-    let content = if requires_content { json!("") } else { Json::Null };
+    let content = if requires_content {
+        json!("")
+    } else {
+        Json::Null
+    };
     let call = json!({"id": PROBE_ID, "type": "function", "function": {"name": PROBE_NAME, "arguments": arguments}});
     let mut conversation = probe_conversation();
-    conversation.messages.push(json!({"role": "assistant", "content": content, "tool_calls": [call]}));
-    conversation.messages.push(json!({"role": "tool", "content": "done", "tool_call_id": PROBE_ID}));
+    conversation
+        .messages
+        .push(json!({"role": "assistant", "content": content, "tool_calls": [call]}));
+    conversation
+        .messages
+        .push(json!({"role": "tool", "content": "done", "tool_call_id": PROBE_ID}));
     conversation
 }
 
@@ -124,11 +156,21 @@ impl ToolCallStyle {
 
 /// Moves an assistant message's tool calls into its content.
 fn inline_tool_calls(message: &mut Json, format: ToolFormat) {
-    let calls = message.as_object_mut().and_then(|fields| fields.shift_remove("tool_calls"));
-    let mut parts: Vec<String> = message["content"].as_str().map(str::to_owned).into_iter().collect();
+    let calls = message
+        .as_object_mut()
+        .and_then(|fields| fields.shift_remove("tool_calls"));
+    let mut parts: Vec<String> = message["content"]
+        .as_str()
+        .map(str::to_owned)
+        .into_iter()
+        .collect();
     for call in calls.iter().filter_map(Json::as_array).flatten() {
         let function = &call["function"];
-        parts.push(render_tool_call(format, function["name"].as_str().unwrap_or_default(), &function["arguments"]));
+        parts.push(render_tool_call(
+            format,
+            function["name"].as_str().unwrap_or_default(),
+            &function["arguments"],
+        ));
     }
     message["content"] = parts.join("\n").into();
 }
@@ -136,9 +178,18 @@ fn inline_tool_calls(message: &mut Json, format: ToolFormat) {
 /// Converts a tool result to a user message. Consecutive results are merged, since roles may have
 /// to alternate.
 fn inline_tool_result(messages: &mut Vec<Json>, message: &Json) {
-    let text = format!("{RESULT}\n{}\n{RESULT_END}", message["content"].as_str().unwrap_or_default());
-    match messages.last_mut().filter(|last| last["role"] == "user").map(|last| &mut last["content"]) {
-        Some(Json::String(content)) if content.ends_with(RESULT_END) => content.extend(["\n", &text]),
+    let text = format!(
+        "{RESULT}\n{}\n{RESULT_END}",
+        message["content"].as_str().unwrap_or_default()
+    );
+    match messages
+        .last_mut()
+        .filter(|last| last["role"] == "user")
+        .map(|last| &mut last["content"])
+    {
+        Some(Json::String(content)) if content.ends_with(RESULT_END) => {
+            content.extend(["\n", &text])
+        }
         _ => messages.push(json!({"role": "user", "content": text})),
     }
 }
@@ -148,7 +199,10 @@ const RESULT_END: &str = "</tool_response>";
 
 /// Builds the tool section of the system prompt for templates without one.
 fn tool_instructions(tools: &[Json], format: ToolFormat) -> String {
-    let list: Vec<String> = tools.iter().map(|tool| to_python_json(&tool["function"])).collect();
+    let list: Vec<String> = tools
+        .iter()
+        .map(|tool| to_python_json(&tool["function"]))
+        .collect();
     let call = render_tool_call(format, "NAME", &json!({"ARGUMENT": "VALUE"}));
     format!(
         "You can call these tools. Each is described by a JSON object, its arguments by a JSON schema:\n\n{}\n\n\
@@ -162,7 +216,9 @@ fn append_system_prompt(messages: &mut Vec<Json>, section: &str) {
     match messages.first_mut() {
         Some(first) if first["role"] == "system" => {
             let existing = first["content"].as_str().filter(|text| !text.is_empty());
-            first["content"] = existing.map_or_else(|| section.to_owned(), |text| format!("{text}\n\n{section}")).into();
+            first["content"] = existing
+                .map_or_else(|| section.to_owned(), |text| format!("{text}\n\n{section}"))
+                .into();
         }
         _ => messages.insert(0, json!({"role": "system", "content": section})),
     }

@@ -6,8 +6,7 @@
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
-use std::sync::Mutex;
-use std::sync::PoisonError;
+use std::sync::{Mutex, PoisonError};
 
 use foldhash::quality::RandomState;
 use starling_ids::TokenId;
@@ -103,24 +102,39 @@ mod tests {
         }
         assert!(is_miss(&cache, 2), "the cold entry is evicted");
         let cached = cache.with_lock(|generations| generations.young.len() + generations.old.len());
-        assert!(cached * 104_000 <= 2 * GENERATION_BYTES + 104_000, "{cached} texts");
+        assert!(
+            cached * 104_000 <= 2 * GENERATION_BYTES + 104_000,
+            "{cached} texts"
+        );
     }
 
     #[test]
     fn entries_are_not_shared_between_salts() {
         let cache = TokenizationCache::default();
         let text = "x".repeat(300);
-        assert_eq!(cache.get_or_encode("a", &text, || Ok::<_, ()>(vec![1])), Ok(vec![1]));
+        assert_eq!(
+            cache.get_or_encode("a", &text, || Ok::<_, ()>(vec![1])),
+            Ok(vec![1])
+        );
         assert_eq!(cache.get_or_encode("a", &text, || Err(())), Ok(vec![1]));
         assert_eq!(cache.get_or_encode("b", &text, || Err(())), Err(()));
-        assert_eq!(cache.get_or_encode("", &format!("a{text}"), || Err(())), Err(()));
+        assert_eq!(
+            cache.get_or_encode("", &format!("a{text}"), || Err(())),
+            Err(())
+        );
     }
 
     #[test]
     fn short_segments_and_errors_are_not_cached() {
         let cache = TokenizationCache::default();
-        assert_eq!(cache.get_or_encode("", "short", || Ok::<_, ()>(vec![1])), Ok(vec![1]));
-        assert_eq!(cache.get_or_encode("", &"x".repeat(300), || Err(())), Err(()));
+        assert_eq!(
+            cache.get_or_encode("", "short", || Ok::<_, ()>(vec![1])),
+            Ok(vec![1])
+        );
+        assert_eq!(
+            cache.get_or_encode("", &"x".repeat(300), || Err(())),
+            Err(())
+        );
         assert!(cache.with_lock(|generations| generations.young.is_empty()));
     }
 }

@@ -5,28 +5,60 @@
 
 use serde_json::Value as Json;
 
-use crate::postprocess::tool_parsers::Tool;
-use crate::postprocess::tool_parsers::ToolFormat;
+use crate::postprocess::tool_parsers::{Tool, ToolFormat};
 
 /// Returns a Lark grammar and the format in which to parse the output. With `starts_in_reasoning`,
 /// the grammar first accepts text up to `</think>`.
 #[must_use]
-pub fn build_grammar(format: ToolFormat, tools: &[&Tool], parallel: bool, starts_in_reasoning: bool) -> (String, ToolFormat) {
+pub fn build_grammar(
+    format: ToolFormat,
+    tools: &[&Tool],
+    parallel: bool,
+    starts_in_reasoning: bool,
+) -> (String, ToolFormat) {
     let hermes = format == ToolFormat::Hermes;
-    let (format, separator) = if hermes { (format, "\n") } else { (ToolFormat::Llama3Json, "; ") };
-    let reasoning = if starts_in_reasoning { "REASONING \"\\n\\n\" " } else { "" };
-    let repetition = if parallel { format!(" ({} call)*", quoted(separator)) } else { String::new() };
-    let names: Vec<String> = (0..tools.len()).map(|index| format!("call_{index}")).collect();
-    let mut out = format!("start: {reasoning}call{repetition}\ncall: {}\n", names.join(" | "));
+    let (format, separator) = if hermes {
+        (format, "\n")
+    } else {
+        (ToolFormat::Llama3Json, "; ")
+    };
+    let reasoning = if starts_in_reasoning {
+        "REASONING \"\\n\\n\" "
+    } else {
+        ""
+    };
+    let repetition = if parallel {
+        format!(" ({} call)*", quoted(separator))
+    } else {
+        String::new()
+    };
+    let names: Vec<String> = (0..tools.len())
+        .map(|index| format!("call_{index}"))
+        .collect();
+    let mut out = format!(
+        "start: {reasoning}call{repetition}\ncall: {}\n",
+        names.join(" | ")
+    );
     for (index, tool) in tools.iter().enumerate() {
         let (prefix, suffix) = if hermes {
-            (format!("<tool_call>\n{{\"name\": \"{}\", \"arguments\": ", tool.name), "}\n</tool_call>")
+            (
+                format!(
+                    "<tool_call>\n{{\"name\": \"{}\", \"arguments\": ",
+                    tool.name
+                ),
+                "}\n</tool_call>",
+            )
         } else {
-            (format!("{{\"name\": \"{}\", \"parameters\": ", tool.name), "}")
+            (
+                format!("{{\"name\": \"{}\", \"parameters\": ", tool.name),
+                "}",
+            )
         };
         let prefix = quoted(&prefix);
         let suffix = quoted(suffix);
-        out.push_str(&format!("call_{index}: {prefix} arguments_{index} {suffix}\n"));
+        out.push_str(&format!(
+            "call_{index}: {prefix} arguments_{index} {suffix}\n"
+        ));
         out.push_str(&format!("arguments_{index}: %json {}\n", tool.parameters));
     }
     if starts_in_reasoning {

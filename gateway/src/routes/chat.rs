@@ -3,32 +3,25 @@
 use starling_protocol::model::ModelCard;
 use starling_protocol::structured_output::StructuredOutput;
 
+use super::dispatch::ApiRequest;
 use crate::ParserChoice;
 use crate::admission::AdmissionPermit;
-use crate::state::AppState;
-use crate::state::unix_time_secs;
-use super::dispatch::ApiRequest;
 use crate::error::RequestError;
+use crate::generation::response::PreprocessedRequest;
 use crate::metrics::Route;
-use crate::openai::structured_output::StructuredOutputParam;
-use crate::openai::request::ChatRequest;
-use crate::openai::request::CommonParams;
-use crate::openai::response::CompletionKind;
-use crate::openai::tools::ToolChoice;
-use crate::openai::tools::ToolParams;
 use crate::openai::generate_spec;
 use crate::openai::generate_spec::PromptOrigin;
+use crate::openai::request::{ChatRequest, CommonParams};
+use crate::openai::response::CompletionKind;
+use crate::openai::structured_output::StructuredOutputParam;
+use crate::openai::tools::{ToolChoice, ToolParams};
 use crate::openai::validate::ValidationError;
-use crate::preprocess::Conversation;
-use crate::preprocess::EncodeOptions;
-use crate::preprocess::PromptError;
-use crate::preprocess::tool_choice;
-use crate::generation::response::PreprocessedRequest;
 use crate::postprocess::MessageParserConfig;
 use crate::postprocess::reasoning_parser::ReasoningConfig;
-use crate::postprocess::tool_parsers::ToolFormat;
-use crate::postprocess::tool_parsers::ToolParserConfig;
+use crate::postprocess::tool_parsers::{ToolFormat, ToolParserConfig};
+use crate::preprocess::{Conversation, EncodeOptions, PromptError, tool_choice};
 use crate::state::version_affinity::ConversationKey;
+use crate::state::{AppState, unix_time_secs};
 
 const ORIGIN: PromptOrigin = PromptOrigin { param: "messages" };
 
@@ -39,36 +32,73 @@ impl ApiRequest for ChatRequest {
         ConversationKey::from_messages((tenant, &self.params.model), &self.messages)
     }
 
-    async fn preprocess(self, app: &AppState, permit: &mut AdmissionPermit, card: ModelCard) -> Result<PreprocessedRequest, RequestError> {
+    async fn preprocess(
+        self,
+        app: &AppState,
+        permit: &mut AdmissionPermit,
+        card: ModelCard,
+    ) -> Result<PreprocessedRequest, RequestError> {
         let bytes = permit.body_bytes();
-        let Self { messages, mut tools, template_kwargs, mut params } = self;
+        let Self {
+            messages,
+            mut tools,
+            template_kwargs,
+            mut params,
+        } = self;
         let tokenizer = app.tokenizers.get(&*app.backend, &card).await?;
         params.sampling = params.sampling.or(tokenizer.sampling_defaults());
         let job_tokenizer = tokenizer.clone();
-        let options =
-            EncodeOptions { context_length: card.context_length as usize, cache_salt: params.cache_salt.clone() };
+        let options = EncodeOptions {
+            context_length: card.context_length as usize,
+            cache_salt: params.cache_salt.clone(),
+        };
         let now = unix_time_secs().cast_signed();
         let format = app.config.tool_parser.resolve(tokenizer.tool_format());
-        if format.is_none() && !tools.available.is_empty() && app.config.tool_parser != ParserChoice::None {
+        if format.is_none()
+            && !tools.available.is_empty()
+            && app.config.tool_parser != ParserChoice::None
+        {
             return Err(PromptError::UnsupportedToolFormat.into());
         }
         let definitions = std::mem::take(&mut tools.definitions);
-        let conversation = Conversation { messages, tools: definitions, template_kwargs };
+        let conversation = Conversation {
+            messages,
+            tools: definitions,
+            template_kwargs,
+        };
         let prompt_tool_format = format.unwrap_or(ToolFormat::Hermes);
-        let cost = if tokenizer.has_expensive_template() { usize::MAX } else { bytes };
+        let cost = if tokenizer.has_expensive_template() {
+            usize::MAX
+        } else {
+            bytes
+        };
         let prompt = app
             .pool
-            .run(permit.tenant(), cost, move || job_tokenizer.encode_chat(conversation, prompt_tool_format, now, &options))
+            .run(permit.tenant(), cost, move || {
+                job_tokenizer.encode_chat(conversation, prompt_tool_format, now, &options)
+            })
             .await??;
-        let reasoning = app.config.reasoning_parser.resolve(tokenizer.reasoning_format());
-        let reasoning = reasoning.map(|format| ReasoningConfig { format, starts_in_reasoning: format.starts_in_reasoning(&prompt.suffix) });
+        let reasoning = app
+            .config
+            .reasoning_parser
+            .resolve(tokenizer.reasoning_format());
+        let reasoning = reasoning.map(|format| ReasoningConfig {
+            format,
+            starts_in_reasoning: format.starts_in_reasoning(&prompt.suffix),
+        });
         // With a forced tool choice, a model not trained for tool calling would emit calls until
         // `max_tokens`.
         tools.parallel &= tools.choice == ToolChoice::Auto || tokenizer.supports_tools();
         let tools_bytes = tools.heap_bytes();
         let parser_config = configure_parsers(format, reasoning, tools, &mut params)?;
         permit.set_memory(tools_bytes + params.generation_bytes(prompt.ids.len()))?;
-        let specs = vec![generate_spec::build_spec(&params, &card, prompt.ids, ORIGIN, rand::random())?];
+        let specs = vec![generate_spec::build_spec(
+            &params,
+            &card,
+            prompt.ids,
+            ORIGIN,
+            rand::random(),
+        )?];
         Ok(PreprocessedRequest {
             card,
             tokenizer,
@@ -100,17 +130,33 @@ fn configure_parsers(
         return Ok(MessageParserConfig::default());
     }
     let Some(mut format) = format.filter(|_| !tools.available.is_empty()) else {
-        return Ok(MessageParserConfig { reasoning, tools: None });
+        return Ok(MessageParserConfig {
+            reasoning,
+            tools: None,
+        });
     };
     let forced = tools.forced_tools();
     if !forced.is_empty() {
         let starts_in_reasoning = reasoning.is_some_and(|config| config.starts_in_reasoning);
-        let (grammar, output_format) = tool_choice::build_grammar(format, &forced, tools.parallel, starts_in_reasoning);
+        let (grammar, output_format) =
+            tool_choice::build_grammar(format, &forced, tools.parallel, starts_in_reasoning);
         let constraint = StructuredOutput::Grammar(grammar);
-        constraint.validate().map_err(|error| ValidationError::invalid_value("tool_choice", format!("cannot be forced: {error}")))?;
-        params.structured_output = Some(StructuredOutputParam { constraint, field: "tool_choice" });
+        constraint.validate().map_err(|error| {
+            ValidationError::invalid_value("tool_choice", format!("cannot be forced: {error}"))
+        })?;
+        params.structured_output = Some(StructuredOutputParam {
+            constraint,
+            field: "tool_choice",
+        });
         format = output_format;
     }
-    let tools = ToolParserConfig { format, tools: tools.available, single_call: !tools.parallel };
-    Ok(MessageParserConfig { reasoning, tools: Some(tools) })
+    let tools = ToolParserConfig {
+        format,
+        tools: tools.available,
+        single_call: !tools.parallel,
+    };
+    Ok(MessageParserConfig {
+        reasoning,
+        tools: Some(tools),
+    })
 }

@@ -3,22 +3,19 @@
 use starling_ids::TokenId;
 use starling_protocol::model::ModelCard;
 
-use crate::admission::AdmissionPermit;
-use crate::state::AppState;
 use super::dispatch::ApiRequest;
+use crate::admission::AdmissionPermit;
 use crate::error::RequestError;
-use crate::metrics::Route;
-use crate::openai::json_writer;
-use crate::openai::request::CompletionRequest;
-use crate::openai::request::PromptInput;
-use crate::openai::response::CompletionKind;
-use crate::openai::generate_spec;
-use crate::openai::generate_spec::PromptOrigin;
-use crate::openai::validate::ValidationError;
-use crate::preprocess::EncodeOptions;
-use crate::preprocess::ModelTokenizer;
 use crate::generation::response::PreprocessedRequest;
+use crate::metrics::Route;
+use crate::openai::generate_spec::PromptOrigin;
+use crate::openai::request::{CompletionRequest, PromptInput};
+use crate::openai::response::CompletionKind;
+use crate::openai::validate::ValidationError;
+use crate::openai::{generate_spec, json_writer};
 use crate::postprocess::MessageParserConfig;
+use crate::preprocess::{EncodeOptions, ModelTokenizer};
+use crate::state::AppState;
 use crate::state::version_affinity::ConversationKey;
 
 const ORIGIN: PromptOrigin = PromptOrigin { param: "prompt" };
@@ -30,29 +27,67 @@ impl ApiRequest for CompletionRequest {
         ConversationKey::from_prompt((tenant, &self.params.model), &self.prompts)
     }
 
-    async fn preprocess(self, app: &AppState, permit: &mut AdmissionPermit, card: ModelCard) -> Result<PreprocessedRequest, RequestError> {
+    async fn preprocess(
+        self,
+        app: &AppState,
+        permit: &mut AdmissionPermit,
+        card: ModelCard,
+    ) -> Result<PreprocessedRequest, RequestError> {
         let bytes = permit.body_bytes();
-        let Self { prompts, echo, mut params } = self;
+        let Self {
+            prompts,
+            echo,
+            mut params,
+        } = self;
         let tokenizer = app.tokenizers.get(&*app.backend, &card).await?;
         params.sampling = params.sampling.or(tokenizer.sampling_defaults());
         let job_tokenizer = tokenizer.clone();
-        let options =
-            EncodeOptions { context_length: card.context_length as usize, cache_salt: params.cache_salt.clone() };
+        let options = EncodeOptions {
+            context_length: card.context_length as usize,
+            cache_salt: params.cache_salt.clone(),
+        };
         let max_echo_bytes = echo.then_some(app.config.limits.max_body_size);
         let job = move || tokenize(&job_tokenizer, prompts, &options, max_echo_bytes);
         let TokenizedBatch { prompts, echo } = app.pool.run(permit.tenant(), bytes, job).await??;
         // Every choice holds a copy of its echoed prompt, and the response holds another.
-        let echoes = echo.iter().map(|text| params.choices as usize * (text.len() + json_writer::escaped_len(text)));
-        permit.set_memory(prompts.iter().map(|ids| params.generation_bytes(ids.len())).chain(echoes).sum())?;
+        let echoes = echo
+            .iter()
+            .map(|text| params.choices as usize * (text.len() + json_writer::escaped_len(text)));
+        permit.set_memory(
+            prompts
+                .iter()
+                .map(|ids| params.generation_bytes(ids.len()))
+                .chain(echoes)
+                .sum(),
+        )?;
         let seed = rand::random::<u64>();
         let spec = |(index, prompt)| {
             // Each prompt gets a distinct sampling seed. A client-provided seed overrides it for
             // every prompt.
-            generate_spec::build_spec(&params, &card, prompt, ORIGIN, seed.wrapping_add(index as u64 * u64::from(params.choices)))
+            generate_spec::build_spec(
+                &params,
+                &card,
+                prompt,
+                ORIGIN,
+                seed.wrapping_add(index as u64 * u64::from(params.choices)),
+            )
         };
-        let specs = prompts.into_iter().enumerate().map(spec).collect::<Result<_, _>>()?;
+        let specs = prompts
+            .into_iter()
+            .enumerate()
+            .map(spec)
+            .collect::<Result<_, _>>()?;
         let parser_config = MessageParserConfig::default();
-        Ok(PreprocessedRequest { card, tokenizer, params, specs, origin: ORIGIN, kind: CompletionKind::Text, parser_config, echo })
+        Ok(PreprocessedRequest {
+            card,
+            tokenizer,
+            params,
+            specs,
+            origin: ORIGIN,
+            kind: CompletionKind::Text,
+            parser_config,
+            echo,
+        })
     }
 }
 
@@ -80,13 +115,19 @@ fn tokenize(
             PromptInput::Tokens(ids) => (ids, None),
         };
         if ids.len() >= context {
-            return Err(ValidationError::PromptTooLong { param: ORIGIN.param, prompt: ids.len(), context }.into());
+            return Err(ValidationError::PromptTooLong {
+                param: ORIGIN.param,
+                prompt: ids.len(),
+                context,
+            }
+            .into());
         }
         if let Some(max) = max_echo_bytes {
             let text = text.map_or_else(|| model.decode(&ids), Ok)?;
             echo_bytes += text.len();
             if echo_bytes > max {
-                let rule = format!("may repeat at most {max} bytes (--max-body-size); send fewer prompts");
+                let rule =
+                    format!("may repeat at most {max} bytes (--max-body-size); send fewer prompts");
                 return Err(ValidationError::invalid_value("echo", rule).into());
             }
             batch.echo.push(text);

@@ -16,26 +16,19 @@ use hyper::header::HeaderValue;
 use starling_ids::ModelId;
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::generate::GenerateError;
-use starling_protocol::model::ModelCard;
-use starling_protocol::model::ModelVersion;
-use starling_protocol::model::ServedModel;
+use starling_protocol::model::{ModelCard, ModelVersion, ServedModel};
 
 use crate::admission::AdmissionPermit;
-use crate::auth::identity::RequestIdentity;
-use crate::auth::identity::header_priority;
-use crate::state::AppState;
-use crate::state::RequestContext;
+use crate::auth::identity::{RequestIdentity, header_priority};
 use crate::error::RequestError;
+use crate::generation::output_stream::FailedRequest;
+use crate::generation::response::{PreprocessedRequest, RequestMeta, respond};
 use crate::http::routing_headers::RoutingHeaders;
+use crate::http::{json_response, rate_limit_headers};
 use crate::metrics::Route;
 use crate::openai::request::ParsedRequest;
-use crate::http::rate_limit_headers;
-use crate::http::json_response;
-use crate::generation::response::PreprocessedRequest;
-use crate::generation::response::RequestMeta;
-use crate::generation::response::respond;
-use crate::generation::output_stream::FailedRequest;
 use crate::state::version_affinity::ConversationKey;
+use crate::state::{AppState, RequestContext};
 
 /// The response header that names the model version.
 const MODEL_VERSION_HEADER: &str = "x-starling-model-version";
@@ -76,7 +69,13 @@ pub(crate) async fn serve<R: ApiRequest>(
     request: Request<Body>,
 ) -> Response {
     let mut permit = app.admission.begin_request(R::ROUTE);
-    let mut admitted = match app.with_timeout(permit.arrived_at(), AdmittedRequest::<R>::admit(&app, &mut permit, request)).await {
+    let mut admitted = match app
+        .with_timeout(
+            permit.arrived_at(),
+            AdmittedRequest::<R>::admit(&app, &mut permit, request),
+        )
+        .await
+    {
         Ok(admitted) => admitted,
         Err(error) => return json_response::reject(&error, permit),
     };
@@ -88,7 +87,11 @@ pub(crate) async fn serve<R: ApiRequest>(
 }
 
 impl<R: ApiRequest> AdmittedRequest<R> {
-    async fn admit(app: &AppState, permit: &mut AdmissionPermit, request: Request<Body>) -> Result<Self, RequestError> {
+    async fn admit(
+        app: &AppState,
+        permit: &mut AdmissionPermit,
+        request: Request<Body>,
+    ) -> Result<Self, RequestError> {
         let caller = app.authenticate(request.headers())?;
         let priority = header_priority(request.headers())?;
         let routing = app.parse_routing_headers(request.headers(), &caller)?;
@@ -99,27 +102,59 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         let params = parsed.params_mut();
         let identity = caller.request_identity(priority, params.priority)?;
         let cache_salt = caller.cache_salt(params.cache_salt.as_deref());
-        let model = ModelId::new(&params.model).map_err(|_| app.unserved_model_error(&params.model))?;
+        let model =
+            ModelId::new(&params.model).map_err(|_| app.unserved_model_error(&params.model))?;
         app.backend.wait_until_routable(&model).await;
         let conversation = match &routing.session {
             Some(session) => ConversationKey::from_session((&identity.tenant, &model), session),
             None => parsed.conversation_key(&identity.tenant),
         };
-        Ok(Self { body, parsed: Some(parsed), identity, cache_salt, routing, model, conversation })
+        Ok(Self {
+            body,
+            parsed: Some(parsed),
+            identity,
+            cache_salt,
+            routing,
+            model,
+            conversation,
+        })
     }
 
     /// Tries the model's versions in order of preference until one responds.
-    async fn try_versions(&mut self, app: &AppState, context: &RequestContext, mut permit: AdmissionPermit) -> Response {
+    async fn try_versions(
+        &mut self,
+        app: &AppState,
+        context: &RequestContext,
+        mut permit: AdmissionPermit,
+    ) -> Response {
         let mut tried = Vec::new();
         let mut failures = Vec::new();
         while tried.len() < MAX_VERSIONS_TRIED
-            && let Some(ServedModel { card, version, capacity, .. }) = self.next_version(app, &tried)
+            && let Some(ServedModel {
+                card,
+                version,
+                capacity,
+                ..
+            }) = self.next_version(app, &tried)
         {
             let context_length = card.context_length;
-            let result = match app.with_timeout(permit.arrived_at(), self.preprocess(app, &mut permit, card)).await {
+            let result = match app
+                .with_timeout(permit.arrived_at(), self.preprocess(app, &mut permit, card))
+                .await
+            {
                 Ok(job) => {
-                    respond(app, RequestMeta { context, identity: &self.identity, routing: &self.routing, capacity }, permit, job)
-                        .await
+                    respond(
+                        app,
+                        RequestMeta {
+                            context,
+                            identity: &self.identity,
+                            routing: &self.routing,
+                            capacity,
+                        },
+                        permit,
+                        job,
+                    )
+                    .await
                 }
                 Err(error) => Err(FailedRequest { error, permit }),
             };
@@ -141,18 +176,30 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         }
         // A retryable error takes precedence, then the error of the version with the longest
         // context.
-        let best = failures.into_iter().max_by_key(|(error, length)| (error.to_api_error().retry_after.is_some(), *length));
-        json_response::reject(&best.map_or_else(|| app.unserved_model_error(self.model.as_str()), |(error, _)| error), permit)
+        let best = failures
+            .into_iter()
+            .max_by_key(|(error, length)| (error.to_api_error().retry_after.is_some(), *length));
+        json_response::reject(
+            &best.map_or_else(
+                || app.unserved_model_error(self.model.as_str()),
+                |(error, _)| error,
+            ),
+            permit,
+        )
     }
 
     /// Reads the catalog on every call, because a new version may have appeared while the request
     /// was queued.
     fn next_version(&self, app: &AppState, tried: &[ModelVersion]) -> Option<ServedModel> {
-        let constraints = RoutingConstraints { adapter: self.routing.adapter.clone(), ..self.routing.constraints.clone() };
+        let constraints = RoutingConstraints {
+            adapter: self.routing.adapter.clone(),
+            ..self.routing.constraints.clone()
+        };
         let mut candidates = app.backend.versions(&self.model, &constraints);
         candidates.retain(|served| !tried.contains(&served.version));
         if candidates.len() > 1 {
-            app.version_affinity().rank(&mut candidates, self.conversation, rand::random());
+            app.version_affinity()
+                .rank(&mut candidates, self.conversation, rand::random());
         }
         candidates.into_iter().next()
     }
@@ -172,26 +219,35 @@ impl<R: ApiRequest> AdmittedRequest<R> {
     }
 }
 
-async fn parse<R: ApiRequest>(app: &AppState, permit: &mut AdmissionPermit, body: Bytes) -> Result<R, RequestError> {
+async fn parse<R: ApiRequest>(
+    app: &AppState,
+    permit: &mut AdmissionPermit,
+    body: Bytes,
+) -> Result<R, RequestError> {
     let limits = app.config.limits.request;
-    let parsed = app.pool.run(permit.tenant(), body.len(), move || R::parse(&body, &limits)).await??;
+    let parsed = app
+        .pool
+        .run(permit.tenant(), body.len(), move || {
+            R::parse(&body, &limits)
+        })
+        .await??;
     permit.set_memory(parsed.heap_bytes())?;
     Ok(parsed)
 }
 
 /// Returns whether another model version might serve a request that failed with `error`.
 fn is_version_specific(error: &RequestError) -> bool {
-    use GenerateError::ContextLength;
-    use GenerateError::Invalid;
-    use GenerateError::Overloaded;
-    use GenerateError::Unavailable;
-    use GenerateError::WorkerLost;
+    use GenerateError::{ContextLength, Invalid, Overloaded, Unavailable, WorkerLost};
     match error {
         RequestError::Validation(_) | RequestError::Prompt(_) => true,
         RequestError::Generate(cause) => {
             matches!(
                 cause,
-                ContextLength { .. } | Invalid { .. } | Overloaded { .. } | Unavailable(_) | WorkerLost { .. }
+                ContextLength { .. }
+                    | Invalid { .. }
+                    | Overloaded { .. }
+                    | Unavailable(_)
+                    | WorkerLost { .. }
             )
         }
         _ => false,

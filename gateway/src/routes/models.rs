@@ -3,20 +3,18 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use axum::extract::Path;
-use axum::extract::State;
 use axum::extract::rejection::PathRejection;
+use axum::extract::{Path, State};
 use axum::response::Response;
 use bytes::BytesMut;
 use hyper::HeaderMap;
 use starling_protocol::model::ModelCard;
 
-use crate::state::AppState;
-use crate::state::response_buffer;
 use crate::error::RequestError;
+use crate::http::json_response;
 use crate::metrics::Route;
 use crate::openai::json_writer;
-use crate::http::json_response;
+use crate::state::{AppState, response_buffer};
 
 /// Lists the routable models.
 pub(crate) async fn list(State(app): State<Arc<AppState>>, headers: HeaderMap) -> Response {
@@ -49,7 +47,10 @@ pub(crate) async fn retrieve(
     let permit = app.admission.begin_request(Route::Models);
     // A name that is not UTF-8 is rejected like an empty one.
     let name = name.map_or_else(|_| String::new(), |Path(name)| name);
-    let card = app.authenticate(&headers).map_err(RequestError::from).and_then(|_| app.model_card(&name));
+    let card = app
+        .authenticate(&headers)
+        .map_err(RequestError::from)
+        .and_then(|_| app.model_card(&name));
     match card {
         Ok(card) => {
             let mut out = response_buffer();
@@ -64,7 +65,9 @@ fn write_model(out: &mut BytesMut, card: &ModelCard) {
     out.extend_from_slice(b"{\"id\":");
     json_writer::write_string(out, card.id.as_str());
     // Models have no creation time, but clients require the field.
-    out.extend_from_slice(b",\"object\":\"model\",\"created\":0,\"owned_by\":\"starling\",\"max_model_len\":");
+    out.extend_from_slice(
+        b",\"object\":\"model\",\"created\":0,\"owned_by\":\"starling\",\"max_model_len\":",
+    );
     json_writer::write_integer(out, u64::from(card.context_length));
     out.extend_from_slice(b"}");
 }

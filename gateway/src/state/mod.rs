@@ -1,49 +1,34 @@
 //! Shared handler state, request context, authentication and body reading.
 
+pub(crate) mod tokenizer_pool;
 pub(crate) mod tokenizer_registry;
 pub(crate) mod version_affinity;
-pub(crate) mod tokenizer_pool;
 
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
-use std::time::Duration;
-use std::time::Instant;
-use std::time::SystemTime;
-use std::time::UNIX_EPOCH;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use axum::body::Body;
 use bytes::BytesMut;
 use http_body_util::BodyExt;
-use hyper::HeaderMap;
-use hyper::Request;
 use hyper::body::Body as _;
-use hyper::header::AUTHORIZATION;
-use hyper::header::CONTENT_ENCODING;
-use hyper::header::CONTENT_TYPE;
-use hyper::header::HeaderValue;
-use starling_ids::ModelId;
-use starling_ids::RequestId;
+use hyper::header::{AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE, HeaderValue};
+use hyper::{HeaderMap, Request};
 use starling_ids::baggage::Baggage;
+use starling_ids::{ModelId, RequestId};
 use starling_protocol::generate::GenerateError;
 use starling_protocol::model::ModelCard;
-use tokio::sync::Semaphore;
-
-use crate::Backend;
-use crate::GatewayConfig;
-use crate::admission::AdmissionController;
-use crate::admission::AdmissionPermit;
-use crate::auth::identity::Caller;
-use crate::http::connection::OpenRequest;
-use crate::error::RequestError;
-use crate::error::HttpError;
-use crate::http::routing_headers::RoutingHeaders;
 use tokenizer_pool::TokenizerPool;
-use crate::state::tokenizer_registry::TokenizerRegistry;
-use crate::quota::Quota;
-use crate::quota::Tenant;
+use tokio::sync::Semaphore;
 use version_affinity::VersionAffinity;
+
+use crate::admission::{AdmissionController, AdmissionPermit};
+use crate::auth::identity::Caller;
+use crate::error::{HttpError, RequestError};
+use crate::http::connection::OpenRequest;
+use crate::http::routing_headers::RoutingHeaders;
+use crate::quota::{Quota, Tenant};
+use crate::state::tokenizer_registry::TokenizerRegistry;
+use crate::{Backend, GatewayConfig};
 
 pub(crate) const REQUEST_ID_HEADER: &str = "x-request-id";
 const MAX_REQUEST_ID_BYTES: usize = 128;
@@ -80,17 +65,26 @@ impl RequestContext {
     pub(crate) fn from_headers(headers: &HeaderMap) -> Self {
         let provided = headers.get(REQUEST_ID_HEADER).filter(|value| {
             let bytes = value.as_bytes();
-            (1..=MAX_REQUEST_ID_BYTES).contains(&bytes.len()) && bytes.iter().all(u8::is_ascii_graphic)
+            (1..=MAX_REQUEST_ID_BYTES).contains(&bytes.len())
+                && bytes.iter().all(u8::is_ascii_graphic)
         });
         let text = provided.and_then(|value| value.to_str().ok());
-        let parsed = text.filter(|text| text.len() == 32).and_then(|text| text.parse().ok());
+        let parsed = text
+            .filter(|text| text.len() == 32)
+            .and_then(|text| text.parse().ok());
         let request_id = parsed.unwrap_or_else(|| RequestId(rand::random()));
-        let generated = || HeaderValue::from_str(&request_id.to_string()).unwrap_or(HeaderValue::from_static("-"));
-        let trace = headers.get("traceparent").and_then(|value| value.to_str().ok());
+        let generated = || {
+            HeaderValue::from_str(&request_id.to_string()).unwrap_or(HeaderValue::from_static("-"))
+        };
+        let trace = headers
+            .get("traceparent")
+            .and_then(|value| value.to_str().ok());
         Self {
             request_id,
             response_header: provided.cloned().unwrap_or_else(generated),
-            trace_parent: trace.filter(|text| is_trace_parent(text)).map(str::to_owned),
+            trace_parent: trace
+                .filter(|text| is_trace_parent(text))
+                .map(str::to_owned),
             baggage: parse_baggage(headers),
         }
     }
@@ -99,7 +93,11 @@ impl RequestContext {
 /// Merges all `baggage` headers. Malformed or excess entries are dropped without failing the
 /// request.
 fn parse_baggage(headers: &HeaderMap) -> Baggage {
-    let values: Vec<&str> = headers.get_all("baggage").iter().filter_map(|value| value.to_str().ok()).collect();
+    let values: Vec<&str> = headers
+        .get_all("baggage")
+        .iter()
+        .filter_map(|value| value.to_str().ok())
+        .collect();
     if values.is_empty() {
         return Baggage::default();
     }
@@ -113,12 +111,17 @@ fn parse_baggage(headers: &HeaderMap) -> Baggage {
 /// `00-<32 hex>-<16 hex>-<2 hex>`, lower case.
 fn is_trace_parent(text: &str) -> bool {
     let parts: Vec<&str> = text.split('-').collect();
-    let hex = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte));
+    let hex = |part: &str| {
+        part.bytes()
+            .all(|byte| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte))
+    };
     parts.iter().map(|part| part.len()).eq([2, 32, 16, 2]) && parts.iter().all(|part| hex(part))
 }
 
 pub(crate) fn unix_time_secs() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .map_or(0, |since| since.as_secs())
 }
 
 impl AppState {
@@ -128,48 +131,83 @@ impl AppState {
         if keys.is_empty() {
             return Ok(Caller::anonymous());
         }
-        let provided = headers.get(AUTHORIZATION).map(HeaderValue::as_bytes).and_then(bearer_token).unwrap_or(b"");
+        let provided = headers
+            .get(AUTHORIZATION)
+            .map(HeaderValue::as_bytes)
+            .and_then(bearer_token)
+            .unwrap_or(b"");
         // Compare every key in full to avoid a timing side channel.
-        let matched = keys
-            .iter()
-            .fold(None, |matched, entry| if constant_time_eq(entry.key.as_bytes(), provided) { Some(&entry.caller) } else { matched });
+        let matched = keys.iter().fold(None, |matched, entry| {
+            if constant_time_eq(entry.key.as_bytes(), provided) {
+                Some(&entry.caller)
+            } else {
+                matched
+            }
+        });
         matched.cloned().ok_or(HttpError::Unauthorized)
     }
 
     /// Parses the routing headers and applies the tenant's slot limit.
-    pub(crate) fn parse_routing_headers(&self, headers: &HeaderMap, caller: &Caller) -> Result<RoutingHeaders, HttpError> {
+    pub(crate) fn parse_routing_headers(
+        &self,
+        headers: &HeaderMap,
+        caller: &Caller,
+    ) -> Result<RoutingHeaders, HttpError> {
         let mut routing = RoutingHeaders::parse(headers, &self.config.session_header, caller)?;
-        routing.constraints.tenant_slots_percent =
-            self.has_other_tenants(caller).then_some(self.config.limits.tenant_slots_percent);
+        routing.constraints.tenant_slots_percent = self
+            .has_other_tenants(caller)
+            .then_some(self.config.limits.tenant_slots_percent);
         Ok(routing)
     }
 
     fn has_other_tenants(&self, caller: &Caller) -> bool {
-        self.config.api_keys.load().iter().any(|key| key.caller.tenant != caller.tenant)
+        self.config
+            .api_keys
+            .load()
+            .iter()
+            .any(|key| key.caller.tenant != caller.tenant)
     }
 
     /// Returns the card of a model's routable version with the longest context.
     pub(crate) fn model_card(&self, name: &str) -> Result<ModelCard, RequestError> {
-        let cards = self.backend.models().into_iter().map(|served| served.card).filter(|card| card.id.as_str() == name);
-        cards.max_by_key(|card| card.context_length).ok_or_else(|| self.unserved_model_error(name))
+        let cards = self
+            .backend
+            .models()
+            .into_iter()
+            .map(|served| served.card)
+            .filter(|card| card.id.as_str() == name);
+        cards
+            .max_by_key(|card| card.context_length)
+            .ok_or_else(|| self.unserved_model_error(name))
     }
 
     /// Returns the error for a model without routable workers: retryable if the model is known,
     /// "not found" otherwise.
     pub(crate) fn unserved_model_error(&self, name: &str) -> RequestError {
-        let printable: String = name.trim().chars().filter(|c| !c.is_control()).take(80).collect();
+        let printable: String = name
+            .trim()
+            .chars()
+            .filter(|c| !c.is_control())
+            .take(80)
+            .collect();
         match ModelId::new(name).or_else(|_| ModelId::new(printable.trim())) {
             Ok(id) if id.as_str() == name && self.backend.is_known_model(&id) => {
                 GenerateError::Unavailable(format!("model `{id}` has no available worker")).into()
             }
             Ok(id) => GenerateError::UnknownModel(id).into(),
-            Err(_) => crate::openai::validate::ValidationError::invalid_value("model", "is not a valid model name").into(),
+            Err(_) => crate::openai::validate::ValidationError::invalid_value(
+                "model",
+                "is not a valid model name",
+            )
+            .into(),
         }
     }
 
     pub(crate) fn version_affinity(&self) -> MutexGuard<'_, VersionAffinity> {
         // Every entry is valid on its own, so poisoning is harmless.
-        self.version_affinity.lock().unwrap_or_else(PoisonError::into_inner)
+        self.version_affinity
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Bounds a step before generation by the idle timeout and by what is left of the request's
@@ -180,15 +218,29 @@ impl AppState {
         work: impl Future<Output = Result<T, RequestError>>,
     ) -> Result<T, RequestError> {
         let idle = Duration::from_millis(self.config.stream_idle_timeout_ms);
-        let limit = self.config.request_timeout().map_or(idle, |total| total.saturating_sub(arrival.elapsed()).min(idle));
+        let limit = self.config.request_timeout().map_or(idle, |total| {
+            total.saturating_sub(arrival.elapsed()).min(idle)
+        });
         let result = tokio::time::timeout(limit, work).await;
         result.unwrap_or(Err(RequestError::Generate(GenerateError::Deadline)))
     }
 
     /// Takes a permit for the caller's tenant and protects the request's connection from eviction.
-    pub(crate) fn admit(&self, permit: &mut AdmissionPermit, caller: &Caller, request: &Request<Body>) -> Result<(), HttpError> {
-        let share_percent = if self.has_other_tenants(caller) { self.config.limits.tenant_share_percent } else { 100 };
-        let tenant = Tenant { name: caller.tenant.as_str().into(), share_percent };
+    pub(crate) fn admit(
+        &self,
+        permit: &mut AdmissionPermit,
+        caller: &Caller,
+        request: &Request<Body>,
+    ) -> Result<(), HttpError> {
+        let share_percent = if self.has_other_tenants(caller) {
+            self.config.limits.tenant_share_percent
+        } else {
+            100
+        };
+        let tenant = Tenant {
+            name: caller.tenant.as_str().into(),
+            share_percent,
+        };
         permit.admit(&tenant)?;
         if let Some(open) = request.extensions().get::<Arc<OpenRequest>>() {
             open.admit(&tenant)?;
@@ -199,7 +251,11 @@ impl AppState {
     /// Reads a JSON body within the size limit, the body timeout and the memory budget.
     ///
     /// Memory is reserved as data arrives, so a `Content-Length` alone reserves nothing.
-    pub(crate) async fn read_body(&self, permit: &mut AdmissionPermit, request: Request<Body>) -> Result<Vec<u8>, HttpError> {
+    pub(crate) async fn read_body(
+        &self,
+        permit: &mut AdmissionPermit,
+        request: Request<Body>,
+    ) -> Result<Vec<u8>, HttpError> {
         check_content_headers(request.headers())?;
         let limit = self.config.limits.max_body_size;
         let mut body = request.into_body();
@@ -210,13 +266,18 @@ impl AppState {
         let read = async {
             let mut buffer = Vec::new();
             while let Some(frame) = body.frame().await {
-                let Ok(data) = frame.map_err(|_| HttpError::IncompleteBody)?.into_data() else { continue };
+                let Ok(data) = frame.map_err(|_| HttpError::IncompleteBody)?.into_data() else {
+                    continue;
+                };
                 let length = buffer.len() + data.len();
                 if length > limit {
                     return Err(HttpError::BodyTooLarge { limit });
                 }
                 if length > buffer.capacity() {
-                    let capacity = length.next_power_of_two().min(expected as usize).max(length);
+                    let capacity = length
+                        .next_power_of_two()
+                        .min(expected as usize)
+                        .max(length);
                     permit.set_memory(capacity)?;
                     buffer.reserve_exact(capacity - buffer.len());
                 }
@@ -225,30 +286,53 @@ impl AppState {
             Ok(buffer)
         };
         let timeout = self.config.limits.body_timeout;
-        tokio::time::timeout(timeout, read).await.unwrap_or(Err(HttpError::BodyTimeout(timeout)))
+        tokio::time::timeout(timeout, read)
+            .await
+            .unwrap_or(Err(HttpError::BodyTimeout(timeout)))
     }
 }
 
 fn check_content_headers(headers: &HeaderMap) -> Result<(), HttpError> {
-    let truncate = |value: &HeaderValue| String::from_utf8_lossy(value.as_bytes()).chars().take(100).collect::<String>();
+    let truncate = |value: &HeaderValue| {
+        String::from_utf8_lossy(value.as_bytes())
+            .chars()
+            .take(100)
+            .collect::<String>()
+    };
     if let Some(value) = headers.get(CONTENT_ENCODING)
         && !value.as_bytes().eq_ignore_ascii_case(b"identity")
     {
         return Err(HttpError::UnsupportedEncoding(truncate(value)));
     }
-    let Some(value) = headers.get(CONTENT_TYPE) else { return Ok(()) };
-    let media_type = value.to_str().unwrap_or("").split(';').next().unwrap_or("").trim();
-    if media_type.eq_ignore_ascii_case("application/json") { Ok(()) } else { Err(HttpError::UnsupportedContentType(truncate(value))) }
+    let Some(value) = headers.get(CONTENT_TYPE) else {
+        return Ok(());
+    };
+    let media_type = value
+        .to_str()
+        .unwrap_or("")
+        .split(';')
+        .next()
+        .unwrap_or("")
+        .trim();
+    if media_type.eq_ignore_ascii_case("application/json") {
+        Ok(())
+    } else {
+        Err(HttpError::UnsupportedContentType(truncate(value)))
+    }
 }
 
 fn bearer_token(value: &[u8]) -> Option<&[u8]> {
     let (scheme, key) = value.split_at_checked(7)?;
-    scheme.eq_ignore_ascii_case(b"bearer ").then(|| key.trim_ascii())
+    scheme
+        .eq_ignore_ascii_case(b"bearer ")
+        .then(|| key.trim_ascii())
 }
 
 /// The running time depends only on the lengths.
 fn constant_time_eq(key: &[u8], provided: &[u8]) -> bool {
-    let diff = key.iter().enumerate().fold(0, |sum, (index, byte)| sum | (byte ^ provided.get(index).copied().unwrap_or(0)));
+    let diff = key.iter().enumerate().fold(0, |sum, (index, byte)| {
+        sum | (byte ^ provided.get(index).copied().unwrap_or(0))
+    });
     (std::hint::black_box(diff) == 0) & (key.len() == provided.len())
 }
 

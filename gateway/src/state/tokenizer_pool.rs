@@ -6,10 +6,7 @@
 //! bounded by the request permits.
 
 use std::collections::HashMap;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
-use std::sync::Weak;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use starling_protocol::generate::GenerateError;
 use tokio::sync::Semaphore;
@@ -34,7 +31,11 @@ impl TokenizerPool {
     pub(crate) fn new(threads: usize) -> Self {
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         let size = if threads == 0 { cores.max(2) } else { threads };
-        Self { size, threads: Arc::new(Semaphore::new(size)), tenants: Mutex::default() }
+        Self {
+            size,
+            threads: Arc::new(Semaphore::new(size)),
+            tenants: Mutex::default(),
+        }
     }
 
     /// Runs a job that processes about `bytes` of data. The gateway's own jobs have no tenant.
@@ -58,7 +59,8 @@ impl TokenizerPool {
             let _permits = (thread, slot);
             job()
         });
-        task.await.map_err(|_| GenerateError::Internal("a tokenizer pool job panicked".to_owned()).into())
+        task.await
+            .map_err(|_| GenerateError::Internal("a tokenizer pool job panicked".to_owned()).into())
     }
 
     fn tenant_slots(&self, tenant: &Tenant) -> Arc<Semaphore> {
@@ -67,7 +69,9 @@ impl TokenizerPool {
             return slots;
         }
         tenants.retain(|_, slots| slots.strong_count() > 0);
-        let slots = Arc::new(Semaphore::new(tenant.share_of(self.size).min(self.size - 1).max(1)));
+        let slots = Arc::new(Semaphore::new(
+            tenant.share_of(self.size).min(self.size - 1).max(1),
+        ));
         tenants.insert(tenant.name.clone(), Arc::downgrade(&slots));
         slots
     }
@@ -83,7 +87,10 @@ mod tests {
     #[tokio::test]
     async fn one_tenants_backlog_leaves_a_thread_for_another_tenant() {
         let pool = TokenizerPool::new(2);
-        let [noisy, quiet] = ["noisy", "quiet"].map(|name| Tenant { name: name.into(), share_percent: 50 });
+        let [noisy, quiet] = ["noisy", "quiet"].map(|name| Tenant {
+            name: name.into(),
+            share_percent: 50,
+        });
         let mut backlog = Vec::new();
         for _ in 0..4 {
             let (release, blocked) = mpsc::channel::<()>();
@@ -92,6 +99,9 @@ mod tests {
             backlog.push((release, job));
         }
         let job = pool.run(Some(&quiet), usize::MAX, || 7);
-        assert_eq!(tokio::time::timeout(Duration::from_secs(30), job).await, Ok(Ok(7)));
+        assert_eq!(
+            tokio::time::timeout(Duration::from_secs(30), job).await,
+            Ok(Ok(7))
+        );
     }
 }

@@ -2,21 +2,17 @@
 //!
 //! Concurrent requests share one load, and failures are not cached.
 
-use std::collections::HashMap;
-use std::collections::HashSet;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use starling_protocol::model::ModelCard;
 use tokio::sync::OnceCell;
 
+use super::tokenizer_pool::TokenizerPool;
 use crate::backend::Backend;
 use crate::error::RequestError;
-use super::tokenizer_pool::TokenizerPool;
-use crate::preprocess::PromptError;
-use crate::preprocess::ModelTokenizer;
 use crate::preprocess::chat_template::TemplateLimits;
+use crate::preprocess::{ModelTokenizer, PromptError};
 
 type Slot = Arc<OnceCell<Arc<ModelTokenizer>>>;
 
@@ -30,16 +26,29 @@ pub(crate) struct TokenizerRegistry {
 impl TokenizerRegistry {
     /// An empty cache that loads models in `pool`.
     pub(crate) fn new(pool: Arc<TokenizerPool>, limits: TemplateLimits) -> Self {
-        Self { slots: Mutex::default(), pool, limits }
+        Self {
+            slots: Mutex::default(),
+            pool,
+            limits,
+        }
     }
 
     /// Returns the model's tokenizer, loading it on first use.
-    pub(crate) async fn get(&self, backend: &dyn Backend, card: &ModelCard) -> Result<Arc<ModelTokenizer>, RequestError> {
+    pub(crate) async fn get(
+        &self,
+        backend: &dyn Backend,
+        card: &ModelCard,
+    ) -> Result<Arc<ModelTokenizer>, RequestError> {
         let slot = self.slot(&card.bundle_digest);
         let load = || async {
             let bundle = backend.bundle(card).await?;
             let limits = self.limits;
-            let tokenizer = self.pool.run(None, usize::MAX, move || ModelTokenizer::new(&bundle, limits)).await??;
+            let tokenizer = self
+                .pool
+                .run(None, usize::MAX, move || {
+                    ModelTokenizer::new(&bundle, limits)
+                })
+                .await??;
             Ok::<_, RequestError>(Arc::new(tokenizer))
         };
         slot.get_or_try_init(load).await.cloned()
@@ -47,7 +56,10 @@ impl TokenizerRegistry {
 
     /// Evicts tokenizers that are not in `digests`. In-flight requests keep their references.
     pub(crate) fn retain(&self, digests: &HashSet<String>) {
-        self.slots.lock().unwrap_or_else(PoisonError::into_inner).retain(|digest, _| digests.contains(digest));
+        self.slots
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .retain(|digest, _| digests.contains(digest));
     }
 
     fn slot(&self, digest: &str) -> Slot {

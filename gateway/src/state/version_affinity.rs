@@ -9,12 +9,10 @@
 //! so they cannot overload one version.
 
 use std::collections::HashMap;
-use std::hash::Hash;
-use std::hash::Hasher;
+use std::hash::{Hash, Hasher};
 
 use serde_json::Value;
-use starling_protocol::model::ModelVersion;
-use starling_protocol::model::ServedModel;
+use starling_protocol::model::{ModelVersion, ServedModel};
 use starling_protocol::version_selection;
 use twox_hash::XxHash3_64;
 
@@ -32,7 +30,11 @@ pub(crate) enum ConversationKey {
     FirstTurn(u64),
     /// Hashes of the messages before the first assistant message, before the last one, and of all
     /// messages.
-    FollowUp { first: u64, previous: u64, current: u64 },
+    FollowUp {
+        first: u64,
+        previous: u64,
+        current: u64,
+    },
 }
 
 impl ConversationKey {
@@ -59,7 +61,11 @@ impl ConversationKey {
             }
         }
         let current = hasher.finish();
-        first.map_or(Self::FirstTurn(current), |first| Self::FollowUp { first, previous, current })
+        first.map_or(Self::FirstTurn(current), |first| Self::FollowUp {
+            first,
+            previous,
+            current,
+        })
     }
 }
 
@@ -86,13 +92,24 @@ pub(crate) struct VersionAffinity {
 impl VersionAffinity {
     /// Sorts `candidates` into the order in which the request should try them.
     pub(crate) fn rank(&self, candidates: &mut [ServedModel], key: ConversationKey, random: u64) {
-        let is_shared = |prefix| self.get(prefix).is_some_and(|entry| entry.continuations >= MAX_CONTINUATIONS);
+        let is_shared = |prefix| {
+            self.get(prefix)
+                .is_some_and(|entry| entry.continuations >= MAX_CONTINUATIONS)
+        };
         let (hash, pinned) = match key {
             ConversationKey::Session(hash) => (hash, self.get(hash)),
             ConversationKey::FirstTurn(hash) => (if is_shared(hash) { random } else { hash }, None),
-            ConversationKey::FollowUp { first, previous, current } => {
+            ConversationKey::FollowUp {
+                first,
+                previous,
+                current,
+            } => {
                 let prefix = self.longest_known(first, previous);
-                if is_shared(prefix) { (current, self.get(current)) } else { (first, self.get(prefix)) }
+                if is_shared(prefix) {
+                    (current, self.get(current))
+                } else {
+                    (first, self.get(prefix))
+                }
             }
         };
         version_selection::rank(candidates, hash);
@@ -104,8 +121,14 @@ impl VersionAffinity {
     /// Records that `version` accepted a request.
     pub(crate) fn record(&mut self, key: ConversationKey, version: ModelVersion) {
         match key {
-            ConversationKey::Session(hash) | ConversationKey::FirstTurn(hash) => self.touch(hash, version),
-            ConversationKey::FollowUp { first, previous, current } => {
+            ConversationKey::Session(hash) | ConversationKey::FirstTurn(hash) => {
+                self.touch(hash, version)
+            }
+            ConversationKey::FollowUp {
+                first,
+                previous,
+                current,
+            } => {
                 self.touch(self.longest_known(first, previous), version);
                 self.touch(current, version);
             }
@@ -113,19 +136,34 @@ impl VersionAffinity {
     }
 
     fn longest_known(&self, first: u64, previous: u64) -> u64 {
-        if self.get(previous).is_some() { previous } else { first }
+        if self.get(previous).is_some() {
+            previous
+        } else {
+            first
+        }
     }
 
     fn get(&self, prefix: u64) -> Option<Entry> {
-        self.young.get(&prefix).or_else(|| self.old.get(&prefix)).copied()
+        self.young
+            .get(&prefix)
+            .or_else(|| self.old.get(&prefix))
+            .copied()
     }
 
     fn touch(&mut self, prefix: u64, version: ModelVersion) {
-        let continuations = self.get(prefix).map_or(0, |entry| entry.continuations.saturating_add(1));
+        let continuations = self
+            .get(prefix)
+            .map_or(0, |entry| entry.continuations.saturating_add(1));
         if self.young.len() >= GENERATION_SIZE {
             self.old = std::mem::take(&mut self.young);
         }
-        self.young.insert(prefix, Entry { version, continuations });
+        self.young.insert(
+            prefix,
+            Entry {
+                version,
+                continuations,
+            },
+        );
     }
 }
 
@@ -138,7 +176,12 @@ mod tests {
 
     /// Routes a chat with these user messages, and returns the index of the chosen version.
     fn route(affinity: &mut VersionAffinity, turns: &[u64], capacities: [u32; 2]) -> u64 {
-        let turn = |text: &u64| [json!({"role": "assistant"}), json!({"role": "user", "content": text.to_string()})];
+        let turn = |text: &u64| {
+            [
+                json!({"role": "assistant"}),
+                json!({"role": "user", "content": text.to_string()}),
+            ]
+        };
         let messages: Vec<Value> = turns.iter().flat_map(turn).skip(1).collect();
         let key = ConversationKey::from_messages("tenant", &messages);
         let mut candidates = [0, 1].map(|index| ServedModel {
@@ -166,14 +209,19 @@ mod tests {
     fn gateways_agree_without_shared_state() {
         for opening in 0..50 {
             let first = route(&mut VersionAffinity::default(), &[opening], [1, 1]);
-            assert_eq!(route(&mut VersionAffinity::default(), &[opening, 7, 8], [1, 1]), first);
+            assert_eq!(
+                route(&mut VersionAffinity::default(), &[opening, 7, 8], [1, 1]),
+                first
+            );
         }
     }
 
     #[test]
     fn requests_with_a_shared_few_shot_preamble_are_split_by_capacity() {
         let mut affinity = VersionAffinity::default();
-        let on_canary: u64 = (0..1_000).map(|query| route(&mut affinity, &[1, 2, query], [3, 1])).sum();
+        let on_canary: u64 = (0..1_000)
+            .map(|query| route(&mut affinity, &[1, 2, query], [3, 1]))
+            .sum();
         assert!((200..310).contains(&on_canary), "{on_canary}");
     }
 }

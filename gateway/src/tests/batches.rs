@@ -1,20 +1,19 @@
 //! Requests with several prompts or choices on a cluster without spare capacity.
 
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use serde_json::json;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::sampling::FinishReason;
 
 use super::client::TestGateway;
-use crate::fixtures::cluster::AcceptBehavior;
-use crate::fixtures::cluster::MockCluster;
-use crate::fixtures::cluster::MockFrames;
-use crate::fixtures::cluster::MockResponse;
+use crate::fixtures::cluster::{AcceptBehavior, MockCluster, MockFrames, MockResponse};
 
 fn overloaded() -> MockResponse {
-    MockResponse { accept: AcceptBehavior::Reject(GenerateError::Overloaded { retry_after_ms: 1 }), frames: MockFrames::List(Vec::new()) }
+    MockResponse {
+        accept: AcceptBehavior::Reject(GenerateError::Overloaded { retry_after_ms: 1 }),
+        frames: MockFrames::List(Vec::new()),
+    }
 }
 
 #[tokio::test]
@@ -26,11 +25,19 @@ async fn admitted_batch_survives_queue_rejections_and_keeps_its_seeds() {
         }
         assert_eq!(call.spec.choices, 1);
         assert_eq!(call.part.prompt_charged, call.spec.sampling.seed != 7);
-        MockResponse::text(&format!("{}/{}", call.part.index, call.spec.sampling.seed), FinishReason::Stop)
+        MockResponse::text(
+            &format!("{}/{}", call.part.index, call.spec.sampling.seed),
+            FinishReason::Stop,
+        )
     });
-    let response =
-        TestGateway::new(&cluster).completions(json!({"prompt": ["a", "b"], "n": 2, "seed": 7, "stream": true})).await;
-    let texts: Vec<String> = response.streamed_choices(4).into_iter().map(|(text, _)| text).collect();
+    let response = TestGateway::new(&cluster)
+        .completions(json!({"prompt": ["a", "b"], "n": 2, "seed": 7, "stream": true}))
+        .await;
+    let texts: Vec<String> = response
+        .streamed_choices(4)
+        .into_iter()
+        .map(|(text, _)| text)
+        .collect();
     assert_eq!(texts, ["0/7", "1/8", "2/7", "3/8"]);
     cluster.wait_for_running(0).await;
 }
@@ -38,7 +45,9 @@ async fn admitted_batch_survives_queue_rejections_and_keeps_its_seeds() {
 #[tokio::test]
 async fn rejected_first_sequence_rejects_the_batch() {
     let cluster = MockCluster::new(|_| overloaded());
-    let response = TestGateway::new(&cluster).completions(json!({"prompt": ["a", "b"], "n": 2, "stream": true})).await;
+    let response = TestGateway::new(&cluster)
+        .completions(json!({"prompt": ["a", "b"], "n": 2, "stream": true}))
+        .await;
     assert_eq!(response.status, 503);
 }
 
@@ -47,16 +56,31 @@ async fn admitted_batch_waits_for_a_restarting_worker() {
     let queued = AtomicUsize::new(0);
     let cluster = MockCluster::new(move |call| {
         if call.part.best_effort || (1..4).contains(&queued.fetch_add(1, Ordering::Relaxed)) {
-            return MockResponse { accept: AcceptBehavior::Reject(GenerateError::Unavailable(String::new())), ..overloaded() };
+            return MockResponse {
+                accept: AcceptBehavior::Reject(GenerateError::Unavailable(String::new())),
+                ..overloaded()
+            };
         }
         MockResponse::text("x", FinishReason::Stop)
     });
-    assert_eq!(TestGateway::new(&cluster).completions(json!({"prompt": ["a", "b"]})).await.status, 200);
+    assert_eq!(
+        TestGateway::new(&cluster)
+            .completions(json!({"prompt": ["a", "b"]}))
+            .await
+            .status,
+        200
+    );
 }
 
 #[tokio::test]
 async fn four_choices_run_in_parallel_without_spare_capacity() {
-    let cluster = MockCluster::new(|call| if call.part.best_effort { overloaded() } else { MockResponse::hang(Vec::new()) });
+    let cluster = MockCluster::new(|call| {
+        if call.part.best_effort {
+            overloaded()
+        } else {
+            MockResponse::hang(Vec::new())
+        }
+    });
     let gateway = TestGateway::new(&cluster);
     tokio::select! {
         _ = gateway.completions(json!({"prompt": "a", "n": 4})) => panic!("the request ended"),

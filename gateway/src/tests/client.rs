@@ -6,24 +6,17 @@ use std::sync::Arc;
 use axum::Router;
 use axum::body::Body;
 use http_body_util::BodyExt as _;
-use hyper::HeaderMap;
-use hyper::Request;
-use hyper::StatusCode;
-use serde_json::Value;
-use serde_json::json;
-use tokio::io::AsyncReadExt as _;
-use tokio::io::AsyncWriteExt as _;
+use hyper::{HeaderMap, Request, StatusCode};
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tower::ServiceExt as _;
 
-use crate::DrainReport;
-use crate::Gateway;
-use crate::GatewayConfig;
-use crate::state::AppState;
 use crate::fixtures::cluster::MockCluster;
-use crate::server;
+use crate::state::AppState;
+use crate::{DrainReport, Gateway, GatewayConfig, server};
 
 /// A fully buffered response.
 pub(super) struct TestResponse {
@@ -38,30 +31,55 @@ impl TestResponse {
     }
 
     pub(super) fn json(&self) -> Value {
-        serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("{error}: {}", self.text()))
+        serde_json::from_slice(&self.body)
+            .unwrap_or_else(|error| panic!("{error}: {}", self.text()))
     }
 
     /// Validates the error envelope and returns its `param`.
     pub(super) fn error_param(&self) -> Option<String> {
         let value = self.json();
-        let error = value["error"].as_object().unwrap_or_else(|| panic!("no envelope: {value}"));
-        assert!(error["message"].as_str().is_some_and(|text| !text.is_empty()), "{value}");
-        let kinds =
-            ["invalid_request_error", "authentication_error", "permission_error", "rate_limit_error", "server_error"];
-        assert!(kinds.contains(&error["type"].as_str().expect("a type")), "{value}");
-        assert!(error["code"].is_string() || error["code"].is_null(), "{value}");
+        let error = value["error"]
+            .as_object()
+            .unwrap_or_else(|| panic!("no envelope: {value}"));
+        assert!(
+            error["message"]
+                .as_str()
+                .is_some_and(|text| !text.is_empty()),
+            "{value}"
+        );
+        let kinds = [
+            "invalid_request_error",
+            "authentication_error",
+            "permission_error",
+            "rate_limit_error",
+            "server_error",
+        ];
+        assert!(
+            kinds.contains(&error["type"].as_str().expect("a type")),
+            "{value}"
+        );
+        assert!(
+            error["code"].is_string() || error["code"].is_null(),
+            "{value}"
+        );
         error["param"].as_str().map(str::to_owned)
     }
 
     /// Parses the SSE events. `[DONE]` becomes a JSON string.
     pub(super) fn events(&self) -> Vec<Value> {
         let text = self.text();
-        let lines = text.split("\n\n").filter(|event| !event.is_empty() && !event.starts_with(':'));
+        let lines = text
+            .split("\n\n")
+            .filter(|event| !event.is_empty() && !event.starts_with(':'));
         lines
-            .map(|event| match event.strip_prefix("data: ").expect("a data line") {
-                "[DONE]" => json!("[DONE]"),
-                data => serde_json::from_str(data).unwrap_or_else(|error| panic!("{error}: {data}")),
-            })
+            .map(
+                |event| match event.strip_prefix("data: ").expect("a data line") {
+                    "[DONE]" => json!("[DONE]"),
+                    data => {
+                        serde_json::from_str(data).unwrap_or_else(|error| panic!("{error}: {data}"))
+                    }
+                },
+            )
             .collect()
     }
 
@@ -70,8 +88,11 @@ impl TestResponse {
         let mut outputs = vec![(String::new(), Vec::new()); choices];
         for event in self.events() {
             for choice in event["choices"].as_array().into_iter().flatten() {
-                let (text, finishes) = &mut outputs[choice["index"].as_u64().expect("an index") as usize];
-                let delta = choice["delta"]["content"].as_str().or(choice["text"].as_str());
+                let (text, finishes) =
+                    &mut outputs[choice["index"].as_u64().expect("an index") as usize];
+                let delta = choice["delta"]["content"]
+                    .as_str()
+                    .or(choice["text"].as_str());
                 text.push_str(delta.unwrap_or(""));
                 finishes.extend(choice["finish_reason"].as_str().map(str::to_owned));
             }
@@ -93,23 +114,46 @@ impl TestGateway {
 
     pub(super) fn with_config(cluster: &Arc<MockCluster>, config: GatewayConfig) -> Self {
         let app = server::build_state(config, cluster.clone(), Arc::new(|| "metrics\n".into()));
-        Self { router: server::router(app.clone()), app }
+        Self {
+            router: server::router(app.clone()),
+            app,
+        }
     }
 
     pub(super) async fn send(&self, request: Request<Body>) -> TestResponse {
-        let response = self.router.clone().oneshot(request).await.expect("infallible");
+        let response = self
+            .router
+            .clone()
+            .oneshot(request)
+            .await
+            .expect("infallible");
         let (head, body) = response.into_parts();
-        let body = body.collect().await.expect("a whole body").to_bytes().to_vec();
-        TestResponse { status: head.status, headers: head.headers, body }
+        let body = body
+            .collect()
+            .await
+            .expect("a whole body")
+            .to_bytes()
+            .to_vec();
+        TestResponse {
+            status: head.status,
+            headers: head.headers,
+            body,
+        }
     }
 
     pub(super) async fn get(&self, path: &str) -> TestResponse {
-        self.send(Request::get(path).body(Body::empty()).expect("a valid request")).await
+        self.send(
+            Request::get(path)
+                .body(Body::empty())
+                .expect("a valid request"),
+        )
+        .await
     }
 
     pub(super) async fn post(&self, path: &str, body: impl Into<Body>) -> TestResponse {
         let request = Request::post(path).header("content-type", "application/json");
-        self.send(request.body(body.into()).expect("a valid request")).await
+        self.send(request.body(body.into()).expect("a valid request"))
+            .await
     }
 
     pub(super) async fn chat(&self, extra: Value) -> TestResponse {
@@ -117,7 +161,11 @@ impl TestGateway {
     }
 
     pub(super) async fn completions(&self, extra: Value) -> TestResponse {
-        self.post("/v1/completions", with_fields(json!({"model": "m", "prompt": "hi"}), extra)).await
+        self.post(
+            "/v1/completions",
+            with_fields(json!({"model": "m", "prompt": "hi"}), extra),
+        )
+        .await
     }
 }
 
@@ -130,7 +178,10 @@ fn with_fields(mut body: Value, extra: Value) -> String {
 
 /// A small chat request with these fields added.
 pub(super) fn chat_body(extra: Value) -> String {
-    with_fields(json!({"model": "m", "messages": [{"role": "user", "content": "hi"}]}), extra)
+    with_fields(
+        json!({"model": "m", "messages": [{"role": "user", "content": "hi"}]}),
+        extra,
+    )
 }
 
 /// A gateway on a loopback TCP port.
@@ -142,20 +193,30 @@ pub(super) struct TestServer {
 
 impl TestServer {
     pub(super) async fn new(cluster: &Arc<MockCluster>, config: GatewayConfig) -> Self {
-        let config = GatewayConfig { http: SocketAddr::from(([127, 0, 0, 1], 0)), ..config };
-        let gateway = Gateway::bind(config, cluster.clone(), Arc::new(|| "metrics\n".into())).await.expect("binds");
+        let config = GatewayConfig {
+            http: SocketAddr::from(([127, 0, 0, 1], 0)),
+            ..config
+        };
+        let gateway = Gateway::bind(config, cluster.clone(), Arc::new(|| "metrics\n".into()))
+            .await
+            .expect("binds");
         let address = gateway.local_addr();
         let (stop, stopped) = oneshot::channel();
         let mut task = JoinSet::new();
         task.spawn(gateway.serve(async move {
             let _dropped = stopped.await.is_err();
         }));
-        Self { address, stop: Some(stop), task }
+        Self {
+            address,
+            stop: Some(stop),
+            task,
+        }
     }
 
     /// Sends a chat request on a new connection.
     pub(super) async fn send_chat(&self, extra: Value) -> TcpStream {
-        self.send_post("/v1/chat/completions", &chat_body(extra)).await
+        self.send_post("/v1/chat/completions", &chat_body(extra))
+            .await
     }
 
     pub(super) async fn send_post(&self, path: &str, body: &str) -> TcpStream {
@@ -164,7 +225,10 @@ impl TestServer {
             "POST {path} HTTP/1.1\r\nhost: x\r\ncontent-type: application/json\r\nconnection: close\r\ncontent-length: {}\r\n\r\n",
             body.len()
         );
-        stream.write_all(format!("{head}{body}").as_bytes()).await.expect("writes");
+        stream
+            .write_all(format!("{head}{body}").as_bytes())
+            .await
+            .expect("writes");
         stream
     }
 
@@ -182,7 +246,11 @@ impl TestServer {
     }
 
     pub(super) async fn join(&mut self) -> DrainReport {
-        self.task.join_next().await.expect("one task").expect("no panic")
+        self.task
+            .join_next()
+            .await
+            .expect("one task")
+            .expect("no panic")
     }
 }
 
@@ -198,7 +266,11 @@ pub(super) async fn read_until(stream: &mut TcpStream, needle: &str) -> String {
     let mut chunk = [0; 4096];
     while !String::from_utf8_lossy(&received).contains(needle) {
         let count = stream.read(&mut chunk).await.expect("reads");
-        assert!(count > 0, "closed before {needle:?}: {}", String::from_utf8_lossy(&received));
+        assert!(
+            count > 0,
+            "closed before {needle:?}: {}",
+            String::from_utf8_lossy(&received)
+        );
         received.extend_from_slice(&chunk[..count]);
     }
     String::from_utf8_lossy(&received).into_owned()

@@ -8,16 +8,10 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::client::TestServer;
-use super::client::chat_body;
-use super::client::read_to_end;
-use super::client::read_until;
-use crate::GatewayConfig;
-use crate::Limits;
-use crate::fixtures::byte_token;
-use crate::fixtures::cluster::MockCluster;
-use crate::fixtures::cluster::MockResponse;
-use crate::fixtures::frame;
+use super::client::{TestServer, chat_body, read_to_end, read_until};
+use crate::fixtures::cluster::{MockCluster, MockResponse};
+use crate::fixtures::{byte_token, frame};
+use crate::{GatewayConfig, Limits};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 const SHORT_TIMEOUT: Duration = Duration::from_millis(100);
@@ -30,10 +24,17 @@ async fn connect_and_send(server: &TestServer, bytes: &[u8]) -> TcpStream {
 
 #[tokio::test]
 async fn connection_limit_returns_503_but_serves_health_checks() {
-    let cluster = MockCluster::new(|_| MockResponse::hang(vec![frame(0, &[byte_token(b'a')], None)]));
+    let cluster =
+        MockCluster::new(|_| MockResponse::hang(vec![frame(0, &[byte_token(b'a')], None)]));
     let server = TestServer::new(
         &cluster,
-        GatewayConfig { limits: Limits { max_connections: 2, ..Limits::default() }, ..Default::default() },
+        GatewayConfig {
+            limits: Limits {
+                max_connections: 2,
+                ..Limits::default()
+            },
+            ..Default::default()
+        },
     )
     .await;
     let mut streams = Vec::new();
@@ -49,15 +50,24 @@ async fn connection_limit_returns_503_but_serves_health_checks() {
     let rejected = read_to_end(server.send_chat(json!({})).await).await;
     assert!(rejected.starts_with("HTTP/1.1 503"), "{rejected}");
     assert!(rejected.contains("retry-after: 1"), "{rejected}");
-    assert!(rejected.contains("limit of 2 connections") && rejected.contains("\"code\":\"overloaded\""), "{rejected}");
+    assert!(
+        rejected.contains("limit of 2 connections") && rejected.contains("\"code\":\"overloaded\""),
+        "{rejected}"
+    );
     drop(streams);
     cluster.wait_for_running(0).await;
     let served = async {
-        while !read_until(&mut server.send_chat(json!({"stream": true})).await, "\r\n\r\n").await.starts_with("HTTP/1.1 200")
-        {
-        }
+        while !read_until(
+            &mut server.send_chat(json!({"stream": true})).await,
+            "\r\n\r\n",
+        )
+        .await
+        .starts_with("HTTP/1.1 200")
+        {}
     };
-    timeout(TEST_TIMEOUT, served).await.expect("connection slots are released");
+    timeout(TEST_TIMEOUT, served)
+        .await
+        .expect("connection slots are released");
 }
 
 #[tokio::test]
@@ -66,7 +76,11 @@ async fn idle_connections_are_closed() {
     let server = TestServer::new(
         &cluster,
         GatewayConfig {
-            limits: Limits { header_timeout: SHORT_TIMEOUT, connection_idle_timeout: SHORT_TIMEOUT, ..Limits::default() },
+            limits: Limits {
+                header_timeout: SHORT_TIMEOUT,
+                connection_idle_timeout: SHORT_TIMEOUT,
+                ..Limits::default()
+            },
             ..Default::default()
         },
     )
@@ -83,9 +97,13 @@ async fn idle_connections_are_closed() {
         let closed = async {
             let mut rest = Vec::new();
             // Both a clean close and a reset are acceptable.
-            let _closed_cleanly = tokio::io::AsyncReadExt::read_to_end(&mut stream, &mut rest).await.is_ok();
+            let _closed_cleanly = tokio::io::AsyncReadExt::read_to_end(&mut stream, &mut rest)
+                .await
+                .is_ok();
         };
-        timeout(TEST_TIMEOUT, closed).await.unwrap_or_else(|_| panic!("still open after {sent:?}"));
+        timeout(TEST_TIMEOUT, closed)
+            .await
+            .unwrap_or_else(|_| panic!("still open after {sent:?}"));
     }
 }
 
@@ -100,10 +118,17 @@ async fn oversize_body_is_rejected_before_100_continue() {
         )
     };
     let rejected = read_to_end(connect_and_send(&server, head(9 << 20).as_bytes()).await).await;
-    assert!(rejected.starts_with("HTTP/1.1 413") && rejected.contains("request_too_large"), "{rejected}");
+    assert!(
+        rejected.starts_with("HTTP/1.1 413") && rejected.contains("request_too_large"),
+        "{rejected}"
+    );
     let body = chat_body(json!({}));
     let mut stream = connect_and_send(&server, head(body.len()).as_bytes()).await;
-    assert!(read_until(&mut stream, "\r\n\r\n").await.starts_with("HTTP/1.1 100"));
+    assert!(
+        read_until(&mut stream, "\r\n\r\n")
+            .await
+            .starts_with("HTTP/1.1 100")
+    );
     stream.write_all(body.as_bytes()).await.expect("writes");
     assert!(read_to_end(stream).await.starts_with("HTTP/1.1 200"));
 }

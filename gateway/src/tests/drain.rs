@@ -4,18 +4,10 @@ use serde_json::json;
 use starling_protocol::sampling::FinishReason;
 use tokio::sync::mpsc;
 
-use super::client::TestServer;
-use super::client::read_to_end;
-use super::client::read_until;
-use crate::DrainReport;
-use crate::GatewayConfig;
-use crate::fixtures::IM_END;
-use crate::fixtures::byte_token;
-use crate::fixtures::cluster::AcceptBehavior;
-use crate::fixtures::cluster::MockCluster;
-use crate::fixtures::cluster::MockFrames;
-use crate::fixtures::cluster::MockResponse;
-use crate::fixtures::frame;
+use super::client::{TestServer, read_to_end, read_until};
+use crate::fixtures::cluster::{AcceptBehavior, MockCluster, MockFrames, MockResponse};
+use crate::fixtures::{IM_END, byte_token, frame};
+use crate::{DrainReport, GatewayConfig};
 
 #[tokio::test]
 async fn drain_finishes_in_flight_requests_and_rejects_new_ones() {
@@ -24,7 +16,10 @@ async fn drain_finishes_in_flight_requests_and_rejects_new_ones() {
     let cluster = MockCluster::new(move |_| {
         let (sender, receiver) = mpsc::unbounded_channel();
         shared_senders.lock().expect("not poisoned").push(sender);
-        MockResponse { accept: AcceptBehavior::Immediately, frames: MockFrames::Channel(receiver) }
+        MockResponse {
+            accept: AcceptBehavior::Immediately,
+            frames: MockFrames::Channel(receiver),
+        }
     });
     let mut server = TestServer::new(&cluster, GatewayConfig::default()).await;
     let mut streams = Vec::new();
@@ -39,9 +34,18 @@ async fn drain_finishes_in_flight_requests_and_rejects_new_ones() {
     // Draining starts asynchronously, so poll the health check.
     while !server.get("/health").await.starts_with("HTTP/1.1 503") {}
     let late = read_to_end(server.send_chat(json!({})).await).await;
-    assert!(late.starts_with("HTTP/1.1 503") && late.contains("shutting_down"), "{late}");
+    assert!(
+        late.starts_with("HTTP/1.1 503") && late.contains("shutting_down"),
+        "{late}"
+    );
     for sender in senders.lock().expect("not poisoned").drain(..) {
-        sender.send(frame(0, &[byte_token(b'a'), IM_END], Some(FinishReason::Stop))).expect("the stream is open");
+        sender
+            .send(frame(
+                0,
+                &[byte_token(b'a'), IM_END],
+                Some(FinishReason::Stop),
+            ))
+            .expect("the stream is open");
     }
     for stream in streams {
         assert!(read_to_end(stream).await.contains("data: [DONE]"));
@@ -52,7 +56,14 @@ async fn drain_finishes_in_flight_requests_and_rejects_new_ones() {
 #[tokio::test]
 async fn drain_timeout_aborts_remaining_requests() {
     let cluster = MockCluster::new(|_| MockResponse::hang(Vec::new()));
-    let mut server = TestServer::new(&cluster, GatewayConfig { drain_timeout_ms: 50, ..Default::default() }).await;
+    let mut server = TestServer::new(
+        &cluster,
+        GatewayConfig {
+            drain_timeout_ms: 50,
+            ..Default::default()
+        },
+    )
+    .await;
     let stream = server.send_chat(json!({"stream": true})).await;
     cluster.wait_for_running(1).await;
     server.stop();
@@ -63,7 +74,8 @@ async fn drain_timeout_aborts_remaining_requests() {
 
 #[tokio::test]
 async fn health_check_responds_during_many_slow_streams() {
-    let cluster = MockCluster::new(|_| MockResponse::hang(vec![frame(0, &[byte_token(b'a')], None)]));
+    let cluster =
+        MockCluster::new(|_| MockResponse::hang(vec![frame(0, &[byte_token(b'a')], None)]));
     let server = TestServer::new(&cluster, GatewayConfig::default()).await;
     let mut streams = Vec::new();
     for _ in 0..200 {

@@ -1,33 +1,20 @@
 //! Tests for gateway metrics.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
-use metrics::Counter;
-use metrics::CounterFn;
-use metrics::Gauge;
-use metrics::GaugeFn;
-use metrics::Histogram;
-use metrics::Key;
-use metrics::KeyName;
-use metrics::Metadata;
-use metrics::Recorder;
-use metrics::SharedString;
-use metrics::Unit;
+use metrics::{
+    Counter, CounterFn, Gauge, GaugeFn, Histogram, Key, KeyName, Metadata, Recorder, SharedString,
+    Unit,
+};
 use serde_json::json;
 use starling_metrics::Metric;
 use starling_protocol::sampling::FinishReason;
 use tokio::sync::mpsc;
 
 use super::client::TestGateway;
-use crate::fixtures::IM_END;
-use crate::fixtures::byte_token;
-use crate::fixtures::cluster::AcceptBehavior;
-use crate::fixtures::cluster::MockCluster;
-use crate::fixtures::cluster::MockFrames;
-use crate::fixtures::cluster::MockResponse;
-use crate::fixtures::frame;
+use crate::fixtures::cluster::{AcceptBehavior, MockCluster, MockFrames, MockResponse};
+use crate::fixtures::{IM_END, byte_token, frame};
 
 /// Stores counters and gauges by name and labels.
 #[derive(Default)]
@@ -58,14 +45,26 @@ impl GaugeFn for MetricCell {
 
 impl TestRecorder {
     fn cell(&self, key: &Key) -> Arc<MetricCell> {
-        let name =
-            key.labels().fold(key.name().to_owned(), |name, label| format!("{name} {}={}", label.key(), label.value()));
-        Arc::new(MetricCell(self.0.lock().expect("not poisoned").entry(name).or_default().clone()))
+        let name = key.labels().fold(key.name().to_owned(), |name, label| {
+            format!("{name} {}={}", label.key(), label.value())
+        });
+        Arc::new(MetricCell(
+            self.0
+                .lock()
+                .expect("not poisoned")
+                .entry(name)
+                .or_default()
+                .clone(),
+        ))
     }
 
     fn value(&self, name: &str) -> f64 {
         let cells = self.0.lock().expect("not poisoned");
-        *cells.get(name).unwrap_or_else(|| panic!("no {name}")).lock().expect("not poisoned")
+        *cells
+            .get(name)
+            .unwrap_or_else(|| panic!("no {name}"))
+            .lock()
+            .expect("not poisoned")
     }
 
     fn series_count(&self) -> usize {
@@ -92,16 +91,26 @@ impl Recorder for TestRecorder {
 async fn client_input_creates_no_new_series() {
     let recorder = TestRecorder::default();
     let _guard = metrics::set_default_local_recorder(&recorder);
-    let gateway = TestGateway::new(&MockCluster::new(|_| MockResponse::text("x", FinishReason::Stop)));
+    let gateway = TestGateway::new(&MockCluster::new(|_| {
+        MockResponse::text("x", FinishReason::Stop)
+    }));
     let before = recorder.series_count();
     for index in 0..200 {
-        gateway.chat(json!({"model": format!("name-{index}")})).await;
+        gateway
+            .chat(json!({"model": format!("name-{index}")}))
+            .await;
         gateway.get(&format!("/path/{index}")).await;
     }
     assert_eq!(recorder.series_count(), before);
     let name = Metric::GatewayRequests.name();
-    assert_eq!(recorder.value(&format!("{name} route=chat_completions class=4xx")), 200.0);
-    assert_eq!(recorder.value(&format!("{name} route=unknown class=4xx")), 200.0);
+    assert_eq!(
+        recorder.value(&format!("{name} route=chat_completions class=4xx")),
+        200.0
+    );
+    assert_eq!(
+        recorder.value(&format!("{name} route=unknown class=4xx")),
+        200.0
+    );
 }
 
 #[tokio::test]
@@ -113,7 +122,10 @@ async fn gauges_track_streams_and_disconnects_are_counted() {
     let cluster = MockCluster::new(move |_| {
         let (sender, receiver) = mpsc::unbounded_channel();
         shared_senders.lock().expect("not poisoned").push(sender);
-        MockResponse { accept: AcceptBehavior::Immediately, frames: MockFrames::Channel(receiver) }
+        MockResponse {
+            accept: AcceptBehavior::Immediately,
+            frames: MockFrames::Channel(receiver),
+        }
     });
     let gateway = TestGateway::new(&cluster);
     let in_flight = Metric::GatewayRequestsInFlight.name();
@@ -123,11 +135,15 @@ async fn gauges_track_streams_and_disconnects_are_counted() {
         cluster.wait_for_running(1).await;
         let sender = senders.lock().expect("not poisoned").remove(0);
         for _ in 0..5 {
-            sender.send(frame(0, &[byte_token(b'a')], None)).expect("the stream is open");
+            sender
+                .send(frame(0, &[byte_token(b'a')], None))
+                .expect("the stream is open");
             tokio::task::yield_now().await;
             assert_eq!(gauges(), (1.0, 1.0));
         }
-        sender.send(frame(0, &[IM_END], Some(FinishReason::Stop))).expect("the stream is open");
+        sender
+            .send(frame(0, &[IM_END], Some(FinishReason::Stop)))
+            .expect("the stream is open");
     };
     let (response, ()) = tokio::join!(gateway.chat(json!({"stream": true})), script);
     assert_eq!(response.streamed_choices(1)[0].0, "aaaaa");
@@ -144,6 +160,12 @@ async fn gauges_track_streams_and_disconnects_are_counted() {
     assert_eq!(gauges(), (0.0, 0.0));
     assert_eq!(recorder.value(Metric::GatewayCancelled.name()), 1.0);
     let name = Metric::GatewayRequests.name();
-    assert_eq!(recorder.value(&format!("{name} route=chat_completions class=cancelled")), 1.0);
-    assert_eq!(recorder.value(&format!("{name} route=chat_completions class=2xx")), 1.0);
+    assert_eq!(
+        recorder.value(&format!("{name} route=chat_completions class=cancelled")),
+        1.0
+    );
+    assert_eq!(
+        recorder.value(&format!("{name} route=chat_completions class=2xx")),
+        1.0
+    );
 }

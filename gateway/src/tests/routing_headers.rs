@@ -6,26 +6,14 @@ use std::time::Duration;
 use axum::body::Body;
 use hyper::Request;
 use serde_json::json;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
-use starling_ids::RequestId;
-use starling_ids::WorkerId;
+use starling_ids::{Incarnation, NodeId, RequestId, WorkerId};
 use starling_protocol::constraints::RoutingConstraints;
-use starling_protocol::decision::CandidateScore;
-use starling_protocol::decision::RequestOutcome;
-use starling_protocol::decision::DecisionRecord;
+use starling_protocol::decision::{CandidateScore, DecisionRecord, RequestOutcome};
 use starling_protocol::sampling::FinishReason;
 
-use super::client::TestGateway;
-use super::client::TestResponse;
-use super::client::chat_body;
-use crate::ApiKey;
-use crate::BackendRequest;
-use crate::Caller;
-use crate::GatewayConfig;
-use crate::Scope;
-use crate::fixtures::cluster::MockCluster;
-use crate::fixtures::cluster::MockResponse;
+use super::client::{TestGateway, TestResponse, chat_body};
+use crate::fixtures::cluster::{MockCluster, MockResponse};
+use crate::{ApiKey, BackendRequest, Caller, GatewayConfig, Scope};
 
 fn hello_cluster() -> Arc<MockCluster> {
     MockCluster::new(|_| MockResponse::text("hello", FinishReason::Stop))
@@ -33,26 +21,65 @@ fn hello_cluster() -> Arc<MockCluster> {
 
 async fn send_with_headers(gateway: &TestGateway, headers: &[(&str, &str)]) -> TestResponse {
     let request = Request::post("/v1/chat/completions");
-    let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
-    gateway.send(request.body(Body::from(chat_body(json!({})))).expect("valid")).await
+    let request = headers.iter().fold(request, |request, (name, value)| {
+        request.header(*name, *value)
+    });
+    gateway
+        .send(
+            request
+                .body(Body::from(chat_body(json!({}))))
+                .expect("valid"),
+        )
+        .await
 }
 
 #[tokio::test]
 async fn session_is_read_from_the_configured_header() {
     let cluster = hello_cluster();
     let gateway = TestGateway::new(&cluster);
-    assert_eq!(send_with_headers(&gateway, &[("x-session-id", "chat 7")]).await.status, 200);
+    assert_eq!(
+        send_with_headers(&gateway, &[("x-session-id", "chat 7")])
+            .await
+            .status,
+        200
+    );
     assert_eq!(send_with_headers(&gateway, &[]).await.status, 200);
     let calls = cluster.calls();
-    assert_eq!((calls[0].session.as_deref(), calls[1].session.as_deref()), (Some("chat 7"), None));
+    assert_eq!(
+        (calls[0].session.as_deref(), calls[1].session.as_deref()),
+        (Some("chat 7"), None)
+    );
     assert_eq!(calls[0].constraints, RoutingConstraints::default());
     let long = send_with_headers(&gateway, &[("x-session-id", &"s".repeat(257))]).await;
-    assert_eq!((long.status.as_u16(), long.json()["error"]["code"].as_str()), (400, Some("invalid_header")));
-    let custom = TestGateway::with_config(&cluster, GatewayConfig { session_header: "x-thread".to_owned(), ..Default::default() });
-    assert_eq!(send_with_headers(&custom, &[("X-Thread", "t"), ("x-session-id", "s")]).await.status, 200);
+    assert_eq!(
+        (long.status.as_u16(), long.json()["error"]["code"].as_str()),
+        (400, Some("invalid_header"))
+    );
+    let custom = TestGateway::with_config(
+        &cluster,
+        GatewayConfig {
+            session_header: "x-thread".to_owned(),
+            ..Default::default()
+        },
+    );
+    assert_eq!(
+        send_with_headers(&custom, &[("X-Thread", "t"), ("x-session-id", "s")])
+            .await
+            .status,
+        200
+    );
     assert_eq!(cluster.calls()[2].session.as_deref(), Some("t"));
-    let invalid = GatewayConfig { session_header: "X Thread".to_owned(), ..Default::default() };
-    assert!(invalid.validate().expect_err("no header").to_string().contains("session_header"));
+    let invalid = GatewayConfig {
+        session_header: "X Thread".to_owned(),
+        ..Default::default()
+    };
+    assert!(
+        invalid
+            .validate()
+            .expect_err("no header")
+            .to_string()
+            .contains("session_header")
+    );
 }
 
 #[tokio::test]
@@ -60,14 +87,23 @@ async fn routing_constraints_require_a_scope() {
     let cluster = hello_cluster();
     let key = |key: &str, scopes: &[Scope]| ApiKey {
         key: key.to_owned(),
-        caller: Caller { scopes: scopes.to_vec(), ..Caller::default() },
+        caller: Caller {
+            scopes: scopes.to_vec(),
+            ..Caller::default()
+        },
     };
     let keys = vec![
         key("key-without", &[]),
         key("key-that-pins", &[Scope::Pin]),
         key("key-for-all", &[Scope::Pin, Scope::Select]),
     ];
-    let gateway = TestGateway::with_config(&cluster, GatewayConfig { api_keys: keys.into(), ..Default::default() });
+    let gateway = TestGateway::with_config(
+        &cluster,
+        GatewayConfig {
+            api_keys: keys.into(),
+            ..Default::default()
+        },
+    );
     for (key, header, value, status) in [
         ("key-without", "x-starling-worker", "box/0", 403),
         ("key-without", "x-starling-select", "zone=north", 403),
@@ -87,31 +123,54 @@ async fn routing_constraints_require_a_scope() {
         ("key-without", "x-starling-adapter", "law", 200),
     ] {
         let bearer = format!("Bearer {key}");
-        let response = send_with_headers(&gateway, &[("authorization", &bearer), (header, value)]).await;
+        let response =
+            send_with_headers(&gateway, &[("authorization", &bearer), (header, value)]).await;
         assert_eq!(response.status, status, "{key} {header}: {value}");
         if status == 403 {
             let error = &response.json()["error"];
-            assert_eq!((&error["code"], &error["type"]), (&json!("missing_scope"), &json!("permission_error")));
+            assert_eq!(
+                (&error["code"], &error["type"]),
+                (&json!("missing_scope"), &json!("permission_error"))
+            );
             let message = error["message"].as_str().expect("text");
-            assert!(message.contains(header) && message.contains("scope"), "{message}");
+            assert!(
+                message.contains(header) && message.contains("scope"),
+                "{message}"
+            );
         }
     }
     let calls = cluster.calls();
     assert_eq!(calls[5].spec.adapter.as_deref(), Some("law"));
-    let constraints: Vec<RoutingConstraints> = calls.into_iter().map(|call| call.constraints).collect();
-    assert_eq!(constraints[0].worker.as_ref().map(ToString::to_string).as_deref(), Some("box/1"));
+    let constraints: Vec<RoutingConstraints> =
+        calls.into_iter().map(|call| call.constraints).collect();
+    assert_eq!(
+        constraints[0]
+            .worker
+            .as_ref()
+            .map(ToString::to_string)
+            .as_deref(),
+        Some("box/1")
+    );
     assert_eq!(constraints[1].selector, "zone=north,!spot");
     assert_eq!(constraints[2].tolerations, ["batch", "gpu"]);
     assert!(constraints[3].explain);
     assert_eq!(constraints[4].revision.as_deref(), Some("2026-11"));
     // Anonymous callers have no scopes.
     let unauthenticated = TestGateway::new(&cluster);
-    assert_eq!(send_with_headers(&unauthenticated, &[("x-starling-worker", "box/0")]).await.status, 403);
+    assert_eq!(
+        send_with_headers(&unauthenticated, &[("x-starling-worker", "box/0")])
+            .await
+            .status,
+        403
+    );
 }
 
 fn decision_record(worker: &str) -> DecisionRecord {
     let candidate = |index: u16| CandidateScore {
-        worker: WorkerId { node: NodeId::new(worker).expect("name"), index },
+        worker: WorkerId {
+            node: NodeId::new(worker).expect("name"),
+            index,
+        },
         incarnation: Incarnation(1),
         hit_blocks: 2,
         in_flight: 0,
@@ -145,24 +204,54 @@ async fn decision_records_are_returned_on_request() {
     let cluster = MockCluster::new(|call: &BackendRequest| {
         if let Some(trace) = &call.decision_trace {
             trace.push(decision_record("box"));
-            trace.set_outcome(RequestOutcome { answer_tokens: 5, ..RequestOutcome::default() });
+            trace.set_outcome(RequestOutcome {
+                answer_tokens: 5,
+                ..RequestOutcome::default()
+            });
         }
         MockResponse::text("hello", FinishReason::Stop)
     });
     let gateway = TestGateway::new(&cluster);
-    assert!(!send_with_headers(&gateway, &[]).await.headers.contains_key("x-starling-receipt"));
+    assert!(
+        !send_with_headers(&gateway, &[])
+            .await
+            .headers
+            .contains_key("x-starling-receipt")
+    );
     let response = send_with_headers(&gateway, &[("x-starling-receipt", "1")]).await;
-    let records: Vec<DecisionRecord> = serde_json::from_slice(response.headers["x-starling-receipt"].as_bytes()).expect("JSON");
-    assert_eq!((records.len(), records[0].candidates.len(), records[0].workers), (1, 3, 9));
+    let records: Vec<DecisionRecord> =
+        serde_json::from_slice(response.headers["x-starling-receipt"].as_bytes()).expect("JSON");
+    assert_eq!(
+        (
+            records.len(),
+            records[0].candidates.len(),
+            records[0].workers
+        ),
+        (1, 3, 9)
+    );
     let chosen = &records[0].candidates[records[0].chosen];
-    assert_eq!(chosen.worker.to_string(), "box/5", "truncation keeps the selected worker");
-    assert_eq!(records[0].outcome.map(|outcome| outcome.answer_tokens), Some(5));
+    assert_eq!(
+        chosen.worker.to_string(),
+        "box/5",
+        "truncation keeps the selected worker"
+    );
+    assert_eq!(
+        records[0].outcome.map(|outcome| outcome.answer_tokens),
+        Some(5)
+    );
 
     let body = Body::from(chat_body(json!({"stream": true})));
-    let request = Request::post("/v1/chat/completions").header("x-starling-receipt", "1").body(body).expect("valid");
+    let request = Request::post("/v1/chat/completions")
+        .header("x-starling-receipt", "1")
+        .body(body)
+        .expect("valid");
     let text = gateway.send(request).await.text();
     let (before, after) = text.split_once(": x-starling-receipt ").expect("a comment");
-    assert!(before.ends_with("\n\n") && after.ends_with("\n\ndata: [DONE]\n\n"), "{text}");
-    let records: Vec<DecisionRecord> = serde_json::from_str(after.lines().next().expect("a line")).expect("JSON");
+    assert!(
+        before.ends_with("\n\n") && after.ends_with("\n\ndata: [DONE]\n\n"),
+        "{text}"
+    );
+    let records: Vec<DecisionRecord> =
+        serde_json::from_str(after.lines().next().expect("a line")).expect("JSON");
     assert_eq!(records[0].candidates.len(), 8);
 }

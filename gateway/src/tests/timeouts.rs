@@ -6,10 +6,8 @@ use starling_protocol::sampling::FinishReason;
 
 use super::client::TestGateway;
 use crate::GatewayConfig;
-use crate::fixtures::byte_token;
-use crate::fixtures::cluster::MockCluster;
-use crate::fixtures::cluster::MockResponse;
-use crate::fixtures::frame;
+use crate::fixtures::cluster::{MockCluster, MockResponse};
+use crate::fixtures::{byte_token, frame};
 
 #[tokio::test]
 async fn requests_have_no_total_timeout_by_default() {
@@ -20,10 +18,20 @@ async fn requests_have_no_total_timeout_by_default() {
 
 #[tokio::test]
 async fn silent_generation_hits_the_idle_timeout() {
-    let cluster = MockCluster::new(|_| MockResponse::hang(vec![frame(0, &[byte_token(b'a')], None)]));
-    let gateway = TestGateway::with_config(&cluster, GatewayConfig { stream_idle_timeout_ms: 1_000, ..GatewayConfig::default() });
+    let cluster =
+        MockCluster::new(|_| MockResponse::hang(vec![frame(0, &[byte_token(b'a')], None)]));
+    let gateway = TestGateway::with_config(
+        &cluster,
+        GatewayConfig {
+            stream_idle_timeout_ms: 1_000,
+            ..GatewayConfig::default()
+        },
+    );
     assert_eq!(gateway.chat(json!({})).await.status, 504);
     let events = gateway.chat(json!({"stream": true})).await.events();
-    assert_eq!(events.last().expect("an event")["error"]["code"], "stream_idle_timeout");
+    assert_eq!(
+        events.last().expect("an event")["error"]["code"],
+        "stream_idle_timeout"
+    );
     cluster.wait_for_running(0).await;
 }

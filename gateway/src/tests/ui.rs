@@ -4,16 +4,14 @@ use axum::body::Body;
 use hyper::Request;
 
 use super::client::TestGateway;
-use crate::ApiKey;
-use crate::Caller;
-use crate::GatewayConfig;
-use crate::Scope;
-use crate::fixtures::cluster::MockCluster;
-use crate::fixtures::cluster::MockResponse;
+use crate::fixtures::cluster::{MockCluster, MockResponse};
+use crate::{ApiKey, Caller, GatewayConfig, Scope};
 
 #[tokio::test]
 async fn assets_are_served_with_a_content_security_policy() {
-    let gateway = TestGateway::new(&MockCluster::with_models(vec![], |_| MockResponse::frames(vec![])));
+    let gateway = TestGateway::new(&MockCluster::with_models(vec![], |_| {
+        MockResponse::frames(vec![])
+    }));
     for (path, content_type, expected) in [
         ("/ui", "text/html", "<script src=\"/ui/page.js\" defer>"),
         ("/ui/page.css", "text/css", "prefers-color-scheme"),
@@ -21,22 +19,52 @@ async fn assets_are_served_with_a_content_security_policy() {
     ] {
         let response = gateway.get(path).await;
         assert_eq!(response.status, 200, "{path}");
-        assert!(response.headers["content-type"].to_str().expect("text").starts_with(content_type), "{path}");
-        assert!(response.headers["content-security-policy"].to_str().expect("text").contains("default-src 'none'"));
+        assert!(
+            response.headers["content-type"]
+                .to_str()
+                .expect("text")
+                .starts_with(content_type),
+            "{path}"
+        );
+        assert!(
+            response.headers["content-security-policy"]
+                .to_str()
+                .expect("text")
+                .contains("default-src 'none'")
+        );
         assert!(response.text().contains(expected), "{path}");
     }
 }
 
 #[tokio::test]
 async fn unknown_data_paths_return_404() {
-    let gateway = TestGateway::new(&MockCluster::with_models(vec![], |_| MockResponse::frames(vec![])));
-    assert_eq!(gateway.get("/ui/data/nodes").await.json(), serde_json::json!({"shown": "Nodes"}));
+    let gateway = TestGateway::new(&MockCluster::with_models(vec![], |_| {
+        MockResponse::frames(vec![])
+    }));
+    assert_eq!(
+        gateway.get("/ui/data/nodes").await.json(),
+        serde_json::json!({"shown": "Nodes"})
+    );
     let id = "6f1c9a0e5b7d4f2a8c3e1d0b9a876543";
-    assert!(gateway.get(&format!("/ui/data/why/{id}")).await.text().contains(id));
-    for path in ["/ui/data/secrets", "/ui/data/why/not-an-id", "/ui/data/why/", "/ui/other"] {
+    assert!(
+        gateway
+            .get(&format!("/ui/data/why/{id}"))
+            .await
+            .text()
+            .contains(id)
+    );
+    for path in [
+        "/ui/data/secrets",
+        "/ui/data/why/not-an-id",
+        "/ui/data/why/",
+        "/ui/other",
+    ] {
         let response = gateway.get(path).await;
         assert_eq!(
-            (response.status.as_u16(), response.json()["error"]["code"].as_str()),
+            (
+                response.status.as_u16(),
+                response.json()["error"]["code"].as_str()
+            ),
             (404, Some("unknown_url")),
             "{path}"
         );
@@ -45,16 +73,39 @@ async fn unknown_data_paths_return_404() {
 
 #[tokio::test]
 async fn data_requires_the_view_scope() {
-    let viewer = Caller { scopes: vec![Scope::View], ..Caller::default() };
-    let api_keys = vec![ApiKey::from("plain-key"), ApiKey { key: "seeing-key".into(), caller: viewer }].into();
-    let config = GatewayConfig { api_keys, ..GatewayConfig::default() };
-    let gateway = TestGateway::with_config(&MockCluster::with_models(vec![], |_| MockResponse::frames(vec![])), config);
-    for (key, status) in [(None, 401), (Some("wrong-key"), 401), (Some("plain-key"), 403), (Some("seeing-key"), 200)] {
+    let viewer = Caller {
+        scopes: vec![Scope::View],
+        ..Caller::default()
+    };
+    let api_keys = vec![
+        ApiKey::from("plain-key"),
+        ApiKey {
+            key: "seeing-key".into(),
+            caller: viewer,
+        },
+    ]
+    .into();
+    let config = GatewayConfig {
+        api_keys,
+        ..GatewayConfig::default()
+    };
+    let gateway = TestGateway::with_config(
+        &MockCluster::with_models(vec![], |_| MockResponse::frames(vec![])),
+        config,
+    );
+    for (key, status) in [
+        (None, 401),
+        (Some("wrong-key"), 401),
+        (Some("plain-key"), 403),
+        (Some("seeing-key"), 200),
+    ] {
         let mut request = Request::get("/ui/data/instances");
         if let Some(key) = key {
             request = request.header("authorization", format!("Bearer {key}"));
         }
-        let response = gateway.send(request.body(Body::empty()).expect("valid")).await;
+        let response = gateway
+            .send(request.body(Body::empty()).expect("valid"))
+            .await;
         assert_eq!(response.status, status, "{key:?}: {}", response.text());
     }
     // The page itself contains no data and prompts for the key.

@@ -6,26 +6,21 @@
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::Path;
-use axum::extract::State;
-use axum::response::IntoResponse;
-use axum::response::Response;
+use axum::extract::{Path, State};
+use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use hyper::HeaderMap;
-use hyper::header::CACHE_CONTROL;
-use hyper::header::CONTENT_SECURITY_POLICY;
-use hyper::header::CONTENT_TYPE;
-use hyper::header::HeaderName;
-use hyper::header::HeaderValue;
-use hyper::header::X_CONTENT_TYPE_OPTIONS;
+use hyper::header::{
+    CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderName, HeaderValue,
+    X_CONTENT_TYPE_OPTIONS,
+};
 
-use crate::backend::InspectionQuery;
 use crate::auth::identity::Scope;
-use crate::state::AppState;
-use crate::error::RequestError;
-use crate::error::HttpError;
-use crate::metrics::Route;
+use crate::backend::InspectionQuery;
+use crate::error::{HttpError, RequestError};
 use crate::http::json_response;
+use crate::metrics::Route;
+use crate::state::AppState;
 
 /// Further queries wait.
 pub(crate) const MAX_CONCURRENT_QUERIES: usize = 4;
@@ -35,9 +30,18 @@ const CSP: &str = "default-src 'none'; img-src data:; script-src 'self'; style-s
 
 pub(crate) fn routes() -> Router<Arc<AppState>> {
     Router::new()
-        .route("/ui", get(async || static_asset("text/html; charset=utf-8", include_str!("page.html"))))
-        .route("/ui/page.css", get(async || static_asset("text/css; charset=utf-8", include_str!("page.css"))))
-        .route("/ui/page.js", get(async || static_asset("text/javascript; charset=utf-8", include_str!("page.js"))))
+        .route(
+            "/ui",
+            get(async || static_asset("text/html; charset=utf-8", include_str!("page.html"))),
+        )
+        .route(
+            "/ui/page.css",
+            get(async || static_asset("text/css; charset=utf-8", include_str!("page.css"))),
+        )
+        .route(
+            "/ui/page.js",
+            get(async || static_asset("text/javascript; charset=utf-8", include_str!("page.js"))),
+        )
         .route("/ui/data/{*resource}", get(serve_data))
 }
 
@@ -50,16 +54,25 @@ fn static_asset(content_type: &'static str, text: &'static str) -> Response {
         (CACHE_CONTROL, "no-cache"),
     ];
     for (name, value) in headers {
-        response.headers_mut().insert(name, HeaderValue::from_static(value));
+        response
+            .headers_mut()
+            .insert(name, HeaderValue::from_static(value));
     }
     response
 }
 
-async fn serve_data(State(app): State<Arc<AppState>>, Path(resource): Path<String>, headers: HeaderMap) -> Response {
+async fn serve_data(
+    State(app): State<Arc<AppState>>,
+    Path(resource): Path<String>,
+    headers: HeaderMap,
+) -> Response {
     let permit = app.admission.begin_request(Route::Ui);
     let result = async {
         require_view_scope(&app, &headers)?;
-        let unknown = || HttpError::UnknownRoute { method: "GET".to_owned(), path: format!("/ui/data/{resource:.100}") };
+        let unknown = || HttpError::UnknownRoute {
+            method: "GET".to_owned(),
+            path: format!("/ui/data/{resource:.100}"),
+        };
         let query = parse_query(&resource).ok_or_else(unknown)?;
         app.with_timeout(permit.arrived_at(), async {
             // The semaphore is never closed.
@@ -78,7 +91,11 @@ async fn serve_data(State(app): State<Arc<AppState>>, Path(resource): Path<Strin
 fn require_view_scope(app: &AppState, headers: &HeaderMap) -> Result<(), RequestError> {
     let caller = app.authenticate(headers)?;
     let allowed = app.config.api_keys.load().is_empty() || caller.scopes.contains(&Scope::View);
-    if allowed { Ok(()) } else { Err(HttpError::MissingViewScope.into()) }
+    if allowed {
+        Ok(())
+    } else {
+        Err(HttpError::MissingViewScope.into())
+    }
 }
 
 fn parse_query(resource: &str) -> Option<InspectionQuery> {

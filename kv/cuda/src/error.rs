@@ -33,7 +33,10 @@ pub enum CudaError {
         page: usize,
     },
     /// The call exceeds the page limit. Nothing was copied.
-    #[error("{pages} pages in one call exceed the limit of {}", crate::MAX_GPU_PAGES)]
+    #[error(
+        "{pages} pages in one call exceed the limit of {}",
+        crate::MAX_GPU_PAGES
+    )]
     TooManyPages {
         /// Number of pages requested.
         pages: usize,
@@ -62,8 +65,14 @@ pub(crate) trait DriverResultExt<T> {
 impl<T> DriverResultExt<T> for Result<T, DriverError> {
     fn operation(self, operation: &'static str) -> Result<T, CudaError> {
         self.map_err(|error| {
-            let text = error.error_string().ok().and_then(|text| text.to_str().ok());
-            CudaError::Driver { operation, message: text.map_or_else(|| format!("{:?}", error.0), str::to_owned) }
+            let text = error
+                .error_string()
+                .ok()
+                .and_then(|text| text.to_str().ok());
+            CudaError::Driver {
+                operation,
+                message: text.map_or_else(|| format!("{:?}", error.0), str::to_owned),
+            }
         })
     }
 }

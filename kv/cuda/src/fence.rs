@@ -8,24 +8,15 @@ use std::any::Any;
 use std::ffi::c_void;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::Condvar;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
-use std::task::Context;
-use std::task::Poll;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
 
-use cudarc::driver::CudaStream;
-use cudarc::driver::sys;
+use cudarc::driver::{CudaStream, sys};
 use futures::task::AtomicWaker;
 
-use crate::error::CudaError;
-use crate::error::DriverResultExt;
+use crate::error::{CudaError, DriverResultExt};
 
 /// Interval between stream error checks in a blocking wait.
 const ERROR_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -48,7 +39,9 @@ pub(crate) struct GpuWork {
 
 impl GpuWork {
     fn resources(&self) -> MutexGuard<'_, Vec<Arc<dyn Any + Send + Sync>>> {
-        self.resources.lock().unwrap_or_else(PoisonError::into_inner)
+        self.resources
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn keep_alive(&self, resource: Arc<dyn Any + Send + Sync>) {
@@ -77,10 +70,13 @@ impl GpuWork {
 
     /// Enqueues a host callback that runs after all earlier work on `stream`.
     pub(crate) fn enqueue_callback(&self, stream: &CudaStream) -> Result<(), CudaError> {
-        let data = Arc::into_raw(Arc::clone(&self.signal)).cast_mut().cast::<c_void>();
+        let data = Arc::into_raw(Arc::clone(&self.signal))
+            .cast_mut()
+            .cast::<c_void>();
         // SAFETY: `on_complete` reclaims the `Arc` reference in `data` exactly once, and may run on
         // any thread.
-        let result = unsafe { sys::cuLaunchHostFunc(stream.cu_stream(), Some(on_complete), data) }.result();
+        let result =
+            unsafe { sys::cuLaunchHostFunc(stream.cu_stream(), Some(on_complete), data) }.result();
         if result.is_err() {
             // SAFETY: the callback was not enqueued, so this function still owns the reference.
             drop(unsafe { Arc::from_raw(data.cast_const().cast::<CompletionSignal>()) });
@@ -93,7 +89,11 @@ impl CompletionSignal {
     fn notify(&self) {
         self.complete.store(true, Ordering::Release);
         self.waker.wake();
-        drop(self.wait_lock.lock().unwrap_or_else(PoisonError::into_inner));
+        drop(
+            self.wait_lock
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner),
+        );
         self.condvar.notify_all();
     }
 }
@@ -114,7 +114,9 @@ pub struct Fence {
 
 impl std::fmt::Debug for Fence {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Fence").field("complete", &self.work.is_complete()).finish_non_exhaustive()
+        f.debug_struct("Fence")
+            .field("complete", &self.work.is_complete())
+            .finish_non_exhaustive()
     }
 }
 
@@ -123,7 +125,12 @@ impl Fence {
         if self.work.release_if_complete() {
             return Some(Ok(()));
         }
-        if let Err(error) = self.stream.context().bind_to_thread().operation("binding the GPU to a thread") {
+        if let Err(error) = self
+            .stream
+            .context()
+            .bind_to_thread()
+            .operation("binding the GPU to a thread")
+        {
             return Some(Err(error));
         }
         // SAFETY: the stream is valid, and the query has no side effects.
@@ -140,13 +147,23 @@ impl Fence {
             if let Some(outcome) = self.try_result() {
                 return outcome.map(|()| true);
             }
-            let Some(remaining) = deadline.checked_duration_since(Instant::now()).filter(|remaining| !remaining.is_zero()) else {
+            let Some(remaining) = deadline
+                .checked_duration_since(Instant::now())
+                .filter(|remaining| !remaining.is_zero())
+            else {
                 return Ok(false);
             };
             let signal = &self.work.signal;
-            let wait_lock = signal.wait_lock.lock().unwrap_or_else(PoisonError::into_inner);
+            let wait_lock = signal
+                .wait_lock
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
             if !self.work.is_complete() {
-                drop(signal.condvar.wait_timeout(wait_lock, remaining.min(ERROR_POLL_INTERVAL)));
+                drop(
+                    signal
+                        .condvar
+                        .wait_timeout(wait_lock, remaining.min(ERROR_POLL_INTERVAL)),
+                );
             }
         }
     }

@@ -3,14 +3,10 @@
 use std::fmt;
 use std::sync::Arc;
 
-use cudarc::driver::CudaContext;
-use cudarc::driver::CudaFunction;
-use cudarc::driver::result;
 use cudarc::driver::result::DriverError;
-use cudarc::driver::sys;
+use cudarc::driver::{CudaContext, CudaFunction, result, sys};
 
-use crate::error::CudaError;
-use crate::error::DriverResultExt;
+use crate::error::{CudaError, DriverResultExt};
 use crate::kernels;
 
 /// Thread blocks needed to saturate one multiprocessor's memory bandwidth.
@@ -32,7 +28,12 @@ struct Inner {
 
 impl fmt::Debug for Gpu {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Gpu({}: {})", self.inner.context.ordinal(), self.inner.name)
+        write!(
+            f,
+            "Gpu({}: {})",
+            self.inner.context.ordinal(),
+            self.inner.name
+        )
     }
 }
 
@@ -40,9 +41,13 @@ impl fmt::Debug for Gpu {
 fn init_driver() -> Result<(), CudaError> {
     // SAFETY: this only loads the driver library and runs its initializers.
     if !unsafe { sys::is_culib_present() } {
-        return Err(CudaError::Unavailable("driver library libcuda.so.1 was not found".to_owned()));
+        return Err(CudaError::Unavailable(
+            "driver library libcuda.so.1 was not found".to_owned(),
+        ));
     }
-    let missing = |error: DriverError| CudaError::Unavailable(format!("failed to initialize the driver: {:?}", error.0));
+    let missing = |error: DriverError| {
+        CudaError::Unavailable(format!("failed to initialize the driver: {:?}", error.0))
+    };
     result::init().map_err(missing)
 }
 
@@ -58,20 +63,38 @@ impl Gpu {
     pub fn open(ordinal: usize) -> Result<Self, CudaError> {
         let count = Self::count()?;
         if ordinal >= count {
-            return Err(CudaError::Unavailable(format!("device {ordinal} does not exist; found {count} devices")));
+            return Err(CudaError::Unavailable(format!(
+                "device {ordinal} does not exist; found {count} devices"
+            )));
         }
         let context = CudaContext::new(ordinal).operation("opening the GPU")?;
         // SAFETY: event tracking protects `cudarc` slices shared between streams. This crate passes
         // only raw addresses to kernels and keeps the memory alive until their fences resolve.
         unsafe { context.disable_event_tracking() };
-        let module = context.load_module(kernels::ptx()).operation("loading the kernels")?;
-        let copy_kernel = module.load_function("copy_pages").operation("finding copy_pages")?;
-        let checksum_kernel = module.load_function("sum_pages").operation("finding sum_pages")?;
+        let module = context
+            .load_module(kernels::ptx())
+            .operation("loading the kernels")?;
+        let copy_kernel = module
+            .load_function("copy_pages")
+            .operation("finding copy_pages")?;
+        let checksum_kernel = module
+            .load_function("sum_pages")
+            .operation("finding sum_pages")?;
         let name = context.name().operation("querying the device name")?;
         let attribute = sys::CUdevice_attribute::CU_DEVICE_ATTRIBUTE_MULTIPROCESSOR_COUNT;
-        let multiprocessors = context.attribute(attribute).operation("querying the multiprocessor count")?;
+        let multiprocessors = context
+            .attribute(attribute)
+            .operation("querying the multiprocessor count")?;
         let min_grid_size = u32::try_from(multiprocessors).unwrap_or(1).max(1) * BLOCKS_PER_SM;
-        Ok(Self { inner: Arc::new(Inner { context, copy_kernel, checksum_kernel, name, min_grid_size }) })
+        Ok(Self {
+            inner: Arc::new(Inner {
+                context,
+                copy_kernel,
+                checksum_kernel,
+                name,
+                min_grid_size,
+            }),
+        })
     }
 
     /// The device's product name.
@@ -82,12 +105,19 @@ impl Gpu {
 
     /// Returns free and total device memory in bytes.
     pub fn memory_info(&self) -> Result<(usize, usize), CudaError> {
-        self.inner.context.mem_get_info().operation("querying free memory")
+        self.inner
+            .context
+            .mem_get_info()
+            .operation("querying free memory")
     }
 
     /// The device's globally unique ID.
     pub fn uuid(&self) -> Result<[u8; 16], CudaError> {
-        let uuid = self.inner.context.uuid().operation("querying the device UUID")?;
+        let uuid = self
+            .inner
+            .context
+            .uuid()
+            .operation("querying the device UUID")?;
         Ok(uuid.bytes.map(|byte| byte.cast_unsigned()))
     }
 
@@ -97,7 +127,10 @@ impl Gpu {
 
     /// Makes the context current on this thread, as driver calls require.
     pub(crate) fn bind(&self) -> Result<(), CudaError> {
-        self.inner.context.bind_to_thread().operation("binding the GPU to a thread")
+        self.inner
+            .context
+            .bind_to_thread()
+            .operation("binding the GPU to a thread")
     }
 
     pub(crate) fn copy_kernel(&self) -> &CudaFunction {

@@ -6,15 +6,11 @@
 use std::any::Any;
 use std::sync::Arc;
 
-use cudarc::driver::DriverError;
-use cudarc::driver::sys;
+use cudarc::driver::{DriverError, sys};
 
-use crate::error::CudaError;
-use crate::error::DriverResultExt;
+use crate::error::{CudaError, DriverResultExt};
 use crate::gpu::Gpu;
-use crate::memory::DeviceAccessible;
-use crate::memory::IpcHandle;
-use crate::memory::boot_id;
+use crate::memory::{DeviceAccessible, IpcHandle, boot_id};
 use crate::spans::DeviceRange;
 
 /// Reference-counted mapping of another process's GPU memory.
@@ -33,9 +29,13 @@ impl Drop for Inner {
     fn drop(&mut self) {
         let closed = self.gpu.bind().and_then(|()| {
             // SAFETY: `open` created this mapping, and no handle or kernel still uses it.
-            unsafe { sys::cuIpcCloseMemHandle(self.range.base) }.result().operation("closing shared memory")
+            unsafe { sys::cuIpcCloseMemHandle(self.range.base) }
+                .result()
+                .operation("closing shared memory")
         });
-        self.gpu.context().record_err(closed.map_err(|_| DriverError(sys::CUresult::CUDA_ERROR_UNKNOWN)));
+        self.gpu
+            .context()
+            .record_err(closed.map_err(|_| DriverError(sys::CUresult::CUDA_ERROR_UNKNOWN)));
     }
 }
 
@@ -49,17 +49,29 @@ impl PeerMemory {
             ));
         }
         if ipc_handle.pid == std::process::id() {
-            return Err(CudaError::InvalidIpcHandle("exported by this process; use the allocation directly".to_owned()));
+            return Err(CudaError::InvalidIpcHandle(
+                "exported by this process; use the allocation directly".to_owned(),
+            ));
         }
         gpu.bind()?;
-        let handle = sys::CUipcMemHandle { reserved: ipc_handle.handle.map(u8::cast_signed) };
+        let handle = sys::CUipcMemHandle {
+            reserved: ipc_handle.handle.map(u8::cast_signed),
+        };
         let flags = sys::CUipcMem_flags_enum::CU_IPC_MEM_LAZY_ENABLE_PEER_ACCESS as u32;
         let mut base = 0;
         // SAFETY: the exporter's driver created the handle, and the driver rejects unknown handles.
         let opened = unsafe { sys::cuIpcOpenMemHandle_v2(&raw mut base, handle, flags) };
         opened.result().operation("opening an IPC memory handle")?;
-        let range = DeviceRange { base, len: ipc_handle.len };
-        Ok(Self { inner: Arc::new(Inner { gpu: gpu.clone(), range }) })
+        let range = DeviceRange {
+            base,
+            len: ipc_handle.len,
+        };
+        Ok(Self {
+            inner: Arc::new(Inner {
+                gpu: gpu.clone(),
+                range,
+            }),
+        })
     }
 
     /// Size in bytes.

@@ -8,11 +8,9 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use cudarc::driver::result;
-use cudarc::driver::sys;
+use cudarc::driver::{result, sys};
 
-use crate::error::CudaError;
-use crate::error::DriverResultExt;
+use crate::error::{CudaError, DriverResultExt};
 use crate::gpu::Gpu;
 use crate::spans::DeviceRange;
 
@@ -39,11 +37,12 @@ struct Inner {
 impl Drop for Inner {
     fn drop(&mut self) {
         // SAFETY: `new` made this allocation, and no handle or kernel still uses it.
-        let freed =
-            self.gpu.bind().and_then(|()| unsafe { result::free_sync(self.range.base) }.operation("freeing memory"));
-        self.gpu
-            .context()
-            .record_err(freed.map_err(|_| cudarc::driver::DriverError(sys::CUresult::CUDA_ERROR_UNKNOWN)));
+        let freed = self.gpu.bind().and_then(|()| {
+            unsafe { result::free_sync(self.range.base) }.operation("freeing memory")
+        });
+        self.gpu.context().record_err(
+            freed.map_err(|_| cudarc::driver::DriverError(sys::CUresult::CUDA_ERROR_UNKNOWN)),
+        );
     }
 }
 
@@ -54,10 +53,18 @@ impl DeviceMemory {
         let len = len.max(1);
         // SAFETY: the memory is initialized below before it can be read.
         let base = unsafe { result::malloc_sync(len) }.operation("allocating memory on the GPU")?;
-        let inner = Inner { gpu: gpu.clone(), range: DeviceRange { base, len: len as u64 } };
+        let inner = Inner {
+            gpu: gpu.clone(),
+            range: DeviceRange {
+                base,
+                len: len as u64,
+            },
+        };
         // SAFETY: `base` points to the `len` bytes allocated above.
         unsafe { result::memset_d8_sync(base, 0, len) }.operation("clearing memory on the GPU")?;
-        Ok(Self { inner: Arc::new(inner) })
+        Ok(Self {
+            inner: Arc::new(inner),
+        })
     }
 
     /// The GPU that holds the allocation.
@@ -90,8 +97,11 @@ impl DeviceMemory {
 
     fn checked_address(&self, offset: u64, len: usize) -> Result<u64, CudaError> {
         self.inner.gpu.bind()?;
-        let end = offset.checked_add(len as u64).filter(|end| *end <= self.len());
-        end.map(|_| self.inner.range.base + offset).ok_or(CudaError::OutOfBounds { page: 0 })
+        let end = offset
+            .checked_add(len as u64)
+            .filter(|end| *end <= self.len());
+        end.map(|_| self.inner.range.base + offset)
+            .ok_or(CudaError::OutOfBounds { page: 0 })
     }
 
     /// Exports a handle that gives a local process read-write access to the whole allocation. Send
@@ -101,11 +111,19 @@ impl DeviceMemory {
         let mut handle = sys::CUipcMemHandle { reserved: [0; 64] };
         // SAFETY: the address is a live `cuMemAlloc` allocation, and `handle` is writable.
         let result = unsafe { sys::cuIpcGetMemHandle(&raw mut handle, self.inner.range.base) };
-        result.result().operation("exporting an IPC memory handle")?;
+        result
+            .result()
+            .operation("exporting an IPC memory handle")?;
         let handle = handle.reserved.map(|byte| byte.cast_unsigned());
         let boot_id = boot_id()?;
         let pid = std::process::id();
-        Ok(IpcHandle { boot_id, pid, gpu: self.inner.gpu.uuid()?, len: self.len(), handle })
+        Ok(IpcHandle {
+            boot_id,
+            pid,
+            gpu: self.inner.gpu.uuid()?,
+            len: self.len(),
+            handle,
+        })
     }
 }
 
@@ -121,9 +139,11 @@ impl DeviceAccessible for DeviceMemory {
 
 pub(crate) fn boot_id() -> Result<u128, CudaError> {
     let path = "/proc/sys/kernel/random/boot_id";
-    let text = std::fs::read_to_string(path).map_err(|error| CudaError::InvalidIpcHandle(format!("{path}: {error}")))?;
+    let text = std::fs::read_to_string(path)
+        .map_err(|error| CudaError::InvalidIpcHandle(format!("{path}: {error}")))?;
     let digits = text.trim().replace('-', "");
-    u128::from_str_radix(&digits, 16).map_err(|error| CudaError::InvalidIpcHandle(format!("{path}: {error}")))
+    u128::from_str_radix(&digits, 16)
+        .map_err(|error| CudaError::InvalidIpcHandle(format!("{path}: {error}")))
 }
 
 /// CUDA IPC handle of a device allocation. The text form is
@@ -146,8 +166,14 @@ impl fmt::Debug for IpcHandle {
 impl fmt::Display for IpcHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let gpu = u128::from_be_bytes(self.gpu);
-        write!(f, "cuda1:{:032x}:{:x}:{gpu:032x}:{:x}:", self.boot_id, self.pid, self.len)?;
-        self.handle.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        write!(
+            f,
+            "cuda1:{:032x}:{:x}:{gpu:032x}:{:x}:",
+            self.boot_id, self.pid, self.len
+        )?;
+        self.handle
+            .iter()
+            .try_for_each(|byte| write!(f, "{byte:02x}"))
     }
 }
 
@@ -155,10 +181,13 @@ impl FromStr for IpcHandle {
     type Err = CudaError;
 
     fn from_str(text: &str) -> Result<Self, CudaError> {
-        let parse_error = |field: &str| CudaError::InvalidIpcHandle(format!("failed to parse {field}"));
+        let parse_error =
+            |field: &str| CudaError::InvalidIpcHandle(format!("failed to parse {field}"));
         let parts: Vec<&str> = text.split(':').collect();
         let &["cuda1", boot_id, pid, gpu, len, handle] = parts.as_slice() else {
-            return Err(parse_error("the text as cuda1:MACHINE:PROCESS:GPU:BYTES:HANDLE"));
+            return Err(parse_error(
+                "the text as cuda1:MACHINE:PROCESS:GPU:BYTES:HANDLE",
+            ));
         };
         let digits: Vec<u8> = handle.bytes().filter(u8::is_ascii_hexdigit).collect();
         if digits.len() != 128 || handle.len() != 128 {
@@ -172,8 +201,13 @@ impl FromStr for IpcHandle {
         Ok(Self {
             boot_id: u128::from_str_radix(boot_id, 16).map_err(|_| parse_error("the machine"))?,
             pid: u32::from_str_radix(pid, 16).map_err(|_| parse_error("the process"))?,
-            gpu: u128::from_str_radix(gpu, 16).map_err(|_| parse_error("the GPU"))?.to_be_bytes(),
-            len: u64::from_str_radix(len, 16).ok().filter(|len| *len > 0).ok_or_else(|| parse_error("the length"))?,
+            gpu: u128::from_str_radix(gpu, 16)
+                .map_err(|_| parse_error("the GPU"))?
+                .to_be_bytes(),
+            len: u64::from_str_radix(len, 16)
+                .ok()
+                .filter(|len| *len > 0)
+                .ok_or_else(|| parse_error("the length"))?,
             handle: bytes,
         })
     }
@@ -185,14 +219,23 @@ mod tests {
 
     fn sample_handle() -> IpcHandle {
         let handle = std::array::from_fn(|offset| offset as u8 * 3);
-        IpcHandle { boot_id: 7 << 100, pid: 4242, gpu: *b"0123456789abcdef", len: 1 << 33, handle }
+        IpcHandle {
+            boot_id: 7 << 100,
+            pid: 4242,
+            gpu: *b"0123456789abcdef",
+            len: 1 << 33,
+            handle,
+        }
     }
 
     #[test]
     fn ipc_handle_round_trips_and_is_redacted_in_debug() {
         let text = sample_handle().to_string();
         assert_eq!(text.parse(), Ok(sample_handle()));
-        assert_eq!(format!("{:?}", sample_handle()), "IpcHandle(8589934592 bytes of process 4242)");
+        assert_eq!(
+            format!("{:?}", sample_handle()),
+            "IpcHandle(8589934592 bytes of process 4242)"
+        );
     }
 
     #[test]
@@ -201,9 +244,17 @@ mod tests {
         for end in 0..text.len() {
             assert!(text[..end].parse::<IpcHandle>().is_err(), "{end}");
         }
-        let message = text.replace("cuda1", "cuda2").parse::<IpcHandle>().unwrap_err().to_string();
+        let message = text
+            .replace("cuda1", "cuda2")
+            .parse::<IpcHandle>()
+            .unwrap_err()
+            .to_string();
         assert!(message.contains("cuda1:MACHINE"), "{message}");
-        let message = text.replace(":200000000:", ":0:").parse::<IpcHandle>().unwrap_err().to_string();
+        let message = text
+            .replace(":200000000:", ":0:")
+            .parse::<IpcHandle>()
+            .unwrap_err()
+            .to_string();
         assert!(message.contains("the length"), "{message}");
     }
 }

@@ -23,9 +23,14 @@ impl DevicePool {
         if block_bytes == 0 || !block_bytes.is_multiple_of(crate::PAGE_ALIGN) {
             return Err(CudaError::Misaligned { page: 0 });
         }
-        let len = block_bytes.checked_mul(u64::from(blocks.max(1))).and_then(|len| usize::try_from(len).ok());
+        let len = block_bytes
+            .checked_mul(u64::from(blocks.max(1)))
+            .and_then(|len| usize::try_from(len).ok());
         let len = len.ok_or(CudaError::OutOfBounds { page: 0 })?;
-        Ok(Self { memory: DeviceMemory::new(gpu, len)?, block_bytes })
+        Ok(Self {
+            memory: DeviceMemory::new(gpu, len)?,
+            block_bytes,
+        })
     }
 
     /// The backing allocation.
@@ -43,18 +48,30 @@ impl DevicePool {
     /// Returns spans that copy `blocks`, in order, into a contiguous buffer.
     #[must_use]
     pub fn gather(&self, blocks: &[BlockSlot]) -> Vec<Span> {
-        spans(self.block_bytes, blocks, |block, row| Span { from: block, to: row, len: self.block_bytes })
+        spans(self.block_bytes, blocks, |block, row| Span {
+            from: block,
+            to: row,
+            len: self.block_bytes,
+        })
     }
 
     /// Returns spans that copy a contiguous buffer into `blocks`, in order.
     #[must_use]
     pub fn scatter(&self, blocks: &[BlockSlot]) -> Vec<Span> {
-        spans(self.block_bytes, blocks, |block, row| Span { from: row, to: block, len: self.block_bytes })
+        spans(self.block_bytes, blocks, |block, row| Span {
+            from: row,
+            to: block,
+            len: self.block_bytes,
+        })
     }
 }
 
 fn spans(bytes: u64, blocks: &[BlockSlot], span: impl Fn(u64, u64) -> Span) -> Vec<Span> {
-    blocks.iter().zip(0_u64..).map(|(block, row)| span(u64::from(block.0) * bytes, row * bytes)).collect()
+    blocks
+        .iter()
+        .zip(0_u64..)
+        .map(|(block, row)| span(u64::from(block.0) * bytes, row * bytes))
+        .collect()
 }
 
 #[cfg(test)]
@@ -64,10 +81,37 @@ mod tests {
     #[test]
     fn scatter_inverts_gather() {
         let blocks = [BlockSlot(7), BlockSlot(0), BlockSlot(3)];
-        let gather = spans(64, &blocks, |block, row| Span { from: block, to: row, len: 64 });
-        let scatter = spans(64, &blocks, |block, row| Span { from: row, to: block, len: 64 });
-        assert_eq!(gather[0], Span { from: 448, to: 0, len: 64 });
-        assert_eq!(gather[2], Span { from: 192, to: 128, len: 64 });
-        assert!(gather.iter().zip(&scatter).all(|(gather, scatter)| (gather.from, gather.to) == (scatter.to, scatter.from)));
+        let gather = spans(64, &blocks, |block, row| Span {
+            from: block,
+            to: row,
+            len: 64,
+        });
+        let scatter = spans(64, &blocks, |block, row| Span {
+            from: row,
+            to: block,
+            len: 64,
+        });
+        assert_eq!(
+            gather[0],
+            Span {
+                from: 448,
+                to: 0,
+                len: 64
+            }
+        );
+        assert_eq!(
+            gather[2],
+            Span {
+                from: 192,
+                to: 128,
+                len: 64
+            }
+        );
+        assert!(
+            gather
+                .iter()
+                .zip(&scatter)
+                .all(|(gather, scatter)| (gather.from, gather.to) == (scatter.to, scatter.from))
+        );
     }
 }

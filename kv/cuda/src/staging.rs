@@ -6,17 +6,12 @@
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::ffi::c_void;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use cudarc::driver::DriverError;
-use cudarc::driver::sys;
+use cudarc::driver::{DriverError, sys};
 use starling_kv_transport::Region;
 
-use crate::error::CudaError;
-use crate::error::DriverResultExt;
+use crate::error::{CudaError, DriverResultExt};
 use crate::gpu::Gpu;
 use crate::memory::DeviceAccessible;
 use crate::spans::DeviceRange;
@@ -43,15 +38,21 @@ impl Drop for Inner {
         let released = self.gpu.bind().and_then(|()| {
             // SAFETY: `new` registered the region, which is still mapped. No buffer or kernel uses
             // it.
-            unsafe { sys::cuMemHostUnregister(self.region.base().cast::<c_void>()) }.result().operation("unpinning")
+            unsafe { sys::cuMemHostUnregister(self.region.base().cast::<c_void>()) }
+                .result()
+                .operation("unpinning")
         });
-        self.gpu.context().record_err(released.map_err(|_| DriverError(sys::CUresult::CUDA_ERROR_UNKNOWN)));
+        self.gpu
+            .context()
+            .record_err(released.map_err(|_| DriverError(sys::CUresult::CUDA_ERROR_UNKNOWN)));
     }
 }
 
 impl Inner {
     fn free_list(&self) -> MutexGuard<'_, FreeList> {
-        self.free_list.lock().unwrap_or_else(PoisonError::into_inner)
+        self.free_list
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -65,12 +66,22 @@ impl StagingPool {
         let flags = sys::CU_MEMHOSTREGISTER_PORTABLE | sys::CU_MEMHOSTREGISTER_DEVICEMAP;
         let base = region.base().cast::<c_void>();
         // SAFETY: the region is a populated mapping of `len` bytes that outlives the registration.
-        unsafe { sys::cuMemHostRegister_v2(base, len, flags) }.result().operation("pinning host memory")?;
-        let mut inner = Inner { gpu: gpu.clone(), region, device_address: 0, free_list: Mutex::new(FreeList::new(len)) };
+        unsafe { sys::cuMemHostRegister_v2(base, len, flags) }
+            .result()
+            .operation("pinning host memory")?;
+        let mut inner = Inner {
+            gpu: gpu.clone(),
+            region,
+            device_address: 0,
+            free_list: Mutex::new(FreeList::new(len)),
+        };
         // SAFETY: the range was registered with DEVICEMAP just now.
-        let mapped = unsafe { sys::cuMemHostGetDevicePointer_v2(&raw mut inner.device_address, base, 0) };
+        let mapped =
+            unsafe { sys::cuMemHostGetDevicePointer_v2(&raw mut inner.device_address, base, 0) };
         mapped.result().operation("mapping pinned memory")?;
-        Ok(Self { inner: Arc::new(inner) })
+        Ok(Self {
+            inner: Arc::new(inner),
+        })
     }
 
     /// The backing region, for use with transports.
@@ -83,9 +94,18 @@ impl StagingPool {
     pub fn allocate(&self, len: usize) -> Result<StagingBuffer, CudaError> {
         let mut free_list = self.inner.free_list();
         let Some((offset, len)) = free_list.allocate(len) else {
-            return Err(CudaError::StagingFull { requested: len, free: free_list.largest() });
+            return Err(CudaError::StagingFull {
+                requested: len,
+                free: free_list.largest(),
+            });
         };
-        Ok(StagingBuffer { allocation: Arc::new(Allocation { staging: Arc::clone(&self.inner), offset, len }) })
+        Ok(StagingBuffer {
+            allocation: Arc::new(Allocation {
+                staging: Arc::clone(&self.inner),
+                offset,
+                len,
+            }),
+        })
     }
 
     /// Total unallocated bytes.
@@ -131,7 +151,10 @@ impl StagingBuffer {
 
 impl DeviceAccessible for StagingBuffer {
     fn range(&self) -> DeviceRange {
-        DeviceRange { base: self.allocation.staging.device_address + self.offset(), len: self.len() }
+        DeviceRange {
+            base: self.allocation.staging.device_address + self.offset(),
+            len: self.len(),
+        }
     }
 
     fn keep_alive(&self) -> Arc<dyn Any + Send + Sync> {
@@ -147,7 +170,9 @@ struct FreeList {
 
 impl FreeList {
     fn new(len: usize) -> Self {
-        Self { free: BTreeMap::from([(0, len)]) }
+        Self {
+            free: BTreeMap::from([(0, len)]),
+        }
     }
 
     /// First-fit allocation. Returns the offset and the aligned length.
@@ -188,11 +213,25 @@ mod tests {
     #[test]
     fn free_list_coalesces_in_any_release_order() {
         const K: usize = BUFFER_ALIGN;
-        for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
+        for order in [
+            [0, 1, 2],
+            [0, 2, 1],
+            [1, 0, 2],
+            [1, 2, 0],
+            [2, 0, 1],
+            [2, 1, 0],
+        ] {
             let mut free_list = FreeList::new(8 * K);
-            let allocated = [free_list.allocate(1).unwrap(), free_list.allocate(K + 1).unwrap(), free_list.allocate(3 * K).unwrap()];
+            let allocated = [
+                free_list.allocate(1).unwrap(),
+                free_list.allocate(K + 1).unwrap(),
+                free_list.allocate(3 * K).unwrap(),
+            ];
             assert_eq!(allocated, [(0, K), (K, 2 * K), (3 * K, 3 * K)]);
-            assert_eq!((free_list.allocate(3 * K), free_list.largest()), (None, 2 * K));
+            assert_eq!(
+                (free_list.allocate(3 * K), free_list.largest()),
+                (None, 2 * K)
+            );
             for index in order {
                 free_list.release(allocated[index].0, allocated[index].1);
             }

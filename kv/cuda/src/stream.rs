@@ -6,33 +6,20 @@
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
-use std::task::Context;
-use std::task::Poll;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
-use cudarc::driver::CudaStream;
-use cudarc::driver::LaunchConfig;
-use cudarc::driver::PushKernelArg;
-use cudarc::driver::sys;
+use cudarc::driver::{CudaStream, LaunchConfig, PushKernelArg, sys};
 
-use crate::error::CudaError;
-use crate::error::DriverResultExt;
-use crate::fence::Fence;
-use crate::fence::GpuWork;
+use crate::error::{CudaError, DriverResultExt};
+use crate::fence::{Fence, GpuWork};
 use crate::gpu::Gpu;
-use crate::memory::DeviceMemory;
-use crate::memory::DeviceAccessible;
-use crate::spans;
-use crate::spans::MAX_GPU_PAGES;
-use crate::spans::KernelPage;
-use crate::spans::Span;
 use crate::ipc::PeerMemory;
-use crate::staging::StagingBuffer;
-use crate::staging::StagingPool;
+use crate::memory::{DeviceAccessible, DeviceMemory};
+use crate::spans;
+use crate::spans::{KernelPage, MAX_GPU_PAGES, Span};
+use crate::staging::{StagingBuffer, StagingPool};
 
 /// Pinned memory for the page lists and checksums of four maximum-size calls.
 const SCRATCH_BYTES: usize = 4 * MAX_GPU_PAGES * (size_of::<KernelPage>() + size_of::<u64>());
@@ -53,16 +40,23 @@ pub struct Stream {
 
 impl fmt::Debug for Stream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Stream").field("gpu", &self.gpu).finish_non_exhaustive()
+        f.debug_struct("Stream")
+            .field("gpu", &self.gpu)
+            .finish_non_exhaustive()
     }
 }
 
 impl Drop for Stream {
     fn drop(&mut self) {
         // A failed GPU runs no more work, so the memory can be released even if this fails.
-        let synchronized = self.gpu.bind().and_then(|()| self.stream.synchronize().operation("waiting for the GPU"));
+        let synchronized = self
+            .gpu
+            .bind()
+            .and_then(|()| self.stream.synchronize().operation("waiting for the GPU"));
         debug_assert!(synchronized.is_ok() || cfg!(not(test)), "{synchronized:?}");
-        self.inflight().drain(..).for_each(|work| work.mark_complete());
+        self.inflight()
+            .drain(..)
+            .for_each(|work| work.mark_complete());
     }
 }
 
@@ -92,12 +86,22 @@ impl Stream {
     pub fn new(gpu: &Gpu) -> Result<Self, CudaError> {
         let stream = gpu.context().new_stream().operation("creating a stream")?;
         let scratch = StagingPool::new(gpu, SCRATCH_BYTES)?;
-        Ok(Self { gpu: gpu.clone(), stream, scratch, inflight: Mutex::default() })
+        Ok(Self {
+            gpu: gpu.clone(),
+            stream,
+            scratch,
+            inflight: Mutex::default(),
+        })
     }
 
     /// Validates all spans, then copies them with one kernel launch. Destinations must not overlap.
     /// Both buffers stay alive until the copy completes, even if the fence is dropped.
-    pub fn copy(&self, from: BufferRef<'_>, to: BufferRef<'_>, spans: &[Span]) -> Result<Fence, CudaError> {
+    pub fn copy(
+        &self,
+        from: BufferRef<'_>,
+        to: BufferRef<'_>,
+        spans: &[Span],
+    ) -> Result<Fence, CudaError> {
         let from = from.memory();
         let to = to.memory();
         let list = spans::copy_list(from.range(), to.range(), spans)?;
@@ -110,18 +114,29 @@ impl Stream {
             launch.arg(&address).arg(&slices);
             // SAFETY: the arguments match `copy_pages`. Every listed range is within memory that
             // `work` keeps alive until the kernel completes.
-            unsafe { launch.launch(launch_config(list.len() as u32 * slices)) }.operation("starting a copy")?;
+            unsafe { launch.launch(launch_config(list.len() as u32 * slices)) }
+                .operation("starting a copy")?;
         }
         self.record_fence(work)
     }
 
     /// Like [`Stream::copy`], but copies a single, possibly unaligned span with the GPU's copy
     /// engine.
-    pub fn copy_contiguous(&self, from: BufferRef<'_>, to: BufferRef<'_>, span: Span) -> Result<Fence, CudaError> {
+    pub fn copy_contiguous(
+        &self,
+        from: BufferRef<'_>,
+        to: BufferRef<'_>,
+        span: Span,
+    ) -> Result<Fence, CudaError> {
         let from = from.memory();
         let to = to.memory();
-        let addresses = (from.range().checked_address(span.from, span.len), to.range().checked_address(span.to, span.len));
-        let (Some(src), Some(dst)) = addresses else { return Err(CudaError::OutOfBounds { page: 0 }) };
+        let addresses = (
+            from.range().checked_address(span.from, span.len),
+            to.range().checked_address(span.to, span.len),
+        );
+        let (Some(src), Some(dst)) = addresses else {
+            return Err(CudaError::OutOfBounds { page: 0 });
+        };
         let len = usize::try_from(span.len).map_err(|_| CudaError::OutOfBounds { page: 0 })?;
         self.gpu.bind()?;
         let work = self.new_work(&[from, to]);
@@ -132,7 +147,11 @@ impl Stream {
     }
 
     /// Computes [`starling_kv_transport::page_checksum`] over the source range of each span.
-    pub fn checksums(&self, memory: BufferRef<'_>, spans: &[Span]) -> Result<ChecksumFuture, CudaError> {
+    pub fn checksums(
+        &self,
+        memory: BufferRef<'_>,
+        spans: &[Span],
+    ) -> Result<ChecksumFuture, CudaError> {
         let memory = memory.memory();
         let list = spans::checksum_list(memory.range(), spans)?;
         let result = self.scratch.allocate(list.len() * size_of::<u64>())?;
@@ -145,9 +164,15 @@ impl Stream {
             launch.arg(&address).arg(&count).arg(&checksums);
             // SAFETY: the arguments match `checksum_kernel`, `work` keeps every listed range alive,
             // and the output holds `count` values.
-            unsafe { launch.launch(launch_config(count.div_ceil(CHECKSUMS_PER_BLOCK))) }.operation("starting a hash")?;
+            unsafe { launch.launch(launch_config(count.div_ceil(CHECKSUMS_PER_BLOCK))) }
+                .operation("starting a hash")?;
         }
-        Ok(ChecksumFuture { fence: self.record_fence(work)?, scratch: self.scratch.clone(), result, count: spans.len() })
+        Ok(ChecksumFuture {
+            fence: self.record_fence(work)?,
+            scratch: self.scratch.clone(),
+            result,
+            count: spans.len(),
+        })
     }
 
     fn inflight(&self) -> MutexGuard<'_, Vec<Arc<GpuWork>>> {
@@ -158,16 +183,23 @@ impl Stream {
     fn new_work(&self, buffers: &[&dyn DeviceAccessible]) -> Arc<GpuWork> {
         self.inflight().retain(|work| !work.release_if_complete());
         let work = Arc::new(GpuWork::default());
-        buffers.iter().for_each(|memory| work.keep_alive(memory.keep_alive()));
+        buffers
+            .iter()
+            .for_each(|memory| work.keep_alive(memory.keep_alive()));
         work
     }
 
     /// Writes `list` to scratch memory and returns its device address.
     fn stage_page_list(&self, list: &[KernelPage], work: &GpuWork) -> Result<u64, CudaError> {
         let buffer = self.scratch.allocate(size_of_val(list))?;
-        let values = list.iter().flat_map(|page| [page.from, page.to, page.bytes]);
+        let values = list
+            .iter()
+            .flat_map(|page| [page.from, page.to, page.bytes]);
         let bytes: Vec<u8> = values.flat_map(u64::to_ne_bytes).collect();
-        self.scratch.region().write(buffer.offset(), &bytes).ok_or(CudaError::OutOfBounds { page: 0 })?;
+        self.scratch
+            .region()
+            .write(buffer.offset(), &bytes)
+            .ok_or(CudaError::OutOfBounds { page: 0 })?;
         work.keep_alive(buffer.keep_alive());
         Ok(buffer.range().base)
     }
@@ -182,12 +214,19 @@ impl Stream {
             return Err(error);
         }
         self.inflight().push(Arc::clone(&work));
-        Ok(Fence { work, stream: Arc::clone(&self.stream) })
+        Ok(Fence {
+            work,
+            stream: Arc::clone(&self.stream),
+        })
     }
 }
 
 fn launch_config(blocks: u32) -> LaunchConfig {
-    LaunchConfig { grid_dim: (blocks, 1, 1), block_dim: (THREADS_PER_BLOCK, 1, 1), shared_mem_bytes: 0 }
+    LaunchConfig {
+        grid_dim: (blocks, 1, 1),
+        block_dim: (THREADS_PER_BLOCK, 1, 1),
+        shared_mem_bytes: 0,
+    }
 }
 
 /// Future returned by [`Stream::checksums`].
@@ -203,14 +242,24 @@ pub struct ChecksumFuture {
 impl ChecksumFuture {
     /// Blocks until the checksums are ready. Returns `None` on timeout.
     pub fn wait(&self, timeout: Duration) -> Result<Option<Vec<u64>>, CudaError> {
-        Ok(if self.fence.wait(timeout)? { Some(self.read()?) } else { None })
+        Ok(if self.fence.wait(timeout)? {
+            Some(self.read()?)
+        } else {
+            None
+        })
     }
 
     fn read(&self) -> Result<Vec<u64>, CudaError> {
         let mut bytes = vec![0; self.count * size_of::<u64>()];
-        self.scratch.region().read(self.result.offset(), &mut bytes).ok_or(CudaError::OutOfBounds { page: 0 })?;
+        self.scratch
+            .region()
+            .read(self.result.offset(), &mut bytes)
+            .ok_or(CudaError::OutOfBounds { page: 0 })?;
         let (values, _) = bytes.as_chunks::<8>();
-        Ok(values.iter().map(|value| u64::from_ne_bytes(*value)).collect())
+        Ok(values
+            .iter()
+            .map(|value| u64::from_ne_bytes(*value))
+            .collect())
     }
 }
 

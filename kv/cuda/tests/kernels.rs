@@ -47,7 +47,20 @@ int main(int count, char** sizes) {
 }
 "#;
 
-const SIZES: [usize; 12] = [256, 272, 512, 1008, 1024, 1040, 2048, 4096, 16_384, 16_400, 65_600, 1 << 20];
+const SIZES: [usize; 12] = [
+    256,
+    272,
+    512,
+    1008,
+    1024,
+    1040,
+    2048,
+    4096,
+    16_384,
+    16_400,
+    65_600,
+    1 << 20,
+];
 
 #[test]
 fn kernels_match_host_copy_and_checksum() {
@@ -56,12 +69,25 @@ fn kernels_match_host_copy_and_checksum() {
     let binary = dir.path().join("host");
     fs::write(dir.path().join("pages.cu"), starling_cuda::SOURCE).unwrap();
     fs::write(&source, HOST_HARNESS).unwrap();
-    let build_output = Command::new("c++").args(["-O1", "-w", "-o"]).arg(&binary).arg(&source).output();
+    let build_output = Command::new("c++")
+        .args(["-O1", "-w", "-o"])
+        .arg(&binary)
+        .arg(&source)
+        .output();
     let build_output = build_output.expect("this test needs a C++ compiler; see docs/testing.md");
-    assert!(build_output.status.success(), "{}", String::from_utf8_lossy(&build_output.stderr));
-    let output = Command::new(&binary).args(SIZES.map(|size| size.to_string())).output().unwrap();
+    assert!(
+        build_output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&build_output.stderr)
+    );
+    let output = Command::new(&binary)
+        .args(SIZES.map(|size| size.to_string()))
+        .output()
+        .unwrap();
     let expected = SIZES.iter().fold(String::new(), |mut text, size| {
-        let bytes: Vec<u8> = (0..*size).map(|offset| (offset * 31 + (offset >> 8) * 7 + 3) as u8).collect();
+        let bytes: Vec<u8> = (0..*size)
+            .map(|offset| (offset * 31 + (offset >> 8) * 7 + 3) as u8)
+            .collect();
         writeln!(text, "{size} {:016x} 1", XxHash3_64::oneshot(&bytes)).unwrap();
         text
     });
@@ -70,8 +96,14 @@ fn kernels_match_host_copy_and_checksum() {
 
 #[test]
 fn ptx_is_up_to_date() {
-    let header = format!("// xxh3-64 of pages.cu: {:016x}\n", XxHash3_64::oneshot(starling_cuda::SOURCE.as_bytes()));
-    assert!(starling_cuda::PTX.starts_with(&header), "pages.ptx is stale; see kv/cuda/README.md to regenerate it");
+    let header = format!(
+        "// xxh3-64 of pages.cu: {:016x}\n",
+        XxHash3_64::oneshot(starling_cuda::SOURCE.as_bytes())
+    );
+    assert!(
+        starling_cuda::PTX.starts_with(&header),
+        "pages.ptx is stale; see kv/cuda/README.md to regenerate it"
+    );
     for kernel in [".entry copy_pages(", ".entry sum_pages("] {
         assert!(starling_cuda::PTX.contains(kernel), "{kernel}");
     }

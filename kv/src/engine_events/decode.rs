@@ -7,13 +7,8 @@
 
 use std::fmt;
 
-use serde::Deserialize;
-use serde::Deserializer;
-use serde::de::Error as _;
-use serde::de::IgnoredAny;
-use serde::de::MapAccess;
-use serde::de::SeqAccess;
-use serde::de::Visitor;
+use serde::de::{Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer};
 use starling_ids::TokenId;
 use twox_hash::XxHash3_128;
 
@@ -131,7 +126,9 @@ pub fn decode(payload: &[u8]) -> Result<EngineBatch, EventDecodeError> {
     }
     let batch: EngineBatch = rmp_serde::from_slice(payload)?;
     for event in &batch.events {
-        let EngineEvent::Stored(stored) = event else { continue };
+        let EngineEvent::Stored(stored) = event else {
+            continue;
+        };
         let block_size = stored.block_size;
         let blocks = stored.hashes.len();
         let tokens = stored.tokens.len();
@@ -139,7 +136,11 @@ pub fn decode(payload: &[u8]) -> Result<EngineBatch, EventDecodeError> {
             return Err(EventDecodeError::InvalidBlockSize(block_size));
         }
         if tokens != block_size * blocks {
-            return Err(EventDecodeError::TokenCountMismatch { block_size, blocks, tokens });
+            return Err(EventDecodeError::TokenCountMismatch {
+                block_size,
+                blocks,
+                tokens,
+            });
         }
     }
     Ok(batch)
@@ -155,7 +156,9 @@ impl<'de> Deserialize<'de> for EngineBatch {
             }
             fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<EngineBatch, A::Error> {
                 seq.next_element::<IgnoredAny>()?;
-                let events = seq.next_element()?.ok_or_else(|| A::Error::missing_field("events"))?;
+                let events = seq
+                    .next_element()?
+                    .ok_or_else(|| A::Error::missing_field("events"))?;
                 let rank = seq.next_element::<Option<u32>>()?.flatten().unwrap_or(0);
                 while seq.next_element::<IgnoredAny>()?.is_some() {}
                 Ok(EngineBatch { events, rank })
@@ -165,7 +168,9 @@ impl<'de> Deserialize<'de> for EngineBatch {
                 while let Some(key) = map.next_key::<String>()? {
                     match key.as_str() {
                         "events" => batch.events = map.next_value()?,
-                        "data_parallel_rank" => batch.rank = map.next_value::<Option<u32>>()?.unwrap_or(0),
+                        "data_parallel_rank" => {
+                            batch.rank = map.next_value::<Option<u32>>()?.unwrap_or(0)
+                        }
                         _ => drop(map.next_value::<IgnoredAny>()?),
                     }
                 }
@@ -232,7 +237,11 @@ impl<'de, A: MapAccess<'de>> ValueSource<'de> for MapSource<'_, A> {
 }
 
 impl EventFields {
-    fn read<'de, V: ValueSource<'de>>(&mut self, name: &str, values: &mut V) -> Result<(), V::Error> {
+    fn read<'de, V: ValueSource<'de>>(
+        &mut self,
+        name: &str,
+        values: &mut V,
+    ) -> Result<(), V::Error> {
         match name {
             "block_hashes" => self.hashes = values.value()?,
             "parent_block_hash" => self.parent = values.value()?,
@@ -253,9 +262,11 @@ impl EventFields {
     fn into_event(self, kind: &str) -> EngineEvent {
         match kind {
             "BlockStored" => EngineEvent::Stored(self.into_stored()),
-            "BlockRemoved" => {
-                EngineEvent::Removed(RemovedBlocks { hashes: self.hashes, medium: self.medium, group: self.group })
-            }
+            "BlockRemoved" => EngineEvent::Removed(RemovedBlocks {
+                hashes: self.hashes,
+                medium: self.medium,
+                group: self.group,
+            }),
             "AllBlocksCleared" => EngineEvent::Cleared,
             _ => EngineEvent::Other,
         }
@@ -263,13 +274,24 @@ impl EventFields {
 
     fn into_stored(self) -> StoredBlocks {
         // SGLang sends a map containing the salt at the position of `lora_name`.
-        let salt = self.salt.or_else(|| self.lora.get("cache_salt").and_then(DynamicValue::as_str).map(str::to_owned));
+        let salt = self.salt.or_else(|| {
+            self.lora
+                .get("cache_salt")
+                .and_then(DynamicValue::as_str)
+                .map(str::to_owned)
+        });
         let adapter = match (self.lora.as_str(), self.lora_id) {
             (Some(name), _) => Ok(Some(name.to_owned())),
             (None, None | Some(0)) => Ok(None),
             (None, Some(_)) => Err(UnnamedAdapter),
         };
-        let keys = |block: &DynamicValue| block.items().iter().map(|key| key.as_str().map(str::to_owned)).collect();
+        let keys = |block: &DynamicValue| {
+            block
+                .items()
+                .iter()
+                .map(|key| key.as_str().map(str::to_owned))
+                .collect()
+        };
         StoredBlocks {
             extra_keys: self.extra_keys.items().iter().map(keys).collect(),
             hashes: self.hashes,
@@ -294,7 +316,9 @@ impl<'de> Deserialize<'de> for EngineEvent {
                 f.write_str("an event: a map with `type`, or an array that begins with it")
             }
             fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<EngineEvent, A::Error> {
-                let kind: String = seq.next_element()?.ok_or_else(|| A::Error::missing_field("type"))?;
+                let kind: String = seq
+                    .next_element()?
+                    .ok_or_else(|| A::Error::missing_field("type"))?;
                 let names: &[&str] = match kind.as_str() {
                     "BlockStored" => &STORED_FIELDS,
                     "BlockRemoved" => &REMOVED_FIELDS,

@@ -2,11 +2,8 @@
 
 use std::fmt;
 
-use serde::Deserialize;
-use serde::Deserializer;
-use serde::de::MapAccess;
-use serde::de::SeqAccess;
-use serde::de::Visitor;
+use serde::de::{MapAccess, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer};
 
 /// Preserves strings, lists and string-keyed maps, and discards other values.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -22,17 +19,27 @@ pub(super) enum DynamicValue {
 
 impl DynamicValue {
     pub(super) fn as_str(&self) -> Option<&str> {
-        if let Self::Text(text) = self { Some(text) } else { None }
+        if let Self::Text(text) = self {
+            Some(text)
+        } else {
+            None
+        }
     }
 
     /// Returns the list's elements, or an empty slice for any other value.
     pub(super) fn items(&self) -> &[Self] {
-        if let Self::List(items) = self { items } else { &[] }
+        if let Self::List(items) = self {
+            items
+        } else {
+            &[]
+        }
     }
 
     pub(super) fn get(&self, key: &str) -> Option<&Self> {
         let Self::Map(pairs) = self else { return None };
-        pairs.iter().find_map(|(name, value)| (name == key).then_some(value))
+        pairs
+            .iter()
+            .find_map(|(name, value)| (name == key).then_some(value))
     }
 }
 

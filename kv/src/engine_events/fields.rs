@@ -5,7 +5,9 @@ use crate::tier::Tier;
 
 /// Maps a storage medium to a tier. Returns `None` for external or unknown media.
 pub(super) fn tier_for_medium(medium: Option<&str>) -> Option<Tier> {
-    let Some(medium) = medium else { return Some(Tier::Device) };
+    let Some(medium) = medium else {
+        return Some(Tier::Device);
+    };
     let medium = medium.to_ascii_uppercase();
     let has_prefix = |prefixes: &[&str]| prefixes.iter().any(|prefix| medium.starts_with(prefix));
     if has_prefix(&["GPU", "DEVICE"]) {
@@ -21,20 +23,37 @@ pub(super) fn tier_for_medium(medium: Option<&str>) -> Option<Tier> {
 
 /// Returns a block's extra hash keys, excluding the adapter name.
 fn extra_keys(stored: &StoredBlocks, index: usize) -> impl Iterator<Item = Option<&str>> {
-    let adapter = stored.adapter.as_ref().ok().and_then(|name| name.as_deref());
-    let keys = stored.extra_keys.get(index).map(Vec::as_slice).unwrap_or_default();
-    keys.iter().map(|key| key.as_deref()).filter(move |key| key.is_none() || *key != adapter)
+    let adapter = stored
+        .adapter
+        .as_ref()
+        .ok()
+        .and_then(|name| name.as_deref());
+    let keys = stored
+        .extra_keys
+        .get(index)
+        .map(Vec::as_slice)
+        .unwrap_or_default();
+    keys.iter()
+        .map(|key| key.as_deref())
+        .filter(move |key| key.is_none() || *key != adapter)
 }
 
 /// Returns the explicit salt, or else the first block's only extra key. If that key is really an
 /// image digest, the resulting hash harmlessly matches no prompt.
 pub(super) fn cache_salt(stored: &StoredBlocks) -> Option<&str> {
     let mut first = extra_keys(stored, 0);
-    stored.salt.as_deref().or_else(|| first.next().flatten().filter(|_| first.next().is_none()))
+    stored
+        .salt
+        .as_deref()
+        .or_else(|| first.next().flatten().filter(|_| first.next().is_none()))
 }
 
 /// Returns whether all hash inputs of the block at `index` are known.
 pub(super) fn is_hashable(stored: &StoredBlocks, index: usize) -> bool {
-    let salt = if index == 0 && stored.parent.is_none() { cache_salt(stored) } else { None };
+    let salt = if index == 0 && stored.parent.is_none() {
+        cache_salt(stored)
+    } else {
+        None
+    };
     stored.adapter.is_ok() && extra_keys(stored, index).all(|key| key.is_some() && key == salt)
 }

@@ -1,11 +1,9 @@
 //! Incrementally rehashes engine tokens into router blocks and batches them into store events.
 
-use starling_ids::BlockHash;
-use starling_ids::TokenId;
+use starling_ids::{BlockHash, TokenId};
 
 use crate::events::KvEvent;
-use crate::hash::HashSeed;
-use crate::hash::block_hash;
+use crate::hash::{HashSeed, block_hash};
 use crate::tier::Tier;
 
 /// The value that the next block hash chains from.
@@ -19,7 +17,11 @@ pub(super) enum ChainParent {
 
 impl ChainParent {
     pub(super) fn block(self) -> Option<BlockHash> {
-        if let Self::Block(hash) = self { Some(hash) } else { None }
+        if let Self::Block(hash) = self {
+            Some(hash)
+        } else {
+            None
+        }
     }
 
     fn hash_child(self, tokens: &[TokenId]) -> BlockHash {
@@ -47,10 +49,19 @@ pub(super) struct StoredEventBuilder {
 
 impl StoredEventBuilder {
     pub(super) fn new(tier: Tier) -> Self {
-        Self { tier, parent: None, blocks: Vec::new() }
+        Self {
+            tier,
+            parent: None,
+            blocks: Vec::new(),
+        }
     }
 
-    pub(super) fn push(&mut self, parent: Option<BlockHash>, hash: BlockHash, out: &mut Vec<KvEvent>) {
+    pub(super) fn push(
+        &mut self,
+        parent: Option<BlockHash>,
+        hash: BlockHash,
+        out: &mut Vec<KvEvent>,
+    ) {
         if self.blocks.last().copied() != parent || self.blocks.is_empty() {
             self.flush(out);
             self.parent = parent;
@@ -64,14 +75,22 @@ impl StoredEventBuilder {
         if !blocks.is_empty() {
             out.push(match self.tier {
                 Tier::Device => KvEvent::Stored { parent, blocks },
-                tier => KvEvent::OffloadStored { tier, parent, blocks },
+                tier => KvEvent::OffloadStored {
+                    tier,
+                    parent,
+                    blocks,
+                },
             });
         }
     }
 }
 
 /// Appends `tokens` and returns the hashes of the completed blocks with the new cursor.
-pub(super) fn advance_cursor(cursor: ChainCursor, tokens: &[TokenId], block_size: usize) -> (Box<[BlockHash]>, ChainCursor) {
+pub(super) fn advance_cursor(
+    cursor: ChainCursor,
+    tokens: &[TokenId],
+    block_size: usize,
+) -> (Box<[BlockHash]>, ChainCursor) {
     let pending = [&cursor.tail, tokens].concat();
     let mut parent = cursor.parent;
     let mut hashes = Vec::with_capacity(pending.len() / block_size);

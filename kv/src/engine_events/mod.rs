@@ -9,41 +9,25 @@
 //! with their descendants, so a published hash never aliases other content. At most `max_blocks`
 //! engine blocks are tracked.
 
+mod decode;
+mod dynamic_value;
+mod fields;
 mod hash_chain;
 mod sequencer;
-mod dynamic_value;
-mod decode;
-mod fields;
 
 use std::collections::HashMap;
 
-use starling_ids::BlockHash;
-use starling_ids::TokenId;
+pub use decode::{
+    EngineBatch, EngineEvent, EngineHash, EventDecodeError, MAX_BLOCK_SIZE, MAX_PAYLOAD_BYTES,
+    RemovedBlocks, StoredBlocks, UnnamedAdapter, decode,
+};
+use fields::{cache_salt, is_hashable, tier_for_medium};
+use hash_chain::{ChainCursor, ChainParent, StoredEventBuilder, advance_cursor};
+pub use sequencer::{EventSequencer, MAX_BUFFERED_MESSAGES, MessageSource, SequencerOutput};
+use starling_ids::{BlockHash, TokenId};
 
-use hash_chain::ChainParent;
-use hash_chain::StoredEventBuilder;
-use hash_chain::ChainCursor;
-use hash_chain::advance_cursor;
-pub use sequencer::MessageSource;
-pub use sequencer::EventSequencer;
-pub use sequencer::MAX_BUFFERED_MESSAGES;
-pub use sequencer::SequencerOutput;
-pub use decode::MAX_BLOCK_SIZE;
-pub use decode::EngineBatch;
-pub use decode::EngineEvent;
-pub use decode::EngineHash;
-pub use decode::MAX_PAYLOAD_BYTES;
-pub use decode::RemovedBlocks;
-pub use decode::StoredBlocks;
-pub use decode::UnnamedAdapter;
-pub use decode::EventDecodeError;
-pub use decode::decode;
-use fields::is_hashable;
-use fields::cache_salt;
-use fields::tier_for_medium;
 use crate::events::KvEvent;
-use crate::hash::BuildFoldHasher;
-use crate::hash::HashSeed;
+use crate::hash::{BuildFoldHasher, HashSeed};
 use crate::tier::Tier;
 
 const NUM_TIERS: usize = Tier::ALL.len();
@@ -145,14 +129,21 @@ impl EventTranslator {
 
     /// Iterates over the router blocks cached on `tier`, in arbitrary order.
     pub fn blocks(&self, tier: Tier) -> impl Iterator<Item = BlockHash> + '_ {
-        self.router_blocks.iter().filter(move |(_, counts)| counts[tier as usize] > 0).map(|(hash, _)| *hash)
+        self.router_blocks
+            .iter()
+            .filter(move |(_, counts)| counts[tier as usize] > 0)
+            .map(|(hash, _)| *hash)
     }
 
     /// Translates `event` and appends the result to `out`.
     ///
     /// # Errors
     /// Fails without changing state if the block sizes are incompatible.
-    pub fn apply(&mut self, event: &EngineEvent, out: &mut Vec<KvEvent>) -> Result<(), BlockSizeMismatch> {
+    pub fn apply(
+        &mut self,
+        event: &EngineEvent,
+        out: &mut Vec<KvEvent>,
+    ) -> Result<(), BlockSizeMismatch> {
         match event {
             EngineEvent::Stored(stored) => self.apply_stored(stored, out)?,
             EngineEvent::Removed(removed) => self.apply_removed(removed, out),
@@ -165,19 +156,37 @@ impl EventTranslator {
     /// Drops all tracked blocks and emits a clear event for each non-empty tier.
     pub fn clear(&mut self, out: &mut Vec<KvEvent>) {
         for tier in Tier::ALL {
-            if self.router_blocks.values().any(|counts| counts[tier as usize] > 0) {
-                out.push(if tier == Tier::Device { KvEvent::Cleared } else { KvEvent::OffloadCleared { tier } });
+            if self
+                .router_blocks
+                .values()
+                .any(|counts| counts[tier as usize] > 0)
+            {
+                out.push(if tier == Tier::Device {
+                    KvEvent::Cleared
+                } else {
+                    KvEvent::OffloadCleared { tier }
+                });
             }
         }
         self.engine_blocks.clear();
         self.router_blocks.clear();
     }
 
-    fn apply_stored(&mut self, apply_stored: &StoredBlocks, out: &mut Vec<KvEvent>) -> Result<(), BlockSizeMismatch> {
+    fn apply_stored(
+        &mut self,
+        apply_stored: &StoredBlocks,
+        out: &mut Vec<KvEvent>,
+    ) -> Result<(), BlockSizeMismatch> {
         let engine_block_size = apply_stored.block_size;
         let router_block_size = self.block_size;
-        if engine_block_size == 0 || (engine_block_size % router_block_size != 0 && router_block_size % engine_block_size != 0) {
-            return Err(BlockSizeMismatch { engine_block_size, router_block_size });
+        if engine_block_size == 0
+            || (engine_block_size % router_block_size != 0
+                && router_block_size % engine_block_size != 0)
+        {
+            return Err(BlockSizeMismatch {
+                engine_block_size,
+                router_block_size,
+            });
         }
         let count = apply_stored.hashes.len() as u64;
         if !self.tracks_group(apply_stored.group, apply_stored.kind.as_deref()) {
@@ -188,16 +197,24 @@ impl EventTranslator {
             self.skipped.unknown_medium += count;
             return Ok(());
         };
-        let Some(mut cursor) = self.start_cursor(apply_stored) else { return Ok(()) };
+        let Some(mut cursor) = self.start_cursor(apply_stored) else {
+            return Ok(());
+        };
         let mut parent = apply_stored.parent;
         let mut chain = StoredEventBuilder::new(tier);
-        for (index, (hash, tokens)) in apply_stored.hashes.iter().zip(apply_stored.tokens.chunks_exact(engine_block_size)).enumerate() {
+        for (index, (hash, tokens)) in apply_stored
+            .hashes
+            .iter()
+            .zip(apply_stored.tokens.chunks_exact(engine_block_size))
+            .enumerate()
+        {
             let remaining = count - index as u64;
             if !is_hashable(apply_stored, index) {
                 self.skipped.unhashable += remaining;
                 break;
             }
-            if !self.engine_blocks.contains_key(hash) && self.engine_blocks.len() >= self.max_blocks {
+            if !self.engine_blocks.contains_key(hash) && self.engine_blocks.len() >= self.max_blocks
+            {
                 self.skipped.over_limit += remaining;
                 break;
             }
@@ -239,7 +256,10 @@ impl EventTranslator {
             self.skipped.unhashable += count;
             return None;
         };
-        Some(ChainCursor { parent: ChainParent::Seed(seed), tail: Box::default() })
+        Some(ChainCursor {
+            parent: ChainParent::Seed(seed),
+            tail: Box::default(),
+        })
     }
 
     /// Records an engine block on `tier` and returns the hashing state after it.
@@ -248,7 +268,8 @@ impl EventTranslator {
         hash: EngineHash,
         parent: Option<EngineHash>,
         tokens: &[TokenId],
-        tier: Tier, cursor: ChainCursor,
+        tier: Tier,
+        cursor: ChainCursor,
     ) -> ChainCursor {
         if let Some(block) = self.engine_blocks.get_mut(&hash) {
             block.ref_counts[tier as usize] = block.ref_counts[tier as usize].saturating_add(1);
@@ -260,15 +281,31 @@ impl EventTranslator {
         }
         let mut ref_counts = [0; NUM_TIERS];
         ref_counts[tier as usize] = 1;
-        self.engine_blocks
-            .insert(hash, EngineBlock { parent, end: end.clone(), completed_hashes, partial_hashes: Vec::new(), ref_counts, published: [false; NUM_TIERS] });
+        self.engine_blocks.insert(
+            hash,
+            EngineBlock {
+                parent,
+                end: end.clone(),
+                completed_hashes,
+                partial_hashes: Vec::new(),
+                ref_counts,
+                published: [false; NUM_TIERS],
+            },
+        );
         end
     }
 
     /// Records `router_hash` in the earlier engine blocks that it overlaps.
-    fn link_partial_blocks(&mut self, mut parent: Option<EngineHash>, router_hash: BlockHash, engine_block_size: usize) {
+    fn link_partial_blocks(
+        &mut self,
+        mut parent: Option<EngineHash>,
+        router_hash: BlockHash,
+        engine_block_size: usize,
+    ) {
         for _ in 1..self.block_size / engine_block_size {
-            let Some(block) = parent.and_then(|hash| self.engine_blocks.get_mut(&hash)) else { return };
+            let Some(block) = parent.and_then(|hash| self.engine_blocks.get_mut(&hash)) else {
+                return;
+            };
             block.partial_hashes.push(router_hash);
             parent = block.parent;
         }
@@ -278,18 +315,22 @@ impl EventTranslator {
     fn publish(
         &mut self,
         hash: &EngineHash,
-        chain_parent: ChainParent, engine_block_size: usize,
+        chain_parent: ChainParent,
+        engine_block_size: usize,
         chain: &mut StoredEventBuilder,
         out: &mut Vec<KvEvent>,
     ) {
         if !self.is_complete(hash, chain.tier, engine_block_size) {
             return;
         }
-        let Some(block) = self.engine_blocks.get_mut(hash) else { return };
+        let Some(block) = self.engine_blocks.get_mut(hash) else {
+            return;
+        };
         let counted = std::mem::replace(&mut block.published[chain.tier as usize], true);
         let mut parent = chain_parent.block();
         for router_hash in &block.completed_hashes {
-            let ref_count = &mut self.router_blocks.entry(*router_hash).or_default()[chain.tier as usize];
+            let ref_count =
+                &mut self.router_blocks.entry(*router_hash).or_default()[chain.tier as usize];
             if *ref_count == 0 {
                 chain.push(parent, *router_hash, out);
             }
@@ -305,7 +346,9 @@ impl EventTranslator {
     fn is_complete(&self, hash: &EngineHash, tier: Tier, engine_block_size: usize) -> bool {
         let mut next = Some(*hash);
         for _ in 0..(self.block_size / engine_block_size).max(1) {
-            let Some(block) = next.and_then(|hash| self.engine_blocks.get(&hash)) else { return false };
+            let Some(block) = next.and_then(|hash| self.engine_blocks.get(&hash)) else {
+                return false;
+            };
             if block.ref_counts[tier as usize] == 0 {
                 return false;
             }
@@ -316,7 +359,10 @@ impl EventTranslator {
 
     fn apply_removed(&mut self, apply_removed: &RemovedBlocks, out: &mut Vec<KvEvent>) {
         let count = apply_removed.hashes.len() as u64;
-        if apply_removed.group.is_some_and(|group| self.group.is_some_and(|tracked| tracked != group)) {
+        if apply_removed
+            .group
+            .is_some_and(|group| self.group.is_some_and(|tracked| tracked != group))
+        {
             self.skipped.ignored_group += count;
             return;
         }
@@ -326,7 +372,9 @@ impl EventTranslator {
         };
         let mut blocks = Vec::new();
         for hash in &apply_removed.hashes {
-            let Some(block) = self.engine_blocks.get_mut(hash) else { continue };
+            let Some(block) = self.engine_blocks.get_mut(hash) else {
+                continue;
+            };
             let ref_count = &mut block.ref_counts[tier as usize];
             *ref_count = ref_count.saturating_sub(1);
             if *ref_count > 0 {
@@ -334,7 +382,12 @@ impl EventTranslator {
             }
             // Losing any part invalidates a router block, regardless of its reference count.
             for router_hash in &block.partial_hashes {
-                blocks.extend(release_refs(&mut self.router_blocks, *router_hash, tier, u32::MAX));
+                blocks.extend(release_refs(
+                    &mut self.router_blocks,
+                    *router_hash,
+                    tier,
+                    u32::MAX,
+                ));
             }
             if std::mem::take(&mut block.published[tier as usize]) {
                 for router_hash in &block.completed_hashes {

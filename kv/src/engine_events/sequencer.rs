@@ -6,9 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use super::EventTranslator;
-use super::BlockSizeMismatch;
-use super::EngineEvent;
+use super::{BlockSizeMismatch, EngineEvent, EventTranslator};
 use crate::events::KvEvent;
 
 /// Maximum messages buffered behind a gap before the missing ones are treated as lost.
@@ -46,7 +44,13 @@ impl EventSequencer {
     /// Creates a sequencer that expects sequence number 0 first.
     #[must_use]
     pub fn new(translator: EventTranslator) -> Self {
-        Self { translator, next_seq: 0, buffered: BTreeMap::new(), replay_requested: false, gaps: 0 }
+        Self {
+            translator,
+            next_seq: 0,
+            buffered: BTreeMap::new(),
+            replay_requested: false,
+            gaps: 0,
+        }
     }
 
     /// Returns the translator, which tracks the cached blocks.
@@ -65,7 +69,12 @@ impl EventSequencer {
     ///
     /// # Errors
     /// Fails and skips the message if the block sizes are incompatible.
-    pub fn handle_message(&mut self, seq: u64, events: Vec<EngineEvent>, source: MessageSource) -> Result<SequencerOutput, BlockSizeMismatch> {
+    pub fn handle_message(
+        &mut self,
+        seq: u64,
+        events: Vec<EngineEvent>,
+        source: MessageSource,
+    ) -> Result<SequencerOutput, BlockSizeMismatch> {
         let mut output = SequencerOutput::default();
         if seq < self.next_seq {
             if source == MessageSource::Replayed {

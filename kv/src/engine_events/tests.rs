@@ -1,11 +1,9 @@
 //! Tests event translation against recorded vLLM traffic, synthetic events and a reference model.
 
-use std::collections::BTreeSet;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use proptest::prelude::*;
-use starling_ids::BlockHash;
-use starling_ids::TokenId;
+use starling_ids::{BlockHash, TokenId};
 
 use super::*;
 use crate::hash::block_hashes;
@@ -31,7 +29,10 @@ fn recorded_messages() -> Vec<(u64, Vec<u8>)> {
             parts.push(take(&mut rest, len as usize));
         }
         assert_eq!(parts[0], b"kv-events");
-        messages.push((u64::from_be_bytes(parts[1][..].try_into().unwrap()), parts[2].clone()));
+        messages.push((
+            u64::from_be_bytes(parts[1][..].try_into().unwrap()),
+            parts[2].clone(),
+        ));
     }
     messages
 }
@@ -41,9 +42,18 @@ fn sequences(messages: &[(u64, Vec<u8>)]) -> HashMap<EngineHash, Vec<TokenId>> {
     let mut sequences: HashMap<EngineHash, Vec<TokenId>> = HashMap::new();
     for (_, payload) in messages {
         for event in decode(payload).unwrap().events {
-            let EngineEvent::Stored(stored) = event else { panic!("only stores were recorded") };
-            let mut sequence = stored.parent.map(|parent| sequences[&parent].clone()).unwrap_or_default();
-            for (hash, tokens) in stored.hashes.iter().zip(stored.tokens.chunks(stored.block_size)) {
+            let EngineEvent::Stored(stored) = event else {
+                panic!("only stores were recorded")
+            };
+            let mut sequence = stored
+                .parent
+                .map(|parent| sequences[&parent].clone())
+                .unwrap_or_default();
+            for (hash, tokens) in stored
+                .hashes
+                .iter()
+                .zip(stored.tokens.chunks(stored.block_size))
+            {
                 sequence.extend(tokens);
                 sequences.insert(*hash, sequence.clone());
             }
@@ -58,13 +68,18 @@ fn recorded_vllm_events_translate_to_router_hashes() {
     assert_eq!(messages.len(), 11);
     let sequences = sequences(&messages);
     for router_block_size in [8, 16, 32, 64, 128] {
-        let mut sequencer = EventSequencer::new(EventTranslator::new(SEED, router_block_size, 1000));
+        let mut sequencer =
+            EventSequencer::new(EventTranslator::new(SEED, router_block_size, 1000));
         for (seq, payload) in &messages {
-            let output = sequencer.handle_message(*seq, decode(payload).unwrap().events, MessageSource::Live).unwrap();
+            let output = sequencer
+                .handle_message(*seq, decode(payload).unwrap().events, MessageSource::Live)
+                .unwrap();
             assert_eq!(output.replay_from, None);
         }
-        let expected: BTreeSet<BlockHash> =
-            sequences.values().flat_map(|tokens| block_hashes(SEED, tokens, router_block_size)).collect();
+        let expected: BTreeSet<BlockHash> = sequences
+            .values()
+            .flat_map(|tokens| block_hashes(SEED, tokens, router_block_size))
+            .collect();
         let actual: BTreeSet<BlockHash> = sequencer.translator().blocks(Tier::Device).collect();
         assert_eq!(actual, expected, "blocks of {router_block_size}");
         assert_eq!(sequencer.translator().skipped(), SkipCounts::default());
@@ -75,8 +90,16 @@ fn recorded_vllm_events_translate_to_router_hashes() {
 fn incompatible_block_sizes_are_rejected() {
     let (_, payload) = &recorded_messages()[0];
     let mut sequencer = EventSequencer::new(EventTranslator::new(SEED, 24, 1000));
-    let error = sequencer.handle_message(0, decode(payload).unwrap().events, MessageSource::Live).unwrap_err();
-    assert_eq!(error, BlockSizeMismatch { engine_block_size: 32, router_block_size: 24 });
+    let error = sequencer
+        .handle_message(0, decode(payload).unwrap().events, MessageSource::Live)
+        .unwrap_err();
+    assert_eq!(
+        error,
+        BlockSizeMismatch {
+            engine_block_size: 32,
+            router_block_size: 24
+        }
+    );
     assert!(error.to_string().contains("--block-size"));
 }
 
@@ -86,7 +109,10 @@ fn pack(value: &serde_json::Value) -> Vec<u8> {
 
 /// Encodes `value` as a single-event message and decodes it.
 fn event(value: serde_json::Value) -> EngineEvent {
-    decode(&pack(&serde_json::json!([1.5, [value], 3]))).unwrap().events.remove(0)
+    decode(&pack(&serde_json::json!([1.5, [value], 3])))
+        .unwrap()
+        .events
+        .remove(0)
 }
 
 fn apply(translator: &mut EventTranslator, value: serde_json::Value) -> Vec<KvEvent> {
@@ -97,29 +123,78 @@ fn apply(translator: &mut EventTranslator, value: serde_json::Value) -> Vec<KvEv
 
 #[test]
 fn array_and_map_encodings_decode_equally() {
-    let array = event(serde_json::json!(["BlockStored", [5, -1], 4, [1, 2, 3, 4], 2, null, "GPU", null, null, 0]));
+    let array = event(serde_json::json!([
+        "BlockStored",
+        [5, -1],
+        4,
+        [1, 2, 3, 4],
+        2,
+        null,
+        "GPU",
+        null,
+        null,
+        0
+    ]));
     let map = event(serde_json::json!({
         "medium": "GPU", "block_hashes": [5, u64::MAX], "parent_block_hash": 4, "token_ids": [1, 2, 3, 4], "block_size": 2,
         "group_idx": 0, "new_in_a_later_version": {"a": [1]}, "type": "BlockStored",
     }));
     assert_eq!(array, map);
-    assert_eq!(event(serde_json::json!(["AllBlocksCleared"])), EngineEvent::Cleared);
-    assert_eq!(event(serde_json::json!({"type": "AllBlocksCleared"})), EngineEvent::Cleared);
-    assert_eq!(event(serde_json::json!(["SomethingNew", 1, [2]])), EngineEvent::Other);
-    let removed = RemovedBlocks { hashes: vec![EngineHash(9)], medium: Some("CPU".into()), group: None };
-    assert_eq!(event(serde_json::json!(["BlockRemoved", [9], "CPU"])), EngineEvent::Removed(removed));
-    let batch = decode(&pack(&serde_json::json!({"ts": 1.0, "events": [], "data_parallel_rank": 3}))).unwrap();
-    assert_eq!(batch, EngineBatch { events: Vec::new(), rank: 3 });
+    assert_eq!(
+        event(serde_json::json!(["AllBlocksCleared"])),
+        EngineEvent::Cleared
+    );
+    assert_eq!(
+        event(serde_json::json!({"type": "AllBlocksCleared"})),
+        EngineEvent::Cleared
+    );
+    assert_eq!(
+        event(serde_json::json!(["SomethingNew", 1, [2]])),
+        EngineEvent::Other
+    );
+    let removed = RemovedBlocks {
+        hashes: vec![EngineHash(9)],
+        medium: Some("CPU".into()),
+        group: None,
+    };
+    assert_eq!(
+        event(serde_json::json!(["BlockRemoved", [9], "CPU"])),
+        EngineEvent::Removed(removed)
+    );
+    let batch = decode(&pack(
+        &serde_json::json!({"ts": 1.0, "events": [], "data_parallel_rank": 3}),
+    ))
+    .unwrap();
+    assert_eq!(
+        batch,
+        EngineBatch {
+            events: Vec::new(),
+            rank: 3
+        }
+    );
 }
 
 #[test]
 fn decode_errors_identify_the_invalid_field() {
-    let message = |value: serde_json::Value| decode(&pack(&serde_json::json!([1.0, [value]]))).unwrap_err().to_string();
-    let tokens = message(serde_json::json!(["BlockStored", [5, 6], null, [1, 2, 3], 2]));
+    let message = |value: serde_json::Value| {
+        decode(&pack(&serde_json::json!([1.0, [value]])))
+            .unwrap_err()
+            .to_string()
+    };
+    let tokens = message(serde_json::json!([
+        "BlockStored",
+        [5, 6],
+        null,
+        [1, 2, 3],
+        2
+    ]));
     assert!(tokens.contains("requires 4 token_ids, found 3"), "{tokens}");
     assert!(message(serde_json::json!(["BlockStored", [], null, [], 0])).contains("block_size 0"));
     assert!(message(serde_json::json!({"block_hashes": []})).contains("type"));
-    assert!(matches!(decode(&vec![0; MAX_PAYLOAD_BYTES + 1]), Err(EventDecodeError::TooLong(_))));
+    assert!(matches!(
+        decode(&vec![0; MAX_PAYLOAD_BYTES + 1]),
+        Err(EventDecodeError::TooLong(_))
+    ));
 }
 
 #[test]
@@ -128,17 +203,43 @@ fn router_block_requires_all_single_token_pages() {
     let store = |hashes: &[u64], parent: Option<u64>, tokens: &[u32]| {
         serde_json::json!(["BlockStored", hashes, parent, tokens, 1])
     };
-    assert_eq!(apply(&mut translator, store(&[1, 2, 3], None, &[10, 11, 12])), []);
+    assert_eq!(
+        apply(&mut translator, store(&[1, 2, 3], None, &[10, 11, 12])),
+        []
+    );
     let router_hashes = block_hashes(SEED, &[10, 11, 12, 13, 14, 15, 16, 17], 4);
-    let first = KvEvent::Stored { parent: None, blocks: vec![router_hashes[0]] };
-    assert_eq!(apply(&mut translator, store(&[4, 5], Some(3), &[13, 14])), [first]);
-    let second = KvEvent::Stored { parent: Some(router_hashes[0]), blocks: vec![router_hashes[1]] };
-    assert_eq!(apply(&mut translator, store(&[6, 7, 8], Some(5), &[15, 16, 17])), [second]);
+    let first = KvEvent::Stored {
+        parent: None,
+        blocks: vec![router_hashes[0]],
+    };
+    assert_eq!(
+        apply(&mut translator, store(&[4, 5], Some(3), &[13, 14])),
+        [first]
+    );
+    let second = KvEvent::Stored {
+        parent: Some(router_hashes[0]),
+        blocks: vec![router_hashes[1]],
+    };
+    assert_eq!(
+        apply(&mut translator, store(&[6, 7, 8], Some(5), &[15, 16, 17])),
+        [second]
+    );
     // Removing one page removes the block. Removing the rest emits nothing.
-    let removed = KvEvent::Removed { blocks: vec![router_hashes[1]] };
-    assert_eq!(apply(&mut translator, serde_json::json!(["BlockRemoved", [6]])), [removed]);
-    assert_eq!(apply(&mut translator, serde_json::json!(["BlockRemoved", [8, 7]])), []);
-    assert_eq!(translator.blocks(Tier::Device).collect::<Vec<_>>(), [router_hashes[0]]);
+    let removed = KvEvent::Removed {
+        blocks: vec![router_hashes[1]],
+    };
+    assert_eq!(
+        apply(&mut translator, serde_json::json!(["BlockRemoved", [6]])),
+        [removed]
+    );
+    assert_eq!(
+        apply(&mut translator, serde_json::json!(["BlockRemoved", [8, 7]])),
+        []
+    );
+    assert_eq!(
+        translator.blocks(Tier::Device).collect::<Vec<_>>(),
+        [router_hashes[0]]
+    );
 }
 
 #[test]
@@ -150,71 +251,182 @@ fn duplicate_engine_blocks_are_reference_counted() {
     let remove = serde_json::json!(["BlockRemoved", [1]]);
     assert_eq!(apply(&mut translator, remove.clone()), []);
     assert_eq!(apply(&mut translator, remove.clone()).len(), 1);
-    assert_eq!(apply(&mut translator, remove), [], "a third removal is a no-op");
+    assert_eq!(
+        apply(&mut translator, remove),
+        [],
+        "a third removal is a no-op"
+    );
 }
 
 /// vLLM on a CPU has blocks of 32 tokens, and many chats begin with the same 16.
 #[test]
 fn shared_prefix_of_larger_engine_blocks_is_reference_counted() {
     let mut translator = EventTranslator::new(SEED, 2, 100);
-    let store = |hash: u64, last: u32| serde_json::json!(["BlockStored", [hash], null, [1, 2, 3, last], 4]);
+    let store =
+        |hash: u64, last: u32| serde_json::json!(["BlockStored", [hash], null, [1, 2, 3, last], 4]);
     let one = block_hashes(SEED, &[1, 2, 3, 4], 2);
     let other = block_hashes(SEED, &[1, 2, 3, 5], 2);
-    assert_eq!(apply(&mut translator, store(7, 4)), [KvEvent::Stored { parent: None, blocks: one.clone() }]);
-    let second = KvEvent::Stored { parent: Some(one[0]), blocks: vec![other[1]] };
+    assert_eq!(
+        apply(&mut translator, store(7, 4)),
+        [KvEvent::Stored {
+            parent: None,
+            blocks: one.clone()
+        }]
+    );
+    let second = KvEvent::Stored {
+        parent: Some(one[0]),
+        blocks: vec![other[1]],
+    };
     assert_eq!(apply(&mut translator, store(8, 5)), [second]);
     // A duplicate store needs its own removal.
     assert_eq!(apply(&mut translator, store(7, 4)), []);
-    assert_eq!(apply(&mut translator, serde_json::json!(["BlockRemoved", [7]])), []);
-    let rest = KvEvent::Removed { blocks: vec![one[1]] };
-    assert_eq!(apply(&mut translator, serde_json::json!(["BlockRemoved", [7]])), [rest]);
-    let last = KvEvent::Removed { blocks: vec![one[0], other[1]] };
-    assert_eq!(apply(&mut translator, serde_json::json!(["BlockRemoved", [8]])), [last]);
+    assert_eq!(
+        apply(&mut translator, serde_json::json!(["BlockRemoved", [7]])),
+        []
+    );
+    let rest = KvEvent::Removed {
+        blocks: vec![one[1]],
+    };
+    assert_eq!(
+        apply(&mut translator, serde_json::json!(["BlockRemoved", [7]])),
+        [rest]
+    );
+    let last = KvEvent::Removed {
+        blocks: vec![one[0], other[1]],
+    };
+    assert_eq!(
+        apply(&mut translator, serde_json::json!(["BlockRemoved", [8]])),
+        [last]
+    );
 }
 
 #[test]
 fn media_map_to_tiers_and_unknown_media_are_skipped() {
     let mut translator = EventTranslator::new(SEED, 2, 100);
     let router_hashes = block_hashes(SEED, &[10, 11, 12, 13], 2);
-    let store = |medium: &str| serde_json::json!(["BlockStored", [1, 2], null, [10, 11, 12, 13], 2, null, medium]);
-    assert_eq!(apply(&mut translator, store("GPU")), [KvEvent::Stored { parent: None, blocks: router_hashes.clone() }]);
-    let offloaded = KvEvent::OffloadStored { tier: Tier::Host, parent: None, blocks: router_hashes.clone() };
+    let store = |medium: &str| {
+        serde_json::json!([
+            "BlockStored",
+            [1, 2],
+            null,
+            [10, 11, 12, 13],
+            2,
+            null,
+            medium
+        ])
+    };
+    assert_eq!(
+        apply(&mut translator, store("GPU")),
+        [KvEvent::Stored {
+            parent: None,
+            blocks: router_hashes.clone()
+        }]
+    );
+    let offloaded = KvEvent::OffloadStored {
+        tier: Tier::Host,
+        parent: None,
+        blocks: router_hashes.clone(),
+    };
     assert_eq!(apply(&mut translator, store("CPU_PINNED")), [offloaded]);
     assert_eq!(apply(&mut translator, store("EXTERNAL")), []);
     assert_eq!(translator.skipped().unknown_medium, 2);
-    let removed = KvEvent::Removed { blocks: vec![router_hashes[0]] };
-    assert_eq!(apply(&mut translator, serde_json::json!(["BlockRemoved", [1], "GPU"])), [removed]);
+    let removed = KvEvent::Removed {
+        blocks: vec![router_hashes[0]],
+    };
+    assert_eq!(
+        apply(
+            &mut translator,
+            serde_json::json!(["BlockRemoved", [1], "GPU"])
+        ),
+        [removed]
+    );
     // The device chain can be extended even though its root is only on the host.
     let more = serde_json::json!(["BlockStored", [3], 2, [14, 15], 2, null, "GPU"]);
     assert_eq!(apply(&mut translator, more).len(), 1);
     let cleared = apply(&mut translator, serde_json::json!(["AllBlocksCleared"]));
-    assert_eq!(cleared, [KvEvent::Cleared, KvEvent::OffloadCleared { tier: Tier::Host }]);
+    assert_eq!(
+        cleared,
+        [
+            KvEvent::Cleared,
+            KvEvent::OffloadCleared { tier: Tier::Host }
+        ]
+    );
 }
 
 #[test]
 fn hashes_include_adapter_and_salt_and_skip_multimodal_blocks() {
     let stored = |extra: serde_json::Value, lora: serde_json::Value, hash: u64| {
-        serde_json::json!(["BlockStored", [hash], null, [10, 11], 2, null, null, lora, [extra]])
+        serde_json::json!([
+            "BlockStored",
+            [hash],
+            null,
+            [10, 11],
+            2,
+            null,
+            null,
+            lora,
+            [extra]
+        ])
     };
     let hashes_for = |adapter, salt| block_hashes(SEED.scoped(adapter, salt), &[10, 11], 2);
     let mut translator = EventTranslator::new(SEED, 2, 100);
     let null = serde_json::Value::Null;
-    let mut first = |extra, lora, hash| match apply(&mut translator, stored(extra, lora, hash)).pop() {
-        Some(KvEvent::Stored { blocks, .. }) => blocks,
-        other => panic!("{other:?}"),
-    };
-    assert_eq!(first(null.clone(), serde_json::json!("sql"), 1), hashes_for(Some("sql"), None));
+    let mut first =
+        |extra, lora, hash| match apply(&mut translator, stored(extra, lora, hash)).pop() {
+            Some(KvEvent::Stored { blocks, .. }) => blocks,
+            other => panic!("{other:?}"),
+        };
     assert_eq!(
-        first(serde_json::json!(["sql", "tenant-1"]), serde_json::json!("sql"), 2),
+        first(null.clone(), serde_json::json!("sql"), 1),
+        hashes_for(Some("sql"), None)
+    );
+    assert_eq!(
+        first(
+            serde_json::json!(["sql", "tenant-1"]),
+            serde_json::json!("sql"),
+            2
+        ),
         hashes_for(Some("sql"), Some("tenant-1"))
     );
-    assert_eq!(first(serde_json::json!(["tenant-1"]), null.clone(), 3), hashes_for(None, Some("tenant-1")));
-    assert_eq!(first(null.clone(), serde_json::json!({"cache_salt": "tenant-2"}), 4), hashes_for(None, Some("tenant-2")));
-    assert_eq!(apply(&mut translator, stored(serde_json::json!([["image", 3]]), null.clone(), 5)), []);
-    assert_eq!(apply(&mut translator, stored(serde_json::json!(["image", "tenant"]), null, 6)), []);
+    assert_eq!(
+        first(serde_json::json!(["tenant-1"]), null.clone(), 3),
+        hashes_for(None, Some("tenant-1"))
+    );
+    assert_eq!(
+        first(
+            null.clone(),
+            serde_json::json!({"cache_salt": "tenant-2"}),
+            4
+        ),
+        hashes_for(None, Some("tenant-2"))
+    );
+    assert_eq!(
+        apply(
+            &mut translator,
+            stored(serde_json::json!([["image", 3]]), null.clone(), 5)
+        ),
+        []
+    );
+    assert_eq!(
+        apply(
+            &mut translator,
+            stored(serde_json::json!(["image", "tenant"]), null, 6)
+        ),
+        []
+    );
     assert_eq!(translator.skipped().unhashable, 2);
-    assert_eq!(apply(&mut translator, serde_json::json!(["BlockStored", [7], 6, [1, 2], 2])), []);
-    assert_eq!(translator.skipped().orphans, 1, "children of skipped blocks are skipped");
+    assert_eq!(
+        apply(
+            &mut translator,
+            serde_json::json!(["BlockStored", [7], 6, [1, 2], 2])
+        ),
+        []
+    );
+    assert_eq!(
+        translator.skipped().orphans,
+        1,
+        "children of skipped blocks are skipped"
+    );
 }
 
 #[test]
@@ -236,40 +448,118 @@ fn only_first_full_attention_group_is_tracked() {
 #[test]
 fn blocks_over_the_limit_are_skipped() {
     let mut translator = EventTranslator::new(SEED, 2, 3);
-    let store = serde_json::json!(["BlockStored", [1, 2, 3, 4, 5], null, [1, 2, 3, 4, 5, 6, 7, 8, 9, 10], 2]);
+    let store = serde_json::json!([
+        "BlockStored",
+        [1, 2, 3, 4, 5],
+        null,
+        [1, 2, 3, 4, 5, 6, 7, 8, 9, 10],
+        2
+    ]);
     apply(&mut translator, store);
-    assert_eq!((translator.blocks(Tier::Device).count(), translator.skipped().over_limit), (3, 2));
+    assert_eq!(
+        (
+            translator.blocks(Tier::Device).count(),
+            translator.skipped().over_limit
+        ),
+        (3, 2)
+    );
 }
 
 /// Builds a message that stores a root block unique to `id`.
 fn message(id: u32) -> Vec<EngineEvent> {
-    vec![event(serde_json::json!(["BlockStored", [id], null, [id, id], 2]))]
+    vec![event(serde_json::json!([
+        "BlockStored",
+        [id],
+        null,
+        [id, id],
+        2
+    ]))]
 }
 
 #[test]
 fn gap_requests_one_replay_and_recovers() {
     let mut sequencer = EventSequencer::new(EventTranslator::new(SEED, 2, 100));
-    assert_eq!(sequencer.handle_message(0, message(0), MessageSource::Live).unwrap().events.len(), 1);
-    assert_eq!(sequencer.handle_message(3, message(3), MessageSource::Live).unwrap(), SequencerOutput { events: vec![], replay_from: Some(1) });
-    assert_eq!(sequencer.handle_message(4, message(4), MessageSource::Live).unwrap(), SequencerOutput::default());
-    assert_eq!(sequencer.handle_message(1, message(1), MessageSource::Replayed).unwrap().events.len(), 1);
-    assert_eq!(sequencer.handle_message(2, message(2), MessageSource::Replayed).unwrap().events.len(), 3);
-    assert_eq!(sequencer.handle_message(3, message(3), MessageSource::Replayed).unwrap(), SequencerOutput::default());
-    assert_eq!(sequencer.finish_replay().unwrap(), SequencerOutput::default());
-    assert_eq!((sequencer.translator().blocks(Tier::Device).count(), sequencer.gaps()), (5, 0));
+    assert_eq!(
+        sequencer
+            .handle_message(0, message(0), MessageSource::Live)
+            .unwrap()
+            .events
+            .len(),
+        1
+    );
+    assert_eq!(
+        sequencer
+            .handle_message(3, message(3), MessageSource::Live)
+            .unwrap(),
+        SequencerOutput {
+            events: vec![],
+            replay_from: Some(1)
+        }
+    );
+    assert_eq!(
+        sequencer
+            .handle_message(4, message(4), MessageSource::Live)
+            .unwrap(),
+        SequencerOutput::default()
+    );
+    assert_eq!(
+        sequencer
+            .handle_message(1, message(1), MessageSource::Replayed)
+            .unwrap()
+            .events
+            .len(),
+        1
+    );
+    assert_eq!(
+        sequencer
+            .handle_message(2, message(2), MessageSource::Replayed)
+            .unwrap()
+            .events
+            .len(),
+        3
+    );
+    assert_eq!(
+        sequencer
+            .handle_message(3, message(3), MessageSource::Replayed)
+            .unwrap(),
+        SequencerOutput::default()
+    );
+    assert_eq!(
+        sequencer.finish_replay().unwrap(),
+        SequencerOutput::default()
+    );
+    assert_eq!(
+        (
+            sequencer.translator().blocks(Tier::Device).count(),
+            sequencer.gaps()
+        ),
+        (5, 0)
+    );
 }
 
 #[test]
 fn unrecovered_gap_clears_tracked_blocks() {
     let mut sequencer = EventSequencer::new(EventTranslator::new(SEED, 2, 100));
-    sequencer.handle_message(0, message(0), MessageSource::Live).unwrap();
-    sequencer.handle_message(2, message(2), MessageSource::Live).unwrap();
+    sequencer
+        .handle_message(0, message(0), MessageSource::Live)
+        .unwrap();
+    sequencer
+        .handle_message(2, message(2), MessageSource::Live)
+        .unwrap();
     let output = sequencer.finish_replay().unwrap();
     assert_eq!(output.events[0], KvEvent::Cleared);
-    assert_eq!((sequencer.translator().blocks(Tier::Device).count(), sequencer.gaps()), (1, 1));
+    assert_eq!(
+        (
+            sequencer.translator().blocks(Tier::Device).count(),
+            sequencer.gaps()
+        ),
+        (1, 1)
+    );
     // Without a replay, the gap is skipped when the buffer overflows.
     for seq in 4..=4 + MAX_BUFFERED_MESSAGES as u64 {
-        sequencer.handle_message(seq, message(9), MessageSource::Live).unwrap();
+        sequencer
+            .handle_message(seq, message(9), MessageSource::Live)
+            .unwrap();
     }
     assert_eq!(sequencer.gaps(), 2);
 }
@@ -278,9 +568,13 @@ fn unrecovered_gap_clears_tracked_blocks() {
 fn engine_restart_clears_tracked_blocks() {
     let mut sequencer = EventSequencer::new(EventTranslator::new(SEED, 2, 100));
     for seq in 0..3 {
-        sequencer.handle_message(seq, message(seq as u32), MessageSource::Live).unwrap();
+        sequencer
+            .handle_message(seq, message(seq as u32), MessageSource::Live)
+            .unwrap();
     }
-    let output = sequencer.handle_message(0, message(8), MessageSource::Live).unwrap();
+    let output = sequencer
+        .handle_message(0, message(8), MessageSource::Live)
+        .unwrap();
     assert_eq!(output.events.len(), 2);
     assert_eq!(output.events[0], KvEvent::Cleared);
     assert_eq!(sequencer.translator().blocks(Tier::Device).count(), 1);
@@ -288,9 +582,17 @@ fn engine_restart_clears_tracked_blocks() {
 
 #[derive(Debug, Clone)]
 enum EngineOp {
-    Extend { parent_index: usize, token: u32, blocks: usize },
-    StoreDuplicate { index: usize },
-    Evict { index: usize },
+    Extend {
+        parent_index: usize,
+        token: u32,
+        blocks: usize,
+    },
+    StoreDuplicate {
+        index: usize,
+    },
+    Evict {
+        index: usize,
+    },
 }
 
 fn ops() -> impl Strategy<Value = Vec<EngineOp>> {
@@ -330,24 +632,48 @@ impl ReferenceEngine {
 
     fn apply(&mut self, apply: &EngineOp, engine_block_size: usize) -> Vec<EngineEvent> {
         let paths: Vec<Vec<TokenId>> = self.0.keys().cloned().collect();
-        let pick = |position: usize| (!paths.is_empty()).then(|| paths[position % paths.len()].clone());
+        let pick =
+            |position: usize| (!paths.is_empty()).then(|| paths[position % paths.len()].clone());
         match *apply {
-            EngineOp::Extend { parent_index, token, blocks } => {
-                let mut path = if parent_index == 0 { Vec::new() } else { pick(parent_index).unwrap_or_default() };
+            EngineOp::Extend {
+                parent_index,
+                token,
+                blocks,
+            } => {
+                let mut path = if parent_index == 0 {
+                    Vec::new()
+                } else {
+                    pick(parent_index).unwrap_or_default()
+                };
                 let mut events = Vec::new();
                 for _ in 0..blocks {
                     // A common prefix makes larger engine blocks share router blocks.
-                    path.extend((0..engine_block_size).map(|position| if position < engine_block_size / 2 { 9 } else { token }));
+                    path.extend((0..engine_block_size).map(|position| {
+                        if position < engine_block_size / 2 {
+                            9
+                        } else {
+                            token
+                        }
+                    }));
                     if !self.0.contains_key(&path) {
                         events.push(self.store(&path, engine_block_size));
                     }
                 }
                 events
             }
-            EngineOp::StoreDuplicate { index } => pick(index).map(|path| self.store(&path, engine_block_size)).into_iter().collect(),
+            EngineOp::StoreDuplicate { index } => pick(index)
+                .map(|path| self.store(&path, engine_block_size))
+                .into_iter()
+                .collect(),
             EngineOp::Evict { index } => {
-                let Some(path) = pick(index) else { return Vec::new() };
-                if self.0.keys().any(|other| other.len() > path.len() && other.starts_with(&path)) {
+                let Some(path) = pick(index) else {
+                    return Vec::new();
+                };
+                if self
+                    .0
+                    .keys()
+                    .any(|other| other.len() > path.len() && other.starts_with(&path))
+                {
                     return Vec::new();
                 }
                 let remaining = self.0.get_mut(&path).unwrap();
@@ -356,7 +682,11 @@ impl ReferenceEngine {
                     self.0.remove(&path);
                 }
                 let hashes = vec![engine_hash(&path)];
-                vec![EngineEvent::Removed(RemovedBlocks { hashes, medium: None, group: None })]
+                vec![EngineEvent::Removed(RemovedBlocks {
+                    hashes,
+                    medium: None,
+                    group: None,
+                })]
             }
         }
     }

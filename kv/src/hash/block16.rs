@@ -5,11 +5,7 @@
 
 use starling_ids::TokenId;
 
-use super::xxh3::AVALANCHE;
-use super::xxh3::PRIME_1;
-use super::xxh3::PRIME_2;
-use super::xxh3::PRIME_4;
-use super::xxh3::SECRET;
+use super::xxh3::{AVALANCHE, PRIME_1, PRIME_2, PRIME_4, SECRET};
 
 const INPUT_BYTES: u64 = 80;
 
@@ -52,7 +48,10 @@ pub(super) fn hash(parent_hash: u128, tokens: &[TokenId; 16]) -> u128 {
     low = low.wrapping_add(mix(parent, 0)) ^ sum(fourth);
     high = high.wrapping_add(mix(fourth, 2)) ^ sum(parent);
     let folded_low = avalanche(low.wrapping_add(high));
-    let mixed = low.wrapping_mul(PRIME_1).wrapping_add(high.wrapping_mul(PRIME_4));
-    let folded_high = avalanche(mixed.wrapping_add(INPUT_BYTES.wrapping_mul(PRIME_2))).wrapping_neg();
+    let mixed = low
+        .wrapping_mul(PRIME_1)
+        .wrapping_add(high.wrapping_mul(PRIME_4));
+    let folded_high =
+        avalanche(mixed.wrapping_add(INPUT_BYTES.wrapping_mul(PRIME_2))).wrapping_neg();
     u128::from(folded_high) << 64 | u128::from(folded_low)
 }

@@ -7,13 +7,10 @@
 mod block16;
 pub mod xxh3;
 
-use std::hash::BuildHasherDefault;
-use std::hash::Hasher;
+use std::hash::{BuildHasherDefault, Hasher};
 
-use serde::Deserialize;
-use serde::Serialize;
-use starling_ids::BlockHash;
-use starling_ids::TokenId;
+use serde::{Deserialize, Serialize};
+use starling_ids::{BlockHash, TokenId};
 use twox_hash::XxHash3_128;
 
 /// Root of a hash chain. Prompts share blocks only if model, tokenizer, adapter and salt match.
@@ -39,9 +36,12 @@ impl HashSeed {
     #[must_use]
     pub fn new(parts: SeedParts<'_>) -> Self {
         let mut bytes = Vec::with_capacity(128);
-        for (tag, part) in
-            [(1u8, Some(parts.model)), (2, Some(parts.tokenizer_digest)), (3, parts.adapter), (4, parts.salt)]
-        {
+        for (tag, part) in [
+            (1u8, Some(parts.model)),
+            (2, Some(parts.tokenizer_digest)),
+            (3, parts.adapter),
+            (4, parts.salt),
+        ] {
             let Some(text) = part else { continue };
             bytes.push(tag);
             bytes.extend_from_slice(&(text.len() as u64).to_le_bytes());
@@ -57,7 +57,12 @@ impl HashSeed {
             return self;
         }
         let base = format!("{:032x}", self.0);
-        Self::new(SeedParts { model: &base, tokenizer_digest: "", adapter, salt })
+        Self::new(SeedParts {
+            model: &base,
+            tokenizer_digest: "",
+            adapter,
+            salt,
+        })
     }
 }
 
@@ -109,7 +114,11 @@ impl BlockHasher {
     /// Creates an empty hasher. `block_size` is clamped to at least 1.
     #[must_use]
     pub fn new(seed: HashSeed, block_size: usize) -> Self {
-        Self { seed, block_size: block_size.max(1), hashes: Vec::new() }
+        Self {
+            seed,
+            block_size: block_size.max(1),
+            hashes: Vec::new(),
+        }
     }
 
     /// Hashes newly completed blocks. `sequence` is the full sequence and must extend the previous
@@ -127,7 +136,8 @@ impl BlockHasher {
         }
         self.hashes.reserve(rest.len() / self.block_size);
         for block in rest.chunks_exact(self.block_size) {
-            self.hashes.push(block_hash(self.seed, self.hashes.last().copied(), block));
+            self.hashes
+                .push(block_hash(self.seed, self.hashes.last().copied(), block));
         }
     }
 

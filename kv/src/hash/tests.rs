@@ -5,7 +5,12 @@ use proptest::prelude::*;
 use super::*;
 
 fn seed(model: &str, adapter: Option<&str>, salt: Option<&str>) -> HashSeed {
-    HashSeed::new(SeedParts { model, tokenizer_digest: "d0", adapter, salt })
+    HashSeed::new(SeedParts {
+        model,
+        tokenizer_digest: "d0",
+        adapter,
+        salt,
+    })
 }
 
 /// Changing these values breaks compatibility between nodes and requires a new wire version.
@@ -15,7 +20,10 @@ fn hashes_match_golden_vectors() {
     let tokens: Vec<TokenId> = (0..32).collect();
     let hashes = block_hashes(base, &tokens, 16);
     let actual: Vec<String> = std::iter::once(format!("{:032x}", base.0))
-        .chain([format!("{:032x}", base.scoped(Some("x"), None).0), format!("{:032x}", base.scoped(None, Some("x")).0)])
+        .chain([
+            format!("{:032x}", base.scoped(Some("x"), None).0),
+            format!("{:032x}", base.scoped(None, Some("x")).0),
+        ])
         .chain(hashes.iter().map(BlockHash::to_string))
         .collect();
     assert_eq!(
@@ -50,18 +58,30 @@ fn adapter_salt_and_model_change_the_first_hash() {
         }
     }
     assert_eq!(plain, plain.scoped(None, None));
-    assert_ne!(plain, plain.scoped(Some(""), None), "an empty adapter name differs from no adapter");
+    assert_ne!(
+        plain,
+        plain.scoped(Some(""), None),
+        "an empty adapter name differs from no adapter"
+    );
 }
 
 #[test]
 fn heap_and_stack_paths_match_xxh3() {
     let tokens: Vec<TokenId> = (7..7 + MAX_STACK_TOKENS as u32 + 1).collect();
     let mut bytes = 5u128.to_le_bytes().to_vec();
-    tokens.iter().for_each(|token| bytes.extend_from_slice(&token.to_le_bytes()));
-    assert_eq!(block_hash(HashSeed(5), None, &tokens), BlockHash(XxHash3_128::oneshot(&bytes)));
+    tokens
+        .iter()
+        .for_each(|token| bytes.extend_from_slice(&token.to_le_bytes()));
+    assert_eq!(
+        block_hash(HashSeed(5), None, &tokens),
+        BlockHash(XxHash3_128::oneshot(&bytes))
+    );
     let sixteen = BlockHash(XxHash3_128::oneshot(&bytes[..16 + 64]));
     assert_eq!(block_hash(HashSeed(5), None, &tokens[..16]), sixteen);
-    assert_eq!(block_hash(HashSeed(5), None, &tokens[..3]), BlockHash(XxHash3_128::oneshot(&bytes[..16 + 12])));
+    assert_eq!(
+        block_hash(HashSeed(5), None, &tokens[..3]),
+        BlockHash(XxHash3_128::oneshot(&bytes[..16 + 12]))
+    );
 }
 
 proptest! {

@@ -5,16 +5,9 @@
 
 use starling_ids::BlockHash;
 
-use super::page::PAGE_SLOTS;
-use super::page::Page;
-use super::page::PageArena;
-use super::page::SlotId;
-use super::page::set_bits;
-use super::page::split_slot;
+use super::hash_table::{Fingerprint, HashSource, SlotTable};
+use super::page::{PAGE_SLOTS, Page, PageArena, SlotId, set_bits, split_slot};
 use super::prefetch::prefetch;
-use super::hash_table::HashSource;
-use super::hash_table::Fingerprint;
-use super::hash_table::SlotTable;
 
 /// Blocks written per batch (about 1 µs), sized to the cache misses a CPU can keep in flight.
 /// Writers yield to readers between batches.
@@ -24,7 +17,10 @@ pub(super) type FingerprintBatch = [Fingerprint; BATCH_SIZE];
 
 /// Fingerprints the first [`BATCH_SIZE`] hashes and calls `prefetch_entry` on each.
 #[inline]
-pub(super) fn fingerprint_batch(hashes: &[BlockHash], prefetch_entry: impl Fn(Fingerprint)) -> FingerprintBatch {
+pub(super) fn fingerprint_batch(
+    hashes: &[BlockHash],
+    prefetch_entry: impl Fn(Fingerprint),
+) -> FingerprintBatch {
     let mut fingerprints = [Fingerprint::default(); BATCH_SIZE];
     for (fingerprint, hash) in fingerprints.iter_mut().zip(hashes) {
         *fingerprint = Fingerprint::from_hash(*hash);
@@ -59,12 +55,15 @@ impl BlockStore {
 
     #[inline]
     pub(super) fn find_head(&self, fingerprint: Fingerprint, hash: BlockHash) -> Option<SlotId> {
-        self.heads.probe(fingerprint, |slot| self.pages.hash(slot) == hash)
+        self.heads
+            .probe(fingerprint, |slot| self.pages.hash(slot) == hash)
     }
 
     /// Prefetches the page data of the run that starts at head `hash`.
     pub(super) fn prefetch_run(&self, hash: BlockHash, fingerprint: Fingerprint) {
-        let Some(slot) = self.find_head(fingerprint, hash) else { return };
+        let Some(slot) = self.find_head(fingerprint, hash) else {
+            return;
+        };
         let (page_id, offset) = split_slot(slot);
         self.pages.get(page_id).prefetch_from(offset);
     }
@@ -72,17 +71,30 @@ impl BlockStore {
     /// Prefetches upcoming pages, assuming that `chain[from..]` fills whole pages. The first block
     /// of a page is always a head, so the pages are found without pointer chasing.
     #[inline]
-    pub(super) fn prefetch_pages(&self, chain: &[BlockHash], from: usize, cursor: &mut PrefetchCursor) {
+    pub(super) fn prefetch_pages(
+        &self,
+        chain: &[BlockHash],
+        from: usize,
+        cursor: &mut PrefetchCursor,
+    ) {
         if cursor.pages < from || !(cursor.pages - from).is_multiple_of(PAGE_SLOTS) {
-            *cursor = PrefetchCursor { buckets: from, pages: from };
+            *cursor = PrefetchCursor {
+                buckets: from,
+                pages: from,
+            };
         }
-        let within = |offset: usize, pages: usize| offset < chain.len().min(from + pages * PAGE_SLOTS);
+        let within =
+            |offset: usize, pages: usize| offset < chain.len().min(from + pages * PAGE_SLOTS);
         while within(cursor.buckets, 2 * PREFETCH_PAGES) {
-            self.heads.prefetch(Fingerprint::from_hash(chain[cursor.buckets]));
+            self.heads
+                .prefetch(Fingerprint::from_hash(chain[cursor.buckets]));
             cursor.buckets += PAGE_SLOTS;
         }
         while within(cursor.pages, PREFETCH_PAGES) {
-            if let Some(slot) = self.heads.probe_unverified(Fingerprint::from_hash(chain[cursor.pages])) {
+            if let Some(slot) = self
+                .heads
+                .probe_unverified(Fingerprint::from_hash(chain[cursor.pages]))
+            {
                 self.pages.get(split_slot(slot).0).prefetch_summary();
             }
             cursor.pages += PAGE_SLOTS;
@@ -93,19 +105,34 @@ impl BlockStore {
     /// head. Returns the number appended. `parent` is new, so its descendants can only exist as
     /// heads.
     #[inline]
-    pub(super) fn append_run(&mut self, parent: SlotId, hashes: &[BlockHash], fingerprints: &[Fingerprint]) -> usize {
+    pub(super) fn append_run(
+        &mut self,
+        parent: SlotId,
+        hashes: &[BlockHash],
+        fingerprints: &[Fingerprint],
+    ) -> usize {
         let (page_id, offset) = split_slot(parent);
-        let is_tail = page_id == self.pages.open && self.pages.get(page_id).allocated as usize == offset + 1;
+        let is_tail =
+            page_id == self.pages.open && self.pages.get(page_id).allocated as usize == offset + 1;
         let free_slots = if is_tail { PAGE_SLOTS - 1 - offset } else { 0 };
         let is_absent = |fingerprint: &&Fingerprint| self.heads.is_definitely_absent(**fingerprint);
-        let len = fingerprints.iter().take(free_slots.min(hashes.len())).take_while(is_absent).count();
+        let len = fingerprints
+            .iter()
+            .take(free_slots.min(hashes.len()))
+            .take_while(is_absent)
+            .count();
         self.pages.append_run(offset + 1, &hashes[..len]);
         len
     }
 
     /// Looks up a live block in a lane's table.
     #[inline]
-    pub(super) fn find_in_table(&self, table: &SlotTable, fingerprint: Fingerprint, hash: BlockHash) -> Option<SlotId> {
+    pub(super) fn find_in_table(
+        &self,
+        table: &SlotTable,
+        fingerprint: Fingerprint,
+        hash: BlockHash,
+    ) -> Option<SlotId> {
         table.probe(fingerprint, |slot| {
             let (page_id, offset) = split_slot(slot);
             self.pages.get(page_id).contains(offset, hash)
@@ -114,10 +141,21 @@ impl BlockStore {
 
     /// Finds a live block next to `parent` or among the heads. An adjacent head becomes linked.
     #[inline]
-    pub(super) fn find_child(&mut self, parent: Option<SlotId>, hash: BlockHash, fingerprint: Fingerprint) -> Option<SlotId> {
-        let Some(next) = parent.and_then(|parent| self.adjacent_slot(parent, hash)) else { return self.find_head(fingerprint, hash) };
+    pub(super) fn find_child(
+        &mut self,
+        parent: Option<SlotId>,
+        hash: BlockHash,
+        fingerprint: Fingerprint,
+    ) -> Option<SlotId> {
+        let Some(next) = parent.and_then(|parent| self.adjacent_slot(parent, hash)) else {
+            return self.find_head(fingerprint, hash);
+        };
         let (page_id, offset) = split_slot(next);
-        let Some(page) = self.pages.get_mut(page_id).filter(|page| page.live >> offset & 1 == 1) else {
+        let Some(page) = self
+            .pages
+            .get_mut(page_id)
+            .filter(|page| page.live >> offset & 1 == 1)
+        else {
             return self.find_head(fingerprint, hash);
         };
         if offset > 0 && page.links >> offset & 1 == 0 {
@@ -133,7 +171,8 @@ impl BlockStore {
         let (page_id, offset) = split_slot(parent);
         let page = self.pages.get(page_id);
         if offset + 1 < PAGE_SLOTS {
-            return (offset + 1 < page.allocated as usize && page.hashes[offset + 1] == hash).then_some(parent + 1);
+            return (offset + 1 < page.allocated as usize && page.hashes[offset + 1] == hash)
+                .then_some(parent + 1);
         }
         let next = self.pages.get(page.next);
         (next.allocated > 0 && next.hashes[0] == hash).then(|| page.next * PAGE_SLOTS as u32)
@@ -141,7 +180,12 @@ impl BlockStore {
 
     /// Allocates a slot for a block, reusing its previous slot next to `parent` if possible.
     #[inline]
-    pub(super) fn add(&mut self, parent: Option<SlotId>, hash: BlockHash, fingerprint: Fingerprint) -> SlotId {
+    pub(super) fn add(
+        &mut self,
+        parent: Option<SlotId>,
+        hash: BlockHash,
+        fingerprint: Fingerprint,
+    ) -> SlotId {
         let slot = match parent.and_then(|parent| self.adjacent_slot(parent, hash)) {
             Some(slot) => {
                 self.pages.revive(slot);
@@ -169,16 +213,30 @@ impl BlockStore {
         let linked = page.links;
         let orphans = (slots << 1) & linked & page.live & !slots;
         for offset in set_bits(slots & !linked) {
-            self.heads.remove(Fingerprint::from_hash(hashes[offset]), page_id * PAGE_SLOTS as u32 + offset as u32, &self.pages);
+            self.heads.remove(
+                Fingerprint::from_hash(hashes[offset]),
+                page_id * PAGE_SLOTS as u32 + offset as u32,
+                &self.pages,
+            );
         }
         for offset in set_bits(orphans) {
-            self.heads.insert(Fingerprint::from_hash(hashes[offset]), page_id * PAGE_SLOTS as u32 + offset as u32, &self.pages);
+            self.heads.insert(
+                Fingerprint::from_hash(hashes[offset]),
+                page_id * PAGE_SLOTS as u32 + offset as u32,
+                &self.pages,
+            );
         }
         self.pages.free_slots(page_id, slots);
     }
 
     /// Moves a live block to the open page, linked to `parent` if adjacent. Returns the new slot.
-    pub(super) fn relocate(&mut self, page_id: u32, offset: usize, parent: Option<SlotId>, retired_lanes: u64) -> SlotId {
+    pub(super) fn relocate(
+        &mut self,
+        page_id: u32,
+        offset: usize,
+        parent: Option<SlotId>,
+        retired_lanes: u64,
+    ) -> SlotId {
         let old = page_id * PAGE_SLOTS as u32 + offset as u32;
         let hash = self.pages.get(page_id).hashes[offset];
         let was_head = self.pages.get(page_id).links >> offset & 1 == 0;
@@ -190,20 +248,36 @@ impl BlockStore {
         }
         match (was_head, linked) {
             (true, false) => self.heads.relocate(Fingerprint::from_hash(hash), old, new),
-            (true, true) => self.heads.remove(Fingerprint::from_hash(hash), old, &self.pages),
-            (false, false) => self.heads.insert(Fingerprint::from_hash(hash), new, &self.pages),
+            (true, true) => self
+                .heads
+                .remove(Fingerprint::from_hash(hash), old, &self.pages),
+            (false, false) => self
+                .heads
+                .insert(Fingerprint::from_hash(hash), new, &self.pages),
             (false, true) => {}
         }
-        self.pages.copy_owners(page_id, offset, target_page, target_offset, retired_lanes);
+        self.pages
+            .copy_owners(page_id, offset, target_page, target_offset, retired_lanes);
         new
     }
 
     /// Returns the slot at `offset`, which may roll over to the next page, if it contains `hash`.
-    pub(super) fn next_slot(&self, page: &Page, page_id: u32, offset: usize, hash: BlockHash) -> Option<SlotId> {
+    pub(super) fn next_slot(
+        &self,
+        page: &Page,
+        page_id: u32,
+        offset: usize,
+        hash: BlockHash,
+    ) -> Option<SlotId> {
         if offset < PAGE_SLOTS {
-            return page.contains(offset, hash).then(|| page_id * PAGE_SLOTS as u32 + offset as u32);
+            return page
+                .contains(offset, hash)
+                .then(|| page_id * PAGE_SLOTS as u32 + offset as u32);
         }
-        self.pages.get(page.next).contains(0, hash).then(|| page.next * PAGE_SLOTS as u32)
+        self.pages
+            .get(page.next)
+            .contains(0, hash)
+            .then(|| page.next * PAGE_SLOTS as u32)
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
@@ -215,17 +289,29 @@ impl BlockStore {
         let mut heads = 0;
         for page_id in 0..self.pages.id_limit() {
             let page = self.pages.get(page_id);
-            assert_eq!(page.links & (!page.live | !(page.live << 1)), 0, "links must join live slots");
-            assert_eq!(page.live.count_ones() as usize, self.pages.live_slots(page_id));
+            assert_eq!(
+                page.links & (!page.live | !(page.live << 1)),
+                0,
+                "links must join live slots"
+            );
+            assert_eq!(
+                page.live.count_ones() as usize,
+                self.pages.live_slots(page_id)
+            );
             for offset in set_bits(page.live) {
                 let slot = page_id * PAGE_SLOTS as u32 + offset as u32;
-                let found = self.find_head(Fingerprint::from_hash(page.hashes[offset]), page.hashes[offset]);
+                let found = self.find_head(
+                    Fingerprint::from_hash(page.hashes[offset]),
+                    page.hashes[offset],
+                );
                 let head = page.links >> offset & 1 == 0;
                 heads += usize::from(head);
                 assert_eq!(found, head.then_some(slot), "a block is a head or linked");
             }
             for (segment, common) in page.common_owners.iter().enumerate() {
-                let exact = page.device[segment * 16..][..16].iter().fold(u64::MAX, |common, owners| common & owners);
+                let exact = page.device[segment * 16..][..16]
+                    .iter()
+                    .fold(u64::MAX, |common, owners| common & owners);
                 assert_eq!(common & !exact, 0, "segment summary contains an extra lane");
             }
         }

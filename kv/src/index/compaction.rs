@@ -3,12 +3,10 @@
 //! The work per call is proportional to the write that triggered it. Compaction keeps overall page
 //! occupancy at 60% or more, with four pages of slack.
 
-use super::page::PAGE_SLOTS;
-use super::page::set_bits;
-use crate::tier::Tier;
+use super::hash_table::{Fingerprint, SlotTable};
+use super::page::{PAGE_SLOTS, set_bits};
 use super::shard::Shard;
-use super::hash_table::Fingerprint;
-use super::hash_table::SlotTable;
+use crate::tier::Tier;
 
 /// Pages with at most this many live blocks are compaction candidates.
 const SPARSE_PAGE_BLOCKS: usize = PAGE_SLOTS * 6 / 10;
@@ -35,7 +33,10 @@ impl MaintenanceNeeds {
 impl Shard {
     pub(super) fn maintenance_needs(&self) -> MaintenanceNeeds {
         let cleanup = self.sweeping | self.sweep_pending != 0 || self.is_sparse();
-        MaintenanceNeeds { cleanup, spare_pages: self.blocks.pages.needs_spare_pages() }
+        MaintenanceNeeds {
+            cleanup,
+            spare_pages: self.blocks.pages.needs_spare_pages(),
+        }
     }
 
     /// Sweeps and compacts in proportion to a write of `changed` blocks.
@@ -62,7 +63,11 @@ impl Shard {
                 break;
             }
             let page_id = self.compaction_cursor;
-            self.compaction_cursor = if page_id + 1 < self.blocks.pages.id_limit() { page_id + 1 } else { 0 };
+            self.compaction_cursor = if page_id + 1 < self.blocks.pages.id_limit() {
+                page_id + 1
+            } else {
+                0
+            };
             let live = self.blocks.pages.live_slots(page_id);
             if live == 0 || live > SPARSE_PAGE_BLOCKS || page_id == self.blocks.pages.open {
                 continue;
@@ -87,14 +92,18 @@ impl Shard {
             if owners == 0 {
                 continue;
             }
-            let parent = last.filter(|(old, _)| *old + 1 == offset && links >> offset & 1 == 1).map(|(_, new)| new);
+            let parent = last
+                .filter(|(old, _)| *old + 1 == offset && links >> offset & 1 == 1)
+                .map(|(_, new)| new);
             let new = self.blocks.relocate(page_id, offset, parent, retired_lanes);
             let fingerprint = Fingerprint::from_hash(hash);
             let old = page_id * PAGE_SLOTS as u32 + offset as u32;
-            set_bits(owners).for_each(|lane| self.lanes[lane].table.relocate(fingerprint, old, new));
+            set_bits(owners)
+                .for_each(|lane| self.lanes[lane].table.relocate(fingerprint, old, new));
             last = Some((offset, new));
         }
-        let moved = set_bits(live).filter(|offset| self.blocks.pages.get(page_id).owners(*offset) & live_lanes != 0);
+        let moved = set_bits(live)
+            .filter(|offset| self.blocks.pages.get(page_id).owners(*offset) & live_lanes != 0);
         let moved = moved.fold(0u64, |moved, offset| moved | 1 << offset);
         self.blocks.pages.free_slots(page_id, moved);
         if live & !moved != 0 {
@@ -106,17 +115,24 @@ impl Shard {
     fn sweep_pages(&mut self, pages: usize) {
         for _ in 0..pages {
             if self.sweep_range.is_empty() {
-                set_bits(self.sweeping).for_each(|lane| self.lanes[lane].table = SlotTable::default());
+                set_bits(self.sweeping)
+                    .for_each(|lane| self.lanes[lane].table = SlotTable::default());
                 self.sweeping = std::mem::take(&mut self.sweep_pending);
                 if self.sweeping == 0 {
                     return;
                 }
                 self.sweep_range = 0..self.blocks.pages.id_limit();
             }
-            let Some(page_id) = self.sweep_range.next() else { return };
+            let Some(page_id) = self.sweep_range.next() else {
+                return;
+            };
             let retired_lanes = self.sweeping | self.sweep_pending;
             let live_lanes = self.live_lanes();
-            let unowned = self.blocks.pages.get_mut(page_id).map_or(0, |page| page.remove_lanes(retired_lanes, live_lanes));
+            let unowned = self
+                .blocks
+                .pages
+                .get_mut(page_id)
+                .map_or(0, |page| page.remove_lanes(retired_lanes, live_lanes));
             if unowned != 0 {
                 self.blocks.free_slots(page_id, unowned);
             }
@@ -146,7 +162,9 @@ impl Shard {
     /// Releases all storage. The shard must have no entries.
     pub(super) fn reset_storage(&mut self) {
         self.blocks = super::blocks::BlockStore::default();
-        self.lanes.iter_mut().for_each(|lane| lane.table = SlotTable::default());
+        self.lanes
+            .iter_mut()
+            .for_each(|lane| lane.table = SlotTable::default());
         self.sweeping = 0;
         self.sweep_pending = 0;
         self.compaction_cursor = 0;
@@ -157,7 +175,9 @@ impl Shard {
     /// Evicts about `max_entries` entries of `lane` by CLOCK (second chance): oldest page first,
     /// deepest block first within a page. Returns the number evicted.
     pub(super) fn evict(&mut self, lane: usize, max_entries: usize) -> usize {
-        if self.eviction_queue.len() > 2 * self.blocks.pages.count() || self.eviction_queue.is_empty() {
+        if self.eviction_queue.len() > 2 * self.blocks.pages.count()
+            || self.eviction_queue.is_empty()
+        {
             self.rebuild_eviction_queue();
         }
         let mut evicted = 0;
@@ -196,7 +216,9 @@ impl Shard {
     fn evict_from(&mut self, page_id: u32, lane: usize, max_entries: usize) -> usize {
         let bit = 1 << lane;
         let live_lanes = self.live_lanes();
-        let Some(page) = self.blocks.pages.get_mut(page_id) else { return 0 };
+        let Some(page) = self.blocks.pages.get_mut(page_id) else {
+            return 0;
+        };
         let referenced = *page.referenced.get_mut();
         let mut evicted = 0;
         let mut removed = 0u64;
@@ -232,7 +254,11 @@ impl Shard {
         let page = self.blocks.pages.get(page_id);
         for offset in set_bits(removed) {
             let slot = page_id * PAGE_SLOTS as u32 + offset as u32;
-            self.lanes[lane].table.remove(Fingerprint::from_hash(page.hashes[offset]), slot, &self.blocks.pages);
+            self.lanes[lane].table.remove(
+                Fingerprint::from_hash(page.hashes[offset]),
+                slot,
+                &self.blocks.pages,
+            );
         }
         if unowned != 0 {
             self.blocks.free_slots(page_id, unowned);
@@ -242,7 +268,16 @@ impl Shard {
 
     /// Returns the lane with the most entries and its entry count.
     pub(super) fn largest_lane(&self) -> Option<(usize, usize)> {
-        let blocks = |lane: usize| self.lanes[lane].summaries.iter().map(|summary| summary.blocks).sum::<usize>();
-        set_bits(self.live_lanes()).map(|lane| (blocks(lane), lane)).max().map(|(blocks, lane)| (lane, blocks))
+        let blocks = |lane: usize| {
+            self.lanes[lane]
+                .summaries
+                .iter()
+                .map(|summary| summary.blocks)
+                .sum::<usize>()
+        };
+        set_bits(self.live_lanes())
+            .map(|lane| (blocks(lane), lane))
+            .max()
+            .map(|(blocks, lane)| (lane, blocks))
     }
 }

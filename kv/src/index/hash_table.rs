@@ -68,7 +68,10 @@ const DISPLACED_OFFSET: usize = OVERFLOW_OFFSET + 2;
 const PREFIX_BITS: u32 = 8;
 
 impl Bucket {
-    const EMPTY: Self = Self { bytes: [0; 24], slots: [0; WAYS] };
+    const EMPTY: Self = Self {
+        bytes: [0; 24],
+        slots: [0; WAYS],
+    };
 
     /// Returns the bitmask of ways with this tag.
     #[inline]
@@ -88,7 +91,9 @@ impl Bucket {
         let tag = u64::from(self.bytes[way]);
         let prefix = u64::from(self.bytes[PREFIX_OFFSET + way]);
         let is_displaced = self.read_u16(DISPLACED_OFFSET) >> way & 1 == 1;
-        (!is_displaced).then_some(Fingerprint(prefix << (64 - PREFIX_BITS) | tag << 16 | index as u64))
+        (!is_displaced).then_some(Fingerprint(
+            prefix << (64 - PREFIX_BITS) | tag << 16 | index as u64,
+        ))
     }
 
     #[inline]
@@ -168,24 +173,31 @@ impl Bucket {
 
 /// Returns a mask with bit `i` set where `bytes[i] == needle`.
 #[inline]
-#[allow(unused_unsafe, reason = "compilers differ in whether the target's own features need it")]
+#[allow(
+    unused_unsafe,
+    reason = "compilers differ in whether the target's own features need it"
+)]
 fn match_byte(bytes: &[u8; 16], needle: u8) -> u32 {
     #[cfg(target_arch = "x86_64")]
     {
-        use std::arch::x86_64::_mm_cmpeq_epi8;
-        use std::arch::x86_64::_mm_movemask_epi8;
-        use std::arch::x86_64::_mm_set_epi64x;
-        use std::arch::x86_64::_mm_set1_epi8;
+        use std::arch::x86_64::{_mm_cmpeq_epi8, _mm_movemask_epi8, _mm_set_epi64x, _mm_set1_epi8};
         let packed = u128::from_le_bytes(*bytes);
         let high = (packed >> 64) as i64;
         let low = packed as i64;
         // SAFETY: these instructions are part of every x86-64 processor, and they read no memory.
-        let matches = unsafe { _mm_movemask_epi8(_mm_cmpeq_epi8(_mm_set_epi64x(high, low), _mm_set1_epi8(needle as i8))) };
+        let matches = unsafe {
+            _mm_movemask_epi8(_mm_cmpeq_epi8(
+                _mm_set_epi64x(high, low),
+                _mm_set1_epi8(needle as i8),
+            ))
+        };
         matches as u32
     }
     #[cfg(not(target_arch = "x86_64"))]
     {
-        bytes.iter().enumerate().fold(0, |found, (at, byte)| found | u32::from(*byte == needle) << at)
+        bytes.iter().enumerate().fold(0, |found, (at, byte)| {
+            found | u32::from(*byte == needle) << at
+        })
     }
 }
 
@@ -213,7 +225,11 @@ struct Segment {
 
 impl Segment {
     fn new(buckets: usize, depth: u32) -> Self {
-        Self { buckets: vec![Bucket::EMPTY; buckets].into_boxed_slice(), len: 0, depth }
+        Self {
+            buckets: vec![Bucket::EMPTY; buckets].into_boxed_slice(),
+            len: 0,
+            depth,
+        }
     }
 }
 
@@ -226,7 +242,11 @@ struct DrainedEntries {
 
 impl DrainedEntries {
     fn iter(&self) -> impl Iterator<Item = (Fingerprint, u32)> {
-        self.fingerprints[..self.len].iter().flatten().copied().zip(self.slots[..self.len].iter().copied())
+        self.fingerprints[..self.len]
+            .iter()
+            .flatten()
+            .copied()
+            .zip(self.slots[..self.len].iter().copied())
     }
 }
 
@@ -237,7 +257,10 @@ struct DisplacedSlots {
 }
 
 impl DisplacedSlots {
-    const EMPTY: Self = Self { slots: [0; SEGMENT_BUCKETS * WAYS], len: 0 };
+    const EMPTY: Self = Self {
+        slots: [0; SEGMENT_BUCKETS * WAYS],
+        len: 0,
+    };
 
     fn push(&mut self, slot: u32) {
         if let Some(free) = self.slots.get_mut(self.len) {
@@ -306,7 +329,9 @@ impl SlotTable {
     #[inline]
     pub(super) fn is_definitely_absent(&self, fingerprint: Fingerprint) -> bool {
         let bucket = self.home_bucket(fingerprint);
-        bucket.match_tag(fingerprint.tag()) == 0 && bucket.overflow_count() == 0 && self.stash.is_empty()
+        bucket.match_tag(fingerprint.tag()) == 0
+            && bucket.overflow_count() == 0
+            && self.stash.is_empty()
     }
 
     /// Returns the first slot with a matching tag in the home bucket. May be a false positive.
@@ -319,15 +344,26 @@ impl SlotTable {
 
     /// Returns the first candidate slot that satisfies `is_match`.
     #[inline]
-    pub(super) fn probe(&self, fingerprint: Fingerprint, is_match: impl Fn(u32) -> bool) -> Option<u32> {
+    pub(super) fn probe(
+        &self,
+        fingerprint: Fingerprint,
+        is_match: impl Fn(u32) -> bool,
+    ) -> Option<u32> {
         if let Some(found) = self.find(fingerprint, &is_match) {
             return Some(self.segments[found.segment].buckets[found.bucket].slots[found.way]);
         }
-        self.stash.iter().find(|(other, slot)| *other == fingerprint && is_match(*slot)).map(|(_, slot)| *slot)
+        self.stash
+            .iter()
+            .find(|(other, slot)| *other == fingerprint && is_match(*slot))
+            .map(|(_, slot)| *slot)
     }
 
     #[inline]
-    fn find(&self, fingerprint: Fingerprint, is_match: impl Fn(u32) -> bool) -> Option<EntryPosition> {
+    fn find(
+        &self,
+        fingerprint: Fingerprint,
+        is_match: impl Fn(u32) -> bool,
+    ) -> Option<EntryPosition> {
         let segment = self.segment_of(fingerprint);
         let buckets = &self.segments[segment].buckets;
         let mut index = fingerprint.bucket(self.mask);
@@ -337,7 +373,11 @@ impl SlotTable {
             while found != 0 {
                 let way = first_way(found);
                 if is_match(bucket.slots[way]) {
-                    return Some(EntryPosition { segment, bucket: index, way });
+                    return Some(EntryPosition {
+                        segment,
+                        bucket: index,
+                        way,
+                    });
                 }
                 found &= found - 1;
             }
@@ -419,12 +459,19 @@ impl SlotTable {
     #[cold]
     fn remove_slow(&mut self, fingerprint: Fingerprint, slot: u32, hashes: &impl HashSource) {
         let Some(found) = self.find(fingerprint, |other| other == slot) else {
-            let index = self.stash.iter().position(|entry| *entry == (fingerprint, slot));
+            let index = self
+                .stash
+                .iter()
+                .position(|entry| *entry == (fingerprint, slot));
             self.len -= usize::from(index.is_some());
             index.map(|index| self.stash.swap_remove(index));
             return;
         };
-        let Segment { buckets, len, depth } = &mut self.segments[found.segment];
+        let Segment {
+            buckets,
+            len,
+            depth,
+        } = &mut self.segments[found.segment];
         buckets[found.bucket].clear(found.way);
         let mut index = fingerprint.bucket(self.mask);
         while index != found.bucket {
@@ -444,7 +491,11 @@ impl SlotTable {
     pub(super) fn relocate(&mut self, fingerprint: Fingerprint, old: u32, new: u32) {
         if let Some(found) = self.find(fingerprint, |slot| slot == old) {
             self.segments[found.segment].buckets[found.bucket].slots[found.way] = new;
-        } else if let Some(entry) = self.stash.iter_mut().find(|entry| **entry == (fingerprint, old)) {
+        } else if let Some(entry) = self
+            .stash
+            .iter_mut()
+            .find(|entry| **entry == (fingerprint, old))
+        {
             entry.1 = new;
         }
     }
@@ -458,7 +509,9 @@ impl SlotTable {
             let entries = self.drain_segment(segment, false, hashes);
             self.mask = 2 * self.mask + 1;
             self.segments[segment] = Segment::new(self.mask + 1, 0);
-            entries.iter().for_each(|(fingerprint, slot)| self.insert_into_segment(segment, fingerprint, slot));
+            entries.iter().for_each(|(fingerprint, slot)| {
+                self.insert_into_segment(segment, fingerprint, slot)
+            });
             return true;
         }
         let depth = self.segments[segment].depth;
@@ -466,7 +519,11 @@ impl SlotTable {
             return false;
         }
         if depth == self.global_depth {
-            self.directory = self.directory.iter().flat_map(|segment| [*segment, *segment]).collect();
+            self.directory = self
+                .directory
+                .iter()
+                .flat_map(|segment| [*segment, *segment])
+                .collect();
             self.global_depth += 1;
         }
         let other = self.segments.len();
@@ -492,7 +549,9 @@ impl SlotTable {
         let depth = self.segments[segment].depth;
         let mut displaced = DisplacedSlots::EMPTY;
         let (before, after) = self.segments.split_at_mut(other);
-        let (Some(from), Some(to)) = (before.get_mut(segment), after.first_mut()) else { return };
+        let (Some(from), Some(to)) = (before.get_mut(segment), after.first_mut()) else {
+            return;
+        };
         for (bucket, sibling) in from.buckets.iter_mut().zip(&mut to.buckets) {
             if bucket.read_u16(DISPLACED_OFFSET) | bucket.overflow_count() != 0 {
                 bucket.drain_displaced(&mut displaced);
@@ -512,20 +571,33 @@ impl SlotTable {
 
     /// Removes and returns a segment's entries. With `allow_partial`, only the prefix, tag and
     /// bucket bits of each fingerprint are valid, which avoids most rehashing.
-    fn drain_segment(&mut self, segment: usize, allow_partial: bool, hashes: &impl HashSource) -> DrainedEntries {
+    fn drain_segment(
+        &mut self,
+        segment: usize,
+        allow_partial: bool,
+        hashes: &impl HashSource,
+    ) -> DrainedEntries {
         let Segment { buckets, len, .. } = &mut self.segments[segment];
-        let mut drained = DrainedEntries { fingerprints: [None; SEGMENT_BUCKETS * WAYS], slots: [0; SEGMENT_BUCKETS * WAYS], len: 0 };
+        let mut drained = DrainedEntries {
+            fingerprints: [None; SEGMENT_BUCKETS * WAYS],
+            slots: [0; SEGMENT_BUCKETS * WAYS],
+            len: 0,
+        };
         for (index, bucket) in buckets.iter().enumerate() {
             for way in bucket.occupied_ways() {
-                drained.fingerprints[drained.len] = bucket.fingerprint(way, index).filter(|_| allow_partial);
+                drained.fingerprints[drained.len] =
+                    bucket.fingerprint(way, index).filter(|_| allow_partial);
                 drained.slots[drained.len] = bucket.slots[way];
                 drained.len += 1;
             }
         }
         let needs_rehash = |index: &usize| drained.fingerprints[*index].is_none();
-        (0..drained.len).filter(needs_rehash).for_each(|index| hashes.prefetch(drained.slots[index]));
+        (0..drained.len)
+            .filter(needs_rehash)
+            .for_each(|index| hashes.prefetch(drained.slots[index]));
         for index in 0..drained.len {
-            drained.fingerprints[index].get_or_insert_with(|| Fingerprint::from_hash(hashes.hash(drained.slots[index])));
+            drained.fingerprints[index]
+                .get_or_insert_with(|| Fingerprint::from_hash(hashes.hash(drained.slots[index])));
         }
         buckets.fill(Bucket::EMPTY);
         *len = 0;
@@ -547,7 +619,9 @@ impl SlotTable {
         let merged_start = start & !(2 * span - 1);
         self.directory[merged_start..merged_start + 2 * span].fill(segment as u32);
         self.segments[segment].depth = depth - 1;
-        entries.iter().for_each(|(fingerprint, slot)| self.insert_into_segment(segment, fingerprint, slot));
+        entries
+            .iter()
+            .for_each(|(fingerprint, slot)| self.insert_into_segment(segment, fingerprint, slot));
         self.drop_segment(other);
         self.shrink_directory();
     }
@@ -565,7 +639,11 @@ impl SlotTable {
     /// Halves the directory while no segment is at the global depth.
     fn shrink_directory(&mut self) {
         while self.global_depth > 0 && self.segments.len() * 4 <= self.directory.len() {
-            if self.segments.iter().any(|segment| segment.depth == self.global_depth) {
+            if self
+                .segments
+                .iter()
+                .any(|segment| segment.depth == self.global_depth)
+            {
                 return;
             }
             self.directory = self.directory.iter().step_by(2).copied().collect();
@@ -574,12 +652,17 @@ impl SlotTable {
     }
 
     pub(super) fn slots(&self) -> impl Iterator<Item = u32> {
-        let buckets = self.segments.iter().flat_map(|segment| segment.buckets.iter());
+        let buckets = self
+            .segments
+            .iter()
+            .flat_map(|segment| segment.buckets.iter());
         let occupied_slots = |bucket: &Bucket| {
             let slots = bucket.slots;
             bucket.occupied_ways().map(move |way| slots[way])
         };
-        buckets.flat_map(occupied_slots).chain(self.stash.iter().map(|(_, slot)| *slot))
+        buckets
+            .flat_map(occupied_slots)
+            .chain(self.stash.iter().map(|(_, slot)| *slot))
     }
 
     pub(super) fn len(&self) -> usize {
@@ -635,13 +718,20 @@ mod tests {
         }
         assert!(worst < 26, "{worst}");
         for slot in 0..count {
-            assert_eq!(table.probe(fingerprint(slot), |found| found == slot), Some(slot));
+            assert_eq!(
+                table.probe(fingerprint(slot), |found| found == slot),
+                Some(slot)
+            );
         }
         for slot in 0..count {
             table.remove(fingerprint(slot), slot, &FnHashSource(hash));
         }
         assert_eq!(table.len(), 0);
-        assert!(table.heap_bytes() <= 3 * empty, "{} of {empty}", table.heap_bytes());
+        assert!(
+            table.heap_bytes() <= 3 * empty,
+            "{} of {empty}",
+            table.heap_bytes()
+        );
     }
 
     #[test]
@@ -654,7 +744,10 @@ mod tests {
             table.insert(fingerprint, slot, &matches);
         }
         assert!(table.directory.len() <= 256, "{}", table.directory.len());
-        assert_eq!(table.probe(fingerprint, |found| found == 2_999), Some(2_999));
+        assert_eq!(
+            table.probe(fingerprint, |found| found == 2_999),
+            Some(2_999)
+        );
         (0..3_000).for_each(|slot| table.remove(fingerprint, slot, &matches));
         assert_eq!(table.len(), 0);
         assert!(table.probe(fingerprint, |_| true).is_none());

@@ -6,15 +6,10 @@
 use starling_ids::BlockHash;
 
 use super::blocks::PrefetchCursor;
-use super::page::PAGE_SLOTS;
-use super::page::Page;
-use super::page::SEGMENT_SLOTS;
-use super::page::set_bits;
-use super::page::split_slot;
-use crate::tier::Tier;
-use super::shard::LANES;
-use super::shard::Shard;
 use super::hash_table::Fingerprint;
+use super::page::{PAGE_SLOTS, Page, SEGMENT_SLOTS, set_bits, split_slot};
+use super::shard::{LANES, Shard};
+use crate::tier::Tier;
 
 /// One lane's prefix match, in blocks. See [`super::Overlap`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -28,19 +23,31 @@ pub(super) struct LaneOverlap {
 impl Shard {
     /// Calls `on_match` for each lane in `candidates` that caches the first block, shortest match
     /// first.
-    pub(super) fn match_prefix(&self, chain: &[BlockHash], candidates: u64, mut on_match: impl FnMut(usize, LaneOverlap)) {
+    pub(super) fn match_prefix(
+        &self,
+        chain: &[BlockHash],
+        candidates: u64,
+        mut on_match: impl FnMut(usize, LaneOverlap),
+    ) {
         if self.offloaded > 0 {
             return self.match_prefix_tiered(chain, candidates, on_match);
         }
         let mut end_match = |lanes: u64, depth: usize| {
-            let overlap = LaneOverlap { device: depth as u32, total: depth as u32, host: 0, disk: 0 };
+            let overlap = LaneOverlap {
+                device: depth as u32,
+                total: depth as u32,
+                host: 0,
+                disk: 0,
+            };
             if depth > 0 {
                 set_bits(lanes).for_each(|lane| on_match(lane, overlap));
             }
         };
         let mut matching = self.active & candidates;
         let depth = self.for_each_run(chain, |page, offset, len, depth| {
-            matching = match_run(page, offset..offset + len, matching, |lanes, k| end_match(lanes, depth + k));
+            matching = match_run(page, offset..offset + len, matching, |lanes, k| {
+                end_match(lanes, depth + k)
+            });
             matching != 0
         });
         end_match(matching, depth);
@@ -48,18 +55,28 @@ impl Shard {
 
     /// Calls `visit(page, offset, len, depth)` for each contiguous run of `chain` until it returns
     /// `false` or a block is missing. Returns the number of blocks visited.
-    fn for_each_run(&self, chain: &[BlockHash], mut visit: impl FnMut(&Page, usize, usize, usize) -> bool) -> usize {
+    fn for_each_run(
+        &self,
+        chain: &[BlockHash],
+        mut visit: impl FnMut(&Page, usize, usize, usize) -> bool,
+    ) -> usize {
         let mut depth = 0;
         let mut next_slot = None;
         let mut prefetch_cursor = PrefetchCursor::default();
         while depth < chain.len() {
             let hash = chain[depth];
-            let Some(slot) = next_slot.take().or_else(|| self.blocks.find_head(Fingerprint::from_hash(hash), hash)) else { break };
+            let Some(slot) = next_slot
+                .take()
+                .or_else(|| self.blocks.find_head(Fingerprint::from_hash(hash), hash))
+            else {
+                break;
+            };
             let (page_id, offset) = split_slot(slot);
             let page = self.blocks.pages.get(page_id);
             let next = depth + PAGE_SLOTS - offset;
             if chain.len() >= next + PAGE_SLOTS {
-                self.blocks.prefetch_pages(chain, next, &mut prefetch_cursor);
+                self.blocks
+                    .prefetch_pages(chain, next, &mut prefetch_cursor);
             } else if chain.len() > next {
                 // The chain usually continues on the next page.
                 self.blocks.pages.get(page.next).prefetch_from(0);
@@ -79,7 +96,12 @@ impl Shard {
     }
 
     /// Slow path for shards with offloaded blocks.
-    fn match_prefix_tiered(&self, chain: &[BlockHash], candidates: u64, mut on_match: impl FnMut(usize, LaneOverlap)) {
+    fn match_prefix_tiered(
+        &self,
+        chain: &[BlockHash],
+        candidates: u64,
+        mut on_match: impl FnMut(usize, LaneOverlap),
+    ) {
         let mut overlaps = [LaneOverlap::default(); LANES];
         let mut matching = self.active & candidates;
         let mut device = self.active & candidates;
@@ -88,12 +110,19 @@ impl Shard {
                 let on_device = page.device[offset + k];
                 let host = page.owners_on(Tier::Host, offset + k);
                 let disk = page.owners_on(Tier::Disk, offset + k);
-                set_bits(device & !on_device).for_each(|lane| overlaps[lane].device = (depth + k) as u32);
+                set_bits(device & !on_device)
+                    .for_each(|lane| overlaps[lane].device = (depth + k) as u32);
                 device &= on_device;
                 let dropped = matching & !(on_device | host | disk);
                 matching &= on_device | host | disk;
                 for lane in set_bits(dropped).filter(|_| depth + k > 0) {
-                    on_match(lane, LaneOverlap { total: (depth + k) as u32, ..overlaps[lane] });
+                    on_match(
+                        lane,
+                        LaneOverlap {
+                            total: (depth + k) as u32,
+                            ..overlaps[lane]
+                        },
+                    );
                 }
                 set_bits(matching & !on_device & host).for_each(|lane| overlaps[lane].host += 1);
                 set_bits(matching & !on_device & !host).for_each(|lane| overlaps[lane].disk += 1);
@@ -101,18 +130,37 @@ impl Shard {
             matching != 0
         });
         for lane in set_bits(matching).filter(|_| depth > 0) {
-            let device = if device >> lane & 1 == 1 { depth as u32 } else { overlaps[lane].device };
-            on_match(lane, LaneOverlap { device, total: depth as u32, ..overlaps[lane] });
+            let device = if device >> lane & 1 == 1 {
+                depth as u32
+            } else {
+                overlaps[lane].device
+            };
+            on_match(
+                lane,
+                LaneOverlap {
+                    device,
+                    total: depth as u32,
+                    ..overlaps[lane]
+                },
+            );
         }
     }
 }
 
 /// Returns the lanes that own all `offsets`. Reports the others to `end_match` with their match
 /// length.
-fn match_run(page: &Page, offsets: std::ops::Range<usize>, mut matching: u64, mut end_match: impl FnMut(u64, usize)) -> u64 {
+fn match_run(
+    page: &Page,
+    offsets: std::ops::Range<usize>,
+    mut matching: u64,
+    mut end_match: impl FnMut(u64, usize),
+) -> u64 {
     let mut offset = offsets.start;
     while offset < offsets.end {
-        if offset.is_multiple_of(SEGMENT_SLOTS) && offsets.end - offset >= SEGMENT_SLOTS && matching & !page.common_owners[offset / SEGMENT_SLOTS] == 0 {
+        if offset.is_multiple_of(SEGMENT_SLOTS)
+            && offsets.end - offset >= SEGMENT_SLOTS
+            && matching & !page.common_owners[offset / SEGMENT_SLOTS] == 0
+        {
             offset += SEGMENT_SLOTS;
             continue;
         }

@@ -14,51 +14,36 @@
 //! entry takes 36 to 65 bytes, or 10 to 23 if the block is shared within the shard.
 
 mod blocks;
-mod spin_lock;
-mod page;
-mod overlap;
-mod prefetch;
-mod worker_registry;
-mod shard;
+mod compaction;
 mod hash_table;
+mod lookup;
+mod overlap;
+mod page;
+mod prefetch;
+mod shard;
+mod spin_lock;
 #[cfg(test)]
 mod tests;
-mod compaction;
-mod lookup;
+mod worker_registry;
 
-use std::sync::OnceLock;
-use std::sync::PoisonError;
-use std::sync::RwLock;
-use std::sync::RwLockReadGuard;
-use std::sync::RwLockWriteGuard;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
-
-use starling_ids::BlockHash;
-use starling_ids::Incarnation;
-use starling_ids::WorkerId;
-use thiserror::Error;
-
-use crate::events::KvEvent;
-use crate::hash::BucketDigests;
-use crate::hash::SetDigest;
-use spin_lock::SpinRwLock;
-pub use overlap::CacheId;
-pub use overlap::CacheOwner;
-pub use overlap::PrefixMatch;
-pub use overlap::Overlap;
-pub use crate::tier::Tier;
-use worker_registry::WorkerRegistry;
-use shard::LANES;
-use shard::LaneRetired;
-use shard::Shard;
-use shard::LaneTarget;
-use hash_table::Fingerprint;
 use std::collections::HashSet;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+
+use hash_table::Fingerprint;
+pub use overlap::{CacheId, CacheOwner, Overlap, PrefixMatch};
+use shard::{LANES, LaneRetired, LaneTarget, Shard};
+use spin_lock::SpinRwLock;
+use starling_ids::{BlockHash, Incarnation, WorkerId};
+use thiserror::Error;
+use worker_registry::WorkerRegistry;
+
+use self::compaction::MaintenanceNeeds;
 use self::page::Page;
 use self::shard::WriteProgress;
-use self::compaction::MaintenanceNeeds;
-use crate::hash::BuildFoldHasher;
+use crate::events::KvEvent;
+use crate::hash::{BucketDigests, BuildFoldHasher, SetDigest};
+pub use crate::tier::Tier;
 
 const MAX_SHARDS: usize = 1024;
 /// Lanes per shard assigned to ranks. The rest are spares for rebuilding a lane.
@@ -80,7 +65,10 @@ pub struct IndexLimits {
 impl Default for IndexLimits {
     /// 20 million entries (at most 1.2 GB) and one shard.
     fn default() -> Self {
-        Self { max_entries: 20_000_000, shards: 1 }
+        Self {
+            max_entries: 20_000_000,
+            shards: 1,
+        }
     }
 }
 
@@ -154,7 +142,10 @@ impl PrefixIndex {
     pub fn new(limits: IndexLimits) -> Self {
         let shards = limits.shards.clamp(1, MAX_SHARDS);
         Self {
-            limits: IndexLimits { max_entries: limits.max_entries.max(1), shards },
+            limits: IndexLimits {
+                max_entries: limits.max_entries.max(1),
+                shards,
+            },
             registry: RwLock::default(),
             shards: (0..MAX_SHARDS).map(|_| OnceLock::new()).collect(),
             num_shards: AtomicUsize::new(0),
@@ -170,11 +161,17 @@ impl PrefixIndex {
                 return Ok(());
             }
             if incarnation < current {
-                return Err(IndexError::StaleIncarnation { worker: id, received: incarnation, current });
+                return Err(IndexError::StaleIncarnation {
+                    worker: id,
+                    received: incarnation,
+                    current,
+                });
             }
             self.retire_all(&mut registry, &id);
         }
-        let owner = self.open_lane(&registry).ok_or(IndexError::TooManyWorkers)?;
+        let owner = self
+            .open_lane(&registry)
+            .ok_or(IndexError::TooManyWorkers)?;
         registry.add(id.clone(), incarnation);
         registry.assign_lane(&id, 0, owner);
         Ok(())
@@ -197,7 +194,12 @@ impl PrefixIndex {
     }
 
     /// Applies an event to the worker's default cache (rank 0, device).
-    pub fn apply(&self, id: &WorkerId, incarnation: Incarnation, event: &KvEvent) -> Result<ApplyStats, IndexError> {
+    pub fn apply(
+        &self,
+        id: &WorkerId,
+        incarnation: Incarnation,
+        event: &KvEvent,
+    ) -> Result<ApplyStats, IndexError> {
         self.apply_to_cache(id, incarnation, CacheId::default(), event)
     }
 
@@ -212,20 +214,32 @@ impl PrefixIndex {
     ) -> Result<ApplyStats, IndexError> {
         let cache_on = |tier| CacheId { tier, ..cache };
         match event {
-            KvEvent::OffloadStored { tier, parent, blocks } => {
-                self.apply_stored(id, incarnation, cache_on(*tier), *parent, blocks)
-            }
+            KvEvent::OffloadStored {
+                tier,
+                parent,
+                blocks,
+            } => self.apply_stored(id, incarnation, cache_on(*tier), *parent, blocks),
             KvEvent::OffloadRemoved { tier, blocks } => {
                 let owner = self.get_or_create_owner(id, incarnation, cache.rank)?;
-                self.remove(owner, *tier, blocks).map_err(|LaneRetired| unknown_worker(id))
+                self.remove(owner, *tier, blocks)
+                    .map_err(|LaneRetired| unknown_worker(id))
             }
-            KvEvent::OffloadCleared { tier } => self.apply_to_cache(id, incarnation, cache_on(*tier), &KvEvent::Cleared),
-            KvEvent::Stored { parent, blocks } => self.apply_stored(id, incarnation, cache, *parent, blocks),
+            KvEvent::OffloadCleared { tier } => {
+                self.apply_to_cache(id, incarnation, cache_on(*tier), &KvEvent::Cleared)
+            }
+            KvEvent::Stored { parent, blocks } => {
+                self.apply_stored(id, incarnation, cache, *parent, blocks)
+            }
             KvEvent::Removed { blocks } => {
                 let owner = self.get_or_create_owner(id, incarnation, cache.rank)?;
-                self.remove(owner, cache.tier, blocks).map_err(|LaneRetired| unknown_worker(id))
+                self.remove(owner, cache.tier, blocks)
+                    .map_err(|LaneRetired| unknown_worker(id))
             }
-            KvEvent::Cleared => Ok(ApplyStats { added: 0, unchanged: 0, ..self.reset_cache(id, incarnation, cache, &[])? }),
+            KvEvent::Cleared => Ok(ApplyStats {
+                added: 0,
+                unchanged: 0,
+                ..self.reset_cache(id, incarnation, cache, &[])?
+            }),
         }
     }
 
@@ -234,32 +248,55 @@ impl PrefixIndex {
         id: &WorkerId,
         incarnation: Incarnation,
         cache: CacheId,
-        parent: Option<BlockHash>, blocks: &[BlockHash],
+        parent: Option<BlockHash>,
+        blocks: &[BlockHash],
     ) -> Result<ApplyStats, IndexError> {
         let owner = self.get_or_create_owner(id, incarnation, cache.rank)?;
-        let mut stats = self.store(owner, cache.tier, parent, blocks).map_err(|LaneRetired| unknown_worker(id))?;
+        let mut stats = self
+            .store(owner, cache.tier, parent, blocks)
+            .map_err(|LaneRetired| unknown_worker(id))?;
         stats.evicted = self.enforce_limit();
         Ok(stats)
     }
 
     /// Runs one step of memory reclamation. Writes do this too, so only an idle index needs it.
     pub fn run_maintenance(&self) {
-        self.shard_locks().for_each(|lock| lock.write().run_maintenance(MAINTENANCE_BATCH));
+        self.shard_locks()
+            .for_each(|lock| lock.write().run_maintenance(MAINTENANCE_BATCH));
     }
 
     /// Replaces the contents of `overlaps` with every rank's non-empty prefix match, unordered.
     pub fn overlaps(&self, chain: &[BlockHash], overlaps: &mut Vec<Overlap>) {
         overlaps.clear();
         let num_shards = self.num_shards.load(Ordering::Acquire);
-        for (group, locks) in self.shards[..num_shards].chunks(PREFETCH_SHARDS).enumerate() {
+        for (group, locks) in self.shards[..num_shards]
+            .chunks(PREFETCH_SHARDS)
+            .enumerate()
+        {
             prefetch_shards(locks, chain);
             for (index, lock) in locks.iter().enumerate() {
-                let Some(shard) = lock.get().map(|lock| lock.read()) else { continue };
+                let Some(shard) = lock.get().map(|lock| lock.read()) else {
+                    continue;
+                };
                 let base = (group * PREFETCH_SHARDS + index) * LANES;
                 shard.match_prefix(chain, u64::MAX, |lane, overlap| {
-                    let owner = CacheOwner { lane: (base + lane) as u32, generation: shard.generations[lane] };
-                    let lookup::LaneOverlap { device, total, host, disk } = overlap;
-                    overlaps.push(Overlap { owner, device, total, host, disk });
+                    let owner = CacheOwner {
+                        lane: (base + lane) as u32,
+                        generation: shard.generations[lane],
+                    };
+                    let lookup::LaneOverlap {
+                        device,
+                        total,
+                        host,
+                        disk,
+                    } = overlap;
+                    overlaps.push(Overlap {
+                        owner,
+                        device,
+                        total,
+                        host,
+                        disk,
+                    });
                 });
             }
         }
@@ -268,7 +305,9 @@ impl PrefixIndex {
     /// Returns the worker, incarnation and rank of `owner`, or `None` if the handle is stale.
     #[must_use]
     pub fn resolve_owner(&self, owner: CacheOwner) -> Option<(WorkerId, Incarnation, u16)> {
-        self.registry().resolve_owner(owner).map(|identity| (identity.worker.clone(), identity.incarnation, identity.rank))
+        self.registry()
+            .resolve_owner(owner)
+            .map(|identity| (identity.worker.clone(), identity.incarnation, identity.rank))
     }
 
     /// Returns the best `limit` prefix matches, ordered by device depth, total depth and worker ID.
@@ -277,22 +316,29 @@ impl PrefixIndex {
         let mut overlaps = Vec::new();
         self.overlaps(chain, &mut overlaps);
         let registry = self.registry();
-        let with_identity = |overlap: Overlap| registry.resolve_owner(overlap.owner).map(|identity| (overlap, identity));
+        let with_identity = |overlap: Overlap| {
+            registry
+                .resolve_owner(overlap.owner)
+                .map(|identity| (overlap, identity))
+        };
         let mut matches: Vec<_> = overlaps.into_iter().filter_map(with_identity).collect();
         matches.sort_unstable_by(|(a, a_identity), (b, b_identity)| {
             let depths = (b.device, b.total).cmp(&(a.device, a.total));
-            depths.then_with(|| a_identity.worker.cmp(&b_identity.worker)).then(a_identity.rank.cmp(&b_identity.rank))
+            depths
+                .then_with(|| a_identity.worker.cmp(&b_identity.worker))
+                .then(a_identity.rank.cmp(&b_identity.rank))
         });
         matches.truncate(limit);
-        let to_match = |(overlap, identity): (Overlap, &worker_registry::RankIdentity)| PrefixMatch {
-            worker: identity.worker.clone(),
-            incarnation: identity.incarnation,
-            rank: identity.rank,
-            depth: overlap.device as usize,
-            total_depth: overlap.total as usize,
-            host: overlap.host as usize,
-            disk: overlap.disk as usize,
-        };
+        let to_match =
+            |(overlap, identity): (Overlap, &worker_registry::RankIdentity)| PrefixMatch {
+                worker: identity.worker.clone(),
+                incarnation: identity.incarnation,
+                rank: identity.rank,
+                depth: overlap.device as usize,
+                total_depth: overlap.total as usize,
+                host: overlap.host as usize,
+                disk: overlap.disk as usize,
+            };
         matches.into_iter().map(to_match).collect()
     }
 
@@ -303,8 +349,13 @@ impl PrefixIndex {
         let mut deepest = 0;
         for (_, owner) in self.registry().ranks(id) {
             let (shard, target) = locate(*owner, Tier::Device);
-            let Some(lock) = self.shard_lock(shard) else { continue };
-            lock.read().match_prefix(chain, 1 << target.lane, |_, overlap| deepest = deepest.max(overlap.device));
+            let Some(lock) = self.shard_lock(shard) else {
+                continue;
+            };
+            lock.read()
+                .match_prefix(chain, 1 << target.lane, |_, overlap| {
+                    deepest = deepest.max(overlap.device)
+                });
         }
         deepest as usize
     }
@@ -312,20 +363,23 @@ impl PrefixIndex {
     /// Returns the number of device blocks of rank 0, or 0 for an unknown worker.
     #[must_use]
     pub fn num_blocks(&self, id: &WorkerId) -> usize {
-        self.with_summary(id, CacheId::default(), |summary| summary.blocks).unwrap_or(0)
+        self.with_summary(id, CacheId::default(), |summary| summary.blocks)
+            .unwrap_or(0)
     }
 
     /// Returns the digest of rank 0's device blocks, comparable to
     /// [`crate::pool::BlockPool::digest`]. An unknown worker has the empty digest.
     #[must_use]
     pub fn digest(&self, id: &WorkerId) -> SetDigest {
-        self.with_summary(id, CacheId::default(), |summary| summary.digests.total()).unwrap_or_default()
+        self.with_summary(id, CacheId::default(), |summary| summary.digests.total())
+            .unwrap_or_default()
     }
 
     /// Returns the per-bucket digests of `cache`, which are empty if it is unknown.
     #[must_use]
     pub fn digests(&self, id: &WorkerId, cache: CacheId) -> BucketDigests {
-        self.with_summary(id, cache, |summary| summary.digests.clone()).unwrap_or_default()
+        self.with_summary(id, cache, |summary| summary.digests.clone())
+            .unwrap_or_default()
     }
 
     /// Returns the worker's registered incarnation.
@@ -356,7 +410,10 @@ impl PrefixIndex {
             let lane = std::mem::size_of::<shard::Lane>() + 3 * BucketDigests::HEAP_BYTES;
             let tables: usize = shard.lanes.iter().map(|lane| lane.table.heap_bytes()).sum();
             let lanes = shard.lanes.len() * lane + tables;
-            std::mem::size_of::<Shard>() + shard.blocks.heap_bytes() + lanes + shard.eviction_queue.capacity() * 8
+            std::mem::size_of::<Shard>()
+                + shard.blocks.heap_bytes()
+                + lanes
+                + shard.eviction_queue.capacity() * 8
         };
         let locks = self.shards.len() * std::mem::size_of::<OnceLock<Box<SpinRwLock<Shard>>>>();
         locks + self.registry().heap_bytes() + self.shard_locks().map(shard).sum::<usize>()
@@ -364,12 +421,27 @@ impl PrefixIndex {
 
     #[cfg(test)]
     fn check_invariants(&self) {
-        self.shard_locks().for_each(|lock| lock.read().check_invariants());
-        assert_eq!(self.num_entries(), self.shard_locks().map(|lock| lock.read().entries).sum::<usize>());
+        self.shard_locks()
+            .for_each(|lock| lock.read().check_invariants());
+        assert_eq!(
+            self.num_entries(),
+            self.shard_locks()
+                .map(|lock| lock.read().entries)
+                .sum::<usize>()
+        );
     }
 
-    fn with_summary<T>(&self, id: &WorkerId, cache: CacheId, read: impl FnOnce(&shard::TierSummary) -> T) -> Option<T> {
-        let (_, owner) = *self.registry().ranks(id).iter().find(|(rank, _)| *rank == cache.rank)?;
+    fn with_summary<T>(
+        &self,
+        id: &WorkerId,
+        cache: CacheId,
+        read: impl FnOnce(&shard::TierSummary) -> T,
+    ) -> Option<T> {
+        let (_, owner) = *self
+            .registry()
+            .ranks(id)
+            .iter()
+            .find(|(rank, _)| *rank == cache.rank)?;
         let (shard, target) = locate(owner, cache.tier);
         let shard = self.shard_lock(shard)?.read();
         let lane = shard.lane(target.lane, target.generation).ok()?;
@@ -381,7 +453,9 @@ impl PrefixIndex {
     }
 
     fn registry_mut(&self) -> RwLockWriteGuard<'_, WorkerRegistry> {
-        self.registry.write().unwrap_or_else(PoisonError::into_inner)
+        self.registry
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn shard_lock(&self, shard: usize) -> Option<&SpinRwLock<Shard>> {
@@ -390,7 +464,9 @@ impl PrefixIndex {
 
     fn shard_locks(&self) -> impl Iterator<Item = &SpinRwLock<Shard>> {
         let num_shards = self.num_shards.load(Ordering::Acquire);
-        self.shards[..num_shards].iter().filter_map(|lock| lock.get().map(|lock| &**lock))
+        self.shards[..num_shards]
+            .iter()
+            .filter_map(|lock| lock.get().map(|lock| &**lock))
     }
 }
 
@@ -420,12 +496,25 @@ impl PrefixIndex {
         let uses_other_tiers = self.with_shard_mut(shard, |shard| {
             let lane = shard.lane(target.lane, target.generation)?;
             let others = Tier::ALL.into_iter().filter(|tier| *tier != cache.tier);
-            Ok(others.map(|tier| lane.summaries[tier as usize].blocks).sum::<usize>() > 0)
+            Ok(others
+                .map(|tier| lane.summaries[tier as usize].blocks)
+                .sum::<usize>()
+                > 0)
         });
         let mut stats = if uses_other_tiers.map_err(|LaneRetired| unknown_worker(id))? {
-            let old = self.list_blocks(owner, cache.tier, None).map_err(|LaneRetired| unknown_worker(id))?;
-            let removed = self.remove(owner, cache.tier, &old).map_err(|LaneRetired| unknown_worker(id))?.removed;
-            ApplyStats { removed, ..self.store_inventory(owner, cache.tier, inventory).map_err(|LaneRetired| unknown_worker(id))? }
+            let old = self
+                .list_blocks(owner, cache.tier, None)
+                .map_err(|LaneRetired| unknown_worker(id))?;
+            let removed = self
+                .remove(owner, cache.tier, &old)
+                .map_err(|LaneRetired| unknown_worker(id))?
+                .removed;
+            ApplyStats {
+                removed,
+                ..self
+                    .store_inventory(owner, cache.tier, inventory)
+                    .map_err(|LaneRetired| unknown_worker(id))?
+            }
         } else {
             self.rebuild_lane(id, incarnation, cache, inventory)?
         };
@@ -444,26 +533,59 @@ impl PrefixIndex {
         let BucketContents { bucket, blocks } = contents;
         let owner = self.get_or_create_owner(id, incarnation, cache.rank)?;
         let in_bucket = |hash: &&BlockHash| BucketDigests::bucket(**hash) == bucket;
-        let expected: HashSet<BlockHash, BuildFoldHasher> = blocks.iter().filter(in_bucket).copied().collect();
-        let mut stale = self.list_blocks(owner, cache.tier, Some(bucket)).map_err(|LaneRetired| unknown_worker(id))?;
+        let expected: HashSet<BlockHash, BuildFoldHasher> =
+            blocks.iter().filter(in_bucket).copied().collect();
+        let mut stale = self
+            .list_blocks(owner, cache.tier, Some(bucket))
+            .map_err(|LaneRetired| unknown_worker(id))?;
         stale.retain(|hash| !expected.contains(hash));
-        let removed = self.remove(owner, cache.tier, &stale).map_err(|LaneRetired| unknown_worker(id))?.removed;
-        let unchained: Vec<(Option<BlockHash>, BlockHash)> = expected.into_iter().map(|hash| (None, hash)).collect();
-        let filled = self.store_inventory(owner, cache.tier, &unchained).map_err(|LaneRetired| unknown_worker(id))?;
-        Ok(ApplyStats { removed, evicted: self.enforce_limit(), ..filled })
+        let removed = self
+            .remove(owner, cache.tier, &stale)
+            .map_err(|LaneRetired| unknown_worker(id))?
+            .removed;
+        let unchained: Vec<(Option<BlockHash>, BlockHash)> =
+            expected.into_iter().map(|hash| (None, hash)).collect();
+        let filled = self
+            .store_inventory(owner, cache.tier, &unchained)
+            .map_err(|LaneRetired| unknown_worker(id))?;
+        Ok(ApplyStats {
+            removed,
+            evicted: self.enforce_limit(),
+            ..filled
+        })
     }
 
     /// Lists the blocks of `cache`, or of one of its buckets, unordered. Empty for an unknown
     /// cache.
     #[must_use]
-    pub fn cached_blocks(&self, id: &WorkerId, cache: CacheId, bucket: Option<usize>) -> Vec<BlockHash> {
-        let owner = self.registry().ranks(id).iter().find(|(rank, _)| *rank == cache.rank).map(|(_, owner)| *owner);
-        owner.and_then(|owner| self.list_blocks(owner, cache.tier, bucket).ok()).unwrap_or_default()
+    pub fn cached_blocks(
+        &self,
+        id: &WorkerId,
+        cache: CacheId,
+        bucket: Option<usize>,
+    ) -> Vec<BlockHash> {
+        let owner = self
+            .registry()
+            .ranks(id)
+            .iter()
+            .find(|(rank, _)| *rank == cache.rank)
+            .map(|(_, owner)| *owner);
+        owner
+            .and_then(|owner| self.list_blocks(owner, cache.tier, bucket).ok())
+            .unwrap_or_default()
     }
 
-    fn list_blocks(&self, owner: CacheOwner, tier: Tier, bucket: Option<usize>) -> Result<Vec<BlockHash>, LaneRetired> {
+    fn list_blocks(
+        &self,
+        owner: CacheOwner,
+        tier: Tier,
+        bucket: Option<usize>,
+    ) -> Result<Vec<BlockHash>, LaneRetired> {
         let (shard, target) = locate(owner, tier);
-        self.shard_lock(shard).ok_or(LaneRetired)?.read().list_blocks(target, bucket)
+        self.shard_lock(shard)
+            .ok_or(LaneRetired)?
+            .read()
+            .list_blocks(target, bucket)
     }
 
     /// Fills a hidden lane, then swaps it with the rank's current lane.
@@ -476,19 +598,47 @@ impl PrefixIndex {
     ) -> Result<ApplyStats, IndexError> {
         let old = self.get_or_create_owner(id, incarnation, cache.rank)?;
         let (shard, old_target) = locate(old, cache.tier);
-        let spare =
-            if inventory.is_empty() { None } else { self.with_shard_mut(shard, |shard| Ok(shard.open_lane(false))).ok().flatten() };
+        let spare = if inventory.is_empty() {
+            None
+        } else {
+            self.with_shard_mut(shard, |shard| Ok(shard.open_lane(false)))
+                .ok()
+                .flatten()
+        };
         let Some((lane, generation)) = spare else {
             // Without a spare lane, the rank appears empty until it is refilled.
             let removed = self.swap_lane(id, incarnation, cache.rank, old, None)?;
             let owner = self.get_or_create_owner(id, incarnation, cache.rank)?;
-            return Ok(ApplyStats { removed, ..self.store_inventory(owner, cache.tier, inventory).map_err(|LaneRetired| unknown_worker(id))? });
+            return Ok(ApplyStats {
+                removed,
+                ..self
+                    .store_inventory(owner, cache.tier, inventory)
+                    .map_err(|LaneRetired| unknown_worker(id))?
+            });
         };
-        let new = CacheOwner { lane: (shard * LANES + lane) as u32, generation };
-        let filled = self.store_inventory(new, cache.tier, inventory).map_err(|LaneRetired| unknown_worker(id));
-        let swapped = filled.and_then(|filled| Ok((self.swap_lane(id, incarnation, cache.rank, old, Some(new))?, filled)));
-        let (removed, filled) =
-            swapped.inspect_err(|_| self.retire(shard, LaneTarget { lane, generation, ..old_target }))?;
+        let new = CacheOwner {
+            lane: (shard * LANES + lane) as u32,
+            generation,
+        };
+        let filled = self
+            .store_inventory(new, cache.tier, inventory)
+            .map_err(|LaneRetired| unknown_worker(id));
+        let swapped = filled.and_then(|filled| {
+            Ok((
+                self.swap_lane(id, incarnation, cache.rank, old, Some(new))?,
+                filled,
+            ))
+        });
+        let (removed, filled) = swapped.inspect_err(|_| {
+            self.retire(
+                shard,
+                LaneTarget {
+                    lane,
+                    generation,
+                    ..old_target
+                },
+            )
+        })?;
         Ok(ApplyStats { removed, ..filled })
     }
 
@@ -498,14 +648,17 @@ impl PrefixIndex {
         id: &WorkerId,
         incarnation: Incarnation,
         rank: u16,
-        old: CacheOwner, new: Option<CacheOwner>,
+        old: CacheOwner,
+        new: Option<CacheOwner>,
     ) -> Result<usize, IndexError> {
         let mut registry = self.registry_mut();
         if registry.find(id, incarnation, rank)? != Some(old) {
             return Err(unknown_worker(id));
         }
         let (shard_index, target) = locate(old, Tier::Device);
-        let lock = self.shard_lock(shard_index).ok_or_else(|| unknown_worker(id))?;
+        let lock = self
+            .shard_lock(shard_index)
+            .ok_or_else(|| unknown_worker(id))?;
         let mut shard = lock.write();
         let removed = shard.retire(target.lane);
         self.num_entries.fetch_sub(removed, Ordering::Relaxed);
@@ -517,7 +670,10 @@ impl PrefixIndex {
             None => {
                 // At worst this reuses the lane just retired.
                 let (lane, generation) = shard.open_lane(true).ok_or(IndexError::TooManyWorkers)?;
-                CacheOwner { lane: (shard_index * LANES + lane) as u32, generation }
+                CacheOwner {
+                    lane: (shard_index * LANES + lane) as u32,
+                    generation,
+                }
             }
         };
         drop(shard);
@@ -561,10 +717,19 @@ impl PrefixIndex {
         });
         // Update once per event, because writers of all shards contend on this counter.
         self.num_entries.fetch_add(added, Ordering::Relaxed);
-        stored.map(|()| ApplyStats { added, unchanged: chain.len() - added, ..ApplyStats::default() })
+        stored.map(|()| ApplyStats {
+            added,
+            unchanged: chain.len() - added,
+            ..ApplyStats::default()
+        })
     }
 
-    fn remove(&self, owner: CacheOwner, tier: Tier, blocks: &[BlockHash]) -> Result<ApplyStats, LaneRetired> {
+    fn remove(
+        &self,
+        owner: CacheOwner,
+        tier: Tier,
+        blocks: &[BlockHash],
+    ) -> Result<ApplyStats, LaneRetired> {
         let (shard, target) = locate(owner, tier);
         let mut removed = 0;
         let result = self.write_batched(shard, blocks, |shard, rest, readers_waiting| {
@@ -573,7 +738,11 @@ impl PrefixIndex {
             Ok(written)
         });
         self.num_entries.fetch_sub(removed, Ordering::Relaxed);
-        result.map(|()| ApplyStats { removed, unchanged: blocks.len() - removed, ..ApplyStats::default() })
+        result.map(|()| ApplyStats {
+            removed,
+            unchanged: blocks.len() - removed,
+            ..ApplyStats::default()
+        })
     }
 
     /// Splits a write into short critical sections, with maintenance between them.
@@ -581,7 +750,11 @@ impl PrefixIndex {
         &self,
         shard: usize,
         mut blocks: &[BlockHash],
-        mut write: impl FnMut(&mut Shard, &[BlockHash], &dyn Fn() -> bool) -> Result<WriteProgress, LaneRetired>,
+        mut write: impl FnMut(
+            &mut Shard,
+            &[BlockHash],
+            &dyn Fn() -> bool,
+        ) -> Result<WriteProgress, LaneRetired>,
     ) -> Result<(), LaneRetired> {
         let lock = self.shard_lock(shard).ok_or(LaneRetired)?;
         let readers_waiting = || lock.has_waiting_readers();
@@ -597,14 +770,23 @@ impl PrefixIndex {
     }
 
     /// Yields to waiting readers, then runs `write` under the shard's write lock.
-    fn with_shard_mut<T>(&self, shard: usize, write: impl FnOnce(&mut Shard) -> Result<T, LaneRetired>) -> Result<T, LaneRetired> {
+    fn with_shard_mut<T>(
+        &self,
+        shard: usize,
+        write: impl FnOnce(&mut Shard) -> Result<T, LaneRetired>,
+    ) -> Result<T, LaneRetired> {
         let lock = self.shard_lock(shard).ok_or(LaneRetired)?;
         lock.yield_to_readers();
         write(&mut lock.write())
     }
 
     /// Performs pending maintenance, one critical section per task so that lookups can interleave.
-    fn maintain_shard(&self, shard: usize, changed: usize, needs: MaintenanceNeeds) -> Result<(), LaneRetired> {
+    fn maintain_shard(
+        &self,
+        shard: usize,
+        changed: usize,
+        needs: MaintenanceNeeds,
+    ) -> Result<(), LaneRetired> {
         if needs.spare_pages {
             // Allocate outside the lock.
             let pages = Page::allocate_batch();
@@ -622,7 +804,12 @@ impl PrefixIndex {
         Ok(())
     }
 
-    fn get_or_create_owner(&self, id: &WorkerId, incarnation: Incarnation, rank: u16) -> Result<CacheOwner, IndexError> {
+    fn get_or_create_owner(
+        &self,
+        id: &WorkerId,
+        incarnation: Incarnation,
+        rank: u16,
+    ) -> Result<CacheOwner, IndexError> {
         if let Some(owner) = self.registry().find(id, incarnation, rank)? {
             return Ok(owner);
         }
@@ -630,7 +817,9 @@ impl PrefixIndex {
         if let Some(owner) = registry.find(id, incarnation, rank)? {
             return Ok(owner);
         }
-        let owner = self.open_lane(&registry).ok_or(IndexError::TooManyWorkers)?;
+        let owner = self
+            .open_lane(&registry)
+            .ok_or(IndexError::TooManyWorkers)?;
         registry.assign_lane(id, rank, owner);
         Ok(owner)
     }
@@ -638,8 +827,13 @@ impl PrefixIndex {
     /// Opens a lane in the least loaded shard.
     fn open_lane(&self, registry: &WorkerRegistry) -> Option<CacheOwner> {
         let in_use = |shard: usize| registry.lanes_in_use.get(shard).copied().unwrap_or(0);
-        let shards = self.num_shards.load(Ordering::Acquire).max(self.limits.shards);
-        let least_loaded = (0..shards).min_by_key(|shard| in_use(*shard)).filter(|shard| in_use(*shard) < ASSIGNABLE_LANES);
+        let shards = self
+            .num_shards
+            .load(Ordering::Acquire)
+            .max(self.limits.shards);
+        let least_loaded = (0..shards)
+            .min_by_key(|shard| in_use(*shard))
+            .filter(|shard| in_use(*shard) < ASSIGNABLE_LANES);
         let shard_index = least_loaded.unwrap_or(shards);
         if shard_index >= MAX_SHARDS {
             return None;
@@ -647,14 +841,20 @@ impl PrefixIndex {
         for shard in &self.shards[..=shard_index] {
             shard.get_or_init(Box::default);
         }
-        self.num_shards.fetch_max(shard_index + 1, Ordering::Release);
+        self.num_shards
+            .fetch_max(shard_index + 1, Ordering::Release);
         let lock: &SpinRwLock<Shard> = self.shard_lock(shard_index)?;
         let (lane, generation) = lock.write().open_lane(true)?;
-        Some(CacheOwner { lane: (shard_index * LANES + lane) as u32, generation })
+        Some(CacheOwner {
+            lane: (shard_index * LANES + lane) as u32,
+            generation,
+        })
     }
 
     fn retire_all(&self, registry: &mut WorkerRegistry, id: &WorkerId) -> bool {
-        let Some(lanes) = registry.remove(id) else { return false };
+        let Some(lanes) = registry.remove(id) else {
+            return false;
+        };
         for owner in lanes {
             let (shard, target) = locate(owner, Tier::Device);
             self.retire(shard, target);
@@ -665,7 +865,8 @@ impl PrefixIndex {
     fn retire(&self, shard: usize, target: LaneTarget) {
         let retired = self.with_shard_mut(shard, |shard| {
             shard.lane(target.lane, target.generation)?;
-            self.num_entries.fetch_sub(shard.retire(target.lane), Ordering::Relaxed);
+            self.num_entries
+                .fetch_sub(shard.retire(target.lane), Ordering::Relaxed);
             Ok(())
         });
         // A lane that was already retired needs no cleanup.
@@ -680,12 +881,18 @@ impl PrefixIndex {
         }
         let low_watermark = limit - limit / 1024;
         let mut evicted = 0;
-        while let Some(excess) = self.num_entries().checked_sub(low_watermark).filter(|excess| *excess > 0) {
+        while let Some(excess) = self
+            .num_entries()
+            .checked_sub(low_watermark)
+            .filter(|excess| *excess > 0)
+        {
             let largest = self.shard_locks().enumerate().filter_map(|(index, lock)| {
                 let (lane, blocks) = lock.read().largest_lane()?;
                 Some((blocks, index, lane))
             });
-            let Some((_, shard, lane)) = largest.max() else { break };
+            let Some((_, shard, lane)) = largest.max() else {
+                break;
+            };
             let removed = self.with_shard_mut(shard, |shard| {
                 let removed = shard.evict(lane, excess.min(MAINTENANCE_BATCH));
                 self.num_entries.fetch_sub(removed, Ordering::Relaxed);
@@ -708,7 +915,9 @@ fn unknown_worker(id: &WorkerId) -> IndexError {
 /// Prefetches the start of `chain` in each shard to overlap cache misses. Skips write-locked
 /// shards.
 fn prefetch_shards(locks: &[OnceLock<Box<SpinRwLock<Shard>>>], chain: &[BlockHash]) {
-    let Some(first) = chain.first().filter(|_| locks.len() > 1) else { return };
+    let Some(first) = chain.first().filter(|_| locks.len() > 1) else {
+        return;
+    };
     let fingerprint = Fingerprint::from_hash(*first);
     let shards = || locks.iter().filter_map(|lock| lock.get()?.try_read());
     shards().for_each(|shard| shard.blocks.prefetch(fingerprint));
@@ -718,5 +927,12 @@ fn prefetch_shards(locks: &[OnceLock<Box<SpinRwLock<Shard>>>], chain: &[BlockHas
 /// Returns the owner's shard index and its lane within that shard.
 fn locate(owner: CacheOwner, tier: Tier) -> (usize, LaneTarget) {
     let lane = owner.lane as usize;
-    (lane / LANES, LaneTarget { lane: lane % LANES, generation: owner.generation, tier })
+    (
+        lane / LANES,
+        LaneTarget {
+            lane: lane % LANES,
+            generation: owner.generation,
+            tier,
+        },
+    )
 }

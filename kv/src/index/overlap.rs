@@ -1,15 +1,14 @@
 //! Cache identifiers and lookup results of the prefix index.
 
+use serde::{Deserialize, Serialize};
+use starling_ids::{Incarnation, WorkerId};
+
 use crate::tier::Tier;
-use serde::Deserialize;
-use serde::Serialize;
-use starling_ids::Incarnation;
-use starling_ids::WorkerId;
-
-
 
 /// Identifies one of a worker's caches.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct CacheId {
     /// Data-parallel rank. Each rank has its own cache.
     pub rank: u16,

@@ -3,13 +3,12 @@
 //! Slots are allocated in arrival order, so chains are mostly contiguous. A page is freed with its
 //! last block. A full page takes 26 bytes per block, plus 16 if any block is offloaded.
 
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use starling_ids::BlockHash;
 
-use crate::tier::Tier;
 use super::prefetch::prefetch;
+use crate::tier::Tier;
 
 pub(super) const PAGE_SLOTS: usize = 64;
 /// Slots covered by one `common_owners` summary.
@@ -84,14 +83,21 @@ impl Page {
     pub(super) fn allocate_batch() -> PageBatch {
         // Grow the heap with one system call instead of one per few kilobytes. `black_box` keeps
         // the allocation from being optimized out.
-        drop(std::hint::black_box(Vec::<u8>::with_capacity(HEAP_RESERVE_BYTES)));
-        (0..ALLOC_BATCH_PAGES).map(|_| Box::new(Self::new(0))).collect()
+        drop(std::hint::black_box(Vec::<u8>::with_capacity(
+            HEAP_RESERVE_BYTES,
+        )));
+        (0..ALLOC_BATCH_PAGES)
+            .map(|_| Box::new(Self::new(0)))
+            .collect()
     }
 
     /// Resets everything except the hashes, which are never read for unallocated slots.
     fn reset(&mut self, created_at: u32) {
         let hashes = self.hashes;
-        *self = Self { hashes, ..Self::new(created_at) };
+        *self = Self {
+            hashes,
+            ..Self::new(created_at)
+        };
     }
 
     pub(super) fn prefetch_for_removal(&self) {
@@ -102,7 +108,9 @@ impl Page {
 
     /// Prefetches the fields that a lookup starting at `offset` reads.
     pub(super) fn prefetch_from(&self, offset: usize) {
-        self.device[offset..].chunks(8).for_each(|line| prefetch(&line[0]));
+        self.device[offset..]
+            .chunks(8)
+            .for_each(|line| prefetch(&line[0]));
         prefetch(&self.common_owners);
         prefetch(&self.links);
         prefetch(&self.hashes[PAGE_SLOTS - 1]);
@@ -125,7 +133,11 @@ impl Page {
     ///
     /// Hashes are chained, so within a linked run one match implies that all earlier slots match.
     pub(super) fn match_len(&self, offset: usize, chain: &[BlockHash]) -> usize {
-        let linked = if offset + 1 < PAGE_SLOTS { (!(self.links >> (offset + 1))).trailing_zeros() as usize } else { 0 };
+        let linked = if offset + 1 < PAGE_SLOTS {
+            (!(self.links >> (offset + 1))).trailing_zeros() as usize
+        } else {
+            0
+        };
         let max_len = (1 + linked).min(chain.len()).min(PAGE_SLOTS - offset);
         if self.hashes[offset + max_len - 1] == chain[max_len - 1] {
             return max_len;
@@ -135,7 +147,11 @@ impl Page {
         let mut differs = max_len - 1;
         while differs - equal > 1 {
             let middle = equal.midpoint(differs);
-            if self.hashes[offset + middle] == chain[middle] { equal = middle } else { differs = middle }
+            if self.hashes[offset + middle] == chain[middle] {
+                equal = middle
+            } else {
+                differs = middle
+            }
         }
         differs
     }
@@ -150,7 +166,10 @@ impl Page {
 
     /// Lanes that hold the block on any tier.
     pub(super) fn owners(&self, offset: usize) -> u64 {
-        self.device[offset] | self.offloaded.as_ref().map_or(0, |offloaded| offloaded.host[offset] | offloaded.disk[offset])
+        self.device[offset]
+            | self.offloaded.as_ref().map_or(0, |offloaded| {
+                offloaded.host[offset] | offloaded.disk[offset]
+            })
     }
 
     pub(super) fn owners_on(&self, tier: Tier, offset: usize) -> u64 {
@@ -181,7 +200,12 @@ impl Page {
     }
 
     fn offloaded_mut(&mut self) -> &mut OffloadOwners {
-        self.offloaded.get_or_insert_with(|| Box::new(OffloadOwners { host: [0; PAGE_SLOTS], disk: [0; PAGE_SLOTS] }))
+        self.offloaded.get_or_insert_with(|| {
+            Box::new(OffloadOwners {
+                host: [0; PAGE_SLOTS],
+                disk: [0; PAGE_SLOTS],
+            })
+        })
     }
 
     /// Adds a device owner to `len` slots. Returns the newly owned slots as a mask relative to
@@ -216,7 +240,11 @@ impl Page {
     /// match.
     #[inline]
     pub(super) fn match_len_backward(&self, offset: usize, hashes: &[BlockHash]) -> usize {
-        let matching = self.hashes[..=offset].iter().rev().zip(hashes).take_while(|(stored, hash)| stored == hash);
+        let matching = self.hashes[..=offset]
+            .iter()
+            .rev()
+            .zip(hashes)
+            .take_while(|(stored, hash)| stored == hash);
         let live_len = (!(self.live << (PAGE_SLOTS - 1 - offset))).leading_zeros() as usize;
         matching.count().clamp(1, live_len.max(1))
     }
@@ -224,7 +252,14 @@ impl Page {
     /// Removes an owner from `len` slots. Returns three slot masks: removed from `tier`, no longer
     /// owned by the lane on any tier, and no longer owned by any of `live_lanes`.
     #[inline]
-    pub(super) fn remove_owner_run(&mut self, tier: Tier, offset: usize, len: usize, lane_bit: u64, live_lanes: u64) -> (u64, u64, u64) {
+    pub(super) fn remove_owner_run(
+        &mut self,
+        tier: Tier,
+        offset: usize,
+        len: usize,
+        lane_bit: u64,
+        live_lanes: u64,
+    ) -> (u64, u64, u64) {
         if tier != Tier::Device || self.offloaded.is_some() {
             return self.remove_owner_run_tiered(tier, offset, len, lane_bit, live_lanes);
         }
@@ -235,11 +270,19 @@ impl Page {
             *owners &= !lane_bit;
             unowned |= u64::from(*owners & live_lanes == 0) << (offset + k);
         }
-        (offset / SEGMENT_SLOTS..=(offset + len - 1) / SEGMENT_SLOTS).for_each(|segment| self.common_owners[segment] &= !lane_bit);
+        (offset / SEGMENT_SLOTS..=(offset + len - 1) / SEGMENT_SLOTS)
+            .for_each(|segment| self.common_owners[segment] &= !lane_bit);
         (removed, removed, unowned & removed)
     }
 
-    fn remove_owner_run_tiered(&mut self, tier: Tier, offset: usize, len: usize, lane_bit: u64, live_lanes: u64) -> (u64, u64, u64) {
+    fn remove_owner_run_tiered(
+        &mut self,
+        tier: Tier,
+        offset: usize,
+        len: usize,
+        lane_bit: u64,
+        live_lanes: u64,
+    ) -> (u64, u64, u64) {
         let mut removed = 0;
         let mut fully_removed = 0;
         let mut unowned = 0;
@@ -264,9 +307,16 @@ impl Page {
             *owners &= !lanes;
             unowned |= u64::from(*owners & live_lanes == 0) << offset;
         }
-        self.common_owners.iter_mut().for_each(|common_owners| *common_owners &= !lanes);
+        self.common_owners
+            .iter_mut()
+            .for_each(|common_owners| *common_owners &= !lanes);
         if let Some(offloaded) = &mut self.offloaded {
-            for (offset, (host, disk)) in offloaded.host.iter_mut().zip(&mut offloaded.disk).enumerate() {
+            for (offset, (host, disk)) in offloaded
+                .host
+                .iter_mut()
+                .zip(&mut offloaded.disk)
+                .enumerate()
+            {
                 all_owners |= *host | *disk;
                 *host &= !lanes;
                 *disk &= !lanes;
@@ -275,12 +325,18 @@ impl Page {
                 }
             }
         }
-        if all_owners & lanes == 0 { 0 } else { unowned & self.live }
+        if all_owners & lanes == 0 {
+            0
+        } else {
+            unowned & self.live
+        }
     }
 
     pub(super) fn update_summary(&mut self, segment: usize) {
         let owners = &self.device[segment * SEGMENT_SLOTS..(segment + 1) * SEGMENT_SLOTS];
-        self.common_owners[segment] = owners.iter().fold(u64::MAX, |common_owners, owners| common_owners & owners);
+        self.common_owners[segment] = owners
+            .iter()
+            .fold(u64::MAX, |common_owners, owners| common_owners & owners);
     }
 
     /// Frees a slot but keeps its hash, so the block can reclaim the slot if it is stored again.
@@ -337,7 +393,10 @@ impl Default for PageArena {
 impl PageArena {
     /// Returns the page, or an empty placeholder if it was freed.
     pub(super) fn get(&self, page: u32) -> &Page {
-        self.pages.get(page as usize).and_then(Option::as_deref).unwrap_or(&EMPTY_PAGE)
+        self.pages
+            .get(page as usize)
+            .and_then(Option::as_deref)
+            .unwrap_or(&EMPTY_PAGE)
     }
 
     pub(super) fn get_mut(&mut self, page: u32) -> Option<&mut Page> {
@@ -355,7 +414,9 @@ impl PageArena {
             self.open_page();
         }
         let open = self.open;
-        let Some(page) = self.get_mut(open) else { return INVALID_ID };
+        let Some(page) = self.get_mut(open) else {
+            return INVALID_ID;
+        };
         let offset = page.allocated as usize;
         page.allocated += 1;
         page.hashes[offset] = hash;
@@ -369,7 +430,9 @@ impl PageArena {
     #[inline]
     pub(super) fn append_run(&mut self, offset: usize, hashes: &[BlockHash]) {
         let open = self.open;
-        let Some(page) = self.get_mut(open).filter(|_| !hashes.is_empty()) else { return };
+        let Some(page) = self.get_mut(open).filter(|_| !hashes.is_empty()) else {
+            return;
+        };
         page.hashes[offset..offset + hashes.len()].copy_from_slice(hashes);
         page.allocated += hashes.len() as u32;
         let slots = (u64::MAX >> (PAGE_SLOTS - hashes.len())) << offset;
@@ -417,7 +480,9 @@ impl PageArena {
 
     /// Frees the slots in the mask, and the page too if it is empty and not open.
     pub(super) fn free_slots(&mut self, page: u32, slots: u64) {
-        let Some(entry) = self.get_mut(page) else { return };
+        let Some(entry) = self.get_mut(page) else {
+            return;
+        };
         set_bits(slots).for_each(|offset| entry.free_slot(offset));
         let is_empty = entry.live == 0;
         let freed = slots.count_ones();
@@ -429,10 +494,22 @@ impl PageArena {
     }
 
     /// Copies a slot's owners, except `retired_lanes`, and its reference bit to another slot.
-    pub(super) fn copy_owners(&mut self, from: u32, offset: usize, to: u32, target_offset: usize, retired_lanes: u64) {
+    pub(super) fn copy_owners(
+        &mut self,
+        from: u32,
+        offset: usize,
+        to: u32,
+        target_offset: usize,
+        retired_lanes: u64,
+    ) {
         let page = self.get(from);
         let device = page.device[offset] & !retired_lanes;
-        let offloaded = page.offloaded.as_ref().map_or((0, 0), |offloaded| (offloaded.host[offset] & !retired_lanes, offloaded.disk[offset] & !retired_lanes));
+        let offloaded = page.offloaded.as_ref().map_or((0, 0), |offloaded| {
+            (
+                offloaded.host[offset] & !retired_lanes,
+                offloaded.disk[offset] & !retired_lanes,
+            )
+        });
         let referenced = page.referenced.load(Ordering::Relaxed) >> offset & 1;
         let Some(page) = self.get_mut(to) else { return };
         page.device[target_offset] = device;
@@ -455,7 +532,8 @@ impl PageArena {
 
     fn free_page(&mut self, page: u32) {
         let memory = self.pages[page as usize].take();
-        self.spare.extend(memory.filter(|_| self.spare.len() < MAX_SPARE_PAGES));
+        self.spare
+            .extend(memory.filter(|_| self.spare.len() < MAX_SPARE_PAGES));
         self.free.push(page);
     }
 
@@ -470,13 +548,20 @@ impl PageArena {
     }
 
     pub(super) fn live_slots(&self, page: u32) -> usize {
-        self.live.get(page as usize).map_or(0, |live| usize::from(*live))
+        self.live
+            .get(page as usize)
+            .map_or(0, |live| usize::from(*live))
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
-        let offloaded = self.pages.iter().flatten().filter(|page| page.offloaded.is_some()).count();
-        let pages =
-            (self.count() + self.spare.len()) * std::mem::size_of::<Page>() + offloaded * std::mem::size_of::<OffloadOwners>();
+        let offloaded = self
+            .pages
+            .iter()
+            .flatten()
+            .filter(|page| page.offloaded.is_some())
+            .count();
+        let pages = (self.count() + self.spare.len()) * std::mem::size_of::<Page>()
+            + offloaded * std::mem::size_of::<OffloadOwners>();
         pages + self.pages.capacity() * 8 + self.live.capacity() + self.free.capacity() * 4
     }
 }

@@ -5,19 +5,11 @@
 
 use starling_ids::BlockHash;
 
-use super::blocks::BlockStore;
-use super::blocks::FingerprintBatch;
-use super::blocks::BATCH_SIZE;
-use super::blocks::fingerprint_batch;
-use super::page::PAGE_SLOTS;
-use super::page::SlotId;
-use super::page::SEGMENT_SLOTS;
-use super::page::set_bits;
-use super::page::split_slot;
-use crate::tier::Tier;
-use super::hash_table::Fingerprint;
-use super::hash_table::SlotTable;
+use super::blocks::{BATCH_SIZE, BlockStore, FingerprintBatch, fingerprint_batch};
+use super::hash_table::{Fingerprint, SlotTable};
+use super::page::{PAGE_SLOTS, SEGMENT_SLOTS, SlotId, set_bits, split_slot};
 use crate::hash::BucketDigests;
+use crate::tier::Tier;
 
 /// Maximum blocks written in one critical section when no reader is waiting.
 const MAX_BLOCKS_PER_LOCK: usize = 256;
@@ -92,7 +84,10 @@ impl Shard {
     }
 
     pub(super) fn lane(&self, lane: usize, generation: u32) -> Result<&Lane, LaneRetired> {
-        self.lanes.get(lane).filter(|_| self.generations[lane] == generation).ok_or(LaneRetired)
+        self.lanes
+            .get(lane)
+            .filter(|_| self.generations[lane] == generation)
+            .ok_or(LaneRetired)
     }
 
     /// Allocates a lane and returns its index and generation, or `None` if all are in use.
@@ -106,16 +101,28 @@ impl Shard {
             self.lanes.push(Lane::default());
             self.generations.push(0);
         }
-        let set = if visible { &mut self.active } else { &mut self.hidden };
+        let set = if visible {
+            &mut self.active
+        } else {
+            &mut self.hidden
+        };
         *set |= 1 << lane;
         Some((lane, self.generations[lane]))
     }
 
     /// Discards all contents. Generations advance to invalidate existing owner handles.
     pub(super) fn clear(&mut self) {
-        let generations: Vec<_> = self.generations.iter().map(|generation| generation.wrapping_add(1)).collect();
+        let generations: Vec<_> = self
+            .generations
+            .iter()
+            .map(|generation| generation.wrapping_add(1))
+            .collect();
         let lanes = generations.iter().map(|_| Lane::default()).collect();
-        *self = Self { lanes, generations, ..Self::default() };
+        *self = Self {
+            lanes,
+            generations,
+            ..Self::default()
+        };
     }
 
     /// Makes a hidden lane visible to lookups.
@@ -126,10 +133,18 @@ impl Shard {
 
     /// Retires a lane and returns its entry count. Large shards sweep the entries incrementally.
     pub(super) fn retire(&mut self, lane: usize) -> usize {
-        let Some(state) = self.lanes.get_mut(lane) else { return 0 };
+        let Some(state) = self.lanes.get_mut(lane) else {
+            return 0;
+        };
         self.generations[lane] = self.generations[lane].wrapping_add(1);
         let table = std::mem::take(&mut state.table);
-        let retired = std::mem::replace(state, Lane { table, ..Lane::default() });
+        let retired = std::mem::replace(
+            state,
+            Lane {
+                table,
+                ..Lane::default()
+            },
+        );
         let blocks_on = |tier: Tier| retired.summaries[tier as usize].blocks;
         let device = blocks_on(Tier::Device);
         let offloaded = blocks_on(Tier::Host) + blocks_on(Tier::Disk);
@@ -166,7 +181,9 @@ impl Shard {
                     shard.blocks.prefetch(fingerprint);
                 })
             },
-            |shard, batch, fingerprints| shard.store_batch(target, &mut parent_slot, batch, fingerprints),
+            |shard, batch, fingerprints| {
+                shard.store_batch(target, &mut parent_slot, batch, fingerprints)
+            },
         );
         self.lanes[target.lane].summaries[target.tier as usize].blocks += progress.entries;
         self.entries += progress.entries;
@@ -187,14 +204,25 @@ impl Shard {
         mut write: impl FnMut(&mut Self, &[BlockHash], &[Fingerprint]) -> usize,
     ) -> WriteProgress {
         let batch_at = |from: usize| &blocks[from..blocks.len().min(from + BATCH_SIZE)];
-        let mut progress = WriteProgress { blocks: 0, entries: 0 };
-        let mut fingerprints = [prefetch_batch(self, batch_at(0)), FingerprintBatch::default()];
+        let mut progress = WriteProgress {
+            blocks: 0,
+            entries: 0,
+        };
+        let mut fingerprints = [
+            prefetch_batch(self, batch_at(0)),
+            FingerprintBatch::default(),
+        ];
         for current in (0..2).cycle() {
             let batch = batch_at(progress.blocks);
-            fingerprints[1 - current] = prefetch_batch(self, batch_at(progress.blocks + batch.len()));
+            fingerprints[1 - current] =
+                prefetch_batch(self, batch_at(progress.blocks + batch.len()));
             progress.entries += write(self, batch, &fingerprints[current][..batch.len()]);
             progress.blocks += batch.len();
-            if progress.blocks == blocks.len() || progress.blocks >= MAX_BLOCKS_PER_LOCK || readers_waiting() || self.maintenance_needs().any() {
+            if progress.blocks == blocks.len()
+                || progress.blocks >= MAX_BLOCKS_PER_LOCK
+                || readers_waiting()
+                || self.maintenance_needs().any()
+            {
                 break;
             }
         }
@@ -215,12 +243,24 @@ impl Shard {
             let fingerprint = fingerprints[offset];
             let existing = self.find_existing(*parent_slot, hash, fingerprint);
             let slot = existing.unwrap_or_else(|| self.blocks.add(*parent_slot, hash, fingerprint));
-            added += self.add_owner(target, slot, &chain[offset..=offset], &fingerprints[offset..]);
+            added += self.add_owner(
+                target,
+                slot,
+                &chain[offset..=offset],
+                &fingerprints[offset..],
+            );
             *parent_slot = Some(slot);
             offset += 1;
             if existing.is_none() {
-                let run = self.blocks.append_run(slot, &chain[offset..], &fingerprints[offset..]);
-                added += self.add_owner(target, slot + 1, &chain[offset..offset + run], &fingerprints[offset..]);
+                let run = self
+                    .blocks
+                    .append_run(slot, &chain[offset..], &fingerprints[offset..]);
+                added += self.add_owner(
+                    target,
+                    slot + 1,
+                    &chain[offset..offset + run],
+                    &fingerprints[offset..],
+                );
                 *parent_slot = Some(slot + run as u32);
                 offset += run;
             }
@@ -229,25 +269,51 @@ impl Shard {
     }
 
     #[inline]
-    fn find_existing(&mut self, parent_slot: Option<SlotId>, hash: BlockHash, fingerprint: Fingerprint) -> Option<SlotId> {
+    fn find_existing(
+        &mut self,
+        parent_slot: Option<SlotId>,
+        hash: BlockHash,
+        fingerprint: Fingerprint,
+    ) -> Option<SlotId> {
         let existing = self.blocks.find_child(parent_slot, hash, fingerprint);
         // A linked block is adjacent to its parent, so search the lanes only if the parent is
         // unknown.
         if existing.is_some() || parent_slot.is_some() {
             return existing;
         }
-        find_linked(&self.blocks, &self.lanes, self.live_lanes() | self.sweeping | self.sweep_pending, hash, fingerprint)
+        find_linked(
+            &self.blocks,
+            &self.lanes,
+            self.live_lanes() | self.sweeping | self.sweep_pending,
+            hash,
+            fingerprint,
+        )
     }
 
     /// Adds the lane as owner of consecutive blocks from `slot`. Returns the number of new entries.
     #[inline]
-    fn add_owner(&mut self, target: LaneTarget, slot: SlotId, hashes: &[BlockHash], fingerprints: &[Fingerprint]) -> usize {
+    fn add_owner(
+        &mut self,
+        target: LaneTarget,
+        slot: SlotId,
+        hashes: &[BlockHash],
+        fingerprints: &[Fingerprint],
+    ) -> usize {
         let LaneTarget { lane, tier, .. } = target;
         let lane_bit = 1 << lane;
-        let Lane { summaries, table, .. } = &mut self.lanes[lane];
+        let Lane {
+            summaries, table, ..
+        } = &mut self.lanes[lane];
         let digests = &mut summaries[tier as usize].digests;
         let (page_id, offset) = split_slot(slot);
-        let Some(page) = self.blocks.pages.get_mut(page_id).filter(|_| !hashes.is_empty()) else { return 0 };
+        let Some(page) = self
+            .blocks
+            .pages
+            .get_mut(page_id)
+            .filter(|_| !hashes.is_empty())
+        else {
+            return 0;
+        };
         let (newly_owned, added) = if tier == Tier::Device && page.offloaded.is_none() {
             let added = page.add_owner_run(offset, hashes.len(), lane_bit);
             (added, added)
@@ -260,18 +326,23 @@ impl Shard {
             }
             (newly_owned, added)
         };
-        (offset / SEGMENT_SLOTS..=(offset + hashes.len() - 1) / SEGMENT_SLOTS).for_each(|segment| page.update_summary(segment));
+        (offset / SEGMENT_SLOTS..=(offset + hashes.len() - 1) / SEGMENT_SLOTS)
+            .for_each(|segment| page.update_summary(segment));
         set_bits(added).for_each(|k| digests.toggle(hashes[k]));
-        set_bits(newly_owned).for_each(|k| table.insert(fingerprints[k], slot + k as u32, &self.blocks.pages));
+        set_bits(newly_owned)
+            .for_each(|k| table.insert(fingerprints[k], slot + k as u32, &self.blocks.pages));
         added.count_ones() as usize
     }
 
     /// Finds a block's slot, trying the table of `lane` first.
     fn find(&self, lane: usize, hash: BlockHash) -> Option<SlotId> {
         let fingerprint = Fingerprint::from_hash(hash);
-        let own = self.blocks.find_in_table(&self.lanes[lane].table, fingerprint, hash);
+        let own = self
+            .blocks
+            .find_in_table(&self.lanes[lane].table, fingerprint, hash);
         let others = self.live_lanes() | self.sweeping | self.sweep_pending;
-        own.or_else(|| self.blocks.find_head(fingerprint, hash)).or_else(|| find_linked(&self.blocks, &self.lanes, others, hash, fingerprint))
+        own.or_else(|| self.blocks.find_head(fingerprint, hash))
+            .or_else(|| find_linked(&self.blocks, &self.lanes, others, hash, fingerprint))
     }
 
     /// Removes as many of `hashes` as fit in one critical section.
@@ -287,8 +358,14 @@ impl Shard {
         let progress = self.write_batches(
             hashes,
             readers_waiting,
-            |shard, batch| fingerprint_batch(batch, |fingerprint| shard.lanes[target.lane].table.prefetch(fingerprint)),
-            |shard, batch, fingerprints| shard.remove_batch(target, batch, fingerprints, &mut last, &mut pending_free),
+            |shard, batch| {
+                fingerprint_batch(batch, |fingerprint| {
+                    shard.lanes[target.lane].table.prefetch(fingerprint)
+                })
+            },
+            |shard, batch, fingerprints| {
+                shard.remove_batch(target, batch, fingerprints, &mut last, &mut pending_free)
+            },
         );
         self.blocks.free_slots(pending_free.0, pending_free.1);
         self.lanes[target.lane].summaries[target.tier as usize].blocks -= progress.entries;
@@ -304,7 +381,8 @@ impl Shard {
     fn remove_batch(
         &mut self,
         target: LaneTarget,
-        hashes: &[BlockHash], fingerprints: &[Fingerprint],
+        hashes: &[BlockHash],
+        fingerprints: &[Fingerprint],
         last: &mut Option<SlotId>,
         pending_free: &mut (u32, u64),
     ) -> usize {
@@ -312,7 +390,9 @@ impl Shard {
         let lane_bit = 1 << lane;
         let live_lanes = self.live_lanes();
         let Self { blocks, lanes, .. } = self;
-        let Lane { summaries, table, .. } = &mut lanes[lane];
+        let Lane {
+            summaries, table, ..
+        } = &mut lanes[lane];
         let digests = &mut summaries[tier as usize].digests;
         let mut removed = 0;
         let mut k = 0;
@@ -320,7 +400,8 @@ impl Shard {
             let hash = hashes[k];
             let fingerprint = fingerprints[k];
             let adjacent = last.and_then(|last| find_adjacent(blocks, last, hash));
-            let Some(slot) = adjacent.or_else(|| blocks.find_in_table(table, fingerprint, hash)) else {
+            let Some(slot) = adjacent.or_else(|| blocks.find_in_table(table, fingerprint, hash))
+            else {
                 k += 1;
                 continue;
             };
@@ -333,15 +414,23 @@ impl Shard {
                 blocks.free_slots(pending_free.0, pending_free.1);
                 *pending_free = (page_id, 0);
             }
-            let Some(page) = blocks.pages.get_mut(page_id) else { return removed };
+            let Some(page) = blocks.pages.get_mut(page_id) else {
+                return removed;
+            };
             let run = page.match_len_backward(offset, &hashes[k..]);
             *last = Some(slot + 1 - run as u32);
-            let (removed_slots, fully_removed, unowned) = page.remove_owner_run(tier, offset + 1 - run, run, lane_bit, live_lanes);
+            let (removed_slots, fully_removed, unowned) =
+                page.remove_owner_run(tier, offset + 1 - run, run, lane_bit, live_lanes);
             pending_free.1 |= unowned;
             removed += removed_slots.count_ones() as usize;
-            set_bits(removed_slots).for_each(|position| digests.toggle(hashes[k + offset - position]));
+            set_bits(removed_slots)
+                .for_each(|position| digests.toggle(hashes[k + offset - position]));
             for position in set_bits(fully_removed) {
-                table.remove(fingerprints[k + offset - position], page_id * PAGE_SLOTS as u32 + position as u32, &blocks.pages);
+                table.remove(
+                    fingerprints[k + offset - position],
+                    page_id * PAGE_SLOTS as u32 + position as u32,
+                    &blocks.pages,
+                );
             }
             k += run;
         }
@@ -349,17 +438,27 @@ impl Shard {
     }
 
     /// Lists a lane's blocks on one tier in slot order, optionally limited to a digest bucket.
-    pub(super) fn list_blocks(&self, target: LaneTarget, bucket: Option<usize>) -> Result<Vec<BlockHash>, LaneRetired> {
+    pub(super) fn list_blocks(
+        &self,
+        target: LaneTarget,
+        bucket: Option<usize>,
+    ) -> Result<Vec<BlockHash>, LaneRetired> {
         let lane = self.lane(target.lane, target.generation)?;
         let mut slots: Vec<SlotId> = lane.table.slots().collect();
         slots.sort_unstable();
         let hash_if_owned = |slot: SlotId| {
             let (page_id, offset) = split_slot(slot);
             let page = self.blocks.pages.get(page_id);
-            (page.owners_on(target.tier, offset) >> target.lane & 1 == 1).then(|| page.hashes[offset])
+            (page.owners_on(target.tier, offset) >> target.lane & 1 == 1)
+                .then(|| page.hashes[offset])
         };
-        let in_bucket = |hash: &BlockHash| bucket.is_none_or(|bucket| BucketDigests::bucket(*hash) == bucket);
-        Ok(slots.into_iter().filter_map(hash_if_owned).filter(in_bucket).collect())
+        let in_bucket =
+            |hash: &BlockHash| bucket.is_none_or(|bucket| BucketDigests::bucket(*hash) == bucket);
+        Ok(slots
+            .into_iter()
+            .filter_map(hash_if_owned)
+            .filter(in_bucket)
+            .collect())
     }
 }
 
@@ -375,30 +474,56 @@ impl Shard {
                 let slot = page_id * PAGE_SLOTS as u32 + offset as u32;
                 let hash = page.hashes[offset];
                 for lane in set_bits(page.owners(offset) & self.live_lanes()) {
-                    let found = self.blocks.find_in_table(&self.lanes[lane].table, Fingerprint::from_hash(hash), hash);
+                    let found = self.blocks.find_in_table(
+                        &self.lanes[lane].table,
+                        Fingerprint::from_hash(hash),
+                        hash,
+                    );
                     assert_eq!(found, Some(slot), "lane table is missing an owned block");
                     owned[lane] += 1;
                     for tier in Tier::ALL {
-                        entries[lane][tier as usize] += (page.owners_on(tier, offset) >> lane & 1) as usize;
+                        entries[lane][tier as usize] +=
+                            (page.owners_on(tier, offset) >> lane & 1) as usize;
                     }
                 }
             }
         }
         for lane in set_bits(self.live_lanes()) {
-            assert_eq!(self.lanes[lane].table.len(), owned[lane], "lane table has extra entries");
-            let counts = self.lanes[lane].summaries.each_ref().map(|summary| summary.blocks);
+            assert_eq!(
+                self.lanes[lane].table.len(),
+                owned[lane],
+                "lane table has extra entries"
+            );
+            let counts = self.lanes[lane]
+                .summaries
+                .each_ref()
+                .map(|summary| summary.blocks);
             assert_eq!(counts, entries[lane], "lane counts must match the pages");
         }
         assert_eq!(self.entries, entries.iter().flatten().sum::<usize>());
-        assert_eq!(self.offloaded, entries.iter().map(|tiers| tiers[1] + tiers[2]).sum::<usize>());
+        assert_eq!(
+            self.offloaded,
+            entries
+                .iter()
+                .map(|tiers| tiers[1] + tiers[2])
+                .sum::<usize>()
+        );
     }
 }
 
 /// Finds a non-head block by searching the tables of the `candidates` lanes.
 #[cold]
-fn find_linked(blocks: &BlockStore, lanes: &[Lane], candidates: u64, hash: BlockHash, fingerprint: Fingerprint) -> Option<SlotId> {
+fn find_linked(
+    blocks: &BlockStore,
+    lanes: &[Lane],
+    candidates: u64,
+    hash: BlockHash,
+    fingerprint: Fingerprint,
+) -> Option<SlotId> {
     let tables = set_bits(candidates).map(|lane| &lanes[lane].table);
-    tables.filter(|table| table.len() > 0).find_map(|table| blocks.find_in_table(table, fingerprint, hash))
+    tables
+        .filter(|table| table.len() > 0)
+        .find_map(|table| blocks.find_in_table(table, fingerprint, hash))
 }
 
 /// Looks for `hash` on either side of `last`. Removals come in runs, usually tail first.

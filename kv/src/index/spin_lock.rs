@@ -2,13 +2,8 @@
 //!
 //! Writers poll for waiting readers and yield to them between batches.
 
-use std::sync::PoisonError;
-use std::sync::RwLock;
-use std::sync::RwLockReadGuard;
-use std::sync::RwLockWriteGuard;
-use std::sync::TryLockError;
-use std::sync::atomic::AtomicU32;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, TryLockError};
 
 /// About 30 µs: several critical sections, but less than the cost of parking and waking.
 const MAX_READ_SPINS: usize = 2_000;
@@ -38,7 +33,8 @@ impl<T> SpinRwLock<T> {
                 break;
             }
         }
-        let guard = acquired.unwrap_or_else(|| self.inner.read().unwrap_or_else(PoisonError::into_inner));
+        let guard =
+            acquired.unwrap_or_else(|| self.inner.read().unwrap_or_else(PoisonError::into_inner));
         self.waiting_readers.fetch_sub(1, Ordering::Relaxed);
         guard
     }

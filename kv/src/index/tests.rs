@@ -1,19 +1,19 @@
 //! Regression and model-based tests of the prefix index.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use starling_ids::NodeId;
 
 use super::*;
-use crate::events::EventBatch;
-use crate::events::EventCursor;
-use crate::hash::HashSeed;
-use crate::hash::block_hashes;
+use crate::events::{EventBatch, EventCursor};
+use crate::hash::{HashSeed, block_hashes};
 
 fn worker(index: u16) -> WorkerId {
-    WorkerId { node: NodeId::new("w").expect("name"), index }
+    WorkerId {
+        node: NodeId::new("w").expect("name"),
+        index,
+    }
 }
 
 fn chain(id: u32, blocks: usize) -> Vec<BlockHash> {
@@ -21,12 +21,17 @@ fn chain(id: u32, blocks: usize) -> Vec<BlockHash> {
 }
 
 fn stored(blocks: &[BlockHash]) -> KvEvent {
-    KvEvent::Stored { parent: None, blocks: blocks.to_vec() }
+    KvEvent::Stored {
+        parent: None,
+        blocks: blocks.to_vec(),
+    }
 }
 
 fn apply(index: &PrefixIndex, events: &[KvEvent]) {
     for event in events {
-        index.apply(&worker(0), INCARNATION, event).expect("worker is registered");
+        index
+            .apply(&worker(0), INCARNATION, event)
+            .expect("worker is registered");
     }
 }
 
@@ -42,18 +47,36 @@ fn index_with_workers(workers: u16) -> PrefixIndex {
 fn late_events_from_removed_worker_are_rejected() {
     let index = index_with_workers(1);
     let blocks = chain(1, 3);
-    index.apply(&worker(0), INCARNATION, &stored(&blocks)).expect("worker is registered");
+    index
+        .apply(&worker(0), INCARNATION, &stored(&blocks))
+        .expect("worker is registered");
     assert!(index.remove_worker(&worker(0)));
     assert!(!index.remove_worker(&worker(0)));
     assert!(index.matches(&blocks, 8).is_empty());
-    assert_eq!(index.apply(&worker(0), INCARNATION, &stored(&blocks)), Err(IndexError::UnknownWorker(worker(0))));
+    assert_eq!(
+        index.apply(&worker(0), INCARNATION, &stored(&blocks)),
+        Err(IndexError::UnknownWorker(worker(0)))
+    );
     let next = Incarnation(4);
     index.add_worker(worker(0), next).expect("worker rejoins");
-    let stale = IndexError::StaleIncarnation { worker: worker(0), received: INCARNATION, current: next };
-    assert_eq!(index.apply(&worker(0), INCARNATION, &stored(&blocks)), Err(stale.clone()));
+    let stale = IndexError::StaleIncarnation {
+        worker: worker(0),
+        received: INCARNATION,
+        current: next,
+    };
+    assert_eq!(
+        index.apply(&worker(0), INCARNATION, &stored(&blocks)),
+        Err(stale.clone())
+    );
     assert_eq!(index.add_worker(worker(0), INCARNATION), Err(stale));
-    assert!(matches!(index.reset(&worker(0), Incarnation(5), &[]), Err(IndexError::NewIncarnation { .. })));
-    assert_eq!((index.num_entries(), index.matches(&blocks, 8).len()), (0, 0));
+    assert!(matches!(
+        index.reset(&worker(0), Incarnation(5), &[]),
+        Err(IndexError::NewIncarnation { .. })
+    ));
+    assert_eq!(
+        (index.num_entries(), index.matches(&blocks, 8).len()),
+        (0, 0)
+    );
 }
 
 #[test]
@@ -61,23 +84,46 @@ fn lost_clear_event_causes_digest_mismatch() {
     let index = index_with_workers(2);
     let blocks = chain(1, 3);
     for w in 0..2 {
-        index.apply(&worker(w), INCARNATION, &stored(&blocks)).expect("worker is registered");
+        index
+            .apply(&worker(w), INCARNATION, &stored(&blocks))
+            .expect("worker is registered");
     }
-    assert_eq!(index.apply(&worker(0), INCARNATION, &KvEvent::Cleared).expect("worker is registered").removed, 3);
+    assert_eq!(
+        index
+            .apply(&worker(0), INCARNATION, &KvEvent::Cleared)
+            .expect("worker is registered")
+            .removed,
+        3
+    );
     assert_eq!(index.depth(&worker(0), &blocks), 0);
     // Worker 1's clear event was lost, so the index disagrees with its empty heartbeat digest.
     assert_ne!(index.digest(&worker(1)), SetDigest::default());
-    index.reset(&worker(1), INCARNATION, &[]).expect("worker is registered");
+    index
+        .reset(&worker(1), INCARNATION, &[])
+        .expect("worker is registered");
     assert_eq!(index.digest(&worker(1)), SetDigest::default());
     assert!(index.matches(&blocks, 8).is_empty());
 }
 
 #[test]
 fn gap_triggers_one_resync_and_preserves_sequence_numbers() {
-    let events: Vec<KvEvent> =
-        (0..10).map(|n| if n == 6 { KvEvent::Removed { blocks: chain(2, 1) } } else { stored(&chain(n, 2)) }).collect();
-    let batch =
-        |n: usize| EventBatch { worker: worker(0), incarnation: INCARNATION, seq: n as u64, events: vec![events[n].clone()] };
+    let events: Vec<KvEvent> = (0..10)
+        .map(|n| {
+            if n == 6 {
+                KvEvent::Removed {
+                    blocks: chain(2, 1),
+                }
+            } else {
+                stored(&chain(n, 2))
+            }
+        })
+        .collect();
+    let batch = |n: usize| EventBatch {
+        worker: worker(0),
+        incarnation: INCARNATION,
+        seq: n as u64,
+        events: vec![events[n].clone()],
+    };
     let index = index_with_workers(1);
     let reference = index_with_workers(1);
     apply(&reference, &events);
@@ -93,14 +139,39 @@ fn gap_triggers_one_resync_and_preserves_sequence_numbers() {
     // The inventory covers events before 8. Later events are still buffered.
     let snapshot = index_with_workers(1);
     apply(&snapshot, &events[..8]);
-    let inventory: Vec<_> = snapshot.cached_blocks(&worker(0), CacheId::default(), None).into_iter().map(|h| (None, h)).collect();
-    let output = cursor.finish_resync(INCARNATION, 8).expect("same incarnation").expect("fresh inventory");
-    index.reset(&worker(0), INCARNATION, &inventory).expect("worker is registered");
+    let inventory: Vec<_> = snapshot
+        .cached_blocks(&worker(0), CacheId::default(), None)
+        .into_iter()
+        .map(|h| (None, h))
+        .collect();
+    let output = cursor
+        .finish_resync(INCARNATION, 8)
+        .expect("same incarnation")
+        .expect("fresh inventory");
+    index
+        .reset(&worker(0), INCARNATION, &inventory)
+        .expect("worker is registered");
     apply(&index, &output.events);
-    assert_eq!((cursor.next_seq(), cursor.has_gap(), output.resync), (10, false, false));
+    assert_eq!(
+        (cursor.next_seq(), cursor.has_gap(), output.resync),
+        (10, false, false)
+    );
     assert_eq!(index.digest(&worker(0)), reference.digest(&worker(0)));
-    assert_eq!(cursor.finish_resync(INCARNATION, 8).expect("same incarnation"), None, "a stale inventory is ignored");
-    assert!(cursor.accept(EventBatch { incarnation: Incarnation(2), ..batch(1) }).is_err());
+    assert_eq!(
+        cursor
+            .finish_resync(INCARNATION, 8)
+            .expect("same incarnation"),
+        None,
+        "a stale inventory is ignored"
+    );
+    assert!(
+        cursor
+            .accept(EventBatch {
+                incarnation: Incarnation(2),
+                ..batch(1)
+            })
+            .is_err()
+    );
 }
 
 #[test]
@@ -108,8 +179,16 @@ fn memory_is_bounded_under_worker_churn() {
     let index = index_with_workers(0);
     let mut peak = 0;
     for round in 0..400u64 {
-        index.add_worker(worker(0), Incarnation(round)).expect("added");
-        index.apply(&worker(0), Incarnation(round), &stored(&chain(round as u32, 100))).expect("worker is registered");
+        index
+            .add_worker(worker(0), Incarnation(round))
+            .expect("added");
+        index
+            .apply(
+                &worker(0),
+                Incarnation(round),
+                &stored(&chain(round as u32, 100)),
+            )
+            .expect("worker is registered");
         peak = peak.max(index.memory_bytes());
         index.remove_worker(&worker(0));
     }
@@ -121,34 +200,76 @@ fn memory_is_bounded_under_worker_churn() {
 fn stored_chain_matches_to_full_depth() {
     let index = index_with_workers(1);
     let blocks = chain(1, 3);
-    index.apply(&worker(0), INCARNATION, &stored(&blocks)).expect("worker is registered");
+    index
+        .apply(&worker(0), INCARNATION, &stored(&blocks))
+        .expect("worker is registered");
     assert_eq!(index.matches(&blocks, 8)[0].depth, 3);
     // Removing a middle block truncates the match. Storing it again restores the full depth.
-    index.apply(&worker(0), INCARNATION, &KvEvent::Removed { blocks: vec![blocks[1]] }).expect("worker is registered");
+    index
+        .apply(
+            &worker(0),
+            INCARNATION,
+            &KvEvent::Removed {
+                blocks: vec![blocks[1]],
+            },
+        )
+        .expect("worker is registered");
     assert_eq!(index.matches(&blocks, 8)[0].depth, 1);
-    index.apply(&worker(0), INCARNATION, &stored(&blocks[1..2])).expect("worker is registered");
+    index
+        .apply(&worker(0), INCARNATION, &stored(&blocks[1..2]))
+        .expect("worker is registered");
     assert_eq!(index.depth(&worker(0), &blocks), 3);
 }
 
 #[test]
 fn full_index_evicts_oldest_unreferenced_blocks() {
     let limit = 2_000;
-    let index = PrefixIndex::new(IndexLimits { max_entries: limit, shards: 1 });
+    let index = PrefixIndex::new(IndexLimits {
+        max_entries: limit,
+        shards: 1,
+    });
     index.add_worker(worker(0), INCARNATION).expect("added");
     index.add_worker(worker(1), INCARNATION).expect("added");
     let quiet = chain(1, 10);
-    index.apply(&worker(1), INCARNATION, &stored(&quiet)).expect("worker is registered");
+    index
+        .apply(&worker(1), INCARNATION, &stored(&quiet))
+        .expect("worker is registered");
     let hot: Vec<Vec<BlockHash>> = (10..30).map(|id| chain(id, 5)).collect();
-    apply(&index, &hot.iter().map(|blocks| stored(blocks)).collect::<Vec<_>>());
+    apply(
+        &index,
+        &hot.iter().map(|blocks| stored(blocks)).collect::<Vec<_>>(),
+    );
     for id in 0..40_000 {
-        index.apply(&worker(0), INCARNATION, &stored(&chain(1_000 + id, 1))).expect("worker is registered");
+        index
+            .apply(&worker(0), INCARNATION, &stored(&chain(1_000 + id, 1)))
+            .expect("worker is registered");
         assert!(index.num_entries() <= limit);
-        assert_eq!(index.matches(&hot[id as usize % hot.len()], 1)[0].depth, 5, "hot at {id}");
+        assert_eq!(
+            index.matches(&hot[id as usize % hot.len()], 1)[0].depth,
+            5,
+            "hot at {id}"
+        );
     }
-    assert_eq!(index.depth(&worker(0), &chain(1_000, 1)), 0, "the oldest block is evicted");
-    assert_eq!(index.depth(&worker(0), &chain(40_999, 1)), 1, "the newest block is kept");
-    assert_eq!(index.depth(&worker(1), &quiet), 10, "the smaller worker is unaffected");
-    assert!(index.memory_bytes() < 100 * limit + 50_000, "{}", index.memory_bytes());
+    assert_eq!(
+        index.depth(&worker(0), &chain(1_000, 1)),
+        0,
+        "the oldest block is evicted"
+    );
+    assert_eq!(
+        index.depth(&worker(0), &chain(40_999, 1)),
+        1,
+        "the newest block is kept"
+    );
+    assert_eq!(
+        index.depth(&worker(1), &quiet),
+        10,
+        "the smaller worker is unaffected"
+    );
+    assert!(
+        index.memory_bytes() < 100 * limit + 50_000,
+        "{}",
+        index.memory_bytes()
+    );
 }
 
 #[test]
@@ -161,7 +282,9 @@ fn entries_take_under_100_bytes_and_are_reclaimed() {
             .apply(
                 &worker((id % 3) as u16),
                 INCARNATION,
-                &stored(&[BlockHash(u128::from(id).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835))]),
+                &stored(&[BlockHash(
+                    u128::from(id).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835),
+                )]),
             )
             .expect("worker is registered");
         if id > 10_000 && (id % 1_000 == 0 || id.next_power_of_two() * 7 / 8 == id) {
@@ -170,7 +293,9 @@ fn entries_take_under_100_bytes_and_are_reclaimed() {
     }
     assert!(worst < 100, "{worst} bytes");
     for w in 0..3 {
-        index.apply(&worker(w), INCARNATION, &KvEvent::Cleared).expect("worker is registered");
+        index
+            .apply(&worker(w), INCARNATION, &KvEvent::Cleared)
+            .expect("worker is registered");
     }
     assert!(index.memory_bytes() < 100_000, "{}", index.memory_bytes());
 }
@@ -180,14 +305,37 @@ fn hundreds_of_workers_share_a_block() {
     let index = index_with_workers(300);
     let blocks = chain(1, 4);
     for w in 0..300 {
-        index.apply(&worker(w), INCARNATION, &stored(&blocks[..1 + usize::from(w) % 4])).expect("worker is registered");
+        index
+            .apply(
+                &worker(w),
+                INCARNATION,
+                &stored(&blocks[..1 + usize::from(w) % 4]),
+            )
+            .expect("worker is registered");
     }
     let all = index.matches(&blocks, usize::MAX);
     assert_eq!(all.len(), 300);
-    assert!(all.iter().all(|found| found.depth == 1 + usize::from(found.worker.index) % 4));
-    assert_eq!(index.matches(&blocks, 2).iter().map(|m| m.worker.index).collect::<Vec<_>>(), [3, 7]);
+    assert!(
+        all.iter()
+            .all(|found| found.depth == 1 + usize::from(found.worker.index) % 4)
+    );
+    assert_eq!(
+        index
+            .matches(&blocks, 2)
+            .iter()
+            .map(|m| m.worker.index)
+            .collect::<Vec<_>>(),
+        [3, 7]
+    );
     (0..298).for_each(|w| assert!(index.remove_worker(&worker(w))));
-    assert_eq!(index.matches(&blocks, 9).iter().map(|m| m.depth).collect::<Vec<_>>(), [4, 3]);
+    assert_eq!(
+        index
+            .matches(&blocks, 9)
+            .iter()
+            .map(|m| m.depth)
+            .collect::<Vec<_>>(),
+        [4, 3]
+    );
 }
 
 #[derive(Debug, Clone)]
@@ -323,7 +471,9 @@ proptest! {
 }
 
 fn apply_to_cache(index: &PrefixIndex, w: u16, cache: CacheId, event: &KvEvent) -> ApplyStats {
-    index.apply_to_cache(&worker(w), INCARNATION, cache, event).expect("worker is registered")
+    index
+        .apply_to_cache(&worker(w), INCARNATION, cache, event)
+        .expect("worker is registered")
 }
 
 #[test]
@@ -340,16 +490,44 @@ fn tiers_and_ranks_are_tracked_separately() {
     apply_to_cache(&index, 0, cache(0, Tier::Disk), &stored(7..9));
     apply_to_cache(&index, 0, cache(3, Tier::Device), &stored(0..2));
     apply_to_cache(&index, 1, cache(0, Tier::Host), &stored(0..5));
-    let summarize = |found: &PrefixMatch| (found.worker.index, found.rank, found.depth, found.total_depth, found.host, found.disk);
-    let all_matches = |index: &PrefixIndex| index.matches(&blocks, 9).iter().map(summarize).collect::<Vec<_>>();
-    assert_eq!(all_matches(&index), [(0, 0, 4, 9, 3, 2), (0, 3, 2, 2, 0, 0), (1, 0, 0, 5, 5, 0)]);
+    let summarize = |found: &PrefixMatch| {
+        (
+            found.worker.index,
+            found.rank,
+            found.depth,
+            found.total_depth,
+            found.host,
+            found.disk,
+        )
+    };
+    let all_matches = |index: &PrefixIndex| {
+        index
+            .matches(&blocks, 9)
+            .iter()
+            .map(summarize)
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(
+        all_matches(&index),
+        [(0, 0, 4, 9, 3, 2), (0, 3, 2, 2, 0, 0), (1, 0, 0, 5, 5, 0)]
+    );
     assert_eq!(index.num_entries(), 4 + 5 + 2 + 2 + 5);
     // Blocks evicted from the device still match on the host.
-    apply_to_cache(&index, 0, cache(0, Tier::Device), &KvEvent::Removed { blocks: blocks[2..4].to_vec() });
+    apply_to_cache(
+        &index,
+        0,
+        cache(0, Tier::Device),
+        &KvEvent::Removed {
+            blocks: blocks[2..4].to_vec(),
+        },
+    );
     assert_eq!(all_matches(&index)[0], (0, 0, 2, 9, 5, 2));
     apply_to_cache(&index, 0, cache(0, Tier::Host), &KvEvent::Cleared);
     assert_eq!(all_matches(&index)[0], (0, 0, 2, 2, 0, 0));
-    assert_eq!(index.cached_blocks(&worker(0), cache(0, Tier::Disk), None), blocks[7..9]);
+    assert_eq!(
+        index.cached_blocks(&worker(0), cache(0, Tier::Disk), None),
+        blocks[7..9]
+    );
     index.check_invariants();
     assert!(index.remove_worker(&worker(0)));
     assert_eq!(all_matches(&index), [(1, 0, 0, 5, 5, 0)]);
@@ -365,7 +543,14 @@ fn repair_resyncs_only_mismatched_buckets() {
         apply_to_cache(replica, 0, CacheId::default(), &stored(&blocks));
     }
     // The index missed one removal and one store.
-    apply_to_cache(&reference, 0, CacheId::default(), &KvEvent::Removed { blocks: vec![blocks[17]] });
+    apply_to_cache(
+        &reference,
+        0,
+        CacheId::default(),
+        &KvEvent::Removed {
+            blocks: vec![blocks[17]],
+        },
+    );
     apply_to_cache(&reference, 0, CacheId::default(), &stored(&chain(2, 1)));
     let actual = index.digests(&worker(0), CacheId::default());
     let expected = reference.digests(&worker(0), CacheId::default());
@@ -373,8 +558,17 @@ fn repair_resyncs_only_mismatched_buckets() {
     assert!((1..=2).contains(&buckets.len()), "{buckets:?}");
     for bucket in buckets {
         let contents = reference.cached_blocks(&worker(0), CacheId::default(), Some(bucket));
-        let changed =
-            index.repair(&worker(0), INCARNATION, CacheId::default(), BucketContents { bucket, blocks: &contents }).expect("worker is registered");
+        let changed = index
+            .repair(
+                &worker(0),
+                INCARNATION,
+                CacheId::default(),
+                BucketContents {
+                    bucket,
+                    blocks: &contents,
+                },
+            )
+            .expect("worker is registered");
         assert!(changed.added + changed.removed <= 2);
     }
     assert_eq!(index.digests(&worker(0), CacheId::default()), expected);
@@ -385,11 +579,16 @@ fn repair_resyncs_only_mismatched_buckets() {
 /// Uses enough workers and blocks to trigger sweeps and compaction.
 #[test]
 fn churn_preserves_matches_and_reclaims_memory() {
-    let index = PrefixIndex::new(IndexLimits { max_entries: 1_000_000, shards: 2 });
+    let index = PrefixIndex::new(IndexLimits {
+        max_entries: 1_000_000,
+        shards: 2,
+    });
     let mut naive: Vec<Vec<(u32, usize)>> = vec![Vec::new(); 70];
     let mut random = 7u64;
     let mut next = |bound: u64| {
-        random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        random = random
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         (random >> 33) % bound
     };
     (0..70).for_each(|w| index.add_worker(worker(w), INCARNATION).expect("added"));
@@ -414,14 +613,21 @@ fn churn_preserves_matches_and_reclaims_memory() {
                 if round % 2 == 0 {
                     removed.reverse();
                 }
-                apply_to_cache(&index, w, CacheId::default(), &KvEvent::Removed { blocks: removed });
+                apply_to_cache(
+                    &index,
+                    w,
+                    CacheId::default(),
+                    &KvEvent::Removed { blocks: removed },
+                );
                 cached[position].1 = keep;
                 cached.retain(|(_, blocks)| *blocks > 0);
             }
             _ if round % 7 == 0 => {
                 cached.clear();
                 index.remove_worker(&worker(w));
-                index.add_worker(worker(w), INCARNATION).expect("worker rejoins");
+                index
+                    .add_worker(worker(w), INCARNATION)
+                    .expect("worker rejoins");
             }
             _ => {}
         }
@@ -431,11 +637,23 @@ fn churn_preserves_matches_and_reclaims_memory() {
     }
     for id in 0..400 {
         let blocks = chain(id, 90);
-        let depth =
-            |cached: &Vec<(u32, usize)>| cached.iter().find(|(other, _)| *other == id).map_or(0, |(_, blocks)| *blocks);
-        let mut expected: Vec<(u16, usize)> =
-            naive.iter().enumerate().map(|(w, cached)| (w as u16, depth(cached))).filter(|(_, depth)| *depth > 0).collect();
-        let mut actual: Vec<(u16, usize)> = index.matches(&blocks, 99).iter().map(|m| (m.worker.index, m.depth)).collect();
+        let depth = |cached: &Vec<(u32, usize)>| {
+            cached
+                .iter()
+                .find(|(other, _)| *other == id)
+                .map_or(0, |(_, blocks)| *blocks)
+        };
+        let mut expected: Vec<(u16, usize)> = naive
+            .iter()
+            .enumerate()
+            .map(|(w, cached)| (w as u16, depth(cached)))
+            .filter(|(_, depth)| *depth > 0)
+            .collect();
+        let mut actual: Vec<(u16, usize)> = index
+            .matches(&blocks, 99)
+            .iter()
+            .map(|m| (m.worker.index, m.depth))
+            .collect();
         expected.sort_unstable();
         actual.sort_unstable();
         assert_eq!(actual, expected, "chain {id}");
@@ -446,15 +664,21 @@ fn churn_preserves_matches_and_reclaims_memory() {
         index.run_maintenance();
     }
     index.check_invariants();
-    assert!(index.memory_bytes() < full / 4, "{} of {full}", index.memory_bytes());
+    assert!(
+        index.memory_bytes() < full / 4,
+        "{} of {full}",
+        index.memory_bytes()
+    );
 }
 
 /// Every event leaves a depth that is a multiple of 4, so any other depth is a torn read.
 #[test]
 fn concurrent_readers_see_consistent_depths() {
-    use std::sync::atomic::AtomicBool;
-    use std::sync::atomic::Ordering;
-    let index = PrefixIndex::new(IndexLimits { max_entries: 1_000_000, shards: 2 });
+    use std::sync::atomic::{AtomicBool, Ordering};
+    let index = PrefixIndex::new(IndexLimits {
+        max_entries: 1_000_000,
+        shards: 2,
+    });
     (0..8).for_each(|w| index.add_worker(worker(w), INCARNATION).expect("added"));
     // Each chain fits in one write batch, so events apply atomically.
     let chains: Vec<Vec<BlockHash>> = (0..40).map(|id| chain(id, 16)).collect();
@@ -470,8 +694,14 @@ fn concurrent_readers_see_consistent_depths() {
                         let blocks = &chains[round % chains.len()];
                         apply_to_cache(index, w, CacheId::default(), &stored(blocks));
                         let keep = 4 * (round % 4);
-                        let removed: Vec<BlockHash> = blocks[keep..].iter().rev().copied().collect();
-                        apply_to_cache(index, w, CacheId::default(), &KvEvent::Removed { blocks: removed });
+                        let removed: Vec<BlockHash> =
+                            blocks[keep..].iter().rev().copied().collect();
+                        apply_to_cache(
+                            index,
+                            w,
+                            CacheId::default(),
+                            &KvEvent::Removed { blocks: removed },
+                        );
                     }
                 })
             })
@@ -483,12 +713,19 @@ fn concurrent_readers_see_consistent_depths() {
                 for blocks in &chains {
                     index.overlaps(blocks, &mut overlaps);
                     assert!(overlaps.len() <= 8);
-                    assert!(overlaps.iter().all(|found| found.device % 4 == 0 && found.device > 0), "{overlaps:?}");
+                    assert!(
+                        overlaps
+                            .iter()
+                            .all(|found| found.device % 4 == 0 && found.device > 0),
+                        "{overlaps:?}"
+                    );
                     lookups += 1;
                 }
             }
         });
-        writers.into_iter().for_each(|writer| writer.join().expect("a writer"));
+        writers
+            .into_iter()
+            .for_each(|writer| writer.join().expect("a writer"));
         done.store(true, Ordering::Relaxed);
         reader.join().expect("a reader");
     });

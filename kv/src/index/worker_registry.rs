@@ -2,8 +2,7 @@
 
 use std::collections::HashMap;
 
-use starling_ids::Incarnation;
-use starling_ids::WorkerId;
+use starling_ids::{Incarnation, WorkerId};
 
 use super::IndexError;
 use super::overlap::CacheOwner;
@@ -47,24 +46,56 @@ impl WorkerRegistry {
     }
 
     /// Validates the incarnation and returns the rank's lane, if any.
-    pub(super) fn find(&self, id: &WorkerId, received: Incarnation, rank: u16) -> Result<Option<CacheOwner>, IndexError> {
-        let entry = self.by_id.get(id).ok_or_else(|| IndexError::UnknownWorker(id.clone()))?;
+    pub(super) fn find(
+        &self,
+        id: &WorkerId,
+        received: Incarnation,
+        rank: u16,
+    ) -> Result<Option<CacheOwner>, IndexError> {
+        let entry = self
+            .by_id
+            .get(id)
+            .ok_or_else(|| IndexError::UnknownWorker(id.clone()))?;
         let current = entry.incarnation;
         match received.cmp(&current) {
-            std::cmp::Ordering::Equal => Ok(entry.ranks.iter().find(|(lane_rank, _)| *lane_rank == rank).map(|(_, owner)| *owner)),
-            std::cmp::Ordering::Less => Err(IndexError::StaleIncarnation { worker: id.clone(), received, current }),
-            std::cmp::Ordering::Greater => Err(IndexError::NewIncarnation { worker: id.clone(), received, current }),
+            std::cmp::Ordering::Equal => Ok(entry
+                .ranks
+                .iter()
+                .find(|(lane_rank, _)| *lane_rank == rank)
+                .map(|(_, owner)| *owner)),
+            std::cmp::Ordering::Less => Err(IndexError::StaleIncarnation {
+                worker: id.clone(),
+                received,
+                current,
+            }),
+            std::cmp::Ordering::Greater => Err(IndexError::NewIncarnation {
+                worker: id.clone(),
+                received,
+                current,
+            }),
         }
     }
 
     pub(super) fn add(&mut self, id: WorkerId, incarnation: Incarnation) {
-        self.by_id.insert(id, WorkerEntry { incarnation, ranks: Vec::new() });
+        self.by_id.insert(
+            id,
+            WorkerEntry {
+                incarnation,
+                ranks: Vec::new(),
+            },
+        );
     }
 
     /// Assigns a lane to a rank of a registered worker, replacing any previous lane.
     pub(super) fn assign_lane(&mut self, id: &WorkerId, rank: u16, owner: CacheOwner) {
-        let Some(entry) = self.by_id.get_mut(id) else { return };
-        if let Some(index) = entry.ranks.iter().position(|(lane_rank, _)| *lane_rank == rank) {
+        let Some(entry) = self.by_id.get_mut(id) else {
+            return;
+        };
+        if let Some(index) = entry
+            .ranks
+            .iter()
+            .position(|(lane_rank, _)| *lane_rank == rank)
+        {
             let (_, old) = entry.ranks.swap_remove(index);
             self.identities[old.lane as usize] = None;
             self.lanes_in_use[old.lane as usize / LANES] -= 1;
@@ -77,7 +108,12 @@ impl WorkerRegistry {
         if self.lanes_in_use.len() <= lane / LANES {
             self.lanes_in_use.resize(lane / LANES + 1, 0);
         }
-        let identity = RankIdentity { worker: id.clone(), incarnation: entry.incarnation, rank, generation: owner.generation };
+        let identity = RankIdentity {
+            worker: id.clone(),
+            incarnation: entry.incarnation,
+            rank,
+            generation: owner.generation,
+        };
         self.identities[lane] = Some(identity);
         self.lanes_in_use[lane / LANES] += 1;
     }
@@ -95,11 +131,16 @@ impl WorkerRegistry {
 
     /// Returns `None` if the handle is stale.
     pub(super) fn resolve_owner(&self, owner: CacheOwner) -> Option<&RankIdentity> {
-        self.identities.get(owner.lane as usize)?.as_ref().filter(|identity| identity.generation == owner.generation)
+        self.identities
+            .get(owner.lane as usize)?
+            .as_ref()
+            .filter(|identity| identity.generation == owner.generation)
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
-        let entry_bytes = std::mem::size_of::<(WorkerId, WorkerEntry)>() + std::mem::size_of::<(u16, CacheOwner)>();
-        self.by_id.capacity() * entry_bytes + self.identities.capacity() * std::mem::size_of::<Option<RankIdentity>>()
+        let entry_bytes = std::mem::size_of::<(WorkerId, WorkerEntry)>()
+            + std::mem::size_of::<(u16, CacheOwner)>();
+        self.by_id.capacity() * entry_bytes
+            + self.identities.capacity() * std::mem::size_of::<Option<RankIdentity>>()
     }
 }

@@ -3,10 +3,7 @@
 //! Conversion only moves bytes, so it is lossless. Target elements outside the shared heads and the
 //! token range are untouched.
 
-use super::KvLayout;
-use super::KvOrder;
-use super::LayoutError;
-use super::LayoutMismatch;
+use super::{KvLayout, KvOrder, LayoutError, LayoutMismatch};
 
 /// Whether blocks of one layout can be used with another.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,24 +45,38 @@ impl KvLayout {
     /// divides the other. Layers, head dimension, dtype and total heads must match.
     #[must_use]
     pub fn compatibility(&self, remote: &Self) -> LayoutCompatibility {
-        let Err(LayoutError::Incompatible(mismatches)) = self.check_equal(remote) else { return LayoutCompatibility::Equal };
+        let Err(LayoutError::Incompatible(mismatches)) = self.check_equal(remote) else {
+            return LayoutCompatibility::Equal;
+        };
         let multiple = |a: u32, b: u32| a.max(b).is_multiple_of(a.min(b).max(1));
         let prevents_conversion = |mismatch: &LayoutMismatch| match mismatch.field {
             "layers" | "head_dim" | "dtype" => true,
             "kv_heads" => self.total_heads() != remote.total_heads(),
             "block_size" => !multiple(self.block_size, remote.block_size),
-            "tp_size" => self.total_heads() != remote.total_heads() || !multiple(self.tp_size, remote.tp_size),
+            "tp_size" => {
+                self.total_heads() != remote.total_heads()
+                    || !multiple(self.tp_size, remote.tp_size)
+            }
             _ => false,
         };
-        let (incompatible, convertible): (Vec<_>, Vec<_>) = mismatches.into_iter().partition(prevents_conversion);
-        if incompatible.is_empty() { LayoutCompatibility::Convertible(convertible) } else { LayoutCompatibility::Incompatible(incompatible) }
+        let (incompatible, convertible): (Vec<_>, Vec<_>) =
+            mismatches.into_iter().partition(prevents_conversion);
+        if incompatible.is_empty() {
+            LayoutCompatibility::Convertible(convertible)
+        } else {
+            LayoutCompatibility::Incompatible(incompatible)
+        }
     }
 
     /// Returns whether only the dimension order differs, so blocks convert one-to-one at equal
     /// size.
     #[must_use]
     pub fn differs_only_in_order(&self, remote: &Self) -> bool {
-        self.order != remote.order && Self { order: self.order, ..*remote } == *self
+        self.order != remote.order
+            && Self {
+                order: self.order,
+                ..*remote
+            } == *self
     }
 
     /// Locates the key (`kv == 0`) or value (`kv == 1`) vector of a rank-local head.
@@ -74,11 +85,21 @@ impl KvLayout {
         let dim = self.head_dim as usize;
         let tokens = self.block_size as usize;
         let (start, stride) = match self.order {
-            KvOrder::LayerKvTokenHeadDim => ((((layer * 2 + kv) * tokens + token) * heads + head) * dim, 1),
-            KvOrder::LayerKvHeadTokenDim => ((((layer * 2 + kv) * heads + head) * tokens + token) * dim, 1),
+            KvOrder::LayerKvTokenHeadDim => (
+                (((layer * 2 + kv) * tokens + token) * heads + head) * dim,
+                1,
+            ),
+            KvOrder::LayerKvHeadTokenDim => (
+                (((layer * 2 + kv) * heads + head) * tokens + token) * dim,
+                1,
+            ),
             KvOrder::LayerHeadKeysTransposed => {
                 let offset = (layer * heads + head) * 2 * tokens * dim;
-                if kv == 0 { (offset + token, tokens) } else { (offset + (tokens + token) * dim, 1) }
+                if kv == 0 {
+                    (offset + token, tokens)
+                } else {
+                    (offset + (tokens + token) * dim, 1)
+                }
             }
         };
         StridedRow { start, stride }
@@ -112,18 +133,38 @@ pub fn convert(
     let fits = |layout: &KvLayout, len: usize, token: usize| {
         len == layout.block_bytes() && token.saturating_add(tokens) <= layout.block_size as usize
     };
-    if !fits(&from, source.bytes.len(), source.token_offset) || !fits(&to, target.bytes.len(), target.token_offset) {
+    if !fits(&from, source.bytes.len(), source.token_offset)
+        || !fits(&to, target.bytes.len(), target.token_offset)
+    {
         return Err(LayoutError::InvalidBlockView);
     }
     let first = from.first_head().max(to.first_head());
-    let last = (from.first_head() + from.kv_heads as usize).min(to.first_head() + to.kv_heads as usize);
+    let last =
+        (from.first_head() + from.kv_heads as usize).min(to.first_head() + to.kv_heads as usize);
     for layer in 0..from.layers as usize {
         for kv in 0..2 {
             for head in first..last {
                 for token in 0..tokens {
-                    let read = from.row(layer, kv, source.token_offset + token, head - from.first_head());
-                    let write = to.row(layer, kv, target.token_offset + token, head - to.first_head());
-                    copy_row(source.bytes, read, target.bytes, write, from.head_dim as usize, from.dtype.bytes());
+                    let read = from.row(
+                        layer,
+                        kv,
+                        source.token_offset + token,
+                        head - from.first_head(),
+                    );
+                    let write = to.row(
+                        layer,
+                        kv,
+                        target.token_offset + token,
+                        head - to.first_head(),
+                    );
+                    copy_row(
+                        source.bytes,
+                        read,
+                        target.bytes,
+                        write,
+                        from.head_dim as usize,
+                        from.dtype.bytes(),
+                    );
                 }
             }
         }
@@ -164,19 +205,40 @@ mod tests {
         let layers = 2;
         let head_dim = 2;
         let dtype = KvDtype::F16;
-        KvLayout { layers, kv_heads: 4 / tp_size, head_dim, dtype, block_size, order, tp_rank, tp_size }
+        KvLayout {
+            layers,
+            kv_heads: 4 / tp_size,
+            head_dim,
+            dtype,
+            block_size,
+            order,
+            tp_rank,
+            tp_size,
+        }
     }
 
-    const ORDERS: [KvOrder; 3] =
-        [KvOrder::LayerKvTokenHeadDim, KvOrder::LayerKvHeadTokenDim, KvOrder::LayerHeadKeysTransposed];
+    const ORDERS: [KvOrder; 3] = [
+        KvOrder::LayerKvTokenHeadDim,
+        KvOrder::LayerKvHeadTokenDim,
+        KvOrder::LayerHeadKeysTransposed,
+    ];
 
     /// Builds a block in which each element encodes its own coordinates.
     fn labeled_block(layout: &KvLayout, first_token: usize) -> Vec<u8> {
         let mut bytes = vec![0; layout.block_bytes()];
         for layer in 0..2 {
-            for (kv, head) in [(0, 0), (0, 1), (0, 2), (0, 3), (1, 0), (1, 1), (1, 2), (1, 3)] {
-                let Some(local_head) =
-                    usize::checked_sub(head, layout.first_head()).filter(|local_head| *local_head < layout.kv_heads as usize)
+            for (kv, head) in [
+                (0, 0),
+                (0, 1),
+                (0, 2),
+                (0, 3),
+                (1, 0),
+                (1, 1),
+                (1, 2),
+                (1, 3),
+            ] {
+                let Some(local_head) = usize::checked_sub(head, layout.first_head())
+                    .filter(|local_head| *local_head < layout.kv_heads as usize)
                 else {
                     continue;
                 };
@@ -195,7 +257,12 @@ mod tests {
 
     #[test]
     fn dimension_orders_match_their_definitions() {
-        let small = |order| KvLayout { layers: 1, kv_heads: 2, dtype: KvDtype::F8E4m3, ..layout(order, 3, 0, 2) };
+        let small = |order| KvLayout {
+            layers: 1,
+            kv_heads: 2,
+            dtype: KvDtype::F8E4m3,
+            ..layout(order, 3, 0, 2)
+        };
         // A key is `token * 20 + head * 10 + dim`. Values add 100.
         let mut tokens_first = Vec::new();
         for kv in [0, 100] {
@@ -207,17 +274,29 @@ mod tests {
         let as_order = |order| {
             let to = small(order);
             let mut bytes = vec![0; to.block_bytes()];
-            let source = BlockView { layout: &read, bytes: tokens_first.as_slice(), token_offset: 0 };
-            let mut target = BlockView { layout: &to, bytes: bytes.as_mut_slice(), token_offset: 0 };
+            let source = BlockView {
+                layout: &read,
+                bytes: tokens_first.as_slice(),
+                token_offset: 0,
+            };
+            let mut target = BlockView {
+                layout: &to,
+                bytes: bytes.as_mut_slice(),
+                token_offset: 0,
+            };
             assert_eq!(convert(&source, &mut target, 3), Ok(2));
             bytes
         };
         assert_eq!(as_order(ORDERS[0]), tokens_first);
-        let keys_then_values_by_head =
-            [0, 1, 20, 21, 40, 41, 10, 11, 30, 31, 50, 51, 100, 101, 120, 121, 140, 141, 110, 111, 130, 131, 150, 151];
+        let keys_then_values_by_head = [
+            0, 1, 20, 21, 40, 41, 10, 11, 30, 31, 50, 51, 100, 101, 120, 121, 140, 141, 110, 111,
+            130, 131, 150, 151,
+        ];
         assert_eq!(as_order(ORDERS[1]), keys_then_values_by_head);
-        let heads_with_keys_transposed =
-            [0, 20, 40, 1, 21, 41, 100, 101, 120, 121, 140, 141, 10, 30, 50, 11, 31, 51, 110, 111, 130, 131, 150, 151];
+        let heads_with_keys_transposed = [
+            0, 20, 40, 1, 21, 41, 100, 101, 120, 121, 140, 141, 10, 30, 50, 11, 31, 51, 110, 111,
+            130, 131, 150, 151,
+        ];
         assert_eq!(as_order(ORDERS[2]), heads_with_keys_transposed);
     }
 
@@ -226,7 +305,12 @@ mod tests {
         let token = |kv: u8, token: u8| heads.clone().map(move |head| kv + token * 10 + head);
         [0, 100]
             .into_iter()
-            .flat_map(|kv| tokens.clone().flat_map(move |offset| token(kv, offset)).collect::<Vec<_>>())
+            .flat_map(|kv| {
+                tokens
+                    .clone()
+                    .flat_map(move |offset| token(kv, offset))
+                    .collect::<Vec<_>>()
+            })
             .collect()
     }
 
@@ -234,7 +318,16 @@ mod tests {
         let layers = 1;
         let head_dim = 1;
         let dtype = KvDtype::F8E4m3;
-        KvLayout { layers, kv_heads: 4 / tp_size, head_dim, dtype, block_size, order: ORDERS[0], tp_rank, tp_size }
+        KvLayout {
+            layers,
+            kv_heads: 4 / tp_size,
+            head_dim,
+            dtype,
+            block_size,
+            order: ORDERS[0],
+            tp_rank,
+            tp_size,
+        }
     }
 
     #[test]
@@ -254,11 +347,23 @@ mod tests {
                 for from_rank in 0..from_size {
                     let from = scalar_head_layout(2, from_rank, from_size);
                     let source = shard_bytes((from_rank, from_size));
-                    let source = BlockView { layout: &from, bytes: source.as_slice(), token_offset: 0 };
-                    let mut target = BlockView { layout: &to, bytes: bytes.as_mut_slice(), token_offset: 0 };
+                    let source = BlockView {
+                        layout: &from,
+                        bytes: source.as_slice(),
+                        token_offset: 0,
+                    };
+                    let mut target = BlockView {
+                        layout: &to,
+                        bytes: bytes.as_mut_slice(),
+                        token_offset: 0,
+                    };
                     heads += convert(&source, &mut target, 2).expect("converts");
                 }
-                assert_eq!((bytes, heads), (shard_bytes((rank, to_size)), to.kv_heads as usize), "{from_size} to {to_size}");
+                assert_eq!(
+                    (bytes, heads),
+                    (shard_bytes((rank, to_size)), to.kv_heads as usize),
+                    "{from_size} to {to_size}"
+                );
             }
         }
     }
@@ -270,16 +375,32 @@ mod tests {
         let mut bytes = vec![255; large.block_bytes()];
         for first in [0, 2] {
             let source = digits(first..first + 2, 0..4);
-            let source = BlockView { layout: &small, bytes: source.as_slice(), token_offset: 0 };
-            let mut target = BlockView { layout: &large, bytes: bytes.as_mut_slice(), token_offset: usize::from(first) };
+            let source = BlockView {
+                layout: &small,
+                bytes: source.as_slice(),
+                token_offset: 0,
+            };
+            let mut target = BlockView {
+                layout: &large,
+                bytes: bytes.as_mut_slice(),
+                token_offset: usize::from(first),
+            };
             assert_eq!(convert(&source, &mut target, 2), Ok(4));
         }
         assert_eq!(bytes, digits(0..4, 0..4));
         assert_eq!(bytes[12..20], [30, 31, 32, 33, 100, 101, 102, 103]);
         for first in [0, 2] {
             let mut restored = vec![255; small.block_bytes()];
-            let source = BlockView { layout: &large, bytes: bytes.as_slice(), token_offset: usize::from(first) };
-            let mut target = BlockView { layout: &small, bytes: restored.as_mut_slice(), token_offset: 0 };
+            let source = BlockView {
+                layout: &large,
+                bytes: bytes.as_slice(),
+                token_offset: usize::from(first),
+            };
+            let mut target = BlockView {
+                layout: &small,
+                bytes: restored.as_mut_slice(),
+                token_offset: 0,
+            };
             assert_eq!(convert(&source, &mut target, 2), Ok(4));
             assert_eq!(restored, digits(first..first + 2, 0..4));
         }
@@ -290,28 +411,82 @@ mod tests {
         let local = layout(ORDERS[0], 16, 0, 1);
         let summarize = |compatibility: LayoutCompatibility| match compatibility {
             LayoutCompatibility::Equal => (true, vec![]),
-            LayoutCompatibility::Convertible(mismatches) => (true, mismatches.into_iter().map(|mismatch| mismatch.field).collect()),
-            LayoutCompatibility::Incompatible(mismatches) => (false, mismatches.into_iter().map(|mismatch| mismatch.field).collect()),
+            LayoutCompatibility::Convertible(mismatches) => (
+                true,
+                mismatches
+                    .into_iter()
+                    .map(|mismatch| mismatch.field)
+                    .collect(),
+            ),
+            LayoutCompatibility::Incompatible(mismatches) => (
+                false,
+                mismatches
+                    .into_iter()
+                    .map(|mismatch| mismatch.field)
+                    .collect(),
+            ),
         };
         let compare = |remote: KvLayout| summarize(local.compatibility(&remote));
         assert_eq!(compare(local), (true, vec![]));
         assert_eq!(compare(layout(ORDERS[2], 16, 0, 1)), (true, vec!["order"]));
-        assert_eq!(compare(layout(ORDERS[0], 32, 0, 1)), (true, vec!["block_size"]));
-        assert_eq!(compare(layout(ORDERS[0], 24, 0, 1)), (false, vec!["block_size"]));
-        assert_eq!(compare(layout(ORDERS[0], 16, 1, 2)), (true, vec!["kv_heads", "tp_rank", "tp_size"]));
-        assert_eq!(compare(KvLayout { dtype: KvDtype::Bf16, ..local }), (false, vec!["dtype"]));
-        assert_eq!(compare(KvLayout { layers: 3, ..local }), (false, vec!["layers"]));
-        assert_eq!(compare(KvLayout { kv_heads: 8, ..local }), (false, vec!["kv_heads"]));
+        assert_eq!(
+            compare(layout(ORDERS[0], 32, 0, 1)),
+            (true, vec!["block_size"])
+        );
+        assert_eq!(
+            compare(layout(ORDERS[0], 24, 0, 1)),
+            (false, vec!["block_size"])
+        );
+        assert_eq!(
+            compare(layout(ORDERS[0], 16, 1, 2)),
+            (true, vec!["kv_heads", "tp_rank", "tp_size"])
+        );
+        assert_eq!(
+            compare(KvLayout {
+                dtype: KvDtype::Bf16,
+                ..local
+            }),
+            (false, vec!["dtype"])
+        );
+        assert_eq!(
+            compare(KvLayout { layers: 3, ..local }),
+            (false, vec!["layers"])
+        );
+        assert_eq!(
+            compare(KvLayout {
+                kv_heads: 8,
+                ..local
+            }),
+            (false, vec!["kv_heads"])
+        );
         let two = layout(ORDERS[0], 16, 0, 2);
-        let three = KvLayout { kv_heads: 4, tp_size: 3, ..local };
+        let three = KvLayout {
+            kv_heads: 4,
+            tp_size: 3,
+            ..local
+        };
         assert!(!summarize(two.compatibility(&three)).0);
-        assert!(local.differs_only_in_order(&layout(ORDERS[2], 16, 0, 1)) && !local.differs_only_in_order(&local));
+        assert!(
+            local.differs_only_in_order(&layout(ORDERS[2], 16, 0, 1))
+                && !local.differs_only_in_order(&local)
+        );
         assert!(!local.differs_only_in_order(&layout(ORDERS[2], 32, 0, 1)));
         let source = vec![0; 10];
         let mut target = vec![0; local.block_bytes()];
-        let source = BlockView { layout: &local, bytes: source.as_slice(), token_offset: 0 };
-        let mut target = BlockView { layout: &local, bytes: target.as_mut_slice(), token_offset: 0 };
-        assert_eq!(convert(&source, &mut target, 16), Err(LayoutError::InvalidBlockView));
+        let source = BlockView {
+            layout: &local,
+            bytes: source.as_slice(),
+            token_offset: 0,
+        };
+        let mut target = BlockView {
+            layout: &local,
+            bytes: target.as_mut_slice(),
+            token_offset: 0,
+        };
+        assert_eq!(
+            convert(&source, &mut target, 16),
+            Err(LayoutError::InvalidBlockView)
+        );
     }
 
     proptest! {

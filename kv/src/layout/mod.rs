@@ -7,12 +7,8 @@ mod convert;
 
 use std::fmt;
 
-pub use convert::BlockView;
-pub use convert::LayoutCompatibility;
-pub use convert::convert;
-
-use serde::Deserialize;
-use serde::Serialize;
+pub use convert::{BlockView, LayoutCompatibility, convert};
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use twox_hash::XxHash3_64;
 
@@ -94,7 +90,11 @@ pub struct LayoutMismatch {
 
 impl fmt::Display for LayoutMismatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} (local {}, remote {})", self.field, self.local, self.remote)
+        write!(
+            f,
+            "{} (local {}, remote {})",
+            self.field, self.local, self.remote
+        )
     }
 }
 
@@ -105,7 +105,9 @@ pub enum LayoutError {
     #[error("KV layouts differ: {}", .0.iter().map(LayoutMismatch::to_string).collect::<Vec<_>>().join("; "))]
     Incompatible(Vec<LayoutMismatch>),
     /// A dimension is zero, a block is 4 GiB or larger, or `tp_rank` is out of range.
-    #[error("invalid {0} in KV layout: dimensions must be at least 1, blocks under 4 GiB, and tp_rank less than tp_size")]
+    #[error(
+        "invalid {0} in KV layout: dimensions must be at least 1, blocks under 4 GiB, and tp_rank less than tp_size"
+    )]
     InvalidDimension(&'static str),
     /// A buffer is not exactly one block long, or the token range exceeds the block.
     #[error("buffer length or token range does not match the KV layout")]
@@ -137,7 +139,10 @@ impl KvLayout {
     /// Bytes of keys and values of one token, all layers.
     #[must_use]
     pub fn token_bytes(&self) -> usize {
-        2 * self.layers as usize * self.kv_heads as usize * self.head_dim as usize * self.dtype.bytes()
+        2 * self.layers as usize
+            * self.kv_heads as usize
+            * self.head_dim as usize
+            * self.dtype.bytes()
     }
 
     /// Bytes of one block, all layers.
@@ -166,17 +171,57 @@ impl KvLayout {
     pub fn check_equal(&self, remote: &Self) -> Result<(), LayoutError> {
         let pairs = [
             ("layers", self.layers.to_string(), remote.layers.to_string()),
-            ("kv_heads", self.kv_heads.to_string(), remote.kv_heads.to_string()),
-            ("head_dim", self.head_dim.to_string(), remote.head_dim.to_string()),
-            ("dtype", format!("{:?}", self.dtype), format!("{:?}", remote.dtype)),
-            ("block_size", self.block_size.to_string(), remote.block_size.to_string()),
-            ("order", format!("{:?}", self.order), format!("{:?}", remote.order)),
-            ("tp_rank", self.tp_rank.to_string(), remote.tp_rank.to_string()),
-            ("tp_size", self.tp_size.to_string(), remote.tp_size.to_string()),
+            (
+                "kv_heads",
+                self.kv_heads.to_string(),
+                remote.kv_heads.to_string(),
+            ),
+            (
+                "head_dim",
+                self.head_dim.to_string(),
+                remote.head_dim.to_string(),
+            ),
+            (
+                "dtype",
+                format!("{:?}", self.dtype),
+                format!("{:?}", remote.dtype),
+            ),
+            (
+                "block_size",
+                self.block_size.to_string(),
+                remote.block_size.to_string(),
+            ),
+            (
+                "order",
+                format!("{:?}", self.order),
+                format!("{:?}", remote.order),
+            ),
+            (
+                "tp_rank",
+                self.tp_rank.to_string(),
+                remote.tp_rank.to_string(),
+            ),
+            (
+                "tp_size",
+                self.tp_size.to_string(),
+                remote.tp_size.to_string(),
+            ),
         ];
-        let mismatches = pairs.into_iter().filter(|(_, local, remote)| local != remote);
-        let mismatches: Vec<LayoutMismatch> = mismatches.map(|(field, local, remote)| LayoutMismatch { field, local, remote }).collect();
-        if mismatches.is_empty() { Ok(()) } else { Err(LayoutError::Incompatible(mismatches)) }
+        let mismatches = pairs
+            .into_iter()
+            .filter(|(_, local, remote)| local != remote);
+        let mismatches: Vec<LayoutMismatch> = mismatches
+            .map(|(field, local, remote)| LayoutMismatch {
+                field,
+                local,
+                remote,
+            })
+            .collect();
+        if mismatches.is_empty() {
+            Ok(())
+        } else {
+            Err(LayoutError::Incompatible(mismatches))
+        }
     }
 }
 
@@ -197,20 +242,69 @@ mod tests {
 
     #[test]
     fn sizes_and_digest_match_golden_values() {
-        assert_eq!((SMALL.token_bytes(), SMALL.block_bytes()), (23_040, 368_640));
-        assert_eq!(SMALL.digest(), 11_939_699_019_509_216_938, "changing the digest breaks compatibility with older nodes");
+        assert_eq!(
+            (SMALL.token_bytes(), SMALL.block_bytes()),
+            (23_040, 368_640)
+        );
+        assert_eq!(
+            SMALL.digest(),
+            11_939_699_019_509_216_938,
+            "changing the digest breaks compatibility with older nodes"
+        );
     }
 
     #[test]
     fn every_mismatch_is_reported_and_changes_the_digest() {
         let others = [
-            ("layers", KvLayout { layers: 31, ..SMALL }),
-            ("kv_heads", KvLayout { kv_heads: 6, ..SMALL }),
-            ("head_dim", KvLayout { head_dim: 128, ..SMALL }),
-            ("dtype", KvLayout { dtype: KvDtype::Bf16, ..SMALL }),
-            ("block_size", KvLayout { block_size: 32, ..SMALL }),
-            ("order", KvLayout { order: KvOrder::LayerKvHeadTokenDim, ..SMALL }),
-            ("tp_size", KvLayout { tp_size: 2, ..SMALL }),
+            (
+                "layers",
+                KvLayout {
+                    layers: 31,
+                    ..SMALL
+                },
+            ),
+            (
+                "kv_heads",
+                KvLayout {
+                    kv_heads: 6,
+                    ..SMALL
+                },
+            ),
+            (
+                "head_dim",
+                KvLayout {
+                    head_dim: 128,
+                    ..SMALL
+                },
+            ),
+            (
+                "dtype",
+                KvLayout {
+                    dtype: KvDtype::Bf16,
+                    ..SMALL
+                },
+            ),
+            (
+                "block_size",
+                KvLayout {
+                    block_size: 32,
+                    ..SMALL
+                },
+            ),
+            (
+                "order",
+                KvLayout {
+                    order: KvOrder::LayerKvHeadTokenDim,
+                    ..SMALL
+                },
+            ),
+            (
+                "tp_size",
+                KvLayout {
+                    tp_size: 2,
+                    ..SMALL
+                },
+            ),
         ];
         assert_eq!(SMALL.check_equal(&SMALL), Ok(()));
         for (field, other) in others {
@@ -218,17 +312,52 @@ mod tests {
             assert!(error.to_string().contains(field), "{error}");
             assert_ne!(SMALL.digest(), other.digest());
         }
-        let error = SMALL.check_equal(&KvLayout { layers: 1, dtype: KvDtype::F32, ..SMALL }).expect_err("differs");
-        assert_eq!(error.to_string(), "KV layouts differ: layers (local 30, remote 1); dtype (local F16, remote F32)");
+        let error = SMALL
+            .check_equal(&KvLayout {
+                layers: 1,
+                dtype: KvDtype::F32,
+                ..SMALL
+            })
+            .expect_err("differs");
+        assert_eq!(
+            error.to_string(),
+            "KV layouts differ: layers (local 30, remote 1); dtype (local F16, remote F32)"
+        );
     }
 
     #[test]
     fn invalid_dimensions_are_rejected() {
-        assert_eq!(KvLayout { kv_heads: 0, ..SMALL }.validated(), Err(LayoutError::InvalidDimension("kv_heads")));
-        assert!(KvLayout { layers: u32::MAX, ..SMALL }.validated().is_err());
-        assert_eq!(KvLayout { tp_rank: 1, ..SMALL }.validated(), Err(LayoutError::InvalidDimension("tp_rank")));
+        assert_eq!(
+            KvLayout {
+                kv_heads: 0,
+                ..SMALL
+            }
+            .validated(),
+            Err(LayoutError::InvalidDimension("kv_heads"))
+        );
+        assert!(
+            KvLayout {
+                layers: u32::MAX,
+                ..SMALL
+            }
+            .validated()
+            .is_err()
+        );
+        assert_eq!(
+            KvLayout {
+                tp_rank: 1,
+                ..SMALL
+            }
+            .validated(),
+            Err(LayoutError::InvalidDimension("tp_rank"))
+        );
         assert_eq!(SMALL.validated(), Ok(SMALL));
-        let json = serde_json::to_string(&SMALL).expect("encodes").replace(r#","tp_rank":0,"tp_size":1"#, "");
-        assert_eq!(serde_json::from_str::<KvLayout>(&json).expect("an older node's layout"), SMALL);
+        let json = serde_json::to_string(&SMALL)
+            .expect("encodes")
+            .replace(r#","tp_rank":0,"tp_size":1"#, "");
+        assert_eq!(
+            serde_json::from_str::<KvLayout>(&json).expect("an older node's layout"),
+            SMALL
+        );
     }
 }

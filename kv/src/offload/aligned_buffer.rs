@@ -18,8 +18,15 @@ impl AlignedBuffer {
     #[must_use]
     pub fn new(len: usize) -> Self {
         let memory = vec![0; len + DIRECT_IO_ALIGN];
-        let start = memory.as_ptr().align_offset(DIRECT_IO_ALIGN).min(DIRECT_IO_ALIGN);
-        Self { memory, start, end: start + len }
+        let start = memory
+            .as_ptr()
+            .align_offset(DIRECT_IO_ALIGN)
+            .min(DIRECT_IO_ALIGN);
+        Self {
+            memory,
+            start,
+            end: start + len,
+        }
     }
 
     /// Returns the contents for writing.
@@ -37,7 +44,11 @@ impl AlignedBuffer {
 impl From<Vec<u8>> for AlignedBuffer {
     fn from(memory: Vec<u8>) -> Self {
         let end = memory.len();
-        Self { memory, start: 0, end }
+        Self {
+            memory,
+            start: 0,
+            end,
+        }
     }
 }
 

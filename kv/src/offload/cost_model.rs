@@ -16,7 +16,10 @@ struct CostEwma {
 
 impl CostEwma {
     const fn with_prior(ms: f64) -> Self {
-        Self { ms, measured: false }
+        Self {
+            ms,
+            measured: false,
+        }
     }
 
     fn observe(&mut self, ms: f64) {
@@ -66,7 +69,12 @@ pub(super) struct FetchCostModel {
 impl Default for FetchCostModel {
     /// Priors: host 4 GB/s, disk 250 MB/s, prefill 4,000 tokens/s.
     fn default() -> Self {
-        Self { compute: CostEwma::with_prior(0.25), host: CostEwma::with_prior(0.25), disk: CostEwma::with_prior(4.0), last_disk_probe: Duration::ZERO }
+        Self {
+            compute: CostEwma::with_prior(0.25),
+            host: CostEwma::with_prior(0.25),
+            disk: CostEwma::with_prior(4.0),
+            last_disk_probe: Duration::ZERO,
+        }
     }
 }
 
@@ -74,18 +82,26 @@ impl Default for FetchCostModel {
 const DISK_LATENCY_MS: f64 = 0.5;
 /// How often a disk estimated to be too slow is measured again.
 const DISK_PROBE_INTERVAL: Duration = Duration::from_secs(30);
-const FETCH_TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(3));
+const FETCH_TIMEOUT_RANGE: (Duration, Duration) =
+    (Duration::from_millis(100), Duration::from_secs(3));
 
 impl FetchCostModel {
     pub(super) fn record_prefill(&mut self, tokens: usize, elapsed: Duration) {
         // With few prompt tokens, the step time is dominated by decodes.
         if tokens >= 8 {
-            self.compute.observe(elapsed.as_secs_f64() * 1e3 / tokens as f64);
+            self.compute
+                .observe(elapsed.as_secs_f64() * 1e3 / tokens as f64);
         }
     }
 
     /// Records a read. `elapsed` must already be divided by the number of concurrent reads.
-    pub(super) fn record_read(&mut self, tier: Tier, bytes: usize, elapsed: Duration, now: Duration) {
+    pub(super) fn record_read(
+        &mut self,
+        tier: Tier,
+        bytes: usize,
+        elapsed: Duration,
+        now: Duration,
+    ) {
         let ms = elapsed.as_secs_f64() * 1e3 / mib(bytes).max(1e-6);
         match tier {
             Tier::Device => {}
@@ -105,7 +121,11 @@ impl FetchCostModel {
             Tier::Host => self.host,
             Tier::Disk => self.disk,
         };
-        if rate.measured { f64::from(1 << 20) * 1e3 / rate.ms.max(1e-9) } else { 0.0 }
+        if rate.measured {
+            f64::from(1 << 20) * 1e3 / rate.ms.max(1e-9)
+        } else {
+            0.0
+        }
     }
 
     /// Estimates the time to fetch one block from `tier`.
@@ -120,20 +140,32 @@ impl FetchCostModel {
 
     /// Estimates the queueing delay of a new disk read.
     #[must_use]
-    pub(super) fn disk_wait_ms(&self, block_bytes: usize, queued_reads: usize, oldest_read_age: Duration) -> f64 {
-        DISK_LATENCY_MS + oldest_read_age.as_secs_f64() * 1e3 + queued_reads as f64 * self.block_ms(Tier::Disk, block_bytes)
+    pub(super) fn disk_wait_ms(
+        &self,
+        block_bytes: usize,
+        queued_reads: usize,
+        oldest_read_age: Duration,
+    ) -> f64 {
+        DISK_LATENCY_MS
+            + oldest_read_age.as_secs_f64() * 1e3
+            + queued_reads as f64 * self.block_ms(Tier::Disk, block_bytes)
     }
 
     /// Returns the prefill time per token, or 0 until measured.
     #[must_use]
     pub(super) fn compute_ms(&self) -> f64 {
-        if self.compute.measured { self.compute.ms } else { 0.0 }
+        if self.compute.measured {
+            self.compute.ms
+        } else {
+            0.0
+        }
     }
 
     /// Picks the prefix length that saves the most time. Returns `None` if recomputing is faster.
     pub(super) fn plan_fetch(&mut self, query: FetchQuery<'_>) -> Option<FetchPlan> {
         let compute = self.compute.ms * query.block_size as f64;
-        let latency = self.disk_wait_ms(query.block_bytes, query.queued_reads, query.oldest_read_age);
+        let latency =
+            self.disk_wait_ms(query.block_bytes, query.queued_reads, query.oldest_read_age);
         let mut cost = 0.0;
         let mut saved = 0.0;
         let mut best = (0.0, 0);
@@ -151,15 +183,23 @@ impl FetchCostModel {
         }
         let mut blocks = best.1;
         // Probe periodically, or a pessimistic estimate would never be corrected.
-        if blocks < query.chain.len() && query.oldest_read_age.is_zero() && query.now.saturating_sub(self.last_disk_probe) > DISK_PROBE_INTERVAL {
+        if blocks < query.chain.len()
+            && query.oldest_read_age.is_zero()
+            && query.now.saturating_sub(self.last_disk_probe) > DISK_PROBE_INTERVAL
+        {
             self.last_disk_probe = query.now;
             blocks = query.chain.len();
         }
         if blocks == 0 {
             return None;
         }
-        let timeout = Duration::try_from_secs_f64(compute * blocks as f64 / 1e3).unwrap_or(FETCH_TIMEOUT_RANGE.1).clamp(FETCH_TIMEOUT_RANGE.0, FETCH_TIMEOUT_RANGE.1);
-        Some(FetchPlan { blocks, deadline: query.now + timeout })
+        let timeout = Duration::try_from_secs_f64(compute * blocks as f64 / 1e3)
+            .unwrap_or(FETCH_TIMEOUT_RANGE.1)
+            .clamp(FETCH_TIMEOUT_RANGE.0, FETCH_TIMEOUT_RANGE.1);
+        Some(FetchPlan {
+            blocks,
+            deadline: query.now + timeout,
+        })
     }
 }
 
@@ -174,7 +214,14 @@ mod tests {
     fn query(chain: &[Tier]) -> FetchQuery<'_> {
         let oldest_read_age = Duration::ZERO;
         let now = Duration::from_secs(1);
-        FetchQuery { chain, block_bytes: 1 << 20, block_size: 16, queued_reads: 0, oldest_read_age, now }
+        FetchQuery {
+            chain,
+            block_bytes: 1 << 20,
+            block_size: 16,
+            queued_reads: 0,
+            oldest_read_age,
+            now,
+        }
     }
 
     fn trained_model(compute_ms: u64, disk_ms: u64) -> FetchCostModel {
@@ -189,8 +236,19 @@ mod tests {
     #[test]
     fn plan_maximizes_time_saved() {
         let chain = [Tier::Host, Tier::Disk, Tier::Disk];
-        assert_eq!(trained_model(1, 4).plan_fetch(query(&chain)).map(|plan| plan.blocks), Some(3));
-        assert_eq!(trained_model(1, 40).plan_fetch(query(&chain)).map(|plan| plan.blocks), Some(1), "the disk is too slow");
+        assert_eq!(
+            trained_model(1, 4)
+                .plan_fetch(query(&chain))
+                .map(|plan| plan.blocks),
+            Some(3)
+        );
+        assert_eq!(
+            trained_model(1, 40)
+                .plan_fetch(query(&chain))
+                .map(|plan| plan.blocks),
+            Some(1),
+            "the disk is too slow"
+        );
         assert_eq!(trained_model(1, 40).plan_fetch(query(&chain[1..])), None);
         assert_eq!(trained_model(1, 4).plan_fetch(query(&[])), None);
     }
@@ -200,22 +258,45 @@ mod tests {
         let chain = [Tier::Disk; 2];
         let mut model = trained_model(1, 4);
         assert!(model.plan_fetch(query(&chain)).is_some());
-        assert_eq!(model.plan_fetch(FetchQuery { queued_reads: 10, ..query(&chain) }), None);
-        assert_eq!(model.plan_fetch(FetchQuery { oldest_read_age: Duration::from_secs(60), ..query(&chain) }), None);
+        assert_eq!(
+            model.plan_fetch(FetchQuery {
+                queued_reads: 10,
+                ..query(&chain)
+            }),
+            None
+        );
+        assert_eq!(
+            model.plan_fetch(FetchQuery {
+                oldest_read_age: Duration::from_secs(60),
+                ..query(&chain)
+            }),
+            None
+        );
     }
 
     #[test]
     fn slow_disk_is_probed_periodically() {
         let mut model = trained_model(1, 400);
-        let later = FetchQuery { now: Duration::from_secs(60), ..query(&[Tier::Disk]) };
+        let later = FetchQuery {
+            now: Duration::from_secs(60),
+            ..query(&[Tier::Disk])
+        };
         assert!(model.plan_fetch(later).is_some());
         assert_eq!(model.plan_fetch(later), None, "only one probe per interval");
     }
 
     #[test]
     fn timeout_equals_clamped_recompute_time() {
-        let plan = trained_model(10, 1).plan_fetch(query(&[Tier::Disk; 4])).expect("fetch is planned");
+        let plan = trained_model(10, 1)
+            .plan_fetch(query(&[Tier::Disk; 4]))
+            .expect("fetch is planned");
         assert_eq!(plan.deadline, Duration::from_millis(1_000 + 640));
-        assert_eq!(trained_model(1, 1).plan_fetch(query(&[Tier::Disk])).expect("fetch is planned").deadline, Duration::from_millis(1_100));
+        assert_eq!(
+            trained_model(1, 1)
+                .plan_fetch(query(&[Tier::Disk]))
+                .expect("fetch is planned")
+                .deadline,
+            Duration::from_millis(1_100)
+        );
     }
 }

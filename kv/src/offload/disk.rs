@@ -4,32 +4,21 @@
 //! about twice its live size) and `lock`. A crash loses only the latest writes: a slot that
 //! disagrees with its index record fails checksum verification.
 
-use std::fmt;
-use std::fs;
-use std::fs::File;
-use std::fs::OpenOptions;
-use std::io;
+use std::fs::{File, OpenOptions};
 use std::io::Write;
-use std::os::unix::fs::FileExt;
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::{fmt, fs, io};
 
 use starling_ids::BlockHash;
 use thiserror::Error;
 
 use super::OffloadBlockSpec;
-use super::aligned_buffer::DIRECT_IO_ALIGN;
-use super::aligned_buffer::AlignedBuffer;
-use super::disk_format::RECORD_BYTES;
-use super::disk_format::IndexRecord;
-use super::disk_format::index_header;
-use super::disk_format::slot_bytes;
-use super::disk_format::parse_index;
-use super::disk_format::replay_records;
+use super::aligned_buffer::{AlignedBuffer, DIRECT_IO_ALIGN};
+use super::disk_format::{
+    IndexRecord, RECORD_BYTES, index_header, parse_index, replay_records, slot_bytes,
+};
 use super::tier_slots::SlotEntry;
 
 /// Records allowed beyond twice the live count before the index is compacted.
@@ -119,7 +108,10 @@ impl DiskTier {
         let slot_size = slot_bytes(spec);
         let num_slots = u32::try_from(bytes / slot_size as u64).unwrap_or(u32::MAX);
         if num_slots == 0 {
-            return Err(DiskError::TooSmall { bytes, slot_bytes: slot_size });
+            return Err(DiskError::TooSmall {
+                bytes,
+                slot_bytes: slot_size,
+            });
         }
         fs::create_dir_all(dir).map_err(io_error(dir))?;
         let lock = lock_dir(dir)?;
@@ -129,20 +121,37 @@ impl DiskTier {
             Some(file) => file,
             None => open_blocks(&dir.join("blocks"), u64::from(num_slots) * slot_size as u64)?,
         };
-        let mut index = IndexLog { dir: dir.to_owned(), file: None, records: 0 };
-        index.rewrite(spec, &recovered.entries).map_err(io_error(&path))?;
+        let mut index = IndexLog {
+            dir: dir.to_owned(),
+            file: None,
+            records: 0,
+        };
+        index
+            .rewrite(spec, &recovered.entries)
+            .map_err(io_error(&path))?;
         let index = Mutex::new(index);
-        Ok((Self { blocks: file, slot_bytes: slot_size as u64, index, lock }, num_slots, recovered))
+        Ok((
+            Self {
+                blocks: file,
+                slot_bytes: slot_size as u64,
+                index,
+                lock,
+            },
+            num_slots,
+            recovered,
+        ))
     }
 
     pub(super) fn read(&self, slot: u32) -> io::Result<AlignedBuffer> {
         let mut buffer = AlignedBuffer::new(self.slot_bytes as usize);
-        self.blocks.load_at(buffer.as_mut_slice(), u64::from(slot) * self.slot_bytes)?;
+        self.blocks
+            .load_at(buffer.as_mut_slice(), u64::from(slot) * self.slot_bytes)?;
         Ok(buffer)
     }
 
     pub(super) fn write(&self, slot: u32, buffer: &AlignedBuffer) -> io::Result<()> {
-        self.blocks.store_at(buffer, u64::from(slot) * self.slot_bytes)
+        self.blocks
+            .store_at(buffer, u64::from(slot) * self.slot_bytes)
     }
 
     pub(super) fn slot_bytes(&self) -> usize {
@@ -181,8 +190,13 @@ impl DiskTier {
 
 impl IndexLog {
     fn append(&mut self, records: &[IndexRecord]) -> io::Result<()> {
-        let Some(file) = &mut self.file else { return Ok(()) };
-        let bytes: Vec<u8> = records.iter().flat_map(|record| record.to_bytes()).collect();
+        let Some(file) = &mut self.file else {
+            return Ok(());
+        };
+        let bytes: Vec<u8> = records
+            .iter()
+            .flat_map(|record| record.to_bytes())
+            .collect();
         if let Err(error) = file.write_all(&bytes) {
             self.file = None;
             return Err(error);
@@ -192,12 +206,18 @@ impl IndexLog {
     }
 
     /// Atomically replaces the log with a snapshot of `entries`.
-    fn rewrite(&mut self, spec: &OffloadBlockSpec, entries: &[(BlockHash, SlotEntry)]) -> io::Result<()> {
+    fn rewrite(
+        &mut self,
+        spec: &OffloadBlockSpec,
+        entries: &[(BlockHash, SlotEntry)],
+    ) -> io::Result<()> {
         let new = self.dir.join("index.new");
         let path = self.dir.join("index");
         let mut bytes = Vec::with_capacity((entries.len() + 1) * RECORD_BYTES);
         bytes.extend(index_header(spec));
-        entries.iter().for_each(|(hash, stored)| bytes.extend(IndexRecord::Put(*hash, *stored).to_bytes()));
+        entries
+            .iter()
+            .for_each(|(hash, stored)| bytes.extend(IndexRecord::Put(*hash, *stored).to_bytes()));
         fs::write(&new, &bytes)?;
         let file = OpenOptions::new().append(true).open(&new)?;
         file.sync_data()?;
@@ -210,8 +230,15 @@ impl IndexLog {
 
 fn lock_dir(dir: &Path) -> Result<File, DiskError> {
     let path = dir.join("lock");
-    let file = OpenOptions::new().create(true).truncate(false).write(true).open(&path);
-    let file = file.map_err(|source| DiskError::Io { path: path.clone(), source })?;
+    let file = OpenOptions::new()
+        .create(true)
+        .truncate(false)
+        .write(true)
+        .open(&path);
+    let file = file.map_err(|source| DiskError::Io {
+        path: path.clone(),
+        source,
+    })?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(fs::TryLockError::WouldBlock) => Err(DiskError::InUse(dir.to_owned())),
@@ -219,10 +246,16 @@ fn lock_dir(dir: &Path) -> Result<File, DiskError> {
     }
 }
 
-fn recover_index(path: &Path, spec: &OffloadBlockSpec, num_slots: u32) -> io::Result<RecoveredIndex> {
+fn recover_index(
+    path: &Path,
+    spec: &OffloadBlockSpec,
+    num_slots: u32,
+) -> io::Result<RecoveredIndex> {
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(RecoveredIndex::default()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            return Ok(RecoveredIndex::default());
+        }
         Err(error) => return Err(error),
     };
     let Some(replay) = parse_index(&bytes, spec) else {
@@ -231,13 +264,25 @@ fn recover_index(path: &Path, spec: &OffloadBlockSpec, num_slots: u32) -> io::Re
     };
     let mut entries = replay_records(&replay.records);
     entries.retain(|(_, stored)| stored.slot < num_slots);
-    Ok(RecoveredIndex { entries, corrupt_records: replay.corrupt_records })
+    Ok(RecoveredIndex {
+        entries,
+        corrupt_records: replay.corrupt_records,
+    })
 }
 
 /// Opens the block file, with direct I/O if supported, and truncates it to `max_bytes`.
 fn open_blocks(path: &Path, max_bytes: u64) -> Result<Arc<dyn BlockFile>, DiskError> {
-    let io_error = |source| DiskError::Io { path: path.to_owned(), source };
-    let buffered = OpenOptions::new().create(true).truncate(false).read(true).write(true).open(path).map_err(io_error)?;
+    let io_error = |source| DiskError::Io {
+        path: path.to_owned(),
+        source,
+    };
+    let buffered = OpenOptions::new()
+        .create(true)
+        .truncate(false)
+        .read(true)
+        .write(true)
+        .open(path)
+        .map_err(io_error)?;
     if buffered.metadata().map_err(io_error)?.len() > max_bytes {
         buffered.set_len(max_bytes).map_err(io_error)?;
     }
@@ -253,7 +298,11 @@ fn open_blocks(path: &Path, max_bytes: u64) -> Result<Arc<dyn BlockFile>, DiskEr
 /// Opens the file with `O_DIRECT` and verifies support with a test read.
 fn open_direct(path: &Path) -> io::Result<File> {
     let flag = i32::try_from(rustix::fs::OFlags::DIRECT.bits()).unwrap_or(0);
-    let file = OpenOptions::new().read(true).write(true).custom_flags(flag).open(path)?;
+    let file = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .custom_flags(flag)
+        .open(path)?;
     let mut page = AlignedBuffer::new(DIRECT_IO_ALIGN);
     // A zero-length read from an empty file counts as success.
     file.read_at(page.as_mut_slice(), 0)?;

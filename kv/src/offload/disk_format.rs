@@ -5,16 +5,12 @@
 
 use std::collections::HashMap;
 
-use starling_ids::BlockHash;
-use starling_ids::TokenId;
+use starling_ids::{BlockHash, TokenId};
 use twox_hash::XxHash3_64;
 
-use super::OffloadedBlock;
-use super::OffloadBlockSpec;
-use super::aligned_buffer::DIRECT_IO_ALIGN;
-use super::aligned_buffer::AlignedBuffer;
-use super::tier_slots::SlotId;
-use super::tier_slots::SlotEntry;
+use super::aligned_buffer::{AlignedBuffer, DIRECT_IO_ALIGN};
+use super::tier_slots::{SlotEntry, SlotId};
+use super::{OffloadBlockSpec, OffloadedBlock};
 use crate::hash::BuildFoldHasher;
 
 /// Size of an index record and of the index header.
@@ -47,7 +43,11 @@ fn write_checksum(bytes: &mut [u8]) -> u64 {
 }
 
 /// Serializes a block into `buffer`. Returns its checksum, or `None` if it does not match `spec`.
-pub(super) fn encode_block(block: &OffloadedBlock, spec: &OffloadBlockSpec, buffer: &mut AlignedBuffer) -> Option<u64> {
+pub(super) fn encode_block(
+    block: &OffloadedBlock,
+    spec: &OffloadBlockSpec,
+    buffer: &mut AlignedBuffer,
+) -> Option<u64> {
     let fits = block.bytes.len() == spec.block_bytes && block.tokens.len() == spec.block_size;
     let out = buffer.as_mut_slice();
     if !fits || out.len() < slot_bytes(spec) {
@@ -56,11 +56,18 @@ pub(super) fn encode_block(block: &OffloadedBlock, spec: &OffloadBlockSpec, buff
     write_bytes(out, 8, &BLOCK_MAGIC);
     write_bytes(out, 12, &u32::from(block.parent.is_some()).to_le_bytes());
     write_bytes(out, 16, &block.hash.0.to_le_bytes());
-    write_bytes(out, 32, &block.parent.map_or(0, |parent| parent.0).to_le_bytes());
+    write_bytes(
+        out,
+        32,
+        &block.parent.map_or(0, |parent| parent.0).to_le_bytes(),
+    );
     write_bytes(out, 48, &(block.tokens.len() as u32).to_le_bytes());
     write_bytes(out, 52, &(block.bytes.len() as u32).to_le_bytes());
     write_bytes(out, 56, &spec.layout_digest.to_le_bytes());
-    for (chunk, token) in out[BLOCK_HEADER_BYTES..].chunks_exact_mut(4).zip(&block.tokens) {
+    for (chunk, token) in out[BLOCK_HEADER_BYTES..]
+        .chunks_exact_mut(4)
+        .zip(&block.tokens)
+    {
         chunk.copy_from_slice(&token.to_le_bytes());
     }
     let offset = BLOCK_HEADER_BYTES + 4 * block.tokens.len();
@@ -71,7 +78,12 @@ pub(super) fn encode_block(block: &OffloadedBlock, spec: &OffloadBlockSpec, buff
 }
 
 /// Deserializes a block. Returns `None` unless it matches `spec`, `hash` and `checksum`.
-pub(super) fn decode_block(mut buffer: AlignedBuffer, spec: &OffloadBlockSpec, hash: BlockHash, checksum: u64) -> Option<OffloadedBlock> {
+pub(super) fn decode_block(
+    mut buffer: AlignedBuffer,
+    spec: &OffloadBlockSpec,
+    hash: BlockHash,
+    checksum: u64,
+) -> Option<OffloadedBlock> {
     let tokens_end = BLOCK_HEADER_BYTES + 4 * spec.block_size;
     let end = tokens_end + spec.block_bytes;
     let bytes = buffer.get(..end)?;
@@ -85,10 +97,19 @@ pub(super) fn decode_block(mut buffer: AlignedBuffer, spec: &OffloadBlockSpec, h
     if !is_valid {
         return None;
     }
-    let parent = (read_array(bytes, 12) == 1u32.to_le_bytes()).then(|| BlockHash(u128::from_le_bytes(read_array(bytes, 32))));
-    let tokens = bytes[BLOCK_HEADER_BYTES..tokens_end].chunks_exact(4).map(|token| TokenId::from_le_bytes(read_array(token, 0))).collect();
+    let parent = (read_array(bytes, 12) == 1u32.to_le_bytes())
+        .then(|| BlockHash(u128::from_le_bytes(read_array(bytes, 32))));
+    let tokens = bytes[BLOCK_HEADER_BYTES..tokens_end]
+        .chunks_exact(4)
+        .map(|token| TokenId::from_le_bytes(read_array(token, 0)))
+        .collect();
     buffer.narrow(tokens_end, end);
-    Some(OffloadedBlock { hash, parent, tokens, bytes: buffer })
+    Some(OffloadedBlock {
+        hash,
+        parent,
+        tokens,
+        bytes: buffer,
+    })
 }
 
 pub(super) fn index_header(spec: &OffloadBlockSpec) -> [u8; RECORD_BYTES] {
@@ -117,7 +138,11 @@ impl IndexRecord {
                 record[9] = u8::from(stored.parent.is_some());
                 write_bytes(&mut record, 12, &stored.slot.to_le_bytes());
                 write_bytes(&mut record, 16, &hash.0.to_le_bytes());
-                write_bytes(&mut record, 32, &stored.parent.map_or(0, |parent| parent.0).to_le_bytes());
+                write_bytes(
+                    &mut record,
+                    32,
+                    &stored.parent.map_or(0, |parent| parent.0).to_le_bytes(),
+                );
                 write_bytes(&mut record, 48, &stored.checksum.to_le_bytes());
             }
             Self::Remove(hash) => {
@@ -130,16 +155,26 @@ impl IndexRecord {
     }
 
     fn from_bytes(record: &[u8]) -> Option<Self> {
-        if record.len() != RECORD_BYTES || u64::from_le_bytes(read_array(record, 0)) != XxHash3_64::oneshot(&record[8..]) {
+        if record.len() != RECORD_BYTES
+            || u64::from_le_bytes(read_array(record, 0)) != XxHash3_64::oneshot(&record[8..])
+        {
             return None;
         }
         let hash = BlockHash(u128::from_le_bytes(read_array(record, 16)));
         match record[8] {
             1 => {
-                let parent = (record[9] == 1).then(|| BlockHash(u128::from_le_bytes(read_array(record, 32))));
+                let parent = (record[9] == 1)
+                    .then(|| BlockHash(u128::from_le_bytes(read_array(record, 32))));
                 let slot = SlotId::from_le_bytes(read_array(record, 12));
                 let checksum = u64::from_le_bytes(read_array(record, 48));
-                Some(Self::Put(hash, SlotEntry { slot, parent, checksum }))
+                Some(Self::Put(
+                    hash,
+                    SlotEntry {
+                        slot,
+                        parent,
+                        checksum,
+                    },
+                ))
             }
             2 => Some(Self::Remove(hash)),
             _ => None,
@@ -179,7 +214,10 @@ pub(super) fn replay_records(records: &[IndexRecord]) -> Vec<(BlockHash, SlotEnt
     for (seq, record) in records.iter().enumerate() {
         match record {
             IndexRecord::Put(hash, stored) => {
-                if let Some(previous) = owners.insert(stored.slot, *hash).filter(|previous| previous != hash) {
+                if let Some(previous) = owners
+                    .insert(stored.slot, *hash)
+                    .filter(|previous| previous != hash)
+                {
                     live.remove(&previous);
                 }
                 if let Some((_, moved)) = live.insert(*hash, (seq, *stored))
@@ -195,9 +233,14 @@ pub(super) fn replay_records(records: &[IndexRecord]) -> Vec<(BlockHash, SlotEnt
             }
         }
     }
-    let mut live: Vec<_> = live.into_iter().map(|(hash, (seq, stored))| (seq, hash, stored)).collect();
+    let mut live: Vec<_> = live
+        .into_iter()
+        .map(|(hash, (seq, stored))| (seq, hash, stored))
+        .collect();
     live.sort_unstable_by_key(|(seq, ..)| *seq);
-    live.into_iter().map(|(_, hash, stored)| (hash, stored)).collect()
+    live.into_iter()
+        .map(|(_, hash, stored)| (hash, stored))
+        .collect()
 }
 
 #[cfg(test)]
@@ -207,13 +250,23 @@ mod tests {
     use super::*;
     use crate::hash::HashSeed;
 
-    const SPEC: OffloadBlockSpec = OffloadBlockSpec { block_bytes: 100, block_size: 3, layout_digest: 7, seed: HashSeed(9) };
+    const SPEC: OffloadBlockSpec = OffloadBlockSpec {
+        block_bytes: 100,
+        block_size: 3,
+        layout_digest: 7,
+        seed: HashSeed(9),
+    };
 
     fn block() -> OffloadedBlock {
         let bytes: Vec<u8> = (0..100).collect();
         let hash = BlockHash(5);
         let parent = Some(BlockHash(4));
-        OffloadedBlock { hash, parent, tokens: vec![1, 2, 3].into(), bytes: bytes.into() }
+        OffloadedBlock {
+            hash,
+            parent,
+            tokens: vec![1, 2, 3].into(),
+            bytes: bytes.into(),
+        }
     }
 
     fn encoded_block() -> (AlignedBuffer, u64) {
@@ -226,10 +279,22 @@ mod tests {
     fn block_round_trips() {
         let (buffer, checksum) = encoded_block();
         assert_eq!(buffer.len(), DIRECT_IO_ALIGN);
-        assert_eq!(checksum, 3_715_720_889_340_810_495, "the disk format changed; bump its version");
-        assert_eq!(decode_block(buffer, &SPEC, BlockHash(5), checksum), Some(block()));
-        let other = OffloadedBlock { tokens: vec![1].into(), ..block() };
-        assert_eq!(encode_block(&other, &SPEC, &mut AlignedBuffer::new(DIRECT_IO_ALIGN)), None);
+        assert_eq!(
+            checksum, 3_715_720_889_340_810_495,
+            "the disk format changed; bump its version"
+        );
+        assert_eq!(
+            decode_block(buffer, &SPEC, BlockHash(5), checksum),
+            Some(block())
+        );
+        let other = OffloadedBlock {
+            tokens: vec![1].into(),
+            ..block()
+        };
+        assert_eq!(
+            encode_block(&other, &SPEC, &mut AlignedBuffer::new(DIRECT_IO_ALIGN)),
+            None
+        );
     }
 
     #[test]
@@ -237,37 +302,87 @@ mod tests {
         let (buffer, checksum) = encoded_block();
         assert_eq!(decode_block(buffer, &SPEC, BlockHash(6), checksum), None);
         let (buffer, checksum) = encoded_block();
-        assert_eq!(decode_block(buffer, &SPEC, BlockHash(5), checksum ^ 1), None);
-        assert_eq!(decode_block(AlignedBuffer::new(10), &SPEC, BlockHash(5), checksum), None);
+        assert_eq!(
+            decode_block(buffer, &SPEC, BlockHash(5), checksum ^ 1),
+            None
+        );
+        assert_eq!(
+            decode_block(AlignedBuffer::new(10), &SPEC, BlockHash(5), checksum),
+            None
+        );
     }
 
     #[test]
     fn index_with_different_spec_is_rejected() {
         let header = index_header(&SPEC);
         assert_eq!(parse_index(&header, &SPEC), Some(ParsedIndex::default()));
-        assert_eq!(parse_index(&header, &OffloadBlockSpec { layout_digest: 8, ..SPEC }), None);
+        assert_eq!(
+            parse_index(
+                &header,
+                &OffloadBlockSpec {
+                    layout_digest: 8,
+                    ..SPEC
+                }
+            ),
+            None
+        );
         assert_eq!(parse_index(&header[..63], &SPEC), None);
     }
 
     #[test]
     fn last_record_wins_per_slot_and_block() {
-        let put = |hash, slot| IndexRecord::Put(BlockHash(hash), SlotEntry { slot, parent: None, checksum: 0 });
+        let put = |hash, slot| {
+            IndexRecord::Put(
+                BlockHash(hash),
+                SlotEntry {
+                    slot,
+                    parent: None,
+                    checksum: 0,
+                },
+            )
+        };
         let remove = |hash| IndexRecord::Remove(BlockHash(hash));
         let replayed = |records: &[IndexRecord]| -> Vec<(u128, SlotId)> {
-            replay_records(records).into_iter().map(|(hash, stored)| (hash.0, stored.slot)).collect()
+            replay_records(records)
+                .into_iter()
+                .map(|(hash, stored)| (hash.0, stored.slot))
+                .collect()
         };
-        assert_eq!(replayed(&[put(1, 2), put(2, 0), put(3, 2), put(2, 1)]), [(3, 2), (2, 1)]);
-        assert_eq!(replayed(&[put(1, 0), remove(1), put(2, 0), remove(1), remove(7)]), [(2, 0)]);
-        assert_eq!(replayed(&[put(1, 0), put(1, 1), put(2, 0), put(3, 1)]), [(2, 0), (3, 1)]);
+        assert_eq!(
+            replayed(&[put(1, 2), put(2, 0), put(3, 2), put(2, 1)]),
+            [(3, 2), (2, 1)]
+        );
+        assert_eq!(
+            replayed(&[put(1, 0), remove(1), put(2, 0), remove(1), remove(7)]),
+            [(2, 0)]
+        );
+        assert_eq!(
+            replayed(&[put(1, 0), put(1, 1), put(2, 0), put(3, 1)]),
+            [(2, 0), (3, 1)]
+        );
     }
 
     fn record() -> impl Strategy<Value = IndexRecord> {
-        let put = (any::<u128>(), any::<Option<u128>>(), any::<u32>(), any::<u64>()).prop_map(
-            |(hash, parent, slot, checksum)| {
-                IndexRecord::Put(BlockHash(hash), SlotEntry { slot, parent: parent.map(BlockHash), checksum })
-            },
-        );
-        prop_oneof![put, any::<u128>().prop_map(|hash| IndexRecord::Remove(BlockHash(hash)))]
+        let put = (
+            any::<u128>(),
+            any::<Option<u128>>(),
+            any::<u32>(),
+            any::<u64>(),
+        )
+            .prop_map(|(hash, parent, slot, checksum)| {
+                IndexRecord::Put(
+                    BlockHash(hash),
+                    SlotEntry {
+                        slot,
+                        parent: parent.map(BlockHash),
+                        checksum,
+                    },
+                )
+            });
+        prop_oneof![
+            put,
+            any::<u128>().prop_map(|hash| IndexRecord::Remove(BlockHash(hash)))
+        ]
     }
 
     proptest! {

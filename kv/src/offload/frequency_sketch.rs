@@ -20,8 +20,15 @@ impl FrequencySketch {
     /// Creates a sketch sized for a cache of `blocks` blocks.
     #[must_use]
     pub(super) fn new(blocks: usize) -> Self {
-        let width = blocks.saturating_mul(4).clamp(1 << 10, 1 << 20).next_power_of_two();
-        Self { rows: std::array::from_fn(|_| vec![0; width].into()), mask: width - 1, samples: 0 }
+        let width = blocks
+            .saturating_mul(4)
+            .clamp(1 << 10, 1 << 20)
+            .next_power_of_two();
+        Self {
+            rows: std::array::from_fn(|_| vec![0; width].into()),
+            mask: width - 1,
+            samples: 0,
+        }
     }
 
     pub(super) fn increment(&mut self, hash: BlockHash) {
@@ -32,14 +39,21 @@ impl FrequencySketch {
         // Age the counters so that past popularity decays.
         if self.samples > 8 * (self.mask + 1) {
             self.samples = 0;
-            self.rows.iter_mut().flat_map(|row| row.iter_mut()).for_each(|count| *count /= 2);
+            self.rows
+                .iter_mut()
+                .flat_map(|row| row.iter_mut())
+                .for_each(|count| *count /= 2);
         }
     }
 
     /// Estimates recent accesses. Returns at least 1, for the request that computed the block.
     #[must_use]
     pub(super) fn estimate(&self, hash: BlockHash) -> u8 {
-        let counts = self.rows.iter().zip(counter_indices(hash, self.mask)).map(|(row, index)| row[index]);
+        let counts = self
+            .rows
+            .iter()
+            .zip(counter_indices(hash, self.mask))
+            .map(|(row, index)| row[index]);
         counts.min().unwrap_or(0).max(1)
     }
 }

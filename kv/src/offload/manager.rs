@@ -3,30 +3,19 @@
 //! The write queue is bounded by [`MAX_WRITE_QUEUE_BYTES`]. Reads are bounded by the destination
 //! blocks that callers have available.
 
-use std::collections::BTreeMap;
-use std::collections::HashMap;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use starling_ids::BlockHash;
 
-use super::FetchResult;
-use super::FetchId;
-use super::OffloadedBlock;
-use super::TierInventory;
-use super::TierUsage;
-use super::OffloadBlockSpec;
-use super::OffloadStats;
-use super::cost_model::FetchCostModel;
-use super::cost_model::FetchQuery;
-use super::cost_model::FetchPlan;
+use super::cost_model::{FetchCostModel, FetchPlan, FetchQuery};
 use super::disk_format::IndexRecord;
-use super::tier_slots::SlotId;
-use super::tier_slots::TierSlots;
-use super::tier_slots::SlotEntry;
-use super::tier_slots::SlotAllocation;
 use super::frequency_sketch::FrequencySketch;
+use super::tier_slots::{SlotAllocation, SlotEntry, SlotId, TierSlots};
+use super::{
+    FetchId, FetchResult, OffloadBlockSpec, OffloadStats, OffloadedBlock, TierInventory, TierUsage,
+};
 use crate::events::KvEvent;
 use crate::hash::BuildFoldHasher;
 use crate::tier::Tier;
@@ -89,7 +78,8 @@ pub(super) struct OffloadManager {
 impl OffloadManager {
     pub(super) fn new(spec: OffloadBlockSpec, host_bytes: u64, disk: TierSlots) -> Self {
         let bytes_per_block = (spec.block_bytes + 4 * spec.block_size).max(1);
-        let host = TierSlots::new(u32::try_from(host_bytes / bytes_per_block as u64).unwrap_or(u32::MAX));
+        let host =
+            TierSlots::new(u32::try_from(host_bytes / bytes_per_block as u64).unwrap_or(u32::MAX));
         let blocks = host.capacity() as usize + disk.capacity() as usize;
         Self {
             spec,
@@ -106,7 +96,10 @@ impl OffloadManager {
             cost_model: FetchCostModel::default(),
             paused_until: Duration::ZERO,
             events: Vec::new(),
-            stats: OffloadStats { block_bytes: spec.block_bytes as u64, ..OffloadStats::default() },
+            stats: OffloadStats {
+                block_bytes: spec.block_bytes as u64,
+                ..OffloadStats::default()
+            },
         }
     }
 
@@ -143,7 +136,11 @@ impl OffloadManager {
             now,
         });
         let skipped = (tiers.len() - plan.map_or(0, |plan| plan.blocks)) as u64;
-        *if oldest_read_age > DISK_STALL_THRESHOLD { &mut self.stats.skipped_stalled } else { &mut self.stats.skipped_slow } += skipped;
+        *if oldest_read_age > DISK_STALL_THRESHOLD {
+            &mut self.stats.skipped_stalled
+        } else {
+            &mut self.stats.skipped_slow
+        } += skipped;
         plan
     }
 
@@ -160,36 +157,64 @@ impl OffloadManager {
     }
 
     fn oldest_read_age(&self, now: Duration) -> Duration {
-        self.inflight_reads.values().min().map_or(Duration::ZERO, |oldest| now.saturating_sub(*oldest))
+        self.inflight_reads
+            .values()
+            .min()
+            .map_or(Duration::ZERO, |oldest| now.saturating_sub(*oldest))
     }
 
     /// Starts a fetch, numbering blocks from `first`. Returns memory hits and misses immediately
     /// and queues disk reads for [`Self::next_read`].
-    pub(super) fn fetch(&mut self, fetch_id: FetchId, first: usize, chain: &[BlockHash]) -> Vec<FetchResult> {
+    pub(super) fn fetch(
+        &mut self,
+        fetch_id: FetchId,
+        first: usize,
+        chain: &[BlockHash],
+    ) -> Vec<FetchResult> {
         let mut ready = Vec::new();
         for (index, hash) in (first..).zip(chain.iter().copied()) {
-            let in_memory = self.host.get(hash).and_then(|entry| self.host_blocks.get(entry.slot as usize)?.clone());
-            let (tier, block) = match in_memory.or_else(|| self.pending_writes.get(&hash).cloned()) {
+            let in_memory = self
+                .host
+                .get(hash)
+                .and_then(|entry| self.host_blocks.get(entry.slot as usize)?.clone());
+            let (tier, block) = match in_memory.or_else(|| self.pending_writes.get(&hash).cloned())
+            {
                 Some(block) => (Tier::Host, Some(block)),
                 None => match self.disk.pin(hash) {
                     Some(entry) => {
                         self.last_read_id += 1;
-                        self.read_queue.push_back(ReadJob { id: self.last_read_id, fetch_id, index, hash, entry });
+                        self.read_queue.push_back(ReadJob {
+                            id: self.last_read_id,
+                            fetch_id,
+                            index,
+                            hash,
+                            entry,
+                        });
                         continue;
                     }
                     None => (Tier::Disk, None),
                 },
             };
-            ready.push(FetchResult { fetch_id, index, tier, block });
+            ready.push(FetchResult {
+                fetch_id,
+                index,
+                tier,
+                block,
+            });
         }
         ready
     }
 
     /// Cancels a fetch's queued reads. In-flight reads run to completion.
     pub(super) fn cancel_fetch(&mut self, fetch_id: FetchId) {
-        let (canceled, kept): (VecDeque<ReadJob>, _) = self.read_queue.drain(..).partition(|job| job.fetch_id == fetch_id);
+        let (canceled, kept): (VecDeque<ReadJob>, _) = self
+            .read_queue
+            .drain(..)
+            .partition(|job| job.fetch_id == fetch_id);
         self.read_queue = kept;
-        canceled.iter().for_each(|job| self.disk.unpin(job.entry.slot));
+        canceled
+            .iter()
+            .for_each(|job| self.disk.unpin(job.entry.slot));
     }
 
     pub(super) fn record_timeout(&mut self) {
@@ -216,8 +241,10 @@ impl OffloadManager {
     ) -> (FetchResult, Option<IndexRecord>) {
         let concurrency = self.inflight_reads.len().max(1);
         let started_at = self.inflight_reads.remove(&job.id).unwrap_or(now);
-        let elapsed = now.saturating_sub(started_at) / u32::try_from(concurrency).unwrap_or(u32::MAX);
-        self.cost_model.record_read(Tier::Disk, self.spec.block_bytes, elapsed, now);
+        let elapsed =
+            now.saturating_sub(started_at) / u32::try_from(concurrency).unwrap_or(u32::MAX);
+        self.cost_model
+            .record_read(Tier::Disk, self.spec.block_bytes, elapsed, now);
         self.disk.unpin(job.entry.slot);
         let mut record = None;
         let block = match read {
@@ -236,7 +263,15 @@ impl OffloadManager {
                 None
             }
         };
-        (FetchResult { fetch_id: job.fetch_id, index: job.index, tier: Tier::Disk, block }, record)
+        (
+            FetchResult {
+                fetch_id: job.fetch_id,
+                index: job.index,
+                tier: Tier::Disk,
+                block,
+            },
+            record,
+        )
     }
 
     // Write path.
@@ -275,13 +310,18 @@ impl OffloadManager {
             SlotAllocation::Replaced(slot, evicted) => {
                 self.stats.host.evicted += 1;
                 self.emit_removed(Tier::Host, evicted);
-                if let Some(evicted) = self.host_blocks.get_mut(slot as usize).and_then(Option::take) {
+                if let Some(evicted) = self
+                    .host_blocks
+                    .get_mut(slot as usize)
+                    .and_then(Option::take)
+                {
                     self.enqueue_write(evicted, now);
                 }
                 slot
             }
             SlotAllocation::Rejected => {
-                self.stats.host.rejected += u64::from(self.host.capacity() > 0 && self.host.get(hash).is_none());
+                self.stats.host.rejected +=
+                    u64::from(self.host.capacity() > 0 && self.host.get(hash).is_none());
                 return self.enqueue_write(block, now);
             }
         };
@@ -305,14 +345,23 @@ impl OffloadManager {
     /// Moves host-only blocks to the write queue in LRU order. Returns `false` if the queue fills
     /// up first.
     pub(super) fn flush(&mut self, now: Duration) -> bool {
-        let is_host_only = |hash: &BlockHash| self.disk.get(*hash).is_none() && !self.pending_writes.contains_key(hash);
-        let host_hashes: Vec<BlockHash> = self.host.iter().map(|(hash, _)| hash).filter(is_host_only).collect();
+        let is_host_only = |hash: &BlockHash| {
+            self.disk.get(*hash).is_none() && !self.pending_writes.contains_key(hash)
+        };
+        let host_hashes: Vec<BlockHash> = self
+            .host
+            .iter()
+            .map(|(hash, _)| hash)
+            .filter(is_host_only)
+            .collect();
         for hash in host_hashes {
             if self.write_queue.len() >= self.max_queued_writes {
                 return false;
             }
             let entry = self.host.get(hash);
-            if let Some(block) = entry.and_then(|entry| self.host_blocks.get(entry.slot as usize)?.clone()) {
+            if let Some(block) =
+                entry.and_then(|entry| self.host_blocks.get(entry.slot as usize)?.clone())
+            {
                 self.enqueue_write(block, now);
             }
             // Remove the block even if the disk rejects it, so the next flush does not retry it.
@@ -331,7 +380,9 @@ impl OffloadManager {
 
     pub(super) fn next_write(&mut self) -> Option<WriteJob> {
         while let Some(hash) = self.write_queue.pop_front() {
-            let Some(block) = self.pending_writes.get(&hash).cloned() else { continue };
+            let Some(block) = self.pending_writes.get(&hash).cloned() else {
+                continue;
+            };
             let (slot, evicted) = match self.disk.allocate(hash, &self.sketch) {
                 SlotAllocation::Free(slot) => (slot, None),
                 SlotAllocation::Replaced(slot, evicted) => {
@@ -345,23 +396,40 @@ impl OffloadManager {
                     continue;
                 }
             };
-            return Some(WriteJob { block, slot, evicted });
+            return Some(WriteJob {
+                block,
+                slot,
+                evicted,
+            });
         }
         None
     }
 
     /// Completes a write and returns its index records. `written` is the checksum, or `None` on
     /// failure.
-    pub(super) fn complete_write(&mut self, job: &WriteJob, now: Duration, written: Option<u64>) -> Vec<IndexRecord> {
+    pub(super) fn complete_write(
+        &mut self,
+        job: &WriteJob,
+        now: Duration,
+        written: Option<u64>,
+    ) -> Vec<IndexRecord> {
         let hash = job.block.hash;
         let parent = job.block.parent;
         self.pending_writes.remove(&hash);
-        let mut records: Vec<IndexRecord> = job.evicted.map(IndexRecord::Remove).into_iter().collect();
+        let mut records: Vec<IndexRecord> =
+            job.evicted.map(IndexRecord::Remove).into_iter().collect();
         match written {
             Some(checksum) if self.disk.commit_write(job.slot, parent, checksum) => {
                 self.stats.disk.stored += 1;
                 self.emit_stored(Tier::Disk, parent, hash);
-                records.push(IndexRecord::Put(hash, SlotEntry { slot: job.slot, parent, checksum }));
+                records.push(IndexRecord::Put(
+                    hash,
+                    SlotEntry {
+                        slot: job.slot,
+                        parent,
+                        checksum,
+                    },
+                ));
             }
             Some(_) => {}
             None => {
@@ -388,8 +456,16 @@ impl OffloadManager {
     }
 
     pub(super) fn inventory(&self) -> Vec<TierInventory> {
-        let list = |slots: &TierSlots| slots.iter().map(|(hash, entry)| (entry.parent, hash)).collect();
-        vec![(Tier::Host, list(&self.host)), (Tier::Disk, list(&self.disk))]
+        let list = |slots: &TierSlots| {
+            slots
+                .iter()
+                .map(|(hash, entry)| (entry.parent, hash))
+                .collect()
+        };
+        vec![
+            (Tier::Host, list(&self.host)),
+            (Tier::Disk, list(&self.disk)),
+        ]
     }
 
     /// Removes all blocks and queued writes. Returns the index records to append.
@@ -428,7 +504,11 @@ impl OffloadManager {
             pending_reads: (self.read_queue.len() + self.inflight_reads.len()) as u64,
             pending_writes: self.pending_writes.len() as u64,
             compute_ms: self.cost_model.compute_ms(),
-            disk_wait_ms: self.cost_model.disk_wait_ms(self.spec.block_bytes, self.read_queue.len(), self.oldest_read_age(now)),
+            disk_wait_ms: self.cost_model.disk_wait_ms(
+                self.spec.block_bytes,
+                self.read_queue.len(),
+                self.oldest_read_age(now),
+            ),
             host: usage(self.stats.host, &self.host, Tier::Host),
             disk: usage(self.stats.disk, &self.disk, Tier::Disk),
             ..self.stats
@@ -441,37 +521,64 @@ impl OffloadManager {
         self.disk.check_invariants()?;
         let in_memory = self.host_blocks.iter().flatten().count();
         if in_memory != self.host.len() {
-            return Err(format!("{in_memory} blocks in memory, {} listed", self.host.len()));
+            return Err(format!(
+                "{in_memory} blocks in memory, {} listed",
+                self.host.len()
+            ));
         }
-        if self.write_queue.len() > self.pending_writes.len() || self.write_queue.len() > self.max_queued_writes {
-            return Err(format!("write queue has {} blocks with {} writes pending", self.write_queue.len(), self.pending_writes.len()));
+        if self.write_queue.len() > self.pending_writes.len()
+            || self.write_queue.len() > self.max_queued_writes
+        {
+            return Err(format!(
+                "write queue has {} blocks with {} writes pending",
+                self.write_queue.len(),
+                self.pending_writes.len()
+            ));
         }
-        let idle = self.read_queue.is_empty() && self.inflight_reads.is_empty() && self.pending_writes.is_empty();
+        let idle = self.read_queue.is_empty()
+            && self.inflight_reads.is_empty()
+            && self.pending_writes.is_empty();
         if idle && self.host.num_busy() + self.disk.num_busy() > 0 {
-            return Err(format!("{} slots are busy with no I/O pending", self.host.num_busy() + self.disk.num_busy()));
+            return Err(format!(
+                "{} slots are busy with no I/O pending",
+                self.host.num_busy() + self.disk.num_busy()
+            ));
         }
         Ok(())
     }
 
     fn usage_mut(&mut self, tier: Tier) -> &mut TierUsage {
-        if tier == Tier::Disk { &mut self.stats.disk } else { &mut self.stats.host }
+        if tier == Tier::Disk {
+            &mut self.stats.disk
+        } else {
+            &mut self.stats.host
+        }
     }
 
     fn emit_stored(&mut self, tier: Tier, parent: Option<BlockHash>, hash: BlockHash) {
         match self.events.last_mut() {
-            Some(KvEvent::OffloadStored { tier: last, blocks, .. })
-                if *last == tier && parent.is_some() && blocks.last().copied() == parent =>
-            {
+            Some(KvEvent::OffloadStored {
+                tier: last, blocks, ..
+            }) if *last == tier && parent.is_some() && blocks.last().copied() == parent => {
                 blocks.push(hash);
             }
-            _ => self.events.push(KvEvent::OffloadStored { tier, parent, blocks: vec![hash] }),
+            _ => self.events.push(KvEvent::OffloadStored {
+                tier,
+                parent,
+                blocks: vec![hash],
+            }),
         }
     }
 
     fn emit_removed(&mut self, tier: Tier, hash: BlockHash) {
         match self.events.last_mut() {
-            Some(KvEvent::OffloadRemoved { tier: last, blocks }) if *last == tier => blocks.push(hash),
-            _ => self.events.push(KvEvent::OffloadRemoved { tier, blocks: vec![hash] }),
+            Some(KvEvent::OffloadRemoved { tier: last, blocks }) if *last == tier => {
+                blocks.push(hash)
+            }
+            _ => self.events.push(KvEvent::OffloadRemoved {
+                tier,
+                blocks: vec![hash],
+            }),
         }
     }
 }

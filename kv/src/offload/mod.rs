@@ -7,34 +7,28 @@
 //! Tiers are inclusive: an onboarded block keeps its offloaded copy, so evicting it again needs no
 //! write. Usage is bounded by each tier's capacity plus [`MAX_WRITE_QUEUE_BYTES`] queued for disk.
 
-mod manager;
-mod disk;
-mod cost_model;
 mod aligned_buffer;
-mod reader;
+mod cost_model;
+mod disk;
 mod disk_format;
-mod tier_slots;
 mod frequency_sketch;
+mod manager;
+mod reader;
 mod store;
 #[cfg(test)]
 mod tests;
+mod tier_slots;
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use serde::Deserialize;
-use serde::Serialize;
-use starling_ids::BlockHash;
-use starling_ids::TokenId;
-
-pub use manager::MAX_WRITE_QUEUE_BYTES;
-pub use disk::BlockFile;
-pub use disk::DiskError;
+pub use aligned_buffer::{AlignedBuffer, DIRECT_IO_ALIGN};
 pub use cost_model::FetchPlan;
-pub use aligned_buffer::DIRECT_IO_ALIGN;
-pub use aligned_buffer::AlignedBuffer;
-pub use reader::BlockReadStream;
-pub use reader::TierReader;
+pub use disk::{BlockFile, DiskError};
+pub use manager::MAX_WRITE_QUEUE_BYTES;
+pub use reader::{BlockReadStream, TierReader};
+use serde::{Deserialize, Serialize};
+use starling_ids::{BlockHash, TokenId};
 pub use store::OffloadStore;
 
 use crate::hash::HashSeed;

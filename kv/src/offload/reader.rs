@@ -5,17 +5,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::mpsc::Receiver;
-use std::sync::mpsc::channel;
+use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use starling_ids::BlockHash;
 
-use super::FetchResult;
-use super::FetchId;
-use super::OffloadedBlock;
-use super::store::STREAM_ID_BIT;
-use super::store::SharedStore;
+use super::store::{STREAM_ID_BIT, SharedStore};
+use super::{FetchId, FetchResult, OffloadedBlock};
 use crate::tier::Tier;
 
 const READ_AHEAD_BLOCKS: usize = 8;
@@ -87,7 +83,9 @@ impl BlockReadStream {
         let index = self.delivered_tiers.len();
         self.request_up_to(index + READ_AHEAD_BLOCKS);
         while !self.reorder_buffer.contains_key(&index) && index < self.chain.len() {
-            let remaining = self.deadline.saturating_sub(self.shared.opened_at.elapsed());
+            let remaining = self
+                .deadline
+                .saturating_sub(self.shared.opened_at.elapsed());
             let result = self.results.recv_timeout(remaining).ok()?;
             self.reorder_buffer.insert(result.index, result);
         }
@@ -99,8 +97,10 @@ impl BlockReadStream {
 
     /// Returns whether the next result is available without blocking.
     pub fn is_next_ready(&mut self) -> bool {
-        self.reorder_buffer.extend(self.results.try_iter().map(|result| (result.index, result)));
-        self.reorder_buffer.contains_key(&self.delivered_tiers.len())
+        self.reorder_buffer
+            .extend(self.results.try_iter().map(|result| (result.index, result)));
+        self.reorder_buffer
+            .contains_key(&self.delivered_tiers.len())
     }
 
     fn request_up_to(&mut self, end: usize) {
@@ -108,9 +108,14 @@ impl BlockReadStream {
         if self.requested >= end {
             return;
         }
-        let ready = self.shared.lock().manager.fetch(self.fetch_id, self.requested, &self.chain[self.requested..end]);
+        let ready = self.shared.lock().manager.fetch(
+            self.fetch_id,
+            self.requested,
+            &self.chain[self.requested..end],
+        );
         self.requested = end;
-        self.reorder_buffer.extend(ready.into_iter().map(|result| (result.index, result)));
+        self.reorder_buffer
+            .extend(ready.into_iter().map(|result| (result.index, result)));
         self.shared.read_ready.notify_all();
     }
 }
@@ -120,6 +125,8 @@ impl Drop for BlockReadStream {
         let mut state = self.shared.lock();
         state.streams.remove(&self.fetch_id);
         state.manager.cancel_fetch(self.fetch_id);
-        self.delivered_tiers.iter().for_each(|tier| state.manager.record_fetched(*tier));
+        self.delivered_tiers
+            .iter()
+            .for_each(|tier| state.manager.record_fetched(*tier));
     }
 }

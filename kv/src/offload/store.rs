@@ -4,39 +4,24 @@
 //! the engine. If a thread hangs or dies, the affected request times out and recomputes its blocks.
 
 use std::collections::HashMap;
-use std::sync::Arc;
-use std::sync::Condvar;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
-use std::sync::mpsc::Receiver;
-use std::sync::mpsc::Sender;
-use std::sync::mpsc::channel;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use starling_ids::BlockHash;
 
-use super::FetchResult;
-use super::DiskError;
-use super::FetchId;
-use super::OffloadedBlock;
-use super::TierInventory;
-use super::OffloadOptions;
-use super::OffloadBlockSpec;
-use super::OffloadStats;
-use super::manager::OffloadManager;
-use super::manager::ReadError;
-use super::manager::WriteJob;
-use super::disk::DiskTier;
-use super::cost_model::FetchPlan;
 use super::aligned_buffer::AlignedBuffer;
+use super::cost_model::FetchPlan;
+use super::disk::DiskTier;
+use super::disk_format::{IndexRecord, decode_block, encode_block};
+use super::manager::{OffloadManager, ReadError, WriteJob};
 use super::reader::TierReader;
-use super::disk_format::IndexRecord;
-use super::disk_format::decode_block;
-use super::disk_format::encode_block;
 use super::tier_slots::TierSlots;
+use super::{
+    DiskError, FetchId, FetchResult, OffloadBlockSpec, OffloadOptions, OffloadStats,
+    OffloadedBlock, TierInventory,
+};
 use crate::events::KvEvent;
 use crate::tier::Tier;
 
@@ -85,14 +70,22 @@ pub struct OffloadStore {
 impl OffloadStore {
     /// Opens the store and recovers blocks persisted on disk. Returns `None` if offloading is
     /// disabled.
-    pub fn open(options: &OffloadOptions, spec: OffloadBlockSpec) -> Result<Option<Self>, DiskError> {
+    pub fn open(
+        options: &OffloadOptions,
+        spec: OffloadBlockSpec,
+    ) -> Result<Option<Self>, DiskError> {
         if options.is_disabled() {
             return Ok(None);
         }
         let mut disk_slots = TierSlots::new(0);
         let mut disk = None;
         if let Some(disk_options) = &options.disk {
-            let (opened, num_slots, recovered) = DiskTier::open(&disk_options.dir, disk_options.bytes, &spec, disk_options.file.clone())?;
+            let (opened, num_slots, recovered) = DiskTier::open(
+                &disk_options.dir,
+                disk_options.bytes,
+                &spec,
+                disk_options.file.clone(),
+            )?;
             disk_slots = TierSlots::from_entries(num_slots, &recovered.entries);
             tracing::info!(
                 dir = %disk_options.dir.display(),
@@ -105,8 +98,14 @@ impl OffloadStore {
         }
         let has_disk = disk.is_some();
         let manager = OffloadManager::new(spec, options.host_bytes, disk_slots);
-        let state =
-            StoreState { manager, stop: false, threads: 0, thread_panicked: false, streams: HashMap::new(), last_stream_id: 0 };
+        let state = StoreState {
+            manager,
+            stop: false,
+            threads: 0,
+            thread_panicked: false,
+            streams: HashMap::new(),
+            last_stream_id: 0,
+        };
         let shared = Arc::new(SharedStore {
             spec,
             opened_at: Instant::now(),
@@ -117,7 +116,11 @@ impl OffloadStore {
             disk,
         });
         let (sender, results) = channel();
-        let store = Self { shared, results, result_tx: sender };
+        let store = Self {
+            shared,
+            results,
+            result_tx: sender,
+        };
         if has_disk {
             store.start_threads();
         }
@@ -139,7 +142,10 @@ impl OffloadStore {
         };
         for index in 0..READER_THREADS {
             let results = self.result_tx.clone();
-            start(format!("kv-read-{index}"), Box::new(move |shared| read_loop(shared, &results)));
+            start(
+                format!("kv-read-{index}"),
+                Box::new(move |shared| read_loop(shared, &results)),
+            );
         }
         start("kv-write".to_owned(), Box::new(write_loop));
     }
@@ -157,7 +163,11 @@ impl OffloadStore {
 
     /// Feeds a prefill measurement to the cost model.
     pub fn record_prefill(&self, tokens: usize, elapsed: Duration) {
-        self.shared.lock().manager.cost_model.record_prefill(tokens, elapsed);
+        self.shared
+            .lock()
+            .manager
+            .cost_model
+            .record_prefill(tokens, elapsed);
     }
 
     /// Decides how many leading blocks of `chain` are faster to fetch than to recompute.
@@ -192,13 +202,19 @@ impl OffloadStore {
         if timed_out {
             state.manager.record_timeout();
         }
-        onboarded.iter().for_each(|tier| state.manager.record_fetched(*tier));
+        onboarded
+            .iter()
+            .for_each(|tier| state.manager.record_fetched(*tier));
     }
 
     /// Returns all available fetch results, waiting up to `timeout` for the first.
     #[must_use]
     pub fn poll_results(&self, timeout: Duration) -> Vec<FetchResult> {
-        let first = if timeout.is_zero() { None } else { self.results.recv_timeout(timeout).ok() };
+        let first = if timeout.is_zero() {
+            None
+        } else {
+            self.results.recv_timeout(timeout).ok()
+        };
         first.into_iter().chain(self.results.try_iter()).collect()
     }
 
@@ -206,7 +222,12 @@ impl OffloadStore {
     pub fn record_copy(&self, tier: Tier, elapsed: Duration) {
         if tier == Tier::Host {
             let now = self.now();
-            self.shared.lock().manager.cost_model.record_read(tier, self.shared.spec.block_bytes, elapsed, now);
+            self.shared.lock().manager.cost_model.record_read(
+                tier,
+                self.shared.spec.block_bytes,
+                elapsed,
+                now,
+            );
         }
     }
 
@@ -226,8 +247,15 @@ impl OffloadStore {
 
     /// Like [`Self::offload`], but waits for write queue capacity and calls `block` only if needed.
     /// Returns `false` if `deadline` passes first.
-    pub fn offload_blocking(&self, hash: BlockHash, deadline: Duration, block: impl FnOnce() -> Option<OffloadedBlock>) -> bool {
-        let has_capacity = self.shared.wait_until(deadline, |state| state.manager.has_write_capacity());
+    pub fn offload_blocking(
+        &self,
+        hash: BlockHash,
+        deadline: Duration,
+        block: impl FnOnce() -> Option<OffloadedBlock>,
+    ) -> bool {
+        let has_capacity = self
+            .shared
+            .wait_until(deadline, |state| state.manager.has_write_capacity());
         if has_capacity
             && self.should_offload(hash)
             && let Some(block) = block()
@@ -265,7 +293,10 @@ impl OffloadStore {
     /// Whether an I/O thread panicked or a panic poisoned the state. Failed tiers must be reopened.
     #[must_use]
     pub fn has_failed(&self) -> bool {
-        self.shared.state.lock().map_or(true, |state| state.thread_panicked)
+        self.shared
+            .state
+            .lock()
+            .map_or(true, |state| state.thread_panicked)
     }
 
     /// Verifies slot accounting, for tests and debug assertions.
@@ -276,17 +307,26 @@ impl OffloadStore {
     /// Flushes host-only blocks to disk and shuts down. Blocks not written within `timeout` are
     /// lost.
     pub fn close(self, timeout: Duration) {
-        let Some(disk) = &self.shared.disk else { return };
+        let Some(disk) = &self.shared.disk else {
+            return;
+        };
         let deadline = self.now() + timeout;
         loop {
             let now = self.now();
             let all_queued = self.shared.lock().manager.flush(now);
             self.shared.write_ready.notify_one();
-            if all_queued || !self.shared.wait_until(deadline, |state| state.manager.has_write_capacity()) {
+            if all_queued
+                || !self
+                    .shared
+                    .wait_until(deadline, |state| state.manager.has_write_capacity())
+            {
                 break;
             }
         }
-        if !self.shared.wait_until(deadline, |state| state.manager.is_flushed()) {
+        if !self
+            .shared
+            .wait_until(deadline, |state| state.manager.is_flushed())
+        {
             let pending = self.stats().pending_writes;
             tracing::warn!(pending, "timed out flushing KV blocks to disk");
         }
@@ -337,13 +377,17 @@ impl SharedStore {
     fn wait_until(&self, deadline: Duration, condition: impl Fn(&StoreState) -> bool) -> bool {
         let timeout = deadline.saturating_sub(self.opened_at.elapsed());
         let state = self.lock();
-        let waited = self.progress.wait_timeout_while(state, timeout, |state| !condition(state));
+        let waited = self
+            .progress
+            .wait_timeout_while(state, timeout, |state| !condition(state));
         let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
         condition(&state)
     }
 
     fn append_to_index(&self, records: &[IndexRecord]) {
-        let Some(disk) = self.disk.as_ref().filter(|_| !records.is_empty()) else { return };
+        let Some(disk) = self.disk.as_ref().filter(|_| !records.is_empty()) else {
+            return;
+        };
         let count = self.lock().manager.disk_len();
         let live = || self.lock().manager.disk_entries();
         if let Err(error) = disk.append(&self.spec, records, live, count) {
@@ -364,19 +408,26 @@ fn read_loop(shared: &SharedStore, results: &Sender<FetchResult>) {
             if let Some(job) = state.manager.next_read(shared.opened_at.elapsed()) {
                 break job;
             }
-            state = shared.read_ready.wait(state).unwrap_or_else(PoisonError::into_inner);
+            state = shared
+                .read_ready
+                .wait(state)
+                .unwrap_or_else(PoisonError::into_inner);
         };
         drop(state);
         let read = match disk.read(job.entry.slot) {
-            Ok(buffer) => decode_block(buffer, &shared.spec, job.hash, job.entry.checksum).ok_or(ReadError::Corrupt),
+            Ok(buffer) => decode_block(buffer, &shared.spec, job.hash, job.entry.checksum)
+                .ok_or(ReadError::Corrupt),
             Err(error) => {
                 tracing::debug!(%error, "failed to read KV block from disk");
                 Err(ReadError::Unreadable)
             }
         };
         let mut state = shared.lock();
-        let (result, record) = state.manager.complete_read(&job, shared.opened_at.elapsed(), read);
-        let stream = (result.fetch_id.0 & STREAM_ID_BIT != 0).then(|| state.streams.get(&result.fetch_id).cloned());
+        let (result, record) = state
+            .manager
+            .complete_read(&job, shared.opened_at.elapsed(), read);
+        let stream = (result.fetch_id.0 & STREAM_ID_BIT != 0)
+            .then(|| state.streams.get(&result.fetch_id).cloned());
         drop(state);
         match stream {
             None => results.send(result).ok(),
@@ -400,18 +451,30 @@ fn write_loop(shared: &SharedStore) {
             }
             // Rejected blocks also free queue capacity.
             shared.progress.notify_all();
-            state = shared.write_ready.wait(state).unwrap_or_else(PoisonError::into_inner);
+            state = shared
+                .write_ready
+                .wait(state)
+                .unwrap_or_else(PoisonError::into_inner);
         };
         drop(state);
         let written = execute_write(shared, disk, &job, &mut buffer);
-        let records = shared.lock().manager.complete_write(&job, shared.opened_at.elapsed(), written);
+        let records =
+            shared
+                .lock()
+                .manager
+                .complete_write(&job, shared.opened_at.elapsed(), written);
         shared.append_to_index(&records);
         shared.progress.notify_all();
     }
 }
 
 /// Returns the block's checksum, or `None` on failure.
-fn execute_write(shared: &SharedStore, disk: &DiskTier, job: &WriteJob, buffer: &mut AlignedBuffer) -> Option<u64> {
+fn execute_write(
+    shared: &SharedStore,
+    disk: &DiskTier,
+    job: &WriteJob,
+    buffer: &mut AlignedBuffer,
+) -> Option<u64> {
     let checksum = encode_block(&job.block, &shared.spec, buffer)?;
     match disk.write(job.slot, buffer) {
         Ok(()) => Some(checksum),

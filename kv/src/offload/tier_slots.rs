@@ -3,8 +3,7 @@
 //! A slot is never reused while it is being read or written. Removing a pinned block defers freeing
 //! its slot until the last reader unpins it.
 
-use std::collections::BTreeSet;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use starling_ids::BlockHash;
 
@@ -88,8 +87,18 @@ impl TierSlots {
     pub(super) fn from_entries(capacity: u32, entries: &[(BlockHash, SlotEntry)]) -> Self {
         let mut slots = Self::new(capacity);
         let valid_entries = || entries.iter().filter(|(_, entry)| entry.slot < capacity);
-        let num_slots = valid_entries().map(|(_, entry)| entry.slot + 1).max().unwrap_or(0);
-        let empty = SlotMeta { state: SlotState::Free, hash: BlockHash(0), parent: None, checksum: 0, last_used: 0, readers: 0 };
+        let num_slots = valid_entries()
+            .map(|(_, entry)| entry.slot + 1)
+            .max()
+            .unwrap_or(0);
+        let empty = SlotMeta {
+            state: SlotState::Free,
+            hash: BlockHash(0),
+            parent: None,
+            checksum: 0,
+            last_used: 0,
+            readers: 0,
+        };
         slots.metadata = vec![empty; num_slots as usize];
         for (hash, entry) in valid_entries() {
             slots.tick += 1;
@@ -100,7 +109,14 @@ impl TierSlots {
             let parent = entry.parent;
             let checksum = entry.checksum;
             let last_used = slots.tick;
-            *meta = SlotMeta { state: SlotState::Stored, hash: *hash, parent, checksum, last_used, readers: 0 };
+            *meta = SlotMeta {
+                state: SlotState::Stored,
+                hash: *hash,
+                parent,
+                checksum,
+                last_used,
+                readers: 0,
+            };
             slots.by_hash.insert(*hash, entry.slot);
             slots.lru.insert((last_used, entry.slot));
         }
@@ -123,21 +139,34 @@ impl TierSlots {
     pub(super) fn get(&self, hash: BlockHash) -> Option<SlotEntry> {
         let slot = *self.by_hash.get(&hash)?;
         let meta = self.metadata.get(slot as usize)?;
-        Some(SlotEntry { slot, parent: meta.parent, checksum: meta.checksum })
+        Some(SlotEntry {
+            slot,
+            parent: meta.parent,
+            checksum: meta.checksum,
+        })
     }
 
     /// Iterates over stored blocks, least recently used first.
     pub(super) fn iter(&self) -> impl Iterator<Item = (BlockHash, SlotEntry)> + '_ {
         self.lru.iter().filter_map(|(_, slot)| {
             let meta = self.metadata.get(*slot as usize)?;
-            Some((meta.hash, SlotEntry { slot: *slot, parent: meta.parent, checksum: meta.checksum }))
+            Some((
+                meta.hash,
+                SlotEntry {
+                    slot: *slot,
+                    parent: meta.parent,
+                    checksum: meta.checksum,
+                },
+            ))
         })
     }
 
     /// Marks a block as most recently used. Touch chains tail first so children are evicted before
     /// parents.
     pub(super) fn touch(&mut self, hash: BlockHash) {
-        let Some(slot) = self.by_hash.get(&hash).copied() else { return };
+        let Some(slot) = self.by_hash.get(&hash).copied() else {
+            return;
+        };
         self.tick += 1;
         let tick = self.tick;
         if let Some(meta) = self.metadata.get_mut(slot as usize) {
@@ -156,8 +185,20 @@ impl TierSlots {
         if let Some(slot) = self.allocate_free(hash) {
             return SlotAllocation::Free(slot);
         }
-        let is_unpinned = |(_, slot): &&(u64, SlotId)| self.metadata.get(*slot as usize).is_some_and(|meta| meta.readers == 0);
-        let Some((_, slot)) = self.lru.iter().take(MAX_VICTIM_CANDIDATES).find(is_unpinned).copied() else { return SlotAllocation::Rejected };
+        let is_unpinned = |(_, slot): &&(u64, SlotId)| {
+            self.metadata
+                .get(*slot as usize)
+                .is_some_and(|meta| meta.readers == 0)
+        };
+        let Some((_, slot)) = self
+            .lru
+            .iter()
+            .take(MAX_VICTIM_CANDIDATES)
+            .find(is_unpinned)
+            .copied()
+        else {
+            return SlotAllocation::Rejected;
+        };
         let victim = self.metadata[slot as usize].hash;
         if sketch.estimate(victim) > sketch.estimate(hash) {
             self.touch(victim);
@@ -171,7 +212,14 @@ impl TierSlots {
     }
 
     fn allocate_free(&mut self, hash: BlockHash) -> Option<SlotId> {
-        let fresh = SlotMeta { state: SlotState::Writing, hash, parent: None, checksum: 0, last_used: 0, readers: 0 };
+        let fresh = SlotMeta {
+            state: SlotState::Writing,
+            hash,
+            parent: None,
+            checksum: 0,
+            last_used: 0,
+            readers: 0,
+        };
         let slot = match self.free.pop() {
             Some(slot) => {
                 self.metadata[slot as usize] = fresh;
@@ -189,8 +237,17 @@ impl TierSlots {
 
     /// Marks a slot as written. Frees it and returns `false` if the block was stored elsewhere
     /// meanwhile.
-    pub(super) fn commit_write(&mut self, slot: SlotId, parent: Option<BlockHash>, checksum: u64) -> bool {
-        let Some(meta) = self.metadata.get_mut(slot as usize).filter(|meta| meta.state == SlotState::Writing) else {
+    pub(super) fn commit_write(
+        &mut self,
+        slot: SlotId,
+        parent: Option<BlockHash>,
+        checksum: u64,
+    ) -> bool {
+        let Some(meta) = self
+            .metadata
+            .get_mut(slot as usize)
+            .filter(|meta| meta.state == SlotState::Writing)
+        else {
             return false;
         };
         if self.by_hash.contains_key(&meta.hash) {
@@ -210,7 +267,11 @@ impl TierSlots {
 
     /// Frees a slot after a failed write.
     pub(super) fn abort_write(&mut self, slot: SlotId) {
-        if let Some(meta) = self.metadata.get_mut(slot as usize).filter(|meta| meta.state == SlotState::Writing) {
+        if let Some(meta) = self
+            .metadata
+            .get_mut(slot as usize)
+            .filter(|meta| meta.state == SlotState::Writing)
+        {
             meta.state = SlotState::Free;
             self.writing -= 1;
             self.free.push(slot);
@@ -219,7 +280,9 @@ impl TierSlots {
 
     /// Removes a block. Its slot is freed once unpinned.
     pub(super) fn remove(&mut self, hash: BlockHash) -> bool {
-        let Some(slot) = self.by_hash.remove(&hash) else { return false };
+        let Some(slot) = self.by_hash.remove(&hash) else {
+            return false;
+        };
         let meta = &mut self.metadata[slot as usize];
         self.lru.remove(&(meta.last_used, slot));
         if meta.readers == 0 {
@@ -239,7 +302,13 @@ impl TierSlots {
     }
 
     pub(super) fn unpin(&mut self, slot: SlotId) {
-        let Some(meta) = self.metadata.get_mut(slot as usize).filter(|meta| meta.readers > 0) else { return };
+        let Some(meta) = self
+            .metadata
+            .get_mut(slot as usize)
+            .filter(|meta| meta.readers > 0)
+        else {
+            return;
+        };
         meta.readers -= 1;
         if meta.readers == 0 && meta.state == SlotState::PendingFree {
             meta.state = SlotState::Free;
@@ -251,18 +320,29 @@ impl TierSlots {
     /// Counts slots being written, pinned or waiting to be freed; 0 when idle.
     #[must_use]
     pub(super) fn num_busy(&self) -> u32 {
-        self.writing + self.pending_free + self.metadata.iter().filter(|meta| meta.readers > 0).count() as u32
+        self.writing
+            + self.pending_free
+            + self.metadata.iter().filter(|meta| meta.readers > 0).count() as u32
     }
 
     /// Verifies the counters and maps against the slot states.
     pub(super) fn check_invariants(&self) -> Result<(), String> {
-        let count = |state| self.metadata.iter().filter(|meta| meta.state == state).count();
+        let count = |state| {
+            self.metadata
+                .iter()
+                .filter(|meta| meta.state == state)
+                .count()
+        };
         let pairs = [
             ("free", count(SlotState::Free), self.free.len()),
             ("writing", count(SlotState::Writing), self.writing as usize),
             ("stored", count(SlotState::Stored), self.by_hash.len()),
             ("LRU entries", self.lru.len(), self.by_hash.len()),
-            ("pending free", count(SlotState::PendingFree), self.pending_free as usize),
+            (
+                "pending free",
+                count(SlotState::PendingFree),
+                self.pending_free as usize,
+            ),
         ];
         for (label, actual, expected) in pairs {
             if actual != expected {
@@ -270,9 +350,14 @@ impl TierSlots {
             }
         }
         if self.metadata.len() > self.capacity as usize {
-            return Err(format!("{} slots exceed the capacity of {}", self.metadata.len(), self.capacity));
+            return Err(format!(
+                "{} slots exceed the capacity of {}",
+                self.metadata.len(),
+                self.capacity
+            ));
         }
-        let is_mismatched = |(hash, slot): &(&BlockHash, &SlotId)| self.metadata[**slot as usize].hash != **hash;
+        let is_mismatched =
+            |(hash, slot): &(&BlockHash, &SlotId)| self.metadata[**slot as usize].hash != **hash;
         if self.by_hash.iter().any(|pair| is_mismatched(&pair)) {
             return Err("a block hash maps to another block's slot".to_owned());
         }
@@ -305,10 +390,15 @@ mod tests {
         put(&mut slots, 1, &sketch);
         put(&mut slots, 2, &sketch);
         slots.touch(block(1));
-        assert!(matches!(put(&mut slots, 3, &sketch), SlotAllocation::Replaced(_, evicted) if evicted == block(2)));
+        assert!(
+            matches!(put(&mut slots, 3, &sketch), SlotAllocation::Replaced(_, evicted) if evicted == block(2))
+        );
         (0..4).for_each(|_| sketch.increment(block(1)));
         assert_eq!(put(&mut slots, 4, &sketch), SlotAllocation::Rejected);
-        assert!(matches!(put(&mut slots, 5, &sketch), SlotAllocation::Replaced(_, evicted) if evicted == block(3)), "block 1 became most recently used");
+        assert!(
+            matches!(put(&mut slots, 5, &sketch), SlotAllocation::Replaced(_, evicted) if evicted == block(3)),
+            "block 1 became most recently used"
+        );
         slots.check_invariants().expect("invariants hold");
     }
 
@@ -320,20 +410,36 @@ mod tests {
         let pinned = slots.pin(block(1)).expect("stored");
         assert_eq!(put(&mut slots, 2, &sketch), SlotAllocation::Rejected);
         assert!(slots.remove(block(1)));
-        assert_eq!(put(&mut slots, 2, &sketch), SlotAllocation::Rejected, "the slot is still pinned");
+        assert_eq!(
+            put(&mut slots, 2, &sketch),
+            SlotAllocation::Rejected,
+            "the slot is still pinned"
+        );
         slots.check_invariants().expect("invariants hold");
         slots.unpin(pinned.slot);
-        assert_eq!(put(&mut slots, 2, &sketch), SlotAllocation::Free(pinned.slot));
+        assert_eq!(
+            put(&mut slots, 2, &sketch),
+            SlotAllocation::Free(pinned.slot)
+        );
         assert_eq!(slots.num_busy(), 0);
     }
 
     #[test]
     fn restore_skips_duplicate_and_out_of_range_slots() {
         let sketch = FrequencySketch::new(4);
-        let entry = |slot, checksum| SlotEntry { slot, parent: None, checksum };
+        let entry = |slot, checksum| SlotEntry {
+            slot,
+            parent: None,
+            checksum,
+        };
         let mut slots = TierSlots::from_entries(
             4,
-            &[(block(3), entry(2, 3)), (block(2), entry(1, 4)), (block(9), entry(4, 9)), (block(4), entry(2, 5))],
+            &[
+                (block(3), entry(2, 3)),
+                (block(2), entry(1, 4)),
+                (block(9), entry(4, 9)),
+                (block(4), entry(2, 5)),
+            ],
         );
         slots.check_invariants().expect("invariants hold");
         assert_eq!(slots.get(block(4)), None, "block 4 duplicates a slot");
@@ -341,7 +447,9 @@ mod tests {
         assert_eq!(slots.len(), 2);
         put(&mut slots, 5, &sketch);
         put(&mut slots, 6, &sketch);
-        assert!(matches!(put(&mut slots, 7, &sketch), SlotAllocation::Replaced(2, evicted) if evicted == block(3)));
+        assert!(
+            matches!(put(&mut slots, 7, &sketch), SlotAllocation::Replaced(2, evicted) if evicted == block(3))
+        );
     }
 
     proptest! {

@@ -1,7 +1,6 @@
 //! State machine of a pool block.
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// Index of a block in KV memory, less than the pool size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -42,10 +41,13 @@ impl BlockState {
         match (self, transition) {
             (Self::Free, BlockTransition::Allocate) => Some(Self::Filling),
             (Self::Filling, BlockTransition::Commit) => Some(Self::Ready),
-            (Self::Filling, BlockTransition::Abandon) | (Self::Evicting, BlockTransition::Clear) => Some(Self::Free),
+            (Self::Filling, BlockTransition::Abandon)
+            | (Self::Evicting, BlockTransition::Clear) => Some(Self::Free),
             (Self::Ready, BlockTransition::Pin) => Some(Self::Pinned(1)),
             (Self::Ready, BlockTransition::Evict) => Some(Self::Evicting),
-            (Self::Pinned(ref_count), BlockTransition::Pin) => ref_count.checked_add(1).map(Self::Pinned),
+            (Self::Pinned(ref_count), BlockTransition::Pin) => {
+                ref_count.checked_add(1).map(Self::Pinned)
+            }
             (Self::Pinned(0 | 1), BlockTransition::Unpin) => Some(Self::Ready),
             (Self::Pinned(ref_count), BlockTransition::Unpin) => Some(Self::Pinned(ref_count - 1)),
             _ => None,

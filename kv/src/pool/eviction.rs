@@ -1,14 +1,9 @@
 //! Eviction and invariant checks for the block pool. Only unpinned leaves are evicted.
 
-use starling_ids::BlockHash;
-use starling_ids::TokenId;
+use starling_ids::{BlockHash, TokenId};
 
-use super::Block;
-use super::BlockPool;
-use super::BlockSlot;
-use super::BlockState;
-use super::block_state::BlockCounts;
-use super::block_state::BlockTransition;
+use super::block_state::{BlockCounts, BlockTransition};
+use super::{Block, BlockPool, BlockSlot, BlockState};
 use crate::events::KvEvent;
 use crate::hash::SetDigest;
 
@@ -37,7 +32,10 @@ impl BlockPool {
     /// Drains the recorded evictions. The caller must copy their data before the next write to KV
     /// memory.
     pub fn take_evicted(&mut self) -> Vec<EvictedBlock> {
-        self.evicted.as_mut().map(std::mem::take).unwrap_or_default()
+        self.evicted
+            .as_mut()
+            .map(std::mem::take)
+            .unwrap_or_default()
     }
 
     /// Evicts the next leaf and records it for offloading.
@@ -47,7 +45,12 @@ impl BlockPool {
             && let Some(hash) = self.hash_of(slot)
             && let Some((parent, tokens)) = self.content(slot)
         {
-            let evicted = EvictedBlock { slot, hash, parent, tokens: tokens.into() };
+            let evicted = EvictedBlock {
+                slot,
+                hash,
+                parent,
+                tokens: tokens.into(),
+            };
             self.evicted.get_or_insert_default().push(evicted);
         }
         self.evict(slot);
@@ -68,7 +71,10 @@ impl BlockPool {
 
     /// Evicts the block if it is an unpinned leaf, and returns whether it was.
     pub fn try_evict(&mut self, slot: BlockSlot) -> bool {
-        let is_leaf = self.blocks.get(slot.0 as usize).is_some_and(|b| b.state == BlockState::Ready && b.children == 0);
+        let is_leaf = self
+            .blocks
+            .get(slot.0 as usize)
+            .is_some_and(|b| b.state == BlockState::Ready && b.children == 0);
         if is_leaf {
             self.evict(slot);
         }
@@ -104,13 +110,19 @@ impl BlockPool {
 
     /// Last-use time plus one pool turnover per doubling of hits. The lowest key is evicted first.
     fn eviction_key(&self, block: &Block) -> u64 {
-        let turnovers = block.hits.saturating_add(1).ilog2().min(MAX_BONUS_TURNOVERS);
+        let turnovers = block
+            .hits
+            .saturating_add(1)
+            .ilog2()
+            .min(MAX_BONUS_TURNOVERS);
         block.last_used + u64::from(turnovers) * self.blocks.len() as u64
     }
 
     /// Adds the block to the eviction order if it is an unpinned leaf.
     pub(super) fn mark_evictable(&mut self, slot: BlockSlot) {
-        let Some(block) = self.blocks.get(slot.0 as usize) else { return };
+        let Some(block) = self.blocks.get(slot.0 as usize) else {
+            return;
+        };
         if block.state == BlockState::Ready && block.children == 0 {
             self.evictable.insert((self.eviction_key(block), slot));
         }
@@ -137,7 +149,9 @@ impl BlockPool {
         let mut children = vec![0u32; self.blocks.len()];
         let mut digest = SetDigest::default();
         for block in &self.blocks {
-            *counts.count_mut(block.state).ok_or("a block is left in state evicting")? += 1;
+            *counts
+                .count_mut(block.state)
+                .ok_or("a block is left in state evicting")? += 1;
             if let Some(parent) = block.parent {
                 children[parent.0 as usize] += 1;
             }
@@ -146,23 +160,50 @@ impl BlockPool {
             }
         }
         let check_equal = |label: &str, actual: usize, expected: usize| {
-            if actual == expected { Ok(()) } else { Err(format!("{label}: {actual}, should be {expected}")) }
+            if actual == expected {
+                Ok(())
+            } else {
+                Err(format!("{label}: {actual}, should be {expected}"))
+            }
         };
         if counts != self.counts || digest != self.digest {
-            return Err(format!("recomputed {counts:?} {digest:?}, but tracked {:?} {:?}", self.counts, self.digest));
+            return Err(format!(
+                "recomputed {counts:?} {digest:?}, but tracked {:?} {:?}",
+                self.counts, self.digest
+            ));
         }
         check_equal("free list", self.free.len(), counts.free as usize)?;
-        check_equal("cached blocks", self.cached.len(), (counts.ready + counts.pinned) as usize)?;
+        check_equal(
+            "cached blocks",
+            self.cached.len(),
+            (counts.ready + counts.pinned) as usize,
+        )?;
         let mut leaves = 0;
         for (index, block) in self.blocks.iter().enumerate() {
-            check_equal("children", block.children as usize, children[index] as usize)?;
+            check_equal(
+                "children",
+                block.children as usize,
+                children[index] as usize,
+            )?;
             let is_cached = matches!(block.state, BlockState::Ready | BlockState::Pinned(_));
-            check_equal("hash of a cached block", usize::from(block.hash.is_some()), usize::from(is_cached))?;
+            check_equal(
+                "hash of a cached block",
+                usize::from(block.hash.is_some()),
+                usize::from(is_cached),
+            )?;
             let is_leaf = block.state == BlockState::Ready && block.children == 0;
             leaves += usize::from(is_leaf);
-            let listed = self.evictable.contains(&(self.eviction_key(block), BlockSlot(index as u32)));
-            check_equal("eviction order entry", usize::from(listed), usize::from(is_leaf))?;
-            let parent_unpinned = block.parent.is_some_and(|p| self.state(p) == BlockState::Ready);
+            let listed = self
+                .evictable
+                .contains(&(self.eviction_key(block), BlockSlot(index as u32)));
+            check_equal(
+                "eviction order entry",
+                usize::from(listed),
+                usize::from(is_leaf),
+            )?;
+            let parent_unpinned = block
+                .parent
+                .is_some_and(|p| self.state(p) == BlockState::Ready);
             if parent_unpinned && matches!(block.state, BlockState::Pinned(_)) {
                 return Err(format!("block {index} is pinned but its parent is not"));
             }

@@ -1,11 +1,8 @@
 //! Imports externally computed blocks into the pool.
 
-use starling_ids::BlockHash;
-use starling_ids::TokenId;
+use starling_ids::{BlockHash, TokenId};
 
-use super::BlockKey;
-use super::BlockPool;
-use super::BlockSlot;
+use super::{BlockKey, BlockPool, BlockSlot};
 
 impl BlockPool {
     /// Adds an externally computed block to the prefix cache.
@@ -19,15 +16,29 @@ impl BlockPool {
         tokens: &[TokenId],
     ) -> Result<ImportOutcome, PoolImportError> {
         if tokens.len() != self.block_size {
-            return Err(PoolImportError::WrongLength { tokens: tokens.len(), block_size: self.block_size });
+            return Err(PoolImportError::WrongLength {
+                tokens: tokens.len(),
+                block_size: self.block_size,
+            });
         }
         let parent = match parent {
-            Some(hash) => Some(self.slot_of(hash).ok_or(PoolImportError::MissingParent(hash))?),
+            Some(hash) => Some(
+                self.slot_of(hash)
+                    .ok_or(PoolImportError::MissingParent(hash))?,
+            ),
             None => None,
         };
-        let key = BlockKey { hash, parent, tokens };
+        let key = BlockKey {
+            hash,
+            parent,
+            tokens,
+        };
         if let Some(existing) = self.slot_of(hash) {
-            return if self.matches_key(existing, key) { Ok(ImportOutcome::AlreadyCached) } else { Err(PoolImportError::HashCollision(hash)) };
+            return if self.matches_key(existing, key) {
+                Ok(ImportOutcome::AlreadyCached)
+            } else {
+                Err(PoolImportError::HashCollision(hash))
+            };
         }
         // Pin the parent so that the allocation cannot evict it.
         if let Some(parent) = parent {
@@ -42,7 +53,8 @@ impl BlockPool {
         if let Some(parent) = parent {
             self.release(parent);
         }
-        slot.map(ImportOutcome::Allocated).ok_or(PoolImportError::PoolExhausted)
+        slot.map(ImportOutcome::Allocated)
+            .ok_or(PoolImportError::PoolExhausted)
     }
 }
 

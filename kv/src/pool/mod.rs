@@ -8,39 +8,29 @@
 //! its first cache hit and one more per doubling of hits, up to three. This resists scans of
 //! one-off prompts while letting past popularity expire.
 
-mod import;
-mod eviction;
-mod release_queue;
 mod block_state;
+mod eviction;
+mod import;
+mod release_queue;
 /// Synchronization primitives, aliased so that the loom test can replace them.
 mod sync {
-    pub(super) use std::sync::Mutex;
-    pub(super) use std::sync::MutexGuard;
-    pub(super) use std::sync::PoisonError;
-    pub(super) use std::sync::atomic::AtomicBool;
-    pub(super) use std::sync::atomic::Ordering;
+    pub(super) use std::sync::atomic::{AtomicBool, Ordering};
+    pub(super) use std::sync::{Mutex, MutexGuard, PoisonError};
 }
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
-use starling_ids::BlockHash;
-use starling_ids::TokenId;
-
-pub use import::ImportOutcome;
-pub use import::PoolImportError;
+use block_state::BlockTransition;
+pub use block_state::{BlockCounts, BlockSlot, BlockState};
 pub use eviction::EvictedBlock;
+pub use import::{ImportOutcome, PoolImportError};
 pub use release_queue::ReleaseQueue;
-pub use block_state::BlockCounts;
-pub use block_state::BlockSlot;
-pub use block_state::BlockState;
+use starling_ids::{BlockHash, TokenId};
 
 use crate::events::KvEvent;
-use crate::hash::BuildFoldHasher;
-use crate::hash::SetDigest;
-use block_state::BlockTransition;
+use crate::hash::{BuildFoldHasher, SetDigest};
 
 /// The identity of a full block.
 #[derive(Debug, Clone, Copy)]
@@ -105,8 +95,15 @@ impl BlockPool {
     #[must_use]
     pub fn new(blocks: u32, block_size: usize) -> Self {
         let block_size = block_size.max(1);
-        let empty =
-            Block { state: BlockState::Free, hash: None, parent: None, children: 0, depth: 0, last_used: 0, hits: 0 };
+        let empty = Block {
+            state: BlockState::Free,
+            hash: None,
+            parent: None,
+            children: 0,
+            depth: 0,
+            last_used: 0,
+            hits: 0,
+        };
         Self {
             block_size,
             blocks: vec![empty; blocks as usize],
@@ -115,7 +112,10 @@ impl BlockPool {
             free: (0..blocks).rev().map(BlockSlot).collect(),
             cached: HashMap::default(),
             evictable: BTreeSet::new(),
-            counts: BlockCounts { free: blocks, ..BlockCounts::default() },
+            counts: BlockCounts {
+                free: blocks,
+                ..BlockCounts::default()
+            },
             tick: 0,
             digest: SetDigest::default(),
             events: Vec::new(),
@@ -150,13 +150,18 @@ impl BlockPool {
     /// The state of a block; `Free` for a slot outside the pool.
     #[must_use]
     pub fn state(&self, slot: BlockSlot) -> BlockState {
-        self.blocks.get(slot.0 as usize).map_or(BlockState::Free, |block| block.state)
+        self.blocks
+            .get(slot.0 as usize)
+            .map_or(BlockState::Free, |block| block.state)
     }
 
     /// Finds a cached block, verifying its parent and tokens as well as its hash.
     #[must_use]
     pub fn find(&self, key: BlockKey<'_>) -> Option<BlockSlot> {
-        self.cached.get(&key.hash).copied().filter(|slot| self.matches_key(*slot, key))
+        self.cached
+            .get(&key.hash)
+            .copied()
+            .filter(|slot| self.matches_key(*slot, key))
     }
 
     /// Returns the slots of the longest cached prefix of `tokens` without pinning them.
@@ -167,7 +172,13 @@ impl BlockPool {
         let mut slots = Vec::new();
         let mut parent = None;
         for (hash, tokens) in hashes.iter().zip(tokens.chunks_exact(self.block_size)) {
-            let Some(slot) = self.find(BlockKey { hash: *hash, parent, tokens }) else { break };
+            let Some(slot) = self.find(BlockKey {
+                hash: *hash,
+                parent,
+                tokens,
+            }) else {
+                break;
+            };
             slots.push(slot);
             parent = Some(slot);
         }
@@ -185,7 +196,10 @@ impl BlockPool {
     pub fn content(&self, slot: BlockSlot) -> Option<(Option<BlockHash>, &[TokenId])> {
         let block = self.blocks.get(slot.0 as usize)?;
         block.hash?;
-        Some((block.parent.and_then(|parent| self.hash_of(parent)), self.tokens_of(slot)))
+        Some((
+            block.parent.and_then(|parent| self.hash_of(parent)),
+            self.tokens_of(slot),
+        ))
     }
 
     /// Pins a cached block and counts a hit. Chains must be pinned root first.
@@ -214,8 +228,13 @@ impl BlockPool {
     /// Adds a fully written block to the prefix cache. Its parent must be cached and pinned by the
     /// writer.
     pub fn commit(&mut self, slot: BlockSlot, key: BlockKey<'_>) -> CommitOutcome {
-        let parent_cached = key.parent.is_none_or(|parent| self.hash_of(parent).is_some());
-        if key.tokens.len() != self.block_size || !parent_cached || self.state(slot) != BlockState::Filling {
+        let parent_cached = key
+            .parent
+            .is_none_or(|parent| self.hash_of(parent).is_some());
+        if key.tokens.len() != self.block_size
+            || !parent_cached
+            || self.state(slot) != BlockState::Filling
+        {
             return CommitOutcome::Private;
         }
         if let Some(existing) = self.cached.get(&key.hash).copied() {
@@ -258,9 +277,18 @@ impl BlockPool {
     /// Lists cached blocks as `(parent, hash)`, parents first.
     #[must_use]
     pub fn inventory(&self) -> Vec<(Option<BlockHash>, BlockHash)> {
-        let mut blocks: Vec<&Block> = self.blocks.iter().filter(|block| block.hash.is_some()).collect();
+        let mut blocks: Vec<&Block> = self
+            .blocks
+            .iter()
+            .filter(|block| block.hash.is_some())
+            .collect();
         blocks.sort_by_key(|block| (block.depth, block.hash));
-        let entry = |block: &Block| Some((block.parent.and_then(|parent| self.hash_of(parent)), block.hash?));
+        let entry = |block: &Block| {
+            Some((
+                block.parent.and_then(|parent| self.hash_of(parent)),
+                block.hash?,
+            ))
+        };
         blocks.into_iter().filter_map(entry).collect()
     }
 
@@ -305,10 +333,15 @@ impl BlockPool {
 
     fn emit_stored(&mut self, parent: Option<BlockHash>, hash: BlockHash) {
         match self.events.last_mut() {
-            Some(KvEvent::Stored { blocks, .. }) if parent.is_some() && blocks.last().copied() == parent => {
+            Some(KvEvent::Stored { blocks, .. })
+                if parent.is_some() && blocks.last().copied() == parent =>
+            {
                 blocks.push(hash);
             }
-            _ => self.events.push(KvEvent::Stored { parent, blocks: vec![hash] }),
+            _ => self.events.push(KvEvent::Stored {
+                parent,
+                blocks: vec![hash],
+            }),
         }
     }
 
@@ -317,7 +350,9 @@ impl BlockPool {
     }
 
     fn hash_of(&self, slot: BlockSlot) -> Option<BlockHash> {
-        self.blocks.get(slot.0 as usize).and_then(|block| block.hash)
+        self.blocks
+            .get(slot.0 as usize)
+            .and_then(|block| block.hash)
     }
 
     fn tokens_of(&self, slot: BlockSlot) -> &[TokenId] {
@@ -328,9 +363,15 @@ impl BlockPool {
     /// Applies a state transition. Release builds ignore invalid ones, because leaking a block is
     /// safer than giving it two owners.
     fn transition(&mut self, slot: BlockSlot, transition: BlockTransition) {
-        let Some(block) = self.blocks.get_mut(slot.0 as usize) else { return };
+        let Some(block) = self.blocks.get_mut(slot.0 as usize) else {
+            return;
+        };
         let Some(next) = block.state.next_state(transition) else {
-            debug_assert!(false, "{transition:?} of block {} in state {:?}", slot.0, block.state);
+            debug_assert!(
+                false,
+                "{transition:?} of block {} in state {:?}",
+                slot.0, block.state
+            );
             return;
         };
         let previous = std::mem::replace(&mut block.state, next);

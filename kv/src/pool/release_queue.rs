@@ -4,11 +4,7 @@
 //! reservations. Primitives come from [`super::sync`] so that loom can model-check this file.
 
 use super::BlockSlot;
-use super::sync::AtomicBool;
-use super::sync::Mutex;
-use super::sync::MutexGuard;
-use super::sync::Ordering;
-use super::sync::PoisonError;
+use super::sync::{AtomicBool, Mutex, MutexGuard, Ordering, PoisonError};
 
 /// Multi-producer, single-consumer queue of released block slots.
 #[derive(Debug)]
@@ -20,7 +16,10 @@ pub struct ReleaseQueue {
 
 impl Default for ReleaseQueue {
     fn default() -> Self {
-        Self { released: Mutex::new(Vec::new()), has_pending: AtomicBool::new(false) }
+        Self {
+            released: Mutex::new(Vec::new()),
+            has_pending: AtomicBool::new(false),
+        }
     }
 }
 
@@ -40,7 +39,11 @@ impl ReleaseQueue {
     /// Drains the queue, keeping duplicates. Does not lock if the queue is empty.
     #[must_use]
     pub fn take(&self) -> Vec<BlockSlot> {
-        if self.has_pending.swap(false, Ordering::Acquire) { std::mem::take(&mut *self.lock()) } else { Vec::new() }
+        if self.has_pending.swap(false, Ordering::Acquire) {
+            std::mem::take(&mut *self.lock())
+        } else {
+            Vec::new()
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<BlockSlot>> {

@@ -3,8 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::hash::HashSeed;
-use crate::hash::block_hashes;
+use crate::hash::{HashSeed, block_hashes};
 
 const BLOCK_SIZE: usize = 4;
 
@@ -20,7 +19,11 @@ fn run_sequence(pool: &mut BlockPool, tokens: &[TokenId]) -> Option<(usize, Vec<
             return None;
         };
         let parent = index.checked_sub(1).map(|previous| slots[previous]);
-        let key = BlockKey { hash: *hash, parent, tokens: &tokens[index * BLOCK_SIZE..(index + 1) * BLOCK_SIZE] };
+        let key = BlockKey {
+            hash: *hash,
+            parent,
+            tokens: &tokens[index * BLOCK_SIZE..(index + 1) * BLOCK_SIZE],
+        };
         slots.push(match pool.commit(slot, key) {
             CommitOutcome::Shared(other) => other,
             CommitOutcome::Stored | CommitOutcome::Private => slot,
@@ -40,7 +43,14 @@ fn shared_prefix_is_reference_counted() {
     assert_eq!(pool.state(first[0]), BlockState::Pinned(2));
     pool.release_all(&first);
     pool.release_all(&second);
-    assert_eq!(pool.counts(), BlockCounts { free: 5, ready: 3, ..BlockCounts::default() });
+    assert_eq!(
+        pool.counts(),
+        BlockCounts {
+            free: 5,
+            ready: 3,
+            ..BlockCounts::default()
+        }
+    );
     pool.check_invariants().expect("invariants hold");
 }
 
@@ -51,10 +61,21 @@ fn chain_emits_one_event_and_is_evicted_tail_first() {
     let hashes = block_hashes(HashSeed(1), &tokens, BLOCK_SIZE);
     let (_, slots) = run_sequence(&mut pool, &tokens).expect("pool has capacity");
     pool.release_all(&slots);
-    assert_eq!(pool.take_events(), [KvEvent::Stored { parent: None, blocks: hashes.clone() }]);
+    assert_eq!(
+        pool.take_events(),
+        [KvEvent::Stored {
+            parent: None,
+            blocks: hashes.clone()
+        }]
+    );
     let slot = pool.allocate().expect("evicts");
     assert_eq!(slot, slots[2]);
-    assert_eq!(pool.take_events(), [KvEvent::Removed { blocks: vec![hashes[2]] }]);
+    assert_eq!(
+        pool.take_events(),
+        [KvEvent::Removed {
+            blocks: vec![hashes[2]]
+        }]
+    );
     pool.release(slot);
     assert_eq!(pool.match_prefix(&hashes, &tokens).len(), 2);
     pool.clear();
@@ -71,8 +92,16 @@ fn evictions_are_recorded_only_when_tracked() {
         let (_, slots) = run_sequence(&mut pool, &tokens).expect("pool has capacity");
         pool.release_all(&slots);
         let slot = pool.allocate().expect("evicts");
-        let expected = EvictedBlock { slot, hash: hashes[1], parent: Some(hashes[0]), tokens: tokens[4..].into() };
-        assert_eq!(pool.take_evicted(), if tracking { vec![expected] } else { vec![] });
+        let expected = EvictedBlock {
+            slot,
+            hash: hashes[1],
+            parent: Some(hashes[0]),
+            tokens: tokens[4..].into(),
+        };
+        assert_eq!(
+            pool.take_evicted(),
+            if tracking { vec![expected] } else { vec![] }
+        );
         pool.release(slot);
         // Cleared and discarded blocks are not recorded for offloading.
         pool.clear();
@@ -120,11 +149,45 @@ fn hash_collision_is_a_miss() {
     let mut pool = BlockPool::new(4, BLOCK_SIZE);
     let hash = BlockHash(7);
     let slot = pool.allocate().expect("free");
-    assert_eq!(pool.commit(slot, BlockKey { hash, parent: None, tokens: &[1, 2, 3, 4] }), CommitOutcome::Stored);
-    assert_eq!(pool.find(BlockKey { hash, parent: None, tokens: &[1, 2, 3, 5] }), None);
-    assert_eq!(pool.find(BlockKey { hash, parent: Some(slot), tokens: &[1, 2, 3, 4] }), None);
+    assert_eq!(
+        pool.commit(
+            slot,
+            BlockKey {
+                hash,
+                parent: None,
+                tokens: &[1, 2, 3, 4]
+            }
+        ),
+        CommitOutcome::Stored
+    );
+    assert_eq!(
+        pool.find(BlockKey {
+            hash,
+            parent: None,
+            tokens: &[1, 2, 3, 5]
+        }),
+        None
+    );
+    assert_eq!(
+        pool.find(BlockKey {
+            hash,
+            parent: Some(slot),
+            tokens: &[1, 2, 3, 4]
+        }),
+        None
+    );
     let other = pool.allocate().expect("free");
-    assert_eq!(pool.commit(other, BlockKey { hash, parent: None, tokens: &[9, 9, 9, 9] }), CommitOutcome::Private);
+    assert_eq!(
+        pool.commit(
+            other,
+            BlockKey {
+                hash,
+                parent: None,
+                tokens: &[9, 9, 9, 9]
+            }
+        ),
+        CommitOutcome::Private
+    );
     assert_eq!(pool.state(other), BlockState::Filling);
     pool.release(other);
     pool.release(slot);
@@ -136,13 +199,37 @@ fn import_requires_parent_and_is_idempotent() {
     let mut pool = BlockPool::new(2, BLOCK_SIZE);
     let first = BlockHash(1);
     let second = BlockHash(2);
-    assert_eq!(pool.import_block(second, Some(first), &[0; 4]), Err(PoolImportError::MissingParent(first)));
-    assert_eq!(pool.import_block(first, None, &[0; 3]), Err(PoolImportError::WrongLength { tokens: 3, block_size: BLOCK_SIZE }));
-    assert!(matches!(pool.import_block(first, None, &[0; 4]), Ok(ImportOutcome::Allocated(_))));
-    assert_eq!(pool.import_block(first, None, &[0; 4]), Ok(ImportOutcome::AlreadyCached));
-    assert_eq!(pool.import_block(first, None, &[1; 4]), Err(PoolImportError::HashCollision(first)));
-    assert!(matches!(pool.import_block(second, Some(first), &[0; 4]), Ok(ImportOutcome::Allocated(_))));
-    assert_eq!(pool.import_block(BlockHash(3), Some(second), &[0; 4]), Err(PoolImportError::PoolExhausted));
+    assert_eq!(
+        pool.import_block(second, Some(first), &[0; 4]),
+        Err(PoolImportError::MissingParent(first))
+    );
+    assert_eq!(
+        pool.import_block(first, None, &[0; 3]),
+        Err(PoolImportError::WrongLength {
+            tokens: 3,
+            block_size: BLOCK_SIZE
+        })
+    );
+    assert!(matches!(
+        pool.import_block(first, None, &[0; 4]),
+        Ok(ImportOutcome::Allocated(_))
+    ));
+    assert_eq!(
+        pool.import_block(first, None, &[0; 4]),
+        Ok(ImportOutcome::AlreadyCached)
+    );
+    assert_eq!(
+        pool.import_block(first, None, &[1; 4]),
+        Err(PoolImportError::HashCollision(first))
+    );
+    assert!(matches!(
+        pool.import_block(second, Some(first), &[0; 4]),
+        Ok(ImportOutcome::Allocated(_))
+    ));
+    assert_eq!(
+        pool.import_block(BlockHash(3), Some(second), &[0; 4]),
+        Err(PoolImportError::PoolExhausted)
+    );
     assert_eq!(pool.inventory(), [(None, first), (Some(first), second)]);
     pool.check_invariants().expect("invariants hold");
 }
@@ -153,7 +240,14 @@ fn discarded_blocks_are_not_kept() {
     let (_, slots) = run_sequence(&mut pool, &[1; 8]).expect("pool has capacity");
     let (_, shared) = run_sequence(&mut pool, &[1; 4]).expect("pool has capacity");
     pool.discard_all(&slots);
-    assert_eq!(pool.counts(), BlockCounts { free: 3, pinned: 1, ..BlockCounts::default() });
+    assert_eq!(
+        pool.counts(),
+        BlockCounts {
+            free: 3,
+            pinned: 1,
+            ..BlockCounts::default()
+        }
+    );
     pool.release_all(&shared);
     pool.check_invariants().expect("invariants hold");
 }
@@ -165,7 +259,9 @@ fn release_queue_delivers_each_slot_once() {
     std::thread::scope(|scope| {
         for thread in 0..3_u32 {
             let queue = &queue;
-            scope.spawn(move || (0..20).for_each(|offset| queue.push(&[BlockSlot(thread * 20 + offset)], || ())));
+            scope.spawn(move || {
+                (0..20).for_each(|offset| queue.push(&[BlockSlot(thread * 20 + offset)], || ()))
+            });
         }
         while released.len() < 60 {
             released.extend(queue.take().into_iter().map(|slot| slot.0));

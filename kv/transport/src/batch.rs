@@ -1,20 +1,18 @@
 //! Transfer batches: page lists, checksum verification and segmentation.
 
-use crate::checksum::combine_checksums;
 use std::any::Any;
 use std::borrow::Cow;
 use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
+use crate::checksum::combine_checksums;
 use crate::error::TransferError;
 use crate::grant::GrantToken;
 use crate::range_lock::RangeSet;
-use crate::region::Region;
-use crate::region::page_range;
+use crate::region::{Region, page_range};
 
 /// Maximum number of pages per batch.
 pub const MAX_PAGES: usize = 65_536;
@@ -64,11 +62,11 @@ pub enum Checksums {
     },
 }
 
-
-
 /// Type-erased guard (pins, a lease or a permit), dropped once the batch's pages are no longer
 /// accessed.
-pub struct BatchGuard(#[allow(dead_code, reason = "held only for its destructor")] Option<Box<dyn Any + Send>>);
+pub struct BatchGuard(
+    #[allow(dead_code, reason = "held only for its destructor")] Option<Box<dyn Any + Send>>,
+);
 
 impl fmt::Debug for BatchGuard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -100,9 +98,16 @@ pub struct Batch {
 impl Batch {
     /// Creates a batch with no checksums and a timeout of 2 s plus 1 s per 64 MiB.
     #[must_use]
-    pub fn new(direction: Direction, local: &Region, remote: RegionId, pages: Vec<Page>, grant: GrantToken) -> Self {
+    pub fn new(
+        direction: Direction,
+        local: &Region,
+        remote: RegionId,
+        pages: Vec<Page>,
+        grant: GrantToken,
+    ) -> Self {
         let bytes: u64 = pages.iter().map(|page| u64::from(page.len)).sum();
-        let timeout = Duration::from_secs(2) + Duration::from_millis(bytes.saturating_mul(1000) >> 26);
+        let timeout =
+            Duration::from_secs(2) + Duration::from_millis(bytes.saturating_mul(1000) >> 26);
         Self {
             direction,
             local: local.clone(),
@@ -130,7 +135,10 @@ impl Batch {
     /// Keeps `guard` alive until the pages are no longer accessed, even on failure or cancellation.
     #[must_use]
     pub fn with_guard(self, guard: impl Any + Send) -> Self {
-        Self { guard: BatchGuard(Some(Box::new(guard))), ..self }
+        Self {
+            guard: BatchGuard(Some(Box::new(guard))),
+            ..self
+        }
     }
 
     /// Total size in bytes.
@@ -140,20 +148,31 @@ impl Batch {
     }
 
     pub(crate) fn local_ranges(&self) -> Vec<Range<u64>> {
-        self.pages.iter().map(|page| page_range(page.local, page.len)).collect()
+        self.pages
+            .iter()
+            .map(|page| page_range(page.local, page.len))
+            .collect()
     }
 
     pub(crate) fn remote_ranges(&self) -> Vec<Range<u64>> {
-        self.pages.iter().map(|page| page_range(page.remote, page.len)).collect()
+        self.pages
+            .iter()
+            .map(|page| page_range(page.remote, page.len))
+            .collect()
     }
 
     /// Checks size limits, local bounds and the checksum count.
     pub(crate) fn validate(&self) -> Result<(), TransferError> {
         if self.pages.len() > MAX_PAGES {
-            return Err(TransferError::Unsupported(format!("batch of {} pages exceeds the limit of {MAX_PAGES}", self.pages.len())));
+            return Err(TransferError::Unsupported(format!(
+                "batch of {} pages exceeds the limit of {MAX_PAGES}",
+                self.pages.len()
+            )));
         }
         let is_invalid = |page: &Page| {
-            page.len == 0 || page.len > MAX_PAGE_BYTES || !self.local.contains(page.local, u64::from(page.len))
+            page.len == 0
+                || page.len > MAX_PAGE_BYTES
+                || !self.local.contains(page.local, u64::from(page.len))
         };
         if let Some(page) = self.pages.iter().position(is_invalid) {
             return Err(TransferError::OutOfBounds { page });
@@ -166,9 +185,17 @@ impl Batch {
         let count_matches = match &self.checksums {
             Checksums::None => true,
             Checksums::Pages(checksums) => checksums.len() == self.pages.len(),
-            Checksums::Groups { pages, checksums } => *pages > 0 && checksums.len() == self.pages.len().div_ceil(*pages as usize),
+            Checksums::Groups { pages, checksums } => {
+                *pages > 0 && checksums.len() == self.pages.len().div_ceil(*pages as usize)
+            }
         };
-        if count_matches { Ok(()) } else { Err(TransferError::Unsupported("checksum count does not match page count".to_owned())) }
+        if count_matches {
+            Ok(())
+        } else {
+            Err(TransferError::Unsupported(
+                "checksum count does not match page count".to_owned(),
+            ))
+        }
     }
 }
 
@@ -184,13 +211,23 @@ pub(crate) struct ChecksumVerifier<'a> {
 
 impl ChecksumVerifier<'static> {
     pub(crate) fn new_owned(expected: Checksums, num_pages: usize) -> Self {
-        Self { expected: Cow::Owned(expected), num_pages, next_page: 0, pending_group: Vec::new() }
+        Self {
+            expected: Cow::Owned(expected),
+            num_pages,
+            next_page: 0,
+            pending_group: Vec::new(),
+        }
     }
 }
 
 impl<'a> ChecksumVerifier<'a> {
     pub(crate) fn new(expected: &'a Checksums, num_pages: usize) -> Self {
-        Self { expected: Cow::Borrowed(expected), num_pages, next_page: 0, pending_group: Vec::new() }
+        Self {
+            expected: Cow::Borrowed(expected),
+            num_pages,
+            next_page: 0,
+            pending_group: Vec::new(),
+        }
     }
 
     pub(crate) fn is_enabled(&self) -> bool {
@@ -204,7 +241,9 @@ impl<'a> ChecksumVerifier<'a> {
         self.next_page += 1;
         match self.expected.as_ref() {
             Checksums::None => Ok(self.next_page),
-            Checksums::Pages(checksums) if checksums.get(page) == Some(&checksum) => Ok(self.next_page),
+            Checksums::Pages(checksums) if checksums.get(page) == Some(&checksum) => {
+                Ok(self.next_page)
+            }
             Checksums::Pages(_) => Err(TransferError::Checksum { page }),
             Checksums::Groups { pages, checksums } => {
                 let size = *pages as usize;
@@ -213,9 +252,14 @@ impl<'a> ChecksumVerifier<'a> {
                 if self.pending_group.len() < size && self.next_page < self.num_pages {
                     return Ok(group * size);
                 }
-                let is_valid = checksums.get(group) == Some(&combine_checksums(&self.pending_group));
+                let is_valid =
+                    checksums.get(group) == Some(&combine_checksums(&self.pending_group));
                 self.pending_group.clear();
-                if is_valid { Ok(self.next_page) } else { Err(TransferError::Checksum { page: group * size }) }
+                if is_valid {
+                    Ok(self.next_page)
+                } else {
+                    Err(TransferError::Checksum { page: group * size })
+                }
             }
         }
     }
@@ -236,7 +280,10 @@ const MAX_SEGMENT_BYTES: u32 = 1 << 20;
 const MAX_SEGMENT_PAGES: usize = 256;
 
 /// Splits pages into segments. Both peers compute the same split, so boundaries need not be sent.
-pub(crate) fn segments(page_len: impl Fn(usize) -> u32, num_pages: usize) -> impl Iterator<Item = Segment> {
+pub(crate) fn segments(
+    page_len: impl Fn(usize) -> u32,
+    num_pages: usize,
+) -> impl Iterator<Item = Segment> {
     let mut index = 0;
     let mut page_offset = 0_u32;
     std::iter::from_fn(move || {
@@ -246,16 +293,33 @@ pub(crate) fn segments(page_len: impl Fn(usize) -> u32, num_pages: usize) -> imp
         let remaining = page_len(index) - page_offset;
         if page_offset > 0 || remaining > MAX_SEGMENT_BYTES {
             let bytes = remaining.min(MAX_SEGMENT_BYTES);
-            let segment = Segment { pages: index..index + 1, page_offset, bytes, ends_page: bytes == remaining };
-            (index, page_offset) = if bytes == remaining { (index + 1, 0) } else { (index, page_offset + bytes) };
+            let segment = Segment {
+                pages: index..index + 1,
+                page_offset,
+                bytes,
+                ends_page: bytes == remaining,
+            };
+            (index, page_offset) = if bytes == remaining {
+                (index + 1, 0)
+            } else {
+                (index, page_offset + bytes)
+            };
             return Some(segment);
         }
         let first = index;
         let mut bytes = 0;
-        while index < num_pages && index - first < MAX_SEGMENT_PAGES && bytes + page_len(index).min(MAX_SEGMENT_BYTES + 1) <= MAX_SEGMENT_BYTES {
+        while index < num_pages
+            && index - first < MAX_SEGMENT_PAGES
+            && bytes + page_len(index).min(MAX_SEGMENT_BYTES + 1) <= MAX_SEGMENT_BYTES
+        {
             bytes += page_len(index);
             index += 1;
         }
-        Some(Segment { pages: first..index, page_offset: 0, bytes, ends_page: true })
+        Some(Segment {
+            pages: first..index,
+            page_offset: 0,
+            bytes,
+            ends_page: true,
+        })
     })
 }

@@ -11,6 +11,9 @@ pub fn page_checksum(bytes: &[u8]) -> u64 {
 /// Returns a group's checksum: XXH3-64 over its page checksums in little-endian order.
 #[must_use]
 pub fn combine_checksums(checksums: &[u64]) -> u64 {
-    let bytes: Vec<u8> = checksums.iter().flat_map(|checksum| checksum.to_le_bytes()).collect();
+    let bytes: Vec<u8> = checksums
+        .iter()
+        .flat_map(|checksum| checksum.to_le_bytes())
+        .collect();
     XxHash3_64::oneshot(&bytes)
 }

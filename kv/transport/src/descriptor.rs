@@ -6,8 +6,7 @@
 use std::fmt;
 use std::net::SocketAddr;
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::batch::RegionId;
 use crate::grant::GrantToken;
@@ -102,7 +101,10 @@ impl RegionDescriptor {
     /// Returns the address offered for `kind`.
     #[must_use]
     pub fn address(&self, kind: TransportKind) -> Option<&str> {
-        self.offers.iter().find(|offer| offer.kind == kind).map(|offer| offer.address.as_str())
+        self.offers
+            .iter()
+            .find(|offer| offer.kind == kind)
+            .map(|offer| offer.address.as_str())
     }
 
     pub(crate) fn socket_addr(&self, kind: TransportKind) -> Option<SocketAddr> {

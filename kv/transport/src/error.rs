@@ -1,7 +1,6 @@
 //! Transfer errors. They never contain block data or tokens.
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 /// The reason a data plane request was rejected.
@@ -88,10 +87,14 @@ impl From<std::io::Error> for TransferError {
     fn from(error: std::io::Error) -> Self {
         use std::io::ErrorKind as Kind;
         match error.kind() {
-            Kind::ConnectionReset | Kind::BrokenPipe | Kind::UnexpectedEof | Kind::ConnectionAborted => Self::PeerDisconnected,
-            Kind::ConnectionRefused | Kind::HostUnreachable | Kind::NetworkUnreachable | Kind::NotFound => {
-                Self::Unreachable(error.to_string())
-            }
+            Kind::ConnectionReset
+            | Kind::BrokenPipe
+            | Kind::UnexpectedEof
+            | Kind::ConnectionAborted => Self::PeerDisconnected,
+            Kind::ConnectionRefused
+            | Kind::HostUnreachable
+            | Kind::NetworkUnreachable
+            | Kind::NotFound => Self::Unreachable(error.to_string()),
             Kind::TimedOut => Self::Timeout,
             _ => Self::Local(error.to_string()),
         }

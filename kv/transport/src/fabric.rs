@@ -1,32 +1,21 @@
 //! Data plane entry point: owns a process's regions, listeners and transports.
 
 use std::fs;
-use std::net::IpAddr;
-use std::net::SocketAddr;
-use std::net::TcpListener;
+use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::sync::Arc;
 
-use crate::Transport;
 use crate::batch::RegionId;
-use crate::selection;
-use crate::descriptor::RegionDescriptor;
-use crate::descriptor::HostId;
-use crate::descriptor::TransportKind;
-use crate::descriptor::PROTOCOL_VERSION;
-use crate::error::PeerRejection;
-use crate::error::TransferError;
-use crate::grant::GrantToken;
-use crate::grant::GrantTable;
+use crate::descriptor::{HostId, PROTOCOL_VERSION, RegionDescriptor, TransportKind};
+use crate::error::{PeerRejection, TransferError};
+use crate::grant::{GrantTable, GrantToken};
 use crate::host::Host;
 use crate::in_process::InProcessTransport;
 use crate::region::Region;
-use crate::server;
 use crate::session::Session;
 use crate::shm::ShmTransport;
-use crate::sockets;
 use crate::tcp::TcpTransport;
-use crate::ucx::UcxTransport;
-use crate::ucx::UcxConfig;
+use crate::ucx::{UcxConfig, UcxTransport};
+use crate::{Transport, selection, server, sockets};
 
 /// Data plane configuration.
 #[derive(Debug, Clone)]
@@ -52,8 +41,21 @@ impl FabricConfig {
     #[must_use]
     pub fn new(host: HostId, connect_token: GrantToken) -> Self {
         let listen = Some(SocketAddr::from(([127, 0, 0, 1], 0)));
-        let transports = vec![TransportKind::Mem, TransportKind::Shm, TransportKind::Ucx, TransportKind::Tcp];
-        Self { host, connect_token, epoch: 0, listen, advertise: None, transports, ucx: UcxConfig::default() }
+        let transports = vec![
+            TransportKind::Mem,
+            TransportKind::Shm,
+            TransportKind::Ucx,
+            TransportKind::Tcp,
+        ];
+        Self {
+            host,
+            connect_token,
+            epoch: 0,
+            listen,
+            advertise: None,
+            transports,
+            ucx: UcxConfig::default(),
+        }
     }
 }
 
@@ -70,7 +72,10 @@ pub struct Fabric {
 
 /// Returns the kernel boot ID, or an empty string if it is unavailable.
 fn read_boot_id() -> String {
-    fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
+    fs::read_to_string("/proc/sys/kernel/random/boot_id")
+        .unwrap_or_default()
+        .trim()
+        .to_owned()
 }
 
 impl Fabric {
@@ -83,17 +88,24 @@ impl Fabric {
         if is_enabled(TransportKind::Mem) {
             transports.push(Box::new(InProcessTransport));
         }
-        let unix_listener =
-            is_enabled(TransportKind::Shm).then(|| sockets::listen_unix(&sockets::unix_socket_name(host.id))).transpose()?;
+        let unix_listener = is_enabled(TransportKind::Shm)
+            .then(|| sockets::listen_unix(&sockets::unix_socket_name(host.id)))
+            .transpose()?;
         if is_enabled(TransportKind::Shm) {
             transports.push(Box::new(ShmTransport::new(host.id, &boot_id)));
         }
         let needs_tcp = is_enabled(TransportKind::Tcp) || is_enabled(TransportKind::Ucx);
-        let tcp = config.listen.filter(|_| needs_tcp).map(TcpListener::bind).transpose()?;
+        let tcp = config
+            .listen
+            .filter(|_| needs_tcp)
+            .map(TcpListener::bind)
+            .transpose()?;
         if let Some(listener) = &tcp {
             listener.set_nonblocking(true)?;
         }
-        let advertised = tcp.as_ref().and_then(|listener| server::advertised_addr(listener, config.advertise));
+        let advertised = tcp
+            .as_ref()
+            .and_then(|listener| server::advertised_addr(listener, config.advertise));
         let mut backend = None;
         let mut ucx_version = Err("not enabled".to_owned());
         if let Some(control) = advertised.filter(|_| is_enabled(TransportKind::Ucx)) {
@@ -111,14 +123,25 @@ impl Fabric {
             transports.push(Box::new(TcpTransport { advertised }));
         }
         let has_listener = tcp.is_some() || unix_listener.is_some();
-        let listener = has_listener.then(|| server::start(&host, tcp, unix_listener, backend)).transpose()?;
-        Ok(Self { host, epoch: config.epoch, boot_id, transports, ucx_version, listener })
+        let listener = has_listener
+            .then(|| server::start(&host, tcp, unix_listener, backend))
+            .transpose()?;
+        Ok(Self {
+            host,
+            epoch: config.epoch,
+            boot_id,
+            transports,
+            ucx_version,
+            listener,
+        })
     }
 
     /// Whether the listener thread has exited, so that peers can no longer connect.
     #[must_use]
     pub fn has_failed(&self) -> bool {
-        self.listener.as_ref().is_some_and(std::thread::JoinHandle::is_finished)
+        self.listener
+            .as_ref()
+            .is_some_and(std::thread::JoinHandle::is_finished)
     }
 
     /// The grants that control peer access to registered regions.
@@ -130,7 +153,10 @@ impl Fabric {
     /// Available transports, in order of preference.
     #[must_use]
     pub fn kinds(&self) -> Vec<TransportKind> {
-        self.transports.iter().map(|transport| transport.kind()).collect()
+        self.transports
+            .iter()
+            .map(|transport| transport.kind())
+            .collect()
     }
 
     /// Returns the loaded UCX version, or the reason UCX is unavailable.
@@ -141,13 +167,22 @@ impl Fabric {
     /// Registers a region with all transports. Peers need a grant to access it.
     pub fn register(&self, region: &Region) -> Result<RegionId, TransferError> {
         let id = self.host.register(region)?;
-        self.transports.iter().try_for_each(|transport| transport.register(id, region))?;
+        self.transports
+            .iter()
+            .try_for_each(|transport| transport.register(id, region))?;
         Ok(id)
     }
 
     /// Builds the descriptor that a peer needs to access `region`.
-    pub fn describe(&self, region: RegionId, layout_digest: u64) -> Result<RegionDescriptor, TransferError> {
-        let memory = self.host.region(region).ok_or(PeerRejection::UnknownRegion)?;
+    pub fn describe(
+        &self,
+        region: RegionId,
+        layout_digest: u64,
+    ) -> Result<RegionDescriptor, TransferError> {
+        let memory = self
+            .host
+            .region(region)
+            .ok_or(PeerRejection::UnknownRegion)?;
         Ok(RegionDescriptor {
             version: PROTOCOL_VERSION,
             host: self.host.id,
@@ -157,18 +192,33 @@ impl Fabric {
             len: memory.len() as u64,
             layout_digest,
             connect_token: self.host.connect_token,
-            offers: self.transports.iter().filter_map(|transport| transport.offer(region)).collect(),
+            offers: self
+                .transports
+                .iter()
+                .filter_map(|transport| transport.offer(region))
+                .collect(),
         })
     }
 
     /// Opens a session over `kind`. Fails with `Unsupported` if this host lacks the transport, or
     /// `Unreachable` if the peer does.
-    pub fn connect(&self, peer: &RegionDescriptor, kind: TransportKind) -> Result<Session, TransferError> {
+    pub fn connect(
+        &self,
+        peer: &RegionDescriptor,
+        kind: TransportKind,
+    ) -> Result<Session, TransferError> {
         if peer.version != PROTOCOL_VERSION {
             return Err(PeerRejection::VersionMismatch.into());
         }
-        let transport = self.transports.iter().find(|transport| transport.kind() == kind);
-        transport.ok_or_else(|| TransferError::Unsupported(format!("transport {kind} is not available")))?.connect(peer)
+        let transport = self
+            .transports
+            .iter()
+            .find(|transport| transport.kind() == kind);
+        transport
+            .ok_or_else(|| {
+                TransferError::Unsupported(format!("transport {kind} is not available"))
+            })?
+            .connect(peer)
     }
 
     /// Probes the transports both peers support and returns a session over the fastest. Blocks for

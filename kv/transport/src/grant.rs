@@ -3,18 +3,12 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::ops::Range;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use crate::batch::Direction;
-use crate::batch::RegionId;
+use crate::batch::{Direction, RegionId};
 use crate::error::PeerRejection;
 use crate::range_lock::RangeSet;
 
@@ -28,7 +22,11 @@ pub struct GrantToken(pub [u8; 16]);
 impl fmt::Debug for GrantToken {
     /// Shows a fingerprint, never the token.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "GrantToken(#{:08x})", crate::checksum::page_checksum(&self.0) as u32)
+        write!(
+            f,
+            "GrantToken(#{:08x})",
+            crate::checksum::page_checksum(&self.0) as u32
+        )
     }
 }
 
@@ -65,7 +63,9 @@ pub struct GrantTable {
 
 impl GrantEntry {
     fn covers(&self, offset: u64, len: u64) -> bool {
-        offset.checked_add(len).is_some_and(|end| self.ranges.covers(&(offset..end)))
+        offset
+            .checked_add(len)
+            .is_some_and(|end| self.ranges.covers(&(offset..end)))
     }
 
     fn check_valid(&self, now: Instant) -> Result<(), PeerRejection> {
@@ -94,10 +94,23 @@ impl GrantTable {
         if table.len() >= MAX_GRANTS || table.contains_key(&grant.token) {
             return Err(PeerRejection::Busy);
         }
-        let Grant { token, direction, region, ranges, expires } = grant;
+        let Grant {
+            token,
+            direction,
+            region,
+            ranges,
+            expires,
+        } = grant;
         table.insert(
             token,
-            GrantEntry { direction, region, ranges: RangeSet::union(ranges), expires, in_flight: 0, revoked: false },
+            GrantEntry {
+                direction,
+                region,
+                ranges: RangeSet::union(ranges),
+                expires,
+                in_flight: 0,
+                revoked: false,
+            },
         );
         Ok(())
     }
@@ -117,7 +130,9 @@ impl GrantTable {
     /// reused until [`GrantTable::in_flight`] returns 0.
     pub fn revoke(&self, token: GrantToken) -> usize {
         let mut table = self.table();
-        let Some(entry) = table.get_mut(&token) else { return 0 };
+        let Some(entry) = table.get_mut(&token) else {
+            return 0;
+        };
         entry.revoked = true;
         let in_flight = entry.in_flight;
         if in_flight == 0 {
@@ -136,7 +151,11 @@ impl GrantTable {
     pub fn remove_expired(&self, now: Instant) -> Vec<GrantToken> {
         let mut table = self.table();
         let is_removable = |entry: &GrantEntry| entry.in_flight == 0 && entry.expires <= now;
-        let expired: Vec<GrantToken> = table.iter().filter(|(_, entry)| is_removable(entry)).map(|(token, _)| *token).collect();
+        let expired: Vec<GrantToken> = table
+            .iter()
+            .filter(|(_, entry)| is_removable(entry))
+            .map(|(token, _)| *token)
+            .collect();
         for token in &expired {
             table.remove(token);
         }
@@ -159,7 +178,9 @@ impl GrantTable {
         now: Instant,
     ) -> Result<GrantGuard, PeerRejection> {
         let mut table = self.table();
-        let entry = table.get_mut(&access.token).ok_or(PeerRejection::UnknownGrant)?;
+        let entry = table
+            .get_mut(&access.token)
+            .ok_or(PeerRejection::UnknownGrant)?;
         entry.check_valid(now)?;
         if entry.direction != access.direction {
             return Err(PeerRejection::WrongDirection);
@@ -167,12 +188,19 @@ impl GrantTable {
         if entry.region != access.region {
             return Err(PeerRejection::UnknownRegion);
         }
-        let first_denied = pages.into_iter().position(|(offset, len)| !entry.covers(offset, u64::from(len)));
+        let first_denied = pages
+            .into_iter()
+            .position(|(offset, len)| !entry.covers(offset, u64::from(len)));
         if let Some(page) = first_denied {
-            return Err(PeerRejection::NotGranted { page: u32::try_from(page).unwrap_or(u32::MAX) });
+            return Err(PeerRejection::NotGranted {
+                page: u32::try_from(page).unwrap_or(u32::MAX),
+            });
         }
         entry.in_flight += 1;
-        Ok(GrantGuard { grants: Arc::clone(self), token: access.token })
+        Ok(GrantGuard {
+            grants: Arc::clone(self),
+            token: access.token,
+        })
     }
 }
 
@@ -193,20 +221,28 @@ pub(crate) struct GrantGuard {
 impl GrantGuard {
     /// Fails if the grant has expired or been revoked.
     pub(crate) fn check_valid(&self, now: Instant) -> Result<(), PeerRejection> {
-        self.grants.table().get(&self.token).ok_or(PeerRejection::UnknownGrant)?.check_valid(now)
+        self.grants
+            .table()
+            .get(&self.token)
+            .ok_or(PeerRejection::UnknownGrant)?
+            .check_valid(now)
     }
 
     /// Time until expiry, unless the grant is renewed or revoked first.
     pub(crate) fn remaining(&self, now: Instant) -> Duration {
         let table = self.grants.table();
-        table.get(&self.token).map_or(Duration::ZERO, |entry| entry.expires.saturating_duration_since(now))
+        table.get(&self.token).map_or(Duration::ZERO, |entry| {
+            entry.expires.saturating_duration_since(now)
+        })
     }
 }
 
 impl Drop for GrantGuard {
     fn drop(&mut self) {
         let mut table = self.grants.table();
-        let Some(entry) = table.get_mut(&self.token) else { return };
+        let Some(entry) = table.get_mut(&self.token) else {
+            return;
+        };
         entry.in_flight = entry.in_flight.saturating_sub(1);
         if entry.in_flight == 0 && entry.revoked {
             table.remove(&self.token);

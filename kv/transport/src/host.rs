@@ -4,31 +4,16 @@
 //! transport finds its peers in a process-wide host registry.
 
 use std::collections::HashMap;
-use std::sync::Arc;
-use std::sync::LazyLock;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
-use std::sync::RwLock;
-use std::sync::Weak;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, RwLock, Weak};
+use std::time::{Duration, Instant};
 
-use crate::batch::Direction;
-use crate::batch::RegionId;
+use crate::batch::{Direction, RegionId};
 use crate::descriptor::HostId;
-use crate::error::PeerRejection;
-use crate::error::TransferError;
-use crate::grant::AccessRequest;
-use crate::grant::Grant;
-use crate::grant::GrantToken;
-use crate::grant::GrantTable;
-use crate::grant::GrantGuard;
+use crate::error::{PeerRejection, TransferError};
+use crate::grant::{AccessRequest, Grant, GrantGuard, GrantTable, GrantToken};
+use crate::poll::{WaitContext, WakeEvent};
 use crate::region::Region;
-use crate::poll::WaitContext;
-use crate::poll::WakeEvent;
 
 /// Maximum number of regions per host.
 pub const MAX_REGIONS: usize = 256;
@@ -68,7 +53,11 @@ impl ShutdownSignal {
     }
 
     pub(crate) fn wait_context(&self, timeout: Option<Duration>) -> ServerWaitContext<'_> {
-        ServerWaitContext { shutdown: self, deadline: timeout.map(|timeout| Instant::now() + timeout), spin: false }
+        ServerWaitContext {
+            shutdown: self,
+            deadline: timeout.map(|timeout| Instant::now() + timeout),
+            spin: false,
+        }
     }
 }
 
@@ -100,7 +89,14 @@ impl WaitContext for ServerWaitContext<'_> {
         if self.shutdown.is_triggered() {
             return Err(TransferError::Cancelled);
         }
-        if self.deadline.is_some_and(|deadline| Instant::now() >= deadline) { Err(TransferError::Timeout) } else { Ok(()) }
+        if self
+            .deadline
+            .is_some_and(|deadline| Instant::now() >= deadline)
+        {
+            Err(TransferError::Timeout)
+        } else {
+            Ok(())
+        }
     }
 
     fn should_spin(&self) -> bool {
@@ -121,9 +117,25 @@ impl Host {
         let direction = Direction::Pull;
         let ranges = std::iter::once(0..PROBE_BYTES as u64).collect();
         let century = Duration::from_secs(100 * 365 * 86_400);
-        grants.issue(Grant { token: connect_token, direction, region: PROBE_REGION, ranges, expires: Instant::now() + century })?;
-        let shutdown = ShutdownSignal { wake_event: WakeEvent::new()?, triggered: AtomicBool::new(false) };
-        let host = Arc::new(Self { id, connect_token, grants, shutdown, regions: RwLock::default(), probe });
+        grants.issue(Grant {
+            token: connect_token,
+            direction,
+            region: PROBE_REGION,
+            ranges,
+            expires: Instant::now() + century,
+        })?;
+        let shutdown = ShutdownSignal {
+            wake_event: WakeEvent::new()?,
+            triggered: AtomicBool::new(false),
+        };
+        let host = Arc::new(Self {
+            id,
+            connect_token,
+            grants,
+            shutdown,
+            regions: RwLock::default(),
+            probe,
+        });
         let mut hosts = hosts();
         hosts.retain(|_, host| host.strong_count() > 0);
         hosts.insert(id.0, Arc::downgrade(&host));
@@ -132,7 +144,10 @@ impl Host {
 
     /// Looks up a running host in this process.
     pub(crate) fn find(id: HostId) -> Option<Arc<Self>> {
-        hosts().get(&id.0).and_then(Weak::upgrade).filter(|host| !host.shutdown.is_triggered())
+        hosts()
+            .get(&id.0)
+            .and_then(Weak::upgrade)
+            .filter(|host| !host.shutdown.is_triggered())
     }
 
     pub(crate) fn register(&self, region: &Region) -> Result<RegionId, TransferError> {
@@ -148,16 +163,33 @@ impl Host {
         if id == PROBE_REGION {
             return Some(self.probe.clone());
         }
-        self.regions.read().unwrap_or_else(PoisonError::into_inner).get(id.0 as usize).cloned()
+        self.regions
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get(id.0 as usize)
+            .cloned()
     }
 
     /// Checks a request against its grant and the region's bounds. All transports go through this
     /// check.
-    pub(crate) fn authorize(&self, access: AccessRequest, pages: &[(u64, u32)]) -> Result<(Region, GrantGuard), PeerRejection> {
-        let grant = self.grants.authorize(access, pages.iter().copied(), Instant::now())?;
-        let region = self.region(access.region).ok_or(PeerRejection::UnknownRegion)?;
-        match pages.iter().position(|(offset, len)| !region.contains(*offset, u64::from(*len))) {
-            Some(page) => Err(PeerRejection::NotGranted { page: u32::try_from(page).unwrap_or(u32::MAX) }),
+    pub(crate) fn authorize(
+        &self,
+        access: AccessRequest,
+        pages: &[(u64, u32)],
+    ) -> Result<(Region, GrantGuard), PeerRejection> {
+        let grant = self
+            .grants
+            .authorize(access, pages.iter().copied(), Instant::now())?;
+        let region = self
+            .region(access.region)
+            .ok_or(PeerRejection::UnknownRegion)?;
+        match pages
+            .iter()
+            .position(|(offset, len)| !region.contains(*offset, u64::from(*len)))
+        {
+            Some(page) => Err(PeerRejection::NotGranted {
+                page: u32::try_from(page).unwrap_or(u32::MAX),
+            }),
             None => Ok((region, grant)),
         }
     }

@@ -1,25 +1,17 @@
 //! In-process transport. Enforces grants like the other transports.
 
-use std::sync::Arc;
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
-use crate::Transport;
-use crate::batch::Batch;
-use crate::batch::Direction;
-use crate::batch::RegionId;
-use crate::batch::ChecksumVerifier;
-use crate::copy;
-use crate::descriptor::RegionDescriptor;
-use crate::descriptor::TransportOffer;
-use crate::descriptor::TransportKind;
+use crate::batch::{Batch, ChecksumVerifier, Direction, RegionId};
+use crate::descriptor::{RegionDescriptor, TransportKind, TransportOffer};
 use crate::error::TransferError;
 use crate::grant::AccessRequest;
 use crate::host::Host;
 use crate::region::Region;
-use crate::session::Session;
-use crate::session::TransportClient;
+use crate::session::{Session, TransportClient};
 use crate::transfer::TransferProgress;
+use crate::{Transport, copy};
 
 /// Pages copied between deadline, cancellation and lease checks.
 const CHECK_INTERVAL_PAGES: usize = 16;
@@ -38,13 +30,23 @@ impl Transport for InProcessTransport {
     }
 
     fn offer(&self, _: RegionId) -> Option<TransportOffer> {
-        Some(TransportOffer { kind: TransportKind::Mem, address: String::new() })
+        Some(TransportOffer {
+            kind: TransportKind::Mem,
+            address: String::new(),
+        })
     }
 
     fn connect(&self, peer: &RegionDescriptor) -> Result<Session, TransferError> {
         let host = Host::find(peer.host);
-        let host = host.ok_or_else(|| TransferError::Unreachable("peer is not in this process".to_owned()))?;
-        Session::start(TransportKind::Mem, peer.host, InProcessClient { host: Arc::downgrade(&host) })
+        let host = host
+            .ok_or_else(|| TransferError::Unreachable("peer is not in this process".to_owned()))?;
+        Session::start(
+            TransportKind::Mem,
+            peer.host,
+            InProcessClient {
+                host: Arc::downgrade(&host),
+            },
+        )
     }
 }
 
@@ -54,9 +56,21 @@ struct InProcessClient {
 
 impl TransportClient for InProcessClient {
     fn run(&mut self, batch: &Batch, progress: &TransferProgress) -> Result<(), TransferError> {
-        let host = self.host.upgrade().filter(|host| !host.shutdown.is_triggered()).ok_or(TransferError::PeerDisconnected)?;
-        let pages: Vec<(u64, u32)> = batch.pages.iter().map(|page| (page.remote, page.len)).collect();
-        let access = AccessRequest { token: batch.grant, direction: batch.direction, region: batch.remote };
+        let host = self
+            .host
+            .upgrade()
+            .filter(|host| !host.shutdown.is_triggered())
+            .ok_or(TransferError::PeerDisconnected)?;
+        let pages: Vec<(u64, u32)> = batch
+            .pages
+            .iter()
+            .map(|page| (page.remote, page.len))
+            .collect();
+        let access = AccessRequest {
+            token: batch.grant,
+            direction: batch.direction,
+            region: batch.remote,
+        };
         let (remote, grant) = host.authorize(access, &pages)?;
         copy_pages(batch, &remote, progress, || {
             if host.shutdown.is_triggered() {
@@ -78,12 +92,16 @@ pub(crate) fn copy_pages(
     let mut keep_waiting = || progress.check_active().and_then(|()| check_lease());
     let _guards = match batch.direction {
         Direction::Pull => [
-            batch.local.lock_while(Vec::new(), batch.local_ranges(), &mut keep_waiting)?,
+            batch
+                .local
+                .lock_while(Vec::new(), batch.local_ranges(), &mut keep_waiting)?,
             remote.lock_while(batch.remote_ranges(), Vec::new(), &mut keep_waiting)?,
         ],
         Direction::Push => [
             remote.lock_while(Vec::new(), batch.remote_ranges(), &mut keep_waiting)?,
-            batch.local.lock_while(batch.local_ranges(), Vec::new(), &mut keep_waiting)?,
+            batch
+                .local
+                .lock_while(batch.local_ranges(), Vec::new(), &mut keep_waiting)?,
         ],
     };
     let mut verifier = ChecksumVerifier::new(&batch.checksums, batch.pages.len());
@@ -95,15 +113,21 @@ pub(crate) fn copy_pages(
             copy::fence();
             progress.advance(verified);
         }
-        let pointers = (batch.local.ptr_at(page.local, u64::from(page.len)), remote.ptr_at(page.remote, u64::from(page.len)));
-        let (Some(local), Some(remote)) = pointers else { return Err(TransferError::OutOfBounds { page: index }) };
+        let pointers = (
+            batch.local.ptr_at(page.local, u64::from(page.len)),
+            remote.ptr_at(page.remote, u64::from(page.len)),
+        );
+        let (Some(local), Some(remote)) = pointers else {
+            return Err(TransferError::OutOfBounds { page: index });
+        };
         let (from, to) = match batch.direction {
             Direction::Pull => (remote, local),
             Direction::Push => (local, remote),
         };
         // SAFETY: both ranges are in bounds; `_guards` locks `from` for reading and `to` for
         // writing.
-        let checksum = unsafe { copy::copy_page(from, to, page.len as usize, verifier.is_enabled()) };
+        let checksum =
+            unsafe { copy::copy_page(from, to, page.len as usize, verifier.is_enabled()) };
         verified = verifier.verify_next(checksum)?;
     }
     copy::fence();

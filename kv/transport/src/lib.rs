@@ -20,74 +20,52 @@
 //! encrypted. A malicious peer that maps a region (`shm`) or holds its UCX key can read beyond its
 //! grant; `tcp` enforces grants strictly.
 
-mod checksum;
 mod batch;
-mod selection;
+mod checksum;
 mod copy;
 mod descriptor;
 mod error;
 mod fabric;
 mod grant;
 mod host;
-mod server_backend;
 mod in_process;
+mod page_io;
+mod poll;
 mod protocol;
 mod range_lock;
 mod region;
+mod selection;
 mod server;
+mod server_backend;
 mod session;
 mod shm;
 mod sockets;
-mod page_io;
 mod tcp;
 #[cfg(test)]
 mod tests;
 mod transfer;
 mod ucx;
-mod poll;
 
 use std::fmt;
 
-pub use batch::Batch;
-pub use batch::Checksums;
-pub use batch::Direction;
-pub use batch::BatchGuard;
-pub use batch::MAX_PAGE_BYTES;
-pub use batch::MAX_PAGES;
-pub use batch::Page;
-pub use batch::RegionId;
-pub use checksum::combine_checksums;
-pub use checksum::page_checksum;
-pub use selection::PROBE_TIMEOUT;
-pub use selection::TransportPreference;
-pub use descriptor::RegionDescriptor;
-pub use descriptor::HostId;
-pub use descriptor::TransportOffer;
-pub use descriptor::TransportKind;
-pub use descriptor::PROTOCOL_VERSION;
-pub use error::PeerRejection;
-pub use error::TransferError;
-pub use fabric::Fabric;
-pub use fabric::FabricConfig;
-pub use grant::MAX_GRANTS;
-pub use grant::Grant;
-pub use grant::GrantToken;
-pub use grant::GrantTable;
-pub use host::PROBE_REGION;
-pub use host::PROBE_BYTES;
-pub use host::MAX_REGIONS;
+pub use batch::{
+    Batch, BatchGuard, Checksums, Direction, MAX_PAGE_BYTES, MAX_PAGES, Page, RegionId,
+};
+pub use checksum::{combine_checksums, page_checksum};
+pub use descriptor::{HostId, PROTOCOL_VERSION, RegionDescriptor, TransportKind, TransportOffer};
+pub use error::{PeerRejection, TransferError};
+pub use fabric::{Fabric, FabricConfig};
+pub use grant::{Grant, GrantTable, GrantToken, MAX_GRANTS};
+pub use host::{MAX_REGIONS, PROBE_BYTES, PROBE_REGION};
 pub use in_process::InProcessTransport;
-pub use region::Region;
-pub use region::RegionGuard;
+pub use region::{Region, RegionGuard};
+pub use selection::{PROBE_TIMEOUT, TransportPreference};
 pub use server::MAX_CONNECTIONS;
-pub use session::MAX_QUEUED_BATCHES;
-pub use session::Session;
+pub use session::{MAX_QUEUED_BATCHES, Session};
 pub use shm::ShmTransport;
 pub use tcp::TcpTransport;
-pub use transfer::TransferStats;
-pub use transfer::Transfer;
-pub use ucx::UcxTransport;
-pub use ucx::UcxConfig;
+pub use transfer::{Transfer, TransferStats};
+pub use ucx::{UcxConfig, UcxTransport};
 
 /// A mechanism for accessing a peer's memory.
 pub trait Transport: fmt::Debug + Send + Sync {

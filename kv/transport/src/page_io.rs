@@ -7,19 +7,11 @@ use std::os::fd::BorrowedFd;
 
 use twox_hash::XxHash3_64;
 
-use crate::batch::Checksums;
-use crate::batch::Segment;
-use crate::batch::ChecksumVerifier;
+use crate::batch::{ChecksumVerifier, Checksums, Segment, segments};
 use crate::checksum::page_checksum;
-use crate::batch::segments;
 use crate::error::TransferError;
-use crate::region::Region;
-use crate::region::RegionGuard;
-use crate::region::page_range;
-use crate::poll::WaitContext;
-use crate::poll::receive;
-use crate::poll::receive_vectored;
-use crate::poll::send_with;
+use crate::poll::{WaitContext, receive, receive_vectored, send_with};
+use crate::region::{Region, RegionGuard, page_range};
 
 /// Pages as (offset, length), in stream order.
 pub(crate) type PageList<'a> = &'a [(u64, u32)];
@@ -33,8 +25,13 @@ fn segment_ranges(pages: PageList<'_>, segment: &Segment) -> Vec<Range<u64>> {
     let mut ranges: Vec<Range<u64>> = Vec::with_capacity(segment.pages.len());
     for page in segment.pages.clone() {
         let (offset, len) = pages[page];
-        let is_whole_page = segment.pages.len() > 1 || (segment.page_offset == 0 && segment.bytes == len);
-        let (offset, len) = if is_whole_page { (offset, len) } else { (offset + u64::from(segment.page_offset), segment.bytes) };
+        let is_whole_page =
+            segment.pages.len() > 1 || (segment.page_offset == 0 && segment.bytes == len);
+        let (offset, len) = if is_whole_page {
+            (offset, len)
+        } else {
+            (offset + u64::from(segment.page_offset), segment.bytes)
+        };
         let range = page_range(offset, len);
         match ranges.last_mut() {
             Some(last) if last.end == range.start => last.end = range.end,
@@ -48,7 +45,8 @@ fn segment_ranges(pages: PageList<'_>, segment: &Segment) -> Vec<Range<u64>> {
 pub(crate) fn send_segment(
     fd: BorrowedFd<'_>,
     header: &[u8],
-    region: &Region, pages: PageList<'_>,
+    region: &Region,
+    pages: PageList<'_>,
     segment: &Segment,
     wait: &impl WaitContext,
 ) -> Result<(), TransferError> {
@@ -60,8 +58,11 @@ pub(crate) fn send_segment(
         let mut slices = Vec::with_capacity(ranges.len() + 1);
         slices.push(IoSlice::new(header));
         for range in &ranges {
-            slices
-                .push(IoSlice::new(guard.bytes(range).ok_or(TransferError::OutOfBounds { page: segment.pages.start })?));
+            slices.push(IoSlice::new(guard.bytes(range).ok_or(
+                TransferError::OutOfBounds {
+                    page: segment.pages.start,
+                },
+            )?));
         }
         let mut unsent = &mut slices[..];
         IoSlice::advance_slices(&mut unsent, sent);
@@ -81,8 +82,18 @@ pub(crate) struct PageReceiver<'a> {
 
 impl<'a> PageReceiver<'a> {
     /// `guard` must hold the write lock on `pages`.
-    pub(crate) fn new(guard: &'a mut RegionGuard, pages: PageList<'a>, checksums: &'a Checksums) -> Self {
-        Self { guard, pages, verifier: ChecksumVerifier::new(checksums, pages.len()), hasher: None, verified: 0 }
+    pub(crate) fn new(
+        guard: &'a mut RegionGuard,
+        pages: PageList<'a>,
+        checksums: &'a Checksums,
+    ) -> Self {
+        Self {
+            guard,
+            pages,
+            verifier: ChecksumVerifier::new(checksums, pages.len()),
+            hasher: None,
+            verified: 0,
+        }
     }
 
     /// Receives and verifies one segment. Returns the number of pages verified so far.
@@ -92,8 +103,16 @@ impl<'a> PageReceiver<'a> {
         segment: &Segment,
         wait: &impl WaitContext,
     ) -> Result<usize, TransferError> {
-        let slices = self.guard.io_slices_mut(&segment_ranges(self.pages, segment));
-        receive_vectored(fd, &mut slices.ok_or(TransferError::OutOfBounds { page: segment.pages.start })?, wait)?;
+        let slices = self
+            .guard
+            .io_slices_mut(&segment_ranges(self.pages, segment));
+        receive_vectored(
+            fd,
+            &mut slices.ok_or(TransferError::OutOfBounds {
+                page: segment.pages.start,
+            })?,
+            wait,
+        )?;
         self.verify_segment(segment)
     }
 
@@ -103,14 +122,23 @@ impl<'a> PageReceiver<'a> {
         if segment.page_offset == 0 && segment.ends_page {
             for page in segment.pages.clone() {
                 let (offset, len) = self.pages[page];
-                let checksum = if self.verifier.is_enabled() { page_checksum(page_bytes(self.guard, page, offset, len)?) } else { 0 };
+                let checksum = if self.verifier.is_enabled() {
+                    page_checksum(page_bytes(self.guard, page, offset, len)?)
+                } else {
+                    0
+                };
                 self.verified = self.verifier.verify_next(checksum)?;
             }
             return Ok(self.verified);
         }
         let page = segment.pages.start;
         if self.verifier.is_enabled() {
-            let bytes = page_bytes(self.guard, page, self.pages[page].0 + u64::from(segment.page_offset), segment.bytes)?;
+            let bytes = page_bytes(
+                self.guard,
+                page,
+                self.pages[page].0 + u64::from(segment.page_offset),
+                segment.bytes,
+            )?;
             self.hasher.get_or_insert_with(XxHash3_64::new).write(bytes);
         }
         if segment.ends_page {
@@ -121,8 +149,15 @@ impl<'a> PageReceiver<'a> {
     }
 }
 
-fn page_bytes(guard: &RegionGuard, page: usize, offset: u64, len: u32) -> Result<&[u8], TransferError> {
-    guard.bytes(&page_range(offset, len)).ok_or(TransferError::OutOfBounds { page })
+fn page_bytes(
+    guard: &RegionGuard,
+    page: usize,
+    offset: u64,
+    len: u32,
+) -> Result<&[u8], TransferError> {
+    guard
+        .bytes(&page_range(offset, len))
+        .ok_or(TransferError::OutOfBounds { page })
 }
 
 /// Discards incoming data until the peer closes the connection.
@@ -130,7 +165,8 @@ pub(crate) fn drain(fd: BorrowedFd<'_>, wait: &impl WaitContext) -> Result<(), T
     let mut scratch = vec![0; 64 << 10];
     loop {
         receive(fd, &mut scratch[..1], wait)?;
-        while rustix::io::read(fd, &mut scratch[..]).is_ok_and(|bytes_read| bytes_read == 64 << 10) {
+        while rustix::io::read(fd, &mut scratch[..]).is_ok_and(|bytes_read| bytes_read == 64 << 10)
+        {
             wait.check_active()?;
         }
     }

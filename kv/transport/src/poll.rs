@@ -4,19 +4,11 @@
 //! or a [`WakeEvent`].
 
 use std::io::IoSliceMut;
-use std::os::fd::AsFd;
-use std::os::fd::BorrowedFd;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::thread;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use rustix::event::EventfdFlags;
-use rustix::event::PollFd;
-use rustix::event::PollFlags;
-use rustix::event::Timespec;
-use rustix::event::eventfd;
-use rustix::event::poll;
+use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::io;
 use rustix::io::Errno;
 
@@ -47,7 +39,10 @@ pub(crate) struct WakeEvent(OwnedFd);
 
 impl WakeEvent {
     pub(crate) fn new() -> Result<Self, TransferError> {
-        Ok(Self(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?))
+        Ok(Self(eventfd(
+            0,
+            EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK,
+        )?))
     }
 
     pub(crate) fn notify(&self) {
@@ -81,20 +76,34 @@ pub(crate) trait WaitContext {
 fn poll_timeout(deadline: Option<Instant>) -> Option<Timespec> {
     let remaining = deadline?.saturating_duration_since(Instant::now());
     let secs = i64::try_from(remaining.as_secs()).unwrap_or(i64::MAX);
-    Some(Timespec { tv_sec: secs, tv_nsec: i64::from(remaining.subsec_nanos()) })
+    Some(Timespec {
+        tv_sec: secs,
+        tv_nsec: i64::from(remaining.subsec_nanos()),
+    })
 }
 
 /// Waits until `fd` is ready or has failed. Returns an error on timeout or cancellation.
-pub(crate) fn wait_ready(fd: BorrowedFd<'_>, interest: PollFlags, wait: &impl WaitContext) -> Result<(), TransferError> {
+pub(crate) fn wait_ready(
+    fd: BorrowedFd<'_>,
+    interest: PollFlags,
+    wait: &impl WaitContext,
+) -> Result<(), TransferError> {
     wait_any(&[fd], interest, wait)
 }
 
 /// Like [`wait_ready`], for any of `fds`.
-pub(crate) fn wait_any(fds: &[BorrowedFd<'_>], interest: PollFlags, wait: &impl WaitContext) -> Result<(), TransferError> {
+pub(crate) fn wait_any(
+    fds: &[BorrowedFd<'_>],
+    interest: PollFlags,
+    wait: &impl WaitContext,
+) -> Result<(), TransferError> {
     let wake_event = wait.wake_event();
     loop {
         wait.check_active()?;
-        let mut poll_fds: Vec<PollFd<'_>> = fds.iter().map(|fd| PollFd::from_borrowed_fd(*fd, interest)).collect();
+        let mut poll_fds: Vec<PollFd<'_>> = fds
+            .iter()
+            .map(|fd| PollFd::from_borrowed_fd(*fd, interest))
+            .collect();
         poll_fds.push(PollFd::new(wake_event, PollFlags::IN));
         match poll(&mut poll_fds, poll_timeout(wait.deadline()).as_ref()) {
             Ok(_) | Err(Errno::INTR) => {}
@@ -124,7 +133,10 @@ pub(crate) fn is_readable(fd: BorrowedFd<'_>) -> bool {
 
 fn poll_now(fd: BorrowedFd<'_>, interest: PollFlags) -> PollFlags {
     let mut fds = [PollFd::from_borrowed_fd(fd, interest)];
-    let zero_timeout = Timespec { tv_sec: 0, tv_nsec: 0 };
+    let zero_timeout = Timespec {
+        tv_sec: 0,
+        tv_nsec: 0,
+    };
     match poll(&mut fds, Some(&zero_timeout)) {
         Ok(_) => fds[0].revents(),
         Err(_) => PollFlags::empty(),
@@ -139,7 +151,10 @@ fn retry_io(
     mut call: impl FnMut() -> io::Result<usize>,
 ) -> Result<usize, TransferError> {
     let is_ready = |result: &io::Result<usize>| !matches!(result, Err(Errno::AGAIN));
-    let mut spin_result = wait.should_spin().then(|| spin_until(|| Some(call()).filter(is_ready))).flatten();
+    let mut spin_result = wait
+        .should_spin()
+        .then(|| spin_until(|| Some(call()).filter(is_ready)))
+        .flatten();
     loop {
         match spin_result.take().unwrap_or_else(&mut call) {
             Ok(0) => return Err(TransferError::PeerDisconnected),
@@ -151,7 +166,11 @@ fn retry_io(
     }
 }
 
-pub(crate) fn receive(fd: BorrowedFd<'_>, dst: &mut [u8], wait: &impl WaitContext) -> Result<(), TransferError> {
+pub(crate) fn receive(
+    fd: BorrowedFd<'_>,
+    dst: &mut [u8],
+    wait: &impl WaitContext,
+) -> Result<(), TransferError> {
     let mut offset = 0;
     while offset < dst.len() {
         offset += retry_io(fd, PollFlags::IN, wait, || io::read(fd, &mut dst[offset..]))?;
@@ -159,7 +178,11 @@ pub(crate) fn receive(fd: BorrowedFd<'_>, dst: &mut [u8], wait: &impl WaitContex
     Ok(())
 }
 
-pub(crate) fn send(fd: BorrowedFd<'_>, src: &[u8], wait: &impl WaitContext) -> Result<(), TransferError> {
+pub(crate) fn send(
+    fd: BorrowedFd<'_>,
+    src: &[u8],
+    wait: &impl WaitContext,
+) -> Result<(), TransferError> {
     let mut offset = 0;
     while offset < src.len() {
         offset += retry_io(fd, PollFlags::OUT, wait, || io::write(fd, &src[offset..]))?;

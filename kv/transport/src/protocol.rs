@@ -7,12 +7,9 @@
 //!
 //! A response has 16 bytes: magic u32, status u8, three zero bytes, page u32, value u32.
 
-use crate::batch::Checksums;
-use crate::batch::MAX_PAGES;
-use crate::batch::RegionId;
+use crate::batch::{Checksums, MAX_PAGES, RegionId};
 use crate::descriptor::PROTOCOL_VERSION;
-use crate::error::PeerRejection;
-use crate::error::TransferError;
+use crate::error::{PeerRejection, TransferError};
 use crate::grant::GrantToken;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"SKV1");
@@ -95,11 +92,15 @@ pub(crate) struct Header {
 }
 
 fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
-    Some(u32::from_le_bytes(bytes.get(offset..offset + 4)?.try_into().ok()?))
+    Some(u32::from_le_bytes(
+        bytes.get(offset..offset + 4)?.try_into().ok()?,
+    ))
 }
 
 fn u64_at(bytes: &[u8], offset: usize) -> Option<u64> {
-    Some(u64::from_le_bytes(bytes.get(offset..offset + 8)?.try_into().ok()?))
+    Some(u64::from_le_bytes(
+        bytes.get(offset..offset + 8)?.try_into().ok()?,
+    ))
 }
 
 impl Request {
@@ -109,7 +110,8 @@ impl Request {
             Checksums::Pages(sums) => (0, sums),
             Checksums::Groups { pages, checksums } => (*pages, checksums),
         };
-        let mut out = Vec::with_capacity(HEADER_BYTES + self.pages.len() * PAGE_ENTRY_BYTES + sums.len() * 8);
+        let mut out =
+            Vec::with_capacity(HEADER_BYTES + self.pages.len() * PAGE_ENTRY_BYTES + sums.len() * 8);
         out.extend_from_slice(&MAGIC.to_le_bytes());
         out.extend_from_slice(&PROTOCOL_VERSION.to_le_bytes());
         out.extend_from_slice(&[self.op as u8, 0]);
@@ -124,7 +126,8 @@ impl Request {
             out.extend_from_slice(&offset.to_le_bytes());
             out.extend_from_slice(&len.to_le_bytes());
         }
-        sums.iter().for_each(|sum| out.extend_from_slice(&sum.to_le_bytes()));
+        sums.iter()
+            .for_each(|sum| out.extend_from_slice(&sum.to_le_bytes()));
         out
     }
 }
@@ -153,8 +156,13 @@ impl Header {
             0 => header.num_pages,
             group_size => header.num_pages.div_ceil(group_size as usize),
         };
-        let is_valid = header.num_pages <= MAX_PAGES && (header.num_checksums == 0 || header.num_checksums == expected_checksums);
-        if is_valid { Ok(header) } else { Err(PeerRejection::Malformed) }
+        let is_valid = header.num_pages <= MAX_PAGES
+            && (header.num_checksums == 0 || header.num_checksums == expected_checksums);
+        if is_valid {
+            Ok(header)
+        } else {
+            Err(PeerRejection::Malformed)
+        }
     }
 
     pub(crate) fn body_len(&self) -> usize {
@@ -167,16 +175,35 @@ impl Header {
         }
         let (pages, sums) = body.split_at(self.num_pages * PAGE_ENTRY_BYTES);
         let page = |bytes: &[u8]| Some((u64_at(bytes, 0)?, u32_at(bytes, 8)?));
-        let pages: Option<Vec<(u64, u32)>> = pages.chunks_exact(PAGE_ENTRY_BYTES).map(page).collect();
+        let pages: Option<Vec<(u64, u32)>> =
+            pages.chunks_exact(PAGE_ENTRY_BYTES).map(page).collect();
         let sums: Option<Vec<u64>> = sums.chunks_exact(8).map(|bytes| u64_at(bytes, 0)).collect();
-        let (Some(pages), Some(checksums)) = (pages, sums) else { return Err(PeerRejection::Malformed) };
+        let (Some(pages), Some(checksums)) = (pages, sums) else {
+            return Err(PeerRejection::Malformed);
+        };
         let checksums = match (checksums.is_empty(), self.group_size) {
             (true, _) => Checksums::None,
             (false, 0) => Checksums::Pages(checksums),
-            (false, group_size) => Checksums::Groups { pages: group_size, checksums },
+            (false, group_size) => Checksums::Groups {
+                pages: group_size,
+                checksums,
+            },
         };
-        let Self { op, region, token, timeout_ms, .. } = self;
-        Ok(Request { op, region, token, timeout_ms, pages, checksums })
+        let Self {
+            op,
+            region,
+            token,
+            timeout_ms,
+            ..
+        } = self;
+        Ok(Request {
+            op,
+            region,
+            token,
+            timeout_ms,
+            pages,
+            checksums,
+        })
     }
 }
 
@@ -207,7 +234,11 @@ fn encode_status(outcome: Result<(), &TransferError>) -> (u8, u32) {
 fn decode_status(code: u8, page: u32) -> Result<(), TransferError> {
     let reason = match code {
         0 => return Ok(()),
-        STATUS_CHECKSUM_MISMATCH => return Err(TransferError::Checksum { page: page as usize }),
+        STATUS_CHECKSUM_MISMATCH => {
+            return Err(TransferError::Checksum {
+                page: page as usize,
+            });
+        }
         1 => PeerRejection::UnknownGrant,
         2 => PeerRejection::Expired,
         3 => PeerRejection::WrongDirection,
@@ -222,7 +253,10 @@ fn decode_status(code: u8, page: u32) -> Result<(), TransferError> {
 }
 
 /// Encodes a response. The meaning of `value` depends on the operation.
-pub(crate) fn encode_response(result: Result<(), &TransferError>, value: u32) -> [u8; RESPONSE_BYTES] {
+pub(crate) fn encode_response(
+    result: Result<(), &TransferError>,
+    value: u32,
+) -> [u8; RESPONSE_BYTES] {
     let (code, page) = encode_status(result);
     let mut out = [0; RESPONSE_BYTES];
     out[..4].copy_from_slice(&MAGIC.to_le_bytes());

@@ -5,11 +5,7 @@
 //! is not fair: conflicts are rare and short.
 
 use std::ops::Range;
-use std::sync::Arc;
-use std::sync::Condvar;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// How often a blocked thread checks for cancellation.
@@ -113,7 +109,11 @@ impl RangeLock {
                 return Ok(());
             }
             state.waiters += 1;
-            state = self.released.wait_timeout(state, CANCEL_POLL_INTERVAL).unwrap_or_else(PoisonError::into_inner).0;
+            state = self
+                .released
+                .wait_timeout(state, CANCEL_POLL_INTERVAL)
+                .unwrap_or_else(PoisonError::into_inner)
+                .0;
             state.waiters -= 1;
             drop(state);
             keep_waiting()?;
@@ -132,7 +132,10 @@ impl RangeLock {
     /// allocate.
     pub(crate) fn run_if_unclaimed(&self, range: &Range<u64>, access: impl FnOnce()) -> bool {
         let state = self.state();
-        let unclaimed = !state.held.iter().any(|held| held.writes.overlaps(range) || held.reads.overlaps(range));
+        let unclaimed = !state
+            .held
+            .iter()
+            .any(|held| held.writes.overlaps(range) || held.reads.overlaps(range));
         if unclaimed {
             access();
         }

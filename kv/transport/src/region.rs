@@ -17,23 +17,16 @@
 use std::ffi::c_void;
 use std::io::IoSliceMut;
 use std::ops::Range;
-use std::os::fd::AsFd;
-use std::os::fd::BorrowedFd;
-use std::os::fd::OwnedFd;
-use std::ptr;
-use std::slice;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+use std::{ptr, slice};
 
-use rustix::fs;
-use rustix::mm;
+use rustix::{fs, mm};
 
 use crate::copy;
 use crate::error::TransferError;
-use crate::range_lock::Claim;
-use crate::range_lock::RangeLock;
-use crate::range_lock::RangeSet;
+use crate::range_lock::{Claim, RangeLock, RangeSet};
 
 /// Longest wait for a conflicting guard. Reaching it means that two owners were given the same
 /// block.
@@ -74,9 +67,15 @@ impl Region {
     /// Allocates `len` zeroed bytes (at least 1) in a memfd that local peers can map. The memfd is
     /// sealed against resizing, and pages are faulted in lazily.
     pub fn shared(name: &str, len: usize) -> Result<Self, TransferError> {
-        let fd = fs::memfd_create(name, fs::MemfdFlags::CLOEXEC | fs::MemfdFlags::ALLOW_SEALING)?;
+        let fd = fs::memfd_create(
+            name,
+            fs::MemfdFlags::CLOEXEC | fs::MemfdFlags::ALLOW_SEALING,
+        )?;
         fs::ftruncate(&fd, len.max(1) as u64)?;
-        fs::fcntl_add_seals(&fd, fs::SealFlags::SHRINK | fs::SealFlags::GROW | fs::SealFlags::SEAL)?;
+        fs::fcntl_add_seals(
+            &fd,
+            fs::SealFlags::SHRINK | fs::SealFlags::GROW | fs::SealFlags::SEAL,
+        )?;
         Self::map(fd, len.max(1), true)
     }
 
@@ -92,33 +91,65 @@ impl Region {
         // SAFETY: the advice applies to the mapping above and fails harmlessly without huge pages.
         let _without_huge_pages = unsafe { mm::madvise(base, len, mm::Advice::LinuxHugepage) };
         Ok(Self {
-            map: Arc::new(Mapping { base: base.cast(), len, writable: true, fd: None, lock: RangeLock::default() }),
+            map: Arc::new(Mapping {
+                base: base.cast(),
+                len,
+                writable: true,
+                fd: None,
+                lock: RangeLock::default(),
+            }),
         })
     }
 
     /// Maps a peer's memfd, which must be sealed against shrinking.
     pub(crate) fn from_peer_fd(fd: OwnedFd, writable: bool) -> Result<Self, TransferError> {
-        let sealed = fs::fcntl_get_seals(&fd).is_ok_and(|seals| seals.contains(fs::SealFlags::SHRINK));
+        let sealed =
+            fs::fcntl_get_seals(&fd).is_ok_and(|seals| seals.contains(fs::SealFlags::SHRINK));
         match usize::try_from(fs::fstat(&fd)?.st_size) {
             Ok(len) if sealed && len > 0 => Self::map(fd, len, writable),
-            _ => Err(TransferError::Unsupported("the peer's memory is empty or not sealed".to_owned())),
+            _ => Err(TransferError::Unsupported(
+                "the peer's memory is empty or not sealed".to_owned(),
+            )),
         }
     }
 
     fn map(fd: OwnedFd, len: usize, writable: bool) -> Result<Self, TransferError> {
-        let protection = if writable { mm::ProtFlags::READ | mm::ProtFlags::WRITE } else { mm::ProtFlags::READ };
+        let protection = if writable {
+            mm::ProtFlags::READ | mm::ProtFlags::WRITE
+        } else {
+            mm::ProtFlags::READ
+        };
         // SAFETY: a new mapping at an address that the kernel chooses.
-        let base = unsafe { mm::mmap(ptr::null_mut(), len, protection, mm::MapFlags::SHARED, &fd, 0)? };
+        let base = unsafe {
+            mm::mmap(
+                ptr::null_mut(),
+                len,
+                protection,
+                mm::MapFlags::SHARED,
+                &fd,
+                0,
+            )?
+        };
         // SAFETY: the advice applies to the mapping above and has no effect without huge pages.
         let _without_huge_pages = unsafe { mm::madvise(base, len, mm::Advice::LinuxHugepage) };
         Ok(Self {
-            map: Arc::new(Mapping { base: base.cast(), len, writable, fd: Some(fd), lock: RangeLock::default() }),
+            map: Arc::new(Mapping {
+                base: base.cast(),
+                len,
+                writable,
+                fd: Some(fd),
+                lock: RangeLock::default(),
+            }),
         })
     }
 
     /// Prefaults the region so that transfers do not incur page faults.
     pub fn populate(&self) -> Result<(), TransferError> {
-        let advice = if self.map.writable { mm::Advice::LinuxPopulateWrite } else { mm::Advice::LinuxPopulateRead };
+        let advice = if self.map.writable {
+            mm::Advice::LinuxPopulateWrite
+        } else {
+            mm::Advice::LinuxPopulateRead
+        };
         // SAFETY: `self` owns the mapping, and the advice does not change its contents.
         unsafe { mm::madvise(self.map.base.cast::<c_void>(), self.map.len, advice)? };
         Ok(())
@@ -140,11 +171,21 @@ impl Region {
     /// Reopens the memfd for a peer, read-only unless `writable` is set.
     pub(crate) fn reopen_fd(&self, writable: bool) -> Result<OwnedFd, TransferError> {
         let Some(fd) = self.fd() else {
-            return Err(TransferError::Unsupported("the region is not shared memory".to_owned()));
+            return Err(TransferError::Unsupported(
+                "the region is not shared memory".to_owned(),
+            ));
         };
         let path = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&fd));
-        let access = if writable { fs::OFlags::RDWR } else { fs::OFlags::RDONLY };
-        Ok(fs::open(path, access | fs::OFlags::CLOEXEC, fs::Mode::empty())?)
+        let access = if writable {
+            fs::OFlags::RDWR
+        } else {
+            fs::OFlags::RDONLY
+        };
+        Ok(fs::open(
+            path,
+            access | fs::OFlags::CLOEXEC,
+            fs::Mode::empty(),
+        )?)
     }
 
     /// The base address, stable while any handle lives. Dereferencing it requires a [`RegionGuard`]
@@ -163,21 +204,34 @@ impl Region {
     /// Whether `offset..offset + len` is in bounds.
     #[must_use]
     pub fn contains(&self, offset: u64, len: u64) -> bool {
-        offset.checked_add(len).is_some_and(|end| end <= self.map.len as u64)
+        offset
+            .checked_add(len)
+            .is_some_and(|end| end <= self.map.len as u64)
     }
 
     /// Returns a pointer to `len` bytes at `offset`, or `None` if the range is out of bounds.
     #[must_use]
     pub fn ptr_at(&self, offset: u64, len: u64) -> Option<*mut u8> {
         // `offset` is at most `len()`, so it fits in a `usize`.
-        self.contains(offset, len).then(|| self.map.base.wrapping_add(offset as usize))
+        self.contains(offset, len)
+            .then(|| self.map.base.wrapping_add(offset as usize))
     }
 
     /// Locks `reads` for shared and `writes` for exclusive access, waiting up to 30 s for
     /// conflicting guards. Fails if two of `writes` overlap.
-    pub fn lock(&self, reads: Vec<Range<u64>>, writes: Vec<Range<u64>>) -> Result<RegionGuard, TransferError> {
+    pub fn lock(
+        &self,
+        reads: Vec<Range<u64>>,
+        writes: Vec<Range<u64>>,
+    ) -> Result<RegionGuard, TransferError> {
         let deadline = Instant::now() + LOCK_TIMEOUT;
-        self.lock_while(reads, writes, || if Instant::now() < deadline { Ok(()) } else { Err(TransferError::Timeout) })
+        self.lock_while(reads, writes, || {
+            if Instant::now() < deadline {
+                Ok(())
+            } else {
+                Err(TransferError::Timeout)
+            }
+        })
     }
 
     /// Like [`Region::lock`], but waits until `keep_waiting` fails.
@@ -188,16 +242,28 @@ impl Region {
         keep_waiting: impl FnMut() -> Result<(), TransferError>,
     ) -> Result<RegionGuard, TransferError> {
         if !self.map.writable && !writes.is_empty() {
-            return Err(TransferError::Unsupported("the region is read-only".to_owned()));
+            return Err(TransferError::Unsupported(
+                "the region is read-only".to_owned(),
+            ));
         }
         let writes = RangeSet::disjoint(writes).ok_or_else(TransferError::overlap)?;
         // Nothing in this process can write a read-only mapping, so one range spares sorting the
         // pages.
         let whole = 0..self.map.len as u64;
-        let reads = if self.map.writable { reads } else { vec![whole] };
-        let claim = Arc::new(Claim { reads: RangeSet::union(reads), writes });
+        let reads = if self.map.writable {
+            reads
+        } else {
+            vec![whole]
+        };
+        let claim = Arc::new(Claim {
+            reads: RangeSet::union(reads),
+            writes,
+        });
         self.map.lock.acquire(&claim, keep_waiting)?;
-        Ok(RegionGuard { region: self.clone(), claim })
+        Ok(RegionGuard {
+            region: self.clone(),
+            claim,
+        })
     }
 
     /// Write-locks the destination pages (offset, length) of a transfer.
@@ -206,7 +272,14 @@ impl Region {
         pages: &[(u64, u32)],
         keep_waiting: impl FnMut() -> Result<(), TransferError>,
     ) -> Result<RegionGuard, TransferError> {
-        self.lock_while(Vec::new(), pages.iter().map(|(offset, len)| page_range(*offset, *len)).collect(), keep_waiting)
+        self.lock_while(
+            Vec::new(),
+            pages
+                .iter()
+                .map(|(offset, len)| page_range(*offset, *len))
+                .collect(),
+            keep_waiting,
+        )
     }
 
     /// Copies from the region. Returns `None` if the range is out of bounds or cannot be
@@ -264,7 +337,8 @@ impl RegionGuard {
     /// Borrows `range`, if it is locked and in bounds.
     pub(crate) fn bytes(&self, range: &Range<u64>) -> Option<&[u8]> {
         // A read-only mapping is another process's memory, which the lock does not protect.
-        let locked = self.region.map.writable && (self.claim.writes.covers(range) || self.claim.reads.covers(range));
+        let locked = self.region.map.writable
+            && (self.claim.writes.covers(range) || self.claim.reads.covers(range));
         let len = locked.then(|| range.end - range.start)?;
         let start = self.region.ptr_at(range.start, len)?;
         // SAFETY: in bounds. The lock excludes other writers, and writing through this guard needs
@@ -276,11 +350,17 @@ impl RegionGuard {
     pub(crate) fn io_slices_mut(&mut self, ranges: &[Range<u64>]) -> Option<Vec<IoSliceMut<'_>>> {
         RangeSet::disjoint(ranges.to_vec())?;
         let borrow = |range: &Range<u64>| {
-            let len = self.claim.writes.covers(range).then(|| range.end - range.start)?;
+            let len = self
+                .claim
+                .writes
+                .covers(range)
+                .then(|| range.end - range.start)?;
             let start = self.region.ptr_at(range.start, len)?;
             // SAFETY: in bounds, locked exclusively and disjoint from the other slices, which all
             // borrow `self` mutably.
-            Some(IoSliceMut::new(unsafe { slice::from_raw_parts_mut(start, len as usize) }))
+            Some(IoSliceMut::new(unsafe {
+                slice::from_raw_parts_mut(start, len as usize)
+            }))
         };
         ranges.iter().map(borrow).collect()
     }

@@ -2,19 +2,13 @@
 //!
 //! TCP is skipped when shared memory works, because sockets copy the data twice.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::Fabric;
-use crate::batch::Batch;
-use crate::batch::Direction;
-use crate::batch::Page;
-use crate::descriptor::RegionDescriptor;
-use crate::descriptor::TransportKind;
+use crate::batch::{Batch, Direction, Page};
+use crate::descriptor::{RegionDescriptor, TransportKind};
 use crate::error::TransferError;
-use crate::host::Host;
-use crate::host::PROBE_REGION;
-use crate::host::PROBE_BYTES;
+use crate::host::{Host, PROBE_BYTES, PROBE_REGION};
 use crate::region::Region;
 use crate::session::Session;
 use crate::ucx::UcxConfig;
@@ -47,7 +41,9 @@ impl TransportPreference {
             None if local_only => vec![TransportKind::Shm, TransportKind::Tcp],
             None => vec![TransportKind::Shm, TransportKind::Ucx, TransportKind::Tcp],
         };
-        std::iter::once(TransportKind::Mem).chain(inter_process).collect()
+        std::iter::once(TransportKind::Mem)
+            .chain(inter_process)
+            .collect()
     }
 }
 
@@ -61,9 +57,13 @@ pub(crate) fn fastest(rates: &[f64]) -> Option<usize> {
 }
 
 /// See [`Fabric::connect_fastest`].
-pub(crate) fn connect_fastest(fabric: &Fabric, peer: &RegionDescriptor) -> Result<Session, TransferError> {
+pub(crate) fn connect_fastest(
+    fabric: &Fabric,
+    peer: &RegionDescriptor,
+) -> Result<Session, TransferError> {
     let local_kinds = fabric.kinds();
-    let is_supported = |kind: TransportKind| peer.address(kind).is_some() && local_kinds.contains(&kind);
+    let is_supported =
+        |kind: TransportKind| peer.address(kind).is_some() && local_kinds.contains(&kind);
     if is_supported(TransportKind::Mem) && Host::find(peer.host).is_some() {
         return fabric.connect(peer, TransportKind::Mem);
     }
@@ -71,11 +71,15 @@ pub(crate) fn connect_fastest(fabric: &Fabric, peer: &RegionDescriptor) -> Resul
     let mut sessions = Vec::new();
     let mut rates = Vec::new();
     for kind in [TransportKind::Shm, TransportKind::Ucx, TransportKind::Tcp] {
-        let has_shm = sessions.iter().any(|session: &Session| session.kind() == TransportKind::Shm);
+        let has_shm = sessions
+            .iter()
+            .any(|session: &Session| session.kind() == TransportKind::Shm);
         if !is_supported(kind) || (kind == TransportKind::Tcp && has_shm) {
             continue;
         }
-        let result = fabric.connect(peer, kind).and_then(|session| probe(&session, peer).map(|rate| (session, rate)));
+        let result = fabric
+            .connect(peer, kind)
+            .and_then(|session| probe(&session, peer).map(|rate| (session, rate)));
         match result {
             Ok((session, rate)) => {
                 tracing::debug!(%kind, gb_per_s = rate / 1e9, "measured transport bandwidth to peer");
@@ -99,9 +103,21 @@ fn probe(session: &Session, peer: &RegionDescriptor) -> Result<f64, TransferErro
     let deadline = Instant::now() + PROBE_TIMEOUT;
     let local = Region::private(READS_PER_ROUND * PROBE_BYTES)?;
     let read = |count: usize| {
-        let page = |index: usize| Page { local: (index * PROBE_BYTES) as u64, remote: 0, len: PROBE_BYTES as u32 };
-        let batch = Batch::new(Direction::Pull, &local, PROBE_REGION, (0..count).map(page).collect(), peer.connect_token);
-        session.submit(batch.with_timeout(deadline.saturating_duration_since(Instant::now()))).wait()
+        let page = |index: usize| Page {
+            local: (index * PROBE_BYTES) as u64,
+            remote: 0,
+            len: PROBE_BYTES as u32,
+        };
+        let batch = Batch::new(
+            Direction::Pull,
+            &local,
+            PROBE_REGION,
+            (0..count).map(page).collect(),
+            peer.connect_token,
+        );
+        session
+            .submit(batch.with_timeout(deadline.saturating_duration_since(Instant::now())))
+            .wait()
     };
     let mut best: f64 = 0.0;
     for round in 0..=PROBE_ROUNDS {
@@ -131,12 +147,19 @@ mod tests {
 
     #[test]
     fn ucx_is_enabled_by_default_only_for_remote_peers() {
-        use TransportKind::Mem;
-        use TransportKind::Shm;
-        use TransportKind::Tcp;
-        use TransportKind::Ucx;
+        use TransportKind::{Mem, Shm, Tcp, Ucx};
         assert_eq!(TransportPreference::default().kinds(true), [Mem, Shm, Tcp]);
-        assert_eq!(TransportPreference::default().kinds(false), [Mem, Shm, Ucx, Tcp]);
-        assert_eq!(TransportPreference { forced: Some(Ucx), ..TransportPreference::default() }.kinds(true), [Mem, Ucx]);
+        assert_eq!(
+            TransportPreference::default().kinds(false),
+            [Mem, Shm, Ucx, Tcp]
+        );
+        assert_eq!(
+            TransportPreference {
+                forced: Some(Ucx),
+                ..TransportPreference::default()
+            }
+            .kinds(true),
+            [Mem, Ucx]
+        );
     }
 }

@@ -3,50 +3,29 @@
 //! Every request is authorized before memory is accessed. A connection is closed if it presents an
 //! unknown token or sends no request within `FIRST_REQUEST_TIMEOUT`.
 
-use std::net::SocketAddr;
-use std::net::TcpListener;
-use std::os::fd::AsFd;
-use std::os::fd::OwnedFd;
+use std::net::{SocketAddr, TcpListener};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixListener;
-use std::panic::AssertUnwindSafe;
-use std::panic::catch_unwind;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use rustix::event::PollFlags;
 
-use crate::batch::Checksums;
-use crate::batch::Direction;
-use crate::error::PeerRejection;
-use crate::error::TransferError;
-use crate::grant::AccessRequest;
-use crate::grant::GrantGuard;
+use crate::batch::{Checksums, Direction};
+use crate::error::{PeerRejection, TransferError};
+use crate::grant::{AccessRequest, GrantGuard};
 use crate::host::Host;
-use crate::server_backend::MessageTransfer;
-use crate::server_backend::PeerWorker;
-use crate::server_backend::ServerBackend;
-use crate::protocol::MAX_ADDRESS_BYTES;
-use crate::protocol::RESPONSE_BYTES;
-use crate::protocol::HEADER_BYTES;
-use crate::protocol::Header;
-use crate::protocol::Op;
-use crate::protocol::Request;
-use crate::protocol::encode_response;
-use crate::region::Region;
-use crate::region::RegionGuard;
+use crate::page_io::{PageReceiver, drain, send_segment, split_segments};
+use crate::poll::{WaitContext, receive, send, wait_any};
+use crate::protocol::{
+    HEADER_BYTES, Header, MAX_ADDRESS_BYTES, Op, RESPONSE_BYTES, Request, encode_response,
+};
+use crate::region::{Region, RegionGuard};
+use crate::server_backend::{MessageTransfer, PeerWorker, ServerBackend};
 use crate::sockets;
-use crate::page_io::PageReceiver;
-use crate::page_io::split_segments;
-use crate::page_io::drain;
-use crate::page_io::send_segment;
-use crate::poll::WaitContext;
-use crate::poll::receive;
-use crate::poll::send;
-use crate::poll::wait_any;
 
 /// Maximum concurrent data connections per host.
 pub const MAX_CONNECTIONS: usize = 512;
@@ -72,7 +51,8 @@ impl OneSidedAccess {
             && request.checksums != Checksums::None
         {
             let mut receiver = PageReceiver::new(guard, &request.pages, &request.checksums);
-            split_segments(&request.pages).try_for_each(|segment| receiver.verify_segment(&segment).map(drop))?;
+            split_segments(&request.pages)
+                .try_for_each(|segment| receiver.verify_segment(&segment).map(drop))?;
             // The lease may have expired during verification.
             self.grant.check_valid(Instant::now())?;
         }
@@ -88,12 +68,23 @@ pub(crate) fn start(
     backend: Option<Arc<dyn ServerBackend>>,
 ) -> Result<thread::JoinHandle<()>, TransferError> {
     let host = Arc::clone(host);
-    Ok(thread::Builder::new().name("kv-accept".to_owned()).spawn(move || accept_loop(&host, &tcp, &unix_listener, &backend))?)
+    Ok(thread::Builder::new()
+        .name("kv-accept".to_owned())
+        .spawn(move || accept_loop(&host, &tcp, &unix_listener, &backend))?)
 }
 
-fn accept_loop(host: &Arc<Host>, tcp: &Option<TcpListener>, unix_listener: &Option<UnixListener>, backend: &Option<Arc<dyn ServerBackend>>) {
+fn accept_loop(
+    host: &Arc<Host>,
+    tcp: &Option<TcpListener>,
+    unix_listener: &Option<UnixListener>,
+    backend: &Option<Arc<dyn ServerBackend>>,
+) {
     let num_connections = Arc::new(AtomicUsize::new(0));
-    let listeners: Vec<_> = tcp.iter().map(AsFd::as_fd).chain(unix_listener.iter().map(AsFd::as_fd)).collect();
+    let listeners: Vec<_> = tcp
+        .iter()
+        .map(AsFd::as_fd)
+        .chain(unix_listener.iter().map(AsFd::as_fd))
+        .collect();
     while wait_any(&listeners, PollFlags::IN, &host.shutdown.wait_context(None)).is_ok() {
         if let Some(listener) = tcp
             && let Ok((socket, _)) = listener.accept()
@@ -101,7 +92,12 @@ fn accept_loop(host: &Arc<Host>, tcp: &Option<TcpListener>, unix_listener: &Opti
             let configured = sockets::configure_tcp(socket.as_fd());
             if configured.is_ok() {
                 spawn_connection(
-                    Connection { host: Arc::clone(host), fd: socket.into(), unix_listener: false, backend: backend.clone() },
+                    Connection {
+                        host: Arc::clone(host),
+                        fd: socket.into(),
+                        unix_listener: false,
+                        backend: backend.clone(),
+                    },
                     &num_connections,
                 );
             }
@@ -111,7 +107,15 @@ fn accept_loop(host: &Arc<Host>, tcp: &Option<TcpListener>, unix_listener: &Opti
             && sockets::is_same_user_or_root(socket.as_fd())
             && socket.set_nonblocking(true).is_ok()
         {
-            spawn_connection(Connection { host: Arc::clone(host), fd: socket.into(), unix_listener: true, backend: backend.clone() }, &num_connections);
+            spawn_connection(
+                Connection {
+                    host: Arc::clone(host),
+                    fd: socket.into(),
+                    unix_listener: true,
+                    backend: backend.clone(),
+                },
+                &num_connections,
+            );
         }
     }
 }
@@ -122,12 +126,14 @@ fn spawn_connection(connection: Connection, num_connections: &Arc<AtomicUsize>) 
         return;
     }
     let count = Arc::clone(num_connections);
-    let thread = thread::Builder::new().name("kv-serve".to_owned()).spawn(move || {
-        // Closing the socket reports any error or panic to the peer.
-        let _result = catch_unwind(AssertUnwindSafe(|| connection.serve()));
-        drop(connection);
-        count.fetch_sub(1, Ordering::AcqRel);
-    });
+    let thread = thread::Builder::new()
+        .name("kv-serve".to_owned())
+        .spawn(move || {
+            // Closing the socket reports any error or panic to the peer.
+            let _result = catch_unwind(AssertUnwindSafe(|| connection.serve()));
+            drop(connection);
+            count.fetch_sub(1, Ordering::AcqRel);
+        });
     if thread.is_err() {
         num_connections.fetch_sub(1, Ordering::AcqRel);
     }
@@ -149,29 +155,44 @@ impl Connection {
         let mut worker: Option<Box<dyn PeerWorker>> = None;
         loop {
             if let Some(worker) = &worker {
-                worker.progress_until_readable(self.fd.as_fd(), &self.host.shutdown.wait_context(None))?;
+                worker.progress_until_readable(
+                    self.fd.as_fd(),
+                    &self.host.shutdown.wait_context(None),
+                )?;
             }
             let request = self.next_request(timeout)?;
             match request.op {
                 Op::OpenWorker => self.open_worker(&request, &mut worker)?,
-                Op::MessagePull | Op::MessagePush => self.transfer_messages(&request, worker.as_deref())?,
+                Op::MessagePull | Op::MessagePush => {
+                    self.transfer_messages(&request, worker.as_deref())?
+                }
                 _ => self.dispatch(request, &mut one_sided)?,
             }
             timeout = None;
         }
     }
 
-    fn open_worker(&self, request: &Request, worker: &mut Option<Box<dyn PeerWorker>>) -> Result<(), TransferError> {
+    fn open_worker(
+        &self,
+        request: &Request,
+        worker: &mut Option<Box<dyn PeerWorker>>,
+    ) -> Result<(), TransferError> {
         if let Err(reason) = self.host.authorize(access_request(request), &request.pages) {
             return self.reject(reason);
         }
-        let Some(backend) = self.backend.clone() else { return self.reject(PeerRejection::NotOffered) };
+        let Some(backend) = self.backend.clone() else {
+            return self.reject(PeerRejection::NotOffered);
+        };
         let len = request.timeout_ms as usize;
         if len > MAX_ADDRESS_BYTES {
             return Err(PeerRejection::Malformed.into());
         }
         let mut peer_address = vec![0; len];
-        receive(self.fd.as_fd(), &mut peer_address, &self.host.shutdown.wait_context(Some(IO_TIMEOUT)))?;
+        receive(
+            self.fd.as_fd(),
+            &mut peer_address,
+            &self.host.shutdown.wait_context(Some(IO_TIMEOUT)),
+        )?;
         let opened = match backend.open_worker(&peer_address) {
             Ok(opened) => worker.insert(opened),
             Err(error) => {
@@ -180,7 +201,11 @@ impl Connection {
             }
         };
         self.respond(Ok(()), opened.address().len() as u32)?;
-        send(self.fd.as_fd(), opened.address(), &self.host.shutdown.wait_context(Some(IO_TIMEOUT)))
+        send(
+            self.fd.as_fd(),
+            opened.address(),
+            &self.host.shutdown.wait_context(Some(IO_TIMEOUT)),
+        )
     }
 
     fn next_request(&self, timeout: Option<Duration>) -> Result<Request, TransferError> {
@@ -195,64 +220,114 @@ impl Connection {
         let mut header = [0; HEADER_BYTES];
         // The next request often follows immediately, so spin on established connections.
         let wait = self.host.shutdown.wait_context(timeout);
-        let wait = if timeout.is_none() { wait.with_spin() } else { wait };
+        let wait = if timeout.is_none() {
+            wait.with_spin()
+        } else {
+            wait
+        };
         receive(self.fd.as_fd(), &mut header, &wait)?;
         let header = Header::decode(&header)?;
         let mut body = vec![0; header.body_len()];
-        receive(self.fd.as_fd(), &mut body, &self.host.shutdown.wait_context(Some(IO_TIMEOUT)).with_spin())?;
+        receive(
+            self.fd.as_fd(),
+            &mut body,
+            &self
+                .host
+                .shutdown
+                .wait_context(Some(IO_TIMEOUT))
+                .with_spin(),
+        )?;
         Ok(header.decode_body(&body)?)
     }
 
     fn respond(&self, result: Result<(), &TransferError>, value: u32) -> Result<(), TransferError> {
-        send(self.fd.as_fd(), &encode_response(result, value), &self.host.shutdown.wait_context(Some(IO_TIMEOUT)))
+        send(
+            self.fd.as_fd(),
+            &encode_response(result, value),
+            &self.host.shutdown.wait_context(Some(IO_TIMEOUT)),
+        )
     }
 
     /// Sends a rejection. Closes the connection if the token is unknown.
     fn reject(&self, reason: PeerRejection) -> Result<(), TransferError> {
         self.respond(Err(&reason.into()), 0)?;
-        if reason == PeerRejection::UnknownGrant { Err(reason.into()) } else { Ok(()) }
+        if reason == PeerRejection::UnknownGrant {
+            Err(reason.into())
+        } else {
+            Ok(())
+        }
     }
 
-    fn dispatch(&self, request: Request, one_sided: &mut Option<OneSidedAccess>) -> Result<(), TransferError> {
+    fn dispatch(
+        &self,
+        request: Request,
+        one_sided: &mut Option<OneSidedAccess>,
+    ) -> Result<(), TransferError> {
         match request.op {
             Op::Pull => self.pull(&request),
             Op::Push => self.push(&request),
             Op::Map | Op::MapWritable => self.map(&request),
             Op::BeginPull | Op::BeginPush => self.begin_one_sided(request, one_sided),
             Op::CheckLease => {
-                let OneSidedAccess { grant, .. } = one_sided.as_ref().ok_or(TransferError::Rejected(PeerRejection::Malformed))?;
+                let OneSidedAccess { grant, .. } = one_sided
+                    .as_ref()
+                    .ok_or(TransferError::Rejected(PeerRejection::Malformed))?;
                 match grant.check_valid(Instant::now()) {
                     Ok(()) => self.respond(Ok(()), remaining_lease_ms(grant)),
                     Err(reason) => self.respond(Err(&reason.into()), 0),
                 }
             }
             Op::End => {
-                let mut one_sided = one_sided.take().ok_or(TransferError::Rejected(PeerRejection::Malformed))?;
+                let mut one_sided = one_sided
+                    .take()
+                    .ok_or(TransferError::Rejected(PeerRejection::Malformed))?;
                 let outcome = one_sided.finish();
                 drop(one_sided);
                 self.respond(outcome.as_ref().copied(), 0)
             }
-            Op::OpenWorker | Op::MessagePull | Op::MessagePush => Err(PeerRejection::Malformed.into()),
+            Op::OpenWorker | Op::MessagePull | Op::MessagePush => {
+                Err(PeerRejection::Malformed.into())
+            }
         }
     }
 
     /// Transfers pages as active messages through this connection's UCX worker.
-    fn transfer_messages(&self, request: &Request, worker: Option<&dyn PeerWorker>) -> Result<(), TransferError> {
+    fn transfer_messages(
+        &self,
+        request: &Request,
+        worker: Option<&dyn PeerWorker>,
+    ) -> Result<(), TransferError> {
         let worker = worker.ok_or(TransferError::Rejected(PeerRejection::Malformed))?;
         let (region, grant) = match self.host.authorize(access_request(request), &request.pages) {
             Ok(authorized) => authorized,
             Err(reason) => return self.reject(reason),
         };
         let check_lease = || Ok(grant.check_valid(Instant::now())?);
-        let Request { pages, checksums, .. } = request;
-        let wait = self.host.shutdown.wait_context(Some(request_timeout(request)));
-        let transfer = MessageTransfer { region: &region, pages, checksums, fd: self.fd.as_fd(), wait: &wait, check_lease: &check_lease };
+        let Request {
+            pages, checksums, ..
+        } = request;
+        let wait = self
+            .host
+            .shutdown
+            .wait_context(Some(request_timeout(request)));
+        let transfer = MessageTransfer {
+            region: &region,
+            pages,
+            checksums,
+            fd: self.fd.as_fd(),
+            wait: &wait,
+            check_lease: &check_lease,
+        };
         let is_push = request.op == Op::MessagePush;
         if is_push {
             worker.start_receive(&transfer, self.lock_destination(&region, request, &grant)?);
         }
         self.respond(Ok(()), 0)?;
-        let result = if is_push { worker.finish_receive(&transfer) } else { worker.send(&transfer) };
+        let result = if is_push {
+            worker.finish_receive(&transfer)
+        } else {
+            worker.send(&transfer)
+        };
         let outcome = result.and_then(|()| check_lease());
         drop(grant);
         match &outcome {
@@ -271,15 +346,25 @@ impl Connection {
         request: &Request,
         grant: &GrantGuard,
     ) -> Result<RegionGuard, TransferError> {
-        let wait = self.host.shutdown.wait_context(Some(request_timeout(request)));
+        let wait = self
+            .host
+            .shutdown
+            .wait_context(Some(request_timeout(request)));
         region.lock_destination(&request.pages, || {
             grant.check_valid(Instant::now())?;
             wait.check_active()
         })
     }
 
-    fn begin_one_sided(&self, request: Request, one_sided: &mut Option<OneSidedAccess>) -> Result<(), TransferError> {
-        let (region, grant) = match self.host.authorize(access_request(&request), &request.pages) {
+    fn begin_one_sided(
+        &self,
+        request: Request,
+        one_sided: &mut Option<OneSidedAccess>,
+    ) -> Result<(), TransferError> {
+        let (region, grant) = match self
+            .host
+            .authorize(access_request(&request), &request.pages)
+        {
             Ok(authorized) => authorized,
             Err(reason) => return self.reject(reason),
         };
@@ -297,19 +382,37 @@ impl Connection {
             Ok(authorized) => authorized,
             Err(reason) => return self.reject(reason),
         };
-        let wait = self.host.shutdown.wait_context(Some(request_timeout(request)));
+        let wait = self
+            .host
+            .shutdown
+            .wait_context(Some(request_timeout(request)));
         send(self.fd.as_fd(), &encode_response(Ok(()), 0), &wait)?;
         for segment in split_segments(&request.pages) {
             if let Err(reason) = grant.check_valid(Instant::now()) {
-                return send(self.fd.as_fd(), &encode_response(Err(&reason.into()), 0), &wait);
+                return send(
+                    self.fd.as_fd(),
+                    &encode_response(Err(&reason.into()), 0),
+                    &wait,
+                );
             }
             let header = encode_response(Ok(()), segment.bytes);
-            send_segment(self.fd.as_fd(), &header, &region, &request.pages, &segment, &wait)?;
+            send_segment(
+                self.fd.as_fd(),
+                &header,
+                &region,
+                &request.pages,
+                &segment,
+                &wait,
+            )?;
         }
         // The last segment is valid only if the lease outlasted the read.
         match grant.check_valid(Instant::now()) {
             Ok(()) => send(self.fd.as_fd(), &encode_response(Ok(()), 0), &wait),
-            Err(reason) => send(self.fd.as_fd(), &encode_response(Err(&reason.into()), 0), &wait),
+            Err(reason) => send(
+                self.fd.as_fd(),
+                &encode_response(Err(&reason.into()), 0),
+                &wait,
+            ),
         }
     }
 
@@ -318,13 +421,22 @@ impl Connection {
             Ok(authorized) => authorized,
             Err(reason) => return self.reject(reason),
         };
-        let wait = self.host.shutdown.wait_context(Some(request_timeout(request)));
+        let wait = self
+            .host
+            .shutdown
+            .wait_context(Some(request_timeout(request)));
         let mut guard = self.lock_destination(&region, request, &grant)?;
         send(self.fd.as_fd(), &encode_response(Ok(()), 0), &wait)?;
         let mut receiver = PageReceiver::new(&mut guard, &request.pages, &request.checksums);
         for segment in split_segments(&request.pages) {
-            let lease_status = grant.check_valid(Instant::now()).map_err(TransferError::from);
-            let result = lease_status.and_then(|()| receiver.receive_segment(self.fd.as_fd(), &segment, &wait).map(drop));
+            let lease_status = grant
+                .check_valid(Instant::now())
+                .map_err(TransferError::from);
+            let result = lease_status.and_then(|()| {
+                receiver
+                    .receive_segment(self.fd.as_fd(), &segment, &wait)
+                    .map(drop)
+            });
             match result {
                 Ok(()) => {}
                 Err(error @ (TransferError::Checksum { .. } | TransferError::Rejected(_))) => {
@@ -363,21 +475,40 @@ impl Connection {
 }
 
 fn access_request(request: &Request) -> AccessRequest {
-    let is_push = matches!(request.op, Op::Push | Op::BeginPush | Op::MapWritable | Op::MessagePush);
-    let direction = if is_push { Direction::Push } else { Direction::Pull };
-    AccessRequest { token: request.token, direction, region: request.region }
+    let is_push = matches!(
+        request.op,
+        Op::Push | Op::BeginPush | Op::MapWritable | Op::MessagePush
+    );
+    let direction = if is_push {
+        Direction::Push
+    } else {
+        Direction::Pull
+    };
+    AccessRequest {
+        token: request.token,
+        direction,
+        region: request.region,
+    }
 }
 
 /// Remaining lease time, rounded up so that the peer does not recheck too early.
 fn remaining_lease_ms(grant: &GrantGuard) -> u32 {
-    u32::try_from(grant.remaining(Instant::now()).as_millis()).unwrap_or(u32::MAX).saturating_add(1)
+    u32::try_from(grant.remaining(Instant::now()).as_millis())
+        .unwrap_or(u32::MAX)
+        .saturating_add(1)
 }
 
 fn request_timeout(request: &Request) -> Duration {
     Duration::from_millis(u64::from(request.timeout_ms)).min(MAX_TRANSFER_TIMEOUT)
 }
 
-pub(crate) fn advertised_addr(listener: &TcpListener, advertise: Option<std::net::IpAddr>) -> Option<SocketAddr> {
+pub(crate) fn advertised_addr(
+    listener: &TcpListener,
+    advertise: Option<std::net::IpAddr>,
+) -> Option<SocketAddr> {
     let bound = listener.local_addr().ok()?;
-    Some(SocketAddr::new(advertise.unwrap_or(bound.ip()), bound.port()))
+    Some(SocketAddr::new(
+        advertise.unwrap_or(bound.ip()),
+        bound.port(),
+    ))
 }

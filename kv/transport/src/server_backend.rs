@@ -6,15 +6,17 @@ use std::sync::Arc;
 use crate::batch::Checksums;
 use crate::error::TransferError;
 use crate::host::ServerWaitContext;
-use crate::region::Region;
-use crate::region::RegionGuard;
 use crate::page_io::PageList;
+use crate::region::{Region, RegionGuard};
 
 /// Creates per-connection workers.
 pub(crate) trait ServerBackend: Send + Sync + 'static {
     /// Creates a worker that the calling thread must drive. `peer_address` is empty in one-sided
     /// mode.
-    fn open_worker(self: Arc<Self>, peer_address: &[u8]) -> Result<Box<dyn PeerWorker>, TransferError>;
+    fn open_worker(
+        self: Arc<Self>,
+        peer_address: &[u8],
+    ) -> Result<Box<dyn PeerWorker>, TransferError>;
 }
 
 /// An authorized transfer of pages as active messages.
@@ -35,7 +37,11 @@ pub(crate) trait PeerWorker {
     fn address(&self) -> &[u8];
 
     /// Drives the worker until the control connection is readable.
-    fn progress_until_readable(&self, fd: BorrowedFd<'_>, wait: &ServerWaitContext<'_>) -> Result<(), TransferError>;
+    fn progress_until_readable(
+        &self,
+        fd: BorrowedFd<'_>,
+        wait: &ServerWaitContext<'_>,
+    ) -> Result<(), TransferError>;
 
     /// Sends the pages, which are no longer read after this returns.
     fn send(&self, transfer: &MessageTransfer<'_>) -> Result<(), TransferError>;

@@ -3,32 +3,18 @@
 //! A dedicated thread runs batches in submission order, so large copies never block an async
 //! runtime. Each batch has its own timeout, and a failed batch does not affect the next.
 
-use std::panic::AssertUnwindSafe;
-use std::panic::catch_unwind;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
-use std::sync::mpsc::Receiver;
-use std::sync::mpsc::SyncSender;
-use std::sync::mpsc::TrySendError;
-use std::sync::mpsc::sync_channel;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::batch::Batch;
-use crate::descriptor::HostId;
-use crate::descriptor::TransportKind;
-use crate::error::PeerRejection;
-use crate::error::TransferError;
-use crate::transfer::TransferStats;
-use crate::transfer::TransferProgress;
-use crate::transfer::Transfer;
-use crate::poll::WakeEvent;
-use crate::poll::spin_until;
+use crate::descriptor::{HostId, TransportKind};
+use crate::error::{PeerRejection, TransferError};
+use crate::poll::{WakeEvent, spin_until};
+use crate::transfer::{Transfer, TransferProgress, TransferStats};
 
 /// Maximum number of queued batches per session.
 pub const MAX_QUEUED_BATCHES: usize = 64;
@@ -87,7 +73,11 @@ pub struct Session {
 }
 
 impl Session {
-    pub(crate) fn start(kind: TransportKind, peer: HostId, client: impl TransportClient + Send) -> Result<Self, TransferError> {
+    pub(crate) fn start(
+        kind: TransportKind,
+        peer: HostId,
+        client: impl TransportClient + Send,
+    ) -> Result<Self, TransferError> {
         Self::start_with(kind, peer, || client)
     }
 
@@ -100,18 +90,32 @@ impl Session {
         let (jobs, queue) = sync_channel(MAX_QUEUED_BATCHES);
         let closing = AtomicBool::new(false);
         let current = Mutex::new(None);
-        let shared = SessionState { wake_event: Arc::new(WakeEvent::new()?), closing, current, bandwidth: BandwidthEstimator::default() };
+        let shared = SessionState {
+            wake_event: Arc::new(WakeEvent::new()?),
+            closing,
+            current,
+            bandwidth: BandwidthEstimator::default(),
+        };
         let shared = Arc::new(shared);
         let thread = thread::Builder::new().name(format!("kv-{kind}"));
         let thread_state = Arc::clone(&shared);
         // The thread is detached and exits when the queue closes. Batch guards keep pages reserved
         // until then.
         thread.spawn(move || {
-            if catch_unwind(AssertUnwindSafe(|| run_session(make_client(), &queue, &thread_state))).is_err() {
+            if catch_unwind(AssertUnwindSafe(|| {
+                run_session(make_client(), &queue, &thread_state)
+            }))
+            .is_err()
+            {
                 fail_transfers(&queue, &thread_state);
             }
         })?;
-        Ok(Self { kind, peer, jobs, shared })
+        Ok(Self {
+            kind,
+            peer,
+            jobs,
+            shared,
+        })
     }
 
     /// The transport in use.
@@ -160,7 +164,12 @@ impl Session {
 impl Drop for Session {
     fn drop(&mut self) {
         self.shared.closing.store(true, Ordering::Release);
-        if let Some(progress) = &*self.shared.current.lock().unwrap_or_else(PoisonError::into_inner) {
+        if let Some(progress) = &*self
+            .shared
+            .current
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+        {
             progress.cancel();
         }
     }
@@ -169,7 +178,11 @@ impl Drop for Session {
 /// Fails the current transfer and all later ones after a transport panic, so that the caller
 /// reconnects.
 fn fail_transfers(queue: &Receiver<(Batch, Arc<TransferProgress>)>, shared: &SessionState) {
-    let current = shared.current.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let current = shared
+        .current
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .take();
     if let Some(progress) = current {
         progress.finish(Err(TransferError::PeerDisconnected));
     }
@@ -179,7 +192,11 @@ fn fail_transfers(queue: &Receiver<(Batch, Arc<TransferProgress>)>, shared: &Ses
     }
 }
 
-fn run_session(mut client: impl TransportClient, queue: &Receiver<(Batch, Arc<TransferProgress>)>, shared: &SessionState) {
+fn run_session(
+    mut client: impl TransportClient,
+    queue: &Receiver<(Batch, Arc<TransferProgress>)>,
+    shared: &SessionState,
+) {
     // Batches often arrive back to back, so spin before blocking.
     let next = || spin_until(|| queue.try_recv().ok()).or_else(|| queue.recv().ok());
     while let Some((batch, progress)) = next() {
@@ -190,7 +207,9 @@ fn run_session(mut client: impl TransportClient, queue: &Receiver<(Batch, Arc<Tr
             progress.cancel();
         }
         let start = Instant::now();
-        let outcome = progress.check_active().and_then(|()| client.run(&batch, &progress));
+        let outcome = progress
+            .check_active()
+            .and_then(|()| client.run(&batch, &progress));
         let bytes = batch.bytes();
         let elapsed = start.elapsed();
         if outcome.is_ok() && bytes >= MIN_BANDWIDTH_SAMPLE_BYTES {

@@ -10,42 +10,23 @@
 //! completion without waiting for its response.
 
 use std::collections::HashMap;
-use std::os::fd::AsFd;
-use std::os::fd::OwnedFd;
-use std::sync::Mutex;
-use std::sync::PoisonError;
-use std::time::Duration;
-use std::time::Instant;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use rustix::io;
 
-use crate::Transport;
-use crate::batch::Batch;
-use crate::batch::Checksums;
-use crate::batch::Direction;
-use crate::batch::RegionId;
-use crate::descriptor::RegionDescriptor;
-use crate::descriptor::HostId;
-use crate::descriptor::TransportOffer;
-use crate::descriptor::TransportKind;
-use crate::error::PeerRejection;
-use crate::error::TransferError;
+use crate::batch::{Batch, Checksums, Direction, RegionId};
+use crate::descriptor::{HostId, RegionDescriptor, TransportKind, TransportOffer};
+use crate::error::{PeerRejection, TransferError};
 use crate::in_process::copy_pages;
-use crate::protocol::RESPONSE_BYTES;
-use crate::protocol::Op;
-use crate::protocol::Request;
-use crate::protocol::decode_response;
+use crate::poll::{WaitContext, is_closed, receive, send};
+use crate::protocol::{Op, RESPONSE_BYTES, Request, decode_response};
 use crate::region::Region;
-use crate::session::Session;
-use crate::session::TransportClient;
-use crate::sockets;
-use crate::tcp::read_response;
-use crate::tcp::build_request;
+use crate::session::{Session, TransportClient};
+use crate::tcp::{build_request, read_response};
 use crate::transfer::TransferProgress;
-use crate::poll::WaitContext;
-use crate::poll::is_closed;
-use crate::poll::receive;
-use crate::poll::send;
+use crate::{Transport, sockets};
 
 /// Transport between processes of the same user on one machine.
 #[derive(Debug)]
@@ -58,7 +39,11 @@ pub struct ShmTransport {
 
 impl ShmTransport {
     pub(crate) fn new(host: HostId, boot_id: &str) -> Self {
-        Self { socket_name: sockets::unix_socket_name(host), boot_id: boot_id.to_owned(), shared_regions: Mutex::default() }
+        Self {
+            socket_name: sockets::unix_socket_name(host),
+            boot_id: boot_id.to_owned(),
+            shared_regions: Mutex::default(),
+        }
     }
 }
 
@@ -69,22 +54,40 @@ impl Transport for ShmTransport {
 
     fn register(&self, id: RegionId, region: &Region) -> Result<(), TransferError> {
         if region.fd().is_some() {
-            self.shared_regions.lock().unwrap_or_else(PoisonError::into_inner).push(id);
+            self.shared_regions
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .push(id);
         }
         Ok(())
     }
 
     fn offer(&self, region: RegionId) -> Option<TransportOffer> {
-        let shared_regions = self.shared_regions.lock().unwrap_or_else(PoisonError::into_inner);
+        let shared_regions = self
+            .shared_regions
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let address = self.socket_name.clone();
-        shared_regions.contains(&region).then_some(TransportOffer { kind: TransportKind::Shm, address })
+        shared_regions.contains(&region).then_some(TransportOffer {
+            kind: TransportKind::Shm,
+            address,
+        })
     }
 
     fn connect(&self, peer: &RegionDescriptor) -> Result<Session, TransferError> {
-        let socket_name =
-            peer.address(TransportKind::Shm).filter(|_| peer.boot_id == self.boot_id && !self.boot_id.is_empty());
-        let socket_name = socket_name.ok_or_else(|| TransferError::Unreachable("no shared memory with the peer".to_owned()))?;
-        let client = ShmClient { socket_name: socket_name.to_owned(), socket: None, deferred_end: None, response_pending: false, mappings: HashMap::new() };
+        let socket_name = peer
+            .address(TransportKind::Shm)
+            .filter(|_| peer.boot_id == self.boot_id && !self.boot_id.is_empty());
+        let socket_name = socket_name.ok_or_else(|| {
+            TransferError::Unreachable("no shared memory with the peer".to_owned())
+        })?;
+        let client = ShmClient {
+            socket_name: socket_name.to_owned(),
+            socket: None,
+            deferred_end: None,
+            response_pending: false,
+            mappings: HashMap::new(),
+        };
         Session::start(TransportKind::Shm, peer.host, client)
     }
 }
@@ -105,7 +108,11 @@ struct ShmClient {
 
 impl TransportClient for ShmClient {
     fn run(&mut self, batch: &Batch, progress: &TransferProgress) -> Result<(), TransferError> {
-        let socket = match self.socket.take().filter(|socket| !is_closed(socket.as_fd())) {
+        let socket = match self
+            .socket
+            .take()
+            .filter(|socket| !is_closed(socket.as_fd()))
+        {
             Some(socket) => socket,
             None => {
                 self.response_pending = false;
@@ -115,15 +122,18 @@ impl TransportClient for ShmClient {
         };
         // An error drops the socket, which releases the grant on the owner.
         let cached = self.mappings.get(&(batch.remote, batch.direction)).cloned();
-        let is_small_pull = batch.direction == Direction::Pull && batch.bytes() <= MAX_SPECULATIVE_BYTES;
+        let is_small_pull =
+            batch.direction == Direction::Pull && batch.bytes() <= MAX_SPECULATIVE_BYTES;
         match cached {
             Some(remote) if is_small_pull && batch.checksums != Checksums::None => {
                 self.copy_speculatively(&socket, batch, &remote, progress)?;
             }
             cached => {
                 self.discard_pending_response(&socket, progress)?;
-                let remote = cached.map_or_else(|| self.map_region(&socket, batch, progress), Ok)?;
-                let mut transfer = OneSidedTransfer::begin(&socket, batch, Checksums::None, progress)?;
+                let remote =
+                    cached.map_or_else(|| self.map_region(&socket, batch, progress), Ok)?;
+                let mut transfer =
+                    OneSidedTransfer::begin(&socket, batch, Checksums::None, progress)?;
                 copy_pages(batch, &remote, progress, || transfer.check_lease())?;
                 transfer.finish()?;
             }
@@ -133,8 +143,13 @@ impl TransportClient for ShmClient {
     }
 
     fn after_batch(&mut self) {
-        let Some(end) = self.deferred_end.take() else { return };
-        let written = self.socket.as_ref().and_then(|socket| io::write(socket, &end).ok());
+        let Some(end) = self.deferred_end.take() else {
+            return;
+        };
+        let written = self
+            .socket
+            .as_ref()
+            .and_then(|socket| io::write(socket, &end).ok());
         self.response_pending = written == Some(end.len());
         if !self.response_pending {
             // Closing the connection also ends the transfer.
@@ -144,7 +159,11 @@ impl TransportClient for ShmClient {
 }
 
 impl ShmClient {
-    fn discard_pending_response(&mut self, socket: &OwnedFd, progress: &TransferProgress) -> Result<(), TransferError> {
+    fn discard_pending_response(
+        &mut self,
+        socket: &OwnedFd,
+        progress: &TransferProgress,
+    ) -> Result<(), TransferError> {
         if std::mem::take(&mut self.response_pending) {
             let mut response = [0; RESPONSE_BYTES];
             receive(socket.as_fd(), &mut response, progress)?;
@@ -174,15 +193,27 @@ impl ShmClient {
     }
 
     /// Maps the peer's region using the batch's grant, and caches the mapping.
-    fn map_region(&mut self, socket: &OwnedFd, batch: &Batch, progress: &TransferProgress) -> Result<Region, TransferError> {
+    fn map_region(
+        &mut self,
+        socket: &OwnedFd,
+        batch: &Batch,
+        progress: &TransferProgress,
+    ) -> Result<Region, TransferError> {
         let key = (batch.remote, batch.direction);
         let writable = batch.direction == Direction::Push;
         let op = if writable { Op::MapWritable } else { Op::Map };
-        let message = Request { pages: Vec::new(), checksums: Checksums::None, ..build_request(op, batch, progress.deadline()) };
+        let message = Request {
+            pages: Vec::new(),
+            checksums: Checksums::None,
+            ..build_request(op, batch, progress.deadline())
+        };
         send(socket.as_fd(), &message.encode(), progress)?;
         let (response, fd) = sockets::receive_with_fd(socket.as_fd(), progress)?;
         decode_response(&response)?;
-        let region = Region::from_peer_fd(fd.ok_or(TransferError::Rejected(PeerRejection::Malformed))?, writable)?;
+        let region = Region::from_peer_fd(
+            fd.ok_or(TransferError::Rejected(PeerRejection::Malformed))?,
+            writable,
+        )?;
         self.mappings.insert(key, region.clone());
         Ok(region)
     }
@@ -219,14 +250,25 @@ impl<'a> OneSidedTransfer<'a> {
             Direction::Pull => Op::BeginPull,
             Direction::Push => Op::BeginPush,
         };
-        let message = Request { checksums, ..build_request(op, batch, progress.deadline()) };
+        let message = Request {
+            checksums,
+            ..build_request(op, batch, progress.deadline())
+        };
         send(socket.as_fd(), &message.encode(), progress)?;
-        Ok(Self { socket, batch, progress, lease_expiry: Instant::now() })
+        Ok(Self {
+            socket,
+            batch,
+            progress,
+            lease_expiry: Instant::now(),
+        })
     }
 
     fn wait_authorized(self) -> Result<Self, TransferError> {
         let lease_expiry = deadline_after_ms(read_response(self.socket, self.progress)?);
-        Ok(Self { lease_expiry, ..self })
+        Ok(Self {
+            lease_expiry,
+            ..self
+        })
     }
 
     /// Checks the connection and the lease. Queries the owner only after the last known expiry.
@@ -252,7 +294,12 @@ impl<'a> OneSidedTransfer<'a> {
 
     fn encode_control(&self, op: Op) -> Vec<u8> {
         let message = build_request(op, self.batch, self.progress.deadline());
-        Request { pages: Vec::new(), checksums: Checksums::None, ..message }.encode()
+        Request {
+            pages: Vec::new(),
+            checksums: Checksums::None,
+            ..message
+        }
+        .encode()
     }
 }
 

@@ -1,36 +1,25 @@
 //! Socket helpers: TCP options, connecting with a deadline, fd passing and peer credentials.
 
-use std::io::IoSlice;
-use std::io::IoSliceMut;
+use std::io::{IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::net::SocketAddr;
-use std::os::fd::AsFd;
-use std::os::fd::BorrowedFd;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::SocketAddr as LocalAddr;
-use std::os::unix::net::UnixListener;
+use std::os::unix::net::{SocketAddr as LocalAddr, UnixListener};
 use std::time::Duration;
 
 use rustix::event::PollFlags;
-use rustix::io::Errno;
-use rustix::io::ioctl_fionbio;
+use rustix::io::{Errno, ioctl_fionbio};
 use rustix::net;
-use rustix::net::AddressFamily;
-use rustix::net::RecvAncillaryBuffer;
-use rustix::net::RecvFlags;
-use rustix::net::SendAncillaryBuffer;
-use rustix::net::SendFlags;
-use rustix::net::SocketFlags;
-use rustix::net::SocketType;
-use rustix::net::sockopt;
+use rustix::net::{
+    AddressFamily, RecvAncillaryBuffer, RecvFlags, SendAncillaryBuffer, SendFlags, SocketFlags,
+    SocketType, sockopt,
+};
 
 use crate::descriptor::HostId;
 use crate::error::TransferError;
+use crate::poll::{WaitContext, receive, wait_ready};
 use crate::protocol::RESPONSE_BYTES;
-use crate::poll::WaitContext;
-use crate::poll::wait_ready;
-use crate::poll::receive;
 
 /// Requested send and receive buffer size. The kernel may cap it.
 const SOCKET_BUFFER_BYTES: usize = 4 << 20;
@@ -51,8 +40,15 @@ pub(crate) fn configure_tcp(fd: BorrowedFd<'_>) -> Result<(), TransferError> {
     Ok(())
 }
 
-pub(crate) fn connect_tcp(address: SocketAddr, wait: &impl WaitContext) -> Result<OwnedFd, TransferError> {
-    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+pub(crate) fn connect_tcp(
+    address: SocketAddr,
+    wait: &impl WaitContext,
+) -> Result<OwnedFd, TransferError> {
+    let family = if address.is_ipv4() {
+        AddressFamily::INET
+    } else {
+        AddressFamily::INET6
+    };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let fd = net::socket_with(family, SocketType::STREAM, flags, None)?;
     configure_tcp(fd.as_fd())?;
@@ -66,7 +62,11 @@ pub(crate) fn connect_unix(name: &str, wait: &impl WaitContext) -> Result<OwnedF
     finish_connect(net::connect(&fd, &address), fd, wait)
 }
 
-fn finish_connect(result: rustix::io::Result<()>, fd: OwnedFd, wait: &impl WaitContext) -> Result<OwnedFd, TransferError> {
+fn finish_connect(
+    result: rustix::io::Result<()>,
+    fd: OwnedFd,
+    wait: &impl WaitContext,
+) -> Result<OwnedFd, TransferError> {
     let unreachable = |error: Errno| TransferError::Unreachable(error.to_string());
     match result {
         Ok(()) => return Ok(fd),
@@ -109,7 +109,12 @@ pub(crate) fn send_with_fd(
     loop {
         let mut control = SendAncillaryBuffer::new(&mut space);
         control.push(net::SendAncillaryMessage::ScmRights(&fds));
-        match net::sendmsg(fd, &[IoSlice::new(bytes)], &mut control, SendFlags::NOSIGNAL) {
+        match net::sendmsg(
+            fd,
+            &[IoSlice::new(bytes)],
+            &mut control,
+            SendFlags::NOSIGNAL,
+        ) {
             // A response is smaller than any socket buffer, so there are no partial writes.
             Ok(RESPONSE_BYTES) => return Ok(()),
             Ok(_) => return Err(TransferError::PeerDisconnected),
@@ -129,7 +134,12 @@ pub(crate) fn receive_with_fd(
     let mut bytes = [0; RESPONSE_BYTES];
     loop {
         let mut control = RecvAncillaryBuffer::new(&mut space);
-        let received = net::recvmsg(fd, &mut [IoSliceMut::new(&mut bytes)], &mut control, RecvFlags::CMSG_CLOEXEC);
+        let received = net::recvmsg(
+            fd,
+            &mut [IoSliceMut::new(&mut bytes)],
+            &mut control,
+            RecvFlags::CMSG_CLOEXEC,
+        );
         let received = match received {
             Ok(message) => message.bytes,
             Err(Errno::AGAIN) => {

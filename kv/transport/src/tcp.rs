@@ -5,37 +5,19 @@
 //! the next batch reconnects.
 
 use std::net::SocketAddr;
-use std::os::fd::AsFd;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::time::Instant;
 
-use crate::Transport;
-use crate::batch::Batch;
-use crate::batch::Direction;
-use crate::batch::RegionId;
-use crate::descriptor::RegionDescriptor;
-use crate::descriptor::TransportOffer;
-use crate::descriptor::TransportKind;
-use crate::error::PeerRejection;
-use crate::error::TransferError;
-use crate::protocol::RESPONSE_BYTES;
-use crate::protocol::Op;
-use crate::protocol::Request;
-use crate::protocol::decode_response;
+use crate::batch::{Batch, Direction, RegionId};
+use crate::descriptor::{RegionDescriptor, TransportKind, TransportOffer};
+use crate::error::{PeerRejection, TransferError};
+use crate::page_io::{PageList, PageReceiver, send_segment, split_segments};
+use crate::poll::{WaitContext, is_closed, is_readable, receive, send};
+use crate::protocol::{Op, RESPONSE_BYTES, Request, decode_response};
 use crate::region::Region;
-use crate::session::Session;
-use crate::session::TransportClient;
-use crate::sockets;
-use crate::page_io::PageReceiver;
-use crate::page_io::PageList;
-use crate::page_io::split_segments;
-use crate::page_io::send_segment;
+use crate::session::{Session, TransportClient};
 use crate::transfer::TransferProgress;
-use crate::poll::WaitContext;
-use crate::poll::is_closed;
-use crate::poll::is_readable;
-use crate::poll::receive;
-use crate::poll::send;
+use crate::{Transport, sockets};
 
 /// Transport that streams pages over TCP.
 #[derive(Debug)]
@@ -55,13 +37,24 @@ impl Transport for TcpTransport {
 
     fn offer(&self, _: RegionId) -> Option<TransportOffer> {
         let address = self.advertised?.to_string();
-        Some(TransportOffer { kind: TransportKind::Tcp, address })
+        Some(TransportOffer {
+            kind: TransportKind::Tcp,
+            address,
+        })
     }
 
     fn connect(&self, peer: &RegionDescriptor) -> Result<Session, TransferError> {
         let address = peer.socket_addr(TransportKind::Tcp);
-        let address = address.ok_or_else(|| TransferError::Unreachable("peer does not offer TCP".to_owned()))?;
-        Session::start(TransportKind::Tcp, peer.host, TcpClient { address, socket: None })
+        let address = address
+            .ok_or_else(|| TransferError::Unreachable("peer does not offer TCP".to_owned()))?;
+        Session::start(
+            TransportKind::Tcp,
+            peer.host,
+            TcpClient {
+                address,
+                socket: None,
+            },
+        )
     }
 }
 
@@ -72,7 +65,11 @@ struct TcpClient {
 
 impl TransportClient for TcpClient {
     fn run(&mut self, batch: &Batch, progress: &TransferProgress) -> Result<(), TransferError> {
-        let socket = match self.socket.take().filter(|socket| !is_closed(socket.as_fd())) {
+        let socket = match self
+            .socket
+            .take()
+            .filter(|socket| !is_closed(socket.as_fd()))
+        {
             Some(socket) => socket,
             None => sockets::connect_tcp(self.address, progress)?,
         };
@@ -83,25 +80,42 @@ impl TransportClient for TcpClient {
 }
 
 pub(crate) fn build_request(op: Op, batch: &Batch, deadline: Option<Instant>) -> Request {
-    let remaining = deadline.map_or(batch.timeout, |deadline| deadline.saturating_duration_since(Instant::now()));
+    let remaining = deadline.map_or(batch.timeout, |deadline| {
+        deadline.saturating_duration_since(Instant::now())
+    });
     Request {
         op,
         region: batch.remote,
         token: batch.grant,
         timeout_ms: u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX),
-        pages: batch.pages.iter().map(|page| (page.remote, page.len)).collect(),
+        pages: batch
+            .pages
+            .iter()
+            .map(|page| (page.remote, page.len))
+            .collect(),
         checksums: batch.checksums.clone(),
     }
 }
 
-pub(crate) fn read_response(socket: &OwnedFd, wait: &impl WaitContext) -> Result<u32, TransferError> {
+pub(crate) fn read_response(
+    socket: &OwnedFd,
+    wait: &impl WaitContext,
+) -> Result<u32, TransferError> {
     let mut response = [0; RESPONSE_BYTES];
     receive(socket.as_fd(), &mut response, wait)?;
     decode_response(&response)
 }
 
-fn transfer_batch(socket: &OwnedFd, batch: &Batch, progress: &TransferProgress) -> Result<(), TransferError> {
-    let local: Vec<(u64, u32)> = batch.pages.iter().map(|page| (page.local, page.len)).collect();
+fn transfer_batch(
+    socket: &OwnedFd,
+    batch: &Batch,
+    progress: &TransferProgress,
+) -> Result<(), TransferError> {
+    let local: Vec<(u64, u32)> = batch
+        .pages
+        .iter()
+        .map(|page| (page.local, page.len))
+        .collect();
     let op = match batch.direction {
         Direction::Pull => Op::Pull,
         Direction::Push => Op::Push,
@@ -119,8 +133,15 @@ fn transfer_batch(socket: &OwnedFd, batch: &Batch, progress: &TransferProgress) 
     }
 }
 
-fn pull(socket: &OwnedFd, batch: &Batch, local: PageList<'_>, progress: &TransferProgress) -> Result<(), TransferError> {
-    let mut guard = batch.local.lock_destination(local, || progress.check_active())?;
+fn pull(
+    socket: &OwnedFd,
+    batch: &Batch,
+    local: PageList<'_>,
+    progress: &TransferProgress,
+) -> Result<(), TransferError> {
+    let mut guard = batch
+        .local
+        .lock_destination(local, || progress.check_active())?;
     let mut receiver = PageReceiver::new(&mut guard, local, &batch.checksums);
     for segment in split_segments(local) {
         if read_response(socket, progress)? != segment.bytes {
@@ -131,7 +152,12 @@ fn pull(socket: &OwnedFd, batch: &Batch, local: PageList<'_>, progress: &Transfe
     read_response(socket, progress).map(drop)
 }
 
-fn push(socket: &OwnedFd, batch: &Batch, local: PageList<'_>, progress: &TransferProgress) -> Result<(), TransferError> {
+fn push(
+    socket: &OwnedFd,
+    batch: &Batch,
+    local: PageList<'_>,
+    progress: &TransferProgress,
+) -> Result<(), TransferError> {
     for segment in split_segments(local) {
         send_segment(socket.as_fd(), &[], &batch.local, local, &segment, progress)?;
         if is_readable(socket.as_fd()) {

@@ -5,23 +5,13 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::Condvar;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
-use std::task::Context;
-use std::task::Poll;
-use std::task::Waker;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
 
 use crate::error::TransferError;
-use crate::poll::WakeEvent;
-use crate::poll::spin_until;
+use crate::poll::{WakeEvent, spin_until};
 
 /// Statistics of a successful transfer.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,7 +50,15 @@ impl TransferProgress {
         let state = Mutex::default();
         let finished = AtomicBool::new(false);
         let condvar = Condvar::new();
-        Arc::new(Self { pages, cancelled, wake_event, deadline, state, finished, condvar })
+        Arc::new(Self {
+            pages,
+            cancelled,
+            wake_event,
+            deadline,
+            state,
+            finished,
+            condvar,
+        })
     }
 
     fn state(&self) -> MutexGuard<'_, CompletionState> {
@@ -72,7 +70,11 @@ impl TransferProgress {
         if self.cancelled.load(Ordering::Acquire) {
             return Err(TransferError::Cancelled);
         }
-        if Instant::now() >= self.deadline { Err(TransferError::Timeout) } else { Ok(()) }
+        if Instant::now() >= self.deadline {
+            Err(TransferError::Timeout)
+        } else {
+            Ok(())
+        }
     }
 
     /// Marks the first `pages` pages as transferred and verified.
@@ -81,7 +83,11 @@ impl TransferProgress {
         let mut state = self.state();
         let mut index = 0;
         while index < state.waiters.len() {
-            if state.waiters[index].0 <= pages { state.waiters.swap_remove(index).1.wake() } else { index += 1 }
+            if state.waiters[index].0 <= pages {
+                state.waiters.swap_remove(index).1.wake()
+            } else {
+                index += 1
+            }
         }
     }
 
@@ -127,7 +133,11 @@ impl Transfer {
     /// Waits until the first `pages` pages are done or the transfer has ended.
     /// Returns the pages done. Destination pages stay locked until the transfer ends.
     pub async fn wait_for_pages(&self, pages: usize) -> usize {
-        WaitForPages { progress: &self.progress, pages }.await
+        WaitForPages {
+            progress: &self.progress,
+            pages,
+        }
+        .await
     }
 
     /// Requests cancellation. The transfer resolves to `Cancelled` unless it has already finished.
@@ -150,7 +160,11 @@ impl Transfer {
             if let Some(outcome) = state.outcome.clone() {
                 return outcome;
             }
-            state = self.progress.condvar.wait(state).unwrap_or_else(PoisonError::into_inner);
+            state = self
+                .progress
+                .condvar
+                .wait(state)
+                .unwrap_or_else(PoisonError::into_inner);
         }
     }
 
@@ -159,7 +173,11 @@ impl Transfer {
         if state.outcome.is_some() || progress.pages.load(Ordering::Acquire) >= pages {
             return Poll::Ready(());
         }
-        match state.waiters.iter_mut().find(|(target, waker)| *target == pages && waker.will_wake(cx.waker())) {
+        match state
+            .waiters
+            .iter_mut()
+            .find(|(target, waker)| *target == pages && waker.will_wake(cx.waker()))
+        {
             Some(_) => {}
             None => state.waiters.push((pages, cx.waker().clone())),
         }
@@ -195,7 +213,8 @@ impl Future for WaitForPages<'_> {
     type Output = usize;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<usize> {
-        Transfer::poll_pages(self.progress, self.pages, cx).map(|()| self.progress.pages.load(Ordering::Acquire))
+        Transfer::poll_pages(self.progress, self.pages, cx)
+            .map(|()| self.progress.pages.load(Ordering::Acquire))
     }
 }
 

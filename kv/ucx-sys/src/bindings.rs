@@ -7,11 +7,7 @@
 #![allow(non_camel_case_types, reason = "names match the C headers")]
 #![allow(dead_code, reason = "unused fields preserve the C layout")]
 
-use std::ffi::c_char;
-use std::ffi::c_int;
-use std::ffi::c_uint;
-use std::ffi::c_ulong;
-use std::ffi::c_void;
+use std::ffi::{c_char, c_int, c_uint, c_ulong, c_void};
 
 pub(crate) type ucs_status_t = i8;
 pub(crate) type ucs_status_ptr_t = *mut c_void;
@@ -225,18 +221,33 @@ pub(crate) struct ucp_am_recv_param_t {
 
 #[cfg(target_pointer_width = "64")]
 const _: () = {
-    use std::mem::offset_of;
-    use std::mem::size_of;
+    use std::mem::{offset_of, size_of};
     assert!(size_of::<ucp_params_t>() == 88 && offset_of!(ucp_params_t, mt_workers_shared) == 48);
-    assert!(size_of::<ucp_context_attr_t>() == 72 && offset_of!(ucp_context_attr_t, memory_types) == 24);
-    assert!(size_of::<ucp_worker_params_t>() == 200 && offset_of!(ucp_worker_params_t, events) == 144);
+    assert!(
+        size_of::<ucp_context_attr_t>() == 72 && offset_of!(ucp_context_attr_t, memory_types) == 24
+    );
+    assert!(
+        size_of::<ucp_worker_params_t>() == 200 && offset_of!(ucp_worker_params_t, events) == 144
+    );
     assert!(size_of::<ucp_ep_params_t>() == 104 && offset_of!(ucp_ep_params_t, err_mode) == 16);
-    assert!(offset_of!(ucp_ep_params_t, err_handler) == 24 && offset_of!(ucp_ep_params_t, flags) == 48);
-    assert!(size_of::<ucp_mem_map_params_t>() == 48 && offset_of!(ucp_mem_map_params_t, memory_type) == 32);
+    assert!(
+        offset_of!(ucp_ep_params_t, err_handler) == 24 && offset_of!(ucp_ep_params_t, flags) == 48
+    );
+    assert!(
+        size_of::<ucp_mem_map_params_t>() == 48
+            && offset_of!(ucp_mem_map_params_t, memory_type) == 32
+    );
     assert!(size_of::<ucp_request_param_t>() == 96 && offset_of!(ucp_request_param_t, memh) == 64);
-    assert!(offset_of!(ucp_request_param_t, datatype) == 24 && offset_of!(ucp_request_param_t, memory_type) == 48);
-    assert!(size_of::<ucp_am_handler_param_t>() == 32 && offset_of!(ucp_am_handler_param_t, cb) == 16);
-    assert!(size_of::<ucp_am_recv_param_t>() == 16 && offset_of!(ucp_am_recv_param_t, reply_ep) == 8);
+    assert!(
+        offset_of!(ucp_request_param_t, datatype) == 24
+            && offset_of!(ucp_request_param_t, memory_type) == 48
+    );
+    assert!(
+        size_of::<ucp_am_handler_param_t>() == 32 && offset_of!(ucp_am_handler_param_t, cb) == 16
+    );
+    assert!(
+        size_of::<ucp_am_recv_param_t>() == 16 && offset_of!(ucp_am_recv_param_t, reply_ep) == 8
+    );
 };
 
 macro_rules! functions {

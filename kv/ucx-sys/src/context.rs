@@ -1,14 +1,12 @@
 //! Thread-safe UCP context and memory registration.
 
-use std::ffi::CString;
-use std::ffi::c_void;
+use std::ffi::{CString, c_void};
 use std::mem::zeroed;
 use std::ptr;
 use std::sync::Arc;
 
 use crate::bindings::*;
-use crate::library::UcxError;
-use crate::library::Library;
+use crate::library::{Library, UcxError};
 
 pub(crate) const UCS_ERR_INVALID_PARAM: ucs_status_t = -5;
 
@@ -41,11 +39,15 @@ fn read_config<'a>(library: &'a Library, options: &[(&str, &str)]) -> Result<Con
     library.check("ucp_config_read", status)?;
     let config = Config(library, raw);
     for (name, value) in options {
-        let text = |text: &str| CString::new(text).map_err(|_| library.status_error("ucp_config_modify", UCS_ERR_INVALID_PARAM));
+        let text = |text: &str| {
+            CString::new(text)
+                .map_err(|_| library.status_error("ucp_config_modify", UCS_ERR_INVALID_PARAM))
+        };
         let name = text(name)?;
         let value = text(value)?;
         // SAFETY: the configuration is valid, and both strings are NUL-terminated.
-        let status = unsafe { (library.api.ucp_config_modify)(config.1, name.as_ptr(), value.as_ptr()) };
+        let status =
+            unsafe { (library.api.ucp_config_modify)(config.1, name.as_ptr(), value.as_ptr()) };
         library.check("ucp_config_modify", status)?;
     }
     Ok(config)
@@ -67,10 +69,19 @@ impl Context {
         // Pass the library's own version to avoid a mismatch warning.
         // SAFETY: the parameters, configuration and out-pointer are valid.
         let status = unsafe {
-            (library.api.ucp_init_version)(version.major, version.minor, &raw const params, config.1, &raw mut raw)
+            (library.api.ucp_init_version)(
+                version.major,
+                version.minor,
+                &raw const params,
+                config.1,
+                &raw mut raw,
+            )
         };
         library.check("ucp_init", status)?;
-        let context = Self { library: Arc::clone(library), raw };
+        let context = Self {
+            library: Arc::clone(library),
+            raw,
+        };
         // SAFETY: all-zero is a valid value for this C struct.
         let mut attr: ucp_context_attr_t = unsafe { zeroed() };
         attr.field_mask = UCP_ATTR_FIELD_THREAD_MODE;
@@ -94,19 +105,28 @@ impl Context {
     /// # Safety
     /// The `len` bytes at `start` must stay mapped until the registration and all workers reachable
     /// by peers are dropped.
-    pub unsafe fn register(self: &Arc<Self>, start: *mut u8, len: usize) -> Result<MemoryRegistration, UcxError> {
+    pub unsafe fn register(
+        self: &Arc<Self>,
+        start: *mut u8,
+        len: usize,
+    ) -> Result<MemoryRegistration, UcxError> {
         // SAFETY: all-zero is a valid value for this C struct.
         let mut params: ucp_mem_map_params_t = unsafe { zeroed() };
-        params.field_mask =
-            UCP_MEM_MAP_PARAM_FIELD_ADDRESS | UCP_MEM_MAP_PARAM_FIELD_LENGTH | UCP_MEM_MAP_PARAM_FIELD_MEMORY_TYPE;
+        params.field_mask = UCP_MEM_MAP_PARAM_FIELD_ADDRESS
+            | UCP_MEM_MAP_PARAM_FIELD_LENGTH
+            | UCP_MEM_MAP_PARAM_FIELD_MEMORY_TYPE;
         params.address = start.cast::<c_void>();
         params.length = len;
         params.memory_type = UCS_MEMORY_TYPE_HOST;
         let mut raw = ptr::null_mut();
         // SAFETY: the context and parameters are valid, and the caller keeps the memory mapped.
-        let status = unsafe { (self.library.api.ucp_mem_map)(self.raw, &raw const params, &raw mut raw) };
+        let status =
+            unsafe { (self.library.api.ucp_mem_map)(self.raw, &raw const params, &raw mut raw) };
         self.library.check("ucp_mem_map", status)?;
-        Ok(MemoryRegistration { context: Arc::clone(self), raw })
+        Ok(MemoryRegistration {
+            context: Arc::clone(self),
+            raw,
+        })
     }
 }
 
@@ -136,7 +156,9 @@ impl MemoryRegistration {
         let mut bytes = ptr::null_mut();
         let mut len = 0;
         // SAFETY: the registration belongs to this context, and the out-pointers are valid.
-        let status = unsafe { (library.api.ucp_rkey_pack)(self.context.raw, self.raw, &raw mut bytes, &raw mut len) };
+        let status = unsafe {
+            (library.api.ucp_rkey_pack)(self.context.raw, self.raw, &raw mut bytes, &raw mut len)
+        };
         library.check("ucp_rkey_pack", status)?;
         // SAFETY: UCX returned a buffer of `len` bytes, valid until released below.
         let key = unsafe { std::slice::from_raw_parts(bytes.cast::<u8>(), len) }.to_vec();
@@ -150,6 +172,7 @@ impl Drop for MemoryRegistration {
     fn drop(&mut self) {
         // SAFETY: mapped by this context and unmapped once. A failure leaves it mapped, which only
         // costs memory.
-        let _status = unsafe { (self.context.library.api.ucp_mem_unmap)(self.context.raw, self.raw) };
+        let _status =
+            unsafe { (self.context.library.api.ucp_mem_unmap)(self.context.raw, self.raw) };
     }
 }

@@ -3,20 +3,17 @@
 //! Drop an endpoint after any failed operation: it may accept further requests and never complete
 //! them.
 
-use std::cell::Cell;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::ffi::c_void;
 use std::mem::zeroed;
 use std::ptr;
 use std::rc::Rc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::bindings::*;
 use crate::context::MemoryRegistration;
 use crate::library::UcxError;
-use crate::worker::Inner as Worker;
-use crate::worker::ACTIVE_MESSAGE_ID;
+use crate::worker::{ACTIVE_MESSAGE_ID, Inner as Worker};
 
 /// A forced close completes immediately unless the library misbehaves.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
@@ -56,21 +53,37 @@ impl Endpoint {
         let error_status = Box::new(Cell::new(UCS_OK));
         // SAFETY: all-zero is a valid value for this C struct.
         let mut params: ucp_ep_params_t = unsafe { zeroed() };
-        params.field_mask =
-            UCP_EP_PARAM_FIELD_REMOTE_ADDRESS | UCP_EP_PARAM_FIELD_ERR_HANDLING_MODE | UCP_EP_PARAM_FIELD_ERR_HANDLER;
+        params.field_mask = UCP_EP_PARAM_FIELD_REMOTE_ADDRESS
+            | UCP_EP_PARAM_FIELD_ERR_HANDLING_MODE
+            | UCP_EP_PARAM_FIELD_ERR_HANDLER;
         params.address = address.as_ptr().cast();
         params.err_mode = UCP_ERR_HANDLING_MODE_PEER;
-        params.err_handler = ucp_err_handler_t { cb: Some(on_failure), arg: (&raw const *error_status).cast_mut().cast() };
+        params.err_handler = ucp_err_handler_t {
+            cb: Some(on_failure),
+            arg: (&raw const *error_status).cast_mut().cast(),
+        };
         let mut raw = ptr::null_mut();
         // SAFETY: the worker is used on its own thread, and all pointers are valid.
-        let status = unsafe { (worker.library().api.ucp_ep_create)(worker.raw, &raw const params, &raw mut raw) };
+        let status = unsafe {
+            (worker.library().api.ucp_ep_create)(worker.raw, &raw const params, &raw mut raw)
+        };
         worker.library().check("ucp_ep_create", status)?;
-        Ok(Self { inner: Rc::new(Inner { worker: Rc::clone(worker), raw, error_status, keys: RefCell::default() }) })
+        Ok(Self {
+            inner: Rc::new(Inner {
+                worker: Rc::clone(worker),
+                raw,
+                error_status,
+                keys: RefCell::default(),
+            }),
+        })
     }
 
     /// Fails if UCX has reported a peer failure. Failures are detected only during worker progress.
     pub fn check_connected(&self) -> Result<(), UcxError> {
-        self.inner.worker.library().check("endpoint", self.inner.error_status.get())
+        self.inner
+            .worker
+            .library()
+            .check("endpoint", self.inner.error_status.get())
     }
 
     /// Unpacks a peer's remote key, which stays valid until the endpoint closes.
@@ -82,10 +95,15 @@ impl Endpoint {
         let library = self.inner.worker.library();
         let mut raw = ptr::null_mut();
         // SAFETY: the endpoint and out-pointer are valid, and the caller guarantees a valid key.
-        let status = unsafe { (library.api.ucp_ep_rkey_unpack)(self.inner.raw, packed.as_ptr().cast(), &raw mut raw) };
+        let status = unsafe {
+            (library.api.ucp_ep_rkey_unpack)(self.inner.raw, packed.as_ptr().cast(), &raw mut raw)
+        };
         library.check("ucp_ep_rkey_unpack", status)?;
         self.inner.keys.borrow_mut().push(raw);
-        Ok(RemoteKey { endpoint: Rc::clone(&self.inner), raw })
+        Ok(RemoteKey {
+            endpoint: Rc::clone(&self.inner),
+            raw,
+        })
     }
 
     /// Makes all earlier puts visible to the peer. Local completion of a put does not guarantee
@@ -93,7 +111,9 @@ impl Endpoint {
     pub fn flush(&self) -> Result<Request, UcxError> {
         let params = default_params();
         // SAFETY: the endpoint and parameters are valid.
-        let status_ptr = unsafe { (self.inner.worker.library().api.ucp_ep_flush_nbx)(self.inner.raw, &raw const params) };
+        let status_ptr = unsafe {
+            (self.inner.worker.library().api.ucp_ep_flush_nbx)(self.inner.raw, &raw const params)
+        };
         self.inner.wrap_request("flush", status_ptr)
     }
 
@@ -103,7 +123,12 @@ impl Endpoint {
     /// # Safety
     /// `src` must be readable for `len` bytes until the request completes or the worker is
     /// destroyed.
-    pub unsafe fn send(&self, header: &'static [u8], src: *const u8, len: usize) -> Result<Request, UcxError> {
+    pub unsafe fn send(
+        &self,
+        header: &'static [u8],
+        src: *const u8,
+        len: usize,
+    ) -> Result<Request, UcxError> {
         let mut params = default_params();
         params.op_attr_mask = UCP_OP_ATTR_FIELD_FLAGS;
         // The rendezvous protocol defers the read, and its requests hang if the peer dies.
@@ -114,16 +139,32 @@ impl Endpoint {
         // SAFETY: the endpoint and parameters are valid, the header is static, and the caller
         // guarantees the buffer.
         let status_ptr = unsafe {
-            (api.ucp_am_send_nbx)(self.inner.raw, ACTIVE_MESSAGE_ID, header_ptr, header_len, src.cast(), len, &raw const params)
+            (api.ucp_am_send_nbx)(
+                self.inner.raw,
+                ACTIVE_MESSAGE_ID,
+                header_ptr,
+                header_len,
+                src.cast(),
+                len,
+                &raw const params,
+            )
         };
         self.inner.wrap_request("send", status_ptr)
     }
 }
 
 impl Inner {
-    fn wrap_request(self: &Rc<Self>, call: &'static str, status_ptr: ucs_status_ptr_t) -> Result<Request, UcxError> {
+    fn wrap_request(
+        self: &Rc<Self>,
+        call: &'static str,
+        status_ptr: ucs_status_ptr_t,
+    ) -> Result<Request, UcxError> {
         let pending = self.worker.library().decode_status_ptr(call, status_ptr)?;
-        Ok(Request { endpoint: Rc::clone(self), call, pending: Cell::new(pending) })
+        Ok(Request {
+            endpoint: Rc::clone(self),
+            call,
+            pending: Cell::new(pending),
+        })
     }
 }
 
@@ -136,10 +177,14 @@ impl Inner {
         // SAFETY: the endpoint is valid and is closed once.
         let status_ptr = unsafe { (library.api.ucp_ep_close_nbx)(self.raw, &raw const params) };
         // Closing fails harmlessly if UCX has already torn down the endpoint.
-        let Ok(Some(request)) = library.decode_status_ptr("close", status_ptr) else { return };
+        let Ok(Some(request)) = library.decode_status_ptr("close", status_ptr) else {
+            return;
+        };
         let deadline = Instant::now() + CLOSE_TIMEOUT;
         // SAFETY: the request was just created and is freed once, below.
-        while unsafe { library.is_complete("close", request) } == Ok(false) && Instant::now() < deadline {
+        while unsafe { library.is_complete("close", request) } == Ok(false)
+            && Instant::now() < deadline
+        {
             self.worker.progress();
         }
         // SAFETY: as above. UCX defers freeing an incomplete request.
@@ -171,12 +216,26 @@ impl RemoteKey {
     /// # Safety
     /// `dst` must be writable for `len` bytes until the request completes or the worker is
     /// destroyed. `registration`, if given, must cover those bytes.
-    pub unsafe fn get(&self, dst: *mut u8, len: usize, src: u64, registration: Option<&MemoryRegistration>) -> Result<Request, UcxError> {
+    pub unsafe fn get(
+        &self,
+        dst: *mut u8,
+        len: usize,
+        src: u64,
+        registration: Option<&MemoryRegistration>,
+    ) -> Result<Request, UcxError> {
         let api = &self.endpoint.worker.library().api;
         let params = params_with_registration(registration);
         // SAFETY: the key belongs to this live endpoint, and the caller guarantees the buffer.
-        let status_ptr =
-            unsafe { (api.ucp_get_nbx)(self.endpoint.raw, dst.cast(), len, src, self.raw, &raw const params) };
+        let status_ptr = unsafe {
+            (api.ucp_get_nbx)(
+                self.endpoint.raw,
+                dst.cast(),
+                len,
+                src,
+                self.raw,
+                &raw const params,
+            )
+        };
         self.endpoint.wrap_request("get", status_ptr)
     }
 
@@ -185,12 +244,26 @@ impl RemoteKey {
     /// # Safety
     /// `src` must be readable for `len` bytes until the request completes or the worker is
     /// destroyed. `registration`, if given, must cover those bytes.
-    pub unsafe fn put(&self, src: *const u8, len: usize, dst: u64, registration: Option<&MemoryRegistration>) -> Result<Request, UcxError> {
+    pub unsafe fn put(
+        &self,
+        src: *const u8,
+        len: usize,
+        dst: u64,
+        registration: Option<&MemoryRegistration>,
+    ) -> Result<Request, UcxError> {
         let api = &self.endpoint.worker.library().api;
         let params = params_with_registration(registration);
         // SAFETY: the key belongs to this live endpoint, and the caller guarantees the buffer.
-        let status_ptr =
-            unsafe { (api.ucp_put_nbx)(self.endpoint.raw, src.cast(), len, dst, self.raw, &raw const params) };
+        let status_ptr = unsafe {
+            (api.ucp_put_nbx)(
+                self.endpoint.raw,
+                src.cast(),
+                len,
+                dst,
+                self.raw,
+                &raw const params,
+            )
+        };
         self.endpoint.wrap_request("put", status_ptr)
     }
 }
@@ -217,7 +290,9 @@ pub struct Request {
 impl Request {
     /// Returns whether the operation has completed. An error is returned only once.
     pub fn is_complete(&self) -> Result<bool, UcxError> {
-        let Some(request) = self.pending.get() else { return Ok(true) };
+        let Some(request) = self.pending.get() else {
+            return Ok(true);
+        };
         let library = self.endpoint.worker.library();
         // SAFETY: a pending request has not been freed.
         match unsafe { library.is_complete(self.call, request) } {

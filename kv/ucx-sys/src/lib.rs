@@ -22,14 +22,7 @@ mod endpoint;
 mod library;
 mod worker;
 
-pub use context::Context;
-pub use context::MemoryRegistration;
-pub use endpoint::Endpoint;
-pub use endpoint::RemoteKey;
-pub use endpoint::Request;
-pub use library::UcxError;
-pub use library::Library;
-pub use library::LoadError;
-pub use library::MIN_VERSION;
-pub use library::Version;
+pub use context::{Context, MemoryRegistration};
+pub use endpoint::{Endpoint, RemoteKey, Request};
+pub use library::{Library, LoadError, MIN_VERSION, UcxError, Version};
 pub use worker::Worker;

@@ -2,32 +2,22 @@
 //!
 //! The library is never unloaded, because it installs thread and exit handlers.
 
-use std::ffi::CStr;
-use std::ffi::c_char;
-use std::ffi::c_int;
-use std::ffi::c_uint;
+use std::ffi::{CStr, c_char, c_int, c_uint};
 use std::fmt;
-use std::path::Path;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 
-use libloading::os::unix::Library as Handle;
-use libloading::os::unix::RTLD_GLOBAL;
-use libloading::os::unix::RTLD_LAZY;
-use libloading::os::unix::RTLD_LOCAL;
-use libloading::os::unix::RTLD_NOW;
+use libloading::os::unix::{Library as Handle, RTLD_GLOBAL, RTLD_LAZY, RTLD_LOCAL, RTLD_NOW};
 use thiserror::Error;
 
-use crate::bindings::Api;
-use crate::bindings::UCS_ERR_LAST;
-use crate::bindings::UCS_INPROGRESS;
-use crate::bindings::ucs_status_ptr_t;
-use crate::bindings::ucs_status_t;
+use crate::bindings::{Api, UCS_ERR_LAST, UCS_INPROGRESS, ucs_status_ptr_t, ucs_status_t};
 
 /// The oldest UCX version tested with these bindings.
-pub const MIN_VERSION: Version = Version { major: 1, minor: 13, patch: 0 };
+pub const MIN_VERSION: Version = Version {
+    major: 1,
+    minor: 13,
+    patch: 0,
+};
 
 const UCP_SONAME: &str = "libucp.so.0";
 /// UCX's shared libraries, in dependency order.
@@ -117,13 +107,21 @@ impl Library {
 
     /// Converts a negative status to an error.
     pub(crate) fn check(&self, call: &'static str, status: ucs_status_t) -> Result<(), UcxError> {
-        if status >= 0 { Ok(()) } else { Err(self.status_error(call, status)) }
+        if status >= 0 {
+            Ok(())
+        } else {
+            Err(self.status_error(call, status))
+        }
     }
 
     pub(crate) fn status_error(&self, call: &'static str, status: ucs_status_t) -> UcxError {
         // SAFETY: `ucs_status_string` accepts any value and returns a static string.
         let message = unsafe { CStr::from_ptr((self.api.ucs_status_string)(status)) };
-        UcxError { call, code: status, message: message.to_string_lossy().into_owned() }
+        UcxError {
+            call,
+            code: status,
+            message: message.to_string_lossy().into_owned(),
+        }
     }
 
     /// Returns the pending request, or `None` if the operation completed immediately.
@@ -147,7 +145,11 @@ impl Library {
     ///
     /// # Safety
     /// `request` was returned by an operation and not freed.
-    pub(crate) unsafe fn is_complete(&self, call: &'static str, request: ucs_status_ptr_t) -> Result<bool, UcxError> {
+    pub(crate) unsafe fn is_complete(
+        &self,
+        call: &'static str,
+        request: ucs_status_ptr_t,
+    ) -> Result<bool, UcxError> {
         // SAFETY: guaranteed by the caller.
         let status = unsafe { (self.api.ucp_request_check_status)(request) };
         self.check(call, status)?;
@@ -157,7 +159,11 @@ impl Library {
 
 /// Uses the dynamic loader's message, which includes the file name.
 fn not_found(error: impl std::error::Error) -> LoadError {
-    LoadError::NotFound(error.source().map_or_else(|| error.to_string(), ToString::to_string))
+    LoadError::NotFound(
+        error
+            .source()
+            .map_or_else(|| error.to_string(), ToString::to_string),
+    )
 }
 
 fn dlopen(name: impl libloading::AsFilename, flags: c_int) -> Result<Handle, LoadError> {
@@ -174,7 +180,10 @@ fn open(path: Option<&Path>, quiet: bool) -> Result<Library, LoadError> {
             // full path. They depend on each other, which requires lazy binding.
             for dependency in &LIBRARIES[..3] {
                 // Never unloaded, because libucp depends on it.
-                std::mem::forget(dlopen(path.with_file_name(dependency), RTLD_LAZY | RTLD_GLOBAL)?);
+                std::mem::forget(dlopen(
+                    path.with_file_name(dependency),
+                    RTLD_LAZY | RTLD_GLOBAL,
+                )?);
             }
             dlopen(path, RTLD_NOW | RTLD_GLOBAL)?
         }
@@ -189,11 +198,16 @@ fn open(path: Option<&Path>, quiet: bool) -> Result<Library, LoadError> {
     // SAFETY: the version check guarantees matching signatures, and the library is never unloaded.
     let api = unsafe { Api::find(&library) };
     std::mem::forget(library);
-    Ok(Library { api: api.map_err(not_found)?, version, path: path.unwrap_or(Path::new(UCP_SONAME)).to_owned() })
+    Ok(Library {
+        api: api.map_err(not_found)?,
+        version,
+        path: path.unwrap_or(Path::new(UCP_SONAME)).to_owned(),
+    })
 }
 
 fn query_version(library: &libloading::Library) -> Result<Version, LoadError> {
-    type GetVersion = unsafe extern "C" fn(major: *mut c_uint, minor: *mut c_uint, patch: *mut c_uint);
+    type GetVersion =
+        unsafe extern "C" fn(major: *mut c_uint, minor: *mut c_uint, patch: *mut c_uint);
     // SAFETY: the signature is the same in every UCX version.
     let get = unsafe { library.get::<GetVersion>("ucp_get_version\0") }.map_err(not_found)?;
     let mut major = 0;
@@ -201,7 +215,11 @@ fn query_version(library: &libloading::Library) -> Result<Version, LoadError> {
     let mut patch = 0;
     // SAFETY: all three out-pointers are valid.
     unsafe { get(&raw mut major, &raw mut minor, &raw mut patch) };
-    Ok(Version { major, minor, patch })
+    Ok(Version {
+        major,
+        minor,
+        patch,
+    })
 }
 
 /// Removes UCX's fatal signal handlers and, if `quiet`, its logging. Missing symbols are ignored.

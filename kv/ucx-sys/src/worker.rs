@@ -3,23 +3,17 @@
 //! Workers are not `Send`, which allows UCX's fastest thread mode.
 
 use std::cell::OnceCell;
-use std::ffi::c_uint;
-use std::ffi::c_void;
-use std::fmt;
+use std::ffi::{c_uint, c_void};
 use std::mem::zeroed;
-use std::os::fd::BorrowedFd;
-use std::os::fd::RawFd;
-use std::ptr;
+use std::os::fd::{BorrowedFd, RawFd};
 use std::rc::Rc;
-use std::slice;
 use std::sync::Arc;
+use std::{fmt, ptr, slice};
 
 use crate::bindings::*;
-use crate::context::Context;
-use crate::context::UCS_ERR_INVALID_PARAM;
+use crate::context::{Context, UCS_ERR_INVALID_PARAM};
 use crate::endpoint::Endpoint;
-use crate::library::UcxError;
-use crate::library::Library;
+use crate::library::{Library, UcxError};
 
 /// The only active message ID that this crate uses.
 pub(crate) const ACTIVE_MESSAGE_ID: c_uint = 1;
@@ -52,7 +46,11 @@ unsafe extern "C" fn on_message(
         _ => unsafe { slice::from_raw_parts(start.cast::<u8>(), len) },
     };
     // For rendezvous messages, `data` is not the payload. This crate sends only eager messages.
-    let data = if is_rendezvous { [].as_slice() } else { bytes(data, length) };
+    let data = if is_rendezvous {
+        [].as_slice()
+    } else {
+        bytes(data, length)
+    };
     // SAFETY: the argument points to the worker's handler, which is immutable and outlives the
     // worker.
     let MessageHandler(callback) = unsafe { &*handler.cast::<MessageHandler>() };
@@ -105,13 +103,22 @@ impl Worker {
         params.thread_mode = UCS_THREAD_MODE_SINGLE;
         let mut raw = ptr::null_mut();
         // SAFETY: the context, parameters and out-pointer are valid.
-        let status = unsafe { (library.api.ucp_worker_create)(context.raw, &raw const params, &raw mut raw) };
+        let status = unsafe {
+            (library.api.ucp_worker_create)(context.raw, &raw const params, &raw mut raw)
+        };
         library.check("ucp_worker_create", status)?;
-        let mut inner = Inner { context: Arc::clone(context), raw, event_fd: -1, handler: OnceCell::new() };
+        let mut inner = Inner {
+            context: Arc::clone(context),
+            raw,
+            event_fd: -1,
+            handler: OnceCell::new(),
+        };
         // SAFETY: the worker and out-pointer are valid.
         let status = unsafe { (library.api.ucp_worker_get_efd)(raw, &raw mut inner.event_fd) };
         library.check("ucp_worker_get_efd", status)?;
-        Ok(Self { inner: Rc::new(inner) })
+        Ok(Self {
+            inner: Rc::new(inner),
+        })
     }
 
     /// Sets the active message handler, at most once per worker. Earlier messages are lost.
@@ -120,17 +127,29 @@ impl Worker {
     pub fn on_message(&self, callback: impl Fn(&[u8], &[u8]) + 'static) -> Result<(), UcxError> {
         let library = self.inner.library();
         let call = "ucp_worker_set_am_recv_handler";
-        let installed = self.inner.handler.set(Box::new(MessageHandler(Box::new(callback)))).is_ok();
-        let handler = self.inner.handler.get().filter(|_| installed).ok_or_else(|| library.status_error(call, UCS_ERR_INVALID_PARAM))?;
+        let installed = self
+            .inner
+            .handler
+            .set(Box::new(MessageHandler(Box::new(callback))))
+            .is_ok();
+        let handler = self
+            .inner
+            .handler
+            .get()
+            .filter(|_| installed)
+            .ok_or_else(|| library.status_error(call, UCS_ERR_INVALID_PARAM))?;
         // SAFETY: all-zero is a valid value for this C struct.
         let mut params: ucp_am_handler_param_t = unsafe { zeroed() };
-        params.field_mask =
-            UCP_AM_HANDLER_PARAM_FIELD_ID | UCP_AM_HANDLER_PARAM_FIELD_CB | UCP_AM_HANDLER_PARAM_FIELD_ARG;
+        params.field_mask = UCP_AM_HANDLER_PARAM_FIELD_ID
+            | UCP_AM_HANDLER_PARAM_FIELD_CB
+            | UCP_AM_HANDLER_PARAM_FIELD_ARG;
         params.id = ACTIVE_MESSAGE_ID;
         params.cb = Some(on_message);
         params.arg = ptr::from_ref::<MessageHandler>(handler).cast_mut().cast();
         // SAFETY: the worker and parameters are valid.
-        library.check(call, unsafe { (library.api.ucp_worker_set_am_recv_handler)(self.inner.raw, &raw const params) })
+        library.check(call, unsafe {
+            (library.api.ucp_worker_set_am_recv_handler)(self.inner.raw, &raw const params)
+        })
     }
 
     /// Advances pending operations without blocking. Returns whether any progress was made.
@@ -147,7 +166,10 @@ impl Worker {
         if status == UCS_ERR_BUSY {
             return Ok(false);
         }
-        self.inner.library().check("ucp_worker_arm", status).map(|()| true)
+        self.inner
+            .library()
+            .check("ucp_worker_arm", status)
+            .map(|()| true)
     }
 
     /// Becomes readable when an armed worker has an event. Poll it, but do not read from it.
@@ -163,7 +185,9 @@ impl Worker {
         let mut address = ptr::null_mut();
         let mut len = 0;
         // SAFETY: the worker and out-pointers are valid.
-        let status = unsafe { (library.api.ucp_worker_get_address)(self.inner.raw, &raw mut address, &raw mut len) };
+        let status = unsafe {
+            (library.api.ucp_worker_get_address)(self.inner.raw, &raw mut address, &raw mut len)
+        };
         library.check("ucp_worker_get_address", status)?;
         // SAFETY: UCX returned a buffer of `len` bytes, valid until released below.
         let bytes = unsafe { std::slice::from_raw_parts(address.cast::<u8>(), len) }.to_vec();

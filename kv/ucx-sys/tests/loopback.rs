@@ -1,23 +1,14 @@
 //! Loopback tests against the real UCX library, using two contexts in one process.
 
-use std::path::Path;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
-use std::sync::mpsc;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
 use std::thread;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use ucx_sys::Context;
-use ucx_sys::Endpoint;
-use ucx_sys::Library;
-use ucx_sys::LoadError;
-use ucx_sys::MemoryRegistration;
-use ucx_sys::MIN_VERSION;
-use ucx_sys::Request;
-use ucx_sys::Worker;
+use ucx_sys::{
+    Context, Endpoint, Library, LoadError, MIN_VERSION, MemoryRegistration, Request, Worker,
+};
 
 const BYTES: usize = 1 << 20;
 
@@ -38,14 +29,22 @@ struct Peer {
     base: u64,
 }
 
-fn serve(library: &Arc<Library>, stop: &AtomicBool, ready_tx: &mpsc::Sender<(Vec<u8>, Vec<u8>, u64)>) -> Vec<u8> {
+fn serve(
+    library: &Arc<Library>,
+    stop: &AtomicBool,
+    ready_tx: &mpsc::Sender<(Vec<u8>, Vec<u8>, u64)>,
+) -> Vec<u8> {
     let context = Context::open(library, OPTIONS).expect("a context");
     let mut bytes: Vec<u8> = (0..BYTES).map(|offset| (offset % 251) as u8).collect();
     let base = bytes.as_mut_ptr();
     // SAFETY: `bytes` outlives the memory and the worker.
     let memory = unsafe { context.register(base, BYTES) }.expect("registered");
     let worker = Worker::new(&context).expect("a worker");
-    let sent = ready_tx.send((worker.address().expect("an address"), memory.pack_rkey().expect("a key"), base as u64));
+    let sent = ready_tx.send((
+        worker.address().expect("an address"),
+        memory.pack_rkey().expect("a key"),
+        base as u64,
+    ));
     sent.expect("send peer address");
     while !stop.load(Ordering::Acquire) {
         if !worker.progress() {
@@ -65,12 +64,22 @@ impl Peer {
         let library = Arc::clone(library);
         let thread = thread::spawn(move || serve(&library, &thread_stop, &ready_tx));
         let (address, key, base) = ready_rx.recv().expect("the peer starts");
-        Self { stop, thread: Some(thread), address, key, base }
+        Self {
+            stop,
+            thread: Some(thread),
+            address,
+            key,
+            base,
+        }
     }
 
     fn shutdown(mut self) -> Vec<u8> {
         self.stop.store(true, Ordering::Release);
-        self.thread.take().expect("once").join().expect("the peer ends")
+        self.thread
+            .take()
+            .expect("once")
+            .join()
+            .expect("the peer ends")
     }
 }
 
@@ -109,12 +118,19 @@ fn get_and_put_transfer_data() {
     // SAFETY: the key comes from `MemoryRegistration::pack_rkey`.
     let key = unsafe { endpoint.unpack_rkey(&peer.key) }.expect("a key");
     // SAFETY: `bytes` outlives the worker.
-    let get = unsafe { key.get(bytes.as_mut_ptr(), 5_000, peer.base + 3, Some(&memory)) }.expect("start get");
+    let get = unsafe { key.get(bytes.as_mut_ptr(), 5_000, peer.base + 3, Some(&memory)) }
+        .expect("start get");
     assert_eq!(wait_for(&worker, &get), Ok(()));
-    assert!(bytes[..5_000].iter().zip(3..).all(|(byte, offset)| usize::from(*byte) == offset % 251));
+    assert!(
+        bytes[..5_000]
+            .iter()
+            .zip(3..)
+            .all(|(byte, offset)| usize::from(*byte) == offset % 251)
+    );
     bytes.fill(7);
     // SAFETY: as above.
-    let put = unsafe { key.put(bytes.as_ptr(), 300_000, peer.base + 1_000, Some(&memory)) }.expect("start put");
+    let put = unsafe { key.put(bytes.as_ptr(), 300_000, peer.base + 1_000, Some(&memory)) }
+        .expect("start put");
     assert_eq!(wait_for(&worker, &put), Ok(()));
     let flush = endpoint.flush().expect("start flush");
     assert_eq!(wait_for(&worker, &flush), Ok(()));
@@ -123,7 +139,10 @@ fn get_and_put_transfer_data() {
     drop(key);
     drop((worker, memory));
     let remote_data = peer.shutdown();
-    assert!(remote_data[999] == (999 % 251) as u8 && remote_data[1_000..301_000].iter().all(|byte| *byte == 7));
+    assert!(
+        remote_data[999] == (999 % 251) as u8
+            && remote_data[1_000..301_000].iter().all(|byte| *byte == 7)
+    );
 }
 
 #[test]
@@ -142,7 +161,10 @@ fn idle_worker_arms_and_endpoint_closes_with_inflight_requests() {
         let key = unsafe { endpoint.unpack_rkey(&peer.key) }.expect("a key");
         // SAFETY: `bytes` outlives the worker.
         let requests: Vec<Request> = (0..50)
-            .map(|_| unsafe { key.get(bytes.as_mut_ptr(), BYTES, peer.base, Some(&memory)) }.expect("start get"))
+            .map(|_| {
+                unsafe { key.get(bytes.as_mut_ptr(), BYTES, peer.base, Some(&memory)) }
+                    .expect("start get")
+            })
             .collect();
         drop((requests, key, endpoint));
     }
@@ -152,8 +174,11 @@ fn idle_worker_arms_and_endpoint_closes_with_inflight_requests() {
 
 #[test]
 fn missing_library_error_is_one_line_with_path() {
-    let error = Library::load(Some(Path::new("/nowhere/libucp.so.0")), true).expect_err("nothing is there");
-    let LoadError::NotFound(text) = &error else { panic!("{error}") };
+    let error =
+        Library::load(Some(Path::new("/nowhere/libucp.so.0")), true).expect_err("nothing is there");
+    let LoadError::NotFound(text) = &error else {
+        panic!("{error}")
+    };
     assert!(text.contains("/nowhere/"), "{text}");
     assert!(!text.contains('\n'));
 }

@@ -47,12 +47,19 @@ impl<E> Eq for Entry<E> {}
 
 impl<E> EventQueue<E> {
     pub(super) fn with_capacity(events: usize) -> Self {
-        Self { heap: BinaryHeap::with_capacity(events), last_seq: 0 }
+        Self {
+            heap: BinaryHeap::with_capacity(events),
+            last_seq: 0,
+        }
     }
 
     pub(super) fn push(&mut self, at: Micros, event: E) {
         self.last_seq += 1;
-        self.heap.push(Entry { at, order: self.last_seq, event });
+        self.heap.push(Entry {
+            at,
+            order: self.last_seq,
+            event,
+        });
     }
 
     /// Pops the earliest event due at or before `until`.
@@ -74,7 +81,9 @@ mod tests {
         for (at, event) in [(5, 'c'), (1, 'a'), (5, 'd'), (2, 'b')] {
             queue.push(at, event);
         }
-        let order: Vec<char> = std::iter::from_fn(|| queue.pop_due(5)).map(|(_, event)| event).collect();
+        let order: Vec<char> = std::iter::from_fn(|| queue.pop_due(5))
+            .map(|(_, event)| event)
+            .collect();
         assert_eq!(order, ['a', 'b', 'c', 'd']);
         queue.push(9, 'e');
         assert_eq!(queue.pop_due(8), None);

@@ -1,16 +1,9 @@
 //! Injects random faults into random clusters, and checks invariants and eventual convergence.
 
-use rand::RngExt;
-use rand::SeedableRng;
 use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 
-use super::LatencyModel;
-use super::MS;
-use super::Micros;
-use super::ScenarioOutcome;
-use super::SECOND;
-use super::WorldConfig;
-use super::World;
+use super::{LatencyModel, MS, Micros, SECOND, ScenarioOutcome, World, WorldConfig};
 
 /// Slots beyond the first nodes, for nodes that join later.
 const JOINERS: usize = 4;
@@ -25,10 +18,23 @@ pub fn fuzz(seed: u64, mut log: impl FnMut(String)) -> ScenarioOutcome {
     let delay = if rng.random() {
         LatencyModel::default()
     } else {
-        LatencyModel { max: 30 * MS, tail_probability: 0.05, tail: 200 * MS, min: MS }
+        LatencyModel {
+            max: 30 * MS,
+            tail_probability: 0.05,
+            tail: 200 * MS,
+            min: MS,
+        }
     };
-    let mut world = World::new(WorldConfig { seed, loss, delay, host_failures: rng.random() });
-    log(format!("{nodes} nodes, loss {loss}, host failures: {}", world.config.host_failures));
+    let mut world = World::new(WorldConfig {
+        seed,
+        loss,
+        delay,
+        host_failures: rng.random(),
+    });
+    log(format!(
+        "{nodes} nodes, loss {loss}, host failures: {}",
+        world.config.host_failures
+    ));
     world.start_all(nodes, rng.random_range(0..10) * SECOND / 2);
     if rng.random() {
         world.run_until(CONVERGENCE_TIMEOUT, |world| world.views.is_converged());
@@ -36,18 +42,32 @@ pub fn fuzz(seed: u64, mut log: impl FnMut(String)) -> ScenarioOutcome {
     for _ in 0..rng.random_range(3..=25) {
         let action = apply_random_action(&mut world, nodes, &mut rng);
         log(format!("{:.3} s: {action}", super::seconds(world.now())));
-        let pause = if rng.random() { rng.random_range(0..=SECOND) } else { rng.random_range(0..=20 * SECOND) };
+        let pause = if rng.random() {
+            rng.random_range(0..=SECOND)
+        } else {
+            rng.random_range(0..=20 * SECOND)
+        };
         world.run(pause);
     }
     clear_faults(&mut world, nodes);
-    log(format!("{:.3} s: all faults cleared", super::seconds(world.now())));
-    if world.run_until(CONVERGENCE_TIMEOUT, |world| world.views.is_converged()).is_none() {
-        world.invariants.record_violation(world.now(), || "not converged 60 s after all faults were cleared".to_owned());
+    log(format!(
+        "{:.3} s: all faults cleared",
+        super::seconds(world.now())
+    ));
+    if world
+        .run_until(CONVERGENCE_TIMEOUT, |world| world.views.is_converged())
+        .is_none()
+    {
+        world.invariants.record_violation(world.now(), || {
+            "not converged 60 s after all faults were cleared".to_owned()
+        });
     }
     if loss == 0.0 {
         world.run(15 * SECOND);
         if !world.views.is_converged() {
-            world.invariants.record_violation(world.now(), || "views diverged after converging".to_owned());
+            world
+                .invariants
+                .record_violation(world.now(), || "views diverged after converging".to_owned());
         }
     }
     ScenarioOutcome::from_world(&mut world, Vec::new())

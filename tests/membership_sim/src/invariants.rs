@@ -9,10 +9,8 @@
 
 use std::collections::BTreeMap;
 
-use super::Micros;
-use super::SECOND;
-use super::seconds;
 use super::views::ViewTracker;
+use super::{Micros, SECOND, seconds};
 
 const MAX_VIOLATIONS: usize = 20;
 const MAX_LOG_ENTRIES: usize = 200;
@@ -36,7 +34,15 @@ impl Default for Invariants {
         let violations = Vec::new();
         let log = Vec::new();
         let falsely_down = BTreeMap::new();
-        Self { convergence_timeout: 30 * SECOND, violations, log, last_disturbance: 0, falsely_down, false_positives: 0, longest: 0 }
+        Self {
+            convergence_timeout: 30 * SECOND,
+            violations,
+            log,
+            last_disturbance: 0,
+            falsely_down,
+            false_positives: 0,
+            longest: 0,
+        }
     }
 }
 
@@ -56,7 +62,8 @@ impl Invariants {
     /// Records a violation unless the list is full.
     pub fn record_violation(&mut self, now: Micros, describe: impl FnOnce() -> String) {
         if self.violations.len() < MAX_VIOLATIONS {
-            self.violations.push(format!("at {:.3} s: {}", seconds(now), describe()));
+            self.violations
+                .push(format!("at {:.3} s: {}", seconds(now), describe()));
         }
     }
 
@@ -67,7 +74,12 @@ impl Invariants {
 
     /// Reports views that have not converged in time.
     pub(super) fn check(&mut self, views: &ViewTracker, now: Micros) {
-        let Some(before) = now.checked_sub(self.convergence_timeout).filter(|before| *before >= self.last_disturbance) else { return };
+        let Some(before) = now
+            .checked_sub(self.convergence_timeout)
+            .filter(|before| *before >= self.last_disturbance)
+        else {
+            return;
+        };
         if views.is_converged() {
             return;
         }
@@ -88,7 +100,10 @@ impl Invariants {
     /// Records that the healthy node in `slot` marked the healthy node `name` down.
     pub(super) fn record_false_positive(&mut self, slot: usize, name: usize, now: Micros) {
         if self.log.len() < MAX_LOG_ENTRIES {
-            self.log.push(format!("at {:.3} s: node {slot} falsely marked n{name} down", seconds(now)));
+            self.log.push(format!(
+                "at {:.3} s: node {slot} falsely marked n{name} down",
+                seconds(now)
+            ));
         }
         self.falsely_down.entry(name).or_insert_with(|| {
             self.false_positives += 1;
@@ -112,7 +127,10 @@ impl Invariants {
     /// Duration of the longest false positive, including ongoing ones.
     #[must_use]
     pub fn longest_false_positive(&self, now: Micros) -> Micros {
-        self.falsely_down.values().map(|since| now - since).fold(self.longest, Micros::max)
+        self.falsely_down
+            .values()
+            .map(|since| now - since)
+            .fold(self.longest, Micros::max)
     }
 
     /// Number of healthy nodes that some peer currently considers down.
@@ -132,7 +150,10 @@ mod tests {
         for now in [1, 2, 3] {
             invariants.record_false_positive(0, 7, now * SECOND);
         }
-        assert_eq!((invariants.false_positives(), invariants.falsely_down()), (1, 1));
+        assert_eq!(
+            (invariants.false_positives(), invariants.falsely_down()),
+            (1, 1)
+        );
         assert_eq!(invariants.longest_false_positive(4 * SECOND), 3 * SECOND);
         invariants.end_false_positive(7, 5 * SECOND);
         invariants.record_false_positive(0, 7, 6 * SECOND);
@@ -147,13 +168,20 @@ mod tests {
         views.add_view(1, 1, 0);
         views.set_truth(0, 1, 0);
         views.set_truth(1, 1, 0);
-        let mut invariants = Invariants { convergence_timeout: SECOND, ..Invariants::default() };
+        let mut invariants = Invariants {
+            convergence_timeout: SECOND,
+            ..Invariants::default()
+        };
         invariants.check(&views, SECOND / 2);
         assert!(invariants.violations().is_empty());
         invariants.record_disturbance(SECOND);
         invariants.check(&views, 3 * SECOND / 2);
         assert!(invariants.violations().is_empty());
         invariants.check(&views, 2 * SECOND);
-        assert!(invariants.violations()[0].contains("n1 in incarnation 0"), "{:?}", invariants.violations());
+        assert!(
+            invariants.violations()[0].contains("n1 in incarnation 0"),
+            "{:?}",
+            invariants.violations()
+        );
     }
 }

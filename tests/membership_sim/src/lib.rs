@@ -3,13 +3,13 @@
 //! Runs the production SWIM driver and directory against simulated time, networks and processes.
 //! The same seed reproduces the same run. Start with [`World`] and [`SCENARIOS`].
 
-mod targets;
+mod event_queue;
 mod fuzz;
 mod invariants;
 mod network;
-mod event_queue;
 mod report;
 mod scenario;
+mod targets;
 mod time;
 mod views;
 mod world;
@@ -17,24 +17,13 @@ mod world;
 #[cfg(test)]
 mod tests;
 
-pub use targets::TARGETS;
-pub use targets::TargetCase;
 pub use fuzz::fuzz;
 pub use invariants::Invariants;
-pub use network::LatencyModel;
-pub use network::Network;
-pub use report::TABLE_HEADER;
-pub use report::Summary;
-pub use report::format_table;
-pub use scenario::Measurement;
-pub use scenario::ScenarioOptions;
-pub use scenario::ScenarioOutcome;
-pub use scenario::registry::SCENARIOS;
-pub use scenario::registry::Scenario;
+pub use network::{LatencyModel, Network};
+pub use report::{Summary, TABLE_HEADER, format_table};
+pub use scenario::registry::{SCENARIOS, Scenario};
+pub use scenario::{Measurement, ScenarioOptions, ScenarioOutcome};
+pub use targets::{TARGETS, TargetCase};
+pub use time::{MS, Micros, SECOND, seconds};
 pub use views::ViewTracker;
-pub use world::WorldConfig;
-pub use world::World;
-pub use time::MS;
-pub use time::Micros;
-pub use time::SECOND;
-pub use time::seconds;
+pub use world::{World, WorldConfig};

@@ -5,20 +5,12 @@
 
 use std::error::Error;
 use std::process::ExitCode;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use starling_membership_sim::TARGETS;
-use starling_membership_sim::TABLE_HEADER;
-use starling_membership_sim::ScenarioOptions;
-use starling_membership_sim::ScenarioOutcome;
-use starling_membership_sim::TargetCase;
-use starling_membership_sim::SCENARIOS;
-use starling_membership_sim::Scenario;
-use starling_membership_sim::Summary;
-use starling_membership_sim::fuzz;
-use starling_membership_sim::seconds;
-use starling_membership_sim::format_table;
+use starling_membership_sim::{
+    SCENARIOS, Scenario, ScenarioOptions, ScenarioOutcome, Summary, TABLE_HEADER, TARGETS,
+    TargetCase, format_table, fuzz, seconds,
+};
 
 const HELP: &str = "\
 membership-sim: simulate clusters of 3 to 10,000 nodes on a virtual clock
@@ -44,27 +36,41 @@ fn main() -> Result<ExitCode, Box<dyn Error>> {
     let has_flag = |flag: &str| arguments.iter().any(|argument| argument == flag);
     let ok = if has_flag("--list") {
         for scenario in SCENARIOS {
-            println!("{:10} {} ({} nodes)", scenario.name, scenario.description, scenario.nodes);
+            println!(
+                "{:10} {} ({} nodes)",
+                scenario.name, scenario.description, scenario.nodes
+            );
         }
         true
     } else if has_flag("--scenario") {
         run_scenario(&arguments)?
     } else if has_flag("--all") {
-        run_targets(has_flag("--long"), &parse_flag(&arguments, "--only", String::new())?)
+        run_targets(
+            has_flag("--long"),
+            &parse_flag(&arguments, "--only", String::new())?,
+        )
     } else if has_flag("--fuzz-seed") {
         replay_fuzz_seed(parse_flag(&arguments, "--fuzz-seed", 1)?)
     } else if has_flag("--fuzz") {
-        run_fuzzer(parse_flag(&arguments, "--fuzz", 60)?, parse_flag(&arguments, "--seed-from", 1)?)
+        run_fuzzer(
+            parse_flag(&arguments, "--fuzz", 60)?,
+            parse_flag(&arguments, "--seed-from", 1)?,
+        )
     } else {
         print!("{HELP}");
         has_flag("--help")
     };
-    Ok(if ok { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if ok {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 fn run_scenario(arguments: &[String]) -> Result<bool, Box<dyn Error>> {
     let name: String = parse_flag(arguments, "--scenario", String::new())?;
-    let scenario = Scenario::by_name(&name).ok_or_else(|| format!("no scenario {name:?}; --list shows them"))?;
+    let scenario = Scenario::by_name(&name)
+        .ok_or_else(|| format!("no scenario {name:?}; --list shows them"))?;
     let defaults = ScenarioOptions::default();
     let options = ScenarioOptions {
         nodes: parse_flag(arguments, "--nodes", scenario.nodes)?,
@@ -84,10 +90,26 @@ fn run_scenario(arguments: &[String]) -> Result<bool, Box<dyn Error>> {
 fn run_targets(long: bool, only: &str) -> bool {
     let mut ok = true;
     print!("{TABLE_HEADER}");
-    for row in TARGETS.iter().filter(|row| (long || !row.long) && (only.is_empty() || row.scenario == only)) {
-        let Some(scenario) = Scenario::by_name(row.scenario) else { continue };
-        let &TargetCase { nodes, loss, host_failures, .. } = row;
-        let options = ScenarioOptions { nodes, loss, host_failures, progress: row.long, ..ScenarioOptions::default() };
+    for row in TARGETS
+        .iter()
+        .filter(|row| (long || !row.long) && (only.is_empty() || row.scenario == only))
+    {
+        let Some(scenario) = Scenario::by_name(row.scenario) else {
+            continue;
+        };
+        let &TargetCase {
+            nodes,
+            loss,
+            host_failures,
+            ..
+        } = row;
+        let options = ScenarioOptions {
+            nodes,
+            loss,
+            host_failures,
+            progress: row.long,
+            ..ScenarioOptions::default()
+        };
         let summaries = run_seeds(scenario, options, 1..row.seeds + 1);
         print!("{}", format_table(&summaries));
         ok &= summaries.iter().all(|summary| summary.ok);
@@ -101,9 +123,18 @@ fn print_report(summaries: &[Summary]) -> bool {
 }
 
 /// Runs a scenario once per seed, logging each run to stderr.
-fn run_seeds(scenario: &Scenario, options: ScenarioOptions, seeds: std::ops::Range<u64>) -> Vec<Summary> {
+fn run_seeds(
+    scenario: &Scenario,
+    options: ScenarioOptions,
+    seeds: std::ops::Range<u64>,
+) -> Vec<Summary> {
     let mut outcomes: Vec<ScenarioOutcome> = Vec::new();
-    let ScenarioOptions { nodes, loss, host_failures, .. } = options;
+    let ScenarioOptions {
+        nodes,
+        loss,
+        host_failures,
+        ..
+    } = options;
     for seed in seeds {
         let started_at = Instant::now();
         let outcome = (scenario.run)(&ScenarioOptions { seed, ..options });
@@ -116,7 +147,11 @@ fn run_seeds(scenario: &Scenario, options: ScenarioOptions, seeds: std::ops::Ran
             outcome.events,
             if outcome.ok() { "" } else { ": NOT OK" }
         );
-        for measurement in outcome.measurements.iter().filter(|measurement| !measurement.ok()) {
+        for measurement in outcome
+            .measurements
+            .iter()
+            .filter(|measurement| !measurement.ok())
+        {
             eprintln!(
                 "    {}: {:.2} {}, the target is {:.2}",
                 measurement.name,
@@ -133,9 +168,16 @@ fn run_seeds(scenario: &Scenario, options: ScenarioOptions, seeds: std::ops::Ran
         }
         outcomes.push(outcome);
     }
-    let loss_label = if loss > 0.0 { format!(", {:.0}% loss", loss * 100.0) } else { String::new() };
+    let loss_label = if loss > 0.0 {
+        format!(", {:.0}% loss", loss * 100.0)
+    } else {
+        String::new()
+    };
     let host_label = if host_failures { ", host failures" } else { "" };
-    Summary::from_outcomes(&format!("{}, {nodes} nodes{loss_label}{host_label}", scenario.name), &outcomes)
+    Summary::from_outcomes(
+        &format!("{}, {nodes} nodes{loss_label}{host_label}", scenario.name),
+        &outcomes,
+    )
 }
 
 /// Fuzzes consecutive seeds for `time_s` seconds.
@@ -147,25 +189,44 @@ fn run_fuzzer(time_s: u64, first: u64) -> bool {
         let outcome = fuzz(seed, |_| ());
         if !outcome.ok() {
             failed += 1;
-            println!("membership-sim --fuzz-seed {seed}: {}", outcome.violations.join("; "));
+            println!(
+                "membership-sim --fuzz-seed {seed}: {}",
+                outcome.violations.join("; ")
+            );
         }
         seed += 1;
     }
-    println!("{} fuzz runs starting at seed {first}, {failed} violated an invariant", seed - first);
+    println!(
+        "{} fuzz runs starting at seed {first}, {failed} violated an invariant",
+        seed - first
+    );
     failed == 0
 }
 
 fn replay_fuzz_seed(seed: u64) -> bool {
     let outcome = fuzz(seed, |action| println!("{action}"));
-    outcome.violations.iter().for_each(|violation| println!("{violation}"));
+    outcome
+        .violations
+        .iter()
+        .for_each(|violation| println!("{violation}"));
     outcome.ok()
 }
 
 /// Parses the value of the flag `name`, or returns `default` if the flag is absent.
-fn parse_flag<T: std::str::FromStr>(arguments: &[String], name: &str, default: T) -> Result<T, String> {
-    match arguments.iter().skip_while(|argument| *argument != name).collect::<Vec<_>>()[..] {
+fn parse_flag<T: std::str::FromStr>(
+    arguments: &[String],
+    name: &str,
+    default: T,
+) -> Result<T, String> {
+    match arguments
+        .iter()
+        .skip_while(|argument| *argument != name)
+        .collect::<Vec<_>>()[..]
+    {
         [] => Ok(default),
         [_] => Err(format!("{name} requires a value")),
-        [_, value, ..] => value.parse().map_err(|_| format!("invalid value {value:?} for {name}")),
+        [_, value, ..] => value
+            .parse()
+            .map_err(|_| format!("invalid value {value:?} for {name}")),
     }
 }

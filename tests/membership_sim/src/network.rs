@@ -3,8 +3,7 @@
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-use super::MS;
-use super::Micros;
+use super::{MS, Micros};
 
 /// Groups that a node can belong to. Nodes start in group 0.
 pub(super) const MAX_GROUPS: usize = 8;
@@ -25,7 +24,12 @@ pub struct LatencyModel {
 impl Default for LatencyModel {
     /// Data center latency: 0.2 to 0.8 ms, plus up to 20 ms for 1% of packets.
     fn default() -> Self {
-        Self { min: 200, max: 800, tail_probability: 0.01, tail: 20 * MS }
+        Self {
+            min: 200,
+            max: 800,
+            tail_probability: 0.01,
+            tail: 20 * MS,
+        }
     }
 }
 
@@ -51,7 +55,11 @@ pub struct Network {
 
 impl Network {
     pub(super) fn new(loss: f64, delay: LatencyModel) -> Self {
-        Self { loss, delay, blocked: [[false; MAX_GROUPS]; MAX_GROUPS] }
+        Self {
+            loss,
+            delay,
+            blocked: [[false; MAX_GROUPS]; MAX_GROUPS],
+        }
     }
 
     /// Drops all traffic from group `from` to group `to`.
@@ -83,7 +91,12 @@ impl Network {
     }
 
     /// Samples a datagram's latency, or returns `None` if it is dropped.
-    pub(super) fn datagram_latency(&self, from: usize, to: usize, rng: &mut StdRng) -> Option<Micros> {
+    pub(super) fn datagram_latency(
+        &self,
+        from: usize,
+        to: usize,
+        rng: &mut StdRng,
+    ) -> Option<Micros> {
         // Sample for blocked packets too, so that a partition does not shift the random sequence.
         let lost = self.loss > 0.0 && rng.random::<f64>() < self.loss;
         let latency = self.delay.sample(rng);
@@ -92,7 +105,13 @@ impl Network {
 
     /// Samples a TCP segment's latency, retransmitting with exponential backoff from 200 ms.
     /// Returns `None` on timeout.
-    pub(super) fn segment_latency(&self, from: usize, to: usize, timeout: Micros, rng: &mut StdRng) -> Option<Micros> {
+    pub(super) fn segment_latency(
+        &self,
+        from: usize,
+        to: usize,
+        timeout: Micros,
+        rng: &mut StdRng,
+    ) -> Option<Micros> {
         let mut waited = 0;
         let mut backoff = 200 * MS;
         loop {
@@ -120,7 +139,11 @@ mod tests {
         let mut rng = StdRng::seed_from_u64(1);
         network.block(1, 0);
         assert_eq!(network.datagram_latency(1, 0, &mut rng), None);
-        assert!(network.datagram_latency(0, 1, &mut rng).is_some_and(|latency| latency <= 21 * MS));
+        assert!(
+            network
+                .datagram_latency(0, 1, &mut rng)
+                .is_some_and(|latency| latency <= 21 * MS)
+        );
         assert_eq!(network.segment_latency(1, 0, 10_000 * MS, &mut rng), None);
         network.heal();
         assert!(network.is_fully_connected() && network.datagram_latency(1, 0, &mut rng).is_some());
@@ -130,9 +153,13 @@ mod tests {
     fn loss_drops_datagrams_and_delays_tcp() {
         let network = Network::new(0.2, LatencyModel::default());
         let mut rng = StdRng::seed_from_u64(2);
-        let arrived = (0..10_000).filter(|_| network.datagram_latency(0, 0, &mut rng).is_some()).count();
+        let arrived = (0..10_000)
+            .filter(|_| network.datagram_latency(0, 0, &mut rng).is_some())
+            .count();
         assert!((7_800..8_200).contains(&arrived), "{arrived}");
-        let trips: Vec<Micros> = (0..1_000).filter_map(|_| network.segment_latency(0, 0, 60_000 * MS, &mut rng)).collect();
+        let trips: Vec<Micros> = (0..1_000)
+            .filter_map(|_| network.segment_latency(0, 0, 60_000 * MS, &mut rng))
+            .collect();
         assert_eq!(trips.len(), 1_000);
         assert!(trips.iter().filter(|trip| **trip > 200 * MS).count() > 100);
     }

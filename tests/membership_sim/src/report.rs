@@ -1,7 +1,6 @@
 //! Aggregates measurements across seeds into a Markdown table.
 
-use super::Measurement;
-use super::ScenarioOutcome;
+use super::{Measurement, ScenarioOutcome};
 
 /// One measurement aggregated over the runs of a scenario.
 #[derive(Debug, Clone, PartialEq)]
@@ -24,10 +23,15 @@ pub struct Summary {
 
 #[must_use]
 pub(super) fn summaries(scenario: &str, outcomes: &[ScenarioOutcome]) -> Vec<Summary> {
-    let Some(first) = outcomes.first() else { return Vec::new() };
+    let Some(first) = outcomes.first() else {
+        return Vec::new();
+    };
     let no_violations = outcomes.iter().all(|outcome| outcome.violations.is_empty());
     let summary = |(index, measurement): (usize, &Measurement)| {
-        let mut values: Vec<f64> = outcomes.iter().map(|outcome| outcome.measurements[index].value).collect();
+        let mut values: Vec<f64> = outcomes
+            .iter()
+            .map(|outcome| outcome.measurements[index].value)
+            .collect();
         values.sort_by(f64::total_cmp);
         let max = values[values.len() - 1];
         Summary {
@@ -62,8 +66,7 @@ fn format_value(value: f64) -> String {
 }
 
 /// Header of the Markdown table.
-pub const TABLE_HEADER: &str =
-    "| scenario | seeds | measurement | min | median | max | target | ok |\n|---|---|---|---|---|---|---|---|\n";
+pub const TABLE_HEADER: &str = "| scenario | seeds | measurement | min | median | max | target | ok |\n|---|---|---|---|---|---|---|---|\n";
 
 /// Formats the table rows, without [`TABLE_HEADER`].
 #[must_use]
@@ -71,13 +74,19 @@ pub fn format_table(summaries: &[Summary]) -> String {
     let mut text = String::new();
     for summary in summaries {
         let [min, median, max] = summary.values.map(format_value);
-        let target = summary.target.map_or(String::new(), |target| format!("≤ {}", format_value(target)));
+        let target = summary.target.map_or(String::new(), |target| {
+            format!("≤ {}", format_value(target))
+        });
         let ok = match (summary.ok, summary.target) {
             (false, _) => "**no**",
             (true, Some(_)) => "yes",
             (true, None) => "",
         };
-        let unit = if summary.unit.is_empty() { String::new() } else { format!(", {}", summary.unit) };
+        let unit = if summary.unit.is_empty() {
+            String::new()
+        } else {
+            format!(", {}", summary.unit)
+        };
         text.push_str(&format!(
             "| {} | {} | {}{unit} | {min} | {median} | {max} | {target} | {ok} |\n",
             summary.scenario, summary.seeds, summary.measurement
@@ -93,15 +102,25 @@ mod tests {
     #[test]
     fn summary_fails_on_worst_run_or_violation() {
         let outcome = |value, violations: &[&str]| ScenarioOutcome {
-            measurements: vec![Measurement::at_most("down", value, "s", 4.0), Measurement::informational("sent", 1_234.5, "B/s")],
+            measurements: vec![
+                Measurement::at_most("down", value, "s", 4.0),
+                Measurement::informational("sent", 1_234.5, "B/s"),
+            ],
             violations: violations.iter().map(|text| (*text).to_owned()).collect(),
             log: Vec::new(),
             time: 0,
             events: 0,
         };
-        let good = Summary::from_outcomes("kill, 10", &[outcome(3.0, &[]), outcome(1.5, &[]), outcome(2.0, &[])]);
+        let good = Summary::from_outcomes(
+            "kill, 10",
+            &[outcome(3.0, &[]), outcome(1.5, &[]), outcome(2.0, &[])],
+        );
         assert_eq!((good[0].values, good[0].ok), ([1.5, 2.0, 3.0], true));
-        assert!(format_table(&good).contains("| kill, 10 | 3 | down, s | 1.50 | 2 | 3 | ≤ 4 | yes |"), "{}", format_table(&good));
+        assert!(
+            format_table(&good).contains("| kill, 10 | 3 | down, s | 1.50 | 2 | 3 | ≤ 4 | yes |"),
+            "{}",
+            format_table(&good)
+        );
         assert!(!Summary::from_outcomes("kill", &[outcome(f64::INFINITY, &[])])[0].ok);
         let failed = Summary::from_outcomes("kill", &[outcome(1.0, &["a node lists itself"])]);
         assert!(format_table(&failed).contains("**no**"));

@@ -19,11 +19,21 @@ pub struct TargetCase {
 }
 
 const fn row(scenario: &'static str, nodes: usize, loss: f64, seeds: u64) -> TargetCase {
-    TargetCase { scenario, nodes, loss, seeds, host_failures: false, long: false }
+    TargetCase {
+        scenario,
+        nodes,
+        loss,
+        seeds,
+        host_failures: false,
+        long: false,
+    }
 }
 
 const fn with_host_failures(row: TargetCase) -> TargetCase {
-    TargetCase { host_failures: true, ..row }
+    TargetCase {
+        host_failures: true,
+        ..row
+    }
 }
 
 const fn long(row: TargetCase) -> TargetCase {

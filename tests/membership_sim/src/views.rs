@@ -83,11 +83,20 @@ impl ViewTracker {
         self.remove_view(slot);
         if self.truth.len() <= name {
             self.truth.resize(name + 1, 0);
-            for counts in [&mut self.known_by, &mut self.listed_by, &mut self.dropped_by] {
+            for counts in [
+                &mut self.known_by,
+                &mut self.listed_by,
+                &mut self.dropped_by,
+            ] {
                 counts.resize(name + 1, 0);
             }
         }
-        self.views[slot] = NodeView { name, live: true, diverged_since: now, ..NodeView::default() };
+        self.views[slot] = NodeView {
+            name,
+            live: true,
+            diverged_since: now,
+            ..NodeView::default()
+        };
         self.num_live_views += 1;
         self.update_convergence(slot, now);
     }
@@ -127,15 +136,20 @@ impl ViewTracker {
         }
         self.known_by[name] = 0;
         self.dropped_by[name] = 0;
-        self.num_live_names = self.num_live_names + usize::from(incarnation != 0) - usize::from(before != 0);
+        self.num_live_names =
+            self.num_live_names + usize::from(incarnation != 0) - usize::from(before != 0);
         self.truth[name] = incarnation;
         for slot in 0..self.views.len() {
             let view = &mut self.views[slot];
             if let Some(entry) = view.entries.get(name) {
                 let old_status = entry.status(before);
                 let new_status = entry.status(incarnation);
-                view.num_correct = view.num_correct + usize::from(new_status == EntryStatus::Correct) - usize::from(old_status == EntryStatus::Correct);
-                view.num_incorrect = view.num_incorrect + usize::from(new_status == EntryStatus::Incorrect) - usize::from(old_status == EntryStatus::Incorrect);
+                view.num_correct = view.num_correct
+                    + usize::from(new_status == EntryStatus::Correct)
+                    - usize::from(old_status == EntryStatus::Correct);
+                view.num_incorrect = view.num_incorrect
+                    + usize::from(new_status == EntryStatus::Incorrect)
+                    - usize::from(old_status == EntryStatus::Incorrect);
                 self.known_by[name] += usize::from(new_status == EntryStatus::Correct);
                 self.dropped_by[name] += usize::from(new_status == EntryStatus::Dropped);
             }
@@ -144,27 +158,43 @@ impl ViewTracker {
     }
 
     /// Records the incarnation of `name` that `slot` lists; 0 means unlisted.
-    pub(super) fn set_listed(&mut self, slot: usize, name: usize, incarnation: SimIncarnation, now: Micros) -> ViewChange {
+    pub(super) fn set_listed(
+        &mut self,
+        slot: usize,
+        name: usize,
+        incarnation: SimIncarnation,
+        now: Micros,
+    ) -> ViewChange {
         let view = &mut self.views[slot];
         if view.entries.len() <= name {
-            view.entries.resize((name + 1).max(self.truth.len()), Entry::default());
+            view.entries
+                .resize((name + 1).max(self.truth.len()), Entry::default());
         }
         let before = view.entries[name];
         if before.listed == incarnation {
             return ViewChange::Normal;
         }
-        let after = Entry { listed: incarnation, max_listed: before.max_listed.max(incarnation) };
+        let after = Entry {
+            listed: incarnation,
+            max_listed: before.max_listed.max(incarnation),
+        };
         view.entries[name] = after;
-        view.num_listed = view.num_listed + usize::from(incarnation != 0) - usize::from(before.listed != 0);
+        view.num_listed =
+            view.num_listed + usize::from(incarnation != 0) - usize::from(before.listed != 0);
         let truth = self.truth[name];
         let old_status = before.status(truth);
         let new_status = after.status(truth);
-        view.num_correct = view.num_correct + usize::from(new_status == EntryStatus::Correct) - usize::from(old_status == EntryStatus::Correct);
-        view.num_incorrect = view.num_incorrect + usize::from(new_status == EntryStatus::Incorrect) - usize::from(old_status == EntryStatus::Incorrect);
+        view.num_correct = view.num_correct + usize::from(new_status == EntryStatus::Correct)
+            - usize::from(old_status == EntryStatus::Correct);
+        view.num_incorrect = view.num_incorrect + usize::from(new_status == EntryStatus::Incorrect)
+            - usize::from(old_status == EntryStatus::Incorrect);
         self.adjust_counts(name, before, -1);
         self.adjust_counts(name, after, 1);
         self.update_convergence(slot, now);
-        match (incarnation != 0 && incarnation < before.max_listed, new_status) {
+        match (
+            incarnation != 0 && incarnation < before.max_listed,
+            new_status,
+        ) {
             (true, _) => ViewChange::Stale,
             (false, EntryStatus::Dropped) => ViewChange::Dropped,
             _ => ViewChange::Normal,
@@ -222,12 +252,17 @@ impl ViewTracker {
 
     /// Returns 0 if `slot` does not list `name`.
     pub(super) fn listed_incarnation(&self, slot: usize, name: usize) -> SimIncarnation {
-        self.views[slot].entries.get(name).map_or(0, |entry| entry.listed)
+        self.views[slot]
+            .entries
+            .get(name)
+            .map_or(0, |entry| entry.listed)
     }
 
     pub(super) fn names_listed(&self, slot: usize) -> impl Iterator<Item = usize> + '_ {
         let entries = self.views[slot].entries.iter().enumerate();
-        entries.filter(|(_, entry)| entry.listed != 0).map(|(name, _)| name)
+        entries
+            .filter(|(_, entry)| entry.listed != 0)
+            .map(|(name, _)| name)
     }
 
     /// Number of processes that list any incarnation of `name`.
@@ -257,16 +292,25 @@ impl ViewTracker {
     /// Live slots whose view has been incorrect since `before` or earlier.
     pub(super) fn diverged_since(&self, before: Micros) -> impl Iterator<Item = usize> + '_ {
         let views = self.views.iter().enumerate();
-        views.filter(move |(_, view)| view.live && !view.is_correct && view.diverged_since <= before).map(|(slot, _)| slot)
+        views
+            .filter(move |(_, view)| view.live && !view.is_correct && view.diverged_since <= before)
+            .map(|(slot, _)| slot)
     }
 
     /// Returns the first mismatch in the view of `slot` as `(name, listed, expected)`.
-    pub(super) fn first_mismatch(&self, slot: usize) -> Option<(usize, SimIncarnation, SimIncarnation)> {
+    pub(super) fn first_mismatch(
+        &self,
+        slot: usize,
+    ) -> Option<(usize, SimIncarnation, SimIncarnation)> {
         let view = &self.views[slot];
-        self.truth.iter().enumerate().filter(|(name, _)| *name != view.name).find_map(|(name, truth)| {
-            let listed = view.entries.get(name).map_or(0, |entry| entry.listed);
-            (listed != *truth).then_some((name, listed, *truth))
-        })
+        self.truth
+            .iter()
+            .enumerate()
+            .filter(|(name, _)| *name != view.name)
+            .find_map(|(name, truth)| {
+                let listed = view.entries.get(name).map_or(0, |entry| entry.listed);
+                (listed != *truth).then_some((name, listed, *truth))
+            })
     }
 }
 

@@ -8,31 +8,20 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use axum::Json;
-use axum::Router;
-use axum::body::Body;
-use axum::body::Bytes;
+use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::response::IntoResponse;
-use axum::response::Response;
-use axum::routing::get;
-use axum::routing::post;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use axum::{Json, Router};
 use futures::stream;
-use serde_json::Value;
-use serde_json::json;
-use tokio::io::AsyncReadExt;
-use tokio::io::AsyncWriteExt;
-use tokio::net::TcpListener;
-use tokio::net::TcpStream;
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::broadcast;
 use tokio::task::JoinSet;
 
@@ -47,7 +36,9 @@ pub(crate) fn next_token(token: u64) -> u64 {
 /// Returns the first `count` tokens that the engine generates for `prompt`.
 pub(crate) fn expected_tokens(prompt: &[u64], count: usize) -> Vec<u64> {
     let first = next_token(prompt.last().copied().unwrap_or(0));
-    std::iter::successors(Some(first), |token| Some(next_token(*token))).take(count).collect()
+    std::iter::successors(Some(first), |token| Some(next_token(*token)))
+        .take(count)
+        .collect()
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -116,11 +107,17 @@ impl FakeEngine {
 
     /// Starts a server on a previous instance's ports to simulate a restart.
     pub(crate) fn start_on_ports(ports: [u16; 3]) -> Self {
-        Self::from_listeners(ports.map(|port| std::net::TcpListener::bind(("127.0.0.1", port)).unwrap()))
+        Self::from_listeners(
+            ports.map(|port| std::net::TcpListener::bind(("127.0.0.1", port)).unwrap()),
+        )
     }
 
     fn from_listeners(listeners: [std::net::TcpListener; 3]) -> Self {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .unwrap();
         let shared = Arc::new(FakeEngineState {
             fault: Mutex::new(InjectedFault::None),
             calls: Mutex::default(),
@@ -146,7 +143,13 @@ impl FakeEngine {
         drop(runtime.spawn(accept(replay, shared.clone(), serve_replay)));
         drop(runtime_guard);
         let [http, events, replay] = addresses;
-        Self { shared, http, events, replay, runtime: Some(runtime) }
+        Self {
+            shared,
+            http,
+            events,
+            replay,
+            runtime: Some(runtime),
+        }
     }
 
     pub(crate) fn url(&self) -> String {
@@ -197,7 +200,12 @@ impl FakeEngineState {
         let mut replay_log = lock(&self.replay_log);
         let sequence = replay_log.len() as u64;
         replay_log.push(payload.clone());
-        let lost = self.messages_to_drop.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |remaining| remaining.checked_sub(1)).is_ok();
+        let lost = self
+            .messages_to_drop
+            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |remaining| {
+                remaining.checked_sub(1)
+            })
+            .is_ok();
         if !lost {
             self.publisher.send((sequence, payload)).ok();
         }
@@ -214,7 +222,14 @@ impl FakeEngineState {
                 cached += BLOCK_SIZE;
             } else {
                 cached_hashes.push(hash);
-                self.publish_events(&json!([["BlockStored", [hash], parent, block, BLOCK_SIZE, null]]));
+                self.publish_events(&json!([[
+                    "BlockStored",
+                    [hash],
+                    parent,
+                    block,
+                    BLOCK_SIZE,
+                    null
+                ]]));
             }
             parent = Some(hash);
         }
@@ -235,7 +250,9 @@ fn bind_free_port() -> std::net::TcpListener {
 }
 
 fn fnv(tokens: &[u64]) -> u64 {
-    tokens.iter().fold(0xcbf2_9ce4_8422_2325, |hash, token| (hash ^ token).wrapping_mul(0x0100_0000_01b3))
+    tokens.iter().fold(0xcbf2_9ce4_8422_2325, |hash, token| {
+        (hash ^ token).wrapping_mul(0x0100_0000_01b3)
+    })
 }
 
 fn router() -> Router<Arc<FakeEngineState>> {
@@ -244,14 +261,30 @@ fn router() -> Router<Arc<FakeEngineState>> {
     Router::new()
         .route("/health", get(health))
         .route("/metrics", get(move || async move { metrics }))
-        .route("/v1/models", get(|| async { Json(json!({"data": [{"id": "theirs", "max_model_len": 4_096}]})) }))
-        .route("/v1/completions", post(|state, body| handle_generate(state, "/v1/completions", body)))
-        .route("/generate", post(|state, body| handle_generate(state, "/generate", body)))
-        .route("/completion", post(|state, body| handle_generate(state, "/completion", body)))
+        .route(
+            "/v1/models",
+            get(|| async { Json(json!({"data": [{"id": "theirs", "max_model_len": 4_096}]})) }),
+        )
+        .route(
+            "/v1/completions",
+            post(|state, body| handle_generate(state, "/v1/completions", body)),
+        )
+        .route(
+            "/generate",
+            post(|state, body| handle_generate(state, "/generate", body)),
+        )
+        .route(
+            "/completion",
+            post(|state, body| handle_generate(state, "/completion", body)),
+        )
 }
 
 async fn health(State(shared): State<Arc<FakeEngineState>>) -> StatusCode {
-    if *lock(&shared.fault) == InjectedFault::Unhealthy { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK }
+    if *lock(&shared.fault) == InjectedFault::Unhealthy {
+        StatusCode::SERVICE_UNAVAILABLE
+    } else {
+        StatusCode::OK
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -282,7 +315,11 @@ impl Drop for Generation {
     }
 }
 
-async fn handle_generate(State(shared): State<Arc<FakeEngineState>>, path: &'static str, Json(body): Json<Value>) -> Response {
+async fn handle_generate(
+    State(shared): State<Arc<FakeEngineState>>,
+    path: &'static str,
+    Json(body): Json<Value>,
+) -> Response {
     lock(&shared.calls).push((path.to_owned(), body.clone()));
     let fault = lock(&shared.fault).clone();
     if let InjectedFault::Status(status) = fault {
@@ -290,13 +327,19 @@ async fn handle_generate(State(shared): State<Arc<FakeEngineState>>, path: &'sta
         return (StatusCode::from_u16(status).unwrap(), Json(error)).into_response();
     }
     let (prompt, max_tokens, protocol) = match path {
-        "/generate" => (&body["input_ids"], &body["sampling_params"]["max_new_tokens"], Protocol::Sglang),
+        "/generate" => (
+            &body["input_ids"],
+            &body["sampling_params"]["max_new_tokens"],
+            Protocol::Sglang,
+        ),
         "/completion" => (&body["prompt"], &body["n_predict"], Protocol::LlamaCpp),
         _ if body["prompt"].is_string() => (&body["prompt"], &body["max_tokens"], Protocol::Text),
         _ => (&body["prompt"], &body["max_tokens"], Protocol::Vllm),
     };
-    let prompt: Vec<u64> =
-        prompt.as_array().map(|ids| ids.iter().filter_map(Value::as_u64).collect()).unwrap_or_default();
+    let prompt: Vec<u64> = prompt
+        .as_array()
+        .map(|ids| ids.iter().filter_map(Value::as_u64).collect())
+        .unwrap_or_default();
     let mut tokens = expected_tokens(&prompt, max_tokens.as_u64().unwrap_or(16) as usize);
     let mut stopped = false;
     match fault {
@@ -312,7 +355,17 @@ async fn handle_generate(State(shared): State<Arc<FakeEngineState>>, path: &'sta
     shared.active_requests.fetch_add(1, Ordering::SeqCst);
     let logprobs = body["logprobs"].is_u64();
     let prompt_tokens = prompt.len();
-    let mut generation = Generation { shared, protocol, tokens, logprobs, stopped, prompt_tokens, cached_tokens, sent_tokens: 0, trailers: Vec::new() };
+    let mut generation = Generation {
+        shared,
+        protocol,
+        tokens,
+        logprobs,
+        stopped,
+        prompt_tokens,
+        cached_tokens,
+        sent_tokens: 0,
+        trailers: Vec::new(),
+    };
     generation.trailers = generation.trailing_events();
     let body = Body::from_stream(stream::unfold(generation, next_chunk));
     ([("content-type", "text/event-stream")], body).into_response()
@@ -327,7 +380,10 @@ impl Generation {
                 let usage = json!({
                     "prompt_tokens": self.prompt_tokens, "prompt_tokens_details": {"cached_tokens": self.cached_tokens},
                 });
-                vec![done, format!("data: {}\n\n", json!({"choices": [], "usage": usage}))]
+                vec![
+                    done,
+                    format!("data: {}\n\n", json!({"choices": [], "usage": usage})),
+                ]
             }
             Protocol::LlamaCpp => {
                 let kind = if self.stopped { "eos" } else { "limit" };
@@ -345,7 +401,11 @@ impl Generation {
         let last = index + 1 == self.tokens.len();
         let reason = if self.stopped { "stop" } else { "length" };
         let reason = if last { json!(reason) } else { Value::Null };
-        let text = if last && self.stopped { String::new() } else { format!(" {token}") };
+        let text = if last && self.stopped {
+            String::new()
+        } else {
+            format!(" {token}")
+        };
         match self.protocol {
             Protocol::Vllm => {
                 let logprobs = self.logprobs.then(|| {
@@ -358,7 +418,11 @@ impl Generation {
                 json!({"id": "cmpl-1", "object": "text_completion", "choices": [choice]})
             }
             Protocol::Sglang => {
-                let from = if self.shared.cumulative_output.load(Ordering::SeqCst) > 0 { 0 } else { index };
+                let from = if self.shared.cumulative_output.load(Ordering::SeqCst) > 0 {
+                    0
+                } else {
+                    index
+                };
                 let reason = match reason.as_str() {
                     None => Value::Null,
                     Some("stop") => json!({"type": "stop", "matched": token}),
@@ -374,7 +438,9 @@ impl Generation {
                 "index": 0, "content": text, "tokens": [token], "stop": false, "tokens_predicted": index + 1,
                 "tokens_evaluated": self.prompt_tokens, "timings": {"cache_n": self.cached_tokens, "prompt_n": self.prompt_tokens - self.cached_tokens},
             }),
-            Protocol::Text => json!({"choices": [{"index": 0, "text": " word", "finish_reason": reason}]}),
+            Protocol::Text => {
+                json!({"choices": [{"index": 0, "text": " word", "finish_reason": reason}]})
+            }
         }
     }
 }
@@ -389,7 +455,10 @@ async fn next_chunk(mut generation: Generation) -> Option<(Result<Bytes, io::Err
         InjectedFault::Hang(after) if sent_tokens >= after => std::future::pending::<()>().await,
         InjectedFault::Malformed(after) if sent_tokens == after => {
             generation.sent_tokens += 1;
-            return Some((Ok(Bytes::from_static(b"data: {\"choices\": [\n\n")), generation));
+            return Some((
+                Ok(Bytes::from_static(b"data: {\"choices\": [\n\n")),
+                generation,
+            ));
         }
         _ => {}
     }
@@ -425,7 +494,9 @@ async fn handshake(stream: &mut TcpStream, socket_type: &[u8]) -> io::Result<()>
     let mut ready = b"\x05READY\x0bSocket-Type\0\0\0".to_vec();
     ready.push(socket_type.len() as u8);
     ready.extend_from_slice(socket_type);
-    stream.write_all(&[&[4, ready.len() as u8], &ready[..]].concat()).await?;
+    stream
+        .write_all(&[&[4, ready.len() as u8], &ready[..]].concat())
+        .await?;
     let mut peer_greeting = [0; 64];
     stream.read_exact(&mut peer_greeting).await?;
     read_frame(stream).await.map(drop)
@@ -456,7 +527,13 @@ async fn serve_subscriber(mut stream: TcpStream, shared: Arc<FakeEngineState>) -
     assert_eq!(subscription.first(), Some(&1), "a subscription");
     let mut receiver = shared.publisher.subscribe();
     while let Ok((sequence, payload)) = receiver.recv().await {
-        stream.write_all(&encode_message(&[b"kv-events", &sequence.to_be_bytes(), &payload])).await?;
+        stream
+            .write_all(&encode_message(&[
+                b"kv-events",
+                &sequence.to_be_bytes(),
+                &payload,
+            ]))
+            .await?;
     }
     Ok(())
 }
@@ -469,9 +546,21 @@ async fn serve_replay(mut stream: TcpStream, shared: Arc<FakeEngineState>) -> io
         let (_, from) = read_frame(&mut stream).await?;
         let from = u64::from_be_bytes(from[..].try_into().expect("a number"));
         let replay_log = lock(&shared.replay_log).clone();
-        for (sequence, payload) in replay_log.iter().enumerate().skip(usize::try_from(from).unwrap_or(usize::MAX)) {
-            stream.write_all(&encode_message(&[b"", &(sequence as u64).to_be_bytes(), payload])).await?;
+        for (sequence, payload) in replay_log
+            .iter()
+            .enumerate()
+            .skip(usize::try_from(from).unwrap_or(usize::MAX))
+        {
+            stream
+                .write_all(&encode_message(&[
+                    b"",
+                    &(sequence as u64).to_be_bytes(),
+                    payload,
+                ]))
+                .await?;
         }
-        stream.write_all(&encode_message(&[b"", &u64::MAX.to_be_bytes(), b""])).await?;
+        stream
+            .write_all(&encode_message(&[b"", &u64::MAX.to_be_bytes(), b""]))
+            .await?;
     }
 }

@@ -1,25 +1,17 @@
 //! Process harness: starts nodes, sends client requests and kills the nodes when the test ends.
 
 use std::ffi::OsString;
-use std::path::Path;
-use std::path::PathBuf;
-use std::process::Output;
-use std::process::Stdio;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
-use std::time::Duration;
-use std::time::Instant;
+use std::path::{Path, PathBuf};
+use std::process::{Output, Stdio};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use serde_json::Value;
 use starling::config::DEFAULT_MODEL;
 use starling_hub::RepoCache;
-use tokio::io::AsyncBufReadExt;
-use tokio::io::BufReader;
-use tokio::process::Child;
-use tokio::process::ChildStdout;
-use tokio::process::Command;
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::{Child, ChildStdout, Command};
 
 /// Default timeout, generous for slow machines. Latency targets are checked separately.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -29,7 +21,8 @@ static CLUSTER_LOCK: Mutex<()> = Mutex::new(());
 
 /// Returns the path of the binary under test.
 pub(crate) fn binary() -> OsString {
-    std::env::var_os("STARLING_TEST_BINARY").unwrap_or_else(|| env!("CARGO_BIN_EXE_starling").into())
+    std::env::var_os("STARLING_TEST_BINARY")
+        .unwrap_or_else(|| env!("CARGO_BIN_EXE_starling").into())
 }
 
 /// Returns the path of the real test model.
@@ -39,7 +32,10 @@ pub(crate) fn model_path() -> PathBuf {
         let cache = PathBuf::from(std::env::var_os("HOME")?).join(".cache/huggingface/hub");
         RepoCache::new(&cache, &DEFAULT_MODEL.parse().ok()?).cached_snapshot("main")
     };
-    configured.or_else(cached).filter(|path| path.exists()).expect("the default model: run `make model`")
+    configured
+        .or_else(cached)
+        .filter(|path| path.exists())
+        .expect("the default model: run `make model`")
 }
 
 /// A temporary directory that holds the cluster key and each node's data and log.
@@ -53,10 +49,17 @@ impl Cluster {
     /// Creates the directory and the cluster key.
     pub(crate) async fn new() -> Self {
         let guard = CLUSTER_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
-        let cluster = Self { dir: tempfile::tempdir().unwrap(), _guard: guard };
+        let cluster = Self {
+            dir: tempfile::tempdir().unwrap(),
+            _guard: guard,
+        };
         let key = cluster.key_path();
         let keygen = cluster.run(&["keys", "new", key.to_str().unwrap()]).await;
-        assert!(keygen.status.success(), "{}", String::from_utf8_lossy(&keygen.stderr));
+        assert!(
+            keygen.status.success(),
+            "{}",
+            String::from_utf8_lossy(&keygen.stderr)
+        );
         cluster
     }
 
@@ -66,7 +69,11 @@ impl Cluster {
 
     /// Prints the tail of each log, and keeps the directory if `STARLING_TEST_KEEP` is set.
     fn show_logs(&mut self) {
-        for entry in std::fs::read_dir(self.path()).into_iter().flatten().flatten() {
+        for entry in std::fs::read_dir(self.path())
+            .into_iter()
+            .flatten()
+            .flatten()
+        {
             let path = entry.path();
             if path.extension().is_some_and(|extension| extension == "log") {
                 eprintln!("--- {}\n{}", path.display(), log_tail(&path));
@@ -100,8 +107,15 @@ impl Cluster {
             }
             None => Command::new(binary()),
         };
-        command.args(args).env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default());
-        command.env("HOME", self.path()).env("RUST_BACKTRACE", "1").kill_on_drop(true).stdin(Stdio::null());
+        command
+            .args(args)
+            .env_clear()
+            .env("PATH", std::env::var_os("PATH").unwrap_or_default());
+        command
+            .env("HOME", self.path())
+            .env("RUST_BACKTRACE", "1")
+            .kill_on_drop(true)
+            .stdin(Stdio::null());
         command
     }
 
@@ -113,7 +127,10 @@ impl Cluster {
     /// Runs a subcommand to completion in a network namespace.
     pub(crate) async fn run_in(&self, namespace: Option<&str>, args: &[&str]) -> Output {
         let running = self.command_in(namespace, args).output();
-        tokio::time::timeout(WAIT_TIMEOUT, running).await.expect("command timed out").expect("failed to spawn starling")
+        tokio::time::timeout(WAIT_TIMEOUT, running)
+            .await
+            .expect("command timed out")
+            .expect("failed to spawn starling")
     }
 
     /// Runs `starling up` and waits for readiness. The engine defaults to `simulated`.
@@ -138,7 +155,13 @@ impl Cluster {
     }
 
     /// Like [`Self::launch`], in a network namespace.
-    pub(crate) fn launch_in(&self, namespace: Option<&str>, name: &str, subcommand: &[&str], args: &[&str]) -> StartingNode {
+    pub(crate) fn launch_in(
+        &self,
+        namespace: Option<&str>,
+        name: &str,
+        subcommand: &[&str],
+        args: &[&str],
+    ) -> StartingNode {
         let dir = self.data_dir(name);
         let key = self.key_path();
         let mut full_args: Vec<&str> = subcommand.to_vec();
@@ -159,9 +182,17 @@ impl Cluster {
         }
         full_args.extend(args);
         let log = self.path().join(format!("{name}.log"));
-        let stderr = std::fs::File::options().create(true).append(true).open(&log).unwrap();
-        let mut child =
-            self.command_in(namespace, &full_args).stdout(Stdio::piped()).stderr(stderr).spawn().expect("failed to spawn starling");
+        let stderr = std::fs::File::options()
+            .create(true)
+            .append(true)
+            .open(&log)
+            .unwrap();
+        let mut child = self
+            .command_in(namespace, &full_args)
+            .stdout(Stdio::piped())
+            .stderr(stderr)
+            .spawn()
+            .expect("failed to spawn starling");
         let stdout = BufReader::new(child.stdout.take().unwrap());
         StartingNode { child, stdout, log }
     }
@@ -173,7 +204,16 @@ impl Cluster {
     /// Runs an inspection subcommand against `node`. Returns its JSON output, or null on failure.
     pub(crate) async fn inspect(&self, subcommand: &str, node: &Node) -> Value {
         let key = self.key_path();
-        let out = self.run(&[subcommand, "--json", "--node", &node.address, "--key-file", key.to_str().unwrap()]).await;
+        let out = self
+            .run(&[
+                subcommand,
+                "--json",
+                "--node",
+                &node.address,
+                "--key-file",
+                key.to_str().unwrap(),
+            ])
+            .await;
         if !out.status.success() {
             return Value::Null;
         }
@@ -183,7 +223,8 @@ impl Cluster {
     /// Returns whether `observer` lists any instance of `node_name`. A failed query counts as true.
     pub(crate) async fn lists_instances_of(&self, node_name: &str, observer: &Node) -> bool {
         let rows = self.inspect("instances", observer).await;
-        rows.as_array().is_none_or(|rows| rows.iter().any(|row| row["node"] == node_name))
+        rows.as_array()
+            .is_none_or(|rows| rows.iter().any(|row| row["node"] == node_name))
     }
 
     /// Counts the serving workers of `node_name` as seen by `observer`.
@@ -222,13 +263,20 @@ impl StartingNode {
         let mut output = String::new();
         let readable = async {
             // EOF means that the process exited.
-            while self.stdout.read_line(&mut output).await.unwrap_or(0) > 0 && !output.contains("ready ") {}
+            while self.stdout.read_line(&mut output).await.unwrap_or(0) > 0
+                && !output.contains("ready ")
+            {}
         };
-        tokio::time::timeout(WAIT_TIMEOUT, readable).await.expect("the node should become ready or exit");
+        tokio::time::timeout(WAIT_TIMEOUT, readable)
+            .await
+            .expect("the node should become ready or exit");
         if let Some(ready) = output.lines().find(|line| line.starts_with("ready ")) {
             return Ok(self.into_node(ready));
         }
-        let exit_status = tokio::time::timeout(WAIT_TIMEOUT, self.child.wait()).await.expect("the process should exit").unwrap();
+        let exit_status = tokio::time::timeout(WAIT_TIMEOUT, self.child.wait())
+            .await
+            .expect("the process should exit")
+            .unwrap();
         Err((exit_status.code(), log_tail(&self.log)))
     }
 
@@ -247,7 +295,10 @@ impl StartingNode {
             }
         };
         let Ok(line) = tokio::time::timeout(WAIT_TIMEOUT, wait).await else {
-            panic!("no `ready` line within {WAIT_TIMEOUT:?}:\n{}", log_tail(&self.log));
+            panic!(
+                "no `ready` line within {WAIT_TIMEOUT:?}:\n{}",
+                log_tail(&self.log)
+            );
         };
         self.into_node(&line)
     }
@@ -255,8 +306,12 @@ impl StartingNode {
     /// Parses the `ready` line.
     fn into_node(self, line: &str) -> Node {
         let field = |name: &str| {
-            let found = line.split(' ').find_map(|part| part.strip_prefix(name)?.strip_prefix('='));
-            found.unwrap_or_else(|| panic!("no {name}= in {line}")).to_owned()
+            let found = line
+                .split(' ')
+                .find_map(|part| part.strip_prefix(name)?.strip_prefix('='));
+            found
+                .unwrap_or_else(|| panic!("no {name}= in {line}"))
+                .to_owned()
         };
         let name = field("name");
         let address = field("node");
@@ -297,8 +352,15 @@ impl Node {
 
     /// Sends a signal by name: `STOP`, `CONT`, `TERM`.
     pub(crate) async fn signal(&self, name: &str) {
-        let sent = Command::new("kill").args([&format!("-{name}"), &self.pid.to_string()]).status().await;
-        assert!(sent.is_ok_and(|status| status.success()), "kill -{name} {}", self.pid);
+        let sent = Command::new("kill")
+            .args([&format!("-{name}"), &self.pid.to_string()])
+            .status()
+            .await;
+        assert!(
+            sent.is_ok_and(|status| status.success()),
+            "kill -{name} {}",
+            self.pid
+        );
     }
 
     pub(crate) fn log_tail(&self) -> String {
@@ -307,10 +369,22 @@ impl Node {
 
     /// Sum over all series of a metric whose line contains `filter`.
     pub(crate) async fn metric(&self, name: &str, filter: &str) -> f64 {
-        let text = client().get(self.url("/metrics")).send().await.unwrap().text().await.unwrap();
-        let series = text.lines().filter(|line| line.starts_with(name) && line.contains(filter));
-        let named = series.filter(|line| matches!(line.as_bytes().get(name.len()), Some(b' ' | b'{')));
-        named.filter_map(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok()).sum()
+        let text = client()
+            .get(self.url("/metrics"))
+            .send()
+            .await
+            .unwrap()
+            .text()
+            .await
+            .unwrap();
+        let series = text
+            .lines()
+            .filter(|line| line.starts_with(name) && line.contains(filter));
+        let named =
+            series.filter(|line| matches!(line.as_bytes().get(name.len()), Some(b' ' | b'{')));
+        named
+            .filter_map(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok())
+            .sum()
     }
 
     /// Resident memory in KiB.
@@ -321,7 +395,10 @@ impl Node {
     /// A memory field of `/proc/PID/status`, in KiB.
     pub(crate) fn memory_kib(&self, field: &str) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap();
-        let line = status.lines().find(|line| line.starts_with(field)).expect(field);
+        let line = status
+            .lines()
+            .find(|line| line.starts_with(field))
+            .expect(field);
         line.split_whitespace().nth(1).unwrap().parse().unwrap()
     }
 
@@ -341,7 +418,12 @@ pub(crate) async fn open_stream(url: &str, body: &Value) -> SseStream {
     let mut body = body.clone();
     body["stream"] = true.into();
     let response = client().post(url).json(&body).send().await.unwrap();
-    assert_eq!(response.status().as_u16(), 200, "{}", response.text().await.unwrap());
+    assert_eq!(
+        response.status().as_u16(),
+        200,
+        "{}",
+        response.text().await.unwrap()
+    );
     SseStream::from(response)
 }
 
@@ -353,15 +435,28 @@ fn log_tail(log: &Path) -> String {
 
 /// A client that uses no proxy.
 pub(crate) fn client() -> reqwest::Client {
-    reqwest::Client::builder().no_proxy().tls_certs_only([]).timeout(Duration::from_secs(120)).build().unwrap()
+    reqwest::Client::builder()
+        .no_proxy()
+        .tls_certs_only([])
+        .timeout(Duration::from_secs(120))
+        .build()
+        .unwrap()
 }
 
 /// Posts JSON and returns the status and body.
 pub(crate) async fn post(url: &str, body: &Value) -> (u16, Value) {
-    let response = client().post(url).json(body).send().await.expect("the gateway should respond");
+    let response = client()
+        .post(url)
+        .json(body)
+        .send()
+        .await
+        .expect("the gateway should respond");
     let status = response.status().as_u16();
     let text = response.text().await.expect("a body");
-    (status, serde_json::from_str(&text).unwrap_or(Value::String(text)))
+    (
+        status,
+        serde_json::from_str(&text).unwrap_or(Value::String(text)),
+    )
 }
 
 /// Builds a greedy chat request with one user message.
@@ -389,7 +484,10 @@ pub(crate) struct SseStream {
 
 impl From<reqwest::Response> for SseStream {
     fn from(response: reqwest::Response) -> Self {
-        Self { bytes: response.bytes_stream().boxed(), pending: Vec::new() }
+        Self {
+            bytes: response.bytes_stream().boxed(),
+            pending: Vec::new(),
+        }
     }
 }
 
@@ -416,7 +514,9 @@ impl SseStream {
                 }
                 continue;
             }
-            let Some(Ok(bytes)) = self.bytes.next().await else { return None };
+            let Some(Ok(bytes)) = self.bytes.next().await else {
+                return None;
+            };
             self.pending.extend_from_slice(&bytes);
         }
     }
@@ -425,7 +525,10 @@ impl SseStream {
     pub(crate) async fn first_text(&mut self) -> String {
         while let Some(data) = self.next().await {
             let event: Value = serde_json::from_str(&data).unwrap_or_default();
-            if let Some(text) = event["choices"][0]["delta"]["content"].as_str().filter(|text| !text.is_empty()) {
+            if let Some(text) = event["choices"][0]["delta"]["content"]
+                .as_str()
+                .filter(|text| !text.is_empty())
+            {
                 return text.to_owned();
             }
         }
@@ -443,7 +546,9 @@ impl SseStream {
             if event.get("error").is_some() {
                 output.error = Some(event["error"].clone());
             }
-            output.text += event["choices"][0]["delta"]["content"].as_str().unwrap_or_default();
+            output.text += event["choices"][0]["delta"]["content"]
+                .as_str()
+                .unwrap_or_default();
             if let Some(reason) = event["choices"][0]["finish_reason"].as_str() {
                 output.finish_reason = Some(reason.to_owned());
             }
@@ -463,7 +568,10 @@ pub(crate) async fn wait_until<F: Future<Output = bool>>(
         if condition().await {
             return started.elapsed();
         }
-        assert!(started.elapsed() < timeout, "timed out after {timeout:?} waiting until {description}");
+        assert!(
+            started.elapsed() < timeout,
+            "timed out after {timeout:?} waiting until {description}"
+        );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

@@ -6,8 +6,7 @@
 #![allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 
 use std::process::ExitCode;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use starling_backend_cpu::measure_kernel_speedups;
 
@@ -26,9 +25,15 @@ fn main() -> ExitCode {
     for _ in 0..MAX_ATTEMPTS {
         let speedups = measure_kernel_speedups(&time);
         for speedup in &speedups {
-            println!("{} {}: {:.1} times as fast as portable", speedup.isa, speedup.kernel, speedup.factor);
+            println!(
+                "{} {}: {:.1} times as fast as portable",
+                speedup.isa, speedup.kernel, speedup.factor
+            );
         }
-        if speedups.iter().all(|speedup| speedup.isa != "avx2" || speedup.factor >= MIN_SPEEDUP) {
+        if speedups
+            .iter()
+            .all(|speedup| speedup.isa != "avx2" || speedup.factor >= MIN_SPEEDUP)
+        {
             return ExitCode::SUCCESS;
         }
     }

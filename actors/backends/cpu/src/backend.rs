@@ -4,31 +4,23 @@
 //! Reduction order depends only on token position, so logits are bit-identical for any chunking,
 //! batch composition, thread count and block placement. A panic in a compute task fails the step.
 
-use std::sync::Arc;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::thread_pool::ReplaceablePool;
-use crate::llama_config::LlamaConfig;
-use crate::kernels::QuantizedActivations;
-use crate::kernels::Kernels;
-use crate::kernels::generic::AttentionScratch;
-use crate::kv_cache::KV_BLOCK_SIZE;
-use crate::kv_cache::KvShape;
-use crate::kv_cache::KvCache;
-use crate::matmul::MatmulScratch;
-use crate::forward_pass::ForwardPass;
-use crate::forward_pass::AttentionTile;
-use crate::weights::Weights;
-use starling_engine::backend::Backend;
-use starling_engine::backend::Batch;
-use starling_engine::backend::BatchItem;
-use starling_engine::backend::BlockSlot;
-use starling_engine::backend::ForwardOutput;
-use starling_engine::backend::KvMemory;
-use starling_engine::backend::LogitsRow;
 use starling_engine::EngineError;
+use starling_engine::backend::{
+    Backend, Batch, BatchItem, BlockSlot, ForwardOutput, KvMemory, LogitsRow,
+};
+
+use crate::forward_pass::{AttentionTile, ForwardPass};
+use crate::kernels::generic::AttentionScratch;
+use crate::kernels::{Kernels, QuantizedActivations};
+use crate::kv_cache::{KV_BLOCK_SIZE, KvCache, KvShape};
+use crate::llama_config::LlamaConfig;
+use crate::matmul::MatmulScratch;
 use crate::options::ActivationPrecision;
+use crate::thread_pool::ReplaceablePool;
+use crate::weights::Weights;
 
 /// Large enough to amortize weight unpacking, small enough to stay in the CPU cache.
 const CHUNK_TOKENS: usize = 256;
@@ -81,7 +73,15 @@ impl ChunkBuffers {
         let hidden_input = QuantizedActivations::new(activations);
         let ffn_input = QuantizedActivations::new(activations);
         let floats = Vec::new;
-        Self { hidden_states: floats(), qkv: floats(), attention_output: floats(), angles: floats(), hidden_input, ffn_input, tiles: Vec::new() }
+        Self {
+            hidden_states: floats(),
+            qkv: floats(),
+            attention_output: floats(),
+            angles: floats(),
+            hidden_input,
+            ffn_input,
+            tiles: Vec::new(),
+        }
     }
 }
 
@@ -133,13 +133,30 @@ impl CpuBackend {
         if item.tokens.is_empty() || end > item.blocks.len() * KV_BLOCK_SIZE {
             let tokens = item.tokens.len();
             let blocks = item.blocks.len();
-            return Err(step_error(format!("{tokens} tokens from position {} do not fit {blocks} blocks", item.start)));
+            return Err(step_error(format!(
+                "{tokens} tokens from position {} do not fit {blocks} blocks",
+                item.start
+            )));
         }
-        if let Some(token) = item.tokens.iter().find(|token| **token as usize >= self.model.config.vocab_size) {
-            return Err(step_error(format!("token {token} is not in the vocabulary")));
+        if let Some(token) = item
+            .tokens
+            .iter()
+            .find(|token| **token as usize >= self.model.config.vocab_size)
+        {
+            return Err(step_error(format!(
+                "token {token} is not in the vocabulary"
+            )));
         }
-        if let Some(slot) = item.blocks.iter().find(|slot| slot.0 as usize >= self.cache.num_blocks()) {
-            return Err(step_error(format!("block {} is out of range for a cache of {} blocks", slot.0, self.cache.num_blocks())));
+        if let Some(slot) = item
+            .blocks
+            .iter()
+            .find(|slot| slot.0 as usize >= self.cache.num_blocks())
+        {
+            return Err(step_error(format!(
+                "block {} is out of range for a cache of {} blocks",
+                slot.0,
+                self.cache.num_blocks()
+            )));
         }
         Ok(())
     }
@@ -147,20 +164,39 @@ impl CpuBackend {
 
 impl Backend for CpuBackend {
     fn forward(&mut self, batch: &Batch<'_>) -> Result<ForwardOutput<'_>, EngineError> {
-        batch.items.iter().try_for_each(|item| self.validate_item(item))?;
-        let columns: Vec<BatchToken> = batch.items.iter().enumerate().flat_map(|(i, item)| batch_tokens(i, item)).collect();
+        batch
+            .items
+            .iter()
+            .try_for_each(|item| self.validate_item(item))?;
+        let columns: Vec<BatchToken> = batch
+            .items
+            .iter()
+            .enumerate()
+            .flat_map(|(i, item)| batch_tokens(i, item))
+            .collect();
         let model = &*self.model;
         let hidden = model.config.hidden_size;
         let vocab = model.config.vocab_size;
         let pool = model.pool.current();
-        let _blocks =
-            self.cache.lock(&batch.items).map_err(|error| step_error(format!("failed to lock KV blocks: {error}")))?;
-        let mut pass = ForwardPass { model, pool: pool.acquire(), batch, thread_scratch: &self.thread_scratch, matmul_scratch: &self.matmul_scratch };
+        let _blocks = self
+            .cache
+            .lock(&batch.items)
+            .map_err(|error| step_error(format!("failed to lock KV blocks: {error}")))?;
+        let mut pass = ForwardPass {
+            model,
+            pool: pool.acquire(),
+            batch,
+            thread_scratch: &self.thread_scratch,
+            matmul_scratch: &self.matmul_scratch,
+        };
         self.final_hidden_states.clear();
         for chunk in columns.chunks(CHUNK_TOKENS) {
             // SAFETY: `_blocks` locks the blocks of this batch.
             unsafe { pass.run_chunk(chunk, &mut self.buffers, &mut self.cache) }?;
-            for (column, hidden_states) in chunk.iter().zip(self.buffers.hidden_states.chunks_exact(hidden)) {
+            for (column, hidden_states) in chunk
+                .iter()
+                .zip(self.buffers.hidden_states.chunks_exact(hidden))
+            {
                 if column.wants_logits {
                     self.final_hidden_states.extend_from_slice(hidden_states);
                 }
@@ -169,11 +205,22 @@ impl Backend for CpuBackend {
         let num_logit_rows = self.final_hidden_states.len() / hidden;
         self.logits.resize(num_logit_rows * vocab, 0.0);
         if num_logit_rows > 0 {
-            pass.norm_and_quantize(&self.final_hidden_states, &model.weights.output_norm, &mut self.buffers.hidden_input)?;
+            pass.norm_and_quantize(
+                &self.final_hidden_states,
+                &model.weights.output_norm,
+                &mut self.buffers.hidden_input,
+            )?;
             pass.compute_logits(&self.buffers.hidden_input, &mut self.logits)?;
         }
-        let rows = self.logits.chunks_exact(vocab).map(LogitsRow::Dense).collect();
-        Ok(ForwardOutput { rows, simulated_time: Duration::ZERO })
+        let rows = self
+            .logits
+            .chunks_exact(vocab)
+            .map(LogitsRow::Dense)
+            .collect();
+        Ok(ForwardOutput {
+            rows,
+            simulated_time: Duration::ZERO,
+        })
     }
 
     fn read_block(&self, slot: BlockSlot) -> Vec<u8> {
@@ -182,7 +229,10 @@ impl Backend for CpuBackend {
 
     fn memory(&self) -> Option<KvMemory> {
         let block_bytes = KvShape::from_config(&self.model.config).block_bytes() as u64;
-        self.cache.region().map(|region| KvMemory { region: region.clone(), block_bytes })
+        self.cache.region().map(|region| KvMemory {
+            region: region.clone(),
+            block_bytes,
+        })
     }
 
     fn write_block(&mut self, slot: BlockSlot, bytes: &[u8]) -> Result<(), EngineError> {
@@ -197,12 +247,18 @@ impl Backend for CpuBackend {
     }
 }
 
-fn batch_tokens<'a>(index: usize, item: &'a BatchItem<'a>) -> impl Iterator<Item = BatchToken> + 'a {
+fn batch_tokens<'a>(
+    index: usize,
+    item: &'a BatchItem<'a>,
+) -> impl Iterator<Item = BatchToken> + 'a {
     let last = item.tokens.len() - 1;
-    item.tokens.iter().enumerate().map(move |(i, token)| BatchToken {
-        item_index: index,
-        token: *token,
-        position: item.start + i,
-        wants_logits: item.needs_logits && i == last,
-    })
+    item.tokens
+        .iter()
+        .enumerate()
+        .map(move |(i, token)| BatchToken {
+            item_index: index,
+            token: *token,
+            position: item.start + i,
+            wants_logits: item.needs_logits && i == last,
+        })
 }

@@ -2,30 +2,20 @@
 //!
 //! Each phase is a fork-join job on the thread pool. The backend owns all buffers.
 
-use std::sync::Mutex;
-use std::sync::PoisonError;
+use std::sync::{Mutex, PoisonError};
 
-use crate::thread_pool::PoolGuard;
-use crate::backend::ChunkBuffers;
-use crate::backend::BatchToken;
-use crate::backend::Model;
-use crate::backend::ThreadScratch;
-use crate::backend::step_error;
-use crate::kernels::QuantizedActivations;
-use crate::kernels::ActivationWriter;
-use crate::kernels::generic::AttentionTask;
-use crate::kv_cache::KV_BLOCK_SIZE;
-use crate::kv_cache::KvCache;
-use crate::matmul::GATE_UP_PANELS;
-use crate::matmul::MatmulScratch;
-use crate::matmul::Matmul;
-use crate::matmul::RowWriter;
-use crate::quantization::QUANT_BLOCK;
-use crate::repack::PackedMatrix;
-use crate::repack::PANEL_ROWS;
-use crate::weights::LayerWeights;
-use starling_engine::backend::Batch;
 use starling_engine::EngineError;
+use starling_engine::backend::Batch;
+
+use crate::backend::{BatchToken, ChunkBuffers, Model, ThreadScratch, step_error};
+use crate::kernels::generic::AttentionTask;
+use crate::kernels::{ActivationWriter, QuantizedActivations};
+use crate::kv_cache::{KV_BLOCK_SIZE, KvCache};
+use crate::matmul::{GATE_UP_PANELS, Matmul, MatmulScratch, RowWriter};
+use crate::quantization::QUANT_BLOCK;
+use crate::repack::{PANEL_ROWS, PackedMatrix};
+use crate::thread_pool::PoolGuard;
+use crate::weights::LayerWeights;
 
 /// Query rows of one attention task.
 const ATTENTION_TILE_ROWS: usize = 24;
@@ -56,21 +46,35 @@ fn split_into_tiles(chunk: &[BatchToken], max_tokens: usize, out: &mut Vec<Atten
     out.clear();
     for (index, column) in chunk.iter().enumerate() {
         match out.last_mut() {
-            Some(tile) if tile.item_index == column.item_index && tile.num_tokens < max_tokens => tile.num_tokens += 1,
-            _ => out.push(AttentionTile { first_column: index, num_tokens: 1, item_index: column.item_index, start_position: column.position }),
+            Some(tile) if tile.item_index == column.item_index && tile.num_tokens < max_tokens => {
+                tile.num_tokens += 1
+            }
+            _ => out.push(AttentionTile {
+                first_column: index,
+                num_tokens: 1,
+                item_index: column.item_index,
+                start_position: column.position,
+            }),
         }
     }
 }
 
 /// Runs `f` for each column, on several threads when there are enough of them.
-fn for_each_column(pool: &mut PoolGuard<'_>, count: usize, f: &(dyn Fn(usize) + Sync)) -> Result<(), EngineError> {
+fn for_each_column(
+    pool: &mut PoolGuard<'_>,
+    count: usize,
+    f: &(dyn Fn(usize) + Sync),
+) -> Result<(), EngineError> {
     if count < MIN_PARALLEL_COLUMNS || pool.num_threads() == 1 {
         (0..count).for_each(f);
         return Ok(());
     }
     let columns_per_task = count.div_ceil(pool.num_threads() * 4);
-    let run = |_: usize, task: usize| (task * columns_per_task..((task + 1) * columns_per_task).min(count)).for_each(f);
-    pool.run(count.div_ceil(columns_per_task), &run).map_err(step_error)
+    let run = |_: usize, task: usize| {
+        (task * columns_per_task..((task + 1) * columns_per_task).min(count)).for_each(f)
+    };
+    pool.run(count.div_ceil(columns_per_task), &run)
+        .map_err(step_error)
 }
 
 impl<'a> ForwardPass<'a> {
@@ -86,9 +90,15 @@ impl<'a> ForwardPass<'a> {
     ) -> Result<(), EngineError> {
         let config = &self.model.config;
         let count = chunk.len();
-        buffers.hidden_states.resize(count * config.hidden_size, 0.0);
-        buffers.qkv.resize(count * (config.q_size() + 2 * config.kv_size()), 0.0);
-        buffers.attention_output.resize(count * config.q_size(), 0.0);
+        buffers
+            .hidden_states
+            .resize(count * config.hidden_size, 0.0);
+        buffers
+            .qkv
+            .resize(count * (config.q_size() + 2 * config.kv_size()), 0.0);
+        buffers
+            .attention_output
+            .resize(count * config.q_size(), 0.0);
         buffers.angles.clear();
         for column in chunk {
             for angle in &config.rope_inv_freq {
@@ -96,7 +106,11 @@ impl<'a> ForwardPass<'a> {
                 buffers.angles.extend([cosine as f32, sine as f32]);
             }
         }
-        split_into_tiles(chunk, (ATTENTION_TILE_ROWS / config.num_queries_per_kv()).max(1), &mut buffers.tiles);
+        split_into_tiles(
+            chunk,
+            (ATTENTION_TILE_ROWS / config.num_queries_per_kv()).max(1),
+            &mut buffers.tiles,
+        );
         self.embed(chunk, &mut buffers.hidden_states)?;
         let needs_logits = chunk.iter().any(|column| column.wants_logits);
         for (index, layer) in self.model.weights.layers.iter().enumerate() {
@@ -106,9 +120,21 @@ impl<'a> ForwardPass<'a> {
                 return Ok(());
             }
             self.attention(index, buffers, cache)?;
-            self.quantize_rows(&buffers.attention_output, config.q_size(), &mut buffers.hidden_input)?;
-            self.matmul_add(&layer.attention_out, &buffers.hidden_input, &mut buffers.hidden_states)?;
-            self.norm_and_quantize(&buffers.hidden_states, &layer.ffn_norm, &mut buffers.hidden_input)?;
+            self.quantize_rows(
+                &buffers.attention_output,
+                config.q_size(),
+                &mut buffers.hidden_input,
+            )?;
+            self.matmul_add(
+                &layer.attention_out,
+                &buffers.hidden_input,
+                &mut buffers.hidden_states,
+            )?;
+            self.norm_and_quantize(
+                &buffers.hidden_states,
+                &layer.ffn_norm,
+                &mut buffers.hidden_input,
+            )?;
             self.swiglu(layer, &buffers.hidden_input, &mut buffers.ffn_input)?;
             self.matmul_add(&layer.down, &buffers.ffn_input, &mut buffers.hidden_states)?;
         }
@@ -122,38 +148,66 @@ impl<'a> ForwardPass<'a> {
         for_each_column(&mut self.pool, chunk.len(), &|column| {
             // SAFETY: each column is written by one task.
             let out = unsafe { rows.slice_mut(column, 0, hidden) };
-            weights.arena.dequantize_row(&weights.embedding, chunk[column].token as usize, out);
+            weights
+                .arena
+                .dequantize_row(&weights.embedding, chunk[column].token as usize, out);
         })
     }
 
     /// Quantizes each row of `rows`, `width` wide, into a column.
-    fn quantize_rows(&mut self, rows: &[f32], width: usize, out: &mut QuantizedActivations) -> Result<(), EngineError> {
+    fn quantize_rows(
+        &mut self,
+        rows: &[f32],
+        width: usize,
+        out: &mut QuantizedActivations,
+    ) -> Result<(), EngineError> {
         out.resize(rows.len() / width, width / QUANT_BLOCK);
         let columns = ActivationWriter::new(out);
         for_each_column(&mut self.pool, out.num_columns, &|column| {
             // SAFETY: each column is written by one task, and `out` is borrowed until they are
             // done.
-            unsafe { self.model.kernels.quantize(&rows[column * width..][..width], &columns, 0, column) }
+            unsafe {
+                self.model
+                    .kernels
+                    .quantize(&rows[column * width..][..width], &columns, 0, column)
+            }
         })
     }
 
     /// Applies RMSNorm to each row of `x` and quantizes it into a column.
-    pub(crate) fn norm_and_quantize(&mut self, x: &[f32], weight: &[f32], out: &mut QuantizedActivations) -> Result<(), EngineError> {
+    pub(crate) fn norm_and_quantize(
+        &mut self,
+        x: &[f32],
+        weight: &[f32],
+        out: &mut QuantizedActivations,
+    ) -> Result<(), EngineError> {
         let kernels = &self.model.kernels;
         let hidden = self.model.config.hidden_size;
         out.resize(x.len() / hidden, hidden / QUANT_BLOCK);
         let columns = ActivationWriter::new(out);
         // The scale needs the whole row. Scaling then proceeds in stack-sized chunks.
         for_each_column(&mut self.pool, out.num_columns, &|column| {
-            let scale = kernels.norm_scale(&x[column * hidden..][..hidden], self.model.config.rms_norm_eps);
-            let pieces = x[column * hidden..][..hidden].chunks(NORM_CHUNK_SIZE).zip(weight.chunks(NORM_CHUNK_SIZE));
+            let scale = kernels.norm_scale(
+                &x[column * hidden..][..hidden],
+                self.model.config.rms_norm_eps,
+            );
+            let pieces = x[column * hidden..][..hidden]
+                .chunks(NORM_CHUNK_SIZE)
+                .zip(weight.chunks(NORM_CHUNK_SIZE));
             for (index, (x, weight)) in pieces.enumerate() {
                 let mut piece = [0.0f32; NORM_CHUNK_SIZE];
                 let piece = &mut piece[..x.len()];
                 kernels.apply_norm(x, weight, scale, piece);
                 // SAFETY: each column is written by one task, and `out` is borrowed until they are
                 // done.
-                unsafe { kernels.quantize(piece, &columns, index * (NORM_CHUNK_SIZE / QUANT_BLOCK), column) };
+                unsafe {
+                    kernels.quantize(
+                        piece,
+                        &columns,
+                        index * (NORM_CHUNK_SIZE / QUANT_BLOCK),
+                        column,
+                    )
+                };
             }
         })
     }
@@ -168,33 +222,59 @@ impl<'a> ForwardPass<'a> {
         cache: &mut KvCache,
     ) -> Result<(), EngineError> {
         let config = &self.model.config;
-        self.norm_and_quantize(&buffers.hidden_states, &layer.attention_norm, &mut buffers.hidden_input)?;
+        self.norm_and_quantize(
+            &buffers.hidden_states,
+            &layer.attention_norm,
+            &mut buffers.hidden_input,
+        )?;
         let q = config.q_size();
         let kv = config.kv_size();
         let dim = config.head_dim;
         let width = q + 2 * kv;
         let rows = RowWriter::new(&mut buffers.qkv, width);
-        self.matmul(&layer.qkv, &buffers.hidden_input).run(&mut self.pool, 1, &|panel, first_column, acc| {
-            for (column, acc) in acc.chunks_exact(PANEL_ROWS).enumerate() {
-                // SAFETY: each (panel, column tile) pair is written by one task.
-                unsafe { rows.slice_mut(first_column + column, panel * PANEL_ROWS, PANEL_ROWS) }.copy_from_slice(acc);
-            }
-        })?;
+        self.matmul(&layer.qkv, &buffers.hidden_input).run(
+            &mut self.pool,
+            1,
+            &|panel, first_column, acc| {
+                for (column, acc) in acc.chunks_exact(PANEL_ROWS).enumerate() {
+                    // SAFETY: each (panel, column tile) pair is written by one task.
+                    unsafe {
+                        rows.slice_mut(first_column + column, panel * PANEL_ROWS, PANEL_ROWS)
+                    }
+                    .copy_from_slice(acc);
+                }
+            },
+        )?;
         let writer = cache.writer();
         for_each_column(&mut self.pool, chunk.len(), &|column| {
             let token = chunk[column];
             // SAFETY: each column is accessed by one task.
             let row = unsafe { rows.slice_mut(column, 0, width) };
             let (rotated, value) = row.split_at_mut(q + kv);
-            self.model.kernels.apply_rope(rotated, &buffers.angles[column * dim..][..dim], dim);
+            self.model
+                .kernels
+                .apply_rope(rotated, &buffers.angles[column * dim..][..dim], dim);
             let slot = self.batch.items[token.item_index].blocks[token.position / KV_BLOCK_SIZE];
             // SAFETY: each token is written by one task, and the lock rejects two items that write
             // the same block.
-            unsafe { writer.write_token(slot, index, token.position % KV_BLOCK_SIZE, &rotated[q..], value) };
+            unsafe {
+                writer.write_token(
+                    slot,
+                    index,
+                    token.position % KV_BLOCK_SIZE,
+                    &rotated[q..],
+                    value,
+                )
+            };
         })
     }
 
-    fn attention(&mut self, index: usize, buffers: &mut ChunkBuffers, cache: &KvCache) -> Result<(), EngineError> {
+    fn attention(
+        &mut self,
+        index: usize,
+        buffers: &mut ChunkBuffers,
+        cache: &KvCache,
+    ) -> Result<(), EngineError> {
         let config = &self.model.config;
         let kv_heads = config.num_kv_heads;
         let group_size = config.num_queries_per_kv();
@@ -212,18 +292,31 @@ impl<'a> ForwardPass<'a> {
             // SAFETY: the caller of `run_chunk` has locked the batch's blocks, and this phase
             // writes none.
             let block = |i: usize| unsafe { cache.head(blocks[i], index, head) };
-            let mut worker = self.thread_scratch[worker].lock().unwrap_or_else(PoisonError::into_inner);
+            let mut worker = self.thread_scratch[worker]
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
             let ThreadScratch { attention, out } = &mut *worker;
             out.resize(tile.num_tokens * width, 0.0);
             let queries = &qkv[tile.first_column * stride + head * width..];
-            let input = AttentionTask { queries, stride, num_tokens: tile.num_tokens, start_position: tile.start_position, group_size, dim, block: &block };
+            let input = AttentionTask {
+                queries,
+                stride,
+                num_tokens: tile.num_tokens,
+                start_position: tile.start_position,
+                group_size,
+                dim,
+                block: &block,
+            };
             self.model.kernels.attention(&input, attention, out);
             for (token, out) in out.chunks_exact(width).enumerate() {
                 // SAFETY: each (tile, head) pair is written by one task.
-                unsafe { rows.slice_mut(tile.first_column + token, head * width, width) }.copy_from_slice(out);
+                unsafe { rows.slice_mut(tile.first_column + token, head * width, width) }
+                    .copy_from_slice(out);
             }
         };
-        self.pool.run(tiles.len() * kv_heads, &task).map_err(step_error)
+        self.pool
+            .run(tiles.len() * kv_heads, &task)
+            .map_err(step_error)
     }
 
     fn matmul<'b>(&self, matrix: &'b PackedMatrix, columns: &'b QuantizedActivations) -> Matmul<'b>
@@ -240,51 +333,84 @@ impl<'a> ForwardPass<'a> {
     }
 
     /// `x += matrix · columns`.
-    fn matmul_add(&mut self, matrix: &PackedMatrix, columns: &QuantizedActivations, x: &mut [f32]) -> Result<(), EngineError> {
+    fn matmul_add(
+        &mut self,
+        matrix: &PackedMatrix,
+        columns: &QuantizedActivations,
+        x: &mut [f32],
+    ) -> Result<(), EngineError> {
         let rows = RowWriter::new(x, matrix.rows);
-        self.matmul(matrix, columns).run(&mut self.pool, 1, &|panel, first_column, acc| {
-            for (column, acc) in acc.chunks_exact(PANEL_ROWS).enumerate() {
-                // SAFETY: each (panel, column tile) pair is written by one task.
-                let out = unsafe { rows.slice_mut(first_column + column, panel * PANEL_ROWS, PANEL_ROWS) };
-                out.iter_mut().zip(acc).for_each(|(out, acc)| *out += *acc);
-            }
-        })
+        self.matmul(matrix, columns)
+            .run(&mut self.pool, 1, &|panel, first_column, acc| {
+                for (column, acc) in acc.chunks_exact(PANEL_ROWS).enumerate() {
+                    // SAFETY: each (panel, column tile) pair is written by one task.
+                    let out = unsafe {
+                        rows.slice_mut(first_column + column, panel * PANEL_ROWS, PANEL_ROWS)
+                    };
+                    out.iter_mut().zip(acc).for_each(|(out, acc)| *out += *acc);
+                }
+            })
     }
 
     /// `silu(gate · columns) × (up · columns)`, quantized.
-    fn swiglu(&mut self, layer: &LayerWeights, columns: &QuantizedActivations, out: &mut QuantizedActivations) -> Result<(), EngineError> {
+    fn swiglu(
+        &mut self,
+        layer: &LayerWeights,
+        columns: &QuantizedActivations,
+        out: &mut QuantizedActivations,
+    ) -> Result<(), EngineError> {
         let kernels = &self.model.kernels;
-        out.resize(columns.num_columns, self.model.config.intermediate_size / QUANT_BLOCK);
+        out.resize(
+            columns.num_columns,
+            self.model.config.intermediate_size / QUANT_BLOCK,
+        );
         let outputs = ActivationWriter::new(out);
-        self.matmul(&layer.gate_up, columns).run(&mut self.pool, GATE_UP_PANELS, &|panel, first_column, acc| {
-            let count = acc.len() / (GATE_UP_PANELS * PANEL_ROWS);
-            for column in 0..count {
-                let part = |i: usize| &acc[(i * count + column) * PANEL_ROWS..][..PANEL_ROWS];
-                let mut gate = [0.0f32; QUANT_BLOCK];
-                let mut up = [0.0f32; QUANT_BLOCK];
-                for i in 0..2 {
-                    gate[i * PANEL_ROWS..][..PANEL_ROWS].copy_from_slice(part(i));
-                    up[i * PANEL_ROWS..][..PANEL_ROWS].copy_from_slice(part(2 + i));
+        self.matmul(&layer.gate_up, columns).run(
+            &mut self.pool,
+            GATE_UP_PANELS,
+            &|panel, first_column, acc| {
+                let count = acc.len() / (GATE_UP_PANELS * PANEL_ROWS);
+                for column in 0..count {
+                    let part = |i: usize| &acc[(i * count + column) * PANEL_ROWS..][..PANEL_ROWS];
+                    let mut gate = [0.0f32; QUANT_BLOCK];
+                    let mut up = [0.0f32; QUANT_BLOCK];
+                    for i in 0..2 {
+                        gate[i * PANEL_ROWS..][..PANEL_ROWS].copy_from_slice(part(i));
+                        up[i * PANEL_ROWS..][..PANEL_ROWS].copy_from_slice(part(2 + i));
+                    }
+                    kernels.silu_mul(&mut gate, &up);
+                    // SAFETY: a panel group produces one block, and each (group, column tile) pair is
+                    // written by one task.
+                    unsafe {
+                        kernels.quantize(
+                            &gate,
+                            &outputs,
+                            panel / GATE_UP_PANELS,
+                            first_column + column,
+                        )
+                    };
                 }
-                kernels.silu_mul(&mut gate, &up);
-                // SAFETY: a panel group produces one block, and each (group, column tile) pair is
-                // written by one task.
-                unsafe { kernels.quantize(&gate, &outputs, panel / GATE_UP_PANELS, first_column + column) };
-            }
-        })
+            },
+        )
     }
 
-    pub(crate) fn compute_logits(&mut self, columns: &QuantizedActivations, compute_logits: &mut [f32]) -> Result<(), EngineError> {
+    pub(crate) fn compute_logits(
+        &mut self,
+        columns: &QuantizedActivations,
+        compute_logits: &mut [f32],
+    ) -> Result<(), EngineError> {
         let output = self.model.weights.output();
         let vocab = output.rows;
         let rows = RowWriter::new(compute_logits, vocab);
-        self.matmul(output, columns).run(&mut self.pool, 1, &|panel, first_column, acc| {
-            // The last panel may reach past the vocabulary.
-            let len = PANEL_ROWS.min(vocab - panel * PANEL_ROWS);
-            for (column, acc) in acc.chunks_exact(PANEL_ROWS).enumerate() {
-                // SAFETY: each (panel, column tile) pair is written by one task.
-                unsafe { rows.slice_mut(first_column + column, panel * PANEL_ROWS, len) }.copy_from_slice(&acc[..len]);
-            }
-        })
+        self.matmul(output, columns)
+            .run(&mut self.pool, 1, &|panel, first_column, acc| {
+                // The last panel may reach past the vocabulary.
+                let len = PANEL_ROWS.min(vocab - panel * PANEL_ROWS);
+                for (column, acc) in acc.chunks_exact(PANEL_ROWS).enumerate() {
+                    // SAFETY: each (panel, column tile) pair is written by one task.
+                    unsafe { rows.slice_mut(first_column + column, panel * PANEL_ROWS, len) }
+                        .copy_from_slice(&acc[..len]);
+                }
+            })
     }
 }

@@ -6,17 +6,12 @@
 //! The cache is one lazily committed memory region. Transports also access it, so a step locks the
 //! blocks it uses ([`KvCache::lock`]).
 
-use starling_kv::layout::KvDtype;
-use starling_kv::layout::KvLayout;
-use starling_kv::layout::KvOrder;
-use starling_kv_transport::Region;
-use starling_kv_transport::RegionGuard;
-use starling_kv_transport::TransferError;
+use starling_engine::backend::{BatchItem, BlockSlot};
+use starling_kv::layout::{KvDtype, KvLayout, KvOrder};
+use starling_kv_transport::{Region, RegionGuard, TransferError};
 
-use crate::llama_config::LlamaConfig;
 use crate::kernels::generic::KEYS_PER_BLOCK;
-use starling_engine::backend::BatchItem;
-use starling_engine::backend::BlockSlot;
+use crate::llama_config::LlamaConfig;
 
 /// Tokens per KV block.
 pub(crate) const KV_BLOCK_SIZE: usize = KEYS_PER_BLOCK;
@@ -31,16 +26,30 @@ pub(crate) struct KvShape {
 
 impl KvShape {
     pub(crate) fn from_config(config: &LlamaConfig) -> Self {
-        Self { layers: config.num_layers, heads: config.num_kv_heads, dim: config.head_dim }
+        Self {
+            layers: config.num_layers,
+            heads: config.num_kv_heads,
+            dim: config.head_dim,
+        }
     }
 
     /// Returns the layout descriptor used for KV transfers.
     pub(crate) fn layout(self) -> KvLayout {
-        let [layers, kv_heads, head_dim] = [self.layers, self.heads, self.dim].map(|size| size as u32);
+        let [layers, kv_heads, head_dim] =
+            [self.layers, self.heads, self.dim].map(|size| size as u32);
         let dtype = KvDtype::F16;
         let order = KvOrder::LayerHeadKeysTransposed;
         let block_size = KEYS_PER_BLOCK as u32;
-        KvLayout { layers, kv_heads, head_dim, dtype, block_size, order, tp_rank: 0, tp_size: 1 }
+        KvLayout {
+            layers,
+            kv_heads,
+            head_dim,
+            dtype,
+            block_size,
+            order,
+            tp_rank: 0,
+            tp_size: 1,
+        }
     }
 
     /// Number of key (or value) elements per head, layer and block.
@@ -58,7 +67,8 @@ impl KvShape {
 
     /// First element of the keys of a head in block `slot`; the values follow them.
     fn head_offset(self, slot: BlockSlot, layer: usize, head: usize) -> usize {
-        slot.0 as usize * self.block_elements() + (layer * self.heads + head) * 2 * self.head_elements()
+        slot.0 as usize * self.block_elements()
+            + (layer * self.heads + head) * 2 * self.head_elements()
     }
 }
 
@@ -86,11 +96,19 @@ impl KvCache {
     pub(crate) fn new(shape: KvShape, num_blocks: usize) -> Result<Self, std::io::Error> {
         let bytes = shape.block_bytes().saturating_mul(num_blocks);
         let region = Region::shared("starling-kv", bytes).map_err(std::io::Error::other)?;
-        Ok(Self { region: Some(region), shape, num_blocks })
+        Ok(Self {
+            region: Some(region),
+            shape,
+            num_blocks,
+        })
     }
 
     pub(crate) fn empty(shape: KvShape) -> Self {
-        Self { region: None, shape, num_blocks: 0 }
+        Self {
+            region: None,
+            shape,
+            num_blocks: 0,
+        }
     }
 
     pub(crate) fn num_blocks(&self) -> usize {
@@ -104,7 +122,10 @@ impl KvCache {
 
     /// Write-locks the blocks that receive the tokens of `items` and read-locks their prefixes.
     /// Fails if two items write the same block. An empty store has nothing to lock.
-    pub(crate) fn lock(&self, items: &[BatchItem<'_>]) -> Result<Option<RegionGuard>, TransferError> {
+    pub(crate) fn lock(
+        &self,
+        items: &[BatchItem<'_>],
+    ) -> Result<Option<RegionGuard>, TransferError> {
         let bytes = self.shape.block_bytes() as u64;
         let range = |slot: &BlockSlot| u64::from(slot.0) * bytes..(u64::from(slot.0) + 1) * bytes;
         let mut reads = Vec::new();
@@ -115,44 +136,72 @@ impl KvCache {
             reads.extend(prefix.iter().map(range));
             writes.extend(written.iter().map(range));
         }
-        self.region.as_ref().map(|region| region.lock(reads, writes)).transpose()
+        self.region
+            .as_ref()
+            .map(|region| region.lock(reads, writes))
+            .transpose()
     }
 
     /// Keys `[dim][16]` and values `[16][dim]` of one head in one layer of block `slot`.
     ///
     /// # Safety
     /// While the slices live, the block is [locked](Self::lock) and no [`KvWriter`] writes to it.
-    pub(crate) unsafe fn head(&self, slot: BlockSlot, layer: usize, head: usize) -> (&[u16], &[u16]) {
+    pub(crate) unsafe fn head(
+        &self,
+        slot: BlockSlot,
+        layer: usize,
+        head: usize,
+    ) -> (&[u16], &[u16]) {
         let start = self.shape.head_offset(slot, layer, head);
         let head_elements = self.shape.head_elements();
         let bytes = (4 * head_elements) as u64;
-        let Some(first) = self.region.as_ref().and_then(|region| region.ptr_at(2 * start as u64, bytes)) else {
+        let Some(first) = self
+            .region
+            .as_ref()
+            .and_then(|region| region.ptr_at(2 * start as u64, bytes))
+        else {
             return (&[], &[]);
         };
         // SAFETY: the region is page-aligned, `start` counts u16 elements, and the range is in
         // bounds. Any bit pattern is a valid u16, and the caller excludes writers.
-        unsafe { std::slice::from_raw_parts(first.cast::<u16>().cast_const(), 2 * head_elements) }.split_at(head_elements)
+        unsafe { std::slice::from_raw_parts(first.cast::<u16>().cast_const(), 2 * head_elements) }
+            .split_at(head_elements)
     }
 
     /// The cache must not be accessed while the writer is in use.
     pub(crate) fn writer(&mut self) -> KvWriter {
-        let base = self.region.as_ref().map_or(std::ptr::null_mut(), |region| region.base().cast());
-        KvWriter { base, shape: self.shape, num_blocks: self.num_blocks }
+        let base = self
+            .region
+            .as_ref()
+            .map_or(std::ptr::null_mut(), |region| region.base().cast());
+        KvWriter {
+            base,
+            shape: self.shape,
+            num_blocks: self.num_blocks,
+        }
     }
 
     /// The bytes of block `slot`.
     pub(crate) fn read(&self, slot: BlockSlot) -> Option<Vec<u8>> {
         let mut bytes = vec![0; self.shape.block_bytes()];
         let start = slot.0 as u64 * bytes.len() as u64;
-        self.region.as_ref().filter(|_| (slot.0 as usize) < self.num_blocks)?.read(start, &mut bytes)?;
+        self.region
+            .as_ref()
+            .filter(|_| (slot.0 as usize) < self.num_blocks)?
+            .read(start, &mut bytes)?;
         Some(bytes)
     }
 
     /// Overwrites block `slot`. The error holds the expected length.
     pub(crate) fn write(&mut self, slot: BlockSlot, bytes: &[u8]) -> Result<(), usize> {
         let len = self.shape.block_bytes();
-        let region = self.region.as_ref().filter(|_| bytes.len() == len && (slot.0 as usize) < self.num_blocks);
-        region.and_then(|region| region.write(slot.0 as u64 * len as u64, bytes)).ok_or(len)
+        let region = self
+            .region
+            .as_ref()
+            .filter(|_| bytes.len() == len && (slot.0 as usize) < self.num_blocks);
+        region
+            .and_then(|region| region.write(slot.0 as u64 * len as u64, bytes))
+            .ok_or(len)
     }
 }
 
@@ -162,15 +211,27 @@ impl KvWriter {
     ///
     /// # Safety
     /// The block is [write-locked](KvCache::lock), and no other thread accesses this token.
-    pub(crate) unsafe fn write_token(&self, slot: BlockSlot, layer: usize, offset: usize, key_row: &[f32], value_row: &[f32]) {
+    pub(crate) unsafe fn write_token(
+        &self,
+        slot: BlockSlot,
+        layer: usize,
+        offset: usize,
+        key_row: &[f32],
+        value_row: &[f32],
+    ) {
         let dim = self.shape.dim;
         let head_elements = self.shape.head_elements();
         let width = self.shape.heads * dim;
         assert!(
-            (slot.0 as usize) < self.num_blocks && layer < self.shape.layers && offset < KEYS_PER_BLOCK,
+            (slot.0 as usize) < self.num_blocks
+                && layer < self.shape.layers
+                && offset < KEYS_PER_BLOCK,
             "KV cache position out of bounds"
         );
-        assert!(key_row.len() == width && value_row.len() == width, "key or value row has the wrong length");
+        assert!(
+            key_row.len() == width && value_row.len() == width,
+            "key or value row has the wrong length"
+        );
         for head in 0..self.shape.heads {
             let start = self.shape.head_offset(slot, layer, head);
             for d in 0..dim {
@@ -193,11 +254,27 @@ mod tests {
 
     #[test]
     fn items_may_share_a_prefix_but_not_a_written_block() {
-        let cache = KvCache::new(KvShape { layers: 1, heads: 1, dim: 16 }, 3).unwrap();
-        let item = |blocks| BatchItem { tokens: &[1], start: KV_BLOCK_SIZE, blocks, needs_logits: false };
+        let cache = KvCache::new(
+            KvShape {
+                layers: 1,
+                heads: 1,
+                dim: 16,
+            },
+            3,
+        )
+        .unwrap();
+        let item = |blocks| BatchItem {
+            tokens: &[1],
+            start: KV_BLOCK_SIZE,
+            blocks,
+            needs_logits: false,
+        };
         let first = [BlockSlot(0), BlockSlot(1)];
         let second = [BlockSlot(0), BlockSlot(2)];
         drop(cache.lock(&[item(&first), item(&second)]).unwrap());
-        assert!(matches!(cache.lock(&[item(&first), item(&first)]), Err(TransferError::Unsupported(_))));
+        assert!(matches!(
+            cache.lock(&[item(&first), item(&first)]),
+            Err(TransferError::Unsupported(_))
+        ));
     }
 }

@@ -3,64 +3,48 @@
 //! Weights are repacked once at load time. A model's engines share the weights and one thread pool,
 //! and each has its own paged KV cache. Results are bit-identical on every CPU.
 
-mod loader;
-mod options;
-mod thread_pool;
-mod llama_config;
 mod backend;
+mod forward_pass;
 mod kernels;
 mod kv_cache;
+mod llama_config;
+mod loader;
 mod matmul;
-mod forward_pass;
+mod options;
 mod quantization;
 mod repack;
 #[cfg(test)]
 mod tests;
+mod thread_pool;
 mod weights;
 
-pub use loader::check_supported;
-pub use options::ActivationPrecision;
-pub use options::CpuOptions;
-pub use options::KernelChoice;
-use loader::open;
-use starling_engine::model_files::default_model_name;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use starling_kv::layout::KvLayout;
-use twox_hash::XxHash3_64;
-
-use thread_pool::ThreadPool;
-use thread_pool::ReplaceablePool;
-use backend::CpuBackend;
-use backend::Model;
-pub use kernels::benchmark::KernelSpeedup;
-pub use kernels::benchmark::measure_kernel_speedups;
-use kv_cache::KV_BLOCK_SIZE;
-use kv_cache::KvShape;
-use starling_engine::Engine;
-use starling_engine::SubmitError;
+use backend::{CpuBackend, Model};
+pub use kernels::benchmark::{KernelSpeedup, measure_kernel_speedups};
+use kv_cache::{KV_BLOCK_SIZE, KvShape};
+pub use loader::check_supported;
+use loader::open;
+pub use options::{ActivationPrecision, CpuOptions, KernelChoice};
 use starling_engine::core::CoreEngine;
-use starling_engine::identity::Checkpoint;
-use starling_engine::identity::KvIdentity;
-use starling_engine::LoadError;
-use starling_engine::LoadedModel;
-use starling_engine::ModelOptions;
-use starling_engine::ProgressUpdate;
+use starling_engine::identity::{Checkpoint, KvIdentity};
+use starling_engine::model_files::default_model_name;
 use starling_engine::structured_output::GrammarCache;
-use starling_protocol::model::Capabilities;
-use starling_protocol::model::EngineLimits;
-use starling_protocol::model::ModelCard;
+use starling_engine::{Engine, LoadError, LoadedModel, ModelOptions, ProgressUpdate, SubmitError};
+use starling_kv::layout::KvLayout;
+use starling_protocol::model::{Capabilities, EngineLimits, ModelCard};
 use starling_protocol::structured_output::StructuredOutput;
 use starling_protocol::tokenizer::TokenizerBundle;
+use thread_pool::{ReplaceablePool, ThreadPool};
+use twox_hash::XxHash3_64;
 
 /// Smallest KV cache that can hold a conversation.
 const MIN_KV_BLOCKS: usize = 16;
 /// Increment when load-time quantization or the kernels change their results, to invalidate KV
 /// blocks on disk.
 const NUMERICS_VERSION: u32 = 1;
-
 
 /// Weights and tokenizer of one model.
 #[derive(Debug)]
@@ -72,33 +56,58 @@ pub struct EmbeddedModel {
     options: ModelOptions,
 }
 
-
-
-
-
-
-
-
 impl EmbeddedModel {
     /// Opens, validates and repacks the model at `options.path`.
     ///
     /// # Errors
     /// Fails if the files are unreadable, malformed or unsupported, or the options are invalid.
-    pub fn load(options: &ModelOptions, cpu: CpuOptions, progress: &mut dyn FnMut(ProgressUpdate)) -> Result<Self, LoadError> {
+    pub fn load(
+        options: &ModelOptions,
+        cpu: CpuOptions,
+        progress: &mut dyn FnMut(ProgressUpdate),
+    ) -> Result<Self, LoadError> {
         let missing = || LoadError::Options("the embedded engine needs a model file".to_owned());
         let path: PathBuf = options.path.clone().ok_or_else(missing)?;
-        progress(ProgressUpdate { stage: "reading", fraction: 0.0 });
+        progress(ProgressUpdate {
+            stage: "reading",
+            fraction: 0.0,
+        });
         let files = Checkpoint::list(&path)?;
         let opened = open(&path)?;
-        let mut on_hashed = |fraction| progress(ProgressUpdate { stage: "hashing", fraction });
-        let checkpoint = files.digest(options.identity.digest_cache.as_deref(), SystemTime::now(), &mut on_hashed)?;
+        let mut on_hashed = |fraction| {
+            progress(ProgressUpdate {
+                stage: "hashing",
+                fraction,
+            })
+        };
+        let checkpoint = files.digest(
+            options.identity.digest_cache.as_deref(),
+            SystemTime::now(),
+            &mut on_hashed,
+        )?;
         let kernels = kernels::dispatch::select(cpu.kernel).map_err(LoadError::Options)?;
         let pool = ThreadPool::new(cpu.threads);
-        let mut on_repacked = |fraction| progress(ProgressUpdate { stage: "repacking", fraction });
-        let weights = weights::load(&*opened.tensors, &opened.config, &mut pool.acquire(), &mut on_repacked)
-            .map_err(|reason| LoadError::Malformed { path: path.clone(), reason })?;
+        let mut on_repacked = |fraction| {
+            progress(ProgressUpdate {
+                stage: "repacking",
+                fraction,
+            })
+        };
+        let weights = weights::load(
+            &*opened.tensors,
+            &opened.config,
+            &mut pool.acquire(),
+            &mut on_repacked,
+        )
+        .map_err(|reason| LoadError::Malformed {
+            path: path.clone(),
+            reason,
+        })?;
         files.ensure_unchanged()?;
-        let id = options.served_name.clone().map_or_else(|| default_model_name(&path), Ok)?;
+        let id = options
+            .served_name
+            .clone()
+            .map_or_else(|| default_model_name(&path), Ok)?;
         let bundle_digest = opened.bundle.digest();
         let numerics = format!("embedded {NUMERICS_VERSION} {:?}", cpu.activations);
         let identity = KvIdentity {
@@ -122,10 +131,25 @@ impl EmbeddedModel {
         };
         tracing::info!(model = %card.id, kernels = kernels.name, threads = pool.num_threads(), "model loaded");
         let pool = ReplaceablePool::new(pool);
-        let model = Arc::new(Model { config: opened.config, weights, kernels, pool, activations: cpu.activations });
-        progress(ProgressUpdate { stage: "checking", fraction: 1.0 });
+        let model = Arc::new(Model {
+            config: opened.config,
+            weights,
+            kernels,
+            pool,
+            activations: cpu.activations,
+        });
+        progress(ProgressUpdate {
+            stage: "checking",
+            fraction: 1.0,
+        });
         let grammar_cache = Arc::new(GrammarCache::new(&opened.bundle, &card));
-        Ok(Self { model, card, bundle: opened.bundle, grammar_cache, options: options.clone() })
+        Ok(Self {
+            model,
+            card,
+            bundle: opened.bundle,
+            grammar_cache,
+            options: options.clone(),
+        })
     }
 
     /// The kernels in use: `avx512`, `avx2` or `portable`.
@@ -152,8 +176,13 @@ impl EmbeddedModel {
     /// # Errors
     /// Fails if the KV cache cannot be mapped.
     pub fn backend(&self) -> Result<(CpuBackend, u32), std::io::Error> {
-        let blocks = (self.options.kv_bytes / self.block_bytes()).max(MIN_KV_BLOCKS).min(u32::MAX as usize);
-        Ok((CpuBackend::new(Arc::clone(&self.model), blocks)?, blocks as u32))
+        let blocks = (self.options.kv_bytes / self.block_bytes())
+            .max(MIN_KV_BLOCKS)
+            .min(u32::MAX as usize);
+        Ok((
+            CpuBackend::new(Arc::clone(&self.model), blocks)?,
+            blocks as u32,
+        ))
     }
 
     /// Digest of the block layout and precision. The weights are covered by the block hashes.
@@ -163,8 +192,16 @@ impl EmbeddedModel {
 
     fn format_digest(&self, order: &str) -> u64 {
         let config = &self.model.config;
-        let angles: Vec<u8> = config.rope_inv_freq.iter().flat_map(|angle| angle.to_le_bytes()).collect();
-        let endianness = if cfg!(target_endian = "little") { "le" } else { "be" };
+        let angles: Vec<u8> = config
+            .rope_inv_freq
+            .iter()
+            .flat_map(|angle| angle.to_le_bytes())
+            .collect();
+        let endianness = if cfg!(target_endian = "little") {
+            "le"
+        } else {
+            "be"
+        };
         let angles = XxHash3_64::oneshot(&angles);
         let activations = self.model.activations;
         let text = format!(
@@ -203,8 +240,14 @@ impl LoadedModel for EmbeddedModel {
             max_num_batched_tokens: self.options.max_num_batched_tokens,
             kv_blocks,
         };
-        let capabilities = Capabilities { card: self.card.clone(), layout_digest: self.layout_digest(), limits };
-        Box::new(CoreEngine::new(backend, capabilities).with_grammar_cache(self.grammar_cache.clone()))
+        let capabilities = Capabilities {
+            card: self.card.clone(),
+            layout_digest: self.layout_digest(),
+            limits,
+        };
+        Box::new(
+            CoreEngine::new(backend, capabilities).with_grammar_cache(self.grammar_cache.clone()),
+        )
     }
 
     fn recover_from_stall(&self) {

@@ -43,14 +43,21 @@ impl LlamaConfig {
             ("heads", self.num_heads, 1, 1024),
             ("key-value heads", self.num_kv_heads, 1, 1024),
             ("hidden size", self.hidden_size, QUANT_BLOCK, 1 << 17),
-            ("intermediate size", self.intermediate_size, QUANT_BLOCK, 1 << 18),
+            (
+                "intermediate size",
+                self.intermediate_size,
+                QUANT_BLOCK,
+                1 << 18,
+            ),
             ("head size", self.head_dim, LANES, 512),
             ("context length", self.context_length, 1, 1 << 24),
             ("vocabulary", self.vocab_size, 1, 1 << 24),
         ];
         for (name, value, min, max) in counts {
             if !(min..=max).contains(&value) {
-                return Err(format!("{name} must be between {min} and {max}, got {value}"));
+                return Err(format!(
+                    "{name} must be between {min} and {max}, got {value}"
+                ));
             }
         }
         for (name, value, alignment) in [
@@ -61,17 +68,27 @@ impl LlamaConfig {
             ("key-value projection size", self.kv_size(), LANES),
         ] {
             if !value.is_multiple_of(alignment) {
-                return Err(format!("{name} must be a multiple of {alignment}, got {value}"));
+                return Err(format!(
+                    "{name} must be a multiple of {alignment}, got {value}"
+                ));
             }
         }
         if !self.num_heads.is_multiple_of(self.num_kv_heads) {
-            return Err(format!("{} query heads cannot share {} key-value heads", self.num_heads, self.num_kv_heads));
+            return Err(format!(
+                "{} query heads cannot share {} key-value heads",
+                self.num_heads, self.num_kv_heads
+            ));
         }
-        if self.rope_inv_freq.len() != self.head_dim / 2 || !self.rope_inv_freq.iter().all(|freq| freq.is_finite()) {
+        if self.rope_inv_freq.len() != self.head_dim / 2
+            || !self.rope_inv_freq.iter().all(|freq| freq.is_finite())
+        {
             return Err("RoPE frequencies must be finite and match the head size".to_owned());
         }
         if !(self.rms_norm_eps.is_finite() && self.rms_norm_eps > 0.0) {
-            return Err(format!("RMSNorm epsilon must be positive and finite, got {}", self.rms_norm_eps));
+            return Err(format!(
+                "RMSNorm epsilon must be positive and finite, got {}",
+                self.rms_norm_eps
+            ));
         }
         Ok(())
     }
@@ -102,14 +119,20 @@ pub(crate) fn compute_inv_freq(dim: usize, base: f64, scaling: RopeScaling) -> V
         .map(|freq| match scaling {
             RopeScaling::None => freq,
             RopeScaling::Linear(factor) => freq / factor,
-            RopeScaling::Llama3 { factor, low_freq_factor, high_freq_factor, original_context } => {
+            RopeScaling::Llama3 {
+                factor,
+                low_freq_factor,
+                high_freq_factor,
+                original_context,
+            } => {
                 let wavelength = 2.0 * std::f64::consts::PI / freq;
                 if wavelength < original_context / high_freq_factor {
                     freq
                 } else if wavelength > original_context / low_freq_factor {
                     freq / factor
                 } else {
-                    let smooth = (original_context / wavelength - low_freq_factor) / (high_freq_factor - low_freq_factor);
+                    let smooth = (original_context / wavelength - low_freq_factor)
+                        / (high_freq_factor - low_freq_factor);
                     (1.0 - smooth) * freq / factor + smooth * freq
                 }
             }
@@ -139,19 +162,59 @@ mod tests {
     #[test]
     fn unsupported_shapes_are_rejected() {
         assert_eq!(config().validate(), Ok(()));
-        assert!(LlamaConfig { hidden_size: 60, ..config() }.validate().unwrap_err().contains("hidden size"));
-        assert!(LlamaConfig { num_kv_heads: 3, ..config() }.validate().unwrap_err().contains("share"));
-        assert!(LlamaConfig { num_kv_heads: 0, ..config() }.validate().is_err());
-        assert!(LlamaConfig { rms_norm_eps: f32::NAN, ..config() }.validate().is_err());
+        assert!(
+            LlamaConfig {
+                hidden_size: 60,
+                ..config()
+            }
+            .validate()
+            .unwrap_err()
+            .contains("hidden size")
+        );
+        assert!(
+            LlamaConfig {
+                num_kv_heads: 3,
+                ..config()
+            }
+            .validate()
+            .unwrap_err()
+            .contains("share")
+        );
+        assert!(
+            LlamaConfig {
+                num_kv_heads: 0,
+                ..config()
+            }
+            .validate()
+            .is_err()
+        );
+        assert!(
+            LlamaConfig {
+                rms_norm_eps: f32::NAN,
+                ..config()
+            }
+            .validate()
+            .is_err()
+        );
     }
 
     #[test]
     fn llama3_scaling_only_scales_low_frequencies() {
-        let scaling = RopeScaling::Llama3 { factor: 8.0, low_freq_factor: 1.0, high_freq_factor: 4.0, original_context: 8192.0 };
+        let scaling = RopeScaling::Llama3 {
+            factor: 8.0,
+            low_freq_factor: 1.0,
+            high_freq_factor: 4.0,
+            original_context: 8192.0,
+        };
         let unscaled = compute_inv_freq(128, 500_000.0, RopeScaling::None);
         let scaled = compute_inv_freq(128, 500_000.0, scaling);
         assert_eq!(unscaled[0], scaled[0]);
         assert_eq!(unscaled[63] / 8.0, scaled[63]);
-        assert!(unscaled.iter().zip(&scaled).all(|(p, s)| s <= p && *s >= p / 8.0));
+        assert!(
+            unscaled
+                .iter()
+                .zip(&scaled)
+                .all(|(p, s)| s <= p && *s >= p / 8.0)
+        );
     }
 }

@@ -3,16 +3,13 @@
 //! Each task multiplies a range of panels by a tile of columns. Results do not depend on task size
 //! or thread assignment.
 
-use std::sync::Mutex;
-use std::sync::PoisonError;
+use std::sync::{Mutex, PoisonError};
 
-use crate::thread_pool::PoolGuard;
-use crate::kernels::QuantizedActivations;
-use crate::kernels::Kernels;
-use crate::repack::WeightArena;
-use crate::repack::PackedMatrix;
-use crate::repack::PANEL_ROWS;
 use starling_engine::EngineError;
+
+use crate::kernels::{Kernels, QuantizedActivations};
+use crate::repack::{PANEL_ROWS, PackedMatrix, WeightArena};
+use crate::thread_pool::PoolGuard;
 
 /// Panels per interleaved group of gate and up rows.
 pub(crate) const GATE_UP_PANELS: usize = 4;
@@ -31,7 +28,11 @@ pub(crate) struct MatmulScratch(Vec<Mutex<Vec<f32>>>);
 
 impl MatmulScratch {
     pub(crate) fn new(num_threads: usize) -> Self {
-        Self((0..num_threads).map(|_| Mutex::new(vec![0.0; GATE_UP_PANELS * TILE_COLUMNS * PANEL_ROWS])).collect())
+        Self(
+            (0..num_threads)
+                .map(|_| Mutex::new(vec![0.0; GATE_UP_PANELS * TILE_COLUMNS * PANEL_ROWS]))
+                .collect(),
+        )
     }
 }
 
@@ -51,7 +52,11 @@ unsafe impl Sync for RowWriter {}
 impl RowWriter {
     /// Rows of `stride` values each.
     pub(crate) fn new(values: &mut [f32], stride: usize) -> Self {
-        Self { base: values.as_mut_ptr(), len: values.len(), stride }
+        Self {
+            base: values.as_mut_ptr(),
+            len: values.len(),
+            stride,
+        }
     }
 
     /// Returns elements `start..start + len` of `row`.
@@ -59,9 +64,17 @@ impl RowWriter {
     /// # Safety
     /// The buffer outlives the returned slice, and nothing else accesses this range meanwhile.
     #[allow(clippy::mut_from_ref)]
-    pub(crate) unsafe fn slice_mut<'a>(&self, row: usize, start: usize, len: usize) -> &'a mut [f32] {
+    pub(crate) unsafe fn slice_mut<'a>(
+        &self,
+        row: usize,
+        start: usize,
+        len: usize,
+    ) -> &'a mut [f32] {
         let offset = row * self.stride + start;
-        assert!(start + len <= self.stride && offset + len <= self.len, "row slice out of bounds");
+        assert!(
+            start + len <= self.stride && offset + len <= self.len,
+            "row slice out of bounds"
+        );
         // SAFETY: the assertion checks the bounds, and the caller guarantees exclusive access.
         unsafe { std::slice::from_raw_parts_mut(self.base.add(offset), len) }
     }
@@ -90,23 +103,33 @@ impl Matmul<'_> {
         let tiles = count.div_ceil(TILE_COLUMNS);
         let num_groups = panels.len() / group_size;
         let tasks_per_tile = (pool.num_threads() * MIN_TASKS_PER_THREAD).div_ceil(tiles.max(1));
-        let group_bytes = panels.first().map_or(0, |panel| self.arena.panel(*panel).bytes.len()) * group_size;
+        let group_bytes = panels
+            .first()
+            .map_or(0, |panel| self.arena.panel(*panel).bytes.len())
+            * group_size;
         let max_groups = MAX_TASK_BYTES / (group_bytes * TILE_COLUMNS.min(count)).max(1);
         let groups_per_task = num_groups.div_ceil(tasks_per_tile).min(max_groups).max(1);
         let task = |worker: usize, task: usize| {
             let first = task % tiles * TILE_COLUMNS;
             let columns = TILE_COLUMNS.min(count - first);
-            let mut sums = self.scratch.0[worker].lock().unwrap_or_else(PoisonError::into_inner);
+            let mut sums = self.scratch.0[worker]
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
             let sums = &mut sums[..group_size * columns * PANEL_ROWS];
             let start = task / tiles * groups_per_task;
             for index in start..(start + groups_per_task).min(num_groups) {
                 let group_panels = &panels[index * group_size..(index + 1) * group_size];
-                for (panel, sums) in group_panels.iter().zip(sums.chunks_exact_mut(columns * PANEL_ROWS)) {
-                    self.kernels.matmul_panel(self.arena.panel(*panel), self.columns, first, sums);
+                for (panel, sums) in group_panels
+                    .iter()
+                    .zip(sums.chunks_exact_mut(columns * PANEL_ROWS))
+                {
+                    self.kernels
+                        .matmul_panel(self.arena.panel(*panel), self.columns, first, sums);
                 }
                 sink(index * group_size, first, sums);
             }
         };
-        pool.run(num_groups.div_ceil(groups_per_task) * tiles, &task).map_err(|error| EngineError::Step(error.to_string()))
+        pool.run(num_groups.div_ceil(groups_per_task) * tiles, &task)
+            .map_err(|error| EngineError::Step(error.to_string()))
     }
 }

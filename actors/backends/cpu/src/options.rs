@@ -1,6 +1,5 @@
 //! CPU backend options.
 
-
 /// Kernel implementation. All choices produce bit-identical results.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum KernelChoice {

@@ -3,14 +3,11 @@
 //! Q4_0, Q4_1, Q5_0 and Q8_0 convert losslessly. Q4_K keeps its quantized values ("quants") and
 //! rounds its scales to f16. All other types are requantized to 8 bits.
 
+use half::{bf16, f16};
 use starling_engine::model_files::tensor_type::TensorType;
-use half::bf16;
-use half::f16;
 
 /// Number of values that share one scale.
 pub(crate) const QUANT_BLOCK: usize = 32;
-
-
 
 /// 32 weights `scale * quants[i] + offset`, with quants in `0..=15`.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -32,12 +29,23 @@ fn read_f16(bytes: &[u8], offset: usize) -> f16 {
 }
 
 fn read_u32(bytes: &[u8], offset: usize) -> u32 {
-    u32::from_le_bytes([bytes[offset], bytes[offset + 1], bytes[offset + 2], bytes[offset + 3]])
+    u32::from_le_bytes([
+        bytes[offset],
+        bytes[offset + 1],
+        bytes[offset + 2],
+        bytes[offset + 3],
+    ])
 }
 
 /// Low nibbles hold the first 16 quants, high nibbles the last 16.
 fn unpack_nibbles(bytes: &[u8]) -> [u8; QUANT_BLOCK] {
-    std::array::from_fn(|i| if i < 16 { bytes[i] & 15 } else { bytes[i - 16] >> 4 })
+    std::array::from_fn(|i| {
+        if i < 16 {
+            bytes[i] & 15
+        } else {
+            bytes[i - 16] >> 4
+        }
+    })
 }
 
 /// Unpacks the 6-bit scale and offset of sub-block `sub` (0 to 7) from a k-quant's 12 scale bytes.
@@ -46,7 +54,10 @@ fn k_scale(packed: &[u8], sub: usize) -> (f32, f32) {
         (packed[sub] & 63, packed[sub + 4] & 63)
     } else {
         let low = packed[sub + 4];
-        ((low & 15) | ((packed[sub - 4] >> 6) << 4), (low >> 4) | ((packed[sub] >> 6) << 4))
+        (
+            (low & 15) | ((packed[sub - 4] >> 6) << 4),
+            (low >> 4) | ((packed[sub] >> 6) << 4),
+        )
     };
     (f32::from(scale), f32::from(offset))
 }
@@ -54,7 +65,13 @@ fn k_scale(packed: &[u8], sub: usize) -> (f32, f32) {
 /// Unpacks the quants of sub-block `sub`. Two sub-blocks share 32 bytes, one in each nibble.
 fn k_nibbles(quants: &[u8], sub: usize) -> [u8; QUANT_BLOCK] {
     let pair = &quants[sub / 2 * 32..];
-    std::array::from_fn(|i| if sub.is_multiple_of(2) { pair[i] & 15 } else { pair[i] >> 4 })
+    std::array::from_fn(|i| {
+        if sub.is_multiple_of(2) {
+            pair[i] & 15
+        } else {
+            pair[i] >> 4
+        }
+    })
 }
 
 /// Converts block `index` of a row. `dtype` must be a 4-bit type.
@@ -62,7 +79,11 @@ pub(crate) fn to_q4_block(dtype: TensorType, row: &[u8], index: usize) -> Q4Bloc
     match dtype {
         TensorType::Q4_1 => {
             let raw = &row[index * 20..][..20];
-            Q4Block { scale: read_f16(raw, 0), offset: read_f16(raw, 2), quants: unpack_nibbles(&raw[4..]) }
+            Q4Block {
+                scale: read_f16(raw, 0),
+                offset: read_f16(raw, 2),
+                quants: unpack_nibbles(&raw[4..]),
+            }
         }
         TensorType::Q4K => {
             let raw = &row[index / 8 * 144..][..144];
@@ -78,7 +99,11 @@ pub(crate) fn to_q4_block(dtype: TensorType, row: &[u8], index: usize) -> Q4Bloc
             let scale = read_f16(raw, 0);
             // Eight times an f16 is exact short of overflow, which no real weight comes near.
             let offset = f16::from_f32(scale.to_f32() * -8.0);
-            Q4Block { scale, offset, quants: unpack_nibbles(&raw[2..]) }
+            Q4Block {
+                scale,
+                offset,
+                quants: unpack_nibbles(&raw[2..]),
+            }
         }
     }
 }
@@ -88,14 +113,21 @@ pub(crate) fn to_q8_block(dtype: TensorType, row: &[u8], index: usize) -> Q8Bloc
     match dtype {
         TensorType::Q8_0 => {
             let raw = &row[index * 34..][..34];
-            Q8Block { scale: read_f16(raw, 0), quants: std::array::from_fn(|i| raw[2 + i] as i8) }
+            Q8Block {
+                scale: read_f16(raw, 0),
+                quants: std::array::from_fn(|i| raw[2 + i] as i8),
+            }
         }
         TensorType::Q5_0 => {
             let raw = &row[index * 22..][..22];
             let high = read_u32(raw, 2);
             let low = unpack_nibbles(&raw[6..]);
-            let quants = std::array::from_fn(|i| (low[i] | (((high >> i) & 1) as u8) << 4) as i8 - 16);
-            Q8Block { scale: read_f16(raw, 0), quants }
+            let quants =
+                std::array::from_fn(|i| (low[i] | (((high >> i) & 1) as u8) << 4) as i8 - 16);
+            Q8Block {
+                scale: read_f16(raw, 0),
+                quants,
+            }
         }
         _ => quantize_block(&dequantize_block(dtype, row, index)),
     }
@@ -105,8 +137,15 @@ pub(crate) fn to_q8_block(dtype: TensorType, row: &[u8], index: usize) -> Q8Bloc
 pub(crate) fn quantize_block(values: &[f32; QUANT_BLOCK]) -> Q8Block {
     let max_abs = values.iter().fold(0.0f32, |m, x| m.max(x.abs()));
     let scale = f16::from_f32(max_abs / 127.0);
-    let inverse = if scale.to_f32() > 0.0 { 1.0 / scale.to_f32() } else { 0.0 };
-    Q8Block { scale, quants: values.map(|x| (x * inverse).round_ties_even().clamp(-127.0, 127.0) as i8) }
+    let inverse = if scale.to_f32() > 0.0 {
+        1.0 / scale.to_f32()
+    } else {
+        0.0
+    };
+    Q8Block {
+        scale,
+        quants: values.map(|x| (x * inverse).round_ties_even().clamp(-127.0, 127.0) as i8),
+    }
 }
 
 /// Block `index` of a row as f32.
@@ -121,7 +160,9 @@ pub(crate) fn dequantize_block(dtype: TensorType, row: &[u8], index: usize) -> [
         }),
         TensorType::Q4_0 | TensorType::Q4_1 | TensorType::Q4K => {
             let block = to_q4_block(dtype, row, index);
-            block.quants.map(|n| block.scale.to_f32() * f32::from(n) + block.offset.to_f32())
+            block
+                .quants
+                .map(|n| block.scale.to_f32() * f32::from(n) + block.offset.to_f32())
         }
         TensorType::Q5_0 | TensorType::Q8_0 => {
             let block = to_q8_block(dtype, row, index);
@@ -133,7 +174,9 @@ pub(crate) fn dequantize_block(dtype: TensorType, row: &[u8], index: usize) -> [
             let offset = read_f16(raw, 2).to_f32();
             let high = read_u32(raw, 4);
             let low = unpack_nibbles(&raw[8..]);
-            std::array::from_fn(|i| scale * f32::from(low[i] | (((high >> i) & 1) as u8) << 4) + offset)
+            std::array::from_fn(|i| {
+                scale * f32::from(low[i] | (((high >> i) & 1) as u8) << 4) + offset
+            })
         }
         TensorType::Q5K => {
             let raw = &row[index / 8 * 176..][..176];
@@ -143,7 +186,9 @@ pub(crate) fn dequantize_block(dtype: TensorType, row: &[u8], index: usize) -> [
             let offset = read_f16(raw, 2).to_f32() * offset;
             let high = &raw[16..48];
             let low = k_nibbles(&raw[48..], sub);
-            std::array::from_fn(|i| scale * f32::from(low[i] | ((high[i] >> sub) & 1) << 4) - offset)
+            std::array::from_fn(|i| {
+                scale * f32::from(low[i] | ((high[i] >> sub) & 1) << 4) - offset
+            })
         }
         TensorType::Q6K => dequantize_q6k(&row[index / 8 * 210..][..210], index % 8),
     }
@@ -159,7 +204,11 @@ fn dequantize_q6k(raw: &[u8], sub: usize) -> [f32; QUANT_BLOCK] {
     let scales = &raw[192 + half_index * 8 + quarter * 2..][..2];
     let scale = read_f16(raw, 208).to_f32();
     std::array::from_fn(|i| {
-        let low_bits = if quarter < 2 { low[i] & 15 } else { low[i] >> 4 };
+        let low_bits = if quarter < 2 {
+            low[i] & 15
+        } else {
+            low[i] >> 4
+        };
         let quant = low_bits | ((high[i] >> (2 * quarter)) & 3) << 4;
         scale * f32::from(scales[i / 16] as i8) * (f32::from(quant) - 32.0)
     })
@@ -175,7 +224,9 @@ pub(crate) fn dequantize_row(dtype: TensorType, row: &[u8], cols: usize) -> Vec<
                 _ => bf16::from_le_bytes([row[i * 2], row[i * 2 + 1]]).to_f32(),
             })
             .collect(),
-        _ => (0..cols / QUANT_BLOCK).flat_map(|index| dequantize_block(dtype, row, index)).collect(),
+        _ => (0..cols / QUANT_BLOCK)
+            .flat_map(|index| dequantize_block(dtype, row, index))
+            .collect(),
     }
 }
 
@@ -189,7 +240,15 @@ mod tests {
         row.extend(f16::from_f32(-1.0).to_le_bytes());
         row.extend((0..16u8).map(|i| i | (15 - i) << 4));
         let block = to_q4_block(TensorType::Q4_1, &row, 0);
-        assert_eq!((block.quants[0], block.quants[15], block.quants[16], block.quants[31]), (0, 15, 15, 0));
+        assert_eq!(
+            (
+                block.quants[0],
+                block.quants[15],
+                block.quants[16],
+                block.quants[31]
+            ),
+            (0, 15, 15, 0)
+        );
         assert_eq!(dequantize_block(TensorType::Q4_1, &row, 0)[3], 0.5);
 
         let mut row = f16::from_f32(2.0).to_le_bytes().to_vec();
@@ -200,7 +259,8 @@ mod tests {
 
     #[test]
     fn requantization_error_is_within_half_a_step() {
-        let values: [f32; QUANT_BLOCK] = std::array::from_fn(|i| ((i * 37 % 64) as f32 - 31.0) * 0.031);
+        let values: [f32; QUANT_BLOCK] =
+            std::array::from_fn(|i| ((i * 37 % 64) as f32 - 31.0) * 0.031);
         let block = quantize_block(&values);
         let scale = block.scale.to_f32();
         for (value, quant) in values.iter().zip(block.quants) {
@@ -216,6 +276,9 @@ mod tests {
         assert_eq!(k_scale(&packed, 3), (4.0, 8.0));
         assert_eq!(k_scale(&packed, 4), (10.0, 9.0));
         // High bits of sub-block 7 come from the tops of bytes 3 and 7.
-        assert_eq!(k_scale(&packed, 7), (f32::from(1u8 | 3 << 4), f32::from(2u8 | 1 << 4)));
+        assert_eq!(
+            k_scale(&packed, 7),
+            (f32::from(1u8 | 3 << 4), f32::from(2u8 | 1 << 4))
+        );
     }
 }

@@ -11,12 +11,10 @@
 
 use half::f16;
 use memmap2::MmapMut;
-
-use crate::thread_pool::PoolGuard;
-use crate::quantization::QUANT_BLOCK;
 use starling_engine::model_files::tensor_type::TensorType;
-use crate::quantization::to_q8_block;
-use crate::quantization::to_q4_block;
+
+use crate::quantization::{QUANT_BLOCK, to_q4_block, to_q8_block};
+use crate::thread_pool::PoolGuard;
 
 /// Rows of one panel.
 pub(crate) const PANEL_ROWS: usize = 16;
@@ -79,7 +77,11 @@ impl<'a> SourceTensor<'a> {
     }
 
     fn format(&self) -> QuantFormat {
-        if self.dtype.is_four_bit() { QuantFormat::Q4 } else { QuantFormat::Q8 }
+        if self.dtype.is_four_bit() {
+            QuantFormat::Q4
+        } else {
+            QuantFormat::Q8
+        }
     }
 }
 
@@ -113,11 +115,19 @@ pub(crate) struct WeightArena(MmapMut);
 
 impl WeightArena {
     pub(crate) fn panel(&self, panel: PanelRef) -> Panel<'_> {
-        Panel { format: panel.format, bytes: &self.0[panel.offset..panel.offset + panel.len] }
+        Panel {
+            format: panel.format,
+            bytes: &self.0[panel.offset..panel.offset + panel.len],
+        }
     }
 
     /// `out` must have one element per matrix column.
-    pub(crate) fn dequantize_row(&self, matrix: &PackedMatrix, dequantize_row: usize, out: &mut [f32]) {
+    pub(crate) fn dequantize_row(
+        &self,
+        matrix: &PackedMatrix,
+        dequantize_row: usize,
+        out: &mut [f32],
+    ) {
         let panel = self.panel(matrix.panels[dequantize_row / PANEL_ROWS]);
         let lane = dequantize_row % PANEL_ROWS;
         let blocks = panel.bytes.chunks_exact(panel.format.block_bytes());
@@ -129,11 +139,19 @@ impl WeightArena {
                 *value = match panel.format {
                     QuantFormat::Q4 => {
                         let pair = block[step / 2 * VECTOR_BYTES + within];
-                        let quant = if step.is_multiple_of(2) { pair & 15 } else { pair >> 4 };
+                        let quant = if step.is_multiple_of(2) {
+                            pair & 15
+                        } else {
+                            pair >> 4
+                        };
                         let scale = read_f16(Q4_QUANT_BYTES + 2 * lane);
-                        f32::from(quant) * scale + read_f16(Q4_QUANT_BYTES + 2 * (PANEL_ROWS + lane))
+                        f32::from(quant) * scale
+                            + read_f16(Q4_QUANT_BYTES + 2 * (PANEL_ROWS + lane))
                     }
-                    QuantFormat::Q8 => f32::from(block[step * VECTOR_BYTES + within] as i8) * read_f16(Q8_QUANT_BYTES + 2 * lane),
+                    QuantFormat::Q8 => {
+                        f32::from(block[step * VECTOR_BYTES + within] as i8)
+                            * read_f16(Q8_QUANT_BYTES + 2 * lane)
+                    }
                 };
             }
         }
@@ -152,7 +170,10 @@ impl<'a> WeightPacker<'a> {
     /// Concatenates `sources` by rows. Column counts must match, and all row counts but the last
     /// must be multiples of 16.
     pub(crate) fn stack(&mut self, sources: &[SourceTensor<'a>]) -> PackedMatrix {
-        let mut matrix = PackedMatrix { panels: Vec::new(), rows: 0 };
+        let mut matrix = PackedMatrix {
+            panels: Vec::new(),
+            rows: 0,
+        };
         for source in sources {
             for first in (0..source.rows).step_by(PANEL_ROWS) {
                 matrix.panels.push(self.reserve_panel(*source, first));
@@ -164,11 +185,16 @@ impl<'a> WeightPacker<'a> {
 
     /// Interleaves two tensors of equal shape: 32 rows of `a`, then the same 32 rows of `b`.
     pub(crate) fn interleave(&mut self, a: SourceTensor<'a>, b: SourceTensor<'a>) -> PackedMatrix {
-        let mut matrix = PackedMatrix { panels: Vec::new(), rows: a.rows + b.rows };
+        let mut matrix = PackedMatrix {
+            panels: Vec::new(),
+            rows: a.rows + b.rows,
+        };
         for first in (0..a.rows).step_by(2 * PANEL_ROWS) {
             for source in [a, b] {
                 matrix.panels.push(self.reserve_panel(source, first));
-                matrix.panels.push(self.reserve_panel(source, first + PANEL_ROWS));
+                matrix
+                    .panels
+                    .push(self.reserve_panel(source, first + PANEL_ROWS));
             }
         }
         matrix
@@ -176,15 +202,24 @@ impl<'a> WeightPacker<'a> {
 
     fn reserve_panel(&mut self, source: SourceTensor<'a>, first: usize) -> PanelRef {
         let format = source.format();
-        let panel = PanelRef { offset: self.bytes, len: format.block_bytes() * (source.cols / QUANT_BLOCK), format };
+        let panel = PanelRef {
+            offset: self.bytes,
+            len: format.block_bytes() * (source.cols / QUANT_BLOCK),
+            format,
+        };
         self.bytes = (self.bytes + panel.len).next_multiple_of(CACHE_LINE_BYTES);
         self.pending_panels.push((panel, source, first));
         panel
     }
 
     /// Fills the arena in parallel and reports the completed fraction to `progress`.
-    pub(crate) fn pack(self, pool: &mut PoolGuard<'_>, progress: &mut dyn FnMut(f32)) -> Result<WeightArena, String> {
-        let mut map = MmapMut::map_anon(self.bytes.max(1)).map_err(|e| format!("failed to allocate memory for weights: {e}"))?;
+    pub(crate) fn pack(
+        self,
+        pool: &mut PoolGuard<'_>,
+        progress: &mut dyn FnMut(f32),
+    ) -> Result<WeightArena, String> {
+        let mut map = MmapMut::map_anon(self.bytes.max(1))
+            .map_err(|e| format!("failed to allocate memory for weights: {e}"))?;
         #[cfg(target_os = "linux")]
         if let Err(error) = map.advise(memmap2::Advice::HugePage) {
             tracing::debug!(%error, "huge pages are unavailable for weights; decoding will be slightly slower");
@@ -206,7 +241,9 @@ impl<'a> WeightPacker<'a> {
         for (done, slices) in slices.chunks(panels_per_round).enumerate() {
             pool.run(slices.len().div_ceil(8), &|_, task| {
                 for slice in slices.iter().skip(task * 8).take(8) {
-                    let mut guard = slice.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+                    let mut guard = slice
+                        .lock()
+                        .unwrap_or_else(std::sync::PoisonError::into_inner);
                     let (slice, source, first) = &mut *guard;
                     fill_panel(slice, source, *first);
                 }
@@ -224,7 +261,9 @@ fn fill_panel(panel: &mut [u8], source: &SourceTensor<'_>, first: usize) {
     let format = source.format();
     for lane in 0..PANEL_ROWS {
         // Anonymous mappings are zeroed, so padding rows need no writes.
-        let Some(row) = source.row(first + lane) else { continue };
+        let Some(row) = source.row(first + lane) else {
+            continue;
+        };
         for (index, block) in panel.chunks_exact_mut(format.block_bytes()).enumerate() {
             match format {
                 QuantFormat::Q4 => fill_q4(block, lane, source.dtype, row, index),
@@ -243,7 +282,8 @@ fn fill_q4(block: &mut [u8], lane: usize, dtype: TensorType, row: &[u8], index: 
         }
     }
     block[Q4_QUANT_BYTES + 2 * lane..][..2].copy_from_slice(&weights.scale.to_le_bytes());
-    block[Q4_QUANT_BYTES + 2 * (PANEL_ROWS + lane)..][..2].copy_from_slice(&weights.offset.to_le_bytes());
+    block[Q4_QUANT_BYTES + 2 * (PANEL_ROWS + lane)..][..2]
+        .copy_from_slice(&weights.offset.to_le_bytes());
 }
 
 fn fill_q8(block: &mut [u8], lane: usize, dtype: TensorType, row: &[u8], index: usize) {

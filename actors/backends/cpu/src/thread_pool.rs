@@ -4,26 +4,14 @@
 //! The calling thread also runs tasks. Idle threads spin briefly, then park. A panicking task fails
 //! its job but leaves the pool usable.
 
-use std::panic::AssertUnwindSafe;
-use std::panic::catch_unwind;
-use std::sync::Arc;
-use std::sync::Condvar;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicPtr;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
-use std::sync::atomic::fence;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU64, AtomicUsize, Ordering, fence};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::thread::JoinHandle;
 
+use starling_engine::stall::{CHECK_INTERVAL, report_progress};
 use thiserror::Error;
-
-use starling_engine::stall::CHECK_INTERVAL;
-use starling_engine::stall::report_progress;
 
 /// Spins of an idle thread before it parks: about 50 µs, longer than any gap within a step.
 const SPINS_BEFORE_PARK: u32 = 3_000;
@@ -70,7 +58,9 @@ pub(crate) struct ThreadPool {
 
 impl std::fmt::Debug for ThreadPool {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ThreadPool").field("threads", &self.num_threads()).finish()
+        f.debug_struct("ThreadPool")
+            .field("threads", &self.num_threads())
+            .finish()
     }
 }
 
@@ -79,7 +69,11 @@ impl ThreadPool {
     /// fails.
     pub(crate) fn new(num_threads: usize) -> Self {
         let cores = || thread::available_parallelism().map_or(1, usize::from);
-        let num_threads = if num_threads == 0 { cores() } else { num_threads };
+        let num_threads = if num_threads == 0 {
+            cores()
+        } else {
+            num_threads
+        };
         let shared = Arc::new(PoolState {
             state: AtomicU64::new(0),
             job: AtomicPtr::new(std::ptr::null_mut()),
@@ -112,7 +106,12 @@ impl ThreadPool {
         queue.next += 1;
         while queue.serving != position {
             let jobs_before = self.shared.jobs_started.load(Ordering::Relaxed);
-            queue = self.shared.released.wait_timeout(queue, CHECK_INTERVAL).unwrap_or_else(PoisonError::into_inner).0;
+            queue = self
+                .shared
+                .released
+                .wait_timeout(queue, CHECK_INTERVAL)
+                .unwrap_or_else(PoisonError::into_inner)
+                .0;
             // Waiting behind another engine's long step is not a stall.
             if self.shared.jobs_started.load(Ordering::Relaxed) != jobs_before {
                 report_progress();
@@ -145,7 +144,10 @@ impl ReplaceablePool {
     }
 
     pub(crate) fn current(&self) -> Arc<ThreadPool> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     /// Starts new threads. The old ones exit when the last step that uses them returns.
@@ -185,23 +187,39 @@ impl PoolGuard<'_> {
             let run_inline = || (0..tasks).for_each(|task| job(0, task));
             return catch_unwind(AssertUnwindSafe(run_inline)).map_err(|_| TaskPanicked);
         }
-        assert!(tasks < u32::MAX as usize / 2, "a job's task count must fit in 31 bits");
+        assert!(
+            tasks < u32::MAX as usize / 2,
+            "a job's task count must fit in 31 bits"
+        );
         shared.finished.store(0, Ordering::Relaxed);
         shared.panicked.store(false, Ordering::Relaxed);
         let job_ptr: *const &Job<'_> = &job;
-        shared.job.store(job_ptr.cast_mut().cast(), Ordering::Relaxed);
+        shared
+            .job
+            .store(job_ptr.cast_mut().cast(), Ordering::Relaxed);
         shared.state.store((tasks as u64) << 32, Ordering::Release);
         fence(Ordering::SeqCst);
         if shared.parked.load(Ordering::SeqCst) > 0 {
-            self.pool.threads.iter().for_each(|thread| thread.thread().unpark());
+            self.pool
+                .threads
+                .iter()
+                .for_each(|thread| thread.thread().unpark());
         }
         shared.run_tasks(0);
         let mut spins = 0u32;
         while shared.finished.load(Ordering::Acquire) < tasks {
             spins += 1;
-            if spins.is_multiple_of(SPINS_BEFORE_YIELD) { thread::yield_now() } else { std::hint::spin_loop() }
+            if spins.is_multiple_of(SPINS_BEFORE_YIELD) {
+                thread::yield_now()
+            } else {
+                std::hint::spin_loop()
+            }
         }
-        if shared.panicked.load(Ordering::Relaxed) { Err(TaskPanicked) } else { Ok(()) }
+        if shared.panicked.load(Ordering::Relaxed) {
+            Err(TaskPanicked)
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -260,8 +278,9 @@ impl PoolState {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use starling_engine::stall::Heartbeat;
+
+    use super::*;
 
     #[test]
     fn long_step_reports_progress_for_running_and_waiting_engines() {
@@ -299,11 +318,17 @@ mod tests {
             for round in 0..if cfg!(miri) { 20 } else { 300usize } {
                 let tasks = round % 17;
                 let counts: Vec<AtomicUsize> = (0..tasks).map(|_| AtomicUsize::new(0)).collect();
-                guard.run(tasks, &|_, task| {
-                    counts[task].fetch_add(1, Ordering::Relaxed);
-                })
-                .unwrap();
-                assert!(counts.iter().all(|count| count.load(Ordering::Relaxed) == 1), "width {num_threads} round {round}");
+                guard
+                    .run(tasks, &|_, task| {
+                        counts[task].fetch_add(1, Ordering::Relaxed);
+                    })
+                    .unwrap();
+                assert!(
+                    counts
+                        .iter()
+                        .all(|count| count.load(Ordering::Relaxed) == 1),
+                    "width {num_threads} round {round}"
+                );
             }
         }
     }
@@ -327,11 +352,16 @@ mod tests {
                     for _ in 0..50 {
                         let mut guard = pool.acquire();
                         let before = total.load(Ordering::Relaxed);
-                        guard.run(4, &|_, _| {
-                            total.fetch_add(1, Ordering::Relaxed);
-                        })
-                        .unwrap();
-                        assert_eq!(total.load(Ordering::Relaxed), before + 4, "two guards were held at once");
+                        guard
+                            .run(4, &|_, _| {
+                                total.fetch_add(1, Ordering::Relaxed);
+                            })
+                            .unwrap();
+                        assert_eq!(
+                            total.load(Ordering::Relaxed),
+                            before + 4,
+                            "two guards were held at once"
+                        );
                     }
                 });
             }

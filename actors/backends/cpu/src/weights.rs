@@ -1,13 +1,9 @@
 //! Looks up, validates and repacks Llama weights, independent of the checkpoint format.
 
-use crate::thread_pool::PoolGuard;
 use crate::llama_config::LlamaConfig;
 use crate::quantization::dequantize_row;
-use crate::repack::WeightArena;
-use crate::repack::PackedMatrix;
-use crate::repack::PANEL_ROWS;
-use crate::repack::WeightPacker;
-use crate::repack::SourceTensor;
+use crate::repack::{PANEL_ROWS, PackedMatrix, SourceTensor, WeightArena, WeightPacker};
+use crate::thread_pool::PoolGuard;
 
 /// Format-independent tensor name. The payload is the layer index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,17 +65,32 @@ struct TensorLoader<'a> {
 }
 
 impl<'a> TensorLoader<'a> {
-    fn optional(&self, id: TensorId, rows: usize, cols: usize) -> Result<Option<SourceTensor<'a>>, String> {
-        let Some(source) = self.tensors.find(id)? else { return Ok(None) };
+    fn optional(
+        &self,
+        id: TensorId,
+        rows: usize,
+        cols: usize,
+    ) -> Result<Option<SourceTensor<'a>>, String> {
+        let Some(source) = self.tensors.find(id)? else {
+            return Ok(None);
+        };
         let name = self.tensors.name(id);
         if (source.rows, source.cols) != (rows, cols) {
             let r = source.rows;
             let c = source.cols;
-            return Err(format!("tensor {name:?} has shape {r} × {c}, expected {rows} × {cols}"));
+            return Err(format!(
+                "tensor {name:?} has shape {r} × {c}, expected {rows} × {cols}"
+            ));
         }
-        let needed = source.dtype.row_bytes(cols).and_then(|row| row.checked_mul(rows));
+        let needed = source
+            .dtype
+            .row_bytes(cols)
+            .and_then(|row| row.checked_mul(rows));
         if needed != Some(source.data.len()) {
-            return Err(format!("tensor {name:?} has {} bytes, expected {needed:?}", source.data.len()));
+            return Err(format!(
+                "tensor {name:?} has {} bytes, expected {needed:?}",
+                source.data.len()
+            ));
         }
         Ok(Some(source))
     }
@@ -94,7 +105,12 @@ impl<'a> TensorLoader<'a> {
         Ok(dequantize_row(source.dtype, source.data, len))
     }
 
-    fn layer(&self, packer: &mut WeightPacker<'a>, config: &LlamaConfig, index: usize) -> Result<LayerWeights, String> {
+    fn layer(
+        &self,
+        packer: &mut WeightPacker<'a>,
+        config: &LlamaConfig,
+        index: usize,
+    ) -> Result<LayerWeights, String> {
         let hidden = config.hidden_size;
         let ffn = config.intermediate_size;
         let q = config.q_size();
@@ -109,7 +125,11 @@ impl<'a> TensorLoader<'a> {
         Ok(LayerWeights {
             attention_norm: self.vector(TensorId::AttentionNorm(index), hidden)?,
             qkv: packer.stack(&qkv),
-            attention_out: packer.stack(&[self.matrix(TensorId::AttentionOut(index), hidden, q)?]),
+            attention_out: packer.stack(&[self.matrix(
+                TensorId::AttentionOut(index),
+                hidden,
+                q,
+            )?]),
             ffn_norm: self.vector(TensorId::FfnNorm(index), hidden)?,
             gate_up: packer.interleave(gate, up),
             down: packer.stack(&[self.matrix(TensorId::Down(index), hidden, ffn)?]),
@@ -124,13 +144,30 @@ pub(crate) fn load(
     pool: &mut PoolGuard<'_>,
     progress: &mut dyn FnMut(f32),
 ) -> Result<Weights, String> {
-    debug_assert!(config.hidden_size.is_multiple_of(PANEL_ROWS), "checked by the config");
+    debug_assert!(
+        config.hidden_size.is_multiple_of(PANEL_ROWS),
+        "checked by the config"
+    );
     let loader = TensorLoader { tensors };
     let mut packer = WeightPacker::default();
-    let layers = (0..config.num_layers).map(|index| loader.layer(&mut packer, config, index)).collect::<Result<_, _>>()?;
-    let embedding = packer.stack(&[loader.matrix(TensorId::Embedding, config.vocab_size, config.hidden_size)?]);
-    let output = loader.optional(TensorId::Output, config.vocab_size, config.hidden_size)?.map(|source| packer.stack(&[source]));
+    let layers = (0..config.num_layers)
+        .map(|index| loader.layer(&mut packer, config, index))
+        .collect::<Result<_, _>>()?;
+    let embedding = packer.stack(&[loader.matrix(
+        TensorId::Embedding,
+        config.vocab_size,
+        config.hidden_size,
+    )?]);
+    let output = loader
+        .optional(TensorId::Output, config.vocab_size, config.hidden_size)?
+        .map(|source| packer.stack(&[source]));
     let output_norm = loader.vector(TensorId::OutputNorm, config.hidden_size)?;
     let arena = packer.pack(pool, progress)?;
-    Ok(Weights { arena, embedding, output, output_norm, layers })
+    Ok(Weights {
+        arena,
+        embedding,
+        output,
+        output_norm,
+        layers,
+    })
 }

@@ -4,14 +4,12 @@
 //! commit, or else its content digest) with the model path that the engine reports each time it
 //! connects.
 
-use starling_engine::model_files::repo_from_snapshot;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use starling_engine::identity::Checkpoint;
-use starling_engine::identity::IdentityOptions;
 use starling_engine::LoadError;
+use starling_engine::identity::{Checkpoint, IdentityOptions};
+use starling_engine::model_files::repo_from_snapshot;
 
 /// The local files that stand for an external engine's checkpoint.
 #[derive(Debug, Clone)]
@@ -30,7 +28,11 @@ impl CheckpointSource {
         options: &IdentityOptions,
         progress: &mut dyn FnMut(f32),
     ) -> Result<Self, LoadError> {
-        Ok(Self { loaded: commit_or_digest(path, options, progress)?, path: path.to_owned(), options: options.clone() })
+        Ok(Self {
+            loaded: commit_or_digest(path, options, progress)?,
+            path: path.to_owned(),
+            options: options.clone(),
+        })
     }
 
     /// Computes [`starling_protocol::model::ModelCard::checkpoint`] for an engine that reports
@@ -40,13 +42,19 @@ impl CheckpointSource {
     /// weights, and the worker's tokenizer and template may be stale.
     pub(crate) fn identify(&self, engine_path: Option<&str>) -> Result<String, LoadError> {
         if commit_or_digest(&self.path, &self.options, &mut |_| {})? != self.loaded {
-            let reason = "the model files changed; restart both the engine and this worker".to_owned();
-            return Err(LoadError::Malformed { path: self.path.clone(), reason });
+            let reason =
+                "the model files changed; restart both the engine and this worker".to_owned();
+            return Err(LoadError::Malformed {
+                path: self.path.clone(),
+                reason,
+            });
         }
-        let other = engine_path.filter(|path| !self.is_same_model(path)).map(Path::new);
+        let other = engine_path
+            .filter(|path| !self.is_same_model(path))
+            .map(Path::new);
         let weights = other.unwrap_or(&self.path);
-        let is_identifiable =
-            hub_commit(weights).is_some() || Checkpoint::list(weights).is_ok_and(|files| files.has_weights());
+        let is_identifiable = hub_commit(weights).is_some()
+            || Checkpoint::list(weights).is_ok_and(|files| files.has_weights());
         if !is_identifiable && self.options.revision.is_none() {
             tracing::warn!(
                 path = %weights.display(),
@@ -81,12 +89,20 @@ fn commit_or_digest(
         // Weights in the hub cache are ignored: they are present only if the engine shares that
         // cache.
         Some(commit) => Ok(commit),
-        None => Checkpoint::list(path)?.digest(options.digest_cache.as_deref(), SystemTime::now(), progress),
+        None => Checkpoint::list(path)?.digest(
+            options.digest_cache.as_deref(),
+            SystemTime::now(),
+            progress,
+        ),
     }
 }
 
 fn hub_commit(path: &Path) -> Option<String> {
-    Some(format!("{}@{}", repo_from_snapshot(path)?, path.file_name()?.to_str()?))
+    Some(format!(
+        "{}@{}",
+        repo_from_snapshot(path)?,
+        path.file_name()?.to_str()?
+    ))
 }
 
 #[cfg(test)]
@@ -96,13 +112,22 @@ mod tests {
     const SNAPSHOT: &str = "cache/models--org--name/snapshots/abc";
 
     fn identify(path: &Path, engine_path: Option<&str>) -> String {
-        CheckpointSource::load(path, &IdentityOptions::default(), &mut |_| {}).unwrap().identify(engine_path).unwrap()
+        CheckpointSource::load(path, &IdentityOptions::default(), &mut |_| {})
+            .unwrap()
+            .identify(engine_path)
+            .unwrap()
     }
 
     #[test]
     fn hub_model_is_identified_by_commit_and_by_what_the_engine_loaded() {
-        assert_eq!(identify(Path::new(SNAPSHOT), Some("org/name")), "org/name@abc");
-        assert_eq!(identify(Path::new(SNAPSHOT), Some("org/name-AWQ")), "org/name@abc org/name-AWQ");
+        assert_eq!(
+            identify(Path::new(SNAPSHOT), Some("org/name")),
+            "org/name@abc"
+        );
+        assert_eq!(
+            identify(Path::new(SNAPSHOT), Some("org/name-AWQ")),
+            "org/name@abc org/name-AWQ"
+        );
     }
 
     #[test]
@@ -111,7 +136,10 @@ mod tests {
             let [first, copy, retrained] = ["a", "a", "b"].map(|weights| {
                 let directory = tempfile::tempdir().unwrap();
                 std::fs::write(directory.path().join("model.safetensors"), weights).unwrap();
-                identify(tokenizer.unwrap_or(directory.path()), directory.path().to_str())
+                identify(
+                    tokenizer.unwrap_or(directory.path()),
+                    directory.path().to_str(),
+                )
             });
             assert_eq!(first, copy);
             assert_ne!(first, retrained);

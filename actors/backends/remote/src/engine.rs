@@ -4,56 +4,35 @@
 //! concurrency limit wait in a bounded local queue, lowest priority value first, because servers
 //! interpret priorities differently.
 
-use std::collections::BTreeMap;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
+use starling_engine::{
+    Engine, EngineError, ExportedBlock, SequenceDelta, SequenceError, SequenceId, SequenceRequest,
+    StepMeasurement, StepOutput, SubmitError, Waker,
+};
 use starling_ids::BlockHash;
 use starling_kv::events::KvEvent;
 use starling_kv::hash::block_hashes;
 use starling_kv::offload::TierInventory;
 use starling_metrics::Metric;
-use tokio::sync::Notify;
-use tokio::sync::oneshot;
-
-use crate::BLOCK_SIZE;
-use crate::protocol::EngineProtocol;
-use crate::RemoteModel;
-use crate::protocol;
-use crate::protocol::types::ResponseChunk;
-use crate::protocol::types::RequestContext;
-use crate::sequence::RemoteSequence;
-use crate::server_metrics::ServerLoad;
-use crate::kv_events::inventory::BlockInventory;
-use crate::task_context::ServerInfo;
-use crate::io_thread::IoThread;
-use crate::task_context::IoRequest;
-use crate::task_context::IoEvent;
-use crate::task_context::TaskContext;
-use crate::watchdog::PROBE_ID;
-use crate::watchdog::ServerWatchdog;
-use crate::watchdog::WatchdogAction;
-use crate::tokenizer::TextCodec;
-use starling_engine::Engine;
-use starling_engine::EngineError;
-use starling_engine::ExportedBlock;
-use starling_engine::StepMeasurement;
-use starling_engine::SequenceDelta;
-use starling_engine::SequenceError;
-use starling_engine::SequenceId;
-use starling_engine::SequenceRequest;
-use starling_engine::StepOutput;
-use starling_engine::SubmitError;
-use starling_engine::Waker;
 use starling_protocol::load::EngineLoad;
 use starling_protocol::model::Capabilities;
-use starling_protocol::sampling::FinishReason;
-use starling_protocol::sampling::SamplingParams;
-use starling_protocol::sampling::StopParams;
+use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
+use tokio::sync::{Notify, oneshot};
+
+use crate::io_thread::IoThread;
+use crate::kv_events::inventory::BlockInventory;
+use crate::protocol::EngineProtocol;
+use crate::protocol::types::{RequestContext, ResponseChunk};
+use crate::sequence::RemoteSequence;
+use crate::server_metrics::ServerLoad;
+use crate::task_context::{IoEvent, IoRequest, ServerInfo, TaskContext};
+use crate::tokenizer::TextCodec;
+use crate::watchdog::{PROBE_ID, ServerWatchdog, WatchdogAction};
+use crate::{BLOCK_SIZE, RemoteModel, protocol};
 
 /// Output tokens of a probe request: enough to exercise both prefill and decode.
 const PROBE_TOKENS: u32 = 4;
@@ -95,7 +74,13 @@ pub(crate) struct RemoteEngine {
 impl RemoteEngine {
     /// Starts the I/O thread, which begins health checks immediately.
     pub(crate) fn start(capabilities: Capabilities, model: &RemoteModel) -> Self {
-        let RemoteModel { client, codec, options, source, .. } = model;
+        let RemoteModel {
+            client,
+            codec,
+            options,
+            source,
+            ..
+        } = model;
         let card = &capabilities.card;
         let shared = TaskContext {
             protocol: options.protocol,
@@ -109,8 +94,12 @@ impl RemoteEngine {
         Self {
             protocol: options.protocol,
             codec: codec.clone(),
-            io: IoThread::start(shared).map_err(|error| format!("failed to start the I/O thread: {error}")),
-            unavailable_reason: Some(format!("waiting for the first health check of {}", options.url)),
+            io: IoThread::start(shared)
+                .map_err(|error| format!("failed to start the I/O thread: {error}")),
+            unavailable_reason: Some(format!(
+                "waiting for the first health check of {}",
+                options.url
+            )),
             server_info: ServerInfo::default(),
             model_context: card.context_length,
             server_load: ServerLoad::default(),
@@ -137,7 +126,10 @@ impl RemoteEngine {
         match event {
             IoEvent::Chunk(id, chunk) => self.handle_chunk(id, chunk, now, output),
             IoEvent::KvEvents(events) => {
-                if events.iter().any(|event| matches!(event, KvEvent::Stored { .. })) {
+                if events
+                    .iter()
+                    .any(|event| matches!(event, KvEvent::Stored { .. }))
+                {
                     self.watchdog.record_activity();
                 }
                 events.iter().for_each(|event| self.inventory.apply(event));
@@ -154,7 +146,10 @@ impl RemoteEngine {
             }
             IoEvent::Available(server_info) => {
                 let card = &mut self.capabilities.card;
-                card.context_length = server_info.context_length.unwrap_or(u32::MAX).min(self.model_context);
+                card.context_length = server_info
+                    .context_length
+                    .unwrap_or(u32::MAX)
+                    .min(self.model_context);
                 card.checkpoint.clone_from(&server_info.checkpoint);
                 self.server_info = server_info;
                 self.unavailable_reason = None;
@@ -171,7 +166,12 @@ impl RemoteEngine {
     }
 
     fn check_for_stall(&mut self, now: Instant, output: &mut StepOutput) {
-        match self.watchdog.check(now, self.running.values_mut().map(|inflight| &mut inflight.sequence)) {
+        match self.watchdog.check(
+            now,
+            self.running
+                .values_mut()
+                .map(|inflight| &mut inflight.sequence),
+        ) {
             None => {}
             Some(WatchdogAction::FailAll) => {
                 let reason = self.watchdog.stall_reason().unwrap_or_default();
@@ -184,7 +184,9 @@ impl RemoteEngine {
                     self.remove_sequence(id);
                     self.fail(
                         id,
-                        SequenceError::Unavailable("timed out waiting for the server's next token".to_owned()),
+                        SequenceError::Unavailable(
+                            "timed out waiting for the server's next token".to_owned(),
+                        ),
                         output,
                     );
                 }
@@ -204,7 +206,12 @@ impl RemoteEngine {
             resumed_tokens: 0,
             hash_seed: seed,
             sampling: SamplingParams::greedy(),
-            stop: StopParams { max_tokens: PROBE_TOKENS, min_tokens: 0, token_ids: Vec::new(), ignore_eos: false },
+            stop: StopParams {
+                max_tokens: PROBE_TOKENS,
+                min_tokens: 0,
+                token_ids: Vec::new(),
+                ignore_eos: false,
+            },
             logprobs: None,
             priority: 0,
             structured_output: None,
@@ -215,11 +222,21 @@ impl RemoteEngine {
             seed,
             has_salted_prompts: self.has_salted_prompts.load(Ordering::Relaxed),
         };
-        let Ok(http_request) = protocol::build_request(self.protocol, &request, &context) else { return };
+        let Ok(http_request) = protocol::build_request(self.protocol, &request, &context) else {
+            return;
+        };
         let Ok(io) = &self.io else { return };
         let parser = protocol::response_parser(self.protocol, &request, &self.codec);
         let (cancel, cancelled) = oneshot::channel();
-        self.probe = io.try_submit(IoRequest { id: PROBE_ID, http_request, parser, cancelled }).is_ok().then_some(cancel);
+        self.probe = io
+            .try_submit(IoRequest {
+                id: PROBE_ID,
+                http_request,
+                parser,
+                cancelled,
+            })
+            .is_ok()
+            .then_some(cancel);
     }
 
     fn update_up_gauge(&self) {
@@ -229,13 +246,18 @@ impl RemoteEngine {
 
     /// The server's KV capacity in routing blocks.
     fn server_kv_blocks(&self) -> Option<u32> {
-        let blocks = self.server_load.kv_capacity_tokens?.div_ceil(BLOCK_SIZE.into());
+        let blocks = self
+            .server_load
+            .kv_capacity_tokens?
+            .div_ceil(BLOCK_SIZE.into());
         Some(u32::try_from(blocks).unwrap_or(u32::MAX))
     }
 
     /// Fails all running and waiting requests.
     fn fail_all(&mut self, reason: &str, output: &mut StepOutput) {
-        let waiting = std::mem::take(&mut self.waiting).into_values().map(|request| request.id);
+        let waiting = std::mem::take(&mut self.waiting)
+            .into_values()
+            .map(|request| request.id);
         let num_inflight = std::mem::take(&mut self.running).into_keys();
         for id in num_inflight.chain(waiting) {
             self.fail(id, SequenceError::Unavailable(reason.to_owned()), output);
@@ -245,17 +267,33 @@ impl RemoteEngine {
     fn fail(&mut self, id: SequenceId, error: SequenceError, output: &mut StepOutput) {
         self.errors.insert(id, error);
         let finish = Some(FinishReason::Error);
-        output.deltas.push(SequenceDelta { id, tokens: Vec::new(), cached_tokens: None, finish });
+        output.deltas.push(SequenceDelta {
+            id,
+            tokens: Vec::new(),
+            cached_tokens: None,
+            finish,
+        });
     }
 
-    fn handle_chunk(&mut self, id: SequenceId, chunk: ResponseChunk, now: Instant, output: &mut StepOutput) {
+    fn handle_chunk(
+        &mut self,
+        id: SequenceId,
+        chunk: ResponseChunk,
+        now: Instant,
+        output: &mut StepOutput,
+    ) {
         if self.watchdog.record_chunk(id, &chunk) {
             tracing::info!(engine = %self.protocol, "probe request completed; the server has recovered");
             self.update_up_gauge();
         }
         // The request may have been canceled.
-        let Some(inflight) = self.running.get_mut(&id) else { return };
-        let outcome = inflight.sequence.apply_chunk(chunk, &self.codec.eos_ids, self.codec.vocab_size);
+        let Some(inflight) = self.running.get_mut(&id) else {
+            return;
+        };
+        let outcome =
+            inflight
+                .sequence
+                .apply_chunk(chunk, &self.codec.eos_ids, self.codec.vocab_size);
         if let Some(error) = outcome.error {
             self.remove_sequence(id);
             return self.fail(id, error, output);
@@ -263,7 +301,10 @@ impl RemoteEngine {
         let Some(delta) = outcome.delta else { return };
         self.totals.tokens_generated += delta.tokens.len() as u64;
         if !delta.tokens.is_empty() {
-            output.measurements.get_or_insert_default().extend(self.estimate_step_time(id, delta.tokens.len(), now));
+            output
+                .measurements
+                .get_or_insert_default()
+                .extend(self.estimate_step_time(id, delta.tokens.len(), now));
         }
         if delta.finish.is_some() {
             self.remove_sequence(id);
@@ -273,35 +314,62 @@ impl RemoteEngine {
 
     /// Infers a step time from token arrivals. A first token measures prefill. The oldest
     /// sequence's inter-token latency measures decode, provided no prefill is pending.
-    fn estimate_step_time(&mut self, id: SequenceId, tokens: usize, now: Instant) -> Option<StepMeasurement> {
+    fn estimate_step_time(
+        &mut self,
+        id: SequenceId,
+        tokens: usize,
+        now: Instant,
+    ) -> Option<StepMeasurement> {
         let is_decoding = |inflight: &&InflightRequest| inflight.sequence.last_token_at.is_some();
         let num_decoding = self.running.values().filter(is_decoding).count();
         let all_decoding = num_decoding == self.running.len();
-        let oldest_id = self.running.iter().find(|(_, inflight)| is_decoding(inflight)).map(|(id, _)| *id);
+        let oldest_id = self
+            .running
+            .iter()
+            .find(|(_, inflight)| is_decoding(inflight))
+            .map(|(id, _)| *id);
         let sequence = &mut self.running.get_mut(&id)?.sequence;
         match sequence.last_token_at.replace(now) {
             Some(last) => {
-                let elapsed = now.saturating_duration_since(last) / u32::try_from(tokens).unwrap_or(u32::MAX).max(1);
-                (all_decoding && oldest_id == Some(id)).then_some(StepMeasurement { duration: elapsed, prefill_tokens: 0, sampled_tokens: num_decoding as u64 })
+                let elapsed = now.saturating_duration_since(last)
+                    / u32::try_from(tokens).unwrap_or(u32::MAX).max(1);
+                (all_decoding && oldest_id == Some(id)).then_some(StepMeasurement {
+                    duration: elapsed,
+                    prefill_tokens: 0,
+                    sampled_tokens: num_decoding as u64,
+                })
             }
             None => {
                 // Assume that the server prefills prompts sequentially.
-                let prefill_start = self.last_prefill_end.replace(now).map_or(sequence.sent_at, |previous_end| previous_end.max(sequence.sent_at));
+                let prefill_start = self
+                    .last_prefill_end
+                    .replace(now)
+                    .map_or(sequence.sent_at, |previous_end| {
+                        previous_end.max(sequence.sent_at)
+                    });
                 let is_cache_hit_known = sequence.cached_reported || self.inventory.len() > 0;
-                let prefilled = (sequence.request.prompt.len() as u64).saturating_sub(sequence.num_cached_tokens.into());
+                let prefilled = (sequence.request.prompt.len() as u64)
+                    .saturating_sub(sequence.num_cached_tokens.into());
                 let elapsed = now.saturating_duration_since(prefill_start);
-                is_cache_hit_known.then_some(StepMeasurement { duration: elapsed, prefill_tokens: prefilled.max(1), sampled_tokens: num_decoding as u64 + 1 })
+                is_cache_hit_known.then_some(StepMeasurement {
+                    duration: elapsed,
+                    prefill_tokens: prefilled.max(1),
+                    sampled_tokens: num_decoding as u64 + 1,
+                })
             }
         }
     }
 
     /// Removes a running sequence and, if its prefill completed, counts its prompt tokens.
     fn remove_sequence(&mut self, id: SequenceId) {
-        let Some(InflightRequest { sequence, .. }) = self.running.remove(&id) else { return };
+        let Some(InflightRequest { sequence, .. }) = self.running.remove(&id) else {
+            return;
+        };
         if sequence.last_token_at.is_none() {
             return;
         }
-        let computed = (sequence.request.prompt.len() as u64).saturating_sub(sequence.num_cached_tokens.into());
+        let computed = (sequence.request.prompt.len() as u64)
+            .saturating_sub(sequence.num_cached_tokens.into());
         self.totals.tokens_prefilled += computed;
         self.totals.tokens_cached += u64::from(sequence.num_cached_tokens);
         if sequence.request.resumed_tokens > 0 {
@@ -313,14 +381,23 @@ impl RemoteEngine {
     fn dispatch_waiting(&mut self, now: Instant, output: &mut StepOutput) {
         let max_num_seqs = self.capabilities.limits.max_num_seqs as usize;
         while self.unavailable_reason.is_none() && self.running.len() < max_num_seqs {
-            let Some((queue_key, mut request)) = self.waiting.pop_first() else { return };
+            let Some((queue_key, mut request)) = self.waiting.pop_first() else {
+                return;
+            };
             let remaining_context = self.max_context().saturating_sub(request.prompt.len());
-            request.stop.max_tokens = request.stop.max_tokens.min(u32::try_from(remaining_context).unwrap_or(u32::MAX)).max(1);
+            request.stop.max_tokens = request
+                .stop
+                .max_tokens
+                .min(u32::try_from(remaining_context).unwrap_or(u32::MAX))
+                .max(1);
             let seed = self.capabilities.card.hash_seed;
             let id = request.id;
-            let is_first_salted = request.hash_seed != seed && !self.has_salted_prompts.swap(true, Ordering::Relaxed);
+            let is_first_salted =
+                request.hash_seed != seed && !self.has_salted_prompts.swap(true, Ordering::Relaxed);
             if is_first_salted && self.protocol == EngineProtocol::LlamaCpp {
-                tracing::warn!("prefix caching disabled: llama.cpp cannot isolate tenants (see cache-group=public)");
+                tracing::warn!(
+                    "prefix caching disabled: llama.cpp cannot isolate tenants (see cache-group=public)"
+                );
             }
             let context = RequestContext {
                 model: self.server_info.model.as_deref(),
@@ -337,13 +414,27 @@ impl RemoteEngine {
             };
             let parser = protocol::response_parser(self.protocol, &request, &self.codec);
             let (cancel, cancelled) = oneshot::channel();
-            let dispatched = self.io.as_ref().is_ok_and(|io| io.try_submit(IoRequest { id, http_request, parser, cancelled }).is_ok());
+            let dispatched = self.io.as_ref().is_ok_and(|io| {
+                io.try_submit(IoRequest {
+                    id,
+                    http_request,
+                    parser,
+                    cancelled,
+                })
+                .is_ok()
+            });
             if !dispatched {
                 self.waiting.insert(queue_key, request);
                 return;
             }
             let cached = self.estimate_cached_tokens(&request);
-            self.running.insert(id, InflightRequest { sequence: RemoteSequence::new(request, cached, now), _cancel: cancel });
+            self.running.insert(
+                id,
+                InflightRequest {
+                    sequence: RemoteSequence::new(request, cached, now),
+                    _cancel: cancel,
+                },
+            );
         }
     }
 
@@ -355,7 +446,10 @@ impl RemoteEngine {
         let hashes = block_hashes(request.hash_seed, &request.prompt, BLOCK_SIZE as usize);
         // A server computes at least the last token.
         let max_cached = request.prompt.len().saturating_sub(1);
-        u32::try_from((self.inventory.cached_prefix_len(&hashes) * BLOCK_SIZE as usize).min(max_cached)).unwrap_or(u32::MAX)
+        u32::try_from(
+            (self.inventory.cached_prefix_len(&hashes) * BLOCK_SIZE as usize).min(max_cached),
+        )
+        .unwrap_or(u32::MAX)
     }
 }
 
@@ -380,13 +474,19 @@ impl Engine for RemoteEngine {
         }
         let seed = self.capabilities.card.hash_seed;
         if let Some(param) = protocol::unsupported_param(self.protocol, &request, seed) {
-            return Err(SubmitError::Unsupported { param, engine: self.protocol.label() });
+            return Err(SubmitError::Unsupported {
+                param,
+                engine: self.protocol.label(),
+            });
         }
         if let Some(guide) = &request.structured_output {
             guide.validate()?;
             if request.resumed_tokens > 0 {
                 // The server would restart the grammar in the middle of the output.
-                return Err(SubmitError::StructuredOutput(format!("{} cannot resume a partial structured output", self.protocol)));
+                return Err(SubmitError::StructuredOutput(format!(
+                    "{} cannot resume a partial structured output",
+                    self.protocol
+                )));
             }
         }
         self.check_available().map_err(SubmitError::Unavailable)?;
@@ -396,7 +496,8 @@ impl Engine for RemoteEngine {
             return Err(SubmitError::QueueFull { waiting, limit });
         }
         self.arrival_counter += 1;
-        self.waiting.insert((request.priority, self.arrival_counter), request);
+        self.waiting
+            .insert((request.priority, self.arrival_counter), request);
         Ok(())
     }
 
@@ -409,15 +510,24 @@ impl Engine for RemoteEngine {
     }
 
     fn step(&mut self) -> Result<StepOutput, EngineError> {
-        let io = self.io.as_mut().map_err(|reason| EngineError::Step(reason.clone()))?;
+        let io = self
+            .io
+            .as_mut()
+            .map_err(|reason| EngineError::Step(reason.clone()))?;
         if io.has_failed() {
-            return Err(EngineError::Step("the remote engine I/O thread panicked".to_owned()));
+            return Err(EngineError::Step(
+                "the remote engine I/O thread panicked".to_owned(),
+            ));
         }
         let events = io.drain_events();
         let now = Instant::now();
         let idle = events.is_empty();
-        let mut output =
-            StepOutput { measurements: Some(Vec::new()), simulated_time: Duration::ZERO, idle, ..StepOutput::default() };
+        let mut output = StepOutput {
+            measurements: Some(Vec::new()),
+            simulated_time: Duration::ZERO,
+            idle,
+            ..StepOutput::default()
+        };
         for event in events {
             self.handle_event(event, now, &mut output);
         }
@@ -432,13 +542,33 @@ impl Engine for RemoteEngine {
         let queued = u64::from(self.server_load.waiting.unwrap_or(0));
         // The server may have other clients.
         let server_requests = u64::from(self.server_load.running.unwrap_or(0)) + queued;
-        let blocks_total = self.server_kv_blocks().unwrap_or(self.capabilities.limits.kv_blocks);
-        let used_blocks = self.server_load.kv_usage.zip(self.server_kv_blocks()).map(|(usage, total)| (usage * f64::from(total)) as u32);
+        let blocks_total = self
+            .server_kv_blocks()
+            .unwrap_or(self.capabilities.limits.kv_blocks);
+        let used_blocks = self
+            .server_load
+            .kv_usage
+            .zip(self.server_kv_blocks())
+            .map(|(usage, total)| (usage * f64::from(total)) as u32);
         let running = || self.running.values().map(|inflight| &inflight.sequence);
-        let estimate_blocks = || to_u32(running().map(|sequence| sequence.num_blocks(BLOCK_SIZE as usize)).sum());
+        let estimate_blocks = || {
+            to_u32(
+                running()
+                    .map(|sequence| sequence.num_blocks(BLOCK_SIZE as usize))
+                    .sum(),
+            )
+        };
         let pending_prefill = running().filter(|sequence| sequence.last_token_at.is_none());
-        let pending_prefill: u64 = pending_prefill.map(|sequence| sequence.request.prompt.len() as u64 - u64::from(sequence.num_cached_tokens)).sum();
-        let queued_tokens: u64 = self.waiting.values().map(|request| request.prompt.len() as u64).sum();
+        let pending_prefill: u64 = pending_prefill
+            .map(|sequence| {
+                sequence.request.prompt.len() as u64 - u64::from(sequence.num_cached_tokens)
+            })
+            .sum();
+        let queued_tokens: u64 = self
+            .waiting
+            .values()
+            .map(|request| request.prompt.len() as u64)
+            .sum();
         EngineLoad {
             running: to_u32(num_inflight.max(server_requests).saturating_sub(queued)),
             waiting: to_u32(self.waiting.len() as u64 + queued),
@@ -451,7 +581,10 @@ impl Engine for RemoteEngine {
     }
 
     fn check_available(&self) -> Result<(), String> {
-        self.unavailable_reason.clone().or_else(|| self.watchdog.stall_reason()).map_or(Ok(()), Err)
+        self.unavailable_reason
+            .clone()
+            .or_else(|| self.watchdog.stall_reason())
+            .map_or(Ok(()), Err)
     }
 
     fn set_waker(&mut self, waker: Waker) {
@@ -477,7 +610,10 @@ impl Engine for RemoteEngine {
     }
 
     fn import_block(&mut self, _block: &ExportedBlock) -> Result<Vec<KvEvent>, EngineError> {
-        Err(EngineError::Block(format!("{} does not support importing KV blocks", self.protocol)))
+        Err(EngineError::Block(format!(
+            "{} does not support importing KV blocks",
+            self.protocol
+        )))
     }
 
     /// Does nothing, because the server manages its own cache.

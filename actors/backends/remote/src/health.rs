@@ -12,14 +12,10 @@ use starling_ids::TokenId;
 use starling_metrics::Metric;
 use tokio::time::timeout;
 
-use crate::protocol::EngineProtocol;
-use crate::protocol::tokenize_request;
-use crate::server_metrics;
 use crate::http::HttpError;
-use crate::task_context::ServerInfo;
-use crate::task_context::IoEvent;
-use crate::task_context::EventSender;
-use crate::task_context::TaskContext;
+use crate::protocol::{EngineProtocol, tokenize_request};
+use crate::server_metrics;
+use crate::task_context::{EventSender, IoEvent, ServerInfo, TaskContext};
 use crate::tokenizer::TOKENIZER_PROBE;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -45,7 +41,10 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
     let mut last_reason = String::new();
     loop {
         let result = match check_health(&context).await {
-            Ok(()) if !is_up => fetch_server_info(&context).await.map(Some).map_err(HealthError::Unavailable),
+            Ok(()) if !is_up => fetch_server_info(&context)
+                .await
+                .map(Some)
+                .map_err(HealthError::Unavailable),
             Ok(()) => Ok(None),
             Err(error) => Err(error),
         };
@@ -66,19 +65,34 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
                     sender.send(IoEvent::Available(server_info)).await;
                 }
             }
-            Err(HealthError::Transient(_)) if is_up && failures + 1 < MAX_CONSECUTIVE_FAILURES => failures += 1,
+            Err(HealthError::Transient(_)) if is_up && failures + 1 < MAX_CONSECUTIVE_FAILURES => {
+                failures += 1
+            }
             Err(HealthError::Unavailable(reason) | HealthError::Transient(reason)) => {
                 let is_new_reason = std::mem::replace(&mut last_reason, reason.clone()) != reason;
-                if std::mem::take(&mut is_up) || is_new_reason || checks_while_down.is_multiple_of(CHECKS_PER_WARNING) {
+                if std::mem::take(&mut is_up)
+                    || is_new_reason
+                    || checks_while_down.is_multiple_of(CHECKS_PER_WARNING)
+                {
                     tracing::warn!(engine = %context.protocol, url = %context.client.base_url(), reason, "remote engine is unavailable");
                 }
                 gauge.set(0.0);
                 failures = 0;
                 checks_while_down = checks_while_down.wrapping_add(1);
-                sender.send(IoEvent::Unavailable(format!("{} at {}: {reason}", context.protocol, context.client.base_url()))).await;
+                sender
+                    .send(IoEvent::Unavailable(format!(
+                        "{} at {}: {reason}",
+                        context.protocol,
+                        context.client.base_url()
+                    )))
+                    .await;
             }
         }
-        let interval = if is_up { CHECK_INTERVAL } else { RETRY_INTERVAL };
+        let interval = if is_up {
+            CHECK_INTERVAL
+        } else {
+            RETRY_INTERVAL
+        };
         tokio::select! {
             () = tokio::time::sleep(interval) => {}
             () = context.health_check_trigger.notified(), if is_up => {}
@@ -87,11 +101,19 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
 }
 
 async fn check_health(context: &TaskContext) -> Result<(), HealthError> {
-    let path = if context.protocol == EngineProtocol::OpenAi { "/v1/models" } else { "/health" };
+    let path = if context.protocol == EngineProtocol::OpenAi {
+        "/v1/models"
+    } else {
+        "/health"
+    };
     match context.client.get(path, REQUEST_TIMEOUT).await {
         Ok((200, _)) => Ok(()),
-        Ok((status @ (401 | 403), _)) => Err(HealthError::Unavailable(format!("{path} returned status {status}; check --engine-api-key-file"))),
-        Ok((status, _)) => Err(HealthError::Transient(format!("{path} returned status {status}"))),
+        Ok((status @ (401 | 403), _)) => Err(HealthError::Unavailable(format!(
+            "{path} returned status {status}; check --engine-api-key-file"
+        ))),
+        Ok((status, _)) => Err(HealthError::Transient(format!(
+            "{path} returned status {status}"
+        ))),
         Err(error @ HttpError::Connect(_)) => Err(HealthError::Unavailable(error.to_string())),
         Err(error) => Err(HealthError::Transient(error.to_string())),
     }
@@ -102,9 +124,15 @@ async fn fetch_server_info(context: &TaskContext) -> Result<ServerInfo, String> 
     let server_info = match context.protocol {
         EngineProtocol::Vllm | EngineProtocol::OpenAi => {
             let models = get_metadata(context, "/v1/models").await?;
-            let list = models["data"].as_array().map(Vec::as_slice).unwrap_or_default();
+            let list = models["data"]
+                .as_array()
+                .map(Vec::as_slice)
+                .unwrap_or_default();
             // LoRA adapters are listed too, with their base model as `parent`.
-            let base_model = list.iter().find(|model| model["parent"].is_null()).ok_or("/v1/models lists no model")?;
+            let base_model = list
+                .iter()
+                .find(|model| model["parent"].is_null())
+                .ok_or("/v1/models lists no model")?;
             ServerInfo {
                 model: base_model["id"].as_str().map(str::to_owned),
                 context_length: as_u32(&base_model["max_model_len"]),
@@ -123,7 +151,11 @@ async fn fetch_server_info(context: &TaskContext) -> Result<ServerInfo, String> 
             let info = get_metadata(context, "/get_model_info").await?;
             let models = get_metadata(context, "/v1/models").await?;
             let checkpoint = identify_checkpoint(context, &info["model_path"]).await?;
-            ServerInfo { model: None, context_length: as_u32(&models["data"][0]["max_model_len"]), checkpoint }
+            ServerInfo {
+                model: None,
+                context_length: as_u32(&models["data"][0]["max_model_len"]),
+                checkpoint,
+            }
         }
     };
     match tokenize_on_server(context, server_info.model.as_deref()).await {
@@ -145,10 +177,18 @@ async fn identify_checkpoint(context: &TaskContext, engine_path: &Value) -> Resu
 /// Returns null if the server has no such endpoint. Other failures are errors, since missing
 /// metadata would change the model version.
 async fn get_metadata(context: &TaskContext, path: &str) -> Result<Value, String> {
-    match context.client.get(path, REQUEST_TIMEOUT).await.map_err(|error| format!("{path}: {error}"))? {
-        (200, body) => serde_json::from_slice(&body).map_err(|error| format!("{path} returned invalid JSON: {error}")),
+    match context
+        .client
+        .get(path, REQUEST_TIMEOUT)
+        .await
+        .map_err(|error| format!("{path}: {error}"))?
+    {
+        (200, body) => serde_json::from_slice(&body)
+            .map_err(|error| format!("{path} returned invalid JSON: {error}")),
         (404 | 405 | 501, _) => Ok(Value::Null),
-        (status @ (401 | 403), _) => Err(format!("{path} returned status {status}; check --engine-api-key-file")),
+        (status @ (401 | 403), _) => Err(format!(
+            "{path} returned status {status}; check --engine-api-key-file"
+        )),
         (status, _) => Err(format!("{path} returned status {status}")),
     }
 }
@@ -157,8 +197,16 @@ async fn get_metadata(context: &TaskContext, path: &str) -> Result<Value, String
 async fn tokenize_on_server(context: &TaskContext, model: Option<&str>) -> Option<Vec<TokenId>> {
     let request = tokenize_request(context.protocol, model, TOKENIZER_PROBE)?;
     let fetch = async {
-        let response = context.client.post(request.path, &request.body).await.ok()?;
-        if response.status() == 200 { response.read_body().await.ok() } else { None }
+        let response = context
+            .client
+            .post(request.path, &request.body)
+            .await
+            .ok()?;
+        if response.status() == 200 {
+            response.read_body().await.ok()
+        } else {
+            None
+        }
     };
     let body = timeout(REQUEST_TIMEOUT, fetch).await.ok()??;
     let value: Value = serde_json::from_slice(&body).ok()?;
@@ -175,5 +223,7 @@ async fn fetch_load(context: &TaskContext) -> Option<server_metrics::ServerLoad>
 }
 
 fn as_u32(value: &Value) -> Option<u32> {
-    value.as_u64().map(|number| u32::try_from(number).unwrap_or(u32::MAX))
+    value
+        .as_u64()
+        .map(|number| u32::try_from(number).unwrap_or(u32::MAX))
 }

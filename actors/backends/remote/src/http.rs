@@ -4,19 +4,15 @@
 //! generation. The API key is never logged.
 
 use std::error::Error;
-use std::str::FromStr;
 use std::fmt;
 use std::path::Path;
+use std::str::FromStr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use reqwest::Client;
-use reqwest::RequestBuilder;
-use reqwest::Response;
-use reqwest::Url;
-use reqwest::header::AUTHORIZATION;
-use reqwest::header::HeaderValue;
+use reqwest::header::{AUTHORIZATION, HeaderValue};
 use reqwest::redirect::Policy;
+use reqwest::{Client, RequestBuilder, Response, Url};
 use serde_json::Value;
 use tokio::time::timeout;
 
@@ -58,9 +54,14 @@ pub(crate) fn read_api_key(path: &Path) -> Result<HeaderValue, String> {
     let with_path = |reason: String| format!("engine-api-key-file: {}: {reason}", path.display());
     let text = std::fs::read_to_string(path).map_err(|error| with_path(error.to_string()))?;
     let key = text.trim();
-    let is_valid = (1..=4_096).contains(&key.len()) && key.bytes().all(|byte| byte.is_ascii_graphic());
-    let value = is_valid.then(|| HeaderValue::from_str(&format!("Bearer {key}")).ok()).flatten();
-    let mut value = value.ok_or_else(|| with_path("expected one key of 1 to 4096 visible ASCII characters".to_owned()))?;
+    let is_valid =
+        (1..=4_096).contains(&key.len()) && key.bytes().all(|byte| byte.is_ascii_graphic());
+    let value = is_valid
+        .then(|| HeaderValue::from_str(&format!("Bearer {key}")).ok())
+        .flatten();
+    let mut value = value.ok_or_else(|| {
+        with_path("expected one key of 1 to 4096 visible ASCII characters".to_owned())
+    })?;
     value.set_sensitive(true);
     Ok(value)
 }
@@ -85,7 +86,11 @@ impl From<reqwest::Error> for HttpError {
         while let Some(source) = cause.source() {
             cause = source;
         }
-        if error.is_connect() { Self::Connect(cause.to_string()) } else { Self::Broken(cause.to_string()) }
+        if error.is_connect() {
+            Self::Connect(cause.to_string())
+        } else {
+            Self::Broken(cause.to_string())
+        }
     }
 }
 
@@ -146,30 +151,41 @@ impl HttpClient {
     }
 
     /// Sends a GET request with timeout `limit` and returns the status and body.
-    pub(crate) async fn get(&self, path: &str, limit: Duration) -> Result<(u16, Vec<u8>), HttpError> {
+    pub(crate) async fn get(
+        &self,
+        path: &str,
+        limit: Duration,
+    ) -> Result<(u16, Vec<u8>), HttpError> {
         let fetch = async {
             let response = Self::send(self.client.get(format!("{}{path}", self.base_url))).await?;
             Ok((response.status(), response.read_body().await?))
         };
-        timeout(limit, fetch).await.map_err(|_| HttpError::Timeout(limit))?
+        timeout(limit, fetch)
+            .await
+            .map_err(|_| HttpError::Timeout(limit))?
     }
 
     /// Sends a POST request and returns once the response headers arrive.
     pub(crate) async fn post(&self, path: &str, body: &Value) -> Result<HttpResponse, HttpError> {
-        Self::send(self.client.post(format!("{}{path}", self.base_url)).json(body)).await
+        Self::send(
+            self.client
+                .post(format!("{}{path}", self.base_url))
+                .json(body),
+        )
+        .await
     }
 
     async fn send(request: RequestBuilder) -> Result<HttpResponse, HttpError> {
-        Ok(HttpResponse { response: request.send().await? })
+        Ok(HttpResponse {
+            response: request.send().await?,
+        })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::AsyncReadExt;
-    use tokio::io::AsyncWriteExt;
-    use tokio::net::TcpListener;
-    use tokio::net::TcpStream;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
 
@@ -179,7 +195,10 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/prefix", listener.local_addr().unwrap());
         let key = HeaderValue::from_static("Bearer key");
-        (listener, HttpClient::new(url.parse().unwrap(), Some(key)).unwrap())
+        (
+            listener,
+            HttpClient::new(url.parse().unwrap(), Some(key)).unwrap(),
+        )
     }
 
     async fn respond(listener: &TcpListener, response: &str) -> TcpStream {
@@ -188,13 +207,19 @@ mod tests {
         while !head.ends_with("\r\n\r\n") {
             head.push(stream.read_u8().await.unwrap().into());
         }
-        assert!(head.contains(" /prefix/path ") && head.contains("authorization: Bearer key"), "{head}");
+        assert!(
+            head.contains(" /prefix/path ") && head.contains("authorization: Bearer key"),
+            "{head}"
+        );
         stream.write_all(response.as_bytes()).await.unwrap();
         stream
     }
 
     async fn assert_closed(mut stream: TcpStream) {
-        timeout(TIMEOUT, stream.read_to_end(&mut Vec::new())).await.unwrap().unwrap();
+        timeout(TIMEOUT, stream.read_to_end(&mut Vec::new()))
+            .await
+            .unwrap()
+            .unwrap();
     }
 
     #[tokio::test]
@@ -210,8 +235,10 @@ mod tests {
     #[tokio::test]
     async fn redirects_are_not_followed_and_connections_are_not_pooled() {
         let (listener, client) = listen().await;
-        let redirect = "HTTP/1.1 307 Temporary Redirect\r\nlocation: /other\r\ncontent-length: 0\r\n\r\n";
-        let (result, stream) = tokio::join!(client.get("/path", TIMEOUT), respond(&listener, redirect));
+        let redirect =
+            "HTTP/1.1 307 Temporary Redirect\r\nlocation: /other\r\ncontent-length: 0\r\n\r\n";
+        let (result, stream) =
+            tokio::join!(client.get("/path", TIMEOUT), respond(&listener, redirect));
         assert_eq!(result, Ok((307, Vec::new())));
         assert_closed(stream).await;
     }
@@ -219,19 +246,34 @@ mod tests {
     #[tokio::test]
     async fn connect_errors_are_distinguished_from_broken_connections() {
         let (listener, client) = listen().await;
-        let (result, ()) = tokio::join!(client.get("/path", TIMEOUT), async { drop(respond(&listener, "").await) });
+        let (result, ()) = tokio::join!(client.get("/path", TIMEOUT), async {
+            drop(respond(&listener, "").await)
+        });
         assert!(matches!(result, Err(HttpError::Broken(_))), "{result:?}");
         drop(listener);
-        assert!(matches!(client.get("/path", TIMEOUT).await, Err(HttpError::Connect(_))));
+        assert!(matches!(
+            client.get("/path", TIMEOUT).await,
+            Err(HttpError::Connect(_))
+        ));
     }
 
     #[test]
     fn url_requires_http_scheme_and_host() {
         let parse = |text: &str| ServerUrl::from_str(text).map(|base_url| base_url.to_string());
-        assert_eq!(parse("http://127.0.0.1:8001").unwrap(), "http://127.0.0.1:8001");
+        assert_eq!(
+            parse("http://127.0.0.1:8001").unwrap(),
+            "http://127.0.0.1:8001"
+        );
         assert_eq!(parse("http://gpu-3/vllm/").unwrap(), "http://gpu-3:80/vllm");
         assert_eq!(parse("http://[::1]:9/").unwrap(), "http://[::1]:9");
-        for invalid in ["https://a:1", "127.0.0.1:8001", "http://", "http://a/?x=1", "http://u:p@a", "tcp://a:1"] {
+        for invalid in [
+            "https://a:1",
+            "127.0.0.1:8001",
+            "http://",
+            "http://a/?x=1",
+            "http://u:p@a",
+            "tcp://a:1",
+        ] {
             assert_eq!(parse(invalid), Err(UrlError), "{invalid}");
         }
     }
@@ -245,7 +287,11 @@ mod tests {
         assert_eq!(key.as_bytes(), b"Bearer s3cret-key");
         assert!(!format!("{key:?}").contains("s3cret"));
         std::fs::write(&path, "invalid key\n").unwrap();
-        assert!(read_api_key(&path).unwrap_err().contains("engine-api-key-file"));
+        assert!(
+            read_api_key(&path)
+                .unwrap_err()
+                .contains("engine-api-key-file")
+        );
         assert!(read_api_key(&folder.path().join("none")).is_err());
     }
 }

@@ -3,33 +3,20 @@
 //! Both channels to the engine are bounded. A full event channel applies backpressure to the
 //! server.
 
-use crate::task_context::IoEvent;
-use crate::task_context::IoRequest;
-use crate::task_context::TaskContext;
-use crate::task_context::EngineNotifier;
-use crate::task_context::EventSender;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 
-use tokio::sync::mpsc;
-use tokio::sync::oneshot;
+use starling_engine::Waker;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
-use crate::request;
 use crate::kv_events::subscriber;
-use crate::health;
-use starling_engine::Waker;
+use crate::task_context::{EngineNotifier, EventSender, IoEvent, IoRequest, TaskContext};
+use crate::{health, request};
 
 const MAX_PENDING_EVENTS: usize = 4_096;
 const MAX_PENDING_REQUESTS: usize = 1_024;
-
-
-
-
-
-
-
 
 /// Dropping this handle stops the thread and closes its connections.
 pub(crate) struct IoThread {
@@ -44,15 +31,27 @@ impl IoThread {
         let (requests, request_rx) = mpsc::channel(MAX_PENDING_REQUESTS);
         let (sender, events) = mpsc::channel(MAX_PENDING_EVENTS);
         let notifier = Arc::<EngineNotifier>::default();
-        let event_sender = EventSender { events: sender, notifier: notifier.clone() };
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let event_sender = EventSender {
+            events: sender,
+            notifier: notifier.clone(),
+        };
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
         let work = move || {
             runtime.block_on(serve(Arc::new(context), request_rx, event_sender));
             // Dropping the tasks closes their connections.
             runtime.shutdown_background();
         };
-        let thread = std::thread::Builder::new().name("remote-io".to_owned()).spawn(work)?;
-        Ok(Self { requests: Some(requests), events, notifier, thread: Some(thread) })
+        let thread = std::thread::Builder::new()
+            .name("remote-io".to_owned())
+            .spawn(work)?;
+        Ok(Self {
+            requests: Some(requests),
+            events,
+            notifier,
+            thread: Some(thread),
+        })
     }
 
     /// Sets the callback that signals pending events.
@@ -63,8 +62,12 @@ impl IoThread {
 
     /// Submits a request, or returns it if the channel is full or closed.
     pub(crate) fn try_submit(&self, request: IoRequest) -> Result<(), Box<IoRequest>> {
-        let Some(requests) = &self.requests else { return Err(Box::new(request)) };
-        requests.try_send(request).map_err(|error| Box::new(error.into_inner()))
+        let Some(requests) = &self.requests else {
+            return Err(Box::new(request));
+        };
+        requests
+            .try_send(request)
+            .map_err(|error| Box::new(error.into_inner()))
     }
 
     /// Whether the thread has exited, which only a panic causes.
@@ -98,7 +101,11 @@ impl Drop for IoThread {
     }
 }
 
-async fn serve(context: Arc<TaskContext>, mut requests: mpsc::Receiver<IoRequest>, event_sender: EventSender) {
+async fn serve(
+    context: Arc<TaskContext>,
+    mut requests: mpsc::Receiver<IoRequest>,
+    event_sender: EventSender,
+) {
     let mut tasks = JoinSet::new();
     tasks.spawn(health::monitor(context.clone(), event_sender.clone()));
     tasks.spawn(subscriber::run(context.clone(), event_sender.clone()));

@@ -10,63 +10,45 @@
 
 #![forbid(unsafe_code)]
 
-mod kv_events;
-mod task_context;
-mod options;
-mod request;
 mod checkpoint;
-mod protocol;
 mod engine;
-mod sequence;
-mod server_metrics;
 mod health;
 mod http;
 mod io_thread;
+mod kv_events;
+mod options;
+mod protocol;
+mod request;
+mod sequence;
+mod server_metrics;
 pub mod sse;
+mod task_context;
 #[cfg(test)]
 mod tests;
-mod watchdog;
 mod tokenizer;
+mod watchdog;
 
-use starling_engine::model_files;
-use starling_engine::CacheIsolation;
-pub use options::ServerOptions;
-pub use http::ServerUrl;
-pub use protocol::EngineProtocol;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+pub use http::{ServerUrl, UrlError};
+pub use options::{EndpointError, ServerOptions, ZmqEndpoint};
+pub use protocol::EngineProtocol;
+use starling_engine::identity::KvIdentity;
+use starling_engine::{
+    CacheIsolation, Engine, LoadError, LoadedModel, ModelOptions, ProgressUpdate, model_files,
+};
+use starling_protocol::model::{Capabilities, EngineLimits, ModelCard};
+use starling_protocol::tokenizer::TokenizerBundle;
+use tokenizer::TextCodec;
+
 use self::checkpoint::CheckpointSource;
 use self::engine::RemoteEngine;
 use self::http::HttpClient;
-use tokenizer::TextCodec;
-use starling_engine::Engine;
-
-use starling_engine::identity::KvIdentity;
-use starling_engine::LoadError;
-use starling_engine::LoadedModel;
-use starling_engine::ModelOptions;
-use starling_engine::ProgressUpdate;
-use starling_protocol::model::Capabilities;
-use starling_protocol::model::EngineLimits;
-use starling_protocol::model::ModelCard;
-use starling_protocol::tokenizer::TokenizerBundle;
-
-pub use options::ZmqEndpoint;
-pub use options::EndpointError;
-pub use http::UrlError;
 
 /// Block size for routing, in tokens. The server's block size may be a multiple or a divisor of it.
 const BLOCK_SIZE: u32 = 16;
-
-
-
-
-
-
-
-
 
 /// A model served by a remote engine. All its engines would share one server, so create only one.
 pub struct RemoteModel {
@@ -84,7 +66,11 @@ pub struct RemoteModel {
 
 impl fmt::Debug for RemoteModel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "RemoteModel({} at {})", self.options.protocol, self.options.url)
+        write!(
+            f,
+            "RemoteModel({} at {})",
+            self.options.protocol, self.options.url
+        )
     }
 }
 
@@ -100,23 +86,49 @@ impl RemoteModel {
         server: &ServerOptions,
         progress: &mut dyn FnMut(ProgressUpdate),
     ) -> Result<Self, LoadError> {
-        let missing_path = || format!("engine {} needs the model's tokenizer; set --model PATH", server.protocol);
-        let path = options.path.as_ref().ok_or_else(|| LoadError::Options(missing_path()))?;
+        let missing_path = || {
+            format!(
+                "engine {} needs the model's tokenizer; set --model PATH",
+                server.protocol
+            )
+        };
+        let path = options
+            .path
+            .as_ref()
+            .ok_or_else(|| LoadError::Options(missing_path()))?;
         let metadata = model_files::read_metadata(path)?;
-        let id = options.served_name.clone().map_or_else(|| model_files::default_model_name(path), Ok)?;
-        let malformed = |reason| LoadError::Malformed { path: path.clone(), reason };
-        let codec = TextCodec::new(&metadata.bundle, &metadata.eos_ids, metadata.vocab_size).map_err(malformed)?;
+        let id = options
+            .served_name
+            .clone()
+            .map_or_else(|| model_files::default_model_name(path), Ok)?;
+        let malformed = |reason| LoadError::Malformed {
+            path: path.clone(),
+            reason,
+        };
+        let codec = TextCodec::new(&metadata.bundle, &metadata.eos_ids, metadata.vocab_size)
+            .map_err(malformed)?;
         if server.protocol == EngineProtocol::OpenAi && !codec.supports_chunked_encoding() {
             return Err(LoadError::Options(format!(
                 "{}: --engine openai requires a tokenizer that round-trips text encoded in separate chunks",
                 path.display()
             )));
         }
-        let key = server.key_file.as_deref().map(http::read_api_key).transpose().map_err(LoadError::Options)?;
-        let client = HttpClient::new(server.url.clone(), key)
-            .map_err(|error| LoadError::Options(format!("failed to create the HTTP client: {error}")))?;
+        let key = server
+            .key_file
+            .as_deref()
+            .map(http::read_api_key)
+            .transpose()
+            .map_err(LoadError::Options)?;
+        let client = HttpClient::new(server.url.clone(), key).map_err(|error| {
+            LoadError::Options(format!("failed to create the HTTP client: {error}"))
+        })?;
         let bundle_digest = metadata.bundle.digest();
-        let mut on_hashed = |fraction| progress(ProgressUpdate { stage: "hashing", fraction });
+        let mut on_hashed = |fraction| {
+            progress(ProgressUpdate {
+                stage: "hashing",
+                fraction,
+            })
+        };
         let source = CheckpointSource::load(path, &options.identity, &mut on_hashed)?;
         let checkpoint = source.loaded.clone();
         // What the engine reports later changes the model version but not this seed. That is safe
@@ -130,7 +142,10 @@ impl RemoteModel {
             revision: options.identity.revision.as_deref(),
         };
         // Until the server reports its capacity, assume that every sequence fits at full length.
-        let blocks = metadata.context_length.div_ceil(BLOCK_SIZE).saturating_mul(options.max_num_seqs);
+        let blocks = metadata
+            .context_length
+            .div_ceil(BLOCK_SIZE)
+            .saturating_mul(options.max_num_seqs);
         Ok(Self {
             card: ModelCard {
                 hash_seed: identity.hash_seed(),
@@ -178,7 +193,11 @@ impl LoadedModel for RemoteModel {
 
     fn create_engine(&self) -> Box<dyn Engine> {
         // The layout digest is unused because blocks are never transferred.
-        let capabilities = Capabilities { card: self.card.clone(), layout_digest: 0, limits: self.limits.clone() };
+        let capabilities = Capabilities {
+            card: self.card.clone(),
+            layout_digest: 0,
+            limits: self.limits.clone(),
+        };
         Box::new(RemoteEngine::start(capabilities, self))
     }
 }

@@ -1,11 +1,13 @@
 //! Remote backend options: server addresses, credentials and timeouts.
 
-use crate::protocol::EngineProtocol;
-use std::path::PathBuf;
-use starling_engine::stall::StallConfig;
-use crate::http::ServerUrl;
 use std::fmt;
+use std::path::PathBuf;
 use std::str::FromStr;
+
+use starling_engine::stall::StallConfig;
+
+use crate::http::ServerUrl;
+use crate::protocol::EngineProtocol;
 
 /// An invalid ZeroMQ endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -25,9 +27,18 @@ impl FromStr for ZmqEndpoint {
     fn from_str(text: &str) -> Result<Self, EndpointError> {
         let address = text.trim().strip_prefix("tcp://").ok_or(EndpointError)?;
         let (host, port) = address.rsplit_once(':').ok_or(EndpointError)?;
-        let port = port.parse().ok().filter(|port| *port > 0).ok_or(EndpointError)?;
+        let port = port
+            .parse()
+            .ok()
+            .filter(|port| *port > 0)
+            .ok_or(EndpointError)?;
         let is_valid = !host.is_empty() && host != "*" && !host.contains(['/', '@', ' ']);
-        is_valid.then(|| Self { host: host.to_owned(), port }).ok_or(EndpointError)
+        is_valid
+            .then(|| Self {
+                host: host.to_owned(),
+                port,
+            })
+            .ok_or(EndpointError)
     }
 }
 
@@ -60,10 +71,23 @@ mod tests {
 
     #[test]
     fn endpoint_requires_tcp_scheme_and_port() {
-        let parse = |text: &str| text.parse::<ZmqEndpoint>().map(|endpoint| endpoint.to_string());
-        assert_eq!(parse("tcp://127.0.0.1:5557").unwrap(), "tcp://127.0.0.1:5557");
+        let parse = |text: &str| {
+            text.parse::<ZmqEndpoint>()
+                .map(|endpoint| endpoint.to_string())
+        };
+        assert_eq!(
+            parse("tcp://127.0.0.1:5557").unwrap(),
+            "tcp://127.0.0.1:5557"
+        );
         assert_eq!(parse("tcp://[::1]:5557").unwrap(), "tcp://[::1]:5557");
-        for invalid in ["tcp://*:5557", "ipc:///tmp/x", "127.0.0.1:5557", "tcp://host", "tcp://host:0", "tcp://:1"] {
+        for invalid in [
+            "tcp://*:5557",
+            "ipc:///tmp/x",
+            "127.0.0.1:5557",
+            "tcp://host",
+            "tcp://host:0",
+            "tcp://:1",
+        ] {
             assert_eq!(parse(invalid), Err(EndpointError), "{invalid}");
         }
     }

@@ -5,29 +5,32 @@
 use std::time::Duration;
 
 use serde_json::Value;
+use starling_engine::SequenceError;
 use starling_metrics::Metric;
 use tokio::time::timeout;
 
-use crate::protocol::types::ResponseChunk;
-use crate::protocol::types::StreamEnd;
+use crate::http::{HttpError, HttpResponse};
 use crate::protocol::fields::error_message;
-use crate::http::HttpResponse;
-use crate::http::HttpError;
-use crate::task_context::IoRequest;
-use crate::task_context::IoEvent;
-use crate::task_context::EventSender;
-use crate::task_context::TaskContext;
+use crate::protocol::types::{ResponseChunk, StreamEnd};
 use crate::sse::SseDecoder;
-use starling_engine::SequenceError;
+use crate::task_context::{EventSender, IoEvent, IoRequest, TaskContext};
 
 /// Timeout for reading the body of an error response.
 const ERROR_BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) async fn run(context: &TaskContext, request: IoRequest, sender: &EventSender) {
-    let IoRequest { id, http_request, mut parser, .. } = request;
+    let IoRequest {
+        id,
+        http_request,
+        mut parser,
+        ..
+    } = request;
     let mut outcome = "ok";
     let result = async {
-        let response = context.client.post(http_request.path, &http_request.body).await?;
+        let response = context
+            .client
+            .post(http_request.path, &http_request.body)
+            .await?;
         if response.status() != 200 {
             return Ok(Some(parse_error_response(response).await));
         }
@@ -36,7 +39,8 @@ pub(crate) async fn run(context: &TaskContext, request: IoRequest, sender: &Even
                 Some(data) => parser.parse_event(data),
                 None => Ok(parser.finish()),
             };
-            let chunk = chunk.unwrap_or_else(|reason| error_chunk(SequenceError::Unavailable(reason)));
+            let chunk =
+                chunk.unwrap_or_else(|reason| error_chunk(SequenceError::Unavailable(reason)));
             if let Some(StreamEnd::Error(error)) = &chunk.end {
                 outcome = outcome_label(error);
             }
@@ -54,7 +58,11 @@ pub(crate) async fn run(context: &TaskContext, request: IoRequest, sender: &Even
         Ok(Some(error)) => Some(error),
         Err(error) => {
             context.health_check_trigger.notify_one();
-            Some(SequenceError::Unavailable(format!("{} at {}: {error}", context.protocol, context.client.base_url())))
+            Some(SequenceError::Unavailable(format!(
+                "{} at {}: {error}",
+                context.protocol,
+                context.client.base_url()
+            )))
         }
     };
     let outcome = error.as_ref().map_or(outcome, outcome_label);
@@ -74,7 +82,10 @@ fn outcome_label(error: &SequenceError) -> &'static str {
 }
 
 fn error_chunk(error: SequenceError) -> ResponseChunk {
-    ResponseChunk { end: Some(StreamEnd::Error(error)), ..ResponseChunk::default() }
+    ResponseChunk {
+        end: Some(StreamEnd::Error(error)),
+        ..ResponseChunk::default()
+    }
 }
 
 /// Passes each event to `on_event`, then `None` at the end of the stream, stopping once it returns
@@ -86,13 +97,17 @@ async fn read_stream<F: Future<Output = bool>>(
     let mut decoder = SseDecoder::default();
     let mut data = Vec::new();
     while let Some(bytes) = response.next_chunk().await? {
-        decoder.push(&bytes, &mut data).map_err(|_| HttpError::BodyTooLarge)?;
+        decoder
+            .push(&bytes, &mut data)
+            .map_err(|_| HttpError::BodyTooLarge)?;
         for data in data.drain(..) {
             if data == b"[DONE]" {
                 return Ok((!on_event(None).await).then(truncated_stream_error));
             }
             let Ok(value) = serde_json::from_slice::<Value>(&data) else {
-                return Ok(Some(SequenceError::Unavailable("the server sent an event that is not JSON".to_owned())));
+                return Ok(Some(SequenceError::Unavailable(
+                    "the server sent an event that is not JSON".to_owned(),
+                )));
             };
             if on_event(Some(&value)).await {
                 return Ok(None);
@@ -103,15 +118,26 @@ async fn read_stream<F: Future<Output = bool>>(
 }
 
 fn truncated_stream_error() -> SequenceError {
-    SequenceError::Unavailable("the server closed the stream before the response was complete".to_owned())
+    SequenceError::Unavailable(
+        "the server closed the stream before the response was complete".to_owned(),
+    )
 }
 
 /// Classifies a non-200 response.
 async fn parse_error_response(response: HttpResponse) -> SequenceError {
     let status = response.status();
-    let body = timeout(ERROR_BODY_TIMEOUT, response.read_body()).await.ok().and_then(Result::ok).unwrap_or_default();
-    let reason = serde_json::from_slice(&body).ok().and_then(|value: Value| error_message(&value));
-    let reason = reason.map_or_else(|| format!("status {status}"), |reason| format!("status {status}: {reason}"));
+    let body = timeout(ERROR_BODY_TIMEOUT, response.read_body())
+        .await
+        .ok()
+        .and_then(Result::ok)
+        .unwrap_or_default();
+    let reason = serde_json::from_slice(&body)
+        .ok()
+        .and_then(|value: Value| error_message(&value));
+    let reason = reason.map_or_else(
+        || format!("status {status}"),
+        |reason| format!("status {status}: {reason}"),
+    );
     match status {
         400 | 413 | 422 => SequenceError::Rejected(reason),
         429 | 503 => SequenceError::Busy(reason),

@@ -5,16 +5,12 @@
 
 use std::time::Instant;
 
-use starling_ids::TokenId;
-
-use crate::protocol::types::ResponseChunk;
-use crate::protocol::types::StreamEnd;
-use starling_engine::SequenceDelta;
-use starling_engine::SequenceError;
-use starling_engine::SequenceRequest;
 use starling_engine::stall::StallTimer;
-use starling_protocol::sampling::FinishReason;
-use starling_protocol::sampling::SampledToken;
+use starling_engine::{SequenceDelta, SequenceError, SequenceRequest};
+use starling_ids::TokenId;
+use starling_protocol::sampling::{FinishReason, SampledToken};
+
+use crate::protocol::types::{ResponseChunk, StreamEnd};
 
 #[derive(Debug)]
 pub(crate) struct RemoteSequence {
@@ -55,16 +51,28 @@ impl RemoteSequence {
     }
 
     pub(crate) fn num_blocks(&self, block_size: usize) -> u64 {
-        (self.request.prompt.len() + self.num_output_tokens as usize).div_ceil(block_size.max(1)) as u64
+        (self.request.prompt.len() + self.num_output_tokens as usize).div_ceil(block_size.max(1))
+            as u64
     }
 
     /// Validates a response chunk and converts it to a delta.
-    pub(crate) fn apply_chunk(&mut self, chunk: ResponseChunk, eos: &[TokenId], vocab: u32) -> ChunkOutcome {
+    pub(crate) fn apply_chunk(
+        &mut self,
+        chunk: ResponseChunk,
+        eos: &[TokenId],
+        vocab: u32,
+    ) -> ChunkOutcome {
         self.stall_timer.reset();
-        let ResponseChunk { mut tokens, cached_tokens, end } = chunk;
+        let ResponseChunk {
+            mut tokens,
+            cached_tokens,
+            end,
+        } = chunk;
         if let Some(invalid) = tokens.iter().find(|token| token.id >= vocab) {
-            let reason =
-                format!("the server returned token {} but the vocabulary size is {vocab}; check that --model matches the server", invalid.id);
+            let reason = format!(
+                "the server returned token {} but the vocabulary size is {vocab}; check that --model matches the server",
+                invalid.id
+            );
             return self.fail(SequenceError::Unavailable(reason));
         }
         let finish = match self.truncate_at_stop(&mut tokens) {
@@ -75,35 +83,60 @@ impl RemoteSequence {
                 Some(StreamEnd::Stop { has_stop_token }) => {
                     // A stopped output must end with a stop token.
                     if !has_stop_token && let Some(eos) = eos.first() {
-                        tokens.push(SampledToken { id: *eos, logprob: None, top: Vec::new() });
+                        tokens.push(SampledToken {
+                            id: *eos,
+                            logprob: None,
+                            top: Vec::new(),
+                        });
                     }
                     Some(FinishReason::Stop)
                 }
                 Some(StreamEnd::Error(error)) => return self.fail(error),
             },
         };
-        self.num_output_tokens = self.num_output_tokens.saturating_add(u32::try_from(tokens.len()).unwrap_or(u32::MAX));
-        let cached = cached_tokens.map(|cached| cached.min(u32::try_from(self.request.prompt.len()).unwrap_or(u32::MAX)));
+        self.num_output_tokens = self
+            .num_output_tokens
+            .saturating_add(u32::try_from(tokens.len()).unwrap_or(u32::MAX));
+        let cached = cached_tokens
+            .map(|cached| cached.min(u32::try_from(self.request.prompt.len()).unwrap_or(u32::MAX)));
         if let Some(cached) = cached {
             self.num_cached_tokens = cached;
             self.cached_reported = true;
             self.pending_cached_tokens = Some(cached);
         }
         if tokens.is_empty() && finish.is_none() {
-            return ChunkOutcome { delta: None, error: None };
+            return ChunkOutcome {
+                delta: None,
+                error: None,
+            };
         }
-        let delta = SequenceDelta { id: self.request.id, tokens, cached_tokens: self.pending_cached_tokens.take(), finish };
-        ChunkOutcome { delta: Some(delta), error: None }
+        let delta = SequenceDelta {
+            id: self.request.id,
+            tokens,
+            cached_tokens: self.pending_cached_tokens.take(),
+            finish,
+        };
+        ChunkOutcome {
+            delta: Some(delta),
+            error: None,
+        }
     }
 
     /// Drops tokens that the server generated past a stop token or the token limit.
     fn truncate_at_stop(&self, tokens: &mut Vec<SampledToken>) -> Option<FinishReason> {
         let stop = &self.request.stop;
         let num_output_tokens = self.num_output_tokens as usize;
-        let min_tokens = (stop.min_tokens as usize).saturating_sub(self.request.resumed_tokens as usize);
-        let is_stop = |(index, token): (usize, &SampledToken)| num_output_tokens + index >= min_tokens && stop.token_ids.contains(&token.id);
+        let min_tokens =
+            (stop.min_tokens as usize).saturating_sub(self.request.resumed_tokens as usize);
+        let is_stop = |(index, token): (usize, &SampledToken)| {
+            num_output_tokens + index >= min_tokens && stop.token_ids.contains(&token.id)
+        };
         let remaining = (stop.max_tokens as usize).saturating_sub(num_output_tokens);
-        let stop_index = tokens.iter().enumerate().position(is_stop).filter(|index| *index < remaining);
+        let stop_index = tokens
+            .iter()
+            .enumerate()
+            .position(is_stop)
+            .filter(|index| *index < remaining);
         if let Some(index) = stop_index {
             tokens.truncate(index + 1);
             return Some(FinishReason::Stop);
@@ -116,7 +149,15 @@ impl RemoteSequence {
     fn fail(&self, error: SequenceError) -> ChunkOutcome {
         let id = self.request.id;
         let finish = Some(FinishReason::Error);
-        let delta = SequenceDelta { id, tokens: Vec::new(), cached_tokens: None, finish };
-        ChunkOutcome { delta: Some(delta), error: Some(error) }
+        let delta = SequenceDelta {
+            id,
+            tokens: Vec::new(),
+            cached_tokens: None,
+            finish,
+        };
+        ChunkOutcome {
+            delta: Some(delta),
+            error: Some(error),
+        }
     }
 }

@@ -27,25 +27,44 @@ pub(crate) struct ServerLoad {
 pub(crate) fn parse(text: &str) -> ServerLoad {
     let samples: Vec<Sample<'_>> = text.lines().filter_map(Sample::parse).collect();
     let values = |names: &[&str]| -> Vec<f64> {
-        let matching = samples.iter().filter(|sample| names.contains(&sample.name)).map(|sample| sample.value);
-        matching.filter(|value| value.is_finite() && *value >= 0.0).collect()
+        let matching = samples
+            .iter()
+            .filter(|sample| names.contains(&sample.name))
+            .map(|sample| sample.value);
+        matching
+            .filter(|value| value.is_finite() && *value >= 0.0)
+            .collect()
     };
     let sum = |names: &[&str]| {
         let values = values(names);
         // The integer casts below saturate.
         (!values.is_empty()).then(|| values.iter().sum::<f64>())
     };
-    let usages = values(&["vllm:kv_cache_usage_perc", "vllm:gpu_cache_usage_perc", "sglang:token_usage"]);
+    let usages = values(&[
+        "vllm:kv_cache_usage_perc",
+        "vllm:gpu_cache_usage_perc",
+        "sglang:token_usage",
+    ]);
     let usage = (!usages.is_empty()).then(|| usages.iter().sum::<f64>() / usages.len() as f64);
     let vllm_capacity: u64 = samples.iter().filter_map(Sample::vllm_kv_capacity).sum();
     ServerLoad {
-        running: sum(&["vllm:num_requests_running", "sglang:num_running_reqs", "llamacpp:requests_processing"])
-            .map(|value| value as u32),
-        waiting: sum(&["vllm:num_requests_waiting", "sglang:num_queue_reqs", "llamacpp:requests_deferred"])
-            .map(|value| value as u32),
+        running: sum(&[
+            "vllm:num_requests_running",
+            "sglang:num_running_reqs",
+            "llamacpp:requests_processing",
+        ])
+        .map(|value| value as u32),
+        waiting: sum(&[
+            "vllm:num_requests_waiting",
+            "sglang:num_queue_reqs",
+            "llamacpp:requests_deferred",
+        ])
+        .map(|value| value as u32),
         progress: sum(PROGRESS_COUNTERS).map(|value| value as u64),
         kv_usage: usage.map(|usage| usage.clamp(0.0, 1.0)),
-        kv_capacity_tokens: sum(&["sglang:max_total_num_tokens"]).map(|value| value as u64).or((vllm_capacity > 0).then_some(vllm_capacity)),
+        kv_capacity_tokens: sum(&["sglang:max_total_num_tokens"])
+            .map(|value| value as u64)
+            .or((vllm_capacity > 0).then_some(vllm_capacity)),
     }
 }
 
@@ -63,13 +82,20 @@ impl<'a> Sample<'a> {
         }
         let (series, value) = line.trim_end().rsplit_once(' ')?;
         let (name, labels) = series.split_once('{').unwrap_or((series, ""));
-        Some(Self { name: name.trim(), labels: labels.trim_end_matches('}'), value: value.parse().ok()? })
+        Some(Self {
+            name: name.trim(),
+            labels: labels.trim_end_matches('}'),
+            value: value.parse().ok()?,
+        })
     }
 
     fn label(&self, name: &str) -> Option<u64> {
         // Match from the start, because `block_size` is a suffix of `hash_block_size`.
         let prefix = format!("{name}=\"");
-        let value = self.labels.split(',').find_map(|label| label.trim_start().strip_prefix(&prefix))?;
+        let value = self
+            .labels
+            .split(',')
+            .find_map(|label| label.trim_start().strip_prefix(&prefix))?;
         value.trim_end_matches('"').parse().ok()
     }
 
@@ -79,7 +105,10 @@ impl<'a> Sample<'a> {
         if self.name != "vllm:cache_config_info" {
             return None;
         }
-        let blocks = || self.label("num_gpu_blocks")?.checked_mul(self.label("block_size")?);
+        let blocks = || {
+            self.label("num_gpu_blocks")?
+                .checked_mul(self.label("block_size")?)
+        };
         self.label("kv_cache_size_tokens").or_else(blocks)
     }
 }
@@ -110,9 +139,18 @@ mod tests {
     fn vllm_capacity_prefers_reported_token_count() {
         let series = "vllm:cache_config_info{_block_size_resolved=\"True\",hash_block_size=\"8\",block_size=\"32\",engine=\"0\",\
             kv_cache_dtype_skip_layers=\"[]\",num_cpu_blocks=\"None\",num_gpu_blocks=\"1456\"";
-        assert_eq!(parse(&format!("{series}}} 1.0")).kv_capacity_tokens, Some(46_592));
-        assert_eq!(parse(&format!("{series},kv_cache_size_tokens=\"40000\"}} 1.0")).kv_capacity_tokens, Some(40_000));
-        assert_eq!(parse(&format!("{series},kv_cache_size_tokens=\"None\"}} 1.0")).kv_capacity_tokens, Some(46_592));
+        assert_eq!(
+            parse(&format!("{series}}} 1.0")).kv_capacity_tokens,
+            Some(46_592)
+        );
+        assert_eq!(
+            parse(&format!("{series},kv_cache_size_tokens=\"40000\"}} 1.0")).kv_capacity_tokens,
+            Some(40_000)
+        );
+        assert_eq!(
+            parse(&format!("{series},kv_cache_size_tokens=\"None\"}} 1.0")).kv_capacity_tokens,
+            Some(46_592)
+        );
     }
 
     #[test]
@@ -128,7 +166,10 @@ mod tests {
         };
         assert_eq!(parse(text), load);
         let load = parse("llamacpp:requests_processing 2\nllamacpp:requests_deferred 9\n");
-        assert_eq!((load.running, load.waiting, load.kv_usage), (Some(2), Some(9), None));
+        assert_eq!(
+            (load.running, load.waiting, load.kv_usage),
+            (Some(2), Some(9), None)
+        );
         assert_eq!(
             parse("vllm:num_requests_running NaN\n{} {}\n\nvllm:num_requests_waiting{ -1"),
             ServerLoad::default()

@@ -44,11 +44,14 @@ impl SseDecoder {
             }
             return;
         }
-        let Some(data) = line.strip_prefix(b"data:") else { return };
+        let Some(data) = line.strip_prefix(b"data:") else {
+            return;
+        };
         if std::mem::replace(&mut self.has_data, true) {
             self.data.push(b'\n');
         }
-        self.data.extend_from_slice(data.strip_prefix(b" ").unwrap_or(data));
+        self.data
+            .extend_from_slice(data.strip_prefix(b" ").unwrap_or(data));
     }
 }
 
@@ -64,7 +67,9 @@ mod tests {
         for part in parts {
             decoder.push(part, &mut out).expect("short");
         }
-        out.into_iter().map(|data| String::from_utf8(data).expect("text")).collect()
+        out.into_iter()
+            .map(|data| String::from_utf8(data).expect("text"))
+            .collect()
     }
 
     #[test]
@@ -78,14 +83,21 @@ mod tests {
     fn oversized_event_is_rejected() {
         let mut decoder = SseDecoder::default();
         let mut out = Vec::new();
-        assert_eq!(decoder.push(&vec![b'x'; MAX_EVENT_BYTES + 1], &mut out), Err(EventTooLarge));
+        assert_eq!(
+            decoder.push(&vec![b'x'; MAX_EVENT_BYTES + 1], &mut out),
+            Err(EventTooLarge)
+        );
     }
 
     #[test]
     fn any_split_gives_the_same_events() {
         let bytes = ": hello\n\ndata: {\"a\":\"ä\"}\r\n\r\ndata: [DONE]\n\n".as_bytes();
         for cut in 0..bytes.len() {
-            assert_eq!(read(&[&bytes[..cut], &bytes[cut..]]), ["{\"a\":\"ä\"}", "[DONE]"], "cut at {cut}");
+            assert_eq!(
+                read(&[&bytes[..cut], &bytes[cut..]]),
+                ["{\"a\":\"ä\"}", "[DONE]"],
+                "cut at {cut}"
+            );
         }
     }
 

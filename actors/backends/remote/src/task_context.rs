@@ -1,25 +1,20 @@
 //! State shared by the I/O thread's tasks, and the messages they exchange with the engine.
 
-use std::sync::Arc;
-use std::sync::OnceLock;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use starling_engine::{SequenceId, Waker};
 use starling_kv::events::KvEvent;
 use starling_kv::hash::HashSeed;
-use tokio::sync::Notify;
-use tokio::sync::mpsc;
-use tokio::sync::oneshot;
-use crate::protocol::EngineProtocol;
-use crate::options::ServerOptions;
+use tokio::sync::{Notify, mpsc, oneshot};
+
 use crate::checkpoint::CheckpointSource;
-use crate::protocol::types::HttpRequest;
-use crate::protocol::types::ResponseChunk;
-use crate::protocol::types::ResponseParser;
-use crate::server_metrics::ServerLoad;
 use crate::http::HttpClient;
+use crate::options::ServerOptions;
+use crate::protocol::EngineProtocol;
+use crate::protocol::types::{HttpRequest, ResponseChunk, ResponseParser};
+use crate::server_metrics::ServerLoad;
 use crate::tokenizer::TextCodec;
-use starling_engine::SequenceId;
-use starling_engine::Waker;
 
 /// Model metadata fetched when the server becomes available.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -80,7 +75,9 @@ pub(crate) struct EventSender {
 impl EventSender {
     /// Sends an event and wakes the engine. Waits while the channel is full.
     pub(crate) async fn send(&self, event: IoEvent) {
-        if self.events.send(event).await.is_ok() && !self.notifier.notified.swap(true, Ordering::SeqCst) {
+        if self.events.send(event).await.is_ok()
+            && !self.notifier.notified.swap(true, Ordering::SeqCst)
+        {
             self.notifier.waker.get().inspect(|wake| wake());
         }
     }

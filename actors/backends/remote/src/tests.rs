@@ -1,41 +1,28 @@
 //! Tests the remote backend against a fake server that supports every protocol and injects faults.
 
+use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
-use std::collections::BTreeSet;
-use std::collections::HashMap;
-use std::sync::mpsc::Receiver;
-use std::sync::mpsc::sync_channel;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::mpsc::{Receiver, sync_channel};
+use std::time::{Duration, Instant};
 
 use serde_json::json;
+use starling_engine::simulated::SimulatedModel;
+use starling_engine::{SequenceDelta, SequenceError, SequenceId, SequenceRequest, SubmitError};
 use starling_ids::TokenId;
-use starling_kv::engine_events::EventTranslator;
-use starling_kv::engine_events::decode;
+use starling_kv::engine_events::{EventTranslator, decode};
 use starling_kv::events::KvEvent;
-use starling_kv::hash::HashSeed;
-use starling_kv::hash::block_hashes;
+use starling_kv::hash::{HashSeed, block_hashes};
 use starling_kv::index::Tier;
 use starling_kv::offload::TierInventory;
+use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
+use starling_protocol::structured_output::StructuredOutput;
 
 use super::*;
-use starling_engine::SequenceDelta;
-use starling_engine::SequenceError;
-use starling_engine::SequenceId;
-use starling_engine::SequenceRequest;
-use starling_engine::SubmitError;
-use starling_engine::simulated::SimulatedModel;
-use starling_protocol::sampling::FinishReason;
-use starling_protocol::sampling::SamplingParams;
-use starling_protocol::sampling::StopParams;
-use starling_protocol::structured_output::StructuredOutput;
 
 #[path = "../../../../tests/system/support/fake_engine.rs"]
 mod fake_engine;
 
-use fake_engine::FakeEngine;
-use fake_engine::InjectedFault;
-use fake_engine::expected_tokens;
+use fake_engine::{FakeEngine, InjectedFault, expected_tokens};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -64,7 +51,12 @@ pub(crate) fn request(id: u64, prompt: &[TokenId]) -> SequenceRequest {
         resumed_tokens: 0,
         hash_seed: HashSeed(5),
         sampling: SamplingParams::greedy(),
-        stop: StopParams { max_tokens: 8, min_tokens: 0, token_ids: Vec::new(), ignore_eos: false },
+        stop: StopParams {
+            max_tokens: 8,
+            min_tokens: 0,
+            token_ids: Vec::new(),
+            ignore_eos: false,
+        },
         logprobs: None,
         priority: 0,
         structured_output: None,
@@ -75,7 +67,8 @@ pub(crate) fn request(id: u64, prompt: &[TokenId]) -> SequenceRequest {
 fn model_dir() -> tempfile::TempDir {
     let folder = tempfile::tempdir().expect("a folder");
     let model = simulated();
-    let write = |name: &str, text: String| std::fs::write(folder.path().join(name), text).expect("written");
+    let write =
+        |name: &str, text: String| std::fs::write(folder.path().join(name), text).expect("written");
     write("tokenizer.json", model.bundle().tokenizer_json.clone());
     let config = json!({
         "architectures": ["SomethingElse"], "text_config": {"vocab_size": 258, "max_position_embeddings": 8_192},
@@ -99,7 +92,9 @@ struct Fixture {
 impl Fixture {
     fn new(protocol: EngineProtocol, server: &FakeEngine, events: bool, replay: bool) -> Self {
         let folder = model_dir();
-        let endpoint = |address: std::net::SocketAddr| format!("tcp://{address}").parse().expect("an endpoint");
+        let endpoint = |address: std::net::SocketAddr| {
+            format!("tcp://{address}").parse().expect("an endpoint")
+        };
         let server = ServerOptions {
             protocol,
             url: server.url().parse().expect("an address"),
@@ -118,12 +113,22 @@ impl Fixture {
         let deltas = Vec::new();
         let events = Vec::new();
         let errors = HashMap::new();
-        Self { engine, seed, wake_rx, deltas, events, errors, _folder: folder }
+        Self {
+            engine,
+            seed,
+            wake_rx,
+            deltas,
+            events,
+            errors,
+            _folder: folder,
+        }
     }
 
     fn connect(protocol: EngineProtocol, server: &FakeEngine) -> Self {
         let mut fixture = Self::new(protocol, server, false, false);
-        fixture.step_until("engine is available", |fixture| fixture.engine.check_available().is_ok());
+        fixture.step_until("engine is available", |fixture| {
+            fixture.engine.check_available().is_ok()
+        });
         fixture
     }
 
@@ -146,41 +151,66 @@ impl Fixture {
             if condition(self) {
                 return;
             }
-            assert!(start.elapsed() < TIMEOUT, "timed out after {TIMEOUT:?} waiting until {description}; {:?}", self.deltas);
+            assert!(
+                start.elapsed() < TIMEOUT,
+                "timed out after {TIMEOUT:?} waiting until {description}; {:?}",
+                self.deltas
+            );
             // Poll too, because server-side changes do not wake the engine.
-            self.wake_rx.recv_timeout(Duration::from_millis(50)).unwrap_or_default();
+            self.wake_rx
+                .recv_timeout(Duration::from_millis(50))
+                .unwrap_or_default();
         }
     }
 
     fn submit(&mut self, request: SequenceRequest) {
-        let request = SequenceRequest { hash_seed: self.seed, ..request };
+        let request = SequenceRequest {
+            hash_seed: self.seed,
+            ..request
+        };
         self.engine.submit(request).expect("request is accepted");
     }
 
     fn finish_reason(&self, id: u64) -> Option<FinishReason> {
-        self.deltas.iter().filter(|delta| delta.id == SequenceId(id)).find_map(|delta| delta.finish)
+        self.deltas
+            .iter()
+            .filter(|delta| delta.id == SequenceId(id))
+            .find_map(|delta| delta.finish)
     }
 
     fn tokens(&self, id: u64) -> Vec<u64> {
-        let deltas = self.deltas.iter().filter(|delta| delta.id == SequenceId(id));
-        deltas.flat_map(|delta| &delta.tokens).map(|token| u64::from(token.id)).collect()
+        let deltas = self
+            .deltas
+            .iter()
+            .filter(|delta| delta.id == SequenceId(id));
+        deltas
+            .flat_map(|delta| &delta.tokens)
+            .map(|token| u64::from(token.id))
+            .collect()
     }
 
     /// Submits a request and steps until it finishes.
     fn run_request(&mut self, request: SequenceRequest) -> FinishReason {
         let id = request.id.0;
         self.submit(request);
-        self.step_until("request finishes", |fixture| fixture.finish_reason(id).is_some());
+        self.step_until("request finishes", |fixture| {
+            fixture.finish_reason(id).is_some()
+        });
         self.finish_reason(id).expect("request finished")
     }
 
     fn cached_tokens(&self, id: u64) -> Option<u32> {
-        self.deltas.iter().filter(|delta| delta.id == SequenceId(id)).find_map(|delta| delta.cached_tokens)
+        self.deltas
+            .iter()
+            .filter(|delta| delta.id == SequenceId(id))
+            .find_map(|delta| delta.cached_tokens)
     }
 }
 
 fn prompt(len: u64) -> Vec<TokenId> {
-    (0..len).map(|index| ((index * 31 + len) % fake_engine::VOCAB_SIZE) as TokenId).collect()
+    (0..len)
+        .map(|index| ((index * 31 + len) % fake_engine::VOCAB_SIZE) as TokenId)
+        .collect()
 }
 
 fn to_u64(prompt: &[TokenId]) -> Vec<u64> {
@@ -189,31 +219,71 @@ fn to_u64(prompt: &[TokenId]) -> Vec<u64> {
 
 #[test]
 fn token_protocols_relay_server_output() {
-    for protocol in [EngineProtocol::Vllm, EngineProtocol::Sglang, EngineProtocol::LlamaCpp] {
+    for protocol in [
+        EngineProtocol::Vllm,
+        EngineProtocol::Sglang,
+        EngineProtocol::LlamaCpp,
+    ] {
         let server = FakeEngine::start();
         let mut fixture = Fixture::connect(protocol, &server);
         let prompt = prompt(40);
         for id in 1..=2 {
-            assert_eq!(fixture.run_request(request(id, &prompt)), FinishReason::Length, "{protocol}");
-            assert_eq!(fixture.tokens(id), expected_tokens(&to_u64(&prompt), 8), "{protocol}");
+            assert_eq!(
+                fixture.run_request(request(id, &prompt)),
+                FinishReason::Length,
+                "{protocol}"
+            );
+            assert_eq!(
+                fixture.tokens(id),
+                expected_tokens(&to_u64(&prompt), 8),
+                "{protocol}"
+            );
         }
-        assert_eq!((fixture.cached_tokens(1), fixture.cached_tokens(2)), (Some(0), Some(32)), "{protocol}");
+        assert_eq!(
+            (fixture.cached_tokens(1), fixture.cached_tokens(2)),
+            (Some(0), Some(32)),
+            "{protocol}"
+        );
         server.set_fault(InjectedFault::Stop(3, 257));
-        assert_eq!(fixture.run_request(request(3, &prompt)), FinishReason::Stop, "{protocol}");
-        assert_eq!((fixture.tokens(3).len(), fixture.tokens(3)[3]), (4, 257), "{protocol}");
+        assert_eq!(
+            fixture.run_request(request(3, &prompt)),
+            FinishReason::Stop,
+            "{protocol}"
+        );
+        assert_eq!(
+            (fixture.tokens(3).len(), fixture.tokens(3)[3]),
+            (4, 257),
+            "{protocol}"
+        );
         let load = fixture.engine.load();
-        assert_eq!((load.running, load.waiting, load.prefill_tokens), (0, 0, 0), "{protocol}");
-        assert_eq!((load.tokens_generated, load.tokens_cached), (20, 64), "{protocol}");
-        fixture.step_until("all responses are closed", |_| server.active_requests() == 0);
+        assert_eq!(
+            (load.running, load.waiting, load.prefill_tokens),
+            (0, 0, 0),
+            "{protocol}"
+        );
+        assert_eq!(
+            (load.tokens_generated, load.tokens_cached),
+            (20, 64),
+            "{protocol}"
+        );
+        fixture.step_until("all responses are closed", |_| {
+            server.active_requests() == 0
+        });
     }
 }
 
 #[test]
 fn sglang_incremental_streaming_is_supported() {
     let server = FakeEngine::start();
-    server.shared.cumulative_output.store(0, std::sync::atomic::Ordering::SeqCst);
+    server
+        .shared
+        .cumulative_output
+        .store(0, std::sync::atomic::Ordering::SeqCst);
     let mut fixture = Fixture::connect(EngineProtocol::Sglang, &server);
-    assert_eq!(fixture.run_request(request(1, &prompt(20))), FinishReason::Length);
+    assert_eq!(
+        fixture.run_request(request(1, &prompt(20))),
+        FinishReason::Length
+    );
     assert_eq!(fixture.tokens(1), expected_tokens(&to_u64(&prompt(20)), 8));
 }
 
@@ -231,7 +301,10 @@ fn text_output_is_retokenized_and_eos_is_appended() {
     expected.push(257);
     assert_eq!(fixture.tokens(1), expected);
     // The limit counts local tokens, and each text chunk encodes to several.
-    assert_eq!(fixture.run_request(request(2, &prompt(20))), FinishReason::Length);
+    assert_eq!(
+        fixture.run_request(request(2, &prompt(20))),
+        FinishReason::Length
+    );
     assert_eq!(fixture.tokens(2), expected[..8]);
     assert_eq!(server.calls()[0].1["model"], "theirs");
 }
@@ -243,8 +316,17 @@ fn resumed_request_is_sent_as_longer_prompt() {
     let full_output = expected_tokens(&to_u64(&prompt(20)), 8);
     let mut resumed_prompt = prompt(20);
     resumed_prompt.extend(full_output[..5].iter().map(|token| *token as TokenId));
-    let stop = StopParams { max_tokens: 3, min_tokens: 6, token_ids: Vec::new(), ignore_eos: false };
-    fixture.run_request(SequenceRequest { resumed_tokens: 5, stop, ..request(1, &resumed_prompt) });
+    let stop = StopParams {
+        max_tokens: 3,
+        min_tokens: 6,
+        token_ids: Vec::new(),
+        ignore_eos: false,
+    };
+    fixture.run_request(SequenceRequest {
+        resumed_tokens: 5,
+        stop,
+        ..request(1, &resumed_prompt)
+    });
     assert_eq!(fixture.tokens(1), full_output[5..]);
     assert_eq!(server.calls()[0].1["min_tokens"], 1);
     assert_eq!(fixture.engine.load().tokens_recomputed, 25);
@@ -259,15 +341,24 @@ fn stop_tokens_are_enforced_locally() {
     sequence.stop.token_ids = vec![full_output[2] as TokenId];
     assert_eq!(fixture.run_request(sequence), FinishReason::Stop);
     assert_eq!(fixture.tokens(1), full_output[..3]);
-    fixture.step_until("HTTP request is canceled", |_| server.active_requests() == 0);
+    fixture.step_until("HTTP request is canceled", |_| {
+        server.active_requests() == 0
+    });
 }
 
 #[test]
 fn logprobs_are_attached_to_tokens() {
     let server = FakeEngine::start();
     let mut fixture = Fixture::connect(EngineProtocol::Vllm, &server);
-    fixture.run_request(SequenceRequest { logprobs: Some(2), ..request(1, &prompt(5)) });
-    let token = fixture.deltas.iter().find_map(|delta| delta.tokens.first()).expect("a token");
+    fixture.run_request(SequenceRequest {
+        logprobs: Some(2),
+        ..request(1, &prompt(5))
+    });
+    let token = fixture
+        .deltas
+        .iter()
+        .find_map(|delta| delta.tokens.first())
+        .expect("a token");
     assert_eq!((token.logprob, token.top[0].id), (Some(-0.5), token.id));
     assert_eq!((token.top.len(), token.top[1].id), (2, 1));
 }
@@ -288,20 +379,32 @@ fn server_failures_map_to_typed_errors() {
     ];
     for (id, (fault_mode, text, kind)) in cases.into_iter().enumerate() {
         server.set_fault(fault_mode.clone());
-        assert_eq!(fixture.run_request(request(id as u64, &prompt(20))), FinishReason::Error, "{fault_mode:?}");
+        assert_eq!(
+            fixture.run_request(request(id as u64, &prompt(20))),
+            FinishReason::Error,
+            "{fault_mode:?}"
+        );
         let error = &fixture.errors[&SequenceId(id as u64)];
         let found = match error {
             SequenceError::Rejected(_) => 0,
             SequenceError::Busy(_) => 1,
             SequenceError::Unavailable(_) => 2,
         };
-        assert!(error.to_string().contains(text) && found == kind, "{fault_mode:?}: {error:?}");
-        fixture.step_until("engine is available", |fixture| fixture.engine.check_available().is_ok());
+        assert!(
+            error.to_string().contains(text) && found == kind,
+            "{fault_mode:?}: {error:?}"
+        );
+        fixture.step_until("engine is available", |fixture| {
+            fixture.engine.check_available().is_ok()
+        });
     }
     // Tokens received before the disconnect are still delivered.
     assert!((1..=3).contains(&fixture.tokens(5).len()));
     server.set_fault(InjectedFault::None);
-    assert_eq!(fixture.run_request(request(99, &prompt(20))), FinishReason::Length);
+    assert_eq!(
+        fixture.run_request(request(99, &prompt(20))),
+        FinishReason::Length
+    );
 }
 
 #[test]
@@ -311,10 +414,16 @@ fn cancellation_closes_http_request() {
     let mut fixture = Fixture::connect(EngineProtocol::Vllm, &server);
     fixture.submit(request(1, &prompt(20)));
     fixture.step_until("two tokens arrive", |fixture| fixture.tokens(1).len() == 2);
-    assert_eq!((server.active_requests(), fixture.engine.load().running), (1, 1));
+    assert_eq!(
+        (server.active_requests(), fixture.engine.load().running),
+        (1, 1)
+    );
     assert!(fixture.engine.cancel(SequenceId(1)) && !fixture.engine.cancel(SequenceId(1)));
     fixture.step_until("connection is closed", |_| server.active_requests() == 0);
-    assert_eq!((fixture.finish_reason(1), fixture.engine.load().running), (None, 0));
+    assert_eq!(
+        (fixture.finish_reason(1), fixture.engine.load().running),
+        (None, 0)
+    );
 }
 
 #[test]
@@ -324,17 +433,37 @@ fn excess_requests_queue_locally_by_priority() {
     let mut fixture = Fixture::connect(EngineProtocol::Vllm, &server);
     for id in 0..12 {
         let priority = if id == 11 { -1 } else { 0 };
-        fixture.submit(SequenceRequest { priority, ..request(id, &prompt(id + 1)) });
+        fixture.submit(SequenceRequest {
+            priority,
+            ..request(id, &prompt(id + 1))
+        });
         fixture.step();
     }
-    let rejected = fixture.engine.submit(SequenceRequest { hash_seed: fixture.seed, ..request(50, &prompt(3)) });
-    assert_eq!(rejected, Err(SubmitError::QueueFull { waiting: 8, limit: 8 }));
+    let rejected = fixture.engine.submit(SequenceRequest {
+        hash_seed: fixture.seed,
+        ..request(50, &prompt(3))
+    });
+    assert_eq!(
+        rejected,
+        Err(SubmitError::QueueFull {
+            waiting: 8,
+            limit: 8
+        })
+    );
     let load = fixture.engine.load();
-    assert_eq!((load.running, load.waiting, load.prefill_tokens), (4, 8, 78));
+    assert_eq!(
+        (load.running, load.waiting, load.prefill_tokens),
+        (4, 8, 78)
+    );
     fixture.step_until("four requests are sent", |_| server.calls().len() == 4);
     assert!(fixture.engine.cancel(SequenceId(0)) && fixture.engine.cancel(SequenceId(9)));
-    fixture.step_until("highest-priority request is sent", |_| server.calls().len() == 5);
-    assert_eq!(server.calls()[4].1["prompt"].as_array().map(Vec::len), Some(12));
+    fixture.step_until("highest-priority request is sent", |_| {
+        server.calls().len() == 5
+    });
+    assert_eq!(
+        server.calls()[4].1["prompt"].as_array().map(Vec::len),
+        Some(12)
+    );
 }
 
 #[test]
@@ -342,12 +471,25 @@ fn llama_cpp_prompt_cache_is_disabled_once_it_holds_a_salted_prompt() {
     let server = FakeEngine::start();
     let mut fixture = Fixture::connect(EngineProtocol::LlamaCpp, &server);
     for (id, hash_seed) in [(1, fixture.seed), (2, HashSeed(6)), (3, fixture.seed)] {
-        fixture.engine.submit(SequenceRequest { hash_seed, ..request(id, &prompt(3)) }).expect("accepted");
+        fixture
+            .engine
+            .submit(SequenceRequest {
+                hash_seed,
+                ..request(id, &prompt(3))
+            })
+            .expect("accepted");
         fixture.step_until("the sequence finishes", |fixture| {
-            fixture.deltas.iter().any(|delta| delta.id == SequenceId(id) && delta.finish.is_some())
+            fixture
+                .deltas
+                .iter()
+                .any(|delta| delta.id == SequenceId(id) && delta.finish.is_some())
         });
     }
-    let flags: Vec<bool> = server.calls().iter().filter_map(|(_, body)| body["cache_prompt"].as_bool()).collect();
+    let flags: Vec<bool> = server
+        .calls()
+        .iter()
+        .filter_map(|(_, body)| body["cache_prompt"].as_bool())
+        .collect();
     assert_eq!(flags, [true, false, false]);
 }
 
@@ -356,16 +498,52 @@ fn invalid_requests_are_rejected() {
     let server = FakeEngine::start();
     let mut fixture = Fixture::connect(EngineProtocol::LlamaCpp, &server);
     let seed = fixture.seed;
-    let with_seed = |request: SequenceRequest| SequenceRequest { hash_seed: seed, ..request };
-    assert_eq!(fixture.engine.submit(with_seed(request(1, &[]))), Err(SubmitError::EmptyPrompt));
-    assert_eq!(fixture.engine.submit(with_seed(request(1, &[258]))), Err(SubmitError::UnknownToken { id: 258, vocab: 258 }));
+    let with_seed = |request: SequenceRequest| SequenceRequest {
+        hash_seed: seed,
+        ..request
+    };
+    assert_eq!(
+        fixture.engine.submit(with_seed(request(1, &[]))),
+        Err(SubmitError::EmptyPrompt)
+    );
+    assert_eq!(
+        fixture.engine.submit(with_seed(request(1, &[258]))),
+        Err(SubmitError::UnknownToken {
+            id: 258,
+            vocab: 258
+        })
+    );
     let long = fixture.engine.submit(with_seed(request(1, &prompt(8_192))));
-    assert_eq!(long, Err(SubmitError::TooLong { prompt: 8_192, context: 8_192 }));
+    assert_eq!(
+        long,
+        Err(SubmitError::TooLong {
+            prompt: 8_192,
+            context: 8_192
+        })
+    );
     let mut fixture = Fixture::connect(EngineProtocol::Vllm, &server);
-    let long = fixture.engine.submit(SequenceRequest { hash_seed: fixture.seed, ..request(1, &prompt(4_096)) });
-    assert_eq!(long, Err(SubmitError::TooLong { prompt: 4_096, context: 4_096 }), "the server's own limit");
-    fixture.step_until("KV capacity is reported", |fixture| fixture.engine.load().blocks_total == 512);
-    assert_eq!((fixture.engine.load().blocks_pinned, fixture.engine.capabilities().limits.kv_blocks), (256, 512));
+    let long = fixture.engine.submit(SequenceRequest {
+        hash_seed: fixture.seed,
+        ..request(1, &prompt(4_096))
+    });
+    assert_eq!(
+        long,
+        Err(SubmitError::TooLong {
+            prompt: 4_096,
+            context: 4_096
+        }),
+        "the server's own limit"
+    );
+    fixture.step_until("KV capacity is reported", |fixture| {
+        fixture.engine.load().blocks_total == 512
+    });
+    assert_eq!(
+        (
+            fixture.engine.load().blocks_pinned,
+            fixture.engine.capabilities().limits.kv_blocks
+        ),
+        (256, 512)
+    );
 }
 
 #[test]
@@ -377,16 +555,37 @@ fn outage_fails_requests_and_engine_recovers() {
     fixture.step_until("two tokens arrive", |fixture| fixture.tokens(1).len() == 2);
     let ports = server.ports();
     drop(server);
-    fixture.step_until("request fails", |fixture| fixture.finish_reason(1) == Some(FinishReason::Error));
-    assert!(matches!(fixture.errors[&SequenceId(1)], SequenceError::Unavailable(_)));
-    fixture.step_until("engine is unavailable", |fixture| fixture.engine.check_available().is_err());
-    let result = fixture.engine.submit(SequenceRequest { hash_seed: fixture.seed, ..request(2, &prompt(3)) });
-    assert!(matches!(result, Err(SubmitError::Unavailable(_))), "{result:?}");
+    fixture.step_until("request fails", |fixture| {
+        fixture.finish_reason(1) == Some(FinishReason::Error)
+    });
+    assert!(matches!(
+        fixture.errors[&SequenceId(1)],
+        SequenceError::Unavailable(_)
+    ));
+    fixture.step_until("engine is unavailable", |fixture| {
+        fixture.engine.check_available().is_err()
+    });
+    let result = fixture.engine.submit(SequenceRequest {
+        hash_seed: fixture.seed,
+        ..request(2, &prompt(3))
+    });
+    assert!(
+        matches!(result, Err(SubmitError::Unavailable(_))),
+        "{result:?}"
+    );
     let server = FakeEngine::start_on_ports(ports);
-    fixture.step_until("engine recovers", |fixture| fixture.engine.check_available().is_ok());
-    assert_eq!(fixture.run_request(request(3, &prompt(20))), FinishReason::Length);
+    fixture.step_until("engine recovers", |fixture| {
+        fixture.engine.check_available().is_ok()
+    });
+    assert_eq!(
+        fixture.run_request(request(3, &prompt(20))),
+        FinishReason::Length
+    );
     server.set_fault(InjectedFault::Unhealthy);
-    fixture.step_until("failed health checks mark the engine unavailable", |fixture| fixture.engine.check_available().is_err());
+    fixture.step_until(
+        "failed health checks mark the engine unavailable",
+        |fixture| fixture.engine.check_available().is_err(),
+    );
 }
 
 fn prompt_hashes(fixture: &Fixture, prompt: &[TokenId]) -> Vec<starling_ids::BlockHash> {
@@ -394,8 +593,15 @@ fn prompt_hashes(fixture: &Fixture, prompt: &[TokenId]) -> Vec<starling_ids::Blo
 }
 
 fn is_cached(fixture: &Fixture, prompt: &[TokenId]) -> bool {
-    let inventory: Vec<_> = fixture.engine.inventory().into_iter().map(|(_, hash)| hash).collect();
-    prompt_hashes(fixture, prompt).iter().all(|hash| inventory.contains(hash))
+    let inventory: Vec<_> = fixture
+        .engine
+        .inventory()
+        .into_iter()
+        .map(|(_, hash)| hash)
+        .collect();
+    prompt_hashes(fixture, prompt)
+        .iter()
+        .all(|hash| inventory.contains(hash))
 }
 
 #[test]
@@ -404,19 +610,32 @@ fn kv_events_update_inventory() {
     let mut fixture = Fixture::new(EngineProtocol::Vllm, &server, true, true);
     let first = prompt(40);
     let second = prompt(70);
-    fixture.step_until("engine is available", |fixture| fixture.engine.check_available().is_ok());
+    fixture.step_until("engine is available", |fixture| {
+        fixture.engine.check_available().is_ok()
+    });
     // The subscriber may not be connected yet, in which case replay delivers these events.
     fixture.run_request(request(1, &first));
-    fixture.step_until("first prompt is cached", |fixture| is_cached(fixture, &first));
-    server.shared.messages_to_drop.store(2, std::sync::atomic::Ordering::SeqCst);
-    fixture.step_until("subscriber is connected", |_| server.subscriber_count() == 1);
+    fixture.step_until("first prompt is cached", |fixture| {
+        is_cached(fixture, &first)
+    });
+    server
+        .shared
+        .messages_to_drop
+        .store(2, std::sync::atomic::Ordering::SeqCst);
+    fixture.step_until("subscriber is connected", |_| {
+        server.subscriber_count() == 1
+    });
     fixture.run_request(request(2, &second));
-    fixture.step_until("dropped events are replayed", |fixture| is_cached(fixture, &second) && is_cached(fixture, &first));
+    fixture.step_until("dropped events are replayed", |fixture| {
+        is_cached(fixture, &second) && is_cached(fixture, &first)
+    });
     assert!(!fixture.events.contains(&KvEvent::Cleared));
     assert_eq!(fixture.engine.load().blocks_cached, 6);
     assert_eq!(fixture.engine.tier_inventory(), Vec::<TierInventory>::new());
     server.clear_cache();
-    fixture.step_until("inventory is cleared", |fixture| fixture.engine.inventory().is_empty());
+    fixture.step_until("inventory is cleared", |fixture| {
+        fixture.engine.inventory().is_empty()
+    });
     assert!(fixture.events.contains(&KvEvent::Cleared));
 }
 
@@ -424,32 +643,49 @@ fn kv_events_update_inventory() {
 fn gap_without_replay_or_disconnect_clears_inventory() {
     let server = FakeEngine::start();
     let mut fixture = Fixture::new(EngineProtocol::Vllm, &server, true, false);
-    fixture.step_until("subscriber is connected", |fixture| server.subscriber_count() == 1 && fixture.engine.check_available().is_ok());
+    fixture.step_until("subscriber is connected", |fixture| {
+        server.subscriber_count() == 1 && fixture.engine.check_available().is_ok()
+    });
     fixture.run_request(request(1, &prompt(40)));
-    fixture.step_until("prompt is cached", |fixture| is_cached(fixture, &prompt(40)));
-    server.shared.messages_to_drop.store(1, std::sync::atomic::Ordering::SeqCst);
+    fixture.step_until("prompt is cached", |fixture| {
+        is_cached(fixture, &prompt(40))
+    });
+    server
+        .shared
+        .messages_to_drop
+        .store(1, std::sync::atomic::Ordering::SeqCst);
     fixture.run_request(request(2, &prompt(20)));
     fixture.run_request(request(3, &prompt(50)));
-    fixture.step_until("only blocks stored after the gap remain", |fixture| is_cached(fixture, &prompt(50)) && !is_cached(fixture, &prompt(40)));
+    fixture.step_until("only blocks stored after the gap remain", |fixture| {
+        is_cached(fixture, &prompt(50)) && !is_cached(fixture, &prompt(40))
+    });
     drop(server);
-    fixture.step_until("inventory is cleared", |fixture| fixture.engine.inventory().is_empty());
+    fixture.step_until("inventory is cleared", |fixture| {
+        fixture.engine.inventory().is_empty()
+    });
 }
 
 #[test]
 fn malformed_kv_events_are_skipped() {
     let server = FakeEngine::start();
     let mut fixture = Fixture::new(EngineProtocol::Vllm, &server, true, false);
-    fixture.step_until("subscriber is connected", |fixture| server.subscriber_count() == 1 && fixture.engine.check_available().is_ok());
+    fixture.step_until("subscriber is connected", |fixture| {
+        server.subscriber_count() == 1 && fixture.engine.check_available().is_ok()
+    });
     server.shared.publish_bytes(b"nonsense".to_vec());
     fixture.run_request(request(1, &prompt(40)));
-    fixture.step_until("later events are applied", |fixture| is_cached(fixture, &prompt(40)));
+    fixture.step_until("later events are applied", |fixture| {
+        is_cached(fixture, &prompt(40))
+    });
 }
 
 #[test]
 fn recorded_vllm_events_map_to_router_hashes() {
     let server = FakeEngine::start();
     let mut fixture = Fixture::new(EngineProtocol::Vllm, &server, true, false);
-    fixture.step_until("subscriber is connected", |fixture| server.subscriber_count() == 1 && fixture.engine.check_available().is_ok());
+    fixture.step_until("subscriber is connected", |fixture| {
+        server.subscriber_count() == 1 && fixture.engine.check_available().is_ok()
+    });
     let mut adapter = EventTranslator::new(fixture.seed, 16, 1_000);
     let mut events = Vec::new();
     for payload in recorded_payloads() {
@@ -461,7 +697,13 @@ fn recorded_vllm_events_map_to_router_hashes() {
     let expected: BTreeSet<_> = adapter.blocks(Tier::Device).collect();
     assert!(expected.len() >= 20);
     fixture.step_until("inventory matches the recording", |fixture| {
-        fixture.engine.inventory().into_iter().map(|(_, hash)| hash).collect::<BTreeSet<_>>() == expected
+        fixture
+            .engine
+            .inventory()
+            .into_iter()
+            .map(|(_, hash)| hash)
+            .collect::<BTreeSet<_>>()
+            == expected
     });
 }
 
@@ -493,9 +735,19 @@ fn recorded_payloads() -> Vec<Vec<u8>> {
 fn structured_output_is_forwarded_but_cannot_be_resumed() {
     let server = FakeEngine::start();
     let mut fixture = Fixture::connect(EngineProtocol::Vllm, &server);
-    let constrained = |id| SequenceRequest { structured_output: Some(StructuredOutput::Regex("[a-z]+".to_owned())), ..request(id, &prompt(9)) };
-    let resumed = SequenceRequest { hash_seed: fixture.seed, resumed_tokens: 3, ..constrained(1) };
-    assert!(matches!(fixture.engine.submit(resumed), Err(SubmitError::StructuredOutput(_))));
+    let constrained = |id| SequenceRequest {
+        structured_output: Some(StructuredOutput::Regex("[a-z]+".to_owned())),
+        ..request(id, &prompt(9))
+    };
+    let resumed = SequenceRequest {
+        hash_seed: fixture.seed,
+        resumed_tokens: 3,
+        ..constrained(1)
+    };
+    assert!(matches!(
+        fixture.engine.submit(resumed),
+        Err(SubmitError::StructuredOutput(_))
+    ));
     fixture.run_request(constrained(2));
     assert_eq!(server.calls()[0].1["structured_outputs"]["regex"], "[a-z]+");
 }

@@ -1,13 +1,13 @@
 //! Local tokenizer for servers that send or expect text instead of token IDs.
 
 use starling_ids::TokenId;
-use tokenizers::Tokenizer;
-
 use starling_protocol::sampling::SamplingDefaults;
 use starling_protocol::tokenizer::TokenizerBundle;
+use tokenizers::Tokenizer;
 
 /// Sample text for checking that the server uses the same tokenizer.
-pub(crate) const TOKENIZER_PROBE: &str = "The quick brown fox: 1234 + naïve café, déjà vu! fn main() {}\n\tüber";
+pub(crate) const TOKENIZER_PROBE: &str =
+    "The quick brown fox: 1234 + naïve café, déjà vu! fn main() {}\n\tüber";
 
 pub(crate) struct TextCodec {
     tokenizer: Tokenizer,
@@ -20,16 +20,35 @@ pub(crate) struct TextCodec {
 }
 
 impl TextCodec {
-    pub(crate) fn new(bundle: &TokenizerBundle, eos_ids: &[TokenId], vocab_size: u32) -> Result<Self, String> {
-        let tokenizer: Tokenizer =
-            bundle.tokenizer_json.parse().map_err(|error| format!("failed to load tokenizer: {error}"))?;
-        let bos = bundle.bos_token.as_deref().filter(|_| bundle.add_bos).and_then(|text| tokenizer.token_to_id(text));
-        Ok(Self { tokenizer, eos_ids: eos_ids.to_vec(), vocab_size, sampling_defaults: bundle.sampling_defaults, bos })
+    pub(crate) fn new(
+        bundle: &TokenizerBundle,
+        eos_ids: &[TokenId],
+        vocab_size: u32,
+    ) -> Result<Self, String> {
+        let tokenizer: Tokenizer = bundle
+            .tokenizer_json
+            .parse()
+            .map_err(|error| format!("failed to load tokenizer: {error}"))?;
+        let bos = bundle
+            .bos_token
+            .as_deref()
+            .filter(|_| bundle.add_bos)
+            .and_then(|text| tokenizer.token_to_id(text));
+        Ok(Self {
+            tokenizer,
+            eos_ids: eos_ids.to_vec(),
+            vocab_size,
+            sampling_defaults: bundle.sampling_defaults,
+            bos,
+        })
     }
 
     /// Encodes `text` without adding special tokens.
     pub(crate) fn encode(&self, text: &str) -> Result<Vec<TokenId>, String> {
-        let encoding = self.tokenizer.encode_fast(text, false).map_err(|error| error.to_string())?;
+        let encoding = self
+            .tokenizer
+            .encode_fast(text, false)
+            .map_err(|error| error.to_string())?;
         Ok(encoding.get_ids().to_vec())
     }
 
@@ -39,15 +58,21 @@ impl TextCodec {
             (Some(first), Some(bos)) if *first == bos => &tokens[1..],
             _ => tokens,
         };
-        self.tokenizer.decode(tokens, false).map_err(|error| error.to_string())
+        self.tokenizer
+            .decode(tokens, false)
+            .map_err(|error| error.to_string())
     }
 
     /// Whether separately encoded chunks decode back to their concatenation.
     pub(crate) fn supports_chunked_encoding(&self) -> bool {
         let pieces = ["Hello", " wor", "ld", ",\n", "  x", "yz", " ", "é"];
-        let tokens: Result<Vec<Vec<TokenId>>, String> = pieces.iter().map(|piece| self.encode(piece)).collect();
-        let joined =
-            tokens.and_then(|tokens| self.tokenizer.decode(&tokens.concat(), false).map_err(|error| error.to_string()));
+        let tokens: Result<Vec<Vec<TokenId>>, String> =
+            pieces.iter().map(|piece| self.encode(piece)).collect();
+        let joined = tokens.and_then(|tokens| {
+            self.tokenizer
+                .decode(&tokens.concat(), false)
+                .map_err(|error| error.to_string())
+        });
         joined.is_ok_and(|joined| joined == pieces.concat())
     }
 }

@@ -2,16 +2,13 @@
 //!
 //! A stalled server stays out of service until a probe request completes.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use crate::protocol::types::ResponseChunk;
-use crate::protocol::types::StreamEnd;
-use crate::sequence::RemoteSequence;
 use starling_engine::SequenceId;
-use starling_engine::stall::CHECK_INTERVAL;
-use starling_engine::stall::StallConfig;
-use starling_engine::stall::StallTimer;
+use starling_engine::stall::{CHECK_INTERVAL, StallConfig, StallTimer};
+
+use crate::protocol::types::{ResponseChunk, StreamEnd};
+use crate::sequence::RemoteSequence;
 
 /// The sequence ID reserved for probe requests.
 pub(crate) const PROBE_ID: SequenceId = SequenceId(u64::MAX);
@@ -63,7 +60,9 @@ impl ServerWatchdog {
     /// Returns the reason if the server is stalled.
     pub(crate) fn stall_reason(&self) -> Option<String> {
         let timeout = self.config.timeout;
-        self.stalled.then(|| format!("the server made no progress within --engine-stall-timeout-secs ({timeout:?})"))
+        self.stalled.then(|| {
+            format!("the server made no progress within --engine-stall-timeout-secs ({timeout:?})")
+        })
     }
 
     /// Records indirect evidence of progress: a KV event or a change in the server's token
@@ -91,7 +90,10 @@ impl ServerWatchdog {
         now: Instant,
         sequences: impl Iterator<Item = &'a mut RemoteSequence>,
     ) -> Option<WatchdogAction> {
-        if self.last_check.is_some_and(|last| now < last + CHECK_INTERVAL) {
+        if self
+            .last_check
+            .is_some_and(|last| now < last + CHECK_INTERVAL)
+        {
             return None;
         }
         self.last_check = Some(now);
@@ -101,28 +103,52 @@ impl ServerWatchdog {
             self.timer.reset();
             return None;
         }
-        let pending =
-            sequences.iter().filter(|sequence| sequence.last_token_at.is_none()).map(|sequence| sequence.request.prompt.len() as u64);
+        let pending = sequences
+            .iter()
+            .filter(|sequence| sequence.last_token_at.is_none())
+            .map(|sequence| sequence.request.prompt.len() as u64);
         let backlog = pending.clone().sum::<u64>();
         // The server shows progress once any prompt is done, while a single request may wait behind
         // all of them.
         let until_progress = backlog.min(pending.max().unwrap_or(0) + CO_SCHEDULED_TOKENS);
-        self.residual_allowance = self.residual_allowance.max(self.config.prefill_allowance(until_progress));
+        self.residual_allowance = self
+            .residual_allowance
+            .max(self.config.prefill_allowance(until_progress));
         self.timer.tick(self.residual_allowance);
-        let timeout = if self.stalled { self.probe_timeout } else { self.config.timeout };
+        let timeout = if self.stalled {
+            self.probe_timeout
+        } else {
+            self.config.timeout
+        };
         if self.timer.exceeds(timeout) {
             self.timer.reset();
             self.residual_allowance = Duration::ZERO;
             let was_stalled = std::mem::replace(&mut self.stalled, true);
-            self.probe_timeout =
-                if was_stalled { (2 * timeout).min(FIRST_TOKEN_TIMEOUT).max(timeout) } else { timeout };
-            return Some(if was_stalled { WatchdogAction::Probe } else { WatchdogAction::FailAll });
+            self.probe_timeout = if was_stalled {
+                (2 * timeout).min(FIRST_TOKEN_TIMEOUT).max(timeout)
+            } else {
+                timeout
+            };
+            return Some(if was_stalled {
+                WatchdogAction::Probe
+            } else {
+                WatchdogAction::FailAll
+            });
         }
         let mut expired = Vec::new();
         for sequence in sequences {
-            let timeout = if sequence.last_token_at.is_none() { FIRST_TOKEN_TIMEOUT } else { NEXT_TOKEN_TIMEOUT };
-            sequence.stall_timer.tick(self.config.prefill_allowance(backlog));
-            if sequence.stall_timer.exceeds(timeout.max(self.config.timeout)) {
+            let timeout = if sequence.last_token_at.is_none() {
+                FIRST_TOKEN_TIMEOUT
+            } else {
+                NEXT_TOKEN_TIMEOUT
+            };
+            sequence
+                .stall_timer
+                .tick(self.config.prefill_allowance(backlog));
+            if sequence
+                .stall_timer
+                .exceeds(timeout.max(self.config.timeout))
+            {
                 expired.push(sequence.request.id);
             }
         }
@@ -137,7 +163,11 @@ mod tests {
 
     /// Checks one silent request every `interval`; returns the first action and the number of
     /// checks before it.
-    fn first_action(prompt_tokens: usize, interval: Duration, server_active: bool) -> Option<(WatchdogAction, u32)> {
+    fn first_action(
+        prompt_tokens: usize,
+        interval: Duration,
+        server_active: bool,
+    ) -> Option<(WatchdogAction, u32)> {
         let start = Instant::now();
         let mut sequence = RemoteSequence::new(request(1, &vec![1; prompt_tokens]), 0, start);
         let mut watchdog = ServerWatchdog::new(StallConfig::default());
@@ -145,52 +175,84 @@ mod tests {
             if server_active {
                 watchdog.record_activity();
             }
-            Some((watchdog.check(start + interval * checks, std::iter::once(&mut sequence))?, checks))
+            Some((
+                watchdog.check(start + interval * checks, std::iter::once(&mut sequence))?,
+                checks,
+            ))
         })
     }
 
     #[test]
     fn long_prefill_is_not_a_stall() {
-        assert_eq!(first_action(20_000, CHECK_INTERVAL, false), Some((WatchdogAction::FailAll, 420 * 4)));
+        assert_eq!(
+            first_action(20_000, CHECK_INTERVAL, false),
+            Some((WatchdogAction::FailAll, 420 * 4))
+        );
     }
 
     /// Checks until the next action and returns it with the seconds that passed.
     fn next_action(watchdog: &mut ServerWatchdog, prompts: &[usize]) -> (WatchdogAction, u32) {
         let start = watchdog.last_check.unwrap_or_else(Instant::now);
-        let mut sequences: Vec<_> = prompts.iter().map(|len| RemoteSequence::new(request(1, &vec![1; *len]), 0, start)).collect();
-        let check = |checks| Some((watchdog.check(start + CHECK_INTERVAL * checks, sequences.iter_mut())?, checks / 4));
+        let mut sequences: Vec<_> = prompts
+            .iter()
+            .map(|len| RemoteSequence::new(request(1, &vec![1; *len]), 0, start))
+            .collect();
+        let check = |checks| {
+            Some((
+                watchdog.check(start + CHECK_INTERVAL * checks, sequences.iter_mut())?,
+                checks / 4,
+            ))
+        };
         (1..10_000).find_map(check).expect("an action")
     }
 
     #[test]
     fn backlog_of_prompts_does_not_delay_detection() {
         let mut watchdog = ServerWatchdog::new(StallConfig::default());
-        assert_eq!(next_action(&mut watchdog, &[1_000; 50]), (WatchdogAction::FailAll, 81));
+        assert_eq!(
+            next_action(&mut watchdog, &[1_000; 50]),
+            (WatchdogAction::FailAll, 81)
+        );
     }
 
     #[test]
     fn probe_timeout_backs_off() {
         let mut watchdog = ServerWatchdog::new(StallConfig::default());
         next_action(&mut watchdog, &[1]);
-        assert_eq!([(); 6].map(|()| next_action(&mut watchdog, &[]).1), [20, 40, 80, 160, 300, 300]);
+        assert_eq!(
+            [(); 6].map(|()| next_action(&mut watchdog, &[]).1),
+            [20, 40, 80, 160, 300, 300]
+        );
     }
 
     #[test]
     fn cancelled_prefill_is_not_a_stall() {
         let mut watchdog = ServerWatchdog::new(StallConfig::default());
         let now = Instant::now();
-        watchdog.check(now, std::iter::once(&mut RemoteSequence::new(request(1, &[1; 2_000]), 0, now)));
+        watchdog.check(
+            now,
+            std::iter::once(&mut RemoteSequence::new(request(1, &[1; 2_000]), 0, now)),
+        );
         watchdog.check(now + CHECK_INTERVAL, std::iter::empty());
-        assert_eq!(next_action(&mut watchdog, &[1]), (WatchdogAction::FailAll, 59));
+        assert_eq!(
+            next_action(&mut watchdog, &[1]),
+            (WatchdogAction::FailAll, 59)
+        );
     }
 
     #[test]
     fn time_spent_suspended_is_not_counted() {
-        assert_eq!(first_action(1, Duration::from_secs(3_600), false), Some((WatchdogAction::FailAll, 20 * 4)));
+        assert_eq!(
+            first_action(1, Duration::from_secs(3_600), false),
+            Some((WatchdogAction::FailAll, 20 * 4))
+        );
     }
 
     #[test]
     fn stuck_request_on_an_active_server_fails_alone() {
-        assert_eq!(first_action(1, CHECK_INTERVAL, true), Some((WatchdogAction::Fail(vec![SequenceId(1)]), 300 * 4)));
+        assert_eq!(
+            first_action(1, CHECK_INTERVAL, true),
+            Some((WatchdogAction::Fail(vec![SequenceId(1)]), 300 * 4))
+        );
     }
 }

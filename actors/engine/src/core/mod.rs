@@ -5,49 +5,25 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_ids::BlockHash;
-use starling_ids::TokenId;
+use starling_ids::{BlockHash, TokenId};
 use starling_kv::events::KvEvent;
 use starling_kv::hash::HashSeed;
-use starling_kv::offload::DiskError;
-use starling_kv::offload::TierInventory;
-use starling_kv::offload::OffloadOptions;
-use starling_kv::offload::TierReader;
-use starling_kv::offload::OffloadStats;
-use starling_kv::pool::ImportOutcome;
-use starling_kv::pool::BlockSlot;
-use starling_kv::pool::BlockState;
-
-use crate::backend::Backend;
-use crate::backend::Batch;
-use crate::backend::BatchItem;
-use crate::backend::ForwardOutput;
-use crate::backend::KvMemory;
-use crate::backend::LogitsRow;
-use crate::interface::IncomingBlocks;
-use crate::interface::Engine;
-use crate::error::EngineError;
-use crate::interface::ExportedBlock;
-use crate::interface::MigratedSequence;
-use crate::interface::SequenceDelta;
-use crate::error::SequenceError;
-use crate::interface::SequenceId;
-use crate::interface::SequenceRequest;
-use crate::interface::StepOutput;
-use crate::error::SubmitError;
-use crate::sampling::SamplingState;
-use crate::sampling::Sampler;
-use crate::interface::CommittedBlocks;
-use crate::scheduler::SampleOutcome;
-use crate::scheduler::SchedulerOutput;
-use crate::scheduler::Scheduler;
-use crate::structured_output::GrammarCache;
+use starling_kv::offload::{DiskError, OffloadOptions, OffloadStats, TierInventory, TierReader};
+use starling_kv::pool::{BlockSlot, BlockState, ImportOutcome};
 use starling_protocol::load::EngineLoad;
 use starling_protocol::model::Capabilities;
-use starling_protocol::sampling::SampledToken;
-use starling_protocol::sampling::StopParams;
-use starling_protocol::sampling::TokenLogprob;
+use starling_protocol::sampling::{SampledToken, StopParams, TokenLogprob};
 use starling_protocol::structured_output::StructuredOutputError;
+
+use crate::backend::{Backend, Batch, BatchItem, ForwardOutput, KvMemory, LogitsRow};
+use crate::error::{EngineError, SequenceError, SubmitError};
+use crate::interface::{
+    CommittedBlocks, Engine, ExportedBlock, IncomingBlocks, MigratedSequence, SequenceDelta,
+    SequenceId, SequenceRequest, StepOutput,
+};
+use crate::sampling::{Sampler, SamplingState};
+use crate::scheduler::{SampleOutcome, Scheduler, SchedulerOutput};
+use crate::structured_output::GrammarCache;
 
 mod offload;
 
@@ -86,7 +62,10 @@ impl<B: Backend> CoreEngine<B> {
     /// Enables structured output.
     #[must_use]
     pub fn with_grammar_cache(self, grammars: Arc<GrammarCache>) -> Self {
-        Self { grammars: Some(grammars), ..self }
+        Self {
+            grammars: Some(grammars),
+            ..self
+        }
     }
 
     /// Returns the scheduler for inspection.
@@ -103,23 +82,50 @@ impl<B: Backend> CoreEngine<B> {
 
     /// Builds the sampling state and the request to schedule. With structured output, the grammar
     /// decides when the output may end, so the scheduler must honor every EOS token.
-    fn prepare_sampling(&self, request: SequenceRequest) -> Result<(SamplingState, SequenceRequest), SubmitError> {
+    fn prepare_sampling(
+        &self,
+        request: SequenceRequest,
+    ) -> Result<(SamplingState, SequenceRequest), SubmitError> {
         let card = &self.capabilities.card;
         let state = SamplingState::new(&request, &card.eos_ids, card.vocab_size);
-        let Some(constraint) = &request.structured_output else { return Ok((state, request)) };
-        let grammars = self.grammars.as_ref().ok_or(SubmitError::Unsupported { param: "guide", engine: "custom" })?;
-        let output_start = request.prompt.len().saturating_sub(request.resumed_tokens as usize);
+        let Some(constraint) = &request.structured_output else {
+            return Ok((state, request));
+        };
+        let grammars = self.grammars.as_ref().ok_or(SubmitError::Unsupported {
+            param: "guide",
+            engine: "custom",
+        })?;
+        let output_start = request
+            .prompt
+            .len()
+            .saturating_sub(request.resumed_tokens as usize);
         let matcher = grammars.create_matcher(constraint, &request.prompt[output_start..])?;
-        let stop = StopParams { min_tokens: 0, ignore_eos: false, ..request.stop };
-        Ok((state.with_matcher(matcher), SequenceRequest { stop, ..request }))
+        let stop = StopParams {
+            min_tokens: 0,
+            ignore_eos: false,
+            ..request.stop
+        };
+        Ok((
+            state.with_matcher(matcher),
+            SequenceRequest { stop, ..request },
+        ))
     }
 
     /// Runs the forward pass and samples a token for each item that needs logits, in item order.
-    fn execute_model(&mut self, scheduled: &SchedulerOutput) -> Result<(Vec<Option<SampledToken>>, Duration), EngineError> {
-        let mut batch = Batch { items: Vec::with_capacity(scheduled.items.len()) };
+    fn execute_model(
+        &mut self,
+        scheduled: &SchedulerOutput,
+    ) -> Result<(Vec<Option<SampledToken>>, Duration), EngineError> {
+        let mut batch = Batch {
+            items: Vec::with_capacity(scheduled.items.len()),
+        };
         for item in &scheduled.items {
-            let unknown_sequence = || EngineError::Step(format!("scheduled sequence {} is unknown", item.id.0));
-            let sequence = self.scheduler.sequence(item.id).ok_or_else(unknown_sequence)?;
+            let unknown_sequence =
+                || EngineError::Step(format!("scheduled sequence {} is unknown", item.id.0));
+            let sequence = self
+                .scheduler
+                .sequence(item.id)
+                .ok_or_else(unknown_sequence)?;
             batch.items.push(BatchItem {
                 tokens: &sequence.tokens()[item.start..item.start + item.num_tokens],
                 start: item.start,
@@ -127,10 +133,17 @@ impl<B: Backend> CoreEngine<B> {
                 needs_logits: item.needs_logits,
             });
         }
-        let ForwardOutput { rows, simulated_time } = self.backend.forward(&batch)?;
+        let ForwardOutput {
+            rows,
+            simulated_time,
+        } = self.backend.forward(&batch)?;
         let items_to_sample = scheduled.items.iter().filter(|item| item.needs_logits);
         if rows.len() != items_to_sample.clone().count() {
-            return Err(EngineError::Step(format!("backend returned {} logits rows for {} items", rows.len(), items_to_sample.count())));
+            return Err(EngineError::Step(format!(
+                "backend returned {} logits rows for {} items",
+                rows.len(),
+                items_to_sample.count()
+            )));
         }
         let mut sampled = Vec::with_capacity(rows.len());
         for (item, row) in items_to_sample.zip(rows) {
@@ -140,7 +153,10 @@ impl<B: Backend> CoreEngine<B> {
                 None => Ok(None),
             };
             sampled.push(token.unwrap_or_else(|error| {
-                self.errors.insert(item.id, SequenceError::Rejected(SubmitError::from(error).to_string()));
+                self.errors.insert(
+                    item.id,
+                    SequenceError::Rejected(SubmitError::from(error).to_string()),
+                );
                 None
             }));
         }
@@ -148,10 +164,18 @@ impl<B: Backend> CoreEngine<B> {
     }
 
     /// Commits the sampled tokens to the scheduler and returns deltas in submission order.
-    fn update_from_output(&mut self, scheduled: &SchedulerOutput, sampled: Vec<Option<SampledToken>>) -> Vec<SequenceDelta> {
+    fn update_from_output(
+        &mut self,
+        scheduled: &SchedulerOutput,
+        sampled: Vec<Option<SampledToken>>,
+    ) -> Vec<SequenceDelta> {
         let outcomes: Vec<SampleOutcome> = sampled
             .iter()
-            .map(|token| token.as_ref().map_or(SampleOutcome::Failed, |token| SampleOutcome::Token(token.id)))
+            .map(|token| {
+                token.as_ref().map_or(SampleOutcome::Failed, |token| {
+                    SampleOutcome::Token(token.id)
+                })
+            })
             .collect();
         let updates = self.scheduler.update_from_output(scheduled, &outcomes);
         let mut deltas: Vec<(u64, SequenceDelta)> = Vec::with_capacity(updates.len());
@@ -162,7 +186,15 @@ impl<B: Backend> CoreEngine<B> {
             let tokens = token.into_iter().collect();
             let cached_tokens = update.cached_tokens;
             let finish = update.finish;
-            deltas.push((update.arrival, SequenceDelta { id: update.id, tokens, cached_tokens, finish }));
+            deltas.push((
+                update.arrival,
+                SequenceDelta {
+                    id: update.id,
+                    tokens,
+                    cached_tokens,
+                    finish,
+                },
+            ));
         }
         deltas.sort_unstable_by_key(|(arrival, _)| *arrival);
         deltas.into_iter().map(|(_, delta)| delta).collect()
@@ -185,9 +217,18 @@ fn sample_token(
         },
         LogitsRow::Token(id) => {
             let id = state.nearest_allowed(id);
-            let logprobs =
-                state.logprobs().map(|k| (0.0, if k > 0 { vec![TokenLogprob { id, logprob: 0.0 }] } else { vec![] }));
-            let (logprob, top) = logprobs.map_or((None, Vec::new()), |(logprob, top)| (Some(logprob), top));
+            let logprobs = state.logprobs().map(|k| {
+                (
+                    0.0,
+                    if k > 0 {
+                        vec![TokenLogprob { id, logprob: 0.0 }]
+                    } else {
+                        vec![]
+                    },
+                )
+            });
+            let (logprob, top) =
+                logprobs.map_or((None, Vec::new()), |(logprob, top)| (Some(logprob), top));
             SampledToken { id, logprob, top }
         }
     };
@@ -204,7 +245,8 @@ impl<B: Backend> Engine for CoreEngine<B> {
         let (state, request) = self.prepare_sampling(request)?;
         self.scheduler.submit(&request)?;
         self.sampling_states.insert(request.id, state);
-        self.offloader.record_access(self.scheduler.sequence(request.id));
+        self.offloader
+            .record_access(self.scheduler.sequence(request.id));
         Ok(())
     }
 
@@ -219,7 +261,9 @@ impl<B: Backend> Engine for CoreEngine<B> {
 
     fn step(&mut self) -> Result<StepOutput, EngineError> {
         if self.offloader.has_failed() {
-            return Err(EngineError::Step("a KV offloading thread panicked".to_owned()));
+            return Err(EngineError::Step(
+                "a KV offloading thread panicked".to_owned(),
+            ));
         }
         // Errors are only retrievable until the next step.
         self.errors.clear();
@@ -230,25 +274,44 @@ impl<B: Backend> Engine for CoreEngine<B> {
         self.offloader.start_fetches(&scheduled.fetches);
         if scheduled.items.is_empty() {
             if self.scheduler.is_idle() {
-                return Ok(StepOutput { events: self.collect_events(), idle: true, ..StepOutput::default() });
+                return Ok(StepOutput {
+                    events: self.collect_events(),
+                    idle: true,
+                    ..StepOutput::default()
+                });
             }
             if self.scheduler.num_fetching() > 0 {
                 self.poll_fetches(offload::FETCH_POLL_TIMEOUT);
-                return Ok(StepOutput { events: self.collect_events(), ..StepOutput::default() });
+                return Ok(StepOutput {
+                    events: self.collect_events(),
+                    ..StepOutput::default()
+                });
             }
             if self.scheduler.num_transfer_blocks() > 0 {
                 // Transfers hold the blocks that the first sequence needs. Their leases expire
                 // eventually.
-                return Ok(StepOutput { events: self.collect_events(), idle: true, ..StepOutput::default() });
+                return Ok(StepOutput {
+                    events: self.collect_events(),
+                    idle: true,
+                    ..StepOutput::default()
+                });
             }
             // A scheduler invariant is broken. Restarting is better than stalling.
-            return Err(EngineError::Step("no pending sequence can be scheduled".to_owned()));
+            return Err(EngineError::Step(
+                "no pending sequence can be scheduled".to_owned(),
+            ));
         }
         let started_at = self.offloader.now();
         let (sampled, simulated_time) = self.execute_model(&scheduled)?;
-        self.offloader.record_step(&scheduled, started_at, simulated_time);
+        self.offloader
+            .record_step(&scheduled, started_at, simulated_time);
         let deltas = self.update_from_output(&scheduled, sampled);
-        Ok(StepOutput { deltas, events: self.collect_events(), simulated_time, ..StepOutput::default() })
+        Ok(StepOutput {
+            deltas,
+            events: self.collect_events(),
+            simulated_time,
+            ..StepOutput::default()
+        })
     }
 
     fn load(&self) -> EngineLoad {
@@ -263,7 +326,10 @@ impl<B: Backend> Engine for CoreEngine<B> {
         let pool = self.scheduler.pool();
         let slot = pool.slot_of(hash)?;
         let (parent, tokens) = pool.content(slot)?;
-        debug_assert!(matches!(pool.state(slot), BlockState::Ready | BlockState::Pinned(_)));
+        debug_assert!(matches!(
+            pool.state(slot),
+            BlockState::Ready | BlockState::Pinned(_)
+        ));
         Some(ExportedBlock {
             hash,
             parent,
@@ -278,12 +344,16 @@ impl<B: Backend> Engine for CoreEngine<B> {
         if block.layout_digest != self.capabilities.layout_digest {
             let actual = block.layout_digest;
             let expected = self.capabilities.layout_digest;
-            return Err(rejected(format!("layout digest is {actual:016x}, expected {expected:016x}")));
+            return Err(rejected(format!(
+                "layout digest is {actual:016x}, expected {expected:016x}"
+            )));
         }
         check_hash(block, &self.capabilities)?;
         self.discard_stale_evictions();
         let pool = self.scheduler.pool_mut();
-        let imported = pool.import_block(block.hash, block.parent, &block.tokens).map_err(|error| rejected(error.to_string()));
+        let imported = pool
+            .import_block(block.hash, block.parent, &block.tokens)
+            .map_err(|error| rejected(error.to_string()));
         // Offload the evicted block before its slot is overwritten.
         self.offload_evicted();
         let imported = imported?;
@@ -302,7 +372,12 @@ impl<B: Backend> Engine for CoreEngine<B> {
         self.backend.memory()
     }
 
-    fn pin_prefix(&mut self, hashes: &[BlockHash], tokens: &[TokenId], from: usize) -> Vec<BlockSlot> {
+    fn pin_prefix(
+        &mut self,
+        hashes: &[BlockHash],
+        tokens: &[TokenId],
+        from: usize,
+    ) -> Vec<BlockSlot> {
         self.scheduler.pin_prefix(hashes, tokens, from)
     }
 
@@ -317,7 +392,13 @@ impl<B: Backend> Engine for CoreEngine<B> {
         slots
     }
 
-    fn commit_blocks(&mut self, seed: HashSeed, tokens: &[TokenId], first: usize, slots: &[BlockSlot]) -> CommittedBlocks {
+    fn commit_blocks(
+        &mut self,
+        seed: HashSeed,
+        tokens: &[TokenId],
+        first: usize,
+        slots: &[BlockSlot],
+    ) -> CommittedBlocks {
         self.scheduler.commit_blocks(seed, tokens, first, slots)
     }
 
@@ -330,7 +411,11 @@ impl<B: Backend> Engine for CoreEngine<B> {
         self.scheduler.migrate_out(id, from)
     }
 
-    fn migrate_in(&mut self, request: SequenceRequest, incoming: IncomingBlocks) -> Result<(), SubmitError> {
+    fn migrate_in(
+        &mut self,
+        request: SequenceRequest,
+        incoming: IncomingBlocks,
+    ) -> Result<(), SubmitError> {
         let (state, request) = match self.prepare_sampling(request) {
             Ok(prepared) => prepared,
             Err(error) => {
@@ -341,7 +426,8 @@ impl<B: Backend> Engine for CoreEngine<B> {
         };
         self.scheduler.migrate_in(&request, incoming)?;
         self.sampling_states.insert(request.id, state);
-        self.offloader.record_access(self.scheduler.sequence(request.id));
+        self.offloader
+            .record_access(self.scheduler.sequence(request.id));
         Ok(())
     }
 
@@ -379,12 +465,18 @@ impl<B: Backend> Engine for CoreEngine<B> {
 /// Verifies a block's hash against its tokens. Root blocks are skipped, because their seed may
 /// include an adapter or salt known only to the sender.
 fn check_hash(block: &ExportedBlock, capabilities: &Capabilities) -> Result<(), EngineError> {
-    let Some(parent) = block.parent else { return Ok(()) };
-    let expected = starling_kv::hash::block_hash(capabilities.card.hash_seed, Some(parent), &block.tokens);
+    let Some(parent) = block.parent else {
+        return Ok(());
+    };
+    let expected =
+        starling_kv::hash::block_hash(capabilities.card.hash_seed, Some(parent), &block.tokens);
     if expected == block.hash {
         return Ok(());
     }
-    Err(EngineError::Block(format!("block hash is {}, but its tokens hash to {expected}", block.hash)))
+    Err(EngineError::Block(format!(
+        "block hash is {}, but its tokens hash to {expected}",
+        block.hash
+    )))
 }
 
 #[cfg(test)]

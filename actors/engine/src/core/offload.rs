@@ -11,24 +11,14 @@ use std::time::Duration;
 use starling_ids::BlockHash;
 use starling_kv::events::KvEvent;
 use starling_kv::index::Tier;
-use starling_kv::offload::FetchResult;
-use starling_kv::offload::DiskError;
-use starling_kv::offload::FetchId;
-use starling_kv::offload::OffloadedBlock;
-use starling_kv::offload::TierInventory;
-use starling_kv::offload::OffloadOptions;
-use starling_kv::offload::TierReader;
-use starling_kv::offload::OffloadBlockSpec;
-use starling_kv::offload::OffloadStats;
-use starling_kv::offload::OffloadStore;
-use starling_kv::offload::FetchPlan;
+use starling_kv::offload::{
+    DiskError, FetchId, FetchPlan, FetchResult, OffloadBlockSpec, OffloadOptions, OffloadStats,
+    OffloadStore, OffloadedBlock, TierInventory, TierReader,
+};
 
 use super::CoreEngine;
 use crate::backend::Backend;
-use crate::scheduler::OffloadLookup;
-use crate::scheduler::FetchRequest;
-use crate::scheduler::SchedulerOutput;
-use crate::scheduler::Sequence;
+use crate::scheduler::{FetchRequest, OffloadLookup, SchedulerOutput, Sequence};
 
 /// How long a step with nothing to compute waits for fetched blocks.
 pub(super) const FETCH_POLL_TIMEOUT: Duration = Duration::from_millis(5);
@@ -65,24 +55,43 @@ impl Offloader {
 
     /// Returns the tiers' clock, or zero if offloading is disabled.
     pub(super) fn now(&self) -> Duration {
-        self.tiers.as_ref().map_or(Duration::ZERO, OffloadStore::now)
+        self.tiers
+            .as_ref()
+            .map_or(Duration::ZERO, OffloadStore::now)
     }
 
     pub(super) fn start_fetches(&mut self, fetches: &[FetchRequest]) {
         let Some(tiers) = &self.tiers else { return };
         for fetch in fetches {
-            self.pending.insert(fetch.fetch_id, vec![FetchStatus::Pending; fetch.chain.len()]);
+            self.pending.insert(
+                fetch.fetch_id,
+                vec![FetchStatus::Pending; fetch.chain.len()],
+            );
             tiers.fetch(fetch.fetch_id, &fetch.chain);
         }
     }
 
     /// Updates the estimated prefill time per token. Steps dominated by decode are ignored.
-    pub(super) fn record_step(&self, scheduled: &SchedulerOutput, started_at: Duration, simulated_time: Duration) {
+    pub(super) fn record_step(
+        &self,
+        scheduled: &SchedulerOutput,
+        started_at: Duration,
+        simulated_time: Duration,
+    ) {
         let Some(tiers) = &self.tiers else { return };
         let total_tokens: usize = scheduled.items.iter().map(|item| item.num_tokens).sum();
-        let prefill_tokens: usize = scheduled.items.iter().map(|item| item.num_tokens).filter(|count| *count > 1).sum();
+        let prefill_tokens: usize = scheduled
+            .items
+            .iter()
+            .map(|item| item.num_tokens)
+            .filter(|count| *count > 1)
+            .sum();
         if 2 * prefill_tokens > total_tokens {
-            let elapsed = if simulated_time.is_zero() { tiers.now().saturating_sub(started_at) } else { simulated_time };
+            let elapsed = if simulated_time.is_zero() {
+                tiers.now().saturating_sub(started_at)
+            } else {
+                simulated_time
+            };
             tiers.record_prefill(total_tokens, elapsed);
         }
     }
@@ -94,7 +103,10 @@ impl Offloader {
     }
 
     pub(super) fn inventory(&self) -> Vec<TierInventory> {
-        self.tiers.as_ref().map(OffloadStore::inventory).unwrap_or_default()
+        self.tiers
+            .as_ref()
+            .map(OffloadStore::inventory)
+            .unwrap_or_default()
     }
 
     pub(super) fn reader(&self) -> Option<TierReader> {
@@ -111,18 +123,29 @@ impl Offloader {
 
     /// Records one block's status. Returns true once the length of the loaded prefix is final.
     fn record_status(&mut self, fetch_id: FetchId, index: usize, status: FetchStatus) -> bool {
-        let Some(blocks) = self.pending.get_mut(&fetch_id) else { return false };
+        let Some(blocks) = self.pending.get_mut(&fetch_id) else {
+            return false;
+        };
         if let Some(block) = blocks.get_mut(index) {
             *block = status;
         }
         // Blocks after a failed block are unusable.
-        blocks.iter().find(|block| !matches!(block, FetchStatus::Loaded(_))).is_none_or(|block| *block == FetchStatus::Failed)
+        blocks
+            .iter()
+            .find(|block| !matches!(block, FetchStatus::Loaded(_)))
+            .is_none_or(|block| *block == FetchStatus::Failed)
     }
 
     /// Ends a fetch and returns the number of leading blocks loaded.
     fn finish_fetch(&mut self, fetch_id: FetchId, timed_out: bool) -> usize {
         let blocks = self.pending.remove(&fetch_id).unwrap_or_default();
-        let tier = |block: &FetchStatus| if let FetchStatus::Loaded(tier) = block { Some(*tier) } else { None };
+        let tier = |block: &FetchStatus| {
+            if let FetchStatus::Loaded(tier) = block {
+                Some(*tier)
+            } else {
+                None
+            }
+        };
         let source_tiers: Vec<Tier> = blocks.iter().map_while(tier).collect();
         if let Some(tiers) = &self.tiers {
             tiers.finish_fetch(fetch_id, timed_out, &source_tiers);
@@ -148,14 +171,20 @@ impl<B: Backend> CoreEngine<B> {
         let (opened, result) = match OffloadStore::open(options, shape) {
             Ok(tiers) => (tiers, Ok(())),
             Err(error) => {
-                let host = OffloadOptions { host_bytes: options.host_bytes, disk: None };
+                let host = OffloadOptions {
+                    host_bytes: options.host_bytes,
+                    disk: None,
+                };
                 (OffloadStore::open(&host, shape).ok().flatten(), Err(error))
             }
         };
         if opened.is_some() {
             self.scheduler.pool_mut().track_evictions();
         }
-        self.offloader = Offloader { tiers: opened, pending: HashMap::new() };
+        self.offloader = Offloader {
+            tiers: opened,
+            pending: HashMap::new(),
+        };
         result
     }
 
@@ -168,14 +197,21 @@ impl<B: Backend> CoreEngine<B> {
     /// Offloads the blocks evicted since the last call. Must run after every allocation, before the
     /// slots are written.
     pub(super) fn offload_evicted(&mut self) {
-        let Some(tiers) = &self.offloader.tiers else { return };
+        let Some(tiers) = &self.offloader.tiers else {
+            return;
+        };
         for evicted in self.scheduler.pool_mut().take_evicted() {
             if tiers.should_offload(evicted.hash) {
                 let hash = evicted.hash;
                 let parent = evicted.parent;
                 let tokens = evicted.tokens;
                 let bytes = self.backend.read_block(evicted.slot).into();
-                tiers.offload(OffloadedBlock { hash, parent, tokens, bytes });
+                tiers.offload(OffloadedBlock {
+                    hash,
+                    parent,
+                    tokens,
+                    bytes,
+                });
             }
         }
     }
@@ -186,11 +222,17 @@ impl<B: Backend> CoreEngine<B> {
         for fetch_id in self.scheduler.take_canceled_fetches() {
             self.offloader.finish_fetch(fetch_id, false);
         }
-        let Some(tiers) = &self.offloader.tiers else { return };
+        let Some(tiers) = &self.offloader.tiers else {
+            return;
+        };
         for fetched in tiers.poll_results(timeout) {
             let fetch_id = fetched.fetch_id;
             let index = fetched.index;
-            let status = if self.onboard_block(&fetched) { FetchStatus::Loaded(fetched.tier) } else { FetchStatus::Failed };
+            let status = if self.onboard_block(&fetched) {
+                FetchStatus::Loaded(fetched.tier)
+            } else {
+                FetchStatus::Failed
+            };
             if self.offloader.record_status(fetch_id, index, status) {
                 let blocks = self.offloader.finish_fetch(fetch_id, false);
                 self.scheduler.complete_fetch(fetch_id, blocks);
@@ -198,7 +240,10 @@ impl<B: Backend> CoreEngine<B> {
         }
         for fetch_id in self.scheduler.expired_fetches(self.offloader.now()) {
             let blocks = self.offloader.finish_fetch(fetch_id, true);
-            tracing::debug!(blocks, "offload tier fetch timed out; recomputing the remaining blocks");
+            tracing::debug!(
+                blocks,
+                "offload tier fetch timed out; recomputing the remaining blocks"
+            );
             self.scheduler.complete_fetch(fetch_id, blocks);
         }
     }
@@ -206,8 +251,15 @@ impl<B: Backend> CoreEngine<B> {
     /// Writes a fetched block to its slot. Returns false if the block is missing, mismatched or no
     /// longer needed.
     fn onboard_block(&mut self, fetched: &FetchResult) -> bool {
-        let Some(block) = &fetched.block else { return false };
-        let Some(target) = self.scheduler.onboard_target(fetched.fetch_id, fetched.index) else { return false };
+        let Some(block) = &fetched.block else {
+            return false;
+        };
+        let Some(target) = self
+            .scheduler
+            .onboard_target(fetched.fetch_id, fetched.index)
+        else {
+            return false;
+        };
         if block.parent != target.parent || *block.tokens != *target.tokens {
             return false;
         }
@@ -231,7 +283,9 @@ impl<B: Backend> CoreEngine<B> {
     /// Flushes device and host blocks to disk, parents first, until the timeout expires or the disk
     /// is full.
     pub(super) fn close_offload_tiers(&mut self, timeout: Duration) {
-        let Some(tiers) = self.offloader.tiers.take() else { return };
+        let Some(tiers) = self.offloader.tiers.take() else {
+            return;
+        };
         let deadline = tiers.now() + timeout;
         let disk_capacity = tiers.stats().disk.max_blocks as usize;
         let pool = self.scheduler.pool();
@@ -240,7 +294,12 @@ impl<B: Backend> CoreEngine<B> {
                 let slot = pool.slot_of(hash)?;
                 let (_, tokens) = pool.content(slot)?;
                 let bytes = self.backend.read_block(slot).into();
-                Some(OffloadedBlock { hash, parent, tokens: tokens.into(), bytes })
+                Some(OffloadedBlock {
+                    hash,
+                    parent,
+                    tokens: tokens.into(),
+                    bytes,
+                })
             };
             if !tiers.offload_blocking(hash, deadline, block) {
                 break;

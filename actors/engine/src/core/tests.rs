@@ -2,17 +2,13 @@
 
 use std::sync::Arc;
 
-use starling_ids::ModelId;
-use starling_ids::TokenId;
+use starling_ids::{ModelId, TokenId};
 use starling_kv::hash::HashSeed;
+use starling_protocol::model::{EngineLimits, ModelCard};
+use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
 
 use super::*;
 use crate::backend::BlockSlot;
-use starling_protocol::model::EngineLimits;
-use starling_protocol::model::ModelCard;
-use starling_protocol::sampling::FinishReason;
-use starling_protocol::sampling::SamplingParams;
-use starling_protocol::sampling::StopParams;
 
 const VOCAB: usize = 64;
 /// This token produces NaN logits.
@@ -35,8 +31,16 @@ impl Backend for DenseBackend {
             self.logits.extend((0..VOCAB).map(logit));
         }
         let keep = self.logits.len() / VOCAB - usize::from(self.rows_missing);
-        let rows = self.logits.chunks_exact(VOCAB).take(keep).map(LogitsRow::Dense).collect();
-        Ok(ForwardOutput { rows, simulated_time: Duration::ZERO })
+        let rows = self
+            .logits
+            .chunks_exact(VOCAB)
+            .take(keep)
+            .map(LogitsRow::Dense)
+            .collect();
+        Ok(ForwardOutput {
+            rows,
+            simulated_time: Duration::ZERO,
+        })
     }
 
     fn read_block(&self, _: BlockSlot) -> Vec<u8> {
@@ -44,7 +48,11 @@ impl Backend for DenseBackend {
     }
 
     fn write_block(&mut self, _: BlockSlot, bytes: &[u8]) -> Result<(), EngineError> {
-        if bytes == [1] { Ok(()) } else { Err(EngineError::Block("not one byte".into())) }
+        if bytes == [1] {
+            Ok(())
+        } else {
+            Err(EngineError::Block("not one byte".into()))
+        }
     }
 }
 
@@ -60,8 +68,20 @@ fn engine(backend: DenseBackend) -> CoreEngine<DenseBackend> {
         eos_ids: vec![40],
         hash_seed: HashSeed(1),
     };
-    let limits = EngineLimits { max_num_seqs: 4, max_waiting: 4, max_num_batched_tokens: 16, kv_blocks: 64 };
-    CoreEngine::new(backend, Capabilities { card, layout_digest: 5, limits })
+    let limits = EngineLimits {
+        max_num_seqs: 4,
+        max_waiting: 4,
+        max_num_batched_tokens: 16,
+        kv_blocks: 64,
+    };
+    CoreEngine::new(
+        backend,
+        Capabilities {
+            card,
+            layout_digest: 5,
+            limits,
+        },
+    )
 }
 
 fn request(id: u64, prompt: &[TokenId], max_tokens: u32) -> SequenceRequest {
@@ -71,7 +91,12 @@ fn request(id: u64, prompt: &[TokenId], max_tokens: u32) -> SequenceRequest {
         resumed_tokens: 0,
         hash_seed: HashSeed(1),
         sampling: SamplingParams::greedy(),
-        stop: StopParams { max_tokens, min_tokens: 0, token_ids: vec![], ignore_eos: false },
+        stop: StopParams {
+            max_tokens,
+            min_tokens: 0,
+            token_ids: vec![],
+            ignore_eos: false,
+        },
         logprobs: None,
         priority: 0,
         structured_output: None,
@@ -90,19 +115,34 @@ fn run_until_idle(engine: &mut CoreEngine<DenseBackend>) -> Vec<SequenceDelta> {
 }
 
 fn ids(deltas: &[SequenceDelta], id: u64) -> Vec<TokenId> {
-    deltas.iter().filter(|delta| delta.id.0 == id).flat_map(|delta| delta.tokens.iter().map(|token| token.id)).collect()
+    deltas
+        .iter()
+        .filter(|delta| delta.id.0 == id)
+        .flat_map(|delta| delta.tokens.iter().map(|token| token.id))
+        .collect()
 }
 
 #[test]
 fn nan_logits_fail_only_their_sequence() {
     let mut engine = engine(DenseBackend::default());
-    engine.submit(request(1, &[10, 11, 12, 13, 14], 3)).expect("has capacity");
-    engine.submit(request(2, &[20, 21, 22, 23, POISON], 3)).expect("has capacity");
+    engine
+        .submit(request(1, &[10, 11, 12, 13, 14], 3))
+        .expect("has capacity");
+    engine
+        .submit(request(2, &[20, 21, 22, 23, POISON], 3))
+        .expect("has capacity");
     let deltas = run_until_idle(&mut engine);
     assert_eq!(ids(&deltas, 1), [15, 16, 17]);
     let failed: Vec<_> = deltas.iter().filter(|delta| delta.id.0 == 2).collect();
-    assert_eq!((failed.len(), failed[0].tokens.len(), failed[0].finish), (1, 0, Some(FinishReason::Error)));
-    assert_eq!(engine.inventory().len(), 1, "only the successful sequence's block is cached");
+    assert_eq!(
+        (failed.len(), failed[0].tokens.len(), failed[0].finish),
+        (1, 0, Some(FinishReason::Error))
+    );
+    assert_eq!(
+        engine.inventory().len(),
+        1,
+        "only the successful sequence's block is cached"
+    );
     assert!(engine.sampling_states.is_empty());
 }
 
@@ -116,22 +156,50 @@ fn stop_token_is_included_in_output() {
     past_eos.stop.token_ids = vec![41];
     engine.submit(past_eos).expect("has capacity");
     let deltas = run_until_idle(&mut engine);
-    let finish_reasons: Vec<_> = deltas.iter().filter_map(|delta| Some((delta.id.0, delta.finish?))).collect();
-    assert_eq!(finish_reasons, [(2, FinishReason::Length), (1, FinishReason::Stop), (3, FinishReason::Stop)]);
-    assert_eq!((ids(&deltas, 1), ids(&deltas, 2), ids(&deltas, 3)), (vec![39, 40], vec![39], vec![39, 40, 41]));
-    assert!(deltas.iter().take(3).all(|delta| delta.cached_tokens == Some(0)));
+    let finish_reasons: Vec<_> = deltas
+        .iter()
+        .filter_map(|delta| Some((delta.id.0, delta.finish?)))
+        .collect();
+    assert_eq!(
+        finish_reasons,
+        [
+            (2, FinishReason::Length),
+            (1, FinishReason::Stop),
+            (3, FinishReason::Stop)
+        ]
+    );
+    assert_eq!(
+        (ids(&deltas, 1), ids(&deltas, 2), ids(&deltas, 3)),
+        (vec![39, 40], vec![39], vec![39, 40, 41])
+    );
+    assert!(
+        deltas
+            .iter()
+            .take(3)
+            .all(|delta| delta.cached_tokens == Some(0))
+    );
 }
 
 #[test]
 fn sampling_is_unchanged_by_batching_and_resumption() {
     let sampled = |id: u64, prompt: &[TokenId], max_tokens: u32| {
-        let sampling = SamplingParams { temperature: 1.0, top_p: 0.95, seed: 7, ..SamplingParams::greedy() };
-        let mut request = SequenceRequest { sampling, ..request(id, prompt, max_tokens) };
+        let sampling = SamplingParams {
+            temperature: 1.0,
+            top_p: 0.95,
+            seed: 7,
+            ..SamplingParams::greedy()
+        };
+        let mut request = SequenceRequest {
+            sampling,
+            ..request(id, prompt, max_tokens)
+        };
         request.stop.ignore_eos = true;
         request
     };
     let mut unbatched = engine(DenseBackend::default());
-    unbatched.submit(sampled(1, &[5, 6], 20)).expect("has capacity");
+    unbatched
+        .submit(sampled(1, &[5, 6], 20))
+        .expect("has capacity");
     let expected = ids(&run_until_idle(&mut unbatched), 1);
     if expected.contains(&POISON) {
         panic!("choose another seed");
@@ -140,13 +208,18 @@ fn sampling_is_unchanged_by_batching_and_resumption() {
     batch.submit(request(2, &[1; 30], 9)).expect("has capacity");
     batch.submit(sampled(1, &[5, 6], 20)).expect("has capacity");
     assert_eq!(ids(&run_until_idle(&mut batch), 1), expected);
-    batch.submit(sampled(3, &[&[5, 6], &expected[..8]].concat(), 12)).expect("has capacity");
+    batch
+        .submit(sampled(3, &[&[5, 6], &expected[..8]].concat(), 12))
+        .expect("has capacity");
     assert_eq!(ids(&run_until_idle(&mut batch), 3), expected[8..]);
 }
 
 #[test]
 fn missing_logits_row_fails_the_step() {
-    let mut engine = engine(DenseBackend { rows_missing: true, ..DenseBackend::default() });
+    let mut engine = engine(DenseBackend {
+        rows_missing: true,
+        ..DenseBackend::default()
+    });
     engine.submit(request(1, &[1], 1)).expect("has capacity");
     assert!(matches!(engine.step(), Err(EngineError::Step(_))));
 }
@@ -156,5 +229,11 @@ fn empty_engine_reports_idle() {
     let mut engine = engine(DenseBackend::default());
     assert!(engine.step().expect("step").idle);
     assert!(!engine.cancel(SequenceId(9)));
-    assert_eq!(engine.load(), EngineLoad { blocks_total: 64, ..EngineLoad::default() });
+    assert_eq!(
+        engine.load(),
+        EngineLoad {
+            blocks_total: 64,
+            ..EngineLoad::default()
+        }
+    );
 }

@@ -3,21 +3,17 @@
 //! Files are hashed with XXH3-128. Digests are cached by path, inode, size, mtime and ctime, as in
 //! Git's index. The ctime catches tools that preserve the mtime, such as `cp -p` and `rsync -t`.
 
-use std::fs;
 use std::fs::File;
-use std::io;
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
-use std::path::PathBuf;
-use std::time::Duration;
-use std::time::SystemTime;
-use std::time::UNIX_EPOCH;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{fs, io};
 
+use starling_protocol::model::hash_fields;
 use twox_hash::XxHash3_128;
 
 use crate::error::LoadError;
-use starling_protocol::model::hash_fields;
 
 const WEIGHT_EXTENSIONS: [&str; 5] = ["safetensors", "gguf", "bin", "pt", "pth"];
 /// Files that determine how the weights are interpreted.
@@ -56,11 +52,20 @@ struct CheckpointFile {
 impl Checkpoint {
     /// Lists a Hugging Face model directory or a GGUF file with its shards.
     pub fn list(path: &Path) -> Result<Self, LoadError> {
-        let paths = if path.is_dir() { list_directory(path) } else { list_shards(path) };
+        let paths = if path.is_dir() {
+            list_directory(path)
+        } else {
+            list_shards(path)
+        };
         let mut paths = paths.map_err(io_error(path))?;
         paths.sort();
-        let files = paths.iter().map(|path| CheckpointFile::stat(path).map_err(io_error(path)));
-        Ok(Self { files: files.collect::<Result<_, _>>()?, listed_path: path.to_owned() })
+        let files = paths
+            .iter()
+            .map(|path| CheckpointFile::stat(path).map_err(io_error(path)));
+        Ok(Self {
+            files: files.collect::<Result<_, _>>()?,
+            listed_path: path.to_owned(),
+        })
     }
 
     /// Returns false for a directory that holds only a tokenizer and configuration.
@@ -73,8 +78,13 @@ impl Checkpoint {
         if Self::list(&self.listed_path)? == *self {
             return Ok(());
         }
-        let reason = "model files changed while being read; wait for the copy to finish, then restart".to_owned();
-        Err(LoadError::Malformed { path: self.listed_path.clone(), reason })
+        let reason =
+            "model files changed while being read; wait for the copy to finish, then restart"
+                .to_owned();
+        Err(LoadError::Malformed {
+            path: self.listed_path.clone(),
+            reason,
+        })
     }
 
     /// Returns the digest in hex, which does not depend on where the files are. `progress` receives
@@ -91,7 +101,10 @@ impl Checkpoint {
         for file in &self.files {
             let cache = cache.filter(|_| file.ctime + TIMESTAMP_GRANULARITY < now);
             let mut on_read = |bytes| progress((done_bytes + bytes) as f32 / total_bytes as f32);
-            digests.push(file.digest(cache, &mut on_read).map_err(io_error(&file.path))?);
+            digests.push(
+                file.digest(cache, &mut on_read)
+                    .map_err(io_error(&file.path))?,
+            );
             done_bytes += file.len;
         }
         self.ensure_unchanged()?;
@@ -102,8 +115,18 @@ impl Checkpoint {
 impl CheckpointFile {
     fn stat(path: &Path) -> io::Result<Self> {
         let meta = fs::metadata(path)?;
-        let times = [meta.mtime(), meta.mtime_nsec(), meta.ctime(), meta.ctime_nsec()];
-        let key = format!("{} {} {} {times:?}", path.canonicalize()?.display(), meta.ino(), meta.len());
+        let times = [
+            meta.mtime(),
+            meta.mtime_nsec(),
+            meta.ctime(),
+            meta.ctime_nsec(),
+        ];
+        let key = format!(
+            "{} {} {} {times:?}",
+            path.canonicalize()?.display(),
+            meta.ino(),
+            meta.len()
+        );
         Ok(Self {
             path: path.to_owned(),
             len: meta.len(),
@@ -113,9 +136,12 @@ impl CheckpointFile {
     }
 
     fn digest(&self, cache: Option<&Path>, on_read: &mut dyn FnMut(u64)) -> io::Result<String> {
-        let Some(cache) = cache else { return self.hash_contents(on_read) };
+        let Some(cache) = cache else {
+            return self.hash_contents(on_read);
+        };
         let entry = cache.join(format!("{:032x}", self.cache_key));
-        let is_complete = |text: &String| text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let is_complete =
+            |text: &String| text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         if let Some(digest) = fs::read_to_string(&entry).ok().filter(is_complete) {
             return Ok(digest);
         }
@@ -131,7 +157,12 @@ impl CheckpointFile {
         let mut hasher = XxHash3_128::new();
         let mut buffer = Vec::with_capacity(READ_BUFFER_BYTES);
         let mut offset = 0;
-        while file.by_ref().take(READ_BUFFER_BYTES as u64).read_to_end(&mut buffer)? > 0 {
+        while file
+            .by_ref()
+            .take(READ_BUFFER_BYTES as u64)
+            .read_to_end(&mut buffer)?
+            > 0
+        {
             hasher.write(&buffer);
             offset += buffer.len() as u64;
             on_read(offset);
@@ -154,9 +185,16 @@ fn list_directory(directory: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Expands llama.cpp's `NAME-00001-of-NNNNN.gguf` to all shards of the model.
 fn list_shards(file: &Path) -> io::Result<Vec<PathBuf>> {
-    let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let name = |path: &Path| {
+        path.file_name()
+            .unwrap_or_default()
+            .to_string_lossy()
+            .into_owned()
+    };
     let first = name(file);
-    let Some((prefix, suffix)) = first.rsplit_once("-00001-of-") else { return Ok(vec![file.to_owned()]) };
+    let Some((prefix, suffix)) = first.rsplit_once("-00001-of-") else {
+        return Ok(vec![file.to_owned()]);
+    };
     let mut shards = list_directory(&file.with_file_name("."))?;
     shards.retain(|path| {
         let shard = name(path);
@@ -177,5 +215,8 @@ fn is_weights(path: &Path) -> bool {
 }
 
 fn io_error(path: &Path) -> impl FnOnce(io::Error) -> LoadError {
-    move |source| LoadError::Io { path: path.to_owned(), source }
+    move |source| LoadError::Io {
+        path: path.to_owned(),
+        source,
+    }
 }

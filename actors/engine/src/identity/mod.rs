@@ -9,11 +9,11 @@ mod checkpoint;
 #[cfg(test)]
 mod tests;
 
-use starling_protocol::model::hash_fields;
 use std::path::PathBuf;
 
 use starling_ids::ModelId;
 use starling_kv::hash::HashSeed;
+use starling_protocol::model::hash_fields;
 
 pub use self::checkpoint::Checkpoint;
 
@@ -49,7 +49,19 @@ impl KvIdentity<'_> {
     /// Returns the seed of the model's block hash chains.
     #[must_use]
     pub fn hash_seed(&self) -> HashSeed {
-        let Self { model, checkpoint, numerics, bundle_digest, revision } = *self;
-        HashSeed(hash_fields([model.as_str(), checkpoint, numerics, bundle_digest, revision.unwrap_or_default()]))
+        let Self {
+            model,
+            checkpoint,
+            numerics,
+            bundle_digest,
+            revision,
+        } = *self;
+        HashSeed(hash_fields([
+            model.as_str(),
+            checkpoint,
+            numerics,
+            bundle_digest,
+            revision.unwrap_or_default(),
+        ]))
     }
 }

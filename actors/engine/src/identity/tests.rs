@@ -2,8 +2,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::fs::File;
 use std::path::Path;
-use std::time::Duration;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use tempfile::TempDir;
 
@@ -21,7 +20,10 @@ fn model_directory(config: &str, weights: &str) -> TempDir {
 fn digest(model: &TempDir, cache: Option<&Path>) -> (String, bool) {
     let later = SystemTime::now() + Duration::from_secs(3_600);
     let mut read = false;
-    let digest = Checkpoint::list(model.path()).unwrap().digest(cache, later, &mut |_| read = true).unwrap();
+    let digest = Checkpoint::list(model.path())
+        .unwrap()
+        .digest(cache, later, &mut |_| read = true)
+        .unwrap();
     (digest, read)
 }
 
@@ -32,7 +34,10 @@ fn digest_covers_weights_and_config_but_not_location_or_trainer_state() {
     fs::write(copy.path().join("optimizer.pt"), "state").unwrap();
     assert_eq!(digest(&copy, None), original);
     assert_ne!(digest(&model_directory("{}", "aaab"), None), original);
-    assert_ne!(digest(&model_directory(r#"{"rope_theta":5}"#, "aaaa"), None), original);
+    assert_ne!(
+        digest(&model_directory(r#"{"rope_theta":5}"#, "aaaa"), None),
+        original
+    );
 }
 
 #[test]
@@ -58,7 +63,12 @@ fn overwrite_that_preserves_size_and_mtime_invalidates_the_cache() {
     // Repeats until the file system's clock has ticked.
     let detected = (0..1_000_000).any(|_| {
         fs::write(&weights, "bbbb").unwrap();
-        File::options().write(true).open(&weights).unwrap().set_modified(mtime).unwrap();
+        File::options()
+            .write(true)
+            .open(&weights)
+            .unwrap()
+            .set_modified(mtime)
+            .unwrap();
         listing.ensure_unchanged().is_err()
     });
     assert!(detected);
@@ -70,21 +80,45 @@ fn freshly_written_files_are_not_cached() {
     let now = SystemTime::now();
     let model = model_directory("{}", "aaaa");
     let cache = tempfile::tempdir().unwrap();
-    Checkpoint::list(model.path()).unwrap().digest(Some(cache.path()), now, &mut |_| {}).unwrap();
+    Checkpoint::list(model.path())
+        .unwrap()
+        .digest(Some(cache.path()), now, &mut |_| {})
+        .unwrap();
     assert_eq!(fs::read_dir(cache.path()).unwrap().count(), 0);
 }
 
 #[test]
 fn every_identity_field_changes_the_hash_seed() {
     let [model, other] = ["a", "b"].map(|name| ModelId::new(name).unwrap());
-    let base = KvIdentity { model: &model, checkpoint: "", numerics: "", bundle_digest: "", revision: None };
+    let base = KvIdentity {
+        model: &model,
+        checkpoint: "",
+        numerics: "",
+        bundle_digest: "",
+        revision: None,
+    };
     let identities = [
         base,
-        KvIdentity { model: &other, ..base },
-        KvIdentity { checkpoint: "x", ..base },
-        KvIdentity { numerics: "x", ..base },
-        KvIdentity { bundle_digest: "x", ..base },
-        KvIdentity { revision: Some("x"), ..base },
+        KvIdentity {
+            model: &other,
+            ..base
+        },
+        KvIdentity {
+            checkpoint: "x",
+            ..base
+        },
+        KvIdentity {
+            numerics: "x",
+            ..base
+        },
+        KvIdentity {
+            bundle_digest: "x",
+            ..base
+        },
+        KvIdentity {
+            revision: Some("x"),
+            ..base
+        },
     ];
     let seeds: BTreeSet<_> = identities.iter().map(KvIdentity::hash_seed).collect();
     assert_eq!(seeds.len(), identities.len());
@@ -97,7 +131,10 @@ fn digest_of_a_split_gguf_covers_every_shard() {
         let first = directory.path().join("m-00001-of-00002.gguf");
         fs::write(&first, "metadata").unwrap();
         fs::write(directory.path().join("m-00002-of-00002.gguf"), weights).unwrap();
-        Checkpoint::list(&first).unwrap().digest(None, SystemTime::now(), &mut |_| {}).unwrap()
+        Checkpoint::list(&first)
+            .unwrap()
+            .digest(None, SystemTime::now(), &mut |_| {})
+            .unwrap()
     });
     assert_ne!(original, retrained);
 }

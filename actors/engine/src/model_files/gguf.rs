@@ -65,8 +65,16 @@ struct Cursor<'a> {
 
 impl<'a> Cursor<'a> {
     fn take(&mut self, len: usize, field: &str) -> Result<&'a [u8], String> {
-        let end = self.position.checked_add(len).filter(|&end| end <= self.bytes.len());
-        let end = end.ok_or_else(|| format!("{field} at byte {} reaches past the end of the file", self.position))?;
+        let end = self
+            .position
+            .checked_add(len)
+            .filter(|&end| end <= self.bytes.len());
+        let end = end.ok_or_else(|| {
+            format!(
+                "{field} at byte {} reaches past the end of the file",
+                self.position
+            )
+        })?;
         let slice = &self.bytes[self.position..end];
         self.position = end;
         Ok(slice)
@@ -90,8 +98,13 @@ impl<'a> Cursor<'a> {
     fn count(&mut self, min_item_bytes: usize, field: &str) -> Result<usize, String> {
         let count = self.u64(field)?;
         let remaining = (self.bytes.len() - self.position) as u64;
-        if count.checked_mul(min_item_bytes as u64).is_none_or(|needed| needed > remaining) {
-            return Err(format!("{field} is {count}, more than the {remaining} bytes left in the file can hold"));
+        if count
+            .checked_mul(min_item_bytes as u64)
+            .is_none_or(|needed| needed > remaining)
+        {
+            return Err(format!(
+                "{field} is {count}, more than the {remaining} bytes left in the file can hold"
+            ));
         }
         usize::try_from(count).map_err(|_| format!("{field} overflows usize"))
     }
@@ -99,7 +112,9 @@ impl<'a> Cursor<'a> {
     fn text(&mut self, field: &str) -> Result<String, String> {
         let len = self.count(1, field)?;
         let bytes = self.take(len, field)?;
-        std::str::from_utf8(bytes).map(str::to_owned).map_err(|_| format!("{field} is not UTF-8"))
+        std::str::from_utf8(bytes)
+            .map(str::to_owned)
+            .map_err(|_| format!("{field} is not UTF-8"))
     }
 
     fn scalar(&mut self, kind: u32, key: &str) -> Result<Value, String> {
@@ -126,7 +141,9 @@ impl<'a> Cursor<'a> {
             return self.scalar(kind, key);
         }
         if depth >= MAX_NESTING {
-            return Err(format!("metadata {key:?} nests arrays deeper than {MAX_NESTING}"));
+            return Err(format!(
+                "metadata {key:?} nests arrays deeper than {MAX_NESTING}"
+            ));
         }
         let kind = self.u32(key)?;
         let min_item_bytes = match kind {
@@ -138,7 +155,11 @@ impl<'a> Cursor<'a> {
         };
         let count = self.count(min_item_bytes, key)?;
         if kind == 8 {
-            return Ok(Value::Texts((0..count).map(|_| self.text(key)).collect::<Result<_, _>>()?));
+            return Ok(Value::Texts(
+                (0..count)
+                    .map(|_| self.text(key))
+                    .collect::<Result<_, _>>()?,
+            ));
         }
         let mut numbers = Vec::new();
         for _ in 0..count {
@@ -150,14 +171,20 @@ impl<'a> Cursor<'a> {
                 _ => {}
             }
         }
-        Ok(if numbers.len() == count { Value::Numbers(numbers) } else { Value::Skipped(count as u64) })
+        Ok(if numbers.len() == count {
+            Value::Numbers(numbers)
+        } else {
+            Value::Skipped(count as u64)
+        })
     }
 
     fn tensor(&mut self) -> Result<(String, TensorInfo, u64), String> {
         let name = self.text("a tensor's name")?;
         let dimensions = self.u32(&name)?;
         if dimensions == 0 || dimensions > MAX_DIMENSIONS {
-            return Err(format!("tensor {name:?} has {dimensions} dimensions, 1 to {MAX_DIMENSIONS} are allowed"));
+            return Err(format!(
+                "tensor {name:?} has {dimensions} dimensions, 1 to {MAX_DIMENSIONS} are allowed"
+            ));
         }
         let overflow = || format!("tensor {name:?} is too large for this machine");
         let cols = usize::try_from(self.u64(&name)?).map_err(|_| overflow())?;
@@ -168,14 +195,32 @@ impl<'a> Cursor<'a> {
         }
         let code = self.u32(&name)?;
         let kind = TensorType::from_gguf(code).ok_or_else(|| {
-            format!("tensor {name:?} has type {code}, which is not supported: use {}", TensorType::NAMES)
+            format!(
+                "tensor {name:?} has type {code}, which is not supported: use {}",
+                TensorType::NAMES
+            )
         })?;
         if cols == 0 || cols % kind.block_elements() != 0 {
-            return Err(format!("tensor {name:?} has rows of {cols}, not a multiple of {}", kind.block_elements()));
+            return Err(format!(
+                "tensor {name:?} has rows of {cols}, not a multiple of {}",
+                kind.block_elements()
+            ));
         }
-        let len = kind.row_bytes(cols).and_then(|row| row.checked_mul(rows)).ok_or_else(overflow)?;
+        let len = kind
+            .row_bytes(cols)
+            .and_then(|row| row.checked_mul(rows))
+            .ok_or_else(overflow)?;
         let offset = self.u64(&name)?;
-        Ok((name, TensorInfo { kind, cols, rows, bytes: 0..len }, offset))
+        Ok((
+            name,
+            TensorInfo {
+                kind,
+                cols,
+                rows,
+                bytes: 0..len,
+            },
+            offset,
+        ))
     }
 }
 
@@ -188,7 +233,9 @@ impl Gguf {
         }
         let version = cursor.u32("the version")?;
         if !(2..=3).contains(&version) {
-            return Err(format!("GGUF version {version} is not supported, versions 2 and 3 are"));
+            return Err(format!(
+                "GGUF version {version} is not supported, versions 2 and 3 are"
+            ));
         }
         let tensor_count = cursor.count(24, "the number of tensors")?;
         let metadata_count = cursor.count(13, "the number of metadata entries")?;
@@ -206,15 +253,25 @@ impl Gguf {
         let alignment = match metadata.get("general.alignment") {
             None => DEFAULT_ALIGNMENT,
             Some(&Value::Unsigned(n)) if n.is_power_of_two() && n <= 1 << 20 => n as usize,
-            Some(other) => return Err(format!("general.alignment is {other:?}, a power of two is needed")),
+            Some(other) => {
+                return Err(format!(
+                    "general.alignment is {other:?}, a power of two is needed"
+                ));
+            }
         };
         let data_start = cursor.position.next_multiple_of(alignment);
         let mut tensors = HashMap::new();
         for (name, mut info, offset) in entries {
-            let start = usize::try_from(offset).ok().and_then(|offset| data_start.checked_add(offset));
-            let end = start.and_then(|start| start.checked_add(info.bytes.end)).filter(|&end| end <= bytes.len());
+            let start = usize::try_from(offset)
+                .ok()
+                .and_then(|offset| data_start.checked_add(offset));
+            let end = start
+                .and_then(|start| start.checked_add(info.bytes.end))
+                .filter(|&end| end <= bytes.len());
             let (Some(start), Some(end)) = (start, end) else {
-                return Err(format!("tensor {name:?} reaches past the end of the file: is the download complete?"));
+                return Err(format!(
+                    "tensor {name:?} reaches past the end of the file: is the download complete?"
+                ));
             };
             info.bytes = start..end;
             tensors.insert(name, info);
@@ -300,9 +357,17 @@ mod tests {
 
     #[test]
     fn wrong_magic_or_version_is_rejected() {
-        assert!(Gguf::parse(b"PK\x03\x04").unwrap_err().contains("not a GGUF file"));
+        assert!(
+            Gguf::parse(b"PK\x03\x04")
+                .unwrap_err()
+                .contains("not a GGUF file")
+        );
         assert!(Gguf::parse(b"").unwrap_err().contains("not a GGUF file"));
-        assert!(Gguf::parse(b"GGUF\x01\0\0\0").unwrap_err().contains("version 1"));
+        assert!(
+            Gguf::parse(b"GGUF\x01\0\0\0")
+                .unwrap_err()
+                .contains("version 1")
+        );
     }
 
     #[test]

@@ -3,12 +3,11 @@
 //! Unknown tokenizer models and pre-tokenizers are rejected, because an approximation would
 //! silently degrade output.
 
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 use starling_ids::TokenId;
+use starling_protocol::tokenizer::TokenizerBundle;
 
 use super::gguf::Gguf;
-use starling_protocol::tokenizer::TokenizerBundle;
 
 /// GGUF token type codes.
 const CONTROL: f64 = 3.0;
@@ -18,7 +17,13 @@ const USER_DEFINED: f64 = 4.0;
 const LLAMA3_SPLIT: &str = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
 
 /// Control tokens that end a turn in common chat formats, in addition to the declared EOS token.
-const EOS_TOKENS: [&str; 5] = ["<|endoftext|>", "<|im_end|>", "<|eot_id|>", "<|end_of_text|>", "</s>"];
+const EOS_TOKENS: [&str; 5] = [
+    "<|endoftext|>",
+    "<|im_end|>",
+    "<|eot_id|>",
+    "<|end_of_text|>",
+    "</s>",
+];
 
 /// A tokenizer extracted from GGUF metadata.
 pub struct GgufTokenizer {
@@ -39,14 +44,20 @@ fn pre_tokenizer(name: &str) -> Result<(Value, bool), String> {
     match name {
         "smollm" => {
             let digits = json!({"type": "Digits", "individual_digits": true});
-            Ok((json!({"type": "Sequence", "pretokenizers": [digits, byte_level(true)]}), false))
+            Ok((
+                json!({"type": "Sequence", "pretokenizers": [digits, byte_level(true)]}),
+                false,
+            ))
         }
         "gpt2" | "gpt-2" | "default" => Ok((byte_level(true), false)),
         "llama-bpe" | "llama3" | "llama-v3" => {
             let split = json!({
                 "type": "Split", "pattern": {"Regex": LLAMA3_SPLIT}, "behavior": "Isolated", "invert": false
             });
-            Ok((json!({"type": "Sequence", "pretokenizers": [split, byte_level(false)]}), true))
+            Ok((
+                json!({"type": "Sequence", "pretokenizers": [split, byte_level(false)]}),
+                true,
+            ))
         }
         other => Err(format!(
             "pre-tokenizer {other:?} is not supported; supported: smollm, gpt2, llama-bpe. \
@@ -67,10 +78,17 @@ impl GgufTokenizer {
                 ));
             }
         }
-        let tokens = gguf.texts("tokenizer.ggml.tokens").ok_or("tokenizer.ggml.tokens is missing")?;
-        let merges = gguf.texts("tokenizer.ggml.merges").ok_or("tokenizer.ggml.merges is missing")?;
-        let types = gguf.numbers("tokenizer.ggml.token_type").unwrap_or_default();
-        let (pre_tokenizer_json, ignore_merges) = pre_tokenizer(gguf.text("tokenizer.ggml.pre").unwrap_or("default"))?;
+        let tokens = gguf
+            .texts("tokenizer.ggml.tokens")
+            .ok_or("tokenizer.ggml.tokens is missing")?;
+        let merges = gguf
+            .texts("tokenizer.ggml.merges")
+            .ok_or("tokenizer.ggml.merges is missing")?;
+        let types = gguf
+            .numbers("tokenizer.ggml.token_type")
+            .unwrap_or_default();
+        let (pre_tokenizer_json, ignore_merges) =
+            pre_tokenizer(gguf.text("tokenizer.ggml.pre").unwrap_or("default"))?;
         let special = |id: usize| types.get(id).copied() == Some(CONTROL);
         let added: Vec<Value> = (0..tokens.len())
             .filter(|&id| special(id) || types.get(id).copied() == Some(USER_DEFINED))
@@ -81,9 +99,15 @@ impl GgufTokenizer {
                 })
             })
             .collect();
-        let vocab: serde_json::Map<String, Value> =
-            tokens.iter().enumerate().map(|(id, token)| (token.clone(), id.into())).collect();
-        let merges = merges.iter().map(|merge| parse_merge(merge)).collect::<Result<Vec<_>, _>>()?;
+        let vocab: serde_json::Map<String, Value> = tokens
+            .iter()
+            .enumerate()
+            .map(|(id, token)| (token.clone(), id.into()))
+            .collect();
+        let merges = merges
+            .iter()
+            .map(|merge| parse_merge(merge))
+            .collect::<Result<Vec<_>, _>>()?;
         let tokenizer = json!({
             "version": "1.0", "truncation": null, "padding": null, "added_tokens": added, "normalizer": null,
             "pre_tokenizer": pre_tokenizer_json, "post_processor": byte_level(false), "decoder": byte_level(false),
@@ -93,12 +117,17 @@ impl GgufTokenizer {
                 "ignore_merges": ignore_merges, "vocab": vocab, "merges": merges
             }
         });
-        let id = |key: &str| gguf.unsigned(key).and_then(|id| usize::try_from(id).ok()).filter(|&id| id < tokens.len());
+        let id = |key: &str| {
+            gguf.unsigned(key)
+                .and_then(|id| usize::try_from(id).ok())
+                .filter(|&id| id < tokens.len())
+        };
         let bos = id("tokenizer.ggml.bos_token_id");
         let eos = id("tokenizer.ggml.eos_token_id");
         let eot = id("tokenizer.ggml.eot_token_id");
-        let common_eos =
-            EOS_TOKENS.iter().filter_map(|text| (0..tokens.len()).find(|&id| special(id) && tokens[id] == *text));
+        let common_eos = EOS_TOKENS
+            .iter()
+            .filter_map(|text| (0..tokens.len()).find(|&id| special(id) && tokens[id] == *text));
         let mut eos_ids: Vec<TokenId> = Vec::new();
         for id in eos.into_iter().chain(eot).chain(common_eos) {
             let id = id as TokenId;
@@ -112,15 +141,23 @@ impl GgufTokenizer {
             bos_token: bos.map(|id| tokens[id].clone()),
             eos_token: eos.map(|id| tokens[id].clone()),
             // Llama 3 files omit this key but require a BOS token.
-            add_bos: gguf.bool("tokenizer.ggml.add_bos_token").unwrap_or(ignore_merges),
+            add_bos: gguf
+                .bool("tokenizer.ggml.add_bos_token")
+                .unwrap_or(ignore_merges),
             sampling_defaults: Default::default(),
         };
-        Ok(Self { bundle, eos_ids, vocab_size: tokens.len() })
+        Ok(Self {
+            bundle,
+            eos_ids,
+            vocab_size: tokens.len(),
+        })
     }
 }
 
 /// A merge is two tokens with a space between; byte-level tokens hold no space themselves.
 fn parse_merge(merge: &str) -> Result<Value, String> {
-    let (left, right) = merge.split_once(' ').ok_or_else(|| format!("merge {merge:?} is not two tokens"))?;
+    let (left, right) = merge
+        .split_once(' ')
+        .ok_or_else(|| format!("merge {merge:?} is not two tokens"))?;
     Ok(json!([left, right]))
 }

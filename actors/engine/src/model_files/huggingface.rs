@@ -2,30 +2,43 @@
 
 use std::fs;
 use std::path::Path;
+
 use serde_json::Value;
 use starling_ids::TokenId;
-use super::ModelMetadata;
-use crate::error::LoadError;
 use starling_protocol::sampling::SamplingDefaults;
 use starling_protocol::tokenizer::TokenizerBundle;
 
+use super::ModelMetadata;
+use crate::error::LoadError;
+
 /// Builds a [`LoadError::Malformed`] for `path`.
 pub fn malformed(path: &Path, reason: impl Into<String>) -> LoadError {
-    LoadError::Malformed { path: path.to_owned(), reason: reason.into() }
+    LoadError::Malformed {
+        path: path.to_owned(),
+        reason: reason.into(),
+    }
 }
 
 fn read(path: &Path) -> Result<String, LoadError> {
-    fs::read_to_string(path).map_err(|source| LoadError::Io { path: path.to_owned(), source })
+    fs::read_to_string(path).map_err(|source| LoadError::Io {
+        path: path.to_owned(),
+        source,
+    })
 }
 
 /// Reads and parses a JSON file.
 pub fn read_json(path: &Path) -> Result<Value, LoadError> {
-    serde_json::from_str(&read(path)?).map_err(|error| malformed(path, format!("not JSON: {error}")))
+    serde_json::from_str(&read(path)?)
+        .map_err(|error| malformed(path, format!("not JSON: {error}")))
 }
 
 /// Reads a JSON file, or returns `Null` if it does not exist.
 pub fn read_optional_json(path: &Path) -> Result<Value, LoadError> {
-    if path.exists() { read_json(path) } else { Ok(Value::Null) }
+    if path.exists() {
+        read_json(path)
+    } else {
+        Ok(Value::Null)
+    }
 }
 
 /// Reads the metadata of a model directory, which need not contain weights.
@@ -34,7 +47,9 @@ pub(super) fn read_metadata(path: &Path) -> Result<ModelMetadata, LoadError> {
     let json = read_json(&config_path)?;
     // Multimodal models nest these keys under `text_config`.
     let count = |key: &str| {
-        let value = json[key].as_u64().or_else(|| json["text_config"][key].as_u64());
+        let value = json[key]
+            .as_u64()
+            .or_else(|| json["text_config"][key].as_u64());
         let value = value.and_then(|value| u32::try_from(value).ok());
         value.ok_or_else(|| malformed(&config_path, format!("{key} is missing or not a count")))
     };
@@ -46,12 +61,20 @@ pub(super) fn read_metadata(path: &Path) -> Result<ModelMetadata, LoadError> {
     if eos_ids.is_empty() {
         eos_ids = self::eos_ids(&json["text_config"], &Value::Null);
     }
-    Ok(ModelMetadata { bundle, eos_ids, vocab_size, context_length })
+    Ok(ModelMetadata {
+        bundle,
+        eos_ids,
+        vocab_size,
+        context_length,
+    })
 }
 
 /// A special token is a string, or an object with its text.
 fn token_text(value: &Value) -> Option<String> {
-    value.as_str().or(value["content"].as_str()).map(str::to_owned)
+    value
+        .as_str()
+        .or(value["content"].as_str())
+        .map(str::to_owned)
 }
 
 /// Reads the tokenizer and chat template in `path`. `generation` is the parsed
@@ -62,15 +85,31 @@ pub fn read_bundle(path: &Path, generation: &Value) -> Result<TokenizerBundle, L
         .map_err(|error| malformed(&path.join("tokenizer.json"), format!("not JSON: {error}")))?;
     let settings = read_optional_json(&path.join("tokenizer_config.json"))?;
     let template_path = path.join("chat_template.jinja");
-    let chat_template =
-        if template_path.exists() { Some(read(&template_path)?) } else { chat_template(&settings["chat_template"]) };
+    let chat_template = if template_path.exists() {
+        Some(read(&template_path)?)
+    } else {
+        chat_template(&settings["chat_template"])
+    };
     let bos_token = token_text(&settings["bos_token"]);
     // Without `add_bos_token`, infer the setting from the post-processor.
-    let prepends_bos = || bos_token.as_ref().is_some_and(|bos| prepends_token(&parsed["post_processor"], bos));
-    let add_bos = settings["add_bos_token"].as_bool().unwrap_or_else(prepends_bos);
+    let prepends_bos = || {
+        bos_token
+            .as_ref()
+            .is_some_and(|bos| prepends_token(&parsed["post_processor"], bos))
+    };
+    let add_bos = settings["add_bos_token"]
+        .as_bool()
+        .unwrap_or_else(prepends_bos);
     let eos_token = token_text(&settings["eos_token"]);
     let sampling_defaults = SamplingDefaults::from_generation_config(generation);
-    Ok(TokenizerBundle { tokenizer_json, chat_template, bos_token, eos_token, add_bos, sampling_defaults })
+    Ok(TokenizerBundle {
+        tokenizer_json,
+        chat_template,
+        bos_token,
+        eos_token,
+        add_bos,
+        sampling_defaults,
+    })
 }
 
 /// One template, or the one named `default` of several.
@@ -78,14 +117,19 @@ fn chat_template(value: &Value) -> Option<String> {
     if let Some(text) = value.as_str() {
         return Some(text.to_owned());
     }
-    let named = value.as_array()?.iter().find(|entry| entry["name"] == "default")?;
+    let named = value
+        .as_array()?
+        .iter()
+        .find(|entry| entry["name"] == "default")?;
     named["template"].as_str().map(str::to_owned)
 }
 
 /// Returns whether a post-processor, or one nested in it, prepends `token` to a single input.
 fn prepends_token(processor: &Value, token: &str) -> bool {
     let single = processor["single"].as_array();
-    let direct = single.and_then(|parts| parts.first()).is_some_and(|part| part["SpecialToken"]["id"] == token);
+    let direct = single
+        .and_then(|parts| parts.first())
+        .is_some_and(|part| part["SpecialToken"]["id"] == token);
     let nested = processor["processors"].as_array();
     direct || nested.is_some_and(|parts| parts.iter().any(|part| prepends_token(part, token)))
 }
@@ -94,8 +138,14 @@ fn prepends_token(processor: &Value, token: &str) -> bool {
 pub fn eos_ids(config: &Value, generation: &Value) -> Vec<TokenId> {
     let mut ids = Vec::new();
     for value in [&config["eos_token_id"], &generation["eos_token_id"]] {
-        let listed = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
-        for id in listed.iter().filter_map(Value::as_u64).filter_map(|id| TokenId::try_from(id).ok()) {
+        let listed = value
+            .as_array()
+            .map_or(std::slice::from_ref(value), Vec::as_slice);
+        for id in listed
+            .iter()
+            .filter_map(Value::as_u64)
+            .filter_map(|id| TokenId::try_from(id).ok())
+        {
             if !ids.contains(&id) {
                 ids.push(id);
             }

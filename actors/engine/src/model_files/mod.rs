@@ -1,25 +1,29 @@
 //! Reads model metadata and tokenizers from GGUF files and Hugging Face directories, without
 //! loading weights.
 
-pub mod gguf_tokenizer;
 pub mod gguf;
+pub mod gguf_tokenizer;
 pub mod huggingface;
 pub mod tensor_type;
 
 use std::fs::File;
 use std::path::Path;
-use memmap2::Mmap;
-use starling_ids::ModelId;
-use starling_ids::TokenId;
+
 use gguf::Gguf;
 use gguf_tokenizer::GgufTokenizer;
-use crate::error::LoadError;
+use memmap2::Mmap;
+use starling_ids::{ModelId, TokenId};
 use starling_protocol::tokenizer::TokenizerBundle;
+
+use crate::error::LoadError;
 
 /// Maps a file into memory.
 #[expect(unsafe_code, reason = "memory mapping has no safe API")]
 pub fn map_file(path: &Path) -> Result<Mmap, LoadError> {
-    let io = |source| LoadError::Io { path: path.to_owned(), source };
+    let io = |source| LoadError::Io {
+        path: path.to_owned(),
+        source,
+    };
     let file = File::open(path).map_err(io)?;
     // SAFETY: the mapping is read-only. If another process truncates the file, this process
     // receives SIGBUS, as with any memory-mapped input.
@@ -43,14 +47,28 @@ pub fn read_metadata(path: &Path) -> Result<ModelMetadata, LoadError> {
     if path.is_dir() {
         return huggingface::read_metadata(path);
     }
-    let malformed = |reason| LoadError::Malformed { path: path.to_owned(), reason };
+    let malformed = |reason| LoadError::Malformed {
+        path: path.to_owned(),
+        reason,
+    };
     let file = Gguf::parse(&map_file(path)?).map_err(malformed)?;
-    let GgufTokenizer { bundle, eos_ids, vocab_size } = GgufTokenizer::build(&file).map_err(malformed)?;
+    let GgufTokenizer {
+        bundle,
+        eos_ids,
+        vocab_size,
+    } = GgufTokenizer::build(&file).map_err(malformed)?;
     let key = format!("{}.context_length", file.architecture());
-    let context = file.unsigned(&key).ok_or_else(|| malformed(format!("metadata {key:?} is missing")))?;
+    let context = file
+        .unsigned(&key)
+        .ok_or_else(|| malformed(format!("metadata {key:?} is missing")))?;
     let vocab_size = u32::try_from(vocab_size).unwrap_or(u32::MAX);
     let context_length = u32::try_from(context).unwrap_or(u32::MAX);
-    Ok(ModelMetadata { bundle, eos_ids, vocab_size, context_length })
+    Ok(ModelMetadata {
+        bundle,
+        eos_ids,
+        vocab_size,
+        context_length,
+    })
 }
 
 /// Derives a model name: the Hub repository, or the file stem without its quantization suffix.
@@ -59,9 +77,17 @@ pub fn default_model_name(path: &Path) -> Result<ModelId, LoadError> {
         return Ok(id);
     }
     // Resolve paths like `.`, but not symlinks, whose target may be named by a hash.
-    let resolved = if path.file_name().is_none() { path.canonicalize().ok() } else { None };
+    let resolved = if path.file_name().is_none() {
+        path.canonicalize().ok()
+    } else {
+        None
+    };
     let full = resolved.unwrap_or_else(|| path.to_owned());
-    let part = if full.is_dir() { full.file_name() } else { full.file_stem() };
+    let part = if full.is_dir() {
+        full.file_name()
+    } else {
+        full.file_stem()
+    };
     let stem = part.unwrap_or(path.as_os_str()).to_string_lossy();
     let is_quantization = |suffix: &str| {
         let mut chars = suffix.chars();
@@ -73,14 +99,19 @@ pub fn default_model_name(path: &Path) -> Result<ModelId, LoadError> {
         Some((name, suffix)) if is_quantization(suffix) && !name.is_empty() => name,
         _ => &stem,
     };
-    ModelId::new(name).map_err(|error| LoadError::Options(format!("{error}; set a served model name")))
+    ModelId::new(name)
+        .map_err(|error| LoadError::Options(format!("{error}; set a served model name")))
 }
 
 /// Returns `ORG/NAME` if `snapshot` is in the Hugging Face Hub cache.
 #[must_use]
 pub fn repo_from_snapshot(snapshot: &Path) -> Option<String> {
     let snapshots = snapshot.parent().filter(|dir| dir.ends_with("snapshots"))?;
-    let name = snapshots.parent()?.file_name()?.to_str()?.strip_prefix("models--")?;
+    let name = snapshots
+        .parent()?
+        .file_name()?
+        .to_str()?
+        .strip_prefix("models--")?;
     Some(name.replacen("--", "/", 1))
 }
 

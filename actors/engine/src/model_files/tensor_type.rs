@@ -1,6 +1,5 @@
 //! Tensor element types and their storage sizes.
 
-
 /// Element types that can be loaded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(missing_docs, reason = "variants are the GGML type names")]
@@ -20,7 +19,8 @@ pub enum TensorType {
 
 impl TensorType {
     /// Supported type names, for error messages.
-    pub const NAMES: &'static str = "F32, F16, BF16, Q4_0, Q4_1, Q5_0, Q5_1, Q8_0, Q4_K, Q5_K or Q6_K";
+    pub const NAMES: &'static str =
+        "F32, F16, BF16, Q4_0, Q4_1, Q5_0, Q5_1, Q8_0, Q4_K, Q5_K or Q6_K";
 
     /// Converts a GGUF type code.
     pub fn from_gguf(code: u32) -> Option<Self> {

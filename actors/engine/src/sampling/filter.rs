@@ -6,10 +6,10 @@
 use std::cmp::Ordering;
 
 use starling_ids::TokenId;
-
-use super::rng::uniform;
-use super::math;
 use starling_protocol::sampling::SamplingParams;
+
+use super::math;
+use super::rng::uniform;
 
 /// Lower temperatures use greedy sampling to avoid overflow.
 pub(super) const MIN_TEMPERATURE: f32 = 1e-5;
@@ -42,7 +42,12 @@ impl Scratch {
     }
 
     /// Samples from the buffer returned by `copy_logits`.
-    pub(super) fn sample_processed(&mut self, params: &SamplingParams, max: f32, position: u64) -> TokenId {
+    pub(super) fn sample_processed(
+        &mut self,
+        params: &SamplingParams,
+        max: f32,
+        position: u64,
+    ) -> TokenId {
         let processed = std::mem::take(&mut self.processed);
         let token = self.sample(&processed, params, max, position);
         self.processed = processed;
@@ -50,18 +55,36 @@ impl Scratch {
     }
 
     /// Samples from `logits`, whose maximum is `max`.
-    pub(super) fn sample(&mut self, logits: &[f32], params: &SamplingParams, max: f32, position: u64) -> TokenId {
+    pub(super) fn sample(
+        &mut self,
+        logits: &[f32],
+        params: &SamplingParams,
+        max: f32,
+        position: u64,
+    ) -> TokenId {
         let quantile = uniform(params.seed, position);
-        let top_k = if params.top_k == 0 { logits.len() } else { logits.len().min(params.top_k as usize) };
+        let top_k = if params.top_k == 0 {
+            logits.len()
+        } else {
+            logits.len().min(params.top_k as usize)
+        };
         let temperature = params.temperature;
-        let filter = Filter { max, temperature, top_k, top_p: params.top_p, min_p: params.min_p };
+        let filter = Filter {
+            max,
+            temperature,
+            top_k,
+            top_p: params.top_p,
+            min_p: params.min_p,
+        };
         if top_k == logits.len() && params.top_p >= 1.0 {
             self.weights.clear();
-            self.weights.extend(logits.iter().map(|logit| filter.weight(*logit)));
+            self.weights
+                .extend(logits.iter().map(|logit| filter.weight(*logit)));
             return sample_unsorted(&self.weights, params.min_p, quantile);
         }
         // Top-p applies to the probability mass remaining after top-k.
-        let total_mass = (top_k == logits.len()).then(|| math::exp_sum(logits, max, 1.0 / temperature));
+        let total_mass =
+            (top_k == logits.len()).then(|| math::exp_sum(logits, max, 1.0 / temperature));
         for threshold in WEIGHT_THRESHOLDS {
             if self.gather(logits, threshold, filter, total_mass) {
                 break;
@@ -72,22 +95,38 @@ impl Scratch {
 
     /// Collects and filters the candidates above `threshold`. Returns false if a lower threshold is
     /// needed.
-    fn gather(&mut self, logits: &[f32], threshold: f32, filter: Filter, total_mass: Option<f64>) -> bool {
+    fn gather(
+        &mut self,
+        logits: &[f32],
+        threshold: f32,
+        filter: Filter,
+        total_mass: Option<f64>,
+    ) -> bool {
         let is_last_pass = threshold == 0.0;
         self.candidates.clear();
         let candidates = &mut self.candidates;
-        math::for_each_above(logits, filter.max + threshold.ln() * filter.temperature, |id, logit| {
-            candidates.push(Candidate { logit, weight: filter.weight(logit), id });
-        });
+        math::for_each_above(
+            logits,
+            filter.max + threshold.ln() * filter.temperature,
+            |id, logit| {
+                candidates.push(Candidate {
+                    logit,
+                    weight: filter.weight(logit),
+                    id,
+                });
+            },
+        );
         if total_mass.is_none() && self.candidates.len() < filter.top_k && !is_last_pass {
             return false;
         }
         if filter.top_k < self.candidates.len() {
-            self.candidates.select_nth_unstable_by(filter.top_k - 1, by_descending_logit);
+            self.candidates
+                .select_nth_unstable_by(filter.top_k - 1, by_descending_logit);
             self.candidates.truncate(filter.top_k);
         }
         self.candidates.sort_unstable_by(by_descending_logit);
-        let target_mass = f64::from(filter.top_p.max(0.0)) * total_mass.unwrap_or_else(|| self.mass());
+        let target_mass =
+            f64::from(filter.top_p.max(0.0)) * total_mass.unwrap_or_else(|| self.mass());
         let mut mass = 0.0;
         let cutoff = self.candidates.iter().position(|candidate| {
             mass += f64::from(candidate.weight);
@@ -99,13 +138,18 @@ impl Scratch {
             None => {}
         }
         // The top token has weight 1, so min-p compares directly with weights.
-        let kept = self.candidates.partition_point(|candidate| candidate.weight >= filter.min_p);
+        let kept = self
+            .candidates
+            .partition_point(|candidate| candidate.weight >= filter.min_p);
         self.candidates.truncate(kept.max(1));
         true
     }
 
     fn mass(&self) -> f64 {
-        self.candidates.iter().map(|candidate| f64::from(candidate.weight)).sum()
+        self.candidates
+            .iter()
+            .map(|candidate| f64::from(candidate.weight))
+            .sum()
     }
 
     fn sample_candidate(&self, quantile: f64) -> TokenId {
@@ -146,7 +190,13 @@ fn by_descending_logit(a: &Candidate, b: &Candidate) -> Ordering {
 
 /// Inverse-CDF sampling in token ID order, ignoring weights below `min_p`.
 fn sample_unsorted(weights: &[f32], min_p: f32, quantile: f64) -> TokenId {
-    let kept = |weight: &f32| if *weight >= min_p { f64::from(*weight) } else { 0.0 };
+    let kept = |weight: &f32| {
+        if *weight >= min_p {
+            f64::from(*weight)
+        } else {
+            0.0
+        }
+    };
     let total: f64 = weights.iter().map(kept).sum();
     let mut remaining = quantile * total;
     let mut last = 0;

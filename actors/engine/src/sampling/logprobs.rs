@@ -3,20 +3,36 @@
 use std::cmp::Ordering;
 
 use starling_ids::TokenId;
+use starling_protocol::sampling::TokenLogprob;
 
 use super::math;
-use starling_protocol::sampling::TokenLogprob;
 
 /// Returns the log probabilities of `id` and of the top `count` tokens, with ties broken by lowest
 /// ID. `max` is the highest logit.
-pub(super) fn compute(logits: &[f32], max: f32, id: TokenId, count: u8) -> (f32, Vec<TokenLogprob>) {
+pub(super) fn compute(
+    logits: &[f32],
+    max: f32,
+    id: TokenId,
+    count: u8,
+) -> (f32, Vec<TokenLogprob>) {
     let norm = f64::from(max) + math::exp_sum(logits, max, 1.0).ln();
     let logprob = |id: TokenId| {
-        let logit = logits.get(id as usize).copied().unwrap_or(f32::NEG_INFINITY);
+        let logit = logits
+            .get(id as usize)
+            .copied()
+            .unwrap_or(f32::NEG_INFINITY);
         (f64::from(logit) - norm) as f32
     };
     let top = top_token_ids(logits, usize::from(count));
-    (logprob(id), top.into_iter().map(|id| TokenLogprob { id, logprob: logprob(id) }).collect())
+    (
+        logprob(id),
+        top.into_iter()
+            .map(|id| TokenLogprob {
+                id,
+                logprob: logprob(id),
+            })
+            .collect(),
+    )
 }
 
 /// Selects the top `count` tokens by insertion sort, since `count` is small.
@@ -27,7 +43,8 @@ fn top_token_ids(logits: &[f32], count: usize) -> Vec<TokenId> {
     let mut best: Vec<(f32, TokenId)> = Vec::with_capacity(count + 1);
     let insert = |best: &mut Vec<(f32, TokenId)>, id: usize, logit: f32| {
         if best.len() < count || best.last().is_some_and(|(last, _)| logit > *last) {
-            let index = best.partition_point(|(other, _)| other.total_cmp(&logit) != Ordering::Less);
+            let index =
+                best.partition_point(|(other, _)| other.total_cmp(&logit) != Ordering::Less);
             best.insert(index, (logit, id as TokenId));
             best.truncate(count);
         }
@@ -35,11 +52,18 @@ fn top_token_ids(logits: &[f32], count: usize) -> Vec<TokenId> {
     let (chunks, rest) = logits.as_chunks::<{ math::BLOCK }>();
     for (chunk_index, chunk) in chunks.iter().enumerate() {
         // Once the list is full, most blocks can be skipped.
-        let worst = best.last().filter(|_| best.len() == count).map(|(logit, _)| *logit);
+        let worst = best
+            .last()
+            .filter(|_| best.len() == count)
+            .map(|(logit, _)| *logit);
         if worst.is_none_or(|worst| math::block_max(chunk) > worst) {
-            chunk.iter().enumerate().for_each(|(lane, logit)| insert(&mut best, chunk_index * math::BLOCK + lane, *logit));
+            chunk.iter().enumerate().for_each(|(lane, logit)| {
+                insert(&mut best, chunk_index * math::BLOCK + lane, *logit)
+            });
         }
     }
-    rest.iter().enumerate().for_each(|(lane, logit)| insert(&mut best, chunks.len() * math::BLOCK + lane, *logit));
+    rest.iter()
+        .enumerate()
+        .for_each(|(lane, logit)| insert(&mut best, chunks.len() * math::BLOCK + lane, *logit));
     best.into_iter().map(|(_, id)| id).collect()
 }

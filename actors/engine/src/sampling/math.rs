@@ -15,11 +15,17 @@ pub(super) fn finite_max(logits: &[f32]) -> Option<f32> {
     for chunk in chunks {
         for lane in 0..LANES {
             let logit = chunk[lane];
-            highest[lane] = if logit > highest[lane] { logit } else { highest[lane] };
+            highest[lane] = if logit > highest[lane] {
+                logit
+            } else {
+                highest[lane]
+            };
             has_nan[lane] |= logit.is_nan();
         }
     }
-    let mut max = rest.iter().fold(f32::NEG_INFINITY, |max, logit| max.max(*logit));
+    let mut max = rest
+        .iter()
+        .fold(f32::NEG_INFINITY, |max, logit| max.max(*logit));
     let mut nan = rest.iter().any(|logit| logit.is_nan());
     for lane in 0..LANES {
         max = max.max(highest[lane]);
@@ -37,7 +43,11 @@ pub(super) fn index_of(logits: &[f32], value: f32) -> u32 {
 pub(super) fn for_each_above(logits: &[f32], threshold: f32, mut visit: impl FnMut(u32, f32)) {
     let (blocks, rest) = logits.as_chunks::<BLOCK>();
     let mut scan = |offset: usize, values: &[f32]| {
-        for (lane, logit) in values.iter().enumerate().filter(|(_, logit)| **logit > threshold) {
+        for (lane, logit) in values
+            .iter()
+            .enumerate()
+            .filter(|(_, logit)| **logit > threshold)
+        {
             visit((offset + lane) as u32, *logit);
         }
     };
@@ -55,7 +65,11 @@ pub(super) fn block_max(block: &[f32; BLOCK]) -> f32 {
     let mut highest = [f32::NEG_INFINITY; LANES];
     for chunk in block.as_chunks::<LANES>().0 {
         for lane in 0..LANES {
-            highest[lane] = if chunk[lane] > highest[lane] { chunk[lane] } else { highest[lane] };
+            highest[lane] = if chunk[lane] > highest[lane] {
+                chunk[lane]
+            } else {
+                highest[lane]
+            };
         }
     }
     // A fixed-width tree reduction stays in vector registers.
@@ -78,9 +92,15 @@ pub(super) fn exp(x: f32) -> f32 {
     let shifted = clamped * LOG2_E + ROUND;
     let exponent = shifted - ROUND;
     let r = clamped - exponent * LN2_HIGH - exponent * LN2_LOW;
-    let series =
-        1.0 + r * (1.0 + r * (0.5 + r * (1.0 / 6.0 + r * (1.0 / 24.0 + r * (1.0 / 120.0 + r * (1.0 / 720.0))))));
-    let power = shifted.to_bits().wrapping_sub(ROUND.to_bits()).wrapping_add(127) << 23;
+    let series = 1.0
+        + r * (1.0
+            + r * (0.5
+                + r * (1.0 / 6.0 + r * (1.0 / 24.0 + r * (1.0 / 120.0 + r * (1.0 / 720.0))))));
+    let power = shifted
+        .to_bits()
+        .wrapping_sub(ROUND.to_bits())
+        .wrapping_add(127)
+        << 23;
     let value = series * f32::from_bits(power);
     if x > -87.0 { value } else { 0.0 }
 }
@@ -94,6 +114,9 @@ pub(super) fn exp_sum(logits: &[f32], max: f32, scale: f32) -> f64 {
             sums[lane] += f64::from(exp((chunk[lane] - max) * scale));
         }
     }
-    let tail: f64 = rest.iter().map(|logit| f64::from(exp((logit - max) * scale))).sum();
+    let tail: f64 = rest
+        .iter()
+        .map(|logit| f64::from(exp((logit - max) * scale)))
+        .sum();
     sums.iter().sum::<f64>() + tail
 }

@@ -4,21 +4,19 @@
 //! masks; temperature; top-k; top-p; min-p. Log probabilities use the raw logits. Randomness
 //! depends only on the seed and token position.
 
-mod state;
-mod rng;
 mod filter;
 mod logprobs;
 mod math;
+mod rng;
+mod state;
 #[cfg(test)]
 mod tests;
 
-use thiserror::Error;
-
-pub use state::SamplingState;
-pub use rng::uniform;
-
 use filter::Scratch;
+pub use rng::uniform;
 use starling_protocol::sampling::SampledToken;
+pub use state::SamplingState;
+use thiserror::Error;
 
 /// The logits contain NaN or +∞, or are all -∞.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -36,7 +34,12 @@ impl Sampler {
     ///
     /// Call [`SamplingState::update_mask`] before sampling and [`SamplingState::accept`]
     /// afterwards.
-    pub fn sample(&mut self, logits: &[f32], state: &SamplingState, position: u64) -> Result<SampledToken, NonFiniteLogits> {
+    pub fn sample(
+        &mut self,
+        logits: &[f32],
+        state: &SamplingState,
+        position: u64,
+    ) -> Result<SampledToken, NonFiniteLogits> {
         let params = state.params();
         let greedy = params.temperature.is_nan() || params.temperature < filter::MIN_TEMPERATURE;
         let raw_max = math::finite_max(logits).ok_or(NonFiniteLogits)?;
@@ -44,14 +47,28 @@ impl Sampler {
             let processed = self.scratch.copy_logits(logits);
             state.apply(processed);
             let max = math::finite_max(processed).ok_or(NonFiniteLogits)?;
-            if greedy { math::index_of(processed, max) } else { self.scratch.sample_processed(params, max, position) }
+            if greedy {
+                math::index_of(processed, max)
+            } else {
+                self.scratch.sample_processed(params, max, position)
+            }
         } else if greedy {
             math::index_of(logits, raw_max)
         } else {
             self.scratch.sample(logits, params, raw_max, position)
         };
-        let Some(num_logprobs) = state.logprobs() else { return Ok(SampledToken { id, logprob: None, top: Vec::new() }) };
+        let Some(num_logprobs) = state.logprobs() else {
+            return Ok(SampledToken {
+                id,
+                logprob: None,
+                top: Vec::new(),
+            });
+        };
         let (logprob, top) = logprobs::compute(logits, raw_max, id, num_logprobs);
-        Ok(SampledToken { id, logprob: Some(logprob), top })
+        Ok(SampledToken {
+            id,
+            logprob: Some(logprob),
+            top,
+        })
     }
 }

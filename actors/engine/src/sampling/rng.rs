@@ -4,8 +4,10 @@
 #[must_use]
 pub fn uniform(seed: u64, position: u64) -> f64 {
     // Two rounds decorrelate adjacent seeds and adjacent positions.
-    let bits =
-        mix64(mix64(seed ^ 0x5354_4152_4c49_4e47).wrapping_add(position.wrapping_mul(0x9e37_79b9_7f4a_7c15)));
+    let bits = mix64(
+        mix64(seed ^ 0x5354_4152_4c49_4e47)
+            .wrapping_add(position.wrapping_mul(0x9e37_79b9_7f4a_7c15)),
+    );
     (bits >> 11) as f64 * (1.0 / (1u64 << 53) as f64)
 }
 

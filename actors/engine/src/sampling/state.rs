@@ -3,11 +3,11 @@
 use std::collections::HashMap;
 
 use starling_ids::TokenId;
+use starling_protocol::sampling::SamplingParams;
+use starling_protocol::structured_output::StructuredOutputError;
 
 use crate::interface::SequenceRequest;
 use crate::structured_output::GrammarMatcher;
-use starling_protocol::sampling::SamplingParams;
-use starling_protocol::structured_output::StructuredOutputError;
 
 /// Sampling parameters and history of one sequence.
 #[derive(Debug, Clone)]
@@ -31,7 +31,11 @@ impl SamplingState {
     pub fn new(request: &SequenceRequest, eos_ids: &[TokenId], vocab_size: u32) -> Self {
         let mut stop_token_ids = request.stop.token_ids.clone();
         let mut ignored_eos_ids = Vec::new();
-        let eos = if request.stop.ignore_eos { &mut ignored_eos_ids } else { &mut stop_token_ids };
+        let eos = if request.stop.ignore_eos {
+            &mut ignored_eos_ids
+        } else {
+            &mut stop_token_ids
+        };
         eos.extend_from_slice(eos_ids);
         let mut state = Self {
             params: request.sampling.clone(),
@@ -44,7 +48,12 @@ impl SamplingState {
             token_counts: HashMap::new(),
             matcher: None,
         };
-        let (prompt, output) = request.prompt.split_at(request.prompt.len().saturating_sub(request.resumed_tokens as usize));
+        let (prompt, output) = request.prompt.split_at(
+            request
+                .prompt
+                .len()
+                .saturating_sub(request.resumed_tokens as usize),
+        );
         if state.has_repetition_penalty() {
             state.token_counts = prompt.iter().map(|token| (*token, 0)).collect();
         }
@@ -55,7 +64,10 @@ impl SamplingState {
     /// Attaches a grammar matcher that has already consumed the resumed output.
     #[must_use]
     pub fn with_matcher(self, matcher: GrammarMatcher) -> Self {
-        Self { matcher: Some(matcher), ..self }
+        Self {
+            matcher: Some(matcher),
+            ..self
+        }
     }
 
     /// Computes the grammar mask for the next token. Must be called before each sample.
@@ -64,7 +76,9 @@ impl SamplingState {
     /// Same as [`GrammarMatcher::update_mask`].
     pub fn update_mask(&mut self) -> Result<(), StructuredOutputError> {
         let below_min_tokens = self.num_output_tokens < self.min_tokens;
-        let Some(matcher) = &mut self.matcher else { return Ok(()) };
+        let Some(matcher) = &mut self.matcher else {
+            return Ok(());
+        };
         if !below_min_tokens {
             return matcher.update_mask(&self.ignored_eos_ids);
         }
@@ -89,7 +103,9 @@ impl SamplingState {
         if self.has_repetition_penalty() || self.has_count_penalty() {
             *self.token_counts.entry(token).or_insert(0) += 1;
         }
-        self.matcher.iter_mut().for_each(|matcher| matcher.accept(token));
+        self.matcher
+            .iter_mut()
+            .for_each(|matcher| matcher.accept(token));
     }
 
     /// Returns `token` or an allowed substitute, for backends that return tokens instead of logits.
@@ -108,17 +124,23 @@ impl SamplingState {
         self.masks_stop_tokens()
             || self.matcher.is_some()
             || !self.params.logit_bias.is_empty()
-            || ((self.has_repetition_penalty() || self.has_count_penalty()) && !self.token_counts.is_empty())
+            || ((self.has_repetition_penalty() || self.has_count_penalty())
+                && !self.token_counts.is_empty())
     }
 
     /// Applies penalties, logit bias and masks.
     pub(super) fn apply(&self, logits: &mut [f32]) {
         let params = &self.params;
         for (token, count) in &self.token_counts {
-            let Some(logit) = logits.get_mut(*token as usize) else { continue };
+            let Some(logit) = logits.get_mut(*token as usize) else {
+                continue;
+            };
             if self.has_repetition_penalty() {
-                *logit =
-                    if *logit > 0.0 { *logit / params.repetition_penalty } else { *logit * params.repetition_penalty };
+                *logit = if *logit > 0.0 {
+                    *logit / params.repetition_penalty
+                } else {
+                    *logit * params.repetition_penalty
+                };
             }
             if *count > 0 {
                 *logit -= params.presence_penalty + params.frequency_penalty * *count as f32;

@@ -4,12 +4,10 @@ use std::sync::Arc;
 
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
+use starling_protocol::sampling::{SamplingParams, StopParams};
 
 use super::*;
-use crate::interface::SequenceId;
-use crate::interface::SequenceRequest;
-use starling_protocol::sampling::SamplingParams;
-use starling_protocol::sampling::StopParams;
+use crate::interface::{SequenceId, SequenceRequest};
 
 fn state_for(prompt: &[TokenId], sampling: SamplingParams, vocab: u32) -> SamplingState {
     SamplingState::new(&request(prompt, sampling), &[0], vocab)
@@ -22,7 +20,12 @@ fn request(prompt: &[TokenId], sampling: SamplingParams) -> SequenceRequest {
         resumed_tokens: 0,
         hash_seed: HashSeed(0),
         sampling,
-        stop: StopParams { max_tokens: 10, min_tokens: 0, token_ids: vec![], ignore_eos: false },
+        stop: StopParams {
+            max_tokens: 10,
+            min_tokens: 0,
+            token_ids: vec![],
+            ignore_eos: false,
+        },
         logprobs: None,
         priority: 0,
         structured_output: None,
@@ -30,7 +33,10 @@ fn request(prompt: &[TokenId], sampling: SamplingParams) -> SequenceRequest {
 }
 
 fn with_temperature(temperature: f32) -> SamplingParams {
-    SamplingParams { temperature, ..SamplingParams::greedy() }
+    SamplingParams {
+        temperature,
+        ..SamplingParams::greedy()
+    }
 }
 
 /// Counts the tokens sampled at consecutive positions.
@@ -48,10 +54,14 @@ fn histogram(logits: &[f32], params: &SamplingParams, num_samples: u64) -> Vec<u
 fn chi_square(counts: &[u64], probabilities: &[f64]) -> f64 {
     let num_samples: u64 = counts.iter().sum();
     let pairs = counts.iter().zip(probabilities);
-    pairs.clone().for_each(|(count, p)| assert!(*p > 0.0 || *count == 0, "a filtered token was sampled"));
+    pairs
+        .clone()
+        .for_each(|(count, p)| assert!(*p > 0.0 || *count == 0, "a filtered token was sampled"));
     pairs
         .filter(|(_, p)| **p > 0.0)
-        .map(|(count, p)| (*count as f64 - num_samples as f64 * p).powi(2) / (num_samples as f64 * p))
+        .map(|(count, p)| {
+            (*count as f64 - num_samples as f64 * p).powi(2) / (num_samples as f64 * p)
+        })
         .sum()
 }
 
@@ -59,7 +69,13 @@ fn softmax(logits: &[f32], temperature: f64, keep: impl Fn(usize) -> bool) -> Ve
     let weights: Vec<f64> = logits
         .iter()
         .enumerate()
-        .map(|(id, logit)| if keep(id) { (f64::from(*logit) / temperature).exp() } else { 0.0 })
+        .map(|(id, logit)| {
+            if keep(id) {
+                (f64::from(*logit) / temperature).exp()
+            } else {
+                0.0
+            }
+        })
         .collect();
     let sum: f64 = weights.iter().sum();
     weights.iter().map(|weight| weight / sum).collect()
@@ -73,9 +89,19 @@ const MAX_CHI_SQUARE: f64 = 34.0;
 fn samples_follow_softmax_at_each_temperature() {
     for temperature in [0.5, 1.0, 2.0] {
         for seed in [0, 1, u64::MAX] {
-            let counts = histogram(&LOGITS, &SamplingParams { seed, ..with_temperature(temperature) }, 20_000);
+            let counts = histogram(
+                &LOGITS,
+                &SamplingParams {
+                    seed,
+                    ..with_temperature(temperature)
+                },
+                20_000,
+            );
             let x = chi_square(&counts, &softmax(&LOGITS, f64::from(temperature), |_| true));
-            assert!(x < MAX_CHI_SQUARE, "temperature {temperature} seed {seed}: {x}, {counts:?}");
+            assert!(
+                x < MAX_CHI_SQUARE,
+                "temperature {temperature} seed {seed}: {x}, {counts:?}"
+            );
         }
     }
 }
@@ -86,12 +112,50 @@ fn filters_keep_expected_tokens() {
     let p = softmax(&LOGITS, 1.0, |_| true);
     assert!(p[2] + p[3] < 0.6 && p[2] + p[3] + p[6] > 0.6);
     let cases: [(SamplingParams, &[usize]); 6] = [
-        (SamplingParams { top_k: 1, ..with_temperature(1.0) }, &[2]),
-        (SamplingParams { top_k: 3, ..with_temperature(1.0) }, &[2, 3, 6]),
-        (SamplingParams { top_p: 0.6, ..with_temperature(1.0) }, &[2, 3, 6]),
-        (SamplingParams { top_p: 1e-6, ..with_temperature(1.0) }, &[2]),
-        (SamplingParams { min_p: 0.5, ..with_temperature(1.0) }, &[2, 3, 6]),
-        (SamplingParams { top_k: 6, top_p: 0.99, min_p: 0.2, ..with_temperature(1.0) }, &[2, 3, 6, 1, 5]),
+        (
+            SamplingParams {
+                top_k: 1,
+                ..with_temperature(1.0)
+            },
+            &[2],
+        ),
+        (
+            SamplingParams {
+                top_k: 3,
+                ..with_temperature(1.0)
+            },
+            &[2, 3, 6],
+        ),
+        (
+            SamplingParams {
+                top_p: 0.6,
+                ..with_temperature(1.0)
+            },
+            &[2, 3, 6],
+        ),
+        (
+            SamplingParams {
+                top_p: 1e-6,
+                ..with_temperature(1.0)
+            },
+            &[2],
+        ),
+        (
+            SamplingParams {
+                min_p: 0.5,
+                ..with_temperature(1.0)
+            },
+            &[2, 3, 6],
+        ),
+        (
+            SamplingParams {
+                top_k: 6,
+                top_p: 0.99,
+                min_p: 0.2,
+                ..with_temperature(1.0)
+            },
+            &[2, 3, 6, 1, 5],
+        ),
     ];
     for (params, kept) in cases {
         let counts = histogram(&LOGITS, &params, 10_000);
@@ -102,14 +166,29 @@ fn filters_keep_expected_tokens() {
 
 #[test]
 fn threshold_filtering_matches_full_sort() {
-    let logits: Vec<f32> =
-        (0..50_000u32).map(|id| (uniform(9, u64::from(id)) * 20.0) as f32 - (id % 7) as f32).collect();
+    let logits: Vec<f32> = (0..50_000u32)
+        .map(|id| (uniform(9, u64::from(id)) * 20.0) as f32 - (id % 7) as f32)
+        .collect();
     let mut order: Vec<usize> = (0..logits.len()).collect();
     order.sort_by(|a, b| logits[*b].total_cmp(&logits[*a]).then(a.cmp(b)));
     let p = softmax(&logits, 1.5, |_| true);
-    for (top_k, top_p) in [(0u32, 0.9f32), (0, 0.999), (40, 1.0), (1000, 0.95), (30_000, 0.99)] {
-        let params = SamplingParams { top_k, top_p, ..with_temperature(1.5) };
-        let num_candidates = if top_k == 0 { logits.len() } else { top_k as usize };
+    for (top_k, top_p) in [
+        (0u32, 0.9f32),
+        (0, 0.999),
+        (40, 1.0),
+        (1000, 0.95),
+        (30_000, 0.99),
+    ] {
+        let params = SamplingParams {
+            top_k,
+            top_p,
+            ..with_temperature(1.5)
+        };
+        let num_candidates = if top_k == 0 {
+            logits.len()
+        } else {
+            top_k as usize
+        };
         let total: f64 = order[..num_candidates].iter().map(|id| p[*id]).sum();
         let mut mass = 0.0;
         let kept: std::collections::HashSet<usize> = order[..num_candidates]
@@ -124,30 +203,64 @@ fn threshold_filtering_matches_full_sort() {
         let state = state_for(&[1], params, 50_000);
         let mut sampler = Sampler::default();
         for position in 0..300 {
-            let id = sampler.sample(&logits, &state, position).expect("finite").id;
-            assert!(kept.contains(&(id as usize)), "top_k {top_k} top_p {top_p}: {id}");
+            let id = sampler
+                .sample(&logits, &state, position)
+                .expect("finite")
+                .id;
+            assert!(
+                kept.contains(&(id as usize)),
+                "top_k {top_k} top_p {top_p}: {id}"
+            );
         }
     }
 }
 
 #[test]
 fn sample_depends_only_on_seed_and_position() {
-    let params = SamplingParams { seed: 42, top_p: 0.9, ..with_temperature(0.8) };
+    let params = SamplingParams {
+        seed: 42,
+        top_p: 0.9,
+        ..with_temperature(0.8)
+    };
     let state = state_for(&[1], params.clone(), 8);
     let run = |range: std::ops::Range<u64>| -> Vec<TokenId> {
         let mut sampler = Sampler::default();
-        range.map(|position| sampler.sample(&LOGITS, &state, position).expect("finite").id).collect()
+        range
+            .map(|position| {
+                sampler
+                    .sample(&LOGITS, &state, position)
+                    .expect("finite")
+                    .id
+            })
+            .collect()
     };
     let uninterrupted = run(5..65);
     assert_eq!(uninterrupted[20..], run(25..65), "resumed sampling matches");
     let other = histogram(&LOGITS, &SamplingParams { seed: 43, ..params }, 60);
-    assert_ne!(other, histogram(&LOGITS, &SamplingParams { seed: 42, top_p: 0.9, ..with_temperature(0.8) }, 60));
+    assert_ne!(
+        other,
+        histogram(
+            &LOGITS,
+            &SamplingParams {
+                seed: 42,
+                top_p: 0.9,
+                ..with_temperature(0.8)
+            },
+            60
+        )
+    );
 }
 
 #[test]
 fn greedy_breaks_ties_by_lowest_id() {
     let state = state_for(&[1], SamplingParams::greedy(), 8);
-    assert_eq!(Sampler::default().sample(&LOGITS, &state, 0).expect("finite").id, 2);
+    assert_eq!(
+        Sampler::default()
+            .sample(&LOGITS, &state, 0)
+            .expect("finite")
+            .id,
+        2
+    );
 }
 
 #[test]
@@ -168,12 +281,22 @@ fn penalties_match_hand_computed_logits() {
     // 1: 1 ÷ 2. 2: 2 ÷ 2 - 0.5 - 2 · 0.25. 4: -1 · 2 - 100. 5: 0.5 + 1.25. 7: -3 · 2 - 0.5 - 0.25.
     // Others as they were.
     assert_eq!(logits, [0.0, 0.5, 0.0, 2.0, -102.0, 1.75, 1.5, -6.75]);
-    assert_eq!(Sampler::default().sample(&LOGITS, &state, 9).expect("finite").id, 3);
+    assert_eq!(
+        Sampler::default()
+            .sample(&LOGITS, &state, 9)
+            .expect("finite")
+            .id,
+        3
+    );
 }
 
 #[test]
 fn presence_and_frequency_penalties_ignore_prompt() {
-    let params = SamplingParams { presence_penalty: 2.0, frequency_penalty: 2.0, ..SamplingParams::greedy() };
+    let params = SamplingParams {
+        presence_penalty: 2.0,
+        frequency_penalty: 2.0,
+        ..SamplingParams::greedy()
+    };
     let state = state_for(&[2, 3], params, 8);
     let mut logits = LOGITS;
     state.apply(&mut logits);
@@ -183,18 +306,32 @@ fn presence_and_frequency_penalties_ignore_prompt() {
 #[test]
 fn stop_tokens_are_masked_until_min_tokens() {
     let mut sequence = request(&[1], with_temperature(1.0));
-    sequence.stop = StopParams { max_tokens: 9, min_tokens: 2, token_ids: vec![2], ignore_eos: false };
+    sequence.stop = StopParams {
+        max_tokens: 9,
+        min_tokens: 2,
+        token_ids: vec![2],
+        ignore_eos: false,
+    };
     let mut state = SamplingState::new(&sequence, &[3], 8);
     let mut sampler = Sampler::default();
     for _ in 0..2 {
         for position in 0..200 {
-            let id = sampler.sample(&LOGITS, &state, position).expect("finite").id;
+            let id = sampler
+                .sample(&LOGITS, &state, position)
+                .expect("finite")
+                .id;
             assert!(id != 2 && id != 3);
         }
         assert_eq!(state.nearest_allowed(2), 4);
         state.accept(6);
     }
-    assert!((0..200).any(|position| sampler.sample(&LOGITS, &state, position).expect("finite").id == 2));
+    assert!((0..200).any(|position| {
+        sampler
+            .sample(&LOGITS, &state, position)
+            .expect("finite")
+            .id
+            == 2
+    }));
     assert_eq!(state.nearest_allowed(2), 2);
 }
 
@@ -202,12 +339,20 @@ fn stop_tokens_are_masked_until_min_tokens() {
 fn non_finite_logits_fail_without_corrupting_sampler() {
     let state = state_for(&[1], with_temperature(1.0), 40);
     let mut sampler = Sampler::default();
-    for (index, bad) in [(0, f32::NAN), (17, f32::NAN), (39, f32::NAN), (3, f32::INFINITY)] {
+    for (index, bad) in [
+        (0, f32::NAN),
+        (17, f32::NAN),
+        (39, f32::NAN),
+        (3, f32::INFINITY),
+    ] {
         let mut logits = vec![0.5; 40];
         logits[index] = bad;
         assert_eq!(sampler.sample(&logits, &state, 0), Err(NonFiniteLogits));
     }
-    assert_eq!(sampler.sample(&[f32::NEG_INFINITY; 40], &state, 0), Err(NonFiniteLogits));
+    assert_eq!(
+        sampler.sample(&[f32::NEG_INFINITY; 40], &state, 0),
+        Err(NonFiniteLogits)
+    );
     let mut one = vec![f32::NEG_INFINITY; 40];
     one[21] = -7.0;
     assert_eq!(sampler.sample(&one, &state, 0).expect("finite").id, 21);
@@ -215,14 +360,25 @@ fn non_finite_logits_fail_without_corrupting_sampler() {
 
 #[test]
 fn logprobs_are_log_softmax_of_the_raw_logits() {
-    let mut sequence = request(&[1], SamplingParams { logit_bias: vec![(7, 50.0)], ..SamplingParams::greedy() });
+    let mut sequence = request(
+        &[1],
+        SamplingParams {
+            logit_bias: vec![(7, 50.0)],
+            ..SamplingParams::greedy()
+        },
+    );
     sequence.logprobs = Some(3);
     let state = SamplingState::new(&sequence, &[0], 8);
-    let token = Sampler::default().sample(&LOGITS, &state, 0).expect("finite");
+    let token = Sampler::default()
+        .sample(&LOGITS, &state, 0)
+        .expect("finite");
     let expected = softmax(&LOGITS, 1.0, |_| true);
     assert_eq!(token.id, 7);
     assert!((f64::from(token.logprob.expect("requested")) - expected[7].ln()).abs() < 1e-6);
-    assert_eq!(token.top.iter().map(|top| top.id).collect::<Vec<_>>(), [2, 3, 6]);
+    assert_eq!(
+        token.top.iter().map(|top| top.id).collect::<Vec<_>>(),
+        [2, 3, 6]
+    );
     for top in token.top {
         assert!((f64::from(top.logprob) - expected[top.id as usize].ln()).abs() < 1e-6);
     }
@@ -234,7 +390,17 @@ fn exp_is_accurate_and_underflows_to_zero() {
         let x = -(step as f32) / 100.0;
         let actual = f64::from(math::exp(x));
         let expected = f64::from(x).exp();
-        assert!((actual / expected - 1.0).abs() < 3e-7, "{x}: {actual} {expected}");
+        assert!(
+            (actual / expected - 1.0).abs() < 3e-7,
+            "{x}: {actual} {expected}"
+        );
     }
-    assert_eq!((math::exp(0.0), math::exp(-88.0), math::exp(f32::NEG_INFINITY)), (1.0, 0.0, 0.0));
+    assert_eq!(
+        (
+            math::exp(0.0),
+            math::exp(-88.0),
+            math::exp(f32::NEG_INFINITY)
+        ),
+        (1.0, 0.0, 0.0)
+    );
 }

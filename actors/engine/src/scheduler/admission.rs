@@ -3,14 +3,10 @@
 //! Admission never preempts. A sequence whose next prefix block is being computed by another
 //! sequence waits and reuses that block.
 
-use starling_kv::pool::BlockSlot;
-use starling_kv::pool::BlockState;
+use starling_kv::pool::{BlockSlot, BlockState};
 
-use super::OffloadLookup;
-use super::SchedulerOutput;
-use super::Scheduler;
-use super::sequence::PriorityKey;
-use super::sequence::Sequence;
+use super::sequence::{PriorityKey, Sequence};
+use super::{OffloadLookup, Scheduler, SchedulerOutput};
 
 /// Result of trying to admit a sequence.
 #[derive(Debug, PartialEq, Eq)]
@@ -26,8 +22,13 @@ enum Admission {
 
 impl Scheduler {
     /// Admits sequences in priority order while batch slots and token budget remain.
-    pub(super) fn schedule_waiting(&mut self, output: &mut SchedulerOutput, offload: &mut dyn OffloadLookup) {
-        let free_batch_slots = (self.limits.max_num_seqs as usize).saturating_sub(self.num_active());
+    pub(super) fn schedule_waiting(
+        &mut self,
+        output: &mut SchedulerOutput,
+        offload: &mut dyn OffloadLookup,
+    ) {
+        let free_batch_slots =
+            (self.limits.max_num_seqs as usize).saturating_sub(self.num_active());
         if free_batch_slots == 0 || output.token_budget == 0 || self.waiting.is_empty() {
             return;
         }
@@ -50,9 +51,19 @@ impl Scheduler {
         }
     }
 
-    fn try_admit(&mut self, key: PriorityKey, output: &mut SchedulerOutput, offload: &mut dyn OffloadLookup) -> Admission {
-        let Some(sequence) = self.sequences.get(&key.id) else { return Admission::NoCapacity };
-        if sequence.blocked_on.is_some_and(|hash| self.inflight_blocks.contains_key(&hash)) {
+    fn try_admit(
+        &mut self,
+        key: PriorityKey,
+        output: &mut SchedulerOutput,
+        offload: &mut dyn OffloadLookup,
+    ) -> Admission {
+        let Some(sequence) = self.sequences.get(&key.id) else {
+            return Admission::NoCapacity;
+        };
+        if sequence
+            .blocked_on
+            .is_some_and(|hash| self.inflight_blocks.contains_key(&hash))
+        {
             return Admission::PrefixInFlight;
         }
         if !sequence.blocks().is_empty() {
@@ -64,10 +75,17 @@ impl Scheduler {
             return Admission::Admitted;
         }
         let matched = self.find_cached_blocks(sequence);
-        let next = sequence.hashes().get(matched.len()).filter(|_| matched.len() < max_cache_hit_blocks(sequence, self));
-        let inflight_hash = next.copied().filter(|hash| self.inflight_blocks.contains_key(hash));
+        let next = sequence
+            .hashes()
+            .get(matched.len())
+            .filter(|_| matched.len() < max_cache_hit_blocks(sequence, self));
+        let inflight_hash = next
+            .copied()
+            .filter(|hash| self.inflight_blocks.contains_key(hash));
         let fits = self.num_active() == 0 || self.can_allocate(sequence, &matched);
-        let Some(sequence) = self.sequences.get_mut(&key.id) else { return Admission::NoCapacity };
+        let Some(sequence) = self.sequences.get_mut(&key.id) else {
+            return Admission::NoCapacity;
+        };
         sequence.set_expected_cache_hit(matched.len());
         sequence.blocked_on = inflight_hash;
         if inflight_hash.is_some() {
@@ -77,12 +95,18 @@ impl Scheduler {
             return Admission::NoCapacity;
         }
         self.start_running(key, matched);
-        if self.try_start_fetch(key, output, offload) { Admission::Fetching } else { Admission::Admitted }
+        if self.try_start_fetch(key, output, offload) {
+            Admission::Fetching
+        } else {
+            Admission::Admitted
+        }
     }
 
     /// Pins the cached prefix and marks the remaining full blocks as in flight.
     fn start_running(&mut self, key: PriorityKey, matched: Vec<BlockSlot>) {
-        let Some(sequence) = self.sequences.get_mut(&key.id) else { return };
+        let Some(sequence) = self.sequences.get_mut(&key.id) else {
+            return;
+        };
         matched.iter().for_each(|slot| self.pool.pin(*slot));
         let cached = matched.len() * self.pool.block_size();
         sequence.num_computed_tokens = cached;
@@ -108,13 +132,17 @@ impl Scheduler {
             return Vec::new();
         }
         let blocks = max_cache_hit_blocks(sequence, self).min(sequence.hashes().len());
-        self.pool.match_prefix(&sequence.hashes()[..blocks], sequence.tokens())
+        self.pool
+            .match_prefix(&sequence.hashes()[..blocks], sequence.tokens())
     }
 
     /// Returns whether the sequence and one more token fit, after the needs of active sequences and
     /// a 1% watermark.
     fn can_allocate(&self, sequence: &Sequence, matched: &[BlockSlot]) -> bool {
-        let evictable_hits = matched.iter().filter(|slot| self.pool.state(**slot) == BlockState::Ready).count();
+        let evictable_hits = matched
+            .iter()
+            .filter(|slot| self.pool.state(**slot) == BlockState::Ready)
+            .count();
         let needed = sequence.num_blocks_needed().saturating_sub(matched.len());
         let outstanding: usize = self
             .running

@@ -3,15 +3,11 @@
 //! Blocks are cached only after they are computed. A failed sequence's blocks are discarded.
 
 use starling_ids::TokenId;
-use starling_kv::pool::BlockKey;
-use starling_kv::pool::CommitOutcome;
-
-use super::SchedulerOutput;
-use super::ScheduledChunk;
-use super::Scheduler;
-use super::Sequence;
-use crate::interface::SequenceId;
+use starling_kv::pool::{BlockKey, CommitOutcome};
 use starling_protocol::sampling::FinishReason;
+
+use super::{ScheduledChunk, Scheduler, SchedulerOutput, Sequence};
+use crate::interface::SequenceId;
 
 /// Result of sampling for one scheduled chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,21 +34,34 @@ pub struct SequenceUpdate {
 impl Scheduler {
     /// Applies the results of a step. `outcomes` and the returned updates have one entry per item
     /// that needs logits, in item order.
-    pub fn update_from_output(&mut self, scheduled: &SchedulerOutput, outcomes: &[SampleOutcome]) -> Vec<SequenceUpdate> {
+    pub fn update_from_output(
+        &mut self,
+        scheduled: &SchedulerOutput,
+        outcomes: &[SampleOutcome],
+    ) -> Vec<SequenceUpdate> {
         let mut outcomes = outcomes.iter().copied();
         let mut updates = Vec::with_capacity(scheduled.items.len());
         for item in &scheduled.items {
             // A missing outcome fails the sequence instead of stalling it.
-            let outcome = item.needs_logits.then(|| outcomes.next().unwrap_or(SampleOutcome::Failed));
+            let outcome = item
+                .needs_logits
+                .then(|| outcomes.next().unwrap_or(SampleOutcome::Failed));
             updates.extend(self.update_sequence(item, outcome));
         }
         updates
     }
 
-    fn update_sequence(&mut self, item: &ScheduledChunk, outcome: Option<SampleOutcome>) -> Option<SequenceUpdate> {
+    fn update_sequence(
+        &mut self,
+        item: &ScheduledChunk,
+        outcome: Option<SampleOutcome>,
+    ) -> Option<SequenceUpdate> {
         let mut sequence = self.sequences.remove(&item.id)?;
         sequence.num_computed_tokens = item.start + item.num_tokens;
-        self.stats.prefilled += sequence.prompt_len().min(sequence.num_computed_tokens).saturating_sub(item.start) as u64;
+        self.stats.prefilled += sequence
+            .prompt_len()
+            .min(sequence.num_computed_tokens)
+            .saturating_sub(item.start) as u64;
         if outcome != Some(SampleOutcome::Failed) {
             self.cache_full_blocks(&mut sequence);
         }
@@ -68,14 +77,16 @@ impl Scheduler {
                 self.check_stop(&sequence, token)
             }
         };
-        let cached = sequence.cache_hit_blocks.unwrap_or(0) * self.pool.block_size() + sequence.partial_block_tokens;
+        let cached = sequence.cache_hit_blocks.unwrap_or(0) * self.pool.block_size()
+            + sequence.partial_block_tokens;
         if sequence.cache_hit_unreported && sequence.resumed_tokens > 0 {
             self.stats.recomputed += (sequence.prompt_len() - 1).saturating_sub(cached) as u64;
         }
         let update = SequenceUpdate {
             id: item.id,
             arrival: sequence.key().arrival,
-            cached_tokens: std::mem::take(&mut sequence.cache_hit_unreported).then_some(cached as u32),
+            cached_tokens: std::mem::take(&mut sequence.cache_hit_unreported)
+                .then_some(cached as u32),
             finish,
         };
         match finish {
@@ -89,11 +100,23 @@ impl Scheduler {
 
     /// Adds newly filled blocks to the prefix cache, deduplicating against identical cached blocks.
     pub(super) fn cache_full_blocks(&mut self, sequence: &mut Sequence) {
-        while !sequence.skip_caching && (sequence.num_cached_blocks + 1) * self.pool.block_size() <= sequence.num_computed_tokens {
+        while !sequence.skip_caching
+            && (sequence.num_cached_blocks + 1) * self.pool.block_size()
+                <= sequence.num_computed_tokens
+        {
             let index = sequence.num_cached_blocks;
-            let Some(hash) = sequence.hashes().get(index).copied() else { break };
-            let parent = index.checked_sub(1).and_then(|previous| sequence.blocks.get(previous)).copied();
-            let key = BlockKey { hash, parent, tokens: sequence.tokens_in_block(index) };
+            let Some(hash) = sequence.hashes().get(index).copied() else {
+                break;
+            };
+            let parent = index
+                .checked_sub(1)
+                .and_then(|previous| sequence.blocks.get(previous))
+                .copied();
+            let key = BlockKey {
+                hash,
+                parent,
+                tokens: sequence.tokens_in_block(index),
+            };
             match self.pool.commit(sequence.blocks[index], key) {
                 CommitOutcome::Stored => {}
                 CommitOutcome::Shared(other) => sequence.blocks[index] = other,
@@ -112,12 +135,14 @@ impl Scheduler {
 
     fn check_stop(&self, sequence: &Sequence, token: TokenId) -> Option<FinishReason> {
         let stop = &sequence.stop;
-        let is_stop_token = stop.token_ids.contains(&token) || (!stop.ignore_eos && self.eos_ids.contains(&token));
+        let is_stop_token =
+            stop.token_ids.contains(&token) || (!stop.ignore_eos && self.eos_ids.contains(&token));
         if is_stop_token && sequence.num_output_tokens() > stop.min_tokens as usize {
             return Some(FinishReason::Stop);
         }
         let at_max_len = sequence.tokens().len() >= self.max_model_len();
-        (at_max_len || sequence.num_output_tokens() >= stop.max_tokens as usize).then_some(FinishReason::Length)
+        (at_max_len || sequence.num_output_tokens() >= stop.max_tokens as usize)
+            .then_some(FinishReason::Length)
     }
 
     /// Releases a finished sequence's blocks. Full blocks stay cached unless the sequence failed.

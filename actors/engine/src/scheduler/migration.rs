@@ -8,25 +8,22 @@
 //! Migration pins count toward the transfer block limit but are not capped by it, because the
 //! sequence already holds the blocks.
 
-use crate::interface::IncomingBlocks;
-use crate::interface::MigratedSequence;
 use starling_kv::pool::BlockSlot;
 
-use super::Scheduler;
-use super::Sequence;
 use super::sequence::PriorityKey;
-use crate::interface::SequenceId;
-use crate::interface::SequenceRequest;
+use super::{Scheduler, Sequence};
 use crate::error::SubmitError;
-
-
+use crate::interface::{IncomingBlocks, MigratedSequence, SequenceId, SequenceRequest};
 
 impl Scheduler {
     /// Pins a sequence's full blocks, skipping the first `from`, which the caller has already
     /// pinned. Returns `None` if the sequence is unknown.
     pub fn pin_sequence_blocks(&mut self, id: SequenceId, from: usize) -> Option<Vec<BlockSlot>> {
         let sequence = self.sequences.get(&id)?;
-        let full = sequence.blocks.get(from..sequence.num_cached_blocks).unwrap_or_default();
+        let full = sequence
+            .blocks
+            .get(from..sequence.num_cached_blocks)
+            .unwrap_or_default();
         let slots = full.to_vec();
         slots.iter().for_each(|slot| self.pool.pin(*slot));
         self.num_transfer_blocks += slots.len();
@@ -42,7 +39,10 @@ impl Scheduler {
         self.cancel_fetch(key);
         self.clear_inflight_blocks(&sequence);
         let block_size = self.pool.block_size();
-        let covered = sequence.num_computed_tokens.div_ceil(block_size).min(sequence.blocks.len());
+        let covered = sequence
+            .num_computed_tokens
+            .div_ceil(block_size)
+            .min(sequence.blocks.len());
         let mut prefix = std::mem::take(&mut sequence.blocks);
         let empty = prefix.split_off(covered);
         let slots = prefix.split_off(from.min(covered));
@@ -51,16 +51,30 @@ impl Scheduler {
         self.pool.release_all(&prefix);
         // A preempted sequence has lost its blocks, but those pinned earlier are still valid.
         let num_computed_tokens = sequence.num_computed_tokens.max(from * block_size);
-        Some(MigratedSequence { slots, tokens: sequence.tokens().to_vec(), num_computed_tokens })
+        Some(MigratedSequence {
+            slots,
+            tokens: sequence.tokens().to_vec(),
+            num_computed_tokens,
+        })
     }
 
     /// Resumes a migrated sequence. Takes ownership of `incoming`, even on failure.
     ///
     /// # Errors
     /// Same as [`Scheduler::submit`].
-    pub fn migrate_in(&mut self, request: &SequenceRequest, incoming: IncomingBlocks) -> Result<(), SubmitError> {
-        let IncomingBlocks { local, received, num_computed_tokens } = incoming;
-        self.num_transfer_blocks = self.num_transfer_blocks.saturating_sub(local.len() + received.len());
+    pub fn migrate_in(
+        &mut self,
+        request: &SequenceRequest,
+        incoming: IncomingBlocks,
+    ) -> Result<(), SubmitError> {
+        let IncomingBlocks {
+            local,
+            received,
+            num_computed_tokens,
+        } = incoming;
+        self.num_transfer_blocks = self
+            .num_transfer_blocks
+            .saturating_sub(local.len() + received.len());
         if let Err(error) = self.validate(request) {
             self.pool.release_all(&received);
             self.pool.release_all(&local);
@@ -70,7 +84,10 @@ impl Scheduler {
         self.arrival_counter += 1;
         let mut sequence = Sequence::new(request, self.arrival_counter, self.pool.block_size());
         let num_local = local.len();
-        let cached = self.pool.match_prefix(sequence.hashes().get(..num_local).unwrap_or_default(), sequence.tokens());
+        let cached = self.pool.match_prefix(
+            sequence.hashes().get(..num_local).unwrap_or_default(),
+            sequence.tokens(),
+        );
         sequence.blocks = local;
         if cached == sequence.blocks {
             sequence.num_cached_blocks = num_local;
@@ -85,10 +102,16 @@ impl Scheduler {
     }
 
     /// Appends the received blocks to the sequence and caches the full ones.
-    fn attach_received_blocks(&mut self, sequence: &mut Sequence, received: Vec<BlockSlot>, num_computed_tokens: usize) {
+    fn attach_received_blocks(
+        &mut self,
+        sequence: &mut Sequence,
+        received: Vec<BlockSlot>,
+        num_computed_tokens: usize,
+    ) {
         let block_size = self.pool.block_size();
         // The last token is always computed, for its logits.
-        let num_computed_tokens = num_computed_tokens.min(sequence.tokens().len().saturating_sub(1));
+        let num_computed_tokens =
+            num_computed_tokens.min(sequence.tokens().len().saturating_sub(1));
         let mut received = received.into_iter();
         while sequence.blocks.len() < num_computed_tokens.div_ceil(block_size) {
             let Some(slot) = received.next() else { break };
@@ -97,7 +120,10 @@ impl Scheduler {
         self.pool.release_all(received.as_slice());
         sequence.num_computed_tokens = num_computed_tokens.min(sequence.blocks.len() * block_size);
         self.cache_full_blocks(sequence);
-        let full_blocks = sequence.blocks.len().min(sequence.num_computed_tokens / block_size);
+        let full_blocks = sequence
+            .blocks
+            .len()
+            .min(sequence.num_computed_tokens / block_size);
         sequence.cache_hit_blocks = Some(full_blocks);
         sequence.partial_block_tokens = sequence.num_computed_tokens - full_blocks * block_size;
     }
@@ -120,7 +146,9 @@ impl Scheduler {
 
     /// Starts running a sequence with the blocks it already holds.
     pub(super) fn resume(&mut self, key: PriorityKey) {
-        let Some(sequence) = self.sequences.get(&key.id) else { return };
+        let Some(sequence) = self.sequences.get(&key.id) else {
+            return;
+        };
         self.stats.cached += sequence.num_computed_tokens as u64;
         if !sequence.skip_caching {
             for hash in sequence.uncached_hashes() {
@@ -134,9 +162,17 @@ impl Scheduler {
     /// Releases the blocks of the lowest-priority waiting sequence that holds any. Returns false if
     /// there is none.
     pub(super) fn reclaim_waiting_blocks(&mut self) -> bool {
-        let has_blocks = |key: &&PriorityKey| self.sequences.get(&key.id).is_some_and(|sequence| !sequence.blocks().is_empty());
-        let Some(key) = self.waiting.iter().rev().find(has_blocks).copied() else { return false };
-        let Some(sequence) = self.sequences.get_mut(&key.id) else { return false };
+        let has_blocks = |key: &&PriorityKey| {
+            self.sequences
+                .get(&key.id)
+                .is_some_and(|sequence| !sequence.blocks().is_empty())
+        };
+        let Some(key) = self.waiting.iter().rev().find(has_blocks).copied() else {
+            return false;
+        };
+        let Some(sequence) = self.sequences.get_mut(&key.id) else {
+            return false;
+        };
         sequence.cache_hit_blocks = None;
         sequence.partial_block_tokens = 0;
         let blocks = sequence.reset();

@@ -10,40 +10,30 @@
 
 mod admission;
 mod commit;
-mod onboard;
-mod transfer_blocks;
 mod migration;
+mod onboard;
 mod schedule;
 mod sequence;
 #[cfg(test)]
 mod tests;
+mod transfer_blocks;
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use starling_ids::BlockHash;
-use starling_ids::TokenId;
+pub use commit::{SampleOutcome, SequenceUpdate};
+use onboard::PendingFetch;
+pub use onboard::{FetchRequest, OffloadLookup, OnboardTarget};
+pub use schedule::{ScheduledChunk, SchedulerOutput};
+use sequence::PriorityKey;
+pub use sequence::Sequence;
+use starling_ids::{BlockHash, TokenId};
 use starling_kv::offload::FetchId;
 use starling_kv::pool::BlockPool;
-
-pub use commit::SequenceUpdate;
-pub use commit::SampleOutcome;
-pub use onboard::OnboardTarget;
-pub use onboard::OffloadLookup;
-pub use onboard::FetchRequest;
-pub use schedule::SchedulerOutput;
-pub use schedule::ScheduledChunk;
-pub use sequence::Sequence;
-
-use crate::interface::SequenceId;
-use crate::interface::SequenceRequest;
-use crate::error::SubmitError;
-use onboard::PendingFetch;
-use sequence::PriorityKey;
 use starling_protocol::load::EngineLoad;
-use starling_protocol::model::Capabilities;
-use starling_protocol::model::EngineLimits;
+use starling_protocol::model::{Capabilities, EngineLimits};
+
+use crate::error::SubmitError;
+use crate::interface::{SequenceId, SequenceRequest};
 
 /// Cumulative token and preemption counters.
 #[derive(Debug, Clone, Copy, Default)]
@@ -124,15 +114,31 @@ impl Scheduler {
 
     fn validate(&self, request: &SequenceRequest) -> Result<(), SubmitError> {
         let prompt = request.prompt.len();
-        let param_token_ids = request.sampling.logit_bias.iter().map(|(id, _)| id).chain(&request.stop.token_ids);
+        let param_token_ids = request
+            .sampling
+            .logit_bias
+            .iter()
+            .map(|(id, _)| id)
+            .chain(&request.stop.token_ids);
         if prompt == 0 {
             return Err(SubmitError::EmptyPrompt);
         }
-        if let Some(id) = request.prompt.iter().chain(param_token_ids).find(|id| **id >= self.vocab_size) {
-            return Err(SubmitError::UnknownToken { id: *id, vocab: self.vocab_size });
+        if let Some(id) = request
+            .prompt
+            .iter()
+            .chain(param_token_ids)
+            .find(|id| **id >= self.vocab_size)
+        {
+            return Err(SubmitError::UnknownToken {
+                id: *id,
+                vocab: self.vocab_size,
+            });
         }
         if prompt >= self.context_length {
-            return Err(SubmitError::TooLong { prompt, context: self.context_length });
+            return Err(SubmitError::TooLong {
+                prompt,
+                context: self.context_length,
+            });
         }
         let blocks = (prompt + 1).div_ceil(self.pool.block_size());
         let pool = self.limits.kv_blocks as usize;
@@ -142,7 +148,8 @@ impl Scheduler {
         let waiting = self.waiting.len();
         let limit = self.limits.max_waiting as usize;
         // Sequences that the next step can admit do not count against the queue limit.
-        let free_batch_slots = (self.limits.max_num_seqs as usize).saturating_sub(self.num_active());
+        let free_batch_slots =
+            (self.limits.max_num_seqs as usize).saturating_sub(self.num_active());
         if waiting >= limit + free_batch_slots {
             return Err(SubmitError::QueueFull { waiting, limit });
         }
@@ -152,7 +159,9 @@ impl Scheduler {
     /// Aborts a sequence and releases its blocks; full blocks stay cached. Returns false if the
     /// sequence is unknown.
     pub fn cancel(&mut self, id: SequenceId) -> bool {
-        let Some(sequence) = self.sequences.remove(&id) else { return false };
+        let Some(sequence) = self.sequences.remove(&id) else {
+            return false;
+        };
         self.waiting.remove(&sequence.key());
         self.running.remove(&sequence.key());
         self.cancel_fetch(sequence.key());
@@ -197,7 +206,11 @@ impl Scheduler {
         EngineLoad {
             running: self.num_active() as u32,
             waiting: self.waiting.len() as u32,
-            prefill_tokens: self.sequences.values().map(|sequence| sequence.remaining_prefill_tokens() as u64).sum(),
+            prefill_tokens: self
+                .sequences
+                .values()
+                .map(|sequence| sequence.remaining_prefill_tokens() as u64)
+                .sum(),
             blocks_pinned: counts.pinned + counts.filling,
             blocks_cached: counts.ready,
             blocks_total: self.limits.kv_blocks,
@@ -214,7 +227,8 @@ impl Scheduler {
 
     /// Returns the context length, capped by the KV cache capacity.
     fn max_model_len(&self) -> usize {
-        self.context_length.min(self.limits.kv_blocks as usize * self.pool.block_size())
+        self.context_length
+            .min(self.limits.kv_blocks as usize * self.pool.block_size())
     }
 
     /// Unblocks the sequences waiting for blocks that `sequence` was going to fill.
@@ -229,11 +243,18 @@ impl Scheduler {
     /// Checks that the pool and queues are consistent and no block has leaked. Intended for tests.
     pub fn check_invariants(&self) -> Result<(), String> {
         self.pool.check_invariants()?;
-        let sequence_blocks: usize = self.sequences.values().map(|sequence| sequence.blocks().len()).sum();
+        let sequence_blocks: usize = self
+            .sequences
+            .values()
+            .map(|sequence| sequence.blocks().len())
+            .sum();
         let counts = self.pool.counts();
         let idle = self.sequences.is_empty() && self.num_transfer_blocks == 0;
         if idle && (counts.pinned + counts.filling > 0 || !self.inflight_blocks.is_empty()) {
-            return Err(format!("leak while idle: {counts:?}, {} in-flight blocks", self.inflight_blocks.len()));
+            return Err(format!(
+                "leak while idle: {counts:?}, {} in-flight blocks",
+                self.inflight_blocks.len()
+            ));
         }
         if sequence_blocks + self.num_transfer_blocks < (counts.pinned + counts.filling) as usize {
             return Err(format!("{counts:?}, sequences hold {sequence_blocks}"));

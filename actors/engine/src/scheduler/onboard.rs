@@ -6,16 +6,13 @@
 
 use std::time::Duration;
 
-use starling_ids::BlockHash;
-use starling_ids::TokenId;
-use starling_kv::offload::FetchId;
-use starling_kv::offload::FetchPlan;
+use starling_ids::{BlockHash, TokenId};
+use starling_kv::offload::{FetchId, FetchPlan};
 use starling_kv::pool::BlockSlot;
 
-use super::SchedulerOutput;
-use super::Scheduler;
 use super::admission::max_cache_hit_blocks;
 use super::sequence::PriorityKey;
+use super::{Scheduler, SchedulerOutput};
 
 /// The scheduler's view of the offload tiers.
 pub trait OffloadLookup {
@@ -63,29 +60,54 @@ pub struct OnboardTarget<'a> {
 impl Scheduler {
     /// Requests the offloaded blocks that follow a newly admitted sequence's cached prefix. Returns
     /// true if a fetch started.
-    pub(super) fn try_start_fetch(&mut self, key: PriorityKey, output: &mut SchedulerOutput, offload: &mut dyn OffloadLookup) -> bool {
-        let Some(sequence) = self.sequences.get(&key.id) else { return false };
+    pub(super) fn try_start_fetch(
+        &mut self,
+        key: PriorityKey,
+        output: &mut SchedulerOutput,
+        offload: &mut dyn OffloadLookup,
+    ) -> bool {
+        let Some(sequence) = self.sequences.get(&key.id) else {
+            return false;
+        };
         let first = sequence.num_cached_blocks;
         let last = max_cache_hit_blocks(sequence, self).min(sequence.hashes().len());
         let chain = sequence.hashes().get(first..last).unwrap_or_default();
         if sequence.skip_caching || sequence.fetch_failed || chain.is_empty() {
             return false;
         }
-        let Some(fetch_plan) = offload.plan_fetch(chain) else { return false };
+        let Some(fetch_plan) = offload.plan_fetch(chain) else {
+            return false;
+        };
         let mut chain: Vec<BlockHash> = chain.iter().copied().take(fetch_plan.blocks).collect();
         let mut slots = Vec::with_capacity(chain.len());
         while slots.len() < chain.len() {
-            let Some(slot) = self.pool.allocate() else { break };
+            let Some(slot) = self.pool.allocate() else {
+                break;
+            };
             slots.push(slot);
         }
         chain.truncate(slots.len());
-        let Some(sequence) = self.sequences.get_mut(&key.id).filter(|_| !slots.is_empty()) else { return false };
+        let Some(sequence) = self
+            .sequences
+            .get_mut(&key.id)
+            .filter(|_| !slots.is_empty())
+        else {
+            return false;
+        };
         sequence.blocks.extend(slots);
         sequence.set_expected_cache_hit(first + chain.len());
         self.last_fetch_id += 1;
         let fetch_id = FetchId(self.last_fetch_id);
         self.running.remove(&key);
-        self.fetching.insert(key, PendingFetch { fetch_id, first, blocks: chain.len(), deadline: fetch_plan.deadline });
+        self.fetching.insert(
+            key,
+            PendingFetch {
+                fetch_id,
+                first,
+                blocks: chain.len(),
+                deadline: fetch_plan.deadline,
+            },
+        );
         output.fetches.push(FetchRequest { fetch_id, chain });
         true
     }
@@ -93,20 +115,40 @@ impl Scheduler {
     /// Returns the destination of a fetch's block `index`, or `None` if the fetch has ended.
     #[must_use]
     pub fn onboard_target(&self, fetch_id: FetchId, index: usize) -> Option<OnboardTarget<'_>> {
-        let (key, fetching) = self.fetching.iter().find(|(_, fetching)| fetching.fetch_id == fetch_id)?;
-        let sequence = self.sequences.get(&key.id).filter(|_| index < fetching.blocks)?;
+        let (key, fetching) = self
+            .fetching
+            .iter()
+            .find(|(_, fetching)| fetching.fetch_id == fetch_id)?;
+        let sequence = self
+            .sequences
+            .get(&key.id)
+            .filter(|_| index < fetching.blocks)?;
         let block_index = fetching.first + index;
-        let parent = block_index.checked_sub(1).and_then(|before| sequence.hashes().get(before)).copied();
-        Some(OnboardTarget { slot: *sequence.blocks.get(block_index)?, parent, tokens: sequence.tokens_in_block(block_index) })
+        let parent = block_index
+            .checked_sub(1)
+            .and_then(|before| sequence.hashes().get(before))
+            .copied();
+        Some(OnboardTarget {
+            slot: *sequence.blocks.get(block_index)?,
+            parent,
+            tokens: sequence.tokens_in_block(block_index),
+        })
     }
 
     /// Ends a fetch whose first `num_loaded` blocks were written. The sequence runs in the next
     /// step, so no further blocks may be written.
     pub fn complete_fetch(&mut self, fetch_id: FetchId, num_loaded: usize) {
-        let found = self.fetching.iter().find(|(_, fetching)| fetching.fetch_id == fetch_id);
-        let Some((key, fetching)) = found.map(|(key, fetching)| (*key, *fetching)) else { return };
+        let found = self
+            .fetching
+            .iter()
+            .find(|(_, fetching)| fetching.fetch_id == fetch_id);
+        let Some((key, fetching)) = found.map(|(key, fetching)| (*key, *fetching)) else {
+            return;
+        };
         self.fetching.remove(&key);
-        let Some(mut sequence) = self.sequences.remove(&key.id) else { return };
+        let Some(mut sequence) = self.sequences.remove(&key.id) else {
+            return;
+        };
         let num_loaded = num_loaded.min(fetching.blocks);
         sequence.fetch_failed |= num_loaded < fetching.blocks;
         sequence.num_computed_tokens += num_loaded * self.pool.block_size();
@@ -126,7 +168,10 @@ impl Scheduler {
     /// Returns the fetches whose deadline has passed.
     #[must_use]
     pub fn expired_fetches(&self, now: Duration) -> Vec<FetchId> {
-        let expired = self.fetching.values().filter(|fetching| fetching.deadline <= now);
+        let expired = self
+            .fetching
+            .values()
+            .filter(|fetching| fetching.deadline <= now);
         expired.map(|fetching| fetching.fetch_id).collect()
     }
 
@@ -142,6 +187,7 @@ impl Scheduler {
     }
 
     pub(super) fn cancel_fetch(&mut self, key: PriorityKey) {
-        self.canceled_fetches.extend(self.fetching.remove(&key).map(|fetching| fetching.fetch_id));
+        self.canceled_fetches
+            .extend(self.fetching.remove(&key).map(|fetching| fetching.fetch_id));
     }
 }

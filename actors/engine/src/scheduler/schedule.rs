@@ -3,10 +3,8 @@
 //! No two items write the same block, and a sequence preempted during scheduling is removed from
 //! the batch.
 
-use super::OffloadLookup;
-use super::FetchRequest;
-use super::Scheduler;
 use super::sequence::PriorityKey;
+use super::{FetchRequest, OffloadLookup, Scheduler};
 use crate::interface::SequenceId;
 
 /// Consecutive tokens of one sequence scheduled for a step.
@@ -39,10 +37,17 @@ impl Scheduler {
     /// Schedules the next step. The batch is empty only if the scheduler is idle or blocked on
     /// fetches or transfers.
     pub fn schedule(&mut self, offload: &mut dyn OffloadLookup) -> SchedulerOutput {
-        let mut output = SchedulerOutput { token_budget: self.limits.max_num_batched_tokens as usize, ..SchedulerOutput::default() };
+        let mut output = SchedulerOutput {
+            token_budget: self.limits.max_num_batched_tokens as usize,
+            ..SchedulerOutput::default()
+        };
         let order: Vec<PriorityKey> = self.running.iter().copied().collect();
         let (decoding, prefilling): (Vec<PriorityKey>, Vec<PriorityKey>) =
-            order.into_iter().partition(|key| self.sequences.get(&key.id).is_some_and(|s| s.num_uncomputed_tokens() == 1));
+            order.into_iter().partition(|key| {
+                self.sequences
+                    .get(&key.id)
+                    .is_some_and(|s| s.num_uncomputed_tokens() == 1)
+            });
         for key in decoding.into_iter().chain(prefilling) {
             // An earlier sequence may have preempted this one.
             if self.running.contains(&key) {
@@ -58,15 +63,28 @@ impl Scheduler {
 
     /// Schedules as many tokens as the token budget and block pool allow.
     pub(super) fn schedule_sequence(&mut self, key: PriorityKey, output: &mut SchedulerOutput) {
-        let Some(remaining) = self.sequences.get(&key.id).map(super::Sequence::num_uncomputed_tokens) else { return };
+        let Some(remaining) = self
+            .sequences
+            .get(&key.id)
+            .map(super::Sequence::num_uncomputed_tokens)
+        else {
+            return;
+        };
         let num_new_tokens = remaining.min(output.token_budget);
         if num_new_tokens == 0 {
             return;
         }
         let num_tokens = self.allocate_slots(key, num_new_tokens, output);
-        let Some(sequence) = self.sequences.get(&key.id).filter(|_| num_tokens > 0) else { return };
+        let Some(sequence) = self.sequences.get(&key.id).filter(|_| num_tokens > 0) else {
+            return;
+        };
         output.token_budget -= num_tokens;
-        output.items.push(ScheduledChunk { id: key.id, start: sequence.num_computed_tokens, num_tokens, needs_logits: num_tokens == remaining });
+        output.items.push(ScheduledChunk {
+            id: key.id,
+            start: sequence.num_computed_tokens,
+            num_tokens,
+            needs_logits: num_tokens == remaining,
+        });
     }
 
     /// Allocates blocks for up to `num_new_tokens` and returns how many tokens fit. With 0, the
@@ -74,11 +92,20 @@ impl Scheduler {
     ///
     /// Uses free blocks first, then evicts cached blocks, then reclaims from waiting sequences,
     /// then preempts lower-priority sequences.
-    fn allocate_slots(&mut self, key: PriorityKey, num_new_tokens: usize, output: &mut SchedulerOutput) -> usize {
+    fn allocate_slots(
+        &mut self,
+        key: PriorityKey,
+        num_new_tokens: usize,
+        output: &mut SchedulerOutput,
+    ) -> usize {
         loop {
-            let Some(sequence) = self.sequences.get_mut(&key.id) else { return 0 };
+            let Some(sequence) = self.sequences.get_mut(&key.id) else {
+                return 0;
+            };
             while sequence.spare_capacity() < num_new_tokens {
-                let Some(slot) = self.pool.allocate() else { break };
+                let Some(slot) = self.pool.allocate() else {
+                    break;
+                };
                 sequence.blocks.push(slot);
             }
             let capacity = sequence.spare_capacity().min(num_new_tokens);
@@ -98,14 +125,21 @@ impl Scheduler {
 
     /// Requeues a sequence for recomputation. Its full blocks stay cached until evicted.
     fn preempt(&mut self, key: PriorityKey, output: &mut SchedulerOutput) {
-        let Some(mut sequence) = self.sequences.remove(&key.id) else { return };
+        let Some(mut sequence) = self.sequences.remove(&key.id) else {
+            return;
+        };
         self.clear_inflight_blocks(&sequence);
         self.pool.release_all(&sequence.reset());
         self.sequences.insert(key.id, sequence);
         self.running.remove(&key);
         self.cancel_fetch(key);
         self.waiting.insert(key);
-        let freed: usize = output.items.iter().filter(|item| item.id == key.id).map(|item| item.num_tokens).sum();
+        let freed: usize = output
+            .items
+            .iter()
+            .filter(|item| item.id == key.id)
+            .map(|item| item.num_tokens)
+            .sum();
         output.token_budget += freed;
         output.items.retain(|item| item.id != key.id);
         output.preempted.push(key.id);

@@ -1,13 +1,11 @@
 //! Per-sequence scheduler state: tokens, block table and progress.
 
-use starling_ids::BlockHash;
-use starling_ids::TokenId;
+use starling_ids::{BlockHash, TokenId};
 use starling_kv::hash::BlockHasher;
 use starling_kv::pool::BlockSlot;
-
-use crate::interface::SequenceId;
-use crate::interface::SequenceRequest;
 use starling_protocol::sampling::StopParams;
+
+use crate::interface::{SequenceId, SequenceRequest};
 
 /// Scheduling order: priority, then arrival.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,14 +54,24 @@ impl Sequence {
         let mut hasher = BlockHasher::new(request.hash_seed, block_size);
         hasher.extend(&request.prompt);
         // Resumed output counts toward the minimum length.
-        let min_tokens = request.stop.min_tokens.saturating_sub(request.resumed_tokens);
+        let min_tokens = request
+            .stop
+            .min_tokens
+            .saturating_sub(request.resumed_tokens);
         Self {
-            key: PriorityKey { priority: request.priority, arrival, id: request.id },
+            key: PriorityKey {
+                priority: request.priority,
+                arrival,
+                id: request.id,
+            },
             tokens: request.prompt.to_vec(),
             prompt_len: request.prompt.len(),
             hasher,
             block_size,
-            stop: StopParams { min_tokens, ..request.stop.clone() },
+            stop: StopParams {
+                min_tokens,
+                ..request.stop.clone()
+            },
             blocks: Vec::new(),
             num_computed_tokens: 0,
             num_cached_blocks: 0,
@@ -118,7 +126,8 @@ impl Sequence {
 
     /// An estimate until the sequence is admitted.
     pub(super) fn remaining_prefill_tokens(&self) -> usize {
-        self.prompt_len.saturating_sub(self.num_computed_tokens.max(self.expected_cached_tokens))
+        self.prompt_len
+            .saturating_sub(self.num_computed_tokens.max(self.expected_cached_tokens))
     }
 
     pub(super) fn set_expected_cache_hit(&mut self, blocks: usize) {
@@ -132,7 +141,10 @@ impl Sequence {
 
     /// Returns the hashes of full blocks not yet registered in the prefix cache.
     pub(super) fn uncached_hashes(&self) -> &[BlockHash] {
-        self.hasher.hashes().get(self.num_cached_blocks..).unwrap_or_default()
+        self.hasher
+            .hashes()
+            .get(self.num_cached_blocks..)
+            .unwrap_or_default()
     }
 
     /// Returns how many more tokens fit in the allocated blocks.
@@ -142,7 +154,9 @@ impl Sequence {
 
     /// Returns the additional blocks needed for all current tokens plus one.
     pub(super) fn num_blocks_needed(&self) -> usize {
-        (self.tokens.len() + 1).div_ceil(self.block_size).saturating_sub(self.blocks.len())
+        (self.tokens.len() + 1)
+            .div_ceil(self.block_size)
+            .saturating_sub(self.blocks.len())
     }
 
     /// Panics unless block `index` is full.

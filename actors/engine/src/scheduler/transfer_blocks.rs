@@ -3,22 +3,22 @@
 //! Together these may hold at most half of the pool, so that transfers cannot starve local
 //! sequences.
 
-use crate::interface::CommittedBlocks;
-use starling_ids::BlockHash;
-use starling_ids::TokenId;
-use starling_kv::hash::HashSeed;
-use starling_kv::hash::block_hashes;
-use starling_kv::pool::BlockKey;
-use starling_kv::pool::BlockSlot;
-use starling_kv::pool::CommitOutcome;
+use starling_ids::{BlockHash, TokenId};
+use starling_kv::hash::{HashSeed, block_hashes};
+use starling_kv::pool::{BlockKey, BlockSlot, CommitOutcome};
 
 use super::Scheduler;
-
+use crate::interface::CommittedBlocks;
 
 impl Scheduler {
     /// Pins the cached prefix of `tokens`, skipping the first `from` blocks, which the caller has
     /// already pinned. Both `hashes` (one per full block) and tokens must match.
-    pub fn pin_prefix(&mut self, hashes: &[BlockHash], tokens: &[TokenId], from: usize) -> Vec<BlockSlot> {
+    pub fn pin_prefix(
+        &mut self,
+        hashes: &[BlockHash],
+        tokens: &[TokenId],
+        from: usize,
+    ) -> Vec<BlockSlot> {
         let mut slots = self.pool.match_prefix(hashes, tokens).split_off_at(from);
         slots.truncate(self.transfer_capacity());
         slots.iter().for_each(|slot| self.pool.pin(*slot));
@@ -53,20 +53,38 @@ impl Scheduler {
 
     /// Caches the received blocks of `tokens` starting at index `first`. All earlier blocks must
     /// already be cached.
-    pub fn commit_blocks(&mut self, seed: HashSeed, tokens: &[TokenId], first: usize, slots: &[BlockSlot]) -> CommittedBlocks {
+    pub fn commit_blocks(
+        &mut self,
+        seed: HashSeed,
+        tokens: &[TokenId],
+        first: usize,
+        slots: &[BlockSlot],
+    ) -> CommittedBlocks {
         let block_size = self.pool.block_size();
         let hashes = block_hashes(seed, tokens, block_size);
-        let mut pinned = self.pool.match_prefix(hashes.get(..first).unwrap_or_default(), tokens);
+        let mut pinned = self
+            .pool
+            .match_prefix(hashes.get(..first).unwrap_or_default(), tokens);
         self.num_transfer_blocks = self.num_transfer_blocks.saturating_sub(slots.len());
         if pinned.len() < first || hashes.len() < first + slots.len() {
             self.pool.release_all(slots);
-            return CommittedBlocks { committed: 0, released: slots.len() };
+            return CommittedBlocks {
+                committed: 0,
+                released: slots.len(),
+            };
         }
         pinned.iter().for_each(|slot| self.pool.pin(*slot));
         let mut committed = 0;
         for (index, slot) in (first..).zip(slots) {
             let tokens = &tokens[index * block_size..(index + 1) * block_size];
-            match self.pool.commit(*slot, BlockKey { hash: hashes[index], parent: pinned.last().copied(), tokens }) {
+            match self.pool.commit(
+                *slot,
+                BlockKey {
+                    hash: hashes[index],
+                    parent: pinned.last().copied(),
+                    tokens,
+                },
+            ) {
                 CommitOutcome::Stored => pinned.push(*slot),
                 CommitOutcome::Shared(existing) => pinned.push(existing),
                 CommitOutcome::Private => break,
@@ -76,7 +94,10 @@ impl Scheduler {
         // After a hash collision, the remaining blocks have no cached parent.
         self.pool.release_all(&slots[committed..]);
         self.pool.release_all(&pinned);
-        CommittedBlocks { committed, released: slots.len() - committed }
+        CommittedBlocks {
+            committed,
+            released: slots.len() - committed,
+        }
     }
 
     /// Returns the number of blocks pinned or reserved by transfers.
@@ -97,6 +118,10 @@ trait SplitOffAt {
 impl SplitOffAt for Vec<BlockSlot> {
     /// Returns the elements from `index` on, or none if it is out of range.
     fn split_off_at(mut self, index: usize) -> Self {
-        if index >= self.len() { Vec::new() } else { self.split_off(index) }
+        if index >= self.len() {
+            Vec::new()
+        } else {
+            self.split_off(index)
+        }
     }
 }

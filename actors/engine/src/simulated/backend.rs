@@ -7,17 +7,9 @@ use std::sync::Arc;
 
 use starling_kv_transport::Region;
 
-use super::text_generator::TextGenerator;
-use super::text_generator::GeneratorState;
-use super::timing::TimingModel;
-use super::timing::StepWork;
-use crate::backend::Backend;
-use crate::backend::Batch;
-use crate::backend::BatchItem;
-use crate::backend::BlockSlot;
-use crate::backend::ForwardOutput;
-use crate::backend::KvMemory;
-use crate::backend::LogitsRow;
+use super::text_generator::{GeneratorState, TextGenerator};
+use super::timing::{StepWork, TimingModel};
+use crate::backend::{Backend, Batch, BatchItem, BlockSlot, ForwardOutput, KvMemory, LogitsRow};
 use crate::error::EngineError;
 
 /// A [`Backend`] that generates synthetic tokens and models step latency.
@@ -32,50 +24,82 @@ pub struct SimBackend {
 }
 
 impl SimBackend {
-    pub(super) fn new(generator: Arc<TextGenerator>, timing: TimingModel, blocks: u32, block_size: usize) -> Self {
+    pub(super) fn new(
+        generator: Arc<TextGenerator>,
+        timing: TimingModel,
+        blocks: u32,
+        block_size: usize,
+    ) -> Self {
         let capacity_tokens = blocks as usize * block_size;
         let memory = Region::private(capacity_tokens * GeneratorState::BYTES);
-        let memory = memory.inspect_err(|error| tracing::error!(%error, "failed to allocate simulated KV memory")).ok();
-        Self { generator, timing, block_size, capacity_tokens, memory, scratch: Vec::new() }
+        let memory = memory
+            .inspect_err(|error| tracing::error!(%error, "failed to allocate simulated KV memory"))
+            .ok();
+        Self {
+            generator,
+            timing,
+            block_size,
+            capacity_tokens,
+            memory,
+            scratch: Vec::new(),
+        }
     }
 
     /// Maps a sequence position to its token index in KV memory.
     fn token_index(&self, item: &BatchItem<'_>, position: usize) -> Result<usize, EngineError> {
         let slot = item.blocks.get(position / self.block_size);
         let index = slot.map(|slot| slot.0 as usize * self.block_size + position % self.block_size);
-        index.filter(|index| *index < self.capacity_tokens)
-            .ok_or_else(|| EngineError::Step(format!("position {position} is outside the allocated KV blocks")))
+        index
+            .filter(|index| *index < self.capacity_tokens)
+            .ok_or_else(|| {
+                EngineError::Step(format!(
+                    "position {position} is outside the allocated KV blocks"
+                ))
+            })
     }
 
     fn read_state(&self, index: usize) -> Option<GeneratorState> {
         let mut bytes = [0; GeneratorState::BYTES];
-        self.memory.as_ref()?.read((index * GeneratorState::BYTES) as u64, &mut bytes)?;
+        self.memory
+            .as_ref()?
+            .read((index * GeneratorState::BYTES) as u64, &mut bytes)?;
         Some(GeneratorState::from_bytes(&bytes))
     }
 
     fn forward_item(&mut self, item: &BatchItem<'_>) -> Result<GeneratorState, EngineError> {
         let mut state = match item.start.checked_sub(1) {
             None => GeneratorState::default(),
-            Some(previous) => self.read_state(self.token_index(item, previous)?).unwrap_or_default(),
+            Some(previous) => self
+                .read_state(self.token_index(item, previous)?)
+                .unwrap_or_default(),
         };
         if item.start > 0 && state.digest == 0 {
-            return Err(EngineError::Step(format!("position {} was never computed", item.start - 1)));
+            return Err(EngineError::Step(format!(
+                "position {} was never computed",
+                item.start - 1
+            )));
         }
         // One write per block, because each write takes the region's lock.
         let mut position = item.start;
         let mut remaining = item.tokens;
         while !remaining.is_empty() {
-            let (tokens, rest) =
-                remaining.split_at(remaining.len().min(self.block_size - position % self.block_size));
+            let (tokens, rest) = remaining.split_at(
+                remaining
+                    .len()
+                    .min(self.block_size - position % self.block_size),
+            );
             self.scratch.clear();
             for token in tokens {
                 state = self.generator.advance(state, *token);
                 self.scratch.extend_from_slice(&state.to_bytes());
             }
             let index = self.token_index(item, position)?;
-            let written =
-                self.memory.as_ref().and_then(|memory| memory.write((index * GeneratorState::BYTES) as u64, &self.scratch));
-            written.ok_or_else(|| EngineError::Step(format!("failed to write KV memory at token index {index}")))?;
+            let written = self.memory.as_ref().and_then(|memory| {
+                memory.write((index * GeneratorState::BYTES) as u64, &self.scratch)
+            });
+            written.ok_or_else(|| {
+                EngineError::Step(format!("failed to write KV memory at token index {index}"))
+            })?;
             position += tokens.len();
             remaining = rest;
         }
@@ -85,7 +109,10 @@ impl SimBackend {
 
 impl Backend for SimBackend {
     fn forward(&mut self, batch: &Batch<'_>) -> Result<ForwardOutput<'_>, EngineError> {
-        let mut work = StepWork { cache_tokens: self.capacity_tokens, ..StepWork::default() };
+        let mut work = StepWork {
+            cache_tokens: self.capacity_tokens,
+            ..StepWork::default()
+        };
         let mut rows = Vec::with_capacity(batch.items.len());
         for item in &batch.items {
             let state = self.forward_item(item)?;
@@ -94,28 +121,41 @@ impl Backend for SimBackend {
                 rows.push(LogitsRow::Token(self.generator.next_token(state)));
             }
         }
-        Ok(ForwardOutput { rows, simulated_time: self.timing.step_time(work) })
+        Ok(ForwardOutput {
+            rows,
+            simulated_time: self.timing.step_time(work),
+        })
     }
 
     fn read_block(&self, slot: BlockSlot) -> Vec<u8> {
         let mut bytes = vec![0; self.block_size * GeneratorState::BYTES];
         let offset = slot.0 as u64 * bytes.len() as u64;
-        let read = self.memory.as_ref().and_then(|memory| memory.read(offset, &mut bytes));
+        let read = self
+            .memory
+            .as_ref()
+            .and_then(|memory| memory.read(offset, &mut bytes));
         read.map(|()| bytes).unwrap_or_default()
     }
 
     fn memory(&self) -> Option<KvMemory> {
         let block_bytes = (self.block_size * GeneratorState::BYTES) as u64;
-        self.memory.as_ref().map(|region| KvMemory { region: region.clone(), block_bytes })
+        self.memory.as_ref().map(|region| KvMemory {
+            region: region.clone(),
+            block_bytes,
+        })
     }
 
     fn write_block(&mut self, slot: BlockSlot, bytes: &[u8]) -> Result<(), EngineError> {
         let expected = self.block_size * GeneratorState::BYTES;
         let memory = self.memory.as_ref().filter(|_| bytes.len() == expected);
-        let written = memory.and_then(|memory| memory.write(slot.0 as u64 * expected as u64, bytes));
+        let written =
+            memory.and_then(|memory| memory.write(slot.0 as u64 * expected as u64, bytes));
         written.ok_or_else(|| {
             let actual = bytes.len();
-            EngineError::Block(format!("got {actual} bytes for block {}, expected {expected}", slot.0))
+            EngineError::Block(format!(
+                "got {actual} bytes for block {}, expected {expected}",
+                slot.0
+            ))
         })
     }
 }

@@ -5,30 +5,19 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::str::FromStr;
-use std::sync::Arc;
-use std::sync::Condvar;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use serde::Deserialize;
-use serde::Serialize;
-use starling_ids::BlockHash;
-use starling_ids::TokenId;
+use serde::{Deserialize, Serialize};
+use starling_ids::{BlockHash, TokenId};
 use starling_kv::events::KvEvent;
+use starling_protocol::sampling::{FinishReason, SampledToken};
 use thiserror::Error;
 
-use crate::interface::Engine;
-use crate::error::EngineError;
-use crate::interface::ExportedBlock;
-use crate::interface::SequenceDelta;
-use crate::interface::SequenceId;
-use crate::interface::SequenceRequest;
-use crate::interface::StepOutput;
-use crate::error::SubmitError;
-use starling_protocol::sampling::FinishReason;
-use starling_protocol::sampling::SampledToken;
+use crate::error::{EngineError, SubmitError};
+use crate::interface::{
+    Engine, ExportedBlock, SequenceDelta, SequenceId, SequenceRequest, StepOutput,
+};
 
 /// Maximum factor of [`InjectedFault::Slow`].
 pub const MAX_SLOWDOWN: f64 = 1_000.0;
@@ -96,11 +85,17 @@ impl FromStr for InjectedFault {
             // `say=` is the former spelling.
             other if other.starts_with("output=") || other.starts_with("say=") => {
                 let (_, ids) = other.split_once('=').unwrap_or_default();
-                let tokens: Option<Vec<TokenId>> = ids.split(',').map(|id| id.trim().parse().ok()).collect();
-                tokens.and_then(|tokens| Self::FixedOutput(tokens).validated()).ok_or_else(invalid)
+                let tokens: Option<Vec<TokenId>> =
+                    ids.split(',').map(|id| id.trim().parse().ok()).collect();
+                tokens
+                    .and_then(|tokens| Self::FixedOutput(tokens).validated())
+                    .ok_or_else(invalid)
             }
             other => {
-                let factor: f64 = other.strip_prefix("slow=").and_then(|text| text.parse().ok()).ok_or_else(invalid)?;
+                let factor: f64 = other
+                    .strip_prefix("slow=")
+                    .and_then(|text| text.parse().ok())
+                    .ok_or_else(invalid)?;
                 Self::Slow(factor).validated().ok_or_else(invalid)
             }
         }
@@ -114,7 +109,9 @@ impl InjectedFault {
         match self {
             // NaN fails both comparisons.
             Self::Slow(factor) if !(factor > 1.0 && factor <= MAX_SLOWDOWN) => None,
-            Self::FixedOutput(tokens) if !(1..=MAX_FIXED_OUTPUT_TOKENS).contains(&tokens.len()) => None,
+            Self::FixedOutput(tokens) if !(1..=MAX_FIXED_OUTPUT_TOKENS).contains(&tokens.len()) => {
+                None
+            }
             valid => Some(valid),
         }
     }
@@ -142,7 +139,12 @@ impl FaultSwitch {
     fn for_step(&self) -> InjectedFault {
         let mut fault = self.lock();
         while *fault == InjectedFault::Hang {
-            fault = self.0.1.wait_timeout(fault, Duration::from_secs(1)).unwrap_or_else(PoisonError::into_inner).0;
+            fault = self
+                .0
+                .1
+                .wait_timeout(fault, Duration::from_secs(1))
+                .unwrap_or_else(PoisonError::into_inner)
+                .0;
         }
         let current = fault.clone();
         if current == InjectedFault::Crash {
@@ -168,7 +170,11 @@ impl FaultyEngine {
     /// Wraps `inner`.
     #[must_use]
     pub fn new(inner: Box<dyn Engine>, switch: FaultSwitch) -> Self {
-        Self { inner, switch, emitted: HashMap::new() }
+        Self {
+            inner,
+            switch,
+            emitted: HashMap::new(),
+        }
     }
 
     /// Replaces sampled tokens with `tokens` and finishes sequences that have emitted all of them.
@@ -176,8 +182,16 @@ impl FaultyEngine {
         for delta in deltas {
             let emitted = self.emitted.entry(delta.id).or_default();
             delta.tokens.truncate(tokens.len().saturating_sub(*emitted));
-            for (sampled, id) in delta.tokens.iter_mut().zip(&tokens[(*emitted).min(tokens.len())..]) {
-                *sampled = SampledToken { id: *id, logprob: sampled.logprob, top: Vec::new() };
+            for (sampled, id) in delta
+                .tokens
+                .iter_mut()
+                .zip(&tokens[(*emitted).min(tokens.len())..])
+            {
+                *sampled = SampledToken {
+                    id: *id,
+                    logprob: sampled.logprob,
+                    top: Vec::new(),
+                };
             }
             *emitted += delta.tokens.len();
             let complete = *emitted >= tokens.len();
@@ -192,7 +206,11 @@ impl FaultyEngine {
     }
 
     fn apply_event_fault(&self, events: Vec<KvEvent>) -> Vec<KvEvent> {
-        if self.switch.current() == InjectedFault::WrongEvents { events.into_iter().filter_map(corrupt_event).collect() } else { events }
+        if self.switch.current() == InjectedFault::WrongEvents {
+            events.into_iter().filter_map(corrupt_event).collect()
+        } else {
+            events
+        }
     }
 }
 
@@ -205,7 +223,10 @@ impl fmt::Debug for FaultyEngine {
 fn corrupt_event(event: KvEvent) -> Option<KvEvent> {
     match event {
         KvEvent::Stored { parent, blocks } => {
-            let blocks = blocks.into_iter().map(|hash| BlockHash(hash.0 ^ 1)).collect();
+            let blocks = blocks
+                .into_iter()
+                .map(|hash| BlockHash(hash.0 ^ 1))
+                .collect();
             Some(KvEvent::Stored { parent, blocks })
         }
         KvEvent::Removed { .. } => None,
@@ -223,7 +244,10 @@ impl Engine for FaultyEngine {
     fn submit(&mut self, request: SequenceRequest) -> Result<(), SubmitError> {
         if self.switch.current() == InjectedFault::Reject {
             let waiting = self.inner.load().waiting as usize;
-            return Err(SubmitError::QueueFull { waiting, limit: waiting });
+            return Err(SubmitError::QueueFull {
+                waiting,
+                limit: waiting,
+            });
         }
         self.inner.submit(request)
     }
@@ -267,20 +291,25 @@ impl Engine for FaultyEngine {
 #[cfg(test)]
 mod tests {
     use starling_ids::ModelId;
+    use starling_protocol::sampling::{SamplingParams, StopParams};
 
     use super::*;
-    use crate::model::LoadedModel;
-    use crate::model::ModelOptions;
+    use crate::model::{LoadedModel, ModelOptions};
     use crate::simulated::SimulatedModel;
-    use starling_protocol::sampling::SamplingParams;
-    use starling_protocol::sampling::StopParams;
 
     fn faulty_engine() -> (FaultyEngine, FaultSwitch, SimulatedModel) {
         let served_name = Some(ModelId::new("faulty").expect("name"));
-        let options = ModelOptions { served_name, ..super::super::tests::options() };
+        let options = ModelOptions {
+            served_name,
+            ..super::super::tests::options()
+        };
         let model = SimulatedModel::load(&options).expect("loads");
         let switch = FaultSwitch::default();
-        (FaultyEngine::new(model.create_engine(), switch.clone()), switch, model)
+        (
+            FaultyEngine::new(model.create_engine(), switch.clone()),
+            switch,
+            model,
+        )
     }
 
     fn request(model: &SimulatedModel) -> SequenceRequest {
@@ -290,7 +319,12 @@ mod tests {
             resumed_tokens: 0,
             hash_seed: model.card().hash_seed,
             sampling: SamplingParams::greedy(),
-            stop: StopParams { max_tokens: 4, min_tokens: 0, token_ids: Vec::new(), ignore_eos: true },
+            stop: StopParams {
+                max_tokens: 4,
+                min_tokens: 0,
+                token_ids: Vec::new(),
+                ignore_eos: true,
+            },
             logprobs: None,
             priority: 0,
             structured_output: None,
@@ -300,17 +334,41 @@ mod tests {
     #[test]
     fn display_and_parse_round_trip() {
         let fixed_output = InjectedFault::FixedOutput(vec![7, 8, 9]);
-        let all = [InjectedFault::None, InjectedFault::Hang, InjectedFault::Crash, InjectedFault::Slow(2.5), InjectedFault::Reject, InjectedFault::WrongEvents, fixed_output];
+        let all = [
+            InjectedFault::None,
+            InjectedFault::Hang,
+            InjectedFault::Crash,
+            InjectedFault::Slow(2.5),
+            InjectedFault::Reject,
+            InjectedFault::WrongEvents,
+            fixed_output,
+        ];
         for fault in all {
             assert_eq!(fault.to_string().parse(), Ok(fault));
         }
-        for text in
-            ["", "slow", "slow=", "slow=1", "slow=NaN", "slow=1001", "slow=-3", "Hang", "explode", "output=", "output=1,x"]
-        {
+        for text in [
+            "",
+            "slow",
+            "slow=",
+            "slow=1",
+            "slow=NaN",
+            "slow=1001",
+            "slow=-3",
+            "Hang",
+            "explode",
+            "output=",
+            "output=1,x",
+        ] {
             let error = text.parse::<InjectedFault>().expect_err(text);
             assert!(error.to_string().contains("expected none, hang"), "{error}");
         }
-        assert_eq!((InjectedFault::Slow(f64::INFINITY).validated(), InjectedFault::Hang.validated()), (None, Some(InjectedFault::Hang)));
+        assert_eq!(
+            (
+                InjectedFault::Slow(f64::INFINITY).validated(),
+                InjectedFault::Hang.validated()
+            ),
+            (None, Some(InjectedFault::Hang))
+        );
     }
 
     #[test]
@@ -322,33 +380,57 @@ mod tests {
         engine.clear_cache();
         switch.set(InjectedFault::Slow(3.0));
         engine.submit(request(&model)).expect("accepted");
-        assert_eq!(engine.step().expect("steps").simulated_time, baseline.mul_f64(3.0));
+        assert_eq!(
+            engine.step().expect("steps").simulated_time,
+            baseline.mul_f64(3.0)
+        );
         assert_eq!(switch.set(InjectedFault::Reject), InjectedFault::Slow(3.0));
-        assert!(matches!(engine.submit(request(&model)), Err(SubmitError::QueueFull { .. })));
+        assert!(matches!(
+            engine.submit(request(&model)),
+            Err(SubmitError::QueueFull { .. })
+        ));
     }
 
     #[test]
     fn fixed_output_replaces_sampled_tokens() {
         let (mut engine, switch, model) = faulty_engine();
-        assert_eq!("say=5".parse::<InjectedFault>().ok(), Some(InjectedFault::FixedOutput(vec![5])));
+        assert_eq!(
+            "say=5".parse::<InjectedFault>().ok(),
+            Some(InjectedFault::FixedOutput(vec![5]))
+        );
         switch.set("output=201, 5,5".parse().expect("a fault"));
         for id in [1, 2] {
-            let stop = StopParams { max_tokens: 40, ..request(&model).stop };
-            engine.submit(SequenceRequest { id: SequenceId(id), stop, ..request(&model) }).expect("accepted");
+            let stop = StopParams {
+                max_tokens: 40,
+                ..request(&model).stop
+            };
+            engine
+                .submit(SequenceRequest {
+                    id: SequenceId(id),
+                    stop,
+                    ..request(&model)
+                })
+                .expect("accepted");
         }
         let mut emitted = HashMap::<u64, Vec<TokenId>>::new();
         let mut finished = 0;
         loop {
             let output = engine.step().expect("steps");
             for delta in output.deltas {
-                emitted.entry(delta.id.0).or_default().extend(delta.tokens.iter().map(|token| token.id));
+                emitted
+                    .entry(delta.id.0)
+                    .or_default()
+                    .extend(delta.tokens.iter().map(|token| token.id));
                 finished += usize::from(delta.finish == Some(FinishReason::Length));
             }
             if output.idle {
                 break;
             }
         }
-        assert_eq!((finished, &emitted[&1], &emitted[&2]), (2, &vec![201, 5, 5], &vec![201, 5, 5]));
+        assert_eq!(
+            (finished, &emitted[&1], &emitted[&2]),
+            (2, &vec![201, 5, 5], &vec![201, 5, 5])
+        );
         assert!(engine.emitted.is_empty() && engine.load().running == 0);
     }
 
@@ -366,13 +448,21 @@ mod tests {
             })
             .expect("steps")
         {}
-        let cached: Vec<BlockHash> = engine.inventory().into_iter().map(|(_, hash)| hash).collect();
+        let cached: Vec<BlockHash> = engine
+            .inventory()
+            .into_iter()
+            .map(|(_, hash)| hash)
+            .collect();
         let stored = events.iter().filter_map(|event| match event {
             KvEvent::Stored { blocks, .. } => Some(blocks.clone()),
             _ => None,
         });
         let stored: Vec<BlockHash> = stored.flatten().collect();
-        assert!(!cached.is_empty() && !stored.is_empty() && stored.iter().all(|hash| !cached.contains(hash)));
+        assert!(
+            !cached.is_empty()
+                && !stored.is_empty()
+                && stored.iter().all(|hash| !cached.contains(hash))
+        );
         engine.clear_cache();
     }
 
@@ -380,7 +470,8 @@ mod tests {
     fn crash_fires_once_and_hang_ends_when_cleared() {
         let (mut engine, switch, model) = faulty_engine();
         switch.set(InjectedFault::Crash);
-        let crashed = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| drop(engine.step())));
+        let crashed =
+            std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| drop(engine.step())));
         assert!(crashed.is_err() && switch.current() == InjectedFault::None);
         engine.submit(request(&model)).expect("accepted");
         switch.set(InjectedFault::Hang);

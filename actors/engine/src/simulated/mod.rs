@@ -4,43 +4,33 @@
 //! needed. Steps do not sleep; they return a duration for the caller to wait.
 
 mod backend;
-mod tokenizer;
 pub mod faults;
 #[cfg(test)]
 pub(crate) mod tests;
 mod text_generator;
 mod timing;
+mod tokenizer;
 
-use crate::model_files::ModelMetadata;
-use crate::model_files::read_metadata;
 use std::sync::Arc;
 
-use starling_ids::ModelId;
-use starling_kv::layout::KvDtype;
-use starling_kv::layout::KvLayout;
-use starling_kv::layout::KvOrder;
-
 pub use backend::SimBackend;
-pub use timing::LatencyCurve;
-pub use timing::PolynomialCoefficients;
-pub use timing::LinearCoefficients;
-pub use timing::TimingModel;
-pub use timing::TimingError;
-
-use crate::interface::Engine;
-use crate::error::SubmitError;
-use crate::core::CoreEngine;
-use crate::identity::KvIdentity;
-use crate::error::LoadError;
-use crate::model::LoadedModel;
-use crate::model::ModelOptions;
-use crate::structured_output::GrammarCache;
-use starling_protocol::model::Capabilities;
-use starling_protocol::model::EngineLimits;
-use starling_protocol::model::ModelCard;
+use starling_ids::ModelId;
+use starling_kv::layout::{KvDtype, KvLayout, KvOrder};
+use starling_protocol::model::{Capabilities, EngineLimits, ModelCard};
 use starling_protocol::structured_output::StructuredOutput;
 use starling_protocol::tokenizer::TokenizerBundle;
 use text_generator::TextGenerator;
+pub use timing::{
+    LatencyCurve, LinearCoefficients, PolynomialCoefficients, TimingError, TimingModel,
+};
+
+use crate::core::CoreEngine;
+use crate::error::{LoadError, SubmitError};
+use crate::identity::KvIdentity;
+use crate::interface::Engine;
+use crate::model::{LoadedModel, ModelOptions};
+use crate::model_files::{ModelMetadata, read_metadata};
+use crate::structured_output::GrammarCache;
 
 /// Tokens per block.
 const BLOCK_SIZE: u32 = 16;
@@ -78,7 +68,9 @@ impl SimulatedModel {
     /// Fails if the timing is invalid, the model files are unreadable, or the tokenizer cannot
     /// encode the generated text.
     pub fn with_timing(options: &ModelOptions, timing: TimingModel) -> Result<Self, LoadError> {
-        let timing = timing.validated().map_err(|error| LoadError::Options(error.to_string()))?;
+        let timing = timing
+            .validated()
+            .map_err(|error| LoadError::Options(error.to_string()))?;
         let metadata = match &options.path {
             Some(path) => read_metadata(path)?,
             None => ModelMetadata {
@@ -88,10 +80,17 @@ impl SimulatedModel {
                 context_length: CONTEXT_LENGTH,
             },
         };
-        let malformed = |reason| LoadError::Malformed { path: options.path.clone().unwrap_or_default(), reason };
-        let generator = TextGenerator::new(&metadata.bundle.tokenizer_json, &metadata.eos_ids).map_err(malformed)?;
+        let malformed = |reason| LoadError::Malformed {
+            path: options.path.clone().unwrap_or_default(),
+            reason,
+        };
+        let generator = TextGenerator::new(&metadata.bundle.tokenizer_json, &metadata.eos_ids)
+            .map_err(malformed)?;
         let invalid_name = |error: starling_ids::NameError| LoadError::Options(error.to_string());
-        let id = options.served_name.clone().map_or_else(|| ModelId::new("simulated").map_err(invalid_name), Ok)?;
+        let id = options
+            .served_name
+            .clone()
+            .map_or_else(|| ModelId::new("simulated").map_err(invalid_name), Ok)?;
         let bundle_digest = metadata.bundle.digest();
         let identity = KvIdentity {
             model: &id,
@@ -100,7 +99,8 @@ impl SimulatedModel {
             bundle_digest: &bundle_digest,
             revision: options.identity.revision.as_deref(),
         };
-        let blocks = (options.kv_bytes / (NOMINAL_BYTES_PER_TOKEN * BLOCK_SIZE as usize)).max(MIN_BLOCKS);
+        let blocks =
+            (options.kv_bytes / (NOMINAL_BYTES_PER_TOKEN * BLOCK_SIZE as usize)).max(MIN_BLOCKS);
         let card = ModelCard {
             hash_seed: identity.hash_seed(),
             id,
@@ -147,17 +147,34 @@ impl SimulatedModel {
         let dtype = KvDtype::F32;
         let order = KvOrder::LayerKvTokenHeadDim;
         let block_size = BLOCK_SIZE;
-        KvLayout { layers: 1, kv_heads: 1, head_dim: 4, dtype, block_size, order, tp_rank: 0, tp_size: 1 }
+        KvLayout {
+            layers: 1,
+            kv_heads: 1,
+            head_dim: 4,
+            dtype,
+            block_size,
+            order,
+            tp_rank: 0,
+            tp_size: 1,
+        }
     }
 
     /// Creates an engine with its concrete type, for tests and simulations.
     #[must_use]
     pub fn core_engine(&self) -> CoreEngine<SimBackend> {
-        let backend =
-            SimBackend::new(Arc::clone(&self.generator), self.timing, self.limits.kv_blocks, BLOCK_SIZE as usize);
+        let backend = SimBackend::new(
+            Arc::clone(&self.generator),
+            self.timing,
+            self.limits.kv_blocks,
+            BLOCK_SIZE as usize,
+        );
         let card = self.card.clone();
         let layout_digest = self.layout().digest();
-        let capabilities = Capabilities { card, layout_digest, limits: self.limits.clone() };
+        let capabilities = Capabilities {
+            card,
+            layout_digest,
+            limits: self.limits.clone(),
+        };
         CoreEngine::new(backend, capabilities).with_grammar_cache(self.grammars.clone())
     }
 }

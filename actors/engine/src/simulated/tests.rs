@@ -1,19 +1,15 @@
 //! Tests the simulated engine through the `Engine` interface.
 
-use starling_ids::TokenId;
 use std::collections::HashMap;
 use std::str::FromStr;
 use std::time::Duration;
 
+use starling_ids::TokenId;
+use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams, TokenLogprob};
 use tokenizers::Tokenizer;
 
 use super::*;
-use crate::interface::SequenceId;
-use crate::interface::SequenceRequest;
-use starling_protocol::sampling::FinishReason;
-use starling_protocol::sampling::SamplingParams;
-use starling_protocol::sampling::StopParams;
-use starling_protocol::sampling::TokenLogprob;
+use crate::interface::{SequenceId, SequenceRequest};
 
 pub(crate) fn options() -> ModelOptions {
     ModelOptions {
@@ -33,7 +29,11 @@ fn model() -> SimulatedModel {
 
 fn encode(model: &SimulatedModel, text: &str) -> Vec<TokenId> {
     let tokenizer = Tokenizer::from_str(&model.bundle().tokenizer_json).expect("tokenizer");
-    tokenizer.encode_fast(text, false).expect("encodes").get_ids().to_vec()
+    tokenizer
+        .encode_fast(text, false)
+        .expect("encodes")
+        .get_ids()
+        .to_vec()
 }
 
 fn request(model: &SimulatedModel, id: u64, prompt: &[TokenId]) -> SequenceRequest {
@@ -43,7 +43,12 @@ fn request(model: &SimulatedModel, id: u64, prompt: &[TokenId]) -> SequenceReque
         resumed_tokens: 0,
         hash_seed: model.card().hash_seed,
         sampling: SamplingParams::greedy(),
-        stop: StopParams { max_tokens: 400, min_tokens: 0, token_ids: vec![], ignore_eos: false },
+        stop: StopParams {
+            max_tokens: 400,
+            min_tokens: 0,
+            token_ids: vec![],
+            ignore_eos: false,
+        },
         logprobs: None,
         priority: 0,
         structured_output: None,
@@ -65,16 +70,30 @@ fn run(engine: &mut dyn Engine) -> (HashMap<u64, Completion>, Duration) {
         let output = engine.step().expect("step");
         if output.idle {
             let load = engine.load();
-            assert_eq!((load.running, load.waiting, load.prefill_tokens, load.blocks_pinned), (0, 0, 0, 0));
+            assert_eq!(
+                (
+                    load.running,
+                    load.waiting,
+                    load.prefill_tokens,
+                    load.blocks_pinned
+                ),
+                (0, 0, 0, 0)
+            );
             return (completions, time);
         }
         time += output.simulated_time;
         for delta in output.deltas {
             let completion = completions.entry(delta.id.0).or_default();
             assert_eq!(completion.finish, None, "delta after finish");
-            assert_eq!(delta.cached_tokens.is_some(), completion.tokens.is_empty(), "cached tokens are reported on the first delta");
+            assert_eq!(
+                delta.cached_tokens.is_some(),
+                completion.tokens.is_empty(),
+                "cached tokens are reported on the first delta"
+            );
             completion.cached += delta.cached_tokens.unwrap_or(0);
-            completion.tokens.extend(delta.tokens.iter().map(|token| token.id));
+            completion
+                .tokens
+                .extend(delta.tokens.iter().map(|token| token.id));
             completion.finish = delta.finish;
         }
     }
@@ -94,16 +113,31 @@ fn output_is_text_of_bounded_length() {
     let tokenizer = Tokenizer::from_str(&model.bundle().tokenizer_json).expect("tokenizer");
     let mut lengths = std::collections::HashSet::new();
     for index in 0..40 {
-        let prompt =
-            encode(&model, &format!("<|im_start|>user\nquestion {index}<|im_end|>\n<|im_start|>assistant\n"));
+        let prompt = encode(
+            &model,
+            &format!("<|im_start|>user\nquestion {index}<|im_end|>\n<|im_start|>assistant\n"),
+        );
         assert_eq!(prompt[0], tokenizer::START);
         let completion = run_single(&model, request(&model, 1, &prompt));
-        assert_eq!((completion.finish, completion.tokens.last()), (Some(FinishReason::Stop), Some(&tokenizer::END)));
-        assert!((16..=200).contains(&completion.tokens.len()), "{}", completion.tokens.len());
+        assert_eq!(
+            (completion.finish, completion.tokens.last()),
+            (Some(FinishReason::Stop), Some(&tokenizer::END))
+        );
+        assert!(
+            (16..=200).contains(&completion.tokens.len()),
+            "{}",
+            completion.tokens.len()
+        );
         lengths.insert(completion.tokens.len());
         let text = tokenizer.decode(&completion.tokens, true).expect("decodes");
-        assert!(text.chars().all(|c| c.is_ascii_alphabetic() || c == ' '), "{text:?}");
-        assert!(text.starts_with(|c: char| c.is_ascii_uppercase()) && !text.contains("  "), "{text:?}");
+        assert!(
+            text.chars().all(|c| c.is_ascii_alphabetic() || c == ' '),
+            "{text:?}"
+        );
+        assert!(
+            text.starts_with(|c: char| c.is_ascii_uppercase()) && !text.contains("  "),
+            "{text:?}"
+        );
     }
     assert!(lengths.len() > 20, "lengths vary: {lengths:?}");
 }
@@ -112,7 +146,13 @@ fn output_is_text_of_bounded_length() {
 fn tokenizer_round_trips_any_text() {
     let model = model();
     let tokenizer = Tokenizer::from_str(&model.bundle().tokenizer_json).expect("tokenizer");
-    for text in ["plain", " spaces  and\ttabs\n", "grüße 東京 🦜\u{200d}🔥", "\u{0}\u{1}\u{7f}", ""] {
+    for text in [
+        "plain",
+        " spaces  and\ttabs\n",
+        "grüße 東京 🦜\u{200d}🔥",
+        "\u{0}\u{1}\u{7f}",
+        "",
+    ] {
         let ids = encode(&model, text);
         assert_eq!(ids.len(), text.len(), "a token is a byte");
         assert_eq!(tokenizer.decode(&ids, false).expect("decodes"), text);
@@ -124,33 +164,55 @@ fn tokenizer_round_trips_any_text() {
 #[test]
 fn output_is_unchanged_by_caching_batching_and_resumption() {
     let model = model();
-    let prompts: Vec<Vec<TokenId>> =
-        (0..8).map(|n| encode(&model, &format!("{} {n}", "a common beginning ".repeat(4)))).collect();
-    let unbatched: Vec<Completion> = prompts.iter().map(|prompt| run_single(&model, request(&model, 1, prompt))).collect();
+    let prompts: Vec<Vec<TokenId>> = (0..8)
+        .map(|n| encode(&model, &format!("{} {n}", "a common beginning ".repeat(4))))
+        .collect();
+    let unbatched: Vec<Completion> = prompts
+        .iter()
+        .map(|prompt| run_single(&model, request(&model, 1, prompt)))
+        .collect();
     let mut engine = model.core_engine();
     for round in 0..2 {
         for (n, prompt) in prompts.iter().enumerate() {
-            engine.submit(request(&model, round * 8 + n as u64, prompt)).expect("has capacity");
+            engine
+                .submit(request(&model, round * 8 + n as u64, prompt))
+                .expect("has capacity");
         }
         let (completions, _) = run(&mut engine);
         for (n, expected) in unbatched.iter().enumerate() {
             let completion = &completions[&(round * 8 + n as u64)];
-            assert_eq!((&completion.tokens, completion.finish), (&expected.tokens, expected.finish));
-            assert!(round == 0 && n == 0 || completion.cached >= 64, "{round} {n}: {}", completion.cached);
+            assert_eq!(
+                (&completion.tokens, completion.finish),
+                (&expected.tokens, expected.finish)
+            );
+            assert!(
+                round == 0 && n == 0 || completion.cached >= 64,
+                "{round} {n}: {}",
+                completion.cached
+            );
         }
     }
     // Resume on another engine from the prompt and partial output.
     let (generated, rest) = unbatched[3].tokens.split_at(7);
-    let resumed = run_single(&model, request(&model, 1, &[prompts[3].as_slice(), generated].concat()));
+    let resumed = run_single(
+        &model,
+        request(&model, 1, &[prompts[3].as_slice(), generated].concat()),
+    );
     assert_eq!(resumed.tokens, rest);
 }
 
 #[test]
 fn preemption_does_not_change_output() {
-    let model = SimulatedModel::load(&ModelOptions { kv_bytes: 0, ..options() }).expect("loads");
+    let model = SimulatedModel::load(&ModelOptions {
+        kv_bytes: 0,
+        ..options()
+    })
+    .expect("loads");
     assert_eq!(model.limits.kv_blocks, 64);
     let mut engine = model.core_engine();
-    let prompts: Vec<Vec<TokenId>> = (0..8).map(|n| encode(&model, &format!("{n} {}", "x".repeat(110)))).collect();
+    let prompts: Vec<Vec<TokenId>> = (0..8)
+        .map(|n| encode(&model, &format!("{n} {}", "x".repeat(110))))
+        .collect();
     for (n, prompt) in prompts.iter().enumerate() {
         let mut request = request(&model, n as u64, prompt);
         request.stop.max_tokens = 120;
@@ -158,14 +220,23 @@ fn preemption_does_not_change_output() {
         engine.submit(request).expect("has capacity");
     }
     let (completions, _) = run(&mut engine);
-    assert!(engine.scheduler().preemptions() > 0, "expected at least one preemption");
+    assert!(
+        engine.scheduler().preemptions() > 0,
+        "expected at least one preemption"
+    );
     for (n, prompt) in prompts.iter().enumerate() {
         let mut request = request(&model, 1, prompt);
         request.stop.max_tokens = 120;
         request.stop.ignore_eos = true;
-        assert_eq!(completions[&(n as u64)].tokens, run_single(&model, request).tokens);
+        assert_eq!(
+            completions[&(n as u64)].tokens,
+            run_single(&model, request).tokens
+        );
     }
-    engine.scheduler().check_invariants().expect("invariants hold");
+    engine
+        .scheduler()
+        .check_invariants()
+        .expect("invariants hold");
 }
 
 #[test]
@@ -174,12 +245,17 @@ fn exported_blocks_are_reused_after_import() {
     let prompt = encode(&model, &"a long prompt ".repeat(8));
     let mut source = model.core_engine();
     let mut target = model.core_engine();
-    source.submit(request(&model, 1, &prompt)).expect("has capacity");
+    source
+        .submit(request(&model, 1, &prompt))
+        .expect("has capacity");
     let (expected, _) = run(&mut source);
     let inventory = source.inventory();
     for (parent, hash) in &inventory {
         let block = source.export_block(*hash).expect("ready");
-        assert_eq!((block.parent, block.bytes.len()), (*parent, model.layout().block_bytes()));
+        assert_eq!(
+            (block.parent, block.bytes.len()),
+            (*parent, model.layout().block_bytes())
+        );
         let mut corrupt = block.clone();
         corrupt.layout_digest ^= 1;
         assert!(target.import_block(&corrupt).is_err());
@@ -191,33 +267,62 @@ fn exported_blocks_are_reused_after_import() {
             corrupt.tokens[0] ^= 1;
             assert!(target.import_block(&corrupt).is_err());
         }
-        assert_eq!(target.inventory().iter().filter(|(_, cached)| cached == hash).count(), 0);
+        assert_eq!(
+            target
+                .inventory()
+                .iter()
+                .filter(|(_, cached)| cached == hash)
+                .count(),
+            0
+        );
         assert!(!target.import_block(&block).expect("accepted").is_empty());
-        assert!(target.import_block(&block).expect("already cached").is_empty());
+        assert!(
+            target
+                .import_block(&block)
+                .expect("already cached")
+                .is_empty()
+        );
     }
-    target.submit(request(&model, 2, &prompt)).expect("has capacity");
+    target
+        .submit(request(&model, 2, &prompt))
+        .expect("has capacity");
     let (resumed, _) = run(&mut target);
     assert_eq!(resumed[&2].tokens, expected[&1].tokens);
     assert_eq!(resumed[&2].cached as usize, (prompt.len() - 1) / 16 * 16);
     assert_eq!(target.export_block(starling_ids::BlockHash(1)), None);
-    assert_eq!(target.clear_cache(), [starling_kv::events::KvEvent::Cleared]);
+    assert_eq!(
+        target.clear_cache(),
+        [starling_kv::events::KvEvent::Cleared]
+    );
     assert_eq!(target.load().blocks_cached, 0);
 }
 
 #[test]
 fn kv_events_match_inventory() {
-    let model = SimulatedModel::load(&ModelOptions { kv_bytes: 0, ..options() }).expect("loads");
+    let model = SimulatedModel::load(&ModelOptions {
+        kv_bytes: 0,
+        ..options()
+    })
+    .expect("loads");
     let mut engine = model.core_engine();
     let mut reported = std::collections::HashSet::new();
     for n in 0..30 {
-        engine.submit(request(&model, n, &encode(&model, &format!("{} {}", n / 3, "y".repeat(200))))).expect("has capacity");
+        engine
+            .submit(request(
+                &model,
+                n,
+                &encode(&model, &format!("{} {}", n / 3, "y".repeat(200))),
+            ))
+            .expect("has capacity");
         loop {
             let output = engine.step().expect("step");
             for event in output.events {
                 match event {
                     starling_kv::events::KvEvent::Stored { blocks, .. } => reported.extend(blocks),
                     starling_kv::events::KvEvent::Removed { blocks } => {
-                        blocks.iter().for_each(|hash| assert!(reported.remove(hash)));
+                        blocks
+                            .iter()
+                            .for_each(|hash| assert!(reported.remove(hash)));
                     }
                     starling_kv::events::KvEvent::Cleared => reported.clear(),
                     other => panic!("unexpected {other:?} without offload tiers"),
@@ -227,7 +332,11 @@ fn kv_events_match_inventory() {
                 break;
             }
         }
-        let cached: std::collections::HashSet<_> = engine.inventory().into_iter().map(|(_, hash)| hash).collect();
+        let cached: std::collections::HashSet<_> = engine
+            .inventory()
+            .into_iter()
+            .map(|(_, hash)| hash)
+            .collect();
         assert_eq!(cached, reported);
     }
 }
@@ -241,30 +350,60 @@ fn stop_conditions_and_logprobs_work_without_logits() {
     short.stop.max_tokens = 5;
     assert_eq!(
         run_single(&model, short),
-        Completion { tokens: baseline.tokens[..5].to_vec(), cached: 0, finish: Some(FinishReason::Length) }
+        Completion {
+            tokens: baseline.tokens[..5].to_vec(),
+            cached: 0,
+            finish: Some(FinishReason::Length)
+        }
     );
     let mut stopped = request(&model, 1, &prompt);
     stopped.stop.token_ids = vec![baseline.tokens[3]];
-    let stop_len = baseline.tokens.iter().position(|token| *token == baseline.tokens[3]).expect("generated") + 1;
-    assert_eq!(run_single(&model, stopped).tokens, baseline.tokens[..stop_len]);
+    let stop_len = baseline
+        .tokens
+        .iter()
+        .position(|token| *token == baseline.tokens[3])
+        .expect("generated")
+        + 1;
+    assert_eq!(
+        run_single(&model, stopped).tokens,
+        baseline.tokens[..stop_len]
+    );
     let mut with_min_tokens = request(&model, 1, &prompt);
     with_min_tokens.stop.min_tokens = baseline.tokens.len() as u32 + 20;
     let longer = run_single(&model, with_min_tokens);
     assert!(longer.tokens.len() > baseline.tokens.len() + 20);
     assert!(!longer.tokens[..baseline.tokens.len() + 20].contains(&tokenizer::END));
     let mut engine = model.core_engine();
-    engine.submit(SequenceRequest { logprobs: Some(2), ..request(&model, 1, &prompt[..3]) }).expect("has capacity");
+    engine
+        .submit(SequenceRequest {
+            logprobs: Some(2),
+            ..request(&model, 1, &prompt[..3])
+        })
+        .expect("has capacity");
     let delta = engine.step().expect("step").deltas.remove(0);
     let token = &delta.tokens[0];
-    assert_eq!((token.logprob, token.top.as_slice()), (Some(0.0), &[TokenLogprob { id: token.id, logprob: 0.0 }][..]));
+    assert_eq!(
+        (token.logprob, token.top.as_slice()),
+        (
+            Some(0.0),
+            &[TokenLogprob {
+                id: token.id,
+                logprob: 0.0
+            }][..]
+        )
+    );
 }
 
 #[test]
 fn canceled_sequence_produces_no_output() {
     let model = model();
     let mut engine = model.core_engine();
-    engine.submit(request(&model, 1, &encode(&model, &"long ".repeat(40)))).expect("has capacity");
-    engine.submit(request(&model, 2, &encode(&model, "other"))).expect("has capacity");
+    engine
+        .submit(request(&model, 1, &encode(&model, &"long ".repeat(40))))
+        .expect("has capacity");
+    engine
+        .submit(request(&model, 2, &encode(&model, "other")))
+        .expect("has capacity");
     engine.step().expect("step");
     assert!(engine.cancel(SequenceId(1)) && !engine.cancel(SequenceId(1)));
     let (completions, _) = run(&mut engine);
@@ -276,14 +415,22 @@ fn step_time_scales_with_uncached_work() {
     let timing = TimingModel::default();
     let step_ms = |items: &[(usize, usize)]| {
         let mut work = timing::StepWork::default();
-        items.iter().for_each(|(start, count)| work.add(*start, *count));
+        items
+            .iter()
+            .for_each(|(start, count)| work.add(*start, *count));
         timing.step_time(work).as_secs_f64() * 1e3
     };
     assert!((step_ms(&[(0, 2_000)]) - (7.0 + 40.0 + 0.4 * 1.999)).abs() < 1e-6);
     assert!((step_ms(&[(1_000, 1); 64]) - (7.0 + 64.0 * 0.03 + 64_000.0 * 0.000_05)).abs() < 1e-6);
     assert_eq!(step_ms(&[]), 0.0);
-    let model =
-        SimulatedModel::with_timing(&ModelOptions { max_num_batched_tokens: 4_096, ..options() }, timing).expect("loads");
+    let model = SimulatedModel::with_timing(
+        &ModelOptions {
+            max_num_batched_tokens: 4_096,
+            ..options()
+        },
+        timing,
+    )
+    .expect("loads");
     let prompt = encode(&model, &"z".repeat(1_600));
     let mut engine = model.core_engine();
     let mut first_token = |id: u64| {
@@ -295,11 +442,32 @@ fn step_time_scales_with_uncached_work() {
     let cold = first_token(1);
     let warm = first_token(2);
     assert!(warm < cold / 4, "{cold:?} {warm:?}");
-    let terms = |terms| TimingModel { curve: LatencyCurve::Terms(terms), ..timing };
+    let terms = |terms| TimingModel {
+        curve: LatencyCurve::Terms(terms),
+        ..timing
+    };
     for (timing, name) in [
-        (terms(LinearCoefficients { step_ms: f64::NAN, ..LinearCoefficients::default() }), "step_ms"),
-        (terms(LinearCoefficients { decode_sequence_ms: -1.0, ..LinearCoefficients::default() }), "decode_sequence_ms"),
-        (TimingModel { speedup: 0.0, ..timing }, "speedup"),
+        (
+            terms(LinearCoefficients {
+                step_ms: f64::NAN,
+                ..LinearCoefficients::default()
+            }),
+            "step_ms",
+        ),
+        (
+            terms(LinearCoefficients {
+                decode_sequence_ms: -1.0,
+                ..LinearCoefficients::default()
+            }),
+            "decode_sequence_ms",
+        ),
+        (
+            TimingModel {
+                speedup: 0.0,
+                ..timing
+            },
+            "speedup",
+        ),
     ] {
         let error = SimulatedModel::with_timing(&options(), timing).expect_err(name);
         assert!(error.to_string().contains(name), "{error}");
@@ -308,8 +476,18 @@ fn step_time_scales_with_uncached_work() {
 
 #[test]
 fn generator_state_round_trips() {
-    let state = GeneratorState { digest: u64::MAX - 3, seed: 1 << 60, output_len: 7, word: 95, offset: 3, ended: 1 };
-    assert_eq!(text_generator::GeneratorState::from_bytes(&state.to_bytes()), state);
+    let state = GeneratorState {
+        digest: u64::MAX - 3,
+        seed: 1 << 60,
+        output_len: 7,
+        word: 95,
+        offset: 3,
+        ended: 1,
+    };
+    assert_eq!(
+        text_generator::GeneratorState::from_bytes(&state.to_bytes()),
+        state
+    );
 }
 
 use text_generator::GeneratorState;
@@ -323,17 +501,36 @@ fn structured_output_matches_schema() {
         "required": ["title", "pages", "authors", "lent"], "additionalProperties": false}"#;
     for index in 0..20 {
         let prompt = encode(&model, &format!("book {index}"));
-        for constraint in [StructuredOutput::Schema(schema.to_owned()), StructuredOutput::Object] {
-            let completion = run_single(&model, SequenceRequest { structured_output: Some(constraint.clone()), ..request(&model, 1, &prompt) });
+        for constraint in [
+            StructuredOutput::Schema(schema.to_owned()),
+            StructuredOutput::Object,
+        ] {
+            let completion = run_single(
+                &model,
+                SequenceRequest {
+                    structured_output: Some(constraint.clone()),
+                    ..request(&model, 1, &prompt)
+                },
+            );
             let text = tokenizer.decode(&completion.tokens, true).expect("decodes");
             assert_eq!(completion.finish, Some(FinishReason::Stop), "{text}");
             let value: serde_json::Value =
                 serde_json::from_str(&text).unwrap_or_else(|error| panic!("{text}: {error}"));
-            assert!(constraint == StructuredOutput::Object || value["authors"].is_array() && value["lent"].is_boolean(), "{text}");
+            assert!(
+                constraint == StructuredOutput::Object
+                    || value["authors"].is_array() && value["lent"].is_boolean(),
+                "{text}"
+            );
             assert!((20..200).contains(&completion.tokens.len()), "{text}");
         }
     }
     let invalid = Some(StructuredOutput::Regex("(".to_owned()));
-    let rejected = model.core_engine().submit(SequenceRequest { structured_output: invalid, ..request(&model, 1, &[1, 2]) });
-    assert!(matches!(rejected, Err(crate::SubmitError::StructuredOutput(_))), "{rejected:?}");
+    let rejected = model.core_engine().submit(SequenceRequest {
+        structured_output: invalid,
+        ..request(&model, 1, &[1, 2])
+    });
+    assert!(
+        matches!(rejected, Err(crate::SubmitError::StructuredOutput(_))),
+        "{rejected:?}"
+    );
 }

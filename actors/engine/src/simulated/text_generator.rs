@@ -9,10 +9,11 @@ use tokenizers::Tokenizer;
 
 /// Plain words, each at most 9 letters.
 const WORDS: [&str; 48] = [
-    "air", "amber", "apple", "bird", "branch", "bridge", "cedar", "cloud", "coast", "copper", "dawn", "deep", "field",
-    "fire", "flock", "forest", "garden", "grain", "green", "harbour", "hill", "island", "lake", "light", "meadow",
-    "mist", "moon", "morning", "mountain", "night", "north", "ocean", "path", "quiet", "rain", "river", "sand",
-    "shadow", "silver", "sky", "snow", "south", "spring", "starling", "stone", "summer", "valley", "wind",
+    "air", "amber", "apple", "bird", "branch", "bridge", "cedar", "cloud", "coast", "copper",
+    "dawn", "deep", "field", "fire", "flock", "forest", "garden", "grain", "green", "harbour",
+    "hill", "island", "lake", "light", "meadow", "mist", "moon", "morning", "mountain", "night",
+    "north", "ocean", "path", "quiet", "rain", "river", "sand", "shadow", "silver", "sky", "snow",
+    "south", "spring", "starling", "stone", "summer", "valley", "wind",
 ];
 
 /// Includes the EOS token.
@@ -46,13 +47,21 @@ pub(super) struct GeneratorState {
 impl TextGenerator {
     /// Tokenizes the word list. Fails if the tokenizer is invalid or has no EOS token.
     pub(super) fn new(tokenizer_json: &str, eos_ids: &[TokenId]) -> Result<Self, String> {
-        let tokenizer: Tokenizer = tokenizer_json.parse().map_err(|error| format!("tokenizer: {error}"))?;
-        let eos = *eos_ids.first().ok_or("tokenizer has no end-of-sequence token")?;
-        let capitalize = |word: &str| word.get(..1).unwrap_or_default().to_uppercase() + word.get(1..).unwrap_or_default();
+        let tokenizer: Tokenizer = tokenizer_json
+            .parse()
+            .map_err(|error| format!("tokenizer: {error}"))?;
+        let eos = *eos_ids
+            .first()
+            .ok_or("tokenizer has no end-of-sequence token")?;
+        let capitalize = |word: &str| {
+            word.get(..1).unwrap_or_default().to_uppercase() + word.get(1..).unwrap_or_default()
+        };
         let first = WORDS.iter().map(|word| capitalize(word));
         let mut words = Vec::with_capacity(2 * WORDS.len());
         for text in first.chain(WORDS.iter().map(|word| format!(" {word}"))) {
-            let encoded = tokenizer.encode_fast(text.as_str(), false).map_err(|error| format!("{text:?}: {error}"))?;
+            let encoded = tokenizer
+                .encode_fast(text.as_str(), false)
+                .map_err(|error| format!("{text:?}: {error}"))?;
             if encoded.get_ids().is_empty() {
                 return Err(format!("the tokenizer has no token for {text:?}"));
             }
@@ -67,7 +76,10 @@ impl TextGenerator {
         if at_word_boundary && state.ended == 0 && u64::from(state.output_len) + 1 >= length {
             return self.eos;
         }
-        let word = self.words.get(state.word as usize).map_or(&[][..], Vec::as_slice);
+        let word = self
+            .words
+            .get(state.word as usize)
+            .map_or(&[][..], Vec::as_slice);
         word.get(state.offset as usize).copied().unwrap_or(self.eos)
     }
 
@@ -76,17 +88,43 @@ impl TextGenerator {
         let digest = mix(state.digest, u64::from(token)) | 1;
         if state.digest == 0 || token != self.next_token(state) {
             let word = (mix(digest, 1) % WORDS.len() as u64) as u32;
-            return GeneratorState { digest, seed: mix(digest, 0), output_len: 0, word, offset: 0, ended: 0 };
+            return GeneratorState {
+                digest,
+                seed: mix(digest, 0),
+                output_len: 0,
+                word,
+                offset: 0,
+                ended: 0,
+            };
         }
         let output_len = state.output_len + 1;
         let next_offset = state.offset as usize + 1;
-        let ended = u32::from(state.ended == 1 || (token == self.eos && state.offset == 0 && state.output_len > 0));
-        let word_complete = self.words.get(state.word as usize).is_none_or(|word| next_offset >= word.len());
+        let ended = u32::from(
+            state.ended == 1 || (token == self.eos && state.offset == 0 && state.output_len > 0),
+        );
+        let word_complete = self
+            .words
+            .get(state.word as usize)
+            .is_none_or(|word| next_offset >= word.len());
         if word_complete || ended > state.ended {
-            let word = WORDS.len() as u64 + mix(state.seed, u64::from(output_len)) % WORDS.len() as u64;
-            return GeneratorState { digest, output_len, word: word as u32, offset: 0, ended, ..state };
+            let word =
+                WORDS.len() as u64 + mix(state.seed, u64::from(output_len)) % WORDS.len() as u64;
+            return GeneratorState {
+                digest,
+                output_len,
+                word: word as u32,
+                offset: 0,
+                ended,
+                ..state
+            };
         }
-        GeneratorState { digest, output_len, offset: next_offset as u32, ended, ..state }
+        GeneratorState {
+            digest,
+            output_len,
+            offset: next_offset as u32,
+            ended,
+            ..state
+        }
     }
 }
 
@@ -104,19 +142,35 @@ impl GeneratorState {
         let mut bytes = [0; Self::BYTES];
         bytes[..8].copy_from_slice(&self.digest.to_le_bytes());
         bytes[8..16].copy_from_slice(&self.seed.to_le_bytes());
-        for (chunk, value) in bytes[16..].chunks_exact_mut(4).zip([self.output_len, self.word, self.offset, self.ended]) {
+        for (chunk, value) in bytes[16..].chunks_exact_mut(4).zip([
+            self.output_len,
+            self.word,
+            self.offset,
+            self.ended,
+        ]) {
             chunk.copy_from_slice(&value.to_le_bytes());
         }
         bytes
     }
 
     pub(super) fn from_bytes(bytes: &[u8; Self::BYTES]) -> Self {
-        let read_u64 = |start: usize| (0..8).fold(0, |value, byte| value | u64::from(bytes[start + byte]) << (8 * byte));
+        let read_u64 = |start: usize| {
+            (0..8).fold(0, |value, byte| {
+                value | u64::from(bytes[start + byte]) << (8 * byte)
+            })
+        };
         let read_u32 = |start: usize| read_u64(start) as u32;
         let output_len = read_u32(16);
         let word = read_u32(20);
         let offset = read_u32(24);
         let ended = (read_u64(24) >> 32) as u32;
-        Self { digest: read_u64(0), seed: read_u64(8), output_len, word, offset, ended }
+        Self {
+            digest: read_u64(0),
+            seed: read_u64(8),
+            output_len,
+            word,
+            offset,
+            ended,
+        }
     }
 }

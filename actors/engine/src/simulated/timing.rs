@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 /// Predicts the duration of a simulated step.
@@ -61,7 +60,10 @@ pub struct PolynomialCoefficients {
 
 impl Default for TimingModel {
     fn default() -> Self {
-        Self { curve: LatencyCurve::Terms(LinearCoefficients::default()), speedup: 1.0 }
+        Self {
+            curve: LatencyCurve::Terms(LinearCoefficients::default()),
+            speedup: 1.0,
+        }
     }
 }
 
@@ -79,7 +81,10 @@ impl Default for LinearCoefficients {
 
 impl Default for PolynomialCoefficients {
     fn default() -> Self {
-        Self { prefill: [16.501_42, 1.518_344e-2, 4.209_989e-7], decode: [5.74, 54.01, -25.74] }
+        Self {
+            prefill: [16.501_42, 1.518_344e-2, 4.209_989e-7],
+            decode: [5.74, 54.01, -25.74],
+        }
     }
 }
 
@@ -126,7 +131,10 @@ impl TimingModel {
     /// Returns the timing of Dynamo's mock engine, without speedup.
     #[must_use]
     pub fn dynamo_mocker() -> Self {
-        Self { curve: LatencyCurve::Polynomial(PolynomialCoefficients::default()), speedup: 1.0 }
+        Self {
+            curve: LatencyCurve::Polynomial(PolynomialCoefficients::default()),
+            speedup: 1.0,
+        }
     }
 
     /// Validates all parameters.
@@ -144,24 +152,48 @@ impl TimingModel {
             ],
             // The curvature of the decode polynomial may be negative; its value is never below 1
             // ms.
-            LatencyCurve::Polynomial(PolynomialCoefficients { prefill: [p0, p1, p2], decode: [d0, ..] }) => {
-                vec![("prefill[0]", p0), ("prefill[1]", p1), ("prefill[2]", p2), ("decode[0]", d0)]
+            LatencyCurve::Polynomial(PolynomialCoefficients {
+                prefill: [p0, p1, p2],
+                decode: [d0, ..],
+            }) => {
+                vec![
+                    ("prefill[0]", p0),
+                    ("prefill[1]", p1),
+                    ("prefill[2]", p2),
+                    ("decode[0]", d0),
+                ]
             }
         };
         for (name, value) in non_negative {
             if !(0.0..=60_000.0).contains(&value) {
-                return Err(TimingError { name, value, bound: "0 to 60000" });
+                return Err(TimingError {
+                    name,
+                    value,
+                    bound: "0 to 60000",
+                });
             }
         }
-        if let LatencyCurve::Polynomial(PolynomialCoefficients { decode: [_, d1, d2], .. }) = self.curve {
+        if let LatencyCurve::Polynomial(PolynomialCoefficients {
+            decode: [_, d1, d2],
+            ..
+        }) = self.curve
+        {
             for (name, value) in [("decode[1]", d1), ("decode[2]", d2)] {
                 if !(-60_000.0..=60_000.0).contains(&value) {
-                    return Err(TimingError { name, value, bound: "-60000 to 60000" });
+                    return Err(TimingError {
+                        name,
+                        value,
+                        bound: "-60000 to 60000",
+                    });
                 }
             }
         }
         if !(1e-3..=1e9).contains(&self.speedup) {
-            return Err(TimingError { name: "speedup", value: self.speedup, bound: "0.001 to 1e9" });
+            return Err(TimingError {
+                name: "speedup",
+                value: self.speedup,
+                bound: "0.001 to 1e9",
+            });
         }
         Ok(self)
     }
@@ -174,7 +206,11 @@ impl TimingModel {
         while start < tokens {
             let count = (tokens - start).min(u64::from(chunk_size.max(1)));
             let attention_pairs = count as f64 * (start as f64 + (count as f64 - 1.0) / 2.0);
-            time += self.step_time(StepWork { prefill_tokens: count as usize, attention_pairs, ..StepWork::default() });
+            time += self.step_time(StepWork {
+                prefill_tokens: count as usize,
+                attention_pairs,
+                ..StepWork::default()
+            });
             start += count;
         }
         time
@@ -206,9 +242,17 @@ impl LinearCoefficients {
 impl PolynomialCoefficients {
     fn step_time_ms(&self, work: &StepWork) -> f64 {
         let evaluate = |[c0, c1, c2]: [f64; 3], x: f64| c0 + x * (c1 + x * c2);
-        let prefill = if work.prefill_tokens == 0 { 0.0 } else { evaluate(self.prefill, work.prefill_tokens as f64) };
+        let prefill = if work.prefill_tokens == 0 {
+            0.0
+        } else {
+            evaluate(self.prefill, work.prefill_tokens as f64)
+        };
         let utilization = work.context_tokens as f64 / work.cache_tokens.max(1) as f64;
-        let decode = if work.decodes == 0 { 0.0 } else { evaluate(self.decode, utilization.min(1.0)).max(1.0) };
+        let decode = if work.decodes == 0 {
+            0.0
+        } else {
+            evaluate(self.decode, utilization.min(1.0)).max(1.0)
+        };
         prefill + decode
     }
 }
@@ -220,8 +264,16 @@ mod tests {
     #[test]
     fn polynomial_matches_dynamo_reference_values() {
         let step_time_ms = |work| TimingModel::dynamo_mocker().step_time(work).as_secs_f64() * 1e3;
-        let prefill = |prefill_tokens| StepWork { prefill_tokens, ..StepWork::default() };
-        let decode = |context_tokens| StepWork { decodes: 8, context_tokens, cache_tokens: 1_000, ..StepWork::default() };
+        let prefill = |prefill_tokens| StepWork {
+            prefill_tokens,
+            ..StepWork::default()
+        };
+        let decode = |context_tokens| StepWork {
+            decodes: 8,
+            context_tokens,
+            cache_tokens: 1_000,
+            ..StepWork::default()
+        };
         assert!((step_time_ms(prefill(2_048)) - 49.4).abs() < 0.1);
         assert!((step_time_ms(prefill(8_192)) - 169.1).abs() < 0.1);
         assert!((step_time_ms(decode(100)) - 10.9).abs() < 0.1);

@@ -1,10 +1,7 @@
 //! Built-in byte-level tokenizer and ChatML template, used when no model file is given.
 
-use serde_json::Map;
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Map, Value, json};
 use starling_ids::TokenId;
-
 use starling_protocol::tokenizer::TokenizerBundle;
 
 /// Begins a message.
@@ -61,9 +58,15 @@ pub(super) fn byte_level() -> TokenizerBundle {
 fn vocabulary() -> Map<String, Value> {
     let visible = |byte: &u8| matches!(byte, b'!'..=b'~' | 0xa1..=0xac | 0xae..=0xff);
     let printable = (0..=u8::MAX).filter(visible).map(char::from);
-    let remapped = (0..=u8::MAX).filter(|byte| !visible(byte)).zip('\u{100}'..).map(|(_, ch)| ch);
-    let mut vocabulary: Map<String, Value> =
-        printable.chain(remapped).enumerate().map(|(id, ch)| (ch.to_string(), json!(id))).collect();
+    let remapped = (0..=u8::MAX)
+        .filter(|byte| !visible(byte))
+        .zip('\u{100}'..)
+        .map(|(_, ch)| ch);
+    let mut vocabulary: Map<String, Value> = printable
+        .chain(remapped)
+        .enumerate()
+        .map(|(id, ch)| (ch.to_string(), json!(id)))
+        .collect();
     vocabulary.insert(START_TEXT.to_owned(), json!(START));
     vocabulary.insert(END_TEXT.to_owned(), json!(END));
     vocabulary

@@ -3,11 +3,8 @@
 use std::fmt::Write;
 
 use llguidance::api::TopLevelGrammar;
-use serde_json::Value;
-use serde_json::json;
-
-use starling_protocol::structured_output::StructuredOutput;
-use starling_protocol::structured_output::StructuredOutputError;
+use serde_json::{Value, json};
+use starling_protocol::structured_output::{StructuredOutput, StructuredOutputError};
 
 /// Allows one space, or a newline with indentation. With unrestricted whitespace, models sometimes
 /// generate nothing else.
@@ -16,11 +13,14 @@ const JSON_WHITESPACE: &str = r"\x20|\r?\n[\x20\t]{0,20}";
 /// Schema key for llguidance options.
 const OPTIONS_KEY: &str = "x-guidance";
 
-pub(super) fn from_constraint(constraint: &StructuredOutput) -> Result<TopLevelGrammar, StructuredOutputError> {
+pub(super) fn from_constraint(
+    constraint: &StructuredOutput,
+) -> Result<TopLevelGrammar, StructuredOutputError> {
     Ok(match constraint {
         StructuredOutput::Schema(text) => {
-            let schema =
-                serde_json::from_str(text).map_err(|error| StructuredOutputError::Invalid(format!("schema is not valid JSON: {error}")))?;
+            let schema = serde_json::from_str(text).map_err(|error| {
+                StructuredOutputError::Invalid(format!("schema is not valid JSON: {error}"))
+            })?;
             from_schema(schema)?
         }
         StructuredOutput::Object => from_schema(json!({"type": "object"}))?,
@@ -36,24 +36,35 @@ pub(super) fn from_constraint(constraint: &StructuredOutput) -> Result<TopLevelG
 fn from_schema(mut schema: Value) -> Result<TopLevelGrammar, StructuredOutputError> {
     match &mut schema {
         Value::Object(fields) => {
-            fields.entry(OPTIONS_KEY).or_insert_with(|| json!({"whitespace_pattern": JSON_WHITESPACE}));
+            fields
+                .entry(OPTIONS_KEY)
+                .or_insert_with(|| json!({"whitespace_pattern": JSON_WHITESPACE}));
         }
         // Boolean schemas accept every value or none.
         Value::Bool(true) => schema = json!({OPTIONS_KEY: {"whitespace_pattern": JSON_WHITESPACE}}),
-        Value::Bool(false) => return Err(StructuredOutputError::Invalid("the schema `false` allows nothing".to_owned())),
-        _ => return Err(StructuredOutputError::Invalid("schema must be a JSON object".to_owned())),
+        Value::Bool(false) => {
+            return Err(StructuredOutputError::Invalid(
+                "the schema `false` allows nothing".to_owned(),
+            ));
+        }
+        _ => {
+            return Err(StructuredOutputError::Invalid(
+                "schema must be a JSON object".to_owned(),
+            ));
+        }
     }
     Ok(TopLevelGrammar::from_json_schema(schema))
 }
 
 fn escape_regex(text: &str) -> String {
-    text.chars().fold(String::with_capacity(text.len()), |mut escaped, ch| {
-        if ch.is_alphanumeric() {
-            escaped.push(ch);
-        } else {
-            // Writing to a string cannot fail.
-            write!(escaped, "\\x{{{:X}}}", u32::from(ch)).ok();
-        }
-        escaped
-    })
+    text.chars()
+        .fold(String::with_capacity(text.len()), |mut escaped, ch| {
+            if ch.is_alphanumeric() {
+                escaped.push(ch);
+            } else {
+                // Writing to a string cannot fail.
+                write!(escaped, "\\x{{{:X}}}", u32::from(ch)).ok();
+            }
+            escaped
+        })
 }

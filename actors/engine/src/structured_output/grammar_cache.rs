@@ -4,34 +4,21 @@
 //! through schema references. The first compilation also builds the token trie (0.5 s). Compiling
 //! typically takes milliseconds and at worst 1 s; a mask typically takes 50 µs and at worst 60 ms.
 
-use std::fmt;
 use std::panic::AssertUnwindSafe;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::OnceLock;
-use std::sync::PoisonError;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
-use std::thread;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::{fmt, thread};
 
-use llguidance::Matcher;
-use llguidance::ParserFactory;
 use llguidance::api::ParserLimits;
 use llguidance::panic_utils::catch_unwind;
-use llguidance::token_bytes_from_tokenizer_json;
-use llguidance::toktrie::ApproximateTokEnv;
-use llguidance::toktrie::TokEnv;
-use llguidance::toktrie::TokRxInfo;
-use llguidance::toktrie::TokTrie;
+use llguidance::toktrie::{ApproximateTokEnv, TokEnv, TokRxInfo, TokTrie};
+use llguidance::{Matcher, ParserFactory, token_bytes_from_tokenizer_json};
 use starling_ids::TokenId;
-
-use super::GrammarMatcher;
-use super::grammar;
 use starling_protocol::model::ModelCard;
-use starling_protocol::structured_output::StructuredOutput;
-use starling_protocol::structured_output::StructuredOutputError;
+use starling_protocol::structured_output::{StructuredOutput, StructuredOutputError};
 use starling_protocol::tokenizer::TokenizerBundle;
+
+use super::{GrammarMatcher, grammar};
 
 const MAX_ENTRIES: usize = 32;
 /// Each waiter blocks a thread.
@@ -124,11 +111,18 @@ impl GrammarCache {
     ///
     /// # Errors
     /// Fails like [`Self::precompile`], or if `output` violates the grammar.
-    pub fn create_matcher(&self, constraint: &StructuredOutput, output: &[TokenId]) -> Result<GrammarMatcher, StructuredOutputError> {
+    pub fn create_matcher(
+        &self,
+        constraint: &StructuredOutput,
+        output: &[TokenId],
+    ) -> Result<GrammarMatcher, StructuredOutputError> {
         GrammarMatcher::new(self.get_or_compile(constraint)?, output)
     }
 
-    fn get_or_compile(&self, constraint: &StructuredOutput) -> Result<Arc<CompiledGrammar>, StructuredOutputError> {
+    fn get_or_compile(
+        &self,
+        constraint: &StructuredOutput,
+    ) -> Result<Arc<CompiledGrammar>, StructuredOutputError> {
         constraint.validate()?;
         if let Some(cached) = self.lookup(constraint) {
             return Ok(cached);
@@ -142,7 +136,13 @@ impl GrammarCache {
         let compiled = Arc::new(run_on_large_stack(|| self.compile(constraint))?);
         let mut entries = lock(&self.entries);
         entries.push((constraint.clone(), compiled.clone()));
-        while entries.len() > MAX_ENTRIES || entries.iter().map(|(constraint, _)| constraint.size_bytes()).sum::<usize>() > MAX_SOURCE_BYTES {
+        while entries.len() > MAX_ENTRIES
+            || entries
+                .iter()
+                .map(|(constraint, _)| constraint.size_bytes())
+                .sum::<usize>()
+                > MAX_SOURCE_BYTES
+        {
             entries.remove(0);
         }
         Ok(compiled)
@@ -150,22 +150,40 @@ impl GrammarCache {
 
     fn lookup(&self, constraint: &StructuredOutput) -> Option<Arc<CompiledGrammar>> {
         let mut entries = lock(&self.entries);
-        let index = entries.iter().position(|(cached, _)| cached == constraint)?;
+        let index = entries
+            .iter()
+            .position(|(cached, _)| cached == constraint)?;
         entries[index..].rotate_left(1);
         entries.last().map(|(_, compiled)| compiled.clone())
     }
 
-    fn compile(&self, constraint: &StructuredOutput) -> Result<CompiledGrammar, StructuredOutputError> {
-        let factory = self.factory.get_or_init(|| self.build_factory()).as_ref().map_err(Clone::clone)?;
-        let parser = factory.create_parser(grammar::from_constraint(constraint)?).map_err(|error| to_client_error(&error))?;
+    fn compile(
+        &self,
+        constraint: &StructuredOutput,
+    ) -> Result<CompiledGrammar, StructuredOutputError> {
+        let factory = self
+            .factory
+            .get_or_init(|| self.build_factory())
+            .as_ref()
+            .map_err(Clone::clone)?;
+        let parser = factory
+            .create_parser(grammar::from_constraint(constraint)?)
+            .map_err(|error| to_client_error(&error))?;
         let pristine = Matcher::new(Ok(parser));
         let mut warmed = pristine.deep_clone();
-        warmed.compute_mask().map_err(|error| match warmed.stop_reason() {
-            // No token can start the output.
-            llguidance::api::StopReason::NoExtensionBias => StructuredOutputError::Invalid("grammar matches nothing".to_owned()),
-            _ => to_client_error(&error),
-        })?;
-        Ok(CompiledGrammar { pristine: Mutex::new(pristine), shared: Mutex::new(warmed) })
+        warmed
+            .compute_mask()
+            .map_err(|error| match warmed.stop_reason() {
+                // No token can start the output.
+                llguidance::api::StopReason::NoExtensionBias => {
+                    StructuredOutputError::Invalid("grammar matches nothing".to_owned())
+                }
+                _ => to_client_error(&error),
+            })?;
+        Ok(CompiledGrammar {
+            pristine: Mutex::new(pristine),
+            shared: Mutex::new(warmed),
+        })
     }
 
     fn build_factory(&self) -> Result<ParserFactory, StructuredOutputError> {
@@ -175,16 +193,27 @@ impl GrammarCache {
             // Some models pad the vocabulary beyond the tokenizer's size.
             token_bytes.resize(self.vocab_size, Vec::new());
             let primary_eos = self.eos_ids.first().copied().unwrap_or_default();
-            let trie = TokTrie::from(&TokRxInfo::new(token_bytes.len() as u32, primary_eos), &token_bytes);
-            let trie = if self.eos_ids.is_empty() { trie } else { trie.with_eos_tokens(&self.eos_ids) };
+            let trie = TokTrie::from(
+                &TokRxInfo::new(token_bytes.len() as u32, primary_eos),
+                &token_bytes,
+            );
+            let trie = if self.eos_ids.is_empty() {
+                trie
+            } else {
+                trie.with_eos_tokens(&self.eos_ids)
+            };
             let environment: TokEnv = Arc::new(ApproximateTokEnv::new(trie));
             let mut factory = ParserFactory::new_simple(&environment)?;
             factory.quiet();
             *factory.limits_mut() = parser_limits();
             Ok(factory)
         };
-        catch_unwind(AssertUnwindSafe(build))
-            .map_err(|error| StructuredOutputError::Invalid(format!("tokenizer does not support structured output: {}", to_client_error(&error))))
+        catch_unwind(AssertUnwindSafe(build)).map_err(|error| {
+            StructuredOutputError::Invalid(format!(
+                "tokenizer does not support structured output: {}",
+                to_client_error(&error)
+            ))
+        })
     }
 }
 
@@ -196,7 +225,10 @@ impl<'a> CompilePermit<'a> {
         let permit = Self(waiting);
         match waiting.fetch_add(1, Ordering::Relaxed) {
             before if before < MAX_WAITERS => Ok(permit),
-            waiting => Err(StructuredOutputError::Busy { waiting, limit: MAX_WAITERS }),
+            waiting => Err(StructuredOutputError::Busy {
+                waiting,
+                limit: MAX_WAITERS,
+            }),
         }
     }
 }
@@ -207,12 +239,24 @@ impl Drop for CompilePermit<'_> {
     }
 }
 
-fn run_on_large_stack<T: Send>(work: impl FnOnce() -> Result<T, StructuredOutputError> + Send) -> Result<T, StructuredOutputError> {
-    let spawn_error = |error: std::io::Error| StructuredOutputError::OutOfMemory(format!("failed to spawn grammar compiler thread: {error}"));
+fn run_on_large_stack<T: Send>(
+    work: impl FnOnce() -> Result<T, StructuredOutputError> + Send,
+) -> Result<T, StructuredOutputError> {
+    let spawn_error = |error: std::io::Error| {
+        StructuredOutputError::OutOfMemory(format!(
+            "failed to spawn grammar compiler thread: {error}"
+        ))
+    };
     thread::scope(|scope| {
-        let builder = thread::Builder::new().name("grammar".to_owned()).stack_size(STACK_BYTES);
+        let builder = thread::Builder::new()
+            .name("grammar".to_owned())
+            .stack_size(STACK_BYTES);
         let thread = builder.spawn_scoped(scope, work).map_err(spawn_error)?;
-        thread.join().unwrap_or_else(|_| Err(StructuredOutputError::Invalid("grammar compiler panicked".to_owned())))
+        thread.join().unwrap_or_else(|_| {
+            Err(StructuredOutputError::Invalid(
+                "grammar compiler panicked".to_owned(),
+            ))
+        })
     })
 }
 

@@ -9,10 +9,9 @@ use std::sync::Arc;
 use llguidance::Matcher;
 use llguidance::toktrie::SimpleVob;
 use starling_ids::TokenId;
-
-use super::grammar_cache::CompiledGrammar;
-use super::grammar_cache::to_client_error;
 use starling_protocol::structured_output::StructuredOutputError;
+
+use super::grammar_cache::{CompiledGrammar, to_client_error};
 
 /// Output length at which the simulated engine starts closing open structures.
 const SIMULATED_OUTPUT_TOKENS: usize = 48;
@@ -29,18 +28,33 @@ pub struct GrammarMatcher {
 
 impl fmt::Debug for GrammarMatcher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "GrammarMatcher({} tokens, {} allowed)", self.output.len(), self.mask.num_set())
+        write!(
+            f,
+            "GrammarMatcher({} tokens, {} allowed)",
+            self.output.len(),
+            self.mask.num_set()
+        )
     }
 }
 
 impl GrammarMatcher {
-    pub(super) fn new(compiled: Arc<CompiledGrammar>, output: &[TokenId]) -> Result<Self, StructuredOutputError> {
+    pub(super) fn new(
+        compiled: Arc<CompiledGrammar>,
+        output: &[TokenId],
+    ) -> Result<Self, StructuredOutputError> {
         let matcher = compiled.matcher();
-        let mut this = Self { compiled, matcher, output: Vec::new(), mask: SimpleVob::new() };
+        let mut this = Self {
+            compiled,
+            matcher,
+            output: Vec::new(),
+            mask: SimpleVob::new(),
+        };
         output.iter().for_each(|token| this.accept(*token));
         this.update_mask(&[]).map_err(|error| match output {
             [] => error,
-            _ => StructuredOutputError::Invalid(format!("resumed output does not match the grammar: {error}")),
+            _ => StructuredOutputError::Invalid(format!(
+                "resumed output does not match the grammar: {error}"
+            )),
         })?;
         Ok(this)
     }
@@ -65,17 +79,28 @@ impl GrammarMatcher {
             Ok(mask) => mask,
             Err(_) => self.reset_and_replay()?,
         };
-        let suppressed: Vec<TokenId> = suppressed.iter().copied().filter(|token| self.allows(*token)).collect();
-        suppressed.iter().for_each(|token| self.mask.disallow_token(*token));
+        let suppressed: Vec<TokenId> = suppressed
+            .iter()
+            .copied()
+            .filter(|token| self.allows(*token))
+            .collect();
+        suppressed
+            .iter()
+            .for_each(|token| self.mask.disallow_token(*token));
         if self.mask.is_zero() {
-            suppressed.iter().for_each(|token| self.mask.allow_token(*token));
+            suppressed
+                .iter()
+                .for_each(|token| self.mask.allow_token(*token));
         }
         Ok(())
     }
 
     fn reset_and_replay(&mut self) -> Result<SimpleVob, StructuredOutputError> {
         self.matcher = self.compiled.reset();
-        let result = self.matcher.consume_tokens(&self.output).and_then(|()| self.matcher.compute_mask_or_eos());
+        let result = self
+            .matcher
+            .consume_tokens(&self.output)
+            .and_then(|()| self.matcher.compute_mask_or_eos());
         result.map_err(|error| to_client_error(&error))
     }
 
@@ -87,13 +112,21 @@ impl GrammarMatcher {
 
     /// Sets the logits of disallowed tokens to -∞.
     pub fn apply(&self, logits: &mut [f32]) {
-        let mask_chunks = self.mask.as_slice().iter().copied().chain(std::iter::repeat(0));
+        let mask_chunks = self
+            .mask
+            .as_slice()
+            .iter()
+            .copied()
+            .chain(std::iter::repeat(0));
         for (logits, bits) in logits.chunks_mut(u32::BITS as usize).zip(mask_chunks) {
             match bits {
                 0 => logits.fill(f32::NEG_INFINITY),
                 u32::MAX => {}
                 _ => {
-                    let masked = logits.iter_mut().enumerate().filter(|(bit, _)| bits >> bit & 1 == 0);
+                    let masked = logits
+                        .iter_mut()
+                        .enumerate()
+                        .filter(|(bit, _)| bits >> bit & 1 == 0);
                     masked.for_each(|(_, logit)| *logit = f32::NEG_INFINITY);
                 }
             }
@@ -104,7 +137,9 @@ impl GrammarMatcher {
     /// completion once the output is long enough.
     #[must_use]
     pub fn simulate_token(&self, proposed: TokenId) -> TokenId {
-        let Ok(environment) = self.matcher.tok_env() else { return proposed };
+        let Ok(environment) = self.matcher.tok_env() else {
+            return proposed;
+        };
         let trie = environment.tok_trie();
         let text = |token: TokenId| trie.token(token);
         if self.allows(proposed) && !text(proposed).starts_with(b" ") {
@@ -112,21 +147,44 @@ impl GrammarMatcher {
         }
         let keep_open = self.output.len() < SIMULATED_OUTPUT_TOKENS;
         let allowed_proposal = self.allows(proposed).then_some(proposed);
-        let allowed_token = |bytes: &[u8]| trie.token_id_at_bytes(bytes).filter(|token| self.allows(*token));
-        let eos = || trie.eos_tokens().iter().copied().find(|token| self.allows(*token));
+        let allowed_token = |bytes: &[u8]| {
+            trie.token_id_at_bytes(bytes)
+                .filter(|token| self.allows(*token))
+        };
+        let eos = || {
+            trie.eos_tokens()
+                .iter()
+                .copied()
+                .find(|token| self.allows(*token))
+        };
         let preferred = if keep_open {
-            allowed_token(b"\"").or_else(|| allowed_token(b",")).or(allowed_proposal).or_else(eos)
+            allowed_token(b"\"")
+                .or_else(|| allowed_token(b","))
+                .or(allowed_proposal)
+                .or_else(eos)
         } else {
             // If an arbitrary letter is allowed, the output is inside a string, where brackets
             // close nothing.
             let in_string = allowed_token(b"q").is_some();
-            let closing_token = || [b"}", b"]", b","].into_iter().find_map(|text| allowed_token(text)).filter(|_| !in_string);
-            eos().or_else(|| allowed_token(b"\"")).or_else(closing_token).or(allowed_proposal)
+            let closing_token = || {
+                [b"}", b"]", b","]
+                    .into_iter()
+                    .find_map(|text| allowed_token(text))
+                    .filter(|_| !in_string)
+            };
+            eos()
+                .or_else(|| allowed_token(b"\""))
+                .or_else(closing_token)
+                .or(allowed_proposal)
         };
         // Fall back to the next allowed token, preferring non-whitespace.
         let is_blank = |token: TokenId| text(token).iter().all(u8::is_ascii_whitespace);
-        let closes_early = |token: TokenId| keep_open && matches!(text(token).first(), Some(b'}' | b']'));
-        preferred.or_else(|| self.first_allowed_from(proposed, |token| !is_blank(token) && !closes_early(token)))
+        let closes_early =
+            |token: TokenId| keep_open && matches!(text(token).first(), Some(b'}' | b']'));
+        preferred
+            .or_else(|| {
+                self.first_allowed_from(proposed, |token| !is_blank(token) && !closes_early(token))
+            })
             .or_else(|| self.first_allowed_from(proposed, |token| !is_blank(token)))
             .or_else(|| self.first_allowed_from(proposed, |_| true))
             .unwrap_or(proposed)
@@ -134,8 +192,14 @@ impl GrammarMatcher {
 
     /// Returns the first allowed token at or after `proposed` that satisfies `predicate`, wrapping
     /// around.
-    fn first_allowed_from(&self, proposed: TokenId, predicate: impl Fn(TokenId) -> bool) -> Option<TokenId> {
+    fn first_allowed_from(
+        &self,
+        proposed: TokenId,
+        predicate: impl Fn(TokenId) -> bool,
+    ) -> Option<TokenId> {
         let candidates = || self.mask.iter().filter(|token| predicate(*token));
-        candidates().find(|token| *token >= proposed).or_else(|| candidates().next())
+        candidates()
+            .find(|token| *token >= proposed)
+            .or_else(|| candidates().next())
     }
 }

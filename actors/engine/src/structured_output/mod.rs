@@ -5,9 +5,9 @@
 //! [`GrammarMatcher`] computes one sequence's token masks. Masks depend only on the output tokens,
 //! so a migrated sequence continues identically.
 
+mod grammar;
 mod grammar_cache;
 mod matcher;
-mod grammar;
 #[cfg(test)]
 mod tests;
 

@@ -1,12 +1,9 @@
 //! Tests structured output over a byte-level vocabulary.
 
 use proptest::prelude::*;
-use serde_json::Map;
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Map, Value, json};
 use starling_ids::TokenId;
-use starling_protocol::structured_output::MAX_CONSTRAINT_BYTES;
-use starling_protocol::structured_output::StructuredOutput;
+use starling_protocol::structured_output::{MAX_CONSTRAINT_BYTES, StructuredOutput};
 
 use super::*;
 use crate::model::LoadedModel;
@@ -27,12 +24,20 @@ fn schema(schema: &Value) -> StructuredOutput {
 /// Returns all bytes in token ID order.
 fn byte_order() -> Vec<u8> {
     let visible = |byte: &u8| matches!(byte, b'!'..=b'~' | 0xa1..=0xac | 0xae..=0xff);
-    (0..=u8::MAX).filter(visible).chain((0..=u8::MAX).filter(|byte| !visible(byte))).collect()
+    (0..=u8::MAX)
+        .filter(visible)
+        .chain((0..=u8::MAX).filter(|byte| !visible(byte)))
+        .collect()
 }
 
 fn tokens(text: &str) -> Vec<TokenId> {
     let order = byte_order();
-    let token_id = |byte: u8| order.iter().position(|candidate| *candidate == byte).expect("every byte is there") as TokenId;
+    let token_id = |byte: u8| {
+        order
+            .iter()
+            .position(|candidate| *candidate == byte)
+            .expect("every byte is there") as TokenId
+    };
     text.bytes().map(token_id).collect()
 }
 
@@ -43,20 +48,30 @@ fn text(output: &[TokenId]) -> String {
 
 /// Returns the tokens allowed after `output`.
 fn allowed(grammars: &GrammarCache, constraint: &StructuredOutput, output: &str) -> Vec<TokenId> {
-    let matcher = grammars.create_matcher(constraint, &tokens(output)).expect("prefix matches");
+    let matcher = grammars
+        .create_matcher(constraint, &tokens(output))
+        .expect("prefix matches");
     (0..=EOS).filter(|token| matcher.allows(*token)).collect()
 }
 
 /// Samples random allowed tokens, then steers toward completion. Returns `None` if the output does
 /// not finish.
-fn random_output(grammars: &GrammarCache, constraint: &StructuredOutput, seed: u64) -> Option<String> {
+fn random_output(
+    grammars: &GrammarCache,
+    constraint: &StructuredOutput,
+    seed: u64,
+) -> Option<String> {
     let mut matcher = grammars.create_matcher(constraint, &[]).expect("compiles");
     let mut output = Vec::new();
     for position in 0..2_000 {
         matcher.update_mask(&[]).expect("mask computes");
         let next: Vec<TokenId> = (0..=EOS).filter(|token| matcher.allows(*token)).collect();
         let sampled = next[(crate::sampling::uniform(seed, position) * next.len() as f64) as usize];
-        let token = if position < 60 { sampled } else { matcher.simulate_token(sampled) };
+        let token = if position < 60 {
+            sampled
+        } else {
+            matcher.simulate_token(sampled)
+        };
         if token == EOS {
             return Some(text(&output));
         }
@@ -72,10 +87,15 @@ fn eos_is_allowed_when_accepting_and_forced_when_complete() {
     let number = StructuredOutput::Regex("[0-9]{2,3}".to_owned());
     assert!(!allowed(&grammars, &number, "4").contains(&EOS));
     let accepting = allowed(&grammars, &number, "42");
-    assert!(accepting.contains(&EOS) && accepting.len() == 11, "{accepting:?}");
+    assert!(
+        accepting.contains(&EOS) && accepting.len() == 11,
+        "{accepting:?}"
+    );
     assert_eq!(allowed(&grammars, &number, "421"), [EOS]);
     // A suppressed EOS stays masked while other tokens are allowed.
-    let mut matcher = grammars.create_matcher(&number, &tokens("42")).expect("prefix matches");
+    let mut matcher = grammars
+        .create_matcher(&number, &tokens("42"))
+        .expect("prefix matches");
     matcher.update_mask(&[EOS]).expect("mask computes");
     assert!(!matcher.allows(EOS) && matcher.allows(tokens("1")[0]));
     matcher.accept(tokens("1")[0]);
@@ -86,10 +106,20 @@ fn eos_is_allowed_when_accepting_and_forced_when_complete() {
 #[test]
 fn choices_match_literally() {
     let grammars = grammar_cache();
-    let texts = ["a", "ab", "x.*/y\\", "\"quoted\"\n", "grüße (1|2)", "-+[]{}^$#&~ "];
+    let texts = [
+        "a",
+        "ab",
+        "x.*/y\\",
+        "\"quoted\"\n",
+        "grüße (1|2)",
+        "-+[]{}^$#&~ ",
+    ];
     let constraint = StructuredOutput::Choice(texts.map(str::to_owned).to_vec());
     for text in texts {
-        assert!(allowed(&grammars, &constraint, text).contains(&EOS), "{text:?}");
+        assert!(
+            allowed(&grammars, &constraint, text).contains(&EOS),
+            "{text:?}"
+        );
     }
     assert_eq!(allowed(&grammars, &constraint, "a"), [tokens("b")[0], EOS]);
     assert!(grammars.create_matcher(&constraint, &tokens("x!")).is_err());
@@ -100,7 +130,10 @@ fn json_object_mode_produces_objects() {
     let grammars = grammar_cache();
     for seed in 0..20 {
         let output = random_output(&grammars, &StructuredOutput::Object, seed).expect("ends");
-        assert!(serde_json::from_str::<Value>(&output).is_ok_and(|value| value.is_object()), "{output}");
+        assert!(
+            serde_json::from_str::<Value>(&output).is_ok_and(|value| value.is_object()),
+            "{output}"
+        );
     }
 }
 
@@ -109,9 +142,15 @@ fn grammar_embeds_schema_and_excludes_special_tokens() {
     let grammars = grammar_cache();
     let call = r#"start: "<call>" %json {"type": "object", "properties": {"a": {"type": "integer"}}, "required": ["a"], "additionalProperties": false} "</call>""#;
     let constraint = StructuredOutput::Grammar(call.to_owned());
-    assert_eq!(allowed(&grammars, &constraint, "<call>{\"a\": 4}</call>"), [EOS]);
+    assert_eq!(
+        allowed(&grammars, &constraint, "<call>{\"a\": 4}</call>"),
+        [EOS]
+    );
     let any = StructuredOutput::Regex("(?s:.*)".to_owned());
-    assert!(!allowed(&grammars, &any, "<|im_start|").contains(&256), "the token that begins a message");
+    assert!(
+        !allowed(&grammars, &any, "<|im_start|").contains(&256),
+        "the token that begins a message"
+    );
 }
 
 #[test]
@@ -120,30 +159,55 @@ fn invalid_constraints_are_rejected_with_reason() {
     for (constraint, reason) in [
         (schema(&json!({"type": "wat"})), "wat"),
         (schema(&json!({"$ref": "#/$defs/none"})), "none"),
-        (schema(&json!({"type": "string", "pattern": "(?=a)b"})), "regex"),
+        (
+            schema(&json!({"type": "string", "pattern": "(?=a)b"})),
+            "regex",
+        ),
         (schema(&json!({"$ref": "#"})), ""),
         (schema(&json!(false)), "nothing"),
         (StructuredOutput::Schema("{".to_owned()), "not valid JSON"),
         (StructuredOutput::Regex("(".to_owned()), "regex"),
-        (StructuredOutput::Grammar("start: nowhere".to_owned()), "nowhere"),
+        (
+            StructuredOutput::Grammar("start: nowhere".to_owned()),
+            "nowhere",
+        ),
         (StructuredOutput::Choice(Vec::new()), "nothing to choose"),
-        (StructuredOutput::Regex("a".repeat(MAX_CONSTRAINT_BYTES + 1)), "65537 bytes"),
+        (
+            StructuredOutput::Regex("a".repeat(MAX_CONSTRAINT_BYTES + 1)),
+            "65537 bytes",
+        ),
     ] {
-        let error = grammars.precompile(&constraint).expect_err("rejected").to_string();
-        assert!(error.contains(reason) && error.len() < 1_500, "{constraint:?}: {error}");
-        assert!(!error.contains("backtrace") && !error.contains("panic"), "{error}");
+        let error = grammars
+            .precompile(&constraint)
+            .expect_err("rejected")
+            .to_string();
+        assert!(
+            error.contains(reason) && error.len() < 1_500,
+            "{constraint:?}: {error}"
+        );
+        assert!(
+            !error.contains("backtrace") && !error.contains("panic"),
+            "{error}"
+        );
     }
     assert_eq!(num_entries(&grammars), 0, "invalid grammars are not cached");
 }
 
 fn num_entries(grammars: &GrammarCache) -> usize {
     let output = format!("{grammars:?}");
-    output.trim_start_matches("GrammarCache(").split(' ').next().and_then(|count| count.parse().ok()).expect("a count")
+    output
+        .trim_start_matches("GrammarCache(")
+        .split(' ')
+        .next()
+        .and_then(|count| count.parse().ok())
+        .expect("a count")
 }
 
 /// Returns maximum-size grammars in which each rule references the next.
 fn reference_chains() -> [StructuredOutput; 3] {
-    let name = |index: usize| format!("{index:x}").replace(|c: char| c.is_ascii_digit(), "g") + &format!("{index}");
+    let name = |index: usize| {
+        format!("{index:x}").replace(|c: char| c.is_ascii_digit(), "g") + &format!("{index}")
+    };
     let chain = |first: String, link: &dyn Fn(usize) -> String, last: &dyn Fn(usize) -> String| {
         let mut text = first;
         let mut index = 0;
@@ -155,28 +219,45 @@ fn reference_chains() -> [StructuredOutput; 3] {
     };
     let rule = |index: usize| format!("r{index}:\"x\"r{}\n", index + 1);
     let term = |index: usize| format!("R{index}:\"x\"R{}\n", index + 1);
-    let list =
-        |index: usize| format!("\"{0}\":{{\"minItems\":1,\"items\":{{\"$ref\":\"#/d/{1}\"}}}},", name(index), name(index + 1));
+    let list = |index: usize| {
+        format!(
+            "\"{0}\":{{\"minItems\":1,\"items\":{{\"$ref\":\"#/d/{1}\"}}}},",
+            name(index),
+            name(index + 1)
+        )
+    };
     [
-        StructuredOutput::Grammar(chain("start:r0\n".to_owned(), &rule, &|index| format!("r{index}:\"x\"\n"))),
-        StructuredOutput::Grammar(chain("start:R0\n".to_owned(), &term, &|index| format!("R{index}:\"x\"\n"))),
-        StructuredOutput::Schema(chain(format!("{{\"$ref\":\"#/d/{}\",\"d\":{{", name(0)), &list, &|index| {
-            format!("\"{}\":{{}}}}}}", name(index))
+        StructuredOutput::Grammar(chain("start:r0\n".to_owned(), &rule, &|index| {
+            format!("r{index}:\"x\"\n")
         })),
+        StructuredOutput::Grammar(chain("start:R0\n".to_owned(), &term, &|index| {
+            format!("R{index}:\"x\"\n")
+        })),
+        StructuredOutput::Schema(chain(
+            format!("{{\"$ref\":\"#/d/{}\",\"d\":{{", name(0)),
+            &list,
+            &|index| format!("\"{}\":{{}}}}}}", name(index)),
+        )),
     ]
 }
 
 #[test]
 fn adversarial_grammars_do_not_crash() {
     let grammars = grammar_cache();
-    let optional: Map<String, Value> = (0..5_000).map(|index| (format!("p{index}"), json!({}))).collect();
+    let optional: Map<String, Value> = (0..5_000)
+        .map(|index| (format!("p{index}"), json!({})))
+        .collect();
     let adversarial = [
         schema(&json!({"type": "object", "properties": optional})),
         schema(&json!({"type": "string", "minLength": 1_000_000_000})),
         schema(&json!({"type": "array", "minItems": 1_000_000_000, "items": {"type": "integer"}})),
         StructuredOutput::Regex("((a{1000}){1000}){1000}".to_owned()),
         StructuredOutput::Regex("(.*a.{20})+b".to_owned()),
-        StructuredOutput::Grammar(format!("start: {}\"a\"{}", "(".repeat(30_000), ")".repeat(30_000))),
+        StructuredOutput::Grammar(format!(
+            "start: {}\"a\"{}",
+            "(".repeat(30_000),
+            ")".repeat(30_000)
+        )),
         StructuredOutput::Grammar("start: start start | \"a\" | start start start".to_owned()),
     ];
     for constraint in adversarial.into_iter().chain(reference_chains()) {
@@ -191,18 +272,28 @@ fn adversarial_grammars_do_not_crash() {
         }
     }
     let simple = StructuredOutput::Regex("[a-z]+".to_owned());
-    assert_eq!(allowed(&grammars, &simple, "").len(), 26, "other grammars still work");
+    assert_eq!(
+        allowed(&grammars, &simple, "").len(),
+        26,
+        "other grammars still work"
+    );
 }
 
 #[test]
 fn cache_is_bounded_by_count_and_size() {
     let grammars = grammar_cache();
     for index in 0..100 {
-        grammars.precompile(&StructuredOutput::Regex(format!("a{index}"))).expect("compiles");
+        grammars
+            .precompile(&StructuredOutput::Regex(format!("a{index}")))
+            .expect("compiles");
     }
     assert_eq!(num_entries(&grammars), 32);
     for index in 0..8 {
-        grammars.precompile(&StructuredOutput::Choice(vec![format!("{index}").repeat(MAX_CONSTRAINT_BYTES / 2)])).expect("compiles");
+        grammars
+            .precompile(&StructuredOutput::Choice(vec![
+                format!("{index}").repeat(MAX_CONSTRAINT_BYTES / 2),
+            ]))
+            .expect("compiles");
     }
     assert!(num_entries(&grammars) < 12, "{grammars:?}");
 }
@@ -256,19 +347,28 @@ fn is_valid(schema: &Value, value: &Value) -> bool {
         (kind @ ("integer" | "number"), Value::Number(number)) => {
             let min = schema["minimum"].as_f64().unwrap_or(f64::NEG_INFINITY);
             let max = schema["maximum"].as_f64().unwrap_or(f64::INFINITY);
-            number
-                .as_f64()
-                .is_some_and(|number| (kind == "number" || number.fract() == 0.0) && (min..=max).contains(&number))
+            number.as_f64().is_some_and(|number| {
+                (kind == "number" || number.fract() == 0.0) && (min..=max).contains(&number)
+            })
         }
         ("string", Value::String(text)) => within(text.chars().count(), "minLength", "maxLength"),
         ("array", Value::Array(items)) => {
-            within(items.len(), "minItems", "maxItems") && items.iter().all(|item| is_valid(&schema["items"], item))
+            within(items.len(), "minItems", "maxItems")
+                && items.iter().all(|item| is_valid(&schema["items"], item))
         }
         ("object", Value::Object(fields)) => {
             let properties = schema["properties"].as_object().expect("properties");
-            let required = schema["required"].as_array().expect("a list").iter().filter_map(Value::as_str);
+            let required = schema["required"]
+                .as_array()
+                .expect("a list")
+                .iter()
+                .filter_map(Value::as_str);
             required.clone().all(|name| fields.contains_key(name))
-                && fields.iter().all(|(name, value)| properties.get(name).is_some_and(|schema| is_valid(schema, value)))
+                && fields.iter().all(|(name, value)| {
+                    properties
+                        .get(name)
+                        .is_some_and(|schema| is_valid(schema, value))
+                })
         }
         _ => false,
     }

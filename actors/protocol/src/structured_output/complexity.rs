@@ -18,23 +18,39 @@ const MAX_CASE_INSENSITIVE_CLASSES: usize = 64;
 /// as `/regex/i`.
 pub(super) fn check(text: &str, is_lark: bool) -> Result<(), StructuredOutputError> {
     let limit = |needles: &[&str], max: usize, construct: &str| {
-        let count: usize = needles.iter().map(|needle| text.matches(needle).count()).sum();
+        let count: usize = needles
+            .iter()
+            .map(|needle| text.matches(needle).count())
+            .sum();
         if count > max {
-            return Err(StructuredOutputError::Invalid(format!("{count} {construct} exceed the limit of {max}; simplify the patterns")));
+            return Err(StructuredOutputError::Invalid(format!(
+                "{count} {construct} exceed the limit of {max}; simplify the patterns"
+            )));
         }
         Ok(())
     };
     limit(&["("], MAX_GROUPS, "groups")?;
-    limit(&[r"\p", r"\P", r"\w", r"\W"], MAX_UNICODE_CLASSES, "Unicode classes")?;
+    limit(
+        &[r"\p", r"\P", r"\w", r"\W"],
+        MAX_UNICODE_CLASSES,
+        "Unicode classes",
+    )?;
     if has_ignore_case_flag(text, "(?") || (is_lark && has_ignore_case_flag(text, "/")) {
-        limit(&[r"\p", r"\P", "["], MAX_CASE_INSENSITIVE_CLASSES, "case-insensitive character classes")?;
+        limit(
+            &[r"\p", r"\P", "["],
+            MAX_CASE_INSENSITIVE_CLASSES,
+            "case-insensitive character classes",
+        )?;
     }
     Ok(())
 }
 
 fn has_ignore_case_flag(text: &str, opener: &str) -> bool {
     text.split(opener).skip(1).any(|rest| {
-        let flags = rest.split(|c: char| !c.is_ascii_alphabetic()).next().unwrap_or_default();
+        let flags = rest
+            .split(|c: char| !c.is_ascii_alphabetic())
+            .next()
+            .unwrap_or_default();
         flags.contains('i') && flags.chars().all(|flag| "imsluxRU".contains(flag))
     })
 }
@@ -47,14 +63,30 @@ mod tests {
     fn expensive_patterns_are_rejected_before_any_engine_parses_them() {
         let classes = r"\p{Any}".repeat(100);
         for constraint in [
-            StructuredOutput::Schema(format!(r#"{{"pattern":"{}a{}"}}"#, "(".repeat(9_000), ")".repeat(9_000))),
+            StructuredOutput::Schema(format!(
+                r#"{{"pattern":"{}a{}"}}"#,
+                "(".repeat(9_000),
+                ")".repeat(9_000)
+            )),
             StructuredOutput::Regex(r"\w".repeat(9_000)),
             StructuredOutput::Regex(format!("(?si){classes}")),
             StructuredOutput::Grammar(format!("start: /{classes}/i")),
         ] {
-            assert!(constraint.validate().unwrap_err().to_string().contains("exceed the limit"));
+            assert!(
+                constraint
+                    .validate()
+                    .unwrap_err()
+                    .to_string()
+                    .contains("exceed the limit")
+            );
         }
-        assert_eq!(StructuredOutput::Regex(r"(?i)[a-z]+@\w+".to_owned()).validate(), Ok(()));
-        assert_eq!(StructuredOutput::Grammar(format!(r#"start: "/items" /{classes}/"#)).validate(), Ok(()));
+        assert_eq!(
+            StructuredOutput::Regex(r"(?i)[a-z]+@\w+".to_owned()).validate(),
+            Ok(())
+        );
+        assert_eq!(
+            StructuredOutput::Grammar(format!(r#"start: "/items" /{classes}/"#)).validate(),
+            Ok(())
+        );
     }
 }

@@ -3,8 +3,7 @@
 
 pub(crate) mod complexity;
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 /// Maximum total size of a constraint's text.
@@ -53,11 +52,15 @@ impl StructuredOutput {
     /// Fails if a limit is exceeded or the choice list is empty.
     pub fn validate(&self) -> Result<(), StructuredOutputError> {
         if *self == Self::Choice(Vec::new()) {
-            return Err(StructuredOutputError::Invalid("there is nothing to choose from".to_owned()));
+            return Err(StructuredOutputError::Invalid(
+                "there is nothing to choose from".to_owned(),
+            ));
         }
         let bytes = self.size_bytes();
         if bytes > MAX_CONSTRAINT_BYTES {
-            return Err(StructuredOutputError::Invalid(format!("the constraint has {bytes} bytes; the limit is {MAX_CONSTRAINT_BYTES}")));
+            return Err(StructuredOutputError::Invalid(format!(
+                "the constraint has {bytes} bytes; the limit is {MAX_CONSTRAINT_BYTES}"
+            )));
         }
         match self {
             Self::Schema(text) | Self::Regex(text) => complexity::check(text, false),

@@ -1,9 +1,9 @@
 //! The result of routing one request.
 
-use starling_ids::Incarnation;
-use starling_ids::WorkerId;
-use crate::policy::Selection;
+use starling_ids::{Incarnation, WorkerId};
 use starling_protocol::disagg::KvSource;
+
+use crate::policy::Selection;
 use crate::request::ReservationId;
 
 /// A selected worker and the reservation held on it.

@@ -8,21 +8,14 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_ids::BlockHash;
-use starling_ids::WorkerId;
-use starling_kv::index::CacheOwner;
-use starling_kv::index::Overlap;
+use starling_ids::{BlockHash, WorkerId};
+use starling_kv::index::{CacheOwner, Overlap};
 
-use crate::queue::QueueAttributes;
-use crate::queue::QueueEntry;
-use crate::queue::EntryId;
-use crate::queue::FairQueue;
-use crate::queue::ordering::RESCORE_HEAD;
-use crate::queue::ordering::RESCORE_WINDOW;
-use crate::request::SchedulingRequest;
 use super::decision::RoutingDecision;
-use super::model_router::ModelRouter;
-use super::model_router::AvailableBlocks;
+use super::model_router::{AvailableBlocks, ModelRouter};
+use crate::queue::ordering::{RESCORE_HEAD, RESCORE_WINDOW};
+use crate::queue::{EntryId, FairQueue, QueueAttributes, QueueEntry};
+use crate::request::SchedulingRequest;
 
 /// How long a request waits for a worker with enough free KV blocks for its whole prompt.
 pub const KV_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -69,25 +62,53 @@ pub fn select_worker(
     overlaps: &[Overlap],
     now: Duration,
 ) -> Option<RoutingDecision> {
-    let request = SchedulingRequest { overdue: queue_time >= KV_WAIT_TIMEOUT, ..request };
-    let decision = router.select_from_overlaps(&request, overlaps, |owner| caches.resolve_owner(owner), now)?;
-    let max_blocks = router.workers().slot(&decision.worker).map_or(0, |slot| router.workers().limits[slot].kv_blocks);
+    let request = SchedulingRequest {
+        overdue: queue_time >= KV_WAIT_TIMEOUT,
+        ..request
+    };
+    let decision = router.select_from_overlaps(
+        &request,
+        overlaps,
+        |owner| caches.resolve_owner(owner),
+        now,
+    )?;
+    let max_blocks = router
+        .workers()
+        .slot(&decision.worker)
+        .map_or(0, |slot| router.workers().limits[slot].kv_blocks);
     caches.record_dispatch(&decision, request.hashes, max_blocks);
     Some(decision)
 }
 
 /// Adds cost estimates to `base`, assuming that the request runs on the worker with the best cache
 /// hit.
-pub fn estimate_attributes(router: &mut ModelRouter, caches: &impl CacheIndex, request: &SchedulingRequest<'_>, overlaps: &[Overlap], base: QueueAttributes) -> QueueAttributes {
-    let hit_blocks = overlaps.iter().map(|overlap| overlap.device).max().unwrap_or(0);
+pub fn estimate_attributes(
+    router: &mut ModelRouter,
+    caches: &impl CacheIndex,
+    request: &SchedulingRequest<'_>,
+    overlaps: &[Overlap],
+    base: QueueAttributes,
+) -> QueueAttributes {
+    let hit_blocks = overlaps
+        .iter()
+        .map(|overlap| overlap.device)
+        .max()
+        .unwrap_or(0);
     let hit_tokens = u64::from(hit_blocks) * u64::from(request.block_size);
-    let uncached_tokens = u64::from(request.prompt_tokens).saturating_sub(hit_tokens).max(1);
-    let output_tokens = router.expected_output_tokens(request.max_output_tokens).ceil() as u64 * u64::from(request.num_choices.max(1));
-    let prefill = router.estimate_prefill_time(request, overlaps, |owner| caches.resolve_owner(owner));
+    let uncached_tokens = u64::from(request.prompt_tokens)
+        .saturating_sub(hit_tokens)
+        .max(1);
+    let output_tokens = router
+        .expected_output_tokens(request.max_output_tokens)
+        .ceil() as u64
+        * u64::from(request.num_choices.max(1));
+    let prefill =
+        router.estimate_prefill_time(request, overlaps, |owner| caches.resolve_owner(owner));
     QueueAttributes {
         uncached_tokens,
         prefill_time: prefill.unwrap_or_default(),
-        cost_tokens: uncached_tokens + output_tokens.min(u64::from(request.max_output_tokens.max(1))),
+        cost_tokens: uncached_tokens
+            + output_tokens.min(u64::from(request.max_output_tokens.max(1))),
         ..base
     }
 }
@@ -111,7 +132,8 @@ impl SkipTracker {
     fn can_add_group(&self, tenant: &Arc<str>) -> bool {
         let tenant_count = self.tenant_counts(tenant).0;
         let total = self.groups.len();
-        tenant_count < MAX_GROUPS_PER_TENANT && total < MAX_GROUPS || tenant_count == 0 && total < 2 * MAX_GROUPS
+        tenant_count < MAX_GROUPS_PER_TENANT && total < MAX_GROUPS
+            || tenant_count == 0 && total < 2 * MAX_GROUPS
     }
 
     fn add_group(&mut self, tenant: &Arc<str>, entry_id: EntryId) {
@@ -144,15 +166,23 @@ pub fn dispatch_queued<T: Schedulable>(
         if std::mem::take(&mut needs_rescore) {
             rescore_queue(queue, router, caches, now);
         }
-        let Some(entry_id) = queue.peek(now) else { break };
+        let Some(entry_id) = queue.peek(now) else {
+            break;
+        };
         if skip_if_blocked(queue, router, entry_id, now, &mut skips) {
             continue;
         }
-        let Some(entry) = queue.get(entry_id) else { break };
-        let request = SchedulingRequest { exclusions_recorded: true, ..entry.payload.scheduling_request() };
+        let Some(entry) = queue.get(entry_id) else {
+            break;
+        };
+        let request = SchedulingRequest {
+            exclusions_recorded: true,
+            ..entry.payload.scheduling_request()
+        };
         let queue_time = now.saturating_sub(entry.enqueued_at);
         let overlaps = caches.overlaps(request.hashes);
-        let Some(decision) = select_worker(router, caches, request, queue_time, &overlaps, now) else {
+        let Some(decision) = select_worker(router, caches, request, queue_time, &overlaps, now)
+        else {
             let tenant = entry.attrs.tenant.clone();
             if skips.record_skip(&tenant) {
                 queue.suspend_tenant(entry_id);
@@ -160,7 +190,9 @@ pub fn dispatch_queued<T: Schedulable>(
             queue.park(entry_id);
             continue;
         };
-        let Some(entry) = queue.dequeue_with_cost(entry_id, decision.prefill_tokens, now) else { break };
+        let Some(entry) = queue.dequeue_with_cost(entry_id, decision.prefill_tokens, now) else {
+            break;
+        };
         router.record_queue_time(decision.reservation, queue_time, entry.queue_reason);
         dispatched.push((entry, decision));
         needs_rescore = true;
@@ -178,7 +210,9 @@ fn skip_if_blocked<T: Schedulable>(
     now: Duration,
     skips: &mut SkipTracker,
 ) -> bool {
-    let Some(entry) = queue.get(entry_id) else { return false };
+    let Some(entry) = queue.get(entry_id) else {
+        return false;
+    };
     let tenant = entry.attrs.tenant.clone();
     // A suspended tenant can still come up through another priority class or through aging.
     if skips.tenant_counts(&tenant).1 >= MAX_SKIPS_PER_TENANT {
@@ -186,12 +220,23 @@ fn skip_if_blocked<T: Schedulable>(
         queue.park(entry_id);
         return true;
     }
-    let request = SchedulingRequest { exclusions_recorded: true, overdue: true, ..entry.payload.scheduling_request() };
-    if !request.constraints.is_some_and(|constraints| constraints.is_restricted()) {
+    let request = SchedulingRequest {
+        exclusions_recorded: true,
+        overdue: true,
+        ..entry.payload.scheduling_request()
+    };
+    if !request
+        .constraints
+        .is_some_and(|constraints| constraints.is_restricted())
+    {
         return false;
     }
     // Capacity only shrinks during a pass, so a blocked group stays blocked.
-    let is_blocked_group = skips.groups.iter().filter_map(|entry_id| queue.get(*entry_id)).any(|member| same_constraints(&member.payload.scheduling_request(), &request));
+    let is_blocked_group = skips
+        .groups
+        .iter()
+        .filter_map(|entry_id| queue.get(*entry_id))
+        .any(|member| same_constraints(&member.payload.scheduling_request(), &request));
     if !is_blocked_group && skips.can_add_group(&tenant) {
         if router.has_capacity_for(&request, now) {
             return false;
@@ -207,36 +252,63 @@ fn skip_if_blocked<T: Schedulable>(
 /// Returns whether the same workers are eligible for both requests.
 fn same_constraints(a: &SchedulingRequest<'_>, b: &SchedulingRequest<'_>) -> bool {
     a.constraints == b.constraints
-        && (a.num_choices, a.exclude, a.migration_source) == (b.num_choices, b.exclude, b.migration_source)
+        && (a.num_choices, a.exclude, a.migration_source)
+            == (b.num_choices, b.exclude, b.migration_source)
         && a.origin == b.origin
         && a.tenant_cap == b.tenant_cap
 }
 
 /// Reorders the requests near the head of the queue by their current cache hits.
-fn rescore_queue<T: Schedulable>(queue: &mut FairQueue<T>, router: &mut ModelRouter, caches: &impl CacheIndex, now: Duration) {
+fn rescore_queue<T: Schedulable>(
+    queue: &mut FairQueue<T>,
+    router: &mut ModelRouter,
+    caches: &impl CacheIndex,
+    now: Duration,
+) {
     let Some(head) = queue.peek(now) else { return };
     let num_slots = router.workers().num_slots().max(1);
-    let max_entries = (RESCORE_HEAD + RESCORE_WINDOW) * MAX_WORKERS_FOR_FULL_RESCORE / num_slots.max(MAX_WORKERS_FOR_FULL_RESCORE);
+    let max_entries = (RESCORE_HEAD + RESCORE_WINDOW) * MAX_WORKERS_FOR_FULL_RESCORE
+        / num_slots.max(MAX_WORKERS_FOR_FULL_RESCORE);
     // Capacity is computed once per constraint group; usually there is only one.
     let mut groups: Vec<(EntryId, bool, AvailableBlocks)> = Vec::new();
     for entry_id in queue.rescore_candidates(head, max_entries) {
-        let Some(entry) = queue.get(entry_id) else { continue };
-        let request = SchedulingRequest { overdue: now.saturating_sub(entry.enqueued_at) >= KV_WAIT_TIMEOUT, ..entry.payload.scheduling_request() };
+        let Some(entry) = queue.get(entry_id) else {
+            continue;
+        };
+        let request = SchedulingRequest {
+            overdue: now.saturating_sub(entry.enqueued_at) >= KV_WAIT_TIMEOUT,
+            ..entry.payload.scheduling_request()
+        };
         let in_group = |(member, overdue, _): &(EntryId, bool, AvailableBlocks)| {
-            *overdue == request.overdue && queue.get(*member).is_some_and(|member| same_constraints(&member.payload.scheduling_request(), &request))
+            *overdue == request.overdue
+                && queue.get(*member).is_some_and(|member| {
+                    same_constraints(&member.payload.scheduling_request(), &request)
+                })
         };
         let existing_group = groups.iter().position(in_group);
-        if existing_group.is_none() && groups.len() >= (RESCORE_HEAD * MAX_WORKERS_FOR_FULL_RESCORE / num_slots).max(1) {
+        if existing_group.is_none()
+            && groups.len() >= (RESCORE_HEAD * MAX_WORKERS_FOR_FULL_RESCORE / num_slots).max(1)
+        {
             continue;
         }
         let group_index = existing_group.unwrap_or_else(|| {
-            groups.push((entry_id, request.overdue, router.available_blocks(&request, now)));
+            groups.push((
+                entry_id,
+                request.overdue,
+                router.available_blocks(&request, now),
+            ));
             groups.len() - 1
         });
-        let needs_lookup = num_slots < MIN_WORKERS_FOR_HIT_CACHE || queue.cached_hits(entry_id, now).is_none();
-        let hits = needs_lookup.then(|| router.snapshot_hits(&caches.overlaps(request.hashes), |owner| caches.resolve_owner(owner)));
+        let needs_lookup =
+            num_slots < MIN_WORKERS_FOR_HIT_CACHE || queue.cached_hits(entry_id, now).is_none();
+        let hits = needs_lookup.then(|| {
+            router.snapshot_hits(&caches.overlaps(request.hashes), |owner| {
+                caches.resolve_owner(owner)
+            })
+        });
         let current_hits = hits.as_ref().or_else(|| queue.cached_hits(entry_id, now));
-        let prefill = current_hits.and_then(|hits| router.min_prefill_time(&groups[group_index].2, &request, hits));
+        let prefill = current_hits
+            .and_then(|hits| router.min_prefill_time(&groups[group_index].2, &request, hits));
         if let Some(hits) = hits {
             queue.cache_hits(entry_id, hits, now);
         }

@@ -72,7 +72,13 @@ impl Schedulable for PendingRoute {
             constraints: Some(&request.constraints),
             origin: self.input.origin.as_ref(),
             overdue: false,
-            tenant_cap: request.constraints.tenant_slots_percent.map(|percent| TenantCap { tenant: &self.input.tenant, percent }),
+            tenant_cap: request
+                .constraints
+                .tenant_slots_percent
+                .map(|percent| TenantCap {
+                    tenant: &self.input.tenant,
+                    percent,
+                }),
         }
     }
 }

@@ -16,10 +16,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_ids::Incarnation;
-use starling_ids::ModelId;
-use starling_ids::RequestId;
-use starling_ids::WorkerId;
+use dispatch::{CacheIndex, Schedulable};
+pub use effect::{Assignment, Effect, RouteRejection};
+use input::PendingRoute;
+pub use input::{RouteId, RouteInput};
+use model_registry::ModelRegistry;
+use route_table::{RouteState, RouteTable};
+use starling_ids::{Incarnation, ModelId, RequestId, WorkerId};
 use starling_kv::index::Overlap;
 use starling_protocol::decision::DecisionRecord;
 use starling_protocol::load::LoadReport;
@@ -27,28 +30,11 @@ use starling_protocol::model::VersionedModel;
 use starling_protocol::routing::RequestProgress;
 
 use crate::catalog::Catalog;
-use crate::policy::PolicyConfig;
-use crate::policy::PolicyError;
-use crate::queue::FairQueue;
-use crate::queue::QueueConfig;
-use crate::queue::ShedReason;
-use crate::queue::QueueRejection;
-use crate::sharding::partitioning::PartitionScaler;
-use crate::sharding::partitioning::PartitionConfig;
-use crate::stats::traffic::TrafficCounters;
-use crate::stats::traffic::TrafficSnapshot;
+use crate::policy::{PolicyConfig, PolicyError};
+use crate::queue::{FairQueue, QueueConfig, QueueRejection, ShedReason};
+use crate::sharding::partitioning::{PartitionConfig, PartitionScaler};
+use crate::stats::traffic::{TrafficCounters, TrafficSnapshot};
 use crate::workers::admission::QueueReason;
-use dispatch::CacheIndex;
-use dispatch::Schedulable;
-pub use effect::Assignment;
-pub use effect::Effect;
-pub use effect::RouteRejection;
-use input::PendingRoute;
-pub use input::RouteId;
-pub use input::RouteInput;
-use model_registry::ModelRegistry;
-use route_table::RouteState;
-use route_table::RouteTable;
 
 /// The interval at which to call [`RouterCore::tick_queues`] while requests are queued.
 pub const QUEUE_TICK_INTERVAL: Duration = Duration::from_millis(10);
@@ -73,7 +59,11 @@ impl RouterCore {
     ///
     /// # Errors
     /// Returns an error if `policy` is invalid.
-    pub fn new(policy: PolicyConfig, queue: Option<QueueConfig>, seed: u64) -> Result<Self, PolicyError> {
+    pub fn new(
+        policy: PolicyConfig,
+        queue: Option<QueueConfig>,
+        seed: u64,
+    ) -> Result<Self, PolicyError> {
         let mut models = ModelRegistry::new(policy, seed)?;
         if let Some(queue) = &queue {
             models = models.with_thresholds(queue.thresholds);
@@ -104,8 +94,15 @@ impl RouterCore {
     }
 
     /// Applies a worker's load report.
-    pub fn update_load(&mut self, worker: &WorkerId, incarnation: Incarnation, received_at: Duration, report: &LoadReport) {
-        self.models.update_load(worker, incarnation, received_at, report);
+    pub fn update_load(
+        &mut self,
+        worker: &WorkerId,
+        incarnation: Incarnation,
+        received_at: Duration,
+        report: &LoadReport,
+    ) {
+        self.models
+            .update_load(worker, incarnation, received_at, report);
     }
 
     /// Sets a worker's health. Unhealthy workers are selected only as a last resort.
@@ -117,14 +114,33 @@ impl RouterCore {
     ///
     /// A new request never bypasses a non-empty queue. Retries and failovers do, because they were
     /// dispatched before.
-    pub fn route(&mut self, id: RouteId, input: RouteInput, overlaps: &[Overlap], caches: &impl CacheIndex, now: Duration) {
+    pub fn route(
+        &mut self,
+        id: RouteId,
+        input: RouteInput,
+        overlaps: &[Overlap],
+        caches: &impl CacheIndex,
+        now: Duration,
+    ) {
         let model = input.request.model.clone();
-        let (Some(served), Some(router)) = (self.catalog.models.get(&model), self.models.router_mut(&model)) else {
-            return self.routes.reject(id, RouteRejection::ModelNotServed(model));
+        let (Some(served), Some(router)) = (
+            self.catalog.models.get(&model),
+            self.models.router_mut(&model),
+        ) else {
+            return self
+                .routes
+                .reject(id, RouteRejection::ModelNotServed(model));
         };
-        let route = PendingRoute { id, input, block_size: served.card.block_size };
+        let route = PendingRoute {
+            id,
+            input,
+            block_size: served.card.block_size,
+        };
         let request = &route.input.request;
-        self.partitions.entry(model.name.clone()).or_default().record_request();
+        self.partitions
+            .entry(model.name.clone())
+            .or_default()
+            .record_request();
         let traffic = self.traffic.entry(model.name.clone()).or_default();
         let is_retry = request.is_resumed || !request.exclude.is_empty();
         let is_new = !is_retry && request.migrate_from.is_none();
@@ -134,7 +150,14 @@ impl RouterCore {
         let bypasses_queue = is_retry || self.queues.get(&model).is_none_or(FairQueue::is_empty);
         if bypasses_queue
             && (!request.best_effort || router.has_spare_capacity(&route.scheduling_request(), now))
-            && let Some(decision) = dispatch::select_worker(router, caches, route.scheduling_request(), Duration::ZERO, overlaps, now)
+            && let Some(decision) = dispatch::select_worker(
+                router,
+                caches,
+                route.scheduling_request(),
+                Duration::ZERO,
+                overlaps,
+                now,
+            )
         {
             if is_new && request.best_effort {
                 traffic.record_arrival(request.prompt_tokens);
@@ -147,37 +170,73 @@ impl RouterCore {
         }
         let has_candidate = router.has_eligible_worker(&route.scheduling_request());
         if has_candidate && request.allow_queueing {
-            let reason = if bypasses_queue { router.queue_reason() } else { QueueReason::QueueNotEmpty };
+            let reason = if bypasses_queue {
+                router.queue_reason()
+            } else {
+                QueueReason::QueueNotEmpty
+            };
             return self.enqueue(route, reason, overlaps, caches, now);
         }
-        let rejection = match request.constraints.describe().filter(|_| !has_candidate && request.failed.is_empty()) {
-            Some(constraints) => RouteRejection::UnsatisfiedConstraints { model: model.name, constraints },
+        let rejection = match request
+            .constraints
+            .describe()
+            .filter(|_| !has_candidate && request.failed.is_empty())
+        {
+            Some(constraints) => RouteRejection::UnsatisfiedConstraints {
+                model: model.name,
+                constraints,
+            },
             None => RouteRejection::NoWorkerAvailable,
         };
         self.routes.reject(id, rejection);
     }
 
-    fn enqueue(&mut self, mut route: PendingRoute, reason: QueueReason, overlaps: &[Overlap], caches: &impl CacheIndex, now: Duration) {
+    fn enqueue(
+        &mut self,
+        mut route: PendingRoute,
+        reason: QueueReason,
+        overlaps: &[Overlap],
+        caches: &impl CacheIndex,
+        now: Duration,
+    ) {
         let id = route.id;
         let request = &mut route.input.request;
         let model = request.model.clone();
         let Some(router) = self.models.router_mut(&model) else {
-            return self.routes.reject(id, RouteRejection::ModelNotServed(model));
+            return self
+                .routes
+                .reject(id, RouteRejection::ModelNotServed(model));
         };
         // Workers that were only full may have capacity by the time the request is dispatched.
         request.exclude.clone_from(&request.failed);
-        let mut attrs = dispatch::estimate_attributes(router, caches, &route.scheduling_request(), overlaps, route.base_attributes());
-        attrs.has_capacity = router.has_capacity(now) && router.has_capacity_for(&route.scheduling_request(), now);
-        let queue = self.queues.entry(model.clone()).or_insert_with(|| FairQueue::new(self.queue_config.clone()));
+        let mut attrs = dispatch::estimate_attributes(
+            router,
+            caches,
+            &route.scheduling_request(),
+            overlaps,
+            route.base_attributes(),
+        );
+        attrs.has_capacity =
+            router.has_capacity(now) && router.has_capacity_for(&route.scheduling_request(), now);
+        let queue = self
+            .queues
+            .entry(model.clone())
+            .or_insert_with(|| FairQueue::new(self.queue_config.clone()));
         let (entry_id, displaced) = match queue.enqueue_with_reason(attrs, reason, route, now) {
             Ok(admitted) => admitted,
             Err((rejection, _)) => return self.routes.reject(id, RouteRejection::Queue(rejection)),
         };
         if let Some(displaced) = displaced {
-            let rejection = QueueRejection { reason: ShedReason::Displaced, retry_after: queue.retry_after(&displaced.attrs) };
-            self.routes.reject(displaced.payload.id, RouteRejection::Queue(rejection));
+            let rejection = QueueRejection {
+                reason: ShedReason::Displaced,
+                retry_after: queue.retry_after(&displaced.attrs),
+            };
+            self.routes
+                .reject(displaced.payload.id, RouteRejection::Queue(rejection));
         }
-        self.routes.states.insert(id, RouteState::Queued(model.clone(), entry_id));
+        self.routes
+            .states
+            .insert(id, RouteState::Queued(model.clone(), entry_id));
         self.dispatch_queued(&model, caches, now);
         if let Some(RouteState::Queued(..)) = self.routes.states.get(&id) {
             self.routes.effects.push_back(Effect::Queued(id));
@@ -186,16 +245,32 @@ impl RouterCore {
 
     /// Records a request's progress. Ignored unless the route holds a reservation.
     pub fn record_progress(&mut self, id: RouteId, progress: RequestProgress, now: Duration) {
-        let Some(&RouteState::Reserved(ref model, reservation)) = self.routes.states.get(&id) else { return };
+        let Some(&RouteState::Reserved(ref model, reservation)) = self.routes.states.get(&id)
+        else {
+            return;
+        };
         if let RequestProgress::Completed(outcome) = &progress {
-            self.traffic.entry(model.name.clone()).or_default().record_completion(outcome);
+            self.traffic
+                .entry(model.name.clone())
+                .or_default()
+                .record_completion(outcome);
         }
-        let Some(router) = self.models.router_mut(model) else { return };
+        let Some(router) = self.models.router_mut(model) else {
+            return;
+        };
         let effects = &mut self.routes.effects;
         match progress {
             RequestProgress::Admitted(admission_seq) => router.confirm(reservation, admission_seq),
-            RequestProgress::Prefilled => effects.extend(router.record_first_token(reservation).then_some(Effect::BreakerClosed)),
-            RequestProgress::Failed => effects.extend(router.record_failure(reservation, now).then_some(Effect::BreakerOpened)),
+            RequestProgress::Prefilled => effects.extend(
+                router
+                    .record_first_token(reservation)
+                    .then_some(Effect::BreakerClosed),
+            ),
+            RequestProgress::Failed => effects.extend(
+                router
+                    .record_failure(reservation, now)
+                    .then_some(Effect::BreakerOpened),
+            ),
             RequestProgress::Completed(outcome) => {
                 router.record_outcome(reservation, outcome);
                 effects.push_back(Effect::RegretUpdated(model.name.clone(), router.regret()));
@@ -227,14 +302,21 @@ impl RouterCore {
         let mut backlogged = Vec::new();
         self.queues.retain(|model, queue| {
             for (entry, rejection) in queue.expire(now) {
-                self.routes.reject(entry.payload.id, RouteRejection::Queue(rejection));
+                self.routes
+                    .reject(entry.payload.id, RouteRejection::Queue(rejection));
             }
             let is_known = self.models.router_mut(model).is_some();
             // Requests queued for a superseded version are rejected, so that the gateway can try
             // another version.
             if !is_known || self.catalog.is_superseded(model) {
-                while let Some(entry) = queue.peek(now).and_then(|entry_id| queue.dequeue(entry_id, now)) {
-                    self.routes.reject(entry.payload.id, RouteRejection::ModelNotServed(model.clone()));
+                while let Some(entry) = queue
+                    .peek(now)
+                    .and_then(|entry_id| queue.dequeue(entry_id, now))
+                {
+                    self.routes.reject(
+                        entry.payload.id,
+                        RouteRejection::ModelNotServed(model.clone()),
+                    );
                 }
             }
             if !queue.is_empty() {
@@ -248,14 +330,22 @@ impl RouterCore {
     }
 
     fn dispatch_queued(&mut self, model: &VersionedModel, caches: &impl CacheIndex, now: Duration) {
-        let Some(queue) = self.queues.get_mut(model).filter(|queue| !queue.is_empty()) else { return };
-        let Some(router) = self.models.router_mut(model) else { return };
+        let Some(queue) = self.queues.get_mut(model).filter(|queue| !queue.is_empty()) else {
+            return;
+        };
+        let Some(router) = self.models.router_mut(model) else {
+            return;
+        };
         let traffic = self.traffic.entry(model.name.clone()).or_default();
         for (entry, decision) in dispatch::dispatch_queued(queue, router, caches, now) {
             let queue_time = now.saturating_sub(entry.enqueued_at);
             traffic.queue_time.record(queue_time.as_secs_f64() * 1e3);
-            traffic.record_dispatch(entry.payload.input.request.hashes.len(), decision.hit_blocks);
-            self.routes.assign(entry.payload, router, decision, Some(queue_time));
+            traffic.record_dispatch(
+                entry.payload.input.request.hashes.len(),
+                decision.hit_blocks,
+            );
+            self.routes
+                .assign(entry.payload, router, decision, Some(queue_time));
         }
     }
 
@@ -264,7 +354,12 @@ impl RouterCore {
     pub fn rebalance(&mut self, now: Duration) {
         for (model, reservation, plan) in self.models.rebalance(now) {
             let selected = RouteState::Reserved(model, reservation);
-            if let Some((id, _)) = self.routes.states.iter().find(|(_, state)| **state == selected) {
+            if let Some((id, _)) = self
+                .routes
+                .states
+                .iter()
+                .find(|(_, state)| **state == selected)
+            {
                 self.routes.effects.push_back(Effect::Migrate(*id, plan));
             }
         }
@@ -272,13 +367,29 @@ impl RouterCore {
 
     /// Returns the partition count that each model's request rate calls for, and drops the counters
     /// of departed models. Call once per [`WINDOW`](crate::sharding::partitioning::WINDOW).
-    pub fn update_partitions(&mut self, config: PartitionConfig, now: Duration) -> Vec<(ModelId, u32)> {
+    pub fn update_partitions(
+        &mut self,
+        config: PartitionConfig,
+        now: Duration,
+    ) -> Vec<(ModelId, u32)> {
         let catalog = &self.catalog;
-        self.partitions.retain(|model, _| catalog.announced.contains(model));
-        self.traffic.retain(|model, _| catalog.announced.contains(model));
+        self.partitions
+            .retain(|model, _| catalog.announced.contains(model));
+        self.traffic
+            .retain(|model, _| catalog.announced.contains(model));
         self.partitions
             .iter_mut()
-            .map(|(model, scaler)| (model.clone(), scaler.update(config, catalog.num_partitions(model), catalog.routers.len(), now)))
+            .map(|(model, scaler)| {
+                (
+                    model.clone(),
+                    scaler.update(
+                        config,
+                        catalog.num_partitions(model),
+                        catalog.routers.len(),
+                        now,
+                    ),
+                )
+            })
             .collect()
     }
 
@@ -290,25 +401,47 @@ impl RouterCore {
 
     /// Returns up to `count` decision records with their model and age, newest first.
     #[must_use]
-    pub fn recent_decisions(&self, count: usize, now: Duration) -> Vec<(ModelId, Duration, DecisionRecord)> {
+    pub fn recent_decisions(
+        &self,
+        count: usize,
+        now: Duration,
+    ) -> Vec<(ModelId, Duration, DecisionRecord)> {
         let records = self.models.recent_decisions(count).into_iter();
-        records.map(|(model, record)| (model, now.saturating_sub(record.at), record)).collect()
+        records
+            .map(|(model, record)| (model, now.saturating_sub(record.at), record))
+            .collect()
     }
 
     /// Returns each model's cumulative traffic counters and current queue depth.
     #[must_use]
     pub fn traffic(&self) -> TrafficSnapshot {
         let models = self.traffic.iter().map(|(model, counters)| {
-            let queues = self.queues.iter().filter(|(versioned, _)| versioned.name == *model);
+            let queues = self
+                .queues
+                .iter()
+                .filter(|(versioned, _)| versioned.name == *model);
             let depth: usize = queues.map(|(_, queue)| queue.len()).sum();
-            (model.clone(), TrafficCounters { queue_depth: u32::try_from(depth).unwrap_or(u32::MAX), ..counters.clone() })
+            (
+                model.clone(),
+                TrafficCounters {
+                    queue_depth: u32::try_from(depth).unwrap_or(u32::MAX),
+                    ..counters.clone()
+                },
+            )
         });
-        TrafficSnapshot { epoch: self.epoch, models: models.collect() }
+        TrafficSnapshot {
+            epoch: self.epoch,
+            models: models.collect(),
+        }
     }
 
     /// Iterates over the queued routes in arbitrary order.
     pub fn queued_routes(&self) -> impl Iterator<Item = RouteId> {
-        self.routes.states.iter().filter(|(_, state)| matches!(state, RouteState::Queued(..))).map(|(id, _)| *id)
+        self.routes
+            .states
+            .iter()
+            .filter(|(_, state)| matches!(state, RouteState::Queued(..)))
+            .map(|(id, _)| *id)
     }
 
     /// Returns the number of queued requests.

@@ -1,17 +1,13 @@
 //! Tracks the state of each route and emits an effect when a route is assigned or rejected.
 
-use std::collections::HashMap;
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
 use starling_protocol::model::VersionedModel;
 
 use super::decision::RoutingDecision;
-use super::effect::Assignment;
-use super::effect::Effect;
-use super::effect::RouteRejection;
-use super::input::PendingRoute;
-use super::input::RouteId;
+use super::effect::{Assignment, Effect, RouteRejection};
+use super::input::{PendingRoute, RouteId};
 use super::model_router::ModelRouter;
 use crate::queue::EntryId;
 use crate::request::ReservationId;
@@ -29,11 +25,31 @@ pub(super) struct RouteTable {
 }
 
 impl RouteTable {
-    pub(super) fn assign(&mut self, route: PendingRoute, router: &ModelRouter, decision: RoutingDecision, queue_time: Option<Duration>) {
+    pub(super) fn assign(
+        &mut self,
+        route: PendingRoute,
+        router: &ModelRouter,
+        decision: RoutingDecision,
+        queue_time: Option<Duration>,
+    ) {
         let request = route.input.request;
-        let record = if request.constraints.explain { router.decision_record(decision.reservation).map(Box::new) } else { None };
-        self.states.insert(route.id, RouteState::Reserved(request.model, decision.reservation));
-        self.effects.push_back(Effect::Routed(route.id, Assignment { decision, record, queue_time }));
+        let record = if request.constraints.explain {
+            router.decision_record(decision.reservation).map(Box::new)
+        } else {
+            None
+        };
+        self.states.insert(
+            route.id,
+            RouteState::Reserved(request.model, decision.reservation),
+        );
+        self.effects.push_back(Effect::Routed(
+            route.id,
+            Assignment {
+                decision,
+                record,
+                queue_time,
+            },
+        ));
     }
 
     pub(super) fn reject(&mut self, id: RouteId, rejection: RouteRejection) {

@@ -11,17 +11,13 @@
 //! Cached blocks can be pulled between workers of any role. A worker that failed the request is
 //! never a source.
 
+use peer_pull::{PeerCandidates, plan_pull, plan_pull_to_alternative};
+use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::disagg::WorkerRole;
 
-use peer_pull::PeerCandidates;
-use peer_pull::plan_pull;
-use peer_pull::plan_pull_to_alternative;
+use super::policy::{LatencyScorer, ScoringContext};
 use crate::workers::offloaded_hits::TierReads;
-use crate::workers::table::Slot;
-use crate::workers::table::WorkerHealth;
-use super::policy::LatencyScorer;
-use super::policy::ScoringContext;
-use starling_protocol::constraints::RoutingConstraints;
+use crate::workers::table::{Slot, WorkerHealth};
 
 /// Prefills of fewer tokens always run locally.
 pub const MIN_TRANSFER_TOKENS: u32 = 256;
@@ -47,7 +43,12 @@ pub struct KvSourcePlan {
 /// Returns the decode worker and its KV source, if any. With `may_reselect`, another worker
 /// replaces `selected` if pulling cached blocks makes it faster.
 #[must_use]
-pub fn plan_kv_source(ctx: &ScoringContext<'_>, eligible: &[Slot], selected: Slot, may_reselect: bool) -> (Slot, Option<KvSourcePlan>) {
+pub fn plan_kv_source(
+    ctx: &ScoringContext<'_>,
+    eligible: &[Slot],
+    selected: Slot,
+    may_reselect: bool,
+) -> (Slot, Option<KvSourcePlan>) {
     // A migrating request brings its own blocks.
     if ctx.request.num_choices > 1 || ctx.request.migration_source.is_some() {
         return (selected, None);
@@ -59,15 +60,23 @@ pub fn plan_kv_source(ctx: &ScoringContext<'_>, eligible: &[Slot], selected: Slo
         return (decode, Some(source));
     }
     // Common case: no peer caches enough of the prompt.
-    let Some(peers) = PeerCandidates::find(ctx) else { return (selected, None) };
-    if may_reselect && let Some((slot, source)) = plan_pull_to_alternative(ctx, &peers, eligible, selected) {
+    let Some(peers) = PeerCandidates::find(ctx) else {
+        return (selected, None);
+    };
+    if may_reselect
+        && let Some((slot, source)) = plan_pull_to_alternative(ctx, &peers, eligible, selected)
+    {
         return (slot, Some(source));
     }
     (selected, plan_pull(ctx, &peers, selected))
 }
 
 /// Returns the cheapest decode and prefill pair, if disaggregation is worthwhile.
-fn plan_remote_prefill(ctx: &ScoringContext<'_>, eligible: &[Slot], selected: Slot) -> Option<(Slot, KvSourcePlan)> {
+fn plan_remote_prefill(
+    ctx: &ScoringContext<'_>,
+    eligible: &[Slot],
+    selected: Slot,
+) -> Option<(Slot, KvSourcePlan)> {
     let workers = ctx.workers;
     let role = |slot: Slot| workers.limits[slot].role;
     let blocks = ctx.request.prompt_tokens / ctx.request.block_size.max(1);
@@ -82,35 +91,70 @@ fn plan_remote_prefill(ctx: &ScoringContext<'_>, eligible: &[Slot], selected: Sl
     let total_cost_ms = |slot: Slot| scorer.cost_terms(ctx, slot).total();
     let can_prefill = |slot: &Slot| can_transfer(ctx, *slot) && role(*slot).can_prefill();
     // Sort by cost; dedicated prefill workers win ties.
-    let prefill_workers = (0..workers.num_slots()).filter(can_prefill).map(|slot| (total_cost_ms(slot), slot));
+    let prefill_workers = (0..workers.num_slots())
+        .filter(can_prefill)
+        .map(|slot| (total_cost_ms(slot), slot));
     let mut prefill_workers: Vec<(f64, Slot)> = prefill_workers.collect();
-    prefill_workers.sort_by(|a, b| a.0.total_cmp(&b.0).then(role_rank(role(a.1)).cmp(&role_rank(role(b.1)))));
+    prefill_workers.sort_by(|a, b| {
+        a.0.total_cmp(&b.0)
+            .then(role_rank(role(a.1)).cmp(&role_rank(role(b.1))))
+    });
     prefill_workers.truncate(8);
     let decode_cost_ms = |slot: Slot| {
         let terms = scorer.cost_terms(ctx, slot);
         let missing_blocks = blocks.saturating_sub(ctx.hits[slot]);
-        Some(terms.slot_wait + terms.kv_wait + workers.reports[slot].link.transfer_ms(missing_blocks)? + OVERHEAD_MS)
+        Some(
+            terms.slot_wait
+                + terms.kv_wait
+                + workers.reports[slot].link.transfer_ms(missing_blocks)?
+                + OVERHEAD_MS,
+        )
     };
-    let decode_workers = eligible.iter().copied().filter(|slot| role(*slot).can_decode() && has_long_prefill(*slot));
+    let decode_workers = eligible
+        .iter()
+        .copied()
+        .filter(|slot| role(*slot).can_decode() && has_long_prefill(*slot));
     let mut best: Option<(f64, Slot, Slot)> = None;
     for decode in decode_workers {
-        let Some(decode_ms) = decode_cost_ms(decode) else { continue };
-        let dedicated = |prefill: Slot| role(prefill) == WorkerRole::Prefill || role(decode) == WorkerRole::Decode;
-        let partner = prefill_workers.iter().find(|(_, prefill)| *prefill != decode && dedicated(*prefill));
-        let Some((prefill_ms, prefill)) = partner else { continue };
+        let Some(decode_ms) = decode_cost_ms(decode) else {
+            continue;
+        };
+        let dedicated = |prefill: Slot| {
+            role(prefill) == WorkerRole::Prefill || role(decode) == WorkerRole::Decode
+        };
+        let partner = prefill_workers
+            .iter()
+            .find(|(_, prefill)| *prefill != decode && dedicated(*prefill));
+        let Some((prefill_ms, prefill)) = partner else {
+            continue;
+        };
         let total = prefill_ms + decode_ms;
         // The policy's selection wins ties, because the policy balances load.
         let better = best.is_none_or(|(best_ms, _, best_decode)| {
-            total < best_ms - 1e-6 || (decode == selected && best_decode != selected && total <= best_ms + 1e-6)
+            total < best_ms - 1e-6
+                || (decode == selected && best_decode != selected && total <= best_ms + 1e-6)
         });
         if better {
             best = Some((total, decode, *prefill));
         }
     }
     let (cost_ms, decode, slot) = best?;
-    let tolerance = if role(decode) == WorkerRole::Decode || role(slot) == WorkerRole::Prefill { DISAGG_COST_TOLERANCE } else { 1.0 };
+    let tolerance = if role(decode) == WorkerRole::Decode || role(slot) == WorkerRole::Prefill {
+        DISAGG_COST_TOLERANCE
+    } else {
+        1.0
+    };
     let is_worthwhile = cost_ms <= total_cost_ms(selected) * tolerance + OVERHEAD_MS;
-    is_worthwhile.then_some((decode, KvSourcePlan { slot, remote_prefill: true, blocks, cost_ms, reads: TierReads::default() }))
+    is_worthwhile.then_some((
+        decode,
+        KvSourcePlan {
+            slot,
+            remote_prefill: true,
+            blocks,
+            cost_ms,
+            reads: TierReads::default(),
+        },
+    ))
 }
 
 fn role_rank(role: WorkerRole) -> u8 {
@@ -121,9 +165,16 @@ fn role_rank(role: WorkerRole) -> u8 {
 fn can_transfer(ctx: &ScoringContext<'_>, slot: Slot) -> bool {
     let workers = ctx.workers;
     let reachable = workers.reports[slot].link.block_bytes > 0;
-    let is_excluded = |worker| ctx.request.exclude.contains(worker) || ctx.request.migration_source == Some(worker);
-    let is_allowed = workers.identity(slot).is_some_and(|(worker, _)| !is_excluded(worker));
-    workers.health[slot] == WorkerHealth::Healthy && reachable && is_allowed && tolerates_taints(ctx, slot)
+    let is_excluded = |worker| {
+        ctx.request.exclude.contains(worker) || ctx.request.migration_source == Some(worker)
+    };
+    let is_allowed = workers
+        .identity(slot)
+        .is_some_and(|(worker, _)| !is_excluded(worker));
+    workers.health[slot] == WorkerHealth::Healthy
+        && reachable
+        && is_allowed
+        && tolerates_taints(ctx, slot)
 }
 
 fn tolerates_taints(ctx: &ScoringContext<'_>, slot: Slot) -> bool {
@@ -132,7 +183,9 @@ fn tolerates_taints(ctx: &ScoringContext<'_>, slot: Slot) -> bool {
     }
     let unconstrained = RoutingConstraints::default();
     let constraints = ctx.request.constraints.unwrap_or(&unconstrained);
-    ctx.workers.labels(slot).is_none_or(|labels| constraints.tolerates(labels))
+    ctx.workers
+        .labels(slot)
+        .is_none_or(|labels| constraints.tolerates(labels))
 }
 
 mod peer_pull;

@@ -4,16 +4,10 @@
 //! `max(transfer, read) + disk wait + OVERHEAD_MS` milliseconds. The prefix lengths considered end
 //! at the peer's device, host and disk tiers.
 
-use crate::workers::offloaded_hits::OffloadedHits;
-use crate::workers::offloaded_hits::OnboardPlan;
-use crate::workers::offloaded_hits::TierReads;
+use super::{KvSourcePlan, MIN_TRANSFER_TOKENS, OVERHEAD_MS, can_transfer};
+use crate::policy::{LatencyScorer, ScoringContext};
+use crate::workers::offloaded_hits::{OffloadedHits, OnboardPlan, TierReads};
 use crate::workers::table::Slot;
-use crate::policy::LatencyScorer;
-use crate::policy::ScoringContext;
-use super::OVERHEAD_MS;
-use super::MIN_TRANSFER_TOKENS;
-use super::KvSourcePlan;
-use super::can_transfer;
 
 /// A pull must beat recomputation by this factor.
 const MIN_PULL_SPEEDUP: f64 = 1.5;
@@ -34,24 +28,38 @@ impl PeerCandidates {
         if !ctx.workers.supports_kv_transfer() {
             return None;
         }
-        let is_long_enough = |blocks: u32| blocks.saturating_mul(ctx.request.block_size) >= MIN_TRANSFER_TOKENS;
+        let is_long_enough =
+            |blocks: u32| blocks.saturating_mul(ctx.request.block_size) >= MIN_TRANSFER_TOKENS;
         let device = ctx.hits.iter().copied().max().is_some_and(is_long_enough);
-        let all_tiers = (0..ctx.offloaded.len()).any(|slot| is_long_enough(exportable_depth(ctx, slot)) && exportable_hits(ctx, slot).has_blocks());
+        let all_tiers = (0..ctx.offloaded.len()).any(|slot| {
+            is_long_enough(exportable_depth(ctx, slot)) && exportable_hits(ctx, slot).has_blocks()
+        });
         if !device && !all_tiers {
             return None;
         }
         Some(Self {
-            device: if device { top_two(ctx, |slot| ctx.hits[slot]) } else { [None; 2] },
-            all_tiers: if all_tiers { top_two(ctx, |slot| exportable_depth(ctx, slot)) } else { [None; 2] },
+            device: if device {
+                top_two(ctx, |slot| ctx.hits[slot])
+            } else {
+                [None; 2]
+            },
+            all_tiers: if all_tiers {
+                top_two(ctx, |slot| exportable_depth(ctx, slot))
+            } else {
+                [None; 2]
+            },
         })
     }
 
     /// Iterates over the best peers other than `slot`.
     fn sources_for(&self, slot: Slot) -> impl Iterator<Item = Slot> {
-        let first = |list: &[Option<Slot>; 2]| list.iter().flatten().copied().find(|peer| *peer != slot);
+        let first =
+            |list: &[Option<Slot>; 2]| list.iter().flatten().copied().find(|peer| *peer != slot);
         let device = first(&self.device);
         let all_tiers = first(&self.all_tiers);
-        device.into_iter().chain(all_tiers.filter(|all_tiers| Some(*all_tiers) != device))
+        device
+            .into_iter()
+            .chain(all_tiers.filter(|all_tiers| Some(*all_tiers) != device))
     }
 }
 
@@ -73,9 +81,23 @@ fn top_two(ctx: &ScoringContext<'_>, depth: impl Fn(Slot) -> u32) -> [Option<Slo
 /// Returns a worker's hits, without its offload tiers unless it serves them to peers.
 fn exportable_hits(ctx: &ScoringContext<'_>, slot: Slot) -> OffloadedHits {
     let hits = ctx.hits[slot];
-    let offloaded = ctx.offloaded.get(slot).filter(|offloaded| offloaded.has_blocks()).copied().unwrap_or_default();
-    let exports = ctx.workers.reports[slot].tiers.is_some_and(|tiers| tiers.lends);
-    if exports { offloaded.with_device_hits(hits) } else { OffloadedHits { device: hits, ..OffloadedHits::default() } }
+    let offloaded = ctx
+        .offloaded
+        .get(slot)
+        .filter(|offloaded| offloaded.has_blocks())
+        .copied()
+        .unwrap_or_default();
+    let exports = ctx.workers.reports[slot]
+        .tiers
+        .is_some_and(|tiers| tiers.lends);
+    if exports {
+        offloaded.with_device_hits(hits)
+    } else {
+        OffloadedHits {
+            device: hits,
+            ..OffloadedHits::default()
+        }
+    }
 }
 
 /// Returns the prefix length in blocks that a worker can send.
@@ -93,12 +115,22 @@ struct PullOption {
 
 impl PullOption {
     fn to_plan(&self, cost_ms: f64) -> KvSourcePlan {
-        KvSourcePlan { slot: self.producer, remote_prefill: false, blocks: self.blocks, cost_ms, reads: self.reads }
+        KvSourcePlan {
+            slot: self.producer,
+            remote_prefill: false,
+            blocks: self.blocks,
+            cost_ms,
+            reads: self.reads,
+        }
     }
 }
 
 /// Iterates over the pulls that would extend the consumer's cached prefix.
-fn pull_options<'a>(ctx: &'a ScoringContext<'_>, peers: &'a PeerCandidates, consumer: Slot) -> impl Iterator<Item = PullOption> + 'a {
+fn pull_options<'a>(
+    ctx: &'a ScoringContext<'_>,
+    peers: &'a PeerCandidates,
+    consumer: Slot,
+) -> impl Iterator<Item = PullOption> + 'a {
     let workers = ctx.workers;
     let local_blocks = ctx.hits[consumer];
     // The last token is always computed.
@@ -110,25 +142,40 @@ fn pull_options<'a>(ctx: &'a ScoringContext<'_>, peers: &'a PeerCandidates, cons
         offloaded.depths().into_iter().filter_map(move |depth| {
             let blocks = depth.min(max_blocks);
             let gained = blocks.checked_sub(local_blocks)?;
-            if blocks == std::mem::replace(&mut previous, blocks) || gained * ctx.request.block_size < MIN_TRANSFER_TOKENS {
+            if blocks == std::mem::replace(&mut previous, blocks)
+                || gained * ctx.request.block_size < MIN_TRANSFER_TOKENS
+            {
                 return None;
             }
             let reads = offloaded.plan_reads(tiers, local_blocks, blocks);
             let transfer_ms = workers.reports[consumer].link.transfer_ms(gained)?;
             let cost_ms = transfer_ms.max(reads.duration_ms) + reads.wait_ms + OVERHEAD_MS;
             // Skip options with non-finite rates.
-            (reads.duration_ms + cost_ms).is_finite().then_some(PullOption { producer, blocks, reads, cost_ms })
+            (reads.duration_ms + cost_ms)
+                .is_finite()
+                .then_some(PullOption {
+                    producer,
+                    blocks,
+                    reads,
+                    cost_ms,
+                })
         })
     })
 }
 
 /// Returns the pull that saves the selected worker the most time, if any is fast enough.
-pub(super) fn plan_pull(ctx: &ScoringContext<'_>, peers: &PeerCandidates, selected: Slot) -> Option<KvSourcePlan> {
+pub(super) fn plan_pull(
+    ctx: &ScoringContext<'_>,
+    peers: &PeerCandidates,
+    selected: Slot,
+) -> Option<KvSourcePlan> {
     let with_savings = |option: PullOption| {
         let saved_ms = local_prefill_ms(ctx, selected, option.blocks) - option.cost_ms;
         (saved_ms > option.cost_ms * (MIN_PULL_SPEEDUP - 1.0)).then_some((saved_ms, option))
     };
-    let best = pull_options(ctx, peers, selected).filter_map(with_savings).max_by(|a, b| a.0.total_cmp(&b.0));
+    let best = pull_options(ctx, peers, selected)
+        .filter_map(with_savings)
+        .max_by(|a, b| a.0.total_cmp(&b.0));
     best.map(|(_, option)| option.to_plan(option.cost_ms))
 }
 
@@ -137,12 +184,24 @@ fn local_prefill_ms(ctx: &ScoringContext<'_>, selected: Slot, blocks: u32) -> f6
     let workers = ctx.workers;
     let gained = blocks.saturating_sub(ctx.hits[selected]);
     let rates = workers.rates[selected];
-    let offloaded = ctx.offloaded.get(selected).copied().unwrap_or_default().with_device_hits(ctx.hits[selected]);
-    let onboard = workers.reports[selected].tiers.map_or(OnboardPlan::default(), |tiers| {
-        offloaded.plan_onboard(tiers, f64::from(ctx.request.block_size) * rates.prefill_ms_per_token, gained)
-    });
+    let offloaded = ctx
+        .offloaded
+        .get(selected)
+        .copied()
+        .unwrap_or_default()
+        .with_device_hits(ctx.hits[selected]);
+    let onboard = workers.reports[selected]
+        .tiers
+        .map_or(OnboardPlan::default(), |tiers| {
+            offloaded.plan_onboard(
+                tiers,
+                f64::from(ctx.request.block_size) * rates.prefill_ms_per_token,
+                gained,
+            )
+        });
     let prefill_tokens = f64::from((gained - onboard.blocks) * ctx.request.block_size);
-    let steps = (prefill_tokens / f64::from(workers.limits[selected].max_num_batched_tokens.max(1))).ceil();
+    let steps =
+        (prefill_tokens / f64::from(workers.limits[selected].max_num_batched_tokens.max(1))).ceil();
     prefill_tokens * rates.prefill_ms_per_token + steps * rates.step_ms + onboard.duration_ms
 }
 
@@ -165,7 +224,11 @@ pub(super) fn plan_pull_to_alternative(
     let mut alternatives: Vec<Slot> = Vec::with_capacity(MAX_ALTERNATIVES + 1);
     let load = |slot: Slot| (workers.in_flight(slot), workers.queued_tokens(slot));
     for slot in eligible.iter().copied().filter(|slot| *slot != selected) {
-        if alternatives.len() == MAX_ALTERNATIVES && alternatives.last().is_some_and(|last| load(slot) >= load(*last)) {
+        if alternatives.len() == MAX_ALTERNATIVES
+            && alternatives
+                .last()
+                .is_some_and(|last| load(slot) >= load(*last))
+        {
             continue;
         }
         let index = alternatives.partition_point(|other| load(*other) <= load(slot));
@@ -174,11 +237,23 @@ pub(super) fn plan_pull_to_alternative(
     }
     let mut hits = ctx.hits.to_vec();
     let mut best: Option<(Slot, KvSourcePlan)> = None;
-    for slot in alternatives.into_iter().filter(|slot| can_transfer(ctx, *slot)) {
+    for slot in alternatives
+        .into_iter()
+        .filter(|slot| can_transfer(ctx, *slot))
+    {
         let local_blocks = hits[slot];
         for option in pull_options(ctx, peers, slot) {
             hits[slot] = option.blocks;
-            let cost_ms = option.cost_ms + scorer.cost_terms(&ScoringContext { hits: &hits, ..*ctx }, slot).total();
+            let cost_ms = option.cost_ms
+                + scorer
+                    .cost_terms(
+                        &ScoringContext {
+                            hits: &hits,
+                            ..*ctx
+                        },
+                        slot,
+                    )
+                    .total();
             if best.is_none_or(|(_, best_source)| cost_ms < best_source.cost_ms) {
                 best = Some((slot, option.to_plan(cost_ms)));
             }

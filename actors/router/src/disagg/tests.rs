@@ -1,21 +1,19 @@
-use starling_protocol::disagg::KvTransferRate;
 use std::time::Duration;
 
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
-use starling_ids::RequestId;
-use starling_ids::WorkerId;
+use starling_ids::{Incarnation, NodeId, RequestId, WorkerId};
+use starling_protocol::disagg::KvTransferRate;
 
 use super::*;
-use crate::request::SchedulingRequest;
 use crate::core::model_router::ModelRouter;
-use crate::workers::table::ReportedLoad;
-use crate::workers::table::WorkerLimits;
-use crate::policy::PolicyConfig;
-use crate::policy::PolicyName;
+use crate::policy::{PolicyConfig, PolicyName};
+use crate::request::SchedulingRequest;
+use crate::workers::table::{ReportedLoad, WorkerLimits};
 
 fn worker(index: u16) -> WorkerId {
-    WorkerId { node: NodeId::new("n").expect("name"), index }
+    WorkerId {
+        node: NodeId::new("n").expect("name"),
+        index,
+    }
 }
 
 fn new_router(roles: &[WorkerRole]) -> ModelRouter {
@@ -26,31 +24,64 @@ fn router_with_policy(policy: PolicyName, roles: &[WorkerRole]) -> ModelRouter {
     let policy = PolicyConfig::named(policy).build().expect("valid policy");
     let mut router = ModelRouter::new(policy, 1);
     for (index, role) in (0..).zip(roles) {
-        let limits = WorkerLimits { max_num_seqs: 16, max_waiting: 64, max_num_batched_tokens: 512, kv_blocks: 1_000, role: *role };
-        router.add_worker(&worker(index), Incarnation(1), limits, WorkerHealth::Healthy);
+        let limits = WorkerLimits {
+            max_num_seqs: 16,
+            max_waiting: 64,
+            max_num_batched_tokens: 512,
+            kv_blocks: 1_000,
+            role: *role,
+        };
+        router.add_worker(
+            &worker(index),
+            Incarnation(1),
+            limits,
+            WorkerHealth::Healthy,
+        );
         report_load(&mut router, index, 0);
     }
     router
 }
 
 fn report_load(router: &mut ModelRouter, index: u16, prefill_tokens: u64) {
-    let link = KvTransferRate { block_bytes: 368_640, bytes_per_ms: 2e6 };
-    let report = ReportedLoad { prefill_tokens, link, ..ReportedLoad::default() };
+    let link = KvTransferRate {
+        block_bytes: 368_640,
+        bytes_per_ms: 2e6,
+    };
+    let report = ReportedLoad {
+        prefill_tokens,
+        link,
+        ..ReportedLoad::default()
+    };
     router.update_load(&worker(index), Incarnation(1), report);
 }
 
 fn request(prompt_tokens: u32) -> SchedulingRequest<'static> {
-    SchedulingRequest { id: RequestId(1), prompt_tokens, block_size: 16, max_output_tokens: 100, ..SchedulingRequest::default() }
+    SchedulingRequest {
+        id: RequestId(1),
+        prompt_tokens,
+        block_size: 16,
+        max_output_tokens: 100,
+        ..SchedulingRequest::default()
+    }
 }
 
 #[test]
 fn long_prompt_is_disaggregated() {
     let mut router = new_router(&[WorkerRole::Prefill, WorkerRole::Decode]);
-    let decision = router.select_worker(&request(1_500), &[], Duration::ZERO).expect("a worker is available");
+    let decision = router
+        .select_worker(&request(1_500), &[], Duration::ZERO)
+        .expect("a worker is available");
     assert_eq!(decision.worker, worker(1));
     let source = decision.source.expect("remote prefill");
-    assert_eq!((source.worker, source.compute, source.blocks), (worker(0), true, 93));
-    assert_eq!(router.num_reservations(), 2, "the prefill worker also holds a reservation");
+    assert_eq!(
+        (source.worker, source.compute, source.blocks),
+        (worker(0), true, 93)
+    );
+    assert_eq!(
+        router.num_reservations(),
+        2,
+        "the prefill worker also holds a reservation"
+    );
     router.record_first_token(decision.reservation);
     assert_eq!(router.num_reservations(), 1);
     router.release(decision.reservation);
@@ -61,28 +92,52 @@ fn long_prompt_is_disaggregated() {
 #[test]
 fn short_and_mostly_cached_prompts_prefill_locally() {
     let mut router = new_router(&[WorkerRole::Prefill, WorkerRole::Decode]);
-    assert_eq!(router.select_worker(&request(100), &[], Duration::ZERO).expect("a worker is available").source, None);
-    let decision = router.select_worker(&request(1_500), &[(1, 80)], Duration::ZERO).expect("a worker is available");
+    assert_eq!(
+        router
+            .select_worker(&request(100), &[], Duration::ZERO)
+            .expect("a worker is available")
+            .source,
+        None
+    );
+    let decision = router
+        .select_worker(&request(1_500), &[(1, 80)], Duration::ZERO)
+        .expect("a worker is available");
     assert_eq!((decision.worker, decision.source), (worker(1), None));
     let mut multi_choice = request(1_500);
     multi_choice.num_choices = 2;
-    assert_eq!(router.select_worker(&multi_choice, &[], Duration::ZERO).expect("a worker is available").source, None);
+    assert_eq!(
+        router
+            .select_worker(&multi_choice, &[], Duration::ZERO)
+            .expect("a worker is available")
+            .source,
+        None
+    );
 }
 
 #[test]
 fn backlogged_prefill_worker_is_bypassed() {
     let mut router = new_router(&[WorkerRole::Prefill, WorkerRole::Decode]);
     report_load(&mut router, 0, 40_000);
-    let decision = router.select_worker(&request(1_500), &[], Duration::ZERO).expect("a worker is available");
+    let decision = router
+        .select_worker(&request(1_500), &[], Duration::ZERO)
+        .expect("a worker is available");
     assert_eq!((decision.worker, decision.source), (worker(1), None));
 }
 
 #[test]
 fn aggregated_workers_and_lone_prefill_worker_do_not_disaggregate() {
     let mut aggregated = new_router(&[WorkerRole::Both, WorkerRole::Both]);
-    assert_eq!(aggregated.select_worker(&request(1_500), &[], Duration::ZERO).expect("a worker is available").source, None);
+    assert_eq!(
+        aggregated
+            .select_worker(&request(1_500), &[], Duration::ZERO)
+            .expect("a worker is available")
+            .source,
+        None
+    );
     let mut prefill_only = new_router(&[WorkerRole::Prefill]);
-    let decision = prefill_only.select_worker(&request(1_500), &[], Duration::ZERO).expect("a worker is available");
+    let decision = prefill_only
+        .select_worker(&request(1_500), &[], Duration::ZERO)
+        .expect("a worker is available");
     assert_eq!((decision.worker, decision.source), (worker(0), None));
 }
 
@@ -90,7 +145,15 @@ fn aggregated_workers_and_lone_prefill_worker_do_not_disaggregate() {
 fn failed_worker_is_not_a_kv_source() {
     let mut router = new_router(&[WorkerRole::Prefill, WorkerRole::Decode]);
     let failed = [worker(0)];
-    let decision = router.select_worker(&SchedulingRequest { exclude: &failed, failed: &failed, ..request(1_500) }, &[], Duration::ZERO);
+    let decision = router.select_worker(
+        &SchedulingRequest {
+            exclude: &failed,
+            failed: &failed,
+            ..request(1_500)
+        },
+        &[],
+        Duration::ZERO,
+    );
     assert_eq!(decision.expect("a worker is available").source, None);
 }
 
@@ -99,10 +162,15 @@ fn prefix_is_pulled_when_faster_than_prefill() {
     let mut router = new_router(&[WorkerRole::Decode, WorkerRole::Decode]);
     // The worker that caches the prefix is backlogged.
     report_load(&mut router, 0, 40_000);
-    let decision = router.select_worker(&request(1_500), &[(0, 93)], Duration::ZERO).expect("a worker is available");
+    let decision = router
+        .select_worker(&request(1_500), &[(0, 93)], Duration::ZERO)
+        .expect("a worker is available");
     assert_eq!(decision.worker, worker(1));
     let source = decision.source.expect("pulled");
-    assert_eq!((source.worker, source.compute, source.blocks), (worker(0), false, 93));
+    assert_eq!(
+        (source.worker, source.compute, source.blocks),
+        (worker(0), false, 93)
+    );
     assert_eq!(router.num_reservations(), 1);
 }
 
@@ -112,17 +180,43 @@ fn idle_worker_pulls_prefix_from_backlogged_worker() {
     // Worker 0's queue costs less than recomputing 1,500 tokens, but more than pulling them.
     report_load(&mut router, 0, 1_000);
     let hits = [(0, 93)];
-    let without_pull = router.select_worker(&SchedulingRequest { num_choices: 2, ..request(1_500) }, &hits, Duration::ZERO).expect("a worker is available");
-    assert_eq!((without_pull.worker, without_pull.source), (worker(0), None), "multi-choice requests do not pull");
+    let without_pull = router
+        .select_worker(
+            &SchedulingRequest {
+                num_choices: 2,
+                ..request(1_500)
+            },
+            &hits,
+            Duration::ZERO,
+        )
+        .expect("a worker is available");
+    assert_eq!(
+        (without_pull.worker, without_pull.source),
+        (worker(0), None),
+        "multi-choice requests do not pull"
+    );
     router.release(without_pull.reservation);
-    let decision = router.select_worker(&request(1_500), &hits, Duration::ZERO).expect("a worker is available");
+    let decision = router
+        .select_worker(&request(1_500), &hits, Duration::ZERO)
+        .expect("a worker is available");
     assert_eq!(decision.worker, worker(1));
     let source = decision.source.expect("pulled");
-    assert_eq!((source.worker, source.compute, source.blocks), (worker(0), false, 93));
+    assert_eq!(
+        (source.worker, source.compute, source.blocks),
+        (worker(0), false, 93)
+    );
     router.release(decision.reservation);
     // A worker that failed the request is neither selected nor used as a source.
     for failed in [[worker(0)], [worker(1)]] {
-        let decision = router.select_worker(&SchedulingRequest { exclude: &failed, failed: &failed, ..request(1_500) }, &hits, Duration::ZERO);
+        let decision = router.select_worker(
+            &SchedulingRequest {
+                exclude: &failed,
+                failed: &failed,
+                ..request(1_500)
+            },
+            &hits,
+            Duration::ZERO,
+        );
         let decision = decision.expect("a worker is available");
         assert_eq!(decision.source, None);
         router.release(decision.reservation);
@@ -132,19 +226,35 @@ fn idle_worker_pulls_prefix_from_backlogged_worker() {
 #[test]
 fn idle_worker_with_cache_hit_keeps_request() {
     let mut router = new_router(&[WorkerRole::Both, WorkerRole::Both]);
-    let decision = router.select_worker(&request(1_500), &[(0, 93)], Duration::ZERO).expect("a worker is available");
+    let decision = router
+        .select_worker(&request(1_500), &[(0, 93)], Duration::ZERO)
+        .expect("a worker is available");
     assert_eq!((decision.worker, decision.source), (worker(0), None));
 }
 
 #[test]
 fn non_latency_policy_keeps_its_selection() {
     let mut router = router_with_policy(PolicyName::Session, &[WorkerRole::Both, WorkerRole::Both]);
-    let session = SchedulingRequest { session: Some("a"), ..request(1_500) };
-    let first = router.select_worker(&session, &[], Duration::ZERO).expect("a worker is available");
-    let (sticky, other) = if first.worker == worker(0) { (0, 1) } else { (1, 0) };
+    let session = SchedulingRequest {
+        session: Some("a"),
+        ..request(1_500)
+    };
+    let first = router
+        .select_worker(&session, &[], Duration::ZERO)
+        .expect("a worker is available");
+    let (sticky, other) = if first.worker == worker(0) {
+        (0, 1)
+    } else {
+        (1, 0)
+    };
     // The session's worker pulls the blocks.
-    let second = router.select_worker(&session, &[(other, 93)], Duration::ZERO).expect("a worker is available");
-    assert_eq!((second.worker, second.source.expect("pulled").worker), (worker(sticky), worker(other as u16)));
+    let second = router
+        .select_worker(&session, &[(other, 93)], Duration::ZERO)
+        .expect("a worker is available");
+    assert_eq!(
+        (second.worker, second.source.expect("pulled").worker),
+        (worker(sticky), worker(other as u16))
+    );
 }
 
 #[test]
@@ -158,10 +268,15 @@ fn roles_round_trip_through_strings() {
 #[test]
 fn removing_decode_worker_releases_prefill_reservation() {
     let mut router = new_router(&[WorkerRole::Prefill, WorkerRole::Decode]);
-    let decision = router.select_worker(&request(1_500), &[], Duration::ZERO).expect("a worker is available");
+    let decision = router
+        .select_worker(&request(1_500), &[], Duration::ZERO)
+        .expect("a worker is available");
     assert_eq!(router.num_reservations(), 2);
     router.remove_worker(&worker(1));
-    assert_eq!((router.num_reservations(), router.workers().requests[0]), (0, 0));
+    assert_eq!(
+        (router.num_reservations(), router.workers().requests[0]),
+        (0, 0)
+    );
     assert!(!router.release(decision.reservation));
 }
 
@@ -170,38 +285,93 @@ fn tainted_prefill_worker_requires_toleration() {
     let mut router = new_router(&[WorkerRole::Prefill, WorkerRole::Decode]);
     let batch = std::iter::once(("taint.batch".to_owned(), "yes".to_owned())).collect();
     router.set_labels(&worker(0), &std::sync::Arc::new(batch));
-    let decision = router.select_worker(&request(1_500), &[], Duration::ZERO).expect("a worker is available");
+    let decision = router
+        .select_worker(&request(1_500), &[], Duration::ZERO)
+        .expect("a worker is available");
     assert_eq!((decision.worker, decision.source), (worker(1), None));
-    let constraints = starling_protocol::constraints::RoutingConstraints { tolerations: vec!["batch".to_owned()], ..Default::default() };
-    let tolerating = SchedulingRequest { constraints: Some(&constraints), ..request(1_500) };
-    let source = router.select_worker(&tolerating, &[], Duration::ZERO).expect("a worker is available").source;
+    let constraints = starling_protocol::constraints::RoutingConstraints {
+        tolerations: vec!["batch".to_owned()],
+        ..Default::default()
+    };
+    let tolerating = SchedulingRequest {
+        constraints: Some(&constraints),
+        ..request(1_500)
+    };
+    let source = router
+        .select_worker(&tolerating, &[], Duration::ZERO)
+        .expect("a worker is available")
+        .source;
     assert_eq!(source.map(|source| source.worker), Some(worker(0)));
 }
 
 #[test]
 fn rebalance_selects_each_request_once_and_records_it() {
     let mut router = new_router(&[WorkerRole::Both, WorkerRole::Prefill]);
-    let select = |router: &mut ModelRouter| router.select_worker(&request(100), &[], Duration::ZERO).expect("a worker is available");
-    let decisions = [select(&mut router), select(&mut router), select(&mut router)];
-    assert!(decisions.iter().all(|decision| decision.worker == worker(0)), "the prefill worker does not decode");
+    let select = |router: &mut ModelRouter| {
+        router
+            .select_worker(&request(100), &[], Duration::ZERO)
+            .expect("a worker is available")
+    };
+    let decisions = [
+        select(&mut router),
+        select(&mut router),
+        select(&mut router),
+    ];
+    assert!(
+        decisions
+            .iter()
+            .all(|decision| decision.worker == worker(0)),
+        "the prefill worker does not decode"
+    );
     // The last request has no first token, so it cannot migrate.
     for decision in &decisions[..2] {
         router.record_first_token(decision.reservation);
     }
-    let limits = WorkerLimits { max_num_seqs: 16, max_waiting: 64, max_num_batched_tokens: 512, kv_blocks: 1_000, role: WorkerRole::Both };
+    let limits = WorkerLimits {
+        max_num_seqs: 16,
+        max_waiting: 64,
+        max_num_batched_tokens: 512,
+        kv_blocks: 1_000,
+        role: WorkerRole::Both,
+    };
     router.add_worker(&worker(1), Incarnation(1), limits, WorkerHealth::Healthy);
-    let link = KvTransferRate { block_bytes: 368_640, bytes_per_ms: 2e6 };
+    let link = KvTransferRate {
+        block_bytes: 368_640,
+        bytes_per_ms: 2e6,
+    };
     for (index, running) in [(0, 12), (1, 0)] {
-        router.update_load(&worker(index), Incarnation(1), ReportedLoad { running, link, ..ReportedLoad::default() });
+        router.update_load(
+            &worker(index),
+            Incarnation(1),
+            ReportedLoad {
+                running,
+                link,
+                ..ReportedLoad::default()
+            },
+        );
     }
     let mut migrations = Vec::new();
     for tick in 0..100u64 {
-        migrations.extend(router.rebalance(Duration::from_millis(tick * 100)).map(|(reservation, plan)| (tick, reservation, plan)));
+        migrations.extend(
+            router
+                .rebalance(Duration::from_millis(tick * 100))
+                .map(|(reservation, plan)| (tick, reservation, plan)),
+        );
     }
-    let reservations: Vec<_> = migrations.iter().map(|(_, reservation, _)| *reservation).collect();
-    assert_eq!(reservations, [decisions[1].reservation, decisions[0].reservation], "newest first, once each");
+    let reservations: Vec<_> = migrations
+        .iter()
+        .map(|(_, reservation, _)| *reservation)
+        .collect();
+    assert_eq!(
+        reservations,
+        [decisions[1].reservation, decisions[0].reservation],
+        "newest first, once each"
+    );
     assert!(migrations[0].0 >= 30, "{migrations:?}");
-    let migration = router.decision_record(decisions[0].reservation).and_then(|record| record.shifted).expect("migration is recorded");
+    let migration = router
+        .decision_record(decisions[0].reservation)
+        .and_then(|record| record.shifted)
+        .expect("migration is recorded");
     assert_eq!(migration.0, worker(1));
     assert!(migration.1 > 2.0 * migration.2, "{migration:?}");
 }

@@ -2,19 +2,16 @@
 //!
 //! New entries reuse the buffers of evicted ones, so a full log does not allocate.
 
-use starling_protocol::decision::CandidateScore;
-use starling_protocol::decision::OffloadEstimate;
-use starling_protocol::decision::RequestOutcome;
-use starling_protocol::decision::DecisionRecord;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use starling_ids::Incarnation;
-use starling_ids::RequestId;
-use starling_ids::WorkerId;
+use starling_ids::{Incarnation, RequestId, WorkerId};
+use starling_protocol::decision::{
+    CandidateScore, DecisionRecord, OffloadEstimate, RequestOutcome,
+};
+use starling_protocol::disagg::KvSource;
 
 use crate::request::ReservationId;
-use starling_protocol::disagg::KvSource;
 
 /// Decisions retained per model version.
 pub const MAX_RECORDS: usize = 1_024;
@@ -77,10 +74,22 @@ impl LogEntry {
     }
 
     /// Adds a candidate. `terms` emits each cost term through the callback.
-    pub(crate) fn add_candidate(&mut self, candidate: CandidateSnapshot<'_>, terms: impl FnOnce(&mut dyn FnMut(&'static str, f64))) {
+    pub(crate) fn add_candidate(
+        &mut self,
+        candidate: CandidateSnapshot<'_>,
+        terms: impl FnOnce(&mut dyn FnMut(&'static str, f64)),
+    ) {
         let list = &mut self.terms;
         terms(&mut |name, value| list.push((name, value)));
-        let CandidateSnapshot { identity: (worker, incarnation), hit_blocks, in_flight, queued_tokens, cost, ttft_ms, offloaded } = candidate;
+        let CandidateSnapshot {
+            identity: (worker, incarnation),
+            hit_blocks,
+            in_flight,
+            queued_tokens,
+            cost,
+            ttft_ms,
+            offloaded,
+        } = candidate;
         let worker = worker.clone();
         let incarnation = *incarnation;
         let terms_end = self.terms.len();
@@ -100,7 +109,11 @@ impl LogEntry {
     fn to_record(&self) -> DecisionRecord {
         let mut terms_start = 0;
         let to_candidate = |row: &CandidateRow| {
-            let terms = self.terms.get(terms_start..row.terms_end).unwrap_or_default().iter();
+            let terms = self
+                .terms
+                .get(terms_start..row.terms_end)
+                .unwrap_or_default()
+                .iter();
             terms_start = row.terms_end;
             CandidateScore {
                 worker: row.worker.clone(),
@@ -109,7 +122,9 @@ impl LogEntry {
                 in_flight: row.in_flight,
                 queued_tokens: row.queued_tokens,
                 cost: row.cost,
-                terms: terms.map(|(name, value)| ((*name).to_owned(), *value)).collect(),
+                terms: terms
+                    .map(|(name, value)| ((*name).to_owned(), *value))
+                    .collect(),
                 ttft_ms: row.ttft_ms,
                 lower: row.offloaded,
             }
@@ -125,7 +140,11 @@ impl LogEntry {
             near_equals: self.header.num_ties,
             outcome: self.outcome,
             regret_ms: self.regret_ms,
-            cut_off: self.open_breakers.iter().map(|(worker, state)| (worker.clone(), (*state).to_owned())).collect(),
+            cut_off: self
+                .open_breakers
+                .iter()
+                .map(|(worker, state)| (worker.clone(), (*state).to_owned()))
+                .collect(),
             waited_ms: self.queue_ms,
             waited_for: self.queue_reason.to_owned(),
             source: self.source.clone(),
@@ -143,8 +162,16 @@ pub struct DecisionLog {
 
 impl DecisionLog {
     /// Appends an entry without candidates, evicting the oldest if the log is full.
-    pub(crate) fn push(&mut self, reservation: ReservationId, header: DecisionHeader) -> &mut LogEntry {
-        let oldest = if self.ring.len() >= MAX_RECORDS { self.ring.pop_front() } else { None };
+    pub(crate) fn push(
+        &mut self,
+        reservation: ReservationId,
+        header: DecisionHeader,
+    ) -> &mut LogEntry {
+        let oldest = if self.ring.len() >= MAX_RECORDS {
+            self.ring.pop_front()
+        } else {
+            None
+        };
         let buffers = oldest.map(|entry| (entry.rows, entry.terms, entry.open_breakers));
         let (mut rows, mut terms, mut open_breakers) = buffers.unwrap_or_default();
         rows.clear();
@@ -156,14 +183,30 @@ impl DecisionLog {
         let source = None;
         let migration = None;
         let queue_reason = "";
-        let entry =
-            LogEntry { reservation, header, rows, terms, outcome, regret_ms, open_breakers, queue_ms, queue_reason, source, migration };
+        let entry = LogEntry {
+            reservation,
+            header,
+            rows,
+            terms,
+            outcome,
+            regret_ms,
+            open_breakers,
+            queue_ms,
+            queue_reason,
+            source,
+            migration,
+        };
         self.ring.push_back(entry);
         let last = self.ring.len() - 1;
         &mut self.ring[last]
     }
 
-    pub(crate) fn record_outcome(&mut self, reservation: ReservationId, outcome: RequestOutcome, regret_ms: Option<f64>) {
+    pub(crate) fn record_outcome(
+        &mut self,
+        reservation: ReservationId,
+        outcome: RequestOutcome,
+        regret_ms: Option<f64>,
+    ) {
         if let Some(index) = self.index_of(reservation) {
             self.ring[index].outcome = Some(outcome);
             self.ring[index].regret_ms = regret_ms;
@@ -173,10 +216,16 @@ impl DecisionLog {
     /// Returns a reservation's record, if still retained.
     #[must_use]
     pub fn get(&self, reservation: ReservationId) -> Option<DecisionRecord> {
-        self.index_of(reservation).map(|index| self.ring[index].to_record())
+        self.index_of(reservation)
+            .map(|index| self.ring[index].to_record())
     }
 
-    pub(crate) fn record_queue_time(&mut self, reservation: ReservationId, time: Duration, reason: &'static str) {
+    pub(crate) fn record_queue_time(
+        &mut self,
+        reservation: ReservationId,
+        time: Duration,
+        reason: &'static str,
+    ) {
         if let Some(index) = self.index_of(reservation) {
             self.ring[index].queue_reason = reason;
             self.ring[index].queue_ms = time.as_secs_f64() * 1e3;
@@ -184,13 +233,24 @@ impl DecisionLog {
     }
 
     /// Records the decode worker and the peer that supplies its KV blocks.
-    pub(crate) fn record_kv_source(&mut self, reservation: ReservationId, worker: WorkerId, source: KvSource) {
+    pub(crate) fn record_kv_source(
+        &mut self,
+        reservation: ReservationId,
+        worker: WorkerId,
+        source: KvSource,
+    ) {
         if let Some(index) = self.index_of(reservation) {
             self.ring[index].source = Some((worker, source));
         }
     }
 
-    pub(crate) fn record_migration(&mut self, reservation: ReservationId, target: WorkerId, source_step_ms: f64, target_step_ms: f64) {
+    pub(crate) fn record_migration(
+        &mut self,
+        reservation: ReservationId,
+        target: WorkerId,
+        source_step_ms: f64,
+        target_step_ms: f64,
+    ) {
         if let Some(index) = self.index_of(reservation) {
             self.ring[index].migration = Some((target, source_step_ms, target_step_ms));
         }
@@ -199,15 +259,24 @@ impl DecisionLog {
     /// Returns a request's records, oldest first.
     #[must_use]
     pub fn for_request(&self, request: RequestId) -> Vec<DecisionRecord> {
-        self.ring.iter().filter(|entry| entry.header.request == request).map(LogEntry::to_record).collect()
+        self.ring
+            .iter()
+            .filter(|entry| entry.header.request == request)
+            .map(LogEntry::to_record)
+            .collect()
     }
 
     /// Iterates over records, newest first, each with only its selected candidate.
     pub fn recent(&self) -> impl Iterator<Item = DecisionRecord> + '_ {
-        self.ring.iter().rev().map(|entry| entry.to_record().truncate_candidates(1))
+        self.ring
+            .iter()
+            .rev()
+            .map(|entry| entry.to_record().truncate_candidates(1))
     }
 
     fn index_of(&self, reservation: ReservationId) -> Option<usize> {
-        self.ring.binary_search_by(|entry| entry.reservation.cmp(&reservation)).ok()
+        self.ring
+            .binary_search_by(|entry| entry.reservation.cmp(&reservation))
+            .ok()
     }
 }

@@ -1,4 +1,4 @@
 //! Records of recent routing decisions and estimates of their regret.
 
-pub mod regret;
 pub mod decision_log;
+pub mod regret;

@@ -77,31 +77,61 @@ impl RegretEstimator {
         predicted_ms: f64,
         alternatives: impl Iterator<Item = (Slot, PrefillWork)>,
     ) {
-        let evicted = if self.tracked.len() >= MAX_TRACKED { self.tracked.pop_front() } else { None };
+        let evicted = if self.tracked.len() >= MAX_TRACKED {
+            self.tracked.pop_front()
+        } else {
+            None
+        };
         if let Some(oldest) = &evicted {
             self.cancel_pending(&oldest.alternatives);
         }
         let mut buffer = evicted.map_or_else(Vec::new, |oldest| oldest.alternatives);
         buffer.clear();
-        buffer.extend(alternatives.map(|(slot, work)| Alternative { slot, work, hindsight_ttft_ms: None }));
+        buffer.extend(alternatives.map(|(slot, work)| Alternative {
+            slot,
+            work,
+            hindsight_ttft_ms: None,
+        }));
         for alternative in &buffer {
             if self.pending_reports.len() <= alternative.slot {
                 self.pending_reports.resize(alternative.slot + 1, 0);
             }
             self.pending_reports[alternative.slot] += 1;
         }
-        self.tracked.push_back(TrackedDecision { reservation, decided_at, predicted_ms, alternatives: buffer });
+        self.tracked.push_back(TrackedDecision {
+            reservation,
+            decided_at,
+            predicted_ms,
+            alternatives: buffer,
+        });
     }
 
     /// Computes the worker's hindsight TTFTs. `predict_ttft_ms` takes a prefill token count and
     /// excludes onboarding.
-    pub(crate) fn on_load_report(&mut self, slot: Slot, now: Duration, predict_ttft_ms: impl Fn(u32) -> f64) {
-        if self.pending_reports.get(slot).is_none_or(|pending_reports| *pending_reports == 0) {
+    pub(crate) fn on_load_report(
+        &mut self,
+        slot: Slot,
+        now: Duration,
+        predict_ttft_ms: impl Fn(u32) -> f64,
+    ) {
+        if self
+            .pending_reports
+            .get(slot)
+            .is_none_or(|pending_reports| *pending_reports == 0)
+        {
             return;
         }
-        for decision in self.tracked.iter_mut().filter(|decision| decision.decided_at < now) {
-            for alternative in decision.alternatives.iter_mut().filter(|alternative| alternative.slot == slot && alternative.hindsight_ttft_ms.is_none()) {
-                alternative.hindsight_ttft_ms = Some(predict_ttft_ms(alternative.work.prefill_tokens) + alternative.work.onboard_ms);
+        for decision in self
+            .tracked
+            .iter_mut()
+            .filter(|decision| decision.decided_at < now)
+        {
+            for alternative in decision.alternatives.iter_mut().filter(|alternative| {
+                alternative.slot == slot && alternative.hindsight_ttft_ms.is_none()
+            }) {
+                alternative.hindsight_ttft_ms = Some(
+                    predict_ttft_ms(alternative.work.prefill_tokens) + alternative.work.onboard_ms,
+                );
                 self.pending_reports[slot] -= 1;
             }
         }
@@ -109,7 +139,9 @@ impl RegretEstimator {
 
     pub(crate) fn remove_worker(&mut self, slot: Slot) {
         for decision in &mut self.tracked {
-            decision.alternatives.retain(|alternative| alternative.slot != slot);
+            decision
+                .alternatives
+                .retain(|alternative| alternative.slot != slot);
         }
         if let Some(pending_reports) = self.pending_reports.get_mut(slot) {
             *pending_reports = 0;
@@ -118,8 +150,15 @@ impl RegretEstimator {
 
     /// Returns the regret in milliseconds if the decision was tracked and an alternative has
     /// reported.
-    pub(crate) fn record_outcome(&mut self, reservation: ReservationId, ttft_ms: f64) -> Option<f64> {
-        let index = self.tracked.iter().position(|decision| decision.reservation == reservation)?;
+    pub(crate) fn record_outcome(
+        &mut self,
+        reservation: ReservationId,
+        ttft_ms: f64,
+    ) -> Option<f64> {
+        let index = self
+            .tracked
+            .iter()
+            .position(|decision| decision.reservation == reservation)?;
         let decision = self.tracked.remove(index)?;
         self.cancel_pending(&decision.alternatives);
         let error = ttft_ms - decision.predicted_ms;
@@ -129,7 +168,11 @@ impl RegretEstimator {
         let alpha = EWMA_ALPHA.max(1.0 / stats.decisions as f64);
         stats.bias_ms += (error - stats.bias_ms) * alpha;
         stats.error_ms += (error.abs() - stats.error_ms) * alpha;
-        let best = decision.alternatives.iter().filter_map(|alternative| alternative.hindsight_ttft_ms).min_by(f64::total_cmp)?;
+        let best = decision
+            .alternatives
+            .iter()
+            .filter_map(|alternative| alternative.hindsight_ttft_ms)
+            .min_by(f64::total_cmp)?;
         let regret = (ttft_ms - stats.bias_ms - best).max(0.0);
         stats.regret_ms += (regret - stats.regret_ms) * alpha;
         Some(regret)
@@ -140,7 +183,10 @@ impl RegretEstimator {
     }
 
     fn cancel_pending(&mut self, alternatives: &[Alternative]) {
-        for alternative in alternatives.iter().filter(|alternative| alternative.hindsight_ttft_ms.is_none()) {
+        for alternative in alternatives
+            .iter()
+            .filter(|alternative| alternative.hindsight_ttft_ms.is_none())
+        {
             if let Some(pending_reports) = self.pending_reports.get_mut(alternative.slot) {
                 *pending_reports = pending_reports.saturating_sub(1);
             }
@@ -157,16 +203,35 @@ mod tests {
     }
 
     const fn prefill_work(prefill_tokens: u32) -> PrefillWork {
-        PrefillWork { prefill_tokens, onboard_ms: 0.0 }
+        PrefillWork {
+            prefill_tokens,
+            onboard_ms: 0.0,
+        }
     }
 
     #[test]
     fn hindsight_ttft_includes_onboarding() {
         for (onboard_ms, expected) in [(0.0, 15.0), (6.0, 9.0), (100.0, 0.0)] {
             let mut estimator = RegretEstimator::default();
-            estimator.track(ReservationId(1), ms(1), 25.0, [(1, PrefillWork { prefill_tokens: 10, onboard_ms })].into_iter());
+            estimator.track(
+                ReservationId(1),
+                ms(1),
+                25.0,
+                [(
+                    1,
+                    PrefillWork {
+                        prefill_tokens: 10,
+                        onboard_ms,
+                    },
+                )]
+                .into_iter(),
+            );
             estimator.on_load_report(1, ms(2), f64::from);
-            assert_eq!(estimator.record_outcome(ReservationId(1), 25.0), Some(expected), "{onboard_ms} ms to load");
+            assert_eq!(
+                estimator.record_outcome(ReservationId(1), 25.0),
+                Some(expected),
+                "{onboard_ms} ms to load"
+            );
         }
     }
 
@@ -176,18 +241,42 @@ mod tests {
         // A constant 5 ms error is bias, not regret.
         for index in 0..200 {
             let reservation = ReservationId(index);
-            estimator.track(reservation, ms(index * 10), 20.0, [(1, prefill_work(100))].into_iter());
+            estimator.track(
+                reservation,
+                ms(index * 10),
+                20.0,
+                [(1, prefill_work(100))].into_iter(),
+            );
             estimator.on_load_report(1, ms(index * 10), |_| 0.0);
             estimator.on_load_report(1, ms(index * 10 + 1), |tokens| f64::from(tokens) * 0.5);
             estimator.on_load_report(1, ms(index * 10 + 2), |_| 0.0);
-            assert_eq!(estimator.record_outcome(reservation, 25.0), Some(0.0), "only the first report after the decision counts");
+            assert_eq!(
+                estimator.record_outcome(reservation, 25.0),
+                Some(0.0),
+                "only the first report after the decision counts"
+            );
         }
-        assert!((estimator.stats().bias_ms - 5.0).abs() < 1e-6 && (estimator.stats().error_ms - 5.0).abs() < 1e-6);
+        assert!(
+            (estimator.stats().bias_ms - 5.0).abs() < 1e-6
+                && (estimator.stats().error_ms - 5.0).abs() < 1e-6
+        );
         let reservation = ReservationId(300);
-        estimator.track(reservation, ms(5_000), 20.0, [(0, prefill_work(7)), (1, prefill_work(10)), (2, prefill_work(10))].into_iter());
+        estimator.track(
+            reservation,
+            ms(5_000),
+            20.0,
+            [
+                (0, prefill_work(7)),
+                (1, prefill_work(10)),
+                (2, prefill_work(10)),
+            ]
+            .into_iter(),
+        );
         estimator.on_load_report(1, ms(5_001), f64::from);
         estimator.on_load_report(2, ms(5_001), |_| 15.0);
-        let regret = estimator.record_outcome(reservation, 25.0).expect("two alternatives reported");
+        let regret = estimator
+            .record_outcome(reservation, 25.0)
+            .expect("two alternatives reported");
         assert!((regret - 10.0).abs() < 1e-6, "{regret}");
         assert!(estimator.stats().regret_ms > 0.0 && estimator.stats().decisions == 201);
     }
@@ -196,14 +285,39 @@ mod tests {
     fn tracking_is_bounded_and_cleaned_up() {
         let mut estimator = RegretEstimator::default();
         for index in 0..1_000 {
-            estimator.track(ReservationId(index), ms(index), 1.0, (0..4).map(|slot| (slot, prefill_work(1))));
+            estimator.track(
+                ReservationId(index),
+                ms(index),
+                1.0,
+                (0..4).map(|slot| (slot, prefill_work(1))),
+            );
         }
-        assert_eq!((estimator.tracked.len(), estimator.pending_reports.as_slice()), (MAX_TRACKED, [64; 4].as_slice()));
-        assert_eq!(estimator.record_outcome(ReservationId(3), 1.0), None, "evicted");
+        assert_eq!(
+            (
+                estimator.tracked.len(),
+                estimator.pending_reports.as_slice()
+            ),
+            (MAX_TRACKED, [64; 4].as_slice())
+        );
+        assert_eq!(
+            estimator.record_outcome(ReservationId(3), 1.0),
+            None,
+            "evicted"
+        );
         estimator.remove_worker(3);
         for index in 0..1_000 {
-            assert_eq!(estimator.record_outcome(ReservationId(index), 1.0), None, "no alternative reported");
+            assert_eq!(
+                estimator.record_outcome(ReservationId(index), 1.0),
+                None,
+                "no alternative reported"
+            );
         }
-        assert_eq!((estimator.tracked.len(), estimator.pending_reports.as_slice()), (0, [0; 4].as_slice()));
+        assert_eq!(
+            (
+                estimator.tracked.len(),
+                estimator.pending_reports.as_slice()
+            ),
+            (0, [0; 4].as_slice())
+        );
     }
 }

@@ -5,9 +5,7 @@ use std::hash::Hasher;
 
 use twox_hash::XxHash3_64;
 
-use super::ScoringContext;
-use super::Scorer;
-use super::prefix_key;
+use super::{Scorer, ScoringContext, prefix_key};
 use crate::hash::mix;
 use crate::workers::table::Slot;
 
@@ -28,7 +26,11 @@ impl PrefixHashScorer {
     /// Creates a scorer that hashes the first `blocks` blocks.
     #[must_use]
     pub fn new(blocks: usize, load_factor: f64) -> Self {
-        Self { blocks, load_factor, rank: AffinityRank::default() }
+        Self {
+            blocks,
+            load_factor,
+            rank: AffinityRank::default(),
+        }
     }
 }
 
@@ -39,7 +41,10 @@ impl Scorer for PrefixHashScorer {
 
     fn prepare(&mut self, ctx: &ScoringContext<'_>) {
         let max_load = load_bound(ctx, self.load_factor);
-        self.rank = AffinityRank { key: prefix_key(ctx.request.hashes, self.blocks), max_load };
+        self.rank = AffinityRank {
+            key: prefix_key(ctx.request.hashes, self.blocks),
+            max_load,
+        };
     }
 
     fn cost(&self, ctx: &ScoringContext<'_>, slot: Slot) -> f64 {
@@ -62,7 +67,11 @@ impl SessionScorer {
     /// Creates a scorer. `load_factor` is ignored if `hard` is set.
     #[must_use]
     pub fn new(hard: bool, load_factor: f64) -> Self {
-        Self { hard, load_factor, rank: AffinityRank::default() }
+        Self {
+            hard,
+            load_factor,
+            rank: AffinityRank::default(),
+        }
     }
 }
 
@@ -72,7 +81,11 @@ impl Scorer for SessionScorer {
     }
 
     fn prepare(&mut self, ctx: &ScoringContext<'_>) {
-        let max_load = if self.hard { f64::MAX } else { load_bound(ctx, self.load_factor) };
+        let max_load = if self.hard {
+            f64::MAX
+        } else {
+            load_bound(ctx, self.load_factor)
+        };
         let key = ctx.request.session.map(|session| {
             let mut hasher = XxHash3_64::with_seed(0);
             hasher.write(session.as_bytes());
@@ -100,7 +113,11 @@ impl AffinityRank {
         let load = f64::from(ctx.workers.in_flight(slot));
         let Some(key) = self.key else { return load };
         let rank = (mix(ctx.workers.hash_key(slot), key) >> 11) as f64 / (1u64 << 53) as f64;
-        if load + 1.0 > self.max_load { rank + 1.0 } else { rank }
+        if load + 1.0 > self.max_load {
+            rank + 1.0
+        } else {
+            rank
+        }
     }
 }
 

@@ -1,11 +1,6 @@
 //! Baseline scorers and pickers: load, cache misses, utilization, topology, round robin and random.
 
-use super::Params;
-use super::Picker;
-use super::PolicyError;
-use super::ScoringContext;
-use super::Scorer;
-use super::filters;
+use super::{Params, Picker, PolicyError, Scorer, ScoringContext, filters};
 use crate::hash::mix;
 use crate::workers::table::Slot;
 
@@ -82,7 +77,10 @@ pub struct TopologyScorer {
 impl TopologyScorer {
     pub(super) fn from_params(params: &mut Params) -> Result<Self, PolicyError> {
         let label = params.string("label")?.unwrap_or_else(|| "zone".to_owned());
-        Ok(Self { label, is_local: Vec::new() })
+        Ok(Self {
+            label,
+            is_local: Vec::new(),
+        })
     }
 }
 
@@ -98,7 +96,11 @@ impl Scorer for TopologyScorer {
     }
 
     fn cost(&self, ctx: &ScoringContext<'_>, slot: Slot) -> f64 {
-        let is_local = self.is_local.get(ctx.workers.label_set_id(slot)).copied().unwrap_or(true);
+        let is_local = self
+            .is_local
+            .get(ctx.workers.label_set_id(slot))
+            .copied()
+            .unwrap_or(true);
         if is_local { 0.0 } else { 1.0 }
     }
 }
@@ -110,7 +112,9 @@ pub struct RoundRobin;
 impl Picker for RoundRobin {
     fn pick(&mut self, ctx: &ScoringContext<'_>, slots: &[Slot], _costs: &[f64]) -> (Slot, usize) {
         // Unlike a cursor, this stays fair when workers join and leave.
-        let oldest = slots.iter().min_by_key(|slot| (ctx.workers.last_selected[**slot], **slot));
+        let oldest = slots
+            .iter()
+            .min_by_key(|slot| (ctx.workers.last_selected[**slot], **slot));
         (oldest.copied().unwrap_or_default(), slots.len())
     }
 }
@@ -122,6 +126,9 @@ pub struct Random;
 impl Picker for Random {
     fn pick(&mut self, ctx: &ScoringContext<'_>, slots: &[Slot], _costs: &[f64]) -> (Slot, usize) {
         let index = mix(ctx.seed, 1) % slots.len().max(1) as u64;
-        (slots.get(index as usize).copied().unwrap_or_default(), slots.len())
+        (
+            slots.get(index as usize).copied().unwrap_or_default(),
+            slots.len(),
+        )
     }
 }

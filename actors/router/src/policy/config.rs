@@ -14,43 +14,16 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use super::LoraFilter;
-use super::Random;
-use super::LatencyScorer;
-use super::DynamoScorer;
-use super::DynamoWeights;
-use super::ExclusionFilter;
-use super::BalancedPicker;
-use super::TopologyScorer;
-use super::BatchUtilizationScorer;
-use super::Filter;
-use super::KvCapacityFilter;
-use super::KvUtilizationScorer;
-use super::LoadScorer;
-use super::LowestCostPicker;
-use super::PrefixMissScorer;
-use super::LabelFilter;
-use super::Params;
-use super::Picker;
-use super::PinnedWorkerFilter;
-use super::Policy;
-use super::PolicyError;
-use super::PrefixHashScorer;
-use super::RevisionFilter;
-use super::Scorer;
-use super::RequestSelectorFilter;
-use super::SessionScorer;
-use super::Softmin;
-use super::Table;
-use super::TaintFilter;
-use super::TopologyFilter;
-use super::RoundRobin;
-use super::PowerOfTwoChoices;
-use super::Value;
 use super::params::list;
+use super::{
+    BalancedPicker, BatchUtilizationScorer, DynamoScorer, DynamoWeights, ExclusionFilter, Filter,
+    KvCapacityFilter, KvUtilizationScorer, LabelFilter, LatencyScorer, LoadScorer, LoraFilter,
+    LowestCostPicker, Params, Picker, PinnedWorkerFilter, Policy, PolicyError, PowerOfTwoChoices,
+    PrefixHashScorer, PrefixMissScorer, Random, RequestSelectorFilter, RevisionFilter, RoundRobin,
+    Scorer, SessionScorer, Softmin, Table, TaintFilter, TopologyFilter, TopologyScorer, Value,
+};
 
 /// A built-in policy preset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
@@ -143,7 +116,11 @@ impl ComponentConfig {
     /// Returns a component with default settings and weight 1.
     #[must_use]
     pub fn named(name: &str) -> Self {
-        Self { name: name.to_owned(), weight: 1.0, settings: Table::new() }
+        Self {
+            name: name.to_owned(),
+            weight: 1.0,
+            settings: Table::new(),
+        }
     }
 
     /// Parses a bare name or a table with a `name` key.
@@ -151,7 +128,12 @@ impl ComponentConfig {
         let mut settings = match value {
             Value::String(name) => return Ok(Self::named(&name)),
             Value::Table(table) => table,
-            _ => return Err(PolicyError::new(path, "must be a name, or a table such as { name = \"load\" }")),
+            _ => {
+                return Err(PolicyError::new(
+                    path,
+                    "must be a name, or a table such as { name = \"load\" }",
+                ));
+            }
         };
         let name = match settings.remove("name") {
             Some(Value::String(name)) => name,
@@ -165,9 +147,16 @@ impl ComponentConfig {
             Some(_) => f64::NAN,
         };
         if !weight.is_finite() || weight == 0.0 {
-            return Err(PolicyError::new(format!("{path}.weight"), "must be a finite number that is not 0"));
+            return Err(PolicyError::new(
+                format!("{path}.weight"),
+                "must be a finite number that is not 0",
+            ));
         }
-        Ok(Self { name, weight, settings })
+        Ok(Self {
+            name,
+            weight,
+            settings,
+        })
     }
 }
 
@@ -192,18 +181,33 @@ impl TryFrom<Table> for PolicyConfig {
 
     fn try_from(table: Table) -> Result<Self, PolicyError> {
         let mut params = Params::new("policy", table);
-        let name = params.string("name")?.map(|name| name.parse()).transpose()?.unwrap_or_default();
+        let name = params
+            .string("name")?
+            .map(|name| name.parse())
+            .transpose()?
+            .unwrap_or_default();
         let parse_list = |params: &mut Params, key: &'static str, has_weight: bool| {
             let numbered = list(params, key)?.into_iter().enumerate();
             numbered
-                .map(|(index, value)| ComponentConfig::parse(&format!("policy.{key}[{index}]"), value, has_weight))
+                .map(|(index, value)| {
+                    ComponentConfig::parse(&format!("policy.{key}[{index}]"), value, has_weight)
+                })
                 .collect::<Result<Vec<_>, _>>()
         };
         let filters: Vec<ComponentConfig> = parse_list(&mut params, "filters", false)?;
         let scorers: Vec<ComponentConfig> = parse_list(&mut params, "scorers", true)?;
-        let picker = params.take("picker").map(|value| ComponentConfig::parse("policy.picker", value, false)).transpose()?;
+        let picker = params
+            .take("picker")
+            .map(|value| ComponentConfig::parse("policy.picker", value, false))
+            .transpose()?;
         params.finish()?;
-        Ok(Self { name, filters, scorers, picker, custom: CustomComponents::default() })
+        Ok(Self {
+            name,
+            filters,
+            scorers,
+            picker,
+            custom: CustomComponents::default(),
+        })
     }
 }
 
@@ -220,7 +224,10 @@ pub struct CustomComponents {
 
 impl fmt::Debug for CustomComponents {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_set().entries(self.filters.keys()).entries(self.scorers.keys()).finish()
+        f.debug_set()
+            .entries(self.filters.keys())
+            .entries(self.scorers.keys())
+            .finish()
     }
 }
 
@@ -235,35 +242,66 @@ const DEFAULT_PREFIX_BLOCKS: u32 = 16;
 const DEFAULT_LOAD_FACTOR: f64 = 1.25;
 
 const FILTERS: &[BuiltinComponent<dyn Filter>] = &[
-    ("labels", |params| Ok(Box::new(LabelFilter::from_params(params)?))),
-    ("topology", |params| Ok(Box::new(TopologyFilter::from_params(params)?))),
+    ("labels", |params| {
+        Ok(Box::new(LabelFilter::from_params(params)?))
+    }),
+    ("topology", |params| {
+        Ok(Box::new(TopologyFilter::from_params(params)?))
+    }),
 ];
 
 const SCORERS: &[BuiltinComponent<dyn Scorer>] = &[
-    ("latency", |params| Ok(Box::new(LatencyScorer::from_params(params)?))),
-    ("dynamo", |params| Ok(Box::new(DynamoScorer::new(DynamoWeights::from_params(params)?)))),
+    ("latency", |params| {
+        Ok(Box::new(LatencyScorer::from_params(params)?))
+    }),
+    ("dynamo", |params| {
+        Ok(Box::new(DynamoScorer::new(DynamoWeights::from_params(
+            params,
+        )?)))
+    }),
     ("load", |_| Ok(Box::new(LoadScorer))),
-    ("batch-utilization", |_| Ok(Box::new(BatchUtilizationScorer))),
+    ("batch-utilization", |_| {
+        Ok(Box::new(BatchUtilizationScorer))
+    }),
     ("kv", |_| Ok(Box::new(KvUtilizationScorer))),
     ("prefix", |_| Ok(Box::new(PrefixMissScorer))),
-    ("topology", |params| Ok(Box::new(TopologyScorer::from_params(params)?))),
+    ("topology", |params| {
+        Ok(Box::new(TopologyScorer::from_params(params)?))
+    }),
     ("session", |params| {
-        Ok(Box::new(SessionScorer::new(params.boolean("hard")?, params.number("overload", 1.0..=100.0, DEFAULT_LOAD_FACTOR)?)))
+        Ok(Box::new(SessionScorer::new(
+            params.boolean("hard")?,
+            params.number("overload", 1.0..=100.0, DEFAULT_LOAD_FACTOR)?,
+        )))
     }),
     ("prefix-hash", |params| {
         let blocks = params.integer("blocks", 1..=1024, DEFAULT_PREFIX_BLOCKS)? as usize;
-        Ok(Box::new(PrefixHashScorer::new(blocks, params.number("overload", 1.0..=100.0, DEFAULT_LOAD_FACTOR)?)))
+        Ok(Box::new(PrefixHashScorer::new(
+            blocks,
+            params.number("overload", 1.0..=100.0, DEFAULT_LOAD_FACTOR)?,
+        )))
     }),
 ];
 
 const PICKERS: &[BuiltinComponent<dyn Picker>] = &[
     ("balanced", |params| {
-        let BalancedPicker { tolerance, tolerance_ms } = BalancedPicker::default();
-        let (tolerance, tolerance_ms) = (params.number("tolerance", 0.0..=1.0, tolerance)?, params.number("tolerance-ms", 0.0..=60_000.0, tolerance_ms)?);
-        Ok(Box::new(BalancedPicker { tolerance, tolerance_ms }))
+        let BalancedPicker {
+            tolerance,
+            tolerance_ms,
+        } = BalancedPicker::default();
+        let (tolerance, tolerance_ms) = (
+            params.number("tolerance", 0.0..=1.0, tolerance)?,
+            params.number("tolerance-ms", 0.0..=60_000.0, tolerance_ms)?,
+        );
+        Ok(Box::new(BalancedPicker {
+            tolerance,
+            tolerance_ms,
+        }))
     }),
     ("lowest", |_| Ok(Box::new(LowestCostPicker))),
-    ("softmin", |params| Ok(Box::new(Softmin::from_params(params)?))),
+    ("softmin", |params| {
+        Ok(Box::new(Softmin::from_params(params)?))
+    }),
     ("p2c", |_| Ok(Box::new(PowerOfTwoChoices))),
     ("round-robin", |_| Ok(Box::new(RoundRobin))),
     ("random", |_| Ok(Box::new(Random))),
@@ -273,7 +311,10 @@ impl PolicyConfig {
     /// Returns the configuration of a preset.
     #[must_use]
     pub fn named(name: PolicyName) -> Self {
-        Self { name, ..Self::default() }
+        Self {
+            name,
+            ..Self::default()
+        }
     }
 
     /// Registers a custom scorer, overriding any built-in scorer of the same name.
@@ -283,7 +324,9 @@ impl PolicyConfig {
         name: &str,
         factory: impl Fn(&mut Params) -> Result<S, PolicyError> + Send + Sync + 'static,
     ) -> Self {
-        let boxed = move |params: &mut Params| factory(params).map(|instance| Box::new(instance) as Box<dyn Scorer>);
+        let boxed = move |params: &mut Params| {
+            factory(params).map(|instance| Box::new(instance) as Box<dyn Scorer>)
+        };
         self.custom.scorers.insert(name.to_owned(), Arc::new(boxed));
         self
     }
@@ -295,7 +338,9 @@ impl PolicyConfig {
         name: &str,
         factory: impl Fn(&mut Params) -> Result<F, PolicyError> + Send + Sync + 'static,
     ) -> Self {
-        let boxed = move |params: &mut Params| factory(params).map(|instance| Box::new(instance) as Box<dyn Filter>);
+        let boxed = move |params: &mut Params| {
+            factory(params).map(|instance| Box::new(instance) as Box<dyn Filter>)
+        };
         self.custom.filters.insert(name.to_owned(), Arc::new(boxed));
         self
     }
@@ -303,7 +348,11 @@ impl PolicyConfig {
     /// Returns the preset's name, or `composed` if its scorers or picker are overridden.
     #[must_use]
     pub fn label(&self) -> &'static str {
-        if self.scorers.is_empty() && self.picker.is_none() { self.name.as_str() } else { "composed" }
+        if self.scorers.is_empty() && self.picker.is_none() {
+            self.name.as_str()
+        } else {
+            "composed"
+        }
     }
 
     /// Instantiates the policy.
@@ -322,16 +371,34 @@ impl PolicyConfig {
             Box::new(TaintFilter::default()),
         ];
         for (index, component) in self.filters.iter().enumerate() {
-            filters.push(build_component(&format!("policy.filters[{index}]"), "filter", component, FILTERS, &self.custom.filters)?);
+            filters.push(build_component(
+                &format!("policy.filters[{index}]"),
+                "filter",
+                component,
+                FILTERS,
+                &self.custom.filters,
+            )?);
         }
-        let preset = scorer.filter(|_| self.scorers.is_empty()).map(ComponentConfig::named);
+        let preset = scorer
+            .filter(|_| self.scorers.is_empty())
+            .map(ComponentConfig::named);
         let mut scorers = Vec::new();
         for (index, component) in preset.iter().chain(&self.scorers).enumerate() {
-            let instance = build_component(&format!("policy.scorers[{index}]"), "scorer", component, SCORERS, &self.custom.scorers)?;
+            let instance = build_component(
+                &format!("policy.scorers[{index}]"),
+                "scorer",
+                component,
+                SCORERS,
+                &self.custom.scorers,
+            )?;
             scorers.push((component.weight, instance));
         }
         // The tolerance of `balanced` is in milliseconds.
-        let uses_latency_cost = self.scorers.is_empty() || self.scorers.iter().any(|component| component.name == "latency");
+        let uses_latency_cost = self.scorers.is_empty()
+            || self
+                .scorers
+                .iter()
+                .any(|component| component.name == "latency");
         let picker = ComponentConfig::named(if uses_latency_cost { picker } else { "lowest" });
         let picker = self.picker.as_ref().unwrap_or(&picker);
         let picker = build_component("policy.picker", "picker", picker, PICKERS, &BTreeMap::new())?;
@@ -348,12 +415,23 @@ fn build_component<T: ?Sized>(
     custom: &BTreeMap<String, Arc<ComponentFactory<T>>>,
 ) -> Result<Box<T>, PolicyError> {
     let mut params = Params::new(path, component.settings.clone());
-    let instance = match (custom.get(&component.name), builtins.iter().find(|(name, _)| *name == component.name)) {
+    let instance = match (
+        custom.get(&component.name),
+        builtins.iter().find(|(name, _)| *name == component.name),
+    ) {
         (Some(factory), _) => factory(&mut params)?,
         (None, Some((_, factory))) => factory(&mut params)?,
         (None, None) => {
-            let known = builtins.iter().map(|(name, _)| *name).chain(custom.keys().map(String::as_str));
-            return Err(PolicyError::unknown(format!("{path}.name"), kind, &component.name, known));
+            let known = builtins
+                .iter()
+                .map(|(name, _)| *name)
+                .chain(custom.keys().map(String::as_str));
+            return Err(PolicyError::unknown(
+                format!("{path}.name"),
+                kind,
+                &component.name,
+                known,
+            ));
         }
     };
     params.finish()?;

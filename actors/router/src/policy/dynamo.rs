@@ -14,13 +14,9 @@
 
 use std::collections::HashMap;
 
-use starling_ids::BlockHash;
-use starling_ids::RequestId;
+use starling_ids::{BlockHash, RequestId};
 
-use super::Params;
-use super::PolicyError;
-use super::ScoringContext;
-use super::Scorer;
+use super::{Params, PolicyError, Scorer, ScoringContext};
 use crate::request::SchedulingRequest;
 use crate::workers::table::Slot;
 
@@ -39,13 +35,23 @@ pub struct DynamoWeights {
 
 impl Default for DynamoWeights {
     fn default() -> Self {
-        Self { overlap: 1.0, overlap_decay: 0.0, prefill: 1.0, request: 0.0 }
+        Self {
+            overlap: 1.0,
+            overlap_decay: 0.0,
+            prefill: 1.0,
+            request: 0.0,
+        }
     }
 }
 
 impl DynamoWeights {
     pub(super) fn from_params(params: &mut Params) -> Result<Self, PolicyError> {
-        let Self { overlap, overlap_decay, prefill, request } = Self::default();
+        let Self {
+            overlap,
+            overlap_decay,
+            prefill,
+            request,
+        } = Self::default();
         Ok(Self {
             overlap: params.number("overlap", 0.0..=1e6, overlap)?,
             overlap_decay: params.number("overlap-decay", 0.0..=1e6, overlap_decay)?,
@@ -86,7 +92,10 @@ impl DynamoScorer {
     /// Creates a scorer with no active requests.
     #[must_use]
     pub fn new(weights: DynamoWeights) -> Self {
-        Self { weights, ..Self::default() }
+        Self {
+            weights,
+            ..Self::default()
+        }
     }
 
     fn load_mut(&mut self, slot: Slot) -> &mut WorkerLoad {
@@ -98,8 +107,12 @@ impl DynamoScorer {
 
     fn release_blocks(&mut self, blocks: &[BlockHash], slot: Slot) {
         for hash in blocks {
-            let Some(ref_counts) = self.ref_counts.get_mut(hash) else { continue };
-            let Ok(index) = ref_counts.binary_search_by_key(&slot, |(owner, _)| *owner) else { continue };
+            let Some(ref_counts) = self.ref_counts.get_mut(hash) else {
+                continue;
+            };
+            let Ok(index) = ref_counts.binary_search_by_key(&slot, |(owner, _)| *owner) else {
+                continue;
+            };
             ref_counts[index].1 -= 1;
             if ref_counts[index].1 == 0 {
                 ref_counts.remove(index);
@@ -122,10 +135,25 @@ impl Scorer for DynamoScorer {
         if self.loads.len() < num_slots {
             self.loads.resize(num_slots, WorkerLoad::default());
         }
-        let loads = || self.loads.iter().enumerate().filter(|(slot, _)| ctx.workers.identity(*slot).is_some());
-        self.min_prefill_tokens = loads().map(|(_, load)| load.prefill_tokens).min().unwrap_or(0);
-        self.loads.iter_mut().for_each(|load| load.shared_blocks = 0);
-        for ref_counts in ctx.request.hashes.iter().filter_map(|hash| self.ref_counts.get(hash)) {
+        let loads = || {
+            self.loads
+                .iter()
+                .enumerate()
+                .filter(|(slot, _)| ctx.workers.identity(*slot).is_some())
+        };
+        self.min_prefill_tokens = loads()
+            .map(|(_, load)| load.prefill_tokens)
+            .min()
+            .unwrap_or(0);
+        self.loads
+            .iter_mut()
+            .for_each(|load| load.shared_blocks = 0);
+        for ref_counts in ctx
+            .request
+            .hashes
+            .iter()
+            .filter_map(|hash| self.ref_counts.get(hash))
+        {
             for (slot, _) in ref_counts {
                 self.loads[*slot].shared_blocks += 1;
             }
@@ -137,14 +165,23 @@ impl Scorer for DynamoScorer {
         let block_size = f64::from(request.block_size.max(1));
         let load = self.loads.get(slot).copied().unwrap_or_default();
         let request_blocks = f64::from(request.prompt_tokens) / block_size;
-        let surplus = load.prefill_tokens.saturating_sub(self.min_prefill_tokens) as f64 / block_size;
-        let decay = 1.0 / (1.0 + self.weights.overlap_decay * surplus / request_blocks.ceil().max(1.0));
+        let surplus =
+            load.prefill_tokens.saturating_sub(self.min_prefill_tokens) as f64 / block_size;
+        let decay =
+            1.0 / (1.0 + self.weights.overlap_decay * surplus / request_blocks.ceil().max(1.0));
         let cached = f64::from(ctx.hits[slot]);
-        let pending_blocks = (load.prefill_tokens as f64 + f64::from(request.prompt_tokens)) / block_size;
-        let prefill = self.weights.prefill * (pending_blocks - self.weights.overlap * decay * cached).max(0.0);
-        let new_blocks = request.hashes.len().saturating_sub(load.shared_blocks as usize);
+        let pending_blocks =
+            (load.prefill_tokens as f64 + f64::from(request.prompt_tokens)) / block_size;
+        let prefill = self.weights.prefill
+            * (pending_blocks - self.weights.overlap * decay * cached).max(0.0);
+        let new_blocks = request
+            .hashes
+            .len()
+            .saturating_sub(load.shared_blocks as usize);
         // A trailing partial block is never shared.
-        let partial = usize::from(request.prompt_tokens as usize > request.hashes.len() * request.block_size as usize);
+        let partial = usize::from(
+            request.prompt_tokens as usize > request.hashes.len() * request.block_size as usize,
+        );
         let decode = (load.blocks as usize + load.requests as usize + new_blocks + partial) as f64;
         prefill + decode + self.weights.request * f64::from(load.requests)
     }
@@ -165,17 +202,27 @@ impl Scorer for DynamoScorer {
                 }
             }
         }
-        self.active.insert((request.id, slot), ActiveRequest { tokens, blocks: request.hashes.to_vec() });
+        self.active.insert(
+            (request.id, slot),
+            ActiveRequest {
+                tokens,
+                blocks: request.hashes.to_vec(),
+            },
+        );
     }
 
     fn on_first_token(&mut self, request_id: RequestId, slot: Slot) {
-        let Some(active) = self.active.get_mut(&(request_id, slot)) else { return };
+        let Some(active) = self.active.get_mut(&(request_id, slot)) else {
+            return;
+        };
         let tokens = std::mem::take(&mut active.tokens);
         self.load_mut(slot).prefill_tokens -= tokens;
     }
 
     fn on_release(&mut self, request_id: RequestId, slot: Slot) {
-        let Some(active) = self.active.remove(&(request_id, slot)) else { return };
+        let Some(active) = self.active.remove(&(request_id, slot)) else {
+            return;
+        };
         let load = self.load_mut(slot);
         load.prefill_tokens -= active.tokens;
         load.requests -= 1;

@@ -3,12 +3,10 @@
 //! [`LabelFilter`] and [`TopologyFilter`] are enabled by configuration; every policy includes the
 //! others. Label predicates are evaluated once per distinct label set rather than per worker.
 
-use super::Filter;
-use super::Params;
-use super::PolicyError;
-use super::ScoringContext;
-use crate::workers::table::Slot;
 use starling_protocol::constraints::LabelSelector;
+
+use super::{Filter, Params, PolicyError, ScoringContext};
+use crate::workers::table::Slot;
 
 /// Excludes the migration source and workers that already rejected or failed the request.
 #[derive(Debug, Clone, Copy, Default)]
@@ -24,8 +22,12 @@ impl Filter for ExclusionFilter {
     }
 
     fn accepts(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool {
-        let is_excluded = |worker| ctx.request.exclude.contains(worker) || ctx.request.migration_source == Some(worker);
-        ctx.workers.identity(slot).is_some_and(|(worker, _)| !is_excluded(worker))
+        let is_excluded = |worker| {
+            ctx.request.exclude.contains(worker) || ctx.request.migration_source == Some(worker)
+        };
+        ctx.workers
+            .identity(slot)
+            .is_some_and(|(worker, _)| !is_excluded(worker))
     }
 }
 
@@ -41,7 +43,13 @@ impl Filter for PinnedWorkerFilter {
     }
 
     fn prepare(&mut self, ctx: &ScoringContext<'_>) -> bool {
-        let Some(worker) = ctx.request.constraints.and_then(|constraints| constraints.worker.as_ref()) else { return false };
+        let Some(worker) = ctx
+            .request
+            .constraints
+            .and_then(|constraints| constraints.worker.as_ref())
+        else {
+            return false;
+        };
         self.slot = ctx.workers.slot(worker);
         true
     }
@@ -63,20 +71,32 @@ impl Filter for RequestSelectorFilter {
     }
 
     fn prepare(&mut self, ctx: &ScoringContext<'_>) -> bool {
-        let Some(text) = ctx.request.constraints.map(|constraints| &constraints.selector).filter(|text| !text.is_empty()) else {
+        let Some(text) = ctx
+            .request
+            .constraints
+            .map(|constraints| &constraints.selector)
+            .filter(|text| !text.is_empty())
+        else {
             return false;
         };
         // An invalid selector matches no worker. The gateway validates selectors, but other clients
         // may not.
         let selector = LabelSelector::parse(text);
         self.matches.clear();
-        let matches = ctx.workers.label_sets().map(|set| selector.as_ref().is_ok_and(|selector| selector.matches(set)));
+        let matches = ctx.workers.label_sets().map(|set| {
+            selector
+                .as_ref()
+                .is_ok_and(|selector| selector.matches(set))
+        });
         self.matches.extend(matches);
         true
     }
 
     fn accepts(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool {
-        self.matches.get(ctx.workers.label_set_id(slot)).copied().unwrap_or(false)
+        self.matches
+            .get(ctx.workers.label_set_id(slot))
+            .copied()
+            .unwrap_or(false)
     }
 }
 
@@ -92,14 +112,27 @@ impl Filter for RevisionFilter {
     }
 
     fn prepare(&mut self, ctx: &ScoringContext<'_>) -> bool {
-        let Some(constraints) = ctx.request.constraints.filter(|constraints| constraints.revision.is_some()) else { return false };
+        let Some(constraints) = ctx
+            .request
+            .constraints
+            .filter(|constraints| constraints.revision.is_some())
+        else {
+            return false;
+        };
         self.matches.clear();
-        self.matches.extend(ctx.workers.label_sets().map(|set| constraints.matches_revision(set)));
+        self.matches.extend(
+            ctx.workers
+                .label_sets()
+                .map(|set| constraints.matches_revision(set)),
+        );
         self.matches.contains(&false)
     }
 
     fn accepts(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool {
-        self.matches.get(ctx.workers.label_set_id(slot)).copied().unwrap_or(false)
+        self.matches
+            .get(ctx.workers.label_set_id(slot))
+            .copied()
+            .unwrap_or(false)
     }
 }
 
@@ -116,10 +149,20 @@ impl Filter for KvCapacityFilter {
     }
 
     fn prepare(&mut self, ctx: &ScoringContext<'_>) -> bool {
-        let ScoringContext { request, workers, .. } = ctx;
-        self.required_blocks = request.prompt_tokens.saturating_add(1).div_ceil(request.block_size.max(1));
-        workers.min_kv_blocks.is_some_and(|smallest| smallest < self.required_blocks)
-            && workers.limits.iter().any(|limits| limits.kv_blocks >= self.required_blocks)
+        let ScoringContext {
+            request, workers, ..
+        } = ctx;
+        self.required_blocks = request
+            .prompt_tokens
+            .saturating_add(1)
+            .div_ceil(request.block_size.max(1));
+        workers
+            .min_kv_blocks
+            .is_some_and(|smallest| smallest < self.required_blocks)
+            && workers
+                .limits
+                .iter()
+                .any(|limits| limits.kv_blocks >= self.required_blocks)
     }
 
     fn accepts(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool {
@@ -141,14 +184,27 @@ impl Filter for LoraFilter {
     }
 
     fn prepare(&mut self, ctx: &ScoringContext<'_>) -> bool {
-        let Some(constraints) = ctx.request.constraints.filter(|constraints| constraints.adapter.is_some()) else { return false };
+        let Some(constraints) = ctx
+            .request
+            .constraints
+            .filter(|constraints| constraints.adapter.is_some())
+        else {
+            return false;
+        };
         self.matches.clear();
-        self.matches.extend(ctx.workers.label_sets().map(|set| constraints.matches_adapter(set)));
+        self.matches.extend(
+            ctx.workers
+                .label_sets()
+                .map(|set| constraints.matches_adapter(set)),
+        );
         self.matches.contains(&false)
     }
 
     fn accepts(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool {
-        self.matches.get(ctx.workers.label_set_id(slot)).copied().unwrap_or(false)
+        self.matches
+            .get(ctx.workers.label_set_id(slot))
+            .copied()
+            .unwrap_or(false)
     }
 }
 
@@ -169,12 +225,19 @@ impl Filter for TaintFilter {
         }
         let constraints = ctx.request.constraints.cloned().unwrap_or_default();
         self.tolerated.clear();
-        self.tolerated.extend(ctx.workers.label_sets().map(|set| constraints.tolerates(set)));
+        self.tolerated.extend(
+            ctx.workers
+                .label_sets()
+                .map(|set| constraints.tolerates(set)),
+        );
         self.tolerated.contains(&false)
     }
 
     fn accepts(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool {
-        self.tolerated.get(ctx.workers.label_set_id(slot)).copied().unwrap_or(false)
+        self.tolerated
+            .get(ctx.workers.label_set_id(slot))
+            .copied()
+            .unwrap_or(false)
     }
 }
 
@@ -189,10 +252,16 @@ pub struct LabelFilter {
 
 impl LabelFilter {
     pub(super) fn from_params(params: &mut Params) -> Result<Self, PolicyError> {
-        let text =
-            params.string("selector")?.ok_or_else(|| params.error("selector", "is missing; write selector = \"gpu,!spot\""))?;
-        let selector = LabelSelector::parse(&text).map_err(|reason| params.error("selector", reason))?;
-        Ok(Self { selector, prefer: params.boolean("prefer")?, matches: Vec::new() })
+        let text = params.string("selector")?.ok_or_else(|| {
+            params.error("selector", "is missing; write selector = \"gpu,!spot\"")
+        })?;
+        let selector =
+            LabelSelector::parse(&text).map_err(|reason| params.error("selector", reason))?;
+        Ok(Self {
+            selector,
+            prefer: params.boolean("prefer")?,
+            matches: Vec::new(),
+        })
     }
 }
 
@@ -203,12 +272,19 @@ impl Filter for LabelFilter {
 
     fn prepare(&mut self, ctx: &ScoringContext<'_>) -> bool {
         self.matches.clear();
-        self.matches.extend(ctx.workers.label_sets().map(|set| self.selector.matches(set)));
+        self.matches.extend(
+            ctx.workers
+                .label_sets()
+                .map(|set| self.selector.matches(set)),
+        );
         self.matches.contains(&false)
     }
 
     fn accepts(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool {
-        self.matches.get(ctx.workers.label_set_id(slot)).copied().unwrap_or(false)
+        self.matches
+            .get(ctx.workers.label_set_id(slot))
+            .copied()
+            .unwrap_or(false)
     }
 
     fn is_soft(&self) -> bool {
@@ -228,7 +304,11 @@ pub struct TopologyFilter {
 impl TopologyFilter {
     pub(super) fn from_params(params: &mut Params) -> Result<Self, PolicyError> {
         let label = params.string("label")?.unwrap_or_else(|| "zone".to_owned());
-        Ok(Self { label, prefer: params.boolean("prefer")?, is_local: Vec::new() })
+        Ok(Self {
+            label,
+            prefer: params.boolean("prefer")?,
+            is_local: Vec::new(),
+        })
     }
 }
 
@@ -242,7 +322,10 @@ impl Filter for TopologyFilter {
     }
 
     fn accepts(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool {
-        self.is_local.get(ctx.workers.label_set_id(slot)).copied().unwrap_or(false)
+        self.is_local
+            .get(ctx.workers.label_set_id(slot))
+            .copied()
+            .unwrap_or(false)
     }
 
     fn is_soft(&self) -> bool {
@@ -252,9 +335,19 @@ impl Filter for TopologyFilter {
 
 /// Marks the label sets that share the origin's value of `label`. Returns `false` if the origin has
 /// none or all sets match.
-pub(super) fn match_origin(ctx: &ScoringContext<'_>, label: &str, is_local: &mut Vec<bool>) -> bool {
-    let Some(origin) = ctx.request.origin.and_then(|labels| labels.get(label)) else { return false };
+pub(super) fn match_origin(
+    ctx: &ScoringContext<'_>,
+    label: &str,
+    is_local: &mut Vec<bool>,
+) -> bool {
+    let Some(origin) = ctx.request.origin.and_then(|labels| labels.get(label)) else {
+        return false;
+    };
     is_local.clear();
-    is_local.extend(ctx.workers.label_sets().map(|set| set.get(label) == Some(origin)));
+    is_local.extend(
+        ctx.workers
+            .label_sets()
+            .map(|set| set.get(label) == Some(origin)),
+    );
     is_local.contains(&false)
 }

@@ -22,17 +22,11 @@
 //! See [`super::popular_prefix`] for `shared_discount` and [`crate::workers::offloaded_hits`] for
 //! `onboard`.
 
-use super::Params;
-use super::PolicyError;
-use super::ScoringContext;
-use super::Scorer;
 use super::popular_prefix::PopularPrefixDiscount;
-use crate::workers::cost_columns::CostColumns;
-use crate::workers::cost_columns::WorkerCosts;
-use crate::workers::cost_columns::fast_max;
+use super::{Params, PolicyError, Scorer, ScoringContext};
 use crate::request::SchedulingRequest;
-use crate::workers::table::WorkerTable;
-use crate::workers::table::Slot;
+use crate::workers::cost_columns::{CostColumns, WorkerCosts, fast_max};
+use crate::workers::table::{Slot, WorkerTable};
 
 /// Weight of the delay that a prefill adds to running decodes.
 const DEFAULT_INTERFERENCE_WEIGHT: f64 = 0.25;
@@ -106,14 +100,33 @@ impl CostTerms {
 }
 
 /// Predicts TTFT in milliseconds from the worker's last load report, ignoring reservations.
-pub(crate) fn ttft_from_report(workers: &WorkerTable, slot: Slot, prefill_tokens: u32, output_tokens: f64) -> f64 {
+pub(crate) fn ttft_from_report(
+    workers: &WorkerTable,
+    slot: Slot,
+    prefill_tokens: u32,
+    output_tokens: f64,
+) -> f64 {
     let report = &workers.reports[slot];
     let in_flight = report.running + report.waiting;
     let mut columns = CostColumns::default();
     columns.push_slot();
-    columns.refresh(0, workers.rates[slot], workers.limits[slot], in_flight, report.prefill_tokens, u64::from(report.blocks_pinned));
-    let factors = RequestFactors { output_tokens: output_tokens.max(1.0), interference_weight: 0.0, recompute_weight: 0.0, blocks: 0.0 };
-    factors.cost_terms(columns.worker(0), f64::from(prefill_tokens), 0.0).ttft_ms()
+    columns.refresh(
+        0,
+        workers.rates[slot],
+        workers.limits[slot],
+        in_flight,
+        report.prefill_tokens,
+        u64::from(report.blocks_pinned),
+    );
+    let factors = RequestFactors {
+        output_tokens: output_tokens.max(1.0),
+        interference_weight: 0.0,
+        recompute_weight: 0.0,
+        blocks: 0.0,
+    };
+    factors
+        .cost_terms(columns.worker(0), f64::from(prefill_tokens), 0.0)
+        .ttft_ms()
 }
 
 /// The cost inputs that do not depend on the worker.
@@ -131,7 +144,12 @@ impl RequestFactors {
         let output_tokens = request.expected_output_tokens.max(1.0);
         let tokens = f64::from(request.prompt_tokens) + request.expected_output_tokens;
         let blocks = (tokens / f64::from(request.block_size.max(1))).ceil();
-        Self { output_tokens, interference_weight: scorer.interference_weight / output_tokens.min(64.0), recompute_weight: scorer.effective_recompute_weight, blocks }
+        Self {
+            output_tokens,
+            interference_weight: scorer.interference_weight / output_tokens.min(64.0),
+            recompute_weight: scorer.effective_recompute_weight,
+            blocks,
+        }
     }
 
     /// `hits` is in blocks. This must stay branch-free, call-free and inlined for the loop over
@@ -166,7 +184,8 @@ fn fast_ceil(number: f64) -> f64 {
 /// fully cached on some worker, whereas a shared system prompt covers only part of the prompt and
 /// is worth replicating.
 fn continuation_score(request: &SchedulingRequest<'_>, max_hit_blocks: u32) -> f64 {
-    let hit_fraction = f64::from(max_hit_blocks) * f64::from(request.block_size) / f64::from(request.prompt_tokens.max(1));
+    let hit_fraction = f64::from(max_hit_blocks) * f64::from(request.block_size)
+        / f64::from(request.prompt_tokens.max(1));
     (2.0 * hit_fraction - 1.0).clamp(0.0, 1.0)
 }
 
@@ -174,12 +193,21 @@ impl LatencyScorer {
     /// Creates a scorer with the given weights, each from 0 to 10.
     #[must_use]
     pub fn new(interference_weight: f64, recompute_weight: f64) -> Self {
-        Self { interference_weight, recompute_weight, effective_recompute_weight: 0.0, popular_prefix: PopularPrefixDiscount::default() }
+        Self {
+            interference_weight,
+            recompute_weight,
+            effective_recompute_weight: 0.0,
+            popular_prefix: PopularPrefixDiscount::default(),
+        }
     }
 
     pub(super) fn from_params(params: &mut Params) -> Result<Self, PolicyError> {
-        let interference_weight = params.number("interference", 0.0..=10.0, DEFAULT_INTERFERENCE_WEIGHT)?;
-        Ok(Self::new(interference_weight, params.number("recompute", 0.0..=10.0, DEFAULT_RECOMPUTE_WEIGHT)?))
+        let interference_weight =
+            params.number("interference", 0.0..=10.0, DEFAULT_INTERFERENCE_WEIGHT)?;
+        Ok(Self::new(
+            interference_weight,
+            params.number("recompute", 0.0..=10.0, DEFAULT_RECOMPUTE_WEIGHT)?,
+        ))
     }
 
     /// Returns the cost breakdown for one worker.
@@ -190,10 +218,15 @@ impl LatencyScorer {
         let hits = ctx.hits[slot];
         let prefill_tokens = ctx.prefill_tokens(slot);
         let worker = ctx.workers.columns.worker(slot);
-        let discounted_tokens = self.popular_prefix.discount_blocks(hits + onboard.blocks) * f64::from(ctx.request.block_size);
+        let discounted_tokens = self.popular_prefix.discount_blocks(hits + onboard.blocks)
+            * f64::from(ctx.request.block_size);
         // Onboarded blocks need KV capacity, so only device hits are subtracted.
         let terms = factors.cost_terms(worker, f64::from(prefill_tokens), f64::from(hits));
-        CostTerms { onboard: onboard.duration_ms, shared_discount: discounted_tokens * worker.prefill_ms_per_token, ..terms }
+        CostTerms {
+            onboard: onboard.duration_ms,
+            shared_discount: discounted_tokens * worker.prefill_ms_per_token,
+            ..terms
+        }
     }
 }
 
@@ -211,8 +244,10 @@ impl Scorer for LatencyScorer {
         for slot in 0..ctx.offloaded.len() {
             max_hit_blocks = max_hit_blocks.max(ctx.hits[slot] + ctx.onboard_plan(slot).blocks);
         }
-        self.effective_recompute_weight = self.recompute_weight * continuation_score(ctx.request, max_hit_blocks);
-        self.popular_prefix.update(ctx.hits, self.effective_recompute_weight);
+        self.effective_recompute_weight =
+            self.recompute_weight * continuation_score(ctx.request, max_hit_blocks);
+        self.popular_prefix
+            .update(ctx.hits, self.effective_recompute_weight);
     }
 
     fn add_costs(&self, ctx: &ScoringContext<'_>, weight: f64, costs: &mut [f64]) {
@@ -223,12 +258,21 @@ impl Scorer for LatencyScorer {
         let costs = &mut costs[..num_slots];
         let hits = &ctx.hits[..num_slots];
         let uncached_tokens = |hits: f64| fast_max(prompt_tokens - hits * block_size, 1.0);
-        let onboarding = ctx.offloaded.iter().take(num_slots).enumerate().filter(|(_, offloaded)| offloaded.has_blocks());
-        let onboarding: Vec<(Slot, f64)> = onboarding.map(|(slot, _)| (slot, costs[slot])).collect();
+        let onboarding = ctx
+            .offloaded
+            .iter()
+            .take(num_slots)
+            .enumerate()
+            .filter(|(_, offloaded)| offloaded.has_blocks());
+        let onboarding: Vec<(Slot, f64)> =
+            onboarding.map(|(slot, _)| (slot, costs[slot])).collect();
         ctx.workers.columns.accumulate(costs, hits, |worker, hits| {
             // The last token is always computed to produce logits.
             let hits = f64::from(hits);
-            weight * factors.cost_terms(worker, uncached_tokens(hits), hits).base_total()
+            weight
+                * factors
+                    .cost_terms(worker, uncached_tokens(hits), hits)
+                    .base_total()
         });
         if !self.popular_prefix.is_empty() {
             let prefill = ctx.workers.columns.prefill_ms_per_token(num_slots);
@@ -243,9 +287,26 @@ impl Scorer for LatencyScorer {
     }
 
     fn terms(&self, ctx: &ScoringContext<'_>, slot: Slot, emit: &mut dyn FnMut(&'static str, f64)) {
-        let CostTerms { queue, prefill, onboard, slot_wait, kv_wait, interference, recompute, shared_discount } = self.cost_terms(ctx, slot);
-        let ttft_terms = [("queue", queue), ("prefill", prefill), ("batch-slot", slot_wait), ("blocks", kv_wait)];
-        for (name, ms) in ttft_terms.into_iter().chain([("interference", interference), ("recompute", recompute)]) {
+        let CostTerms {
+            queue,
+            prefill,
+            onboard,
+            slot_wait,
+            kv_wait,
+            interference,
+            recompute,
+            shared_discount,
+        } = self.cost_terms(ctx, slot);
+        let ttft_terms = [
+            ("queue", queue),
+            ("prefill", prefill),
+            ("batch-slot", slot_wait),
+            ("blocks", kv_wait),
+        ];
+        for (name, ms) in ttft_terms
+            .into_iter()
+            .chain([("interference", interference), ("recompute", recompute)])
+        {
             emit(name, ms);
         }
         if onboard > 0.0 {

@@ -6,61 +6,38 @@
 //! [`ScoringContext::seed`].
 
 mod affinity;
+mod baselines;
 mod config;
-mod latency_cost;
 mod dynamo;
 mod filters;
+mod latency_cost;
 mod params;
 mod pickers;
-mod baselines;
 mod popular_prefix;
 
 use std::fmt::Debug;
 
-pub use config::CustomComponents;
-pub use config::ComponentConfig;
-pub use config::PolicyConfig;
-pub use config::PolicyName;
-pub use params::Params;
-pub use params::PolicyError;
-pub use params::Table;
-pub use params::Value;
-use starling_ids::BlockHash;
-use starling_ids::RequestId;
-
-pub use affinity::PrefixHashScorer;
-pub use affinity::SessionScorer;
+pub use affinity::{PrefixHashScorer, SessionScorer};
+pub use baselines::{
+    BatchUtilizationScorer, KvUtilizationScorer, LoadScorer, PrefixMissScorer, Random, RoundRobin,
+    TopologyScorer,
+};
+pub use config::{ComponentConfig, CustomComponents, PolicyConfig, PolicyName};
+pub use dynamo::{DynamoScorer, DynamoWeights};
+pub use filters::{
+    ExclusionFilter, KvCapacityFilter, LabelFilter, LoraFilter, PinnedWorkerFilter,
+    RequestSelectorFilter, RevisionFilter, TaintFilter, TopologyFilter,
+};
 pub use latency_cost::LatencyScorer;
 pub(super) use latency_cost::ttft_from_report;
-pub use dynamo::DynamoScorer;
-pub use dynamo::DynamoWeights;
-pub use filters::LoraFilter;
-pub use filters::ExclusionFilter;
-pub use filters::KvCapacityFilter;
-pub use filters::LabelFilter;
-pub use filters::PinnedWorkerFilter;
-pub use filters::RevisionFilter;
-pub use filters::RequestSelectorFilter;
-pub use filters::TaintFilter;
-pub use filters::TopologyFilter;
+pub use params::{Params, PolicyError, Table, Value};
 use pickers::SCAN_CHUNK_SIZE;
-pub use pickers::BalancedPicker;
-pub use pickers::LowestCostPicker;
-pub use pickers::Softmin;
-pub use pickers::PowerOfTwoChoices;
-pub use baselines::Random;
-pub use baselines::TopologyScorer;
-pub use baselines::BatchUtilizationScorer;
-pub use baselines::KvUtilizationScorer;
-pub use baselines::LoadScorer;
-pub use baselines::PrefixMissScorer;
-pub use baselines::RoundRobin;
+pub use pickers::{BalancedPicker, LowestCostPicker, PowerOfTwoChoices, Softmin};
+use starling_ids::{BlockHash, RequestId};
 
-use crate::workers::offloaded_hits::OffloadedHits;
-use crate::workers::offloaded_hits::OnboardPlan;
 use crate::request::SchedulingRequest;
-use crate::workers::table::WorkerTable;
-use crate::workers::table::Slot;
+use crate::workers::offloaded_hits::{OffloadedHits, OnboardPlan};
+use crate::workers::table::{Slot, WorkerTable};
 
 /// The inputs of one worker selection.
 #[derive(Debug, Clone, Copy)]
@@ -83,26 +60,44 @@ impl ScoringContext<'_> {
     pub fn uncached_tokens(&self, slot: Slot) -> u32 {
         let hit_tokens = self.hits[slot].saturating_mul(self.request.block_size);
         // The last token is always computed to produce logits.
-        self.request.max_prefill_tokens().saturating_sub(hit_tokens).max(1)
+        self.request
+            .max_prefill_tokens()
+            .saturating_sub(hit_tokens)
+            .max(1)
     }
 
     /// Returns the uncached tokens that remain to be computed after onboarding; at least 1.
     #[must_use]
     pub fn prefill_tokens(&self, slot: Slot) -> u32 {
-        let onboarded_tokens = self.onboard_plan(slot).blocks.saturating_mul(self.request.block_size);
-        self.uncached_tokens(slot).saturating_sub(onboarded_tokens).max(1)
+        let onboarded_tokens = self
+            .onboard_plan(slot)
+            .blocks
+            .saturating_mul(self.request.block_size);
+        self.uncached_tokens(slot)
+            .saturating_sub(onboarded_tokens)
+            .max(1)
     }
 
     /// Returns the offloaded blocks that a worker can onboard faster than it can recompute them.
     #[must_use]
     pub fn onboard_plan(&self, slot: Slot) -> OnboardPlan {
         let offloaded = self.offloaded.get(slot).copied().unwrap_or_default();
-        let Some(rates) = self.workers.reports[slot].tiers.filter(|_| offloaded.has_blocks()) else { return OnboardPlan::default() };
+        let Some(rates) = self.workers.reports[slot]
+            .tiers
+            .filter(|_| offloaded.has_blocks())
+        else {
+            return OnboardPlan::default();
+        };
         let hits = self.hits[slot];
         let block_size = self.request.block_size.max(1);
         // The last token is always computed.
-        let max_blocks = (self.request.max_prefill_tokens().saturating_sub(1) / block_size).saturating_sub(hits);
-        offloaded.with_device_hits(hits).plan_onboard(rates, f64::from(block_size) * self.workers.columns.worker(slot).prefill_ms_per_token, max_blocks)
+        let max_blocks =
+            (self.request.max_prefill_tokens().saturating_sub(1) / block_size).saturating_sub(hits);
+        offloaded.with_device_hits(hits).plan_onboard(
+            rates,
+            f64::from(block_size) * self.workers.columns.worker(slot).prefill_ms_per_token,
+            max_blocks,
+        )
     }
 }
 
@@ -199,10 +194,22 @@ impl ScoringBuffers {
         if count == 0 {
             return;
         }
-        for (slots, costs) in self.slots.chunks(SCAN_CHUNK_SIZE).zip(self.candidate_costs.chunks(SCAN_CHUNK_SIZE)) {
+        for (slots, costs) in self
+            .slots
+            .chunks(SCAN_CHUNK_SIZE)
+            .zip(self.candidate_costs.chunks(SCAN_CHUNK_SIZE))
+        {
             // Most chunks hold no better candidate and are skipped with one vectorized check.
-            let worst = best.get(count - 1).map_or(f64::INFINITY, |(_, worst)| *worst);
-            if best.len() == count && costs.iter().filter(|cost| **cost < worst || cost.is_nan()).count() == 0 {
+            let worst = best
+                .get(count - 1)
+                .map_or(f64::INFINITY, |(_, worst)| *worst);
+            if best.len() == count
+                && costs
+                    .iter()
+                    .filter(|cost| **cost < worst || cost.is_nan())
+                    .count()
+                    == 0
+            {
                 continue;
             }
             for (slot, cost) in slots.iter().zip(costs) {
@@ -226,7 +233,12 @@ impl Policy {
         scorers: Vec<(f64, Box<dyn Scorer>)>,
         picker: Box<dyn Picker>,
     ) -> Self {
-        Self { name, filters, scorers, picker }
+        Self {
+            name,
+            filters,
+            scorers,
+            picker,
+        }
     }
 
     /// Removes the slots that a hard filter rejects.
@@ -240,8 +252,17 @@ impl Policy {
 
     /// Runs the soft filters, scorers and picker on the result of [`Self::apply_hard_filters`].
     /// Returns `None` if `allowed` is empty.
-    pub fn select(&mut self, ctx: &ScoringContext<'_>, allowed: &[Slot], scratch: &mut ScoringBuffers) -> Option<Selection> {
-        let ScoringBuffers { costs, slots, candidate_costs } = scratch;
+    pub fn select(
+        &mut self,
+        ctx: &ScoringContext<'_>,
+        allowed: &[Slot],
+        scratch: &mut ScoringBuffers,
+    ) -> Option<Selection> {
+        let ScoringBuffers {
+            costs,
+            slots,
+            candidate_costs,
+        } = scratch;
         slots.clear();
         slots.extend_from_slice(allowed);
         for filter in self.filters.iter_mut().filter(|filter| filter.is_soft()) {
@@ -259,45 +280,75 @@ impl Policy {
             scorer.add_costs(ctx, *weight, costs);
         }
         candidate_costs.clear();
-        if slots.len() == costs.len() && slots.iter().enumerate().filter(|(index, slot)| index != *slot).count() == 0 {
+        if slots.len() == costs.len()
+            && slots
+                .iter()
+                .enumerate()
+                .filter(|(index, slot)| index != *slot)
+                .count()
+                == 0
+        {
             // Fast path: every slot is a candidate, in order.
             candidate_costs.extend_from_slice(costs);
         } else {
             candidate_costs.extend(slots.iter().map(|slot| costs[*slot]));
         }
         let (slot, num_ties) = self.picker.pick(ctx, slots, candidate_costs);
-        Some(Selection { slot, cost: costs[slot], num_ties })
+        Some(Selection {
+            slot,
+            cost: costs[slot],
+            num_ties,
+        })
     }
 
     /// Emits the weighted cost terms of one worker.
-    pub fn explain(&self, ctx: &ScoringContext<'_>, slot: Slot, emit: &mut dyn FnMut(&'static str, f64)) {
+    pub fn explain(
+        &self,
+        ctx: &ScoringContext<'_>,
+        slot: Slot,
+        emit: &mut dyn FnMut(&'static str, f64),
+    ) {
         for (weight, scorer) in &self.scorers {
             scorer.terms(ctx, slot, &mut |name, cost| emit(name, weight * cost));
         }
     }
 
-    pub(super) fn on_reserve(&mut self, request: &SchedulingRequest<'_>, slot: Slot, hit_blocks: u32) {
-        self.scorers.iter_mut().for_each(|(_, scorer)| scorer.on_reserve(request, slot, hit_blocks));
+    pub(super) fn on_reserve(
+        &mut self,
+        request: &SchedulingRequest<'_>,
+        slot: Slot,
+        hit_blocks: u32,
+    ) {
+        self.scorers
+            .iter_mut()
+            .for_each(|(_, scorer)| scorer.on_reserve(request, slot, hit_blocks));
     }
 
     pub(super) fn on_first_token(&mut self, request_id: RequestId, slot: Slot) {
-        self.scorers.iter_mut().for_each(|(_, scorer)| scorer.on_first_token(request_id, slot));
+        self.scorers
+            .iter_mut()
+            .for_each(|(_, scorer)| scorer.on_first_token(request_id, slot));
     }
 
     pub(super) fn on_release(&mut self, request_id: RequestId, slot: Slot) {
-        self.scorers.iter_mut().for_each(|(_, scorer)| scorer.on_release(request_id, slot));
+        self.scorers
+            .iter_mut()
+            .for_each(|(_, scorer)| scorer.on_release(request_id, slot));
     }
 
     pub(super) fn on_worker_removed(&mut self, slot: Slot) {
-        self.scorers.iter_mut().for_each(|(_, scorer)| scorer.on_worker_removed(slot));
+        self.scorers
+            .iter_mut()
+            .for_each(|(_, scorer)| scorer.on_worker_removed(slot));
     }
 }
-
 
 /// Returns a hash of the prompt's first `blocks` blocks, or of all if there are fewer.
 pub(super) fn prefix_key(hashes: &[BlockHash], blocks: usize) -> Option<u64> {
     let index = blocks.min(hashes.len()).checked_sub(1)?;
-    hashes.get(index).map(|hash| (hash.0 >> 64) as u64 ^ hash.0 as u64)
+    hashes
+        .get(index)
+        .map(|hash| (hash.0 >> 64) as u64 ^ hash.0 as u64)
 }
 
 #[cfg(test)]

@@ -6,8 +6,7 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use starling_ids::suggest;
 use thiserror::Error;
 
@@ -58,7 +57,10 @@ impl PolicyError {
     /// Creates an error for `key`.
     #[must_use]
     pub fn new(key: impl Into<String>, reason: impl Into<String>) -> Self {
-        Self { key: key.into(), reason: reason.into() }
+        Self {
+            key: key.into(),
+            reason: reason.into(),
+        }
     }
 
     /// Creates an error for an unknown name, with suggestions and the list of valid names.
@@ -70,10 +72,17 @@ impl PolicyError {
         known: impl Iterator<Item = &'a str> + Clone,
     ) -> Self {
         let similar = suggest::similar(name, known.clone());
-        let suggestion = if similar.is_empty() { String::new() } else { format!("did you mean {}? ", similar.join(" or ")) };
+        let suggestion = if similar.is_empty() {
+            String::new()
+        } else {
+            format!("did you mean {}? ", similar.join(" or "))
+        };
         let known = known.collect::<Vec<_>>().join(", ");
         let truncated: String = name.chars().take(80).collect();
-        Self::new(key, format!("unknown {kind} {truncated:?}; {suggestion}expected one of: {known}"))
+        Self::new(
+            key,
+            format!("unknown {kind} {truncated:?}; {suggestion}expected one of: {known}"),
+        )
     }
 }
 
@@ -90,7 +99,11 @@ impl Params {
     /// Wraps the table found at `path`, such as `policy.picker`.
     #[must_use]
     pub fn new(path: impl Into<String>, table: Table) -> Self {
-        Self { path: path.into(), remaining: table, known_keys: Vec::new() }
+        Self {
+            path: path.into(),
+            remaining: table,
+            known_keys: Vec::new(),
+        }
     }
 
     /// Returns the table's key path.
@@ -103,7 +116,12 @@ impl Params {
     ///
     /// # Errors
     /// Fails if the value is not a number in `range`.
-    pub fn number(&mut self, key: &'static str, range: RangeInclusive<f64>, default: f64) -> Result<f64, PolicyError> {
+    pub fn number(
+        &mut self,
+        key: &'static str,
+        range: RangeInclusive<f64>,
+        default: f64,
+    ) -> Result<f64, PolicyError> {
         let number = match self.take(key) {
             None => return Ok(default),
             Some(Value::Float(number)) => number,
@@ -120,7 +138,12 @@ impl Params {
     ///
     /// # Errors
     /// Fails if the value is not an integer in `range`.
-    pub fn integer(&mut self, key: &'static str, range: RangeInclusive<u32>, default: u32) -> Result<u32, PolicyError> {
+    pub fn integer(
+        &mut self,
+        key: &'static str,
+        range: RangeInclusive<u32>,
+        default: u32,
+    ) -> Result<u32, PolicyError> {
         let expected = format!("an integer from {} to {}", range.start(), range.end());
         match self.take(key) {
             None => Ok(default),
@@ -173,12 +196,19 @@ impl Params {
     /// # Errors
     /// Fails on the first unknown key.
     pub fn finish(self) -> Result<(), PolicyError> {
-        let Some(key) = self.remaining.keys().next() else { return Ok(()) };
+        let Some(key) = self.remaining.keys().next() else {
+            return Ok(());
+        };
         let path = format!("{}.{key}", self.path);
         if self.known_keys.is_empty() {
             return Err(PolicyError::new(path, "this component has no settings"));
         }
-        Err(PolicyError::unknown(path, "setting", key, self.known_keys.iter().copied()))
+        Err(PolicyError::unknown(
+            path,
+            "setting",
+            key,
+            self.known_keys.iter().copied(),
+        ))
     }
 
     fn invalid_value(&self, key: &str, value: &Value, expected: &str) -> PolicyError {

@@ -1,9 +1,6 @@
 //! Pickers that select a worker by cost.
 
-use super::Params;
-use super::Picker;
-use super::PolicyError;
-use super::ScoringContext;
+use super::{Params, Picker, PolicyError, ScoringContext};
 use crate::hash::mix;
 use crate::workers::table::Slot;
 
@@ -37,17 +34,25 @@ pub struct BalancedPicker {
 
 impl Default for BalancedPicker {
     fn default() -> Self {
-        Self { tolerance: 0.05, tolerance_ms: 0.5 }
+        Self {
+            tolerance: 0.05,
+            tolerance_ms: 0.5,
+        }
     }
 }
 
 impl Picker for BalancedPicker {
     fn pick(&mut self, ctx: &ScoringContext<'_>, slots: &[Slot], costs: &[f64]) -> (Slot, usize) {
-        let Some(cheapest) = argmin(costs) else { return (slots.first().copied().unwrap_or_default(), slots.len()) };
+        let Some(cheapest) = argmin(costs) else {
+            return (slots.first().copied().unwrap_or_default(), slots.len());
+        };
         let slot = slots[cheapest];
-        let prefill = f64::from(ctx.uncached_tokens(slot)) * ctx.workers.rates[slot].prefill_ms_per_token;
+        let prefill =
+            f64::from(ctx.uncached_tokens(slot)) * ctx.workers.rates[slot].prefill_ms_per_token;
         let limit = costs[cheapest] + self.tolerance_ms.max(prefill * self.tolerance);
-        pick_within_limit(slots, costs, limit, |slot| ctx.workers.recent_load_rank(slot))
+        pick_within_limit(slots, costs, limit, |slot| {
+            ctx.workers.recent_load_rank(slot)
+        })
     }
 }
 
@@ -61,8 +66,15 @@ impl Picker for PowerOfTwoChoices {
         let first = (mix(ctx.seed, 1) % count) as usize;
         let step = 1 + mix(ctx.seed, 2) % (count - 1).max(1);
         let second = ((first as u64 + step) % count) as usize;
-        let chosen = if costs[second] < costs[first] { second } else { first };
-        (slots.get(chosen).copied().unwrap_or_default(), slots.len().min(2))
+        let chosen = if costs[second] < costs[first] {
+            second
+        } else {
+            first
+        };
+        (
+            slots.get(chosen).copied().unwrap_or_default(),
+            slots.len().min(2),
+        )
     }
 }
 
@@ -80,15 +92,26 @@ pub(super) fn argmin(costs: &[f64]) -> Option<usize> {
     let low = lanes.iter().chain(rest).fold(f64::INFINITY, min);
     let contains_min = |costs: &[f64]| costs.iter().filter(|cost| **cost <= low).count() > 0;
     let index = costs.chunks(SCAN_CHUNK_SIZE).position(contains_min)? * SCAN_CHUNK_SIZE;
-    costs[index..].iter().position(|cost| *cost <= low).map(|offset| index + offset)
+    costs[index..]
+        .iter()
+        .position(|cost| *cost <= low)
+        .map(|offset| index + offset)
 }
 
 /// Returns the lowest-ranked slot among those costing at most `limit`, and the number of such
 /// slots.
-pub(super) fn pick_within_limit<R: Ord>(slots: &[Slot], costs: &[f64], limit: f64, rank: impl Fn(Slot) -> R) -> (Slot, usize) {
+pub(super) fn pick_within_limit<R: Ord>(
+    slots: &[Slot],
+    costs: &[f64],
+    limit: f64,
+    rank: impl Fn(Slot) -> R,
+) -> (Slot, usize) {
     let mut best: Option<(R, Slot)> = None;
     let mut count = 0;
-    for (slots, costs) in slots.chunks(SCAN_CHUNK_SIZE).zip(costs.chunks(SCAN_CHUNK_SIZE)) {
+    for (slots, costs) in slots
+        .chunks(SCAN_CHUNK_SIZE)
+        .zip(costs.chunks(SCAN_CHUNK_SIZE))
+    {
         // Most chunks hold no match and are skipped with one vectorized check.
         if costs.iter().filter(|cost| **cost <= limit).count() == 0 {
             continue;
@@ -101,7 +124,10 @@ pub(super) fn pick_within_limit<R: Ord>(slots: &[Slot], costs: &[f64], limit: f6
             }
         }
     }
-    best.map_or_else(|| (slots.first().copied().unwrap_or_default(), slots.len()), |(_, slot)| (slot, count))
+    best.map_or_else(
+        || (slots.first().copied().unwrap_or_default(), slots.len()),
+        |(_, slot)| (slot, count),
+    )
 }
 
 /// `softmin`: samples a worker with probability proportional to
@@ -114,14 +140,18 @@ pub struct Softmin {
 
 impl Softmin {
     pub(super) fn from_params(params: &mut Params) -> Result<Self, PolicyError> {
-        Ok(Self { temperature: params.number("temperature", 0.0..=100.0, 0.1)? })
+        Ok(Self {
+            temperature: params.number("temperature", 0.0..=100.0, 0.1)?,
+        })
     }
 }
 
 impl Picker for Softmin {
     fn pick(&mut self, ctx: &ScoringContext<'_>, slots: &[Slot], costs: &[f64]) -> (Slot, usize) {
         let bounds = |(low, high): (f64, f64), cost: &f64| (low.min(*cost), high.max(*cost));
-        let (low, high) = costs.iter().fold((f64::INFINITY, f64::NEG_INFINITY), bounds);
+        let (low, high) = costs
+            .iter()
+            .fold((f64::INFINITY, f64::NEG_INFINITY), bounds);
         let scale = (high - low) * self.temperature;
         if scale.is_nan() || scale <= 0.0 {
             return LowestCostPicker.pick(ctx, slots, costs);
@@ -134,7 +164,9 @@ impl Picker for Softmin {
             remaining < 0.0
         });
         // Fall back to the last slot if rounding leaves a remainder.
-        let slot = sampled.or(slots.len().checked_sub(1)).and_then(|index| slots.get(index));
+        let slot = sampled
+            .or(slots.len().checked_sub(1))
+            .and_then(|index| slots.get(index));
         (slot.copied().unwrap_or_default(), slots.len())
     }
 }

@@ -41,10 +41,17 @@ impl PopularPrefixDiscount {
     }
 
     fn count_depths(&mut self, hits: &[u32]) {
-        let Self { counts, seen_depths, level_depths, .. } = self;
+        let Self {
+            counts,
+            seen_depths,
+            level_depths,
+            ..
+        } = self;
         let mut levels_left = MAX_LEVELS;
         // Most workers have no hit, so skip all-zero chunks.
-        let nonzero_chunks = hits.chunks(SCAN_CHUNK_SIZE).filter(|chunk| chunk.iter().fold(0, |any, hit| any | hit) > 0);
+        let nonzero_chunks = hits
+            .chunks(SCAN_CHUNK_SIZE)
+            .filter(|chunk| chunk.iter().fold(0, |any, hit| any | hit) > 0);
         for hit in nonzero_chunks.flatten().filter(|hit| **hit > 0) {
             let depth = (*hit).min(MAX_DEPTH) as usize;
             if depth >= counts.len() {
@@ -63,10 +70,18 @@ impl PopularPrefixDiscount {
 
     /// Accumulates replica counts from the deepest hit down, and resets the counts and bitsets.
     fn build_levels(&mut self) {
-        let Self { counts, seen_depths, level_depths, levels, .. } = self;
+        let Self {
+            counts,
+            seen_depths,
+            level_depths,
+            levels,
+            ..
+        } = self;
         levels.clear();
         let mut replicas = 0;
-        for (word, (seen_depths, level_depths)) in seen_depths.iter_mut().zip(level_depths).enumerate().rev() {
+        for (word, (seen_depths, level_depths)) in
+            seen_depths.iter_mut().zip(level_depths).enumerate().rev()
+        {
             while *seen_depths != 0 {
                 let bit = 63 - seen_depths.leading_zeros() as usize;
                 replicas += std::mem::take(&mut counts[word * 64 + bit]);
@@ -80,24 +95,39 @@ impl PopularPrefixDiscount {
     }
 
     fn build_discounts(&mut self, recompute_weight: f64) {
-        let Self { levels, discounts, max_depth, .. } = self;
+        let Self {
+            levels,
+            discounts,
+            max_depth,
+            ..
+        } = self;
         let mut cumulative = [0.0; MAX_LEVELS + 1];
         let mut previous_depth = 0;
         let mut sum = 0.0;
         for (index, (depth, replicas)) in levels.iter().rev().enumerate() {
             let replicas = f64::from(*replicas);
-            let per_block = if replicas > MAX_FULL_COST_REPLICAS { 1.0 - MAX_FULL_COST_REPLICAS / replicas + recompute_weight } else { 0.0 };
+            let per_block = if replicas > MAX_FULL_COST_REPLICAS {
+                1.0 - MAX_FULL_COST_REPLICAS / replicas + recompute_weight
+            } else {
+                0.0
+            };
             sum += f64::from(*depth - previous_depth) * per_block;
             previous_depth = *depth;
             cumulative[index + 1] = sum;
         }
-        *max_depth = if sum > 0.0 { previous_depth as usize } else { 0 };
+        *max_depth = if sum > 0.0 {
+            previous_depth as usize
+        } else {
+            0
+        };
         if *max_depth > discounts.len() {
             discounts.resize(*max_depth, 0.0);
         }
         let mut rest = &mut discounts[..*max_depth];
         let mut previous_depth = 0;
-        for ((depth, _), cached_discount) in levels.iter().rev().zip(cumulative).filter(|_| sum > 0.0) {
+        for ((depth, _), cached_discount) in
+            levels.iter().rev().zip(cumulative).filter(|_| sum > 0.0)
+        {
             let (level, deeper) = rest.split_at_mut((*depth - previous_depth) as usize);
             level.fill(sum - cached_discount);
             rest = deeper;
@@ -112,7 +142,10 @@ impl PopularPrefixDiscount {
     /// Returns the discount, in blocks of prefill, for a worker with `hit` cached blocks.
     #[inline]
     pub(super) fn discount_blocks(&self, hit: u32) -> f64 {
-        self.discounts[..self.max_depth].get(hit as usize).copied().unwrap_or(0.0)
+        self.discounts[..self.max_depth]
+            .get(hit as usize)
+            .copied()
+            .unwrap_or(0.0)
     }
 }
 
@@ -132,15 +165,26 @@ mod tests {
     fn popular_prefix_has_no_recompute_penalty() {
         let mut popular = PopularPrefixDiscount::default();
         popular.update(&[0, 32, 32, 32, 96], 2.0);
-        assert!((popular.discount_blocks(0) - 32.0 * (0.5 + 2.0)).abs() < 1e-9, "{popular:?}");
+        assert!(
+            (popular.discount_blocks(0) - 32.0 * (0.5 + 2.0)).abs() < 1e-9,
+            "{popular:?}"
+        );
         popular.update(&[0, 96, 32], 2.0);
-        assert_eq!(popular.discount_blocks(0), 0.0, "conversations are not discounted");
+        assert_eq!(
+            popular.discount_blocks(0),
+            0.0,
+            "conversations are not discounted"
+        );
     }
 
     #[test]
     fn no_discount_up_to_two_replicas() {
         for hits in [&[0, 0, 0][..], &[0, 40, 0], &[40, 40, 0], &[40, 8, 0]] {
-            assert!(hits.iter().all(|hit| from_hits(hits).discount_blocks(*hit) == 0.0), "{hits:?}");
+            assert!(
+                hits.iter()
+                    .all(|hit| from_hits(hits).discount_blocks(*hit) == 0.0),
+                "{hits:?}"
+            );
         }
     }
 
@@ -148,8 +192,14 @@ mod tests {
     fn discount_scales_with_replica_count() {
         // Eight workers cache 32 blocks; one of them caches 32 more.
         let popular = from_hits(&[0, 32, 32, 32, 32, 32, 32, 32, 64]);
-        assert!((popular.discount_blocks(0) - 32.0 * 0.75).abs() < 1e-9, "{popular:?}");
-        assert_eq!((popular.discount_blocks(32), popular.discount_blocks(64)), (0.0, 0.0));
+        assert!(
+            (popular.discount_blocks(0) - 32.0 * 0.75).abs() < 1e-9,
+            "{popular:?}"
+        );
+        assert_eq!(
+            (popular.discount_blocks(32), popular.discount_blocks(64)),
+            (0.0, 0.0)
+        );
     }
 
     fn reference_levels(hits: &[u32]) -> Vec<(u32, f64)> {
@@ -160,15 +210,21 @@ mod tests {
                 levels[index].1 += 1.0;
             } else if levels.len() < MAX_LEVELS {
                 levels.insert(index, (hit, 1.0));
-            } else if let Some((_, replicas)) = index.checked_sub(1).and_then(|shallower| levels.get_mut(shallower)) {
+            } else if let Some((_, replicas)) = index
+                .checked_sub(1)
+                .and_then(|shallower| levels.get_mut(shallower))
+            {
                 *replicas += 1.0;
             }
         }
-        let replicas: Vec<f64> = (0..levels.len()).map(|index| levels[index..].iter().map(|(_, n)| n).sum()).collect();
+        let replicas: Vec<f64> = (0..levels.len())
+            .map(|index| levels[index..].iter().map(|(_, n)| n).sum())
+            .collect();
         let mut previous_depth = 0;
         let mut cumulative = 0.0;
         for ((depth, level), replicas) in levels.iter_mut().zip(replicas) {
-            cumulative += f64::from(*depth - previous_depth) * (1.0 - (MAX_FULL_COST_REPLICAS / replicas).min(1.0));
+            cumulative += f64::from(*depth - previous_depth)
+                * (1.0 - (MAX_FULL_COST_REPLICAS / replicas).min(1.0));
             previous_depth = *depth;
             *level = cumulative;
         }

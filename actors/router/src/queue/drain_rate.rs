@@ -72,6 +72,9 @@ mod tests {
         let fast = rate.time_to_drain(10_000).as_secs_f64();
         (1..=400).for_each(|step| rate.record(100, ms(20_000 + step * 100)));
         let slow = rate.time_to_drain(10_000).as_secs_f64();
-        assert!((0.9..1.1).contains(&fast) && (7.0..11.0).contains(&slow), "{fast} then {slow}");
+        assert!(
+            (0.9..1.1).contains(&fast) && (7.0..11.0).contains(&slow),
+            "{fast} then {slow}"
+        );
     }
 }

@@ -9,33 +9,24 @@
 
 mod drain_rate;
 mod entry;
-mod priority_class;
 pub mod ordering;
+mod priority_class;
 mod shedding;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::Deserialize;
-use serde::Serialize;
-
 use drain_rate::DrainRate;
-pub use entry::QueueAttributes;
-pub use entry::QueueEntry;
-pub use entry::EnqueueResult;
-pub use entry::EntryId;
-pub use entry::ShedReason;
-pub use entry::QueueRejection;
-use priority_class::PriorityClass;
+pub use entry::{EnqueueResult, EntryId, QueueAttributes, QueueEntry, QueueRejection, ShedReason};
 pub use ordering::QueueOrder;
+use priority_class::PriorityClass;
+use serde::{Deserialize, Serialize};
 use shedding::TenantUsage;
-use crate::workers::admission::QueueReason;
-use crate::workers::admission::AdmissionThresholds;
+
+use crate::workers::admission::{AdmissionThresholds, QueueReason};
 
 /// One in this many dispatches goes to the oldest overdue request, regardless of priority.
 pub const AGING_INTERVAL: u32 = 8;
@@ -143,7 +134,12 @@ impl<T> FairQueue<T> {
     ///
     /// # Errors
     /// Returns the rejection and the payload if the request is shed.
-    pub fn enqueue(&mut self, attrs: QueueAttributes, payload: T, now: Duration) -> EnqueueResult<T> {
+    pub fn enqueue(
+        &mut self,
+        attrs: QueueAttributes,
+        payload: T,
+        now: Duration,
+    ) -> EnqueueResult<T> {
         self.enqueue_with_reason(attrs, QueueReason::QueueNotEmpty, payload, now)
     }
 
@@ -151,14 +147,36 @@ impl<T> FairQueue<T> {
     ///
     /// # Errors
     /// Returns the rejection and the payload if the request is shed.
-    pub fn enqueue_with_reason(&mut self, attrs: QueueAttributes, queue_reason: QueueReason, payload: T, now: Duration) -> EnqueueResult<T> {
+    pub fn enqueue_with_reason(
+        &mut self,
+        attrs: QueueAttributes,
+        queue_reason: QueueReason,
+        payload: T,
+        now: Duration,
+    ) -> EnqueueResult<T> {
         if !attrs.is_failover && self.would_time_out(&attrs, now) {
-            let excess_wait = self.estimate_wait(&attrs).saturating_sub(self.max_wait(&attrs, now));
-            return Err((QueueRejection { reason: ShedReason::PredictedTimeout, retry_after: clamp_retry_after(excess_wait) }, payload));
+            let excess_wait = self
+                .estimate_wait(&attrs)
+                .saturating_sub(self.max_wait(&attrs, now));
+            return Err((
+                QueueRejection {
+                    reason: ShedReason::PredictedTimeout,
+                    retry_after: clamp_retry_after(excess_wait),
+                },
+                payload,
+            ));
         }
         let victim = match self.select_victim(&attrs) {
             Ok(victim) => victim,
-            Err(reason) => return Err((QueueRejection { reason, retry_after: self.retry_after(&attrs) }, payload)),
+            Err(reason) => {
+                return Err((
+                    QueueRejection {
+                        reason,
+                        retry_after: self.retry_after(&attrs),
+                    },
+                    payload,
+                ));
+            }
         };
         let displaced = victim.and_then(|entry_id| self.remove(entry_id, now));
         Ok((self.insert(attrs, queue_reason, payload, now), displaced))
@@ -182,7 +200,12 @@ impl<T> FairQueue<T> {
 
     /// Dequeues a request and charges its tenant the expected output plus `prefill_tokens`, which
     /// reflects cache changes since arrival.
-    pub fn dequeue_with_cost(&mut self, entry_id: EntryId, prefill_tokens: u64, now: Duration) -> Option<QueueEntry<T>> {
+    pub fn dequeue_with_cost(
+        &mut self,
+        entry_id: EntryId,
+        prefill_tokens: u64,
+        now: Duration,
+    ) -> Option<QueueEntry<T>> {
         let by_age = self.oldest_overdue(now);
         self.dispatches_since_aging = match by_age {
             Some(oldest) if oldest == entry_id => 0,
@@ -193,7 +216,10 @@ impl<T> FairQueue<T> {
         let priority = effective_priority(&entry.attrs);
         let attrs = entry.attrs.clone();
         if let Some(class) = self.classes.get_mut(&priority) {
-            class.charge(&attrs, attrs.cost_tokens.saturating_sub(attrs.uncached_tokens) + prefill_tokens);
+            class.charge(
+                &attrs,
+                attrs.cost_tokens.saturating_sub(attrs.uncached_tokens) + prefill_tokens,
+            );
         }
         // The backlog is measured in arrival estimates, so the drain rate must be too.
         self.drain_rate.record(attrs.cost_tokens, now);
@@ -211,7 +237,8 @@ impl<T> FairQueue<T> {
             }
         }
         self.by_arrival.remove(&(entry.enqueued_at, entry_id));
-        self.deadlines.remove(&(self.expires_at(&entry.attrs, entry.enqueued_at), entry_id));
+        self.deadlines
+            .remove(&(self.expires_at(&entry.attrs, entry.enqueued_at), entry_id));
         self.update_usage(&entry.attrs, false);
         if entry.parked {
             self.parked.retain(|parked| *parked != entry_id);
@@ -225,7 +252,13 @@ impl<T> FairQueue<T> {
 
     /// Skips a request until [`Self::unpark_all`].
     pub fn park(&mut self, entry_id: EntryId) {
-        let Some(entry) = self.entries.get_mut(&entry_id).filter(|entry| !entry.parked) else { return };
+        let Some(entry) = self
+            .entries
+            .get_mut(&entry_id)
+            .filter(|entry| !entry.parked)
+        else {
+            return;
+        };
         entry.parked = true;
         self.by_arrival.remove(&(entry.enqueued_at, entry_id));
         if let Some(class) = self.classes.get_mut(&effective_priority(&entry.attrs)) {
@@ -237,7 +270,9 @@ impl<T> FairQueue<T> {
     /// Skips this entry's tenant in its priority class until [`Self::unpark_all`]. Aging still
     /// applies.
     pub fn suspend_tenant(&mut self, entry_id: EntryId) {
-        let Some(attrs) = self.entries.get(&entry_id).map(|entry| &entry.attrs) else { return };
+        let Some(attrs) = self.entries.get(&entry_id).map(|entry| &entry.attrs) else {
+            return;
+        };
         let priority = effective_priority(attrs);
         if let Some(class) = self.classes.get_mut(&priority) {
             class.set_suspended(&attrs.tenant, true);
@@ -253,7 +288,9 @@ impl<T> FairQueue<T> {
             }
         }
         for entry_id in std::mem::take(&mut self.parked) {
-            let Some(entry) = self.entries.get_mut(&entry_id) else { continue };
+            let Some(entry) = self.entries.get_mut(&entry_id) else {
+                continue;
+            };
             entry.parked = false;
             self.by_arrival.insert((entry.enqueued_at, entry_id));
             if let Some(class) = self.classes.get_mut(&effective_priority(&entry.attrs)) {
@@ -265,14 +302,29 @@ impl<T> FairQueue<T> {
     /// Removes and returns the requests that timed out or missed their deadline.
     pub fn expire(&mut self, now: Duration) -> Vec<(QueueEntry<T>, QueueRejection)> {
         let mut expired = Vec::new();
-        while let Some((expires_at, entry_id)) = self.deadlines.first().copied().filter(|(expires_at, _)| *expires_at <= now) {
+        while let Some((expires_at, entry_id)) = self
+            .deadlines
+            .first()
+            .copied()
+            .filter(|(expires_at, _)| *expires_at <= now)
+        {
             let Some(entry) = self.remove(entry_id, now) else {
                 self.deadlines.remove(&(expires_at, entry_id));
                 continue;
             };
-            let reason = if entry.attrs.deadline <= now { ShedReason::Deadline } else { ShedReason::Timeout };
+            let reason = if entry.attrs.deadline <= now {
+                ShedReason::Deadline
+            } else {
+                ShedReason::Timeout
+            };
             let retry_after = self.retry_after(&entry.attrs);
-            expired.push((entry, QueueRejection { reason, retry_after }));
+            expired.push((
+                entry,
+                QueueRejection {
+                    reason,
+                    retry_after,
+                },
+            ));
         }
         expired
     }
@@ -287,9 +339,17 @@ impl<T> FairQueue<T> {
     #[must_use]
     pub fn estimate_wait(&self, attrs: &QueueAttributes) -> Duration {
         let priority = effective_priority(attrs);
-        let higher_priority_tokens: u64 = self.classes.range(..priority).map(|(_, class)| class.tokens()).sum();
-        let same_class_tokens = self.classes.get(&priority).map_or(0, |class| class.tokens_ahead(attrs));
-        self.drain_rate.time_to_drain(higher_priority_tokens + same_class_tokens)
+        let higher_priority_tokens: u64 = self
+            .classes
+            .range(..priority)
+            .map(|(_, class)| class.tokens())
+            .sum();
+        let same_class_tokens = self
+            .classes
+            .get(&priority)
+            .map_or(0, |class| class.tokens_ahead(attrs));
+        self.drain_rate
+            .time_to_drain(higher_priority_tokens + same_class_tokens)
     }
 
     fn max_wait(&self, attrs: &QueueAttributes, now: Duration) -> Duration {
@@ -306,26 +366,54 @@ impl<T> FairQueue<T> {
 
     fn oldest_overdue(&self, now: Duration) -> Option<EntryId> {
         let threshold = Duration::from_millis(self.config.aging_threshold_ms);
-        let oldest = self.by_arrival.first().filter(|(enqueued_at, _)| now.saturating_sub(*enqueued_at) >= threshold);
+        let oldest = self
+            .by_arrival
+            .first()
+            .filter(|(enqueued_at, _)| now.saturating_sub(*enqueued_at) >= threshold);
         oldest.map(|(_, entry_id)| *entry_id)
     }
 
-    fn insert(&mut self, attrs: QueueAttributes, queue_reason: QueueReason, payload: T, now: Duration) -> EntryId {
+    fn insert(
+        &mut self,
+        attrs: QueueAttributes,
+        queue_reason: QueueReason,
+        payload: T,
+        now: Duration,
+    ) -> EntryId {
         let entry_id = EntryId(self.next_id);
         self.next_id += 1;
         let sort_key = self.config.sort_key(&attrs, now);
         self.drain_rate.start(now);
-        self.classes.entry(effective_priority(&attrs)).or_default().insert(&attrs, sort_key, entry_id);
+        self.classes
+            .entry(effective_priority(&attrs))
+            .or_default()
+            .insert(&attrs, sort_key, entry_id);
         self.by_arrival.insert((now, entry_id));
-        self.deadlines.insert((self.expires_at(&attrs, now), entry_id));
+        self.deadlines
+            .insert((self.expires_at(&attrs, now), entry_id));
         self.update_usage(&attrs, true);
-        self.entries.insert(entry_id, QueueEntry { attrs, enqueued_at: now, queue_reason, payload, sort_key, parked: false, cached_hits: None });
+        self.entries.insert(
+            entry_id,
+            QueueEntry {
+                attrs,
+                enqueued_at: now,
+                queue_reason,
+                payload,
+                sort_key,
+                parked: false,
+                cached_hits: None,
+            },
+        );
         entry_id
     }
 }
 
 fn effective_priority(attrs: &QueueAttributes) -> i32 {
-    if attrs.is_failover { i32::MIN } else { attrs.priority }
+    if attrs.is_failover {
+        i32::MIN
+    } else {
+        attrs.priority
+    }
 }
 
 fn clamp_retry_after(wait: Duration) -> Duration {

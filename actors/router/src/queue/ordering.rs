@@ -6,14 +6,9 @@
 
 use std::time::Duration;
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use super::QueueAttributes;
-use super::EntryId;
-use super::FairQueue;
-use super::QueueConfig;
-use super::effective_priority;
+use super::{EntryId, FairQueue, QueueAttributes, QueueConfig, effective_priority};
 use crate::workers::prefix_hits::PrefixHits;
 
 /// Requests at the head of a tenant's queue that are rescored before every dispatch.
@@ -50,15 +45,24 @@ impl QueueConfig {
             QueueOrder::ShortestMiss => attrs.uncached_tokens,
             QueueOrder::Cached => {
                 // Keep the penalty from making the request expire.
-                let max_penalty = self.expires_at(attrs, enqueued_at).saturating_sub(enqueued_at) / 4;
-                let penalty = attrs.prefill_time.saturating_mul(self.prefill_penalty).min(self.reorder_window()).min(max_penalty);
+                let max_penalty = self
+                    .expires_at(attrs, enqueued_at)
+                    .saturating_sub(enqueued_at)
+                    / 4;
+                let penalty = attrs
+                    .prefill_time
+                    .saturating_mul(self.prefill_penalty)
+                    .min(self.reorder_window())
+                    .min(max_penalty);
                 micros(attrs.deadline.saturating_add(penalty))
             }
         }
     }
 
     pub(crate) fn expires_at(&self, attrs: &QueueAttributes, enqueued_at: Duration) -> Duration {
-        attrs.deadline.min(enqueued_at + Duration::from_millis(self.max_wait_ms))
+        attrs
+            .deadline
+            .min(enqueued_at + Duration::from_millis(self.max_wait_ms))
     }
 
     fn reorder_window(&self) -> Duration {
@@ -73,12 +77,18 @@ impl<T> FairQueue<T> {
         if self.config.order != QueueOrder::Cached {
             return Vec::new();
         }
-        let Some(entry) = self.entries.get(&head) else { return Vec::new() };
+        let Some(entry) = self.entries.get(&head) else {
+            return Vec::new();
+        };
         let key_span = u64::try_from(self.config.reorder_window().as_micros()).unwrap_or(u64::MAX);
         let head_len = (max_entries * RESCORE_HEAD / (RESCORE_HEAD + RESCORE_WINDOW)).max(1);
         let window_len = max_entries.saturating_sub(head_len);
         let class = self.classes.get_mut(&effective_priority(&entry.attrs));
-        class.map(|class| class.rescore_candidates(&entry.attrs.tenant, head, head_len, window_len, key_span)).unwrap_or_default()
+        class
+            .map(|class| {
+                class.rescore_candidates(&entry.attrs.tenant, head, head_len, window_len, key_span)
+            })
+            .unwrap_or_default()
     }
 
     /// Returns the request's last prefix lookup unless it has expired.
@@ -89,13 +99,20 @@ impl<T> FairQueue<T> {
 
     pub(crate) fn cache_hits(&mut self, entry_id: EntryId, hits: PrefixHits, now: Duration) {
         if let Some(entry) = self.entries.get_mut(&entry_id) {
-            entry.cached_hits = Some((now, hits)).filter(|(_, hits)| hits.num_workers() <= MAX_CACHED_HITS);
+            entry.cached_hits =
+                Some((now, hits)).filter(|(_, hits)| hits.num_workers() <= MAX_CACHED_HITS);
         }
     }
 
     /// Updates a request's prefill estimate and reorders it.
     pub(crate) fn update_prefill_time(&mut self, entry_id: EntryId, prefill: Duration) {
-        let Some(entry) = self.entries.get_mut(&entry_id).filter(|entry| !entry.parked) else { return };
+        let Some(entry) = self
+            .entries
+            .get_mut(&entry_id)
+            .filter(|entry| !entry.parked)
+        else {
+            return;
+        };
         entry.attrs.prefill_time = prefill;
         let old_key = entry.sort_key;
         let key = self.config.sort_key(&entry.attrs, entry.enqueued_at);

@@ -5,14 +5,11 @@
 //! more than one request each. A returning tenant resumes at the later of its own and the class's
 //! virtual time, so sending one request at a time gains nothing.
 
-use std::collections::BTreeSet;
-use std::collections::HashMap;
-use std::ops::Bound::Excluded;
-use std::ops::Bound::Unbounded;
+use std::collections::{BTreeSet, HashMap};
+use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
-use super::QueueAttributes;
-use super::EntryId;
+use super::{EntryId, QueueAttributes};
 
 const MAX_IDLE_TENANTS: usize = 4_096;
 
@@ -43,19 +40,46 @@ impl TenantQueue {
     }
 
     /// See [`PriorityClass::rescore_candidates`].
-    fn rescore_candidates(&mut self, head: EntryId, head_len: usize, window_len: usize, key_span: u64) -> Vec<EntryId> {
-        let Self { entries, rescore_cursor, .. } = self;
+    fn rescore_candidates(
+        &mut self,
+        head: EntryId,
+        head_len: usize,
+        window_len: usize,
+        key_span: u64,
+    ) -> Vec<EntryId> {
+        let Self {
+            entries,
+            rescore_cursor,
+            ..
+        } = self;
         // If `head` is not first, aging promoted it and the order is irrelevant.
-        let Some(first) = entries.first().copied().filter(|(_, entry_id)| *entry_id == head) else { return Vec::new() };
-        let mut candidates: Vec<EntryId> = entries.iter().take(head_len).map(|(_, entry_id)| *entry_id).collect();
-        let Some(last) = entries.iter().nth(head_len - 1).copied() else { return candidates };
+        let Some(first) = entries
+            .first()
+            .copied()
+            .filter(|(_, entry_id)| *entry_id == head)
+        else {
+            return Vec::new();
+        };
+        let mut candidates: Vec<EntryId> = entries
+            .iter()
+            .take(head_len)
+            .map(|(_, entry_id)| *entry_id)
+            .collect();
+        let Some(last) = entries.iter().nth(head_len - 1).copied() else {
+            return candidates;
+        };
         // Resume at the cursor and stop at entries too far back to reach the head.
         let from = rescore_cursor.map_or(last, |rescore_cursor| last.max(rescore_cursor));
         let max_key = first.0.saturating_add(key_span);
-        let rest = entries.range((Excluded(from), Unbounded)).take_while(|(key, _)| *key <= max_key);
+        let rest = entries
+            .range((Excluded(from), Unbounded))
+            .take_while(|(key, _)| *key <= max_key);
         let window: Vec<(u64, EntryId)> = rest.take(window_len).copied().collect();
         // Wrap around after a partial window.
-        *rescore_cursor = window.last().copied().filter(|_| window.len() == window_len);
+        *rescore_cursor = window
+            .last()
+            .copied()
+            .filter(|_| window.len() == window_len);
         candidates.extend(window.into_iter().map(|(_, entry_id)| entry_id));
         candidates
     }
@@ -88,17 +112,29 @@ impl PriorityClass {
 
     /// Estimates the tokens dispatched before a new request if every tenant uses its share.
     pub(super) fn tokens_ahead(&self, attrs: &QueueAttributes) -> u64 {
-        let backlog = self.tenants.get(&attrs.tenant).filter(|tenant| tenant.is_backlogged());
+        let backlog = self
+            .tenants
+            .get(&attrs.tenant)
+            .filter(|tenant| tenant.is_backlogged());
         let tenant_tokens = backlog.map_or(0, |tenant| tenant.tokens);
         let weight = u64::from(attrs.weight.max(1));
-        let total_weight = if backlog.is_some() { self.total_weight } else { self.total_weight + weight };
-        let other_tokens = (tenant_tokens + attrs.cost_tokens).saturating_mul(total_weight - weight) / weight;
+        let total_weight = if backlog.is_some() {
+            self.total_weight
+        } else {
+            self.total_weight + weight
+        };
+        let other_tokens =
+            (tenant_tokens + attrs.cost_tokens).saturating_mul(total_weight - weight) / weight;
         (tenant_tokens + other_tokens).min(self.tokens)
     }
 
     pub(super) fn peek(&self) -> Option<EntryId> {
         let (_, tenant) = self.ready.first()?;
-        self.tenants.get(tenant)?.entries.first().map(|(_, entry_id)| *entry_id)
+        self.tenants
+            .get(tenant)?
+            .entries
+            .first()
+            .map(|(_, entry_id)| *entry_id)
     }
 
     /// Returns the last request of the tenant with the highest virtual time.
@@ -108,7 +144,11 @@ impl PriorityClass {
     }
 
     pub(super) fn last_of_tenant(&self, tenant: &Arc<str>) -> Option<EntryId> {
-        self.tenants.get(tenant)?.entries.last().map(|(_, entry_id)| *entry_id)
+        self.tenants
+            .get(tenant)?
+            .entries
+            .last()
+            .map(|(_, entry_id)| *entry_id)
     }
 
     pub(super) fn insert(&mut self, attrs: &QueueAttributes, key: u64, entry_id: EntryId) {
@@ -134,14 +174,23 @@ impl PriorityClass {
 
     /// Advances the tenant's virtual time by `tokens / weight`.
     pub(super) fn charge(&mut self, attrs: &QueueAttributes, tokens: u64) {
-        let Some(tenant) = self.tenants.get_mut(&attrs.tenant) else { return };
+        let Some(tenant) = self.tenants.get_mut(&attrs.tenant) else {
+            return;
+        };
         // Use the first ready tenant's time, because aging may have promoted a different tenant.
-        let min_time = self.ready.first().map_or(tenant.virtual_time, |(virtual_time, _)| *virtual_time);
+        let min_time = self
+            .ready
+            .first()
+            .map_or(tenant.virtual_time, |(virtual_time, _)| *virtual_time);
         self.virtual_time = self.virtual_time.max(min_time);
-        let was_ready = self.ready.remove(&(tenant.virtual_time, attrs.tenant.clone()));
-        tenant.virtual_time += tokens.max(1).saturating_mul(VIRTUAL_TIME_SCALE) / u64::from(tenant.weight.max(1));
+        let was_ready = self
+            .ready
+            .remove(&(tenant.virtual_time, attrs.tenant.clone()));
+        tenant.virtual_time +=
+            tokens.max(1).saturating_mul(VIRTUAL_TIME_SCALE) / u64::from(tenant.weight.max(1));
         if was_ready {
-            self.ready.insert((tenant.virtual_time, attrs.tenant.clone()));
+            self.ready
+                .insert((tenant.virtual_time, attrs.tenant.clone()));
         }
         while let Some((idle_time, _)) = self.idle.first()
             && (*idle_time <= self.virtual_time || self.idle.len() > MAX_IDLE_TENANTS)
@@ -152,8 +201,16 @@ impl PriorityClass {
         }
     }
 
-    pub(super) fn remove(&mut self, attrs: &QueueAttributes, key: u64, entry_id: EntryId, parked: bool) {
-        let Some(tenant) = self.tenants.get_mut(&attrs.tenant) else { return };
+    pub(super) fn remove(
+        &mut self,
+        attrs: &QueueAttributes,
+        key: u64,
+        entry_id: EntryId,
+        parked: bool,
+    ) {
+        let Some(tenant) = self.tenants.get_mut(&attrs.tenant) else {
+            return;
+        };
         if parked {
             tenant.num_parked -= 1;
         } else {
@@ -183,14 +240,24 @@ impl PriorityClass {
         &mut self,
         tenant: &Arc<str>,
         head: EntryId,
-        head_len: usize, window_len: usize,
+        head_len: usize,
+        window_len: usize,
         key_span: u64,
     ) -> Vec<EntryId> {
-        self.tenants.get_mut(tenant).map(|tenant| tenant.rescore_candidates(head, head_len, window_len, key_span)).unwrap_or_default()
+        self.tenants
+            .get_mut(tenant)
+            .map(|tenant| tenant.rescore_candidates(head, head_len, window_len, key_span))
+            .unwrap_or_default()
     }
 
     /// Changes the sort key of an unparked entry.
-    pub(super) fn rekey(&mut self, attrs: &QueueAttributes, old_key: u64, new_key: u64, entry_id: EntryId) {
+    pub(super) fn rekey(
+        &mut self,
+        attrs: &QueueAttributes,
+        old_key: u64,
+        new_key: u64,
+        entry_id: EntryId,
+    ) {
         if let Some(tenant) = self.tenants.get_mut(&attrs.tenant)
             && tenant.entries.remove(&(old_key, entry_id))
         {
@@ -199,25 +266,33 @@ impl PriorityClass {
     }
 
     pub(super) fn park(&mut self, attrs: &QueueAttributes, key: u64, entry_id: EntryId) {
-        let Some(tenant) = self.tenants.get_mut(&attrs.tenant) else { return };
+        let Some(tenant) = self.tenants.get_mut(&attrs.tenant) else {
+            return;
+        };
         tenant.entries.remove(&(key, entry_id));
         tenant.num_parked += 1;
         if tenant.entries.is_empty() {
-            self.ready.remove(&(tenant.virtual_time, attrs.tenant.clone()));
+            self.ready
+                .remove(&(tenant.virtual_time, attrs.tenant.clone()));
         }
     }
 
     pub(super) fn unpark(&mut self, attrs: &QueueAttributes, key: u64, entry_id: EntryId) {
-        let Some(tenant) = self.tenants.get_mut(&attrs.tenant) else { return };
+        let Some(tenant) = self.tenants.get_mut(&attrs.tenant) else {
+            return;
+        };
         tenant.entries.insert((key, entry_id));
         tenant.num_parked -= 1;
         if tenant.is_ready() {
-            self.ready.insert((tenant.virtual_time, attrs.tenant.clone()));
+            self.ready
+                .insert((tenant.virtual_time, attrs.tenant.clone()));
         }
     }
 
     pub(super) fn set_suspended(&mut self, name: &Arc<str>, suspended: bool) {
-        let Some(tenant) = self.tenants.get_mut(name) else { return };
+        let Some(tenant) = self.tenants.get_mut(name) else {
+            return;
+        };
         tenant.suspended = suspended;
         let tenant_key = (tenant.virtual_time, name.clone());
         if tenant.is_ready() {

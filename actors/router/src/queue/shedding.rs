@@ -7,10 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::QueueAttributes;
-use super::EntryId;
-use super::FairQueue;
-use super::ShedReason;
+use super::{EntryId, FairQueue, QueueAttributes, ShedReason};
 
 /// One tenant's queue occupancy across all classes.
 #[derive(Debug, Default)]
@@ -30,7 +27,10 @@ impl TenantUsage {
 
 impl<T> FairQueue<T> {
     /// Returns the entry to displace, `None` if the request fits, or the reason to reject it.
-    pub(super) fn select_victim(&self, attrs: &QueueAttributes) -> Result<Option<EntryId>, ShedReason> {
+    pub(super) fn select_victim(
+        &self,
+        attrs: &QueueAttributes,
+    ) -> Result<Option<EntryId>, ShedReason> {
         if attrs.is_failover {
             return Ok(None);
         }
@@ -47,12 +47,21 @@ impl<T> FairQueue<T> {
         {
             return class.last().map(Some).ok_or(ShedReason::Full);
         }
-        let Some((weighted_usage, largest)) = self.tenants_by_usage.last() else { return Err(ShedReason::Full) };
+        let Some((weighted_usage, largest)) = self.tenants_by_usage.last() else {
+            return Err(ShedReason::Full);
+        };
         let new_usage = (tenant_queued as u64 + 1) * 1_000 / u64::from(attrs.weight.max(1));
         if *largest != attrs.tenant && *weighted_usage > new_usage {
-            return self.tenant_victim(largest, attrs.priority).map(Some).ok_or(ShedReason::Full);
+            return self
+                .tenant_victim(largest, attrs.priority)
+                .map(Some)
+                .ok_or(ShedReason::Full);
         }
-        Err(if self.tenants.len() > 1 && *largest == attrs.tenant { ShedReason::TenantShare } else { ShedReason::Full })
+        Err(if self.tenants.len() > 1 && *largest == attrs.tenant {
+            ShedReason::TenantShare
+        } else {
+            ShedReason::Full
+        })
     }
 
     /// Returns the last request in the tenant's lowest class, unless that class outranks
@@ -71,7 +80,8 @@ impl<T> FairQueue<T> {
             return;
         }
         let usage = self.tenants.entry(attrs.tenant.clone()).or_default();
-        self.tenants_by_usage.remove(&(usage.weighted_usage(), attrs.tenant.clone()));
+        self.tenants_by_usage
+            .remove(&(usage.weighted_usage(), attrs.tenant.clone()));
         usage.weight = attrs.weight;
         let class_count = usage.classes.entry(attrs.priority).or_default();
         if is_insert {
@@ -88,7 +98,8 @@ impl<T> FairQueue<T> {
             self.tenants.remove(&attrs.tenant);
         } else {
             let weighted_usage = usage.weighted_usage();
-            self.tenants_by_usage.insert((weighted_usage, attrs.tenant.clone()));
+            self.tenants_by_usage
+                .insert((weighted_usage, attrs.tenant.clone()));
         }
     }
 }

@@ -25,7 +25,10 @@ pub struct PartitionConfig {
 impl Default for PartitionConfig {
     /// 4,000 requests/s is about half of one shard's throughput.
     fn default() -> Self {
-        Self { max_rate: 4_000.0, merge_delay: Duration::from_secs(30) }
+        Self {
+            max_rate: 4_000.0,
+            merge_delay: Duration::from_secs(30),
+        }
     }
 }
 
@@ -46,7 +49,13 @@ impl PartitionScaler {
 
     /// Returns the desired partition count, a power of two, given the current partition and router
     /// counts.
-    pub fn update(&mut self, config: PartitionConfig, partitions: u32, routers: usize, now: Duration) -> u32 {
+    pub fn update(
+        &mut self,
+        config: PartitionConfig,
+        partitions: u32,
+        routers: usize,
+        now: Duration,
+    ) -> u32 {
         let window_start = *self.window_start.get_or_insert(now);
         let elapsed = now.saturating_sub(window_start);
         if elapsed < WINDOW {
@@ -60,7 +69,9 @@ impl PartitionScaler {
         let busy = rate * 4.0 >= config.max_rate;
         let low_rate_since = *self.low_rate_since.get_or_insert(now);
         let desired = if rate > config.max_rate {
-            partitions.saturating_mul(2).min(max_useful_partitions(routers).max(partitions))
+            partitions
+                .saturating_mul(2)
+                .min(max_useful_partitions(routers).max(partitions))
         } else if busy {
             partitions
         } else if now.saturating_sub(low_rate_since) >= config.merge_delay {
@@ -79,7 +90,11 @@ impl PartitionScaler {
 
 /// Allows one or two partitions per router.
 fn max_useful_partitions(routers: usize) -> u32 {
-    u32::try_from(routers).unwrap_or(u32::MAX).clamp(1, MAX_PARTITIONS).next_power_of_two().min(MAX_PARTITIONS)
+    u32::try_from(routers)
+        .unwrap_or(u32::MAX)
+        .clamp(1, MAX_PARTITIONS)
+        .next_power_of_two()
+        .min(MAX_PARTITIONS)
 }
 
 #[cfg(test)]
@@ -88,7 +103,10 @@ mod tests {
 
     use super::*;
 
-    const CONFIG: PartitionConfig = PartitionConfig { max_rate: 100.0, merge_delay: Duration::from_secs(5) };
+    const CONFIG: PartitionConfig = PartitionConfig {
+        max_rate: 100.0,
+        merge_delay: Duration::from_secs(5),
+    };
 
     struct Harness {
         shards: Vec<PartitionScaler>,
@@ -98,11 +116,17 @@ mod tests {
 
     impl Harness {
         fn new(shards: usize) -> Self {
-            let mut shards: Vec<PartitionScaler> = std::iter::repeat_with(PartitionScaler::default).take(shards).collect();
+            let mut shards: Vec<PartitionScaler> = std::iter::repeat_with(PartitionScaler::default)
+                .take(shards)
+                .collect();
             for shard in &mut shards {
                 assert_eq!(shard.update(CONFIG, 1, 1, Duration::ZERO), 1);
             }
-            Self { desired_counts: vec![1; shards.len()], shards, second: 0 }
+            Self {
+                desired_counts: vec![1; shards.len()],
+                shards,
+                second: 0,
+            }
         }
 
         fn partitions(&self) -> u32 {
@@ -130,7 +154,14 @@ mod tests {
     fn splits_under_load_and_merges_after_delay() {
         let mut harness = Harness::new(4);
         assert_eq!(harness.run_second(90), 1);
-        assert_eq!([harness.run_second(350), harness.run_second(350), harness.run_second(350)], [2, 4, 4]);
+        assert_eq!(
+            [
+                harness.run_second(350),
+                harness.run_second(350),
+                harness.run_second(350)
+            ],
+            [2, 4, 4]
+        );
         // The rate drops but stays above the merge threshold.
         assert!((0..20).all(|_| harness.run_second(120) == 4));
         let after: Vec<u32> = (0..14).map(|_| harness.run_second(20)).collect();

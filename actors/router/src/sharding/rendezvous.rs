@@ -6,15 +6,17 @@
 
 use std::hash::Hasher;
 
-use starling_ids::BlockHash;
-use starling_ids::ModelId;
-use starling_ids::NodeId;
+use starling_ids::{BlockHash, ModelId, NodeId};
 use twox_hash::XxHash3_64;
 
 /// Returns a request's partition from its session or else its first block, so conversations and
 /// shared prefixes stay on one shard.
 #[must_use]
-pub fn partition_for(session: Option<&str>, first_block: Option<BlockHash>, num_partitions: u32) -> u32 {
+pub fn partition_for(
+    session: Option<&str>,
+    first_block: Option<BlockHash>,
+    num_partitions: u32,
+) -> u32 {
     let num_partitions = u128::from(num_partitions.max(1));
     let key = match session {
         Some(session) => u128::from(XxHash3_64::oneshot(session.as_bytes())),
@@ -27,7 +29,12 @@ pub fn partition_for(session: Option<&str>, first_block: Option<BlockHash>, num_
 /// Sorts router nodes for a partition: the owner first, then its fallbacks.
 #[must_use]
 pub fn rank_routers(model: &ModelId, partition: u32, mut nodes: Vec<NodeId>) -> Vec<NodeId> {
-    nodes.sort_by_cached_key(|node| (std::cmp::Reverse(weight(model, partition, node)), node.clone()));
+    nodes.sort_by_cached_key(|node| {
+        (
+            std::cmp::Reverse(weight(model, partition, node)),
+            node.clone(),
+        )
+    });
     nodes
 }
 
@@ -48,7 +55,9 @@ mod tests {
     use super::*;
 
     fn nodes(count: usize) -> Vec<NodeId> {
-        (0..count).map(|index| NodeId::new(&format!("router-{index}")).expect("name")).collect()
+        (0..count)
+            .map(|index| NodeId::new(&format!("router-{index}")).expect("name"))
+            .collect()
     }
 
     #[test]
@@ -56,10 +65,15 @@ mod tests {
         let mut owned = std::collections::HashMap::new();
         for index in 0..1_000 {
             let model = ModelId::new(&format!("model-{index}")).expect("name");
-            *owned.entry(rank_routers(&model, 0, nodes(4))[0].clone()).or_insert(0) += 1;
+            *owned
+                .entry(rank_routers(&model, 0, nodes(4))[0].clone())
+                .or_insert(0) += 1;
         }
         assert_eq!(owned.len(), 4);
-        assert!(owned.values().all(|count| (190..=310).contains(count)), "{owned:?}");
+        assert!(
+            owned.values().all(|count| (190..=310).contains(count)),
+            "{owned:?}"
+        );
     }
 
     proptest! {

@@ -3,8 +3,7 @@
 //! Buckets grow by a factor of 2^(1/4), so quantiles are accurate to 10%. Merging and subtracting
 //! histograms is exact.
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// The number of buckets. The last one is unbounded.
 pub const NUM_BUCKETS: usize = 92;
@@ -47,13 +46,21 @@ impl LatencyHistogram {
     #[must_use]
     pub fn since(&self, before: &Self) -> Self {
         let before = before.0.iter().copied().chain(std::iter::repeat(0));
-        Self(self.0.iter().zip(before).map(|(now, before)| now.saturating_sub(before)).collect())
+        Self(
+            self.0
+                .iter()
+                .zip(before)
+                .map(|(now, before)| now.saturating_sub(before))
+                .collect(),
+        )
     }
 
     /// Returns the number of samples.
     #[must_use]
     pub fn count(&self) -> u64 {
-        self.0.iter().fold(0, |sum, count| sum.saturating_add(*count))
+        self.0
+            .iter()
+            .fold(0, |sum, count| sum.saturating_add(*count))
     }
 
     /// Returns the latency in milliseconds at `quantile` (0 to 1), or `None` if there are no
@@ -71,7 +78,11 @@ impl LatencyHistogram {
             cumulative >= rank
         })?;
         // Use the bucket's geometric midpoint.
-        let middle = if bucket == 0 { 0.0 } else { bucket as f64 - 0.5 };
+        let middle = if bucket == 0 {
+            0.0
+        } else {
+            bucket as f64 - 0.5
+        };
         Some(FIRST_BUCKET_MS * (middle / BUCKETS_PER_DOUBLING).exp2())
     }
 }
@@ -85,7 +96,9 @@ mod tests {
     #[test]
     fn invalid_samples_are_ignored_and_large_ones_clamped() {
         let mut histogram = LatencyHistogram::default();
-        [f64::NAN, f64::INFINITY, -1.0].into_iter().for_each(|ms| histogram.record(ms));
+        [f64::NAN, f64::INFINITY, -1.0]
+            .into_iter()
+            .for_each(|ms| histogram.record(ms));
         assert_eq!((histogram.count(), histogram.quantile(0.5)), (0, None));
         histogram.record(1e12);
         assert!(histogram.quantile(0.99).is_some_and(|ms| ms > 1e6));

@@ -2,12 +2,11 @@
 //!
 //! These types are sent between nodes as MessagePack, so fields may only be appended.
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use starling_ids::ModelId;
+use starling_protocol::decision::RequestOutcome;
 
 use super::latency_histogram::LatencyHistogram;
-use starling_protocol::decision::RequestOutcome;
 
 /// One shard's counters for all models.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -23,7 +22,12 @@ impl TrafficSnapshot {
     #[must_use]
     pub fn for_model(&self, model: &ModelId) -> TrafficCounters {
         let found = self.models.iter().find(|(name, _)| name == model);
-        TrafficCounters { epoch: self.epoch, ..found.map(|(_, counters)| counters.clone()).unwrap_or_default() }
+        TrafficCounters {
+            epoch: self.epoch,
+            ..found
+                .map(|(_, counters)| counters.clone())
+                .unwrap_or_default()
+        }
     }
 }
 
@@ -74,7 +78,10 @@ impl TrafficCounters {
         self.output_tokens += u64::from(outcome.answer_tokens);
         self.ttft.record(outcome.ttft_ms);
         if outcome.answer_tokens > 1 {
-            self.itl.record((outcome.total_ms - outcome.ttft_ms).max(0.0) / f64::from(outcome.answer_tokens - 1));
+            self.itl.record(
+                (outcome.total_ms - outcome.ttft_ms).max(0.0)
+                    / f64::from(outcome.answer_tokens - 1),
+            );
         }
     }
 

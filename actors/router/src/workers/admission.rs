@@ -5,11 +5,9 @@
 //! selected worker must also be within its hard limits, beyond which it would reject the request or
 //! stall it for KV blocks. Both checks use reported load plus unreported reservations.
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use super::table::WorkerTable;
-use super::table::Slot;
+use super::table::{Slot, WorkerTable};
 
 /// Per-worker load limits above which requests queue at the router.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,7 +74,11 @@ impl Default for AdmissionThresholds {
     /// Three prefill steps cover the current step, the next, and one that may be smaller than
     /// estimated.
     fn default() -> Self {
-        Self { lookahead_percent: 25, prefill_steps: 3, kv_percent: 110 }
+        Self {
+            lookahead_percent: 25,
+            prefill_steps: 3,
+            kv_percent: 110,
+        }
     }
 }
 
@@ -89,13 +91,21 @@ impl AdmissionThresholds {
 
     /// Returns the first soft threshold that the worker has reached, if any.
     #[must_use]
-    pub fn saturation_reason(&self, workers: &WorkerTable, slot: Slot, block_size: u32) -> Option<QueueReason> {
+    pub fn saturation_reason(
+        &self,
+        workers: &WorkerTable,
+        slot: Slot,
+        block_size: u32,
+    ) -> Option<QueueReason> {
         let limits = workers.limits[slot];
         if limits.max_num_seqs == 0 {
             return None;
         }
-        let lookahead = (limits.max_num_seqs.saturating_mul(self.lookahead_percent) / 100).max(1).min(limits.max_waiting);
-        let max_queued_tokens = u64::from(self.prefill_steps) * u64::from(limits.max_num_batched_tokens);
+        let lookahead = (limits.max_num_seqs.saturating_mul(self.lookahead_percent) / 100)
+            .max(1)
+            .min(limits.max_waiting);
+        let max_queued_tokens =
+            u64::from(self.prefill_steps) * u64::from(limits.max_num_batched_tokens);
         if workers.in_flight(slot) >= limits.max_num_seqs.saturating_add(lookahead) {
             Some(QueueReason::BatchFull)
         } else if max_queued_tokens > 0 && workers.queued_tokens(slot) >= max_queued_tokens {
@@ -109,13 +119,21 @@ impl AdmissionThresholds {
 
     /// Returns whether `demand` fits within the worker's hard limits.
     #[must_use]
-    pub fn fits(&self, workers: &WorkerTable, slot: Slot, demand: ResourceDemand, block_size: u32) -> bool {
+    pub fn fits(
+        &self,
+        workers: &WorkerTable,
+        slot: Slot,
+        demand: ResourceDemand,
+        block_size: u32,
+    ) -> bool {
         let free_seqs = workers.free_seqs(slot);
         // Idle workers and workers with unknown limits accept any request.
         if free_seqs == u32::MAX {
             return true;
         }
-        free_seqs >= demand.sequences && (demand.blocks == 0 || demand.blocks <= self.available_blocks(workers, slot, block_size))
+        free_seqs >= demand.sequences
+            && (demand.blocks == 0
+                || demand.blocks <= self.available_blocks(workers, slot, block_size))
     }
 
     /// Returns the KV blocks that can still be reserved, allowing for the worker's 1% watermark.
@@ -125,7 +143,9 @@ impl AdmissionThresholds {
         if pool == 0 || self.kv_percent == 0 {
             return u64::MAX;
         }
-        let queued_blocks = workers.reports[slot].prefill_tokens.div_ceil(u64::from(block_size.max(1)));
+        let queued_blocks = workers.reports[slot]
+            .prefill_tokens
+            .div_ceil(u64::from(block_size.max(1)));
         let max_blocks = (pool - pool / 100) * u64::from(self.kv_percent) / 100;
         max_blocks.saturating_sub(workers.used_blocks(slot) + queued_blocks)
     }

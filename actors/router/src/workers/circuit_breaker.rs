@@ -71,7 +71,9 @@ impl CircuitBreaker {
         match self.state(now) {
             BreakerState::Closed => true,
             BreakerState::Open => false,
-            BreakerState::HalfOpen => self.probe_started_at.is_none_or(|since| now.saturating_sub(since) >= PROBE_TIMEOUT),
+            BreakerState::HalfOpen => self
+                .probe_started_at
+                .is_none_or(|since| now.saturating_sub(since) >= PROBE_TIMEOUT),
         }
     }
 
@@ -124,7 +126,11 @@ mod tests {
 
     fn open_breaker() -> CircuitBreaker {
         let mut breaker = CircuitBreaker::default();
-        assert!(!breaker.record_failure(ms(0)) && !breaker.record_failure(ms(0)) && breaker.record_failure(ms(0)));
+        assert!(
+            !breaker.record_failure(ms(0))
+                && !breaker.record_failure(ms(0))
+                && breaker.record_failure(ms(0))
+        );
         breaker
     }
 
@@ -133,10 +139,19 @@ mod tests {
         let mut breaker = open_breaker();
         assert_eq!(breaker.state(ms(999)), BreakerState::Open);
         assert!(!breaker.allows(ms(999)) && breaker.allows(ms(1_000)));
-        assert!(breaker.record_dispatch(ms(1_000)), "the first request is the probe");
-        assert!(!breaker.allows(ms(1_001)) && !breaker.record_dispatch(ms(1_001)), "one at a time");
+        assert!(
+            breaker.record_dispatch(ms(1_000)),
+            "the first request is the probe"
+        );
+        assert!(
+            !breaker.allows(ms(1_001)) && !breaker.record_dispatch(ms(1_001)),
+            "one at a time"
+        );
         assert!(breaker.record_failure(ms(1_100)), "opens again");
-        assert!(!breaker.allows(ms(3_099)) && breaker.allows(ms(3_100)), "for twice as long");
+        assert!(
+            !breaker.allows(ms(3_099)) && breaker.allows(ms(3_100)),
+            "for twice as long"
+        );
         assert!(breaker.record_dispatch(ms(3_100)));
         breaker.cancel_probe();
         assert!(breaker.allows(ms(3_101)) && breaker.record_dispatch(ms(3_101)));
@@ -148,7 +163,11 @@ mod tests {
     fn success_resets_count_and_late_failures_do_not_extend_backoff() {
         let mut breaker = CircuitBreaker::default();
         for now_ms in 0..20 {
-            assert!(!breaker.record_failure(ms(now_ms)) && !breaker.record_failure(ms(now_ms)) && !breaker.record_success());
+            assert!(
+                !breaker.record_failure(ms(now_ms))
+                    && !breaker.record_failure(ms(now_ms))
+                    && !breaker.record_success()
+            );
         }
         let mut breaker = open_breaker();
         (0..50).for_each(|now_ms| assert!(!breaker.record_failure(ms(now_ms))));

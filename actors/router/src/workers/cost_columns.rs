@@ -5,11 +5,9 @@
 
 use starling_ids::WorkerId;
 use starling_kv::index::CacheOwner;
-
-use super::table::WorkerTable;
-use super::table::WorkerLimits;
-use super::table::Slot;
 use starling_protocol::load::StepRates;
+
+use super::table::{Slot, WorkerLimits, WorkerTable};
 
 /// Caches the slot of each prefix index owner, by index lane. One lookup can return thousands of
 /// owners, and workers rarely change.
@@ -46,9 +44,14 @@ impl OwnerSlotCache {
                 self.slots.resize(lane + 1, NO_SLOT);
             }
             self.owners[lane] = Some(owner);
-            self.slots[lane] = slot.and_then(|slot| u32::try_from(slot).ok()).unwrap_or(NO_SLOT);
+            self.slots[lane] = slot
+                .and_then(|slot| u32::try_from(slot).ok())
+                .unwrap_or(NO_SLOT);
         }
-        self.slots.get(lane).filter(|slot| **slot != NO_SLOT).map(|slot| *slot as Slot)
+        self.slots
+            .get(lane)
+            .filter(|slot| **slot != NO_SLOT)
+            .map(|slot| *slot as Slot)
     }
 }
 
@@ -131,8 +134,16 @@ impl CostColumns {
     /// Adds `cost_fn(worker, hits[slot])` to each `costs[slot]`. The slices must not be longer than
     /// the columns.
     #[inline(always)]
-    #[allow(clippy::needless_range_loop, reason = "indexing is clearer than zipping ten slices")]
-    pub(crate) fn accumulate(&self, costs: &mut [f64], hits: &[u32], cost_fn: impl Fn(WorkerCosts, u32) -> f64) {
+    #[allow(
+        clippy::needless_range_loop,
+        reason = "indexing is clearer than zipping ten slices"
+    )]
+    pub(crate) fn accumulate(
+        &self,
+        costs: &mut [f64],
+        hits: &[u32],
+        cost_fn: impl Fn(WorkerCosts, u32) -> f64,
+    ) {
         // Slicing to one length removes bounds checks and lets the loop vectorize.
         let num_slots = costs.len().min(hits.len());
         let costs = &mut costs[..num_slots];
@@ -162,40 +173,81 @@ impl CostColumns {
 
     /// Returns the shortest prefill time for a prompt of `tokens` among workers with enough
     /// available blocks, or infinity if there is none.
-    pub(crate) fn min_prefill_ms(&self, available_blocks: &[f64], hits: &[u32], tokens: f64, block_size: f64) -> f64 {
+    pub(crate) fn min_prefill_ms(
+        &self,
+        available_blocks: &[f64],
+        hits: &[u32],
+        tokens: f64,
+        block_size: f64,
+    ) -> f64 {
         let cost_fn = |available_blocks: f64, hits: u32, prefill_ms_per_token: f64| {
             // The last token is always computed to produce logits.
             let uncached = fast_max(tokens - f64::from(hits) * block_size, 1.0);
-            if uncached <= available_blocks * block_size { uncached * prefill_ms_per_token } else { f64::INFINITY }
+            if uncached <= available_blocks * block_size {
+                uncached * prefill_ms_per_token
+            } else {
+                f64::INFINITY
+            }
         };
-        let num_slots = available_blocks.len().min(hits.len()).min(self.prefill_ms_per_token.len());
+        let num_slots = available_blocks
+            .len()
+            .min(hits.len())
+            .min(self.prefill_ms_per_token.len());
         let (available_blocks, rest) = available_blocks[..num_slots].as_chunks::<8>();
         let (hits, hits_rest) = hits[..num_slots].as_chunks::<8>();
-        let (prefill_ms_per_token, prefill_rest) = self.prefill_ms_per_token[..num_slots].as_chunks::<8>();
+        let (prefill_ms_per_token, prefill_rest) =
+            self.prefill_ms_per_token[..num_slots].as_chunks::<8>();
         // Eight accumulators break the dependency chain.
         let mut minima = [f64::INFINITY; 8];
-        for ((available_blocks, hits), prefill_ms_per_token) in available_blocks.iter().zip(hits).zip(prefill_ms_per_token) {
+        for ((available_blocks, hits), prefill_ms_per_token) in
+            available_blocks.iter().zip(hits).zip(prefill_ms_per_token)
+        {
             for index in 0..8 {
-                minima[index] = fast_min(cost_fn(available_blocks[index], hits[index], prefill_ms_per_token[index]), minima[index]);
+                minima[index] = fast_min(
+                    cost_fn(
+                        available_blocks[index],
+                        hits[index],
+                        prefill_ms_per_token[index],
+                    ),
+                    minima[index],
+                );
             }
         }
         let rest = rest.iter().zip(hits_rest).zip(prefill_rest);
-        rest.map(|((available_blocks, hits), prefill_ms_per_token)| cost_fn(*available_blocks, *hits, *prefill_ms_per_token)).chain(minima).fold(f64::INFINITY, fast_min)
+        rest.map(|((available_blocks, hits), prefill_ms_per_token)| {
+            cost_fn(*available_blocks, *hits, *prefill_ms_per_token)
+        })
+        .chain(minima)
+        .fold(f64::INFINITY, fast_min)
     }
 
     pub(crate) fn set_capacity(&mut self, slot: Slot, available_blocks: u64, has_capacity: bool) {
         let is_unlimited = self.free_seqs[slot] == u32::MAX;
         // Real counts convert exactly. `u64::MAX` rounds, but still exceeds any demand.
-        self.available_blocks[slot] = if is_unlimited { f64::INFINITY } else { available_blocks as f64 };
-        self.num_with_capacity = self.num_with_capacity + usize::from(has_capacity) - usize::from(self.has_capacity[slot]);
+        self.available_blocks[slot] = if is_unlimited {
+            f64::INFINITY
+        } else {
+            available_blocks as f64
+        };
+        self.num_with_capacity = self.num_with_capacity + usize::from(has_capacity)
+            - usize::from(self.has_capacity[slot]);
         self.has_capacity[slot] = has_capacity;
     }
 
     /// Returns whether the request fits on every worker even without cache hits.
     pub(crate) fn all_fit(&self, sequences: u32, tokens: f64, block_size: f64) -> bool {
         // `count` vectorizes, and an early exit would rarely be taken.
-        self.free_seqs.iter().filter(|free_seqs| **free_seqs < sequences).count() == 0
-            && self.available_blocks.iter().filter(|available_blocks| **available_blocks * block_size < tokens).count() == 0
+        self.free_seqs
+            .iter()
+            .filter(|free_seqs| **free_seqs < sequences)
+            .count()
+            == 0
+            && self
+                .available_blocks
+                .iter()
+                .filter(|available_blocks| **available_blocks * block_size < tokens)
+                .count()
+                == 0
     }
 
     pub(crate) fn push_slot(&mut self) {
@@ -220,12 +272,25 @@ impl CostColumns {
     }
 
     /// Recomputes a worker's coefficients from its load.
-    pub(crate) fn refresh(&mut self, slot: Slot, rates: StepRates, limits: WorkerLimits, in_flight: u32, queued_tokens: u64, used_blocks: u64) {
-        self.in_flight_total = self.in_flight_total - u64::from(self.in_flight[slot]) + u64::from(in_flight);
+    pub(crate) fn refresh(
+        &mut self,
+        slot: Slot,
+        rates: StepRates,
+        limits: WorkerLimits,
+        in_flight: u32,
+        queued_tokens: u64,
+        used_blocks: u64,
+    ) {
+        self.in_flight_total =
+            self.in_flight_total - u64::from(self.in_flight[slot]) + u64::from(in_flight);
         self.in_flight[slot] = in_flight;
         let max_in_flight = limits.max_num_seqs.saturating_add(limits.max_waiting);
         let is_unlimited = limits.max_num_seqs == 0 || in_flight == 0;
-        self.free_seqs[slot] = if is_unlimited { u32::MAX } else { max_in_flight.saturating_sub(in_flight) };
+        self.free_seqs[slot] = if is_unlimited {
+            u32::MAX
+        } else {
+            max_in_flight.saturating_sub(in_flight)
+        };
         // Counts stay far below 2^52, where these conversions would start to round.
         let in_flight = f64::from(in_flight);
         let queued_tokens = queued_tokens as f64;
@@ -237,14 +302,27 @@ impl CostColumns {
         let excess_seqs = in_flight + 1.0 - max_num_seqs;
         let total_blocks = f64::from(limits.kv_blocks);
         let has_kv_usage = total_blocks > 0.0 && used_blocks > 0.0;
-        self.queue_ms[slot] = queued_tokens * rates.prefill_ms_per_token + (queued_tokens / step_tokens).ceil() * step_ms;
+        self.queue_ms[slot] = queued_tokens * rates.prefill_ms_per_token
+            + (queued_tokens / step_tokens).ceil() * step_ms;
         self.prefill_ms_per_token[slot] = rates.prefill_ms_per_token;
         self.step_ms[slot] = step_ms;
         self.step_tokens[slot] = step_tokens;
-        self.slot_wait_ms[slot] = if max_num_seqs > 0.0 && excess_seqs > 0.0 { excess_seqs / max_num_seqs * step_ms } else { 0.0 };
+        self.slot_wait_ms[slot] = if max_num_seqs > 0.0 && excess_seqs > 0.0 {
+            excess_seqs / max_num_seqs * step_ms
+        } else {
+            0.0
+        };
         self.interference_ms[slot] = decoding * rates.prefill_ms_per_token;
-        self.free_blocks[slot] = if total_blocks > 0.0 { total_blocks - used_blocks } else { f64::MAX };
+        self.free_blocks[slot] = if total_blocks > 0.0 {
+            total_blocks - used_blocks
+        } else {
+            f64::MAX
+        };
         // Assume that all used blocks are freed evenly over the duration of one generation.
-        self.block_wait_ms[slot] = if has_kv_usage { step_ms / used_blocks } else { 0.0 };
+        self.block_wait_ms[slot] = if has_kv_usage {
+            step_ms / used_blocks
+        } else {
+            0.0
+        };
     }
 }

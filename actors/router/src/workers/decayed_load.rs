@@ -5,8 +5,9 @@
 
 use std::time::Duration;
 
-use super::table::Slot;
 use starling_protocol::load::StepRates;
+
+use super::table::Slot;
 
 const TIME_CONSTANT: Duration = Duration::from_secs(60);
 /// The maximum cost of an output token, in prefill tokens.
@@ -54,7 +55,8 @@ impl DecayedLoad {
     }
 
     pub(crate) fn add(&mut self, slot: Slot, work: f64, now: Duration) {
-        let weight = (now.saturating_sub(self.landmark).as_secs_f64() / TIME_CONSTANT.as_secs_f64()).exp();
+        let weight =
+            (now.saturating_sub(self.landmark).as_secs_f64() / TIME_CONSTANT.as_secs_f64()).exp();
         if weight > MAX_WEIGHT {
             self.sums.iter_mut().for_each(|sum| *sum /= weight);
             self.total = self.sums.iter().sum();
@@ -72,7 +74,11 @@ impl DecayedLoad {
     }
 
     fn mean(&self) -> f64 {
-        if self.sums.is_empty() { 0.0 } else { (self.total / self.sums.len() as f64).max(0.0) }
+        if self.sums.is_empty() {
+            0.0
+        } else {
+            (self.total / self.sums.len() as f64).max(0.0)
+        }
     }
 }
 
@@ -89,7 +95,9 @@ mod tests {
     }
 
     fn least_loaded(load: &DecayedLoad) -> Slot {
-        (0..load.sums.len()).min_by_key(|slot| load.rank(*slot)).expect("not empty")
+        (0..load.sums.len())
+            .min_by_key(|slot| load.rank(*slot))
+            .expect("not empty")
     }
 
     #[test]
@@ -109,10 +117,20 @@ mod tests {
             load.add(slot, work, Duration::from_secs(1));
         }
         load.push_slot();
-        assert_eq!(least_loaded(&load), 0, "the new worker should not rank first: {load:?}");
-        assert!(load.rank(3) > load.rank(1) && load.rank(3) < load.rank(2), "{load:?}");
+        assert_eq!(
+            least_loaded(&load),
+            0,
+            "the new worker should not rank first: {load:?}"
+        );
+        assert!(
+            load.rank(3) > load.rank(1) && load.rank(3) < load.rank(2),
+            "{load:?}"
+        );
         load.reset_slot(2);
-        assert!(load.rank(2) < load.rank(3) + 1 && least_loaded(&load) == 0, "{load:?}");
+        assert!(
+            load.rank(2) < load.rank(3) + 1 && least_loaded(&load) == 0,
+            "{load:?}"
+        );
     }
 
     #[test]
@@ -128,9 +146,16 @@ mod tests {
 
     #[test]
     fn output_tokens_are_weighted_by_decode_cost() {
-        let rates = StepRates { prefill_ms_per_token: 0.02, decode_ms_per_sequence: 0.1, step_ms: 6.0 };
+        let rates = StepRates {
+            prefill_ms_per_token: 0.02,
+            decode_ms_per_sequence: 0.1,
+            step_ms: 6.0,
+        };
         assert!((work_tokens(rates, 100, 10.0) - 150.0).abs() < 1e-9);
-        let free = StepRates { prefill_ms_per_token: 0.0, ..rates };
+        let free = StepRates {
+            prefill_ms_per_token: 0.0,
+            ..rates
+        };
         assert!((work_tokens(free, 100, 10.0) - 1_100.0).abs() < 1e-9);
     }
 

@@ -7,15 +7,11 @@ use std::time::Duration;
 
 use starling_ids::WorkerId;
 
-use super::circuit_breaker::CircuitBreaker;
-use super::circuit_breaker::BreakerState;
-use super::cost_columns::fast_max;
-use crate::request::SchedulingRequest;
-use crate::request::ReservationId;
-use super::table::WorkerTable;
-use super::table::Slot;
-use super::table::WorkerHealth;
 use super::admission::QueueReason;
+use super::circuit_breaker::{BreakerState, CircuitBreaker};
+use super::cost_columns::fast_max;
+use super::table::{Slot, WorkerHealth, WorkerTable};
+use crate::request::{ReservationId, SchedulingRequest};
 
 /// How long a worker that failed a request is used only as a last resort.
 const FAILURE_COOLDOWN: Duration = Duration::from_millis(500);
@@ -51,7 +47,12 @@ impl Eligibility {
 
     /// Starts a cooldown for the workers that failed the request and a backoff for those that
     /// rejected it.
-    pub(crate) fn record_exclusions(&mut self, request: &SchedulingRequest<'_>, workers: &mut WorkerTable, now: Duration) {
+    pub(crate) fn record_exclusions(
+        &mut self,
+        request: &SchedulingRequest<'_>,
+        workers: &mut WorkerTable,
+        now: Duration,
+    ) {
         if let Some((thresholds, _)) = workers.thresholds() {
             workers.set_thresholds(thresholds, request.block_size);
         }
@@ -63,7 +64,9 @@ impl Eligibility {
                 workers.start_cooldown(slot, now + FAILURE_COOLDOWN);
             }
         }
-        let has_rejected = |worker: &&WorkerId| !request.failed.contains(worker) && request.migration_source != Some(*worker);
+        let has_rejected = |worker: &&WorkerId| {
+            !request.failed.contains(worker) && request.migration_source != Some(*worker)
+        };
         for worker in request.exclude.iter().filter(has_rejected) {
             if let Some(slot) = workers.slot(worker) {
                 self.backoff_until[slot] = now + REJECTION_BACKOFF;
@@ -78,7 +81,13 @@ impl Eligibility {
 
     /// Fills `eligible` with the healthy workers not in cooldown or blocked by a breaker,
     /// regardless of capacity. With `last_resort`, includes all serving workers.
-    pub(crate) fn collect_candidates(&self, workers: &WorkerTable, now: Duration, last_resort: bool, eligible: &mut Vec<Slot>) {
+    pub(crate) fn collect_candidates(
+        &self,
+        workers: &WorkerTable,
+        now: Duration,
+        last_resort: bool,
+        eligible: &mut Vec<Slot>,
+    ) {
         eligible.clear();
         // Fast path: all workers are healthy.
         if !last_resort && self.tripped.is_empty() && workers.all_healthy(now) {
@@ -86,9 +95,18 @@ impl Eligibility {
             return;
         }
         let is_blocked = |slot: Slot| !self.tripped.is_empty() && !self.breakers[slot].allows(now);
-        let is_healthy = |slot: Slot| workers.health[slot] == WorkerHealth::Healthy && !workers.is_in_cooldown(slot, now) && !is_blocked(slot);
-        eligible
-            .extend((0..workers.num_slots()).filter(|slot| if last_resort { is_serving(workers, *slot) } else { is_healthy(*slot) }));
+        let is_healthy = |slot: Slot| {
+            workers.health[slot] == WorkerHealth::Healthy
+                && !workers.is_in_cooldown(slot, now)
+                && !is_blocked(slot)
+        };
+        eligible.extend((0..workers.num_slots()).filter(|slot| {
+            if last_resort {
+                is_serving(workers, *slot)
+            } else {
+                is_healthy(*slot)
+            }
+        }));
     }
 
     /// Retains the workers on which the request fits, or none if all exceed the soft thresholds.
@@ -116,16 +134,29 @@ impl Eligibility {
         eligible.retain(|slot| {
             let slot = *slot;
             // The last token is always computed to produce logits.
-            let uncached = fast_max(tokens - f64::from(hits.get(slot).copied().unwrap_or(0)) * block_size, 1.0);
+            let uncached = fast_max(
+                tokens - f64::from(hits.get(slot).copied().unwrap_or(0)) * block_size,
+                1.0,
+            );
             // An overdue request may wait for blocks on any unsaturated worker.
-            let fits = uncached <= columns.available_blocks[slot] * block_size || request.overdue && columns.has_capacity[slot];
-            columns.free_seqs[slot] >= sequences && fits && !(any_backoff && self.is_backing_off(slot, now))
+            let fits = uncached <= columns.available_blocks[slot] * block_size
+                || request.overdue && columns.has_capacity[slot];
+            columns.free_seqs[slot] >= sequences
+                && fits
+                && !(any_backoff && self.is_backing_off(slot, now))
         });
     }
 
     /// Computes the KV blocks available to the request per slot: infinite if unlimited, and
     /// negative if the worker is unavailable or all are saturated.
-    pub(crate) fn available_blocks(&self, request: &SchedulingRequest<'_>, workers: &WorkerTable, eligible: &[Slot], now: Duration, available_blocks: &mut Vec<f64>) {
+    pub(crate) fn available_blocks(
+        &self,
+        request: &SchedulingRequest<'_>,
+        workers: &WorkerTable,
+        eligible: &[Slot],
+        now: Duration,
+        available_blocks: &mut Vec<f64>,
+    ) {
         available_blocks.clear();
         available_blocks.resize(workers.num_slots(), -1.0);
         if workers.thresholds().is_some() && !self.any_has_capacity(workers, eligible, now) {
@@ -134,17 +165,27 @@ impl Eligibility {
         let columns = &workers.columns;
         let sequences = request.num_choices.max(1);
         let any_backoff = workers.thresholds().is_some() && now < self.latest_backoff_end;
-        for slot in eligible.iter().copied().filter(|slot| !(any_backoff && self.is_backing_off(*slot, now))) {
+        for slot in eligible
+            .iter()
+            .copied()
+            .filter(|slot| !(any_backoff && self.is_backing_off(*slot, now)))
+        {
             if columns.free_seqs[slot] >= sequences || workers.thresholds().is_none() {
                 let may_wait_on_worker = request.overdue && columns.has_capacity[slot];
-                available_blocks[slot] = if may_wait_on_worker { f64::INFINITY } else { columns.available_blocks[slot] };
+                available_blocks[slot] = if may_wait_on_worker {
+                    f64::INFINITY
+                } else {
+                    columns.available_blocks[slot]
+                };
             }
         }
     }
 
     pub(crate) fn has_capacity(&self, workers: &WorkerTable, now: Duration) -> bool {
-        let is_available = |slot| is_serving(workers, slot) && self.slot_has_capacity(workers, slot, now);
-        workers.thresholds().is_none() || workers.columns.num_with_capacity > 0 && (0..workers.num_slots()).any(is_available)
+        let is_available =
+            |slot| is_serving(workers, slot) && self.slot_has_capacity(workers, slot, now);
+        workers.thresholds().is_none()
+            || workers.columns.num_with_capacity > 0 && (0..workers.num_slots()).any(is_available)
     }
 
     /// Returns the most common saturation reason, or `None` if any worker has capacity.
@@ -160,10 +201,18 @@ impl Eligibility {
             };
             counts[index] = (counts[index].0 + 1, Some(reason));
         }
-        counts.into_iter().max_by_key(|(count, _)| *count).and_then(|(_, reason)| reason)
+        counts
+            .into_iter()
+            .max_by_key(|(count, _)| *count)
+            .and_then(|(_, reason)| reason)
     }
 
-    pub(crate) fn record_dispatch(&mut self, slot: Slot, reservation: ReservationId, now: Duration) {
+    pub(crate) fn record_dispatch(
+        &mut self,
+        slot: Slot,
+        reservation: ReservationId,
+        now: Duration,
+    ) {
         if self.breakers[slot].record_dispatch(now) {
             self.probes[slot] = Some(reservation);
         }
@@ -198,12 +247,20 @@ impl Eligibility {
     }
 
     /// Iterates over open and half-open breakers.
-    pub(crate) fn open_breakers(&self, now: Duration) -> impl Iterator<Item = (Slot, BreakerState)> + '_ {
-        self.tripped.iter().map(move |slot| (*slot, self.breakers[*slot].state(now)))
+    pub(crate) fn open_breakers(
+        &self,
+        now: Duration,
+    ) -> impl Iterator<Item = (Slot, BreakerState)> + '_ {
+        self.tripped
+            .iter()
+            .map(move |slot| (*slot, self.breakers[*slot].state(now)))
     }
 
     fn update_tripped(&mut self, slot: Slot) {
-        match (self.tripped.binary_search(&slot), self.breakers[slot].is_closed()) {
+        match (
+            self.tripped.binary_search(&slot),
+            self.breakers[slot].is_closed(),
+        ) {
             (Ok(index), true) => {
                 self.tripped.remove(index);
             }
@@ -221,14 +278,23 @@ impl Eligibility {
     }
 
     fn any_has_capacity(&self, workers: &WorkerTable, slots: &[Slot], now: Duration) -> bool {
-        workers.columns.num_with_capacity > 0 && slots.iter().any(|slot| self.slot_has_capacity(workers, *slot, now))
+        workers.columns.num_with_capacity > 0
+            && slots
+                .iter()
+                .any(|slot| self.slot_has_capacity(workers, *slot, now))
     }
 }
 
 fn prompt_and_block_size(request: &SchedulingRequest<'_>) -> (f64, f64) {
-    (f64::from(request.prompt_tokens), f64::from(request.block_size.max(1)))
+    (
+        f64::from(request.prompt_tokens),
+        f64::from(request.block_size.max(1)),
+    )
 }
 
 fn is_serving(workers: &WorkerTable, slot: Slot) -> bool {
-    matches!(workers.health[slot], WorkerHealth::Healthy | WorkerHealth::Suspect)
+    matches!(
+        workers.health[slot],
+        WorkerHealth::Healthy | WorkerHealth::Suspect
+    )
 }

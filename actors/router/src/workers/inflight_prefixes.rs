@@ -5,13 +5,12 @@
 //! chunk does not count, because the next prompt may start in the same step. Prompts with
 //! transferred blocks are not tracked, since workers do not wait for those.
 
-use std::collections::HashMap;
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 
 use starling_ids::BlockHash;
 
-use crate::request::ReservationId;
 use super::table::Slot;
+use crate::request::ReservationId;
 
 /// Prompts tracked per first block. The oldest is evicted at the limit.
 pub(crate) const MAX_PROMPTS_PER_ROOT: usize = 32;
@@ -35,7 +34,9 @@ pub(crate) struct InflightPrefixes {
 
 impl InflightPrefixes {
     pub(crate) fn insert(&mut self, reservation: ReservationId, slot: Slot, chain: &[BlockHash]) {
-        let Some(root) = chain.first().copied() else { return };
+        let Some(root) = chain.first().copied() else {
+            return;
+        };
         if self.roots.len() >= MAX_ROOTS && !self.roots.contains_key(&root) {
             return;
         }
@@ -45,19 +46,33 @@ impl InflightPrefixes {
         {
             self.root_by_reservation.remove(&oldest.reservation);
         }
-        siblings.push_back(InflightPrompt { reservation, slot, chain: chain.into(), is_prefilled: false });
+        siblings.push_back(InflightPrompt {
+            reservation,
+            slot,
+            chain: chain.into(),
+            is_prefilled: false,
+        });
         self.root_by_reservation.insert(reservation, root);
     }
 
     pub(crate) fn mark_prefilled(&mut self, reservation: ReservationId) {
-        let siblings = self.root_by_reservation.get(&reservation).and_then(|root| self.roots.get_mut(root));
-        if let Some(prompt) = siblings.and_then(|prompts| prompts.iter_mut().find(|prompt| prompt.reservation == reservation)) {
+        let siblings = self
+            .root_by_reservation
+            .get(&reservation)
+            .and_then(|root| self.roots.get_mut(root));
+        if let Some(prompt) = siblings.and_then(|prompts| {
+            prompts
+                .iter_mut()
+                .find(|prompt| prompt.reservation == reservation)
+        }) {
             prompt.is_prefilled = true;
         }
     }
 
     pub(crate) fn remove(&mut self, reservation: ReservationId) {
-        let Some(root) = self.root_by_reservation.remove(&reservation) else { return };
+        let Some(root) = self.root_by_reservation.remove(&reservation) else {
+            return;
+        };
         if let Some(siblings) = self.roots.get_mut(&root) {
             siblings.retain(|prompt| prompt.reservation != reservation);
             if siblings.is_empty() {
@@ -68,12 +83,24 @@ impl InflightPrefixes {
 
     /// Calls `on_hit` with the slot and predicted hit blocks of each matching prompt. A slot may
     /// repeat.
-    pub(crate) fn for_each_hit(&self, chain: &[BlockHash], blocks_per_step: impl Fn(Slot) -> usize, mut on_hit: impl FnMut(Slot, u32)) {
-        let Some(siblings) = chain.first().and_then(|root| self.roots.get(root)) else { return };
+    pub(crate) fn for_each_hit(
+        &self,
+        chain: &[BlockHash],
+        blocks_per_step: impl Fn(Slot) -> usize,
+        mut on_hit: impl FnMut(Slot, u32),
+    ) {
+        let Some(siblings) = chain.first().and_then(|root| self.roots.get(root)) else {
+            return;
+        };
         for prompt in siblings {
             let mut depth = common_prefix_len(&prompt.chain, chain);
             if !prompt.is_prefilled {
-                depth = depth.min(prompt.chain.len().saturating_sub(blocks_per_step(prompt.slot)));
+                depth = depth.min(
+                    prompt
+                        .chain
+                        .len()
+                        .saturating_sub(blocks_per_step(prompt.slot)),
+                );
             }
             on_hit(prompt.slot, u32::try_from(depth).unwrap_or(u32::MAX));
         }
@@ -105,18 +132,14 @@ mod tests {
     use std::time::Duration;
 
     use proptest::prelude::*;
-    use starling_ids::Incarnation;
-    use starling_ids::NodeId;
-    use starling_ids::WorkerId;
+    use starling_ids::{Incarnation, NodeId, WorkerId};
+    use starling_protocol::disagg::KvTransferRate;
 
     use super::*;
-    use crate::request::SchedulingRequest;
     use crate::core::model_router::ModelRouter;
-    use crate::workers::table::ReportedLoad;
-    use crate::workers::table::WorkerLimits;
-    use crate::workers::table::WorkerHealth;
     use crate::policy::PolicyConfig;
-    use starling_protocol::disagg::KvTransferRate;
+    use crate::request::SchedulingRequest;
+    use crate::workers::table::{ReportedLoad, WorkerHealth, WorkerLimits};
 
     fn find_hits(inflight: &InflightPrefixes, chain: &[BlockHash]) -> Vec<(Slot, u32)> {
         let mut hits = Vec::new();
@@ -132,11 +155,17 @@ mod tests {
         inflight.insert(ReservationId(1), 3, &chain);
         assert_eq!(find_hits(&inflight, &branch), [(3, 5)]);
         assert_eq!(find_hits(&inflight, &branch[..2]), [(3, 2)]);
-        assert_eq!(find_hits(&inflight, &chain), [(3, 5)], "the last prefill chunk does not count yet");
+        assert_eq!(
+            find_hits(&inflight, &chain),
+            [(3, 5)],
+            "the last prefill chunk does not count yet"
+        );
         inflight.mark_prefilled(ReservationId(1));
         inflight.mark_prefilled(ReservationId(5));
         assert_eq!(find_hits(&inflight, &chain), [(3, 9)]);
-        assert!(find_hits(&inflight, &chain[1..]).is_empty() && find_hits(&inflight, &[]).is_empty());
+        assert!(
+            find_hits(&inflight, &chain[1..]).is_empty() && find_hits(&inflight, &[]).is_empty()
+        );
         inflight.insert(ReservationId(2), 1, &[]);
         inflight.remove(ReservationId(1));
         inflight.remove(ReservationId(1));
@@ -148,7 +177,10 @@ mod tests {
         let mut inflight = InflightPrefixes::default();
         let chain = [BlockHash(7), BlockHash(8)];
         (0..100).for_each(|index| inflight.insert(ReservationId(index), index as usize, &chain));
-        assert_eq!((inflight.len(), find_hits(&inflight, &chain).len()), (MAX_PROMPTS_PER_ROOT, MAX_PROMPTS_PER_ROOT));
+        assert_eq!(
+            (inflight.len(), find_hits(&inflight, &chain).len()),
+            (MAX_PROMPTS_PER_ROOT, MAX_PROMPTS_PER_ROOT)
+        );
         (0..100).for_each(|index| inflight.remove(ReservationId(index)));
         assert!(inflight.roots.is_empty() && inflight.len() == 0);
     }
@@ -157,44 +189,113 @@ mod tests {
     fn new_router() -> ModelRouter {
         let policy = PolicyConfig::default().build().expect("valid policy");
         let mut router = ModelRouter::new(policy, 1);
-        let link = KvTransferRate { block_bytes: 1_000, bytes_per_ms: 1e6 };
+        let link = KvTransferRate {
+            block_bytes: 1_000,
+            bytes_per_ms: 1e6,
+        };
         for index in 0..2 {
-            let limits = WorkerLimits { max_num_seqs: 16, max_waiting: 64, max_num_batched_tokens: 512, kv_blocks: 10_000, ..WorkerLimits::default() };
-            router.add_worker(&worker(index), Incarnation(1), limits, WorkerHealth::Healthy);
-            router.update_load(&worker(index), Incarnation(1), ReportedLoad { link, ..ReportedLoad::default() });
+            let limits = WorkerLimits {
+                max_num_seqs: 16,
+                max_waiting: 64,
+                max_num_batched_tokens: 512,
+                kv_blocks: 10_000,
+                ..WorkerLimits::default()
+            };
+            router.add_worker(
+                &worker(index),
+                Incarnation(1),
+                limits,
+                WorkerHealth::Healthy,
+            );
+            router.update_load(
+                &worker(index),
+                Incarnation(1),
+                ReportedLoad {
+                    link,
+                    ..ReportedLoad::default()
+                },
+            );
         }
         router
     }
 
     fn worker(index: u16) -> WorkerId {
-        WorkerId { node: NodeId::new("n").expect("name"), index }
+        WorkerId {
+            node: NodeId::new("n").expect("name"),
+            index,
+        }
     }
 
     #[test]
     fn inflight_prefixes_count_as_hits_but_are_not_pulled() {
         let mut router = new_router();
         let chain: Vec<BlockHash> = (1..200).map(BlockHash).collect();
-        let request = SchedulingRequest { prompt_tokens: 3_200, hashes: &chain, ..SchedulingRequest::default() };
-        let first = router.select_worker(&request, &[], Duration::ZERO).expect("a worker is available");
+        let request = SchedulingRequest {
+            prompt_tokens: 3_200,
+            hashes: &chain,
+            ..SchedulingRequest::default()
+        };
+        let first = router
+            .select_worker(&request, &[], Duration::ZERO)
+            .expect("a worker is available");
         let other = [worker(1 - first.worker.index)];
         // The last 512-token chunk counts only after the first token.
-        let second = router.select_worker(&SchedulingRequest { exclude: &other, ..request }, &[], Duration::ZERO).expect("a worker is available");
-        assert_eq!((&second.worker, second.hit_blocks), (&first.worker, 199 - 32));
+        let second = router
+            .select_worker(
+                &SchedulingRequest {
+                    exclude: &other,
+                    ..request
+                },
+                &[],
+                Duration::ZERO,
+            )
+            .expect("a worker is available");
+        assert_eq!(
+            (&second.worker, second.hit_blocks),
+            (&first.worker, 199 - 32)
+        );
         router.record_first_token(first.reservation);
-        let third = router.select_worker(&SchedulingRequest { exclude: &other, ..request }, &[], Duration::ZERO).expect("a worker is available");
+        let third = router
+            .select_worker(
+                &SchedulingRequest {
+                    exclude: &other,
+                    ..request
+                },
+                &[],
+                Duration::ZERO,
+            )
+            .expect("a worker is available");
         assert_eq!((&third.worker, third.hit_blocks), (&first.worker, 199));
         // Blocks that are not yet indexed are never pulled.
         let excluded = [first.worker.clone()];
-        let elsewhere = router.select_worker(&SchedulingRequest { exclude: &excluded, ..request }, &[], Duration::ZERO).expect("a worker is available");
+        let elsewhere = router
+            .select_worker(
+                &SchedulingRequest {
+                    exclude: &excluded,
+                    ..request
+                },
+                &[],
+                Duration::ZERO,
+            )
+            .expect("a worker is available");
         assert_eq!((elsewhere.hit_blocks, elsewhere.source), (0, None));
-        for reservation in [first.reservation, second.reservation, third.reservation, elsewhere.reservation] {
+        for reservation in [
+            first.reservation,
+            second.reservation,
+            third.reservation,
+            elsewhere.reservation,
+        ] {
             assert!(router.release(reservation));
         }
-        let later = router.select_worker(&request, &[], Duration::ZERO).expect("a worker is available");
+        let later = router
+            .select_worker(&request, &[], Duration::ZERO)
+            .expect("a worker is available");
         assert_eq!(later.hit_blocks, 0, "released prompts are not tracked");
         // Removing a worker drops its in-flight prompts.
         router.remove_worker(&later.worker);
-        let last = router.select_worker(&request, &[], Duration::ZERO).expect("a worker is available");
+        let last = router
+            .select_worker(&request, &[], Duration::ZERO)
+            .expect("a worker is available");
         assert_eq!((last.hit_blocks, last.worker == later.worker), (0, false));
     }
 

@@ -2,14 +2,14 @@
 //! thresholds.
 
 pub mod admission;
-pub mod step_time_model;
-pub mod rebalance;
-mod rate_estimate;
-pub(crate) mod inflight_prefixes;
+pub mod circuit_breaker;
+pub(crate) mod cost_columns;
 pub(crate) mod decayed_load;
 pub(crate) mod eligibility;
-pub mod table;
-pub(crate) mod cost_columns;
-pub mod circuit_breaker;
+pub(crate) mod inflight_prefixes;
 pub mod offloaded_hits;
 pub mod prefix_hits;
+mod rate_estimate;
+pub mod rebalance;
+pub mod step_time_model;
+pub mod table;

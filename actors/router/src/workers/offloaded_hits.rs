@@ -52,7 +52,11 @@ impl OffloadedHits {
     pub fn with_device_hits(self, hits: u32) -> Self {
         let promoted = hits.saturating_sub(self.device);
         let disk = self.disk.saturating_sub(promoted.saturating_sub(self.host));
-        Self { device: self.device.max(hits), host: self.host.saturating_sub(promoted), disk }
+        Self {
+            device: self.device.max(hits),
+            host: self.host.saturating_sub(promoted),
+            disk,
+        }
     }
 
     /// Returns the cumulative prefix lengths through the device, host and disk tiers.
@@ -70,15 +74,29 @@ impl OffloadedHits {
         let (host, disk) = (between(device, host), between(host, disk));
         // Ignore the rate of an unused tier, which may be NaN.
         let if_read = |blocks: u32, duration_ms: f64| if blocks > 0 { duration_ms } else { 0.0 };
-        let duration_ms = f64::from(host) * if_read(host, rates.host_ms) + f64::from(disk) * if_read(disk, rates.disk_ms);
-        TierReads { host, disk, wait_ms: if_read(disk, rates.disk_wait_ms), duration_ms }
+        let duration_ms = f64::from(host) * if_read(host, rates.host_ms)
+            + f64::from(disk) * if_read(disk, rates.disk_ms);
+        TierReads {
+            host,
+            disk,
+            wait_ms: if_read(disk, rates.disk_wait_ms),
+            duration_ms,
+        }
     }
 
     /// Returns the hits with the longer total prefix.
     #[must_use]
     pub fn longer(self, other: Self) -> Self {
-        let total_depth = |hits: &Self| hits.device.saturating_add(hits.host).saturating_add(hits.disk);
-        if total_depth(&other) > total_depth(&self) { other } else { self }
+        let total_depth = |hits: &Self| {
+            hits.device
+                .saturating_add(hits.host)
+                .saturating_add(hits.disk)
+        };
+        if total_depth(&other) > total_depth(&self) {
+            other
+        } else {
+            self
+        }
     }
 
     /// Plans to onboard up to `max_blocks`, using each tier only if it beats recomputing at
@@ -91,7 +109,10 @@ impl OffloadedHits {
         let mut add_if_faster = |blocks: u32, duration_ms: f64| {
             // A NaN rate fails the comparison.
             if blocks > 0 && duration_ms >= 0.0 && duration_ms < f64::from(blocks) * block_ms {
-                plan = OnboardPlan { blocks: plan.blocks + blocks, duration_ms: plan.duration_ms + duration_ms };
+                plan = OnboardPlan {
+                    blocks: plan.blocks + blocks,
+                    duration_ms: plan.duration_ms + duration_ms,
+                };
             }
         };
         add_if_faster(host, f64::from(host) * rates.host_ms);
@@ -106,38 +127,145 @@ mod tests {
 
     use super::*;
 
-    const RATES: TierRates = TierRates { host_ms: 0.1, disk_ms: 1.0, disk_wait_ms: 5.0, lends: true };
+    const RATES: TierRates = TierRates {
+        host_ms: 0.1,
+        disk_ms: 1.0,
+        disk_wait_ms: 5.0,
+        lends: true,
+    };
 
     #[test]
     fn tiers_slower_than_prefill_are_skipped() {
-        let hits = OffloadedHits { device: 4, host: 10, disk: 20 };
-        assert_eq!(hits.plan_onboard(RATES, 2.0, 99), OnboardPlan { blocks: 30, duration_ms: 1.0 + 25.0 });
-        assert_eq!(hits.plan_onboard(RATES, 1.1, 99), OnboardPlan { blocks: 10, duration_ms: 1.0 }, "reading takes 25 ms but recomputing 22 ms");
+        let hits = OffloadedHits {
+            device: 4,
+            host: 10,
+            disk: 20,
+        };
+        assert_eq!(
+            hits.plan_onboard(RATES, 2.0, 99),
+            OnboardPlan {
+                blocks: 30,
+                duration_ms: 1.0 + 25.0
+            }
+        );
+        assert_eq!(
+            hits.plan_onboard(RATES, 1.1, 99),
+            OnboardPlan {
+                blocks: 10,
+                duration_ms: 1.0
+            },
+            "reading takes 25 ms but recomputing 22 ms"
+        );
         assert_eq!(hits.plan_onboard(RATES, 0.05, 99), OnboardPlan::default());
-        assert_eq!(hits.plan_onboard(TierRates { disk_wait_ms: 60_000.0, ..RATES }, 2.0, 99).blocks, 10, "the disk hangs");
-        assert_eq!(hits.plan_onboard(TierRates { host_ms: f64::NAN, ..RATES }, 2.0, 99).blocks, 20);
-        assert_eq!(hits.plan_onboard(RATES, 2.0, 12), OnboardPlan { blocks: 10, duration_ms: 1.0 }, "two blocks are not worth a read");
+        assert_eq!(
+            hits.plan_onboard(
+                TierRates {
+                    disk_wait_ms: 60_000.0,
+                    ..RATES
+                },
+                2.0,
+                99
+            )
+            .blocks,
+            10,
+            "the disk hangs"
+        );
+        assert_eq!(
+            hits.plan_onboard(
+                TierRates {
+                    host_ms: f64::NAN,
+                    ..RATES
+                },
+                2.0,
+                99
+            )
+            .blocks,
+            20
+        );
+        assert_eq!(
+            hits.plan_onboard(RATES, 2.0, 12),
+            OnboardPlan {
+                blocks: 10,
+                duration_ms: 1.0
+            },
+            "two blocks are not worth a read"
+        );
     }
 
     #[test]
     fn reads_cover_only_requested_range() {
-        let hits = OffloadedHits { device: 4, host: 10, disk: 20 };
+        let hits = OffloadedHits {
+            device: 4,
+            host: 10,
+            disk: 20,
+        };
         assert_eq!(hits.depths(), [4, 14, 34]);
         assert_eq!(hits.plan_reads(RATES, 0, 4), TierReads::default());
-        assert_eq!(hits.plan_reads(RATES, 0, 14), TierReads { host: 10, disk: 0, wait_ms: 0.0, duration_ms: 1.0 });
-        assert_eq!(hits.plan_reads(RATES, 9, 34), TierReads { host: 5, disk: 20, wait_ms: 5.0, duration_ms: 0.5 + 20.0 });
-        assert_eq!(hits.plan_reads(RATES, 20, 30), TierReads { host: 0, disk: 10, wait_ms: 5.0, duration_ms: 10.0 });
+        assert_eq!(
+            hits.plan_reads(RATES, 0, 14),
+            TierReads {
+                host: 10,
+                disk: 0,
+                wait_ms: 0.0,
+                duration_ms: 1.0
+            }
+        );
+        assert_eq!(
+            hits.plan_reads(RATES, 9, 34),
+            TierReads {
+                host: 5,
+                disk: 20,
+                wait_ms: 5.0,
+                duration_ms: 0.5 + 20.0
+            }
+        );
+        assert_eq!(
+            hits.plan_reads(RATES, 20, 30),
+            TierReads {
+                host: 0,
+                disk: 10,
+                wait_ms: 5.0,
+                duration_ms: 10.0
+            }
+        );
         assert_eq!(hits.plan_reads(RATES, 30, 9), TierReads::default());
     }
 
     #[test]
     fn device_hits_reduce_offloaded_hits() {
-        let hits = OffloadedHits { device: 4, host: 10, disk: 20 };
+        let hits = OffloadedHits {
+            device: 4,
+            host: 10,
+            disk: 20,
+        };
         assert_eq!(hits.with_device_hits(3), hits);
-        assert_eq!(hits.with_device_hits(9), OffloadedHits { device: 9, host: 5, disk: 20 });
-        assert_eq!(hits.with_device_hits(16), OffloadedHits { device: 16, host: 0, disk: 18 });
-        assert!(!hits.with_device_hits(34).has_blocks() && !hits.with_device_hits(u32::MAX).has_blocks());
-        assert_eq!(hits.longer(OffloadedHits { device: 33, ..OffloadedHits::default() }), hits);
+        assert_eq!(
+            hits.with_device_hits(9),
+            OffloadedHits {
+                device: 9,
+                host: 5,
+                disk: 20
+            }
+        );
+        assert_eq!(
+            hits.with_device_hits(16),
+            OffloadedHits {
+                device: 16,
+                host: 0,
+                disk: 18
+            }
+        );
+        assert!(
+            !hits.with_device_hits(34).has_blocks()
+                && !hits.with_device_hits(u32::MAX).has_blocks()
+        );
+        assert_eq!(
+            hits.longer(OffloadedHits {
+                device: 33,
+                ..OffloadedHits::default()
+            }),
+            hits
+        );
         assert_eq!(OffloadedHits::default().longer(hits), hits);
     }
 

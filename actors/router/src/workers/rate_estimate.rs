@@ -10,7 +10,14 @@ pub(crate) struct MeanRates {
 
 impl Default for MeanRates {
     fn default() -> Self {
-        Self { sum: StepRates { prefill_ms_per_token: 0.0, decode_ms_per_sequence: 0.0, step_ms: 0.0 }, count: 0 }
+        Self {
+            sum: StepRates {
+                prefill_ms_per_token: 0.0,
+                decode_ms_per_sequence: 0.0,
+                step_ms: 0.0,
+            },
+            count: 0,
+        }
     }
 }
 
@@ -58,14 +65,26 @@ mod tests {
 
     #[test]
     fn similar_rates_snap_to_mean_and_outliers_do_not() {
-        let with_prefill_rate = |prefill_ms_per_token| StepRates { prefill_ms_per_token, ..StepRates::default() };
+        let with_prefill_rate = |prefill_ms_per_token| StepRates {
+            prefill_ms_per_token,
+            ..StepRates::default()
+        };
         let mut mean_rates = MeanRates::default();
         assert_eq!(mean_rates.mean(), StepRates::default());
-        [with_prefill_rate(0.9), with_prefill_rate(7.0), with_prefill_rate(1.0)].into_iter().for_each(|rates| mean_rates.replace(None, Some(rates)));
+        [
+            with_prefill_rate(0.9),
+            with_prefill_rate(7.0),
+            with_prefill_rate(1.0),
+        ]
+        .into_iter()
+        .for_each(|rates| mean_rates.replace(None, Some(rates)));
         mean_rates.replace(Some(with_prefill_rate(7.0)), Some(with_prefill_rate(1.1)));
         let mean = mean_rates.mean();
         assert!((mean.prefill_ms_per_token - 1.0).abs() < 1e-9);
-        assert_eq!(with_prefill_rate(0.9).snap_to(mean), with_prefill_rate(1.1).snap_to(mean));
+        assert_eq!(
+            with_prefill_rate(0.9).snap_to(mean),
+            with_prefill_rate(1.1).snap_to(mean)
+        );
         assert_eq!(with_prefill_rate(0.1).snap_to(mean), with_prefill_rate(0.1));
     }
 }

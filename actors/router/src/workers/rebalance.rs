@@ -61,22 +61,32 @@ pub struct Rebalancer {
 impl Rebalancer {
     /// Returns a migration off the slowest overloaded worker, if one is due.
     pub fn evaluate(&mut self, estimates: &[StepEstimate], now: Duration) -> Option<RebalancePlan> {
-        let num_slots = estimates.iter().map(|estimate| estimate.slot + 1).max().unwrap_or(0);
+        let num_slots = estimates
+            .iter()
+            .map(|estimate| estimate.slot + 1)
+            .max()
+            .unwrap_or(0);
         self.overloaded_since.resize(num_slots, None);
         let mut worst: Option<RebalancePlan> = None;
         for estimate in estimates {
-            let plan = best_target(estimates, estimate).filter(|plan| self.is_overloaded(estimate, plan));
+            let plan =
+                best_target(estimates, estimate).filter(|plan| self.is_overloaded(estimate, plan));
             let overloaded_since = &mut self.overloaded_since[estimate.slot];
             let Some(plan) = plan else {
                 *overloaded_since = None;
                 continue;
             };
-            let is_sustained = now.saturating_sub(*overloaded_since.get_or_insert(now)) >= STABILIZATION_WINDOW;
-            if is_sustained && worst.is_none_or(|worst| plan.source_step_ms > worst.source_step_ms) {
+            let is_sustained =
+                now.saturating_sub(*overloaded_since.get_or_insert(now)) >= STABILIZATION_WINDOW;
+            if is_sustained && worst.is_none_or(|worst| plan.source_step_ms > worst.source_step_ms)
+            {
                 worst = Some(plan);
             }
         }
-        if self.last_migration.is_some_and(|last_migration| now.saturating_sub(last_migration) < MIGRATION_INTERVAL) {
+        if self
+            .last_migration
+            .is_some_and(|last_migration| now.saturating_sub(last_migration) < MIGRATION_INTERVAL)
+        {
             return None;
         }
         self.last_migration = worst.map_or(self.last_migration, |_| Some(now));
@@ -84,16 +94,33 @@ impl Rebalancer {
     }
 
     fn is_overloaded(&self, estimate: &StepEstimate, plan: &RebalancePlan) -> bool {
-        let min_ratio = if self.overloaded_since[estimate.slot].is_some() { STOP_RATIO } else { START_RATIO };
+        let min_ratio = if self.overloaded_since[estimate.slot].is_some() {
+            STOP_RATIO
+        } else {
+            START_RATIO
+        };
         let has_backlog = estimate.waiting > 0;
-        estimate.running > 1 && (has_backlog || (plan.source_step_ms >= plan.target_step_ms * min_ratio && plan.source_step_ms - plan.target_step_ms >= MIN_GAIN_MS))
+        estimate.running > 1
+            && (has_backlog
+                || (plan.source_step_ms >= plan.target_step_ms * min_ratio
+                    && plan.source_step_ms - plan.target_step_ms >= MIN_GAIN_MS))
     }
 }
 
 fn best_target(estimates: &[StepEstimate], source: &StepEstimate) -> Option<RebalancePlan> {
-    let others = estimates.iter().filter(|other| other.slot != source.slot && other.accepts_migration && other.waiting == 0);
-    let target = others.min_by(|a, b| a.step_ms_with_extra_seq.total_cmp(&b.step_ms_with_extra_seq))?;
-    Some(RebalancePlan { source: source.slot, target: target.slot, source_step_ms: source.step_ms, target_step_ms: target.step_ms_with_extra_seq })
+    let others = estimates
+        .iter()
+        .filter(|other| other.slot != source.slot && other.accepts_migration && other.waiting == 0);
+    let target = others.min_by(|a, b| {
+        a.step_ms_with_extra_seq
+            .total_cmp(&b.step_ms_with_extra_seq)
+    })?;
+    Some(RebalancePlan {
+        source: source.slot,
+        target: target.slot,
+        source_step_ms: source.step_ms,
+        target_step_ms: target.step_ms_with_extra_seq,
+    })
 }
 
 #[cfg(test)]
@@ -104,7 +131,14 @@ mod tests {
 
     fn estimate(slot: Slot, running: u32) -> StepEstimate {
         let step = |running: u32| 8.0 + 4.0 * f64::from(running);
-        StepEstimate { slot, step_ms: step(running), step_ms_with_extra_seq: step(running + 1), running, waiting: 0, accepts_migration: running < 16 }
+        StepEstimate {
+            slot,
+            step_ms: step(running),
+            step_ms_with_extra_seq: step(running + 1),
+            running,
+            waiting: 0,
+            accepts_migration: running < 16,
+        }
     }
 
     fn millis(ms: u64) -> Duration {
@@ -126,32 +160,63 @@ mod tests {
         }
         assert_eq!(running, [8, 5], "40 ms vs. 32 ms is below the stop ratio");
         assert!(migration_times[0] >= 3_000, "{migration_times:?}");
-        assert!(migration_times.windows(2).all(|pair| pair[1] - pair[0] >= 500), "{migration_times:?}");
+        assert!(
+            migration_times
+                .windows(2)
+                .all(|pair| pair[1] - pair[0] >= 500),
+            "{migration_times:?}"
+        );
     }
 
     #[test]
     fn small_or_transient_imbalance_is_ignored() {
         let mut rebalancer = Rebalancer::default();
         for tick in 0..100u64 {
-            assert_eq!(rebalancer.evaluate(&[estimate(0, 7), estimate(1, 3)], millis(tick * 100)), None, "36 ms vs. 24 ms is below the start ratio");
+            assert_eq!(
+                rebalancer.evaluate(&[estimate(0, 7), estimate(1, 3)], millis(tick * 100)),
+                None,
+                "36 ms vs. 24 ms is below the start ratio"
+            );
         }
         for tick in 100..200u64 {
             // Periodic long prefills.
-            let busy = StepEstimate { step_ms: if tick % 20 < 10 { 400.0 } else { 16.0 }, ..estimate(0, 2) };
-            assert_eq!(rebalancer.evaluate(&[busy, estimate(1, 1)], millis(tick * 100)), None);
+            let busy = StepEstimate {
+                step_ms: if tick % 20 < 10 { 400.0 } else { 16.0 },
+                ..estimate(0, 2)
+            };
+            assert_eq!(
+                rebalancer.evaluate(&[busy, estimate(1, 1)], millis(tick * 100)),
+                None
+            );
         }
     }
 
     #[test]
     fn backlog_triggers_migration_unless_target_is_full() {
-        let backlogged = StepEstimate { waiting: 3, ..estimate(0, 16) };
+        let backlogged = StepEstimate {
+            waiting: 3,
+            ..estimate(0, 16)
+        };
         let mut rebalancer = Rebalancer::default();
-        let slow = StepEstimate { step_ms: 60.0, step_ms_with_extra_seq: 64.0, ..estimate(1, 4) };
-        let plans: Vec<_> = (0..40u64).filter_map(|tick| rebalancer.evaluate(&[backlogged, slow], millis(tick * 100))).collect();
-        assert!(!plans.is_empty(), "a backlog should trigger migration even to a slow target");
+        let slow = StepEstimate {
+            step_ms: 60.0,
+            step_ms_with_extra_seq: 64.0,
+            ..estimate(1, 4)
+        };
+        let plans: Vec<_> = (0..40u64)
+            .filter_map(|tick| rebalancer.evaluate(&[backlogged, slow], millis(tick * 100)))
+            .collect();
+        assert!(
+            !plans.is_empty(),
+            "a backlog should trigger migration even to a slow target"
+        );
         let mut rebalancer = Rebalancer::default();
         let full = estimate(1, 16);
-        assert!((0..40u64).all(|tick| rebalancer.evaluate(&[backlogged, full], millis(tick * 100)).is_none()));
+        assert!((0..40u64).all(|tick| {
+            rebalancer
+                .evaluate(&[backlogged, full], millis(tick * 100))
+                .is_none()
+        }));
     }
 
     proptest! {

@@ -65,9 +65,14 @@ impl LinearRegression {
         let covariance = self.xy / self.weight - x * y;
         // The prior weighs as much as a standard deviation of 5% of the mean.
         let prior_weight = (x / 20.0).powi(2).max(1e-9);
-        let slope = ((covariance + prior_weight * prior_slope(x, y)) / (variance + prior_weight)).max(0.0);
+        let slope =
+            ((covariance + prior_weight * prior_slope(x, y)) / (variance + prior_weight)).max(0.0);
         let intercept = y - slope * x;
-        if intercept >= 0.0 { (intercept, slope) } else { (0.0, (self.xy / self.xx.max(1e-9)).max(0.0)) }
+        if intercept >= 0.0 {
+            (intercept, slope)
+        } else {
+            (0.0, (self.xy / self.xx.max(1e-9)).max(0.0))
+        }
     }
 }
 
@@ -99,7 +104,10 @@ impl StepTimeModel {
             self.decode.observe(sampled_tokens, duration_ms);
         } else {
             let (intercept, slope) = self.decode_line();
-            self.prefill.observe(prefill_tokens, (duration_ms - intercept - slope * sampled_tokens).max(0.0));
+            self.prefill.observe(
+                prefill_tokens,
+                (duration_ms - intercept - slope * sampled_tokens).max(0.0),
+            );
         }
     }
 
@@ -112,7 +120,11 @@ impl StepTimeModel {
         let (step_ms, decode_ms_per_sequence) = self.decode_line();
         // With a constant prompt length, attribute all time to the slope.
         let (_, prefill_ms_per_token) = self.prefill.fit(|x, y| y / x.max(1.0));
-        StepRates { prefill_ms_per_token, decode_ms_per_sequence, step_ms }
+        StepRates {
+            prefill_ms_per_token,
+            decode_ms_per_sequence,
+            step_ms,
+        }
     }
 }
 
@@ -121,7 +133,11 @@ mod tests {
     use super::*;
 
     fn step(ms: f64, prefill_tokens: u64, sampled_tokens: u64) -> StepSample {
-        StepSample { duration: Duration::from_secs_f64(ms / 1_000.0), prefill_tokens, sampled_tokens }
+        StepSample {
+            duration: Duration::from_secs_f64(ms / 1_000.0),
+            prefill_tokens,
+            sampled_tokens,
+        }
     }
 
     #[test]
@@ -130,12 +146,22 @@ mod tests {
         for index in 0..4_000u64 {
             let prefill_tokens = (index % 3) * 100;
             let sampled_tokens = 1 + index % 8;
-            model.observe(step(7.0 + 0.25 * prefill_tokens as f64 + 0.5 * sampled_tokens as f64, prefill_tokens, sampled_tokens));
+            model.observe(step(
+                7.0 + 0.25 * prefill_tokens as f64 + 0.5 * sampled_tokens as f64,
+                prefill_tokens,
+                sampled_tokens,
+            ));
         }
         let rates = model.rates().expect("enough steps");
         assert!((rates.step_ms - 7.0).abs() < 0.2, "{rates:?}");
-        assert!((rates.prefill_ms_per_token - 0.25).abs() < 0.01, "{rates:?}");
-        assert!((rates.decode_ms_per_sequence - 0.5).abs() < 0.05, "{rates:?}");
+        assert!(
+            (rates.prefill_ms_per_token - 0.25).abs() < 0.01,
+            "{rates:?}"
+        );
+        assert!(
+            (rates.decode_ms_per_sequence - 0.5).abs() < 0.05,
+            "{rates:?}"
+        );
     }
 
     /// Simulates a short prompt in 1 of 5 steps and a long one in 1 of 15, with 16 ms of prefill
@@ -149,7 +175,11 @@ mod tests {
                 _ => 0,
             };
             let overhead_ms = if prefill_tokens > 0 { 16.0 } else { 0.0 };
-            model.observe(step(6.0 + overhead_ms + 0.015 * prefill_tokens as f64 + 0.1 * sampled_tokens as f64, prefill_tokens, sampled_tokens));
+            model.observe(step(
+                6.0 + overhead_ms + 0.015 * prefill_tokens as f64 + 0.1 * sampled_tokens as f64,
+                prefill_tokens,
+                sampled_tokens,
+            ));
         }
     }
 
@@ -158,9 +188,15 @@ mod tests {
         let mut model = StepTimeModel::default();
         run_conversations(&mut model, 1_500);
         let rates = model.rates().expect("enough steps");
-        assert!((0.0148..0.0155).contains(&rates.prefill_ms_per_token), "{rates:?}");
+        assert!(
+            (0.0148..0.0155).contains(&rates.prefill_ms_per_token),
+            "{rates:?}"
+        );
         assert!((rates.step_ms - 6.0).abs() < 0.3, "{rates:?}");
-        assert!((rates.decode_ms_per_sequence - 0.1).abs() < 0.02, "{rates:?}");
+        assert!(
+            (rates.decode_ms_per_sequence - 0.1).abs() < 0.02,
+            "{rates:?}"
+        );
     }
 
     #[test]
@@ -171,7 +207,11 @@ mod tests {
         run_conversations(&mut heavily_used, 5_000);
         let lightly_used = lightly_used.rates().expect("enough steps");
         let heavily_used = heavily_used.rates().expect("enough steps");
-        assert_eq!(lightly_used.snap_to(heavily_used), heavily_used, "{lightly_used:?}");
+        assert_eq!(
+            lightly_used.snap_to(heavily_used),
+            heavily_used,
+            "{lightly_used:?}"
+        );
     }
 
     #[test]
@@ -179,9 +219,18 @@ mod tests {
         let mut model = StepTimeModel::default();
         run_conversations(&mut model, 600);
         let before = model.rates().expect("enough steps");
-        (0..20_000u32).for_each(|index| model.observe(step(6.0 + 0.1 * f64::from(index % 9), 0, u64::from(index % 9).max(1))));
+        (0..20_000u32).for_each(|index| {
+            model.observe(step(
+                6.0 + 0.1 * f64::from(index % 9),
+                0,
+                u64::from(index % 9).max(1),
+            ))
+        });
         let after = model.rates().expect("enough steps");
-        assert!((before.prefill_ms_per_token - after.prefill_ms_per_token).abs() < 1e-9, "{before:?} {after:?}");
+        assert!(
+            (before.prefill_ms_per_token - after.prefill_ms_per_token).abs() < 1e-9,
+            "{before:?} {after:?}"
+        );
     }
 
     #[test]
@@ -191,7 +240,10 @@ mod tests {
             model.observe(step(30.0, 0, 1));
         }
         let rates = model.rates().expect("enough steps");
-        assert!((rates.step_ms + rates.decode_ms_per_sequence - 30.0).abs() < 0.1, "{rates:?}");
+        assert!(
+            (rates.step_ms + rates.decode_ms_per_sequence - 30.0).abs() < 0.1,
+            "{rates:?}"
+        );
     }
 
     #[test]
@@ -206,10 +258,20 @@ mod tests {
     #[test]
     fn rates_stay_finite_and_not_negative() {
         let mut model = StepTimeModel::default();
-        for (ms, prefill_tokens, sampled_tokens) in [(0.0, 0, 0), (0.0, 1, 1_000_000), (1.0, 0, 1), (5_000.0, 1, 0), (0.0, 9, 9)] {
+        for (ms, prefill_tokens, sampled_tokens) in [
+            (0.0, 0, 0),
+            (0.0, 1, 1_000_000),
+            (1.0, 0, 1),
+            (5_000.0, 1, 0),
+            (0.0, 9, 9),
+        ] {
             model.observe(step(ms, prefill_tokens, sampled_tokens));
             let rates = model.fit_rates();
-            for rate in [rates.step_ms, rates.prefill_ms_per_token, rates.decode_ms_per_sequence] {
+            for rate in [
+                rates.step_ms,
+                rates.prefill_ms_per_token,
+                rates.decode_ms_per_sequence,
+            ] {
                 assert!(rate.is_finite() && rate >= 0.0, "{rates:?}");
             }
         }

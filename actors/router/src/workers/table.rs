@@ -8,22 +8,17 @@ use std::hash::Hasher;
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_ids::Incarnation;
-use starling_ids::WorkerId;
+use starling_ids::{Incarnation, WorkerId};
+use starling_protocol::constraints::{Labels, TAINT_LABEL_PREFIX};
+use starling_protocol::disagg::{KvTransferRate, WorkerRole};
+use starling_protocol::load::{StepRates, TierRates};
 use twox_hash::XxHash3_64;
 
-use super::cost_columns::CostColumns;
-use super::decayed_load::DecayedLoad;
-use super::decayed_load::work_tokens;
-use crate::hash::mix;
 use super::admission::AdmissionThresholds;
+use super::cost_columns::CostColumns;
+use super::decayed_load::{DecayedLoad, work_tokens};
 use super::rate_estimate::MeanRates;
-use starling_protocol::constraints::Labels;
-use starling_protocol::constraints::TAINT_LABEL_PREFIX;
-use starling_protocol::disagg::KvTransferRate;
-use starling_protocol::disagg::WorkerRole;
-use starling_protocol::load::StepRates;
-use starling_protocol::load::TierRates;
+use crate::hash::mix;
 
 /// A worker's index in the columns of a [`WorkerTable`].
 pub type Slot = usize;
@@ -183,7 +178,13 @@ impl WorkerTable {
 
     /// Returns whether every slot holds a healthy worker that is not in cooldown.
     pub(crate) fn all_healthy(&self, now: Duration) -> bool {
-        now >= self.latest_cooldown_end && self.health.iter().filter(|health| **health != WorkerHealth::Healthy).count() == 0
+        now >= self.latest_cooldown_end
+            && self
+                .health
+                .iter()
+                .filter(|health| **health != WorkerHealth::Healthy)
+                .count()
+                == 0
     }
 
     /// Returns the in-flight sequences of all workers.
@@ -225,14 +226,28 @@ impl WorkerTable {
     pub(crate) fn refresh(&mut self, slot: Slot) {
         let report = &self.reports[slot];
         // Reservations undercount after a shard restart, and reports undercount when they are late.
-        let in_flight = (report.running + report.waiting + self.unreported_seqs[slot]).max(self.sequences[slot]);
+        let in_flight = (report.running + report.waiting + self.unreported_seqs[slot])
+            .max(self.sequences[slot]);
         let queued = self.queued_tokens(slot);
         let used_blocks = self.used_blocks(slot);
-        self.columns.refresh(slot, self.rates[slot], self.limits[slot], in_flight, queued, used_blocks);
-        let (available_blocks, has_capacity) = self.thresholds.map_or((u64::MAX, true), |(thresholds, block_size)| {
-            (thresholds.available_blocks(self, slot, block_size), thresholds.has_capacity(self, slot, block_size))
-        });
-        self.columns.set_capacity(slot, available_blocks, has_capacity);
+        self.columns.refresh(
+            slot,
+            self.rates[slot],
+            self.limits[slot],
+            in_flight,
+            queued,
+            used_blocks,
+        );
+        let (available_blocks, has_capacity) =
+            self.thresholds
+                .map_or((u64::MAX, true), |(thresholds, block_size)| {
+                    (
+                        thresholds.available_blocks(self, slot, block_size),
+                        thresholds.has_capacity(self, slot, block_size),
+                    )
+                });
+        self.columns
+            .set_capacity(slot, available_blocks, has_capacity);
     }
 
     /// Returns the thresholds and block size, or `None` if admission control is off.
@@ -265,8 +280,18 @@ impl WorkerTable {
         (self.recent_load.rank(slot), self.last_selected[slot])
     }
 
-    pub(crate) fn record_work(&mut self, slot: Slot, prefill_tokens: u64, output_tokens: f64, now: Duration) {
-        self.recent_load.add(slot, work_tokens(self.rates[slot], prefill_tokens, output_tokens), now);
+    pub(crate) fn record_work(
+        &mut self,
+        slot: Slot,
+        prefill_tokens: u64,
+        output_tokens: f64,
+        now: Duration,
+    ) {
+        self.recent_load.add(
+            slot,
+            work_tokens(self.rates[slot], prefill_tokens, output_tokens),
+            now,
+        );
     }
 
     /// Raises a recovered worker's recent load to the maximum, so that it does not attract a burst.
@@ -283,7 +308,9 @@ impl WorkerTable {
     /// Returns the index of a worker's labels in [`Self::label_sets`].
     #[must_use]
     pub fn label_set_id(&self, slot: Slot) -> usize {
-        self.label_set_ids.get(slot).map_or(usize::MAX, |set| *set as usize)
+        self.label_set_ids
+            .get(slot)
+            .map_or(usize::MAX, |set| *set as usize)
     }
 
     /// Iterates over the interned label sets in ID order. Some may be unused.
@@ -330,9 +357,21 @@ impl WorkerTable {
     }
 
     /// Adds or updates a worker. A new incarnation keeps the slot but resets its state.
-    pub(crate) fn insert(&mut self, worker: &WorkerId, incarnation: Incarnation, limits: WorkerLimits) -> Slot {
-        let slot = self.slots.get(worker).copied().or_else(|| self.vacant.pop()).unwrap_or_else(|| self.push_slot());
-        let is_registered = self.identities[slot].as_ref().is_some_and(|(id, current)| id == worker && *current == incarnation);
+    pub(crate) fn insert(
+        &mut self,
+        worker: &WorkerId,
+        incarnation: Incarnation,
+        limits: WorkerLimits,
+    ) -> Slot {
+        let slot = self
+            .slots
+            .get(worker)
+            .copied()
+            .or_else(|| self.vacant.pop())
+            .unwrap_or_else(|| self.push_slot());
+        let is_registered = self.identities[slot]
+            .as_ref()
+            .is_some_and(|(id, current)| id == worker && *current == incarnation);
         if !is_registered {
             self.reset_slot(slot);
             self.rates[slot] = self.mean_rates.mean();
@@ -433,7 +472,9 @@ impl WorkerTable {
 
     fn smooth_rates(&mut self, slot: Slot) {
         let mean = self.mean_rates.mean();
-        self.rates[slot] = self.reports[slot].rates.map_or(mean, |rates| rates.snap_to(mean));
+        self.rates[slot] = self.reports[slot]
+            .rates
+            .map_or(mean, |rates| rates.snap_to(mean));
     }
 }
 

@@ -11,41 +11,25 @@ use std::collections::BinaryHeap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_engine::EngineError;
-use starling_engine::LoadError;
-use starling_engine::LoadedModel;
-use starling_engine::ModelOptions;
-use starling_engine::simulated::SimulatedModel;
-use starling_engine::simulated::TimingModel;
-use starling_ids::BlockHash;
-use starling_ids::Incarnation;
-use starling_ids::NameError;
-use starling_ids::NodeId;
-use starling_ids::TokenId;
-use starling_ids::WorkerId;
+use events::{Event, ScheduledEvent};
+use starling_engine::simulated::{SimulatedModel, TimingModel};
+use starling_engine::{EngineError, LoadError, LoadedModel, ModelOptions};
+use starling_ids::{BlockHash, Incarnation, NameError, NodeId, TokenId, WorkerId};
 use starling_kv::events::KvEvent;
 use starling_kv::hash::HashSeed;
-use starling_kv::index::IndexError;
-use starling_kv::index::IndexLimits;
-use starling_kv::index::PrefixIndex;
-use starling_router::policy::PolicyError;
+use starling_kv::index::{IndexError, IndexLimits, PrefixIndex};
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::load::LoadReport;
-use starling_protocol::model::EngineLimits;
-use starling_protocol::model::ModelCard;
-use starling_protocol::model::VersionedModel;
+use starling_protocol::model::{EngineLimits, ModelCard, VersionedModel};
 use starling_protocol::routing::RequestProgress;
-use starling_router::catalog::Catalog;
-use starling_router::catalog::CatalogModel;
-use starling_router::catalog::CatalogWorker;
+use starling_router::catalog::{Catalog, CatalogModel, CatalogWorker};
 use starling_router::core::RouterCore;
+use starling_router::policy::PolicyError;
 use thiserror::Error;
 
-use crate::config::SimConfig;
 use super::trace::TraceRequest;
 use super::worker::SimWorker;
-use events::ScheduledEvent;
-use events::Event;
+use crate::config::SimConfig;
 
 /// Worker queue limit, high enough that no request is rejected.
 const MAX_WAITING: u32 = u32::MAX / 2;
@@ -204,18 +188,31 @@ impl<'a> SimCluster<'a> {
     /// Fails if the policy, model options or configuration are invalid.
     pub fn new(config: &'a SimConfig, trace: &'a [TraceRequest]) -> Result<Self, SimError> {
         validate(config, trace)?;
-        let context_length = trace.iter().map(|request| request.prompt_tokens + request.output_tokens + 1).max().unwrap_or(1).max(1_024);
+        let context_length = trace
+            .iter()
+            .map(|request| request.prompt_tokens + request.output_tokens + 1)
+            .max()
+            .unwrap_or(1)
+            .max(1_024);
         let options = model_options(config);
-        let model =
-            SimulatedModel::with_timing(&options, config.timing)?.with_context_length(context_length).with_blocks(config.kv_blocks);
+        let model = SimulatedModel::with_timing(&options, config.timing)?
+            .with_context_length(context_length)
+            .with_blocks(config.kv_blocks);
         let mut workers = Vec::with_capacity(config.workers);
         for number in 0..config.workers {
-            let id = WorkerId { node: NodeId::new(&format!("w{number}"))?, index: 0 };
+            let id = WorkerId {
+                node: NodeId::new(&format!("w{number}"))?,
+                index: 0,
+            };
             workers.push(SimWorker::new(id, model.core_engine()));
         }
-        let nodes: Vec<NodeId> =
-            (0..config.gateways).map(|index| NodeId::new(&format!("g{index}"))).collect::<Result<_, _>>()?;
-        let new_gateway = || Gateway { routers: nodes.clone(), inflight: vec![0; config.workers] };
+        let nodes: Vec<NodeId> = (0..config.gateways)
+            .map(|index| NodeId::new(&format!("g{index}")))
+            .collect::<Result<_, _>>()?;
+        let new_gateway = || Gateway {
+            routers: nodes.clone(),
+            inflight: vec![0; config.workers],
+        };
         let mut cluster = Self {
             config,
             trace,
@@ -224,15 +221,21 @@ impl<'a> SimCluster<'a> {
             next_seq: 0,
             model: VersionedModel::from_card(model.card()),
             catalog: Arc::new(build_catalog(config, model.card(), &workers)),
-            gateways: std::iter::repeat_with(new_gateway).take(config.gateways).collect(),
+            gateways: std::iter::repeat_with(new_gateway)
+                .take(config.gateways)
+                .collect(),
             routers: vec![RouterState::Standby; config.gateways],
             nodes,
             shards: Vec::new(),
             index: PrefixIndex::new(IndexLimits::default()),
-            subscriptions: (0..config.workers).map(|_| SubscriptionState::Synced).collect(),
+            subscriptions: (0..config.workers)
+                .map(|_| SubscriptionState::Synced)
+                .collect(),
             load_reports: vec![None; config.workers],
             workers,
-            requests: std::iter::repeat_with(RequestState::default).take(trace.len()).collect(),
+            requests: std::iter::repeat_with(RequestState::default)
+                .take(trace.len())
+                .collect(),
             next_arrival: 0,
             seed: model.card().hash_seed,
             context_length,
@@ -249,9 +252,14 @@ impl<'a> SimCluster<'a> {
     /// Registers the workers in the index and starts the router shards.
     fn init_routing(&mut self) -> Result<(), SimError> {
         for worker in &self.workers {
-            self.index.add_worker(worker.id.clone(), worker.incarnation)?;
+            self.index
+                .add_worker(worker.id.clone(), worker.incarnation)?;
         }
-        let num_shards = if self.config.per_gateway_routing { self.config.gateways } else { 1 };
+        let num_shards = if self.config.per_gateway_routing {
+            self.config.gateways
+        } else {
+            1
+        };
         for _ in 0..num_shards {
             self.start_shard()?;
         }
@@ -293,27 +301,47 @@ impl<'a> SimCluster<'a> {
                 progress(self.result.completion_times.len(), self.now);
             }
         }
-        let last = self.result.completion_times.last().copied().unwrap_or_default();
+        let last = self
+            .result
+            .completion_times
+            .last()
+            .copied()
+            .unwrap_or_default();
         Ok(SimResult {
             duration: last.saturating_sub(first_arrival.unwrap_or_default()),
             busy_time: self.workers.iter().map(|worker| worker.busy_time).collect(),
             failed: self.requests.iter().filter(|state| !state.done).count(),
-            completed: self.requests.into_iter().filter(|state| state.done).map(|state| state.stats).collect(),
+            completed: self
+                .requests
+                .into_iter()
+                .filter(|state| state.done)
+                .map(|state| state.stats)
+                .collect(),
             ..self.result
         })
     }
 
     fn schedule(&mut self, delay: Duration, event: Event) {
         self.next_seq += 1;
-        self.queue.push(Reverse(ScheduledEvent { at: self.now + delay, seq: self.next_seq, event }));
+        self.queue.push(Reverse(ScheduledEvent {
+            at: self.now + delay,
+            seq: self.next_seq,
+            event,
+        }));
     }
 
     /// Schedules the next request that has no dependencies.
     fn schedule_next_arrival(&mut self) {
-        while self.trace.get(self.next_arrival).is_some_and(|request| !request.dependencies.is_empty()) {
+        while self
+            .trace
+            .get(self.next_arrival)
+            .is_some_and(|request| !request.dependencies.is_empty())
+        {
             self.next_arrival += 1;
         }
-        let Some(request) = self.trace.get(self.next_arrival) else { return };
+        let Some(request) = self.trace.get(self.next_arrival) else {
+            return;
+        };
         let delay = match self.config.concurrency {
             Some(_) => Duration::ZERO,
             None => request.arrival_offset.saturating_sub(self.now),
@@ -326,12 +354,19 @@ impl<'a> SimCluster<'a> {
         match event {
             Event::Arrive(request) => {
                 self.on_arrival(request);
-                if self.config.concurrency.is_none() && self.trace[request].dependencies.is_empty() {
+                if self.config.concurrency.is_none() && self.trace[request].dependencies.is_empty()
+                {
                     self.schedule_next_arrival();
                 }
             }
-            Event::SendRouteRequest { request, attempt } => self.send_route_request(request, attempt),
-            Event::RouteRequestReceived { request, router, attempt } => self.on_route_request(request, router, attempt),
+            Event::SendRouteRequest { request, attempt } => {
+                self.send_route_request(request, attempt)
+            }
+            Event::RouteRequestReceived {
+                request,
+                router,
+                attempt,
+            } => self.on_route_request(request, router, attempt),
             Event::TickQueues { shard } => self.tick_queues(shard),
             Event::Submit { worker, request } => {
                 self.submit(worker, request);
@@ -341,8 +376,14 @@ impl<'a> SimCluster<'a> {
                 self.on_step_finished(worker);
                 self.step(worker)?;
             }
-            Event::WorkerUpdate { worker, events, report } => self.on_worker_update(worker, events, report)?,
-            Event::Admitted { request, number } => self.record_progress(request, RequestProgress::Admitted(number)),
+            Event::WorkerUpdate {
+                worker,
+                events,
+                report,
+            } => self.on_worker_update(worker, events, report)?,
+            Event::Admitted { request, number } => {
+                self.record_progress(request, RequestProgress::Admitted(number))
+            }
             Event::Prefilled(request) => self.record_progress(request, RequestProgress::Prefilled),
             Event::Completed(request) => {
                 self.on_completed(request);
@@ -372,8 +413,15 @@ fn build_catalog(config: &SimConfig, card: &ModelCard, workers: &[SimWorker]) ->
         suspect: false,
         labels: Arc::default(),
     });
-    let model = CatalogModel { card: card.clone(), bundle: None, workers: workers.collect() };
-    Catalog { models: [(VersionedModel::from_card(card), model)].into(), ..Catalog::default() }
+    let model = CatalogModel {
+        card: card.clone(),
+        bundle: None,
+        workers: workers.collect(),
+    };
+    Catalog {
+        models: [(VersionedModel::from_card(card), model)].into(),
+        ..Catalog::default()
+    }
 }
 
 fn model_options(config: &SimConfig) -> ModelOptions {
@@ -390,17 +438,28 @@ fn model_options(config: &SimConfig) -> ModelOptions {
 
 fn validate(config: &SimConfig, trace: &[TraceRequest]) -> Result<(), SimError> {
     if config.workers == 0 || config.gateways == 0 {
-        return Err(SimError::InvalidConfig("at least one worker and one gateway are needed".to_owned()));
+        return Err(SimError::InvalidConfig(
+            "at least one worker and one gateway are needed".to_owned(),
+        ));
     }
     if config.gateways == 1 && config.faults != crate::config::FaultSchedule::default() {
-        return Err(SimError::InvalidConfig("fault injection requires at least two gateways".to_owned()));
+        return Err(SimError::InvalidConfig(
+            "fault injection requires at least two gateways".to_owned(),
+        ));
     }
-    let longest = trace.iter().enumerate().max_by_key(|(_, request)| request.prompt_tokens + request.output_tokens);
-    let needed = longest.map_or(0, |(_, request)| (request.prompt_tokens + request.output_tokens + 1).div_ceil(crate::config::BLOCK_SIZE));
+    let longest = trace
+        .iter()
+        .enumerate()
+        .max_by_key(|(_, request)| request.prompt_tokens + request.output_tokens);
+    let needed = longest.map_or(0, |(_, request)| {
+        (request.prompt_tokens + request.output_tokens + 1).div_ceil(crate::config::BLOCK_SIZE)
+    });
     if needed > config.kv_blocks {
         let index = longest.map_or(0, |(index, _)| index + 1);
         let blocks = config.kv_blocks;
-        return Err(SimError::InvalidConfig(format!("request {index} needs {needed} KV blocks, a worker has {blocks}")));
+        return Err(SimError::InvalidConfig(format!(
+            "request {index} needs {needed} KV blocks, a worker has {blocks}"
+        )));
     }
     Ok(())
 }
@@ -408,7 +467,10 @@ fn validate(config: &SimConfig, trace: &[TraceRequest]) -> Result<(), SimError> 
 /// Returns the TTFT of a prompt with `uncached` tokens on an idle worker.
 #[must_use]
 pub fn unloaded_ttft_ms(timing: &TimingModel, uncached: u32, max_num_batched_tokens: u32) -> f64 {
-    timing.prefill_time(u64::from(uncached.max(1)), max_num_batched_tokens).as_secs_f64() * 1e3
+    timing
+        .prefill_time(u64::from(uncached.max(1)), max_num_batched_tokens)
+        .as_secs_f64()
+        * 1e3
 }
 
 /// Simulated workers never restart.

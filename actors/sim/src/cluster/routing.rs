@@ -6,22 +6,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_ids::BlockHash;
-use starling_ids::TokenId;
+use starling_balance::PickStrategy;
+use starling_ids::{BlockHash, TokenId};
 use starling_kv::hash::block_hashes;
 use starling_router::core::decision::RoutingDecision;
-use starling_balance::PickStrategy;
-use starling_router::sharding::rendezvous::rank_routers;
-use starling_router::sharding::rendezvous::partition_for;
+use starling_router::sharding::rendezvous::{partition_for, rank_routers};
 
-use super::SimCluster;
-use super::Event;
-use super::RouterState;
-use super::RequestStats;
-use super::unloaded_ttft_ms;
+use super::{Event, RequestStats, RouterState, SimCluster, unloaded_ttft_ms};
 use crate::config::BLOCK_SIZE;
-use crate::trace::mix;
-use crate::trace::write_tokens;
+use crate::trace::{mix, write_tokens};
 
 const VOCAB_SIZE: u32 = 256;
 const MAX_ROUTE_ATTEMPTS: usize = 2;
@@ -36,23 +29,45 @@ impl SimCluster<'_> {
         let slot = partition_for(None, None, 1);
         let alive = self.gateways[gateway].routers.clone();
         let index_of = |node| self.nodes.iter().position(|candidate| *candidate == node);
-        rank_routers(&self.model.name, slot, alive).into_iter().filter_map(index_of).collect()
+        rank_routers(&self.model.name, slot, alive)
+            .into_iter()
+            .filter_map(index_of)
+            .collect()
     }
 
     pub(super) fn on_arrival(&mut self, request: usize) {
         let spec = &self.trace[request];
         let tokens = self.build_prompt(request);
-        let parent_tokens = tokens.len() as u32 - spec.segments.iter().map(|segment| segment.tokens).sum::<u32>();
+        let parent_tokens = tokens.len() as u32
+            - spec
+                .segments
+                .iter()
+                .map(|segment| segment.tokens)
+                .sum::<u32>();
         let hashes: Arc<[BlockHash]> = block_hashes(self.seed, &tokens, BLOCK_SIZE as usize).into();
-        let stats = RequestStats { arrived_at: self.now, index: request, prompt_tokens: tokens.len() as u32, parent_tokens, ..RequestStats::default() };
+        let stats = RequestStats {
+            arrived_at: self.now,
+            index: request,
+            prompt_tokens: tokens.len() as u32,
+            parent_tokens,
+            ..RequestStats::default()
+        };
         let gateway = self.pick_gateway(request);
         let state = &mut self.requests[request];
         state.tokens = Some(tokens);
         state.hashes = hashes;
         state.stats = stats;
         state.gateway = gateway;
-        let delay = self.frozen_until(gateway).map_or(Duration::ZERO, |until| until - self.now);
-        self.schedule(delay, Event::SendRouteRequest { request, attempt: 0 });
+        let delay = self
+            .frozen_until(gateway)
+            .map_or(Duration::ZERO, |until| until - self.now);
+        self.schedule(
+            delay,
+            Event::SendRouteRequest {
+                request,
+                attempt: 0,
+            },
+        );
     }
 
     /// Concatenates the parent's prompt and output with the request's own segments.
@@ -66,7 +81,9 @@ impl SimCluster<'_> {
         }
         write_tokens(&spec.segments, VOCAB_SIZE, &mut tokens);
         for dependency in &spec.dependencies {
-            self.requests[*dependency].dependents.retain(|dependent| *dependent != request);
+            self.requests[*dependency]
+                .dependents
+                .retain(|dependent| *dependent != request);
             self.free_unused_tokens(*dependency);
         }
         tokens.into()
@@ -87,7 +104,9 @@ impl SimCluster<'_> {
         let sampled = (mix(self.config.seed ^ 0xba1a, request as u64) % count) as usize;
         match self.frozen {
             Some((gateway, from, until))
-                if gateway == sampled && (from + GATEWAY_EJECTION_DELAY..until).contains(&self.now) && count > 1 =>
+                if gateway == sampled
+                    && (from + GATEWAY_EJECTION_DELAY..until).contains(&self.now)
+                    && count > 1 =>
             {
                 (sampled + 1 + (mix(request as u64, 7) % (count - 1)) as usize) % count as usize
             }
@@ -98,7 +117,9 @@ impl SimCluster<'_> {
     /// Returns when `gateway` resumes, if it is currently frozen.
     pub(super) fn frozen_until(&self, gateway: usize) -> Option<Duration> {
         self.frozen
-            .filter(|(frozen, from, until)| *frozen == gateway && (*from..*until).contains(&self.now))
+            .filter(|(frozen, from, until)| {
+                *frozen == gateway && (*from..*until).contains(&self.now)
+            })
             .map(|(_, _, until)| until)
     }
 
@@ -108,10 +129,25 @@ impl SimCluster<'_> {
             self.route(request, gateway);
             return;
         }
-        match self.ranked_routers(gateway).get(attempt).filter(|_| attempt < MAX_ROUTE_ATTEMPTS) {
+        match self
+            .ranked_routers(gateway)
+            .get(attempt)
+            .filter(|_| attempt < MAX_ROUTE_ATTEMPTS)
+        {
             Some(router) => {
-                let delay = if *router == gateway { Duration::ZERO } else { self.config.network_latency };
-                self.schedule(delay, Event::RouteRequestReceived { request, router: *router, attempt });
+                let delay = if *router == gateway {
+                    Duration::ZERO
+                } else {
+                    self.config.network_latency
+                };
+                self.schedule(
+                    delay,
+                    Event::RouteRequestReceived {
+                        request,
+                        router: *router,
+                        attempt,
+                    },
+                );
             }
             None => self.route_fallback(request),
         }
@@ -123,14 +159,28 @@ impl SimCluster<'_> {
             RouterState::Active(shard) => self.route(request, shard),
             // These routers fail fast, so the gateway retries without a timeout.
             RouterState::Dead | RouterState::Standby | RouterState::Rebuilding => {
-                let delay = if is_local { Duration::ZERO } else { self.config.network_latency };
-                self.schedule(delay, Event::SendRouteRequest { request, attempt: attempt + 1 });
+                let delay = if is_local {
+                    Duration::ZERO
+                } else {
+                    self.config.network_latency
+                };
+                self.schedule(
+                    delay,
+                    Event::SendRouteRequest {
+                        request,
+                        attempt: attempt + 1,
+                    },
+                );
             }
         }
     }
 
     pub(super) fn on_routed(&mut self, request: usize, decision: &RoutingDecision) {
-        let worker = self.workers.iter().position(|worker| worker.id == decision.worker).unwrap_or_default();
+        let worker = self
+            .workers
+            .iter()
+            .position(|worker| worker.id == decision.worker)
+            .unwrap_or_default();
         let state = &mut self.requests[request];
         state.stats.worker = worker;
         state.stats.predicted_cached_tokens = decision.hit_blocks * BLOCK_SIZE;
@@ -141,19 +191,41 @@ impl SimCluster<'_> {
 
     /// Records the TTFT gap between the chosen and the best worker, using actual engine state.
     fn record_regret(&mut self, request: usize) {
-        let matches = self.index.matches(&self.requests[request].hashes, usize::MAX);
-        let RequestStats { worker: chosen, prompt_tokens, .. } = self.requests[request].stats;
+        let matches = self
+            .index
+            .matches(&self.requests[request].hashes, usize::MAX);
+        let RequestStats {
+            worker: chosen,
+            prompt_tokens,
+            ..
+        } = self.requests[request].stats;
         let ttft_ms = |index: usize| {
             let worker = &self.workers[index];
             let overlap = matches.iter().find(|hit| hit.worker == worker.id);
             let hit = overlap.map_or(0, |hit| hit.depth as u32 * BLOCK_SIZE);
-            let step_remaining = if worker.current_step.is_some() { worker.step_ends_at.saturating_sub(self.now) } else { Duration::ZERO };
+            let step_remaining = if worker.current_step.is_some() {
+                worker.step_ends_at.saturating_sub(self.now)
+            } else {
+                Duration::ZERO
+            };
             let queued =
-                u32::try_from(starling_engine::Engine::load(&worker.engine).prefill_tokens).unwrap_or(u32::MAX);
-            let prefill_tokens = prompt_tokens.saturating_sub(hit).max(1).saturating_add(queued);
-            step_remaining.as_secs_f64() * 1e3 + unloaded_ttft_ms(&self.config.timing, prefill_tokens, self.config.max_num_batched_tokens)
+                u32::try_from(starling_engine::Engine::load(&worker.engine).prefill_tokens)
+                    .unwrap_or(u32::MAX);
+            let prefill_tokens = prompt_tokens
+                .saturating_sub(hit)
+                .max(1)
+                .saturating_add(queued);
+            step_remaining.as_secs_f64() * 1e3
+                + unloaded_ttft_ms(
+                    &self.config.timing,
+                    prefill_tokens,
+                    self.config.max_num_batched_tokens,
+                )
         };
-        let best = (0..self.workers.len()).map(ttft_ms).min_by(f64::total_cmp).unwrap_or_default();
+        let best = (0..self.workers.len())
+            .map(ttft_ms)
+            .min_by(f64::total_cmp)
+            .unwrap_or_default();
         let regret = ttft_ms(chosen) - best;
         self.result.regrets_ms.push(regret);
     }
@@ -162,11 +234,20 @@ impl SimCluster<'_> {
         self.result.fallbacks += 1;
         let inflight = &self.gateways[self.requests[request].gateway].inflight;
         let reported = self.load_reports.iter().map(|latest| {
-            latest.as_ref().map_or(0, |(_, report)| report.load.running + report.load.waiting)
+            latest
+                .as_ref()
+                .map_or(0, |(_, report)| report.load.running + report.load.waiting)
         });
-        let loads: Vec<u32> = reported.zip(inflight).map(|(reported, inflight)| reported.max(*inflight)).collect();
+        let loads: Vec<u32> = reported
+            .zip(inflight)
+            .map(|(reported, inflight)| reported.max(*inflight))
+            .collect();
         let random = mix(self.config.seed ^ 0xfa11, request as u64);
-        let Some(worker) = PickStrategy::PowerOfTwoChoices(random).pick(loads.len(), |index| loads[index]) else { return };
+        let Some(worker) =
+            PickStrategy::PowerOfTwoChoices(random).pick(loads.len(), |index| loads[index])
+        else {
+            return;
+        };
         self.requests[request].stats.worker = worker;
         self.send_to_worker(request, 1);
     }
@@ -175,6 +256,9 @@ impl SimCluster<'_> {
         let state = &self.requests[request];
         let worker = state.stats.worker;
         self.gateways[state.gateway].inflight[worker] += 1;
-        self.schedule(self.config.network_latency * hops, Event::Submit { worker, request });
+        self.schedule(
+            self.config.network_latency * hops,
+            Event::Submit { worker, request },
+        );
     }
 }

@@ -2,22 +2,15 @@
 
 use std::sync::Arc;
 
-use starling_engine::SequenceDelta;
-use starling_engine::SequenceId;
-use starling_engine::SequenceRequest;
+use starling_engine::{SequenceDelta, SequenceId, SequenceRequest};
 use starling_ids::TokenId;
 use starling_kv::events::KvEvent;
 use starling_protocol::decision::RequestOutcome;
 use starling_protocol::load::LoadReport;
-use starling_protocol::sampling::SamplingParams;
-use starling_protocol::sampling::StopParams;
 use starling_protocol::routing::RequestProgress;
+use starling_protocol::sampling::{SamplingParams, StopParams};
 
-use super::SimCluster;
-use super::Event;
-use super::SubscriptionState;
-use super::WORKER_INCARNATION;
-use super::SimError;
+use super::{Event, SimCluster, SimError, SubscriptionState, WORKER_INCARNATION};
 
 impl SimCluster<'_> {
     pub(super) fn submit(&mut self, worker: usize, request: usize) {
@@ -43,8 +36,16 @@ impl SimCluster<'_> {
             structured_output: None,
         };
         // A rejected request never completes and counts as failed.
-        let Ok(admission_seq) = self.workers[worker].submit(sequence) else { return };
-        self.schedule(self.config.network_latency * 2, Event::Admitted { request, number: admission_seq });
+        let Ok(admission_seq) = self.workers[worker].submit(sequence) else {
+            return;
+        };
+        self.schedule(
+            self.config.network_latency * 2,
+            Event::Admitted {
+                request,
+                number: admission_seq,
+            },
+        );
         self.send_worker_update(worker, Vec::new());
     }
 
@@ -60,7 +61,9 @@ impl SimCluster<'_> {
     }
 
     pub(super) fn on_step_finished(&mut self, worker: usize) {
-        let Some(output) = self.workers[worker].end_step() else { return };
+        let Some(output) = self.workers[worker].end_step() else {
+            return;
+        };
         for delta in output.deltas {
             self.deliver(&delta);
         }
@@ -76,7 +79,9 @@ impl SimCluster<'_> {
         state.stats.cached_tokens += delta.cached_tokens.unwrap_or(0);
         state.num_output_tokens += delta.tokens.len() as u32;
         if !state.dependents.is_empty() {
-            state.output.extend(delta.tokens.iter().map(|token| token.id));
+            state
+                .output
+                .extend(delta.tokens.iter().map(|token| token.id));
         }
         let is_first = state.first_token_at.is_none();
         if is_first {
@@ -104,7 +109,10 @@ impl SimCluster<'_> {
     pub(super) fn on_completed(&mut self, request: usize) {
         self.result.completion_times.push(self.now);
         let state = &self.requests[request];
-        let outcome = RequestOutcome { answer_tokens: state.num_output_tokens, ..RequestOutcome::default() };
+        let outcome = RequestOutcome {
+            answer_tokens: state.num_output_tokens,
+            ..RequestOutcome::default()
+        };
         let gateway = state.gateway;
         let worker = state.stats.worker;
         self.record_progress(request, RequestProgress::Completed(outcome));
@@ -114,7 +122,10 @@ impl SimCluster<'_> {
         for dependent in self.requests[request].dependents.clone() {
             self.requests[dependent].pending_dependencies -= 1;
             if self.requests[dependent].pending_dependencies == 0 {
-                self.schedule(self.trace[dependent].arrival_offset, Event::Arrive(dependent));
+                self.schedule(
+                    self.trace[dependent].arrival_offset,
+                    Event::Arrive(dependent),
+                );
             }
         }
         self.free_unused_tokens(request);
@@ -127,7 +138,14 @@ impl SimCluster<'_> {
     fn send_worker_update(&mut self, worker: usize, events: Vec<KvEvent>) {
         let report = self.workers[worker].report(self.now).map(Box::new);
         if !events.is_empty() || report.is_some() {
-            self.schedule(self.config.network_latency, Event::WorkerUpdate { worker, events, report });
+            self.schedule(
+                self.config.network_latency,
+                Event::WorkerUpdate {
+                    worker,
+                    events,
+                    report,
+                },
+            );
         }
     }
 
@@ -142,13 +160,19 @@ impl SimCluster<'_> {
             SubscriptionState::Syncing(buffered) => buffered.extend(events),
             SubscriptionState::Synced => {
                 for event in &events {
-                    self.index.apply(&self.workers[worker].id, WORKER_INCARNATION, event)?;
+                    self.index
+                        .apply(&self.workers[worker].id, WORKER_INCARNATION, event)?;
                 }
             }
         }
         if let Some(report) = report {
             for core in self.shards.iter_mut().flatten() {
-                core.update_load(&self.workers[worker].id, WORKER_INCARNATION, self.now, &report);
+                core.update_load(
+                    &self.workers[worker].id,
+                    WORKER_INCARNATION,
+                    self.now,
+                    &report,
+                );
             }
             self.load_reports[worker] = Some((self.now, *report));
         }

@@ -1,31 +1,18 @@
 //! Drives the production [`RouterCore`] on the virtual clock.
 
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use starling_ids::BlockHash;
-use starling_ids::RequestId;
-use starling_ids::WorkerId;
-use starling_kv::index::CacheOwner;
-use starling_kv::index::Overlap;
-use starling_kv::index::PrefixIndex;
+use starling_ids::{BlockHash, RequestId, WorkerId};
+use starling_kv::index::{CacheOwner, Overlap, PrefixIndex};
 use starling_protocol::constraints::RoutingConstraints;
-use starling_protocol::routing::RequestProgress;
-use starling_protocol::routing::RouteRequest;
-use starling_router::core::Effect;
-use starling_router::core::QUEUE_TICK_INTERVAL;
-use starling_router::core::RouteId;
-use starling_router::core::RouteInput;
-use starling_router::core::RouterCore;
+use starling_protocol::routing::{RequestProgress, RouteRequest};
 use starling_router::core::decision::RoutingDecision;
 use starling_router::core::dispatch::CacheIndex;
+use starling_router::core::{Effect, QUEUE_TICK_INTERVAL, RouteId, RouteInput, RouterCore};
 use starling_router::policy::PolicyError;
 
-use super::SimCluster;
-use super::Event;
-use super::WORKER_INCARNATION;
-use super::RouterState;
+use super::{Event, RouterState, SimCluster, WORKER_INCARNATION};
 
 /// Long enough that no request expires, so that policies are compared on the latency of all
 /// requests.
@@ -54,7 +41,8 @@ impl SimCluster<'_> {
     pub(super) fn start_shard(&mut self) -> Result<usize, PolicyError> {
         let shard = self.shards.len();
         let seed = self.config.seed.wrapping_add(shard as u64);
-        let mut core = RouterCore::new(self.config.policy.clone(), self.config.queue.clone(), seed)?;
+        let mut core =
+            RouterCore::new(self.config.policy.clone(), self.config.queue.clone(), seed)?;
         core.update_catalog(self.catalog.clone());
         for (worker, latest) in self.workers.iter().zip(&self.load_reports) {
             if let Some((received_at, report)) = latest {
@@ -67,16 +55,26 @@ impl SimCluster<'_> {
 
     /// Stops a shard. Gateways resubmit its queued requests to the next router.
     pub(super) fn kill_shard(&mut self, shard: usize) {
-        let Some(core) = self.shards[shard].take() else { return };
+        let Some(core) = self.shards[shard].take() else {
+            return;
+        };
         let mut queued: Vec<_> = core.queued_routes().collect();
         queued.sort_unstable();
         for id in queued {
-            self.schedule(self.config.network_latency, Event::SendRouteRequest { request: id.0 as usize, attempt: 1 });
+            self.schedule(
+                self.config.network_latency,
+                Event::SendRouteRequest {
+                    request: id.0 as usize,
+                    attempt: 1,
+                },
+            );
         }
     }
 
     pub(super) fn route(&mut self, request: usize, shard: usize) {
-        let Some(core) = &mut self.shards[shard] else { return };
+        let Some(core) = &mut self.shards[shard] else {
+            return;
+        };
         let state = &mut self.requests[request];
         state.shard = Some(shard);
         let input = RouteInput {
@@ -104,20 +102,31 @@ impl SimCluster<'_> {
         };
         let started = Instant::now();
         let caches = IndexLookup(&self.index);
-        core.route(RouteId(request as u64), input, &caches.overlaps(&state.hashes), &caches, self.now);
+        core.route(
+            RouteId(request as u64),
+            input,
+            &caches.overlaps(&state.hashes),
+            &caches,
+            self.now,
+        );
         self.result.routing_time += started.elapsed();
         self.apply_effects(shard);
     }
 
     pub(super) fn record_progress(&mut self, request: usize, progress: RequestProgress) {
-        if let Some(core) = self.requests[request].shard.and_then(|shard| self.shards[shard].as_mut()) {
+        if let Some(core) = self.requests[request]
+            .shard
+            .and_then(|shard| self.shards[shard].as_mut())
+        {
             core.record_progress(RouteId(request as u64), progress, self.now);
         }
     }
 
     pub(super) fn release(&mut self, request: usize) {
         if let Some(shard) = self.requests[request].shard.take() {
-            self.dispatch(shard, |core, caches, now| core.release(RouteId(request as u64), caches, now));
+            self.dispatch(shard, |core, caches, now| {
+                core.release(RouteId(request as u64), caches, now)
+            });
         }
     }
 
@@ -128,8 +137,14 @@ impl SimCluster<'_> {
 
     /// Runs an operation that may dispatch queued requests. It counts as routing time if any are
     /// queued.
-    fn dispatch(&mut self, shard: usize, operation: impl FnOnce(&mut RouterCore, &IndexLookup<'_>, Duration)) {
-        let Some(core) = &mut self.shards[shard] else { return };
+    fn dispatch(
+        &mut self,
+        shard: usize,
+        operation: impl FnOnce(&mut RouterCore, &IndexLookup<'_>, Duration),
+    ) {
+        let Some(core) = &mut self.shards[shard] else {
+            return;
+        };
         let started = (core.num_queued() > 0).then(Instant::now);
         operation(core, &IndexLookup(&self.index), self.now);
         self.result.routing_time += started.map_or(Duration::ZERO, |started| started.elapsed());
@@ -137,12 +152,16 @@ impl SimCluster<'_> {
     }
 
     fn apply_effects(&mut self, shard: usize) {
-        while let Some(effect) = self.shards[shard].as_mut().and_then(RouterCore::poll_effect) {
+        while let Some(effect) = self.shards[shard]
+            .as_mut()
+            .and_then(RouterCore::poll_effect)
+        {
             match effect {
                 Effect::Routed(id, assignment) => {
                     let request = id.0 as usize;
                     let gateway = self.requests[request].gateway;
-                    let is_local = self.config.per_gateway_routing || self.routers[gateway] == RouterState::Active(shard);
+                    let is_local = self.config.per_gateway_routing
+                        || self.routers[gateway] == RouterState::Active(shard);
                     self.on_routed(request, &assignment.decision);
                     self.send_to_worker(request, if is_local { 1 } else { 2 });
                 }
@@ -152,7 +171,11 @@ impl SimCluster<'_> {
                 _ => {}
             }
         }
-        if !self.is_queue_timer_armed && self.shards[shard].as_ref().is_some_and(|core| core.num_queued() > 0) {
+        if !self.is_queue_timer_armed
+            && self.shards[shard]
+                .as_ref()
+                .is_some_and(|core| core.num_queued() > 0)
+        {
             self.is_queue_timer_armed = true;
             self.schedule(QUEUE_TICK_INTERVAL, Event::TickQueues { shard });
         }

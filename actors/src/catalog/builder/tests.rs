@@ -1,14 +1,10 @@
 use std::sync::Arc;
 
-use starling_cluster::discovery::Lifecycle;
-use starling_cluster::discovery::NodeRecord;
-use starling_cluster::discovery::NodeState;
+use starling_cluster::discovery::{Lifecycle, NodeRecord, NodeState};
+use starling_ids::{Incarnation, NodeId};
 use starling_kv::hash::HashSeed;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
 use starling_protocol::constraints::RoutingConstraints;
-use starling_protocol::model::EngineLimits;
-use starling_protocol::model::ModelCard;
+use starling_protocol::model::{EngineLimits, ModelCard};
 
 use super::*;
 
@@ -26,7 +22,12 @@ fn capabilities(model: &str, block_size: u32) -> Capabilities {
             hash_seed: HashSeed(1),
         },
         layout_digest: 1,
-        limits: EngineLimits { max_num_seqs: 8, max_waiting: 8, max_num_batched_tokens: 64, kv_blocks: 64 },
+        limits: EngineLimits {
+            max_num_seqs: 8,
+            max_waiting: 8,
+            max_num_batched_tokens: 64,
+            kv_blocks: 64,
+        },
     }
 }
 
@@ -34,12 +35,20 @@ fn worker(index: u16, lifecycle: Lifecycle, capabilities: &Capabilities) -> Inst
     Instance {
         model: Some(capabilities.card.id.clone()),
         card: Some(digest(capabilities)),
-        ..Instance::new(endpoints::worker_generate(index), InstanceKind::Worker, lifecycle)
+        ..Instance::new(
+            endpoints::worker_generate(index),
+            InstanceKind::Worker,
+            lifecycle,
+        )
     }
 }
 
 fn router() -> Instance {
-    Instance::new(endpoints::router_route(), InstanceKind::Router, Lifecycle::Serving)
+    Instance::new(
+        endpoints::router_route(),
+        InstanceKind::Router,
+        Lifecycle::Serving,
+    )
 }
 
 fn digest(capabilities: &Capabilities) -> BlobDigest {
@@ -47,33 +56,66 @@ fn digest(capabilities: &Capabilities) -> BlobDigest {
 }
 
 fn catalog_with_cards(nodes: Vec<NodeView>, cards: &[&Capabilities]) -> Catalog {
-    build_catalog(&Snapshot { nodes }, |requested| match cards.iter().find(|card| digest(card) == requested) {
-        Some(card) => CardState::Loaded(Arc::new((*card).clone())),
-        None if requested == BlobDigest([9; 32]) => CardState::Unreadable,
-        None => CardState::Missing,
+    build_catalog(&Snapshot { nodes }, |requested| {
+        match cards.iter().find(|card| digest(card) == requested) {
+            Some(card) => CardState::Loaded(Arc::new((*card).clone())),
+            None if requested == BlobDigest([9; 32]) => CardState::Unreadable,
+            None => CardState::Missing,
+        }
     })
 }
 
 fn node(name: &str, state: NodeState, instances: Vec<Instance>) -> NodeView {
     let node = NodeId::new(name).expect("name");
     let address = ([127, 0, 0, 1], 7).into();
-    let record = NodeRecord { version: 1, instances, ..NodeRecord::new(node, Incarnation(3), address) };
-    NodeView { record: Arc::new(record), state }
+    let record = NodeRecord {
+        version: 1,
+        instances,
+        ..NodeRecord::new(node, Incarnation(3), address)
+    };
+    NodeView {
+        record: Arc::new(record),
+        state,
+    }
 }
 
 #[test]
 fn model_is_listed_only_with_a_routable_worker() {
     let caps = capabilities("m", 16);
-    for lifecycle in [Lifecycle::Joining, Lifecycle::Warming, Lifecycle::Draining, Lifecycle::Drained, Lifecycle::Gone]
-    {
-        let nodes = vec![node("a", NodeState::Alive, vec![worker(0, lifecycle, &caps)])];
+    for lifecycle in [
+        Lifecycle::Joining,
+        Lifecycle::Warming,
+        Lifecycle::Draining,
+        Lifecycle::Drained,
+        Lifecycle::Gone,
+    ] {
+        let nodes = vec![node(
+            "a",
+            NodeState::Alive,
+            vec![worker(0, lifecycle, &caps)],
+        )];
         let catalog = catalog_with_cards(nodes, &[&caps]);
         assert!(catalog.models.is_empty(), "{lifecycle:?}");
-        assert!(catalog.announced.contains(&caps.card.id), "announced but not routable");
+        assert!(
+            catalog.announced.contains(&caps.card.id),
+            "announced but not routable"
+        );
     }
-    let unreachable = node("a", NodeState::Unreachable, vec![worker(0, Lifecycle::Serving, &caps)]);
-    assert!(catalog_with_cards(vec![unreachable], &[&caps]).models.is_empty());
-    let serving = node("a", NodeState::Alive, vec![worker(0, Lifecycle::Serving, &caps)]);
+    let unreachable = node(
+        "a",
+        NodeState::Unreachable,
+        vec![worker(0, Lifecycle::Serving, &caps)],
+    );
+    assert!(
+        catalog_with_cards(vec![unreachable], &[&caps])
+            .models
+            .is_empty()
+    );
+    let serving = node(
+        "a",
+        NodeState::Alive,
+        vec![worker(0, Lifecycle::Serving, &caps)],
+    );
     let catalog = catalog_with_cards(vec![serving], &[&caps]);
     let model = &catalog.models[&VersionedModel::from_card(&caps.card)];
     assert_eq!(model.workers[0].id.to_string(), "a/0");
@@ -95,17 +137,39 @@ fn workers_with_different_cards_serve_as_separate_versions() {
         let mut edited = base.clone();
         edit(&mut edited.card);
         let nodes = vec![
-            node("a", NodeState::Alive, vec![worker(0, Lifecycle::Serving, &edited)]),
-            node("m", NodeState::Alive, (0..3).map(|index| worker(index, Lifecycle::Serving, &base)).collect()),
+            node(
+                "a",
+                NodeState::Alive,
+                vec![worker(0, Lifecycle::Serving, &edited)],
+            ),
+            node(
+                "m",
+                NodeState::Alive,
+                (0..3)
+                    .map(|index| worker(index, Lifecycle::Serving, &base))
+                    .collect(),
+            ),
         ];
         let catalog = catalog_with_cards(nodes, &[&base, &edited]);
         let mut versions = catalog.eligible_versions(&base.card.id, &RoutingConstraints::default());
         versions.sort_by_key(|served| served.capacity);
-        let found: Vec<_> = versions.iter().map(|served| (&served.card, served.capacity)).collect();
+        let found: Vec<_> = versions
+            .iter()
+            .map(|served| (&served.card, served.capacity))
+            .collect();
         assert_eq!(found, [(&edited.card, 8), (&base.card, 24)]);
 
-        let worker = Some(WorkerId { node: NodeId::new("a").expect("name"), index: 0 });
-        let pinned = catalog.eligible_versions(&base.card.id, &RoutingConstraints { worker, ..RoutingConstraints::default() });
+        let worker = Some(WorkerId {
+            node: NodeId::new("a").expect("name"),
+            index: 0,
+        });
+        let pinned = catalog.eligible_versions(
+            &base.card.id,
+            &RoutingConstraints {
+                worker,
+                ..RoutingConstraints::default()
+            },
+        );
         assert_eq!(pinned, versions[..1]);
     }
 }
@@ -114,16 +178,32 @@ fn workers_with_different_cards_serve_as_separate_versions() {
 fn suspect_workers_are_flagged_and_suspect_routers_listed_separately() {
     let caps = capabilities("m", 16);
     let nodes = vec![
-        node("a", NodeState::Suspect, vec![router(), worker(0, Lifecycle::Serving, &caps)]),
-        node("b", NodeState::Alive, vec![router(), worker(0, Lifecycle::Serving, &caps)]),
+        node(
+            "a",
+            NodeState::Suspect,
+            vec![router(), worker(0, Lifecycle::Serving, &caps)],
+        ),
+        node(
+            "b",
+            NodeState::Alive,
+            vec![router(), worker(0, Lifecycle::Serving, &caps)],
+        ),
         node("c", NodeState::Unreachable, vec![router()]),
     ];
     let catalog = catalog_with_cards(nodes, &[&caps]);
-    let names = |nodes: &[NodeId]| nodes.iter().map(|node| node.as_str().to_owned()).collect::<Vec<_>>();
+    let names = |nodes: &[NodeId]| {
+        nodes
+            .iter()
+            .map(|node| node.as_str().to_owned())
+            .collect::<Vec<_>>()
+    };
     assert_eq!(names(&catalog.routers), ["b"]);
     assert_eq!(names(&catalog.suspect_routers), ["a"]);
-    let suspects: Vec<_> =
-        catalog.models[&VersionedModel::from_card(&caps.card)].workers.iter().map(|worker| worker.suspect).collect();
+    let suspects: Vec<_> = catalog.models[&VersionedModel::from_card(&caps.card)]
+        .workers
+        .iter()
+        .map(|worker| worker.suspect)
+        .collect();
     assert_eq!(suspects, [true, false]);
 }
 
@@ -139,17 +219,36 @@ fn worker_with_unreadable_card_is_rejected() {
 #[test]
 fn worker_with_unfetched_card_is_pending() {
     let caps = capabilities("m", 16);
-    let serving = || node("a", NodeState::Alive, vec![worker(0, Lifecycle::Serving, &caps)]);
+    let serving = || {
+        node(
+            "a",
+            NodeState::Alive,
+            vec![worker(0, Lifecycle::Serving, &caps)],
+        )
+    };
     let catalog = catalog_with_cards(vec![serving()], &[]);
     assert!(catalog.models.is_empty() && catalog.rejected.is_empty());
-    assert_eq!(catalog.missing_cards.into_iter().collect::<Vec<_>>(), [digest(&caps).0]);
+    assert_eq!(
+        catalog.missing_cards.into_iter().collect::<Vec<_>>(),
+        [digest(&caps).0]
+    );
     let mut partial = NodeRecord::clone(&serving().record);
     partial.partial = true;
     partial.instances[0].card = None;
-    let view = NodeView { record: Arc::new(partial), state: NodeState::Alive };
+    let view = NodeView {
+        record: Arc::new(partial),
+        state: NodeState::Alive,
+    };
     let catalog = catalog_with_cards(vec![view], &[&caps]);
-    assert!(catalog.models.is_empty() && catalog.rejected.is_empty() && catalog.missing_cards.is_empty());
-    assert!(catalog.announced.contains(&caps.card.id), "the model is known already");
+    assert!(
+        catalog.models.is_empty()
+            && catalog.rejected.is_empty()
+            && catalog.missing_cards.is_empty()
+    );
+    assert!(
+        catalog.announced.contains(&caps.card.id),
+        "the model is known already"
+    );
 }
 
 /// Regression test: requests were rejected immediately while model cards were still being fetched.
@@ -158,22 +257,56 @@ fn temporarily_unreachable_model_is_pending() {
     let caps = capabilities("m", 16);
     let model = &caps.card.id;
     let serving = |state| node("a", state, vec![worker(0, Lifecycle::Serving, &caps)]);
-    assert!(catalog_with_cards(vec![serving(NodeState::Alive)], &[]).is_pending(model), "the card is being fetched");
-    assert!(catalog_with_cards(vec![serving(NodeState::Unreachable)], &[&caps]).is_pending(model), "the link is reconnecting");
+    assert!(
+        catalog_with_cards(vec![serving(NodeState::Alive)], &[]).is_pending(model),
+        "the card is being fetched"
+    );
+    assert!(
+        catalog_with_cards(vec![serving(NodeState::Unreachable)], &[&caps]).is_pending(model),
+        "the link is reconnecting"
+    );
     let mut partial = NodeRecord::clone(&serving(NodeState::Alive).record);
     partial.partial = true;
     partial.instances[0].card = None;
-    let partial = NodeView { record: Arc::new(partial), state: NodeState::Alive };
-    assert!(catalog_with_cards(vec![partial], &[&caps]).is_pending(model), "the node record is partial");
-    let unsynced = NodeRecord { version: 0, ..NodeRecord::clone(&node("b", NodeState::Alive, Vec::new()).record) };
-    let unsynced = NodeView { record: Arc::new(unsynced), state: NodeState::Alive };
-    assert!(catalog_with_cards(vec![unsynced.clone()], &[]).is_pending(model), "no node record has arrived");
+    let partial = NodeView {
+        record: Arc::new(partial),
+        state: NodeState::Alive,
+    };
+    assert!(
+        catalog_with_cards(vec![partial], &[&caps]).is_pending(model),
+        "the node record is partial"
+    );
+    let unsynced = NodeRecord {
+        version: 0,
+        ..NodeRecord::clone(&node("b", NodeState::Alive, Vec::new()).record)
+    };
+    let unsynced = NodeView {
+        record: Arc::new(unsynced),
+        state: NodeState::Alive,
+    };
+    assert!(
+        catalog_with_cards(vec![unsynced.clone()], &[]).is_pending(model),
+        "no node record has arrived"
+    );
 
-    assert!(!catalog_with_cards(vec![serving(NodeState::Alive)], &[&caps]).is_pending(model), "the model is already routable");
+    assert!(
+        !catalog_with_cards(vec![serving(NodeState::Alive)], &[&caps]).is_pending(model),
+        "the model is already routable"
+    );
     let other = ModelId::new("other").expect("name");
-    assert!(!catalog_with_cards(vec![serving(NodeState::Alive), unsynced], &[&caps]).is_pending(&other), "no worker announces the model");
+    assert!(
+        !catalog_with_cards(vec![serving(NodeState::Alive), unsynced], &[&caps]).is_pending(&other),
+        "no worker announces the model"
+    );
     for lifecycle in [Lifecycle::Warming, Lifecycle::Draining, Lifecycle::Drained] {
-        let catalog = catalog_with_cards(vec![node("a", NodeState::Unreachable, vec![worker(0, lifecycle, &caps)])], &[&caps]);
+        let catalog = catalog_with_cards(
+            vec![node(
+                "a",
+                NodeState::Unreachable,
+                vec![worker(0, lifecycle, &caps)],
+            )],
+            &[&caps],
+        );
         assert!(!catalog.is_pending(model), "{lifecycle:?} may take minutes");
     }
 }

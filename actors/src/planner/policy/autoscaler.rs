@@ -8,25 +8,16 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use starling_ids::Incarnation;
-use starling_ids::WorkerId;
-
-use super::capacity::ReplicaCounts;
-use super::capacity::PhaseReplicas;
-use super::replica_estimate;
-use super::replica_estimate::ReplicaEstimate;
-use super::replica_estimate::RequestProfile;
-use super::load_predictor::LoadPredictor;
-use super::config::PlannerMode;
-use super::config::AutoscalerConfig;
-use super::observation::Observation;
-use super::observation::WorkerObservation;
-use super::decision::ScalingAction;
-use super::decision::ScalingDecision;
-use super::decision::LoadMetrics;
-use super::decision::Evaluation;
-use super::decision::request_rate;
+use starling_ids::{Incarnation, WorkerId};
 use starling_protocol::disagg::WorkerRole;
+
+use super::capacity::{PhaseReplicas, ReplicaCounts};
+use super::config::{AutoscalerConfig, PlannerMode};
+use super::decision::{Evaluation, LoadMetrics, ScalingAction, ScalingDecision, request_rate};
+use super::load_predictor::LoadPredictor;
+use super::observation::{Observation, WorkerObservation};
+use super::replica_estimate;
+use super::replica_estimate::{ReplicaEstimate, RequestProfile};
 
 /// Load ratio above which capacity is added.
 const SCALE_UP_THRESHOLD: f64 = 1.05;
@@ -119,14 +110,34 @@ impl Autoscaler {
         }
         let forecast = self.predictor.predict().max(request_rate(observation));
         let sustained_violation = self.violation_streak >= SUSTAINED_VIOLATION_INTERVALS;
-        let estimate = replica_estimate::estimate_replicas(observation, &self.profile, forecast, replicas, &self.config, sustained_violation);
+        let estimate = replica_estimate::estimate_replicas(
+            observation,
+            &self.profile,
+            forecast,
+            replicas,
+            &self.config,
+            sustained_violation,
+        );
         if has_metrics {
-            self.violation_streak = if estimate.ttft_missed || estimate.itl_missed { self.violation_streak.saturating_add(1) } else { 0 };
+            self.violation_streak = if estimate.ttft_missed || estimate.itl_missed {
+                self.violation_streak.saturating_add(1)
+            } else {
+                0
+            };
             if sustained_violation && self.violation_streak > 0 {
                 self.underprovisioned_at = Some((replicas.total(), forecast));
             }
-            self.history.push_back(DemandSample { demand: estimate.demand, steady_demand: estimate.steady_demand });
-            while self.history.len() > self.config.scale_down_intervals.max(self.config.scale_up_intervals).max(1) {
+            self.history.push_back(DemandSample {
+                demand: estimate.demand,
+                steady_demand: estimate.steady_demand,
+            });
+            while self.history.len()
+                > self
+                    .config
+                    .scale_down_intervals
+                    .max(self.config.scale_up_intervals)
+                    .max(1)
+            {
                 self.history.pop_front();
             }
         }
@@ -157,7 +168,11 @@ impl Autoscaler {
     /// Clears the pending action and backs off exponentially.
     pub fn on_action_failed(&mut self, now: Duration) {
         self.pending = None;
-        let backoff = self.config.cooldown() * RETRY_BACKOFF_COOLDOWNS.0.saturating_mul(1 << self.failures.min(16)).min(RETRY_BACKOFF_COOLDOWNS.1);
+        let backoff = self.config.cooldown()
+            * RETRY_BACKOFF_COOLDOWNS
+                .0
+                .saturating_mul(1 << self.failures.min(16))
+                .min(RETRY_BACKOFF_COOLDOWNS.1);
         self.failures = self.failures.saturating_add(1);
         self.retry_at = now + backoff;
         self.cooldown_until = self.cooldown_until.max(self.retry_at);
@@ -166,7 +181,9 @@ impl Autoscaler {
     /// Records that the hook or worker acknowledged the pending action.
     pub fn on_action_succeeded(&mut self, now: Duration) {
         self.failures = 0;
-        let Some(pending) = &mut self.pending else { return };
+        let Some(pending) = &mut self.pending else {
+            return;
+        };
         pending.acknowledged = true;
         if let ScalingAction::Scale { remove, .. } = &pending.action {
             // Drained workers serve no traffic, so there is no need to wait for them to exit.
@@ -180,11 +197,11 @@ impl Autoscaler {
 
     /// Marks the draining worker as idle and ready for removal.
     pub fn on_worker_drained(&mut self, worker: &WorkerId) {
-        let is_drain =
-            |pending: &PendingAction| matches!(&pending.action, ScalingAction::Drain { worker: target, .. } if target == worker);
+        let is_drain = |pending: &PendingAction| matches!(&pending.action, ScalingAction::Drain { worker: target, .. } if target == worker);
         if self.pending.as_ref().is_some_and(is_drain) {
             self.pending = None;
-            self.drained.push((worker.clone(), self.draining_incarnation));
+            self.drained
+                .push((worker.clone(), self.draining_incarnation));
         }
     }
 
@@ -198,10 +215,19 @@ impl Autoscaler {
     }
 
     /// Starts a cooldown on any replica change, and clears a converged or timed-out action.
-    fn observe_replicas(&mut self, replicas: ReplicaCounts, workers: &[WorkerObservation], now: Duration) {
+    fn observe_replicas(
+        &mut self,
+        replicas: ReplicaCounts,
+        workers: &[WorkerObservation],
+        now: Duration,
+    ) {
         // A drained worker that restarts serves requests again, which counts as a change.
         let drained = self.drained.len();
-        self.drained.retain(|(id, incarnation)| workers.iter().all(|observed| observed.id != *id || observed.incarnation == *incarnation));
+        self.drained.retain(|(id, incarnation)| {
+            workers
+                .iter()
+                .all(|observed| observed.id != *id || observed.incarnation == *incarnation)
+        });
         let before = self.last_replicas.replace(replicas);
         if before.is_some_and(|before| before != replicas) || self.drained.len() != drained {
             self.cooldown_until = self.cooldown_until.max(now + self.config.cooldown());
@@ -210,18 +236,21 @@ impl Autoscaler {
         let Some(pending) = &self.pending else { return };
         let converged = match &pending.action {
             ScalingAction::Hold => true,
-            ScalingAction::Switch { worker, to, .. } => {
-                workers.iter().find(|observed| observed.id == *worker).is_none_or(|observed| observed.role == *to)
-            }
+            ScalingAction::Switch { worker, to, .. } => workers
+                .iter()
+                .find(|observed| observed.id == *worker)
+                .is_none_or(|observed| observed.role == *to),
             ScalingAction::Scale { desired, .. } => {
                 // Only totals are compared, because roles can be switched later.
-                pending.acknowledged && ReplicaCounts::from_workers(workers).total() >= desired.total()
+                pending.acknowledged
+                    && ReplicaCounts::from_workers(workers).total() >= desired.total()
             }
             ScalingAction::Drain { .. } => false,
         };
         // Drains never time out; they last as long as the running requests.
         let is_drain = matches!(pending.action, ScalingAction::Drain { .. });
-        let expired = !is_drain && now.saturating_sub(pending.started_at) >= self.config.action_timeout();
+        let expired =
+            !is_drain && now.saturating_sub(pending.started_at) >= self.config.action_timeout();
         if converged || expired {
             self.finish_action(now);
         }
@@ -232,31 +261,51 @@ impl Autoscaler {
         self.cooldown_until = self.cooldown_until.max(now + self.config.cooldown());
     }
 
-    fn begin_action(&mut self, action: &ScalingAction, workers: &[WorkerObservation], now: Duration) {
+    fn begin_action(
+        &mut self,
+        action: &ScalingAction,
+        workers: &[WorkerObservation],
+        now: Duration,
+    ) {
         if self.should_apply(action) {
             if let ScalingAction::Drain { worker, .. } = action {
                 let observed = workers.iter().find(|observed| observed.id == *worker);
-                self.draining_incarnation = observed.map_or(Incarnation(0), |observed| observed.incarnation);
+                self.draining_incarnation =
+                    observed.map_or(Incarnation(0), |observed| observed.incarnation);
             }
             if let ScalingAction::Switch { from, to, .. } = action {
                 self.last_switch = Some((*from, *to, now));
             }
-            self.pending = Some(PendingAction { action: action.clone(), started_at: now, acknowledged: false });
+            self.pending = Some(PendingAction {
+                action: action.clone(),
+                started_at: now,
+                acknowledged: false,
+            });
         }
     }
 
     fn desired_replicas(&self, action: &ScalingAction, current: ReplicaCounts) -> ReplicaCounts {
         let target_of = |action: &ScalingAction| match action {
             ScalingAction::Hold => None,
-            ScalingAction::Switch { from, to, .. } => current.with_removed(*from).map(|replicas| replicas.with_added(*to)),
+            ScalingAction::Switch { from, to, .. } => current
+                .with_removed(*from)
+                .map(|replicas| replicas.with_added(*to)),
             ScalingAction::Scale { desired, .. } => Some(*desired),
             ScalingAction::Drain { role, .. } => current.with_removed(*role),
         };
         // On hold, keep reporting the pending action's target.
-        target_of(action).or_else(|| target_of(&self.pending.as_ref()?.action)).unwrap_or(current)
+        target_of(action)
+            .or_else(|| target_of(&self.pending.as_ref()?.action))
+            .unwrap_or(current)
     }
 
-    fn decide(&self, observation: &Observation, replicas: ReplicaCounts, estimate: &ReplicaEstimate, now: Duration) -> ScalingDecision {
+    fn decide(
+        &self,
+        observation: &Observation,
+        replicas: ReplicaCounts,
+        estimate: &ReplicaEstimate,
+        now: Duration,
+    ) -> ScalingDecision {
         if let Some(missing) = observation.missing.first() {
             return ScalingDecision::hold(missing.clone());
         }
@@ -267,39 +316,81 @@ impl Autoscaler {
         if !self.drained.is_empty() && now >= self.retry_at {
             let reason = "drain complete; replica is ready for termination".to_owned();
             let desired = ReplicaCounts::from_workers(&observation.workers);
-            let remove = self.drained.iter().map(|(worker, _)| worker.clone()).collect();
-            return ScalingDecision { action: ScalingAction::Scale { desired, remove }, reason };
+            let remove = self
+                .drained
+                .iter()
+                .map(|(worker, _)| worker.clone())
+                .collect();
+            return ScalingDecision {
+                action: ScalingAction::Scale { desired, remove },
+                reason,
+            };
         }
         if now < self.cooldown_until {
             let secs = (self.cooldown_until - now).as_secs_f64().ceil();
             return ScalingDecision::hold(format!("cooldown active: {secs} s remaining"));
         }
         if self.history.len() < self.config.scale_up_intervals {
-            return ScalingDecision::hold("waiting for metrics to fill the scale-up stabilization window");
+            return ScalingDecision::hold(
+                "waiting for metrics to fill the scale-up stabilization window",
+            );
         }
         let missing_role = self.role_under_minimum(replicas);
-        let min_demand = self.stabilized_demand(self.config.scale_up_intervals, |sample| sample.demand, PhaseReplicas::min);
+        let min_demand = self.stabilized_demand(
+            self.config.scale_up_intervals,
+            |sample| sample.demand,
+            PhaseReplicas::min,
+        );
         if missing_role.is_some() || replicas.load_ratio(min_demand) > SCALE_UP_THRESHOLD {
-            return self.scale_up(observation, now, replicas, missing_role, estimate, min_demand);
+            return self.scale_up(
+                observation,
+                now,
+                replicas,
+                missing_role,
+                estimate,
+                min_demand,
+            );
         }
         self.scale_down(observation, replicas)
     }
 
     /// Reduces the most recent `intervals` samples with `combine`.
-    fn stabilized_demand(&self, intervals: usize, select: fn(&DemandSample) -> PhaseReplicas, combine: fn(PhaseReplicas, PhaseReplicas) -> PhaseReplicas) -> PhaseReplicas {
-        self.history.iter().rev().take(intervals.max(1)).map(select).reduce(combine).unwrap_or_default()
+    fn stabilized_demand(
+        &self,
+        intervals: usize,
+        select: fn(&DemandSample) -> PhaseReplicas,
+        combine: fn(PhaseReplicas, PhaseReplicas) -> PhaseReplicas,
+    ) -> PhaseReplicas {
+        self.history
+            .iter()
+            .rev()
+            .take(intervals.max(1))
+            .map(select)
+            .reduce(combine)
+            .unwrap_or_default()
     }
 
     /// Returns the role to add if prefill or decode is under the minimum replica count.
     fn role_under_minimum(&self, replicas: ReplicaCounts) -> Option<WorkerRole> {
         let min = self.config.min_replicas.max(1);
         let is_disaggregated = replicas.is_disaggregated();
-        match (replicas.decode + replicas.both < min, replicas.prefill + replicas.both < min) {
+        match (
+            replicas.decode + replicas.both < min,
+            replicas.prefill + replicas.both < min,
+        ) {
             // If all workers have one role, they run both phases.
             (true, _) if replicas.prefill == replicas.total() && replicas.total() >= min => None,
             (_, true) if replicas.decode == replicas.total() && replicas.total() >= min => None,
-            (true, _) => Some(if is_disaggregated { WorkerRole::Decode } else { WorkerRole::Both }),
-            (_, true) => Some(if is_disaggregated { WorkerRole::Prefill } else { WorkerRole::Both }),
+            (true, _) => Some(if is_disaggregated {
+                WorkerRole::Decode
+            } else {
+                WorkerRole::Both
+            }),
+            (_, true) => Some(if is_disaggregated {
+                WorkerRole::Prefill
+            } else {
+                WorkerRole::Both
+            }),
             _ => None,
         }
     }
@@ -307,38 +398,63 @@ impl Autoscaler {
     /// Adds capacity by switching a role or adding replicas.
     fn scale_up(
         &self,
-        observation: &Observation, now: Duration,
-        replicas: ReplicaCounts, missing_role: Option<WorkerRole>,
+        observation: &Observation,
+        now: Duration,
+        replicas: ReplicaCounts,
+        missing_role: Option<WorkerRole>,
         estimate: &ReplicaEstimate,
         min_demand: PhaseReplicas,
     ) -> ScalingDecision {
-        let explain = || scale_up_reason(replicas, min_demand, estimate, missing_role, &self.config);
+        let explain =
+            || scale_up_reason(replicas, min_demand, estimate, missing_role, &self.config);
         let switch = self.best_role_switch(observation, now, replicas);
         let current = ReplicaCounts::from_workers(&observation.workers);
         let headroom = self.config.max_replicas.saturating_sub(current.total());
-        let is_sufficient = |after: ReplicaCounts| after.load_ratio(min_demand) <= 1.0 && missing_role.is_none_or(|_| self.role_under_minimum(after).is_none());
-        let can_grow = headroom > 0 && (self.config.can_scale || self.config.mode == PlannerMode::Advise);
+        let is_sufficient = |after: ReplicaCounts| {
+            after.load_ratio(min_demand) <= 1.0
+                && missing_role.is_none_or(|_| self.role_under_minimum(after).is_none())
+        };
+        let can_grow =
+            headroom > 0 && (self.config.can_scale || self.config.mode == PlannerMode::Advise);
         match switch {
             Some((after, action)) if is_sufficient(after) || !can_grow => {
                 let reason = format!("{}; switching the least-loaded worker", explain());
                 ScalingDecision { action, reason }
             }
-            _ if headroom == 0 => {
-                ScalingDecision::hold(format!("{}; scaling limited by max replicas ({})", explain(), self.config.max_replicas))
-            }
+            _ if headroom == 0 => ScalingDecision::hold(format!(
+                "{}; scaling limited by max replicas ({})",
+                explain(),
+                self.config.max_replicas
+            )),
             _ => {
                 // The hook counts processes, so the desired count includes unhealthy workers.
                 let unhealthy = observation.workers.iter().filter(|worker| !worker.healthy);
                 let grown = self.scale_up_target(replicas, missing_role, min_demand, headroom);
-                let desired = unhealthy.fold(grown, |desired, worker| desired.with_added(worker.role));
-                ScalingDecision { action: ScalingAction::Scale { desired, remove: Vec::new() }, reason: explain() }
+                let desired =
+                    unhealthy.fold(grown, |desired, worker| desired.with_added(worker.role));
+                ScalingDecision {
+                    action: ScalingAction::Scale {
+                        desired,
+                        remove: Vec::new(),
+                    },
+                    reason: explain(),
+                }
             }
         }
     }
 
     /// Adds replicas until demand is met or the step limit is reached.
-    fn scale_up_target(&self, mut replicas: ReplicaCounts, missing_role: Option<WorkerRole>, min_demand: PhaseReplicas, headroom: u32) -> ReplicaCounts {
-        let step = replicas.total().clamp(1, self.config.max_scale_up_step.max(1)).min(headroom);
+    fn scale_up_target(
+        &self,
+        mut replicas: ReplicaCounts,
+        missing_role: Option<WorkerRole>,
+        min_demand: PhaseReplicas,
+        headroom: u32,
+    ) -> ReplicaCounts {
+        let step = replicas
+            .total()
+            .clamp(1, self.config.max_scale_up_step.max(1))
+            .min(headroom);
         if let Some(role) = missing_role {
             return replicas.with_added(role);
         }
@@ -349,7 +465,9 @@ impl Autoscaler {
             let allocation = replicas.allocate(min_demand);
             let role = if !replicas.is_disaggregated() {
                 WorkerRole::Both
-            } else if min_demand.prefill * allocation.decode > min_demand.decode * allocation.prefill {
+            } else if min_demand.prefill * allocation.decode
+                > min_demand.decode * allocation.prefill
+            {
                 WorkerRole::Prefill
             } else {
                 WorkerRole::Decode
@@ -361,52 +479,93 @@ impl Autoscaler {
 
     /// Returns the eligible role switch with the lowest resulting load ratio. The backlog is
     /// ignored because it shifts between phases after a switch and would cause flapping.
-    fn best_role_switch(&self, observation: &Observation, now: Duration, replicas: ReplicaCounts) -> Option<(ReplicaCounts, ScalingAction)> {
+    fn best_role_switch(
+        &self,
+        observation: &Observation,
+        now: Duration,
+        replicas: ReplicaCounts,
+    ) -> Option<(ReplicaCounts, ScalingAction)> {
         // An unhealthy worker's load is unknown, so rebalancing is unsafe.
-        if !replicas.is_disaggregated() || observation.workers.iter().any(|worker| !worker.healthy) {
+        if !replicas.is_disaggregated() || observation.workers.iter().any(|worker| !worker.healthy)
+        {
             return None;
         }
-        let min_demand = self.stabilized_demand(self.config.scale_up_intervals, |sample| sample.steady_demand, PhaseReplicas::min);
-        let max_demand = self.stabilized_demand(self.config.scale_up_intervals, |sample| sample.steady_demand, PhaseReplicas::max);
+        let min_demand = self.stabilized_demand(
+            self.config.scale_up_intervals,
+            |sample| sample.steady_demand,
+            PhaseReplicas::min,
+        );
+        let max_demand = self.stabilized_demand(
+            self.config.scale_up_intervals,
+            |sample| sample.steady_demand,
+            PhaseReplicas::max,
+        );
         let reverses_last_switch = |from: WorkerRole, to: WorkerRole| {
-            let last = self.last_switch.filter(|(last_from, last_to, _)| (*last_to, *last_from) == (from, to));
-            last.is_some_and(|(.., switched_at)| now.saturating_sub(switched_at) < self.config.cooldown() * SWITCH_REVERSAL_COOLDOWNS)
+            let last = self
+                .last_switch
+                .filter(|(last_from, last_to, _)| (*last_to, *last_from) == (from, to));
+            last.is_some_and(|(.., switched_at)| {
+                now.saturating_sub(switched_at) < self.config.cooldown() * SWITCH_REVERSAL_COOLDOWNS
+            })
         };
         let try_switch = |from: WorkerRole, to: WorkerRole| {
             let after = replicas.with_removed(from)?.with_added(to);
             // Keep workers for each phase: the load ratio does not model the cost of losing
             // disaggregation.
             let is_eligible = after.meets_minimum(self.config.min_replicas.max(1))
-                && after.load_ratio(min_demand) <= replicas.load_ratio(min_demand) * MAX_SWITCH_LOAD_FACTOR
-                && after.load_ratio(max_demand) <= replicas.load_ratio(max_demand) * MAX_SWITCH_LOAD_FACTOR
+                && after.load_ratio(min_demand)
+                    <= replicas.load_ratio(min_demand) * MAX_SWITCH_LOAD_FACTOR
+                && after.load_ratio(max_demand)
+                    <= replicas.load_ratio(max_demand) * MAX_SWITCH_LOAD_FACTOR
                 && !reverses_last_switch(from, to);
             is_eligible.then_some((after, from, to))
         };
-        let to_dedicated = [(WorkerRole::Decode, WorkerRole::Prefill), (WorkerRole::Prefill, WorkerRole::Decode)];
+        let to_dedicated = [
+            (WorkerRole::Decode, WorkerRole::Prefill),
+            (WorkerRole::Prefill, WorkerRole::Decode),
+        ];
         // An aggregated worker never scores worse but weakens phase isolation, so it is the
         // fallback.
-        let to_aggregated = [(WorkerRole::Decode, WorkerRole::Both), (WorkerRole::Prefill, WorkerRole::Both)];
+        let to_aggregated = [
+            (WorkerRole::Decode, WorkerRole::Both),
+            (WorkerRole::Prefill, WorkerRole::Both),
+        ];
         let best = |switches: [(WorkerRole, WorkerRole); 2]| {
-            let candidates = switches.into_iter().filter_map(|(from, to)| try_switch(from, to));
-            candidates.min_by(|a, b| a.0.load_ratio(min_demand).total_cmp(&b.0.load_ratio(min_demand)))
+            let candidates = switches
+                .into_iter()
+                .filter_map(|(from, to)| try_switch(from, to));
+            candidates.min_by(|a, b| {
+                a.0.load_ratio(min_demand)
+                    .total_cmp(&b.0.load_ratio(min_demand))
+            })
         };
         let (after, from, to) = best(to_dedicated).or_else(|| best(to_aggregated))?;
-        let worker = least_loaded_worker(&observation.workers, from, false)?.id.clone();
+        let worker = least_loaded_worker(&observation.workers, from, false)?
+            .id
+            .clone();
         Some((after, ScalingAction::Switch { worker, from, to }))
     }
 
     /// Removes one replica if the rest cover peak demand over the stabilization window.
     fn scale_down(&self, observation: &Observation, replicas: ReplicaCounts) -> ScalingDecision {
-        let max_demand = self.stabilized_demand(self.config.scale_down_intervals, |sample| sample.demand, PhaseReplicas::max);
+        let max_demand = self.stabilized_demand(
+            self.config.scale_down_intervals,
+            |sample| sample.demand,
+            PhaseReplicas::max,
+        );
         let try_remove = |role: WorkerRole| {
             let after = replicas.with_removed(role)?;
             let is_sufficient = after.total() >= self.config.min_replicas.max(1)
-                && (after.meets_minimum(self.config.min_replicas.max(1)) || (!replicas.meets_minimum(self.config.min_replicas.max(1)) && after.total() > 0))
+                && (after.meets_minimum(self.config.min_replicas.max(1))
+                    || (!replicas.meets_minimum(self.config.min_replicas.max(1))
+                        && after.total() > 0))
                 && after.load_ratio(max_demand) <= SCALE_DOWN_THRESHOLD;
             is_sufficient.then_some((after, role))
         };
-        let best =
-            ROLES.into_iter().filter_map(try_remove).min_by(|a, b| a.0.load_ratio(max_demand).total_cmp(&b.0.load_ratio(max_demand)));
+        let best = ROLES.into_iter().filter_map(try_remove).min_by(|a, b| {
+            a.0.load_ratio(max_demand)
+                .total_cmp(&b.0.load_ratio(max_demand))
+        });
         let Some((after, role)) = best else {
             return ScalingDecision::hold("current replicas match desired replicas");
         };
@@ -414,7 +573,9 @@ impl Autoscaler {
             && after.total() <= count
             && self.predictor.predict() > rate * SCALE_DOWN_THRESHOLD
         {
-            return ScalingDecision::hold(format!("scale-down blocked: {count} replicas missed a latency target at {rate:.1} requests/s"));
+            return ScalingDecision::hold(format!(
+                "scale-down blocked: {count} replicas missed a latency target at {rate:.1} requests/s"
+            ));
         }
         if self.history.len() < self.config.scale_down_intervals {
             return ScalingDecision::hold(format!(
@@ -433,24 +594,58 @@ impl Autoscaler {
             max_demand.decode
         );
         if !(self.config.mode == PlannerMode::Act && self.config.can_scale) {
-            return ScalingDecision { action: ScalingAction::Scale { desired: after, remove: Vec::new() }, reason: explanation };
+            return ScalingDecision {
+                action: ScalingAction::Scale {
+                    desired: after,
+                    remove: Vec::new(),
+                },
+                reason: explanation,
+            };
         }
         match least_loaded_worker(&observation.workers, role, true) {
-            Some(worker) => ScalingDecision { action: ScalingAction::Drain { worker: worker.id.clone(), role }, reason: explanation },
-            None => ScalingDecision::hold(format!("{explanation}; scale-down blocked: no replica runs in a dedicated process")),
+            Some(worker) => ScalingDecision {
+                action: ScalingAction::Drain {
+                    worker: worker.id.clone(),
+                    role,
+                },
+                reason: explanation,
+            },
+            None => ScalingDecision::hold(format!(
+                "{explanation}; scale-down blocked: no replica runs in a dedicated process"
+            )),
         }
     }
 }
 
-fn least_loaded_worker(workers: &[WorkerObservation], role: WorkerRole, require_removable: bool) -> Option<&WorkerObservation> {
-    let candidates =
-        workers.iter().filter(|worker| worker.role == role && worker.healthy && (worker.removable || !require_removable));
-    candidates.min_by_key(|worker| (worker.running + worker.waiting, worker.queued_tokens, worker.id.clone()))
+fn least_loaded_worker(
+    workers: &[WorkerObservation],
+    role: WorkerRole,
+    require_removable: bool,
+) -> Option<&WorkerObservation> {
+    let candidates = workers.iter().filter(|worker| {
+        worker.role == role && worker.healthy && (worker.removable || !require_removable)
+    });
+    candidates.min_by_key(|worker| {
+        (
+            worker.running + worker.waiting,
+            worker.queued_tokens,
+            worker.id.clone(),
+        )
+    })
 }
 
-fn scale_up_reason(replicas: ReplicaCounts, min_demand: PhaseReplicas, estimate: &ReplicaEstimate, missing_role: Option<WorkerRole>, config: &AutoscalerConfig) -> String {
+fn scale_up_reason(
+    replicas: ReplicaCounts,
+    min_demand: PhaseReplicas,
+    estimate: &ReplicaEstimate,
+    missing_role: Option<WorkerRole>,
+    config: &AutoscalerConfig,
+) -> String {
     if missing_role.is_some() {
-        return format!("prefill or decode replicas below min replicas ({}); current: {replicas}", config.min_replicas.max(1));
+        return format!(
+            "prefill or decode replicas below min replicas ({}); current: {replicas}",
+            config.min_replicas.max(1)
+        );
     }
     let violation = match (estimate.ttft_missed, estimate.itl_missed) {
         (true, true) => "TTFT and ITL above target: ",
@@ -468,10 +663,16 @@ fn scale_up_reason(replicas: ReplicaCounts, min_demand: PhaseReplicas, estimate:
             "{violation}prefill needs {prefill:.1} replicas (current: {p:.1}), decode needs {decode:.1} (current: {d:.1})"
         );
     }
-    format!("{violation}prefill needs {prefill:.1} replicas, decode needs {decode:.1} (current: {replicas})")
+    format!(
+        "{violation}prefill needs {prefill:.1} replicas, decode needs {decode:.1} (current: {replicas})"
+    )
 }
 
 /// JSON cannot represent an infinite load ratio.
 fn clamp_finite(load_ratio: f64) -> f64 {
-    if load_ratio.is_finite() { load_ratio } else { 1e9 }
+    if load_ratio.is_finite() {
+        load_ratio
+    } else {
+        1e9
+    }
 }

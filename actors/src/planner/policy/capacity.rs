@@ -3,11 +3,10 @@
 //! Aggregated workers are divided fractionally between the phases. If one phase has no workers, the
 //! other phase's workers count as aggregated.
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
+use starling_protocol::disagg::WorkerRole;
 
 use super::observation::WorkerObservation;
-use starling_protocol::disagg::WorkerRole;
 
 /// A model's replica counts by role.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -33,13 +32,19 @@ impl PhaseReplicas {
     /// Returns the per-phase minimum.
     #[must_use]
     pub fn min(self, other: Self) -> Self {
-        Self { prefill: self.prefill.min(other.prefill), decode: self.decode.min(other.decode) }
+        Self {
+            prefill: self.prefill.min(other.prefill),
+            decode: self.decode.min(other.decode),
+        }
     }
 
     /// Returns the per-phase maximum.
     #[must_use]
     pub fn max(self, other: Self) -> Self {
-        Self { prefill: self.prefill.max(other.prefill), decode: self.decode.max(other.decode) }
+        Self {
+            prefill: self.prefill.max(other.prefill),
+            decode: self.decode.max(other.decode),
+        }
     }
 }
 
@@ -47,13 +52,20 @@ impl ReplicaCounts {
     /// Counts healthy workers.
     #[must_use]
     pub fn from_healthy(workers: &[WorkerObservation]) -> Self {
-        workers.iter().filter(|worker| worker.healthy).fold(Self::default(), |replicas, worker| replicas.with_added(worker.role))
+        workers
+            .iter()
+            .filter(|worker| worker.healthy)
+            .fold(Self::default(), |replicas, worker| {
+                replicas.with_added(worker.role)
+            })
     }
 
     /// Counts all workers, including unhealthy ones.
     #[must_use]
     pub fn from_workers(workers: &[WorkerObservation]) -> Self {
-        workers.iter().fold(Self::default(), |replicas, worker| replicas.with_added(worker.role))
+        workers.iter().fold(Self::default(), |replicas, worker| {
+            replicas.with_added(worker.role)
+        })
     }
 
     /// Returns the count across all roles.
@@ -133,7 +145,10 @@ impl ReplicaCounts {
         } else {
             both / 2.0
         };
-        PhaseReplicas { prefill: prefill + both - to_decode, decode: decode + to_decode }
+        PhaseReplicas {
+            prefill: prefill + both - to_decode,
+            decode: decode + to_decode,
+        }
     }
 
     /// Returns demand divided by capacity for the busier phase. The ratio exceeds 1 under overload
@@ -141,7 +156,13 @@ impl ReplicaCounts {
     #[must_use]
     pub fn load_ratio(self, demand: PhaseReplicas) -> f64 {
         let allocation = self.allocate(demand);
-        let ratio = |demand: f64, available: f64| if demand <= 0.0 { 0.0 } else { demand / available };
+        let ratio = |demand: f64, available: f64| {
+            if demand <= 0.0 {
+                0.0
+            } else {
+                demand / available
+            }
+        };
         ratio(demand.prefill, allocation.prefill).max(ratio(demand.decode, allocation.decode))
     }
 
@@ -171,16 +192,26 @@ mod tests {
     }
 
     fn replicas(both: u32, prefill: u32, decode: u32) -> ReplicaCounts {
-        ReplicaCounts { both, prefill, decode }
+        ReplicaCounts {
+            both,
+            prefill,
+            decode,
+        }
     }
 
     #[test]
     fn aggregated_workers_are_allocated_by_demand() {
         assert!((replicas(2, 0, 0).load_ratio(demand(1.5, 0.1)) - 0.8).abs() < 1e-9);
         assert!((replicas(1, 1, 1).load_ratio(demand(1.5, 0.5)) - 0.75).abs() < 1e-9);
-        assert!((replicas(1, 1, 1).load_ratio(demand(4.0, 0.5)) - 2.0).abs() < 1e-9, "prefill gets all aggregated capacity");
+        assert!(
+            (replicas(1, 1, 1).load_ratio(demand(4.0, 0.5)) - 2.0).abs() < 1e-9,
+            "prefill gets all aggregated capacity"
+        );
         assert!((replicas(0, 1, 3).load_ratio(demand(1.5, 1.5)) - 1.5).abs() < 1e-9);
-        assert!((replicas(0, 0, 2).load_ratio(demand(0.5, 1.0)) - 0.75).abs() < 1e-9, "decode workers also run prefill");
+        assert!(
+            (replicas(0, 0, 2).load_ratio(demand(0.5, 1.0)) - 0.75).abs() < 1e-9,
+            "decode workers also run prefill"
+        );
         assert_eq!(replicas(0, 0, 0).load_ratio(demand(0.0, 0.0)), 0.0);
         assert!(replicas(0, 0, 0).load_ratio(demand(0.1, 0.0)).is_infinite());
     }

@@ -6,16 +6,13 @@
 use std::fmt;
 use std::time::Duration;
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use starling_ids::WorkerId;
-
-use super::capacity::ReplicaCounts;
-use super::capacity::PhaseReplicas;
-use super::replica_estimate::ReplicaEstimate;
-use super::replica_estimate::RequestProfile;
-use super::observation::Observation;
 use starling_protocol::disagg::WorkerRole;
+
+use super::capacity::{PhaseReplicas, ReplicaCounts};
+use super::observation::Observation;
+use super::replica_estimate::{ReplicaEstimate, RequestProfile};
 
 /// A change to a model's replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,7 +98,10 @@ pub struct ScalingDecision {
 
 impl ScalingDecision {
     pub(super) fn hold(reason: impl Into<String>) -> Self {
-        Self { action: ScalingAction::Hold, reason: reason.into() }
+        Self {
+            action: ScalingAction::Hold,
+            reason: reason.into(),
+        }
     }
 }
 
@@ -139,7 +139,12 @@ pub struct LoadMetrics {
 }
 
 impl LoadMetrics {
-    pub(super) fn from_observation(observation: &Observation, profile: &RequestProfile, forecast: f64, estimate: &ReplicaEstimate) -> Self {
+    pub(super) fn from_observation(
+        observation: &Observation,
+        profile: &RequestProfile,
+        forecast: f64,
+        estimate: &ReplicaEstimate,
+    ) -> Self {
         let traffic = &observation.traffic;
         Self {
             rate: request_rate(observation),

@@ -60,7 +60,12 @@ impl LoadPredictor {
     /// Creates a predictor with no history.
     #[must_use]
     pub fn new(kind: PredictorKind) -> Self {
-        Self { kind, last: None, level: 0.0, trend: 0.0 }
+        Self {
+            kind,
+            last: None,
+            level: 0.0,
+            trend: 0.0,
+        }
     }
 
     /// Records one interval's value, ignoring negative and non-finite ones.
@@ -84,7 +89,8 @@ impl LoadPredictor {
         let Some(last) = self.last else { return 0.0 };
         match self.kind {
             PredictorKind::Constant => last,
-            PredictorKind::Trend => (self.level + HORIZON_INTERVALS * self.trend).clamp(0.0, last.max(self.level) * MAX_GROWTH_FACTOR),
+            PredictorKind::Trend => (self.level + HORIZON_INTERVALS * self.trend)
+                .clamp(0.0, last.max(self.level) * MAX_GROWTH_FACTOR),
         }
     }
 }
@@ -103,7 +109,11 @@ mod tests {
             constant.observe(f64::from(step));
             trend.observe(f64::from(step));
         }
-        assert!((constant.predict() - 19.0).abs() < 1e-9 && trend.predict() > 20.0, "{}", trend.predict());
+        assert!(
+            (constant.predict() - 19.0).abs() < 1e-9 && trend.predict() > 20.0,
+            "{}",
+            trend.predict()
+        );
         (0..40).for_each(|_| trend.observe(19.0));
         assert!((trend.predict() - 19.0).abs() < 0.1, "{}", trend.predict());
         (0..60).for_each(|_| trend.observe(0.0));

@@ -6,25 +6,17 @@
 
 pub mod autoscaler;
 pub mod capacity;
-pub mod replica_estimate;
-pub mod load_predictor;
 pub mod config;
+pub mod decision;
+pub mod load_predictor;
+pub mod observation;
+pub mod replica_estimate;
 #[cfg(test)]
 mod tests;
-pub mod observation;
-pub mod decision;
 
 pub use autoscaler::Autoscaler;
 pub use capacity::ReplicaCounts;
-pub use config::PlannerMode;
-pub use config::AutoscalerConfig;
-pub use starling_router::stats::traffic::TrafficCounters;
-pub use starling_router::stats::traffic::TrafficSnapshot;
-pub use observation::DeltaTracker;
-pub use observation::Observation;
-pub use observation::CounterSnapshot;
-pub use observation::WorkerObservation;
-pub use decision::ScalingAction;
-pub use decision::ScalingDecision;
-pub use decision::LoadMetrics;
-pub use decision::Evaluation;
+pub use config::{AutoscalerConfig, PlannerMode};
+pub use decision::{Evaluation, LoadMetrics, ScalingAction, ScalingDecision};
+pub use observation::{CounterSnapshot, DeltaTracker, Observation, WorkerObservation};
+pub use starling_router::stats::traffic::{TrafficCounters, TrafficSnapshot};

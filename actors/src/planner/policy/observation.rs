@@ -3,13 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
-use starling_ids::WorkerId;
-
-use starling_router::stats::traffic::TrafficCounters;
+use starling_ids::{Incarnation, NodeId, WorkerId};
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::load::StepRates;
+use starling_router::stats::traffic::TrafficCounters;
 
 /// A worker's state, from its latest load report and the service directory.
 #[derive(Debug, Clone, PartialEq)]
@@ -91,18 +88,38 @@ impl DeltaTracker {
             match (counters, self.routers.get(router)) {
                 (None, _) => missing.push(format!("failed to get metrics from router {router}")),
                 // The first sample covers an unknown period.
-                (Some(_), None) => missing.push(format!("waiting for a full interval of metrics from router {router}")),
+                (Some(_), None) => missing.push(format!(
+                    "waiting for a full interval of metrics from router {router}"
+                )),
                 (Some(counters), Some(previous)) => traffic.merge(&counters.since(previous)),
             }
         }
         // Drop the baselines of unresponsive routers, whose next delta would span several
         // intervals.
         self.routers.clear();
-        self.routers.extend(snapshot.routers.into_iter().filter_map(|(router, counters)| Some((router, counters?))));
-        let workers: Vec<WorkerObservation> = snapshot.workers.into_iter().map(|worker| self.worker_delta(worker)).collect();
-        self.workers.retain(|id, _| workers.iter().any(|worker| worker.id == *id));
-        let window = previous.and_then(|previous| now.checked_sub(previous)).filter(|window| !window.is_zero())?;
-        Some(Observation { window, traffic, missing, workers, block_size: snapshot.block_size.max(1) })
+        self.routers.extend(
+            snapshot
+                .routers
+                .into_iter()
+                .filter_map(|(router, counters)| Some((router, counters?))),
+        );
+        let workers: Vec<WorkerObservation> = snapshot
+            .workers
+            .into_iter()
+            .map(|worker| self.worker_delta(worker))
+            .collect();
+        self.workers
+            .retain(|id, _| workers.iter().any(|worker| worker.id == *id));
+        let window = previous
+            .and_then(|previous| now.checked_sub(previous))
+            .filter(|window| !window.is_zero())?;
+        Some(Observation {
+            window,
+            traffic,
+            missing,
+            workers,
+            block_size: snapshot.block_size.max(1),
+        })
     }
 
     /// Replaces cumulative counters with deltas, handling counter resets. A new incarnation yields
@@ -111,11 +128,19 @@ impl DeltaTracker {
         let counters = (worker.incarnation, worker.prefilled, worker.generated);
         let (prefilled, generated) = match self.workers.insert(worker.id.clone(), counters) {
             Some((incarnation, prefilled, generated)) if incarnation == worker.incarnation => {
-                let delta = |current: u64, previous: u64| current.checked_sub(previous).unwrap_or(current);
-                (delta(worker.prefilled, prefilled), delta(worker.generated, generated))
+                let delta =
+                    |current: u64, previous: u64| current.checked_sub(previous).unwrap_or(current);
+                (
+                    delta(worker.prefilled, prefilled),
+                    delta(worker.generated, generated),
+                )
             }
             _ => (0, 0),
         };
-        WorkerObservation { prefilled, generated, ..worker }
+        WorkerObservation {
+            prefilled,
+            generated,
+            ..worker
+        }
     }
 }

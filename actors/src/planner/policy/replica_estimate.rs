@@ -5,16 +5,13 @@
 //! throughput of the largest batch that meets the ITL target. Running sequences set a lower bound,
 //! so load is visible before any request completes.
 
-use serde::Deserialize;
-use serde::Serialize;
-
-use super::capacity::ReplicaCounts;
-use super::capacity::PhaseReplicas;
-use super::config::AutoscalerConfig;
-use starling_router::stats::latency_histogram::LatencyHistogram;
-use super::observation::Observation;
-use super::observation::WorkerObservation;
+use serde::{Deserialize, Serialize};
 use starling_protocol::load::StepRates;
+use starling_router::stats::latency_histogram::LatencyHistogram;
+
+use super::capacity::{PhaseReplicas, ReplicaCounts};
+use super::config::AutoscalerConfig;
+use super::observation::{Observation, WorkerObservation};
 
 /// Intervals within which a backlog should clear.
 const BACKLOG_DRAIN_INTERVALS: f64 = 6.0;
@@ -47,7 +44,12 @@ pub struct RequestProfile {
 
 impl Default for RequestProfile {
     fn default() -> Self {
-        Self { prompt_tokens: 0.0, output_tokens: 0.0, hit_rate: 0.0, num_samples: (0, 0, 0) }
+        Self {
+            prompt_tokens: 0.0,
+            output_tokens: 0.0,
+            hit_rate: 0.0,
+            num_samples: (0, 0, 0),
+        }
     }
 }
 
@@ -60,12 +62,31 @@ impl RequestProfile {
                 return;
             }
             let mean = sum as f64 / count as f64;
-            *value = if *num_samples == 0 { mean } else { *value + (mean - *value) * PROFILE_EWMA_ALPHA };
+            *value = if *num_samples == 0 {
+                mean
+            } else {
+                *value + (mean - *value) * PROFILE_EWMA_ALPHA
+            };
             *num_samples = num_samples.saturating_add(1);
         };
-        update_ewma(&mut self.prompt_tokens, &mut self.num_samples.0, traffic.prompt_tokens, traffic.arrivals);
-        update_ewma(&mut self.output_tokens, &mut self.num_samples.1, traffic.output_tokens, traffic.completed);
-        update_ewma(&mut self.hit_rate, &mut self.num_samples.2, traffic.hit_blocks, traffic.blocks);
+        update_ewma(
+            &mut self.prompt_tokens,
+            &mut self.num_samples.0,
+            traffic.prompt_tokens,
+            traffic.arrivals,
+        );
+        update_ewma(
+            &mut self.output_tokens,
+            &mut self.num_samples.1,
+            traffic.output_tokens,
+            traffic.completed,
+        );
+        update_ewma(
+            &mut self.hit_rate,
+            &mut self.num_samples.2,
+            traffic.hit_blocks,
+            traffic.blocks,
+        );
     }
 }
 
@@ -100,9 +121,14 @@ pub fn estimate_replicas(
     profile: &RequestProfile,
     rate: f64,
     replicas: ReplicaCounts,
-    config: &AutoscalerConfig, sustained_violation: bool,
+    config: &AutoscalerConfig,
+    sustained_violation: bool,
 ) -> ReplicaEstimate {
-    let healthy: Vec<&WorkerObservation> = observation.workers.iter().filter(|worker| worker.healthy).collect();
+    let healthy: Vec<&WorkerObservation> = observation
+        .workers
+        .iter()
+        .filter(|worker| worker.healthy)
+        .collect();
     let rates = mean_rates(&healthy);
     let drain_secs = config.interval.as_secs_f64() * BACKLOG_DRAIN_INTERVALS;
     let backlog_rate = f64::from(observation.traffic.queue_depth) / drain_secs;
@@ -111,7 +137,10 @@ pub fn estimate_replicas(
     let decode_model = DecodeModel::new(observation, &healthy, profile, rates, config);
     let queued: u64 = healthy.iter().map(|worker| worker.queued_tokens).sum();
     let queued = queued as f64 * token_ms / 1e3 / drain_secs;
-    let mut steady_demand = PhaseReplicas { prefill: prefill_model.replicas_for_rate(rate, 0.0), decode: decode_model.replicas_for_rate(rate, profile) };
+    let mut steady_demand = PhaseReplicas {
+        prefill: prefill_model.replicas_for_rate(rate, 0.0),
+        decode: decode_model.replicas_for_rate(rate, profile),
+    };
     let prefilled: u64 = healthy.iter().map(|worker| worker.prefilled).sum();
     // Closed-loop clients send nothing while their requests are queued, so arrivals alone can make
     // saturated workers appear idle. With a backlog, demand is at least the measured throughput.
@@ -119,19 +148,49 @@ pub fn estimate_replicas(
         let seconds = observation.window.as_secs_f64();
         let generated: u64 = healthy.iter().map(|worker| worker.generated).sum();
         steady_demand = steady_demand.max(PhaseReplicas {
-            prefill: prefill_model.replicas_for_rate(0.0, prefilled as f64 * token_ms / 1e3 / seconds),
-            decode: generated as f64 / seconds / decode_model.tokens_per_second / decode_model.target_utilization,
+            prefill: prefill_model
+                .replicas_for_rate(0.0, prefilled as f64 * token_ms / 1e3 / seconds),
+            decode: generated as f64
+                / seconds
+                / decode_model.tokens_per_second
+                / decode_model.target_utilization,
         });
     }
     let demand = PhaseReplicas {
-        prefill: cap_backlog_demand(prefill_model.replicas_for_rate(rate + backlog_rate, queued), steady_demand.prefill),
-        decode: cap_backlog_demand(decode_model.replicas_for_rate(rate + backlog_rate, profile).max(decode_model.replicas_for_running()), steady_demand.decode),
+        prefill: cap_backlog_demand(
+            prefill_model.replicas_for_rate(rate + backlog_rate, queued),
+            steady_demand.prefill,
+        ),
+        decode: cap_backlog_demand(
+            decode_model
+                .replicas_for_rate(rate + backlog_rate, profile)
+                .max(decode_model.replicas_for_running()),
+            steady_demand.decode,
+        ),
     };
-    let mut estimate = ReplicaEstimate { demand, steady_demand, prefill_ms: token_ms, batch_size: decode_model.batch_size, ..ReplicaEstimate::default() };
+    let mut estimate = ReplicaEstimate {
+        demand,
+        steady_demand,
+        prefill_ms: token_ms,
+        batch_size: decode_model.batch_size,
+        ..ReplicaEstimate::default()
+    };
     let allocation = replicas.allocate(estimate.demand);
-    let ratio = |work: f64, available: f64| if available > 0.0 { work / available } else { 0.0 };
-    estimate.prefill_utilization = ratio(prefilled as f64 * token_ms / (observation.window.as_secs_f64() * 1e3), allocation.prefill);
-    estimate.decode_utilization = ratio(decode_model.running / decode_model.batch_size, allocation.decode);
+    let ratio = |work: f64, available: f64| {
+        if available > 0.0 {
+            work / available
+        } else {
+            0.0
+        }
+    };
+    estimate.prefill_utilization = ratio(
+        prefilled as f64 * token_ms / (observation.window.as_secs_f64() * 1e3),
+        allocation.prefill,
+    );
+    estimate.decode_utilization = ratio(
+        decode_model.running / decode_model.batch_size,
+        allocation.decode,
+    );
     estimate.kv_utilization = decode_model.kv_utilization;
     estimate.detect_slo_violations(observation, prefill_model.unloaded_ttft_ms, config);
     if sustained_violation {
@@ -142,21 +201,38 @@ pub fn estimate_replicas(
 
 /// Limits the demand added by a backlog, because extra replicas would long outlast it.
 fn cap_backlog_demand(total: f64, steady_demand: f64) -> f64 {
-    total.max(steady_demand).min((steady_demand * MAX_BACKLOG_FACTOR).max(steady_demand + 1.0))
+    total
+        .max(steady_demand)
+        .min((steady_demand * MAX_BACKLOG_FACTOR).max(steady_demand + 1.0))
 }
 
 impl ReplicaEstimate {
     /// Flags missed latency targets that more replicas could fix.
-    fn detect_slo_violations(&mut self, observation: &Observation, unloaded_ttft_ms: f64, config: &AutoscalerConfig) {
+    fn detect_slo_violations(
+        &mut self,
+        observation: &Observation,
+        unloaded_ttft_ms: f64,
+        config: &AutoscalerConfig,
+    ) {
         let exceeds_target = |histogram: &LatencyHistogram, target: f64| {
-            let quantile = if histogram.count() >= MIN_P99_SAMPLES { 0.99 } else { 0.5 };
-            histogram.count() >= MIN_SAMPLES && histogram.quantile(quantile).is_some_and(|ms| ms > target * 1.1)
+            let quantile = if histogram.count() >= MIN_P99_SAMPLES {
+                0.99
+            } else {
+                0.5
+            };
+            histogram.count() >= MIN_SAMPLES
+                && histogram
+                    .quantile(quantile)
+                    .is_some_and(|ms| ms > target * 1.1)
         };
         let traffic = &observation.traffic;
         // Scaling cannot help if TTFT exceeds the target even on an idle worker.
-        self.ttft_missed =
-            exceeds_target(&traffic.ttft, config.ttft_ms) && self.prefill_utilization.max(self.decode_utilization) > MIN_BOTTLENECK_UTILIZATION && unloaded_ttft_ms < config.ttft_ms;
-        self.itl_missed = exceeds_target(&traffic.itl, config.itl_ms) && self.decode_utilization > MIN_BOTTLENECK_UTILIZATION && self.batch_size > 1.0;
+        self.ttft_missed = exceeds_target(&traffic.ttft, config.ttft_ms)
+            && self.prefill_utilization.max(self.decode_utilization) > MIN_BOTTLENECK_UTILIZATION
+            && unloaded_ttft_ms < config.ttft_ms;
+        self.itl_missed = exceeds_target(&traffic.itl, config.itl_ms)
+            && self.decode_utilization > MIN_BOTTLENECK_UTILIZATION
+            && self.batch_size > 1.0;
     }
 
     /// Raises the bottleneck phase's demand to trigger a scale-up.
@@ -164,11 +240,13 @@ impl ReplicaEstimate {
         // TTFT also includes waiting for a decode slot.
         let is_prefill_bound = self.prefill_utilization >= self.decode_utilization;
         if self.ttft_missed && is_prefill_bound {
-            let available = replicas.available_for_prefill(self.demand.decode, VIOLATION_LOAD_RATIO);
+            let available =
+                replicas.available_for_prefill(self.demand.decode, VIOLATION_LOAD_RATIO);
             self.demand.prefill = self.demand.prefill.max(available * VIOLATION_LOAD_RATIO);
         }
         if self.itl_missed || (self.ttft_missed && !is_prefill_bound) {
-            let available = replicas.available_for_decode(self.demand.prefill, VIOLATION_LOAD_RATIO);
+            let available =
+                replicas.available_for_decode(self.demand.prefill, VIOLATION_LOAD_RATIO);
             self.demand.decode = self.demand.decode.max(available * VIOLATION_LOAD_RATIO);
         }
     }
@@ -182,13 +260,26 @@ struct PrefillModel {
 }
 
 impl PrefillModel {
-    fn new(profile: &RequestProfile, token_ms: f64, step_ms: f64, config: &AutoscalerConfig) -> Self {
+    fn new(
+        profile: &RequestProfile,
+        token_ms: f64,
+        step_ms: f64,
+        config: &AutoscalerConfig,
+    ) -> Self {
         let work_ms = profile.prompt_tokens * (1.0 - profile.hit_rate).clamp(0.0, 1.0) * token_ms;
         let unloaded_ttft_ms = work_ms + step_ms;
         // Solve the M/D/1 mean wait, `work_ms * u / (2 * (1 - u))`, for the utilization `u`.
         let slack = 2.0 * (config.ttft_ms - unloaded_ttft_ms).max(0.0);
-        let max_utilization = if work_ms > 0.0 { slack / (slack + work_ms) } else { 1.0 };
-        Self { work_ms, unloaded_ttft_ms, max_utilization: max_utilization.clamp(0.3, config.target_utilization) }
+        let max_utilization = if work_ms > 0.0 {
+            slack / (slack + work_ms)
+        } else {
+            1.0
+        };
+        Self {
+            work_ms,
+            unloaded_ttft_ms,
+            max_utilization: max_utilization.clamp(0.3, config.target_utilization),
+        }
     }
 
     /// `extra_load` is in seconds of prefill work per second.
@@ -208,24 +299,45 @@ struct DecodeModel {
 }
 
 impl DecodeModel {
-    fn new(observation: &Observation, healthy: &[&WorkerObservation], profile: &RequestProfile, rates: StepRates, config: &AutoscalerConfig) -> Self {
+    fn new(
+        observation: &Observation,
+        healthy: &[&WorkerObservation],
+        profile: &RequestProfile,
+        rates: StepRates,
+        config: &AutoscalerConfig,
+    ) -> Self {
         let decoders = || healthy.iter().filter(|worker| worker.role.can_decode());
         let num_workers = decoders().count() as f64;
-        let sum = |field: fn(&WorkerObservation) -> u32| decoders().map(|worker| f64::from(field(worker))).sum::<f64>();
+        let sum = |field: fn(&WorkerObservation) -> u32| {
+            decoders()
+                .map(|worker| f64::from(field(worker)))
+                .sum::<f64>()
+        };
         let blocks = sum(|worker| worker.blocks);
         let pinned = sum(|worker| worker.blocks_pinned);
         let divisor = num_workers.max(1.0);
         let context = profile.prompt_tokens + profile.output_tokens / 2.0;
         let tokens = blocks / divisor * f64::from(observation.block_size);
-        let kv_limit = if context > 0.0 && tokens > 0.0 { MAX_KV_UTILIZATION * tokens / context } else { f64::MAX };
+        let kv_limit = if context > 0.0 && tokens > 0.0 {
+            MAX_KV_UTILIZATION * tokens / context
+        } else {
+            f64::MAX
+        };
         let itl_limit = (config.itl_ms - rates.step_ms) / rates.decode_ms_per_sequence.max(1e-6);
-        let batch_size = itl_limit.min(kv_limit).min(sum(|worker| worker.max_num_seqs) / divisor).max(1.0);
+        let batch_size = itl_limit
+            .min(kv_limit)
+            .min(sum(|worker| worker.max_num_seqs) / divisor)
+            .max(1.0);
         let step_ms = (rates.step_ms + batch_size * rates.decode_ms_per_sequence).max(1e-6);
         Self {
             batch_size,
             tokens_per_second: batch_size / step_ms * 1e3,
             running: sum(|worker| worker.running),
-            kv_utilization: if blocks > 0.0 { (pinned / blocks).min(1.0) } else { 0.0 },
+            kv_utilization: if blocks > 0.0 {
+                (pinned / blocks).min(1.0)
+            } else {
+                0.0
+            },
             num_workers,
             target_utilization: config.target_utilization,
         }
@@ -233,29 +345,46 @@ impl DecodeModel {
 
     /// Falls back to the running sequences until the output length is known.
     fn replicas_for_rate(&self, rate: f64, profile: &RequestProfile) -> f64 {
-        if profile.output_tokens > 0.0 { rate * profile.output_tokens / self.tokens_per_second / self.target_utilization } else { self.replicas_for_running() }
+        if profile.output_tokens > 0.0 {
+            rate * profile.output_tokens / self.tokens_per_second / self.target_utilization
+        } else {
+            self.replicas_for_running()
+        }
     }
 
     fn replicas_for_running(&self) -> f64 {
-        let by_kv = if self.kv_utilization > MAX_KV_UTILIZATION { self.kv_utilization / MAX_KV_UTILIZATION * self.num_workers } else { 0.0 };
+        let by_kv = if self.kv_utilization > MAX_KV_UTILIZATION {
+            self.kv_utilization / MAX_KV_UTILIZATION * self.num_workers
+        } else {
+            0.0
+        };
         (self.running / self.batch_size / self.target_utilization).max(by_kv)
     }
 }
 
 /// Returns the prefill time per token, with step overhead amortized over a full batch.
 fn prompt_token_ms(healthy: &[&WorkerObservation], rates: StepRates) -> f64 {
-    let sum: f64 = healthy.iter().map(|worker| f64::from(worker.max_num_batched_tokens.max(1))).sum();
+    let sum: f64 = healthy
+        .iter()
+        .map(|worker| f64::from(worker.max_num_batched_tokens.max(1)))
+        .sum();
     let step_tokens = (sum / healthy.len().max(1) as f64).max(1.0);
     rates.prefill_ms_per_token + rates.step_ms / step_tokens
 }
 
 /// Averages the workers' measured step costs, or returns the defaults if there are none.
 fn mean_rates(healthy: &[&WorkerObservation]) -> StepRates {
-    let measured: Vec<StepRates> = healthy.iter().filter_map(|worker| worker.rates).filter(is_valid).collect();
+    let measured: Vec<StepRates> = healthy
+        .iter()
+        .filter_map(|worker| worker.rates)
+        .filter(is_valid)
+        .collect();
     if measured.is_empty() {
         return StepRates::default();
     }
-    let mean = |field: fn(&StepRates) -> f64| measured.iter().map(field).sum::<f64>() / measured.len() as f64;
+    let mean = |field: fn(&StepRates) -> f64| {
+        measured.iter().map(field).sum::<f64>() / measured.len() as f64
+    };
     StepRates {
         prefill_ms_per_token: mean(|rates| rates.prefill_ms_per_token),
         decode_ms_per_sequence: mean(|rates| rates.decode_ms_per_sequence),
@@ -264,6 +393,12 @@ fn mean_rates(healthy: &[&WorkerObservation]) -> StepRates {
 }
 
 fn is_valid(rates: &StepRates) -> bool {
-    let StepRates { prefill_ms_per_token, decode_ms_per_sequence, step_ms } = *rates;
-    [prefill_ms_per_token, decode_ms_per_sequence, step_ms].iter().all(|ms| ms.is_finite() && *ms >= 0.0)
+    let StepRates {
+        prefill_ms_per_token,
+        decode_ms_per_sequence,
+        step_ms,
+    } = *rates;
+    [prefill_ms_per_token, decode_ms_per_sequence, step_ms]
+        .iter()
+        .all(|ms| ms.is_finite() && *ms >= 0.0)
 }

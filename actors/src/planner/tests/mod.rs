@@ -5,37 +5,59 @@ mod scaling_hook;
 use std::time::Duration;
 
 use bytes::Bytes;
+use starling_protocol::endpoints;
 
 use super::status::ModelScalingStatus;
 use super::*;
-use crate::test_harness::TestNode;
-use crate::test_harness::TestModel;
-use crate::test_harness::eventually;
-use crate::test_harness::prompt;
-use crate::test_harness::spec;
-use crate::test_harness::with_timeout;
+use crate::test_harness::{TestModel, TestNode, eventually, prompt, spec, with_timeout};
 use crate::tree::NodeOptions;
 use crate::worker::config::WorkerConfig;
-use starling_protocol::endpoints;
 
 async fn fetch_statuses(fixture: &TestNode) -> Vec<ModelScalingStatus> {
     let node_id = fixture.mesh.node().clone();
-    let response = fixture.mesh.call(&node_id, endpoints::OP_PLAN, Bytes::new(), Duration::from_secs(5)).await;
+    let response = fixture
+        .mesh
+        .call(
+            &node_id,
+            endpoints::OP_PLAN,
+            Bytes::new(),
+            Duration::from_secs(5),
+        )
+        .await;
     rmp_serde::from_slice(&response.expect("status response")).expect("rows")
 }
 
 fn options(workers: u16, router: bool) -> NodeOptions {
     let model = Arc::new(TestModel::slow(2));
-    let role = WorkerConfig { model, engine: "test".to_owned(), count: workers, role: WorkerRole::Both };
+    let role = WorkerConfig {
+        model,
+        engine: "test".to_owned(),
+        count: workers,
+        role: WorkerRole::Both,
+    };
     // Generous latency targets make decisions independent of machine speed.
     let ttft_ms = 60_000.0;
     let itl_ms = 60_000.0;
-    let config = AutoscalerConfig { interval: Duration::from_millis(100), ttft_ms, itl_ms, ..AutoscalerConfig::default() };
+    let config = AutoscalerConfig {
+        interval: Duration::from_millis(100),
+        ttft_ms,
+        itl_ms,
+        ..AutoscalerConfig::default()
+    };
     let planner = PlannerOptions { config, hook: None };
-    NodeOptions { worker: (workers > 0).then_some(role), router, planner, ..NodeOptions::default() }
+    NodeOptions {
+        worker: (workers > 0).then_some(role),
+        router,
+        planner,
+        ..NodeOptions::default()
+    }
 }
 
-async fn wait_for_status(description: &str, fixture: &TestNode, predicate: impl Fn(&ModelScalingStatus) -> bool) -> ModelScalingStatus {
+async fn wait_for_status(
+    description: &str,
+    fixture: &TestNode,
+    predicate: impl Fn(&ModelScalingStatus) -> bool,
+) -> ModelScalingStatus {
     let wait = async {
         loop {
             if let Some(found) = fetch_statuses(fixture).await.into_iter().find(&predicate) {
@@ -51,19 +73,53 @@ async fn wait_for_status(description: &str, fixture: &TestNode, predicate: impl 
 async fn advise_mode_observes_traffic_without_scaling() {
     let fixture = TestNode::with_options("plan-alone", options(2, true), Vec::new()).await;
     with_timeout("ready", fixture.node.ready()).await;
-    let has_two_workers = |status: &ModelScalingStatus| status.evaluation.as_ref().is_some_and(|evaluation| evaluation.current.both == 2);
+    let has_two_workers = |status: &ModelScalingStatus| {
+        status
+            .evaluation
+            .as_ref()
+            .is_some_and(|evaluation| evaluation.current.both == 2)
+    };
     wait_for_status("first evaluation", &fixture, has_two_workers).await;
     for seed in 0..4 {
-        fixture.complete(spec(prompt(seed, 64), 20)).await.expect("request completes");
+        fixture
+            .complete(spec(prompt(seed, 64), 20))
+            .await
+            .expect("request completes");
     }
-    let has_traffic = |status: &ModelScalingStatus| status.evaluation.as_ref().is_some_and(|evaluation| evaluation.metrics.output_tokens > 0.0);
-    let metrics = wait_for_status("traffic is observed", &fixture, has_traffic).await.evaluation.expect("an evaluation").metrics;
-    assert!((metrics.output_tokens - 20.0).abs() < 1e-9 && (metrics.prompt_tokens - 64.0).abs() < 1e-9, "{metrics:?}");
+    let has_traffic = |status: &ModelScalingStatus| {
+        status
+            .evaluation
+            .as_ref()
+            .is_some_and(|evaluation| evaluation.metrics.output_tokens > 0.0)
+    };
+    let metrics = wait_for_status("traffic is observed", &fixture, has_traffic)
+        .await
+        .evaluation
+        .expect("an evaluation")
+        .metrics;
+    assert!(
+        (metrics.output_tokens - 20.0).abs() < 1e-9 && (metrics.prompt_tokens - 64.0).abs() < 1e-9,
+        "{metrics:?}"
+    );
     // Once idle, a scale-down is recommended but not applied.
-    let advises_scale_down = |status: &ModelScalingStatus| status.history.first().is_some_and(|event| event.action == "scale to 1 aggregated");
+    let advises_scale_down = |status: &ModelScalingStatus| {
+        status
+            .history
+            .first()
+            .is_some_and(|event| event.action == "scale to 1 aggregated")
+    };
     let advised = wait_for_status("scale-down recommendation", &fixture, advises_scale_down).await;
-    assert!(advised.history.iter().all(|event| event.outcome == "advised"), "{advised:?}");
-    eventually("both workers report load", || fixture.node.num_synced_workers() == 2).await;
+    assert!(
+        advised
+            .history
+            .iter()
+            .all(|event| event.outcome == "advised"),
+        "{advised:?}"
+    );
+    eventually("both workers report load", || {
+        fixture.node.num_synced_workers() == 2
+    })
+    .await;
     fixture.shutdown().await;
 }
 
@@ -77,9 +133,23 @@ async fn leadership_fails_over_to_next_router() {
     let node_id = first.mesh.node().clone();
     let other = second.mesh.node().clone();
     let model = ModelId::new("test").expect("name");
-    let leader = starling_router::sharding::rendezvous::rank_routers(&model, 0, vec![node_id.clone(), other]).remove(0);
-    let (leader, next) = if leader == node_id { (first, second) } else { (second, first) };
-    let has_evaluated = |status: &ModelScalingStatus| status.evaluation.as_ref().is_some_and(|evaluation| evaluation.current.both == 1);
+    let leader = starling_router::sharding::rendezvous::rank_routers(
+        &model,
+        0,
+        vec![node_id.clone(), other],
+    )
+    .remove(0);
+    let (leader, next) = if leader == node_id {
+        (first, second)
+    } else {
+        (second, first)
+    };
+    let has_evaluated = |status: &ModelScalingStatus| {
+        status
+            .evaluation
+            .as_ref()
+            .is_some_and(|evaluation| evaluation.current.both == 1)
+    };
     wait_for_status("top-ranked router becomes leader", &leader, has_evaluated).await;
     with_timeout("standby router releases leadership", async {
         while !fetch_statuses(&next).await.is_empty() {

@@ -5,16 +5,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use starling_ids::WorkerId;
-
-use crate::planner::scaling_hook::ScalingHook;
-use crate::planner::scaling_hook::ScaleRequest;
-use crate::planner::policy::ScalingAction;
-use crate::planner::policy::ScalingDecision;
-use crate::planner::policy::ReplicaCounts;
-use crate::planner::policy::Observation;
-use starling_router::stats::traffic::TrafficCounters;
-use crate::planner::policy::WorkerObservation;
 use starling_protocol::disagg::WorkerRole;
+use starling_router::stats::traffic::TrafficCounters;
+
+use crate::planner::policy::{
+    Observation, ReplicaCounts, ScalingAction, ScalingDecision, WorkerObservation,
+};
+use crate::planner::scaling_hook::{ScaleRequest, ScalingHook};
 
 fn write_script(dir: &tempfile::TempDir, body: &str) -> PathBuf {
     let path = dir.path().join("hook");
@@ -25,13 +22,21 @@ fn write_script(dir: &tempfile::TempDir, body: &str) -> PathBuf {
 
 async fn run(body: &str, time_limit: Duration) -> Result<(), String> {
     let dir = tempfile::tempdir().expect("a folder");
-    ScalingHook { path: write_script(&dir, body), time_limit }.run(Ok("{}".to_owned())).await
+    ScalingHook {
+        path: write_script(&dir, body),
+        time_limit,
+    }
+    .run(Ok("{}".to_owned()))
+    .await
 }
 
 fn scale_request() -> ScaleRequest {
     let node = starling_ids::NodeId::new("host-b").expect("name");
     let worker = WorkerObservation {
-        id: WorkerId { node: node.clone(), index: 0 },
+        id: WorkerId {
+            node: node.clone(),
+            index: 0,
+        },
         incarnation: starling_ids::Incarnation(1),
         role: WorkerRole::Decode,
         healthy: true,
@@ -48,9 +53,18 @@ fn scale_request() -> ScaleRequest {
         generated: 0,
     };
     let drained = WorkerId { node, index: 1 };
-    let desired = ReplicaCounts { both: 0, prefill: 1, decode: 1 };
-    let decision =
-        ScalingDecision { action: ScalingAction::Scale { desired, remove: vec![drained] }, reason: "because \"so\"".to_owned() };
+    let desired = ReplicaCounts {
+        both: 0,
+        prefill: 1,
+        decode: 1,
+    };
+    let decision = ScalingDecision {
+        action: ScalingAction::Scale {
+            desired,
+            remove: vec![drained],
+        },
+        reason: "because \"so\"".to_owned(),
+    };
     let observation = Observation {
         window: Duration::from_secs(1),
         traffic: TrafficCounters::default(),
@@ -59,7 +73,13 @@ fn scale_request() -> ScaleRequest {
         block_size: 16,
     };
     let model = starling_ids::ModelId::new("m").expect("name");
-    ScaleRequest::new(&model, &starling_ids::NodeId::new("host-a").expect("name"), &decision, &observation, 7)
+    ScaleRequest::new(
+        &model,
+        &starling_ids::NodeId::new("host-a").expect("name"),
+        &decision,
+        &observation,
+        7,
+    )
 }
 
 #[test]
@@ -78,33 +98,66 @@ async fn hook_receives_json_on_stdin_and_no_arguments() {
     let dir = tempfile::tempdir().expect("a folder");
     let out = dir.path().join("received");
     let path = write_script(&dir, &format!("cat > {0}; echo $# >> {0}", out.display()));
-    let hook = ScalingHook { path, time_limit: Duration::from_secs(20) };
-    hook.run(scale_request().to_json()).await.expect("hook succeeds");
+    let hook = ScalingHook {
+        path,
+        time_limit: Duration::from_secs(20),
+    };
+    hook.run(scale_request().to_json())
+        .await
+        .expect("hook succeeds");
     let received = std::fs::read_to_string(out).expect("written");
-    assert_eq!(received, format!("{}\n0\n", scale_request().to_json().expect("json")));
+    assert_eq!(
+        received,
+        format!("{}\n0\n", scale_request().to_json().expect("json"))
+    );
 }
 
 #[tokio::test]
 async fn hook_errors_report_exit_status_and_last_stderr_line() {
     let long = Duration::from_secs(20);
     assert_eq!(run("exit 0", long).await, Ok(()), "a hook may ignore stdin");
-    let error = run("echo first >&2; echo no capacity >&2; exit 3", long).await.expect_err("nonzero exit");
-    assert!(error.contains("exited with code 3") && error.ends_with("no capacity"), "{error}");
+    let error = run("echo first >&2; echo no capacity >&2; exit 3", long)
+        .await
+        .expect_err("nonzero exit");
+    assert!(
+        error.contains("exited with code 3") && error.ends_with("no capacity"),
+        "{error}"
+    );
     let error = run("kill -9 $$", long).await.expect_err("hook is killed");
     assert!(error.contains("signal"), "{error}");
-    let error = run("exec sleep 1000", Duration::from_millis(300)).await.expect_err("hook times out");
+    let error = run("exec sleep 1000", Duration::from_millis(300))
+        .await
+        .expect_err("hook times out");
     assert!(error.contains("timed out"), "{error}");
-    let missing = ScalingHook { path: "/nowhere/hook".into(), time_limit: long };
-    assert!(missing.run(Ok(String::new())).await.expect_err("missing executable").contains("failed to start"));
+    let missing = ScalingHook {
+        path: "/nowhere/hook".into(),
+        time_limit: long,
+    };
+    assert!(
+        missing
+            .run(Ok(String::new()))
+            .await
+            .expect_err("missing executable")
+            .contains("failed to start")
+    );
 }
 
 #[tokio::test]
 async fn background_child_does_not_block_hook_completion() {
     let dir = tempfile::tempdir().expect("a folder");
     let id = dir.path().join("id");
-    let path = write_script(&dir, &format!("sleep 1000 & echo $! > {}; exit 0", id.display()));
-    let hook = ScalingHook { path, time_limit: Duration::from_secs(20) };
+    let path = write_script(
+        &dir,
+        &format!("sleep 1000 & echo $! > {}; exit 0", id.display()),
+    );
+    let hook = ScalingHook {
+        path,
+        time_limit: Duration::from_secs(20),
+    };
     assert_eq!(hook.run(Ok("{}".to_owned())).await, Ok(()));
     let id = std::fs::read_to_string(id).expect("written");
-    std::process::Command::new("kill").arg(id.trim()).status().expect("ended");
+    std::process::Command::new("kill")
+        .arg(id.trim())
+        .status()
+        .expect("ended");
 }

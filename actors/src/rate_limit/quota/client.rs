@@ -3,13 +3,9 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use super::TokenBucket;
-use super::LEASE_TTL;
-use super::QuotaLease;
-use super::LeaseRequest;
-use super::OVERDRAFT_SECS;
-use super::burst_capacity;
 use starling_protocol::rate_limit::RateLimitStatus;
+
+use super::{LEASE_TTL, LeaseRequest, OVERDRAFT_SECS, QuotaLease, TokenBucket, burst_capacity};
 
 /// Maximum tenants tracked. The least recently used is evicted and forfeits its lease.
 pub const MAX_TENANTS: usize = 16_384;
@@ -93,7 +89,11 @@ impl Account {
     /// [`TARGET_RENEWAL_INTERVAL`] and an idle one holds few tokens.
     fn next_lease_size(&self, now: Duration) -> u64 {
         match self.last_lease {
-            Some((requested_at, tokens)) if now.saturating_sub(requested_at) < TARGET_RENEWAL_INTERVAL => tokens.saturating_mul(2).max(self.spent),
+            Some((requested_at, tokens))
+                if now.saturating_sub(requested_at) < TARGET_RENEWAL_INTERVAL =>
+            {
+                tokens.saturating_mul(2).max(self.spent)
+            }
             Some(_) if now < self.expires_at => self.spent,
             _ => 0,
         }
@@ -129,7 +129,10 @@ impl QuotaClient {
         }
         let debt = account.balance.unsigned_abs();
         let size = account.next_lease_size(now).max(tokens).max(1);
-        ChargeOutcome::NeedsLease { debt, requested: debt.saturating_add(size) }
+        ChargeOutcome::NeedsLease {
+            debt,
+            requested: debt.saturating_add(size),
+        }
     }
 
     /// Credits a granted lease, and backs off if the balance is still not positive.
@@ -150,15 +153,33 @@ impl QuotaClient {
     }
 
     /// Grants a lease from this gateway's equal share of the rate when the server is unreachable.
-    pub fn grant_local_share(&mut self, tenant: &str, per_minute: u64, gateways: usize, now: Duration) {
+    pub fn grant_local_share(
+        &mut self,
+        tenant: &str,
+        per_minute: u64,
+        gateways: usize,
+        now: Duration,
+    ) {
         let share = per_minute as f64 / gateways.max(1) as f64;
         let account = self.account(tenant, now);
-        let bucket = account.fallback_bucket.get_or_insert_with(|| TokenBucket::new(share, now));
-        let overflow = bucket.refill(share, now).min(now.saturating_sub(account.charged_at).as_secs_f64() * share / 60.0);
+        let bucket = account
+            .fallback_bucket
+            .get_or_insert_with(|| TokenBucket::new(share, now));
+        let overflow = bucket
+            .refill(share, now)
+            .min(now.saturating_sub(account.charged_at).as_secs_f64() * share / 60.0);
         let available = bucket.level.floor().max(0.0) as u64;
         bucket.try_take(available);
         let tokens = available + account.debt().min(overflow as u64);
-        self.apply_lease(tenant, QuotaLease { tokens, retry_after_ms: 1_000, remaining: 0 }, now);
+        self.apply_lease(
+            tenant,
+            QuotaLease {
+                tokens,
+                retry_after_ms: 1_000,
+                remaining: 0,
+            },
+            now,
+        );
     }
 
     /// Estimates the tenant's remaining quota and the time until it is fully refilled.
@@ -169,16 +190,36 @@ impl QuotaClient {
         let account = self.accounts.get(tenant);
         let available = account.map_or(capacity, |account| {
             // The balance is under 2^52, so the cast is exact.
-            let local_balance = if now < account.expires_at { account.balance } else { account.balance.min(0) } as f64;
-            let server_balance = account.server_remaining.map_or(capacity, |(at, server_remaining)| {
-                (server_remaining as f64 + now.saturating_sub(at).as_secs_f64() * rate / 60.0).min(capacity)
-            });
+            let local_balance = if now < account.expires_at {
+                account.balance
+            } else {
+                account.balance.min(0)
+            } as f64;
+            let server_balance =
+                account
+                    .server_remaining
+                    .map_or(capacity, |(at, server_remaining)| {
+                        (server_remaining as f64
+                            + now.saturating_sub(at).as_secs_f64() * rate / 60.0)
+                            .min(capacity)
+                    });
             local_balance + server_balance
         });
-        let denied = account.is_some_and(|account| account.balance <= 0 && now < account.denied_until);
-        let remaining = if denied { 0.0 } else { available.clamp(0.0, capacity) };
-        let reset = Duration::from_secs_f64(((capacity - available).max(0.0) * 60.0 / rate.max(1.0)).min(86_400.0));
-        RateLimitStatus { limit: per_minute, remaining: remaining.floor() as u64, reset }
+        let denied =
+            account.is_some_and(|account| account.balance <= 0 && now < account.denied_until);
+        let remaining = if denied {
+            0.0
+        } else {
+            available.clamp(0.0, capacity)
+        };
+        let reset = Duration::from_secs_f64(
+            ((capacity - available).max(0.0) * 60.0 / rate.max(1.0)).min(86_400.0),
+        );
+        RateLimitStatus {
+            limit: per_minute,
+            remaining: remaining.floor() as u64,
+            reset,
+        }
     }
 
     /// Returns the EWMA of the tenant's output length, capped at `max_tokens`.
@@ -189,11 +230,18 @@ impl QuotaClient {
     /// Output tokens to reserve for one choice at admission: its limit, or an estimate if that is
     /// open-ended or more than a minute's budget. The estimate is capped so that eight requests fit
     /// a burst.
-    pub fn reservation(&mut self, tenant: &str, per_minute: u64, limit: OutputLimit, now: Duration) -> u64 {
+    pub fn reservation(
+        &mut self,
+        tenant: &str,
+        per_minute: u64,
+        limit: OutputLimit,
+        now: Duration,
+    ) -> u64 {
         if !limit.fills_context && limit.tokens <= per_minute {
             return limit.tokens;
         }
-        self.expected_output_tokens(tenant, limit.tokens, now).min((burst_capacity(per_minute as f64) / 8.0).ceil() as u64)
+        self.expected_output_tokens(tenant, limit.tokens, now)
+            .min((burst_capacity(per_minute as f64) / 8.0).ceil() as u64)
     }
 
     /// Charges output that a running request generated beyond its reservation.
@@ -208,14 +256,25 @@ impl QuotaClient {
     /// tokens per minute.
     #[must_use]
     pub fn is_overdrawn(&self, tenant: &str, share: u64) -> bool {
-        self.accounts.get(tenant).is_some_and(|account| account.overdraft as f64 > share as f64 * OVERDRAFT_SECS / 60.0)
+        self.accounts
+            .get(tenant)
+            .is_some_and(|account| account.overdraft as f64 > share as f64 * OVERDRAFT_SECS / 60.0)
     }
 
     /// Whether to repay the overdraft now: once a second, and before truncating a response.
     #[must_use]
     pub fn is_renewal_due(&self, tenant: &str, share: u64, now: Duration) -> bool {
-        let Some(account) = self.accounts.get(tenant).filter(|account| account.overdraft > 0) else { return false };
-        account.last_lease.is_none_or(|(at, _)| at + TARGET_RENEWAL_INTERVAL <= now) || self.is_overdrawn(tenant, share)
+        let Some(account) = self
+            .accounts
+            .get(tenant)
+            .filter(|account| account.overdraft > 0)
+        else {
+            return false;
+        };
+        account
+            .last_lease
+            .is_none_or(|(at, _)| at + TARGET_RENEWAL_INTERVAL <= now)
+            || self.is_overdrawn(tenant, share)
     }
 
     /// A lease request that repays the debt and leaves a positive balance.
@@ -223,14 +282,23 @@ impl QuotaClient {
         let account = self.account(tenant, now);
         let debt = account.debt();
         let debt_age = now.saturating_sub(account.charged_at);
-        LeaseRequest { tenant: tenant.to_owned(), per_minute, requested: debt.saturating_add(1), debt, debt_age }
+        LeaseRequest {
+            tenant: tenant.to_owned(),
+            per_minute,
+            requested: debt.saturating_add(1),
+            debt,
+            debt_age,
+        }
     }
 
     /// Reconciles a finished request's reserved and actual output tokens and updates the EWMA.
     pub fn settle(&mut self, tenant: &str, reserved: u64, actual: u64, now: Duration) {
         let account = self.account(tenant, now);
-        account.mean_output_tokens += (actual as f64 - account.mean_output_tokens) * OUTPUT_EWMA_ALPHA;
-        account.balance = account.balance.saturating_sub_unsigned(actual.saturating_sub(reserved));
+        account.mean_output_tokens +=
+            (actual as f64 - account.mean_output_tokens) * OUTPUT_EWMA_ALPHA;
+        account.balance = account
+            .balance
+            .saturating_sub_unsigned(actual.saturating_sub(reserved));
         self.refund(tenant, reserved.saturating_sub(actual), now);
     }
 
@@ -251,7 +319,11 @@ impl QuotaClient {
 
     fn account(&mut self, tenant: &str, now: Duration) -> &mut Account {
         if !self.accounts.contains_key(tenant) && self.accounts.len() >= MAX_TENANTS {
-            let oldest = self.accounts.iter().min_by_key(|(_, account)| account.last_used).map(|(name, _)| name.clone());
+            let oldest = self
+                .accounts
+                .iter()
+                .min_by_key(|(_, account)| account.last_used)
+                .map(|(name, _)| name.clone());
             if let Some(oldest) = oldest {
                 self.accounts.remove(&oldest);
             }

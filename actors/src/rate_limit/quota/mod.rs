@@ -30,8 +30,7 @@ mod tests;
 use std::hash::Hasher;
 use std::time::Duration;
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use starling_ids::NodeId;
 use twox_hash::XxHash3_64;
 
@@ -98,7 +97,10 @@ struct TokenBucket {
 impl TokenBucket {
     /// Creates a full bucket.
     fn new(per_minute: f64, now: Duration) -> Self {
-        Self { level: burst_capacity(per_minute), refilled_at: now }
+        Self {
+            level: burst_capacity(per_minute),
+            refilled_at: now,
+        }
     }
 
     /// Refills the bucket and returns the tokens that overflowed.

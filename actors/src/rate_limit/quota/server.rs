@@ -3,9 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use super::TokenBucket;
-use super::QuotaLease;
-use super::LeaseRequest;
+use super::{LeaseRequest, QuotaLease, TokenBucket};
 
 /// Maximum tenants tracked. The least recently used is evicted and restarts with a full bucket.
 pub const MAX_TENANTS: usize = 16_384;
@@ -24,10 +22,15 @@ impl QuotaServer {
         if !self.buckets.contains_key(&request.tenant) {
             self.evict_if_full();
         }
-        let bucket = self.buckets.entry(request.tenant.clone()).or_insert_with(|| TokenBucket::new(per_minute, now));
+        let bucket = self
+            .buckets
+            .entry(request.tenant.clone())
+            .or_insert_with(|| TokenBucket::new(per_minute, now));
         // Refill that overflowed while the debt was outstanding repays it, so debt does not outlast
         // an idle period.
-        let overflow = bucket.refill(per_minute, now).min(request.debt_age.as_secs_f64() * per_minute / 60.0);
+        let overflow = bucket
+            .refill(per_minute, now)
+            .min(request.debt_age.as_secs_f64() * per_minute / 60.0);
         let repaid = request.debt.min(overflow as u64);
         let requested = request.requested.saturating_sub(repaid);
         let available = bucket.level.floor().max(0.0) as u64;
@@ -35,17 +38,29 @@ impl QuotaServer {
         bucket.try_take(taken);
         let tokens = repaid + taken;
         // Admission needs a positive balance, hence one token more than the debt.
-        let shortfall = if tokens > request.debt { 0 } else { request.debt + 1 - tokens };
+        let shortfall = if tokens > request.debt {
+            0
+        } else {
+            request.debt + 1 - tokens
+        };
         let wait_s = shortfall as f64 * 60.0 / per_minute.max(1.0);
         let remaining = bucket.level.floor().max(0.0) as u64;
-        QuotaLease { tokens, retry_after_ms: (wait_s.min(600.0) * 1e3).ceil() as u64, remaining }
+        QuotaLease {
+            tokens,
+            retry_after_ms: (wait_s.min(600.0) * 1e3).ceil() as u64,
+            remaining,
+        }
     }
 
     fn evict_if_full(&mut self) {
         if self.buckets.len() < MAX_TENANTS {
             return;
         }
-        let oldest = self.buckets.iter().min_by_key(|(_, bucket)| bucket.refilled_at).map(|(tenant, _)| tenant.clone());
+        let oldest = self
+            .buckets
+            .iter()
+            .min_by_key(|(_, bucket)| bucket.refilled_at)
+            .map(|(tenant, _)| tenant.clone());
         if let Some(tenant) = oldest {
             self.buckets.remove(&tenant);
         }

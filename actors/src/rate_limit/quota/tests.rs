@@ -3,18 +3,11 @@
 use std::time::Duration;
 
 use proptest::prelude::*;
-
 use starling_ids::NodeId;
 
-use super::BURST_SECS;
-use super::LEASE_TTL;
-use super::QuotaLease;
-use super::LeaseRequest;
-use super::client::QuotaClient;
-use super::client::OutputLimit;
-use super::client::ChargeOutcome;
+use super::client::{ChargeOutcome, OutputLimit, QuotaClient};
 use super::server::QuotaServer;
-use super::rank_owners;
+use super::{BURST_SECS, LEASE_TTL, LeaseRequest, QuotaLease, rank_owners};
 
 /// Hashes two integers with the SplitMix64 finalizer.
 fn mix(seed: u64, number: u64) -> u64 {
@@ -28,7 +21,13 @@ const TICK_MS: u64 = 20;
 const WINDOW_MS: u64 = 60_000;
 
 fn lease_request(per_minute: u64) -> LeaseRequest {
-    LeaseRequest { tenant: "t".to_owned(), per_minute, requested: 0, debt: 0, debt_age: Duration::ZERO }
+    LeaseRequest {
+        tenant: "t".to_owned(),
+        per_minute,
+        requested: 0,
+        debt: 0,
+        debt_age: Duration::ZERO,
+    }
 }
 
 fn ms(value: u64) -> Duration {
@@ -62,7 +61,11 @@ impl Scenario {
     fn clock(&self, node: usize, now: u64) -> Duration {
         let sample = mix(self.seed ^ 0xc10c, node as u64);
         let drift = (sample % (2 * self.drift_per_mille + 1)) as f64 - self.drift_per_mille as f64;
-        let started_s = if self.drift_per_mille == 0 { 0.0 } else { ((sample >> 32) % 1_000_000) as f64 };
+        let started_s = if self.drift_per_mille == 0 {
+            0.0
+        } else {
+            ((sample >> 32) % 1_000_000) as f64
+        };
         Duration::from_secs_f64(started_s + now as f64 / 1e3 * (1.0 + drift / 1e3))
     }
 }
@@ -113,29 +116,52 @@ impl Simulation<'_> {
         self.clients[client].1 = true;
         let lost = self.sample(1_000) < self.scenario.lost_per_mille;
         let due_ms = now + 1 + self.sample(self.scenario.delay_ms);
-        self.messages.push(Message { due_ms, sent_ms: now, client, debt, requested, lease: None, lost });
+        self.messages.push(Message {
+            due_ms,
+            sent_ms: now,
+            client,
+            debt,
+            requested,
+            lease: None,
+            lost,
+        });
     }
 
     fn deliver(&mut self, now: u64) {
-        let (due, rest) = std::mem::take(&mut self.messages).into_iter().partition(|message| message.due_ms <= now);
+        let (due, rest) = std::mem::take(&mut self.messages)
+            .into_iter()
+            .partition(|message| message.due_ms <= now);
         self.messages = rest;
         for mut message in due {
             let (quota, renewing) = &mut self.clients[message.client];
             match message.lease {
                 _ if message.lost => {
                     let clock = self.scenario.clock(message.client, now);
-                    quota.grant_local_share("t", self.scenario.per_minute, self.scenario.clients, clock);
+                    quota.grant_local_share(
+                        "t",
+                        self.scenario.per_minute,
+                        self.scenario.clients,
+                        clock,
+                    );
                     self.history.local_grants.push(now);
                     *renewing = false;
                 }
                 Some(lease) => {
-                    quota.apply_lease("t", lease, self.scenario.clock(message.client, message.sent_ms));
+                    quota.apply_lease(
+                        "t",
+                        lease,
+                        self.scenario.clock(message.client, message.sent_ms),
+                    );
                     *renewing = false;
                 }
                 None => {
                     let index = usize::from(self.scenario.partitioned && message.client % 2 == 1);
                     let (server, epoch) = &mut self.servers[index];
-                    let request = LeaseRequest { requested: message.requested, debt: message.debt, ..lease_request(self.scenario.per_minute) };
+                    let request = LeaseRequest {
+                        requested: message.requested,
+                        debt: message.debt,
+                        ..lease_request(self.scenario.per_minute)
+                    };
                     let lease = server.grant(&request, self.scenario.clock(100 + index, now));
                     if lease.tokens > 0 {
                         self.history.grants[*epoch].push(now);
@@ -166,13 +192,22 @@ impl Simulation<'_> {
     }
 
     fn settle_outputs(&mut self, now: u64) {
-        let (ended, rest) = std::mem::take(&mut self.pending_outputs).into_iter().partition(|(end, ..)| *end <= now);
+        let (ended, rest) = std::mem::take(&mut self.pending_outputs)
+            .into_iter()
+            .partition(|(end, ..)| *end <= now);
         self.pending_outputs = rest;
         for (_, client, epoch, expected, actual) in ended {
             // Requests from before a restart are never settled.
             if self.client_epochs[client] == epoch {
-                self.clients[client].0.settle("t", expected, actual, self.scenario.clock(client, now));
-                self.history.refunds.push((now, expected.saturating_sub(actual)));
+                self.clients[client].0.settle(
+                    "t",
+                    expected,
+                    actual,
+                    self.scenario.clock(client, now),
+                );
+                self.history
+                    .refunds
+                    .push((now, expected.saturating_sub(actual)));
             }
         }
     }
@@ -182,7 +217,10 @@ impl Simulation<'_> {
         let mut tokens = 1 + self.sample(self.scenario.max_request_tokens);
         let mut expected = 0;
         if self.scenario.with_outputs {
-            expected = self.clients[client].0.expected_output_tokens("t", self.scenario.max_request_tokens, clock).min(tokens);
+            expected = self.clients[client]
+                .0
+                .expected_output_tokens("t", self.scenario.max_request_tokens, clock)
+                .min(tokens);
             tokens = tokens.max(expected);
         }
         match self.clients[client].0.try_charge("t", tokens, clock) {
@@ -191,18 +229,32 @@ impl Simulation<'_> {
                 if self.scenario.with_outputs {
                     let end = now + self.sample(20_000);
                     let actual = self.sample(2 * expected + 1);
-                    self.pending_outputs.push((end, client, self.client_epochs[client], expected, actual));
+                    self.pending_outputs.push((
+                        end,
+                        client,
+                        self.client_epochs[client],
+                        expected,
+                        actual,
+                    ));
                 }
             }
-            ChargeOutcome::NeedsLease { debt, requested } if !self.clients[client].1 => self.send_lease_request(client, debt, requested, now),
+            ChargeOutcome::NeedsLease { debt, requested } if !self.clients[client].1 => {
+                self.send_lease_request(client, debt, requested, now)
+            }
             ChargeOutcome::NeedsLease { .. } | ChargeOutcome::Denied(_) => {}
         }
     }
 }
 
 fn run(scenario: &Scenario) -> History {
-    let history = History { grants: vec![Vec::new(), Vec::new()], client_instances: scenario.clients, ..History::default() };
-    let clients = (0..scenario.clients).map(|_| (QuotaClient::default(), false)).collect();
+    let history = History {
+        grants: vec![Vec::new(), Vec::new()],
+        client_instances: scenario.clients,
+        ..History::default()
+    };
+    let clients = (0..scenario.clients)
+        .map(|_| (QuotaClient::default(), false))
+        .collect();
     let servers = [(QuotaServer::default(), 0), (QuotaServer::default(), 1)];
     let mut run = Simulation {
         scenario,
@@ -244,24 +296,42 @@ fn check_bound(scenario: &Scenario, history: &History) -> Result<f64, TestCaseEr
         }
         next = from + 200;
         let earliest = from.saturating_sub(LEASE_TTL.as_millis() as u64);
-        let in_window = |times: &Vec<u64>| times.iter().any(|at| (earliest..from + WINDOW_MS).contains(at));
-        let server_instances = history.grants.iter().filter(|times| in_window(times)).count() as f64;
+        let in_window = |times: &Vec<u64>| {
+            times
+                .iter()
+                .any(|at| (earliest..from + WINDOW_MS).contains(at))
+        };
+        let server_instances = history
+            .grants
+            .iter()
+            .filter(|times| in_window(times))
+            .count() as f64;
         let burst = rate * BURST_SECS + 1.0;
-        let seconds = WINDOW_MS as f64 / 1e3 + LEASE_TTL.as_secs_f64() * (1.0 + scenario.drift_per_mille as f64 / 500.0);
+        let seconds = WINDOW_MS as f64 / 1e3
+            + LEASE_TTL.as_secs_f64() * (1.0 + scenario.drift_per_mille as f64 / 500.0);
         let mut concurrent_servers = if scenario.partitioned { 2.0 } else { 1.0 };
         let mut bursts = server_instances * burst;
         if in_window(&history.local_grants) {
             concurrent_servers += 1.0;
             // Each client instance starts with a full fallback bucket.
-            bursts += history.client_instances as f64 / scenario.clients as f64 * rate * BURST_SECS + history.client_instances as f64;
+            bursts += history.client_instances as f64 / scenario.clients as f64 * rate * BURST_SECS
+                + history.client_instances as f64;
         }
         let drift_factor = 1.0 + scenario.drift_per_mille as f64 / 1e3;
-        let refunds = history.refunds.iter().filter(|(at, _)| (earliest..from + WINDOW_MS).contains(at));
+        let refunds = history
+            .refunds
+            .iter()
+            .filter(|(at, _)| (earliest..from + WINDOW_MS).contains(at));
         let refunded: u64 = refunds.map(|(_, tokens)| tokens).sum();
         let granted = concurrent_servers * rate * drift_factor * seconds + bursts;
-        let bound = granted + refunded as f64 + history.client_instances as f64 * (scenario.max_request_tokens + 1) as f64;
+        let bound = granted
+            + refunded as f64
+            + history.client_instances as f64 * (scenario.max_request_tokens + 1) as f64;
         let sum = sum + tokens;
-        prop_assert!(sum as f64 <= bound, "{sum} tokens from {from} ms, bound {bound}, {server_instances} server instances");
+        prop_assert!(
+            sum as f64 <= bound,
+            "{sum} tokens from {from} ms, bound {bound}, {server_instances} server instances"
+        );
         worst = worst.max(sum as f64 / bound);
     }
     Ok(worst)
@@ -289,23 +359,47 @@ fn greedy_clients_converge_to_rate_limit() {
     let scenario = baseline_scenario();
     let history = run(&scenario);
     let worst = check_bound(&scenario, &history).expect("within the bound");
-    let admitted: u64 = history.charges.iter().filter(|(at, _)| *at >= 60_000).map(|(_, tokens)| tokens).sum();
-    eprintln!("admitted {admitted} tokens in two minutes at 60,000/min; peak {worst:.2} of the bound");
-    assert!((114_000..=124_000).contains(&admitted), "{admitted} in two minutes of 60,000 each");
+    let admitted: u64 = history
+        .charges
+        .iter()
+        .filter(|(at, _)| *at >= 60_000)
+        .map(|(_, tokens)| tokens)
+        .sum();
+    eprintln!(
+        "admitted {admitted} tokens in two minutes at 60,000/min; peak {worst:.2} of the bound"
+    );
+    assert!(
+        (114_000..=124_000).contains(&admitted),
+        "{admitted} in two minutes of 60,000 each"
+    );
 }
 
 #[test]
 fn clients_use_local_share_without_server() {
-    let scenario = Scenario { lost_per_mille: 1_000, ..baseline_scenario() };
+    let scenario = Scenario {
+        lost_per_mille: 1_000,
+        ..baseline_scenario()
+    };
     let history = run(&scenario);
     check_bound(&scenario, &history).expect("within the bound");
-    let admitted: u64 = history.charges.iter().filter(|(at, _)| *at >= 60_000).map(|(_, tokens)| tokens).sum();
-    assert!((90_000..=130_000).contains(&admitted), "{admitted} in two minutes of 60,000 each");
+    let admitted: u64 = history
+        .charges
+        .iter()
+        .filter(|(at, _)| *at >= 60_000)
+        .map(|(_, tokens)| tokens)
+        .sum();
+    assert!(
+        (90_000..=130_000).contains(&admitted),
+        "{admitted} in two minutes of 60,000 each"
+    );
 }
 
 #[test]
 fn each_server_restart_adds_at_most_one_burst() {
-    let scenario = Scenario { server_restart_ms: 10_000, ..baseline_scenario() };
+    let scenario = Scenario {
+        server_restart_ms: 10_000,
+        ..baseline_scenario()
+    };
     let history = run(&scenario);
     let worst = check_bound(&scenario, &history).expect("within the bound");
     assert!(worst > 0.5, "bound is too loose: peak usage {worst:.2}");
@@ -313,16 +407,26 @@ fn each_server_restart_adds_at_most_one_burst() {
 
 #[test]
 fn node_removal_reassigns_only_its_tenants() {
-    let nodes: Vec<NodeId> = (0..5).map(|at| NodeId::new(&format!("r{at}")).expect("name")).collect();
-    let owner_of = |tenant: u32, nodes: &[NodeId]| rank_owners(&format!("t{tenant}"), nodes.to_vec())[0].clone();
+    let nodes: Vec<NodeId> = (0..5)
+        .map(|at| NodeId::new(&format!("r{at}")).expect("name"))
+        .collect();
+    let owner_of = |tenant: u32, nodes: &[NodeId]| {
+        rank_owners(&format!("t{tenant}"), nodes.to_vec())[0].clone()
+    };
     let mut owned = [0; 5];
     for tenant in 0..500 {
         let before = owner_of(tenant, &nodes);
         let after = owner_of(tenant, &nodes[1..]);
-        owned[nodes.iter().position(|node| *node == before).expect("owner is a listed node")] += 1;
+        owned[nodes
+            .iter()
+            .position(|node| *node == before)
+            .expect("owner is a listed node")] += 1;
         assert!(before == nodes[0] || before == after);
     }
-    assert!(owned.iter().all(|count| (60..140).contains(count)), "{owned:?}");
+    assert!(
+        owned.iter().all(|count| (60..140).contains(count)),
+        "{owned:?}"
+    );
 }
 
 #[test]
@@ -330,29 +434,70 @@ fn debt_is_repaid_before_admission() {
     let mut server = QuotaServer::default();
     let mut quota = QuotaClient::default();
     let mut lease = |quota: &mut QuotaClient, debt, requested, now| {
-        let lease = server.grant(&LeaseRequest { debt, requested, ..lease_request(6_000) }, now);
+        let lease = server.grant(
+            &LeaseRequest {
+                debt,
+                requested,
+                ..lease_request(6_000)
+            },
+            now,
+        );
         quota.apply_lease("t", lease, now);
     };
-    assert_eq!(quota.try_charge("t", 100, ms(0)), ChargeOutcome::NeedsLease { debt: 0, requested: 100 });
+    assert_eq!(
+        quota.try_charge("t", 100, ms(0)),
+        ChargeOutcome::NeedsLease {
+            debt: 0,
+            requested: 100
+        }
+    );
     lease(&mut quota, 0, 100, ms(0));
     assert_eq!(quota.try_charge("t", 100, ms(0)), ChargeOutcome::Charged);
     // The output exceeds its reservation by 2,000 tokens.
     quota.settle("t", 50, 2_050, ms(10));
     // The last lease was exhausted quickly, so the client requests twice its size plus the debt.
-    let ChargeOutcome::NeedsLease { debt: 2_000, requested } = quota.try_charge("t", 100, ms(20)) else { panic!("expected a debt of 2,000 tokens") };
+    let ChargeOutcome::NeedsLease {
+        debt: 2_000,
+        requested,
+    } = quota.try_charge("t", 100, ms(20))
+    else {
+        panic!("expected a debt of 2,000 tokens")
+    };
     assert_eq!(requested, 2_200);
     lease(&mut quota, 2_000, requested, ms(20));
     // The server grants half of its 1,400 tokens. The other 1,301 take 13 s at 100 tokens/s.
-    let ChargeOutcome::Denied(wait) = quota.try_charge("t", 100, ms(20)) else { panic!("expected the quota to be exhausted") };
-    assert!(wait >= Duration::from_secs(12) && wait <= Duration::from_secs(14), "{wait:?}");
+    let ChargeOutcome::Denied(wait) = quota.try_charge("t", 100, ms(20)) else {
+        panic!("expected the quota to be exhausted")
+    };
+    assert!(
+        wait >= Duration::from_secs(12) && wait <= Duration::from_secs(14),
+        "{wait:?}"
+    );
 }
 
 #[test]
 fn unspent_tokens_expire_with_lease() {
     let mut quota = QuotaClient::default();
-    quota.apply_lease("t", QuotaLease { tokens: 1_000, retry_after_ms: 0, remaining: 0 }, ms(0));
-    assert_eq!(quota.try_charge("t", 10, LEASE_TTL - ms(1)), ChargeOutcome::Charged);
-    assert_eq!(quota.try_charge("t", 10, LEASE_TTL), ChargeOutcome::NeedsLease { debt: 0, requested: 10 });
+    quota.apply_lease(
+        "t",
+        QuotaLease {
+            tokens: 1_000,
+            retry_after_ms: 0,
+            remaining: 0,
+        },
+        ms(0),
+    );
+    assert_eq!(
+        quota.try_charge("t", 10, LEASE_TTL - ms(1)),
+        ChargeOutcome::Charged
+    );
+    assert_eq!(
+        quota.try_charge("t", 10, LEASE_TTL),
+        ChargeOutcome::NeedsLease {
+            debt: 0,
+            requested: 10
+        }
+    );
 }
 
 proptest! {
@@ -390,18 +535,46 @@ fn status_reports_remaining_tokens_and_reset_time() {
     };
     // The burst is 15 s at 10 tokens/s.
     assert_eq!(status(&quota, 0), (150, 0));
-    assert_eq!(quota.try_charge("t", 40, ms(0)), ChargeOutcome::NeedsLease { debt: 0, requested: 40 });
-    let lease = server.grant(&LeaseRequest { requested: 40, ..lease_request(600) }, ms(0));
+    assert_eq!(
+        quota.try_charge("t", 40, ms(0)),
+        ChargeOutcome::NeedsLease {
+            debt: 0,
+            requested: 40
+        }
+    );
+    let lease = server.grant(
+        &LeaseRequest {
+            requested: 40,
+            ..lease_request(600)
+        },
+        ms(0),
+    );
     assert_eq!((lease.tokens, lease.remaining), (40, 110));
     quota.apply_lease("t", lease, ms(0));
-    assert_eq!(status(&quota, 0), (150, 0), "unspent leased tokens count as remaining");
+    assert_eq!(
+        status(&quota, 0),
+        (150, 0),
+        "unspent leased tokens count as remaining"
+    );
     assert_eq!(quota.try_charge("t", 60, ms(0)), ChargeOutcome::Charged);
     assert_eq!(status(&quota, 0), (90, 6));
     assert_eq!(status(&quota, 2_000), (110, 4));
     // With the server's bucket empty, only the debt remains.
-    quota.apply_lease("t", QuotaLease { tokens: 0, retry_after_ms: 3_000, remaining: 0 }, ms(2_000));
+    quota.apply_lease(
+        "t",
+        QuotaLease {
+            tokens: 0,
+            retry_after_ms: 3_000,
+            remaining: 0,
+        },
+        ms(2_000),
+    );
     assert_eq!(status(&quota, 2_000), (0, 17));
-    assert_eq!(status(&quota, 60_000), (130, 2), "debt should still be deducted");
+    assert_eq!(
+        status(&quota, 60_000),
+        (130, 2),
+        "debt should still be deducted"
+    );
 }
 
 fn renew(quota: &mut QuotaClient, server: &mut QuotaServer, now: Duration) {
@@ -417,17 +590,31 @@ fn debt_is_repaid_while_the_tenant_is_idle() {
         renew(&mut quota, &mut server, ms(0));
         assert_eq!(quota.try_charge("t", 6_000, ms(0)), ChargeOutcome::Charged);
         renew(&mut quota, &mut server, ms(idle_ms));
-        assert_eq!(quota.try_charge("t", 1, ms(idle_ms)) == ChargeOutcome::Charged, admitted);
+        assert_eq!(
+            quota.try_charge("t", 1, ms(idle_ms)) == ChargeOutcome::Charged,
+            admitted
+        );
     }
 }
 
 #[test]
 fn unused_reservation_is_refunded_after_its_lease_expired() {
     let mut quota = QuotaClient::default();
-    quota.apply_lease("t", QuotaLease { tokens: 1_000, retry_after_ms: 0, remaining: 0 }, ms(0));
+    quota.apply_lease(
+        "t",
+        QuotaLease {
+            tokens: 1_000,
+            retry_after_ms: 0,
+            remaining: 0,
+        },
+        ms(0),
+    );
     assert_eq!(quota.try_charge("t", 1_000, ms(0)), ChargeOutcome::Charged);
     quota.settle("t", 1_000, 10, LEASE_TTL * 2);
-    assert_eq!(quota.try_charge("t", 900, LEASE_TTL * 2), ChargeOutcome::Charged);
+    assert_eq!(
+        quota.try_charge("t", 900, LEASE_TTL * 2),
+        ChargeOutcome::Charged
+    );
 }
 
 #[test]
@@ -447,10 +634,29 @@ fn output_below_the_rate_is_never_truncated() {
 fn requests_without_max_tokens_run_in_parallel_even_after_long_responses() {
     let mut quota = QuotaClient::default();
     quota.settle("t", 100_000, 100_000, ms(0));
-    quota.apply_lease("t", QuotaLease { tokens: 1_500, retry_after_ms: 0, remaining: 0 }, ms(0));
-    let reserved = quota.reservation("t", 6_000, OutputLimit { tokens: 4_000, fills_context: true }, ms(0));
+    quota.apply_lease(
+        "t",
+        QuotaLease {
+            tokens: 1_500,
+            retry_after_ms: 0,
+            remaining: 0,
+        },
+        ms(0),
+    );
+    let reserved = quota.reservation(
+        "t",
+        6_000,
+        OutputLimit {
+            tokens: 4_000,
+            fills_context: true,
+        },
+        ms(0),
+    );
     for _ in 0..8 {
-        assert_eq!(quota.try_charge("t", reserved, ms(0)), ChargeOutcome::Charged);
+        assert_eq!(
+            quota.try_charge("t", reserved, ms(0)),
+            ChargeOutcome::Charged
+        );
     }
 }
 
@@ -458,9 +664,23 @@ fn requests_without_max_tokens_run_in_parallel_even_after_long_responses() {
 fn raised_limit_ends_the_backoff() {
     let mut client = QuotaClient::default();
     client.set_limit("t", 60, ms(0));
-    client.apply_lease("t", QuotaLease { tokens: 0, retry_after_ms: 60_000, remaining: 0 }, ms(0));
+    client.apply_lease(
+        "t",
+        QuotaLease {
+            tokens: 0,
+            retry_after_ms: 60_000,
+            remaining: 0,
+        },
+        ms(0),
+    );
     client.set_limit("t", 60, ms(1));
-    assert!(matches!(client.try_charge("t", 1, ms(1)), ChargeOutcome::Denied(_)));
+    assert!(matches!(
+        client.try_charge("t", 1, ms(1)),
+        ChargeOutcome::Denied(_)
+    ));
     client.set_limit("t", 60_000, ms(2));
-    assert!(matches!(client.try_charge("t", 1, ms(2)), ChargeOutcome::NeedsLease { .. }));
+    assert!(matches!(
+        client.try_charge("t", 1, ms(2)),
+        ChargeOutcome::NeedsLease { .. }
+    ));
 }

@@ -3,21 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
-use futures::future::FutureExt;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
-use starling_cluster::transport::stream::IncomingStream;
-use starling_cluster::transport::stream::StreamHandler;
+use futures::future::{BoxFuture, FutureExt};
+use starling_cluster::transport::stream::{IncomingStream, RpcError, RpcErrorKind, StreamHandler};
+use starling_protocol::endpoints;
 use tokio::sync::watch;
 
-use crate::test_harness::TestNode;
-use crate::test_harness::TestModel;
-use crate::test_harness::collect_frames;
-use crate::test_harness::eventually;
-use crate::test_harness::prompt;
-use crate::test_harness::spec;
-use starling_protocol::endpoints;
+use crate::test_harness::{TestModel, TestNode, collect_frames, eventually, prompt, spec};
 
 /// Rejects and counts requests while `is_failing` is set.
 struct FailingHandler {
@@ -32,19 +23,36 @@ impl StreamHandler for FailingHandler {
         if !*self.is_failing.borrow() {
             return self.inner.open(incoming);
         }
-        self.num_failures.send_modify(|num_failures| *num_failures += 1);
+        self.num_failures
+            .send_modify(|num_failures| *num_failures += 1);
         let kind = self.kind;
-        async move { incoming.acceptor.reject(RpcError::new(kind, "injected failure")) }.boxed()
+        async move {
+            incoming
+                .acceptor
+                .reject(RpcError::new(kind, "injected failure"))
+        }
+        .boxed()
     }
 }
 
 /// Wraps worker 0's handler. Returns the failure switch and the failure count.
-fn inject_failures(harness: &TestNode, kind: RpcErrorKind) -> (watch::Sender<bool>, watch::Receiver<u32>) {
+fn inject_failures(
+    harness: &TestNode,
+    kind: RpcErrorKind,
+) -> (watch::Sender<bool>, watch::Receiver<u32>) {
     let (switch, is_failing) = watch::channel(true);
     let (num_failures, count) = watch::channel(0);
     let endpoint = endpoints::worker_generate(0);
     let inner = harness.mesh.endpoints().get(&endpoint).expect("a worker");
-    harness.mesh.endpoints().serve(endpoint, Arc::new(FailingHandler { inner, kind, is_failing, num_failures }));
+    harness.mesh.endpoints().serve(
+        endpoint,
+        Arc::new(FailingHandler {
+            inner,
+            kind,
+            is_failing,
+            num_failures,
+        }),
+    );
     (switch, count)
 }
 
@@ -53,22 +61,35 @@ async fn breaker_opens_on_failures_and_closes_after_recovery() {
     let harness = TestNode::start_ready("breaker", TestModel::new(), 2).await;
     let (switch, num_failures) = inject_failures(&harness, RpcErrorKind::Internal);
     for seed in 0..60 {
-        let stream = harness.generate(spec(prompt(seed * 9, 40), 2)).await.expect("the healthy worker accepts");
+        let stream = harness
+            .generate(spec(prompt(seed * 9, 40), 2))
+            .await
+            .expect("the healthy worker accepts");
         assert_eq!(stream.worker.index, 1, "the failing worker must not serve");
         collect_frames(stream).await.expect("completed");
     }
     // The cooldown is 500 ms per failure and longer after three, so the count depends on machine
     // speed.
-    assert!((1..=30).contains(&*num_failures.borrow()), "{} of 60 requests reached the failing worker", *num_failures.borrow());
+    assert!(
+        (1..=30).contains(&*num_failures.borrow()),
+        "{} of 60 requests reached the failing worker",
+        *num_failures.borrow()
+    );
     // Three consecutive failures, each after the previous cooldown, open the breaker.
     wait_for_open_breakers(&harness, 1).await;
     let record = route_once(&harness).await;
-    assert!(record.cut_off.iter().any(|(worker, _)| worker.index == 0), "{record:?}");
+    assert!(
+        record.cut_off.iter().any(|(worker, _)| worker.index == 0),
+        "{record:?}"
+    );
     switch.send(false).expect("the handler is alive");
     wait_for_open_breakers(&harness, 0).await;
     let mut served = std::collections::BTreeSet::new();
     for seed in 0..20 {
-        let stream = harness.generate(spec(prompt(seed * 9 + 5, 40), 2)).await.expect("served");
+        let stream = harness
+            .generate(spec(prompt(seed * 9 + 5, 40), 2))
+            .await
+            .expect("served");
         served.insert(stream.worker.index);
         collect_frames(stream).await.expect("completed");
     }
@@ -82,7 +103,10 @@ async fn wait_for_open_breakers(harness: &TestNode, count: usize) {
         let mut seed = 1_000;
         while route_once(harness).await.cut_off.len() != count {
             seed += 1;
-            harness.complete(spec(prompt(seed, 40), 1)).await.expect("served");
+            harness
+                .complete(spec(prompt(seed, 40), 1))
+                .await
+                .expect("served");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
@@ -90,10 +114,20 @@ async fn wait_for_open_breakers(harness: &TestNode, count: usize) {
 }
 
 async fn route_once(harness: &TestNode) -> starling_protocol::decision::DecisionRecord {
-    let call = harness.call(spec(prompt(rand::random::<u32>() % 4_000, 40), 1), Duration::from_secs(20));
+    let call = harness.call(
+        spec(prompt(rand::random::<u32>() % 4_000, 40), 1),
+        Duration::from_secs(20),
+    );
     let request = call.request;
-    collect_frames(harness.node.client().generate(call).await.expect("served")).await.expect("completed");
-    harness.node.explain(request).await.pop().expect("a decision record")
+    collect_frames(harness.node.client().generate(call).await.expect("served"))
+        .await
+        .expect("completed");
+    harness
+        .node
+        .explain(request)
+        .await
+        .pop()
+        .expect("a decision record")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -101,13 +135,24 @@ async fn client_errors_do_not_open_the_breaker() {
     let harness = TestNode::start_ready("breaker-client", TestModel::new(), 1).await;
     let (_switch, num_failures) = inject_failures(&harness, RpcErrorKind::Invalid);
     for seed in 0..10 {
-        harness.generate(spec(prompt(seed, 40), 2)).await.map(drop).expect_err("rejected");
+        harness
+            .generate(spec(prompt(seed, 40), 2))
+            .await
+            .map(drop)
+            .expect_err("rejected");
     }
-    assert_eq!(*num_failures.borrow(), 10, "each request reaches the worker exactly once");
+    assert_eq!(
+        *num_failures.borrow(),
+        10,
+        "each request reaches the worker exactly once"
+    );
     drop(harness.generate(spec(Vec::new(), 2)).await);
     _switch.send(false).expect("the handler is alive");
     assert!(route_once(&harness).await.cut_off.is_empty());
-    eventually("all reservations are released", || harness.node.num_reservations() == 0).await;
+    eventually("all reservations are released", || {
+        harness.node.num_reservations() == 0
+    })
+    .await;
     harness.shutdown().await;
 }
 
@@ -117,7 +162,11 @@ async fn retries_do_not_amplify_an_outage() {
     let (_switch, num_failures) = inject_failures(&harness, RpcErrorKind::Internal);
     // The only worker fails, so there is no retry target.
     for seed in 0..20 {
-        harness.generate(spec(prompt(seed, 40), 2)).await.map(drop).expect_err("rejected");
+        harness
+            .generate(spec(prompt(seed, 40), 2))
+            .await
+            .map(drop)
+            .expect_err("rejected");
     }
     assert!(*num_failures.borrow() <= 20, "{}", *num_failures.borrow());
     harness.shutdown().await;

@@ -4,32 +4,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
-use futures::future::FutureExt;
-use futures::future::join_all;
-use starling_cluster::transport::stream::IncomingStream;
-use starling_cluster::transport::stream::StreamHandler;
-use starling_ids::NodeId;
-use starling_ids::WorkerId;
+use futures::future::{BoxFuture, FutureExt, join_all};
+use starling_cluster::transport::stream::{IncomingStream, StreamHandler};
+use starling_ids::{NodeId, WorkerId};
+use starling_protocol::constraints::RoutingConstraints;
+use starling_protocol::decision_trace::DecisionTrace;
+use starling_protocol::endpoints;
+use starling_protocol::generate::GenerateError;
+use starling_protocol::generate::GenerateError::{Overloaded, Unavailable, WorkerLost};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::client::GenerateCall;
-use crate::test_harness::TestNode;
-use crate::test_harness::TestModel;
-use crate::test_harness::collect_frames;
-use crate::test_harness::eventually;
-use crate::test_harness::prompt;
-use crate::test_harness::spec;
-use crate::test_harness::with_timeout;
-use starling_protocol::constraints::RoutingConstraints;
-use starling_protocol::decision_trace::DecisionTrace;
-use starling_protocol::endpoints;
-use starling_protocol::generate::GenerateError;
-use starling_protocol::generate::GenerateError::Overloaded;
-use starling_protocol::generate::GenerateError::Unavailable;
-use starling_protocol::generate::GenerateError::WorkerLost;
+use crate::test_harness::{
+    TestModel, TestNode, collect_frames, eventually, prompt, spec, with_timeout,
+};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn policy_sees_earlier_reservations() {
@@ -37,14 +27,37 @@ async fn policy_sees_earlier_reservations() {
     let mut running = Vec::new();
     for num_routed in 0..10 {
         let trace = DecisionTrace::default();
-        let call = harness.call(spec(prompt(num_routed * 40, 4), 1_000), Duration::from_secs(20));
-        let call = GenerateCall { trace: Some(trace.clone()), ..call };
-        running.push(harness.node.client().generate(call).await.expect("accepted"));
-        let record = trace.records().pop().expect("the reply includes a decision record");
-        let in_flight: u32 = record.candidates.iter().map(|candidate| candidate.in_flight).sum();
+        let call = harness.call(
+            spec(prompt(num_routed * 40, 4), 1_000),
+            Duration::from_secs(20),
+        );
+        let call = GenerateCall {
+            trace: Some(trace.clone()),
+            ..call
+        };
+        running.push(
+            harness
+                .node
+                .client()
+                .generate(call)
+                .await
+                .expect("accepted"),
+        );
+        let record = trace
+            .records()
+            .pop()
+            .expect("the reply includes a decision record");
+        let in_flight: u32 = record
+            .candidates
+            .iter()
+            .map(|candidate| candidate.in_flight)
+            .sum();
         // A request may briefly count both as reported load and as an unconfirmed reservation, but
         // is never missed.
-        assert!((num_routed..=2 * num_routed).contains(&in_flight), "{in_flight} in flight, {num_routed} routed");
+        assert!(
+            (num_routed..=2 * num_routed).contains(&in_flight),
+            "{in_flight} in flight, {num_routed} routed"
+        );
         assert_eq!(harness.node.num_reservations(), running.len());
     }
     drop(running);
@@ -56,16 +69,28 @@ async fn shared_system_prompt_does_not_starve_workers() {
     let harness = TestNode::start_ready("even-system", TestModel::slow(1), 5).await;
     let chat_prompt = |seed: u32| [prompt(0, 16), prompt(100 + seed * 3, 48)].concat();
     // Index the system prompt first, so that one worker has a cache advantage.
-    harness.complete(spec(chat_prompt(0), 1)).await.expect("served");
-    eventually("the system prompt is indexed", || harness.node.indexed_blocks() > 0).await;
+    harness
+        .complete(spec(chat_prompt(0), 1))
+        .await
+        .expect("served");
+    eventually("the system prompt is indexed", || {
+        harness.node.indexed_blocks() > 0
+    })
+    .await;
     let requests = (0..500).map(async |seed| {
-        let stream = harness.generate(spec(chat_prompt(seed), 2)).await.expect("accepted");
+        let stream = harness
+            .generate(spec(chat_prompt(seed), 2))
+            .await
+            .expect("accepted");
         let worker = usize::from(stream.worker.index);
         collect_frames(stream).await.expect("completed");
         worker
     });
     let mut counts = [0u32; 5];
-    with_timeout("all are served", join_all(requests)).await.into_iter().for_each(|worker| counts[worker] += 1);
+    with_timeout("all are served", join_all(requests))
+        .await
+        .into_iter()
+        .for_each(|worker| counts[worker] += 1);
     assert!(counts.iter().all(|count| *count >= 50), "{counts:?}");
     harness.shutdown().await;
 }
@@ -77,7 +102,9 @@ impl StreamHandler for UnresponsiveHandler {
     fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
         self.0.send_modify(|accepted| *accepted += 1);
         async move {
-            let Some((_tx, mut rx)) = incoming.acceptor.accept(Bytes::from_static(b"yes")) else { return };
+            let Some((_tx, mut rx)) = incoming.acceptor.accept(Bytes::from_static(b"yes")) else {
+                return;
+            };
             // Keep the response half open after the client closes the request half.
             while let Some(Ok(_)) = rx.recv().await {}
             tokio::time::sleep(Duration::from_secs(20)).await;
@@ -91,12 +118,33 @@ async fn unresponsive_worker_does_not_block_other_requests() {
     let harness = TestNode::start_ready("even-silent", TestModel::new(), 2).await;
     let node = NodeId::new("even-silent").expect("name");
     let first = WorkerId { node, index: 0 };
-    let pinned = RoutingConstraints { worker: Some(first), ..RoutingConstraints::default() };
-    let warmup = GenerateCall { constraints: pinned, ..harness.call(spec(prompt(1, 320), 1), Duration::from_secs(20)) };
-    collect_frames(harness.node.client().generate(warmup).await.expect("accepted")).await.expect("completed");
-    eventually("the prefix is indexed", || harness.node.indexed_blocks() == 20).await;
+    let pinned = RoutingConstraints {
+        worker: Some(first),
+        ..RoutingConstraints::default()
+    };
+    let warmup = GenerateCall {
+        constraints: pinned,
+        ..harness.call(spec(prompt(1, 320), 1), Duration::from_secs(20))
+    };
+    collect_frames(
+        harness
+            .node
+            .client()
+            .generate(warmup)
+            .await
+            .expect("accepted"),
+    )
+    .await
+    .expect("completed");
+    eventually("the prefix is indexed", || {
+        harness.node.indexed_blocks() == 20
+    })
+    .await;
     let (accepted, count) = watch::channel(0);
-    harness.mesh.endpoints().serve(endpoints::worker_generate(0), Arc::new(UnresponsiveHandler(accepted)));
+    harness.mesh.endpoints().serve(
+        endpoints::worker_generate(0),
+        Arc::new(UnresponsiveHandler(accepted)),
+    );
 
     let mut stalled = JoinSet::new();
     for _ in 0..20 {
@@ -104,16 +152,25 @@ async fn unresponsive_worker_does_not_block_other_requests() {
         let client = harness.node.client().clone();
         stalled.spawn(async move { collect_frames(client.generate(call).await?).await });
     }
-    eventually("the unresponsive worker receives a request", || *count.borrow() > 0).await;
+    eventually("the unresponsive worker receives a request", || {
+        *count.borrow() > 0
+    })
+    .await;
     for seed in 0..50 {
-        let response = match harness.generate(spec(prompt(200 + seed * 30, 40), 2)).await.expect("accepted") {
+        let response = match harness
+            .generate(spec(prompt(200 + seed * 30, 40), 2))
+            .await
+            .expect("accepted")
+        {
             // The hang is not detected yet, but the worker's growing load steers requests away.
             stream if stream.worker.index == 0 => continue,
             stream => collect_frames(stream).await,
         };
         assert_eq!(response.expect("the healthy worker responds").len(), 2);
     }
-    while let Some(result) = with_timeout("each request ends by its deadline", stalled.join_next()).await {
+    while let Some(result) =
+        with_timeout("each request ends by its deadline", stalled.join_next()).await
+    {
         match result.expect("no panic") {
             Ok(frames) => assert_eq!(frames.len(), 2, "served by the healthy worker"),
             Err(error) => assert_eq!(error, GenerateError::Deadline),
@@ -154,11 +211,20 @@ async fn requests_end_by_their_deadline_under_worker_churn() {
     let send_request = async |seed: u32| {
         let call = harness.call(spec(prompt(seed % 500 * 7, 60), 20), limit);
         let response = async { collect_frames(harness.node.client().generate(call).await?).await };
-        match timeout(limit + Duration::from_secs(5), response).await.expect("the request ends by its deadline") {
+        match timeout(limit + Duration::from_secs(5), response)
+            .await
+            .expect("the request ends by its deadline")
+        {
             Ok(frames) => frames.len() == 20,
             Err(error) => {
                 // Only retryable errors are acceptable.
-                assert!(matches!(error, Unavailable(_) | Overloaded { .. } | WorkerLost { .. }), "{error:?}");
+                assert!(
+                    matches!(
+                        error,
+                        Unavailable(_) | Overloaded { .. } | WorkerLost { .. }
+                    ),
+                    "{error:?}"
+                );
                 false
             }
         }

@@ -10,38 +10,53 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use futures::future::join_all;
-
-use crate::test_harness::TestNode;
-use crate::test_harness::TestModel;
-use crate::test_harness::collect_frames;
-use crate::test_harness::eventually;
-use crate::test_harness::prompt;
-use crate::test_harness::spec;
-use crate::test_harness::with_timeout;
 use starling_protocol::generate::GenerateError;
 use starling_router::queue::QueueConfig;
 
+use crate::test_harness::{
+    TestModel, TestNode, collect_frames, eventually, prompt, spec, with_timeout,
+};
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn request_is_routed_to_worker_with_cached_prefix() {
-    let model = TestModel { prefill_time_per_token: Duration::from_micros(100), ..TestModel::slow(1) };
+    let model = TestModel {
+        prefill_time_per_token: Duration::from_micros(100),
+        ..TestModel::slow(1)
+    };
     let harness = TestNode::start_ready("shard-prefix", model, 2).await;
     let mut prefix_owners = HashMap::new();
     for seed in 0..6 {
-        let stream = harness.generate(spec(prompt(seed * 100, 320), 2)).await.expect("accepted");
+        let stream = harness
+            .generate(spec(prompt(seed * 100, 320), 2))
+            .await
+            .expect("accepted");
         prefix_owners.insert(seed, stream.worker.clone());
         collect_frames(stream).await.expect("completed");
     }
-    eventually("all blocks indexed", || harness.node.indexed_blocks() == 6 * 20).await;
+    eventually("all blocks indexed", || {
+        harness.node.indexed_blocks() == 6 * 20
+    })
+    .await;
     for round in 0..3 {
         for seed in 0..6 {
-            let stream = harness.generate(spec(prompt(seed * 100, 320), 2)).await.expect("accepted");
+            let stream = harness
+                .generate(spec(prompt(seed * 100, 320), 2))
+                .await
+                .expect("accepted");
             assert_eq!(stream.worker, prefix_owners[&seed], "round {round}");
             assert_eq!(stream.hit_blocks, 20);
             let frames = collect_frames(stream).await.expect("completed");
             assert!(frames[0].cached_tokens.expect("reported") >= 304);
         }
     }
-    assert_eq!(prefix_owners.values().map(|worker| worker.index).collect::<std::collections::BTreeSet<_>>().len(), 2);
+    assert_eq!(
+        prefix_owners
+            .values()
+            .map(|worker| worker.index)
+            .collect::<std::collections::BTreeSet<_>>()
+            .len(),
+        2
+    );
     harness.shutdown().await;
 }
 
@@ -51,12 +66,19 @@ async fn burst_is_balanced_evenly() {
     // Prompts are short so that queued tokens in a mid-burst load report cannot outweigh a
     // sequence.
     let calls = (0..64).map(|seed| harness.generate(spec(prompt(seed * 40, 4), 30)));
-    let streams: Vec<_> = join_all(calls).await.into_iter().map(|stream| stream.expect("accepted")).collect();
+    let streams: Vec<_> = join_all(calls)
+        .await
+        .into_iter()
+        .map(|stream| stream.expect("accepted"))
+        .collect();
     let mut counts = HashMap::new();
     for stream in &streams {
         *counts.entry(stream.worker.index).or_insert(0u32) += 1;
     }
-    assert!(counts.len() == 4 && counts.values().all(|count| (15..=17).contains(count)), "{counts:?}");
+    assert!(
+        counts.len() == 4 && counts.values().all(|count| (15..=17).contains(count)),
+        "{counts:?}"
+    );
     assert_eq!(harness.node.num_reservations(), 64);
     for frames in join_all(streams.into_iter().map(collect_frames)).await {
         assert_eq!(frames.expect("completed").len(), 30);
@@ -69,11 +91,17 @@ async fn sequential_requests_use_every_worker() {
     let harness = TestNode::start_ready("shard-paced", TestModel::new(), 4).await;
     let mut counts = [0u32; 4];
     for seed in 0..200 {
-        let stream = harness.generate(spec(prompt(seed * 19, 64), 1)).await.expect("accepted");
+        let stream = harness
+            .generate(spec(prompt(seed * 19, 64), 1))
+            .await
+            .expect("accepted");
         counts[usize::from(stream.worker.index)] += 1;
         collect_frames(stream).await.expect("completed");
     }
-    assert!(counts.iter().all(|count| (30..=70).contains(count)), "{counts:?}");
+    assert!(
+        counts.iter().all(|count| (30..=70).contains(count)),
+        "{counts:?}"
+    );
     harness.shutdown().await;
 }
 
@@ -81,16 +109,35 @@ async fn sequential_requests_use_every_worker() {
 async fn shard_or_indexer_panic_fails_no_request() {
     let harness = TestNode::start_ready("shard-inject", TestModel::slow(2), 2).await;
     for path in ["router/shard", "router/indexer"] {
-        let running = harness.generate(spec(prompt(1, 100), 200)).await.expect("accepted");
+        let running = harness
+            .generate(spec(prompt(1, 100), 200))
+            .await
+            .expect("accepted");
         assert!(harness.mesh.actor_registry().inject_panic(path).await);
         for seed in 0..10 {
-            assert_eq!(harness.complete(spec(prompt(seed, 60), 2)).await.expect("served meanwhile").len(), 2);
+            assert_eq!(
+                harness
+                    .complete(spec(prompt(seed, 60), 2))
+                    .await
+                    .expect("served meanwhile")
+                    .len(),
+                2
+            );
         }
-        assert_eq!(collect_frames(running).await.expect("unaffected").len(), 200);
+        assert_eq!(
+            collect_frames(running).await.expect("unaffected").len(),
+            200
+        );
         eventually("restarted", || harness.restarts(path) == 1).await;
     }
-    eventually("both workers resynced", || harness.node.num_synced_workers() == 2).await;
-    eventually("index rebuilt from snapshots", || harness.node.indexed_blocks() > 0).await;
+    eventually("both workers resynced", || {
+        harness.node.num_synced_workers() == 2
+    })
+    .await;
+    eventually("index rebuilt from snapshots", || {
+        harness.node.indexed_blocks() > 0
+    })
+    .await;
     harness.shutdown().await;
 }
 
@@ -99,7 +146,14 @@ async fn client_routes_locally_without_a_shard() {
     let harness = TestNode::start("shard-none", TestModel::new(), 2, false).await;
     with_timeout("ready", harness.node.ready()).await;
     for seed in 0..10 {
-        assert_eq!(harness.complete(spec(prompt(seed, 60), 2)).await.expect("served").len(), 2);
+        assert_eq!(
+            harness
+                .complete(spec(prompt(seed, 60), 2))
+                .await
+                .expect("served")
+                .len(),
+            2
+        );
     }
     harness.shutdown().await;
 }
@@ -107,28 +161,62 @@ async fn client_routes_locally_without_a_shard() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn first_request_after_model_is_listed_succeeds() {
     for round in 0..5 {
-        let harness = TestNode::start(&format!("shard-first-{round}"), TestModel::new(), 1, true).await;
+        let harness =
+            TestNode::start(&format!("shard-first-{round}"), TestModel::new(), 1, true).await;
         eventually("listed", || !harness.node.client().models().is_empty()).await;
-        assert_eq!(harness.complete(spec(prompt(1, 60), 2)).await.expect("routed").len(), 2);
+        assert_eq!(
+            harness
+                .complete(spec(prompt(1, 60), 2))
+                .await
+                .expect("routed")
+                .len(),
+            2
+        );
         harness.shutdown().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejected_requests_release_their_reservations() {
-    let model = TestModel { max_num_seqs: 1, max_waiting: 1, ..TestModel::slow(5) };
-    let harness = TestNode::with_queue("shard-elsewhere", model, 2, QueueConfig { capacity: 0, ..QueueConfig::default() }).await;
+    let model = TestModel {
+        max_num_seqs: 1,
+        max_waiting: 1,
+        ..TestModel::slow(5)
+    };
+    let harness = TestNode::with_queue(
+        "shard-elsewhere",
+        model,
+        2,
+        QueueConfig {
+            capacity: 0,
+            ..QueueConfig::default()
+        },
+    )
+    .await;
     // Each worker accepts at least one request. Excess requests are rejected as overloaded.
     let calls = (0..8).map(|seed| harness.generate(spec(prompt(seed, 40), 30)));
-    let (accepted, rejected): (Vec<_>, Vec<_>) = join_all(calls).await.into_iter().partition(Result::is_ok);
+    let (accepted, rejected): (Vec<_>, Vec<_>) =
+        join_all(calls).await.into_iter().partition(Result::is_ok);
     assert!(accepted.len() >= 2, "{} accepted", accepted.len());
     for error in rejected.into_iter().filter_map(Result::err) {
-        assert!(matches!(error, GenerateError::Overloaded { .. }), "{error:?}");
+        assert!(
+            matches!(error, GenerateError::Overloaded { .. }),
+            "{error:?}"
+        );
     }
     // No stream has been read yet, so accepted requests still hold their reservations.
-    eventually("only accepted requests hold reservations", || harness.node.num_reservations() == accepted.len()).await;
+    eventually("only accepted requests hold reservations", || {
+        harness.node.num_reservations() == accepted.len()
+    })
+    .await;
     for stream in accepted {
-        assert_eq!(collect_frames(stream.expect("accepted")).await.expect("completed").len(), 30);
+        assert_eq!(
+            collect_frames(stream.expect("accepted"))
+                .await
+                .expect("completed")
+                .len(),
+            30
+        );
     }
     harness.shutdown().await;
 }
@@ -138,13 +226,22 @@ async fn tokenizer_is_fetched_once_and_verified() {
     let harness = TestNode::start_ready("shard-bundle", TestModel::new(), 1).await;
     let card = harness.node.client().models()[0].card.clone();
     let client = harness.node.client();
-    let (first, second) = futures::join!(client.tokenizer_bundle(&card), client.tokenizer_bundle(&card));
+    let (first, second) = futures::join!(
+        client.tokenizer_bundle(&card),
+        client.tokenizer_bundle(&card)
+    );
     let first = first.expect("fetched");
     let second = second.expect("fetched");
     assert!(std::sync::Arc::ptr_eq(&first, &second));
     assert_eq!(first.digest(), card.bundle_digest);
-    let unknown = starling_protocol::model::ModelCard { bundle_digest: "0".repeat(64), ..card };
-    assert!(matches!(client.tokenizer_bundle(&unknown).await, Err(GenerateError::Unavailable(_))));
+    let unknown = starling_protocol::model::ModelCard {
+        bundle_digest: "0".repeat(64),
+        ..card
+    };
+    assert!(matches!(
+        client.tokenizer_bundle(&unknown).await,
+        Err(GenerateError::Unavailable(_))
+    ));
     harness.shutdown().await;
 }
 
@@ -168,16 +265,34 @@ async fn every_decision_can_be_explained() {
         constraints: Default::default(),
         trace: Some(trace.clone()),
     };
-    let stream = harness.node.client().generate(call).await.expect("accepted");
+    let stream = harness
+        .node
+        .client()
+        .generate(call)
+        .await
+        .expect("accepted");
     let records = harness.node.explain(request).await;
     assert_eq!(records.len(), 1);
-    assert_eq!(records[0].candidates[records[0].chosen].worker, stream.worker);
+    assert_eq!(
+        records[0].candidates[records[0].chosen].worker,
+        stream.worker
+    );
     collect_frames(stream).await.expect("completed");
     harness.wait_until_idle().await;
     let record = harness.node.explain(request).await.remove(0);
-    assert_eq!((record.workers, record.policy.as_str(), record.prompt_tokens), (2, "starling", 60));
+    assert_eq!(
+        (record.workers, record.policy.as_str(), record.prompt_tokens),
+        (2, "starling", 60)
+    );
     let outcome = record.outcome.expect("the outcome is recorded");
-    assert_eq!((outcome.cached_tokens, outcome.answer_tokens, outcome.resumed), (0, 1, 0));
+    assert_eq!(
+        (
+            outcome.cached_tokens,
+            outcome.answer_tokens,
+            outcome.resumed
+        ),
+        (0, 1, 0)
+    );
     assert!(outcome.ttft_ms > 0.0 && outcome.ttft_ms <= outcome.total_ms);
     // The client's trace matches the shard's record.
     assert_eq!(trace.records(), [record]);

@@ -8,13 +8,9 @@ use futures::future::join_all;
 use tokio::sync::Barrier;
 use tokio::task::JoinSet;
 
-use crate::test_harness::TestNode;
-use crate::test_harness::TestModel;
-use crate::test_harness::collect_frames;
-use crate::test_harness::eventually;
-use crate::test_harness::prompt;
-use crate::test_harness::spec;
-use crate::test_harness::with_timeout;
+use crate::test_harness::{
+    TestModel, TestNode, collect_frames, eventually, prompt, spec, with_timeout,
+};
 
 const GATEWAYS: usize = 8;
 
@@ -22,11 +18,24 @@ const GATEWAYS: usize = 8;
 async fn start_cluster(name: &str, model: TestModel, workers: u16) -> (TestNode, Vec<TestNode>) {
     let backend = TestNode::start_ready(&format!("{name}-back"), model, workers).await;
     let seeds = vec![backend.mesh.address().to_string()];
-    let names: Vec<String> = (0..GATEWAYS).map(|index| format!("{name}-gw{index}")).collect();
-    let gateways = join_all(names.iter().map(|name| TestNode::join(name, None, false, seeds.clone()))).await;
+    let names: Vec<String> = (0..GATEWAYS)
+        .map(|index| format!("{name}-gw{index}"))
+        .collect();
+    let gateways = join_all(
+        names
+            .iter()
+            .map(|name| TestNode::join(name, None, false, seeds.clone())),
+    )
+    .await;
     for gateway in &gateways {
         let client = gateway.node.client();
-        eventually("the gateway discovers the workers", || client.models().iter().any(|m| m.workers == usize::from(workers))).await;
+        eventually("the gateway discovers the workers", || {
+            client
+                .models()
+                .iter()
+                .any(|m| m.workers == usize::from(workers))
+        })
+        .await;
     }
     (backend, gateways)
 }
@@ -70,7 +79,11 @@ async fn simultaneous_gateways_do_not_herd() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn flood_from_many_gateways_never_overcommits_a_worker() {
-    let model = TestModel { max_num_seqs: 4, max_waiting: 2, ..TestModel::slow(4) };
+    let model = TestModel {
+        max_num_seqs: 4,
+        max_waiting: 2,
+        ..TestModel::slow(4)
+    };
     let peak = model.peak_sequences.clone();
     let (backend, gateways) = start_cluster("flood", model, 2).await;
     let mut requests = JoinSet::new();
@@ -87,9 +100,17 @@ async fn flood_from_many_gateways_never_overcommits_a_worker() {
             Err(error) => rejected.push(error),
         }
     }
-    assert!(rejected.is_empty(), "{} of 160 rejected, first {:?}", rejected.len(), rejected[0]);
+    assert!(
+        rejected.is_empty(),
+        "{} of 160 rejected, first {:?}",
+        rejected.len(),
+        rejected[0]
+    );
     let peak = peak.load(Ordering::Relaxed);
-    assert!((4..=6).contains(&peak), "a worker had {peak} sequences; the limit is 4 running and 2 waiting");
+    assert!(
+        (4..=6).contains(&peak),
+        "a worker had {peak} sequences; the limit is 4 running and 2 waiting"
+    );
     shutdown(backend, gateways).await;
 }
 
@@ -100,8 +121,18 @@ async fn newly_joined_gateway_serves_its_first_request() {
     for round in 0..5 {
         let seeds = vec![backend.mesh.address().to_string()];
         let gateway = TestNode::join(&format!("met-gw{round}"), None, false, seeds).await;
-        eventually("the gateway joins the cluster", || gateway.mesh.snapshot().nodes.len() > 1).await;
-        assert_eq!(gateway.complete(spec(prompt(round, 60), 2)).await.expect("served").len(), 2);
+        eventually("the gateway joins the cluster", || {
+            gateway.mesh.snapshot().nodes.len() > 1
+        })
+        .await;
+        assert_eq!(
+            gateway
+                .complete(spec(prompt(round, 60), 2))
+                .await
+                .expect("served")
+                .len(),
+            2
+        );
         gateway.shutdown().await;
     }
     backend.shutdown().await;

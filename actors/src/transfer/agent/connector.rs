@@ -1,36 +1,27 @@
 //! Handles that connect workers to the transfer agent. They remain valid across agent restarts.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use ractor::RpcReplyPort;
 use starling_cluster::mesh::Mesh;
-use starling_cluster::supervision::Handle;
-use starling_cluster::supervision::ActorUnavailable;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
+use starling_cluster::supervision::{ActorUnavailable, Handle};
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_engine::backend::KvMemory;
 use starling_kv::layout::KvLayout;
 use starling_kv::offload::TierReader;
-use starling_kv_transport::RegionDescriptor;
-use starling_kv_transport::Session;
-use starling_kv_transport::TransferError;
-use starling_kv_transport::TransportPreference;
+use starling_kv_transport::{RegionDescriptor, Session, TransferError, TransportPreference};
 use starling_protocol::disagg::KvTransferRate;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::engine_handle::blocks::BlockGuard;
-use crate::engine_handle::blocks::KvPoolInfo;
+use super::lease_guards::{ConsumerLease, ProducerLease};
+use super::message::AgentMsg;
+use crate::engine_handle::blocks::{BlockGuard, KvPoolInfo};
 use crate::engine_handle::handle::EngineHandle;
 use crate::transfer::lease::TransferPeer;
 use crate::transfer::lease::consumer::ConsumerLeaseSpec;
 use crate::transfer::lease::producer::LeaseRequest;
-use super::lease_guards::ConsumerLease;
-use super::lease_guards::ProducerLease;
-use super::message::AgentMsg;
 
 /// Assumed bandwidth before the first transfer, in bytes per second: about 10 Gbit/s.
 const DEFAULT_BANDWIDTH: f64 = 1e9;
@@ -54,7 +45,12 @@ pub(crate) struct TransferAgentHandle {
 
 impl TransferAgentHandle {
     pub(crate) fn new(mesh: &Mesh, transports: TransportPreference) -> Arc<Self> {
-        Arc::new(Self { mesh: mesh.clone(), transports, bandwidth: AtomicU64::new(DEFAULT_BANDWIDTH.to_bits()), handle: Handle::new() })
+        Arc::new(Self {
+            mesh: mesh.clone(),
+            transports,
+            bandwidth: AtomicU64::new(DEFAULT_BANDWIDTH.to_bits()),
+            handle: Handle::new(),
+        })
     }
 
     pub(crate) fn handle(&self) -> &Handle<AgentMsg> {
@@ -67,8 +63,16 @@ impl TransferAgentHandle {
     }
 
     /// Returns a session to a peer's KV pool.
-    pub(crate) async fn session(&self, peer: RegionDescriptor) -> Result<Arc<Session>, TransferError> {
-        let connected = self.call(|reply| AgentMsg::Connect { peer: Box::new(peer), reply }).await;
+    pub(crate) async fn session(
+        &self,
+        peer: RegionDescriptor,
+    ) -> Result<Arc<Session>, TransferError> {
+        let connected = self
+            .call(|reply| AgentMsg::Connect {
+                peer: Box::new(peer),
+                reply,
+            })
+            .await;
         connected.map_err(|error| TransferError::Local(error.to_string()))?
     }
 
@@ -102,34 +106,84 @@ pub(crate) struct KvConnector {
 }
 
 impl KvConnector {
-    pub(crate) fn new(peer_id: TransferPeer, pool: KvPoolInfo, engine: Arc<EngineHandle>, agent: Arc<TransferAgentHandle>) -> Self {
-        let KvPoolInfo { layout_digest, kv_layout, numerics_digest, memory, tier_reader } = pool;
+    pub(crate) fn new(
+        peer_id: TransferPeer,
+        pool: KvPoolInfo,
+        engine: Arc<EngineHandle>,
+        agent: Arc<TransferAgentHandle>,
+    ) -> Self {
+        let KvPoolInfo {
+            layout_digest,
+            kv_layout,
+            numerics_digest,
+            memory,
+            tier_reader,
+        } = pool;
         let onboard_permits = Semaphore::new(MAX_CONCURRENT_ONBOARDS);
         let lease_permits = Arc::new(Semaphore::new(MAX_LEASES));
-        Self { peer_id, layout_digest, kv_layout, numerics_digest, memory, tier_reader, onboard_permits, engine, agent, lease_permits }
+        Self {
+            peer_id,
+            layout_digest,
+            kv_layout,
+            numerics_digest,
+            memory,
+            tier_reader,
+            onboard_permits,
+            engine,
+            agent,
+            lease_permits,
+        }
     }
 
     /// Returns the expected speed of transfers into this pool.
     pub(crate) fn link_estimate(&self) -> KvTransferRate {
         let bandwidth = f64::from_bits(self.agent.bandwidth.load(Ordering::Relaxed));
-        KvTransferRate { block_bytes: self.memory.block_bytes, bytes_per_ms: bandwidth / 1e3 }
+        KvTransferRate {
+            block_bytes: self.memory.block_bytes,
+            bytes_per_ms: bandwidth / 1e3,
+        }
     }
 
     /// Opens a producer lease for a peer's request.
-    pub(crate) async fn open_producer_lease(self: &Arc<Self>, request: LeaseRequest) -> Result<ProducerLease, RpcError> {
+    pub(crate) async fn open_producer_lease(
+        self: &Arc<Self>,
+        request: LeaseRequest,
+    ) -> Result<ProducerLease, RpcError> {
         let permit = self.lease_permit()?;
         let request = Box::new(request);
-        self.agent.call(|reply| AgentMsg::OpenProducer { kv: self.clone(), request, permit, reply }).await?
+        self.agent
+            .call(|reply| AgentMsg::OpenProducer {
+                kv: self.clone(),
+                request,
+                permit,
+                reply,
+            })
+            .await?
     }
 
     /// Opens a consumer lease. `reserved` must hold the slots listed in `spec`.
-    pub(crate) async fn open_consumer_lease(self: &Arc<Self>, spec: ConsumerLeaseSpec, reserved: BlockGuard) -> Result<ConsumerLease, RpcError> {
+    pub(crate) async fn open_consumer_lease(
+        self: &Arc<Self>,
+        spec: ConsumerLeaseSpec,
+        reserved: BlockGuard,
+    ) -> Result<ConsumerLease, RpcError> {
         let permit = self.lease_permit()?;
-        Ok(self.agent.call(|reply| AgentMsg::OpenConsumer { kv: self.clone(), spec, reserved, permit, reply }).await?)
+        Ok(self
+            .agent
+            .call(|reply| AgentMsg::OpenConsumer {
+                kv: self.clone(),
+                spec,
+                reserved,
+                permit,
+                reply,
+            })
+            .await?)
     }
 
     fn lease_permit(&self) -> Result<OwnedSemaphorePermit, RpcError> {
         let permit = self.lease_permits.clone().try_acquire_owned();
-        permit.map_err(|_| RpcError::new(RpcErrorKind::Overloaded, "too many open KV transfer leases"))
+        permit.map_err(|_| {
+            RpcError::new(RpcErrorKind::Overloaded, "too many open KV transfer leases")
+        })
     }
 }

@@ -6,26 +6,15 @@ use std::time::Duration;
 
 use starling_cluster::supervision::TaskSpawner;
 use starling_metrics::Metric;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::sync::mpsc;
-use tokio::sync::watch;
+use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
 
-use crate::engine_handle::blocks::BlockGuard;
-use crate::transfer::lease::LeaseOutcome;
-use crate::transfer::lease::LeaseLimits;
-use crate::transfer::lease::TransferPeer;
-use crate::transfer::lease::ConsumerLeaseId;
-use crate::transfer::lease::consumer::ConsumerCore;
-use crate::transfer::lease::consumer::ConsumerEffect;
-use crate::transfer::lease::consumer::ConsumerLeaseSpec;
 use super::connector::KvConnector;
-use super::inflight::InflightTransfer;
-use super::inflight::TransferSource;
-use super::inflight::run_transfer;
+use super::inflight::{InflightTransfer, TransferSource, run_transfer};
 use super::lease_guards::ConsumerLease;
-use super::message::ConsumerOp;
-use super::message::LeaseEvent;
-use super::message::TableId;
+use super::message::{ConsumerOp, LeaseEvent, TableId};
+use crate::engine_handle::blocks::BlockGuard;
+use crate::transfer::lease::consumer::{ConsumerCore, ConsumerEffect, ConsumerLeaseSpec};
+use crate::transfer::lease::{ConsumerLeaseId, LeaseLimits, LeaseOutcome, TransferPeer};
 
 /// Capacity of a lease's event channel. The last two slots are kept for `Ended` and `Settled`.
 const MAX_QUEUED_EVENTS: usize = 8;
@@ -52,40 +41,88 @@ pub(super) struct ConsumerLeases {
 
 impl ConsumerLeases {
     pub(super) fn new(id: TableId, kv: Arc<KvConnector>, tasks: TaskSpawner) -> Self {
-        Self { id, kv, tasks, leases: ConsumerCore::new(LeaseLimits::default()), entries: HashMap::new() }
+        Self {
+            id,
+            kv,
+            tasks,
+            leases: ConsumerCore::new(LeaseLimits::default()),
+            entries: HashMap::new(),
+        }
     }
 
     pub(super) fn len(&self) -> usize {
         self.leases.num_leases()
     }
 
-    pub(super) fn open(&mut self, now: Duration, spec: ConsumerLeaseSpec, reserved: BlockGuard, permit: OwnedSemaphorePermit) -> ConsumerLease {
+    pub(super) fn open(
+        &mut self,
+        now: Duration,
+        spec: ConsumerLeaseSpec,
+        reserved: BlockGuard,
+        permit: OwnedSemaphorePermit,
+    ) -> ConsumerLease {
         let (event_tx, events) = mpsc::channel(MAX_QUEUED_EVENTS);
         let (progress_tx, progress) = watch::channel(0);
         let producer = spec.producer.clone();
         let lease_id = self.leases.open(now, spec);
-        let entry = Entry { producer, reserved: Arc::new(reserved), source: None, events: event_tx, progress: progress_tx };
+        let entry = Entry {
+            producer,
+            reserved: Arc::new(reserved),
+            source: None,
+            events: event_tx,
+            progress: progress_tx,
+        };
         self.entries.insert(lease_id, entry);
         metrics::gauge!(Metric::TransferLeasesOpen.name(), "side" => "consumer").increment(1.0);
-        ConsumerLease { lease_id, events, progress, agent: self.kv.agent.clone(), table: self.id, permit: Some(permit) }
+        ConsumerLease {
+            lease_id,
+            events,
+            progress,
+            agent: self.kv.agent.clone(),
+            table: self.id,
+            permit: Some(permit),
+        }
     }
 
     pub(super) fn handle(&mut self, now: Duration, lease_id: ConsumerLeaseId, op: ConsumerOp) {
-        let Some(entry) = self.entries.get_mut(&lease_id) else { return };
+        let Some(entry) = self.entries.get_mut(&lease_id) else {
+            return;
+        };
         let producer = entry.producer.clone();
         match op {
-            ConsumerOp::Accepted { remote, route, reply } => {
+            ConsumerOp::Accepted {
+                remote,
+                route,
+                reply,
+            } => {
                 if self.leases.on_accepted(now, lease_id, remote).is_ok() {
-                    entry.source = Some(TransferSource { route, grants: Vec::new(), cancel: watch::Sender::new(false) });
+                    entry.source = Some(TransferSource {
+                        route,
+                        grants: Vec::new(),
+                        cancel: watch::Sender::new(false),
+                    });
                     reply.send(()).ok();
                 }
             }
-            ConsumerOp::Granted { remote, grant, mut blocks, reply } => {
-                let Some(source) = &mut entry.source else { return };
+            ConsumerOp::Granted {
+                remote,
+                grant,
+                mut blocks,
+                reply,
+            } => {
+                let Some(source) = &mut entry.source else {
+                    return;
+                };
                 let grant_index = u32::try_from(source.grants.len()).unwrap_or(u32::MAX);
                 source.grants.push(grant);
-                blocks.iter_mut().for_each(|block| block.grant_index = grant_index);
-                if self.leases.on_granted(now, lease_id, remote, &blocks).is_ok() {
+                blocks
+                    .iter_mut()
+                    .for_each(|block| block.grant_index = grant_index);
+                if self
+                    .leases
+                    .on_granted(now, lease_id, remote, &blocks)
+                    .is_ok()
+                {
                     reply.send(()).ok();
                 }
             }
@@ -95,7 +132,9 @@ impl ConsumerLeases {
                 }
             }
             ConsumerOp::TransferFinished { copies, result } => {
-                let effects = self.leases.on_transfer_finished(now, lease_id, &copies, result);
+                let effects = self
+                    .leases
+                    .on_transfer_finished(now, lease_id, &copies, result);
                 if let Some((received, _)) = self.leases.progress(lease_id) {
                     entry.progress.send_replace(received);
                 }
@@ -119,8 +158,16 @@ impl ConsumerLeases {
     fn start_transfers(&mut self, producer: &TransferPeer) {
         while let Some((lease_id, _, copies)) = self.leases.next_transfer(producer) {
             // Only accepted leases have queued blocks.
-            let Some(Entry { source: Some(source), reserved, .. }) = self.entries.get(&lease_id) else { continue };
-            let transfer = InflightTransfer::new(&self.kv, self.id, lease_id, copies, reserved.clone());
+            let Some(Entry {
+                source: Some(source),
+                reserved,
+                ..
+            }) = self.entries.get(&lease_id)
+            else {
+                continue;
+            };
+            let transfer =
+                InflightTransfer::new(&self.kv, self.id, lease_id, copies, reserved.clone());
             // A rejected task is dropped, which reports the transfer as failed.
             self.tasks.spawn(run_transfer(transfer, source.clone()));
         }
@@ -132,26 +179,44 @@ impl ConsumerLeases {
         for effect in effects {
             match effect {
                 ConsumerEffect::Renew { lease_id } => {
-                    if let Some(entry) = self.entries.get(&lease_id).filter(|entry| entry.events.capacity() > 2) {
+                    if let Some(entry) = self
+                        .entries
+                        .get(&lease_id)
+                        .filter(|entry| entry.events.capacity() > 2)
+                    {
                         entry.events.try_send(LeaseEvent::Renew).ok();
                     }
                 }
                 ConsumerEffect::Ended { lease_id, .. } => {
-                    let Some(entry) = self.entries.get(&lease_id) else { continue };
+                    let Some(entry) = self.entries.get(&lease_id) else {
+                        continue;
+                    };
                     if let Some(source) = &entry.source {
                         source.cancel.send_replace(true);
                     }
                     entry.events.try_send(LeaseEvent::Ended).ok();
                 }
-                ConsumerEffect::Settled { lease_id, outcome, received, unused } => {
-                    let Some(entry) = self.entries.remove(&lease_id) else { continue };
+                ConsumerEffect::Settled {
+                    lease_id,
+                    outcome,
+                    received,
+                    unused,
+                } => {
+                    let Some(entry) = self.entries.remove(&lease_id) else {
+                        continue;
+                    };
                     record_outcome(outcome);
                     // Every transfer released its reference before reporting its result.
-                    let Some(mut reserved) = Arc::into_inner(entry.reserved) else { continue };
+                    let Some(mut reserved) = Arc::into_inner(entry.reserved) else {
+                        continue;
+                    };
                     let received = reserved.split_front(received.len());
                     debug_assert_eq!(reserved.slots(), unused);
                     drop(reserved);
-                    entry.events.try_send(LeaseEvent::Settled { outcome, received }).ok();
+                    entry
+                        .events
+                        .try_send(LeaseEvent::Settled { outcome, received })
+                        .ok();
                 }
             }
         }
@@ -160,7 +225,9 @@ impl ConsumerLeases {
 
 impl Drop for ConsumerLeases {
     fn drop(&mut self) {
-        self.entries.drain().for_each(|_| record_outcome(LeaseOutcome::Failed));
+        self.entries
+            .drain()
+            .for_each(|_| record_outcome(LeaseOutcome::Failed));
     }
 }
 

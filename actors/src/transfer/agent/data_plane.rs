@@ -1,26 +1,17 @@
 //! The agent's transports, registered KV pools and cached sessions.
 
 use std::collections::HashMap;
-use std::net::Ipv4Addr;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use ractor::ActorRef;
-use ractor::RpcReplyPort;
+use ractor::{ActorRef, RpcReplyPort};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::TaskSpawner;
 use starling_engine::backend::KvMemory;
-use starling_kv_transport::RegionDescriptor;
-use starling_kv_transport::Fabric;
-use starling_kv_transport::FabricConfig;
-use starling_kv_transport::GrantToken;
-use starling_kv_transport::HostId;
-use starling_kv_transport::Region;
-use starling_kv_transport::RegionId;
-use starling_kv_transport::Session;
-use starling_kv_transport::TransferError;
-use starling_kv_transport::TransportKind;
-use starling_kv_transport::TransportPreference;
+use starling_kv_transport::{
+    Fabric, FabricConfig, GrantToken, HostId, Region, RegionDescriptor, RegionId, Session,
+    TransferError, TransportKind, TransportPreference,
+};
 
 use super::message::AgentMsg;
 
@@ -34,13 +25,28 @@ pub(super) struct DataPlane {
 }
 
 impl DataPlane {
-    pub(super) fn start(mesh: &Mesh, preference: &TransportPreference) -> Result<Self, TransferError> {
-        Ok(Self { fabric: Arc::new(start_fabric(mesh, preference)?), regions: Vec::new(), sessions: HashMap::new() })
+    pub(super) fn start(
+        mesh: &Mesh,
+        preference: &TransportPreference,
+    ) -> Result<Self, TransferError> {
+        Ok(Self {
+            fabric: Arc::new(start_fabric(mesh, preference)?),
+            regions: Vec::new(),
+            sessions: HashMap::new(),
+        })
     }
 
     /// Returns the descriptor of a local KV pool, registering the pool on first use.
-    pub(super) fn describe(&mut self, memory: &KvMemory, layout: u64) -> Result<RegionDescriptor, TransferError> {
-        if let Some((_, id)) = self.regions.iter().find(|(region, _)| region.ptr_eq(&memory.region)) {
+    pub(super) fn describe(
+        &mut self,
+        memory: &KvMemory,
+        layout: u64,
+    ) -> Result<RegionDescriptor, TransferError> {
+        if let Some((_, id)) = self
+            .regions
+            .iter()
+            .find(|(region, _)| region.ptr_eq(&memory.region))
+        {
             return self.fabric.describe(*id, layout);
         }
         let id = self.fabric.register(&memory.region)?;
@@ -64,11 +70,19 @@ impl DataPlane {
         }
         let fabric = self.fabric.clone();
         tasks.spawn(async move {
-            let connected = tokio::task::spawn_blocking(move || fabric.connect_fastest(&peer).map(Arc::new)).await;
-            let connected = connected.unwrap_or_else(|error| Err(TransferError::Local(error.to_string())));
+            let connected =
+                tokio::task::spawn_blocking(move || fabric.connect_fastest(&peer).map(Arc::new))
+                    .await;
+            let connected =
+                connected.unwrap_or_else(|error| Err(TransferError::Local(error.to_string())));
             if let Ok(session) = &connected {
                 tracing::info!(transport = %session.kind(), "opened KV transport session to peer");
-                agent.send_message(AgentMsg::Connected { region, session: session.clone() }).ok();
+                agent
+                    .send_message(AgentMsg::Connected {
+                        region,
+                        session: session.clone(),
+                    })
+                    .ok();
             }
             reply.send(connected).ok();
         });
@@ -97,16 +111,29 @@ fn start_fabric(mesh: &Mesh, preference: &TransportPreference) -> Result<Fabric,
     };
     let listen = SocketAddr::new(mesh.address().ip(), 0);
     let ucx_requested = config.transports.contains(&TransportKind::Ucx);
-    let fabric = Fabric::start(FabricConfig { listen: Some(listen), ..config.clone() }).or_else(|_| {
+    let fabric = Fabric::start(FabricConfig {
+        listen: Some(listen),
+        ..config.clone()
+    })
+    .or_else(|_| {
         let wildcard = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
-        Fabric::start(FabricConfig { listen: Some(wildcard), ..config })
+        Fabric::start(FabricConfig {
+            listen: Some(wildcard),
+            ..config
+        })
     })?;
     match fabric.ucx_version() {
         Ok(version) => tracing::info!(version, "UCX is available for KV transfer"),
         Err(reason) if ucx_requested && preference.forced.is_some() => {
-            tracing::warn!(reason, "UCX is unavailable and no other KV transport is enabled")
+            tracing::warn!(
+                reason,
+                "UCX is unavailable and no other KV transport is enabled"
+            )
         }
-        Err(reason) if ucx_requested => tracing::info!(reason, "UCX is unavailable; falling back to other KV transports"),
+        Err(reason) if ucx_requested => tracing::info!(
+            reason,
+            "UCX is unavailable; falling back to other KV transports"
+        ),
         Err(_) => {}
     }
     Ok(fabric)

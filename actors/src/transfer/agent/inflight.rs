@@ -5,31 +5,22 @@
 //! still writing.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use starling_kv::layout::KvLayout;
-use starling_kv_transport::Batch;
-use starling_kv_transport::Checksums;
-use starling_kv_transport::Direction;
-use starling_kv_transport::GrantToken;
-use starling_kv_transport::Page;
-use starling_kv_transport::PeerRejection;
-use starling_kv_transport::TransferError;
+use starling_kv_transport::{
+    Batch, Checksums, Direction, GrantToken, Page, PeerRejection, TransferError,
+};
 use starling_metrics::Metric;
 use tokio::sync::watch;
 
-use crate::engine_handle::blocks::BlockGuard;
-use crate::transfer::lease::LeaseOutcome;
-use crate::transfer::lease::ConsumerLeaseId;
-use crate::transfer::lease::consumer::BlockCopy;
 use super::connector::KvConnector;
 use super::layout_conversion::LayoutConverter;
-use super::message::AgentMsg;
-use super::message::ConsumerOp;
-use super::message::TableId;
-use super::message::TransferRoute;
+use super::message::{AgentMsg, ConsumerOp, TableId, TransferRoute};
+use crate::engine_handle::blocks::BlockGuard;
+use crate::transfer::lease::consumer::BlockCopy;
+use crate::transfer::lease::{ConsumerLeaseId, LeaseOutcome};
 
 /// A batch times out after this period plus its transfer time at 64 MiB/s.
 const BASE_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -55,8 +46,21 @@ pub(super) struct InflightTransfer {
 }
 
 impl InflightTransfer {
-    pub(super) fn new(kv: &Arc<KvConnector>, table: TableId, lease_id: ConsumerLeaseId, copies: Vec<BlockCopy>, reserved: Arc<BlockGuard>) -> Arc<Self> {
-        Arc::new(Self { kv: kv.clone(), table, lease_id, copies, reserved: Some(reserved), result: OnceLock::new() })
+    pub(super) fn new(
+        kv: &Arc<KvConnector>,
+        table: TableId,
+        lease_id: ConsumerLeaseId,
+        copies: Vec<BlockCopy>,
+        reserved: Arc<BlockGuard>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            kv: kv.clone(),
+            table,
+            lease_id,
+            copies,
+            reserved: Some(reserved),
+            result: OnceLock::new(),
+        })
     }
 }
 
@@ -65,8 +69,15 @@ impl Drop for InflightTransfer {
         // Release first: the agent needs sole ownership of the blocks to settle the lease.
         drop(self.reserved.take());
         let result = self.result.take().unwrap_or(Err(LeaseOutcome::Failed));
-        let op = ConsumerOp::TransferFinished { copies: std::mem::take(&mut self.copies), result };
-        self.kv.agent.cast(AgentMsg::Consumer { table: self.table, lease_id: self.lease_id, op });
+        let op = ConsumerOp::TransferFinished {
+            copies: std::mem::take(&mut self.copies),
+            result,
+        };
+        self.kv.agent.cast(AgentMsg::Consumer {
+            table: self.table,
+            lease_id: self.lease_id,
+            op,
+        });
     }
 }
 
@@ -78,15 +89,26 @@ pub(super) async fn run_transfer(inflight: Arc<InflightTransfer>, source: Transf
     }
     let result = outcome.map_err(|error| {
         tracing::debug!(lease_id = ?inflight.lease_id, %error, "KV block transfer failed");
-        if matches!(error, TransferError::PeerDisconnected | TransferError::Unreachable(_) | TransferError::Timeout) {
-            inflight.kv.agent.cast(AgentMsg::SessionFailed { host: source.route.session.peer(), region: source.route.region });
+        if matches!(
+            error,
+            TransferError::PeerDisconnected
+                | TransferError::Unreachable(_)
+                | TransferError::Timeout
+        ) {
+            inflight.kv.agent.cast(AgentMsg::SessionFailed {
+                host: source.route.session.peer(),
+                region: source.route.region,
+            });
         }
         outcome_for_error(&error)
     });
     inflight.result.get_or_init(|| result);
 }
 
-async fn copy_blocks(inflight: &Arc<InflightTransfer>, source: &TransferSource) -> Result<(), TransferError> {
+async fn copy_blocks(
+    inflight: &Arc<InflightTransfer>,
+    source: &TransferSource,
+) -> Result<(), TransferError> {
     let transport = source.route.session.kind().name();
     for batch in build_batches(inflight, source) {
         let bytes = batch.bytes();
@@ -99,9 +121,11 @@ async fn copy_blocks(inflight: &Arc<InflightTransfer>, source: &TransferSource) 
         };
         let completion = outcome?;
         metrics::counter!(Metric::TransferBytes.name(), "transport" => transport).increment(bytes);
-        metrics::histogram!(Metric::TransferDurationSeconds.name(), "transport" => transport).record(completion.elapsed.as_secs_f64());
+        metrics::histogram!(Metric::TransferDurationSeconds.name(), "transport" => transport)
+            .record(completion.elapsed.as_secs_f64());
         if let Some(rate) = source.route.session.bandwidth() {
-            metrics::gauge!(Metric::TransferBytesPerSecond.name(), "transport" => transport).set(rate);
+            metrics::gauge!(Metric::TransferBytesPerSecond.name(), "transport" => transport)
+                .set(rate);
             inflight.kv.agent.record_bandwidth(rate);
         }
     }
@@ -110,17 +134,28 @@ async fn copy_blocks(inflight: &Arc<InflightTransfer>, source: &TransferSource) 
 
 /// Converts verified blocks to the local layout on a blocking thread. The transfer has exclusive
 /// access to them until it is dropped.
-async fn convert_layout(inflight: &Arc<InflightTransfer>, remote_layout: KvLayout) -> Result<(), TransferError> {
+async fn convert_layout(
+    inflight: &Arc<InflightTransfer>,
+    remote_layout: KvLayout,
+) -> Result<(), TransferError> {
     let inflight = inflight.clone();
     let convert = move || {
         let kv = &inflight.kv;
-        let local_layout = kv.kv_layout.ok_or_else(|| TransferError::Local("local KV layout is unknown".to_owned()))?;
+        let local_layout = kv
+            .kv_layout
+            .ok_or_else(|| TransferError::Local("local KV layout is unknown".to_owned()))?;
         let mut converter = LayoutConverter::new(&kv.memory, remote_layout, local_layout);
-        inflight.copies.iter().try_for_each(|copy| converter.convert_block(copy.destination))?;
-        metrics::counter!(Metric::TransferConvertedBlocks.name()).increment(inflight.copies.len() as u64);
+        inflight
+            .copies
+            .iter()
+            .try_for_each(|copy| converter.convert_block(copy.destination))?;
+        metrics::counter!(Metric::TransferConvertedBlocks.name())
+            .increment(inflight.copies.len() as u64);
         Ok(())
     };
-    tokio::task::spawn_blocking(convert).await.unwrap_or_else(|error| Err(TransferError::Local(error.to_string())))
+    tokio::task::spawn_blocking(convert)
+        .await
+        .unwrap_or_else(|error| Err(TransferError::Local(error.to_string())))
 }
 
 /// Builds one batch per grant.
@@ -131,15 +166,30 @@ fn build_batches(inflight: &Arc<InflightTransfer>, source: &TransferSource) -> V
         let local = u64::from(copy.destination.0) * len;
         let remote = u64::from(copy.granted.slot.0) * len;
         let (pages, checksums) = by_grant.entry(copy.granted.grant_index).or_default();
-        pages.push(Page { local, remote, len: u32::try_from(len).unwrap_or(u32::MAX) });
+        pages.push(Page {
+            local,
+            remote,
+            len: u32::try_from(len).unwrap_or(u32::MAX),
+        });
         checksums.push(copy.granted.checksum);
     }
     let batch = |(grant_index, (pages, checksums)): (u32, (Vec<Page>, Vec<u64>))| {
         let grant = *source.grants.get(grant_index as usize)?;
         let bytes = len * pages.len() as u64;
-        let batch = Batch::new(Direction::Pull, &inflight.kv.memory.region, source.route.region, pages, grant);
+        let batch = Batch::new(
+            Direction::Pull,
+            &inflight.kv.memory.region,
+            source.route.region,
+            pages,
+            grant,
+        );
         let deadline = BASE_TIMEOUT + Duration::from_millis(bytes.saturating_mul(1_000) >> 26);
-        Some(batch.with_checksums(Checksums::Pages(checksums)).with_timeout(deadline).with_guard(inflight.clone()))
+        Some(
+            batch
+                .with_checksums(Checksums::Pages(checksums))
+                .with_timeout(deadline)
+                .with_guard(inflight.clone()),
+        )
     };
     by_grant.into_iter().filter_map(batch).collect()
 }

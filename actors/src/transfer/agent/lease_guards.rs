@@ -4,20 +4,11 @@ use std::sync::Arc;
 
 use ractor::RpcReplyPort;
 use starling_kv_transport::RegionDescriptor;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::sync::mpsc;
-use tokio::sync::watch;
+use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
 
-use crate::transfer::lease::LeaseOutcome;
-use crate::transfer::lease::ProducerLeaseId;
-use crate::transfer::lease::LeaseClosed;
-use crate::transfer::lease::ConsumerLeaseId;
 use super::connector::TransferAgentHandle;
-use super::message::AgentMsg;
-use super::message::ConsumerOp;
-use super::message::LeaseEvent;
-use super::message::ProducerOp;
-use super::message::TableId;
+use super::message::{AgentMsg, ConsumerOp, LeaseEvent, ProducerOp, TableId};
+use crate::transfer::lease::{ConsumerLeaseId, LeaseClosed, LeaseOutcome, ProducerLeaseId};
 
 /// A lease under which a peer reads local blocks.
 pub(crate) struct ProducerLease {
@@ -33,23 +24,42 @@ pub(crate) struct ProducerLease {
 impl ProducerLease {
     /// Resolves when the agent ends the lease.
     pub(crate) async fn ended(&self) -> LeaseOutcome {
-        self.outcome.clone().wait_for(Option::is_some).await.ok().and_then(|outcome| *outcome).unwrap_or(LeaseOutcome::Failed)
+        self.outcome
+            .clone()
+            .wait_for(Option::is_some)
+            .await
+            .ok()
+            .and_then(|outcome| *outcome)
+            .unwrap_or(LeaseOutcome::Failed)
     }
 
     /// Sends an operation to the agent and waits for its result.
-    pub(crate) async fn call<T: Send + 'static>(&self, op: impl FnOnce(RpcReplyPort<T>) -> ProducerOp) -> Result<T, LeaseClosed> {
-        self.agent.call(|reply| self.message(op(reply))).await.map_err(|_| LeaseClosed)
+    pub(crate) async fn call<T: Send + 'static>(
+        &self,
+        op: impl FnOnce(RpcReplyPort<T>) -> ProducerOp,
+    ) -> Result<T, LeaseClosed> {
+        self.agent
+            .call(|reply| self.message(op(reply)))
+            .await
+            .map_err(|_| LeaseClosed)
     }
 
     /// Closes the lease. Later calls have no effect.
     pub(crate) fn close(&mut self, outcome: LeaseOutcome) {
         if let Some(permit) = self.permit.take() {
-            self.agent.cast(self.message(ProducerOp::Close { outcome, _permit: permit }));
+            self.agent.cast(self.message(ProducerOp::Close {
+                outcome,
+                _permit: permit,
+            }));
         }
     }
 
     fn message(&self, op: ProducerOp) -> AgentMsg {
-        AgentMsg::Producer { table: self.table, lease_id: self.lease_id, op }
+        AgentMsg::Producer {
+            table: self.table,
+            lease_id: self.lease_id,
+            op,
+        }
     }
 }
 
@@ -72,19 +82,32 @@ pub(crate) struct ConsumerLease {
 
 impl ConsumerLease {
     /// Sends an operation to the agent and waits for its result.
-    pub(crate) async fn call<T: Send + 'static>(&self, op: impl FnOnce(RpcReplyPort<T>) -> ConsumerOp) -> Result<T, LeaseClosed> {
-        self.agent.call(|reply| self.message(op(reply))).await.map_err(|_| LeaseClosed)
+    pub(crate) async fn call<T: Send + 'static>(
+        &self,
+        op: impl FnOnce(RpcReplyPort<T>) -> ConsumerOp,
+    ) -> Result<T, LeaseClosed> {
+        self.agent
+            .call(|reply| self.message(op(reply)))
+            .await
+            .map_err(|_| LeaseClosed)
     }
 
     /// Closes the lease. Later calls have no effect.
     pub(crate) fn close(&mut self, outcome: LeaseOutcome) {
         if let Some(permit) = self.permit.take() {
-            self.agent.cast(self.message(ConsumerOp::Close { outcome, _permit: permit }));
+            self.agent.cast(self.message(ConsumerOp::Close {
+                outcome,
+                _permit: permit,
+            }));
         }
     }
 
     fn message(&self, op: ConsumerOp) -> AgentMsg {
-        AgentMsg::Consumer { table: self.table, lease_id: self.lease_id, op }
+        AgentMsg::Consumer {
+            table: self.table,
+            lease_id: self.lease_id,
+            op,
+        }
     }
 }
 

@@ -6,33 +6,23 @@
 
 use std::hash::Hash;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use ractor::RpcReplyPort;
 use starling_cluster::transport::stream::RpcError;
 use starling_ids::AttemptId;
 use starling_kv::layout::KvLayout;
-use starling_kv_transport::RegionDescriptor;
-use starling_kv_transport::GrantToken;
-use starling_kv_transport::HostId;
-use starling_kv_transport::RegionId;
-use starling_kv_transport::Session;
-use starling_kv_transport::TransferError;
+use starling_kv_transport::{
+    GrantToken, HostId, RegionDescriptor, RegionId, Session, TransferError,
+};
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::engine_handle::blocks::BlockGuard;
-use crate::transfer::lease::LeaseOutcome;
-use crate::transfer::lease::GrantedBlock;
-use crate::transfer::lease::ProducerLeaseId;
-use crate::transfer::lease::ConsumerLeaseId;
-use crate::transfer::lease::consumer::BlockCopy;
-use crate::transfer::lease::consumer::ConsumerLeaseSpec;
-use crate::transfer::lease::producer::LeaseRequest;
-use crate::transfer::lease::producer::LeaseOp;
 use super::connector::KvConnector;
-use super::lease_guards::ConsumerLease;
-use super::lease_guards::ProducerLease;
+use super::lease_guards::{ConsumerLease, ProducerLease};
+use crate::engine_handle::blocks::BlockGuard;
+use crate::transfer::lease::consumer::{BlockCopy, ConsumerLeaseSpec};
+use crate::transfer::lease::producer::{LeaseOp, LeaseRequest};
+use crate::transfer::lease::{ConsumerLeaseId, GrantedBlock, LeaseOutcome, ProducerLeaseId};
 
 /// Identifies a lease table. IDs are never reused, so messages from before an agent restart match
 /// no table.
@@ -55,7 +45,11 @@ pub(crate) enum AgentMsg {
         reply: RpcReplyPort<Result<ProducerLease, RpcError>>,
     },
     /// Updates a producer lease.
-    Producer { table: TableId, lease_id: ProducerLeaseId, op: ProducerOp },
+    Producer {
+        table: TableId,
+        lease_id: ProducerLeaseId,
+        op: ProducerOp,
+    },
     /// Opens a lease that pulls a peer's blocks into `reserved`.
     OpenConsumer {
         kv: Arc<KvConnector>,
@@ -65,11 +59,21 @@ pub(crate) enum AgentMsg {
         reply: RpcReplyPort<ConsumerLease>,
     },
     /// Updates a consumer lease.
-    Consumer { table: TableId, lease_id: ConsumerLeaseId, op: ConsumerOp },
+    Consumer {
+        table: TableId,
+        lease_id: ConsumerLeaseId,
+        op: ConsumerOp,
+    },
     /// Returns the cached session to a peer's KV pool, or connects in the background.
-    Connect { peer: Box<RegionDescriptor>, reply: RpcReplyPort<Result<Arc<Session>, TransferError>> },
+    Connect {
+        peer: Box<RegionDescriptor>,
+        reply: RpcReplyPort<Result<Arc<Session>, TransferError>>,
+    },
     /// Caches a new session.
-    Connected { region: RegionId, session: Arc<Session> },
+    Connected {
+        region: RegionId,
+        session: Arc<Session>,
+    },
     /// Evicts a failed session, so that the next lease reconnects.
     SessionFailed { host: HostId, region: RegionId },
     /// Expires leases and grants, and schedules renewals.
@@ -84,25 +88,50 @@ impl ractor::Message for AgentMsg {}
 /// An operation on a producer lease. On failure the reply port is dropped.
 pub(crate) enum ProducerOp {
     /// Grants read access to blocks and keeps them pinned until the lease ends.
-    Grant { pins: BlockGuard, reply: RpcReplyPort<GrantToken> },
+    Grant {
+        pins: BlockGuard,
+        reply: RpcReplyPort<GrantToken>,
+    },
     /// Applies a renewal, cutover, completion or abort sent by the consumer.
-    Apply { attempt: AttemptId, op: LeaseOp, reply: RpcReplyPort<()> },
+    Apply {
+        attempt: AttemptId,
+        op: LeaseOp,
+        reply: RpcReplyPort<()>,
+    },
     /// Revokes the grants and unpins the blocks.
-    Close { outcome: LeaseOutcome, _permit: OwnedSemaphorePermit },
+    Close {
+        outcome: LeaseOutcome,
+        _permit: OwnedSemaphorePermit,
+    },
 }
 
 /// An operation on a consumer lease. On failure the reply port is dropped.
 pub(crate) enum ConsumerOp {
     /// Records that the producer accepted the lease.
-    Accepted { remote: ProducerLeaseId, route: TransferRoute, reply: RpcReplyPort<()> },
+    Accepted {
+        remote: ProducerLeaseId,
+        route: TransferRoute,
+        reply: RpcReplyPort<()>,
+    },
     /// Queues granted blocks for transfer.
-    Granted { remote: ProducerLeaseId, grant: GrantToken, blocks: Vec<GrantedBlock>, reply: RpcReplyPort<()> },
+    Granted {
+        remote: ProducerLeaseId,
+        grant: GrantToken,
+        blocks: Vec<GrantedBlock>,
+        reply: RpcReplyPort<()>,
+    },
     /// Extends the lease after a heartbeat from the producer.
     Heartbeat { reply: RpcReplyPort<()> },
     /// Records the result of a transfer that no longer accesses its blocks.
-    TransferFinished { copies: Vec<BlockCopy>, result: Result<(), LeaseOutcome> },
+    TransferFinished {
+        copies: Vec<BlockCopy>,
+        result: Result<(), LeaseOutcome>,
+    },
     /// Cancels outstanding transfers. The lease settles when the last one has finished.
-    Close { outcome: LeaseOutcome, _permit: OwnedSemaphorePermit },
+    Close {
+        outcome: LeaseOutcome,
+        _permit: OwnedSemaphorePermit,
+    },
 }
 
 /// An event from the agent to a consumer task.

@@ -17,23 +17,16 @@ mod producer_leases;
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use ractor::Actor;
-use ractor::ActorProcessingErr;
-use ractor::ActorRef;
-use starling_cluster::supervision::TaskOwner;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
-
-use connector::TransferAgentHandle;
-use connector::KvConnector;
+use connector::{KvConnector, TransferAgentHandle};
 use consumer_leases::ConsumerLeases;
 use data_plane::DataPlane;
-use message::AgentMsg;
-use message::TableId;
+use message::{AgentMsg, TableId};
 use producer_leases::ProducerLeases;
+use ractor::{Actor, ActorProcessingErr, ActorRef};
+use starling_cluster::supervision::TaskOwner;
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 
 /// Interval between lease expiry checks.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
@@ -54,15 +47,25 @@ pub(crate) struct AgentState {
 
 impl AgentState {
     fn producer_table(&mut self, kv: Arc<KvConnector>) -> &mut ProducerLeases {
-        let existing = self.producers.iter().find(|(_, table)| Arc::ptr_eq(&table.kv, &kv));
+        let existing = self
+            .producers
+            .iter()
+            .find(|(_, table)| Arc::ptr_eq(&table.kv, &kv));
         let id = existing.map_or_else(TableId::next, |(id, _)| *id);
-        self.producers.entry(id).or_insert_with(|| ProducerLeases::new(id, kv, self.data_plane.fabric.grants().clone()))
+        self.producers
+            .entry(id)
+            .or_insert_with(|| ProducerLeases::new(id, kv, self.data_plane.fabric.grants().clone()))
     }
 
     fn consumer_table(&mut self, kv: Arc<KvConnector>) -> &mut ConsumerLeases {
-        let existing = self.consumers.iter().find(|(_, table)| Arc::ptr_eq(&table.kv, &kv));
+        let existing = self
+            .consumers
+            .iter()
+            .find(|(_, table)| Arc::ptr_eq(&table.kv, &kv));
         let id = existing.map_or_else(TableId::next, |(id, _)| *id);
-        self.consumers.entry(id).or_insert_with(|| ConsumerLeases::new(id, kv, self.tasks.spawner()))
+        self.consumers
+            .entry(id)
+            .or_insert_with(|| ConsumerLeases::new(id, kv, self.tasks.spawner()))
     }
 
     fn sweep(&mut self, now: Duration) {
@@ -74,7 +77,10 @@ impl AgentState {
             table.sweep(now);
             table.len() > 0
         });
-        self.data_plane.fabric.grants().remove_expired(Instant::now());
+        self.data_plane
+            .fabric
+            .grants()
+            .remove_expired(Instant::now());
     }
 }
 
@@ -88,7 +94,8 @@ impl Actor for TransferAgent {
         myself: ActorRef<AgentMsg>,
         shared: Arc<TransferAgentHandle>,
     ) -> Result<AgentState, ActorProcessingErr> {
-        let data_plane = DataPlane::start(&shared.mesh, &shared.transports).map_err(|error| format!("failed to start KV transports: {error}"))?;
+        let data_plane = DataPlane::start(&shared.mesh, &shared.transports)
+            .map_err(|error| format!("failed to start KV transports: {error}"))?;
         // The timer stops with the actor.
         drop(myself.send_interval(SWEEP_INTERVAL, || AgentMsg::Sweep));
         Ok(AgentState {
@@ -110,30 +117,64 @@ impl Actor for TransferAgent {
         // If a caller was cancelled, its undelivered reply is dropped, and the guard inside closes
         // the lease.
         match message {
-            AgentMsg::OpenProducer { kv, request, permit, reply } => {
+            AgentMsg::OpenProducer {
+                kv,
+                request,
+                permit,
+                reply,
+            } => {
                 let opened = match state.data_plane.describe(&kv.memory, kv.layout_digest) {
                     Ok(memory) => state.producer_table(kv).open(now, *request, memory, permit),
-                    Err(error) => Err(RpcError::new(RpcErrorKind::Unavailable, format!("failed to register KV pool: {error}"))),
+                    Err(error) => Err(RpcError::new(
+                        RpcErrorKind::Unavailable,
+                        format!("failed to register KV pool: {error}"),
+                    )),
                 };
                 reply.send(opened).ok();
             }
-            AgentMsg::Producer { table, lease_id, op } => {
+            AgentMsg::Producer {
+                table,
+                lease_id,
+                op,
+            } => {
                 if let Some(table) = state.producers.get_mut(&table) {
                     table.handle(now, lease_id, op);
                 }
             }
-            AgentMsg::OpenConsumer { kv, spec, reserved, permit, reply } => {
-                reply.send(state.consumer_table(kv).open(now, spec, reserved, permit)).ok();
+            AgentMsg::OpenConsumer {
+                kv,
+                spec,
+                reserved,
+                permit,
+                reply,
+            } => {
+                reply
+                    .send(state.consumer_table(kv).open(now, spec, reserved, permit))
+                    .ok();
             }
-            AgentMsg::Consumer { table, lease_id, op } => {
+            AgentMsg::Consumer {
+                table,
+                lease_id,
+                op,
+            } => {
                 if let Some(table) = state.consumers.get_mut(&table) {
                     table.handle(now, lease_id, op);
                 }
             }
-            AgentMsg::Connect { peer, reply } => state.data_plane.connect(*peer, reply, &state.tasks.spawner(), myself),
-            AgentMsg::Connected { region, session } => state.data_plane.cache_session(region, session),
-            AgentMsg::SessionFailed { host, region } => state.data_plane.evict_session(host, region),
-            AgentMsg::Sweep if state.data_plane.fabric.has_failed() => return Err("the KV listener exited".into()),
+            AgentMsg::Connect { peer, reply } => {
+                state
+                    .data_plane
+                    .connect(*peer, reply, &state.tasks.spawner(), myself)
+            }
+            AgentMsg::Connected { region, session } => {
+                state.data_plane.cache_session(region, session)
+            }
+            AgentMsg::SessionFailed { host, region } => {
+                state.data_plane.evict_session(host, region)
+            }
+            AgentMsg::Sweep if state.data_plane.fabric.has_failed() => {
+                return Err("the KV listener exited".into());
+            }
             AgentMsg::Sweep => state.sweep(now),
             #[cfg(test)]
             AgentMsg::CountLeases(reply) => {

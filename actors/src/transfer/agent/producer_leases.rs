@@ -2,34 +2,22 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_engine::backend::BlockSlot;
-use starling_kv_transport::RegionDescriptor;
-use starling_kv_transport::Direction;
-use starling_kv_transport::Grant;
-use starling_kv_transport::GrantToken;
-use starling_kv_transport::GrantTable;
-use starling_kv_transport::RegionId;
+use starling_kv_transport::{Direction, Grant, GrantTable, GrantToken, RegionDescriptor, RegionId};
 use starling_metrics::Metric;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::sync::watch;
+use tokio::sync::{OwnedSemaphorePermit, watch};
 
-use crate::engine_handle::blocks::BlockGuard;
-use crate::transfer::lease::LeaseOutcome;
-use crate::transfer::lease::ProducerLeaseId;
-use crate::transfer::lease::LeaseLimits;
-use crate::transfer::lease::producer::LeaseRequest;
-use crate::transfer::lease::producer::ProducerCore;
-use crate::transfer::lease::producer::ProducerEffect;
-use crate::transfer::lease::producer::LeaseRejection;
 use super::connector::KvConnector;
 use super::lease_guards::ProducerLease;
-use super::message::ProducerOp;
-use super::message::TableId;
+use super::message::{ProducerOp, TableId};
+use crate::engine_handle::blocks::BlockGuard;
+use crate::transfer::lease::producer::{
+    LeaseRejection, LeaseRequest, ProducerCore, ProducerEffect,
+};
+use crate::transfer::lease::{LeaseLimits, LeaseOutcome, ProducerLeaseId};
 
 /// How often revoked grants are checked for remaining readers.
 const READER_POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -51,9 +39,20 @@ pub(super) struct ProducerLeases {
 
 impl ProducerLeases {
     pub(super) fn new(id: TableId, kv: Arc<KvConnector>, grants: Arc<GrantTable>) -> Self {
-        let leases = ProducerCore::new(kv.peer_id.clone(), kv.layout_digest, kv.memory.block_bytes, LeaseLimits::default())
-            .with_layout(kv.kv_layout, kv.numerics_digest);
-        Self { id, kv, grants, leases, entries: HashMap::new() }
+        let leases = ProducerCore::new(
+            kv.peer_id.clone(),
+            kv.layout_digest,
+            kv.memory.block_bytes,
+            LeaseLimits::default(),
+        )
+        .with_layout(kv.kv_layout, kv.numerics_digest);
+        Self {
+            id,
+            kv,
+            grants,
+            leases,
+            entries: HashMap::new(),
+        }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -67,24 +66,45 @@ impl ProducerLeases {
         memory: RegionDescriptor,
         permit: OwnedSemaphorePermit,
     ) -> Result<ProducerLease, RpcError> {
-        let (lease_id, effects) = self.leases.open(now, request).map_err(|rejection| rejection_to_error(&rejection))?;
+        let (lease_id, effects) = self
+            .leases
+            .open(now, request)
+            .map_err(|rejection| rejection_to_error(&rejection))?;
         let (sender, outcome) = watch::channel(None);
-        self.entries.insert(lease_id, Entry { region: memory.region, tokens: Vec::new(), outcome: sender });
+        self.entries.insert(
+            lease_id,
+            Entry {
+                region: memory.region,
+                tokens: Vec::new(),
+                outcome: sender,
+            },
+        );
         metrics::gauge!(Metric::TransferLeasesOpen.name(), "side" => "producer").increment(1.0);
         self.apply(effects);
-        Ok(ProducerLease { lease_id, memory, outcome, agent: self.kv.agent.clone(), table: self.id, permit: Some(permit) })
+        Ok(ProducerLease {
+            lease_id,
+            memory,
+            outcome,
+            agent: self.kv.agent.clone(),
+            table: self.id,
+            permit: Some(permit),
+        })
     }
 
     pub(super) fn handle(&mut self, now: Duration, lease_id: ProducerLeaseId, op: ProducerOp) {
         match op {
             ProducerOp::Grant { pins, reply } => {
-                let Some(token) = self.issue_grant(lease_id, pins.slots()) else { return };
+                let Some(token) = self.issue_grant(lease_id, pins.slots()) else {
+                    return;
+                };
                 let effects = self.leases.add_pins(lease_id, &pins.into_slots());
                 self.apply(effects);
                 reply.send(token).ok();
             }
             ProducerOp::Apply { attempt, op, reply } => {
-                let Ok(effects) = self.leases.apply_op(now, lease_id, attempt, op) else { return };
+                let Ok(effects) = self.leases.apply_op(now, lease_id, attempt, op) else {
+                    return;
+                };
                 self.apply(effects);
                 self.renew_grants(lease_id);
                 reply.send(()).ok();
@@ -103,22 +123,41 @@ impl ProducerLeases {
         self.apply(effects);
     }
 
-    fn issue_grant(&mut self, lease_id: ProducerLeaseId, slots: &[BlockSlot]) -> Option<GrantToken> {
+    fn issue_grant(
+        &mut self,
+        lease_id: ProducerLeaseId,
+        slots: &[BlockSlot],
+    ) -> Option<GrantToken> {
         let entry = self.entries.get_mut(&lease_id)?;
         let bytes = self.kv.memory.block_bytes;
-        let ranges = slots.iter().map(|slot| u64::from(slot.0) * bytes).map(|start| start..start + bytes).collect();
+        let ranges = slots
+            .iter()
+            .map(|slot| u64::from(slot.0) * bytes)
+            .map(|start| start..start + bytes)
+            .collect();
         let token = GrantToken(rand::random());
         let expires = Instant::now() + LeaseLimits::default().ttl;
-        self.grants.issue(Grant { token, direction: Direction::Pull, region: entry.region, ranges, expires }).ok()?;
+        self.grants
+            .issue(Grant {
+                token,
+                direction: Direction::Pull,
+                region: entry.region,
+                ranges,
+                expires,
+            })
+            .ok()?;
         entry.tokens.push(token);
         Some(token)
     }
 
     fn renew_grants(&self, lease_id: ProducerLeaseId) {
-        let Some(entry) = self.entries.get(&lease_id) else { return };
+        let Some(entry) = self.entries.get(&lease_id) else {
+            return;
+        };
         let now = Instant::now();
         for token in &entry.tokens {
-            self.grants.renew(*token, now + LeaseLimits::default().ttl, now);
+            self.grants
+                .renew(*token, now + LeaseLimits::default().ttl, now);
         }
     }
 
@@ -128,15 +167,22 @@ impl ProducerLeases {
         let mut in_use = Vec::new();
         for effect in effects {
             match effect {
-                ProducerEffect::Ended { lease_id, outcome, .. } => {
-                    let Some(entry) = self.entries.remove(&lease_id) else { continue };
-                    metrics::gauge!(Metric::TransferLeasesOpen.name(), "side" => "producer").decrement(1.0);
+                ProducerEffect::Ended {
+                    lease_id, outcome, ..
+                } => {
+                    let Some(entry) = self.entries.remove(&lease_id) else {
+                        continue;
+                    };
+                    metrics::gauge!(Metric::TransferLeasesOpen.name(), "side" => "producer")
+                        .decrement(1.0);
                     metrics::counter!(Metric::TransferLeasesClosed.name(), "side" => "producer", "outcome" => outcome.label()).increment(1);
                     in_use = entry.tokens;
                     in_use.retain(|token| self.grants.revoke(*token) > 0);
                     entry.outcome.send_replace(Some(outcome));
                 }
-                ProducerEffect::Release { slots, .. } => self.unpin(slots, std::mem::take(&mut in_use)),
+                ProducerEffect::Release { slots, .. } => {
+                    self.unpin(slots, std::mem::take(&mut in_use))
+                }
             }
         }
     }
@@ -153,7 +199,9 @@ impl ProducerLeases {
         let deadline = Instant::now() + LeaseLimits::default().ttl;
         // The worker owns this task, so the wait survives an agent restart.
         self.kv.engine.tasks.spawn(async move {
-            while in_use.iter().any(|token| grants.in_flight(*token) > 0) && Instant::now() < deadline {
+            while in_use.iter().any(|token| grants.in_flight(*token) > 0)
+                && Instant::now() < deadline
+            {
                 tokio::time::sleep(READER_POLL_INTERVAL).await;
             }
             drop(pins);
@@ -174,7 +222,9 @@ fn rejection_to_error(rejection: &LeaseRejection) -> RpcError {
         metrics::counter!(metric.name()).increment(1);
     }
     let kind = match rejection {
-        LeaseRejection::StaleIncarnation { .. } | LeaseRejection::StaleAttempt { .. } => RpcErrorKind::StaleIncarnation,
+        LeaseRejection::StaleIncarnation { .. } | LeaseRejection::StaleAttempt { .. } => {
+            RpcErrorKind::StaleIncarnation
+        }
         LeaseRejection::LayoutMismatch { .. } => RpcErrorKind::Invalid,
         LeaseRejection::TooManyLeases { .. } => RpcErrorKind::Overloaded,
     };

@@ -3,20 +3,16 @@
 //! Only verified blocks count as received. A lease that ends with transfers in flight discards
 //! their results and settles (releases its blocks) when the last one finishes.
 
-use std::collections::BTreeMap;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use starling_kv::pool::BlockSlot;
 
-use super::LeaseOutcome;
-use super::GrantedBlock;
-use super::ProducerLeaseId;
-use super::LeaseLimits;
-use super::LeaseClosed;
-use super::TransferPeer;
-use super::ConsumerLeaseId;
 use super::deficit_round_robin::DeficitRoundRobin;
+use super::{
+    ConsumerLeaseId, GrantedBlock, LeaseClosed, LeaseLimits, LeaseOutcome, ProducerLeaseId,
+    TransferPeer,
+};
 
 /// The blocks to pull and their destination.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,9 +36,7 @@ pub(crate) struct BlockCopy {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ConsumerEffect {
     /// Send a renewal to the producer.
-    Renew {
-        lease_id: ConsumerLeaseId,
-    },
+    Renew { lease_id: ConsumerLeaseId },
     /// Notify the producer and cancel in-flight transfers.
     Ended {
         lease_id: ConsumerLeaseId,
@@ -99,7 +93,12 @@ pub(crate) struct ConsumerCore {
 impl ConsumerCore {
     #[must_use]
     pub(crate) fn new(limits: LeaseLimits) -> Self {
-        Self { limits, next_id: 0, leases: BTreeMap::new(), peers: HashMap::new() }
+        Self {
+            limits,
+            next_id: 0,
+            leases: BTreeMap::new(),
+            peers: HashMap::new(),
+        }
     }
 
     /// Opens a lease, which owns the reserved blocks until it settles.
@@ -109,12 +108,28 @@ impl ConsumerCore {
         let block_states = vec![BlockState::Empty; spec.reserved.len()];
         let expires_at = now + self.limits.ttl;
         let renewed_at = now;
-        self.leases.insert(lease_id, LeaseState { spec, remote_id: None, block_states, inflight: 0, expires_at, renewed_at, outcome: None });
+        self.leases.insert(
+            lease_id,
+            LeaseState {
+                spec,
+                remote_id: None,
+                block_states,
+                inflight: 0,
+                expires_at,
+                renewed_at,
+                outcome: None,
+            },
+        );
         lease_id
     }
 
     /// Records that the producer accepted the lease. Fails if the lease has ended.
-    pub(crate) fn on_accepted(&mut self, now: Duration, lease_id: ConsumerLeaseId, remote_id: ProducerLeaseId) -> Result<(), LeaseClosed> {
+    pub(crate) fn on_accepted(
+        &mut self,
+        now: Duration,
+        lease_id: ConsumerLeaseId,
+        remote_id: ProducerLeaseId,
+    ) -> Result<(), LeaseClosed> {
         let expires_at = now + self.limits.ttl;
         let lease = self.get_open_mut(lease_id)?;
         lease.remote_id = Some(remote_id);
@@ -123,7 +138,11 @@ impl ConsumerCore {
     }
 
     /// Extends the lease. Fails if it has ended or expired; the next `tick` reports the expiry.
-    pub(crate) fn on_heartbeat(&mut self, now: Duration, lease_id: ConsumerLeaseId) -> Result<(), LeaseClosed> {
+    pub(crate) fn on_heartbeat(
+        &mut self,
+        now: Duration,
+        lease_id: ConsumerLeaseId,
+    ) -> Result<(), LeaseClosed> {
         let ttl = self.limits.ttl;
         let lease = self.get_open_mut(lease_id)?;
         if lease.expires_at <= now {
@@ -144,16 +163,38 @@ impl ConsumerCore {
     ) -> Result<(), LeaseClosed> {
         self.on_heartbeat(now, lease_id)?;
         let quantum = self.limits.quantum;
-        let Some(lease) = self.leases.get_mut(&lease_id).filter(|lease| lease.remote_id == Some(remote_id)) else {
+        let Some(lease) = self
+            .leases
+            .get_mut(&lease_id)
+            .filter(|lease| lease.remote_id == Some(remote_id))
+        else {
             return Err(LeaseClosed);
         };
         let producer = lease.spec.producer.clone();
-        let peer = self.peers.entry(producer).or_insert_with(|| PeerQueue { queue: DeficitRoundRobin::new(quantum), inflight: 0 });
+        let peer = self.peers.entry(producer).or_insert_with(|| PeerQueue {
+            queue: DeficitRoundRobin::new(quantum),
+            inflight: 0,
+        });
         for granted in blocks {
-            let Some(index) = granted.index.checked_sub(lease.spec.first_block).map(|index| index as usize) else { continue };
-            let Some(state) = lease.block_states.get_mut(index).filter(|state| **state == BlockState::Empty) else { continue };
+            let Some(index) = granted
+                .index
+                .checked_sub(lease.spec.first_block)
+                .map(|index| index as usize)
+            else {
+                continue;
+            };
+            let Some(state) = lease
+                .block_states
+                .get_mut(index)
+                .filter(|state| **state == BlockState::Empty)
+            else {
+                continue;
+            };
             *state = BlockState::Queued;
-            let copy = BlockCopy { granted: *granted, destination: lease.spec.reserved[index] };
+            let copy = BlockCopy {
+                granted: *granted,
+                destination: lease.spec.reserved[index],
+            };
             peer.queue.push(lease_id, copy, lease.spec.block_bytes);
         }
         Ok(())
@@ -161,14 +202,29 @@ impl ConsumerCore {
 
     /// Schedules the next transfer from `producer`. Returns `None` if nothing is queued or the
     /// in-flight limit is reached.
-    pub(crate) fn next_transfer(&mut self, producer: &TransferPeer) -> Option<(ConsumerLeaseId, ProducerLeaseId, Vec<BlockCopy>)> {
-        let peer = self.peers.get_mut(producer).filter(|peer| peer.inflight < self.limits.max_inflight_per_peer)?;
+    pub(crate) fn next_transfer(
+        &mut self,
+        producer: &TransferPeer,
+    ) -> Option<(ConsumerLeaseId, ProducerLeaseId, Vec<BlockCopy>)> {
+        let peer = self
+            .peers
+            .get_mut(producer)
+            .filter(|peer| peer.inflight < self.limits.max_inflight_per_peer)?;
         loop {
             let (lease_id, copies) = peer.queue.pop_batch()?;
-            let Some(lease) = self.leases.get_mut(&lease_id).filter(|lease| lease.outcome.is_none()) else { continue };
-            let Some(remote_id) = lease.remote_id else { continue };
+            let Some(lease) = self
+                .leases
+                .get_mut(&lease_id)
+                .filter(|lease| lease.outcome.is_none())
+            else {
+                continue;
+            };
+            let Some(remote_id) = lease.remote_id else {
+                continue;
+            };
             for copy in &copies {
-                lease.block_states[(copy.granted.index - lease.spec.first_block) as usize] = BlockState::InFlight;
+                lease.block_states[(copy.granted.index - lease.spec.first_block) as usize] =
+                    BlockState::InFlight;
             }
             lease.inflight += 1;
             peer.inflight += 1;
@@ -184,7 +240,9 @@ impl ConsumerCore {
         copies: &[BlockCopy],
         result: Result<(), LeaseOutcome>,
     ) -> Vec<ConsumerEffect> {
-        let Some(lease) = self.leases.get_mut(&lease_id) else { return Vec::new() };
+        let Some(lease) = self.leases.get_mut(&lease_id) else {
+            return Vec::new();
+        };
         lease.inflight = lease.inflight.saturating_sub(1);
         if let Some(peer) = self.peers.get_mut(&lease.spec.producer) {
             peer.inflight = peer.inflight.saturating_sub(1);
@@ -193,7 +251,11 @@ impl ConsumerCore {
         let verified = result.is_ok() && in_time;
         for copy in copies {
             let index = (copy.granted.index - lease.spec.first_block) as usize;
-            lease.block_states[index] = if verified { BlockState::Verified } else { BlockState::Empty };
+            lease.block_states[index] = if verified {
+                BlockState::Verified
+            } else {
+                BlockState::Empty
+            };
         }
         match (lease.outcome, result) {
             (Some(_), _) => self.settle(lease_id),
@@ -207,19 +269,32 @@ impl ConsumerCore {
     #[must_use]
     pub(crate) fn progress(&self, lease_id: ConsumerLeaseId) -> Option<(usize, bool)> {
         let lease = self.leases.get(&lease_id)?;
-        let num_verified = lease.block_states.iter().take_while(|state| **state == BlockState::Verified).count();
+        let num_verified = lease
+            .block_states
+            .iter()
+            .take_while(|state| **state == BlockState::Verified)
+            .count();
         Some((num_verified, num_verified == lease.block_states.len()))
     }
 
     /// Ends a lease, which settles as soon as no transfer is in flight.
-    pub(crate) fn close(&mut self, lease_id: ConsumerLeaseId, outcome: LeaseOutcome) -> Vec<ConsumerEffect> {
-        let Ok(lease) = self.get_open_mut(lease_id) else { return Vec::new() };
+    pub(crate) fn close(
+        &mut self,
+        lease_id: ConsumerLeaseId,
+        outcome: LeaseOutcome,
+    ) -> Vec<ConsumerEffect> {
+        let Ok(lease) = self.get_open_mut(lease_id) else {
+            return Vec::new();
+        };
         lease.outcome = Some(outcome);
         let producer = lease.spec.producer.clone();
         if let Some(peer) = self.peers.get_mut(&producer) {
             peer.queue.remove(lease_id);
         }
-        let mut effects = vec![ConsumerEffect::Ended { lease_id, outcome: outcome }];
+        let mut effects = vec![ConsumerEffect::Ended {
+            lease_id,
+            outcome: outcome,
+        }];
         effects.extend(self.settle(lease_id));
         effects
     }
@@ -227,10 +302,16 @@ impl ConsumerCore {
     /// Expires overdue leases and renews the others every quarter of the TTL.
     pub(crate) fn tick(&mut self, now: Duration) -> Vec<ConsumerEffect> {
         let mut effects = Vec::new();
-        let open = self.leases.iter().filter(|(_, lease)| lease.outcome.is_none()).map(|(id, _)| *id);
+        let open = self
+            .leases
+            .iter()
+            .filter(|(_, lease)| lease.outcome.is_none())
+            .map(|(id, _)| *id);
         let open: Vec<ConsumerLeaseId> = open.collect();
         for lease_id in open {
-            let Some(lease) = self.leases.get_mut(&lease_id) else { continue };
+            let Some(lease) = self.leases.get_mut(&lease_id) else {
+                continue;
+            };
             if lease.expires_at <= now {
                 effects.extend(self.close(lease_id, LeaseOutcome::Expired));
             } else if lease.remote_id.is_some() && lease.renewed_at + self.limits.ttl / 4 <= now {
@@ -249,27 +330,52 @@ impl ConsumerCore {
 
     #[cfg(test)]
     pub(crate) fn num_reserved_blocks(&self) -> usize {
-        self.leases.values().map(|lease| lease.spec.reserved.len()).sum()
+        self.leases
+            .values()
+            .map(|lease| lease.spec.reserved.len())
+            .sum()
     }
 
     fn get_open_mut(&mut self, lease_id: ConsumerLeaseId) -> Result<&mut LeaseState, LeaseClosed> {
-        self.leases.get_mut(&lease_id).filter(|lease| lease.outcome.is_none()).ok_or(LeaseClosed)
+        self.leases
+            .get_mut(&lease_id)
+            .filter(|lease| lease.outcome.is_none())
+            .ok_or(LeaseClosed)
     }
 
     /// Removes an ended lease if no transfer is in flight.
     fn settle(&mut self, lease_id: ConsumerLeaseId) -> Vec<ConsumerEffect> {
-        let done = self.leases.get(&lease_id).is_some_and(|lease| lease.outcome.is_some() && lease.inflight == 0);
-        let Some(LeaseState { spec, block_states, outcome: Some(outcome), .. }) = done.then(|| self.leases.remove(&lease_id)).flatten()
+        let done = self
+            .leases
+            .get(&lease_id)
+            .is_some_and(|lease| lease.outcome.is_some() && lease.inflight == 0);
+        let Some(LeaseState {
+            spec,
+            block_states,
+            outcome: Some(outcome),
+            ..
+        }) = done.then(|| self.leases.remove(&lease_id)).flatten()
         else {
             return Vec::new();
         };
-        let idle = self.peers.get(&spec.producer).is_some_and(|peer| peer.inflight == 0 && peer.queue.is_empty());
+        let idle = self
+            .peers
+            .get(&spec.producer)
+            .is_some_and(|peer| peer.inflight == 0 && peer.queue.is_empty());
         if idle {
             self.peers.remove(&spec.producer);
         }
-        let num_verified = block_states.iter().take_while(|state| **state == BlockState::Verified).count();
+        let num_verified = block_states
+            .iter()
+            .take_while(|state| **state == BlockState::Verified)
+            .count();
         let (received, unused) = spec.reserved.split_at(num_verified);
         let received = (spec.first_block..).zip(received.iter().copied()).collect();
-        vec![ConsumerEffect::Settled { lease_id, outcome, received, unused: unused.to_vec() }]
+        vec![ConsumerEffect::Settled {
+            lease_id,
+            outcome,
+            received,
+            unused: unused.to_vec(),
+        }]
     }
 }

@@ -3,8 +3,7 @@
 //! Each queue earns a quantum of bytes per round. Unused credit carries over until the queue is
 //! empty. See Shreedhar and Varghese, "Efficient Fair Queuing using Deficit Round Robin" (1995).
 
-use std::collections::HashMap;
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::hash::Hash;
 
 #[derive(Debug)]
@@ -25,13 +24,20 @@ impl<K: Copy + Eq + Hash, T> DeficitRoundRobin<K, T> {
     /// `quantum` is in bytes per round, clamped to at least 1.
     #[must_use]
     pub(crate) fn new(quantum: u64) -> Self {
-        Self { quantum: quantum.max(1), active: VecDeque::new(), queues: HashMap::new() }
+        Self {
+            quantum: quantum.max(1),
+            active: VecDeque::new(),
+            queues: HashMap::new(),
+        }
     }
 
     pub(crate) fn push(&mut self, key: K, item: T, bytes: u64) {
         let queue = self.queues.entry(key).or_insert_with(|| {
             self.active.push_back(key);
-            Queue { deficit: 0, items: VecDeque::new() }
+            Queue {
+                deficit: 0,
+                items: VecDeque::new(),
+            }
         });
         queue.items.push_back((item, bytes));
     }
@@ -41,7 +47,9 @@ impl<K: Copy + Eq + Hash, T> DeficitRoundRobin<K, T> {
     pub(crate) fn pop_batch(&mut self) -> Option<(K, Vec<T>)> {
         loop {
             let key = self.active.pop_front()?;
-            let Some(queue) = self.queues.get_mut(&key) else { continue };
+            let Some(queue) = self.queues.get_mut(&key) else {
+                continue;
+            };
             queue.deficit = queue.deficit.saturating_add(self.quantum);
             let mut batch = Vec::new();
             while let Some((_, bytes)) = queue.items.front() {
@@ -88,7 +96,11 @@ mod tests {
         scheduler.push('s', 0, 30);
         assert_eq!(scheduler.pop_batch(), Some(('l', vec![0, 1, 2])));
         assert_eq!(scheduler.pop_batch(), Some(('s', vec![0])));
-        assert_eq!(scheduler.pop_batch(), Some(('l', vec![3, 4, 5])), "10 bytes carry over; a deficit of 110 covers three items");
+        assert_eq!(
+            scheduler.pop_batch(),
+            Some(('l', vec![3, 4, 5])),
+            "10 bytes carry over; a deficit of 110 covers three items"
+        );
         scheduler.remove('l');
         assert_eq!(scheduler.pop_batch(), None);
         assert!(scheduler.is_empty());

@@ -8,19 +8,17 @@
 //! - Every lease ends, at the latest by expiry, and then releases all its blocks.
 //! - A reserved block is released only after the transport has stopped writing to it.
 
+pub(crate) mod consumer;
 mod deficit_round_robin;
 pub(crate) mod producer;
-pub(crate) mod consumer;
 #[cfg(test)]
 mod tests;
 
 use std::hash::Hash;
 use std::time::Duration;
 
-use serde::Deserialize;
-use serde::Serialize;
-use starling_ids::Incarnation;
-use starling_ids::WorkerId;
+use serde::{Deserialize, Serialize};
+use starling_ids::{Incarnation, WorkerId};
 use starling_kv::pool::BlockSlot;
 
 /// Identifies a lease on the producer.

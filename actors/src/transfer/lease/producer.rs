@@ -4,22 +4,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use serde::Deserialize;
-use serde::Serialize;
-use starling_ids::AttemptId;
-use starling_ids::RequestId;
-use starling_kv::layout::KvLayout;
-use starling_kv::layout::LayoutMismatch;
-use starling_kv::layout::LayoutCompatibility;
+use serde::{Deserialize, Serialize};
+use starling_ids::{AttemptId, RequestId};
+use starling_kv::layout::{KvLayout, LayoutCompatibility, LayoutMismatch};
 use starling_kv::pool::BlockSlot;
 use starling_metrics::Metric;
 
-use super::LeaseOutcome;
-use super::ProducerLeaseId;
-use super::LeaseLimits;
-use super::LeaseClosed;
-use super::TransferPeer;
-use super::ConsumerLeaseId;
+use super::{
+    ConsumerLeaseId, LeaseClosed, LeaseLimits, LeaseOutcome, ProducerLeaseId, TransferPeer,
+};
 
 /// A consumer's request to open a lease. The layout fields describe the consumer's pool.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,7 +47,9 @@ pub(crate) enum LeaseRejection {
         requested: TransferPeer,
     },
     /// The KV layouts are incompatible.
-    #[error("KV layout {local:016x} with blocks of {local_bytes} bytes here, {remote:016x} with {remote_bytes} there{details}")]
+    #[error(
+        "KV layout {local:016x} with blocks of {local_bytes} bytes here, {remote:016x} with {remote_bytes} there{details}"
+    )]
     LayoutMismatch {
         /// The producer's layout digest.
         local: u64,
@@ -67,24 +62,30 @@ pub(crate) enum LeaseRejection {
     },
     /// The same or a later attempt already holds a lease.
     #[error("attempt {newest} of this request already holds a lease")]
-    StaleAttempt {
-        newest: AttemptId,
-    },
+    StaleAttempt { newest: AttemptId },
     /// The total or per-peer limit is reached.
     #[error("limit of {limit} open KV leases reached")]
-    TooManyLeases {
-        limit: usize,
-    },
+    TooManyLeases { limit: usize },
 }
 
 /// Describes how two layouts differ. Transfers convert only the dimension order, so other
 /// convertible differences are also rejected.
 fn describe_layout_mismatch(local: Option<&KvLayout>, remote: Option<&KvLayout>) -> String {
-    let (Some(local), Some(remote)) = (local, remote) else { return String::new() };
-    let list = |mismatches: &[LayoutMismatch]| mismatches.iter().map(LayoutMismatch::to_string).collect::<Vec<_>>().join("; ");
+    let (Some(local), Some(remote)) = (local, remote) else {
+        return String::new();
+    };
+    let list = |mismatches: &[LayoutMismatch]| {
+        mismatches
+            .iter()
+            .map(LayoutMismatch::to_string)
+            .collect::<Vec<_>>()
+            .join("; ")
+    };
     match local.compatibility(remote) {
         LayoutCompatibility::Equal => ": same layout, different numerics".to_owned(),
-        LayoutCompatibility::Convertible(mismatches) => format!(": {} (these could be converted)", list(&mismatches)),
+        LayoutCompatibility::Convertible(mismatches) => {
+            format!(": {} (these could be converted)", list(&mismatches))
+        }
         LayoutCompatibility::Incompatible(mismatches) => format!(": {}", list(&mismatches)),
     }
 }
@@ -152,61 +153,134 @@ pub(crate) struct ProducerCore {
 
 impl ProducerCore {
     #[must_use]
-    pub(crate) fn new(peer_id: TransferPeer, layout_digest: u64, block_bytes: u64, limits: LeaseLimits) -> Self {
-        Self { peer_id, layout_digest, block_bytes, kv_layout: None, numerics_digest: 0, limits, next_id: 0, leases: BTreeMap::new() }
+    pub(crate) fn new(
+        peer_id: TransferPeer,
+        layout_digest: u64,
+        block_bytes: u64,
+        limits: LeaseLimits,
+    ) -> Self {
+        Self {
+            peer_id,
+            layout_digest,
+            block_bytes,
+            kv_layout: None,
+            numerics_digest: 0,
+            limits,
+            next_id: 0,
+            leases: BTreeMap::new(),
+        }
     }
 
     /// Sets the layout details used to allow conversion and to describe mismatches.
     #[must_use]
     pub(crate) fn with_layout(self, kv_layout: Option<KvLayout>, numerics_digest: u64) -> Self {
-        Self { kv_layout, numerics_digest, ..self }
+        Self {
+            kv_layout,
+            numerics_digest,
+            ..self
+        }
     }
 
     /// Returns whether the two pools differ only in dimension order.
     fn consumer_can_convert(&self, request: &LeaseRequest) -> bool {
-        let same_numerics = self.numerics_digest != 0 && self.numerics_digest == request.numerics_digest && self.block_bytes == request.block_bytes;
+        let same_numerics = self.numerics_digest != 0
+            && self.numerics_digest == request.numerics_digest
+            && self.block_bytes == request.block_bytes;
         let layouts = self.kv_layout.as_ref().zip(request.kv_layout.as_ref());
         same_numerics && layouts.is_some_and(|(local, remote)| remote.differs_only_in_order(local))
     }
 
     /// Opens a lease, superseding any earlier attempt of the same request. A rejection changes no
     /// state.
-    pub(crate) fn open(&mut self, now: Duration, request: LeaseRequest) -> Result<(ProducerLeaseId, Vec<ProducerEffect>), LeaseRejection> {
+    pub(crate) fn open(
+        &mut self,
+        now: Duration,
+        request: LeaseRequest,
+    ) -> Result<(ProducerLeaseId, Vec<ProducerEffect>), LeaseRejection> {
         if request.producer != self.peer_id {
-            return Err(LeaseRejection::StaleIncarnation { local: self.peer_id.clone(), requested: request.producer });
+            return Err(LeaseRejection::StaleIncarnation {
+                local: self.peer_id.clone(),
+                requested: request.producer,
+            });
         }
-        let Self { layout_digest: local, block_bytes: local_bytes, .. } = *self;
-        let LeaseRequest { layout_digest: remote, block_bytes: remote_bytes, .. } = request;
+        let Self {
+            layout_digest: local,
+            block_bytes: local_bytes,
+            ..
+        } = *self;
+        let LeaseRequest {
+            layout_digest: remote,
+            block_bytes: remote_bytes,
+            ..
+        } = request;
         if (local, local_bytes) != (remote, remote_bytes) && !self.consumer_can_convert(&request) {
-            let details = describe_layout_mismatch(self.kv_layout.as_ref(), request.kv_layout.as_ref());
-            return Err(LeaseRejection::LayoutMismatch { local, local_bytes, remote, remote_bytes, details });
+            let details =
+                describe_layout_mismatch(self.kv_layout.as_ref(), request.kv_layout.as_ref());
+            return Err(LeaseRejection::LayoutMismatch {
+                local,
+                local_bytes,
+                remote,
+                remote_bytes,
+                details,
+            });
         }
-        let key = |request: &LeaseRequest| (request.consumer.clone(), request.request, request.choice);
+        let key =
+            |request: &LeaseRequest| (request.consumer.clone(), request.request, request.choice);
         let same_key = |lease: &LeaseState| key(&lease.request) == key(&request);
-        let existing = self.leases.iter().find(|(_, lease)| same_key(lease)).map(|(id, lease)| (*id, lease.request.attempt));
+        let existing = self
+            .leases
+            .iter()
+            .find(|(_, lease)| same_key(lease))
+            .map(|(id, lease)| (*id, lease.request.attempt));
         if let Some((_, newest)) = existing.filter(|(_, newest)| *newest >= request.attempt) {
             return Err(LeaseRejection::StaleAttempt { newest });
         }
-        let peer_leases = self.leases.values().filter(|lease| lease.request.consumer == request.consumer).count();
-        let bounds = [(self.leases.len(), self.limits.max_leases), (peer_leases, self.limits.max_leases_per_peer)];
-        if let Some((_, limit)) = bounds.into_iter().find(|(open, limit)| existing.is_none() && open >= limit) {
+        let peer_leases = self
+            .leases
+            .values()
+            .filter(|lease| lease.request.consumer == request.consumer)
+            .count();
+        let bounds = [
+            (self.leases.len(), self.limits.max_leases),
+            (peer_leases, self.limits.max_leases_per_peer),
+        ];
+        if let Some((_, limit)) = bounds
+            .into_iter()
+            .find(|(open, limit)| existing.is_none() && open >= limit)
+        {
             return Err(LeaseRejection::TooManyLeases { limit });
         }
-        let effects = existing.map(|(id, _)| self.close(id, LeaseOutcome::Superseded)).unwrap_or_default();
+        let effects = existing
+            .map(|(id, _)| self.close(id, LeaseOutcome::Superseded))
+            .unwrap_or_default();
         self.next_id += 1;
         let lease_id = ProducerLeaseId(self.next_id);
-        self.leases.insert(lease_id, LeaseState { request, pins: Vec::new(), expires_at: now + self.limits.ttl });
+        self.leases.insert(
+            lease_id,
+            LeaseState {
+                request,
+                pins: Vec::new(),
+                expires_at: now + self.limits.ttl,
+            },
+        );
         Ok((lease_id, effects))
     }
 
     /// Adds pinned blocks to a lease, or releases them immediately if the lease has ended.
-    pub(crate) fn add_pins(&mut self, lease_id: ProducerLeaseId, slots: &[BlockSlot]) -> Vec<ProducerEffect> {
+    pub(crate) fn add_pins(
+        &mut self,
+        lease_id: ProducerLeaseId,
+        slots: &[BlockSlot],
+    ) -> Vec<ProducerEffect> {
         match self.leases.get_mut(&lease_id) {
             Some(lease) => {
                 lease.pins.extend_from_slice(slots);
                 Vec::new()
             }
-            None => vec![ProducerEffect::Release { lease_id, slots: slots.to_vec() }],
+            None => vec![ProducerEffect::Release {
+                lease_id,
+                slots: slots.to_vec(),
+            }],
         }
     }
 
@@ -220,7 +294,11 @@ impl ProducerCore {
         op: LeaseOp,
     ) -> Result<Vec<ProducerEffect>, LeaseClosed> {
         let ttl = self.limits.ttl;
-        let lease = self.leases.get_mut(&lease_id).filter(|lease| lease.request.attempt == attempt).ok_or(LeaseClosed)?;
+        let lease = self
+            .leases
+            .get_mut(&lease_id)
+            .filter(|lease| lease.request.attempt == attempt)
+            .ok_or(LeaseClosed)?;
         if lease.expires_at <= now {
             return Ok(self.close(lease_id, LeaseOutcome::Expired));
         }
@@ -235,20 +313,40 @@ impl ProducerCore {
     }
 
     /// Ends a lease and releases its pins.
-    pub(crate) fn close(&mut self, lease_id: ProducerLeaseId, outcome: LeaseOutcome) -> Vec<ProducerEffect> {
-        let Some(lease) = self.leases.remove(&lease_id) else { return Vec::new() };
-        let mut effects = vec![ProducerEffect::Ended { lease_id, consumer_id: lease.request.lease_id, outcome: outcome }];
+    pub(crate) fn close(
+        &mut self,
+        lease_id: ProducerLeaseId,
+        outcome: LeaseOutcome,
+    ) -> Vec<ProducerEffect> {
+        let Some(lease) = self.leases.remove(&lease_id) else {
+            return Vec::new();
+        };
+        let mut effects = vec![ProducerEffect::Ended {
+            lease_id,
+            consumer_id: lease.request.lease_id,
+            outcome: outcome,
+        }];
         if !lease.pins.is_empty() {
-            effects.push(ProducerEffect::Release { lease_id, slots: lease.pins });
+            effects.push(ProducerEffect::Release {
+                lease_id,
+                slots: lease.pins,
+            });
         }
         effects
     }
 
     /// Expires overdue leases.
     pub(crate) fn tick(&mut self, now: Duration) -> Vec<ProducerEffect> {
-        let expired = self.leases.iter().filter(|(_, lease)| lease.expires_at <= now).map(|(id, _)| *id);
+        let expired = self
+            .leases
+            .iter()
+            .filter(|(_, lease)| lease.expires_at <= now)
+            .map(|(id, _)| *id);
         let expired: Vec<ProducerLeaseId> = expired.collect();
-        expired.into_iter().flat_map(|lease_id| self.close(lease_id, LeaseOutcome::Expired)).collect()
+        expired
+            .into_iter()
+            .flat_map(|lease_id| self.close(lease_id, LeaseOutcome::Expired))
+            .collect()
     }
 
     #[must_use]

@@ -6,47 +6,74 @@
 //! with automatic cutover after the first token.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use starling_cluster::transport::stream::StreamRx;
-use starling_cluster::transport::stream::StreamTx;
+use starling_cluster::transport::stream::{StreamRx, StreamTx};
 use starling_ids::AttemptId;
 use tokio::sync::mpsc;
-use tokio::time::MissedTickBehavior;
-use tokio::time::interval;
+use tokio::time::{MissedTickBehavior, interval};
 
+use super::{
+    PrefillRequest, ProducerTask, STALL_THRESHOLD, checksum_and_grant, handle_consumer_message,
+    send_to_consumer,
+};
 use crate::engine_handle::blocks::BlockGuard;
 use crate::engine_handle::command::EngineCommand;
-use crate::engine_handle::migration::OutboundMigration;
-use crate::engine_handle::migration::MigrationUpdate;
-use crate::transfer::lease::LeaseOutcome;
-use crate::transfer::lease::LeaseLimits;
+use crate::engine_handle::migration::{MigrationUpdate, OutboundMigration};
 use crate::transfer::lease::producer::LeaseOp;
+use crate::transfer::lease::{LeaseLimits, LeaseOutcome};
 use crate::transfer::wire::ProducerMsg;
-use super::ProducerTask;
-use super::STALL_THRESHOLD;
-use super::PrefillRequest;
-use super::checksum_and_grant;
-use super::handle_consumer_message;
-use super::send_to_consumer;
 
 /// Migrates the running `attempt`, or runs a disaggregated prefill if it is `None`.
-pub(super) async fn serve(task: &ProducerTask, attempt: Option<AttemptId>, tx: &StreamTx, rx: &mut StreamRx) -> LeaseOutcome {
-    let mut prefill = match attempt.is_none().then(|| PrefillRequest::submit(task)).transpose() {
+pub(super) async fn serve(
+    task: &ProducerTask,
+    attempt: Option<AttemptId>,
+    tx: &StreamTx,
+    rx: &mut StreamRx,
+) -> LeaseOutcome {
+    let mut prefill = match attempt
+        .is_none()
+        .then(|| PrefillRequest::submit(task))
+        .transpose()
+    {
         Ok(prefill) => prefill,
         Err(_) => return LeaseOutcome::Failed,
     };
-    let running_key = attempt.and_then(|attempt| task.kv.engine.active_requests.find(task.request.lease_request.request, attempt));
-    let Some(key) = prefill.as_ref().map(|prefill| prefill.cancel.key).or(running_key) else { return LeaseOutcome::Aborted };
+    let running_key = attempt.and_then(|attempt| {
+        task.kv
+            .engine
+            .active_requests
+            .find(task.request.lease_request.request, attempt)
+    });
+    let Some(key) = prefill
+        .as_ref()
+        .map(|prefill| prefill.cancel.key)
+        .or(running_key)
+    else {
+        return LeaseOutcome::Aborted;
+    };
     let mut next_block = task.request.first_block as usize;
     let max_blocks = task.request.max_blocks as usize;
     let (sender, mut updates) = mpsc::channel(max_blocks.saturating_sub(next_block) + 2);
     let cutover = Arc::new(AtomicBool::new(false));
     let cutover_flag = attempt.map(|_| cutover.clone());
-    let migration = OutboundMigration { key, choice: task.request.lease_request.choice, next_block, max_blocks, cutover: cutover_flag, updates: sender, started: false };
-    if task.kv.engine.commands.try_send(EngineCommand::MigrateOut(Box::new(migration))).is_err() {
+    let migration = OutboundMigration {
+        key,
+        choice: task.request.lease_request.choice,
+        next_block,
+        max_blocks,
+        cutover: cutover_flag,
+        updates: sender,
+        started: false,
+    };
+    if task
+        .kv
+        .engine
+        .commands
+        .try_send(EngineCommand::MigrateOut(Box::new(migration)))
+        .is_err()
+    {
         return LeaseOutcome::Failed;
     }
     let mut heartbeat = interval(LeaseLimits::default().ttl / 4);
@@ -103,14 +130,36 @@ pub(super) async fn serve(task: &ProducerTask, attempt: Option<AttemptId>, tx: &
 
 /// Splits an update into blocks to grant and a message to send after them. Returns `None` if the
 /// migration was abandoned.
-fn split_update(task: &ProducerTask, update: Option<MigrationUpdate>, is_migration: bool, cutover_at: Option<Instant>) -> Option<(BlockGuard, Option<ProducerMsg>)> {
+fn split_update(
+    task: &ProducerTask,
+    update: Option<MigrationUpdate>,
+    is_migration: bool,
+    cutover_at: Option<Instant>,
+) -> Option<(BlockGuard, Option<ProducerMsg>)> {
     let no_blocks = || BlockGuard::new(Vec::new(), &task.kv.engine.release_queue);
     match update {
-        Some(MigrationUpdate::FullBlocks { pins, initial }) => Some((pins, (initial && is_migration).then_some(ProducerMsg::EndOfBlocks))),
-        Some(MigrationUpdate::Cutover { pins, tokens, num_computed_tokens, paused_at }) => {
-            let cutover_delay_us = cutover_at.map(|cutover_at| signed_diff_us(paused_at, cutover_at));
+        Some(MigrationUpdate::FullBlocks { pins, initial }) => Some((
+            pins,
+            (initial && is_migration).then_some(ProducerMsg::EndOfBlocks),
+        )),
+        Some(MigrationUpdate::Cutover {
+            pins,
+            tokens,
+            num_computed_tokens,
+            paused_at,
+        }) => {
+            let cutover_delay_us =
+                cutover_at.map(|cutover_at| signed_diff_us(paused_at, cutover_at));
             let num_computed_tokens = u32::try_from(num_computed_tokens).unwrap_or(u32::MAX);
-            Some((pins, Some(ProducerMsg::Cutover { tokens, num_computed_tokens, cutover_delay_us, paused_for_us: us_since(paused_at) })))
+            Some((
+                pins,
+                Some(ProducerMsg::Cutover {
+                    tokens,
+                    num_computed_tokens,
+                    cutover_delay_us,
+                    paused_for_us: us_since(paused_at),
+                }),
+            ))
         }
         Some(MigrationUpdate::Finished) => Some((no_blocks(), Some(ProducerMsg::Finished))),
         // The sequence ended before cutover. For a prefill, its first token was also its last.
@@ -128,11 +177,17 @@ fn signed_diff_us(to: Instant, from: Instant) -> i64 {
     us(to.saturating_duration_since(from)) - us(from.saturating_duration_since(to))
 }
 
-async fn grant_next_blocks(task: &ProducerTask, next_block: &mut usize, pins: BlockGuard) -> Option<Vec<ProducerMsg>> {
+async fn grant_next_blocks(
+    task: &ProducerTask,
+    next_block: &mut usize,
+    pins: BlockGuard,
+) -> Option<Vec<ProducerMsg>> {
     if pins.slots().is_empty() {
         return Some(Vec::new());
     }
     let first = *next_block;
     *next_block += pins.slots().len();
-    checksum_and_grant(task, first, pins).await.map(|message| vec![message])
+    checksum_and_grant(task, first, pins)
+        .await
+        .map(|message| vec![message])
 }

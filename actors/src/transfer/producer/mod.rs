@@ -4,8 +4,8 @@
 //! Each lease is served by one task owned by the worker. Dropping the task closes the lease and
 //! cancels the prefill.
 
-mod onboard;
 mod migration;
+mod onboard;
 mod prefix;
 
 use std::sync::Arc;
@@ -13,11 +13,7 @@ use std::sync::mpsc::TrySendError;
 use std::time::Duration;
 
 use bytes::Bytes;
-use starling_cluster::transport::stream::Context;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
-use starling_cluster::transport::stream::StreamRx;
-use starling_cluster::transport::stream::StreamTx;
+use starling_cluster::transport::stream::{Context, RpcError, RpcErrorKind, StreamRx, StreamTx};
 use starling_engine::SubmitError;
 use starling_engine::backend::KvMemory;
 use starling_ids::TokenId;
@@ -26,25 +22,18 @@ use starling_kv::pool::BlockSlot;
 use starling_kv_transport::page_checksum;
 use starling_protocol::model::ModelCard;
 use starling_protocol::sampling::StopParams;
-use tokio::sync::mpsc;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 
-use crate::engine_handle::blocks::BlockGuard;
-use crate::engine_handle::command::EngineCommand;
-use crate::engine_handle::handle::CancelGuard;
-use crate::engine_handle::request::ChoiceInput;
-use crate::engine_handle::request::RequestOutput;
-use crate::engine_handle::request::Submission;
 use super::agent::connector::KvConnector;
 use super::agent::lease_guards::ProducerLease;
 use super::agent::message::ProducerOp;
-use super::lease::LeaseOutcome;
-use super::lease::GrantedBlock;
 use super::lease::producer::LeaseOp;
-use super::wire::KvTransferRequest;
-use super::wire::KvTransferAccepted;
-use super::wire::ConsumerMsg;
-use super::wire::ProducerMsg;
+use super::lease::{GrantedBlock, LeaseOutcome};
+use super::wire::{ConsumerMsg, KvTransferAccepted, KvTransferRequest, ProducerMsg};
+use crate::engine_handle::blocks::BlockGuard;
+use crate::engine_handle::command::EngineCommand;
+use crate::engine_handle::handle::CancelGuard;
+use crate::engine_handle::request::{ChoiceInput, RequestOutput, Submission};
 
 /// Lease heartbeats stop when the engine has made no progress for this long.
 const STALL_THRESHOLD: Duration = Duration::from_secs(10);
@@ -62,13 +51,38 @@ pub(crate) struct ProducerTask {
 impl ProducerTask {
     /// Opens a lease for `request`. Also returns the encoded reply that accepts the consumer's
     /// stream.
-    pub(crate) async fn open(kv: Arc<KvConnector>, request: KvTransferRequest, card: &ModelCard) -> Result<(Self, Bytes), RpcError> {
-        let lease = kv.open_producer_lease(request.lease_request.clone()).await?;
-        let reply = rmp_serde::to_vec(&KvTransferAccepted { lease_id: lease.lease_id, memory: lease.memory.clone(), kv_layout: kv.kv_layout })
-            .map_err(|error| RpcError::new(RpcErrorKind::Internal, format!("failed to encode reply: {error}")))?;
+    pub(crate) async fn open(
+        kv: Arc<KvConnector>,
+        request: KvTransferRequest,
+        card: &ModelCard,
+    ) -> Result<(Self, Bytes), RpcError> {
+        let lease = kv
+            .open_producer_lease(request.lease_request.clone())
+            .await?;
+        let reply = rmp_serde::to_vec(&KvTransferAccepted {
+            lease_id: lease.lease_id,
+            memory: lease.memory.clone(),
+            kv_layout: kv.kv_layout,
+        })
+        .map_err(|error| {
+            RpcError::new(
+                RpcErrorKind::Internal,
+                format!("failed to encode reply: {error}"),
+            )
+        })?;
         let tokens = request.spec.prompt.as_slice().into();
         let seed = request.spec.hash_seed(card.hash_seed);
-        Ok((Self { kv, request, tokens, lease, seed, block_size: card.block_size as usize }, reply.into()))
+        Ok((
+            Self {
+                kv,
+                request,
+                tokens,
+                lease,
+                seed,
+                block_size: card.block_size as usize,
+            },
+            reply.into(),
+        ))
     }
 }
 
@@ -90,28 +104,53 @@ impl PrefillRequest {
         let submission = Submission {
             key,
             hash_seed: task.seed,
-            choices: vec![ChoiceInput { choice: 0, tokens: task.tokens.clone(), num_output_tokens: 0 }],
+            choices: vec![ChoiceInput {
+                choice: 0,
+                tokens: task.tokens.clone(),
+                num_output_tokens: 0,
+            }],
             sampling: spec.sampling.clone(),
-            stop: StopParams { max_tokens: if task.request.migrate_after_prefill { spec.stop.max_tokens } else { 1 }, ..spec.stop.clone() },
+            stop: StopParams {
+                max_tokens: if task.request.migrate_after_prefill {
+                    spec.stop.max_tokens
+                } else {
+                    1
+                },
+                ..spec.stop.clone()
+            },
             logprobs: spec.logprobs,
             structured_output: spec.structured_output.clone(),
             priority: task.request.priority,
             outbox: sender,
             admission,
         };
-        let cancel = CancelGuard { engine: task.kv.engine.clone(), key, finished: false };
-        let sent = task.kv.engine.commands.try_send(EngineCommand::Submit(Box::new(submission)));
+        let cancel = CancelGuard {
+            engine: task.kv.engine.clone(),
+            key,
+            finished: false,
+        };
+        let sent = task
+            .kv
+            .engine
+            .commands
+            .try_send(EngineCommand::Submit(Box::new(submission)));
         sent.map_err(|error| match error {
             TrySendError::Full(_) => TrySendError::Full(()),
             TrySendError::Disconnected(_) => TrySendError::Disconnected(()),
         })?;
-        Ok(Self { outbox, admission: Some(admission_rx), cancel })
+        Ok(Self {
+            outbox,
+            admission: Some(admission_rx),
+            cancel,
+        })
     }
 
     /// Returns the next output frame. Never resolves once the prefill has finished.
     async fn next_message(prefill: &mut Option<Self>) -> Result<ProducerMsg, LeaseOutcome> {
         loop {
-            let Some(running) = prefill else { return std::future::pending().await };
+            let Some(running) = prefill else {
+                return std::future::pending().await;
+            };
             if let Some(admission) = &mut running.admission {
                 let admitted = admission.await.is_ok_and(|admission| admission.is_ok());
                 running.admission = None;
@@ -125,14 +164,21 @@ impl PrefillRequest {
                     running.cancel.finished = true;
                     *prefill = None;
                 }
-                Some(RequestOutput::Fail(_) | RequestOutput::MigratedIn(_)) | None => return Err(LeaseOutcome::Failed),
+                Some(RequestOutput::Fail(_) | RequestOutput::MigratedIn(_)) | None => {
+                    return Err(LeaseOutcome::Failed);
+                }
             }
         }
     }
 }
 
 /// Serves a lease until it ends.
-pub(crate) async fn serve_lease(mut task: ProducerTask, tx: StreamTx, mut rx: StreamRx, context: Context) {
+pub(crate) async fn serve_lease(
+    mut task: ProducerTask,
+    tx: StreamTx,
+    mut rx: StreamRx,
+    context: Context,
+) {
     let outcome = tokio::select! {
         biased;
         outcome = task.lease.ended() => outcome,
@@ -147,7 +193,10 @@ pub(crate) async fn serve_lease(mut task: ProducerTask, tx: StreamTx, mut rx: St
     task.lease.close(outcome);
     match outcome {
         LeaseOutcome::Complete => tx.end(),
-        other => tx.fail(RpcError::new(RpcErrorKind::Unavailable, format!("KV lease ended: {}", other.label()))),
+        other => tx.fail(RpcError::new(
+            RpcErrorKind::Unavailable,
+            format!("KV lease ended: {}", other.label()),
+        )),
     }
     drop(rx);
 }
@@ -155,19 +204,34 @@ pub(crate) async fn serve_lease(mut task: ProducerTask, tx: StreamTx, mut rx: St
 async fn send_to_consumer(tx: &StreamTx, messages: Vec<ProducerMsg>) -> Result<(), LeaseOutcome> {
     for message in messages {
         let bytes = rmp_serde::to_vec(&message).map_err(|_| LeaseOutcome::Failed)?;
-        tx.send(bytes.into()).await.map_err(|_| LeaseOutcome::PeerLost)?;
+        tx.send(bytes.into())
+            .await
+            .map_err(|_| LeaseOutcome::PeerLost)?;
     }
     Ok(())
 }
 
 /// Applies a consumer message; `Err` ends the lease. Malformed or stale messages return `Renew`
 /// without extending the lease.
-async fn handle_consumer_message(task: &ProducerTask, bytes: &[u8]) -> Result<LeaseOp, LeaseOutcome> {
-    let Ok(ConsumerMsg { lease_id, attempt, op }) = rmp_serde::from_slice(bytes) else { return Ok(LeaseOp::Renew) };
+async fn handle_consumer_message(
+    task: &ProducerTask,
+    bytes: &[u8],
+) -> Result<LeaseOp, LeaseOutcome> {
+    let Ok(ConsumerMsg {
+        lease_id,
+        attempt,
+        op,
+    }) = rmp_serde::from_slice(bytes)
+    else {
+        return Ok(LeaseOp::Renew);
+    };
     if lease_id != task.lease.lease_id || attempt != task.request.lease_request.attempt {
         return Ok(LeaseOp::Renew);
     }
-    task.lease.call(|reply| ProducerOp::Apply { attempt, op, reply }).await.map_err(|_| LeaseOutcome::Expired)?;
+    task.lease
+        .call(|reply| ProducerOp::Apply { attempt, op, reply })
+        .await
+        .map_err(|_| LeaseOutcome::Expired)?;
     match op {
         LeaseOp::Renew | LeaseOp::Cutover => Ok(op),
         LeaseOp::Complete => Err(LeaseOutcome::Complete),
@@ -177,25 +241,52 @@ async fn handle_consumer_message(task: &ProducerTask, bytes: &[u8]) -> Result<Le
 
 /// Checksums pinned blocks and grants the consumer read access. `first_block` is their start index
 /// in the sequence.
-async fn checksum_and_grant(task: &ProducerTask, first_block: usize, pins: BlockGuard) -> Option<ProducerMsg> {
+async fn checksum_and_grant(
+    task: &ProducerTask,
+    first_block: usize,
+    pins: BlockGuard,
+) -> Option<ProducerMsg> {
     let memory = task.kv.memory.clone();
-    let (granted, pins) = tokio::task::spawn_blocking(move || (checksum_blocks(&memory, first_block, pins.slots()), pins)).await.ok()?;
+    let (granted, pins) = tokio::task::spawn_blocking(move || {
+        (checksum_blocks(&memory, first_block, pins.slots()), pins)
+    })
+    .await
+    .ok()?;
     issue_grant(task, pins, granted?).await
 }
 
 /// Grants read access to pinned blocks whose checksums are known.
-async fn issue_grant(task: &ProducerTask, pins: BlockGuard, granted: Vec<GrantedBlock>) -> Option<ProducerMsg> {
-    let token = task.lease.call(|reply| ProducerOp::Grant { pins, reply }).await.ok()?;
+async fn issue_grant(
+    task: &ProducerTask,
+    pins: BlockGuard,
+    granted: Vec<GrantedBlock>,
+) -> Option<ProducerMsg> {
+    let token = task
+        .lease
+        .call(|reply| ProducerOp::Grant { pins, reply })
+        .await
+        .ok()?;
     Some(ProducerMsg::Blocks(token, granted))
 }
 
 /// Pinned blocks are not written to, so the checksums stay valid.
-fn checksum_blocks(memory: &KvMemory, first_block: usize, slots: &[BlockSlot]) -> Option<Vec<GrantedBlock>> {
+fn checksum_blocks(
+    memory: &KvMemory,
+    first_block: usize,
+    slots: &[BlockSlot],
+) -> Option<Vec<GrantedBlock>> {
     let mut bytes = vec![0; usize::try_from(memory.block_bytes).ok()?];
     let mut granted = Vec::with_capacity(slots.len());
     for (index, slot) in (first_block..).zip(slots) {
-        memory.region.read(u64::from(slot.0) * memory.block_bytes, &mut bytes)?;
-        granted.push(GrantedBlock { index: u32::try_from(index).ok()?, slot: *slot, checksum: page_checksum(&bytes), grant_index: 0 });
+        memory
+            .region
+            .read(u64::from(slot.0) * memory.block_bytes, &mut bytes)?;
+        granted.push(GrantedBlock {
+            index: u32::try_from(index).ok()?,
+            slot: *slot,
+            checksum: page_checksum(&bytes),
+            grant_index: 0,
+        });
     }
     Some(granted)
 }

@@ -8,24 +8,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_engine::backend::BlockSlot;
-use starling_engine::backend::KvMemory;
-use starling_ids::BlockHash;
-use starling_ids::TokenId;
+use starling_engine::backend::{BlockSlot, KvMemory};
+use starling_ids::{BlockHash, TokenId};
 use starling_kv::index::Tier;
-use starling_kv::offload::BlockReadStream;
-use starling_kv::offload::OffloadedBlock;
+use starling_kv::offload::{BlockReadStream, OffloadedBlock};
 use starling_kv_transport::page_checksum;
 use starling_metrics::Metric;
-use tokio::sync::SemaphorePermit;
-use tokio::sync::mpsc;
+use tokio::sync::{SemaphorePermit, mpsc};
 
+use super::ProducerTask;
 use crate::engine_handle::blocks::BlockGuard;
 use crate::engine_handle::command::BlockReservation;
 use crate::engine_handle::handle::EngineHandle;
 use crate::transfer::agent::connector::KvConnector;
 use crate::transfer::lease::GrantedBlock;
-use super::ProducerTask;
 
 /// Time limit for reading one prefix. The consumer may close its lease earlier.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
@@ -42,7 +38,11 @@ pub(super) struct OnboardedBlocks {
 }
 
 /// Starts onboarding `hashes[first_block..]`. The receiver yields the blocks in order.
-pub(super) fn start_onboarding(task: &ProducerTask, hashes: &[BlockHash], first_block: usize) -> mpsc::Receiver<OnboardedBlocks> {
+pub(super) fn start_onboarding(
+    task: &ProducerTask,
+    hashes: &[BlockHash],
+    first_block: usize,
+) -> mpsc::Receiver<OnboardedBlocks> {
     let (sender, receiver) = mpsc::channel(MAX_QUEUED_BATCHES);
     let job = OnboardJob {
         hashes: hashes.to_vec(),
@@ -52,7 +52,10 @@ pub(super) fn start_onboarding(task: &ProducerTask, hashes: &[BlockHash], first_
         memory: task.kv.memory.clone(),
     };
     // If the worker has stopped, the task is dropped and the channel closes.
-    task.kv.engine.tasks.spawn(run(task.kv.clone(), job, sender));
+    task.kv
+        .engine
+        .tasks
+        .spawn(run(task.kv.clone(), job, sender));
     receiver
 }
 
@@ -68,23 +71,45 @@ struct OnboardJob {
 impl OnboardJob {
     /// Copies `block` into `slot` if its hash, parent and tokens match position `index` of the
     /// prefix.
-    fn write_block(&self, index: usize, block: &OffloadedBlock, slot: BlockSlot) -> Option<GrantedBlock> {
-        let parent = index.checked_sub(1).and_then(|previous| self.hashes.get(previous)).copied();
-        let tokens = self.tokens.get(index * self.block_size..(index + 1) * self.block_size)?;
+    fn write_block(
+        &self,
+        index: usize,
+        block: &OffloadedBlock,
+        slot: BlockSlot,
+    ) -> Option<GrantedBlock> {
+        let parent = index
+            .checked_sub(1)
+            .and_then(|previous| self.hashes.get(previous))
+            .copied();
+        let tokens = self
+            .tokens
+            .get(index * self.block_size..(index + 1) * self.block_size)?;
         let bytes: &[u8] = &block.bytes;
-        let matches = Some(&block.hash) == self.hashes.get(index) && block.parent == parent && *block.tokens == *tokens;
+        let matches = Some(&block.hash) == self.hashes.get(index)
+            && block.parent == parent
+            && *block.tokens == *tokens;
         if !matches || bytes.len() as u64 != self.memory.block_bytes {
             return None;
         }
-        self.memory.region.write(u64::from(slot.0) * self.memory.block_bytes, bytes)?;
-        Some(GrantedBlock { index: u32::try_from(index).ok()?, slot, checksum: page_checksum(bytes), grant_index: 0 })
+        self.memory
+            .region
+            .write(u64::from(slot.0) * self.memory.block_bytes, bytes)?;
+        Some(GrantedBlock {
+            index: u32::try_from(index).ok()?,
+            slot,
+            checksum: page_checksum(bytes),
+            grant_index: 0,
+        })
     }
 }
 
 async fn run(kv: Arc<KvConnector>, job: OnboardJob, sender: mpsc::Sender<OnboardedBlocks>) {
     let setup = async {
         let permit = kv.onboard_permits.try_acquire().ok()?;
-        let reader = kv.tier_reader.as_ref()?.read(job.hashes.get(job.first_block..)?, READ_TIMEOUT)?;
+        let reader = kv
+            .tier_reader
+            .as_ref()?
+            .read(job.hashes.get(job.first_block..)?, READ_TIMEOUT)?;
         let reserved = reserve_up_to(&kv.engine, reader.num_blocks()).await?;
         Some((permit, reader, reserved))
     };
@@ -93,9 +118,14 @@ async fn run(kv: Arc<KvConnector>, job: OnboardJob, sender: mpsc::Sender<Onboard
         () = sender.closed() => None,
         started = setup => started,
     };
-    let Some((_permit, reader, reserved)) = started else { return };
+    let Some((_permit, reader, reserved)) = started else {
+        return;
+    };
     // The copy ends at `READ_TIMEOUT`, or earlier if the receiver is dropped.
-    if tokio::task::spawn_blocking(move || copy_to_device(&job, reader, reserved, &sender)).await.is_err() {
+    if tokio::task::spawn_blocking(move || copy_to_device(&job, reader, reserved, &sender))
+        .await
+        .is_err()
+    {
         tracing::error!("onboarding blocks for a peer panicked");
     }
 }
@@ -103,7 +133,11 @@ async fn run(kv: Arc<KvConnector>, job: OnboardJob, sender: mpsc::Sender<Onboard
 /// Reserves up to `blocks` blocks, halving the count after each failed attempt.
 async fn reserve_up_to(engine: &EngineHandle, blocks: usize) -> Option<BlockGuard> {
     for attempt in 0..MAX_RESERVE_ATTEMPTS {
-        if let Some(BlockReservation { reserved, .. }) = engine.reserve_blocks(Vec::new(), Arc::default(), (blocks >> attempt).max(1)).await.ok()? {
+        if let Some(BlockReservation { reserved, .. }) = engine
+            .reserve_blocks(Vec::new(), Arc::default(), (blocks >> attempt).max(1))
+            .await
+            .ok()?
+        {
             return Some(reserved);
         }
     }
@@ -111,7 +145,12 @@ async fn reserve_up_to(engine: &EngineHandle, blocks: usize) -> Option<BlockGuar
 }
 
 /// Copies blocks into `reserved` and sends them in batches.
-fn copy_to_device(job: &OnboardJob, mut reader: BlockReadStream, mut reserved: BlockGuard, sender: &mpsc::Sender<OnboardedBlocks>) {
+fn copy_to_device(
+    job: &OnboardJob,
+    mut reader: BlockReadStream,
+    mut reserved: BlockGuard,
+    sender: &mpsc::Sender<OnboardedBlocks>,
+) {
     let total = reader.num_blocks().min(reserved.slots().len());
     let mut copied = 0;
     let mut batch = Vec::with_capacity(MAX_BATCH_BLOCKS);
@@ -122,21 +161,30 @@ fn copy_to_device(job: &OnboardJob, mut reader: BlockReadStream, mut reserved: B
             Some((tier, granted))
         });
         let Some((tier, granted)) = next else { break };
-        metrics::counter!(Metric::TransferOnboardedBlocks.name(), "outcome" => tier_label(tier)).increment(1);
+        metrics::counter!(Metric::TransferOnboardedBlocks.name(), "outcome" => tier_label(tier))
+            .increment(1);
         batch.push(granted);
         copied += 1;
         if batch.len() == MAX_BATCH_BLOCKS || copied == total || !reader.is_next_ready() {
             let granted = std::mem::take(&mut batch);
             let pins = reserved.split_front(granted.len());
-            if sender.blocking_send(OnboardedBlocks { pins, granted }).is_err() {
+            if sender
+                .blocking_send(OnboardedBlocks { pins, granted })
+                .is_err()
+            {
                 // The lease has ended.
                 return;
             }
         }
     }
     if copied < total {
-        metrics::counter!(Metric::TransferOnboardedBlocks.name(), "outcome" => "lost").increment((total - copied) as u64);
-        tracing::debug!(copied, total, "failed to onboard all blocks requested by a peer");
+        metrics::counter!(Metric::TransferOnboardedBlocks.name(), "outcome" => "lost")
+            .increment((total - copied) as u64);
+        tracing::debug!(
+            copied,
+            total,
+            "failed to onboard all blocks requested by a peer"
+        );
     }
 }
 

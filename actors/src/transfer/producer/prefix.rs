@@ -1,28 +1,19 @@
 //! Grants the blocks of a prefix in order: first from the device pool, then from the offload tiers.
 
-use starling_cluster::transport::stream::StreamRx;
-use starling_cluster::transport::stream::StreamTx;
+use starling_cluster::transport::stream::{StreamRx, StreamTx};
 use starling_ids::BlockHash;
 use starling_kv::hash::block_hashes;
 use tokio::sync::mpsc;
-use tokio::time::MissedTickBehavior;
-use tokio::time::interval;
+use tokio::time::{MissedTickBehavior, interval};
 
-use crate::engine_handle::command::EngineCommand;
-use crate::engine_handle::command::PinnedBlocks;
-use crate::engine_handle::command::PrefixWatch;
-use crate::transfer::lease::LeaseOutcome;
-use crate::transfer::lease::LeaseLimits;
+use super::onboard::{OnboardedBlocks, start_onboarding};
+use super::{
+    PrefillRequest, ProducerTask, STALL_THRESHOLD, checksum_and_grant, handle_consumer_message,
+    issue_grant, send_to_consumer,
+};
+use crate::engine_handle::command::{EngineCommand, PinnedBlocks, PrefixWatch};
+use crate::transfer::lease::{LeaseLimits, LeaseOutcome};
 use crate::transfer::wire::ProducerMsg;
-use super::ProducerTask;
-use super::STALL_THRESHOLD;
-use super::PrefillRequest;
-use super::checksum_and_grant;
-use super::handle_consumer_message;
-use super::issue_grant;
-use super::onboard::OnboardedBlocks;
-use super::onboard::start_onboarding;
-use super::send_to_consumer;
 
 struct PrefixSender<'a> {
     task: &'a ProducerTask,
@@ -50,9 +41,24 @@ impl<'a> PrefixSender<'a> {
         hashes.truncate(task.request.max_blocks as usize);
         let (sender, pinned_rx) = mpsc::channel(hashes.len() + 2);
         let key = prefill.map(|prefill| prefill.cancel.key);
-        let watch = PrefixWatch { hashes: hashes.clone(), tokens: task.tokens.clone(), prefill: key, pinned_tx: sender, num_pinned: 0 };
-        task.kv.engine.commands.try_send(EngineCommand::PinPrefix(Box::new(watch))).ok()?;
-        Some(Self { task, hashes, source: BlockSource::Device(pinned_rx), num_granted: 0 })
+        let watch = PrefixWatch {
+            hashes: hashes.clone(),
+            tokens: task.tokens.clone(),
+            prefill: key,
+            pinned_tx: sender,
+            num_pinned: 0,
+        };
+        task.kv
+            .engine
+            .commands
+            .try_send(EngineCommand::PinPrefix(Box::new(watch)))
+            .ok()?;
+        Some(Self {
+            task,
+            hashes,
+            source: BlockSource::Device(pinned_rx),
+            num_granted: 0,
+        })
     }
 
     /// Never resolves once all sources are exhausted.
@@ -96,7 +102,9 @@ impl<'a> PrefixSender<'a> {
     fn try_start_onboarding(&mut self) -> bool {
         // Skip blocks that the consumer already has.
         let next = self.num_granted.max(self.task.request.first_block as usize);
-        let more = !self.task.request.run_prefill && self.task.kv.tier_reader.is_some() && next < self.hashes.len();
+        let more = !self.task.request.run_prefill
+            && self.task.kv.tier_reader.is_some()
+            && next < self.hashes.len();
         if more {
             self.source = BlockSource::Offload(start_onboarding(self.task, &self.hashes, next));
         }
@@ -106,11 +114,18 @@ impl<'a> PrefixSender<'a> {
 
 /// Serves a lease until it ends.
 pub(super) async fn serve(task: &ProducerTask, tx: &StreamTx, rx: &mut StreamRx) -> LeaseOutcome {
-    let mut prefill = match task.request.run_prefill.then(|| PrefillRequest::submit(task)).transpose() {
+    let mut prefill = match task
+        .request
+        .run_prefill
+        .then(|| PrefillRequest::submit(task))
+        .transpose()
+    {
         Ok(prefill) => prefill,
         Err(_) => return LeaseOutcome::Failed,
     };
-    let Some(mut sender) = PrefixSender::start(task, prefill.as_ref()) else { return LeaseOutcome::Failed };
+    let Some(mut sender) = PrefixSender::start(task, prefill.as_ref()) else {
+        return LeaseOutcome::Failed;
+    };
     let mut heartbeat = interval(LeaseLimits::default().ttl / 4);
     heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {

@@ -1,29 +1,20 @@
 //! Transfers between workers whose KV layouts differ in dimension order.
 
-use starling_backend_cpu::EmbeddedModel;
-use starling_backend_cpu::CpuOptions;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use starling_engine::Engine;
-use starling_engine::SequenceId;
-use starling_engine::SequenceRequest;
-use starling_engine::SubmitError;
-use starling_engine::backend::BlockSlot;
-use starling_engine::backend::KvMemory;
+use starling_backend_cpu::{CpuOptions, EmbeddedModel};
+use starling_engine::backend::{BlockSlot, KvMemory};
+use starling_engine::{
+    CommittedBlocks, Engine, IncomingBlocks, MigratedSequence, SequenceId, SequenceRequest,
+    SubmitError,
+};
 use starling_hub::RepoCache;
-use starling_engine::CommittedBlocks;
-use starling_engine::IncomingBlocks;
-use starling_engine::MigratedSequence;
 use starling_ids::BlockHash;
 use starling_kv::hash::HashSeed;
-use starling_kv::layout::KvLayout;
-use starling_kv::layout::KvOrder;
-use starling_kv::layout::BlockView;
-use starling_kv::layout::convert;
+use starling_kv::layout::{BlockView, KvLayout, KvOrder, convert};
 use starling_kv_transport::Region;
-use starling_protocol::model::Capabilities;
-use starling_protocol::model::ModelCard;
+use starling_protocol::model::{Capabilities, ModelCard};
 use starling_protocol::tokenizer::TokenizerBundle;
 
 use super::*;
@@ -49,13 +40,27 @@ impl LoadedModel for ReorderedModel {
         let memory = inner.memory().expect("the engine exposes its KV pool");
         let region = Region::shared("reordered", memory.region.len()).expect("memory");
         let exposed_layout = self.layout().expect("the model reports its layout");
-        let capabilities = Capabilities { layout_digest: exposed_layout.digest(), ..inner.capabilities().clone() };
-        let exposed_pool = KvMemory { region, block_bytes: memory.block_bytes };
-        Box::new(ReorderedEngine { inner, capabilities, inner_pool: (memory, inner_layout), exposed_pool: (exposed_pool, exposed_layout) })
+        let capabilities = Capabilities {
+            layout_digest: exposed_layout.digest(),
+            ..inner.capabilities().clone()
+        };
+        let exposed_pool = KvMemory {
+            region,
+            block_bytes: memory.block_bytes,
+        };
+        Box::new(ReorderedEngine {
+            inner,
+            capabilities,
+            inner_pool: (memory, inner_layout),
+            exposed_pool: (exposed_pool, exposed_layout),
+        })
     }
 
     fn layout(&self) -> Option<KvLayout> {
-        self.inner.layout().map(|layout| KvLayout { order: self.order, ..layout })
+        self.inner.layout().map(|layout| KvLayout {
+            order: self.order,
+            ..layout
+        })
     }
 
     fn numerics_digest(&self) -> u64 {
@@ -72,13 +77,28 @@ struct ReorderedEngine {
     exposed_pool: (KvMemory, KvLayout),
 }
 
-fn convert_blocks((from, from_layout): &(KvMemory, KvLayout), (to, to_layout): &(KvMemory, KvLayout), slots: &[BlockSlot]) {
-    let mut bytes = (vec![0; from_layout.block_bytes()], vec![0; to_layout.block_bytes()]);
+fn convert_blocks(
+    (from, from_layout): &(KvMemory, KvLayout),
+    (to, to_layout): &(KvMemory, KvLayout),
+    slots: &[BlockSlot],
+) {
+    let mut bytes = (
+        vec![0; from_layout.block_bytes()],
+        vec![0; to_layout.block_bytes()],
+    );
     for slot in slots {
         let offset = u64::from(slot.0) * from.block_bytes;
         from.region.read(offset, &mut bytes.0).expect("in bounds");
-        let source = BlockView { layout: from_layout, bytes: bytes.0.as_slice(), token_offset: 0 };
-        let mut target = BlockView { layout: to_layout, bytes: bytes.1.as_mut_slice(), token_offset: 0 };
+        let source = BlockView {
+            layout: from_layout,
+            bytes: bytes.0.as_slice(),
+            token_offset: 0,
+        };
+        let mut target = BlockView {
+            layout: to_layout,
+            bytes: bytes.1.as_mut_slice(),
+            token_offset: 0,
+        };
         convert(&source, &mut target, from_layout.block_size as usize).expect("converts");
         to.region.write(offset, &bytes.1).expect("in bounds");
     }
@@ -97,13 +117,24 @@ impl Engine for ReorderedEngine {
         Some(self.exposed_pool.0.clone())
     }
 
-    fn pin_prefix(&mut self, hashes: &[BlockHash], tokens: &[TokenId], from: usize) -> Vec<BlockSlot> {
+    fn pin_prefix(
+        &mut self,
+        hashes: &[BlockHash],
+        tokens: &[TokenId],
+        from: usize,
+    ) -> Vec<BlockSlot> {
         let slots = self.inner.pin_prefix(hashes, tokens, from);
         convert_blocks(&self.inner_pool, &self.exposed_pool, &slots);
         slots
     }
 
-    fn commit_blocks(&mut self, seed: HashSeed, tokens: &[TokenId], first: usize, slots: &[BlockSlot]) -> CommittedBlocks {
+    fn commit_blocks(
+        &mut self,
+        seed: HashSeed,
+        tokens: &[TokenId],
+        first: usize,
+        slots: &[BlockSlot],
+    ) -> CommittedBlocks {
         convert_blocks(&self.exposed_pool, &self.inner_pool, slots);
         self.inner.commit_blocks(seed, tokens, first, slots)
     }
@@ -120,55 +151,113 @@ impl Engine for ReorderedEngine {
         Some(exported)
     }
 
-    fn migrate_in(&mut self, request: SequenceRequest, imported: IncomingBlocks) -> Result<(), SubmitError> {
+    fn migrate_in(
+        &mut self,
+        request: SequenceRequest,
+        imported: IncomingBlocks,
+    ) -> Result<(), SubmitError> {
         convert_blocks(&self.exposed_pool, &self.inner_pool, &imported.received);
         self.inner.migrate_in(request, imported)
     }
 }
 
 /// Starts two nodes. The first runs the router; the second uses dimension order `order`.
-async fn start_pair(name: &str, model: &Arc<dyn LoadedModel>, order: KvOrder) -> (TestNode, TestNode) {
+async fn start_pair(
+    name: &str,
+    model: &Arc<dyn LoadedModel>,
+    order: KvOrder,
+) -> (TestNode, TestNode) {
     let first = TestNode::with_model(&format!("{name}-one"), model.clone(), 1).await;
     let seeds = vec![first.mesh.address().to_string()];
-    let other = ReorderedModel { inner: model.clone(), order };
+    let other = ReorderedModel {
+        inner: model.clone(),
+        order,
+    };
     assert_ne!(other.layout(), model.layout());
     let second = TestNode::join_with_model(&format!("{name}-two"), Arc::new(other), 1, seeds).await;
-    eventually("both workers report load", || first.node.num_synced_workers() == 2).await;
+    eventually("both workers report load", || {
+        first.node.num_synced_workers() == 2
+    })
+    .await;
     (first, second)
 }
 
 fn prefilled(harness: &TestNode) -> u64 {
-    let engines = harness.node.workers().iter().filter_map(|worker| worker.engine_handle.get());
-    engines.map(|engine| engine.load.borrow().load.tokens_prefilled).sum()
+    let engines = harness
+        .node
+        .workers()
+        .iter()
+        .filter_map(|worker| worker.engine_handle.get());
+    engines
+        .map(|engine| engine.load.borrow().load.tokens_prefilled)
+        .sum()
 }
 
-fn request(model: &Arc<dyn LoadedModel>, variant: TokenId, tokens: u32, salt: &str) -> GenerateSpec {
-    GenerateSpec { model: model.card().id.clone(), ..long_spec(variant, tokens, salt) }
+fn request(
+    model: &Arc<dyn LoadedModel>,
+    variant: TokenId,
+    tokens: u32,
+    salt: &str,
+) -> GenerateSpec {
+    GenerateSpec {
+        model: model.card().id.clone(),
+        ..long_spec(variant, tokens, salt)
+    }
 }
 
 /// Checks that each node can prefill for the other without recomputation.
-async fn assert_disaggregates_both_ways(first: &TestNode, second: &TestNode, model: &Arc<dyn LoadedModel>) {
+async fn assert_disaggregates_both_ways(
+    first: &TestNode,
+    second: &TestNode,
+    model: &Arc<dyn LoadedModel>,
+) {
     let mut expected = Vec::new();
     for variant in 0..4 {
-        expected.push(generate_with_record(first, request(model, variant, 500 + variant * 13, "whole")).await.0);
+        expected.push(
+            generate_with_record(first, request(model, variant, 500 + variant * 13, "whole"))
+                .await
+                .0,
+        );
     }
-    for (round, worker_roles) in [[WorkerRole::Prefill, WorkerRole::Decode], [WorkerRole::Decode, WorkerRole::Prefill]].into_iter().enumerate() {
+    for (round, worker_roles) in [
+        [WorkerRole::Prefill, WorkerRole::Decode],
+        [WorkerRole::Decode, WorkerRole::Prefill],
+    ]
+    .into_iter()
+    .enumerate()
+    {
         for (harness, role) in [first, second].into_iter().zip(worker_roles) {
             harness.node.workers()[0].set_role(role);
         }
-        let (prefill_node, decode_node) = if round == 0 { (first, second) } else { (second, first) };
+        let (prefill_node, decode_node) = if round == 0 {
+            (first, second)
+        } else {
+            (second, first)
+        };
         let mut disaggregated = 0;
         // Requests stay aggregated until the router sees the role change.
         for index in 0..100 {
             let salt = format!("split-{round}-{index}");
             let before = prefilled(decode_node);
             let variant = index % 4;
-            let (tokens, worker, record) = generate_with_record(first, request(model, variant, 500 + variant * 13, &salt)).await;
-            assert_eq!(tokens, expected[variant as usize], "prompt {variant}, round {round}");
-            let Some((_, source)) = record.source.filter(|(decode, _)| *decode == worker) else { continue };
-            if &source.worker.node == prefill_node.mesh.node() && &worker.node == decode_node.mesh.node() {
+            let (tokens, worker, record) =
+                generate_with_record(first, request(model, variant, 500 + variant * 13, &salt))
+                    .await;
+            assert_eq!(
+                tokens, expected[variant as usize],
+                "prompt {variant}, round {round}"
+            );
+            let Some((_, source)) = record.source.filter(|(decode, _)| *decode == worker) else {
+                continue;
+            };
+            if &source.worker.node == prefill_node.mesh.node()
+                && &worker.node == decode_node.mesh.node()
+            {
                 wait_until_released(decode_node).await;
-                assert!(prefilled(decode_node) - before < 16, "the prompt was transferred, not recomputed");
+                assert!(
+                    prefilled(decode_node) - before < 16,
+                    "the prompt was transferred, not recomputed"
+                );
                 disaggregated += 1;
             }
             if disaggregated == 4 {
@@ -192,26 +281,52 @@ async fn consumer_converts_dimension_order() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_migrate_across_dimension_orders() {
     let model = simulated_model();
-    let (first, second) = start_pair("reordered-move", &model, KvOrder::LayerHeadKeysTransposed).await;
+    let (first, second) =
+        start_pair("reordered-move", &model, KvOrder::LayerHeadKeysTransposed).await;
     let spec = |variant: TokenId, salt: &str| {
         let mut spec = request(&model, variant, 300 + variant * 11, salt);
         spec.stop.max_tokens = 250;
         spec
     };
-    let expected = async |variant| output_tokens(&first.complete(spec(variant, "whole")).await.expect("request succeeds"));
+    let expected = async |variant| {
+        output_tokens(
+            &first
+                .complete(spec(variant, "whole"))
+                .await
+                .expect("request succeeds"),
+        )
+    };
     let expected = futures::future::join_all((0..6).map(expected)).await;
-    let streams = futures::future::join_all((0..6).map(|variant| first.generate(spec(variant, "moved")))).await;
-    let streams: Vec<_> = streams.into_iter().map(|stream| stream.expect("accepted")).collect();
-    let num_migrating = streams.iter().filter(|stream| &stream.worker.node == second.mesh.node()).count();
+    let streams =
+        futures::future::join_all((0..6).map(|variant| first.generate(spec(variant, "moved"))))
+            .await;
+    let streams: Vec<_> = streams
+        .into_iter()
+        .map(|stream| stream.expect("accepted"))
+        .collect();
+    let num_migrating = streams
+        .iter()
+        .filter(|stream| &stream.worker.node == second.mesh.node())
+        .count();
     assert!(num_migrating > 0, "at least one request must migrate");
     second.node.workers()[0].set_role(WorkerRole::Prefill);
     let outputs = futures::future::join_all(streams.into_iter().map(collect_frames)).await;
     for (variant, frames) in outputs.into_iter().enumerate() {
-        assert_eq!(output_tokens(&frames.expect("request succeeds")), expected[variant], "request {variant}");
+        assert_eq!(
+            output_tokens(&frames.expect("request succeeds")),
+            expected[variant],
+            "request {variant}"
+        );
     }
     let recomputed: u64 = [&first, &second]
         .iter()
-        .flat_map(|harness| harness.node.workers().iter().filter_map(|worker| worker.engine_handle.get()))
+        .flat_map(|harness| {
+            harness
+                .node
+                .workers()
+                .iter()
+                .filter_map(|worker| worker.engine_handle.get())
+        })
         .map(|engine| engine.load.borrow().load.tokens_recomputed)
         .sum();
     assert_eq!(recomputed, 0, "KV blocks migrated with the requests");
@@ -223,10 +338,18 @@ async fn requests_migrate_across_dimension_orders() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn layout_conversion_preserves_real_model_output() {
     let env_path = std::env::var_os("STARLING_TEST_MODEL").map(PathBuf::from);
-    let cache = std::env::var_os("HOME").map(PathBuf::from).unwrap_or_default().join(".cache/huggingface/hub");
-    let name = "HuggingFaceTB/SmolLM2-135M-Instruct".parse().expect("a name");
+    let cache = std::env::var_os("HOME")
+        .map(PathBuf::from)
+        .unwrap_or_default()
+        .join(".cache/huggingface/hub");
+    let name = "HuggingFaceTB/SmolLM2-135M-Instruct"
+        .parse()
+        .expect("a name");
     let fetched = || RepoCache::new(&cache, &name).cached_snapshot("main");
-    let path = env_path.or_else(fetched).filter(|path| path.exists()).expect("the default model: run `make model`");
+    let path = env_path
+        .or_else(fetched)
+        .filter(|path| path.exists())
+        .expect("the default model: run `make model`");
     let options = ModelOptions {
         path: Some(path),
         served_name: None,
@@ -236,15 +359,20 @@ async fn layout_conversion_preserves_real_model_output() {
         max_num_batched_tokens: 256,
         identity: Default::default(),
     };
-    let cpu = CpuOptions { threads: 1, ..CpuOptions::default() };
-    let model: Arc<dyn LoadedModel> = Arc::new(EmbeddedModel::load(&options, cpu, &mut |_| {}).expect("loads"));
+    let cpu = CpuOptions {
+        threads: 1,
+        ..CpuOptions::default()
+    };
+    let model: Arc<dyn LoadedModel> =
+        Arc::new(EmbeddedModel::load(&options, cpu, &mut |_| {}).expect("loads"));
     let (first, second) = start_pair("reordered-real", &model, KvOrder::LayerKvTokenHeadDim).await;
     let spec = |salt: &str| {
         let mut spec = request(&model, 3, 300, salt);
         spec.stop.max_tokens = 12;
         spec
     };
-    let expected = tokio::time::timeout(Duration::from_secs(120), first.complete(spec("whole"))).await;
+    let expected =
+        tokio::time::timeout(Duration::from_secs(120), first.complete(spec("whole"))).await;
     let expected = output_tokens(&expected.expect("in time").expect("request succeeds"));
     assert_eq!(expected.len(), 12);
     first.node.workers()[0].set_role(WorkerRole::Prefill);
@@ -252,11 +380,15 @@ async fn layout_conversion_preserves_real_model_output() {
     let mut disaggregated = 0;
     for index in 0..40 {
         let before = prefilled(&second);
-        let (tokens, worker, record) = generate_with_record(&first, spec(&format!("split-{index}"))).await;
+        let (tokens, worker, record) =
+            generate_with_record(&first, spec(&format!("split-{index}"))).await;
         assert_eq!(tokens, expected);
         if record.source.is_some() && &worker.node == second.mesh.node() {
             wait_until_released(&second).await;
-            assert!(prefilled(&second) - before < 16, "the prompt was transferred, not recomputed");
+            assert!(
+                prefilled(&second) - before < 16,
+                "the prompt was transferred, not recomputed"
+            );
             disaggregated += 1;
         }
         if disaggregated == 2 {

@@ -1,55 +1,32 @@
 //! Lease failures against a running worker: expiry, stale attempts, disconnects and restarts.
 
+use std::time::{Duration, Instant};
+
 use futures::FutureExt;
-use crate::transfer::lease::consumer::ConsumerLeaseSpec;
-use crate::transfer::agent::message::ProducerOp;
-use std::time::Duration;
-use std::time::Instant;
-
-use starling_cluster::transport::stream::Context;
-use starling_cluster::transport::stream::RpcErrorKind;
-use starling_cluster::transport::stream::OpenedStream;
-use starling_cluster::transport::stream::StreamError;
+use starling_cluster::transport::stream::{Context, OpenedStream, RpcErrorKind, StreamError};
 use starling_engine::backend::KvMemory;
-use starling_ids::AttemptId;
-use starling_ids::RequestId;
-use starling_ids::TokenId;
-use starling_ids::WorkerId;
-use starling_kv_transport::Batch;
-use starling_kv_transport::Direction;
-use starling_kv_transport::Fabric;
-use starling_kv_transport::FabricConfig;
-use starling_kv_transport::GrantToken;
-use starling_kv_transport::HostId;
-use starling_kv_transport::Page;
-use starling_kv_transport::PeerRejection;
-use starling_kv_transport::Region;
-use starling_kv_transport::TransferError;
-
-use super::generate_with_record;
-use super::wait_until_released;
-use super::long_spec;
-use super::assign_roles;
-use super::simulated_model;
-use super::lease_counts;
-use crate::test_harness::TestNode;
-use crate::test_harness::eventually;
-use crate::test_harness::with_timeout;
-use crate::transfer::KvConnector;
-use crate::transfer::lease::GrantedBlock;
-use crate::transfer::lease::ProducerLeaseId;
-use crate::transfer::lease::LeaseLimits;
-use crate::transfer::lease::TransferPeer;
-use crate::transfer::lease::ConsumerLeaseId;
-use crate::transfer::lease::producer::LeaseRequest;
-use crate::transfer::lease::producer::LeaseOp;
-use crate::transfer::wire::KvTransferRequest;
-use crate::transfer::wire::KvTransferAccepted;
-use crate::transfer::wire::ConsumerMsg;
-use crate::transfer::wire::ProducerMsg;
+use starling_ids::{AttemptId, RequestId, TokenId, WorkerId};
+use starling_kv_transport::{
+    Batch, Direction, Fabric, FabricConfig, GrantToken, HostId, Page, PeerRejection, Region,
+    TransferError,
+};
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::endpoints;
 use starling_protocol::generate::GenerateSpec;
+
+use super::{
+    assign_roles, generate_with_record, lease_counts, long_spec, simulated_model,
+    wait_until_released,
+};
+use crate::test_harness::{TestNode, eventually, with_timeout};
+use crate::transfer::KvConnector;
+use crate::transfer::agent::message::ProducerOp;
+use crate::transfer::lease::consumer::ConsumerLeaseSpec;
+use crate::transfer::lease::producer::{LeaseOp, LeaseRequest};
+use crate::transfer::lease::{
+    ConsumerLeaseId, GrantedBlock, LeaseLimits, ProducerLeaseId, TransferPeer,
+};
+use crate::transfer::wire::{ConsumerMsg, KvTransferAccepted, KvTransferRequest, ProducerMsg};
 
 /// Drives the lease protocol of worker 0 manually, including invalid sequences.
 struct TestConsumer<'a> {
@@ -65,7 +42,12 @@ impl<'a> TestConsumer<'a> {
         let spec = long_spec(3, 700, salt);
         generate_with_record(harness, spec.clone()).await;
         let kv = harness.node.workers()[0].kv.get().expect("KV connector");
-        Self { harness, kv, request: RequestId(rand::random()), spec }
+        Self {
+            harness,
+            kv,
+            request: RequestId(rand::random()),
+            spec,
+        }
     }
 
     fn memory(&self) -> &KvMemory {
@@ -74,7 +56,10 @@ impl<'a> TestConsumer<'a> {
 
     fn lease_request(&self, attempt: u32) -> LeaseRequest {
         let node = starling_ids::NodeId::new("consumer").expect("name");
-        let consumer = TransferPeer { worker: WorkerId { node, index: 9 }, incarnation: self.kv.peer_id.incarnation };
+        let consumer = TransferPeer {
+            worker: WorkerId { node, index: 9 },
+            incarnation: self.kv.peer_id.incarnation,
+        };
         LeaseRequest {
             consumer,
             lease_id: ConsumerLeaseId(77),
@@ -89,7 +74,11 @@ impl<'a> TestConsumer<'a> {
         }
     }
 
-    async fn open_lease(&self, lease_request: LeaseRequest, max_blocks: u32) -> Result<(KvTransferAccepted, OpenedStream), (RpcErrorKind, String)> {
+    async fn open_lease(
+        &self,
+        lease_request: LeaseRequest,
+        max_blocks: u32,
+    ) -> Result<(KvTransferAccepted, OpenedStream), (RpcErrorKind, String)> {
         let request = KvTransferRequest {
             lease_request,
             spec: self.spec.clone(),
@@ -104,12 +93,23 @@ impl<'a> TestConsumer<'a> {
         let node = self.harness.mesh.node();
         let endpoint = endpoints::worker_kv(0);
         let context = Context::new(self.request, Duration::from_secs(20));
-        let opening = self.harness.mesh.open(node, self.harness.mesh.incarnation(), &endpoint, context, body.into());
-        let opened = with_timeout("a response", opening).await.map_err(|error| match error {
-            StreamError::Rejected(error) => (error.kind, error.message),
-            other => panic!("{other}"),
-        })?;
-        Ok((rmp_serde::from_slice(&opened.reply).expect("decoded"), opened))
+        let opening = self.harness.mesh.open(
+            node,
+            self.harness.mesh.incarnation(),
+            &endpoint,
+            context,
+            body.into(),
+        );
+        let opened = with_timeout("a response", opening)
+            .await
+            .map_err(|error| match error {
+                StreamError::Rejected(error) => (error.kind, error.message),
+                other => panic!("{other}"),
+            })?;
+        Ok((
+            rmp_serde::from_slice(&opened.reply).expect("decoded"),
+            opened,
+        ))
     }
 }
 
@@ -132,8 +132,15 @@ async fn recv_grant(opened: &mut OpenedStream) -> (GrantToken, Vec<GrantedBlock>
 }
 
 fn send_op(opened: &OpenedStream, lease_id: ProducerLeaseId, attempt: u32, op: LeaseOp) {
-    let message = ConsumerMsg { lease_id, attempt: AttemptId(attempt), op };
-    opened.tx.try_send(rmp_serde::to_vec(&message).expect("encoded").into()).expect("sent");
+    let message = ConsumerMsg {
+        lease_id,
+        attempt: AttemptId(attempt),
+        op,
+    };
+    opened
+        .tx
+        .try_send(rmp_serde::to_vec(&message).expect("encoded").into())
+        .expect("sent");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -141,40 +148,84 @@ async fn expiry_revokes_grants_and_stale_attempt_cannot_close_lease() {
     let harness = TestNode::with_model("failure-lease", simulated_model(), 1).await;
     let consumer = TestConsumer::new(&harness, "lease").await;
     let start = Instant::now();
-    let (accepted, mut old) = consumer.open_lease(consumer.lease_request(1), 8).await.expect("accepted");
+    let (accepted, mut old) = consumer
+        .open_lease(consumer.lease_request(1), 8)
+        .await
+        .expect("accepted");
     let (token, blocks) = recv_grant(&mut old).await;
     assert_eq!((blocks.len(), lease_counts(&harness)), (8, (1, 0)));
     // Without renewals the lease expires and its grants are revoked.
     while recv_message(&mut old).await.is_some() {}
-    assert!(start.elapsed() >= LeaseLimits::default().ttl, "expired after {:?}", start.elapsed());
+    assert!(
+        start.elapsed() >= LeaseLimits::default().ttl,
+        "expired after {:?}",
+        start.elapsed()
+    );
     eventually("the lease closes", || lease_counts(&harness) == (0, 0)).await;
     let fabric = start_fabric();
     let local = Region::private(4_096).expect("memory");
-    let page = Page { local: 0, remote: u64::from(blocks[0].slot.0) * consumer.memory().block_bytes, len: 64 };
+    let page = Page {
+        local: 0,
+        remote: u64::from(blocks[0].slot.0) * consumer.memory().block_bytes,
+        len: 64,
+    };
     let session = fabric.connect_fastest(&accepted.memory).expect("a session");
-    let batch = Batch::new(Direction::Pull, &local, accepted.memory.region, vec![page], token);
-    let late = tokio::task::spawn_blocking(move || session.submit(batch).wait()).await.expect("waited");
-    let rejections = [PeerRejection::Expired, PeerRejection::UnknownGrant].map(|rejection| Err(TransferError::Rejected(rejection)));
+    let batch = Batch::new(
+        Direction::Pull,
+        &local,
+        accepted.memory.region,
+        vec![page],
+        token,
+    );
+    let late = tokio::task::spawn_blocking(move || session.submit(batch).wait())
+        .await
+        .expect("waited");
+    let rejections = [PeerRejection::Expired, PeerRejection::UnknownGrant]
+        .map(|rejection| Err(TransferError::Rejected(rejection)));
     assert!(rejections.contains(&late), "{late:?}");
 
     // Messages from a superseded attempt must not close the new lease.
-    let (first, mut first_stream) = consumer.open_lease(consumer.lease_request(2), 8).await.expect("accepted");
+    let (first, mut first_stream) = consumer
+        .open_lease(consumer.lease_request(2), 8)
+        .await
+        .expect("accepted");
     recv_grant(&mut first_stream).await;
-    let (second, mut second_stream) = consumer.open_lease(consumer.lease_request(3), 8).await.expect("accepted");
-    assert!(recv_message(&mut first_stream).await.is_none_or(|message| message == ProducerMsg::EndOfBlocks), "the earlier lease has ended");
+    let (second, mut second_stream) = consumer
+        .open_lease(consumer.lease_request(3), 8)
+        .await
+        .expect("accepted");
+    assert!(
+        recv_message(&mut first_stream)
+            .await
+            .is_none_or(|message| message == ProducerMsg::EndOfBlocks),
+        "the earlier lease has ended"
+    );
     recv_grant(&mut second_stream).await;
     send_op(&second_stream, first.lease_id, 2, LeaseOp::Complete);
     send_op(&second_stream, second.lease_id, 2, LeaseOp::Complete);
-    let (kind, _) = consumer.open_lease(consumer.lease_request(2), 8).await.expect_err("an old attempt");
-    assert_eq!((kind, lease_counts(&harness)), (RpcErrorKind::StaleIncarnation, (1, 0)));
+    let (kind, _) = consumer
+        .open_lease(consumer.lease_request(2), 8)
+        .await
+        .expect_err("an old attempt");
+    assert_eq!(
+        (kind, lease_counts(&harness)),
+        (RpcErrorKind::StaleIncarnation, (1, 0))
+    );
     send_op(&second_stream, second.lease_id, 3, LeaseOp::Complete);
-    eventually("the current attempt closes the lease", || lease_counts(&harness) == (0, 0)).await;
+    eventually("the current attempt closes the lease", || {
+        lease_counts(&harness) == (0, 0)
+    })
+    .await;
     wait_until_released(&harness).await;
     harness.shutdown().await;
 }
 
 fn start_fabric() -> Fabric {
-    Fabric::start(FabricConfig::new(HostId(rand::random()), GrantToken(rand::random()))).expect("started")
+    Fabric::start(FabricConfig::new(
+        HostId(rand::random()),
+        GrantToken(rand::random()),
+    ))
+    .expect("started")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -186,11 +237,21 @@ async fn consumer_disconnects_and_producer_crashes_leak_no_blocks() {
         let mut streams = Vec::new();
         for index in 0..10 {
             started += 1;
-            let spec = long_spec(started, 500 + started % 7 * 40, &format!("leave-{round}-{index}"));
+            let spec = long_spec(
+                started,
+                500 + started % 7 * 40,
+                &format!("leave-{round}-{index}"),
+            );
             // Requests rejected during the restart hold no blocks.
             streams.extend(harness.generate(spec).await);
             if index == 5 && matches!(round, 3 | 7) {
-                assert!(harness.mesh.actor_registry().inject_panic("workers/0").await);
+                assert!(
+                    harness
+                        .mesh
+                        .actor_registry()
+                        .inject_panic("workers/0")
+                        .await
+                );
             }
             (0..round).for_each(|_| std::thread::yield_now());
             tokio::task::yield_now().await;
@@ -198,14 +259,32 @@ async fn consumer_disconnects_and_producer_crashes_leak_no_blocks() {
         drop(streams);
         if matches!(round, 3 | 7) {
             let restarts = 1 + u64::from(round == 7);
-            eventually("the actor restarts", || harness.restarts("workers/0") == restarts).await;
+            eventually("the actor restarts", || {
+                harness.restarts("workers/0") == restarts
+            })
+            .await;
         }
     }
-    eventually("both workers are serving", || harness.node.client().models().first().is_some_and(|model| model.workers == 2)).await;
+    eventually("both workers are serving", || {
+        harness
+            .node
+            .client()
+            .models()
+            .first()
+            .is_some_and(|model| model.workers == 2)
+    })
+    .await;
     wait_until_released(&harness).await;
-    let expected = generate_with_record(&harness, long_spec(1, 800, "rows-after")).await.0;
+    let expected = generate_with_record(&harness, long_spec(1, 800, "rows-after"))
+        .await
+        .0;
     assign_roles(&harness, &[], &[WorkerRole::Prefill, WorkerRole::Decode]).await;
-    assert_eq!(generate_with_record(&harness, long_spec(1, 800, "rows-after-split")).await.0, expected);
+    assert_eq!(
+        generate_with_record(&harness, long_spec(1, 800, "rows-after-split"))
+            .await
+            .0,
+        expected
+    );
     wait_until_released(&harness).await;
     harness.shutdown().await;
 }
@@ -215,18 +294,50 @@ async fn layout_mismatch_is_rejected_and_worker_keeps_serving() {
     let harness = TestNode::with_model("failure-layout", simulated_model(), 1).await;
     let consumer = TestConsumer::new(&harness, "layout").await;
     let valid = consumer.lease_request(1);
-    for (layout_digest, block_bytes) in [(valid.layout_digest ^ 1, valid.block_bytes), (valid.layout_digest, valid.block_bytes * 2), (0, 0)] {
-        let (kind, reason) = consumer.open_lease(LeaseRequest { layout_digest, block_bytes, ..valid.clone() }, 8).await.expect_err("rejected");
+    for (layout_digest, block_bytes) in [
+        (valid.layout_digest ^ 1, valid.block_bytes),
+        (valid.layout_digest, valid.block_bytes * 2),
+        (0, 0),
+    ] {
+        let (kind, reason) = consumer
+            .open_lease(
+                LeaseRequest {
+                    layout_digest,
+                    block_bytes,
+                    ..valid.clone()
+                },
+                8,
+            )
+            .await
+            .expect_err("rejected");
         assert_eq!(kind, RpcErrorKind::Invalid, "{reason}");
-        assert!(reason.contains("KV layout") && reason.contains(&format!("{block_bytes} there")), "{reason}");
+        assert!(
+            reason.contains("KV layout") && reason.contains(&format!("{block_bytes} there")),
+            "{reason}"
+        );
         assert_eq!(lease_counts(&harness), (0, 0));
     }
     // A request for zero blocks finishes immediately.
-    let (opened, mut stream) = consumer.open_lease(valid.clone(), 0).await.expect("accepted");
-    assert_eq!(recv_message(&mut stream).await, Some(ProducerMsg::EndOfBlocks));
+    let (opened, mut stream) = consumer
+        .open_lease(valid.clone(), 0)
+        .await
+        .expect("accepted");
+    assert_eq!(
+        recv_message(&mut stream).await,
+        Some(ProducerMsg::EndOfBlocks)
+    );
     send_op(&stream, opened.lease_id, 1, LeaseOp::Complete);
     assert_eq!(recv_message(&mut stream).await, None);
-    let (opened, mut stream) = consumer.open_lease(LeaseRequest { attempt: AttemptId(2), ..valid }, 8).await.expect("accepted");
+    let (opened, mut stream) = consumer
+        .open_lease(
+            LeaseRequest {
+                attempt: AttemptId(2),
+                ..valid
+            },
+            8,
+        )
+        .await
+        .expect("accepted");
     assert_eq!(recv_grant(&mut stream).await.1.len(), 8);
     send_op(&stream, opened.lease_id, 2, LeaseOp::Abort);
     while recv_message(&mut stream).await.is_some() {}
@@ -236,9 +347,20 @@ async fn layout_mismatch_is_rejected_and_worker_keeps_serving() {
 
 /// Reserves four blocks and opens a consumer lease on them.
 async fn open_consumer(kv: &std::sync::Arc<KvConnector>) -> impl Future<Output = impl Sized> {
-    let reserved = kv.engine.reserve_blocks(Vec::new(), Default::default(), 4).await.unwrap().unwrap().reserved;
+    let reserved = kv
+        .engine
+        .reserve_blocks(Vec::new(), Default::default(), 4)
+        .await
+        .unwrap()
+        .unwrap()
+        .reserved;
     let slots = reserved.slots().to_vec();
-    let spec = ConsumerLeaseSpec { producer: kv.peer_id.clone(), first_block: 0, reserved: slots, block_bytes: kv.memory.block_bytes };
+    let spec = ConsumerLeaseSpec {
+        producer: kv.peer_id.clone(),
+        first_block: 0,
+        reserved: slots,
+        block_bytes: kv.memory.block_bytes,
+    };
     kv.open_consumer_lease(spec, reserved).map(Result::unwrap)
 }
 
@@ -247,7 +369,11 @@ async fn cancelled_open_closes_the_lease_without_waiting_for_expiry() {
     let harness = TestNode::with_model("lease-cancel", simulated_model(), 1).await;
     let peer = TestConsumer::new(&harness, "cancel").await;
     for attempt in 1..50 {
-        drop(peer.kv.open_producer_lease(peer.lease_request(attempt)).now_or_never());
+        drop(
+            peer.kv
+                .open_producer_lease(peer.lease_request(attempt))
+                .now_or_never(),
+        );
         drop(open_consumer(&peer.kv).await.now_or_never());
         // After one round trip the opens have been handled and the closes are queued.
         lease_counts(&harness);
@@ -263,13 +389,34 @@ async fn agent_restart_releases_blocks_and_ignores_stale_guards() {
     let peer = TestConsumer::new(&harness, "restart").await;
     let kv = &peer.kv;
     let stale_producer = kv.open_producer_lease(peer.lease_request(1)).await.unwrap();
-    let pins = kv.engine.reserve_blocks(Vec::new(), Default::default(), 4).await.unwrap().unwrap().reserved;
-    stale_producer.call(|reply| ProducerOp::Grant { pins, reply }).await.unwrap();
+    let pins = kv
+        .engine
+        .reserve_blocks(Vec::new(), Default::default(), 4)
+        .await
+        .unwrap()
+        .unwrap()
+        .reserved;
+    stale_producer
+        .call(|reply| ProducerOp::Grant { pins, reply })
+        .await
+        .unwrap();
     let stale_consumer = open_consumer(kv).await.await;
-    eventually("the blocks are pinned", || kv.engine.load.borrow().load.blocks_pinned == 8).await;
+    eventually("the blocks are pinned", || {
+        kv.engine.load.borrow().load.blocks_pinned == 8
+    })
+    .await;
 
-    assert!(harness.mesh.actor_registry().inject_panic("workers/transfer").await);
-    eventually("the agent restarts", || harness.restarts("workers/transfer") == 1 && kv.agent.handle().is_running()).await;
+    assert!(
+        harness
+            .mesh
+            .actor_registry()
+            .inject_panic("workers/transfer")
+            .await
+    );
+    eventually("the agent restarts", || {
+        harness.restarts("workers/transfer") == 1 && kv.agent.handle().is_running()
+    })
+    .await;
     wait_until_released(&harness).await;
 
     let producer = kv.open_producer_lease(peer.lease_request(1)).await.unwrap();

@@ -19,12 +19,25 @@ fn request(variant: TokenId, salt: &str) -> GenerateSpec {
 }
 
 /// Starts `count` requests and reads at least `tokens` output tokens from each.
-async fn start_requests(harness: &TestNode, count: u32, salt: &str, tokens: usize) -> Vec<(GenerateStream, Vec<GenerateFrame>)> {
+async fn start_requests(
+    harness: &TestNode,
+    count: u32,
+    salt: &str,
+    tokens: usize,
+) -> Vec<(GenerateStream, Vec<GenerateFrame>)> {
     let run_one = async |variant| {
-        let mut stream = harness.generate(request(variant, salt)).await.expect("accepted");
+        let mut stream = harness
+            .generate(request(variant, salt))
+            .await
+            .expect("accepted");
         let mut frames = Vec::new();
         while output_tokens(&frames).len() < tokens {
-            frames.push(with_timeout("a frame", stream.next()).await.expect("stream continues").expect("no error"));
+            frames.push(
+                with_timeout("a frame", stream.next())
+                    .await
+                    .expect("stream continues")
+                    .expect("no error"),
+            );
         }
         (stream, frames)
     };
@@ -35,8 +48,19 @@ async fn start_requests(harness: &TestNode, count: u32, salt: &str, tokens: usiz
 async fn finish_requests(streams: Vec<(GenerateStream, Vec<GenerateFrame>)>) -> Vec<Vec<TokenId>> {
     let run_one = async |(stream, mut frames): (GenerateStream, Vec<GenerateFrame>)| {
         frames.extend(collect_frames(stream).await.expect("request succeeds"));
-        assert_eq!(frames.iter().filter(|frame| frame.finish.is_some()).count(), 1, "exactly one finish reason");
-        assert_eq!(frames.iter().filter(|frame| frame.cached_tokens.is_some()).count(), 1, "cached tokens are reported once");
+        assert_eq!(
+            frames.iter().filter(|frame| frame.finish.is_some()).count(),
+            1,
+            "exactly one finish reason"
+        );
+        assert_eq!(
+            frames
+                .iter()
+                .filter(|frame| frame.cached_tokens.is_some())
+                .count(),
+            1,
+            "cached tokens are reported once"
+        );
         output_tokens(&frames)
     };
     join_all(streams.into_iter().map(run_one)).await
@@ -44,11 +68,23 @@ async fn finish_requests(streams: Vec<(GenerateStream, Vec<GenerateFrame>)>) -> 
 
 /// Returns the outputs without migration.
 async fn baseline_outputs(harness: &TestNode, count: u32) -> Vec<Vec<TokenId>> {
-    join_all((0..count).map(async |variant| output_tokens(&harness.complete(request(variant, "whole")).await.expect("request succeeds")))).await
+    join_all((0..count).map(async |variant| {
+        output_tokens(
+            &harness
+                .complete(request(variant, "whole"))
+                .await
+                .expect("request succeeds"),
+        )
+    }))
+    .await
 }
 
 fn load(worker: &crate::worker::context::WorkerContext) -> EngineLoad {
-    worker.engine_handle.get().map(|engine| engine.load.borrow().load).unwrap_or_default()
+    worker
+        .engine_handle
+        .get()
+        .map(|engine| engine.load.borrow().load)
+        .unwrap_or_default()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -56,26 +92,52 @@ async fn drain_migrates_requests_without_recomputation() {
     let router = TestNode::with_model("migrate-one", simulated_model(), 1).await;
     let seeds = vec![router.mesh.address().to_string()];
     let other = TestNode::join_with_model("migrate-two", simulated_model(), 1, seeds).await;
-    eventually("both workers report load", || router.node.num_synced_workers() == 2).await;
+    eventually("both workers report load", || {
+        router.node.num_synced_workers() == 2
+    })
+    .await;
     let expected = baseline_outputs(&router, 8).await;
     let target = &router.node.workers()[0];
     let source = &other.node.workers()[0];
     let before = (load(target).tokens_generated, load(source).tokens_generated);
     let streams = start_requests(&router, 8, "moved", 10).await;
-    let on_source = streams.iter().filter(|(stream, _)| stream.worker == *source.id()).count();
-    assert!((1..8).contains(&on_source), "both workers must have requests; the source has {on_source}");
-    let (drained, outputs) = futures::join!(other.node.drain(Duration::from_secs(20)), finish_requests(streams));
+    let on_source = streams
+        .iter()
+        .filter(|(stream, _)| stream.worker == *source.id())
+        .count();
+    assert!(
+        (1..8).contains(&on_source),
+        "both workers must have requests; the source has {on_source}"
+    );
+    let (drained, outputs) = futures::join!(
+        other.node.drain(Duration::from_secs(20)),
+        finish_requests(streams)
+    );
     assert!(drained, "drain finished in time");
     assert_eq!(outputs, expected);
     wait_until_released(&router).await;
     wait_until_released(&other).await;
     let target_load = load(target);
     let source_load = load(source);
-    assert_eq!((target_load.tokens_recomputed, source_load.tokens_recomputed), (0, 0));
-    let generated = (target_load.tokens_generated - before.0, source_load.tokens_generated - before.1);
-    assert_eq!(generated.0 + generated.1, u64::from(8 * OUTPUT_TOKENS), "every token was sampled once");
+    assert_eq!(
+        (target_load.tokens_recomputed, source_load.tokens_recomputed),
+        (0, 0)
+    );
+    let generated = (
+        target_load.tokens_generated - before.0,
+        source_load.tokens_generated - before.1,
+    );
+    assert_eq!(
+        generated.0 + generated.1,
+        u64::from(8 * OUTPUT_TOKENS),
+        "every token was sampled once"
+    );
     let unmigrated_total = on_source as u64 * u64::from(OUTPUT_TOKENS);
-    assert!(generated.1 < unmigrated_total, "source generated {} of {unmigrated_total} tokens; requests must migrate before finishing", generated.1);
+    assert!(
+        generated.1 < unmigrated_total,
+        "source generated {} of {unmigrated_total} tokens; requests must migrate before finishing",
+        generated.1
+    );
     with_timeout("node shutdown", other.shutdown()).await;
     router.shutdown().await;
 }
@@ -83,11 +145,18 @@ async fn drain_migrates_requests_without_recomputation() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn role_change_migrates_requests_unless_no_target_exists() {
     let harness = TestNode::with_model("migrate-role", simulated_model(), 2).await;
-    eventually("both workers report load", || harness.node.num_synced_workers() == 2).await;
+    eventually("both workers report load", || {
+        harness.node.num_synced_workers() == 2
+    })
+    .await;
     let expected = baseline_outputs(&harness, 6).await;
     let streams = start_requests(&harness, 6, "moved", 4).await;
     let first = streams[0].0.worker.clone();
-    let (sources, targets): (Vec<_>, Vec<_>) = harness.node.workers().iter().partition(|worker| *worker.id() == first);
+    let (sources, targets): (Vec<_>, Vec<_>) = harness
+        .node
+        .workers()
+        .iter()
+        .partition(|worker| *worker.id() == first);
     sources[0].set_role(WorkerRole::Prefill);
     let outputs = finish_requests(streams).await;
     assert_eq!(outputs, expected);
@@ -102,14 +171,24 @@ async fn role_change_migrates_requests_unless_no_target_exists() {
 }
 
 fn tokens_by_choice(frames: &[GenerateFrame], choices: u32) -> Vec<Vec<TokenId>> {
-    let choice_tokens = |choice| frames.iter().filter(move |frame| frame.choice == choice).flat_map(|frame| &frame.tokens);
-    (0..choices).map(|choice| choice_tokens(choice).map(|token| token.id).collect()).collect()
+    let choice_tokens = |choice| {
+        frames
+            .iter()
+            .filter(move |frame| frame.choice == choice)
+            .flat_map(|frame| &frame.tokens)
+    };
+    (0..choices)
+        .map(|choice| choice_tokens(choice).map(|token| token.id).collect())
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_choices_of_a_request_migrate() {
     let harness = TestNode::with_model("migrate-several", simulated_model(), 2).await;
-    eventually("both workers report load", || harness.node.num_synced_workers() == 2).await;
+    eventually("both workers report load", || {
+        harness.node.num_synced_workers() == 2
+    })
+    .await;
     let make_spec = |variant, salt: &str| {
         let mut spec = request(variant, salt);
         spec.choices = 3;
@@ -117,26 +196,51 @@ async fn all_choices_of_a_request_migrate() {
         spec.sampling.seed = 7;
         spec
     };
-    let expected = join_all((0..2).map(async |variant| harness.complete(make_spec(variant, "whole")).await.expect("request succeeds"))).await;
+    let expected = join_all((0..2).map(async |variant| {
+        harness
+            .complete(make_spec(variant, "whole"))
+            .await
+            .expect("request succeeds")
+    }))
+    .await;
     let start = async |variant| {
-        let mut stream = harness.generate(make_spec(variant, "moved")).await.expect("accepted");
+        let mut stream = harness
+            .generate(make_spec(variant, "moved"))
+            .await
+            .expect("accepted");
         let mut frames = Vec::new();
         while output_tokens(&frames).len() < 12 {
-            frames.push(with_timeout("a frame", stream.next()).await.expect("stream continues").expect("no error"));
+            frames.push(
+                with_timeout("a frame", stream.next())
+                    .await
+                    .expect("stream continues")
+                    .expect("no error"),
+            );
         }
         (stream, frames)
     };
     let streams = join_all((0..2).map(start)).await;
     let first = streams[0].0.worker.clone();
-    let (sources, targets): (Vec<_>, Vec<_>) = harness.node.workers().iter().partition(|worker| *worker.id() == first);
+    let (sources, targets): (Vec<_>, Vec<_>) = harness
+        .node
+        .workers()
+        .iter()
+        .partition(|worker| *worker.id() == first);
     let before = load(targets[0]).tokens_generated;
     sources[0].set_role(WorkerRole::Prefill);
     for ((stream, mut frames), expected) in streams.into_iter().zip(&expected) {
         frames.extend(collect_frames(stream).await.expect("request succeeds"));
-        assert_eq!(frames.iter().filter(|frame| frame.finish.is_some()).count(), 3, "one finish reason per choice");
+        assert_eq!(
+            frames.iter().filter(|frame| frame.finish.is_some()).count(),
+            3,
+            "one finish reason per choice"
+        );
         assert_eq!(tokens_by_choice(&frames, 3), tokens_by_choice(expected, 3));
     }
-    assert!(load(targets[0]).tokens_generated > before, "the request resumed on the target");
+    assert!(
+        load(targets[0]).tokens_generated > before,
+        "the request resumed on the target"
+    );
     wait_until_released(&harness).await;
     assert_eq!(load(targets[0]).tokens_recomputed, 0);
     harness.shutdown().await;
@@ -145,12 +249,19 @@ async fn all_choices_of_a_request_migrate() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn target_crash_during_migration_loses_no_tokens() {
     let harness = TestNode::with_model("migrate-panic", simulated_model(), 2).await;
-    eventually("both workers report load", || harness.node.num_synced_workers() == 2).await;
+    eventually("both workers report load", || {
+        harness.node.num_synced_workers() == 2
+    })
+    .await;
     let expected = baseline_outputs(&harness, 6).await;
     for round in 0..3 {
         let streams = start_requests(&harness, 6, &format!("moved-{round}"), 3 + round).await;
         let first = streams[0].0.worker.clone();
-        let (sources, targets): (Vec<_>, Vec<_>) = harness.node.workers().iter().partition(|worker| *worker.id() == first);
+        let (sources, targets): (Vec<_>, Vec<_>) = harness
+            .node
+            .workers()
+            .iter()
+            .partition(|worker| *worker.id() == first);
         let path = format!("workers/{}", targets[0].id().index);
         sources[0].set_role(WorkerRole::Prefill);
         let crash = async {
@@ -164,7 +275,15 @@ async fn target_crash_during_migration_loses_no_tokens() {
         assert!(panicked);
         assert_eq!(outputs, expected, "round {round}");
         sources[0].set_role(WorkerRole::Both);
-        eventually("both workers are serving", || harness.node.client().models().first().is_some_and(|model| model.workers == 2)).await;
+        eventually("both workers are serving", || {
+            harness
+                .node
+                .client()
+                .models()
+                .first()
+                .is_some_and(|model| model.workers == 2)
+        })
+        .await;
         wait_until_released(&harness).await;
     }
     harness.shutdown().await;
@@ -173,15 +292,26 @@ async fn target_crash_during_migration_loses_no_tokens() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_disconnect_during_migration_leaks_nothing() {
     let harness = TestNode::with_model("migrate-left", simulated_model(), 2).await;
-    eventually("both workers report load", || harness.node.num_synced_workers() == 2).await;
+    eventually("both workers report load", || {
+        harness.node.num_synced_workers() == 2
+    })
+    .await;
     let mut streams = start_requests(&harness, 8, "left", 2).await;
     let first = streams[0].0.worker.clone();
-    let source = harness.node.workers().iter().find(|worker| *worker.id() == first).expect("source worker");
+    let source = harness
+        .node
+        .workers()
+        .iter()
+        .find(|worker| *worker.id() == first)
+        .expect("source worker");
     source.set_role(WorkerRole::Prefill);
     while let Some((mut stream, _)) = streams.pop() {
         // Disconnect after a varying number of frames.
         for _ in 0..streams.len() {
-            with_timeout("a frame", stream.next()).await.expect("stream continues").expect("no error");
+            with_timeout("a frame", stream.next())
+                .await
+                .expect("stream continues")
+                .expect("no error");
         }
         drop(stream);
     }
@@ -192,13 +322,20 @@ async fn client_disconnect_during_migration_leaks_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn router_shard_can_trigger_migration() {
     let harness = TestNode::with_model("migrate-shard", simulated_model(), 2).await;
-    eventually("both workers report load", || harness.node.num_synced_workers() == 2).await;
+    eventually("both workers report load", || {
+        harness.node.num_synced_workers() == 2
+    })
+    .await;
     let expected = baseline_outputs(&harness, 4).await;
     let streams = start_requests(&harness, 4, "migrated", 4).await;
     let workers: Vec<_> = harness.node.workers().iter().collect();
     let admitted = || {
-        let engines = workers.iter().filter_map(|worker| worker.engine_handle.get());
-        engines.map(|engine| engine.load.borrow().admitted).sum::<u64>()
+        let engines = workers
+            .iter()
+            .filter_map(|worker| worker.engine_handle.get());
+        engines
+            .map(|engine| engine.load.borrow().admitted)
+            .sum::<u64>()
     };
     eventually("load reports include all requests", || admitted() >= 8).await;
     let before = admitted();
@@ -207,14 +344,21 @@ async fn router_shard_can_trigger_migration() {
     wait_until_released(&harness).await;
     // Swapping two requests leaves token counts unchanged, so count admissions instead.
     assert!(admitted() > before, "no request migrated");
-    assert!(workers.iter().all(|worker| load(worker).tokens_recomputed == 0));
+    assert!(
+        workers
+            .iter()
+            .all(|worker| load(worker).tokens_recomputed == 0)
+    );
     harness.shutdown().await;
 }
 
 /// Returns the workers that a request was routed to, in order.
 async fn selected_workers(harness: &TestNode, request: RequestId) -> Vec<WorkerId> {
     let records = harness.node.explain(request).await;
-    records.into_iter().map(|record| record.candidates[record.chosen].worker.clone()).collect()
+    records
+        .into_iter()
+        .map(|record| record.candidates[record.chosen].worker.clone())
+        .collect()
 }
 
 /// Both workers are full, so migrations queue at the router shard until capacity frees up on either
@@ -222,38 +366,70 @@ async fn selected_workers(harness: &TestNode, request: RequestId) -> Vec<WorkerI
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn queued_migration_never_targets_its_source() {
     let harness = TestNode::with_model("migrate-waits", simulated_model(), 2).await;
-    eventually("both workers report load", || harness.node.num_synced_workers() == 2).await;
+    eventually("both workers report load", || {
+        harness.node.num_synced_workers() == 2
+    })
+    .await;
     // Every other request finishes early and frees a slot.
     let request = |variant: TokenId, salt: &str| {
         let mut spec = request(variant, salt);
         spec.stop.max_tokens = if variant.is_multiple_of(2) { 60 } else { 250 };
         spec
     };
-    let expected = async |variant| output_tokens(&harness.complete(request(variant, "whole")).await.expect("request succeeds"));
+    let expected = async |variant| {
+        output_tokens(
+            &harness
+                .complete(request(variant, "whole"))
+                .await
+                .expect("request succeeds"),
+        )
+    };
     let expected = join_all((0..16).map(expected)).await;
     let start = async |variant: TokenId| {
         let call = harness.call(request(variant, "waits"), Duration::from_secs(20));
         let id = call.request;
-        let mut stream = harness.node.client().generate(call).await.expect("accepted");
-        let first = with_timeout("a frame", stream.next()).await.expect("stream continues").expect("no error");
+        let mut stream = harness
+            .node
+            .client()
+            .generate(call)
+            .await
+            .expect("accepted");
+        let first = with_timeout("a frame", stream.next())
+            .await
+            .expect("stream continues")
+            .expect("no error");
         (id, stream, vec![first])
     };
     let running = join_all((0..16).map(start)).await;
     // These requests queue on the workers and saturate them.
-    let queued = join_all((16..20).map(|variant| harness.generate(request(variant, "ahead")))).await;
+    let queued =
+        join_all((16..20).map(|variant| harness.generate(request(variant, "ahead")))).await;
     assert_eq!(harness.node.migrate_all(), 20);
-    let (ids, streams): (Vec<_>, Vec<_>) =
-        running.into_iter().map(|(id, stream, frames)| (id, (stream, frames))).unzip();
+    let (ids, streams): (Vec<_>, Vec<_>) = running
+        .into_iter()
+        .map(|(id, stream, frames)| (id, (stream, frames)))
+        .unzip();
     let outputs = finish_requests(streams).await;
     for (stream, variant) in queued.into_iter().zip(16..) {
-        let frames = collect_frames(stream.expect("accepted")).await.expect("request succeeds");
-        assert_eq!(output_tokens(&frames).len() as u32, request(variant, "").stop.max_tokens);
+        let frames = collect_frames(stream.expect("accepted"))
+            .await
+            .expect("request succeeds");
+        assert_eq!(
+            output_tokens(&frames).len() as u32,
+            request(variant, "").stop.max_tokens
+        );
     }
     let mut reroutes = 0;
     for (variant, id) in ids.into_iter().enumerate() {
         let workers = selected_workers(&harness, id).await;
-        let source_count = workers.iter().filter(|worker| **worker == workers[0]).count();
-        assert_eq!(source_count, 1, "request {variant} was sent to its own worker: {workers:?}");
+        let source_count = workers
+            .iter()
+            .filter(|worker| **worker == workers[0])
+            .count();
+        assert_eq!(
+            source_count, 1,
+            "request {variant} was sent to its own worker: {workers:?}"
+        );
         reroutes += workers.len() - 1;
     }
     assert_eq!(outputs, expected);
@@ -268,7 +444,10 @@ async fn requests_finish_when_all_workers_drain() {
     let router = TestNode::with_model("drain-one", simulated_model(), 2).await;
     let seeds = vec![router.mesh.address().to_string()];
     let other = TestNode::join_with_model("drain-two", simulated_model(), 2, seeds).await;
-    eventually("all workers report load", || router.node.num_synced_workers() == 4).await;
+    eventually("all workers report load", || {
+        router.node.num_synced_workers() == 4
+    })
+    .await;
     let expected = baseline_outputs(&router, 8).await;
     let streams = start_requests(&router, 8, "drained", 4).await;
     let timeout = Duration::from_secs(20);

@@ -4,27 +4,22 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::Condvar;
-use std::sync::Mutex;
-use std::sync::atomic::AtomicI64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Condvar, Mutex};
 use std::time::Duration;
 
 use starling_cluster::transport::stream::Context;
 use starling_ids::RequestId;
-use starling_kv::offload::BlockFile;
-use starling_kv::offload::DiskOptions;
-use starling_kv::offload::OffloadOptions;
-use starling_kv::offload::OffloadStats;
-use starling_protocol::load::EngineLoad;
-
-use super::*;
-use crate::tree::NodeOptions;
-use crate::worker::config::WorkerConfig;
-use crate::engine_handle::handle::EngineHandle;
+use starling_kv::offload::{BlockFile, DiskOptions, OffloadOptions, OffloadStats};
 use starling_protocol::disagg::KvSource;
 use starling_protocol::endpoints;
 use starling_protocol::generate::WorkerRequest;
+use starling_protocol::load::EngineLoad;
+
+use super::*;
+use crate::engine_handle::handle::EngineHandle;
+use crate::tree::NodeOptions;
+use crate::worker::config::WorkerConfig;
 
 /// Full blocks in a prompt of [`TOKENS`] tokens.
 const BLOCKS: u32 = 31;
@@ -56,16 +51,31 @@ impl NodePair {
     async fn new(name: &str, tiers: OffloadOptions) -> Self {
         let consumer = TestNode::with_model(&format!("{name}-consumer"), small_model(), 1).await;
         let seeds = vec![consumer.mesh.address().to_string()];
-        let config = WorkerConfig { model: small_model(), engine: "simulated".to_owned(), count: 1, role: WorkerRole::Both };
-        let options = NodeOptions { worker: Some(config), tiers, ..NodeOptions::default() };
+        let config = WorkerConfig {
+            model: small_model(),
+            engine: "simulated".to_owned(),
+            count: 1,
+            role: WorkerRole::Both,
+        };
+        let options = NodeOptions {
+            worker: Some(config),
+            tiers,
+            ..NodeOptions::default()
+        };
         let producer = TestNode::with_options(&format!("{name}-producer"), options, seeds).await;
         with_timeout("ready", producer.node.ready()).await;
-        eventually("both workers report load", || consumer.node.num_synced_workers() == 2).await;
+        eventually("both workers report load", || {
+            consumer.node.num_synced_workers() == 2
+        })
+        .await;
         Self { consumer, producer }
     }
 
     fn engine(harness: &TestNode) -> Arc<EngineHandle> {
-        harness.node.workers()[0].engine_handle.get().expect("engine is running")
+        harness.node.workers()[0]
+            .engine_handle
+            .get()
+            .expect("engine is running")
     }
 
     fn load(harness: &TestNode) -> EngineLoad {
@@ -74,7 +84,10 @@ impl NodePair {
 
     /// Returns the producer's tier statistics.
     fn stats(&self) -> OffloadStats {
-        Self::engine(&self.producer).tier_stats.borrow().expect("offloading is enabled")
+        Self::engine(&self.producer)
+            .tier_stats
+            .borrow()
+            .expect("offloading is enabled")
     }
 
     /// Runs a prompt on the producer and forces its blocks to be offloaded. Returns the request and
@@ -84,14 +97,29 @@ impl NodePair {
         let (expected, computed) = generate_on_worker(&self.producer, &spec, None).await;
         assert_eq!(computed, u64::from(TOKENS), "the prompt was not cached");
         let card = small_model().card().clone();
-        let hashes = block_hashes(card.hash_seed.scoped(None, Some(salt)), &spec.prompt, card.block_size as usize);
+        let hashes = block_hashes(
+            card.hash_seed.scoped(None, Some(salt)),
+            &spec.prompt,
+            card.block_size as usize,
+        );
         let producer = self.producer.node.workers()[0].id.clone();
-        eventually("indexed", || self.consumer.node.hit_blocks(&producer, &hashes) == hashes.len()).await;
+        eventually("indexed", || {
+            self.consumer.node.hit_blocks(&producer, &hashes) == hashes.len()
+        })
+        .await;
         // Two more prompts evict the first from the device.
         for other in [1, 2] {
-            generate_on_worker(&self.producer, &long_spec(variant + other, TOKENS, salt), None).await;
+            generate_on_worker(
+                &self.producer,
+                &long_spec(variant + other, TOKENS, salt),
+                None,
+            )
+            .await;
         }
-        eventually("the prompt is evicted", || self.consumer.node.hit_blocks(&producer, &hashes) == 0).await;
+        eventually("the prompt is evicted", || {
+            self.consumer.node.hit_blocks(&producer, &hashes) == 0
+        })
+        .await;
         eventually("the prompt is offloaded", || {
             let stats = self.stats();
             stats.pending_writes == 0 && stats.host.blocks + stats.disk.blocks >= u64::from(BLOCKS)
@@ -104,8 +132,15 @@ impl NodePair {
     async fn pull(&self, spec: &GenerateSpec) -> (Vec<TokenId>, u64) {
         let worker = self.producer.node.workers()[0].id.clone();
         let incarnation = self.producer.mesh.incarnation();
-        let source =
-            KvSource { worker, incarnation, compute: false, blocks: BLOCKS, host: BLOCKS, disk: 0, reading_ms: 0 };
+        let source = KvSource {
+            worker,
+            incarnation,
+            compute: false,
+            blocks: BLOCKS,
+            host: BLOCKS,
+            disk: 0,
+            reading_ms: 0,
+        };
         generate_on_worker(&self.consumer, spec, Some(source)).await
     }
 
@@ -120,31 +155,64 @@ impl NodePair {
 
 /// Sends a request directly to a node's worker. Returns the output and the number of prefilled
 /// tokens.
-async fn generate_on_worker(harness: &TestNode, spec: &GenerateSpec, source: Option<KvSource>) -> (Vec<TokenId>, u64) {
+async fn generate_on_worker(
+    harness: &TestNode,
+    spec: &GenerateSpec,
+    source: Option<KvSource>,
+) -> (Vec<TokenId>, u64) {
     let worker = harness.node.workers()[0].id.clone();
     let incarnation = harness.mesh.incarnation();
-    let request = WorkerRequest { spec: spec.clone(), worker, incarnation, source, migrate_from: None, supports_migration: false };
+    let request = WorkerRequest {
+        spec: spec.clone(),
+        worker,
+        incarnation,
+        source,
+        migrate_from: None,
+        supports_migration: false,
+    };
     let body = rmp_serde::to_vec(&request).expect("encodes");
     let context = Context::new(RequestId(rand::random()), Duration::from_secs(60));
     let before = NodePair::load(harness).tokens_prefilled;
     let endpoint = endpoints::worker_generate(0);
-    let opening = harness.mesh.open(harness.mesh.node(), incarnation, &endpoint, context, body.into());
+    let opening = harness.mesh.open(
+        harness.mesh.node(),
+        incarnation,
+        &endpoint,
+        context,
+        body.into(),
+    );
     let mut opened = with_timeout("accepted", opening).await.expect("accepted");
     let mut frames: Vec<GenerateFrame> = Vec::new();
     while let Some(bytes) = with_timeout("a frame", opened.rx.recv()).await {
         frames.push(rmp_serde::from_slice(&bytes.expect("no error")).expect("a frame"));
     }
-    eventually("the request finishes", || NodePair::load(harness).running == 0).await;
-    (output_tokens(&frames), NodePair::load(harness).tokens_prefilled - before)
+    eventually("the request finishes", || {
+        NodePair::load(harness).running == 0
+    })
+    .await;
+    (
+        output_tokens(&frames),
+        NodePair::load(harness).tokens_prefilled - before,
+    )
 }
 
 fn host_tier() -> OffloadOptions {
-    OffloadOptions { host_bytes: 1 << 20, disk: None }
+    OffloadOptions {
+        host_bytes: 1 << 20,
+        disk: None,
+    }
 }
 
 fn disk_tier(folder: &Path, file: Option<Arc<dyn BlockFile>>) -> OffloadOptions {
-    let disk = DiskOptions { dir: folder.to_owned(), bytes: DISK_BYTES, file };
-    OffloadOptions { host_bytes: 0, disk: Some(disk) }
+    let disk = DiskOptions {
+        dir: folder.to_owned(),
+        bytes: DISK_BYTES,
+        file,
+    };
+    OffloadOptions {
+        host_bytes: 0,
+        disk: Some(disk),
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -155,8 +223,15 @@ async fn pulls_blocks_from_peer_host_memory() {
         let before = nodes.stats().host.fetched;
         let (tokens, computed) = nodes.pull(&spec).await;
         assert_eq!(tokens, expected);
-        assert_eq!(computed, u64::from(TOKENS - BLOCKS * 16), "only the partial last block is prefilled");
-        eventually("tier statistics update", || nodes.stats().host.fetched == before + u64::from(BLOCKS)).await;
+        assert_eq!(
+            computed,
+            u64::from(TOKENS - BLOCKS * 16),
+            "only the partial last block is prefilled"
+        );
+        eventually("tier statistics update", || {
+            nodes.stats().host.fetched == before + u64::from(BLOCKS)
+        })
+        .await;
     }
     nodes.end().await;
 }
@@ -167,8 +242,14 @@ async fn pulls_blocks_from_peer_disk() {
     let nodes = NodePair::new("onboard-disk", disk_tier(folder.path(), None)).await;
     let (spec, expected) = nodes.offload_prompt(40, "disk").await;
     let (tokens, computed) = nodes.pull(&spec).await;
-    assert_eq!((tokens, computed), (expected, u64::from(TOKENS - BLOCKS * 16)));
-    eventually("tier statistics update", || nodes.stats().disk.fetched == u64::from(BLOCKS)).await;
+    assert_eq!(
+        (tokens, computed),
+        (expected, u64::from(TOKENS - BLOCKS * 16))
+    );
+    eventually("tier statistics update", || {
+        nodes.stats().disk.fetched == u64::from(BLOCKS)
+    })
+    .await;
     nodes.end().await;
 }
 
@@ -185,7 +266,12 @@ impl FailingFile {
     fn new(hang: bool) -> Arc<Self> {
         let bytes = Mutex::default();
         let reads_left = AtomicI64::new(i64::MAX);
-        Arc::new(Self { bytes, reads_left, hang: Mutex::new(hang), released: Condvar::new() })
+        Arc::new(Self {
+            bytes,
+            reads_left,
+            hang: Mutex::new(hang),
+            released: Condvar::new(),
+        })
     }
 }
 
@@ -196,7 +282,9 @@ impl BlockFile for FailingFile {
             drop(self.released.wait_while(hang, |hang| *hang).expect("lock"));
             return Err(io::Error::other("unreadable"));
         }
-        buffer.copy_from_slice(&self.bytes.lock().expect("lock")[offset as usize..offset as usize + buffer.len()]);
+        buffer.copy_from_slice(
+            &self.bytes.lock().expect("lock")[offset as usize..offset as usize + buffer.len()],
+        );
         Ok(())
     }
 
@@ -214,18 +302,32 @@ impl BlockFile for FailingFile {
 async fn recomputes_from_first_unreadable_or_corrupt_block() {
     let folder = tempfile::tempdir().expect("folder");
     let file = FailingFile::new(false);
-    let nodes = NodePair::new("onboard-unreadable", disk_tier(folder.path(), Some(file.clone()))).await;
+    let nodes = NodePair::new(
+        "onboard-unreadable",
+        disk_tier(folder.path(), Some(file.clone())),
+    )
+    .await;
     let (spec, expected) = nodes.offload_prompt(50, "unreadable").await;
     file.reads_left.store(20, Ordering::Relaxed);
     let (tokens, computed) = nodes.pull(&spec).await;
     assert_eq!(tokens, expected);
     let min_computed = u64::from(TOKENS - 20 * 16);
-    assert!((min_computed..u64::from(TOKENS)).contains(&computed), "{computed} tokens prefilled; expected 1 to 20 transferred blocks");
-    eventually("tier statistics update", || nodes.stats().disk.read_errors > 0).await;
+    assert!(
+        (min_computed..u64::from(TOKENS)).contains(&computed),
+        "{computed} tokens prefilled; expected 1 to 20 transferred blocks"
+    );
+    eventually("tier statistics update", || {
+        nodes.stats().disk.read_errors > 0
+    })
+    .await;
     // Corrupt the stored blocks.
     file.reads_left.store(i64::MAX, Ordering::Relaxed);
     let (spec, expected) = nodes.offload_prompt(60, "changed").await;
-    file.bytes.lock().expect("lock").iter_mut().for_each(|byte| *byte ^= 1);
+    file.bytes
+        .lock()
+        .expect("lock")
+        .iter_mut()
+        .for_each(|byte| *byte ^= 1);
     assert_eq!(nodes.pull(&spec).await, (expected, u64::from(TOKENS)));
     eventually("tier statistics update", || nodes.stats().disk.corrupt > 0).await;
     nodes.end().await;
@@ -235,15 +337,23 @@ async fn recomputes_from_first_unreadable_or_corrupt_block() {
 async fn hung_peer_disk_times_out_and_request_succeeds() {
     let folder = tempfile::tempdir().expect("folder");
     let file = FailingFile::new(true);
-    let nodes = NodePair::new("onboard-hangs", disk_tier(folder.path(), Some(file.clone()))).await;
+    let nodes = NodePair::new(
+        "onboard-hangs",
+        disk_tier(folder.path(), Some(file.clone())),
+    )
+    .await;
     let (spec, expected) = nodes.offload_prompt(70, "hangs").await;
     file.reads_left.store(9, Ordering::Relaxed);
     let (tokens, computed) = nodes.pull(&spec).await;
     assert_eq!(tokens, expected);
     assert!(computed >= u64::from(TOKENS - 9 * 16), "{computed}");
-    eventually("all leases close", || (lease_counts(&nodes.consumer), lease_counts(&nodes.producer)) == ((0, 0), (0, 0))).await;
+    eventually("all leases close", || {
+        (lease_counts(&nodes.consumer), lease_counts(&nodes.producer)) == ((0, 0), (0, 0))
+    })
+    .await;
     // The hung read does not block other requests.
-    let (other, computed) = generate_on_worker(&nodes.producer, &long_spec(75, TOKENS, "hangs"), None).await;
+    let (other, computed) =
+        generate_on_worker(&nodes.producer, &long_spec(75, TOKENS, "hangs"), None).await;
     assert_eq!((other.len(), computed), (40, u64::from(TOKENS)));
     *file.hang.lock().expect("lock") = false;
     file.released.notify_all();
@@ -274,7 +384,10 @@ async fn consumer_disconnect_during_onboarding_leaks_no_blocks() {
             _ = request => {}
         }
     }
-    eventually("all leases close", || (lease_counts(&nodes.consumer), lease_counts(&nodes.producer)) == ((0, 0), (0, 0))).await;
+    eventually("all leases close", || {
+        (lease_counts(&nodes.consumer), lease_counts(&nodes.producer)) == ((0, 0), (0, 0))
+    })
+    .await;
     wait_until_released(&nodes.producer).await;
     assert_eq!(nodes.pull(&spec).await.0, expected);
     nodes.end().await;

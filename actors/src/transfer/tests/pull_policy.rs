@@ -2,51 +2,39 @@
 
 use std::net::TcpListener;
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use starling_cluster::transport::stream::Context;
-use starling_cluster::transport::stream::IncomingStream;
-use starling_cluster::transport::stream::StreamHandler;
+use starling_cluster::transport::stream::{Context, IncomingStream, StreamHandler};
 use starling_engine::simulated::faults::InjectedFault;
-use starling_ids::RequestId;
-use starling_ids::WorkerId;
-use starling_kv_transport::RegionDescriptor;
-use starling_kv_transport::Fabric;
-use starling_kv_transport::FabricConfig;
-use starling_kv_transport::GrantToken;
-use starling_kv_transport::HostId;
-use starling_kv_transport::TransportOffer;
-use starling_kv_transport::Region;
-use starling_kv_transport::TransportKind;
-
-use super::wait_until_released;
-use super::long_spec;
-use super::simulated_model;
-use super::lease_counts;
-use crate::test_harness::TestNode;
-use crate::test_harness::eventually;
-use crate::test_harness::with_timeout;
-use crate::transfer::PullRequest;
-use crate::transfer::lease::LeaseOutcome;
-use crate::transfer::lease::ProducerLeaseId;
-use crate::transfer::lease::LeaseLimits;
-use crate::transfer::pull_blocks;
-use crate::transfer::wire::KvTransferAccepted;
-use crate::engine_handle::blocks::BlockGuard;
+use starling_ids::{RequestId, WorkerId};
+use starling_kv_transport::{
+    Fabric, FabricConfig, GrantToken, HostId, Region, RegionDescriptor, TransportKind,
+    TransportOffer,
+};
 use starling_protocol::disagg::KvSource;
 use starling_protocol::endpoints;
-use starling_protocol::generate::GenerateSpec;
-use starling_protocol::generate::WorkerRequest;
+use starling_protocol::generate::{GenerateSpec, WorkerRequest};
+
+use super::{lease_counts, long_spec, simulated_model, wait_until_released};
+use crate::engine_handle::blocks::BlockGuard;
+use crate::test_harness::{TestNode, eventually, with_timeout};
+use crate::transfer::lease::{LeaseLimits, LeaseOutcome, ProducerLeaseId};
+use crate::transfer::wire::KvTransferAccepted;
+use crate::transfer::{PullRequest, pull_blocks};
 
 /// Full blocks in a 700-token prompt.
 const BLOCKS: u32 = 43;
 
 /// Runs a request on worker `index`, optionally pulling from worker 0. Returns the number of
 /// prefilled tokens.
-async fn count_prefilled(harness: &TestNode, index: u16, spec: GenerateSpec, use_source: bool) -> u64 {
+async fn count_prefilled(
+    harness: &TestNode,
+    index: u16,
+    spec: GenerateSpec,
+    use_source: bool,
+) -> u64 {
     let workers = harness.node.workers();
     let incarnation = harness.mesh.incarnation();
     let source = KvSource {
@@ -59,24 +47,48 @@ async fn count_prefilled(harness: &TestNode, index: u16, spec: GenerateSpec, use
         reading_ms: 0,
     };
     let worker = workers[usize::from(index)].id.clone();
-    let request =
-        WorkerRequest { spec, worker, incarnation, source: use_source.then_some(source), migrate_from: None, supports_migration: false };
+    let request = WorkerRequest {
+        spec,
+        worker,
+        incarnation,
+        source: use_source.then_some(source),
+        migrate_from: None,
+        supports_migration: false,
+    };
     let body = rmp_serde::to_vec(&request).expect("encodes");
     let context = Context::new(RequestId(rand::random()), Duration::from_secs(60));
-    let engine = workers[usize::from(index)].engine_handle.get().expect("engine is running");
+    let engine = workers[usize::from(index)]
+        .engine_handle
+        .get()
+        .expect("engine is running");
     let prefilled = || engine.load.borrow().load.tokens_prefilled;
     let before = prefilled();
     let endpoint = endpoints::worker_generate(index);
-    let opening = harness.mesh.open(harness.mesh.node(), incarnation, &endpoint, context, body.into());
+    let opening = harness.mesh.open(
+        harness.mesh.node(),
+        incarnation,
+        &endpoint,
+        context,
+        body.into(),
+    );
     let mut opened = with_timeout("accepted", opening).await.expect("accepted");
-    while with_timeout("a frame", opened.rx.recv()).await.is_some_and(|frame| frame.is_ok()) {}
-    eventually("the request finishes", || engine.load.borrow().load.running == 0).await;
+    while with_timeout("a frame", opened.rx.recv())
+        .await
+        .is_some_and(|frame| frame.is_ok())
+    {}
+    eventually("the request finishes", || {
+        engine.load.borrow().load.running == 0
+    })
+    .await;
     prefilled() - before
 }
 
 /// Runs requests until worker 1 has measured its step rates.
 async fn calibrate(harness: &TestNode) {
-    let engine = harness.node.workers()[1].engine_handle.get().expect("engine is running");
+    let engine = harness.node.workers()[1]
+        .engine_handle
+        .get()
+        .expect("engine is running");
     for variant in 0..20 {
         if engine.load.borrow().rates.is_some() {
             return;
@@ -95,12 +107,19 @@ async fn pulls_only_when_faster_than_recomputing() {
         long_spec(5, 700, salt)
     };
     let prefilled = count_prefilled(&harness, 1, cache_on_peer("fast").await, true).await;
-    assert!(prefilled <= 700 - u64::from(BLOCKS) * 16 + 16, "{prefilled} tokens prefilled; the blocks should be pulled");
+    assert!(
+        prefilled <= 700 - u64::from(BLOCKS) * 16 + 16,
+        "{prefilled} tokens prefilled; the blocks should be pulled"
+    );
     // The worker's own estimate of 1 byte/s overrides the router's decision.
     let kv = harness.node.workers()[1].kv.get().expect("KV connector");
     let spec = cache_on_peer("slow").await;
     kv.agent.record_bandwidth(1.0);
-    assert_eq!(count_prefilled(&harness, 1, spec, true).await, 700, "recomputing is faster");
+    assert_eq!(
+        count_prefilled(&harness, 1, spec, true).await,
+        700,
+        "recomputing is faster"
+    );
     assert_eq!(lease_counts(&harness), (0, 0));
     wait_until_released(&harness).await;
     harness.shutdown().await;
@@ -110,12 +129,20 @@ async fn pulls_only_when_faster_than_recomputing() {
 async fn pull_from_hung_peer_times_out() {
     let harness = TestNode::with_model("policy-late", simulated_model(), 2).await;
     calibrate(&harness).await;
-    harness.node.workers()[0].set_fault(InjectedFault::Hang).expect("simulated");
+    harness.node.workers()[0]
+        .set_fault(InjectedFault::Hang)
+        .expect("simulated");
     let start = Instant::now();
     let prefilled = count_prefilled(&harness, 1, long_spec(6, 700, "late"), true).await;
     assert_eq!(prefilled, 700);
-    assert!(start.elapsed() < LeaseLimits::default().ttl + Duration::from_secs(10), "{:?}", start.elapsed());
-    harness.node.workers()[0].set_fault(InjectedFault::None).expect("simulated");
+    assert!(
+        start.elapsed() < LeaseLimits::default().ttl + Duration::from_secs(10),
+        "{:?}",
+        start.elapsed()
+    );
+    harness.node.workers()[0]
+        .set_fault(InjectedFault::None)
+        .expect("simulated");
     eventually("all leases close", || lease_counts(&harness) == (0, 0)).await;
     wait_until_released(&harness).await;
     harness.shutdown().await;
@@ -126,10 +153,16 @@ struct StubProducer(RegionDescriptor);
 
 impl StreamHandler for StubProducer {
     fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
-        let opened = KvTransferAccepted { lease_id: ProducerLeaseId(1), memory: self.0.clone(), kv_layout: None };
+        let opened = KvTransferAccepted {
+            lease_id: ProducerLeaseId(1),
+            memory: self.0.clone(),
+            kv_layout: None,
+        };
         async move {
             let reply = rmp_serde::to_vec(&opened).expect("encodes");
-            let Some((_tx, mut rx)) = incoming.acceptor.accept(reply.into()) else { return };
+            let Some((_tx, mut rx)) = incoming.acceptor.accept(reply.into()) else {
+                return;
+            };
             while rx.recv().await.is_some_and(|message| message.is_ok()) {}
         }
         .boxed()
@@ -143,14 +176,42 @@ async fn pull_deadline_covers_connection_setup() {
     // The kernel accepts the connection, but the listener never responds.
     let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a port");
     let address = listener.local_addr().expect("bound").to_string();
-    let fabric = Fabric::start(FabricConfig::new(HostId(rand::random()), GrantToken(rand::random()))).expect("started");
-    let region = fabric.register(&Region::private(4_096).expect("memory")).expect("registered");
-    let offers = vec![TransportOffer { kind: TransportKind::Tcp, address }];
-    let memory = RegionDescriptor { offers, ..fabric.describe(region, kv.layout_digest).expect("described") };
-    harness.mesh.endpoints().serve(endpoints::worker_kv(7), Arc::new(StubProducer(memory)));
-    let worker = WorkerId { node: harness.mesh.node().clone(), index: 7 };
+    let fabric = Fabric::start(FabricConfig::new(
+        HostId(rand::random()),
+        GrantToken(rand::random()),
+    ))
+    .expect("started");
+    let region = fabric
+        .register(&Region::private(4_096).expect("memory"))
+        .expect("registered");
+    let offers = vec![TransportOffer {
+        kind: TransportKind::Tcp,
+        address,
+    }];
+    let memory = RegionDescriptor {
+        offers,
+        ..fabric
+            .describe(region, kv.layout_digest)
+            .expect("described")
+    };
+    harness
+        .mesh
+        .endpoints()
+        .serve(endpoints::worker_kv(7), Arc::new(StubProducer(memory)));
+    let worker = WorkerId {
+        node: harness.mesh.node().clone(),
+        index: 7,
+    };
     let incarnation = harness.mesh.incarnation();
-    let source = KvSource { worker, incarnation, compute: false, blocks: BLOCKS, host: 0, disk: 0, reading_ms: 0 };
+    let source = KvSource {
+        worker,
+        incarnation,
+        compute: false,
+        blocks: BLOCKS,
+        host: 0,
+        disk: 0,
+        reading_ms: 0,
+    };
     let spec = long_spec(8, 700, "way");
     let context = Context::new(RequestId(rand::random()), Duration::from_secs(60));
     let job = PullRequest {
@@ -167,7 +228,11 @@ async fn pull_deadline_covers_connection_setup() {
     };
     let reserved = BlockGuard::new(Vec::new(), &kv.engine.release_queue);
     let (_, outcome) = with_timeout("the pull ends", pull_blocks(&job, reserved, |_| ())).await;
-    assert_eq!((outcome, lease_counts(&harness)), (LeaseOutcome::TimedOut, (0, 0)), "the pull times out before the transport fails");
+    assert_eq!(
+        (outcome, lease_counts(&harness)),
+        (LeaseOutcome::TimedOut, (0, 0)),
+        "the pull times out before the transport fails"
+    );
     harness.mesh.endpoints().remove(&endpoints::worker_kv(7));
     wait_until_released(&harness).await;
     harness.shutdown().await;

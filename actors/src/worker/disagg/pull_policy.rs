@@ -29,7 +29,9 @@ impl PullCostModel {
     /// Returns the timeout for pulling `blocks`, or `None` if recomputing is faster. Without
     /// estimates, the router's decision to pull stands.
     pub(crate) fn pull_timeout(&self, blocks: u32) -> Option<Duration> {
-        let (Some(rates), Some(transfer_ms)) = (self.rates, self.link.transfer_ms(blocks)) else { return Some(TIMEOUT_RANGE.1) };
+        let (Some(rates), Some(transfer_ms)) = (self.rates, self.link.transfer_ms(blocks)) else {
+            return Some(TIMEOUT_RANGE.1);
+        };
         let tokens = f64::from(blocks) * f64::from(self.block_size);
         let steps = (tokens / f64::from(self.max_num_batched_tokens.max(1))).ceil();
         let compute_ms = tokens * rates.prefill_ms_per_token + steps * rates.step_ms;
@@ -39,7 +41,11 @@ impl PullCostModel {
         }
         // Allow twice the compute time to ride out load spikes. Blocks received before the timeout
         // are kept.
-        Some(Duration::try_from_secs_f64(compute_ms * 2.0 / 1e3).unwrap_or(TIMEOUT_RANGE.1).clamp(TIMEOUT_RANGE.0, TIMEOUT_RANGE.1))
+        Some(
+            Duration::try_from_secs_f64(compute_ms * 2.0 / 1e3)
+                .unwrap_or(TIMEOUT_RANGE.1)
+                .clamp(TIMEOUT_RANGE.0, TIMEOUT_RANGE.1),
+        )
     }
 }
 
@@ -50,32 +56,87 @@ mod tests {
     use super::*;
 
     fn cost_model(bytes_per_ms: f64, prefill_ms_per_token: f64) -> PullCostModel {
-        let rates = StepRates { prefill_ms_per_token, decode_ms_per_sequence: 1.0, step_ms: 2.0 };
-        let link = KvTransferRate { block_bytes: 1_000, bytes_per_ms };
-        PullCostModel { link, rates: Some(rates), block_size: 16, max_num_batched_tokens: 256, onboard_ms: 0 }
+        let rates = StepRates {
+            prefill_ms_per_token,
+            decode_ms_per_sequence: 1.0,
+            step_ms: 2.0,
+        };
+        let link = KvTransferRate {
+            block_bytes: 1_000,
+            bytes_per_ms,
+        };
+        PullCostModel {
+            link,
+            rates: Some(rates),
+            block_size: 16,
+            max_num_batched_tokens: 256,
+            onboard_ms: 0,
+        }
     }
 
     #[test]
     fn slow_link_falls_back_to_recompute() {
         // 64 blocks take 64 + 5 ms to pull, or 4 steps of 2 ms plus 1,024 tokens to prefill.
-        assert_eq!(cost_model(1_000.0, 0.01).pull_timeout(64), None, "18 ms to compute");
-        assert_eq!(cost_model(1_000.0, 0.05).pull_timeout(64), None, "59 ms to compute");
-        assert_eq!(cost_model(1_000.0, 0.1).pull_timeout(64), Some(TIMEOUT_RANGE.0), "110 ms to compute");
-        assert_eq!(cost_model(1_000.0, 1.0).pull_timeout(64), Some(Duration::from_millis(2_064)));
-        assert_eq!(cost_model(1_000.0, 9.0).pull_timeout(64), Some(TIMEOUT_RANGE.1));
-        assert_eq!(cost_model(1.0, 1.0).pull_timeout(64), None, "a link of 1 kB/s");
+        assert_eq!(
+            cost_model(1_000.0, 0.01).pull_timeout(64),
+            None,
+            "18 ms to compute"
+        );
+        assert_eq!(
+            cost_model(1_000.0, 0.05).pull_timeout(64),
+            None,
+            "59 ms to compute"
+        );
+        assert_eq!(
+            cost_model(1_000.0, 0.1).pull_timeout(64),
+            Some(TIMEOUT_RANGE.0),
+            "110 ms to compute"
+        );
+        assert_eq!(
+            cost_model(1_000.0, 1.0).pull_timeout(64),
+            Some(Duration::from_millis(2_064))
+        );
+        assert_eq!(
+            cost_model(1_000.0, 9.0).pull_timeout(64),
+            Some(TIMEOUT_RANGE.1)
+        );
+        assert_eq!(
+            cost_model(1.0, 1.0).pull_timeout(64),
+            None,
+            "a link of 1 kB/s"
+        );
     }
 
     #[test]
     fn slow_onboarding_falls_back_to_recompute() {
         // 110 ms to compute, 64 ms to transfer.
-        let with_onboard_ms = |onboard_ms| PullCostModel { onboard_ms, ..cost_model(1_000.0, 0.1) }.pull_timeout(64);
-        assert_eq!((with_onboard_ms(60), with_onboard_ms(100), with_onboard_ms(106)), (Some(TIMEOUT_RANGE.0), Some(TIMEOUT_RANGE.0), None));
+        let with_onboard_ms = |onboard_ms| {
+            PullCostModel {
+                onboard_ms,
+                ..cost_model(1_000.0, 0.1)
+            }
+            .pull_timeout(64)
+        };
+        assert_eq!(
+            (
+                with_onboard_ms(60),
+                with_onboard_ms(100),
+                with_onboard_ms(106)
+            ),
+            (Some(TIMEOUT_RANGE.0), Some(TIMEOUT_RANGE.0), None)
+        );
     }
 
     #[test]
     fn missing_estimates_default_to_pull() {
-        assert_eq!(PullCostModel { rates: None, ..cost_model(1.0, 1.0) }.pull_timeout(64), Some(TIMEOUT_RANGE.1));
+        assert_eq!(
+            PullCostModel {
+                rates: None,
+                ..cost_model(1.0, 1.0)
+            }
+            .pull_timeout(64),
+            Some(TIMEOUT_RANGE.1)
+        );
         assert_eq!(cost_model(0.0, 1.0).pull_timeout(64), Some(TIMEOUT_RANGE.1));
     }
 

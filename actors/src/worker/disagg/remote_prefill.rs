@@ -11,36 +11,22 @@ use std::time::Instant;
 use starling_cluster::transport::stream::Context;
 use starling_engine::SubmitError;
 use starling_ids::TokenId;
-use starling_kv::hash::HashSeed;
-use starling_kv::hash::block_hashes;
+use starling_kv::hash::{HashSeed, block_hashes};
 use starling_metrics::Metric;
 use starling_protocol::disagg::KvSource;
-use starling_protocol::generate::GenerateFrame;
-use starling_protocol::generate::GenerateSpec;
+use starling_protocol::generate::{GenerateFrame, GenerateSpec};
 use starling_protocol::sampling::FinishReason;
-use tokio::sync::mpsc;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 
-use crate::engine_handle::blocks::BlockGuard;
-use crate::engine_handle::command::BlockImport;
-use crate::engine_handle::command::EngineCommand;
-use crate::engine_handle::command::BlockReservation;
-use crate::engine_handle::handle::EngineHandle;
-use crate::engine_handle::migration::MigratedBlocks;
-use crate::engine_handle::migration::InboundMigration;
-use crate::engine_handle::request::ChoiceInput;
-use crate::engine_handle::request::RequestOutput;
-use crate::engine_handle::request::RequestKey;
-use crate::engine_handle::request::Submission;
-use crate::transfer::LeaseOutcome;
-use crate::transfer::PullEvent;
-use crate::transfer::KvConnector;
-use crate::transfer::PullRequest;
-use crate::transfer::pull_blocks;
-use crate::worker::context::WorkerContext;
-use crate::worker::errors::unavailable;
-use crate::worker::errors::admission_error;
 use super::pull_policy::PullCostModel;
+use crate::engine_handle::blocks::BlockGuard;
+use crate::engine_handle::command::{BlockImport, BlockReservation, EngineCommand};
+use crate::engine_handle::handle::EngineHandle;
+use crate::engine_handle::migration::{InboundMigration, MigratedBlocks};
+use crate::engine_handle::request::{ChoiceInput, RequestKey, RequestOutput, Submission};
+use crate::transfer::{KvConnector, LeaseOutcome, PullEvent, PullRequest, pull_blocks};
+use crate::worker::context::WorkerContext;
+use crate::worker::errors::{admission_error, unavailable};
 
 pub(crate) struct RemoteKvRequest {
     pub(crate) shared: Arc<WorkerContext>,
@@ -72,8 +58,13 @@ pub(crate) fn is_eligible(shared: &WorkerContext, spec: &GenerateSpec, kv_blocks
     let tokens = spec.prompt.len();
     let block_size = card.block_size as usize;
     let valid_tokens = spec.prompt.iter().all(|id| *id < card.vocab_size);
-    let fits_in_pool = tokens < card.context_length as usize && tokens / block_size.max(1) + 2 < kv_blocks as usize;
-    spec.choices == 1 && spec.partial_outputs.is_empty() && valid_tokens && fits_in_pool && tokens >= block_size
+    let fits_in_pool = tokens < card.context_length as usize
+        && tokens / block_size.max(1) + 2 < kv_blocks as usize;
+    spec.choices == 1
+        && spec.partial_outputs.is_empty()
+        && valid_tokens
+        && fits_in_pool
+        && tokens >= block_size
 }
 
 /// Pulls the prefix, then submits the request to the local engine.
@@ -90,63 +81,119 @@ pub(crate) async fn run(request: RemoteKvRequest) {
 }
 
 async fn pull_prefix(request: &RemoteKvRequest, prompt: &Arc<[TokenId]>) -> PulledPrefix {
-    let RemoteKvRequest { shared, engine, kv, source, spec, context, .. } = request;
-    let mut hashes = block_hashes(request.seed, prompt, shared.model.card().block_size as usize);
+    let RemoteKvRequest {
+        shared,
+        engine,
+        kv,
+        source,
+        spec,
+        context,
+        ..
+    } = request;
+    let mut hashes = block_hashes(
+        request.seed,
+        prompt,
+        shared.model.card().block_size as usize,
+    );
     if !source.compute {
         hashes.truncate(source.blocks as usize);
     }
     // A remote prefill also transfers the partial last block.
     let extra = usize::from(source.compute);
     let max_blocks = hashes.len() + extra;
-    let Ok(Some(BlockReservation { cached, reserved })) = engine.reserve_blocks(hashes, prompt.clone(), extra).await else {
+    let Ok(Some(BlockReservation { cached, reserved })) =
+        engine.reserve_blocks(hashes, prompt.clone(), extra).await
+    else {
         record_outcome(source, "no_capacity");
         return PulledPrefix::default();
     };
     let first_block = cached.slots().len();
     if reserved.slots().is_empty() && !source.compute {
         // The whole prefix is already cached locally.
-        return PulledPrefix { cached: Some(cached), first_block, ..PulledPrefix::default() };
+        return PulledPrefix {
+            cached: Some(cached),
+            first_block,
+            ..PulledPrefix::default()
+        };
     }
     let mut deadline = None;
     if !source.compute {
-        let Some(timeout) = pull_cost_model(request).pull_timeout(u32::try_from(reserved.slots().len()).unwrap_or(u32::MAX)) else {
+        let Some(timeout) = pull_cost_model(request)
+            .pull_timeout(u32::try_from(reserved.slots().len()).unwrap_or(u32::MAX))
+        else {
             record_outcome(source, "slower");
-            return PulledPrefix { cached: Some(cached), first_block, ..PulledPrefix::default() };
+            return PulledPrefix {
+                cached: Some(cached),
+                first_block,
+                ..PulledPrefix::default()
+            };
         };
         deadline = Some(Instant::now() + timeout);
     }
-    let job = PullRequest { mesh: &shared.mesh, kv, source, spec, context, first_block, max_blocks, migrating_attempt: None, choice: 0, deadline };
+    let job = PullRequest {
+        mesh: &shared.mesh,
+        kv,
+        source,
+        spec,
+        context,
+        first_block,
+        max_blocks,
+        migrating_attempt: None,
+        choice: 0,
+        deadline,
+    };
     let mut first_token = None;
     let mut cutover = None;
     let (received, outcome) = pull_blocks(&job, reserved, |event| match event {
-        PullEvent::Frame(frame) if first_token.is_none() => first_token = forward_first_token(request, frame),
+        PullEvent::Frame(frame) if first_token.is_none() => {
+            first_token = forward_first_token(request, frame)
+        }
         PullEvent::Frame(_) | PullEvent::CutoverRequested | PullEvent::Finished => {}
-        PullEvent::Cutover { tokens, num_computed_tokens, .. } => cutover = Some((tokens, num_computed_tokens)),
+        PullEvent::Cutover {
+            tokens,
+            num_computed_tokens,
+            ..
+        } => cutover = Some((tokens, num_computed_tokens)),
     })
     .await;
     record_outcome(source, outcome.label());
     if outcome != LeaseOutcome::Complete {
         tracing::info!(request = %context.request, source = %source.worker, outcome = outcome.label(), "KV pull incomplete; recomputing missing blocks");
     }
-    PulledPrefix { cached: Some(cached), first_block, received, first_token, cutover }
+    PulledPrefix {
+        cached: Some(cached),
+        first_block,
+        received,
+        first_token,
+        cutover,
+    }
 }
 
 fn pull_cost_model(request: &RemoteKvRequest) -> PullCostModel {
-    let RemoteKvRequest { shared, engine, kv, .. } = request;
+    let RemoteKvRequest {
+        shared, engine, kv, ..
+    } = request;
     PullCostModel {
         link: kv.link_estimate(),
         rates: engine.load.borrow().rates,
         block_size: shared.model.card().block_size,
-        max_num_batched_tokens: engine.limits.get().map_or(1, |limits| limits.max_num_batched_tokens),
+        max_num_batched_tokens: engine
+            .limits
+            .get()
+            .map_or(1, |limits| limits.max_num_batched_tokens),
         onboard_ms: request.source.reading_ms,
     }
 }
 
 /// Sends the first token to the client. Returns the token and whether it finished the request.
-fn forward_first_token(request: &RemoteKvRequest, mut frame: GenerateFrame) -> Option<(TokenId, bool)> {
+fn forward_first_token(
+    request: &RemoteKvRequest,
+    mut frame: GenerateFrame,
+) -> Option<(TokenId, bool)> {
     let token = frame.tokens.first()?.id;
     let card = request.shared.model.card();
-    let at_length_limit = request.spec.stop.max_tokens <= 1 || request.spec.prompt.len() + 1 >= card.context_length as usize;
+    let at_length_limit = request.spec.stop.max_tokens <= 1
+        || request.spec.prompt.len() + 1 >= card.context_length as usize;
     // Older sources cap the prefill at one token, so keep `Length` only if the request's own limit
     // is reached.
     if frame.finish == Some(FinishReason::Length) && !at_length_limit {
@@ -159,8 +206,22 @@ fn forward_first_token(request: &RemoteKvRequest, mut frame: GenerateFrame) -> O
 
 /// Imports the received blocks and submits the request unless it has already finished.
 async fn submit_to_engine(request: RemoteKvRequest, prompt: Arc<[TokenId]>, pulled: PulledPrefix) {
-    let RemoteKvRequest { engine, spec, context, seed, key, outbox, .. } = request;
-    let PulledPrefix { cached, first_block, received, first_token, cutover } = pulled;
+    let RemoteKvRequest {
+        engine,
+        spec,
+        context,
+        seed,
+        key,
+        outbox,
+        ..
+    } = request;
+    let PulledPrefix {
+        cached,
+        first_block,
+        received,
+        first_token,
+        cutover,
+    } = pulled;
     let finished = first_token.is_some_and(|(_, finished)| finished);
     let tokens: Arc<[TokenId]> = match first_token {
         Some((token, _)) => prompt.iter().copied().chain([token]).collect(),
@@ -170,7 +231,11 @@ async fn submit_to_engine(request: RemoteKvRequest, prompt: Arc<[TokenId]>, pull
     let submission = Submission {
         key,
         hash_seed: seed,
-        choices: vec![ChoiceInput { choice: 0, tokens, num_output_tokens: u32::from(first_token.is_some()) }],
+        choices: vec![ChoiceInput {
+            choice: 0,
+            tokens,
+            num_output_tokens: u32::from(first_token.is_some()),
+        }],
         sampling: spec.sampling,
         stop: spec.stop,
         logprobs: spec.logprobs,
@@ -179,29 +244,50 @@ async fn submit_to_engine(request: RemoteKvRequest, prompt: Arc<[TokenId]>, pull
         outbox: outbox.clone(),
         admission,
     };
-    let cutover = cutover.filter(|(tokens, _)| !finished && first_token.is_some() && **tokens == *submission.choices[0].tokens);
+    let cutover = cutover.filter(|(tokens, _)| {
+        !finished && first_token.is_some() && **tokens == *submission.choices[0].tokens
+    });
     let command = match (cutover, cached) {
         // Resume after the last token that the source computed.
-        (Some((_, num_computed_tokens)), Some(cached)) => EngineCommand::MigrateIn(Box::new(InboundMigration {
-            submission,
-            migrated_blocks: vec![MigratedBlocks { cached, received, num_computed_tokens }],
-            paused_at: None,
-            pending: Vec::new(),
-        })),
+        (Some((_, num_computed_tokens)), Some(cached)) => {
+            EngineCommand::MigrateIn(Box::new(InboundMigration {
+                submission,
+                migrated_blocks: vec![MigratedBlocks {
+                    cached,
+                    received,
+                    num_computed_tokens,
+                }],
+                paused_at: None,
+                pending: Vec::new(),
+            }))
+        }
         (_, cached) => {
             let remainder = (!finished).then(|| Box::new(submission));
-            EngineCommand::ImportBlocks(Box::new(BlockImport { cached, first_block, received, seed, tokens: prompt, submission: remainder }))
+            EngineCommand::ImportBlocks(Box::new(BlockImport {
+                cached,
+                first_block,
+                received,
+                seed,
+                tokens: prompt,
+                submission: remainder,
+            }))
         }
     };
     let sent = engine.commands.try_send(command);
     let output = match sent {
-        Err(TrySendError::Full(_)) => RequestOutput::Fail(unavailable("engine command queue is full".to_owned())),
-        Err(TrySendError::Disconnected(_)) => RequestOutput::Fail(unavailable("the worker is starting".to_owned())),
+        Err(TrySendError::Full(_)) => {
+            RequestOutput::Fail(unavailable("engine command queue is full".to_owned()))
+        }
+        Err(TrySendError::Disconnected(_)) => {
+            RequestOutput::Fail(unavailable("the worker is starting".to_owned()))
+        }
         Ok(()) if finished => RequestOutput::End,
         Ok(()) => match admission_rx.await {
             Ok(Ok(_)) => return,
             // The stream is already accepted, so report `Unavailable` to trigger failover.
-            Ok(Err(error @ SubmitError::QueueFull { .. })) => RequestOutput::Fail(unavailable(error.to_string())),
+            Ok(Err(error @ SubmitError::QueueFull { .. })) => {
+                RequestOutput::Fail(unavailable(error.to_string()))
+            }
             Ok(Err(error)) => RequestOutput::Fail(admission_error(&error)),
             Err(_) => RequestOutput::Fail(unavailable("the worker is starting".to_owned())),
         },
@@ -210,6 +296,11 @@ async fn submit_to_engine(request: RemoteKvRequest, prompt: Arc<[TokenId]>, pull
 }
 
 fn record_outcome(source: &KvSource, outcome: &'static str) {
-    let kind = if source.compute { "remote_prefill" } else { "pull" };
-    metrics::counter!(Metric::WorkerRemoteKvRequests.name(), "kind" => kind, "outcome" => outcome).increment(1);
+    let kind = if source.compute {
+        "remote_prefill"
+    } else {
+        "pull"
+    };
+    metrics::counter!(Metric::WorkerRemoteKvRequests.name(), "kind" => kind, "outcome" => outcome)
+        .increment(1);
 }

@@ -4,14 +4,10 @@ use std::time::Duration;
 
 use starling_engine::StepMeasurement;
 use starling_ids::WorkerId;
-use starling_kv::offload::TierUsage;
-use starling_kv::offload::OffloadStats;
+use starling_kv::offload::{OffloadStats, TierUsage};
 use starling_metrics::Metric;
-use starling_protocol::load::EngineLoad;
-use starling_protocol::load::LoadReport;
-use starling_protocol::load::TierRates;
-use starling_router::workers::step_time_model::StepTimeModel;
-use starling_router::workers::step_time_model::StepSample;
+use starling_protocol::load::{EngineLoad, LoadReport, TierRates};
+use starling_router::workers::step_time_model::{StepSample, StepTimeModel};
 use tokio::sync::watch;
 
 #[derive(Debug)]
@@ -26,9 +22,17 @@ pub(crate) struct LoadMetrics {
 
 impl LoadMetrics {
     pub(crate) fn new(worker: &WorkerId, serves_offloaded: bool) -> Self {
-        let gauges = LoadGauges { worker: worker.index.to_string() };
+        let gauges = LoadGauges {
+            worker: worker.index.to_string(),
+        };
         gauges.set(&EngineLoad::default());
-        Self { gauges, rates: StepTimeModel::default(), last: EngineLoad::default(), tiers: OffloadStats::default(), serves_offloaded }
+        Self {
+            gauges,
+            rates: StepTimeModel::default(),
+            last: EngineLoad::default(),
+            tiers: OffloadStats::default(),
+            serves_offloaded,
+        }
     }
 
     /// Records offload tier statistics for metrics and the next load report.
@@ -38,31 +42,54 @@ impl LoadMetrics {
         }
         let previous = std::mem::replace(&mut self.tiers, *stats);
         for (reason, skipped) in [
-            ("slower", stats.skipped_slow.saturating_sub(previous.skipped_slow)),
-            ("stalled", stats.skipped_stalled.saturating_sub(previous.skipped_stalled)),
+            (
+                "slower",
+                stats.skipped_slow.saturating_sub(previous.skipped_slow),
+            ),
+            (
+                "stalled",
+                stats
+                    .skipped_stalled
+                    .saturating_sub(previous.skipped_stalled),
+            ),
         ] {
             if skipped > 0 {
                 let worker = self.gauges.worker.clone();
                 metrics::counter!(Metric::KvTierSkippedBlocks.name(), "worker" => worker, "reason" => reason).increment(skipped);
             }
         }
-        self.gauges.increment(Metric::KvTierLookupBlocks, stats.lookups.saturating_sub(previous.lookups));
-        self.gauges.increment(Metric::KvTierTimeouts, stats.timeouts.saturating_sub(previous.timeouts));
-        for (tier, current, previous) in [("host", &stats.host, &previous.host), ("disk", &stats.disk, &previous.disk)] {
+        self.gauges.increment(
+            Metric::KvTierLookupBlocks,
+            stats.lookups.saturating_sub(previous.lookups),
+        );
+        self.gauges.increment(
+            Metric::KvTierTimeouts,
+            stats.timeouts.saturating_sub(previous.timeouts),
+        );
+        for (tier, current, previous) in [
+            ("host", &stats.host, &previous.host),
+            ("disk", &stats.disk, &previous.disk),
+        ] {
             let worker = || self.gauges.worker.clone();
-            let blocks = metrics::gauge!(Metric::KvTierBlocks.name(), "worker" => worker(), "tier" => tier);
+            let blocks =
+                metrics::gauge!(Metric::KvTierBlocks.name(), "worker" => worker(), "tier" => tier);
             // Below 2^53, so exact.
             blocks.set(current.blocks as f64);
             let increment = |metric: Metric, field: fn(&TierUsage) -> u64| {
                 let delta = field(current).saturating_sub(field(previous));
                 if delta > 0 {
-                    metrics::counter!(metric.name(), "worker" => worker(), "tier" => tier).increment(delta);
+                    metrics::counter!(metric.name(), "worker" => worker(), "tier" => tier)
+                        .increment(delta);
                 }
             };
             increment(Metric::KvTierStoredBlocks, |load| load.stored);
             increment(Metric::KvTierFetchedBlocks, |load| load.fetched);
-            increment(Metric::KvTierDroppedBlocks, |load| load.evicted + load.rejected + load.dropped);
-            increment(Metric::KvTierErrors, |load| load.read_errors + load.corrupt + load.write_errors);
+            increment(Metric::KvTierDroppedBlocks, |load| {
+                load.evicted + load.rejected + load.dropped
+            });
+            increment(Metric::KvTierErrors, |load| {
+                load.read_errors + load.corrupt + load.write_errors
+            });
         }
     }
 
@@ -75,8 +102,16 @@ impl LoadMetrics {
 
     /// Updates the step time model with a step measured on a remote engine.
     pub(crate) fn observe_remote_step(&mut self, step: &StepMeasurement) {
-        let StepMeasurement { duration, prefill_tokens, sampled_tokens } = *step;
-        self.rates.observe(StepSample { duration, prefill_tokens, sampled_tokens });
+        let StepMeasurement {
+            duration,
+            prefill_tokens,
+            sampled_tokens,
+        } = *step;
+        self.rates.observe(StepSample {
+            duration,
+            prefill_tokens,
+            sampled_tokens,
+        });
     }
 
     /// Records the current load. `elapsed` is the step time, if a step ran, and `admitted` is
@@ -88,18 +123,31 @@ impl LoadMetrics {
         admitted: u64,
         elapsed: Option<Duration>,
     ) {
-        let sampled_tokens = load.tokens_generated.saturating_sub(self.last.tokens_generated);
-        let prefill_tokens = load.tokens_prefilled.saturating_sub(self.last.tokens_prefilled);
+        let sampled_tokens = load
+            .tokens_generated
+            .saturating_sub(self.last.tokens_generated);
+        let prefill_tokens = load
+            .tokens_prefilled
+            .saturating_sub(self.last.tokens_prefilled);
         let cached = load.tokens_cached.saturating_sub(self.last.tokens_cached);
         if let Some(elapsed) = elapsed {
-            self.rates.observe(StepSample { duration: elapsed, prefill_tokens, sampled_tokens });
+            self.rates.observe(StepSample {
+                duration: elapsed,
+                prefill_tokens,
+                sampled_tokens,
+            });
             let step = metrics::histogram!(Metric::WorkerStepSeconds.name(), "worker" => self.gauges.worker.clone());
             step.record(elapsed.as_secs_f64());
         }
-        let recomputed = load.tokens_recomputed.saturating_sub(self.last.tokens_recomputed);
-        self.gauges.increment(Metric::WorkerTokensRecomputed, recomputed);
-        self.gauges.increment(Metric::WorkerTokensGenerated, sampled_tokens);
-        self.gauges.increment(Metric::WorkerTokensPrefilled, prefill_tokens);
+        let recomputed = load
+            .tokens_recomputed
+            .saturating_sub(self.last.tokens_recomputed);
+        self.gauges
+            .increment(Metric::WorkerTokensRecomputed, recomputed);
+        self.gauges
+            .increment(Metric::WorkerTokensGenerated, sampled_tokens);
+        self.gauges
+            .increment(Metric::WorkerTokensPrefilled, prefill_tokens);
         self.gauges.increment(Metric::WorkerTokensCached, cached);
         if load != self.last {
             self.gauges.set(&load);
@@ -108,10 +156,21 @@ impl LoadMetrics {
         report.send_if_modified(|published| {
             let rates = self.rates.rates();
             let tiers = tier_rates(&self.tiers, self.serves_offloaded);
-            let current = LoadReport { load, admitted, rates, heartbeat_age_ms: 0, tiers, ..published.clone() };
+            let current = LoadReport {
+                load,
+                admitted,
+                rates,
+                heartbeat_age_ms: 0,
+                tiers,
+                ..published.clone()
+            };
             let significant = current.differs_significantly(published);
             // Small changes are stored for the next heartbeat without notifying subscribers.
-            if significant || current.load != published.load || current.admitted != published.admitted || current.tiers != published.tiers {
+            if significant
+                || current.load != published.load
+                || current.admitted != published.admitted
+                || current.tiers != published.tiers
+            {
                 *published = current;
             }
             significant
@@ -124,7 +183,12 @@ fn tier_rates(stats: &OffloadStats, serves_offloaded: bool) -> Option<TierRates>
     let has_tiers = stats.host.max_blocks + stats.disk.max_blocks > 0;
     let host_ms = stats.host.block_ms;
     let disk_ms = stats.disk.block_ms;
-    has_tiers.then_some(TierRates { host_ms, disk_ms, disk_wait_ms: stats.disk_wait_ms, lends: serves_offloaded })
+    has_tiers.then_some(TierRates {
+        host_ms,
+        disk_ms,
+        disk_wait_ms: stats.disk_wait_ms,
+        lends: serves_offloaded,
+    })
 }
 
 /// An engine's gauges. Reset on drop, so that a stopped engine reports no load.

@@ -3,66 +3,41 @@
 //! The loop never blocks on a client or subscriber. If it fails, all outboxes close, streams end
 //! with a typed error and the worker actor restarts.
 
-mod transfer_blocks;
 mod load_metrics;
 pub(crate) mod thread;
+mod transfer_blocks;
 
 use std::collections::HashMap;
-use std::panic::AssertUnwindSafe;
-use std::panic::catch_unwind;
-use std::sync::Arc;
-use std::sync::OnceLock;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
-use std::sync::mpsc::Receiver;
-use std::sync::mpsc::RecvTimeoutError;
-use std::sync::mpsc::TryRecvError;
-use std::time::Duration;
-use std::time::Instant;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
-use starling_engine::Engine;
-use starling_engine::LoadedModel;
-use starling_engine::SequenceDelta;
-use starling_engine::SequenceError;
-use starling_engine::SequenceId;
-use starling_engine::SequenceRequest;
-use starling_engine::StepOutput;
-use starling_engine::SubmitError;
-use starling_engine::IncomingBlocks;
-use starling_engine::simulated::faults::FaultSwitch;
-use starling_engine::simulated::faults::FaultyEngine;
-use starling_engine::stall::report_progress;
-use starling_ids::Incarnation;
-use starling_ids::WorkerId;
-use starling_kv::offload::OffloadOptions;
-use starling_kv::offload::OffloadStats;
-use starling_protocol::load::LoadReport;
-use starling_protocol::model::Capabilities;
-use starling_protocol::model::EngineLimits;
-use tokio::sync::mpsc;
-use tokio::sync::watch;
-
-use crate::engine_handle::blocks::BlockGuard;
-use crate::engine_handle::blocks::KvPoolInfo;
-use crate::engine_handle::blocks::BlockReleaser;
-use crate::engine_handle::command::EngineCommand;
-use crate::engine_handle::handle::CancelQueue;
-use crate::engine_handle::migration::PendingMigrations;
-use crate::engine_handle::migration::MigratedBlocks;
-use crate::engine_handle::migration::InboundMigration;
-use crate::engine_handle::request::ChoiceInput;
-use crate::engine_handle::request::RequestOutput;
-use crate::engine_handle::request::RequestKey;
-use crate::engine_handle::request::Submission;
-use crate::engine_handle::watchdog::Watchdog;
 use load_metrics::LoadMetrics;
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_engine::simulated::faults::{FaultSwitch, FaultyEngine};
+use starling_engine::stall::report_progress;
+use starling_engine::{
+    Engine, IncomingBlocks, LoadedModel, SequenceDelta, SequenceError, SequenceId, SequenceRequest,
+    StepOutput, SubmitError,
+};
+use starling_ids::{Incarnation, WorkerId};
+use starling_kv::offload::{OffloadOptions, OffloadStats};
+use starling_protocol::load::LoadReport;
+use starling_protocol::model::{Capabilities, EngineLimits};
+use tokio::sync::{mpsc, watch};
+use transfer_blocks::TransferBlocks;
+
 use super::kv_event_publisher::KvEventPublisher;
 use super::migration::outbound::OutboundMigrations;
-use super::request_table::DeltaOutcome;
-use super::request_table::RequestTable;
-use transfer_blocks::TransferBlocks;
+use super::request_table::{DeltaOutcome, RequestTable};
+use crate::engine_handle::blocks::{BlockGuard, BlockReleaser, KvPoolInfo};
+use crate::engine_handle::command::EngineCommand;
+use crate::engine_handle::handle::CancelQueue;
+use crate::engine_handle::migration::{InboundMigration, MigratedBlocks, PendingMigrations};
+use crate::engine_handle::request::{ChoiceInput, RequestKey, RequestOutput, Submission};
+use crate::engine_handle::watchdog::Watchdog;
 
 /// Poll interval while the engine reports idle but still has requests.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -157,11 +132,22 @@ impl<'a> EngineLoop<'a> {
             let layout_digest = capabilities.layout_digest;
             let kv_layout = args.model.layout();
             let numerics_digest = args.model.numerics_digest();
-            let pool = KvPoolInfo { layout_digest, kv_layout, numerics_digest, memory, tier_reader: engine.tier_reader() };
+            let pool = KvPoolInfo {
+                layout_digest,
+                kv_layout,
+                numerics_digest,
+                memory,
+                tier_reader: engine.tier_reader(),
+            };
             serves_offloaded = pool.tier_reader.is_some();
             (args.notify)(EngineLoopEvent::KvPool(Box::new(pool)));
         }
-        let publisher = KvEventPublisher::new(args.worker.clone(), args.incarnation, args.epoch, args.kv_events_disabled);
+        let publisher = KvEventPublisher::new(
+            args.worker.clone(),
+            args.incarnation,
+            args.epoch,
+            args.kv_events_disabled,
+        );
         let load_metrics = LoadMetrics::new(&args.worker, serves_offloaded);
         let transfer_blocks = TransferBlocks::new(args.release_queue.clone());
         let outbound = OutboundMigrations::new(args.release_queue.clone());
@@ -169,7 +155,18 @@ impl<'a> EngineLoop<'a> {
         let requests = RequestTable::new();
         let admitted = 0;
         let reported_available = None;
-        Self { args, engine, requests, publisher, load_metrics, transfer_blocks, outbound, paused_at, admitted, reported_available }
+        Self {
+            args,
+            engine,
+            requests,
+            publisher,
+            load_metrics,
+            transfer_blocks,
+            outbound,
+            paused_at,
+            admitted,
+            reported_available,
+        }
     }
 
     /// Notifies the actor when the engine's availability changes.
@@ -208,11 +205,18 @@ impl<'a> EngineLoop<'a> {
                 return Ok(());
             }
             // Cutover must happen between steps.
-            self.outbound.advance(&mut *self.engine, &mut self.requests, step_end);
+            self.outbound
+                .advance(&mut *self.engine, &mut self.requests, step_end);
             self.wait_for_migrations(step_time, stop);
             let step_start = Instant::now();
             let output = self.engine.step().map_err(|error| error.to_string())?;
-            let StepOutput { deltas, events, simulated_time, idle, measurements } = output;
+            let StepOutput {
+                deltas,
+                events,
+                simulated_time,
+                idle,
+                measurements,
+            } = output;
             self.report_availability();
             self.publisher.publish(events);
             if !idle {
@@ -225,15 +229,27 @@ impl<'a> EngineLoop<'a> {
                 self.deliver(delta, step_start);
             }
             self.pin_ready_blocks();
-            let elapsed = if simulated_time.is_zero() { step_start.elapsed() } else { simulated_time };
+            let elapsed = if simulated_time.is_zero() {
+                step_start.elapsed()
+            } else {
+                simulated_time
+            };
             let timed_locally = measurements.is_none() && !idle;
-            measurements.iter().flatten().for_each(|step| self.load_metrics.observe_remote_step(step));
+            measurements
+                .iter()
+                .flatten()
+                .for_each(|step| self.load_metrics.observe_remote_step(step));
             step_time = if idle { Duration::ZERO } else { elapsed };
             if let Some(stats) = self.engine.tier_stats() {
                 self.load_metrics.observe_tiers(&stats);
                 self.args.tier_stats_tx.send_replace(Some(stats));
             }
-            self.load_metrics.observe(&self.args.load, self.engine.load(), self.admitted, timed_locally.then_some(elapsed));
+            self.load_metrics.observe(
+                &self.args.load,
+                self.engine.load(),
+                self.admitted,
+                timed_locally.then_some(elapsed),
+            );
             if idle && !self.wait_for_command() {
                 return Ok(());
             }
@@ -244,7 +260,11 @@ impl<'a> EngineLoop<'a> {
         let now = Instant::now();
         if self.publisher.time_until_digests(now) == Some(Duration::ZERO) {
             self.publisher.publish(self.engine.take_events());
-            self.publisher.publish_digests(&self.engine.inventory(), &self.engine.tier_inventory(), now);
+            self.publisher.publish_digests(
+                &self.engine.inventory(),
+                &self.engine.tier_inventory(),
+                now,
+            );
         }
     }
 
@@ -271,7 +291,10 @@ impl<'a> EngineLoop<'a> {
         } else if let Some(delay) = self.publisher.time_until_digests(Instant::now()) {
             self.args.commands.recv_timeout(delay)
         } else {
-            self.args.commands.recv().map_err(|_| RecvTimeoutError::Disconnected)
+            self.args
+                .commands
+                .recv()
+                .map_err(|_| RecvTimeoutError::Disconnected)
         };
         match command {
             Ok(command) => self.apply(command),
@@ -284,7 +307,11 @@ impl<'a> EngineLoop<'a> {
     /// Briefly waits for migrations in cutover, which would otherwise stay paused for a whole step.
     fn wait_for_migrations(&mut self, step_time: Duration, stop: &AtomicBool) {
         let pending_migrations = &self.args.pending_migrations;
-        let timeout = if step_time.is_zero() { MAX_MIGRATION_WAIT } else { MAX_MIGRATION_WAIT.min(step_time / 2) };
+        let timeout = if step_time.is_zero() {
+            MAX_MIGRATION_WAIT
+        } else {
+            MAX_MIGRATION_WAIT.min(step_time / 2)
+        };
         while let Some(deadline) = pending_migrations.deadline(timeout) {
             let remaining = deadline.saturating_duration_since(Instant::now());
             match self.args.commands.recv_timeout(remaining) {
@@ -327,15 +354,19 @@ impl<'a> EngineLoop<'a> {
                 self.publisher.publish(self.engine.take_events());
                 let device = self.engine.inventory();
                 let offloaded = self.engine.tier_inventory();
-                self.publisher.send_buckets(subscriber, request, &device, &offloaded);
+                self.publisher
+                    .send_buckets(subscriber, request, &device, &offloaded);
             }
             EngineCommand::PinPrefix(watch) => {
                 self.transfer_blocks.watch(*watch);
                 self.pin_ready_blocks();
             }
-            EngineCommand::ReserveBlocks(request) => self.transfer_blocks.reserve(&mut *self.engine, *request),
+            EngineCommand::ReserveBlocks(request) => {
+                self.transfer_blocks.reserve(&mut *self.engine, *request)
+            }
             EngineCommand::ImportBlocks(mut import) => {
-                self.transfer_blocks.import_blocks(&mut *self.engine, &mut import);
+                self.transfer_blocks
+                    .import_blocks(&mut *self.engine, &mut import);
                 self.publisher.publish(self.engine.take_events());
                 if let Some(submission) = import.submission {
                     self.submit(*submission);
@@ -349,7 +380,8 @@ impl<'a> EngineLoop<'a> {
 
     fn pin_ready_blocks(&mut self) {
         let requests = &self.requests;
-        self.transfer_blocks.pin_ready_blocks(&mut *self.engine, |key| requests.outbox(key).is_some());
+        self.transfer_blocks
+            .pin_ready_blocks(&mut *self.engine, |key| requests.outbox(key).is_some());
     }
 
     fn apply_cancels(&mut self) {
@@ -363,11 +395,16 @@ impl<'a> EngineLoop<'a> {
     fn submit(&mut self, submission: Submission) {
         let key = submission.key;
         let choices = submission.choices.iter().map(|input| input.choice);
-        let ids = self.requests.insert(key, choices, submission.outbox.clone());
-        let rejection = ids.into_iter().zip(&submission.choices).find_map(|(id, input)| {
-            let request = build_sequence_request(&submission, id, input);
-            self.engine.submit(request).err()
-        });
+        let ids = self
+            .requests
+            .insert(key, choices, submission.outbox.clone());
+        let rejection = ids
+            .into_iter()
+            .zip(&submission.choices)
+            .find_map(|(id, input)| {
+                let request = build_sequence_request(&submission, id, input);
+                self.engine.submit(request).err()
+            });
         self.finish_admission(submission, rejection);
     }
 
@@ -388,20 +425,47 @@ impl<'a> EngineLoop<'a> {
 
     /// Resumes a request migrated from another worker.
     fn migrate_in(&mut self, migration: InboundMigration) {
-        let InboundMigration { submission, migrated_blocks, paused_at, pending } = migration;
+        let InboundMigration {
+            submission,
+            migrated_blocks,
+            paused_at,
+            pending,
+        } = migration;
         drop(pending);
-        self.paused_at.extend(paused_at.map(|paused_at| (submission.key, paused_at)));
+        self.paused_at
+            .extend(paused_at.map(|paused_at| (submission.key, paused_at)));
         let choices = submission.choices.iter().map(|input| input.choice);
-        let ids = self.requests.insert(submission.key, choices, submission.outbox.clone());
-        let mut rejection = (ids.len() != migrated_blocks.len() || ids.is_empty()).then_some(SubmitError::EmptyPrompt);
-        for ((id, input), MigratedBlocks { cached, received, num_computed_tokens }) in ids.into_iter().zip(&submission.choices).zip(migrated_blocks) {
+        let ids = self
+            .requests
+            .insert(submission.key, choices, submission.outbox.clone());
+        let mut rejection = (ids.len() != migrated_blocks.len() || ids.is_empty())
+            .then_some(SubmitError::EmptyPrompt);
+        for (
+            (id, input),
+            MigratedBlocks {
+                cached,
+                received,
+                num_computed_tokens,
+            },
+        ) in ids
+            .into_iter()
+            .zip(&submission.choices)
+            .zip(migrated_blocks)
+        {
             if rejection.is_some() {
                 // The remaining guards release their blocks on drop.
                 break;
             }
             let received_slots = received.map(BlockGuard::into_slots).unwrap_or_default();
-            let blocks = IncomingBlocks { local: cached.into_slots(), received: received_slots, num_computed_tokens };
-            rejection = self.engine.migrate_in(build_sequence_request(&submission, id, input), blocks).err();
+            let blocks = IncomingBlocks {
+                local: cached.into_slots(),
+                received: received_slots,
+                num_computed_tokens,
+            };
+            rejection = self
+                .engine
+                .migrate_in(build_sequence_request(&submission, id, input), blocks)
+                .err();
         }
         self.publisher.publish(self.engine.take_events());
         self.finish_admission(submission, rejection);
@@ -414,9 +478,12 @@ impl<'a> EngineLoop<'a> {
             DeltaOutcome::Unknown => {}
             DeltaOutcome::Frame { key, frame, last } => {
                 if let Some(paused_at) = self.paused_at.remove(&key) {
-                    self.load_metrics.observe_migration_pause(step_start.saturating_duration_since(paused_at));
+                    self.load_metrics
+                        .observe_migration_pause(step_start.saturating_duration_since(paused_at));
                 }
-                let try_send = |outbox: &mpsc::Sender<RequestOutput>| outbox.try_send(RequestOutput::Frame(frame)).is_ok();
+                let try_send = |outbox: &mpsc::Sender<RequestOutput>| {
+                    outbox.try_send(RequestOutput::Frame(frame)).is_ok()
+                };
                 if !self.requests.outbox(key).is_some_and(try_send) {
                     self.abort_request(key, None);
                 } else if last && let Some((outbox, _)) = self.requests.remove(key) {
@@ -424,7 +491,10 @@ impl<'a> EngineLoop<'a> {
                 }
             }
             DeltaOutcome::Failed { key } => {
-                let error = self.engine.take_error(id).map_or_else(unknown_engine_error, |error| to_rpc_error(&error));
+                let error = self
+                    .engine
+                    .take_error(id)
+                    .map_or_else(unknown_engine_error, |error| to_rpc_error(&error));
                 self.abort_request(key, Some(error));
             }
         }
@@ -433,7 +503,9 @@ impl<'a> EngineLoop<'a> {
     /// Cancels a request's sequences, which releases their blocks, and sends `error` to the client.
     fn abort_request(&mut self, key: RequestKey, error: Option<RpcError>) {
         self.paused_at.remove(&key);
-        let Some((outbox, unfinished)) = self.requests.remove(key) else { return };
+        let Some((outbox, unfinished)) = self.requests.remove(key) else {
+            return;
+        };
         for id in unfinished {
             // No effect if the sequence was rejected or has finished.
             self.engine.cancel(id);
@@ -441,7 +513,8 @@ impl<'a> EngineLoop<'a> {
         if let Some(error) = error {
             outbox.try_send(RequestOutput::Fail(error)).ok();
         }
-        self.load_metrics.observe(&self.args.load, self.engine.load(), self.admitted, None);
+        self.load_metrics
+            .observe(&self.args.load, self.engine.load(), self.admitted, None);
     }
 }
 
@@ -459,11 +532,18 @@ fn unknown_engine_error() -> RpcError {
 }
 
 /// Builds the sequence for one choice, with its own seed and its remaining token budget.
-fn build_sequence_request(submission: &Submission, id: SequenceId, input: &ChoiceInput) -> SequenceRequest {
+fn build_sequence_request(
+    submission: &Submission,
+    id: SequenceId,
+    input: &ChoiceInput,
+) -> SequenceRequest {
     let mut sampling = submission.sampling.clone();
     sampling.seed = sampling.seed.wrapping_add(u64::from(input.choice));
     let mut stop = submission.stop.clone();
-    stop.max_tokens = stop.max_tokens.saturating_sub(input.num_output_tokens).max(1);
+    stop.max_tokens = stop
+        .max_tokens
+        .saturating_sub(input.num_output_tokens)
+        .max(1);
     SequenceRequest {
         id,
         prompt: input.tokens.clone(),

@@ -1,23 +1,17 @@
 //! Starts and stops the engine thread. A thread cannot be killed, so a hung one is abandoned.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
-use std::sync::mpsc::Receiver;
-use std::sync::mpsc::RecvTimeoutError;
-use std::sync::mpsc::SyncSender;
-use std::sync::mpsc::sync_channel;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::Duration;
 
 use starling_engine::stall::CHECK_INTERVAL;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::{EngineArgs, run};
 use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::watchdog::Watchdog;
 use crate::worker::context::MAX_ENGINES;
-use super::EngineArgs;
-use super::run;
 
 /// How long a stopping thread may take to finish its step and flush the disk tier.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
@@ -34,21 +28,38 @@ pub(crate) struct EngineThread {
 
 impl EngineThread {
     /// Starts the thread, named `engine-N`. The engine is built once one of `slots` is free.
-    pub(crate) fn start(args: EngineArgs, wake: SyncSender<EngineCommand>, slots: Arc<Semaphore>) -> std::io::Result<Self> {
+    pub(crate) fn start(
+        args: EngineArgs,
+        wake: SyncSender<EngineCommand>,
+        slots: Arc<Semaphore>,
+    ) -> std::io::Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         let (running, exited) = sync_channel(0);
-        let handle = Self { stop: stop.clone(), wake, watchdog: args.watchdog.clone(), exited };
-        std::thread::Builder::new().name(format!("engine-{}", args.worker.index)).spawn(move || {
-            let _running = running;
-            let Some(_slot) = acquire_slot(&args, &slots, &stop) else { return };
-            run(args, &stop);
-        })?;
+        let handle = Self {
+            stop: stop.clone(),
+            wake,
+            watchdog: args.watchdog.clone(),
+            exited,
+        };
+        std::thread::Builder::new()
+            .name(format!("engine-{}", args.worker.index))
+            .spawn(move || {
+                let _running = running;
+                let Some(_slot) = acquire_slot(&args, &slots, &stop) else {
+                    return;
+                };
+                run(args, &stop);
+            })?;
         Ok(handle)
     }
 }
 
 /// Waits for a free engine slot. Returns `None` if the worker stops first.
-fn acquire_slot(args: &EngineArgs, slots: &Arc<Semaphore>, stop: &AtomicBool) -> Option<OwnedSemaphorePermit> {
+fn acquire_slot(
+    args: &EngineArgs,
+    slots: &Arc<Semaphore>,
+    stop: &AtomicBool,
+) -> Option<OwnedSemaphorePermit> {
     if slots.available_permits() == 0 {
         tracing::error!(worker = %args.worker, "{MAX_ENGINES} engine threads are hung; restart the process");
     }
@@ -67,8 +78,12 @@ impl Drop for EngineThread {
         self.stop.store(true, Ordering::Release);
         // A full channel also wakes the thread; a closed one means the thread has exited.
         self.wake.try_send(EngineCommand::Wake).ok();
-        if self.watchdog.is_stalled() || self.exited.recv_timeout(STOP_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
-            tracing::warn!("abandoning an unresponsive engine thread; its memory is released when the thread exits");
+        if self.watchdog.is_stalled()
+            || self.exited.recv_timeout(STOP_TIMEOUT) == Err(RecvTimeoutError::Timeout)
+        {
+            tracing::warn!(
+                "abandoning an unresponsive engine thread; its memory is released when the thread exits"
+            );
         }
     }
 }

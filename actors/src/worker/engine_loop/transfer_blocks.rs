@@ -4,13 +4,10 @@ use std::sync::Arc;
 
 use starling_engine::Engine;
 
-use crate::engine_handle::blocks::BlockGuard;
-use crate::engine_handle::blocks::BlockReleaser;
-use crate::engine_handle::command::BlockImport;
-use crate::engine_handle::command::PinnedBlocks;
-use crate::engine_handle::command::BlockReservation;
-use crate::engine_handle::command::ReserveRequest;
-use crate::engine_handle::command::PrefixWatch;
+use crate::engine_handle::blocks::{BlockGuard, BlockReleaser};
+use crate::engine_handle::command::{
+    BlockImport, BlockReservation, PinnedBlocks, PrefixWatch, ReserveRequest,
+};
 use crate::engine_handle::request::RequestKey;
 
 /// Tracks the prefixes being pinned for transfer.
@@ -22,7 +19,10 @@ pub(crate) struct TransferBlocks {
 
 impl TransferBlocks {
     pub(crate) fn new(release_queue: Arc<BlockReleaser>) -> Self {
-        Self { release_queue, watches: Vec::new() }
+        Self {
+            release_queue,
+            watches: Vec::new(),
+        }
     }
 
     /// Returns released blocks to the engine's pool.
@@ -38,7 +38,11 @@ impl TransferBlocks {
     }
 
     /// Pins newly available blocks of each watched prefix.
-    pub(crate) fn pin_ready_blocks(&mut self, engine: &mut dyn Engine, is_running: impl Fn(RequestKey) -> bool) {
+    pub(crate) fn pin_ready_blocks(
+        &mut self,
+        engine: &mut dyn Engine,
+        is_running: impl Fn(RequestKey) -> bool,
+    ) {
         let release_queue = &self.release_queue;
         self.watches.retain_mut(|watch| {
             if watch.pinned_tx.is_closed() {
@@ -46,22 +50,38 @@ impl TransferBlocks {
             }
             let slots = engine.pin_prefix(&watch.hashes, &watch.tokens, watch.num_pinned);
             watch.num_pinned += slots.len();
-            let is_last = watch.num_pinned == watch.hashes.len() || !watch.prefill.is_some_and(&is_running);
+            let is_last =
+                watch.num_pinned == watch.hashes.len() || !watch.prefill.is_some_and(&is_running);
             if slots.is_empty() && !is_last {
                 return true;
             }
             // The channel cannot be full. If it is closed, the dropped guard unpins the blocks.
-            watch.pinned_tx.try_send(PinnedBlocks { pins: BlockGuard::new(slots, release_queue), is_last }).is_ok() && !is_last
+            watch
+                .pinned_tx
+                .try_send(PinnedBlocks {
+                    pins: BlockGuard::new(slots, release_queue),
+                    is_last,
+                })
+                .is_ok()
+                && !is_last
         });
     }
 
     /// Pins the cached part of a prefix and reserves blocks for the rest.
     pub(crate) fn reserve(&self, engine: &mut dyn Engine, request: ReserveRequest) {
-        let cached = BlockGuard::new(engine.pin_prefix(&request.hashes, &request.tokens, 0), &self.release_queue);
+        let cached = BlockGuard::new(
+            engine.pin_prefix(&request.hashes, &request.tokens, 0),
+            &self.release_queue,
+        );
         let missing = request.hashes.len() - cached.slots().len();
-        let reserved = engine.reserve(missing + request.extra).map(|slots| BlockGuard::new(slots, &self.release_queue));
+        let reserved = engine
+            .reserve(missing + request.extra)
+            .map(|slots| BlockGuard::new(slots, &self.release_queue));
         // If the caller was canceled, the dropped guards release the blocks.
-        request.reply.send(reserved.map(|reserved| BlockReservation { cached, reserved })).ok();
+        request
+            .reply
+            .send(reserved.map(|reserved| BlockReservation { cached, reserved }))
+            .ok();
     }
 
     /// Adds received blocks to the prefix cache.
@@ -69,8 +89,10 @@ impl TransferBlocks {
         if let Some(received) = import.received.take() {
             let slots = received.into_slots();
             // A partial block cannot be cached.
-            let num_full = import.tokens.len() / (engine.capabilities().card.block_size as usize).max(1);
-            let (full_slots, partial_slots) = slots.split_at(slots.len().min(num_full.saturating_sub(import.first_block)));
+            let num_full =
+                import.tokens.len() / (engine.capabilities().card.block_size as usize).max(1);
+            let (full_slots, partial_slots) =
+                slots.split_at(slots.len().min(num_full.saturating_sub(import.first_block)));
             engine.commit_blocks(import.seed, &import.tokens, import.first_block, full_slots);
             engine.release_blocks(partial_slots);
         }

@@ -7,29 +7,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
-use starling_cluster::transport::stream::IncomingStream;
-use starling_cluster::transport::stream::StreamHandler;
-use starling_cluster::transport::stream::StreamRx;
-use starling_cluster::transport::stream::StreamTx;
+use starling_cluster::transport::stream::{
+    IncomingStream, RpcError, RpcErrorKind, StreamHandler, StreamRx, StreamTx,
+};
 use starling_protocol::load::LoadReport;
 use starling_protocol::worker_events::WorkerEvent;
-use tokio::sync::mpsc;
-use tokio::sync::oneshot;
-use tokio::sync::watch;
-use tokio::time::Instant;
-use tokio::time::MissedTickBehavior;
-use tokio::time::interval_at;
-use tokio::time::timeout;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 
-use crate::engine_handle::command::EngineCommand;
-use crate::engine_handle::command::SubscriberChannel;
-use crate::engine_handle::command::SubscriberId;
+use crate::engine_handle::command::{EngineCommand, SubscriberChannel, SubscriberId};
 use crate::engine_handle::handle::EngineHandle;
 use crate::worker::context::WorkerContext;
-use crate::worker::errors::overloaded;
-use crate::worker::errors::restarting;
+use crate::worker::errors::{overloaded, restarting};
 use crate::worker::kv_event_publisher::encode;
 
 /// The engine thread handles subscriptions only between steps.
@@ -44,10 +33,19 @@ impl StreamHandler for KvEventsHandler {
             match subscribe(&shared, &incoming.body).await {
                 Err(error) => incoming.acceptor.reject(error),
                 Ok((engine, (id, queue))) => {
-                    let Some((tx, rx)) = incoming.acceptor.accept(Bytes::new()) else { return };
+                    let Some((tx, rx)) = incoming.acceptor.accept(Bytes::new()) else {
+                        return;
+                    };
                     let tasks = engine.tasks.clone();
                     // If the worker has stopped, the stream breaks and the indexer resubscribes.
-                    tasks.spawn(forward_events(Subscription { id, queue, tx, rx, engine, shared }));
+                    tasks.spawn(forward_events(Subscription {
+                        id,
+                        queue,
+                        tx,
+                        rx,
+                        engine,
+                        shared,
+                    }));
                 }
             }
         }
@@ -55,13 +53,22 @@ impl StreamHandler for KvEventsHandler {
     }
 }
 
-async fn subscribe(shared: &WorkerContext, body: &[u8]) -> Result<(Arc<EngineHandle>, SubscriberChannel), RpcError> {
+async fn subscribe(
+    shared: &WorkerContext,
+    body: &[u8],
+) -> Result<(Arc<EngineHandle>, SubscriberChannel), RpcError> {
     // Routers of other releases may send missing or unknown options; default to plain events.
     let options = rmp_serde::from_slice(body).unwrap_or_default();
     let engine = shared.engine_handle.get().ok_or_else(restarting)?;
     let (reply, response) = oneshot::channel();
-    engine.commands.try_send(EngineCommand::Subscribe(options, reply)).map_err(|_| restarting())?;
-    let queue = timeout(SUBSCRIBE_TIMEOUT, response).await.map_err(|_| restarting())?.map_err(|_| restarting())?;
+    engine
+        .commands
+        .try_send(EngineCommand::Subscribe(options, reply))
+        .map_err(|_| restarting())?;
+    let queue = timeout(SUBSCRIBE_TIMEOUT, response)
+        .await
+        .map_err(|_| restarting())?
+        .map_err(|_| restarting())?;
     let queue = queue.ok_or_else(|| overloaded("too many subscribers"))?;
     Ok((engine, queue))
 }
@@ -82,7 +89,14 @@ pub(crate) struct Subscription {
 /// Forwards KV events and load reports until the subscriber disconnects or lags, or the engine
 /// stops.
 pub(crate) async fn forward_events(subscription: Subscription) {
-    let Subscription { id, mut queue, tx, mut rx, engine, shared } = subscription;
+    let Subscription {
+        id,
+        mut queue,
+        tx,
+        mut rx,
+        engine,
+        shared,
+    } = subscription;
     let mut listening = true;
     let mut load = engine.load.clone();
     load.mark_changed();
@@ -129,14 +143,23 @@ pub(crate) async fn forward_events(subscription: Subscription) {
 fn handle_resync_request(engine: &EngineHandle, id: SubscriberId, frame: &[u8]) {
     match rmp_serde::from_slice(frame) {
         // If the channel is full, the next digest mismatch triggers a retry.
-        Ok(request) => drop(engine.commands.try_send(EngineCommand::ResyncBuckets(id, request))),
+        Ok(request) => drop(
+            engine
+                .commands
+                .try_send(EngineCommand::ResyncBuckets(id, request)),
+        ),
         Err(error) => tracing::debug!(%error, "ignoring unknown subscriber request"),
     }
 }
 
-fn encode_load_report(load: &mut watch::Receiver<LoadReport>, engine: &Arc<EngineHandle>, shared: &WorkerContext) -> Bytes {
+fn encode_load_report(
+    load: &mut watch::Receiver<LoadReport>,
+    engine: &Arc<EngineHandle>,
+    shared: &WorkerContext,
+) -> Bytes {
     let mut report = load.borrow_and_update().clone();
-    report.heartbeat_age_ms = u64::try_from(engine.watchdog.time_since_progress().as_millis()).unwrap_or(u64::MAX);
+    report.heartbeat_age_ms =
+        u64::try_from(engine.watchdog.time_since_progress().as_millis()).unwrap_or(u64::MAX);
     if let Some(kv) = shared.connector(engine) {
         report.transfer_rate = kv.link_estimate();
     }

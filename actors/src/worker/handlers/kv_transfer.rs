@@ -6,19 +6,12 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
-use starling_cluster::transport::stream::IncomingStream;
-use starling_cluster::transport::stream::StreamHandler;
+use starling_cluster::transport::stream::{IncomingStream, RpcError, RpcErrorKind, StreamHandler};
 use starling_metrics::Metric;
 
-use crate::transfer::ProducerTask;
-use crate::transfer::KvTransferRequest;
-use crate::transfer::serve_lease;
-use crate::worker::context::InFlightGuard;
-use crate::worker::context::WorkerContext;
-use crate::worker::errors::draining;
-use crate::worker::errors::restarting;
+use crate::transfer::{KvTransferRequest, ProducerTask, serve_lease};
+use crate::worker::context::{InFlightGuard, WorkerContext};
+use crate::worker::errors::{draining, restarting};
 use crate::worker::structured_output::compile_grammar;
 
 pub(crate) struct KvTransferHandler(pub(crate) Arc<WorkerContext>);
@@ -50,18 +43,38 @@ impl StreamHandler for KvTransferHandler {
     }
 }
 
-async fn admit(shared: &Arc<WorkerContext>, body: &[u8]) -> Result<(ProducerTask, Option<InFlightGuard>, Bytes), RpcError> {
-    let request: KvTransferRequest = rmp_serde::from_slice(body)
-        .map_err(|error| RpcError::new(RpcErrorKind::Invalid, format!("failed to decode KV transfer request: {error}")))?;
+async fn admit(
+    shared: &Arc<WorkerContext>,
+    body: &[u8],
+) -> Result<(ProducerTask, Option<InFlightGuard>, Bytes), RpcError> {
+    let request: KvTransferRequest = rmp_serde::from_slice(body).map_err(|error| {
+        RpcError::new(
+            RpcErrorKind::Invalid,
+            format!("failed to decode KV transfer request: {error}"),
+        )
+    })?;
     let engine = shared.engine_handle.get().ok_or_else(restarting)?;
-    let kv = shared.connector(&engine).ok_or_else(|| RpcError::new(RpcErrorKind::Unavailable, "KV transfer is unavailable on this worker"))?;
-    let is_resumed = request.migrating_attempt.is_none() && !request.spec.partial_outputs.is_empty();
+    let kv = shared.connector(&engine).ok_or_else(|| {
+        RpcError::new(
+            RpcErrorKind::Unavailable,
+            "KV transfer is unavailable on this worker",
+        )
+    })?;
+    let is_resumed =
+        request.migrating_attempt.is_none() && !request.spec.partial_outputs.is_empty();
     // Only remote prefill is limited to one choice.
-    if (request.run_prefill && request.spec.choices != 1) || is_resumed || !shared.serves(&request.spec) {
-        return Err(RpcError::new(RpcErrorKind::Invalid, "KV transfer requires a matching model, a new or migrating request, and n=1 for prefill"));
+    if (request.run_prefill && request.spec.choices != 1)
+        || is_resumed
+        || !shared.serves(&request.spec)
+    {
+        return Err(RpcError::new(
+            RpcErrorKind::Invalid,
+            "KV transfer requires a matching model, a new or migrating request, and n=1 for prefill",
+        ));
     }
     // A drain must wait for prefills and migrations to reach their consumer.
-    let in_flight = (request.run_prefill || request.migrating_attempt.is_some()).then(|| InFlightGuard::new(shared));
+    let in_flight = (request.run_prefill || request.migrating_attempt.is_some())
+        .then(|| InFlightGuard::new(shared));
     if request.run_prefill && shared.draining.load(Ordering::SeqCst) {
         return Err(draining(shared));
     }

@@ -1,6 +1,6 @@
 //! Handlers for a worker's stream endpoints.
 
+pub(crate) mod generate;
 pub(crate) mod kv_events;
 pub(crate) mod kv_transfer;
 pub(crate) mod response_stream;
-pub(crate) mod generate;

@@ -8,29 +8,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::Serialize;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
-use starling_cluster::transport::stream::StreamRx;
-use starling_cluster::transport::stream::StreamTx;
-use starling_protocol::generate::NO_DEADLINE;
-use starling_protocol::generate::MigrationEvent;
-use tokio::sync::mpsc;
-use tokio::sync::watch;
-use tokio::time::Instant;
-use tokio::time::MissedTickBehavior;
-use tokio::time::interval_at;
-use tokio::time::sleep_until;
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind, StreamRx, StreamTx};
+use starling_protocol::generate::{MigrationEvent, NO_DEADLINE};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until};
 
 use crate::engine_handle::handle::CancelGuard;
 use crate::engine_handle::migration::ActiveRequestGuard;
 use crate::engine_handle::request::RequestOutput;
-use crate::worker::context::InFlightGuard;
-use crate::worker::context::WorkerContext;
+use crate::worker::context::{InFlightGuard, WorkerContext};
 
 /// Must be well below the client's inactivity timeout.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
-const WORKER_STOPPED_MESSAGE: &str = "worker stopped before completing the response: it is shutting down or restarting";
+const WORKER_STOPPED_MESSAGE: &str =
+    "worker stopped before completing the response: it is shutting down or restarting";
 
 /// Fails the stream with `Unavailable` if dropped before `end` is called.
 #[derive(Debug)]
@@ -53,7 +45,10 @@ impl StreamTxGuard {
 impl Drop for StreamTxGuard {
     fn drop(&mut self) {
         if let Some(tx) = self.0.take() {
-            tx.fail(RpcError::new(RpcErrorKind::Unavailable, WORKER_STOPPED_MESSAGE));
+            tx.fail(RpcError::new(
+                RpcErrorKind::Unavailable,
+                WORKER_STOPPED_MESSAGE,
+            ));
         }
     }
 }
@@ -71,14 +66,25 @@ pub(crate) struct MigrationTrigger {
 
 impl MigrationTrigger {
     pub(crate) fn new(shared: &WorkerContext) -> Self {
-        Self { should_migrate: shared.should_migrate.subscribe(), backoff: INITIAL_MIGRATION_BACKOFF, next_at: Instant::now() }
+        Self {
+            should_migrate: shared.should_migrate.subscribe(),
+            backoff: INITIAL_MIGRATION_BACKOFF,
+            next_at: Instant::now(),
+        }
     }
 
     /// Resolves when the next migration request is due, or never if `trigger` is `None`. Cancel
     /// safe.
     async fn wait(trigger: &mut Option<Self>) {
-        let Some(trigger) = trigger else { return std::future::pending().await };
-        if trigger.should_migrate.wait_for(|should_migrate| *should_migrate).await.is_err() {
+        let Some(trigger) = trigger else {
+            return std::future::pending().await;
+        };
+        if trigger
+            .should_migrate
+            .wait_for(|should_migrate| *should_migrate)
+            .await
+            .is_err()
+        {
             return std::future::pending().await;
         }
         sleep_until(trigger.next_at).await;
@@ -102,7 +108,15 @@ pub(crate) struct RequestStream {
 
 /// Forwards outputs until the request ends, the client disconnects or the deadline passes.
 pub(crate) async fn forward_outputs(stream: RequestStream) {
-    let RequestStream { mut outbox, tx, rx, mut cancel, in_flight, deadline, migration } = stream;
+    let RequestStream {
+        mut outbox,
+        tx,
+        rx,
+        mut cancel,
+        in_flight,
+        deadline,
+        migration,
+    } = stream;
     let (mut trigger, registration) = migration.unzip();
     let Some(sender) = tx.0.as_ref() else { return };
     let expiry = sleep_until(deadline.unwrap_or_else(|| Instant::now() + NO_DEADLINE));
@@ -162,9 +176,12 @@ pub(crate) async fn forward_outputs(stream: RequestStream) {
 
 /// Sends one frame. `Err` holds the error, if any, with which to end the stream.
 async fn send(tx: &StreamTx, frame: &impl Serialize) -> Result<(), Option<RpcError>> {
-    let bytes = rmp_serde::to_vec(frame)
-        .map_err(|error| Some(RpcError::new(RpcErrorKind::Internal, format!("failed to encode frame: {error}"))))?;
+    let bytes = rmp_serde::to_vec(frame).map_err(|error| {
+        Some(RpcError::new(
+            RpcErrorKind::Internal,
+            format!("failed to encode frame: {error}"),
+        ))
+    })?;
     // A send fails only on disconnect or deadline expiry, which the client already knows about.
     tx.send(bytes.into()).await.map_err(|_| None)
 }
-

@@ -10,39 +10,21 @@ use std::sync::mpsc::TrySendError;
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use starling_cluster::transport::stream::Context;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
-use starling_ids::BlockHash;
-use starling_ids::TokenId;
-use starling_kv::hash::HashSeed;
-use starling_kv::hash::block_hashes;
+use starling_cluster::transport::stream::{Context, RpcError, RpcErrorKind};
+use starling_ids::{BlockHash, TokenId};
+use starling_kv::hash::{HashSeed, block_hashes};
 use starling_protocol::disagg::KvSource;
-use starling_protocol::generate::GenerateSpec;
-use starling_protocol::generate::MigrationSource;
-use tokio::sync::mpsc;
-use tokio::sync::oneshot;
+use starling_protocol::generate::{GenerateSpec, MigrationSource};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use crate::engine_handle::command::BlockImport;
-use crate::engine_handle::command::EngineCommand;
-use crate::engine_handle::command::BlockReservation;
+use crate::engine_handle::command::{BlockImport, BlockReservation, EngineCommand};
 use crate::engine_handle::handle::EngineHandle;
-use crate::engine_handle::migration::PendingMigrationGuard;
-use crate::engine_handle::migration::MigratedBlocks;
-use crate::engine_handle::migration::InboundMigration;
-use crate::engine_handle::request::ChoiceInput;
-use crate::engine_handle::request::RequestOutput;
-use crate::engine_handle::request::RequestKey;
-use crate::engine_handle::request::Submission;
-use crate::transfer::LeaseOutcome;
-use crate::transfer::PullEvent;
-use crate::transfer::KvConnector;
-use crate::transfer::PullRequest;
-use crate::transfer::pull_blocks;
+use crate::engine_handle::migration::{InboundMigration, MigratedBlocks, PendingMigrationGuard};
+use crate::engine_handle::request::{ChoiceInput, RequestKey, RequestOutput, Submission};
+use crate::transfer::{KvConnector, LeaseOutcome, PullEvent, PullRequest, pull_blocks};
 use crate::worker::context::WorkerContext;
-use crate::worker::errors::unavailable;
-use crate::worker::errors::admission_error;
+use crate::worker::errors::{admission_error, unavailable};
 
 /// Headroom for blocks filled during pre-copy. A sequence that would exceed it cuts over early.
 const EXTRA_BLOCKS: usize = 6;
@@ -92,26 +74,49 @@ pub(crate) async fn run(request: MigratingRequest) {
 /// Pulls all unfinished choices, which cut over together.
 async fn pull_sequences(request: &MigratingRequest) -> Result<Vec<MigratedSequence>, RpcError> {
     let spec = &request.spec;
-    let unfinished: Vec<u32> = (0..spec.choices).filter(|choice| spec.choice_progress(*choice).1).collect();
+    let unfinished: Vec<u32> = (0..spec.choices)
+        .filter(|choice| spec.choice_progress(*choice).1)
+        .collect();
     if unfinished.len() > 1 {
         pull_shared_prefix(request).await;
     }
-    let sequences = try_join_all(unfinished.into_iter().map(|choice| pull_sequence(request, choice))).await?;
+    let sequences = try_join_all(
+        unfinished
+            .into_iter()
+            .map(|choice| pull_sequence(request, choice)),
+    )
+    .await?;
     let sequences: Vec<MigratedSequence> = sequences.into_iter().flatten().collect();
     if sequences.is_empty() {
-        return Err(unavailable("all choices finished on the source worker".to_owned()));
+        return Err(unavailable(
+            "all choices finished on the source worker".to_owned(),
+        ));
     }
     Ok(sequences)
 }
 
 /// Pulls the prompt blocks once for all choices, on a best-effort basis.
 async fn pull_shared_prefix(request: &MigratingRequest) -> Option<()> {
-    let MigratingRequest { shared, engine, kv, migration, spec, context, seed, .. } = request;
-    let spec = GenerateSpec { choices: 1, partial_outputs: Vec::new(), ..spec.clone() };
+    let MigratingRequest {
+        shared,
+        engine,
+        kv,
+        migration,
+        spec,
+        context,
+        seed,
+        ..
+    } = request;
+    let spec = GenerateSpec {
+        choices: 1,
+        partial_outputs: Vec::new(),
+        ..spec.clone()
+    };
     let prompt: Arc<[TokenId]> = spec.prompt.as_slice().into();
     let hashes = block_hashes(*seed, &prompt, shared.model.card().block_size as usize);
     let max_blocks = hashes.len();
-    let BlockReservation { cached, reserved } = reserve_with_retry(engine, hashes, &prompt, 0).await?;
+    let BlockReservation { cached, reserved } =
+        reserve_with_retry(engine, hashes, &prompt, 0).await?;
     if reserved.slots().is_empty() {
         return None;
     }
@@ -132,29 +137,77 @@ async fn pull_shared_prefix(request: &MigratingRequest) -> Option<()> {
         deadline: None,
     };
     let (received, _) = pull_blocks(&job, reserved, |_| {}).await;
-    let import = BlockImport { cached: Some(cached), first_block, received, seed: *seed, tokens: prompt, submission: None };
-    engine.commands.try_send(EngineCommand::ImportBlocks(Box::new(import))).ok()
+    let import = BlockImport {
+        cached: Some(cached),
+        first_block,
+        received,
+        seed: *seed,
+        tokens: prompt,
+        submission: None,
+    };
+    engine
+        .commands
+        .try_send(EngineCommand::ImportBlocks(Box::new(import)))
+        .ok()
 }
 
 fn kv_source(migration: &MigrationSource, blocks: usize) -> KvSource {
     let worker = migration.worker.clone();
     let incarnation = migration.incarnation;
     let blocks = u32::try_from(blocks).unwrap_or(u32::MAX);
-    KvSource { worker, incarnation, compute: false, blocks, host: 0, disk: 0, reading_ms: 0 }
+    KvSource {
+        worker,
+        incarnation,
+        compute: false,
+        blocks,
+        host: 0,
+        disk: 0,
+        reading_ms: 0,
+    }
 }
 
 /// Pulls one choice. Returns `None` if it finished on the source.
-async fn pull_sequence(request: &MigratingRequest, choice: u32) -> Result<Option<MigratedSequence>, RpcError> {
-    let MigratingRequest { shared, engine, kv, migration, spec, context, .. } = request;
-    let known_tokens: Arc<[TokenId]> = [&spec.prompt, spec.choice_progress(choice).0].concat().into();
-    let hashes = block_hashes(request.seed, &known_tokens, shared.model.card().block_size as usize);
+async fn pull_sequence(
+    request: &MigratingRequest,
+    choice: u32,
+) -> Result<Option<MigratedSequence>, RpcError> {
+    let MigratingRequest {
+        shared,
+        engine,
+        kv,
+        migration,
+        spec,
+        context,
+        ..
+    } = request;
+    let known_tokens: Arc<[TokenId]> = [&spec.prompt, spec.choice_progress(choice).0]
+        .concat()
+        .into();
+    let hashes = block_hashes(
+        request.seed,
+        &known_tokens,
+        shared.model.card().block_size as usize,
+    );
     let max_blocks = hashes.len() + EXTRA_BLOCKS;
     let BlockReservation { cached, reserved } =
-        reserve_with_retry(engine, hashes, &known_tokens, EXTRA_BLOCKS).await.ok_or_else(|| unavailable("not enough free KV blocks for migration".to_owned()))?;
+        reserve_with_retry(engine, hashes, &known_tokens, EXTRA_BLOCKS)
+            .await
+            .ok_or_else(|| unavailable("not enough free KV blocks for migration".to_owned()))?;
     let source = kv_source(migration, max_blocks);
     let first_block = cached.slots().len();
     let migrating_attempt = Some(migration.attempt);
-    let job = PullRequest { mesh: &shared.mesh, kv, source: &source, spec, context, first_block, max_blocks, migrating_attempt, choice, deadline: None };
+    let job = PullRequest {
+        mesh: &shared.mesh,
+        kv,
+        source: &source,
+        spec,
+        context,
+        first_block,
+        max_blocks,
+        migrating_attempt,
+        choice,
+        deadline: None,
+    };
     let mut cutover = None;
     let mut pending = None::<PendingMigrationGuard>;
     let mut finished = false;
@@ -173,23 +226,47 @@ async fn pull_sequence(request: &MigratingRequest, choice: u32) -> Result<Option
         return Ok(None);
     }
     let Some((tokens, num_computed_tokens, paused_at)) = cutover else {
-        return Err(unavailable(format!("migration ended before cutover: {}", outcome.label())));
+        return Err(unavailable(format!(
+            "migration ended before cutover: {}",
+            outcome.label()
+        )));
     };
     if outcome != LeaseOutcome::Complete {
         tracing::info!(request = %context.request, source = %migration.worker, outcome = outcome.label(), "KV migration incomplete; recomputing missing blocks");
     }
     if !tokens.starts_with(&known_tokens) {
-        return Err(RpcError::new(RpcErrorKind::Internal, "migrated tokens do not match the request"));
+        return Err(RpcError::new(
+            RpcErrorKind::Internal,
+            "migrated tokens do not match the request",
+        ));
     }
     tracing::debug!(request = %context.request, paused = ?paused_at.elapsed(), "received final blocks of migrating sequence");
-    Ok(Some(MigratedSequence { choice, tokens, migrated_blocks: MigratedBlocks { cached, received, num_computed_tokens }, paused_at, pending }))
+    Ok(Some(MigratedSequence {
+        choice,
+        tokens,
+        migrated_blocks: MigratedBlocks {
+            cached,
+            received,
+            num_computed_tokens,
+        },
+        paused_at,
+        pending,
+    }))
 }
 
 /// Retries because concurrent migrations release their reservations as they resume.
-async fn reserve_with_retry(engine: &EngineHandle, hashes: Vec<BlockHash>, tokens: &Arc<[TokenId]>, extra: usize) -> Option<BlockReservation> {
+async fn reserve_with_retry(
+    engine: &EngineHandle,
+    hashes: Vec<BlockHash>,
+    tokens: &Arc<[TokenId]>,
+    extra: usize,
+) -> Option<BlockReservation> {
     let deadline = Instant::now() + RESERVE_TIMEOUT;
     loop {
-        let reservation = engine.reserve_blocks(hashes.clone(), tokens.clone(), extra).await.ok()?;
+        let reservation = engine
+            .reserve_blocks(hashes.clone(), tokens.clone(), extra)
+            .await
+            .ok()?;
         if reservation.is_some() || Instant::now() >= deadline {
             return reservation;
         }
@@ -198,21 +275,42 @@ async fn reserve_with_retry(engine: &EngineHandle, hashes: Vec<BlockHash>, token
 }
 
 /// Submits the migrated sequences to the engine.
-async fn resume(request: MigratingRequest, sequences: Vec<MigratedSequence>) -> Result<(), RpcError> {
-    let MigratingRequest { engine, spec, context, seed, key, outbox, .. } = request;
+async fn resume(
+    request: MigratingRequest,
+    sequences: Vec<MigratedSequence>,
+) -> Result<(), RpcError> {
+    let MigratingRequest {
+        engine,
+        spec,
+        context,
+        seed,
+        key,
+        outbox,
+        ..
+    } = request;
     let paused_at = sequences.iter().map(|sequence| sequence.paused_at).min();
     let mut choices = Vec::new();
     let mut migrated_blocks = Vec::new();
     let mut pending = Vec::new();
     for sequence in sequences {
-        let num_output_tokens = u32::try_from(sequence.tokens.len().saturating_sub(spec.prompt.len())).unwrap_or(u32::MAX);
-        choices.push(ChoiceInput { choice: sequence.choice, tokens: sequence.tokens.into(), num_output_tokens });
+        let num_output_tokens =
+            u32::try_from(sequence.tokens.len().saturating_sub(spec.prompt.len()))
+                .unwrap_or(u32::MAX);
+        choices.push(ChoiceInput {
+            choice: sequence.choice,
+            tokens: sequence.tokens.into(),
+            num_output_tokens,
+        });
         migrated_blocks.push(sequence.migrated_blocks);
         pending.extend(sequence.pending);
     }
-    let total_output_tokens = choices.iter().fold(0u32, |total_output_tokens, sequence| total_output_tokens.saturating_add(sequence.num_output_tokens));
+    let total_output_tokens = choices.iter().fold(0u32, |total_output_tokens, sequence| {
+        total_output_tokens.saturating_add(sequence.num_output_tokens)
+    });
     // The outbox capacity includes this message.
-    outbox.try_send(RequestOutput::MigratedIn(total_output_tokens)).ok();
+    outbox
+        .try_send(RequestOutput::MigratedIn(total_output_tokens))
+        .ok();
     let (admission, admission_rx) = oneshot::channel();
     let submission = Submission {
         key,
@@ -226,17 +324,27 @@ async fn resume(request: MigratingRequest, sequences: Vec<MigratedSequence>) -> 
         outbox,
         admission,
     };
-    let inbound = Box::new(InboundMigration { submission, migrated_blocks, paused_at, pending });
+    let inbound = Box::new(InboundMigration {
+        submission,
+        migrated_blocks,
+        paused_at,
+        pending,
+    });
     let starting = || unavailable("the worker is starting".to_owned());
-    engine.commands.try_send(EngineCommand::MigrateIn(inbound)).map_err(|error| match error {
-        TrySendError::Full(_) => unavailable("engine command queue is full".to_owned()),
-        TrySendError::Disconnected(_) => starting(),
-    })?;
+    engine
+        .commands
+        .try_send(EngineCommand::MigrateIn(inbound))
+        .map_err(|error| match error {
+            TrySendError::Full(_) => unavailable("engine command queue is full".to_owned()),
+            TrySendError::Disconnected(_) => starting(),
+        })?;
     match admission_rx.await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(error)) => Err(match admission_error(&error) {
             // The stream is already accepted, so report `Unavailable` to trigger failover.
-            rejection if rejection.kind == RpcErrorKind::Overloaded => unavailable(error.to_string()),
+            rejection if rejection.kind == RpcErrorKind::Overloaded => {
+                unavailable(error.to_string())
+            }
             rejection => rejection,
         }),
         Err(_) => Err(starting()),

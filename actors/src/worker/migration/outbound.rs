@@ -5,19 +5,14 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use starling_engine::Engine;
-use starling_engine::MigratedSequence;
+use starling_engine::{Engine, MigratedSequence};
 use tokio::sync::mpsc;
 
-use crate::engine_handle::blocks::BlockGuard;
-use crate::engine_handle::blocks::BlockReleaser;
-use crate::engine_handle::migration::OutboundMigration;
-use crate::engine_handle::migration::MigrationUpdate;
-use crate::engine_handle::request::RequestOutput;
-use crate::engine_handle::request::RequestKey;
+use crate::engine_handle::blocks::{BlockGuard, BlockReleaser};
+use crate::engine_handle::migration::{MigrationUpdate, OutboundMigration};
+use crate::engine_handle::request::{RequestKey, RequestOutput};
 use crate::worker::request_table::RequestTable;
 
 #[derive(Debug)]
@@ -33,20 +28,29 @@ const CUTOVER_BATCH_WINDOW: Duration = Duration::from_millis(250);
 
 impl OutboundMigrations {
     pub(crate) fn new(release_queue: Arc<BlockReleaser>) -> Self {
-        Self { release_queue, migrations: Vec::new(), batching_since: None }
+        Self {
+            release_queue,
+            migrations: Vec::new(),
+            batching_since: None,
+        }
     }
 
     /// Returns whether pending cutovers should run now. Batching lets them join the same step on
     /// the target; a sequence that arrives mid-step stays paused until the step ends.
     fn cutover_batch_ready(&mut self, now: Instant) -> bool {
-        let flags =
-            || self.migrations.iter().filter_map(|migration| migration.cutover.as_ref()).map(|requested| requested.load(Ordering::Acquire));
+        let flags = || {
+            self.migrations
+                .iter()
+                .filter_map(|migration| migration.cutover.as_ref())
+                .map(|requested| requested.load(Ordering::Acquire))
+        };
         if flags().all(|requested| !requested) {
             self.batching_since = None;
             return false;
         }
         let since = *self.batching_since.get_or_insert(now);
-        let ready = flags().all(|requested| requested) || now.saturating_duration_since(since) >= CUTOVER_BATCH_WINDOW;
+        let ready = flags().all(|requested| requested)
+            || now.saturating_duration_since(since) >= CUTOVER_BATCH_WINDOW;
         if ready {
             self.batching_since = None;
         }
@@ -58,12 +62,34 @@ impl OutboundMigrations {
     }
 
     /// Returns the requests whose unfinished choices have all requested cutover.
-    fn requests_ready_for_cutover(&self, requests: &RequestTable<mpsc::Sender<RequestOutput>>) -> Vec<RequestKey> {
-        let requested = |migration: &&OutboundMigration| migration.cutover.as_ref().is_some_and(|requested| requested.load(Ordering::Acquire));
-        let ready_choices = |key: RequestKey| self.migrations.iter().filter(requested).filter(move |migration| migration.key == key);
-        let is_running = |migration: &&OutboundMigration| requests.sequence(migration.key, migration.choice).is_some();
-        let keys = self.migrations.iter().filter(requested).map(|migration| migration.key);
-        keys.filter(|key| ready_choices(*key).filter(is_running).count() == requests.num_unfinished(*key)).collect()
+    fn requests_ready_for_cutover(
+        &self,
+        requests: &RequestTable<mpsc::Sender<RequestOutput>>,
+    ) -> Vec<RequestKey> {
+        let requested = |migration: &&OutboundMigration| {
+            migration
+                .cutover
+                .as_ref()
+                .is_some_and(|requested| requested.load(Ordering::Acquire))
+        };
+        let ready_choices = |key: RequestKey| {
+            self.migrations
+                .iter()
+                .filter(requested)
+                .filter(move |migration| migration.key == key)
+        };
+        let is_running = |migration: &&OutboundMigration| {
+            requests.sequence(migration.key, migration.choice).is_some()
+        };
+        let keys = self
+            .migrations
+            .iter()
+            .filter(requested)
+            .map(|migration| migration.key);
+        keys.filter(|key| {
+            ready_choices(*key).filter(is_running).count() == requests.num_unfinished(*key)
+        })
+        .collect()
     }
 
     /// Pins newly filled blocks and performs due cutovers. The last step's outputs must already be
@@ -74,7 +100,11 @@ impl OutboundMigrations {
         requests: &mut RequestTable<mpsc::Sender<RequestOutput>>,
         step_end: Instant,
     ) {
-        let ready_keys = if self.cutover_batch_ready(step_end) { self.requests_ready_for_cutover(requests) } else { Vec::new() };
+        let ready_keys = if self.cutover_batch_ready(step_end) {
+            self.requests_ready_for_cutover(requests)
+        } else {
+            Vec::new()
+        };
         let release_queue = &self.release_queue;
         self.migrations.retain_mut(|migration| {
             // Removing a migration closes its channel, which notifies the producer task.
@@ -90,7 +120,9 @@ impl OutboundMigrations {
             };
             let at_capacity = migration.next_block + 1 >= migration.max_blocks;
             let cut_over = match &migration.cutover {
-                Some(_) => ready_keys.contains(&key) || (at_capacity && requests.num_unfinished(key) == 1),
+                Some(_) => {
+                    ready_keys.contains(&key) || (at_capacity && requests.num_unfinished(key) == 1)
+                }
                 None => requests.num_output_tokens(key) > 0,
             };
             if at_capacity && !cut_over && migration.cutover.is_some() {
@@ -98,24 +130,43 @@ impl OutboundMigrations {
                 return false;
             }
             if cut_over {
-                let Some(exported) = engine.migrate_out(id, migration.next_block) else { return false };
+                let Some(exported) = engine.migrate_out(id, migration.next_block) else {
+                    return false;
+                };
                 if let Some(outbox) = requests.remove_sequence(key, id) {
                     outbox.try_send(RequestOutput::MigratedOut).ok();
                 }
-                let MigratedSequence { slots, tokens, num_computed_tokens } = exported;
-                let update = MigrationUpdate::Cutover { pins: BlockGuard::new(slots, release_queue), tokens, num_computed_tokens, paused_at: step_end };
+                let MigratedSequence {
+                    slots,
+                    tokens,
+                    num_computed_tokens,
+                } = exported;
+                let update = MigrationUpdate::Cutover {
+                    pins: BlockGuard::new(slots, release_queue),
+                    tokens,
+                    num_computed_tokens,
+                    paused_at: step_end,
+                };
                 // If the target has disconnected, the blocks are unpinned and the client retries
                 // the request.
                 migration.updates.try_send(update).ok();
                 return false;
             }
-            let Some(slots) = engine.pin_sequence_blocks(id, migration.next_block) else { return false };
+            let Some(slots) = engine.pin_sequence_blocks(id, migration.next_block) else {
+                return false;
+            };
             migration.next_block += slots.len();
             let initial = !std::mem::replace(&mut migration.started, true);
             if slots.is_empty() && !initial {
                 return true;
             }
-            migration.updates.try_send(MigrationUpdate::FullBlocks { pins: BlockGuard::new(slots, release_queue), initial }).is_ok()
+            migration
+                .updates
+                .try_send(MigrationUpdate::FullBlocks {
+                    pins: BlockGuard::new(slots, release_queue),
+                    initial,
+                })
+                .is_ok()
         });
     }
 }

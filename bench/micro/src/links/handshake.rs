@@ -1,18 +1,14 @@
 //! Measures full and resumed TLS handshakes between nodes.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use starling_cluster::security::Alpn;
-use starling_cluster::security::ClusterTls;
+use starling_cluster::security::{Alpn, ClusterTls};
 use starling_ids::NodeId;
-use tokio::io::AsyncReadExt;
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
-use super::workload::BoxError;
-use super::workload::cpu_ns;
 use super::mesh;
+use super::workload::{BoxError, cpu_ns};
 
 /// Time from connect to the first response byte. CPU time covers both peers.
 pub(crate) struct HandshakeTiming {
@@ -21,7 +17,9 @@ pub(crate) struct HandshakeTiming {
 }
 
 /// Returns the median timings of full and resumed handshakes.
-pub(crate) async fn measure_handshakes(samples: u32) -> Result<(HandshakeTiming, HandshakeTiming), BoxError> {
+pub(crate) async fn measure_handshakes(
+    samples: u32,
+) -> Result<(HandshakeTiming, HandshakeTiming), BoxError> {
     let server = tls("server")?;
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?;
@@ -53,7 +51,10 @@ fn tls(name: &str) -> Result<ClusterTls, BoxError> {
     Ok(ClusterTls::new(&mesh::key(), &NodeId::new(name)?)?)
 }
 
-async fn median_timing(clients: impl Iterator<Item = &ClusterTls>, address: std::net::SocketAddr) -> Result<HandshakeTiming, BoxError> {
+async fn median_timing(
+    clients: impl Iterator<Item = &ClusterTls>,
+    address: std::net::SocketAddr,
+) -> Result<HandshakeTiming, BoxError> {
     let mut wall_times = Vec::new();
     let mut cpu_times = Vec::new();
     for client in clients {
@@ -64,12 +65,17 @@ async fn median_timing(clients: impl Iterator<Item = &ClusterTls>, address: std:
         #[allow(clippy::cast_precision_loss)]
         cpu_times.push((cpu_ns(std::process::id()) - cpu) as f64 / 1e6);
     }
-    Ok(HandshakeTiming { wall_ms: crate::median(&wall_times), cpu_ms: crate::median(&cpu_times) })
+    Ok(HandshakeTiming {
+        wall_ms: crate::median(&wall_times),
+        cpu_ms: crate::median(&cpu_times),
+    })
 }
 
 async fn connect_once(client: &ClusterTls, address: std::net::SocketAddr) -> Result<(), BoxError> {
     let node = NodeId::new("server")?;
-    let mut connection = client.connect(address, Some(&node), Alpn::Link, Duration::from_secs(5)).await?;
+    let mut connection = client
+        .connect(address, Some(&node), Alpn::Link, Duration::from_secs(5))
+        .await?;
     connection.write_u8(1).await?;
     connection.flush().await?;
     connection.read_u8().await?;

@@ -1,36 +1,23 @@
 //! The `mesh` transport: streams over a link between two Starling nodes.
 
-use std::net::Ipv4Addr;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use starling_cluster::config::ClusterConfig;
-use starling_cluster::config::LinkTimeouts;
+use starling_cluster::config::{ClusterConfig, LinkTimeouts};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::security::ClusterKey;
-use starling_cluster::transport::stream::Context;
-use starling_cluster::transport::stream::IncomingStream;
-use starling_cluster::transport::stream::StreamHandler;
-use starling_cluster::transport::stream::StreamRx;
-use starling_cluster::transport::stream::StreamTx;
-use starling_ids::EndpointName;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
-use starling_ids::RequestId;
+use starling_cluster::transport::stream::{
+    Context, IncomingStream, StreamHandler, StreamRx, StreamTx,
+};
+use starling_ids::{EndpointName, Incarnation, NodeId, RequestId};
 
-use super::workload::Client;
-use super::workload::BoxError;
-use super::workload::StreamSpec;
-use super::workload::Rx;
-use super::workload::Tx;
-use super::workload::decode_spec;
-use super::workload::encode_spec;
-use super::workload::produce;
-use super::workload::wait_for;
+use super::workload::{
+    BoxError, Client, Rx, StreamSpec, Tx, decode_spec, encode_spec, produce, wait_for,
+};
 
 const TOKENS_ENDPOINT: &str = "bench/links/tokens";
 const ECHO_ENDPOINT: &str = "bench/links/echo";
@@ -46,8 +33,12 @@ struct TokenHandler;
 impl StreamHandler for TokenHandler {
     fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let Some(spec) = decode_spec(&incoming.body) else { return };
-            let Some((tx, _rx)) = incoming.acceptor.accept(Bytes::new()) else { return };
+            let Some(spec) = decode_spec(&incoming.body) else {
+                return;
+            };
+            let Some((tx, _rx)) = incoming.acceptor.accept(Bytes::new()) else {
+                return;
+            };
             produce(tx, spec).await;
         })
     }
@@ -115,8 +106,10 @@ async fn start_node(name: &str, seeds: Vec<String>) -> Result<(Mesh, TempDataDir
 /// Starts the source node.
 pub(crate) async fn serve() -> Result<(Mesh, TempDataDir), BoxError> {
     let (mesh, data_dir) = start_node(SOURCE, Vec::new()).await?;
-    mesh.endpoints().serve(EndpointName::new(TOKENS_ENDPOINT)?, Arc::new(TokenHandler));
-    mesh.endpoints().serve(EndpointName::new(ECHO_ENDPOINT)?, Arc::new(EchoHandler));
+    mesh.endpoints()
+        .serve(EndpointName::new(TOKENS_ENDPOINT)?, Arc::new(TokenHandler));
+    mesh.endpoints()
+        .serve(EndpointName::new(ECHO_ENDPOINT)?, Arc::new(EchoHandler));
     Ok((mesh, data_dir))
 }
 
@@ -134,11 +127,27 @@ impl MeshClient {
     pub(crate) async fn connect(address: SocketAddr) -> Result<Self, BoxError> {
         let (mesh, data_dir) = start_node("sink", vec![address.to_string()]).await?;
         let source = NodeId::new(SOURCE)?;
-        wait_for(|| mesh.snapshot().node(&source).is_some(), "source node is discovered").await?;
-        let incarnation = mesh.snapshot().node(&source).ok_or("source node disappeared")?.record.incarnation;
+        wait_for(
+            || mesh.snapshot().node(&source).is_some(),
+            "source node is discovered",
+        )
+        .await?;
+        let incarnation = mesh
+            .snapshot()
+            .node(&source)
+            .ok_or("source node disappeared")?
+            .record
+            .incarnation;
         let tokens = EndpointName::new(TOKENS_ENDPOINT)?;
         let echo = EndpointName::new(ECHO_ENDPOINT)?;
-        Ok(Self { mesh, source, incarnation, tokens, echo, _data_dir: Arc::new(data_dir) })
+        Ok(Self {
+            mesh,
+            source,
+            incarnation,
+            tokens,
+            echo,
+            _data_dir: Arc::new(data_dir),
+        })
     }
 
     fn context() -> Context {
@@ -151,14 +160,32 @@ impl Client for MeshClient {
 
     async fn open(&self, spec: StreamSpec) -> Result<StreamRx, BoxError> {
         let body = encode_spec(spec).into();
-        let opened = self.mesh.open(&self.source, self.incarnation, &self.tokens, Self::context(), body).await?;
+        let opened = self
+            .mesh
+            .open(
+                &self.source,
+                self.incarnation,
+                &self.tokens,
+                Self::context(),
+                body,
+            )
+            .await?;
         opened.tx.end();
         Ok(opened.rx)
     }
 
     async fn call(&self, body: Vec<u8>) -> Result<Bytes, BoxError> {
         let context = Self::context();
-        let opened = self.mesh.open(&self.source, self.incarnation, &self.echo, context, body.into()).await?;
+        let opened = self
+            .mesh
+            .open(
+                &self.source,
+                self.incarnation,
+                &self.echo,
+                context,
+                body.into(),
+            )
+            .await?;
         opened.tx.end();
         Ok(opened.reply)
     }

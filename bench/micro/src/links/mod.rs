@@ -16,36 +16,26 @@
 //! - `actors`: `ractor_cluster` casts.
 //! - `velo`: requires building `bench/peers/velo` with `CARGO_TARGET_DIR=target/peers`.
 
-mod ractor_casts;
-mod raw_tcp;
-mod workload;
-mod runner;
 mod handshake;
 mod mesh;
+mod ractor_casts;
+mod raw_tcp;
+mod runner;
+mod workload;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_cluster::security::Alpn;
-use starling_cluster::security::Connection;
-use starling_cluster::security::ClusterTls;
-use starling_ids::NodeId;
-use tokio::net::TcpListener;
-use tokio::net::TcpStream;
-
 use raw_tcp::RawTcpClient;
-use workload::SinkStats;
-pub use workload::BoxError;
-use workload::StreamSpec;
-use workload::Report;
-use workload::ChildArgs;
-use workload::combined_rss;
-use workload::measure;
-use workload::pin_to_core;
-use workload::run_sink;
-use workload::runtime;
 pub use runner::run;
+use starling_cluster::security::{Alpn, ClusterTls, Connection};
+use starling_ids::NodeId;
+use tokio::net::{TcpListener, TcpStream};
+pub use workload::BoxError;
+use workload::{
+    ChildArgs, Report, SinkStats, StreamSpec, combined_rss, measure, pin_to_core, run_sink, runtime,
+};
 
 /// Runs the source or sink process of a measurement.
 ///
@@ -119,17 +109,27 @@ async fn sink(args: ChildArgs) -> Result<Report, BoxError> {
         "mesh" => run_sink(mesh::MeshClient::connect(address).await?, args).await,
         "actors" => run_sink(ractor_casts::RactorClient::connect(address).await?, args).await,
         "tls" => {
-            let connection: Connection =
-                tls("sink")?.connect(address, None, Alpn::Link, Duration::from_secs(5)).await?;
+            let connection: Connection = tls("sink")?
+                .connect(address, None, Alpn::Link, Duration::from_secs(5))
+                .await?;
             let (reader, writer) = tokio::io::split(connection);
             run_sink(RawTcpClient::new(reader, writer), args).await
         }
         "loop" => {
             let (reader, writer) = connect_tcp(address).await?.into_split();
             let stats = SinkStats::new(args.config.streams, false);
-            let spec = StreamSpec { stream: 0, streams: args.config.streams, interval_us: 0 };
+            let spec = StreamSpec {
+                stream: 0,
+                streams: args.config.streams,
+                interval_us: 0,
+            };
             let baseline_rss = combined_rss(args.pid);
-            let counting = tokio::spawn(raw_tcp::consume_all_streams(reader, writer, spec, Arc::clone(&stats)));
+            let counting = tokio::spawn(raw_tcp::consume_all_streams(
+                reader,
+                writer,
+                spec,
+                Arc::clone(&stats),
+            ));
             let report = measure(&stats, args.config, args.pid, baseline_rss).await;
             counting.abort();
             report

@@ -8,30 +8,15 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use ractor::Actor;
-use ractor::ActorProcessingErr;
-use ractor::ActorRef;
-use ractor::Message;
-use ractor::RpcReplyPort;
-use ractor::message::BoxedDowncastErr;
-use ractor::message::SerializedMessage;
-use ractor::pg;
-use ractor_cluster::NodeServer;
-use ractor_cluster::NodeServerMessage;
-use ractor_cluster::client_connect;
-use tokio::sync::Semaphore;
-use tokio::sync::mpsc;
+use ractor::message::{BoxedDowncastErr, SerializedMessage};
+use ractor::{Actor, ActorProcessingErr, ActorRef, Message, RpcReplyPort, pg};
+use ractor_cluster::{NodeServer, NodeServerMessage, client_connect};
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 
-use super::workload::Client;
-use super::workload::BoxError;
-use super::workload::StreamSpec;
-use super::workload::Rx;
-use super::workload::Tx;
-use super::workload::decode_spec;
-use super::workload::encode_spec;
-use super::workload::produce;
-use super::workload::wait_for;
+use super::workload::{
+    BoxError, Client, Rx, StreamSpec, Tx, decode_spec, encode_spec, produce, wait_for,
+};
 
 /// Maximum unacknowledged tokens across all streams.
 const WINDOW: usize = 32 << 10;
@@ -53,8 +38,17 @@ impl Message for RawMessage {
     fn serialize(self) -> Result<SerializedMessage, BoxedDowncastErr> {
         let variant = String::new();
         match self {
-            Self::Cast(args) => Ok(SerializedMessage::Cast { variant, args, metadata: None }),
-            Self::Call(args, reply) => Ok(SerializedMessage::Call { variant, args, reply, metadata: None }),
+            Self::Cast(args) => Ok(SerializedMessage::Cast {
+                variant,
+                args,
+                metadata: None,
+            }),
+            Self::Call(args, reply) => Ok(SerializedMessage::Call {
+                variant,
+                args,
+                reply,
+                metadata: None,
+            }),
             Self::Register(..) => Err(BoxedDowncastErr),
         }
     }
@@ -70,15 +64,27 @@ impl Message for RawMessage {
 
 async fn server(name: &str) -> Result<(ActorRef<NodeServerMessage>, u16), BoxError> {
     // Find a free port first, because `NodeServer` does not report the port it binds.
-    let port = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
-    let server = NodeServer::new(port, "cookie".into(), name.into(), "localhost".into(), None, None)
-        .with_listen_addr(std::net::Ipv4Addr::LOCALHOST.into());
+    let port = std::net::TcpListener::bind("127.0.0.1:0")?
+        .local_addr()?
+        .port();
+    let server = NodeServer::new(
+        port,
+        "cookie".into(),
+        name.into(),
+        "localhost".into(),
+        None,
+        None,
+    )
+    .with_listen_addr(std::net::Ipv4Addr::LOCALHOST.into());
     let (server, _join_handle) = Actor::spawn(None, server, ()).await?;
     Ok((server, port))
 }
 
 fn first_member(group: &str) -> Option<ActorRef<RawMessage>> {
-    pg::get_members(&group.to_owned()).into_iter().next().map(ActorRef::from)
+    pg::get_members(&group.to_owned())
+        .into_iter()
+        .next()
+        .map(ActorRef::from)
 }
 
 struct Source;
@@ -93,19 +99,38 @@ impl Actor for Source {
     type State = SourceState;
     type Arguments = ();
 
-    async fn pre_start(&self, myself: ActorRef<RawMessage>, (): ()) -> Result<SourceState, ActorProcessingErr> {
+    async fn pre_start(
+        &self,
+        myself: ActorRef<RawMessage>,
+        (): (),
+    ) -> Result<SourceState, ActorProcessingErr> {
         pg::join(SOURCE.to_owned(), vec![myself.get_cell()]);
-        Ok(SourceState { tasks: JoinSet::new(), window: Arc::new(Semaphore::new(WINDOW)) })
+        Ok(SourceState {
+            tasks: JoinSet::new(),
+            window: Arc::new(Semaphore::new(WINDOW)),
+        })
     }
 
-    async fn handle(&self, _: ActorRef<RawMessage>, message: RawMessage, state: &mut SourceState) -> Result<(), ActorProcessingErr> {
+    async fn handle(
+        &self,
+        _: ActorRef<RawMessage>,
+        message: RawMessage,
+        state: &mut SourceState,
+    ) -> Result<(), ActorProcessingErr> {
         match message {
-            RawMessage::Cast(bytes) if bytes.is_empty() => state.window.add_permits(ACK_INTERVAL as usize),
+            RawMessage::Cast(bytes) if bytes.is_empty() => {
+                state.window.add_permits(ACK_INTERVAL as usize)
+            }
             RawMessage::Cast(bytes) => {
-                let (Some(spec), Some(collector)) = (decode_spec(&bytes), first_member(COLLECTOR)) else {
+                let (Some(spec), Some(collector)) = (decode_spec(&bytes), first_member(COLLECTOR))
+                else {
                     return Err("invalid stream spec or missing collector".into());
                 };
-                let sender = Sender { stream: spec.stream, collector, window: state.window.clone() };
+                let sender = Sender {
+                    stream: spec.stream,
+                    collector,
+                    window: state.window.clone(),
+                };
                 state.tasks.spawn(produce(sender, spec));
             }
             RawMessage::Call(body, reply) => reply.send(body)?,
@@ -123,7 +148,9 @@ struct Sender {
 
 impl Tx for Sender {
     async fn send(&mut self, frame: Vec<u8>) -> bool {
-        let Ok(permit) = self.window.acquire().await else { return false };
+        let Ok(permit) = self.window.acquire().await else {
+            return false;
+        };
         permit.forget();
         let mut bytes = Vec::with_capacity(4 + frame.len());
         bytes.extend_from_slice(&self.stream.to_be_bytes());
@@ -152,12 +179,21 @@ impl Actor for Collector {
     type State = CollectorState;
     type Arguments = ();
 
-    async fn pre_start(&self, myself: ActorRef<RawMessage>, (): ()) -> Result<CollectorState, ActorProcessingErr> {
+    async fn pre_start(
+        &self,
+        myself: ActorRef<RawMessage>,
+        (): (),
+    ) -> Result<CollectorState, ActorProcessingErr> {
         pg::join(COLLECTOR.to_owned(), vec![myself.get_cell()]);
         Ok(CollectorState::default())
     }
 
-    async fn handle(&self, _: ActorRef<RawMessage>, message: RawMessage, state: &mut CollectorState) -> Result<(), ActorProcessingErr> {
+    async fn handle(
+        &self,
+        _: ActorRef<RawMessage>,
+        message: RawMessage,
+        state: &mut CollectorState,
+    ) -> Result<(), ActorProcessingErr> {
         match message {
             RawMessage::Register(stream, queue) => {
                 state.streams.insert(stream, queue);
@@ -170,7 +206,9 @@ impl Actor for Collector {
                 state.unacknowledged += 1;
                 if state.unacknowledged == ACK_INTERVAL {
                     state.unacknowledged = 0;
-                    first_member(SOURCE).ok_or("no source")?.cast(RawMessage::Cast(Vec::new()))?;
+                    first_member(SOURCE)
+                        .ok_or("no source")?
+                        .cast(RawMessage::Cast(Vec::new()))?;
                 }
             }
             RawMessage::Call(..) => {}
@@ -190,7 +228,11 @@ impl RactorClient {
         let (server, _port) = server("sink").await?;
         let (collector, _join_handle) = Actor::spawn(None, Collector, ()).await?;
         client_connect(&server, address).await?;
-        wait_for(|| first_member(SOURCE).is_some(), "source actor is discovered").await?;
+        wait_for(
+            || first_member(SOURCE).is_some(),
+            "source actor is discovered",
+        )
+        .await?;
         // The source must discover the collector before the first stream opens.
         let source = first_member(SOURCE).ok_or("source actor disappeared")?;
         tokio::time::sleep(std::time::Duration::from_millis(300)).await;
@@ -203,14 +245,19 @@ impl Client for RactorClient {
 
     async fn open(&self, spec: StreamSpec) -> Result<Receiver, BoxError> {
         let (sender, receiver) = mpsc::unbounded_channel();
-        self.collector.cast(RawMessage::Register(spec.stream, sender))?;
+        self.collector
+            .cast(RawMessage::Register(spec.stream, sender))?;
         self.source.cast(RawMessage::Cast(encode_spec(spec)))?;
         Ok(Receiver(receiver))
     }
 
     async fn call(&self, body: Vec<u8>) -> Result<Bytes, BoxError> {
         let timeout = Some(std::time::Duration::from_secs(10));
-        match self.source.call(|reply| RawMessage::Call(body, reply), timeout).await? {
+        match self
+            .source
+            .call(|reply| RawMessage::Call(body, reply), timeout)
+            .await?
+        {
             ractor::rpc::CallResult::Success(reply) => Ok(reply.into()),
             other => Err(format!("{other:?}").into()),
         }

@@ -5,33 +5,17 @@
 //! cancellation, deadline or error reporting.
 
 use std::collections::HashMap;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
-use std::sync::atomic::AtomicU32;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
-use bytes::Buf;
-use bytes::BufMut;
-use bytes::Bytes;
-use bytes::BytesMut;
-use tokio::io::AsyncRead;
-use tokio::io::AsyncReadExt;
-use tokio::io::AsyncWrite;
-use tokio::io::AsyncWriteExt;
-use tokio::sync::mpsc;
-use tokio::sync::oneshot;
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::sync::{mpsc, oneshot};
 
-use super::workload::Client;
-use super::workload::SinkStats;
-use super::workload::BoxError;
-use super::workload::StreamSpec;
-use super::workload::Rx;
-use super::workload::Tx;
-use super::workload::decode_spec;
-use super::workload::encode_spec;
-use super::workload::encode_token;
-use super::workload::produce;
+use super::workload::{
+    BoxError, Client, Rx, SinkStats, StreamSpec, Tx, decode_spec, encode_spec, encode_token,
+    produce,
+};
 
 const WRITE_QUEUE_FRAMES: usize = 4096;
 const STREAM_QUEUE_FRAMES: usize = 64;
@@ -58,11 +42,19 @@ fn encode_frame(out: &mut BytesMut, stream: u32, kind: u8, payload: &[u8]) {
     out.put_slice(payload);
 }
 
-async fn write_loop(mut writer: impl AsyncWrite + Unpin, mut queue: mpsc::Receiver<OutgoingFrame>) -> std::io::Result<()> {
+async fn write_loop(
+    mut writer: impl AsyncWrite + Unpin,
+    mut queue: mpsc::Receiver<OutgoingFrame>,
+) -> std::io::Result<()> {
     let mut pending = Vec::with_capacity(1024);
     let mut out = BytesMut::with_capacity(2 * WRITE_BATCH_BYTES);
     while queue.recv_many(&mut pending, 1024).await > 0 {
-        for OutgoingFrame { stream, kind, payload } in pending.drain(..) {
+        for OutgoingFrame {
+            stream,
+            kind,
+            payload,
+        } in pending.drain(..)
+        {
             encode_frame(&mut out, stream, kind, &payload);
             if out.len() >= WRITE_BATCH_BYTES {
                 writer.write_all(&out).await?;
@@ -83,7 +75,10 @@ struct FrameReader<R> {
 
 impl<R: AsyncRead + Unpin> FrameReader<R> {
     fn new(reader: R) -> Self {
-        Self { reader, buffer: BytesMut::with_capacity(READ_BUFFER_BYTES) }
+        Self {
+            reader,
+            buffer: BytesMut::with_capacity(READ_BUFFER_BYTES),
+        }
     }
 
     /// Stream, kind and payload of the next frame; the payload is a slice of the read buffer.
@@ -122,10 +117,11 @@ pub(crate) async fn serve(
         let spec = decode_spec(&payload);
         if let Some((writer, pending)) = idle_writer.take() {
             match spec {
-                Some(spec) if kind == LOOP => {
-                    tasks.spawn(async move { produce_all_streams(writer, spec).await.unwrap_or_default() })
-                }
-                _ => tasks.spawn(async move { write_loop(writer, pending).await.unwrap_or_default() }),
+                Some(spec) if kind == LOOP => tasks.spawn(async move {
+                    produce_all_streams(writer, spec).await.unwrap_or_default()
+                }),
+                _ => tasks
+                    .spawn(async move { write_loop(writer, pending).await.unwrap_or_default() }),
             };
         }
         match (kind, spec) {
@@ -135,7 +131,11 @@ pub(crate) async fn serve(
             (CALL, _) => {
                 // Spawn one task per call, as the mesh does.
                 tasks.spawn(async move {
-                    let reply = OutgoingFrame { stream, kind: REPLY, payload: payload.to_vec() };
+                    let reply = OutgoingFrame {
+                        stream,
+                        kind: REPLY,
+                        payload: payload.to_vec(),
+                    };
                     queue.send(reply).await.unwrap_or_default();
                 });
             }
@@ -146,7 +146,10 @@ pub(crate) async fn serve(
     Ok(())
 }
 
-async fn produce_all_streams(mut writer: impl AsyncWrite + Unpin, spec: StreamSpec) -> std::io::Result<()> {
+async fn produce_all_streams(
+    mut writer: impl AsyncWrite + Unpin,
+    spec: StreamSpec,
+) -> std::io::Result<()> {
     let mut out = BytesMut::with_capacity(2 * WRITE_BATCH_BYTES);
     let mut payload = Vec::new();
     for index in 0.. {
@@ -170,7 +173,14 @@ struct Sender {
 
 impl Tx for Sender {
     async fn send(&mut self, payload: Vec<u8>) -> bool {
-        self.queue.send(OutgoingFrame { stream: self.stream, kind: DATA, payload }).await.is_ok()
+        self.queue
+            .send(OutgoingFrame {
+                stream: self.stream,
+                kind: DATA,
+                payload,
+            })
+            .await
+            .is_ok()
     }
 }
 
@@ -197,9 +207,15 @@ impl RawTcpClient {
         let table = Arc::new(Mutex::new(DispatchTable::default()));
         let shared = table.clone();
         tokio::spawn(async move {
-            dispatch(FrameReader::new(reader), &shared).await.unwrap_or_default();
+            dispatch(FrameReader::new(reader), &shared)
+                .await
+                .unwrap_or_default();
         });
-        Self { queue, table, next_call_id: Arc::default() }
+        Self {
+            queue,
+            table,
+            next_call_id: Arc::default(),
+        }
     }
 
     fn table(&self) -> std::sync::MutexGuard<'_, DispatchTable> {
@@ -207,16 +223,30 @@ impl RawTcpClient {
     }
 
     async fn send(&self, stream: u32, kind: u8, payload: Vec<u8>) -> Result<(), BoxError> {
-        self.queue.send(OutgoingFrame { stream, kind, payload }).await.map_err(|_| "connection closed".into())
+        self.queue
+            .send(OutgoingFrame {
+                stream,
+                kind,
+                payload,
+            })
+            .await
+            .map_err(|_| "connection closed".into())
     }
 }
 
-async fn dispatch(mut frames: FrameReader<impl AsyncRead + Unpin>, table: &Mutex<DispatchTable>) -> Result<(), BoxError> {
+async fn dispatch(
+    mut frames: FrameReader<impl AsyncRead + Unpin>,
+    table: &Mutex<DispatchTable>,
+) -> Result<(), BoxError> {
     // A local copy of the table avoids locking for every frame.
     let mut streams: HashMap<u32, mpsc::Sender<Bytes>> = HashMap::new();
     while let Some((stream, kind, payload)) = frames.next().await? {
         if kind == REPLY {
-            let call = table.lock().unwrap_or_else(PoisonError::into_inner).calls.remove(&stream);
+            let call = table
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .calls
+                .remove(&stream);
             if let Some(call) = call {
                 call.send(payload).unwrap_or_default();
             }
@@ -224,9 +254,18 @@ async fn dispatch(mut frames: FrameReader<impl AsyncRead + Unpin>, table: &Mutex
         }
         if !streams.contains_key(&stream) {
             let table = table.lock().unwrap_or_else(PoisonError::into_inner);
-            streams.extend(table.streams.get(&stream).map(|queue| (stream, queue.clone())));
+            streams.extend(
+                table
+                    .streams
+                    .get(&stream)
+                    .map(|queue| (stream, queue.clone())),
+            );
         }
-        streams.get(&stream).ok_or("frame for unknown stream")?.send(payload).await?;
+        streams
+            .get(&stream)
+            .ok_or("frame for unknown stream")?
+            .send(payload)
+            .await?;
     }
     Ok(())
 }

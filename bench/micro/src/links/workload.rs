@@ -3,21 +3,21 @@
 //!
 //! `bench/peers/velo` includes this file by path, so it must not depend on Starling crates.
 
-#![allow(missing_docs, unreachable_pub, dead_code, reason = "shared by two benchmark binaries")]
+#![allow(
+    missing_docs,
+    unreachable_pub,
+    dead_code,
+    reason = "shared by two benchmark binaries"
+)]
 
 use std::error::Error;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicU32;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 pub type BoxError = Box<dyn Error + Send + Sync>;
 
@@ -54,7 +54,12 @@ pub fn decode_spec(bytes: &[u8]) -> Option<StreamSpec> {
 
 /// Appends an encoded token.
 pub fn encode_token(index: u32, out: &mut Vec<u8>) {
-    let token = Token { index, id: 4_000 + index % 40_000, sent_at_ns: now_ns(), text: " token" };
+    let token = Token {
+        index,
+        id: 4_000 + index % 40_000,
+        sent_at_ns: now_ns(),
+        text: " token",
+    };
     // Writing to a `Vec` cannot fail.
     rmp_serde::encode::write(out, &token).unwrap_or_default();
 }
@@ -75,23 +80,39 @@ pub fn pin_to_core(core: usize) -> Result<(), BoxError> {
 
 /// Builds a runtime with one worker thread, since each process has one core.
 pub fn runtime() -> Result<tokio::runtime::Runtime, BoxError> {
-    Ok(tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?)
+    Ok(tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()?)
 }
 
 /// CPU time of all threads of a process so far, ns.
 #[must_use]
 pub fn cpu_ns(pid: u32) -> u64 {
-    let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
-    let times = tasks.filter_map(|task| std::fs::read_to_string(task.path().join("schedstat")).ok());
-    times.filter_map(|text| text.split(' ').next().and_then(|ns| ns.parse::<u64>().ok())).sum()
+    let tasks = std::fs::read_dir(format!("/proc/{pid}/task"))
+        .into_iter()
+        .flatten()
+        .flatten();
+    let times =
+        tasks.filter_map(|task| std::fs::read_to_string(task.path().join("schedstat")).ok());
+    times
+        .filter_map(|text| text.split(' ').next().and_then(|ns| ns.parse::<u64>().ok()))
+        .sum()
 }
 
 /// Resident memory of a process, bytes.
 #[must_use]
 pub fn rss_bytes(pid: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap_or_default();
-    line.split_whitespace().next().and_then(|kib| kib.parse::<u64>().ok()).unwrap_or(0) * 1024
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:"))
+        .unwrap_or_default();
+    line.split_whitespace()
+        .next()
+        .and_then(|kib| kib.parse::<u64>().ok())
+        .unwrap_or(0)
+        * 1024
 }
 
 /// The send half of a stream.
@@ -119,7 +140,8 @@ pub async fn produce(mut tx: impl Tx, spec: StreamSpec) {
     let mut ticks = (spec.interval_us > 0).then(|| {
         let period = Duration::from_micros(spec.interval_us);
         // Stagger streams across the period by Fibonacci hashing, independently of opening order.
-        let phase = period.mul_f64(f64::from(spec.stream.wrapping_mul(2_654_435_769)) / f64::from(u32::MAX));
+        let phase = period
+            .mul_f64(f64::from(spec.stream.wrapping_mul(2_654_435_769)) / f64::from(u32::MAX));
         let mut ticks = tokio::time::interval_at(tokio::time::Instant::now() + phase, period);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
         ticks
@@ -193,14 +215,26 @@ impl SinkStats {
     }
 
     fn reset_latencies(&self) {
-        self.latency_buckets.iter().for_each(|count| count.store(0, Relaxed));
+        self.latency_buckets
+            .iter()
+            .for_each(|count| count.store(0, Relaxed));
         self.longest_gap.store(0, Relaxed);
-        self.last_token_at.iter().for_each(|last_token_at| last_token_at.store(0, Relaxed));
+        self.last_token_at
+            .iter()
+            .for_each(|last_token_at| last_token_at.store(0, Relaxed));
     }
 
     fn percentile(&self, quantile: f64) -> f64 {
-        let counts: Vec<u64> = self.latency_buckets.iter().map(|count| u64::from(count.load(Relaxed))).collect();
-        #[allow(clippy::cast_precision_loss, clippy::cast_possible_truncation, clippy::cast_sign_loss)]
+        let counts: Vec<u64> = self
+            .latency_buckets
+            .iter()
+            .map(|count| u64::from(count.load(Relaxed)))
+            .collect();
+        #[allow(
+            clippy::cast_precision_loss,
+            clippy::cast_possible_truncation,
+            clippy::cast_sign_loss
+        )]
         let rank = (counts.iter().sum::<u64>() as f64 * quantile) as u64;
         let mut cumulative = 0;
         let found = counts.iter().position(|count| {
@@ -275,25 +309,44 @@ struct StatsSnapshot {
 impl StatsSnapshot {
     fn now(stats: &SinkStats, source_pid: u32) -> Self {
         let tokens = stats.tokens.load(Relaxed) - stats.first_stream_tokens.load(Relaxed);
-        Self { taken_at: Instant::now(), tokens, cpu: (cpu_ns(source_pid), cpu_ns(std::process::id())) }
+        Self {
+            taken_at: Instant::now(),
+            tokens,
+            cpu: (cpu_ns(source_pid), cpu_ns(std::process::id())),
+        }
     }
 }
 
 /// Opens and consumes all streams, then measures them.
-pub async fn measure_streams(client: impl Client, config: RunConfig, source_pid: u32) -> Result<Report, BoxError> {
+pub async fn measure_streams(
+    client: impl Client,
+    config: RunConfig,
+    source_pid: u32,
+) -> Result<Report, BoxError> {
     let paced = config.interval_us > 0;
     let stats = SinkStats::new(config.streams, paced);
     let baseline_rss = combined_rss(source_pid);
     let mut readers = tokio::task::JoinSet::new();
     for stream in 0..config.streams {
-        let spec = StreamSpec { stream, streams: config.streams, interval_us: config.interval_us };
+        let spec = StreamSpec {
+            stream,
+            streams: config.streams,
+            interval_us: config.interval_us,
+        };
         readers.spawn(open_and_consume(client.clone(), spec, stats.clone()));
         if stream % 256 == 255 {
-            wait_for(|| stats.opened.load(Relaxed) + 256 > stream as usize, "streams open").await?;
+            wait_for(
+                || stats.opened.load(Relaxed) + 256 > stream as usize,
+                "streams open",
+            )
+            .await?;
         }
     }
-    wait_for(|| stats.opened.load(Relaxed) + stats.failed.load(Relaxed) == config.streams as usize, "streams open")
-        .await?;
+    wait_for(
+        || stats.opened.load(Relaxed) + stats.failed.load(Relaxed) == config.streams as usize,
+        "streams open",
+    )
+    .await?;
     measure(&stats, config, source_pid, baseline_rss).await
 }
 
@@ -311,7 +364,12 @@ async fn open_and_consume(client: impl Client, spec: StreamSpec, stats: Arc<Sink
 }
 
 /// Measures streams that are already running, after a warmup.
-pub async fn measure(stats: &SinkStats, config: RunConfig, source_pid: u32, baseline_rss: f64) -> Result<Report, BoxError> {
+pub async fn measure(
+    stats: &SinkStats,
+    config: RunConfig,
+    source_pid: u32,
+    baseline_rss: f64,
+) -> Result<Report, BoxError> {
     tokio::time::sleep(config.warmup).await;
     let mut report = measure_window(stats, config, source_pid).await;
     report.baseline_rss_bytes = baseline_rss;
@@ -319,7 +377,10 @@ pub async fn measure(stats: &SinkStats, config: RunConfig, source_pid: u32, base
         let baseline_rate = report.tokens_per_s;
         stats.stall_reader.store(true, Relaxed);
         tokio::time::sleep(Duration::from_millis(300)).await;
-        report = Report { baseline_rss_bytes: baseline_rss, ..measure_window(stats, config, source_pid).await };
+        report = Report {
+            baseline_rss_bytes: baseline_rss,
+            ..measure_window(stats, config, source_pid).await
+        };
         report.retained_throughput = report.tokens_per_s / baseline_rate;
     }
     if stats.failed.load(Relaxed) > 0 {
@@ -357,7 +418,11 @@ pub fn combined_rss(source_pid: u32) -> f64 {
 }
 
 /// Measures unary latency sequentially, then throughput with 64 concurrent callers.
-pub async fn measure_calls(client: impl Client, calls: u32, source_pid: u32) -> Result<Report, BoxError> {
+pub async fn measure_calls(
+    client: impl Client,
+    calls: u32,
+    source_pid: u32,
+) -> Result<Report, BoxError> {
     let body = vec![7; 64];
     for _ in 0..calls / 10 {
         client.call(body.clone()).await?;
@@ -372,7 +437,12 @@ pub async fn measure_calls(client: impl Client, calls: u32, source_pid: u32) -> 
         }
     }
     times.sort_by(f64::total_cmp);
-    let percentile = |percent: usize| times.get(times.len() * percent / 100).copied().unwrap_or(0.0);
+    let percentile = |percent: usize| {
+        times
+            .get(times.len() * percent / 100)
+            .copied()
+            .unwrap_or(0.0)
+    };
     let start = Instant::now();
     let cpu = cpu_ns(source_pid) + cpu_ns(std::process::id());
     let mut callers = tokio::task::JoinSet::new();
@@ -440,7 +510,9 @@ impl ChildArgs {
         Ok(Self {
             transport: flag("--carrier").unwrap_or_default(),
             is_source: arguments.iter().any(|argument| argument == "source"),
-            address: flag("--address").map(|address| address.parse()).transpose()?,
+            address: flag("--address")
+                .map(|address| address.parse())
+                .transpose()?,
             pid: u32::try_from(number("--pid")?)?,
             config: RunConfig {
                 streams: u32::try_from(number("--streams")?)?,

@@ -5,7 +5,9 @@ use std::time::Duration;
 /// Returns the total CPU time of all live threads, or zero if unavailable.
 #[must_use]
 pub fn process_time() -> Duration {
-    let Ok(threads) = std::fs::read_dir("/proc/self/task") else { return Duration::ZERO };
+    let Ok(threads) = std::fs::read_dir("/proc/self/task") else {
+        return Duration::ZERO;
+    };
     let thread_time_ns = |thread: std::fs::DirEntry| {
         let text = std::fs::read_to_string(thread.path().join("schedstat")).ok()?;
         text.split(' ').next()?.parse::<u64>().ok()

@@ -5,9 +5,9 @@
 
 pub mod command;
 pub mod cpu;
-pub mod replay;
 pub mod heap;
 pub mod operation_log;
 pub mod oracle;
-pub mod starling_index;
 pub mod record;
+pub mod replay;
+pub mod starling_index;

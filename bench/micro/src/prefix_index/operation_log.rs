@@ -4,8 +4,7 @@
 //! hashes from the IDs.
 
 use std::io;
-use std::io::Read;
-use std::io::Write;
+use std::io::{Read, Write};
 use std::ops::Range;
 
 /// First bytes of a log file.
@@ -93,13 +92,22 @@ impl OperationLog {
     /// Propagates I/O errors.
     pub fn write(&self, writer: &mut impl Write) -> io::Result<()> {
         let mut write_u64 = |value: u64| writer.write_all(&value.to_le_bytes());
-        for value in [MAGIC, u64::from(self.workers), self.ops.len() as u64, self.blocks.len() as u64] {
+        for value in [
+            MAGIC,
+            u64::from(self.workers),
+            self.ops.len() as u64,
+            self.blocks.len() as u64,
+        ] {
             write_u64(value)?;
         }
         for op in &self.ops {
             let (kind, worker, parent, range) = match op {
                 Op::Find { chain } => (0, 0, None, chain),
-                Op::Store { worker, parent, chain } => (1, *worker, *parent, chain),
+                Op::Store {
+                    worker,
+                    parent,
+                    chain,
+                } => (1, *worker, *parent, chain),
                 Op::Remove { worker, blocks } => (2, *worker, None, blocks),
             };
             write_u64(kind)?;
@@ -108,7 +116,9 @@ impl OperationLog {
             write_u64(range.start as u64)?;
             write_u64(range.end as u64)?;
         }
-        self.blocks.iter().try_for_each(|block| writer.write_all(&block.to_le_bytes()))
+        self.blocks
+            .iter()
+            .try_for_each(|block| writer.write_all(&block.to_le_bytes()))
     }
 
     /// Deserializes a log written by [`Self::write`].
@@ -119,7 +129,9 @@ impl OperationLog {
         let invalid = || io::Error::new(io::ErrorKind::InvalidData, "not an operation log");
         let mut read_u64 = || {
             let mut bytes = [0; 8];
-            reader.read_exact(&mut bytes).map(|()| u64::from_le_bytes(bytes))
+            reader
+                .read_exact(&mut bytes)
+                .map(|()| u64::from_le_bytes(bytes))
         };
         let to_u32 = |value: u64| u32::try_from(value).map_err(|_| invalid());
         if read_u64()? != MAGIC {
@@ -128,7 +140,11 @@ impl OperationLog {
         let workers = to_u32(read_u64()?)?;
         let ops = read_u64()? as usize;
         let blocks = read_u64()? as usize;
-        let mut log = Self { workers, ops: Vec::with_capacity(ops), blocks: Vec::with_capacity(blocks) };
+        let mut log = Self {
+            workers,
+            ops: Vec::with_capacity(ops),
+            blocks: Vec::with_capacity(blocks),
+        };
         for _ in 0..ops {
             let kind = read_u64()?;
             let worker = to_u32(read_u64()?)?;
@@ -136,14 +152,25 @@ impl OperationLog {
             let range = read_u64()? as usize..read_u64()? as usize;
             log.ops.push(match kind {
                 0 => Op::Find { chain: range },
-                1 => Op::Store { worker, parent: u32::try_from(parent).ok(), chain: range },
-                2 => Op::Remove { worker, blocks: range },
+                1 => Op::Store {
+                    worker,
+                    parent: u32::try_from(parent).ok(),
+                    chain: range,
+                },
+                2 => Op::Remove {
+                    worker,
+                    blocks: range,
+                },
                 _ => return Err(invalid()),
             });
         }
         let mut bytes = vec![0; blocks * 4];
         reader.read_exact(&mut bytes)?;
-        log.blocks.extend(bytes.chunks_exact(4).map(|chunk| u32::from_le_bytes([chunk[0], chunk[1], chunk[2], chunk[3]])));
+        log.blocks.extend(
+            bytes
+                .chunks_exact(4)
+                .map(|chunk| u32::from_le_bytes([chunk[0], chunk[1], chunk[2], chunk[3]])),
+        );
         Ok(log)
     }
 }

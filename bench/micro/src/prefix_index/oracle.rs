@@ -2,8 +2,7 @@
 
 use std::collections::HashSet;
 
-use super::operation_log::OperationLog;
-use super::operation_log::Op;
+use super::operation_log::{Op, OperationLog};
 
 /// A naive index with one block set per worker.
 #[derive(Debug)]
@@ -15,7 +14,9 @@ impl Oracle {
     /// Creates an empty index.
     #[must_use]
     pub fn new(workers: u32) -> Self {
-        Self { worker_blocks: vec![HashSet::new(); workers as usize] }
+        Self {
+            worker_blocks: vec![HashSet::new(); workers as usize],
+        }
     }
 
     /// Applies a store or removal. Ignores lookups.
@@ -36,8 +37,17 @@ impl Oracle {
     /// Returns `(worker, matched prefix blocks)` for each worker with a match, sorted by worker.
     #[must_use]
     pub fn scores(&self, chain: &[u32]) -> Vec<(u32, u32)> {
-        let depth = |cached: &HashSet<u32>| chain.iter().take_while(|block| cached.contains(block)).count() as u32;
-        let depths = self.worker_blocks.iter().enumerate().map(|(worker, cached)| (worker as u32, depth(cached)));
+        let depth = |cached: &HashSet<u32>| {
+            chain
+                .iter()
+                .take_while(|block| cached.contains(block))
+                .count() as u32
+        };
+        let depths = self
+            .worker_blocks
+            .iter()
+            .enumerate()
+            .map(|(worker, cached)| (worker as u32, depth(cached)));
         depths.filter(|(_, depth)| *depth > 0).collect()
     }
 

@@ -4,13 +4,11 @@
 //! own threads.
 
 use std::hint::black_box;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::cpu;
 use super::heap::live_bytes;
-use super::operation_log::OperationLog;
-use super::operation_log::Op;
+use super::operation_log::{Op, OperationLog};
 use super::oracle::Oracle;
 
 /// Adapter for an index implementation.
@@ -42,7 +40,9 @@ enum PreparedOp<S: IndexUnderTest> {
 
 fn prepare_ops<S: IndexUnderTest>(index: &S, log: &OperationLog) -> Vec<PreparedOp<S>> {
     let prepare = |op: &Op| match op {
-        Op::Find { chain } => PreparedOp::Lookup(index.query(&log.blocks[chain.clone()]), chain.len()),
+        Op::Find { chain } => {
+            PreparedOp::Lookup(index.query(&log.blocks[chain.clone()]), chain.len())
+        }
         _ => PreparedOp::Event(index.event(log, op), op.len()),
     };
     log.ops.iter().map(prepare).collect()
@@ -62,7 +62,11 @@ pub struct ClosedLoopResult {
 }
 
 /// Replays the log as fast as possible, optionally skipping lookups.
-pub fn run_closed_loop<S: IndexUnderTest>(index: &mut S, log: &OperationLog, with_lookups: bool) -> ClosedLoopResult {
+pub fn run_closed_loop<S: IndexUnderTest>(
+    index: &mut S,
+    log: &OperationLog,
+    with_lookups: bool,
+) -> ClosedLoopResult {
     let operations = prepare_ops(index, log);
     let mut blocks = 0;
     let cpu = cpu::process_time();
@@ -83,7 +87,12 @@ pub fn run_closed_loop<S: IndexUnderTest>(index: &mut S, log: &OperationLog, wit
     let enqueue_time = start.elapsed();
     index.drain();
     let elapsed = start.elapsed();
-    ClosedLoopResult { blocks, elapsed, cpu: cpu::process_time().saturating_sub(cpu), enqueue_time }
+    ClosedLoopResult {
+        blocks,
+        elapsed,
+        cpu: cpu::process_time().saturating_sub(cpu),
+        enqueue_time,
+    }
 }
 
 /// Timings of a fixed-rate replay.
@@ -128,12 +137,19 @@ pub fn run_paced<S: IndexUnderTest>(index: &mut S, log: &OperationLog, rate: f64
     let drain_start = Instant::now();
     index.drain();
     lookups.sort_unstable();
-    PacedResult { lookups, lag, drain: drain_start.elapsed() }
+    PacedResult {
+        lookups,
+        lag,
+        drain: drain_start.elapsed(),
+    }
 }
 
 /// Runs all lookups against an idle index. Returns sorted latencies in nanoseconds, and the total
 /// time of a second pass.
-pub fn run_idle_lookups<S: IndexUnderTest>(index: &mut S, log: &OperationLog) -> (Vec<u64>, Duration) {
+pub fn run_idle_lookups<S: IndexUnderTest>(
+    index: &mut S,
+    log: &OperationLog,
+) -> (Vec<u64>, Duration) {
     index.drain();
     let chains = log.ops.iter().filter_map(|op| match op {
         Op::Find { chain } => Some(&log.blocks[chain.clone()]),
@@ -184,12 +200,23 @@ pub struct MemoryUsage {
 }
 
 /// Measures heap growth during a replay, including the construction of the index.
-pub fn measure_memory<S: IndexUnderTest>(make_index: impl FnOnce() -> S, log: &OperationLog) -> MemoryUsage {
+pub fn measure_memory<S: IndexUnderTest>(
+    make_index: impl FnOnce() -> S,
+    log: &OperationLog,
+) -> MemoryUsage {
     let mut oracle = Oracle::new(log.workers);
-    let first_removal = log.ops.iter().position(|op| matches!(op, Op::Remove { .. })).unwrap_or(log.ops.len());
-    log.ops[..first_removal].iter().for_each(|op| oracle.apply(log, op));
+    let first_removal = log
+        .ops
+        .iter()
+        .position(|op| matches!(op, Op::Remove { .. }))
+        .unwrap_or(log.ops.len());
+    log.ops[..first_removal]
+        .iter()
+        .for_each(|op| oracle.apply(log, op));
     let pairs_before = oracle.memberships();
-    log.ops[first_removal..].iter().for_each(|op| oracle.apply(log, op));
+    log.ops[first_removal..]
+        .iter()
+        .for_each(|op| oracle.apply(log, op));
     let pairs_after = oracle.memberships();
     drop(oracle);
     let base = live_bytes();
@@ -214,14 +241,25 @@ pub fn measure_memory<S: IndexUnderTest>(make_index: impl FnOnce() -> S, log: &O
         bytes_before = bytes_after;
     }
     let per_pair = |bytes: isize, pairs: usize| (bytes as f64 / pairs.max(1) as f64, pairs);
-    MemoryUsage { before: per_pair(bytes_before, pairs_before), after: per_pair(bytes_after, pairs_after) }
+    MemoryUsage {
+        before: per_pair(bytes_before, pairs_before),
+        after: per_pair(bytes_after, pairs_after),
+    }
 }
 
 /// Compares about `samples` lookups with the oracle. Returns the numbers of lookups checked and of
 /// mismatches.
-pub fn check<S: IndexUnderTest>(index: &mut S, log: &OperationLog, samples: usize) -> (usize, usize) {
+pub fn check<S: IndexUnderTest>(
+    index: &mut S,
+    log: &OperationLog,
+    samples: usize,
+) -> (usize, usize) {
     let mut oracle = Oracle::new(log.workers);
-    let total_lookups = log.ops.iter().filter(|op| matches!(op, Op::Find { .. })).count();
+    let total_lookups = log
+        .ops
+        .iter()
+        .filter(|op| matches!(op, Op::Find { .. }))
+        .count();
     let stride = (total_lookups / samples.max(1)).max(1);
     let mut lookups = 0;
     let mut checked = 0;

@@ -4,24 +4,15 @@
 //! benchmark.
 
 use std::sync::Arc;
-use std::sync::mpsc::Receiver;
-use std::sync::mpsc::Sender;
-use std::sync::mpsc::channel;
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 
-use starling_ids::BlockHash;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
-use starling_ids::WorkerId;
+use starling_ids::{BlockHash, Incarnation, NodeId, WorkerId};
 use starling_kv::events::KvEvent;
-use starling_kv::index::IndexLimits;
-use starling_kv::index::Overlap;
-use starling_kv::index::PrefixIndex;
+use starling_kv::index::{IndexLimits, Overlap, PrefixIndex};
 
+use super::operation_log::{Op, OperationLog, mix};
 use super::replay::IndexUnderTest;
-use super::operation_log::OperationLog;
-use super::operation_log::Op;
-use super::operation_log::mix;
 
 const INCARNATION: Incarnation = Incarnation(1);
 
@@ -50,13 +41,22 @@ impl StarlingIndex {
     /// Panics if `workers` exceeds the index's limit.
     #[must_use]
     pub fn new(workers: u32, threads: usize) -> Self {
-        let limits = IndexLimits { max_entries: usize::MAX / 2, shards: threads };
+        let limits = IndexLimits {
+            max_entries: usize::MAX / 2,
+            shards: threads,
+        };
         let index = Arc::new(PrefixIndex::new(limits));
         let node = NodeId::new("mock").expect("valid node name");
-        let worker_ids: Vec<WorkerId> =
-            (0..workers).map(|index| WorkerId { node: node.clone(), index: index as u16 }).collect();
+        let worker_ids: Vec<WorkerId> = (0..workers)
+            .map(|index| WorkerId {
+                node: node.clone(),
+                index: index as u16,
+            })
+            .collect();
         for worker_id in &worker_ids {
-            index.add_worker(worker_id.clone(), INCARNATION).expect("worker count within the index limit");
+            index
+                .add_worker(worker_id.clone(), INCARNATION)
+                .expect("worker count within the index limit");
         }
         let worker_ids = Arc::new(worker_ids);
         let mut writers = Vec::new();
@@ -66,9 +66,16 @@ impl StarlingIndex {
             let index = index.clone();
             let worker_ids = worker_ids.clone();
             writers.push(sender);
-            handles.push(std::thread::spawn(move || run_writer(&index, &worker_ids, &receiver)));
+            handles.push(std::thread::spawn(move || {
+                run_writer(&index, &worker_ids, &receiver)
+            }));
         }
-        Self { index, writers, threads: handles, overlaps: Vec::new() }
+        Self {
+            index,
+            writers,
+            threads: handles,
+            overlaps: Vec::new(),
+        }
     }
 }
 
@@ -85,7 +92,9 @@ fn run_writer(index: &PrefixIndex, worker_ids: &[WorkerId], tasks: &Receiver<Wri
     for task in tasks {
         match task {
             WriterTask::Event(worker, event) => {
-                index.apply(&worker_ids[worker as usize], INCARNATION, &event).expect("worker is registered");
+                index
+                    .apply(&worker_ids[worker as usize], INCARNATION, &event)
+                    .expect("worker is registered");
             }
             WriterTask::Flush(done) => done.send(()).expect("flush receiver dropped"),
         }
@@ -97,14 +106,31 @@ impl IndexUnderTest for StarlingIndex {
     type Query = Vec<BlockHash>;
 
     fn event(&self, log: &OperationLog, op: &Op) -> Self::Event {
-        let hashes =
-            |range: &std::ops::Range<usize>| log.blocks[range.clone()].iter().map(|block| hash(*block)).collect();
+        let hashes = |range: &std::ops::Range<usize>| {
+            log.blocks[range.clone()]
+                .iter()
+                .map(|block| hash(*block))
+                .collect()
+        };
         match op {
             Op::Find { .. } => (0, KvEvent::Removed { blocks: Vec::new() }),
-            Op::Store { worker, parent, chain } => {
-                (*worker, KvEvent::Stored { parent: parent.map(hash), blocks: hashes(chain) })
-            }
-            Op::Remove { worker, blocks } => (*worker, KvEvent::Removed { blocks: hashes(blocks) }),
+            Op::Store {
+                worker,
+                parent,
+                chain,
+            } => (
+                *worker,
+                KvEvent::Stored {
+                    parent: parent.map(hash),
+                    blocks: hashes(chain),
+                },
+            ),
+            Op::Remove { worker, blocks } => (
+                *worker,
+                KvEvent::Removed {
+                    blocks: hashes(blocks),
+                },
+            ),
         }
     }
 
@@ -119,8 +145,10 @@ impl IndexUnderTest for StarlingIndex {
 
     fn scores(&mut self, query: &Vec<BlockHash>) -> Vec<(u32, u32)> {
         let found = self.index.matches(query, usize::MAX);
-        let mut scores: Vec<(u32, u32)> =
-            found.iter().map(|found| (u32::from(found.worker.index), found.depth as u32)).collect();
+        let mut scores: Vec<(u32, u32)> = found
+            .iter()
+            .map(|found| (u32::from(found.worker.index), found.depth as u32))
+            .collect();
         scores.sort_unstable();
         scores
     }
@@ -128,14 +156,20 @@ impl IndexUnderTest for StarlingIndex {
     fn enqueue(&mut self, event: Self::Event) {
         let (worker, event) = event;
         let writer = worker as usize % self.writers.len();
-        self.writers[writer].send(WriterTask::Event(worker, event)).expect("writer thread exited");
+        self.writers[writer]
+            .send(WriterTask::Event(worker, event))
+            .expect("writer thread exited");
     }
 
     fn drain(&mut self) {
         let (sender, done) = channel();
         for writer in &self.writers {
-            writer.send(WriterTask::Flush(sender.clone())).expect("writer thread exited");
+            writer
+                .send(WriterTask::Flush(sender.clone()))
+                .expect("writer thread exited");
         }
-        self.writers.iter().for_each(|_| done.recv().expect("writer thread exited"));
+        self.writers
+            .iter()
+            .for_each(|_| done.recv().expect("writer thread exited"));
     }
 }

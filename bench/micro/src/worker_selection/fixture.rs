@@ -3,27 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_ids::BlockHash;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
-use starling_ids::RequestId;
-use starling_ids::WorkerId;
+use starling_ids::{BlockHash, Incarnation, NodeId, RequestId, WorkerId};
 use starling_kv::events::KvEvent;
-use starling_kv::hash::HashSeed;
-use starling_kv::hash::block_hashes;
-use starling_kv::index::IndexLimits;
-use starling_kv::index::PrefixIndex;
+use starling_kv::hash::{HashSeed, block_hashes};
+use starling_kv::index::{IndexLimits, PrefixIndex};
 use starling_protocol::load::StepRates;
-use starling_router::request::SchedulingRequest;
 use starling_router::core::decision::RoutingDecision;
 use starling_router::core::model_router::ModelRouter;
-use starling_router::workers::table::ReportedLoad;
-use starling_router::workers::table::WorkerLimits;
-use starling_router::workers::table::Slot;
-use starling_router::workers::table::WorkerHealth;
-use starling_router::policy::PolicyConfig;
-use starling_router::policy::PolicyName;
+use starling_router::policy::{PolicyConfig, PolicyName};
+use starling_router::request::SchedulingRequest;
 use starling_router::workers::admission::AdmissionThresholds;
+use starling_router::workers::table::{ReportedLoad, Slot, WorkerHealth, WorkerLimits};
 
 pub(super) const BLOCK_SIZE: u32 = 16;
 pub(super) const INCARNATION: Incarnation = Incarnation(1);
@@ -50,8 +40,10 @@ impl RouterFixture {
     /// index.
     pub(super) fn dynamo_workload(policy: PolicyName, workers: usize) -> Result<Self, String> {
         let mut fixture = Self::new(policy, workers, 2_048)?;
-        fixture.hits =
-            (0..workers).map(|worker| (worker, (worker % 32) as u32 * 4)).filter(|(_, hit)| *hit > 0).collect();
+        fixture.hits = (0..workers)
+            .map(|worker| (worker, (worker % 32) as u32 * 4))
+            .filter(|(_, hit)| *hit > 0)
+            .collect();
         Ok(fixture)
     }
 
@@ -65,26 +57,44 @@ impl RouterFixture {
         let index = PrefixIndex::new(IndexLimits::default());
         for number in 0..workers {
             let id = worker_id(number)?;
-            index.add_worker(id.clone(), INCARNATION).map_err(|error| error.to_string())?;
-            let unique: Vec<u32> = (0..64 * BLOCK_SIZE).map(|offset| offset + 1_000_000 + number as u32 * 7).collect();
+            index
+                .add_worker(id.clone(), INCARNATION)
+                .map_err(|error| error.to_string())?;
+            let unique: Vec<u32> = (0..64 * BLOCK_SIZE)
+                .map(|offset| offset + 1_000_000 + number as u32 * 7)
+                .collect();
             let unique = block_hashes(HashSeed(1), &unique, BLOCK_SIZE as usize);
             let cached = match distribution {
-                CacheDistribution::EightWorkers if number % (workers / 8).max(1) == 0 => 70 * (1 + number / (workers / 8).max(1)),
+                CacheDistribution::EightWorkers if number % (workers / 8).max(1) == 0 => {
+                    70 * (1 + number / (workers / 8).max(1))
+                }
                 CacheDistribution::EightWorkers => 0,
                 CacheDistribution::AllWorkers => 1 + number % 32 * 4,
             };
             let cached = fixture.hashes[..cached.min(fixture.hashes.len())].to_vec();
-            for blocks in [unique, cached].into_iter().filter(|blocks| !blocks.is_empty()) {
-                let stored = KvEvent::Stored { parent: None, blocks };
-                index.apply(&id, INCARNATION, &stored).map_err(|error| error.to_string())?;
+            for blocks in [unique, cached]
+                .into_iter()
+                .filter(|blocks| !blocks.is_empty())
+            {
+                let stored = KvEvent::Stored {
+                    parent: None,
+                    blocks,
+                };
+                index
+                    .apply(&id, INCARNATION, &stored)
+                    .map_err(|error| error.to_string())?;
             }
         }
         Ok((fixture, index))
     }
 
     /// Builds a cluster in which only one worker has spare capacity.
-    pub(super) fn saturated(policy: PolicyName, workers: usize) -> Result<(Self, PrefixIndex), String> {
-        let (mut fixture, index) = Self::with_index(policy, workers, CacheDistribution::EightWorkers)?;
+    pub(super) fn saturated(
+        policy: PolicyName,
+        workers: usize,
+    ) -> Result<(Self, PrefixIndex), String> {
+        let (mut fixture, index) =
+            Self::with_index(policy, workers, CacheDistribution::EightWorkers)?;
         for number in 0..workers {
             let load = ReportedLoad {
                 received_at: Duration::from_secs(2),
@@ -93,15 +103,26 @@ impl RouterFixture {
                 blocks_pinned: if number % 2 == 0 { 30_000 } else { 142_000 },
                 ..reported_load(number)
             };
-            fixture.router.update_load(&worker_id(number)?, INCARNATION, load);
+            fixture
+                .router
+                .update_load(&worker_id(number)?, INCARNATION, load);
         }
         Ok((fixture, index))
     }
 
     fn new(policy: PolicyName, workers: usize, tokens: u32) -> Result<Self, String> {
-        let policy = PolicyConfig::named(policy).build().map_err(|error| error.to_string())?;
-        let mut router = ModelRouter::new(policy, 7).with_thresholds(AdmissionThresholds::default());
-        let limits = WorkerLimits { max_num_seqs: 64, max_waiting: 256, max_num_batched_tokens: 2_048, kv_blocks: 131_072, ..WorkerLimits::default() };
+        let policy = PolicyConfig::named(policy)
+            .build()
+            .map_err(|error| error.to_string())?;
+        let mut router =
+            ModelRouter::new(policy, 7).with_thresholds(AdmissionThresholds::default());
+        let limits = WorkerLimits {
+            max_num_seqs: 64,
+            max_waiting: 256,
+            max_num_batched_tokens: 2_048,
+            kv_blocks: 131_072,
+            ..WorkerLimits::default()
+        };
         let labels = Arc::default();
         for number in 0..workers {
             let id = worker_id(number)?;
@@ -111,7 +132,12 @@ impl RouterFixture {
         }
         let prompt: Vec<u32> = (0..tokens).collect();
         let hashes = block_hashes(HashSeed(1), &prompt, BLOCK_SIZE as usize);
-        Ok(Self { router, hits: Vec::new(), tokens, hashes })
+        Ok(Self {
+            router,
+            hits: Vec::new(),
+            tokens,
+            hashes,
+        })
     }
 
     /// Returns the prompt's block hashes.
@@ -134,7 +160,11 @@ impl RouterFixture {
     pub(super) fn decide(
         &mut self,
         number: usize,
-        decide: impl FnOnce(&mut ModelRouter, &SchedulingRequest<'_>, Duration) -> Option<RoutingDecision>,
+        decide: impl FnOnce(
+            &mut ModelRouter,
+            &SchedulingRequest<'_>,
+            Duration,
+        ) -> Option<RoutingDecision>,
     ) -> Option<RoutingDecision> {
         let request = scheduling_request(number, self.tokens, &self.hashes);
         decide(&mut self.router, &request, Duration::from_secs(2))
@@ -147,12 +177,20 @@ fn reported_load(number: usize) -> ReportedLoad {
         running: (number % 17) as u32,
         prefill_tokens: number as u64 * u64::from(BLOCK_SIZE),
         blocks_pinned: (number % 127) as u32,
-        rates: Some(StepRates { prefill_ms_per_token: 0.05, decode_ms_per_sequence: 0.1, step_ms: 8.0 }),
+        rates: Some(StepRates {
+            prefill_ms_per_token: 0.05,
+            decode_ms_per_sequence: 0.1,
+            step_ms: 8.0,
+        }),
         ..ReportedLoad::default()
     }
 }
 
-pub(super) fn scheduling_request(number: usize, tokens: u32, hashes: &[BlockHash]) -> SchedulingRequest<'_> {
+pub(super) fn scheduling_request(
+    number: usize,
+    tokens: u32,
+    hashes: &[BlockHash],
+) -> SchedulingRequest<'_> {
     SchedulingRequest {
         id: RequestId(number as u128),
         prompt_tokens: tokens,
@@ -165,5 +203,8 @@ pub(super) fn scheduling_request(number: usize, tokens: u32, hashes: &[BlockHash
 
 pub(super) fn worker_id(number: usize) -> Result<WorkerId, String> {
     let node = NodeId::new(&format!("node-{}", number / 8)).map_err(|error| error.to_string())?;
-    Ok(WorkerId { node, index: (number % 8) as u16 })
+    Ok(WorkerId {
+        node,
+        index: (number % 8) as u16,
+    })
 }

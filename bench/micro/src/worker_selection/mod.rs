@@ -15,14 +15,9 @@ mod queue_dispatch;
 use std::hint::black_box;
 use std::time::Instant;
 
+use fixture::{CacheDistribution, RouterFixture};
 use serde::Serialize;
-use starling_router::policy::PolicyConfig;
-use starling_router::policy::PolicyName;
-use starling_router::policy::ScoringContext;
-use starling_router::policy::ScoringBuffers;
-
-use fixture::CacheDistribution;
-use fixture::RouterFixture;
+use starling_router::policy::{PolicyConfig, PolicyName, ScoringBuffers, ScoringContext};
 
 /// Latency percentiles of one benchmark case.
 #[derive(Debug, Clone, Serialize)]
@@ -45,29 +40,60 @@ pub struct LatencyRow {
 ///
 /// # Errors
 /// Fails if the fixture cannot be built or no worker is selected.
-pub fn measure(policy: PolicyName, workers: usize, samples: usize) -> Result<Vec<LatencyRow>, String> {
+pub fn measure(
+    policy: PolicyName,
+    workers: usize,
+    samples: usize,
+) -> Result<Vec<LatencyRow>, String> {
     let name = policy.as_str();
     let row = |case, times| row(case, name, workers, times);
-    let mut rows =
-        vec![row("choose", measure_policy(policy, workers, samples)?), row("decide", measure_decision(policy, workers, samples)?)];
-    let cases = [("lookup-few", "whole-few", CacheDistribution::EightWorkers), ("lookup-all", "whole-all", CacheDistribution::AllWorkers)];
+    let mut rows = vec![
+        row("choose", measure_policy(policy, workers, samples)?),
+        row("decide", measure_decision(policy, workers, samples)?),
+    ];
+    let cases = [
+        ("lookup-few", "whole-few", CacheDistribution::EightWorkers),
+        ("lookup-all", "whole-all", CacheDistribution::AllWorkers),
+    ];
     for (lookup_name, total_name, distribution) in cases {
         let (lookup, total) = measure_end_to_end(policy, workers, distribution, samples)?;
         rows.extend([row(lookup_name, lookup), row(total_name, total)]);
     }
-    rows.push(row("grant", queue_dispatch::measure_dispatch(policy, workers, samples)?));
+    rows.push(row(
+        "grant",
+        queue_dispatch::measure_dispatch(policy, workers, samples)?,
+    ));
     Ok(rows)
 }
 
-fn row(case: &'static str, policy: &'static str, workers: usize, mut times: Vec<u64>) -> LatencyRow {
+fn row(
+    case: &'static str,
+    policy: &'static str,
+    workers: usize,
+    mut times: Vec<u64>,
+) -> LatencyRow {
     times.sort_unstable();
-    let percentile = |fraction: f64| times.get((times.len() as f64 * fraction) as usize).copied().unwrap_or_default();
-    LatencyRow { what: case, policy, workers, p50_ns: percentile(0.5), p99_ns: percentile(0.99), samples: times.len() }
+    let percentile = |fraction: f64| {
+        times
+            .get((times.len() as f64 * fraction) as usize)
+            .copied()
+            .unwrap_or_default()
+    };
+    LatencyRow {
+        what: case,
+        policy,
+        workers,
+        p50_ns: percentile(0.5),
+        p99_ns: percentile(0.99),
+        samples: times.len(),
+    }
 }
 
 fn measure_policy(policy: PolicyName, workers: usize, samples: usize) -> Result<Vec<u64>, String> {
     let shard = RouterFixture::dynamo_workload(PolicyName::Starling, workers)?;
-    let mut policy = PolicyConfig::named(policy).build().map_err(|error| error.to_string())?;
+    let mut policy = PolicyConfig::named(policy)
+        .build()
+        .map_err(|error| error.to_string())?;
     let mut scratch = ScoringBuffers::default();
     let hits = shard.hits_by_slot();
     let eligible: Vec<usize> = (0..workers).collect();
@@ -78,7 +104,13 @@ fn measure_policy(policy: PolicyName, workers: usize, samples: usize) -> Result<
     for sample in 0..samples as u64 {
         let start = Instant::now();
         for random in sample * batch_size..(sample + 1) * batch_size {
-            let context = ScoringContext { request: &request, workers: shard.router.workers(), hits: &hits, offloaded: &[], seed: random };
+            let context = ScoringContext {
+                request: &request,
+                workers: shard.router.workers(),
+                hits: &hits,
+                offloaded: &[],
+                seed: random,
+            };
             black_box(policy.select(black_box(&context), black_box(&eligible), &mut scratch));
         }
         times.push(elapsed_ns(start) / batch_size);
@@ -86,13 +118,19 @@ fn measure_policy(policy: PolicyName, workers: usize, samples: usize) -> Result<
     Ok(times)
 }
 
-fn measure_decision(policy: PolicyName, workers: usize, samples: usize) -> Result<Vec<u64>, String> {
+fn measure_decision(
+    policy: PolicyName,
+    workers: usize,
+    samples: usize,
+) -> Result<Vec<u64>, String> {
     let mut shard = RouterFixture::dynamo_workload(policy, workers)?;
     let hits = shard.hits.clone();
     let mut times = Vec::with_capacity(samples);
     for sample in 0..samples {
         let start = Instant::now();
-        let decision = shard.decide(sample, |router, request, now| router.select_worker(request, black_box(&hits), now));
+        let decision = shard.decide(sample, |router, request, now| {
+            router.select_worker(request, black_box(&hits), now)
+        });
         let reservation = decision.ok_or("no worker selected")?.reservation;
         let released = shard.router.release(reservation);
         times.push(elapsed_ns(start));
@@ -104,7 +142,12 @@ fn measure_decision(policy: PolicyName, workers: usize, samples: usize) -> Resul
 }
 
 /// Returns the latencies of the lookup alone and of the lookup plus decision.
-fn measure_end_to_end(policy: PolicyName, workers: usize, distribution: CacheDistribution, samples: usize) -> Result<(Vec<u64>, Vec<u64>), String> {
+fn measure_end_to_end(
+    policy: PolicyName,
+    workers: usize,
+    distribution: CacheDistribution,
+    samples: usize,
+) -> Result<(Vec<u64>, Vec<u64>), String> {
     let (mut shard, index) = RouterFixture::with_index(policy, workers, distribution)?;
     let mut overlaps = Vec::new();
     let mut lookups = Vec::new();
@@ -114,7 +157,9 @@ fn measure_end_to_end(policy: PolicyName, workers: usize, distribution: CacheDis
         index.overlaps(shard.prompt(), &mut overlaps);
         lookups.push(elapsed_ns(start));
         let resolve_worker = |owner| index.resolve_owner(owner).map(|(worker, ..)| worker);
-        let decision = shard.decide(sample, |router, request, now| router.select_from_overlaps(request, &overlaps, resolve_worker, now));
+        let decision = shard.decide(sample, |router, request, now| {
+            router.select_from_overlaps(request, &overlaps, resolve_worker, now)
+        });
         times.push(elapsed_ns(start));
         let reservation = decision.ok_or("no worker selected")?.reservation;
         shard.router.release(reservation);

@@ -4,32 +4,19 @@
 //! has spare capacity. Half of the others are busy but could be oversubscribed, and half are out of
 //! KV blocks. Dispatched requests are requeued to keep the depth constant.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use starling_ids::BlockHash;
-use starling_ids::WorkerId;
+use starling_ids::{BlockHash, WorkerId};
 use starling_kv::events::KvEvent;
-use starling_kv::hash::HashSeed;
-use starling_kv::hash::block_hashes;
-use starling_kv::index::CacheOwner;
-use starling_kv::index::Overlap;
-use starling_kv::index::PrefixIndex;
-use starling_router::request::SchedulingRequest;
+use starling_kv::hash::{HashSeed, block_hashes};
+use starling_kv::index::{CacheOwner, Overlap, PrefixIndex};
 use starling_router::core::decision::RoutingDecision;
+use starling_router::core::dispatch::{CacheIndex, Schedulable, dispatch_queued};
 use starling_router::policy::PolicyName;
-use starling_router::queue::QueueAttributes;
-use starling_router::queue::FairQueue;
-use starling_router::queue::QueueConfig;
-use starling_router::core::dispatch::CacheIndex;
-use starling_router::core::dispatch::Schedulable;
-use starling_router::core::dispatch::dispatch_queued;
+use starling_router::queue::{FairQueue, QueueAttributes, QueueConfig};
+use starling_router::request::SchedulingRequest;
 
-use super::fixture::BLOCK_SIZE;
-use super::fixture::INCARNATION;
-use super::fixture::RouterFixture;
-use super::fixture::scheduling_request;
-use super::fixture::worker_id;
+use super::fixture::{BLOCK_SIZE, INCARNATION, RouterFixture, scheduling_request, worker_id};
 
 const QUEUE_DEPTH: usize = 64;
 const PROMPT_TOKENS: u32 = 10_000;
@@ -64,14 +51,23 @@ impl CacheIndex for IndexLookup {
 }
 
 /// Returns samples of the dispatch time per request, in nanoseconds.
-pub(super) fn measure_dispatch(policy: PolicyName, workers: usize, samples: usize) -> Result<Vec<u64>, String> {
+pub(super) fn measure_dispatch(
+    policy: PolicyName,
+    workers: usize,
+    samples: usize,
+) -> Result<Vec<u64>, String> {
     let (mut fixture, index) = RouterFixture::saturated(policy, workers)?;
     let prompts: Vec<Vec<BlockHash>> = (0..QUEUE_DEPTH).map(prompt).collect();
     for (number, prompt) in prompts.iter().enumerate() {
         for part in 0..workers.min(8) {
             let owner = worker_id((number * 7 + part * (workers / 8).max(1)) % workers)?;
-            let stored = KvEvent::Stored { parent: None, blocks: prompt[..70 * (part + 1)].to_vec() };
-            index.apply(&owner, INCARNATION, &stored).map_err(|error| error.to_string())?;
+            let stored = KvEvent::Stored {
+                parent: None,
+                blocks: prompt[..70 * (part + 1)].to_vec(),
+            };
+            index
+                .apply(&owner, INCARNATION, &stored)
+                .map_err(|error| error.to_string())?;
         }
     }
     let lookup = IndexLookup(index);
@@ -94,21 +90,46 @@ pub(super) fn measure_dispatch(policy: PolicyName, workers: usize, samples: usiz
         for (entry, decision) in dispatched {
             fixture.router.release(decision.reservation);
             let BenchRequest { number, hashes } = entry.payload;
-            enqueue(&mut queue, BenchRequest { number: number + QUEUE_DEPTH, hashes }, now)?;
+            enqueue(
+                &mut queue,
+                BenchRequest {
+                    number: number + QUEUE_DEPTH,
+                    hashes,
+                },
+                now,
+            )?;
         }
     }
     Ok(times)
 }
 
-fn enqueue(queue: &mut FairQueue<BenchRequest>, request: BenchRequest, now: Duration) -> Result<(), String> {
+fn enqueue(
+    queue: &mut FairQueue<BenchRequest>,
+    request: BenchRequest,
+    now: Duration,
+) -> Result<(), String> {
     let prefill_time = Duration::from_millis(400);
     let deadline = now + Duration::from_secs(60);
     let cost_tokens = u64::from(PROMPT_TOKENS);
-    let claim = QueueAttributes { weight: 1, deadline, uncached_tokens: cost_tokens, cost_tokens, prefill_time, ..QueueAttributes::default() };
-    queue.enqueue(claim, request, now).map(|_| ()).map_err(|(reason, _)| format!("{reason:?}"))
+    let claim = QueueAttributes {
+        weight: 1,
+        deadline,
+        uncached_tokens: cost_tokens,
+        cost_tokens,
+        prefill_time,
+        ..QueueAttributes::default()
+    };
+    queue
+        .enqueue(claim, request, now)
+        .map(|_| ())
+        .map_err(|(reason, _)| format!("{reason:?}"))
 }
 
 fn prompt(number: usize) -> Vec<BlockHash> {
     let first_token = 10_000_000 + number as u32 * 100_000;
-    block_hashes(HashSeed(1), &(first_token..first_token + PROMPT_TOKENS).collect::<Vec<u32>>(), BLOCK_SIZE as usize)
+    block_hashes(
+        HashSeed(1),
+        &(first_token..first_token + PROMPT_TOKENS).collect::<Vec<u32>>(),
+        BLOCK_SIZE as usize,
+    )
 }

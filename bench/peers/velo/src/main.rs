@@ -10,14 +10,20 @@
 #[path = "../../../micro/src/links/workload.rs"]
 mod workload;
 
-use std::{net::SocketAddr, sync::Arc};
+use std::net::SocketAddr;
+use std::sync::Arc;
 
 use bytes::Bytes;
-use workload::{Client, BoxError, StreamSpec, Rx, ChildArgs, Tx, decode_spec, encode_spec, pin_to_core, produce, run_sink, runtime};
-use tokio::{io::AsyncReadExt, io::AsyncWriteExt, net::TcpListener, net::TcpStream};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use velo::transports::tcp::TcpTransportBuilder;
 use velo::{
-    Handler, InstanceId, PeerInfo, StreamAnchor, StreamAnchorHandle, StreamFrame, StreamSender, Velo,
-    transports::tcp::TcpTransportBuilder,
+    Handler, InstanceId, PeerInfo, StreamAnchor, StreamAnchorHandle, StreamFrame, StreamSender,
+    Velo,
+};
+use workload::{
+    BoxError, ChildArgs, Client, Rx, StreamSpec, Tx, decode_spec, encode_spec, pin_to_core,
+    produce, run_sink, runtime,
 };
 
 fn main() -> Result<(), BoxError> {
@@ -35,8 +41,14 @@ fn main() -> Result<(), BoxError> {
 
 async fn velo() -> Result<Velo, BoxError> {
     let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
-    let transport = TcpTransportBuilder::new().from_listener(listener)?.build()?;
-    Ok(Velo::builder().add_transport(Arc::new(transport)).mux_only().build().await?)
+    let transport = TcpTransportBuilder::new()
+        .from_listener(listener)?
+        .build()?;
+    Ok(Velo::builder()
+        .add_transport(Arc::new(transport))
+        .mux_only()
+        .build()
+        .await?)
 }
 
 /// Exchanges peer information over a separate TCP connection.
@@ -70,7 +82,9 @@ async fn source() -> Result<(), BoxError> {
         let weak = weak.clone();
         async move {
             let (handle, spec) = call.payload.split_at(16);
-            let (Some(velo), Ok(handle), Some(spec)) = (weak.upgrade(), handle.try_into(), decode_spec(spec)) else {
+            let (Some(velo), Ok(handle), Some(spec)) =
+                (weak.upgrade(), handle.try_into(), decode_spec(spec))
+            else {
                 return Ok(None);
             };
             let handle = StreamAnchorHandle::from_u128(u128::from_be_bytes(handle));
@@ -91,7 +105,14 @@ async fn sink(args: ChildArgs) -> Result<workload::Report, BoxError> {
     let address: SocketAddr = args.address.ok_or("a sink needs --address")?;
     let velo = velo().await?;
     let peer = exchange_peer_info(&velo, TcpStream::connect(address).await?).await?;
-    run_sink(VeloClient { velo, peer: peer.instance_id() }, args).await
+    run_sink(
+        VeloClient {
+            velo,
+            peer: peer.instance_id(),
+        },
+        args,
+    )
+    .await
 }
 
 #[derive(Clone)]
@@ -116,12 +137,27 @@ impl Client for VeloClient {
 
     async fn open(&self, spec: StreamSpec) -> Result<Receiver, BoxError> {
         let anchor = self.velo.create_anchor::<Bytes>();
-        let body = [anchor.handle().as_u128().to_be_bytes().as_slice(), &encode_spec(spec)].concat();
-        self.velo.unary("open")?.raw_payload(body.into()).instance(self.peer).send().await?;
+        let body = [
+            anchor.handle().as_u128().to_be_bytes().as_slice(),
+            &encode_spec(spec),
+        ]
+        .concat();
+        self.velo
+            .unary("open")?
+            .raw_payload(body.into())
+            .instance(self.peer)
+            .send()
+            .await?;
         Ok(Receiver(anchor))
     }
 
     async fn call(&self, body: Vec<u8>) -> Result<Bytes, BoxError> {
-        Ok(self.velo.unary("echo")?.raw_payload(body.into()).instance(self.peer).send().await?)
+        Ok(self
+            .velo
+            .unary("echo")?
+            .raw_payload(body.into())
+            .instance(self.peer)
+            .send()
+            .await?)
     }
 }

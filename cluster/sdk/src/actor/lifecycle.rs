@@ -1,7 +1,6 @@
 //! Lifecycle state of an actor, as published to its monitors.
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// An actor's status across restarts. Each start attempt begins a new epoch, counted from 1.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

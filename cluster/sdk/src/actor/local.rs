@@ -7,28 +7,20 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ractor::ActorProcessingErr;
-use ractor::ActorRef;
+use ractor::{ActorProcessingErr, ActorRef};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use starling_ids::NodeId;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::sync::Semaphore;
-use tokio::sync::oneshot;
-use tokio::sync::watch;
-
-use crate::context::CallInfo;
-use crate::context::current_call;
-use super::lifecycle::ActorStatus;
-use crate::actor::monitor::Monitor;
-use super::lifecycle::StopReason;
-use crate::actor::owner::ActorIdentity;
-use crate::actor::owner::with_actor_identity;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::Handle;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_ids::NodeId;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
+
+use super::lifecycle::{ActorStatus, StopReason};
+use crate::actor::monitor::Monitor;
+use crate::actor::owner::{ActorIdentity, with_actor_identity};
 use crate::actor::registry::SdkRegistry;
+use crate::context::{CallInfo, current_call};
 
 const MAILBOX_CAPACITY: usize = 1_024;
 /// Timeout of [`ActorHandle::call`], unless the current call has an earlier deadline.
@@ -48,7 +40,10 @@ pub trait Actor: Send + 'static {
 
     /// Handles one request. An error is returned to the caller and leaves the actor running. A
     /// panic crashes the actor, and the supervisor applies its restart policy.
-    fn handle(&mut self, request: Self::Request) -> impl Future<Output = Result<Self::Reply, RpcError>> + Send;
+    fn handle(
+        &mut self,
+        request: Self::Request,
+    ) -> impl Future<Output = Result<Self::Reply, RpcError>> + Send;
 
     /// Runs after the last request on a graceful stop.
     fn stopped(&mut self) -> impl Future<Output = ()> + Send {
@@ -108,7 +103,11 @@ impl EpochGuard {
             status.epoch += 1;
             epoch = status.epoch;
         });
-        Self { status, epoch, clean_exit: false }
+        Self {
+            status,
+            epoch,
+            clean_exit: false,
+        }
     }
 }
 
@@ -130,17 +129,30 @@ impl<A: Actor> ractor::Actor for ActorHost<A> {
     async fn pre_start(
         &self,
         _myself: ActorRef<Envelope<A>>,
-        HostArgs { constructor, status, node, name }: HostArgs<A>,
+        HostArgs {
+            constructor,
+            status,
+            node,
+            name,
+        }: HostArgs<A>,
     ) -> Result<HostState<A>, ActorProcessingErr> {
         let epoch_guard = EpochGuard::begin(status);
-        let identity = Arc::new(ActorIdentity { node, name, epoch: epoch_guard.epoch });
+        let identity = Arc::new(ActorIdentity {
+            node,
+            name,
+            epoch: epoch_guard.epoch,
+        });
         let actor = with_actor_identity(identity.clone(), async {
             let mut actor = constructor()?;
             actor.started().await?;
             Ok::<A, RpcError>(actor)
         });
         let actor = actor.await?;
-        Ok(HostState { actor, identity, epoch_guard })
+        Ok(HostState {
+            actor,
+            identity,
+            epoch_guard,
+        })
     }
 
     async fn handle(
@@ -149,7 +161,12 @@ impl<A: Actor> ractor::Actor for ActorHost<A> {
         message: Envelope<A>,
         state: &mut HostState<A>,
     ) -> Result<(), ActorProcessingErr> {
-        let Envelope { request, reply, call, _permit } = message;
+        let Envelope {
+            request,
+            reply,
+            call,
+            _permit,
+        } = message;
         if reply.as_ref().is_some_and(oneshot::Sender::is_closed) {
             return Ok(());
         }
@@ -164,13 +181,19 @@ impl<A: Actor> ractor::Actor for ActorHost<A> {
                     tracing::debug!("caller dropped before the actor replied");
                 }
             }
-            (None, Err(error)) => tracing::warn!(%error, "actor failed to handle a one-way message"),
+            (None, Err(error)) => {
+                tracing::warn!(%error, "actor failed to handle a one-way message")
+            }
             (None, Ok(_)) => {}
         }
         Ok(())
     }
 
-    async fn post_stop(&self, _myself: ActorRef<Envelope<A>>, state: &mut HostState<A>) -> Result<(), ActorProcessingErr> {
+    async fn post_stop(
+        &self,
+        _myself: ActorRef<Envelope<A>>,
+        state: &mut HostState<A>,
+    ) -> Result<(), ActorProcessingErr> {
         with_actor_identity(state.identity.clone(), state.actor.stopped()).await;
         state.epoch_guard.clean_exit = true;
         Ok(())
@@ -187,7 +210,11 @@ pub struct ActorHandle<A: Actor> {
 
 impl<A: Actor> Clone for ActorHandle<A> {
     fn clone(&self) -> Self {
-        Self { mesh: self.mesh.clone(), name: self.name.clone(), mailbox: self.mailbox.clone() }
+        Self {
+            mesh: self.mesh.clone(),
+            name: self.name.clone(),
+            mailbox: self.mailbox.clone(),
+        }
     }
 }
 
@@ -199,7 +226,11 @@ impl<A: Actor> std::fmt::Debug for ActorHandle<A> {
 
 impl<A: Actor> ActorHandle<A> {
     pub(crate) fn new(mesh: &Mesh, name: String, mailbox: Mailbox<A>) -> Self {
-        Self { mesh: mesh.clone(), name, mailbox }
+        Self {
+            mesh: mesh.clone(),
+            name,
+            mailbox,
+        }
     }
 
     /// Returns the actor's name, which is unique on this node.
@@ -229,13 +260,20 @@ impl<A: Actor> ActorHandle<A> {
     /// Subscribes to the actor's lifecycle events.
     #[must_use]
     pub fn monitor(&self) -> Monitor {
-        Monitor::new(&self.mesh, self.mesh.node().clone(), self.mesh.incarnation(), self.name.clone())
+        Monitor::new(
+            &self.mesh,
+            self.mesh.node().clone(),
+            self.mesh.incarnation(),
+            self.name.clone(),
+        )
     }
 
     /// Stops the actor after its current request, discarding queued ones. Returns `false` if it was
     /// already stopped.
     pub async fn stop(&self) -> Result<bool, RpcError> {
-        SdkRegistry::from_mesh(&self.mesh).stop(&self.mesh, &self.name, StopReason::Requested).await
+        SdkRegistry::from_mesh(&self.mesh)
+            .stop(&self.mesh, &self.name, StopReason::Requested)
+            .await
     }
 }
 
@@ -247,13 +285,19 @@ pub(crate) struct Mailbox<A: Actor> {
 
 impl<A: Actor> Clone for Mailbox<A> {
     fn clone(&self) -> Self {
-        Self { handle: self.handle.clone(), permits: self.permits.clone() }
+        Self {
+            handle: self.handle.clone(),
+            permits: self.permits.clone(),
+        }
     }
 }
 
 impl<A: Actor> Mailbox<A> {
     pub(crate) fn new() -> Self {
-        Self { handle: Handle::new(), permits: Arc::new(Semaphore::new(MAILBOX_CAPACITY)) }
+        Self {
+            handle: Handle::new(),
+            permits: Arc::new(Semaphore::new(MAILBOX_CAPACITY)),
+        }
     }
 
     pub(crate) fn handle(&self) -> &Handle<Envelope<A>> {
@@ -261,29 +305,57 @@ impl<A: Actor> Mailbox<A> {
     }
 
     /// Enqueues a one-way message, waiting for capacity. Fails if the actor is not running.
-    pub(crate) async fn enqueue(&self, request: A::Request, call: Option<Arc<CallInfo>>) -> Result<(), RpcError> {
+    pub(crate) async fn enqueue(
+        &self,
+        request: A::Request,
+        call: Option<Arc<CallInfo>>,
+    ) -> Result<(), RpcError> {
         let closed = |_| RpcError::new(RpcErrorKind::Unavailable, "actor mailbox is closed");
         let permit = self.permits.clone().acquire_owned().await.map_err(closed)?;
-        self.handle.cast(Envelope { request, reply: None, call, _permit: permit })?;
+        self.handle.cast(Envelope {
+            request,
+            reply: None,
+            call,
+            _permit: permit,
+        })?;
         Ok(())
     }
 
-    fn try_enqueue(&self, request: A::Request, reply: Option<oneshot::Sender<Result<A::Reply, RpcError>>>) -> Result<(), RpcError> {
-        let full = |_| RpcError::new(RpcErrorKind::Overloaded, "actor mailbox is full").retry_after_ms(100);
+    fn try_enqueue(
+        &self,
+        request: A::Request,
+        reply: Option<oneshot::Sender<Result<A::Reply, RpcError>>>,
+    ) -> Result<(), RpcError> {
+        let full = |_| {
+            RpcError::new(RpcErrorKind::Overloaded, "actor mailbox is full").retry_after_ms(100)
+        };
         let permit = self.permits.clone().try_acquire_owned().map_err(full)?;
-        self.handle.cast(Envelope { request, reply, call: current_call(), _permit: permit })?;
+        self.handle.cast(Envelope {
+            request,
+            reply,
+            call: current_call(),
+            _permit: permit,
+        })?;
         Ok(())
     }
 
     pub(crate) async fn call(&self, request: A::Request) -> Result<A::Reply, RpcError> {
-        let remaining = current_call().and_then(|call| call.time_left()).map_or(CALL_TIMEOUT, |remaining| remaining.min(CALL_TIMEOUT));
+        let remaining = current_call()
+            .and_then(|call| call.time_left())
+            .map_or(CALL_TIMEOUT, |remaining| remaining.min(CALL_TIMEOUT));
         let (reply, reply_rx) = oneshot::channel();
         self.try_enqueue(request, Some(reply))?;
         match tokio::time::timeout(remaining, reply_rx).await {
             Ok(Ok(result)) => result,
             // Not `Unavailable`: the request may have had side effects.
-            Ok(Err(_)) => Err(RpcError::new(RpcErrorKind::Internal, "actor exited before replying")),
-            Err(_) => Err(RpcError::new(RpcErrorKind::DeadlineExceeded, "actor call timed out")),
+            Ok(Err(_)) => Err(RpcError::new(
+                RpcErrorKind::Internal,
+                "actor exited before replying",
+            )),
+            Err(_) => Err(RpcError::new(
+                RpcErrorKind::DeadlineExceeded,
+                "actor call timed out",
+            )),
         }
     }
 }

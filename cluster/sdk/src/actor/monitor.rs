@@ -4,8 +4,6 @@
 //! Only the directory declares a node down. A slow reader skips to the latest status, which
 //! includes the total restart count.
 
-use super::lifecycle::ActorStatus;
-use super::lifecycle::StopReason;
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -13,38 +11,23 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::FutureExt;
-use futures::Stream;
-use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use starling_ids::EndpointName;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
-use starling_ids::RequestId;
+use futures::{FutureExt, Stream, StreamExt};
+use starling_cluster::discovery::Snapshot;
+use starling_cluster::mesh::{Mesh, WeakMesh};
+use starling_cluster::transport::stream::{
+    Context, IncomingStream, RpcError, RpcErrorKind, StreamError, StreamHandler, StreamRx, StreamTx,
+};
+use starling_ids::{EndpointName, Incarnation, NodeId, RequestId};
 use tokio::sync::watch;
 
-use crate::codec::decode;
-use crate::codec::decode_request;
-use crate::codec::encode_reply;
-use starling_cluster::discovery::Snapshot;
-use starling_cluster::mesh::Mesh;
-use starling_cluster::mesh::WeakMesh;
-use starling_cluster::transport::stream::Context;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
-use starling_cluster::transport::stream::IncomingStream;
-use starling_cluster::transport::stream::StreamError;
-use starling_cluster::transport::stream::StreamHandler;
-use starling_cluster::transport::stream::StreamRx;
-use starling_cluster::transport::stream::StreamTx;
+use super::lifecycle::{ActorStatus, StopReason};
 use crate::actor::registry::SdkRegistry;
+use crate::codec::{decode, decode_request, encode_reply};
 
 const MONITOR_ENDPOINT: &str = "starling/programs/monitor";
 const RESUBSCRIBE_INTERVAL: Duration = Duration::from_millis(200);
-
-
-
 
 /// An actor lifecycle event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,10 +51,18 @@ fn transition_events(previous: Option<ActorStatus>, current: ActorStatus) -> Vec
     let previous_starts = previous.map_or(0, |status| status.starts);
     if current.starts > previous_starts {
         let first = previous_starts == 0;
-        events.push(if first { ActorEvent::Started } else { ActorEvent::Restarted { restarts: current.starts - 1 } });
+        events.push(if first {
+            ActorEvent::Started
+        } else {
+            ActorEvent::Restarted {
+                restarts: current.starts - 1,
+            }
+        });
     }
     if current.terminated && !previous.is_some_and(|status| status.terminated) {
-        events.push(ActorEvent::Stopped(current.stop_reason.unwrap_or(StopReason::Unknown)));
+        events.push(ActorEvent::Stopped(
+            current.stop_reason.unwrap_or(StopReason::Unknown),
+        ));
     }
     events
 }
@@ -95,7 +86,9 @@ impl Monitor {
             let event = state.next().await?;
             Some((event, state))
         });
-        Self { events: events.boxed() }
+        Self {
+            events: events.boxed(),
+        }
     }
 
     /// Returns the next event, or `None` once the stream has ended.
@@ -107,7 +100,10 @@ impl Monitor {
 impl Stream for Monitor {
     type Item = ActorEvent;
 
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut std::task::Context<'_>) -> Poll<Option<ActorEvent>> {
+    fn poll_next(
+        mut self: Pin<&mut Self>,
+        cx: &mut std::task::Context<'_>,
+    ) -> Poll<Option<ActorEvent>> {
         self.events.poll_next_unpin(cx)
     }
 }
@@ -125,9 +121,19 @@ struct MonitorState {
 }
 
 /// Waits until the given epoch of an actor has ended, for any reason.
-pub(crate) async fn wait_for_exit(mesh: &Mesh, node: &NodeId, incarnation: Incarnation, name: &str, epoch: u64) {
+pub(crate) async fn wait_for_exit(
+    mesh: &Mesh,
+    node: &NodeId,
+    incarnation: Incarnation,
+    name: &str,
+    epoch: u64,
+) {
     let mut state = MonitorState::new(mesh, node.clone(), incarnation, name.to_owned());
-    while !state.done && !state.last_status.is_some_and(|status| status.has_exited(epoch)) {
+    while !state.done
+        && !state
+            .last_status
+            .is_some_and(|status| status.has_exited(epoch))
+    {
         state.step().await;
     }
 }
@@ -136,7 +142,17 @@ impl MonitorState {
     fn new(mesh: &Mesh, node: NodeId, incarnation: Incarnation, name: String) -> Self {
         let snapshots = mesh.watch();
         let pending = VecDeque::new();
-        Self { mesh: mesh.clone(), node, incarnation, name, snapshots, last_status: None, subscription: None, pending, done: false }
+        Self {
+            mesh: mesh.clone(),
+            node,
+            incarnation,
+            name,
+            snapshots,
+            last_status: None,
+            subscription: None,
+            pending,
+            done: false,
+        }
     }
 
     async fn next(&mut self) -> Option<ActorEvent> {
@@ -172,19 +188,31 @@ impl MonitorState {
             return self.incarnation != self.mesh.incarnation();
         }
         let snapshot = self.snapshots.borrow();
-        snapshot.node(&self.node).is_none_or(|view| view.record.incarnation != self.incarnation)
+        snapshot
+            .node(&self.node)
+            .is_none_or(|view| view.record.incarnation != self.incarnation)
     }
 
     async fn subscribe(&mut self) {
-        let Ok(endpoint) = EndpointName::new(MONITOR_ENDPOINT) else { return self.done = true };
-        let Ok(body) = encode_reply(&self.name) else { return self.done = true };
+        let Ok(endpoint) = EndpointName::new(MONITOR_ENDPOINT) else {
+            return self.done = true;
+        };
+        let Ok(body) = encode_reply(&self.name) else {
+            return self.done = true;
+        };
         let context = Context::subscription(RequestId(rand::random()));
-        match self.mesh.open(&self.node, self.incarnation, &endpoint, context, body).await {
+        match self
+            .mesh
+            .open(&self.node, self.incarnation, &endpoint, context, body)
+            .await
+        {
             Ok(opened) => {
                 self.subscription = Some((opened.rx, opened.tx));
                 self.handle_frame(Some(Ok(opened.reply)));
             }
-            Err(StreamError::Rejected(error)) if error.kind == RpcErrorKind::NotFound => self.mark_stopped(),
+            Err(StreamError::Rejected(error)) if error.kind == RpcErrorKind::NotFound => {
+                self.mark_stopped()
+            }
             Err(error) => {
                 tracing::debug!(actor = %self.name, node = %self.node, %error, "monitor subscription failed; retrying");
                 tokio::select! {
@@ -200,7 +228,8 @@ impl MonitorState {
         match received {
             Some(Ok(frame)) => match decode::<ActorStatus>(&frame) {
                 Ok(status) => {
-                    self.pending.extend(transition_events(self.last_status, status));
+                    self.pending
+                        .extend(transition_events(self.last_status, status));
                     self.done |= status.terminated;
                     self.last_status = Some(status);
                 }
@@ -216,14 +245,16 @@ impl MonitorState {
 
     fn mark_stopped(&mut self) {
         self.done = true;
-        self.pending.push_back(ActorEvent::Stopped(StopReason::Unknown));
+        self.pending
+            .push_back(ActorEvent::Stopped(StopReason::Unknown));
     }
 }
 
 /// Registers the endpoint that streams the status of this node's actors.
 pub(crate) fn serve(mesh: &Mesh) {
     if let Ok(endpoint) = EndpointName::new(MONITOR_ENDPOINT) {
-        mesh.endpoints().serve(endpoint, Arc::new(MonitorHandler(mesh.downgrade())));
+        mesh.endpoints()
+            .serve(endpoint, Arc::new(MonitorHandler(mesh.downgrade())));
     }
 }
 
@@ -234,7 +265,12 @@ impl StreamHandler for MonitorHandler {
         let status = decode_request::<String>(&incoming.body).and_then(|name| {
             let mesh = self.0.upgrade();
             let status = mesh.and_then(|mesh| SdkRegistry::from_mesh(&mesh).status(&name));
-            status.ok_or_else(|| RpcError::new(RpcErrorKind::NotFound, format!("no actor {name:?} on this node")))
+            status.ok_or_else(|| {
+                RpcError::new(
+                    RpcErrorKind::NotFound,
+                    format!("no actor {name:?} on this node"),
+                )
+            })
         });
         async move {
             match status {
@@ -248,8 +284,12 @@ impl StreamHandler for MonitorHandler {
 
 async fn stream_status(incoming: IncomingStream, mut status: watch::Receiver<ActorStatus>) {
     let mut current = *status.borrow_and_update();
-    let Ok(first) = encode_reply(&current) else { return };
-    let Some((tx, _rx)) = incoming.acceptor.accept(first) else { return };
+    let Ok(first) = encode_reply(&current) else {
+        return;
+    };
+    let Some((tx, _rx)) = incoming.acceptor.accept(first) else {
+        return;
+    };
     while !current.terminated {
         tokio::select! {
             _reason = tx.cancelled() => return,
@@ -260,7 +300,9 @@ async fn stream_status(incoming: IncomingStream, mut status: watch::Receiver<Act
             }
         }
         current = *status.borrow_and_update();
-        let Ok(frame) = encode_reply(&current) else { return };
+        let Ok(frame) = encode_reply(&current) else {
+            return;
+        };
         if tx.send(frame).await.is_err() {
             return;
         }
@@ -274,22 +316,64 @@ mod tests {
 
     #[test]
     fn transitions_count_all_restarts_and_emit_stopped_once() {
-        let status = |starts, running, terminated| ActorStatus { starts, running, terminated, ..ActorStatus::default() };
-        assert_eq!(transition_events(None, status(1, true, false)), [ActorEvent::Started]);
-        assert_eq!(transition_events(None, status(4, true, false)), [ActorEvent::Started]);
+        let status = |starts, running, terminated| ActorStatus {
+            starts,
+            running,
+            terminated,
+            ..ActorStatus::default()
+        };
+        assert_eq!(
+            transition_events(None, status(1, true, false)),
+            [ActorEvent::Started]
+        );
+        assert_eq!(
+            transition_events(None, status(4, true, false)),
+            [ActorEvent::Started]
+        );
         assert_eq!(transition_events(None, status(0, false, false)), []);
-        assert_eq!(transition_events(Some(status(0, false, false)), status(1, true, false)), [ActorEvent::Started]);
-        assert_eq!(transition_events(Some(status(1, true, false)), status(1, false, false)), []);
-        assert_eq!(transition_events(Some(status(1, true, false)), status(3, true, false)), [ActorEvent::Restarted { restarts: 2 }]);
-        let stopped = ActorStatus { stop_reason: Some(StopReason::Requested), ..status(3, false, true) };
-        assert_eq!(transition_events(Some(status(3, true, false)), stopped), [ActorEvent::Stopped(StopReason::Requested)]);
-        assert_eq!(transition_events(Some(status(3, false, true)), status(3, false, true)), []);
+        assert_eq!(
+            transition_events(Some(status(0, false, false)), status(1, true, false)),
+            [ActorEvent::Started]
+        );
+        assert_eq!(
+            transition_events(Some(status(1, true, false)), status(1, false, false)),
+            []
+        );
+        assert_eq!(
+            transition_events(Some(status(1, true, false)), status(3, true, false)),
+            [ActorEvent::Restarted { restarts: 2 }]
+        );
+        let stopped = ActorStatus {
+            stop_reason: Some(StopReason::Requested),
+            ..status(3, false, true)
+        };
+        assert_eq!(
+            transition_events(Some(status(3, true, false)), stopped),
+            [ActorEvent::Stopped(StopReason::Requested)]
+        );
+        assert_eq!(
+            transition_events(Some(status(3, false, true)), status(3, false, true)),
+            []
+        );
     }
 
     #[test]
     fn termination_ends_every_epoch() {
-        let status = ActorStatus { epoch: 3, last_exited_epoch: 2, ..ActorStatus::default() };
-        assert_eq!([1, 2, 3].map(|epoch| status.has_exited(epoch)), [true, true, false]);
-        assert!(ActorStatus { terminated: true, ..status }.has_exited(3));
+        let status = ActorStatus {
+            epoch: 3,
+            last_exited_epoch: 2,
+            ..ActorStatus::default()
+        };
+        assert_eq!(
+            [1, 2, 3].map(|epoch| status.has_exited(epoch)),
+            [true, true, false]
+        );
+        assert!(
+            ActorStatus {
+                terminated: true,
+                ..status
+            }
+            .has_exited(3)
+        );
     }
 }

@@ -6,48 +6,33 @@
 //! full.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
-use starling_ids::NodeId;
-use starling_ids::RequestId;
+use starling_cluster::limits::MAX_FRAME_PAYLOAD;
+use starling_cluster::mesh::Mesh;
+use starling_cluster::transport::stream::{
+    Context, OpenedStream, RetryAdvice, RpcError, RpcErrorKind, StreamError,
+};
+use starling_ids::{NodeId, RequestId};
 use starling_metrics::Metric;
 use thiserror::Error;
 use tokio::sync::watch;
-use tokio::time::Instant;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
-use crate::actor::local::Actor;
-use crate::actor::local::Mailbox;
-use crate::context::CallInfo;
-use crate::context::current_call;
-use crate::codec::decode_request;
-use crate::codec::encode;
-use crate::error::CallError;
-use crate::error::DirectoryError;
-use crate::error::RequestError;
-use crate::server::admission::RequestPermit;
-use crate::server::handlers::AdmittedRequest;
-use crate::server::handlers::HandlerFn;
-use crate::discovery::instances::InstanceId;
 use super::lifecycle::ActorStatus;
-use starling_cluster::mesh::Mesh;
-use starling_cluster::transport::stream::RetryAdvice;
-use starling_cluster::transport::stream::Context;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
-use starling_cluster::transport::stream::OpenedStream;
-use starling_cluster::transport::stream::StreamError;
-use starling_cluster::limits::MAX_FRAME_PAYLOAD;
+use crate::actor::local::{Actor, Mailbox};
+use crate::codec::{decode_request, encode};
+use crate::context::{CallInfo, current_call};
+use crate::discovery::instances::InstanceId;
+use crate::error::{CallError, DirectoryError, RequestError};
+use crate::server::admission::RequestPermit;
 use crate::server::drain::DrainState;
+use crate::server::handlers::{AdmittedRequest, HandlerFn};
 
 const MAX_QUEUED_MESSAGES: usize = 1_024;
 const MAX_QUEUED_BYTES: usize = 16 << 20;
@@ -120,7 +105,11 @@ struct OutboxState {
 
 impl Outbox {
     pub(crate) fn new(destination: InstanceId, name: String) -> Arc<Self> {
-        Arc::new(Self { destination, name, state: Mutex::default() })
+        Arc::new(Self {
+            destination,
+            name,
+            state: Mutex::default(),
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, OutboxState> {
@@ -128,16 +117,23 @@ impl Outbox {
     }
 
     /// Queues a message and starts the flush task if it is not running.
-    pub(crate) fn push(self: &Arc<Self>, mesh: &Mesh, message: &impl Serialize) -> Result<(), SendError> {
+    pub(crate) fn push(
+        self: &Arc<Self>,
+        mesh: &Mesh,
+        message: &impl Serialize,
+    ) -> Result<(), SendError> {
         let frame = encode_message(message).map_err(SendError::Message)?;
-        mesh.check_alive(&self.destination.node, self.destination.incarnation).map_err(|error| self.to_send_error(&error))?;
+        mesh.check_alive(&self.destination.node, self.destination.incarnation)
+            .map_err(|error| self.to_send_error(&error))?;
         {
             let mut state = self.lock();
             match &state.rejection {
                 Some((until, error)) if Instant::now() < *until => return Err(error.clone()),
                 _ => state.rejection = None,
             }
-            if state.queue.len() >= MAX_QUEUED_MESSAGES || state.bytes + frame.len() > MAX_QUEUED_BYTES {
+            if state.queue.len() >= MAX_QUEUED_MESSAGES
+                || state.bytes + frame.len() > MAX_QUEUED_BYTES
+            {
                 return Err(SendError::Full);
             }
             state.bytes += frame.len();
@@ -151,7 +147,12 @@ impl Outbox {
             self.discard_all(None, "closed");
             return Err(SendError::Closed);
         };
-        let task = FlushTask { outbox: self.clone(), mesh: mesh.clone(), completed: false, _permit: permit };
+        let task = FlushTask {
+            outbox: self.clone(),
+            mesh: mesh.clone(),
+            completed: false,
+            _permit: permit,
+        };
         if mesh.spawn_handler(task.run()) {
             return Ok(());
         }
@@ -162,7 +163,10 @@ impl Outbox {
     fn to_send_error(&self, error: &StreamError) -> SendError {
         match CallError::from(error.clone()) {
             CallError::Directory(error) => error.into(),
-            CallError::Request(_) => SendError::NoActor { node: self.destination.node.clone(), name: self.name.clone() },
+            CallError::Request(_) => SendError::NoActor {
+                node: self.destination.node.clone(),
+                name: self.name.clone(),
+            },
         }
     }
 
@@ -200,7 +204,8 @@ impl Outbox {
         state.rejection = rejection.map(|error| (Instant::now() + REJECTION_TTL, error));
         drop(state);
         if dropped > 0 {
-            metrics::counter!(Metric::SdkMessagesDropped.name(), "reason" => reason).increment(dropped);
+            metrics::counter!(Metric::SdkMessagesDropped.name(), "reason" => reason)
+                .increment(dropped);
             tracing::warn!(to = %self.destination, dropped, reason, "dropped undeliverable actor messages");
         }
     }
@@ -208,9 +213,15 @@ impl Outbox {
 
 fn encode_message(message: &impl Serialize) -> Result<Bytes, RequestError> {
     let body = ByteBuf::from(Vec::from(encode(message)?));
-    let frame = encode(&WireMessage { context: current_call().map(|call| call.child()), body })?;
+    let frame = encode(&WireMessage {
+        context: current_call().map(|call| call.child()),
+        body,
+    })?;
     if frame.len() > MAX_FRAME_PAYLOAD {
-        return Err(RequestError::TooLarge { len: frame.len(), limit: MAX_FRAME_PAYLOAD });
+        return Err(RequestError::TooLarge {
+            len: frame.len(),
+            limit: MAX_FRAME_PAYLOAD,
+        });
     }
     Ok(frame)
 }
@@ -246,7 +257,8 @@ impl FlushTask {
                 Err(error) if self.is_permanent(&error) => {
                     let rejection = self.outbox.to_send_error(&error);
                     // Count the rejected message too.
-                    metrics::counter!(Metric::SdkMessagesDropped.name(), "reason" => error.label()).increment(1);
+                    metrics::counter!(Metric::SdkMessagesDropped.name(), "reason" => error.label())
+                        .increment(1);
                     return self.outbox.discard_all(Some(rejection), error.label());
                 }
                 Err(error) => {
@@ -260,9 +272,16 @@ impl FlushTask {
 
     /// Sends until the outbox is empty, then waits for the receiver's acknowledgment.
     async fn send_batch(&self, first: Bytes) -> Result<(), StreamError> {
-        let InstanceId { node, incarnation, endpoint } = &self.outbox.destination;
+        let InstanceId {
+            node,
+            incarnation,
+            endpoint,
+        } = &self.outbox.destination;
         let context = Context::subscription(RequestId(rand::random()));
-        let opened = self.mesh.open(node, *incarnation, endpoint, context, Bytes::new()).await;
+        let opened = self
+            .mesh
+            .open(node, *incarnation, endpoint, context, Bytes::new())
+            .await;
         let OpenedStream { tx, mut rx, .. } = match opened {
             Ok(opened) => opened,
             Err(error) => {
@@ -290,9 +309,14 @@ impl FlushTask {
     fn is_permanent(&self, error: &StreamError) -> bool {
         match error {
             StreamError::UnknownNode(_) | StreamError::Down { .. } => true,
-            StreamError::Stale { requested, current, .. } => requested < current,
+            StreamError::Stale {
+                requested, current, ..
+            } => requested < current,
             StreamError::Rejected(error) | StreamError::Failed(error) => {
-                matches!(error.kind, RpcErrorKind::NotFound | RpcErrorKind::StaleIncarnation)
+                matches!(
+                    error.kind,
+                    RpcErrorKind::NotFound | RpcErrorKind::StaleIncarnation
+                )
             }
             _ => false,
         }
@@ -300,12 +324,17 @@ impl FlushTask {
 }
 
 /// Returns the handler that forwards a stream of one-way messages to the actor's mailbox.
-pub(crate) fn receive_handler<A: Actor>(mailbox: Mailbox<A>, status: Arc<watch::Sender<ActorStatus>>) -> Arc<HandlerFn> {
+pub(crate) fn receive_handler<A: Actor>(
+    mailbox: Mailbox<A>,
+    status: Arc<watch::Sender<ActorStatus>>,
+) -> Arc<HandlerFn> {
     Arc::new(move |request: AdmittedRequest| {
         let mailbox = mailbox.clone();
         let status = status.subscribe();
         async move {
-            let Some((tx, mut rx)) = request.acceptor.accept(Bytes::new()) else { return };
+            let Some((tx, mut rx)) = request.acceptor.accept(Bytes::new()) else {
+                return;
+            };
             let peer = request.peer;
             while let Some(frame) = rx.recv().await {
                 let Ok(frame) = frame else { return };
@@ -331,9 +360,17 @@ async fn deliver<A: Actor>(
     let request: A::Request = decode_request(&body)?;
     let call = context.map(|context| CallInfo::new(peer.clone(), context));
     // Wait out a restart. The sender's queues are bounded.
-    match status.wait_for(|status| status.running || status.terminated).await {
+    match status
+        .wait_for(|status| status.running || status.terminated)
+        .await
+    {
         Ok(status) if status.running => {}
-        _ => return Err(RpcError::new(RpcErrorKind::NotFound, "actor has terminated")),
+        _ => {
+            return Err(RpcError::new(
+                RpcErrorKind::NotFound,
+                "actor has terminated",
+            ));
+        }
     }
     mailbox.enqueue(request, call).await
 }

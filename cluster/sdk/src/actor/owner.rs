@@ -3,15 +3,11 @@
 use std::fmt;
 use std::sync::Arc;
 
-use serde::Deserialize;
-use serde::Serialize;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
-
+use serde::{Deserialize, Serialize};
 use starling_cluster::discovery::Snapshot;
 use starling_cluster::mesh::Mesh;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_ids::{Incarnation, NodeId};
 
 tokio::task_local! {
     static CURRENT_ACTOR: Arc<ActorIdentity>;
@@ -26,7 +22,10 @@ pub(crate) struct ActorIdentity {
 }
 
 /// Runs actor code with its identity set, so that it owns the linked actors it spawns.
-pub(crate) async fn with_actor_identity<F: Future>(identity: Arc<ActorIdentity>, future: F) -> F::Output {
+pub(crate) async fn with_actor_identity<F: Future>(
+    identity: Arc<ActorIdentity>,
+    future: F,
+) -> F::Output {
     CURRENT_ACTOR.scope(identity, future).await
 }
 
@@ -52,38 +51,52 @@ impl Owner {
     /// Returns the currently executing actor if it belongs to this node, otherwise the node.
     pub(crate) fn current(mesh: &Mesh) -> Self {
         let if_local = |identity: &Arc<ActorIdentity>| {
-            (identity.node == *mesh.node()).then(|| (identity.name.as_ref().to_owned(), identity.epoch))
+            (identity.node == *mesh.node())
+                .then(|| (identity.name.as_ref().to_owned(), identity.epoch))
         };
         let actor = CURRENT_ACTOR.try_with(if_local).ok().flatten();
-        Self { node: mesh.node().clone(), incarnation: mesh.incarnation(), actor }
+        Self {
+            node: mesh.node().clone(),
+            incarnation: mesh.incarnation(),
+            actor,
+        }
     }
 
     pub(super) fn is_node_down(&self, snapshot: &Snapshot) -> bool {
-        snapshot.node(&self.node).is_none_or(|view| view.record.incarnation != self.incarnation)
+        snapshot
+            .node(&self.node)
+            .is_none_or(|view| view.record.incarnation != self.incarnation)
     }
 
     /// Checks that the owner is on the requesting node and matches its current incarnation.
     pub(crate) fn validate(&self, mesh: &Mesh, requester: &NodeId) -> Result<(), RpcError> {
         if self.node != *requester {
-            return Err(RpcError::new(RpcErrorKind::Invalid, format!("node {requester} cannot link an actor to an owner on node {}", self.node)));
+            return Err(RpcError::new(
+                RpcErrorKind::Invalid,
+                format!(
+                    "node {requester} cannot link an actor to an owner on node {}",
+                    self.node
+                ),
+            ));
         }
         let snapshot = mesh.snapshot();
-        let known_incarnation = snapshot.node(&self.node).map(|view| view.record.incarnation);
+        let known_incarnation = snapshot
+            .node(&self.node)
+            .map(|view| view.record.incarnation);
         match known_incarnation {
             Some(current) if current == self.incarnation => Ok(()),
             Some(current) if current > self.incarnation => {
-                let message = format!("{} is in incarnation {current}, not {}", self.node, self.incarnation);
+                let message = format!(
+                    "{} is in incarnation {current}, not {}",
+                    self.node, self.incarnation
+                );
                 Err(RpcError::new(RpcErrorKind::StaleIncarnation, message))
             }
             // The requester is alive, but gossip has not caught up.
-            _ => Err(RpcError::new(RpcErrorKind::Unavailable, format!("node {} is not in the local directory yet", self.node))),
+            _ => Err(RpcError::new(
+                RpcErrorKind::Unavailable,
+                format!("node {} is not in the local directory yet", self.node),
+            )),
         }
     }
 }
-
-
-
-
-
-
-

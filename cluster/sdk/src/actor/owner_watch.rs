@@ -5,21 +5,16 @@
 //! owner, and reloads the owners from the registry after a restart.
 
 use std::collections::BTreeMap;
-use ractor::ActorProcessingErr;
-use ractor::ActorRef;
-use tokio::task::AbortHandle;
-use tokio::task::JoinSet;
+
+use ractor::{ActorProcessingErr, ActorRef};
+use starling_cluster::mesh::{Mesh, WeakMesh};
+use starling_cluster::supervision::{FailureSignal, Handle, Restart, SupervisorError, child};
+use tokio::task::{AbortHandle, JoinSet};
+
 use super::lifecycle::StopReason;
 use super::monitor::wait_for_exit;
-use starling_cluster::mesh::Mesh;
-use starling_cluster::mesh::WeakMesh;
-use starling_cluster::supervision::FailureSignal;
-use starling_cluster::supervision::Handle;
-use starling_cluster::supervision::Restart;
-use starling_cluster::supervision::SupervisorError;
-use starling_cluster::supervision::child;
-use super::registry::SdkRegistry;
 use super::owner::Owner;
+use super::registry::SdkRegistry;
 
 pub(crate) struct OwnerWatcher;
 
@@ -32,7 +27,11 @@ impl ractor::Actor for OwnerWatcher {
     type State = JoinSet<()>;
     type Arguments = WeakMesh;
 
-    async fn pre_start(&self, myself: ActorRef<OwnerWatcherMsg>, mesh: WeakMesh) -> Result<JoinSet<()>, ActorProcessingErr> {
+    async fn pre_start(
+        &self,
+        myself: ActorRef<OwnerWatcherMsg>,
+        mesh: WeakMesh,
+    ) -> Result<JoinSet<()>, ActorProcessingErr> {
         let mut tasks = JoinSet::new();
         let signal = FailureSignal::new(&myself);
         tasks.spawn(signal.monitor(reconcile_watches(mesh, signal.clone())));
@@ -55,7 +54,9 @@ async fn reconcile_watches(mesh: WeakMesh, signal: FailureSignal) {
             has_children && !task.is_finished()
         });
         for owner in owners {
-            let spawn_watch = |owner: &Owner| tasks.spawn(signal.monitor(stop_children_on_exit(strong.clone(), owner.clone())));
+            let spawn_watch = |owner: &Owner| {
+                tasks.spawn(signal.monitor(stop_children_on_exit(strong.clone(), owner.clone())))
+            };
             watches.entry(owner).or_insert_with_key(spawn_watch);
         }
         let owners_changed = SdkRegistry::from_mesh(&strong).owners_changed();
@@ -69,18 +70,27 @@ async fn reconcile_watches(mesh: WeakMesh, signal: FailureSignal) {
 
 async fn stop_children_on_exit(mesh: Mesh, owner: Owner) {
     match &owner.actor {
-        Some((name, epoch)) => wait_for_exit(&mesh, &owner.node, owner.incarnation, name, *epoch).await,
+        Some((name, epoch)) => {
+            wait_for_exit(&mesh, &owner.node, owner.incarnation, name, *epoch).await
+        }
         None => {
             let mut snapshots = mesh.watch();
             // The local node is shutting down, which stops its actors anyway.
-            if snapshots.wait_for(|snapshot| owner.is_node_down(snapshot)).await.is_err() {
+            if snapshots
+                .wait_for(|snapshot| owner.is_node_down(snapshot))
+                .await
+                .is_err()
+            {
                 return;
             }
         }
     }
     for name in SdkRegistry::from_mesh(&mesh).owned_by(&owner) {
         tracing::info!(actor = %name, %owner, "stopping linked actor: owner exited");
-        if let Err(error) = SdkRegistry::from_mesh(&mesh).stop(&mesh, &name, StopReason::OwnerExited).await {
+        if let Err(error) = SdkRegistry::from_mesh(&mesh)
+            .stop(&mesh, &name, StopReason::OwnerExited)
+            .await
+        {
             tracing::warn!(actor = %name, %error, "failed to stop orphaned actor");
         }
     }
@@ -91,7 +101,13 @@ pub(crate) async fn watch_owners(mesh: &Mesh) -> Result<(), SupervisorError> {
     let start = || {
         let weak = mesh.downgrade();
         let make = move || (OwnerWatcher, weak.clone());
-        mesh.supervisor().add(child("program-owners", "owners", Restart::Permanent, &Handle::new(), make))
+        mesh.supervisor().add(child(
+            "program-owners",
+            "owners",
+            Restart::Permanent,
+            &Handle::new(),
+            make,
+        ))
     };
     let registry = SdkRegistry::from_mesh(mesh);
     registry.owner_watcher.get_or_try_init(start).await?;

@@ -1,16 +1,13 @@
 //! Wire types, operation names and errors for spawning and stopping remote actors.
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
-use starling_ids::EndpointName;
-use starling_ids::NameError;
+use starling_cluster::supervision::{Restart, SupervisorError};
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_ids::{EndpointName, NameError};
 use thiserror::Error;
+
 use super::owner::Owner;
-use starling_cluster::supervision::Restart;
-use starling_cluster::supervision::SupervisorError;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
 
 pub(crate) const OP_SPAWN: &str = "program/spawn";
 
@@ -71,7 +68,11 @@ impl From<Restart> for WireRestart {
 pub(crate) fn actor_endpoint(name: &str) -> Result<EndpointName, NameError> {
     EndpointName::new(&format!("starling/program/{name}")).map_err(|_| {
         let value = name.chars().take(80).collect();
-        NameError { field: "actor name", value, rule: "1 to 48 of a-z 0-9 . _ -, beginning with a letter or digit" }
+        NameError {
+            field: "actor name",
+            value,
+            rule: "1 to 48 of a-z 0-9 . _ -, beginning with a letter or digit",
+        }
     })
 }
 
@@ -79,7 +80,9 @@ impl From<SpawnError> for RpcError {
     fn from(error: SpawnError) -> Self {
         let kind = match &error {
             SpawnError::Rejected(rpc_error) => return rpc_error.clone(),
-            SpawnError::Name(_) | SpawnError::Supervise(SupervisorError::Duplicate(_)) => RpcErrorKind::Invalid,
+            SpawnError::Name(_) | SpawnError::Supervise(SupervisorError::Duplicate(_)) => {
+                RpcErrorKind::Invalid
+            }
             SpawnError::Full => RpcErrorKind::Overloaded,
             SpawnError::Supervise(SupervisorError::Unavailable(_)) => RpcErrorKind::Unavailable,
             SpawnError::Supervise(_) => RpcErrorKind::Internal,

@@ -3,39 +3,24 @@
 //! All SDK actors run under the `programs` supervisor, which has no restart limit: a crash-looping
 //! actor backs off without affecting its siblings.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
-use std::sync::RwLock;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use starling_ids::EndpointName;
-use tokio::sync::Notify;
-use tokio::sync::OnceCell;
-use tokio::sync::watch;
+use starling_cluster::mesh::{Extension, Mesh, WeakMesh};
+use starling_cluster::supervision::{RestartPolicy, SupervisorError, SupervisorHandle};
+use starling_cluster::transport::stream::{Endpoints, RpcError, RpcErrorKind};
+use starling_ids::{EndpointName, suggest};
+use tokio::sync::{Notify, OnceCell, watch};
 
-use super::lifecycle::ActorStatus;
-use super::lifecycle::StopReason;
+use super::lifecycle::{ActorStatus, StopReason};
+use super::protocol::{SpawnError, SpawnRequest};
 use crate::actor::owner::Owner;
-use super::protocol::SpawnError;
-use super::protocol::SpawnRequest;
-use starling_cluster::mesh::Mesh;
-use starling_cluster::mesh::WeakMesh;
-use starling_cluster::supervision::RestartPolicy;
-use starling_cluster::supervision::SupervisorError;
-use starling_cluster::supervision::SupervisorHandle;
-use starling_cluster::transport::stream::Endpoints;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
-use starling_ids::suggest;
-use starling_cluster::mesh::Extension;
 use crate::server::drain::DrainState;
 
-pub(crate) type ActorFactory = dyn Fn(Mesh, SpawnRequest) -> BoxFuture<'static, Result<(), RpcError>> + Send + Sync;
+pub(crate) type ActorFactory =
+    dyn Fn(Mesh, SpawnRequest) -> BoxFuture<'static, Result<(), RpcError>> + Send + Sync;
 
 pub(crate) struct ActorEntry {
     /// Idempotency key of the spawn request.
@@ -63,10 +48,19 @@ impl SdkRegistry {
         mesh.extension()
     }
 
-    pub(crate) async fn supervisor(&self, mesh: &Mesh) -> Result<&SupervisorHandle, SupervisorError> {
+    pub(crate) async fn supervisor(
+        &self,
+        mesh: &Mesh,
+    ) -> Result<&SupervisorHandle, SupervisorError> {
         // Never escalate: that would stop unrelated actors.
-        let policy = RestartPolicy { max_failures: usize::MAX, window: Duration::ZERO, ..RestartPolicy::default() };
-        self.supervisor.get_or_try_init(|| mesh.supervisor().child_supervisor("programs", policy)).await
+        let policy = RestartPolicy {
+            max_failures: usize::MAX,
+            window: Duration::ZERO,
+            ..RestartPolicy::default()
+        };
+        self.supervisor
+            .get_or_try_init(|| mesh.supervisor().child_supervisor("programs", policy))
+            .await
     }
 
     pub(crate) fn actors(&self) -> MutexGuard<'_, BTreeMap<String, ActorEntry>> {
@@ -74,17 +68,24 @@ impl SdkRegistry {
     }
 
     pub(crate) fn status(&self, name: &str) -> Option<watch::Receiver<ActorStatus>> {
-        self.actors().get(name).map(|entry| entry.status.subscribe())
+        self.actors()
+            .get(name)
+            .map(|entry| entry.status.subscribe())
     }
 
     /// Returns the owners of all local linked actors.
     pub(crate) fn owners(&self) -> BTreeSet<Owner> {
-        self.actors().values().filter_map(|entry| entry.owner.clone()).collect()
+        self.actors()
+            .values()
+            .filter_map(|entry| entry.owner.clone())
+            .collect()
     }
 
     pub(crate) fn owned_by(&self, owner: &Owner) -> Vec<String> {
         let actors = self.actors();
-        let owned = actors.iter().filter(|(_, entry)| entry.owner.as_ref() == Some(owner));
+        let owned = actors
+            .iter()
+            .filter(|(_, entry)| entry.owner.as_ref() == Some(owner));
         owned.map(|(name, _)| name.clone()).collect()
     }
 
@@ -93,20 +94,41 @@ impl SdkRegistry {
     }
 
     pub(crate) fn add_factory(&self, name: &str, factory: Arc<ActorFactory>) {
-        self.factories.write().unwrap_or_else(PoisonError::into_inner).insert(name.to_owned(), factory);
+        self.factories
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(name.to_owned(), factory);
     }
 
     /// Looks up a factory. The error suggests similar names.
     pub(crate) fn factory(&self, name: &str) -> Result<Arc<ActorFactory>, RpcError> {
-        let factories = self.factories.read().unwrap_or_else(PoisonError::into_inner);
+        let factories = self
+            .factories
+            .read()
+            .unwrap_or_else(PoisonError::into_inner);
         factories.get(name).cloned().ok_or_else(|| {
-            let hint = suggest::hint(name, factories.keys().map(String::as_str), "; no factories are registered");
-            RpcError::new(RpcErrorKind::NotFound, format!("no factory {name:?} on this node{hint}"))
+            let hint = suggest::hint(
+                name,
+                factories.keys().map(String::as_str),
+                "; no factories are registered",
+            );
+            RpcError::new(
+                RpcErrorKind::NotFound,
+                format!("no factory {name:?} on this node{hint}"),
+            )
         })
     }
 
-    pub(crate) async fn stop(&self, mesh: &Mesh, name: &str, reason: StopReason) -> Result<bool, RpcError> {
-        let supervisor = self.supervisor(mesh).await.map_err(|error| RpcError::from(SpawnError::from(error)))?;
+    pub(crate) async fn stop(
+        &self,
+        mesh: &Mesh,
+        name: &str,
+        reason: StopReason,
+    ) -> Result<bool, RpcError> {
+        let supervisor = self
+            .supervisor(mesh)
+            .await
+            .map_err(|error| RpcError::from(SpawnError::from(error)))?;
         let status = self.actors().get(name).map(|entry| entry.status.clone());
         if let Some(status) = &status {
             status.send_modify(|status| status.stop_reason = status.stop_reason.or(Some(reason)));
@@ -118,7 +140,10 @@ impl SdkRegistry {
                     // the name.
                     let mut status = status.subscribe();
                     let terminated = status.wait_for(|status| status.terminated);
-                    let _terminated_in_time = tokio::time::timeout(Duration::from_secs(1), terminated).await.is_ok();
+                    let _terminated_in_time =
+                        tokio::time::timeout(Duration::from_secs(1), terminated)
+                            .await
+                            .is_ok();
                 }
                 Ok(true)
             }
@@ -168,8 +193,16 @@ impl Drop for RegistrationGuard {
         lock(&self.actors).remove(&self.name);
         let leaving = self.drain.ensure_not_draining().is_err();
         self.status.send_modify(|status| {
-            let exit_reason = if status.failed { StopReason::Failed } else { StopReason::Finished };
-            status.stop_reason = status.stop_reason.or(Some(if leaving { StopReason::NodeLeaving } else { exit_reason }));
+            let exit_reason = if status.failed {
+                StopReason::Failed
+            } else {
+                StopReason::Finished
+            };
+            status.stop_reason = status.stop_reason.or(Some(if leaving {
+                StopReason::NodeLeaving
+            } else {
+                exit_reason
+            }));
             status.running = false;
             status.terminated = true;
         });
@@ -177,16 +210,27 @@ impl Drop for RegistrationGuard {
     }
 }
 
-fn lock(actors: &Mutex<BTreeMap<String, ActorEntry>>) -> MutexGuard<'_, BTreeMap<String, ActorEntry>> {
+fn lock(
+    actors: &Mutex<BTreeMap<String, ActorEntry>>,
+) -> MutexGuard<'_, BTreeMap<String, ActorEntry>> {
     actors.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Removes an actor from the directory, and thereby from all groups.
 pub(crate) fn unpublish_actor(mesh: &Mesh, endpoint: &EndpointName) {
-    if !mesh.local_record().instances.iter().any(|instance| instance.endpoint == *endpoint) {
+    if !mesh
+        .local_record()
+        .instances
+        .iter()
+        .any(|instance| instance.endpoint == *endpoint)
+    {
         return;
     }
-    let result = mesh.publish(|record| record.instances.retain(|instance| instance.endpoint != *endpoint));
+    let result = mesh.publish(|record| {
+        record
+            .instances
+            .retain(|instance| instance.endpoint != *endpoint)
+    });
     if let Err(error) = result {
         tracing::debug!(%error, "failed to remove actor from the directory");
     }

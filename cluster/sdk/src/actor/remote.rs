@@ -7,24 +7,20 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
-
-use crate::actor::local::Actor;
-use crate::client::Client;
-use crate::codec::decode_request;
-use crate::codec::encode_reply;
-use crate::error::CallError;
-use crate::discovery::instances::InstanceId;
-use crate::actor::monitor::Monitor;
-use super::protocol::OP_STOP;
-use super::protocol::actor_endpoint;
-use crate::actor::outbox::Outbox;
-use crate::actor::outbox::SendError;
-use crate::client::balancer::LoadBalancer;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::Restart;
 use starling_cluster::transport::stream::RpcError;
+use starling_ids::{Incarnation, NodeId};
+
+use super::protocol::{OP_STOP, actor_endpoint};
+use crate::actor::local::Actor;
+use crate::actor::monitor::Monitor;
+use crate::actor::outbox::{Outbox, SendError};
+use crate::client::Client;
+use crate::client::balancer::LoadBalancer;
+use crate::codec::{decode_request, encode_reply};
+use crate::discovery::instances::InstanceId;
+use crate::error::CallError;
 
 /// Whether a remotely spawned actor stops with its owner.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -56,7 +52,12 @@ pub struct SpawnOptions {
 impl Default for SpawnOptions {
     fn default() -> Self {
         let timeout = Duration::from_secs(10);
-        Self { name: None, restart: Restart::Permanent, lifetime: Lifetime::Linked, timeout }
+        Self {
+            name: None,
+            restart: Restart::Permanent,
+            lifetime: Lifetime::Linked,
+            timeout,
+        }
     }
 }
 
@@ -91,12 +92,28 @@ impl<A: Actor> std::fmt::Debug for RemoteActor<A> {
 }
 
 impl<A: Actor> RemoteActor<A> {
-    pub(crate) fn new(mesh: &Mesh, node: &NodeId, incarnation: Incarnation, name: String) -> Result<Self, starling_ids::NameError> {
+    pub(crate) fn new(
+        mesh: &Mesh,
+        node: &NodeId,
+        incarnation: Incarnation,
+        name: String,
+    ) -> Result<Self, starling_ids::NameError> {
         let endpoint = actor_endpoint(&name)?;
-        let id = InstanceId { endpoint: endpoint.clone(), node: node.clone(), incarnation };
+        let id = InstanceId {
+            endpoint: endpoint.clone(),
+            node: node.clone(),
+            incarnation,
+        };
         let client = Client::new(mesh, endpoint, LoadBalancer::new()).direct(&id);
         let outbox = Outbox::new(id.clone(), name.clone());
-        Ok(Self { mesh: mesh.clone(), name, id, client, outbox, _marker: PhantomData })
+        Ok(Self {
+            mesh: mesh.clone(),
+            name,
+            id,
+            client,
+            outbox,
+            _marker: PhantomData,
+        })
     }
 
     /// Returns the actor's name, which is unique on its node.
@@ -138,17 +155,34 @@ impl<A: Actor> RemoteActor<A> {
     /// Subscribes to the actor's lifecycle events, including the failure of its node.
     #[must_use]
     pub fn monitor(&self) -> Monitor {
-        Monitor::new(&self.mesh, self.id.node.clone(), self.id.incarnation, self.name.clone())
+        Monitor::new(
+            &self.mesh,
+            self.id.node.clone(),
+            self.id.incarnation,
+            self.name.clone(),
+        )
     }
 
     /// Stops the actor gracefully. Returns `false` if it was already stopped or its node has
     /// restarted.
     pub async fn stop(&self) -> Result<bool, RpcError> {
-        let known_incarnation = self.mesh.snapshot().node(&self.id.node).map(|view| view.record.incarnation);
+        let known_incarnation = self
+            .mesh
+            .snapshot()
+            .node(&self.id.node)
+            .map(|view| view.record.incarnation);
         if known_incarnation.is_some_and(|current| current > self.id.incarnation) {
             return Ok(false);
         }
-        let reply = self.mesh.call(&self.id.node, OP_STOP, encode_reply(&self.name)?, Duration::from_secs(20)).await?;
+        let reply = self
+            .mesh
+            .call(
+                &self.id.node,
+                OP_STOP,
+                encode_reply(&self.name)?,
+                Duration::from_secs(20),
+            )
+            .await?;
         decode_request(&reply)
     }
 }

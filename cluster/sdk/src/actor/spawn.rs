@@ -1,60 +1,43 @@
 //! Spawns SDK actors on this node and handles remote spawn and stop requests.
 
-use super::protocol::OP_SPAWN;
-use super::protocol::OP_STOP;
-use super::protocol::MAX_ACTORS;
-use super::protocol::SpawnError;
-use super::protocol::SpawnRequest;
-use super::protocol::actor_endpoint;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use futures::FutureExt;
+use starling_cluster::mesh::{Mesh, WeakMesh};
+use starling_cluster::supervision::{Restart, SupervisorError, child};
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_ids::NodeId;
 use tokio::sync::watch;
 
-use crate::actor::local::Actor;
-use crate::actor::local::ActorHandle;
-use crate::actor::local::HostArgs;
-use crate::actor::local::ActorHost;
-use crate::actor::local::Mailbox;
-use crate::actor::local::ActorConstructor;
-use crate::codec::decode_request;
-use crate::codec::encode_reply;
-use crate::server::admission::ConcurrencyLimiter;
-use crate::server::handlers;
-use crate::server::handlers::AdmittedRequest;
-use crate::server::handlers::HandlerFn;
-use crate::actor::monitor;
-use super::lifecycle::ActorStatus;
-use super::lifecycle::StopReason;
-use crate::actor::owner::Owner;
-use crate::actor::registry::ActorEntry;
-use crate::actor::registry::SdkRegistry;
-use crate::actor::outbox;
+use super::lifecycle::{ActorStatus, StopReason};
 use super::owner_watch::watch_owners;
-use starling_cluster::mesh::Mesh;
-use starling_cluster::mesh::WeakMesh;
-use starling_cluster::supervision::Restart;
-use starling_cluster::supervision::SupervisorError;
-use starling_cluster::supervision::child;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
+use super::protocol::{MAX_ACTORS, OP_SPAWN, OP_STOP, SpawnError, SpawnRequest, actor_endpoint};
+use crate::actor::local::{Actor, ActorConstructor, ActorHandle, ActorHost, HostArgs, Mailbox};
+use crate::actor::owner::Owner;
+use crate::actor::registry::{ActorEntry, SdkRegistry};
+use crate::actor::{monitor, outbox};
+use crate::codec::{decode_request, encode_reply};
+use crate::server::admission::ConcurrencyLimiter;
 use crate::server::drain::DrainState;
+use crate::server::handlers;
+use crate::server::handlers::{AdmittedRequest, HandlerFn};
 
 /// Concurrency limit of an actor's endpoint.
 const MAX_REQUESTS_PER_ACTOR: usize = 1_024;
 
-
-
 /// Registers the spawn, stop and monitor handlers. Idempotent.
 pub(crate) fn install(mesh: &Mesh) {
     let weak = mesh.downgrade();
-    mesh.serve_op(OP_SPAWN, Arc::new(move |from, body| handle_spawn(weak.clone(), from, body).boxed()));
+    mesh.serve_op(
+        OP_SPAWN,
+        Arc::new(move |from, body| handle_spawn(weak.clone(), from, body).boxed()),
+    );
     let weak = mesh.downgrade();
-    mesh.serve_op(OP_STOP, Arc::new(move |_from, body| handle_stop(weak.clone(), body).boxed()));
+    mesh.serve_op(
+        OP_STOP,
+        Arc::new(move |_from, body| handle_stop(weak.clone(), body).boxed()),
+    );
     monitor::serve(mesh);
 }
 
@@ -75,22 +58,40 @@ pub(crate) async fn spawn_named<A: Actor>(
     let drain = DrainState::from_mesh(mesh);
     drain.ensure_not_draining()?;
     let supervisor = registry.supervisor(mesh).await?;
-    let SpawnParams { restart, id: spawn_id, owner } = params;
+    let SpawnParams {
+        restart,
+        id: spawn_id,
+        owner,
+    } = params;
     let linked = owner.is_some();
     let status = Arc::new(watch::Sender::new(ActorStatus::default()));
     let mailbox = Mailbox::<A>::new();
     if let Some(owner) = &owner {
         mailbox.handle().stats().set_owner(&owner.to_string());
     }
-    register_actor(&registry, name, ActorEntry { spawn_id, status: status.clone(), owner })?;
+    register_actor(
+        &registry,
+        name,
+        ActorEntry {
+            spawn_id,
+            status: status.clone(),
+            owner,
+        },
+    )?;
     let registration = registry.registration_guard(mesh, name, &endpoint, status.clone());
-    let handler = drain.endpoint_handler(mesh, ConcurrencyLimiter::new(MAX_REQUESTS_PER_ACTOR), actor_handler(&mailbox, &status));
+    let handler = drain.endpoint_handler(
+        mesh,
+        ConcurrencyLimiter::new(MAX_REQUESTS_PER_ACTOR),
+        actor_handler(&mailbox, &status),
+    );
     mesh.endpoints().serve(endpoint, Arc::new(handler));
     // The supervisor reports start failures as text, so keep the typed error for the caller.
     let constructor_error = Arc::new(Mutex::new(None::<RpcError>));
     let error_slot = constructor_error.clone();
     let constructor: ActorConstructor<A> = Arc::new(move || {
-        constructor().inspect_err(|error| *error_slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(error.clone()))
+        constructor().inspect_err(|error| {
+            *error_slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(error.clone())
+        })
     });
     let node: NodeId = mesh.node().clone();
     let actor_name: Arc<str> = name.into();
@@ -105,12 +106,20 @@ pub(crate) async fn spawn_named<A: Actor>(
     };
     let make_host = move || {
         let _owned_by_child_spec = &registration;
-        let args = HostArgs { constructor: constructor.clone(), status: status.clone(), node: node.clone(), name: actor_name.clone() };
+        let args = HostArgs {
+            constructor: constructor.clone(),
+            status: status.clone(),
+            node: node.clone(),
+            name: actor_name.clone(),
+        };
         (ActorHost::<A>::new(), args)
     };
     let spec = child(name, "program", restart, mailbox.handle(), make_host).on_started(on_ready);
     if let Err(error) = supervisor.add(spec).await {
-        let constructor_error = constructor_error.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let constructor_error = constructor_error
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take();
         return Err(constructor_error.map_or_else(|| error.into(), SpawnError::Rejected));
     }
     if linked {
@@ -133,14 +142,23 @@ fn register_actor(registry: &SdkRegistry, name: &str, entry: ActorEntry) -> Resu
 }
 
 /// Dispatches on the opening frame: a body is a call, and no body is a stream of one-way messages.
-fn actor_handler<A: Actor>(mailbox: &Mailbox<A>, status: &Arc<watch::Sender<ActorStatus>>) -> Arc<HandlerFn> {
+fn actor_handler<A: Actor>(
+    mailbox: &Mailbox<A>,
+    status: &Arc<watch::Sender<ActorStatus>>,
+) -> Arc<HandlerFn> {
     let call_mailbox = mailbox.clone();
     let call_handler = handlers::unary(move |request| {
         let mailbox = call_mailbox.clone();
         async move { mailbox.call(request).await }
     });
     let send_handler = outbox::receive_handler(mailbox.clone(), status.clone());
-    Arc::new(move |request: AdmittedRequest| if request.body.is_empty() { send_handler(request) } else { call_handler(request) })
+    Arc::new(move |request: AdmittedRequest| {
+        if request.body.is_empty() {
+            send_handler(request)
+        } else {
+            call_handler(request)
+        }
+    })
 }
 
 fn shutdown_error() -> RpcError {
@@ -151,7 +169,10 @@ async fn handle_spawn(mesh: WeakMesh, from: NodeId, body: Bytes) -> Result<Bytes
     let request: SpawnRequest = decode_request(&body)?;
     let mesh = mesh.upgrade().ok_or_else(shutdown_error)?;
     let registry = SdkRegistry::from_mesh(&mesh);
-    let existing_id = registry.actors().get(&request.name).map(|entry| entry.spawn_id);
+    let existing_id = registry
+        .actors()
+        .get(&request.name)
+        .map(|entry| entry.spawn_id);
     if existing_id != Some(request.id) {
         if let Some(owner) = &request.owner {
             owner.validate(&mesh, &from)?;
@@ -164,5 +185,9 @@ async fn handle_spawn(mesh: WeakMesh, from: NodeId, body: Bytes) -> Result<Bytes
 async fn handle_stop(mesh: WeakMesh, body: Bytes) -> Result<Bytes, RpcError> {
     let name: String = decode_request(&body)?;
     let mesh = mesh.upgrade().ok_or_else(shutdown_error)?;
-    encode_reply(&SdkRegistry::from_mesh(&mesh).stop(&mesh, &name, StopReason::Requested).await?)
+    encode_reply(
+        &SdkRegistry::from_mesh(&mesh)
+            .stop(&mesh, &name, StopReason::Requested)
+            .await?,
+    )
 }

@@ -1,28 +1,17 @@
 //! Load-balancing state and retry budget shared by the clients of an endpoint.
 
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
-
-use starling_ids::EndpointName;
-
-use crate::discovery::instances::RESERVED_NAMESPACE;
-use crate::error::DirectoryError;
-use crate::discovery::instances;
-use crate::discovery::instances::InstanceId;
-use crate::discovery::instances::InstanceView;
-use crate::client::picker::Candidate;
-use crate::client::picker::Picker;
-use crate::client::picker::filter_callable;
-use starling_cluster::discovery::Snapshot;
-use starling_ids::suggest;
-use starling_balance::RetryBudget;
-use starling_balance::RetryBudgetConfig;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-use starling_balance::InFlightCounts;
-use starling_balance::InFlightGuard;
+
+use starling_balance::{InFlightCounts, InFlightGuard, RetryBudget, RetryBudgetConfig};
+use starling_cluster::discovery::Snapshot;
+use starling_ids::{EndpointName, suggest};
+
+use crate::client::picker::{Candidate, Picker, filter_callable};
+use crate::discovery::instances;
+use crate::discovery::instances::{InstanceId, InstanceView, RESERVED_NAMESPACE};
+use crate::error::DirectoryError;
 
 pub(crate) type InFlight = InFlightGuard<InstanceId>;
 
@@ -49,7 +38,12 @@ impl LoadBalancer {
     pub(crate) fn new() -> Arc<Self> {
         let counter = AtomicUsize::new(usize::from(rand::random::<u16>()));
         let budget = Mutex::new(RetryBudget::new(RetryBudgetConfig::RPC));
-        Arc::new(Self { counts: InFlightCounts::default(), budget, counter, cache: Mutex::default() })
+        Arc::new(Self {
+            counts: InFlightCounts::default(),
+            budget,
+            counter,
+            cache: Mutex::default(),
+        })
     }
 
     /// Counts a request as in flight until the guard is dropped.
@@ -59,21 +53,37 @@ impl LoadBalancer {
 
     /// Credits a successful call to the retry budget.
     pub(crate) fn record_success(&self) {
-        self.budget.lock().unwrap_or_else(PoisonError::into_inner).deposit(Duration::ZERO);
+        self.budget
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .deposit(Duration::ZERO);
     }
 
     /// Debits one retry. Returns `false` if the budget is exhausted.
     pub(crate) fn try_retry(&self) -> bool {
-        self.budget.lock().unwrap_or_else(PoisonError::into_inner).try_withdraw(Duration::ZERO)
+        self.budget
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .try_withdraw(Duration::ZERO)
     }
 
-    fn cached_instances(&self, snapshot: Arc<Snapshot>, endpoint: &EndpointName) -> Arc<[Arc<InstanceView>]> {
+    fn cached_instances(
+        &self,
+        snapshot: Arc<Snapshot>,
+        endpoint: &EndpointName,
+    ) -> Arc<[Arc<InstanceView>]> {
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         match cache.as_ref() {
             Some(cache) if Arc::ptr_eq(&cache.snapshot, &snapshot) => cache.instances.clone(),
             _ => {
-                let instances: Arc<[_]> = instances::for_endpoint(&snapshot, endpoint).into_iter().map(Arc::new).collect();
-                *cache = Some(InstanceCache { snapshot, instances: instances.clone() });
+                let instances: Arc<[_]> = instances::for_endpoint(&snapshot, endpoint)
+                    .into_iter()
+                    .map(Arc::new)
+                    .collect();
+                *cache = Some(InstanceCache {
+                    snapshot,
+                    instances: instances.clone(),
+                });
                 instances
             }
         }
@@ -91,14 +101,28 @@ impl LoadBalancer {
         if instances.is_empty() {
             return Err(unknown_endpoint_error(snapshot, endpoint));
         }
-        let untried = instances.iter().filter(|view| !tried.contains(&view.id)).cloned();
-        let candidate = |instance: Arc<InstanceView>| Candidate { in_flight: self.counts.get(&instance.id) as usize, instance };
-        let candidates: Vec<Candidate> = filter_callable(untried).into_iter().map(candidate).collect();
+        let untried = instances
+            .iter()
+            .filter(|view| !tried.contains(&view.id))
+            .cloned();
+        let candidate = |instance: Arc<InstanceView>| Candidate {
+            in_flight: self.counts.get(&instance.id) as usize,
+            instance,
+        };
+        let candidates: Vec<Candidate> = filter_callable(untried)
+            .into_iter()
+            .map(candidate)
+            .collect();
         // Retries do not advance the counter, or a failing instance could get every first attempt.
-        let counter = self.counter.fetch_add(usize::from(tried.is_empty()), Ordering::Relaxed);
+        let counter = self
+            .counter
+            .fetch_add(usize::from(tried.is_empty()), Ordering::Relaxed);
         match picker.pick(&candidates, counter, rand::random()) {
             Some(index) => Ok(candidates[index].instance.id.clone()),
-            None => Err(DirectoryError::NoneServing { endpoint: endpoint.clone(), listed: instances.len() }),
+            None => Err(DirectoryError::NoneServing {
+                endpoint: endpoint.clone(),
+                listed: instances.len(),
+            }),
         }
     }
 }
@@ -106,7 +130,11 @@ impl LoadBalancer {
 /// Builds the error for an endpoint without instances, suggesting similar names.
 fn unknown_endpoint_error(snapshot: &Snapshot, endpoint: &EndpointName) -> DirectoryError {
     let is_internal = |name: &str| name.split('/').next() == Some(RESERVED_NAMESPACE);
-    let endpoints = snapshot.nodes.iter().flat_map(|view| &view.record.instances).map(|instance| instance.endpoint.as_str());
+    let endpoints = snapshot
+        .nodes
+        .iter()
+        .flat_map(|view| &view.record.instances)
+        .map(|instance| instance.endpoint.as_str());
     // Suggest internal endpoints only if the caller named one.
     let names = endpoints.filter(|name| is_internal(endpoint.as_str()) || !is_internal(name));
     let fallback_hint = if snapshot.nodes.len() <= 1 {
@@ -114,5 +142,8 @@ fn unknown_endpoint_error(snapshot: &Snapshot, endpoint: &EndpointName) -> Direc
     } else {
         "; the cluster has no application endpoints yet (use `Client::wait_for` to wait for an instance)"
     };
-    DirectoryError::Unknown { endpoint: endpoint.clone(), hint: suggest::hint(endpoint.as_str(), names, fallback_hint) }
+    DirectoryError::Unknown {
+        endpoint: endpoint.clone(),
+        hint: suggest::hint(endpoint.as_str(), names, fallback_hint),
+    }
 }

@@ -15,36 +15,22 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use starling_ids::AttemptId;
-use starling_ids::EndpointName;
+use starling_cluster::discovery::Snapshot;
+use starling_cluster::mesh::Mesh;
+use starling_cluster::transport::stream::{Context, OpenedStream, RetryAdvice};
+use starling_ids::{AttemptId, EndpointName, NodeId};
 use starling_metrics::Metric;
 use tokio::time::Instant;
 
-use crate::client::response_stream::ResponseStream;
-use crate::client::response_stream::Duplex;
-use crate::client::response_stream::from_receiver;
+use crate::client::balancer::{InFlight, LoadBalancer};
+use crate::client::picker::{Candidate, Picker, filter_callable};
+use crate::client::response_stream::{Duplex, ResponseStream, from_receiver};
+use crate::codec::{decode, encode};
 use crate::context::outgoing_context;
-use crate::codec::decode;
-use crate::codec::encode;
-use crate::error::CallError;
-use crate::error::DirectoryError;
-use crate::error::RequestError;
-use crate::typed_stream::Receiver;
-use crate::typed_stream::Sender;
 use crate::discovery::instances;
-use crate::discovery::instances::InstanceId;
-use crate::discovery::instances::InstanceView;
-use crate::client::picker::Candidate;
-use crate::client::picker::Picker;
-use crate::client::picker::filter_callable;
-use crate::client::balancer::InFlight;
-use crate::client::balancer::LoadBalancer;
-use starling_cluster::discovery::Snapshot;
-use starling_cluster::mesh::Mesh;
-use starling_cluster::transport::stream::RetryAdvice;
-use starling_cluster::transport::stream::Context;
-use starling_cluster::transport::stream::OpenedStream;
-use starling_ids::NodeId;
+use crate::discovery::instances::{InstanceId, InstanceView};
+use crate::error::{CallError, DirectoryError, RequestError};
+use crate::typed_stream::{Receiver, Sender};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 const DEFAULT_MAX_ATTEMPTS: u32 = 3;
@@ -144,7 +130,10 @@ impl<Req, Resp> Client<Req, Resp> {
     /// Sets a custom policy. `choose` receives the candidates sorted by node and returns an index,
     /// or `None` to fail the call.
     #[must_use]
-    pub fn pick_with(self, choose: impl Fn(&[Candidate]) -> Option<usize> + Send + Sync + 'static) -> Self {
+    pub fn pick_with(
+        self,
+        choose: impl Fn(&[Candidate]) -> Option<usize> + Send + Sync + 'static,
+    ) -> Self {
         self.pick(Picker::Custom(Arc::new(choose)))
     }
 
@@ -196,8 +185,13 @@ impl<Req, Resp> Client<Req, Resp> {
     #[must_use = "returns false on timeout"]
     pub async fn wait_for(&self, count: usize, timeout: Duration) -> bool {
         let mut snapshots = self.mesh.watch();
-        let enough = |snapshot: &Arc<Snapshot>| filter_callable(instances::for_endpoint(snapshot, &self.endpoint).iter()).len() >= count;
-        matches!(tokio::time::timeout(timeout, snapshots.wait_for(enough)).await, Ok(Ok(_)))
+        let enough = |snapshot: &Arc<Snapshot>| {
+            filter_callable(instances::for_endpoint(snapshot, &self.endpoint).iter()).len() >= count
+        };
+        matches!(
+            tokio::time::timeout(timeout, snapshots.wait_for(enough)).await,
+            Ok(Ok(_))
+        )
     }
 
     fn build_context(&self) -> Context {
@@ -238,7 +232,9 @@ where
             tx.end();
             if !reply.is_empty() {
                 // A unary endpoint replied in the accept frame.
-                return decode(&reply).map(ResponseStream::once).map_err(CallError::from);
+                return decode(&reply)
+                    .map(ResponseStream::once)
+                    .map_err(CallError::from);
             }
             if idle_timeout.is_some() {
                 rx.set_inactivity_timeout(idle_timeout);
@@ -251,14 +247,22 @@ where
     /// Starts a bidirectional streaming call. Resolves once an instance accepts it.
     pub async fn duplex(&self) -> Result<Duplex<Req, Resp>, CallError> {
         let idle_timeout = self.idle_timeout;
-        self.call_with_retries(Bytes::new(), |opened: OpenedStream, in_flight: InFlight| async move {
-            let OpenedStream { tx, mut rx, .. } = opened;
-            if idle_timeout.is_some() {
-                rx.set_inactivity_timeout(idle_timeout);
-            }
-            let instance = in_flight.instance().clone();
-            Ok(Duplex::new(instance, Sender::new(tx), Receiver::new(rx), in_flight))
-        })
+        self.call_with_retries(
+            Bytes::new(),
+            |opened: OpenedStream, in_flight: InFlight| async move {
+                let OpenedStream { tx, mut rx, .. } = opened;
+                if idle_timeout.is_some() {
+                    rx.set_inactivity_timeout(idle_timeout);
+                }
+                let instance = in_flight.instance().clone();
+                Ok(Duplex::new(
+                    instance,
+                    Sender::new(tx),
+                    Receiver::new(rx),
+                    in_flight,
+                ))
+            },
+        )
         .await
     }
 
@@ -283,14 +287,26 @@ where
                 }
                 metrics::counter!(Metric::SdkRetries.name()).increment(1);
             }
-            let time_left = deadline.map_or(context.time_left, |deadline| deadline.saturating_duration_since(Instant::now()));
+            let time_left = deadline.map_or(context.time_left, |deadline| {
+                deadline.saturating_duration_since(Instant::now())
+            });
             let attempt_id = AttemptId(context.attempt.0.saturating_add(attempt));
-            let context = Context { attempt: attempt_id, time_left, ..context.clone() };
+            let context = Context {
+                attempt: attempt_id,
+                time_left,
+                ..context.clone()
+            };
             let in_flight = self.balancer.track_request(&instance);
-            let InstanceId { node, incarnation, endpoint } = &instance;
+            let InstanceId {
+                node,
+                incarnation,
+                endpoint,
+            } = &instance;
             // `open` applies the timeout to connecting and to the request separately; bound their
             // sum.
-            let open = self.mesh.open(node, *incarnation, endpoint, context, body.clone());
+            let open = self
+                .mesh
+                .open(node, *incarnation, endpoint, context, body.clone());
             let outcome = match tokio::time::timeout(time_left, open).await {
                 Ok(Ok(opened)) => on_open(opened, in_flight).await,
                 Ok(Err(error)) => Err(error.into()),
@@ -310,27 +326,52 @@ where
     }
 
     fn should_retry(&self, error: &CallError) -> bool {
-        let retryable = matches!(error.advice(), RetryAdvice::RetryElsewhere | RetryAdvice::RetrySame);
+        let retryable = matches!(
+            error.advice(),
+            RetryAdvice::RetryElsewhere | RetryAdvice::RetrySame
+        );
         retryable && (self.idempotent || !error.may_have_executed())
     }
 
     fn select_instance(&self, tried: &[InstanceId]) -> Result<InstanceId, DirectoryError> {
         let direct = match &self.target {
-            Target::Any => return self.balancer.select_instance(&self.mesh.current_snapshot(), &self.endpoint, &self.picker, tried),
+            Target::Any => {
+                return self.balancer.select_instance(
+                    &self.mesh.current_snapshot(),
+                    &self.endpoint,
+                    &self.picker,
+                    tried,
+                );
+            }
             Target::Instance(instance) => instance.clone(),
             Target::Node(node) => {
                 let snapshot = self.mesh.snapshot();
-                let view = snapshot.node(node).ok_or_else(|| DirectoryError::Down(node.clone()))?;
-                InstanceId { endpoint: self.endpoint.clone(), node: node.clone(), incarnation: view.record.incarnation }
+                let view = snapshot
+                    .node(node)
+                    .ok_or_else(|| DirectoryError::Down(node.clone()))?;
+                InstanceId {
+                    endpoint: self.endpoint.clone(),
+                    node: node.clone(),
+                    incarnation: view.record.incarnation,
+                }
             }
         };
-        let exhausted = DirectoryError::NoneServing { endpoint: direct.endpoint.clone(), listed: 1 };
-        if tried.is_empty() { Ok(direct) } else { Err(exhausted) }
+        let exhausted = DirectoryError::NoneServing {
+            endpoint: direct.endpoint.clone(),
+            listed: 1,
+        };
+        if tried.is_empty() {
+            Ok(direct)
+        } else {
+            Err(exhausted)
+        }
     }
 }
 
 /// Reads the response from the accept frame, or else from the stream's only data frame.
-async fn read_unary_response<Resp: DeserializeOwned>(opened: OpenedStream) -> Result<Resp, CallError> {
+async fn read_unary_response<Resp: DeserializeOwned>(
+    opened: OpenedStream,
+) -> Result<Resp, CallError> {
     let OpenedStream { reply, tx, mut rx } = opened;
     tx.end();
     if !reply.is_empty() {
@@ -344,7 +385,10 @@ async fn read_unary_response<Resp: DeserializeOwned>(opened: OpenedStream) -> Re
     };
     match rx.recv().await {
         None => Ok(decode(&frame)?),
-        Some(Ok(_)) => Err(RequestError::Decode("response has more than one value; use `stream`".to_owned()).into()),
+        Some(Ok(_)) => Err(RequestError::Decode(
+            "response has more than one value; use `stream`".to_owned(),
+        )
+        .into()),
         Some(Err(error)) => Err(error.into()),
     }
 }

@@ -4,9 +4,10 @@ use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use crate::discovery::instances::InstanceView;
-use starling_cluster::discovery::Routability;
 use starling_balance::PickStrategy;
+use starling_cluster::discovery::Routability;
+
+use crate::discovery::instances::InstanceView;
 
 /// An instance that is eligible for a request.
 #[derive(Debug, Clone)]
@@ -46,7 +47,12 @@ impl fmt::Debug for Picker {
 
 impl Picker {
     /// Returns the index of the selected candidate. `counter` increases by one per call.
-    pub(crate) fn pick(&self, candidates: &[Candidate], counter: usize, random: u64) -> Option<usize> {
+    pub(crate) fn pick(
+        &self,
+        candidates: &[Candidate],
+        counter: usize,
+        random: u64,
+    ) -> Option<usize> {
         if candidates.is_empty() {
             return None;
         }
@@ -62,7 +68,9 @@ impl Picker {
 }
 
 /// Keeps serving instances on healthy nodes, falling back to suspect nodes if there are none.
-pub(crate) fn filter_callable<V: Deref<Target = InstanceView>>(instances: impl Iterator<Item = V>) -> Vec<V> {
+pub(crate) fn filter_callable<V: Deref<Target = InstanceView>>(
+    instances: impl Iterator<Item = V>,
+) -> Vec<V> {
     let mut callable: Vec<V> = instances.filter(|view| view.is_callable()).collect();
     let alive = |view: &V| Routability::from_state(view.lifecycle, view.state) == Routability::Yes;
     if callable.iter().any(alive) {
@@ -75,14 +83,10 @@ pub(crate) fn filter_callable<V: Deref<Target = InstanceView>>(instances: impl I
 mod tests {
     use std::collections::BTreeMap;
 
-    use starling_ids::EndpointName;
-    use starling_ids::Incarnation;
-    use starling_ids::NodeId;
+    use starling_cluster::discovery::{InstanceKind, Lifecycle, NodeState};
+    use starling_ids::{EndpointName, Incarnation, NodeId};
 
     use super::*;
-    use starling_cluster::discovery::InstanceKind;
-    use starling_cluster::discovery::Lifecycle;
-    use starling_cluster::discovery::NodeState;
     use crate::discovery::instances::InstanceId;
 
     fn instance(node: &str, lifecycle: Lifecycle, state: NodeState) -> InstanceView {
@@ -101,7 +105,11 @@ mod tests {
 
     fn candidates(loads: &[usize]) -> Vec<Candidate> {
         let candidate = |(index, load): (usize, &usize)| Candidate {
-            instance: Arc::new(instance(&format!("n{index}"), Lifecycle::Serving, NodeState::Alive)),
+            instance: Arc::new(instance(
+                &format!("n{index}"),
+                Lifecycle::Serving,
+                NodeState::Alive,
+            )),
             in_flight: *load,
         };
         loads.iter().enumerate().map(candidate).collect()
@@ -110,30 +118,45 @@ mod tests {
     #[test]
     fn pickers_select_expected_candidates() {
         let three = candidates(&[2, 1, 1]);
-        let picks = |picker: &Picker| (0..6).map(|counter| picker.pick(&three, counter, 0).unwrap()).collect::<Vec<_>>();
+        let picks = |picker: &Picker| {
+            (0..6)
+                .map(|counter| picker.pick(&three, counter, 0).unwrap())
+                .collect::<Vec<_>>()
+        };
         assert_eq!(picks(&Picker::RoundRobin), [0, 1, 2, 0, 1, 2]);
         assert_eq!(picks(&Picker::LeastInFlight), [1, 1, 2, 1, 1, 2]);
-        assert_eq!(Picker::Random.pick(&three, 0, u64::MAX), Some((u64::MAX % 3) as usize));
+        assert_eq!(
+            Picker::Random.pick(&three, 0, u64::MAX),
+            Some((u64::MAX % 3) as usize)
+        );
         let last = Picker::Custom(Arc::new(|candidates| candidates.len().checked_sub(1)));
         assert_eq!(last.pick(&three, 0, 0), Some(2));
         let out_of_range = Picker::Custom(Arc::new(|_| Some(99)));
         assert_eq!(out_of_range.pick(&three, 0, 0), None);
-        for picker in [Picker::RoundRobin, Picker::Random, Picker::LeastInFlight, last] {
+        for picker in [
+            Picker::RoundRobin,
+            Picker::Random,
+            Picker::LeastInFlight,
+            last,
+        ] {
             assert_eq!(picker.pick(&[], 3, 7), None);
         }
     }
 
     #[test]
     fn suspect_instances_are_used_only_as_fallback() {
-        use Lifecycle::Draining;
-        use Lifecycle::Serving;
+        use Lifecycle::{Draining, Serving};
         let all = vec![
             instance("a", Draining, NodeState::Alive),
             instance("b", Serving, NodeState::Suspect),
             instance("c", Serving, NodeState::Unreachable),
         ];
-        let names =
-            |all: &[InstanceView]| filter_callable(all.iter()).iter().map(|view| view.id.node.to_string()).collect::<Vec<_>>();
+        let names = |all: &[InstanceView]| {
+            filter_callable(all.iter())
+                .iter()
+                .map(|view| view.id.node.to_string())
+                .collect::<Vec<_>>()
+        };
         assert_eq!(names(&all), ["b"]);
         let with_alive = [all, vec![instance("d", Serving, NodeState::Alive)]].concat();
         assert_eq!(names(&with_alive), ["d"]);

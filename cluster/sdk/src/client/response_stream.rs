@@ -1,20 +1,17 @@
 //! Client side of streaming calls. Dropping a stream cancels its call.
 
 use std::pin::Pin;
-use std::task::Context;
-use std::task::Poll;
+use std::task::{Context, Poll};
 
-use futures::Stream;
-use futures::StreamExt;
 use futures::stream::BoxStream;
+use futures::{Stream, StreamExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::error::CallError;
-use crate::typed_stream::Receiver;
-use crate::typed_stream::Sender;
-use crate::discovery::instances::InstanceId;
 use crate::client::balancer::InFlight;
+use crate::discovery::instances::InstanceId;
+use crate::error::CallError;
+use crate::typed_stream::{Receiver, Sender};
 
 /// A [`Stream`] of responses that ends after the first error. Dropping it cancels the call.
 pub struct ResponseStream<T> {
@@ -31,7 +28,9 @@ impl<T> std::fmt::Debug for ResponseStream<T> {
 impl<T: Send + 'static> ResponseStream<T> {
     /// Wraps a local stream, for use in operators and services.
     pub fn new(stream: impl Stream<Item = Result<T, CallError>> + Send + 'static) -> Self {
-        Self { inner: Some(stream.boxed()) }
+        Self {
+            inner: Some(stream.boxed()),
+        }
     }
 
     /// Creates a stream with a single response.
@@ -58,7 +57,9 @@ impl<T> Stream for ResponseStream<T> {
     type Item = Result<T, CallError>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let Some(inner) = self.inner.as_mut() else { return Poll::Ready(None) };
+        let Some(inner) = self.inner.as_mut() else {
+            return Poll::Ready(None);
+        };
         let next = std::task::ready!(inner.poll_next_unpin(cx));
         if !matches!(next, Some(Ok(_))) {
             self.inner = None;
@@ -73,12 +74,15 @@ where
     T: DeserializeOwned + Send + 'static,
     K: Send + 'static,
 {
-    ResponseStream::new(futures::stream::unfold(Some((receiver, guard)), |state| async move {
-        let (mut receiver, guard) = state?;
-        let next = receiver.next().await?;
-        let failed = next.is_err();
-        Some((next, (!failed).then_some((receiver, guard))))
-    }))
+    ResponseStream::new(futures::stream::unfold(
+        Some((receiver, guard)),
+        |state| async move {
+            let (mut receiver, guard) = state?;
+            let next = receiver.next().await?;
+            let failed = next.is_err();
+            Some((next, (!failed).then_some((receiver, guard))))
+        },
+    ))
 }
 
 /// The client side of a bidirectional streaming call.
@@ -101,7 +105,12 @@ where
         receiver: Receiver<Resp>,
         in_flight: InFlight,
     ) -> Self {
-        Self { instance, sender, receiver, in_flight }
+        Self {
+            instance,
+            sender,
+            receiver,
+            in_flight,
+        }
     }
 
     /// Returns the instance that accepted the call.

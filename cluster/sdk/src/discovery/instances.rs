@@ -3,15 +3,8 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-use starling_ids::EndpointName;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
-
-use starling_cluster::discovery::InstanceKind;
-use starling_cluster::discovery::Lifecycle;
-use starling_cluster::discovery::NodeState;
-use starling_cluster::discovery::Routability;
-use starling_cluster::discovery::Snapshot;
+use starling_cluster::discovery::{InstanceKind, Lifecycle, NodeState, Routability, Snapshot};
+use starling_ids::{EndpointName, Incarnation, NodeId};
 
 /// Namespace of Starling's internal endpoints.
 pub(crate) const RESERVED_NAMESPACE: &str = "starling";
@@ -57,19 +50,25 @@ impl InstanceView {
 }
 
 /// Returns the instances that match `filter`, sorted by (endpoint, node).
-pub(crate) fn list(snapshot: &Snapshot, filter: impl Fn(&InstanceView) -> bool) -> Vec<InstanceView> {
+pub(crate) fn list(
+    snapshot: &Snapshot,
+    filter: impl Fn(&InstanceView) -> bool,
+) -> Vec<InstanceView> {
     let views = snapshot.nodes.iter().flat_map(|view| {
-        view.record.instances.iter().map(move |instance| InstanceView {
-            id: InstanceId {
-                endpoint: instance.endpoint.clone(),
-                node: view.record.node.clone(),
-                incarnation: view.record.incarnation,
-            },
-            kind: instance.kind,
-            lifecycle: instance.lifecycle,
-            state: view.state,
-            labels: instance.labels.clone(),
-        })
+        view.record
+            .instances
+            .iter()
+            .map(move |instance| InstanceView {
+                id: InstanceId {
+                    endpoint: instance.endpoint.clone(),
+                    node: view.record.node.clone(),
+                    incarnation: view.record.incarnation,
+                },
+                kind: instance.kind,
+                lifecycle: instance.lifecycle,
+                state: view.state,
+                labels: instance.labels.clone(),
+            })
     });
     let mut list: Vec<InstanceView> = views.filter(filter).collect();
     list.sort_by(|a, b| a.id.cmp(&b.id));
@@ -79,12 +78,20 @@ pub(crate) fn list(snapshot: &Snapshot, filter: impl Fn(&InstanceView) -> bool) 
 /// Instances of one endpoint, sorted by node; cheaper than [`list`] on a large directory.
 pub(crate) fn for_endpoint(snapshot: &Snapshot, endpoint: &EndpointName) -> Vec<InstanceView> {
     let find_instance = |view: &starling_cluster::discovery::NodeView| {
-        let index = view.record.instances.binary_search_by(|instance| instance.endpoint.cmp(endpoint)).ok()?;
+        let index = view
+            .record
+            .instances
+            .binary_search_by(|instance| instance.endpoint.cmp(endpoint))
+            .ok()?;
         let instance = &view.record.instances[index];
         let node = view.record.node.clone();
         let incarnation = view.record.incarnation;
         Some(InstanceView {
-            id: InstanceId { endpoint: endpoint.clone(), node, incarnation },
+            id: InstanceId {
+                endpoint: endpoint.clone(),
+                node,
+                incarnation,
+            },
             kind: instance.kind,
             lifecycle: instance.lifecycle,
             state: view.state,
@@ -110,7 +117,11 @@ pub enum InstanceEvent {
 
 /// Returns the events that turn `old` into `new`, both sorted by ID, or a single resync if there
 /// would be more than `max_events`.
-pub(crate) fn diff(old: &[InstanceView], new: &[InstanceView], max_events: usize) -> Vec<InstanceEvent> {
+pub(crate) fn diff(
+    old: &[InstanceView],
+    new: &[InstanceView],
+    max_events: usize,
+) -> Vec<InstanceEvent> {
     let mut events = Vec::new();
     let mut left = old.iter().peekable();
     let mut right = new.iter().peekable();
@@ -124,7 +135,9 @@ pub(crate) fn diff(old: &[InstanceView], new: &[InstanceView], max_events: usize
         let previous = if order.is_le() { left.next() } else { None };
         let current = if order.is_ge() { right.next() } else { None };
         match (previous, current) {
-            (Some(previous), Some(current)) if previous != current => events.push(InstanceEvent::Changed(current.clone())),
+            (Some(previous), Some(current)) if previous != current => {
+                events.push(InstanceEvent::Changed(current.clone()))
+            }
             (Some(previous), None) => events.push(InstanceEvent::Removed(previous.id.clone())),
             (None, Some(current)) => events.push(InstanceEvent::Added(current.clone())),
             _ => {}
@@ -159,7 +172,10 @@ mod tests {
     fn views() -> impl Strategy<Value = Vec<InstanceView>> {
         let lifecycle = prop_oneof![Just(Lifecycle::Serving), Just(Lifecycle::Draining)];
         proptest::collection::btree_map(0..20u8, lifecycle, 0..20).prop_map(|map| {
-            let mut views: Vec<_> = map.into_iter().map(|(node, lifecycle)| view(node, lifecycle)).collect();
+            let mut views: Vec<_> = map
+                .into_iter()
+                .map(|(node, lifecycle)| view(node, lifecycle))
+                .collect();
             views.sort_by(|a, b| a.id.cmp(&b.id));
             views
         })
@@ -167,7 +183,12 @@ mod tests {
 
     fn apply(list: &mut BTreeMap<InstanceId, InstanceView>, event: InstanceEvent) {
         match event {
-            InstanceEvent::Resync(all) => *list = all.into_iter().map(|view| (view.id.clone(), view)).collect(),
+            InstanceEvent::Resync(all) => {
+                *list = all
+                    .into_iter()
+                    .map(|view| (view.id.clone(), view))
+                    .collect()
+            }
             InstanceEvent::Added(view) => assert!(list.insert(view.id.clone(), view).is_none()),
             InstanceEvent::Changed(view) => assert!(list.insert(view.id.clone(), view).is_some()),
             InstanceEvent::Removed(id) => assert!(list.remove(&id).is_some()),

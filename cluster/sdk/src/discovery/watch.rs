@@ -3,19 +3,16 @@
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::Context;
-use std::task::Poll;
+use std::task::{Context, Poll};
 
-use futures::Stream;
-use futures::StreamExt;
 use futures::stream::BoxStream;
+use futures::{Stream, StreamExt};
+use starling_cluster::discovery::Snapshot;
+use starling_cluster::mesh::Mesh;
 use tokio::sync::watch;
 
 use crate::discovery::instances;
-use crate::discovery::instances::InstanceEvent;
-use crate::discovery::instances::InstanceView;
-use starling_cluster::discovery::Snapshot;
-use starling_cluster::mesh::Mesh;
+use crate::discovery::instances::{InstanceEvent, InstanceView};
 
 /// Larger diffs are replaced by a resync.
 const MAX_PENDING_EVENTS: usize = 256;
@@ -54,16 +51,27 @@ struct WatchState {
 }
 
 impl InstanceWatch {
-    pub(crate) fn new(mesh: &Mesh, filter: impl Fn(&InstanceView) -> bool + Send + Sync + 'static) -> Self {
+    pub(crate) fn new(
+        mesh: &Mesh,
+        filter: impl Fn(&InstanceView) -> bool + Send + Sync + 'static,
+    ) -> Self {
         let snapshots = mesh.watch();
         let filter = Box::new(filter);
         let pending = VecDeque::new();
-        let state = WatchState { mesh: mesh.clone(), snapshots, filter, reported: None, pending };
+        let state = WatchState {
+            mesh: mesh.clone(),
+            snapshots,
+            filter,
+            reported: None,
+            pending,
+        };
         let events = futures::stream::unfold(state, |mut state| async move {
             let event = state.next().await?;
             Some((event, state))
         });
-        Self { events: events.boxed() }
+        Self {
+            events: events.boxed(),
+        }
     }
 
     /// Returns the next event, or `None` once the node has shut down.
@@ -96,7 +104,9 @@ impl WatchState {
             let current = instances::list(&snapshot, &self.filter);
             match self.reported.replace(current.clone()) {
                 None => return Some(InstanceEvent::Resync(current)),
-                Some(previous) => self.pending = instances::diff(&previous, &current, MAX_PENDING_EVENTS).into(),
+                Some(previous) => {
+                    self.pending = instances::diff(&previous, &current, MAX_PENDING_EVENTS).into()
+                }
             }
         }
     }

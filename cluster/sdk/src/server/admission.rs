@@ -2,14 +2,10 @@
 //! graceful shutdown.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use tokio::sync::Notify;
-
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
 
 /// Retry hint for `Overloaded` rejections.
 const RETRY_AFTER_MS: u64 = 100;
@@ -44,16 +40,28 @@ impl ConcurrencyLimiter {
 
     /// Like [`Self::try_acquire`], but `allow_draining` admits the request even after
     /// [`Self::close`].
-    pub(crate) fn try_acquire_with(self: &Arc<Self>, allow_draining: bool) -> Result<RequestPermit, RpcError> {
+    pub(crate) fn try_acquire_with(
+        self: &Arc<Self>,
+        allow_draining: bool,
+    ) -> Result<RequestPermit, RpcError> {
         // Increment before checking `closed`, so that a concurrent drain either sees this request
         // or rejects it.
         let previous = self.in_flight.fetch_add(1, Ordering::SeqCst);
         let permit = RequestPermit(self.clone());
         if !allow_draining && self.is_closed() {
-            return Err(RpcError::new(RpcErrorKind::Draining, "instance is draining"));
+            return Err(RpcError::new(
+                RpcErrorKind::Draining,
+                "instance is draining",
+            ));
         }
         if previous >= self.max_in_flight {
-            let error = RpcError::new(RpcErrorKind::Overloaded, format!("concurrency limit of {} requests reached", self.max_in_flight));
+            let error = RpcError::new(
+                RpcErrorKind::Overloaded,
+                format!(
+                    "concurrency limit of {} requests reached",
+                    self.max_in_flight
+                ),
+            );
             return Err(error.retry_after_ms(RETRY_AFTER_MS));
         }
         Ok(permit)
@@ -104,11 +112,17 @@ mod tests {
         let limiter = ConcurrencyLimiter::new(2);
         let first = limiter.try_acquire().unwrap();
         let second = limiter.try_acquire().unwrap();
-        assert_eq!(limiter.try_acquire().unwrap_err().kind, RpcErrorKind::Overloaded);
+        assert_eq!(
+            limiter.try_acquire().unwrap_err().kind,
+            RpcErrorKind::Overloaded
+        );
         drop(first);
         let third = limiter.try_acquire().unwrap();
         limiter.close();
-        assert_eq!(limiter.try_acquire().unwrap_err().kind, RpcErrorKind::Draining);
+        assert_eq!(
+            limiter.try_acquire().unwrap_err().kind,
+            RpcErrorKind::Draining
+        );
         let mut idle = Box::pin(limiter.wait_idle());
         assert!(futures::poll!(&mut idle).is_pending());
         drop((second, third));

@@ -4,16 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use starling_cluster::discovery::InstanceKind;
-use starling_cluster::discovery::Lifecycle;
-use starling_cluster::mesh::Extension;
-use starling_cluster::mesh::Mesh;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
+use starling_cluster::discovery::{InstanceKind, Lifecycle};
+use starling_cluster::mesh::{Extension, Mesh};
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 
 use super::admission::ConcurrencyLimiter;
-use super::handlers::EndpointHandler;
-use super::handlers::HandlerFn;
+use super::handlers::{EndpointHandler, HandlerFn};
 
 /// In-flight requests and undelivered messages of one node.
 pub(crate) struct DrainState {
@@ -25,7 +21,10 @@ pub(crate) struct DrainState {
 
 impl Default for DrainState {
     fn default() -> Self {
-        Self { limiter: ConcurrencyLimiter::new(usize::MAX), outgoing: ConcurrencyLimiter::new(usize::MAX) }
+        Self {
+            limiter: ConcurrencyLimiter::new(usize::MAX),
+            outgoing: ConcurrencyLimiter::new(usize::MAX),
+        }
     }
 }
 
@@ -41,8 +40,18 @@ impl DrainState {
     }
 
     /// Wraps `handler` in the node-wide limiter and the endpoint's own `limiter`.
-    pub(crate) fn endpoint_handler(&self, mesh: &Mesh, limiter: Arc<ConcurrencyLimiter>, handler: Arc<HandlerFn>) -> EndpointHandler {
-        EndpointHandler { endpoint_limiter: limiter, node_limiter: self.limiter.clone(), local_node: mesh.node().clone(), handler }
+    pub(crate) fn endpoint_handler(
+        &self,
+        mesh: &Mesh,
+        limiter: Arc<ConcurrencyLimiter>,
+        handler: Arc<HandlerFn>,
+    ) -> EndpointHandler {
+        EndpointHandler {
+            endpoint_limiter: limiter,
+            node_limiter: self.limiter.clone(),
+            local_node: mesh.node().clone(),
+            handler,
+        }
     }
 
     #[cfg(test)]
@@ -57,7 +66,10 @@ impl DrainState {
 
     pub(crate) fn ensure_not_draining(&self) -> Result<(), RpcError> {
         if self.limiter.is_closed() {
-            return Err(RpcError::new(RpcErrorKind::Draining, "this node is leaving the cluster"));
+            return Err(RpcError::new(
+                RpcErrorKind::Draining,
+                "this node is leaving the cluster",
+            ));
         }
         Ok(())
     }
@@ -66,12 +78,19 @@ impl DrainState {
     /// in-flight work.
     async fn drain(&self, mesh: &Mesh, timeout: Duration) {
         self.limiter.close();
-        let serving = |kind, lifecycle| kind == InstanceKind::Service && lifecycle == Lifecycle::Serving;
+        let serving =
+            |kind, lifecycle| kind == InstanceKind::Service && lifecycle == Lifecycle::Serving;
         let local_record = mesh.local_record();
-        if local_record.instances.iter().any(|instance| serving(instance.kind, instance.lifecycle)) {
+        if local_record
+            .instances
+            .iter()
+            .any(|instance| serving(instance.kind, instance.lifecycle))
+        {
             let result = mesh.publish(|record| {
                 let services = record.instances.iter_mut();
-                for instance in services.filter(|instance| serving(instance.kind, instance.lifecycle)) {
+                for instance in
+                    services.filter(|instance| serving(instance.kind, instance.lifecycle))
+                {
                     instance.lifecycle = Lifecycle::Draining;
                 }
             });
@@ -86,7 +105,12 @@ impl DrainState {
         if tokio::time::timeout(timeout, idle).await.is_err() {
             let requests = self.limiter.in_flight();
             let messages = self.outgoing.in_flight();
-            tracing::warn!(requests, messages, ?timeout, "drain timed out with SDK requests or messages in flight");
+            tracing::warn!(
+                requests,
+                messages,
+                ?timeout,
+                "drain timed out with SDK requests or messages in flight"
+            );
         }
     }
 }

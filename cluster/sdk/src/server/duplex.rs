@@ -1,22 +1,15 @@
 //! Accepts or rejects incoming bidirectional calls.
 
 use std::marker::PhantomData;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use starling_cluster::transport::stream::{Acceptor, RpcError, RpcErrorKind, StreamTx};
 use tokio::sync::oneshot;
 
-use crate::typed_stream::Receiver;
-use crate::typed_stream::Sender;
-use starling_cluster::transport::stream::Acceptor;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
-use starling_cluster::transport::stream::StreamTx;
+use crate::typed_stream::{Receiver, Sender};
 
 /// A bidirectional call that has not been accepted yet. The handler rejects it by returning an
 /// error.
@@ -43,15 +36,27 @@ enum DuplexState {
 impl<Req: DeserializeOwned, Resp: Serialize> IncomingDuplex<Req, Resp> {
     pub(crate) fn new(acceptor: Acceptor) -> (Self, DuplexCompletion) {
         let completion = DuplexCompletion(Arc::new(Mutex::new(DuplexState::Pending(acceptor))));
-        (Self { completion: completion.clone(), _marker: PhantomData }, completion)
+        (
+            Self {
+                completion: completion.clone(),
+                _marker: PhantomData,
+            },
+            completion,
+        )
     }
 
     /// Accepts the call. Fails if the caller has stopped waiting.
     pub fn accept(self) -> Result<(Receiver<Req>, Sender<Resp>), RpcError> {
-        let caller_disconnected = || RpcError::new(RpcErrorKind::Unavailable, "caller disconnected");
+        let caller_disconnected =
+            || RpcError::new(RpcErrorKind::Unavailable, "caller disconnected");
         let mut state = self.completion.lock();
-        let DuplexState::Pending(acceptor) = std::mem::replace(&mut *state, DuplexState::Finished) else { return Err(caller_disconnected()) };
-        let (tx, rx) = acceptor.accept(Bytes::new()).ok_or_else(caller_disconnected)?;
+        let DuplexState::Pending(acceptor) = std::mem::replace(&mut *state, DuplexState::Finished)
+        else {
+            return Err(caller_disconnected());
+        };
+        let (tx, rx) = acceptor
+            .accept(Bytes::new())
+            .ok_or_else(caller_disconnected)?;
         let (sender, returned_tx) = Sender::with_return_channel(tx);
         *state = DuplexState::Accepted(returned_tx);
         Ok((Receiver::new(rx), sender))

@@ -6,10 +6,8 @@
 use std::pin::Pin;
 
 use futures::Stream;
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use tokio::sync::mpsc;
-
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
 
 /// Yields items to the stream created by [`emit`].
 #[derive(Debug, Clone)]
@@ -21,7 +19,10 @@ impl<T> Emitter<T> {
     /// Yields a value, waiting until the previous one has been read. Fails if the stream was
     /// dropped.
     pub async fn send(&self, value: T) -> Result<(), RpcError> {
-        self.queue.send(value).await.map_err(|_| RpcError::new(RpcErrorKind::Unavailable, "response stream was dropped"))
+        self.queue
+            .send(value)
+            .await
+            .map_err(|_| RpcError::new(RpcErrorKind::Unavailable, "response stream was dropped"))
     }
 }
 
@@ -43,13 +44,19 @@ struct GeneratorState<T, F> {
 ///     Ok(())
 /// });
 /// ```
-pub fn emit<T, F>(generator: impl FnOnce(Emitter<T>) -> F) -> impl Stream<Item = Result<T, RpcError>> + Send + 'static
+pub fn emit<T, F>(
+    generator: impl FnOnce(Emitter<T>) -> F,
+) -> impl Stream<Item = Result<T, RpcError>> + Send + 'static
 where
     T: Send + 'static,
     F: Future<Output = Result<(), RpcError>> + Send + 'static,
 {
     let (sender, queue) = mpsc::channel(1);
-    let state = GeneratorState { generator: Some(Box::pin(generator(Emitter { queue: sender }))), queue, error: None };
+    let state = GeneratorState {
+        generator: Some(Box::pin(generator(Emitter { queue: sender }))),
+        queue,
+        error: None,
+    };
     futures::stream::unfold(state, |mut state| async move {
         while let Some(generator) = state.generator.as_mut() {
             tokio::select! {

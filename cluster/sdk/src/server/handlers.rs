@@ -8,30 +8,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::FutureExt;
-use futures::Stream;
-use futures::StreamExt;
 use futures::future::BoxFuture;
+use futures::{FutureExt, Stream, StreamExt};
 use metrics::Gauge;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use starling_cluster::transport::stream::{
+    Acceptor, IncomingStream, RpcError, RpcErrorKind, StreamHandler, StreamTx,
+};
 use starling_ids::NodeId;
 use starling_metrics::Metric;
-use tokio::time::Instant;
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout_at};
 
+use crate::codec::{decode_request, encode_reply};
 use crate::context::CallInfo;
-use crate::codec::decode_request;
-use crate::codec::encode_reply;
-use crate::server::admission::ConcurrencyLimiter;
-use crate::server::admission::RequestPermit;
+use crate::server::admission::{ConcurrencyLimiter, RequestPermit};
 use crate::server::duplex::IncomingDuplex;
-use starling_cluster::transport::stream::Acceptor;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
-use starling_cluster::transport::stream::IncomingStream;
-use starling_cluster::transport::stream::StreamHandler;
-use starling_cluster::transport::stream::StreamTx;
 
 const INLINE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -72,16 +64,28 @@ impl Drop for AdmissionGuard {
 impl EndpointHandler {
     fn admit(&self, peer: &NodeId) -> Result<AdmissionGuard, RpcError> {
         // Admit local calls during a drain, because in-flight requests may depend on them.
-        let permits = (self.node_limiter.try_acquire_with(*peer == self.local_node)?, self.endpoint_limiter.try_acquire()?);
+        let permits = (
+            self.node_limiter
+                .try_acquire_with(*peer == self.local_node)?,
+            self.endpoint_limiter.try_acquire()?,
+        );
         let gauge = metrics::gauge!(Metric::SdkRequestsInFlight.name());
         gauge.increment(1.0);
-        Ok(AdmissionGuard { _permits: permits, gauge })
+        Ok(AdmissionGuard {
+            _permits: permits,
+            gauge,
+        })
     }
 }
 
 impl StreamHandler for EndpointHandler {
     fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
-        let IncomingStream { peer, context, body, acceptor } = incoming;
+        let IncomingStream {
+            peer,
+            context,
+            body,
+            acceptor,
+        } = incoming;
         let guard = match self.admit(&peer) {
             Ok(guard) => guard,
             Err(error) => {
@@ -91,7 +95,13 @@ impl StreamHandler for EndpointHandler {
         };
         let accept_deadline = Instant::now().checked_add(context.open_timeout());
         let call = CallInfo::new(peer.clone(), context);
-        let response = (self.handler)(AdmittedRequest { peer, body, acceptor, deadline: call.deadline(), accept_deadline });
+        let response = (self.handler)(AdmittedRequest {
+            peer,
+            body,
+            acceptor,
+            deadline: call.deadline(),
+            accept_deadline,
+        });
         call.scope(async move {
             response.await;
             drop(guard);
@@ -111,7 +121,12 @@ where
     let handler = Arc::new(handler);
     Arc::new(move |admitted: AdmittedRequest| {
         let handler = handler.clone();
-        let AdmittedRequest { body, acceptor, deadline, .. } = admitted;
+        let AdmittedRequest {
+            body,
+            acceptor,
+            deadline,
+            ..
+        } = admitted;
         let future = async move {
             let response = handler(decode_request(&body)?).await?;
             encode_reply(&response)
@@ -120,7 +135,11 @@ where
     })
 }
 
-async fn respond_unary(mut future: BoxFuture<'static, Result<Bytes, RpcError>>, acceptor: Acceptor, deadline: Option<Instant>) {
+async fn respond_unary(
+    mut future: BoxFuture<'static, Result<Bytes, RpcError>>,
+    acceptor: Acceptor,
+    deadline: Option<Instant>,
+) {
     match tokio::time::timeout(INLINE_RESPONSE_TIMEOUT, &mut future).await {
         Ok(Ok(reply)) => {
             if let Some((tx, _rx)) = acceptor.accept(reply) {
@@ -130,7 +149,9 @@ async fn respond_unary(mut future: BoxFuture<'static, Result<Bytes, RpcError>>, 
         Ok(Err(error)) => acceptor.reject(error),
         Err(_) => {
             // If the caller has disconnected, returning cancels the handler.
-            let Some((tx, _rx)) = acceptor.accept(Bytes::new()) else { return };
+            let Some((tx, _rx)) = acceptor.accept(Bytes::new()) else {
+                return;
+            };
             let outcome = tokio::select! {
                 outcome = future => outcome,
                 _reason = tx.cancelled() => return,
@@ -152,12 +173,20 @@ async fn send_response(tx: StreamTx, outcome: Result<Bytes, RpcError>) {
 }
 
 fn deadline_exceeded() -> RpcError {
-    RpcError::new(RpcErrorKind::DeadlineExceeded, "handler exceeded the deadline")
+    RpcError::new(
+        RpcErrorKind::DeadlineExceeded,
+        "handler exceeded the deadline",
+    )
 }
 
-async fn with_deadline<T>(deadline: Option<Instant>, future: impl Future<Output = Result<T, RpcError>>) -> Result<T, RpcError> {
+async fn with_deadline<T>(
+    deadline: Option<Instant>,
+    future: impl Future<Output = Result<T, RpcError>>,
+) -> Result<T, RpcError> {
     match deadline {
-        Some(deadline) => timeout_at(deadline, future).await.unwrap_or_else(|_| Err(deadline_exceeded())),
+        Some(deadline) => timeout_at(deadline, future)
+            .await
+            .unwrap_or_else(|_| Err(deadline_exceeded())),
         None => future.await,
     }
 }
@@ -188,7 +217,9 @@ where
             };
             match responses {
                 Ok(responses) => {
-                    let Some((tx, _rx)) = admitted.acceptor.accept(Bytes::new()) else { return };
+                    let Some((tx, _rx)) = admitted.acceptor.accept(Bytes::new()) else {
+                        return;
+                    };
                     forward_responses(Box::pin(responses), tx).await;
                 }
                 Err(error) => admitted.acceptor.reject(error),
@@ -198,7 +229,10 @@ where
     })
 }
 
-async fn forward_responses<Resp: Serialize>(mut responses: impl Stream<Item = Result<Resp, RpcError>> + Unpin, tx: StreamTx) {
+async fn forward_responses<Resp: Serialize>(
+    mut responses: impl Stream<Item = Result<Resp, RpcError>> + Unpin,
+    tx: StreamTx,
+) {
     loop {
         let next = tokio::select! {
             biased;

@@ -3,19 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use starling_ids::EndpointName;
-use starling_ids::NameError;
+use starling_cluster::discovery::{Instance, InstanceKind, Lifecycle, PublishError};
+use starling_cluster::mesh::Mesh;
+use starling_ids::{EndpointName, NameError};
 use thiserror::Error;
 
-use crate::server::admission::ConcurrencyLimiter;
-use crate::server::handlers::HandlerFn;
 use crate::discovery::instances::InstanceId;
-use starling_cluster::discovery::Instance;
-use starling_cluster::discovery::InstanceKind;
-use starling_cluster::discovery::Lifecycle;
-use starling_cluster::discovery::PublishError;
-use starling_cluster::mesh::Mesh;
+use crate::server::admission::ConcurrencyLimiter;
 use crate::server::drain::DrainState;
+use crate::server::handlers::HandlerFn;
 
 /// Error returned when registering an endpoint or joining a group fails.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -47,14 +43,29 @@ pub struct ServedEndpoint {
 
 impl ServedEndpoint {
     /// Claims `name` on this node and starts dispatching its requests to `handler`.
-    pub(crate) fn register(mesh: &Mesh, name: &EndpointName, max_in_flight: usize, handler: Arc<HandlerFn>) -> Result<Self, ServeError> {
+    pub(crate) fn register(
+        mesh: &Mesh,
+        name: &EndpointName,
+        max_in_flight: usize,
+        handler: Arc<HandlerFn>,
+    ) -> Result<Self, ServeError> {
         let drain = DrainState::from_mesh(mesh);
-        drain.ensure_not_draining().map_err(|_| ServeError::Leaving)?;
+        drain
+            .ensure_not_draining()
+            .map_err(|_| ServeError::Leaving)?;
         let limiter = ConcurrencyLimiter::new(max_in_flight);
-        if !mesh.endpoints().try_serve(name.clone(), Arc::new(drain.endpoint_handler(mesh, limiter.clone(), handler))) {
+        if !mesh.endpoints().try_serve(
+            name.clone(),
+            Arc::new(drain.endpoint_handler(mesh, limiter.clone(), handler)),
+        ) {
             return Err(ServeError::AlreadyRegistered(name.clone()));
         }
-        Ok(Self { mesh: mesh.clone(), name: name.clone(), limiter, unregister_on_drop: true })
+        Ok(Self {
+            mesh: mesh.clone(),
+            name: name.clone(),
+            limiter,
+            unregister_on_drop: true,
+        })
     }
 
     /// Returns the instance's ID, for use with [`crate::Client::direct`].
@@ -62,7 +73,11 @@ impl ServedEndpoint {
     pub fn id(&self) -> InstanceId {
         let node = self.mesh.node().clone();
         let incarnation = self.mesh.incarnation();
-        InstanceId { endpoint: self.name.clone(), node, incarnation }
+        InstanceId {
+            endpoint: self.name.clone(),
+            node,
+            incarnation,
+        }
     }
 
     /// Returns the number of requests being handled.
@@ -77,7 +92,11 @@ impl ServedEndpoint {
     }
 
     /// Sets a label that callers and pickers see.
-    pub fn set_label(&self, key: impl Into<String>, value: impl Into<String>) -> Result<(), PublishError> {
+    pub fn set_label(
+        &self,
+        key: impl Into<String>,
+        value: impl Into<String>,
+    ) -> Result<(), PublishError> {
         self.update(|instance| {
             instance.labels.insert(key.into(), value.into());
         })
@@ -102,8 +121,11 @@ impl ServedEndpoint {
 
     pub(crate) fn publish(&self, labels: BTreeMap<String, String>) -> Result<(), PublishError> {
         self.mesh.publish(|record| {
-            record.instances.retain(|instance| instance.endpoint != self.name);
-            let instance = Instance::new(self.name.clone(), InstanceKind::Service, Lifecycle::Serving);
+            record
+                .instances
+                .retain(|instance| instance.endpoint != self.name);
+            let instance =
+                Instance::new(self.name.clone(), InstanceKind::Service, Lifecycle::Serving);
             record.instances.push(Instance { labels, ..instance });
         })
     }
@@ -120,7 +142,11 @@ pub(crate) fn update_instance(
     update: impl FnOnce(&mut Instance),
 ) -> Result<(), PublishError> {
     mesh.publish(|record| {
-        if let Some(instance) = record.instances.iter_mut().find(|instance| instance.endpoint == *endpoint) {
+        if let Some(instance) = record
+            .instances
+            .iter_mut()
+            .find(|instance| instance.endpoint == *endpoint)
+        {
             update(instance);
         }
     })
@@ -132,7 +158,11 @@ impl Drop for ServedEndpoint {
             return;
         }
         // Unpublish before removing the handler, so that new calls are routed elsewhere.
-        let result = self.mesh.publish(|record| record.instances.retain(|instance| instance.endpoint != self.name));
+        let result = self.mesh.publish(|record| {
+            record
+                .instances
+                .retain(|instance| instance.endpoint != self.name)
+        });
         if let Err(error) = result {
             tracing::debug!(%error, "failed to unregister instance");
         }

@@ -1,8 +1,7 @@
 //! Tests for spawning, restarting, monitoring and stopping actors.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::*;
 
@@ -15,27 +14,68 @@ async fn monitor_reports_start_restart_and_stop() {
         start_counter.fetch_add(1, Ordering::SeqCst);
         Counter { sum: 0 }
     };
-    let counter = cluster.a().spawn("counter", Restart::Permanent, make).await.unwrap();
+    let counter = cluster
+        .a()
+        .spawn("counter", Restart::Permanent, make)
+        .await
+        .unwrap();
     let mut monitor = counter.monitor();
-    assert_eq!(with_timeout("started", monitor.next()).await, Some(ActorEvent::Started));
+    assert_eq!(
+        with_timeout("started", monitor.next()).await,
+        Some(ActorEvent::Started)
+    );
     assert_eq!(counter.call(5).await.unwrap(), 5);
     assert_eq!(counter.call(5).await.unwrap(), 10);
-    let duplicate = cluster.a().spawn("counter", Restart::Permanent, || Counter { sum: 0 }).await.unwrap_err();
+    let duplicate = cluster
+        .a()
+        .spawn("counter", Restart::Permanent, || Counter { sum: 0 })
+        .await
+        .unwrap_err();
     assert_eq!(RpcError::from(duplicate).kind, RpcErrorKind::Invalid);
-    let remote = cluster.b().actor_on::<Counter>(cluster.a().node(), "counter").unwrap();
+    let remote = cluster
+        .b()
+        .actor_on::<Counter>(cluster.a().node(), "counter")
+        .unwrap();
     assert_eq!(remote.call(&1).await.unwrap(), 11);
-    assert_eq!(counter.call(-1).await.unwrap_err().kind, RpcErrorKind::Internal);
-    assert_eq!(with_timeout("restarted", monitor.next()).await, Some(ActorEvent::Restarted { restarts: 1 }));
-    assert_eq!(remote.call(&7).await.unwrap(), 7, "a restart resets the state");
+    assert_eq!(
+        counter.call(-1).await.unwrap_err().kind,
+        RpcErrorKind::Internal
+    );
+    assert_eq!(
+        with_timeout("restarted", monitor.next()).await,
+        Some(ActorEvent::Restarted { restarts: 1 })
+    );
+    assert_eq!(
+        remote.call(&7).await.unwrap(),
+        7,
+        "a restart resets the state"
+    );
     assert_eq!(starts.load(Ordering::SeqCst), 2);
-    assert!(cluster.a().actor_registry().snapshot().iter().any(|row| row.path == "programs/counter" && row.restarts == 1));
+    assert!(
+        cluster
+            .a()
+            .actor_registry()
+            .snapshot()
+            .iter()
+            .any(|row| row.path == "programs/counter" && row.restarts == 1)
+    );
     assert_eq!(remote.stop().await, Ok(true));
-    assert_eq!(with_timeout("stopped", monitor.next()).await, Some(ActorEvent::Stopped(StopReason::Requested)));
+    assert_eq!(
+        with_timeout("stopped", monitor.next()).await,
+        Some(ActorEvent::Stopped(StopReason::Requested))
+    );
     assert_eq!(monitor.next().await, None);
     assert_eq!(counter.stop().await, Ok(false));
-    assert_eq!(remote.call(&1).await.unwrap_err().rpc_error().unwrap().kind, RpcErrorKind::NotFound);
+    assert_eq!(
+        remote.call(&1).await.unwrap_err().rpc_error().unwrap().kind,
+        RpcErrorKind::NotFound
+    );
     // The name is free again.
-    let respawned = cluster.a().spawn("counter", Restart::Permanent, || Counter { sum: 100 }).await.unwrap();
+    let respawned = cluster
+        .a()
+        .spawn("counter", Restart::Permanent, || Counter { sum: 100 })
+        .await
+        .unwrap();
     assert_eq!(respawned.call(1).await.unwrap(), 101);
     cluster.leave().await;
 }
@@ -43,20 +83,36 @@ async fn monitor_reports_start_restart_and_stop() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn remote_lookup_works_until_the_node_dies() {
     let cluster = TestCluster::new(2).await;
-    let counter = cluster.a().spawn("counter", Restart::Transient, || Counter { sum: 0 }).await.unwrap();
-    let remote = cluster.b().actor_on::<Counter>(cluster.a().node(), "counter").unwrap();
+    let counter = cluster
+        .a()
+        .spawn("counter", Restart::Transient, || Counter { sum: 0 })
+        .await
+        .unwrap();
+    let remote = cluster
+        .b()
+        .actor_on::<Counter>(cluster.a().node(), "counter")
+        .unwrap();
     assert_eq!(remote.call(&3).await.unwrap(), 3);
     let mut local_monitor = counter.monitor();
     let mut remote_monitor = remote.monitor();
     for monitor in [&mut local_monitor, &mut remote_monitor] {
-        assert_eq!(with_timeout("started", monitor.next()).await, Some(ActorEvent::Started));
+        assert_eq!(
+            with_timeout("started", monitor.next()).await,
+            Some(ActorEvent::Started)
+        );
     }
     kill(cluster.a()).await;
     // `kill` stops the supervision tree gracefully, so `Stopped` may arrive first.
     let last = with_timeout("local monitor ends", local_monitor.next()).await;
-    assert!(matches!(last, None | Some(ActorEvent::Stopped(_))), "{last:?}");
+    assert!(
+        matches!(last, None | Some(ActorEvent::Stopped(_))),
+        "{last:?}"
+    );
     let last = with_timeout("remote monitor ends", remote_monitor.next()).await;
-    assert!(matches!(last, Some(ActorEvent::NodeDown | ActorEvent::Stopped(_))), "{last:?}");
+    assert!(
+        matches!(last, Some(ActorEvent::NodeDown | ActorEvent::Stopped(_))),
+        "{last:?}"
+    );
     assert_eq!(remote_monitor.next().await, None);
     with_timeout("node is removed", async {
         let is_down = |mesh: &Mesh| mesh.snapshot().node(remote.node()).is_none();
@@ -64,19 +120,40 @@ async fn remote_lookup_works_until_the_node_dies() {
     })
     .await;
     let error = remote.call(&1).await.unwrap_err();
-    assert!(matches!(error, CallError::Directory(DirectoryError::Down(_))), "{error}");
-    assert!(cluster.b().actor_on::<Counter>(remote.node(), "counter").is_err());
-    assert_eq!(with_timeout("new monitor reports node down", remote.monitor().next()).await, Some(ActorEvent::NodeDown));
+    assert!(
+        matches!(error, CallError::Directory(DirectoryError::Down(_))),
+        "{error}"
+    );
+    assert!(
+        cluster
+            .b()
+            .actor_on::<Counter>(remote.node(), "counter")
+            .is_err()
+    );
+    assert_eq!(
+        with_timeout("new monitor reports node down", remote.monitor().next()).await,
+        Some(ActorEvent::NodeDown)
+    );
     cluster.leave().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn monitor_reports_stop_reason() {
     let cluster = TestCluster::new(1).await;
-    for (restart, name) in [(Restart::Temporary, "temporary"), (Restart::Permanent, "permanent")] {
-        let counter = cluster.a().spawn(name, restart, || Counter { sum: 0 }).await.unwrap();
+    for (restart, name) in [
+        (Restart::Temporary, "temporary"),
+        (Restart::Permanent, "permanent"),
+    ] {
+        let counter = cluster
+            .a()
+            .spawn(name, restart, || Counter { sum: 0 })
+            .await
+            .unwrap();
         let mut monitor = counter.monitor();
-        assert_eq!(with_timeout("started", monitor.next()).await, Some(ActorEvent::Started));
+        assert_eq!(
+            with_timeout("started", monitor.next()).await,
+            Some(ActorEvent::Started)
+        );
         counter.call(-1).await.unwrap_err();
         let event = with_timeout("event after panic", monitor.next()).await;
         match restart {
@@ -85,11 +162,21 @@ async fn monitor_reports_stop_reason() {
                 assert_eq!(event, Some(ActorEvent::Restarted { restarts: 1 }));
                 cluster.a().leave_with_timeout(Duration::ZERO).await;
                 let last = with_timeout("final event", monitor.next()).await;
-                assert!(matches!(last, None | Some(ActorEvent::Stopped(StopReason::NodeLeaving))), "{last:?}");
+                assert!(
+                    matches!(
+                        last,
+                        None | Some(ActorEvent::Stopped(StopReason::NodeLeaving))
+                    ),
+                    "{last:?}"
+                );
             }
         }
     }
-    let error = cluster.a().spawn("late", Restart::Permanent, || Counter { sum: 0 }).await.unwrap_err();
+    let error = cluster
+        .a()
+        .spawn("late", Restart::Permanent, || Counter { sum: 0 })
+        .await
+        .unwrap_err();
     assert_eq!(RpcError::from(error).kind, RpcErrorKind::Draining);
     cluster.leave().await;
 }
@@ -116,9 +203,17 @@ impl Actor for HangsOnStop {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hanging_stop_hook_does_not_block_shutdown() {
     let cluster = TestCluster::new(1).await;
-    let parent = cluster.a().spawn("parent", Restart::Permanent, || Counter { sum: 0 }).await.unwrap();
+    let parent = cluster
+        .a()
+        .spawn("parent", Restart::Permanent, || Counter { sum: 0 })
+        .await
+        .unwrap();
     let make = move || HangsOnStop(Some(parent.clone()));
-    let child = cluster.a().spawn("child", Restart::Permanent, make).await.unwrap();
+    let child = cluster
+        .a()
+        .spawn("child", Restart::Permanent, make)
+        .await
+        .unwrap();
     child.call(()).await.unwrap();
     with_timeout("the node leaves", cluster.a().leave()).await;
     cluster.leave().await;

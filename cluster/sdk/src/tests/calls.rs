@@ -1,15 +1,12 @@
 //! Tests for unary, streaming and duplex calls, both local and remote.
 
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 
 use futures::StreamExt;
+use starling_cluster::supervision::{Handle, child};
 
 use super::*;
-use starling_cluster::supervision::Handle;
-use starling_cluster::supervision::child;
 
 fn serve_echo(mesh: &Mesh) -> ServedEndpoint {
     let echo = endpoint::<String, String>(mesh, "echo").serve(|text: String| async move {
@@ -30,7 +27,11 @@ fn serve_count(mesh: &Mesh) -> ServedEndpoint {
             for n in 0..count {
                 out.send(n).await?;
             }
-            if count == 13 { Err(RpcError::new(RpcErrorKind::Internal, "injected failure")) } else { Ok(()) }
+            if count == 13 {
+                Err(RpcError::new(RpcErrorKind::Internal, "injected failure"))
+            } else {
+                Ok(())
+            }
         }))
     });
     served.unwrap()
@@ -53,8 +54,15 @@ async fn unary_call_works_locally_and_remotely() {
     let cluster = TestCluster::new(2).await;
     let _echo = serve_echo(cluster.b());
     let echo: Endpoint<String, String> = endpoint(cluster.b(), "echo");
-    assert_eq!(echo.client().unary(&"at once".to_owned()).await.unwrap(), "at once", "local endpoints are callable immediately");
-    assert_eq!(echo.serve(|text| async move { Ok(text) }).unwrap_err(), ServeError::AlreadyRegistered(echo.name().clone()));
+    assert_eq!(
+        echo.client().unary(&"at once".to_owned()).await.unwrap(),
+        "at once",
+        "local endpoints are callable immediately"
+    );
+    assert_eq!(
+        echo.serve(|text| async move { Ok(text) }).unwrap_err(),
+        ServeError::AlreadyRegistered(echo.name().clone())
+    );
     for mesh in &cluster.nodes {
         let client = endpoint::<String, String>(mesh, "echo").client();
         wait_for_instances(&client, 1).await;
@@ -73,7 +81,13 @@ async fn streaming_call_works_locally_and_remotely() {
     for mesh in &cluster.nodes {
         let client = endpoint::<u32, u32>(mesh, "count").client();
         wait_for_instances(&client, 1).await;
-        let responses = client.stream(&500).await.unwrap().collect_all().await.unwrap();
+        let responses = client
+            .stream(&500)
+            .await
+            .unwrap()
+            .collect_all()
+            .await
+            .unwrap();
         assert_eq!(responses, (0..500).collect::<Vec<_>>());
         assert!(matches!(
             client.stream(&2_000).await.unwrap_err(),
@@ -81,8 +95,18 @@ async fn streaming_call_works_locally_and_remotely() {
         ));
         let items: Vec<_> = client.stream(&13).await.unwrap().collect::<Vec<_>>().await;
         assert_eq!(items.len(), 14);
-        assert!(matches!(items.last(), Some(Err(CallError::Request(RequestError::Failed(_))))));
-        assert!(client.unary(&5).await.unwrap_err().to_string().contains("more than one value"));
+        assert!(matches!(
+            items.last(),
+            Some(Err(CallError::Request(RequestError::Failed(_))))
+        ));
+        assert!(
+            client
+                .unary(&5)
+                .await
+                .unwrap_err()
+                .to_string()
+                .contains("more than one value")
+        );
         assert_eq!(client.unary(&1).await.unwrap(), 0);
     }
     cluster.leave().await;
@@ -114,16 +138,22 @@ fn serve_restricted(mesh: &Mesh, kind: RpcErrorKind) -> ServedEndpoint {
         async move {
             let call = current_call().unwrap();
             if call.context.tenant != "friend" {
-                return Err(RpcError::new(kind, format!("{node}: unknown tenant")).retry_after_ms(7));
+                return Err(
+                    RpcError::new(kind, format!("{node}: unknown tenant")).retry_after_ms(7)
+                );
             }
             let (mut requests, responses) = incoming.accept()?;
             while let Some(request) = requests.next().await {
-                responses.send(&format!("{node} received {}", request?)).await?;
+                responses
+                    .send(&format!("{node} received {}", request?))
+                    .await?;
             }
             Ok(())
         }
     };
-    endpoint::<String, String>(mesh, "restricted").serve_incoming(handler).unwrap()
+    endpoint::<String, String>(mesh, "restricted")
+        .serve_incoming(handler)
+        .unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -135,12 +165,24 @@ async fn duplex_call_can_be_rejected_before_accept() {
         wait_for_instances(&client, 1).await;
         let rejection = client.duplex().await.unwrap_err();
         assert_eq!(rejection.advice(), RetryAdvice::GiveUp);
-        let CallError::Request(RequestError::Rejected(error)) = rejection else { panic!("{rejection}") };
-        assert_eq!((error.message.as_str(), error.retry_after_ms), ("b: unknown tenant", Some(7)));
-        let mut call = client.context(|context| context.tenant = "friend".into()).duplex().await.unwrap();
+        let CallError::Request(RequestError::Rejected(error)) = rejection else {
+            panic!("{rejection}")
+        };
+        assert_eq!(
+            (error.message.as_str(), error.retry_after_ms),
+            ("b: unknown tenant", Some(7))
+        );
+        let mut call = client
+            .context(|context| context.tenant = "friend".into())
+            .duplex()
+            .await
+            .unwrap();
         call.send(&"hi".to_owned()).await.unwrap();
         assert_eq!(call.next().await.unwrap().unwrap(), "b received hi");
-        assert_eq!(call.end().collect_all().await.unwrap(), Vec::<String>::new());
+        assert_eq!(
+            call.end().collect_all().await.unwrap(),
+            Vec::<String>::new()
+        );
     }
     cluster.leave().await;
 }
@@ -155,15 +197,34 @@ async fn rejected_duplex_call_is_retried_on_another_instance() {
         responses.send(&format!("a, attempt {attempt}")).await?;
         Ok(())
     };
-    let _available = endpoint::<String, String>(cluster.a(), "restricted").serve_incoming(handler).unwrap();
+    let _available = endpoint::<String, String>(cluster.a(), "restricted")
+        .serve_incoming(handler)
+        .unwrap();
     let client = endpoint::<String, String>(cluster.a(), "restricted").client();
     wait_for_instances(&client, 2).await;
     let mut responses = Vec::new();
     for _ in 0..4 {
-        responses.extend(client.duplex().await.unwrap().end().collect_all().await.unwrap());
+        responses.extend(
+            client
+                .duplex()
+                .await
+                .unwrap()
+                .end()
+                .collect_all()
+                .await
+                .unwrap(),
+        );
     }
     responses.sort();
-    assert_eq!(responses, ["a, attempt 0", "a, attempt 0", "a, attempt 1", "a, attempt 1"]);
+    assert_eq!(
+        responses,
+        [
+            "a, attempt 0",
+            "a, attempt 0",
+            "a, attempt 1",
+            "a, attempt 1"
+        ]
+    );
     cluster.leave().await;
 }
 
@@ -172,14 +233,16 @@ async fn handlers_are_dropped_at_the_deadline() {
     let cluster = TestCluster::new(2).await;
     let token = Arc::new(());
     let handler_token = token.clone();
-    let _never = endpoint::<u32, u32>(cluster.b(), "never").serve_duplex(move |_numbers, _responses: Sender<u32>| {
-        let token = handler_token.clone();
-        async move {
-            std::future::pending::<()>().await;
-            drop(token);
-            Ok(())
-        }
-    });
+    let _never = endpoint::<u32, u32>(cluster.b(), "never").serve_duplex(
+        move |_numbers, _responses: Sender<u32>| {
+            let token = handler_token.clone();
+            async move {
+                std::future::pending::<()>().await;
+                drop(token);
+                Ok(())
+            }
+        },
+    );
     let handler_token = token.clone();
     let undecided = endpoint::<u32, u32>(cluster.b(), "undecided").serve_stream(move |_: u32| {
         let token = handler_token.clone();
@@ -191,14 +254,27 @@ async fn handlers_are_dropped_at_the_deadline() {
     });
     let _undecided = undecided.unwrap();
     let timeout = Duration::from_secs(2);
-    let client = endpoint::<u32, u32>(cluster.a(), "never").client().deadline(timeout);
+    let client = endpoint::<u32, u32>(cluster.a(), "never")
+        .client()
+        .deadline(timeout);
     wait_for_instances(&client, 1).await;
     let mut call = client.duplex().await.unwrap();
-    assert_eq!(call.next().await, Some(Err(CallError::Request(RequestError::Deadline))));
-    let client = endpoint::<u32, u32>(cluster.a(), "undecided").client().deadline(timeout);
+    assert_eq!(
+        call.next().await,
+        Some(Err(CallError::Request(RequestError::Deadline)))
+    );
+    let client = endpoint::<u32, u32>(cluster.a(), "undecided")
+        .client()
+        .deadline(timeout);
     wait_for_instances(&client, 1).await;
-    assert_eq!(client.stream(&1).await.unwrap_err(), CallError::Request(RequestError::Deadline));
-    wait_until("both handlers are dropped", || Arc::strong_count(&token) == 3).await;
+    assert_eq!(
+        client.stream(&1).await.unwrap_err(),
+        CallError::Request(RequestError::Deadline)
+    );
+    wait_until("both handlers are dropped", || {
+        Arc::strong_count(&token) == 3
+    })
+    .await;
     cluster.leave().await;
 }
 
@@ -222,7 +298,12 @@ async fn slow_unary_handler_runs_until_the_deadline() {
     wait_for_instances(&client, 1).await;
     // Exceeds `INLINE_RESPONSE_TIMEOUT`.
     assert_eq!(client.unary(&1_300).await.unwrap(), 1_300);
-    let error = client.clone().deadline(Duration::from_millis(1_500)).unary(&600_000).await.unwrap_err();
+    let error = client
+        .clone()
+        .deadline(Duration::from_millis(1_500))
+        .unary(&600_000)
+        .await
+        .unwrap_err();
     assert_eq!(error, CallError::Request(RequestError::Deadline));
     wait_until("handler is dropped", || Arc::strong_count(&token) == 2).await;
     cluster.leave().await;
@@ -238,24 +319,66 @@ async fn unknown_name_errors_suggest_alternatives() {
         async move { client.unary(&"x".to_owned()).await.unwrap_err() }
     };
     let typo = call_error("ecko").await;
-    assert_eq!(typo.to_string(), "no instances found for endpoint test/t/ecko; did you mean \"test/t/echo\"?");
-    assert!(matches!(typo, CallError::Directory(DirectoryError::Unknown { .. })));
-    assert!(call_error("nothing-alike").await.to_string().ends_with("; there is \"test/t/echo\""));
+    assert_eq!(
+        typo.to_string(),
+        "no instances found for endpoint test/t/ecko; did you mean \"test/t/echo\"?"
+    );
+    assert!(matches!(
+        typo,
+        CallError::Directory(DirectoryError::Unknown { .. })
+    ));
+    assert!(
+        call_error("nothing-alike")
+            .await
+            .to_string()
+            .ends_with("; there is \"test/t/echo\"")
+    );
     let id = InstanceId {
         endpoint: endpoint::<(), ()>(cluster.a(), "ecko").name().clone(),
         node: cluster.b().node().clone(),
         incarnation: cluster.b().incarnation(),
     };
-    let direct = endpoint::<(), ()>(cluster.a(), "ecko").client().direct(&id).unary(&()).await.unwrap_err();
+    let direct = endpoint::<(), ()>(cluster.a(), "ecko")
+        .client()
+        .direct(&id)
+        .unary(&())
+        .await
+        .unwrap_err();
     let expected = "no endpoint test/t/ecko on this node; did you mean \"test/t/echo\"?";
     assert_eq!(direct.rpc_error().unwrap().message, expected);
-    let factory = cluster.a().spawn_on::<Counter>(cluster.b().node(), "countr", &()).await.unwrap_err();
-    assert!(factory.to_string().contains("no factories are registered"), "{factory}");
-    cluster.b().register_factory("counter", |sum: i64| Ok(Counter { sum }));
-    let factory = cluster.a().spawn_on::<Counter>(cluster.b().node(), "countr", &()).await.unwrap_err();
-    assert!(factory.to_string().ends_with("on this node; did you mean \"counter\"?"), "{factory}");
-    let name = cluster.a().spawn("Bad name", Restart::Permanent, || Counter { sum: 0 }).await.unwrap_err();
-    assert!(name.to_string().starts_with("actor name: \"Bad name\" is not allowed: 1 to 48 of"), "{name}");
+    let factory = cluster
+        .a()
+        .spawn_on::<Counter>(cluster.b().node(), "countr", &())
+        .await
+        .unwrap_err();
+    assert!(
+        factory.to_string().contains("no factories are registered"),
+        "{factory}"
+    );
+    cluster
+        .b()
+        .register_factory("counter", |sum: i64| Ok(Counter { sum }));
+    let factory = cluster
+        .a()
+        .spawn_on::<Counter>(cluster.b().node(), "countr", &())
+        .await
+        .unwrap_err();
+    assert!(
+        factory
+            .to_string()
+            .ends_with("on this node; did you mean \"counter\"?"),
+        "{factory}"
+    );
+    let name = cluster
+        .a()
+        .spawn("Bad name", Restart::Permanent, || Counter { sum: 0 })
+        .await
+        .unwrap_err();
+    assert!(
+        name.to_string()
+            .starts_with("actor name: \"Bad name\" is not allowed: 1 to 48 of"),
+        "{name}"
+    );
     cluster.leave().await;
 }
 
@@ -289,7 +412,9 @@ impl ractor::Actor for Doubler {
         (): &mut (),
     ) -> Result<(), ractor::ActorProcessingErr> {
         assert!(number != 13, "injected panic");
-        let response = number.checked_mul(2).ok_or_else(|| RpcError::new(RpcErrorKind::Invalid, "too large"));
+        let response = number
+            .checked_mul(2)
+            .ok_or_else(|| RpcError::new(RpcErrorKind::Invalid, "too large"));
         Ok(reply.send(response)?)
     }
 }
@@ -304,21 +429,48 @@ async fn request_that_crashes_an_actor_is_retried_only_if_idempotent() {
         let started = Arc::new(AtomicUsize::new(0));
         let counter = started.clone();
         let make = move || (Doubler, counter.clone());
-        mesh.supervisor().add(child("plain", "plain", Restart::Permanent, &handle, make)).await.unwrap();
-        let double = endpoint::<u32, u32>(mesh, "double").serve_actor(&handle, TEST_TIMEOUT, DoublerMsg::Double);
+        mesh.supervisor()
+            .add(child("plain", "plain", Restart::Permanent, &handle, make))
+            .await
+            .unwrap();
+        let double = endpoint::<u32, u32>(mesh, "double").serve_actor(
+            &handle,
+            TEST_TIMEOUT,
+            DoublerMsg::Double,
+        );
         served.push(double.unwrap());
         starts.push(started);
     }
     let double = endpoint::<u32, u32>(cluster.a(), "double").client();
     wait_for_instances(&double, 2).await;
     assert_eq!(double.unary(&21).await.unwrap(), 42);
-    assert_eq!(double.unary(&u32::MAX).await.unwrap_err().rpc_error().unwrap().kind, RpcErrorKind::Invalid);
+    assert_eq!(
+        double
+            .unary(&u32::MAX)
+            .await
+            .unwrap_err()
+            .rpc_error()
+            .unwrap()
+            .kind,
+        RpcErrorKind::Invalid
+    );
     let error = double.unary(&13).await.unwrap_err();
     assert!(error.may_have_executed(), "{error}");
-    let sum = || starts.iter().map(|starts| starts.load(Ordering::SeqCst)).sum::<usize>();
+    let sum = || {
+        starts
+            .iter()
+            .map(|starts| starts.load(Ordering::SeqCst))
+            .sum::<usize>()
+    };
     wait_until("crashed actor restarts", || sum() == 3).await;
     // An idempotent request is retried and crashes both actors.
-    double.clone().idempotent().max_attempts(2).unary(&13).await.unwrap_err();
+    double
+        .clone()
+        .idempotent()
+        .max_attempts(2)
+        .unary(&13)
+        .await
+        .unwrap_err();
     wait_until("both actors restart", || sum() == 5).await;
     cluster.leave().await;
 }
@@ -336,7 +488,9 @@ async fn handler_panic_fails_only_its_request() {
             Ok(())
         }
     };
-    let _served = endpoint::<bool, ()>(cluster.b(), "flaky").serve(handler).unwrap();
+    let _served = endpoint::<bool, ()>(cluster.b(), "flaky")
+        .serve(handler)
+        .unwrap();
     let client = endpoint::<bool, ()>(cluster.a(), "flaky").client();
     wait_for_instances(&client, 1).await;
     let error = client.unary(&false).await.unwrap_err();

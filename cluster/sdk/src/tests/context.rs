@@ -1,25 +1,29 @@
 //! Tests for call context propagation.
 
-use std::sync::Arc;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
+use starling_cluster::transport::stream::Context;
 use starling_ids::AttemptId;
 
 use super::*;
-use starling_cluster::transport::stream::Context;
 
 type CallLog = Arc<Mutex<Vec<(String, Context, Duration)>>>;
 
 fn record_call(calls: &CallLog) {
     let call = current_call().unwrap();
-    calls.lock().unwrap().push((call.peer.to_string(), call.context.clone(), call.time_left().unwrap()));
+    calls.lock().unwrap().push((
+        call.peer.to_string(),
+        call.context.clone(),
+        call.time_left().unwrap(),
+    ));
 }
 
 fn customize_context(context: &mut Context) {
     context.tenant = "acme".to_owned();
     context.priority = -4;
     context.attempt = AttemptId(3);
-    context.trace_parent = Some("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01".to_owned());
+    context.trace_parent =
+        Some("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01".to_owned());
     context.baggage.set("user", "Ada").unwrap();
     context.baggage.set("zone", "north").unwrap();
     // The client must ignore this attempt to extend the deadline.
@@ -35,7 +39,11 @@ async fn context_and_deadline_propagate_across_three_hops() {
         let calls = calls.clone();
         move |(): ()| Ok(LastHop(calls.clone()))
     });
-    let last = cluster.b().spawn_on::<LastHop>(cluster.c().node(), "last", &()).await.unwrap();
+    let last = cluster
+        .b()
+        .spawn_on::<LastHop>(cluster.c().node(), "last", &())
+        .await
+        .unwrap();
     let handler_calls = calls.clone();
     let middle = endpoint::<(), u32>(cluster.b(), "middle").serve_stream(move |()| {
         let last = last.clone();
@@ -63,15 +71,34 @@ async fn context_and_deadline_propagate_across_three_hops() {
         }
     });
     let _first = first.unwrap();
-    let outer = endpoint::<(), u32>(cluster.c(), "first").client().deadline(Duration::from_secs(20)).context(customize_context);
+    let outer = endpoint::<(), u32>(cluster.c(), "first")
+        .client()
+        .deadline(Duration::from_secs(20))
+        .context(customize_context);
     wait_for_instances(&outer, 1).await;
     assert_eq!(outer.unary(&()).await.unwrap(), 42);
     let calls = calls.lock().unwrap().clone();
-    assert_eq!(calls.iter().map(|(peer, ..)| peer.as_str()).collect::<Vec<_>>(), ["c", "a", "b"]);
+    assert_eq!(
+        calls
+            .iter()
+            .map(|(peer, ..)| peer.as_str())
+            .collect::<Vec<_>>(),
+        ["c", "a", "b"]
+    );
     let mut previous_time_left = Duration::from_secs(20);
     for (peer, context, remaining) in &calls {
-        assert_eq!(Context { time_left: Duration::ZERO, ..context.clone() }, expected(&calls[0].1), "call from {peer}");
-        assert!(context.time_left < previous_time_left && *remaining <= context.time_left, "call from {peer}: {calls:?}");
+        assert_eq!(
+            Context {
+                time_left: Duration::ZERO,
+                ..context.clone()
+            },
+            expected(&calls[0].1),
+            "call from {peer}"
+        );
+        assert!(
+            context.time_left < previous_time_left && *remaining <= context.time_left,
+            "call from {peer}: {calls:?}"
+        );
         previous_time_left = context.time_left;
     }
     assert!(current_call().is_none());
@@ -81,7 +108,10 @@ async fn context_and_deadline_propagate_across_three_hops() {
 fn expected(first: &Context) -> Context {
     let mut expected = Context::new(first.request, Duration::ZERO);
     customize_context(&mut expected);
-    Context { time_left: Duration::ZERO, ..expected }
+    Context {
+        time_left: Duration::ZERO,
+        ..expected
+    }
 }
 
 struct LastHop(CallLog);

@@ -2,24 +2,23 @@
 
 mod actors;
 mod calls;
-mod load_balancing;
 mod context;
-mod groups;
-mod shutdown;
-mod linked_actors;
-mod pipelines;
-mod tell;
 mod discovery;
+mod groups;
+mod linked_actors;
+mod load_balancing;
+mod pipelines;
+mod shutdown;
+mod tell;
 
 use std::path::Path;
 use std::time::Duration;
 
-use super::*;
 use starling_cluster::security::ClusterKey;
 use starling_cluster::supervision::Restart;
-use starling_cluster::transport::stream::RetryAdvice;
-use starling_cluster::transport::stream::RpcError;
-use starling_cluster::transport::stream::RpcErrorKind;
+use starling_cluster::transport::stream::{RetryAdvice, RpcError, RpcErrorKind};
+
+use super::*;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -39,7 +38,12 @@ impl TestCluster {
         let serial_guard = SERIAL_LOCK.lock().await;
         let key = ClusterKey::generate();
         let dir = tempfile::tempdir().unwrap();
-        let mut cluster = Self { nodes: Vec::new(), key, dir, _serial_guard: serial_guard };
+        let mut cluster = Self {
+            nodes: Vec::new(),
+            key,
+            dir,
+            _serial_guard: serial_guard,
+        };
         for name in ["a", "b", "c"].into_iter().take(count) {
             let mesh = cluster.join(name).await;
             cluster.nodes.push(mesh);
@@ -76,7 +80,10 @@ impl TestCluster {
 
 async fn join(key: &ClusterKey, name: &str, dir: &Path, seed: Option<&Mesh>) -> Mesh {
     let bind = "127.0.0.1:0".parse().unwrap();
-    let mut config = JoinConfig::new(name).key(key.clone()).bind(bind).data_dir(dir.join(name));
+    let mut config = JoinConfig::new(name)
+        .key(key.clone())
+        .bind(bind)
+        .data_dir(dir.join(name));
     if let Some(seed) = seed {
         config = config.seed(seed.address().to_string());
     }
@@ -88,11 +95,15 @@ async fn wait_for_members(mesh: &Mesh, others: &[Mesh]) {
     let mut watch = mesh.watch();
     let converged = watch.wait_for(|snapshot| {
         let is_member = |other: &Mesh| {
-            snapshot.node(other.node()).is_some_and(|view| view.record.incarnation == other.incarnation())
+            snapshot
+                .node(other.node())
+                .is_some_and(|view| view.record.incarnation == other.incarnation())
         };
         others.iter().all(is_member)
     });
-    with_timeout("membership converges", converged).await.unwrap();
+    with_timeout("membership converges", converged)
+        .await
+        .unwrap();
 }
 
 /// Simulates a crash by stopping the node without a leave announcement.
@@ -101,15 +112,26 @@ async fn kill(mesh: &Mesh) {
 }
 
 fn endpoint<Req, Resp>(mesh: &Mesh, name: &str) -> Endpoint<Req, Resp> {
-    mesh.namespace("test").unwrap().component("t").unwrap().endpoint(name).unwrap()
+    mesh.namespace("test")
+        .unwrap()
+        .component("t")
+        .unwrap()
+        .endpoint(name)
+        .unwrap()
 }
 
 async fn wait_for_instances<Req, Resp>(client: &Client<Req, Resp>, count: usize) {
-    assert!(client.wait_for(count, TEST_TIMEOUT).await, "{client:?}: {:?}", client.instances());
+    assert!(
+        client.wait_for(count, TEST_TIMEOUT).await,
+        "{client:?}: {:?}",
+        client.instances()
+    );
 }
 
 async fn with_timeout<T>(description: &str, future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(TEST_TIMEOUT, future).await.unwrap_or_else(|_| panic!("timed out after {TEST_TIMEOUT:?}: {description}"))
+    tokio::time::timeout(TEST_TIMEOUT, future)
+        .await
+        .unwrap_or_else(|_| panic!("timed out after {TEST_TIMEOUT:?}: {description}"))
 }
 
 /// Polls until `condition` is true.

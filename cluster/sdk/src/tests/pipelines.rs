@@ -1,11 +1,9 @@
 //! Tests for client-side and server-side pipelines.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
-use futures::Stream;
-use futures::StreamExt;
+use futures::{Stream, StreamExt};
 
 use super::*;
 
@@ -18,12 +16,20 @@ impl Operator for Enumerate {
     type InnerRequest = String;
     type InnerResponse = String;
 
-    async fn call(&self, request: String, inner: InnerService<String, String>) -> Result<ResponseStream<(usize, String)>, CallError> {
+    async fn call(
+        &self,
+        request: String,
+        inner: InnerService<String, String>,
+    ) -> Result<ResponseStream<(usize, String)>, CallError> {
         if request.is_empty() {
             return Err(RpcError::new(RpcErrorKind::Invalid, "empty request").into());
         }
         let responses = inner.call(request.to_lowercase()).await?;
-        Ok(ResponseStream::new(responses.enumerate().map(|(index, word)| Ok((index + 1, word?)))))
+        Ok(ResponseStream::new(
+            responses
+                .enumerate()
+                .map(|(index, word)| Ok((index + 1, word?))),
+        ))
     }
 }
 
@@ -36,7 +42,11 @@ impl Operator for PingResponder {
     type InnerRequest = String;
     type InnerResponse = String;
 
-    async fn call(&self, request: String, inner: InnerService<String, String>) -> Result<ResponseStream<String>, CallError> {
+    async fn call(
+        &self,
+        request: String,
+        inner: InnerService<String, String>,
+    ) -> Result<ResponseStream<String>, CallError> {
         match request.strip_prefix("ping") {
             Some(_) => Ok(ResponseStream::once("pong".to_owned())),
             None => inner.call(request).await,
@@ -53,26 +63,44 @@ impl Operator for RecoverInvalid {
     type InnerRequest = String;
     type InnerResponse = String;
 
-    async fn call(&self, request: String, inner: InnerService<String, String>) -> Result<ResponseStream<String>, CallError> {
+    async fn call(
+        &self,
+        request: String,
+        inner: InnerService<String, String>,
+    ) -> Result<ResponseStream<String>, CallError> {
         let recover = |error: CallError| match error.rpc_error() {
-            Some(rpc_error) if rpc_error.kind == RpcErrorKind::Invalid => Ok(format!("({})", rpc_error.message)),
+            Some(rpc_error) if rpc_error.kind == RpcErrorKind::Invalid => {
+                Ok(format!("({})", rpc_error.message))
+            }
             _ => Err(error),
         };
         match inner.call(request).await {
-            Ok(responses) => Ok(ResponseStream::new(responses.map(move |response| response.or_else(recover)))),
+            Ok(responses) => Ok(ResponseStream::new(
+                responses.map(move |response| response.or_else(recover)),
+            )),
             Err(error) => recover(error).map(ResponseStream::once),
         }
     }
 }
 
 /// Splits text at spaces. Rejects the request "no", and fails mid-stream at any other "no".
-async fn split_words(text: String) -> Result<impl Stream<Item = Result<String, RpcError>> + Send + 'static, RpcError> {
+async fn split_words(
+    text: String,
+) -> Result<impl Stream<Item = Result<String, RpcError>> + Send + 'static, RpcError> {
     let invalid = || RpcError::new(RpcErrorKind::Invalid, "not that");
     if text == "no" {
         return Err(invalid());
     }
-    let words: Vec<_> =
-        text.split(' ').map(|word| if word == "no" { Err(invalid()) } else { Ok(word.to_owned()) }).collect();
+    let words: Vec<_> = text
+        .split(' ')
+        .map(|word| {
+            if word == "no" {
+                Err(invalid())
+            } else {
+                Ok(word.to_owned())
+            }
+        })
+        .collect();
     Ok(futures::stream::iter(words))
 }
 
@@ -84,17 +112,38 @@ async fn collect_responses<Resp: Send + 'static>(
 }
 
 fn numbered(words: &[&str]) -> Vec<(usize, String)> {
-    words.iter().enumerate().map(|(index, word)| (index + 1, (*word).to_owned())).collect()
+    words
+        .iter()
+        .enumerate()
+        .map(|(index, word)| (index + 1, (*word).to_owned()))
+        .collect()
 }
 
 /// Checks the pipeline `Enumerate`, `RecoverInvalid`, `PingResponder`, `split_words`.
-async fn assert_pipeline_behavior(service: &impl Service<Request = String, Response = (usize, String)>) {
-    assert_eq!(collect_responses(service, "To BE").await.unwrap(), numbered(&["to", "be"]));
-    assert_eq!(collect_responses(service, "ping").await.unwrap(), numbered(&["pong"]));
-    assert_eq!(collect_responses(service, "no").await.unwrap(), numbered(&["(not that)"]));
-    assert_eq!(collect_responses(service, "oh no oh").await.unwrap(), numbered(&["oh", "(not that)"]));
+async fn assert_pipeline_behavior(
+    service: &impl Service<Request = String, Response = (usize, String)>,
+) {
+    assert_eq!(
+        collect_responses(service, "To BE").await.unwrap(),
+        numbered(&["to", "be"])
+    );
+    assert_eq!(
+        collect_responses(service, "ping").await.unwrap(),
+        numbered(&["pong"])
+    );
+    assert_eq!(
+        collect_responses(service, "no").await.unwrap(),
+        numbered(&["(not that)"])
+    );
+    assert_eq!(
+        collect_responses(service, "oh no oh").await.unwrap(),
+        numbered(&["oh", "(not that)"])
+    );
     let rejection = service.call(String::new()).await.unwrap_err();
-    assert!(matches!(&rejection, CallError::Request(RequestError::Rejected(_))), "expected a rejection: {rejection}");
+    assert!(
+        matches!(&rejection, CallError::Request(RequestError::Rejected(_))),
+        "expected a rejection: {rejection}"
+    );
     assert_eq!(rejection.rpc_error().unwrap().message, "empty request");
 }
 
@@ -109,19 +158,29 @@ async fn pipeline_behaves_the_same_locally_and_remotely() {
     });
     let client = endpoint::<String, String>(cluster.a(), "words").client();
     wait_for_instances(&client, 1).await;
-    assert_pipeline_behavior(&Enumerate.layer(RecoverInvalid.layer(PingResponder.layer(service_fn(split_words))))).await;
+    assert_pipeline_behavior(
+        &Enumerate.layer(RecoverInvalid.layer(PingResponder.layer(service_fn(split_words)))),
+    )
+    .await;
     assert_eq!(calls.load(Ordering::SeqCst), 0);
     let remote = Enumerate.layer(RecoverInvalid.layer(PingResponder.layer(client.clone())));
     assert_pipeline_behavior(&remote).await;
-    assert_eq!(calls.load(Ordering::SeqCst), 3, "short-circuited requests do not reach the server");
+    assert_eq!(
+        calls.load(Ordering::SeqCst),
+        3,
+        "short-circuited requests do not reach the server"
+    );
     // Two operators run in the server on a, and one in the client on b.
-    let server_side = endpoint::<String, String>(cluster.a(), "behind").serve_service(RecoverInvalid.layer(PingResponder.layer(client)));
+    let server_side = endpoint::<String, String>(cluster.a(), "behind")
+        .serve_service(RecoverInvalid.layer(PingResponder.layer(client)));
     let _server_side = server_side.unwrap();
     let server_side = endpoint::<String, String>(cluster.b(), "behind").client();
     wait_for_instances(&server_side, 1).await;
     assert_pipeline_behavior(&Enumerate.layer(server_side)).await;
     // All operators run in the server.
-    let _remote = endpoint::<String, (usize, String)>(cluster.a(), "far").serve_service(remote).unwrap();
+    let _remote = endpoint::<String, (usize, String)>(cluster.a(), "far")
+        .serve_service(remote)
+        .unwrap();
     let remote = endpoint::<String, (usize, String)>(cluster.b(), "far").client();
     wait_for_instances(&remote, 1).await;
     assert_pipeline_behavior(&remote).await;
@@ -137,7 +196,11 @@ impl Operator for RetryForever {
     type InnerRequest = u32;
     type InnerResponse = u32;
 
-    async fn call(&self, request: u32, inner: InnerService<u32, u32>) -> Result<ResponseStream<u32>, CallError> {
+    async fn call(
+        &self,
+        request: u32,
+        inner: InnerService<u32, u32>,
+    ) -> Result<ResponseStream<u32>, CallError> {
         loop {
             match inner.call(request).await {
                 Err(error) if error.advice() != RetryAdvice::GiveUp => {}
@@ -167,14 +230,26 @@ async fn operator_can_retry_and_preserves_backpressure() {
             }))
         }
     });
-    let _endless = endpoint::<u32, u32>(cluster.a(), "endless").serve_service(RetryForever.layer(endless)).unwrap();
-    let mut responses = endpoint::<u32, u32>(cluster.a(), "endless").client().stream(&7).await.unwrap();
+    let _endless = endpoint::<u32, u32>(cluster.a(), "endless")
+        .serve_service(RetryForever.layer(endless))
+        .unwrap();
+    let mut responses = endpoint::<u32, u32>(cluster.a(), "endless")
+        .client()
+        .stream(&7)
+        .await
+        .unwrap();
     for n in 7..17 {
         assert_eq!(responses.next().await, Some(Ok(n)));
     }
     assert_eq!(attempts.load(Ordering::SeqCst), 4);
     drop(responses);
-    wait_until("no request is in flight", || crate::server::drain::DrainState::from_mesh(cluster.a()).in_flight() == 0).await;
-    assert!(total_produced.load(Ordering::SeqCst) <= 17 + starling_cluster::transport::stream::STREAM_WINDOW_FRAMES + 2);
+    wait_until("no request is in flight", || {
+        crate::server::drain::DrainState::from_mesh(cluster.a()).in_flight() == 0
+    })
+    .await;
+    assert!(
+        total_produced.load(Ordering::SeqCst)
+            <= 17 + starling_cluster::transport::stream::STREAM_WINDOW_FRAMES + 2
+    );
     cluster.leave().await;
 }

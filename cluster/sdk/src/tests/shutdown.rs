@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use starling_cluster::discovery::Lifecycle;
 use tokio::sync::Notify;
 
 use super::*;
-use starling_cluster::discovery::Lifecycle;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leave_finishes_in_flight_requests_and_rejects_new_ones() {
@@ -19,7 +19,8 @@ async fn leave_finishes_in_flight_requests_and_rejects_new_ones() {
         let node = mesh.node().to_string();
         let local_mesh = mesh.clone();
         let inner = node.clone();
-        let inner = endpoint::<(), String>(mesh, "inner").serve(move |()| std::future::ready(Ok(inner.clone())));
+        let inner = endpoint::<(), String>(mesh, "inner")
+            .serve(move |()| std::future::ready(Ok(inner.clone())));
         served.push(inner.unwrap());
         let hold = endpoint::<bool, String>(mesh, "hold").serve(move |hold: bool| {
             let release = release.clone();
@@ -32,7 +33,11 @@ async fn leave_finishes_in_flight_requests_and_rejects_new_ones() {
                     release.notified().await;
                     // In-flight handlers can still make local calls during the drain.
                     let id = served_id(&local_mesh, "inner");
-                    endpoint::<(), String>(&local_mesh, "inner").client().direct(&id).unary(&()).await?;
+                    endpoint::<(), String>(&local_mesh, "inner")
+                        .client()
+                        .direct(&id)
+                        .unary(&())
+                        .await?;
                 }
                 Ok(node)
             }
@@ -56,22 +61,37 @@ async fn leave_finishes_in_flight_requests_and_rejects_new_ones() {
         // Direct calls get a retryable rejection.
         let rejection = client.clone().direct(&id).unary(&false).await.unwrap_err();
         assert_eq!(rejection.rpc_error().unwrap().kind, RpcErrorKind::Draining);
-        assert_eq!((rejection.advice(), rejection.may_have_executed()), (RetryAdvice::RetryElsewhere, false));
+        assert_eq!(
+            (rejection.advice(), rejection.may_have_executed()),
+            (RetryAdvice::RetryElsewhere, false)
+        );
         for _ in 0..4 {
             assert_eq!(client.unary(&false).await.unwrap(), "a");
         }
-        assert_eq!(endpoint::<(), ()>(&b, "late").serve(|()| async { Ok(()) }).unwrap_err(), ServeError::Leaving);
+        assert_eq!(
+            endpoint::<(), ()>(&b, "late")
+                .serve(|()| async { Ok(()) })
+                .unwrap_err(),
+            ServeError::Leaving
+        );
         release.notify_one();
         with_timeout("node leaves", leaving).await;
     });
     assert_eq!(results.0.unwrap(), "b", "the in-flight request completed");
-    wait_until("b has left", || cluster.c().snapshot().node(b.node()).is_none()).await;
+    wait_until("b has left", || {
+        cluster.c().snapshot().node(b.node()).is_none()
+    })
+    .await;
     cluster.leave().await;
 }
 
 fn served_id(mesh: &Mesh, name: &str) -> InstanceId {
     let endpoint = endpoint::<(), ()>(mesh, name).name().clone();
-    InstanceId { endpoint, node: mesh.node().clone(), incarnation: mesh.incarnation() }
+    InstanceId {
+        endpoint,
+        node: mesh.node().clone(),
+        incarnation: mesh.incarnation(),
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -88,9 +108,19 @@ async fn leave_aborts_stuck_handlers_after_timeout() {
     wait_for_instances(&client, 1).await;
     let mut responses = client.stream(&()).await.unwrap();
     assert_eq!(responses.next().await, Some(Ok(())));
-    with_timeout("node leaves", cluster.b().leave_with_timeout(Duration::from_millis(200))).await;
-    let broken = with_timeout("the stream ends", responses.next()).await.unwrap().unwrap_err();
-    assert!(matches!(broken, CallError::Request(RequestError::Broken(_))), "{broken}");
+    with_timeout(
+        "node leaves",
+        cluster.b().leave_with_timeout(Duration::from_millis(200)),
+    )
+    .await;
+    let broken = with_timeout("the stream ends", responses.next())
+        .await
+        .unwrap()
+        .unwrap_err();
+    assert!(
+        matches!(broken, CallError::Request(RequestError::Broken(_))),
+        "{broken}"
+    );
     assert!(broken.may_have_executed());
     cluster.leave().await;
 }

@@ -1,7 +1,6 @@
 //! Tests for one-way messages to remote actors.
 
-use std::sync::Arc;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use tokio::sync::Semaphore;
 
@@ -27,14 +26,28 @@ impl Actor for SlowActor {
     }
 }
 
-async fn spawn(cluster: &TestCluster, permits: usize) -> (RemoteActor<SlowActor>, Arc<Mutex<Vec<u32>>>, Arc<Semaphore>) {
+async fn spawn(
+    cluster: &TestCluster,
+    permits: usize,
+) -> (RemoteActor<SlowActor>, Arc<Mutex<Vec<u32>>>, Arc<Semaphore>) {
     let received = Arc::<Mutex<Vec<u32>>>::default();
     let permits = Arc::new(Semaphore::new(permits));
     let actor_received = received.clone();
     let actor_permits = permits.clone();
-    let make = move || SlowActor { received: actor_received.clone(), permits: actor_permits.clone() };
-    cluster.b().spawn("slow", Restart::Permanent, make).await.unwrap();
-    (cluster.a().actor_on(cluster.b().node(), "slow").unwrap(), received, permits)
+    let make = move || SlowActor {
+        received: actor_received.clone(),
+        permits: actor_permits.clone(),
+    };
+    cluster
+        .b()
+        .spawn("slow", Restart::Permanent, make)
+        .await
+        .unwrap();
+    (
+        cluster.a().actor_on(cluster.b().node(), "slow").unwrap(),
+        received,
+        permits,
+    )
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -48,7 +61,10 @@ async fn messages_arrive_in_order_and_outbox_is_bounded() {
             match slow.send(&sent) {
                 Ok(()) => sent += 1,
                 Err(error) => {
-                    assert_eq!((&error, error.advice()), (&SendError::Full, RetryAdvice::RetryAfter(100)));
+                    assert_eq!(
+                        (&error, error.advice()),
+                        (&SendError::Full, RetryAdvice::RetryAfter(100))
+                    );
                     if sent >= 2_112 {
                         break;
                     }
@@ -60,7 +76,10 @@ async fn messages_arrive_in_order_and_outbox_is_bounded() {
     with_timeout("the outbox is full", fill).await;
     assert!(sent <= 2_200, "{sent} messages queued");
     permits.add_permits(10_000);
-    wait_until("all messages arrive", || received.lock().unwrap().len() == sent as usize).await;
+    wait_until("all messages arrive", || {
+        received.lock().unwrap().len() == sent as usize
+    })
+    .await;
     assert_eq!(*received.lock().unwrap(), (0..sent).collect::<Vec<_>>());
     cluster.leave().await;
 }
@@ -71,12 +90,26 @@ async fn messages_reach_a_restarted_actor() {
     let (slow, received, _permits) = spawn(&cluster, 1_000).await;
     slow.call(&u32::MAX).await.unwrap_err();
     // Messages sent during the crash may be lost, so wait for the restart.
-    let row = || cluster.b().actor_registry().snapshot().into_iter().find(|row| row.path == "programs/slow").unwrap();
-    wait_until("actor restarts", || row().restarts == 1 && row().state.label() == "running").await;
+    let row = || {
+        cluster
+            .b()
+            .actor_registry()
+            .snapshot()
+            .into_iter()
+            .find(|row| row.path == "programs/slow")
+            .unwrap()
+    };
+    wait_until("actor restarts", || {
+        row().restarts == 1 && row().state.label() == "running"
+    })
+    .await;
     for number in 0..10 {
         slow.send(&number).unwrap();
     }
-    wait_until("all messages arrive", || received.lock().unwrap().len() == 10).await;
+    wait_until("all messages arrive", || {
+        received.lock().unwrap().len() == 10
+    })
+    .await;
     cluster.leave().await;
 }
 
@@ -84,7 +117,10 @@ async fn messages_reach_a_restarted_actor() {
 async fn send_fails_for_missing_actor_or_dead_node() {
     let cluster = TestCluster::new(2).await;
     let (slow, _received, _permits) = spawn(&cluster, 1_000).await;
-    let missing = cluster.a().actor_on::<SlowActor>(cluster.b().node(), "missing").unwrap();
+    let missing = cluster
+        .a()
+        .actor_on::<SlowActor>(cluster.b().node(), "missing")
+        .unwrap();
     // The first send succeeds, because the failure is detected asynchronously.
     missing.send(&1).unwrap();
     let rejection = async {
@@ -96,14 +132,23 @@ async fn send_fails_for_missing_actor_or_dead_node() {
         }
     };
     let rejection = with_timeout("send fails", rejection).await;
-    assert_eq!(rejection.to_string(), "actor \"missing\" not found on node b");
+    assert_eq!(
+        rejection.to_string(),
+        "actor \"missing\" not found on node b"
+    );
     let node = cluster.b().node().clone();
     kill(cluster.b()).await;
     wait_until("b is down", || cluster.a().snapshot().node(&node).is_none()).await;
     let down = slow.send(&1).unwrap_err();
     assert_eq!(down, SendError::Directory(DirectoryError::Down(node)));
     assert_eq!(down.advice(), RetryAdvice::RetryElsewhere);
-    with_timeout("outboxes are empty", crate::server::drain::DrainState::from_mesh(cluster.a()).outgoing().wait_idle()).await;
+    with_timeout(
+        "outboxes are empty",
+        crate::server::drain::DrainState::from_mesh(cluster.a())
+            .outgoing()
+            .wait_idle(),
+    )
+    .await;
     cluster.leave().await;
 }
 
@@ -115,7 +160,10 @@ async fn leave_flushes_outboxes() {
         slow.send(&number).unwrap();
     }
     cluster.a().leave().await;
-    wait_until("all messages arrive", || received.lock().unwrap().len() == 500).await;
+    wait_until("all messages arrive", || {
+        received.lock().unwrap().len() == 500
+    })
+    .await;
     assert_eq!(slow.send(&1), Err(SendError::Closed));
     cluster.leave().await;
 }
@@ -126,17 +174,29 @@ async fn messages_carry_the_call_context() {
     let observed_user = Arc::<Mutex<Option<Option<String>>>>::default();
     let actor_user = observed_user.clone();
     let make = move || Listener(actor_user.clone());
-    cluster.b().spawn("listener", Restart::Permanent, make).await.unwrap();
-    let listener = cluster.a().actor_on::<Listener>(cluster.b().node(), "listener").unwrap();
+    cluster
+        .b()
+        .spawn("listener", Restart::Permanent, make)
+        .await
+        .unwrap();
+    let listener = cluster
+        .a()
+        .actor_on::<Listener>(cluster.b().node(), "listener")
+        .unwrap();
     let served = endpoint::<(), ()>(cluster.a(), "relay").serve(move |()| {
-        let sent = listener.send(&()).map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()));
+        let sent = listener
+            .send(&())
+            .map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()));
         async move { sent }
     });
     let _served = served.unwrap();
     let relay = endpoint::<(), ()>(cluster.a(), "relay").client();
     let relay = relay.context(|context| context.baggage.set("user", "Ada").unwrap());
     relay.unary(&()).await.unwrap();
-    wait_until("message arrives", || observed_user.lock().unwrap().is_some()).await;
+    wait_until("message arrives", || {
+        observed_user.lock().unwrap().is_some()
+    })
+    .await;
     assert_eq!(*observed_user.lock().unwrap(), Some(Some("Ada".to_owned())));
     cluster.leave().await;
 }
@@ -148,7 +208,8 @@ impl Actor for Listener {
     type Reply = ();
 
     async fn handle(&mut self, (): ()) -> Result<(), RpcError> {
-        let user = current_call().and_then(|call| call.context.baggage.get("user").map(str::to_owned));
+        let user =
+            current_call().and_then(|call| call.context.baggage.get("user").map(str::to_owned));
         *self.0.lock().unwrap() = Some(user);
         Ok(())
     }

@@ -1,29 +1,24 @@
 //! Fuzzes discovery messages for panics and unbounded growth. Runs for `STARLING_FUZZ_SECONDS`
 //! (default 1).
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use proptest::prelude::*;
-use rand::RngExt;
-use rand::SeedableRng;
 use rand::rngs::StdRng;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
+use rand::{RngExt, SeedableRng};
+use starling_ids::{Incarnation, NodeId};
 
-use super::state_machine::endpoint;
-use super::state_machine::members;
-use super::state_machine::name;
-use super::state_machine::record;
-use super::state_machine::worker;
+use super::state_machine::{endpoint, members, name, record, worker};
 use crate::discovery::*;
-use crate::membership::RecordBroadcast;
-use crate::membership::address_hash;
+use crate::membership::{RecordBroadcast, address_hash};
 
 fn new_machine() -> DirectoryStateMachine {
     let local = record(NodeId::new("me").expect("name"), 1, 1, 1);
     let mut machine = DirectoryStateMachine::new(std::sync::Arc::new(local), 1, Duration::ZERO);
-    machine.set_members(&members((0..8).map(|index| (name(index), 1))), Duration::ZERO);
+    machine.set_members(
+        &members((0..8).map(|index| (name(index), 1))),
+        Duration::ZERO,
+    );
     machine
 }
 
@@ -31,7 +26,10 @@ fn new_machine() -> DirectoryStateMachine {
 fn feed(machine: &mut DirectoryStateMachine, bytes: &[u8], now: Duration) {
     if let Ok(patch) = rmp_serde::from_slice::<RecordPatch>(bytes) {
         // Deliver the patch in response to any in-flight request.
-        let response = DirectoryResponse::Patches { num_processed: u32::MAX, patches: vec![patch; 3] };
+        let response = DirectoryResponse::Patches {
+            num_processed: u32::MAX,
+            patches: vec![patch; 3],
+        };
         (0..40).for_each(|request_id| machine.on_response(request_id, Some(response.clone()), now));
     }
     if let Ok(response) = rmp_serde::from_slice::<DirectoryResponse>(bytes) {
@@ -43,7 +41,10 @@ fn feed(machine: &mut DirectoryStateMachine, bytes: &[u8], now: Duration) {
         let response = machine.handle_request(&name(3), &request, now);
         assert!(response.is_within_limits());
         let length = rmp_serde::to_vec(&response).expect("encodes").len();
-        assert!(length <= MAX_RECORD_BYTES.max(2 * MAX_PULL_RESPONSE_BYTES), "{length} bytes");
+        assert!(
+            length <= MAX_RECORD_BYTES.max(2 * MAX_PULL_RESPONSE_BYTES),
+            "{length} bytes"
+        );
     }
     if let Ok(broadcast) = rmp_serde::from_slice::<RecordBroadcast>(bytes) {
         machine.on_broadcast(&broadcast, now);
@@ -52,12 +53,26 @@ fn feed(machine: &mut DirectoryStateMachine, bytes: &[u8], now: Duration) {
         let patch = RecordPatch::full(&record, record.version / 2);
         let _result = patch.apply(&record);
     }
-    let num_requests = machine.take_effects().iter().filter(|effect| matches!(effect, DirectoryEffect::SendRequest { .. })).count();
-    assert!(num_requests < 200, "one message triggered {num_requests} requests");
+    let num_requests = machine
+        .take_effects()
+        .iter()
+        .filter(|effect| matches!(effect, DirectoryEffect::SendRequest { .. }))
+        .count();
+    assert!(
+        num_requests < 200,
+        "one message triggered {num_requests} requests"
+    );
     let store = machine.store();
-    assert!(store.num_peers() <= 8 && store.digest().len() <= 9, "discovery messages must not add members");
+    assert!(
+        store.num_peers() <= 8 && store.digest().len() <= 9,
+        "discovery messages must not add members"
+    );
     for view in store.snapshot().nodes {
-        let ordered = view.record.instances.windows(2).all(|pair| pair[0].endpoint < pair[1].endpoint);
+        let ordered = view
+            .record
+            .instances
+            .windows(2)
+            .all(|pair| pair[0].endpoint < pair[1].endpoint);
         assert!(ordered, "{:?}", view.record);
         assert!(rmp_serde::to_vec(&*view.record).expect("encodes").len() <= MAX_RECORD_BYTES);
     }
@@ -69,15 +84,33 @@ fn corpus() -> Vec<Vec<u8>> {
     let newer = record(name(3), 1, 12, 2);
     let incarnation = Incarnation(1);
     let address_hash = address_hash(full.address);
-    let entry = |index, version| DigestEntry { node: name(index), stamp: VersionStamp { incarnation, address_hash, version, is_full: true } };
-    let query = RecordQuery { node: NodeId::new("me").expect("name"), incarnation: Incarnation(1), base_version: 0 };
-    let changes = vec![InstanceChange::Lifecycle(endpoint_hash(&endpoint(1)), Lifecycle::Draining)];
+    let entry = |index, version| DigestEntry {
+        node: name(index),
+        stamp: VersionStamp {
+            incarnation,
+            address_hash,
+            version,
+            is_full: true,
+        },
+    };
+    let query = RecordQuery {
+        node: NodeId::new("me").expect("name"),
+        incarnation: Incarnation(1),
+        base_version: 0,
+    };
+    let changes = vec![InstanceChange::Lifecycle(
+        endpoint_hash(&endpoint(1)),
+        Lifecycle::Draining,
+    )];
     let broadcast = RecordBroadcast {
         node: name(3),
         incarnation: Incarnation(1),
         addr_hash: address_hash,
         version: 10,
-        delta: Some(RecordDelta { base_version: 9, changes }),
+        delta: Some(RecordDelta {
+            base_version: 9,
+            changes,
+        }),
         sender: None,
     };
     let bytes = |value: Result<Vec<u8>, rmp_serde::encode::Error>| value.expect("encodes");
@@ -87,18 +120,36 @@ fn corpus() -> Vec<Vec<u8>> {
         bytes(rmp_serde::to_vec(&RecordPatch::full(&newer, 9))),
         bytes(rmp_serde::to_vec(&full)),
         bytes(rmp_serde::to_vec(&broadcast)),
-        bytes(rmp_serde::to_vec(&DirectoryRequest::Pull { summary_only: false, queries: vec![query; 3] })),
-        bytes(rmp_serde::to_vec(&DirectoryRequest::ListVersions((0..=255).collect(), Some(name(4))))),
-        bytes(rmp_serde::to_vec(&DirectoryRequest::Hint(vec![entry(2, 7), entry(99, 1)]))),
-        bytes(rmp_serde::to_vec(&DirectoryResponse::BucketSums(vec![1; NUM_BUCKETS]))),
-        bytes(rmp_serde::to_vec(&DirectoryResponse::Entries(vec![entry(1, 2), entry(6, u64::MAX)], true))),
-        bytes(rmp_serde::to_vec(&DirectoryResponse::Patches { num_processed: 2, patches: vec![RecordPatch::full(&full, 0)] })),
+        bytes(rmp_serde::to_vec(&DirectoryRequest::Pull {
+            summary_only: false,
+            queries: vec![query; 3],
+        })),
+        bytes(rmp_serde::to_vec(&DirectoryRequest::ListVersions(
+            (0..=255).collect(),
+            Some(name(4)),
+        ))),
+        bytes(rmp_serde::to_vec(&DirectoryRequest::Hint(vec![
+            entry(2, 7),
+            entry(99, 1),
+        ]))),
+        bytes(rmp_serde::to_vec(&DirectoryResponse::BucketSums(
+            vec![1; NUM_BUCKETS],
+        ))),
+        bytes(rmp_serde::to_vec(&DirectoryResponse::Entries(
+            vec![entry(1, 2), entry(6, u64::MAX)],
+            true,
+        ))),
+        bytes(rmp_serde::to_vec(&DirectoryResponse::Patches {
+            num_processed: 2,
+            patches: vec![RecordPatch::full(&full, 0)],
+        })),
     ]
 }
 
 #[test]
 fn fuzz_discovery_messages() {
-    let seconds = std::env::var_os("STARLING_FUZZ_SECONDS").and_then(|text| text.to_str()?.parse::<u64>().ok());
+    let seconds = std::env::var_os("STARLING_FUZZ_SECONDS")
+        .and_then(|text| text.to_str()?.parse::<u64>().ok());
     let end = Instant::now() + Duration::from_secs(seconds.unwrap_or(1));
     let seed = crate::transport::wire::fuzz::initial_seed();
     let mut rng = StdRng::seed_from_u64(seed);
@@ -146,15 +197,45 @@ proptest! {
 
 #[test]
 fn oversized_and_malformed_messages_are_rejected() {
-    let query = RecordQuery { node: name(1), incarnation: Incarnation(1), base_version: 0 };
-    assert!(!DirectoryRequest::Pull { summary_only: true, queries: vec![query; MAX_RECORDS_PER_PULL + 1] }.is_within_limits());
+    let query = RecordQuery {
+        node: name(1),
+        incarnation: Incarnation(1),
+        base_version: 0,
+    };
+    assert!(
+        !DirectoryRequest::Pull {
+            summary_only: true,
+            queries: vec![query; MAX_RECORDS_PER_PULL + 1]
+        }
+        .is_within_limits()
+    );
     assert!(!DirectoryRequest::ListVersions(vec![0; NUM_BUCKETS + 1], None).is_within_limits());
-    let stamp = VersionStamp { incarnation: Incarnation(1), address_hash: 0, version: 1, is_full: true };
-    let entries = vec![DigestEntry { node: name(1), stamp }; MAX_DIGEST_ENTRIES + 1];
-    assert!(!DirectoryRequest::Hint(entries.clone()).is_within_limits() && !DirectoryResponse::Entries(entries, false).is_within_limits());
+    let stamp = VersionStamp {
+        incarnation: Incarnation(1),
+        address_hash: 0,
+        version: 1,
+        is_full: true,
+    };
+    let entries = vec![
+        DigestEntry {
+            node: name(1),
+            stamp
+        };
+        MAX_DIGEST_ENTRIES + 1
+    ];
+    assert!(
+        !DirectoryRequest::Hint(entries.clone()).is_within_limits()
+            && !DirectoryResponse::Entries(entries, false).is_within_limits()
+    );
     assert!(!DirectoryResponse::BucketSums(vec![0; 3]).is_within_limits());
     // A duplicate endpoint makes the instance count inconsistent.
     let mut duplicated = record(name(1), 1, 3, 1);
-    duplicated.instances = vec![worker(0, Lifecycle::Serving), worker(0, Lifecycle::Draining)];
-    assert_eq!(RecordPatch::full(&duplicated, 0).apply(&duplicated), Err(PatchError::Malformed));
+    duplicated.instances = vec![
+        worker(0, Lifecycle::Serving),
+        worker(0, Lifecycle::Draining),
+    ];
+    assert_eq!(
+        RecordPatch::full(&duplicated, 0).apply(&duplicated),
+        Err(PatchError::Malformed)
+    );
 }

@@ -1,45 +1,28 @@
 //! Discovery tests with in-process nodes over loopback sockets.
 
 mod fuzz;
-mod state_machine;
 mod scale;
+mod state_machine;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
-use tokio::net::TcpListener;
-use tokio::net::TcpStream;
+use starling_ids::{Incarnation, NodeId};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use super::*;
-use crate::control::SessionDialer;
-use crate::control::OpRegistry;
-use crate::control::SessionStream;
-use crate::control::SessionsHandle;
-use crate::control::control_child;
-use crate::control::hex;
-use crate::control::sessions_child;
-use crate::membership::NameClaim;
-use crate::membership::NameClaimError;
-use crate::membership::MembershipArgs;
-use crate::membership::MembershipHandle;
-use crate::membership::MembershipView;
-use crate::membership::TcpProbeResult;
-use crate::membership::Seeds;
-use crate::membership::TcpProber;
-use crate::membership::bind_pair;
-use crate::membership::claim;
-use crate::membership::membership_child;
-use crate::membership::view_watch;
-use crate::security::ClusterKey;
-use crate::security::LiveKeyRing;
-use crate::supervision::ActorRegistry;
-use crate::supervision::RestartPolicy;
-use crate::supervision::SupervisorHandle;
+use crate::control::{
+    OpRegistry, SessionDialer, SessionStream, SessionsHandle, control_child, hex, sessions_child,
+};
+use crate::membership::{
+    MembershipArgs, MembershipHandle, MembershipView, NameClaim, NameClaimError, Seeds,
+    TcpProbeResult, TcpProber, bind_pair, claim, membership_child, view_watch,
+};
+use crate::security::{ClusterKey, LiveKeyRing};
+use crate::supervision::{ActorRegistry, RestartPolicy, SupervisorHandle};
 
 const TIMEOUT: Duration = Duration::from_secs(15);
 const CLUSTER: &str = "test";
@@ -71,9 +54,19 @@ impl TestNodeConfig<'_> {
     }
 }
 
-fn config<'a>(name: &'a str, seeds: &[&TestNode], data_dir: &tempfile::TempDir) -> TestNodeConfig<'a> {
+fn config<'a>(
+    name: &'a str,
+    seeds: &[&TestNode],
+    data_dir: &tempfile::TempDir,
+) -> TestNodeConfig<'a> {
     let seeds = seeds.iter().map(|seed| seed.address.to_string()).collect();
-    TestNodeConfig { name, seeds, data_dir: data_dir.path().join(name), key: 7, forwarded: false }
+    TestNodeConfig {
+        name,
+        seeds,
+        data_dir: data_dir.path().join(name),
+        key: 7,
+        forwarded: false,
+    }
 }
 
 async fn start(config: TestNodeConfig<'_>) -> Result<TestNode, NameClaimError> {
@@ -81,7 +74,11 @@ async fn start(config: TestNodeConfig<'_>) -> Result<TestNode, NameClaimError> {
     let (listener, socket) = bind_pair("127.0.0.1:0".parse().unwrap())?;
     let mut accept_tasks = JoinSet::new();
     let bound = listener.local_addr()?;
-    let address = if config.forwarded { forward(bound, &mut accept_tasks) } else { bound };
+    let address = if config.forwarded {
+        forward(bound, &mut accept_tasks)
+    } else {
+        bound
+    };
     let sources = Seeds::new(&config.seeds).unwrap();
     let seeds = sources.resolve().await;
     let keys = config.keys();
@@ -99,14 +96,23 @@ async fn start(config: TestNodeConfig<'_>) -> Result<TestNode, NameClaimError> {
     let registry = ActorRegistry::default();
     let membership = MembershipHandle::default();
     let view = view_watch();
-    let root = SupervisorHandle::root(registry.clone(), RestartPolicy::default()).await.unwrap();
+    let root = SupervisorHandle::root(registry.clone(), RestartPolicy::default())
+        .await
+        .unwrap();
     let directory = DirectoryHandle::new(initial_record(&node, incarnation, address));
     let sessions = SessionsHandle::new(node.clone(), incarnation, ops.clone(), directory.watch());
-    root.add(sessions_child(&sessions, hex(b"cookie"), dial())).await.unwrap();
+    root.add(sessions_child(&sessions, hex(b"cookie"), dial()))
+        .await
+        .unwrap();
     root.add(control_child(&sessions)).await.unwrap();
     let caller = sessions.caller();
     let directory_membership = membership.clone();
-    let args = DirectoryArgs { view: view.subscribe(), membership: directory_membership, caller, ops: ops.clone() };
+    let args = DirectoryArgs {
+        view: view.subscribe(),
+        membership: directory_membership,
+        caller,
+        ops: ops.clone(),
+    };
     root.add(directory_child(&directory, args)).await.unwrap();
     let args = MembershipArgs {
         node: node.clone(),
@@ -123,14 +129,32 @@ async fn start(config: TestNodeConfig<'_>) -> Result<TestNode, NameClaimError> {
         ops,
     };
     root.add(membership_child(&membership, args)).await.unwrap();
-    accept(TcpListener::from_std(listener)?, sessions, &mut accept_tasks);
-    Ok(TestNode { node, incarnation, address, directory, membership, view, registry, root, _accept_tasks: accept_tasks })
+    accept(
+        TcpListener::from_std(listener)?,
+        sessions,
+        &mut accept_tasks,
+    );
+    Ok(TestNode {
+        node,
+        incarnation,
+        address,
+        directory,
+        membership,
+        view,
+        registry,
+        root,
+        _accept_tasks: accept_tasks,
+    })
 }
 
 fn initial_record(node: &NodeId, incarnation: Incarnation, address: SocketAddr) -> NodeRecord {
     let roles = vec!["worker".into()];
     let software = "test".into();
-    NodeRecord { roles, software, ..NodeRecord::new(node.clone(), incarnation, address) }
+    NodeRecord {
+        roles,
+        software,
+        ..NodeRecord::new(node.clone(), incarnation, address)
+    }
 }
 
 fn dial() -> SessionDialer {
@@ -145,7 +169,9 @@ fn tcp_probe() -> TcpProber {
         Box::pin(async move {
             match TcpStream::connect(peer.address).await {
                 Ok(_) => Some(TcpProbeResult::Alive),
-                Err(error) if error.kind() == std::io::ErrorKind::ConnectionRefused => Some(TcpProbeResult::Refused),
+                Err(error) if error.kind() == std::io::ErrorKind::ConnectionRefused => {
+                    Some(TcpProbeResult::Refused)
+                }
                 Err(_) => Some(TcpProbeResult::NoResponse),
             }
         })
@@ -176,18 +202,34 @@ fn forward(inner: SocketAddr, tasks: &mut JoinSet<()>) -> SocketAddr {
         let mut pipes = JoinSet::new();
         while let Ok((mut outside, _)) = listener.accept().await {
             let mut inside = TcpStream::connect(inner).await.unwrap();
-            pipes.spawn(async move { tokio::io::copy_bidirectional(&mut outside, &mut inside).await.is_ok() });
+            pipes.spawn(async move {
+                tokio::io::copy_bidirectional(&mut outside, &mut inside)
+                    .await
+                    .is_ok()
+            });
         }
     });
     outer
 }
 
 /// Waits until the snapshot satisfies `condition` and returns the elapsed time.
-async fn wait_for(member: &TestNode, description: &str, condition: impl FnMut(&Arc<Snapshot>) -> bool) -> Duration {
+async fn wait_for(
+    member: &TestNode,
+    description: &str,
+    condition: impl FnMut(&Arc<Snapshot>) -> bool,
+) -> Duration {
     let started = tokio::time::Instant::now();
     let mut watch = member.directory.watch();
-    let outcome = tokio::time::timeout(TIMEOUT, watch.wait_for(condition)).await.map(|result| result.is_ok());
-    assert_eq!(outcome, Ok(true), "{}: {description}: {:?}", member.node, member.directory.snapshot());
+    let outcome = tokio::time::timeout(TIMEOUT, watch.wait_for(condition))
+        .await
+        .map(|result| result.is_ok());
+    assert_eq!(
+        outcome,
+        Ok(true),
+        "{}: {description}: {:?}",
+        member.node,
+        member.directory.snapshot()
+    );
     started.elapsed()
 }
 
@@ -196,14 +238,19 @@ fn has_exact_members(snapshot: &Snapshot, nodes: &[&TestNode]) -> bool {
     snapshot.nodes.len() == nodes.len()
         && nodes.iter().all(|member| {
             snapshot.node(&member.node).is_some_and(|view| {
-                view.record.incarnation == member.incarnation && view.record.version > 0 && view.state == NodeState::Alive
+                view.record.incarnation == member.incarnation
+                    && view.record.version > 0
+                    && view.state == NodeState::Alive
             })
         })
 }
 
 async fn wait_for_convergence(members: &[&TestNode]) {
     for member in members {
-        wait_for(member, "all members", |snapshot| has_exact_members(snapshot, members)).await;
+        wait_for(member, "all members", |snapshot| {
+            has_exact_members(snapshot, members)
+        })
+        .await;
     }
 }
 
@@ -219,16 +266,23 @@ async fn published_instance_reaches_all_nodes() {
     for round in 0..3 {
         let endpoint = format!("test/worker/{round}").parse().unwrap();
         let instance = Instance::new(endpoint, InstanceKind::Worker, Lifecycle::Serving);
-        c.directory.publish(|record| record.instances.push(instance)).unwrap();
+        c.directory
+            .publish(|record| record.instances.push(instance))
+            .unwrap();
         for member in &members {
-            let is_visible = |snapshot: &Arc<Snapshot>| snapshot.instances(InstanceKind::Worker).count() == round + 1;
+            let is_visible = |snapshot: &Arc<Snapshot>| {
+                snapshot.instances(InstanceKind::Worker).count() == round + 1
+            };
             slowest = slowest.max(wait_for(member, "the instance", is_visible).await);
         }
     }
     println!("an instance is seen by all within {slowest:?}");
     c.membership.leave().await.unwrap();
     for member in &members[..2] {
-        let latency = wait_for(member, "graceful leave", |snapshot| has_exact_members(snapshot, &members[..2])).await;
+        let latency = wait_for(member, "graceful leave", |snapshot| {
+            has_exact_members(snapshot, &members[..2])
+        })
+        .await;
         println!("leave propagated in {latency:?}");
     }
 }
@@ -246,24 +300,42 @@ async fn lifecycle_transitions_reach_five_nodes() {
     wait_for_convergence(&members.iter().collect::<Vec<_>>()).await;
     let endpoint: starling_ids::EndpointName = "test/worker/run".parse().unwrap();
     let instance = Instance::new(endpoint.clone(), InstanceKind::Worker, Lifecycle::Joining);
-    members[4].directory.publish(|record| record.instances.push(instance)).unwrap();
+    members[4]
+        .directory
+        .publish(|record| record.instances.push(instance))
+        .unwrap();
     let mut slowest = Duration::ZERO;
-    for lifecycle in [Lifecycle::Warming, Lifecycle::Serving, Lifecycle::Draining, Lifecycle::Drained, Lifecycle::Gone]
-    {
+    for lifecycle in [
+        Lifecycle::Warming,
+        Lifecycle::Serving,
+        Lifecycle::Draining,
+        Lifecycle::Drained,
+        Lifecycle::Gone,
+    ] {
         let published = tokio::time::Instant::now();
-        members[4].directory.publish(|record| record.instances[0].lifecycle = lifecycle).unwrap();
+        members[4]
+            .directory
+            .publish(|record| record.instances[0].lifecycle = lifecycle)
+            .unwrap();
         for member in &members {
             let is_visible = |snapshot: &Arc<Snapshot>| {
                 let mut instances = snapshot.instances(InstanceKind::Worker);
-                instances.any(|(_, instance)| instance.endpoint == endpoint && instance.lifecycle == lifecycle)
+                instances.any(|(_, instance)| {
+                    instance.endpoint == endpoint && instance.lifecycle == lifecycle
+                })
             };
             wait_for(member, lifecycle.label(), is_visible).await;
         }
         slowest = slowest.max(published.elapsed());
     }
     println!("lifecycle transition reached five nodes within {slowest:?}");
-    let rejected = members[4].directory.publish(|record| record.instances[0].lifecycle = Lifecycle::Serving);
-    assert!(matches!(rejected, Err(PublishError::InvalidTransition { .. })), "{rejected:?}");
+    let rejected = members[4]
+        .directory
+        .publish(|record| record.instances[0].lifecycle = Lifecycle::Serving);
+    assert!(
+        matches!(rejected, Err(PublishError::InvalidTransition { .. })),
+        "{rejected:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -282,23 +354,39 @@ async fn dead_node_record_is_removed_permanently() {
     let late = start(config("vd", &[&b], &dir)).await.unwrap();
     let all = [&a, &b, &late];
     for member in all {
-        wait_for(member, "dead node removed", |snapshot| has_exact_members(snapshot, &all)).await;
+        wait_for(member, "dead node removed", |snapshot| {
+            has_exact_members(snapshot, &all)
+        })
+        .await;
     }
-    assert!(a.directory.down_for(&node).is_some(), "dead node should have a tombstone");
+    assert!(
+        a.directory.down_for(&node).is_some(),
+        "dead node should have a tombstone"
+    );
     // Two rounds of updates from every node must not resurrect the record.
     for round in 0..2 {
         for member in all {
-            member.directory.publish(|record| record.software = format!("round {round}")).unwrap();
+            member
+                .directory
+                .publish(|record| record.software = format!("round {round}"))
+                .unwrap();
         }
         for member in all {
             let is_updated = |snapshot: &Arc<Snapshot>| {
                 has_exact_members(snapshot, &all)
-                    && snapshot.nodes.iter().all(|view| view.record.software.ends_with(&round.to_string()))
+                    && snapshot
+                        .nodes
+                        .iter()
+                        .all(|view| view.record.software.ends_with(&round.to_string()))
             };
             wait_for(member, "a round", is_updated).await;
         }
     }
-    assert!(all.iter().all(|member| member.directory.snapshot().node(&node).is_none()), "{node} {incarnation} is back");
+    assert!(
+        all.iter()
+            .all(|member| member.directory.snapshot().node(&node).is_none()),
+        "{node} {incarnation} is back"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -327,7 +415,11 @@ async fn incarnation_increases_after_data_directory_loss() {
         b.root.stop_all().await.unwrap();
     }
     let b = start(config("lb", &[&a], &empty_dir)).await.unwrap();
-    assert_eq!(b.incarnation, Incarnation(4), "must exceed every incarnation known to the cluster");
+    assert_eq!(
+        b.incarnation,
+        Incarnation(4),
+        "must exceed every incarnation known to the cluster"
+    );
     wait_for_convergence(&[&a, &b]).await;
 }
 
@@ -338,7 +430,10 @@ async fn duplicate_name_is_rejected_without_affecting_owner() {
     let a = start(config("na", &[], &dir)).await.unwrap();
     let b = start(config("nb", &[&a], &dir)).await.unwrap();
     wait_for_convergence(&[&a, &b]).await;
-    let rejected = start(config("nb", &[&a], &other)).await.map(|member| member.address).expect_err("the name is taken");
+    let rejected = start(config("nb", &[&a], &other))
+        .await
+        .map(|member| member.address)
+        .expect_err("the name is taken");
     assert!(rejected.to_string().contains("--name"), "{rejected}");
     assert!(has_exact_members(&a.directory.snapshot(), &[&a, &b]));
     assert!(a.view.borrow().name_conflict.is_none() && b.view.borrow().name_conflict.is_none());
@@ -352,27 +447,51 @@ async fn membership_and_directory_actors_recover_from_panic() {
     wait_for_convergence(&[&a, &b]).await;
     for path in ["membership", "directory"] {
         assert!(b.registry.inject_panic(path).await);
-        let restarted = || b.registry.snapshot().iter().any(|row| row.path == path && row.restarts > 0);
+        let restarted = || {
+            b.registry
+                .snapshot()
+                .iter()
+                .any(|row| row.path == path && row.restarts > 0)
+        };
         let waiting = async {
             while !restarted() {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(TIMEOUT, waiting).await.expect("restarted");
-        b.directory.publish(|record| record.software = path.into()).unwrap();
-        let is_updated = |snapshot: &Arc<Snapshot>| snapshot.node(&b.node).is_some_and(|view| view.record.software == path);
+        tokio::time::timeout(TIMEOUT, waiting)
+            .await
+            .expect("restarted");
+        b.directory
+            .publish(|record| record.software = path.into())
+            .unwrap();
+        let is_updated = |snapshot: &Arc<Snapshot>| {
+            snapshot
+                .node(&b.node)
+                .is_some_and(|view| view.record.software == path)
+        };
         let latency = wait_for(&a, "update after the restart", is_updated).await;
         println!("{path}: update after a panic propagated in {latency:?}");
         wait_for_convergence(&[&a, &b]).await;
     }
-    assert_eq!(a.directory.snapshot().node(&b.node).map(|view| view.record.incarnation), Some(b.incarnation));
+    assert_eq!(
+        a.directory
+            .snapshot()
+            .node(&b.node)
+            .map(|view| view.record.incarnation),
+        Some(b.incarnation)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_with_wrong_key_stays_isolated() {
     let dir = tempfile::tempdir().unwrap();
     let a = start(config("xa", &[], &dir)).await.unwrap();
-    let outsider = start(TestNodeConfig { key: 8, ..config("xs", &[&a], &dir) }).await.unwrap();
+    let outsider = start(TestNodeConfig {
+        key: 8,
+        ..config("xs", &[&a], &dir)
+    })
+    .await
+    .unwrap();
     let b = start(config("xb", &[&a], &dir)).await.unwrap();
     wait_for_convergence(&[&a, &b]).await;
     assert_eq!(outsider.directory.snapshot().nodes.len(), 1);
@@ -381,9 +500,23 @@ async fn node_with_wrong_key_stays_isolated() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn advertised_address_is_used_for_gossip_and_sessions() {
     let dir = tempfile::tempdir().unwrap();
-    let a = start(TestNodeConfig { forwarded: true, ..config("fwa", &[], &dir) }).await.unwrap();
-    let b = start(TestNodeConfig { forwarded: true, ..config("fwb", &[&a], &dir) }).await.unwrap();
+    let a = start(TestNodeConfig {
+        forwarded: true,
+        ..config("fwa", &[], &dir)
+    })
+    .await
+    .unwrap();
+    let b = start(TestNodeConfig {
+        forwarded: true,
+        ..config("fwb", &[&a], &dir)
+    })
+    .await
+    .unwrap();
     wait_for_convergence(&[&a, &b]).await;
-    let advertised = a.directory.snapshot().node(&b.node).map(|view| view.record.address);
+    let advertised = a
+        .directory
+        .snapshot()
+        .node(&b.node)
+        .map(|view| view.record.address);
     assert_eq!(advertised, Some(b.address));
 }

@@ -4,18 +4,13 @@
 //! starling-cluster --lib discovery::tests::scale -- --ignored --nocapture`.
 
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use starling_ids::Incarnation;
 
-use super::state_machine::SimNetwork;
-use super::state_machine::members;
-use super::state_machine::name;
-use super::state_machine::record;
+use super::state_machine::{SimNetwork, members, name, record};
 use crate::discovery::*;
-use crate::membership::RecordBroadcast;
-use crate::membership::address_hash;
+use crate::membership::{RecordBroadcast, address_hash};
 
 /// Bytes of user data in one gossip packet.
 const PACKET_BYTES: usize = 1_300;
@@ -23,20 +18,43 @@ const PACKET_BYTES: usize = 1_300;
 #[test]
 fn summary_and_delta_sizes_are_bounded() {
     let local = LocalRecord::new(record(name(499), 1, 1, 20));
-    let full_bytes = rmp_serde::to_vec(&RecordPatch::full(&local.get(), 0)).expect("encodes").len();
-    let summary_bytes = rmp_serde::to_vec(&RecordPatch::summary(&local.get())).expect("encodes").len();
+    let full_bytes = rmp_serde::to_vec(&RecordPatch::full(&local.get(), 0))
+        .expect("encodes")
+        .len();
+    let summary_bytes = rmp_serde::to_vec(&RecordPatch::summary(&local.get()))
+        .expect("encodes")
+        .len();
     let before = local.get();
-    local.update(|record| record.instances[3].lifecycle = Lifecycle::Draining).expect("legal");
+    local
+        .update(|record| record.instances[3].lifecycle = Lifecycle::Draining)
+        .expect("legal");
     let (updated, delta) = local.get_with_delta();
-    let diff_bytes = rmp_serde::to_vec(&RecordPatch::full(&updated, before.version)).expect("encodes").len();
+    let diff_bytes = rmp_serde::to_vec(&RecordPatch::full(&updated, before.version))
+        .expect("encodes")
+        .len();
     let node = name(499);
     let incarnation = Incarnation(u64::MAX);
     let version = updated.version;
-    let broadcast = RecordBroadcast { node, incarnation, addr_hash: u32::MAX, version, delta, sender: None };
+    let broadcast = RecordBroadcast {
+        node,
+        incarnation,
+        addr_hash: u32::MAX,
+        version,
+        delta,
+        sender: None,
+    };
     let broadcast = rmp_serde::to_vec(&broadcast).expect("encodes").len();
-    println!("20 instances: full {full_bytes} B, summary {summary_bytes} B, one-instance diff {diff_bytes} B, broadcast {broadcast} B");
-    assert!(summary_bytes < 2 * PACKET_BYTES && summary_bytes * 3 < full_bytes * 2, "{summary_bytes} of {full_bytes}");
-    assert!(diff_bytes < 400 && broadcast * 10 < PACKET_BYTES, "{diff_bytes}, {broadcast}");
+    println!(
+        "20 instances: full {full_bytes} B, summary {summary_bytes} B, one-instance diff {diff_bytes} B, broadcast {broadcast} B"
+    );
+    assert!(
+        summary_bytes < 2 * PACKET_BYTES && summary_bytes * 3 < full_bytes * 2,
+        "{summary_bytes} of {full_bytes}"
+    );
+    assert!(
+        diff_bytes < 400 && broadcast * 10 < PACKET_BYTES,
+        "{diff_bytes}, {broadcast}"
+    );
 }
 
 #[test]
@@ -70,15 +88,33 @@ fn measure_join(workers: usize, instances: usize) {
     });
     let messages = net.messages;
     let bytes = net.bytes;
-    println!("{workers} x {instances}: summaries after {summary_latency:?}: {messages} messages, {bytes} B");
-    let details_latency = net.run_until(Duration::from_secs(60), "full records", SimNetwork::is_converged);
-    let busiest = net.response_bytes.values().max().copied().unwrap_or_default();
+    println!(
+        "{workers} x {instances}: summaries after {summary_latency:?}: {messages} messages, {bytes} B"
+    );
+    let details_latency = net.run_until(
+        Duration::from_secs(60),
+        "full records",
+        SimNetwork::is_converged,
+    );
+    let busiest = net
+        .response_bytes
+        .values()
+        .max()
+        .copied()
+        .unwrap_or_default();
     println!(
         "{workers} x {instances}: full records {details_latency:?} later: {} messages, {} B, largest {} B, busiest node sent {busiest} B",
         net.messages, net.bytes, net.largest
     );
-    assert!(summary_latency + details_latency < Duration::from_secs(10), "ready within ten seconds");
-    assert!(net.largest <= MAX_PULL_RESPONSE_BYTES + 8 * 1024, "one message of {} bytes", net.largest);
+    assert!(
+        summary_latency + details_latency < Duration::from_secs(10),
+        "ready within ten seconds"
+    );
+    assert!(
+        net.largest <= MAX_PULL_RESPONSE_BYTES + 8 * 1024,
+        "one message of {} bytes",
+        net.largest
+    );
 }
 
 #[test]
@@ -95,32 +131,69 @@ fn update_cost_at_10_000_nodes() {
     store.set_members(&all);
     let start = Instant::now();
     for index in 0..nodes {
-        store.apply_patch(RecordPatch::full(&record(name(index), 1, 1, 20), 0)).expect("patch applies");
+        store
+            .apply_patch(RecordPatch::full(&record(name(index), 1, 1, 20), 0))
+            .expect("patch applies");
     }
-    println!("applied 10,000 records of 20 instances: {:?}", start.elapsed());
+    println!(
+        "applied 10,000 records of 20 instances: {:?}",
+        start.elapsed()
+    );
     let start = Instant::now();
     for _ in 0..100 {
         store.set_members(&all);
     }
-    println!("a member list without a change: {:?}", start.elapsed() / 100);
+    println!(
+        "a member list without a change: {:?}",
+        start.elapsed() / 100
+    );
     let start = Instant::now();
     let snapshots: Vec<Snapshot> = (0..100).map(|_| store.snapshot()).collect();
-    println!("a snapshot: {:?}, at most every {COALESCE_INTERVAL:?}", start.elapsed() / 100);
+    println!(
+        "a snapshot: {:?}, at most every {COALESCE_INTERVAL:?}",
+        start.elapsed() / 100
+    );
     drop(snapshots);
-    let changes = vec![InstanceChange::Lifecycle(endpoint_hash(&super::state_machine::endpoint(3)), Lifecycle::Draining)];
+    let changes = vec![InstanceChange::Lifecycle(
+        endpoint_hash(&super::state_machine::endpoint(3)),
+        Lifecycle::Draining,
+    )];
     let start = Instant::now();
     for version in 2..1_002 {
-        let delta = Some(RecordDelta { base_version: 1, changes: changes.clone() });
+        let delta = Some(RecordDelta {
+            base_version: 1,
+            changes: changes.clone(),
+        });
         let node = name(77);
         let incarnation = Incarnation(1);
         let address_hash = address_hash(all[&name(77)].address);
-        let broadcast = RecordBroadcast { node, incarnation, addr_hash: address_hash, version, delta, sender: None };
+        let broadcast = RecordBroadcast {
+            node,
+            incarnation,
+            addr_hash: address_hash,
+            version,
+            delta,
+            sender: None,
+        };
         assert_eq!(store.on_broadcast(&broadcast), BroadcastOutcome::Applied);
     }
-    println!("applied one lifecycle change: {:?}", start.elapsed() / 1_000);
-    let root_bytes = rmp_serde::to_vec(&DirectoryRequest::CompareRoot(store.digest().root())).expect("encodes").len();
-    let sums = rmp_serde::to_vec(&DirectoryResponse::BucketSums(store.digest().sums().to_vec())).expect("encodes").len();
+    println!(
+        "applied one lifecycle change: {:?}",
+        start.elapsed() / 1_000
+    );
+    let root_bytes = rmp_serde::to_vec(&DirectoryRequest::CompareRoot(store.digest().root()))
+        .expect("encodes")
+        .len();
+    let sums = rmp_serde::to_vec(&DirectoryResponse::BucketSums(
+        store.digest().sums().to_vec(),
+    ))
+    .expect("encodes")
+    .len();
     let (page, _) = store.digest().entries(&[7], None, MAX_DIGEST_ENTRIES);
-    let page = rmp_serde::to_vec(&DirectoryResponse::Entries(page, false)).expect("encodes").len();
-    println!("anti-entropy: root {root_bytes} B, checksums {sums} B, one differing bucket {page} B");
+    let page = rmp_serde::to_vec(&DirectoryResponse::Entries(page, false))
+        .expect("encodes")
+        .len();
+    println!(
+        "anti-entropy: root {root_bytes} B, checksums {sums} B, one differing bucket {page} B"
+    );
 }

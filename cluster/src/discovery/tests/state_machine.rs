@@ -1,24 +1,17 @@
 //! Tests of the record store, patches and deltas, and cluster simulations over a lossy network.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use proptest::prelude::*;
-use rand::RngExt;
-use rand::SeedableRng;
 use rand::rngs::StdRng;
-use starling_ids::EndpointName;
-use starling_ids::Incarnation;
-use starling_ids::ModelId;
-use starling_ids::NodeId;
+use rand::{RngExt, SeedableRng};
+use starling_ids::{EndpointName, Incarnation, ModelId, NodeId};
 
 use crate::discovery::*;
-use crate::membership::MemberView;
-use crate::membership::RecordBroadcast;
-use crate::membership::address_hash;
+use crate::membership::{MemberView, RecordBroadcast, address_hash};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -28,11 +21,20 @@ pub(super) fn name(index: usize) -> NodeId {
 
 pub(super) fn member(node: NodeId, incarnation: u64) -> MemberView {
     let address = SocketAddr::from(([10, 0, 0, 1], 7));
-    MemberView { node, incarnation: Incarnation(incarnation), address, suspect: false }
+    MemberView {
+        node,
+        incarnation: Incarnation(incarnation),
+        address,
+        suspect: false,
+    }
 }
 
-pub(super) fn members(all: impl IntoIterator<Item = (NodeId, u64)>) -> BTreeMap<NodeId, MemberView> {
-    all.into_iter().map(|(node, incarnation)| (node.clone(), member(node, incarnation))).collect()
+pub(super) fn members(
+    all: impl IntoIterator<Item = (NodeId, u64)>,
+) -> BTreeMap<NodeId, MemberView> {
+    all.into_iter()
+        .map(|(node, incarnation)| (node.clone(), member(node, incarnation)))
+        .collect()
 }
 
 pub(super) fn endpoint(index: usize) -> EndpointName {
@@ -60,25 +62,50 @@ pub(super) fn record(node: NodeId, incarnation: u64, version: u64, instances: us
     record.version = version;
     record.software = "starling 0.1.0".into();
     record.roles = vec!["worker".into()];
-    record.instances = (0..instances).map(|index| worker(index, Lifecycle::Serving)).collect();
+    record.instances = (0..instances)
+        .map(|index| worker(index, Lifecycle::Serving))
+        .collect();
     record.instances.sort_by(|a, b| a.endpoint.cmp(&b.endpoint));
-    record.instances.iter_mut().for_each(|instance| instance.modified_version = version);
+    record
+        .instances
+        .iter_mut()
+        .for_each(|instance| instance.modified_version = version);
     record
 }
 
 fn new_store(others: &[(usize, u64)]) -> RecordStore {
     let mut store = RecordStore::new(Arc::new(record(NodeId::new("me").expect("name"), 1, 1, 0)));
-    store.set_members(&members(others.iter().map(|(index, incarnation)| (name(*index), *incarnation))));
+    store.set_members(&members(
+        others
+            .iter()
+            .map(|(index, incarnation)| (name(*index), *incarnation)),
+    ));
     store
 }
 
 fn names(snapshot: &Snapshot) -> Vec<&str> {
-    snapshot.nodes.iter().map(|view| view.record.node.as_str()).collect()
+    snapshot
+        .nodes
+        .iter()
+        .map(|view| view.record.node.as_str())
+        .collect()
 }
 
-fn broadcast(node: NodeId, incarnation: u64, version: u64, delta: Option<RecordDelta>) -> RecordBroadcast {
+fn broadcast(
+    node: NodeId,
+    incarnation: u64,
+    version: u64,
+    delta: Option<RecordDelta>,
+) -> RecordBroadcast {
     let address_hash = address_hash(SocketAddr::from(([10, 0, 0, 1], 7)));
-    RecordBroadcast { node, incarnation: Incarnation(incarnation), addr_hash: address_hash, version, delta, sender: None }
+    RecordBroadcast {
+        node,
+        incarnation: Incarnation(incarnation),
+        addr_hash: address_hash,
+        version,
+        delta,
+        sender: None,
+    }
 }
 
 #[test]
@@ -86,12 +113,30 @@ fn members_are_sorted_and_outdated_until_pulled() {
     let mut store = new_store(&[(9, 1), (1, 1)]);
     assert_eq!(names(&store.snapshot()), ["me", "n0001", "n0009"]);
     assert_eq!(store.outdated().len(), 2);
-    assert_eq!(store.apply_patch(RecordPatch::full(&record(name(9), 1, 4, 2), 0)), Ok(true));
-    assert_eq!(store.apply_patch(RecordPatch::full(&record(name(9), 1, 4, 2), 0)), Ok(false));
-    assert_eq!(store.snapshot().node(&name(9)).map(|view| view.record.version), Some(4));
-    assert_eq!(store.on_broadcast(&broadcast(name(9), 1, 5, None)), BroadcastOutcome::NeedsPull);
+    assert_eq!(
+        store.apply_patch(RecordPatch::full(&record(name(9), 1, 4, 2), 0)),
+        Ok(true)
+    );
+    assert_eq!(
+        store.apply_patch(RecordPatch::full(&record(name(9), 1, 4, 2), 0)),
+        Ok(false)
+    );
+    assert_eq!(
+        store
+            .snapshot()
+            .node(&name(9))
+            .map(|view| view.record.version),
+        Some(4)
+    );
+    assert_eq!(
+        store.on_broadcast(&broadcast(name(9), 1, 5, None)),
+        BroadcastOutcome::NeedsPull
+    );
     assert!(store.outdated().contains(&name(9)));
-    assert_eq!(store.apply_patch(RecordPatch::full(&record(name(9), 1, 5, 2), 0)), Ok(true));
+    assert_eq!(
+        store.apply_patch(RecordPatch::full(&record(name(9), 1, 5, 2), 0)),
+        Ok(true)
+    );
     assert!(!store.outdated().contains(&name(9)));
 }
 
@@ -101,52 +146,122 @@ fn name_conflict_replaces_record_of_losing_process() {
     let mut store = new_store(&[(3, 1)]);
     let loser = record(name(3), 1, 9, 2);
     let other_address = SocketAddr::from(([10, 0, 0, 2], 7));
-    let winner = NodeRecord { address: other_address, ..record(name(3), 1, 4, 1) };
+    let winner = NodeRecord {
+        address: other_address,
+        ..record(name(3), 1, 4, 1)
+    };
     assert_eq!(store.apply_patch(RecordPatch::full(&loser, 0)), Ok(true));
-    assert_eq!(store.apply_patch(RecordPatch::full(&winner, 0)), Err(PatchRejectReason::Stale), "gossip still lists the loser");
+    assert_eq!(
+        store.apply_patch(RecordPatch::full(&winner, 0)),
+        Err(PatchRejectReason::Stale),
+        "gossip still lists the loser"
+    );
     let before = store.digest().root();
-    let moved = MemberView { address: other_address, ..member(name(3), 1) };
+    let moved = MemberView {
+        address: other_address,
+        ..member(name(3), 1)
+    };
     let diff = store.set_members(&[(name(3), moved)].into());
-    assert_eq!((diff.added, diff.removed), (vec![name(3)], vec![(name(3), Incarnation(1))]));
-    assert_eq!(store.snapshot().nodes[1].record.address, other_address, "snapshot uses the winner's address");
+    assert_eq!(
+        (diff.added, diff.removed),
+        (vec![name(3)], vec![(name(3), Incarnation(1))])
+    );
+    assert_eq!(
+        store.snapshot().nodes[1].record.address,
+        other_address,
+        "snapshot uses the winner's address"
+    );
     assert!(store.record(&name(3)).is_none() && store.outdated().contains(&name(3)));
-    assert_eq!(store.on_broadcast(&broadcast(name(3), 1, 10, None)), BroadcastOutcome::Ignored, "the loser's broadcast is ignored");
-    assert_eq!(store.apply_patch(RecordPatch::full(&loser, 0)), Err(PatchRejectReason::Stale));
-    let update = RecordBroadcast { addr_hash: address_hash(other_address), ..broadcast(name(3), 1, 4, None) };
+    assert_eq!(
+        store.on_broadcast(&broadcast(name(3), 1, 10, None)),
+        BroadcastOutcome::Ignored,
+        "the loser's broadcast is ignored"
+    );
+    assert_eq!(
+        store.apply_patch(RecordPatch::full(&loser, 0)),
+        Err(PatchRejectReason::Stale)
+    );
+    let update = RecordBroadcast {
+        addr_hash: address_hash(other_address),
+        ..broadcast(name(3), 1, 4, None)
+    };
     assert_eq!(store.on_broadcast(&update), BroadcastOutcome::NeedsPull);
-    assert_eq!(store.apply_patch(RecordPatch::full(&winner, 0)), Ok(true), "accepted despite the lower version");
+    assert_eq!(
+        store.apply_patch(RecordPatch::full(&winner, 0)),
+        Ok(true),
+        "accepted despite the lower version"
+    );
     assert!(store.outdated().is_empty());
     assert_ne!(store.digest().root(), before);
-    let same = NodeRecord { address: loser.address, ..winner.clone() };
+    let same = NodeRecord {
+        address: loser.address,
+        ..winner.clone()
+    };
     let mut other = store_with_record(&same);
-    assert_ne!(other.digest().root(), store.digest().root(), "digest must depend on the address");
-    other.set_members(&[(name(3), MemberView { address: other_address, ..member(name(3), 1) })].into());
+    assert_ne!(
+        other.digest().root(),
+        store.digest().root(),
+        "digest must depend on the address"
+    );
+    other.set_members(
+        &[(
+            name(3),
+            MemberView {
+                address: other_address,
+                ..member(name(3), 1)
+            },
+        )]
+        .into(),
+    );
     assert_eq!(other.apply_patch(RecordPatch::full(&winner, 0)), Ok(true));
     assert_eq!(other.digest().root(), store.digest().root());
 }
 
 fn store_with_record(stored: &NodeRecord) -> RecordStore {
     let mut store = new_store(&[(3, 1)]);
-    store.apply_patch(RecordPatch::full(stored, 0)).expect("patch applies");
+    store
+        .apply_patch(RecordPatch::full(stored, 0))
+        .expect("patch applies");
     store
 }
 
 #[test]
 fn record_of_dead_incarnation_is_not_resurrected() {
     let mut store = new_store(&[(3, 1)]);
-    let full_patch = |incarnation, version| RecordPatch::full(&record(name(3), incarnation, version, 1), 0);
+    let full_patch =
+        |incarnation, version| RecordPatch::full(&record(name(3), incarnation, version, 1), 0);
     assert_eq!(store.apply_patch(full_patch(1, 9)), Ok(true));
     let diff = store.set_members(&members([]));
     assert_eq!(diff.removed, [(name(3), Incarnation(1))]);
     assert_eq!(names(&store.snapshot()), ["me"]);
-    assert_eq!(store.digest().len(), 1, "dead node is removed from the digest");
-    assert_eq!(store.apply_patch(full_patch(1, 10)), Err(PatchRejectReason::NotMember));
+    assert_eq!(
+        store.digest().len(),
+        1,
+        "dead node is removed from the digest"
+    );
+    assert_eq!(
+        store.apply_patch(full_patch(1, 10)),
+        Err(PatchRejectReason::NotMember)
+    );
     store.set_members(&members([(name(3), 2)]));
-    assert_eq!(store.apply_patch(full_patch(1, 11)), Err(PatchRejectReason::Stale));
-    assert_eq!(store.snapshot().nodes[1].record.version, 0, "previous incarnation's record is dropped");
-    assert_eq!(store.on_broadcast(&broadcast(name(3), 1, 99, None)), BroadcastOutcome::Ignored);
+    assert_eq!(
+        store.apply_patch(full_patch(1, 11)),
+        Err(PatchRejectReason::Stale)
+    );
+    assert_eq!(
+        store.snapshot().nodes[1].record.version,
+        0,
+        "previous incarnation's record is dropped"
+    );
+    assert_eq!(
+        store.on_broadcast(&broadcast(name(3), 1, 99, None)),
+        BroadcastOutcome::Ignored
+    );
     assert_eq!(store.apply_patch(full_patch(2, 1)), Ok(true));
-    assert!(store.outdated().is_empty(), "stale broadcast must not trigger a pull");
+    assert!(
+        store.outdated().is_empty(),
+        "stale broadcast must not trigger a pull"
+    );
 }
 
 #[test]
@@ -156,14 +271,41 @@ fn summary_stays_outdated_until_full_record_arrives() {
     assert_eq!(store.apply_patch(RecordPatch::summary(&full)), Ok(true));
     let stored = store.record(&name(3)).expect("record exists").clone();
     assert!(stored.partial && store.outdated().contains(&name(3)));
-    let summaries: Vec<_> = stored.instances.iter().map(|i| (i.endpoint.clone(), i.lifecycle, i.model.clone())).collect();
-    let expected: Vec<_> = full.instances.iter().map(|i| (i.endpoint.clone(), i.lifecycle, i.model.clone())).collect();
+    let summaries: Vec<_> = stored
+        .instances
+        .iter()
+        .map(|i| (i.endpoint.clone(), i.lifecycle, i.model.clone()))
+        .collect();
+    let expected: Vec<_> = full
+        .instances
+        .iter()
+        .map(|i| (i.endpoint.clone(), i.lifecycle, i.model.clone()))
+        .collect();
     assert_eq!(summaries, expected);
-    assert!(stored.instances.iter().all(|instance| instance.card.is_none() && instance.labels.is_empty()));
-    assert_eq!(store.apply_patch(RecordPatch::full(&stored, 0)), Ok(false), "a partial replica yields only a summary");
+    assert!(
+        stored
+            .instances
+            .iter()
+            .all(|instance| instance.card.is_none() && instance.labels.is_empty())
+    );
+    assert_eq!(
+        store.apply_patch(RecordPatch::full(&stored, 0)),
+        Ok(false),
+        "a partial replica yields only a summary"
+    );
     assert_eq!(store.apply_patch(RecordPatch::full(&full, 0)), Ok(true));
-    assert_eq!((store.record(&name(3)).map(|stored| (**stored).clone()), store.outdated().len()), (Some(full.clone()), 0));
-    assert_eq!(store.apply_patch(RecordPatch::summary(&NodeRecord { version: 5, ..full })), Ok(false), "labels are not thrown away");
+    assert_eq!(
+        (
+            store.record(&name(3)).map(|stored| (**stored).clone()),
+            store.outdated().len()
+        ),
+        (Some(full.clone()), 0)
+    );
+    assert_eq!(
+        store.apply_patch(RecordPatch::summary(&NodeRecord { version: 5, ..full })),
+        Ok(false),
+        "labels are not thrown away"
+    );
 }
 
 #[test]
@@ -171,12 +313,21 @@ fn stale_oversized_and_local_patches_are_rejected() {
     let mut store = new_store(&[(3, 1)]);
     let full_patch = |version| RecordPatch::full(&record(name(3), 1, version, 1), 0);
     assert_eq!(store.apply_patch(full_patch(5)), Ok(true));
-    assert_eq!(store.apply_patch(full_patch(4)), Err(PatchRejectReason::Stale));
+    assert_eq!(
+        store.apply_patch(full_patch(4)),
+        Err(PatchRejectReason::Stale)
+    );
     let me = NodeId::new("me").expect("name");
-    assert_eq!(store.apply_patch(RecordPatch::full(&record(me, 1, 99, 0), 0)), Err(PatchRejectReason::Invalid));
+    assert_eq!(
+        store.apply_patch(RecordPatch::full(&record(me, 1, 99, 0), 0)),
+        Err(PatchRejectReason::Invalid)
+    );
     let mut huge = record(name(3), 1, 6, 1);
     huge.software = "x".repeat(MAX_RECORD_BYTES);
-    assert_eq!(store.apply_patch(RecordPatch::full(&huge, 0)), Err(PatchRejectReason::Invalid));
+    assert_eq!(
+        store.apply_patch(RecordPatch::full(&huge, 0)),
+        Err(PatchRejectReason::Invalid)
+    );
     assert_eq!(store.record(&name(3)).map(|stored| stored.version), Some(5));
 }
 
@@ -191,7 +342,10 @@ fn gossip_and_links_must_agree_on_incarnation() {
     // The link layer discovers a new incarnation before gossip does.
     store.set_reachable(&name(3), Incarnation(2), true);
     assert_eq!(state(&store), Some(NodeState::Unreachable));
-    assert!(!store.set_reachable(&name(3), Incarnation(0), true), "older incarnations are ignored");
+    assert!(
+        !store.set_reachable(&name(3), Incarnation(0), true),
+        "older incarnations are ignored"
+    );
     store.set_members(&members([(name(3), 2)]));
     assert_eq!(state(&store), Some(NodeState::Alive), "both agree again");
     let mut suspected = members([(name(3), 2)]);
@@ -199,44 +353,81 @@ fn gossip_and_links_must_agree_on_incarnation() {
     store.set_members(&suspected);
     assert_eq!(state(&store), Some(NodeState::Suspect));
     store.set_members(&members([(name(3), 3)]));
-    assert_eq!(state(&store), Some(NodeState::Alive), "a new incarnation starts reachable");
+    assert_eq!(
+        state(&store),
+        Some(NodeState::Alive),
+        "a new incarnation starts reachable"
+    );
 }
 
 #[test]
 fn lifecycle_change_is_piggybacked_on_broadcast() {
     let local = LocalRecord::new(record(name(3), 1, 1, 20));
     let mut store = new_store(&[(3, 1)]);
-    assert_eq!(store.apply_patch(RecordPatch::full(&local.get(), 0)), Ok(true));
+    assert_eq!(
+        store.apply_patch(RecordPatch::full(&local.get(), 0)),
+        Ok(true)
+    );
     for lifecycle in [Lifecycle::Draining, Lifecycle::Drained] {
-        local.update(|record| record.instances[4].lifecycle = lifecycle).expect("legal");
+        local
+            .update(|record| record.instances[4].lifecycle = lifecycle)
+            .expect("legal");
     }
-    local.update(|record| drop(record.instances[5].labels.insert("epoch".into(), "2".into()))).expect("legal");
+    local
+        .update(|record| {
+            drop(
+                record.instances[5]
+                    .labels
+                    .insert("epoch".into(), "2".into()),
+            )
+        })
+        .expect("legal");
     let (latest, delta) = local.get_with_delta();
     let delta = delta.expect("small");
-    assert_eq!((delta.base_version, delta.changes.len()), (1, 2), "three versions merge into two changes");
+    assert_eq!(
+        (delta.base_version, delta.changes.len()),
+        (1, 2),
+        "three versions merge into two changes"
+    );
     let update = broadcast(name(3), 1, latest.version, Some(delta));
     let length = rmp_serde::to_vec(&update).expect("encodes").len();
     assert!(length < 100, "{length} bytes");
     assert_eq!(store.on_broadcast(&update), BroadcastOutcome::Applied);
     assert_eq!(store.on_broadcast(&update), BroadcastOutcome::Ignored);
     let stored = store.record(&name(3)).expect("record exists");
-    assert_eq!((stored.version, stored.instances[4].lifecycle), (4, Lifecycle::Drained));
+    assert_eq!(
+        (stored.version, stored.instances[4].lifecycle),
+        (4, Lifecycle::Drained)
+    );
     assert_eq!(stored.instances[5].labels["epoch"], "2");
     assert!(store.outdated().is_empty());
 
     // Adding an instance has no delta, and a node that missed that version cannot apply later
     // deltas.
-    local.update(|record| record.instances.push(worker(30, Lifecycle::Warming))).expect("legal");
+    local
+        .update(|record| record.instances.push(worker(30, Lifecycle::Warming)))
+        .expect("legal");
     assert_eq!(local.get_with_delta().1, None);
-    local.update(|record| record.instances[0].lifecycle = Lifecycle::Draining).expect("legal");
+    local
+        .update(|record| record.instances[0].lifecycle = Lifecycle::Draining)
+        .expect("legal");
     let (latest, delta) = local.get_with_delta();
     assert_eq!(delta.as_ref().map(|delta| delta.base_version), Some(5));
-    assert_eq!(store.on_broadcast(&broadcast(name(3), 1, latest.version, delta)), BroadcastOutcome::NeedsPull);
+    assert_eq!(
+        store.on_broadcast(&broadcast(name(3), 1, latest.version, delta)),
+        BroadcastOutcome::NeedsPull
+    );
     let since = stored_version(&store);
     let patch = RecordPatch::full(&latest, since);
-    assert!(patch.base_version == since && rmp_serde::to_vec(&patch).expect("encodes").len() < 700, "only what changed");
+    assert!(
+        patch.base_version == since && rmp_serde::to_vec(&patch).expect("encodes").len() < 700,
+        "only what changed"
+    );
     assert_eq!(store.apply_patch(patch), Ok(true));
-    assert_eq!(without_versions(store.record(&name(3)).expect("record exists")), without_versions(&latest));
+    assert_eq!(
+        without_versions(store.record(&name(3)).expect("record exists")),
+        without_versions(&latest)
+    );
 }
 
 fn stored_version(store: &RecordStore) -> u64 {
@@ -246,7 +437,10 @@ fn stored_version(store: &RecordStore) -> u64 {
 /// Clears per-instance versions, which a delta rounds up to the broadcast's version.
 fn without_versions(record: &NodeRecord) -> NodeRecord {
     let mut record = record.clone();
-    record.instances.iter_mut().for_each(|instance| instance.modified_version = 0);
+    record
+        .instances
+        .iter_mut()
+        .for_each(|instance| instance.modified_version = 0);
     record
 }
 
@@ -257,24 +451,39 @@ fn update_increments_version_unless_rejected() {
         record.roles = vec!["worker".into(), "gateway".into()];
         record.version = 77;
         record.incarnation = Incarnation(9);
-        record.instances =
-            vec![worker(1, Lifecycle::Warming), worker(0, Lifecycle::Serving), worker(1, Lifecycle::Gone)];
+        record.instances = vec![
+            worker(1, Lifecycle::Warming),
+            worker(0, Lifecycle::Serving),
+            worker(1, Lifecycle::Gone),
+        ];
     });
     let changed = changed.expect("fits");
     assert_eq!((changed.version, changed.incarnation), (2, Incarnation(3)));
     assert_eq!(changed.roles, ["gateway", "worker"]);
     assert_eq!(
-        changed.instances.iter().map(|i| i.lifecycle).collect::<Vec<_>>(),
+        changed
+            .instances
+            .iter()
+            .map(|i| i.lifecycle)
+            .collect::<Vec<_>>(),
         [Lifecycle::Serving, Lifecycle::Warming]
     );
     let rejected = [
         local.update(|record| record.software = "x".repeat(MAX_RECORD_BYTES)),
-        local.update(|record| drop(record.labels.insert("k".into(), "v".repeat(MAX_LABEL_BYTES + 1)))),
+        local.update(|record| {
+            drop(
+                record
+                    .labels
+                    .insert("k".into(), "v".repeat(MAX_LABEL_BYTES + 1)),
+            )
+        }),
         local.update(|record| record.instances[1].lifecycle = Lifecycle::Joining),
     ];
     assert!(matches!(rejected[0], Err(PublishError::TooLarge { .. })));
     assert!(matches!(rejected[1], Err(PublishError::InvalidLabel(_))));
-    assert!(matches!(&rejected[2], Err(PublishError::InvalidTransition { transition, .. }) if transition.from == Lifecycle::Warming));
+    assert!(
+        matches!(&rejected[2], Err(PublishError::InvalidTransition { transition, .. }) if transition.from == Lifecycle::Warming)
+    );
     assert_eq!(local.get(), changed);
 }
 
@@ -298,24 +507,39 @@ fn mutation() -> impl Strategy<Value = Mutation> {
 }
 
 fn apply_mutation(local: &LocalRecord, mutation: &Mutation) {
-    let find = |record: &NodeRecord, index: usize| record.instances.iter().position(|instance| instance.endpoint == endpoint(index));
+    let find = |record: &NodeRecord, index: usize| {
+        record
+            .instances
+            .iter()
+            .position(|instance| instance.endpoint == endpoint(index))
+    };
     let outcome = local.update(|record| match mutation {
-        Mutation::Add(id) if find(record, *id).is_none() => record.instances.push(worker(*id, Lifecycle::Joining)),
+        Mutation::Add(id) if find(record, *id).is_none() => {
+            record.instances.push(worker(*id, Lifecycle::Joining))
+        }
         Mutation::Add(_) => {}
-        Mutation::Remove(id) => record.instances.retain(|instance| instance.endpoint != endpoint(*id)),
+        Mutation::Remove(id) => record
+            .instances
+            .retain(|instance| instance.endpoint != endpoint(*id)),
         Mutation::SetLifecycle(id, state) => {
             if let Some(index) = find(record, *id) {
-                record.instances[index].lifecycle = Lifecycle::try_from(*state).expect("a lifecycle");
+                record.instances[index].lifecycle =
+                    Lifecycle::try_from(*state).expect("a lifecycle");
             }
         }
         Mutation::Label(id, value) => {
             if let Some(index) = find(record, *id) {
-                record.instances[index].labels.insert("l".into(), value.to_string());
+                record.instances[index]
+                    .labels
+                    .insert("l".into(), value.to_string());
             }
         }
         Mutation::NodeLabel(value) => drop(record.labels.insert("n".into(), value.to_string())),
     });
-    assert!(matches!(outcome, Ok(_) | Err(PublishError::InvalidTransition { .. })), "{outcome:?}");
+    assert!(
+        matches!(outcome, Ok(_) | Err(PublishError::InvalidTransition { .. })),
+        "{outcome:?}"
+    );
 }
 
 proptest! {
@@ -386,7 +610,9 @@ impl SimNetwork {
     pub(super) fn new(nodes: usize, instances: usize, seed: u64, loss: f64) -> Self {
         let records = (0..nodes).map(|index| record(name(index), 1, 1, instances));
         let local_records: Vec<LocalRecord> = records.map(LocalRecord::new).collect();
-        let machine = |(index, local): (usize, &LocalRecord)| DirectoryStateMachine::new(local.get(), seed + index as u64, Duration::ZERO);
+        let machine = |(index, local): (usize, &LocalRecord)| {
+            DirectoryStateMachine::new(local.get(), seed + index as u64, Duration::ZERO)
+        };
         let machines = local_records.iter().enumerate().map(machine).collect();
         Self {
             machines,
@@ -431,13 +657,33 @@ impl SimNetwork {
             return;
         }
         // A hint triggers a pull, which is served synchronously.
-        self.machines[index].handle_request(&name(other), &DirectoryRequest::Hint(vec![entry]), now);
+        self.machines[index].handle_request(
+            &name(other),
+            &DirectoryRequest::Hint(vec![entry]),
+            now,
+        );
         for effect in self.machines[index].take_effects() {
-            let DirectoryEffect::SendRequest { request_id, request: DirectoryRequest::Pull { queries, .. }, .. } = effect else { continue };
-            let to_patch = |query: &RecordQuery| RecordPatch::full(&self.local_records[Self::node_index(&query.node)].get(), 0);
+            let DirectoryEffect::SendRequest {
+                request_id,
+                request: DirectoryRequest::Pull { queries, .. },
+                ..
+            } = effect
+            else {
+                continue;
+            };
+            let to_patch = |query: &RecordQuery| {
+                RecordPatch::full(&self.local_records[Self::node_index(&query.node)].get(), 0)
+            };
             let patches: Vec<RecordPatch> = queries.iter().map(to_patch).collect();
             let num_processed = u32::try_from(patches.len()).expect("few");
-            self.machines[index].on_response(request_id, Some(DirectoryResponse::Patches { num_processed, patches }), now);
+            self.machines[index].on_response(
+                request_id,
+                Some(DirectoryResponse::Patches {
+                    num_processed,
+                    patches,
+                }),
+                now,
+            );
         }
         self.ticks[index] = self.machines[index].next_tick();
     }
@@ -453,7 +699,10 @@ impl SimNetwork {
     }
 
     fn node_index(node: &NodeId) -> usize {
-        node.as_str().trim_start_matches('n').parse().expect("a number")
+        node.as_str()
+            .trim_start_matches('n')
+            .parse()
+            .expect("a number")
     }
 
     fn send(&mut self, message: SimMessage, length: usize) {
@@ -462,8 +711,13 @@ impl SimNetwork {
         self.largest = self.largest.max(length);
         if self.rng.random_bool(self.loss) {
             // Simulate the requester's RPC timeout.
-            if let SimMessage::Request(from, _, request_id, _) | SimMessage::Response(from, request_id, _) = message {
-                self.enqueue(self.now + SECOND, SimMessage::Response(from, request_id, None));
+            if let SimMessage::Request(from, _, request_id, _)
+            | SimMessage::Response(from, request_id, _) = message
+            {
+                self.enqueue(
+                    self.now + SECOND,
+                    SimMessage::Response(from, request_id, None),
+                );
             }
             return;
         }
@@ -479,18 +733,30 @@ impl SimNetwork {
     fn apply_effects(&mut self, index: usize) {
         for effect in self.machines[index].take_effects() {
             match effect {
-                DirectoryEffect::SendRequest { request_id, to, request } => {
+                DirectoryEffect::SendRequest {
+                    request_id,
+                    to,
+                    request,
+                } => {
                     assert!(request.is_within_limits());
                     let length = rmp_serde::to_vec(&request).expect("encodes").len();
-                    self.send(SimMessage::Request(index, Self::node_index(&to), request_id, request), length);
+                    self.send(
+                        SimMessage::Request(index, Self::node_index(&to), request_id, request),
+                        length,
+                    );
                 }
                 DirectoryEffect::Announce(version, delta) if self.gossip => {
-                    let update = RecordBroadcast { sender: Some(name(index)), ..broadcast(name(index), 1, version, delta) };
+                    let update = RecordBroadcast {
+                        sender: Some(name(index)),
+                        ..broadcast(name(index), 1, version, delta)
+                    };
                     for to in 0..self.machines.len() {
                         self.send(SimMessage::Broadcast(to, update.clone()), 0);
                     }
                 }
-                DirectoryEffect::Announce(..) | DirectoryEffect::Publish(_) | DirectoryEffect::Down(..) => {}
+                DirectoryEffect::Announce(..)
+                | DirectoryEffect::Publish(_)
+                | DirectoryEffect::Down(..) => {}
             }
         }
         self.ticks[index] = self.machines[index].next_tick();
@@ -504,7 +770,10 @@ impl SimNetwork {
                 let length = rmp_serde::to_vec(&response).expect("encodes").len();
                 *self.response_bytes.entry(to).or_default() += length;
                 self.apply_effects(to);
-                self.send(SimMessage::Response(from, request_id, Some(response)), length);
+                self.send(
+                    SimMessage::Response(from, request_id, Some(response)),
+                    length,
+                );
             }
             SimMessage::Response(to, request_id, response) => {
                 self.machines[to].on_response(request_id, response, self.now);
@@ -518,7 +787,12 @@ impl SimNetwork {
     }
 
     /// Runs until `done` and returns the simulated time taken. Panics after `limit`.
-    pub(super) fn run_until(&mut self, limit: Duration, description: &str, done: impl Fn(&Self) -> bool) -> Duration {
+    pub(super) fn run_until(
+        &mut self,
+        limit: Duration,
+        description: &str,
+        done: impl Fn(&Self) -> bool,
+    ) -> Duration {
         let start = self.now;
         loop {
             // Evaluating `done` costs more than a step, so steps are batched.
@@ -528,21 +802,29 @@ impl SimNetwork {
             if done(self) {
                 return self.now - start;
             }
-            assert!(self.now < start + limit, "{description}: timed out after {limit:?}");
+            assert!(
+                self.now < start + limit,
+                "{description}: timed out after {limit:?}"
+            );
         }
     }
 
     fn step(&mut self) {
         let next_delivery = self.inflight.first_key_value().map(|((time, _), _)| *time);
         let tick = self.ticks.iter().min().copied().unwrap_or_default();
-        self.now = next_delivery.map_or(tick, |time| time.min(tick)).max(self.now);
+        self.now = next_delivery
+            .map_or(tick, |time| time.min(tick))
+            .max(self.now);
         if next_delivery.is_some_and(|time| time <= self.now) {
             if let Some((_, message)) = self.inflight.pop_first() {
                 self.deliver(message);
             }
             return;
         }
-        for node in (0..self.machines.len()).filter(|node| self.ticks[*node] <= self.now).collect::<Vec<_>>() {
+        for node in (0..self.machines.len())
+            .filter(|node| self.ticks[*node] <= self.now)
+            .collect::<Vec<_>>()
+        {
             self.machines[node].tick(self.now);
             self.apply_effects(node);
         }
@@ -550,7 +832,9 @@ impl SimNetwork {
 
     pub(super) fn is_converged(&self) -> bool {
         let root = self.machines[0].store().digest().root();
-        self.machines.iter().all(|machine| machine.store().digest().root() == root && machine.store().outdated().is_empty())
+        self.machines.iter().all(|machine| {
+            machine.store().digest().root() == root && machine.store().outdated().is_empty()
+        })
     }
 }
 
@@ -591,7 +875,11 @@ fn converges_despite_loss_and_reordering() {
         for (index, local) in net.local_records.iter().enumerate() {
             for machine in &net.machines {
                 let stored = machine.store().record(&name(index)).expect("record exists");
-                assert_eq!(without_versions(stored), without_versions(&local.get()), "seed {seed}");
+                assert_eq!(
+                    without_versions(stored),
+                    without_versions(&local.get()),
+                    "seed {seed}"
+                );
             }
         }
     }
@@ -611,11 +899,17 @@ fn anti_entropy_converges_without_broadcasts() {
         net.apply_effects(index);
     }
     let has_updates = |net: &SimNetwork| {
-        net.machines
-            .iter()
-            .all(|e| [3, 11].iter().all(|index| e.store().record(&name(*index)).is_some_and(|stored| stored.version == 2)))
+        net.machines.iter().all(|e| {
+            [3, 11].iter().all(|index| {
+                e.store()
+                    .record(&name(*index))
+                    .is_some_and(|stored| stored.version == 2)
+            })
+        })
     };
-    let elapsed = net.run_until(60 * SECOND, "anti-entropy convergence", |net| has_updates(net) && net.is_converged());
+    let elapsed = net.run_until(60 * SECOND, "anti-entropy convergence", |net| {
+        has_updates(net) && net.is_converged()
+    });
     println!("anti-entropy spread two changes to 20 nodes in {elapsed:?}");
 }
 
@@ -635,11 +929,20 @@ fn pull_load_is_spread_across_relays() {
     // Model gossip as a broadcast tree with a fan-out of 3.
     for to in 1..100_usize {
         let sender = Some(name((to - 1) / 3));
-        let update = RecordBroadcast { sender, ..broadcast(name(0), 1, record.version, None) };
-        net.enqueue(now + Duration::from_millis(200 * (1 + u64::from(to.ilog(3)))), SimMessage::Broadcast(to, update));
+        let update = RecordBroadcast {
+            sender,
+            ..broadcast(name(0), 1, record.version, None)
+        };
+        net.enqueue(
+            now + Duration::from_millis(200 * (1 + u64::from(to.ilog(3)))),
+            SimMessage::Broadcast(to, update),
+        );
     }
     net.run_until(60 * SECOND, "one change", SimNetwork::is_converged);
     let sources: BTreeSet<usize> = net.response_bytes.keys().copied().collect();
-    println!("one record pulled by 99 from {} different nodes", sources.len());
+    println!(
+        "one record pulled by 99 from {} different nodes",
+        sources.len()
+    );
     assert!(sources.len() > 15, "{sources:?}");
 }

@@ -27,7 +27,11 @@ pub(super) struct Announcer {
 
 impl Announcer {
     pub(super) fn new(now: Duration) -> Self {
-        Self { seeds: Vec::new(), next_seeds: now, next_down: now + ISOLATED_INTERVAL }
+        Self {
+            seeds: Vec::new(),
+            next_seeds: now,
+            next_down: now + ISOLATED_INTERVAL,
+        }
     }
 
     pub(super) fn set_seeds(&mut self, seeds: Vec<SocketAddr>) {
@@ -51,7 +55,11 @@ impl Announcer {
         rng: &mut StdRng,
         now: Duration,
     ) -> Vec<Identity> {
-        let period = if alone { ISOLATED_INTERVAL } else { JOINED_INTERVAL };
+        let period = if alone {
+            ISOLATED_INTERVAL
+        } else {
+            JOINED_INTERVAL
+        };
         let mut targets = Vec::new();
         if now >= self.next_seeds {
             self.next_seeds = now + period;
@@ -65,7 +73,10 @@ impl Announcer {
         }
         if now >= self.next_down {
             self.next_down = now + period;
-            let mut down: Vec<_> = members().filter(|member| !is_active(member.state())).map(Member::id).collect();
+            let mut down: Vec<_> = members()
+                .filter(|member| !is_active(member.state()))
+                .map(Member::id)
+                .collect();
             while down.len() > MAX_DOWN_TARGETS {
                 down.swap_remove(rng.random_range(0..down.len()));
             }

@@ -40,7 +40,14 @@ impl PendingDownReports {
         if self.0.len() >= MAX_PENDING_REPORTS {
             return false;
         }
-        self.0.insert(down.id().key(), DownReport { down: down.clone(), deadline: now + CONFIRM_TIMEOUT, next_ping: now });
+        self.0.insert(
+            down.id().key(),
+            DownReport {
+                down: down.clone(),
+                deadline: now + CONFIRM_TIMEOUT,
+                next_ping: now,
+            },
+        );
         true
     }
 
@@ -63,7 +70,10 @@ impl PendingDownReports {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Duration> {
-        self.0.values().map(|report| report.next_ping.min(report.deadline)).min()
+        self.0
+            .values()
+            .map(|report| report.next_ping.min(report.deadline))
+            .min()
     }
 
     /// Drops a report after a packet from the member or a newer update about it.
@@ -73,11 +83,12 @@ impl PendingDownReports {
 
     /// Extends the deadlines after a local stall, since acks may be waiting in the socket buffer.
     pub(super) fn postpone(&mut self, delay: Duration) {
-        self.0.values_mut().for_each(|report| report.deadline += delay);
+        self.0
+            .values_mut()
+            .for_each(|report| report.deadline += delay);
     }
 
     pub(super) fn clear(&mut self) {
         self.0.clear();
     }
 }
-

@@ -3,8 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
+use starling_ids::{Incarnation, NodeId};
 
 use crate::membership::Identity;
 use crate::membership::message::RecordBroadcast;
@@ -61,7 +60,11 @@ pub struct Peer {
 
 /// Returns `None` for a wildcard identity.
 pub(super) fn to_peer(id: &Identity) -> Option<Peer> {
-    Some(Peer { node: id.node.clone()?, incarnation: id.incarnation, address: id.address() })
+    Some(Peer {
+        node: id.node.clone()?,
+        incarnation: id.incarnation,
+        address: id.address(),
+    })
 }
 
 /// Kind of TCP fallback probe.

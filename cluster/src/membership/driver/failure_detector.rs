@@ -17,28 +17,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use foca::Member;
-use foca::State;
+use foca::{Header, Member, Message, State};
 use rand::RngExt;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
+use starling_ids::{Incarnation, NodeId};
 
-use super::SwimDriver;
-use super::SwimEffect;
-use super::TcpProbeKind;
-use super::TcpProbeResult;
-use super::TCP_PROBE_TIMEOUT;
 use super::effects::to_peer;
-use super::member_updates::Rebroadcast;
 use super::local_health::CONNECTIVITY_TIMEOUT;
-use super::probe::PROBE_TIMEOUT;
-use crate::membership::Identity;
+use super::member_updates::Rebroadcast;
+use super::probe::{PROBE_TIMEOUT, Probe};
+use super::{SwimDriver, SwimEffect, TCP_PROBE_TIMEOUT, TcpProbeKind, TcpProbeResult};
 use crate::membership::identity::NameKey;
-use crate::membership::tuning;
-use foca::Header;
-use foca::Message;
-use super::probe::Probe;
-use crate::membership::message;
+use crate::membership::{Identity, message, tuning};
 
 /// Limit on concurrent liveness checks. Later probes find the rest of a mass failure.
 pub(super) const MAX_CHECKS: usize = 64;
@@ -102,8 +91,18 @@ pub(super) struct FailureDetector {
 
 impl FailureDetector {
     pub(super) fn next_deadline(&self) -> Option<Duration> {
-        let checks = self.checks.values().map(|check| check.next_ping.min(check.deadline));
-        let sweep_probes = self.sweep_probes.iter().map(|probe| probe.started_at + if probe.retransmitted { PROBE_TIMEOUT } else { PROBE_TIMEOUT / 2 });
+        let checks = self
+            .checks
+            .values()
+            .map(|check| check.next_ping.min(check.deadline));
+        let sweep_probes = self.sweep_probes.iter().map(|probe| {
+            probe.started_at
+                + if probe.retransmitted {
+                    PROBE_TIMEOUT
+                } else {
+                    PROBE_TIMEOUT / 2
+                }
+        });
         checks.chain(sweep_probes).min()
     }
 
@@ -114,7 +113,9 @@ impl FailureDetector {
 
     /// Extends the deadlines after a local stall, since acks may be waiting in the socket buffer.
     pub(super) fn postpone(&mut self, delay: Duration) {
-        self.checks.values_mut().for_each(|check| check.deadline += delay);
+        self.checks
+            .values_mut()
+            .for_each(|check| check.deadline += delay);
         self.sweep_probes.clear();
     }
 
@@ -126,7 +127,11 @@ impl FailureDetector {
 
     pub(super) fn on_ack(&mut self, id: &Identity) {
         self.sweep_probes.retain(|probe| probe.id != *id);
-        if self.checks.get(&id.key()).is_some_and(|check| check.id == *id) {
+        if self
+            .checks
+            .get(&id.key())
+            .is_some_and(|check| check.id == *id)
+        {
             self.checks.remove(&id.key());
         }
     }
@@ -134,8 +139,11 @@ impl FailureDetector {
     /// Cancels a check if the member is down, has a new identity or has refuted the suspicion.
     pub(super) fn cancel_if_superseded(&mut self, update: &Member<Identity>) {
         let id = update.id();
-        let is_superseded =
-            |check: &LivenessCheck| check.id != *id || update.state() == State::Down || update.incarnation() > check.swim_incarnation;
+        let is_superseded = |check: &LivenessCheck| {
+            check.id != *id
+                || update.state() == State::Down
+                || update.incarnation() > check.swim_incarnation
+        };
         if self.checks.get(&id.key()).is_some_and(is_superseded) {
             self.checks.remove(&id.key());
         }
@@ -148,10 +156,19 @@ impl SwimDriver {
     pub fn suspect_hint(&mut self, node: &NodeId, incarnation: Incarnation, now: Duration) {
         self.advance_clock(now);
         let key = NameKey::from_name(node).as_u64();
-        let in_cooldown = self.detector.hints.iter().any(|(hinted, at)| *hinted == key && now.saturating_sub(*at) < HINT_COOLDOWN);
-        let target = self.find_member(key).map(|member| member.id().clone()).filter(|id| id.incarnation == incarnation);
+        let in_cooldown = self
+            .detector
+            .hints
+            .iter()
+            .any(|(hinted, at)| *hinted == key && now.saturating_sub(*at) < HINT_COOLDOWN);
+        let target = self
+            .find_member(key)
+            .map(|member| member.id().clone())
+            .filter(|id| id.incarnation == incarnation);
         if let Some(id) = target.filter(|_| !in_cooldown) {
-            self.detector.hints.retain(|(_, at)| now.saturating_sub(*at) < HINT_COOLDOWN);
+            self.detector
+                .hints
+                .retain(|(_, at)| now.saturating_sub(*at) < HINT_COOLDOWN);
             if self.detector.hints.len() < MAX_HINTS {
                 self.detector.hints.push((key, now));
             }
@@ -162,10 +179,21 @@ impl SwimDriver {
     }
 
     /// Handles the result of a TCP probe that the driver requested.
-    pub fn on_tcp_probe_result(&mut self, node: &NodeId, incarnation: Incarnation, tcp_result: TcpProbeResult, now: Duration) {
+    pub fn on_tcp_probe_result(
+        &mut self,
+        node: &NodeId,
+        incarnation: Incarnation,
+        tcp_result: TcpProbeResult,
+        now: Duration,
+    ) {
         self.advance_clock(now);
         let key = NameKey::from_name(node).as_u64();
-        if let Some(check) = self.detector.checks.get_mut(&key).filter(|check| check.id.incarnation == incarnation) {
+        if let Some(check) = self
+            .detector
+            .checks
+            .get_mut(&key)
+            .filter(|check| check.id.incarnation == incarnation)
+        {
             check.tcp_result = Some(tcp_result);
             if tcp_result == TcpProbeResult::Alive {
                 let id = check.id.clone();
@@ -179,13 +207,22 @@ impl SwimDriver {
     /// Starts checking a member that has been unresponsive since `started_at`.
     pub(super) fn begin_check(&mut self, id: Identity, started_at: Duration) {
         let key = id.key();
-        let Some(entry) = self.index.get(key).filter(|entry| entry.matches(&id) && entry.is_active()) else { return };
+        let Some(entry) = self
+            .index
+            .get(key)
+            .filter(|entry| entry.matches(&id) && entry.is_active())
+        else {
+            return;
+        };
         if self.detector.checks.contains_key(&key) || self.detector.checks.len() >= MAX_CHECKS {
             return;
         }
-        let suspicion_timeout = self.local_health.scale_timeout(tuning::settings(self.size_class).suspicion_timeout);
+        let suspicion_timeout = self
+            .local_health
+            .scale_timeout(tuning::settings(self.size_class).suspicion_timeout);
         if !self.is_lagging() {
-            self.effects.extend(to_peer(&id).map(|peer| SwimEffect::TcpProbe(peer, TcpProbeKind::Connect)));
+            self.effects
+                .extend(to_peer(&id).map(|peer| SwimEffect::TcpProbe(peer, TcpProbeKind::Connect)));
         }
         let check = LivenessCheck {
             swim_incarnation: entry.swim_incarnation,
@@ -207,8 +244,13 @@ impl SwimDriver {
     /// Restarts every check with a full timeout, after a pause or a rejoin.
     pub(super) fn restart_checks(&mut self) {
         self.detector.sweep_probes.clear();
-        let targets: Vec<Identity> = std::mem::take(&mut self.detector.checks).into_values().map(|check| check.id).collect();
-        targets.into_iter().for_each(|id| self.begin_check(id, self.now));
+        let targets: Vec<Identity> = std::mem::take(&mut self.detector.checks)
+            .into_values()
+            .map(|check| check.id)
+            .collect();
+        targets
+            .into_iter()
+            .for_each(|id| self.begin_check(id, self.now));
     }
 
     pub(super) fn run_checks(&mut self) {
@@ -221,12 +263,19 @@ impl SwimDriver {
 
     fn run_check(&mut self, key: u64) {
         let healthy_for = self.healthy_duration(key);
-        let receiving = self.local_health.last_packet_excluding(key).is_some_and(|at| at + ISOLATION_TIMEOUT > self.now);
+        let receiving = self
+            .local_health
+            .last_packet_excluding(key)
+            .is_some_and(|at| at + ISOLATION_TIMEOUT > self.now);
         let suspicion_timeout = tuning::settings(self.size_class).suspicion_timeout;
         let now = self.now;
         let lagging = self.is_lagging();
-        let Some(check) = self.detector.checks.get_mut(&key) else { return };
-        if check.tcp_result == Some(TcpProbeResult::Refused) && now >= check.started_at + PROBE_TIMEOUT {
+        let Some(check) = self.detector.checks.get_mut(&key) else {
+            return;
+        };
+        if check.tcp_result == Some(TcpProbeResult::Refused)
+            && now >= check.started_at + PROBE_TIMEOUT
+        {
             // The refusal proves that this node is connected. Firewalls also refuse connections, so
             // the member first gets time to ack a ping.
             return self.declare_down(key, true);
@@ -246,19 +295,33 @@ impl SwimDriver {
         if now >= check.tcp_ping_deadline && !check.tcp_ping_sent && !lagging {
             check.tcp_ping_sent = true;
             check.tcp_ping_deadline = now + TCP_PROBE_TIMEOUT;
-            self.effects.extend(to_peer(&check.id).map(|peer| SwimEffect::TcpProbe(peer, TcpProbeKind::Ping)));
+            self.effects.extend(
+                to_peer(&check.id).map(|peer| SwimEffect::TcpProbe(peer, TcpProbeKind::Ping)),
+            );
         }
-        let tcp_failed = check.tcp_result == Some(TcpProbeResult::NoResponse) || (check.tcp_ping_sent && now >= check.tcp_ping_deadline);
-        let may_suspect = healthy_for.is_some_and(|healthy_for| healthy_for >= MIN_HEALTHY_FOR_SUSPECT) && !check.suspected;
+        let tcp_failed = check.tcp_result == Some(TcpProbeResult::NoResponse)
+            || (check.tcp_ping_sent && now >= check.tcp_ping_deadline);
+        let may_suspect = healthy_for
+            .is_some_and(|healthy_for| healthy_for >= MIN_HEALTHY_FOR_SUSPECT)
+            && !check.suspected;
         if may_suspect && (tcp_failed || now >= check.started_at + SUSPECT_DELAY) {
             self.broadcast_suspicion(key);
         }
-        if let Some(check) = self.detector.checks.get_mut(&key).filter(|check| check.next_ping <= now) {
+        if let Some(check) = self
+            .detector
+            .checks
+            .get_mut(&key)
+            .filter(|check| check.next_ping <= now)
+        {
             check.next_ping = now + PING_INTERVAL;
             let id = check.id.clone();
             let swim_incarnation = check.swim_incarnation;
             let suspected = check.suspected;
-            self.ping(&id, 0, suspected.then(|| Member::new(id.clone(), swim_incarnation, State::Suspect)));
+            self.ping(
+                &id,
+                0,
+                suspected.then(|| Member::new(id.clone(), swim_incarnation, State::Suspect)),
+            );
         }
     }
 
@@ -267,13 +330,18 @@ impl SwimDriver {
     fn healthy_duration(&mut self, key: u64) -> Option<Duration> {
         let last_ack = self.local_health.last_ack_excluding(key);
         let check = self.detector.checks.get_mut(&key)?;
-        let healthy = last_ack.is_some_and(|at| at > check.started_at && at + CONNECTIVITY_TIMEOUT >= self.now);
+        let healthy = last_ack
+            .is_some_and(|at| at > check.started_at && at + CONNECTIVITY_TIMEOUT >= self.now);
         check.healthy_since = check.healthy_since.or(last_ack).filter(|_| healthy);
-        check.healthy_since.map(|since| self.now.saturating_sub(since))
+        check
+            .healthy_since
+            .map(|since| self.now.saturating_sub(since))
     }
 
     fn broadcast_suspicion(&mut self, key: u64) {
-        let Some(check) = self.detector.checks.get_mut(&key) else { return };
+        let Some(check) = self.detector.checks.get_mut(&key) else {
+            return;
+        };
         check.suspected = true;
         // Ping immediately so that the next ack carries a refutation.
         check.next_ping = self.now;
@@ -282,10 +350,16 @@ impl SwimDriver {
     }
 
     fn declare_down(&mut self, key: u64, broadcast: bool) {
-        let Some(check) = self.detector.checks.remove(&key) else { return };
+        let Some(check) = self.detector.checks.remove(&key) else {
+            return;
+        };
         self.local_health.record_member_down(self.now);
         let down = Member::new(check.id.clone(), check.swim_incarnation, State::Down);
-        let rebroadcast = if broadcast { Rebroadcast::Yes } else { Rebroadcast::No };
+        let rebroadcast = if broadcast {
+            Rebroadcast::Yes
+        } else {
+            Rebroadcast::No
+        };
         self.apply_updates(vec![down.clone()], rebroadcast);
         if !broadcast {
             self.locally_down.insert(key);
@@ -308,7 +382,14 @@ impl SwimDriver {
             let now = self.now;
             self.detector
                 .sweep_probes
-                .extract_if(.., |probe| now >= probe.started_at + if probe.retransmitted { PROBE_TIMEOUT } else { PROBE_TIMEOUT / 2 })
+                .extract_if(.., |probe| {
+                    now >= probe.started_at
+                        + if probe.retransmitted {
+                            PROBE_TIMEOUT
+                        } else {
+                            PROBE_TIMEOUT / 2
+                        }
+                })
                 .collect()
         };
         for probe in due {
@@ -316,7 +397,10 @@ impl SwimDriver {
                 self.begin_check(probe.id, probe.started_at);
             } else {
                 self.ping(&probe.id, 0, None);
-                self.detector.sweep_probes.push(SweepProbe { retransmitted: true, ..probe });
+                self.detector.sweep_probes.push(SweepProbe {
+                    retransmitted: true,
+                    ..probe
+                });
             }
         }
         if self.now < self.detector.next_sweep || !self.should_sweep() {
@@ -324,10 +408,19 @@ impl SwimDriver {
         }
         self.detector.next_sweep = self.now + SWEEP_INTERVAL;
         for id in self.sample_members(SWEEP_FANOUT) {
-            let in_progress = self.detector.checks.contains_key(&id.key()) || self.detector.sweep_probes.iter().any(|probe| probe.id == id);
+            let in_progress = self.detector.checks.contains_key(&id.key())
+                || self
+                    .detector
+                    .sweep_probes
+                    .iter()
+                    .any(|probe| probe.id == id);
             if !in_progress && self.detector.sweep_probes.len() < MAX_SWEEP_PROBES {
                 self.ping(&id, 0, None);
-                self.detector.sweep_probes.push(SweepProbe { id, started_at: self.now, retransmitted: false });
+                self.detector.sweep_probes.push(SweepProbe {
+                    id,
+                    started_at: self.now,
+                    retransmitted: false,
+                });
             }
         }
     }
@@ -389,11 +482,22 @@ impl SwimDriver {
         let id = probe.id.clone();
         let seq = probe.seq;
         let started_at = probe.started_at;
-        let Some(entry) = self.index.get(id.key()).filter(|entry| entry.matches(&id) && entry.is_active()) else { return };
+        let Some(entry) = self
+            .index
+            .get(id.key())
+            .filter(|entry| entry.matches(&id) && entry.is_active())
+        else {
+            return;
+        };
         self.local_health.probe_failed();
         self.begin_check(id.clone(), started_at);
         let local = self.foca.identity().clone();
-        let ack = Header { src: id, src_incarnation: entry.swim_incarnation, dst: local, message: Message::Ack(seq) };
+        let ack = Header {
+            src: id,
+            src_incarnation: entry.swim_incarnation,
+            dst: local,
+            message: Message::Ack(seq),
+        };
         if let Some(packet) = message::build_packet(&ack, None) {
             let result = self.foca.handle_data(&packet, &mut self.outbox);
             Self::log_foca_error("probe", result);
@@ -403,24 +507,42 @@ impl SwimDriver {
     /// Handles a direct, indirect or TCP ack.
     pub(super) fn on_ack(&mut self, id: &Identity) {
         self.local_health.record_ack(id.key(), self.now);
-        if self.probe.as_mut().is_some_and(|probe| probe.id == *id && probe.finish()) {
+        if self
+            .probe
+            .as_mut()
+            .is_some_and(|probe| probe.id == *id && probe.finish())
+        {
             self.local_health.probe_succeeded();
         }
         self.detector.on_ack(id);
         // The member may not know that it is suspected. Send the suspicion so that it can refute.
         let entry = self.index.get(id.key()).filter(|entry| entry.matches(id));
         if let Some(entry) = entry.filter(|entry| entry.state() == State::Suspect) {
-            self.ping(id, 0, Some(Member::new(id.clone(), entry.swim_incarnation, State::Suspect)));
+            self.ping(
+                id,
+                0,
+                Some(Member::new(
+                    id.clone(),
+                    entry.swim_incarnation,
+                    State::Suspect,
+                )),
+            );
         }
     }
 
     /// Sends a ping outside foca's schedule. The receiver applies `update` before it acks.
     pub(super) fn ping(&mut self, to: &Identity, seq: u8, update: Option<Member<Identity>>) {
         let src = self.foca.identity().clone();
-        let header =
-            Header { src, src_incarnation: self.outbox.swim_incarnation, dst: to.clone(), message: Message::Ping(seq) };
+        let header = Header {
+            src,
+            src_incarnation: self.outbox.swim_incarnation,
+            dst: to.clone(),
+            message: Message::Ping(seq),
+        };
         match message::build_packet(&header, update.as_ref()) {
-            Some(packet) => self.outbox.send(to.address(), message::encode_swim(&packet)),
+            Some(packet) => self
+                .outbox
+                .send(to.address(), message::encode_swim(&packet)),
             None => tracing::error!("failed to encode ping"),
         }
     }

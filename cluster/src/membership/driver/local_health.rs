@@ -24,7 +24,11 @@ impl RecentPeers {
     }
 
     fn latest_excluding(&self, key: u64) -> Option<Duration> {
-        self.0.iter().flatten().find(|(last, _)| *last != key).map(|(_, at)| *at)
+        self.0
+            .iter()
+            .flatten()
+            .find(|(last, _)| *last != key)
+            .map(|(_, at)| *at)
     }
 }
 
@@ -64,14 +68,21 @@ impl LocalHealth {
 
     pub(super) fn record_member_down(&mut self, now: Duration) {
         self.recent_failures.push_back(now);
-        while self.recent_failures.front().is_some_and(|at| now.saturating_sub(*at) > FAILURE_WINDOW) {
+        while self
+            .recent_failures
+            .front()
+            .is_some_and(|at| now.saturating_sub(*at) > FAILURE_WINDOW)
+        {
             self.recent_failures.pop_front();
         }
     }
 
     /// Number of members that this node declared down within [`FAILURE_WINDOW`].
     pub(super) fn recent_failures(&self, now: Duration) -> usize {
-        self.recent_failures.iter().filter(|at| now.saturating_sub(**at) <= FAILURE_WINDOW).count()
+        self.recent_failures
+            .iter()
+            .filter(|at| now.saturating_sub(**at) <= FAILURE_WINDOW)
+            .count()
     }
 
     pub(super) fn is_connected(&self, now: Duration) -> bool {
@@ -91,7 +102,8 @@ impl LocalHealth {
     /// Applies the local health multiplier (1 to 2). A single failed probe is attributed to its
     /// target.
     pub(super) fn scale_timeout(&self, timeout: Duration) -> Duration {
-        let penalty = (self.consecutive_failed_probes.saturating_sub(1) + self.stalls).min(MAX_PENALTY);
+        let penalty =
+            (self.consecutive_failed_probes.saturating_sub(1) + self.stalls).min(MAX_PENALTY);
         timeout + timeout * penalty / MAX_PENALTY
     }
 }
@@ -118,9 +130,15 @@ mod tests {
     fn last_ack_excludes_the_suspect() {
         let mut health = LocalHealth::default();
         health.record_ack(1, SECOND);
-        assert_eq!((health.last_ack_excluding(1), health.last_ack_excluding(2)), (None, Some(SECOND)));
+        assert_eq!(
+            (health.last_ack_excluding(1), health.last_ack_excluding(2)),
+            (None, Some(SECOND))
+        );
         health.record_ack(2, 2 * SECOND);
         health.record_ack(2, 3 * SECOND);
-        assert_eq!((health.last_ack_excluding(1), health.last_ack_excluding(2)), (Some(3 * SECOND), Some(SECOND)));
+        assert_eq!(
+            (health.last_ack_excluding(1), health.last_ack_excluding(2)),
+            (Some(3 * SECOND), Some(SECOND))
+        );
     }
 }

@@ -1,18 +1,13 @@
 //! Applies member updates: new ones go to foca and are rebroadcast, stale ones are dropped.
 
-use foca::Header;
-use foca::Member;
-use foca::Message;
-use foca::State;
-use foca::Timer;
+use foca::{Header, Member, Message, State, Timer};
 
 use super::SwimDriver;
-use crate::membership::Identity;
-use crate::membership::member_index::UpdateStatus;
-use crate::membership::message::is_active;
-use crate::membership::tuning;
 use super::confirm_down::MAX_CONFIRM_CLUSTER_SIZE;
 use super::probe::PROBE_TIMEOUT;
+use crate::membership::member_index::UpdateStatus;
+use crate::membership::message::is_active;
+use crate::membership::{Identity, tuning};
 
 /// Largest push/pull batch that is rebroadcast. A larger batch means that this node was the one
 /// behind.
@@ -29,7 +24,11 @@ pub(super) enum Rebroadcast {
 
 impl SwimDriver {
     /// Applies a packet's liveness evidence and piggybacked updates.
-    pub(super) fn handle_swim_packet(&mut self, header: &Header<Identity>, updates: Vec<Member<Identity>>) {
+    pub(super) fn handle_swim_packet(
+        &mut self,
+        header: &Header<Identity>,
+        updates: Vec<Member<Identity>>,
+    ) {
         let key = header.dst.key();
         if key != 0 && key != self.foca.identity().key() {
             return;
@@ -39,7 +38,14 @@ impl SwimDriver {
         self.detector.on_packet(src.key());
         self.down_reports.remove(src.key());
         self.revert_local_down(src);
-        self.apply_updates(vec![Member::new(src.clone(), header.src_incarnation, State::Alive)], Rebroadcast::Yes);
+        self.apply_updates(
+            vec![Member::new(
+                src.clone(),
+                header.src_incarnation,
+                State::Alive,
+            )],
+            Rebroadcast::Yes,
+        );
         // Updates from a down member may be stale. foca notifies the sender that it is down.
         if !self.index.is_active(src) {
             return;
@@ -68,7 +74,11 @@ impl SwimDriver {
     }
 
     /// Passes new updates to foca and returns their count.
-    pub(super) fn apply_updates(&mut self, updates: Vec<Member<Identity>>, rebroadcast: Rebroadcast) -> usize {
+    pub(super) fn apply_updates(
+        &mut self,
+        updates: Vec<Member<Identity>>,
+        rebroadcast: Rebroadcast,
+    ) -> usize {
         let mut accepted: Vec<Member<Identity>> = Vec::new();
         for update in updates {
             let id = update.id();
@@ -82,7 +92,9 @@ impl SwimDriver {
             let is_new = match self.index.classify(&update) {
                 UpdateStatus::New => true,
                 UpdateStatus::Stale => false,
-                UpdateStatus::Conflict => self.find_member(id.key()).is_some_and(|current| id.supersedes(current.id())),
+                UpdateStatus::Conflict => self
+                    .find_member(id.key())
+                    .is_some_and(|current| id.supersedes(current.id())),
             };
             if is_new {
                 self.index_update(&update);
@@ -94,13 +106,24 @@ impl SwimDriver {
             return 0;
         }
         let settings = tuning::settings(self.size_class);
-        if rebroadcast == Rebroadcast::Yes || (rebroadcast == Rebroadcast::IfFew && count <= MAX_REBROADCAST_BATCH) {
+        if rebroadcast == Rebroadcast::Yes
+            || (rebroadcast == Rebroadcast::IfFew && count <= MAX_REBROADCAST_BATCH)
+        {
             for update in &accepted {
                 let is_join = update.state() == State::Alive && update.incarnation() == 0;
-                self.outbox.broadcasts.add(update, if is_join { settings.max_join_transmits } else { settings.max_transmits });
+                self.outbox.broadcasts.add(
+                    update,
+                    if is_join {
+                        settings.max_join_transmits
+                    } else {
+                        settings.max_transmits
+                    },
+                );
             }
         }
-        let result = self.foca.apply_many(accepted.into_iter(), false, &mut self.outbox);
+        let result = self
+            .foca
+            .apply_many(accepted.into_iter(), false, &mut self.outbox);
         Self::log_foca_error("member updates", result);
         count
     }
@@ -108,7 +131,10 @@ impl SwimDriver {
     /// Keeps the index and the failure detector consistent with foca.
     fn index_update(&mut self, update: &Member<Identity>) {
         let key = update.id().key();
-        let was_suspect = self.index.get(key).is_some_and(|current| current.state() == State::Suspect);
+        let was_suspect = self
+            .index
+            .get(key)
+            .is_some_and(|current| current.state() == State::Suspect);
         self.index.set(update);
         self.locally_down.remove(&key);
         self.down_reports.remove(key);
@@ -124,7 +150,9 @@ impl SwimDriver {
     fn apply_self_update(&mut self, update: Member<Identity>) {
         let local = self.foca.identity();
         if update.id() == local {
-            let result = self.foca.apply_many(std::iter::once(update), false, &mut self.outbox);
+            let result = self
+                .foca
+                .apply_many(std::iter::once(update), false, &mut self.outbox);
             Self::log_foca_error("update about local node", result);
         } else {
             let down = !is_active(update.state());
@@ -135,15 +163,24 @@ impl SwimDriver {
     /// Looks up a member in foca's list. O(n).
     pub(super) fn find_member(&self, key: u64) -> Option<&Member<Identity>> {
         self.index.get(key)?;
-        self.foca.iter_membership_state().find(|member| member.id().key() == key)
+        self.foca
+            .iter_membership_state()
+            .find(|member| member.id().key() == key)
     }
 
     /// Reverts a down state that this node assigned while it was isolated.
     fn revert_local_down(&mut self, id: &Identity) {
-        if self.locally_down.contains(&id.key()) && self.index.get(id.key()).is_some_and(|current| current.matches(id)) {
+        if self.locally_down.contains(&id.key())
+            && self
+                .index
+                .get(id.key())
+                .is_some_and(|current| current.matches(id))
+        {
             self.locally_down.remove(&id.key());
             self.reap_member(id);
-            let result = self.foca.handle_timer(Timer::RemoveDown(id.clone()), &mut self.outbox);
+            let result = self
+                .foca
+                .handle_timer(Timer::RemoveDown(id.clone()), &mut self.outbox);
             Self::log_foca_error("revert local down state", result);
         }
     }
@@ -151,24 +188,40 @@ impl SwimDriver {
     /// Reverts the local down state of members that a peer reports as active.
     pub(super) fn reconcile_local_down(&mut self, updates: &[Member<Identity>]) {
         if !self.locally_down.is_empty() {
-            updates.iter().filter(|update| is_active(update.state())).for_each(|update| self.revert_local_down(update.id()));
+            updates
+                .iter()
+                .filter(|update| is_active(update.state()))
+                .for_each(|update| self.revert_local_down(update.id()));
         }
     }
 
     /// Removes a down member that foca is about to reap.
     pub(super) fn reap_member(&mut self, id: &Identity) {
-        if self.index.get(id.key()).is_some_and(|current| current.matches(id) && !current.is_active()) {
+        if self
+            .index
+            .get(id.key())
+            .is_some_and(|current| current.matches(id) && !current.is_active())
+        {
             self.index.remove(id.key());
             self.outbox.broadcasts.remove(id.key());
         }
     }
 
     /// Defers the down reports that need confirmation and returns the remaining updates.
-    pub(super) fn defer_down_reports(&mut self, sender: u64, updates: Vec<Member<Identity>>) -> Vec<Member<Identity>> {
-        if self.index.num_active() >= MAX_CONFIRM_CLUSTER_SIZE || updates.iter().all(|update| update.state() != State::Down) {
+    pub(super) fn defer_down_reports(
+        &mut self,
+        sender: u64,
+        updates: Vec<Member<Identity>>,
+    ) -> Vec<Member<Identity>> {
+        if self.index.num_active() >= MAX_CONFIRM_CLUSTER_SIZE
+            || updates.iter().all(|update| update.state() != State::Down)
+        {
             return updates;
         }
-        updates.into_iter().filter(|update| !self.try_defer_down_report(sender, update)).collect()
+        updates
+            .into_iter()
+            .filter(|update| !self.try_defer_down_report(sender, update))
+            .collect()
     }
 
     fn try_defer_down_report(&mut self, sender: u64, update: &Member<Identity>) -> bool {
@@ -180,12 +233,17 @@ impl SwimDriver {
         if self.down_reports.contains(key) {
             return true;
         }
-        let corroborated = self.detector.started_at(key).is_some_and(|begun| begun + PROBE_TIMEOUT <= self.now);
+        let corroborated = self
+            .detector
+            .started_at(key)
+            .is_some_and(|begun| begun + PROBE_TIMEOUT <= self.now);
         if corroborated || !self.down_reports.try_insert(update, self.now) {
             return false;
         }
         // Forward the report now so that peers confirm it in parallel.
-        self.outbox.broadcasts.add(update, tuning::settings(self.size_class).max_transmits);
+        self.outbox
+            .broadcasts
+            .add(update, tuning::settings(self.size_class).max_transmits);
         self.poll_down_reports();
         true
     }
@@ -203,8 +261,14 @@ impl SwimDriver {
 
     /// Handles a graceful leave. Ignores messages from another process or an earlier generation.
     pub(super) fn on_leave(&mut self, id: &Identity) {
-        let current = self.find_member(id.key()).filter(|member| member.id().same_process(id));
-        let Some(current) = current.filter(|current| is_active(current.state()) && !current.id().supersedes(id)) else { return };
+        let current = self
+            .find_member(id.key())
+            .filter(|member| member.id().same_process(id));
+        let Some(current) =
+            current.filter(|current| is_active(current.state()) && !current.id().supersedes(id))
+        else {
+            return;
+        };
         let down = Member::new(current.id().clone(), current.incarnation(), State::Down);
         self.apply_updates(vec![down], Rebroadcast::Yes);
     }

@@ -12,64 +12,48 @@
 //! - Pause detection, so that a node that was frozen does not suspect healthy peers.
 
 mod announce;
-mod failure_detector;
-mod effects;
-mod push_pull;
 mod confirm_down;
-mod member_updates;
+mod effects;
+mod failure_detector;
 mod local_health;
+mod member_updates;
 mod name_conflicts;
 mod probe;
+mod push_pull;
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::mpsc;
 use std::time::Duration;
 
-pub use effects::SwimEffect;
-pub use effects::TcpProbeKind;
-pub use effects::MemberView;
-pub use effects::NameConflict;
-pub use effects::Peer;
-pub use effects::TcpProbeResult;
-pub use effects::TCP_PROBE_TIMEOUT;
-pub use push_pull::MAX_PUSH_PULL_BYTES;
-use foca::Foca;
-use foca::Member;
-use foca::PostcardCodec;
-use foca::State;
-use foca::Timer;
-use rand::RngExt;
-use rand::SeedableRng;
-use rand::rngs::StdRng;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
-
-use failure_detector::FailureDetector;
-use push_pull::PushPullSchedule;
 use confirm_down::PendingDownReports;
+pub use effects::{
+    MemberView, NameConflict, Peer, SwimEffect, TCP_PROBE_TIMEOUT, TcpProbeKind, TcpProbeResult,
+};
+use failure_detector::FailureDetector;
+use foca::{Foca, Member, PostcardCodec, State, Timer};
 use local_health::LocalHealth;
+pub use push_pull::MAX_PUSH_PULL_BYTES;
+use push_pull::PushPullSchedule;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use starling_ids::{Incarnation, NodeId};
+
+use self::announce::Announcer;
 use self::probe::Probe;
-use super::Identity;
-use super::identity::NameKey;
-use super::identity::address_hash;
-use super::member_index::MemberIndex;
-use super::message;
-use super::message::GossipPayload;
-use super::message::RecordBroadcast;
-use super::record_broadcast::RecordBroadcastHandler;
 use super::foca_runtime::Outbox;
-use super::tuning;
+use super::identity::{NameKey, address_hash};
+use super::member_index::MemberIndex;
+use super::message::{ControlMessage, GossipPayload, RecordBroadcast};
+use super::record_broadcast::RecordBroadcastHandler;
+use super::{Identity, message, tuning};
 use crate::record::RecordDelta;
 use crate::security::DropReason;
-use super::message::ControlMessage;
-use self::announce::Announcer;
 
 const MAX_TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// A gap between ticks this long is a pause: acks may have been lost, so liveness checks restart.
-const PAUSE_THRESHOLD: Duration = Duration::from_millis(2 * tuning::PROBE_PERIOD.as_millis() as u64);
+const PAUSE_THRESHOLD: Duration =
+    Duration::from_millis(2 * tuning::PROBE_PERIOD.as_millis() as u64);
 /// A gap between ticks this long is a stall: deadlines are extended by the gap.
 const STALL_THRESHOLD: Duration = Duration::from_millis(3 * MAX_TICK_INTERVAL.as_millis() as u64);
 /// A tick this late marks the node as lagging for [`LAG_COOLDOWN`].
@@ -107,7 +91,12 @@ pub struct SwimDriver {
 
 impl std::fmt::Debug for SwimDriver {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Driver({:?}, {} members)", self.foca.identity(), self.index.num_active())
+        write!(
+            f,
+            "Driver({:?}, {} members)",
+            self.foca.identity(),
+            self.index.num_active()
+        )
     }
 }
 
@@ -180,7 +169,9 @@ impl SwimDriver {
         if local.node.as_ref() == Some(node) {
             return Some((local.incarnation, false));
         }
-        self.index.get(NameKey::from_name(node).as_u64()).map(|entry| (entry.incarnation(), !entry.is_active()))
+        self.index
+            .get(NameKey::from_name(node).as_u64())
+            .map(|entry| (entry.incarnation(), !entry.is_active()))
     }
 
     /// Drains the pending effects.
@@ -194,7 +185,13 @@ impl SwimDriver {
         let mut next = self.now + MAX_TICK_INTERVAL;
         let gossip = self.has_pending_broadcasts().then_some(self.next_gossip);
         let probe = self.probe.as_ref().and_then(Probe::next_deadline);
-        let due = [self.outbox.timers.next_deadline(), gossip, probe, self.detector.next_deadline(), self.push_pull.next_deadline()];
+        let due = [
+            self.outbox.timers.next_deadline(),
+            gossip,
+            probe,
+            self.detector.next_deadline(),
+            self.push_pull.next_deadline(),
+        ];
         let due = due.into_iter().chain([self.down_reports.next_deadline()]);
         for at in due.flatten() {
             next = next.min(at);
@@ -233,11 +230,21 @@ impl SwimDriver {
     }
 
     /// Handles a decrypted datagram.
-    pub fn receive(&mut self, from: SocketAddr, payload: &[u8], now: Duration) -> Result<(), DropReason> {
+    pub fn receive(
+        &mut self,
+        from: SocketAddr,
+        payload: &[u8],
+        now: Duration,
+    ) -> Result<(), DropReason> {
         self.advance_clock(now);
         match message::decode(payload)? {
             GossipPayload::Control(control) => self.handle_control(from, control),
-            GossipPayload::Swim { header, updates, head, tail } => {
+            GossipPayload::Swim {
+                header,
+                updates,
+                head,
+                tail,
+            } => {
                 if self.check_name_claims(from, &header.src, &updates) {
                     self.handle_swim_packet(&header, updates);
                     let stripped = message::without_updates(head, tail, &header.message);
@@ -253,12 +260,24 @@ impl SwimDriver {
     /// Broadcasts a new version of this node's record, with the delta if it is small.
     pub fn announce_version(&mut self, version: u64, delta: Option<RecordDelta>) {
         let local = self.foca.identity();
-        let Some(node) = local.node.clone() else { return };
+        let Some(node) = local.node.clone() else {
+            return;
+        };
         let incarnation = local.incarnation;
         let addr_hash = address_hash(local.address());
-        let broadcast = RecordBroadcast { node, incarnation, addr_hash, version, delta, sender: None };
+        let broadcast = RecordBroadcast {
+            node,
+            incarnation,
+            addr_hash,
+            version,
+            delta,
+            sender: None,
+        };
         match rmp_serde::to_vec(&broadcast) {
-            Ok(bytes) => Self::log_foca_error("record broadcast", self.foca.add_broadcast(&bytes).map(|_added| ())),
+            Ok(bytes) => Self::log_foca_error(
+                "record broadcast",
+                self.foca.add_broadcast(&bytes).map(|_added| ()),
+            ),
             Err(error) => tracing::error!(%error, "failed to encode record broadcast"),
         }
         // Discard the local echo of the broadcast.
@@ -272,7 +291,10 @@ impl SwimDriver {
     /// Returns the state that this node shares with peers, including down members.
     #[cfg(test)]
     fn export(&self) -> Vec<Member<Identity>> {
-        let members = self.foca.iter_membership_state().filter(|member| !self.locally_down.contains(&member.id().key()));
+        let members = self
+            .foca
+            .iter_membership_state()
+            .filter(|member| !self.locally_down.contains(&member.id().key()));
         members.cloned().chain([self.local_member()]).collect()
     }
 
@@ -280,8 +302,9 @@ impl SwimDriver {
     pub fn leave(&mut self, now: Duration) {
         self.advance_clock(now);
         let members = self.foca.iter_members();
-        let mut targets: Vec<_> =
-            members.map(|member| (member.state() == State::Suspect, member.id().address())).collect();
+        let mut targets: Vec<_> = members
+            .map(|member| (member.state() == State::Suspect, member.id().address()))
+            .collect();
         // Prefer alive members to suspects.
         targets.sort_by_key(|(suspect, _)| *suspect);
         let leave_message = ControlMessage::Leave(self.foca.identity().clone());
@@ -299,7 +322,11 @@ impl SwimDriver {
     }
 
     fn local_member(&self) -> Member<Identity> {
-        Member::new(self.foca.identity().clone(), self.outbox.swim_incarnation, State::Alive)
+        Member::new(
+            self.foca.identity().clone(),
+            self.outbox.swim_incarnation,
+            State::Alive,
+        )
     }
 
     /// Advances the clock and compensates for any stall or pause since the previous call.
@@ -319,7 +346,10 @@ impl SwimDriver {
             self.detector.postpone(gap);
             return;
         }
-        tracing::warn!(paused_ms = gap.as_millis(), "gossip thread was paused; postponing timers");
+        tracing::warn!(
+            paused_ms = gap.as_millis(),
+            "gossip thread was paused; postponing timers"
+        );
         self.outbox.timers.postpone(gap);
         self.probe = None;
         self.restart_checks();
@@ -335,12 +365,19 @@ impl SwimDriver {
     }
 
     fn has_pending_broadcasts(&self) -> bool {
-        self.outbox.broadcasts.len() > 0 || self.foca.updates_backlog() > 0 || self.foca.custom_broadcast_backlog() > 0
+        self.outbox.broadcasts.len() > 0
+            || self.foca.updates_backlog() > 0
+            || self.foca.custom_broadcast_backlog() > 0
     }
 
     fn announce_when_due(&mut self) {
         let alone = self.index.num_active() == 0;
-        for target in self.announcer.poll(|| self.foca.iter_membership_state(), alone, &mut self.rng, self.now) {
+        for target in self.announcer.poll(
+            || self.foca.iter_membership_state(),
+            alone,
+            &mut self.rng,
+            self.now,
+        ) {
             Self::log_foca_error("announcement", self.foca.announce(target, &mut self.outbox));
         }
     }
@@ -373,16 +410,24 @@ impl SwimDriver {
         }
         let sends = std::mem::take(&mut self.outbox.sends);
         if !self.stopped {
-            self.effects.extend(sends.into_iter().map(|(to, payload)| SwimEffect::Send { to, payload }));
+            self.effects.extend(
+                sends
+                    .into_iter()
+                    .map(|(to, payload)| SwimEffect::Send { to, payload }),
+            );
         }
     }
 
     fn on_cluster_size_changed(&mut self) {
-        self.push_pull.set_member_count(self.index.num_active(), self.now);
+        self.push_pull
+            .set_member_count(self.index.num_active(), self.now);
         let size_class = tuning::size_class(self.index.num_active() + 1, self.size_class);
         if size_class != self.size_class {
             self.size_class = size_class;
-            Self::log_foca_error("reconfigure", self.foca.set_config(tuning::foca_config(size_class)));
+            Self::log_foca_error(
+                "reconfigure",
+                self.foca.set_config(tuning::foca_config(size_class)),
+            );
         }
     }
 
@@ -400,7 +445,15 @@ fn member_view(member: &Member<Identity>) -> Option<(NodeId, MemberView)> {
     let incarnation = id.incarnation;
     let address = id.address();
     let suspect = member.state() == State::Suspect;
-    Some((node.clone(), MemberView { node, incarnation, address, suspect }))
+    Some((
+        node.clone(),
+        MemberView {
+            node,
+            incarnation,
+            address,
+            suspect,
+        },
+    ))
 }
 
 #[cfg(test)]

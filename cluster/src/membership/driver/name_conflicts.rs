@@ -6,14 +6,10 @@ use std::time::Duration;
 use foca::Member;
 use starling_ids::NodeId;
 
-use super::SwimDriver;
-use super::SwimEffect;
-use super::NameConflict;
-use crate::membership::Identity;
+use super::{NameConflict, SwimDriver, SwimEffect};
 use crate::membership::identity::NameKey;
-use crate::membership::message;
-use crate::membership::message::ControlMessage;
-use crate::membership::message::is_active;
+use crate::membership::message::{ControlMessage, is_active};
+use crate::membership::{Identity, message};
 
 /// This many rejoins within [`REJOIN_WINDOW`] indicate a name conflict rather than network trouble.
 const MAX_REJOINS: usize = 6;
@@ -57,11 +53,18 @@ impl SwimDriver {
 
     /// Resolves any name conflict that a packet reveals. Returns `false` if the packet must be
     /// dropped.
-    pub(super) fn check_name_claims(&mut self, from: SocketAddr, src: &Identity, updates: &[Member<Identity>]) -> bool {
+    pub(super) fn check_name_claims(
+        &mut self,
+        from: SocketAddr,
+        src: &Identity,
+        updates: &[Member<Identity>],
+    ) -> bool {
         let local = self.foca.identity().clone();
-        let claims = std::iter::once((src, false)).chain(updates.iter().map(|m| (m.id(), !is_active(m.state()))));
+        let claims = std::iter::once((src, false))
+            .chain(updates.iter().map(|m| (m.id(), !is_active(m.state()))));
         for (claim, down) in claims {
-            if claim.key() == local.key() && !claim.same_process(&local) && claim.supersedes(&local) {
+            if claim.key() == local.key() && !claim.same_process(&local) && claim.supersedes(&local)
+            {
                 self.yield_name_to(claim, down);
                 return false;
             }
@@ -70,7 +73,11 @@ impl SwimDriver {
             return false;
         }
         // Fast path: a known sender needs no linear search.
-        if self.index.get(src.key()).is_some_and(|member| member.matches(src)) {
+        if self
+            .index
+            .get(src.key())
+            .is_some_and(|member| member.matches(src))
+        {
             return true;
         }
         let owner = src.node.as_ref().and_then(|node| self.name_owner(node));
@@ -94,7 +101,10 @@ impl SwimDriver {
             self.on_duplicate_name(duplicate.clone());
         } else if self.now >= self.last_duplicate_notice + DUPLICATE_NOTICE_INTERVAL {
             self.last_duplicate_notice = self.now;
-            self.send_control(owner.address(), &ControlMessage::DuplicateName(duplicate.clone()));
+            self.send_control(
+                owner.address(),
+                &ControlMessage::DuplicateName(duplicate.clone()),
+            );
         }
     }
 
@@ -111,19 +121,30 @@ impl SwimDriver {
     /// directly, because no other member may have seen the conflict.
     pub(super) fn yield_name_to(&mut self, owner: &Identity, down: bool) {
         let local = self.foca.identity();
-        if self.stopped || owner.key() != local.key() || owner.same_process(local) || !owner.supersedes(local) {
+        if self.stopped
+            || owner.key() != local.key()
+            || owner.same_process(local)
+            || !owner.supersedes(local)
+        {
             return;
         }
         if !down && owner.address() != local.address() {
             match message::encode_control(&ControlMessage::DuplicateName(local.clone())) {
                 Ok(payload) => {
-                    let notice = SwimEffect::Send { to: owner.address(), payload };
-                    self.effects.extend(std::iter::repeat_n(notice, DUPLICATE_NOTICE_COPIES));
+                    let notice = SwimEffect::Send {
+                        to: owner.address(),
+                        payload,
+                    };
+                    self.effects
+                        .extend(std::iter::repeat_n(notice, DUPLICATE_NOTICE_COPIES));
                 }
                 Err(error) => tracing::error!(%error, "failed to encode gossip control message"),
             }
         }
-        self.stop_on_conflict(NameConflict { owner: Some(owner.clone()), down });
+        self.stop_on_conflict(NameConflict {
+            owner: Some(owner.clone()),
+            down,
+        });
     }
 
     fn stop_on_conflict(&mut self, conflict: NameConflict) {
@@ -138,8 +159,12 @@ impl SwimDriver {
     fn discard_failure_reports(&mut self) {
         self.outbox.broadcasts.remove_failure_reports();
         self.down_reports.clear();
-        let down = self.foca.iter_membership_state().filter(|member| !is_active(member.state()));
-        self.locally_down.extend(down.map(|member| member.id().key()));
+        let down = self
+            .foca
+            .iter_membership_state()
+            .filter(|member| !is_active(member.state()));
+        self.locally_down
+            .extend(down.map(|member| member.id().key()));
     }
 
     /// Handles rejoining with the next generation after being declared down.
@@ -151,14 +176,23 @@ impl SwimDriver {
         self.restart_checks();
         self.expedite_push_pull();
         // foca updates its connection state only when it applies updates.
-        let result = self.foca.apply_many(std::iter::empty(), false, &mut self.outbox);
+        let result = self
+            .foca
+            .apply_many(std::iter::empty(), false, &mut self.outbox);
         Self::log_foca_error("rejoin", result);
         self.rejoins.push_back(self.now);
-        while self.rejoins.front().is_some_and(|at| self.now.saturating_sub(*at) > REJOIN_WINDOW) {
+        while self
+            .rejoins
+            .front()
+            .is_some_and(|at| self.now.saturating_sub(*at) > REJOIN_WINDOW)
+        {
             self.rejoins.pop_front();
         }
         if self.rejoins.len() >= MAX_REJOINS {
-            self.stop_on_conflict(NameConflict { owner: None, down: false });
+            self.stop_on_conflict(NameConflict {
+                owner: None,
+                down: false,
+            });
         }
     }
 }

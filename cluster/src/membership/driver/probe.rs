@@ -6,12 +6,15 @@
 
 use std::time::Duration;
 
-
 use crate::membership::Identity;
 
 /// Retransmission times relative to the first ping. The first precedes foca's indirect probe, so a
 /// single lost packet does not trigger one.
-const RETRANSMIT_OFFSETS: [Duration; 3] = [Duration::from_millis(75), Duration::from_millis(150), Duration::from_millis(225)];
+const RETRANSMIT_OFFSETS: [Duration; 3] = [
+    Duration::from_millis(75),
+    Duration::from_millis(150),
+    Duration::from_millis(225),
+];
 /// Time until a liveness check starts. foca sends indirect probes halfway through.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
@@ -26,12 +29,24 @@ pub(super) struct Probe {
 
 impl Probe {
     pub(super) fn new(id: Identity, seq: u8, now: Duration) -> Self {
-        Self { id, seq, started_at: now, retransmits: 0, finished: false }
+        Self {
+            id,
+            seq,
+            started_at: now,
+            retransmits: 0,
+            finished: false,
+        }
     }
 
     /// Time of the next retransmission or of the timeout; `None` once finished.
     pub(super) fn next_deadline(&self) -> Option<Duration> {
-        (!self.finished).then(|| self.started_at + RETRANSMIT_OFFSETS.get(self.retransmits).copied().unwrap_or(PROBE_TIMEOUT))
+        (!self.finished).then(|| {
+            self.started_at
+                + RETRANSMIT_OFFSETS
+                    .get(self.retransmits)
+                    .copied()
+                    .unwrap_or(PROBE_TIMEOUT)
+        })
     }
 
     /// Counts a retransmission. Returns `false` if none is left.

@@ -10,23 +10,16 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use bytes::Buf;
-use bytes::BufMut;
-use foca::Codec;
-use foca::Member;
-use foca::PostcardCodec;
+use bytes::{Buf, BufMut};
+use foca::{Codec, Member, PostcardCodec};
 use rand::RngExt;
 
-use super::SwimDriver;
-use super::SwimEffect;
 use super::effects::to_peer;
 use super::member_updates::Rebroadcast;
-use crate::membership::Identity;
-use crate::membership::member_index::NUM_BUCKETS;
-use crate::membership::member_index::bucket_index;
-use crate::membership::message::is_valid_member;
-use crate::membership::message::is_active;
-use crate::membership::tuning;
+use super::{SwimDriver, SwimEffect};
+use crate::membership::member_index::{NUM_BUCKETS, bucket_index};
+use crate::membership::message::{is_active, is_valid_member};
+use crate::membership::{Identity, tuning};
 use crate::security::DropReason;
 
 /// Maximum size of a push/pull message. Fits in one session message.
@@ -35,8 +28,12 @@ pub const MAX_PUSH_PULL_BYTES: usize = 240 << 10;
 const MAX_MEMBERS_PER_MESSAGE: usize = 2000;
 /// Sync times after joining, to pick up the tail of a mass join. The regular interval applies
 /// afterwards.
-const JOIN_SYNC_OFFSETS: [Duration; 4] =
-    [Duration::from_secs(5), Duration::from_secs(10), Duration::from_secs(15), Duration::from_secs(20)];
+const JOIN_SYNC_OFFSETS: [Duration; 4] = [
+    Duration::from_secs(5),
+    Duration::from_secs(10),
+    Duration::from_secs(15),
+    Duration::from_secs(20),
+];
 /// `(divisor, base)`: a sync with at least `members / divisor + base` new updates is repeated
 /// early.
 const RESYNC_THRESHOLD: (usize, usize) = (50, 3);
@@ -61,7 +58,11 @@ impl PushPullSchedule {
         if count == 0 {
             *self = Self::default();
         } else if self.next.is_none() {
-            *self = Self { next: Some(now), joined_at: now, early_syncs: 0 };
+            *self = Self {
+                next: Some(now),
+                joined_at: now,
+                early_syncs: 0,
+            };
         }
     }
 
@@ -101,11 +102,20 @@ impl SwimDriver {
             let (digest, size) = self.index.bucket_digest(usize::from(*index), &from);
             (*index, digest, u16::try_from(size).unwrap_or(u16::MAX))
         });
-        PushPullRequest { digests: digests.collect(), pushed, from }.encode()
+        PushPullRequest {
+            digests: digests.collect(),
+            pushed,
+            from,
+        }
+        .encode()
     }
 
     /// Merges the members pushed by a request and returns the encoded response.
-    pub fn serve_push_pull(&mut self, request: &[u8], now: Duration) -> Result<Vec<u8>, DropReason> {
+    pub fn serve_push_pull(
+        &mut self,
+        request: &[u8],
+        now: Duration,
+    ) -> Result<Vec<u8>, DropReason> {
         self.advance_clock(now);
         let request = PushPullRequest::decode(request).ok_or(DropReason::Malformed)?;
         let sender = request.from.id().key();
@@ -123,31 +133,63 @@ impl SwimDriver {
                 continue;
             }
             planned += size.max(usize::from(remote_size));
-            if included.is_empty() || planned <= MAX_MEMBERS_PER_MESSAGE { included.push(index) } else { deferred.push(index) }
+            if included.is_empty() || planned <= MAX_MEMBERS_PER_MESSAGE {
+                included.push(index)
+            } else {
+                deferred.push(index)
+            }
         }
         let members = self.members_in_buckets(&included);
         self.flush_outbox();
-        Ok(PushPullResponse { from: local, included, deferred, members }.encode())
+        Ok(PushPullResponse {
+            from: local,
+            included,
+            deferred,
+            members,
+        }
+        .encode())
     }
 
     /// Merges a response and returns the next request, or `None` if the sync is complete.
-    pub fn on_push_pull_response(&mut self, response: &[u8], now: Duration) -> Result<Option<Vec<u8>>, DropReason> {
+    pub fn on_push_pull_response(
+        &mut self,
+        response: &[u8],
+        now: Duration,
+    ) -> Result<Option<Vec<u8>>, DropReason> {
         self.advance_clock(now);
-        let PushPullResponse { from, included, deferred, members } = PushPullResponse::decode(response).ok_or(DropReason::Malformed)?;
-        let remote_members: HashMap<u64, Member<Identity>> = members.iter().map(|m| (m.id().key(), m.clone())).collect();
+        let PushPullResponse {
+            from,
+            included,
+            deferred,
+            members,
+        } = PushPullResponse::decode(response).ok_or(DropReason::Malformed)?;
+        let remote_members: HashMap<u64, Member<Identity>> =
+            members.iter().map(|m| (m.id().key(), m.clone())).collect();
         self.local_health.record_ack(from.id().key(), self.now);
         let from_key = from.id().key();
         self.apply_updates(vec![from], Rebroadcast::IfFew);
         // Updates that are new to a joining node are already known to the cluster.
-        let joining = self.now < self.push_pull.joined_at + JOIN_SYNC_OFFSETS[JOIN_SYNC_OFFSETS.len() - 1];
-        let rebroadcast = if joining { Rebroadcast::No } else { Rebroadcast::IfFew };
+        let joining =
+            self.now < self.push_pull.joined_at + JOIN_SYNC_OFFSETS[JOIN_SYNC_OFFSETS.len() - 1];
+        let rebroadcast = if joining {
+            Rebroadcast::No
+        } else {
+            Rebroadcast::IfFew
+        };
         self.reconcile_local_down(&members);
         let members = self.defer_down_reports(from_key, members);
         let num_applied = self.apply_updates(members, rebroadcast);
         self.resync_if_behind(num_applied);
-        let pushed = self.members_in_buckets(&included).into_iter().filter(|local| local.id().key() != from_key);
+        let pushed = self
+            .members_in_buckets(&included)
+            .into_iter()
+            .filter(|local| local.id().key() != from_key);
         let pushed: Vec<_> = pushed
-            .filter(|local| remote_members.get(&local.id().key()).map_or(is_active(local.state()), |remote| local != remote))
+            .filter(|local| {
+                remote_members
+                    .get(&local.id().key())
+                    .map_or(is_active(local.state()), |remote| local != remote)
+            })
             .collect();
         self.flush_outbox();
         let more = !pushed.is_empty() || !deferred.is_empty();
@@ -181,14 +223,26 @@ impl SwimDriver {
     }
 
     pub(super) fn push_pull_when_due(&mut self) {
-        if self.push_pull.next.is_none_or(|deadline| deadline > self.now) {
+        if self
+            .push_pull
+            .next
+            .is_none_or(|deadline| deadline > self.now)
+        {
             return;
         }
         let joined_at = self.push_pull.joined_at;
-        let next = JOIN_SYNC_OFFSETS.iter().map(|after| joined_at + *after).find(|deadline| *deadline > self.now);
+        let next = JOIN_SYNC_OFFSETS
+            .iter()
+            .map(|after| joined_at + *after)
+            .find(|deadline| *deadline > self.now);
         self.push_pull.next = Some(match next {
             Some(deadline) => deadline + EARLY_SYNC_DELAY.mul_f64(self.rng.random_range(0.0..1.0)),
-            None => self.now + tuning::settings(self.size_class).push_pull_interval.mul_f64(self.rng.random_range(0.7..1.3)),
+            None => {
+                self.now
+                    + tuning::settings(self.size_class)
+                        .push_pull_interval
+                        .mul_f64(self.rng.random_range(0.7..1.3))
+            }
         });
         if let Some(id) = self.sample_members(1).pop() {
             self.effects.extend(to_peer(&id).map(SwimEffect::PushPull));
@@ -201,11 +255,19 @@ impl SwimDriver {
             return Vec::new();
         }
         let mut selected = [false; NUM_BUCKETS];
-        buckets.iter().for_each(|index| selected[usize::from(*index) % NUM_BUCKETS] = true);
-        let candidates = self.foca.iter_membership_state().filter(|member| selected[bucket_index(member.id().key())]);
+        buckets
+            .iter()
+            .for_each(|index| selected[usize::from(*index) % NUM_BUCKETS] = true);
+        let candidates = self
+            .foca
+            .iter_membership_state()
+            .filter(|member| selected[bucket_index(member.id().key())]);
         // Do not share down states assigned while this node was isolated.
-        let candidates = candidates.filter(|member| !self.locally_down.contains(&member.id().key()));
-        let (mut members, down): (Vec<_>, Vec<_>) = candidates.cloned().partition(|member| is_active(member.state()));
+        let candidates =
+            candidates.filter(|member| !self.locally_down.contains(&member.id().key()));
+        let (mut members, down): (Vec<_>, Vec<_>) = candidates
+            .cloned()
+            .partition(|member| is_active(member.state()));
         let remaining = MAX_MEMBERS_PER_MESSAGE.saturating_sub(members.len());
         members.extend(down.into_iter().take(remaining));
         members
@@ -237,8 +299,15 @@ impl PushPullRequest {
             digests.push((index, bytes.try_get_u32().ok()?, bytes.try_get_u16().ok()?));
         }
         let pushed = get_members(&mut bytes)?;
-        let valid = bytes.is_empty() && digests.iter().all(|(index, ..)| usize::from(*index) < NUM_BUCKETS);
-        valid.then_some(Self { from, digests, pushed })
+        let valid = bytes.is_empty()
+            && digests
+                .iter()
+                .all(|(index, ..)| usize::from(*index) < NUM_BUCKETS);
+        valid.then_some(Self {
+            from,
+            digests,
+            pushed,
+        })
     }
 }
 
@@ -262,7 +331,12 @@ impl PushPullResponse {
         let included = get_buckets(&mut bytes)?;
         let deferred = get_buckets(&mut bytes)?;
         let members = get_members(&mut bytes)?;
-        bytes.is_empty().then_some(Self { from, included, deferred, members })
+        bytes.is_empty().then_some(Self {
+            from,
+            included,
+            deferred,
+            members,
+        })
     }
 }
 
@@ -270,7 +344,9 @@ fn get_buckets(bytes: &mut &[u8]) -> Option<Vec<u8>> {
     let count = usize::from(bytes.try_get_u8().ok()?);
     let list = bytes.get(..count)?.to_vec();
     bytes.advance(count);
-    list.iter().all(|index| usize::from(*index) < NUM_BUCKETS).then_some(list)
+    list.iter()
+        .all(|index| usize::from(*index) < NUM_BUCKETS)
+        .then_some(list)
 }
 
 /// Writes members until the message is full.

@@ -6,12 +6,10 @@
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::sync::atomic::compiler_fence;
+use std::sync::atomic::{Ordering, compiler_fence};
 
 use hkdf::Hkdf;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use sha2::Sha256;
 use thiserror::Error;
 
@@ -35,7 +33,9 @@ impl FromStr for KeyId {
 
     fn from_str(text: &str) -> Result<Self, KeyIdError> {
         let is_valid = text.len() == 8 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let number = is_valid.then(|| u32::from_str_radix(text, 16).ok()).flatten();
+        let number = is_valid
+            .then(|| u32::from_str_radix(text, 16).ok())
+            .flatten();
         number.map(Self).ok_or(KeyIdError)
     }
 }
@@ -75,15 +75,21 @@ impl ClusterKey {
     #[must_use]
     pub fn id(&self) -> KeyId {
         let derived = self.derive("key-id");
-        KeyId(u32::from_be_bytes([derived[0], derived[1], derived[2], derived[3]]))
+        KeyId(u32::from_be_bytes([
+            derived[0], derived[1], derived[2], derived[3],
+        ]))
     }
 
     /// A 32-byte key for one purpose (HKDF-SHA256 with the label as info).
     #[must_use]
     pub fn derive(&self, label: &str) -> [u8; 32] {
         let mut derived = [0; 32];
-        let expanded = Hkdf::<Sha256>::new(Some(b"starling/1"), &self.0.0).expand(label.as_bytes(), &mut derived);
-        debug_assert!(expanded.is_ok(), "32 bytes are within what HKDF-SHA256 yields");
+        let expanded = Hkdf::<Sha256>::new(Some(b"starling/1"), &self.0.0)
+            .expand(label.as_bytes(), &mut derived);
+        debug_assert!(
+            expanded.is_ok(),
+            "32 bytes are within what HKDF-SHA256 yields"
+        );
         derived
     }
 
@@ -143,7 +149,10 @@ mod tests {
     fn labels_derive_distinct_keys() {
         let key = ClusterKey::from_bytes([7; 32]);
         assert_ne!(key.derive("gossip"), key.derive("link"));
-        assert_eq!(key.derive("gossip"), ClusterKey::from_bytes([7; 32]).derive("gossip"));
+        assert_eq!(
+            key.derive("gossip"),
+            ClusterKey::from_bytes([7; 32]).derive("gossip")
+        );
     }
 
     #[test]
@@ -162,8 +171,16 @@ mod tests {
         let mut text = String::new();
         ClusterKey::from_bytes([0x5f; 32]).write_hex(&mut text);
         assert_eq!(text, "5f".repeat(32));
-        assert_eq!(ClusterKey::from_hex(&text).map(|key| key.id()), Some(ClusterKey::from_bytes([0x5f; 32]).id()));
-        for bad in [text[1..].to_owned(), format!("+{}", &text[1..]), "zz".repeat(32), format!("{text}0")] {
+        assert_eq!(
+            ClusterKey::from_hex(&text).map(|key| key.id()),
+            Some(ClusterKey::from_bytes([0x5f; 32]).id())
+        );
+        for bad in [
+            text[1..].to_owned(),
+            format!("+{}", &text[1..]),
+            "zz".repeat(32),
+            format!("{text}0"),
+        ] {
             assert!(ClusterKey::from_hex(&bad).is_none(), "{bad}");
         }
     }

@@ -3,21 +3,16 @@
 //! Key files must be private to their owner. Writes are atomic and are skipped if the file already
 //! contains a newer ring.
 
-use std::fs;
-use std::fs::File;
-use std::fs::OpenOptions;
-use std::io;
-use std::io::Read;
-use std::io::Write;
-use std::path::Path;
-use std::path::PathBuf;
+use std::fs::{File, OpenOptions};
+use std::io::{Read, Write};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use thiserror::Error;
 
-use crate::security::ClusterKey;
-use crate::security::KeyRing;
 use super::cluster_key::SecretText;
 use super::ring::ParseKeyRingError;
+use crate::security::{ClusterKey, KeyRing};
 
 const MAX_FILE_BYTES: u64 = 16 << 10;
 
@@ -56,7 +51,8 @@ impl ClusterKey {
     pub fn store(&self, path: &Path) -> Result<(), KeyFileError> {
         let io_error = io_error(path);
         let temp = temp_path(path);
-        let written = write_private(&temp, &KeyRing::from(self).to_secret_text()).and_then(|()| fs::hard_link(&temp, path));
+        let written = write_private(&temp, &KeyRing::from(self).to_secret_text())
+            .and_then(|()| fs::hard_link(&temp, path));
         // On success the hard link keeps the contents, so the temporary name can always be removed.
         let removed = fs::remove_file(&temp);
         written.and(removed).map_err(io_error)
@@ -93,19 +89,24 @@ impl KeyRing {
     /// Writes the ring unless the file is at least as new, since nodes on one host may share the
     /// file.
     pub(super) fn persist(&self) -> Result<(), KeyFileError> {
-        let Some(path) = self.file.as_deref() else { return Ok(()) };
+        let Some(path) = self.file.as_deref() else {
+            return Ok(());
+        };
         if Self::read(path).is_ok_and(|(stored, _)| !self.supersedes(&stored)) {
             return Ok(());
         }
         let temp = temp_path(path);
-        let replaced = write_private(&temp, &self.to_secret_text()).and_then(|()| fs::rename(&temp, path));
+        let replaced =
+            write_private(&temp, &self.to_secret_text()).and_then(|()| fs::rename(&temp, path));
         if replaced.is_err()
             && let Err(error) = fs::remove_file(&temp)
             && error.kind() != io::ErrorKind::NotFound
         {
             tracing::warn!(path = %temp.display(), %error, "failed to remove temporary key file; delete it manually");
         }
-        replaced.and_then(|()| sync_parent_dir(path)).map_err(io_error(path))
+        replaced
+            .and_then(|()| sync_parent_dir(path))
+            .map_err(io_error(path))
     }
 
     /// Returns the ring and the canonical path.
@@ -114,21 +115,32 @@ impl KeyRing {
         let file = File::open(&real_path).map_err(io_error(path))?;
         check_permissions(path, &file.metadata().map_err(io_error(path))?)?;
         let mut text = SecretText(String::with_capacity(4096));
-        file.take(MAX_FILE_BYTES).read_to_string(&mut text.0).map_err(io_error(path))?;
-        let ring =
-            Self::parse(text.as_str()).map_err(|reason| KeyFileError::Malformed { path: path.to_owned(), reason })?;
+        file.take(MAX_FILE_BYTES)
+            .read_to_string(&mut text.0)
+            .map_err(io_error(path))?;
+        let ring = Self::parse(text.as_str()).map_err(|reason| KeyFileError::Malformed {
+            path: path.to_owned(),
+            reason,
+        })?;
         Ok((ring, real_path))
     }
 }
 
 fn io_error(path: &Path) -> impl Fn(io::Error) -> KeyFileError + '_ {
-    |source| KeyFileError::Io { path: path.to_owned(), source }
+    |source| KeyFileError::Io {
+        path: path.to_owned(),
+        source,
+    }
 }
 
 /// Returns a unique path in the same directory.
 fn temp_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
-    name.push(format!(".{}-{:08x}.partial", std::process::id(), rand::random::<u32>()));
+    name.push(format!(
+        ".{}-{:08x}.partial",
+        std::process::id(),
+        rand::random::<u32>()
+    ));
     name.into()
 }
 
@@ -145,7 +157,8 @@ fn write_private(path: &Path, text: &SecretText) -> io::Result<()> {
 /// Makes a rename durable across power failures.
 #[cfg(unix)]
 fn sync_parent_dir(path: &Path) -> io::Result<()> {
-    path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+    path.parent()
+        .map_or(Ok(()), |dir| File::open(dir)?.sync_all())
 }
 
 #[cfg(not(unix))]
@@ -156,7 +169,14 @@ fn sync_parent_dir(_path: &Path) -> io::Result<()> {
 #[cfg(unix)]
 fn check_permissions(path: &Path, metadata: &fs::Metadata) -> Result<(), KeyFileError> {
     let mode = std::os::unix::fs::PermissionsExt::mode(&metadata.permissions()) & 0o777;
-    if mode & 0o077 == 0 { Ok(()) } else { Err(KeyFileError::InsecurePermissions { path: path.to_owned(), mode }) }
+    if mode & 0o077 == 0 {
+        Ok(())
+    } else {
+        Err(KeyFileError::InsecurePermissions {
+            path: path.to_owned(),
+            mode,
+        })
+    }
 }
 
 #[cfg(not(unix))]
@@ -175,8 +195,15 @@ mod tests {
         let key = ClusterKey::generate();
         key.store(&path).unwrap();
         assert_eq!(KeyRing::load(&path).unwrap().ids(), [key.id()]);
-        assert!(ClusterKey::generate().store(&path).is_err(), "a key file is never overwritten");
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "temporary file leaked");
+        assert!(
+            ClusterKey::generate().store(&path).is_err(),
+            "a key file is never overwritten"
+        );
+        assert_eq!(
+            fs::read_dir(dir.path()).unwrap().count(),
+            1,
+            "temporary file leaked"
+        );
     }
 
     #[test]
@@ -191,8 +218,15 @@ mod tests {
         // Simulate a node with a stale ring that shares the file.
         first.persist().unwrap();
         assert_eq!(KeyRing::load(&path).unwrap().version(), 1);
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "temporary file leaked");
-        assert!(KeyRing::from(ClusterKey::generate()).persist().is_ok(), "persisting without a file is a no-op");
+        assert_eq!(
+            fs::read_dir(dir.path()).unwrap().count(),
+            1,
+            "temporary file leaked"
+        );
+        assert!(
+            KeyRing::from(ClusterKey::generate()).persist().is_ok(),
+            "persisting without a file is a no-op"
+        );
     }
 
     #[cfg(unix)]
@@ -203,10 +237,16 @@ mod tests {
         let path = dir.path().join("cluster.key");
         let ring = KeyRing::load_or_create(&path).unwrap();
         ring.add(ClusterKey::generate()).unwrap().persist().unwrap();
-        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(
+            fs::metadata(&path).unwrap().permissions().mode() & 0o777,
+            0o600
+        );
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
         let error = KeyRing::load(&path).unwrap_err().to_string();
-        assert!(error.contains("chmod 600") && error.contains("644"), "{error}");
+        assert!(
+            error.contains("chmod 600") && error.contains("644"),
+            "{error}"
+        );
     }
 
     #[cfg(unix)]
@@ -217,7 +257,10 @@ mod tests {
         let link = dir.path().join("cluster.key");
         ClusterKey::generate().store(&real_path).unwrap();
         std::os::unix::fs::symlink(&real_path, &link).unwrap();
-        let ring = KeyRing::load(&link).unwrap().add(ClusterKey::generate()).unwrap();
+        let ring = KeyRing::load(&link)
+            .unwrap()
+            .add(ClusterKey::generate())
+            .unwrap();
         ring.persist().unwrap();
         assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
         assert_eq!(KeyRing::load(&real_path).unwrap().version(), 1);
@@ -229,6 +272,9 @@ mod tests {
         let path = dir.path().join("cluster.key");
         write_private(&path, &SecretText("hello".into())).unwrap();
         let error = KeyRing::load(&path).unwrap_err().to_string();
-        assert!(error.contains("not a cluster key") && error.contains("cluster.key"), "{error}");
+        assert!(
+            error.contains("not a cluster key") && error.contains("cluster.key"),
+            "{error}"
+        );
     }
 }

@@ -4,17 +4,11 @@
 //! run on a thread that may block.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::watch;
 
-use crate::security::ClusterKey;
-use crate::security::KeyFileError;
-use crate::security::KeyId;
-use crate::security::KeyRing;
-use crate::security::KeyRingError;
+use crate::security::{ClusterKey, KeyFileError, KeyId, KeyRing, KeyRingError};
 
 /// Handle to a node's current key ring. Clones share the ring.
 #[derive(Clone)]
@@ -35,7 +29,11 @@ impl std::fmt::Debug for LiveKeyRing {
 impl From<KeyRing> for LiveKeyRing {
     fn from(ring: KeyRing) -> Self {
         let ring = watch::Sender::new(Arc::new(ring));
-        Self(Arc::new(Inner { ring, update_lock: Mutex::new(()), unknown_key_senders: watch::Sender::new(None) }))
+        Self(Arc::new(Inner {
+            ring,
+            update_lock: Mutex::new(()),
+            unknown_key_senders: watch::Sender::new(None),
+        }))
     }
 }
 
@@ -83,7 +81,11 @@ impl LiveKeyRing {
     ///
     /// Fails if the key file cannot be written. The new ring is still active.
     pub fn adopt(&self, incoming: KeyRing) -> Result<bool, KeyFileError> {
-        let _guard = self.0.update_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self
+            .0
+            .update_lock
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let current = self.ring();
         if !incoming.supersedes(&current) {
             return Ok(false);
@@ -92,18 +94,31 @@ impl LiveKeyRing {
     }
 
     /// Applies a local update, then activates and persists the result.
-    pub fn update(&self, modify: impl FnOnce(&KeyRing) -> Result<KeyRing, KeyRingError>) -> Result<KeyRingUpdate, KeyRingError> {
-        let _guard = self.0.update_lock.lock().unwrap_or_else(PoisonError::into_inner);
+    pub fn update(
+        &self,
+        modify: impl FnOnce(&KeyRing) -> Result<KeyRing, KeyRingError>,
+    ) -> Result<KeyRingUpdate, KeyRingError> {
+        let _guard = self
+            .0
+            .update_lock
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let current = self.ring();
         let persisted = self.install(&current, modify(&current)?);
-        Ok(KeyRingUpdate { before: current, after: self.ring(), persisted })
+        Ok(KeyRingUpdate {
+            before: current,
+            after: self.ring(),
+            persisted,
+        })
     }
 
     fn install(&self, current: &KeyRing, next: KeyRing) -> Result<(), KeyFileError> {
         let next = Arc::new(next.with_file(current.file.clone()));
         self.0.ring.send_replace(next.clone());
         tracing::info!(before = %current, after = %next, "key ring updated");
-        next.persist().inspect_err(|error| tracing::error!(%error, "key ring is active but could not be persisted"))
+        next.persist().inspect_err(
+            |error| tracing::error!(%error, "key ring is active but could not be persisted"),
+        )
     }
 
     /// Reports gossip encrypted with a key that is not in the ring.
@@ -141,10 +156,18 @@ mod tests {
         let old = keys.ring().primary().id();
         let new = ClusterKey::generate();
         let changed = keys.update(|ring| ring.add(new.clone())).unwrap();
-        assert!(changed.persisted.is_ok() && changed.before.version() == 0 && changed.after.version() == 1);
+        assert!(
+            changed.persisted.is_ok()
+                && changed.before.version() == 0
+                && changed.after.version() == 1
+        );
         assert_eq!(KeyRing::load(&path).unwrap().version(), 1);
         assert!(!keys.adopt(KeyRing::clone(&first)).unwrap());
-        let last = changed.after.promote(new.id()).and_then(|ring| ring.remove(old)).unwrap();
+        let last = changed
+            .after
+            .promote(new.id())
+            .and_then(|ring| ring.remove(old))
+            .unwrap();
         let removed = keys.wait_for_removal(old);
         assert!(keys.adopt(last).unwrap());
         removed.await;
@@ -159,7 +182,9 @@ mod tests {
         std::fs::create_dir(&inner).unwrap();
         let keys = LiveKeyRing::from(KeyRing::load_or_create(&inner.join("cluster.key")).unwrap());
         std::fs::remove_dir_all(&inner).unwrap();
-        let changed = keys.update(|ring| ring.add(ClusterKey::generate())).unwrap();
+        let changed = keys
+            .update(|ring| ring.add(ClusterKey::generate()))
+            .unwrap();
         assert!(changed.persisted.is_err());
         assert_eq!(keys.ring().version(), 1);
     }

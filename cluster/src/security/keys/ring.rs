@@ -16,10 +16,8 @@ use std::sync::Arc;
 
 use thiserror::Error;
 
-use crate::security::ClusterKey;
-use crate::security::KeyId;
-use crate::security::GossipKey;
 use super::cluster_key::SecretText;
+use crate::security::{ClusterKey, GossipKey, KeyId};
 
 /// Maximum number of keys in a ring. A rotation needs two.
 pub const MAX_KEYS: usize = 8;
@@ -51,7 +49,9 @@ pub enum KeyRingError {
 
 /// The text is neither a valid key nor a valid ring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-#[error("not a cluster key: expected the line \"starling cluster key v1\" and then 64 hex digits, or a key ring")]
+#[error(
+    "not a cluster key: expected the line \"starling cluster key v1\" and then 64 hex digits, or a key ring"
+)]
 pub struct ParseKeyRingError;
 
 /// A versioned, non-empty set of cluster keys. Cheap to clone.
@@ -74,13 +74,20 @@ impl fmt::Debug for KeyRing {
 impl fmt::Display for KeyRing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "v{} {}*", self.version, self.primary().id())?;
-        self.keys.iter().skip(1).try_for_each(|key| write!(f, " {}", key.id()))
+        self.keys
+            .iter()
+            .skip(1)
+            .try_for_each(|key| write!(f, " {}", key.id()))
     }
 }
 
 impl From<ClusterKey> for KeyRing {
     fn from(key: ClusterKey) -> Self {
-        Self { version: 0, keys: vec![key], file: None }
+        Self {
+            version: 0,
+            keys: vec![key],
+            file: None,
+        }
     }
 }
 
@@ -150,7 +157,11 @@ impl KeyRing {
 
     /// Returns a ring with `id` as the primary key.
     pub fn promote(&self, id: KeyId) -> Result<Self, KeyRingError> {
-        let index = self.keys.iter().position(|key| key.id() == id).ok_or(KeyRingError::Unknown(id))?;
+        let index = self
+            .keys
+            .iter()
+            .position(|key| key.id() == id)
+            .ok_or(KeyRingError::Unknown(id))?;
         if index == 0 {
             return Err(KeyRingError::AlreadyPrimary(id));
         }
@@ -162,7 +173,11 @@ impl KeyRing {
 
     /// Returns a ring without the secondary key `id`.
     pub fn remove(&self, id: KeyId) -> Result<Self, KeyRingError> {
-        let index = self.keys.iter().position(|key| key.id() == id).ok_or(KeyRingError::Unknown(id))?;
+        let index = self
+            .keys
+            .iter()
+            .position(|key| key.id() == id)
+            .ok_or(KeyRingError::Unknown(id))?;
         if index == 0 {
             return Err(KeyRingError::CannotRemovePrimary(id));
         }
@@ -176,7 +191,10 @@ impl KeyRing {
     }
 
     fn next_version(&self) -> Self {
-        Self { version: self.version.saturating_add(1), ..self.clone() }
+        Self {
+            version: self.version.saturating_add(1),
+            ..self.clone()
+        }
     }
 
     /// Parses the contents of a key file and zeroizes `text`.
@@ -194,7 +212,10 @@ impl KeyRing {
     /// Derives the gossip keys, primary first.
     #[must_use]
     pub fn gossip_keys(&self) -> Vec<GossipKey> {
-        self.keys.iter().map(|key| GossipKey::new(key.derive("gossip"))).collect()
+        self.keys
+            .iter()
+            .map(|key| GossipKey::new(key.derive("gossip")))
+            .collect()
     }
 
     /// Serializes the ring, including its secrets.
@@ -230,13 +251,21 @@ impl KeyRing {
             Some(HEADER_RING) => Self::parse_ring(&mut lines),
             _ => None,
         };
-        if lines.next().is_some() { Err(ParseKeyRingError) } else { ring.ok_or(ParseKeyRingError) }
+        if lines.next().is_some() {
+            Err(ParseKeyRingError)
+        } else {
+            ring.ok_or(ParseKeyRingError)
+        }
     }
 
     fn parse_ring<'a>(lines: &mut impl Iterator<Item = &'a str>) -> Option<Self> {
         let version = lines.next()?.strip_prefix("version ")?.parse().ok()?;
         let primary = ClusterKey::from_hex(lines.next()?.strip_prefix("primary ")?)?;
-        let mut ring = Self { version, keys: vec![primary], file: None };
+        let mut ring = Self {
+            version,
+            keys: vec![primary],
+            file: None,
+        };
         for line in lines {
             let key = ClusterKey::from_hex(line.strip_prefix("key ")?)?;
             if ring.contains(key.id()) || ring.keys.len() >= MAX_KEYS {
@@ -264,12 +293,27 @@ mod tests {
         let new = key(2);
         let ring = KeyRing::from(&old);
         assert_eq!((ring.version(), ring.ids()), (0, vec![old.id()]));
-        assert_eq!(ring.promote(new.id()).unwrap_err(), KeyRingError::Unknown(new.id()));
-        assert_eq!(ring.promote(old.id()).unwrap_err(), KeyRingError::AlreadyPrimary(old.id()));
-        assert_eq!(ring.remove(old.id()).unwrap_err(), KeyRingError::CannotRemovePrimary(old.id()));
+        assert_eq!(
+            ring.promote(new.id()).unwrap_err(),
+            KeyRingError::Unknown(new.id())
+        );
+        assert_eq!(
+            ring.promote(old.id()).unwrap_err(),
+            KeyRingError::AlreadyPrimary(old.id())
+        );
+        assert_eq!(
+            ring.remove(old.id()).unwrap_err(),
+            KeyRingError::CannotRemovePrimary(old.id())
+        );
         let added = ring.add(new.clone()).unwrap();
-        assert_eq!((added.version(), added.ids()), (1, vec![old.id(), new.id()]));
-        assert_eq!(added.add(new.clone()).unwrap_err(), KeyRingError::Duplicate(new.id()));
+        assert_eq!(
+            (added.version(), added.ids()),
+            (1, vec![old.id(), new.id()])
+        );
+        assert_eq!(
+            added.add(new.clone()).unwrap_err(),
+            KeyRingError::Duplicate(new.id())
+        );
         assert!(added.contains(old.id()) && added.supersedes(&ring) && !ring.supersedes(&added));
         let promoted = added.promote(new.id()).unwrap();
         assert_eq!(promoted.ids(), [new.id(), old.id()]);
@@ -277,14 +321,24 @@ mod tests {
         let removed = promoted.remove(old.id()).unwrap();
         assert_eq!((removed.version(), removed.ids()), (3, vec![new.id()]));
         assert!(!removed.contains(old.id()));
-        assert_eq!(format!("{promoted}"), format!("v2 {}* {}", new.id(), old.id()));
+        assert_eq!(
+            format!("{promoted}"),
+            format!("v2 {}* {}", new.id(), old.id())
+        );
     }
 
     #[test]
     fn full_ring_rejects_new_key() {
-        let full = (1..MAX_KEYS).fold(KeyRing::from(key(0)), |ring, n| ring.add(key(n as u8)).unwrap());
+        let full = (1..MAX_KEYS).fold(KeyRing::from(key(0)), |ring, n| {
+            ring.add(key(n as u8)).unwrap()
+        });
         assert_eq!(full.add(key(200)).unwrap_err(), KeyRingError::Full);
-        assert_eq!(KeyRing::parse(full.to_secret_text().as_str()).unwrap().ids(), full.ids());
+        assert_eq!(
+            KeyRing::parse(full.to_secret_text().as_str())
+                .unwrap()
+                .ids(),
+            full.ids()
+        );
     }
 
     #[test]
@@ -299,15 +353,30 @@ mod tests {
     #[test]
     fn text_round_trips_in_both_formats() {
         let single = KeyRing::from(key(0xab));
-        assert_eq!(single.to_secret_text().as_str(), format!("{HEADER_KEY}\n{}\n", "ab".repeat(32)));
+        assert_eq!(
+            single.to_secret_text().as_str(),
+            format!("{HEADER_KEY}\n{}\n", "ab".repeat(32))
+        );
         let ring = single.add(key(2)).unwrap().promote(key(2).id()).unwrap();
-        assert!(ring.to_secret_text().as_str().starts_with("starling cluster key ring v1\nversion 2\nprimary 0202"));
+        assert!(
+            ring.to_secret_text()
+                .as_str()
+                .starts_with("starling cluster key ring v1\nversion 2\nprimary 0202")
+        );
         let parsed = KeyRing::parse(ring.to_secret_text().as_str()).unwrap();
-        assert_eq!((parsed.version(), parsed.ids()), (ring.version(), ring.ids()));
+        assert_eq!(
+            (parsed.version(), parsed.ids()),
+            (ring.version(), ring.ids())
+        );
         assert!(!format!("{ring:?}").contains("abab") && !format!("{ring:?}").contains("0202"));
         // A rotated ring with one key keeps the ring format to preserve its version.
         let one = ring.remove(key(0xab).id()).unwrap();
-        assert_eq!(KeyRing::parse(one.to_secret_text().as_str()).unwrap().version(), 3);
+        assert_eq!(
+            KeyRing::parse(one.to_secret_text().as_str())
+                .unwrap()
+                .version(),
+            3
+        );
     }
 
     #[test]
@@ -329,7 +398,11 @@ mod tests {
             format!("{HEADER_RING}\nversion 1\nprimary {a}\nprimary {b}"),
             format!("{HEADER_RING}\nversion 1\nprimary {a}\nkey {b}\nmore"),
         ] {
-            assert_eq!(KeyRing::parse(&bad).unwrap_err(), ParseKeyRingError, "{bad}");
+            assert_eq!(
+                KeyRing::parse(&bad).unwrap_err(),
+                ParseKeyRingError,
+                "{bad}"
+            );
         }
     }
 

@@ -6,29 +6,18 @@
 //! hash.
 
 use hkdf::Hkdf;
-use rcgen::BasicConstraints;
-use rcgen::CertificateParams;
-use rcgen::DnType;
-use rcgen::ExtendedKeyUsagePurpose;
-use rcgen::IsCa;
-use rcgen::Issuer;
-use rcgen::KeyPair;
-use rcgen::KeyUsagePurpose;
-use rustls::DistinguishedName;
-use rustls::RootCertStore;
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose,
+};
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::PrivateKeyDer;
-use rustls::pki_types::PrivatePkcs8KeyDer;
-use rustls::pki_types::ServerName;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
 use rustls::sign::CertifiedKey;
-use sha2::Digest;
-use sha2::Sha256;
+use rustls::{DistinguishedName, RootCertStore};
+use sha2::{Digest, Sha256};
 use starling_ids::NodeId;
 
-use crate::security::ClusterKey;
-use crate::security::KeyId;
-use crate::security::TlsError;
+use crate::security::{ClusterKey, KeyId, TlsError};
 
 /// Subject alternative name (SAN) in every leaf, used by clients that accept any node.
 pub(super) const ANY_NODE: &str = "node.starling";
@@ -48,7 +37,10 @@ impl NodeNameHasher {
     pub(super) fn hash(&self, local_name: &str) -> String {
         let mut hash = [0; 16];
         let result = Hkdf::<Sha256>::new(None, &self.0).expand(local_name.as_bytes(), &mut hash);
-        debug_assert!(result.is_ok(), "16 bytes are within what HKDF-SHA256 yields");
+        debug_assert!(
+            result.is_ok(),
+            "16 bytes are within what HKDF-SHA256 yields"
+        );
         format!("{}.{ANY_NODE}", hex(&hash))
     }
 }
@@ -68,37 +60,61 @@ pub(super) struct CertificateAuthority {
 impl CertificateAuthority {
     pub(super) fn from_key(key: &ClusterKey) -> Result<Self, TlsError> {
         let id = key.id();
-        let mut authority = CertificateParams::new(Vec::<String>::new()).map_err(TlsError::setup)?;
-        authority.distinguished_name.push(DnType::CommonName, format!("starling {id}"));
+        let mut authority =
+            CertificateParams::new(Vec::<String>::new()).map_err(TlsError::setup)?;
+        authority
+            .distinguished_name
+            .push(DnType::CommonName, format!("starling {id}"));
         authority.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         authority.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         let seed = key.derive("tls-authority-ed25519");
         let authority_key = KeyPair::try_from(pkcs8(&seed)).map_err(TlsError::setup)?;
-        let certificate = authority.self_signed(&authority_key).map_err(TlsError::setup)?;
+        let certificate = authority
+            .self_signed(&authority_key)
+            .map_err(TlsError::setup)?;
         let mut roots = RootCertStore::empty();
-        roots.add(certificate.der().clone()).map_err(TlsError::setup)?;
-        let subject = roots.subjects().pop().ok_or_else(|| TlsError::setup("CA certificate has no subject"))?;
+        roots
+            .add(certificate.der().clone())
+            .map_err(TlsError::setup)?;
+        let subject = roots
+            .subjects()
+            .pop()
+            .ok_or_else(|| TlsError::setup("CA certificate has no subject"))?;
         Ok(Self {
             id,
             roots,
             subject,
-            key_name: ServerName::try_from(format!("{id}.key.starling")).map_err(TlsError::setup)?,
+            key_name: ServerName::try_from(format!("{id}.key.starling"))
+                .map_err(TlsError::setup)?,
             name_hasher: NodeNameHasher(key.derive("tls-node-names")),
             issuer: Issuer::new(authority, authority_key),
         })
     }
 
     /// Generates a key pair and a certificate for `node`.
-    pub(super) fn issue_leaf(&self, node: &NodeId, provider: &CryptoProvider) -> Result<CertifiedKey, TlsError> {
-        let names =
-            vec![ANY_NODE.to_owned(), self.name_hasher.hash(&local_name(node)), self.key_name.to_str().into_owned()];
+    pub(super) fn issue_leaf(
+        &self,
+        node: &NodeId,
+        provider: &CryptoProvider,
+    ) -> Result<CertifiedKey, TlsError> {
+        let names = vec![
+            ANY_NODE.to_owned(),
+            self.name_hasher.hash(&local_name(node)),
+            self.key_name.to_str().into_owned(),
+        ];
         let mut leaf = CertificateParams::new(names).map_err(TlsError::setup)?;
-        leaf.distinguished_name.push(DnType::CommonName, "starling node");
+        leaf.distinguished_name
+            .push(DnType::CommonName, "starling node");
         leaf.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        leaf.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        leaf.extended_key_usages = vec![
+            ExtendedKeyUsagePurpose::ServerAuth,
+            ExtendedKeyUsagePurpose::ClientAuth,
+        ];
         leaf.use_authority_key_identifier_extension = true;
         let leaf_key = KeyPair::generate_for(&rcgen::PKCS_ED25519).map_err(TlsError::setup)?;
-        let leaf = leaf.signed_by(&leaf_key, &self.issuer).map_err(TlsError::setup)?;
+        let leaf = leaf
+            .signed_by(&leaf_key, &self.issuer)
+            .map_err(TlsError::setup)?;
         let chain: Vec<CertificateDer<'static>> = vec![leaf.der().clone()];
         let key: PrivateKeyDer<'static> = PrivatePkcs8KeyDer::from(leaf_key.serialize_der()).into();
         CertifiedKey::from_der(chain, key, provider).map_err(TlsError::setup)
@@ -107,7 +123,9 @@ impl CertificateAuthority {
 
 /// An Ed25519 seed as a PKCS#8 version 1 document (RFC 8410, section 7).
 fn pkcs8(seed: &[u8; 32]) -> Vec<u8> {
-    const PREFIX: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
+    const PREFIX: [u8; 16] = [
+        0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20,
+    ];
     [PREFIX.as_slice(), seed].concat()
 }
 
@@ -125,13 +143,24 @@ mod tests {
         let other = ClusterKey::from_bytes([2; 32]);
         let provider = rustls::crypto::aws_lc_rs::default_provider();
         let node = NodeId::new("worker-with-a-name").unwrap();
-        let leaf = CertificateAuthority::from_key(&key).unwrap().issue_leaf(&node, &provider).unwrap();
+        let leaf = CertificateAuthority::from_key(&key)
+            .unwrap()
+            .issue_leaf(&node, &provider)
+            .unwrap();
         let bytes = leaf.cert[0].as_ref();
         let contains = |needle: &[u8]| bytes.windows(needle.len()).any(|window| window == needle);
         assert!(contains(b"starling node") && contains(ANY_NODE.as_bytes()));
         assert!(!contains(b"worker"));
-        assert!(!contains(local_name(&node).split('.').next().unwrap().as_bytes()), "unkeyed name hash leaked");
-        let hashed_name = |key: &ClusterKey| CertificateAuthority::from_key(key).unwrap().name_hasher.hash(&local_name(&node));
+        assert!(
+            !contains(local_name(&node).split('.').next().unwrap().as_bytes()),
+            "unkeyed name hash leaked"
+        );
+        let hashed_name = |key: &ClusterKey| {
+            CertificateAuthority::from_key(key)
+                .unwrap()
+                .name_hasher
+                .hash(&local_name(&node))
+        };
         assert!(contains(hashed_name(&key).as_bytes()) && hashed_name(&key) != hashed_name(&other));
     }
 }

@@ -43,10 +43,18 @@ mod tests {
 
     #[tokio::test]
     async fn connects_to_listener_and_fails_on_closed_port() {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("binds");
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
+            .await
+            .expect("binds");
         let address = listener.local_addr().expect("address");
         assert!(connect_hedged(address).await.is_ok());
         drop(listener);
-        assert_eq!(connect_hedged(address).await.expect_err("port is closed").kind(), io::ErrorKind::ConnectionRefused);
+        assert_eq!(
+            connect_hedged(address)
+                .await
+                .expect_err("port is closed")
+                .kind(),
+            io::ErrorKind::ConnectionRefused
+        );
     }
 }

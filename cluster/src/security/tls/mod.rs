@@ -12,49 +12,35 @@
 //! Ring changes affect only new handshakes. The owner of a connection must close it when
 //! [`ClusterTls::wait_for_revocation`] resolves. No process-wide crypto provider is installed.
 
-pub(crate) mod verifier;
 pub(crate) mod buffered_socket;
+pub(crate) mod certificates;
 pub(crate) mod hedged_connect;
 pub(crate) mod revocable_stream;
-pub(crate) mod certificates;
+pub(crate) mod verifier;
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use rustls::AlertDescription;
-use rustls::ClientConfig;
-use rustls::ServerConfig;
+use certificates::{ANY_NODE, CertificateAuthority, local_name};
+use hedged_connect::connect_hedged;
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::ServerName;
+use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::ServerSessionMemoryCache;
 use rustls::version::TLS13;
-use socket2::SockRef;
-use socket2::TcpKeepalive;
+use rustls::{AlertDescription, ClientConfig, ServerConfig};
+use socket2::{SockRef, TcpKeepalive};
 use starling_ids::NodeId;
 use thiserror::Error;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use tokio_rustls::TlsAcceptor;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::TlsStream;
+use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
+use verifier::{CertResolver, RingVerifier};
 
-use super::KeyId;
-use super::KeyRing;
-use super::LiveKeyRing;
-use super::BufferedSocket;
-use certificates::ANY_NODE;
-use certificates::CertificateAuthority;
-use certificates::local_name;
-use hedged_connect::connect_hedged;
-use verifier::CertResolver;
-use verifier::RingVerifier;
+use super::{BufferedSocket, KeyId, KeyRing, LiveKeyRing};
 use crate::limits;
 
 /// An encrypted connection between two processes of the cluster.
@@ -146,7 +132,12 @@ impl ClusterTls {
         let keys = keys.into();
         let configs = TlsConfigs::build(keys.ring(), node)?;
         let configs = ArcSwap::from_pointee(configs);
-        Ok(Self(Arc::new(Shared { node: node.clone(), keys, configs, rebuild_lock: Mutex::new(()) })))
+        Ok(Self(Arc::new(Shared {
+            node: node.clone(),
+            keys,
+            configs,
+            rebuild_lock: Mutex::new(()),
+        })))
     }
 
     /// Returns the cached configurations, rebuilding them if the ring changed.
@@ -156,7 +147,11 @@ impl ClusterTls {
         if Arc::ptr_eq(&cached.ring, &ring) {
             return Ok(cached);
         }
-        let _guard = self.0.rebuild_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self
+            .0
+            .rebuild_lock
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let cached = self.0.configs.load_full();
         let ring = self.0.keys.ring();
         if Arc::ptr_eq(&cached.ring, &ring) {
@@ -176,18 +171,26 @@ impl ClusterTls {
     /// Returns the key that authenticated the peer, or `None` if that key has been removed.
     #[must_use]
     pub fn peer_key_id(&self, connection: &Connection) -> Option<KeyId> {
-        self.configs().ok()?.verifier.issuer_key_id(peer_leaf(connection)?)
+        self.configs()
+            .ok()?
+            .verifier
+            .issuer_key_id(peer_leaf(connection)?)
     }
 
     /// Returns whether the peer's certificate was issued for `node`.
     #[must_use]
     pub fn is_node(&self, connection: &Connection, node: &NodeId) -> bool {
-        let (Some(leaf), Ok(configs)) = (peer_leaf(connection), self.configs()) else { return false };
+        let (Some(leaf), Ok(configs)) = (peer_leaf(connection), self.configs()) else {
+            return false;
+        };
         configs.verifier.is_node(leaf, &local_name(node))
     }
 
     /// Resolves once the peer's key is removed from the ring. Does not borrow the connection.
-    pub fn wait_for_revocation(&self, connection: &Connection) -> impl Future<Output = ()> + Send + 'static {
+    pub fn wait_for_revocation(
+        &self,
+        connection: &Connection,
+    ) -> impl Future<Output = ()> + Send + 'static {
         let key = self.peer_key_id(connection);
         let keys = self.0.keys.clone();
         async move {
@@ -216,7 +219,9 @@ impl ClusterTls {
         let configs = self.configs()?;
         let connector = TlsConnector::from(configs.clients[alpn as usize].clone());
         let handshake = Box::pin(connector.connect(name, BufferedSocket::new(stream)));
-        let stream = with_handshake_timeout(handshake).await.map_err(|error| configs.classify_error(error))?;
+        let stream = with_handshake_timeout(handshake)
+            .await
+            .map_err(|error| configs.classify_error(error))?;
         // The handshake can succeed without a negotiated protocol.
         if stream.get_ref().1.alpn_protocol() != Some(alpn.name()) {
             return Err(TlsError::Protocol);
@@ -227,10 +232,15 @@ impl ClusterTls {
     /// Performs the server handshake on an accepted TCP connection.
     pub async fn accept(&self, stream: TcpStream) -> Result<(Connection, Alpn), TlsError> {
         configure_socket(&stream).map_err(TlsError::Handshake)?;
-        let handshake = Box::pin(TlsAcceptor::from(self.configs()?.server.clone()).accept(BufferedSocket::new(stream)));
+        let handshake = Box::pin(
+            TlsAcceptor::from(self.configs()?.server.clone()).accept(BufferedSocket::new(stream)),
+        );
         let stream = with_handshake_timeout(handshake).await?;
         let negotiated = stream.get_ref().1.alpn_protocol();
-        let alpn = Alpn::ALL.into_iter().find(|alpn| Some(alpn.name()) == negotiated).ok_or(TlsError::Protocol)?;
+        let alpn = Alpn::ALL
+            .into_iter()
+            .find(|alpn| Some(alpn.name()) == negotiated)
+            .ok_or(TlsError::Protocol)?;
         Ok((stream.into(), alpn))
     }
 }
@@ -239,12 +249,21 @@ impl TlsConfigs {
     /// Starts with empty session caches, so that no session resumes across a ring change.
     fn build(ring: Arc<KeyRing>, node: &NodeId) -> Result<Self, TlsError> {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let authorities = ring.keys().iter().map(CertificateAuthority::from_key).collect::<Result<Vec<_>, _>>()?;
+        let authorities = ring
+            .keys()
+            .iter()
+            .map(CertificateAuthority::from_key)
+            .collect::<Result<Vec<_>, _>>()?;
         let verifier = Arc::new(RingVerifier::new(&authorities, &provider)?);
         let leaf = |authority: &CertificateAuthority| {
-            Ok::<_, TlsError>((authority.subject.clone(), Arc::new(authority.issue_leaf(node, &provider)?)))
+            Ok::<_, TlsError>((
+                authority.subject.clone(),
+                Arc::new(authority.issue_leaf(node, &provider)?),
+            ))
         };
-        let resolver = Arc::new(CertResolver(authorities.iter().map(leaf).collect::<Result<_, _>>()?));
+        let resolver = Arc::new(CertResolver(
+            authorities.iter().map(leaf).collect::<Result<_, _>>()?,
+        ));
         let client = |alpn| client_config(&provider, &verifier, &resolver, alpn).map(Arc::new);
         let clients = [client(Alpn::Link)?, client(Alpn::Session)?];
         let mut server = ServerConfig::builder_with_provider(provider)
@@ -255,13 +274,22 @@ impl TlsConfigs {
         server.alpn_protocols = Alpn::ALL.map(|alpn| alpn.name().to_vec()).to_vec();
         server.send_tls13_tickets = 2;
         server.session_storage = ServerSessionMemoryCache::new(SESSION_CACHE_SIZE);
-        Ok(Self { ring, verifier, clients, server: Arc::new(server) })
+        Ok(Self {
+            ring,
+            verifier,
+            clients,
+            server: Arc::new(server),
+        })
     }
 
     /// A peer signals that there is no shared key with an `AccessDenied` alert.
     fn classify_error(&self, error: TlsError) -> TlsError {
-        let TlsError::Handshake(io) = &error else { return error };
-        let tls = io.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
+        let TlsError::Handshake(io) = &error else {
+            return error;
+        };
+        let tls = io
+            .get_ref()
+            .and_then(|inner| inner.downcast_ref::<rustls::Error>());
         match tls {
             Some(rustls::Error::AlertReceived(AlertDescription::AccessDenied)) => {
                 TlsError::NoSharedKey(self.ring.to_string())
@@ -294,10 +322,15 @@ fn peer_leaf(connection: &Connection) -> Option<&CertificateDer<'static>> {
     connection.get_ref().1.peer_certificates()?.first()
 }
 
-async fn with_handshake_timeout<T>(handshake: impl Future<Output = io::Result<T>>) -> Result<T, TlsError> {
+async fn with_handshake_timeout<T>(
+    handshake: impl Future<Output = io::Result<T>>,
+) -> Result<T, TlsError> {
     match timeout(limits::HANDSHAKE_TIMEOUT, handshake).await {
         Ok(result) => result.map_err(TlsError::Handshake),
-        Err(_) => Err(TlsError::Timeout("TLS handshake", limits::HANDSHAKE_TIMEOUT)),
+        Err(_) => Err(TlsError::Timeout(
+            "TLS handshake",
+            limits::HANDSHAKE_TIMEOUT,
+        )),
     }
 }
 
@@ -305,7 +338,9 @@ async fn with_handshake_timeout<T>(handshake: impl Future<Output = io::Result<T>
 fn configure_socket(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = SockRef::from(stream);
-    let keepalive = TcpKeepalive::new().with_time(Duration::from_secs(10)).with_interval(Duration::from_secs(5));
+    let keepalive = TcpKeepalive::new()
+        .with_time(Duration::from_secs(10))
+        .with_interval(Duration::from_secs(5));
     socket.set_tcp_keepalive(&keepalive)?;
     #[cfg(target_os = "linux")]
     socket.set_tcp_user_timeout(Some(limits::TCP_USER_TIMEOUT))?;

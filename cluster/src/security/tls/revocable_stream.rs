@@ -7,21 +7,15 @@
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
-use std::task::Context;
-use std::task::Poll;
-use std::task::ready;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use tokio::io::AsyncRead;
-use tokio::io::AsyncWrite;
-use tokio::io::ReadBuf;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::security::Connection;
-use crate::security::ClusterTls;
+use crate::security::{ClusterTls, Connection};
 
 /// Upper bound on the expected gap between in-flight responses.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -46,7 +40,12 @@ impl ClusterTls {
 }
 
 impl<S> RevocableStream<S> {
-    fn new(stream: S, revoked: impl Future<Output = ()> + Send + 'static, idle_interval: Duration, max_checks: u32) -> Self {
+    fn new(
+        stream: S,
+        revoked: impl Future<Output = ()> + Send + 'static,
+        idle_interval: Duration,
+        max_checks: u32,
+    ) -> Self {
         let active = Arc::new(AtomicBool::new(false));
         let activity = active.clone();
         let closed = async move {
@@ -59,12 +58,20 @@ impl<S> RevocableStream<S> {
                 }
             }
         };
-        Self { stream, active, closed: Some(closed.boxed()) }
+        Self {
+            stream,
+            active,
+            closed: Some(closed.boxed()),
+        }
     }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for RevocableStream<S> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         match &mut self.closed {
             Some(closed) => {
                 if closed.poll_unpin(cx).is_ready() {
@@ -81,7 +88,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for RevocableStream<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for RevocableStream<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.active.store(true, Ordering::Relaxed);
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
@@ -97,8 +108,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for RevocableStream<S> {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::AsyncReadExt;
-    use tokio::io::AsyncWriteExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
 
@@ -108,7 +118,12 @@ mod tests {
             let (mut writer, reader) = tokio::io::duplex(64);
             let (revoke, revoked) = tokio::sync::oneshot::channel::<()>();
             let revoked = async move { assert!(revoked.await.is_ok()) };
-            let mut reader = RevocableStream::new(reader, revoked, Duration::from_millis(idle_interval), max_checks);
+            let mut reader = RevocableStream::new(
+                reader,
+                revoked,
+                Duration::from_millis(idle_interval),
+                max_checks,
+            );
             let mut bytes = [0; 6];
             for _ in 0..50 {
                 writer.write_all(b"before").await.unwrap();
@@ -128,8 +143,17 @@ mod tests {
                     () = read => {}
                 }
             };
-            assert!(tokio::time::timeout(Duration::from_secs(20), ended).await.is_ok(), "keep_writing: {keep_writing}");
-            assert_eq!(reader.read(&mut bytes).await.unwrap(), 0, "EOF is permanent");
+            assert!(
+                tokio::time::timeout(Duration::from_secs(20), ended)
+                    .await
+                    .is_ok(),
+                "keep_writing: {keep_writing}"
+            );
+            assert_eq!(
+                reader.read(&mut bytes).await.unwrap(),
+                0,
+                "EOF is permanent"
+            );
         }
     }
 }

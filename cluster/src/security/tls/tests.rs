@@ -1,7 +1,6 @@
 //! TLS handshake tests with identical, overlapping and disjoint key rings.
 
-use tokio::io::AsyncReadExt;
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use super::*;
@@ -15,21 +14,33 @@ async fn handshake(
     server: &ClusterTls,
     client: &ClusterTls,
     expected: Option<&NodeId>,
-) -> (Result<(Connection, Alpn), TlsError>, Result<Connection, TlsError>) {
+) -> (
+    Result<(Connection, Alpn), TlsError>,
+    Result<Connection, TlsError>,
+) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let accept = async { server.accept(listener.accept().await.unwrap().0).await };
     let connect = async {
-        let mut connection = client.connect(address, expected, Alpn::Session, Duration::from_secs(5)).await?;
+        let mut connection = client
+            .connect(address, expected, Alpn::Session, Duration::from_secs(5))
+            .await?;
         // In TLS 1.3, a client only learns of its rejection on the first read.
-        connection.write_all(b"x").await.map_err(TlsError::Handshake)?;
+        connection
+            .write_all(b"x")
+            .await
+            .map_err(TlsError::Handshake)?;
         connection.read_u8().await.map_err(TlsError::Handshake)?;
         Ok(connection)
     };
     let accept = async {
         let mut accepted = accept.await?;
         accepted.0.read_u8().await.map_err(TlsError::Handshake)?;
-        accepted.0.write_all(b"y").await.map_err(TlsError::Handshake)?;
+        accepted
+            .0
+            .write_all(b"y")
+            .await
+            .map_err(TlsError::Handshake)?;
         Ok(accepted)
     };
     tokio::join!(accept, connect)
@@ -82,18 +93,33 @@ async fn handshake_requires_overlapping_rings() {
         (&promoted, &only_new, [&new, &new]),
         (&KeyRing::from(&new), &promoted, [&new, &new]),
     ] {
-        for (server, client, keys) in [(one, other, expected_keys), (other, one, [expected_keys[1], expected_keys[0]])] {
+        for (server, client, keys) in [
+            (one, other, expected_keys),
+            (other, one, [expected_keys[1], expected_keys[0]]),
+        ] {
             let server = ClusterTls::new(server, &a).unwrap();
             let client = ClusterTls::new(client, &b).unwrap();
             let (accepted, connected) = handshake(&server, &client, Some(&a)).await;
             let accepted = accepted.unwrap().0;
             let connected = connected.unwrap();
-            assert_eq!(client.peer_key_id(&connected), Some(keys[0].id()), "key presented by the server");
-            assert_eq!(server.peer_key_id(&accepted), Some(keys[1].id()), "key presented by the client");
+            assert_eq!(
+                client.peer_key_id(&connected),
+                Some(keys[0].id()),
+                "key presented by the server"
+            );
+            assert_eq!(
+                server.peer_key_id(&accepted),
+                Some(keys[1].id()),
+                "key presented by the client"
+            );
             assert!(server.is_node(&accepted, &b) && client.is_node(&connected, &a));
         }
     }
-    for (server, client) in [(&only_new, &only_old), (&only_old, &only_new), (&promoted, &KeyRing::from(outsider))] {
+    for (server, client) in [
+        (&only_new, &only_old),
+        (&only_old, &only_new),
+        (&promoted, &KeyRing::from(outsider)),
+    ] {
         let server = ClusterTls::new(server, &a).unwrap();
         let client = ClusterTls::new(client, &b).unwrap();
         let (accepted, connected) = handshake(&server, &client, None).await;
@@ -154,10 +180,22 @@ async fn client_hello_does_not_leak_node_names() {
     };
     let (outcome, hello) = tokio::join!(dial, read);
     assert!(outcome.is_err());
-    let contains = |needle: &str| hello.windows(needle.len()).any(|window| window == needle.as_bytes());
-    assert!(contains("starling-link/1") && contains(&key.id().to_string()), "ALPN and key ID are sent in plaintext");
+    let contains = |needle: &str| {
+        hello
+            .windows(needle.len())
+            .any(|window| window == needle.as_bytes())
+    };
+    assert!(
+        contains("starling-link/1") && contains(&key.id().to_string()),
+        "ALPN and key ID are sent in plaintext"
+    );
     let hashed = local_name(&target);
-    for name in ["dialer", "dialled", hashed.split('.').next().unwrap(), ANY_NODE] {
+    for name in [
+        "dialer",
+        "dialled",
+        hashed.split('.').next().unwrap(),
+        ANY_NODE,
+    ] {
         assert!(!contains(name), "{name}");
     }
 }
@@ -177,12 +215,21 @@ async fn resumed_session_preserves_peer_identities() {
         let (accepted, connected) = handshake(&server, &client, Some(&a)).await;
         let accepted = accepted.unwrap().0;
         let connected = connected.unwrap();
-        assert_eq!((is_resumed(&accepted), is_resumed(&connected)), (round > 0, round > 0), "{round}");
+        assert_eq!(
+            (is_resumed(&accepted), is_resumed(&connected)),
+            (round > 0, round > 0),
+            "{round}"
+        );
         assert!(server.is_node(&accepted, &b) && !server.is_node(&accepted, &a));
         assert!(client.is_node(&connected, &a) && !client.is_node(&connected, &b));
     }
     // A session cannot be resumed under a different node name.
-    assert!(handshake(&server, &client, Some(&name("c"))).await.1.is_err());
+    assert!(
+        handshake(&server, &client, Some(&name("c")))
+            .await
+            .1
+            .is_err()
+    );
     // A restarted client has no session to resume.
     let other = ClusterTls::new(&key, &b).unwrap();
     let (accepted, _) = handshake(&server, &other, Some(&a)).await;
@@ -196,11 +243,16 @@ async fn sessions_do_not_resume_across_config_rebuild() {
     let a = name("a");
     let b = name("b");
     let client = ClusterTls::new(&old, &b).unwrap();
-    handshake(&ClusterTls::new(&old, &a).unwrap(), &client, Some(&a)).await.1.unwrap();
+    handshake(&ClusterTls::new(&old, &a).unwrap(), &client, Some(&a))
+        .await
+        .1
+        .unwrap();
     // A new server with the same name and key requires a full handshake.
-    let (accepted, connected) = handshake(&ClusterTls::new(&old, &a).unwrap(), &client, Some(&a)).await;
+    let (accepted, connected) =
+        handshake(&ClusterTls::new(&old, &a).unwrap(), &client, Some(&a)).await;
     assert!(!is_resumed(&accepted.unwrap().0) && !is_resumed(&connected.unwrap()));
     // A session established under a removed key grants no access.
-    let (accepted, connected) = handshake(&ClusterTls::new(&new, &a).unwrap(), &client, Some(&a)).await;
+    let (accepted, connected) =
+        handshake(&ClusterTls::new(&new, &a).unwrap(), &client, Some(&a)).await;
     assert!(accepted.is_err() && connected.is_err());
 }

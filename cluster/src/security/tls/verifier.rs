@@ -6,36 +6,17 @@
 
 use std::sync::Arc;
 
-use rustls::CertificateError;
-use rustls::DigitallySignedStruct;
-use rustls::DistinguishedName;
-use rustls::Error;
-use rustls::SignatureScheme;
-use rustls::client::ResolvesClientCert;
-use rustls::client::WebPkiServerVerifier;
-use rustls::client::danger::HandshakeSignatureValid;
-use rustls::client::danger::ServerCertVerified;
-use rustls::client::danger::ServerCertVerifier;
-use rustls::client::verify_server_name;
-use rustls::crypto::CryptoProvider;
-use rustls::crypto::verify_tls12_signature;
-use rustls::crypto::verify_tls13_signature;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::ServerName;
-use rustls::pki_types::UnixTime;
-use rustls::server::ClientHello;
-use rustls::server::ParsedCertificate;
-use rustls::server::ResolvesServerCert;
-use rustls::server::WebPkiClientVerifier;
-use rustls::server::danger::ClientCertVerified;
-use rustls::server::danger::ClientCertVerifier;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{ResolvesClientCert, WebPkiServerVerifier, verify_server_name};
+use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
+use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 
-use crate::security::KeyId;
-use crate::security::TlsError;
-use super::certificates::ANY_NODE;
-use super::certificates::CertificateAuthority;
-use super::certificates::NodeNameHasher;
+use super::certificates::{ANY_NODE, CertificateAuthority, NodeNameHasher};
+use crate::security::{KeyId, TlsError};
 
 /// Accepts certificates issued under any key in the ring.
 pub(super) struct RingVerifier {
@@ -54,16 +35,24 @@ struct KeyVerifier {
 
 impl std::fmt::Debug for RingVerifier {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_list().entries(self.keys.iter().map(|key| key.id.to_string())).finish()
+        f.debug_list()
+            .entries(self.keys.iter().map(|key| key.id.to_string()))
+            .finish()
     }
 }
 
 impl RingVerifier {
-    pub(super) fn new(authorities: &[CertificateAuthority], provider: &Arc<CryptoProvider>) -> Result<Self, TlsError> {
+    pub(super) fn new(
+        authorities: &[CertificateAuthority],
+        provider: &Arc<CryptoProvider>,
+    ) -> Result<Self, TlsError> {
         let build_verifier = |authority: &CertificateAuthority| {
             let roots = Arc::new(authority.roots.clone());
-            let server_verifier = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
-            let client_verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone()).build();
+            let server_verifier =
+                WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone())
+                    .build();
+            let client_verifier =
+                WebPkiClientVerifier::builder_with_provider(roots, provider.clone()).build();
             Ok(KeyVerifier {
                 id: authority.id,
                 key_name: authority.key_name.clone(),
@@ -73,8 +62,14 @@ impl RingVerifier {
             })
         };
         Ok(Self {
-            keys: authorities.iter().map(build_verifier).collect::<Result<_, TlsError>>()?,
-            subjects: authorities.iter().map(|authority| authority.subject.clone()).collect(),
+            keys: authorities
+                .iter()
+                .map(build_verifier)
+                .collect::<Result<_, TlsError>>()?,
+            subjects: authorities
+                .iter()
+                .map(|authority| authority.subject.clone())
+                .collect(),
             provider: provider.clone(),
         })
     }
@@ -86,19 +81,23 @@ impl RingVerifier {
 
     /// Returns whether `leaf`, which must already be verified, was issued for `local_name`.
     pub(super) fn is_node(&self, leaf: &CertificateDer<'_>, local_name: &str) -> bool {
-        self.find_verifier(leaf).is_some_and(|verifier| verifier.is_node(leaf, local_name).is_ok())
+        self.find_verifier(leaf)
+            .is_some_and(|verifier| verifier.is_node(leaf, local_name).is_ok())
     }
 
     fn find_verifier(&self, leaf: &CertificateDer<'_>) -> Option<&KeyVerifier> {
         let leaf = ParsedCertificate::try_from(leaf).ok()?;
-        self.keys.iter().find(|verifier| verify_server_name(&leaf, &verifier.key_name).is_ok())
+        self.keys
+            .iter()
+            .find(|verifier| verify_server_name(&leaf, &verifier.key_name).is_ok())
     }
 }
 
 impl KeyVerifier {
     fn is_node(&self, leaf: &CertificateDer<'_>, local_name: &str) -> Result<(), Error> {
         let name = ServerName::try_from(self.name_hasher.hash(local_name));
-        let name = name.map_err(|_| Error::InvalidCertificate(CertificateError::NotValidForName))?;
+        let name =
+            name.map_err(|_| Error::InvalidCertificate(CertificateError::NotValidForName))?;
         verify_server_name(&ParsedCertificate::try_from(leaf)?, &name)
     }
 }
@@ -115,9 +114,19 @@ impl ServerCertVerifier for RingVerifier {
         let mut last_error = Error::InvalidCertificate(CertificateError::UnknownIssuer);
         for verifier in &self.keys {
             // Verifying `key_name` ensures that the leaf names the key that issued it.
-            match verifier.server_verifier.verify_server_cert(leaf, intermediates, &verifier.key_name, ocsp, now) {
+            match verifier.server_verifier.verify_server_cert(
+                leaf,
+                intermediates,
+                &verifier.key_name,
+                ocsp,
+                now,
+            ) {
                 Ok(verified) if server_name.to_str() == ANY_NODE => return Ok(verified),
-                Ok(verified) => return verifier.is_node(leaf, &server_name.to_str()).map(|()| verified),
+                Ok(verified) => {
+                    return verifier
+                        .is_node(leaf, &server_name.to_str())
+                        .map(|()| verified);
+                }
                 Err(error) => last_error = error,
             }
         }
@@ -130,7 +139,12 @@ impl ServerCertVerifier for RingVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, cert, dss, &self.provider.signature_verification_algorithms)
+        verify_tls12_signature(
+            message,
+            cert,
+            dss,
+            &self.provider.signature_verification_algorithms,
+        )
     }
 
     fn verify_tls13_signature(
@@ -139,11 +153,18 @@ impl ServerCertVerifier for RingVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, cert, dss, &self.provider.signature_verification_algorithms)
+        verify_tls13_signature(
+            message,
+            cert,
+            dss,
+            &self.provider.signature_verification_algorithms,
+        )
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
+        self.provider
+            .signature_verification_algorithms
+            .supported_schemes()
     }
 
     fn root_hint_subjects(&self) -> Option<&[DistinguishedName]> {
@@ -164,10 +185,16 @@ impl ClientCertVerifier for RingVerifier {
     ) -> Result<ClientCertVerified, Error> {
         let mut last_error = Error::InvalidCertificate(CertificateError::UnknownIssuer);
         for verifier in &self.keys {
-            match verifier.client_verifier.verify_client_cert(leaf, intermediates, now) {
+            match verifier
+                .client_verifier
+                .verify_client_cert(leaf, intermediates, now)
+            {
                 Ok(verified) => {
-                    return verify_server_name(&ParsedCertificate::try_from(leaf)?, &verifier.key_name)
-                        .map(|()| verified);
+                    return verify_server_name(
+                        &ParsedCertificate::try_from(leaf)?,
+                        &verifier.key_name,
+                    )
+                    .map(|()| verified);
                 }
                 Err(error) => last_error = error,
             }
@@ -181,7 +208,12 @@ impl ClientCertVerifier for RingVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, cert, dss, &self.provider.signature_verification_algorithms)
+        verify_tls12_signature(
+            message,
+            cert,
+            dss,
+            &self.provider.signature_verification_algorithms,
+        )
     }
 
     fn verify_tls13_signature(
@@ -190,11 +222,18 @@ impl ClientCertVerifier for RingVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, cert, dss, &self.provider.signature_verification_algorithms)
+        verify_tls13_signature(
+            message,
+            cert,
+            dss,
+            &self.provider.signature_verification_algorithms,
+        )
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
+        self.provider
+            .signature_verification_algorithms
+            .supported_schemes()
     }
 }
 
@@ -209,7 +248,10 @@ impl std::fmt::Debug for CertResolver {
 
 impl CertResolver {
     fn first_accepted(&self, accepts: impl Fn(&[u8]) -> bool) -> Option<Arc<CertifiedKey>> {
-        self.0.iter().find(|(subject, _)| accepts(subject.as_ref())).map(|(_, leaf)| leaf.clone())
+        self.0
+            .iter()
+            .find(|(subject, _)| accepts(subject.as_ref()))
+            .map(|(_, leaf)| leaf.clone())
     }
 }
 
@@ -221,7 +263,11 @@ impl ResolvesServerCert for CertResolver {
 }
 
 impl ResolvesClientCert for CertResolver {
-    fn resolve(&self, accepted: &[&[u8]], _schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+    fn resolve(
+        &self,
+        accepted: &[&[u8]],
+        _schemes: &[SignatureScheme],
+    ) -> Option<Arc<CertifiedKey>> {
         self.first_accepted(|subject| accepted.contains(&subject))
     }
 

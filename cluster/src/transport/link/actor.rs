@@ -7,23 +7,18 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use metrics::Gauge;
-use ractor::Actor;
-use ractor::ActorProcessingErr;
-use ractor::ActorRef;
+use ractor::{Actor, ActorProcessingErr, ActorRef};
 use starling_metrics::Metric;
 use tokio::task::JoinSet;
 
 use super::io;
+use super::mux::{LinkExit, Mux};
 use super::pool::LinkPoolMsg;
-use super::mux::LinkExit;
-use super::mux::Mux;
 use super::timeouts::LinkTimeouts;
-use crate::security::Connection;
-use crate::supervision::FailureSignal;
-use crate::supervision::Handle;
-use crate::transport::wire::CloseReason;
-use crate::transport::wire::Decoder;
 use crate::limits;
+use crate::security::Connection;
+use crate::supervision::{FailureSignal, Handle};
+use crate::transport::wire::{CloseReason, Decoder};
 
 pub(crate) enum LinkMsg {
     TaskExited(LinkExit),
@@ -55,7 +50,10 @@ async fn close_on_key_removal(mux: Arc<Mux>, key_removed: BoxFuture<'static, ()>
     tracing::debug!(peer = %mux.peer, "the link's key was removed");
     mux.close(CloseReason::Duplicate);
     tokio::time::sleep(limits::KEY_REMOVED_GRACE).await;
-    LinkExit { reason: "the peer's key was removed from the cluster".into(), graceful: false }
+    LinkExit {
+        reason: "the peer's key was removed from the cluster".into(),
+        graceful: false,
+    }
 }
 
 /// Fails all streams and notifies the pool on every exit path.
@@ -68,11 +66,20 @@ struct LinkGuard {
 
 impl Drop for LinkGuard {
     fn drop(&mut self) {
-        let aborted = || LinkExit { reason: "link actor stopped".into(), graceful: false };
-        let exit = self.exit.take().or_else(|| self.mux.exit_status()).unwrap_or_else(aborted);
+        let aborted = || LinkExit {
+            reason: "link actor stopped".into(),
+            graceful: false,
+        };
+        let exit = self
+            .exit
+            .take()
+            .or_else(|| self.mux.exit_status())
+            .unwrap_or_else(aborted);
         self.mux.terminate(&exit);
         self.open_gauge.decrement(1.0);
-        self.pool.cast(LinkPoolMsg::Closed(self.mux.clone(), exit)).ok();
+        self.pool
+            .cast(LinkPoolMsg::Closed(self.mux.clone(), exit))
+            .ok();
     }
 }
 
@@ -81,12 +88,27 @@ impl Actor for Link {
     type State = State;
     type Arguments = Option<LinkArgs>;
 
-    async fn pre_start(&self, myself: ActorRef<LinkMsg>, args: Option<LinkArgs>) -> Result<State, ActorProcessingErr> {
-        let LinkArgs { mux, connection, decoder, timeouts, key_removed, pool } =
-            args.ok_or("link actor cannot be restarted")?;
+    async fn pre_start(
+        &self,
+        myself: ActorRef<LinkMsg>,
+        args: Option<LinkArgs>,
+    ) -> Result<State, ActorProcessingErr> {
+        let LinkArgs {
+            mux,
+            connection,
+            decoder,
+            timeouts,
+            key_removed,
+            pool,
+        } = args.ok_or("link actor cannot be restarted")?;
         let open_gauge = metrics::gauge!(Metric::LinksOpen.name());
         open_gauge.increment(1.0);
-        let guard = LinkGuard { mux: mux.clone(), pool, exit: None, open_gauge };
+        let guard = LinkGuard {
+            mux: mux.clone(),
+            pool,
+            exit: None,
+            open_gauge,
+        };
         let (reader, writer) = tokio::io::split(connection);
         let signal = FailureSignal::new(&myself);
         let mut tasks = JoinSet::new();
@@ -126,12 +148,25 @@ impl Actor for Link {
     }
 
     /// Sends `Goodbye` on a supervised stop so that the peer does not treat the close as a crash.
-    async fn post_stop(&self, _myself: ActorRef<LinkMsg>, state: &mut State) -> Result<(), ActorProcessingErr> {
+    async fn post_stop(
+        &self,
+        _myself: ActorRef<LinkMsg>,
+        state: &mut State,
+    ) -> Result<(), ActorProcessingErr> {
         if state.guard.exit.is_none() {
             state.guard.mux.close(CloseReason::Leaving);
             // The writer exits after `Goodbye`. The timeout covers a peer that is not reading.
-            let goodbye = async { while state.tasks.join_next().await.is_some_and(|task| task.is_err()) {} };
-            tokio::time::timeout(std::time::Duration::from_millis(500), goodbye).await.ok();
+            let goodbye = async {
+                while state
+                    .tasks
+                    .join_next()
+                    .await
+                    .is_some_and(|task| task.is_err())
+                {}
+            };
+            tokio::time::timeout(std::time::Duration::from_millis(500), goodbye)
+                .await
+                .ok();
         }
         Ok(())
     }

@@ -7,43 +7,23 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::BufMut;
-use bytes::Bytes;
-use bytes::BytesMut;
+use bytes::{BufMut, Bytes, BytesMut};
 use futures::future::BoxFuture;
-use starling_ids::EndpointName;
-use starling_ids::Incarnation;
-use starling_ids::NameError;
-use starling_ids::NodeId;
-use starling_ids::RequestId;
+use starling_ids::{EndpointName, Incarnation, NameError, NodeId, RequestId};
 use thiserror::Error;
 use tokio::task::JoinSet;
 
-use super::handshake::EstablishedLink;
-use super::handshake::client_handshake;
+use super::handshake::{EstablishedLink, client_handshake};
 use super::io;
-use super::mux::LinkExit;
-use super::mux::Mux;
-use super::mux::OpenError;
+use super::mux::{LinkExit, Mux, OpenError};
 use super::timeouts::LinkTimeouts;
 use crate::control::OpRegistry;
-use crate::security::Alpn;
-use crate::security::LiveKeyRing;
-use crate::security::ClusterTls;
-use crate::security::TlsError;
-use crate::supervision::TaskSpawner;
-use crate::transport::stream::Context;
-use crate::transport::stream::Endpoints;
-use crate::error::RpcError;
-use crate::error::RpcErrorKind;
-use crate::transport::stream::IncomingStream;
-use crate::transport::stream::OpenedStream;
-use crate::error::StreamError;
-use crate::transport::stream::StreamHandler;
-use crate::transport::wire::Hello;
-use crate::transport::wire::OpenHeader;
-use crate::transport::wire::PeerKind;
+use crate::error::{RpcError, RpcErrorKind, StreamError};
 use crate::limits;
+use crate::security::{Alpn, ClusterTls, LiveKeyRing, TlsError};
+use crate::supervision::TaskSpawner;
+use crate::transport::stream::{Context, Endpoints, IncomingStream, OpenedStream, StreamHandler};
+use crate::transport::wire::{Hello, OpenHeader, PeerKind};
 
 /// Endpoint that serves control operations on every node.
 pub const CONTROL_ENDPOINT: &str = "starling/node/control";
@@ -72,18 +52,43 @@ pub struct ControlClient {
 
 impl ControlClient {
     /// Connects to the node at `address`, which must accept one of `keys`.
-    pub async fn connect(address: SocketAddr, keys: impl Into<LiveKeyRing>) -> Result<Self, ClientError> {
+    pub async fn connect(
+        address: SocketAddr,
+        keys: impl Into<LiveKeyRing>,
+    ) -> Result<Self, ClientError> {
         let name = NodeId::new("client")?;
         let tls = ClusterTls::new(keys, &name)?;
-        let connection = tls.connect(address, None, Alpn::Link, limits::DIAL_TIMEOUT).await?;
-        let hello = Hello::new(PeerKind::Client, name, Incarnation(0), "starling client".to_owned());
-        let established = client_handshake(connection, &hello).await.map_err(|error| ClientError::Handshake(error.to_string()))?;
-        Ok(Self::from_connection(established, EndpointName::new(CONTROL_ENDPOINT)?))
+        let connection = tls
+            .connect(address, None, Alpn::Link, limits::DIAL_TIMEOUT)
+            .await?;
+        let hello = Hello::new(
+            PeerKind::Client,
+            name,
+            Incarnation(0),
+            "starling client".to_owned(),
+        );
+        let established = client_handshake(connection, &hello)
+            .await
+            .map_err(|error| ClientError::Handshake(error.to_string()))?;
+        Ok(Self::from_connection(
+            established,
+            EndpointName::new(CONTROL_ENDPOINT)?,
+        ))
     }
 
     fn from_connection(established: EstablishedLink, control: EndpointName) -> Self {
-        let EstablishedLink { connection, decoder, peer, is_dialer } = established;
-        let mux = Mux::new(&peer, is_dialer, Endpoints::default(), TaskSpawner::closed(0));
+        let EstablishedLink {
+            connection,
+            decoder,
+            peer,
+            is_dialer,
+        } = established;
+        let mux = Mux::new(
+            &peer,
+            is_dialer,
+            Endpoints::default(),
+            TaskSpawner::closed(0),
+        );
         let (reader, writer) = tokio::io::split(connection);
         let mut tasks = JoinSet::new();
         let exit_handler = |mux: Arc<Mux>| move |exit: LinkExit| mux.terminate(&exit);
@@ -94,11 +99,18 @@ impl ControlClient {
         let writing = io::write_loop(mux.clone(), writer);
         tasks.spawn(async move { on_exit(writing.await) });
         // Disable the idle timeout: the link stays open until the client is dropped.
-        let timeouts = LinkTimeouts { idle_timeout: Duration::from_secs(u64::from(u32::MAX)), ..LinkTimeouts::default() };
+        let timeouts = LinkTimeouts {
+            idle_timeout: Duration::from_secs(u64::from(u32::MAX)),
+            ..LinkTimeouts::default()
+        };
         let on_exit = exit_handler(mux.clone());
         let keepalive = io::keepalive_loop(mux.clone(), timeouts);
         tasks.spawn(async move { on_exit(keepalive.await) });
-        Self { mux, control, _tasks: tasks }
+        Self {
+            mux,
+            control,
+            _tasks: tasks,
+        }
     }
 
     /// Returns the name of the connected node.
@@ -116,20 +128,43 @@ impl ControlClient {
     /// Calls a control operation and waits up to `timeout` for the response.
     pub async fn call(&self, op: &str, body: Bytes, timeout: Duration) -> Result<Bytes, RpcError> {
         let context = Context::new(RequestId(rand::random()), timeout);
-        match self.open(&self.control, context, encode_request(op, &body)?).await {
+        match self
+            .open(&self.control, context, encode_request(op, &body)?)
+            .await
+        {
             Ok(opened) => Ok(opened.reply),
             Err(StreamError::Rejected(error)) => Err(error),
-            Err(StreamError::Deadline) => Err(RpcError::new(RpcErrorKind::DeadlineExceeded, format!("{op} request timed out"))),
+            Err(StreamError::Deadline) => Err(RpcError::new(
+                RpcErrorKind::DeadlineExceeded,
+                format!("{op} request timed out"),
+            )),
             Err(error) => Err(RpcError::new(RpcErrorKind::Unavailable, error.to_string())),
         }
     }
 
     /// Opens a stream to an endpoint of the node.
-    pub async fn open(&self, endpoint: &EndpointName, context: Context, body: Bytes) -> Result<OpenedStream, StreamError> {
-        match self.mux.open(OpenHeader { endpoint: endpoint.clone(), context }, body).await {
+    pub async fn open(
+        &self,
+        endpoint: &EndpointName,
+        context: Context,
+        body: Bytes,
+    ) -> Result<OpenedStream, StreamError> {
+        match self
+            .mux
+            .open(
+                OpenHeader {
+                    endpoint: endpoint.clone(),
+                    context,
+                },
+                body,
+            )
+            .await
+        {
             Ok(opened) => Ok(opened),
             Err(OpenError::Stream(error)) => Err(error),
-            Err(OpenError::Closed) => Err(StreamError::Broken("the node closed the link".to_owned())),
+            Err(OpenError::Closed) => {
+                Err(StreamError::Broken("the node closed the link".to_owned()))
+            }
         }
     }
 }
@@ -137,7 +172,10 @@ impl ControlClient {
 /// Layout: `name length u8 | name | body`.
 fn encode_request(op: &str, body: &[u8]) -> Result<Bytes, RpcError> {
     let Ok(length) = u8::try_from(op.len()) else {
-        return Err(RpcError::new(RpcErrorKind::Invalid, "operation name exceeds 255 bytes"));
+        return Err(RpcError::new(
+            RpcErrorKind::Invalid,
+            "operation name exceeds 255 bytes",
+        ));
     };
     let mut encoded = BytesMut::with_capacity(1 + op.len() + body.len());
     encoded.put_u8(length);
@@ -162,7 +200,10 @@ impl StreamHandler for ControlEndpoint {
         let ops = self.0.clone();
         Box::pin(async move {
             let Some((op, body)) = decode_request(&incoming.body) else {
-                incoming.acceptor.reject(RpcError::new(RpcErrorKind::Invalid, "not a control operation"));
+                incoming.acceptor.reject(RpcError::new(
+                    RpcErrorKind::Invalid,
+                    "not a control operation",
+                ));
                 return;
             };
             match ops.dispatch(incoming.peer, op, body).await {
@@ -184,7 +225,10 @@ mod tests {
     #[test]
     fn request_encoding_round_trips() {
         let encoded = encode_request("a/b", b"body").unwrap();
-        assert_eq!(decode_request(&encoded), Some(("a/b", Bytes::from_static(b"body"))));
+        assert_eq!(
+            decode_request(&encoded),
+            Some(("a/b", Bytes::from_static(b"body")))
+        );
         for bad in [&b""[..], &[5, b'a'], &[1, 0xff]] {
             assert_eq!(decode_request(&Bytes::copy_from_slice(bad)), None);
         }

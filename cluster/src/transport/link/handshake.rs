@@ -6,22 +6,14 @@
 use bytes::BytesMut;
 use starling_metrics::Metric;
 use thiserror::Error;
-use tokio::io::AsyncReadExt;
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use crate::security::Connection;
-use crate::security::ClusterTls;
-use crate::security::TlsError;
-use crate::transport::wire::CloseReason;
-use crate::transport::wire::Decoder;
-use crate::transport::wire::Frame;
-use crate::transport::wire::Hello;
-use crate::transport::wire::PeerKind;
-use crate::transport::wire::WireError;
-use crate::transport::wire::encode;
 use crate::limits;
-use crate::transport::wire::negotiate_version;
+use crate::security::{ClusterTls, Connection, TlsError};
+use crate::transport::wire::{
+    CloseReason, Decoder, Frame, Hello, PeerKind, WireError, encode, negotiate_version,
+};
 
 /// A connection that has completed the handshake.
 pub(crate) struct EstablishedLink {
@@ -53,32 +45,46 @@ pub(crate) enum HandshakeError {
 }
 
 /// Sends the local `Hello`, then reads and validates the peer's.
-pub(crate) async fn client_handshake(mut connection: Connection, local: &Hello) -> Result<EstablishedLink, HandshakeError> {
+pub(crate) async fn client_handshake(
+    mut connection: Connection,
+    local: &Hello,
+) -> Result<EstablishedLink, HandshakeError> {
     let exchange = async {
         let mut decoder = Decoder::default();
         write_frame(&mut connection, &Frame::Hello(Box::new(local.clone()))).await?;
         let peer = read_hello(&mut connection, &mut decoder).await?;
-        negotiate_version(local, &peer).map_err(|reason| HandshakeError::Rejected(CloseReason::Rejected(reason)))?;
+        negotiate_version(local, &peer)
+            .map_err(|reason| HandshakeError::Rejected(CloseReason::Rejected(reason)))?;
         Ok::<_, HandshakeError>((decoder, peer))
     };
-    let (decoder, peer) =
-        timeout(limits::HANDSHAKE_TIMEOUT, exchange).await.map_err(|_| HandshakeError::Timeout)??;
-    Ok(EstablishedLink { connection, decoder, peer, is_dialer: true })
+    let (decoder, peer) = timeout(limits::HANDSHAKE_TIMEOUT, exchange)
+        .await
+        .map_err(|_| HandshakeError::Timeout)??;
+    Ok(EstablishedLink {
+        connection,
+        decoder,
+        peer,
+        is_dialer: true,
+    })
 }
 
 /// Validates the peer's `Hello`, then replies. `admit` performs checks that need the service
 /// directory.
 pub(crate) async fn server_handshake(
     mut connection: Connection,
-    tls: &ClusterTls, local: &Hello,
+    tls: &ClusterTls,
+    local: &Hello,
     admit: impl Fn(&Hello) -> Result<(), CloseReason>,
 ) -> Result<EstablishedLink, HandshakeError> {
     let exchange = async {
         let mut decoder = Decoder::default();
         let peer = read_hello(&mut connection, &mut decoder).await?;
-        if let Err(reason) = validate_peer(tls, &connection, local, &peer).and_then(|()| admit(&peer)) {
+        if let Err(reason) =
+            validate_peer(tls, &connection, local, &peer).and_then(|()| admit(&peer))
+        {
             if matches!(reason, CloseReason::Stale { .. }) {
-                metrics::counter!(Metric::StaleIncarnationRejected.name(), "kind" => "link").increment(1);
+                metrics::counter!(Metric::StaleIncarnationRejected.name(), "kind" => "link")
+                    .increment(1);
             }
             write_frame(&mut connection, &Frame::Goodbye(reason.clone())).await?;
             connection.shutdown().await?;
@@ -87,24 +93,44 @@ pub(crate) async fn server_handshake(
         write_frame(&mut connection, &Frame::Hello(Box::new(local.clone()))).await?;
         Ok::<_, HandshakeError>((decoder, peer))
     };
-    let (decoder, peer) =
-        timeout(limits::HANDSHAKE_TIMEOUT, exchange).await.map_err(|_| HandshakeError::Timeout)??;
-    Ok(EstablishedLink { connection, decoder, peer, is_dialer: false })
+    let (decoder, peer) = timeout(limits::HANDSHAKE_TIMEOUT, exchange)
+        .await
+        .map_err(|_| HandshakeError::Timeout)??;
+    Ok(EstablishedLink {
+        connection,
+        decoder,
+        peer,
+        is_dialer: false,
+    })
 }
 
-fn validate_peer(tls: &ClusterTls, connection: &Connection, local: &Hello, peer: &Hello) -> Result<(), CloseReason> {
+fn validate_peer(
+    tls: &ClusterTls,
+    connection: &Connection,
+    local: &Hello,
+    peer: &Hello,
+) -> Result<(), CloseReason> {
     negotiate_version(local, peer).map_err(CloseReason::Rejected)?;
     if peer.party == PeerKind::Node && !tls.is_node(connection, &peer.node) {
-        return Err(CloseReason::Rejected(format!("certificate does not belong to node {}", peer.node)));
+        return Err(CloseReason::Rejected(format!(
+            "certificate does not belong to node {}",
+            peer.node
+        )));
     }
     if peer.party == PeerKind::Node && peer.node == local.node {
-        return Err(CloseReason::Rejected(format!("both nodes are named {}", peer.node)));
+        return Err(CloseReason::Rejected(format!(
+            "both nodes are named {}",
+            peer.node
+        )));
     }
     match &peer.target {
-        Some((node, _)) if *node != local.node => {
-            Err(CloseReason::Rejected(format!("this is node {}, not {node}", local.node)))
-        }
-        Some((_, incarnation)) if *incarnation != local.incarnation => Err(CloseReason::Stale { current: local.incarnation }),
+        Some((node, _)) if *node != local.node => Err(CloseReason::Rejected(format!(
+            "this is node {}, not {node}",
+            local.node
+        ))),
+        Some((_, incarnation)) if *incarnation != local.incarnation => Err(CloseReason::Stale {
+            current: local.incarnation,
+        }),
         _ => Ok(()),
     }
 }
@@ -116,7 +142,10 @@ async fn write_frame(connection: &mut Connection, frame: &Frame) -> std::io::Res
     connection.flush().await
 }
 
-async fn read_hello(connection: &mut Connection, decoder: &mut Decoder) -> Result<Hello, HandshakeError> {
+async fn read_hello(
+    connection: &mut Connection,
+    decoder: &mut Decoder,
+) -> Result<Hello, HandshakeError> {
     loop {
         match decoder.decode()? {
             Some(Frame::Hello(hello)) => return Ok(*hello),

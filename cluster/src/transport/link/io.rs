@@ -4,29 +4,20 @@
 //! coalesce (see [`super::write_batching`]), but never waits on a timer.
 
 use std::future::poll_fn;
-use std::io::ErrorKind;
-use std::io::IoSlice;
+use std::io::{ErrorKind, IoSlice};
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use tokio::io::AsyncReadExt;
-use tokio::io::AsyncWriteExt;
-use tokio::io::ReadHalf;
-use tokio::io::WriteHalf;
-use tokio::time::Instant;
-use tokio::time::MissedTickBehavior;
-use tokio::time::interval;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
+use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use super::mux::LinkExit;
-use super::mux::Mux;
-use super::write_queue::WriteBatch;
-use super::write_batching::WriteBatcher;
+use super::mux::{LinkExit, Mux};
 use super::timeouts::LinkTimeouts;
+use super::write_batching::WriteBatcher;
+use super::write_queue::WriteBatch;
 use crate::security::Connection;
-use crate::transport::wire::CloseReason;
-use crate::transport::wire::Decoder;
-use crate::transport::wire::Frame;
+use crate::transport::wire::{CloseReason, Decoder, Frame};
 
 /// Number of keepalive timeouts that a slow but responsive peer gets to drain a closing link.
 const CLOSE_TIMEOUT_FACTOR: u32 = 6;
@@ -37,7 +28,11 @@ const MAX_IO_SLICES: usize = 32;
 const PEER_CLOSED_MESSAGE: &str = "connection closed by peer";
 
 /// Reads frames until the peer closes, the connection fails or a protocol error occurs.
-pub(super) async fn read_loop(mux: Arc<Mux>, mut reader: ReadHalf<Connection>, mut decoder: Decoder) -> LinkExit {
+pub(super) async fn read_loop(
+    mux: Arc<Mux>,
+    mut reader: ReadHalf<Connection>,
+    mut decoder: Decoder,
+) -> LinkExit {
     loop {
         match mux.process_frames(&mut decoder) {
             Ok(None) => {}
@@ -53,11 +48,17 @@ pub(super) async fn read_loop(mux: Arc<Mux>, mut reader: ReadHalf<Connection>, m
 }
 
 fn graceful_exit(reason: &CloseReason) -> LinkExit {
-    LinkExit { reason: format!("closed by peer: {reason:?}").into(), graceful: true }
+    LinkExit {
+        reason: format!("closed by peer: {reason:?}").into(),
+        graceful: true,
+    }
 }
 
 fn error_exit(reason: String) -> LinkExit {
-    LinkExit { reason: reason.into(), graceful: false }
+    LinkExit {
+        reason: reason.into(),
+        graceful: false,
+    }
 }
 
 /// Maps the various errors caused by a killed peer, such as a reset or a missing TLS
@@ -98,7 +99,10 @@ pub(super) async fn write_loop(mux: Arc<Mux>, mut writer: WriteHalf<Connection>)
         batcher.record_write(std::time::Instant::now(), batch.frames);
         if batch.is_final {
             return match writer.shutdown().await {
-                Ok(()) => LinkExit { reason: "closed locally".into(), graceful: true },
+                Ok(()) => LinkExit {
+                    reason: "closed locally".into(),
+                    graceful: true,
+                },
                 Err(error) => io_error_exit("write", &error),
             };
         }
@@ -116,7 +120,10 @@ async fn wait_for_batch(mux: &Mux, frames: usize) {
     tokio::task::yield_now().await;
 }
 
-async fn write_batch(writer: &mut WriteHalf<Connection>, batch: &WriteBatch) -> std::io::Result<()> {
+async fn write_batch(
+    writer: &mut WriteHalf<Connection>,
+    batch: &WriteBatch,
+) -> std::io::Result<()> {
     let mut offset = 0;
     while offset < batch.len() {
         let mut slices: Vec<IoSlice<'_>> = Vec::with_capacity(MAX_IO_SLICES);
@@ -136,8 +143,17 @@ async fn write_batch(writer: &mut WriteHalf<Connection>, batch: &WriteBatch) -> 
 /// The dialer closes an idle link first, because its own opens cannot race with its `Goodbye`. The
 /// acceptor waits twice as long.
 pub(super) async fn keepalive_loop(mux: Arc<Mux>, timeouts: LinkTimeouts) -> LinkExit {
-    let idle_timeout = if mux.is_dialer { timeouts.idle_timeout } else { timeouts.idle_timeout.saturating_mul(2) };
-    let mut ticks = interval(timeouts.ping_interval.min(timeouts.idle_timeout).max(Duration::from_millis(1)));
+    let idle_timeout = if mux.is_dialer {
+        timeouts.idle_timeout
+    } else {
+        timeouts.idle_timeout.saturating_mul(2)
+    };
+    let mut ticks = interval(
+        timeouts
+            .ping_interval
+            .min(timeouts.idle_timeout)
+            .max(Duration::from_millis(1)),
+    );
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut first_ping_at: Option<Instant> = None;
     let mut closing_since: Option<Instant> = None;
@@ -150,7 +166,12 @@ pub(super) async fn keepalive_loop(mux: Arc<Mux>, timeouts: LinkTimeouts) -> Lin
             // The writer exits after sending `Goodbye`, but a frozen peer can block that write.
             let since = closing_since.get_or_insert_with(Instant::now).elapsed();
             let silent = since.min(mux.time_since_received()) >= timeouts.keepalive_timeout;
-            if silent || since >= timeouts.keepalive_timeout.saturating_mul(CLOSE_TIMEOUT_FACTOR) {
+            if silent
+                || since
+                    >= timeouts
+                        .keepalive_timeout
+                        .saturating_mul(CLOSE_TIMEOUT_FACTOR)
+            {
                 return error_exit(format!("graceful close timed out after {since:?}"));
             }
             continue;
@@ -167,7 +188,10 @@ pub(super) async fn keepalive_loop(mux: Arc<Mux>, timeouts: LinkTimeouts) -> Lin
         let since = *first_ping_at.get_or_insert_with(Instant::now);
         // The link was already quiet for one interval before the first ping.
         if since.elapsed() + timeouts.ping_interval >= timeouts.keepalive_timeout {
-            return error_exit(format!("keepalive timed out after {:?}", timeouts.keepalive_timeout));
+            return error_exit(format!(
+                "keepalive timed out after {:?}",
+                timeouts.keepalive_timeout
+            ));
         }
     }
     error_exit("keepalive loop exited".to_owned())

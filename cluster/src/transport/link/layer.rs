@@ -8,42 +8,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
+use starling_ids::{Incarnation, NodeId};
 use tokio::net::TcpListener;
-use tokio::sync::oneshot;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 use super::handshake::server_handshake;
-use super::pool::DialResult;
-use super::pool::LinkPool;
-use super::pool::LinkPoolArgs;
-use super::pool::LinkPoolMsg;
-use super::pool::ReachabilityCallback;
-use super::pool::LinkRegistry;
-use super::listener::Listener;
-use super::listener::ListenerArgs;
-use super::mux::Mux;
-use super::mux::OpenError;
+use super::listener::{Listener, ListenerArgs};
+use super::mux::{Mux, OpenError};
+use super::pool::{
+    DialResult, LinkPool, LinkPoolArgs, LinkPoolMsg, LinkRegistry, ReachabilityCallback,
+};
 use super::timeouts::LinkTimeouts;
-use crate::record::Snapshot;
-use crate::security::Alpn;
-use crate::security::Connection;
-use crate::security::ClusterTls;
-use crate::supervision::Handle;
-use crate::supervision::RestartPolicy;
-use crate::supervision::Restart;
-use crate::supervision::SupervisorError;
-use crate::supervision::SupervisorHandle;
-use crate::supervision::TaskSpawner;
-use crate::supervision::child;
-use crate::transport::stream::Endpoints;
-use crate::transport::stream::OpenedStream;
 use crate::error::StreamError;
-use crate::transport::wire::CloseReason;
-use crate::transport::wire::Hello;
-use crate::transport::wire::OpenHeader;
-use crate::transport::wire::PeerKind;
+use crate::record::Snapshot;
+use crate::security::{Alpn, ClusterTls, Connection};
+use crate::supervision::{
+    Handle, Restart, RestartPolicy, SupervisorError, SupervisorHandle, TaskSpawner, child,
+};
+use crate::transport::stream::{Endpoints, OpenedStream};
+use crate::transport::wire::{CloseReason, Hello, OpenHeader, PeerKind};
 
 /// Receives connections that negotiated the control session ALPN protocol.
 pub(crate) type SessionSink = Arc<dyn Fn(Connection, SocketAddr) + Send + Sync>;
@@ -71,11 +54,25 @@ pub(crate) struct LinkLayer {
 impl LinkLayer {
     /// Starts the link supervisor and the pool. Connections are accepted only after
     /// [`Self::listen`].
-    pub(crate) async fn start(root: &SupervisorHandle, layer_args: LinkLayerArgs) -> Result<Self, SupervisorError> {
-        let parent = root.child_supervisor("links", RestartPolicy::default()).await?;
+    pub(crate) async fn start(
+        root: &SupervisorHandle,
+        layer_args: LinkLayerArgs,
+    ) -> Result<Self, SupervisorError> {
+        let parent = root
+            .child_supervisor("links", RestartPolicy::default())
+            .await?;
         let registry = LinkRegistry::default();
         let handle = Handle::new();
-        let LinkLayerArgs { hello, tls, timeouts, endpoints, handlers, snapshots, on_reachability, sessions } = layer_args;
+        let LinkLayerArgs {
+            hello,
+            tls,
+            timeouts,
+            endpoints,
+            handlers,
+            snapshots,
+            on_reachability,
+            sessions,
+        } = layer_args;
         let dispatcher = ConnectionDispatcher {
             tls: tls.clone(),
             hello: hello.clone(),
@@ -95,8 +92,20 @@ impl LinkLayer {
             parent,
             handle: handle.clone(),
         };
-        root.add(child("dialler", "dialler", Restart::Permanent, &handle, move || (LinkPool, args.clone()))).await?;
-        Ok(Self { registry, handle, dispatcher, tls })
+        root.add(child(
+            "dialler",
+            "dialler",
+            Restart::Permanent,
+            &handle,
+            move || (LinkPool, args.clone()),
+        ))
+        .await?;
+        Ok(Self {
+            registry,
+            handle,
+            dispatcher,
+            tls,
+        })
     }
 
     #[cfg(test)]
@@ -105,9 +114,23 @@ impl LinkLayer {
     }
 
     /// Starts to accept connections.
-    pub(crate) async fn listen(&self, root: &SupervisorHandle, socket: Arc<TcpListener>) -> Result<(), SupervisorError> {
-        let args = ListenerArgs { socket, tls: self.tls.clone(), dispatcher: self.dispatcher.clone() };
-        let spec = child("listener", "listener", Restart::Permanent, &Handle::new(), move || (Listener, args.clone()));
+    pub(crate) async fn listen(
+        &self,
+        root: &SupervisorHandle,
+        socket: Arc<TcpListener>,
+    ) -> Result<(), SupervisorError> {
+        let args = ListenerArgs {
+            socket,
+            tls: self.tls.clone(),
+            dispatcher: self.dispatcher.clone(),
+        };
+        let spec = child(
+            "listener",
+            "listener",
+            Restart::Permanent,
+            &Handle::new(),
+            move || (Listener, args.clone()),
+        );
         root.add(spec).await
     }
 
@@ -120,7 +143,9 @@ impl LinkLayer {
         body: Bytes,
     ) -> Result<OpenedStream, StreamError> {
         for last_attempt in [false, true] {
-            let mux = self.get_or_dial(node, incarnation, header.context.open_timeout()).await?;
+            let mux = self
+                .get_or_dial(node, incarnation, header.context.open_timeout())
+                .await?;
             match mux.open(header.clone(), body.clone()).await {
                 Ok(opened) => return Ok(opened),
                 Err(OpenError::Stream(error)) => return Err(error),
@@ -129,21 +154,36 @@ impl LinkLayer {
                 Err(OpenError::Closed) => {}
             }
         }
-        Err(StreamError::Broken("link closed twice while opening the stream".to_owned()))
+        Err(StreamError::Broken(
+            "link closed twice while opening the stream".to_owned(),
+        ))
     }
 
     /// Returns whether the node responds over an existing link within `timeout`, or `None` if there
     /// is no link.
-    pub(crate) async fn probe(&self, node: &NodeId, incarnation: Incarnation, timeout: Duration) -> Option<bool> {
+    pub(crate) async fn probe(
+        &self,
+        node: &NodeId,
+        incarnation: Incarnation,
+        timeout: Duration,
+    ) -> Option<bool> {
         self.registry.get(node, incarnation)?.probe(timeout).await
     }
 
-    async fn get_or_dial(&self, node: &NodeId, incarnation: Incarnation, timeout: Duration) -> DialResult {
+    async fn get_or_dial(
+        &self,
+        node: &NodeId,
+        incarnation: Incarnation,
+        timeout: Duration,
+    ) -> DialResult {
         if let Some(mux) = self.registry.get(node, incarnation) {
             return Ok(mux);
         }
         let (waiter, dial_result) = oneshot::channel();
-        let unavailable = |reason: String| StreamError::Connect { node: node.clone(), reason };
+        let unavailable = |reason: String| StreamError::Connect {
+            node: node.clone(),
+            reason,
+        };
         self.handle
             .cast(LinkPoolMsg::Acquire(node.clone(), incarnation, waiter))
             .map_err(|error| unavailable(error.to_string()))?;
@@ -159,7 +199,11 @@ fn check_incarnation(mux: Arc<Mux>, requested: Incarnation) -> DialResult {
     if mux.incarnation == requested {
         return Ok(mux);
     }
-    Err(StreamError::Stale { node: mux.peer.clone(), requested, current: mux.incarnation })
+    Err(StreamError::Stale {
+        node: mux.peer.clone(),
+        requested,
+        current: mux.incarnation,
+    })
 }
 
 /// Dispatches accepted connections by ALPN protocol.
@@ -192,8 +236,12 @@ impl ConnectionDispatcher {
     fn admit(&self, peer: &Hello) -> Result<(), CloseReason> {
         let snapshot = self.snapshots.borrow();
         match snapshot.node(&peer.node) {
-            Some(view) if peer.party == PeerKind::Node && view.record.incarnation > peer.incarnation => {
-                Err(CloseReason::Stale { current: view.record.incarnation })
+            Some(view)
+                if peer.party == PeerKind::Node && view.record.incarnation > peer.incarnation =>
+            {
+                Err(CloseReason::Stale {
+                    current: view.record.incarnation,
+                })
             }
             _ => Ok(()),
         }

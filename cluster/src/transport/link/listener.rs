@@ -9,19 +9,15 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ractor::Actor;
-use ractor::ActorProcessingErr;
-use ractor::ActorRef;
-use tokio::net::TcpListener;
-use tokio::net::TcpStream;
-use tokio::task::AbortHandle;
-use tokio::task::JoinSet;
+use ractor::{Actor, ActorProcessingErr, ActorRef};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
 use super::layer::ConnectionDispatcher;
+use crate::limits;
 use crate::security::ClusterTls;
 use crate::supervision::FailureSignal;
-use crate::limits;
 
 /// Delay after an accept error, such as file descriptor exhaustion.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
@@ -86,7 +82,9 @@ impl PendingHandshakes {
             if self.tasks.len() < limits::MAX_HANDSHAKES {
                 return;
             }
-            let Some((since, oldest)) = self.started.front() else { return };
+            let Some((since, oldest)) = self.started.front() else {
+                return;
+            };
             tokio::select! {
                 _ended = self.tasks.join_next() => {}
                 () = tokio::time::sleep_until(*since + limits::HANDSHAKE_GRACE) => {

@@ -8,53 +8,30 @@
 //! control frames and unread data. A peer that exceeds its window or overflows the control queue
 //! causes a [`ProtocolViolation`], which closes the link.
 
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
-use tokio::sync::Semaphore;
-use tokio::sync::oneshot;
-use tokio::sync::watch;
+use starling_ids::{Incarnation, NodeId};
+use tokio::sync::{Semaphore, oneshot, watch};
 
-use super::write_queue::WriteBatch;
-use super::write_queue::WriteQueue;
-use super::stream_table::PendingOpen;
-use super::stream_table::Deadline;
-use super::stream_table::StreamEntry;
-use super::stream_table::StreamState;
-use super::stream_table::StreamTable;
+use super::stream_adapter;
+use super::stream_table::{
+    Deadline, PendingOpen, ProtocolViolation, StreamEntry, StreamState, StreamTable,
+};
+use super::write_queue::{WriteBatch, WriteQueue};
+use crate::error::{RpcError, RpcErrorKind, StreamError};
+use crate::limits;
 use crate::supervision::TaskSpawner;
-use crate::transport::stream::Endpoints;
-use crate::error::RpcError;
-use crate::error::RpcErrorKind;
-use crate::transport::stream::OpenedStream;
-use crate::error::StreamError;
 use crate::transport::stream::receive_queue::StreamEnd;
 use crate::transport::stream::window::FlowWindow;
-use crate::transport::wire::CloseReason;
-use crate::transport::wire::FailReason;
-use crate::transport::wire::Frame;
-use crate::transport::wire::Hello;
-use crate::transport::wire::OpenHeader;
-use crate::transport::wire::StreamId;
-use crate::limits;
-use super::stream_table::ProtocolViolation;
-use super::stream_adapter;
-use crate::transport::stream::Acceptor;
-use crate::transport::stream::Context;
-use crate::transport::stream::IncomingStream;
-use crate::transport::stream::StreamRx;
-use crate::transport::stream::StreamTx;
-use crate::transport::wire::Decoder;
-use crate::transport::wire::WireError;
+use crate::transport::stream::{
+    Acceptor, Context, Endpoints, IncomingStream, OpenedStream, StreamRx, StreamTx,
+};
+use crate::transport::wire::{
+    CloseReason, Decoder, FailReason, Frame, Hello, OpenHeader, StreamId, WireError,
+};
 
 /// Describes why a link terminated.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -110,7 +87,12 @@ pub(crate) enum ProtocolError {
 }
 
 impl Mux {
-    pub(crate) fn new(peer: &Hello, is_dialer: bool, endpoints: Endpoints, handlers: TaskSpawner) -> Arc<Self> {
+    pub(crate) fn new(
+        peer: &Hello,
+        is_dialer: bool,
+        endpoints: Endpoints,
+        handlers: TaskSpawner,
+    ) -> Arc<Self> {
         static NEXT_ID: AtomicU64 = AtomicU64::new(1);
         let now = Instant::now();
         Arc::new(Self {
@@ -132,9 +114,16 @@ impl Mux {
     }
 
     /// Opens a stream and waits for the peer to accept or reject it.
-    pub(crate) async fn open(self: &Arc<Self>, header: OpenHeader, body: Bytes) -> Result<OpenedStream, OpenError> {
+    pub(crate) async fn open(
+        self: &Arc<Self>,
+        header: OpenHeader,
+        body: Bytes,
+    ) -> Result<OpenedStream, OpenError> {
         if body.len() > self.max_payload {
-            let error = StreamError::TooLarge { len: body.len(), limit: self.max_payload };
+            let error = StreamError::TooLarge {
+                len: body.len(),
+                limit: self.max_payload,
+            };
             return Err(OpenError::Stream(error));
         }
         let deadline = header.context.deadline();
@@ -145,14 +134,23 @@ impl Mux {
         }
     }
 
-    async fn send_open(self: &Arc<Self>, header: OpenHeader, body: Bytes, deadline: Deadline) -> Result<OpenedStream, OpenError> {
+    async fn send_open(
+        self: &Arc<Self>,
+        header: OpenHeader,
+        body: Bytes,
+        deadline: Deadline,
+    ) -> Result<OpenedStream, OpenError> {
         let reserved_bytes = u32::try_from(body.len()).unwrap_or(u32::MAX);
         match self.write_capacity.acquire_many(reserved_bytes).await {
             Ok(permit) => permit.forget(),
             Err(_) => return Err(self.closed_error()),
         }
         let (sender, receiver) = oneshot::channel();
-        let pending = PendingOpen { response_tx: sender, context: header.context.clone(), deadline };
+        let pending = PendingOpen {
+            response_tx: sender,
+            context: header.context.clone(),
+            deadline,
+        };
         let state = StreamState::PendingOutbound(Box::new(pending));
         let stream = match self.insert_outbound(state) {
             Ok(stream) => stream,
@@ -163,7 +161,14 @@ impl Mux {
         };
         // Cancels the open if this future is dropped or times out.
         let _cancel_guard = CancelOpenGuard(self, stream);
-        if !self.write_queue.try_push_control(&Frame::Open { stream, header: Box::new(header), body }, reserved_bytes as usize) {
+        if !self.write_queue.try_push_control(
+            &Frame::Open {
+                stream,
+                header: Box::new(header),
+                body,
+            },
+            reserved_bytes as usize,
+        ) {
             self.remove(stream);
             self.write_capacity.add_permits(reserved_bytes as usize);
             let error = RpcError::new(RpcErrorKind::Overloaded, "link write queue is full");
@@ -186,7 +191,9 @@ impl Mux {
         // IDs are never reused, so a link that exhausts them is drained and replaced.
         let Some(next) = stream.checked_add(2) else {
             table.pending_close.get_or_insert(CloseReason::Idle);
-            return Err(OpenError::Stream(StreamError::Broken("link has exhausted its stream IDs".to_owned())));
+            return Err(OpenError::Stream(StreamError::Broken(
+                "link has exhausted its stream IDs".to_owned(),
+            )));
         };
         table.next_id = next;
         table.streams.insert(stream, StreamEntry::new(state));
@@ -195,7 +202,9 @@ impl Mux {
 
     fn closed_error(&self) -> OpenError {
         match self.exit_status() {
-            Some(exit) if !exit.graceful => OpenError::Stream(StreamError::Broken(exit.reason.to_string())),
+            Some(exit) if !exit.graceful => {
+                OpenError::Stream(StreamError::Broken(exit.reason.to_string()))
+            }
             _ => OpenError::Closed,
         }
     }
@@ -210,7 +219,10 @@ impl Mux {
 
     pub(super) fn on_sender_closed(&self, stream: StreamId) {
         let mut table = self.table();
-        let credits = table.streams.get_mut(&stream).and_then(|entry| entry.credits.take());
+        let credits = table
+            .streams
+            .get_mut(&stream)
+            .and_then(|entry| entry.credits.take());
         table.remove_if_closed(stream, &self.write_queue);
         drop((table, credits));
     }
@@ -225,7 +237,13 @@ impl Mux {
     /// Cancels a pending open. Does nothing if the peer has already responded.
     fn cancel_open(&self, stream: StreamId) {
         let mut table = self.table();
-        if !matches!(table.streams.get(&stream), Some(StreamEntry { state: StreamState::PendingOutbound(..), .. })) {
+        if !matches!(
+            table.streams.get(&stream),
+            Some(StreamEntry {
+                state: StreamState::PendingOutbound(..),
+                ..
+            })
+        ) {
             return;
         }
         let entry = table.streams.remove(&stream);
@@ -233,7 +251,8 @@ impl Mux {
         // receiver.
         self.write_queue.push_control(&Frame::Cancel { stream });
         let reason = Box::new(FailReason::Dropped("caller canceled the open".to_owned()));
-        self.write_queue.push_control(&Frame::Fail { stream, reason });
+        self.write_queue
+            .push_control(&Frame::Fail { stream, reason });
         table.on_stream_removed(&self.write_queue);
         drop((table, entry));
     }
@@ -250,14 +269,22 @@ impl Mux {
         let broken = || StreamError::Broken(exit.reason.to_string());
         for (_, entry) in streams {
             if let StreamState::PendingOutbound(pending) = entry.state {
-                let error = if exit.graceful { OpenError::Closed } else { OpenError::Stream(broken()) };
+                let error = if exit.graceful {
+                    OpenError::Closed
+                } else {
+                    OpenError::Stream(broken())
+                };
                 pending.response_tx.send(Err(error)).ok();
             }
             entry.credits.inspect(|credits| credits.stop(broken()));
             // The receiver sees buffered data before the error.
-            entry.queue.inspect(|queue| queue.finish(StreamEnd::Broken(exit.reason.clone())));
+            entry
+                .queue
+                .inspect(|queue| queue.finish(StreamEnd::Broken(exit.reason.clone())));
         }
-        self.exit_tx.send_if_modified(|current| current.is_none() && current.replace(exit.clone()).is_none());
+        self.exit_tx.send_if_modified(|current| {
+            current.is_none() && current.replace(exit.clone()).is_none()
+        });
     }
 
     /// Sends `Goodbye` and stops accepting opens. If streams are active, `Idle` is ignored and
@@ -303,7 +330,11 @@ impl Mux {
     }
 
     pub(crate) fn time_since_received(&self) -> Duration {
-        self.created_at.elapsed().saturating_sub(Duration::from_millis(self.last_received_ms.load(Ordering::Relaxed)))
+        self.created_at
+            .elapsed()
+            .saturating_sub(Duration::from_millis(
+                self.last_received_ms.load(Ordering::Relaxed),
+            ))
     }
 
     /// Pings the peer and returns whether any data arrives within `timeout`, or `None` if the link
@@ -342,13 +373,18 @@ impl Mux {
     }
 
     /// Processes all complete frames. Returns the close reason if the peer sent `Goodbye`.
-    pub(crate) fn process_frames(self: &Arc<Self>, decoder: &mut Decoder) -> Result<Option<CloseReason>, ProtocolError> {
+    pub(crate) fn process_frames(
+        self: &Arc<Self>,
+        decoder: &mut Decoder,
+    ) -> Result<Option<CloseReason>, ProtocolError> {
         while let Some(frame) = self.process_data_frames(decoder)? {
             if let Some(reason) = self.process_frame(frame)? {
                 return Ok(Some(reason));
             }
             if self.write_queue.has_overflowed() {
-                return Err(ProtocolViolation("control queue overflow: peer is not reading").into());
+                return Err(
+                    ProtocolViolation("control queue overflow: peer is not reading").into(),
+                );
             }
         }
         Ok(None)
@@ -381,19 +417,35 @@ impl Mux {
     /// Aborts the streams with the largest backlog if the link is near its unread limit.
     pub(super) fn abort_slow_streams(&self, table: &mut StreamTable) {
         for stream in table.select_streams_to_abort() {
-            let Some(queue) = table.streams.get_mut(&stream).and_then(|entry| entry.queue.take()) else { continue };
+            let Some(queue) = table
+                .streams
+                .get_mut(&stream)
+                .and_then(|entry| entry.queue.take())
+            else {
+                continue;
+            };
             tracing::warn!(peer = %self.peer, stream, "aborting stream: receiver is too slow");
             let reason = "link receive buffer is full and this stream has the largest backlog";
-            queue.abort(StreamEnd::Failed(RpcError::new(RpcErrorKind::Overloaded, reason)));
+            queue.abort(StreamEnd::Failed(RpcError::new(
+                RpcErrorKind::Overloaded,
+                reason,
+            )));
             self.write_queue.push_control(&Frame::Cancel { stream });
             table.remove_if_closed(stream, &self.write_queue);
         }
     }
 
-    fn process_frame(self: &Arc<Self>, frame: Frame) -> Result<Option<CloseReason>, ProtocolViolation> {
+    fn process_frame(
+        self: &Arc<Self>,
+        frame: Frame,
+    ) -> Result<Option<CloseReason>, ProtocolViolation> {
         match frame {
             Frame::Hello(_) => return Err(ProtocolViolation("duplicate hello")),
-            Frame::Open { stream, header, body } => self.on_open(stream, *header, body)?,
+            Frame::Open {
+                stream,
+                header,
+                body,
+            } => self.on_open(stream, *header, body)?,
             Frame::Accept { stream, reply } => self.on_accept(stream, reply)?,
             Frame::Reject { stream, error } => self.on_reject(stream, *error)?,
             // Handled by `process_data_frames`.
@@ -414,30 +466,45 @@ impl Mux {
         Ok(None)
     }
 
-    fn on_open(self: &Arc<Self>, stream: StreamId, header: OpenHeader, body: Bytes) -> Result<(), ProtocolViolation> {
+    fn on_open(
+        self: &Arc<Self>,
+        stream: StreamId,
+        header: OpenHeader,
+        body: Bytes,
+    ) -> Result<(), ProtocolViolation> {
         let is_peer_id = stream.is_multiple_of(2) == self.is_dialer && stream != 0;
         let full = {
             let mut table = self.table();
             if !is_peer_id || table.streams.contains_key(&stream) {
-                return Err(ProtocolViolation("open with an invalid or duplicate stream ID"));
+                return Err(ProtocolViolation(
+                    "open with an invalid or duplicate stream ID",
+                ));
             }
             if table.exit.is_some() {
                 return Ok(());
             }
             let full = table.streams.len() >= limits::MAX_STREAMS_PER_LINK;
             if !full {
-                table.streams.insert(stream, StreamEntry::new(StreamState::PendingInbound));
+                table
+                    .streams
+                    .insert(stream, StreamEntry::new(StreamState::PendingInbound));
             }
             full
         };
         if full {
             // The stream was never inserted, so `reject` would send nothing.
             let error = RpcError::new(RpcErrorKind::Overloaded, "too many streams on this link");
-            self.write_queue.push_control(&Frame::Reject { stream, error: Box::new(error) });
+            self.write_queue.push_control(&Frame::Reject {
+                stream,
+                error: Box::new(error),
+            });
             return Ok(());
         }
         if self.handlers.is_full() {
-            self.reject(stream, RpcError::new(RpcErrorKind::Overloaded, "too many streams on this node"));
+            self.reject(
+                stream,
+                RpcError::new(RpcErrorKind::Overloaded, "too many streams on this node"),
+            );
             return Ok(());
         }
         let Some(handler) = self.endpoints.get(&header.endpoint) else {
@@ -447,10 +514,18 @@ impl Mux {
         let mux = self.clone();
         let context = header.context.clone();
         let deadline = header.context.deadline();
-        let acceptor = Acceptor::new(move |decision| mux.complete_open(stream, &context, deadline, decision));
-        let incoming = IncomingStream { peer: self.peer.clone(), context: header.context, body, acceptor };
+        let acceptor =
+            Acceptor::new(move |decision| mux.complete_open(stream, &context, deadline, decision));
+        let incoming = IncomingStream {
+            peer: self.peer.clone(),
+            context: header.context,
+            body,
+            acceptor,
+        };
         // If the spawn fails, dropping the acceptor rejects the stream.
-        let _started = self.handlers.spawn(async move { handler.open(incoming).await });
+        let _started = self
+            .handlers
+            .spawn(async move { handler.open(incoming).await });
         Ok(())
     }
 
@@ -464,7 +539,10 @@ impl Mux {
         let reply = match decision {
             Ok(reply) if reply.len() <= self.max_payload => reply,
             Ok(_) => {
-                self.reject(stream, RpcError::new(RpcErrorKind::Internal, "the reply is over the frame limit"));
+                self.reject(
+                    stream,
+                    RpcError::new(RpcErrorKind::Internal, "the reply is over the frame limit"),
+                );
                 return None;
             }
             Err(error) => {
@@ -479,9 +557,15 @@ impl Mux {
             match table.streams.get_mut(&stream) {
                 Some(entry) if matches!(entry.state, StreamState::PendingInbound) => {
                     // Holding the lock ensures that `Accept` is the stream's first queued frame.
-                    queued = self.write_queue.try_push_control(&Frame::Accept { stream, reply }, 0);
+                    queued = self
+                        .write_queue
+                        .try_push_control(&Frame::Accept { stream, reply }, 0);
                     if queued {
-                        *entry = StreamEntry { state: StreamState::Open, queue: Some(shared.queue), credits: Some(shared.credits) };
+                        *entry = StreamEntry {
+                            state: StreamState::Open,
+                            queue: Some(shared.queue),
+                            credits: Some(shared.credits),
+                        };
                     }
                     queued
                 }
@@ -494,7 +578,10 @@ impl Mux {
         // The open was canceled or is about to be rejected, so the peer ignores frames for this ID.
         stream_adapter::discard(tx, rx);
         if !queued {
-            self.reject(stream, RpcError::new(RpcErrorKind::Overloaded, "link control queue is full"));
+            self.reject(
+                stream,
+                RpcError::new(RpcErrorKind::Overloaded, "link control queue is full"),
+            );
         }
         None
     }
@@ -502,23 +589,44 @@ impl Mux {
     fn reject(&self, stream: StreamId, error: RpcError) {
         // A canceled open needs no response.
         if self.remove(stream).is_some() {
-            self.write_queue.push_control(&Frame::Reject { stream, error: Box::new(error) });
+            self.write_queue.push_control(&Frame::Reject {
+                stream,
+                error: Box::new(error),
+            });
         }
     }
 
-    fn on_accept(self: &Arc<Self>, stream: StreamId, reply: Bytes) -> Result<(), ProtocolViolation> {
+    fn on_accept(
+        self: &Arc<Self>,
+        stream: StreamId,
+        reply: Bytes,
+    ) -> Result<(), ProtocolViolation> {
         let (response_tx, opened) = {
             let mut table = self.table();
             // An unknown ID means that the open was canceled locally.
-            let Some(entry) = table.streams.get_mut(&stream) else { return Ok(()) };
+            let Some(entry) = table.streams.get_mut(&stream) else {
+                return Ok(());
+            };
             if !matches!(entry.state, StreamState::PendingOutbound(_)) {
                 return Err(ProtocolViolation("accept without a pending open"));
             }
-            let StreamState::PendingOutbound(pending) = std::mem::replace(&mut entry.state, StreamState::Open) else { return Ok(()) };
-            let (tx, rx, shared) = stream_adapter::create_stream(self, stream, &pending.context, pending.deadline);
+            let StreamState::PendingOutbound(pending) =
+                std::mem::replace(&mut entry.state, StreamState::Open)
+            else {
+                return Ok(());
+            };
+            let (tx, rx, shared) =
+                stream_adapter::create_stream(self, stream, &pending.context, pending.deadline);
             entry.queue = Some(shared.queue);
             entry.credits = Some(shared.credits);
-            (pending.response_tx, OpenedStream { reply, tx, rx: rx.with_default_inactivity_timeout(&pending.context) })
+            (
+                pending.response_tx,
+                OpenedStream {
+                    reply,
+                    tx,
+                    rx: rx.with_default_inactivity_timeout(&pending.context),
+                },
+            )
         };
         // If the caller is gone, dropping the halves cancels the stream. This must happen outside
         // the lock.
@@ -530,7 +638,9 @@ impl Mux {
         let pending = {
             let mut table = self.table();
             // An unknown ID means that the open was canceled locally.
-            let Some(entry) = table.streams.get(&stream) else { return Ok(()) };
+            let Some(entry) = table.streams.get(&stream) else {
+                return Ok(());
+            };
             if !matches!(entry.state, StreamState::PendingOutbound(_)) {
                 return Err(ProtocolViolation("reject without a pending open"));
             }
@@ -538,8 +648,15 @@ impl Mux {
             table.on_stream_removed(&self.write_queue);
             entry
         };
-        if let Some(StreamEntry { state: StreamState::PendingOutbound(pending), .. }) = pending {
-            pending.response_tx.send(Err(OpenError::Stream(StreamError::Rejected(error)))).ok();
+        if let Some(StreamEntry {
+            state: StreamState::PendingOutbound(pending),
+            ..
+        }) = pending
+        {
+            pending
+                .response_tx
+                .send(Err(OpenError::Stream(StreamError::Rejected(error))))
+                .ok();
         }
         Ok(())
     }
@@ -548,7 +665,10 @@ impl Mux {
         let credits = {
             let mut table = self.table();
             match table.streams.get(&stream) {
-                Some(StreamEntry { state: StreamState::PendingInbound, .. }) => {
+                Some(StreamEntry {
+                    state: StreamState::PendingInbound,
+                    ..
+                }) => {
                     table.streams.remove(&stream);
                     table.on_stream_removed(&self.write_queue);
                     return;
@@ -563,7 +683,9 @@ impl Mux {
     /// Closes the inbound direction of a stream.
     fn on_end(&self, stream: StreamId, end: StreamEnd) {
         let mut table = self.table();
-        let Some(entry) = table.streams.get_mut(&stream) else { return };
+        let Some(entry) = table.streams.get_mut(&stream) else {
+            return;
+        };
         if let Some(queue) = entry.queue.take() {
             queue.finish(end);
         }

@@ -6,46 +6,28 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::PoisonError;
-use std::sync::RwLock;
+use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
-use ractor::Actor;
-use ractor::ActorProcessingErr;
-use ractor::ActorRef;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
+use ractor::{Actor, ActorProcessingErr, ActorRef};
+use starling_ids::{Incarnation, NodeId};
 use starling_metrics::Metric;
-use tokio::sync::oneshot;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 
-use super::actor::Link;
-use super::actor::LinkArgs;
-use super::handshake::EstablishedLink;
-use super::handshake::HandshakeError;
-use super::handshake::client_handshake;
-use super::mux::LinkExit;
-use super::mux::Mux;
+use super::actor::{Link, LinkArgs};
+use super::handshake::{EstablishedLink, HandshakeError, client_handshake};
+use super::mux::{LinkExit, Mux};
 use super::timeouts::LinkTimeouts;
-use crate::record::NodeView;
-use crate::record::Snapshot;
-use crate::security::Alpn;
-use crate::security::ClusterTls;
-use crate::supervision::FailureSignal;
-use crate::supervision::Handle;
-use crate::supervision::Restart;
-use crate::supervision::SupervisorError;
-use crate::supervision::SupervisorHandle;
-use crate::supervision::TaskSpawner;
-use crate::supervision::child;
-use crate::transport::stream::Endpoints;
 use crate::error::StreamError;
-use crate::transport::wire::CloseReason;
-use crate::transport::wire::Hello;
-use crate::transport::wire::PeerKind;
 use crate::limits;
+use crate::record::{NodeView, Snapshot};
+use crate::security::{Alpn, ClusterTls};
+use crate::supervision::{
+    FailureSignal, Handle, Restart, SupervisorError, SupervisorHandle, TaskSpawner, child,
+};
+use crate::transport::stream::Endpoints;
+use crate::transport::wire::{CloseReason, Hello, PeerKind};
 
 /// Initial and maximum redial delay.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
@@ -58,7 +40,11 @@ pub(crate) enum LinkPoolMsg {
     /// Requests a link to a node incarnation, dialing if necessary.
     Acquire(NodeId, Incarnation, oneshot::Sender<DialResult>),
     /// An outbound dial finished.
-    Dialed(NodeId, Incarnation, Box<Result<EstablishedLink, HandshakeError>>),
+    Dialed(
+        NodeId,
+        Incarnation,
+        Box<Result<EstablishedLink, HandshakeError>>,
+    ),
     /// An inbound handshake succeeded.
     Accepted(Box<EstablishedLink>),
     Closed(Arc<Mux>, LinkExit),
@@ -76,16 +62,29 @@ impl LinkRegistry {
     /// Returns the newest open link to this incarnation.
     pub(crate) fn get(&self, node: &NodeId, incarnation: Incarnation) -> Option<Arc<Mux>> {
         let links = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        let candidates = links.get(node)?.iter().filter(|mux| mux.incarnation == incarnation && mux.is_open());
+        let candidates = links
+            .get(node)?
+            .iter()
+            .filter(|mux| mux.incarnation == incarnation && mux.is_open());
         candidates.max_by_key(|mux| mux.id).cloned()
     }
 
     fn all(&self, node: &NodeId) -> Vec<Arc<Mux>> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).get(node).cloned().unwrap_or_default()
+        self.0
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get(node)
+            .cloned()
+            .unwrap_or_default()
     }
 
     fn insert(&self, mux: Arc<Mux>) {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).entry(mux.peer.clone()).or_default().push(mux);
+        self.0
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .entry(mux.peer.clone())
+            .or_default()
+            .push(mux);
     }
 
     fn remove(&self, mux: &Mux) {
@@ -129,8 +128,17 @@ impl Actor for LinkPool {
     type State = State;
     type Arguments = LinkPoolArgs;
 
-    async fn pre_start(&self, _myself: ActorRef<LinkPoolMsg>, args: LinkPoolArgs) -> Result<State, ActorProcessingErr> {
-        Ok(State { args, dials: HashMap::new(), unreachable: HashMap::new(), tasks: JoinSet::new() })
+    async fn pre_start(
+        &self,
+        _myself: ActorRef<LinkPoolMsg>,
+        args: LinkPoolArgs,
+    ) -> Result<State, ActorProcessingErr> {
+        Ok(State {
+            args,
+            dials: HashMap::new(),
+            unreachable: HashMap::new(),
+            tasks: JoinSet::new(),
+        })
     }
 
     async fn handle(
@@ -141,7 +149,9 @@ impl Actor for LinkPool {
     ) -> Result<(), ActorProcessingErr> {
         while state.tasks.try_join_next().is_some() {}
         match message {
-            LinkPoolMsg::Acquire(node, incarnation, waiter) => state.acquire(&myself, node, incarnation, waiter),
+            LinkPoolMsg::Acquire(node, incarnation, waiter) => {
+                state.acquire(&myself, node, incarnation, waiter)
+            }
             LinkPoolMsg::Dialed(node, incarnation, result) => match *result {
                 Ok(established) => state.on_dialed(node, established).await,
                 Err(error) => state.on_dial_failed(&myself, node, incarnation, error),
@@ -176,14 +186,22 @@ impl State {
         }
     }
 
-    fn dial(&mut self, myself: &ActorRef<LinkPoolMsg>, node: NodeId, waiters: Vec<oneshot::Sender<DialResult>>) {
+    fn dial(
+        &mut self,
+        myself: &ActorRef<LinkPoolMsg>,
+        node: NodeId,
+        waiters: Vec<oneshot::Sender<DialResult>>,
+    ) {
         self.dials.insert(node.clone(), waiters);
         let Some((address, incarnation)) = self.resolve(&node) else {
             self.unreachable.remove(&node);
             self.notify_waiters(&node, &Err(StreamError::UnknownNode(node.clone())));
             return;
         };
-        let hello = Hello { target: Some((node.clone(), incarnation)), ..self.args.hello.clone() };
+        let hello = Hello {
+            target: Some((node.clone(), incarnation)),
+            ..self.args.hello.clone()
+        };
         let tls = self.args.tls.clone();
         let dial_timeout = self.args.timeouts.dial_timeout;
         let myself = myself.clone();
@@ -207,12 +225,19 @@ impl State {
     }
 
     fn resolve(&self, node: &NodeId) -> Option<(SocketAddr, Incarnation)> {
-        self.args.snapshots.borrow().node(node).map(|view| (view.record.address, view.record.incarnation))
+        self.args
+            .snapshots
+            .borrow()
+            .node(node)
+            .map(|view| (view.record.address, view.record.incarnation))
     }
 
     async fn on_dialed(&mut self, node: NodeId, established: EstablishedLink) {
         let registered = self.register(established).await;
-        let result = registered.map_err(|error| StreamError::Connect { node: node.clone(), reason: error.to_string() });
+        let result = registered.map_err(|error| StreamError::Connect {
+            node: node.clone(),
+            reason: error.to_string(),
+        });
         self.notify_waiters(&node, &result);
     }
 
@@ -227,23 +252,37 @@ impl State {
             // The node is reachable but the incarnations disagree. Gossip will update the
             // directory.
             self.unreachable.remove(&node);
-            let error = StreamError::Stale { node: node.clone(), requested: incarnation, current };
+            let error = StreamError::Stale {
+                node: node.clone(),
+                requested: incarnation,
+                current,
+            };
             self.notify_waiters(&node, &Err(error));
             return;
         }
         let failures = self.unreachable.entry(node.clone()).or_insert(0);
         *failures = failures.saturating_add(1);
-        let delay = BACKOFF_RANGE.0.saturating_mul(1 << failures.saturating_sub(1).min(16)).min(BACKOFF_RANGE.1);
+        let delay = BACKOFF_RANGE
+            .0
+            .saturating_mul(1 << failures.saturating_sub(1).min(16))
+            .min(BACKOFF_RANGE.1);
         // Jitter avoids a thundering herd when the node recovers.
         let delay = delay.mul_f64(rand::random_range(0.5..1.0));
         tracing::debug!(%node, %error, retry_ms = delay.as_millis() as u64, "dial failed");
         (self.args.on_reachability)(&node, incarnation, false);
-        self.notify_waiters(&node, &Err(StreamError::Connect { node: node.clone(), reason: error.to_string() }));
+        self.notify_waiters(
+            &node,
+            &Err(StreamError::Connect {
+                node: node.clone(),
+                reason: error.to_string(),
+            }),
+        );
         let myself = myself.clone();
-        self.tasks.spawn(FailureSignal::new(&myself).monitor(async move {
-            tokio::time::sleep(delay).await;
-            myself.send_message(LinkPoolMsg::Retry(node)).ok();
-        }));
+        self.tasks
+            .spawn(FailureSignal::new(&myself).monitor(async move {
+                tokio::time::sleep(delay).await;
+                myself.send_message(LinkPoolMsg::Retry(node)).ok();
+            }));
     }
 
     fn retry(&mut self, myself: &ActorRef<LinkPoolMsg>, node: NodeId) {
@@ -259,9 +298,22 @@ impl State {
     }
 
     /// Starts the actor for a new link and closes duplicate links to the same peer.
-    async fn register(&mut self, established: EstablishedLink) -> Result<Arc<Mux>, SupervisorError> {
-        let EstablishedLink { connection, decoder, peer, is_dialer } = established;
-        let mux = Mux::new(&peer, is_dialer, self.args.endpoints.clone(), self.args.handlers.clone());
+    async fn register(
+        &mut self,
+        established: EstablishedLink,
+    ) -> Result<Arc<Mux>, SupervisorError> {
+        let EstablishedLink {
+            connection,
+            decoder,
+            peer,
+            is_dialer,
+        } = established;
+        let mux = Mux::new(
+            &peer,
+            is_dialer,
+            self.args.endpoints.clone(),
+            self.args.handlers.clone(),
+        );
         let is_node = peer.party == PeerKind::Node;
         let key_removed = Box::pin(self.args.tls.wait_for_revocation(&connection));
         let mut args = Some(LinkArgs {
@@ -272,7 +324,11 @@ impl State {
             key_removed,
             pool: self.args.handle.clone(),
         });
-        let others = if is_node { self.args.registry.all(&peer.node) } else { Vec::new() };
+        let others = if is_node {
+            self.args.registry.all(&peer.node)
+        } else {
+            Vec::new()
+        };
         let name = match (is_node, others.is_empty()) {
             (true, true) => peer.node.to_string(),
             (true, false) => format!("{}~{}", peer.node, mux.id),
@@ -281,7 +337,13 @@ impl State {
         if is_node {
             self.args.registry.insert(mux.clone());
         }
-        let spec = child(name, "link", Restart::Temporary, &Handle::new(), move || (Link, args.take()));
+        let spec = child(
+            name,
+            "link",
+            Restart::Temporary,
+            &Handle::new(),
+            move || (Link, args.take()),
+        );
         if let Err(error) = self.args.parent.add(spec).await {
             self.args.registry.remove(&mux);
             return Err(error);
@@ -289,7 +351,9 @@ impl State {
         if is_node {
             self.unreachable.remove(&peer.node);
             (self.args.on_reachability)(&peer.node, peer.incarnation, true);
-            others.iter().for_each(|other| self.deduplicate(other, &mux));
+            others
+                .iter()
+                .for_each(|other| self.deduplicate(other, &mux));
         }
         Ok(mux)
     }
@@ -297,8 +361,13 @@ impl State {
     /// Closes one of two links to the same node. Both ends make the same choice.
     fn deduplicate(&self, old: &Mux, new: &Mux) {
         if old.incarnation != new.incarnation {
-            let (stale, current) = if old.incarnation < new.incarnation { (old, new) } else { (new, old) };
-            metrics::counter!(Metric::StaleIncarnationRejected.name(), "kind" => "link").increment(1);
+            let (stale, current) = if old.incarnation < new.incarnation {
+                (old, new)
+            } else {
+                (new, old)
+            };
+            metrics::counter!(Metric::StaleIncarnationRejected.name(), "kind" => "link")
+                .increment(1);
             // Queue `Goodbye` first, because a terminated link sends nothing. The old incarnation
             // may only be frozen and would otherwise keep waiting for credits.
             stale.close(CloseReason::Leaving);
@@ -312,13 +381,22 @@ impl State {
         // Otherwise the redial implies that the old link is half-open.
         let simultaneous = old.is_dialer != new.is_dialer && old.age() < limits::HANDSHAKE_TIMEOUT;
         let old_dialed_by_lower = old.is_dialer == (self.args.hello.node < old.peer);
-        if simultaneous && old_dialed_by_lower { new.close(CloseReason::Duplicate) } else { old.close(CloseReason::Duplicate) }
+        if simultaneous && old_dialed_by_lower {
+            new.close(CloseReason::Duplicate)
+        } else {
+            old.close(CloseReason::Duplicate)
+        }
     }
 
     fn on_closed(&mut self, myself: &ActorRef<LinkPoolMsg>, mux: &Mux, on_closed: &LinkExit) {
         self.args.registry.remove(mux);
-        let is_current = self.resolve(&mux.peer).is_some_and(|(_, incarnation)| incarnation == mux.incarnation);
-        if on_closed.graceful || !is_current || self.args.registry.get(&mux.peer, mux.incarnation).is_some() {
+        let is_current = self
+            .resolve(&mux.peer)
+            .is_some_and(|(_, incarnation)| incarnation == mux.incarnation);
+        if on_closed.graceful
+            || !is_current
+            || self.args.registry.get(&mux.peer, mux.incarnation).is_some()
+        {
             return;
         }
         tracing::info!(peer = %mux.peer, reason = %on_closed.reason, "link broken");

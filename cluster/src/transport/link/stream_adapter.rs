@@ -8,19 +8,14 @@ use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::mux::Mux;
-use crate::transport::stream::Context;
 use crate::error::StreamError;
-use crate::transport::stream::StreamRx;
-use crate::transport::stream::StreamTx;
-use crate::transport::stream::sender::FrameSink;
 use crate::transport::stream::gauges::OpenGuard;
-use crate::transport::stream::receive_queue::ReceiveQueue;
-use crate::transport::stream::receive_queue::StreamEnd;
-use crate::transport::stream::send_credits::SendCredits;
+use crate::transport::stream::receive_queue::{ReceiveQueue, StreamEnd};
 use crate::transport::stream::receiver::ReceiverFeedback;
-use crate::transport::wire::FailReason;
-use crate::transport::wire::Frame;
-use crate::transport::wire::StreamId;
+use crate::transport::stream::send_credits::SendCredits;
+use crate::transport::stream::sender::FrameSink;
+use crate::transport::stream::{Context, StreamRx, StreamTx};
+use crate::transport::wire::{FailReason, Frame, StreamId};
 
 /// Per-stream state that the stream table shares with the two halves.
 pub(super) struct SharedStreamState {
@@ -38,8 +33,14 @@ pub(super) fn create_stream(
     let queue = ReceiveQueue::staggered(stream / 2);
     let credits = SendCredits::new(context, mux.window);
     let open_guard = OpenGuard::new(context);
-    let sink = Arc::new(LinkSink { mux: mux.clone(), stream });
-    let feedback = Arc::new(LinkFeedback { mux: mux.clone(), stream });
+    let sink = Arc::new(LinkSink {
+        mux: mux.clone(),
+        stream,
+    });
+    let feedback = Arc::new(LinkFeedback {
+        mux: mux.clone(),
+        stream,
+    });
     let tx = StreamTx::new(sink, credits.clone(), deadline, open_guard.clone());
     let rx = StreamRx::new(queue.clone(), feedback, deadline, open_guard);
     (tx, rx, SharedStreamState { queue, credits })
@@ -75,17 +76,26 @@ impl FrameSink for LinkSink {
     }
 
     fn try_reserve(&self, len: usize) -> bool {
-        self.mux.write_capacity.try_acquire_many(permits_for(len)).map(|permit| permit.forget()).is_ok()
+        self.mux
+            .write_capacity
+            .try_acquire_many(permits_for(len))
+            .map(|permit| permit.forget())
+            .is_ok()
     }
 
     fn push(&self, frame: Bytes) {
         let reserved_bytes = frame.len();
-        self.mux.write_queue.push_data(self.stream, frame, reserved_bytes);
+        self.mux
+            .write_queue
+            .push_data(self.stream, frame, reserved_bytes);
     }
 
     fn finish(&self, end: StreamEnd) {
         let stream = self.stream;
-        let fail = |reason| Frame::Fail { stream, reason: Box::new(reason) };
+        let fail = |reason| Frame::Fail {
+            stream,
+            reason: Box::new(reason),
+        };
         let frame = match end {
             StreamEnd::Complete => Frame::End { stream },
             StreamEnd::Failed(error) => fail(FailReason::Error(error)),
@@ -105,11 +115,16 @@ struct LinkFeedback {
 
 impl ReceiverFeedback for LinkFeedback {
     fn credit(&self, amount: u32) {
-        self.mux.write_queue.push_control(&Frame::Credit { stream: self.stream, amount });
+        self.mux.write_queue.push_control(&Frame::Credit {
+            stream: self.stream,
+            amount,
+        });
     }
 
     fn cancel(&self) {
-        self.mux.write_queue.push_control(&Frame::Cancel { stream: self.stream });
+        self.mux.write_queue.push_control(&Frame::Cancel {
+            stream: self.stream,
+        });
     }
 
     fn closed(&self) {

@@ -4,25 +4,20 @@
 //! [`StreamTable::select_streams_to_abort`] keeps unread data below [`limits::LINK_UNREAD_BYTES`].
 
 use std::collections::HashMap;
-use std::hash::BuildHasher;
-use std::hash::Hasher;
+use std::hash::{BuildHasher, Hasher};
 use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use super::mux::LinkExit;
-use super::mux::OpenError;
+use super::mux::{LinkExit, OpenError};
 use super::write_queue::WriteQueue;
-use crate::transport::stream::Context;
-use crate::transport::stream::OpenedStream;
-use crate::transport::stream::receive_queue::DeliveryResult;
-use crate::transport::stream::receive_queue::ReceiveQueue;
-use crate::transport::stream::send_credits::SendCredits;
-use crate::transport::wire::CloseReason;
-use crate::transport::wire::StreamId;
 use crate::limits;
+use crate::transport::stream::receive_queue::{DeliveryResult, ReceiveQueue};
+use crate::transport::stream::send_credits::SendCredits;
+use crate::transport::stream::{Context, OpenedStream};
+use crate::transport::wire::{CloseReason, StreamId};
 
 pub(super) type OpenResponseSender = oneshot::Sender<Result<OpenedStream, OpenError>>;
 pub(super) type Deadline = Option<tokio::time::Instant>;
@@ -59,7 +54,11 @@ pub(super) struct StreamEntry {
 
 impl StreamEntry {
     pub(super) fn new(state: StreamState) -> Self {
-        Self { state, queue: None, credits: None }
+        Self {
+            state,
+            queue: None,
+            credits: None,
+        }
     }
 
     fn is_closed(&self) -> bool {
@@ -80,12 +79,25 @@ pub(super) struct StreamTable {
 impl StreamTable {
     pub(super) fn new(next_id: StreamId, now: Instant) -> Self {
         let streams = HashMap::with_hasher(BuildStreamIdHasher(rand::random()));
-        Self { streams, next_id, exit: None, pending_close: None, empty_since: now, bytes_since_recount: 0 }
+        Self {
+            streams,
+            next_id,
+            exit: None,
+            pending_close: None,
+            empty_since: now,
+            bytes_since_recount: 0,
+        }
     }
 
     /// Queues a frame for its receiver. Returns whether unread data is due for a recount.
-    pub(super) fn deliver(&mut self, stream: StreamId, payload: Bytes) -> Result<bool, ProtocolViolation> {
-        let Some(entry) = self.streams.get(&stream) else { return Ok(false) };
+    pub(super) fn deliver(
+        &mut self,
+        stream: StreamId,
+        payload: Bytes,
+    ) -> Result<bool, ProtocolViolation> {
+        let Some(entry) = self.streams.get(&stream) else {
+            return Ok(false);
+        };
         let Some(queue) = &entry.queue else {
             // Data can still be in flight after the receiver has sent `Cancel`.
             return if matches!(entry.state, StreamState::Open) {
@@ -104,7 +116,11 @@ impl StreamTable {
 
     /// Applies credits returned by the peer.
     pub(super) fn credit(&self, stream: StreamId, amount: u32) {
-        if let Some(credits) = self.streams.get(&stream).and_then(|entry| entry.credits.as_ref()) {
+        if let Some(credits) = self
+            .streams
+            .get(&stream)
+            .and_then(|entry| entry.credits.as_ref())
+        {
             credits.grant(amount);
         }
     }
@@ -113,12 +129,19 @@ impl StreamTable {
     /// link's limit.
     pub(super) fn select_streams_to_abort(&mut self) -> Vec<StreamId> {
         self.bytes_since_recount = 0;
-        let backlog = |(stream, entry): (&StreamId, &StreamEntry)| entry.queue.as_ref().map(|queue| (queue.unread_bytes(), *stream));
-        let mut backlogs: Vec<(usize, StreamId)> = self.streams.iter().filter_map(backlog).collect();
+        let backlog = |(stream, entry): (&StreamId, &StreamEntry)| {
+            entry
+                .queue
+                .as_ref()
+                .map(|queue| (queue.unread_bytes(), *stream))
+        };
+        let mut backlogs: Vec<(usize, StreamId)> =
+            self.streams.iter().filter_map(backlog).collect();
         let mut total: usize = backlogs.iter().map(|(bytes, _)| bytes).sum();
         backlogs.sort_unstable_by(|a, b| b.cmp(a));
         // Leave headroom for one recount interval plus one frame.
-        let target_bytes = limits::LINK_UNREAD_BYTES - RECOUNT_INTERVAL_BYTES - limits::MAX_FRAME_PAYLOAD;
+        let target_bytes =
+            limits::LINK_UNREAD_BYTES - RECOUNT_INTERVAL_BYTES - limits::MAX_FRAME_PAYLOAD;
         let mut victims = Vec::new();
         for (bytes, stream) in backlogs {
             if total <= target_bytes {
@@ -131,7 +154,11 @@ impl StreamTable {
     }
 
     pub(super) fn remove_if_closed(&mut self, stream: StreamId, write_queue: &WriteQueue) {
-        if self.streams.get(&stream).is_some_and(StreamEntry::is_closed) {
+        if self
+            .streams
+            .get(&stream)
+            .is_some_and(StreamEntry::is_closed)
+        {
             self.streams.remove(&stream);
             self.on_stream_removed(write_queue);
         }
@@ -147,7 +174,10 @@ impl StreamTable {
     }
 
     pub(super) fn send_goodbye(&mut self, reason: CloseReason, write_queue: &WriteQueue) {
-        self.exit = Some(LinkExit { reason: format!("closed locally: {reason:?}").into(), graceful: true });
+        self.exit = Some(LinkExit {
+            reason: format!("closed locally: {reason:?}").into(),
+            graceful: true,
+        });
         write_queue.push_goodbye(reason);
     }
 }
@@ -166,7 +196,10 @@ impl BuildHasher for BuildStreamIdHasher {
     type Hasher = StreamIdHasher;
 
     fn build_hasher(&self) -> StreamIdHasher {
-        StreamIdHasher { key: self.0, hash: 0 }
+        StreamIdHasher {
+            key: self.0,
+            hash: 0,
+        }
     }
 }
 
@@ -176,12 +209,15 @@ impl Hasher for StreamIdHasher {
     }
 
     fn write(&mut self, bytes: &[u8]) {
-        bytes.iter().for_each(|byte| self.write_u32(u32::from(*byte)));
+        bytes
+            .iter()
+            .for_each(|byte| self.write_u32(u32::from(*byte)));
     }
 
     fn write_u32(&mut self, id: u32) {
         const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
-        let product = u128::from(self.key ^ self.hash.rotate_left(32) ^ u64::from(id)) * u128::from(MULTIPLIER);
+        let product = u128::from(self.key ^ self.hash.rotate_left(32) ^ u64::from(id))
+            * u128::from(MULTIPLIER);
         #[allow(clippy::cast_possible_truncation)] // both halves are folded
         let folded = product as u64 ^ (product >> 64) as u64;
         self.hash = folded;
@@ -196,8 +232,10 @@ mod tests {
     fn sequential_ids_hash_uniformly() {
         for key in [0, 1, u64::MAX, 0x1234_5678_9abc_def0] {
             let hasher = BuildStreamIdHasher(key);
-            let distinct: std::collections::HashSet<(u64, u64)> =
-                (0..4096u32).map(|n| hasher.hash_one(2 * n + 1)).map(|hash| (hash >> 57, hash & 0xfff)).collect();
+            let distinct: std::collections::HashSet<(u64, u64)> = (0..4096u32)
+                .map(|n| hasher.hash_one(2 * n + 1))
+                .map(|hash| (hash >> 57, hash & 0xfff))
+                .collect();
             assert!(distinct.len() > 3800, "{key}: {}", distinct.len());
         }
     }

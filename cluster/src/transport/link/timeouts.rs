@@ -1,6 +1,7 @@
 //! Link timeouts and keepalive interval.
 
 use std::time::Duration;
+
 use crate::limits;
 
 /// Timeouts and keepalive settings for links.

@@ -4,8 +4,7 @@
 //! target batch size grows with the cube of the recent frame rate. No timer is involved: the writer
 //! proceeds when the batch is full or no other task is runnable.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// A link is busy if its last write was more recent than this.
 const BUSY_THRESHOLD: Duration = Duration::from_micros(30);
@@ -25,7 +24,12 @@ pub(super) struct WriteBatcher {
 
 impl WriteBatcher {
     pub(super) fn new(now: Instant) -> Self {
-        Self { last_write: now, window_start: now, frames: 0, batch_size: 1 }
+        Self {
+            last_write: now,
+            window_start: now,
+            frames: 0,
+            batch_size: 1,
+        }
     }
 
     pub(super) fn record_write(&mut self, now: Instant, frames: usize) {
@@ -35,7 +39,8 @@ impl WriteBatcher {
         if elapsed >= RATE_WINDOW {
             #[allow(clippy::cast_precision_loss)] // frame counts are small
             let frames_per_ms = self.frames as f64 / (elapsed.as_secs_f64() * 1e3);
-            #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)] // non-negative; saturation is fine
+            #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
+            // non-negative; saturation is fine
             let batch_size = (frames_per_ms / UNBATCHED_FRAMES_PER_MS).powi(3).round() as usize;
             self.window_start = now;
             self.frames = 0;
@@ -45,7 +50,11 @@ impl WriteBatcher {
 
     /// Returns the target frames per write. 1 means write immediately.
     pub(super) fn batch_size(&self, now: Instant) -> usize {
-        if now.saturating_duration_since(self.last_write) < BUSY_THRESHOLD { self.batch_size } else { 1 }
+        if now.saturating_duration_since(self.last_write) < BUSY_THRESHOLD {
+            self.batch_size
+        } else {
+            1
+        }
     }
 }
 
@@ -81,6 +90,10 @@ mod tests {
         let later = now + Duration::from_secs(3_600);
         batcher.record_write(later, 1);
         assert_eq!(batcher.batch_size(later), 1);
-        assert_eq!(WriteBatcher::new(now).batch_size(now), 1, "no rate has been measured yet");
+        assert_eq!(
+            WriteBatcher::new(now).batch_size(now),
+            1,
+            "no rate has been measured yet"
+        );
     }
 }

@@ -6,22 +6,13 @@
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
-use std::task::Context;
-use std::task::Poll;
-use std::task::Waker;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
 
-use bytes::Bytes;
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 
-use crate::transport::wire::CloseReason;
-use crate::transport::wire::Frame;
-use crate::transport::wire::StreamId;
-use crate::transport::wire::encode_data_header;
-use crate::transport::wire::encode_header;
 use crate::limits;
+use crate::transport::wire::{CloseReason, Frame, StreamId, encode_data_header, encode_header};
 
 /// Payloads of at least this size are queued without copying.
 const ZERO_COPY_THRESHOLD: usize = 8 << 10;
@@ -113,7 +104,9 @@ impl WriteBatch {
 
 impl WriteQueue {
     pub(super) fn new() -> Self {
-        Self { state: Mutex::default() }
+        Self {
+            state: Mutex::default(),
+        }
     }
 
     /// Queues a data frame. The caller must already have reserved capacity.
@@ -185,7 +178,10 @@ impl WriteQueue {
     pub(super) fn close(&self) {
         let mut state = self.lock();
         state.closed = true;
-        let dropped = (std::mem::take(&mut state.control), std::mem::take(&mut state.data));
+        let dropped = (
+            std::mem::take(&mut state.control),
+            std::mem::take(&mut state.data),
+        );
         drop(state);
         drop(dropped);
     }
@@ -193,7 +189,9 @@ impl WriteQueue {
     /// Ready when there is something to write.
     pub(super) fn poll_ready(&self, cx: &Context<'_>) -> Poll<()> {
         let mut state = self.lock();
-        let idle = state.control.is_empty() && state.data.is_empty() && (state.goodbye.is_none() || state.closed);
+        let idle = state.control.is_empty()
+            && state.data.is_empty()
+            && (state.goodbye.is_none() || state.closed);
         if !idle {
             return Poll::Ready(());
         }
@@ -215,7 +213,13 @@ impl WriteQueue {
         state.waker = None;
         state.wake_threshold = 0;
         batch.frames = std::mem::take(&mut state.frames);
-        let State { control, data, spares, goodbye, .. } = &mut *state;
+        let State {
+            control,
+            data,
+            spares,
+            goodbye,
+            ..
+        } = &mut *state;
         if control.drain_into(batch, spares) {
             batch.control_bytes = batch.bytes - batch.reserved_bytes();
             data.drain_into(batch, spares);
@@ -225,7 +229,10 @@ impl WriteQueue {
         if let (true, Some(reason)) = (control.is_empty() && data.is_empty(), goodbye.clone()) {
             let mut bytes = BytesMut::new();
             encode_header(&Frame::Goodbye(reason), &mut bytes);
-            batch.push(Chunk { bytes: ChunkData::Frames(bytes), reserved_bytes: 0 });
+            batch.push(Chunk {
+                bytes: ChunkData::Frames(bytes),
+                reserved_bytes: 0,
+            });
             batch.is_final = true;
         }
     }
@@ -305,13 +312,18 @@ impl FrameBuffer {
             }
         } else {
             self.seal();
-            self.sealed.push_back(Chunk { bytes: ChunkData::Payload(push_payload), reserved_bytes });
+            self.sealed.push_back(Chunk {
+                bytes: ChunkData::Payload(push_payload),
+                reserved_bytes,
+            });
         }
     }
 
     fn seal(&mut self) {
-        let chunk =
-            Chunk { bytes: ChunkData::Frames(std::mem::take(&mut self.current)), reserved_bytes: std::mem::take(&mut self.reserved_bytes) };
+        let chunk = Chunk {
+            bytes: ChunkData::Frames(std::mem::take(&mut self.current)),
+            reserved_bytes: std::mem::take(&mut self.reserved_bytes),
+        };
         self.sealed.push_back(chunk);
     }
 
@@ -319,7 +331,9 @@ impl FrameBuffer {
     /// the buffer was emptied.
     fn drain_into(&mut self, batch: &mut WriteBatch, spares: &mut Vec<BytesMut>) -> bool {
         while let Some(next) = self.sealed.front() {
-            if batch.bytes >= limits::WRITE_BATCH_BYTES && matches!(next.bytes, ChunkData::Frames(_)) {
+            if batch.bytes >= limits::WRITE_BATCH_BYTES
+                && matches!(next.bytes, ChunkData::Frames(_))
+            {
                 return false;
             }
             if let Some(chunk) = self.sealed.pop_front() {
@@ -332,7 +346,10 @@ impl FrameBuffer {
         if !self.current.is_empty() {
             let next = spares.pop().unwrap_or_default();
             let bytes = ChunkData::Frames(std::mem::replace(&mut self.current, next));
-            batch.push(Chunk { bytes, reserved_bytes: std::mem::take(&mut self.reserved_bytes) });
+            batch.push(Chunk {
+                bytes,
+                reserved_bytes: std::mem::take(&mut self.reserved_bytes),
+            });
         }
         true
     }
@@ -358,7 +375,11 @@ mod tests {
     fn drain_batches(queue: &WriteQueue) -> Vec<Vec<Frame>> {
         let mut batch = WriteBatch::default();
         let mut written = Vec::new();
-        while queue.poll_ready(&Context::from_waker(Waker::noop())).is_ready() && !batch.is_final {
+        while queue
+            .poll_ready(&Context::from_waker(Waker::noop()))
+            .is_ready()
+            && !batch.is_final
+        {
             queue.fill_batch(&mut batch);
             let mut decoder = Decoder::default();
             let mut offset = 0;
@@ -381,7 +402,10 @@ mod tests {
     }
 
     fn data(stream: StreamId, len: usize) -> Frame {
-        Frame::Data { stream, payload: Bytes::from(vec![1; len]) }
+        Frame::Data {
+            stream,
+            payload: Bytes::from(vec![1; len]),
+        }
     }
 
     fn push(queue: &WriteQueue, frame: Frame) {
@@ -398,16 +422,36 @@ mod tests {
     fn control_precedes_data_and_order_is_preserved() {
         let queue = WriteQueue::new();
         let large = data(1, 3 * limits::WRITE_BATCH_BYTES);
-        for frame in
-            [data(1, 3), large.clone(), data(1, ZERO_COPY_THRESHOLD), data(2, 0), Frame::Ping(1), Frame::Cancel { stream: 9 }]
-        {
+        for frame in [
+            data(1, 3),
+            large.clone(),
+            data(1, ZERO_COPY_THRESHOLD),
+            data(2, 0),
+            Frame::Ping(1),
+            Frame::Cancel { stream: 9 },
+        ] {
             push(&queue, frame);
         }
         queue.push_after_data(&Frame::End { stream: 2 });
         let written = drain_batches(&queue);
-        assert_eq!(written[0], [Frame::Ping(1), Frame::Cancel { stream: 9 }, data(1, 3), large]);
+        assert_eq!(
+            written[0],
+            [
+                Frame::Ping(1),
+                Frame::Cancel { stream: 9 },
+                data(1, 3),
+                large
+            ]
+        );
         let rest: Vec<Frame> = written[1..].concat();
-        assert_eq!(rest, [data(1, ZERO_COPY_THRESHOLD), data(2, 0), Frame::End { stream: 2 }]);
+        assert_eq!(
+            rest,
+            [
+                data(1, ZERO_COPY_THRESHOLD),
+                data(2, 0),
+                Frame::End { stream: 2 }
+            ]
+        );
     }
 
     #[test]
@@ -420,7 +464,10 @@ mod tests {
         queue.fill_batch(&mut batch);
         assert!(batch.len() < 2 * limits::WRITE_BATCH_BYTES);
         let reserved_bytes = queue.on_written(&mut batch);
-        assert!((60_000..80_000).contains(&reserved_bytes), "{reserved_bytes}");
+        assert!(
+            (60_000..80_000).contains(&reserved_bytes),
+            "{reserved_bytes}"
+        );
         push(&queue, Frame::Ping(7));
         assert_eq!(drain_batches(&queue)[0][0], Frame::Ping(7));
     }
@@ -432,15 +479,23 @@ mod tests {
         queue.push_goodbye(CloseReason::Idle);
         push(&queue, Frame::Ping(1));
         push(&queue, data(1, 3));
-        assert_eq!(drain_batches(&queue).concat(), [data(1, 3), Frame::Goodbye(CloseReason::Idle)]);
+        assert_eq!(
+            drain_batches(&queue).concat(),
+            [data(1, 3), Frame::Goodbye(CloseReason::Idle)]
+        );
     }
 
     #[test]
     fn control_queue_is_bounded() {
         let queue = WriteQueue::new();
         let reply = Bytes::from(vec![0; 1 << 20]);
-        let accept = |stream| Frame::Accept { stream, reply: reply.clone() };
-        let accepted = (0..100).take_while(|stream| queue.try_push_control(&accept(*stream), 0)).count();
+        let accept = |stream| Frame::Accept {
+            stream,
+            reply: reply.clone(),
+        };
+        let accepted = (0..100)
+            .take_while(|stream| queue.try_push_control(&accept(*stream), 0))
+            .count();
         assert!((20..32).contains(&accepted), "{accepted}");
         for n in 0..1_000_000 {
             queue.push_control(&Frame::Pong(n));

@@ -5,15 +5,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use starling_ids::EndpointName;
-use starling_ids::NodeId;
+use starling_ids::{EndpointName, NodeId, suggest};
 
-use super::Context;
-use super::RpcError;
-use super::RpcErrorKind;
-use super::StreamRx;
-use super::StreamTx;
-use starling_ids::suggest;
+use super::{Context, RpcError, RpcErrorKind, StreamRx, StreamTx};
 
 /// Handles streams for an endpoint. Runs on the async runtime and must not block.
 pub trait StreamHandler: Send + Sync + 'static {
@@ -54,7 +48,9 @@ impl Acceptor {
     pub(crate) fn new(
         respond: impl FnOnce(Result<Bytes, RpcError>) -> Option<(StreamTx, StreamRx)> + Send + 'static,
     ) -> Self {
-        Self { respond: Some(Box::new(respond)) }
+        Self {
+            respond: Some(Box::new(respond)),
+        }
     }
 
     /// Accepts the stream with a reply body. Returns `None` if the client is gone or the reply
@@ -74,7 +70,10 @@ impl Acceptor {
 impl Drop for Acceptor {
     fn drop(&mut self) {
         if let Some(respond) = self.respond.take() {
-            respond(Err(RpcError::new(RpcErrorKind::Internal, "handler dropped the stream without responding")));
+            respond(Err(RpcError::new(
+                RpcErrorKind::Internal,
+                "handler dropped the stream without responding",
+            )));
         }
     }
 }
@@ -116,22 +115,42 @@ impl Endpoints {
     /// Returns the handler for `name`.
     #[must_use]
     pub fn get(&self, name: &EndpointName) -> Option<Arc<dyn StreamHandler>> {
-        self.table.read().unwrap_or_else(std::sync::PoisonError::into_inner).get(name).cloned()
+        self.table
+            .read()
+            .unwrap_or_else(std::sync::PoisonError::into_inner)
+            .get(name)
+            .cloned()
     }
 
     /// Builds the error for an unknown endpoint, suggesting similar names from the same namespace.
     #[must_use]
     pub fn not_found(&self, name: &EndpointName) -> RpcError {
-        let table = self.table.read().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let table = self
+            .table
+            .read()
+            .unwrap_or_else(std::sync::PoisonError::into_inner);
         let namespace = |name: &EndpointName| name.as_str().split('/').next().map(str::to_owned);
         let requested = namespace(name);
-        let names = table.keys().filter(|candidate| namespace(candidate) == requested).map(EndpointName::as_str);
-        let hint =
-            if requested.as_deref() == Some("starling") { String::new() } else { suggest::hint(name.as_str(), names, "") };
-        RpcError::new(RpcErrorKind::NotFound, format!("no endpoint {name} on this node{hint}"))
+        let names = table
+            .keys()
+            .filter(|candidate| namespace(candidate) == requested)
+            .map(EndpointName::as_str);
+        let hint = if requested.as_deref() == Some("starling") {
+            String::new()
+        } else {
+            suggest::hint(name.as_str(), names, "")
+        };
+        RpcError::new(
+            RpcErrorKind::NotFound,
+            format!("no endpoint {name} on this node{hint}"),
+        )
     }
 
-    fn write(&self) -> std::sync::RwLockWriteGuard<'_, HashMap<EndpointName, Arc<dyn StreamHandler>>> {
-        self.table.write().unwrap_or_else(std::sync::PoisonError::into_inner)
+    fn write(
+        &self,
+    ) -> std::sync::RwLockWriteGuard<'_, HashMap<EndpointName, Arc<dyn StreamHandler>>> {
+        self.table
+            .write()
+            .unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 }

@@ -1,8 +1,7 @@
 //! RAII guards that return stream gauges to zero however a stream ends.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicI64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicI64, Ordering};
 
 use metrics::Gauge;
 use starling_metrics::Metric;
@@ -20,7 +19,11 @@ impl std::fmt::Debug for OpenGuard {
 
 impl OpenGuard {
     pub(crate) fn new(context: &Context) -> Arc<Self> {
-        let name = if context.subscription { Metric::SubscriptionsOpen } else { Metric::StreamsOpen };
+        let name = if context.subscription {
+            Metric::SubscriptionsOpen
+        } else {
+            Metric::StreamsOpen
+        };
         let gauge = metrics::gauge!(name.name());
         gauge.increment(1.0);
         Arc::new(Self(gauge))
@@ -41,20 +44,29 @@ pub(crate) struct CreditGauge {
 
 impl std::fmt::Debug for CreditGauge {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "CreditGauge({})", self.outstanding.load(Ordering::Relaxed))
+        write!(
+            f,
+            "CreditGauge({})",
+            self.outstanding.load(Ordering::Relaxed)
+        )
     }
 }
 
 impl CreditGauge {
     pub(crate) fn new(context: &Context) -> Self {
-        let gauge = (!context.subscription).then(|| metrics::gauge!(Metric::StreamCreditBytesOutstanding.name()));
-        Self { gauge, outstanding: AtomicI64::new(0) }
+        let gauge = (!context.subscription)
+            .then(|| metrics::gauge!(Metric::StreamCreditBytesOutstanding.name()));
+        Self {
+            gauge,
+            outstanding: AtomicI64::new(0),
+        }
     }
 
     #[allow(clippy::cast_precision_loss)] // bounded by the window size
     pub(crate) fn record_sent(&self, amount: usize) {
         if let Some(gauge) = &self.gauge {
-            self.outstanding.fetch_add(i64::try_from(amount).unwrap_or(i64::MAX), Ordering::Relaxed);
+            self.outstanding
+                .fetch_add(i64::try_from(amount).unwrap_or(i64::MAX), Ordering::Relaxed);
             gauge.increment(amount as f64);
         }
     }
@@ -66,7 +78,9 @@ impl CreditGauge {
         }
         let amount = i64::try_from(amount).unwrap_or(i64::MAX);
         let subtract = |outstanding: i64| Some((outstanding - amount).max(0));
-        let previous = self.outstanding.fetch_update(Ordering::Relaxed, Ordering::Relaxed, subtract);
+        let previous =
+            self.outstanding
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, subtract);
         self.release(previous.unwrap_or(0).min(amount));
     }
 

@@ -5,30 +5,22 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use starling_ids::EndpointName;
-use starling_ids::NodeId;
+use starling_ids::{EndpointName, NodeId};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::Acceptor;
-use super::Context;
-use super::Endpoints;
-use super::RpcError;
-use super::RpcErrorKind;
-use super::IncomingStream;
-use super::OpenedStream;
-use super::StreamError;
-use super::StreamRx;
-use super::StreamTx;
-use super::sender::FrameSink;
 use super::gauges::OpenGuard;
-use super::receive_queue::ReceiveQueue;
-use super::receive_queue::StreamEnd;
-use super::send_credits::SendCredits;
+use super::receive_queue::{ReceiveQueue, StreamEnd};
 use super::receiver::ReceiverFeedback;
+use super::send_credits::SendCredits;
+use super::sender::FrameSink;
 use super::window::FlowWindow;
-use crate::supervision::TaskSpawner;
+use super::{
+    Acceptor, Context, Endpoints, IncomingStream, OpenedStream, RpcError, RpcErrorKind,
+    StreamError, StreamRx, StreamTx,
+};
 use crate::limits::MAX_FRAME_PAYLOAD;
+use crate::supervision::TaskSpawner;
 
 /// Writes directly to the receiver's queue.
 #[derive(Debug)]
@@ -73,7 +65,10 @@ impl ReceiverFeedback for LocalFeedback {
     fn closed(&self) {}
 }
 
-fn stream_pair(context: &Context, deadline: Option<Instant>) -> ((StreamTx, StreamRx), (StreamTx, StreamRx)) {
+fn stream_pair(
+    context: &Context,
+    deadline: Option<Instant>,
+) -> ((StreamTx, StreamRx), (StreamTx, StreamRx)) {
     let client_guard = OpenGuard::new(context);
     let server_guard = OpenGuard::new(context);
     let client_credits = SendCredits::new(context, FlowWindow::LOCAL);
@@ -81,13 +76,33 @@ fn stream_pair(context: &Context, deadline: Option<Instant>) -> ((StreamTx, Stre
     let to_server = ReceiveQueue::new();
     let to_client = ReceiveQueue::new();
     let client = (
-        StreamTx::new(Arc::new(LocalSink(to_server.clone())), client_credits.clone(), deadline, client_guard.clone()),
-        StreamRx::new(to_client.clone(), Arc::new(LocalFeedback(server_credits.clone())), deadline, client_guard)
-            .with_default_inactivity_timeout(context),
+        StreamTx::new(
+            Arc::new(LocalSink(to_server.clone())),
+            client_credits.clone(),
+            deadline,
+            client_guard.clone(),
+        ),
+        StreamRx::new(
+            to_client.clone(),
+            Arc::new(LocalFeedback(server_credits.clone())),
+            deadline,
+            client_guard,
+        )
+        .with_default_inactivity_timeout(context),
     );
     let server = (
-        StreamTx::new(Arc::new(LocalSink(to_client)), server_credits, deadline, server_guard.clone()),
-        StreamRx::new(to_server, Arc::new(LocalFeedback(client_credits)), deadline, server_guard),
+        StreamTx::new(
+            Arc::new(LocalSink(to_client)),
+            server_credits,
+            deadline,
+            server_guard.clone(),
+        ),
+        StreamRx::new(
+            to_server,
+            Arc::new(LocalFeedback(client_credits)),
+            deadline,
+            server_guard,
+        ),
     );
     (client, server)
 }
@@ -97,7 +112,9 @@ pub(crate) async fn open(
     endpoints: &Endpoints,
     tasks: &TaskSpawner,
     node: &NodeId,
-    endpoint: &EndpointName, context: Context, body: Bytes,
+    endpoint: &EndpointName,
+    context: Context,
+    body: Bytes,
 ) -> Result<OpenedStream, StreamError> {
     let Some(handler) = endpoints.get(endpoint) else {
         return Err(StreamError::Rejected(endpoints.not_found(endpoint)));
@@ -108,7 +125,10 @@ pub(crate) async fn open(
     let acceptor = Acceptor::new(move |decision| match decision {
         Ok(reply) => {
             let ((tx, rx), server) = stream_pair(&stream_context, deadline);
-            sender.send(Ok(OpenedStream { reply, tx, rx })).is_ok().then_some(server)
+            sender
+                .send(Ok(OpenedStream { reply, tx, rx }))
+                .is_ok()
+                .then_some(server)
         }
         Err(error) => {
             sender.send(Err(StreamError::Rejected(error))).ok();
@@ -116,14 +136,24 @@ pub(crate) async fn open(
         }
     });
     let timeout = context.open_timeout();
-    let incoming = IncomingStream { peer: node.clone(), context, body, acceptor };
+    let incoming = IncomingStream {
+        peer: node.clone(),
+        context,
+        body,
+        acceptor,
+    };
     // Call the handler inside the task to isolate the caller from panics.
     if !tasks.spawn(async move { handler.open(incoming).await }) {
-        return Err(StreamError::Rejected(RpcError::new(RpcErrorKind::Overloaded, "too many streams are being handled")));
+        return Err(StreamError::Rejected(RpcError::new(
+            RpcErrorKind::Overloaded,
+            "too many streams are being handled",
+        )));
     }
     match tokio::time::timeout(timeout, receiver).await {
         Ok(Ok(result)) => result,
-        Ok(Err(_)) => Err(StreamError::Broken("handler exited without responding".to_owned())),
+        Ok(Err(_)) => Err(StreamError::Broken(
+            "handler exited without responding".to_owned(),
+        )),
         Err(_) => Err(StreamError::Deadline),
     }
 }

@@ -5,38 +5,27 @@
 //! until each ends its direction. A direction that stops without an explicit end is reported as
 //! broken. Local streams have the same semantics but skip serialization.
 
-pub(crate) mod sender;
 mod endpoints;
 pub(crate) mod gauges;
-pub(crate) mod receive_queue;
-pub(crate) mod send_credits;
 pub(crate) mod local;
+pub(crate) mod receive_queue;
 pub(crate) mod receiver;
+pub(crate) mod send_credits;
+pub(crate) mod sender;
 pub(crate) mod window;
 
 #[cfg(test)]
 mod tests;
 
-pub use sender::StreamTx;
-pub use sender::TrySendError;
-pub use super::context::Context;
-pub use endpoints::Acceptor;
-pub use endpoints::Endpoints;
-pub use endpoints::IncomingStream;
-pub use endpoints::StreamHandler;
-pub use crate::error::RetryAdvice;
-pub use crate::error::RpcError;
-pub use crate::error::RpcErrorKind;
-pub use crate::error::ErrorLayer;
-pub use crate::error::StreamError;
-pub use receiver::StreamRx;
-pub use starling_ids::baggage::Baggage;
-pub use starling_ids::baggage::BaggageError;
-
-pub use crate::limits::STREAM_WINDOW_BYTES;
-pub use crate::limits::STREAM_WINDOW_FRAMES;
-
 use bytes::Bytes;
+pub use endpoints::{Acceptor, Endpoints, IncomingStream, StreamHandler};
+pub use receiver::StreamRx;
+pub use sender::{StreamTx, TrySendError};
+pub use starling_ids::baggage::{Baggage, BaggageError};
+
+pub use super::context::Context;
+pub use crate::error::{ErrorLayer, RetryAdvice, RpcError, RpcErrorKind, StreamError};
+pub use crate::limits::{STREAM_WINDOW_BYTES, STREAM_WINDOW_FRAMES};
 
 /// Client side of an accepted stream.
 #[derive(Debug)]

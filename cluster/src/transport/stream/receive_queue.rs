@@ -4,13 +4,8 @@
 //! bounds the queue. Wakeups are coalesced until the receiver runs.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
-use std::task::Context;
-use std::task::Poll;
-use std::task::Waker;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 
@@ -78,7 +73,8 @@ impl ReceiveQueue {
     /// together at the same rate would send their updates in bursts.
     pub(crate) fn staggered(index: u32) -> Arc<Self> {
         let queue = Self::default();
-        queue.lock().stagger = FlowWindow::LOCAL.update_threshold() / STAGGER_STEPS * (index % STAGGER_STEPS);
+        queue.lock().stagger =
+            FlowWindow::LOCAL.update_threshold() / STAGGER_STEPS * (index % STAGGER_STEPS);
         Arc::new(queue)
     }
 
@@ -119,7 +115,11 @@ impl ReceiveQueue {
         }
         state.closed = true;
         state.end = Some(end);
-        let dropped = if discard_unread { state.drop_frames() } else { VecDeque::new() };
+        let dropped = if discard_unread {
+            state.drop_frames()
+        } else {
+            VecDeque::new()
+        };
         let waker = state.waker.take();
         drop(state);
         drop(dropped);
@@ -141,8 +141,13 @@ impl ReceiveQueue {
                 state.frames = VecDeque::new();
             }
             // Free the window before notifying the sender, so that its next frames fit.
-            let threshold_reached = state.pending_credit + state.stagger >= FlowWindow::LOCAL.update_threshold();
-            let credit = if threshold_reached { std::mem::take(&mut state.pending_credit) } else { 0 };
+            let threshold_reached =
+                state.pending_credit + state.stagger >= FlowWindow::LOCAL.update_threshold();
+            let credit = if threshold_reached {
+                std::mem::take(&mut state.pending_credit)
+            } else {
+                0
+            };
             if threshold_reached {
                 state.stagger = 0;
             }
@@ -194,13 +199,26 @@ mod tests {
     fn full_window_rejects_frames_until_credit_update() {
         let queue = ReceiveQueue::new();
         for _ in 0..64 {
-            assert_eq!(queue.deliver(Bytes::from_static(b"x")), DeliveryResult::Queued);
+            assert_eq!(
+                queue.deliver(Bytes::from_static(b"x")),
+                DeliveryResult::Queued
+            );
         }
         assert_eq!(queue.deliver(Bytes::new()), DeliveryResult::WindowExceeded);
         assert_eq!(queue.unread_bytes(), 64);
         for n in 1..=16 {
-            let Poll::Ready(QueueItem::Frame(_, credit)) = next(&queue) else { panic!("a frame") };
-            assert_eq!(credit, if n == 16 { FlowWindow::LOCAL.update_threshold() } else { 0 }, "{n}");
+            let Poll::Ready(QueueItem::Frame(_, credit)) = next(&queue) else {
+                panic!("a frame")
+            };
+            assert_eq!(
+                credit,
+                if n == 16 {
+                    FlowWindow::LOCAL.update_threshold()
+                } else {
+                    0
+                },
+                "{n}"
+            );
         }
         for _ in 0..16 {
             assert_eq!(queue.deliver(Bytes::new()), DeliveryResult::Queued);
@@ -219,11 +237,18 @@ mod tests {
                     matches!(next(&queue), Poll::Ready(QueueItem::Frame(_, credit)) if credit > 0)
                 })
                 .collect();
-            assert_eq!(updates[1] - updates[0], STAGGER_STEPS, "later updates must use the full threshold");
+            assert_eq!(
+                updates[1] - updates[0],
+                STAGGER_STEPS,
+                "later updates must use the full threshold"
+            );
             first_updates.push(updates[0]);
         }
         first_updates.sort_unstable();
-        assert_eq!(first_updates, (1..=STAGGER_STEPS).flat_map(|n| [n, n]).collect::<Vec<_>>());
+        assert_eq!(
+            first_updates,
+            (1..=STAGGER_STEPS).flat_map(|n| [n, n]).collect::<Vec<_>>()
+        );
     }
 
     #[test]
@@ -244,14 +269,20 @@ mod tests {
         queue.abort(StreamEnd::Broken("late".into()));
         assert_eq!(queue.deliver(Bytes::new()), DeliveryResult::Closed);
         assert!(matches!(next(&queue), Poll::Ready(QueueItem::Frame(..))));
-        assert!(matches!(next(&queue), Poll::Ready(QueueItem::End(StreamEnd::Complete))));
+        assert!(matches!(
+            next(&queue),
+            Poll::Ready(QueueItem::End(StreamEnd::Complete))
+        ));
         assert!(queue.close_receiver());
 
         let queue = ReceiveQueue::new();
         queue.deliver(Bytes::from_static(b"x"));
         queue.abort(StreamEnd::Broken("cut".into()));
         assert_eq!(queue.unread_bytes(), 0);
-        assert!(matches!(next(&queue), Poll::Ready(QueueItem::End(StreamEnd::Broken(_)))));
+        assert!(matches!(
+            next(&queue),
+            Poll::Ready(QueueItem::End(StreamEnd::Broken(_)))
+        ));
         assert!(next(&queue).is_pending());
     }
 }

@@ -4,23 +4,16 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task;
-use std::task::Poll;
-use std::task::Waker;
-use std::task::ready;
+use std::task::{Poll, Waker, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use starling_metrics::Metric;
-use tokio::time::Instant;
-use tokio::time::Sleep;
-use tokio::time::sleep_until;
+use tokio::time::{Instant, Sleep, sleep_until};
 
-use super::Context;
-use super::StreamError;
 use super::gauges::OpenGuard;
-use super::receive_queue::ReceiveQueue;
-use super::receive_queue::StreamEnd;
-use super::receive_queue::QueueItem;
+use super::receive_queue::{QueueItem, ReceiveQueue, StreamEnd};
+use super::{Context, StreamError};
 use crate::limits::STREAM_INACTIVITY_TIMEOUT;
 
 /// An inactivity timer that fires this late indicates that this process was suspended.
@@ -135,10 +128,14 @@ impl StreamRx {
             self.wait_restarted = false;
             return Poll::Ready(Ok(next));
         }
-        let Some((expires_at, error)) = self.next_timeout() else { return Poll::Pending };
+        let Some((expires_at, error)) = self.next_timeout() else {
+            return Poll::Pending;
+        };
         match self.poll_timer(expires_at, cx) {
             Poll::Ready(())
-                if error != StreamError::Deadline && !self.wait_restarted && expires_at.elapsed() >= SUSPENSION_THRESHOLD =>
+                if error != StreamError::Deadline
+                    && !self.wait_restarted
+                    && expires_at.elapsed() >= SUSPENSION_THRESHOLD =>
             {
                 // No frame could arrive during the suspension, so restart the inactivity timeout.
                 self.wait_restarted = true;
@@ -153,11 +150,16 @@ impl StreamRx {
     /// Returns the earlier of the deadline and the inactivity timeout, with the matching error.
     fn next_timeout(&mut self) -> Option<(Instant, StreamError)> {
         let inactive_at = match self.inactivity_timeout {
-            Some(timeout) => self.waiting_since.get_or_insert_with(Instant::now).checked_add(timeout),
+            Some(timeout) => self
+                .waiting_since
+                .get_or_insert_with(Instant::now)
+                .checked_add(timeout),
             None => None,
         };
         match (self.deadline, inactive_at) {
-            (Some(deadline), Some(inactive_at)) if inactive_at < deadline => Some((inactive_at, self.inactivity_error())),
+            (Some(deadline), Some(inactive_at)) if inactive_at < deadline => {
+                Some((inactive_at, self.inactivity_error()))
+            }
             (None, Some(inactive_at)) => Some((inactive_at, self.inactivity_error())),
             (Some(deadline), _) => Some((deadline, StreamError::Deadline)),
             (None, None) => None,
@@ -165,8 +167,14 @@ impl StreamRx {
     }
 
     fn poll_timer(&mut self, expires_at: Instant, cx: &mut task::Context<'_>) -> Poll<()> {
-        let timer = self.timer.get_or_insert_with(|| LazyTimer { sleep: Box::pin(sleep_until(expires_at)), waker: None });
-        let same_waker = timer.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker()));
+        let timer = self.timer.get_or_insert_with(|| LazyTimer {
+            sleep: Box::pin(sleep_until(expires_at)),
+            waker: None,
+        });
+        let same_waker = timer
+            .waker
+            .as_ref()
+            .is_some_and(|waker| waker.will_wake(cx.waker()));
         let armed_for = timer.sleep.deadline();
         let fired = timer.sleep.is_elapsed();
         if fired && armed_for >= expires_at {
@@ -197,7 +205,11 @@ impl StreamRx {
     }
 
     fn abort(&mut self, error: StreamError) -> StreamError {
-        count_broken(if error == StreamError::Deadline { "deadline" } else { "inactive" });
+        count_broken(if error == StreamError::Deadline {
+            "deadline"
+        } else {
+            "inactive"
+        });
         self.feedback.cancel();
         self.queue.close_receiver();
         self.close();

@@ -1,16 +1,12 @@
 //! Sender-side flow-control credits and cancellation state for one stream direction.
 
-use std::sync::Arc;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
-use tokio::sync::Notify;
-use tokio::sync::Semaphore;
-use tokio::sync::TryAcquireError;
+use tokio::sync::{Notify, Semaphore, TryAcquireError};
 
-use super::Context;
-use super::StreamError;
 use super::gauges::CreditGauge;
 use super::window::FlowWindow;
+use super::{Context, StreamError};
 
 #[derive(Debug)]
 pub(crate) struct SendCredits {
@@ -26,7 +22,13 @@ impl SendCredits {
     pub(crate) fn new(context: &Context, window: FlowWindow) -> Arc<Self> {
         let available = Semaphore::new(window.size() as usize);
         let gauge = CreditGauge::new(context);
-        Arc::new(Self { available, window, stop_reason: OnceLock::new(), stopped: Notify::new(), gauge })
+        Arc::new(Self {
+            available,
+            window,
+            stop_reason: OnceLock::new(),
+            stopped: Notify::new(),
+            gauge,
+        })
     }
 
     pub(crate) fn cost(&self, len: usize) -> u32 {
@@ -34,7 +36,9 @@ impl SendCredits {
     }
 
     pub(crate) fn try_acquire(&self, cost: u32) -> Result<CreditPermit<'_>, TryAcquireError> {
-        self.available.try_acquire_many(cost).map(tokio::sync::SemaphorePermit::forget)?;
+        self.available
+            .try_acquire_many(cost)
+            .map(tokio::sync::SemaphorePermit::forget)?;
         Ok(CreditPermit { owner: self, cost })
     }
 
@@ -50,7 +54,8 @@ impl SendCredits {
     /// Adds returned credits, capped at the outstanding amount so that a peer cannot inflate the
     /// window.
     pub(crate) fn grant(&self, amount: u32) {
-        let outstanding = (self.window.size() as usize).saturating_sub(self.available.available_permits());
+        let outstanding =
+            (self.window.size() as usize).saturating_sub(self.available.available_permits());
         let amount = (amount as usize).min(outstanding);
         self.gauge.record_credit(amount);
         self.available.add_permits(amount);
@@ -68,7 +73,10 @@ impl SendCredits {
     }
 
     pub(crate) fn stop_error(&self) -> StreamError {
-        self.stop_reason.get().cloned().unwrap_or(StreamError::Cancelled)
+        self.stop_reason
+            .get()
+            .cloned()
+            .unwrap_or(StreamError::Cancelled)
     }
 
     pub(crate) async fn wait_stopped(&self) -> StreamError {

@@ -9,11 +9,10 @@ use bytes::Bytes;
 use tokio::sync::TryAcquireError;
 use tokio::time::Instant;
 
-use super::RpcError;
-use super::StreamError;
 use super::gauges::OpenGuard;
 use super::receive_queue::StreamEnd;
 use super::send_credits::SendCredits;
+use super::{RpcError, StreamError};
 
 /// Destination of a sender's frames: a link or a local queue.
 pub(crate) trait FrameSink: Send + Sync + std::fmt::Debug {
@@ -46,7 +45,13 @@ impl StreamTx {
         deadline: Option<Instant>,
         open_guard: Arc<OpenGuard>,
     ) -> Self {
-        Self { sink, credits, deadline, ended: false, _open_guard: open_guard }
+        Self {
+            sink,
+            credits,
+            deadline,
+            ended: false,
+            _open_guard: open_guard,
+        }
     }
 
     /// Sends a frame, waiting for credits if necessary. Nothing is sent if the future is dropped.
@@ -63,7 +68,9 @@ impl StreamTx {
             Err(TrySendError::Full(frame)) => {
                 let waiting = self.send_when_ready(frame);
                 match self.deadline {
-                    Some(deadline) => tokio::time::timeout_at(deadline, waiting).await.unwrap_or(Err(StreamError::Deadline)),
+                    Some(deadline) => tokio::time::timeout_at(deadline, waiting)
+                        .await
+                        .unwrap_or(Err(StreamError::Deadline)),
                     None => waiting.await,
                 }
             }
@@ -74,7 +81,10 @@ impl StreamTx {
     pub fn try_send(&self, frame: Bytes) -> Result<(), TrySendError> {
         let limit = self.sink.max_payload();
         if frame.len() > limit {
-            return Err(TrySendError::Failed(StreamError::TooLarge { len: frame.len(), limit }));
+            return Err(TrySendError::Failed(StreamError::TooLarge {
+                len: frame.len(),
+                limit,
+            }));
         }
         match self.credits.try_acquire(self.credits.cost(frame.len())) {
             Ok(permit) => {
@@ -129,7 +139,9 @@ impl StreamTx {
 impl Drop for StreamTx {
     fn drop(&mut self) {
         if !self.ended {
-            self.sink.finish(StreamEnd::Broken(Arc::from("sender dropped without ending the stream")));
+            self.sink.finish(StreamEnd::Broken(Arc::from(
+                "sender dropped without ending the stream",
+            )));
         }
         self.credits.on_sender_dropped();
     }

@@ -5,16 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use starling_ids::EndpointName;
-use starling_ids::NodeId;
-use starling_ids::RequestId;
+use starling_ids::{EndpointName, NodeId, RequestId};
 
-use super::local;
-use super::*;
-use crate::supervision::TaskOwner;
-use crate::supervision::TaskSpawner;
-use crate::limits::STREAM_WINDOW_BYTES;
-use crate::limits::STREAM_WINDOW_FRAMES;
+use super::{local, *};
+use crate::limits::{STREAM_WINDOW_BYTES, STREAM_WINDOW_FRAMES};
+use crate::supervision::{TaskOwner, TaskSpawner};
 
 type StreamHalves = (StreamTx, StreamRx);
 
@@ -36,7 +31,11 @@ struct RejectHandler;
 
 impl StreamHandler for RejectHandler {
     fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
-        Box::pin(async move { incoming.acceptor.reject(RpcError::new(RpcErrorKind::Overloaded, "full").retry_after_ms(5)) })
+        Box::pin(async move {
+            incoming
+                .acceptor
+                .reject(RpcError::new(RpcErrorKind::Overloaded, "full").retry_after_ms(5))
+        })
     }
 }
 
@@ -67,13 +66,26 @@ fn fixture() -> Fixture {
     endpoints.serve(name("t/t/forget"), Arc::new(DropHandler));
     let tasks = TaskSpawner::closed(100);
     let owner = TaskOwner::open(&tasks);
-    Fixture { endpoints, tasks, _owner: owner, accepted }
+    Fixture {
+        endpoints,
+        tasks,
+        _owner: owner,
+        accepted,
+    }
 }
 
 impl Fixture {
     async fn open(&self, endpoint: &str, context: Context) -> Result<OpenedStream, StreamError> {
         let node = NodeId::new("me").unwrap();
-        local::open(&self.endpoints, &self.tasks, &node, &name(endpoint), context, Bytes::from_static(b"hi")).await
+        local::open(
+            &self.endpoints,
+            &self.tasks,
+            &node,
+            &name(endpoint),
+            context,
+            Bytes::from_static(b"hi"),
+        )
+        .await
     }
 
     async fn pair(&mut self, context: Context) -> (OpenedStream, StreamHalves) {
@@ -112,13 +124,22 @@ async fn accepted_stream_is_bidirectional() {
 async fn rejections_return_typed_errors() {
     let fixture = fixture();
     let rpc_error = RpcError::new(RpcErrorKind::Overloaded, "full").retry_after_ms(5);
-    assert_eq!(fixture.open("t/t/no", context()).await.unwrap_err(), StreamError::Rejected(rpc_error));
+    assert_eq!(
+        fixture.open("t/t/no", context()).await.unwrap_err(),
+        StreamError::Rejected(rpc_error)
+    );
     let kind = |error| match error {
         StreamError::Rejected(rpc_error) => rpc_error.kind,
         other => panic!("{other}"),
     };
-    assert_eq!(kind(fixture.open("t/t/missing", context()).await.unwrap_err()), RpcErrorKind::NotFound);
-    assert_eq!(kind(fixture.open("t/t/forget", context()).await.unwrap_err()), RpcErrorKind::Internal);
+    assert_eq!(
+        kind(fixture.open("t/t/missing", context()).await.unwrap_err()),
+        RpcErrorKind::NotFound
+    );
+    assert_eq!(
+        kind(fixture.open("t/t/forget", context()).await.unwrap_err()),
+        RpcErrorKind::Internal
+    );
 }
 
 #[tokio::test]
@@ -127,14 +148,24 @@ async fn dropped_sender_breaks_stream_and_failure_preserves_error() {
     let (mut client, (tx, _rx)) = fixture.pair(context()).await;
     tx.send(frame(1)).await.unwrap();
     drop(tx);
-    assert_eq!(client.rx.recv().await, Some(Ok(frame(1))), "buffered frames must still arrive");
-    assert!(matches!(client.rx.recv().await, Some(Err(StreamError::Broken(_)))));
+    assert_eq!(
+        client.rx.recv().await,
+        Some(Ok(frame(1))),
+        "buffered frames must still arrive"
+    );
+    assert!(matches!(
+        client.rx.recv().await,
+        Some(Err(StreamError::Broken(_)))
+    ));
     assert_eq!(client.rx.recv().await, None);
 
     let (mut client, (tx, _rx)) = fixture.pair(context()).await;
     let rpc_error = RpcError::new(RpcErrorKind::Internal, "out of blocks");
     tx.fail(rpc_error.clone());
-    assert_eq!(client.rx.recv().await, Some(Err(StreamError::Failed(rpc_error))));
+    assert_eq!(
+        client.rx.recv().await,
+        Some(Err(StreamError::Failed(rpc_error)))
+    );
 }
 
 #[tokio::test]
@@ -187,8 +218,13 @@ async fn stalled_receiver_buffers_at_most_one_window() {
     let mut fixture = fixture();
     for len in [17_000, 100_000, STREAM_WINDOW_BYTES - 1] {
         let (_client, (tx, _rx)) = fixture.pair(context()).await;
-        let sent = (0..100).take_while(|_| tx.try_send(Bytes::from(vec![0; len])).is_ok()).count();
-        assert!(sent > 0 && sent * len <= STREAM_WINDOW_BYTES, "{sent} frames of {len} bytes");
+        let sent = (0..100)
+            .take_while(|_| tx.try_send(Bytes::from(vec![0; len])).is_ok())
+            .count();
+        assert!(
+            sent > 0 && sent * len <= STREAM_WINDOW_BYTES,
+            "{sent} frames of {len} bytes"
+        );
     }
 }
 
@@ -200,7 +236,10 @@ async fn frame_larger_than_window_is_sent_when_backlog_is_small() {
     for _ in 0..5 {
         tx.send(frame(1)).await.unwrap();
         tx.send(large.clone()).await.unwrap();
-        assert!(tx.try_send(large.clone()).is_err(), "only one large frame may be in flight");
+        assert!(
+            tx.try_send(large.clone()).is_err(),
+            "only one large frame may be in flight"
+        );
         assert_eq!(client.rx.recv().await, Some(Ok(frame(1))));
         assert_eq!(client.rx.recv().await, Some(Ok(large.clone())));
     }
@@ -212,7 +251,11 @@ async fn local_stream_supports_half_close() {
         let mut fixture = fixture();
         let (client, server) = fixture.pair(context()).await;
         let client = (client.tx, client.rx);
-        let ((first, mut first_rx), (second, mut second_rx)) = if server_first { (server, client) } else { (client, server) };
+        let ((first, mut first_rx), (second, mut second_rx)) = if server_first {
+            (server, client)
+        } else {
+            (client, server)
+        };
         first.end();
         assert_eq!(second_rx.recv().await, None);
         for n in 0..100 {
@@ -245,7 +288,9 @@ async fn send_is_cancel_safe() {
 async fn inactivity_and_deadline_end_stream() {
     let mut fixture = fixture();
     let (mut client, (tx, _rx)) = fixture.pair(context()).await;
-    client.rx.set_inactivity_timeout(Some(Duration::from_millis(3)));
+    client
+        .rx
+        .set_inactivity_timeout(Some(Duration::from_millis(3)));
     assert_eq!(client.rx.recv().await, Some(Err(StreamError::Inactive(3))));
     assert_eq!(client.rx.recv().await, None);
     assert_eq!(tx.cancelled().await, StreamError::Cancelled);
@@ -253,7 +298,11 @@ async fn inactivity_and_deadline_end_stream() {
     let short = Context::new(RequestId(1), Duration::from_millis(200));
     let (mut client, (tx, mut rx)) = fixture.pair(short.clone()).await;
     assert_eq!(client.rx.recv().await, Some(Err(StreamError::Deadline)));
-    assert_eq!(rx.recv().await, Some(Err(StreamError::Deadline)), "both sides must enforce the deadline");
+    assert_eq!(
+        rx.recv().await,
+        Some(Err(StreamError::Deadline)),
+        "both sides must enforce the deadline"
+    );
     drop(tx);
 
     let (_client, (tx, _rx)) = fixture.pair(short).await;
@@ -273,14 +322,19 @@ async fn oversized_frame_is_rejected() {
     let mut fixture = fixture();
     let (_client, (tx, _rx)) = fixture.pair(context()).await;
     let large = Bytes::from(vec![0; crate::limits::MAX_FRAME_PAYLOAD + 1]);
-    assert!(matches!(tx.send(large).await, Err(StreamError::TooLarge { .. })));
+    assert!(matches!(
+        tx.send(large).await,
+        Err(StreamError::TooLarge { .. })
+    ));
 }
 
 #[tokio::test]
 async fn reader_suspension_is_not_sender_inactivity() {
     let mut fixture = fixture();
     let (mut client, (tx, _rx)) = fixture.pair(context()).await;
-    client.rx.set_inactivity_timeout(Some(Duration::from_millis(200)));
+    client
+        .rx
+        .set_inactivity_timeout(Some(Duration::from_millis(200)));
     assert!(futures::poll!(std::pin::pin!(client.rx.recv())).is_pending());
     // The reader is not polled until well after its timer has expired.
     tokio::time::sleep(Duration::from_millis(800)).await;

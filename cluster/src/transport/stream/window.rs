@@ -16,12 +16,18 @@ pub(crate) struct FlowWindow {
 
 impl FlowWindow {
     /// The window that this node advertises.
-    pub(crate) const LOCAL: Self = Self::new(limits::STREAM_WINDOW_FRAMES as u32, limits::STREAM_WINDOW_BYTES as u32);
+    pub(crate) const LOCAL: Self = Self::new(
+        limits::STREAM_WINDOW_FRAMES as u32,
+        limits::STREAM_WINDOW_BYTES as u32,
+    );
 
     /// Creates a window. Both limits should be nonzero.
     pub(crate) const fn new(frames: u32, bytes: u32) -> Self {
         let frames = if frames == 0 { 1 } else { frames };
-        Self { bytes, min_cost: bytes / frames }
+        Self {
+            bytes,
+            min_cost: bytes / frames,
+        }
     }
 
     pub(crate) const fn size(self) -> u32 {
@@ -31,7 +37,11 @@ impl FlowWindow {
     /// Returns the credits needed for a frame of `len` bytes.
     pub(crate) fn cost(self, len: usize) -> u32 {
         let max_cost = self.bytes - self.bytes / 4;
-        u32::try_from(len).unwrap_or(u32::MAX).max(self.min_cost).min(max_cost).max(1)
+        u32::try_from(len)
+            .unwrap_or(u32::MAX)
+            .max(self.min_cost)
+            .min(max_cost)
+            .max(1)
     }
 
     /// Returns the amount of consumed credit that triggers a credit update.
@@ -49,10 +59,16 @@ mod tests {
     #[test]
     fn frame_cost_is_clamped() {
         let window = FlowWindow::LOCAL;
-        assert_eq!(window.cost(0) as usize * limits::STREAM_WINDOW_FRAMES, limits::STREAM_WINDOW_BYTES);
+        assert_eq!(
+            window.cost(0) as usize * limits::STREAM_WINDOW_FRAMES,
+            limits::STREAM_WINDOW_BYTES
+        );
         assert_eq!(window.cost(16 << 10), window.cost(1));
         assert_eq!(window.cost(20_000), 20_000);
-        assert_eq!(window.cost(limits::MAX_FRAME_PAYLOAD) as usize, limits::STREAM_WINDOW_BYTES * 3 / 4);
+        assert_eq!(
+            window.cost(limits::MAX_FRAME_PAYLOAD) as usize,
+            limits::STREAM_WINDOW_BYTES * 3 / 4
+        );
     }
 
     proptest! {

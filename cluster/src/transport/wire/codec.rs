@@ -4,10 +4,7 @@
 //! [`limits::MAX_FRAME_BYTES`] and [`limits::MAX_FRAME_HEADER`] are checked before allocating.
 //! Payloads above [`limits::COPY_THRESHOLD`] are zero-copy slices of the read buffer.
 
-use bytes::Buf;
-use bytes::BufMut;
-use bytes::Bytes;
-use bytes::BytesMut;
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
@@ -61,7 +58,11 @@ const DATA_HEADER_LEN: usize = 4 + FIXED_HEADER_LEN;
 /// Appends the header of a data frame with a payload of `len` bytes.
 pub fn encode_data_header(stream: StreamId, len: usize, out: &mut BytesMut) {
     let mut header = [0; DATA_HEADER_LEN];
-    header[..4].copy_from_slice(&u32::try_from(FIXED_HEADER_LEN + len).unwrap_or(u32::MAX).to_be_bytes());
+    header[..4].copy_from_slice(
+        &u32::try_from(FIXED_HEADER_LEN + len)
+            .unwrap_or(u32::MAX)
+            .to_be_bytes(),
+    );
     header[4] = kind::DATA;
     header[5..].copy_from_slice(&stream.to_be_bytes());
     out.extend_from_slice(&header);
@@ -81,7 +82,11 @@ pub fn encode_header(frame: &Frame, out: &mut BytesMut) -> Option<Bytes> {
             put(kind::HELLO, 0);
             put_header(hello, out);
         }
-        Frame::Open { stream, header, body } => {
+        Frame::Open {
+            stream,
+            header,
+            body,
+        } => {
             put(kind::OPEN, *stream);
             let header_offset = out.len();
             out.put_u32(0);
@@ -97,7 +102,10 @@ pub fn encode_header(frame: &Frame, out: &mut BytesMut) -> Option<Bytes> {
             put(kind::REJECT, *stream);
             put_header(error, out);
         }
-        Frame::Data { stream, payload: data } => {
+        Frame::Data {
+            stream,
+            payload: data,
+        } => {
             put(kind::DATA, *stream);
             payload = Some(data.clone());
         }
@@ -126,7 +134,8 @@ pub fn encode_header(frame: &Frame, out: &mut BytesMut) -> Option<Bytes> {
     }
     let payload_len = payload.as_ref().map_or(0, Bytes::len);
     let length = out.len() - offset - 4 + payload_len;
-    out[offset..offset + 4].copy_from_slice(&u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes());
+    out[offset..offset + 4]
+        .copy_from_slice(&u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes());
     payload.filter(|payload| !payload.is_empty())
 }
 
@@ -159,7 +168,9 @@ impl Decoder {
 
     /// Decodes the next frame, or returns `None` if more input is needed.
     pub fn decode(&mut self) -> Result<Option<Frame>, WireError> {
-        let Some(prefix) = self.buffer.first_chunk::<4>() else { return Ok(None) };
+        let Some(prefix) = self.buffer.first_chunk::<4>() else {
+            return Ok(None);
+        };
         let length = u32::from_be_bytes(*prefix) as usize;
         if !(FIXED_HEADER_LEN..=limits::MAX_FRAME_BYTES).contains(&length) {
             return Err(WireError::InvalidLength(length));
@@ -185,8 +196,13 @@ impl Decoder {
 /// buffer.
 fn parse_small_data(frame: &[u8]) -> Option<Frame> {
     let (header, payload) = frame.split_first_chunk::<FIXED_HEADER_LEN>()?;
-    let [kind::DATA, stream @ ..] = *header else { return None };
-    Some(Frame::Data { stream: u32::from_be_bytes(stream), payload: Bytes::copy_from_slice(payload) })
+    let [kind::DATA, stream @ ..] = *header else {
+        return None;
+    };
+    Some(Frame::Data {
+        stream: u32::from_be_bytes(stream),
+        payload: Bytes::copy_from_slice(payload),
+    })
 }
 
 fn parse(kind: u8, stream: StreamId, mut rest: BytesMut) -> Result<Frame, WireError> {
@@ -199,11 +215,24 @@ fn parse(kind: u8, stream: StreamId, mut rest: BytesMut) -> Result<Frame, WireEr
                 return Err(malformed);
             }
             let header = parse_header(kind, &rest.split_to(length))?;
-            Frame::Open { stream, header, body: parse_payload(kind, rest)? }
+            Frame::Open {
+                stream,
+                header,
+                body: parse_payload(kind, rest)?,
+            }
         }
-        kind::ACCEPT => Frame::Accept { stream, reply: parse_payload(kind, rest)? },
-        kind::REJECT => Frame::Reject { stream, error: parse_header(kind, &rest)? },
-        kind::DATA => Frame::Data { stream, payload: parse_payload(kind, rest)? },
+        kind::ACCEPT => Frame::Accept {
+            stream,
+            reply: parse_payload(kind, rest)?,
+        },
+        kind::REJECT => Frame::Reject {
+            stream,
+            error: parse_header(kind, &rest)?,
+        },
+        kind::DATA => Frame::Data {
+            stream,
+            payload: parse_payload(kind, rest)?,
+        },
         kind::CREDIT => {
             let amount = rest.try_get_u32().map_err(|_| malformed.clone())?;
             expect_empty(kind, &rest)?;
@@ -211,11 +240,18 @@ fn parse(kind: u8, stream: StreamId, mut rest: BytesMut) -> Result<Frame, WireEr
         }
         kind::CANCEL => expect_empty(kind, &rest).map(|()| Frame::Cancel { stream })?,
         kind::END => expect_empty(kind, &rest).map(|()| Frame::End { stream })?,
-        kind::FAIL => Frame::Fail { stream, reason: parse_header(kind, &rest)? },
+        kind::FAIL => Frame::Fail {
+            stream,
+            reason: parse_header(kind, &rest)?,
+        },
         kind::PING | kind::PONG => {
             let number = rest.try_get_u64().map_err(|_| malformed)?;
             expect_empty(kind, &rest)?;
-            if kind == kind::PING { Frame::Ping(number) } else { Frame::Pong(number) }
+            if kind == kind::PING {
+                Frame::Ping(number)
+            } else {
+                Frame::Pong(number)
+            }
         }
         kind::GOODBYE => Frame::Goodbye(parse_header(kind, &rest)?),
         unknown => return Err(WireError::UnknownKind(unknown)),
@@ -229,7 +265,11 @@ fn parse_header<T: DeserializeOwned>(kind: u8, bytes: &[u8]) -> Result<T, WireEr
     }
     let mut reader = rmp_serde::Deserializer::new(bytes);
     let parsed = T::deserialize(&mut reader).map_err(|_| WireError::Malformed(kind))?;
-    if reader.get_ref().is_empty() { Ok(parsed) } else { Err(WireError::Malformed(kind)) }
+    if reader.get_ref().is_empty() {
+        Ok(parsed)
+    } else {
+        Err(WireError::Malformed(kind))
+    }
 }
 
 fn parse_payload(kind: u8, bytes: BytesMut) -> Result<Bytes, WireError> {
@@ -242,7 +282,11 @@ fn parse_payload(kind: u8, bytes: BytesMut) -> Result<Bytes, WireError> {
 }
 
 fn expect_empty(kind: u8, bytes: &[u8]) -> Result<(), WireError> {
-    if bytes.is_empty() { Ok(()) } else { Err(WireError::Malformed(kind)) }
+    if bytes.is_empty() {
+        Ok(())
+    } else {
+        Err(WireError::Malformed(kind))
+    }
 }
 
 #[cfg(test)]

@@ -1,15 +1,12 @@
 //! Link frame types and protocol version negotiation.
 
 use bytes::Bytes;
-use serde::Deserialize;
-use serde::Serialize;
-use starling_ids::EndpointName;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
+use serde::{Deserialize, Serialize};
+use starling_ids::{EndpointName, Incarnation, NodeId};
 
+use crate::error::RpcError;
 use crate::limits;
 use crate::transport::context::Context;
-use crate::error::RpcError;
 
 /// Minimum and maximum supported protocol versions.
 pub const PROTOCOL: (u16, u16) = (4, 4);
@@ -197,7 +194,10 @@ pub fn negotiate_version(local: &Hello, peer: &Hello) -> Result<u16, String> {
         ));
     }
     if peer.window == 0 || peer.window_bytes < 4 || peer.max_payload == 0 {
-        return Err(format!("{} advertised an unusable window or payload limit", peer.node));
+        return Err(format!(
+            "{} advertised an unusable window or payload limit",
+            peer.node
+        ));
     }
     Ok(highest)
 }
@@ -211,7 +211,10 @@ mod tests {
 
     fn hello(protocol: (u16, u16)) -> Hello {
         let node = NodeId::new("a").unwrap();
-        Hello { protocol, ..Hello::new(PeerKind::Node, node, Incarnation(1), "test 1".into()) }
+        Hello {
+            protocol,
+            ..Hello::new(PeerKind::Node, node, Incarnation(1), "test 1".into())
+        }
     }
 
     #[test]
@@ -219,8 +222,29 @@ mod tests {
         assert_eq!(negotiate_version(&hello((1, 3)), &hello((2, 5))), Ok(3));
         assert_eq!(negotiate_version(&hello((2, 2)), &hello((1, 2))), Ok(2));
         let mismatch = negotiate_version(&hello((1, 2)), &hello((3, 4))).unwrap_err();
-        assert!(mismatch.contains("1 to 2") && mismatch.contains("3 to 4"), "{mismatch}");
-        assert!(negotiate_version(&hello((1, 1)), &Hello { window: 0, ..hello((1, 1)) }).is_err());
-        assert!(negotiate_version(&hello((1, 1)), &Hello { window_bytes: 0, ..hello((1, 1)) }).is_err());
+        assert!(
+            mismatch.contains("1 to 2") && mismatch.contains("3 to 4"),
+            "{mismatch}"
+        );
+        assert!(
+            negotiate_version(
+                &hello((1, 1)),
+                &Hello {
+                    window: 0,
+                    ..hello((1, 1))
+                }
+            )
+            .is_err()
+        );
+        assert!(
+            negotiate_version(
+                &hello((1, 1)),
+                &Hello {
+                    window_bytes: 0,
+                    ..hello((1, 1))
+                }
+            )
+            .is_err()
+        );
     }
 }

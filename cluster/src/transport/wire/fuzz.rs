@@ -2,8 +2,7 @@
 //!
 //! A failing run prints its seed. Set `STARLING_FUZZ_SEED` to reproduce it.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// SplitMix64 generator.
 pub(crate) struct FuzzRng(u64);

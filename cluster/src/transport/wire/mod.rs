@@ -5,17 +5,8 @@ mod frame;
 #[cfg(test)]
 pub(crate) mod fuzz;
 
-pub use codec::Decoder;
-pub use codec::WireError;
-pub use codec::encode;
-pub use codec::encode_data_header;
-pub use codec::encode_header;
-pub use frame::CloseReason;
-pub use frame::FailReason;
-pub use frame::Frame;
-pub use frame::Hello;
-pub use frame::OpenHeader;
-pub use frame::PROTOCOL;
-pub use frame::PeerKind;
-pub use frame::StreamId;
-pub use frame::negotiate_version;
+pub use codec::{Decoder, WireError, encode, encode_data_header, encode_header};
+pub use frame::{
+    CloseReason, FailReason, Frame, Hello, OpenHeader, PROTOCOL, PeerKind, StreamId,
+    negotiate_version,
+};

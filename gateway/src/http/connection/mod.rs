@@ -12,39 +12,27 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::body::Body;
-use hyper::Request;
-use hyper::Response;
-use hyper::StatusCode;
-use hyper::Version;
 use hyper::body::Incoming;
-use hyper::header::CONNECTION;
-use hyper::header::HeaderValue;
+use hyper::header::{CONNECTION, HeaderValue};
 use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
-use hyper_util::rt::TokioTimer;
+use hyper::{Request, Response, StatusCode, Version};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
+use request_body::RequestBody;
 use rustix::io::Errno;
-use tokio::net::TcpListener;
-use tokio::net::TcpSocket;
-use tokio::net::TcpStream;
+pub(crate) use table::OpenRequest;
+use table::{Connection, ConnectionTable, Registration};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tower::ServiceExt as _;
+use write_timeout::{MonitoredBody, StreamExecutor, with_write_timeout};
 
 use crate::Limits;
-use request_body::RequestBody;
-use table::Connection;
-use table::ConnectionTable;
-pub(crate) use table::OpenRequest;
-use table::Registration;
-use write_timeout::MonitoredBody;
-use write_timeout::StreamExecutor;
-use write_timeout::with_write_timeout;
 
 /// Deep enough that a burst of connections does not make the kernel drop other clients' handshakes.
 const LISTEN_BACKLOG: u32 = 4096;
@@ -61,7 +49,11 @@ const HTTP2_SEND_BUFFER: usize = 32 << 10;
 
 /// Binds a listener with a deep accept queue.
 pub(crate) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    let socket = if address.is_ipv4() {
+        TcpSocket::new_v4()
+    } else {
+        TcpSocket::new_v6()
+    }?;
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(LISTEN_BACKLOG)
@@ -85,11 +77,17 @@ struct Server {
 
 impl Connections {
     pub(crate) fn new(router: Router, limits: Limits) -> Self {
-        let mut builder = Builder::new(StreamExecutor { write_timeout: limits.write_timeout });
+        let mut builder = Builder::new(StreamExecutor {
+            write_timeout: limits.write_timeout,
+        });
         // `Connection::idle_for` enforces the header timeout for both protocols. With `writev`,
         // hyper holds response chunks until they are written instead of copying them, which the
         // write timeout relies on.
-        builder.http1().header_read_timeout(None).max_buf_size(limits.max_header_size).writev(true);
+        builder
+            .http1()
+            .header_read_timeout(None)
+            .max_buf_size(limits.max_header_size)
+            .writev(true);
         builder
             .http2()
             .timer(TokioTimer::new())
@@ -98,7 +96,12 @@ impl Connections {
             .max_header_list_size(limits.max_header_size as u32)
             .max_send_buf_size(HTTP2_SEND_BUFFER);
         Self {
-            server: Arc::new(Server { router, limits, builder, closing: watch::Sender::new(false) }),
+            server: Arc::new(Server {
+                router,
+                limits,
+                builder,
+                closing: watch::Sender::new(false),
+            }),
             table: ConnectionTable::new(limits.max_connections),
             tasks: JoinSet::new(),
             last_warning: None,
@@ -112,7 +115,8 @@ impl Connections {
             while self.tasks.try_join_next().is_some() {}
             let evicted = match accepted {
                 Ok((stream, _)) => {
-                    self.tasks.spawn(self.server.clone().run(stream, self.table.register()));
+                    self.tasks
+                        .spawn(self.server.clone().run(stream, self.table.register()));
                     self.table.is_over_capacity() && self.table.evict()
                 }
                 Err(error) => self.recover(&error).await,
@@ -128,14 +132,23 @@ impl Connections {
     /// Handles an `accept` error. Returns whether a connection was evicted to free a file
     /// descriptor.
     async fn recover(&mut self, error: &io::Error) -> bool {
-        if matches!(error.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset) {
+        if matches!(
+            error.kind(),
+            io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset
+        ) {
             return false;
         }
-        if self.last_warning.is_none_or(|last| last.elapsed() > ACCEPT_WARNING_INTERVAL) {
+        if self
+            .last_warning
+            .is_none_or(|last| last.elapsed() > ACCEPT_WARNING_INTERVAL)
+        {
             tracing::warn!(%error, "failed to accept a connection");
             self.last_warning = Some(Instant::now());
         }
-        let out_of_descriptors = matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE));
+        let out_of_descriptors = matches!(
+            Errno::from_io_error(error),
+            Some(Errno::MFILE | Errno::NFILE)
+        );
         if out_of_descriptors && self.table.evict() {
             return true;
         }
@@ -206,13 +219,22 @@ impl Server {
         let version = head.version;
         let body = RequestBody::new(body, &head.headers);
         head.extensions.insert(open.clone());
-        let Ok(mut response) = self.router.clone().oneshot(Request::from_parts(head, Body::new(body.clone()))).await;
+        let Ok(mut response) = self
+            .router
+            .clone()
+            .oneshot(Request::from_parts(head, Body::new(body.clone())))
+            .await;
         if version == Version::HTTP_2 && !open.reserve_stream() {
-            return Err(io::Error::other("too many pending responses to requests without a permit"));
+            return Err(io::Error::other(
+                "too many pending responses to requests without a permit",
+            ));
         }
-        let complete = response.status() != StatusCode::REQUEST_TIMEOUT && body.discard_rest(&self.limits).await;
+        let complete = response.status() != StatusCode::REQUEST_TIMEOUT
+            && body.discard_rest(&self.limits).await;
         if !complete && version != Version::HTTP_2 {
-            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            response
+                .headers_mut()
+                .insert(CONNECTION, HeaderValue::from_static("close"));
         }
         Ok(response.map(|body| MonitoredBody::new(body, open, version)))
     }

@@ -4,24 +4,16 @@
 //! instead of the error if the server stopped reading.
 
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
-use std::task::Context;
-use std::task::Poll;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use hyper::HeaderMap;
-use hyper::body::Body;
-use hyper::body::Frame;
-use hyper::body::Incoming;
-use hyper::body::SizeHint;
+use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::header::EXPECT;
-use tokio::time::Instant;
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout_at};
 
 use crate::Limits;
 
@@ -52,7 +44,9 @@ impl RequestBody {
     pub(super) fn new(body: Incoming, headers: &HeaderMap) -> Self {
         let progress = match headers.get(EXPECT) {
             _ if body.is_end_stream() => Progress::Complete,
-            Some(value) if value.as_bytes().eq_ignore_ascii_case(b"100-continue") => Progress::AwaitingContinue,
+            Some(value) if value.as_bytes().eq_ignore_ascii_case(b"100-continue") => {
+                Progress::AwaitingContinue
+            }
             _ => Progress::Reading,
         };
         Self(Arc::new(Mutex::new(State { body, progress })))
@@ -63,8 +57,15 @@ impl RequestBody {
     pub(super) async fn discard_rest(mut self, limits: &Limits) -> bool {
         let deadline = Instant::now() + limits.body_timeout;
         let mut discarded = 0;
-        while self.state().progress == Progress::Reading && discarded <= limits.max_body_size * DISCARD_FACTOR {
-            match timeout_at(deadline.min(Instant::now() + DISCARD_IDLE_TIMEOUT), self.frame()).await {
+        while self.state().progress == Progress::Reading
+            && discarded <= limits.max_body_size * DISCARD_FACTOR
+        {
+            match timeout_at(
+                deadline.min(Instant::now() + DISCARD_IDLE_TIMEOUT),
+                self.frame(),
+            )
+            .await
+            {
                 Ok(Some(Ok(frame))) => discarded += frame.data_ref().map_or(0, Bytes::len),
                 _ => break,
             }
@@ -81,7 +82,10 @@ impl Body for RequestBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
         let mut state = self.state();
         let frame = Pin::new(&mut state.body).poll_frame(cx);
         state.progress = match frame {

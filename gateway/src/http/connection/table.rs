@@ -9,28 +9,15 @@
 //! the headroom, are spared because their requests may still be in transit; then the tenant with
 //! the most idle connections loses one.
 
-use std::collections::BTreeMap;
-use std::collections::HashMap;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::OnceLock;
-use std::sync::PoisonError;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use tokio::sync::Notify;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use crate::quota::Quota;
-use crate::quota::QuotaError;
-use crate::quota::Reservation;
-use crate::quota::Resource;
-use crate::quota::Tenant;
+use crate::quota::{Quota, QuotaError, Reservation, Resource, Tenant};
 
 /// Pending HTTP/2 responses to requests without a permit, not counting one per connection.
 const MAX_UNADMITTED_STREAMS: usize = 1024;
@@ -75,7 +62,10 @@ struct ConnectionState {
 
 enum Phase {
     Evictable(QueuePosition),
-    Busy { reservation: Reservation, requests: usize },
+    Busy {
+        reservation: Reservation,
+        requests: usize,
+    },
     Closed,
 }
 
@@ -96,8 +86,14 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl EvictionQueues {
     fn push(&mut self, tenant: Option<Arc<str>>, eviction: Arc<Notify>) -> QueuePosition {
         self.next_sequence += 1;
-        self.by_tenant.entry(tenant.clone()).or_default().insert(self.next_sequence, eviction);
-        QueuePosition { tenant, sequence: self.next_sequence }
+        self.by_tenant
+            .entry(tenant.clone())
+            .or_default()
+            .insert(self.next_sequence, eviction);
+        QueuePosition {
+            tenant,
+            sequence: self.next_sequence,
+        }
     }
 
     fn remove(&mut self, position: &QueuePosition) -> Option<Arc<Notify>> {
@@ -111,10 +107,17 @@ impl EvictionQueues {
 
     /// Removes the next victim, sparing the newest `spared` unauthenticated connections.
     fn pop(&mut self, spared: usize) -> Option<Arc<Notify>> {
-        let unauthenticated = self.by_tenant.get_key_value(&None).filter(|(_, queue)| queue.len() > spared);
+        let unauthenticated = self
+            .by_tenant
+            .get_key_value(&None)
+            .filter(|(_, queue)| queue.len() > spared);
         let tenants = self.by_tenant.iter().filter(|(tenant, _)| tenant.is_some());
-        let (tenant, queue) = unauthenticated.or_else(|| tenants.max_by_key(|(_, queue)| queue.len()))?;
-        let position = QueuePosition { tenant: tenant.clone(), sequence: *queue.keys().next()? };
+        let (tenant, queue) =
+            unauthenticated.or_else(|| tenants.max_by_key(|(_, queue)| queue.len()))?;
+        let position = QueuePosition {
+            tenant: tenant.clone(),
+            sequence: *queue.keys().next()?,
+        };
         self.remove(&position)
     }
 }
@@ -126,7 +129,11 @@ impl ConnectionTable {
             capacity: max_connections + headroom,
             headroom,
             open: AtomicUsize::new(0),
-            busy: Quota::new(Resource { capacity: max_connections, unit: "connections", flag: "max-connections" }),
+            busy: Quota::new(Resource {
+                capacity: max_connections,
+                unit: "connections",
+                flag: "max-connections",
+            }),
             unadmitted_streams: Arc::new(Semaphore::new(MAX_UNADMITTED_STREAMS)),
             queues: Mutex::default(),
         })
@@ -137,8 +144,17 @@ impl ConnectionTable {
         self.open.fetch_add(1, Ordering::Relaxed);
         let eviction = Arc::new(Notify::new());
         let phase = Phase::Evictable(lock(&self.queues).push(None, eviction.clone()));
-        let state = ConnectionState { phase, open_requests: 0, has_served: false, idle_since: Instant::now() };
-        Registration(Arc::new(Connection { table: self.clone(), eviction, state: Mutex::new(state) }))
+        let state = ConnectionState {
+            phase,
+            open_requests: 0,
+            has_served: false,
+            idle_since: Instant::now(),
+        };
+        Registration(Arc::new(Connection {
+            table: self.clone(),
+            eviction,
+            state: Mutex::new(state),
+        }))
     }
 
     pub(super) fn is_over_capacity(&self) -> bool {
@@ -147,12 +163,18 @@ impl ConnectionTable {
 
     /// Signals one connection to close. Returns false if none is eligible.
     pub(super) fn evict(&self) -> bool {
-        lock(&self.queues).pop(self.headroom).inspect(|eviction| eviction.notify_one()).is_some()
+        lock(&self.queues)
+            .pop(self.headroom)
+            .inspect(|eviction| eviction.notify_one())
+            .is_some()
     }
 
     /// Like [`Self::evict`], but does not spare the newest unauthenticated connections.
     pub(super) fn evict_unauthenticated(&self) -> bool {
-        lock(&self.queues).pop(0).inspect(|eviction| eviction.notify_one()).is_some()
+        lock(&self.queues)
+            .pop(0)
+            .inspect(|eviction| eviction.notify_one())
+            .is_some()
     }
 }
 
@@ -165,7 +187,9 @@ impl Registration {
 impl Drop for Registration {
     fn drop(&mut self) {
         let table = &self.0.table;
-        if let Phase::Evictable(position) = std::mem::replace(&mut lock(&self.0.state).phase, Phase::Closed) {
+        if let Phase::Evictable(position) =
+            std::mem::replace(&mut lock(&self.0.state).phase, Phase::Closed)
+        {
             lock(&table.queues).remove(&position);
         }
         table.open.fetch_sub(1, Ordering::Relaxed);
@@ -222,7 +246,10 @@ impl OpenRequest {
             Phase::Evictable(position) => {
                 let reservation = table.busy.reserve(tenant, 1)?;
                 lock(&table.queues).remove(position);
-                state.phase = Phase::Busy { reservation, requests: 1 };
+                state.phase = Phase::Busy {
+                    reservation,
+                    requests: 1,
+                };
             }
             Phase::Busy { requests, .. } => *requests += 1,
             Phase::Closed => {}
@@ -234,10 +261,16 @@ impl OpenRequest {
     /// Whether an HTTP/2 stream may stay open for its response. Without this bound, a client with
     /// no API key could pin an unread response on every stream of every connection.
     pub(super) fn reserve_stream(&self) -> bool {
-        if self.admitted.load(Ordering::Relaxed) || lock(&self.connection.state).open_requests == 1 {
+        if self.admitted.load(Ordering::Relaxed) || lock(&self.connection.state).open_requests == 1
+        {
             return true;
         }
-        let permit = self.connection.table.unadmitted_streams.clone().try_acquire_owned();
+        let permit = self
+            .connection
+            .table
+            .unadmitted_streams
+            .clone()
+            .try_acquire_owned();
         permit.is_ok_and(|permit| self.stream_permit.set(permit).is_ok())
     }
 }
@@ -249,13 +282,17 @@ impl Drop for OpenRequest {
         state.open_requests -= 1;
         state.idle_since = Instant::now();
         if *self.admitted.get_mut()
-            && let Phase::Busy { reservation, requests } = &mut state.phase
+            && let Phase::Busy {
+                reservation,
+                requests,
+            } = &mut state.phase
         {
             *requests -= 1;
             if *requests == 0 {
                 let tenant = Some(reservation.tenant().name.clone());
-                state.phase =
-                    Phase::Evictable(lock(&connection.table.queues).push(tenant, connection.eviction.clone()));
+                state.phase = Phase::Evictable(
+                    lock(&connection.table.queues).push(tenant, connection.eviction.clone()),
+                );
             }
         }
     }
@@ -273,7 +310,12 @@ mod tests {
         let all: Vec<_> = (0..5 + table.headroom).map(|_| table.register()).collect();
         let admit = |index: usize, name: &str| {
             let request = all[index].connection().open_request();
-            request.admit(&Tenant { name: name.into(), share_percent: 50 }).unwrap();
+            request
+                .admit(&Tenant {
+                    name: name.into(),
+                    share_percent: 50,
+                })
+                .unwrap();
             request
         };
         let _busy = admit(0, "noisy");
@@ -282,9 +324,15 @@ mod tests {
         admit(3, "noisy");
         let mut victims = Vec::new();
         while table.evict() {
-            victims.extend(all.iter().position(|entry| entry.connection().evicted().now_or_never().is_some()));
+            victims.extend(
+                all.iter()
+                    .position(|entry| entry.connection().evicted().now_or_never().is_some()),
+            );
         }
-        assert!(victims == [4, 2, 1, 3] || victims == [4, 2, 3, 1], "{victims:?}");
+        assert!(
+            victims == [4, 2, 1, 3] || victims == [4, 2, 3, 1],
+            "{victims:?}"
+        );
     }
 
     #[test]
@@ -292,8 +340,17 @@ mod tests {
         let table = ConnectionTable::new(8);
         let noisy = table.register();
         let requests = std::iter::repeat_with(|| noisy.connection().open_request());
-        let held: Vec<_> = requests.take(5_000).filter(|request| request.reserve_stream()).collect();
+        let held: Vec<_> = requests
+            .take(5_000)
+            .filter(|request| request.reserve_stream())
+            .collect();
         assert_eq!(held.len(), MAX_UNADMITTED_STREAMS + 1);
-        assert!(table.register().connection().open_request().reserve_stream());
+        assert!(
+            table
+                .register()
+                .connection()
+                .open_request()
+                .reserve_stream()
+        );
     }
 }

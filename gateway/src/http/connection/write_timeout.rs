@@ -6,24 +6,16 @@
 //! stream for HTTP/2, so a stalled stream does not affect others that a proxy multiplexes on the
 //! same connection.
 
-use std::pin::Pin;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
-use std::task::Context;
-use std::task::Poll;
-use std::task::ready;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::Buf;
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use futures::task::AtomicWaker;
 use hyper::Version;
-use hyper::body::Body;
-use hyper::body::Frame;
-use hyper::body::SizeHint;
+use hyper::body::{Body, Frame, SizeHint};
 use hyper::rt::Executor;
 use hyper_util::rt::TokioExecutor;
 
@@ -75,7 +67,8 @@ pub(super) struct StreamExecutor {
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for StreamExecutor {
     fn execute(&self, stream: F) {
         let timeout = self.write_timeout;
-        TokioExecutor::new().execute(async move { with_write_timeout(timeout, pin!(stream)).await });
+        TokioExecutor::new()
+            .execute(async move { with_write_timeout(timeout, pin!(stream)).await });
     }
 }
 
@@ -91,7 +84,11 @@ pub(super) struct MonitoredBody {
 }
 
 impl MonitoredBody {
-    pub(super) fn new(inner: axum::body::Body, request: Arc<OpenRequest>, version: Version) -> Self {
+    pub(super) fn new(
+        inner: axum::body::Body,
+        request: Arc<OpenRequest>,
+        version: Version,
+    ) -> Self {
         Self {
             flush_before_end: version == Version::HTTP_2 && !inner.is_end_stream(),
             inner,
@@ -105,7 +102,11 @@ impl MonitoredBody {
         if self.progress.pending_chunks.fetch_add(1, Ordering::AcqRel) == 0 {
             self.progress.advanced.store(true, Ordering::Relaxed);
         }
-        Chunk { bytes, progress: self.progress.clone(), _request: self.request.clone() }
+        Chunk {
+            bytes,
+            progress: self.progress.clone(),
+            _request: self.request.clone(),
+        }
     }
 }
 
@@ -113,10 +114,15 @@ impl Body for MonitoredBody {
     type Data = Chunk;
     type Error = axum::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Chunk>, axum::Error>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Chunk>, axum::Error>>> {
         if !self.ended {
             match ready!(Pin::new(&mut self.inner).poll_frame(cx)?) {
-                Some(frame) => return Poll::Ready(Some(Ok(frame.map_data(|bytes| self.track(bytes))))),
+                Some(frame) => {
+                    return Poll::Ready(Some(Ok(frame.map_data(|bytes| self.track(bytes)))));
+                }
                 None => self.ended = true,
             }
         }

@@ -34,7 +34,10 @@ fn parses_every_supported_field() {
     .expect("all supported");
     let expected = CommonParams {
         model: "m".into(),
-        max_tokens: Some(TokenLimit { tokens: 7, param: "max_completion_tokens" }),
+        max_tokens: Some(TokenLimit {
+            tokens: 7,
+            param: "max_completion_tokens",
+        }),
         min_tokens: 2,
         sampling: SamplingDefaults {
             temperature: Some(0.0),
@@ -53,7 +56,9 @@ fn parses_every_supported_field() {
         skip_special_tokens: false,
         choices: 3,
         logprobs: Some(4),
-        response_mode: ResponseMode::Stream { include_usage: true },
+        response_mode: ResponseMode::Stream {
+            include_usage: true,
+        },
         cache_salt: Some("s".into()),
         priority: None,
         structured_output: None,
@@ -65,43 +70,101 @@ fn parses_every_supported_field() {
 #[test]
 fn token_limit_is_positive_and_max_completion_tokens_takes_precedence() {
     for field in ["max_tokens", "max_completion_tokens"] {
-        for bad in [json!(0), json!(-1), json!(1e20), json!("5"), json!(2.5), json!(true)] {
+        for bad in [
+            json!(0),
+            json!(-1),
+            json!(1e20),
+            json!("5"),
+            json!(2.5),
+            json!(true),
+        ] {
             let error = chat(json!({ field: bad })).expect_err("rejected");
             assert_eq!(error.param(), Some(field), "{error}");
         }
-        assert_eq!(chat(json!({ field: null })).expect("default").params.max_tokens, None);
+        assert_eq!(
+            chat(json!({ field: null }))
+                .expect("default")
+                .params
+                .max_tokens,
+            None
+        );
     }
     let both = chat(json!({"max_tokens": 5, "max_completion_tokens": 9})).expect("both");
-    assert_eq!(both.params.max_tokens, Some(TokenLimit { tokens: 9, param: "max_completion_tokens" }));
+    assert_eq!(
+        both.params.max_tokens,
+        Some(TokenLimit {
+            tokens: 9,
+            param: "max_completion_tokens"
+        })
+    );
 }
 
 #[test]
 fn stop_strings_are_bounded() {
-    let stops = |count: usize| chat(json!({"stop": vec!["x"; count]})).map(|request| request.params.stop_strings.len());
-    assert_eq!((stops(1), stops(MAX_STOP_STRINGS)), (Ok(1), Ok(MAX_STOP_STRINGS)));
-    assert_eq!(chat(json!({"stop": null})).expect("none").params.stop_strings.len(), 0);
-    let bad = [json!(vec!["x"; MAX_STOP_STRINGS + 1]), json!(""), json!([""]), json!("x".repeat(10_000))];
+    let stops = |count: usize| {
+        chat(json!({"stop": vec!["x"; count]})).map(|request| request.params.stop_strings.len())
+    };
+    assert_eq!(
+        (stops(1), stops(MAX_STOP_STRINGS)),
+        (Ok(1), Ok(MAX_STOP_STRINGS))
+    );
+    assert_eq!(
+        chat(json!({"stop": null}))
+            .expect("none")
+            .params
+            .stop_strings
+            .len(),
+        0
+    );
+    let bad = [
+        json!(vec!["x"; MAX_STOP_STRINGS + 1]),
+        json!(""),
+        json!([""]),
+        json!("x".repeat(10_000)),
+    ];
     for stop in bad {
-        assert_eq!(chat(json!({ "stop": stop })).expect_err("rejected").param(), Some("stop"));
+        assert_eq!(
+            chat(json!({ "stop": stop })).expect_err("rejected").param(),
+            Some("stop")
+        );
     }
 }
 
 #[test]
 fn accepts_all_four_prompt_forms_and_rejects_suffix() {
-    use PromptInput::Text;
-    use PromptInput::Tokens;
-    let prompts = |value: Value| completion(json!({ "prompt": value })).map(|request| request.prompts);
+    use PromptInput::{Text, Tokens};
+    let prompts =
+        |value: Value| completion(json!({ "prompt": value })).map(|request| request.prompts);
     assert_eq!(prompts(json!("a")), Ok(vec![Text("a".into())]));
-    assert_eq!(prompts(json!(["a", "b"])), Ok(vec![Text("a".into()), Text("b".into())]));
+    assert_eq!(
+        prompts(json!(["a", "b"])),
+        Ok(vec![Text("a".into()), Text("b".into())])
+    );
     assert_eq!(prompts(json!([1, 2])), Ok(vec![Tokens(vec![1, 2])]));
-    assert_eq!(prompts(json!([[1], [2]])), Ok(vec![Tokens(vec![1]), Tokens(vec![2])]));
+    assert_eq!(
+        prompts(json!([[1], [2]])),
+        Ok(vec![Tokens(vec![1]), Tokens(vec![2])])
+    );
     for bad in [json!([]), json!(5), json!({}), json!([1, "a"])] {
         assert_eq!(prompts(bad).expect_err("rejected").param(), Some("prompt"));
     }
-    assert_eq!(prompts(json!([[]])).expect_err("rejected").param(), Some("prompt[0]"));
+    assert_eq!(
+        prompts(json!([[]])).expect_err("rejected").param(),
+        Some("prompt[0]")
+    );
     assert!(completion(json!({"echo": true, "best_of": 1})).is_ok_and(|request| request.echo));
-    for (field, value) in [("suffix", json!("x")), ("best_of", json!(2)), ("echo", json!(1)), ("tools", json!([1]))] {
-        assert_eq!(completion(json!({ field: value })).expect_err("rejected").param(), Some(field));
+    for (field, value) in [
+        ("suffix", json!("x")),
+        ("best_of", json!(2)),
+        ("echo", json!(1)),
+        ("tools", json!([1])),
+    ] {
+        assert_eq!(
+            completion(json!({ field: value }))
+                .expect_err("rejected")
+                .param(),
+            Some(field)
+        );
     }
 }
 
@@ -122,10 +185,15 @@ fn unsupported_fields_are_rejected_by_name() {
         let error = chat(json!({ field: value })).expect_err(field);
         assert_eq!(error.param(), Some(field));
         assert!(error.code().ends_with("_parameter"), "{error}");
-        assert!(chat(json!({ field: null })).is_ok(), "null is absent: {field}");
+        assert!(
+            chat(json!({ field: null })).is_ok(),
+            "null is absent: {field}"
+        );
     }
     assert_eq!(
-        chat(json!({"stream_options": {"include_usage": true}})).expect_err("no stream").param(),
+        chat(json!({"stream_options": {"include_usage": true}}))
+            .expect_err("no stream")
+            .param(),
         Some("stream_options")
     );
     let unknown = chat(json!({"stream": true, "stream_options": {"x": 1}})).expect_err("unknown");

@@ -6,15 +6,10 @@ use starling_protocol::sampling::SampledToken;
 
 use super::*;
 use crate::fixtures;
-use crate::fixtures::byte_token;
-use crate::fixtures::frame;
-use crate::fixtures::token;
+use crate::fixtures::{byte_token, frame, token};
 use crate::postprocess::MessageParserConfig;
-use crate::postprocess::reasoning_parser::ReasoningFormat;
-use crate::postprocess::reasoning_parser::ReasoningConfig;
-use crate::postprocess::tool_parsers::Tool;
-use crate::postprocess::tool_parsers::ToolFormat;
-use crate::postprocess::tool_parsers::ToolParserConfig;
+use crate::postprocess::reasoning_parser::{ReasoningConfig, ReasoningFormat};
+use crate::postprocess::tool_parsers::{Tool, ToolFormat, ToolParserConfig};
 
 fn config(stops: &[&str]) -> Arc<PostprocessConfig> {
     Arc::new(plain_config(stops))
@@ -34,19 +29,36 @@ fn plain_config(stops: &[&str]) -> PostprocessConfig {
 
 fn tool_config(format: ToolFormat, single_call: bool) -> ToolParserConfig {
     let parameters = serde_json::json!({"properties": {"k": {"type": "string"}}});
-    ToolParserConfig { format, tools: [Tool { name: "f".into(), parameters }].into(), single_call }
+    ToolParserConfig {
+        format,
+        tools: [Tool {
+            name: "f".into(),
+            parameters,
+        }]
+        .into(),
+        single_call,
+    }
 }
 
-fn aggregate(config: &Arc<PostprocessConfig>, choices: u32, frames: &[GenerateFrame]) -> (AggregatedOutput, [u64; 2]) {
+fn aggregate(
+    config: &Arc<PostprocessConfig>,
+    choices: u32,
+    frames: &[GenerateFrame],
+) -> (AggregatedOutput, [u64; 2]) {
     let mut decoder = FrameDecoder::new(config, choices);
     let mut aggregated = AggregatedOutput::new(choices as usize);
     for frame in frames {
         let mut delta = ChoiceDelta::default();
-        decoder.decode_frame(frame, &mut delta).expect("valid frames");
+        decoder
+            .decode_frame(frame, &mut delta)
+            .expect("valid frames");
         aggregated.append(frame.choice as usize, &mut delta);
     }
     assert!(decoder.all_finished());
-    (aggregated, [decoder.completion_tokens(), decoder.reasoning_tokens()])
+    (
+        aggregated,
+        [decoder.completion_tokens(), decoder.reasoning_tokens()],
+    )
 }
 
 fn tokens(text: &str) -> Vec<SampledToken> {
@@ -58,14 +70,24 @@ fn single_token_output_is_emitted() {
     let frames = [frame(0, &[byte_token(b'a')], Some(FinishReason::Length))];
     let (aggregated, count) = aggregate(&config(&[]), 1, &frames);
     assert_eq!((aggregated.outputs[0].text.as_str(), count), ("a", [1, 0]));
-    assert_eq!(aggregated.outputs[0].finish_reason, Some(ChoiceFinishReason::Length));
+    assert_eq!(
+        aggregated.outputs[0].finish_reason,
+        Some(ChoiceFinishReason::Length)
+    );
     let partial_char = [frame(0, &[byte_token(0xEC)], Some(FinishReason::Length))];
-    assert_eq!(aggregate(&config(&[]), 1, &partial_char).0.outputs[0].text, "\u{FFFD}");
+    assert_eq!(
+        aggregate(&config(&[]), 1, &partial_char).0.outputs[0].text,
+        "\u{FFFD}"
+    );
 }
 
 #[test]
 fn stop_token_is_counted_but_not_emitted() {
-    let frames = [frame(0, &[byte_token(b'a'), byte_token(b'b')], Some(FinishReason::Stop))];
+    let frames = [frame(
+        0,
+        &[byte_token(b'a'), byte_token(b'b')],
+        Some(FinishReason::Stop),
+    )];
     let (aggregated, count) = aggregate(&config(&[]), 1, &frames);
     assert_eq!((aggregated.outputs[0].text.as_str(), count), ("a", [2, 0]));
     assert_eq!(aggregated.outputs[0].logprobs.len(), 1);
@@ -77,8 +99,14 @@ fn interleaved_choices_decode_independently() {
     let separate: Vec<_> = texts
         .iter()
         .map(|text| {
-            let whole = GenerateFrame { tokens: tokens(text), ..frame(0, &[], Some(FinishReason::Length)) };
-            aggregate(&config(&["END"]), 1, &[whole]).0.outputs.remove(0)
+            let whole = GenerateFrame {
+                tokens: tokens(text),
+                ..frame(0, &[], Some(FinishReason::Length))
+            };
+            aggregate(&config(&["END"]), 1, &[whole])
+                .0
+                .outputs
+                .remove(0)
         })
         .collect();
     let mut frames = Vec::new();
@@ -111,11 +139,34 @@ fn logprobs_stay_ordered_while_text_is_buffered() {
     let (aggregated, _) = aggregate(&config(&["END"]), 1, &frames);
     let output = &aggregated.outputs[0];
     assert_eq!(output.text, text);
-    assert_eq!(output.logprobs.iter().map(|entry| entry.token.id).collect::<Vec<_>>(), ids);
-    assert_eq!(output.logprobs.iter().map(|entry| entry.char_offset).collect::<Vec<_>>(), [0, 1, 2, 2, 2]);
+    assert_eq!(
+        output
+            .logprobs
+            .iter()
+            .map(|entry| entry.token.id)
+            .collect::<Vec<_>>(),
+        ids
+    );
+    assert_eq!(
+        output
+            .logprobs
+            .iter()
+            .map(|entry| entry.char_offset)
+            .collect::<Vec<_>>(),
+        [0, 1, 2, 2, 2]
+    );
     // Tokens of the stop string have no logprobs.
-    let stopped = [frame(0, &"abEND".bytes().map(byte_token).collect::<Vec<_>>(), Some(FinishReason::Length))];
-    assert_eq!(aggregate(&config(&["END"]), 1, &stopped).0.outputs[0].logprobs.len(), 2);
+    let stopped = [frame(
+        0,
+        &"abEND".bytes().map(byte_token).collect::<Vec<_>>(),
+        Some(FinishReason::Length),
+    )];
+    assert_eq!(
+        aggregate(&config(&["END"]), 1, &stopped).0.outputs[0]
+            .logprobs
+            .len(),
+        2
+    );
 }
 
 #[test]
@@ -123,8 +174,14 @@ fn error_frames_produce_no_output() {
     let mut decoder = FrameDecoder::new(&config(&[]), 1);
     let mut delta = ChoiceDelta::default();
     let bad = frame(0, &[], Some(FinishReason::Error));
-    assert_eq!(decoder.decode_frame(&bad, &mut delta), Err(FrameError::EngineFailed));
-    assert_eq!(decoder.decode_frame(&frame(3, &[], None), &mut delta), Err(FrameError::UnknownChoice(3)));
+    assert_eq!(
+        decoder.decode_frame(&bad, &mut delta),
+        Err(FrameError::EngineFailed)
+    );
+    assert_eq!(
+        decoder.decode_frame(&frame(3, &[], None), &mut delta),
+        Err(FrameError::UnknownChoice(3))
+    );
     assert!(delta.is_empty());
 }
 
@@ -207,10 +264,16 @@ const FRAGMENTS: [&str; 29] = [
 
 /// The last frame is never empty, because the final token is sent with the finish reason.
 fn split_frames(ids: &[TokenId], splits: Vec<usize>, finish: FinishReason) -> Vec<GenerateFrame> {
-    let mut boundaries: Vec<usize> = splits.into_iter().filter(|index| *index < ids.len()).collect();
+    let mut boundaries: Vec<usize> = splits
+        .into_iter()
+        .filter(|index| *index < ids.len())
+        .collect();
     boundaries.extend([0, ids.len()]);
     boundaries.sort_unstable();
-    let mut frames: Vec<_> = boundaries.windows(2).map(|pair| frame(0, &ids[pair[0]..pair[1]], None)).collect();
+    let mut frames: Vec<_> = boundaries
+        .windows(2)
+        .map(|pair| frame(0, &ids[pair[0]..pair[1]], None))
+        .collect();
     frames.last_mut().expect("one frame").finish = Some(finish);
     frames
 }
@@ -218,22 +281,51 @@ fn split_frames(ids: &[TokenId], splits: Vec<usize>, finish: FinishReason) -> Ve
 #[test]
 fn choices_parse_reasoning_and_tool_calls_independently() {
     let parser_config = MessageParserConfig {
-        reasoning: Some(ReasoningConfig { format: ReasoningFormat::Qwen3, starts_in_reasoning: true }),
+        reasoning: Some(ReasoningConfig {
+            format: ReasoningFormat::Qwen3,
+            starts_in_reasoning: true,
+        }),
         tools: Some(tool_config(ToolFormat::Hermes, false)),
     };
-    let config = Arc::new(PostprocessConfig { parser_config, ..plain_config(&[]) });
-    let texts = ["a</think>b<tool_call>{\"name\": \"f\"}</tool_call>", "much longer reasoning</think>and no call"];
+    let config = Arc::new(PostprocessConfig {
+        parser_config,
+        ..plain_config(&[])
+    });
+    let texts = [
+        "a</think>b<tool_call>{\"name\": \"f\"}</tool_call>",
+        "much longer reasoning</think>and no call",
+    ];
     let mut frames = Vec::new();
     for index in 0..texts[0].len() {
         for (choice, text) in texts.iter().enumerate() {
-            frames.extend(text.as_bytes().get(index).map(|b| frame(choice as u32, &[byte_token(*b)], None)));
+            frames.extend(
+                text.as_bytes()
+                    .get(index)
+                    .map(|b| frame(choice as u32, &[byte_token(*b)], None)),
+            );
         }
     }
-    frames.extend((0..2).map(|choice| frame(choice, &[fixtures::IM_END], Some(FinishReason::Stop))));
+    frames
+        .extend((0..2).map(|choice| frame(choice, &[fixtures::IM_END], Some(FinishReason::Stop))));
     let outputs = aggregate(&config, 2, &frames).0.outputs;
-    let call = ToolCall { name: "f".into(), arguments: "{}".into() };
-    assert_eq!((outputs[0].reasoning.as_str(), outputs[0].text.as_str()), ("a", "b"));
-    assert_eq!((&outputs[0].tool_calls, outputs[0].finish_reason), (&vec![call], Some(ChoiceFinishReason::ToolCalls)));
-    assert_eq!((outputs[1].reasoning.as_str(), outputs[1].text.as_str()), ("much longer reasoning", "and no call"));
-    assert_eq!((outputs[1].tool_calls.len(), outputs[1].finish_reason), (0, Some(ChoiceFinishReason::Stop)));
+    let call = ToolCall {
+        name: "f".into(),
+        arguments: "{}".into(),
+    };
+    assert_eq!(
+        (outputs[0].reasoning.as_str(), outputs[0].text.as_str()),
+        ("a", "b")
+    );
+    assert_eq!(
+        (&outputs[0].tool_calls, outputs[0].finish_reason),
+        (&vec![call], Some(ChoiceFinishReason::ToolCalls))
+    );
+    assert_eq!(
+        (outputs[1].reasoning.as_str(), outputs[1].text.as_str()),
+        ("much longer reasoning", "and no call")
+    );
+    assert_eq!(
+        (outputs[1].tool_calls.len(), outputs[1].finish_reason),
+        (0, Some(ChoiceFinishReason::Stop))
+    );
 }

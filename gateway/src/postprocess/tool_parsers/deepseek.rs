@@ -3,11 +3,9 @@
 //! V3.1 emits `<｜tool▁call▁begin｜>NAME<｜tool▁sep｜>{…}<｜tool▁call▁end｜>`. V3 and R1 emit `function`
 //! before the separator, and the name and code-fenced arguments after it.
 
+use super::json::{JsonValueScanner, ValuePosition};
+use super::parser::{ToolCallSink, ToolParser};
 use crate::postprocess::tag_scanner::TagScanner;
-use super::parser::ToolParser;
-use super::parser::ToolCallSink;
-use super::json::ValuePosition;
-use super::json::JsonValueScanner;
 
 const CALLS: &str = "<｜tool▁calls▁begin｜>";
 const CALLS_END: &str = "<｜tool▁calls▁end｜>";
@@ -37,7 +35,11 @@ enum ParserState {
 
 impl Default for DeepSeekParser {
     fn default() -> Self {
-        Self { open_tag: TagScanner::new(&[CALLS]), state: ParserState::Text, pending: String::new() }
+        Self {
+            open_tag: TagScanner::new(&[CALLS]),
+            state: ParserState::Text,
+            pending: String::new(),
+        }
     }
 }
 
@@ -59,7 +61,10 @@ impl ToolParser for DeepSeekParser {
                 }
                 return;
             }
-            ParserState::BetweenCalls | ParserState::Header | ParserState::Name | ParserState::Fence => self.pending.push(c),
+            ParserState::BetweenCalls
+            | ParserState::Header
+            | ParserState::Name
+            | ParserState::Fence => self.pending.push(c),
         }
         if let Some(next) = self.next_state(c, out) {
             self.state = next;
@@ -83,7 +88,9 @@ impl DeepSeekParser {
     fn next_state(&self, c: char, out: &mut ToolCallSink<'_>) -> Option<ParserState> {
         match &self.state {
             ParserState::BetweenCalls if self.pending.ends_with(CALL) => Some(ParserState::Header),
-            ParserState::BetweenCalls if self.pending.ends_with(CALLS_END) => Some(ParserState::Text),
+            ParserState::BetweenCalls if self.pending.ends_with(CALLS_END) => {
+                Some(ParserState::Text)
+            }
             ParserState::Header => {
                 let name = self.pending.strip_suffix(SEPARATOR)?.trim();
                 if name == "function" {

@@ -4,11 +4,9 @@
 
 use std::sync::Arc;
 
-use crate::postprocess::tag_scanner::TagScanner;
-use super::parser::ToolParser;
-use super::parser::ToolCallSink;
-use super::parser::Tool;
+use super::parser::{Tool, ToolCallSink, ToolParser};
 use super::xml_arguments::XmlArgumentWriter;
+use crate::postprocess::tag_scanner::TagScanner;
 
 const OPEN: &str = "<tool_call>";
 const CLOSE: &str = "</tool_call>";
@@ -83,7 +81,12 @@ impl ToolParser for GlmParser {
 impl GlmParser {
     pub(super) fn new(tools: Arc<[Tool]>) -> Self {
         let state = ParserState::Text;
-        Self { state, scanner: state.scanner(), pending: String::new(), arguments: XmlArgumentWriter::new(tools) }
+        Self {
+            state,
+            scanner: state.scanner(),
+            pending: String::new(),
+            arguments: XmlArgumentWriter::new(tools),
+        }
     }
 
     fn next_state(&mut self, tag_index: usize, out: &mut ToolCallSink<'_>) -> ParserState {

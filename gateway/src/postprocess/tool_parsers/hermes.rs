@@ -1,11 +1,9 @@
 //! Hermes tool call parser: `<tool_call>{"name": "f", "arguments": {…}}</tool_call>`. The tags may
 //! also enclose a list of calls.
 
+use super::json::{JsonCallParser, ParseStatus};
+use super::parser::{ToolCallSink, ToolParser};
 use crate::postprocess::tag_scanner::TagScanner;
-use super::parser::ToolParser;
-use super::parser::ToolCallSink;
-use super::json::JsonCallParser;
-use super::json::ParseStatus;
 
 const OPEN: &str = "<tool_call>";
 const CLOSE: &str = "</tool_call>";
@@ -28,7 +26,10 @@ struct ToolCallBlock {
 
 impl Default for HermesParser {
     fn default() -> Self {
-        Self { open_tag: TagScanner::new(&[OPEN]), block: None }
+        Self {
+            open_tag: TagScanner::new(&[OPEN]),
+            block: None,
+        }
     }
 }
 
@@ -67,7 +68,9 @@ impl ToolCallBlock {
                     self.object = None;
                     self.raw.clear();
                 }
-                ParseStatus::NotACall => self.raw.extend(self.object.take().map(JsonCallParser::into_raw)),
+                ParseStatus::NotACall => self
+                    .raw
+                    .extend(self.object.take().map(JsonCallParser::into_raw)),
             }
             return false;
         }
@@ -86,8 +89,13 @@ impl ToolCallBlock {
 
     /// Appends the part of an unclosed block that is not a call to `text`.
     fn flush_as_text(self, text: &mut String) {
-        let has_call = self.has_call || self.object.as_ref().is_some_and(JsonCallParser::is_started);
-        let rest = self.raw + &self.object.map(JsonCallParser::into_raw).unwrap_or_default();
+        let has_call =
+            self.has_call || self.object.as_ref().is_some_and(JsonCallParser::is_started);
+        let rest = self.raw
+            + &self
+                .object
+                .map(JsonCallParser::into_raw)
+                .unwrap_or_default();
         if has_call && CLOSE.starts_with(rest.trim_start()) {
             return;
         }

@@ -5,8 +5,7 @@
 
 use std::sync::Arc;
 
-use super::parser::ToolCallSink;
-use super::parser::Tool;
+use super::parser::{Tool, ToolCallSink};
 
 /// Position of a character relative to the value being scanned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,14 +34,20 @@ impl JsonValueScanner {
                 '"' => self.in_string = false,
                 _ => {}
             }
-            return if self.in_string || self.depth > 0 { ValuePosition::Inside } else { ValuePosition::Last };
+            return if self.in_string || self.depth > 0 {
+                ValuePosition::Inside
+            } else {
+                ValuePosition::Last
+            };
         }
         match c {
             '"' => self.in_string = true,
             '{' | '[' => self.depth += 1,
             '}' | ']' if self.depth == 1 => return ValuePosition::Last,
             '}' | ']' if self.depth > 0 => self.depth -= 1,
-            _ if self.depth == 0 && (matches!(c, '}' | ']' | ',') || c.is_whitespace()) => return ValuePosition::After,
+            _ if self.depth == 0 && (matches!(c, '}' | ']' | ',') || c.is_whitespace()) => {
+                return ValuePosition::After;
+            }
             _ => {}
         }
         ValuePosition::Inside
@@ -90,7 +95,10 @@ impl JsonStringDecoder {
                 // Invalid hex digits are treated as 0.
                 let unit = (unit << 4) | c.to_digit(16).unwrap_or(0) as u16;
                 if digits < 3 {
-                    self.escape = EscapeState::Hex { digits: digits + 1, unit };
+                    self.escape = EscapeState::Hex {
+                        digits: digits + 1,
+                        unit,
+                    };
                 } else {
                     self.push_utf16(unit, out);
                 }
@@ -280,11 +288,20 @@ impl JsonCallParser {
         ParseStatus::Incomplete
     }
 
-    fn after_value_char(&mut self, position: ValuePosition, c: char, out: &mut ToolCallSink<'_>) -> ParseStatus {
+    fn after_value_char(
+        &mut self,
+        position: ValuePosition,
+        c: char,
+        out: &mut ToolCallSink<'_>,
+    ) -> ParseStatus {
         if position != ValuePosition::Inside {
             self.state = ParserState::Key;
         }
-        if position == ValuePosition::After { self.between_members(c, out) } else { ParseStatus::Incomplete }
+        if position == ValuePosition::After {
+            self.between_members(c, out)
+        } else {
+            ParseStatus::Incomplete
+        }
     }
 
     fn between_members(&mut self, c: char, out: &mut ToolCallSink<'_>) -> ParseStatus {
@@ -308,12 +325,18 @@ impl JsonCallParser {
     /// Unexpected characters are skipped once the call has started.
     fn on_unexpected_char(&mut self) -> ParseStatus {
         self.state = ParserState::Key;
-        if self.started { ParseStatus::Incomplete } else { ParseStatus::NotACall }
+        if self.started {
+            ParseStatus::Incomplete
+        } else {
+            ParseStatus::NotACall
+        }
     }
 
     fn begin_value(&mut self, c: char, out: &mut ToolCallSink<'_>) -> ParseStatus {
         self.state = match self.key.as_str() {
-            "name" | "function" if c == '"' && !self.started => ParserState::Name(JsonStringDecoder::default()),
+            "name" | "function" if c == '"' && !self.started => {
+                ParserState::Name(JsonStringDecoder::default())
+            }
             "function" if c == '{' && !self.started => {
                 self.wrapper_depth += 1;
                 ParserState::Key
@@ -337,7 +360,8 @@ impl JsonCallParser {
 
     fn on_name_complete(&mut self, out: &mut ToolCallSink<'_>) -> ParseStatus {
         self.state = ParserState::Key;
-        let is_allowed = |allowed_tools: &Arc<[Tool]>| allowed_tools.iter().any(|tool| tool.name == self.name);
+        let is_allowed =
+            |allowed_tools: &Arc<[Tool]>| allowed_tools.iter().any(|tool| tool.name == self.name);
         if self.name.is_empty() || !self.allowed_tools.as_ref().is_none_or(is_allowed) {
             return ParseStatus::NotACall;
         }

@@ -6,12 +6,9 @@
 
 use std::sync::Arc;
 
+use super::json::{JsonCallParser, ParseStatus};
+use super::parser::{Tool, ToolCallSink, ToolParser};
 use crate::postprocess::tag_scanner::TagScanner;
-use super::parser::ToolParser;
-use super::parser::ToolCallSink;
-use super::parser::Tool;
-use super::json::JsonCallParser;
-use super::json::ParseStatus;
 
 pub(super) const TAGS: &[&str] = &["<|python_tag|>"];
 
@@ -26,7 +23,12 @@ pub(super) struct LlamaParser {
 
 impl LlamaParser {
     pub(super) fn new(tools: Arc<[Tool]>) -> Self {
-        Self { tools, tag: TagScanner::new(TAGS), object: None, after_call: false }
+        Self {
+            tools,
+            tag: TagScanner::new(TAGS),
+            object: None,
+            after_call: false,
+        }
     }
 }
 
@@ -36,7 +38,13 @@ impl ToolParser for LlamaParser {
             match object.push(c, out) {
                 ParseStatus::Incomplete => {}
                 ParseStatus::Complete => (self.object, self.after_call) = (None, true),
-                ParseStatus::NotACall => out.push_text(&self.object.take().map(JsonCallParser::into_raw).unwrap_or_default()),
+                ParseStatus::NotACall => out.push_text(
+                    &self
+                        .object
+                        .take()
+                        .map(JsonCallParser::into_raw)
+                        .unwrap_or_default(),
+                ),
             }
             return;
         }

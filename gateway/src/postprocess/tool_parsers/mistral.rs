@@ -4,13 +4,9 @@
 //! with optional tags: `[TOOL_CALLS]f[CALL_ID]a1b2c3d4e[ARGS]{…}` (Mistral Small 3, Magistral,
 //! Devstral).
 
+use super::json::{JsonCallParser, JsonValueScanner, ParseStatus, ValuePosition};
+use super::parser::{ToolCallSink, ToolParser};
 use crate::postprocess::tag_scanner::TagScanner;
-use super::parser::ToolParser;
-use super::parser::ToolCallSink;
-use super::json::JsonCallParser;
-use super::json::ValuePosition;
-use super::json::JsonValueScanner;
-use super::json::ParseStatus;
 
 const CALLS: &str = "[TOOL_CALLS]";
 const ID: &str = "[CALL_ID]";
@@ -36,7 +32,10 @@ enum ParserState {
 
 impl Default for MistralParser {
     fn default() -> Self {
-        Self { open_tag: TagScanner::new(&[CALLS]), state: ParserState::Text }
+        Self {
+            open_tag: TagScanner::new(&[CALLS]),
+            state: ParserState::Text,
+        }
     }
 }
 

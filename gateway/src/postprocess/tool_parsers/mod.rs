@@ -3,32 +3,27 @@
 //! Parsers consume one character at a time, so chunk boundaries cannot affect the result. Output is
 //! never repaired, and text that is not a call is emitted as content.
 
-mod parser;
 mod deepseek;
 mod glm;
 mod hermes;
 mod json;
 mod llama;
 mod mistral;
+mod parser;
 mod qwen_coder;
 #[cfg(test)]
 mod tests;
 mod xml_arguments;
 
-pub use parser::Tool;
-use parser::ToolParser;
-use parser::ToolCallState;
-use parser::ToolCallSink;
 use std::fmt::Debug;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use serde::Deserialize;
-use serde::Serialize;
+pub use parser::Tool;
+use parser::{ToolCallSink, ToolCallState, ToolParser};
+use serde::{Deserialize, Serialize};
 
-use super::ChoiceDelta;
-use super::UnknownParser;
-
+use super::{ChoiceDelta, UnknownParser};
 
 /// A model's tool call syntax.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,7 +85,11 @@ impl FromStr for ToolFormat {
     type Err = UnknownParser;
 
     fn from_str(text: &str) -> Result<Self, UnknownParser> {
-        Self::NAMES.iter().find(|(name, _)| *name == text).map(|(_, format)| *format).ok_or(UnknownParser)
+        Self::NAMES
+            .iter()
+            .find(|(name, _)| *name == text)
+            .map(|(_, format)| *format)
+            .ok_or(UnknownParser)
     }
 }
 
@@ -105,7 +104,6 @@ pub struct ToolParserConfig {
     pub single_call: bool,
 }
 
-
 /// Extracts tool calls from the output of one choice.
 #[derive(Debug)]
 pub(crate) struct ToolCallExtractor {
@@ -114,17 +112,25 @@ pub(crate) struct ToolCallExtractor {
     calls: ToolCallState,
 }
 
-
-
 impl ToolCallExtractor {
     pub(crate) fn new(config: &ToolParserConfig) -> Self {
-        Self { parser: config.format.new_parser(&config.tools), single_call: config.single_call, calls: ToolCallState::default() }
+        Self {
+            parser: config.format.new_parser(&config.tools),
+            single_call: config.single_call,
+            calls: ToolCallState::default(),
+        }
     }
 
     /// Returns true if `single_call` is set and that call is complete.
     pub(crate) fn push(&mut self, text: &str, delta: &mut ChoiceDelta) -> bool {
         for c in text.chars() {
-            self.parser.push(c, &mut ToolCallSink { calls: &mut self.calls, delta });
+            self.parser.push(
+                c,
+                &mut ToolCallSink {
+                    calls: &mut self.calls,
+                    delta,
+                },
+            );
             if self.single_call && self.calls.count > 0 && !self.calls.in_call {
                 return true;
             }
@@ -135,15 +141,19 @@ impl ToolCallExtractor {
     /// Flushes the parser and returns whether there were any calls. A truncated call is left
     /// incomplete.
     pub(crate) fn finish(&mut self, truncated: bool, delta: &mut ChoiceDelta) -> bool {
-        let mut sink = ToolCallSink { calls: &mut self.calls, delta };
+        let mut sink = ToolCallSink {
+            calls: &mut self.calls,
+            delta,
+        };
         self.parser.finish(&mut sink);
         if !truncated {
             sink.end_call();
         }
         if self.calls.count == 0 {
-            delta.text.push_str(&std::mem::take(&mut self.calls.pending_whitespace));
+            delta
+                .text
+                .push_str(&std::mem::take(&mut self.calls.pending_whitespace));
         }
         self.calls.count > 0
     }
 }
-

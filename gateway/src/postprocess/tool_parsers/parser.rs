@@ -1,9 +1,10 @@
 //! The streaming tool call parser trait and its output sink.
 
 use std::fmt::Debug;
+
 use serde_json::Value as Json;
-use crate::postprocess::delta::ToolCallDelta;
-use crate::postprocess::delta::ChoiceDelta;
+
+use crate::postprocess::delta::{ChoiceDelta, ToolCallDelta};
 
 /// A tool that a model may call.
 #[derive(Debug, Clone, PartialEq)]
@@ -70,7 +71,11 @@ impl ToolCallSink<'_> {
         let index = self.calls.count.saturating_sub(1);
         match self.delta.tool_calls.last_mut() {
             Some(last) if last.index == index => last.arguments.push_str(text),
-            _ => self.delta.tool_calls.push(ToolCallDelta { index, name: None, arguments: text.to_owned() }),
+            _ => self.delta.tool_calls.push(ToolCallDelta {
+                index,
+                name: None,
+                arguments: text.to_owned(),
+            }),
         }
     }
 

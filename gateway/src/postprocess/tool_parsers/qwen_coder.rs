@@ -4,11 +4,9 @@
 
 use std::sync::Arc;
 
-use crate::postprocess::tag_scanner::TagScanner;
-use super::parser::ToolParser;
-use super::parser::ToolCallSink;
-use super::parser::Tool;
+use super::parser::{Tool, ToolCallSink, ToolParser};
 use super::xml_arguments::XmlArgumentWriter;
+use crate::postprocess::tag_scanner::TagScanner;
 
 const OPEN: &str = "<tool_call>";
 const CLOSE: &str = "</tool_call>";
@@ -16,7 +14,14 @@ const FUNCTION: &str = "<function=";
 const FUNCTION_END: &str = "</function>";
 const PARAMETER: &str = "<parameter=";
 const PARAMETER_END: &str = "</parameter>";
-pub(super) const TAGS: &[&str] = &[OPEN, CLOSE, FUNCTION, FUNCTION_END, PARAMETER, PARAMETER_END];
+pub(super) const TAGS: &[&str] = &[
+    OPEN,
+    CLOSE,
+    FUNCTION,
+    FUNCTION_END,
+    PARAMETER,
+    PARAMETER_END,
+];
 
 #[derive(Debug)]
 pub(super) struct QwenCoderParser {
@@ -80,7 +85,12 @@ impl ToolParser for QwenCoderParser {
 impl QwenCoderParser {
     pub(super) fn new(tools: Arc<[Tool]>) -> Self {
         let state = ParserState::Text;
-        Self { state, scanner: state.scanner(), pending: String::new(), arguments: XmlArgumentWriter::new(tools) }
+        Self {
+            state,
+            scanner: state.scanner(),
+            pending: String::new(),
+            arguments: XmlArgumentWriter::new(tools),
+        }
     }
 
     fn transition(&mut self, state: ParserState) {
@@ -100,7 +110,11 @@ impl QwenCoderParser {
                 if !self.pending.trim().is_empty() {
                     // Not a call: emit the input, including an unmatched opening tag, as content.
                     self.scanner.finish(&mut self.pending);
-                    let tag = if self.state == ParserState::AfterOpenTag { OPEN } else { "" };
+                    let tag = if self.state == ParserState::AfterOpenTag {
+                        OPEN
+                    } else {
+                        ""
+                    };
                     out.push_text(&format!("{tag}{}", self.pending));
                     self.transition(ParserState::Text);
                 }

@@ -1,14 +1,10 @@
 //! Tests for the tool call parsers.
 
-use serde_json::Value as Json;
-use serde_json::json;
+use serde_json::{Value as Json, json};
 
 use super::*;
-use crate::preprocess::render_tool_calls::render_tool_call;
-use crate::preprocess::render_tool_calls::detect_tool_format;
-use crate::postprocess::ChoiceOutput;
-use crate::postprocess::ToolCall;
-use crate::postprocess::AggregatedOutput;
+use crate::postprocess::{AggregatedOutput, ChoiceOutput, ToolCall};
+use crate::preprocess::render_tool_calls::{detect_tool_format, render_tool_call};
 
 fn all_formats() -> impl Iterator<Item = ToolFormat> {
     ToolFormat::NAMES.into_iter().map(|(_, format)| format)
@@ -17,11 +13,20 @@ fn all_formats() -> impl Iterator<Item = ToolFormat> {
 fn sample_tools() -> Arc<[Tool]> {
     let properties = json!({"city": {"type": "string"}, "days": {"type": "integer"}, "list": {"type": "array"},
         "unit": {"anyOf": [{"type": "string"}, {"type": "null"}]}});
-    ["weather", "f"].map(|name| Tool { name: name.into(), parameters: json!({"properties": properties}) }).into()
+    ["weather", "f"]
+        .map(|name| Tool {
+            name: name.into(),
+            parameters: json!({"properties": properties}),
+        })
+        .into()
 }
 
 fn parse_with(format: ToolFormat, text: &str, truncated: bool, single_call: bool) -> ChoiceOutput {
-    let mut parser = ToolCallExtractor::new(&ToolParserConfig { format, tools: sample_tools(), single_call });
+    let mut parser = ToolCallExtractor::new(&ToolParserConfig {
+        format,
+        tools: sample_tools(),
+        single_call,
+    });
     let mut aggregated = AggregatedOutput::new(1);
     for c in text.chars() {
         let mut delta = ChoiceDelta::default();
@@ -43,11 +48,16 @@ fn parse(format: ToolFormat, text: &str) -> (String, Vec<(String, String)>) {
 }
 
 fn pairs(calls: Vec<ToolCall>) -> Vec<(String, String)> {
-    calls.into_iter().map(|call| (call.name, call.arguments)).collect()
+    calls
+        .into_iter()
+        .map(|call| (call.name, call.arguments))
+        .collect()
 }
 
 fn calls(list: &[(&str, &str)]) -> Vec<(String, String)> {
-    list.iter().map(|(name, arguments)| ((*name).into(), (*arguments).into())).collect()
+    list.iter()
+        .map(|(name, arguments)| ((*name).into(), (*arguments).into()))
+        .collect()
 }
 
 #[test]
@@ -55,7 +65,10 @@ fn hermes_calls() {
     let cases = [
         (
             "Let me see.\n<tool_call>\n{\"name\": \"weather\", \"arguments\": {\"city\": \"Köln </tool_call>\"}}\n</tool_call>",
-            ("Let me see.", calls(&[("weather", "{\"city\": \"Köln </tool_call>\"}")])),
+            (
+                "Let me see.",
+                calls(&[("weather", "{\"city\": \"Köln </tool_call>\"}")]),
+            ),
         ),
         (
             "<tool_call>{\"arguments\": {\"a\": [1, {}]}, \"name\": \"f\"}</tool_call>\n<tool_call>{\"name\": \"g\"}</tool_call>\n",
@@ -67,15 +80,31 @@ fn hermes_calls() {
             ("", calls(&[("f", "{\"a\": \"ü🙂\"}"), ("f", "{}")])),
         ),
         // A missing closing tag, and trailing text.
-        ("<tool_call>{\"name\": \"f\", \"arguments\": {}}", ("", calls(&[("f", "{}")]))),
-        ("<tool_call>{\"name\": \"f\"}</tool_call> Done", (" Done", calls(&[("f", "{}")]))),
+        (
+            "<tool_call>{\"name\": \"f\", \"arguments\": {}}",
+            ("", calls(&[("f", "{}")])),
+        ),
+        (
+            "<tool_call>{\"name\": \"f\"}</tool_call> Done",
+            (" Done", calls(&[("f", "{}")])),
+        ),
         // No calls.
-        ("Use <tool_call> tags </tool_call>.", ("Use <tool_call> tags </tool_call>.", vec![])),
-        ("<tool_call>{\"a\": 1}</tool_call>", ("<tool_call>{\"a\": 1}</tool_call>", vec![])),
+        (
+            "Use <tool_call> tags </tool_call>.",
+            ("Use <tool_call> tags </tool_call>.", vec![]),
+        ),
+        (
+            "<tool_call>{\"a\": 1}</tool_call>",
+            ("<tool_call>{\"a\": 1}</tool_call>", vec![]),
+        ),
         ("a < b <tool", ("a < b <tool", vec![])),
     ];
     for (text, (expected_text, expected_calls)) in cases {
-        assert_eq!(parse(ToolFormat::Hermes, text), (expected_text.to_owned(), expected_calls), "{text}");
+        assert_eq!(
+            parse(ToolFormat::Hermes, text),
+            (expected_text.to_owned(), expected_calls),
+            "{text}"
+        );
     }
 }
 
@@ -90,12 +119,25 @@ fn untagged_llama_calls_require_a_known_tool_name() {
             "<|python_tag|>{\"type\": \"function\", \"name\": \"f\", \"parameters\": {}}; {\"name\": \"f\", \"parameters\": {\"a\": 1}}",
             ("", calls(&[("f", "{}"), ("f", "{\"a\": 1}")])),
         ),
-        ("{\"function\": {\"name\": \"f\", \"arguments\": {}}, \"id\": 5}", ("", calls(&[("f", "{}")]))),
-        ("{\"name\": \"Ada\", \"age\": 36}", ("{\"name\": \"Ada\", \"age\": 36}", vec![])),
-        ("Here: {\"city\": \"Rome\"} and {", ("Here: {\"city\": \"Rome\"} and {", vec![])),
+        (
+            "{\"function\": {\"name\": \"f\", \"arguments\": {}}, \"id\": 5}",
+            ("", calls(&[("f", "{}")])),
+        ),
+        (
+            "{\"name\": \"Ada\", \"age\": 36}",
+            ("{\"name\": \"Ada\", \"age\": 36}", vec![]),
+        ),
+        (
+            "Here: {\"city\": \"Rome\"} and {",
+            ("Here: {\"city\": \"Rome\"} and {", vec![]),
+        ),
     ];
     for (text, (expected_text, expected_calls)) in cases {
-        assert_eq!(parse(ToolFormat::Llama3Json, text), (expected_text.to_owned(), expected_calls), "{text}");
+        assert_eq!(
+            parse(ToolFormat::Llama3Json, text),
+            (expected_text.to_owned(), expected_calls),
+            "{text}"
+        );
     }
 }
 
@@ -108,13 +150,23 @@ fn mistral_calls_old_and_new() {
         ),
         (
             "Well [1].[TOOL_CALLS]weather[CALL_ID]a1b2c3d4e[ARGS]{\"city\": \"Rome\"}[TOOL_CALLS]f[ARGS]{}",
-            ("Well [1].", calls(&[("weather", "{\"city\": \"Rome\"}"), ("f", "{}")])),
+            (
+                "Well [1].",
+                calls(&[("weather", "{\"city\": \"Rome\"}"), ("f", "{}")]),
+            ),
         ),
-        ("[TOOL_CALLS]f{\"a\": 1}", ("", calls(&[("f", "{\"a\": 1}")]))),
+        (
+            "[TOOL_CALLS]f{\"a\": 1}",
+            ("", calls(&[("f", "{\"a\": 1}")])),
+        ),
         ("[TOOL_CALLS]nothing", ("[TOOL_CALLS]nothing", vec![])),
     ];
     for (text, (expected_text, expected_calls)) in cases {
-        assert_eq!(parse(ToolFormat::Mistral, text), (expected_text.to_owned(), expected_calls), "{text}");
+        assert_eq!(
+            parse(ToolFormat::Mistral, text),
+            (expected_text.to_owned(), expected_calls),
+            "{text}"
+        );
     }
 }
 
@@ -135,7 +187,11 @@ fn qwen_coder_values_get_the_types_of_the_schema() {
         ("a <function", ("a <function", vec![])),
     ];
     for (text, (expected_text, expected_calls)) in cases {
-        assert_eq!(parse(ToolFormat::Qwen3Coder, text), (expected_text.to_owned(), expected_calls), "{text}");
+        assert_eq!(
+            parse(ToolFormat::Qwen3Coder, text),
+            (expected_text.to_owned(), expected_calls),
+            "{text}"
+        );
     }
 }
 
@@ -144,9 +200,18 @@ fn glm_calls_with_and_without_newlines() {
     let lines = "I look.\n<tool_call>weather\n<arg_key>city</arg_key>\n<arg_value>Rome</arg_value>\n<arg_key>days</arg_key>\n\
         <arg_value>3</arg_value>\n</tool_call>";
     let expected_calls = calls(&[("weather", "{\"city\": \"Rome\", \"days\": 3}")]);
-    assert_eq!(parse(ToolFormat::Glm45, lines), ("I look.".into(), expected_calls));
-    assert_eq!(parse(ToolFormat::Glm45, "<tool_call>f</tool_call>\n"), (String::new(), calls(&[("f", "{}")])));
-    assert_eq!(parse(ToolFormat::Glm45, "<tool_call>f"), ("<tool_call>f".into(), vec![]));
+    assert_eq!(
+        parse(ToolFormat::Glm45, lines),
+        ("I look.".into(), expected_calls)
+    );
+    assert_eq!(
+        parse(ToolFormat::Glm45, "<tool_call>f</tool_call>\n"),
+        (String::new(), calls(&[("f", "{}")]))
+    );
+    assert_eq!(
+        parse(ToolFormat::Glm45, "<tool_call>f"),
+        ("<tool_call>f".into(), vec![])
+    );
 }
 
 #[test]
@@ -154,8 +219,14 @@ fn deepseek_calls_old_and_new() {
     let old = "<｜tool▁calls▁begin｜><｜tool▁call▁begin｜>function<｜tool▁sep｜>f\n```json\n{\"a\": 1}\n```<｜tool▁call▁end｜>\n\
         <｜tool▁call▁begin｜>function<｜tool▁sep｜>f\n```json\n{}\n```<｜tool▁call▁end｜><｜tool▁calls▁end｜>";
     let new = "So.<｜tool▁calls▁begin｜><｜tool▁call▁begin｜>f<｜tool▁sep｜>{\"a\": \"}\"}<｜tool▁call▁end｜><｜tool▁calls▁end｜>";
-    assert_eq!(parse(ToolFormat::DeepseekV3, old), (String::new(), calls(&[("f", "{\"a\": 1}"), ("f", "{}")])));
-    assert_eq!(parse(ToolFormat::DeepseekV3, new), ("So.".into(), calls(&[("f", "{\"a\": \"}\"}")])));
+    assert_eq!(
+        parse(ToolFormat::DeepseekV3, old),
+        (String::new(), calls(&[("f", "{\"a\": 1}"), ("f", "{}")]))
+    );
+    assert_eq!(
+        parse(ToolFormat::DeepseekV3, new),
+        ("So.".into(), calls(&[("f", "{\"a\": \"}\"}")]))
+    );
 }
 
 #[test]
@@ -164,10 +235,21 @@ fn every_format_round_trips() {
     for format in all_formats() {
         let text = render_tool_call(format, "f", &arguments);
         let output = parse_with(format, &text, false, false);
-        assert_eq!((output.text.as_str(), output.tool_calls[0].name.as_str()), ("", "f"), "{text}");
-        assert_eq!(serde_json::from_str::<Json>(&output.tool_calls[0].arguments).expect("JSON"), arguments, "{text}");
+        assert_eq!(
+            (output.text.as_str(), output.tool_calls[0].name.as_str()),
+            ("", "f"),
+            "{text}"
+        );
+        assert_eq!(
+            serde_json::from_str::<Json>(&output.tool_calls[0].arguments).expect("JSON"),
+            arguments,
+            "{text}"
+        );
         let probe = json!({"key": "value"});
-        assert_eq!(detect_tool_format(&render_tool_call(format, "f", &probe), "f", &probe, true), Some(format));
+        assert_eq!(
+            detect_tool_format(&render_tool_call(format, "f", &probe), "f", &probe, true),
+            Some(format)
+        );
     }
 }
 
@@ -175,7 +257,11 @@ fn every_format_round_trips() {
 fn missing_arguments_become_an_empty_object() {
     for format in all_formats() {
         let text = render_tool_call(format, "f", &json!({}));
-        assert_eq!(parse(format, &text), (String::new(), calls(&[("f", "{}")])), "{text}");
+        assert_eq!(
+            parse(format, &text),
+            (String::new(), calls(&[("f", "{}")])),
+            "{text}"
+        );
     }
 }
 
@@ -185,7 +271,11 @@ fn truncated_call_is_not_repaired() {
         let text = render_tool_call(format, "f", &json!({"city": "Rome"}));
         let end = text.find("Rome").expect("an argument") + 2;
         let output = parse_with(format, &text[..end], true, false);
-        assert_eq!((output.text.as_str(), pairs(output.tool_calls)), ("", calls(&[("f", "{\"city\": \"Ro")])), "{text}");
+        assert_eq!(
+            (output.text.as_str(), pairs(output.tool_calls)),
+            ("", calls(&[("f", "{\"city\": \"Ro")])),
+            "{text}"
+        );
     }
 }
 
@@ -194,6 +284,10 @@ fn single_call_mode_stops_after_first_call() {
     for format in all_formats() {
         let call = render_tool_call(format, "f", &json!({}));
         let output = parse_with(format, &format!("{call}\n{call}"), false, true);
-        assert_eq!((output.text.as_str(), output.tool_calls.len()), ("", 1), "{call}");
+        assert_eq!(
+            (output.text.as_str(), output.tool_calls.len()),
+            ("", 1),
+            "{call}"
+        );
     }
 }

@@ -7,8 +7,7 @@ use std::sync::Arc;
 
 use serde_json::Value as Json;
 
-use super::parser::ToolCallSink;
-use super::parser::Tool;
+use super::parser::{Tool, ToolCallSink};
 
 /// Writes the arguments of successive calls as JSON objects.
 #[derive(Debug)]
@@ -36,7 +35,12 @@ enum PendingValue {
 
 impl XmlArgumentWriter {
     pub(super) fn new(tools: Arc<[Tool]>) -> Self {
-        Self { tools, name: String::new(), has_arguments: false, value: PendingValue::None }
+        Self {
+            tools,
+            name: String::new(),
+            has_arguments: false,
+            value: PendingValue::None,
+        }
     }
 
     pub(super) fn begin_call(&mut self, name: &str, out: &mut ToolCallSink<'_>) {
@@ -47,15 +51,23 @@ impl XmlArgumentWriter {
 
     pub(super) fn begin_value(&mut self, name: &str, out: &mut ToolCallSink<'_>) {
         let tool = self.tools.iter().find(|tool| tool.name == self.name);
-        let schema = tool.map_or(Json::Null, |tool| tool.parameters["properties"][name].clone());
+        let schema = tool.map_or(Json::Null, |tool| {
+            tool.parameters["properties"][name].clone()
+        });
         let separator = if self.has_arguments { ", " } else { "{" };
         out.push_arguments(&format!("{separator}{}: ", quoted(name)));
         self.has_arguments = true;
         self.value = if schema["type"] == "string" {
             out.push_arguments("\"");
-            PendingValue::String { at_start: true, pending_newline: false }
+            PendingValue::String {
+                at_start: true,
+                pending_newline: false,
+            }
         } else {
-            PendingValue::Other { schema, text: String::new() }
+            PendingValue::Other {
+                schema,
+                text: String::new(),
+            }
         };
     }
 
@@ -63,7 +75,10 @@ impl XmlArgumentWriter {
         match &mut self.value {
             PendingValue::None => {}
             PendingValue::Other { text: buffer, .. } => buffer.push_str(chunk),
-            PendingValue::String { at_start, pending_newline } => {
+            PendingValue::String {
+                at_start,
+                pending_newline,
+            } => {
                 let mut output = String::new();
                 for c in chunk.chars() {
                     if std::mem::take(pending_newline) {
@@ -86,7 +101,9 @@ impl XmlArgumentWriter {
         match std::mem::take(&mut self.value) {
             PendingValue::None => {}
             PendingValue::String { .. } => out.push_arguments("\""),
-            PendingValue::Other { schema, text } => out.push_arguments(&value_to_json(&text, &schema)),
+            PendingValue::Other { schema, text } => {
+                out.push_arguments(&value_to_json(&text, &schema))
+            }
         }
     }
 
@@ -126,7 +143,10 @@ fn value_to_json(text: &str, schema: &Json) -> String {
 
 /// Whether the schema permits a string, for example as part of a union.
 fn may_be_string(schema: &Json) -> bool {
-    let any = |list: &Json, predicate: &dyn Fn(&Json) -> bool| list.as_array().is_some_and(|list| list.iter().any(predicate));
+    let any = |list: &Json, predicate: &dyn Fn(&Json) -> bool| {
+        list.as_array()
+            .is_some_and(|list| list.iter().any(predicate))
+    };
     schema["type"] == "string"
         || any(&schema["type"], &|kind| kind == "string")
         || any(&schema["anyOf"], &may_be_string)

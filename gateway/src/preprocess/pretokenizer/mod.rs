@@ -10,21 +10,17 @@
 mod split_patterns;
 
 use std::collections::HashMap;
-use std::sync::Mutex;
-use std::sync::PoisonError;
+use std::sync::{Mutex, PoisonError};
 
 use fancy_regex::Regex;
 use foldhash::quality::RandomState;
 use serde_json::Value as Json;
+use split_patterns::{BYTE_LEVEL, PatternFamily};
 use starling_ids::TokenId;
-use tokenizers::Model as _;
-use tokenizers::ModelWrapper;
-use tokenizers::Tokenizer;
+use tokenizers::{Model as _, ModelWrapper, Tokenizer};
 
 use super::PromptError;
 use crate::postprocess::token_table::byte_to_char;
-use split_patterns::BYTE_LEVEL;
-use split_patterns::PatternFamily;
 
 /// A full cache is cleared.
 const MAX_CACHED_WORDS: usize = 1 << 15;
@@ -71,7 +67,9 @@ impl CachedBpeEncoder {
     /// without a prefix space.
     #[must_use]
     pub fn new(tokenizer: &Tokenizer) -> Option<Self> {
-        let ModelWrapper::BPE(bpe) = tokenizer.get_model() else { return None };
+        let ModelWrapper::BPE(bpe) = tokenizer.get_model() else {
+            return None;
+        };
         if bpe.dropout.is_some() {
             return None;
         }
@@ -80,15 +78,24 @@ impl CachedBpeEncoder {
             Some(normalizer) if serde_json::to_value(normalizer).ok()?["type"] == "NFC" => true,
             Some(_) => return None,
         };
-        let splitters = parse_splitters(&serde_json::to_value(tokenizer.get_pre_tokenizer()?).ok()?)?;
+        let splitters =
+            parse_splitters(&serde_json::to_value(tokenizer.get_pre_tokenizer()?).ok()?)?;
         let encoder = Self {
             splitters,
             ascii_only,
             alphabet: std::array::from_fn(|byte| byte_to_char(byte as u8)),
             caches: Mutex::default(),
         };
-        let agrees = [SELF_TEST_TEXT, &SELF_TEST_TEXT.replace(|c: char| !c.is_ascii(), "")].into_iter().all(|text| {
-            let expected = tokenizer.encode_fast(text, false).map(|encoding| encoding.get_ids().to_vec()).ok();
+        let agrees = [
+            SELF_TEST_TEXT,
+            &SELF_TEST_TEXT.replace(|c: char| !c.is_ascii(), ""),
+        ]
+        .into_iter()
+        .all(|text| {
+            let expected = tokenizer
+                .encode_fast(text, false)
+                .map(|encoding| encoding.get_ids().to_vec())
+                .ok();
             !encoder.supports(text) || encoder.encode(tokenizer, text).ok() == expected
         });
         agrees.then_some(encoder)
@@ -102,9 +109,16 @@ impl CachedBpeEncoder {
 
     /// Encodes `text`, which must satisfy [`Self::supports`] and contain no added token.
     pub fn encode(&self, tokenizer: &Tokenizer, text: &str) -> Result<Vec<TokenId>, PromptError> {
-        let mut cache = self.caches.lock().unwrap_or_else(PoisonError::into_inner).pop().unwrap_or_default();
+        let mut cache = self
+            .caches
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .pop()
+            .unwrap_or_default();
         let mut ids = Vec::with_capacity(text.len() / 3);
-        self.split(&self.splitters, text, &mut |word| self.encode_word(tokenizer, &mut cache, word, &mut ids))?;
+        self.split(&self.splitters, text, &mut |word| {
+            self.encode_word(tokenizer, &mut cache, word, &mut ids)
+        })?;
         let mut caches = self.caches.lock().unwrap_or_else(PoisonError::into_inner);
         if caches.len() < MAX_POOLED_CACHES {
             caches.push(cache);
@@ -113,8 +127,15 @@ impl CachedBpeEncoder {
     }
 
     /// Applies the splitters recursively and calls `on_word` for each piece in order.
-    fn split(&self, splitters: &[Splitter], text: &str, on_word: &mut WordCallback<'_>) -> Result<(), PromptError> {
-        let Some((first, rest)) = splitters.split_first() else { return on_word(text) };
+    fn split(
+        &self,
+        splitters: &[Splitter],
+        text: &str,
+        on_word: &mut WordCallback<'_>,
+    ) -> Result<(), PromptError> {
+        let Some((first, rest)) = splitters.split_first() else {
+            return on_word(text);
+        };
         let mut cursor = 0;
         let mut emit_match = |start: usize, end: usize| {
             if cursor < start {
@@ -158,7 +179,10 @@ impl CachedBpeEncoder {
                 while offset < text.len() {
                     let (start, end) = match family.match_end(text, offset) {
                         Some(end) => (offset, end),
-                        None => match pattern.find_from_pos(text, offset).map_err(|error| tokenize_error(error.to_string()))? {
+                        None => match pattern
+                            .find_from_pos(text, offset)
+                            .map_err(|error| tokenize_error(error.to_string()))?
+                        {
                             Some(found) => (found.start(), found.end()),
                             None => break,
                         },
@@ -168,7 +192,11 @@ impl CachedBpeEncoder {
                 }
             }
         }
-        if cursor < text.len() { self.split(rest, &text[cursor..], on_word) } else { Ok(()) }
+        if cursor < text.len() {
+            self.split(rest, &text[cursor..], on_word)
+        } else {
+            Ok(())
+        }
     }
 
     fn encode_word(
@@ -182,8 +210,14 @@ impl CachedBpeEncoder {
             ids.extend_from_slice(&cache.ids[start as usize..][..count as usize]);
             return Ok(());
         }
-        let mapped: String = word.bytes().map(|byte| self.alphabet[byte as usize]).collect();
-        let tokens = tokenizer.get_model().tokenize(&mapped).map_err(|error| tokenize_error(error.to_string()))?;
+        let mapped: String = word
+            .bytes()
+            .map(|byte| self.alphabet[byte as usize])
+            .collect();
+        let tokens = tokenizer
+            .get_model()
+            .tokenize(&mapped)
+            .map_err(|error| tokenize_error(error.to_string()))?;
         ids.extend(tokens.iter().map(|token| token.id));
         if word.len() <= MAX_CACHED_WORD_BYTES {
             if cache.spans.len() >= MAX_CACHED_WORDS {
@@ -200,7 +234,9 @@ impl CachedBpeEncoder {
 /// Returns the byte range of the next numeric character.
 fn next_digit(text: &str, mut cursor: usize) -> Option<(usize, usize)> {
     loop {
-        cursor += text.as_bytes()[cursor..].iter().position(|byte| byte.is_ascii_digit() || !byte.is_ascii())?;
+        cursor += text.as_bytes()[cursor..]
+            .iter()
+            .position(|byte| byte.is_ascii_digit() || !byte.is_ascii())?;
         let c = text[cursor..].chars().next()?;
         let end = cursor + c.len_utf8();
         if c.is_numeric() {
@@ -255,8 +291,7 @@ mod tests {
     use proptest::prelude::*;
     use serde_json::json;
 
-    use super::split_patterns::LLAMA3;
-    use super::split_patterns::QWEN2;
+    use super::split_patterns::{LLAMA3, QWEN2};
     use super::*;
 
     /// Builds a byte-level tokenizer with a few merges and the given pretokenizer steps.
@@ -265,8 +300,22 @@ mod tests {
         for byte in 0..=255u8 {
             vocab.insert(byte_to_char(byte).to_string(), u32::from(byte).into());
         }
-        let merges =
-            ["t h", "th e", "Ġ the", "Ġ a", "i n", "Ġ Ġ", "ĠĠ ĠĠ", "1 2", "Ã ©", "Ġ Ã", "Ċ Ċ", "' s", "l l", "' ll"];
+        let merges = [
+            "t h",
+            "th e",
+            "Ġ the",
+            "Ġ a",
+            "i n",
+            "Ġ Ġ",
+            "ĠĠ ĠĠ",
+            "1 2",
+            "Ã ©",
+            "Ġ Ã",
+            "Ċ Ċ",
+            "' s",
+            "l l",
+            "' ll",
+        ];
         for merge in merges {
             let next = vocab.len();
             vocab.insert(merge.replace(' ', ""), next.into());
@@ -306,19 +355,41 @@ mod tests {
 
     #[test]
     fn unsupported_pipelines_disable_the_fast_path() {
-        assert!(families().iter().all(|tokenizer| CachedBpeEncoder::new(tokenizer).is_some()));
+        assert!(
+            families()
+                .iter()
+                .all(|tokenizer| CachedBpeEncoder::new(tokenizer).is_some())
+        );
         let spaced = json!({"type": "ByteLevel", "add_prefix_space": true, "trim_offsets": true, "use_regex": true});
         assert!(CachedBpeEncoder::new(&tokenizer(Json::Null, &[spaced])).is_none());
-        assert!(CachedBpeEncoder::new(&tokenizer(json!({"type": "Lowercase"}), &[byte_level(true)])).is_none());
-        assert!(CachedBpeEncoder::new(&tokenizer(Json::Null, &[json!({"type": "Whitespace"}), byte_level(true)])).is_none());
+        assert!(
+            CachedBpeEncoder::new(&tokenizer(
+                json!({"type": "Lowercase"}),
+                &[byte_level(true)]
+            ))
+            .is_none()
+        );
+        assert!(
+            CachedBpeEncoder::new(&tokenizer(
+                Json::Null,
+                &[json!({"type": "Whitespace"}), byte_level(true)]
+            ))
+            .is_none()
+        );
     }
 
     #[test]
     fn cache_overflow_does_not_change_output() {
         let tokenizer = &families()[0];
         let encoder = CachedBpeEncoder::new(tokenizer).expect("known");
-        let text: String = (0..MAX_CACHED_WORDS + 10).map(|number| format!(" {number}")).collect();
-        let expected = tokenizer.encode_fast(text.as_str(), false).expect("encodes").get_ids().to_vec();
+        let text: String = (0..MAX_CACHED_WORDS + 10)
+            .map(|number| format!(" {number}"))
+            .collect();
+        let expected = tokenizer
+            .encode_fast(text.as_str(), false)
+            .expect("encodes")
+            .get_ids()
+            .to_vec();
         for _ in 0..2 {
             assert_eq!(encoder.encode(tokenizer, &text), Ok(expected.clone()));
         }

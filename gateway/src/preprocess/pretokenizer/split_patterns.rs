@@ -4,10 +4,10 @@
 //! affect the match, they return `None` and the caller runs the regex.
 
 /// GPT-2's regex, used by `ByteLevel` with `use_regex`.
-pub(super) const BYTE_LEVEL: &str = r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)|\s+";
+pub(super) const BYTE_LEVEL: &str =
+    r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)|\s+";
 pub(super) const LLAMA3: &str = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
-pub(super) const QWEN2: &str =
-    r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
+pub(super) const QWEN2: &str = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
 
 /// Suffixes that all three regexes split off after an apostrophe.
 const CONTRACTIONS: [&[u8]; 7] = [b"s", b"t", b"re", b"ve", b"m", b"ll", b"d"];
@@ -17,9 +17,7 @@ pub(super) enum PatternFamily {
     /// A space attaches to the following piece.
     Gpt2,
     /// Also covers Qwen 2. Newlines match first, and one symbol may prefix a word.
-    Llama3 {
-        max_digits: usize,
-    },
+    Llama3 { max_digits: usize },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,32 +64,44 @@ impl PatternFamily {
     /// Returns the end of the match at `offset`, or `None` if the regex must decide.
     pub(super) fn match_end(self, text: &str, offset: usize) -> Option<usize> {
         let bytes = text.as_bytes();
-        self.match_contraction(bytes, offset).or_else(|| self.match_run(bytes, offset)).or_else(|| self.match_whitespace(text, offset))
+        self.match_contraction(bytes, offset)
+            .or_else(|| self.match_run(bytes, offset))
+            .or_else(|| self.match_whitespace(text, offset))
     }
 
     fn match_contraction(self, text: &[u8], offset: usize) -> Option<usize> {
         let rest = text[offset..].strip_prefix(b"'")?;
         let is_match = |suffix: &&&[u8]| {
-            rest.get(..suffix.len()).is_some_and(|candidate| match self {
-                Self::Gpt2 => candidate == **suffix,
-                Self::Llama3 { .. } => candidate.eq_ignore_ascii_case(suffix),
-            })
+            rest.get(..suffix.len())
+                .is_some_and(|candidate| match self {
+                    Self::Gpt2 => candidate == **suffix,
+                    Self::Llama3 { .. } => candidate.eq_ignore_ascii_case(suffix),
+                })
         };
-        CONTRACTIONS.iter().find(is_match).map(|suffix| offset + 1 + suffix.len())
+        CONTRACTIONS
+            .iter()
+            .find(is_match)
+            .map(|suffix| offset + 1 + suffix.len())
     }
 
     /// Matches a run of letters, digits or symbols, with its optional prefix.
     fn match_run(self, text: &[u8], offset: usize) -> Option<usize> {
         let class = |offset: usize| text.get(offset).map(|byte| ByteClass::from_byte(*byte));
-        let has_prefix = text[offset] == b' ' || (self.can_prefix_word(text[offset]) && class(offset + 1) == Some(ByteClass::Letter));
+        let has_prefix = text[offset] == b' '
+            || (self.can_prefix_word(text[offset]) && class(offset + 1) == Some(ByteClass::Letter));
         let start = offset + usize::from(has_prefix);
-        let class = class(start).filter(|class| !matches!(class, ByteClass::Whitespace | ByteClass::NonAscii))?;
+        let class = class(start)
+            .filter(|class| !matches!(class, ByteClass::Whitespace | ByteClass::NonAscii))?;
         let max_len = match self {
             Self::Llama3 { .. } if class == ByteClass::Digit && has_prefix => return None,
             Self::Llama3 { max_digits } if class == ByteClass::Digit => max_digits,
             _ => usize::MAX,
         };
-        let run_len = text[start..].iter().take(max_len).take_while(|byte| ByteClass::from_byte(**byte) == class).count();
+        let run_len = text[start..]
+            .iter()
+            .take(max_len)
+            .take_while(|byte| ByteClass::from_byte(**byte) == class)
+            .count();
         let end = start + run_len;
         if text.get(end).is_some_and(|byte| !byte.is_ascii()) {
             return None;
@@ -99,12 +109,22 @@ impl PatternFamily {
         if class != ByteClass::Symbol || self == Self::Gpt2 {
             return Some(end);
         }
-        Some(end + text[end..].iter().take_while(|byte| matches!(byte, b'\r' | b'\n')).count())
+        Some(
+            end + text[end..]
+                .iter()
+                .take_while(|byte| matches!(byte, b'\r' | b'\n'))
+                .count(),
+        )
     }
 
     /// Spaces are handled separately by the caller.
     fn can_prefix_word(self, byte: u8) -> bool {
-        self != Self::Gpt2 && matches!(ByteClass::from_byte(byte), ByteClass::Whitespace | ByteClass::Symbol) && !matches!(byte, b'\r' | b'\n')
+        self != Self::Gpt2
+            && matches!(
+                ByteClass::from_byte(byte),
+                ByteClass::Whitespace | ByteClass::Symbol
+            )
+            && !matches!(byte, b'\r' | b'\n')
     }
 
     /// Matches `\s+(?!\S)` without backtracking: all whitespace but the last character, or all of

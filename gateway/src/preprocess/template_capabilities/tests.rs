@@ -27,25 +27,56 @@ fn conversation() -> Conversation {
         json!({"role": "tool", "content": "y", "tool_call_id": "2"}),
     ];
     let tools = vec![json!({"type": "function", "function": {"name": "f", "parameters": {}}})];
-    Conversation { messages, tools, template_kwargs: Json::Null }
+    Conversation {
+        messages,
+        tools,
+        template_kwargs: Json::Null,
+    }
 }
 
 fn render(source: &str) -> String {
     let (template, capabilities) = template(source);
     let mut conversation = conversation();
-    capabilities.adapt(&mut conversation, capabilities.format.expect("a known format"));
+    capabilities.adapt(
+        &mut conversation,
+        capabilities.format.expect("a known format"),
+    );
     template.render(&conversation, 0).expect("renders")
 }
 
 #[test]
 fn probing_detects_capabilities() {
     let capabilities = |source| template(source).1;
-    assert_eq!(capabilities(PLAIN), TemplateCapabilities { lists_tools: false, call_style: None, format: Some(ToolFormat::Hermes) });
-    let call_style = Some(ToolCallStyle { string_arguments: true, requires_content: true });
-    assert_eq!(capabilities(STRING_ARGUMENTS), TemplateCapabilities { lists_tools: true, call_style, format: Some(ToolFormat::Mistral) });
+    assert_eq!(
+        capabilities(PLAIN),
+        TemplateCapabilities {
+            lists_tools: false,
+            call_style: None,
+            format: Some(ToolFormat::Hermes)
+        }
+    );
+    let call_style = Some(ToolCallStyle {
+        string_arguments: true,
+        requires_content: true,
+    });
+    assert_eq!(
+        capabilities(STRING_ARGUMENTS),
+        TemplateCapabilities {
+            lists_tools: true,
+            call_style,
+            format: Some(ToolFormat::Mistral)
+        }
+    );
     assert_eq!(capabilities(CUSTOM_FORMAT).format, None);
-    let call_style = Some(ToolCallStyle { string_arguments: false, requires_content: false });
-    let expected = TemplateCapabilities { lists_tools: true, call_style, format: Some(ToolFormat::Hermes) };
+    let call_style = Some(ToolCallStyle {
+        string_arguments: false,
+        requires_content: false,
+    });
+    let expected = TemplateCapabilities {
+        lists_tools: true,
+        call_style,
+        format: Some(ToolFormat::Hermes),
+    };
     assert_eq!(capabilities(crate::fixtures::TEMPLATE), expected);
 }
 
@@ -53,8 +84,14 @@ fn probing_detects_capabilities() {
 fn tools_are_inlined_for_templates_without_tool_support() {
     let prompt = render(PLAIN);
     let call = "<tool_call>\n{\"name\": \"f\", \"arguments\": {\"a\": 1}}\n</tool_call>";
-    assert!(prompt.starts_with("[system]Be brief.\n\nYou can call these tools."), "{prompt}");
-    assert!(prompt.contains("{\"name\": \"f\", \"parameters\": {}}"), "{prompt}");
+    assert!(
+        prompt.starts_with("[system]Be brief.\n\nYou can call these tools."),
+        "{prompt}"
+    );
+    assert!(
+        prompt.contains("{\"name\": \"f\", \"parameters\": {}}"),
+        "{prompt}"
+    );
     let turns = format!(
         "[user]hi[assistant]{call}\n{call}[user]<tool_response>\nx\n</tool_response>\n<tool_response>\ny\n</tool_response>"
     );
@@ -65,5 +102,8 @@ fn tools_are_inlined_for_templates_without_tool_support() {
 fn arguments_are_converted_to_the_template_style() {
     let prompt = render(STRING_ARGUMENTS);
     let call = "[TOOL_CALLS]f[ARGS]{\"a\": 1}";
-    assert!(prompt.ends_with(&format!("[user]hi[assistant]{call}{call}[tool]x[tool]y")), "{prompt}");
+    assert!(
+        prompt.ends_with(&format!("[user]hi[assistant]{call}{call}[tool]x[tool]y")),
+        "{prompt}"
+    );
 }

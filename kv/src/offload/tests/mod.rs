@@ -1,13 +1,10 @@
 //! Tests the offload store with real files and with fault injection.
 
 use std::collections::HashMap;
-use std::fs;
-use std::io;
 use std::path::Path;
-use std::sync::Condvar;
-use std::sync::Mutex;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::{Condvar, Mutex};
+use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use super::*;
 use crate::events::KvEvent;
@@ -17,16 +14,29 @@ mod reader;
 
 const BLOCK_SIZE: usize = 4;
 const BLOCK_BYTES: usize = 5_000;
-const SPEC: OffloadBlockSpec = OffloadBlockSpec { block_bytes: BLOCK_BYTES, block_size: BLOCK_SIZE, layout_digest: 7, seed: HashSeed(1) };
+const SPEC: OffloadBlockSpec = OffloadBlockSpec {
+    block_bytes: BLOCK_BYTES,
+    block_size: BLOCK_SIZE,
+    layout_digest: 7,
+    seed: HashSeed(1),
+};
 const SLOT_BYTES: u64 = 8_192;
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn tokens(n: u32) -> Vec<TokenId> {
-    (0..BLOCK_SIZE as u32).map(|offset| n * 10 + offset).collect()
+    (0..BLOCK_SIZE as u32)
+        .map(|offset| n * 10 + offset)
+        .collect()
 }
 
 fn content(n: u32) -> Vec<u8> {
-    (0..BLOCK_BYTES).map(|offset| (offset as u32).wrapping_mul(n + 3).wrapping_add(offset as u32 >> 8) as u8).collect()
+    (0..BLOCK_BYTES)
+        .map(|offset| {
+            (offset as u32)
+                .wrapping_mul(n + 3)
+                .wrapping_add(offset as u32 >> 8) as u8
+        })
+        .collect()
 }
 
 /// The first `count` blocks of one chain.
@@ -40,19 +50,34 @@ fn chain(from: u32, count: u32) -> Vec<BlockHash> {
 
 fn block(from: u32, index: u32) -> OffloadedBlock {
     let hashes = chain(from, index + 1);
-    let parent = index.checked_sub(1).map(|parent_index| hashes[parent_index as usize]);
+    let parent = index
+        .checked_sub(1)
+        .map(|parent_index| hashes[parent_index as usize]);
     let n = from + index;
-    OffloadedBlock { hash: hashes[index as usize], parent, tokens: tokens(n).into(), bytes: content(n).into() }
+    OffloadedBlock {
+        hash: hashes[index as usize],
+        parent,
+        tokens: tokens(n).into(),
+        bytes: content(n).into(),
+    }
 }
 
 fn options(dir: &Path, host_blocks: u64, disk_blocks: u64) -> OffloadOptions {
-    let disk =
-        (disk_blocks > 0).then(|| DiskOptions { dir: dir.to_owned(), bytes: disk_blocks * SLOT_BYTES, file: None });
-    OffloadOptions { host_bytes: host_blocks * (BLOCK_BYTES + 4 * BLOCK_SIZE) as u64, disk }
+    let disk = (disk_blocks > 0).then(|| DiskOptions {
+        dir: dir.to_owned(),
+        bytes: disk_blocks * SLOT_BYTES,
+        file: None,
+    });
+    OffloadOptions {
+        host_bytes: host_blocks * (BLOCK_BYTES + 4 * BLOCK_SIZE) as u64,
+        disk,
+    }
 }
 
 fn open(options: &OffloadOptions) -> OffloadStore {
-    OffloadStore::open(options, SPEC).expect("opens").expect("there is a tier")
+    OffloadStore::open(options, SPEC)
+        .expect("opens")
+        .expect("there is a tier")
 }
 
 fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
@@ -74,20 +99,32 @@ fn offload_chain(store: &OffloadStore, from: u32, count: u32) {
 }
 
 fn wait_idle(store: &OffloadStore) {
-    wait_until("pending I/O completes", || store.stats().pending_writes == 0 && store.stats().pending_reads == 0);
+    wait_until("pending I/O completes", || {
+        store.stats().pending_writes == 0 && store.stats().pending_reads == 0
+    });
     store.check_invariants().expect("invariants hold");
 }
 
 /// Fetches a chain and waits for every result. Misses are `None`.
-fn fetch(store: &OffloadStore, fetch_id: u64, chain: &[BlockHash]) -> Vec<Option<Arc<OffloadedBlock>>> {
+fn fetch(
+    store: &OffloadStore,
+    fetch_id: u64,
+    chain: &[BlockHash],
+) -> Vec<Option<Arc<OffloadedBlock>>> {
     store.fetch(FetchId(fetch_id), chain);
     let mut found: HashMap<usize, Option<Arc<OffloadedBlock>>> = HashMap::new();
     wait_until("every block arrives or fails", || {
         let results = store.poll_results(Duration::from_millis(20)).into_iter();
-        found.extend(results.filter(|result| result.fetch_id == FetchId(fetch_id)).map(|a| (a.index, a.block)));
+        found.extend(
+            results
+                .filter(|result| result.fetch_id == FetchId(fetch_id))
+                .map(|a| (a.index, a.block)),
+        );
         found.len() == chain.len()
     });
-    (0..chain.len()).map(|index| found.remove(&index).expect("arrived")).collect()
+    (0..chain.len())
+        .map(|index| found.remove(&index).expect("arrived"))
+        .collect()
 }
 
 fn assert_intact(found: &[Option<Arc<OffloadedBlock>>], from: u32) {
@@ -104,7 +141,10 @@ fn host_spills_to_disk_and_both_serve_fetches() {
     offload_chain(&store, 0, 6);
     wait_idle(&store);
     let stats = store.stats();
-    assert_eq!((stats.host.blocks, stats.disk.blocks, stats.host.evicted), (2, 4, 4));
+    assert_eq!(
+        (stats.host.blocks, stats.disk.blocks, stats.host.evicted),
+        (2, 4, 4)
+    );
     let hashes = chain(0, 6);
     assert_eq!(store.plan_fetch(&hashes).map(|worth| worth.blocks), Some(6));
     assert_intact(&fetch(&store, 1, &hashes), 0);
@@ -113,9 +153,14 @@ fn host_spills_to_disk_and_both_serve_fetches() {
     let mut published: HashMap<Tier, Vec<BlockHash>> = HashMap::new();
     for event in store.take_events() {
         match event {
-            KvEvent::OffloadStored { tier, blocks, .. } => published.entry(tier).or_default().extend(blocks),
+            KvEvent::OffloadStored { tier, blocks, .. } => {
+                published.entry(tier).or_default().extend(blocks)
+            }
             KvEvent::OffloadRemoved { tier, blocks } => {
-                published.entry(tier).or_default().retain(|hash| !blocks.contains(hash));
+                published
+                    .entry(tier)
+                    .or_default()
+                    .retain(|hash| !blocks.contains(hash));
             }
             other => panic!("{other:?}"),
         }
@@ -136,21 +181,36 @@ fn disk_tier_persists_and_respects_capacity() {
     offload_chain(&store, 0, 6);
     store.close(TIMEOUT);
     let store = open(&options(dir.path(), 0, 8));
-    let stored: usize = store.inventory().iter().map(|(_, stored)| stored.len()).sum();
+    let stored: usize = store
+        .inventory()
+        .iter()
+        .map(|(_, stored)| stored.len())
+        .sum();
     assert_eq!(stored, 6, "close flushes host blocks to disk");
     assert_intact(&fetch(&store, 1, &chain(0, 6)), 0);
     offload_chain(&store, 100, 6);
     wait_idle(&store);
-    assert_eq!((store.stats().disk.blocks, store.stats().disk.evicted), (8, 4));
+    assert_eq!(
+        (store.stats().disk.blocks, store.stats().disk.evicted),
+        (8, 4)
+    );
     assert!(fs::metadata(dir.path().join("blocks")).expect("file").len() <= 8 * SLOT_BYTES);
     assert_intact(&fetch(&store, 2, &chain(100, 6)), 100);
     drop(store);
     let store = open(&options(dir.path(), 0, 2));
-    assert_eq!(store.stats().disk.blocks, 2, "a shrunken tier keeps the slots still in range");
+    assert_eq!(
+        store.stats().disk.blocks,
+        2,
+        "a shrunken tier keeps the slots still in range"
+    );
     assert!(fs::metadata(dir.path().join("blocks")).expect("file").len() <= 2 * SLOT_BYTES);
     store.clear();
     drop(store);
-    assert_eq!(open(&options(dir.path(), 0, 2)).stats().disk.blocks, 0, "clear is persistent");
+    assert_eq!(
+        open(&options(dir.path(), 0, 2)).stats().disk.blocks,
+        0,
+        "clear is persistent"
+    );
 }
 
 #[test]
@@ -160,16 +220,44 @@ fn open_checks_lock_capacity_and_spec() {
     let store = open(&settings);
     offload_chain(&store, 0, 2);
     wait_idle(&store);
-    assert!(matches!(OffloadStore::open(&settings, SPEC), Err(DiskError::InUse(_))));
+    assert!(matches!(
+        OffloadStore::open(&settings, SPEC),
+        Err(DiskError::InUse(_))
+    ));
     drop(store);
     let small = options(dir.path(), 0, 0);
-    let small =
-        OffloadOptions { disk: Some(DiskOptions { dir: dir.path().into(), bytes: 100, file: None }), ..small };
-    assert!(matches!(OffloadStore::open(&small, SPEC), Err(DiskError::TooSmall { slot_bytes: 8_192, .. })));
-    let other = OffloadBlockSpec { layout_digest: 8, ..SPEC };
-    let store = OffloadStore::open(&settings, other).expect("opens").expect("there");
-    assert_eq!(store.stats().disk.blocks, 0, "blocks of another layout are discarded");
-    assert!(OffloadStore::open(&OffloadOptions::default(), SPEC).expect("nothing to open").is_none());
+    let small = OffloadOptions {
+        disk: Some(DiskOptions {
+            dir: dir.path().into(),
+            bytes: 100,
+            file: None,
+        }),
+        ..small
+    };
+    assert!(matches!(
+        OffloadStore::open(&small, SPEC),
+        Err(DiskError::TooSmall {
+            slot_bytes: 8_192,
+            ..
+        })
+    ));
+    let other = OffloadBlockSpec {
+        layout_digest: 8,
+        ..SPEC
+    };
+    let store = OffloadStore::open(&settings, other)
+        .expect("opens")
+        .expect("there");
+    assert_eq!(
+        store.stats().disk.blocks,
+        0,
+        "blocks of another layout are discarded"
+    );
+    assert!(
+        OffloadStore::open(&OffloadOptions::default(), SPEC)
+            .expect("nothing to open")
+            .is_none()
+    );
 }
 
 #[test]
@@ -209,14 +297,20 @@ fn torn_index_and_corrupt_blocks_are_misses() {
     let found = fetch(&store, 1, &chain(0, 4));
     let intact: Vec<bool> = found.iter().map(Option::is_some).collect();
     assert_eq!(intact, [false, true, false, true]);
-    assert_eq!((store.stats().disk.corrupt, store.stats().disk.read_errors), (1, 0));
+    assert_eq!(
+        (store.stats().disk.corrupt, store.stats().disk.read_errors),
+        (1, 0)
+    );
     assert_eq!(store.stats().disk.blocks, 2, "the corrupt block is removed");
     drop(store);
     // Truncate the block file in the middle of a slot.
     fs::write(&blocks, &content[..SLOT_BYTES as usize / 2]).expect("truncated");
     let store = open(&settings);
     assert!(fetch(&store, 1, &chain(0, 4)).iter().all(Option::is_none));
-    assert_eq!((store.stats().disk.read_errors, store.stats().disk.blocks), (2, 0));
+    assert_eq!(
+        (store.stats().disk.read_errors, store.stats().disk.blocks),
+        (2, 0)
+    );
     offload_chain(&store, 0, 4);
     wait_idle(&store);
     assert_intact(&fetch(&store, 2, &chain(0, 4)), 0);
@@ -243,7 +337,11 @@ enum FaultMode {
 
 impl FaultyFile {
     fn new() -> Arc<Self> {
-        Arc::new(Self { pages: Mutex::default(), mode: Mutex::new(FaultMode::Healthy), changed: Condvar::new() })
+        Arc::new(Self {
+            pages: Mutex::default(),
+            mode: Mutex::new(FaultMode::Healthy),
+            changed: Condvar::new(),
+        })
     }
 
     fn set(&self, mode: FaultMode) {
@@ -253,7 +351,10 @@ impl FaultyFile {
 
     fn wait_while_hung(&self) -> FaultMode {
         let hangs = |mode: &mut FaultMode| *mode == FaultMode::Hangs;
-        *self.changed.wait_while(self.mode.lock().expect("lock"), hangs).expect("lock")
+        *self
+            .changed
+            .wait_while(self.mode.lock().expect("lock"), hangs)
+            .expect("lock")
     }
 }
 
@@ -262,9 +363,15 @@ impl BlockFile for FaultyFile {
         if self.wait_while_hung() == FaultMode::Unreadable {
             return Err(io::Error::other("unreadable"));
         }
-        assert!(buffer.as_ptr().align_offset(DIRECT_IO_ALIGN) == 0 && buffer.len().is_multiple_of(DIRECT_IO_ALIGN), "aligned");
+        assert!(
+            buffer.as_ptr().align_offset(DIRECT_IO_ALIGN) == 0
+                && buffer.len().is_multiple_of(DIRECT_IO_ALIGN),
+            "aligned"
+        );
         let pages = self.pages.lock().expect("lock");
-        let from = pages.get(offset as usize..offset as usize + buffer.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
+        let from = pages
+            .get(offset as usize..offset as usize + buffer.len())
+            .ok_or(io::ErrorKind::UnexpectedEof)?;
         buffer.copy_from_slice(from);
         Ok(())
     }
@@ -273,7 +380,11 @@ impl BlockFile for FaultyFile {
         if self.wait_while_hung() == FaultMode::Full {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        assert!(bytes.as_ptr().align_offset(DIRECT_IO_ALIGN) == 0 && bytes.len().is_multiple_of(DIRECT_IO_ALIGN), "aligned");
+        assert!(
+            bytes.as_ptr().align_offset(DIRECT_IO_ALIGN) == 0
+                && bytes.len().is_multiple_of(DIRECT_IO_ALIGN),
+            "aligned"
+        );
         let mut pages = self.pages.lock().expect("lock");
         let end = offset as usize + bytes.len();
         let len = pages.len().max(end);
@@ -285,8 +396,18 @@ impl BlockFile for FaultyFile {
 
 fn open_faulty(dir: &Path) -> (OffloadStore, Arc<FaultyFile>) {
     let file = FaultyFile::new();
-    let disk = DiskOptions { dir: dir.to_owned(), bytes: 64 * SLOT_BYTES, file: Some(file.clone()) };
-    (open(&OffloadOptions { host_bytes: 0, disk: Some(disk) }), file)
+    let disk = DiskOptions {
+        dir: dir.to_owned(),
+        bytes: 64 * SLOT_BYTES,
+        file: Some(file.clone()),
+    };
+    (
+        open(&OffloadOptions {
+            host_bytes: 0,
+            disk: Some(disk),
+        }),
+        file,
+    )
 }
 
 #[test]
@@ -298,7 +419,10 @@ fn read_error_is_a_miss() {
     file.set(FaultMode::Unreadable);
     assert!(fetch(&store, 1, &chain(0, 3)).iter().all(Option::is_none));
     wait_idle(&store);
-    assert_eq!((store.stats().disk.read_errors, store.stats().disk.blocks), (3, 0));
+    assert_eq!(
+        (store.stats().disk.read_errors, store.stats().disk.blocks),
+        (3, 0)
+    );
 }
 
 #[test]
@@ -308,9 +432,15 @@ fn full_disk_drops_blocks_and_backs_off() {
     file.set(FaultMode::Full);
     offload_chain(&store, 0, 1);
     wait_until("the write failed", || store.stats().disk.write_errors == 1);
-    assert!(!store.should_offload(block(50, 0).hash), "no write is tried for a while");
+    assert!(
+        !store.should_offload(block(50, 0).hash),
+        "no write is tried for a while"
+    );
     wait_idle(&store);
-    assert_eq!((store.stats().disk.blocks, store.stats().disk.dropped), (0, 1));
+    assert_eq!(
+        (store.stats().disk.blocks, store.stats().disk.dropped),
+        (0, 1)
+    );
     assert_eq!(store.plan_fetch(&chain(0, 1)), None);
 }
 
@@ -340,14 +470,23 @@ fn hung_disk_does_not_block_callers() {
     assert!(store.stats().disk.dropped > 0);
     assert!(store.stats().pending_writes as usize <= MAX_WRITE_QUEUE_BYTES / BLOCK_BYTES + 1);
     // The cost model stops choosing a stalled disk.
-    wait_until("fetches are no longer planned", || store.plan_fetch(&hashes).is_none());
-    wait_until("skipped blocks are counted as stalled", || store.plan_fetch(&hashes).is_none() && store.stats().skipped_stalled >= 8);
-    assert!(store.stats().disk_wait_ms > 1_000.0, "the stall is reported to routers");
+    wait_until("fetches are no longer planned", || {
+        store.plan_fetch(&hashes).is_none()
+    });
+    wait_until("skipped blocks are counted as stalled", || {
+        store.plan_fetch(&hashes).is_none() && store.stats().skipped_stalled >= 8
+    });
+    assert!(
+        store.stats().disk_wait_ms > 1_000.0,
+        "the stall is reported to routers"
+    );
     file.set(FaultMode::Healthy);
     wait_until("reads resume", || store.stats().pending_reads == 0);
     assert_eq!(store.stats().timeouts, 1);
     assert_intact(&fetch(&store, 2, &hashes[..1]), 0);
-    wait_until("pending writes complete", || store.stats().pending_writes == 0);
+    wait_until("pending writes complete", || {
+        store.stats().pending_writes == 0
+    });
     store.check_invariants().expect("invariants hold");
     file.set(FaultMode::Hangs);
     store.fetch(FetchId(3), &hashes);

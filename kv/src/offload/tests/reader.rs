@@ -21,29 +21,51 @@ fn stream_reads_both_tiers_concurrently_with_engine_fetch() {
     offload_chain(&store, 0, 40);
     wait_idle(&store);
     let reader = store.reader();
-    assert!(reader.read(&chain(500, 3), READ_TIMEOUT).is_none(), "the chain is not offloaded");
+    assert!(
+        reader.read(&chain(500, 3), READ_TIMEOUT).is_none(),
+        "the chain is not offloaded"
+    );
     let mut hashes = chain(0, 40);
     hashes.extend(chain(700, 2));
-    let mut stream = reader.read(&hashes, READ_TIMEOUT).expect("chain is offloaded");
+    let mut stream = reader
+        .read(&hashes, READ_TIMEOUT)
+        .expect("chain is offloaded");
     assert_eq!(stream.num_blocks(), 40);
     // Engine fetch 1 must not collide with stream 1.
     let reader_thread = std::thread::spawn(move || (read_to_end(&mut stream, 0), stream));
     assert_intact(&fetch(&store, 1, &chain(0, 40)), 0);
     let (source_tiers, stream) = reader_thread.join().expect("read");
     assert_eq!((source_tiers.len(), stream.num_blocks()), (40, 40));
-    let host = source_tiers.iter().filter(|tier| **tier == Tier::Host).count();
-    assert!((1..=4).contains(&host), "the latest blocks should be on the host: {source_tiers:?}");
+    let host = source_tiers
+        .iter()
+        .filter(|tier| **tier == Tier::Host)
+        .count();
+    assert!(
+        (1..=4).contains(&host),
+        "the latest blocks should be on the host: {source_tiers:?}"
+    );
     let before = store.stats();
     drop(stream);
     let stats = store.stats();
-    assert_eq!((stats.fetched - before.fetched, stats.host.fetched - before.host.fetched), (40, host as u64));
+    assert_eq!(
+        (
+            stats.fetched - before.fetched,
+            stats.host.fetched - before.host.fetched
+        ),
+        (40, host as u64)
+    );
     // Dropping a stream early must not leak pins.
-    let mut partial = reader.read(&hashes, READ_TIMEOUT).expect("chain is offloaded");
+    let mut partial = reader
+        .read(&hashes, READ_TIMEOUT)
+        .expect("chain is offloaded");
     assert!(partial.next_block().is_some());
     drop(partial);
     wait_idle(&store);
     drop(store);
-    assert!(reader.read(&hashes, READ_TIMEOUT).is_none(), "the store is closed");
+    assert!(
+        reader.read(&hashes, READ_TIMEOUT).is_none(),
+        "the store is closed"
+    );
 }
 
 #[test]
@@ -52,21 +74,42 @@ fn stream_ends_at_unreadable_or_corrupt_block() {
     let (store, file) = open_faulty(dir.path());
     offload_chain(&store, 0, 12);
     wait_idle(&store);
-    let mut stream = store.reader().read(&chain(0, 12), READ_TIMEOUT).expect("chain is offloaded");
+    let mut stream = store
+        .reader()
+        .read(&chain(0, 12), READ_TIMEOUT)
+        .expect("chain is offloaded");
     assert!(stream.next_block().is_some());
     wait_until("read-ahead completes", || store.stats().pending_reads == 0);
     file.set(FaultMode::Unreadable);
     let received = 1 + read_from(&mut stream, 1);
-    assert!((8..12).contains(&received), "expected only the read-ahead blocks, received {received}");
+    assert!(
+        (8..12).contains(&received),
+        "expected only the read-ahead blocks, received {received}"
+    );
     drop(stream);
     wait_idle(&store);
     assert!(store.stats().disk.read_errors > 0);
     // Corrupt the remaining blocks.
     file.set(FaultMode::Healthy);
-    let remaining = store.reader().read(&chain(0, 12), READ_TIMEOUT).expect("prefix is still offloaded").num_blocks();
+    let remaining = store
+        .reader()
+        .read(&chain(0, 12), READ_TIMEOUT)
+        .expect("prefix is still offloaded")
+        .num_blocks();
     assert_eq!(remaining as u32, received, "unreadable blocks are removed");
-    file.pages.lock().expect("lock").iter_mut().for_each(|byte| *byte ^= 1);
-    assert!(store.reader().read(&chain(0, 12), READ_TIMEOUT).expect("listed").next_block().is_none());
+    file.pages
+        .lock()
+        .expect("lock")
+        .iter_mut()
+        .for_each(|byte| *byte ^= 1);
+    assert!(
+        store
+            .reader()
+            .read(&chain(0, 12), READ_TIMEOUT)
+            .expect("listed")
+            .next_block()
+            .is_none()
+    );
     wait_idle(&store);
     assert!(store.stats().disk.corrupt > 0);
 }
@@ -87,14 +130,29 @@ fn stream_times_out_on_hung_disk() {
     offload_chain(&store, 0, 8);
     wait_idle(&store);
     file.set(FaultMode::Hangs);
-    let mut stream = store.reader().read(&chain(0, 8), Duration::from_millis(50)).expect("stall is not yet detected");
+    let mut stream = store
+        .reader()
+        .read(&chain(0, 8), Duration::from_millis(50))
+        .expect("stall is not yet detected");
     assert!(!stream.is_next_ready() && stream.next_block().is_none());
     drop(stream);
     wait_until("the queue is empty", || store.stats().pending_reads <= 4);
-    wait_until("new streams are rejected", || store.reader().read(&chain(0, 8), READ_TIMEOUT).is_none());
+    wait_until("new streams are rejected", || {
+        store.reader().read(&chain(0, 8), READ_TIMEOUT).is_none()
+    });
     assert!(store.stats().skipped_stalled >= 8);
     file.set(FaultMode::Healthy);
     wait_until("reads resume", || store.stats().pending_reads == 0);
-    assert_eq!(read_to_end(&mut store.reader().read(&chain(0, 8), READ_TIMEOUT).expect("chain is offloaded"), 0).len(), 8);
+    assert_eq!(
+        read_to_end(
+            &mut store
+                .reader()
+                .read(&chain(0, 8), READ_TIMEOUT)
+                .expect("chain is offloaded"),
+            0
+        )
+        .len(),
+        8
+    );
     wait_idle(&store);
 }

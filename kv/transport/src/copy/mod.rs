@@ -27,10 +27,20 @@ const MIN_NON_TEMPORAL_BYTES: usize = 4096;
 pub(crate) unsafe fn copy_page(from: *const u8, to: *mut u8, len: usize, checksum: bool) -> u64 {
     let disjoint = (from as usize).abs_diff(to as usize) >= len;
     #[cfg(target_arch = "x86_64")]
-    if disjoint && len >= MIN_NON_TEMPORAL_BYTES && (to as usize).is_multiple_of(32) && std::is_x86_feature_detected!("avx2") {
+    if disjoint
+        && len >= MIN_NON_TEMPORAL_BYTES
+        && (to as usize).is_multiple_of(32)
+        && std::is_x86_feature_detected!("avx2")
+    {
         // SAFETY: the caller guarantees valid ranges. Disjointness, alignment and AVX2 are checked
         // above.
-        return unsafe { if checksum { x86::copy::<true>(from, to, len) } else { x86::copy::<false>(from, to, len) } };
+        return unsafe {
+            if checksum {
+                x86::copy::<true>(from, to, len)
+            } else {
+                x86::copy::<false>(from, to, len)
+            }
+        };
     }
     if disjoint {
         // SAFETY: the caller guarantees valid ranges, and they do not overlap.
@@ -40,7 +50,11 @@ pub(crate) unsafe fn copy_page(from: *const u8, to: *mut u8, len: usize, checksu
         unsafe { ptr::copy(from, to, len) };
     }
     // SAFETY: the caller has exclusive access to `to`.
-    if checksum { page_checksum(unsafe { std::slice::from_raw_parts(to, len) }) } else { 0 }
+    if checksum {
+        page_checksum(unsafe { std::slice::from_raw_parts(to, len) })
+    } else {
+        0
+    }
 }
 
 /// Orders the non-temporal stores of [`copy_page`] before later stores.

@@ -3,27 +3,13 @@
 //! Implements the long-input form of XXH3 (over 240 bytes, seed 0): eight 64-bit accumulators
 //! consume 64-byte stripes and are scrambled every 16 stripes.
 
-use std::arch::x86_64::__m256i;
-use std::arch::x86_64::_MM_HINT_T0;
-use std::arch::x86_64::_mm_prefetch;
-use std::arch::x86_64::_mm256_add_epi64;
-use std::arch::x86_64::_mm256_loadu_si256;
-use std::arch::x86_64::_mm256_mul_epu32;
-use std::arch::x86_64::_mm256_set1_epi64x;
-use std::arch::x86_64::_mm256_shuffle_epi32;
-use std::arch::x86_64::_mm256_slli_epi64;
-use std::arch::x86_64::_mm256_srli_epi64;
-use std::arch::x86_64::_mm256_storeu_si256;
-use std::arch::x86_64::_mm256_stream_si256;
-use std::arch::x86_64::_mm256_xor_si256;
+use std::arch::x86_64::{
+    __m256i, _MM_HINT_T0, _mm_prefetch, _mm256_add_epi64, _mm256_loadu_si256, _mm256_mul_epu32,
+    _mm256_set1_epi64x, _mm256_shuffle_epi32, _mm256_slli_epi64, _mm256_srli_epi64,
+    _mm256_storeu_si256, _mm256_stream_si256, _mm256_xor_si256,
+};
 
-use starling_kv::hash::xxh3::AVALANCHE;
-use starling_kv::hash::xxh3::PRIME_1;
-use starling_kv::hash::xxh3::PRIME_2;
-use starling_kv::hash::xxh3::PRIME_3;
-use starling_kv::hash::xxh3::PRIME_4;
-use starling_kv::hash::xxh3::PRIME_5;
-use starling_kv::hash::xxh3::SECRET;
+use starling_kv::hash::xxh3::{AVALANCHE, PRIME_1, PRIME_2, PRIME_3, PRIME_4, PRIME_5, SECRET};
 
 const STRIPE: usize = 64;
 const BLOCK: usize = 16 * STRIPE;
@@ -44,9 +30,16 @@ struct Accumulators(__m256i, __m256i);
 
 #[target_feature(enable = "avx2")]
 fn init_accumulators() -> Accumulators {
-    let lanes = [PRIME32_3, PRIME_1, PRIME_2, PRIME_3, PRIME_4, PRIME32_2, PRIME_5, PRIME32_1];
+    let lanes = [
+        PRIME32_3, PRIME_1, PRIME_2, PRIME_3, PRIME_4, PRIME32_2, PRIME_5, PRIME32_1,
+    ];
     // SAFETY: `lanes` has 64 bytes.
-    unsafe { Accumulators(_mm256_loadu_si256(lanes.as_ptr().cast()), _mm256_loadu_si256(lanes.as_ptr().add(4).cast())) }
+    unsafe {
+        Accumulators(
+            _mm256_loadu_si256(lanes.as_ptr().cast()),
+            _mm256_loadu_si256(lanes.as_ptr().add(4).cast()),
+        )
+    }
 }
 
 #[target_feature(enable = "avx2")]
@@ -54,7 +47,10 @@ fn accumulate_half(lanes: __m256i, data: __m256i, key: __m256i) -> __m256i {
     let keyed = _mm256_xor_si256(data, key);
     let product = _mm256_mul_epu32(keyed, _mm256_srli_epi64::<32>(keyed));
     // 0x4E swaps adjacent 64-bit lanes.
-    _mm256_add_epi64(lanes, _mm256_add_epi64(product, _mm256_shuffle_epi32::<0x4E>(data)))
+    _mm256_add_epi64(
+        lanes,
+        _mm256_add_epi64(product, _mm256_shuffle_epi32::<0x4E>(data)),
+    )
 }
 
 /// Accumulates one stripe, keyed with the secret at `offset` (at most 128).
@@ -62,14 +58,27 @@ fn accumulate_half(lanes: __m256i, data: __m256i, key: __m256i) -> __m256i {
 fn accumulate_stripe(lanes: Accumulators, data: (__m256i, __m256i), offset: usize) -> Accumulators {
     debug_assert!(offset <= 128);
     // SAFETY: `offset + 64` is within the 192-byte secret.
-    let keys = unsafe { (_mm256_loadu_si256(secret(offset).cast()), _mm256_loadu_si256(secret(offset + 32).cast())) };
-    Accumulators(accumulate_half(lanes.0, data.0, keys.0), accumulate_half(lanes.1, data.1, keys.1))
+    let keys = unsafe {
+        (
+            _mm256_loadu_si256(secret(offset).cast()),
+            _mm256_loadu_si256(secret(offset + 32).cast()),
+        )
+    };
+    Accumulators(
+        accumulate_half(lanes.0, data.0, keys.0),
+        accumulate_half(lanes.1, data.1, keys.1),
+    )
 }
 
 #[target_feature(enable = "avx2")]
 fn scramble(lanes: Accumulators) -> Accumulators {
     // SAFETY: 128 + 64 is the length of the secret.
-    let keys = unsafe { (_mm256_loadu_si256(secret(128).cast()), _mm256_loadu_si256(secret(160).cast())) };
+    let keys = unsafe {
+        (
+            _mm256_loadu_si256(secret(128).cast()),
+            _mm256_loadu_si256(secret(160).cast()),
+        )
+    };
     let scramble_half = |lanes: __m256i, key: __m256i| {
         let mixed = _mm256_xor_si256(_mm256_xor_si256(lanes, _mm256_srli_epi64::<47>(lanes)), key);
         let prime = _mm256_set1_epi64x(PRIME32_1 as i64);
@@ -77,7 +86,10 @@ fn scramble(lanes: Accumulators) -> Accumulators {
         let high = _mm256_mul_epu32(_mm256_srli_epi64::<32>(mixed), prime);
         _mm256_add_epi64(low, _mm256_slli_epi64::<32>(high))
     };
-    Accumulators(scramble_half(lanes.0, keys.0), scramble_half(lanes.1, keys.1))
+    Accumulators(
+        scramble_half(lanes.0, keys.0),
+        scramble_half(lanes.1, keys.1),
+    )
 }
 
 #[target_feature(enable = "avx2")]
@@ -91,8 +103,12 @@ fn finish(lanes: Accumulators, len: usize) -> u64 {
     let mut hash = (len as u64).wrapping_mul(PRIME_1);
     for (pair, offset) in values.chunks_exact(2).zip((11..).step_by(16)) {
         // SAFETY: 11 + 3 * 16 + 16 is below the length of the secret.
-        let keys =
-            unsafe { [secret(offset).cast::<u64>().read_unaligned(), secret(offset + 8).cast::<u64>().read_unaligned()] };
+        let keys = unsafe {
+            [
+                secret(offset).cast::<u64>().read_unaligned(),
+                secret(offset + 8).cast::<u64>().read_unaligned(),
+            ]
+        };
         let wide = u128::from(pair[0] ^ keys[0]) * u128::from(pair[1] ^ keys[1]);
         hash = hash.wrapping_add(wide as u64 ^ (wide >> 64) as u64);
     }
@@ -107,7 +123,12 @@ fn finish(lanes: Accumulators, len: usize) -> u64 {
 #[target_feature(enable = "avx2")]
 unsafe fn load(from: *const u8) -> (__m256i, __m256i) {
     // SAFETY: guaranteed by the caller.
-    unsafe { (_mm256_loadu_si256(from.cast()), _mm256_loadu_si256(from.add(32).cast())) }
+    unsafe {
+        (
+            _mm256_loadu_si256(from.cast()),
+            _mm256_loadu_si256(from.add(32).cast()),
+        )
+    }
 }
 
 /// Copies up to 16 stripes from the start of a block, hashing them if `CHECKSUM` is set.
@@ -115,7 +136,12 @@ unsafe fn load(from: *const u8) -> (__m256i, __m256i) {
 /// # Safety
 /// As for [`copy`], for `64 * stripes` bytes.
 #[target_feature(enable = "avx2")]
-unsafe fn copy_stripes<const CHECKSUM: bool>(mut lanes: Accumulators, from: *const u8, to: *mut u8, stripes: usize) -> Accumulators {
+unsafe fn copy_stripes<const CHECKSUM: bool>(
+    mut lanes: Accumulators,
+    from: *const u8,
+    to: *mut u8,
+    stripes: usize,
+) -> Accumulators {
     for index in 0..stripes {
         let offset = index * STRIPE;
         // Prefetching an unmapped address is a no-op.
@@ -164,7 +190,11 @@ pub(super) unsafe fn copy<const CHECKSUM: bool>(from: *const u8, to: *mut u8, le
         // Read the last stripe once, so the hash covers the bytes that are stored even if a peer
         // changes the source.
         let last = from.add(len - STRIPE).cast::<[u8; STRIPE]>().read();
-        std::ptr::copy_nonoverlapping(last.as_ptr().add(STRIPE - (len - tail)), to.add(tail), len - tail);
+        std::ptr::copy_nonoverlapping(
+            last.as_ptr().add(STRIPE - (len - tail)),
+            to.add(tail),
+            len - tail,
+        );
         if !CHECKSUM {
             return 0;
         }

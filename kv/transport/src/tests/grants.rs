@@ -5,15 +5,17 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
-use super::super::batch::ChecksumVerifier;
-use super::super::batch::segments;
+use super::super::batch::{ChecksumVerifier, segments};
 use super::super::grant::AccessRequest;
 use super::super::*;
-use super::Instant;
-use super::token;
+use super::{Instant, token};
 
 fn pull_access() -> AccessRequest {
-    AccessRequest { token: token(1), direction: Direction::Pull, region: RegionId(0) }
+    AccessRequest {
+        token: token(1),
+        direction: Direction::Pull,
+        region: RegionId(0),
+    }
 }
 
 proptest! {
@@ -60,16 +62,35 @@ fn grant_expires_renews_and_is_removed_after_last_use() {
     let now = Instant::now();
     let expiry = now + Duration::from_millis(10);
     let ranges = std::iter::once(0..100).collect();
-    let grant = Grant { token: token(1), direction: Direction::Pull, region: RegionId(0), ranges, expires: expiry };
+    let grant = Grant {
+        token: token(1),
+        direction: Direction::Pull,
+        region: RegionId(0),
+        ranges,
+        expires: expiry,
+    };
     assert_eq!(grants.issue(grant.clone()), Ok(()));
-    assert_eq!(grants.issue(grant), Err(PeerRejection::Busy), "duplicate token");
-    let guard = grants.authorize(pull_access(), [(0, 100)], now).expect("granted");
+    assert_eq!(
+        grants.issue(grant),
+        Err(PeerRejection::Busy),
+        "duplicate token"
+    );
+    let guard = grants
+        .authorize(pull_access(), [(0, 100)], now)
+        .expect("granted");
     assert_eq!(guard.check_valid(now), Ok(()));
     assert_eq!(guard.check_valid(expiry), Err(PeerRejection::Expired));
     assert!(grants.renew(token(1), expiry + Duration::from_millis(10), now));
     assert_eq!(guard.check_valid(expiry), Ok(()));
-    assert!(!grants.renew(token(1), expiry, expiry + Duration::from_secs(1)), "an expired lease cannot be renewed");
-    assert_eq!(grants.remove_expired(expiry + Duration::from_secs(1)), vec![], "in use");
+    assert!(
+        !grants.renew(token(1), expiry, expiry + Duration::from_secs(1)),
+        "an expired lease cannot be renewed"
+    );
+    assert_eq!(
+        grants.remove_expired(expiry + Duration::from_secs(1)),
+        vec![],
+        "in use"
+    );
     assert_eq!(grants.revoke(token(1)), 1);
     assert_eq!(guard.check_valid(now), Err(PeerRejection::UnknownGrant));
     assert!(grants.authorize(pull_access(), [(0, 1)], now).is_err());
@@ -80,7 +101,13 @@ fn grant_expires_renews_and_is_removed_after_last_use() {
 
 #[test]
 fn checksum_groups_are_verified_when_complete() {
-    let expected = Checksums::Groups { pages: 2, checksums: vec![combine_checksums(&[1, 2]), combine_checksums(&[3])] };
+    let expected = Checksums::Groups {
+        pages: 2,
+        checksums: vec![combine_checksums(&[1, 2]), combine_checksums(&[3])],
+    };
     let mut verifier = ChecksumVerifier::new(&expected, 3);
-    assert_eq!([1, 2, 3].map(|checksum| verifier.verify_next(checksum)), [Ok(0), Ok(2), Ok(3)]);
+    assert_eq!(
+        [1, 2, 3].map(|checksum| verifier.verify_next(checksum)),
+        [Ok(0), Ok(2), Ok(3)]
+    );
 }

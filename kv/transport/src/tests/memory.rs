@@ -6,12 +6,16 @@ use std::thread;
 
 use proptest::prelude::*;
 
-use super::super::Region;
-use super::super::RegionGuard;
-use super::super::TransferError;
+use super::super::{Region, RegionGuard, TransferError};
 
-fn try_lock(region: &Region, reads: &[Range<u64>], writes: &[Range<u64>]) -> Result<RegionGuard, TransferError> {
-    region.lock_while(reads.to_vec(), writes.to_vec(), || Err(TransferError::Timeout))
+fn try_lock(
+    region: &Region,
+    reads: &[Range<u64>],
+    writes: &[Range<u64>],
+) -> Result<RegionGuard, TransferError> {
+    region.lock_while(reads.to_vec(), writes.to_vec(), || {
+        Err(TransferError::Timeout)
+    })
 }
 
 #[test]
@@ -47,12 +51,21 @@ fn guard_lends_only_locked_and_disjoint_ranges() {
     assert_eq!(guard.bytes(&(0..8)), Some(&[0; 8][..]));
     assert_eq!(guard.bytes(&(0..9)), None, "not locked");
     assert_eq!(guard.bytes(&(60..70)), None, "out of bounds");
-    assert!(guard.io_slices_mut(&[16..25, 24..32]).is_none(), "overlapping");
-    assert!(guard.io_slices_mut(&[0..8, 16..24]).is_none(), "locked for reading");
+    assert!(
+        guard.io_slices_mut(&[16..25, 24..32]).is_none(),
+        "overlapping"
+    );
+    assert!(
+        guard.io_slices_mut(&[0..8, 16..24]).is_none(),
+        "locked for reading"
+    );
 }
 
 fn ranges() -> impl Strategy<Value = Vec<Range<u64>>> {
-    prop::collection::vec((0_u64..56, 0_u64..8).prop_map(|(offset, len)| offset..offset + len), 0..4)
+    prop::collection::vec(
+        (0_u64..56, 0_u64..8).prop_map(|(offset, len)| offset..offset + len),
+        0..4,
+    )
 }
 
 proptest! {

@@ -6,21 +6,14 @@ mod peer_process;
 mod protocol;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
+use peer_process::{
+    Peer, REGION_BYTES, SPARSE_BYTES, TransportCase, fabric, fabric_for, pattern, token,
+};
 use rustix::process::Signal;
 
-use peer_process::Peer;
-use peer_process::REGION_BYTES;
-use peer_process::SPARSE_BYTES;
-use peer_process::TransportCase;
-use peer_process::fabric;
-use peer_process::fabric_for;
-use peer_process::pattern;
-use peer_process::token;
 use super::*;
 
 const PAGE_BYTES: usize = 16 << 10;
@@ -30,26 +23,54 @@ const LONG_LEASE_MS: u64 = 600_000;
 /// Pages that are sequential locally and scattered remotely.
 fn scattered_pages(count: usize) -> Vec<Page> {
     let remote_offset = |i: usize| ((i * 181 + 7) % NUM_PAGES * PAGE_BYTES) as u64;
-    (0..count).map(|i| Page { local: (i * PAGE_BYTES) as u64, remote: remote_offset(i), len: PAGE_BYTES as u32 }).collect()
+    (0..count)
+        .map(|i| Page {
+            local: (i * PAGE_BYTES) as u64,
+            remote: remote_offset(i),
+            len: PAGE_BYTES as u32,
+        })
+        .collect()
 }
 
 fn page_checksums(bytes: &[u8], pages: &[Page], offset: impl Fn(&Page) -> u64) -> Vec<u64> {
     let range = |page: &Page| offset(page) as usize..offset(page) as usize + page.len as usize;
-    pages.iter().map(|page| page_checksum(&bytes[range(page)])).collect()
+    pages
+        .iter()
+        .map(|page| page_checksum(&bytes[range(page)]))
+        .collect()
 }
 
 /// A batch that runs long enough to be interrupted: one source page copied to 4,000 destinations.
-fn long_batch(local: &Region, descriptor: &RegionDescriptor, direction: Direction, grant: GrantToken) -> Batch {
+fn long_batch(
+    local: &Region,
+    descriptor: &RegionDescriptor,
+    direction: Direction,
+    grant: GrantToken,
+) -> Batch {
     let len = 1 << 20;
     let page = |index: u64| {
         let destination = REGION_BYTES as u64 + index * u64::from(len);
         match direction {
-            Direction::Pull => Page { local: destination, remote: 0, len },
-            Direction::Push => Page { local: 0, remote: destination, len },
+            Direction::Pull => Page {
+                local: destination,
+                remote: 0,
+                len,
+            },
+            Direction::Push => Page {
+                local: 0,
+                remote: destination,
+                len,
+            },
         }
     };
-    Batch::new(direction, local, descriptor.region, (0..4_000).map(page).collect(), grant)
-        .with_timeout(Duration::from_secs(60))
+    Batch::new(
+        direction,
+        local,
+        descriptor.region,
+        (0..4_000).map(page).collect(),
+        grant,
+    )
+    .with_timeout(Duration::from_secs(60))
 }
 
 struct Fixture {
@@ -64,13 +85,27 @@ impl Fixture {
     fn new(case: TransportCase) -> Self {
         let fabric = fabric_for(1, case);
         let peer = Peer::start(case);
-        let session = fabric.connect(&peer.descriptor, case.kind).expect("a session");
+        let session = fabric
+            .connect(&peer.descriptor, case.kind)
+            .expect("a session");
         let local = Region::shared("local", SPARSE_BYTES).expect("memory");
-        Self { case, fabric, peer, session, local }
+        Self {
+            case,
+            fabric,
+            peer,
+            session,
+            local,
+        }
     }
 
     fn batch(&self, direction: Direction, pages: Vec<Page>, grant: u8) -> Batch {
-        let batch = Batch::new(direction, &self.local, self.peer.descriptor.region, pages, token(grant));
+        let batch = Batch::new(
+            direction,
+            &self.local,
+            self.peer.descriptor.region,
+            pages,
+            token(grant),
+        );
         batch.with_timeout(Duration::from_secs(20))
     }
 
@@ -78,27 +113,50 @@ impl Fixture {
         let pages = scattered_pages(40);
         let remote_data = pattern(7, REGION_BYTES);
         let expected = Checksums::Pages(page_checksums(&remote_data, &pages, |page| page.remote));
-        let outcome = self.session.submit(self.batch(Direction::Pull, pages, 1).with_checksums(expected)).wait();
+        let outcome = self
+            .session
+            .submit(
+                self.batch(Direction::Pull, pages, 1)
+                    .with_checksums(expected),
+            )
+            .wait();
         assert_eq!(outcome.map(|stats| stats.bytes), Ok(40 * PAGE_BYTES as u64));
     }
 }
 
 fn check_round_trip(case: TransportCase) {
     let mut fixture = Fixture::new(case);
-    fixture.peer.grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
-    fixture.peer.grant("push", 2, 0..SPARSE_BYTES, LONG_LEASE_MS);
+    fixture
+        .peer
+        .grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
+    fixture
+        .peer
+        .grant("push", 2, 0..SPARSE_BYTES, LONG_LEASE_MS);
     let remote_data = pattern(7, REGION_BYTES);
     let pages = scattered_pages(NUM_PAGES);
-    let expected =
-        Checksums::Groups { pages: 30, checksums: page_checksums(&remote_data, &pages, |page| page.remote).chunks(30).map(combine_checksums).collect() };
-    let outcome = fixture.session.submit(fixture.batch(Direction::Pull, pages.clone(), 1).with_checksums(expected)).wait();
+    let expected = Checksums::Groups {
+        pages: 30,
+        checksums: page_checksums(&remote_data, &pages, |page| page.remote)
+            .chunks(30)
+            .map(combine_checksums)
+            .collect(),
+    };
+    let outcome = fixture
+        .session
+        .submit(
+            fixture
+                .batch(Direction::Pull, pages.clone(), 1)
+                .with_checksums(expected),
+        )
+        .wait();
     assert_eq!(outcome.map(|stats| stats.bytes), Ok(REGION_BYTES as u64));
     let mut local_data = vec![0; REGION_BYTES];
     fixture.local.read(0, &mut local_data).expect("in bounds");
     assert!(pages.iter().all(|page| {
         let local_offset = page.local as usize;
         let remote_offset = page.remote as usize;
-        local_data[local_offset..local_offset + PAGE_BYTES] == remote_data[remote_offset..remote_offset + PAGE_BYTES]
+        local_data[local_offset..local_offset + PAGE_BYTES]
+            == remote_data[remote_offset..remote_offset + PAGE_BYTES]
     }));
     assert!(fixture.session.bandwidth().is_some_and(|bytes| bytes > 1e6));
 
@@ -106,77 +164,190 @@ fn check_round_trip(case: TransportCase) {
     let new_data = pattern(8, REGION_BYTES);
     fixture.local.write(0, &new_data).expect("in bounds");
     let pages = vec![
-        Page { local: 3, remote: 5, len: 1 },
-        Page { local: 100, remote: 1_001, len: 777 },
-        Page { local: 5_000, remote: 5_000, len: 3_000_001 },
-        Page { local: 4_000_000, remote: 4_000_000, len: 250 },
+        Page {
+            local: 3,
+            remote: 5,
+            len: 1,
+        },
+        Page {
+            local: 100,
+            remote: 1_001,
+            len: 777,
+        },
+        Page {
+            local: 5_000,
+            remote: 5_000,
+            len: 3_000_001,
+        },
+        Page {
+            local: 4_000_000,
+            remote: 4_000_000,
+            len: 250,
+        },
     ];
     let expected = Checksums::Pages(page_checksums(&new_data, &pages, |page| page.local));
-    let outcome = fixture.session.submit(fixture.batch(Direction::Push, pages.clone(), 2).with_checksums(expected)).wait();
+    let outcome = fixture
+        .session
+        .submit(
+            fixture
+                .batch(Direction::Push, pages.clone(), 2)
+                .with_checksums(expected),
+        )
+        .wait();
     assert_eq!(outcome.map(|stats| stats.bytes), Ok(3_001_029));
     for page in pages {
-        let checksum = fixture.peer.call(&format!("sum {} {}", page.remote, page.len));
+        let checksum = fixture
+            .peer
+            .call(&format!("sum {} {}", page.remote, page.len));
         let local_offset = page.local as usize;
-        assert_eq!(checksum, page_checksum(&new_data[local_offset..local_offset + page.len as usize]).to_string());
+        assert_eq!(
+            checksum,
+            page_checksum(&new_data[local_offset..local_offset + page.len as usize]).to_string()
+        );
     }
     fixture.peer.wait_until_released(&[1, 2]);
-    assert_eq!(fixture.fabric.kinds().iter().filter(|kind| **kind == case.kind).count(), 1);
+    assert_eq!(
+        fixture
+            .fabric
+            .kinds()
+            .iter()
+            .filter(|kind| **kind == case.kind)
+            .count(),
+        1
+    );
 }
 
 fn check_rejections(case: TransportCase) {
     let mut fixture = Fixture::new(case);
-    fixture.peer.grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
-    fixture.peer.grant("pull", 3, PAGE_BYTES..4 * PAGE_BYTES, LONG_LEASE_MS);
+    fixture
+        .peer
+        .grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
+    fixture
+        .peer
+        .grant("pull", 3, PAGE_BYTES..4 * PAGE_BYTES, LONG_LEASE_MS);
     fixture.peer.grant("pull", 4, 0..REGION_BYTES, 0);
-    let page = |remote: u64, len: u32| Page { local: 0, remote, len };
+    let page = |remote: u64, len: u32| Page {
+        local: 0,
+        remote,
+        len,
+    };
     let page_len = PAGE_BYTES as u32;
     let cases = [
         (
             3,
             Direction::Pull,
-            vec![page(PAGE_BYTES as u64, page_len), Page { local: PAGE_BYTES as u64, ..page(PAGE_BYTES as u64 - 1, page_len) }],
+            vec![
+                page(PAGE_BYTES as u64, page_len),
+                Page {
+                    local: PAGE_BYTES as u64,
+                    ..page(PAGE_BYTES as u64 - 1, page_len)
+                },
+            ],
             PeerRejection::NotGranted { page: 1 },
         ),
-        (3, Direction::Pull, vec![page(3 * PAGE_BYTES as u64, page_len + 1)], PeerRejection::NotGranted { page: 0 }),
-        (1, Direction::Pull, vec![page(REGION_BYTES as u64, 1)], PeerRejection::NotGranted { page: 0 }),
-        (1, Direction::Pull, vec![page(u64::MAX - 3, 8)], PeerRejection::NotGranted { page: 0 }),
+        (
+            3,
+            Direction::Pull,
+            vec![page(3 * PAGE_BYTES as u64, page_len + 1)],
+            PeerRejection::NotGranted { page: 0 },
+        ),
+        (
+            1,
+            Direction::Pull,
+            vec![page(REGION_BYTES as u64, 1)],
+            PeerRejection::NotGranted { page: 0 },
+        ),
+        (
+            1,
+            Direction::Pull,
+            vec![page(u64::MAX - 3, 8)],
+            PeerRejection::NotGranted { page: 0 },
+        ),
         (4, Direction::Pull, vec![page(0, 1)], PeerRejection::Expired),
-        (1, Direction::Push, vec![page(0, 1)], PeerRejection::WrongDirection),
-        (9, Direction::Pull, vec![page(0, 1)], PeerRejection::UnknownGrant),
+        (
+            1,
+            Direction::Push,
+            vec![page(0, 1)],
+            PeerRejection::WrongDirection,
+        ),
+        (
+            9,
+            Direction::Pull,
+            vec![page(0, 1)],
+            PeerRejection::UnknownGrant,
+        ),
     ];
     for (grant, direction, pages, reason) in cases {
-        let outcome = fixture.session.submit(fixture.batch(direction, pages, grant)).wait();
+        let outcome = fixture
+            .session
+            .submit(fixture.batch(direction, pages, grant))
+            .wait();
         assert_eq!(outcome, Err(TransferError::Rejected(reason)), "{reason}");
         fixture.assert_pull_succeeds();
     }
-    let outside = vec![page(0, 1), Page { local: SPARSE_BYTES as u64, remote: 0, len: 1 }];
-    let outcome = fixture.session.submit(fixture.batch(Direction::Pull, outside, 1)).wait();
+    let outside = vec![
+        page(0, 1),
+        Page {
+            local: SPARSE_BYTES as u64,
+            remote: 0,
+            len: 1,
+        },
+    ];
+    let outcome = fixture
+        .session
+        .submit(fixture.batch(Direction::Pull, outside, 1))
+        .wait();
     assert_eq!(outcome, Err(TransferError::OutOfBounds { page: 1 }));
     fixture.peer.wait_until_released(&[3]);
     assert_eq!(fixture.peer.call("revoke 3"), "0");
-    let outcome = fixture.session.submit(fixture.batch(Direction::Pull, vec![page(PAGE_BYTES as u64, 1)], 3)).wait();
-    assert_eq!(outcome, Err(TransferError::Rejected(PeerRejection::UnknownGrant)));
+    let outcome = fixture
+        .session
+        .submit(fixture.batch(Direction::Pull, vec![page(PAGE_BYTES as u64, 1)], 3))
+        .wait();
+    assert_eq!(
+        outcome,
+        Err(TransferError::Rejected(PeerRejection::UnknownGrant))
+    );
 }
 
 fn check_checksum_mismatch(case: TransportCase) {
     let mut fixture = Fixture::new(case);
-    fixture.peer.grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
-    fixture.peer.grant("push", 2, 0..SPARSE_BYTES, LONG_LEASE_MS);
+    fixture
+        .peer
+        .grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
+    fixture
+        .peer
+        .grant("push", 2, 0..SPARSE_BYTES, LONG_LEASE_MS);
     let pages = scattered_pages(100);
     let remote_data = pattern(7, REGION_BYTES);
     let mut corrupted = page_checksums(&remote_data, &pages, |page| page.remote);
     corrupted[61] ^= 1 << 40;
-    let groups = Checksums::Groups { pages: 30, checksums: corrupted.chunks(30).map(combine_checksums).collect() };
+    let groups = Checksums::Groups {
+        pages: 30,
+        checksums: corrupted.chunks(30).map(combine_checksums).collect(),
+    };
     for (expected, page) in [(Checksums::Pages(corrupted), 61), (groups, 60)] {
-        let transfer = fixture.session.submit(fixture.batch(Direction::Pull, pages.clone(), 1).with_checksums(expected));
+        let transfer = fixture.session.submit(
+            fixture
+                .batch(Direction::Pull, pages.clone(), 1)
+                .with_checksums(expected),
+        );
         assert_eq!(transfer.wait(), Err(TransferError::Checksum { page }));
         fixture.assert_pull_succeeds();
     }
     let mut expected = page_checksums(&vec![0; REGION_BYTES], &pages, |page| page.local);
-    fixture.local.write(0, &vec![0; REGION_BYTES]).expect("in bounds");
+    fixture
+        .local
+        .write(0, &vec![0; REGION_BYTES])
+        .expect("in bounds");
     expected[3] ^= 1;
-    let batch = fixture.batch(Direction::Push, pages, 2).with_checksums(Checksums::Pages(expected));
-    assert_eq!(fixture.session.submit(batch).wait(), Err(TransferError::Checksum { page: 3 }));
+    let batch = fixture
+        .batch(Direction::Push, pages, 2)
+        .with_checksums(Checksums::Pages(expected));
+    assert_eq!(
+        fixture.session.submit(batch).wait(),
+        Err(TransferError::Checksum { page: 3 })
+    );
     fixture.peer.wait_until_released(&[1, 2]);
 }
 
@@ -190,9 +361,20 @@ fn wait_until_started(transfer: &Transfer) {
 
 fn check_peer_crash(case: TransportCase, direction: Direction) {
     let mut fixture = Fixture::new(case);
-    let (command, grant) = if direction == Direction::Pull { ("pull", 1) } else { ("push", 2) };
-    fixture.peer.grant(command, grant, 0..SPARSE_BYTES, LONG_LEASE_MS);
-    let transfer = fixture.session.submit(long_batch(&fixture.local, &fixture.peer.descriptor, direction, token(grant)));
+    let (command, grant) = if direction == Direction::Pull {
+        ("pull", 1)
+    } else {
+        ("push", 2)
+    };
+    fixture
+        .peer
+        .grant(command, grant, 0..SPARSE_BYTES, LONG_LEASE_MS);
+    let transfer = fixture.session.submit(long_batch(
+        &fixture.local,
+        &fixture.peer.descriptor,
+        direction,
+        token(grant),
+    ));
     if direction == Direction::Pull {
         wait_until_started(&transfer);
     } else {
@@ -200,18 +382,34 @@ fn check_peer_crash(case: TransportCase, direction: Direction) {
     }
     fixture.peer.signal(Signal::KILL);
     assert_eq!(transfer.wait(), Err(TransferError::PeerDisconnected));
-    let next_result = fixture.session.submit(fixture.batch(Direction::Pull, scattered_pages(1), 1)).wait();
-    assert!(matches!(next_result, Err(TransferError::PeerDisconnected | TransferError::Unreachable(_))), "{next_result:?}");
+    let next_result = fixture
+        .session
+        .submit(fixture.batch(Direction::Pull, scattered_pages(1), 1))
+        .wait();
+    assert!(
+        matches!(
+            next_result,
+            Err(TransferError::PeerDisconnected | TransferError::Unreachable(_))
+        ),
+        "{next_result:?}"
+    );
     // A restarted peer has a new host ID, region and grants.
     fixture.peer = Peer::start(fixture.case);
-    fixture.session = fixture.fabric.connect(&fixture.peer.descriptor, case.kind).expect("a session");
-    fixture.peer.grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
+    fixture.session = fixture
+        .fabric
+        .connect(&fixture.peer.descriptor, case.kind)
+        .expect("a session");
+    fixture
+        .peer
+        .grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
     fixture.assert_pull_succeeds();
 }
 
 fn check_consumer_crash(case: TransportCase) {
     let mut fixture = Fixture::new(case);
-    fixture.peer.grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
+    fixture
+        .peer
+        .grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
     for _ in 0..3 {
         peer_process::kill_consumer_mid_transfer(case, &fixture.peer.descriptor);
         fixture.assert_pull_succeeds();
@@ -221,31 +419,57 @@ fn check_consumer_crash(case: TransportCase) {
 
 fn check_frozen_peer(case: TransportCase) {
     let mut fixture = Fixture::new(case);
-    fixture.peer.grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
+    fixture
+        .peer
+        .grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
     fixture.assert_pull_succeeds();
     fixture.peer.freeze();
-    let batch = fixture.batch(Direction::Pull, scattered_pages(NUM_PAGES), 1).with_timeout(Duration::from_millis(200));
-    assert_eq!(fixture.session.submit(batch).wait(), Err(TransferError::Timeout));
+    let batch = fixture
+        .batch(Direction::Pull, scattered_pages(NUM_PAGES), 1)
+        .with_timeout(Duration::from_millis(200));
+    assert_eq!(
+        fixture.session.submit(batch).wait(),
+        Err(TransferError::Timeout)
+    );
     fixture.peer.signal(Signal::CONT);
     fixture.assert_pull_succeeds();
 }
 
 fn check_cancellation(case: TransportCase) {
     let mut fixture = Fixture::new(case);
-    fixture.peer.grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
-    fixture.peer.grant("push", 2, 0..SPARSE_BYTES, LONG_LEASE_MS);
+    fixture
+        .peer
+        .grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
+    fixture
+        .peer
+        .grant("push", 2, 0..SPARSE_BYTES, LONG_LEASE_MS);
     for (direction, grant) in [(Direction::Pull, 1), (Direction::Push, 2)] {
-        fixture.local.write(0, &pattern(7, REGION_BYTES)).expect("in bounds");
+        fixture
+            .local
+            .write(0, &pattern(7, REGION_BYTES))
+            .expect("in bounds");
         let guard = Arc::new(());
-        let batch = long_batch(&fixture.local, &fixture.peer.descriptor, direction, token(grant)).with_guard(Arc::clone(&guard));
+        let batch = long_batch(
+            &fixture.local,
+            &fixture.peer.descriptor,
+            direction,
+            token(grant),
+        )
+        .with_guard(Arc::clone(&guard));
         let transfer = fixture.session.submit(batch);
         if direction == Direction::Pull {
             wait_until_started(&transfer);
         }
         transfer.cancel();
         assert_eq!(transfer.wait(), Err(TransferError::Cancelled));
-        assert_eq!(Arc::strong_count(&guard), 1, "the guard must be released when the transfer ends");
-        fixture.peer.grant("pull", 100 + grant, 0..PAGE_BYTES, LONG_LEASE_MS);
+        assert_eq!(
+            Arc::strong_count(&guard),
+            1,
+            "the guard must be released when the transfer ends"
+        );
+        fixture
+            .peer
+            .grant("pull", 100 + grant, 0..PAGE_BYTES, LONG_LEASE_MS);
         fixture.assert_pull_succeeds();
     }
     // Dropping a transfer cancels it and releases its guard.
@@ -256,8 +480,17 @@ fn check_cancellation(case: TransportCase) {
         }
     }
     let drops = Arc::new(AtomicUsize::new(0));
-    let batch = long_batch(&fixture.local, &fixture.peer.descriptor, Direction::Pull, token(1));
-    drop(fixture.session.submit(batch.with_guard(DropCounter(Arc::clone(&drops)))));
+    let batch = long_batch(
+        &fixture.local,
+        &fixture.peer.descriptor,
+        Direction::Pull,
+        token(1),
+    );
+    drop(
+        fixture
+            .session
+            .submit(batch.with_guard(DropCounter(Arc::clone(&drops)))),
+    );
     fixture.assert_pull_succeeds();
     assert_eq!(drops.load(Ordering::SeqCst), 1);
     fixture.peer.wait_until_released(&[1, 2]);
@@ -265,23 +498,58 @@ fn check_cancellation(case: TransportCase) {
 
 fn check_lease_expiry(case: TransportCase, direction: Direction) {
     let mut fixture = Fixture::new(case);
-    let command = if direction == Direction::Pull { "pull" } else { "push" };
-    fixture.peer.grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
+    let command = if direction == Direction::Pull {
+        "pull"
+    } else {
+        "push"
+    };
+    fixture
+        .peer
+        .grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
     fixture.peer.grant(command, 5, 0..SPARSE_BYTES, 150);
-    fixture.local.write(0, &pattern(7, REGION_BYTES)).expect("in bounds");
+    fixture
+        .local
+        .write(0, &pattern(7, REGION_BYTES))
+        .expect("in bounds");
     // Faulting in 4 GB takes much longer than the lease.
-    let transfer = fixture.session.submit(long_batch(&fixture.local, &fixture.peer.descriptor, direction, token(5)));
-    assert_eq!(transfer.wait(), Err(TransferError::Rejected(PeerRejection::Expired)));
+    let transfer = fixture.session.submit(long_batch(
+        &fixture.local,
+        &fixture.peer.descriptor,
+        direction,
+        token(5),
+    ));
+    assert_eq!(
+        transfer.wait(),
+        Err(TransferError::Rejected(PeerRejection::Expired))
+    );
     fixture.assert_pull_succeeds();
 }
 
 fn check_overlapping_pages(case: TransportCase) {
     let mut fixture = Fixture::new(case);
-    fixture.peer.grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
-    fixture.peer.grant("push", 2, 0..REGION_BYTES, LONG_LEASE_MS);
-    let pages = vec![Page { local: 99, remote: 99, len: 100 }, Page { local: 0, remote: 0, len: 100 }];
+    fixture
+        .peer
+        .grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
+    fixture
+        .peer
+        .grant("push", 2, 0..REGION_BYTES, LONG_LEASE_MS);
+    let pages = vec![
+        Page {
+            local: 99,
+            remote: 99,
+            len: 100,
+        },
+        Page {
+            local: 0,
+            remote: 0,
+            len: 100,
+        },
+    ];
     for (direction, grant) in [(Direction::Pull, 1), (Direction::Push, 2)] {
-        let outcome = fixture.session.submit(fixture.batch(direction, pages.clone(), grant)).wait();
+        let outcome = fixture
+            .session
+            .submit(fixture.batch(direction, pages.clone(), grant))
+            .wait();
         assert_eq!(outcome, Err(TransferError::overlap()));
         fixture.assert_pull_succeeds();
     }
@@ -289,11 +557,18 @@ fn check_overlapping_pages(case: TransportCase) {
 
 fn check_locked_pages(case: TransportCase) {
     let mut fixture = Fixture::new(case);
-    fixture.peer.grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
+    fixture
+        .peer
+        .grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
     let range = 0..PAGE_BYTES as u64;
     let guard = fixture.local.lock(vec![range.clone()], Vec::new()).unwrap();
-    let batch = fixture.batch(Direction::Pull, scattered_pages(1), 1).with_timeout(Duration::from_millis(200));
-    assert_eq!(fixture.session.submit(batch).wait(), Err(TransferError::Timeout));
+    let batch = fixture
+        .batch(Direction::Pull, scattered_pages(1), 1)
+        .with_timeout(Duration::from_millis(200));
+    assert_eq!(
+        fixture.session.submit(batch).wait(),
+        Err(TransferError::Timeout)
+    );
     assert!(guard.bytes(&range).unwrap().iter().all(|byte| *byte == 0));
     drop(guard);
     fixture.assert_pull_succeeds();
@@ -367,7 +642,11 @@ suite!(tcp = Tcp, false; shm = Shm, false; ucx = Ucx, false; ucx_one_sided = Ucx
 #[test]
 fn ucx_over_tcp_round_trips() {
     for one_sided in [false, true] {
-        check_round_trip(TransportCase { kind: TransportKind::Ucx, ucx_transports: Some("tcp"), one_sided });
+        check_round_trip(TransportCase {
+            kind: TransportKind::Ucx,
+            ucx_transports: Some("tcp"),
+            one_sided,
+        });
     }
 }
 
@@ -375,12 +654,23 @@ fn in_process_pair() -> (Fabric, Fabric, Region, RegionDescriptor) {
     let client = fabric(31);
     let server = fabric(32);
     let remote = Region::private(REGION_BYTES).expect("memory");
-    remote.write(0, &pattern(7, REGION_BYTES)).expect("in bounds");
+    remote
+        .write(0, &pattern(7, REGION_BYTES))
+        .expect("in bounds");
     let id = server.register(&remote).expect("registered");
     let expires = Instant::now() + Duration::from_millis(LONG_LEASE_MS);
     for (direction, number) in [(Direction::Pull, 1), (Direction::Push, 2)] {
         let ranges = std::iter::once(0..REGION_BYTES as u64).collect();
-        server.grants().issue(Grant { token: token(number), direction, region: id, ranges, expires }).expect("issued");
+        server
+            .grants()
+            .issue(Grant {
+                token: token(number),
+                direction,
+                region: id,
+                ranges,
+                expires,
+            })
+            .expect("issued");
     }
     let descriptor = server.describe(id, 9).expect("described");
     (client, server, remote, descriptor)
@@ -393,37 +683,90 @@ fn mem_round_trips_and_detects_peer_shutdown() {
     assert_eq!(session.kind(), TransportKind::Mem);
     let local = Region::shared("local", SPARSE_BYTES).expect("memory");
     let pages = scattered_pages(NUM_PAGES);
-    let expected = Checksums::Pages(page_checksums(&pattern(7, REGION_BYTES), &pages, |page| page.remote));
-    let batch = Batch::new(Direction::Pull, &local, descriptor.region, pages.clone(), token(1));
-    assert!(session.submit(batch.with_checksums(expected.clone())).wait().is_ok());
-    let push_pages: Vec<Page> = pages.iter().map(|page| Page { remote: page.local, ..*page }).collect();
-    let batch = Batch::new(Direction::Push, &local, descriptor.region, push_pages, token(2));
-    assert!(session.submit(batch.with_checksums(expected)).wait().is_ok());
+    let expected = Checksums::Pages(page_checksums(&pattern(7, REGION_BYTES), &pages, |page| {
+        page.remote
+    }));
+    let batch = Batch::new(
+        Direction::Pull,
+        &local,
+        descriptor.region,
+        pages.clone(),
+        token(1),
+    );
+    assert!(
+        session
+            .submit(batch.with_checksums(expected.clone()))
+            .wait()
+            .is_ok()
+    );
+    let push_pages: Vec<Page> = pages
+        .iter()
+        .map(|page| Page {
+            remote: page.local,
+            ..*page
+        })
+        .collect();
+    let batch = Batch::new(
+        Direction::Push,
+        &local,
+        descriptor.region,
+        push_pages,
+        token(2),
+    );
+    assert!(
+        session
+            .submit(batch.with_checksums(expected))
+            .wait()
+            .is_ok()
+    );
     let mut a = vec![0; REGION_BYTES];
     let mut b = vec![0; REGION_BYTES];
     assert!(local.read(0, &mut a).is_some() && remote.read(0, &mut b).is_some());
     assert!(a == b);
-    let rejected = session.submit(Batch::new(Direction::Push, &local, descriptor.region, pages.clone(), token(1))).wait();
-    assert_eq!(rejected, Err(TransferError::Rejected(PeerRejection::WrongDirection)));
+    let rejected = session
+        .submit(Batch::new(
+            Direction::Push,
+            &local,
+            descriptor.region,
+            pages.clone(),
+            token(1),
+        ))
+        .wait();
+    assert_eq!(
+        rejected,
+        Err(TransferError::Rejected(PeerRejection::WrongDirection))
+    );
     let transfer = session.submit(long_batch(&local, &descriptor, Direction::Pull, token(1)));
     wait_until_started(&transfer);
     drop(server);
     assert_eq!(transfer.wait(), Err(TransferError::PeerDisconnected));
-    let next_result = session.submit(Batch::new(Direction::Pull, &local, descriptor.region, pages, token(1))).wait();
+    let next_result = session
+        .submit(Batch::new(
+            Direction::Pull,
+            &local,
+            descriptor.region,
+            pages,
+            token(1),
+        ))
+        .wait();
     assert_eq!(next_result, Err(TransferError::PeerDisconnected));
 }
 
 #[test]
 fn stalled_tcp_reader_does_not_block_writes_to_the_source() {
-    use std::io::Read;
-    use std::io::Write;
+    use std::io::{Read, Write};
     let (_client, server, remote, descriptor) = in_process_pair();
     let batch = long_batch(&remote, &descriptor, Direction::Pull, token(1));
-    let mut socket = std::net::TcpStream::connect(descriptor.socket_addr(TransportKind::Tcp).unwrap()).unwrap();
-    socket.write_all(&super::tcp::build_request(crate::protocol::Op::Pull, &batch, None).encode()).unwrap();
+    let mut socket =
+        std::net::TcpStream::connect(descriptor.socket_addr(TransportKind::Tcp).unwrap()).unwrap();
+    socket
+        .write_all(&super::tcp::build_request(crate::protocol::Op::Pull, &batch, None).encode())
+        .unwrap();
     socket.read_exact(&mut [0; 1024]).unwrap();
     for _ in 0..1_000 {
-        remote.write(0, &[1; PAGE_BYTES]).expect("the source is not locked");
+        remote
+            .write(0, &[1; PAGE_BYTES])
+            .expect("the source is not locked");
     }
     assert_eq!(server.grants().in_flight(token(1)), 1);
 }
@@ -432,29 +775,66 @@ fn stalled_tcp_reader_does_not_block_writes_to_the_source() {
 fn shm_is_offered_only_for_shared_regions() {
     let (_client, server, _, descriptor) = in_process_pair();
     assert_eq!(descriptor.address(TransportKind::Shm), None);
-    let shared = server.register(&Region::shared("s", 4096).expect("memory")).expect("registered");
+    let shared = server
+        .register(&Region::shared("s", 4096).expect("memory"))
+        .expect("registered");
     let shared = server.describe(shared, 0).expect("described");
     assert!(shared.address(TransportKind::Shm).is_some());
     let text = serde_json::to_string(&shared).expect("json");
-    assert_eq!(serde_json::from_str::<RegionDescriptor>(&text).expect("valid descriptor"), shared);
-    assert!(!format!("{shared:?}").contains("255, 255"), "debug output must redact tokens");
+    assert_eq!(
+        serde_json::from_str::<RegionDescriptor>(&text).expect("valid descriptor"),
+        shared
+    );
+    assert!(
+        !format!("{shared:?}").contains("255, 255"),
+        "debug output must redact tokens"
+    );
 }
 
 #[test]
 fn selects_shm_locally_and_tcp_across_machines() {
     let fabric = fabric(41);
-    let peer = Peer::start(TransportCase { kind: TransportKind::Shm, ucx_transports: None, one_sided: false });
+    let peer = Peer::start(TransportCase {
+        kind: TransportKind::Shm,
+        ucx_transports: None,
+        one_sided: false,
+    });
     let local_session = fabric.connect_fastest(&peer.descriptor).expect("a session");
     assert_eq!(local_session.kind(), TransportKind::Shm);
-    assert!(local_session.bandwidth().is_some(), "the probe must record a bandwidth");
+    assert!(
+        local_session.bandwidth().is_some(),
+        "the probe must record a bandwidth"
+    );
     let boot_id = "another boot".to_owned();
-    let remote_peer = RegionDescriptor { boot_id, ..peer.descriptor.clone() };
-    let remote_peer =
-        RegionDescriptor { offers: remote_peer.offers.iter().filter(|o| o.kind != TransportKind::Ucx).cloned().collect(), ..remote_peer };
-    assert_eq!(fabric.connect_fastest(&remote_peer).expect("a session").kind(), TransportKind::Tcp);
-    let other = RegionDescriptor { version: PROTOCOL_VERSION + 1, ..peer.descriptor.clone() };
+    let remote_peer = RegionDescriptor {
+        boot_id,
+        ..peer.descriptor.clone()
+    };
+    let remote_peer = RegionDescriptor {
+        offers: remote_peer
+            .offers
+            .iter()
+            .filter(|o| o.kind != TransportKind::Ucx)
+            .cloned()
+            .collect(),
+        ..remote_peer
+    };
+    assert_eq!(
+        fabric
+            .connect_fastest(&remote_peer)
+            .expect("a session")
+            .kind(),
+        TransportKind::Tcp
+    );
+    let other = RegionDescriptor {
+        version: PROTOCOL_VERSION + 1,
+        ..peer.descriptor.clone()
+    };
     let rejected = fabric.connect_fastest(&other).expect_err("another version");
-    assert_eq!(rejected, TransferError::Rejected(PeerRejection::VersionMismatch));
+    assert_eq!(
+        rejected,
+        TransferError::Rejected(PeerRejection::VersionMismatch)
+    );
 }
 
 #[test]
@@ -462,7 +842,9 @@ fn reports_partial_progress_and_rejects_when_queue_is_full() {
     use std::future::Future;
     use std::task;
     let (client, _server, _, descriptor) = in_process_pair();
-    let session = client.connect(&descriptor, TransportKind::Mem).expect("a session");
+    let session = client
+        .connect(&descriptor, TransportKind::Mem)
+        .expect("a session");
     let local = Region::shared("local", SPARSE_BYTES).expect("memory");
     let transfer = session.submit(long_batch(&local, &descriptor, Direction::Pull, token(1)));
     struct Unpark(std::thread::Thread);
@@ -482,9 +864,22 @@ fn reports_partial_progress_and_rejects_when_queue_is_full() {
     };
     drop(reached);
     assert!((20..4_000).contains(&pages) && transfer.outcome().is_none());
-    let small_batch = || Batch::new(Direction::Pull, &local, descriptor.region, scattered_pages(1), token(1));
-    let waiting: Vec<Transfer> = (0..MAX_QUEUED_BATCHES).map(|_| session.submit(small_batch())).collect();
-    assert_eq!(session.submit(small_batch()).wait(), Err(TransferError::Rejected(PeerRejection::Busy)));
+    let small_batch = || {
+        Batch::new(
+            Direction::Pull,
+            &local,
+            descriptor.region,
+            scattered_pages(1),
+            token(1),
+        )
+    };
+    let waiting: Vec<Transfer> = (0..MAX_QUEUED_BATCHES)
+        .map(|_| session.submit(small_batch()))
+        .collect();
+    assert_eq!(
+        session.submit(small_batch()).wait(),
+        Err(TransferError::Rejected(PeerRejection::Busy))
+    );
     drop(session);
     assert_eq!(transfer.wait(), Err(TransferError::Cancelled));
     for queued in waiting {

@@ -1,17 +1,9 @@
 //! Out-of-process test peers. The test binary re-executes itself and sends commands over pipes.
 
-use std::io::BufRead;
-use std::io::BufReader;
-use std::io::Write;
-use std::process::Child;
-use std::process::ChildStdin;
-use std::process::ChildStdout;
-use std::process::Command;
-use std::process::Stdio;
-use std::sync::atomic::AtomicU32;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-use std::time::Instant;
+use std::io::{BufRead, BufReader, Write};
+use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, Instant};
 
 use super::super::*;
 
@@ -21,10 +13,18 @@ pub(super) const SPARSE_BYTES: usize = 4 << 30;
 
 /// Deterministic test data in which each 4 KiB chunk starts with a unique value.
 pub(super) fn pattern(seed: u64, len: usize) -> Vec<u8> {
-    let hash = |index: u64| (index ^ seed).wrapping_mul(0x9E37_79B9_7F4A_7C15).rotate_left(29).to_le_bytes();
+    let hash = |index: u64| {
+        (index ^ seed)
+            .wrapping_mul(0x9E37_79B9_7F4A_7C15)
+            .rotate_left(29)
+            .to_le_bytes()
+    };
     let template: Vec<u8> = (0..512).flat_map(hash).collect();
     let mut bytes = template.repeat(len.div_ceil(4096));
-    bytes.chunks_mut(4096).zip(0..).for_each(|(chunk, index)| chunk[..8].copy_from_slice(&hash(index << 20)));
+    bytes
+        .chunks_mut(4096)
+        .zip(0..)
+        .for_each(|(chunk, index)| chunk[..8].copy_from_slice(&hash(index << 20)));
     bytes.truncate(len);
     bytes
 }
@@ -49,9 +49,14 @@ const ONE_SIDED_ENV: &str = "STARLING_TEST_ONE_SIDED";
 fn config(id: u128) -> FabricConfig {
     // Host IDs must never be reused, even within one test.
     static HOSTS: AtomicU32 = AtomicU32::new(0);
-    let id = (id << 64) | u128::from(HOSTS.fetch_add(1, Ordering::Relaxed)) << 32 | u128::from(std::process::id());
+    let id = (id << 64)
+        | u128::from(HOSTS.fetch_add(1, Ordering::Relaxed)) << 32
+        | u128::from(std::process::id());
     let transports = vec![TransportKind::Mem, TransportKind::Shm, TransportKind::Tcp];
-    FabricConfig { transports, ..FabricConfig::new(HostId(id), token(255)) }
+    FabricConfig {
+        transports,
+        ..FabricConfig::new(HostId(id), token(255))
+    }
 }
 
 /// A fabric without UCX, which takes a while to start.
@@ -63,7 +68,11 @@ fn fabric_with_ucx(id: u128, ucx_transports: Option<&str>, one_sided: bool) -> F
     let mut config = config(id);
     config.transports.push(TransportKind::Ucx);
     let library = std::env::var_os("STARLING_UCX_LIB").map(Into::into);
-    config.ucx = UcxConfig { library, transports: ucx_transports.map(str::to_owned), one_sided };
+    config.ucx = UcxConfig {
+        library,
+        transports: ucx_transports.map(str::to_owned),
+        one_sided,
+    };
     Fabric::start(config).expect("the fabric starts")
 }
 
@@ -73,7 +82,9 @@ pub(super) fn fabric_for(id: u128, case: TransportCase) -> Fabric {
         return fabric(id);
     }
     let fabric = fabric_with_ucx(id, case.ucx_transports, case.one_sided);
-    fabric.ucx_version().expect("this test needs UCX; see docs/testing.md");
+    fabric
+        .ucx_version()
+        .expect("this test needs UCX; see docs/testing.md");
     fabric
 }
 
@@ -81,8 +92,14 @@ fn fabric_from_env(id: u128) -> Fabric {
     match std::env::var_os(UCX_TRANSPORTS_ENV) {
         None => fabric(id),
         Some(ucx_transports) => {
-            let ucx_transports = ucx_transports.to_str().filter(|ucx_transports| !ucx_transports.is_empty());
-            fabric_with_ucx(id, ucx_transports, std::env::var_os(ONE_SIDED_ENV).is_some())
+            let ucx_transports = ucx_transports
+                .to_str()
+                .filter(|ucx_transports| !ucx_transports.is_empty());
+            fabric_with_ucx(
+                id,
+                ucx_transports,
+                std::env::var_os(ONE_SIDED_ENV).is_some(),
+            )
         }
     }
 }
@@ -93,19 +110,34 @@ fn fabric_from_env(id: u128) -> Fabric {
 fn peer_process() {
     let fabric = fabric_from_env(2);
     let region = Region::shared("peer", SPARSE_BYTES).expect("memory");
-    region.write(0, &pattern(7, REGION_BYTES)).expect("in bounds");
+    region
+        .write(0, &pattern(7, REGION_BYTES))
+        .expect("in bounds");
     let id = fabric.register(&region).expect("registered");
     let descriptor = fabric.describe(id, 0).expect("described");
-    println!("\nPEER {}", serde_json::to_string(&descriptor).expect("json"));
+    println!(
+        "\nPEER {}",
+        serde_json::to_string(&descriptor).expect("json")
+    );
     for line in std::io::stdin().lines().map_while(Result::ok) {
         let args: Vec<&str> = line.split(' ').collect();
         let number = |index: usize| args[index].parse::<u64>().expect("a number");
         match args[0] {
             "pull" | "push" => {
-                let direction = if args[0] == "pull" { Direction::Pull } else { Direction::Push };
+                let direction = if args[0] == "pull" {
+                    Direction::Pull
+                } else {
+                    Direction::Push
+                };
                 let expires = Instant::now() + Duration::from_millis(number(4));
                 let ranges = std::iter::once(number(2)..number(3)).collect();
-                let grant = Grant { token: token(number(1) as u8), direction, region: id, ranges, expires };
+                let grant = Grant {
+                    token: token(number(1) as u8),
+                    direction,
+                    region: id,
+                    ranges,
+                    expires,
+                };
                 println!("PEER {}", fabric.grants().issue(grant).is_ok());
             }
             "sum" => {
@@ -128,25 +160,48 @@ const PRODUCER_ENV: &str = "STARLING_TEST_PRODUCER";
 #[ignore = "child process entry point"]
 fn consumer_process() {
     let descriptor = std::env::var_os(PRODUCER_ENV).expect("a descriptor");
-    let descriptor: RegionDescriptor = serde_json::from_str(descriptor.to_str().expect("text")).expect("json");
+    let descriptor: RegionDescriptor =
+        serde_json::from_str(descriptor.to_str().expect("text")).expect("json");
     let fabric = fabric_from_env(3);
     let kind = descriptor.offers.last().expect("an offer").kind;
     let session = fabric.connect(&descriptor, kind).expect("a session");
     let local = Region::shared("local", SPARSE_BYTES).expect("memory");
-    let transfer = session.submit(super::long_batch(&local, &descriptor, Direction::Pull, token(1)));
+    let transfer = session.submit(super::long_batch(
+        &local,
+        &descriptor,
+        Direction::Pull,
+        token(1),
+    ));
     super::wait_until_started(&transfer);
     println!("\nPEER {:?}", transfer.outcome().is_none());
     println!("PEER ended: {:?}", transfer.wait());
 }
 
 pub(super) fn kill_consumer_mid_transfer(case: TransportCase, producer: &RegionDescriptor) {
-    let offers = producer.offers.iter().filter(|offer| offer.kind == case.kind).cloned().collect();
-    let producer = RegionDescriptor { offers, ..producer.clone() };
+    let offers = producer
+        .offers
+        .iter()
+        .filter(|offer| offer.kind == case.kind)
+        .cloned()
+        .collect();
+    let producer = RegionDescriptor {
+        offers,
+        ..producer.clone()
+    };
     let mut command = child_command("consumer_process", case);
-    command.env(PRODUCER_ENV, serde_json::to_string(&producer).expect("json")).stdin(Stdio::null());
+    command
+        .env(
+            PRODUCER_ENV,
+            serde_json::to_string(&producer).expect("json"),
+        )
+        .stdin(Stdio::null());
     let mut child = command.spawn().expect("spawn consumer");
     let mut stdout = BufReader::new(child.stdout.take().expect("piped"));
-    assert_eq!(read_response(&mut stdout), "true", "the transfer must still be running");
+    assert_eq!(
+        read_response(&mut stdout),
+        "true",
+        "the transfer must still be running"
+    );
     child.kill().expect("kill consumer");
     child.wait().expect("wait for consumer");
 }
@@ -154,8 +209,16 @@ pub(super) fn kill_consumer_mid_transfer(case: TransportCase, producer: &RegionD
 /// Builds a command that runs `test` in a copy of this test binary.
 fn child_command(test: &str, case: TransportCase) -> Command {
     let mut command = Command::new(std::env::current_exe().expect("own path"));
-    command.args(["--exact", &format!("tests::peer_process::{test}"), "--ignored", "--nocapture"]);
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+    command.args([
+        "--exact",
+        &format!("tests::peer_process::{test}"),
+        "--ignored",
+        "--nocapture",
+    ]);
+    command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null());
     if case.kind == TransportKind::Ucx {
         command.env(UCX_TRANSPORTS_ENV, case.ucx_transports.unwrap_or_default());
     }
@@ -180,7 +243,12 @@ impl Peer {
         let stdin = child.stdin.take().expect("piped");
         let mut stdout = BufReader::new(child.stdout.take().expect("piped"));
         let descriptor = serde_json::from_str(&read_response(&mut stdout)).expect("a descriptor");
-        Self { child, stdin, stdout, descriptor }
+        Self {
+            child,
+            stdin,
+            stdout,
+            descriptor,
+        }
     }
 
     pub(super) fn call(&mut self, command: &str) -> String {
@@ -191,13 +259,25 @@ impl Peer {
     /// Waits until the grants have no in-flight transfers. The peer releases them asynchronously.
     pub(super) fn wait_until_released(&mut self, grants: &[u8]) {
         let deadline = Instant::now() + Duration::from_secs(20);
-        while grants.iter().any(|grant| self.call(&format!("uses {grant}")) != "0") {
+        while grants
+            .iter()
+            .any(|grant| self.call(&format!("uses {grant}")) != "0")
+        {
             assert!(Instant::now() < deadline, "grants are still in use");
         }
     }
 
-    pub(super) fn grant(&mut self, direction: &str, number: u8, range: std::ops::Range<usize>, lease_ms: u64) {
-        let command = format!("{direction} {number} {} {} {lease_ms}", range.start, range.end);
+    pub(super) fn grant(
+        &mut self,
+        direction: &str,
+        number: u8,
+        range: std::ops::Range<usize>,
+        lease_ms: u64,
+    ) {
+        let command = format!(
+            "{direction} {number} {} {} {lease_ms}",
+            range.start, range.end
+        );
         assert_eq!(self.call(&command), "true");
     }
 
@@ -210,9 +290,10 @@ impl Peer {
     pub(super) fn freeze(&self) {
         self.signal(rustix::process::Signal::STOP);
         let pid = rustix::process::Pid::from_child(&self.child);
-        let (_, status) = rustix::process::waitpid(Some(pid), rustix::process::WaitOptions::UNTRACED)
-            .expect("wait for peer")
-            .expect("peer status");
+        let (_, status) =
+            rustix::process::waitpid(Some(pid), rustix::process::WaitOptions::UNTRACED)
+                .expect("wait for peer")
+                .expect("peer status");
         assert!(status.stopped());
     }
 }
@@ -228,7 +309,10 @@ fn read_response(reader: &mut impl BufRead) -> String {
     let mut line = String::new();
     loop {
         line.clear();
-        assert!(reader.read_line(&mut line).expect("readable") > 0, "peer exited unexpectedly");
+        assert!(
+            reader.read_line(&mut line).expect("readable") > 0,
+            "peer exited unexpectedly"
+        );
         if let Some((_, response)) = line.trim_end().split_once("PEER ") {
             return response.to_owned();
         }

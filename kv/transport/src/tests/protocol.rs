@@ -2,14 +2,10 @@
 
 use proptest::prelude::*;
 
-use crate::protocol::RESPONSE_BYTES;
-use crate::protocol::HEADER_BYTES;
-use crate::protocol::Header;
-use crate::protocol::Op;
-use crate::protocol::Request;
-use crate::protocol::encode_response;
-use crate::protocol::decode_response;
 use super::super::*;
+use crate::protocol::{
+    HEADER_BYTES, Header, Op, RESPONSE_BYTES, Request, decode_response, encode_response,
+};
 
 fn decode_request(bytes: &[u8]) -> Result<Request, PeerRejection> {
     let (header, body) = bytes.split_at(HEADER_BYTES);
@@ -90,9 +86,15 @@ fn every_status_round_trips() {
     ];
     for reason in reasons {
         let error = TransferError::Rejected(reason);
-        assert_eq!(decode_response(&encode_response(Err(&error), 0)), Err(error));
+        assert_eq!(
+            decode_response(&encode_response(Err(&error), 0)),
+            Err(error)
+        );
     }
     let error = TransferError::Checksum { page: 5 };
-    assert_eq!(decode_response(&encode_response(Err(&error), 0)), Err(error));
+    assert_eq!(
+        decode_response(&encode_response(Err(&error), 0)),
+        Err(error)
+    );
     assert_eq!(decode_response(&encode_response(Ok(()), 12)), Ok(12));
 }

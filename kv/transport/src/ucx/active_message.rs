@@ -9,20 +9,14 @@ use std::collections::VecDeque;
 use std::hash::Hasher;
 
 use twox_hash::XxHash3_64;
-use ucx_sys::Endpoint;
-use ucx_sys::UcxError;
-use ucx_sys::Request;
+use ucx_sys::{Endpoint, Request, UcxError};
 
-use super::super::batch::Checksums;
-use super::super::batch::ChecksumVerifier;
+use super::super::batch::{ChecksumVerifier, Checksums};
 use super::super::copy;
-use super::super::error::PeerRejection;
-use super::super::error::TransferError;
-use super::super::region::Region;
-use super::super::region::RegionGuard;
+use super::super::error::{PeerRejection, TransferError};
+use super::super::region::{Region, RegionGuard};
+use super::{MAX_INFLIGHT_OPS, classify_error};
 use crate::page_io::PageList;
-use super::MAX_INFLIGHT_OPS;
-use super::classify_error;
 
 /// A message and its header fit one shared-memory segment ([`super::SHM_SEGMENT_BYTES`]), which
 /// avoids a reassembly copy.
@@ -68,10 +62,20 @@ impl Fragmenter {
         let len = (bytes - page_offset).min(MAX_MESSAGE_BYTES);
         let first_last = (page_offset == 0, page_offset + len == bytes);
         let header = &SEQUENCE_HEADERS[usize::from(self.sequence)..=usize::from(self.sequence)];
-        (self.page, self.page_offset) = if first_last.1 { (page + 1, 0) } else { (page, page_offset + len) };
+        (self.page, self.page_offset) = if first_last.1 {
+            (page + 1, 0)
+        } else {
+            (page, page_offset + len)
+        };
         self.sequence = self.sequence.wrapping_add(1);
         // An overflowing offset saturates and fails the bounds check.
-        Some(Fragment { page, offset: offset.saturating_add(u64::from(page_offset)), len, first_last, header })
+        Some(Fragment {
+            page,
+            offset: offset.saturating_add(u64::from(page_offset)),
+            len,
+            first_last,
+            header,
+        })
     }
 }
 
@@ -95,7 +99,9 @@ pub(super) fn send_pages(
             }
             wait(false)?;
         }
-        let Some(request) = inflight.front() else { return Ok(()) };
+        let Some(request) = inflight.front() else {
+            return Ok(());
+        };
         if request.is_complete().map_err(classify_error)? {
             inflight.pop_front();
         } else {
@@ -104,11 +110,20 @@ pub(super) fn send_pages(
     }
 }
 
-fn send_fragment(endpoint: &Endpoint, region: &Region, fragment: &Fragment) -> Result<Request, TransferError> {
-    let from = region.ptr_at(fragment.offset, u64::from(fragment.len)).ok_or(TransferError::OutOfBounds { page: fragment.page })?;
+fn send_fragment(
+    endpoint: &Endpoint,
+    region: &Region,
+    fragment: &Fragment,
+) -> Result<Request, TransferError> {
+    let from = region
+        .ptr_at(fragment.offset, u64::from(fragment.len))
+        .ok_or(TransferError::OutOfBounds {
+            page: fragment.page,
+        })?;
     // SAFETY: the range is within the region, which the caller keeps alive until all requests
     // complete or the worker is destroyed.
-    let sent: Result<Request, UcxError> = unsafe { endpoint.send(fragment.header, from, fragment.len as usize) };
+    let sent: Result<Request, UcxError> =
+        unsafe { endpoint.send(fragment.header, from, fragment.len as usize) };
     sent.map_err(classify_error)
 }
 
@@ -129,10 +144,23 @@ pub(super) struct MessageReceiver(RefCell<Option<ReceiveState>>);
 
 impl MessageReceiver {
     /// Starts receiving into `pages`, which `guard` has write-locked.
-    pub(super) fn start_receive(&self, guard: RegionGuard, pages: Vec<(u64, u32)>, checksums: Checksums) {
+    pub(super) fn start_receive(
+        &self,
+        guard: RegionGuard,
+        pages: Vec<(u64, u32)>,
+        checksums: Checksums,
+    ) {
         let verifier = ChecksumVerifier::new_owned(checksums, pages.len());
         let fragmenter = Fragmenter::default();
-        *self.0.borrow_mut() = Some(ReceiveState { guard, pages, verifier, fragmenter, hasher: None, verified: 0, error: None });
+        *self.0.borrow_mut() = Some(ReceiveState {
+            guard,
+            pages,
+            verifier,
+            fragmenter,
+            hasher: None,
+            verified: 0,
+            error: None,
+        });
     }
 
     /// Stops receiving and unlocks the pages.
@@ -151,7 +179,9 @@ impl MessageReceiver {
     /// Returns the number of verified pages and whether the receive is complete.
     pub(super) fn status(&self) -> Result<(usize, bool), TransferError> {
         let state = self.0.borrow();
-        let Some(state) = &*state else { return Ok((0, true)) };
+        let Some(state) = &*state else {
+            return Ok((0, true));
+        };
         copy::fence();
         match &state.error {
             Some(error) => Err(error.clone()),
@@ -162,7 +192,10 @@ impl MessageReceiver {
 
 impl ReceiveState {
     fn handle_message(&mut self, header: &[u8], bytes: &[u8]) -> Result<(), TransferError> {
-        let fragment = self.fragmenter.next_fragment(&self.pages).ok_or(TransferError::Rejected(PeerRejection::Malformed))?;
+        let fragment = self
+            .fragmenter
+            .next_fragment(&self.pages)
+            .ok_or(TransferError::Rejected(PeerRejection::Malformed))?;
         if header != fragment.header || bytes.len() != fragment.len as usize {
             return Err(PeerRejection::Malformed.into());
         }
@@ -170,7 +203,9 @@ impl ReceiveState {
             .guard
             .region()
             .ptr_at(fragment.offset, u64::from(fragment.len))
-            .ok_or(TransferError::OutOfBounds { page: fragment.page })?;
+            .ok_or(TransferError::OutOfBounds {
+                page: fragment.page,
+            })?;
         let verify = self.verifier.is_enabled();
         let is_whole_page = fragment.first_last == (true, true);
         if verify && !is_whole_page {
@@ -178,9 +213,13 @@ impl ReceiveState {
         }
         // SAFETY: `to` is in bounds and part of a page that `guard` has write-locked; `bytes` is
         // UCX's buffer.
-        let checksum = unsafe { copy::copy_page(bytes.as_ptr(), to, bytes.len(), verify && is_whole_page) };
+        let checksum =
+            unsafe { copy::copy_page(bytes.as_ptr(), to, bytes.len(), verify && is_whole_page) };
         if fragment.first_last.1 {
-            let checksum = self.hasher.take().map_or(checksum, |hasher| hasher.finish());
+            let checksum = self
+                .hasher
+                .take()
+                .map_or(checksum, |hasher| hasher.finish());
             self.verified = self.verifier.verify_next(checksum)?;
         }
         Ok(())

@@ -39,23 +39,39 @@ impl fmt::Display for Hex<'_> {
 impl fmt::Display for UcxAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.control)?;
-        [&self.window, &self.probe].iter().try_for_each(|window| write!(f, "/{:x}/{}", window.base, Hex(&window.key)))
+        [&self.window, &self.probe]
+            .iter()
+            .try_for_each(|window| write!(f, "/{:x}/{}", window.base, Hex(&window.key)))
     }
 }
 
 fn decode_hex(text: &str) -> Option<Vec<u8>> {
-    let valid_len = !text.is_empty() && text.len().is_multiple_of(2) && text.len() <= 2 * MAX_KEY_BYTES;
+    let valid_len =
+        !text.is_empty() && text.len().is_multiple_of(2) && text.len() <= 2 * MAX_KEY_BYTES;
     let digit = |byte: u8| char::from(byte).to_digit(16);
     let byte = |pair: &[u8]| u8::try_from(digit(pair[0])? << 4 | digit(pair[1])?).ok();
-    if valid_len { text.as_bytes().chunks_exact(2).map(byte).collect() } else { None }
+    if valid_len {
+        text.as_bytes().chunks_exact(2).map(byte).collect()
+    } else {
+        None
+    }
 }
 
 fn parse_address(text: &str) -> Option<UcxAddress> {
     let mut parts = text.split('/');
     let control = parts.next()?.parse().ok()?;
-    let mut window = || Some(RmaWindow { base: u64::from_str_radix(parts.next()?, 16).ok()?, key: decode_hex(parts.next()?)? });
+    let mut window = || {
+        Some(RmaWindow {
+            base: u64::from_str_radix(parts.next()?, 16).ok()?,
+            key: decode_hex(parts.next()?)?,
+        })
+    };
     let (window, probe) = (window()?, window()?);
-    parts.next().is_none().then_some(UcxAddress { control, window, probe })
+    parts.next().is_none().then_some(UcxAddress {
+        control,
+        window,
+        probe,
+    })
 }
 
 impl FromStr for UcxAddress {

@@ -5,54 +5,34 @@
 //! The control connection closes last, because closing it lets the owner reuse the pages. The next
 //! batch reconnects.
 
-use std::collections::HashMap;
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
-use std::os::fd::AsFd;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ucx_sys::Endpoint;
-use ucx_sys::MemoryRegistration;
-use ucx_sys::RemoteKey;
-use ucx_sys::Request;
-use ucx_sys::Worker;
+use ucx_sys::{Endpoint, MemoryRegistration, RemoteKey, Request, Worker};
 
-use super::super::batch::Batch;
-use super::super::batch::Checksums;
-use super::super::batch::Direction;
-use super::super::batch::RegionId;
-use super::super::batch::Segment;
-use super::super::error::PeerRejection;
-use super::super::error::TransferError;
+use super::super::batch::{Batch, Checksums, Direction, RegionId, Segment};
+use super::super::error::{PeerRejection, TransferError};
 use super::super::grant::GrantToken;
 use super::super::host::PROBE_REGION;
-use crate::protocol;
-use crate::protocol::MAX_ADDRESS_BYTES;
-use crate::protocol::Op;
 use super::super::region::RegionGuard;
 use super::super::session::TransportClient;
 use super::super::shm::OneSidedTransfer;
 use super::super::sockets;
-use crate::page_io::PageReceiver;
 use super::super::tcp::read_response;
 use super::super::transfer::TransferProgress;
-use crate::poll::is_closed;
-use crate::poll::is_readable;
-use crate::poll::receive;
-use crate::poll::send;
-use super::UcxBackend;
-use super::MAX_INFLIGHT_OPS;
-use super::classify_error;
-use super::local_error;
 use super::active_message::MessageReceiver;
 use super::address::RmaWindow;
-use super::progress::WorkerPoller;
-use super::progress::PollOutcome;
+use super::progress::{PollOutcome, WorkerPoller};
 use super::rma_plan::rma_segments;
-use super::two_sided::TwoSidedError;
-use super::two_sided::TwoSidedTransfer;
+use super::two_sided::{TwoSidedError, TwoSidedTransfer};
+use super::{MAX_INFLIGHT_OPS, UcxBackend, classify_error, local_error};
+use crate::page_io::PageReceiver;
+use crate::poll::{is_closed, is_readable, receive, send};
+use crate::protocol;
+use crate::protocol::{MAX_ADDRESS_BYTES, Op};
 
 /// Operations or worker polls between deadline, cancellation, lease and peer checks.
 pub(super) const CHECK_INTERVAL_STEPS: usize = 32;
@@ -80,11 +60,19 @@ pub(super) struct UcxConnection {
 impl UcxClient {
     pub(super) fn new(
         backend: Arc<UcxBackend>,
-        control: SocketAddr, connect_token: GrantToken,
+        control: SocketAddr,
+        connect_token: GrantToken,
         windows: [(RegionId, u64, RmaWindow); 2],
         use_messages: bool,
     ) -> Self {
-        Self { backend, control, connect_token, windows, use_messages, connection: None }
+        Self {
+            backend,
+            control,
+            connect_token,
+            windows,
+            use_messages,
+            connection: None,
+        }
     }
 
     fn connect(&self, progress: &TransferProgress) -> Result<UcxConnection, TransferError> {
@@ -93,32 +81,63 @@ impl UcxClient {
         let receiver = Rc::<MessageReceiver>::default();
         let (peer_address, windows) = if self.use_messages {
             let handler = Rc::clone(&receiver);
-            worker.on_message(move |header, bytes| handler.handle_message(header, bytes)).map_err(local_error)?;
-            (self.open_remote_worker(&socket, &worker.address().map_err(local_error)?, progress)?, &[][..])
+            worker
+                .on_message(move |header, bytes| handler.handle_message(header, bytes))
+                .map_err(local_error)?;
+            (
+                self.open_remote_worker(
+                    &socket,
+                    &worker.address().map_err(local_error)?,
+                    progress,
+                )?,
+                &[][..],
+            )
         } else {
-            (self.open_remote_worker(&socket, &[], progress)?, &self.windows[..])
+            (
+                self.open_remote_worker(&socket, &[], progress)?,
+                &self.windows[..],
+            )
         };
         // SAFETY: the address comes from the process whose descriptor arrived over the
         // authenticated link.
         let endpoint = unsafe { worker.connect(&peer_address) };
-        let endpoint =
-            endpoint.map_err(|error| TransferError::Unreachable(format!("failed to create UCX endpoint: {error}")))?;
+        let endpoint = endpoint.map_err(|error| {
+            TransferError::Unreachable(format!("failed to create UCX endpoint: {error}"))
+        })?;
         let mut keys = HashMap::new();
         for (id, _, window) in windows {
             // SAFETY: the key comes from that descriptor.
             let key = unsafe { endpoint.unpack_rkey(&window.key) };
             keys.insert(*id, key.map_err(local_error)?);
         }
-        Ok(UcxConnection { keys, endpoint, worker, receiver, socket })
+        Ok(UcxConnection {
+            keys,
+            endpoint,
+            worker,
+            receiver,
+            socket,
+        })
     }
 
     /// Requests a server-side worker and returns its address. `local_address` is empty in one-sided
     /// mode.
-    fn open_remote_worker(&self, socket: &OwnedFd, local_address: &[u8], progress: &TransferProgress) -> Result<Vec<u8>, TransferError> {
+    fn open_remote_worker(
+        &self,
+        socket: &OwnedFd,
+        local_address: &[u8],
+        progress: &TransferProgress,
+    ) -> Result<Vec<u8>, TransferError> {
         let pages = Vec::new();
         let checksums = Checksums::None;
         let timeout_ms = local_address.len() as u32;
-        let request = protocol::Request { op: Op::OpenWorker, region: PROBE_REGION, token: self.connect_token, timeout_ms, pages, checksums };
+        let request = protocol::Request {
+            op: Op::OpenWorker,
+            region: PROBE_REGION,
+            token: self.connect_token,
+            timeout_ms,
+            pages,
+            checksums,
+        };
         send(socket.as_fd(), &request.encode(), progress)?;
         send(socket.as_fd(), local_address, progress)?;
         let len = read_response(socket, progress)? as usize;
@@ -132,7 +151,11 @@ impl UcxClient {
 
     /// Keeps the connection after a rejection, except for an unknown token, where the server closes
     /// it.
-    fn handle_rejection(&mut self, connection: UcxConnection, error: TransferError) -> TransferError {
+    fn handle_rejection(
+        &mut self,
+        connection: UcxConnection,
+        error: TransferError,
+    ) -> TransferError {
         let reusable = matches!(error, TransferError::Rejected(reason) if reason != PeerRejection::UnknownGrant);
         self.connection = reusable.then_some(connection);
         error
@@ -149,12 +172,22 @@ impl TransportClient for UcxClient {
         // Declared before `connection`, so that after an error pending operations end before their
         // pages are unlocked.
         let mut guard;
-        let connection = match self.connection.take().filter(|connection| !is_closed(connection.socket.as_fd())) {
+        let connection = match self
+            .connection
+            .take()
+            .filter(|connection| !is_closed(connection.socket.as_fd()))
+        {
             Some(connection) => connection,
             None => self.connect(progress)?,
         };
         if self.use_messages {
-            return match (TwoSidedTransfer { batch, progress, connection: &connection }).run() {
+            return match (TwoSidedTransfer {
+                batch,
+                progress,
+                connection: &connection,
+            })
+            .run()
+            {
                 Ok(()) => {
                     self.connection = Some(connection);
                     Ok(())
@@ -163,22 +196,42 @@ impl TransportClient for UcxClient {
                 Err(TwoSidedError::InFlight(error)) => Err(error),
             };
         }
-        let key = connection.keys.get(&batch.remote).ok_or(TransferError::Rejected(PeerRejection::UnknownRegion))?;
+        let key = connection
+            .keys
+            .get(&batch.remote)
+            .ok_or(TransferError::Rejected(PeerRejection::UnknownRegion))?;
         let keep_waiting = || progress.check_active();
         guard = match batch.direction {
-            Direction::Pull => batch.local.lock_while(Vec::new(), batch.local_ranges(), keep_waiting)?,
-            Direction::Push => batch.local.lock_while(batch.local_ranges(), Vec::new(), keep_waiting)?,
+            Direction::Pull => {
+                batch
+                    .local
+                    .lock_while(Vec::new(), batch.local_ranges(), keep_waiting)?
+            }
+            Direction::Push => {
+                batch
+                    .local
+                    .lock_while(batch.local_ranges(), Vec::new(), keep_waiting)?
+            }
         };
         let checksums = match batch.direction {
             Direction::Pull => Checksums::None,
             Direction::Push => batch.checksums.clone(),
         };
-        let control = match OneSidedTransfer::begin(&connection.socket, batch, checksums, progress) {
+        let control = match OneSidedTransfer::begin(&connection.socket, batch, checksums, progress)
+        {
             Ok(control) => control,
             Err(error) => return Err(self.handle_rejection(connection, error)),
         };
         let registration = self.backend.registration(&batch.local);
-        let transfer = RmaTransfer { batch, progress, connection: &connection, key, base: window.base, len: *len, registration: registration.as_deref() };
+        let transfer = RmaTransfer {
+            batch,
+            progress,
+            connection: &connection,
+            key,
+            base: window.base,
+            len: *len,
+            registration: registration.as_deref(),
+        };
         transfer.run(control, &mut guard)?;
         progress.advance(batch.pages.len());
         self.connection = Some(connection);
@@ -199,8 +252,17 @@ struct RmaTransfer<'a> {
 }
 
 impl RmaTransfer<'_> {
-    fn run(&self, mut control: OneSidedTransfer<'_>, guard: &mut RegionGuard) -> Result<(), TransferError> {
-        let pages: Vec<(u64, u32)> = self.batch.pages.iter().map(|page| (page.local, page.len)).collect();
+    fn run(
+        &self,
+        mut control: OneSidedTransfer<'_>,
+        guard: &mut RegionGuard,
+    ) -> Result<(), TransferError> {
+        let pages: Vec<(u64, u32)> = self
+            .batch
+            .pages
+            .iter()
+            .map(|page| (page.local, page.len))
+            .collect();
         let mut receiver = PageReceiver::new(guard, &pages, &self.batch.checksums);
         let mut segments = rma_segments(&self.batch.pages);
         let mut inflight: VecDeque<(Segment, Request)> = VecDeque::with_capacity(MAX_INFLIGHT_OPS);
@@ -213,7 +275,9 @@ impl RmaTransfer<'_> {
                 let request = self.post(&segment)?;
                 inflight.push_back((segment, request));
             }
-            let Some((segment, request)) = inflight.front() else { break };
+            let Some((segment, request)) = inflight.front() else {
+                break;
+            };
             if request.is_complete().map_err(classify_error)? {
                 if self.batch.direction == Direction::Pull {
                     self.progress.advance(receiver.verify_segment(segment)?);
@@ -237,45 +301,80 @@ impl RmaTransfer<'_> {
     /// Starts one get or put.
     fn post(&self, segment: &Segment) -> Result<Request, TransferError> {
         let index = segment.pages.start;
-        let page = self.batch.pages.get(index).ok_or(TransferError::OutOfBounds { page: index })?;
+        let page = self
+            .batch
+            .pages
+            .get(index)
+            .ok_or(TransferError::OutOfBounds { page: index })?;
         let page_offset = u64::from(segment.page_offset);
         let bytes = u64::from(segment.bytes);
-        let remote =
-            page.remote.checked_add(page_offset).filter(|offset| offset.checked_add(bytes).is_some_and(|end| end <= self.len));
+        let remote = page
+            .remote
+            .checked_add(page_offset)
+            .filter(|offset| offset.checked_add(bytes).is_some_and(|end| end <= self.len));
         let address = remote.and_then(|offset| self.base.checked_add(offset));
-        let local_ptr = page.local.checked_add(page_offset).and_then(|offset| self.batch.local.ptr_at(offset, bytes));
-        let (Some(remote_address), Some(local_ptr)) = (address, local_ptr) else { return Err(TransferError::OutOfBounds { page: index }) };
+        let local_ptr = page
+            .local
+            .checked_add(page_offset)
+            .and_then(|offset| self.batch.local.ptr_at(offset, bytes));
+        let (Some(remote_address), Some(local_ptr)) = (address, local_ptr) else {
+            return Err(TransferError::OutOfBounds { page: index });
+        };
         let len = segment.bytes as usize;
         // SAFETY: the range is in bounds and locked for this batch. `UcxClient::run` returns only
         // after the request completes or its worker is destroyed, and `registration` covers the
         // region.
         let request = unsafe {
             match self.batch.direction {
-                Direction::Pull => self.key.get(local_ptr, len, remote_address, self.registration),
-                Direction::Push => self.key.put(local_ptr, len, remote_address, self.registration),
+                Direction::Pull => self
+                    .key
+                    .get(local_ptr, len, remote_address, self.registration),
+                Direction::Push => self
+                    .key
+                    .put(local_ptr, len, remote_address, self.registration),
             }
         };
         request.map_err(classify_error)
     }
 
-    fn check_periodically(&self, steps: &mut usize, control: &mut OneSidedTransfer<'_>) -> Result<(), TransferError> {
+    fn check_periodically(
+        &self,
+        steps: &mut usize,
+        control: &mut OneSidedTransfer<'_>,
+    ) -> Result<(), TransferError> {
         *steps += 1;
-        if steps.is_multiple_of(CHECK_INTERVAL_STEPS) { self.check_liveness(control) } else { Ok(()) }
+        if steps.is_multiple_of(CHECK_INTERVAL_STEPS) {
+            self.check_liveness(control)
+        } else {
+            Ok(())
+        }
     }
 
-    fn wait(&self, poller: &mut WorkerPoller, steps: &mut usize, control: &mut OneSidedTransfer<'_>) -> Result<(), TransferError> {
+    fn wait(
+        &self,
+        poller: &mut WorkerPoller,
+        steps: &mut usize,
+        control: &mut OneSidedTransfer<'_>,
+    ) -> Result<(), TransferError> {
         let socket = self.connection.socket.as_fd();
         if poller.poll(&self.connection.worker, &[socket], self.progress)? != PollOutcome::Slept {
             return self.check_periodically(steps, control);
         }
         self.check_liveness(control)?;
         // No request is outstanding, so any input means the connection is unusable.
-        if is_readable(socket) { Err(TransferError::PeerDisconnected) } else { Ok(()) }
+        if is_readable(socket) {
+            Err(TransferError::PeerDisconnected)
+        } else {
+            Ok(())
+        }
     }
 
     fn check_liveness(&self, control: &mut OneSidedTransfer<'_>) -> Result<(), TransferError> {
         self.progress.check_active()?;
-        self.connection.endpoint.check_connected().map_err(classify_error)?;
+        self.connection
+            .endpoint
+            .check_connected()
+            .map_err(classify_error)?;
         control.check_lease()
     }
 }

@@ -14,42 +14,31 @@
 
 mod active_message;
 mod address;
+mod client;
 mod progress;
 mod rma_plan;
 mod server;
-mod two_sided;
 #[cfg(test)]
 mod tests;
-mod client;
+mod two_sided;
 
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use ucx_sys::Context;
-use ucx_sys::UcxError;
-use ucx_sys::Library;
-use ucx_sys::MemoryRegistration;
-
-use address::UcxAddress;
-use address::RmaWindow;
+use address::{RmaWindow, UcxAddress};
 use client::UcxClient;
+use ucx_sys::{Context, Library, MemoryRegistration, UcxError};
+
 use super::Transport;
 use super::batch::RegionId;
-use super::descriptor::RegionDescriptor;
-use super::descriptor::TransportOffer;
-use super::descriptor::TransportKind;
+use super::descriptor::{RegionDescriptor, TransportKind, TransportOffer};
 use super::error::TransferError;
-use super::host::Host;
-use super::host::PROBE_REGION;
-use super::host::PROBE_BYTES;
-use crate::server_backend::ServerBackend;
+use super::host::{Host, PROBE_BYTES, PROBE_REGION};
 use super::region::Region;
 use super::session::Session;
+use crate::server_backend::ServerBackend;
 
 /// Excludes TCP, and cross-memory attach, which is slower than UCX's shared memory.
 const DEFAULT_TRANSPORTS: &str = "^tcp,cma";
@@ -110,13 +99,24 @@ fn local_error(error: UcxError) -> TransferError {
 
 /// Classifies a failed operation as a local error or a peer failure.
 fn classify_error(error: UcxError) -> TransferError {
-    if LOCAL_ERROR_CODES.contains(&error.code) { local_error(error) } else { TransferError::PeerDisconnected }
+    if LOCAL_ERROR_CODES.contains(&error.code) {
+        local_error(error)
+    } else {
+        TransferError::PeerDisconnected
+    }
 }
 
 /// UCX options, without the `UCX_` prefix. Shared-memory transports need `MM_ERROR_HANDLING` to
 /// accept endpoints with peer error handling.
 fn options(config: &UcxConfig) -> [(&'static str, &str); 3] {
-    [("TLS", config.transports.as_deref().unwrap_or(DEFAULT_TRANSPORTS)), ("MM_ERROR_HANDLING", "y"), ("MM_SEG_SIZE", SHM_SEGMENT_BYTES)]
+    [
+        (
+            "TLS",
+            config.transports.as_deref().unwrap_or(DEFAULT_TRANSPORTS),
+        ),
+        ("MM_ERROR_HANDLING", "y"),
+        ("MM_SEG_SIZE", SHM_SEGMENT_BYTES),
+    ]
 }
 
 impl UcxTransport {
@@ -131,8 +131,19 @@ impl UcxTransport {
         let library = Library::load(config.library.as_deref(), quiet);
         let library = library.map_err(|error| TransferError::Unsupported(error.to_string()))?;
         let context = Context::open(&library, &options(config)).map_err(local_error)?;
-        let boot_id = if config.one_sided { String::new() } else { boot_id.to_owned() };
-        let ucx = Self { backend: Arc::new(UcxBackend { regions: Mutex::default(), context }), control, boot_id };
+        let boot_id = if config.one_sided {
+            String::new()
+        } else {
+            boot_id.to_owned()
+        };
+        let ucx = Self {
+            backend: Arc::new(UcxBackend {
+                regions: Mutex::default(),
+                context,
+            }),
+            control,
+            boot_id,
+        };
         if let Some(probe) = host.region(PROBE_REGION) {
             ucx.register(PROBE_REGION, &probe)?;
         }
@@ -155,13 +166,20 @@ impl UcxBackend {
 
     /// Returns the region's registration, if any. UCX registers other memory on demand.
     fn registration(&self, region: &Region) -> Option<Arc<MemoryRegistration>> {
-        self.regions().iter().find(|entry| entry.region.ptr_eq(region)).map(|entry| Arc::clone(&entry.memory))
+        self.regions()
+            .iter()
+            .find(|entry| entry.region.ptr_eq(region))
+            .map(|entry| Arc::clone(&entry.memory))
     }
 
     fn window(&self, id: RegionId) -> Option<RmaWindow> {
         let regions = self.regions();
-        let RegisteredRegion { memory, region, .. } = regions.iter().find(|entry| entry.id == id)?;
-        Some(RmaWindow { base: region.base() as u64, key: memory.pack_rkey().ok()? })
+        let RegisteredRegion { memory, region, .. } =
+            regions.iter().find(|entry| entry.id == id)?;
+        Some(RmaWindow {
+            base: region.base() as u64,
+            key: memory.pack_rkey().ok()?,
+        })
     }
 }
 
@@ -173,26 +191,46 @@ impl Transport for UcxTransport {
     fn register(&self, id: RegionId, region: &Region) -> Result<(), TransferError> {
         // SAFETY: `RegisteredRegion` keeps the mapping alive until it is deregistered, and every
         // worker holds the backend that owns both.
-        let memory = unsafe { self.backend.context.register(region.base(), region.len()) }.map_err(local_error)?;
-        self.backend.regions().push(RegisteredRegion { id, memory: Arc::new(memory), region: region.clone() });
+        let memory = unsafe { self.backend.context.register(region.base(), region.len()) }
+            .map_err(local_error)?;
+        self.backend.regions().push(RegisteredRegion {
+            id,
+            memory: Arc::new(memory),
+            region: region.clone(),
+        });
         Ok(())
     }
 
     fn offer(&self, region: RegionId) -> Option<TransportOffer> {
         let window = self.backend.window(region)?;
         let probe = self.backend.window(PROBE_REGION)?;
-        let ucx_address = UcxAddress { control: self.control, window, probe };
-        Some(TransportOffer { kind: TransportKind::Ucx, address: ucx_address.to_string() })
+        let ucx_address = UcxAddress {
+            control: self.control,
+            window,
+            probe,
+        };
+        Some(TransportOffer {
+            kind: TransportKind::Ucx,
+            address: ucx_address.to_string(),
+        })
     }
 
     fn connect(&self, peer: &RegionDescriptor) -> Result<Session, TransferError> {
-        let ucx_address = peer.address(TransportKind::Ucx).and_then(|address| address.parse::<UcxAddress>().ok());
-        let ucx_address = ucx_address.ok_or_else(|| TransferError::Unreachable("peer does not offer UCX".to_owned()))?;
-        let windows = [(peer.region, peer.len, ucx_address.window), (PROBE_REGION, PROBE_BYTES as u64, ucx_address.probe)];
+        let ucx_address = peer
+            .address(TransportKind::Ucx)
+            .and_then(|address| address.parse::<UcxAddress>().ok());
+        let ucx_address = ucx_address
+            .ok_or_else(|| TransferError::Unreachable("peer does not offer UCX".to_owned()))?;
+        let windows = [
+            (peer.region, peer.len, ucx_address.window),
+            (PROBE_REGION, PROBE_BYTES as u64, ucx_address.probe),
+        ];
         let backend = Arc::clone(&self.backend);
         let control = ucx_address.control;
         let connect_token = peer.connect_token;
         let use_messages = !self.boot_id.is_empty() && peer.boot_id == self.boot_id;
-        Session::start_with(TransportKind::Ucx, peer.host, move || UcxClient::new(backend, control, connect_token, windows, use_messages))
+        Session::start_with(TransportKind::Ucx, peer.host, move || {
+            UcxClient::new(backend, control, connect_token, windows, use_messages)
+        })
     }
 }

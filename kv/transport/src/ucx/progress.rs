@@ -10,10 +10,8 @@ use rustix::event::PollFlags;
 use ucx_sys::Worker;
 
 use super::super::error::TransferError;
-use crate::poll::WaitContext;
-use crate::poll::SPIN_DURATION;
-use crate::poll::wait_any;
 use super::local_error;
+use crate::poll::{SPIN_DURATION, WaitContext, wait_any};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PollOutcome {
@@ -30,7 +28,9 @@ pub(super) struct WorkerPoller {
 
 impl WorkerPoller {
     pub(super) fn new() -> Self {
-        Self { last_active: Instant::now() }
+        Self {
+            last_active: Instant::now(),
+        }
     }
 
     /// Progresses the worker once. After the spin period, sleeps until the worker or one of
@@ -53,7 +53,9 @@ impl WorkerPoller {
         if !worker.arm().map_err(local_error)? {
             return Ok(PollOutcome::Idle);
         }
-        let fds: Vec<BorrowedFd<'_>> = std::iter::once(worker.event_fd()).chain(extra_fds.iter().copied()).collect();
+        let fds: Vec<BorrowedFd<'_>> = std::iter::once(worker.event_fd())
+            .chain(extra_fds.iter().copied())
+            .collect();
         wait_any(&fds, PollFlags::IN, wait)?;
         self.last_active = Instant::now();
         Ok(PollOutcome::Slept)

@@ -7,35 +7,31 @@ use std::os::fd::BorrowedFd;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ucx_sys::Endpoint;
-use ucx_sys::Worker;
+use ucx_sys::{Endpoint, Worker};
 
-use super::super::error::PeerRejection;
-use super::super::error::TransferError;
+use super::super::error::{PeerRejection, TransferError};
 use super::super::host::ServerWaitContext;
-use crate::server_backend::MessageTransfer;
-use crate::server_backend::PeerWorker;
-use crate::server_backend::ServerBackend;
 use super::super::region::RegionGuard;
-use crate::poll::WaitContext;
-use crate::poll::is_readable;
-use super::UcxBackend;
-use super::classify_error;
-use super::local_error;
-use super::active_message::MessageReceiver;
-use super::active_message::send_pages;
-use super::progress::WorkerPoller;
-use super::progress::PollOutcome;
+use super::active_message::{MessageReceiver, send_pages};
+use super::progress::{PollOutcome, WorkerPoller};
+use super::{UcxBackend, classify_error, local_error};
+use crate::poll::{WaitContext, is_readable};
+use crate::server_backend::{MessageTransfer, PeerWorker, ServerBackend};
 
 /// Worker polls between checks of the control connection.
 const CHECK_INTERVAL_STEPS: usize = 16;
 
 impl ServerBackend for UcxBackend {
-    fn open_worker(self: Arc<Self>, peer_address: &[u8]) -> Result<Box<dyn PeerWorker>, TransferError> {
+    fn open_worker(
+        self: Arc<Self>,
+        peer_address: &[u8],
+    ) -> Result<Box<dyn PeerWorker>, TransferError> {
         let worker = Worker::new(&self.context).map_err(local_error)?;
         let receiver = Rc::<MessageReceiver>::default();
         let handler = Rc::clone(&receiver);
-        worker.on_message(move |header, bytes| handler.handle_message(header, bytes)).map_err(local_error)?;
+        worker
+            .on_message(move |header, bytes| handler.handle_message(header, bytes))
+            .map_err(local_error)?;
         let endpoint = match peer_address.is_empty() {
             true => None,
             // SAFETY: the sender presented the connect token, which it obtained over the
@@ -43,7 +39,13 @@ impl ServerBackend for UcxBackend {
             false => Some(unsafe { worker.connect(peer_address) }.map_err(local_error)?),
         };
         let address = worker.address().map_err(local_error)?;
-        Ok(Box::new(UcxPeerWorker { endpoint, worker, receiver, address, _backend: self }))
+        Ok(Box::new(UcxPeerWorker {
+            endpoint,
+            worker,
+            receiver,
+            address,
+            _backend: self,
+        }))
     }
 }
 
@@ -58,7 +60,12 @@ struct UcxPeerWorker {
 }
 
 impl UcxPeerWorker {
-    fn poll_worker(&self, transfer: &MessageTransfer<'_>, poller: &mut WorkerPoller, steps: &mut usize) -> Result<(), TransferError> {
+    fn poll_worker(
+        &self,
+        transfer: &MessageTransfer<'_>,
+        poller: &mut WorkerPoller,
+        steps: &mut usize,
+    ) -> Result<(), TransferError> {
         match poller.poll(&self.worker, &[transfer.fd], transfer.wait)? {
             PollOutcome::Slept => check_liveness(transfer),
             PollOutcome::Progressed | PollOutcome::Idle => check_periodically(transfer, steps),
@@ -66,15 +73,26 @@ impl UcxPeerWorker {
     }
 }
 
-fn check_periodically(transfer: &MessageTransfer<'_>, steps: &mut usize) -> Result<(), TransferError> {
+fn check_periodically(
+    transfer: &MessageTransfer<'_>,
+    steps: &mut usize,
+) -> Result<(), TransferError> {
     *steps += 1;
-    if steps.is_multiple_of(CHECK_INTERVAL_STEPS) { check_liveness(transfer) } else { Ok(()) }
+    if steps.is_multiple_of(CHECK_INTERVAL_STEPS) {
+        check_liveness(transfer)
+    } else {
+        Ok(())
+    }
 }
 
 fn check_liveness(transfer: &MessageTransfer<'_>) -> Result<(), TransferError> {
     transfer.wait.check_active()?;
     (transfer.check_lease)()?;
-    if is_readable(transfer.fd) { Err(TransferError::PeerDisconnected) } else { Ok(()) }
+    if is_readable(transfer.fd) {
+        Err(TransferError::PeerDisconnected)
+    } else {
+        Ok(())
+    }
 }
 
 impl PeerWorker for UcxPeerWorker {
@@ -82,7 +100,11 @@ impl PeerWorker for UcxPeerWorker {
         &self.address
     }
 
-    fn progress_until_readable(&self, fd: BorrowedFd<'_>, wait: &ServerWaitContext<'_>) -> Result<(), TransferError> {
+    fn progress_until_readable(
+        &self,
+        fd: BorrowedFd<'_>,
+        wait: &ServerWaitContext<'_>,
+    ) -> Result<(), TransferError> {
         let mut poller = WorkerPoller::new();
         let mut busy_polls = 0_usize;
         loop {
@@ -102,7 +124,10 @@ impl PeerWorker for UcxPeerWorker {
     }
 
     fn send(&self, transfer: &MessageTransfer<'_>) -> Result<(), TransferError> {
-        let endpoint = self.endpoint.as_ref().ok_or(TransferError::Rejected(PeerRejection::NotOffered))?;
+        let endpoint = self
+            .endpoint
+            .as_ref()
+            .ok_or(TransferError::Rejected(PeerRejection::NotOffered))?;
         let mut poller = WorkerPoller::new();
         let mut steps = 0;
         send_pages(endpoint, transfer.region, transfer.pages, |blocked| {
@@ -117,7 +142,8 @@ impl PeerWorker for UcxPeerWorker {
     }
 
     fn start_receive(&self, transfer: &MessageTransfer<'_>, guard: RegionGuard) {
-        self.receiver.start_receive(guard, transfer.pages.to_vec(), transfer.checksums.clone());
+        self.receiver
+            .start_receive(guard, transfer.pages.to_vec(), transfer.checksums.clone());
     }
 
     fn finish_receive(&self, transfer: &MessageTransfer<'_>) -> Result<(), TransferError> {

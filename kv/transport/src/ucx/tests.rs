@@ -3,12 +3,12 @@
 use proptest::prelude::*;
 
 use super::super::batch::Page;
-use super::address::UcxAddress;
-use super::address::RmaWindow;
+use super::address::{RmaWindow, UcxAddress};
 use super::rma_plan::rma_segments;
 
 fn window() -> impl Strategy<Value = RmaWindow> {
-    (any::<u64>(), prop::collection::vec(any::<u8>(), 1..60)).prop_map(|(base, key)| RmaWindow { base, key })
+    (any::<u64>(), prop::collection::vec(any::<u8>(), 1..60))
+        .prop_map(|(base, key)| RmaWindow { base, key })
 }
 
 proptest! {

@@ -5,25 +5,16 @@
 
 use std::os::fd::AsFd;
 
-use super::super::batch::Batch;
-use super::super::batch::Checksums;
-use super::super::batch::Direction;
+use super::super::batch::{Batch, Checksums, Direction};
 use super::super::error::TransferError;
-use crate::protocol::Op;
-use crate::protocol::Request;
-use super::super::tcp::read_response;
-use super::super::tcp::build_request;
+use super::super::tcp::{build_request, read_response};
 use super::super::transfer::TransferProgress;
-use crate::poll::WaitContext;
-use crate::poll::is_closed;
-use crate::poll::is_readable;
-use crate::poll::send;
-use super::classify_error;
 use super::active_message::send_pages;
-use super::progress::WorkerPoller;
-use super::progress::PollOutcome;
-use super::client::CHECK_INTERVAL_STEPS;
-use super::client::UcxConnection;
+use super::classify_error;
+use super::client::{CHECK_INTERVAL_STEPS, UcxConnection};
+use super::progress::{PollOutcome, WorkerPoller};
+use crate::poll::{WaitContext, is_closed, is_readable, send};
+use crate::protocol::{Op, Request};
 
 pub(super) struct TwoSidedTransfer<'a> {
     pub(super) batch: &'a Batch,
@@ -40,27 +31,54 @@ pub(super) enum TwoSidedError {
 
 impl TwoSidedTransfer<'_> {
     pub(super) fn run(&self) -> Result<(), TwoSidedError> {
-        let local: Vec<(u64, u32)> = self.batch.pages.iter().map(|page| (page.local, page.len)).collect();
+        let local: Vec<(u64, u32)> = self
+            .batch
+            .pages
+            .iter()
+            .map(|page| (page.local, page.len))
+            .collect();
         let is_pull = self.batch.direction == Direction::Pull;
         let (op, remote_checksums) = match is_pull {
             true => (Op::MessagePull, Checksums::None),
             false => (Op::MessagePush, self.batch.checksums.clone()),
         };
         if is_pull {
-            let guard = self.batch.local.lock_destination(&local, || self.progress.check_active()).map_err(TwoSidedError::Setup)?;
-            self.connection.receiver.start_receive(guard, local.clone(), self.batch.checksums.clone());
+            let guard = self
+                .batch
+                .local
+                .lock_destination(&local, || self.progress.check_active())
+                .map_err(TwoSidedError::Setup)?;
+            self.connection.receiver.start_receive(
+                guard,
+                local.clone(),
+                self.batch.checksums.clone(),
+            );
         }
-        let outcome = self.authorize(op, remote_checksums).map_err(TwoSidedError::Setup).and_then(|()| {
-            let result = if is_pull { self.pull() } else { self.push(&local) };
-            result.map_err(TwoSidedError::InFlight)
-        });
+        let outcome = self
+            .authorize(op, remote_checksums)
+            .map_err(TwoSidedError::Setup)
+            .and_then(|()| {
+                let result = if is_pull {
+                    self.pull()
+                } else {
+                    self.push(&local)
+                };
+                result.map_err(TwoSidedError::InFlight)
+            });
         self.connection.receiver.close();
         outcome
     }
 
     fn authorize(&self, op: Op, checksums: Checksums) -> Result<(), TransferError> {
-        let message = Request { checksums, ..build_request(op, self.batch, self.progress.deadline()) };
-        send(self.connection.socket.as_fd(), &message.encode(), self.progress)?;
+        let message = Request {
+            checksums,
+            ..build_request(op, self.batch, self.progress.deadline())
+        };
+        send(
+            self.connection.socket.as_fd(),
+            &message.encode(),
+            self.progress,
+        )?;
         read_response(&self.connection.socket, self.progress).map(drop)
     }
 
@@ -77,9 +95,15 @@ impl TwoSidedTransfer<'_> {
             }
             if complete {
                 // The final response confirms that the lease was valid while the pages were read.
-                return if server_done { Ok(()) } else { read_response(&self.connection.socket, self.progress).map(drop) };
+                return if server_done {
+                    Ok(())
+                } else {
+                    read_response(&self.connection.socket, self.progress).map(drop)
+                };
             }
-            if self.poll_worker(&mut poller, &mut steps, !server_done)? && is_readable(self.connection.socket.as_fd()) {
+            if self.poll_worker(&mut poller, &mut steps, !server_done)?
+                && is_readable(self.connection.socket.as_fd())
+            {
                 // Either an error, or a final response that overtook the last messages.
                 read_response(&self.connection.socket, self.progress)?;
                 server_done = true;
@@ -91,14 +115,24 @@ impl TwoSidedTransfer<'_> {
         let mut poller = WorkerPoller::new();
         let mut steps = 0;
         let socket = self.connection.socket.as_fd();
-        send_pages(&self.connection.endpoint, &self.batch.local, local, |blocked| {
-            let check_socket = if blocked { self.poll_worker(&mut poller, &mut steps, true)? } else { self.check_periodically(&mut steps)? };
-            if check_socket && is_readable(socket) {
-                // An early response reports an error.
-                return read_response(&self.connection.socket, self.progress).and(Err(TransferError::PeerDisconnected));
-            }
-            Ok(())
-        })?;
+        send_pages(
+            &self.connection.endpoint,
+            &self.batch.local,
+            local,
+            |blocked| {
+                let check_socket = if blocked {
+                    self.poll_worker(&mut poller, &mut steps, true)?
+                } else {
+                    self.check_periodically(&mut steps)?
+                };
+                if check_socket && is_readable(socket) {
+                    // An early response reports an error.
+                    return read_response(&self.connection.socket, self.progress)
+                        .and(Err(TransferError::PeerDisconnected));
+                }
+                Ok(())
+            },
+        )?;
         loop {
             if is_readable(socket) {
                 read_response(&self.connection.socket, self.progress)?;
@@ -112,7 +146,12 @@ impl TwoSidedTransfer<'_> {
 
     /// Polls the worker once. With `watch_socket`, control messages also wake the thread. Returns
     /// `true` when the caller should check the control socket.
-    fn poll_worker(&self, poller: &mut WorkerPoller, steps: &mut usize, watch_socket: bool) -> Result<bool, TransferError> {
+    fn poll_worker(
+        &self,
+        poller: &mut WorkerPoller,
+        steps: &mut usize,
+        watch_socket: bool,
+    ) -> Result<bool, TransferError> {
         let socket = [self.connection.socket.as_fd()];
         let extra_fds = if watch_socket { &socket[..] } else { &[] };
         match poller.poll(&self.connection.worker, extra_fds, self.progress)? {
@@ -131,7 +170,14 @@ impl TwoSidedTransfer<'_> {
 
     fn check_liveness(&self) -> Result<(), TransferError> {
         self.progress.check_active()?;
-        self.connection.endpoint.check_connected().map_err(classify_error)?;
-        if is_closed(self.connection.socket.as_fd()) { Err(TransferError::PeerDisconnected) } else { Ok(()) }
+        self.connection
+            .endpoint
+            .check_connected()
+            .map_err(classify_error)?;
+        if is_closed(self.connection.socket.as_fd()) {
+            Err(TransferError::PeerDisconnected)
+        } else {
+            Ok(())
+        }
     }
 }

@@ -2,21 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use starling_cluster::discovery::Instance;
-use starling_cluster::discovery::InstanceKind;
-use starling_cluster::discovery::Lifecycle;
-use starling_cluster::discovery::NodeRecord;
-use starling_ids::EndpointName;
-use starling_ids::ModelId;
+use starling_cluster::discovery::{Instance, InstanceKind, Lifecycle, NodeRecord};
+use starling_ids::{EndpointName, ModelId};
 
-use super::Measurement;
-use super::ScenarioOptions;
-use super::ScenarioOutcome;
-use crate::MS;
-use crate::Micros;
-use crate::SECOND;
-use crate::World;
-use crate::seconds;
+use super::{Measurement, ScenarioOptions, ScenarioOutcome};
+use crate::{MS, Micros, SECOND, World, seconds};
 
 const MODELS_PER_NODE: usize = 20;
 const POLL_INTERVAL: Micros = 10 * MS;
@@ -24,7 +14,9 @@ const POLL_INTERVAL: Micros = 10 * MS;
 pub(super) fn directory(options: &ScenarioOptions) -> ScenarioOutcome {
     let mut world = options.converged_world();
     for slot in 0..options.nodes {
-        world.start_directory(slot, |record| record.instances = (0..MODELS_PER_NODE).filter_map(instance).collect());
+        world.start_directory(slot, |record| {
+            record.instances = (0..MODELS_PER_NODE).filter_map(instance).collect()
+        });
     }
     let start = world.traffic_snapshot();
     let sync_time = wait_until(&mut world, |world| world.records_converged());
@@ -41,9 +33,10 @@ pub(super) fn directory(options: &ScenarioOptions) -> ScenarioOutcome {
                 instance.labels.insert("load".to_owned(), round.to_string());
             }
         }));
-        instance_latency = instance_latency.max(measure_update(&mut world, options, slot, |record| {
-            record.instances.extend(instance(MODELS_PER_NODE + round));
-        }));
+        instance_latency =
+            instance_latency.max(measure_update(&mut world, options, slot, |record| {
+                record.instances.extend(instance(MODELS_PER_NODE + round));
+            }));
     }
     options.log_progress(&world, "all changes propagated");
     let snapshot = world.traffic_snapshot();
@@ -52,18 +45,39 @@ pub(super) fn directory(options: &ScenarioOptions) -> ScenarioOutcome {
     options.converge(&mut world, "the end");
     let measurements = vec![
         Measurement::at_most("initial replication of all records", sync_time, "s", 10.0),
-        Measurement::informational("TCP sent for initial replication, mean per node", sync_bytes / 1e3, "kB"),
-        Measurement::at_most("label change propagation, worst of 5", label_latency, "s", 3.0),
-        Measurement::at_most("new instance propagation, worst of 5", instance_latency, "s", 3.0),
+        Measurement::informational(
+            "TCP sent for initial replication, mean per node",
+            sync_bytes / 1e3,
+            "kB",
+        ),
+        Measurement::at_most(
+            "label change propagation, worst of 5",
+            label_latency,
+            "s",
+            3.0,
+        ),
+        Measurement::at_most(
+            "new instance propagation, worst of 5",
+            instance_latency,
+            "s",
+            3.0,
+        ),
         Measurement::informational("idle UDP traffic, mean per node", idle_rates.udp, "B/s"),
         Measurement::informational("idle TCP traffic, mean per node", idle_rates.tcp, "B/s"),
     ];
     ScenarioOutcome::from_world(&mut world, measurements)
 }
 
-fn measure_update(world: &mut World, options: &ScenarioOptions, slot: usize, update: impl FnOnce(&mut NodeRecord)) -> f64 {
+fn measure_update(
+    world: &mut World,
+    options: &ScenarioOptions,
+    slot: usize,
+    update: impl FnOnce(&mut NodeRecord),
+) -> f64 {
     let version = world.publish(slot, update);
-    let elapsed = wait_until(world, |world| world.replica_count(slot, version) == options.nodes);
+    let elapsed = wait_until(world, |world| {
+        world.replica_count(slot, version) == options.nodes
+    });
     world.run(5 * SECOND);
     elapsed
 }
@@ -82,7 +96,11 @@ fn wait_until(world: &mut World, done: impl Fn(&World) -> bool) -> f64 {
 /// Builds a typical worker instance for one model.
 fn instance(model: usize) -> Option<Instance> {
     let endpoint = EndpointName::new(&format!("starling/worker/{model}")).ok()?;
-    let labels = [("engine", "embedded"), ("quantization", "q4_1"), ("zone", "eu-west-1a")];
+    let labels = [
+        ("engine", "embedded"),
+        ("quantization", "q4_1"),
+        ("zone", "eu-west-1a"),
+    ];
     Some(Instance {
         model: ModelId::new(&format!("org/model-{model:02}-instruct")).ok(),
         labels: BTreeMap::from(labels.map(|(key, value)| (key.to_owned(), value.to_owned()))),

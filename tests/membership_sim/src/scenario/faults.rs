@@ -1,16 +1,15 @@
 //! Fault scenarios: partitions, frozen or slow processes, clock jumps and name conflicts.
 
-use super::Measurement;
-use super::ScenarioOptions;
-use super::ScenarioOutcome;
-use super::CONVERGENCE_TIMEOUT;
-use crate::MS;
-use crate::SECOND;
-use crate::World;
-use crate::seconds;
+use super::{CONVERGENCE_TIMEOUT, Measurement, ScenarioOptions, ScenarioOutcome};
+use crate::{MS, SECOND, World, seconds};
 
 fn false_positives(world: &World) -> Measurement {
-    Measurement::at_most("false positives", world.invariants.false_positives() as f64, "", 0.0)
+    Measurement::at_most(
+        "false positives",
+        world.invariants.false_positives() as f64,
+        "",
+        0.0,
+    )
 }
 
 pub(super) fn partition(options: &ScenarioOptions) -> ScenarioOutcome {
@@ -29,7 +28,9 @@ fn partition_and_heal(options: &ScenarioOptions, nodes: &[usize]) -> ScenarioOut
     nodes.iter().for_each(|node| world.set_group(*node, 1));
     world.network.partition(0, 1);
     world.run(60 * SECOND);
-    let unaware = (0..options.nodes).filter(|node| world.views.num_listed(*node) == options.nodes - 1).count();
+    let unaware = (0..options.nodes)
+        .filter(|node| world.views.num_listed(*node) == options.nodes - 1)
+        .count();
     world.network.heal();
     let elapsed = options.converge(&mut world, "the heal");
     (0..options.nodes).for_each(|node| world.mark_healthy(node));
@@ -37,7 +38,12 @@ fn partition_and_heal(options: &ScenarioOptions, nodes: &[usize]) -> ScenarioOut
     options.converge(&mut world, "the idle period");
     let measurements = vec![
         Measurement::at_most("convergence after healing", elapsed, "s", 15.0),
-        Measurement::at_most("nodes unaware of the partition after a minute", unaware as f64, "", 0.0),
+        Measurement::at_most(
+            "nodes unaware of the partition after a minute",
+            unaware as f64,
+            "",
+            0.0,
+        ),
         false_positives(&world),
     ];
     ScenarioOutcome::from_world(&mut world, measurements)
@@ -62,9 +68,22 @@ pub(super) fn asymmetric_partition(options: &ScenarioOptions) -> ScenarioOutcome
         world.mark_healthy(victim);
     }
     let measurements = vec![
-        Measurement::at_most("false positives among peers, outbound blocked", phase_counts[0], "", 0.0),
-        Measurement::at_most("false positives among peers, inbound blocked", phase_counts[1], "", 0.0),
-        Measurement { name: "false positives among peers, total", ..false_positives(&world) },
+        Measurement::at_most(
+            "false positives among peers, outbound blocked",
+            phase_counts[0],
+            "",
+            0.0,
+        ),
+        Measurement::at_most(
+            "false positives among peers, inbound blocked",
+            phase_counts[1],
+            "",
+            0.0,
+        ),
+        Measurement {
+            name: "false positives among peers, total",
+            ..false_positives(&world)
+        },
         Measurement::at_most("convergence after healing", elapsed, "s", 15.0),
     ];
     ScenarioOutcome::from_world(&mut world, measurements)
@@ -85,7 +104,11 @@ pub(super) fn freeze(options: &ScenarioOptions) -> ScenarioOutcome {
     options.converge(&mut world, "the idle period");
     let measurements = vec![
         Measurement::at_most("convergence after resuming", elapsed, "s", 5.0),
-        Measurement::informational("detection of the frozen node", detection_time.map_or(f64::INFINITY, seconds), "s"),
+        Measurement::informational(
+            "detection of the frozen node",
+            detection_time.map_or(f64::INFINITY, seconds),
+            "s",
+        ),
         false_positives(&world),
     ];
     ScenarioOutcome::from_world(&mut world, measurements)
@@ -100,15 +123,33 @@ pub(super) fn name_conflict(options: &ScenarioOptions) -> ScenarioOutcome {
     world.run(100 * MS);
     world.start_as(two, name, two, 1);
     let elapsed = world.run_until(CONVERGENCE_TIMEOUT, |world| {
-        world.name_conflict(one).is_some() != world.name_conflict(two).is_some() && world.views.is_converged()
+        world.name_conflict(one).is_some() != world.name_conflict(two).is_some()
+            && world.views.is_converged()
     });
     world.run(20 * SECOND);
     options.converge(&mut world, "the name conflict");
-    let num_stopped = [one, two].iter().filter(|slot| world.name_conflict(**slot).is_some()).count() as f64;
+    let num_stopped = [one, two]
+        .iter()
+        .filter(|slot| world.name_conflict(**slot).is_some())
+        .count() as f64;
     let measurements = vec![
-        Measurement::at_most("name conflict resolution", elapsed.map_or(f64::INFINITY, seconds), "s", 10.0),
-        Measurement::at_most("deviation from exactly one stopped node", (num_stopped - 1.0).abs(), "", 0.0),
-        Measurement::informational("duplicate-name notices to the owner", world.duplicate_notices as f64, ""),
+        Measurement::at_most(
+            "name conflict resolution",
+            elapsed.map_or(f64::INFINITY, seconds),
+            "s",
+            10.0,
+        ),
+        Measurement::at_most(
+            "deviation from exactly one stopped node",
+            (num_stopped - 1.0).abs(),
+            "",
+            0.0,
+        ),
+        Measurement::informational(
+            "duplicate-name notices to the owner",
+            world.duplicate_notices as f64,
+            "",
+        ),
         false_positives(&world),
     ];
     ScenarioOutcome::from_world(&mut world, measurements)
@@ -122,7 +163,10 @@ pub(super) fn clock_jump(options: &ScenarioOptions) -> ScenarioOutcome {
         world.run(60 * SECOND);
     }
     let elapsed = options.converge(&mut world, "the jumps");
-    let measurements = vec![false_positives(&world), Measurement::informational("convergence after clock jumps", elapsed, "s")];
+    let measurements = vec![
+        false_positives(&world),
+        Measurement::informational("convergence after clock jumps", elapsed, "s"),
+    ];
     ScenarioOutcome::from_world(&mut world, measurements)
 }
 

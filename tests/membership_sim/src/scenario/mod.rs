@@ -1,19 +1,14 @@
 //! Scenario options and results. Each scenario drives a [`World`] and must end with converged
 //! views.
 
-mod node_failures;
 mod directory;
 mod faults;
 mod joins;
+mod node_failures;
 pub(crate) mod registry;
 mod steady_state;
 
-use super::LatencyModel;
-use super::Micros;
-use super::SECOND;
-use super::WorldConfig;
-use super::World;
-use super::seconds;
+use super::{LatencyModel, Micros, SECOND, World, WorldConfig, seconds};
 
 /// Virtual time allowed for views to converge.
 const CONVERGENCE_TIMEOUT: Micros = 120 * SECOND;
@@ -41,8 +36,12 @@ pub struct ScenarioOptions {
 
 impl ScenarioOptions {
     fn world(&self) -> World {
-        let mut world =
-            World::new(WorldConfig { seed: self.seed, loss: self.loss, delay: self.delay, host_failures: self.host_failures });
+        let mut world = World::new(WorldConfig {
+            seed: self.seed,
+            loss: self.loss,
+            delay: self.delay,
+            host_failures: self.host_failures,
+        });
         if self.nodes > 1_000 {
             world.invariants.convergence_timeout = 120 * SECOND;
         }
@@ -62,14 +61,23 @@ impl ScenarioOptions {
     fn converge(&self, world: &mut World, after: &str) -> f64 {
         let elapsed = world.run_until(CONVERGENCE_TIMEOUT, |world| world.views.is_converged());
         if elapsed.is_none() {
-            world.invariants.record_violation(world.now(), || format!("not converged {:.0} s after {after}", seconds(CONVERGENCE_TIMEOUT)));
+            world.invariants.record_violation(world.now(), || {
+                format!(
+                    "not converged {:.0} s after {after}",
+                    seconds(CONVERGENCE_TIMEOUT)
+                )
+            });
         }
         elapsed.map_or(f64::INFINITY, seconds)
     }
 
     fn log_progress(&self, world: &World, message: &str) {
         if self.progress {
-            eprintln!("{:>9.1} s of virtual time, {} events: {message}", seconds(world.now()), world.events);
+            eprintln!(
+                "{:>9.1} s of virtual time, {} events: {message}",
+                seconds(world.now()),
+                world.events
+            );
         }
     }
 }
@@ -77,7 +85,16 @@ impl ScenarioOptions {
 impl Default for ScenarioOptions {
     fn default() -> Self {
         let delay = LatencyModel::default();
-        Self { nodes: 10, loss: 0.0, seed: 1, minutes: 60, delay, host_failures: false, progress: false, trace: false }
+        Self {
+            nodes: 10,
+            loss: 0.0,
+            seed: 1,
+            minutes: 60,
+            delay,
+            host_failures: false,
+            progress: false,
+            trace: false,
+        }
     }
 }
 
@@ -98,13 +115,23 @@ impl Measurement {
     /// Creates a measurement that must not exceed `target`.
     #[must_use]
     pub fn at_most(name: &'static str, value: f64, unit: &'static str, target: f64) -> Self {
-        Self { name, value, unit, target: Some(target) }
+        Self {
+            name,
+            value,
+            unit,
+            target: Some(target),
+        }
     }
 
     /// Creates a measurement without a target.
     #[must_use]
     pub fn informational(name: &'static str, value: f64, unit: &'static str) -> Self {
-        Self { name, value, unit, target: None }
+        Self {
+            name,
+            value,
+            unit,
+            target: None,
+        }
     }
 
     /// Whether the target, if any, is met.
@@ -141,7 +168,13 @@ impl ScenarioOutcome {
         world.verify_views();
         let violations = world.invariants.violations().to_vec();
         let log = world.invariants.log().to_vec();
-        Self { measurements, violations, log, time: world.now(), events: world.events }
+        Self {
+            measurements,
+            violations,
+            log,
+            time: world.now(),
+            events: world.events,
+        }
     }
 }
 

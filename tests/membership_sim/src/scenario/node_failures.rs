@@ -1,13 +1,7 @@
 //! Node failure scenarios: single and mass crashes, mass restart and graceful leave.
 
-use super::Measurement;
-use super::ScenarioOptions;
-use super::ScenarioOutcome;
-use super::CONVERGENCE_TIMEOUT;
-use super::detection_target;
-use crate::MS;
-use crate::SECOND;
-use crate::seconds;
+use super::{CONVERGENCE_TIMEOUT, Measurement, ScenarioOptions, ScenarioOutcome, detection_target};
+use crate::{MS, SECOND, seconds};
 
 pub(super) fn kill(options: &ScenarioOptions) -> ScenarioOutcome {
     let mut world = options.converged_world();
@@ -16,7 +10,9 @@ pub(super) fn kill(options: &ScenarioOptions) -> ScenarioOutcome {
     for round in 0..5 {
         let victim = (options.nodes / 2 + round) % options.nodes;
         world.kill(victim);
-        let elapsed = world.run_until(CONVERGENCE_TIMEOUT, |world| world.views.listed_by(victim) == 0);
+        let elapsed = world.run_until(CONVERGENCE_TIMEOUT, |world| {
+            world.views.listed_by(victim) == 0
+        });
         detection_time = detection_time.max(elapsed.map_or(f64::INFINITY, seconds));
         options.converge(&mut world, "a kill");
         world.run(2 * SECOND);
@@ -25,9 +21,18 @@ pub(super) fn kill(options: &ScenarioOptions) -> ScenarioOutcome {
         world.run(3 * SECOND);
     }
     let measurements = vec![
-        Measurement::at_most("cluster-wide failure detection, worst of 5", detection_time, "s", detection_target(options.nodes)),
+        Measurement::at_most(
+            "cluster-wide failure detection, worst of 5",
+            detection_time,
+            "s",
+            detection_target(options.nodes),
+        ),
         Measurement::informational("convergence after restart", rejoin_time, "s"),
-        Measurement::informational("false positives", world.invariants.false_positives() as f64, ""),
+        Measurement::informational(
+            "false positives",
+            world.invariants.false_positives() as f64,
+            "",
+        ),
     ];
     ScenarioOutcome::from_world(&mut world, measurements)
 }
@@ -41,8 +46,18 @@ pub(super) fn kill_half(options: &ScenarioOptions) -> ScenarioOutcome {
     world.run(10 * SECOND);
     options.converge(&mut world, "the idle period");
     let measurements = vec![
-        Measurement::at_most("cluster-wide detection of all failures", elapsed, "s", detection_target(options.nodes)),
-        Measurement::at_most("false positives", world.invariants.false_positives() as f64, "", 0.0),
+        Measurement::at_most(
+            "cluster-wide detection of all failures",
+            elapsed,
+            "s",
+            detection_target(options.nodes),
+        ),
+        Measurement::at_most(
+            "false positives",
+            world.invariants.false_positives() as f64,
+            "",
+            0.0,
+        ),
     ];
     ScenarioOutcome::from_world(&mut world, measurements)
 }
@@ -62,7 +77,12 @@ pub(super) fn restart(options: &ScenarioOptions) -> ScenarioOutcome {
     options.converge(&mut world, "the idle period");
     let measurements = vec![
         Measurement::at_most("convergence after restart", elapsed, "s", 5.0),
-        Measurement::at_most("false positives", world.invariants.false_positives() as f64, "", 0.0),
+        Measurement::at_most(
+            "false positives",
+            world.invariants.false_positives() as f64,
+            "",
+            0.0,
+        ),
     ];
     ScenarioOutcome::from_world(&mut world, measurements)
 }
@@ -71,7 +91,11 @@ pub(super) fn leave(options: &ScenarioOptions) -> ScenarioOutcome {
     let mut world = options.converged_world();
     let leaver = options.nodes / 2;
     world.leave(leaver);
-    let elapsed = world.run_until(CONVERGENCE_TIMEOUT, |world| world.views.listed_by(leaver) == 0).map_or(f64::INFINITY, seconds);
+    let elapsed = world
+        .run_until(CONVERGENCE_TIMEOUT, |world| {
+            world.views.listed_by(leaver) == 0
+        })
+        .map_or(f64::INFINITY, seconds);
     world.run(10 * SECOND);
     world.start(leaver);
     let rejoin_time = options.converge(&mut world, "the restart");

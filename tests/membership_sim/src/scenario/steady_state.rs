@@ -1,11 +1,7 @@
 //! Steady-state scenarios: false positive rate, idle traffic and broadcast latency.
 
-use super::Measurement;
-use super::ScenarioOptions;
-use super::ScenarioOutcome;
-use super::traffic_target;
-use crate::SECOND;
-use crate::seconds;
+use super::{Measurement, ScenarioOptions, ScenarioOutcome, traffic_target};
+use crate::{SECOND, seconds};
 
 /// The target allows one false positive per this many node-hours.
 const NODE_HOURS: f64 = 1_000.0;
@@ -17,7 +13,13 @@ pub(super) fn steady(options: &ScenarioOptions) -> ScenarioOutcome {
     for minute in 0..options.minutes {
         world.run(60 * SECOND);
         if minute % 10 == 9 {
-            options.log_progress(&world, &format!("{} false positives", world.invariants.false_positives() - before));
+            options.log_progress(
+                &world,
+                &format!(
+                    "{} false positives",
+                    world.invariants.false_positives() - before
+                ),
+            );
         }
     }
     let rates = world.rates_since(&snapshot);
@@ -28,10 +30,28 @@ pub(super) fn steady(options: &ScenarioOptions) -> ScenarioOutcome {
     let target = (node_hours / NODE_HOURS).max(1.0);
     let measurements = vec![
         Measurement::at_most("false positives", false_positives, "", target.floor()),
-        Measurement::informational("false positives per 1,000 node-hours", false_positives * NODE_HOURS / node_hours, ""),
-        Measurement::informational("longest false positive", seconds(world.invariants.longest_false_positive(world.now())), "s"),
-        Measurement::at_most("healthy nodes down at the end", world.invariants.falsely_down() as f64, "", 0.0),
-        Measurement::at_most("UDP traffic, mean per node", rates.udp, "B/s", traffic_target(options.nodes)),
+        Measurement::informational(
+            "false positives per 1,000 node-hours",
+            false_positives * NODE_HOURS / node_hours,
+            "",
+        ),
+        Measurement::informational(
+            "longest false positive",
+            seconds(world.invariants.longest_false_positive(world.now())),
+            "s",
+        ),
+        Measurement::at_most(
+            "healthy nodes down at the end",
+            world.invariants.falsely_down() as f64,
+            "",
+            0.0,
+        ),
+        Measurement::at_most(
+            "UDP traffic, mean per node",
+            rates.udp,
+            "B/s",
+            traffic_target(options.nodes),
+        ),
         Measurement::informational("UDP traffic, busiest node", rates.max_udp, "B/s"),
         Measurement::informational("TCP traffic, mean per node", rates.tcp, "B/s"),
     ];
@@ -45,10 +65,20 @@ pub(super) fn broadcast(options: &ScenarioOptions) -> ScenarioOutcome {
         let from = world.random_index(options.nodes);
         world.announce(from, version);
         let num_peers = options.nodes - 1;
-        let latency = world.run_until(60 * SECOND, |world| world.broadcast_reach(from, version) == num_peers);
+        let latency = world.run_until(60 * SECOND, |world| {
+            world.broadcast_reach(from, version) == num_peers
+        });
         max_latency = max_latency.max(latency.map_or(f64::INFINITY, seconds));
         world.run(10 * SECOND);
     }
     options.converge(&mut world, "the end");
-    ScenarioOutcome::from_world(&mut world, vec![Measurement::at_most("record broadcast propagation, worst of 5", max_latency, "s", 3.0)])
+    ScenarioOutcome::from_world(
+        &mut world,
+        vec![Measurement::at_most(
+            "record broadcast propagation, worst of 5",
+            max_latency,
+            "s",
+            3.0,
+        )],
+    )
 }

@@ -1,18 +1,13 @@
 //! Node lifecycle, fault injection and traffic measurement for scenarios.
 
 use rand::RngExt;
-use starling_cluster::membership::SwimDriver;
-use starling_cluster::membership::Identity;
-use starling_cluster::membership::NameConflict;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
+use starling_cluster::membership::{Identity, NameConflict, SwimDriver};
+use starling_ids::{Incarnation, NodeId};
 
-use super::World;
-use super::address;
-use crate::Micros;
-use crate::SECOND;
 use super::node::Node;
+use super::{World, address};
 use crate::views::SimIncarnation;
+use crate::{Micros, SECOND};
 
 const NUM_SEEDS: usize = 3;
 
@@ -36,7 +31,12 @@ impl World {
     /// Starts the next incarnation of `n{name}` at address index `addr`, killing any process in
     /// `slot`.
     pub fn start_at(&mut self, slot: usize, name: usize, addr: usize) {
-        let incarnation = self.latest_incarnations.get(name).copied().unwrap_or(0).saturating_add(1);
+        let incarnation = self
+            .latest_incarnations
+            .get(name)
+            .copied()
+            .unwrap_or(0)
+            .saturating_add(1);
         self.start_as(slot, name, addr, incarnation);
     }
 
@@ -47,9 +47,18 @@ impl World {
         self.kill(slot);
         let mut node = Node::new(name, incarnation, addr);
         node.group = self.nodes[slot].group;
-        let identity = Identity::new(self.names[name].clone(), address(addr), Incarnation(incarnation.into()));
+        let identity = Identity::new(
+            self.names[name].clone(),
+            address(addr),
+            Incarnation(incarnation.into()),
+        );
         let mut driver = SwimDriver::new(identity, self.rng.random(), node.local_time(self.now));
-        driver.set_seeds((0..NUM_SEEDS).filter(|seed| *seed != addr).map(address).collect());
+        driver.set_seeds(
+            (0..NUM_SEEDS)
+                .filter(|seed| *seed != addr)
+                .map(address)
+                .collect(),
+        );
         node.driver = Some(driver);
         self.nodes[slot] = node;
         self.latest_incarnations[name] = self.latest_incarnations[name].max(incarnation);
@@ -71,7 +80,8 @@ impl World {
             let slot = self.nodes.len();
             self.nodes.push(Node::new(slot, 0, slot));
         }
-        self.listeners.resize(self.listeners.len().max(addr + 1), None);
+        self.listeners
+            .resize(self.listeners.len().max(addr + 1), None);
     }
 
     /// Kills the process in `slot`, like SIGKILL.
@@ -166,12 +176,21 @@ impl World {
     #[must_use]
     pub fn broadcast_reach(&self, name: usize, version: u64) -> usize {
         let live = self.nodes.iter().filter(|node| node.is_live());
-        live.filter(|node| node.record_versions.get(&name).is_some_and(|received| *received >= version)).count()
+        live.filter(|node| {
+            node.record_versions
+                .get(&name)
+                .is_some_and(|received| *received >= version)
+        })
+        .count()
     }
 
     /// Slots whose process is running and not frozen.
     pub fn live(&self) -> impl Iterator<Item = usize> + '_ {
-        self.nodes.iter().enumerate().filter(|(_, node)| node.is_live()).map(|(slot, _)| slot)
+        self.nodes
+            .iter()
+            .enumerate()
+            .filter(|(_, node)| node.is_live())
+            .map(|(slot, _)| slot)
     }
 
     /// Whether the process in `slot` is running and not frozen.
@@ -196,7 +215,9 @@ impl World {
     #[must_use]
     pub fn rejoins(&self) -> u64 {
         let drivers = self.nodes.iter().filter_map(|node| node.driver.as_ref());
-        drivers.map(|driver| u64::from(driver.identity().generation)).sum()
+        drivers
+            .map(|driver| u64::from(driver.identity().generation))
+            .sum()
     }
 
     /// Samples a number in `0..bound` from the seeded generator.
@@ -207,7 +228,14 @@ impl World {
     /// Captures the traffic counters for [`World::rates_since`].
     #[must_use]
     pub fn traffic_snapshot(&self) -> TrafficSnapshot {
-        TrafficSnapshot { at: self.now, sent: self.nodes.iter().map(|node| (node.traffic.sent, node.traffic.tcp)).collect() }
+        TrafficSnapshot {
+            at: self.now,
+            sent: self
+                .nodes
+                .iter()
+                .map(|node| (node.traffic.sent, node.traffic.tcp))
+                .collect(),
+        }
     }
 
     /// Send rates of live nodes since `snapshot`.
@@ -226,13 +254,22 @@ impl World {
             rates.peak = rates.peak.max(traffic.peak as f64);
         }
         let live = self.live().count().max(1) as f64;
-        TrafficRates { udp: rates.udp / live, tcp: rates.tcp / live, ..rates }
+        TrafficRates {
+            udp: rates.udp / live,
+            tcp: rates.tcp / live,
+            ..rates
+        }
     }
 
     /// Recomputes the true incarnation of `name`.
     fn update_ground_truth(&mut self, name: usize) {
-        let incarnations = self.nodes.iter().filter(|node| node.name == name && node.is_live()).map(|node| node.incarnation);
-        self.views.set_truth(name, incarnations.max().unwrap_or(0), self.now);
+        let incarnations = self
+            .nodes
+            .iter()
+            .filter(|node| node.name == name && node.is_live())
+            .map(|node| node.incarnation);
+        self.views
+            .set_truth(name, incarnations.max().unwrap_or(0), self.now);
         self.resolve_false_positive(name);
         self.invariants.record_disturbance(self.now);
     }

@@ -3,22 +3,16 @@
 
 use std::time::Duration;
 
-use starling_cluster::discovery::DirectoryRequest;
-use starling_cluster::discovery::DirectoryEffect;
-use starling_cluster::discovery::DirectoryStateMachine;
-use starling_cluster::discovery::NodeRecord;
-use starling_cluster::discovery::LocalRecord;
-use starling_cluster::discovery::DirectoryResponse;
-use starling_cluster::membership::Peer;
-use starling_cluster::membership::RecordBroadcast;
+use starling_cluster::discovery::{
+    DirectoryEffect, DirectoryRequest, DirectoryResponse, DirectoryStateMachine, LocalRecord,
+    NodeRecord,
+};
+use starling_cluster::membership::{Peer, RecordBroadcast};
 use starling_ids::NodeId;
 
-use super::Event;
-use super::World;
-use super::tcp::TcpResponse;
-use super::tcp::TcpRequest;
-use crate::Micros;
-use crate::SECOND;
+use super::tcp::{TcpRequest, TcpResponse};
+use super::{Event, World};
+use crate::{Micros, SECOND};
 
 const REQUEST_TIMEOUT: Micros = 2 * SECOND;
 
@@ -33,29 +27,47 @@ pub(crate) struct Directory {
 impl World {
     /// Starts a directory on the node in `slot`. `init` fills in its first record.
     pub fn start_directory(&mut self, slot: usize, init: impl FnOnce(&mut NodeRecord)) {
-        let Some(driver) = self.nodes[slot].driver.as_ref() else { return };
+        let Some(driver) = self.nodes[slot].driver.as_ref() else {
+            return;
+        };
         let identity = driver.identity().clone();
-        let Some(node) = identity.node.clone() else { return };
+        let Some(node) = identity.node.clone() else {
+            return;
+        };
         let mut record = NodeRecord::new(node, identity.incarnation, identity.address());
         record.version = 1;
         init(&mut record);
         let local_record = LocalRecord::new(record);
         let seed = self.random_index(usize::MAX) as u64;
-        let engine = DirectoryStateMachine::new(local_record.get(), seed, self.nodes[slot].local_time(self.now));
-        self.nodes[slot].directory = Some(Box::new(Directory { engine, local_record, tick_at: None, published: 0 }));
+        let engine = DirectoryStateMachine::new(
+            local_record.get(),
+            seed,
+            self.nodes[slot].local_time(self.now),
+        );
+        self.nodes[slot].directory = Some(Box::new(Directory {
+            engine,
+            local_record,
+            tick_at: None,
+            published: 0,
+        }));
         self.sync_directory_members(slot);
     }
 
     /// Updates the record of the node in `slot` and returns the new version.
     pub fn publish(&mut self, slot: usize, change: impl FnOnce(&mut NodeRecord)) -> u64 {
-        let Some(directory) = self.nodes[slot].directory.as_ref() else { return 0 };
+        let Some(directory) = self.nodes[slot].directory.as_ref() else {
+            return 0;
+        };
         let local_record = directory.local_record.clone();
         if let Err(error) = local_record.update(change) {
-            self.invariants.record_violation(self.now, || format!("node {slot} cannot publish: {error}"));
+            self.invariants
+                .record_violation(self.now, || format!("node {slot} cannot publish: {error}"));
         }
         let (record, delta) = local_record.get_with_delta();
         let version = record.version;
-        self.with_directory(slot, |engine, now| engine.set_local_record(record, delta, now));
+        self.with_directory(slot, |engine, now| {
+            engine.set_local_record(record, delta, now)
+        });
         version
     }
 
@@ -68,22 +80,34 @@ impl World {
             let record = directory.and_then(|directory| directory.engine.store().record(node));
             record.is_some_and(|record| record.version >= version && !record.partial)
         };
-        self.live().filter(|slot| self.nodes[*slot].name == name || holds(*slot)).count()
+        self.live()
+            .filter(|slot| self.nodes[*slot].name == name || holds(*slot))
+            .count()
     }
 
     /// Whether every live node holds the latest complete version of every record.
     #[must_use]
     pub fn records_converged(&self) -> bool {
-        let mut directories = self.live().filter_map(|slot| self.nodes[slot].directory.as_ref());
-        let Some(first) = directories.next().map(|directory| directory.engine.store()) else { return true };
+        let mut directories = self
+            .live()
+            .filter_map(|slot| self.nodes[slot].directory.as_ref());
+        let Some(first) = directories.next().map(|directory| directory.engine.store()) else {
+            return true;
+        };
         let num_live = self.live().count();
-        let same = |directory: &Directory| directory.engine.store().digest().root() == first.digest().root();
-        first.digest().len() == num_live && first.outdated().is_empty() && directories.all(|directory| same(directory))
+        let same = |directory: &Directory| {
+            directory.engine.store().digest().root() == first.digest().root()
+        };
+        first.digest().len() == num_live
+            && first.outdated().is_empty()
+            && directories.all(|directory| same(directory))
     }
 
     pub(super) fn sync_directory_members(&mut self, slot: usize) {
         let node = &self.nodes[slot];
-        let (Some(driver), true) = (node.driver.as_ref(), node.directory.is_some()) else { return };
+        let (Some(driver), true) = (node.driver.as_ref(), node.directory.is_some()) else {
+            return;
+        };
         let members = driver.members();
         self.with_directory(slot, |engine, now| engine.set_members(&members, now));
     }
@@ -93,7 +117,9 @@ impl World {
     }
 
     pub(super) fn tick_directory(&mut self, slot: usize) {
-        let Some(directory) = self.nodes[slot].directory.as_mut() else { return };
+        let Some(directory) = self.nodes[slot].directory.as_mut() else {
+            return;
+        };
         if directory.tick_at != Some(self.now) {
             return;
         }
@@ -101,32 +127,56 @@ impl World {
         self.with_directory(slot, |engine, now| engine.tick(now));
     }
 
-    pub(super) fn serve_directory_request(&mut self, slot: usize, from: &NodeId, request: &DirectoryRequest) -> Option<DirectoryResponse> {
+    pub(super) fn serve_directory_request(
+        &mut self,
+        slot: usize,
+        from: &NodeId,
+        request: &DirectoryRequest,
+    ) -> Option<DirectoryResponse> {
         let mut response = None;
-        self.with_directory(slot, |engine, now| response = Some(engine.handle_request(from, request, now)));
+        self.with_directory(slot, |engine, now| {
+            response = Some(engine.handle_request(from, request, now))
+        });
         response
     }
 
-    pub(super) fn on_directory_response(&mut self, slot: usize, request_id: u64, response: Option<DirectoryResponse>) {
-        self.with_directory(slot, |engine, now| engine.on_response(request_id, response, now));
+    pub(super) fn on_directory_response(
+        &mut self,
+        slot: usize,
+        request_id: u64,
+        response: Option<DirectoryResponse>,
+    ) {
+        self.with_directory(slot, |engine, now| {
+            engine.on_response(request_id, response, now)
+        });
     }
 
-    fn with_directory(&mut self, slot: usize, action: impl FnOnce(&mut DirectoryStateMachine, Duration)) {
+    fn with_directory(
+        &mut self,
+        slot: usize,
+        action: impl FnOnce(&mut DirectoryStateMachine, Duration),
+    ) {
         let node = &mut self.nodes[slot];
-        let Some(mut directory) = node.directory.take() else { return };
+        let Some(mut directory) = node.directory.take() else {
+            return;
+        };
         if node.frozen || node.driver.is_none() {
             node.directory = Some(directory);
             return;
         }
         action(&mut directory.engine, node.local_time(self.now));
         let effects = directory.engine.take_effects();
-        let at = node.wake_time(directory.engine.next_tick(), self.now).max(self.now + 1);
+        let at = node
+            .wake_time(directory.engine.next_tick(), self.now)
+            .max(self.now + 1);
         if directory.tick_at.is_none_or(|queued| at < queued) {
             directory.tick_at = Some(at);
             self.queue.push(at, Event::DirectoryTick(slot));
         }
-        directory.published +=
-            effects.iter().filter(|effect| matches!(effect, DirectoryEffect::Publish(_))).count() as u64;
+        directory.published += effects
+            .iter()
+            .filter(|effect| matches!(effect, DirectoryEffect::Publish(_)))
+            .count() as u64;
         self.nodes[slot].directory = Some(directory);
         for effect in effects {
             self.apply_directory_effect(slot, effect);
@@ -135,7 +185,11 @@ impl World {
 
     fn apply_directory_effect(&mut self, slot: usize, effect: DirectoryEffect) {
         match effect {
-            DirectoryEffect::SendRequest { request_id, to, request } => self.send_directory_request(slot, request_id, &to, request),
+            DirectoryEffect::SendRequest {
+                request_id,
+                to,
+                request,
+            } => self.send_directory_request(slot, request_id, &to, request),
             DirectoryEffect::Announce(version, delta) => {
                 self.with_driver(slot, |driver, _| driver.announce_version(version, delta));
             }
@@ -143,14 +197,27 @@ impl World {
         }
     }
 
-    fn send_directory_request(&mut self, slot: usize, request_id: u64, to: &NodeId, request: DirectoryRequest) {
-        let core = self.nodes[slot].directory.as_ref().map(|directory| directory.engine.store());
+    fn send_directory_request(
+        &mut self,
+        slot: usize,
+        request_id: u64,
+        to: &NodeId,
+        request: DirectoryRequest,
+    ) {
+        let core = self.nodes[slot]
+            .directory
+            .as_ref()
+            .map(|directory| directory.engine.store());
         let member = core.and_then(|core| core.member(to)).cloned();
         let Some(member) = member else {
             self.on_directory_response(slot, request_id, None);
             return;
         };
-        let peer = Peer { node: member.node, incarnation: member.incarnation, address: member.address };
+        let peer = Peer {
+            node: member.node,
+            incarnation: member.incarnation,
+            address: member.address,
+        };
         let connection = self.new_connection(slot, peer, REQUEST_TIMEOUT);
         self.connect(connection, TcpRequest::Directory(request_id, request));
     }

@@ -3,36 +3,27 @@
 //! As on the real gossip thread, a driver is ticked after every input. By default node `k` is named
 //! `nk`, runs in slot `k` and listens at address `k`.
 
-pub(crate) mod node;
 mod actions;
 mod directory;
 mod members;
+pub(crate) mod node;
 mod tcp;
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
+pub(super) use directory::Directory;
+use node::{Node, SOCKET_BUFFER};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use starling_cluster::membership::SwimDriver;
-use starling_cluster::membership::SwimEffect;
-use starling_cluster::security::MAX_DATAGRAM_BYTES;
-use starling_cluster::security::SEAL_OVERHEAD;
+use starling_cluster::membership::{SwimDriver, SwimEffect};
+use starling_cluster::security::{MAX_DATAGRAM_BYTES, SEAL_OVERHEAD};
 use starling_ids::NodeId;
-
-use super::LatencyModel;
-use super::Invariants;
-use super::MS;
-use super::Micros;
-use super::Network;
-use super::ViewTracker;
-use node::Node;
-use node::SOCKET_BUFFER;
-use crate::event_queue::EventQueue;
-use super::seconds;
-use super::views::SimIncarnation;
-pub(super) use directory::Directory;
 pub(super) use tcp::TcpEvent;
+
+use super::views::SimIncarnation;
+use super::{Invariants, LatencyModel, MS, Micros, Network, ViewTracker, seconds};
+use crate::event_queue::EventQueue;
 
 /// Interval between invariant checks.
 const CHECK_INTERVAL: Micros = 100 * MS;
@@ -56,7 +47,11 @@ pub struct WorldConfig {
 enum Event {
     Tick(usize),
     DirectoryTick(usize),
-    Packet { from: usize, to: usize, payload: Vec<u8> },
+    Packet {
+        from: usize,
+        to: usize,
+        payload: Vec<u8>,
+    },
     Tcp(TcpEvent),
     Check,
 }
@@ -92,7 +87,13 @@ pub struct World {
 
 impl std::fmt::Debug for World {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "World({:?}, {} slots, {:.3} s)", self.config, self.nodes.len(), seconds(self.now))
+        write!(
+            f,
+            "World({:?}, {} slots, {:.3} s)",
+            self.config,
+            self.nodes.len(),
+            seconds(self.now)
+        )
     }
 }
 
@@ -136,7 +137,11 @@ impl World {
 
     /// Runs until `done` holds, checking after each event. Returns the elapsed time, or `None`
     /// after `limit`.
-    pub fn run_until(&mut self, limit: Micros, mut done: impl FnMut(&Self) -> bool) -> Option<Micros> {
+    pub fn run_until(
+        &mut self,
+        limit: Micros,
+        mut done: impl FnMut(&Self) -> bool,
+    ) -> Option<Micros> {
         let start = self.now;
         while !done(self) {
             if !self.step(start + limit) {
@@ -148,7 +153,9 @@ impl World {
     }
 
     fn step(&mut self, end: Micros) -> bool {
-        let Some((at, event)) = self.queue.pop_due(end) else { return false };
+        let Some((at, event)) = self.queue.pop_due(end) else {
+            return false;
+        };
         self.now = at;
         self.events += 1;
         match event {
@@ -176,7 +183,10 @@ impl World {
             return;
         }
         node.tick_at = None;
-        let due = node.driver.as_ref().is_some_and(|driver| node.wake_time(driver.next_tick(), self.now) <= self.now);
+        let due = node
+            .driver
+            .as_ref()
+            .is_some_and(|driver| node.wake_time(driver.next_tick(), self.now) <= self.now);
         if due && !node.frozen {
             self.with_driver(slot, |_, _| ());
         } else {
@@ -185,7 +195,9 @@ impl World {
     }
 
     fn deliver(&mut self, from: usize, to: usize, payload: Vec<u8>) {
-        let Some(slot) = self.listener(to) else { return };
+        let Some(slot) = self.listener(to) else {
+            return;
+        };
         let node = &mut self.nodes[slot];
         if node.frozen {
             if node.inbox.len() < SOCKET_BUFFER {
@@ -204,15 +216,21 @@ impl World {
     fn receive(&mut self, slot: usize, from: usize, payload: &[u8]) {
         self.nodes[slot].traffic.record_receive(self.now);
         let mut error = None;
-        self.with_driver(slot, |driver, now| error = driver.receive(address(from), payload, now).err());
+        self.with_driver(slot, |driver, now| {
+            error = driver.receive(address(from), payload, now).err()
+        });
         if let Some(dropped) = error {
-            self.invariants.record_violation(self.now, || format!("node {slot} failed to decode a packet: {dropped:?}"));
+            self.invariants.record_violation(self.now, || {
+                format!("node {slot} failed to decode a packet: {dropped:?}")
+            });
         }
     }
 
     /// Calls `action` on the driver, then ticks it and applies its effects.
     fn with_driver(&mut self, slot: usize, action: impl FnOnce(&mut SwimDriver, Duration)) {
-        let Some(mut driver) = self.nodes[slot].driver.take() else { return };
+        let Some(mut driver) = self.nodes[slot].driver.take() else {
+            return;
+        };
         let now = self.nodes[slot].local_time(self.now);
         action(&mut driver, now);
         driver.tick(now);
@@ -252,25 +270,35 @@ impl World {
     fn send(&mut self, slot: usize, to: SocketAddr, payload: Vec<u8>) {
         let bytes = payload.len() + SEAL_OVERHEAD;
         if bytes > MAX_DATAGRAM_BYTES {
-            self.invariants.record_violation(self.now, || format!("node {slot} sent an oversized datagram of {bytes} bytes"));
+            self.invariants.record_violation(self.now, || {
+                format!("node {slot} sent an oversized datagram of {bytes} bytes")
+            });
         }
         let node = &mut self.nodes[slot];
         if !node.traffic.record_send(bytes, self.now) {
-            self.invariants.record_violation(self.now, || format!("node {slot} sends many more packets than it receives"));
+            self.invariants.record_violation(self.now, || {
+                format!("node {slot} sends many more packets than it receives")
+            });
         }
         let from = node.address;
         let from_group = node.group;
         let Some(to) = address_index(to) else { return };
         let to_group = self.listener(to).map_or(0, |slot| self.nodes[slot].group);
-        if let Some(latency) = self.network.datagram_latency(from_group, to_group, &mut self.rng) {
-            self.queue.push(self.now + latency, Event::Packet { from, to, payload });
+        if let Some(latency) = self
+            .network
+            .datagram_latency(from_group, to_group, &mut self.rng)
+        {
+            self.queue
+                .push(self.now + latency, Event::Packet { from, to, payload });
         }
     }
 
     /// Ensures that the driver's next tick is queued.
     fn schedule_tick(&mut self, slot: usize) {
         let node = &mut self.nodes[slot];
-        let Some(driver) = node.driver.as_ref().filter(|_| !node.frozen) else { return };
+        let Some(driver) = node.driver.as_ref().filter(|_| !node.frozen) else {
+            return;
+        };
         let mut at = node.wake_time(driver.next_tick(), self.now);
         if at > self.now {
             node.overdue = 0;
@@ -278,7 +306,9 @@ impl World {
             at = node.next_run_time(self.now + 1);
             node.overdue += 1;
             if node.overdue == MAX_OVERDUE_TICKS {
-                self.invariants.record_violation(self.now, || format!("node {slot} has overdue timers after every tick"));
+                self.invariants.record_violation(self.now, || {
+                    format!("node {slot} has overdue timers after every tick")
+                });
             }
         }
         // An earlier queued tick reschedules itself when it fires.
@@ -301,7 +331,9 @@ fn address(index: usize) -> SocketAddr {
 
 /// Maps a socket address back to its index.
 fn address_index(address: SocketAddr) -> Option<usize> {
-    let SocketAddr::V4(address) = address else { return None };
+    let SocketAddr::V4(address) = address else {
+        return None;
+    };
     let [_, a, b, c] = address.ip().octets();
     Some(u32::from_be_bytes([0, a, b, c]) as usize)
 }

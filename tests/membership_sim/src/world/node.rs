@@ -3,14 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use starling_cluster::membership::SwimDriver;
-use starling_cluster::membership::NameConflict;
+use starling_cluster::membership::{NameConflict, SwimDriver};
 
-use crate::Micros;
-use crate::SECOND;
+use super::{Directory, TcpEvent};
 use crate::views::SimIncarnation;
-use super::TcpEvent;
-use super::Directory;
+use crate::{Micros, SECOND};
 
 /// Packets that the kernel buffers for a frozen process.
 pub(crate) const SOCKET_BUFFER: usize = 128;
@@ -79,13 +76,19 @@ impl Node {
     /// `now`.
     pub(crate) fn wake_time(&self, time: Duration, now: Micros) -> Micros {
         let local_micros = u64::try_from(time.as_nanos().div_ceil(1_000)).unwrap_or(u64::MAX);
-        let at = local_micros.saturating_add_signed(-self.clock_offset).saturating_sub(EPOCH);
+        let at = local_micros
+            .saturating_add_signed(-self.clock_offset)
+            .saturating_sub(EPOCH);
         self.next_run_time(at.max(now))
     }
 
     /// Earliest time at or after `at` at which the process is scheduled.
     pub(crate) fn next_run_time(&self, at: Micros) -> Micros {
-        if self.run_interval == 0 { at } else { at.next_multiple_of(self.run_interval) }
+        if self.run_interval == 0 {
+            at
+        } else {
+            at.next_multiple_of(self.run_interval)
+        }
     }
 
     pub(crate) fn is_live(&self) -> bool {
@@ -124,7 +127,9 @@ impl TrafficStats {
         self.window_packets += 1;
         self.window_bytes += bytes as u64;
         self.peak = self.peak.max(self.window_bytes);
-        self.window_packets <= MAX_UNSOLICITED_PACKETS + MAX_AMPLIFICATION * (self.window_received + self.previous_received)
+        self.window_packets
+            <= MAX_UNSOLICITED_PACKETS
+                + MAX_AMPLIFICATION * (self.window_received + self.previous_received)
     }
 
     pub(crate) fn record_receive(&mut self, now: Micros) {
@@ -135,7 +140,11 @@ impl TrafficStats {
     fn advance_window(&mut self, now: Micros) {
         let second = now / SECOND;
         if second != self.second {
-            self.previous_received = if second == self.second + 1 { self.window_received } else { 0 };
+            self.previous_received = if second == self.second + 1 {
+                self.window_received
+            } else {
+                0
+            };
             self.second = second;
             self.window_packets = 0;
             self.window_bytes = 0;
@@ -154,8 +163,14 @@ mod tests {
         for clock_offset in [0, 30 * SECOND as i64, -30 * SECOND as i64] {
             node.clock_offset = clock_offset;
             let local_time = node.local_time(40 * SECOND);
-            assert_eq!(node.wake_time(local_time + Duration::from_millis(100), 40 * SECOND), 40 * SECOND + 100_000);
-            assert_eq!(node.wake_time(local_time - Duration::from_millis(100), 40 * SECOND), 40 * SECOND);
+            assert_eq!(
+                node.wake_time(local_time + Duration::from_millis(100), 40 * SECOND),
+                40 * SECOND + 100_000
+            );
+            assert_eq!(
+                node.wake_time(local_time - Duration::from_millis(100), 40 * SECOND),
+                40 * SECOND
+            );
         }
         node.run_interval = 300_000;
         assert_eq!(node.next_run_time(1), 300_000);
@@ -165,7 +180,9 @@ mod tests {
     fn detects_traffic_amplification() {
         let mut traffic = TrafficStats::default();
         traffic.record_receive(1);
-        let allowed = (0..1_000).take_while(|_| traffic.record_send(100, 2)).count() as u64;
+        let allowed = (0..1_000)
+            .take_while(|_| traffic.record_send(100, 2))
+            .count() as u64;
         assert_eq!(allowed, MAX_UNSOLICITED_PACKETS + MAX_AMPLIFICATION);
         assert!(traffic.record_send(100, SECOND));
         assert_eq!(traffic.peak, (allowed + 1) * 100);

@@ -6,21 +6,15 @@
 
 use std::net::SocketAddr;
 
-use starling_cluster::discovery::DirectoryRequest;
-use starling_cluster::discovery::DirectoryResponse;
-use starling_cluster::membership::MAX_PUSH_PULL_BYTES;
-use starling_cluster::membership::TcpProbeKind;
-use starling_cluster::membership::Peer;
-use starling_cluster::membership::TcpProbeResult;
-use starling_cluster::membership::TCP_PROBE_TIMEOUT;
+use starling_cluster::discovery::{DirectoryRequest, DirectoryResponse};
+use starling_cluster::membership::{
+    MAX_PUSH_PULL_BYTES, Peer, TCP_PROBE_TIMEOUT, TcpProbeKind, TcpProbeResult,
+};
 
-use super::Event;
-use super::World;
 use super::directory::directory_failure;
-use super::address_index;
-use crate::Micros;
-use crate::SECOND;
+use super::{Event, World, address_index};
 use crate::views::SimIncarnation;
+use crate::{Micros, SECOND};
 
 /// Timeout for all rounds of one sync.
 const PUSH_PULL_TIMEOUT: Micros = 5 * SECOND;
@@ -75,7 +69,9 @@ impl TcpResponse {
 impl World {
     pub(super) fn start_push_pull(&mut self, slot: usize, peer: Peer) {
         self.push_pulls += 1;
-        let Some(driver) = self.nodes[slot].driver.as_mut() else { return };
+        let Some(driver) = self.nodes[slot].driver.as_mut() else {
+            return;
+        };
         let body = driver.start_push_pull();
         let connection = self.new_connection(slot, peer, PUSH_PULL_TIMEOUT);
         self.connect(connection, TcpRequest::PushPull(body));
@@ -88,7 +84,12 @@ impl World {
     }
 
     pub(super) fn new_connection(&self, client: usize, peer: Peer, timeout: Micros) -> Connection {
-        Connection { client, incarnation: self.nodes[client].incarnation, peer, deadline: self.now + timeout }
+        Connection {
+            client,
+            incarnation: self.nodes[client].incarnation,
+            peer,
+            deadline: self.now + timeout,
+        }
     }
 
     /// Takes two round trips to connect, then sends the request.
@@ -102,7 +103,9 @@ impl World {
             return;
         }
         let rest = self.handshake_latency(&connection, 2, self.now + latency);
-        match rest.and_then(|rest| Some(rest + self.one_way_latency(&connection, true, self.now + latency + rest)?)) {
+        match rest.and_then(|rest| {
+            Some(rest + self.one_way_latency(&connection, true, self.now + latency + rest)?)
+        }) {
             Some(rest) => self.schedule_request(self.now + latency + rest, connection, request),
             None => self.time_out(connection, &request),
         }
@@ -111,14 +114,18 @@ impl World {
     fn schedule_request(&mut self, at: Micros, connection: Connection, request: TcpRequest) {
         match &request {
             TcpRequest::PushPull(body) => self.record_tcp_bytes(connection.client, body.len()),
-            TcpRequest::Directory(_, body) => self.record_tcp_bytes(connection.client, encoded_len(body)),
+            TcpRequest::Directory(_, body) => {
+                self.record_tcp_bytes(connection.client, encoded_len(body))
+            }
             TcpRequest::Probe(_) => {}
         }
-        self.queue.push(at, Event::Tcp(TcpEvent::Request(connection, request)));
+        self.queue
+            .push(at, Event::Tcp(TcpEvent::Request(connection, request)));
     }
 
     fn schedule_response(&mut self, at: Micros, connection: Connection, response: TcpResponse) {
-        self.queue.push(at, Event::Tcp(TcpEvent::Response(connection, response)));
+        self.queue
+            .push(at, Event::Tcp(TcpEvent::Response(connection, response)));
     }
 
     /// Fails the request at its deadline.
@@ -146,11 +153,11 @@ impl World {
         self.schedule_response(self.now + latency, connection, response);
     }
 
-    pub(super) fn handle_tcp_event(
-        &mut self, event: TcpEvent) {
+    pub(super) fn handle_tcp_event(&mut self, event: TcpEvent) {
         let slot = match &event {
             TcpEvent::Request(connection, _) => self.server(&connection.peer.address),
-            TcpEvent::Response(connection, _) => Some(connection.client).filter(|slot| self.nodes[*slot].incarnation == connection.incarnation),
+            TcpEvent::Response(connection, _) => Some(connection.client)
+                .filter(|slot| self.nodes[*slot].incarnation == connection.incarnation),
         };
         let Some(slot) = slot.filter(|slot| self.nodes[*slot].driver.is_some()) else {
             if let TcpEvent::Request(connection, request) = event {
@@ -166,8 +173,12 @@ impl World {
             self.queue.push(at, Event::Tcp(event));
         } else {
             match event {
-                TcpEvent::Request(connection, request) => self.handle_request(slot, connection, request),
-                TcpEvent::Response(connection, response) => self.handle_response(slot, connection, response),
+                TcpEvent::Request(connection, request) => {
+                    self.handle_request(slot, connection, request)
+                }
+                TcpEvent::Response(connection, response) => {
+                    self.handle_response(slot, connection, response)
+                }
             }
         }
     }
@@ -188,15 +199,23 @@ impl World {
             TcpRequest::Probe(TcpProbeKind::Connect) => TcpResponse::Inconclusive,
             TcpRequest::Probe(TcpProbeKind::Ping) => {
                 let node = &self.nodes[slot];
-                let same =
-                    self.name_index(&connection.peer.node) == Some(node.name) && connection.peer.incarnation.0 == u64::from(node.incarnation);
-                TcpResponse::Probe(if same { TcpProbeResult::Alive } else { TcpProbeResult::Refused })
+                let same = self.name_index(&connection.peer.node) == Some(node.name)
+                    && connection.peer.incarnation.0 == u64::from(node.incarnation);
+                TcpResponse::Probe(if same {
+                    TcpProbeResult::Alive
+                } else {
+                    TcpProbeResult::Refused
+                })
             }
             TcpRequest::PushPull(body) => {
                 let mut reply = None;
-                self.with_driver(slot, |driver, now| reply = driver.serve_push_pull(&body, now).ok());
+                self.with_driver(slot, |driver, now| {
+                    reply = driver.serve_push_pull(&body, now).ok()
+                });
                 let Some(reply) = reply else {
-                    self.invariants.record_violation(self.now, || format!("node {slot} failed to decode a push/pull request"));
+                    self.invariants.record_violation(self.now, || {
+                        format!("node {slot} failed to decode a push/pull request")
+                    });
                     return;
                 };
                 self.record_tcp_bytes(slot, reply.len());
@@ -211,7 +230,9 @@ impl World {
         };
         match self.one_way_latency(&connection, false, self.now) {
             Some(latency) => self.schedule_response(self.now + latency, connection, response),
-            None => self.schedule_response(connection.deadline, connection, response.into_failure()),
+            None => {
+                self.schedule_response(connection.deadline, connection, response.into_failure())
+            }
         }
     }
 
@@ -221,32 +242,47 @@ impl World {
             TcpResponse::PushPull(_) if self.now > connection.deadline => {}
             TcpResponse::PushPull(reply) => {
                 let mut next = Ok(None);
-                self.with_driver(slot, |driver, now| next = driver.on_push_pull_response(&reply, now));
+                self.with_driver(slot, |driver, now| {
+                    next = driver.on_push_pull_response(&reply, now)
+                });
                 match next {
                     Ok(None) => {}
                     Ok(Some(body)) => match self.one_way_latency(&connection, true, self.now) {
-                        Some(latency) => self.schedule_request(self.now + latency, connection, TcpRequest::PushPull(body)),
+                        Some(latency) => self.schedule_request(
+                            self.now + latency,
+                            connection,
+                            TcpRequest::PushPull(body),
+                        ),
                         None => self.time_out(connection, &TcpRequest::PushPull(body)),
                     },
-                    Err(dropped) => self
-                        .invariants
-                        .record_violation(self.now, || format!("node {slot} failed to decode a push/pull response: {dropped:?}")),
+                    Err(dropped) => self.invariants.record_violation(self.now, || {
+                        format!("node {slot} failed to decode a push/pull response: {dropped:?}")
+                    }),
                 }
             }
-            TcpResponse::Directory(request_id, reply) => self.on_directory_response(slot, request_id, reply),
-            TcpResponse::PushPullFailed => self.with_driver(slot, |driver, now| driver.on_push_pull_failed(now)),
+            TcpResponse::Directory(request_id, reply) => {
+                self.on_directory_response(slot, request_id, reply)
+            }
+            TcpResponse::PushPullFailed => {
+                self.with_driver(slot, |driver, now| driver.on_push_pull_failed(now))
+            }
             TcpResponse::Inconclusive => {}
             TcpResponse::Probe(result) => {
-                let Peer { node, incarnation, .. } = connection.peer;
-                self.with_driver(slot, |driver, now| driver.on_tcp_probe_result(&node, incarnation, result, now));
+                let Peer {
+                    node, incarnation, ..
+                } = connection.peer;
+                self.with_driver(slot, |driver, now| {
+                    driver.on_tcp_probe_result(&node, incarnation, result, now)
+                });
             }
         }
     }
 
     fn record_tcp_bytes(&mut self, slot: usize, bytes: usize) {
         if bytes > MAX_PUSH_PULL_BYTES {
-            self.invariants
-                .record_violation(self.now, || format!("node {slot} sent an oversized TCP message of {bytes} bytes"));
+            self.invariants.record_violation(self.now, || {
+                format!("node {slot} sent an oversized TCP message of {bytes} bytes")
+            });
         }
         self.nodes[slot].traffic.tcp += (bytes + MESSAGE_OVERHEAD) as u64;
     }
@@ -256,7 +292,12 @@ impl World {
     }
 
     /// Total latency of `count` one-way trips in alternating directions, starting at `now`.
-    fn handshake_latency(&mut self, connection: &Connection, count: usize, now: Micros) -> Option<Micros> {
+    fn handshake_latency(
+        &mut self,
+        connection: &Connection,
+        count: usize,
+        now: Micros,
+    ) -> Option<Micros> {
         let mut latency = 0;
         for trip in 0..count {
             latency += self.one_way_latency(connection, trip % 2 == 0, now + latency)?;
@@ -264,12 +305,24 @@ impl World {
         Some(latency)
     }
 
-    fn one_way_latency(&mut self, connection: &Connection, to_server: bool, now: Micros) -> Option<Micros> {
+    fn one_way_latency(
+        &mut self,
+        connection: &Connection,
+        to_server: bool,
+        now: Micros,
+    ) -> Option<Micros> {
         let client = self.nodes[connection.client].group;
-        let server = self.server(&connection.peer.address).map_or(0, |slot| self.nodes[slot].group);
-        let (from, to) = if to_server { (client, server) } else { (server, client) };
+        let server = self
+            .server(&connection.peer.address)
+            .map_or(0, |slot| self.nodes[slot].group);
+        let (from, to) = if to_server {
+            (client, server)
+        } else {
+            (server, client)
+        };
         let timeout = connection.deadline.checked_sub(now)?;
-        self.network.segment_latency(from, to, timeout, &mut self.rng)
+        self.network
+            .segment_latency(from, to, timeout, &mut self.rng)
     }
 }
 

@@ -4,17 +4,12 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::Duration;
 
+use super::fabric::{Fabric, TrafficStats};
+use super::namespace::{Namespace, ip};
 use super::observer::ClusterObserver;
-use super::fabric::Fabric;
-use super::fabric::TrafficStats;
-use super::namespace;
-use super::namespace::Namespace;
-use super::namespace::ip;
 use super::packet::Nat;
-use super::tun;
-use crate::support::harness::Cluster;
-use crate::support::harness::StartingNode;
-use crate::support::harness::Node;
+use super::{namespace, tun};
+use crate::support::harness::{Cluster, Node, StartingNode};
 
 const MESH_PORT: u16 = 7400;
 const HTTP_PORT: u16 = 8000;
@@ -50,7 +45,8 @@ pub(crate) struct NetworkCluster {
 impl NetworkCluster {
     /// Creates a network of `host_count` hosts. Panics if network namespaces are unavailable.
     pub(crate) async fn new(host_count: usize) -> Self {
-        Self::build(Cluster::new().await, host_count).expect("this test needs network namespaces; see docs/testing.md")
+        Self::build(Cluster::new().await, host_count)
+            .expect("this test needs network namespaces; see docs/testing.md")
     }
 
     fn build(cluster: Cluster, count: usize) -> Result<Self, String> {
@@ -72,7 +68,13 @@ impl NetworkCluster {
         ip(&["link", "set", &name, "up"])?;
         fabric.attach(harness_ip, device);
         let observer = ClusterObserver::new(&cluster.key_path());
-        let mut net = Self { hosts: Vec::new(), fabric, cluster, observer, subnet };
+        let mut net = Self {
+            hosts: Vec::new(),
+            fabric,
+            cluster,
+            observer,
+            subnet,
+        };
         for _ in 0..count {
             net.add_host()?;
         }
@@ -83,7 +85,12 @@ impl NetworkCluster {
     fn add_host(&mut self) -> Result<usize, String> {
         let index = self.hosts.len();
         let [a, b, c] = self.subnet;
-        let address = Ipv4Addr::new(a, b, c, u8::try_from(index + 1).map_err(|error| error.to_string())?);
+        let address = Ipv4Addr::new(
+            a,
+            b,
+            c,
+            u8::try_from(index + 1).map_err(|error| error.to_string())?,
+        );
         let namespace = Namespace::new(index)?;
         let device = format!("sl{}n{index}", std::process::id());
         let file = tun::open(&device).map_err(|error| format!("/dev/net/tun: {error}"))?;
@@ -93,7 +100,10 @@ impl NetworkCluster {
         let route = format!("route add default dev {device}");
         namespace.configure(&[&add, &up, &route])?;
         self.fabric.attach(address, file);
-        self.hosts.push(VirtualHost { namespace, ip: address });
+        self.hosts.push(VirtualHost {
+            namespace,
+            ip: address,
+        });
         Ok(index)
     }
 
@@ -103,22 +113,41 @@ impl NetworkCluster {
 
     /// Returns the mesh addresses of the given hosts.
     pub(crate) fn seeds(&self, indices: &[usize]) -> Vec<String> {
-        indices.iter().map(|index| self.hosts[*index].mesh_address()).collect()
+        indices
+            .iter()
+            .map(|index| self.hosts[*index].mesh_address())
+            .collect()
     }
 
     /// Starts a node on a host without waiting for readiness. `args` may override the bind
     /// addresses.
-    pub(crate) fn launch(&self, host_index: usize, name: &str, seeds: &[usize], args: &[&str]) -> StartingNode {
+    pub(crate) fn launch(
+        &self,
+        host_index: usize,
+        name: &str,
+        seeds: &[usize],
+        args: &[&str],
+    ) -> StartingNode {
         let seeds = self.seeds(seeds);
         let seeds: Vec<&str> = seeds.iter().map(String::as_str).collect();
         self.launch_with_seed_addresses(host_index, name, &seeds, args)
     }
 
-    pub(crate) fn launch_with_seed_addresses(&self, host_index: usize, name: &str, seeds: &[&str], args: &[&str]) -> StartingNode {
+    pub(crate) fn launch_with_seed_addresses(
+        &self,
+        host_index: usize,
+        name: &str,
+        seeds: &[&str],
+        args: &[&str],
+    ) -> StartingNode {
         let host = &self.hosts[host_index];
         let mesh_address = host.mesh_address();
         let http = format!("{}:{HTTP_PORT}", host.ip);
-        let mut subcommand = if seeds.is_empty() { vec!["up"] } else { vec!["join"] };
+        let mut subcommand = if seeds.is_empty() {
+            vec!["up"]
+        } else {
+            vec!["join"]
+        };
         subcommand.extend(seeds);
         if !args.contains(&"--bind") {
             subcommand.extend(["--bind", &mesh_address]);
@@ -126,23 +155,34 @@ impl NetworkCluster {
         if !args.contains(&"--http") {
             subcommand.extend(["--http", &http]);
         }
-        self.cluster.launch_in(Some(host.namespace.name()), name, &subcommand, args)
+        self.cluster
+            .launch_in(Some(host.namespace.name()), name, &subcommand, args)
     }
 
     /// Starts a node and waits until it is ready.
-    pub(crate) async fn start(&self, host_index: usize, name: &str, seeds: &[usize], args: &[&str]) -> Node {
+    pub(crate) async fn start(
+        &self,
+        host_index: usize,
+        name: &str,
+        seeds: &[usize],
+        args: &[&str],
+    ) -> Node {
         self.launch(host_index, name, seeds, args).ready().await
     }
 
     /// Runs a subcommand on a host.
     pub(crate) async fn run(&self, host_index: usize, args: &[&str]) -> std::process::Output {
-        self.cluster.run_in(Some(self.hosts[host_index].namespace.name()), args).await
+        self.cluster
+            .run_in(Some(self.hosts[host_index].namespace.name()), args)
+            .await
     }
 
     /// Blocks or unblocks traffic in one direction between two groups of hosts.
     pub(crate) fn set_blocked(&self, from: &[usize], to: &[usize], blocked: bool) {
-        let pairs: Vec<_> =
-            from.iter().flat_map(|a| to.iter().map(|b| (self.hosts[*a].ip, self.hosts[*b].ip))).collect();
+        let pairs: Vec<_> = from
+            .iter()
+            .flat_map(|a| to.iter().map(|b| (self.hosts[*a].ip, self.hosts[*b].ip)))
+            .collect();
         self.fabric.with_state(|state| {
             for pair in pairs.into_iter().filter(|(a, b)| a != b) {
                 if blocked {
@@ -167,7 +207,8 @@ impl NetworkCluster {
 
     /// Drops the fraction `loss` of all packets and delays the rest.
     pub(crate) fn set_loss_and_delay(&self, loss: f64, delay: Duration) {
-        self.fabric.with_state(|state| (state.loss, state.delay) = (loss, delay));
+        self.fabric
+            .with_state(|state| (state.loss, state.delay) = (loss, delay));
     }
 
     /// Puts a host behind a NAT that maps `outer_port` to `inner_port`. Returns the external IP.
@@ -175,8 +216,10 @@ impl NetworkCluster {
         let ip = self.hosts[host_index].ip;
         let [a, b, c, d] = ip.octets();
         let outer = Ipv4Addr::new(a, b, c, d + 100);
-        let nat =
-            Nat { inner: std::net::SocketAddrV4::new(ip, inner_port), outer: std::net::SocketAddrV4::new(outer, outer_port) };
+        let nat = Nat {
+            inner: std::net::SocketAddrV4::new(ip, inner_port),
+            outer: std::net::SocketAddrV4::new(outer, outer_port),
+        };
         self.fabric.with_state(|state| state.nats.push(nat));
         outer
     }
@@ -184,7 +227,9 @@ impl NetworkCluster {
     /// Takes a host's interface down, leaving only loopback.
     pub(crate) fn disconnect(&self, host_index: usize) {
         let device = format!("sl{}n{host_index}", std::process::id());
-        let down = self.hosts[host_index].namespace.configure(&[&format!("link set {device} down")]);
+        let down = self.hosts[host_index]
+            .namespace
+            .configure(&[&format!("link set {device} down")]);
         assert_eq!(down, Ok(()));
     }
 
@@ -193,10 +238,20 @@ impl NetworkCluster {
         let stats = self.fabric.stats();
         let passed = stats.delivered;
         let dropped = stats.dropped;
-        eprintln!("{passed} packets passed, {dropped} lost, largest datagram {} bytes", stats.max_datagram_size);
-        assert!(stats.max_datagram_size <= MAX_DATAGRAM_SIZE, "oversized datagram of {} bytes", stats.max_datagram_size);
+        eprintln!(
+            "{passed} packets passed, {dropped} lost, largest datagram {} bytes",
+            stats.max_datagram_size
+        );
+        assert!(
+            stats.max_datagram_size <= MAX_DATAGRAM_SIZE,
+            "oversized datagram of {} bytes",
+            stats.max_datagram_size
+        );
         assert_eq!(stats.fragments, 0, "packets were fragmented");
-        assert!(Path::new("/proc").exists() && passed > 0, "nothing crossed the network");
+        assert!(
+            Path::new("/proc").exists() && passed > 0,
+            "nothing crossed the network"
+        );
         stats
     }
 }

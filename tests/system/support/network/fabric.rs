@@ -6,9 +6,7 @@
 use std::collections::HashSet;
 use std::fs::File;
 use std::net::Ipv4Addr;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -17,8 +15,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::packet::Nat;
-use super::packet::parse_header;
+use super::packet::{Nat, parse_header};
 
 /// Packets beyond this limit are counted but not captured.
 const MAX_CAPTURE_BYTES: usize = 64 << 20;
@@ -62,22 +59,35 @@ impl FabricState {
         for nat in &nats {
             nat.translate_outbound(packet);
         }
-        let bypasses_nat = nats.iter().any(|nat| *nat.inner.ip() == header.destination && header.destination != source);
+        let bypasses_nat = nats
+            .iter()
+            .any(|nat| *nat.inner.ip() == header.destination && header.destination != source);
         for nat in &nats {
             nat.translate_inbound(packet);
         }
         self.nats = nats;
         let destination = parse_header(packet)?.destination;
-        self.stats.max_datagram_size = self.stats.max_datagram_size.max(header.udp_payload_len.unwrap_or(0));
+        self.stats.max_datagram_size = self
+            .stats
+            .max_datagram_size
+            .max(header.udp_payload_len.unwrap_or(0));
         self.stats.fragments += u64::from(header.is_fragment);
-        let is_harness_traffic = Some(source) == self.harness_ip || Some(destination) == self.harness_ip;
+        let is_harness_traffic =
+            Some(source) == self.harness_ip || Some(destination) == self.harness_ip;
         if self.capture && !is_harness_traffic && self.stats.captured.len() < MAX_CAPTURE_BYTES {
             self.stats.captured.extend_from_slice(packet);
         }
-        let lost = !is_harness_traffic && (bypasses_nat || self.blocked_pairs.contains(&(source, destination)) || self.sample_uniform() < self.loss);
+        let lost = !is_harness_traffic
+            && (bypasses_nat
+                || self.blocked_pairs.contains(&(source, destination))
+                || self.sample_uniform() < self.loss);
         self.stats.dropped += u64::from(lost);
         self.stats.delivered += u64::from(!lost);
-        let delay = if is_harness_traffic { Duration::ZERO } else { self.delay.mul_f64(1.0 + self.sample_uniform()) };
+        let delay = if is_harness_traffic {
+            Duration::ZERO
+        } else {
+            self.delay.mul_f64(1.0 + self.sample_uniform())
+        };
         (!lost).then_some((destination, delay))
     }
 
@@ -102,20 +112,36 @@ pub(crate) struct Fabric {
 impl Fabric {
     /// Starts a fabric with no devices. `harness_ip` is the address of the test process.
     pub(crate) fn start(harness_ip: Ipv4Addr, seed: u64) -> Self {
-        let state = Arc::new(Mutex::new(FabricState { harness_ip: Some(harness_ip), rng_state: seed, ..FabricState::default() }));
+        let state = Arc::new(Mutex::new(FabricState {
+            harness_ip: Some(harness_ip),
+            rng_state: seed,
+            ..FabricState::default()
+        }));
         let (device_tx, device_rx) = mpsc::unbounded_channel();
         let shared = state.clone();
         let thread = std::thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .expect("a runtime");
             runtime.block_on(run(&shared, device_rx));
         });
-        Self { state, device_tx: Some(device_tx), thread: Some(thread) }
+        Self {
+            state,
+            device_tx: Some(device_tx),
+            thread: Some(thread),
+        }
     }
 
     /// Connects a device.
     pub(crate) fn attach(&self, address: Ipv4Addr, device: File) {
-        let device_tx = self.device_tx.as_ref().expect("the sender exists until drop");
-        device_tx.send((address, device)).expect("the fabric thread should be running");
+        let device_tx = self
+            .device_tx
+            .as_ref()
+            .expect("the sender exists until drop");
+        device_tx
+            .send((address, device))
+            .expect("the fabric thread should be running");
     }
 
     /// Runs `change` with the state locked.
@@ -133,28 +159,41 @@ impl Drop for Fabric {
         drop(self.device_tx.take());
         if let Some(thread) = self.thread.take() {
             let result = thread.join();
-            assert!(result.is_ok() || std::thread::panicking(), "the fabric thread panicked");
+            assert!(
+                result.is_ok() || std::thread::panicking(),
+                "the fabric thread panicked"
+            );
         }
     }
 }
 
 type Ports = std::cell::RefCell<std::collections::HashMap<Ipv4Addr, std::rc::Rc<AsyncFd<File>>>>;
 
-async fn run(state: &Arc<Mutex<FabricState>>, mut device_rx: mpsc::UnboundedReceiver<(Ipv4Addr, File)>) {
+async fn run(
+    state: &Arc<Mutex<FabricState>>,
+    mut device_rx: mpsc::UnboundedReceiver<(Ipv4Addr, File)>,
+) {
     let ports = std::rc::Rc::new(Ports::default());
     let local_set = tokio::task::LocalSet::new();
-    local_set.run_until(async {
-        let mut tasks = JoinSet::new();
-        while let Some((address, device)) = device_rx.recv().await {
-            // SAFETY: `File` keeps its descriptor open and the same until the `AsyncFd` that owns
-            // it is dropped.
-            let registered = unsafe { AsyncFd::register_with_interest(device, Interest::READABLE) };
-            let device = std::rc::Rc::new(registered.expect("a device"));
-            ports.borrow_mut().insert(address, device.clone());
-            tasks.spawn_local(forward_packets(state.clone(), ports.clone(), address, device));
-        }
-    })
-    .await;
+    local_set
+        .run_until(async {
+            let mut tasks = JoinSet::new();
+            while let Some((address, device)) = device_rx.recv().await {
+                // SAFETY: `File` keeps its descriptor open and the same until the `AsyncFd` that owns
+                // it is dropped.
+                let registered =
+                    unsafe { AsyncFd::register_with_interest(device, Interest::READABLE) };
+                let device = std::rc::Rc::new(registered.expect("a device"));
+                ports.borrow_mut().insert(address, device.clone());
+                tasks.spawn_local(forward_packets(
+                    state.clone(),
+                    ports.clone(),
+                    address,
+                    device,
+                ));
+            }
+        })
+        .await;
 }
 
 /// Forwards packets from one device until it is removed.
@@ -166,12 +205,23 @@ async fn forward_packets(
 ) {
     let mut buffer = vec![0; 65_536];
     loop {
-        let read = device.async_io(Interest::READABLE, |mut file| std::io::Read::read(&mut file, &mut buffer)).await;
+        let read = device
+            .async_io(Interest::READABLE, |mut file| {
+                std::io::Read::read(&mut file, &mut buffer)
+            })
+            .await;
         let Ok(length) = read else { return };
         let packet = &mut buffer[..length];
-        let route = state.lock().unwrap_or_else(PoisonError::into_inner).route(address, packet);
-        let Some((destination, delay)) = route else { continue };
-        let Some(target) = ports.borrow().get(&destination).cloned() else { continue };
+        let route = state
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .route(address, packet);
+        let Some((destination, delay)) = route else {
+            continue;
+        };
+        let Some(target) = ports.borrow().get(&destination).cloned() else {
+            continue;
+        };
         if delay.is_zero() {
             deliver(&target, packet);
         } else {

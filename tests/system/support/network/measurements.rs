@@ -10,7 +10,11 @@ use std::time::Duration;
 const TIMING_SLACK: f64 = 3.0;
 
 fn append(path: impl AsRef<std::path::Path>, line: &str) {
-    let written = File::options().create(true).append(true).open(path).and_then(|mut file| writeln!(file, "{line}"));
+    let written = File::options()
+        .create(true)
+        .append(true)
+        .open(path)
+        .and_then(|mut file| writeln!(file, "{line}"));
     if let Err(error) = written {
         eprintln!("failed to record measurement {line}: {error}");
     }
@@ -29,12 +33,20 @@ fn check(name: &str, value: f64, target: f64, limit: f64) {
         append(path, &line.to_string());
         return;
     }
-    assert!(value <= limit, "{name}: {value:.2} exceeds the limit of {limit} (target {target})");
+    assert!(
+        value <= limit,
+        "{name}: {value:.2} exceeds the limit of {limit} (target {target})"
+    );
 }
 
 /// Records a duration and fails if it exceeds [`TIMING_SLACK`] times its target in seconds.
 pub(crate) fn check_duration(name: &str, elapsed: Duration, target: f64) {
-    check(&format!("{name}, s"), elapsed.as_secs_f64(), target, target * TIMING_SLACK);
+    check(
+        &format!("{name}, s"),
+        elapsed.as_secs_f64(),
+        target,
+        target * TIMING_SLACK,
+    );
 }
 
 /// Returns `long` seconds if `STARLING_LONG=1`, otherwise `short` seconds.

@@ -1,8 +1,7 @@
 //! RAII guards for `ip netns` network namespaces.
 
 use std::io::Write;
-use std::process::Command;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
 /// Namespaces are named `PREFIX-PID-INDEX`.
 const PREFIX: &str = "starling-test";
@@ -37,10 +36,18 @@ impl Namespace {
             .spawn()
             .map_err(|error| error.to_string())?;
         if let Some(mut input) = child.stdin.take() {
-            input.write_all(lines.join("\n").as_bytes()).map_err(|error| error.to_string())?;
+            input
+                .write_all(lines.join("\n").as_bytes())
+                .map_err(|error| error.to_string())?;
         }
-        let out = child.wait_with_output().map_err(|error| error.to_string())?;
-        if out.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&out.stderr).trim().to_owned()) }
+        let out = child
+            .wait_with_output()
+            .map_err(|error| error.to_string())?;
+        if out.status.success() {
+            Ok(())
+        } else {
+            Err(String::from_utf8_lossy(&out.stderr).trim().to_owned())
+        }
     }
 }
 
@@ -52,19 +59,34 @@ impl Drop for Namespace {
 
 /// Runs `ip` and returns its stdout, or the first line of stderr on failure.
 pub(crate) fn ip(args: &[&str]) -> Result<String, String> {
-    let out = Command::new("ip").args(args).stdin(Stdio::null()).output().map_err(|error| format!("ip: {error}"))?;
+    let out = Command::new("ip")
+        .args(args)
+        .stdin(Stdio::null())
+        .output()
+        .map_err(|error| format!("ip: {error}"))?;
     if out.status.success() {
         return Ok(String::from_utf8_lossy(&out.stdout).into_owned());
     }
     let error = String::from_utf8_lossy(&out.stderr);
-    Err(format!("ip {}: {}", args.join(" "), error.lines().next().unwrap_or_default()))
+    Err(format!(
+        "ip {}: {}",
+        args.join(" "),
+        error.lines().next().unwrap_or_default()
+    ))
 }
 
 /// Deletes namespaces leaked by test processes that have exited.
 pub(crate) fn delete_stale() {
-    let Ok(listed) = ip(&["netns", "list"]) else { return };
+    let Ok(listed) = ip(&["netns", "list"]) else {
+        return;
+    };
     for name in listed.lines().filter_map(|line| line.split(' ').next()) {
-        let Some(owner) = name.strip_prefix(PREFIX).and_then(|rest| rest.split('-').nth(1)) else { continue };
+        let Some(owner) = name
+            .strip_prefix(PREFIX)
+            .and_then(|rest| rest.split('-').nth(1))
+        else {
+            continue;
+        };
         if !std::path::Path::new("/proc").join(owner).exists() {
             delete(name);
         }

@@ -1,20 +1,14 @@
 //! Queries nodes' membership and directory views over control links, without joining the cluster.
 
-use std::collections::BTreeMap;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
-use starling::admin::InstanceRow;
-use starling::admin::NodeRow;
-use starling::admin::op;
+use starling::admin::{InstanceRow, NodeRow, op};
 use starling_cluster::security::KeyRing;
 use starling_cluster::transport::link::ControlClient;
 use tokio::sync::Mutex as AsyncMutex;
@@ -38,7 +32,10 @@ type LinkKey = (SocketAddr, u32);
 
 impl ClusterObserver {
     pub(crate) fn new(key_path: &Path) -> Self {
-        Self { key_path: key_path.into(), links: Arc::default() }
+        Self {
+            key_path: key_path.into(),
+            links: Arc::default(),
+        }
     }
 
     /// Returns the node's member list, or `None` if the query fails.
@@ -65,7 +62,10 @@ impl ClusterObserver {
             };
             link.call(op, Bytes::new(), QUERY_TIMEOUT).await.ok()
         };
-        let response = tokio::time::timeout(QUERY_TIMEOUT, request).await.ok().flatten();
+        let response = tokio::time::timeout(QUERY_TIMEOUT, request)
+            .await
+            .ok()
+            .flatten();
         match response {
             Some(response) => rmp_serde::from_slice(&response).ok(),
             None => {
@@ -76,14 +76,26 @@ impl ClusterObserver {
     }
 
     /// Checks that every node lists exactly `names`, all alive.
-    pub(crate) async fn check_membership(&self, nodes: &[&Node], names: &[&str]) -> Result<(), String> {
+    pub(crate) async fn check_membership(
+        &self,
+        nodes: &[&Node],
+        names: &[&str],
+    ) -> Result<(), String> {
         let mut names = names.to_vec();
         names.sort_unstable();
         for node in nodes {
-            let Some(rows) = self.nodes(node).await else { return Err(format!("{} does not respond", node.name)) };
-            let members: Vec<(&str, &str)> = rows.iter().map(|row| (row.name.as_str(), row.state.as_str())).collect();
+            let Some(rows) = self.nodes(node).await else {
+                return Err(format!("{} does not respond", node.name));
+            };
+            let members: Vec<(&str, &str)> = rows
+                .iter()
+                .map(|row| (row.name.as_str(), row.state.as_str()))
+                .collect();
             let converged = members.len() == names.len()
-                && members.iter().zip(&names).all(|((name, state), expected)| name == expected && *state == "alive");
+                && members
+                    .iter()
+                    .zip(&names)
+                    .all(|((name, state), expected)| name == expected && *state == "alive");
             if !converged {
                 return Err(format!("{} sees {members:?}, not {names:?}", node.name));
             }
@@ -92,16 +104,29 @@ impl ClusterObserver {
     }
 
     /// Checks that every node lists `count` distinct instances, all serving on live members.
-    pub(crate) async fn check_instances(&self, nodes: &[&Node], count: usize) -> Result<(), String> {
+    pub(crate) async fn check_instances(
+        &self,
+        nodes: &[&Node],
+        count: usize,
+    ) -> Result<(), String> {
         for node in nodes {
-            let Some(rows) = self.instances(node).await else { return Err(format!("{} does not respond", node.name)) };
-            let mut instances: Vec<(&str, &str)> =
-                rows.iter().map(|row| (row.endpoint.as_str(), row.node.as_str())).collect();
+            let Some(rows) = self.instances(node).await else {
+                return Err(format!("{} does not respond", node.name));
+            };
+            let mut instances: Vec<(&str, &str)> = rows
+                .iter()
+                .map(|row| (row.endpoint.as_str(), row.node.as_str()))
+                .collect();
             let listed = instances.len();
             instances.dedup();
-            let all_serving = rows.iter().all(|row| row.node_state == "alive" && row.lifecycle == "serving");
+            let all_serving = rows
+                .iter()
+                .all(|row| row.node_state == "alive" && row.lifecycle == "serving");
             if listed != count || instances.len() != count || !all_serving {
-                return Err(format!("{} lists {rows:?}, expected {count} serving instances", node.name));
+                return Err(format!(
+                    "{} lists {rows:?}, expected {count} serving instances",
+                    node.name
+                ));
             }
         }
         Ok(())
@@ -117,20 +142,31 @@ impl ClusterObserver {
             let client = self.clone();
             let target = link_key(observer);
             let name = observer.name.clone();
-            let subjects: Vec<String> = subjects.iter().map(|subject| (*subject).to_owned()).collect();
+            let subjects: Vec<String> = subjects
+                .iter()
+                .map(|subject| (*subject).to_owned())
+                .collect();
             let observations = observations.clone();
             let poll_counts = poll_counts.clone();
             tasks.spawn(async move {
                 loop {
                     if let Some(rows) = client.query::<Vec<NodeRow>>(target, op::NODES).await {
-                        *poll_counts.lock().unwrap_or_else(PoisonError::into_inner).entry(name.clone()).or_default() += 1;
+                        *poll_counts
+                            .lock()
+                            .unwrap_or_else(PoisonError::into_inner)
+                            .entry(name.clone())
+                            .or_default() += 1;
                         for subject in &subjects {
                             let row = rows.iter().find(|row| row.name == *subject);
                             let state = row.map_or("down", |row| row.state.as_str());
                             if state != "alive" {
-                                let observation =
-                                    FailureObservation { observer: name.clone(), subject: subject.clone(), state: state.to_owned() };
-                                let mut observations = observations.lock().unwrap_or_else(PoisonError::into_inner);
+                                let observation = FailureObservation {
+                                    observer: name.clone(),
+                                    subject: subject.clone(),
+                                    state: state.to_owned(),
+                                };
+                                let mut observations =
+                                    observations.lock().unwrap_or_else(PoisonError::into_inner);
                                 observations.entry(observation).or_insert(started.elapsed());
                             }
                         }
@@ -139,7 +175,11 @@ impl ClusterObserver {
                 }
             });
         }
-        MembershipWatch { observations, poll_counts, tasks }
+        MembershipWatch {
+            observations,
+            poll_counts,
+            tasks,
+        }
     }
 }
 
@@ -168,10 +208,22 @@ impl MembershipWatch {
     /// Stops polling and returns each distinct observation with the time it first occurred.
     pub(crate) fn finish(mut self) -> Vec<(FailureObservation, Duration)> {
         self.tasks.abort_all();
-        let poll_counts = self.poll_counts.lock().unwrap_or_else(PoisonError::into_inner);
-        assert!(!poll_counts.is_empty() && poll_counts.values().all(|count| *count > 3), "too few successful polls: {poll_counts:?}");
-        let observations = self.observations.lock().unwrap_or_else(PoisonError::into_inner);
-        observations.iter().map(|(observation, first_observed)| (observation.clone(), *first_observed)).collect()
+        let poll_counts = self
+            .poll_counts
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        assert!(
+            !poll_counts.is_empty() && poll_counts.values().all(|count| *count > 3),
+            "too few successful polls: {poll_counts:?}"
+        );
+        let observations = self
+            .observations
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        observations
+            .iter()
+            .map(|(observation, first_observed)| (observation.clone(), *first_observed))
+            .collect()
     }
 }
 
@@ -205,9 +257,15 @@ pub(crate) async fn wait_until_stable<F: Future<Output = Result<(), String>>>(
             }
             Err(error) => {
                 if let Some(since) = ok_since.take() {
-                    eprintln!("{description}: passed at {since:?}, failed again at {:?}: {error}", started.elapsed());
+                    eprintln!(
+                        "{description}: passed at {since:?}, failed again at {:?}: {error}",
+                        started.elapsed()
+                    );
                 }
-                assert!(started.elapsed() < timeout, "timed out after {timeout:?} waiting until {description}: {error}");
+                assert!(
+                    started.elapsed() < timeout,
+                    "timed out after {timeout:?} waiting until {description}: {error}"
+                );
             }
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -1,7 +1,6 @@
 //! IPv4 header parsing and NAT.
 
-use std::net::Ipv4Addr;
-use std::net::SocketAddrV4;
+use std::net::{Ipv4Addr, SocketAddrV4};
 
 const UDP: u8 = 17;
 const TCP: u8 = 6;
@@ -24,11 +23,26 @@ pub(crate) fn parse_header(packet: &[u8]) -> Option<Ipv4Header> {
     if first >> 4 != 4 || header_len < 20 || packet.len() < header_len {
         return None;
     }
-    let address = |offset: usize| Ipv4Addr::new(packet[offset], packet[offset + 1], packet[offset + 2], packet[offset + 3]);
+    let address = |offset: usize| {
+        Ipv4Addr::new(
+            packet[offset],
+            packet[offset + 1],
+            packet[offset + 2],
+            packet[offset + 3],
+        )
+    };
     let is_fragment = read_u16(packet, 6) & 0x3fff != 0;
     let protocol = packet[9];
-    let udp_payload_len = (protocol == UDP && !is_fragment).then(|| packet.len().saturating_sub(header_len + 8));
-    Some(Ipv4Header { source: address(12), destination: address(16), udp_payload_len, is_fragment, header_len, protocol })
+    let udp_payload_len =
+        (protocol == UDP && !is_fragment).then(|| packet.len().saturating_sub(header_len + 8));
+    Some(Ipv4Header {
+        source: address(12),
+        destination: address(16),
+        udp_payload_len,
+        is_fragment,
+        header_len,
+        protocol,
+    })
 }
 
 /// One-to-one NAT that remaps one port and preserves all others.
@@ -52,8 +66,16 @@ impl Nat {
 
 /// Rewrites an address and port and updates the checksums. `port_offset` is relative to the
 /// transport header.
-fn rewrite(packet: &mut [u8], address_offset: usize, port_offset: usize, from: SocketAddrV4, to: SocketAddrV4) -> bool {
-    let Some(header) = parse_header(packet) else { return false };
+fn rewrite(
+    packet: &mut [u8],
+    address_offset: usize,
+    port_offset: usize,
+    from: SocketAddrV4,
+    to: SocketAddrV4,
+) -> bool {
+    let Some(header) = parse_header(packet) else {
+        return false;
+    };
     if packet[address_offset..address_offset + 4] != from.ip().octets() || header.is_fragment {
         return false;
     }
@@ -66,7 +88,11 @@ fn rewrite(packet: &mut [u8], address_offset: usize, port_offset: usize, from: S
         return false;
     }
     let port_offset = header.header_len + port_offset;
-    let mut changes = [(address_offset, 0), (address_offset + 2, 0), (port_offset, read_u16(packet, port_offset))];
+    let mut changes = [
+        (address_offset, 0),
+        (address_offset + 2, 0),
+        (port_offset, read_u16(packet, port_offset)),
+    ];
     for (n, change) in changes.iter_mut().take(2).enumerate() {
         change.1 = u16::from_be_bytes([to.ip().octets()[2 * n], to.ip().octets()[2 * n + 1]]);
     }
@@ -77,7 +103,11 @@ fn rewrite(packet: &mut [u8], address_offset: usize, port_offset: usize, from: S
         let old = read_u16(packet, field_offset);
         // A zero UDP checksum means that checksumming is disabled.
         if header.protocol == TCP || read_u16(packet, checksum_offset) != 0 {
-            write_u16(packet, checksum_offset, update_checksum(read_u16(packet, checksum_offset), old, new));
+            write_u16(
+                packet,
+                checksum_offset,
+                update_checksum(read_u16(packet, checksum_offset), old, new),
+            );
         }
         if field_offset < header.header_len {
             write_u16(packet, 10, update_checksum(read_u16(packet, 10), old, new));
@@ -116,13 +146,19 @@ mod tests {
     }
 
     fn be_u16s(bytes: &[u8]) -> impl Iterator<Item = u16> + '_ {
-        bytes.chunks(2).map(|pair| u16::from_be_bytes([pair[0], pair.get(1).copied().unwrap_or(0)]))
+        bytes
+            .chunks(2)
+            .map(|pair| u16::from_be_bytes([pair[0], pair.get(1).copied().unwrap_or(0)]))
     }
 
     /// Computes the IP and UDP checksums. Both are zero for a valid packet.
     fn checksum_residuals(packet: &[u8]) -> (u16, u16) {
-        let pseudo = be_u16s(&packet[12..20]).chain([u16::from(packet[9]), (packet.len() - 20) as u16]);
-        (checksum(be_u16s(&packet[..20])), checksum(pseudo.chain(be_u16s(&packet[20..]))))
+        let pseudo =
+            be_u16s(&packet[12..20]).chain([u16::from(packet[9]), (packet.len() - 20) as u16]);
+        (
+            checksum(be_u16s(&packet[..20])),
+            checksum(pseudo.chain(be_u16s(&packet[20..]))),
+        )
     }
 
     fn datagram(from: SocketAddrV4, to: SocketAddrV4, payload: &[u8]) -> Vec<u8> {
@@ -149,14 +185,23 @@ mod tests {
 
     #[test]
     fn nat_translates_both_directions_with_valid_checksums() {
-        let nat = Nat { inner: addr("10.1.0.5:7500"), outer: addr("10.1.0.99:7400") };
+        let nat = Nat {
+            inner: addr("10.1.0.5:7500"),
+            outer: addr("10.1.0.99:7400"),
+        };
         let mut packet = datagram(addr("10.1.0.5:7500"), addr("10.1.0.1:7400"), b"odd sized");
         assert_eq!(checksum_residuals(&packet), (0, 0));
         assert!(nat.translate_outbound(&mut packet));
-        assert_eq!(packet, datagram(addr("10.1.0.99:7400"), addr("10.1.0.1:7400"), b"odd sized"));
+        assert_eq!(
+            packet,
+            datagram(addr("10.1.0.99:7400"), addr("10.1.0.1:7400"), b"odd sized")
+        );
         let mut reply = datagram(addr("10.1.0.1:7400"), addr("10.1.0.99:7400"), b"answer");
         assert!(nat.translate_inbound(&mut reply) && !nat.translate_outbound(&mut reply));
-        assert_eq!(reply, datagram(addr("10.1.0.1:7400"), addr("10.1.0.5:7500"), b"answer"));
+        assert_eq!(
+            reply,
+            datagram(addr("10.1.0.1:7400"), addr("10.1.0.5:7500"), b"answer")
+        );
     }
 
     #[test]

@@ -5,9 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use tokio::net::TcpListener;
-use tokio::net::TcpStream;
-use tokio::net::UdpSocket;
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 
 /// A forwarded port; it closes when this is dropped.
@@ -42,14 +40,22 @@ impl PortForwarder {
             while let Ok((mut downstream, _)) = listener.accept().await {
                 task_counters.0.fetch_add(1, Relaxed);
                 connections.spawn(async move {
-                    let Ok(mut upstream) = TcpStream::connect(target).await else { return };
-                    if let Err(error) = tokio::io::copy_bidirectional(&mut downstream, &mut upstream).await {
+                    let Ok(mut upstream) = TcpStream::connect(target).await else {
+                        return;
+                    };
+                    if let Err(error) =
+                        tokio::io::copy_bidirectional(&mut downstream, &mut upstream).await
+                    {
                         eprintln!("a forwarded connection ended: {error}");
                     }
                 });
             }
         });
-        Self { address, counters, _tasks: tasks }
+        Self {
+            address,
+            counters,
+            _tasks: tasks,
+        }
     }
 
     /// Returns the numbers of TCP connections and UDP datagrams received.

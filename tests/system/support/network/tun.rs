@@ -4,9 +4,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 
-use rustix::ioctl::Opcode;
-use rustix::ioctl::Setter;
-use rustix::ioctl::ioctl;
+use rustix::ioctl::{Opcode, Setter, ioctl};
 
 /// `TUNSETIFF` of linux/if_tun.h.
 const SET_INTERFACE: Opcode = 0x4004_54ca;
@@ -26,14 +24,30 @@ struct InterfaceRequest {
 
 /// Creates a TUN device in the current network namespace.
 pub(crate) fn open(name: &str) -> io::Result<File> {
-    let file = File::options().read(true).write(true).custom_flags(NON_BLOCKING).open("/dev/net/tun")?;
-    let mut request = InterfaceRequest { name: [0; 16], flags: FLAGS, padding: [0; 22] };
+    let file = File::options()
+        .read(true)
+        .write(true)
+        .custom_flags(NON_BLOCKING)
+        .open("/dev/net/tun")?;
+    let mut request = InterfaceRequest {
+        name: [0; 16],
+        flags: FLAGS,
+        padding: [0; 22],
+    };
     let Some(name_buffer) = request.name[..15].get_mut(..name.len()) else {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "a device name has at most 15 bytes"));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidInput,
+            "a device name has at most 15 bytes",
+        ));
     };
     name_buffer.copy_from_slice(name.as_bytes());
     // SAFETY: TUNSETIFF reads a `struct ifreq` (40 bytes), and `InterfaceRequest` has its size and
     // layout; it changes nothing but the state behind this file descriptor.
-    unsafe { ioctl(&file, Setter::<SET_INTERFACE, InterfaceRequest>::new(request)) }?;
+    unsafe {
+        ioctl(
+            &file,
+            Setter::<SET_INTERFACE, InterfaceRequest>::new(request),
+        )
+    }?;
     Ok(file)
 }

@@ -7,21 +7,12 @@
 
 use std::arch::x86_64::*;
 
-use super::QuantizedActivations;
-use super::ActivationWriter;
-use super::Kernels;
-use super::avx2;
-use super::generic;
-use super::generic::AttentionTask;
-use super::generic::AttentionScratch;
-use super::prefetch;
+use super::generic::{AttentionScratch, AttentionTask};
+use super::{ActivationWriter, Kernels, QuantizedActivations, avx2, generic, prefetch};
 use crate::quantization::QUANT_BLOCK;
-use crate::repack::QuantFormat;
-use crate::repack::PANEL_ROWS;
-use crate::repack::Q4_QUANT_BYTES;
-use crate::repack::Q8_QUANT_BYTES;
-use crate::repack::STEP_COLUMNS;
-use crate::repack::VECTOR_BYTES;
+use crate::repack::{
+    PANEL_ROWS, Q4_QUANT_BYTES, Q8_QUANT_BYTES, QuantFormat, STEP_COLUMNS, VECTOR_BYTES,
+};
 
 /// Steps of four columns in a block.
 const I8_STEPS: usize = QUANT_BLOCK / STEP_COLUMNS;
@@ -88,7 +79,13 @@ unsafe fn unpack_q4<const N: usize>(block: &[u8]) -> UnpackedBlock<N> {
         }
     }
     // SAFETY: scales and offsets follow the quants, 32 bytes each.
-    unsafe { UnpackedBlock { steps, scale: load_f16x16(block, Q4_QUANT_BYTES), offset: load_f16x16(block, Q4_QUANT_BYTES + 2 * PANEL_ROWS) } }
+    unsafe {
+        UnpackedBlock {
+            steps,
+            scale: load_f16x16(block, Q4_QUANT_BYTES),
+            offset: load_f16x16(block, Q4_QUANT_BYTES + 2 * PANEL_ROWS),
+        }
+    }
 }
 
 /// Unpacks Q8 weights to u8 biased by 128, or to i16 with even bytes before odd ones.
@@ -110,7 +107,13 @@ unsafe fn unpack_q8<const N: usize>(block: &[u8]) -> UnpackedBlock<N> {
         }
     }
     // SAFETY: scales follow the quants.
-    unsafe { UnpackedBlock { steps, scale: load_f16x16(block, Q8_QUANT_BYTES), offset: _mm512_setzero_ps() } }
+    unsafe {
+        UnpackedBlock {
+            steps,
+            scale: load_f16x16(block, Q8_QUANT_BYTES),
+            offset: _mm512_setzero_ps(),
+        }
+    }
 }
 
 /// Broadcasts four bytes of activation block `pos` to every lane.
@@ -120,11 +123,22 @@ unsafe fn unpack_q8<const N: usize>(block: &[u8]) -> UnpackedBlock<N> {
 #[target_feature(enable = "avx512f,avx512bw,avx512vl,avx512dq,avx512vnni,avx2,fma,f16c")]
 #[inline]
 unsafe fn broadcast<const N: usize>(x: &QuantizedActivations, pos: usize, step: usize) -> __m512i {
-    debug_assert!(step < N && pos < if N == I16_STEPS { x.quants_i16.len() } else { x.quants_i8.len() });
+    debug_assert!(
+        step < N
+            && pos
+                < if N == I16_STEPS {
+                    x.quants_i16.len()
+                } else {
+                    x.quants_i8.len()
+                }
+    );
     // SAFETY: the caller guarantees the bounds, and the access needs no alignment.
     unsafe {
-        let quants: *const i32 =
-            if N == I16_STEPS { x.quants_i16.as_ptr().add(pos).cast() } else { x.quants_i8.as_ptr().add(pos).cast() };
+        let quants: *const i32 = if N == I16_STEPS {
+            x.quants_i16.as_ptr().add(pos).cast()
+        } else {
+            x.quants_i8.as_ptr().add(pos).cast()
+        };
         _mm512_set1_epi32(quants.add(step).read_unaligned())
     }
 }
@@ -161,12 +175,19 @@ unsafe fn accumulate_tile<const C: usize, const N: usize, const IS_Q4: bool>(
             let dot = if IS_Q4 || N == I16_STEPS {
                 *dot
             } else {
-                _mm512_sub_epi32(*dot, _mm512_set1_epi32(*x.quant_sums.get_unchecked(pos + column) * 128))
+                _mm512_sub_epi32(
+                    *dot,
+                    _mm512_set1_epi32(*x.quant_sums.get_unchecked(pos + column) * 128),
+                )
             };
             let scaled = _mm512_mul_ps(_mm512_cvtepi32_ps(dot), x_scale);
             let mut sum = _mm512_fmadd_ps(scaled, w.scale, _mm512_loadu_ps(acc));
             if IS_Q4 {
-                sum = _mm512_fmadd_ps(w.offset, _mm512_set1_ps(*x.scaled_sums.get_unchecked(pos + column)), sum);
+                sum = _mm512_fmadd_ps(
+                    w.offset,
+                    _mm512_set1_ps(*x.scaled_sums.get_unchecked(pos + column)),
+                    sum,
+                );
             }
             _mm512_storeu_ps(acc, sum);
         }
@@ -177,7 +198,12 @@ unsafe fn accumulate_tile<const C: usize, const N: usize, const IS_Q4: bool>(
 /// The contract of `accumulate_tile` holds for all columns of `acc`.
 #[target_feature(enable = "avx512f,avx512bw,avx512vl,avx512dq,avx512vnni,avx2,fma,f16c")]
 #[inline]
-unsafe fn accumulate_block<const N: usize, const IS_Q4: bool>(w: &UnpackedBlock<N>, x: &QuantizedActivations, pos: usize, acc: &mut [f32]) {
+unsafe fn accumulate_block<const N: usize, const IS_Q4: bool>(
+    w: &UnpackedBlock<N>,
+    x: &QuantizedActivations,
+    pos: usize,
+    acc: &mut [f32],
+) {
     for (index, acc) in acc.chunks_mut(TILE_COLUMNS * PANEL_ROWS).enumerate() {
         let pos = pos + index * TILE_COLUMNS;
         // SAFETY: the caller guarantees the bounds of `x`, and the tile width matches `acc`.
@@ -199,24 +225,44 @@ unsafe fn accumulate_block<const N: usize, const IS_Q4: bool>(w: &UnpackedBlock<
 /// # Safety
 /// The bounds checked by `Kernels::matmul_panel` hold, and the precision of `x` matches `N`.
 #[target_feature(enable = "avx512f,avx512bw,avx512vl,avx512dq,avx512vnni,avx2,fma,f16c")]
-unsafe fn matmul_q4<const N: usize>(panel: &[u8], x: &QuantizedActivations, first: usize, acc: &mut [f32]) {
+unsafe fn matmul_q4<const N: usize>(
+    panel: &[u8],
+    x: &QuantizedActivations,
+    first: usize,
+    acc: &mut [f32],
+) {
     acc.fill(0.0);
-    for (index, block) in panel.chunks_exact(QuantFormat::Q4.block_bytes()).enumerate() {
+    for (index, block) in panel
+        .chunks_exact(QuantFormat::Q4.block_bytes())
+        .enumerate()
+    {
         prefetch(block);
         // SAFETY: the caller upholds this function's contract.
-        unsafe { accumulate_block::<N, true>(&unpack_q4(block), x, index * x.num_columns + first, acc) };
+        unsafe {
+            accumulate_block::<N, true>(&unpack_q4(block), x, index * x.num_columns + first, acc)
+        };
     }
 }
 
 /// # Safety
 /// See `matmul_q4`.
 #[target_feature(enable = "avx512f,avx512bw,avx512vl,avx512dq,avx512vnni,avx2,fma,f16c")]
-unsafe fn matmul_q8<const N: usize>(panel: &[u8], x: &QuantizedActivations, first: usize, acc: &mut [f32]) {
+unsafe fn matmul_q8<const N: usize>(
+    panel: &[u8],
+    x: &QuantizedActivations,
+    first: usize,
+    acc: &mut [f32],
+) {
     acc.fill(0.0);
-    for (index, block) in panel.chunks_exact(QuantFormat::Q8.block_bytes()).enumerate() {
+    for (index, block) in panel
+        .chunks_exact(QuantFormat::Q8.block_bytes())
+        .enumerate()
+    {
         prefetch(block);
         // SAFETY: the caller upholds this function's contract.
-        unsafe { accumulate_block::<N, false>(&unpack_q8(block), x, index * x.num_columns + first, acc) };
+        unsafe {
+            accumulate_block::<N, false>(&unpack_q8(block), x, index * x.num_columns + first, acc)
+        };
     }
 }
 

@@ -3,24 +3,17 @@
 //! A missed inlining makes a kernel several times slower without changing its results, so
 //! correctness tests cannot catch it.
 
-use super::dispatch;
-use super::scalar;
 use std::hint::black_box;
 use std::time::Duration;
 
 use half::f16;
 
-use super::QuantizedActivations;
-use super::ActivationWriter;
-use super::Kernels;
-use super::generic::AttentionTask;
-use super::generic::AttentionScratch;
+use super::generic::{AttentionScratch, AttentionTask};
 use super::self_check::Lcg;
-use crate::quantization::QUANT_BLOCK;
-use crate::repack::QuantFormat;
-use crate::repack::PANEL_ROWS;
-use crate::repack::Panel;
+use super::{ActivationWriter, Kernels, QuantizedActivations, dispatch, scalar};
 use crate::options::ActivationPrecision;
+use crate::quantization::QUANT_BLOCK;
+use crate::repack::{PANEL_ROWS, Panel, QuantFormat};
 
 /// Number of interleaved runs. Taking the minimum time filters out noise.
 const ROUNDS: usize = 9;
@@ -42,34 +35,66 @@ pub fn measure_kernel_speedups(time: &dyn Fn(&mut dyn FnMut()) -> Duration) -> V
     let portable = scalar::kernels();
     let mut speedups = Vec::new();
     for (_, kernels) in dispatch::available() {
-        let mut record = |kernel, factor| speedups.push(KernelSpeedup { isa: kernels.name, kernel, factor });
+        let mut record = |kernel, factor| {
+            speedups.push(KernelSpeedup {
+                isa: kernels.name,
+                kernel,
+                factor,
+            })
+        };
         record("attention", attention_speedup(&kernels, &portable, time));
-        record("q4 matmul", matmul_speedup(&kernels, &portable, QuantFormat::Q4, time));
-        record("q8 matmul", matmul_speedup(&kernels, &portable, QuantFormat::Q8, time));
+        record(
+            "q4 matmul",
+            matmul_speedup(&kernels, &portable, QuantFormat::Q4, time),
+        );
+        record(
+            "q8 matmul",
+            matmul_speedup(&kernels, &portable, QuantFormat::Q8, time),
+        );
     }
     speedups
 }
 
-fn measure_speedup(time: &dyn Fn(&mut dyn FnMut()) -> Duration, [candidate, baseline]: [&mut dyn FnMut(); 2]) -> f64 {
+fn measure_speedup(
+    time: &dyn Fn(&mut dyn FnMut()) -> Duration,
+    [candidate, baseline]: [&mut dyn FnMut(); 2],
+) -> f64 {
     let mut shortest = [Duration::MAX; 2];
     for _ in 0..ROUNDS {
-        shortest = [shortest[0].min(time(candidate)), shortest[1].min(time(baseline))];
+        shortest = [
+            shortest[0].min(time(candidate)),
+            shortest[1].min(time(baseline)),
+        ];
     }
     shortest[1].as_secs_f64() / shortest[0].as_secs_f64().max(1e-9)
 }
 
 /// Benchmarks one prefill tile with a 512-token context.
-fn attention_speedup(candidate: &Kernels, baseline: &Kernels, time: &dyn Fn(&mut dyn FnMut()) -> Duration) -> f64 {
+fn attention_speedup(
+    candidate: &Kernels,
+    baseline: &Kernels,
+    time: &dyn Fn(&mut dyn FnMut()) -> Duration,
+) -> f64 {
     const DIM: usize = 64;
     const BLOCKS: usize = 32;
     let group_size = 3;
     let num_tokens = 16;
     let mut rng = Lcg(7);
-    let kv_cache: Vec<u16> = (0..BLOCKS * 2 * 16 * DIM).map(|_| f16::from_f32(rng.float(1.0)).to_bits()).collect();
+    let kv_cache: Vec<u16> = (0..BLOCKS * 2 * 16 * DIM)
+        .map(|_| f16::from_f32(rng.float(1.0)).to_bits())
+        .collect();
     let queries = rng.floats(num_tokens * group_size * DIM, 4.0);
     let block = |i: usize| kv_cache[i * 32 * DIM..(i + 1) * 32 * DIM].split_at(16 * DIM);
     let start_position = BLOCKS * 16 - num_tokens;
-    let task = AttentionTask { queries: &queries, stride: group_size * DIM, num_tokens, start_position, group_size, dim: DIM, block: &block };
+    let task = AttentionTask {
+        queries: &queries,
+        stride: group_size * DIM,
+        num_tokens,
+        start_position,
+        group_size,
+        dim: DIM,
+        block: &block,
+    };
     let work = |kernels: &Kernels| {
         let kernels = *kernels;
         let task = &task;
@@ -84,7 +109,12 @@ fn attention_speedup(candidate: &Kernels, baseline: &Kernels, time: &dyn Fn(&mut
 }
 
 /// Benchmarks one weight panel times one prefill tile.
-fn matmul_speedup(candidate: &Kernels, baseline: &Kernels, format: QuantFormat, time: &dyn Fn(&mut dyn FnMut()) -> Duration) -> f64 {
+fn matmul_speedup(
+    candidate: &Kernels,
+    baseline: &Kernels,
+    format: QuantFormat,
+    time: &dyn Fn(&mut dyn FnMut()) -> Duration,
+) -> f64 {
     const BLOCKS: usize = 18;
     const NUM_COLUMNS: usize = 16;
     const ITERATIONS: usize = 8;
@@ -104,7 +134,15 @@ fn matmul_speedup(candidate: &Kernels, baseline: &Kernels, format: QuantFormat, 
         let mut sums = vec![0.0; NUM_COLUMNS * PANEL_ROWS];
         move || {
             for _ in 0..ITERATIONS {
-                kernels.matmul_panel(Panel { format, bytes: black_box(bytes) }, &columns, 0, &mut sums);
+                kernels.matmul_panel(
+                    Panel {
+                        format,
+                        bytes: black_box(bytes),
+                    },
+                    &columns,
+                    0,
+                    &mut sums,
+                );
             }
             black_box(&sums);
         }

@@ -1,8 +1,6 @@
 //! Selects kernels by runtime CPU feature detection.
 
-use super::Kernels;
-use super::scalar;
-use super::self_check;
+use super::{Kernels, scalar, self_check};
 use crate::options::KernelChoice;
 
 /// Selects kernels and verifies them against the portable ones. `Auto` skips an implementation that
@@ -16,15 +14,26 @@ pub(crate) fn select(choice: KernelChoice) -> Result<Kernels, String> {
         match self_check::first_difference(&candidate.1, &scalar::kernels()) {
             None => return Ok(candidate.1),
             Some(operation) if choice == KernelChoice::Auto => {
-                tracing::warn!(kernels = candidate.1.name, operation, "skipping kernels that failed the self-check");
+                tracing::warn!(
+                    kernels = candidate.1.name,
+                    operation,
+                    "skipping kernels that failed the self-check"
+                );
             }
-            Some(operation) => return Err(format!("{} kernels failed the self-check: {operation}", candidate.1.name)),
+            Some(operation) => {
+                return Err(format!(
+                    "{} kernels failed the self-check: {operation}",
+                    candidate.1.name
+                ));
+            }
         }
     }
     if is_allowed(KernelChoice::Portable) {
         return Ok(scalar::kernels());
     }
-    Err(format!("this CPU does not support {choice:?} kernels; use Auto"))
+    Err(format!(
+        "this CPU does not support {choice:?} kernels; use Auto"
+    ))
 }
 
 /// Returns the SIMD kernels this CPU supports, widest first.

@@ -4,10 +4,9 @@
 //! floating-point operations, so all wrappers are bit-identical. Reductions keep 16 partial sums
 //! and combine them pairwise. Attention uses online softmax.
 
-use crate::quantization::QUANT_BLOCK;
-use super::ActivationWriter;
-use super::interleaved_index;
+use super::{ActivationWriter, interleaved_index};
 use crate::options::ActivationPrecision;
+use crate::quantization::QUANT_BLOCK;
 
 /// Number of partial sums in a reduction.
 pub(crate) const LANES: usize = 16;
@@ -54,10 +53,19 @@ pub(super) fn exp(x: f32) -> f32 {
     let remainder = power.mul_add(-0.693_359_4, clamped);
     let remainder = power.mul_add(2.121_944_4e-4, remainder);
     let mut series = 1.0 / 5040.0f32;
-    for coefficient in [1.0 / 720.0, 1.0 / 120.0, 1.0 / 24.0, 1.0 / 6.0, 0.5, 1.0, 1.0] {
+    for coefficient in [
+        1.0 / 720.0,
+        1.0 / 120.0,
+        1.0 / 24.0,
+        1.0 / 6.0,
+        0.5,
+        1.0,
+        1.0,
+    ] {
         series = series.mul_add(remainder, coefficient);
     }
-    let exponent = (shifted.to_bits().wrapping_sub(ROUNDING_MAGIC.to_bits()) as i32).wrapping_add(127);
+    let exponent =
+        (shifted.to_bits().wrapping_sub(ROUNDING_MAGIC.to_bits()) as i32).wrapping_add(127);
     let scaled = series * f32::from_bits((exponent as u32) << 23);
     if x > -87.0 { scaled } else { 0.0 }
 }
@@ -103,7 +111,11 @@ pub(super) const MAX_QUANT_I16: f32 = 32_767.0;
 /// Returns the dequantization scale that maps `max_quant` to `max_abs`, and its reciprocal.
 #[inline(always)]
 pub(super) fn scale_and_inverse(max_abs: f32, max_quant: f32) -> (f32, f32) {
-    if max_abs > MIN_MAGNITUDE { (max_abs / max_quant, max_quant / max_abs) } else { (0.0, 0.0) }
+    if max_abs > MIN_MAGNITUDE {
+        (max_abs / max_quant, max_quant / max_abs)
+    } else {
+        (0.0, 0.0)
+    }
 }
 
 /// Symmetric absmax quantization to at most 22 bits.
@@ -122,7 +134,9 @@ fn quantize_block(x: &[f32; QUANT_BLOCK], max_quant: f32) -> QuantizedBlock<i32>
     let mut quants = [0i32; QUANT_BLOCK];
     let mut sum = 0i32;
     for i in 0..QUANT_BLOCK {
-        quants[i] = (x[i] * inverse + ROUNDING_MAGIC).to_bits().wrapping_sub(ROUNDING_MAGIC.to_bits()) as i32;
+        quants[i] = (x[i] * inverse + ROUNDING_MAGIC)
+            .to_bits()
+            .wrapping_sub(ROUNDING_MAGIC.to_bits()) as i32;
         sum += quants[i];
     }
     QuantizedBlock { quants, scale, sum }
@@ -131,13 +145,21 @@ fn quantize_block(x: &[f32; QUANT_BLOCK], max_quant: f32) -> QuantizedBlock<i32>
 #[inline(always)]
 pub(super) fn quantize_i8(x: &[f32; QUANT_BLOCK]) -> QuantizedBlock<i8> {
     let QuantizedBlock { quants, scale, sum } = quantize_block(x, MAX_QUANT_I8);
-    QuantizedBlock { quants: quants.map(|n| n as i8), scale, sum }
+    QuantizedBlock {
+        quants: quants.map(|n| n as i8),
+        scale,
+        sum,
+    }
 }
 
 #[inline(always)]
 pub(super) fn quantize_i16(x: &[f32; QUANT_BLOCK]) -> QuantizedBlock<i16> {
     let QuantizedBlock { quants, scale, sum } = quantize_block(x, MAX_QUANT_I16);
-    QuantizedBlock { quants: std::array::from_fn(|i| quants[interleaved_index(i)] as i16), scale, sum }
+    QuantizedBlock {
+        quants: std::array::from_fn(|i| quants[interleaved_index(i)] as i16),
+        scale,
+        sum,
+    }
 }
 
 /// Quantizes `x` into one column, starting at block `first`.
@@ -146,14 +168,23 @@ pub(super) fn quantize_i16(x: &[f32; QUANT_BLOCK]) -> QuantizedBlock<i16> {
 /// The buffers behind `out` are alive and unmoved, no other thread accesses these blocks, and the
 /// CPU supports `S`.
 #[inline(always)]
-pub(super) unsafe fn quantize_column<S: Simd>(x: &[f32], out: &ActivationWriter, first: usize, column: usize) {
+pub(super) unsafe fn quantize_column<S: Simd>(
+    x: &[f32],
+    out: &ActivationWriter,
+    first: usize,
+    column: usize,
+) {
     let (blocks, _) = x.as_chunks::<QUANT_BLOCK>();
     for (index, block) in blocks.iter().enumerate() {
         // SAFETY: the caller upholds this function's contract.
         unsafe {
             match out.precision {
-                ActivationPrecision::Int8 => out.write_i8(first + index, column, &S::quantize_i8(block)),
-                ActivationPrecision::Int16 => out.write_i16(first + index, column, &S::quantize_i16(block)),
+                ActivationPrecision::Int8 => {
+                    out.write_i8(first + index, column, &S::quantize_i8(block))
+                }
+                ActivationPrecision::Int16 => {
+                    out.write_i16(first + index, column, &S::quantize_i16(block))
+                }
             }
         }
     }
@@ -258,7 +289,12 @@ pub(super) trait Simd {
     /// The CPU supports this instruction set. `out` has `R * dim` elements and `values` has
     /// `num_keys * dim`.
     #[inline(always)]
-    unsafe fn accumulate_values<const R: usize>(weights: &[f32], values: &[f32], num_keys: usize, out: &mut [f32]) {
+    unsafe fn accumulate_values<const R: usize>(
+        weights: &[f32],
+        values: &[f32],
+        num_keys: usize,
+        out: &mut [f32],
+    ) {
         let dim = out.len() / R;
         for row in 0..R {
             let out = &mut out[row * dim..][..dim];
@@ -274,7 +310,12 @@ pub(super) trait Simd {
 /// Exponentiates one chunk of scores in place and updates the running maximum and sums. Returns the
 /// factor that rescales the row's accumulated output.
 #[inline(always)]
-fn online_softmax_step(scores: &mut [f32], valid: usize, running_max: &mut f32, sums: &mut [f32; LANES]) -> f32 {
+fn online_softmax_step(
+    scores: &mut [f32],
+    valid: usize,
+    running_max: &mut f32,
+    sums: &mut [f32; LANES],
+) -> f32 {
     let padded = valid.next_multiple_of(LANES);
     scores[valid..padded].fill(f32::NEG_INFINITY);
     let mut lane_max = [f32::NEG_INFINITY; LANES];
@@ -303,16 +344,27 @@ fn online_softmax_step(scores: &mut [f32], valid: usize, running_max: &mut f32, 
 /// # Safety
 /// The CPU has the features of `S`.
 #[inline(always)]
-pub(super) unsafe fn attention<S: Simd>(task: &AttentionTask<'_>, scratch: &mut AttentionScratch, out: &mut [f32]) {
+pub(super) unsafe fn attention<S: Simd>(
+    task: &AttentionTask<'_>,
+    scratch: &mut AttentionScratch,
+    out: &mut [f32],
+) {
     let dim = task.dim;
     let group_size = task.group_size;
     let width = group_size * dim;
     let rows = task.num_tokens * group_size;
-    assert!(dim % LANES == 0 && out.len() == rows * dim, "attention output shape must match the queries");
+    assert!(
+        dim % LANES == 0 && out.len() == rows * dim,
+        "attention output shape must match the queries"
+    );
     let scale = 1.0 / (dim as f32).sqrt();
     scratch.queries.clear();
     for token in 0..task.num_tokens {
-        scratch.queries.extend(task.queries[token * task.stride..][..width].iter().map(|q| q * scale));
+        scratch.queries.extend(
+            task.queries[token * task.stride..][..width]
+                .iter()
+                .map(|q| q * scale),
+        );
     }
     scratch.block.resize(KEYS_PER_BLOCK * dim, 0.0);
     scratch.scores.resize(rows * SOFTMAX_CHUNK, 0.0);
@@ -324,7 +376,9 @@ pub(super) unsafe fn attention<S: Simd>(task: &AttentionTask<'_>, scratch: &mut 
     let end = task.start_position + task.num_tokens;
     for base in (0..end).step_by(SOFTMAX_CHUNK) {
         // The causal mask hides this chunk from tokens before `first_token`.
-        let first_token = base.saturating_sub(task.start_position).min(task.num_tokens);
+        let first_token = base
+            .saturating_sub(task.start_position)
+            .min(task.num_tokens);
         for first in (base..end.min(base + SOFTMAX_CHUNK)).step_by(KEYS_PER_BLOCK) {
             let (keys, _) = (task.block)(first / KEYS_PER_BLOCK);
             // SAFETY: the caller guarantees the CPU features, and a block has 16 keys.
@@ -342,7 +396,12 @@ pub(super) unsafe fn attention<S: Simd>(task: &AttentionTask<'_>, scratch: &mut 
         for row in first_token * group_size..rows {
             let valid = (task.start_position + row / group_size + 1 - base).min(SOFTMAX_CHUNK);
             let scores = &mut scratch.scores[row * SOFTMAX_CHUNK..][..SOFTMAX_CHUNK];
-            let rescale = online_softmax_step(scores, valid, &mut scratch.running_max[row], &mut scratch.sums[row]);
+            let rescale = online_softmax_step(
+                scores,
+                valid,
+                &mut scratch.running_max[row],
+                &mut scratch.sums[row],
+            );
             for value in &mut out[row * dim..][..dim] {
                 *value *= rescale;
             }
@@ -358,7 +417,12 @@ pub(super) unsafe fn attention<S: Simd>(task: &AttentionTask<'_>, scratch: &mut 
                     let out = &mut out[row * dim..(row + rows) * dim];
                     // SAFETY: the caller guarantees the CPU features, and the slices have the
                     // required lengths.
-                    unsafe { by_rows!(rows, S::accumulate_values(weights, &scratch.block, num_keys, out)) }
+                    unsafe {
+                        by_rows!(
+                            rows,
+                            S::accumulate_values(weights, &scratch.block, num_keys, out)
+                        )
+                    }
                 }
             }
         }
@@ -377,7 +441,9 @@ pub(super) unsafe fn attention<S: Simd>(task: &AttentionTask<'_>, scratch: &mut 
 /// features, and each intrinsic becomes a function call.
 #[inline(always)]
 fn row_groups(first: usize, count: usize) -> impl Iterator<Item = (usize, usize)> {
-    (first..first + count).step_by(MAX_QUERY_ROWS).map(move |row| (row, (first + count - row).min(MAX_QUERY_ROWS)))
+    (first..first + count)
+        .step_by(MAX_QUERY_ROWS)
+        .map(move |row| (row, (first + count - row).min(MAX_QUERY_ROWS)))
 }
 
 /// Row stride of the score buffer.
@@ -403,15 +469,24 @@ mod tests {
     fn quantization_error_is_bounded_and_sum_is_exact() {
         let x: [f32; QUANT_BLOCK] = std::array::from_fn(|i| (i as f32 - 13.7) * 0.37);
         let quantized = quantize_i8(&x);
-        assert_eq!(quantized.sum, quantized.quants.iter().map(|n| i32::from(*n)).sum::<i32>());
+        assert_eq!(
+            quantized.sum,
+            quantized.quants.iter().map(|n| i32::from(*n)).sum::<i32>()
+        );
         for (x, n) in x.iter().zip(quantized.quants) {
             assert!((x - f32::from(n) * quantized.scale).abs() <= quantized.scale * 0.5001);
         }
         let quantized = quantize_i16(&x);
-        assert_eq!(quantized.sum, quantized.quants.iter().map(|n| i32::from(*n)).sum::<i32>());
+        assert_eq!(
+            quantized.sum,
+            quantized.quants.iter().map(|n| i32::from(*n)).sum::<i32>()
+        );
         for (i, x) in x.iter().enumerate() {
             let n = quantized.quants[interleaved_index(i)];
-            assert!((x - f32::from(n) * quantized.scale).abs() <= quantized.scale * 0.51, "{x} became {n}");
+            assert!(
+                (x - f32::from(n) * quantized.scale).abs() <= quantized.scale * 0.51,
+                "{x} became {n}"
+            );
         }
         assert_eq!(quantize_i8(&[0.0; QUANT_BLOCK]).scale, 0.0);
     }

@@ -7,20 +7,16 @@
 mod avx2;
 #[cfg(target_arch = "x86_64")]
 mod avx512;
-pub(crate) mod generic;
+pub(crate) mod benchmark;
 pub(crate) mod dispatch;
+pub(crate) mod generic;
 mod scalar;
 mod self_check;
-pub(crate) mod benchmark;
 
-use self::generic::AttentionTask;
-use self::generic::AttentionScratch;
-use crate::quantization::QUANT_BLOCK;
-use super::repack::QuantFormat;
-use super::repack::PANEL_ROWS;
-use super::repack::Panel;
-use super::repack::STEP_COLUMNS;
+use self::generic::{AttentionScratch, AttentionTask};
 use super::options::ActivationPrecision;
+use super::repack::{PANEL_ROWS, Panel, QuantFormat, STEP_COLUMNS};
+use crate::quantization::QUANT_BLOCK;
 
 /// Activations quantized in blocks of 32, one column per token. All vectors are indexed
 /// `[block][column]`.
@@ -51,11 +47,14 @@ const PREFETCH_DISTANCE: usize = 2048;
 #[cfg(target_arch = "x86_64")]
 #[inline(always)]
 fn prefetch(block: &[u8]) {
-    use std::arch::x86_64::_MM_HINT_T0;
-    use std::arch::x86_64::_mm_prefetch;
+    use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
     for line in (0..block.len()).step_by(64) {
         // SAFETY: a prefetch is only a hint, so any address is allowed.
-        unsafe { _mm_prefetch::<_MM_HINT_T0>(block.as_ptr().wrapping_add(PREFETCH_DISTANCE + line).cast()) };
+        unsafe {
+            _mm_prefetch::<_MM_HINT_T0>(
+                block.as_ptr().wrapping_add(PREFETCH_DISTANCE + line).cast(),
+            )
+        };
     }
 }
 
@@ -71,7 +70,10 @@ pub(crate) const fn interleaved_index(i: usize) -> usize {
 
 impl QuantizedActivations {
     pub(crate) fn new(precision: ActivationPrecision) -> Self {
-        Self { precision, ..Self::default() }
+        Self {
+            precision,
+            ..Self::default()
+        }
     }
 
     /// Grows the buffers to `num_columns` columns of `blocks` blocks, without clearing them.
@@ -160,9 +162,17 @@ impl ActivationWriter {
     /// The columns are alive and unmoved, and no other thread writes or reads this block of this
     /// column.
     #[inline(always)]
-    unsafe fn write_metadata<T>(&self, block: usize, column: usize, quantized: &generic::QuantizedBlock<T>) -> usize {
+    unsafe fn write_metadata<T>(
+        &self,
+        block: usize,
+        column: usize,
+        quantized: &generic::QuantizedBlock<T>,
+    ) -> usize {
         let index = block * self.num_columns + column;
-        assert!(index < self.len && column < self.num_columns, "activation block out of bounds");
+        assert!(
+            index < self.len && column < self.num_columns,
+            "activation block out of bounds"
+        );
         // SAFETY: the buffers have equal length and `index` is in bounds. The caller guarantees
         // exclusive access.
         unsafe {
@@ -176,31 +186,64 @@ impl ActivationWriter {
     /// # Safety
     /// See `write_metadata`. The precision must be `Int8`.
     #[inline(always)]
-    unsafe fn write_i8(&self, block: usize, column: usize, quantized: &generic::QuantizedBlock<i8>) {
+    unsafe fn write_i8(
+        &self,
+        block: usize,
+        column: usize,
+        quantized: &generic::QuantizedBlock<i8>,
+    ) {
         debug_assert!(self.precision == ActivationPrecision::Int8);
         // SAFETY: the caller guarantees exclusive access, and `write_metadata` checks the bounds.
-        unsafe { *self.quants_i8.add(self.write_metadata(block, column, quantized)) = quantized.quants };
+        unsafe {
+            *self
+                .quants_i8
+                .add(self.write_metadata(block, column, quantized)) = quantized.quants
+        };
     }
 
     /// # Safety
     /// See `write_metadata`. The precision must be `Int16`.
     #[inline(always)]
-    unsafe fn write_i16(&self, block: usize, column: usize, quantized: &generic::QuantizedBlock<i16>) {
+    unsafe fn write_i16(
+        &self,
+        block: usize,
+        column: usize,
+        quantized: &generic::QuantizedBlock<i16>,
+    ) {
         debug_assert!(self.precision == ActivationPrecision::Int16);
         // SAFETY: the caller guarantees exclusive access, and `write_metadata` checks the bounds.
-        unsafe { *self.quants_i16.add(self.write_metadata(block, column, quantized)) = quantized.quants };
+        unsafe {
+            *self
+                .quants_i16
+                .add(self.write_metadata(block, column, quantized)) = quantized.quants
+        };
     }
 }
 
 impl Kernels {
     /// Overwrites `acc[column][row]` with `panel` times columns `first..first + acc.len() / 16`.
-    pub(crate) fn matmul_panel(&self, matmul_panel: Panel<'_>, columns: &QuantizedActivations, first: usize, acc: &mut [f32]) {
+    pub(crate) fn matmul_panel(
+        &self,
+        matmul_panel: Panel<'_>,
+        columns: &QuantizedActivations,
+        first: usize,
+        acc: &mut [f32],
+    ) {
         let Panel { format, bytes } = matmul_panel;
         let blocks = bytes.len() / format.block_bytes();
         let num_columns = acc.len() / PANEL_ROWS;
-        assert!(first + num_columns <= columns.num_columns && acc.len().is_multiple_of(PANEL_ROWS), "columns out of bounds");
-        assert!(blocks * columns.num_columns <= columns.len(), "columns shorter than the panel");
-        assert!(blocks * format.block_bytes() == bytes.len(), "panel size must be a multiple of the block size");
+        assert!(
+            first + num_columns <= columns.num_columns && acc.len().is_multiple_of(PANEL_ROWS),
+            "columns out of bounds"
+        );
+        assert!(
+            blocks * columns.num_columns <= columns.len(),
+            "columns shorter than the panel"
+        );
+        assert!(
+            blocks * format.block_bytes() == bytes.len(),
+            "panel size must be a multiple of the block size"
+        );
         let kernel = match (format, columns.precision) {
             (QuantFormat::Q4, ActivationPrecision::Int8) => self.q4x8,
             (QuantFormat::Q8, ActivationPrecision::Int8) => self.q8x8,
@@ -216,7 +259,13 @@ impl Kernels {
     ///
     /// # Safety
     /// The columns behind `out` are alive, and no other thread touches these blocks of this column.
-    pub(crate) unsafe fn quantize(&self, x: &[f32], out: &ActivationWriter, first: usize, column: usize) {
+    pub(crate) unsafe fn quantize(
+        &self,
+        x: &[f32],
+        out: &ActivationWriter,
+        first: usize,
+        column: usize,
+    ) {
         // SAFETY: `dispatch::available` verified the CPU features. The caller guarantees the rest.
         unsafe { (self.quantize)(x, out, first, column) }
     }
@@ -247,7 +296,12 @@ impl Kernels {
     }
 
     /// Attention of a tile of tokens over one key-value head.
-    pub(crate) fn attention(&self, task: &AttentionTask<'_>, scratch: &mut AttentionScratch, out: &mut [f32]) {
+    pub(crate) fn attention(
+        &self,
+        task: &AttentionTask<'_>,
+        scratch: &mut AttentionScratch,
+        out: &mut [f32],
+    ) {
         // SAFETY: `dispatch::available` verified the CPU features.
         unsafe { (self.attention)(task, scratch, out) }
     }

@@ -5,22 +5,13 @@
 
 use half::f16;
 
-use super::QuantizedActivations;
-use super::ActivationWriter;
-use super::Kernels;
-use super::generic;
-use super::generic::AttentionTask;
-use super::generic::AttentionScratch;
-use super::generic::Simd;
-use super::interleaved_index;
-use crate::quantization::QUANT_BLOCK;
-use crate::repack::QuantFormat;
-use crate::repack::PANEL_ROWS;
-use crate::repack::Q4_QUANT_BYTES;
-use crate::repack::Q8_QUANT_BYTES;
-use crate::repack::STEP_COLUMNS;
-use crate::repack::VECTOR_BYTES;
+use super::generic::{AttentionScratch, AttentionTask, Simd};
+use super::{ActivationWriter, Kernels, QuantizedActivations, generic, interleaved_index};
 use crate::options::ActivationPrecision;
+use crate::quantization::QUANT_BLOCK;
+use crate::repack::{
+    PANEL_ROWS, Q4_QUANT_BYTES, Q8_QUANT_BYTES, QuantFormat, STEP_COLUMNS, VECTOR_BYTES,
+};
 
 struct Portable;
 impl Simd for Portable {}
@@ -55,20 +46,30 @@ fn activation_at(x: &QuantizedActivations, pos: usize, i: usize) -> i32 {
 
 fn matmul_q4(panel: &[u8], x: &QuantizedActivations, first: usize, acc: &mut [f32]) {
     acc.fill(0.0);
-    for (index, block) in panel.chunks_exact(QuantFormat::Q4.block_bytes()).enumerate() {
+    for (index, block) in panel
+        .chunks_exact(QuantFormat::Q4.block_bytes())
+        .enumerate()
+    {
         for (column, acc) in acc.chunks_exact_mut(PANEL_ROWS).enumerate() {
             let pos = index * x.num_columns + first + column;
             for (row, acc) in acc.iter_mut().enumerate() {
                 let dot: i32 = (0..QUANT_BLOCK)
                     .map(|i| {
                         let step = i / STEP_COLUMNS;
-                        let pair = block[step / 2 * VECTOR_BYTES + row * STEP_COLUMNS + i % STEP_COLUMNS];
-                        let quant = if step.is_multiple_of(2) { pair & 15 } else { pair >> 4 };
+                        let pair =
+                            block[step / 2 * VECTOR_BYTES + row * STEP_COLUMNS + i % STEP_COLUMNS];
+                        let quant = if step.is_multiple_of(2) {
+                            pair & 15
+                        } else {
+                            pair >> 4
+                        };
                         i32::from(quant) * activation_at(x, pos, i)
                     })
                     .sum();
-                *acc = (dot as f32 * x.scales[pos]).mul_add(read_f16(block, Q4_QUANT_BYTES + 2 * row), *acc);
-                *acc = read_f16(block, Q4_QUANT_BYTES + 2 * (PANEL_ROWS + row)).mul_add(x.scaled_sums[pos], *acc);
+                *acc = (dot as f32 * x.scales[pos])
+                    .mul_add(read_f16(block, Q4_QUANT_BYTES + 2 * row), *acc);
+                *acc = read_f16(block, Q4_QUANT_BYTES + 2 * (PANEL_ROWS + row))
+                    .mul_add(x.scaled_sums[pos], *acc);
             }
         }
     }
@@ -76,17 +77,23 @@ fn matmul_q4(panel: &[u8], x: &QuantizedActivations, first: usize, acc: &mut [f3
 
 fn matmul_q8(panel: &[u8], x: &QuantizedActivations, first: usize, acc: &mut [f32]) {
     acc.fill(0.0);
-    for (index, block) in panel.chunks_exact(QuantFormat::Q8.block_bytes()).enumerate() {
+    for (index, block) in panel
+        .chunks_exact(QuantFormat::Q8.block_bytes())
+        .enumerate()
+    {
         for (column, acc) in acc.chunks_exact_mut(PANEL_ROWS).enumerate() {
             let pos = index * x.num_columns + first + column;
             for (row, acc) in acc.iter_mut().enumerate() {
                 let dot: i32 = (0..QUANT_BLOCK)
                     .map(|i| {
-                        let quant = block[i / STEP_COLUMNS * VECTOR_BYTES + row * STEP_COLUMNS + i % STEP_COLUMNS] as i8;
+                        let quant = block[i / STEP_COLUMNS * VECTOR_BYTES
+                            + row * STEP_COLUMNS
+                            + i % STEP_COLUMNS] as i8;
                         i32::from(quant) * activation_at(x, pos, i)
                     })
                     .sum();
-                *acc = (dot as f32 * x.scales[pos]).mul_add(read_f16(block, Q8_QUANT_BYTES + 2 * row), *acc);
+                *acc = (dot as f32 * x.scales[pos])
+                    .mul_add(read_f16(block, Q8_QUANT_BYTES + 2 * row), *acc);
             }
         }
     }

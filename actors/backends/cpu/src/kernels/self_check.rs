@@ -4,25 +4,21 @@
 
 use half::f16;
 
-use super::QuantizedActivations;
-use super::ActivationWriter;
-use super::Kernels;
-use super::generic::AttentionTask;
-use super::generic::AttentionScratch;
-use crate::quantization::QUANT_BLOCK;
-use crate::repack::QuantFormat;
-use crate::repack::PANEL_ROWS;
-use crate::repack::Panel;
-use crate::repack::Q4_QUANT_BYTES;
-use crate::repack::Q8_QUANT_BYTES;
+use super::generic::{AttentionScratch, AttentionTask};
+use super::{ActivationWriter, Kernels, QuantizedActivations};
 use crate::options::ActivationPrecision;
+use crate::quantization::QUANT_BLOCK;
+use crate::repack::{PANEL_ROWS, Panel, Q4_QUANT_BYTES, Q8_QUANT_BYTES, QuantFormat};
 
 /// Linear congruential generator for reproducible inputs.
 pub(super) struct Lcg(pub(super) u64);
 
 impl Lcg {
     fn next(&mut self) -> u32 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.0 = self
+            .0
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) as u32
     }
 
@@ -54,7 +50,12 @@ impl Lcg {
 
 const BLOCKS: usize = 5;
 
-fn quantize_columns(kernels: &Kernels, x: &[f32], count: usize, precision: ActivationPrecision) -> QuantizedActivations {
+fn quantize_columns(
+    kernels: &Kernels,
+    x: &[f32],
+    count: usize,
+    precision: ActivationPrecision,
+) -> QuantizedActivations {
     let mut columns = QuantizedActivations::new(precision);
     columns.resize(count, BLOCKS);
     let out = ActivationWriter::new(&mut columns);
@@ -73,7 +74,9 @@ fn bits_differ(a: &[f32], b: &[f32]) -> bool {
 pub(super) fn first_difference(a: &Kernels, b: &Kernels) -> Option<&'static str> {
     let mut rng = Lcg(20);
     let counts = [1, 2, 3, 4, 5, 8, 13].into_iter();
-    let mut cases = counts.flat_map(|count| [ActivationPrecision::Int8, ActivationPrecision::Int16].map(|precision| (count, precision)));
+    let mut cases = counts.flat_map(|count| {
+        [ActivationPrecision::Int8, ActivationPrecision::Int16].map(|precision| (count, precision))
+    });
     cases
         .find_map(|(count, precision)| matmul_difference(a, b, &mut rng, count, precision))
         .or_else(|| elementwise_difference(a, b, &mut rng))
@@ -90,18 +93,30 @@ fn matmul_difference(
     let x = rng.floats(count * BLOCKS * QUANT_BLOCK, 3.0);
     let actual = quantize_columns(a, &x, count, precision);
     let expected = quantize_columns(b, &x, count, precision);
-    let quants_differ = actual.quants_i8 != expected.quants_i8 || actual.quants_i16 != expected.quants_i16 || actual.quant_sums != expected.quant_sums;
-    if quants_differ || bits_differ(&actual.scaled_sums, &expected.scaled_sums) || bits_differ(&actual.scales, &expected.scales) {
+    let quants_differ = actual.quants_i8 != expected.quants_i8
+        || actual.quants_i16 != expected.quants_i16
+        || actual.quant_sums != expected.quant_sums;
+    if quants_differ
+        || bits_differ(&actual.scaled_sums, &expected.scaled_sums)
+        || bits_differ(&actual.scales, &expected.scales)
+    {
         return Some("quantized activations");
     }
     for format in [QuantFormat::Q4, QuantFormat::Q8] {
         let panel = rng.panel(format, BLOCKS);
         let mut sums = [vec![1.0; count * PANEL_ROWS], vec![2.0; count * PANEL_ROWS]];
-        let panel = Panel { format, bytes: &panel };
+        let panel = Panel {
+            format,
+            bytes: &panel,
+        };
         a.matmul_panel(panel, &actual, 0, &mut sums[0]);
         b.matmul_panel(panel, &expected, 0, &mut sums[1]);
         if bits_differ(&sums[0], &sums[1]) {
-            return Some(if format == QuantFormat::Q4 { "q4 matmul" } else { "q8 matmul" });
+            return Some(if format == QuantFormat::Q4 {
+                "q4 matmul"
+            } else {
+                "q8 matmul"
+            });
         }
     }
     None
@@ -130,12 +145,22 @@ fn elementwise_difference(a: &Kernels, b: &Kernels, rng: &mut Lcg) -> Option<&'s
 
 fn attention_difference(a: &Kernels, b: &Kernels, rng: &mut Lcg) -> Option<&'static str> {
     const DIM: usize = 32;
-    let kv_cache: Vec<u16> = (0..10 * 2 * 16 * DIM).map(|_| f16::from_f32(rng.float(1.0)).to_bits()).collect();
+    let kv_cache: Vec<u16> = (0..10 * 2 * 16 * DIM)
+        .map(|_| f16::from_f32(rng.float(1.0)).to_bits())
+        .collect();
     for (group_size, start_position) in [(3, 0), (1, 14), (6, 125)] {
         let num_tokens = 7;
         let queries = rng.floats(num_tokens * group_size * DIM, 4.0);
         let block = |i: usize| kv_cache[i * 32 * DIM..(i + 1) * 32 * DIM].split_at(16 * DIM);
-        let task = AttentionTask { queries: &queries, stride: group_size * DIM, num_tokens, start_position, group_size, dim: DIM, block: &block };
+        let task = AttentionTask {
+            queries: &queries,
+            stride: group_size * DIM,
+            num_tokens,
+            start_position,
+            group_size,
+            dim: DIM,
+            block: &block,
+        };
         let mut out = [vec![0.0; queries.len()], vec![1.0; queries.len()]];
         a.attention(&task, &mut AttentionScratch::default(), &mut out[0]);
         b.attention(&task, &mut AttentionScratch::default(), &mut out[1]);
@@ -149,13 +174,16 @@ fn attention_difference(a: &Kernels, b: &Kernels, rng: &mut Lcg) -> Option<&'sta
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kernels::dispatch;
-    use crate::kernels::scalar;
+    use crate::kernels::{dispatch, scalar};
 
     #[test]
     fn simd_kernels_are_bit_identical_to_portable() {
         for (choice, kernels) in dispatch::available() {
-            assert_eq!(first_difference(&kernels, &scalar::kernels()), None, "{choice:?}");
+            assert_eq!(
+                first_difference(&kernels, &scalar::kernels()),
+                None,
+                "{choice:?}"
+            );
         }
     }
 
@@ -168,7 +196,15 @@ mod tests {
         let sums = [ActivationPrecision::Int8, ActivationPrecision::Int16].map(|precision| {
             let mut sums = vec![0.0; PANEL_ROWS];
             let columns = quantize_columns(&kernels, &x, 1, precision);
-            kernels.matmul_panel(Panel { format: QuantFormat::Q8, bytes: &panel }, &columns, 0, &mut sums);
+            kernels.matmul_panel(
+                Panel {
+                    format: QuantFormat::Q8,
+                    bytes: &panel,
+                },
+                &columns,
+                0,
+                &mut sums,
+            );
             sums
         });
         for row in 0..PANEL_ROWS {
@@ -176,13 +212,19 @@ mod tests {
             for (i, x) in x.iter().enumerate() {
                 let block = &panel[i / QUANT_BLOCK * QuantFormat::Q8.block_bytes()..];
                 let quant = block[i % QUANT_BLOCK / 4 * 64 + row * 4 + i % 4] as i8;
-                let scale = f16::from_le_bytes([block[Q8_QUANT_BYTES + 2 * row], block[Q8_QUANT_BYTES + 2 * row + 1]]);
+                let scale = f16::from_le_bytes([
+                    block[Q8_QUANT_BYTES + 2 * row],
+                    block[Q8_QUANT_BYTES + 2 * row + 1],
+                ]);
                 expected += f64::from(*x) * f64::from(quant) * scale.to_f64();
             }
             // The quantization step is 1/127 or 1/32767 of the block's maximum magnitude.
             for (sums, tolerance) in sums.iter().zip([2.0, 0.01]) {
                 let sum = sums[row];
-                assert!((f64::from(sum) - expected).abs() < tolerance, "row {row}: got {sum}, expected {expected}");
+                assert!(
+                    (f64::from(sum) - expected).abs() < tolerance,
+                    "row {row}: got {sum}, expected {expected}"
+                );
             }
         }
     }

@@ -1,17 +1,13 @@
 //! Reads a Llama configuration and tensors from a memory-mapped GGUF file.
 
 use memmap2::Mmap;
-
-use crate::llama_config::LlamaConfig;
-use crate::llama_config::RopeScaling;
-use crate::llama_config::compute_inv_freq;
 use starling_engine::model_files::gguf::Gguf;
-use crate::quantization::QUANT_BLOCK;
 use starling_engine::model_files::tensor_type::TensorType;
-use crate::quantization::dequantize_row;
+
+use crate::llama_config::{LlamaConfig, RopeScaling, compute_inv_freq};
+use crate::quantization::{QUANT_BLOCK, dequantize_row};
 use crate::repack::SourceTensor;
-use crate::weights::TensorId;
-use crate::weights::TensorProvider;
+use crate::weights::{TensorId, TensorProvider};
 
 pub(super) struct GgufModel {
     map: Mmap,
@@ -30,7 +26,10 @@ impl GgufModel {
     }
 
     fn read_usize(&self, key: &str) -> Result<usize, String> {
-        let value = self.header.unsigned(key).ok_or_else(|| format!("metadata {key:?} is missing or not an unsigned integer"))?;
+        let value = self
+            .header
+            .unsigned(key)
+            .ok_or_else(|| format!("metadata {key:?} is missing or not an unsigned integer"))?;
         usize::try_from(value).map_err(|_| format!("metadata {key:?} is {value}, too large"))
     }
 
@@ -40,12 +39,24 @@ impl GgufModel {
         let num_heads = self.read_usize("llama.attention.head_count")?;
         let head_dim = match self.header.unsigned("llama.attention.key_length") {
             Some(dim) => usize::try_from(dim).map_err(|_| "head size is too large")?,
-            None => hidden_size.checked_div(num_heads).ok_or("llama.attention.head_count is 0")?,
+            None => hidden_size
+                .checked_div(num_heads)
+                .ok_or("llama.attention.head_count is 0")?,
         };
-        if self.header.unsigned("llama.rope.dimension_count").is_some_and(|dims| dims != head_dim as u64) {
-            return Err(format!("llama.rope.dimension_count must equal the head size {head_dim}"));
+        if self
+            .header
+            .unsigned("llama.rope.dimension_count")
+            .is_some_and(|dims| dims != head_dim as u64)
+        {
+            return Err(format!(
+                "llama.rope.dimension_count must equal the head size {head_dim}"
+            ));
         }
-        if self.header.unsigned("llama.expert_count").is_some_and(|experts| experts > 0) {
+        if self
+            .header
+            .unsigned("llama.expert_count")
+            .is_some_and(|experts| experts > 0)
+        {
             return Err("a mixture of experts is not supported".to_owned());
         }
         let epsilon = self.header.float("llama.attention.layer_norm_rms_epsilon");
@@ -54,11 +65,14 @@ impl GgufModel {
             hidden_size,
             intermediate_size: self.read_usize("llama.feed_forward_length")?,
             num_heads,
-            num_kv_heads: self.read_usize("llama.attention.head_count_kv").unwrap_or(num_heads),
+            num_kv_heads: self
+                .read_usize("llama.attention.head_count_kv")
+                .unwrap_or(num_heads),
             head_dim,
             context_length: self.read_usize("llama.context_length")?,
             vocab_size,
-            rms_norm_eps: epsilon.ok_or("llama.attention.layer_norm_rms_epsilon is missing")? as f32,
+            rms_norm_eps: epsilon.ok_or("llama.attention.layer_norm_rms_epsilon is missing")?
+                as f32,
             rope_inv_freq: self.rope_inv_freq(head_dim)?,
         };
         config.validate()?;
@@ -71,21 +85,34 @@ impl GgufModel {
         }
         let scaling = match self.header.text("llama.rope.scaling.type") {
             None | Some("none") => RopeScaling::None,
-            Some("linear") => RopeScaling::Linear(self.header.float("llama.rope.scaling.factor").unwrap_or(1.0)),
+            Some("linear") => RopeScaling::Linear(
+                self.header
+                    .float("llama.rope.scaling.factor")
+                    .unwrap_or(1.0),
+            ),
             Some(other) => {
-                return Err(format!("unsupported RoPE scaling {other:?}; expected none, linear or llama3"));
+                return Err(format!(
+                    "unsupported RoPE scaling {other:?}; expected none, linear or llama3"
+                ));
             }
         };
-        let base = self.header.float("llama.rope.freq_base").unwrap_or(10_000.0);
+        let base = self
+            .header
+            .float("llama.rope.freq_base")
+            .unwrap_or(10_000.0);
         let mut inv_freq = compute_inv_freq(head_dim, base, scaling);
         // Llama 3's scaling comes as one divisor per pair.
         if let Some(info) = self.header.tensors.get("rope_freqs.weight") {
-            let fits = info.kind == TensorType::F32 && (info.rows, info.cols) == (1, inv_freq.len());
+            let fits =
+                info.kind == TensorType::F32 && (info.rows, info.cols) == (1, inv_freq.len());
             if !fits {
                 return Err("tensor \"rope_freqs.weight\" does not match the head size".to_owned());
             }
             let factors = dequantize_row(info.kind, &self.map[info.bytes.clone()], info.cols);
-            inv_freq.iter_mut().zip(factors).for_each(|(freq, factor)| *freq /= f64::from(factor));
+            inv_freq
+                .iter_mut()
+                .zip(factors)
+                .for_each(|(freq, factor)| *freq /= f64::from(factor));
         }
         Ok(inv_freq)
     }
@@ -94,13 +121,24 @@ impl GgufModel {
 impl TensorProvider for GgufModel {
     fn find(&self, id: TensorId) -> Result<Option<SourceTensor<'_>>, String> {
         let name = self.name(id);
-        let Some(info) = self.header.tensors.get(&name) else { return Ok(None) };
+        let Some(info) = self.header.tensors.get(&name) else {
+            return Ok(None);
+        };
         if info.rows > 1 && !info.cols.is_multiple_of(QUANT_BLOCK) {
-            return Err(format!("tensor {name:?} has rows of {}, not a multiple of {QUANT_BLOCK}", info.cols));
+            return Err(format!(
+                "tensor {name:?} has rows of {}, not a multiple of {QUANT_BLOCK}",
+                info.cols
+            ));
         }
         let data = &self.map[info.bytes.clone()];
         // Llama GGUF files already use the interleaved RoPE layout.
-        Ok(Some(SourceTensor { dtype: info.kind, cols: info.cols, rows: info.rows, data, rope_head_dim: None }))
+        Ok(Some(SourceTensor {
+            dtype: info.kind,
+            cols: info.cols,
+            rows: info.rows,
+            data,
+            rope_head_dim: None,
+        }))
     }
 
     fn name(&self, id: TensorId) -> String {

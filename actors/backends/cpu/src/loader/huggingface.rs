@@ -3,34 +3,26 @@
 //!
 //! Unsupported settings are rejected, and code in the directory is never executed.
 
-use starling_engine::model_files::huggingface::malformed;
-use starling_engine::model_files::huggingface::read_json;
-use starling_engine::model_files::huggingface::read_optional_json;
-use starling_engine::model_files::huggingface::read_bundle;
-use starling_engine::model_files::huggingface::eos_ids;
-use std::collections::HashMap;
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::ops::Range;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use memmap2::Mmap;
-use safetensors::Dtype;
-use safetensors::SafeTensors;
+use safetensors::{Dtype, SafeTensors};
 use serde_json::Value;
-use starling_ids::TokenId;
-
-use crate::llama_config::LlamaConfig;
-use crate::llama_config::RopeScaling;
-use crate::llama_config::compute_inv_freq;
-use starling_engine::model_files::map_file;
-use crate::quantization::QUANT_BLOCK;
-use starling_engine::model_files::tensor_type::TensorType;
-use crate::repack::SourceTensor;
-use crate::weights::TensorId;
-use crate::weights::TensorProvider;
 use starling_engine::LoadError;
+use starling_engine::model_files::huggingface::{
+    eos_ids, malformed, read_bundle, read_json, read_optional_json,
+};
+use starling_engine::model_files::map_file;
+use starling_engine::model_files::tensor_type::TensorType;
+use starling_ids::TokenId;
 use starling_protocol::tokenizer::TokenizerBundle;
+
+use crate::llama_config::{LlamaConfig, RopeScaling, compute_inv_freq};
+use crate::quantization::QUANT_BLOCK;
+use crate::repack::SourceTensor;
+use crate::weights::{TensorId, TensorProvider};
 
 /// Location and shape of a tensor in a safetensors shard.
 struct TensorEntry {
@@ -54,17 +46,16 @@ pub(super) struct HfCheckpoint {
     pub(super) tensors: HfTensors,
 }
 
-
-
-
-
 /// Reads and validates `config.json`. The weights need not be present.
 pub(super) fn read_config(path: &Path) -> Result<(Value, LlamaConfig), LoadError> {
     let config_path = path.join("config.json");
     let json = read_json(&config_path)?;
     let architecture = json["architectures"][0].as_str().unwrap_or("(none)");
     if architecture != "LlamaForCausalLM" {
-        return Err(LoadError::Architecture { path: config_path, architecture: architecture.to_owned() });
+        return Err(LoadError::Architecture {
+            path: config_path,
+            architecture: architecture.to_owned(),
+        });
     }
     let config = parse_config(&json).map_err(|reason| malformed(&config_path, reason))?;
     Ok((json, config))
@@ -72,13 +63,21 @@ pub(super) fn read_config(path: &Path) -> Result<(Value, LlamaConfig), LoadError
 
 pub(super) fn open(path: &Path) -> Result<HfCheckpoint, LoadError> {
     let (json, config) = read_config(path)?;
-    let tensors = HfTensors::open(path, json["tie_word_embeddings"].as_bool().unwrap_or(false), config.head_dim)?;
+    let tensors = HfTensors::open(
+        path,
+        json["tie_word_embeddings"].as_bool().unwrap_or(false),
+        config.head_dim,
+    )?;
     let generation = read_optional_json(&path.join("generation_config.json"))?;
     let bundle = read_bundle(path, &generation)?;
     let eos_ids = eos_ids(&json, &generation);
-    Ok(HfCheckpoint { config, bundle, eos_ids, tensors })
+    Ok(HfCheckpoint {
+        config,
+        bundle,
+        eos_ids,
+        tensors,
+    })
 }
-
 
 fn parse_config(json: &Value) -> Result<LlamaConfig, String> {
     for (key, supported) in [
@@ -88,18 +87,25 @@ fn parse_config(json: &Value) -> Result<LlamaConfig, String> {
         ("quantization_config", Value::Null),
     ] {
         if !json[key].is_null() && json[key] != supported {
-            return Err(format!("{key} is {}, only {supported} is supported", json[key]));
+            return Err(format!(
+                "{key} is {}, only {supported} is supported",
+                json[key]
+            ));
         }
     }
     let read_usize = |key: &str| {
-        let value = json[key].as_u64().ok_or_else(|| format!("{key} is missing or not an unsigned integer"))?;
+        let value = json[key]
+            .as_u64()
+            .ok_or_else(|| format!("{key} is missing or not an unsigned integer"))?;
         usize::try_from(value).map_err(|_| format!("{key} is too large"))
     };
     let hidden_size = read_usize("hidden_size")?;
     let num_heads = read_usize("num_attention_heads")?;
     let head_dim = match json["head_dim"].is_null() {
         false => read_usize("head_dim")?,
-        true => hidden_size.checked_div(num_heads).ok_or("num_attention_heads is 0")?,
+        true => hidden_size
+            .checked_div(num_heads)
+            .ok_or("num_attention_heads is 0")?,
     };
     if head_dim > 512 {
         return Err(format!("head_dim is {head_dim}, at most 512 is supported"));
@@ -109,7 +115,11 @@ fn parse_config(json: &Value) -> Result<LlamaConfig, String> {
         hidden_size,
         intermediate_size: read_usize("intermediate_size")?,
         num_heads,
-        num_kv_heads: if json["num_key_value_heads"].is_null() { num_heads } else { read_usize("num_key_value_heads")? },
+        num_kv_heads: if json["num_key_value_heads"].is_null() {
+            num_heads
+        } else {
+            read_usize("num_key_value_heads")?
+        },
         head_dim,
         context_length: read_usize("max_position_embeddings")?,
         vocab_size: read_usize("vocab_size")?,
@@ -123,10 +133,24 @@ fn parse_config(json: &Value) -> Result<LlamaConfig, String> {
 /// Newer configs group the RoPE base and scaling under `rope_parameters`.
 fn rope_inv_freq(json: &Value, head_dim: usize) -> Result<Vec<f64>, String> {
     let rope_parameters = &json["rope_parameters"];
-    let scaling = if rope_parameters.is_null() { &json["rope_scaling"] } else { rope_parameters };
-    let base = rope_parameters["rope_theta"].as_f64().or(json["rope_theta"].as_f64()).unwrap_or(10_000.0);
-    let number = |key: &str| scaling[key].as_f64().ok_or_else(|| format!("RoPE scaling parameter {key:?} is missing or not a number"));
-    let kind = scaling["rope_type"].as_str().or(scaling["type"].as_str()).unwrap_or("default");
+    let scaling = if rope_parameters.is_null() {
+        &json["rope_scaling"]
+    } else {
+        rope_parameters
+    };
+    let base = rope_parameters["rope_theta"]
+        .as_f64()
+        .or(json["rope_theta"].as_f64())
+        .unwrap_or(10_000.0);
+    let number = |key: &str| {
+        scaling[key]
+            .as_f64()
+            .ok_or_else(|| format!("RoPE scaling parameter {key:?} is missing or not a number"))
+    };
+    let kind = scaling["rope_type"]
+        .as_str()
+        .or(scaling["type"].as_str())
+        .unwrap_or("default");
     let scaling = match kind {
         "default" => RopeScaling::None,
         "linear" => RopeScaling::Linear(number("factor")?),
@@ -136,19 +160,23 @@ fn rope_inv_freq(json: &Value, head_dim: usize) -> Result<Vec<f64>, String> {
             high_freq_factor: number("high_freq_factor")?,
             original_context: number("original_max_position_embeddings")?,
         },
-        other => return Err(format!("unsupported RoPE scaling {other:?}; expected default, linear or llama3")),
+        other => {
+            return Err(format!(
+                "unsupported RoPE scaling {other:?}; expected default, linear or llama3"
+            ));
+        }
     };
     Ok(compute_inv_freq(head_dim, base, scaling))
 }
 
-
-
-
-
-
 impl HfTensors {
     fn open(dir: &Path, tied_embeddings: bool, head_dim: usize) -> Result<Self, LoadError> {
-        let mut model = Self { files: Vec::new(), tensors: HashMap::new(), tied_embeddings, head_dim };
+        let mut model = Self {
+            files: Vec::new(),
+            tensors: HashMap::new(),
+            tied_embeddings,
+            head_dim,
+        };
         for path in shard_paths(dir)? {
             model.add_shard(&path)?;
         }
@@ -157,8 +185,8 @@ impl HfTensors {
 
     fn add_shard(&mut self, path: &Path) -> Result<(), LoadError> {
         let file = map_file(path)?;
-        let parsed =
-            SafeTensors::deserialize(&file).map_err(|error| malformed(path, format!("not safetensors: {error}")))?;
+        let parsed = SafeTensors::deserialize(&file)
+            .map_err(|error| malformed(path, format!("not safetensors: {error}")))?;
         for (name, tensor) in parsed.iter() {
             let kind = match tensor.dtype() {
                 Dtype::F32 => TensorType::F32,
@@ -169,7 +197,12 @@ impl HfTensors {
             };
             let start = tensor.data().as_ptr() as usize - file.as_ptr() as usize;
             let bytes = start..start + tensor.data().len();
-            let entry = TensorEntry { file: self.files.len(), kind, shape: tensor.shape().to_vec(), bytes };
+            let entry = TensorEntry {
+                file: self.files.len(),
+                kind,
+                shape: tensor.shape().to_vec(),
+                bytes,
+            };
             self.tensors.insert(name.to_owned(), entry);
         }
         self.files.push(file);
@@ -184,13 +217,21 @@ fn shard_paths(dir: &Path) -> Result<Vec<PathBuf>, LoadError> {
         return Ok(vec![dir.join("model.safetensors")]);
     }
     let index = read_json(&index_path)?;
-    let weight_map = index["weight_map"].as_object().ok_or_else(|| malformed(&index_path, "weight_map is missing"))?;
+    let weight_map = index["weight_map"]
+        .as_object()
+        .ok_or_else(|| malformed(&index_path, "weight_map is missing"))?;
     let names: HashSet<&str> = weight_map.values().filter_map(Value::as_str).collect();
     let mut names: Vec<&str> = names.into_iter().collect();
     names.sort_unstable();
     // Prevent path traversal.
-    if let Some(name) = names.iter().find(|name| Path::new(name).components().count() != 1 || name.starts_with('.')) {
-        return Err(malformed(&index_path, format!("shard {name:?} is not a file in the model directory")));
+    if let Some(name) = names
+        .iter()
+        .find(|name| Path::new(name).components().count() != 1 || name.starts_with('.'))
+    {
+        return Err(malformed(
+            &index_path,
+            format!("shard {name:?} is not a file in the model directory"),
+        ));
     }
     Ok(names.into_iter().map(|name| dir.join(name)).collect())
 }
@@ -206,20 +247,36 @@ impl TensorProvider for HfTensors {
             return if optional {
                 Ok(None)
             } else {
-                Err(format!("tensor {name:?} is missing and the embedding is not tied"))
+                Err(format!(
+                    "tensor {name:?} is missing and the embedding is not tied"
+                ))
             };
         };
         let (rows, cols) = match entry.shape[..] {
             [cols] => (1, cols),
             [rows, cols] => (rows, cols),
-            _ => return Err(format!("tensor {name:?} has shape {:?}, one or two dimensions are needed", entry.shape)),
+            _ => {
+                return Err(format!(
+                    "tensor {name:?} has shape {:?}, one or two dimensions are needed",
+                    entry.shape
+                ));
+            }
         };
         if rows > 1 && !cols.is_multiple_of(QUANT_BLOCK) {
-            return Err(format!("tensor {name:?} has rows of {cols}, not a multiple of {QUANT_BLOCK}"));
+            return Err(format!(
+                "tensor {name:?} has rows of {cols}, not a multiple of {QUANT_BLOCK}"
+            ));
         }
-        let rope_head_dim = matches!(id, TensorId::Query(_) | TensorId::Key(_)).then_some(self.head_dim);
+        let rope_head_dim =
+            matches!(id, TensorId::Query(_) | TensorId::Key(_)).then_some(self.head_dim);
         let data = &self.files[entry.file][entry.bytes.clone()];
-        Ok(Some(SourceTensor { dtype: entry.kind, cols, rows, data, rope_head_dim }))
+        Ok(Some(SourceTensor {
+            dtype: entry.kind,
+            cols,
+            rows,
+            data,
+            rope_head_dim,
+        }))
     }
 
     fn name(&self, id: TensorId) -> String {

@@ -1,22 +1,16 @@
 //! Batch invariance: logits depend only on a sequence's own tokens and positions.
 
+use starling_engine::backend::{Backend, Batch, BatchItem};
 use starling_ids::TokenId;
 
-use super::bits;
-use super::dense_logits;
-use super::prefill;
-use super::slots;
-use super::tiny_model::WeightFormat;
-use super::tiny_model::TinyModel;
-use super::tiny_model::VOCAB;
-use starling_engine::backend::Backend;
-use starling_engine::backend::Batch;
-use starling_engine::backend::BatchItem;
-use crate::options::ActivationPrecision;
-use crate::options::KernelChoice;
+use super::tiny_model::{TinyModel, VOCAB, WeightFormat};
+use super::{bits, dense_logits, prefill, slots};
+use crate::options::{ActivationPrecision, KernelChoice};
 
 fn prompt(seed: u32, len: usize) -> Vec<TokenId> {
-    (0..len as u32).map(|i| (i.wrapping_mul(2_654_435_761).wrapping_add(seed * 97) >> 7) % VOCAB as u32).collect()
+    (0..len as u32)
+        .map(|i| (i.wrapping_mul(2_654_435_761).wrapping_add(seed * 97) >> 7) % VOCAB as u32)
+        .collect()
 }
 
 #[test]
@@ -24,21 +18,43 @@ fn logits_are_identical_across_chunk_sizes_threads_and_kernels() {
     let tiny = TinyModel::new(1);
     let tokens = prompt(5, 530);
     let formats = [WeightFormat::Q4_1, WeightFormat::Q8_0].into_iter();
-    for (format, precision) in formats.flat_map(|format| [ActivationPrecision::Int8, ActivationPrecision::Int16].map(|precision| (format, precision))) {
+    for (format, precision) in formats.flat_map(|format| {
+        [ActivationPrecision::Int8, ActivationPrecision::Int16].map(|precision| (format, precision))
+    }) {
         let model = tiny.load_with(format, 1, KernelChoice::Auto, precision);
-        let expected = bits(&prefill(&mut model.backend().unwrap().0, &slots(0, 34), &tokens, 0, 512));
+        let expected = bits(&prefill(
+            &mut model.backend().unwrap().0,
+            &slots(0, 34),
+            &tokens,
+            0,
+            512,
+        ));
         for threads in [1, 2, 3] {
             let model = tiny.load_with(format, threads, KernelChoice::Auto, precision);
             let (mut backend, _) = model.backend().unwrap();
             for chunk in [1, 7, 16, 100, 512, 4096] {
                 let blocks: Vec<_> = slots(threads as u32, 34).into_iter().rev().collect();
                 let logits = prefill(&mut backend, &blocks, &tokens, 0, chunk);
-                assert_eq!(bits(&logits), expected, "{format:?}, {precision:?}, {threads} threads, chunks of {chunk}");
+                assert_eq!(
+                    bits(&logits),
+                    expected,
+                    "{format:?}, {precision:?}, {threads} threads, chunks of {chunk}"
+                );
             }
         }
         let model = tiny.load_with(format, 2, KernelChoice::Portable, precision);
-        let logits = prefill(&mut model.backend().unwrap().0, &slots(0, 34), &tokens, 0, 100);
-        assert_eq!(bits(&logits), expected, "{format:?}, {precision:?}, portable kernels");
+        let logits = prefill(
+            &mut model.backend().unwrap().0,
+            &slots(0, 34),
+            &tokens,
+            0,
+            100,
+        );
+        assert_eq!(
+            bits(&logits),
+            expected,
+            "{format:?}, {precision:?}, portable kernels"
+        );
     }
 }
 
@@ -49,26 +65,65 @@ fn batched_logits_match_unbatched() {
     let mut unbatched = Vec::new();
     for (index, len) in lengths.into_iter().enumerate() {
         let (mut backend, _) = model.backend().unwrap();
-        unbatched.push(bits(&prefill(&mut backend, &slots(3, 9), &prompt(index as u32, len), 0, 4096)));
+        unbatched.push(bits(&prefill(
+            &mut backend,
+            &slots(3, 9),
+            &prompt(index as u32, len),
+            0,
+            4096,
+        )));
     }
     let (mut backend, _) = model.backend().unwrap();
-    let prompts: Vec<_> = lengths.iter().enumerate().map(|(index, len)| prompt(index as u32, *len)).collect();
-    let blocks: Vec<_> = (0..lengths.len() as u32).map(|index| slots(index * 10, 9)).collect();
+    let prompts: Vec<_> = lengths
+        .iter()
+        .enumerate()
+        .map(|(index, len)| prompt(index as u32, *len))
+        .collect();
+    let blocks: Vec<_> = (0..lengths.len() as u32)
+        .map(|index| slots(index * 10, 9))
+        .collect();
     // Prefill part of each prompt, then finish all of them in one mixed prefill and decode batch.
     for (index, prompt) in prompts.iter().enumerate() {
-        let num_prefilled = if index.is_multiple_of(2) { prompt.len() - 1 } else { prompt.len() / 2 };
+        let num_prefilled = if index.is_multiple_of(2) {
+            prompt.len() - 1
+        } else {
+            prompt.len() / 2
+        };
         if num_prefilled > 0 {
-            prefill(&mut backend, &blocks[index], &prompt[..num_prefilled], 0, 13);
+            prefill(
+                &mut backend,
+                &blocks[index],
+                &prompt[..num_prefilled],
+                0,
+                13,
+            );
         }
     }
     let items = prompts.iter().enumerate().map(|(index, prompt)| {
-        let start = if index.is_multiple_of(2) { prompt.len() - 1 } else { prompt.len() / 2 };
-        BatchItem { tokens: &prompt[start..], start, blocks: &blocks[index], needs_logits: true }
+        let start = if index.is_multiple_of(2) {
+            prompt.len() - 1
+        } else {
+            prompt.len() / 2
+        };
+        BatchItem {
+            tokens: &prompt[start..],
+            start,
+            blocks: &blocks[index],
+            needs_logits: true,
+        }
     });
-    let computed = backend.forward(&Batch { items: items.collect() }).unwrap();
+    let computed = backend
+        .forward(&Batch {
+            items: items.collect(),
+        })
+        .unwrap();
     assert_eq!(computed.rows.len(), lengths.len());
     for (index, row) in computed.rows.iter().enumerate() {
-        assert_eq!(bits(&dense_logits(*row)), unbatched[index], "sequence {index}");
+        assert_eq!(
+            bits(&dense_logits(*row)),
+            unbatched[index],
+            "sequence {index}"
+        );
     }
 }
 
@@ -98,8 +153,16 @@ fn out_of_range_batch_items_are_rejected() {
     let (mut backend, blocks) = model.backend().unwrap();
     let mut assert_rejected = |tokens: &[TokenId], start: usize, from: u32| {
         let blocks = slots(from, 2);
-        let item = BatchItem { tokens, start, blocks: &blocks, needs_logits: true };
-        assert!(backend.forward(&Batch { items: vec![item] }).is_err(), "{tokens:?} at {start}, blocks from {from}");
+        let item = BatchItem {
+            tokens,
+            start,
+            blocks: &blocks,
+            needs_logits: true,
+        };
+        assert!(
+            backend.forward(&Batch { items: vec![item] }).is_err(),
+            "{tokens:?} at {start}, blocks from {from}"
+        );
     };
     assert_rejected(&[], 0, 0);
     assert_rejected(&[VOCAB as u32], 0, 0);

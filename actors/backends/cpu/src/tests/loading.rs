@@ -3,33 +3,19 @@
 use std::fs;
 
 use serde_json::Value;
+use starling_engine::{LoadError, LoadedModel};
 
-use crate::llama_config::RopeScaling;
-use crate::llama_config::compute_inv_freq;
-use super::bits;
-use super::prefill;
-use super::slots;
-use super::tiny_model::ROPE_THETA;
-use super::tiny_model::CONTEXT;
-use super::tiny_model::HEAD_DIM;
-use super::tiny_model::EPSILON;
-use super::tiny_model::FFN;
-use super::tiny_model::HEADS;
-use super::tiny_model::HIDDEN;
-use super::tiny_model::KV_HEADS;
-use super::tiny_model::LAYERS;
-use super::tiny_model::WeightFormat;
-use super::tiny_model::Tensor;
-use super::tiny_model::TinyModel;
-use super::tiny_model::VOCAB;
-use super::tiny_model::load;
+use super::tiny_model::{
+    CONTEXT, EPSILON, FFN, HEAD_DIM, HEADS, HIDDEN, KV_HEADS, LAYERS, ROPE_THETA, Tensor,
+    TinyModel, VOCAB, WeightFormat, load,
+};
+use super::{bits, prefill, slots};
+use crate::llama_config::{RopeScaling, compute_inv_freq};
 use crate::options::KernelChoice;
-use starling_engine::LoadError;
-use starling_engine::LoadedModel;
 
 const TOKENS: [u32; 40] = [
-    5, 17, 3, 298, 40, 41, 42, 7, 7, 7, 100, 2, 55, 250, 1, 9, 31, 64, 128, 255, 11, 13, 19, 23, 29, 37, 43, 47, 53,
-    59, 61, 67, 71, 73, 79, 83, 89, 97, 101, 103,
+    5, 17, 3, 298, 40, 41, 42, 7, 7, 7, 100, 2, 55, 250, 1, 9, 31, 64, 128, 255, 11, 13, 19, 23,
+    29, 37, 43, 47, 53, 59, 61, 67, 71, 73, 79, 83, 89, 97, 101, 103,
 ];
 
 #[test]
@@ -40,12 +26,21 @@ fn gguf_and_safetensors_give_identical_logits() {
     let from_folder = load(folder.path().to_owned(), 2, KernelChoice::Auto).unwrap();
     let from_gguf = tiny.load(WeightFormat::F32, 2, KernelChoice::Auto);
     let logits = |model: &super::super::EmbeddedModel| {
-        bits(&prefill(&mut model.backend().unwrap().0, &slots(0, 3), &TOKENS, 0, 64))
+        bits(&prefill(
+            &mut model.backend().unwrap().0,
+            &slots(0, 3),
+            &TOKENS,
+            0,
+            64,
+        ))
     };
     assert_eq!(logits(&from_folder), logits(&from_gguf));
     assert_eq!(from_folder.card().eos_ids, [2]);
     assert_eq!(from_folder.bundle().bos_token.as_deref(), Some("<s>"));
-    assert_eq!(from_folder.bundle().chat_template.as_deref(), Some("{{ 1 }}"));
+    assert_eq!(
+        from_folder.bundle().chat_template.as_deref(),
+        Some("{{ 1 }}")
+    );
     assert_eq!(from_gguf.card().id.as_str(), "tiny");
     let tokenizer: tokenizers::Tokenizer = from_gguf.bundle().tokenizer_json.parse().unwrap();
     assert_eq!(tokenizer.encode("the<s>", false).unwrap().get_ids(), [7, 1]);
@@ -61,13 +56,17 @@ impl ReferenceModel<'_> {
 
     fn matvec(&self, name: &str, x: &[f64]) -> Vec<f64> {
         let rows = self.tensor(name).data.chunks(x.len());
-        rows.map(|row| row.iter().zip(x).map(|(w, x)| f64::from(*w) * x).sum()).collect()
+        rows.map(|row| row.iter().zip(x).map(|(w, x)| f64::from(*w) * x).sum())
+            .collect()
     }
 
     fn norm(&self, name: &str, x: &[f64]) -> Vec<f64> {
         let mean = x.iter().map(|x| x * x).sum::<f64>() / x.len() as f64;
         let scale = 1.0 / (mean + f64::from(EPSILON)).sqrt();
-        x.iter().zip(&self.tensor(name).data).map(|(x, w)| x * scale * f64::from(*w)).collect()
+        x.iter()
+            .zip(&self.tensor(name).data)
+            .map(|(x, w)| x * scale * f64::from(*w))
+            .collect()
     }
 
     /// Hugging Face rotates element i of a head with i + dim/2.
@@ -89,8 +88,14 @@ impl ReferenceModel<'_> {
         for head in 0..HEADS {
             let kv = head / (HEADS / KV_HEADS) * HEAD_DIM;
             let query = &query[head * HEAD_DIM..][..HEAD_DIM];
-            let score =
-                |key: &Vec<f64>| query.iter().zip(&key[kv..]).map(|(q, k)| q * k).sum::<f64>() / (HEAD_DIM as f64).sqrt();
+            let score = |key: &Vec<f64>| {
+                query
+                    .iter()
+                    .zip(&key[kv..])
+                    .map(|(q, k)| q * k)
+                    .sum::<f64>()
+                    / (HEAD_DIM as f64).sqrt()
+            };
             let weights: Vec<f64> = keys.iter().map(|key| score(key).exp()).collect();
             let total: f64 = weights.iter().sum();
             for (weight, value) in weights.iter().zip(values) {
@@ -106,7 +111,8 @@ impl ReferenceModel<'_> {
         let mut cache = vec![(Vec::new(), Vec::new()); LAYERS];
         let mut x = Vec::new();
         for (position, token) in tokens.iter().enumerate() {
-            let row = &self.tensor("model.embed_tokens.weight").data[*token as usize * HIDDEN..][..HIDDEN];
+            let row = &self.tensor("model.embed_tokens.weight").data[*token as usize * HIDDEN..]
+                [..HIDDEN];
             x = row.iter().map(|x| f64::from(*x)).collect::<Vec<f64>>();
             for (layer, (keys, values)) in cache.iter_mut().enumerate() {
                 let name = |part: &str| format!("model.layers.{layer}.{part}.weight");
@@ -117,17 +123,29 @@ impl ReferenceModel<'_> {
                 Self::apply_rope(&mut key, position);
                 keys.push(key);
                 values.push(self.matvec(&name("self_attn.v_proj"), &input));
-                let attended = self.matvec(&name("self_attn.o_proj"), &Self::attention(&query, keys, values));
+                let attended = self.matvec(
+                    &name("self_attn.o_proj"),
+                    &Self::attention(&query, keys, values),
+                );
                 x.iter_mut().zip(attended).for_each(|(x, a)| *x += a);
                 let input = self.norm(&name("post_attention_layernorm"), &x);
                 let gate = self.matvec(&name("mlp.gate_proj"), &input);
                 let up = self.matvec(&name("mlp.up_proj"), &input);
-                let inner: Vec<f64> = gate.iter().zip(up).map(|(g, u)| g / (1.0 + (-g).exp()) * u).collect();
+                let inner: Vec<f64> = gate
+                    .iter()
+                    .zip(up)
+                    .map(|(g, u)| g / (1.0 + (-g).exp()) * u)
+                    .collect();
                 assert_eq!(inner.len(), FFN);
-                x.iter_mut().zip(self.matvec(&name("mlp.down_proj"), &inner)).for_each(|(x, a)| *x += a);
+                x.iter_mut()
+                    .zip(self.matvec(&name("mlp.down_proj"), &inner))
+                    .for_each(|(x, a)| *x += a);
             }
         }
-        self.matvec("model.embed_tokens.weight", &self.norm("model.norm.weight", &x))
+        self.matvec(
+            "model.embed_tokens.weight",
+            &self.norm("model.norm.weight", &x),
+        )
     }
 }
 
@@ -136,10 +154,23 @@ fn logits_approximate_f64_reference() {
     let tiny = TinyModel::new(11);
     let expected = ReferenceModel(&tiny).logits(&TOKENS);
     let rms = (expected.iter().map(|x| x * x).sum::<f64>() / expected.len() as f64).sqrt();
-    for (format, tolerance) in [(WeightFormat::F32, 0.03), (WeightFormat::Q8_0, 0.03), (WeightFormat::Q4_1, 0.4)] {
+    for (format, tolerance) in [
+        (WeightFormat::F32, 0.03),
+        (WeightFormat::Q8_0, 0.03),
+        (WeightFormat::Q4_1, 0.4),
+    ] {
         let model = tiny.load(format, 1, KernelChoice::Auto);
-        let logits = prefill(&mut model.backend().unwrap().0, &slots(0, 3), &TOKENS, 0, 64);
-        let squares = logits.iter().zip(&expected).map(|(a, b)| (f64::from(*a) - b).powi(2));
+        let logits = prefill(
+            &mut model.backend().unwrap().0,
+            &slots(0, 3),
+            &TOKENS,
+            0,
+            64,
+        );
+        let squares = logits
+            .iter()
+            .zip(&expected)
+            .map(|(a, b)| (f64::from(*a) - b).powi(2));
         let error = (squares.sum::<f64>() / expected.len() as f64).sqrt() / rms;
         assert!(error < tolerance, "{format:?}: relative error {error}");
     }
@@ -157,16 +188,25 @@ fn load_error_with_config(change: impl Fn(&mut Value)) -> LoadError {
 
 #[test]
 fn unsupported_config_errors_name_the_cause() {
-    let error = load_error_with_config(|config| config["architectures"] = serde_json::json!(["Qwen2ForCausalLM"]));
-    assert!(matches!(&error, LoadError::Architecture { architecture, .. } if architecture == "Qwen2ForCausalLM"));
-    let error = load_error_with_config(|config| config["rope_scaling"] = serde_json::json!({"rope_type": "yarn", "factor": 4.0}));
+    let error = load_error_with_config(|config| {
+        config["architectures"] = serde_json::json!(["Qwen2ForCausalLM"])
+    });
+    assert!(
+        matches!(&error, LoadError::Architecture { architecture, .. } if architecture == "Qwen2ForCausalLM")
+    );
+    let error = load_error_with_config(|config| {
+        config["rope_scaling"] = serde_json::json!({"rope_type": "yarn", "factor": 4.0})
+    });
     assert!(error.to_string().contains("yarn"), "{error}");
     let error = load_error_with_config(|config| config["attention_bias"] = true.into());
     assert!(error.to_string().contains("attention_bias"), "{error}");
     let error = load_error_with_config(|config| config["tie_word_embeddings"] = false.into());
     assert!(error.to_string().contains("lm_head.weight"), "{error}");
     let error = load_error_with_config(|config| config["intermediate_size"] = 128.into());
-    assert!(error.to_string().contains("mlp.") && error.to_string().contains("128"), "{error}");
+    assert!(
+        error.to_string().contains("mlp.") && error.to_string().contains("128"),
+        "{error}"
+    );
     let error = load("/nowhere/at/all.gguf".into(), 1, KernelChoice::Auto).unwrap_err();
     assert!(matches!(error, LoadError::Io { .. }));
 }
@@ -179,7 +219,10 @@ fn corrupt_gguf_is_rejected_without_panic() {
     for sixtieths in 1..60 {
         fs::write(&path, &intact[..intact.len() * sixtieths / 60]).unwrap();
         let error = load(path.clone(), 1, KernelChoice::Auto).unwrap_err();
-        assert!(matches!(error, LoadError::Malformed { .. }), "{sixtieths}: {error}");
+        assert!(
+            matches!(error, LoadError::Malformed { .. }),
+            "{sixtieths}: {error}"
+        );
     }
     // A corrupt header may load or fail, but must not panic.
     for offset in (0..2_000).step_by(3) {

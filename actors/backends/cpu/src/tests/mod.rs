@@ -1,26 +1,32 @@
 //! End-to-end CPU backend tests, using a tiny synthetic model and the default model.
 
-mod resumption;
 mod determinism;
 mod loading;
-mod structured_output;
 mod real_model;
+mod resumption;
+mod structured_output;
 mod tiny_model;
 
+use starling_engine::backend::{Backend, Batch, BatchItem, BlockSlot, LogitsRow};
 use starling_ids::TokenId;
-
-use starling_engine::backend::Backend;
-use starling_engine::backend::Batch;
-use starling_engine::backend::BatchItem;
-use starling_engine::backend::BlockSlot;
-use starling_engine::backend::LogitsRow;
 
 /// Feeds `tokens` in chunks of `chunk`, starting at position `start`; returns the logits after the
 /// last one.
-fn prefill(backend: &mut impl Backend, blocks: &[BlockSlot], tokens: &[TokenId], start: usize, chunk: usize) -> Vec<f32> {
+fn prefill(
+    backend: &mut impl Backend,
+    blocks: &[BlockSlot],
+    tokens: &[TokenId],
+    start: usize,
+    chunk: usize,
+) -> Vec<f32> {
     let mut logits = Vec::new();
     for (index, tokens) in tokens.chunks(chunk).enumerate() {
-        let item = BatchItem { tokens, start: start + index * chunk, blocks, needs_logits: true };
+        let item = BatchItem {
+            tokens,
+            start: start + index * chunk,
+            blocks,
+            needs_logits: true,
+        };
         let computed = backend.forward(&Batch { items: vec![item] }).unwrap();
         logits = dense_logits(computed.rows[0]);
     }
@@ -28,7 +34,9 @@ fn prefill(backend: &mut impl Backend, blocks: &[BlockSlot], tokens: &[TokenId],
 }
 
 fn dense_logits(row: LogitsRow<'_>) -> Vec<f32> {
-    let LogitsRow::Dense(logits) = row else { panic!("expected dense logits") };
+    let LogitsRow::Dense(logits) = row else {
+        panic!("expected dense logits")
+    };
     logits.to_vec()
 }
 

@@ -1,42 +1,37 @@
 //! Tests that use the default model, downloaded by `make model`.
 
-use crate::CpuOptions;
 use std::collections::HashMap;
 use std::path::PathBuf;
 
 use serde::Deserialize;
+use starling_engine::backend::{Backend, Batch, BatchItem};
+use starling_engine::model_files::gguf::Gguf;
+use starling_engine::model_files::gguf_tokenizer::GgufTokenizer;
+use starling_engine::{Engine, LoadedModel, ModelOptions, SequenceId, SequenceRequest};
+use starling_hub::RepoCache;
 use starling_ids::TokenId;
+use starling_protocol::sampling::{FinishReason, SampledToken, SamplingParams, StopParams};
 use tokenizers::Tokenizer;
 
 use super::super::EmbeddedModel;
-use starling_engine::model_files::gguf::Gguf;
-use starling_engine::model_files::gguf_tokenizer::GgufTokenizer;
-use super::bits;
-use super::dense_logits;
-use super::prefill;
-use super::slots;
 use super::tiny_model::tokenizer_gguf;
-use starling_engine::backend::Backend;
-use starling_engine::backend::Batch;
-use starling_engine::backend::BatchItem;
-use starling_engine::Engine;
-use starling_engine::SequenceId;
-use starling_engine::SequenceRequest;
-use starling_hub::RepoCache;
-use crate::options::ActivationPrecision;
-use crate::options::KernelChoice;
-use starling_engine::LoadedModel;
-use starling_engine::ModelOptions;
-use starling_protocol::sampling::FinishReason;
-use starling_protocol::sampling::SampledToken;
-use starling_protocol::sampling::SamplingParams;
-use starling_protocol::sampling::StopParams;
+use super::{bits, dense_logits, prefill, slots};
+use crate::CpuOptions;
+use crate::options::{ActivationPrecision, KernelChoice};
 
 fn model_path() -> PathBuf {
     let from_env = std::env::var_os("STARLING_TEST_MODEL").map(PathBuf::from);
-    let cache = std::env::home_dir().unwrap_or_default().join(".cache/huggingface/hub");
-    let from_cache = || RepoCache::new(&cache, &"HuggingFaceTB/SmolLM2-135M-Instruct".parse().ok()?).cached_snapshot("main");
-    from_env.or_else(from_cache).filter(|path| path.exists()).expect("default model not found; run `make model`")
+    let cache = std::env::home_dir()
+        .unwrap_or_default()
+        .join(".cache/huggingface/hub");
+    let from_cache = || {
+        RepoCache::new(&cache, &"HuggingFaceTB/SmolLM2-135M-Instruct".parse().ok()?)
+            .cached_snapshot("main")
+    };
+    from_env
+        .or_else(from_cache)
+        .filter(|path| path.exists())
+        .expect("default model not found; run `make model`")
 }
 
 pub(super) fn model(threads: usize) -> EmbeddedModel {
@@ -53,7 +48,11 @@ fn model_with(threads: usize, activations: ActivationPrecision) -> EmbeddedModel
         max_num_batched_tokens: 256,
         identity: Default::default(),
     };
-    let cpu = CpuOptions { threads, kernel: KernelChoice::Auto, activations };
+    let cpu = CpuOptions {
+        threads,
+        kernel: KernelChoice::Auto,
+        activations,
+    };
     EmbeddedModel::load(&options, cpu, &mut |_| {}).unwrap()
 }
 
@@ -70,7 +69,12 @@ pub(super) fn request(
         resumed_tokens: 0,
         hash_seed: engine.capabilities().card.hash_seed,
         sampling: SamplingParams::greedy(),
-        stop: StopParams { max_tokens, min_tokens: 0, token_ids: Vec::new(), ignore_eos },
+        stop: StopParams {
+            max_tokens,
+            min_tokens: 0,
+            token_ids: Vec::new(),
+            ignore_eos,
+        },
         logprobs: Some(2),
         priority: 0,
         structured_output: None,
@@ -101,7 +105,10 @@ pub(super) fn run_until_idle(engine: &mut dyn Engine) -> HashMap<u64, SequenceOu
 fn prefix_cache_hit_does_not_change_output() {
     let model = model(0);
     assert!(model.card().id.as_str().ends_with("SmolLM2-135M-Instruct"));
-    assert_eq!((model.card().vocab_size, model.card().context_length), (49_152, 8192));
+    assert_eq!(
+        (model.card().vocab_size, model.card().context_length),
+        (49_152, 8192)
+    );
     assert_eq!(model.card().eos_ids, [2]);
     let tokenizer: Tokenizer = model.bundle().tokenizer_json.parse().unwrap();
     let text = "<|im_start|>system\nYou are a helpful AI assistant named SmolLM, trained by Hugging Face<|im_end|>\n\
@@ -113,11 +120,17 @@ fn prefix_cache_hit_does_not_change_output() {
         engine.submit(request).unwrap();
         let (tokens, cached, finish) = run_until_idle(&mut *engine).remove(&id).unwrap();
         let ids: Vec<TokenId> = tokens.iter().map(|token| token.id).collect();
-        let expected =
-            "2 + 2 is a classic arithmetic operation that can be understood by people with a basic understanding of";
+        let expected = "2 + 2 is a classic arithmetic operation that can be understood by people with a basic understanding of";
         assert_eq!(tokenizer.decode(&ids, true).unwrap(), expected);
         assert_eq!(finish, Some(FinishReason::Length));
-        assert_eq!(cached, Some(if id == 0 { 0 } else { (prompt.len() as u32 - 1) / 16 * 16 }));
+        assert_eq!(
+            cached,
+            Some(if id == 0 {
+                0
+            } else {
+                (prompt.len() as u32 - 1) / 16 * 16
+            })
+        );
     }
 }
 
@@ -129,7 +142,8 @@ struct TokenizerCase {
 
 #[test]
 fn hf_and_gguf_tokenizers_match_llama_cpp() {
-    let cases: Vec<TokenizerCase> = serde_json::from_str(include_str!("../testdata/tokenizer.json")).unwrap();
+    let cases: Vec<TokenizerCase> =
+        serde_json::from_str(include_str!("../testdata/tokenizer.json")).unwrap();
     let model = model(1);
     let tokenizer: Tokenizer = model.bundle().tokenizer_json.parse().unwrap();
     let file = tokenizer_gguf(&serde_json::from_str(&model.bundle().tokenizer_json).unwrap());
@@ -137,8 +151,24 @@ fn hf_and_gguf_tokenizers_match_llama_cpp() {
     assert_eq!(from_gguf.vocab_size, 49_152);
     let from_gguf: Tokenizer = from_gguf.bundle.tokenizer_json.parse().unwrap();
     for case in cases {
-        assert_eq!(tokenizer.encode(case.text.as_str(), false).unwrap().get_ids(), case.ids, "{:?}", case.text);
-        assert_eq!(from_gguf.encode(case.text.as_str(), false).unwrap().get_ids(), case.ids, "GGUF: {:?}", case.text);
+        assert_eq!(
+            tokenizer
+                .encode(case.text.as_str(), false)
+                .unwrap()
+                .get_ids(),
+            case.ids,
+            "{:?}",
+            case.text
+        );
+        assert_eq!(
+            from_gguf
+                .encode(case.text.as_str(), false)
+                .unwrap()
+                .get_ids(),
+            case.ids,
+            "GGUF: {:?}",
+            case.text
+        );
     }
 }
 
@@ -166,7 +196,9 @@ fn first_differences(model: &EmbeddedModel, cases: &[GreedyCase]) -> Vec<Option<
     let (mut backend, _) = model.backend().unwrap();
     let argmax = |logits: &[f32]| {
         let allowed = (0..logits.len()).filter(|id| !EOS_TOKENS.contains(id));
-        allowed.max_by(|a, b| logits[*a].total_cmp(&logits[*b])).unwrap() as TokenId
+        allowed
+            .max_by(|a, b| logits[*a].total_cmp(&logits[*b]))
+            .unwrap() as TokenId
     };
     let mut block_tables = Vec::new();
     let mut first = 0;
@@ -183,9 +215,18 @@ fn first_differences(model: &EmbeddedModel, cases: &[GreedyCase]) -> Vec<Option<
         let items = cases.iter().zip(&block_tables).map(|(case, blocks)| {
             let tokens = &case.tokens[step..=step];
             let start = case.prompt.len() + step;
-            BatchItem { tokens, start, blocks, needs_logits: true }
+            BatchItem {
+                tokens,
+                start,
+                blocks,
+                needs_logits: true,
+            }
         });
-        let computed = backend.forward(&Batch { items: items.collect() }).unwrap();
+        let computed = backend
+            .forward(&Batch {
+                items: items.collect(),
+            })
+            .unwrap();
         for ((difference, case), row) in differences.iter_mut().zip(cases).zip(&computed.rows) {
             let differs = argmax(&dense_logits(*row)) != case.tokens[step + 1];
             *difference = difference.or_else(|| differs.then_some(step + 1));
@@ -196,21 +237,45 @@ fn first_differences(model: &EmbeddedModel, cases: &[GreedyCase]) -> Vec<Option<
 
 #[test]
 fn greedy_output_matches_reference_except_at_near_ties() {
-    let cases = include_str!("../testdata/greedy.jsonl").lines().map(|line| serde_json::from_str(line).unwrap());
+    let cases = include_str!("../testdata/greedy.jsonl")
+        .lines()
+        .map(|line| serde_json::from_str(line).unwrap());
     let cases: Vec<GreedyCase> = cases.collect();
     assert_eq!(cases.len(), 20);
     let model = model(0);
     let tokenizer: Tokenizer = model.bundle().tokenizer_json.parse().unwrap();
     for case in &cases {
-        assert_eq!(tokenizer.encode(case.text.as_str(), false).unwrap().get_ids(), case.prompt, "prompt {}", case.name);
+        assert_eq!(
+            tokenizer
+                .encode(case.text.as_str(), false)
+                .unwrap()
+                .get_ids(),
+            case.prompt,
+            "prompt {}",
+            case.name
+        );
         assert_eq!((case.tokens.len(), case.gaps.len()), (32, 32));
     }
     let differences = first_differences(&model, &cases);
-    let equal = differences.iter().filter(|difference| difference.is_none()).count();
-    for (case, position) in cases.iter().zip(&differences).filter_map(|(case, position)| Some((case, (*position)?))) {
+    let equal = differences
+        .iter()
+        .filter(|difference| difference.is_none())
+        .count();
+    for (case, position) in cases
+        .iter()
+        .zip(&differences)
+        .filter_map(|(case, position)| Some((case, (*position)?)))
+    {
         let gap = case.gaps[position];
-        println!("{}: diverges at token {position} with a reference logit gap of {gap}", case.name);
-        assert!(gap < MAX_TIE_GAP, "{}: token {position} differs at a gap of {gap}", case.name);
+        println!(
+            "{}: diverges at token {position} with a reference logit gap of {gap}",
+            case.name
+        );
+        assert!(
+            gap < MAX_TIE_GAP,
+            "{}: token {position} differs at a gap of {gap}",
+            case.name
+        );
     }
     println!("{equal} of 20 outputs match");
     assert!(equal >= 11, "only {equal} of 20 outputs match");
@@ -220,10 +285,22 @@ fn greedy_output_matches_reference_except_at_near_ties() {
 fn logits_are_identical_across_chunk_sizes_and_threads() {
     let tokens: Vec<TokenId> = (0..150u32).map(|i| 100 + i * 7919 % 40_000).collect();
     let blocks = slots(2, 10);
-    let expected = bits(&prefill(&mut model(1).backend().unwrap().0, &blocks, &tokens, 0, 512));
+    let expected = bits(&prefill(
+        &mut model(1).backend().unwrap().0,
+        &blocks,
+        &tokens,
+        0,
+        512,
+    ));
     let two_threads = model(2);
     for chunk in [7, 64, 512] {
-        let logits = prefill(&mut two_threads.backend().unwrap().0, &blocks, &tokens, 0, chunk);
+        let logits = prefill(
+            &mut two_threads.backend().unwrap().0,
+            &blocks,
+            &tokens,
+            0,
+            chunk,
+        );
         assert_eq!(bits(&logits), expected, "chunks of {chunk}");
     }
 }

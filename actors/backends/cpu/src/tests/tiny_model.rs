@@ -1,22 +1,18 @@
 //! A tiny random Llama model that can be written in GGUF or Hugging Face format.
 
-use crate::CpuOptions;
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use half::f16;
 use safetensors::Dtype;
 use safetensors::tensor::TensorView;
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
+use starling_engine::{LoadError, ModelOptions};
 
 use super::super::EmbeddedModel;
-use crate::options::ActivationPrecision;
-use crate::options::KernelChoice;
-use starling_engine::LoadError;
-use starling_engine::ModelOptions;
+use crate::CpuOptions;
+use crate::options::{ActivationPrecision, KernelChoice};
 
 pub(super) const LAYERS: usize = 2;
 pub(super) const HIDDEN: usize = 64;
@@ -51,7 +47,9 @@ pub(super) enum WeightFormat {
 }
 
 fn gguf_name(name: &str) -> String {
-    let name = name.replace("model.embed_tokens", "token_embd").replace("model.norm", "output_norm");
+    let name = name
+        .replace("model.embed_tokens", "token_embd")
+        .replace("model.norm", "output_norm");
     name.replace("model.layers.", "blk.")
         .replace("post_attention_layernorm", "ffn_norm")
         .replace("input_layernorm", "attn_norm")
@@ -70,21 +68,41 @@ impl TinyModel {
         let mut tensors = BTreeMap::new();
         let mut add = |name: String, rows: usize, cols: usize, mean: f32, spread: f32| {
             let data = (0..rows * cols).map(|_| {
-                state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+                state = state
+                    .wrapping_mul(6_364_136_223_846_793_005)
+                    .wrapping_add(1_442_695_040_888_963_407);
                 mean + spread * ((state >> 40) as f32 / (1u64 << 23) as f32 - 1.0)
             });
             let data = data.collect();
             tensors.insert(name, Tensor { rows, cols, data });
         };
-        add("model.embed_tokens.weight".to_owned(), VOCAB, HIDDEN, 0.0, 1.0);
+        add(
+            "model.embed_tokens.weight".to_owned(),
+            VOCAB,
+            HIDDEN,
+            0.0,
+            1.0,
+        );
         add("model.norm.weight".to_owned(), 1, HIDDEN, 1.0, 0.3);
         for i in 0..LAYERS {
             let name = |part: &str| format!("model.layers.{i}.{part}.weight");
             add(name("input_layernorm"), 1, HIDDEN, 1.0, 0.3);
             add(name("post_attention_layernorm"), 1, HIDDEN, 1.0, 0.3);
             add(name("self_attn.q_proj"), HEADS * HEAD_DIM, HIDDEN, 0.0, 0.3);
-            add(name("self_attn.k_proj"), KV_HEADS * HEAD_DIM, HIDDEN, 0.0, 0.3);
-            add(name("self_attn.v_proj"), KV_HEADS * HEAD_DIM, HIDDEN, 0.0, 0.3);
+            add(
+                name("self_attn.k_proj"),
+                KV_HEADS * HEAD_DIM,
+                HIDDEN,
+                0.0,
+                0.3,
+            );
+            add(
+                name("self_attn.v_proj"),
+                KV_HEADS * HEAD_DIM,
+                HIDDEN,
+                0.0,
+                0.3,
+            );
             add(name("self_attn.o_proj"), HIDDEN, HEADS * HEAD_DIM, 0.0, 0.2);
             add(name("mlp.gate_proj"), FFN, HIDDEN, 0.0, 0.3);
             add(name("mlp.up_proj"), FFN, HIDDEN, 0.0, 0.3);
@@ -118,7 +136,10 @@ impl TinyModel {
         file.put_string("tokenizer.ggml.model", "gpt2");
         file.put_string("tokenizer.ggml.pre", "smollm");
         file.put_strings("tokenizer.ggml.tokens", &tokens());
-        file.put_strings("tokenizer.ggml.merges", &["t h".to_owned(), "th e".to_owned()]);
+        file.put_strings(
+            "tokenizer.ggml.merges",
+            &["t h".to_owned(), "th e".to_owned()],
+        );
         let types: Vec<u32> = (0..VOCAB).map(|id| if id < 3 { 3 } else { 1 }).collect();
         file.put_u32s("tokenizer.ggml.token_type", &types);
         file.put_u32("tokenizer.ggml.bos_token_id", 1);
@@ -141,13 +162,30 @@ impl TinyModel {
         let bytes: Vec<(&String, &Tensor, Vec<u8>)> = self
             .tensors
             .iter()
-            .map(|(name, tensor)| (name, tensor, tensor.data.iter().flat_map(|x| x.to_le_bytes()).collect()))
+            .map(|(name, tensor)| {
+                (
+                    name,
+                    tensor,
+                    tensor.data.iter().flat_map(|x| x.to_le_bytes()).collect(),
+                )
+            })
             .collect();
         let views = bytes.iter().map(|(name, tensor, data)| {
-            let shape = if tensor.rows == 1 { vec![tensor.cols] } else { vec![tensor.rows, tensor.cols] };
-            (name.as_str(), TensorView::new(Dtype::F32, shape, data).unwrap())
+            let shape = if tensor.rows == 1 {
+                vec![tensor.cols]
+            } else {
+                vec![tensor.rows, tensor.cols]
+            };
+            (
+                name.as_str(),
+                TensorView::new(Dtype::F32, shape, data).unwrap(),
+            )
         });
-        fs::write(dir.join("model.safetensors"), safetensors::serialize(views, None).unwrap()).unwrap();
+        fs::write(
+            dir.join("model.safetensors"),
+            safetensors::serialize(views, None).unwrap(),
+        )
+        .unwrap();
         let tokenizer = json!({"version": "1.0", "post_processor": null, "model": {"type": "BPE"}});
         fs::write(dir.join("tokenizer.json"), tokenizer.to_string()).unwrap();
         let settings = json!({"bos_token": {"content": "<s>"}, "eos_token": "</s>", "chat_template": "{{ 1 }}"});
@@ -155,7 +193,12 @@ impl TinyModel {
     }
 
     /// Loads the model from a temporary GGUF file, which is deleted before returning.
-    pub(super) fn load(&self, format: WeightFormat, threads: usize, kernel: KernelChoice) -> EmbeddedModel {
+    pub(super) fn load(
+        &self,
+        format: WeightFormat,
+        threads: usize,
+        kernel: KernelChoice,
+    ) -> EmbeddedModel {
         self.load_with(format, threads, kernel, ActivationPrecision::default())
     }
 
@@ -173,7 +216,11 @@ impl TinyModel {
     }
 }
 
-pub(super) fn load(path: PathBuf, threads: usize, kernel: KernelChoice) -> Result<EmbeddedModel, LoadError> {
+pub(super) fn load(
+    path: PathBuf,
+    threads: usize,
+    kernel: KernelChoice,
+) -> Result<EmbeddedModel, LoadError> {
     load_with(path, threads, kernel, ActivationPrecision::default())
 }
 
@@ -192,7 +239,11 @@ pub(super) fn load_with(
         max_num_batched_tokens: 64,
         identity: Default::default(),
     };
-    let cpu = CpuOptions { threads, kernel, activations };
+    let cpu = CpuOptions {
+        threads,
+        kernel,
+        activations,
+    };
     EmbeddedModel::load(&options, cpu, &mut |_| {})
 }
 
@@ -216,7 +267,10 @@ fn tokens() -> Vec<String> {
 /// A GGUF file without weights: the tokenizer of a `tokenizer.json`.
 pub(super) fn tokenizer_gguf(tokenizer: &Value) -> Vec<u8> {
     let added = tokenizer["added_tokens"].as_array().unwrap();
-    let special: Vec<u64> = added.iter().map(|token| token["id"].as_u64().unwrap()).collect();
+    let special: Vec<u64> = added
+        .iter()
+        .map(|token| token["id"].as_u64().unwrap())
+        .collect();
     let mut tokens: Vec<(u64, String)> = tokenizer["model"]["vocab"]
         .as_object()
         .unwrap()
@@ -224,20 +278,37 @@ pub(super) fn tokenizer_gguf(tokenizer: &Value) -> Vec<u8> {
         .map(|(text, id)| (id.as_u64().unwrap(), text.clone()))
         .collect();
     tokens.sort_unstable();
-    let types: Vec<u32> = tokens.iter().map(|(id, _)| if special.contains(id) { 3 } else { 1 }).collect();
+    let types: Vec<u32> = tokens
+        .iter()
+        .map(|(id, _)| if special.contains(id) { 3 } else { 1 })
+        .collect();
     let tokens: Vec<String> = tokens.into_iter().map(|(_, text)| text).collect();
     let merge = |merge: &Value| match merge {
-        Value::Array(pair) => format!("{} {}", pair[0].as_str().unwrap(), pair[1].as_str().unwrap()),
+        Value::Array(pair) => format!(
+            "{} {}",
+            pair[0].as_str().unwrap(),
+            pair[1].as_str().unwrap()
+        ),
         text => text.as_str().unwrap().to_owned(),
     };
-    let merges: Vec<String> = tokenizer["model"]["merges"].as_array().unwrap().iter().map(merge).collect();
+    let merges: Vec<String> = tokenizer["model"]["merges"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(merge)
+        .collect();
     let mut file = GgufWriter::default();
     file.put_string("tokenizer.ggml.model", "gpt2");
     file.put_string("tokenizer.ggml.pre", "smollm");
     file.put_strings("tokenizer.ggml.tokens", &tokens);
     file.put_strings("tokenizer.ggml.merges", &merges);
     file.put_u32s("tokenizer.ggml.token_type", &types);
-    let head = [&b"GGUF\x03\0\0\0"[..], &0u64.to_le_bytes(), &file.entries.to_le_bytes()].concat();
+    let head = [
+        &b"GGUF\x03\0\0\0"[..],
+        &0u64.to_le_bytes(),
+        &file.entries.to_le_bytes(),
+    ]
+    .concat();
     [head, file.bytes].concat()
 }
 
@@ -285,13 +356,19 @@ impl GgufWriter {
         self.key(key, 9);
         self.bytes.extend(4u32.to_le_bytes());
         self.bytes.extend((values.len() as u64).to_le_bytes());
-        values.iter().for_each(|value| self.bytes.extend(value.to_le_bytes()));
+        values
+            .iter()
+            .for_each(|value| self.bytes.extend(value.to_le_bytes()));
     }
 
     fn put_tensors(&mut self, tiny: &TinyModel, format: WeightFormat) {
         let mut data: Vec<u8> = Vec::new();
         for (name, tensor) in &tiny.tensors {
-            let format = if tensor.rows == 1 { WeightFormat::F32 } else { format };
+            let format = if tensor.rows == 1 {
+                WeightFormat::F32
+            } else {
+                format
+            };
             self.string(&gguf_name(name));
             self.bytes.extend(2u32.to_le_bytes());
             self.bytes.extend((tensor.cols as u64).to_le_bytes());
@@ -305,8 +382,16 @@ impl GgufWriter {
             self.bytes.extend((data.len() as u64).to_le_bytes());
             let rotated = name.contains("q_proj") || name.contains("k_proj");
             for row in 0..tensor.rows {
-                let source_row = if rotated { row / HEAD_DIM * HEAD_DIM + row % HEAD_DIM / 2 + row % 2 * (HEAD_DIM / 2) } else { row };
-                encode(format, &tensor.data[source_row * tensor.cols..][..tensor.cols], &mut data);
+                let source_row = if rotated {
+                    row / HEAD_DIM * HEAD_DIM + row % HEAD_DIM / 2 + row % 2 * (HEAD_DIM / 2)
+                } else {
+                    row
+                };
+                encode(
+                    format,
+                    &tensor.data[source_row * tensor.cols..][..tensor.cols],
+                    &mut data,
+                );
             }
             data.resize(data.len().next_multiple_of(32), 0);
         }
@@ -322,7 +407,11 @@ fn encode(format: WeightFormat, row: &[f32], out: &mut Vec<u8>) {
             for block in row.chunks(32) {
                 let scale = f16::from_f32(block.iter().fold(0.0f32, |m, x| m.max(x.abs())) / 127.0);
                 out.extend(scale.to_le_bytes());
-                out.extend(block.iter().map(|x| (x / scale.to_f32()).round().clamp(-127.0, 127.0) as i8 as u8));
+                out.extend(
+                    block
+                        .iter()
+                        .map(|x| (x / scale.to_f32()).round().clamp(-127.0, 127.0) as i8 as u8),
+                );
             }
         }
         WeightFormat::Q4_1 => {
@@ -333,7 +422,11 @@ fn encode(format: WeightFormat, row: &[f32], out: &mut Vec<u8>) {
                 let offset = f16::from_f32(low);
                 out.extend(scale.to_le_bytes());
                 out.extend(offset.to_le_bytes());
-                let quantize = |x: f32| ((x - offset.to_f32()) / scale.to_f32()).round().clamp(0.0, 15.0) as u8;
+                let quantize = |x: f32| {
+                    ((x - offset.to_f32()) / scale.to_f32())
+                        .round()
+                        .clamp(0.0, 15.0) as u8
+                };
                 out.extend((0..16).map(|i| quantize(block[i]) | quantize(block[i + 16]) << 4));
             }
         }

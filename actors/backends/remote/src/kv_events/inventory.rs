@@ -2,8 +2,7 @@
 //!
 //! The event adapter's block limit bounds its size.
 
-use std::collections::HashMap;
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use starling_ids::BlockHash;
 use starling_kv::events::KvEvent;
@@ -32,7 +31,11 @@ impl BlockInventory {
     pub(crate) fn apply(&mut self, event: &KvEvent) {
         match event {
             KvEvent::Stored { parent, blocks } => store(&mut self.device, *parent, blocks),
-            KvEvent::OffloadStored { tier, parent, blocks } => store(self.tier_mut(*tier), *parent, blocks),
+            KvEvent::OffloadStored {
+                tier,
+                parent,
+                blocks,
+            } => store(self.tier_mut(*tier), *parent, blocks),
             KvEvent::Removed { blocks } => remove(&mut self.device, blocks),
             KvEvent::OffloadRemoved { tier, blocks } => remove(self.tier_mut(*tier), blocks),
             KvEvent::Cleared => self.device.clear(),
@@ -47,7 +50,10 @@ impl BlockInventory {
 
     /// Counts the leading blocks of `hashes` that are on the device.
     pub(crate) fn cached_prefix_len(&self, hashes: &[BlockHash]) -> usize {
-        hashes.iter().take_while(|hash| self.device.contains_key(hash)).count()
+        hashes
+            .iter()
+            .take_while(|hash| self.device.contains_key(hash))
+            .count()
     }
 
     /// Returns `(parent, block)` pairs, with parents before their children.
@@ -57,11 +63,17 @@ impl BlockInventory {
         let mut path = Vec::new();
         for hash in self.device.keys() {
             let mut next = Some(*hash);
-            while let Some(current) = next.filter(|current| self.device.contains_key(current) && visited.insert(*current)) {
+            while let Some(current) =
+                next.filter(|current| self.device.contains_key(current) && visited.insert(*current))
+            {
                 path.push(current);
                 next = self.device[&current];
             }
-            list.extend(path.drain(..).rev().map(|current| (self.device[&current], current)));
+            list.extend(
+                path.drain(..)
+                    .rev()
+                    .map(|current| (self.device[&current], current)),
+            );
         }
         list
     }
@@ -69,7 +81,12 @@ impl BlockInventory {
     /// Returns the blocks of each non-empty offload tier.
     pub(crate) fn offloaded_blocks(&self) -> Vec<TierInventory> {
         let tiers = [(Tier::Host, &self.host), (Tier::Disk, &self.disk)];
-        let to_pairs = |blocks: &ParentMap| blocks.iter().map(|(hash, parent)| (*parent, *hash)).collect();
+        let to_pairs = |blocks: &ParentMap| {
+            blocks
+                .iter()
+                .map(|(hash, parent)| (*parent, *hash))
+                .collect()
+        };
         tiers
             .into_iter()
             .filter(|(_, blocks)| !blocks.is_empty())
@@ -104,16 +121,34 @@ mod tests {
     fn parents_come_before_children_and_orphans_are_kept() {
         let mut inventory = BlockInventory::default();
         let chain: Vec<BlockHash> = (1..40).map(hash).collect();
-        inventory.apply(&KvEvent::Stored { parent: None, blocks: chain.clone() });
-        inventory.apply(&KvEvent::Stored { parent: Some(chain[4]), blocks: vec![hash(100), hash(101)] });
-        inventory.apply(&KvEvent::Removed { blocks: vec![chain[20]] });
+        inventory.apply(&KvEvent::Stored {
+            parent: None,
+            blocks: chain.clone(),
+        });
+        inventory.apply(&KvEvent::Stored {
+            parent: Some(chain[4]),
+            blocks: vec![hash(100), hash(101)],
+        });
+        inventory.apply(&KvEvent::Removed {
+            blocks: vec![chain[20]],
+        });
         let list = inventory.device_blocks();
         assert_eq!((list.len(), inventory.len()), (40, 40));
         let position_of = |target: BlockHash| list.iter().position(|(_, hash)| *hash == target);
         for (index, (parent, _)) in list.iter().enumerate() {
-            assert!(parent.and_then(position_of).is_none_or(|parent_index| parent_index < index));
+            assert!(
+                parent
+                    .and_then(position_of)
+                    .is_none_or(|parent_index| parent_index < index)
+            );
         }
-        assert_eq!((inventory.cached_prefix_len(&chain), inventory.cached_prefix_len(&[hash(7_777)])), (20, 0));
+        assert_eq!(
+            (
+                inventory.cached_prefix_len(&chain),
+                inventory.cached_prefix_len(&[hash(7_777)])
+            ),
+            (20, 0)
+        );
         inventory.apply(&KvEvent::Cleared);
         assert!(inventory.device_blocks().is_empty() && inventory.offloaded_blocks().is_empty());
     }
@@ -121,9 +156,19 @@ mod tests {
     #[test]
     fn offload_tiers_are_tracked_separately() {
         let mut inventory = BlockInventory::default();
-        inventory.apply(&KvEvent::OffloadStored { tier: Tier::Host, parent: None, blocks: vec![hash(1), hash(2)] });
-        inventory.apply(&KvEvent::OffloadRemoved { tier: Tier::Host, blocks: vec![hash(1)] });
-        assert_eq!(inventory.offloaded_blocks(), [(Tier::Host, vec![(Some(hash(1)), hash(2))])]);
+        inventory.apply(&KvEvent::OffloadStored {
+            tier: Tier::Host,
+            parent: None,
+            blocks: vec![hash(1), hash(2)],
+        });
+        inventory.apply(&KvEvent::OffloadRemoved {
+            tier: Tier::Host,
+            blocks: vec![hash(1)],
+        });
+        assert_eq!(
+            inventory.offloaded_blocks(),
+            [(Tier::Host, vec![(Some(hash(1)), hash(2))])]
+        );
         assert_eq!(inventory.len(), 0);
         inventory.apply(&KvEvent::OffloadCleared { tier: Tier::Host });
         assert!(inventory.offloaded_blocks().is_empty());

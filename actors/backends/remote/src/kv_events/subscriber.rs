@@ -4,34 +4,24 @@
 //! inventory, so routers may miss cache hits but do not rely on stale blocks. The subscriber
 //! reconnects with exponential backoff and then requests a full replay.
 
-use crate::options::ZmqEndpoint;
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_kv::engine_events::EventTranslator;
-use starling_kv::engine_events::MessageSource;
-use starling_kv::engine_events::BlockSizeMismatch;
-use starling_kv::engine_events::EventSequencer;
-use starling_kv::engine_events::SequencerOutput;
-use starling_kv::engine_events::decode;
+use starling_kv::engine_events::{
+    BlockSizeMismatch, EventSequencer, EventTranslator, MessageSource, SequencerOutput, decode,
+};
 use starling_kv::events::KvEvent;
 use starling_kv::index::Tier;
 use starling_metrics::Metric;
-use tokio::io::AsyncReadExt;
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::time::Instant;
-use tokio::time::sleep;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
-use crate::protocol::fields::seed_from_salt;
-use crate::task_context::IoEvent;
-use crate::task_context::EventSender;
-use crate::task_context::TaskContext;
 use super::zmtp;
-use super::zmtp::Decoder;
-use super::zmtp::ZmtpItem;
-use super::zmtp::SocketType;
+use super::zmtp::{Decoder, SocketType, ZmtpItem};
+use crate::options::ZmqEndpoint;
+use crate::protocol::fields::seed_from_salt;
+use crate::task_context::{EventSender, IoEvent, TaskContext};
 
 const MAX_TRACKED_BLOCKS: usize = 1 << 20;
 /// Covers the TCP connection and the ZMTP handshake.
@@ -41,17 +31,16 @@ const REPLAY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time allowed for a subscription to take effect on the publisher.
 const SUBSCRIBE_DELAY: Duration = Duration::from_millis(200);
 /// Initial and maximum reconnect delay.
-const RECONNECT_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
+const RECONNECT_BACKOFF: (Duration, Duration) =
+    (Duration::from_millis(100), Duration::from_secs(5));
 /// Sequence number that marks the end of a replay.
 const REPLAY_END: u64 = u64::MAX;
 
-
-
-
-
 /// Runs until the runtime shuts down or the server's block size proves incompatible.
 pub(crate) async fn run(context: Arc<TaskContext>, sender: EventSender) {
-    let Some(endpoint) = &context.options.events else { return };
+    let Some(endpoint) = &context.options.events else {
+        return;
+    };
     let mut backoff = RECONNECT_BACKOFF.0;
     loop {
         let error = match ZmtpSocket::connect(endpoint, SocketType::Sub).await {
@@ -81,7 +70,10 @@ pub(crate) async fn run(context: Arc<TaskContext>, sender: EventSender) {
 
 fn clear_all_events() -> Vec<KvEvent> {
     let offload_tiers = [Tier::Host, Tier::Disk].map(|tier| KvEvent::OffloadCleared { tier });
-    [KvEvent::Cleared].into_iter().chain(offload_tiers).collect()
+    [KvEvent::Cleared]
+        .into_iter()
+        .chain(offload_tiers)
+        .collect()
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -105,20 +97,29 @@ struct ZmtpSocket {
 }
 
 impl ZmtpSocket {
-    async fn connect(endpoint: &ZmqEndpoint, socket_type: SocketType) -> Result<Self, SubscriberError> {
+    async fn connect(
+        endpoint: &ZmqEndpoint,
+        socket_type: SocketType,
+    ) -> Result<Self, SubscriberError> {
         let open = async {
             let host = endpoint.host.trim_start_matches('[').trim_end_matches(']');
             let mut stream = TcpStream::connect((host, endpoint.port)).await?;
             stream.write_all(&zmtp::greeting()).await?;
             stream.write_all(&zmtp::ready(socket_type)).await?;
-            let mut socket = Self { stream, decoder: Decoder::default(), buffer: vec![0; 1 << 16] };
+            let mut socket = Self {
+                stream,
+                decoder: Decoder::default(),
+                buffer: vec![0; 1 << 16],
+            };
             while socket.recv().await? != ZmtpItem::Ready {}
             if socket_type == SocketType::Sub {
                 socket.stream.write_all(&zmtp::subscribe(b"")).await?;
             }
             Ok(socket)
         };
-        timeout(CONNECT_TIMEOUT, open).await.map_err(|_| SubscriberError::ConnectTimeout)?
+        timeout(CONNECT_TIMEOUT, open)
+            .await
+            .map_err(|_| SubscriberError::ConnectTimeout)?
     }
 
     /// Receives the next item. Cancel-safe.
@@ -153,10 +154,22 @@ struct Subscriber<'a> {
 impl<'a> Subscriber<'a> {
     fn new(context: &'a TaskContext, sender: &'a EventSender) -> Self {
         let (seed, block_size) = context.block_hashing;
-        let sequencer = EventSequencer::new(EventTranslator::new(seed, block_size, MAX_TRACKED_BLOCKS).with_salt_resolver(seed_from_salt));
+        let sequencer = EventSequencer::new(
+            EventTranslator::new(seed, block_size, MAX_TRACKED_BLOCKS)
+                .with_salt_resolver(seed_from_salt),
+        );
         // Start with a full replay to learn the existing cache contents.
         let pending_replay_from = context.options.replay.is_some().then_some(0);
-        Self { context, sender, sequencer, replay: None, replay_deadline: Instant::now(), pending_replay_from, gaps: 0, num_malformed: 0 }
+        Self {
+            context,
+            sender,
+            sequencer,
+            replay: None,
+            replay_deadline: Instant::now(),
+            pending_replay_from,
+            gaps: 0,
+            num_malformed: 0,
+        }
     }
 
     async fn run(&mut self, mut live: ZmtpSocket) -> SubscriberError {
@@ -174,7 +187,11 @@ impl<'a> Subscriber<'a> {
         }
     }
 
-    async fn handle_live(&mut self, live: &mut ZmtpSocket, item: Result<ZmtpItem, SubscriberError>) -> Result<(), SubscriberError> {
+    async fn handle_live(
+        &mut self,
+        live: &mut ZmtpSocket,
+        item: Result<ZmtpItem, SubscriberError>,
+    ) -> Result<(), SubscriberError> {
         match item? {
             ZmtpItem::Ready => {}
             ZmtpItem::Ping(pong) => live.stream.write_all(&pong).await?,
@@ -183,18 +200,25 @@ impl<'a> Subscriber<'a> {
                     self.record_malformed("expected three frames");
                     return Ok(());
                 };
-                self.handle_message(seq_frame, payload, MessageSource::Live).await?;
+                self.handle_message(seq_frame, payload, MessageSource::Live)
+                    .await?;
             }
         }
         Ok(())
     }
 
-    async fn handle_replayed(&mut self, item: Option<Result<ZmtpItem, SubscriberError>>) -> Result<(), SubscriberError> {
+    async fn handle_replayed(
+        &mut self,
+        item: Option<Result<ZmtpItem, SubscriberError>>,
+    ) -> Result<(), SubscriberError> {
         self.replay_deadline = Instant::now() + REPLAY_TIMEOUT;
         let is_finished = match item {
             Some(Ok(ZmtpItem::Message(frames))) => match frames.as_slice() {
-                [.., seq_frame, payload] if parse_sequence_number(seq_frame) != Some(REPLAY_END) => {
-                    self.handle_message(seq_frame, payload, MessageSource::Replayed).await?;
+                [.., seq_frame, payload]
+                    if parse_sequence_number(seq_frame) != Some(REPLAY_END) =>
+                {
+                    self.handle_message(seq_frame, payload, MessageSource::Replayed)
+                        .await?;
                     false
                 }
                 _ => true,
@@ -214,7 +238,12 @@ impl<'a> Subscriber<'a> {
     }
 
     /// Processes an event batch. A malformed batch counts as lost.
-    async fn handle_message(&mut self, seq_frame: &[u8], payload: &[u8], arrival: MessageSource) -> Result<(), SubscriberError> {
+    async fn handle_message(
+        &mut self,
+        seq_frame: &[u8],
+        payload: &[u8],
+        arrival: MessageSource,
+    ) -> Result<(), SubscriberError> {
         let Some(seq) = parse_sequence_number(seq_frame) else {
             self.record_malformed("invalid sequence number frame");
             return Ok(());
@@ -257,7 +286,9 @@ impl<'a> Subscriber<'a> {
         if self.replay.is_some() {
             return Ok(());
         }
-        let Some(from) = self.pending_replay_from.take() else { return Ok(()) };
+        let Some(from) = self.pending_replay_from.take() else {
+            return Ok(());
+        };
         self.replay_deadline = Instant::now() + REPLAY_TIMEOUT;
         let Some(endpoint) = &self.context.options.replay else {
             let step = self.sequencer.finish_replay()?;
@@ -266,7 +297,10 @@ impl<'a> Subscriber<'a> {
         };
         let request = async {
             let mut socket = ZmtpSocket::connect(endpoint, SocketType::Dealer).await?;
-            socket.stream.write_all(&zmtp::message(&[b"", &from.to_be_bytes()])).await?;
+            socket
+                .stream
+                .write_all(&zmtp::message(&[b"", &from.to_be_bytes()]))
+                .await?;
             Ok::<_, SubscriberError>(socket)
         };
         match request.await {
@@ -283,7 +317,10 @@ impl<'a> Subscriber<'a> {
 
 /// Receives from the replay socket, or returns `None` at `deadline`. Never completes without a
 /// socket.
-async fn recv_replayed(socket: &mut Option<ZmtpSocket>, deadline: Instant) -> Option<Result<ZmtpItem, SubscriberError>> {
+async fn recv_replayed(
+    socket: &mut Option<ZmtpSocket>,
+    deadline: Instant,
+) -> Option<Result<ZmtpItem, SubscriberError>> {
     match socket {
         Some(socket) => tokio::time::timeout_at(deadline, socket.recv()).await.ok(),
         None => std::future::pending().await,

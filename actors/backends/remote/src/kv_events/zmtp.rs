@@ -72,7 +72,9 @@ pub(super) fn subscribe(topic: &[u8]) -> Vec<u8> {
 /// Encodes a multipart message.
 pub(super) fn message(frames: &[&[u8]]) -> Vec<u8> {
     let last = frames.len().saturating_sub(1);
-    let encode = |(index, body): (usize, &&[u8])| encode_frame(if index < last { FLAG_MORE } else { 0 }, body);
+    let encode = |(index, body): (usize, &&[u8])| {
+        encode_frame(if index < last { FLAG_MORE } else { 0 }, body)
+    };
     frames.iter().enumerate().flat_map(encode).collect()
 }
 
@@ -143,13 +145,23 @@ impl Decoder {
 
     fn read_greeting(&mut self) -> Result<bool, ZmtpError> {
         let rest = &self.bytes[self.read_pos..];
-        if rest.first().is_some_and(|first| *first != 0xff) || rest.get(10).is_some_and(|major| *major < 3) {
+        if rest.first().is_some_and(|first| *first != 0xff)
+            || rest.get(10).is_some_and(|major| *major < 3)
+        {
             return Err(ZmtpError::NotZmtp);
         }
-        let Some(greeting) = rest.get(..GREETING_LEN) else { return Ok(false) };
-        let mechanism: Vec<u8> = greeting[12..32].iter().copied().take_while(|byte| *byte != 0).collect();
+        let Some(greeting) = rest.get(..GREETING_LEN) else {
+            return Ok(false);
+        };
+        let mechanism: Vec<u8> = greeting[12..32]
+            .iter()
+            .copied()
+            .take_while(|byte| *byte != 0)
+            .collect();
         if mechanism != b"NULL" {
-            return Err(ZmtpError::Mechanism(String::from_utf8_lossy(&mechanism).into_owned()));
+            return Err(ZmtpError::Mechanism(
+                String::from_utf8_lossy(&mechanism).into_owned(),
+            ));
         }
         self.read_pos += GREETING_LEN;
         self.greeting_received = true;
@@ -159,12 +171,23 @@ impl Decoder {
     /// Flags and body of the next frame, if it is whole.
     fn read_frame(&mut self) -> Result<Option<(u8, Vec<u8>)>, ZmtpError> {
         let rest = &self.bytes[self.read_pos..];
-        let Some(flags) = rest.first().copied() else { return Ok(None) };
+        let Some(flags) = rest.first().copied() else {
+            return Ok(None);
+        };
         let head = if flags & FLAG_LONG == 0 { 2 } else { 9 };
-        let Some(size) = rest.get(1..head) else { return Ok(None) };
-        let size = size.iter().fold(0u64, |size, byte| size << 8 | u64::from(*byte));
-        let size = usize::try_from(size).ok().filter(|size| *size <= MAX_MESSAGE_BYTES).ok_or(ZmtpError::TooLong)?;
-        let Some(body) = rest.get(head..head + size) else { return Ok(None) };
+        let Some(size) = rest.get(1..head) else {
+            return Ok(None);
+        };
+        let size = size
+            .iter()
+            .fold(0u64, |size, byte| size << 8 | u64::from(*byte));
+        let size = usize::try_from(size)
+            .ok()
+            .filter(|size| *size <= MAX_MESSAGE_BYTES)
+            .ok_or(ZmtpError::TooLong)?;
+        let Some(body) = rest.get(head..head + size) else {
+            return Ok(None);
+        };
         let body = body.to_vec();
         self.read_pos += head + size;
         Ok(Some((flags, body)))
@@ -177,10 +200,15 @@ fn parse_command(body: &[u8]) -> Result<Option<ZmtpItem>, ZmtpError> {
     let rest = body.get(1 + len..).unwrap_or_default();
     match name {
         b"READY" => Ok(Some(ZmtpItem::Ready)),
-        b"ERROR" => Err(ZmtpError::Rejected(String::from_utf8_lossy(rest.get(1..).unwrap_or_default()).into_owned())),
+        b"ERROR" => Err(ZmtpError::Rejected(
+            String::from_utf8_lossy(rest.get(1..).unwrap_or_default()).into_owned(),
+        )),
         b"PING" => {
             let context = rest.get(2..).unwrap_or_default();
-            Ok(Some(ZmtpItem::Ping(encode_frame(FLAG_COMMAND, &[b"\x04PONG", context].concat()))))
+            Ok(Some(ZmtpItem::Ping(encode_frame(
+                FLAG_COMMAND,
+                &[b"\x04PONG", context].concat(),
+            ))))
         }
         _ => Ok(None),
     }
@@ -209,7 +237,10 @@ mod tests {
         let bytes = greeting();
         assert_eq!(bytes[..12], [0xff, 0, 0, 0, 0, 0, 0, 0, 0, 0x7f, 3, 0]);
         assert_eq!(&bytes[12..17], b"NULL\0");
-        assert_eq!(ready(SocketType::Sub), b"\x04\x19\x05READY\x0bSocket-Type\0\0\0\x03SUB");
+        assert_eq!(
+            ready(SocketType::Sub),
+            b"\x04\x19\x05READY\x0bSocket-Type\0\0\0\x03SUB"
+        );
         assert_eq!(subscribe(b"kv"), b"\0\x03\x01kv");
         assert_eq!(message(&[b"", b"ab"]), b"\x01\x00\x00\x02ab");
     }
@@ -222,9 +253,15 @@ mod tests {
         assert_eq!(items(&[&old]), Err(ZmtpError::NotZmtp));
         let mut curve = greeting();
         curve[12..17].copy_from_slice(b"CURVE");
-        assert_eq!(items(&[&curve]), Err(ZmtpError::Mechanism("CURVE".to_owned())));
+        assert_eq!(
+            items(&[&curve]),
+            Err(ZmtpError::Mechanism("CURVE".to_owned()))
+        );
         let error = encode_frame(FLAG_COMMAND, b"\x05ERROR\x03bad");
-        assert_eq!(items(&[&greeting(), &error]), Err(ZmtpError::Rejected("bad".to_owned())));
+        assert_eq!(
+            items(&[&greeting(), &error]),
+            Err(ZmtpError::Rejected("bad".to_owned()))
+        );
         let long = [&greeting()[..], &[FLAG_LONG], &u64::MAX.to_be_bytes()].concat();
         assert_eq!(items(&[&long]), Err(ZmtpError::TooLong));
         let many = [&greeting()[..], &message(&[b"".as_slice(); MAX_FRAMES + 1])].concat();
@@ -234,7 +271,13 @@ mod tests {
     #[test]
     fn pong_echoes_ping_context() {
         let ping = encode_frame(FLAG_COMMAND, b"\x04PING\0\x0axyz");
-        assert_eq!(items(&[&greeting(), &ping]), Ok(vec![ZmtpItem::Ping(encode_frame(FLAG_COMMAND, b"\x04PONGxyz"))]));
+        assert_eq!(
+            items(&[&greeting(), &ping]),
+            Ok(vec![ZmtpItem::Ping(encode_frame(
+                FLAG_COMMAND,
+                b"\x04PONGxyz"
+            ))])
+        );
     }
 
     proptest! {

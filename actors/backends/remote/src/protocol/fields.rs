@@ -1,12 +1,12 @@
 //! Encodes and decodes the JSON fields that several protocols share.
 
-use super::types::StreamEnd;
 use serde_json::Value;
+use starling_engine::{SequenceError, SequenceRequest};
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
-use starling_engine::SequenceError;
-use starling_engine::SequenceRequest;
 use starling_protocol::sampling::SampledToken;
+
+use super::types::StreamEnd;
 
 /// Returns the cache salt for a request with a non-default hash seed. The salt encodes the seed so
 /// that KV events can be mapped back to block hashes.
@@ -18,19 +18,28 @@ const SALT_PREFIX: &str = "starling-";
 
 /// Inverse of [`cache_salt`]. Returns `None` for salts set by other clients.
 pub(crate) fn seed_from_salt(salt: &str) -> Option<HashSeed> {
-    let digits = salt.strip_prefix(SALT_PREFIX).filter(|digits| digits.len() == 32)?;
+    let digits = salt
+        .strip_prefix(SALT_PREFIX)
+        .filter(|digits| digits.len() == 32)?;
     u128::from_str_radix(digits, 16).ok().map(HashSeed)
 }
 
 /// The minimum output length, less the output tokens that a resumed prompt already contains.
 pub(super) fn remaining_min_tokens(request: &SequenceRequest) -> u32 {
-    request.stop.min_tokens.saturating_sub(request.resumed_tokens).min(request.stop.max_tokens)
+    request
+        .stop
+        .min_tokens
+        .saturating_sub(request.resumed_tokens)
+        .min(request.stop.max_tokens)
 }
 
 /// Returns a 63-bit sampling seed, or `None` for greedy decoding.
 pub(super) fn sampling_seed(request: &SequenceRequest) -> Option<u64> {
     // A resumed request must not reuse the random numbers of its earlier output.
-    let seed = request.sampling.seed.wrapping_add(u64::from(request.resumed_tokens).wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    let seed = request
+        .sampling
+        .seed
+        .wrapping_add(u64::from(request.resumed_tokens).wrapping_mul(0x9e37_79b9_7f4a_7c15));
     (request.sampling.temperature > 0.0).then_some(seed & (u64::MAX >> 1))
 }
 
@@ -40,23 +49,44 @@ pub(super) fn parse_token_id(value: &Value) -> Result<TokenId, String> {
 }
 
 pub(super) fn parse_token_ids(value: &Value) -> Result<Vec<TokenId>, String> {
-    let list = value.as_array().ok_or_else(|| "expected an array of token ids".to_owned())?;
+    let list = value
+        .as_array()
+        .ok_or_else(|| "expected an array of token ids".to_owned())?;
     list.iter().map(parse_token_id).collect()
 }
 
 pub(super) fn without_logprobs(ids: &[TokenId]) -> Vec<SampledToken> {
-    ids.iter().map(|id| SampledToken { id: *id, logprob: None, top: Vec::new() }).collect()
+    ids.iter()
+        .map(|id| SampledToken {
+            id: *id,
+            logprob: None,
+            top: Vec::new(),
+        })
+        .collect()
 }
 
 pub(super) fn parse_count(value: &Value) -> Option<u32> {
-    value.as_u64().map(|count| u32::try_from(count).unwrap_or(u32::MAX))
+    value
+        .as_u64()
+        .map(|count| u32::try_from(count).unwrap_or(u32::MAX))
 }
 
 /// Extracts the message from any known error envelope, truncated to 300 characters.
 pub(crate) fn error_message(value: &Value) -> Option<String> {
     let error = &value["error"];
-    let text = [&error["message"], error, &value["message"], &value["detail"]].into_iter().find_map(Value::as_str);
-    let text = text.map(str::to_owned).or_else(|| value["detail"].is_array().then(|| value["detail"].to_string()));
+    let text = [
+        &error["message"],
+        error,
+        &value["message"],
+        &value["detail"],
+    ]
+    .into_iter()
+    .find_map(Value::as_str);
+    let text = text.map(str::to_owned).or_else(|| {
+        value["detail"]
+            .is_array()
+            .then(|| value["detail"].to_string())
+    });
     text.map(|text| text.chars().take(300).collect())
 }
 

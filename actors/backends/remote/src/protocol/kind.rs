@@ -46,6 +46,8 @@ impl FromStr for EngineProtocol {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let all = [Self::Vllm, Self::Sglang, Self::LlamaCpp, Self::OpenAi];
-        all.into_iter().find(|protocol| protocol.label() == text).ok_or_else(|| format!("unknown engine protocol {text:?}"))
+        all.into_iter()
+            .find(|protocol| protocol.label() == text)
+            .ok_or_else(|| format!("unknown engine protocol {text:?}"))
     }
 }

@@ -6,29 +6,28 @@
 
 use std::sync::Arc;
 
-use serde_json::Value;
-use serde_json::json;
-
-use super::types::HttpRequest;
-use super::types::ResponseChunk;
-use super::types::StreamEnd;
-use super::types::ResponseParser;
-use super::types::RequestContext;
-use super::fields::parse_count;
-use super::fields::sampling_seed;
-use super::fields::parse_error_event;
-use super::fields::without_logprobs;
-use super::fields::parse_token_id;
-use super::fields::parse_token_ids;
+use serde_json::{Value, json};
 use starling_engine::SequenceRequest;
-use crate::tokenizer::TextCodec;
-use starling_protocol::sampling::SampledToken;
-use starling_protocol::sampling::TokenLogprob;
+use starling_protocol::sampling::{SampledToken, TokenLogprob};
 
-pub(super) fn build_request(request: &SequenceRequest, context: &RequestContext<'_>) -> HttpRequest {
+use super::fields::{
+    parse_count, parse_error_event, parse_token_id, parse_token_ids, sampling_seed,
+    without_logprobs,
+};
+use super::types::{HttpRequest, RequestContext, ResponseChunk, ResponseParser, StreamEnd};
+use crate::tokenizer::TextCodec;
+
+pub(super) fn build_request(
+    request: &SequenceRequest,
+    context: &RequestContext<'_>,
+) -> HttpRequest {
     let sampling = &request.sampling;
     let stop = &request.stop;
-    let bias: Vec<Value> = sampling.logit_bias.iter().map(|(id, bias)| json!([id, bias])).collect();
+    let bias: Vec<Value> = sampling
+        .logit_bias
+        .iter()
+        .map(|(id, bias)| json!([id, bias]))
+        .collect();
     let mut body = json!({
         "prompt": &*request.prompt,
         "n_predict": stop.max_tokens,
@@ -58,7 +57,10 @@ pub(super) fn build_request(request: &SequenceRequest, context: &RequestContext<
     if let Some(top) = request.logprobs {
         body["n_probs"] = json!(top.max(1));
     }
-    HttpRequest { path: "/completion", body }
+    HttpRequest {
+        path: "/completion",
+        body,
+    }
 }
 
 pub(super) struct LlamaCppParser {
@@ -72,7 +74,13 @@ pub(super) struct LlamaCppParser {
 
 impl LlamaCppParser {
     pub(super) fn new(codec: Arc<TextCodec>, logprobs: Option<u8>) -> Self {
-        Self { codec, logprobs, num_received: 0, cached_reported: false, pending_eos: None }
+        Self {
+            codec,
+            logprobs,
+            num_received: 0,
+            cached_reported: false,
+            pending_eos: None,
+        }
     }
 
     /// Returns an event's tokens, including any that the server omitted.
@@ -87,40 +95,84 @@ impl LlamaCppParser {
         if ids.len() < num_new && !text.is_empty() {
             return Ok(without_logprobs(&self.codec.encode(text)?));
         }
-        let probs = |index: usize| self.logprobs.and(data["completion_probabilities"].get(index));
-        ids.iter().enumerate().map(|(index, id)| parse_sampled_token(*id, probs(index), self.logprobs)).collect()
+        let probs = |index: usize| {
+            self.logprobs
+                .and(data["completion_probabilities"].get(index))
+        };
+        ids.iter()
+            .enumerate()
+            .map(|(index, id)| parse_sampled_token(*id, probs(index), self.logprobs))
+            .collect()
     }
 }
 
-fn parse_sampled_token(id: u32, probs: Option<&Value>, num_logprobs: Option<u8>) -> Result<SampledToken, String> {
+fn parse_sampled_token(
+    id: u32,
+    probs: Option<&Value>,
+    num_logprobs: Option<u8>,
+) -> Result<SampledToken, String> {
     let logprob = |value: &Value| value["logprob"].as_f64().unwrap_or(f64::NEG_INFINITY) as f32;
-    let top = probs.and_then(|probs| probs["top_logprobs"].as_array()).map(Vec::as_slice).unwrap_or_default();
-    let parse_entry = |entry: &Value| parse_token_id(&entry["id"]).map(|id| TokenLogprob { id, logprob: logprob(entry) });
-    let top = top.iter().take(num_logprobs.unwrap_or(0).into()).map(parse_entry).collect::<Result<_, _>>()?;
-    Ok(SampledToken { id, logprob: probs.map(logprob), top })
+    let top = probs
+        .and_then(|probs| probs["top_logprobs"].as_array())
+        .map(Vec::as_slice)
+        .unwrap_or_default();
+    let parse_entry = |entry: &Value| {
+        parse_token_id(&entry["id"]).map(|id| TokenLogprob {
+            id,
+            logprob: logprob(entry),
+        })
+    };
+    let top = top
+        .iter()
+        .take(num_logprobs.unwrap_or(0).into())
+        .map(parse_entry)
+        .collect::<Result<_, _>>()?;
+    Ok(SampledToken {
+        id,
+        logprob: probs.map(logprob),
+        top,
+    })
 }
 
 impl ResponseParser for LlamaCppParser {
     fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, String> {
         if let Some(end) = parse_error_event(data) {
-            return Ok(ResponseChunk { end: Some(end), ..ResponseChunk::default() });
+            return Ok(ResponseChunk {
+                end: Some(end),
+                ..ResponseChunk::default()
+            });
         }
-        let cached_tokens = parse_count(&data["timings"]["cache_n"]).filter(|_| !std::mem::replace(&mut self.cached_reported, true));
+        let cached_tokens = parse_count(&data["timings"]["cache_n"])
+            .filter(|_| !std::mem::replace(&mut self.cached_reported, true));
         let mut tokens: Vec<SampledToken> = self.pending_eos.take().into_iter().collect();
         if data["stop"].as_bool() == Some(true) {
             let end = match data["stop_type"].as_str() {
-                Some("eos" | "word") => StreamEnd::Stop { has_stop_token: !tokens.is_empty() },
+                Some("eos" | "word") => StreamEnd::Stop {
+                    has_stop_token: !tokens.is_empty(),
+                },
                 Some("limit") => StreamEnd::Length,
                 other => return Err(format!("unexpected stop_type {other:?}")),
             };
-            return Ok(ResponseChunk { tokens, cached_tokens, end: Some(end) });
+            return Ok(ResponseChunk {
+                tokens,
+                cached_tokens,
+                end: Some(end),
+            });
         }
         let has_no_text = data["content"].as_str().is_none_or(str::is_empty);
         tokens.extend(self.parse_new_tokens(data)?);
-        if has_no_text || tokens.last().is_some_and(|last| self.codec.eos_ids.contains(&last.id)) {
+        if has_no_text
+            || tokens
+                .last()
+                .is_some_and(|last| self.codec.eos_ids.contains(&last.id))
+        {
             self.pending_eos = tokens.pop();
         }
-        Ok(ResponseChunk { tokens, cached_tokens, end: None })
+        Ok(ResponseChunk {
+            tokens,
+            cached_tokens,
+            end: None,
+        })
     }
 
     fn finish(&mut self) -> ResponseChunk {

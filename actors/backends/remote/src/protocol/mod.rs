@@ -8,35 +8,32 @@
 //! repetition penalty resume exactly. Structured output cannot be resumed.
 
 pub(crate) mod fields;
-pub(crate) mod types;
 mod kind;
-mod structured_output;
 mod llama_cpp;
 mod openai;
 mod sglang;
+mod structured_output;
+pub(crate) mod types;
 mod vllm;
 
-use types::HttpRequest;
-use types::ResponseParser;
-use types::RequestContext;
 use std::sync::Arc;
 
-use serde_json::json;
-use starling_kv::hash::HashSeed;
-
 pub use kind::EngineProtocol;
-use crate::tokenizer::TextCodec;
+use serde_json::json;
 use starling_engine::SequenceRequest;
+use starling_kv::hash::HashSeed;
 use starling_protocol::sampling::SamplingDefaults;
+use types::{HttpRequest, RequestContext, ResponseParser};
 
-
-
-
-
+use crate::tokenizer::TextCodec;
 
 /// Clears sampling parameters that the protocol cannot express if they equal the model's defaults.
 /// The server reads the same `generation_config.json`.
-pub(crate) fn strip_model_defaults(protocol: EngineProtocol, request: &mut SequenceRequest, defaults: SamplingDefaults) {
+pub(crate) fn strip_model_defaults(
+    protocol: EngineProtocol,
+    request: &mut SequenceRequest,
+    defaults: SamplingDefaults,
+) {
     if protocol != EngineProtocol::OpenAi {
         return;
     }
@@ -53,11 +50,19 @@ pub(crate) fn strip_model_defaults(protocol: EngineProtocol, request: &mut Seque
 }
 
 /// Returns the name of the first request parameter that the protocol cannot express.
-pub(crate) fn unsupported_param(protocol: EngineProtocol, request: &SequenceRequest, seed: HashSeed) -> Option<&'static str> {
+pub(crate) fn unsupported_param(
+    protocol: EngineProtocol,
+    request: &SequenceRequest,
+    seed: HashSeed,
+) -> Option<&'static str> {
     let sampling = &request.sampling;
     let stop = &request.stop;
     let salted = request.hash_seed != seed;
-    if request.structured_output.as_ref().is_some_and(|constraint| structured_output::request_field(protocol, constraint).is_none()) {
+    if request
+        .structured_output
+        .as_ref()
+        .is_some_and(|constraint| structured_output::request_field(protocol, constraint).is_none())
+    {
         return Some("guide");
     }
     let params: &[(bool, &'static str)] = match protocol {
@@ -75,57 +80,77 @@ pub(crate) fn unsupported_param(protocol: EngineProtocol, request: &SequenceRequ
             (request.logprobs.is_some(), "logprobs"),
         ],
     };
-    params.iter().find(|(is_set, _)| *is_set).map(|(_, name)| *name)
+    params
+        .iter()
+        .find(|(is_set, _)| *is_set)
+        .map(|(_, name)| *name)
 }
 
 /// Builds the completion request for a sequence.
 ///
 /// # Errors
 /// Fails if a text-only protocol is used and the prompt cannot be detokenized.
-pub(crate) fn build_request(protocol: EngineProtocol, request: &SequenceRequest, context: &RequestContext<'_>) -> Result<HttpRequest, String> {
+pub(crate) fn build_request(
+    protocol: EngineProtocol,
+    request: &SequenceRequest,
+    context: &RequestContext<'_>,
+) -> Result<HttpRequest, String> {
     let mut http_request = match protocol {
         EngineProtocol::Vllm => vllm::build_request(request, context),
         EngineProtocol::Sglang => sglang::build_request(request, context),
         EngineProtocol::LlamaCpp => llama_cpp::build_request(request, context),
         EngineProtocol::OpenAi => openai::build_request(request, context)?,
     };
-    if let Some((field, value)) = request.structured_output.as_ref().and_then(|constraint| structured_output::request_field(protocol, constraint)) {
-        let params = if protocol == EngineProtocol::Sglang { &mut http_request.body["sampling_params"] } else { &mut http_request.body };
+    if let Some((field, value)) = request
+        .structured_output
+        .as_ref()
+        .and_then(|constraint| structured_output::request_field(protocol, constraint))
+    {
+        let params = if protocol == EngineProtocol::Sglang {
+            &mut http_request.body["sampling_params"]
+        } else {
+            &mut http_request.body
+        };
         params[field] = value;
     }
     Ok(http_request)
 }
 
-pub(crate) fn response_parser(protocol: EngineProtocol, request: &SequenceRequest, codec: &Arc<TextCodec>) -> Box<dyn ResponseParser> {
+pub(crate) fn response_parser(
+    protocol: EngineProtocol,
+    request: &SequenceRequest,
+    codec: &Arc<TextCodec>,
+) -> Box<dyn ResponseParser> {
     match protocol {
         EngineProtocol::Vllm => Box::new(vllm::VllmParser::default()),
         EngineProtocol::Sglang => Box::new(sglang::SglangParser::new(request.logprobs)),
-        EngineProtocol::LlamaCpp => Box::new(llama_cpp::LlamaCppParser::new(codec.clone(), request.logprobs)),
+        EngineProtocol::LlamaCpp => Box::new(llama_cpp::LlamaCppParser::new(
+            codec.clone(),
+            request.logprobs,
+        )),
         EngineProtocol::OpenAi => Box::new(openai::OpenAiParser::new(codec.clone())),
     }
 }
 
 /// Builds a `/tokenize` request, or returns `None` if the protocol has no such endpoint.
-pub(crate) fn tokenize_request(protocol: EngineProtocol, model: Option<&str>, text: &str) -> Option<HttpRequest> {
+pub(crate) fn tokenize_request(
+    protocol: EngineProtocol,
+    model: Option<&str>,
+    text: &str,
+) -> Option<HttpRequest> {
     let body = match protocol {
-        EngineProtocol::Vllm => json!({"model": model, "prompt": text, "add_special_tokens": false}),
+        EngineProtocol::Vllm => {
+            json!({"model": model, "prompt": text, "add_special_tokens": false})
+        }
         EngineProtocol::Sglang => json!({"prompt": text, "add_special_tokens": false}),
         EngineProtocol::LlamaCpp => json!({"content": text, "add_special": false}),
         EngineProtocol::OpenAi => return None,
     };
-    Some(HttpRequest { path: "/tokenize", body })
+    Some(HttpRequest {
+        path: "/tokenize",
+        body,
+    })
 }
-
-
-
-
-
-
-
-
-
-
-
 
 #[cfg(test)]
 mod tests;

@@ -6,22 +6,17 @@
 
 use std::sync::Arc;
 
-use serde_json::Value;
-use serde_json::json;
-
-use super::types::HttpRequest;
-use super::types::ResponseChunk;
-use super::types::StreamEnd;
-use super::types::ResponseParser;
-use super::types::RequestContext;
-use super::fields::parse_count;
-use super::fields::sampling_seed;
-use super::fields::parse_error_event;
-use super::fields::without_logprobs;
+use serde_json::{Value, json};
 use starling_engine::SequenceRequest;
+
+use super::fields::{parse_count, parse_error_event, sampling_seed, without_logprobs};
+use super::types::{HttpRequest, RequestContext, ResponseChunk, ResponseParser, StreamEnd};
 use crate::tokenizer::TextCodec;
 
-pub(super) fn build_request(request: &SequenceRequest, context: &RequestContext<'_>) -> Result<HttpRequest, String> {
+pub(super) fn build_request(
+    request: &SequenceRequest,
+    context: &RequestContext<'_>,
+) -> Result<HttpRequest, String> {
     let sampling = &request.sampling;
     let stop = &request.stop;
     let mut body = json!({
@@ -39,7 +34,10 @@ pub(super) fn build_request(request: &SequenceRequest, context: &RequestContext<
     if let Some(seed) = sampling_seed(request) {
         body["seed"] = json!(seed);
     }
-    Ok(HttpRequest { path: "/v1/completions", body })
+    Ok(HttpRequest {
+        path: "/v1/completions",
+        body,
+    })
 }
 
 pub(super) struct OpenAiParser {
@@ -55,19 +53,37 @@ impl OpenAiParser {
 impl ResponseParser for OpenAiParser {
     fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, String> {
         if let Some(end) = parse_error_event(data) {
-            return Ok(ResponseChunk { end: Some(end), ..ResponseChunk::default() });
+            return Ok(ResponseChunk {
+                end: Some(end),
+                ..ResponseChunk::default()
+            });
         }
         let cached_tokens = parse_count(&data["usage"]["prompt_tokens_details"]["cached_tokens"]);
-        let Some(choice) = data["choices"].get(0) else { return Ok(ResponseChunk { cached_tokens, ..ResponseChunk::default() }) };
+        let Some(choice) = data["choices"].get(0) else {
+            return Ok(ResponseChunk {
+                cached_tokens,
+                ..ResponseChunk::default()
+            });
+        };
         let text = choice["text"].as_str().unwrap_or_default();
-        let tokens = if text.is_empty() { Vec::new() } else { without_logprobs(&self.codec.encode(text)?) };
+        let tokens = if text.is_empty() {
+            Vec::new()
+        } else {
+            without_logprobs(&self.codec.encode(text)?)
+        };
         let end = match choice["finish_reason"].as_str() {
             None | Some("") => None,
-            Some("stop") => Some(StreamEnd::Stop { has_stop_token: false }),
+            Some("stop") => Some(StreamEnd::Stop {
+                has_stop_token: false,
+            }),
             Some("length") => Some(StreamEnd::Length),
             Some(other) => return Err(format!("unexpected finish_reason {other:?}")),
         };
-        Ok(ResponseChunk { tokens, cached_tokens, end })
+        Ok(ResponseChunk {
+            tokens,
+            cached_tokens,
+            end,
+        })
     }
 
     fn finish(&mut self) -> ResponseChunk {

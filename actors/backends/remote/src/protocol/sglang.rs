@@ -4,29 +4,21 @@
 //! count identifies the new tokens in both modes. Priority is not sent because servers without
 //! priority scheduling reject it.
 
-use serde_json::Map;
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Map, Value, json};
+use starling_engine::{SequenceError, SequenceRequest};
 use starling_ids::TokenId;
+use starling_protocol::sampling::{SampledToken, TokenLogprob};
 
-use super::types::HttpRequest;
-use super::types::ResponseChunk;
-use super::types::StreamEnd;
-use super::types::ResponseParser;
-use super::types::RequestContext;
-use super::fields::parse_count;
-use super::fields::sampling_seed;
-use super::fields::parse_error_event;
-use super::fields::cache_salt;
-use super::fields::parse_token_id;
-use super::fields::parse_token_ids;
-use super::fields::remaining_min_tokens;
-use starling_engine::SequenceError;
-use starling_engine::SequenceRequest;
-use starling_protocol::sampling::SampledToken;
-use starling_protocol::sampling::TokenLogprob;
+use super::fields::{
+    cache_salt, parse_count, parse_error_event, parse_token_id, parse_token_ids,
+    remaining_min_tokens, sampling_seed,
+};
+use super::types::{HttpRequest, RequestContext, ResponseChunk, ResponseParser, StreamEnd};
 
-pub(super) fn build_request(request: &SequenceRequest, context: &RequestContext<'_>) -> HttpRequest {
+pub(super) fn build_request(
+    request: &SequenceRequest,
+    context: &RequestContext<'_>,
+) -> HttpRequest {
     let sampling = &request.sampling;
     let stop = &request.stop;
     let mut params = json!({
@@ -50,13 +42,17 @@ pub(super) fn build_request(request: &SequenceRequest, context: &RequestContext<
         optional.insert("sampling_seed".to_owned(), json!(seed));
     }
     if !sampling.logit_bias.is_empty() {
-        let bias = sampling.logit_bias.iter().map(|(id, bias)| (id.to_string(), json!(bias)));
+        let bias = sampling
+            .logit_bias
+            .iter()
+            .map(|(id, bias)| (id.to_string(), json!(bias)));
         optional.insert("logit_bias".to_owned(), bias.collect::<Map<_, _>>().into());
     }
     if let Some(params) = params.as_object_mut() {
         params.extend(optional);
     }
-    let mut body = json!({"input_ids": &*request.prompt, "sampling_params": params, "stream": true});
+    let mut body =
+        json!({"input_ids": &*request.prompt, "sampling_params": params, "stream": true});
     if let Some(top) = request.logprobs {
         body["return_logprob"] = json!(true);
         body["logprob_start_len"] = json!(-1);
@@ -68,7 +64,10 @@ pub(super) fn build_request(request: &SequenceRequest, context: &RequestContext<
         body["cache_salt"] = json!(salt);
         body["extra_key"] = json!(salt);
     }
-    HttpRequest { path: "/generate", body }
+    HttpRequest {
+        path: "/generate",
+        body,
+    }
 }
 
 #[derive(Debug)]
@@ -80,14 +79,24 @@ pub(super) struct SglangParser {
 
 impl SglangParser {
     pub(super) fn new(logprobs: Option<u8>) -> Self {
-        Self { num_received: 0, cached_reported: false, logprobs }
+        Self {
+            num_received: 0,
+            cached_reported: false,
+            logprobs,
+        }
     }
 
     /// Returns the new tokens and their logprobs, which are the tail of each list.
-    fn parse_new_tokens(&mut self, data: &Value, total: usize) -> Result<Vec<SampledToken>, String> {
-        let ids =
-            parse_token_ids(&data["output_ids"]).map_err(|_| "response has no output_ids; upgrade SGLang".to_owned())?;
-        let num_new = total.checked_sub(self.num_received).filter(|num_new| *num_new <= ids.len());
+    fn parse_new_tokens(
+        &mut self,
+        data: &Value,
+        total: usize,
+    ) -> Result<Vec<SampledToken>, String> {
+        let ids = parse_token_ids(&data["output_ids"])
+            .map_err(|_| "response has no output_ids; upgrade SGLang".to_owned())?;
+        let num_new = total
+            .checked_sub(self.num_received)
+            .filter(|num_new| *num_new <= ids.len());
         let num_new = num_new.ok_or_else(|| {
             let num_received = self.num_received;
             let num_ids = ids.len();
@@ -102,32 +111,61 @@ impl SglangParser {
         let chosen = tail(&meta["output_token_logprobs"]);
         let top = tail(&meta["output_top_logprobs"]);
         let new_ids = ids[ids.len() - num_new..].iter().enumerate();
-        new_ids.map(|(index, id)| self.parse_sampled_token(*id, chosen.get(index), top.get(index))).collect()
+        new_ids
+            .map(|(index, id)| self.parse_sampled_token(*id, chosen.get(index), top.get(index)))
+            .collect()
     }
 
-    fn parse_sampled_token(&self, id: TokenId, chosen: Option<&Value>, top: Option<&Value>) -> Result<SampledToken, String> {
+    fn parse_sampled_token(
+        &self,
+        id: TokenId,
+        chosen: Option<&Value>,
+        top: Option<&Value>,
+    ) -> Result<SampledToken, String> {
         if self.logprobs.is_none() {
-            return Ok(SampledToken { id, logprob: None, top: Vec::new() });
+            return Ok(SampledToken {
+                id,
+                logprob: None,
+                top: Vec::new(),
+            });
         }
-        let top = top.and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
+        let top = top
+            .and_then(Value::as_array)
+            .map(Vec::as_slice)
+            .unwrap_or_default();
         let top = top.iter().map(parse_logprob).collect::<Result<_, _>>()?;
-        Ok(SampledToken { id, logprob: chosen.map(parse_logprob).transpose()?.map(|chosen| chosen.logprob), top })
+        Ok(SampledToken {
+            id,
+            logprob: chosen
+                .map(parse_logprob)
+                .transpose()?
+                .map(|chosen| chosen.logprob),
+            top,
+        })
     }
 }
 
 impl ResponseParser for SglangParser {
     fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, String> {
         if let Some(end) = parse_error_event(data) {
-            return Ok(ResponseChunk { end: Some(end), ..ResponseChunk::default() });
+            return Ok(ResponseChunk {
+                end: Some(end),
+                ..ResponseChunk::default()
+            });
         }
         let meta = &data["meta_info"];
         let reason = &data["meta_info"]["finish_reason"];
         if reason["type"] == "abort" {
-            return Ok(ResponseChunk { end: Some(parse_abort(reason)), ..ResponseChunk::default() });
+            return Ok(ResponseChunk {
+                end: Some(parse_abort(reason)),
+                ..ResponseChunk::default()
+            });
         }
-        let total = parse_count(&meta["completion_tokens"]).ok_or_else(|| "completion_tokens is missing".to_owned())?;
+        let total = parse_count(&meta["completion_tokens"])
+            .ok_or_else(|| "completion_tokens is missing".to_owned())?;
         let mut tokens = self.parse_new_tokens(data, total as usize)?;
-        let cached_tokens = parse_count(&meta["cached_tokens"]).filter(|_| !std::mem::replace(&mut self.cached_reported, true));
+        let cached_tokens = parse_count(&meta["cached_tokens"])
+            .filter(|_| !std::mem::replace(&mut self.cached_reported, true));
         let end = match reason["type"].as_str() {
             None => None,
             Some("length") => Some(StreamEnd::Length),
@@ -136,13 +174,23 @@ impl ResponseParser for SglangParser {
                 if let Ok(matched) = parse_token_id(&reason["matched"])
                     && tokens.last().is_none_or(|last| last.id != matched)
                 {
-                    tokens.push(SampledToken { id: matched, logprob: None, top: Vec::new() });
+                    tokens.push(SampledToken {
+                        id: matched,
+                        logprob: None,
+                        top: Vec::new(),
+                    });
                 }
-                Some(StreamEnd::Stop { has_stop_token: !tokens.is_empty() })
+                Some(StreamEnd::Stop {
+                    has_stop_token: !tokens.is_empty(),
+                })
             }
             Some(other) => return Err(format!("unexpected finish_reason {other:?}")),
         };
-        Ok(ResponseChunk { tokens, cached_tokens, end })
+        Ok(ResponseChunk {
+            tokens,
+            cached_tokens,
+            end,
+        })
     }
 
     fn finish(&mut self) -> ResponseChunk {
@@ -151,7 +199,12 @@ impl ResponseParser for SglangParser {
 }
 
 fn parse_abort(reason: &Value) -> StreamEnd {
-    let message: String = reason["message"].as_str().unwrap_or("the server aborted the request").chars().take(300).collect();
+    let message: String = reason["message"]
+        .as_str()
+        .unwrap_or("the server aborted the request")
+        .chars()
+        .take(300)
+        .collect();
     StreamEnd::Error(match reason["status_code"].as_u64() {
         Some(400) => SequenceError::Rejected(message),
         Some(429 | 503) => SequenceError::Busy(message),
@@ -162,5 +215,8 @@ fn parse_abort(reason: &Value) -> StreamEnd {
 /// Parses a `[logprob, token_id, text]` entry.
 fn parse_logprob(entry: &Value) -> Result<TokenLogprob, String> {
     let logprob = entry[0].as_f64().unwrap_or(f64::NEG_INFINITY) as f32;
-    Ok(TokenLogprob { id: parse_token_id(&entry[1])?, logprob })
+    Ok(TokenLogprob {
+        id: parse_token_id(&entry[1])?,
+        logprob,
+    })
 }

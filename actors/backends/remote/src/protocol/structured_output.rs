@@ -5,14 +5,16 @@
 
 use std::fmt::Write;
 
-use serde_json::Value;
-use serde_json::json;
-
-use super::EngineProtocol;
+use serde_json::{Value, json};
 use starling_protocol::structured_output::StructuredOutput;
 
+use super::EngineProtocol;
+
 /// Returns the field name and value, or `None` if the protocol does not support the constraint.
-pub(super) fn request_field(protocol: EngineProtocol, constraint: &StructuredOutput) -> Option<(&'static str, Value)> {
+pub(super) fn request_field(
+    protocol: EngineProtocol,
+    constraint: &StructuredOutput,
+) -> Option<(&'static str, Value)> {
     match protocol {
         EngineProtocol::Vllm => Some(("structured_outputs", vllm_value(constraint)?)),
         EngineProtocol::Sglang => Some(match constraint {
@@ -20,13 +22,22 @@ pub(super) fn request_field(protocol: EngineProtocol, constraint: &StructuredOut
             StructuredOutput::Schema(text) => ("json_schema", json!(text)),
             StructuredOutput::Object => ("json_schema", json!(ANY_OBJECT)),
             StructuredOutput::Regex(expression) => ("regex", json!(expression)),
-            StructuredOutput::Choice(choices) => ("regex", json!(format!("({})", join_escaped(choices, "|", escape_regex)))),
+            StructuredOutput::Choice(choices) => (
+                "regex",
+                json!(format!("({})", join_escaped(choices, "|", escape_regex))),
+            ),
             StructuredOutput::Grammar(_) => return None,
         }),
         EngineProtocol::LlamaCpp => Some(match constraint {
             StructuredOutput::Schema(text) => ("json_schema", serde_json::from_str(text).ok()?),
             StructuredOutput::Object => ("json_schema", serde_json::from_str(ANY_OBJECT).ok()?),
-            StructuredOutput::Choice(choices) => ("grammar", json!(format!("root ::= {}", join_escaped(choices, " | ", quote_gbnf)))),
+            StructuredOutput::Choice(choices) => (
+                "grammar",
+                json!(format!(
+                    "root ::= {}",
+                    join_escaped(choices, " | ", quote_gbnf)
+                )),
+            ),
             StructuredOutput::Regex(_) | StructuredOutput::Grammar(_) => return None,
         }),
         EngineProtocol::OpenAi => None,
@@ -37,7 +48,9 @@ const ANY_OBJECT: &str = r#"{"type":"object"}"#;
 
 fn vllm_value(constraint: &StructuredOutput) -> Option<Value> {
     Some(match constraint {
-        StructuredOutput::Schema(text) => json!({"json": serde_json::from_str::<Value>(text).ok()?}),
+        StructuredOutput::Schema(text) => {
+            json!({"json": serde_json::from_str::<Value>(text).ok()?})
+        }
         StructuredOutput::Object => json!({"json_object": true}),
         StructuredOutput::Regex(expression) => json!({"regex": expression}),
         StructuredOutput::Choice(choices) => json!({"choice": choices}),
@@ -46,25 +59,30 @@ fn vllm_value(constraint: &StructuredOutput) -> Option<Value> {
 }
 
 fn join_escaped(choices: &[String], separator: &str, escape: fn(&str) -> String) -> String {
-    choices.iter().map(|text| escape(text)).collect::<Vec<_>>().join(separator)
+    choices
+        .iter()
+        .map(|text| escape(text))
+        .collect::<Vec<_>>()
+        .join(separator)
 }
 
 /// Escapes `text` in a way that is portable across regex engines.
 fn escape_regex(text: &str) -> String {
-    text.chars().fold(String::with_capacity(text.len()), |mut escaped, ch| {
-        match ch {
-            '\n' => escaped.push_str("\\n"),
-            '\r' => escaped.push_str("\\r"),
-            '\t' => escaped.push_str("\\t"),
-            _ => {
-                if r"\.^$*+?()[]{}|".contains(ch) {
-                    escaped.push('\\');
+    text.chars()
+        .fold(String::with_capacity(text.len()), |mut escaped, ch| {
+            match ch {
+                '\n' => escaped.push_str("\\n"),
+                '\r' => escaped.push_str("\\r"),
+                '\t' => escaped.push_str("\\t"),
+                _ => {
+                    if r"\.^$*+?()[]{}|".contains(ch) {
+                        escaped.push('\\');
+                    }
+                    escaped.push(ch);
                 }
-                escaped.push(ch);
             }
-        }
-        escaped
-    })
+            escaped
+        })
 }
 
 /// Quotes `text` as a literal in llama.cpp's GBNF.

@@ -1,27 +1,18 @@
 //! Tests request encoding and response parsing against each server's documented format.
 
-use super::types::ResponseChunk;
-use super::types::StreamEnd;
-use super::fields::error_message;
-use super::fields::seed_from_salt;
-use super::fields::cache_salt;
-use starling_engine::SequenceError;
-use starling_ids::TokenId;
 use std::sync::Arc;
 
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
+use starling_engine::{LoadedModel, SequenceError, SequenceId};
+use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
-
-use super::*;
-use starling_engine::SequenceId;
-use starling_engine::LoadedModel;
-use crate::tests::request;
-use crate::tests::simulated;
-use starling_protocol::sampling::SamplingParams;
-use starling_protocol::sampling::StopParams;
-use starling_protocol::sampling::TokenLogprob;
+use starling_protocol::sampling::{SamplingParams, StopParams, TokenLogprob};
 use starling_protocol::structured_output::StructuredOutput;
+
+use super::fields::{cache_salt, error_message, seed_from_salt};
+use super::types::{ResponseChunk, StreamEnd};
+use super::*;
+use crate::tests::{request, simulated};
 
 const SEED: HashSeed = HashSeed(5);
 
@@ -31,8 +22,15 @@ fn codec() -> Arc<TextCodec> {
 
 fn body(protocol: EngineProtocol, request: &SequenceRequest) -> Value {
     let codec = codec();
-    let context = RequestContext { model: Some("server-model"), codec: &codec, seed: SEED, has_salted_prompts: false };
-    build_request(protocol, request, &context).expect("request is encodable").body
+    let context = RequestContext {
+        model: Some("server-model"),
+        codec: &codec,
+        seed: SEED,
+        has_salted_prompts: false,
+    };
+    build_request(protocol, request, &context)
+        .expect("request is encodable")
+        .body
 }
 
 fn ids(chunk: &ResponseChunk) -> Vec<TokenId> {
@@ -51,8 +49,20 @@ fn full_request() -> SequenceRequest {
         frequency_penalty: -0.5,
         logit_bias: vec![(9, -2.0)],
     };
-    let stop = StopParams { max_tokens: 20, min_tokens: 6, token_ids: vec![11], ignore_eos: true };
-    SequenceRequest { sampling, stop, resumed_tokens: 2, hash_seed: HashSeed(6), logprobs: Some(2), ..request(1, &[3, 4, 5]) }
+    let stop = StopParams {
+        max_tokens: 20,
+        min_tokens: 6,
+        token_ids: vec![11],
+        ignore_eos: true,
+    };
+    SequenceRequest {
+        sampling,
+        stop,
+        resumed_tokens: 2,
+        hash_seed: HashSeed(6),
+        logprobs: Some(2),
+        ..request(1, &[3, 4, 5])
+    }
 }
 
 #[test]
@@ -78,25 +88,54 @@ fn vllm_request_includes_all_params() {
         ("return_tokens_as_token_ids", json!(true)),
         ("return_token_ids", json!(true)),
         ("stream", json!(true)),
-        ("cache_salt", json!("starling-00000000000000000000000000000006")),
+        (
+            "cache_salt",
+            json!("starling-00000000000000000000000000000006"),
+        ),
     ] {
         assert_eq!(body[key], value, "{key}");
     }
-    assert!(body["seed"].as_u64().is_some_and(|seed| i64::try_from(seed).is_ok()));
+    assert!(
+        body["seed"]
+            .as_u64()
+            .is_some_and(|seed| i64::try_from(seed).is_ok())
+    );
     let minimal = self::body(EngineProtocol::Vllm, &request(1, &[3]));
-    assert!(["seed", "logprobs", "logit_bias", "cache_salt", "priority"].iter().all(|key| minimal[key].is_null()));
+    assert!(
+        ["seed", "logprobs", "logit_bias", "cache_salt", "priority"]
+            .iter()
+            .all(|key| minimal[key].is_null())
+    );
 }
 
 #[test]
 fn sglang_request_includes_all_params() {
     let body = body(EngineProtocol::Sglang, &full_request());
     let params = &body["sampling_params"];
-    assert_eq!((&body["input_ids"], &body["stream"]), (&json!([3, 4, 5]), &json!(true)));
-    assert_eq!((&params["max_new_tokens"], &params["min_new_tokens"]), (&json!(20), &json!(4)));
-    assert_eq!((&params["stop_token_ids"], &params["logit_bias"]), (&json!([11]), &json!({"9": -2.0})));
-    assert_eq!((&body["top_logprobs_num"], &body["return_logprob"]), (&json!(2), &json!(true)));
-    assert_eq!(body["extra_key"], "starling-00000000000000000000000000000006");
-    assert_eq!(body["cache_salt"], body["extra_key"], "KV events carry only cache_salt");
+    assert_eq!(
+        (&body["input_ids"], &body["stream"]),
+        (&json!([3, 4, 5]), &json!(true))
+    );
+    assert_eq!(
+        (&params["max_new_tokens"], &params["min_new_tokens"]),
+        (&json!(20), &json!(4))
+    );
+    assert_eq!(
+        (&params["stop_token_ids"], &params["logit_bias"]),
+        (&json!([11]), &json!({"9": -2.0}))
+    );
+    assert_eq!(
+        (&body["top_logprobs_num"], &body["return_logprob"]),
+        (&json!(2), &json!(true))
+    );
+    assert_eq!(
+        body["extra_key"],
+        "starling-00000000000000000000000000000006"
+    );
+    assert_eq!(
+        body["cache_salt"], body["extra_key"],
+        "KV events carry only cache_salt"
+    );
     let minimal = self::body(EngineProtocol::Sglang, &request(1, &[3]));
     assert_eq!(minimal["sampling_params"]["top_k"], -1);
     assert!(minimal["extra_key"].is_null() && minimal["return_logprob"].is_null());
@@ -106,43 +145,94 @@ fn sglang_request_includes_all_params() {
 fn llama_cpp_and_openai_accept_only_supported_params() {
     let full_request = full_request();
     let llama_body = body(EngineProtocol::LlamaCpp, &full_request);
-    assert_eq!((&llama_body["n_predict"], &llama_body["repeat_penalty"]), (&json!(20), &json!(1.5)));
-    assert_eq!((&llama_body["logit_bias"], &llama_body["repeat_last_n"]), (&json!([[9, -2.0]]), &json!(23)));
-    assert!(llama_body["seed"].as_u64().is_some_and(|seed| seed < u64::from(u32::MAX)));
-    assert_eq!(unsupported_param(EngineProtocol::Vllm, &full_request, SEED), None);
-    assert_eq!(unsupported_param(EngineProtocol::Sglang, &full_request, SEED), None);
-    assert_eq!(unsupported_param(EngineProtocol::OpenAi, &full_request, SEED), Some("cache_salt"));
-    let unsalted = SequenceRequest { hash_seed: SEED, ..full_request };
-    assert_eq!(unsupported_param(EngineProtocol::LlamaCpp, &unsalted, SEED), Some("min_tokens"));
-    let mut text = SequenceRequest { hash_seed: SEED, logprobs: None, ..request(1, &[3]) };
+    assert_eq!(
+        (&llama_body["n_predict"], &llama_body["repeat_penalty"]),
+        (&json!(20), &json!(1.5))
+    );
+    assert_eq!(
+        (&llama_body["logit_bias"], &llama_body["repeat_last_n"]),
+        (&json!([[9, -2.0]]), &json!(23))
+    );
+    assert!(
+        llama_body["seed"]
+            .as_u64()
+            .is_some_and(|seed| seed < u64::from(u32::MAX))
+    );
+    assert_eq!(
+        unsupported_param(EngineProtocol::Vllm, &full_request, SEED),
+        None
+    );
+    assert_eq!(
+        unsupported_param(EngineProtocol::Sglang, &full_request, SEED),
+        None
+    );
+    assert_eq!(
+        unsupported_param(EngineProtocol::OpenAi, &full_request, SEED),
+        Some("cache_salt")
+    );
+    let unsalted = SequenceRequest {
+        hash_seed: SEED,
+        ..full_request
+    };
+    assert_eq!(
+        unsupported_param(EngineProtocol::LlamaCpp, &unsalted, SEED),
+        Some("min_tokens")
+    );
+    let mut text = SequenceRequest {
+        hash_seed: SEED,
+        logprobs: None,
+        ..request(1, &[3])
+    };
     assert_eq!(unsupported_param(EngineProtocol::OpenAi, &text, SEED), None);
     text.stop.token_ids = vec![1];
-    assert_eq!(unsupported_param(EngineProtocol::OpenAi, &text, SEED), Some("stop_token_ids"));
+    assert_eq!(
+        unsupported_param(EngineProtocol::OpenAi, &text, SEED),
+        Some("stop_token_ids")
+    );
     let codec = codec();
     let prompt = codec.encode("Hello, <|im_start|>é").expect("tokens");
-    assert_eq!(body(EngineProtocol::OpenAi, &request(1, &prompt))["prompt"], "Hello, <|im_start|>é");
+    assert_eq!(
+        body(EngineProtocol::OpenAi, &request(1, &prompt))["prompt"],
+        "Hello, <|im_start|>é"
+    );
 }
 
 /// Regression test: Qwen's default `top_k` of 20 caused every request to a text-only server to be
 /// rejected.
 #[test]
 fn model_sampling_defaults_do_not_cause_rejection() {
-    let defaults = SamplingDefaults { top_k: Some(20), repetition_penalty: Some(1.05), ..SamplingDefaults::default() };
+    let defaults = SamplingDefaults {
+        top_k: Some(20),
+        repetition_penalty: Some(1.05),
+        ..SamplingDefaults::default()
+    };
     let check_top_k = |top_k| {
-        let mut sequence = SequenceRequest { hash_seed: SEED, logprobs: None, ..request(1, &[3]) };
+        let mut sequence = SequenceRequest {
+            hash_seed: SEED,
+            logprobs: None,
+            ..request(1, &[3])
+        };
         sequence.sampling.top_k = top_k;
         sequence.sampling.repetition_penalty = 1.05;
         strip_model_defaults(EngineProtocol::OpenAi, &mut sequence, defaults);
         unsupported_param(EngineProtocol::OpenAi, &sequence, SEED)
     };
-    assert_eq!((check_top_k(20), check_top_k(7)), (None, Some("top_k")), "a client-specified top_k must be rejected");
+    assert_eq!(
+        (check_top_k(20), check_top_k(7)),
+        (None, Some("top_k")),
+        "a client-specified top_k must be rejected"
+    );
 }
 
 #[test]
 fn cache_salt_round_trips_hash_seed() {
     let salt = cache_salt(&full_request(), SEED).expect("salted");
     assert_eq!(seed_from_salt(&salt), Some(HashSeed(6)));
-    assert!([None, seed_from_salt("tenant"), seed_from_salt("starling-6")].iter().all(Option::is_none));
+    assert!(
+        [None, seed_from_salt("tenant"), seed_from_salt("starling-6")]
+            .iter()
+            .all(Option::is_none)
+    );
 }
 
 #[test]
@@ -158,15 +248,37 @@ fn vllm_final_chunk_waits_for_usage() {
         "tokens": ["token_id:7", "token_id:8"], "token_logprobs": [-0.5, -1.5],
         "top_logprobs": [{"token_id:7": -0.5}, {"token_id:9": -1.0, "token_id:8": -1.5, "token_id:1": -0.25}],
     });
-    let chunk = parser.parse_event(&event(json!([7, 8]), logprobs, Value::Null)).expect("read");
+    let chunk = parser
+        .parse_event(&event(json!([7, 8]), logprobs, Value::Null))
+        .expect("read");
     assert_eq!(ids(&chunk), [7, 8]);
-    assert_eq!((chunk.tokens[1].logprob, chunk.tokens[1].top[0]), (Some(-1.5), TokenLogprob { id: 1, logprob: -0.25 }));
-    let last = parser.parse_event(&event(json!([257]), Value::Null, json!("stop"))).expect("read");
+    assert_eq!(
+        (chunk.tokens[1].logprob, chunk.tokens[1].top[0]),
+        (
+            Some(-1.5),
+            TokenLogprob {
+                id: 1,
+                logprob: -0.25
+            }
+        )
+    );
+    let last = parser
+        .parse_event(&event(json!([257]), Value::Null, json!("stop")))
+        .expect("read");
     assert_eq!(last, ResponseChunk::default());
     let usage = json!({"choices": [], "usage": {"prompt_tokens": 1, "prompt_tokens_details": {"cached_tokens": 48}}});
     assert_eq!(parser.parse_event(&usage), Ok(ResponseChunk::default()));
     let end = parser.finish();
-    assert_eq!((ids(&end), end.cached_tokens, end.end), (vec![257], Some(48), Some(StreamEnd::Stop { has_stop_token: true })));
+    assert_eq!(
+        (ids(&end), end.cached_tokens, end.end),
+        (
+            vec![257],
+            Some(48),
+            Some(StreamEnd::Stop {
+                has_stop_token: true
+            })
+        )
+    );
 }
 
 #[test]
@@ -175,12 +287,23 @@ fn vllm_invalid_events_are_reported() {
     let old = json!({"choices": [{"text": "Hi", "finish_reason": null}]});
     assert!(parser.parse_event(&old).unwrap_err().contains("0.10.2"));
     let invalid = json!({"choices": [{"text": "Hi", "finish_reason": null, "token_ids": [1, -5]}]});
-    assert!(parser.parse_event(&invalid).unwrap_err().contains("invalid token id -5"));
+    assert!(
+        parser
+            .parse_event(&invalid)
+            .unwrap_err()
+            .contains("invalid token id -5")
+    );
     let aborted = json!({"choices": [{"text": "", "finish_reason": "abort", "token_ids": []}]});
     assert!(parser.parse_event(&aborted).unwrap_err().contains("abort"));
-    let error = json!({"error": {"message": "out of memory", "type": "InternalServerError", "code": 500}});
+    let error =
+        json!({"error": {"message": "out of memory", "type": "InternalServerError", "code": 500}});
     let end = parser.parse_event(&error).expect("read").end;
-    assert_eq!(end, Some(StreamEnd::Error(SequenceError::Unavailable("out of memory".to_owned()))));
+    assert_eq!(
+        end,
+        Some(StreamEnd::Error(SequenceError::Unavailable(
+            "out of memory".to_owned()
+        )))
+    );
     assert_eq!(parser.finish().end, None);
 }
 
@@ -189,25 +312,41 @@ fn sglang_parses_cumulative_and_incremental_streams() {
     for cumulative in [true, false] {
         let mut parser = response_parser(EngineProtocol::Sglang, &request(1, &[3]), &codec());
         let event = |ids: &[u32], total: usize, reason: Value| {
-            let meta =
-                json!({"finish_reason": reason, "prompt_tokens": 1, "completion_tokens": total, "cached_tokens": 16});
+            let meta = json!({"finish_reason": reason, "prompt_tokens": 1, "completion_tokens": total, "cached_tokens": 16});
             json!({"text": "", "output_ids": ids, "meta_info": meta})
         };
-        let first = parser.parse_event(&event(&[7], 1, Value::Null)).expect("read");
+        let first = parser
+            .parse_event(&event(&[7], 1, Value::Null))
+            .expect("read");
         assert_eq!((ids(&first), first.cached_tokens), (vec![7], Some(16)));
         let more: &[u32] = if cumulative { &[7, 8, 9] } else { &[8, 9] };
-        let second = parser.parse_event(&event(more, 3, Value::Null)).expect("read");
+        let second = parser
+            .parse_event(&event(more, 3, Value::Null))
+            .expect("read");
         assert_eq!((ids(&second), second.cached_tokens), (vec![8, 9], None));
         let stop = json!({"type": "stop", "matched": 257});
         let last: &[u32] = if cumulative { &[7, 8, 9] } else { &[] };
         let end = parser.parse_event(&event(last, 3, stop)).expect("read");
-        assert_eq!((ids(&end), end.end), (vec![257], Some(StreamEnd::Stop { has_stop_token: true })));
+        assert_eq!(
+            (ids(&end), end.end),
+            (
+                vec![257],
+                Some(StreamEnd::Stop {
+                    has_stop_token: true
+                })
+            )
+        );
     }
     let mut parser = response_parser(EngineProtocol::Sglang, &request(1, &[3]), &codec());
     let abort = json!({"type": "abort", "message": "too long", "status_code": 400});
     let event = json!({"text": "", "output_ids": [], "meta_info": {"finish_reason": abort, "completion_tokens": 0}});
     let end = parser.parse_event(&event).expect("read").end;
-    assert_eq!(end, Some(StreamEnd::Error(SequenceError::Rejected("too long".to_owned()))));
+    assert_eq!(
+        end,
+        Some(StreamEnd::Error(SequenceError::Rejected(
+            "too long".to_owned()
+        )))
+    );
     let lost = json!({"text": "", "output_ids": [1], "meta_info": {"finish_reason": null, "completion_tokens": 5}});
     assert!(parser.parse_event(&lost).unwrap_err().contains("5"));
 }
@@ -219,15 +358,28 @@ fn llama_cpp_recovers_tokens_of_multi_token_characters() {
     let event = |text: &str, ids: &[u32], total: usize| json!({"content": text, "tokens": ids, "stop": false, "tokens_predicted": total, "timings": {"cache_n": 3}});
     let emoji_tokens = codec.encode("🌟").expect("tokens");
     assert_eq!(emoji_tokens.len(), 4);
-    let star = parser.parse_event(&event("🌟", &emoji_tokens[3..], 4)).expect("read");
+    let star = parser
+        .parse_event(&event("🌟", &emoji_tokens[3..], 4))
+        .expect("read");
     assert_eq!((ids(&star), star.cached_tokens), (emoji_tokens, Some(3)));
     let ascii = parser.parse_event(&event("x", &[88], 5)).expect("read");
     assert_eq!((ids(&ascii), ascii.cached_tokens), (vec![88], None));
     // The EOS token is buffered until the stop event.
-    assert_eq!(ids(&parser.parse_event(&event("", &[257], 6)).expect("read")), Vec::<u32>::new());
+    assert_eq!(
+        ids(&parser.parse_event(&event("", &[257], 6)).expect("read")),
+        Vec::<u32>::new()
+    );
     let last = json!({"content": "", "tokens": [], "stop": true, "stop_type": "eos", "tokens_predicted": 6});
     let end = parser.parse_event(&last).expect("read");
-    assert_eq!((ids(&end), end.end), (vec![257], Some(StreamEnd::Stop { has_stop_token: true })));
+    assert_eq!(
+        (ids(&end), end.end),
+        (
+            vec![257],
+            Some(StreamEnd::Stop {
+                has_stop_token: true
+            })
+        )
+    );
 }
 
 #[test]
@@ -235,10 +387,22 @@ fn llama_cpp_emits_buffered_token_with_next_chunk() {
     let codec = codec();
     let mut parser = response_parser(EngineProtocol::LlamaCpp, &request(1, &[3]), &codec);
     let event = |text: &str, id: u32, total: usize| json!({"content": text, "tokens": [id], "stop": false, "tokens_predicted": total});
-    assert!(parser.parse_event(&event("", 256, 1)).expect("read").tokens.is_empty());
-    assert_eq!(ids(&parser.parse_event(&event("x", 88, 2)).expect("read")), [256, 88]);
+    assert!(
+        parser
+            .parse_event(&event("", 256, 1))
+            .expect("read")
+            .tokens
+            .is_empty()
+    );
+    assert_eq!(
+        ids(&parser.parse_event(&event("x", 88, 2)).expect("read")),
+        [256, 88]
+    );
     let last = json!({"content": "", "tokens": [], "stop": true, "stop_type": "limit", "tokens_predicted": 2});
-    assert_eq!(parser.parse_event(&last).expect("read").end, Some(StreamEnd::Length));
+    assert_eq!(
+        parser.parse_event(&last).expect("read").end,
+        Some(StreamEnd::Length)
+    );
 }
 
 #[test]
@@ -246,10 +410,17 @@ fn openai_text_is_retokenized_locally() {
     let codec = codec();
     let mut parser = response_parser(EngineProtocol::OpenAi, &request(1, &[3]), &codec);
     let event = |text: &str, reason: Value| json!({"choices": [{"index": 0, "text": text, "finish_reason": reason}]});
-    let chunk = parser.parse_event(&event(" naïve", Value::Null)).expect("read");
+    let chunk = parser
+        .parse_event(&event(" naïve", Value::Null))
+        .expect("read");
     assert_eq!(ids(&chunk), codec.encode(" naïve").expect("tokens"));
     let end = parser.parse_event(&event("", json!("stop"))).expect("read");
-    assert_eq!(end.end, Some(StreamEnd::Stop { has_stop_token: false }));
+    assert_eq!(
+        end.end,
+        Some(StreamEnd::Stop {
+            has_stop_token: false
+        })
+    );
     assert!(codec.supports_chunked_encoding());
 }
 
@@ -271,7 +442,11 @@ fn error_message_is_extracted_from_any_envelope() {
 #[test]
 fn structured_output_maps_to_protocol_fields() {
     let schema = r#"{"type":"object","properties":{"b":{},"a":{}}}"#;
-    let request_with = |constraint: &StructuredOutput| SequenceRequest { hash_seed: SEED, structured_output: Some(constraint.clone()), ..request(1, &[3]) };
+    let request_with = |constraint: &StructuredOutput| SequenceRequest {
+        hash_seed: SEED,
+        structured_output: Some(constraint.clone()),
+        ..request(1, &[3])
+    };
     let choice = StructuredOutput::Choice(vec!["a|b".to_owned(), "say \"c\"\n".to_owned()]);
     let parsed_schema: Value = serde_json::from_str(schema).expect("JSON");
     let any: Value = json!({"type": "object"});
@@ -294,33 +469,69 @@ fn structured_output_maps_to_protocol_fields() {
         ),
         (
             StructuredOutput::Regex("a+".to_owned()),
-            [Some(("structured_outputs", json!({"regex": "a+"}))), Some(("regex", json!("a+"))), None],
+            [
+                Some(("structured_outputs", json!({"regex": "a+"}))),
+                Some(("regex", json!("a+"))),
+                None,
+            ],
         ),
         (
             choice,
             [
-                Some(("structured_outputs", json!({"choice": ["a|b", "say \"c\"\n"]}))),
+                Some((
+                    "structured_outputs",
+                    json!({"choice": ["a|b", "say \"c\"\n"]}),
+                )),
                 Some(("regex", json!("(a\\|b|say \"c\"\\n)"))),
-                Some(("grammar", json!("root ::= \"a|b\" | \"say \\\"c\\\"\\U0000000A\""))),
+                Some((
+                    "grammar",
+                    json!("root ::= \"a|b\" | \"say \\\"c\\\"\\U0000000A\""),
+                )),
             ],
         ),
         (
             StructuredOutput::Grammar("start: \"a\"".to_owned()),
-            [Some(("structured_outputs", json!({"grammar": "start: \"a\""}))), None, None],
+            [
+                Some(("structured_outputs", json!({"grammar": "start: \"a\""}))),
+                None,
+                None,
+            ],
         ),
     ];
     for (constraint, expected) in &cases {
         let request = request_with(constraint);
-        for (protocol, expected) in [EngineProtocol::Vllm, EngineProtocol::Sglang, EngineProtocol::LlamaCpp].into_iter().zip(expected) {
+        for (protocol, expected) in [
+            EngineProtocol::Vllm,
+            EngineProtocol::Sglang,
+            EngineProtocol::LlamaCpp,
+        ]
+        .into_iter()
+        .zip(expected)
+        {
             let Some((field, value)) = expected else {
-                assert_eq!(unsupported_param(protocol, &request, SEED), Some("guide"), "{protocol}: {constraint:?}");
+                assert_eq!(
+                    unsupported_param(protocol, &request, SEED),
+                    Some("guide"),
+                    "{protocol}: {constraint:?}"
+                );
                 continue;
             };
-            assert_eq!(unsupported_param(protocol, &request, SEED), None, "{protocol}: {constraint:?}");
+            assert_eq!(
+                unsupported_param(protocol, &request, SEED),
+                None,
+                "{protocol}: {constraint:?}"
+            );
             let body = body(protocol, &request);
-            let params = if protocol == EngineProtocol::Sglang { &body["sampling_params"] } else { &body };
+            let params = if protocol == EngineProtocol::Sglang {
+                &body["sampling_params"]
+            } else {
+                &body
+            };
             assert_eq!(params[*field], *value, "{protocol}: {constraint:?}");
         }
-        assert_eq!(unsupported_param(EngineProtocol::OpenAi, &request, SEED), Some("guide"));
+        assert_eq!(
+            unsupported_param(EngineProtocol::OpenAi, &request, SEED),
+            Some("guide")
+        );
     }
 }

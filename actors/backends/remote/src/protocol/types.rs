@@ -1,11 +1,13 @@
 //! Protocol-independent request and response types.
 
 use std::sync::Arc;
+
 use serde_json::Value;
-use starling_kv::hash::HashSeed;
-use crate::tokenizer::TextCodec;
 use starling_engine::SequenceError;
+use starling_kv::hash::HashSeed;
 use starling_protocol::sampling::SampledToken;
+
+use crate::tokenizer::TextCodec;
 
 /// A JSON POST request.
 #[derive(Debug, Clone, PartialEq)]

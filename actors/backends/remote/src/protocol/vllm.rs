@@ -4,28 +4,21 @@
 //! `--enable-prompt-tokens-details`. Priority is not sent because servers without priority
 //! scheduling reject it.
 
-use serde_json::Map;
-use serde_json::Value;
-use serde_json::json;
-use starling_ids::TokenId;
-
-use super::types::HttpRequest;
-use super::types::ResponseChunk;
-use super::types::StreamEnd;
-use super::types::ResponseParser;
-use super::types::RequestContext;
-use super::fields::parse_count;
-use super::fields::sampling_seed;
-use super::fields::parse_error_event;
-use super::fields::cache_salt;
-use super::fields::parse_token_id;
-use super::fields::parse_token_ids;
-use super::fields::remaining_min_tokens;
+use serde_json::{Map, Value, json};
 use starling_engine::SequenceRequest;
-use starling_protocol::sampling::SampledToken;
-use starling_protocol::sampling::TokenLogprob;
+use starling_ids::TokenId;
+use starling_protocol::sampling::{SampledToken, TokenLogprob};
 
-pub(super) fn build_request(request: &SequenceRequest, context: &RequestContext<'_>) -> HttpRequest {
+use super::fields::{
+    cache_salt, parse_count, parse_error_event, parse_token_id, parse_token_ids,
+    remaining_min_tokens, sampling_seed,
+};
+use super::types::{HttpRequest, RequestContext, ResponseChunk, ResponseParser, StreamEnd};
+
+pub(super) fn build_request(
+    request: &SequenceRequest,
+    context: &RequestContext<'_>,
+) -> HttpRequest {
     let sampling = &request.sampling;
     let stop = &request.stop;
     let mut body = json!({
@@ -63,13 +56,19 @@ pub(super) fn build_request(request: &SequenceRequest, context: &RequestContext<
         optional.insert("return_tokens_as_token_ids".to_owned(), json!(true));
     }
     if !sampling.logit_bias.is_empty() {
-        let bias = sampling.logit_bias.iter().map(|(id, bias)| (id.to_string(), json!(bias)));
+        let bias = sampling
+            .logit_bias
+            .iter()
+            .map(|(id, bias)| (id.to_string(), json!(bias)));
         optional.insert("logit_bias".to_owned(), bias.collect::<Map<_, _>>().into());
     }
     if let Some(body) = body.as_object_mut() {
         body.extend(optional);
     }
-    HttpRequest { path: "/v1/completions", body }
+    HttpRequest {
+        path: "/v1/completions",
+        body,
+    }
 }
 
 /// Buffers the final chunk until the usage event has arrived.
@@ -82,47 +81,89 @@ pub(super) struct VllmParser {
 impl ResponseParser for VllmParser {
     fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, String> {
         if let Some(end) = parse_error_event(data) {
-            return Ok(ResponseChunk { end: Some(end), ..ResponseChunk::default() });
+            return Ok(ResponseChunk {
+                end: Some(end),
+                ..ResponseChunk::default()
+            });
         }
-        self.cached = parse_count(&data["usage"]["prompt_tokens_details"]["cached_tokens"]).or(self.cached);
-        let Some(choice) = data["choices"].get(0) else { return Ok(ResponseChunk::default()) };
+        self.cached =
+            parse_count(&data["usage"]["prompt_tokens_details"]["cached_tokens"]).or(self.cached);
+        let Some(choice) = data["choices"].get(0) else {
+            return Ok(ResponseChunk::default());
+        };
         let ids = &choice["token_ids"];
         if ids.is_null() && choice["text"].as_str().is_some_and(|text| !text.is_empty()) {
             return Err("response has no token_ids; vLLM 0.10.2 or later is required".to_owned());
         }
-        let ids = if ids.is_null() { Vec::new() } else { parse_token_ids(ids)? };
+        let ids = if ids.is_null() {
+            Vec::new()
+        } else {
+            parse_token_ids(ids)?
+        };
         let sampled = attach_logprobs(&ids, &choice["logprobs"])?;
         let end = match choice["finish_reason"].as_str() {
-            None => return Ok(ResponseChunk { tokens: sampled, ..ResponseChunk::default() }),
-            Some("stop") => StreamEnd::Stop { has_stop_token: !sampled.is_empty() },
+            None => {
+                return Ok(ResponseChunk {
+                    tokens: sampled,
+                    ..ResponseChunk::default()
+                });
+            }
+            Some("stop") => StreamEnd::Stop {
+                has_stop_token: !sampled.is_empty(),
+            },
             Some("length") => StreamEnd::Length,
             Some(other) => return Err(format!("unexpected finish_reason {other:?}")),
         };
-        self.final_chunk = Some(ResponseChunk { tokens: sampled, cached_tokens: None, end: Some(end) });
+        self.final_chunk = Some(ResponseChunk {
+            tokens: sampled,
+            cached_tokens: None,
+            end: Some(end),
+        });
         Ok(ResponseChunk::default())
     }
 
     fn finish(&mut self) -> ResponseChunk {
         let final_chunk = self.final_chunk.take().unwrap_or_default();
-        ResponseChunk { cached_tokens: self.cached, ..final_chunk }
+        ResponseChunk {
+            cached_tokens: self.cached,
+            ..final_chunk
+        }
     }
 }
 
 fn attach_logprobs(ids: &[TokenId], payload: &Value) -> Result<Vec<SampledToken>, String> {
     let logprobs = payload["token_logprobs"].as_array();
     let parse_token = |(index, id): (usize, &TokenId)| {
-        let logprob = logprobs.and_then(|list| list.get(index)?.as_f64()).map(|value| value as f32);
-        let top = payload["top_logprobs"].get(index).and_then(Value::as_object);
-        let mut top = top.map_or(Ok(Vec::new()), |top| top.iter().map(|(name, logprob)| parse_logprob(name, logprob)).collect::<Result<Vec<_>, _>>())?;
+        let logprob = logprobs
+            .and_then(|list| list.get(index)?.as_f64())
+            .map(|value| value as f32);
+        let top = payload["top_logprobs"]
+            .get(index)
+            .and_then(Value::as_object);
+        let mut top = top.map_or(Ok(Vec::new()), |top| {
+            top.iter()
+                .map(|(name, logprob)| parse_logprob(name, logprob))
+                .collect::<Result<Vec<_>, _>>()
+        })?;
         top.sort_by(|a, b| b.logprob.total_cmp(&a.logprob));
-        Ok(SampledToken { id: *id, logprob, top })
+        Ok(SampledToken {
+            id: *id,
+            logprob,
+            top,
+        })
     };
     ids.iter().enumerate().map(parse_token).collect()
 }
 
 /// Parses a `top_logprobs` entry with a key such as `token_id:17`.
 fn parse_logprob(name: &str, logprob: &Value) -> Result<TokenLogprob, String> {
-    let id = name.strip_prefix("token_id:").and_then(|id| id.parse::<u64>().ok());
-    let id = parse_token_id(&id.map_or(Value::Null, Value::from)).map_err(|_| format!("invalid logprob token key {name:?}"))?;
-    Ok(TokenLogprob { id, logprob: logprob.as_f64().unwrap_or(f64::NEG_INFINITY) as f32 })
+    let id = name
+        .strip_prefix("token_id:")
+        .and_then(|id| id.parse::<u64>().ok());
+    let id = parse_token_id(&id.map_or(Value::Null, Value::from))
+        .map_err(|_| format!("invalid logprob token key {name:?}"))?;
+    Ok(TokenLogprob {
+        id,
+        logprob: logprob.as_f64().unwrap_or(f64::NEG_INFINITY) as f32,
+    })
 }

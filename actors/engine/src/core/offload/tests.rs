@@ -3,26 +3,17 @@
 use std::collections::HashMap;
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::Condvar;
-use std::sync::Mutex;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::{Arc, Condvar, Mutex};
+use std::time::{Duration, Instant};
 
-use starling_ids::ModelId;
-use starling_ids::TokenId;
+use starling_ids::{ModelId, TokenId};
 use starling_kv::hash::HashSeed;
-use starling_kv::offload::BlockFile;
-use starling_kv::offload::DiskOptions;
-use starling_kv::offload::OffloadOptions;
+use starling_kv::offload::{BlockFile, DiskOptions, OffloadOptions};
+use starling_protocol::model::{EngineLimits, ModelCard};
+use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
 
 use super::super::*;
 use crate::backend::BlockSlot;
-use starling_protocol::model::EngineLimits;
-use starling_protocol::model::ModelCard;
-use starling_protocol::sampling::FinishReason;
-use starling_protocol::sampling::SamplingParams;
-use starling_protocol::sampling::StopParams;
 
 const BLOCK_SIZE: usize = 4;
 /// KV bytes per token: previous digest, token, next digest and a fill pattern.
@@ -33,7 +24,9 @@ const DISK_SLOT_BYTES: u64 = 4_096;
 const TIME_PER_TOKEN: Duration = Duration::from_millis(60);
 
 fn digest(before: u64, token: TokenId) -> u64 {
-    (before ^ u64::from(token)).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(23)
+    (before ^ u64::from(token))
+        .wrapping_mul(0x9e37_79b9_7f4a_7c15)
+        .rotate_left(23)
 }
 
 fn token_after(state: u64) -> TokenId {
@@ -70,7 +63,8 @@ struct VerifyingBackend {
 
 impl VerifyingBackend {
     fn offset(item: &BatchItem<'_>, position: usize) -> usize {
-        item.blocks[position / BLOCK_SIZE].0 as usize * BLOCK_BYTES + position % BLOCK_SIZE * STATE_BYTES
+        item.blocks[position / BLOCK_SIZE].0 as usize * BLOCK_BYTES
+            + position % BLOCK_SIZE * STATE_BYTES
     }
 
     fn verify_prefix(&self, item: &BatchItem<'_>) -> u64 {
@@ -78,7 +72,11 @@ impl VerifyingBackend {
         for position in 0..item.start {
             let bytes = &self.memory[Self::offset(item, position)..][..STATE_BYTES];
             let token = TokenId::from_le_bytes(bytes[8..12].try_into().expect("4 bytes"));
-            assert_eq!(bytes, state_bytes(state, token), "position {position} belongs to a different prefix");
+            assert_eq!(
+                bytes,
+                state_bytes(state, token),
+                "position {position} belongs to a different prefix"
+            );
             state = digest(state, token);
         }
         state
@@ -93,7 +91,8 @@ impl Backend for VerifyingBackend {
             let mut state = self.verify_prefix(item);
             for (index, token) in item.tokens.iter().enumerate() {
                 let offset = Self::offset(item, item.start + index);
-                self.memory[offset..offset + STATE_BYTES].copy_from_slice(&state_bytes(state, *token));
+                self.memory[offset..offset + STATE_BYTES]
+                    .copy_from_slice(&state_bytes(state, *token));
                 state = digest(state, *token);
             }
             tokens += item.tokens.len() as u32;
@@ -101,7 +100,10 @@ impl Backend for VerifyingBackend {
                 rows.push(LogitsRow::Token(token_after(state)));
             }
         }
-        Ok(ForwardOutput { rows, simulated_time: TIME_PER_TOKEN * tokens })
+        Ok(ForwardOutput {
+            rows,
+            simulated_time: TIME_PER_TOKEN * tokens,
+        })
     }
 
     fn read_block(&self, slot: BlockSlot) -> Vec<u8> {
@@ -126,17 +128,38 @@ fn engine(kv_blocks: u32, options: &OffloadOptions) -> CoreEngine<VerifyingBacke
         eos_ids: vec![],
         hash_seed: HashSeed(1),
     };
-    let limits = EngineLimits { max_num_seqs: 64, max_waiting: 2_000, max_num_batched_tokens: 64, kv_blocks };
-    let backend = VerifyingBackend { memory: vec![0; kv_blocks as usize * BLOCK_BYTES] };
-    let mut engine = CoreEngine::new(backend, Capabilities { card, layout_digest: 5, limits });
+    let limits = EngineLimits {
+        max_num_seqs: 64,
+        max_waiting: 2_000,
+        max_num_batched_tokens: 64,
+        kv_blocks,
+    };
+    let backend = VerifyingBackend {
+        memory: vec![0; kv_blocks as usize * BLOCK_BYTES],
+    };
+    let mut engine = CoreEngine::new(
+        backend,
+        Capabilities {
+            card,
+            layout_digest: 5,
+            limits,
+        },
+    );
     engine.open_tiers(options).expect("opens");
     engine
 }
 
 fn tiers(dir: &Path, host_blocks: u64, disk_blocks: u64) -> OffloadOptions {
-    let disk = DiskOptions { dir: dir.to_owned(), bytes: disk_blocks * DISK_SLOT_BYTES, file: None };
+    let disk = DiskOptions {
+        dir: dir.to_owned(),
+        bytes: disk_blocks * DISK_SLOT_BYTES,
+        file: None,
+    };
     let host_bytes = host_blocks * (BLOCK_BYTES + 4 * BLOCK_SIZE) as u64;
-    OffloadOptions { host_bytes, disk: (disk_blocks > 0).then_some(disk) }
+    OffloadOptions {
+        host_bytes,
+        disk: (disk_blocks > 0).then_some(disk),
+    }
 }
 
 fn request(id: u64, prompt: &[TokenId], max_tokens: u32) -> SequenceRequest {
@@ -146,7 +169,12 @@ fn request(id: u64, prompt: &[TokenId], max_tokens: u32) -> SequenceRequest {
         resumed_tokens: 0,
         hash_seed: HashSeed(1),
         sampling: SamplingParams::greedy(),
-        stop: StopParams { max_tokens, min_tokens: 0, token_ids: vec![], ignore_eos: true },
+        stop: StopParams {
+            max_tokens,
+            min_tokens: 0,
+            token_ids: vec![],
+            ignore_eos: true,
+        },
         logprobs: None,
         priority: 0,
         structured_output: None,
@@ -161,16 +189,31 @@ struct RunResults {
 }
 
 /// Steps until idle, collecting deltas and checking invariants after each step.
-fn run(engine: &mut CoreEngine<VerifyingBackend>, results: &mut RunResults, mut after_step: impl FnMut(&mut CoreEngine<VerifyingBackend>, usize)) {
+fn run(
+    engine: &mut CoreEngine<VerifyingBackend>,
+    results: &mut RunResults,
+    mut after_step: impl FnMut(&mut CoreEngine<VerifyingBackend>, usize),
+) {
     let started_at = Instant::now();
     loop {
         let output = engine.step().expect("step");
-        engine.scheduler.check_invariants().expect("invariants hold");
+        engine
+            .scheduler
+            .check_invariants()
+            .expect("invariants hold");
         for delta in output.deltas {
             assert_ne!(delta.finish, Some(FinishReason::Error));
-            results.outputs.entry(delta.id.0).or_default().extend(delta.tokens.iter().map(|token| token.id));
+            results
+                .outputs
+                .entry(delta.id.0)
+                .or_default()
+                .extend(delta.tokens.iter().map(|token| token.id));
             if let Some(cached) = delta.cached_tokens {
-                assert_eq!(results.cached.insert(delta.id.0, cached), None, "reported once");
+                assert_eq!(
+                    results.cached.insert(delta.id.0, cached),
+                    None,
+                    "reported once"
+                );
             }
         }
         results.steps += 1;
@@ -178,19 +221,31 @@ fn run(engine: &mut CoreEngine<VerifyingBackend>, results: &mut RunResults, mut 
             return;
         }
         after_step(engine, results.steps);
-        assert!(started_at.elapsed() < Duration::from_secs(120), "run did not finish");
+        assert!(
+            started_at.elapsed() < Duration::from_secs(120),
+            "run did not finish"
+        );
     }
 }
 
-fn run_one(engine: &mut CoreEngine<VerifyingBackend>, id: u64, prompt: &[TokenId]) -> (Vec<TokenId>, u32) {
+fn run_one(
+    engine: &mut CoreEngine<VerifyingBackend>,
+    id: u64,
+    prompt: &[TokenId],
+) -> (Vec<TokenId>, u32) {
     let mut results = RunResults::default();
     engine.submit(request(id, prompt, 3)).expect("has capacity");
     run(engine, &mut results, |_, _| ());
-    (results.outputs.remove(&id).expect("has output"), results.cached[&id])
+    (
+        results.outputs.remove(&id).expect("has output"),
+        results.cached[&id],
+    )
 }
 
 fn prompt(family: u32, length: usize) -> Vec<TokenId> {
-    (0..length as u32).map(|offset| 1 + (family * 7 + offset * (3 + family % 5)) % 97).collect()
+    (0..length as u32)
+        .map(|offset| 1 + (family * 7 + offset * (3 + family % 5)) % 97)
+        .collect()
 }
 
 /// Waits for tier I/O to finish, then checks for leaks.
@@ -198,13 +253,36 @@ fn assert_idle(engine: &CoreEngine<VerifyingBackend>) {
     let started_at = Instant::now();
     let stats = || engine.tier_stats().expect("tiers");
     while stats().pending_writes + stats().pending_reads > 0 {
-        assert!(started_at.elapsed() < Duration::from_secs(30), "{:?}", stats());
+        assert!(
+            started_at.elapsed() < Duration::from_secs(30),
+            "{:?}",
+            stats()
+        );
         std::thread::park_timeout(Duration::from_millis(1));
     }
-    engine.scheduler.check_invariants().expect("invariants hold");
-    assert_eq!(engine.scheduler.pool().available(), engine.capabilities.limits.kv_blocks);
-    assert_eq!((engine.scheduler.num_fetching(), engine.offloader.pending.len(), engine.sampling_states.len()), (0, 0, 0));
-    engine.offloader.tiers.as_ref().expect("tiers").check_invariants().expect("tier invariants hold");
+    engine
+        .scheduler
+        .check_invariants()
+        .expect("invariants hold");
+    assert_eq!(
+        engine.scheduler.pool().available(),
+        engine.capabilities.limits.kv_blocks
+    );
+    assert_eq!(
+        (
+            engine.scheduler.num_fetching(),
+            engine.offloader.pending.len(),
+            engine.sampling_states.len()
+        ),
+        (0, 0, 0)
+    );
+    engine
+        .offloader
+        .tiers
+        .as_ref()
+        .expect("tiers")
+        .check_invariants()
+        .expect("tier invariants hold");
 }
 
 #[test]
@@ -213,23 +291,45 @@ fn onboarded_blocks_match_offloaded_blocks() {
     // 16 prompt families of 12 blocks each thrash the 32-block pool.
     let mut engine = engine(32, &tiers(dir.path(), 40, 400));
     let mut results = RunResults::default();
-    let prompts: Vec<Vec<TokenId>> = (0..192).map(|id| prompt(id % 16, 20 + (id as usize * 5) % 29)).collect();
+    let prompts: Vec<Vec<TokenId>> = (0..192)
+        .map(|id| prompt(id % 16, 20 + (id as usize * 5) % 29))
+        .collect();
     for round in prompts.chunks(64).enumerate() {
         let (round, prompts) = round;
         for (index, prompt) in prompts.iter().enumerate() {
-            engine.submit(request((round * 64 + index) as u64, prompt, 4)).expect("has capacity");
+            engine
+                .submit(request((round * 64 + index) as u64, prompt, 4))
+                .expect("has capacity");
         }
         run(&mut engine, &mut results, |_, _| ());
     }
     for (id, prompt) in prompts.iter().enumerate() {
-        assert_eq!(results.outputs[&(id as u64)], expected_output(prompt, 4), "{id}");
+        assert_eq!(
+            results.outputs[&(id as u64)],
+            expected_output(prompt, 4),
+            "{id}"
+        );
         let cached = results.cached[&(id as u64)] as usize;
-        assert!(cached < prompt.len() && cached.is_multiple_of(BLOCK_SIZE), "{cached} of {}", prompt.len());
+        assert!(
+            cached < prompt.len() && cached.is_multiple_of(BLOCK_SIZE),
+            "{cached} of {}",
+            prompt.len()
+        );
     }
     assert_idle(&engine);
     let stats = engine.tier_stats().expect("tiers");
-    assert!(stats.host.fetched > 0 && stats.disk.fetched > 0, "{stats:?}");
-    assert_eq!((stats.disk.corrupt, stats.disk.read_errors, stats.disk.write_errors), (0, 0, 0));
+    assert!(
+        stats.host.fetched > 0 && stats.disk.fetched > 0,
+        "{stats:?}"
+    );
+    assert_eq!(
+        (
+            stats.disk.corrupt,
+            stats.disk.read_errors,
+            stats.disk.write_errors
+        ),
+        (0, 0, 0)
+    );
 }
 
 #[test]
@@ -237,14 +337,20 @@ fn cancellations_under_load_leak_no_blocks() {
     let dir = tempfile::tempdir().expect("temp dir");
     let mut engine = engine(48, &tiers(dir.path(), 20, 200));
     let mut results = RunResults::default();
-    let prompts: Vec<Vec<TokenId>> = (0..1_000).map(|id| prompt(id * 17 % 40, 8 + (id as usize * 11) % 40)).collect();
+    let prompts: Vec<Vec<TokenId>> = (0..1_000)
+        .map(|id| prompt(id * 17 % 40, 8 + (id as usize * 11) % 40))
+        .collect();
     let mut cancelled = std::collections::HashSet::new();
     for (round, chunk) in prompts.chunks(100).enumerate() {
         for (index, prompt) in chunk.iter().enumerate() {
-            engine.submit(request((round * 100 + index) as u64, prompt, 3)).expect("has capacity");
+            engine
+                .submit(request((round * 100 + index) as u64, prompt, 3))
+                .expect("has capacity");
         }
         // Cancel 10% at different steps, to hit queued, fetching, running and finished sequences.
-        let mut to_cancel: Vec<u64> = (0..10).map(|n| (round * 100 + n * 10 + (n + round) % 10) as u64).collect();
+        let mut to_cancel: Vec<u64> = (0..10)
+            .map(|n| (round * 100 + n * 10 + (n + round) % 10) as u64)
+            .collect();
         run(&mut engine, &mut results, |engine, _| {
             if let Some(id) = to_cancel.pop()
                 && engine.cancel(SequenceId(id))
@@ -254,13 +360,25 @@ fn cancellations_under_load_leak_no_blocks() {
         });
     }
     assert!(cancelled.len() > 50, "{}", cancelled.len());
-    for (id, prompt) in prompts.iter().enumerate().filter(|(id, _)| !cancelled.contains(&(*id as u64))) {
-        assert_eq!(results.outputs[&(id as u64)], expected_output(prompt, 3), "{id}");
+    for (id, prompt) in prompts
+        .iter()
+        .enumerate()
+        .filter(|(id, _)| !cancelled.contains(&(*id as u64)))
+    {
+        assert_eq!(
+            results.outputs[&(id as u64)],
+            expected_output(prompt, 3),
+            "{id}"
+        );
     }
     assert_idle(&engine);
     assert!(engine.tier_stats().expect("tiers").fetched > 0);
     engine.clear_cache();
-    assert_eq!(engine.scheduler.pool().counts().free, 48, "all blocks are free");
+    assert_eq!(
+        engine.scheduler.pool().counts().free,
+        48,
+        "all blocks are free"
+    );
     let stats = engine.tier_stats().expect("tiers");
     assert_eq!((stats.host.blocks, stats.disk.blocks), (0, 0));
 }
@@ -271,12 +389,23 @@ fn disk_cache_survives_restart() {
     let options = tiers(dir.path(), 0, 100);
     let long_prompt = prompt(3, 62);
     let mut first = engine(64, &options);
-    assert_eq!(run_one(&mut first, 1, &long_prompt), (expected_output(&long_prompt, 3), 0));
-    assert_eq!(first.tier_stats().expect("tiers").disk.stored, 0, "nothing was evicted");
+    assert_eq!(
+        run_one(&mut first, 1, &long_prompt),
+        (expected_output(&long_prompt, 3), 0)
+    );
+    assert_eq!(
+        first.tier_stats().expect("tiers").disk.stored,
+        0,
+        "nothing was evicted"
+    );
     first.close(Duration::from_secs(30));
     drop(first);
     let mut second = engine(64, &options);
-    let persisted: usize = second.tier_inventory().iter().map(|(_, blocks)| blocks.len()).sum();
+    let persisted: usize = second
+        .tier_inventory()
+        .iter()
+        .map(|(_, blocks)| blocks.len())
+        .sum();
     assert_eq!(persisted, 16, "62 prompt tokens and 2 output tokens");
     let (output, cached) = run_one(&mut second, 1, &long_prompt);
     assert_eq!((output, cached), (expected_output(&long_prompt, 3), 60));
@@ -303,7 +432,10 @@ fn corrupt_disk_block_is_recomputed() {
     bytes[6 * DISK_SLOT_BYTES as usize + 500] ^= 1;
     std::fs::write(&path, &bytes).expect("changed");
     let mut second = engine(64, &options);
-    assert_eq!(run_one(&mut second, 1, &long_prompt), (expected_output(&long_prompt, 3), 6 * BLOCK_SIZE as u32));
+    assert_eq!(
+        run_one(&mut second, 1, &long_prompt),
+        (expected_output(&long_prompt, 3), 6 * BLOCK_SIZE as u32)
+    );
     let stats = second.tier_stats().expect("tiers");
     assert_eq!((stats.disk.corrupt, stats.fetched), (1, 6));
     assert_idle(&second);
@@ -320,8 +452,14 @@ struct BlockingFile {
 impl BlockFile for BlockingFile {
     fn load_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         let blocked = self.blocked.lock().expect("lock");
-        drop(self.released.wait_while(blocked, |blocked| *blocked).expect("lock"));
-        buffer.copy_from_slice(&self.bytes.lock().expect("lock")[offset as usize..offset as usize + buffer.len()]);
+        drop(
+            self.released
+                .wait_while(blocked, |blocked| *blocked)
+                .expect("lock"),
+        );
+        buffer.copy_from_slice(
+            &self.bytes.lock().expect("lock")[offset as usize..offset as usize + buffer.len()],
+        );
         Ok(())
     }
 
@@ -351,15 +489,27 @@ fn hung_disk_times_out_without_failing_requests() {
     let started_at = Instant::now();
     let mut results = RunResults::default();
     for (id, prompt) in prompts.iter().enumerate() {
-        engine.submit(request(100 + id as u64, prompt, 3)).expect("has capacity");
+        engine
+            .submit(request(100 + id as u64, prompt, 3))
+            .expect("has capacity");
     }
     run(&mut engine, &mut results, |_, _| ());
     for (id, prompt) in prompts.iter().enumerate() {
-        assert_eq!(results.outputs[&(100 + id as u64)], expected_output(prompt, 3));
+        assert_eq!(
+            results.outputs[&(100 + id as u64)],
+            expected_output(prompt, 3)
+        );
     }
-    assert!(started_at.elapsed() < Duration::from_secs(30), "{:?}", started_at.elapsed());
+    assert!(
+        started_at.elapsed() < Duration::from_secs(30),
+        "{:?}",
+        started_at.elapsed()
+    );
     let timeouts = engine.tier_stats().expect("tiers").timeouts;
-    assert!((1..=6).contains(&timeouts), "{timeouts} timeouts: the disk should be skipped once it hangs");
+    assert!(
+        (1..=6).contains(&timeouts),
+        "{timeouts} timeouts: the disk should be skipped once it hangs"
+    );
     *file.blocked.lock().expect("lock") = false;
     file.released.notify_all();
     assert_idle(&engine);
@@ -372,8 +522,19 @@ fn unusable_disk_falls_back_to_host_tier() {
     let dir_owner = engine(64, &options);
     let mut other = engine(32, &OffloadOptions::default());
     assert!(other.tier_stats().is_none());
-    assert!(other.open_tiers(&options).is_err(), "the directory is locked");
-    assert_eq!(other.tier_stats().map(|stats| (stats.host.max_blocks, stats.disk.max_blocks)), Some((8, 0)));
-    assert_eq!(run_one(&mut other, 1, &prompt(1, 30)).0, expected_output(&prompt(1, 30), 3));
+    assert!(
+        other.open_tiers(&options).is_err(),
+        "the directory is locked"
+    );
+    assert_eq!(
+        other
+            .tier_stats()
+            .map(|stats| (stats.host.max_blocks, stats.disk.max_blocks)),
+        Some((8, 0))
+    );
+    assert_eq!(
+        run_one(&mut other, 1, &prompt(1, 30)).0,
+        expected_output(&prompt(1, 30), 3)
+    );
     drop(dir_owner);
 }

@@ -9,13 +9,10 @@ use proptest::prelude::*;
 use starling_kv::hash::HashSeed;
 use starling_kv::offload::FetchPlan;
 use starling_kv::pool::BlockSlot;
+use starling_protocol::model::{EngineLimits, ModelCard};
+use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
 
 use super::*;
-use starling_protocol::model::EngineLimits;
-use starling_protocol::model::ModelCard;
-use starling_protocol::sampling::FinishReason;
-use starling_protocol::sampling::SamplingParams;
-use starling_protocol::sampling::StopParams;
 
 mod migration;
 
@@ -35,11 +32,20 @@ fn capabilities(limits: EngineLimits) -> Capabilities {
         eos_ids: vec![EOS],
         hash_seed: HashSeed(1),
     };
-    Capabilities { card, layout_digest: 0, limits }
+    Capabilities {
+        card,
+        layout_digest: 0,
+        limits,
+    }
 }
 
 fn limits(max_num_seqs: u32, max_num_batched_tokens: u32, kv_blocks: u32) -> EngineLimits {
-    EngineLimits { max_num_seqs, max_waiting: 100, max_num_batched_tokens, kv_blocks }
+    EngineLimits {
+        max_num_seqs,
+        max_waiting: 100,
+        max_num_batched_tokens,
+        kv_blocks,
+    }
 }
 
 fn request(id: u64, prompt: &[TokenId], max_tokens: u32) -> SequenceRequest {
@@ -49,7 +55,12 @@ fn request(id: u64, prompt: &[TokenId], max_tokens: u32) -> SequenceRequest {
         resumed_tokens: 0,
         hash_seed: HashSeed(1),
         sampling: SamplingParams::greedy(),
-        stop: StopParams { max_tokens, min_tokens: 0, token_ids: vec![], ignore_eos: false },
+        stop: StopParams {
+            max_tokens,
+            min_tokens: 0,
+            token_ids: vec![],
+            ignore_eos: false,
+        },
         logprobs: None,
         priority: 0,
         structured_output: None,
@@ -57,7 +68,9 @@ fn request(id: u64, prompt: &[TokenId], max_tokens: u32) -> SequenceRequest {
 }
 
 fn digest(before: u64, token: TokenId) -> u64 {
-    (before ^ u64::from(token)).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(23)
+    (before ^ u64::from(token))
+        .wrapping_mul(0x9e37_79b9_7f4a_7c15)
+        .rotate_left(23)
 }
 
 fn token_after(state: u64) -> TokenId {
@@ -91,14 +104,23 @@ struct FakeTier {
 
 impl OffloadLookup for FakeTier {
     fn plan_fetch(&mut self, chain: &[BlockHash]) -> Option<FetchPlan> {
-        let blocks = chain.iter().take_while(|hash| self.blocks.contains_key(hash)).count();
-        (self.enabled && blocks > 0).then(|| FetchPlan { blocks, deadline: Duration::from_secs(1 + self.random() % 3) })
+        let blocks = chain
+            .iter()
+            .take_while(|hash| self.blocks.contains_key(hash))
+            .count();
+        (self.enabled && blocks > 0).then(|| FetchPlan {
+            blocks,
+            deadline: Duration::from_secs(1 + self.random() % 3),
+        })
     }
 }
 
 impl FakeTier {
     fn random(&mut self) -> u64 {
-        self.rng_state = self.rng_state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.rng_state = self
+            .rng_state
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         self.rng_state >> 33
     }
 }
@@ -133,14 +155,20 @@ impl Harness {
         let mut written = std::collections::HashSet::new();
         for item in &scheduled.items {
             let sequence = self.scheduler.sequence(item.id).expect("live");
-            let offset = |position: usize| sequence.blocks()[position / BLOCK_SIZE].0 as usize * BLOCK_SIZE + position % BLOCK_SIZE;
+            let offset = |position: usize| {
+                sequence.blocks()[position / BLOCK_SIZE].0 as usize * BLOCK_SIZE
+                    + position % BLOCK_SIZE
+            };
             let mut state = match item.start {
                 0 => 7,
                 start => self.memory[offset(start - 1)].expect("read after write"),
             };
             for position in item.start..item.start + item.num_tokens {
                 state = digest(state, sequence.tokens()[position]);
-                assert!(written.insert(offset(position)), "two items write the same position");
+                assert!(
+                    written.insert(offset(position)),
+                    "two items write the same position"
+                );
                 self.memory[offset(position)] = Some(state);
             }
             self.computed_tokens += item.num_tokens;
@@ -154,7 +182,10 @@ impl Harness {
     fn offload_and_start_fetches(&mut self, scheduled: &SchedulerOutput) {
         for evicted in self.scheduler.pool_mut().take_evicted() {
             let offset = evicted.slot.0 as usize * BLOCK_SIZE;
-            self.tier.blocks.insert(evicted.hash, self.memory[offset..offset + BLOCK_SIZE].to_vec());
+            self.tier.blocks.insert(
+                evicted.hash,
+                self.memory[offset..offset + BLOCK_SIZE].to_vec(),
+            );
         }
         for fetch in scheduled.fetches.clone() {
             let due = self.steps + (self.tier.random() % 4) as usize;
@@ -164,16 +195,26 @@ impl Harness {
 
     fn poll_fetches(&mut self) {
         let canceled = self.scheduler.take_canceled_fetches();
-        self.tier.in_flight.retain(|(_, fetch)| !canceled.contains(&fetch.fetch_id));
-        let (due, later) =
-            std::mem::take(&mut self.tier.in_flight).into_iter().partition(|(due, _)| *due <= self.steps);
+        self.tier
+            .in_flight
+            .retain(|(_, fetch)| !canceled.contains(&fetch.fetch_id));
+        let (due, later) = std::mem::take(&mut self.tier.in_flight)
+            .into_iter()
+            .partition(|(due, _)| *due <= self.steps);
         self.tier.in_flight = later;
         let due: Vec<(usize, FetchRequest)> = due;
         for (_, fetch) in due {
             let fails = self.tier.random().is_multiple_of(4);
-            let num_loaded = if fails { self.tier.random() as usize % fetch.chain.len() } else { fetch.chain.len() };
+            let num_loaded = if fails {
+                self.tier.random() as usize % fetch.chain.len()
+            } else {
+                fetch.chain.len()
+            };
             for (index, hash) in fetch.chain.iter().enumerate().take(num_loaded) {
-                let target = self.scheduler.onboard_target(fetch.fetch_id, index).expect("fetch pending");
+                let target = self
+                    .scheduler
+                    .onboard_target(fetch.fetch_id, index)
+                    .expect("fetch pending");
                 let offset = target.slot.0 as usize * BLOCK_SIZE;
                 self.memory[offset..offset + BLOCK_SIZE].copy_from_slice(&self.tier.blocks[hash]);
             }
@@ -182,8 +223,13 @@ impl Harness {
             assert_eq!(self.scheduler.onboard_target(fetch.fetch_id, 0), None);
         }
         let now = Duration::from_secs(self.steps as u64);
-        for fetch_id in self.scheduler.expired_fetches(now.saturating_sub(Duration::from_secs(3))) {
-            self.tier.in_flight.retain(|(_, fetch)| fetch.fetch_id != fetch_id);
+        for fetch_id in self
+            .scheduler
+            .expired_fetches(now.saturating_sub(Duration::from_secs(3)))
+        {
+            self.tier
+                .in_flight
+                .retain(|(_, fetch)| fetch.fetch_id != fetch_id);
             self.scheduler.complete_fetch(fetch_id, 0);
         }
     }
@@ -193,15 +239,33 @@ impl Harness {
         let scheduled = self.scheduler.schedule(&mut self.tier);
         self.offload_and_start_fetches(&scheduled);
         assert!(
-            scheduled.items.iter().map(|item| item.num_tokens).sum::<usize>() <= self.scheduler.limits.max_num_batched_tokens as usize
+            scheduled
+                .items
+                .iter()
+                .map(|item| item.num_tokens)
+                .sum::<usize>()
+                <= self.scheduler.limits.max_num_batched_tokens as usize
         );
-        let may_stall = self.scheduler.is_idle() || self.scheduler.num_fetching() > 0 || self.scheduler.num_transfer_blocks() > 0;
-        assert!(!scheduled.items.is_empty() || may_stall, "at least one sequence must make progress");
+        let may_stall = self.scheduler.is_idle()
+            || self.scheduler.num_fetching() > 0
+            || self.scheduler.num_transfer_blocks() > 0;
+        assert!(
+            !scheduled.items.is_empty() || may_stall,
+            "at least one sequence must make progress"
+        );
         let outcomes = self.compute(&scheduled);
-        for (update, outcome) in self.scheduler.update_from_output(&scheduled, &outcomes).into_iter().zip(outcomes) {
-            let SampleOutcome::Token(token) = outcome else { continue };
+        for (update, outcome) in self
+            .scheduler
+            .update_from_output(&scheduled, &outcomes)
+            .into_iter()
+            .zip(outcomes)
+        {
+            let SampleOutcome::Token(token) = outcome else {
+                continue;
+            };
             self.outputs.entry(update.id).or_default().push(token);
-            self.finished.extend(update.finish.map(|reason| (update.id, reason)));
+            self.finished
+                .extend(update.finish.map(|reason| (update.id, reason)));
             if let Some(cached) = update.cached_tokens {
                 assert_eq!(self.cached.insert(update.id, cached), None, "reported once");
             }
@@ -217,7 +281,11 @@ impl Harness {
             assert!(self.steps < 5_000, "run did not finish");
         }
         let counts = self.scheduler.pool().counts();
-        assert_eq!((counts.pinned, counts.filling), (0, 0), "blocks leaked while idle");
+        assert_eq!(
+            (counts.pinned, counts.filling),
+            (0, 0),
+            "blocks leaked while idle"
+        );
         assert_eq!(self.scheduler.num_fetching(), 0);
     }
 }
@@ -226,9 +294,20 @@ impl Harness {
 fn long_prompt_is_prefilled_in_chunks() {
     let mut harness = Harness::new(limits(4, 8, 32));
     let prompt: Vec<TokenId> = (1..22).collect();
-    harness.scheduler.submit(&request(1, &prompt, 5)).expect("has capacity");
+    harness
+        .scheduler
+        .submit(&request(1, &prompt, 5))
+        .expect("has capacity");
     let first = harness.step();
-    assert_eq!(first.items, [ScheduledChunk { id: SequenceId(1), start: 0, num_tokens: 8, needs_logits: false }]);
+    assert_eq!(
+        first.items,
+        [ScheduledChunk {
+            id: SequenceId(1),
+            start: 0,
+            num_tokens: 8,
+            needs_logits: false
+        }]
+    );
     harness.run();
     assert_eq!(harness.outputs[&SequenceId(1)], expected_output(&prompt, 5));
     assert_eq!(harness.cached[&SequenceId(1)], 0);
@@ -237,12 +316,24 @@ fn long_prompt_is_prefilled_in_chunks() {
 #[test]
 fn decodes_come_before_prefill_chunks() {
     let mut harness = Harness::new(limits(4, 8, 32));
-    harness.scheduler.submit(&request(1, &[5, 6], 20)).expect("has capacity");
+    harness
+        .scheduler
+        .submit(&request(1, &[5, 6], 20))
+        .expect("has capacity");
     harness.step();
-    harness.scheduler.submit(&request(2, &(1..31).collect::<Vec<_>>(), 2)).expect("has capacity");
+    harness
+        .scheduler
+        .submit(&request(2, &(1..31).collect::<Vec<_>>(), 2))
+        .expect("has capacity");
     let scheduled = harness.step();
-    assert_eq!((scheduled.items[0].id, scheduled.items[0].num_tokens), (SequenceId(1), 1));
-    assert_eq!((scheduled.items[1].id, scheduled.items[1].num_tokens), (SequenceId(2), 7));
+    assert_eq!(
+        (scheduled.items[0].id, scheduled.items[0].num_tokens),
+        (SequenceId(1), 1)
+    );
+    assert_eq!(
+        (scheduled.items[1].id, scheduled.items[1].num_tokens),
+        (SequenceId(2), 7)
+    );
     harness.run();
 }
 
@@ -251,11 +342,17 @@ fn prefix_cache_hit_excludes_last_token() {
     let mut harness = Harness::new(limits(4, 64, 32));
     let prompt: Vec<TokenId> = (1..=16).collect();
     for id in [1, 2] {
-        harness.scheduler.submit(&request(id, &prompt, 3)).expect("has capacity");
+        harness
+            .scheduler
+            .submit(&request(id, &prompt, 3))
+            .expect("has capacity");
         harness.run();
     }
     assert_eq!(harness.cached[&SequenceId(2)], 12);
-    assert_eq!(harness.outputs[&SequenceId(1)], harness.outputs[&SequenceId(2)]);
+    assert_eq!(
+        harness.outputs[&SequenceId(1)],
+        harness.outputs[&SequenceId(2)]
+    );
     assert_eq!(harness.scheduler.load().tokens_cached, 12);
 }
 
@@ -263,12 +360,27 @@ fn prefix_cache_hit_excludes_last_token() {
 fn output_is_cached_for_next_turn() {
     let mut harness = Harness::new(limits(4, 64, 32));
     let prompt: Vec<TokenId> = (1..=7).collect();
-    harness.scheduler.submit(&request(1, &prompt, 6)).expect("has capacity");
+    harness
+        .scheduler
+        .submit(&request(1, &prompt, 6))
+        .expect("has capacity");
     harness.run();
-    let turn = [prompt.as_slice(), &harness.outputs[&SequenceId(1)], &[50, 51]].concat();
-    harness.scheduler.submit(&request(2, &turn, 2)).expect("has capacity");
+    let turn = [
+        prompt.as_slice(),
+        &harness.outputs[&SequenceId(1)],
+        &[50, 51],
+    ]
+    .concat();
+    harness
+        .scheduler
+        .submit(&request(2, &turn, 2))
+        .expect("has capacity");
     harness.run();
-    assert_eq!(harness.cached[&SequenceId(2)], 12, "7 prompt and 5 computed output tokens fill three blocks");
+    assert_eq!(
+        harness.cached[&SequenceId(2)],
+        12,
+        "7 prompt and 5 computed output tokens fill three blocks"
+    );
 }
 
 #[test]
@@ -276,62 +388,133 @@ fn concurrent_identical_prompts_are_prefilled_once() {
     let mut harness = Harness::new(limits(8, 16, 64));
     let prompt: Vec<TokenId> = (1..=41).collect();
     for id in 0..8 {
-        harness.scheduler.submit(&request(id, &prompt, 1)).expect("has capacity");
+        harness
+            .scheduler
+            .submit(&request(id, &prompt, 1))
+            .expect("has capacity");
     }
     harness.run();
-    assert_eq!(harness.computed_tokens, 41 + 7, "the others compute their last token only");
+    assert_eq!(
+        harness.computed_tokens,
+        41 + 7,
+        "the others compute their last token only"
+    );
 }
 
 #[test]
 fn canceling_inflight_prefix_unblocks_waiter() {
     let mut harness = Harness::new(limits(8, 8, 64));
     let prompt: Vec<TokenId> = (1..=41).collect();
-    harness.scheduler.submit(&request(1, &prompt, 1)).expect("has capacity");
-    harness.scheduler.submit(&request(2, &prompt, 1)).expect("has capacity");
+    harness
+        .scheduler
+        .submit(&request(1, &prompt, 1))
+        .expect("has capacity");
+    harness
+        .scheduler
+        .submit(&request(2, &prompt, 1))
+        .expect("has capacity");
     harness.step();
     assert_eq!(harness.scheduler.load().waiting, 1);
     assert!(harness.scheduler.cancel(SequenceId(1)));
     assert!(!harness.scheduler.cancel(SequenceId(1)));
     harness.run();
     assert_eq!(harness.outputs[&SequenceId(2)], expected_output(&prompt, 1));
-    assert_eq!(harness.cached[&SequenceId(2)], 8, "the canceled sequence's blocks are reused");
+    assert_eq!(
+        harness.cached[&SequenceId(2)],
+        8,
+        "the canceled sequence's blocks are reused"
+    );
 }
 
 #[test]
 fn lower_priority_value_runs_first() {
     let mut harness = Harness::new(limits(2, 16, 8));
-    let with_priority = |id: u64, priority: i32| SequenceRequest { priority, ..request(id, &[id as TokenId; 9], 12) };
-    harness.scheduler.submit(&with_priority(1, 5)).expect("has capacity");
-    harness.scheduler.submit(&with_priority(2, 0)).expect("has capacity");
-    harness.scheduler.submit(&with_priority(3, -1)).expect("has capacity");
+    let with_priority = |id: u64, priority: i32| SequenceRequest {
+        priority,
+        ..request(id, &[id as TokenId; 9], 12)
+    };
+    harness
+        .scheduler
+        .submit(&with_priority(1, 5))
+        .expect("has capacity");
+    harness
+        .scheduler
+        .submit(&with_priority(2, 0))
+        .expect("has capacity");
+    harness
+        .scheduler
+        .submit(&with_priority(3, -1))
+        .expect("has capacity");
     let first = harness.step();
     assert_eq!(first.items[0].id, SequenceId(3));
     harness.run();
     let order: Vec<u64> = harness.finished.iter().map(|(id, _)| id.0).collect();
     assert_eq!(order.last(), Some(&1));
     for id in 1..4 {
-        assert_eq!(harness.outputs[&SequenceId(id)], expected_output(&[id as TokenId; 9], 12), "{id}");
+        assert_eq!(
+            harness.outputs[&SequenceId(id)],
+            expected_output(&[id as TokenId; 9], 12),
+            "{id}"
+        );
     }
 }
 
 #[test]
 fn rejected_requests_leave_no_state() {
-    let mut scheduler = Scheduler::new(&capabilities(EngineLimits { max_waiting: 1, ..limits(1, 8, 4) }));
-    assert_eq!(scheduler.submit(&request(1, &[], 1)), Err(SubmitError::EmptyPrompt));
-    assert_eq!(scheduler.submit(&request(1, &[VOCAB], 1)), Err(SubmitError::UnknownToken { id: VOCAB, vocab: VOCAB }));
-    assert_eq!(scheduler.submit(&request(1, &[1; 64], 1)), Err(SubmitError::TooLong { prompt: 64, context: 64 }));
-    assert_eq!(scheduler.submit(&request(1, &[1; 16], 1)), Err(SubmitError::PoolTooSmall { blocks: 5, pool: 4 }));
+    let mut scheduler = Scheduler::new(&capabilities(EngineLimits {
+        max_waiting: 1,
+        ..limits(1, 8, 4)
+    }));
+    assert_eq!(
+        scheduler.submit(&request(1, &[], 1)),
+        Err(SubmitError::EmptyPrompt)
+    );
+    assert_eq!(
+        scheduler.submit(&request(1, &[VOCAB], 1)),
+        Err(SubmitError::UnknownToken {
+            id: VOCAB,
+            vocab: VOCAB
+        })
+    );
+    assert_eq!(
+        scheduler.submit(&request(1, &[1; 64], 1)),
+        Err(SubmitError::TooLong {
+            prompt: 64,
+            context: 64
+        })
+    );
+    assert_eq!(
+        scheduler.submit(&request(1, &[1; 16], 1)),
+        Err(SubmitError::PoolTooSmall { blocks: 5, pool: 4 })
+    );
     assert!(scheduler.is_idle());
     scheduler.submit(&request(1, &[1; 3], 1)).expect("batch");
     scheduler.submit(&request(2, &[1; 3], 1)).expect("queue");
-    assert_eq!(scheduler.submit(&request(3, &[1; 3], 1)), Err(SubmitError::QueueFull { waiting: 2, limit: 1 }));
+    assert_eq!(
+        scheduler.submit(&request(3, &[1; 3], 1)),
+        Err(SubmitError::QueueFull {
+            waiting: 2,
+            limit: 1
+        })
+    );
 }
 
 #[test]
 fn output_length_is_capped_by_pool_size() {
     let mut harness = Harness::new(limits(2, 16, 4));
-    let stop = StopParams { max_tokens: 50, min_tokens: 0, token_ids: vec![], ignore_eos: true };
-    harness.scheduler.submit(&SequenceRequest { stop, ..request(1, &[3; 5], 50) }).expect("has capacity");
+    let stop = StopParams {
+        max_tokens: 50,
+        min_tokens: 0,
+        token_ids: vec![],
+        ignore_eos: true,
+    };
+    harness
+        .scheduler
+        .submit(&SequenceRequest {
+            stop,
+            ..request(1, &[3; 5], 50)
+        })
+        .expect("has capacity");
     harness.run();
     assert_eq!(harness.finished, [(SequenceId(1), FinishReason::Length)]);
     assert_eq!(harness.outputs[&SequenceId(1)].len(), 11);
@@ -340,31 +523,52 @@ fn output_length_is_capped_by_pool_size() {
 #[test]
 fn failed_sequence_caches_no_blocks() {
     let mut harness = Harness::new(limits(2, 8, 16));
-    harness.scheduler.submit(&request(1, &[3; 14], 5)).expect("has capacity");
+    harness
+        .scheduler
+        .submit(&request(1, &[3; 14], 5))
+        .expect("has capacity");
     harness.step();
     let scheduled = harness.scheduler.schedule(&mut ());
-    let updates = harness.scheduler.update_from_output(&scheduled, &[SampleOutcome::Failed]);
+    let updates = harness
+        .scheduler
+        .update_from_output(&scheduled, &[SampleOutcome::Failed]);
     assert_eq!(updates[0].finish, Some(FinishReason::Error));
     assert_eq!(harness.scheduler.pool().counts().free, 16);
-    harness.scheduler.check_invariants().expect("invariants hold");
+    harness
+        .scheduler
+        .check_invariants()
+        .expect("invariants hold");
 }
 
 #[test]
 fn offloaded_blocks_are_onboarded_instead_of_recomputed() {
     let mut harness = Harness::new(limits(4, 64, 14));
-    harness.tier = FakeTier { enabled: true, rng_state: 3, ..FakeTier::default() };
+    harness.tier = FakeTier {
+        enabled: true,
+        rng_state: 3,
+        ..FakeTier::default()
+    };
     harness.scheduler.pool_mut().track_evictions();
-    let prompts: Vec<Vec<TokenId>> = (0..4).map(|n| (0..40).map(|offset| 1 + (n * 11 + offset) % 90).collect()).collect();
+    let prompts: Vec<Vec<TokenId>> = (0..4)
+        .map(|n| (0..40).map(|offset| 1 + (n * 11 + offset) % 90).collect())
+        .collect();
     for round in 0..3 {
         for (n, prompt) in prompts.iter().enumerate() {
             let id = round * 10 + n as u64;
-            harness.scheduler.submit(&request(id, prompt, 2)).expect("has capacity");
+            harness
+                .scheduler
+                .submit(&request(id, prompt, 2))
+                .expect("has capacity");
             harness.run();
             assert_eq!(harness.outputs[&SequenceId(id)], expected_output(prompt, 2));
         }
     }
     assert!(harness.tier.fetched > 20, "{}", harness.tier.fetched);
-    assert!(harness.computed_tokens + BLOCK_SIZE * harness.tier.fetched <= 3 * 4 * 41, "{}", harness.computed_tokens);
+    assert!(
+        harness.computed_tokens + BLOCK_SIZE * harness.tier.fetched <= 3 * 4 * 41,
+        "{}",
+        harness.computed_tokens
+    );
     let cached: u32 = harness.cached.values().sum();
     assert_eq!(harness.scheduler.load().tokens_cached, u64::from(cached));
 }
@@ -380,10 +584,24 @@ struct Job {
 
 fn job() -> impl Strategy<Value = Job> {
     // A small alphabet and repetition produce shared prefixes and duplicate prompts.
-    let prompt = (prop::collection::vec(1u32..3, 1..8), 1usize..5).prop_map(|(head, times)| head.repeat(times));
-    (prompt, 1u32..20, -1i32..2, 0usize..12, prop::option::weighted(0.2, 0usize..30)).prop_map(
-        |(prompt, max_tokens, priority, arrival_step, cancelled)| Job { prompt, max_tokens, priority, arrival_step, cancelled },
+    let prompt = (prop::collection::vec(1u32..3, 1..8), 1usize..5)
+        .prop_map(|(head, times)| head.repeat(times));
+    (
+        prompt,
+        1u32..20,
+        -1i32..2,
+        0usize..12,
+        prop::option::weighted(0.2, 0usize..30),
     )
+        .prop_map(
+            |(prompt, max_tokens, priority, arrival_step, cancelled)| Job {
+                prompt,
+                max_tokens,
+                priority,
+                arrival_step,
+                cancelled,
+            },
+        )
 }
 
 proptest! {

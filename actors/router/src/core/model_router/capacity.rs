@@ -1,20 +1,17 @@
 //! Capacity queries and prefill time estimates for queued requests. None of them reserves anything.
 
-use crate::workers::prefix_hits::PrefixHits;
 use std::time::Duration;
 
 use starling_ids::WorkerId;
-use starling_kv::index::CacheOwner;
-use starling_kv::index::Overlap;
+use starling_kv::index::{CacheOwner, Overlap};
 
-use crate::workers::offloaded_hits::OffloadedHits;
-use crate::workers::table::Slot;
-use crate::policy::ScoringContext;
-use crate::workers::admission::QueueReason;
-use crate::workers::admission::best_effort_limit;
-use crate::request::SchedulingRequest;
 use super::ModelRouter;
-use crate::request::ReservationId;
+use crate::policy::ScoringContext;
+use crate::request::{ReservationId, SchedulingRequest};
+use crate::workers::admission::{QueueReason, best_effort_limit};
+use crate::workers::offloaded_hits::OffloadedHits;
+use crate::workers::prefix_hits::PrefixHits;
+use crate::workers::table::Slot;
 
 /// The KV blocks each worker can offer to a request. Computing this scans all workers, so requests
 /// with equal constraints share it.
@@ -25,8 +22,6 @@ pub struct AvailableBlocks {
     /// `free_blocks` restricted to workers that decode; empty if all workers are aggregated.
     decode_free_blocks: Vec<f64>,
 }
-
-
 
 impl ModelRouter {
     /// Returns whether any worker is below the admission thresholds. Always true without
@@ -48,20 +43,44 @@ impl ModelRouter {
         self.collect_available(request, 0, now);
         self.eligible.iter().any(|&slot| {
             let limits = self.workers.limits[slot];
-            self.workers.in_flight(slot).saturating_add(request.num_choices.max(1)) <= best_effort_limit(limits.max_num_seqs)
+            self.workers
+                .in_flight(slot)
+                .saturating_add(request.num_choices.max(1))
+                <= best_effort_limit(limits.max_num_seqs)
                 && self.workers.queued_tokens(slot) < u64::from(limits.max_num_batched_tokens)
-                && (limits.kv_blocks == 0 || self.workers.used_blocks(slot) <= u64::from(best_effort_limit(limits.kv_blocks)))
+                && (limits.kv_blocks == 0
+                    || self.workers.used_blocks(slot)
+                        <= u64::from(best_effort_limit(limits.kv_blocks)))
         })
     }
 
     /// Returns whether any worker passes the filters and has not failed the request, regardless of
     /// capacity.
     pub fn has_eligible_worker(&mut self, request: &SchedulingRequest<'_>) -> bool {
-        let Self { workers, hits, offloaded, policy, eligible, .. } = self;
-        let request = SchedulingRequest { exclude: request.failed, ..*request };
+        let Self {
+            workers,
+            hits,
+            offloaded,
+            policy,
+            eligible,
+            ..
+        } = self;
+        let request = SchedulingRequest {
+            exclude: request.failed,
+            ..*request
+        };
         eligible.clear();
         eligible.extend((0..workers.num_slots()).filter(|slot| workers.identity(*slot).is_some()));
-        policy.apply_hard_filters(&ScoringContext { request: &request, workers, hits, offloaded, seed: 0 }, eligible);
+        policy.apply_hard_filters(
+            &ScoringContext {
+                request: &request,
+                workers,
+                hits,
+                offloaded,
+                seed: 0,
+            },
+            eligible,
+        );
         !eligible.is_empty()
     }
 
@@ -69,41 +88,83 @@ impl ModelRouter {
     /// common bottleneck.
     #[must_use]
     pub fn queue_reason(&self) -> QueueReason {
-        self.eligibility.queue_reason(&self.workers).unwrap_or(QueueReason::NoEligibleWorker)
+        self.eligibility
+            .queue_reason(&self.workers)
+            .unwrap_or(QueueReason::NoEligibleWorker)
     }
 
     /// Returns the KV blocks available to requests with these constraints.
-    pub fn available_blocks(&mut self, request: &SchedulingRequest<'_>, now: Duration) -> AvailableBlocks {
+    pub fn available_blocks(
+        &mut self,
+        request: &SchedulingRequest<'_>,
+        now: Duration,
+    ) -> AvailableBlocks {
         self.collect_eligible(request, 0, now);
         let mut available = AvailableBlocks::default();
-        self.eligibility.available_blocks(request, &self.workers, &self.eligible, now, &mut available.free_blocks);
+        self.eligibility.available_blocks(
+            request,
+            &self.workers,
+            &self.eligible,
+            now,
+            &mut available.free_blocks,
+        );
         if self.workers.has_dedicated_roles() {
             let decodes = |slot: Slot| self.workers.limits[slot].role.can_decode();
-            let decode_only = |(slot, free_blocks): (Slot, &f64)| if decodes(slot) { *free_blocks } else { -1.0 };
-            available.decode_free_blocks = available.free_blocks.iter().enumerate().map(decode_only).collect();
+            let decode_only =
+                |(slot, free_blocks): (Slot, &f64)| if decodes(slot) { *free_blocks } else { -1.0 };
+            available.decode_free_blocks = available
+                .free_blocks
+                .iter()
+                .enumerate()
+                .map(decode_only)
+                .collect();
         }
         available
     }
 
     /// Converts prefix index results to per-slot hits.
-    pub fn snapshot_hits(&mut self, overlaps: &[Overlap], resolve_owner: impl Fn(CacheOwner) -> Option<WorkerId>) -> PrefixHits {
+    pub fn snapshot_hits(
+        &mut self,
+        overlaps: &[Overlap],
+        resolve_owner: impl Fn(CacheOwner) -> Option<WorkerId>,
+    ) -> PrefixHits {
         let slot_hits = self.resolve_overlaps(overlaps, resolve_owner);
         let narrow = |slot: Slot| u32::try_from(slot).unwrap_or(u32::MAX);
-        let device = slot_hits.iter().map(|(slot, depth)| (narrow(*slot), *depth)).collect();
-        let offloaded = self.offloaded.drain(..).enumerate().filter(|(_, offloaded)| offloaded.has_blocks());
-        let offloaded = offloaded.map(|(slot, offloaded)| (narrow(slot), offloaded)).collect();
+        let device = slot_hits
+            .iter()
+            .map(|(slot, depth)| (narrow(*slot), *depth))
+            .collect();
+        let offloaded = self
+            .offloaded
+            .drain(..)
+            .enumerate()
+            .filter(|(_, offloaded)| offloaded.has_blocks());
+        let offloaded = offloaded
+            .map(|(slot, offloaded)| (narrow(slot), offloaded))
+            .collect();
         self.slot_hits = slot_hits;
         PrefixHits { device, offloaded }
     }
 
     /// Returns the shortest prefill plus onboarding time among available workers, or `None` if the
     /// prompt fits on none.
-    pub fn min_prefill_time(&mut self, available: &AvailableBlocks, request: &SchedulingRequest<'_>, snapshot: &PrefixHits) -> Option<Duration> {
+    pub fn min_prefill_time(
+        &mut self,
+        available: &AvailableBlocks,
+        request: &SchedulingRequest<'_>,
+        snapshot: &PrefixHits,
+    ) -> Option<Duration> {
         let mut slot_hits = std::mem::take(&mut self.slot_hits);
         slot_hits.clear();
-        slot_hits.extend(snapshot.device.iter().map(|(slot, depth)| (*slot as Slot, *depth)));
+        slot_hits.extend(
+            snapshot
+                .device
+                .iter()
+                .map(|(slot, depth)| (*slot as Slot, *depth)),
+        );
         if !snapshot.offloaded.is_empty() {
-            self.offloaded.resize(self.workers.num_slots(), OffloadedHits::default());
+            self.offloaded
+                .resize(self.workers.num_slots(), OffloadedHits::default());
             for (slot, offloaded) in &snapshot.offloaded {
                 if let Some(entry) = self.offloaded.get_mut(*slot as Slot) {
                     *entry = *offloaded;
@@ -111,8 +172,16 @@ impl ModelRouter {
             }
         }
         self.set_hits(request, &slot_hits);
-        let ctx = ScoringContext { request, workers: &self.workers, hits: &self.hits, offloaded: &self.offloaded, seed: 0 };
-        let min_ms = [&available.decode_free_blocks, &available.free_blocks].into_iter().find_map(|free_blocks| min_prefill_ms(&ctx, free_blocks));
+        let ctx = ScoringContext {
+            request,
+            workers: &self.workers,
+            hits: &self.hits,
+            offloaded: &self.offloaded,
+            seed: 0,
+        };
+        let min_ms = [&available.decode_free_blocks, &available.free_blocks]
+            .into_iter()
+            .find_map(|free_blocks| min_prefill_ms(&ctx, free_blocks));
         self.clear_hits(&slot_hits);
         self.offloaded.clear();
         self.slot_hits = slot_hits;
@@ -126,49 +195,79 @@ impl ModelRouter {
         overlaps: &[Overlap],
         resolve_owner: impl Fn(CacheOwner) -> Option<WorkerId>,
     ) -> Option<Duration> {
-        let unlimited = |slot| if self.workers.identity(slot).is_some() { f64::INFINITY } else { -1.0 };
+        let unlimited = |slot| {
+            if self.workers.identity(slot).is_some() {
+                f64::INFINITY
+            } else {
+                -1.0
+            }
+        };
         let free_blocks = (0..self.workers.num_slots()).map(unlimited).collect();
         let snapshot = self.snapshot_hits(overlaps, resolve_owner);
-        self.min_prefill_time(&AvailableBlocks { free_blocks, decode_free_blocks: Vec::new() }, request, &snapshot)
+        self.min_prefill_time(
+            &AvailableBlocks {
+                free_blocks,
+                decode_free_blocks: Vec::new(),
+            },
+            request,
+            &snapshot,
+        )
     }
 
     /// Adds the queue time and its cause to the decision record.
-    pub fn record_queue_time(&mut self, reservation: ReservationId, time: Duration, queue_reason: QueueReason) {
-        self.decision_log.record_queue_time(reservation, time, queue_reason.label());
+    pub fn record_queue_time(
+        &mut self,
+        reservation: ReservationId,
+        time: Duration,
+        queue_reason: QueueReason,
+    ) {
+        self.decision_log
+            .record_queue_time(reservation, time, queue_reason.label());
     }
 }
 
 /// Returns the shortest prefill plus onboarding time among workers with enough free blocks.
 fn min_prefill_ms(ctx: &ScoringContext<'_>, free_blocks: &[f64]) -> Option<f64> {
-    let ScoringContext { request, workers, hits, offloaded, .. } = ctx;
+    let ScoringContext {
+        request,
+        workers,
+        hits,
+        offloaded,
+        ..
+    } = ctx;
     let tokens = f64::from(request.prompt_tokens);
     let block_size = f64::from(request.block_size);
-    let compute_only_ms = workers.columns.min_prefill_ms(free_blocks, hits, tokens, block_size);
+    let compute_only_ms = workers
+        .columns
+        .min_prefill_ms(free_blocks, hits, tokens, block_size);
     // Onboarding can only lower the time, so the few workers with offloaded hits get a second pass.
     let with_onboarding_ms = |(slot, offloaded): (Slot, &OffloadedHits)| {
-        let fits = offloaded.has_blocks() && f64::from(ctx.uncached_tokens(slot)) <= free_blocks.get(slot)? * block_size;
+        let fits = offloaded.has_blocks()
+            && f64::from(ctx.uncached_tokens(slot)) <= free_blocks.get(slot)? * block_size;
         let rate = workers.rates[slot].prefill_ms_per_token;
-        fits.then(|| f64::from(ctx.prefill_tokens(slot)) * rate + ctx.onboard_plan(slot).duration_ms)
+        fits.then(|| {
+            f64::from(ctx.prefill_tokens(slot)) * rate + ctx.onboard_plan(slot).duration_ms
+        })
     };
-    let min_ms = offloaded.iter().enumerate().filter_map(with_onboarding_ms).fold(compute_only_ms, f64::min);
+    let min_ms = offloaded
+        .iter()
+        .enumerate()
+        .filter_map(with_onboarding_ms)
+        .fold(compute_only_ms, f64::min);
     min_ms.is_finite().then_some(min_ms)
 }
 
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use starling_ids::Incarnation;
-    use starling_ids::NodeId;
+    use starling_ids::{Incarnation, NodeId};
+    use starling_protocol::disagg::WorkerRole;
+    use starling_protocol::load::{StepRates, TierRates};
 
     use super::*;
-    use crate::workers::table::ReportedLoad;
-    use crate::workers::table::WorkerLimits;
-    use crate::workers::table::WorkerHealth;
     use crate::policy::PolicyConfig;
     use crate::workers::admission::AdmissionThresholds;
-    use starling_protocol::disagg::WorkerRole;
-    use starling_protocol::load::StepRates;
-    use starling_protocol::load::TierRates;
+    use crate::workers::table::{ReportedLoad, WorkerHealth, WorkerLimits};
 
     const NOW: Duration = Duration::from_secs(9);
 
@@ -177,18 +276,41 @@ mod tests {
     type WorkerSpec = (u32, u64, u32, u8, u32, u32, u32);
 
     fn new_router(specs: &[WorkerSpec]) -> ModelRouter {
-        let mut router = ModelRouter::new(PolicyConfig::default().build().expect("valid policy"), 1).with_thresholds(AdmissionThresholds::default());
+        let mut router =
+            ModelRouter::new(PolicyConfig::default().build().expect("valid policy"), 1)
+                .with_thresholds(AdmissionThresholds::default());
         for (index, (running, queued, free, role, speed, ..)) in specs.iter().enumerate() {
-            let worker = WorkerId { node: NodeId::new("n").expect("name"), index: index as u16 };
-            let role = [WorkerRole::Both, WorkerRole::Both, WorkerRole::Decode, WorkerRole::Prefill][usize::from(*role)];
-            let limits = WorkerLimits { max_num_seqs: 8, max_waiting: 4, max_num_batched_tokens: 512, kv_blocks: 1_000, role };
+            let worker = WorkerId {
+                node: NodeId::new("n").expect("name"),
+                index: index as u16,
+            };
+            let role = [
+                WorkerRole::Both,
+                WorkerRole::Both,
+                WorkerRole::Decode,
+                WorkerRole::Prefill,
+            ][usize::from(*role)];
+            let limits = WorkerLimits {
+                max_num_seqs: 8,
+                max_waiting: 4,
+                max_num_batched_tokens: 512,
+                kv_blocks: 1_000,
+                role,
+            };
             router.add_worker(&worker, Incarnation(1), limits, WorkerHealth::Healthy);
             let report = ReportedLoad {
                 running: *running,
                 prefill_tokens: *queued,
                 blocks_pinned: 1_089 - free,
-                rates: Some(StepRates { prefill_ms_per_token: f64::from(*speed), ..StepRates::default() }),
-                tiers: Some(TierRates { host_ms: 1.0, disk_ms: 1.0, ..TierRates::default() }),
+                rates: Some(StepRates {
+                    prefill_ms_per_token: f64::from(*speed),
+                    ..StepRates::default()
+                }),
+                tiers: Some(TierRates {
+                    host_ms: 1.0,
+                    disk_ms: 1.0,
+                    ..TierRates::default()
+                }),
                 ..ReportedLoad::default()
             };
             router.update_load(&worker, Incarnation(1), report);
@@ -197,9 +319,18 @@ mod tests {
     }
 
     /// Scalar reference implementation.
-    fn reference_min_prefill_ms(router: &mut ModelRouter, request: &SchedulingRequest<'_>) -> Option<f64> {
+    fn reference_min_prefill_ms(
+        router: &mut ModelRouter,
+        request: &SchedulingRequest<'_>,
+    ) -> Option<f64> {
         router.collect_available(request, 0, NOW);
-        let ctx = ScoringContext { request, workers: &router.workers, hits: &router.hits, offloaded: &router.offloaded, seed: 0 };
+        let ctx = ScoringContext {
+            request,
+            workers: &router.workers,
+            hits: &router.hits,
+            offloaded: &router.offloaded,
+            seed: 0,
+        };
         let ms = |slot: &Slot| {
             let rate = router.workers.rates[*slot].prefill_ms_per_token;
             f64::from(ctx.prefill_tokens(*slot)) * rate + ctx.onboard_plan(*slot).duration_ms

@@ -4,58 +4,38 @@
 //! ones. A reservation lasts until [`ModelRouter::release`] or until its worker leaves or restarts;
 //! later events for it are ignored.
 
-mod reservations;
 mod capacity;
+mod reservations;
 
-use std::collections::HashMap;
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_ids::Incarnation;
-use starling_ids::RequestId;
-use starling_ids::WorkerId;
-use starling_kv::index::CacheOwner;
-use starling_kv::index::Overlap;
-
 pub use capacity::AvailableBlocks;
+use reservations::{Reservation, UnreportedReservation};
+use starling_ids::{Incarnation, RequestId, WorkerId};
+use starling_kv::index::{CacheOwner, Overlap};
+use starling_protocol::constraints::Labels;
+use starling_protocol::decision::{
+    DecisionRecord, MAX_RECORDED_CANDIDATES, OffloadEstimate, RequestOutcome,
+};
 
-use crate::request::SchedulingRequest;
 use super::decision::RoutingDecision;
-use crate::request::ReservationId;
-use crate::workers::offloaded_hits::OffloadedHits;
+use crate::disagg;
+use crate::explain::decision_log::{CandidateSnapshot, DecisionHeader, DecisionLog};
+use crate::explain::regret::{PrefillWork, RegretEstimator, RegretStats, SAMPLE_INTERVAL};
+use crate::hash::mix;
+use crate::policy::{LatencyScorer, Policy, ScoringBuffers, ScoringContext, Selection};
+use crate::request::{ReservationId, SchedulingRequest};
+use crate::tenant_slots::TenantSlots;
+use crate::workers::admission::AdmissionThresholds;
 use crate::workers::circuit_breaker::BreakerState;
 use crate::workers::cost_columns::OwnerSlotCache;
-use crate::workers::table::WorkerTable;
-use crate::workers::table::WorkerLimits;
-use crate::workers::table::Slot;
-use crate::workers::table::WorkerHealth;
 use crate::workers::eligibility::Eligibility;
 use crate::workers::inflight_prefixes::InflightPrefixes;
-use crate::policy::Selection;
-use crate::policy::LatencyScorer;
-use crate::policy::Policy;
-use crate::policy::ScoringContext;
-use crate::policy::ScoringBuffers;
-use crate::hash::mix;
-use crate::workers::admission::AdmissionThresholds;
+use crate::workers::offloaded_hits::OffloadedHits;
 use crate::workers::rebalance::Rebalancer;
-use crate::explain::decision_log::DecisionHeader;
-use crate::explain::decision_log::DecisionLog;
-use crate::explain::decision_log::CandidateSnapshot;
-use crate::explain::regret::RegretEstimator;
-use crate::explain::regret::RegretStats;
-use crate::explain::regret::SAMPLE_INTERVAL;
-use crate::explain::regret::PrefillWork;
-use crate::disagg;
-use crate::tenant_slots::TenantSlots;
-use reservations::Reservation;
-use reservations::UnreportedReservation;
-use starling_protocol::constraints::Labels;
-use starling_protocol::decision::MAX_RECORDED_CANDIDATES;
-use starling_protocol::decision::OffloadEstimate;
-use starling_protocol::decision::RequestOutcome;
-use starling_protocol::decision::DecisionRecord;
+use crate::workers::table::{Slot, WorkerHealth, WorkerLimits, WorkerTable};
 
 /// The assumed output length until a request completes.
 const INITIAL_OUTPUT_TOKENS: f64 = 128.0;
@@ -96,7 +76,10 @@ impl ModelRouter {
     /// Creates a router with no workers. `seed` breaks ties.
     #[must_use]
     pub fn new(policy: Policy, seed: u64) -> Self {
-        let uses_latency_cost = policy.scorers.iter().any(|(_, scorer)| scorer.name() == "latency");
+        let uses_latency_cost = policy
+            .scorers
+            .iter()
+            .any(|(_, scorer)| scorer.name() == "latency");
         Self {
             workers: WorkerTable::default(),
             policy,
@@ -149,8 +132,18 @@ impl ModelRouter {
     }
 
     /// Adds or updates a worker. A new incarnation drops the state of the previous one.
-    pub fn add_worker(&mut self, worker: &WorkerId, incarnation: Incarnation, limits: WorkerLimits, health: WorkerHealth) -> Slot {
-        let previous = self.workers.slot(worker).and_then(|slot| self.workers.identity(slot)).map(|(_, incarnation)| *incarnation);
+    pub fn add_worker(
+        &mut self,
+        worker: &WorkerId,
+        incarnation: Incarnation,
+        limits: WorkerLimits,
+        health: WorkerHealth,
+    ) -> Slot {
+        let previous = self
+            .workers
+            .slot(worker)
+            .and_then(|slot| self.workers.identity(slot))
+            .map(|(_, incarnation)| *incarnation);
         if previous.is_some_and(|previous| previous != incarnation) {
             self.remove_worker(worker);
         }
@@ -161,7 +154,8 @@ impl ModelRouter {
         let slot = self.workers.insert(worker, incarnation, limits);
         self.workers.health[slot] = health;
         if self.unreported.len() < self.workers.num_slots() {
-            self.unreported.resize_with(self.workers.num_slots(), VecDeque::new);
+            self.unreported
+                .resize_with(self.workers.num_slots(), VecDeque::new);
             self.hits.resize(self.workers.num_slots(), 0);
             self.eligibility.resize(self.workers.num_slots());
         }
@@ -184,21 +178,45 @@ impl ModelRouter {
 
     /// Selects a worker and reserves capacity on it. `hits` lists cached prefix lengths in blocks.
     /// Returns `None` if all workers are excluded or saturated.
-    pub fn select_worker(&mut self, request: &SchedulingRequest<'_>, hits: &[(Slot, u32)], now: Duration) -> Option<RoutingDecision> {
-        let request = SchedulingRequest { expected_output_tokens: self.expected_output_tokens(request.max_output_tokens), ..*request };
-        self.eligibility.record_exclusions(&request, &mut self.workers, now);
+    pub fn select_worker(
+        &mut self,
+        request: &SchedulingRequest<'_>,
+        hits: &[(Slot, u32)],
+        now: Duration,
+    ) -> Option<RoutingDecision> {
+        let request = SchedulingRequest {
+            expected_output_tokens: self.expected_output_tokens(request.max_output_tokens),
+            ..*request
+        };
+        self.eligibility
+            .record_exclusions(&request, &mut self.workers, now);
         self.set_hits(&request, hits);
         let seed = mix(self.seed, self.num_decisions);
         self.collect_available(&request, seed, now);
-        let ctx = ScoringContext { request: &request, workers: &self.workers, hits: &self.hits, offloaded: &self.offloaded, seed };
+        let ctx = ScoringContext {
+            request: &request,
+            workers: &self.workers,
+            hits: &self.hits,
+            offloaded: &self.offloaded,
+            seed,
+        };
         let selection = self.policy.select(&ctx, &self.eligible, &mut self.scratch);
         let placement = selection.map(|selection| self.plan_kv_source(&request, selection, seed));
-        let decision = selection.zip(placement).and_then(|(selection, (slot, source))| {
-            self.log_decision(&request, selection, source.is_some(), now, seed);
-            self.reserve(&request, Selection { slot, ..selection }, source, now)
-        });
-        if let Some(RoutingDecision { reservation, worker, source: Some(source), .. }) = &decision {
-            self.decision_log.record_kv_source(*reservation, worker.clone(), source.clone());
+        let decision = selection
+            .zip(placement)
+            .and_then(|(selection, (slot, source))| {
+                self.log_decision(&request, selection, source.is_some(), now, seed);
+                self.reserve(&request, Selection { slot, ..selection }, source, now)
+            });
+        if let Some(RoutingDecision {
+            reservation,
+            worker,
+            source: Some(source),
+            ..
+        }) = &decision
+        {
+            self.decision_log
+                .record_kv_source(*reservation, worker.clone(), source.clone());
         }
         self.clear_hits(hits);
         decision
@@ -232,8 +250,18 @@ impl ModelRouter {
 
     /// Counts the prefixes that running requests are about to cache as hits.
     fn add_inflight_hits(&mut self, request: &SchedulingRequest<'_>) {
-        let Self { inflight, hits, indexed_hits, workers, .. } = self;
-        let blocks_per_step = |slot: Slot| workers.limits[slot].max_num_batched_tokens.div_ceil(request.block_size.max(1)) as usize;
+        let Self {
+            inflight,
+            hits,
+            indexed_hits,
+            workers,
+            ..
+        } = self;
+        let blocks_per_step = |slot: Slot| {
+            workers.limits[slot]
+                .max_num_batched_tokens
+                .div_ceil(request.block_size.max(1)) as usize
+        };
         inflight.for_each_hit(request.hashes, blocks_per_step, |slot, depth| {
             if let Some(hit) = hits.get_mut(slot)
                 && *hit < depth
@@ -245,7 +273,12 @@ impl ModelRouter {
 
     /// Returns the decode worker and its KV source. In-flight blocks cannot be transferred yet, so
     /// they count only for the selected worker.
-    fn plan_kv_source(&mut self, request: &SchedulingRequest<'_>, selection: Selection, seed: u64) -> (Slot, Option<disagg::KvSourcePlan>) {
+    fn plan_kv_source(
+        &mut self,
+        request: &SchedulingRequest<'_>,
+        selection: Selection,
+        seed: u64,
+    ) -> (Slot, Option<disagg::KvSourcePlan>) {
         let mut relies_on_inflight = false;
         for (slot, saved_depth) in self.indexed_hits.iter_mut().rev() {
             if *slot == selection.slot {
@@ -254,8 +287,19 @@ impl ModelRouter {
                 std::mem::swap(saved_depth, &mut self.hits[*slot]);
             }
         }
-        let ctx = ScoringContext { request, workers: &self.workers, hits: &self.hits, offloaded: &self.offloaded, seed };
-        let placement = disagg::plan_kv_source(&ctx, &self.eligible, selection.slot, self.uses_latency_cost && !relies_on_inflight);
+        let ctx = ScoringContext {
+            request,
+            workers: &self.workers,
+            hits: &self.hits,
+            offloaded: &self.offloaded,
+            seed,
+        };
+        let placement = disagg::plan_kv_source(
+            &ctx,
+            &self.eligible,
+            selection.slot,
+            self.uses_latency_cost && !relies_on_inflight,
+        );
         for (slot, saved_depth) in &mut self.indexed_hits {
             if *slot != selection.slot {
                 std::mem::swap(saved_depth, &mut self.hits[*slot]);
@@ -270,7 +314,13 @@ impl ModelRouter {
             return self.eligible.clear();
         }
         self.collect_eligible(request, seed, now);
-        let Self { workers, hits, eligibility, eligible, .. } = self;
+        let Self {
+            workers,
+            hits,
+            eligibility,
+            eligible,
+            ..
+        } = self;
         eligibility.retain_with_capacity(request, workers, hits, now, eligible);
         let decodes = |slot: &Slot| workers.limits[*slot].role.can_decode();
         if workers.has_dedicated_roles() && eligible.iter().any(decodes) {
@@ -280,17 +330,41 @@ impl ModelRouter {
 
     /// Migration and failover are exempt, because they replace a reservation.
     fn exceeds_tenant_cap(&self, request: &SchedulingRequest<'_>) -> bool {
-        let decoding = self.workers.limits.iter().filter(|limits| limits.role.can_decode());
+        let decoding = self
+            .workers
+            .limits
+            .iter()
+            .filter(|limits| limits.role.can_decode());
         let total_slots = || decoding.map(|limits| u64::from(limits.max_num_seqs)).sum();
-        let cap = request.tenant_cap.filter(|_| request.migration_source.is_none() && request.failed.is_empty());
-        cap.is_some_and(|cap| !self.tenant_slots.allows(cap, request.num_choices.max(1), total_slots))
+        let cap = request
+            .tenant_cap
+            .filter(|_| request.migration_source.is_none() && request.failed.is_empty());
+        cap.is_some_and(|cap| {
+            !self
+                .tenant_slots
+                .allows(cap, request.num_choices.max(1), total_slots)
+        })
     }
 
     /// Fills `self.eligible` regardless of capacity. Workers that are suspect, in cooldown or
     /// behind an open breaker are a last resort.
     fn collect_eligible(&mut self, request: &SchedulingRequest<'_>, seed: u64, now: Duration) {
-        let Self { workers, hits, offloaded, policy, eligibility, eligible, .. } = self;
-        let ctx = ScoringContext { request, workers, hits, offloaded, seed };
+        let Self {
+            workers,
+            hits,
+            offloaded,
+            policy,
+            eligibility,
+            eligible,
+            ..
+        } = self;
+        let ctx = ScoringContext {
+            request,
+            workers,
+            hits,
+            offloaded,
+            seed,
+        };
         for last_resort in [false, true] {
             eligibility.collect_candidates(workers, now, last_resort, eligible);
             policy.apply_hard_filters(&ctx, eligible);
@@ -318,7 +392,11 @@ impl ModelRouter {
 
     /// Maps overlaps to slots and fills `self.offloaded`. The caller must clear `self.offloaded`
     /// and return the buffer to `self.slot_hits` for reuse.
-    fn resolve_overlaps(&mut self, overlaps: &[Overlap], resolve_owner: impl Fn(CacheOwner) -> Option<WorkerId>) -> Vec<(Slot, u32)> {
+    fn resolve_overlaps(
+        &mut self,
+        overlaps: &[Overlap],
+        resolve_owner: impl Fn(CacheOwner) -> Option<WorkerId>,
+    ) -> Vec<(Slot, u32)> {
         let mut slot_hits = std::mem::take(&mut self.slot_hits);
         slot_hits.clear();
         for overlap in overlaps {
@@ -326,12 +404,21 @@ impl ModelRouter {
             if overlap.device == 0 && !has_offloaded {
                 continue;
             }
-            let Some(slot) = self.owner_slots.slot(overlap.owner, &resolve_owner, &self.workers) else { continue };
+            let Some(slot) = self
+                .owner_slots
+                .slot(overlap.owner, &resolve_owner, &self.workers)
+            else {
+                continue;
+            };
             slot_hits.push((slot, overlap.device));
             if has_offloaded && self.workers.reports[slot].tiers.is_some() {
-                self.offloaded.resize(self.workers.num_slots(), OffloadedHits::default());
-                let Overlap { device, host, disk, .. } = *overlap;
-                self.offloaded[slot] = self.offloaded[slot].longer(OffloadedHits { device, host, disk });
+                self.offloaded
+                    .resize(self.workers.num_slots(), OffloadedHits::default());
+                let Overlap {
+                    device, host, disk, ..
+                } = *overlap;
+                self.offloaded[slot] =
+                    self.offloaded[slot].longer(OffloadedHits { device, host, disk });
             }
         }
         slot_hits
@@ -339,16 +426,24 @@ impl ModelRouter {
 
     /// Iterates over the workers whose circuit breaker is open or half-open.
     pub fn open_breakers(&self, now: Duration) -> impl Iterator<Item = (&WorkerId, BreakerState)> {
-        let with_worker = |(slot, state)| self.workers.identity(slot).map(|(worker, _)| (worker, state));
+        let with_worker = |(slot, state)| {
+            self.workers
+                .identity(slot)
+                .map(|(worker, _)| (worker, state))
+        };
         self.eligibility.open_breakers(now).filter_map(with_worker)
     }
 
     /// Updates the output length estimate, the regret estimate and the decision record of a
     /// completed request.
     pub fn record_outcome(&mut self, reservation: ReservationId, outcome: RequestOutcome) {
-        self.mean_output_tokens += (f64::from(outcome.answer_tokens) - self.mean_output_tokens) * OUTPUT_EWMA_ALPHA;
-        let regret_ms = self.regret_estimator.record_outcome(reservation, outcome.ttft_ms);
-        self.decision_log.record_outcome(reservation, outcome, regret_ms);
+        self.mean_output_tokens +=
+            (f64::from(outcome.answer_tokens) - self.mean_output_tokens) * OUTPUT_EWMA_ALPHA;
+        let regret_ms = self
+            .regret_estimator
+            .record_outcome(reservation, outcome.ttft_ms);
+        self.decision_log
+            .record_outcome(reservation, outcome, regret_ms);
     }
 
     /// Returns a reservation's decision record, if still retained.
@@ -376,11 +471,38 @@ impl ModelRouter {
 
     /// Logs the cost terms of the selected and cheapest candidates. Must run before the reservation
     /// changes their load.
-    fn log_decision(&mut self, request: &SchedulingRequest<'_>, selection: Selection, has_kv_source: bool, now: Duration, seed: u64) {
-        let Self { workers, hits, offloaded, policy, scratch, top_candidates, decision_log, regret_estimator, eligibility, .. } = self;
-        let ctx = ScoringContext { request, workers, hits, offloaded, seed };
+    fn log_decision(
+        &mut self,
+        request: &SchedulingRequest<'_>,
+        selection: Selection,
+        has_kv_source: bool,
+        now: Duration,
+        seed: u64,
+    ) {
+        let Self {
+            workers,
+            hits,
+            offloaded,
+            policy,
+            scratch,
+            top_candidates,
+            decision_log,
+            regret_estimator,
+            eligibility,
+            ..
+        } = self;
+        let ctx = ScoringContext {
+            request,
+            workers,
+            hits,
+            offloaded,
+            seed,
+        };
         scratch.cheapest(MAX_RECORDED_CANDIDATES, top_candidates);
-        if !top_candidates.iter().any(|(slot, _)| *slot == selection.slot) {
+        if !top_candidates
+            .iter()
+            .any(|(slot, _)| *slot == selection.slot)
+        {
             top_candidates.truncate(MAX_RECORDED_CANDIDATES - 1);
             top_candidates.push((selection.slot, selection.cost));
         }
@@ -392,9 +514,13 @@ impl ModelRouter {
             num_workers: u32::try_from(workers.len()).unwrap_or(u32::MAX),
             prompt_tokens: request.prompt_tokens,
             num_ties: selection.num_ties,
-            selected_index: top_candidates.iter().position(|(slot, _)| *slot == selection.slot).unwrap_or_default(),
+            selected_index: top_candidates
+                .iter()
+                .position(|(slot, _)| *slot == selection.slot)
+                .unwrap_or_default(),
         };
-        let predicted_ttft_ms = |slot: Slot| LatencyScorer::default().cost_terms(&ctx, slot).ttft_ms();
+        let predicted_ttft_ms =
+            |slot: Slot| LatencyScorer::default().cost_terms(&ctx, slot).ttft_ms();
         let entry = decision_log.push(reservation, header);
         for (slot, state) in eligibility.open_breakers(now) {
             if let Some((worker, _)) = workers.identity(slot) {
@@ -402,7 +528,9 @@ impl ModelRouter {
             }
         }
         for (slot, cost) in top_candidates.iter() {
-            let Some(identity) = workers.identity(*slot) else { continue };
+            let Some(identity) = workers.identity(*slot) else {
+                continue;
+            };
             let candidate = CandidateSnapshot {
                 identity,
                 hit_blocks: hits[*slot],
@@ -416,8 +544,13 @@ impl ModelRouter {
         }
         // The TTFT prediction does not cover KV transfers.
         if !has_kv_source && reservation.0.is_multiple_of(SAMPLE_INTERVAL) {
-            let others = top_candidates.iter().filter(|(slot, _)| *slot != selection.slot);
-            let work = |slot| PrefillWork { prefill_tokens: ctx.prefill_tokens(slot), onboard_ms: ctx.onboard_plan(slot).duration_ms };
+            let others = top_candidates
+                .iter()
+                .filter(|(slot, _)| *slot != selection.slot);
+            let work = |slot| PrefillWork {
+                prefill_tokens: ctx.prefill_tokens(slot),
+                onboard_ms: ctx.onboard_plan(slot).duration_ms,
+            };
             let others = others.map(|(slot, _)| (*slot, work(*slot)));
             regret_estimator.track(reservation, now, predicted_ttft_ms(selection.slot), others);
         }
@@ -426,8 +559,17 @@ impl ModelRouter {
 
 /// Summarizes a candidate's offload-tier hits for the decision record.
 fn offload_summary(ctx: &ScoringContext<'_>, slot: Slot) -> Option<OffloadEstimate> {
-    let offloaded = ctx.offloaded.get(slot).filter(|offloaded| offloaded.has_blocks())?.with_device_hits(ctx.hits[slot]);
+    let offloaded = ctx
+        .offloaded
+        .get(slot)
+        .filter(|offloaded| offloaded.has_blocks())?
+        .with_device_hits(ctx.hits[slot]);
     let rates = ctx.workers.reports[slot].tiers?;
     let onboarded = ctx.onboard_plan(slot).blocks;
-    Some(OffloadEstimate { host_blocks: offloaded.host, disk_blocks: offloaded.disk, loaded: onboarded, rates })
+    Some(OffloadEstimate {
+        host_blocks: offloaded.host,
+        disk_blocks: offloaded.disk,
+        loaded: onboarded,
+        rates,
+    })
 }

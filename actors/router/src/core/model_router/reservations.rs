@@ -6,26 +6,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_ids::Incarnation;
-use starling_ids::RequestId;
-use starling_ids::WorkerId;
-
-use crate::request::uncached_demand;
-use crate::workers::offloaded_hits::OffloadedHits;
-use crate::workers::table::ReportedLoad;
-use crate::workers::table::Slot;
-use crate::workers::table::WorkerHealth;
-use crate::policy::Selection;
-use crate::policy::ScoringContext;
-use crate::policy::ttft_from_report;
-use crate::workers::rebalance::StepEstimate;
-use crate::workers::rebalance::RebalancePlan;
-use crate::disagg::KvSourcePlan;
-use crate::request::SchedulingRequest;
-use crate::core::decision::RoutingDecision;
-use super::ModelRouter;
-use crate::request::ReservationId;
+use starling_ids::{Incarnation, RequestId, WorkerId};
 use starling_protocol::disagg::KvSource;
+
+use super::ModelRouter;
+use crate::core::decision::RoutingDecision;
+use crate::disagg::KvSourcePlan;
+use crate::policy::{ScoringContext, Selection, ttft_from_report};
+use crate::request::{ReservationId, SchedulingRequest, uncached_demand};
+use crate::workers::offloaded_hits::OffloadedHits;
+use crate::workers::rebalance::{RebalancePlan, StepEstimate};
+use crate::workers::table::{ReportedLoad, Slot, WorkerHealth};
 
 /// How long a request must run on a worker before it may be migrated.
 const MIN_AGE_FOR_MIGRATION: Duration = Duration::from_secs(3);
@@ -60,11 +51,21 @@ pub(super) struct UnreportedReservation {
 impl ModelRouter {
     /// Removes a worker and its reservations.
     pub fn remove_worker(&mut self, worker: &WorkerId) {
-        let Some(slot) = self.workers.remove(worker) else { return };
-        let removed = self.reservations.iter().filter(|(_, reservation)| reservation.slot == slot);
-        let (ids, remote_prefills): (Vec<ReservationId>, Vec<_>) = removed.map(|(id, reservation)| (*id, reservation.remote_prefill)).unzip();
+        let Some(slot) = self.workers.remove(worker) else {
+            return;
+        };
+        let removed = self
+            .reservations
+            .iter()
+            .filter(|(_, reservation)| reservation.slot == slot);
+        let (ids, remote_prefills): (Vec<ReservationId>, Vec<_>) = removed
+            .map(|(id, reservation)| (*id, reservation.remote_prefill))
+            .unzip();
         ids.into_iter().for_each(|id| self.inflight.remove(id));
-        for (_, reservation) in self.reservations.extract_if(|_, reservation| reservation.slot == slot) {
+        for (_, reservation) in self
+            .reservations
+            .extract_if(|_, reservation| reservation.slot == slot)
+        {
             if let Some(tenant) = &reservation.tenant {
                 self.tenant_slots.release(tenant, reservation.sequences);
             }
@@ -82,16 +83,30 @@ impl ModelRouter {
 
     /// Applies a load report. Reservations that the report includes, or whose confirmation timed
     /// out, stop counting on top of it.
-    pub fn update_load(&mut self, worker: &WorkerId, incarnation: Incarnation, report: ReportedLoad) {
-        let Some(slot) = self.workers.slot(worker) else { return };
-        if self.workers.identity(slot).is_none_or(|(_, current)| *current != incarnation) {
+    pub fn update_load(
+        &mut self,
+        worker: &WorkerId,
+        incarnation: Incarnation,
+        report: ReportedLoad,
+    ) {
+        let Some(slot) = self.workers.slot(worker) else {
+            return;
+        };
+        if self
+            .workers
+            .identity(slot)
+            .is_none_or(|(_, current)| *current != incarnation)
+        {
             return;
         }
         self.workers.update_load(slot, report);
         self.eligibility.on_load_report(slot);
         let workers = &self.workers;
         let output_tokens = self.mean_output_tokens;
-        self.regret_estimator.on_load_report(slot, report.received_at, |uncached_tokens| ttft_from_report(workers, slot, uncached_tokens, output_tokens));
+        self.regret_estimator
+            .on_load_report(slot, report.received_at, |uncached_tokens| {
+                ttft_from_report(workers, slot, uncached_tokens, output_tokens)
+            });
         let mut unreported = std::mem::take(&mut self.unreported[slot]);
         unreported.retain(|pending| {
             let is_reported = match pending.admission_seq {
@@ -108,24 +123,37 @@ impl ModelRouter {
 
     /// Records that the worker admitted the request with the given sequence number.
     pub fn confirm(&mut self, id: ReservationId, admission_seq: u64) {
-        let Some(slot) = self.reservations.get(&id).map(|reservation| reservation.slot) else { return };
+        let Some(slot) = self
+            .reservations
+            .get(&id)
+            .map(|reservation| reservation.slot)
+        else {
+            return;
+        };
         if admission_seq <= self.workers.reports[slot].admitted {
             self.unreported[slot].retain(|pending| pending.id != id);
             self.clear_unreported(slot, id);
-        } else if let Some(pending) = self.unreported[slot].iter_mut().find(|pending| pending.id == id) {
+        } else if let Some(pending) = self.unreported[slot]
+            .iter_mut()
+            .find(|pending| pending.id == id)
+        {
             pending.admission_seq = Some(admission_seq);
         }
     }
 
     /// Records a request's first token. Returns whether this closed the worker's circuit breaker.
     pub fn record_first_token(&mut self, id: ReservationId) -> bool {
-        let Some(reservation) = self.reservations.get_mut(&id) else { return false };
+        let Some(reservation) = self.reservations.get_mut(&id) else {
+            return false;
+        };
         reservation.can_migrate = true;
         let slot = reservation.slot;
         let remote_prefill = reservation.remote_prefill.take();
         // Requests with transferred KV blocks get no sequence number, but the next report includes
         // them.
-        let is_unconfirmed = |pending: &&mut UnreportedReservation| pending.id == id && pending.admission_seq.is_none();
+        let is_unconfirmed = |pending: &&mut UnreportedReservation| {
+            pending.id == id && pending.admission_seq.is_none()
+        };
         if let Some(pending) = self.unreported[slot].iter_mut().find(is_unconfirmed) {
             pending.admission_seq = Some(0);
         }
@@ -145,18 +173,33 @@ impl ModelRouter {
     /// Selects a running request to migrate off a slow worker. Each reservation is selected at most
     /// once.
     pub fn rebalance(&mut self, now: Duration) -> Option<(ReservationId, RebalancePlan)> {
-        let estimates: Vec<StepEstimate> = (0..self.workers.num_slots()).filter_map(|slot| self.estimate_step(slot)).collect();
+        let estimates: Vec<StepEstimate> = (0..self.workers.num_slots())
+            .filter_map(|slot| self.estimate_step(slot))
+            .collect();
         let plan = self.rebalancer.evaluate(&estimates, now)?;
-        let is_candidate = |reservation: &Reservation| reservation.slot == plan.source && reservation.can_migrate && now.saturating_sub(reservation.created_at) >= MIN_AGE_FOR_MIGRATION;
+        let is_candidate = |reservation: &Reservation| {
+            reservation.slot == plan.source
+                && reservation.can_migrate
+                && now.saturating_sub(reservation.created_at) >= MIN_AGE_FOR_MIGRATION
+        };
         // The newest request likely has the fewest blocks to transfer and the most output
         // remaining.
-        let (id, _) = self.reservations.iter().filter(|(_, reservation)| is_candidate(reservation)).max_by_key(|(id, _)| **id)?;
+        let (id, _) = self
+            .reservations
+            .iter()
+            .filter(|(_, reservation)| is_candidate(reservation))
+            .max_by_key(|(id, _)| **id)?;
         let id = *id;
         if let Some(reservation) = self.reservations.get_mut(&id) {
             reservation.can_migrate = false;
         }
         if let Some((worker, _)) = self.workers.identity(plan.target) {
-            self.decision_log.record_migration(id, worker.clone(), plan.source_step_ms, plan.target_step_ms);
+            self.decision_log.record_migration(
+                id,
+                worker.clone(),
+                plan.source_step_ms,
+                plan.target_step_ms,
+            );
         }
         Some((id, plan))
     }
@@ -164,39 +207,56 @@ impl ModelRouter {
     /// Estimates a worker's step time from its last load report, if any.
     fn estimate_step(&self, slot: Slot) -> Option<StepEstimate> {
         let workers = &self.workers;
-        workers.identity(slot).filter(|_| workers.has_reported[slot])?;
+        workers
+            .identity(slot)
+            .filter(|_| workers.has_reported[slot])?;
         let report = &workers.reports[slot];
         let rates = &workers.rates[slot];
         let limits = &workers.limits[slot];
-        let prefill_tokens = report.prefill_tokens.min(u64::from(limits.max_num_batched_tokens));
+        let prefill_tokens = report
+            .prefill_tokens
+            .min(u64::from(limits.max_num_batched_tokens));
         let base_ms = rates.step_ms + prefill_tokens as f64 * rates.prefill_ms_per_token;
         let step = |running: u32| base_ms + f64::from(running) * rates.decode_ms_per_sequence;
-        let can_receive = workers.health[slot] == WorkerHealth::Healthy && report.link.block_bytes > 0;
+        let can_receive =
+            workers.health[slot] == WorkerHealth::Healthy && report.link.block_bytes > 0;
         Some(StepEstimate {
             slot,
             step_ms: step(report.running),
             step_ms_with_extra_seq: step(report.running + 1),
             running: report.running,
             waiting: report.waiting,
-            accepts_migration: can_receive && limits.role.can_decode() && workers.in_flight(slot) < limits.max_num_seqs,
+            accepts_migration: can_receive
+                && limits.role.can_decode()
+                && workers.in_flight(slot) < limits.max_num_seqs,
         })
     }
 
     /// Records a failure before the first token. Returns whether this opened the worker's circuit
     /// breaker.
     pub fn record_failure(&mut self, id: ReservationId, now: Duration) -> bool {
-        self.reservations.get(&id).is_some_and(|reservation| self.eligibility.record_failure(reservation.slot, now))
+        self.reservations
+            .get(&id)
+            .is_some_and(|reservation| self.eligibility.record_failure(reservation.slot, now))
     }
 
     /// Releases a reservation. Returns `false` if it was already released or its worker left or
     /// restarted.
     pub fn release(&mut self, id: ReservationId) -> bool {
-        let Some(slot) = self.reservations.get(&id).map(|reservation| reservation.slot) else { return false };
+        let Some(slot) = self
+            .reservations
+            .get(&id)
+            .map(|reservation| reservation.slot)
+        else {
+            return false;
+        };
         self.clear_unreported(slot, id);
         self.unreported[slot].retain(|pending| pending.id != id);
         self.eligibility.on_release(slot, id);
         self.inflight.remove(id);
-        let Some(reservation) = self.reservations.remove(&id) else { return false };
+        let Some(reservation) = self.reservations.remove(&id) else {
+            return false;
+        };
         if let Some(tenant) = &reservation.tenant {
             self.tenant_slots.release(tenant, reservation.sequences);
         }
@@ -212,8 +272,12 @@ impl ModelRouter {
 
     /// Subtracts a reservation from the worker's unreported load.
     fn clear_unreported(&mut self, slot: Slot, id: ReservationId) {
-        let Some(reservation) = self.reservations.get_mut(&id) else { return };
-        let Some((tokens, blocks)) = reservation.unreported.take() else { return };
+        let Some(reservation) = self.reservations.get_mut(&id) else {
+            return;
+        };
+        let Some((tokens, blocks)) = reservation.unreported.take() else {
+            return;
+        };
         self.workers.unreported_seqs[slot] -= reservation.sequences;
         self.workers.unreported_tokens[slot] -= tokens;
         self.workers.unreported_blocks[slot] -= blocks;
@@ -231,15 +295,30 @@ impl ModelRouter {
         let (worker, incarnation) = self.workers.identity(slot)?.clone();
         let hit_blocks = self.hits[slot];
         let (mut tokens, blocks) = uncached_demand(request, hit_blocks);
-        if self.uses_latency_cost && self.offloaded.get(slot).is_some_and(OffloadedHits::has_blocks) {
+        if self.uses_latency_cost
+            && self
+                .offloaded
+                .get(slot)
+                .is_some_and(OffloadedHits::has_blocks)
+        {
             // Onboarded blocks need KV capacity but no prefill.
-            let ctx = ScoringContext { request, workers: &self.workers, hits: &self.hits, offloaded: &self.offloaded, seed: 0 };
+            let ctx = ScoringContext {
+                request,
+                workers: &self.workers,
+                hits: &self.hits,
+                offloaded: &self.offloaded,
+                seed: 0,
+            };
             tokens = u64::from(ctx.prefill_tokens(slot));
         }
         let sequences = request.num_choices.max(1);
         let prefill_tokens = match source {
-            Some(source) if source.remote_prefill => uncached_demand(request, self.hits[source.slot]).0,
-            Some(source) => uncached_demand(request, hit_blocks.max(source.blocks)).0.min(tokens),
+            Some(source) if source.remote_prefill => {
+                uncached_demand(request, self.hits[source.slot]).0
+            }
+            Some(source) => uncached_demand(request, hit_blocks.max(source.blocks))
+                .0
+                .min(tokens),
             None => tokens,
         };
         // Prefill tokens are charged to the prefill worker; the decode worker still needs the
@@ -247,7 +326,12 @@ impl ModelRouter {
         let remote_prefill = source.filter(|source| source.remote_prefill);
         let tokens = if remote_prefill.is_some() { 1 } else { tokens };
         let id = self.add_reservation(request.id, slot, sequences, tokens, blocks, now);
-        self.workers.record_work(slot, tokens, request.expected_output_tokens * f64::from(sequences), now);
+        self.workers.record_work(
+            slot,
+            tokens,
+            request.expected_output_tokens * f64::from(sequences),
+            now,
+        );
         let remote_prefill = remote_prefill.map(|source| {
             let load = uncached_demand(request, self.hits[source.slot]);
             self.workers.record_work(source.slot, load.0, 0.0, now);
@@ -267,15 +351,44 @@ impl ModelRouter {
         self.policy.on_reserve(request, slot, hit_blocks);
         let source = source.and_then(|source| {
             let (worker, incarnation) = self.workers.identity(source.slot)?.clone();
-            let KvSourcePlan { remote_prefill, blocks, reads, .. } = source;
+            let KvSourcePlan {
+                remote_prefill,
+                blocks,
+                reads,
+                ..
+            } = source;
             // The cast saturates and maps NaN to 0.
             let read_ms = (reads.wait_ms + reads.duration_ms).ceil() as u32;
-            Some(KvSource { worker, incarnation, compute: remote_prefill, blocks, host: reads.host, disk: reads.disk, reading_ms: read_ms })
+            Some(KvSource {
+                worker,
+                incarnation,
+                compute: remote_prefill,
+                blocks,
+                host: reads.host,
+                disk: reads.disk,
+                reading_ms: read_ms,
+            })
         });
-        Some(RoutingDecision { reservation: id, worker, incarnation, hit_blocks, prefill_tokens, selection, source })
+        Some(RoutingDecision {
+            reservation: id,
+            worker,
+            incarnation,
+            hit_blocks,
+            prefill_tokens,
+            selection,
+            source,
+        })
     }
 
-    fn add_reservation(&mut self, request_id: RequestId, slot: Slot, sequences: u32, tokens: u64, blocks: u64, now: Duration) -> ReservationId {
+    fn add_reservation(
+        &mut self,
+        request_id: RequestId,
+        slot: Slot,
+        sequences: u32,
+        tokens: u64,
+        blocks: u64,
+        now: Duration,
+    ) -> ReservationId {
         self.num_decisions += 1;
         self.workers.last_selected[slot] = self.num_decisions;
         let id = ReservationId(self.num_decisions);
@@ -285,7 +398,11 @@ impl ModelRouter {
         self.workers.unreported_tokens[slot] += tokens;
         self.workers.unreported_blocks[slot] += blocks;
         self.workers.refresh(slot);
-        self.unreported[slot].push_back(UnreportedReservation { id, created_at: now, admission_seq: None });
+        self.unreported[slot].push_back(UnreportedReservation {
+            id,
+            created_at: now,
+            admission_seq: None,
+        });
         self.reservations.insert(
             id,
             Reservation {

@@ -3,17 +3,32 @@
 use super::*;
 
 fn set_labels(fixture: &mut Fixture, index: usize, pairs: &[(&str, &str)]) {
-    let labels: Labels = pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
+    let labels: Labels = pairs
+        .iter()
+        .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
+        .collect();
     fixture.router.set_labels(&worker(index), &Arc::new(labels));
 }
 
 /// Routes 40 requests and returns the workers that received any.
-fn selected_workers(fixture: &mut Fixture, constraints: &RoutingConstraints, origin: Option<&Labels>) -> Vec<usize> {
+fn selected_workers(
+    fixture: &mut Fixture,
+    constraints: &RoutingConstraints,
+    origin: Option<&Labels>,
+) -> Vec<usize> {
     let mut seen = std::collections::BTreeSet::new();
     for request_id in 0..40 {
-        let request = SchedulingRequest { id: RequestId(request_id), prompt_tokens: 16, constraints: Some(constraints), origin, ..SchedulingRequest::default() };
+        let request = SchedulingRequest {
+            id: RequestId(request_id),
+            prompt_tokens: 16,
+            constraints: Some(constraints),
+            origin,
+            ..SchedulingRequest::default()
+        };
         let decision = fixture.router.select_worker(&request, &[], fixture.now);
-        seen.extend(decision.and_then(|decision| (0..9).find(|index| worker(*index) == decision.worker)));
+        seen.extend(
+            decision.and_then(|decision| (0..9).find(|index| worker(*index) == decision.worker)),
+        );
     }
     seen.into_iter().collect()
 }
@@ -22,39 +37,93 @@ fn selected_workers(fixture: &mut Fixture, constraints: &RoutingConstraints, ori
 fn constraints_and_taints_exclude_workers() {
     let mut fixture = Fixture::new(PolicyName::RoundRobin, 4);
     set_labels(&mut fixture, 0, &[("zone", "north")]);
-    set_labels(&mut fixture, 1, &[("zone", "north"), ("taint.batch", "yes")]);
+    set_labels(
+        &mut fixture,
+        1,
+        &[("zone", "north"), ("taint.batch", "yes")],
+    );
     set_labels(&mut fixture, 2, &[("zone", "south")]);
-    let select = |text: &str| RoutingConstraints { selector: text.to_owned(), ..RoutingConstraints::default() };
-    assert_eq!(selected_workers(&mut fixture, &RoutingConstraints::default(), None), [0, 2, 3]);
-    assert_eq!(selected_workers(&mut fixture, &select("zone=north"), None), [0]);
+    let select = |text: &str| RoutingConstraints {
+        selector: text.to_owned(),
+        ..RoutingConstraints::default()
+    };
+    assert_eq!(
+        selected_workers(&mut fixture, &RoutingConstraints::default(), None),
+        [0, 2, 3]
+    );
+    assert_eq!(
+        selected_workers(&mut fixture, &select("zone=north"), None),
+        [0]
+    );
     assert_eq!(selected_workers(&mut fixture, &select("!zone"), None), [3]);
-    assert_eq!(selected_workers(&mut fixture, &select("zone=east"), None), Vec::<usize>::new());
-    let tolerating = RoutingConstraints { tolerations: vec!["batch".to_owned()], ..select("zone=north") };
+    assert_eq!(
+        selected_workers(&mut fixture, &select("zone=east"), None),
+        Vec::<usize>::new()
+    );
+    let tolerating = RoutingConstraints {
+        tolerations: vec!["batch".to_owned()],
+        ..select("zone=north")
+    };
     assert_eq!(selected_workers(&mut fixture, &tolerating, None), [0, 1]);
-    let pinned = |index| RoutingConstraints { worker: Some(worker(index)), ..RoutingConstraints::default() };
+    let pinned = |index| RoutingConstraints {
+        worker: Some(worker(index)),
+        ..RoutingConstraints::default()
+    };
     assert_eq!(selected_workers(&mut fixture, &pinned(2), None), [2]);
-    assert_eq!(selected_workers(&mut fixture, &pinned(8), None), Vec::<usize>::new());
+    assert_eq!(
+        selected_workers(&mut fixture, &pinned(8), None),
+        Vec::<usize>::new()
+    );
     set_labels(&mut fixture, 3, &[("revision", "2")]);
-    let with_revision = |revision: &str| RoutingConstraints { revision: Some(revision.to_owned()), ..RoutingConstraints::default() };
-    assert_eq!(selected_workers(&mut fixture, &with_revision("2"), None), [3]);
-    assert_eq!(selected_workers(&mut fixture, &with_revision("1"), None), Vec::<usize>::new());
+    let with_revision = |revision: &str| RoutingConstraints {
+        revision: Some(revision.to_owned()),
+        ..RoutingConstraints::default()
+    };
+    assert_eq!(
+        selected_workers(&mut fixture, &with_revision("2"), None),
+        [3]
+    );
+    assert_eq!(
+        selected_workers(&mut fixture, &with_revision("1"), None),
+        Vec::<usize>::new()
+    );
     set_labels(&mut fixture, 3, &[]);
     // A suspect worker is selected if no other is eligible.
     fixture.router.set_health(&worker(2), WorkerHealth::Suspect);
     assert_eq!(selected_workers(&mut fixture, &pinned(2), None), [2]);
     // Label changes apply immediately, and a reused slot starts without labels.
     set_labels(&mut fixture, 0, &[("zone", "south")]);
-    assert_eq!(selected_workers(&mut fixture, &select("zone=south"), None), [0]);
+    assert_eq!(
+        selected_workers(&mut fixture, &select("zone=south"), None),
+        [0]
+    );
     fixture.router.remove_worker(&worker(0));
-    fixture.router.add_worker(&worker(5), Incarnation(1), WorkerLimits::default(), WorkerHealth::Healthy);
-    assert_eq!(selected_workers(&mut fixture, &select("zone=south"), None), [2]);
-    assert_eq!(selected_workers(&mut fixture, &select("!zone"), None), [3, 5]);
+    fixture.router.add_worker(
+        &worker(5),
+        Incarnation(1),
+        WorkerLimits::default(),
+        WorkerHealth::Healthy,
+    );
+    assert_eq!(
+        selected_workers(&mut fixture, &select("zone=south"), None),
+        [2]
+    );
+    assert_eq!(
+        selected_workers(&mut fixture, &select("!zone"), None),
+        [3, 5]
+    );
 }
 
 #[test]
 fn configured_filters_are_hard_or_soft() {
     let fixture_with = |text: &str| {
-        let mut fixture = Fixture::with_policy(parse_config(text).expect("valid config").build().expect("a policy"), 3);
+        let mut fixture = Fixture::with_policy(
+            parse_config(text)
+                .expect("valid config")
+                .build()
+                .expect("a policy"),
+            3,
+        );
         set_labels(&mut fixture, 0, &[("zone", "north"), ("gpu", "a")]);
         set_labels(&mut fixture, 1, &[("zone", "south"), ("gpu", "b")]);
         fixture
@@ -62,51 +131,117 @@ fn configured_filters_are_hard_or_soft() {
     let origin = |zone: &str| Labels::from([("zone".to_owned(), zone.to_owned())]);
     let unconstrained = RoutingConstraints::default();
     let base_config = "picker = 'round-robin'\nfilters = ";
-    let mut required = fixture_with(&format!("{base_config}[{{ name = 'labels', selector = 'gpu=a|b' }}]"));
-    assert_eq!(selected_workers(&mut required, &unconstrained, None), [0, 1]);
-    let mut unmatched = fixture_with(&format!("{base_config}[{{ name = 'labels', selector = 'gpu=c' }}]"));
-    assert_eq!(selected_workers(&mut unmatched, &unconstrained, None), Vec::<usize>::new());
-    let mut preferred = fixture_with(&format!("{base_config}[{{ name = 'labels', selector = 'gpu=c', prefer = true }}]"));
-    assert_eq!(selected_workers(&mut preferred, &unconstrained, None), [0, 1, 2]);
+    let mut required = fixture_with(&format!(
+        "{base_config}[{{ name = 'labels', selector = 'gpu=a|b' }}]"
+    ));
+    assert_eq!(
+        selected_workers(&mut required, &unconstrained, None),
+        [0, 1]
+    );
+    let mut unmatched = fixture_with(&format!(
+        "{base_config}[{{ name = 'labels', selector = 'gpu=c' }}]"
+    ));
+    assert_eq!(
+        selected_workers(&mut unmatched, &unconstrained, None),
+        Vec::<usize>::new()
+    );
+    let mut preferred = fixture_with(&format!(
+        "{base_config}[{{ name = 'labels', selector = 'gpu=c', prefer = true }}]"
+    ));
+    assert_eq!(
+        selected_workers(&mut preferred, &unconstrained, None),
+        [0, 1, 2]
+    );
     let mut zone = fixture_with(&format!("{base_config}['topology']"));
-    assert_eq!(selected_workers(&mut zone, &unconstrained, Some(&origin("south"))), [1]);
-    assert_eq!(selected_workers(&mut zone, &unconstrained, Some(&origin("east"))), Vec::<usize>::new());
+    assert_eq!(
+        selected_workers(&mut zone, &unconstrained, Some(&origin("south"))),
+        [1]
+    );
+    assert_eq!(
+        selected_workers(&mut zone, &unconstrained, Some(&origin("east"))),
+        Vec::<usize>::new()
+    );
     assert_eq!(selected_workers(&mut zone, &unconstrained, None), [0, 1, 2]);
-    let mut zone = fixture_with(&format!("{base_config}[{{ name = 'topology', prefer = true }}]"));
-    assert_eq!(selected_workers(&mut zone, &unconstrained, Some(&origin("north"))), [0]);
-    assert_eq!(selected_workers(&mut zone, &unconstrained, Some(&origin("east"))), [0, 1, 2]);
+    let mut zone = fixture_with(&format!(
+        "{base_config}[{{ name = 'topology', prefer = true }}]"
+    ));
+    assert_eq!(
+        selected_workers(&mut zone, &unconstrained, Some(&origin("north"))),
+        [0]
+    );
+    assert_eq!(
+        selected_workers(&mut zone, &unconstrained, Some(&origin("east"))),
+        [0, 1, 2]
+    );
     // As a scorer, leaving the zone costs as much as 30 in-flight requests.
     let mut weighted = fixture_with("scorers = ['load', { name = 'topology', weight = 30 }]");
-    assert_eq!(selected_workers(&mut weighted, &unconstrained, Some(&origin("north"))), [0, 1, 2]);
+    assert_eq!(
+        selected_workers(&mut weighted, &unconstrained, Some(&origin("north"))),
+        [0, 1, 2]
+    );
     assert_eq!(weighted.router.workers().requests, [33, 4, 3]);
 }
 
 #[test]
 fn hard_constraint_waits_and_soft_filter_spills_over() {
     let text = "picker = 'round-robin'\nfilters = [{ name = 'topology', prefer = true }]";
-    let mut fixture = Fixture::with_policy(parse_config(text).expect("valid config").build().expect("a policy"), 2);
+    let mut fixture = Fixture::with_policy(
+        parse_config(text)
+            .expect("valid config")
+            .build()
+            .expect("a policy"),
+        2,
+    );
     let thresholds = crate::workers::admission::AdmissionThresholds::default();
-    fixture.router = std::mem::replace(&mut fixture.router, ModelRouter::new(PolicyConfig::default().build().expect("valid policy"), 1))
-        .with_thresholds(thresholds);
+    fixture.router = std::mem::replace(
+        &mut fixture.router,
+        ModelRouter::new(PolicyConfig::default().build().expect("valid policy"), 1),
+    )
+    .with_thresholds(thresholds);
     set_labels(&mut fixture, 0, &[("zone", "north")]);
-    let pinned = RoutingConstraints { worker: Some(worker(0)), ..RoutingConstraints::default() };
+    let pinned = RoutingConstraints {
+        worker: Some(worker(0)),
+        ..RoutingConstraints::default()
+    };
     let unconstrained = RoutingConstraints::default();
     let north = Labels::from([("zone".to_owned(), "north".to_owned())]);
     // Ten requests fill the batch and its lookahead.
     let mut route = |constraints| {
-        let request = SchedulingRequest { prompt_tokens: 16, constraints: Some(constraints), origin: Some(&north), ..SchedulingRequest::default() };
-        fixture.router.select_worker(&request, &[], fixture.now).map(|decision| decision.worker)
+        let request = SchedulingRequest {
+            prompt_tokens: 16,
+            constraints: Some(constraints),
+            origin: Some(&north),
+            ..SchedulingRequest::default()
+        };
+        fixture
+            .router
+            .select_worker(&request, &[], fixture.now)
+            .map(|decision| decision.worker)
     };
     let first: Vec<_> = (0..10).map(|_| route(&unconstrained)).collect();
-    assert!(first.iter().all(|chosen| *chosen == Some(worker(0))), "{first:?}");
+    assert!(
+        first.iter().all(|chosen| *chosen == Some(worker(0))),
+        "{first:?}"
+    );
     assert_eq!(route(&pinned), None);
     // While any worker is unsaturated, unpinned requests queue on the preferred worker up to its
     // hard limit.
     let queued: Vec<_> = (0..62).map(|_| route(&unconstrained)).collect();
-    assert!(queued.iter().all(|chosen| *chosen == Some(worker(0))), "{queued:?}");
+    assert!(
+        queued.iter().all(|chosen| *chosen == Some(worker(0))),
+        "{queued:?}"
+    );
     assert_eq!(route(&unconstrained), Some(worker(1)));
-    let unknown_worker = RoutingConstraints { worker: Some(worker(9)), ..RoutingConstraints::default() };
-    let mut is_routable = |constraints| fixture.router.has_eligible_worker(&SchedulingRequest { constraints: Some(constraints), ..SchedulingRequest::default() });
+    let unknown_worker = RoutingConstraints {
+        worker: Some(worker(9)),
+        ..RoutingConstraints::default()
+    };
+    let mut is_routable = |constraints| {
+        fixture.router.has_eligible_worker(&SchedulingRequest {
+            constraints: Some(constraints),
+            ..SchedulingRequest::default()
+        })
+    };
     assert!(is_routable(&pinned) && is_routable(&unconstrained) && !is_routable(&unknown_worker));
 }
 
@@ -125,22 +260,49 @@ fn unhealthy_workers_are_last_resort_and_excluded_are_never_selected() {
             failed,
             ..SchedulingRequest::default()
         };
-        fixture.router.select_worker(&request, &[], fixture.now).map(|decision| decision.worker)
+        fixture
+            .router
+            .select_worker(&request, &[], fixture.now)
+            .map(|decision| decision.worker)
     };
     for _ in 0..4 {
         assert_ne!(route(&[], &[], &mut fixture), Some(worker(0)));
     }
-    assert_eq!(route(&[worker(1)], &[worker(1)], &mut fixture), Some(worker(2)));
-    assert_eq!(route(&[], &[], &mut fixture), Some(worker(2)), "worker 1 is in cooldown");
-    assert_eq!(route(&[worker(1), worker(2)], &[], &mut fixture), Some(worker(0)));
-    assert_eq!(route(&[worker(0), worker(1), worker(2)], &[], &mut fixture), None);
+    assert_eq!(
+        route(&[worker(1)], &[worker(1)], &mut fixture),
+        Some(worker(2))
+    );
+    assert_eq!(
+        route(&[], &[], &mut fixture),
+        Some(worker(2)),
+        "worker 1 is in cooldown"
+    );
+    assert_eq!(
+        route(&[worker(1), worker(2)], &[], &mut fixture),
+        Some(worker(0))
+    );
+    assert_eq!(
+        route(&[worker(0), worker(1), worker(2)], &[], &mut fixture),
+        None
+    );
 }
 
 #[test]
 fn long_prompts_avoid_a_worker_whose_kv_pool_cannot_hold_them() {
     let mut fixture = Fixture::new(PolicyName::RoundRobin, 2);
-    let small = WorkerLimits { kv_blocks: 16, ..fixture.router.workers().limits[0] };
-    fixture.router.add_worker(&worker(0), Incarnation(1), small, WorkerHealth::Healthy);
-    assert_eq!(fixture.route_many(4, |index| hashes(index as u128, 16)), [0, 4]);
-    assert_eq!(fixture.route_many(4, |index| hashes(index as u128, 15)), [2, 2]);
+    let small = WorkerLimits {
+        kv_blocks: 16,
+        ..fixture.router.workers().limits[0]
+    };
+    fixture
+        .router
+        .add_worker(&worker(0), Incarnation(1), small, WorkerHealth::Healthy);
+    assert_eq!(
+        fixture.route_many(4, |index| hashes(index as u128, 16)),
+        [0, 4]
+    );
+    assert_eq!(
+        fixture.route_many(4, |index| hashes(index as u128, 15)),
+        [2, 2]
+    );
 }

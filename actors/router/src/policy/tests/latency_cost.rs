@@ -5,20 +5,45 @@ use super::*;
 #[test]
 fn cache_hit_is_weighed_against_queue_time() {
     let mut fixture = Fixture::new(PolicyName::Starling, 2);
-    let rates = StepRates { prefill_ms_per_token: 0.1, decode_ms_per_sequence: 0.1, step_ms: 5.0 };
-    let idle = ReportedLoad { received_at: fixture.now, rates: Some(rates), ..ReportedLoad::default() };
+    let rates = StepRates {
+        prefill_ms_per_token: 0.1,
+        decode_ms_per_sequence: 0.1,
+        step_ms: 5.0,
+    };
+    let idle = ReportedLoad {
+        received_at: fixture.now,
+        rates: Some(rates),
+        ..ReportedLoad::default()
+    };
     for index in 0..2 {
-        fixture.router.update_load(&worker(index), Incarnation(1), idle);
+        fixture
+            .router
+            .update_load(&worker(index), Incarnation(1), idle);
     }
     let warm = fixture.route(&hashes(1, 60), &[(1, 60)], None);
     assert_eq!(warm.worker, worker(1));
     // The 40,000 queued tokens take 4 s; recomputing 960 takes 0.1 s.
-    let busy = ReportedLoad { received_at: fixture.now, prefill_tokens: 40_000, waiting: 3, admitted: 1, ..idle };
+    let busy = ReportedLoad {
+        received_at: fixture.now,
+        prefill_tokens: 40_000,
+        waiting: 3,
+        admitted: 1,
+        ..idle
+    };
     fixture.router.confirm(warm.reservation, 1);
     fixture.router.update_load(&worker(1), Incarnation(1), busy);
-    assert_eq!(fixture.route(&hashes(1, 60), &[(1, 60)], None).worker, worker(0));
+    assert_eq!(
+        fixture.route(&hashes(1, 60), &[(1, 60)], None).worker,
+        worker(0)
+    );
     let record = &fixture.router.explain(RequestId(2))[0];
-    let total = |index: usize| record.candidates[index].terms.iter().map(|(_, value)| value).sum::<f64>();
+    let total = |index: usize| {
+        record.candidates[index]
+            .terms
+            .iter()
+            .map(|(_, value)| value)
+            .sum::<f64>()
+    };
     assert!((total(0) - record.candidates[0].cost).abs() < 1e-6);
     assert_eq!(record.candidates[1].terms[0].0, "queue");
     assert!(record.candidates[1].terms[0].1 > 4_000.0);
@@ -29,8 +54,16 @@ fn shared_system_prompt_spreads_to_all_workers() {
     let mut fixture = Fixture::new(PolicyName::Starling, 8);
     let rates = fixture.use_large_workers();
     for index in 0..8 {
-        let report = ReportedLoad { received_at: fixture.now, rates: Some(rates), running: 2, admitted: 2, ..ReportedLoad::default() };
-        fixture.router.update_load(&worker(index), Incarnation(1), report);
+        let report = ReportedLoad {
+            received_at: fixture.now,
+            rates: Some(rates),
+            running: 2,
+            admitted: 2,
+            ..ReportedLoad::default()
+        };
+        fixture
+            .router
+            .update_load(&worker(index), Incarnation(1), report);
     }
     let mut cached_on: Vec<usize> = vec![0];
     let mut assigned = [0u32; 8];
@@ -38,7 +71,11 @@ fn shared_system_prompt_spreads_to_all_workers() {
         // 32 shared and 96 unique blocks.
         let shared: Vec<(usize, u32)> = cached_on.iter().map(|slot| (*slot, 32)).collect();
         let decision = fixture.route(&hashes(session + 1, 128), &shared, None);
-        let slot = fixture.router.workers().slot(&decision.worker).expect("worker is registered");
+        let slot = fixture
+            .router
+            .workers()
+            .slot(&decision.worker)
+            .expect("worker is registered");
         if !cached_on.contains(&slot) {
             cached_on.push(slot);
         }
@@ -47,8 +84,16 @@ fn shared_system_prompt_spreads_to_all_workers() {
         let admitted = 2 + u64::from(assigned[slot]);
         fixture.router.confirm(decision.reservation, admitted);
         let running = 2 + assigned[slot];
-        let report = ReportedLoad { received_at: fixture.now, rates: Some(rates), running, admitted, ..ReportedLoad::default() };
-        fixture.router.update_load(&decision.worker, Incarnation(1), report);
+        let report = ReportedLoad {
+            received_at: fixture.now,
+            rates: Some(rates),
+            running,
+            admitted,
+            ..ReportedLoad::default()
+        };
+        fixture
+            .router
+            .update_load(&decision.worker, Incarnation(1), report);
     }
     // Only interference spreads the load, so the first workers to cache the prefix get a larger
     // share.
@@ -63,10 +108,21 @@ fn shared_system_prompt_spreads_to_all_workers() {
 fn first_reported_rates_apply_to_all_workers() {
     let mut fixture = Fixture::new(PolicyName::Starling, 8);
     let rates = fixture.use_large_workers();
-    let report = ReportedLoad { received_at: fixture.now, rates: Some(rates), running: 1, ..ReportedLoad::default() };
-    fixture.router.update_load(&worker(0), Incarnation(1), report);
+    let report = ReportedLoad {
+        received_at: fixture.now,
+        rates: Some(rates),
+        running: 1,
+        ..ReportedLoad::default()
+    };
+    fixture
+        .router
+        .update_load(&worker(0), Incarnation(1), report);
     let workers = fixture.router.workers();
-    assert!((0..8).all(|slot| workers.rates[slot] == rates), "{:?}", workers.rates);
+    assert!(
+        (0..8).all(|slot| workers.rates[slot] == rates),
+        "{:?}",
+        workers.rates
+    );
 }
 
 /// The other workers are less loaded and cache the system prompt.
@@ -76,16 +132,32 @@ fn conversation_stays_on_its_worker() {
     let rates = fixture.use_large_workers();
     for index in 0..8 {
         let running = if index == 3 { 20 } else { 8 };
-        let report = ReportedLoad { received_at: fixture.now, rates: Some(rates), running, ..ReportedLoad::default() };
-        fixture.router.update_load(&worker(index), Incarnation(1), report);
+        let report = ReportedLoad {
+            received_at: fixture.now,
+            rates: Some(rates),
+            running,
+            ..ReportedLoad::default()
+        };
+        fixture
+            .router
+            .update_load(&worker(index), Incarnation(1), report);
     }
     let mut hits: Vec<(usize, u32)> = (0..8).map(|slot| (slot, 32)).collect();
     hits[3].1 = 140;
     let decision = fixture.route(&hashes(9, 146), &hits, None);
     assert_eq!(decision.worker, worker(3));
     let record = &fixture.router.explain(RequestId(1))[0];
-    let total = |index: usize| record.candidates[index].terms.iter().map(|(_, value)| value).sum::<f64>();
-    assert!((total(0) - record.candidates[0].cost).abs() < 1e-6, "{record:?}");
+    let total = |index: usize| {
+        record.candidates[index]
+            .terms
+            .iter()
+            .map(|(_, value)| value)
+            .sum::<f64>()
+    };
+    assert!(
+        (total(0) - record.candidates[0].cost).abs() < 1e-6,
+        "{record:?}"
+    );
 }
 
 #[test]
@@ -96,14 +168,25 @@ fn recompute_penalty_keeps_conversation_on_moderately_busy_worker() {
     let mut stays_on_worker = |queued: f64| {
         for index in 0..8 {
             let prefill_tokens = if index == 3 { queued as u64 } else { 0 };
-            let report = ReportedLoad { received_at: fixture.now, rates: Some(rates), running: 8, prefill_tokens, ..ReportedLoad::default() };
-            fixture.router.update_load(&worker(index), Incarnation(1), report);
+            let report = ReportedLoad {
+                received_at: fixture.now,
+                rates: Some(rates),
+                running: 8,
+                prefill_tokens,
+                ..ReportedLoad::default()
+            };
+            fixture
+                .router
+                .update_load(&worker(index), Incarnation(1), report);
         }
         let decision = fixture.route(&hashes(9, 146), &[(3, 140)], None);
         fixture.router.release(decision.reservation);
         decision.worker == worker(3)
     };
-    assert!(stays_on_worker(0.0) && stays_on_worker(2_240.0 * 2.0), "should stay behind a short queue");
+    assert!(
+        stays_on_worker(0.0) && stays_on_worker(2_240.0 * 2.0),
+        "should stay behind a short queue"
+    );
     assert!(!stays_on_worker(2_240.0 * 5.0), "should leave a long queue");
 }
 
@@ -114,12 +197,30 @@ fn short_shared_prefix_has_no_recompute_penalty() {
     for index in 0..8 {
         // Worker 3's queue is longer than the prefix it caches.
         let prefill_tokens = if index == 3 { 700 } else { 0 };
-        let report = ReportedLoad { received_at: fixture.now, rates: Some(rates), running: 8, prefill_tokens, ..ReportedLoad::default() };
-        fixture.router.update_load(&worker(index), Incarnation(1), report);
+        let report = ReportedLoad {
+            received_at: fixture.now,
+            rates: Some(rates),
+            running: 8,
+            prefill_tokens,
+            ..ReportedLoad::default()
+        };
+        fixture
+            .router
+            .update_load(&worker(index), Incarnation(1), report);
     }
-    assert_ne!(fixture.route(&hashes(9, 128), &[(3, 32)], None).worker, worker(3));
-    let terms = fixture.router.explain(RequestId(1))[0].candidates[0].terms.clone();
-    assert!(terms.iter().any(|(name, ms)| *name == "recompute" && *ms == 0.0), "{terms:?}");
+    assert_ne!(
+        fixture.route(&hashes(9, 128), &[(3, 32)], None).worker,
+        worker(3)
+    );
+    let terms = fixture.router.explain(RequestId(1))[0].candidates[0]
+        .terms
+        .clone();
+    assert!(
+        terms
+            .iter()
+            .any(|(name, ms)| *name == "recompute" && *ms == 0.0),
+        "{terms:?}"
+    );
 }
 
 #[test]
@@ -127,12 +228,22 @@ fn new_conversations_avoid_worker_with_most_recent_work() {
     let mut fixture = Fixture::new(PolicyName::Starling, 4);
     let rates = fixture.use_large_workers();
     for index in 0..4 {
-        let report = ReportedLoad { received_at: fixture.now, rates: Some(rates), ..ReportedLoad::default() };
-        fixture.router.update_load(&worker(index), Incarnation(1), report);
+        let report = ReportedLoad {
+            received_at: fixture.now,
+            rates: Some(rates),
+            ..ReportedLoad::default()
+        };
+        fixture
+            .router
+            .update_load(&worker(index), Incarnation(1), report);
     }
     let mut run_turn = |hits: &[(usize, u32)], prompt: u128| {
         let decision = fixture.route(&hashes(prompt, 64), hits, None);
-        let slot = fixture.router.workers().slot(&decision.worker).expect("worker is registered");
+        let slot = fixture
+            .router
+            .workers()
+            .slot(&decision.worker)
+            .expect("worker is registered");
         fixture.router.release(decision.reservation);
         slot
     };
@@ -144,7 +255,14 @@ fn new_conversations_avoid_worker_with_most_recent_work() {
     for prompt in 0..40 {
         started[run_turn(&[], 100 + prompt)] += 1;
     }
-    assert!(started[2] < 5 && started.iter().sum::<u32>() == 40, "{started:?}");
-    let (min, max) = ([0, 1, 3].map(|slot| started[slot])).iter().fold((99, 0), |(low, high), count| (low.min(*count), high.max(*count)));
+    assert!(
+        started[2] < 5 && started.iter().sum::<u32>() == 40,
+        "{started:?}"
+    );
+    let (min, max) = ([0, 1, 3].map(|slot| started[slot]))
+        .iter()
+        .fold((99, 0), |(low, high), count| {
+            (low.min(*count), high.max(*count))
+        });
     assert!(max - min <= 1, "{started:?}");
 }

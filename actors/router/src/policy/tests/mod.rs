@@ -3,36 +3,34 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_ids::BlockHash;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
-use starling_ids::RequestId;
-use starling_ids::WorkerId;
+use starling_ids::{BlockHash, Incarnation, NodeId, RequestId, WorkerId};
+use starling_protocol::constraints::{Labels, RoutingConstraints};
+use starling_protocol::decision::RequestOutcome;
+use starling_protocol::load::StepRates;
 
 use super::*;
 use crate::core::decision::RoutingDecision;
 use crate::core::model_router::ModelRouter;
-use crate::workers::table::ReportedLoad;
-use crate::workers::table::WorkerLimits;
-use crate::workers::table::WorkerHealth;
-use starling_protocol::constraints::Labels;
-use starling_protocol::constraints::RoutingConstraints;
-use starling_protocol::decision::RequestOutcome;
-use starling_protocol::load::StepRates;
+use crate::workers::table::{ReportedLoad, WorkerHealth, WorkerLimits};
 
-mod reservations;
 mod composition;
-mod latency_cost;
-mod vectorized;
-mod offload_tiers;
 mod constraints;
+mod latency_cost;
+mod offload_tiers;
+mod reservations;
+mod vectorized;
 
 fn worker(index: usize) -> WorkerId {
-    WorkerId { node: NodeId::new(&format!("n{index}")).expect("name"), index: 0 }
+    WorkerId {
+        node: NodeId::new(&format!("n{index}")).expect("name"),
+        index: 0,
+    }
 }
 
 fn hashes(prefix_id: u128, count: u128) -> Vec<BlockHash> {
-    (0..count).map(|index| BlockHash((prefix_id << 64) + index + 1)).collect()
+    (0..count)
+        .map(|index| BlockHash((prefix_id << 64) + index + 1))
+        .collect()
 }
 
 struct Fixture {
@@ -43,28 +41,66 @@ struct Fixture {
 
 impl Fixture {
     fn new(name: PolicyName, workers: usize) -> Self {
-        Self::with_policy(PolicyConfig::named(name).build().expect("a policy"), workers)
+        Self::with_policy(
+            PolicyConfig::named(name).build().expect("a policy"),
+            workers,
+        )
     }
 
     fn with_policy(policy: Policy, workers: usize) -> Self {
         let mut router = ModelRouter::new(policy, 7);
-        let limits = WorkerLimits { max_num_seqs: 8, max_waiting: 64, max_num_batched_tokens: 512, kv_blocks: 4_096, ..WorkerLimits::default() };
+        let limits = WorkerLimits {
+            max_num_seqs: 8,
+            max_waiting: 64,
+            max_num_batched_tokens: 512,
+            kv_blocks: 4_096,
+            ..WorkerLimits::default()
+        };
         for index in 0..workers {
-            router.add_worker(&worker(index), Incarnation(1), limits, WorkerHealth::Healthy);
+            router.add_worker(
+                &worker(index),
+                Incarnation(1),
+                limits,
+                WorkerHealth::Healthy,
+            );
         }
-        Self { router, now: Duration::from_secs(1), last_request_id: 0 }
+        Self {
+            router,
+            now: Duration::from_secs(1),
+            last_request_id: 0,
+        }
     }
 
     /// Raises the limits so that no worker saturates, and returns matching rates.
     fn use_large_workers(&mut self) -> StepRates {
-        let limits = WorkerLimits { max_num_seqs: 256, max_waiting: 64, max_num_batched_tokens: 8_192, kv_blocks: 65_536, ..WorkerLimits::default() };
+        let limits = WorkerLimits {
+            max_num_seqs: 256,
+            max_waiting: 64,
+            max_num_batched_tokens: 8_192,
+            kv_blocks: 65_536,
+            ..WorkerLimits::default()
+        };
         for index in 0..self.router.workers().len() {
-            self.router.add_worker(&worker(index), Incarnation(1), limits, WorkerHealth::Healthy);
+            self.router.add_worker(
+                &worker(index),
+                Incarnation(1),
+                limits,
+                WorkerHealth::Healthy,
+            );
         }
-        StepRates { prefill_ms_per_token: 0.0155, decode_ms_per_sequence: 0.1, step_ms: 6.0 }
+        StepRates {
+            prefill_ms_per_token: 0.0155,
+            decode_ms_per_sequence: 0.1,
+            step_ms: 6.0,
+        }
     }
 
-    fn route(&mut self, hashes: &[BlockHash], hits: &[(usize, u32)], session: Option<&str>) -> RoutingDecision {
+    fn route(
+        &mut self,
+        hashes: &[BlockHash],
+        hits: &[(usize, u32)],
+        session: Option<&str>,
+    ) -> RoutingDecision {
         self.last_request_id += 1;
         self.now += Duration::from_millis(1);
         let request = SchedulingRequest {
@@ -78,16 +114,32 @@ impl Fixture {
         };
         let slots: Vec<_> = hits
             .iter()
-            .map(|(index, depth)| (self.router.workers().slot(&worker(*index)).expect("worker is registered"), *depth))
+            .map(|(index, depth)| {
+                (
+                    self.router
+                        .workers()
+                        .slot(&worker(*index))
+                        .expect("worker is registered"),
+                    *depth,
+                )
+            })
             .collect();
-        self.router.select_worker(&request, &slots, self.now).expect("a worker is available")
+        self.router
+            .select_worker(&request, &slots, self.now)
+            .expect("a worker is available")
     }
 
-    fn route_many(&mut self, num_requests: usize, make_prompt: impl Fn(usize) -> Vec<BlockHash>) -> Vec<u32> {
+    fn route_many(
+        &mut self,
+        num_requests: usize,
+        make_prompt: impl Fn(usize) -> Vec<BlockHash>,
+    ) -> Vec<u32> {
         let mut counts = vec![0; self.router.workers().len()];
         for request_index in 0..num_requests {
             let decision = self.route(&make_prompt(request_index), &[], None);
-            let index = (0..counts.len()).find(|index| worker(*index) == decision.worker).expect("known");
+            let index = (0..counts.len())
+                .find(|index| worker(*index) == decision.worker)
+                .expect("known");
             counts[index] += 1;
         }
         counts
@@ -100,11 +152,22 @@ fn parse_config(text: &str) -> Result<PolicyConfig, String> {
 
 #[test]
 fn presets_spread_uncached_requests_evenly() {
-    assert_eq!(Fixture::new(PolicyName::RoundRobin, 4).route_many(40, |index| hashes(index as u128, 2)), [10; 4]);
-    for name in [PolicyName::Random, PolicyName::P2c, PolicyName::LeastLoaded, PolicyName::Starling, PolicyName::Dynamo]
-    {
+    assert_eq!(
+        Fixture::new(PolicyName::RoundRobin, 4).route_many(40, |index| hashes(index as u128, 2)),
+        [10; 4]
+    );
+    for name in [
+        PolicyName::Random,
+        PolicyName::P2c,
+        PolicyName::LeastLoaded,
+        PolicyName::Starling,
+        PolicyName::Dynamo,
+    ] {
         let counts = Fixture::new(name, 4).route_many(400, |index| hashes(index as u128, 2));
-        assert!(counts.iter().all(|count| (60..=140).contains(count)), "{name:?} {counts:?}");
+        assert!(
+            counts.iter().all(|count| (60..=140).contains(count)),
+            "{name:?} {counts:?}"
+        );
     }
 }
 
@@ -117,9 +180,16 @@ fn sticky_policies_stick_until_the_worker_is_overloaded() {
         assert_eq!(first.worker, second.worker, "{name:?}");
         let mut used_workers = std::collections::HashSet::new();
         for _ in 0..12 {
-            used_workers.insert(fixture.route(&hashes(5, 20), &[], Some("conversation")).worker);
+            used_workers.insert(
+                fixture
+                    .route(&hashes(5, 20), &[], Some("conversation"))
+                    .worker,
+            );
         }
-        assert!(used_workers.len() > 1, "{name:?}: an overloaded worker should spill to others");
+        assert!(
+            used_workers.len() > 1,
+            "{name:?}: an overloaded worker should spill to others"
+        );
     }
 }
 

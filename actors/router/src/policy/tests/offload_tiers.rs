@@ -2,19 +2,26 @@
 
 use proptest::prelude::*;
 use starling_kv::events::KvEvent;
-use starling_kv::index::IndexLimits;
-use starling_kv::index::PrefixIndex;
-use starling_kv::index::Tier;
-
-use super::*;
-use crate::workers::offloaded_hits::OffloadedHits;
+use starling_kv::index::{IndexLimits, PrefixIndex, Tier};
 use starling_protocol::decision::CandidateScore;
 use starling_protocol::disagg::KvTransferRate;
 use starling_protocol::load::TierRates;
 
-const RATES: StepRates = StepRates { prefill_ms_per_token: 0.25, decode_ms_per_sequence: 0.1, step_ms: 2.0 };
+use super::*;
+use crate::workers::offloaded_hits::OffloadedHits;
+
+const RATES: StepRates = StepRates {
+    prefill_ms_per_token: 0.25,
+    decode_ms_per_sequence: 0.1,
+    step_ms: 2.0,
+};
 /// For comparison, recomputing a block takes 4 ms.
-const TIERS: TierRates = TierRates { host_ms: 0.1, disk_ms: 1.0, disk_wait_ms: 0.5, lends: true };
+const TIERS: TierRates = TierRates {
+    host_ms: 0.1,
+    disk_ms: 1.0,
+    disk_wait_ms: 0.5,
+    lends: true,
+};
 
 struct IndexedFixture {
     base: Fixture,
@@ -26,9 +33,17 @@ impl IndexedFixture {
         let mut base = Fixture::new(name, 2);
         let index = PrefixIndex::new(IndexLimits::default());
         for (worker_index, tiers) in tiers.into_iter().enumerate() {
-            index.add_worker(worker(worker_index), Incarnation(1)).expect("added");
-            let report = ReportedLoad { received_at: base.now, rates: Some(RATES), tiers, ..ReportedLoad::default() };
-            base.router.update_load(&worker(worker_index), Incarnation(1), report);
+            index
+                .add_worker(worker(worker_index), Incarnation(1))
+                .expect("added");
+            let report = ReportedLoad {
+                received_at: base.now,
+                rates: Some(RATES),
+                tiers,
+                ..ReportedLoad::default()
+            };
+            base.router
+                .update_load(&worker(worker_index), Incarnation(1), report);
         }
         Self { base, index }
     }
@@ -36,31 +51,61 @@ impl IndexedFixture {
     fn store(&self, worker_index: usize, tier: Tier, blocks: &[BlockHash]) {
         let blocks = blocks.to_vec();
         let event = match tier {
-            Tier::Device => KvEvent::Stored { parent: None, blocks },
-            offload_tier => KvEvent::OffloadStored { tier: offload_tier, parent: None, blocks },
+            Tier::Device => KvEvent::Stored {
+                parent: None,
+                blocks,
+            },
+            offload_tier => KvEvent::OffloadStored {
+                tier: offload_tier,
+                parent: None,
+                blocks,
+            },
         };
-        self.index.apply(&worker(worker_index), Incarnation(1), &event).expect("known");
+        self.index
+            .apply(&worker(worker_index), Incarnation(1), &event)
+            .expect("known");
     }
 
     /// Routes a prompt and returns the decision with the candidate record of `worker_index`.
-    fn route(&mut self, hashes: &[BlockHash], worker_index: usize) -> (RoutingDecision, CandidateScore) {
+    fn route(
+        &mut self,
+        hashes: &[BlockHash],
+        worker_index: usize,
+    ) -> (RoutingDecision, CandidateScore) {
         self.base.last_request_id += 1;
         let mut overlaps = Vec::new();
         self.index.overlaps(hashes, &mut overlaps);
         let request_id = RequestId(self.base.last_request_id);
         let prompt_tokens = 16 * hashes.len() as u32;
-        let request = SchedulingRequest { id: request_id, prompt_tokens, hashes, max_output_tokens: 64, ..SchedulingRequest::default() };
+        let request = SchedulingRequest {
+            id: request_id,
+            prompt_tokens,
+            hashes,
+            max_output_tokens: 64,
+            ..SchedulingRequest::default()
+        };
         let resolve_owner = |owner| self.index.resolve_owner(owner).map(|(worker, ..)| worker);
-        let decision = self.base.router.select_from_overlaps(&request, &overlaps, resolve_owner, self.base.now).expect("a worker is available");
+        let decision = self
+            .base
+            .router
+            .select_from_overlaps(&request, &overlaps, resolve_owner, self.base.now)
+            .expect("a worker is available");
         let record = self.base.router.explain(request_id).remove(0);
-        let candidate = record.candidates.into_iter().find(|candidate| candidate.worker == worker(worker_index));
+        let candidate = record
+            .candidates
+            .into_iter()
+            .find(|candidate| candidate.worker == worker(worker_index));
         self.base.router.release(decision.reservation);
         (decision, candidate.expect("worker is a candidate"))
     }
 }
 
 fn term(candidate: &CandidateScore, name: &str) -> Option<f64> {
-    candidate.terms.iter().find(|(term, _)| term == name).map(|(_, ms)| *ms)
+    candidate
+        .terms
+        .iter()
+        .find(|(term, _)| term == name)
+        .map(|(_, ms)| *ms)
 }
 
 #[test]
@@ -71,13 +116,33 @@ fn offloaded_hit_attracts_request() {
             let mut fixture = IndexedFixture::new(PolicyName::Starling, [Some(TIERS); 2]);
             fixture.store(owner, tier, &chain);
             let (decision, candidate) = fixture.route(&chain, owner);
-            assert_eq!((&decision.worker, decision.hit_blocks), (&worker(owner), 0), "nothing is on the device yet");
+            assert_eq!(
+                (&decision.worker, decision.hit_blocks),
+                (&worker(owner), 0),
+                "nothing is on the device yet"
+            );
             // The last block is always recomputed.
-            assert!((term(&candidate, "load").expect("recorded") - onboard_ms).abs() < 1e-9, "{candidate:?}");
-            assert!((term(&candidate, "prefill").expect("recorded") - (4.0 + 2.0)).abs() < 1e-9, "{candidate:?}");
+            assert!(
+                (term(&candidate, "load").expect("recorded") - onboard_ms).abs() < 1e-9,
+                "{candidate:?}"
+            );
+            assert!(
+                (term(&candidate, "prefill").expect("recorded") - (4.0 + 2.0)).abs() < 1e-9,
+                "{candidate:?}"
+            );
             let offloaded = candidate.lower.expect("recorded");
-            assert_eq!((offloaded.host_blocks + offloaded.disk_blocks, offloaded.loaded, offloaded.rates), (64, 63, TIERS));
-            assert!(candidate.ttft_ms > onboard_ms && candidate.ttft_ms < 80.0, "{candidate:?}");
+            assert_eq!(
+                (
+                    offloaded.host_blocks + offloaded.disk_blocks,
+                    offloaded.loaded,
+                    offloaded.rates
+                ),
+                (64, 63, TIERS)
+            );
+            assert!(
+                candidate.ttft_ms > onboard_ms && candidate.ttft_ms < 80.0,
+                "{candidate:?}"
+            );
             let summed: f64 = candidate.terms.iter().map(|(_, ms)| ms).sum();
             assert!((summed - candidate.cost).abs() < 1e-6, "{candidate:?}");
             let (_, other) = fixture.route(&chain, 1 - owner);
@@ -100,19 +165,38 @@ fn device_hit_beats_disk_hit() {
     let (decision, candidate) = fixture.route(&longer, 0);
     assert_eq!((decision.worker, decision.hit_blocks), (worker(0), 32));
     let offloaded = candidate.lower.expect("recorded");
-    assert_eq!((offloaded.host_blocks, offloaded.disk_blocks, offloaded.loaded), (64, 0, 64));
+    assert_eq!(
+        (
+            offloaded.host_blocks,
+            offloaded.disk_blocks,
+            offloaded.loaded
+        ),
+        (64, 0, 64)
+    );
 }
 
 #[test]
 fn stalled_disk_gives_no_advantage() {
     let chain = hashes(3, 64);
-    let stalled = TierRates { disk_wait_ms: 60_000.0, ..TIERS };
+    let stalled = TierRates {
+        disk_wait_ms: 60_000.0,
+        ..TIERS
+    };
     let mut fixture = IndexedFixture::new(PolicyName::Starling, [Some(stalled), None]);
     fixture.store(0, Tier::Disk, &chain);
     let (_, candidate) = fixture.route(&chain, 0);
-    assert_eq!((term(&candidate, "load"), candidate.lower.map(|offloaded| offloaded.loaded)), (None, Some(0)));
+    assert_eq!(
+        (
+            term(&candidate, "load"),
+            candidate.lower.map(|offloaded| offloaded.loaded)
+        ),
+        (None, Some(0))
+    );
     let (_, other) = fixture.route(&chain, 1);
-    assert!((candidate.cost - other.cost).abs() < 1e-9, "both workers should recompute: {candidate:?} {other:?}");
+    assert!(
+        (candidate.cost - other.cost).abs() < 1e-9,
+        "both workers should recompute: {candidate:?} {other:?}"
+    );
 }
 
 #[test]
@@ -131,7 +215,10 @@ fn dynamo_cost_ignores_offload_tiers() {
     fixture.store(0, Tier::Host, &chain);
     let (_, candidate) = fixture.route(&chain, 0);
     let (_, other) = fixture.route(&chain, 1);
-    assert_eq!((candidate.cost, term(&candidate, "load")), (other.cost, None));
+    assert_eq!(
+        (candidate.cost, term(&candidate, "load")),
+        (other.cost, None)
+    );
 }
 
 #[test]
@@ -141,18 +228,41 @@ fn onboarded_tokens_are_not_counted_as_queued() {
     fixture.store(0, Tier::Host, &chain);
     let mut overlaps = Vec::new();
     fixture.index.overlaps(&chain, &mut overlaps);
-    let request = SchedulingRequest { prompt_tokens: 1_024, hashes: &chain, max_output_tokens: 1, ..SchedulingRequest::default() };
-    let resolve_owner = |owner| fixture.index.resolve_owner(owner).map(|(worker, ..)| worker);
-    let decision = fixture.base.router.select_from_overlaps(&request, &overlaps, resolve_owner, fixture.base.now).expect("a worker is available");
+    let request = SchedulingRequest {
+        prompt_tokens: 1_024,
+        hashes: &chain,
+        max_output_tokens: 1,
+        ..SchedulingRequest::default()
+    };
+    let resolve_owner = |owner| {
+        fixture
+            .index
+            .resolve_owner(owner)
+            .map(|(worker, ..)| worker)
+    };
+    let decision = fixture
+        .base
+        .router
+        .select_from_overlaps(&request, &overlaps, resolve_owner, fixture.base.now)
+        .expect("a worker is available");
     let workers = fixture.base.router.workers();
-    let slot = workers.slot(&decision.worker).expect("worker is registered");
-    assert_eq!((workers.queued_tokens(slot), workers.used_blocks(slot)), (16, 64), "onboarded blocks still need KV capacity");
+    let slot = workers
+        .slot(&decision.worker)
+        .expect("worker is registered");
+    assert_eq!(
+        (workers.queued_tokens(slot), workers.used_blocks(slot)),
+        (16, 64),
+        "onboarded blocks still need KV capacity"
+    );
 }
 
 #[test]
 fn local_host_hit_beats_peer_pull() {
     let chain = hashes(7, 64);
-    let link = KvTransferRate { block_bytes: 1 << 20, bytes_per_ms: 1.0e6 };
+    let link = KvTransferRate {
+        block_bytes: 1 << 20,
+        bytes_per_ms: 1.0e6,
+    };
     for (tiers, pulls) in [(None, true), (Some(TIERS), false)] {
         let mut fixture = IndexedFixture::new(PolicyName::Starling, [None, None]);
         fixture.store(0, Tier::Device, &chain);
@@ -167,26 +277,53 @@ fn local_host_hit_beats_peer_pull() {
                 tiers,
                 ..ReportedLoad::default()
             };
-            fixture.base.router.update_load(&worker(worker_index), Incarnation(1), report);
+            fixture
+                .base
+                .router
+                .update_load(&worker(worker_index), Incarnation(1), report);
         }
         let (decision, _) = fixture.route(&chain, 1);
-        assert_eq!((decision.worker, decision.source.is_some()), (worker(1), pulls));
+        assert_eq!(
+            (decision.worker, decision.source.is_some()),
+            (worker(1), pulls)
+        );
     }
 }
 
 #[test]
 fn pull_includes_only_tiers_faster_than_prefill() {
     let chain = hashes(8, 64);
-    let link = KvTransferRate { block_bytes: 1 << 20, bytes_per_ms: 1.0e6 };
-    let slow = TierRates { disk_ms: 6.0, ..TIERS };
-    let stalled = TierRates { disk_wait_ms: 60_000.0, ..TIERS };
+    let link = KvTransferRate {
+        block_bytes: 1 << 20,
+        bytes_per_ms: 1.0e6,
+    };
+    let slow = TierRates {
+        disk_ms: 6.0,
+        ..TIERS
+    };
+    let stalled = TierRates {
+        disk_wait_ms: 60_000.0,
+        ..TIERS
+    };
     // The last of the 64 blocks is always recomputed.
     for (tiers, expected) in [
         (TIERS, Some((63, 24, 23))),
         (slow, Some((40, 24, 0))),
         (stalled, Some((40, 24, 0))),
-        (TierRates { host_ms: f64::NAN, ..slow }, Some((16, 0, 0))),
-        (TierRates { lends: false, ..TIERS }, Some((16, 0, 0))),
+        (
+            TierRates {
+                host_ms: f64::NAN,
+                ..slow
+            },
+            Some((16, 0, 0)),
+        ),
+        (
+            TierRates {
+                lends: false,
+                ..TIERS
+            },
+            Some((16, 0, 0)),
+        ),
     ] {
         let mut fixture = IndexedFixture::new(PolicyName::Starling, [None, None]);
         fixture.store(0, Tier::Device, &chain[..16]);
@@ -196,13 +333,32 @@ fn pull_includes_only_tiers_faster_than_prefill() {
             let received_at = fixture.base.now;
             let rates = Some(RATES);
             let prefill_tokens = queued;
-            let report = ReportedLoad { received_at, rates, prefill_tokens, link, tiers, ..ReportedLoad::default() };
-            fixture.base.router.update_load(&worker(worker_index), Incarnation(1), report);
+            let report = ReportedLoad {
+                received_at,
+                rates,
+                prefill_tokens,
+                link,
+                tiers,
+                ..ReportedLoad::default()
+            };
+            fixture
+                .base
+                .router
+                .update_load(&worker(worker_index), Incarnation(1), report);
         }
         let (decision, _) = fixture.route(&chain, 1);
-        let actual = decision.source.as_ref().map(|source| (source.blocks, source.host, source.disk));
-        assert_eq!((decision.worker, actual), (worker(1), expected), "{tiers:?}");
-        let read = decision.source.map(|source| (source.worker, source.compute, source.reading_ms));
+        let actual = decision
+            .source
+            .as_ref()
+            .map(|source| (source.blocks, source.host, source.disk));
+        assert_eq!(
+            (decision.worker, actual),
+            (worker(1), expected),
+            "{tiers:?}"
+        );
+        let read = decision
+            .source
+            .map(|source| (source.worker, source.compute, source.reading_ms));
         let ms = match expected {
             Some((_, 24, 23)) => 26,
             Some((_, 24, 0)) => 3,
@@ -215,19 +371,45 @@ fn pull_includes_only_tiers_faster_than_prefill() {
 #[test]
 fn disk_only_prefix_is_pulled_over_fast_link() {
     let chain = hashes(9, 64);
-    let slow_link = KvTransferRate { block_bytes: 1 << 20, bytes_per_ms: 1.0e5 };
-    for (link, pulls) in [(KvTransferRate { bytes_per_ms: 1.0e6, ..slow_link }, true), (slow_link, false), (KvTransferRate::default(), false)] {
+    let slow_link = KvTransferRate {
+        block_bytes: 1 << 20,
+        bytes_per_ms: 1.0e5,
+    };
+    for (link, pulls) in [
+        (
+            KvTransferRate {
+                bytes_per_ms: 1.0e6,
+                ..slow_link
+            },
+            true,
+        ),
+        (slow_link, false),
+        (KvTransferRate::default(), false),
+    ] {
         let mut fixture = IndexedFixture::new(PolicyName::Starling, [None, None]);
         fixture.store(0, Tier::Disk, &chain);
         for (worker_index, queued, tiers) in [(0, 400_000, Some(TIERS)), (1, 0, None)] {
             let received_at = fixture.base.now;
             let rates = Some(RATES);
             let prefill_tokens = queued;
-            let report = ReportedLoad { received_at, rates, prefill_tokens, link, tiers, ..ReportedLoad::default() };
-            fixture.base.router.update_load(&worker(worker_index), Incarnation(1), report);
+            let report = ReportedLoad {
+                received_at,
+                rates,
+                prefill_tokens,
+                link,
+                tiers,
+                ..ReportedLoad::default()
+            };
+            fixture
+                .base
+                .router
+                .update_load(&worker(worker_index), Incarnation(1), report);
         }
         let (decision, _) = fixture.route(&chain, 1);
-        assert_eq!((decision.worker, decision.source.is_some()), (worker(1), pulls));
+        assert_eq!(
+            (decision.worker, decision.source.is_some()),
+            (worker(1), pulls)
+        );
     }
 }
 

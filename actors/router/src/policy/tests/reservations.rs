@@ -5,61 +5,160 @@ use super::*;
 #[test]
 fn reservations_are_released_once_across_worker_restart() {
     let mut fixture = Fixture::new(PolicyName::Starling, 2);
-    let decisions: Vec<_> = (0..6).map(|prefix_id| fixture.route(&hashes(prefix_id, 4), &[], None)).collect();
-    let limits = WorkerLimits { max_num_seqs: 8, ..WorkerLimits::default() };
+    let decisions: Vec<_> = (0..6)
+        .map(|prefix_id| fixture.route(&hashes(prefix_id, 4), &[], None))
+        .collect();
+    let limits = WorkerLimits {
+        max_num_seqs: 8,
+        ..WorkerLimits::default()
+    };
     // A new incarnation starts empty and ignores events for old reservations.
-    fixture.router.add_worker(&worker(0), Incarnation(2), limits, WorkerHealth::Healthy);
-    let slot = fixture.router.workers().slot(&worker(0)).expect("worker is registered");
-    assert_eq!((fixture.router.workers().requests[slot], fixture.router.workers().unreported_tokens[slot]), (0, 0));
+    fixture
+        .router
+        .add_worker(&worker(0), Incarnation(2), limits, WorkerHealth::Healthy);
+    let slot = fixture
+        .router
+        .workers()
+        .slot(&worker(0))
+        .expect("worker is registered");
+    assert_eq!(
+        (
+            fixture.router.workers().requests[slot],
+            fixture.router.workers().unreported_tokens[slot]
+        ),
+        (0, 0)
+    );
     for decision in &decisions {
         let was_dropped = decision.worker == worker(0);
         fixture.router.confirm(decision.reservation, 1);
-        fixture.router.record_outcome(decision.reservation, RequestOutcome::default());
+        fixture
+            .router
+            .record_outcome(decision.reservation, RequestOutcome::default());
         assert_eq!(fixture.router.release(decision.reservation), !was_dropped);
-        assert!(!fixture.router.release(decision.reservation), "second release should be a no-op");
+        assert!(
+            !fixture.router.release(decision.reservation),
+            "second release should be a no-op"
+        );
     }
     assert_eq!(fixture.router.num_reservations(), 0);
     let workers = fixture.router.workers();
     for (_, slot) in workers.iter_slots() {
-        assert_eq!((workers.requests[slot], workers.sequences[slot], workers.unreported_seqs[slot]), (0, 0, 0));
-        assert_eq!((workers.unreported_tokens[slot], workers.unreported_blocks[slot]), (0, 0));
+        assert_eq!(
+            (
+                workers.requests[slot],
+                workers.sequences[slot],
+                workers.unreported_seqs[slot]
+            ),
+            (0, 0, 0)
+        );
+        assert_eq!(
+            (
+                workers.unreported_tokens[slot],
+                workers.unreported_blocks[slot]
+            ),
+            (0, 0)
+        );
     }
 }
 
 #[test]
 fn load_report_does_not_double_count_reservations() {
     let mut fixture = Fixture::new(PolicyName::LeastLoaded, 1);
-    let slot = fixture.router.workers().slot(&worker(0)).expect("worker is registered");
+    let slot = fixture
+        .router
+        .workers()
+        .slot(&worker(0))
+        .expect("worker is registered");
     let first = fixture.route(&hashes(1, 4), &[], None);
     let second = fixture.route(&hashes(2, 4), &[], None);
     assert_eq!(fixture.router.workers().queued_tokens(slot), 128);
     // The report arrives before the confirmation.
-    let report = ReportedLoad { received_at: fixture.now, running: 1, prefill_tokens: 64, admitted: 1, ..ReportedLoad::default() };
-    fixture.router.update_load(&worker(0), Incarnation(1), report);
+    let report = ReportedLoad {
+        received_at: fixture.now,
+        running: 1,
+        prefill_tokens: 64,
+        admitted: 1,
+        ..ReportedLoad::default()
+    };
+    fixture
+        .router
+        .update_load(&worker(0), Incarnation(1), report);
     fixture.router.confirm(first.reservation, 1);
     fixture.router.confirm(second.reservation, 2);
-    assert_eq!((fixture.router.workers().in_flight(slot), fixture.router.workers().queued_tokens(slot)), (2, 128));
-    fixture.router.update_load(&worker(0), Incarnation(1), ReportedLoad { running: 2, prefill_tokens: 128, admitted: 2, ..report });
-    assert_eq!((fixture.router.workers().in_flight(slot), fixture.router.workers().queued_tokens(slot)), (2, 128));
-    assert!(fixture.router.release(first.reservation) && fixture.router.release(second.reservation));
-    fixture.router.update_load(&worker(0), Incarnation(1), ReportedLoad { admitted: 2, received_at: fixture.now, ..ReportedLoad::default() });
-    assert_eq!((fixture.router.workers().in_flight(slot), fixture.router.workers().queued_tokens(slot)), (0, 0));
+    assert_eq!(
+        (
+            fixture.router.workers().in_flight(slot),
+            fixture.router.workers().queued_tokens(slot)
+        ),
+        (2, 128)
+    );
+    fixture.router.update_load(
+        &worker(0),
+        Incarnation(1),
+        ReportedLoad {
+            running: 2,
+            prefill_tokens: 128,
+            admitted: 2,
+            ..report
+        },
+    );
+    assert_eq!(
+        (
+            fixture.router.workers().in_flight(slot),
+            fixture.router.workers().queued_tokens(slot)
+        ),
+        (2, 128)
+    );
+    assert!(
+        fixture.router.release(first.reservation) && fixture.router.release(second.reservation)
+    );
+    fixture.router.update_load(
+        &worker(0),
+        Incarnation(1),
+        ReportedLoad {
+            admitted: 2,
+            received_at: fixture.now,
+            ..ReportedLoad::default()
+        },
+    );
+    assert_eq!(
+        (
+            fixture.router.workers().in_flight(slot),
+            fixture.router.workers().queued_tokens(slot)
+        ),
+        (0, 0)
+    );
 }
 
 #[test]
 fn tenant_slots_are_returned_on_release_and_when_a_worker_leaves() {
     let mut fixture = Fixture::new(PolicyName::RoundRobin, 2);
     let tenant = "greedy".into();
-    let tenant_cap = Some(crate::tenant_slots::TenantCap { tenant: &tenant, percent: 50 });
-    let request = SchedulingRequest { tenant_cap, ..SchedulingRequest::default() };
-    let fill = |router: &mut ModelRouter| (0..20).filter_map(|_| router.select_worker(&request, &[], Duration::ZERO)).collect::<Vec<_>>();
+    let tenant_cap = Some(crate::tenant_slots::TenantCap {
+        tenant: &tenant,
+        percent: 50,
+    });
+    let request = SchedulingRequest {
+        tenant_cap,
+        ..SchedulingRequest::default()
+    };
+    let fill = |router: &mut ModelRouter| {
+        (0..20)
+            .filter_map(|_| router.select_worker(&request, &[], Duration::ZERO))
+            .collect::<Vec<_>>()
+    };
     let decisions = fill(&mut fixture.router);
     assert_eq!(decisions.len(), 8);
     fixture.router.release(decisions[0].reservation);
     assert_eq!(fill(&mut fixture.router).len(), 1);
     let limits = fixture.router.workers().limits[0];
     for index in 0..2 {
-        fixture.router.add_worker(&worker(index), Incarnation(2), limits, WorkerHealth::Healthy);
+        fixture.router.add_worker(
+            &worker(index),
+            Incarnation(2),
+            limits,
+            WorkerHealth::Healthy,
+        );
     }
     assert_eq!(fill(&mut fixture.router).len(), 8);
 }

@@ -4,19 +4,40 @@ use proptest::prelude::*;
 
 use super::super::pickers;
 use super::*;
-use crate::workers::admission::ResourceDemand;
-use crate::workers::admission::AdmissionThresholds;
+use crate::workers::admission::{AdmissionThresholds, ResourceDemand};
 
 /// Running, waiting, queued tokens, used blocks, step time and `max_num_seqs`.
 type WorkerSpec = (u32, u32, u64, u32, u32, u32);
 
 fn new_router(specs: &[WorkerSpec]) -> ModelRouter {
-    let mut router = ModelRouter::new(PolicyConfig::named(PolicyName::Starling).build().expect("a policy"), 7);
-    for (index, (running, waiting, queued, used_blocks, speed, max_num_seqs)) in specs.iter().copied().enumerate() {
-        let limits = WorkerLimits { max_num_seqs, max_waiting: 4, max_num_batched_tokens: 300, kv_blocks: 900, ..WorkerLimits::default() };
-        router.add_worker(&worker(index), Incarnation(1), limits, WorkerHealth::Healthy);
+    let mut router = ModelRouter::new(
+        PolicyConfig::named(PolicyName::Starling)
+            .build()
+            .expect("a policy"),
+        7,
+    );
+    for (index, (running, waiting, queued, used_blocks, speed, max_num_seqs)) in
+        specs.iter().copied().enumerate()
+    {
+        let limits = WorkerLimits {
+            max_num_seqs,
+            max_waiting: 4,
+            max_num_batched_tokens: 300,
+            kv_blocks: 900,
+            ..WorkerLimits::default()
+        };
+        router.add_worker(
+            &worker(index),
+            Incarnation(1),
+            limits,
+            WorkerHealth::Healthy,
+        );
         let speed = f64::from(speed);
-        let rates = StepRates { prefill_ms_per_token: speed / 64.0, decode_ms_per_sequence: speed / 9.0, step_ms: speed };
+        let rates = StepRates {
+            prefill_ms_per_token: speed / 64.0,
+            decode_ms_per_sequence: speed / 9.0,
+            step_ms: speed,
+        };
         let report = ReportedLoad {
             received_at: Duration::from_secs(1),
             running,

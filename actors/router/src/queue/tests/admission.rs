@@ -2,22 +2,48 @@
 
 use proptest::prelude::*;
 
-use crate::workers::admission::ResourceDemand;
 use super::*;
+use crate::workers::admission::ResourceDemand;
 
 #[test]
 fn worker_saturates_on_sequences_and_prefill_backlog() {
-    use crate::workers::table::WorkerTable;
-    use crate::workers::table::ReportedLoad;
-    use crate::workers::table::WorkerLimits;
-    let worker = starling_ids::WorkerId { node: starling_ids::NodeId::new("n").expect("name"), index: 0 };
+    use crate::workers::table::{ReportedLoad, WorkerLimits, WorkerTable};
+    let worker = starling_ids::WorkerId {
+        node: starling_ids::NodeId::new("n").expect("name"),
+        index: 0,
+    };
     let mut workers = WorkerTable::default();
-    let limits = WorkerLimits { max_num_seqs: 8, max_waiting: 16, max_num_batched_tokens: 512, kv_blocks: 4_096, ..WorkerLimits::default() };
+    let limits = WorkerLimits {
+        max_num_seqs: 8,
+        max_waiting: 16,
+        max_num_batched_tokens: 512,
+        kv_blocks: 4_096,
+        ..WorkerLimits::default()
+    };
     let slot = workers.insert(&worker, starling_ids::Incarnation(1), limits);
     let thresholds = AdmissionThresholds::default();
     let mut check = |running, waiting, prefill_tokens| {
-        workers.update_load(slot, ReportedLoad { running, waiting, prefill_tokens, ..ReportedLoad::default() });
-        (thresholds.has_capacity(&workers, slot, 16), thresholds.fits(&workers, slot, ResourceDemand { sequences: 1, blocks: 1 }, 16))
+        workers.update_load(
+            slot,
+            ReportedLoad {
+                running,
+                waiting,
+                prefill_tokens,
+                ..ReportedLoad::default()
+            },
+        );
+        (
+            thresholds.has_capacity(&workers, slot, 16),
+            thresholds.fits(
+                &workers,
+                slot,
+                ResourceDemand {
+                    sequences: 1,
+                    blocks: 1,
+                },
+                16,
+            ),
+        )
     };
     assert_eq!(check(8, 1, 0), (true, true));
     assert_eq!(check(8, 2, 0), (false, true));
@@ -26,7 +52,10 @@ fn worker_saturates_on_sequences_and_prefill_backlog() {
     assert_eq!(check(1, 1, 3 * 512 - 1), (true, true));
     assert_eq!(check(1, 1, 3 * 512), (false, true));
     check(0, 0, 0);
-    let huge = ResourceDemand { sequences: 100, blocks: 100_000 };
+    let huge = ResourceDemand {
+        sequences: 100,
+        blocks: 100_000,
+    };
     assert!(
         thresholds.has_capacity(&workers, slot, 16) && thresholds.fits(&workers, slot, huge, 16),
         "an idle worker accepts a request of any size"
@@ -35,17 +64,46 @@ fn worker_saturates_on_sequences_and_prefill_backlog() {
 
 #[test]
 fn worker_saturates_on_pinned_and_queued_blocks() {
-    use crate::workers::table::WorkerTable;
-    use crate::workers::table::ReportedLoad;
-    use crate::workers::table::WorkerLimits;
-    let worker = starling_ids::WorkerId { node: starling_ids::NodeId::new("n").expect("name"), index: 0 };
+    use crate::workers::table::{ReportedLoad, WorkerLimits, WorkerTable};
+    let worker = starling_ids::WorkerId {
+        node: starling_ids::NodeId::new("n").expect("name"),
+        index: 0,
+    };
     let mut workers = WorkerTable::default();
-    let limits = WorkerLimits { max_num_seqs: 8, max_waiting: 16, max_num_batched_tokens: 512, kv_blocks: 200, ..WorkerLimits::default() };
+    let limits = WorkerLimits {
+        max_num_seqs: 8,
+        max_waiting: 16,
+        max_num_batched_tokens: 512,
+        kv_blocks: 200,
+        ..WorkerLimits::default()
+    };
     let slot = workers.insert(&worker, starling_ids::Incarnation(1), limits);
-    let thresholds = AdmissionThresholds { kv_percent: 100, ..AdmissionThresholds::default() };
+    let thresholds = AdmissionThresholds {
+        kv_percent: 100,
+        ..AdmissionThresholds::default()
+    };
     let mut check = |blocks_pinned, prefill_tokens, blocks| {
-        workers.update_load(slot, ReportedLoad { running: 1, blocks_pinned, prefill_tokens, ..ReportedLoad::default() });
-        (thresholds.has_capacity(&workers, slot, 16), thresholds.fits(&workers, slot, ResourceDemand { sequences: 1, blocks }, 16))
+        workers.update_load(
+            slot,
+            ReportedLoad {
+                running: 1,
+                blocks_pinned,
+                prefill_tokens,
+                ..ReportedLoad::default()
+            },
+        );
+        (
+            thresholds.has_capacity(&workers, slot, 16),
+            thresholds.fits(
+                &workers,
+                slot,
+                ResourceDemand {
+                    sequences: 1,
+                    blocks,
+                },
+                16,
+            ),
+        )
     };
     // The worker keeps 2 of its 200 blocks as a watermark.
     assert_eq!(check(190, 0, 8), (true, true));
@@ -53,9 +111,27 @@ fn worker_saturates_on_pinned_and_queued_blocks() {
     assert_eq!(check(190, 33, 5), (true, true));
     assert_eq!(check(190, 33, 6), (true, false));
     assert_eq!(check(190, 8 * 16, 1), (false, false));
-    assert_eq!(check(198, 0, 0), (false, true), "a demand of zero blocks skips the KV check");
-    let unlimited = AdmissionThresholds { kv_percent: 0, ..AdmissionThresholds::default() };
-    assert!(unlimited.has_capacity(&workers, slot, 16) && unlimited.fits(&workers, slot, ResourceDemand { sequences: 1, blocks: 1_000 }, 16));
+    assert_eq!(
+        check(198, 0, 0),
+        (false, true),
+        "a demand of zero blocks skips the KV check"
+    );
+    let unlimited = AdmissionThresholds {
+        kv_percent: 0,
+        ..AdmissionThresholds::default()
+    };
+    assert!(
+        unlimited.has_capacity(&workers, slot, 16)
+            && unlimited.fits(
+                &workers,
+                slot,
+                ResourceDemand {
+                    sequences: 1,
+                    blocks: 1_000
+                },
+                16
+            )
+    );
 }
 
 proptest! {
@@ -113,18 +189,28 @@ proptest! {
 /// prefill.
 #[test]
 fn migrations_do_not_count_as_prefill_backlog() {
-    use crate::request::SchedulingRequest;
     use crate::core::model_router::ModelRouter;
-    use crate::workers::table::ReportedLoad;
-    use crate::workers::table::WorkerLimits;
-    use crate::workers::table::WorkerHealth;
     use crate::policy::PolicyConfig;
-    let worker = |index| starling_ids::WorkerId { node: starling_ids::NodeId::new("n").expect("name"), index };
+    use crate::request::SchedulingRequest;
+    use crate::workers::table::{ReportedLoad, WorkerHealth, WorkerLimits};
+    let worker = |index| starling_ids::WorkerId {
+        node: starling_ids::NodeId::new("n").expect("name"),
+        index,
+    };
     let incarnation = starling_ids::Incarnation(1);
     let mut router = ModelRouter::new(PolicyConfig::default().build().expect("valid policy"), 3)
-        .with_thresholds(AdmissionThresholds { prefill_steps: 3, ..AdmissionThresholds::default() });
+        .with_thresholds(AdmissionThresholds {
+            prefill_steps: 3,
+            ..AdmissionThresholds::default()
+        });
     for index in 0..2 {
-        let limits = WorkerLimits { max_num_seqs: 16, max_waiting: 16, max_num_batched_tokens: 512, kv_blocks: 728, ..WorkerLimits::default() };
+        let limits = WorkerLimits {
+            max_num_seqs: 16,
+            max_waiting: 16,
+            max_num_batched_tokens: 512,
+            kv_blocks: 728,
+            ..WorkerLimits::default()
+        };
         router.add_worker(&worker(index), incarnation, limits, WorkerHealth::Healthy);
     }
     let now = Duration::from_millis(1);
@@ -135,16 +221,50 @@ fn migrations_do_not_count_as_prefill_backlog() {
         migration_source,
         ..SchedulingRequest::default()
     };
-    let migrated: Vec<_> = (0..8).filter_map(|request_id| router.select_worker(&request(request_id, Some(&migration_source)), &[], now)).collect();
-    assert_eq!(migrated.iter().filter(|decision| decision.worker == worker(1)).count(), 8);
-    let slot = router.workers().slot(&worker(1)).expect("worker is registered");
-    assert_eq!((router.workers().queued_tokens(slot), router.workers().used_blocks(slot)), (8, 8 * 30), "migrated blocks need KV capacity");
+    let migrated: Vec<_> = (0..8)
+        .filter_map(|request_id| {
+            router.select_worker(&request(request_id, Some(&migration_source)), &[], now)
+        })
+        .collect();
+    assert_eq!(
+        migrated
+            .iter()
+            .filter(|decision| decision.worker == worker(1))
+            .count(),
+        8
+    );
+    let slot = router
+        .workers()
+        .slot(&worker(1))
+        .expect("worker is registered");
+    assert_eq!(
+        (
+            router.workers().queued_tokens(slot),
+            router.workers().used_blocks(slot)
+        ),
+        (8, 8 * 30),
+        "migrated blocks need KV capacity"
+    );
     // A migration has no admission sequence number; the report after its first token includes it.
     router.record_first_token(migrated[0].reservation);
     let blocks_pinned = 30;
     let now = Duration::from_millis(5);
-    router.update_load(&worker(1), incarnation, ReportedLoad { running: 1, blocks_pinned, received_at: now, ..ReportedLoad::default() });
+    router.update_load(
+        &worker(1),
+        incarnation,
+        ReportedLoad {
+            running: 1,
+            blocks_pinned,
+            received_at: now,
+            ..ReportedLoad::default()
+        },
+    );
     assert_eq!(router.workers().used_blocks(slot), 8 * 30, "counted once");
-    let num_routed = (0..16).filter_map(|request_id| router.select_worker(&request(100 + request_id, None), &[], now)).count();
-    assert!(num_routed < 16, "requests that need prefill should hit the threshold");
+    let num_routed = (0..16)
+        .filter_map(|request_id| router.select_worker(&request(100 + request_id, None), &[], now))
+        .count();
+    assert!(
+        num_routed < 16,
+        "requests that need prefill should hit the threshold"
+    );
 }

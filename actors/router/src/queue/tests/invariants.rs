@@ -4,13 +4,18 @@ use std::collections::HashMap;
 
 use proptest::prelude::*;
 
-use crate::queue::ordering::RESCORE_HEAD;
-use crate::queue::ordering::RESCORE_WINDOW;
 use super::*;
+use crate::queue::ordering::{RESCORE_HEAD, RESCORE_WINDOW};
 
 #[derive(Debug, Clone)]
 enum Step {
-    Enqueue { tenant: u8, priority: i32, cost: u64, deadline_ms: u64, is_failover: bool },
+    Enqueue {
+        tenant: u8,
+        priority: i32,
+        cost: u64,
+        deadline_ms: u64,
+        is_failover: bool,
+    },
     Pop(u64),
     Park,
     SuspendTenant(usize),
@@ -22,7 +27,13 @@ enum Step {
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
-    let enqueue = (0u8..4, -2i32..3, 1u64..500, 50u64..5_000, prop::bool::weighted(0.1));
+    let enqueue = (
+        0u8..4,
+        -2i32..3,
+        1u64..500,
+        50u64..5_000,
+        prop::bool::weighted(0.1),
+    );
     let step = prop_oneof![
         5 => enqueue.prop_map(|(tenant, priority, cost, deadline_ms, is_failover)| {
             Step::Enqueue { tenant, priority, cost, deadline_ms, is_failover }
@@ -52,7 +63,11 @@ struct Harness {
 impl Harness {
     fn enqueue(&mut self, attrs: QueueAttributes) -> Result<(), TestCaseError> {
         self.request_id += 1;
-        let QueueAttributes { is_failover, priority, .. } = attrs;
+        let QueueAttributes {
+            is_failover,
+            priority,
+            ..
+        } = attrs;
         match self.queue.enqueue(attrs, self.request_id, self.now) {
             Ok((entry_id, displaced)) => {
                 if let Some(displaced) = displaced {
@@ -68,15 +83,33 @@ impl Harness {
     }
 
     fn step(&mut self, step: Step) -> Result<(), TestCaseError> {
-        let Self { queue, now, waiting, has_parked, .. } = self;
+        let Self {
+            queue,
+            now,
+            waiting,
+            has_parked,
+            ..
+        } = self;
         match step {
-            Step::Enqueue { tenant, priority, cost, deadline_ms, is_failover } => {
+            Step::Enqueue {
+                tenant,
+                priority,
+                cost,
+                deadline_ms,
+                is_failover,
+            } => {
                 let deadline = *now + ms(deadline_ms);
-                self.enqueue(QueueAttributes { deadline, is_failover, ..new_attrs(&format!("t{tenant}"), priority, cost) })?;
+                self.enqueue(QueueAttributes {
+                    deadline,
+                    is_failover,
+                    ..new_attrs(&format!("t{tenant}"), priority, cost)
+                })?;
             }
             Step::Pop(prefill_tokens) => match queue.peek(*now) {
                 Some(entry_id) => {
-                    let entry = queue.dequeue_with_cost(entry_id, prefill_tokens, *now).expect("request is queued");
+                    let entry = queue
+                        .dequeue_with_cost(entry_id, prefill_tokens, *now)
+                        .expect("request is queued");
                     prop_assert_eq!(waiting.remove(&entry.payload), Some(entry_id));
                 }
                 None => prop_assert!(*has_parked || waiting.is_empty()),
@@ -98,16 +131,25 @@ impl Harness {
                 *has_parked = false;
             }
             Step::Cancel(index) => {
-                let target = waiting.iter().nth(index).map(|(request_id, entry_id)| (*request_id, *entry_id));
+                let target = waiting
+                    .iter()
+                    .nth(index)
+                    .map(|(request_id, entry_id)| (*request_id, *entry_id));
                 if let Some((request_id, entry_id)) = target {
-                    prop_assert_eq!(queue.remove(entry_id, *now).map(|entry| entry.payload), Some(request_id));
+                    prop_assert_eq!(
+                        queue.remove(entry_id, *now).map(|entry| entry.payload),
+                        Some(request_id)
+                    );
                     prop_assert!(queue.remove(entry_id, *now).is_none());
                     waiting.remove(&request_id);
                 }
             }
             Step::Rescore(prefill) => {
                 let head = queue.peek(*now);
-                for entry_id in head.map(|head| queue.rescore_candidates(head, RESCORE_HEAD + RESCORE_WINDOW)).unwrap_or_default() {
+                for entry_id in head
+                    .map(|head| queue.rescore_candidates(head, RESCORE_HEAD + RESCORE_WINDOW))
+                    .unwrap_or_default()
+                {
                     queue.update_prefill_time(entry_id, ms(prefill));
                 }
                 prop_assert_eq!(queue.peek(*now).is_some(), head.is_some());
@@ -125,10 +167,21 @@ impl Harness {
     fn check(&self) -> Result<(), TestCaseError> {
         let queue = &self.queue;
         prop_assert_eq!(queue.len(), self.waiting.len());
-        let counted = queue.entries.values().filter(|entry| !entry.attrs.is_failover).count();
+        let counted = queue
+            .entries
+            .values()
+            .filter(|entry| !entry.attrs.is_failover)
+            .count();
         prop_assert!(counted <= 12 && queue.tenants.values().all(|usage| usage.num_queued <= 8));
         let tokens: u64 = queue.classes.values().map(PriorityClass::tokens).sum();
-        prop_assert_eq!(tokens, queue.entries.values().map(|entry| entry.attrs.cost_tokens).sum::<u64>());
+        prop_assert_eq!(
+            tokens,
+            queue
+                .entries
+                .values()
+                .map(|entry| entry.attrs.cost_tokens)
+                .sum::<u64>()
+        );
         Ok(())
     }
 }

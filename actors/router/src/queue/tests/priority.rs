@@ -10,15 +10,31 @@ fn failovers_go_first_then_priority_order() {
     enqueue(&mut queue, new_attrs("a", 5, 10), "low", ms(0));
     enqueue(&mut queue, new_attrs("a", 0, 10), "usual", ms(1));
     enqueue(&mut queue, new_attrs("a", -5, 10), "high", ms(2));
-    enqueue(&mut queue, QueueAttributes { is_failover: true, ..new_attrs("a", 9, 10) }, "failover", ms(3));
+    enqueue(
+        &mut queue,
+        QueueAttributes {
+            is_failover: true,
+            ..new_attrs("a", 9, 10)
+        },
+        "failover",
+        ms(3),
+    );
     let order: Vec<_> = std::iter::from_fn(|| pop(&mut queue, ms(4))).collect();
     assert_eq!(order, ["failover", "high", "usual", "low"]);
-    assert!(queue.is_empty() && queue.tenants.is_empty() && queue.tenants_by_usage.is_empty() && queue.classes.is_empty());
+    assert!(
+        queue.is_empty()
+            && queue.tenants.is_empty()
+            && queue.tenants_by_usage.is_empty()
+            && queue.classes.is_empty()
+    );
 }
 
 #[test]
 fn low_priority_is_not_starved() {
-    let mut queue = queue(QueueConfig { aging_threshold_ms: 1_000, ..QueueConfig::default() });
+    let mut queue = queue(QueueConfig {
+        aging_threshold_ms: 1_000,
+        ..QueueConfig::default()
+    });
     enqueue(&mut queue, new_attrs("low", 9, 10), "low", ms(0));
     let mut served_at = 0;
     for dispatch in 0..100u64 {
@@ -31,7 +47,10 @@ fn low_priority_is_not_starved() {
         }
     }
     // The request is overdue after ten dispatches and served within one aging interval.
-    assert!((10..=10 + u64::from(AGING_INTERVAL)).contains(&served_at), "served at dispatch {served_at}");
+    assert!(
+        (10..=10 + u64::from(AGING_INTERVAL)).contains(&served_at),
+        "served at dispatch {served_at}"
+    );
 }
 
 #[test]
@@ -54,18 +73,27 @@ fn parked_request_is_skipped_until_unparked() {
 
 #[test]
 fn suspended_tenant_is_skipped_except_for_aging() {
-    let mut queue = queue(QueueConfig { aging_threshold_ms: 1_000, ..QueueConfig::default() });
+    let mut queue = queue(QueueConfig {
+        aging_threshold_ms: 1_000,
+        ..QueueConfig::default()
+    });
     let first = enqueue(&mut queue, new_attrs("a", 0, 10), "a-1", ms(0));
     enqueue(&mut queue, new_attrs("a", 0, 10), "a-2", ms(1));
     enqueue(&mut queue, new_attrs("a", 7, 10), "a-low", ms(2));
     (0..9).for_each(|_| ignore_id(enqueue(&mut queue, new_attrs("b", 0, 10), "b", ms(900))));
     queue.suspend_tenant(first);
     enqueue(&mut queue, new_attrs("a", 0, 10), "a-3", ms(900));
-    let order: Vec<_> = (0..7).map(|_| pop(&mut queue, ms(1_500)).expect("b waits")).collect();
+    let order: Vec<_> = (0..7)
+        .map(|_| pop(&mut queue, ms(1_500)).expect("b waits"))
+        .collect();
     assert_eq!(order, ["b"; 7]);
     assert_eq!(pop(&mut queue, ms(1_500)), Some("a-1"), "the oldest");
     let rest: Vec<_> = std::iter::from_fn(|| pop(&mut queue, ms(1_500))).collect();
-    assert_eq!(rest, ["b", "b", "a-low"], "suspension applies to one class only");
+    assert_eq!(
+        rest,
+        ["b", "b", "a-low"],
+        "suspension applies to one class only"
+    );
     queue.unpark_all();
     let rest: Vec<_> = std::iter::from_fn(|| pop(&mut queue, ms(1_500))).collect();
     assert_eq!(rest, ["a-2", "a-3"]);

@@ -8,14 +8,35 @@ use super::*;
 
 #[test]
 fn tenants_share_tokens_by_weight_not_requests() {
-    let mut queue: FairQueue<u64> = FairQueue::new(QueueConfig { tenant_capacity: 4_000, capacity: 9_000, ..Default::default() });
+    let mut queue: FairQueue<u64> = FairQueue::new(QueueConfig {
+        tenant_capacity: 4_000,
+        capacity: 9_000,
+        ..Default::default()
+    });
     for _ in 0..1_500 {
-        queue.enqueue(new_attrs("small", 0, 100), 100, ms(0)).expect("queue has capacity");
-        queue.enqueue(QueueAttributes { weight: 3, ..new_attrs("heavy", 0, 100) }, 300, ms(0)).expect("queue has capacity");
-        queue.enqueue(new_attrs("large", 0, 1_000), 1_000, ms(0)).expect("queue has capacity");
+        queue
+            .enqueue(new_attrs("small", 0, 100), 100, ms(0))
+            .expect("queue has capacity");
+        queue
+            .enqueue(
+                QueueAttributes {
+                    weight: 3,
+                    ..new_attrs("heavy", 0, 100)
+                },
+                300,
+                ms(0),
+            )
+            .expect("queue has capacity");
+        queue
+            .enqueue(new_attrs("large", 0, 1_000), 1_000, ms(0))
+            .expect("queue has capacity");
     }
     let mut dispatches: HashMap<u64, u64> = HashMap::new();
-    (0..1_000).for_each(|_| *dispatches.entry(pop(&mut queue, ms(1)).expect("queue is not empty")).or_default() += 1);
+    (0..1_000).for_each(|_| {
+        *dispatches
+            .entry(pop(&mut queue, ms(1)).expect("queue is not empty"))
+            .or_default() += 1
+    });
     // Token shares of 3:1:1 give request shares of 3:1:0.1.
     assert!((720..=740).contains(&dispatches[&300]), "{dispatches:?}");
     assert!((238..=248).contains(&dispatches[&100]), "{dispatches:?}");
@@ -25,7 +46,14 @@ fn tenants_share_tokens_by_weight_not_requests() {
 #[test]
 fn sending_one_request_at_a_time_gains_no_share() {
     let mut queue: FairQueue<&str> = FairQueue::new(QueueConfig::default());
-    (0..200).for_each(|_| ignore_id(enqueue(&mut queue, new_attrs("steady", 0, 100), "steady", ms(0))));
+    (0..200).for_each(|_| {
+        ignore_id(enqueue(
+            &mut queue,
+            new_attrs("steady", 0, 100),
+            "steady",
+            ms(0),
+        ))
+    });
     let mut served = 0;
     for _ in 0..100 {
         if !queue.tenants.contains_key("sly") {

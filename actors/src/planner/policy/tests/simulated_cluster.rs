@@ -2,21 +2,15 @@
 
 use std::time::Duration;
 
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
-use starling_ids::WorkerId;
-
-use crate::planner::policy::ScalingAction;
-use crate::planner::policy::ReplicaCounts;
-use crate::planner::policy::PlannerMode;
-use crate::planner::policy::Observation;
-use crate::planner::policy::Evaluation;
-use crate::planner::policy::Autoscaler;
-use crate::planner::policy::AutoscalerConfig;
-use starling_router::stats::traffic::TrafficCounters;
-use crate::planner::policy::WorkerObservation;
+use starling_ids::{Incarnation, NodeId, WorkerId};
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::load::StepRates;
+use starling_router::stats::traffic::TrafficCounters;
+
+use crate::planner::policy::{
+    Autoscaler, AutoscalerConfig, Evaluation, Observation, PlannerMode, ReplicaCounts,
+    ScalingAction, WorkerObservation,
+};
 
 const STEPS_PER_INTERVAL: u32 = 20;
 
@@ -32,7 +26,11 @@ pub(super) struct Workload {
 }
 
 /// Step costs of one worker, which prefills 20 prompts of 500 tokens per second.
-pub(super) const RATES: StepRates = StepRates { prefill_ms_per_token: 0.1, decode_ms_per_sequence: 1.0, step_ms: 9.0 };
+pub(super) const RATES: StepRates = StepRates {
+    prefill_ms_per_token: 0.1,
+    decode_ms_per_sequence: 1.0,
+    step_ms: 9.0,
+};
 
 #[derive(Debug, Clone)]
 struct Worker {
@@ -86,13 +84,22 @@ impl FluidCluster {
     }
 
     pub(super) fn act_config() -> AutoscalerConfig {
-        AutoscalerConfig { mode: PlannerMode::Act, can_scale: true, ..AutoscalerConfig::default() }
+        AutoscalerConfig {
+            mode: PlannerMode::Act,
+            can_scale: true,
+            ..AutoscalerConfig::default()
+        }
     }
 
     /// Counts ready workers that are not draining.
     pub(super) fn replicas(&self) -> ReplicaCounts {
-        let active = self.workers.iter().filter(|worker| worker.ready_in == 0 && !worker.draining);
-        active.fold(ReplicaCounts::default(), |replicas, worker| replicas.with_added(worker.role))
+        let active = self
+            .workers
+            .iter()
+            .filter(|worker| worker.ready_in == 0 && !worker.draining);
+        active.fold(ReplicaCounts::default(), |replicas, worker| {
+            replicas.with_added(worker.role)
+        })
     }
 
     /// Includes starting and draining workers.
@@ -102,9 +109,18 @@ impl FluidCluster {
 
     pub(super) fn scale_up_to(&mut self, replicas: ReplicaCounts, ready_in: u32) {
         for role in [WorkerRole::Both, WorkerRole::Prefill, WorkerRole::Decode] {
-            let active = self.workers.iter().filter(|worker| worker.role == role && !worker.draining).count() as u32;
+            let active = self
+                .workers
+                .iter()
+                .filter(|worker| worker.role == role && !worker.draining)
+                .count() as u32;
             for _ in active..replicas.count(role) {
-                self.workers.push(Worker { id: self.next_id, role, ready_in, draining: false });
+                self.workers.push(Worker {
+                    id: self.next_id,
+                    role,
+                    ready_in,
+                    draining: false,
+                });
                 self.next_id += 1;
             }
         }
@@ -130,18 +146,30 @@ impl FluidCluster {
         match action {
             ScalingAction::Hold => {}
             ScalingAction::Switch { worker, to, .. } => {
-                let found = self.workers.iter_mut().find(|candidate| candidate.id == worker.index).expect("worker exists");
+                let found = self
+                    .workers
+                    .iter_mut()
+                    .find(|candidate| candidate.id == worker.index)
+                    .expect("worker exists");
                 found.role = *to;
                 self.autoscaler.on_action_succeeded(self.now);
             }
-            ScalingAction::Scale { .. } if self.hook_fails => self.autoscaler.on_action_failed(self.now),
+            ScalingAction::Scale { .. } if self.hook_fails => {
+                self.autoscaler.on_action_failed(self.now)
+            }
             ScalingAction::Scale { desired, remove } => {
-                self.workers.retain(|candidate| !remove.iter().any(|removed| removed.index == candidate.id));
+                self.workers.retain(|candidate| {
+                    !remove.iter().any(|removed| removed.index == candidate.id)
+                });
                 self.scale_up_to(*desired, self.startup_intervals);
                 self.autoscaler.on_action_succeeded(self.now);
             }
             ScalingAction::Drain { worker, .. } => {
-                self.workers.iter_mut().find(|candidate| candidate.id == worker.index).expect("worker exists").draining = true;
+                self.workers
+                    .iter_mut()
+                    .find(|candidate| candidate.id == worker.index)
+                    .expect("worker exists")
+                    .draining = true;
                 self.autoscaler.on_worker_drained(worker);
             }
         }
@@ -169,13 +197,16 @@ impl FluidCluster {
             self.running += done / prompt_ms.max(1e-9);
             let batch = (self.running / allocation.1.max(1e-9)).min(64.0);
             let step_ms = (RATES.step_ms + batch * RATES.decode_ms_per_sequence) * self.slowdown;
-            let tokens = (batch * allocation.1 / step_ms * step_secs * 1e3).min(self.running * load.output_tokens);
+            let tokens = (batch * allocation.1 / step_ms * step_secs * 1e3)
+                .min(self.running * load.output_tokens);
             generated += tokens;
             self.running -= tokens / load.output_tokens;
             self.completed += tokens / load.output_tokens;
             // Shed excess load, as a router would.
             let workers = f64::from(replicas.total());
-            self.prefill_backlog_ms = self.prefill_backlog_ms.min(MAX_PREFILL_BACKLOG_MS * workers);
+            self.prefill_backlog_ms = self
+                .prefill_backlog_ms
+                .min(MAX_PREFILL_BACKLOG_MS * workers);
             self.running = self.running.min(MAX_RUNNING * workers);
             let wait_ms = self.prefill_backlog_ms / allocation.0.max(1e-9);
             for _ in 0..take_integer_part(&mut self.arrived) {
@@ -190,32 +221,72 @@ impl FluidCluster {
         }
         self.now += window;
         let workers = self.observe_workers(replicas, prefilled, generated);
-        Observation { window, traffic, missing: Vec::new(), workers, block_size: 16 }
+        Observation {
+            window,
+            traffic,
+            missing: Vec::new(),
+            workers,
+            block_size: 16,
+        }
     }
 
     /// Divides capacity between prefill and decode, prioritizing prefill as engines do.
     fn allocation(&self, replicas: ReplicaCounts, load: Workload) -> (f64, f64) {
-        let prefill_demand = load.rate * load.prompt_tokens * RATES.prefill_ms_per_token * self.slowdown / 1e3 + self.prefill_backlog_ms / 1e3;
+        let prefill_demand =
+            load.rate * load.prompt_tokens * RATES.prefill_ms_per_token * self.slowdown / 1e3
+                + self.prefill_backlog_ms / 1e3;
         let num_prefill = f64::from(replicas.prefill);
         let num_decode = f64::from(replicas.decode);
-        let both = if num_prefill + f64::from(replicas.both) == 0.0 { num_decode } else { f64::from(replicas.both) };
+        let both = if num_prefill + f64::from(replicas.both) == 0.0 {
+            num_decode
+        } else {
+            f64::from(replicas.both)
+        };
         let shared_prefill = (prefill_demand - num_prefill).clamp(0.0, both * 0.9);
-        let decode = if num_prefill + f64::from(replicas.both) == 0.0 { 0.0 } else { num_decode };
+        let decode = if num_prefill + f64::from(replicas.both) == 0.0 {
+            0.0
+        } else {
+            num_decode
+        };
         (num_prefill + shared_prefill, decode + both - shared_prefill)
     }
 
-    fn observe_workers(&self, replicas: ReplicaCounts, prefilled: f64, generated: f64) -> Vec<WorkerObservation> {
+    fn observe_workers(
+        &self,
+        replicas: ReplicaCounts,
+        prefilled: f64,
+        generated: f64,
+    ) -> Vec<WorkerObservation> {
         let num_decoders = f64::from((replicas.decode + replicas.both).max(1));
         let num_prefillers = f64::from((replicas.prefill + replicas.both).max(1));
-        let active = self.workers.iter().filter(|worker| worker.ready_in == 0 && !worker.draining);
+        let active = self
+            .workers
+            .iter()
+            .filter(|worker| worker.ready_in == 0 && !worker.draining);
         let observe = |worker: &Worker| {
-            let running = if worker.role.can_decode() { (self.running / num_decoders).min(64.0) } else { 0.0 };
+            let running = if worker.role.can_decode() {
+                (self.running / num_decoders).min(64.0)
+            } else {
+                0.0
+            };
             let queued = self.prefill_backlog_ms / RATES.prefill_ms_per_token / num_prefillers;
             WorkerObservation {
                 running: running.round() as u32,
-                queued_tokens: if worker.role.can_prefill() { queued as u64 } else { 0 },
-                prefilled: if worker.role.can_prefill() { (prefilled / num_prefillers) as u64 } else { 0 },
-                generated: if worker.role.can_decode() { (generated / num_decoders) as u64 } else { 0 },
+                queued_tokens: if worker.role.can_prefill() {
+                    queued as u64
+                } else {
+                    0
+                },
+                prefilled: if worker.role.can_prefill() {
+                    (prefilled / num_prefillers) as u64
+                } else {
+                    0
+                },
+                generated: if worker.role.can_decode() {
+                    (generated / num_decoders) as u64
+                } else {
+                    0
+                },
                 ..idle_worker(worker.id, worker.role)
             }
         };
@@ -225,7 +296,10 @@ impl FluidCluster {
 
 pub(super) fn idle_worker(id: u16, role: WorkerRole) -> WorkerObservation {
     WorkerObservation {
-        id: WorkerId { node: NodeId::new("n").expect("name"), index: id },
+        id: WorkerId {
+            node: NodeId::new("n").expect("name"),
+            index: id,
+        },
         incarnation: Incarnation(1),
         role,
         healthy: true,

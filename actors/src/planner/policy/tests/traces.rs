@@ -5,17 +5,22 @@ use std::time::Duration;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
-use super::simulated_cluster::FluidCluster;
-use super::simulated_cluster::Workload;
-use crate::planner::policy::ScalingAction;
-use crate::planner::policy::ReplicaCounts;
-use crate::planner::policy::AutoscalerConfig;
+use super::simulated_cluster::{FluidCluster, Workload};
 use crate::planner::policy::load_predictor::PredictorKind;
+use crate::planner::policy::{AutoscalerConfig, ReplicaCounts, ScalingAction};
 
-const TWO_AGGREGATED: ReplicaCounts = ReplicaCounts { both: 2, prefill: 0, decode: 0 };
+const TWO_AGGREGATED: ReplicaCounts = ReplicaCounts {
+    both: 2,
+    prefill: 0,
+    decode: 0,
+};
 
 fn load(rate: f64) -> Workload {
-    Workload { rate, prompt_tokens: 500.0, output_tokens: 50.0 }
+    Workload {
+        rate,
+        prompt_tokens: 500.0,
+        output_tokens: 50.0,
+    }
 }
 
 /// Returns the replica count after each interval.
@@ -29,14 +34,23 @@ fn run(cluster: &mut FluidCluster, trace: impl IntoIterator<Item = Workload>) ->
 
 /// Counts changes in scaling direction.
 fn count_reversals(counts: &[u32]) -> usize {
-    let steps = counts.windows(2).map(|pair| i64::from(pair[1]) - i64::from(pair[0])).filter(|step| *step != 0);
+    let steps = counts
+        .windows(2)
+        .map(|pair| i64::from(pair[1]) - i64::from(pair[0]))
+        .filter(|step| *step != 0);
     let steps: Vec<i64> = steps.collect();
-    steps.windows(2).filter(|pair| (pair[0] > 0) != (pair[1] > 0)).count()
+    steps
+        .windows(2)
+        .filter(|pair| (pair[0] > 0) != (pair[1] > 0))
+        .count()
 }
 
 fn for_each_predictor(test: impl Fn(AutoscalerConfig)) {
     for predictor in [PredictorKind::Constant, PredictorKind::Trend] {
-        test(AutoscalerConfig { predictor, ..FluidCluster::act_config() });
+        test(AutoscalerConfig {
+            predictor,
+            ..FluidCluster::act_config()
+        });
     }
 }
 
@@ -44,15 +58,34 @@ fn for_each_predictor(test: impl Fn(AutoscalerConfig)) {
 fn step_load_scales_up_then_down_after_stabilization() {
     for_each_predictor(|config| {
         let mut cluster = FluidCluster::new(TWO_AGGREGATED, config);
-        let counts = run(&mut cluster, std::iter::repeat_n(load(5.0), 30).chain(std::iter::repeat_n(load(30.0), 60)));
-        let last = cluster.last_evaluation.as_ref().expect("an evaluation").clone();
+        let counts = run(
+            &mut cluster,
+            std::iter::repeat_n(load(5.0), 30).chain(std::iter::repeat_n(load(30.0), 60)),
+        );
+        let last = cluster
+            .last_evaluation
+            .as_ref()
+            .expect("an evaluation")
+            .clone();
         assert!(last.load_ratio <= 1.05 && last.load_ratio > 0.5, "{last:?}");
-        assert!(count_reversals(&counts[20..]) <= 1, "only the backlog may cause an overshoot: {counts:?}");
-        assert!(counts[70..].windows(2).all(|pair| pair[0] == pair[1]), "{counts:?}");
-        assert!(last.metrics.ttft_p50_ms.is_some_and(|ms| ms < 500.0), "{last:?}");
+        assert!(
+            count_reversals(&counts[20..]) <= 1,
+            "only the backlog may cause an overshoot: {counts:?}"
+        );
+        assert!(
+            counts[70..].windows(2).all(|pair| pair[0] == pair[1]),
+            "{counts:?}"
+        );
+        assert!(
+            last.metrics.ttft_p50_ms.is_some_and(|ms| ms < 500.0),
+            "{last:?}"
+        );
         let down = run(&mut cluster, std::iter::repeat_n(load(1.0), 120));
         assert_eq!((down[119], count_reversals(&down)), (1, 0), "{down:?}");
-        assert!(down[..11].iter().all(|count| *count == counts[89]), "scaled down within the stabilization window: {down:?}");
+        assert!(
+            down[..11].iter().all(|count| *count == counts[89]),
+            "scaled down within the stabilization window: {down:?}"
+        );
     });
 }
 
@@ -60,9 +93,19 @@ fn step_load_scales_up_then_down_after_stabilization() {
 fn tracks_ramp_without_backlog() {
     for_each_predictor(|config| {
         let mut cluster = FluidCluster::new(TWO_AGGREGATED, config);
-        let counts = run(&mut cluster, (0..120).map(|at| load(5.0 + f64::from(at) * 0.25)));
+        let counts = run(
+            &mut cluster,
+            (0..120).map(|at| load(5.0 + f64::from(at) * 0.25)),
+        );
         assert_eq!(count_reversals(&counts[12..]), 0, "{counts:?}");
-        assert!(cluster.last_evaluation.as_ref().is_some_and(|last| last.load_ratio < 1.2), "{:?}", cluster.last_evaluation);
+        assert!(
+            cluster
+                .last_evaluation
+                .as_ref()
+                .is_some_and(|last| last.load_ratio < 1.2),
+            "{:?}",
+            cluster.last_evaluation
+        );
     });
 }
 
@@ -70,10 +113,14 @@ fn tracks_ramp_without_backlog() {
 fn tracks_diurnal_load_without_flapping() {
     for_each_predictor(|config| {
         let mut cluster = FluidCluster::new(TWO_AGGREGATED, config);
-        let day = |at: i32| load(16.0 - 14.0 * (f64::from(at) / 600.0 * std::f64::consts::TAU).cos());
+        let day =
+            |at: i32| load(16.0 - 14.0 * (f64::from(at) / 600.0 * std::f64::consts::TAU).cos());
         let counts = run(&mut cluster, (0..1_200).map(day));
         assert!(count_reversals(&counts) <= 4, "{counts:?}");
-        assert!(counts.iter().max() >= Some(&4) && counts[590..620].iter().min() <= Some(&2), "{counts:?}");
+        assert!(
+            counts.iter().max() >= Some(&4) && counts[590..620].iter().min() <= Some(&2),
+            "{counts:?}"
+        );
     });
 }
 
@@ -83,7 +130,10 @@ fn single_interval_bursts_do_not_cause_flapping() {
         let mut cluster = FluidCluster::new(TWO_AGGREGATED, config);
         let burst = |at: u32| load(if at % 20 == 10 { 20.0 } else { 8.0 });
         let counts = run(&mut cluster, (0..200).map(burst));
-        assert!(count_reversals(&counts) <= 1 && counts.iter().max() <= Some(&3), "{counts:?}");
+        assert!(
+            count_reversals(&counts) <= 1 && counts.iter().max() <= Some(&3),
+            "{counts:?}"
+        );
     });
 }
 
@@ -93,30 +143,102 @@ fn waits_for_slow_starting_replicas() {
     cluster.startup_intervals = 10;
     let counts = run(&mut cluster, std::iter::repeat_n(load(20.0), 80));
     assert!(count_reversals(&counts) <= 1, "{counts:?}");
-    let scales = cluster.changes.iter().filter(|(_, action)| matches!(action, ScalingAction::Scale { .. }));
+    let scales = cluster
+        .changes
+        .iter()
+        .filter(|(_, action)| matches!(action, ScalingAction::Scale { .. }));
     let times: Vec<_> = scales.map(|(at, _)| at.as_secs()).collect();
-    assert!(times.windows(2).all(|pair| pair[1] - pair[0] >= 100), "one at a time: {times:?}");
+    assert!(
+        times.windows(2).all(|pair| pair[1] - pair[0] >= 100),
+        "one at a time: {times:?}"
+    );
 }
 
 #[test]
 fn role_switches_follow_the_bottleneck() {
-    let config = AutoscalerConfig { can_scale: false, max_replicas: 4, ..FluidCluster::act_config() };
-    let mut cluster = FluidCluster::new(ReplicaCounts { both: 0, prefill: 1, decode: 3 }, config);
-    let prefill_heavy = Workload { rate: 10.0, prompt_tokens: 1_500.0, output_tokens: 10.0 };
+    let config = AutoscalerConfig {
+        can_scale: false,
+        max_replicas: 4,
+        ..FluidCluster::act_config()
+    };
+    let mut cluster = FluidCluster::new(
+        ReplicaCounts {
+            both: 0,
+            prefill: 1,
+            decode: 3,
+        },
+        config,
+    );
+    let prefill_heavy = Workload {
+        rate: 10.0,
+        prompt_tokens: 1_500.0,
+        output_tokens: 10.0,
+    };
     let counts = run(&mut cluster, std::iter::repeat_n(prefill_heavy, 40));
-    assert_eq!(cluster.replicas(), ReplicaCounts { both: 0, prefill: 2, decode: 2 }, "{:?} {counts:?}", cluster.last_evaluation);
-    let decode_heavy = Workload { rate: 10.0, prompt_tokens: 100.0, output_tokens: 160.0 };
+    assert_eq!(
+        cluster.replicas(),
+        ReplicaCounts {
+            both: 0,
+            prefill: 2,
+            decode: 2
+        },
+        "{:?} {counts:?}",
+        cluster.last_evaluation
+    );
+    let decode_heavy = Workload {
+        rate: 10.0,
+        prompt_tokens: 100.0,
+        output_tokens: 160.0,
+    };
     run(&mut cluster, std::iter::repeat_n(decode_heavy, 40));
-    assert_eq!(cluster.replicas(), ReplicaCounts { both: 0, prefill: 1, decode: 3 }, "{:?}", cluster.last_evaluation);
+    assert_eq!(
+        cluster.replicas(),
+        ReplicaCounts {
+            both: 0,
+            prefill: 1,
+            decode: 3
+        },
+        "{:?}",
+        cluster.last_evaluation
+    );
     assert_eq!(cluster.changes.len(), 2, "{:?}", cluster.changes);
 }
 
 #[test]
 fn last_decode_worker_switches_to_aggregated() {
-    let config = AutoscalerConfig { can_scale: false, ..FluidCluster::act_config() };
-    let mut cluster = FluidCluster::new(ReplicaCounts { both: 0, prefill: 1, decode: 1 }, config);
-    run(&mut cluster, std::iter::repeat_n(Workload { rate: 8.0, prompt_tokens: 1_500.0, output_tokens: 5.0 }, 40));
-    assert_eq!(cluster.replicas(), ReplicaCounts { both: 1, prefill: 1, decode: 0 }, "{:?}", cluster.last_evaluation);
+    let config = AutoscalerConfig {
+        can_scale: false,
+        ..FluidCluster::act_config()
+    };
+    let mut cluster = FluidCluster::new(
+        ReplicaCounts {
+            both: 0,
+            prefill: 1,
+            decode: 1,
+        },
+        config,
+    );
+    run(
+        &mut cluster,
+        std::iter::repeat_n(
+            Workload {
+                rate: 8.0,
+                prompt_tokens: 1_500.0,
+                output_tokens: 5.0,
+            },
+            40,
+        ),
+    );
+    assert_eq!(
+        cluster.replicas(),
+        ReplicaCounts {
+            both: 1,
+            prefill: 1,
+            decode: 0
+        },
+        "{:?}",
+        cluster.last_evaluation
+    );
 }
 
 #[test]
@@ -127,14 +249,26 @@ fn compensates_for_workers_slower_than_reported() {
     // The optimistic estimate removes a replica; the resulting SLO violation restores it
     // permanently.
     assert!(count_reversals(&counts) <= 2, "{counts:?}");
-    assert!(counts[200..].windows(2).all(|pair| pair[0] == pair[1]), "{counts:?}");
+    assert!(
+        counts[200..].windows(2).all(|pair| pair[0] == pair[1]),
+        "{counts:?}"
+    );
 }
 
 /// Generates piecewise-constant loads.
 fn load_phases() -> impl Strategy<Value = Vec<(u32, Workload)>> {
     let phase = (1u32..30, 0.0f64..60.0, 10.0f64..3_000.0, 2.0f64..400.0);
     proptest::collection::vec(
-        phase.prop_map(|(intervals, rate, prompt_tokens, output_tokens)| (intervals, Workload { rate, prompt_tokens, output_tokens })),
+        phase.prop_map(|(intervals, rate, prompt_tokens, output_tokens)| {
+            (
+                intervals,
+                Workload {
+                    rate,
+                    prompt_tokens,
+                    output_tokens,
+                },
+            )
+        }),
         1..8,
     )
 }

@@ -1,8 +1,6 @@
 //! Lease admission between workers with different KV layouts.
 
-use starling_kv::layout::KvDtype;
-use starling_kv::layout::KvLayout;
-use starling_kv::layout::KvOrder;
+use starling_kv::layout::{KvDtype, KvLayout, KvOrder};
 
 use super::*;
 
@@ -10,12 +8,33 @@ use super::*;
 fn rejects_layout_mismatch_and_stale_incarnation() {
     let mut producer = ProducerCore::new(transfer_peer("p", 1), LAYOUT.0, LAYOUT.1, limits());
     for (layout_digest, bytes) in [(8, 100), (7, 200), (0, 0)] {
-        let error = producer.open(ms(0), LeaseRequest { layout_digest, block_bytes: bytes, ..lease_request(1, 1, 1) }).expect_err("rejected");
-        assert!(matches!(error, LeaseRejection::LayoutMismatch { .. }), "{error:?}");
-        assert!(error.to_string().contains(&format!("{bytes} there")), "{error}");
+        let error = producer
+            .open(
+                ms(0),
+                LeaseRequest {
+                    layout_digest,
+                    block_bytes: bytes,
+                    ..lease_request(1, 1, 1)
+                },
+            )
+            .expect_err("rejected");
+        assert!(
+            matches!(error, LeaseRejection::LayoutMismatch { .. }),
+            "{error:?}"
+        );
+        assert!(
+            error.to_string().contains(&format!("{bytes} there")),
+            "{error}"
+        );
     }
-    let stale = LeaseRequest { producer: transfer_peer("p", 2), ..lease_request(1, 1, 1) };
-    assert!(matches!(producer.open(ms(0), stale), Err(LeaseRejection::StaleIncarnation { .. })));
+    let stale = LeaseRequest {
+        producer: transfer_peer("p", 2),
+        ..lease_request(1, 1, 1)
+    };
+    assert!(matches!(
+        producer.open(ms(0), stale),
+        Err(LeaseRejection::StaleIncarnation { .. })
+    ));
     assert_eq!(producer.num_leases(), 0);
 }
 
@@ -23,18 +42,58 @@ fn rejects_layout_mismatch_and_stale_incarnation() {
 fn rejection_lists_differing_layout_fields() {
     let dtype = KvDtype::F16;
     let order = KvOrder::LayerKvTokenHeadDim;
-    let local = KvLayout { layers: 2, kv_heads: 4, head_dim: 8, dtype, block_size: 16, order, tp_rank: 0, tp_size: 1 };
-    let mut producer = ProducerCore::new(transfer_peer("p", 1), LAYOUT.0, LAYOUT.1, limits()).with_layout(Some(local), 5);
+    let local = KvLayout {
+        layers: 2,
+        kv_heads: 4,
+        head_dim: 8,
+        dtype,
+        block_size: 16,
+        order,
+        tp_rank: 0,
+        tp_size: 1,
+    };
+    let mut producer = ProducerCore::new(transfer_peer("p", 1), LAYOUT.0, LAYOUT.1, limits())
+        .with_layout(Some(local), 5);
     let mut rejection = |kv_layout| {
-        let other = LeaseRequest { layout_digest: 8, kv_layout, ..lease_request(1, 1, 1) };
-        producer.open(ms(0), other).expect_err("rejected").to_string()
+        let other = LeaseRequest {
+            layout_digest: 8,
+            kv_layout,
+            ..lease_request(1, 1, 1)
+        };
+        producer
+            .open(ms(0), other)
+            .expect_err("rejected")
+            .to_string()
     };
     let cases = [
-        (KvLayout { block_size: 32, ..local }, "there: block_tokens 16 here, 32 there (these could be converted)"),
-        (KvLayout { dtype: KvDtype::Bf16, ..local }, "there: dtype F16 here, Bf16 there"),
-        (KvLayout { layers: 3, block_size: 32, ..local }, "there: layers 2 here, 3 there"),
         (
-            KvLayout { kv_heads: 2, tp_size: 2, ..local },
+            KvLayout {
+                block_size: 32,
+                ..local
+            },
+            "there: block_tokens 16 here, 32 there (these could be converted)",
+        ),
+        (
+            KvLayout {
+                dtype: KvDtype::Bf16,
+                ..local
+            },
+            "there: dtype F16 here, Bf16 there",
+        ),
+        (
+            KvLayout {
+                layers: 3,
+                block_size: 32,
+                ..local
+            },
+            "there: layers 2 here, 3 there",
+        ),
+        (
+            KvLayout {
+                kv_heads: 2,
+                tp_size: 2,
+                ..local
+            },
             "kv_heads 4 here, 2 there; tp_size 1 here, 2 there (these could be",
         ),
         (local, "there: same layout, different numerics"),
@@ -55,16 +114,76 @@ fn rejection_lists_differing_layout_fields() {
 fn accepts_different_dimension_order_with_same_numerics() {
     let dtype = KvDtype::F16;
     let order = KvOrder::LayerKvTokenHeadDim;
-    let local = KvLayout { layers: 2, kv_heads: 4, head_dim: 8, dtype, block_size: 16, order, tp_rank: 0, tp_size: 1 };
-    let remote = KvLayout { order: KvOrder::LayerHeadKeysTransposed, ..local };
-    let opens = |numerics_digest, request: LeaseRequest| {
-        ProducerCore::new(transfer_peer("p", 1), LAYOUT.0, LAYOUT.1, limits()).with_layout(Some(local), numerics_digest).open(ms(0), request).is_ok()
+    let local = KvLayout {
+        layers: 2,
+        kv_heads: 4,
+        head_dim: 8,
+        dtype,
+        block_size: 16,
+        order,
+        tp_rank: 0,
+        tp_size: 1,
     };
-    let other = LeaseRequest { layout_digest: 8, kv_layout: Some(remote), numerics_digest: 5, ..lease_request(1, 1, 1) };
+    let remote = KvLayout {
+        order: KvOrder::LayerHeadKeysTransposed,
+        ..local
+    };
+    let opens = |numerics_digest, request: LeaseRequest| {
+        ProducerCore::new(transfer_peer("p", 1), LAYOUT.0, LAYOUT.1, limits())
+            .with_layout(Some(local), numerics_digest)
+            .open(ms(0), request)
+            .is_ok()
+    };
+    let other = LeaseRequest {
+        layout_digest: 8,
+        kv_layout: Some(remote),
+        numerics_digest: 5,
+        ..lease_request(1, 1, 1)
+    };
     assert!(opens(5, other.clone()));
-    assert!(!opens(6, other.clone()) && !opens(0, LeaseRequest { numerics_digest: 0, ..other.clone() }), "different or unknown numerics");
-    assert!(!opens(5, LeaseRequest { block_bytes: 200, ..other.clone() }));
-    assert!(!opens(5, LeaseRequest { kv_layout: Some(KvLayout { block_size: 32, ..remote }), ..other.clone() }));
-    assert!(!opens(5, LeaseRequest { kv_layout: Some(KvLayout { tp_size: 2, ..remote }), ..other.clone() }));
-    assert!(!opens(5, LeaseRequest { kv_layout: None, ..other }));
+    assert!(
+        !opens(6, other.clone())
+            && !opens(
+                0,
+                LeaseRequest {
+                    numerics_digest: 0,
+                    ..other.clone()
+                }
+            ),
+        "different or unknown numerics"
+    );
+    assert!(!opens(
+        5,
+        LeaseRequest {
+            block_bytes: 200,
+            ..other.clone()
+        }
+    ));
+    assert!(!opens(
+        5,
+        LeaseRequest {
+            kv_layout: Some(KvLayout {
+                block_size: 32,
+                ..remote
+            }),
+            ..other.clone()
+        }
+    ));
+    assert!(!opens(
+        5,
+        LeaseRequest {
+            kv_layout: Some(KvLayout {
+                tp_size: 2,
+                ..remote
+            }),
+            ..other.clone()
+        }
+    ));
+    assert!(!opens(
+        5,
+        LeaseRequest {
+            kv_layout: None,
+            ..other
+        }
+    ));
 }

@@ -1,9 +1,7 @@
 //! Property test: leases leak no blocks over a network that drops, duplicates and reorders
 //! messages.
 
-use std::collections::BTreeMap;
-use std::collections::HashSet;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, HashSet, VecDeque};
 
 use proptest::prelude::*;
 
@@ -41,16 +39,37 @@ enum ProducerMessage {
 
 #[derive(Debug, Clone)]
 enum Action {
-    OpenLease { blocks: u32, retry: bool },
-    DeliverToProducer { index: usize, lose: bool, duplicate: bool },
-    DeliverToConsumer { index: usize, lose: bool, duplicate: bool },
-    Pin { lease_id: u64, count: u32 },
+    OpenLease {
+        blocks: u32,
+        retry: bool,
+    },
+    DeliverToProducer {
+        index: usize,
+        lose: bool,
+        duplicate: bool,
+    },
+    DeliverToConsumer {
+        index: usize,
+        lose: bool,
+        duplicate: bool,
+    },
+    Pin {
+        lease_id: u64,
+        count: u32,
+    },
     StartTransfer,
-    FinishTransfer { index: usize, result: u8 },
-    Abort { lease_id: u64 },
+    FinishTransfer {
+        index: usize,
+        result: u8,
+    },
+    Abort {
+        lease_id: u64,
+    },
     RestartProducer,
     Disconnect,
-    AdvanceTime { ms: u64 },
+    AdvanceTime {
+        ms: u64,
+    },
 }
 
 fn actions() -> impl Strategy<Value = Vec<Action>> {
@@ -76,7 +95,12 @@ impl Simulation {
     fn new() -> Self {
         Self {
             now: ms(0),
-            producer: Some(ProducerCore::new(transfer_peer("p", 1), LAYOUT.0, LAYOUT.1, limits())),
+            producer: Some(ProducerCore::new(
+                transfer_peer("p", 1),
+                LAYOUT.0,
+                LAYOUT.1,
+                limits(),
+            )),
             producer_incarnation: 1,
             consumer: ConsumerCore::new(limits()),
             pins: BTreeMap::new(),
@@ -95,24 +119,50 @@ impl Simulation {
             match effect {
                 ProducerEffect::Release { lease_id, slots } => {
                     let pins = self.pins.get_mut(&lease_id).expect("the lease has pins");
-                    *pins = pins.checked_sub(slots.len()).expect("pin count does not underflow");
+                    *pins = pins
+                        .checked_sub(slots.len())
+                        .expect("pin count does not underflow");
                 }
-                ProducerEffect::Ended { consumer_id, .. } => self.to_consumer.push_back(ProducerMessage::Closed(consumer_id)),
+                ProducerEffect::Ended { consumer_id, .. } => self
+                    .to_consumer
+                    .push_back(ProducerMessage::Closed(consumer_id)),
             }
         }
     }
 
-    fn apply_consumer_effects(&mut self, effects: Vec<ConsumerEffect>, remote_id: Option<ProducerLeaseId>) {
+    fn apply_consumer_effects(
+        &mut self,
+        effects: Vec<ConsumerEffect>,
+        remote_id: Option<ProducerLeaseId>,
+    ) {
         for effect in effects {
             match effect {
                 ConsumerEffect::Renew { .. } | ConsumerEffect::Ended { .. } => {
                     if let Some(remote_id) = remote_id {
-                        self.to_producer.push_back(ConsumerMessage::Op(remote_id, AttemptId(1), LeaseOp::Renew));
+                        self.to_producer.push_back(ConsumerMessage::Op(
+                            remote_id,
+                            AttemptId(1),
+                            LeaseOp::Renew,
+                        ));
                     }
                 }
-                ConsumerEffect::Settled { lease_id, received, unused, outcome } => {
-                    assert!(!self.inflight.iter().any(|(id, _)| *id == lease_id), "{lease_id:?} settled with a transfer in flight");
-                    assert!(outcome != LeaseOutcome::Complete || received.iter().map(|(index, _)| *index).eq(0..received.len() as u32));
+                ConsumerEffect::Settled {
+                    lease_id,
+                    received,
+                    unused,
+                    outcome,
+                } => {
+                    assert!(
+                        !self.inflight.iter().any(|(id, _)| *id == lease_id),
+                        "{lease_id:?} settled with a transfer in flight"
+                    );
+                    assert!(
+                        outcome != LeaseOutcome::Complete
+                            || received
+                                .iter()
+                                .map(|(index, _)| *index)
+                                .eq(0..received.len() as u32)
+                    );
                     for slot in received.into_iter().map(|(_, slot)| slot).chain(unused) {
                         assert!(self.reserved.remove(&slot), "each block is released once");
                         self.free.push(slot);
@@ -125,12 +175,20 @@ impl Simulation {
     fn apply(&mut self, action: Action) {
         match action {
             Action::OpenLease { blocks, retry } => self.open_lease(blocks, retry),
-            Action::DeliverToProducer { index, lose, duplicate } => {
+            Action::DeliverToProducer {
+                index,
+                lose,
+                duplicate,
+            } => {
                 if let Some(message) = take_message(&mut self.to_producer, index, lose, duplicate) {
                     self.deliver_to_producer(message);
                 }
             }
-            Action::DeliverToConsumer { index, lose, duplicate } => {
+            Action::DeliverToConsumer {
+                index,
+                lose,
+                duplicate,
+            } => {
                 if let Some(message) = take_message(&mut self.to_consumer, index, lose, duplicate) {
                     self.deliver_to_consumer(message);
                 }
@@ -139,27 +197,43 @@ impl Simulation {
             Action::StartTransfer => {
                 let producer = transfer_peer("p", self.producer_incarnation);
                 if let Some((lease_id, _, copies)) = self.consumer.next_transfer(&producer) {
-                    assert!(copies.iter().all(|copy| self.reserved.contains(&copy.destination)), "transfers write only to reserved blocks");
+                    assert!(
+                        copies
+                            .iter()
+                            .all(|copy| self.reserved.contains(&copy.destination)),
+                        "transfers write only to reserved blocks"
+                    );
                     self.inflight.push((lease_id, copies));
                 }
                 assert!(self.inflight.len() <= 2 * self.producer_incarnation as usize);
             }
             Action::FinishTransfer { index, result } => self.finish_transfer(index, result),
             Action::Abort { lease_id } => {
-                let effects = self.consumer.close(ConsumerLeaseId(lease_id), LeaseOutcome::Aborted);
+                let effects = self
+                    .consumer
+                    .close(ConsumerLeaseId(lease_id), LeaseOutcome::Aborted);
                 self.apply_consumer_effects(effects, Some(ProducerLeaseId(lease_id)));
             }
             Action::RestartProducer => {
                 self.producer_incarnation += 1;
                 self.pins.clear();
-                self.producer = Some(ProducerCore::new(transfer_peer("p", self.producer_incarnation), LAYOUT.0, LAYOUT.1, limits()));
+                self.producer = Some(ProducerCore::new(
+                    transfer_peer("p", self.producer_incarnation),
+                    LAYOUT.0,
+                    LAYOUT.1,
+                    limits(),
+                ));
             }
             Action::Disconnect => {
                 // The link fails, which breaks the stream of every lease.
                 for id in 1..=u64::from(self.attempts.values().sum::<u32>()) {
-                    let effects = self.consumer.close(ConsumerLeaseId(id), LeaseOutcome::PeerLost);
+                    let effects = self
+                        .consumer
+                        .close(ConsumerLeaseId(id), LeaseOutcome::PeerLost);
                     self.apply_consumer_effects(effects, None);
-                    let effects = self.producer.as_mut().map(|producer| producer.close(ProducerLeaseId(id), LeaseOutcome::PeerLost));
+                    let effects = self.producer.as_mut().map(|producer| {
+                        producer.close(ProducerLeaseId(id), LeaseOutcome::PeerLost)
+                    });
                     self.apply_producer_effects(effects.unwrap_or_default());
                 }
             }
@@ -190,21 +264,31 @@ impl Simulation {
             block_bytes: LAYOUT.1,
         };
         let lease_id = self.consumer.open(self.now, spec);
-        let open_request = LeaseRequest { producer, attempt: AttemptId(*attempt), ..lease_request(request, 1, lease_id.0) };
-        self.to_producer.push_back(ConsumerMessage::Open(open_request));
+        let open_request = LeaseRequest {
+            producer,
+            attempt: AttemptId(*attempt),
+            ..lease_request(request, 1, lease_id.0)
+        };
+        self.to_producer
+            .push_back(ConsumerMessage::Open(open_request));
     }
 
     fn deliver_to_producer(&mut self, message: ConsumerMessage) {
-        let Some(producer) = self.producer.as_mut() else { return };
+        let Some(producer) = self.producer.as_mut() else {
+            return;
+        };
         match message {
             ConsumerMessage::Open(open_request) => {
                 let remote_id = open_request.lease_id;
                 match producer.open(self.now, open_request) {
                     Ok((lease_id, effects)) => {
-                        self.to_consumer.push_back(ProducerMessage::Accepted(remote_id, lease_id));
+                        self.to_consumer
+                            .push_back(ProducerMessage::Accepted(remote_id, lease_id));
                         self.apply_producer_effects(effects);
                     }
-                    Err(_) => self.to_consumer.push_back(ProducerMessage::Closed(remote_id)),
+                    Err(_) => self
+                        .to_consumer
+                        .push_back(ProducerMessage::Closed(remote_id)),
                 }
             }
             ConsumerMessage::Op(lease_id, attempt, op) => {
@@ -219,10 +303,14 @@ impl Simulation {
         match message {
             // Messages for closed leases are ignored.
             ProducerMessage::Accepted(lease_id, remote_id) => {
-                self.consumer.on_accepted(self.now, lease_id, remote_id).ok();
+                self.consumer
+                    .on_accepted(self.now, lease_id, remote_id)
+                    .ok();
             }
             ProducerMessage::Granted(lease_id, remote_id, blocks) => {
-                self.consumer.on_granted(self.now, lease_id, remote_id, &blocks).ok();
+                self.consumer
+                    .on_granted(self.now, lease_id, remote_id, &blocks)
+                    .ok();
             }
             ProducerMessage::Closed(lease_id) => {
                 let effects = self.consumer.close(lease_id, LeaseOutcome::PeerLost);
@@ -232,14 +320,22 @@ impl Simulation {
     }
 
     fn pin(&mut self, lease_id: ProducerLeaseId, count: u32) {
-        let Some(producer) = self.producer.as_mut() else { return };
+        let Some(producer) = self.producer.as_mut() else {
+            return;
+        };
         let pins = self.pins.entry(lease_id).or_default();
         let from = *pins as u32;
         *pins += count as usize;
-        let slots: Vec<BlockSlot> = (from..from + count).map(|index| BlockSlot(1_000 + index)).collect();
+        let slots: Vec<BlockSlot> = (from..from + count)
+            .map(|index| BlockSlot(1_000 + index))
+            .collect();
         let effects = producer.add_pins(lease_id, &slots);
         if effects.is_empty() {
-            self.to_consumer.push_back(ProducerMessage::Granted(ConsumerLeaseId(lease_id.0), lease_id, granted_blocks(from..from + count)));
+            self.to_consumer.push_back(ProducerMessage::Granted(
+                ConsumerLeaseId(lease_id.0),
+                lease_id,
+                granted_blocks(from..from + count),
+            ));
         }
         self.apply_producer_effects(effects);
     }
@@ -254,7 +350,9 @@ impl Simulation {
             1 => Err(LeaseOutcome::Failed),
             _ => Ok(()),
         };
-        let effects = self.consumer.on_transfer_finished(self.now, lease_id, &copies, result);
+        let effects = self
+            .consumer
+            .on_transfer_finished(self.now, lease_id, &copies, result);
         self.apply_consumer_effects(effects, None);
         if self.consumer.progress(lease_id).is_some_and(|(_, all)| all) {
             let effects = self.consumer.close(lease_id, LeaseOutcome::Complete);
@@ -265,13 +363,22 @@ impl Simulation {
     fn tick(&mut self) {
         let effects = self.consumer.tick(self.now);
         self.apply_consumer_effects(effects, None);
-        let effects = self.producer.as_mut().map(|producer| producer.tick(self.now)).unwrap_or_default();
+        let effects = self
+            .producer
+            .as_mut()
+            .map(|producer| producer.tick(self.now))
+            .unwrap_or_default();
         self.apply_producer_effects(effects);
     }
 }
 
 /// Dequeues an arbitrary message, optionally dropping or duplicating it.
-fn take_message<T: Clone>(queue: &mut VecDeque<T>, index: usize, lose: bool, duplicate: bool) -> Option<T> {
+fn take_message<T: Clone>(
+    queue: &mut VecDeque<T>,
+    index: usize,
+    lose: bool,
+    duplicate: bool,
+) -> Option<T> {
     if queue.is_empty() {
         return None;
     }

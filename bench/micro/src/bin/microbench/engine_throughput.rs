@@ -9,28 +9,17 @@
 //! Results are medians and include scheduling and sampling. Sampling is greedy and ignores EOS, as
 //! in `llama_cpp.py`.
 
-use starling_backend_cpu::CpuOptions;
 use std::error::Error;
 use std::sync::Arc;
 use std::time::Instant;
 
 use serde::Serialize;
-use starling_bench::SeededRng;
-use starling_bench::RunMetadata;
-use starling_bench::parse_activations;
-use starling_bench::parse_flag;
-use starling_bench::cpu_seconds;
-use starling_bench::median;
-use starling_bench::model_path;
-use starling_engine::Engine;
-use starling_backend_cpu::KernelChoice;
-use starling_engine::LoadedModel;
-use starling_engine::ModelOptions;
-use starling_engine::SequenceId;
-use starling_engine::SequenceRequest;
-use starling_backend_cpu::EmbeddedModel;
-use starling_protocol::sampling::SamplingParams;
-use starling_protocol::sampling::StopParams;
+use starling_backend_cpu::{CpuOptions, EmbeddedModel, KernelChoice};
+use starling_bench::{
+    RunMetadata, SeededRng, cpu_seconds, median, model_path, parse_activations, parse_flag,
+};
+use starling_engine::{Engine, LoadedModel, ModelOptions, SequenceId, SequenceRequest};
+use starling_protocol::sampling::{SamplingParams, StopParams};
 use starling_protocol::structured_output::StructuredOutput;
 
 const SEED: u64 = 20;
@@ -74,7 +63,9 @@ const JSON_SCHEMA: &str = r#"{"type": "array", "minItems": 1000, "items": {"type
 impl Runner {
     fn prompt(&mut self, len: usize) -> Arc<[u32]> {
         // Ids below 100 may be special tokens.
-        (0..len).map(|_| 100 + self.rng.next_below(self.vocab_size - 100)).collect()
+        (0..len)
+            .map(|_| 100 + self.rng.next_below(self.vocab_size - 100))
+            .collect()
     }
 
     fn submit(&mut self, prompt: Arc<[u32]>, max_tokens: u32) -> Result<(), Box<dyn Error>> {
@@ -86,7 +77,12 @@ impl Runner {
             resumed_tokens: 0,
             hash_seed,
             sampling: SamplingParams::greedy(),
-            stop: StopParams { max_tokens, min_tokens: 0, token_ids: Vec::new(), ignore_eos: true },
+            stop: StopParams {
+                max_tokens,
+                min_tokens: 0,
+                token_ids: Vec::new(),
+                ignore_eos: true,
+            },
             logprobs: None,
             priority: 0,
             structured_output: self.structured_output.clone(),
@@ -153,7 +149,11 @@ fn options(arguments: &[String]) -> Result<(ModelOptions, CpuOptions), String> {
         max_num_batched_tokens: 512,
         identity: Default::default(),
     };
-    let cpu = CpuOptions { threads: parse_flag(arguments, "--threads", 0)?, kernel, activations: parse_activations(arguments)? };
+    let cpu = CpuOptions {
+        threads: parse_flag(arguments, "--threads", 0)?,
+        kernel,
+        activations: parse_activations(arguments)?,
+    };
     Ok((options, cpu))
 }
 
@@ -165,8 +165,14 @@ fn measure(
 ) -> Result<Measurement, Box<dyn Error>> {
     run()?;
     let values = (0..runs).map(|_| run()).collect::<Result<Vec<_>, _>>()?;
-    let median_of = |part: fn(&(f64, f64)) -> f64| median(&values.iter().map(part).collect::<Vec<_>>());
-    Ok(Measurement { name, unit, value: median_of(|v| v.0), per_cpu_second: median_of(|v| v.1) })
+    let median_of =
+        |part: fn(&(f64, f64)) -> f64| median(&values.iter().map(part).collect::<Vec<_>>());
+    Ok(Measurement {
+        name,
+        unit,
+        value: median_of(|v| v.0),
+        per_cpu_second: median_of(|v| v.1),
+    })
 }
 
 pub(crate) fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
@@ -177,23 +183,59 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
     let model = EmbeddedModel::load(&options, cpu, &mut |_| {})?;
     let load_ms = start.elapsed().as_secs_f64() * 1e3;
     let vocab_size = model.card().vocab_size;
-    let mut runner = Runner { engine: model.create_engine(), vocab_size, rng: SeededRng::new(SEED), next_id: 0, structured_output: None };
+    let mut runner = Runner {
+        engine: model.create_engine(),
+        vocab_size,
+        rng: SeededRng::new(SEED),
+        next_id: 0,
+        structured_output: None,
+    };
     let mut figures = Vec::new();
     let is_selected = |name: &str| only.is_empty() || only.split(',').any(|only| only == name);
-    for len in PROMPT_LENS.into_iter().filter(|len| is_selected(&format!("prefill_{len}"))) {
-        figures.push(measure(format!("prefill_{len}"), "tokens/s", runs, || runner.prefill(len))?);
+    for len in PROMPT_LENS
+        .into_iter()
+        .filter(|len| is_selected(&format!("prefill_{len}")))
+    {
+        figures.push(measure(format!("prefill_{len}"), "tokens/s", runs, || {
+            runner.prefill(len)
+        })?);
     }
-    for batch in BATCH_SIZES.into_iter().filter(|batch| is_selected(&format!("decode_b{batch}"))) {
-        figures.push(measure(format!("decode_b{batch}"), "tokens/s", runs, || runner.decode(batch))?);
+    for batch in BATCH_SIZES
+        .into_iter()
+        .filter(|batch| is_selected(&format!("decode_b{batch}")))
+    {
+        figures.push(measure(
+            format!("decode_b{batch}"),
+            "tokens/s",
+            runs,
+            || runner.decode(batch),
+        )?);
     }
-    for len in PROMPT_LENS.into_iter().filter(|len| is_selected(&format!("cached_{len}"))) {
-        figures.push(measure(format!("cached_{len}"), "ms", runs, || runner.cached_ttft(len))?);
+    for len in PROMPT_LENS
+        .into_iter()
+        .filter(|len| is_selected(&format!("cached_{len}")))
+    {
+        figures.push(measure(format!("cached_{len}"), "ms", runs, || {
+            runner.cached_ttft(len)
+        })?);
     }
     runner.structured_output = Some(StructuredOutput::Schema(JSON_SCHEMA.to_owned()));
-    for batch in BATCH_SIZES.into_iter().filter(|batch| is_selected(&format!("guided_b{batch}"))) {
-        figures.push(measure(format!("guided_b{batch}"), "tokens/s", runs, || runner.decode(batch))?);
+    for batch in BATCH_SIZES
+        .into_iter()
+        .filter(|batch| is_selected(&format!("guided_b{batch}")))
+    {
+        figures.push(measure(
+            format!("guided_b{batch}"),
+            "tokens/s",
+            runs,
+            || runner.decode(batch),
+        )?);
     }
-    let report = Report { setting: RunMetadata::capture(SEED, model.threads(), model.kernels()), load_ms, figures };
+    let report = Report {
+        setting: RunMetadata::capture(SEED, model.threads(), model.kernels()),
+        load_ms,
+        figures,
+    };
     if arguments.iter().any(|argument| argument == "--json") {
         println!("{}", serde_json::to_string_pretty(&report)?);
         return Ok(());

@@ -7,23 +7,14 @@
 //!
 //! `reference.py` generates the reference, `greedy.jsonl`. Both sides suppress EOS tokens.
 
-use starling_backend_cpu::CpuOptions;
 use std::error::Error;
 use std::path::PathBuf;
 
 use serde::Deserialize;
-use starling_bench::parse_activations;
-use starling_bench::parse_flag;
-use starling_bench::model_path;
-use starling_engine::Engine;
-use starling_backend_cpu::KernelChoice;
-use starling_engine::LoadedModel;
-use starling_engine::ModelOptions;
-use starling_engine::SequenceId;
-use starling_engine::SequenceRequest;
-use starling_backend_cpu::EmbeddedModel;
-use starling_protocol::sampling::SamplingParams;
-use starling_protocol::sampling::StopParams;
+use starling_backend_cpu::{CpuOptions, EmbeddedModel, KernelChoice};
+use starling_bench::{model_path, parse_activations, parse_flag};
+use starling_engine::{Engine, LoadedModel, ModelOptions, SequenceId, SequenceRequest};
+use starling_protocol::sampling::{SamplingParams, StopParams};
 
 #[derive(Debug, Deserialize)]
 struct GoldenCase {
@@ -35,15 +26,26 @@ struct GoldenCase {
 }
 
 /// Generates as many tokens as the reference output has.
-fn generate(engine: &mut dyn Engine, id: u64, case: &GoldenCase) -> Result<Vec<u32>, Box<dyn Error>> {
+fn generate(
+    engine: &mut dyn Engine,
+    id: u64,
+    case: &GoldenCase,
+) -> Result<Vec<u32>, Box<dyn Error>> {
     let card = engine.capabilities().card.clone();
-    let eos_bias = card.eos_ids.iter().map(|id| (*id, f32::NEG_INFINITY)).collect();
+    let eos_bias = card
+        .eos_ids
+        .iter()
+        .map(|id| (*id, f32::NEG_INFINITY))
+        .collect();
     engine.submit(SequenceRequest {
         id: SequenceId(id),
         prompt: case.prompt.as_slice().into(),
         resumed_tokens: 0,
         hash_seed: card.hash_seed,
-        sampling: SamplingParams { logit_bias: eos_bias, ..SamplingParams::greedy() },
+        sampling: SamplingParams {
+            logit_bias: eos_bias,
+            ..SamplingParams::greedy()
+        },
         stop: StopParams {
             max_tokens: u32::try_from(case.tokens.len())?,
             min_tokens: 0,
@@ -57,7 +59,13 @@ fn generate(engine: &mut dyn Engine, id: u64, case: &GoldenCase) -> Result<Vec<u
     let mut tokens = Vec::new();
     loop {
         let output = engine.step()?;
-        tokens.extend(output.deltas.into_iter().flat_map(|delta| delta.tokens).map(|token| token.id));
+        tokens.extend(
+            output
+                .deltas
+                .into_iter()
+                .flat_map(|delta| delta.tokens)
+                .map(|token| token.id),
+        );
         if output.idle {
             return Ok(tokens);
         }
@@ -67,7 +75,10 @@ fn generate(engine: &mut dyn Engine, id: u64, case: &GoldenCase) -> Result<Vec<u
 pub(crate) fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
     let fallback = PathBuf::from("actors/backends/cpu/src/testdata/greedy.jsonl");
     let golden = std::fs::read_to_string(parse_flag(arguments, "--golden", fallback)?)?;
-    let golden = golden.lines().map(serde_json::from_str).collect::<Result<Vec<GoldenCase>, _>>()?;
+    let golden = golden
+        .lines()
+        .map(serde_json::from_str)
+        .collect::<Result<Vec<GoldenCase>, _>>()?;
     let options = ModelOptions {
         path: Some(parse_flag(arguments, "--model", model_path())?),
         served_name: None,
@@ -77,15 +88,26 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
         max_num_batched_tokens: 512,
         identity: Default::default(),
     };
-    let cpu = CpuOptions { threads: parse_flag(arguments, "--threads", 0)?, kernel: KernelChoice::Auto, activations: parse_activations(arguments)? };
+    let cpu = CpuOptions {
+        threads: parse_flag(arguments, "--threads", 0)?,
+        kernel: KernelChoice::Auto,
+        activations: parse_activations(arguments)?,
+    };
     let model = EmbeddedModel::load(&options, cpu, &mut |_| {})?;
     let mut engine = model.create_engine();
     let mut matches = 0;
     for (id, case) in (0u64..).zip(&golden) {
         let tokens = generate(&mut *engine, id, case)?;
-        match tokens.iter().zip(&case.tokens).position(|(actual, expected)| actual != expected) {
+        match tokens
+            .iter()
+            .zip(&case.tokens)
+            .position(|(actual, expected)| actual != expected)
+        {
             None => matches += 1,
-            Some(position) => println!("{}: diverges at token {position}, reference logit gap {}", case.name, case.gaps[position]),
+            Some(position) => println!(
+                "{}: diverges at token {position}, reference logit gap {}",
+                case.name, case.gaps[position]
+            ),
         }
     }
     println!(

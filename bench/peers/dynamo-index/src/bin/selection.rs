@@ -7,16 +7,15 @@
 //! of 16. Worker `n` has `n % 32 * 64` cached tokens, `16 * n` prefill tokens, `n % 127` active
 //! blocks and `n % 17` active requests.
 
-use std::{
-    collections::{HashMap, HashSet},
-    hint::black_box,
-    time::Instant,
-};
+use std::collections::{HashMap, HashSet};
+use std::hint::black_box;
+use std::time::Instant;
 
+use dynamo_kv_router::protocols::{RoutingConstraints, WorkerConfigLike, WorkerWithDpRank};
+use dynamo_kv_router::scheduling::{OverlapSignals, ScheduleMode};
 use dynamo_kv_router::{
-    DefaultWorkerSelector, KvRouterConfig, SchedulingRequest, WorkerLoadProjection, WorkerSelectionInput, WorkerSelector,
-    protocols::{RoutingConstraints, WorkerConfigLike, WorkerWithDpRank},
-    scheduling::{OverlapSignals, ScheduleMode},
+    DefaultWorkerSelector, KvRouterConfig, SchedulingRequest, WorkerLoadProjection,
+    WorkerSelectionInput, WorkerSelector,
 };
 
 #[derive(Default)]
@@ -64,7 +63,10 @@ fn request(workers: u64) -> SchedulingRequest {
         affinity_target: None,
         pinned_worker: None,
         allowed_worker_ids: None,
-        routing_constraints: RoutingConstraints { required_taints: HashSet::new(), preferred_taints: HashMap::new() },
+        routing_constraints: RoutingConstraints {
+            required_taints: HashSet::new(),
+            preferred_taints: HashMap::new(),
+        },
         router_config_override: None,
         track_prefill_tokens: true,
         priority_jump: 0.0,
@@ -73,7 +75,9 @@ fn request(workers: u64) -> SchedulingRequest {
         session_context: None,
         overlap: OverlapSignals {
             tier_overlap_blocks: Default::default(),
-            effective_overlap_blocks: all().map(|(n, worker)| (worker, cached(n) as f64 / 16.0)).collect(),
+            effective_overlap_blocks: all()
+                .map(|(n, worker)| (worker, cached(n) as f64 / 16.0))
+                .collect(),
             effective_cached_tokens: all().map(|(n, worker)| (worker, cached(n))).collect(),
         },
         kv_transfer_candidates: None,
@@ -85,7 +89,9 @@ fn request(workers: u64) -> SchedulingRequest {
 }
 
 fn measure(workers: usize, samples: usize) {
-    let configs: HashMap<u64, Worker> = (0..workers as u64).map(|n| (n, Worker::default())).collect();
+    let configs: HashMap<u64, Worker> = (0..workers as u64)
+        .map(|n| (n, Worker::default()))
+        .collect();
     let request = request(workers as u64);
     let selector = DefaultWorkerSelector::new(Some(KvRouterConfig::default()), "prefill");
     let batch_size = (2_000 / workers).clamp(1, 64) as u64;
@@ -93,8 +99,12 @@ fn measure(workers: usize, samples: usize) {
         .map(|_| {
             let start = Instant::now();
             for _ in 0..batch_size {
-                let input =
-                    WorkerSelectionInput::configured(black_box(&configs), black_box(&request), request.eligibility(), 16);
+                let input = WorkerSelectionInput::configured(
+                    black_box(&configs),
+                    black_box(&request),
+                    request.eligibility(),
+                    16,
+                );
                 black_box(selector.select_worker(input).expect("no worker selected"));
             }
             start.elapsed().as_nanos() as u64 / batch_size
@@ -103,14 +113,24 @@ fn measure(workers: usize, samples: usize) {
     times.sort_unstable();
     let p50 = times[samples / 2];
     let p99 = times[samples * 99 / 100];
-    println!("{{\"what\":\"choose\",\"workers\":{workers},\"p50_ns\":{p50},\"p99_ns\":{p99},\"samples\":{samples}}}");
+    println!(
+        "{{\"what\":\"choose\",\"workers\":{workers},\"p50_ns\":{p50},\"p99_ns\":{p99},\"samples\":{samples}}}"
+    );
 }
 
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let flag = |name: &str| arguments.iter().position(|arg| arg == name).and_then(|index| arguments.get(index + 1));
+    let flag = |name: &str| {
+        arguments
+            .iter()
+            .position(|arg| arg == name)
+            .and_then(|index| arguments.get(index + 1))
+    };
     let samples = flag("--samples").map_or(3_000, |arg| arg.parse().expect("a number"));
-    for workers in flag("--workers").map_or("32,1024,10000", String::as_str).split(',') {
+    for workers in flag("--workers")
+        .map_or("32,1024,10000", String::as_str)
+        .split(',')
+    {
         measure(workers.parse().expect("a number"), samples);
     }
 }

@@ -1,7 +1,6 @@
 //! Tests that partitioned nodes and unconfirmed reports do not get healthy members declared down.
 
-use foca::Header;
-use foca::Message;
+use foca::{Header, Message};
 
 use super::simulator::*;
 use super::*;
@@ -11,7 +10,8 @@ use super::*;
 fn all_listed(sim: &Sim, others: &[usize]) -> Result<(), (usize, usize)> {
     for observer in others {
         for other in others.iter().filter(|other| *other != observer) {
-            listed_incarnation(&sim.nodes[*observer], &format!("n{other}")).ok_or((*observer, *other))?;
+            listed_incarnation(&sim.nodes[*observer], &format!("n{other}"))
+                .ok_or((*observer, *other))?;
         }
     }
     Ok(())
@@ -23,7 +23,11 @@ fn healed_partition_causes_no_false_positives() {
     for seed in 100..103 {
         for outbound in [true, false] {
             let mut sim = Sim::joined(seed, 0.0, 10);
-            let blocked = if outbound { &mut sim.outbound_blocked } else { &mut sim.inbound_blocked };
+            let blocked = if outbound {
+                &mut sim.outbound_blocked
+            } else {
+                &mut sim.inbound_blocked
+            };
             blocked.insert(address(9));
             let others: Vec<usize> = (0..9).collect();
             sim.run(15 * SECOND + Duration::from_millis(37 * (seed - 100)));
@@ -31,10 +35,19 @@ fn healed_partition_causes_no_false_positives() {
             sim.inbound_blocked.clear();
             for step in 0..120 {
                 sim.run(SECOND / 40);
-                assert_eq!(all_listed(&sim, &others), Ok(()), "seed {seed}, mute {outbound}, step {step}");
+                assert_eq!(
+                    all_listed(&sim, &others),
+                    Ok(()),
+                    "seed {seed}, mute {outbound}, step {step}"
+                );
             }
             sim.run_until(10 * SECOND, "healed", Sim::is_converged);
-            assert!(others.iter().all(|observer| sim.nodes[*observer].driver.identity().generation == 0), "seed {seed}");
+            assert!(
+                others
+                    .iter()
+                    .all(|observer| sim.nodes[*observer].driver.identity().generation == 0),
+                "seed {seed}"
+            );
         }
     }
 }
@@ -43,33 +56,76 @@ fn healed_partition_causes_no_false_positives() {
 fn down_report_is_confirmed_with_the_member() {
     for seed in 110..114 {
         let mut sim = Sim::joined(seed, 0.05, 10);
-        let [sender, receiver, reported] = [1, 2, 5].map(|node: usize| sim.nodes[node].driver.identity().clone());
-        let header = Header { src: sender.clone(), src_incarnation: 0, dst: receiver.clone(), message: Message::Gossip };
-        let packet = message::build_packet(&header, Some(&Member::down(reported))).expect("encodes");
-        sim.deliver(sender.address(), receiver.address(), message::encode_swim(&packet));
+        let [sender, receiver, reported] =
+            [1, 2, 5].map(|node: usize| sim.nodes[node].driver.identity().clone());
+        let header = Header {
+            src: sender.clone(),
+            src_incarnation: 0,
+            dst: receiver.clone(),
+            message: Message::Gossip,
+        };
+        let packet =
+            message::build_packet(&header, Some(&Member::down(reported))).expect("encodes");
+        sim.deliver(
+            sender.address(),
+            receiver.address(),
+            message::encode_swim(&packet),
+        );
         let all: Vec<usize> = (0..10).collect();
         for step in 0..100 {
             sim.run(SECOND / 40);
             assert_eq!(all_listed(&sim, &all), Ok(()), "seed {seed}, step {step}");
         }
-        assert_eq!(sim.nodes[5].driver.identity().generation, 1, "seed {seed}: the reported member must rejoin");
+        assert_eq!(
+            sim.nodes[5].driver.identity().generation,
+            1,
+            "seed {seed}: the reported member must rejoin"
+        );
         assert!(sim.is_converged());
     }
 }
 
 #[test]
 fn rejoin_discards_failure_reports() {
-    let mut driver = SwimDriver::new(Identity::new(name("me"), address(0), Incarnation(1)), 1, SECOND);
-    let identity = |node: usize| Identity::new(name(&format!("n{node}")), address(node), Incarnation(1));
-    driver.import((1..4).map(|node| Member::alive(identity(node))).collect(), SECOND);
-    driver.apply_updates(vec![Member::down(identity(1))], member_updates::Rebroadcast::Yes);
-    assert!(driver.export().iter().any(|member| *member == Member::down(identity(1))));
+    let mut driver = SwimDriver::new(
+        Identity::new(name("me"), address(0), Incarnation(1)),
+        1,
+        SECOND,
+    );
+    let identity =
+        |node: usize| Identity::new(name(&format!("n{node}")), address(node), Incarnation(1));
+    driver.import(
+        (1..4).map(|node| Member::alive(identity(node))).collect(),
+        SECOND,
+    );
+    driver.apply_updates(
+        vec![Member::down(identity(1))],
+        member_updates::Rebroadcast::Yes,
+    );
+    assert!(
+        driver
+            .export()
+            .iter()
+            .any(|member| *member == Member::down(identity(1)))
+    );
     let local = driver.identity().clone();
     driver.apply_updates(vec![Member::down(local)], member_updates::Rebroadcast::Yes);
     driver.flush_outbox();
     assert_eq!(driver.identity().generation, 1);
-    assert!(!driver.export().iter().any(|member| member.state() == State::Down));
+    assert!(
+        !driver
+            .export()
+            .iter()
+            .any(|member| member.state() == State::Down)
+    );
     driver.reconcile_local_down(&[Member::alive(identity(1))]);
-    driver.apply_updates(vec![Member::alive(identity(1))], member_updates::Rebroadcast::Yes);
-    assert_eq!(driver.member_count(), 3, "a peer's alive update must revert the local down state");
+    driver.apply_updates(
+        vec![Member::alive(identity(1))],
+        member_updates::Rebroadcast::Yes,
+    );
+    assert_eq!(
+        driver.member_count(),
+        3,
+        "a peer's alive update must revert the local down state"
+    );
 }

@@ -18,7 +18,10 @@ fn frozen_node_rejoins_within_five_seconds() {
         sim.thaw(4);
         let elapsed = sim.run_until(5 * SECOND, "thawed node back", Sim::is_converged);
         sim.run(10 * SECOND);
-        assert!(sim.is_converged(), "seed {seed}: the thawed node must not declare peers down");
+        assert!(
+            sim.is_converged(),
+            "seed {seed}: the thawed node must not declare peers down"
+        );
         println!("seed {seed}: {n} nodes: back after {elapsed:?}");
     }
 }
@@ -34,11 +37,17 @@ fn isolated_node_rejoins_with_and_without_seeds() {
         sim.run_until(10 * SECOND, "joined", Sim::is_converged);
         sim.partitioned.insert(address(isolated));
         sim.run(60 * SECOND);
-        assert!(sim.nodes[isolated].driver.members().is_empty(), "seed {seed}: the isolated node must list no peers");
+        assert!(
+            sim.nodes[isolated].driver.members().is_empty(),
+            "seed {seed}: the isolated node must list no peers"
+        );
         sim.partitioned.clear();
         let healed = sim.run_until(30 * SECOND, "healed", Sim::is_converged);
         println!("seed {seed}: node {isolated} back after {healed:?}");
-        assert!(sim.nodes.iter().all(|node| node.name_conflict.is_none()), "seed {seed}");
+        assert!(
+            sim.nodes.iter().all(|node| node.name_conflict.is_none()),
+            "seed {seed}"
+        );
     }
 }
 
@@ -79,7 +88,10 @@ fn restart_on_another_port_replaces_old_incarnation() {
         let replaced = sim.run_until(3 * SECOND, "restart known", Sim::is_converged);
         println!("seed {seed}: new incarnation propagated after {replaced:?}");
         sim.run(20 * SECOND);
-        assert!(sim.is_converged(), "seed {seed}: stale updates must not affect the new incarnation");
+        assert!(
+            sim.is_converged(),
+            "seed {seed}: stale updates must not affect the new incarnation"
+        );
     }
 }
 
@@ -91,7 +103,10 @@ fn address_reused_under_new_name_leaves_one_entry() {
     sim.start("renamed", 5, 1, &[0]);
     sim.run_until(6 * SECOND, "old name down", Sim::is_converged);
     assert_eq!(listed_incarnation(&sim.nodes[0], "n5"), None);
-    assert_eq!(listed_incarnation(&sim.nodes[0], "renamed"), Some(Incarnation(1)));
+    assert_eq!(
+        listed_incarnation(&sim.nodes[0], "renamed"),
+        Some(Incarnation(1))
+    );
 }
 
 #[test]
@@ -102,13 +117,24 @@ fn name_conflict_stops_exactly_one_node() {
         let one = sim.start("w", 20, incarnations.0, &[0]);
         let two = sim.start("w", 21, incarnations.1, &[1]);
         sim.run_until(10 * SECOND, "conflict resolved", |sim| {
-            sim.nodes[one].name_conflict.is_some() != sim.nodes[two].name_conflict.is_some() && sim.is_converged()
+            sim.nodes[one].name_conflict.is_some() != sim.nodes[two].name_conflict.is_some()
+                && sim.is_converged()
         });
         sim.run(20 * SECOND);
         assert!(sim.is_converged(), "seed {seed}");
-        let loser = if incarnations.0 <= incarnations.1 { one } else { two };
-        let conflict = sim.nodes[loser].name_conflict.clone().expect("name conflict");
-        assert!(!conflict.down && conflict.owner.is_some(), "seed {seed}: {conflict:?}");
+        let loser = if incarnations.0 <= incarnations.1 {
+            one
+        } else {
+            two
+        };
+        let conflict = sim.nodes[loser]
+            .name_conflict
+            .clone()
+            .expect("name conflict");
+        assert!(
+            !conflict.down && conflict.owner.is_some(),
+            "seed {seed}: {conflict:?}"
+        );
     }
 }
 
@@ -120,9 +146,19 @@ fn lost_boot_counter_conflicts_with_tombstone() {
     sim.nodes[4].running = false;
     sim.run_until(6 * SECOND, "down", Sim::is_converged);
     let restarted = sim.start("w", 20, 1, &[0]);
-    sim.run_until(5 * SECOND, "conflict detected", |sim| sim.nodes[restarted].name_conflict.is_some());
-    let conflict = sim.nodes[restarted].name_conflict.clone().expect("name conflict");
-    assert!(conflict.down && conflict.owner.is_some_and(|owner| owner.incarnation == Incarnation(7)));
+    sim.run_until(5 * SECOND, "conflict detected", |sim| {
+        sim.nodes[restarted].name_conflict.is_some()
+    });
+    let conflict = sim.nodes[restarted]
+        .name_conflict
+        .clone()
+        .expect("name conflict");
+    assert!(
+        conflict.down
+            && conflict
+                .owner
+                .is_some_and(|owner| owner.incarnation == Incarnation(7))
+    );
 }
 
 #[test]
@@ -151,14 +187,19 @@ fn leave_reaches_survivors_of_mass_failure() {
         sim.nodes[29].driver.leave(now);
         sim.apply_effects(29);
         sim.nodes[29].running = false;
-        let unknown = |sim: &Sim| (0..3).all(|node| listed_incarnation(&sim.nodes[node], "n29").is_none());
+        let unknown =
+            |sim: &Sim| (0..3).all(|node| listed_incarnation(&sim.nodes[node], "n29").is_none());
         sim.run_until(SECOND / 2, "leave propagated", unknown);
     }
 }
 
 #[test]
 fn leave_with_mismatched_identity_is_ignored() {
-    let mut driver = SwimDriver::new(Identity::new(name("me"), address(0), Incarnation(1)), 1, SECOND);
+    let mut driver = SwimDriver::new(
+        Identity::new(name("me"), address(0), Incarnation(1)),
+        1,
+        SECOND,
+    );
     let current = Identity::new(name("w"), address(9), Incarnation(5)).with_generation(2);
     driver.import(vec![Member::alive(current.clone())], SECOND);
     let others = [
@@ -168,12 +209,18 @@ fn leave_with_mismatched_identity_is_ignored() {
         Identity::new(name("stranger"), address(7), Incarnation(1)),
     ];
     for other in others {
-        let payload = message::encode_control(&message::ControlMessage::Leave(other)).expect("encodes");
-        driver.receive(address(9), &payload, SECOND).expect("well formed");
+        let payload =
+            message::encode_control(&message::ControlMessage::Leave(other)).expect("encodes");
+        driver
+            .receive(address(9), &payload, SECOND)
+            .expect("well formed");
         assert_eq!(driver.members().len(), 1);
     }
-    let payload = message::encode_control(&message::ControlMessage::Leave(current)).expect("encodes");
-    driver.receive(address(9), &payload, SECOND).expect("well formed");
+    let payload =
+        message::encode_control(&message::ControlMessage::Leave(current)).expect("encodes");
+    driver
+        .receive(address(9), &payload, SECOND)
+        .expect("well formed");
     assert!(driver.members().is_empty());
 }
 
@@ -195,9 +242,18 @@ fn new_node_at_seed_address_is_discovered() {
 
 #[test]
 fn stale_incarnation_does_not_revive_member() {
-    let mut driver = SwimDriver::new(Identity::new(name("me"), address(0), Incarnation(1)), 1, SECOND);
+    let mut driver = SwimDriver::new(
+        Identity::new(name("me"), address(0), Incarnation(1)),
+        1,
+        SECOND,
+    );
     let identity = |boot| Identity::new(name("w"), address(9), Incarnation(boot));
-    let updates = [Member::alive(identity(1)), Member::down(identity(1)), Member::down(identity(10)), Member::alive(identity(2))];
+    let updates = [
+        Member::alive(identity(1)),
+        Member::down(identity(1)),
+        Member::down(identity(10)),
+        Member::alive(identity(2)),
+    ];
     for update in updates {
         driver.import(vec![update], SECOND);
     }
@@ -207,10 +263,18 @@ fn stale_incarnation_does_not_revive_member() {
 
 #[test]
 fn repeated_rejoins_leave_one_entry() {
-    let mut driver = SwimDriver::new(Identity::new(name("me"), address(0), Incarnation(1)), 1, SECOND);
+    let mut driver = SwimDriver::new(
+        Identity::new(name("me"), address(0), Incarnation(1)),
+        1,
+        SECOND,
+    );
     for generation in 0..100 {
-        let renewed = Identity::new(name("w"), address(9), Incarnation(1)).with_generation(generation);
-        driver.import(vec![Member::alive(renewed.clone()), Member::down(renewed)], SECOND);
+        let renewed =
+            Identity::new(name("w"), address(9), Incarnation(1)).with_generation(generation);
+        driver.import(
+            vec![Member::alive(renewed.clone()), Member::down(renewed)],
+            SECOND,
+        );
     }
     assert_eq!(driver.export().len(), 2, "the member and the node itself");
 }
@@ -221,7 +285,11 @@ fn record_broadcast_reaches_all_nodes_within_two_seconds() {
     sim.run_until(10 * SECOND, "joined", Sim::is_converged);
     sim.nodes[7].driver.announce_version(42, None);
     let all_received = |sim: &Sim| {
-        let received = |node: &Node| node.broadcasts.iter().any(|broadcast| broadcast.version == 42);
+        let received = |node: &Node| {
+            node.broadcasts
+                .iter()
+                .any(|broadcast| broadcast.version == 42)
+        };
         sim.live().all(|(i, node)| i == 7 || received(node))
     };
     let elapsed = sim.run_until(2 * SECOND, "broadcast propagated", all_received);
@@ -229,7 +297,10 @@ fn record_broadcast_reaches_all_nodes_within_two_seconds() {
 }
 
 fn total_rejoins(sim: &Sim) -> u32 {
-    sim.nodes.iter().map(|node| node.driver.identity().generation).sum()
+    sim.nodes
+        .iter()
+        .map(|node| node.driver.identity().generation)
+        .sum()
 }
 
 /// Mean bytes per second sent by a node, including encryption overhead and UDP/IP headers.
@@ -254,8 +325,13 @@ fn join_propagates_within_a_second_in_small_clusters() {
 
 #[test]
 fn process_and_host_failures_are_detected_in_time() {
-    for (seed, n, loss, limit) in [(4, 3, 0.0, 4), (5, 10, 0.0, 4), (6, 10, 0.05, 4), (7, 50, 0.0, 5), (8, 50, 0.2, 6)]
-    {
+    for (seed, n, loss, limit) in [
+        (4, 3, 0.0, 4),
+        (5, 10, 0.0, 4),
+        (6, 10, 0.05, 4),
+        (7, 50, 0.0, 5),
+        (8, 50, 0.2, 6),
+    ] {
         let mut sim = Sim::joined(seed, loss, n);
         sim.kill(n - 1);
         let killed = sim.run_until(limit * SECOND, "kill known", Sim::is_converged);
@@ -284,14 +360,18 @@ fn link_failure_hint_detects_crash_within_a_second() {
         let mut sim = Sim::joined(seed, 0.0, n);
         sim.kill(0);
         let now = sim.now;
-        sim.nodes[1].driver.suspect_hint(&name("n0"), Incarnation(1), now);
+        sim.nodes[1]
+            .driver
+            .suspect_hint(&name("n0"), Incarnation(1), now);
         sim.apply_effects(1);
         let elapsed = sim.run_until(SECOND, "kill known", Sim::is_converged);
         println!("seed {seed}: {n} nodes: known after {elapsed:?}");
         // Hints about a healthy node or another incarnation are harmless.
         for incarnation in [1, 7] {
             let now = sim.now;
-            sim.nodes[1].driver.suspect_hint(&name("n2"), Incarnation(incarnation), now);
+            sim.nodes[1]
+                .driver
+                .suspect_hint(&name("n2"), Incarnation(incarnation), now);
             sim.apply_effects(1);
         }
         sim.run(5 * SECOND);
@@ -305,11 +385,21 @@ fn mass_failure_is_detected() {
         for host_up in [true, false] {
             let mut sim = Sim::joined(seed, 0.0, n);
             for node in n - dead..n {
-                if host_up { sim.kill(node) } else { sim.power_off(node) }
+                if host_up {
+                    sim.kill(node)
+                } else {
+                    sim.power_off(node)
+                }
             }
             let elapsed = sim.run_until(limit * SECOND, "deaths known", Sim::is_converged);
-            println!("seed {seed}: {dead} of {n} failed, host up {host_up}: detected after {elapsed:?}");
-            assert_eq!(total_rejoins(&sim), 0, "seed {seed}: no survivor may be declared down");
+            println!(
+                "seed {seed}: {dead} of {n} failed, host up {host_up}: detected after {elapsed:?}"
+            );
+            assert_eq!(
+                total_rejoins(&sim),
+                0,
+                "seed {seed}: no survivor may be declared down"
+            );
         }
     }
 }
@@ -328,19 +418,39 @@ fn asymmetric_partition_does_not_affect_healthy_nodes() {
             sim.run(SECOND);
             for one in &others {
                 for other in others.iter().filter(|other| *other != one) {
-                    assert!(listed_incarnation(&sim.nodes[*one], &format!("n{other}")).is_some(), "seed {seed}: {one} lost {other}");
+                    assert!(
+                        listed_incarnation(&sim.nodes[*one], &format!("n{other}")).is_some(),
+                        "seed {seed}: {one} lost {other}"
+                    );
                 }
-                assert_eq!(sim.nodes[*one].driver.identity().generation, 0, "seed {seed}: {one} had to rejoin");
+                assert_eq!(
+                    sim.nodes[*one].driver.identity().generation,
+                    0,
+                    "seed {seed}: {one} had to rejoin"
+                );
             }
         }
         let generation = sim.nodes[4].driver.identity().generation;
-        assert!(generation <= 2, "seed {seed}: the partitioned node rejoined {generation} times");
-        assert!(others.iter().all(|one| listed_incarnation(&sim.nodes[*one], "n4").is_none()), "seed {seed}");
+        assert!(
+            generation <= 2,
+            "seed {seed}: the partitioned node rejoined {generation} times"
+        );
+        assert!(
+            others
+                .iter()
+                .all(|one| listed_incarnation(&sim.nodes[*one], "n4").is_none()),
+            "seed {seed}"
+        );
         sim.outbound_blocked.clear();
         sim.inbound_blocked.clear();
         let healed = sim.run_until(10 * SECOND, "healed", Sim::is_converged);
         sim.run(5 * SECOND);
-        assert!(sim.is_converged() && others.iter().all(|one| sim.nodes[*one].driver.identity().generation == 0));
+        assert!(
+            sim.is_converged()
+                && others
+                    .iter()
+                    .all(|one| sim.nodes[*one].driver.identity().generation == 0)
+        );
         println!("seed {seed}, outbound blocked {outbound}: healed after {healed:?}");
     }
 }
@@ -359,7 +469,11 @@ fn frozen_node_keeps_members_and_causes_no_false_positives() {
             assert!(sim.is_converged(), "seed {seed}");
         }
         let frozen_rejoins = sim.nodes[4].driver.identity().generation;
-        assert_eq!(total_rejoins(&sim), frozen_rejoins, "seed {seed}: only the frozen node may rejoin");
+        assert_eq!(
+            total_rejoins(&sim),
+            frozen_rejoins,
+            "seed {seed}: only the frozen node may rejoin"
+        );
         println!("seed {seed}: back after {elapsed:?}");
     }
 }
@@ -379,9 +493,12 @@ fn one_second_pause_is_tolerated() {
 
 #[test]
 fn packet_loss_causes_no_false_positives_or_excess_traffic() {
-    for (seed, n, loss, max_bytes) in
-        [(61, 20, 0.0, 800.0), (62, 20, 0.05, 1000.0), (63, 20, 0.2, 1500.0), (64, 60, 0.2, 1500.0)]
-    {
+    for (seed, n, loss, max_bytes) in [
+        (61, 20, 0.0, 800.0),
+        (62, 20, 0.05, 1000.0),
+        (63, 20, 0.2, 1500.0),
+        (64, 60, 0.2, 1500.0),
+    ] {
         let mut sim = Sim::cluster(seed, loss, n);
         sim.run_until(20 * SECOND, "joined", Sim::is_converged);
         sim.run(20 * SECOND);
@@ -389,7 +506,11 @@ fn packet_loss_causes_no_false_positives_or_excess_traffic() {
         println!("seed {seed}: {n} nodes, loss {loss}: {bytes:.0} bytes a second");
         assert!(bytes < max_bytes, "seed {seed}: {bytes} bytes a second");
         assert!(sim.is_converged());
-        assert_eq!(total_rejoins(&sim), 0, "seed {seed}: a healthy node was declared down");
+        assert_eq!(
+            total_rejoins(&sim),
+            0,
+            "seed {seed}: a healthy node was declared down"
+        );
     }
 }
 
@@ -402,7 +523,11 @@ fn name_conflict_is_reported_to_both_nodes() {
         let second = sim.start("w", 21, 1, &[1]);
         sim.run_until(5 * SECOND, "both notified", |sim| {
             let loser = &sim.nodes[second];
-            loser.name_conflict.is_some() && sim.nodes[first].duplicates.iter().any(|duplicate| duplicate == loser.driver.identity())
+            loser.name_conflict.is_some()
+                && sim.nodes[first]
+                    .duplicates
+                    .iter()
+                    .any(|duplicate| duplicate == loser.driver.identity())
         });
         sim.run(5 * SECOND);
         assert!(sim.is_converged() && sim.nodes[first].name_conflict.is_none());
@@ -415,17 +540,25 @@ fn push_pull(client: &mut SwimDriver, server: &mut SwimDriver) -> (usize, usize)
     let mut steps = 0;
     let mut next_request = Some(client.start_push_pull());
     while let Some(request) = next_request {
-        let response = server.serve_push_pull(&request, SECOND).expect("valid request");
+        let response = server
+            .serve_push_pull(&request, SECOND)
+            .expect("valid request");
         assert!(request.len().max(response.len()) <= MAX_PUSH_PULL_BYTES);
         bytes += request.len() + response.len();
         steps += 1;
-        next_request = client.on_push_pull_response(&response, SECOND).expect("valid response");
+        next_request = client
+            .on_push_pull_response(&response, SECOND)
+            .expect("valid response");
     }
     (bytes, steps)
 }
 
 fn driver(port: usize) -> SwimDriver {
-    SwimDriver::new(Identity::new(name(&format!("n{port}")), address(port), Incarnation(1)), port as u64, SECOND)
+    SwimDriver::new(
+        Identity::new(name(&format!("n{port}")), address(port), Incarnation(1)),
+        port as u64,
+        SECOND,
+    )
 }
 
 fn alive_members(from: usize, to: usize) -> Vec<Member<Identity>> {
@@ -443,10 +576,16 @@ fn push_pull_merges_both_ways_and_is_cheap_when_in_sync() {
     assert_eq!(one.fingerprint(), other.fingerprint());
     assert_eq!((one.member_count(), other.member_count()), (501, 501));
     let (bytes, steps) = push_pull(&mut one, &mut other);
-    assert!(bytes < 700 && steps == 1, "{bytes} bytes in {steps} steps while in sync");
+    assert!(
+        bytes < 700 && steps == 1,
+        "{bytes} bytes in {steps} steps while in sync"
+    );
     one.import(alive_members(600, 601), SECOND);
     let (bytes, steps) = push_pull(&mut one, &mut other);
-    assert!(bytes < 2000 && steps <= 2, "{bytes} bytes in {steps} steps for one member");
+    assert!(
+        bytes < 2000 && steps <= 2,
+        "{bytes} bytes in {steps} steps for one member"
+    );
     assert_eq!(one.fingerprint(), other.fingerprint());
 }
 
@@ -470,9 +609,16 @@ fn push_pull_delivers_down_state_without_recirculating_tombstones() {
     stale.import(vec![Member::alive(dead.clone())], SECOND);
     informed.import(vec![Member::down(dead.clone())], SECOND);
     push_pull(&mut stale, &mut informed);
-    assert_eq!(stale.member_status(&name("dead")), Some((Incarnation(4), false)), "the down report must be confirmed first");
+    assert_eq!(
+        stale.member_status(&name("dead")),
+        Some((Incarnation(4), false)),
+        "the down report must be confirmed first"
+    );
     (1..=5).for_each(|step| stale.tick(SECOND + step * SECOND / 10));
-    assert_eq!(stale.member_status(&name("dead")), Some((Incarnation(4), true)));
+    assert_eq!(
+        stale.member_status(&name("dead")),
+        Some((Incarnation(4), true))
+    );
     for server in [&mut informed, &mut stale] {
         push_pull(&mut fresh, server);
     }
@@ -503,9 +649,18 @@ fn size_class_follows_cluster_size() {
     let class = |driver: &SwimDriver| driver.size_class;
     one.import(alive_members(0, 60), SECOND);
     assert_eq!(class(&one), 1);
-    let downs = |from, to| alive_members(from, to).into_iter().map(|m| Member::down(m.id().clone())).collect();
+    let downs = |from, to| {
+        alive_members(from, to)
+            .into_iter()
+            .map(|m| Member::down(m.id().clone()))
+            .collect()
+    };
     one.import(downs(0, 12), SECOND);
-    assert_eq!((one.member_count(), class(&one)), (48, 1), "hysteresis delays the change");
+    assert_eq!(
+        (one.member_count(), class(&one)),
+        (48, 1),
+        "hysteresis delays the change"
+    );
     one.import(downs(12, 25), SECOND);
     assert_eq!(class(&one), 0);
 }

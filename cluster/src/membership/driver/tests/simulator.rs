@@ -1,8 +1,7 @@
 //! Simulates a cluster of drivers on a virtual clock, with packet loss, partitions, freezes and
 //! crashes.
 
-use std::collections::BTreeSet;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use super::super::*;
 
@@ -25,9 +24,20 @@ pub(super) struct Node {
 }
 
 pub(super) enum Event {
-    Packet { from: SocketAddr, to: SocketAddr, payload: Vec<u8> },
-    PushPull { client: usize, peer: Peer },
-    TcpProbe { client: usize, peer: Peer, result: TcpProbeResult },
+    Packet {
+        from: SocketAddr,
+        to: SocketAddr,
+        payload: Vec<u8>,
+    },
+    PushPull {
+        client: usize,
+        peer: Peer,
+    },
+    TcpProbe {
+        client: usize,
+        peer: Peer,
+        result: TcpProbeResult,
+    },
 }
 
 /// A network of nodes; node `i` is `n{i}` at 10.0.0.1, port 1000 + i, unless moved.
@@ -121,7 +131,14 @@ impl Sim {
         loop {
             let event = self.events.first_key_value().map(|((at, _), _)| *at);
             let next_tick = self.ticks.first().map(|(at, _)| *at);
-            let Some(next) = event.into_iter().chain(next_tick).min().filter(|next| *next <= end) else { break };
+            let Some(next) = event
+                .into_iter()
+                .chain(next_tick)
+                .min()
+                .filter(|next| *next <= end)
+            else {
+                break;
+            };
             self.now = next.max(self.now);
             if event == Some(next) {
                 if let Some((_, event)) = self.events.pop_first() {
@@ -146,8 +163,17 @@ impl Sim {
         match event {
             Event::Packet { from, to, payload } => self.deliver(from, to, payload),
             Event::PushPull { client, peer } => self.push_pull(client, &peer),
-            Event::TcpProbe { client, peer, result } if self.is_responsive(client) => {
-                self.nodes[client].driver.on_tcp_probe_result(&peer.node, peer.incarnation, result, self.now);
+            Event::TcpProbe {
+                client,
+                peer,
+                result,
+            } if self.is_responsive(client) => {
+                self.nodes[client].driver.on_tcp_probe_result(
+                    &peer.node,
+                    peer.incarnation,
+                    result,
+                    self.now,
+                );
                 self.apply_effects(client);
             }
             Event::TcpProbe { .. } => {}
@@ -156,21 +182,33 @@ impl Sim {
 
     /// Whether packets pass in this direction.
     pub(super) fn is_reachable(&self, from: SocketAddr, to: SocketAddr) -> bool {
-        self.partitioned.contains(&from) == self.partitioned.contains(&to) && !self.outbound_blocked.contains(&from) && !self.inbound_blocked.contains(&to)
+        self.partitioned.contains(&from) == self.partitioned.contains(&to)
+            && !self.outbound_blocked.contains(&from)
+            && !self.inbound_blocked.contains(&to)
     }
 
     pub(super) fn deliver(&mut self, from: SocketAddr, to: SocketAddr, payload: Vec<u8>) {
         if !self.is_reachable(from, to) {
             return;
         }
-        let Some(node) = self.by_address.get(&to).copied().filter(|node| self.nodes[*node].running) else { return };
+        let Some(node) = self
+            .by_address
+            .get(&to)
+            .copied()
+            .filter(|node| self.nodes[*node].running)
+        else {
+            return;
+        };
         if self.nodes[node].frozen {
             if self.nodes[node].inbox.len() < SOCKET_BUFFER {
                 self.nodes[node].inbox.push((from, payload));
             }
             return;
         }
-        self.nodes[node].driver.receive(from, &payload, self.now).expect("well formed");
+        self.nodes[node]
+            .driver
+            .receive(from, &payload, self.now)
+            .expect("well formed");
         self.apply_effects(node);
     }
 
@@ -179,9 +217,15 @@ impl Sim {
         if !self.is_reachable(from, peer.address) || !self.is_reachable(peer.address, from) {
             return TcpProbeResult::NoResponse;
         }
-        match self.by_address.get(&peer.address).map(|node| &self.nodes[*node]) {
+        match self
+            .by_address
+            .get(&peer.address)
+            .map(|node| &self.nodes[*node])
+        {
             Some(node) if node.running && node.frozen => TcpProbeResult::NoResponse,
-            Some(node) if node.running && name_and_incarnation(node).0 == peer.node => TcpProbeResult::Alive,
+            Some(node) if node.running && name_and_incarnation(node).0 == peer.node => {
+                TcpProbeResult::Alive
+            }
             Some(node) if node.host_down => TcpProbeResult::NoResponse,
             _ => TcpProbeResult::Refused,
         }
@@ -196,10 +240,16 @@ impl Sim {
         let server = self.by_address[&peer.address];
         let mut next_request = Some(self.nodes[client].driver.start_push_pull());
         while let Some(request) = next_request {
-            let response = self.nodes[server].driver.serve_push_pull(&request, self.now).expect("well formed");
+            let response = self.nodes[server]
+                .driver
+                .serve_push_pull(&request, self.now)
+                .expect("well formed");
             assert!(request.len().max(response.len()) <= MAX_PUSH_PULL_BYTES);
             self.push_pull_bytes += (request.len() + response.len()) as u64;
-            next_request = self.nodes[client].driver.on_push_pull_response(&response, self.now).expect("well formed");
+            next_request = self.nodes[client]
+                .driver
+                .on_push_pull_response(&response, self.now)
+                .expect("well formed");
         }
         self.apply_effects(server);
         self.apply_effects(client);
@@ -211,23 +261,44 @@ impl Sim {
             let latency = Duration::from_micros(self.rng.random_range(200..800));
             match effect {
                 SwimEffect::Send { to, payload } => {
-                    assert!(payload.len() <= tuning::MAX_PACKET_BYTES + 1, "{} bytes", payload.len());
+                    assert!(
+                        payload.len() <= tuning::MAX_PACKET_BYTES + 1,
+                        "{} bytes",
+                        payload.len()
+                    );
                     self.nodes[node].bytes += payload.len() as u64;
                     if self.rng.random::<f64>() >= self.loss {
                         self.schedule(latency, Event::Packet { from, to, payload });
                     }
                 }
-                SwimEffect::NameConflict(conflict) => self.nodes[node].name_conflict = Some(conflict),
-                SwimEffect::RecordBroadcast(broadcast) => self.nodes[node].broadcasts.push(broadcast),
+                SwimEffect::NameConflict(conflict) => {
+                    self.nodes[node].name_conflict = Some(conflict)
+                }
+                SwimEffect::RecordBroadcast(broadcast) => {
+                    self.nodes[node].broadcasts.push(broadcast)
+                }
                 SwimEffect::DuplicateName(duplicate) => self.nodes[node].duplicates.push(duplicate),
-                SwimEffect::PushPull(peer) => self.schedule(4 * latency, Event::PushPull { client: node, peer }),
+                SwimEffect::PushPull(peer) => {
+                    self.schedule(4 * latency, Event::PushPull { client: node, peer })
+                }
                 SwimEffect::TcpProbe(peer, kind) => {
                     let result = self.tcp_probe(from, &peer);
                     if kind == TcpProbeKind::Connect && result != TcpProbeResult::Refused {
                         continue;
                     }
-                    let wait = if result == TcpProbeResult::NoResponse { TCP_PROBE_TIMEOUT } else { 4 * latency };
-                    self.schedule(wait, Event::TcpProbe { client: node, peer, result });
+                    let wait = if result == TcpProbeResult::NoResponse {
+                        TCP_PROBE_TIMEOUT
+                    } else {
+                        4 * latency
+                    };
+                    self.schedule(
+                        wait,
+                        Event::TcpProbe {
+                            client: node,
+                            peer,
+                            result,
+                        },
+                    );
                 }
                 SwimEffect::MembersChanged(_) => {}
             }
@@ -260,32 +331,54 @@ impl Sim {
         self.nodes[node].frozen = false;
         self.nodes[node].driver.tick(self.now);
         for (from, payload) in std::mem::take(&mut self.nodes[node].inbox) {
-            self.nodes[node].driver.receive(from, &payload, self.now).expect("well formed");
+            self.nodes[node]
+                .driver
+                .receive(from, &payload, self.now)
+                .expect("well formed");
         }
         self.apply_effects(node);
     }
 
     /// Runs until `done` holds and returns the elapsed time. Panics after `limit`.
-    pub(super) fn run_until(&mut self, limit: Duration, description: &str, done: impl Fn(&Self) -> bool) -> Duration {
+    pub(super) fn run_until(
+        &mut self,
+        limit: Duration,
+        description: &str,
+        done: impl Fn(&Self) -> bool,
+    ) -> Duration {
         let start = self.now;
         while !done(self) {
             let waited = self.now - start;
-            assert!(waited < limit, "seed {}: {description} not within {limit:?}", self.seed);
+            assert!(
+                waited < limit,
+                "seed {}: {description} not within {limit:?}",
+                self.seed
+            );
             self.run(Duration::from_millis(50));
         }
         self.now - start
     }
 
     pub(super) fn live(&self) -> impl Iterator<Item = (usize, &Node)> {
-        self.nodes.iter().enumerate().filter(|(_, node)| node.running && !node.frozen && node.name_conflict.is_none())
+        self.nodes
+            .iter()
+            .enumerate()
+            .filter(|(_, node)| node.running && !node.frozen && node.name_conflict.is_none())
     }
 
     /// Whether every live node lists exactly the other live nodes, in their current incarnations.
     pub(super) fn is_converged(&self) -> bool {
-        let expected: BTreeMap<NodeId, Incarnation> = self.live().map(|(_, node)| name_and_incarnation(node)).collect();
+        let expected: BTreeMap<NodeId, Incarnation> = self
+            .live()
+            .map(|(_, node)| name_and_incarnation(node))
+            .collect();
         self.live().all(|(_, node)| {
-            let mut actual: BTreeMap<NodeId, Incarnation> =
-                node.driver.members().values().map(|m| (m.node.clone(), m.incarnation)).collect();
+            let mut actual: BTreeMap<NodeId, Incarnation> = node
+                .driver
+                .members()
+                .values()
+                .map(|m| (m.node.clone(), m.incarnation))
+                .collect();
             actual.extend([name_and_incarnation(node)]);
             actual == expected
         })
@@ -299,12 +392,25 @@ impl Sim {
         }
         for node in &self.nodes {
             for member in node.driver.members().values() {
-                assert_ne!(member.node, name_and_incarnation(node).0, "seed {}: a node lists itself", self.seed);
+                assert_ne!(
+                    member.node,
+                    name_and_incarnation(node).0,
+                    "seed {}: a node lists itself",
+                    self.seed
+                );
                 let known = newest.get(&member.node);
-                assert!(known.is_some_and(|newest| member.incarnation <= *newest), "seed {}: {member:?}", self.seed);
+                assert!(
+                    known.is_some_and(|newest| member.incarnation <= *newest),
+                    "seed {}: {member:?}",
+                    self.seed
+                );
             }
             let timer = node.driver.outbox.timers.next_deadline();
-            assert!(timer.is_none() || !node.running || node.frozen || timer >= Some(self.now), "seed {}", self.seed);
+            assert!(
+                timer.is_none() || !node.running || node.frozen || timer >= Some(self.now),
+                "seed {}",
+                self.seed
+            );
         }
     }
 }
@@ -315,5 +421,8 @@ pub(super) fn name_and_incarnation(node: &Node) -> (NodeId, Incarnation) {
 }
 
 pub(super) fn listed_incarnation(node: &Node, other: &str) -> Option<Incarnation> {
-    node.driver.members().get(&name(other)).map(|member| member.incarnation)
+    node.driver
+        .members()
+        .get(&name(other))
+        .map(|member| member.incarnation)
 }

@@ -2,33 +2,21 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use bytes::BytesMut;
-use starling_ids::Incarnation;
-use starling_ids::RequestId;
+use bytes::{Bytes, BytesMut};
+use starling_ids::{Incarnation, RequestId};
 use tokio::io::AsyncWriteExt;
 
-use super::harness::*;
 use super::connect_raw_peer;
-use crate::transport::link::timeouts::LinkTimeouts;
-use crate::supervision::TaskSpawner;
-use crate::transport::link::mux::LinkExit;
-use crate::transport::link::mux::Mux;
-use crate::transport::link::write_queue::WriteBatch;
-use crate::transport::stream::Context;
-use crate::transport::stream::Endpoints;
-use crate::error::RpcError;
-use crate::error::RpcErrorKind;
-use crate::error::StreamError;
-use crate::transport::wire::CloseReason;
-use crate::transport::wire::Decoder;
-use crate::transport::wire::Frame;
-use crate::transport::wire::Hello;
-use crate::transport::wire::PeerKind;
-use crate::transport::wire::StreamId;
-use crate::transport::wire::encode;
+use super::harness::*;
+use crate::error::{RpcError, RpcErrorKind, StreamError};
 use crate::limits;
 use crate::limits::STREAM_WINDOW_BYTES;
+use crate::supervision::TaskSpawner;
+use crate::transport::link::mux::{LinkExit, Mux};
+use crate::transport::link::timeouts::LinkTimeouts;
+use crate::transport::link::write_queue::WriteBatch;
+use crate::transport::stream::{Context, Endpoints};
+use crate::transport::wire::{CloseReason, Decoder, Frame, Hello, PeerKind, StreamId, encode};
 
 #[tokio::test]
 async fn remote_stream_supports_half_close() {
@@ -36,7 +24,11 @@ async fn remote_stream_supports_half_close() {
     for server_first in [false, true] {
         let (client, server) = a.stream(&mut b).await;
         let client = (client.tx, client.rx);
-        let ((first, mut first_rx), (second, mut second_rx)) = if server_first { (server, client) } else { (client, server) };
+        let ((first, mut first_rx), (second, mut second_rx)) = if server_first {
+            (server, client)
+        } else {
+            (client, server)
+        };
         first.end();
         assert_eq!(with_timeout(second_rx.recv()).await, None);
         for n in 0..200 {
@@ -46,7 +38,10 @@ async fn remote_stream_supports_half_close() {
         second.end();
         assert_eq!(with_timeout(first_rx.recv()).await, None);
     }
-    wait_until("no stream is left", || a.open_streams(&b) == 0 && b.open_streams(&a) == 0).await;
+    wait_until("no stream is left", || {
+        a.open_streams(&b) == 0 && b.open_streams(&a) == 0
+    })
+    .await;
     a.stop().await;
     b.stop().await;
 }
@@ -68,7 +63,10 @@ async fn request_and_response_stream_concurrently() {
     let client_tx = client.tx;
     let sending = async move {
         for n in 0..2000u32 {
-            client_tx.send(Bytes::copy_from_slice(&n.to_be_bytes())).await.unwrap();
+            client_tx
+                .send(Bytes::copy_from_slice(&n.to_be_bytes()))
+                .await
+                .unwrap();
         }
         client_tx.end();
     };
@@ -92,11 +90,21 @@ async fn cancellation_affects_only_one_direction() {
     for server_cancels in [false, true] {
         let (client, server) = a.stream(&mut b).await;
         let client = (client.tx, client.rx);
-        let ((kept_tx, dropped_rx), (other_tx, mut other_rx)) = if server_cancels { (server, client) } else { (client, server) };
+        let ((kept_tx, dropped_rx), (other_tx, mut other_rx)) = if server_cancels {
+            (server, client)
+        } else {
+            (client, server)
+        };
         drop(dropped_rx);
-        assert_eq!(with_timeout(other_tx.cancelled()).await, StreamError::Cancelled);
+        assert_eq!(
+            with_timeout(other_tx.cancelled()).await,
+            StreamError::Cancelled
+        );
         assert_eq!(other_tx.is_cancelled(), Some(StreamError::Cancelled));
-        assert_eq!(with_timeout(other_tx.send(frame(1))).await, Err(StreamError::Cancelled));
+        assert_eq!(
+            with_timeout(other_tx.send(frame(1))).await,
+            Err(StreamError::Cancelled)
+        );
         with_timeout(kept_tx.send(frame(2))).await.unwrap();
         kept_tx.end();
         assert_eq!(with_timeout(other_rx.recv()).await, Some(Ok(frame(2))));
@@ -113,14 +121,29 @@ async fn deadline_and_inactivity_end_a_remote_stream_on_both_sides() {
     let mut client = a.open(&b, "t/t/yes", short, Bytes::new()).await.unwrap();
     let (tx, mut rx) = b.accepted.recv().await.unwrap();
     let both = with_timeout(async { tokio::join!(client.rx.recv(), rx.recv()) }).await;
-    assert_eq!(both, (Some(Err(StreamError::Deadline)), Some(Err(StreamError::Deadline))));
+    assert_eq!(
+        both,
+        (
+            Some(Err(StreamError::Deadline)),
+            Some(Err(StreamError::Deadline))
+        )
+    );
     while tx.try_send(frame(1)).is_ok() {}
     assert!(with_timeout(tx.send(frame(1))).await.is_err());
 
     let (mut client, (tx, _rx)) = a.stream(&mut b).await;
-    client.rx.set_inactivity_timeout(Some(Duration::from_millis(30)));
-    assert_eq!(with_timeout(client.rx.recv()).await, Some(Err(StreamError::Inactive(30))));
-    assert_eq!(with_timeout(tx.cancelled()).await, StreamError::Cancelled, "the inactive sender must be canceled");
+    client
+        .rx
+        .set_inactivity_timeout(Some(Duration::from_millis(30)));
+    assert_eq!(
+        with_timeout(client.rx.recv()).await,
+        Some(Err(StreamError::Inactive(30)))
+    );
+    assert_eq!(
+        with_timeout(tx.cancelled()).await,
+        StreamError::Cancelled,
+        "the inactive sender must be canceled"
+    );
     a.stop().await;
     b.stop().await;
 }
@@ -157,7 +180,13 @@ async fn window_violation_closes_link() {
     for (frames, len) in [(65, 1), (30, 40_000), (3, 2 << 20)] {
         let (a, mut opened, mut peer) = connect_raw_peer(LinkTimeouts::default()).await;
         let mut bytes = BytesMut::new();
-        encode(&Frame::Data { stream: 1, payload: vec![0; len].into() }, &mut bytes);
+        encode(
+            &Frame::Data {
+                stream: 1,
+                payload: vec![0; len].into(),
+            },
+            &mut bytes,
+        );
         for _ in 0..frames {
             // The connection may close before all frames are written.
             if peer.connection.write_all(&bytes).await.is_err() {
@@ -173,7 +202,11 @@ async fn window_violation_closes_link() {
             }
         };
         let reason = "protocol violation: more data than the window allows".to_owned();
-        assert_eq!(last, Some(Err(StreamError::Broken(reason))), "{frames} frames of {len}");
+        assert_eq!(
+            last,
+            Some(Err(StreamError::Broken(reason))),
+            "{frames} frames of {len}"
+        );
         assert!(read < frames * len);
         a.stop().await;
     }
@@ -192,7 +225,9 @@ fn drain_frames(mux: &Mux) -> Vec<Frame> {
         let mut slices = Vec::with_capacity(1000);
         batch.slices(0, &mut slices);
         let mut decoder = Decoder::default();
-        slices.iter().for_each(|slice| decoder.buffer().extend_from_slice(slice));
+        slices
+            .iter()
+            .for_each(|slice| decoder.buffer().extend_from_slice(slice));
         let before = frames.len();
         while let Some(frame) = decoder.decode().unwrap() {
             frames.push(frame);
@@ -207,17 +242,31 @@ fn drain_frames(mux: &Mux) -> Vec<Frame> {
 
 fn inject_frames(mux: &std::sync::Arc<Mux>, frames: &[Frame]) {
     let mut decoder = Decoder::default();
-    frames.iter().for_each(|frame| encode(frame, decoder.buffer()));
+    frames
+        .iter()
+        .for_each(|frame| encode(frame, decoder.buffer()));
     mux.process_frames(&mut decoder).unwrap();
 }
 
-async fn open_stream(mux: &std::sync::Arc<Mux>, stream: StreamId) -> crate::transport::stream::OpenedStream {
-    let header = crate::transport::wire::OpenHeader { endpoint: endpoint("t/t/yes"), context: context() };
+async fn open_stream(
+    mux: &std::sync::Arc<Mux>,
+    stream: StreamId,
+) -> crate::transport::stream::OpenedStream {
+    let header = crate::transport::wire::OpenHeader {
+        endpoint: endpoint("t/t/yes"),
+        context: context(),
+    };
     // Reset tokio's cooperative budget so that the single poll below makes progress.
     tokio::task::yield_now().await;
     let mut opening = Box::pin(mux.open(header, Bytes::new()));
     assert!(futures::poll!(&mut opening).is_pending());
-    inject_frames(mux, &[Frame::Accept { stream, reply: Bytes::new() }]);
+    inject_frames(
+        mux,
+        &[Frame::Accept {
+            stream,
+            reply: Bytes::new(),
+        }],
+    );
     opening.await.unwrap()
 }
 
@@ -238,7 +287,14 @@ async fn unread_limit_aborts_slowest_stream() {
             if table.deliver(2 * n + 1, payload.clone()).unwrap() {
                 mux.abort_slow_streams(&mut table);
             }
-            unread_samples.push(table.streams.values().filter_map(|entry| entry.queue.as_ref()).map(|queue| queue.unread_bytes()).sum());
+            unread_samples.push(
+                table
+                    .streams
+                    .values()
+                    .filter_map(|entry| entry.queue.as_ref())
+                    .map(|queue| queue.unread_bytes())
+                    .sum(),
+            );
         }
     }
     let peak: usize = unread_samples.into_iter().max().unwrap();
@@ -247,10 +303,26 @@ async fn unread_limit_aborts_slowest_stream() {
     let first = streams.remove(0);
     let mut rx = first.rx;
     let error = rx.recv().await.unwrap().unwrap_err();
-    assert!(matches!(error, StreamError::Failed(RpcError { kind: RpcErrorKind::Overloaded, .. })), "{error}");
-    assert!(drain_frames(&mux).contains(&Frame::Cancel { stream: 1 }), "the sender must be canceled");
+    assert!(
+        matches!(
+            error,
+            StreamError::Failed(RpcError {
+                kind: RpcErrorKind::Overloaded,
+                ..
+            })
+        ),
+        "{error}"
+    );
+    assert!(
+        drain_frames(&mux).contains(&Frame::Cancel { stream: 1 }),
+        "the sender must be canceled"
+    );
     let mut last = streams.pop().unwrap();
-    assert_eq!(last.rx.recv().await, Some(Ok(payload)), "other streams must keep their data");
+    assert_eq!(
+        last.rx.recv().await,
+        Some(Ok(payload)),
+        "other streams must keep their data"
+    );
 }
 
 #[tokio::test]
@@ -263,8 +335,14 @@ async fn draining_link_lets_last_stream_finish() {
     stream.tx.send(frame(1)).await.unwrap();
     inject_frames(&mux, &[Frame::End { stream: 1 }]);
     stream.tx.end();
-    let expected =
-        [Frame::Data { stream: 1, payload: frame(1) }, Frame::End { stream: 1 }, Frame::Goodbye(CloseReason::Duplicate)];
+    let expected = [
+        Frame::Data {
+            stream: 1,
+            payload: frame(1),
+        },
+        Frame::End { stream: 1 },
+        Frame::Goodbye(CloseReason::Duplicate),
+    ];
     assert_eq!(drain_frames(&mux), expected);
 }
 
@@ -276,16 +354,36 @@ async fn control_frames_overtake_queued_data() {
     drain_frames(&mux);
     while slow.tx.try_send(Bytes::from(vec![0; 5000])).is_ok() {}
     for _ in 0..16 {
-        inject_frames(&mux, &[Frame::Data { stream: 3, payload: frame(1) }]);
+        inject_frames(
+            &mux,
+            &[Frame::Data {
+                stream: 3,
+                payload: frame(1),
+            }],
+        );
         other.rx.recv().await.unwrap().unwrap();
     }
     drop(other);
     let frames = drain_frames(&mux);
-    assert!(matches!(frames[0], Frame::Credit { stream: 3, .. }), "{:?}", frames[0]);
+    assert!(
+        matches!(frames[0], Frame::Credit { stream: 3, .. }),
+        "{:?}",
+        frames[0]
+    );
     assert_eq!(frames[1], Frame::Cancel { stream: 3 });
-    assert!(frames[2..].iter().any(|frame| matches!(frame, Frame::Data { stream: 1, .. })));
-    mux.terminate(&LinkExit { reason: "over".into(), graceful: false });
-    assert_eq!(slow.tx.try_send(frame(1)).unwrap_err().to_string(), "stream broken: over");
+    assert!(
+        frames[2..]
+            .iter()
+            .any(|frame| matches!(frame, Frame::Data { stream: 1, .. }))
+    );
+    mux.terminate(&LinkExit {
+        reason: "over".into(),
+        graceful: false,
+    });
+    assert_eq!(
+        slow.tx.try_send(frame(1)).unwrap_err().to_string(),
+        "stream broken: over"
+    );
 }
 
 #[tokio::test]
@@ -303,7 +401,10 @@ async fn ping_flood_without_reading_closes_link() {
         }
         assert!(pings < 10_000_000, "control queue never overflowed");
     };
-    assert_eq!(error.to_string(), "protocol violation: control queue overflow: peer is not reading");
+    assert_eq!(
+        error.to_string(),
+        "protocol violation: control queue overflow: peer is not reading"
+    );
 }
 
 #[tokio::test]
@@ -317,7 +418,10 @@ async fn repeated_simultaneous_dials_converge_on_one_link() {
         for opened in with_timeout(futures::future::join_all(opens)).await {
             opened.unwrap();
         }
-        wait_until("one link each", || a.links().len() == 1 && b.links().len() == 1).await;
+        wait_until("one link each", || {
+            a.links().len() == 1 && b.links().len() == 1
+        })
+        .await;
         a.stop().await;
         b.stop().await;
     }

@@ -1,32 +1,22 @@
 //! Tests that stream and link gauges return to zero on every exit path.
 
 use std::collections::HashMap;
-use std::sync::Arc;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use metrics::Counter;
-use metrics::CounterFn;
-use metrics::Gauge;
-use metrics::GaugeFn;
-use metrics::Histogram;
-use metrics::Key;
-use metrics::KeyName;
-use metrics::Metadata;
-use metrics::Recorder;
-use metrics::SharedString;
-use metrics::Unit;
-use starling_ids::Incarnation;
-use starling_ids::RequestId;
+use metrics::{
+    Counter, CounterFn, Gauge, GaugeFn, Histogram, Key, KeyName, Metadata, Recorder, SharedString,
+    Unit,
+};
+use starling_ids::{Incarnation, RequestId};
 use starling_metrics::Metric;
 
 use super::harness::*;
-use crate::transport::link::timeouts::LinkTimeouts;
-use crate::transport::stream::Context;
-use crate::transport::stream::OpenedStream;
 use crate::error::StreamError;
 use crate::limits::STREAM_WINDOW_BYTES;
+use crate::transport::link::timeouts::LinkTimeouts;
+use crate::transport::stream::{Context, OpenedStream};
 
 /// Thread-local metrics recorder for a single-threaded test runtime.
 #[derive(Default)]
@@ -58,7 +48,12 @@ impl CounterFn for MetricValue {
 
 impl TestRecorder {
     fn value(&self, name: &str) -> Arc<MetricValue> {
-        self.0.lock().unwrap().entry(name.to_owned()).or_default().clone()
+        self.0
+            .lock()
+            .unwrap()
+            .entry(name.to_owned())
+            .or_default()
+            .clone()
     }
 
     fn get(&self, metric: Metric) -> f64 {
@@ -82,7 +77,11 @@ impl Recorder for TestRecorder {
 }
 
 fn stream_gauges_are_zero(recorder: &TestRecorder) -> bool {
-    let gauges = [Metric::StreamsOpen, Metric::SubscriptionsOpen, Metric::StreamCreditBytesOutstanding];
+    let gauges = [
+        Metric::StreamsOpen,
+        Metric::SubscriptionsOpen,
+        Metric::StreamCreditBytesOutstanding,
+    ];
     gauges.into_iter().all(|gauge| recorder.get(gauge) == 0.0)
 }
 
@@ -93,8 +92,21 @@ async fn gauges_return_to_zero_on_every_exit_path() {
     let (a, mut b) = node_pair(LinkTimeouts::default()).await;
 
     // Clean end.
-    let (OpenedStream { tx: client_tx, rx: mut client_rx, .. }, (tx, mut rx)) = a.stream(&mut b).await;
-    assert_eq!((recorder.get(Metric::StreamsOpen), recorder.get(Metric::LinksOpen)), (2.0, 2.0));
+    let (
+        OpenedStream {
+            tx: client_tx,
+            rx: mut client_rx,
+            ..
+        },
+        (tx, mut rx),
+    ) = a.stream(&mut b).await;
+    assert_eq!(
+        (
+            recorder.get(Metric::StreamsOpen),
+            recorder.get(Metric::LinksOpen)
+        ),
+        (2.0, 2.0)
+    );
     for n in 0..100 {
         tx.send(frame(n)).await.unwrap();
         client_rx.recv().await.unwrap().unwrap();
@@ -109,7 +121,10 @@ async fn gauges_return_to_zero_on_every_exit_path() {
     // Cancellation with a full window in flight.
     let (client, (tx, rx)) = a.stream(&mut b).await;
     while tx.try_send(frame(1)).is_ok() {}
-    assert_eq!(recorder.get(Metric::StreamCreditBytesOutstanding), STREAM_WINDOW_BYTES as f64);
+    assert_eq!(
+        recorder.get(Metric::StreamCreditBytesOutstanding),
+        STREAM_WINDOW_BYTES as f64
+    );
     drop(client);
     with_timeout(tx.cancelled()).await;
     drop((tx, rx));
@@ -119,27 +134,46 @@ async fn gauges_return_to_zero_on_every_exit_path() {
     let (mut client, (tx, rx)) = a.stream(&mut b).await;
     while tx.try_send(frame(1)).is_ok() {}
     let subscription = Context::subscription(RequestId(2));
-    let subscribed = b.open(&a, "t/t/yes", subscription, Bytes::new()).await.unwrap();
+    let subscribed = b
+        .open(&a, "t/t/yes", subscription, Bytes::new())
+        .await
+        .unwrap();
     assert_eq!(recorder.get(Metric::SubscriptionsOpen), 2.0);
     assert!(a.root.registry().inject_panic("links/b").await);
-    while with_timeout(client.rx.recv()).await.is_some_and(|item| item.is_ok()) {}
+    while with_timeout(client.rx.recv())
+        .await
+        .is_some_and(|item| item.is_ok())
+    {}
     assert!(recorder.get(Metric::StreamsBroken) > 0.0);
     let mut a = a;
     drop((client, tx, rx, subscribed, a.accepted.recv().await));
     wait_until("broken", || stream_gauges_are_zero(&recorder)).await;
 
     // Rejected, timed-out and stale opens.
-    a.open(&b, "t/t/no", context(), Bytes::new()).await.unwrap_err();
+    a.open(&b, "t/t/no", context(), Bytes::new())
+        .await
+        .unwrap_err();
     let short = Context::new(RequestId(1), Duration::from_millis(20));
-    a.open(&b, "t/t/defer", short, Bytes::new()).await.unwrap_err();
+    a.open(&b, "t/t/defer", short, Bytes::new())
+        .await
+        .unwrap_err();
     a.set_peers(&[(&b.name, Incarnation(9), b.address)]);
-    let header = crate::transport::wire::OpenHeader { endpoint: endpoint("t/t/yes"), context: context() };
-    let stale = a.layer.open(&b.name, Incarnation(9), header, Bytes::new()).await;
+    let header = crate::transport::wire::OpenHeader {
+        endpoint: endpoint("t/t/yes"),
+        context: context(),
+    };
+    let stale = a
+        .layer
+        .open(&b.name, Incarnation(9), header, Bytes::new())
+        .await;
     assert!(matches!(stale, Err(StreamError::Stale { .. })));
     assert_eq!(recorder.get(Metric::StaleIncarnationRejected), 1.0);
     wait_until("rejected", || stream_gauges_are_zero(&recorder)).await;
 
     a.stop().await;
     b.stop().await;
-    wait_until("no links", || recorder.get(Metric::LinksOpen) == 0.0 && stream_gauges_are_zero(&recorder)).await;
+    wait_until("no links", || {
+        recorder.get(Metric::LinksOpen) == 0.0 && stream_gauges_are_zero(&recorder)
+    })
+    .await;
 }

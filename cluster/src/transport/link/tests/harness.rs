@@ -2,49 +2,26 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use starling_ids::EndpointName;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
-use starling_ids::RequestId;
+use starling_ids::{EndpointName, Incarnation, NodeId, RequestId};
 use tokio::net::TcpListener;
-use tokio::sync::mpsc;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 
 use super::super::*;
-use crate::transport::link::timeouts::LinkTimeouts;
 use crate::control::OpRegistry;
-use crate::record::NodeRecord;
-use crate::record::NodeState;
-use crate::record::NodeView;
-use crate::record::Snapshot;
-use crate::security::ClusterKey;
-use crate::security::ClusterTls;
-use crate::supervision::ActorRegistry;
-use crate::supervision::RestartPolicy;
-use crate::supervision::SupervisorHandle;
-use crate::supervision::TaskOwner;
-use crate::supervision::TaskSpawner;
-use crate::transport::stream::Acceptor;
-use crate::transport::stream::Context;
-use crate::transport::stream::Endpoints;
-use crate::error::RpcError;
-use crate::error::RpcErrorKind;
-use crate::transport::stream::IncomingStream;
-use crate::transport::stream::OpenedStream;
-use crate::error::StreamError;
-use crate::transport::stream::StreamHandler;
-use crate::transport::stream::StreamRx;
-use crate::transport::stream::StreamTx;
-use crate::transport::wire::Hello;
-use crate::transport::wire::OpenHeader;
-use crate::transport::wire::PeerKind;
+use crate::error::{RpcError, RpcErrorKind, StreamError};
+use crate::record::{NodeRecord, NodeState, NodeView, Snapshot};
+use crate::security::{ClusterKey, ClusterTls};
+use crate::supervision::{ActorRegistry, RestartPolicy, SupervisorHandle, TaskOwner, TaskSpawner};
+use crate::transport::link::timeouts::LinkTimeouts;
+use crate::transport::stream::{
+    Acceptor, Context, Endpoints, IncomingStream, OpenedStream, StreamHandler, StreamRx, StreamTx,
+};
+use crate::transport::wire::{Hello, OpenHeader, PeerKind};
 
 pub(super) type StreamHalves = (StreamTx, StreamRx);
 pub(super) type ReachabilityLog = Arc<Mutex<Vec<(NodeId, bool)>>>;
@@ -67,7 +44,11 @@ pub(super) struct RejectHandler;
 
 impl StreamHandler for RejectHandler {
     fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
-        Box::pin(async move { incoming.acceptor.reject(RpcError::new(RpcErrorKind::Overloaded, "full").retry_after_ms(5)) })
+        Box::pin(async move {
+            incoming
+                .acceptor
+                .reject(RpcError::new(RpcErrorKind::Overloaded, "full").retry_after_ms(5))
+        })
     }
 }
 
@@ -119,7 +100,9 @@ pub(super) async fn start_node(key: &ClusterKey, name: &str, timeouts: LinkTimeo
     let tls = ClusterTls::new(key, &name).unwrap();
     let socket = Arc::new(TcpListener::bind("127.0.0.1:0").await.unwrap());
     let address = socket.local_addr().unwrap();
-    let root = SupervisorHandle::root(ActorRegistry::default(), RestartPolicy::default()).await.unwrap();
+    let root = SupervisorHandle::root(ActorRegistry::default(), RestartPolicy::default())
+        .await
+        .unwrap();
     let (snapshots, snapshot_rx) = watch::channel(Arc::default());
     let endpoints = Endpoints::default();
     let handlers = TaskSpawner::closed(1000);
@@ -136,7 +119,10 @@ pub(super) async fn start_node(key: &ClusterKey, name: &str, timeouts: LinkTimeo
         Arc::new(|from, body| {
             Box::pin(async move {
                 if body.is_empty() {
-                    Err(RpcError::new(RpcErrorKind::Invalid, format!("empty body from {from}")))
+                    Err(RpcError::new(
+                        RpcErrorKind::Invalid,
+                        format!("empty body from {from}"),
+                    ))
                 } else {
                     Ok(body)
                 }
@@ -153,41 +139,91 @@ pub(super) async fn start_node(key: &ClusterKey, name: &str, timeouts: LinkTimeo
         endpoints,
         handlers: handlers.clone(),
         snapshots: snapshot_rx,
-        on_reachability: Arc::new(move |node, _, reachable| log.lock().unwrap().push((node.clone(), reachable))),
+        on_reachability: Arc::new(move |node, _, reachable| {
+            log.lock().unwrap().push((node.clone(), reachable))
+        }),
         sessions: Arc::new(|_, _| {}),
     };
     let layer = LinkLayer::start(&root, setup).await.unwrap();
     layer.listen(&root, socket).await.unwrap();
-    TestNode { name, incarnation, address, root, layer, handlers, _owner: owner, snapshots, reachability, accepted, pending_opens }
+    TestNode {
+        name,
+        incarnation,
+        address,
+        root,
+        layer,
+        handlers,
+        _owner: owner,
+        snapshots,
+        reachability,
+        accepted,
+        pending_opens,
+    }
 }
 
 pub(super) fn view(name: &NodeId, incarnation: Incarnation, address: SocketAddr) -> NodeView {
-    let record = NodeRecord { version: 1, ..NodeRecord::new(name.clone(), incarnation, address) };
-    NodeView { record: Arc::new(record), state: NodeState::Alive }
+    let record = NodeRecord {
+        version: 1,
+        ..NodeRecord::new(name.clone(), incarnation, address)
+    };
+    NodeView {
+        record: Arc::new(record),
+        state: NodeState::Alive,
+    }
 }
 
 impl TestNode {
     pub(super) fn set_peers(&self, peers: &[(&NodeId, Incarnation, SocketAddr)]) {
-        let nodes: BTreeMap<_, _> = peers.iter().map(|(n, i, a)| ((*n).clone(), view(n, *i, *a))).collect();
-        self.snapshots.send_replace(Arc::new(Snapshot { nodes: nodes.into_values().collect() }));
+        let nodes: BTreeMap<_, _> = peers
+            .iter()
+            .map(|(n, i, a)| ((*n).clone(), view(n, *i, *a)))
+            .collect();
+        self.snapshots.send_replace(Arc::new(Snapshot {
+            nodes: nodes.into_values().collect(),
+        }));
     }
 
-    pub(super) async fn open(&self, to: &TestNode, endpoint_name: &str, context: Context, body: Bytes) -> Result<OpenedStream, StreamError> {
-        self.layer.open(&to.name, to.incarnation, OpenHeader { endpoint: endpoint(endpoint_name), context }, body).await
+    pub(super) async fn open(
+        &self,
+        to: &TestNode,
+        endpoint_name: &str,
+        context: Context,
+        body: Bytes,
+    ) -> Result<OpenedStream, StreamError> {
+        self.layer
+            .open(
+                &to.name,
+                to.incarnation,
+                OpenHeader {
+                    endpoint: endpoint(endpoint_name),
+                    context,
+                },
+                body,
+            )
+            .await
     }
 
     pub(super) async fn stream(&self, to: &mut TestNode) -> (OpenedStream, StreamHalves) {
-        let opened = self.open(to, "t/t/yes", context(), Bytes::from_static(b"hi")).await.unwrap();
+        let opened = self
+            .open(to, "t/t/yes", context(), Bytes::from_static(b"hi"))
+            .await
+            .unwrap();
         (opened, to.accepted.recv().await.unwrap())
     }
 
     pub(super) fn links(&self) -> Vec<String> {
         let rows = self.root.registry().snapshot();
-        rows.into_iter().filter(|row| row.kind == "link").map(|row| row.path).collect()
+        rows.into_iter()
+            .filter(|row| row.kind == "link")
+            .map(|row| row.path)
+            .collect()
     }
 
     pub(super) fn open_streams(&self, to: &TestNode) -> usize {
-        self.layer.registry().get(&to.name, to.incarnation).map_or(0, |mux| mux.activity().0)
+        self.layer
+            .registry()
+            .get(&to.name, to.incarnation)
+            .map_or(0, |mux| mux.activity().0)
     }
 
     pub(super) async fn stop(self) {
@@ -215,11 +251,16 @@ pub(super) fn frame(n: u8) -> Bytes {
 pub(super) async fn wait_until(description: &str, condition: impl Fn() -> bool) {
     let start = Instant::now();
     while !condition() {
-        assert!(start.elapsed() < Duration::from_secs(20), "timed out waiting for: {description}");
+        assert!(
+            start.elapsed() < Duration::from_secs(20),
+            "timed out waiting for: {description}"
+        );
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
 
 pub(super) async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(20), future).await.expect("timed out after 20 s")
+    tokio::time::timeout(Duration::from_secs(20), future)
+        .await
+        .expect("timed out after 20 s")
 }

@@ -1,40 +1,41 @@
 //! Link tests with two in-process nodes over loopback.
 
-mod model;
 mod flow_control;
 mod gauges;
 mod harness;
+mod model;
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use starling_ids::Incarnation;
-use starling_ids::RequestId;
+use harness::*;
+use starling_ids::{Incarnation, RequestId};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 
-use harness::*;
-use super::*;
 use super::timeouts::LinkTimeouts;
-use crate::security::ClusterKey;
-use crate::security::ClusterTls;
-use crate::transport::stream::Context;
-use crate::error::RpcError;
-use crate::error::RpcErrorKind;
-use crate::transport::stream::OpenedStream;
-use crate::error::StreamError;
-use crate::transport::wire::Hello;
-use crate::transport::wire::OpenHeader;
-use crate::transport::wire::PeerKind;
+use super::*;
+use crate::error::{RpcError, RpcErrorKind, StreamError};
 use crate::limits;
 use crate::limits::STREAM_WINDOW_FRAMES;
+use crate::security::{ClusterKey, ClusterTls};
+use crate::transport::stream::{Context, OpenedStream};
+use crate::transport::wire::{Hello, OpenHeader, PeerKind};
 
 #[tokio::test]
 async fn streams_work_in_both_directions_over_one_link() {
     let (mut a, mut b) = node_pair(LinkTimeouts::default()).await;
     for round in 0..3u8 {
-        let (client, (tx, mut rx)) = if round == 1 { b.stream(&mut a).await } else { a.stream(&mut b).await };
-        let OpenedStream { reply, tx: client_tx, rx: mut client_rx } = client;
+        let (client, (tx, mut rx)) = if round == 1 {
+            b.stream(&mut a).await
+        } else {
+            a.stream(&mut b).await
+        };
+        let OpenedStream {
+            reply,
+            tx: client_tx,
+            rx: mut client_rx,
+        } = client;
         assert_eq!(reply, "hi");
         for n in 0..200 {
             client_tx.send(frame(n)).await.unwrap();
@@ -50,12 +51,22 @@ async fn streams_work_in_both_directions_over_one_link() {
         assert_eq!(client_rx.recv().await, Some(Ok(large)));
         assert_eq!(client_rx.recv().await, None);
     }
-    assert_eq!((a.links(), b.links()), (vec!["links/b".to_owned()], vec!["links/a".to_owned()]));
-    wait_until("no stream is left", || a.open_streams(&b) == 0 && b.open_streams(&a) == 0).await;
+    assert_eq!(
+        (a.links(), b.links()),
+        (vec!["links/b".to_owned()], vec!["links/a".to_owned()])
+    );
+    wait_until("no stream is left", || {
+        a.open_streams(&b) == 0 && b.open_streams(&a) == 0
+    })
+    .await;
     assert_eq!(*a.reachability.lock().unwrap(), [(b.name.clone(), true)]);
     a.stop().await;
     wait_until("peer closed the link", || b.links().is_empty()).await;
-    assert_eq!(*b.reachability.lock().unwrap(), [(id("a"), true)], "a graceful close must not mark the peer unreachable");
+    assert_eq!(
+        *b.reachability.lock().unwrap(),
+        [(id("a"), true)],
+        "a graceful close must not mark the peer unreachable"
+    );
     b.stop().await;
 }
 
@@ -67,10 +78,24 @@ async fn rejections_failures_and_panics_return_typed_errors() {
         other => panic!("{other}"),
     };
     let full = RpcError::new(RpcErrorKind::Overloaded, "full").retry_after_ms(5);
-    let rejected = a.open(&b, "t/t/no", context(), Bytes::new()).await.unwrap_err();
+    let rejected = a
+        .open(&b, "t/t/no", context(), Bytes::new())
+        .await
+        .unwrap_err();
     assert_eq!(rejected, StreamError::Rejected(full));
-    for (endpoint_name, expected) in [("t/t/missing", RpcErrorKind::NotFound), ("t/t/panic", RpcErrorKind::Internal)] {
-        assert_eq!(kind(a.open(&b, endpoint_name, context(), Bytes::new()).await.unwrap_err()), expected, "{endpoint_name}");
+    for (endpoint_name, expected) in [
+        ("t/t/missing", RpcErrorKind::NotFound),
+        ("t/t/panic", RpcErrorKind::Internal),
+    ] {
+        assert_eq!(
+            kind(
+                a.open(&b, endpoint_name, context(), Bytes::new())
+                    .await
+                    .unwrap_err()
+            ),
+            expected,
+            "{endpoint_name}"
+        );
     }
     let (mut client, (tx, rx)) = a.stream(&mut b).await;
     let rpc_error = RpcError::new(RpcErrorKind::Internal, "out of blocks");
@@ -78,14 +103,26 @@ async fn rejections_failures_and_panics_return_typed_errors() {
     tx.fail(rpc_error.clone());
     drop(rx);
     assert_eq!(client.rx.recv().await, Some(Ok(frame(1))));
-    assert_eq!(client.rx.recv().await, Some(Err(StreamError::Failed(rpc_error))));
-    assert_eq!(with_timeout(client.tx.cancelled()).await, StreamError::Cancelled);
+    assert_eq!(
+        client.rx.recv().await,
+        Some(Err(StreamError::Failed(rpc_error)))
+    );
+    assert_eq!(
+        with_timeout(client.tx.cancelled()).await,
+        StreamError::Cancelled
+    );
     drop(client);
     let (mut client, halves) = a.stream(&mut b).await;
     drop(halves);
-    assert!(matches!(client.rx.recv().await, Some(Err(StreamError::Broken(_)))));
+    assert!(matches!(
+        client.rx.recv().await,
+        Some(Err(StreamError::Broken(_)))
+    ));
     drop(client);
-    wait_until("no stream is left", || a.open_streams(&b) == 0 && b.open_streams(&a) == 0).await;
+    wait_until("no stream is left", || {
+        a.open_streams(&b) == 0 && b.open_streams(&a) == 0
+    })
+    .await;
     a.stop().await;
     b.stop().await;
 }
@@ -100,16 +137,27 @@ async fn cancellation_reaches_sender_and_clears_pending_open() {
     drop((client.tx, tx, _rx));
 
     let name = b.name.clone();
-    let header = OpenHeader { endpoint: endpoint("t/t/defer"), context: context() };
+    let header = OpenHeader {
+        endpoint: endpoint("t/t/defer"),
+        context: context(),
+    };
     let open = a.layer.open(&name, b.incarnation, header, Bytes::new());
     let acceptor = tokio::select! {
         _ = open => panic!("open should stay pending"),
         acceptor = b.pending_opens.recv() => acceptor.unwrap(),
     };
-    wait_until("open canceled at both ends", || a.open_streams(&b) == 0 && b.open_streams(&a) == 0).await;
+    wait_until("open canceled at both ends", || {
+        a.open_streams(&b) == 0 && b.open_streams(&a) == 0
+    })
+    .await;
     assert!(acceptor.accept(Bytes::new()).is_none());
     let short = Context::new(RequestId(1), Duration::from_millis(50));
-    assert_eq!(a.open(&b, "t/t/defer", short, Bytes::new()).await.unwrap_err(), StreamError::Deadline);
+    assert_eq!(
+        a.open(&b, "t/t/defer", short, Bytes::new())
+            .await
+            .unwrap_err(),
+        StreamError::Deadline
+    );
     a.stop().await;
     b.stop().await;
 }
@@ -124,10 +172,16 @@ async fn slow_receiver_stalls_only_its_own_stream() {
     while slow.try_send(payload.clone()).is_ok() {
         sent += 1;
     }
-    assert_eq!(sent, STREAM_WINDOW_FRAMES, "in-flight frames must be bounded by the window");
+    assert_eq!(
+        sent, STREAM_WINDOW_FRAMES,
+        "in-flight frames must be bounded by the window"
+    );
     for _ in 0..10 * STREAM_WINDOW_FRAMES {
         with_timeout(fast.send(payload.clone())).await.unwrap();
-        assert_eq!(with_timeout(fast_client.rx.recv()).await, Some(Ok(payload.clone())));
+        assert_eq!(
+            with_timeout(fast_client.rx.recv()).await,
+            Some(Ok(payload.clone()))
+        );
     }
     let mut slow_client = slow_client;
     for _ in 0..STREAM_WINDOW_FRAMES {
@@ -145,12 +199,30 @@ async fn link_panic_breaks_streams_and_reconnects() {
     tx.send(frame(5)).await.unwrap();
     assert_eq!(client.rx.recv().await, Some(Ok(frame(5))));
     assert!(a.root.registry().inject_panic("links/b").await);
-    assert!(matches!(with_timeout(client.rx.recv()).await, Some(Err(StreamError::Broken(_)))));
-    assert!(matches!(with_timeout(client.tx.cancelled()).await, StreamError::Broken(_)));
-    assert!(matches!(with_timeout(rx.recv()).await, Some(Err(StreamError::Broken(_)))));
-    assert!(matches!(with_timeout(tx.cancelled()).await, StreamError::Broken(_)));
-    wait_until("reported", || a.reachability.lock().unwrap().contains(&(id("b"), false))).await;
-    wait_until("reconnected automatically", || a.reachability.lock().unwrap().last() == Some(&(id("b"), true))).await;
+    assert!(matches!(
+        with_timeout(client.rx.recv()).await,
+        Some(Err(StreamError::Broken(_)))
+    ));
+    assert!(matches!(
+        with_timeout(client.tx.cancelled()).await,
+        StreamError::Broken(_)
+    ));
+    assert!(matches!(
+        with_timeout(rx.recv()).await,
+        Some(Err(StreamError::Broken(_)))
+    ));
+    assert!(matches!(
+        with_timeout(tx.cancelled()).await,
+        StreamError::Broken(_)
+    ));
+    wait_until("reported", || {
+        a.reachability.lock().unwrap().contains(&(id("b"), false))
+    })
+    .await;
+    wait_until("reconnected automatically", || {
+        a.reachability.lock().unwrap().last() == Some(&(id("b"), true))
+    })
+    .await;
     let (mut client, (tx, _rx)) = with_timeout(a.stream(&mut b)).await;
     tx.send(frame(6)).await.unwrap();
     assert_eq!(client.rx.recv().await, Some(Ok(frame(6))));
@@ -158,10 +230,24 @@ async fn link_panic_breaks_streams_and_reconnects() {
     for path in ["dialler", "listener"] {
         assert!(b.root.registry().inject_panic(path).await);
     }
-    let row = |path: &str| b.root.registry().snapshot().into_iter().find(|row| row.path == path).unwrap();
-    wait_until("restarted", || row("dialler").restarts == 1 && row("listener").restarts == 1).await;
+    let row = |path: &str| {
+        b.root
+            .registry()
+            .snapshot()
+            .into_iter()
+            .find(|row| row.path == path)
+            .unwrap()
+    };
+    wait_until("restarted", || {
+        row("dialler").restarts == 1 && row("listener").restarts == 1
+    })
+    .await;
     tx.send(frame(7)).await.unwrap();
-    assert_eq!(client.rx.recv().await, Some(Ok(frame(7))), "the link must survive the restarts");
+    assert_eq!(
+        client.rx.recv().await,
+        Some(Ok(frame(7))),
+        "the link must survive the restarts"
+    );
     a.stop().await;
     b.stop().await;
 }
@@ -177,7 +263,10 @@ async fn simultaneous_dial_leaves_one_link() {
         to_b.unwrap();
         to_a.unwrap();
     }
-    wait_until("one link each", || a.links().len() == 1 && b.links().len() == 1).await;
+    wait_until("one link each", || {
+        a.links().len() == 1 && b.links().len() == 1
+    })
+    .await;
     a.stop().await;
     b.stop().await;
 }
@@ -187,17 +276,38 @@ async fn listener_rejects_wrong_key_and_survives_garbage() {
     let (a, mut b) = node_pair(LinkTimeouts::default()).await;
     let outsider = start_node(&ClusterKey::generate(), "c", LinkTimeouts::default()).await;
     outsider.set_peers(&[(&b.name, b.incarnation, b.address)]);
-    let rejected = outsider.open(&b, "t/t/yes", context(), Bytes::new()).await.unwrap_err();
-    assert!(matches!(rejected, StreamError::Connect { .. }), "{rejected}");
-    assert!(ControlClient::connect(b.address, &ClusterKey::generate()).await.is_err());
-    for garbage in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0; 5000], &[0xff; 3], b"\x16\x03\x01\xff\xff"] {
+    let rejected = outsider
+        .open(&b, "t/t/yes", context(), Bytes::new())
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(rejected, StreamError::Connect { .. }),
+        "{rejected}"
+    );
+    assert!(
+        ControlClient::connect(b.address, &ClusterKey::generate())
+            .await
+            .is_err()
+    );
+    for garbage in [
+        &b"GET / HTTP/1.1\r\n\r\n"[..],
+        &[0; 5000],
+        &[0xff; 3],
+        b"\x16\x03\x01\xff\xff",
+    ] {
         let mut stream = tokio::net::TcpStream::connect(b.address).await.unwrap();
         stream.write_all(garbage).await.ok();
     }
     let _stalled = tokio::net::TcpStream::connect(b.address).await.unwrap();
     with_timeout(a.stream(&mut b)).await;
     assert_eq!(b.links(), ["links/a"]);
-    let row = b.root.registry().snapshot().into_iter().find(|row| row.path == "listener").unwrap();
+    let row = b
+        .root
+        .registry()
+        .snapshot()
+        .into_iter()
+        .find(|row| row.path == "listener")
+        .unwrap();
     assert_eq!(row.restarts, 0);
     for node in [a, b, outsider] {
         node.stop().await;
@@ -212,7 +322,9 @@ async fn stalled_handshakes_are_evicted_for_new_connection() {
         stalled.push(tokio::net::TcpStream::connect(b.address).await.unwrap());
     }
     // The connection must succeed before any stalled handshake times out.
-    tokio::time::timeout(limits::HANDSHAKE_TIMEOUT, a.stream(&mut b)).await.expect("a stalled handshake should be evicted");
+    tokio::time::timeout(limits::HANDSHAKE_TIMEOUT, a.stream(&mut b))
+        .await
+        .expect("a stalled handshake should be evicted");
     drop(stalled);
     with_timeout(b.stream(&mut a)).await;
     a.stop().await;
@@ -225,12 +337,26 @@ async fn malformed_frames_close_only_the_link() {
     let b = start_node(&key, "b", LinkTimeouts::default()).await;
     let tls = ClusterTls::new(&key, &id("m")).unwrap();
     let dial = async || {
-        let connection =
-            tls.connect(b.address, None, crate::security::Alpn::Link, Duration::from_secs(5)).await.unwrap();
+        let connection = tls
+            .connect(
+                b.address,
+                None,
+                crate::security::Alpn::Link,
+                Duration::from_secs(5),
+            )
+            .await
+            .unwrap();
         let hello = Hello::new(PeerKind::Node, id("m"), Incarnation(1), "test".into());
-        handshake::client_handshake(connection, &hello).await.unwrap().connection
+        handshake::client_handshake(connection, &hello)
+            .await
+            .unwrap()
+            .connection
     };
-    let bad: [&[u8]; 3] = [&[0; 16], &[0xff; 64], &[0, 0, 0, 9, 5, 0, 0, 0, 4, 1, 2, 3, 4]];
+    let bad: [&[u8]; 3] = [
+        &[0; 16],
+        &[0xff; 64],
+        &[0, 0, 0, 9, 5, 0, 0, 0, 4, 1, 2, 3, 4],
+    ];
     for (n, bytes) in bad.into_iter().enumerate() {
         let mut connection = dial().await;
         wait_until("linked", || !b.links().is_empty()).await;
@@ -240,7 +366,11 @@ async fn malformed_frames_close_only_the_link() {
             wait_until("unlinked", || b.links().is_empty()).await;
         }
     }
-    assert_eq!(b.links().len(), 1, "data for an unknown stream must be ignored");
+    assert_eq!(
+        b.links().len(),
+        1,
+        "data for an unknown stream must be ignored"
+    );
     b.stop().await;
 }
 
@@ -249,15 +379,41 @@ async fn stale_incarnation_is_rejected_at_either_end() {
     let (a, mut b) = node_pair(LinkTimeouts::default()).await;
     // The directory of `a` has the wrong incarnation for `b`.
     a.set_peers(&[(&b.name, Incarnation(9), b.address)]);
-    let header = || OpenHeader { endpoint: endpoint("t/t/yes"), context: context() };
-    let stale = a.layer.open(&b.name, Incarnation(9), header(), Bytes::new()).await.unwrap_err();
+    let header = || OpenHeader {
+        endpoint: endpoint("t/t/yes"),
+        context: context(),
+    };
+    let stale = a
+        .layer
+        .open(&b.name, Incarnation(9), header(), Bytes::new())
+        .await
+        .unwrap_err();
     let requested = Incarnation(9);
-    assert_eq!(stale, StreamError::Stale { node: id("b"), requested, current: Incarnation(1) });
+    assert_eq!(
+        stale,
+        StreamError::Stale {
+            node: id("b"),
+            requested,
+            current: Incarnation(1)
+        }
+    );
     // `b` knows a newer incarnation of `a`.
     b.set_peers(&[(&a.name, Incarnation(2), a.address)]);
     a.set_peers(&[(&b.name, b.incarnation, b.address)]);
-    let stale_dialer = a.open(&b, "t/t/yes", context(), Bytes::new()).await.unwrap_err();
-    assert!(matches!(stale_dialer, StreamError::Stale { current: Incarnation(2), .. }), "{stale_dialer}");
+    let stale_dialer = a
+        .open(&b, "t/t/yes", context(), Bytes::new())
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(
+            stale_dialer,
+            StreamError::Stale {
+                current: Incarnation(2),
+                ..
+            }
+        ),
+        "{stale_dialer}"
+    );
     b.set_peers(&[(&a.name, a.incarnation, a.address)]);
     with_timeout(a.stream(&mut b)).await;
     // The node at the dialed address has a different name.
@@ -265,9 +421,17 @@ async fn stale_incarnation_is_rejected_at_either_end() {
     let c = start_node(&key, "c", LinkTimeouts::default()).await;
     let d = start_node(&key, "d", LinkTimeouts::default()).await;
     c.set_peers(&[(&id("x"), Incarnation(1), d.address)]);
-    let wrong = c.layer.open(&id("x"), Incarnation(1), header(), Bytes::new()).await.unwrap_err();
+    let wrong = c
+        .layer
+        .open(&id("x"), Incarnation(1), header(), Bytes::new())
+        .await
+        .unwrap_err();
     assert!(matches!(wrong, StreamError::Connect { .. }), "{wrong}");
-    let unknown = c.layer.open(&id("y"), Incarnation(1), header(), Bytes::new()).await.unwrap_err();
+    let unknown = c
+        .layer
+        .open(&id("y"), Incarnation(1), header(), Bytes::new())
+        .await
+        .unwrap_err();
     assert_eq!(unknown, StreamError::UnknownNode(id("y")));
     for node in [a, b, c, d] {
         node.stop().await;
@@ -276,8 +440,11 @@ async fn stale_incarnation_is_rejected_at_either_end() {
 
 #[tokio::test]
 async fn idle_link_closes_and_reconnects_transparently() {
-    let idle =
-        LinkTimeouts { idle_timeout: Duration::from_millis(20), ping_interval: Duration::from_millis(10), ..LinkTimeouts::default() };
+    let idle = LinkTimeouts {
+        idle_timeout: Duration::from_millis(20),
+        ping_interval: Duration::from_millis(10),
+        ..LinkTimeouts::default()
+    };
     let (a, mut b) = node_pair(idle).await;
     for _ in 0..3 {
         let streams = with_timeout(a.stream(&mut b)).await;
@@ -290,13 +457,22 @@ async fn idle_link_closes_and_reconnects_transparently() {
         drop(streams);
         tokio::time::sleep(Duration::from_millis(19)).await;
     }
-    assert!(a.reachability.lock().unwrap().iter().all(|(_, reachable)| *reachable), "idle is not unreachable");
+    assert!(
+        a.reachability
+            .lock()
+            .unwrap()
+            .iter()
+            .all(|(_, reachable)| *reachable),
+        "idle is not unreachable"
+    );
     a.stop().await;
     b.stop().await;
 }
 
 /// Opens a stream from node `a` to a peer `m` whose socket the test controls.
-async fn connect_raw_peer(timeouts: LinkTimeouts) -> (TestNode, OpenedStream, handshake::EstablishedLink) {
+async fn connect_raw_peer(
+    timeouts: LinkTimeouts,
+) -> (TestNode, OpenedStream, handshake::EstablishedLink) {
     let key = ClusterKey::generate();
     let a = start_node(&key, "a", timeouts).await;
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -305,30 +481,50 @@ async fn connect_raw_peer(timeouts: LinkTimeouts) -> (TestNode, OpenedStream, ha
     let peer = async {
         let (connection, _) = tls.accept(socket.accept().await.unwrap().0).await.unwrap();
         let hello = Hello::new(PeerKind::Node, id("m"), Incarnation(1), "test".into());
-        let mut established = handshake::server_handshake(connection, &tls, &hello, |_| Ok(())).await.unwrap();
+        let mut established = handshake::server_handshake(connection, &tls, &hello, |_| Ok(()))
+            .await
+            .unwrap();
         let mut bytes = bytes::BytesMut::new();
         crate::transport::wire::encode(
-            &crate::transport::wire::Frame::Accept { stream: 1, reply: Bytes::new() },
+            &crate::transport::wire::Frame::Accept {
+                stream: 1,
+                reply: Bytes::new(),
+            },
             &mut bytes,
         );
         tokio::time::sleep(Duration::from_millis(50)).await;
         established.connection.write_all(&bytes).await.unwrap();
         established
     };
-    let header = OpenHeader { endpoint: endpoint("t/t/yes"), context: context() };
+    let header = OpenHeader {
+        endpoint: endpoint("t/t/yes"),
+        context: context(),
+    };
     let target = id("m");
-    let (opened, peer) = tokio::join!(a.layer.open(&target, Incarnation(1), header, Bytes::new()), peer);
+    let (opened, peer) = tokio::join!(
+        a.layer.open(&target, Incarnation(1), header, Bytes::new()),
+        peer
+    );
     (a, opened.unwrap(), peer)
 }
 
 #[tokio::test]
 async fn unresponsive_peer_hits_keepalive_timeout() {
-    let timeouts =
-        LinkTimeouts { ping_interval: Duration::from_millis(20), keepalive_timeout: Duration::from_secs(2), ..LinkTimeouts::default() };
+    let timeouts = LinkTimeouts {
+        ping_interval: Duration::from_millis(20),
+        keepalive_timeout: Duration::from_secs(2),
+        ..LinkTimeouts::default()
+    };
     let (a, mut opened, _hung) = connect_raw_peer(timeouts).await;
     let broken = with_timeout(opened.rx.recv()).await;
-    assert!(matches!(broken, Some(Err(StreamError::Broken(ref reason))) if reason.contains("keepalive timed out")), "{broken:?}");
-    wait_until("unreachable", || a.reachability.lock().unwrap().contains(&(id("m"), false))).await;
+    assert!(
+        matches!(broken, Some(Err(StreamError::Broken(ref reason))) if reason.contains("keepalive timed out")),
+        "{broken:?}"
+    );
+    wait_until("unreachable", || {
+        a.reachability.lock().unwrap().contains(&(id("m"), false))
+    })
+    .await;
     a.stop().await;
 }
 
@@ -347,19 +543,35 @@ async fn killed_peer_is_reported_as_connection_closed() {
 async fn unreachable_node_fails_fast_and_is_redialed() {
     let key = ClusterKey::generate();
     let a = start_node(&key, "a", LinkTimeouts::default()).await;
-    let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let closed = TcpListener::bind("127.0.0.1:0")
+        .await
+        .unwrap()
+        .local_addr()
+        .unwrap();
     a.set_peers(&[(&id("b"), Incarnation(1), closed)]);
-    let header = || OpenHeader { endpoint: endpoint("t/t/yes"), context: context() };
+    let header = || OpenHeader {
+        endpoint: endpoint("t/t/yes"),
+        context: context(),
+    };
     let target = id("b");
-    let opens = (0..20).map(|_| a.layer.open(&target, Incarnation(1), header(), Bytes::new()));
+    let opens = (0..20).map(|_| {
+        a.layer
+            .open(&target, Incarnation(1), header(), Bytes::new())
+    });
     for opened in with_timeout(futures::future::join_all(opens)).await {
         assert!(matches!(opened, Err(StreamError::Connect { .. })));
     }
-    assert_eq!(a.reachability.lock().unwrap().first(), Some(&(id("b"), false)));
+    assert_eq!(
+        a.reachability.lock().unwrap().first(),
+        Some(&(id("b"), false))
+    );
     // The background redial finds the node at its new address.
     let b = start_node(&key, "b", LinkTimeouts::default()).await;
     a.set_peers(&[(&b.name, b.incarnation, b.address)]);
-    wait_until("reached", || a.reachability.lock().unwrap().last() == Some(&(id("b"), true))).await;
+    wait_until("reached", || {
+        a.reachability.lock().unwrap().last() == Some(&(id("b"), true))
+    })
+    .await;
     a.stop().await;
     b.stop().await;
 }
@@ -369,19 +581,49 @@ async fn non_member_client_calls_operations_and_opens_streams() {
     let key = ClusterKey::generate();
     let mut b = start_node(&key, "b", LinkTimeouts::default()).await;
     let client = ControlClient::connect(b.address, &key).await.unwrap();
-    assert_eq!((client.node(), client.incarnation()), (&b.name, b.incarnation));
+    assert_eq!(
+        (client.node(), client.incarnation()),
+        (&b.name, b.incarnation)
+    );
     let timeout = Duration::from_secs(10);
-    assert_eq!(client.call("test/echo", Bytes::from_static(b"x"), timeout).await, Ok(Bytes::from_static(b"x")));
-    let empty = client.call("test/echo", Bytes::new(), timeout).await.unwrap_err();
-    assert_eq!((empty.kind, empty.message.as_str()), (RpcErrorKind::Invalid, "empty body from client"));
-    assert_eq!(client.call("no/op", Bytes::new(), timeout).await.unwrap_err().kind, RpcErrorKind::NotFound);
-    let mut opened = client.open(&endpoint("t/t/yes"), context(), Bytes::new()).await.unwrap();
+    assert_eq!(
+        client
+            .call("test/echo", Bytes::from_static(b"x"), timeout)
+            .await,
+        Ok(Bytes::from_static(b"x"))
+    );
+    let empty = client
+        .call("test/echo", Bytes::new(), timeout)
+        .await
+        .unwrap_err();
+    assert_eq!(
+        (empty.kind, empty.message.as_str()),
+        (RpcErrorKind::Invalid, "empty body from client")
+    );
+    assert_eq!(
+        client
+            .call("no/op", Bytes::new(), timeout)
+            .await
+            .unwrap_err()
+            .kind,
+        RpcErrorKind::NotFound
+    );
+    let mut opened = client
+        .open(&endpoint("t/t/yes"), context(), Bytes::new())
+        .await
+        .unwrap();
     let (tx, _rx) = b.accepted.recv().await.unwrap();
     tx.send(frame(1)).await.unwrap();
     assert_eq!(opened.rx.recv().await, Some(Ok(frame(1))));
-    assert!(b.reachability.lock().unwrap().is_empty(), "clients must not affect reachability");
+    assert!(
+        b.reachability.lock().unwrap().is_empty(),
+        "clients must not affect reachability"
+    );
     drop(client);
-    assert!(matches!(with_timeout(tx.cancelled()).await, StreamError::Broken(_)));
+    assert!(matches!(
+        with_timeout(tx.cancelled()).await,
+        StreamError::Broken(_)
+    ));
     wait_until("link closed", || b.links().is_empty()).await;
     b.stop().await;
 }
@@ -390,8 +632,20 @@ async fn non_member_client_calls_operations_and_opens_streams() {
 async fn full_handler_set_rejects_as_overloaded() {
     let (a, b) = node_pair(LinkTimeouts::default()).await;
     while b.handlers.spawn(std::future::pending()) {}
-    let rejected = a.open(&b, "t/t/yes", context(), Bytes::new()).await.unwrap_err();
-    assert!(matches!(rejected, StreamError::Rejected(RpcError { kind: RpcErrorKind::Overloaded, .. })), "{rejected}");
+    let rejected = a
+        .open(&b, "t/t/yes", context(), Bytes::new())
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(
+            rejected,
+            StreamError::Rejected(RpcError {
+                kind: RpcErrorKind::Overloaded,
+                ..
+            })
+        ),
+        "{rejected}"
+    );
     a.stop().await;
     b.stop().await;
 }
@@ -401,7 +655,14 @@ async fn opens_succeed_after_link_supervisor_restart() {
     let (a, mut b) = node_pair(LinkTimeouts::default()).await;
     drop(with_timeout(a.stream(&mut b)).await);
     assert!(a.root.registry().inject_panic("links").await);
-    let row = || a.root.registry().snapshot().into_iter().find(|row| row.path == "links").unwrap();
+    let row = || {
+        a.root
+            .registry()
+            .snapshot()
+            .into_iter()
+            .find(|row| row.path == "links")
+            .unwrap()
+    };
     wait_until("restarted", || row().restarts == 1).await;
     wait_until("reconnected", || a.links() == ["links/b"]).await;
     drop(with_timeout(a.stream(&mut b)).await);

@@ -5,48 +5,28 @@
 
 use std::collections::VecDeque;
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::task::Context as TaskContext;
-use std::task::Poll;
-use std::task::Waker;
+use std::sync::{Arc, Mutex};
+use std::task::{Context as TaskContext, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use starling_ids::Incarnation;
-use starling_ids::RequestId;
+use starling_ids::{Incarnation, RequestId};
 
-use super::harness::endpoint;
-use super::harness::id;
-use crate::supervision::TaskOwner;
-use crate::supervision::TaskSpawner;
-use crate::transport::link::mux::LinkExit;
-use crate::transport::link::mux::Mux;
-use crate::transport::link::mux::OpenError;
-use crate::transport::link::write_queue::WriteBatch;
-use crate::transport::stream::Context;
-use crate::transport::stream::Endpoints;
-use crate::error::RpcError;
-use crate::error::RpcErrorKind;
-use crate::transport::stream::IncomingStream;
-use crate::transport::stream::OpenedStream;
-use crate::error::StreamError;
-use crate::transport::stream::StreamHandler;
-use crate::transport::stream::StreamRx;
-use crate::transport::stream::StreamTx;
-use crate::transport::stream::TrySendError;
-use crate::transport::wire::CloseReason;
-use crate::transport::wire::Decoder;
-use crate::transport::wire::FailReason;
-use crate::transport::wire::Frame;
-use crate::transport::wire::Hello;
-use crate::transport::wire::OpenHeader;
-use crate::transport::wire::PeerKind;
-use crate::transport::wire::encode;
-use crate::transport::wire::fuzz;
+use super::harness::{endpoint, id};
+use crate::error::{RpcError, RpcErrorKind, StreamError};
 use crate::limits;
 use crate::limits::STREAM_WINDOW_FRAMES;
+use crate::supervision::{TaskOwner, TaskSpawner};
+use crate::transport::link::mux::{LinkExit, Mux, OpenError};
+use crate::transport::link::write_queue::WriteBatch;
+use crate::transport::stream::{
+    Context, Endpoints, IncomingStream, OpenedStream, StreamHandler, StreamRx, StreamTx,
+    TrySendError,
+};
+use crate::transport::wire::{
+    CloseReason, Decoder, FailReason, Frame, Hello, OpenHeader, PeerKind, encode, fuzz,
+};
 
 /// Queues incoming streams for the test to accept or reject.
 #[derive(Default, Clone)]
@@ -76,7 +56,13 @@ fn new_peer(is_dialer: bool) -> TestPeer {
     endpoints.serve(endpoint("t/t/queue"), Arc::new(handler.clone()));
     let hello = Hello::new(PeerKind::Node, id("peer"), Incarnation(1), "test".into());
     let mux = Mux::new(&hello, is_dialer, endpoints, tasks);
-    TestPeer { mux, handler, decoder: Decoder::default(), wire: VecDeque::new(), _tasks: owner }
+    TestPeer {
+        mux,
+        handler,
+        decoder: Decoder::default(),
+        wire: VecDeque::new(),
+        _tasks: owner,
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -167,20 +153,28 @@ impl Simulation<'_> {
         self.next_tag += 1;
         let mux = self.peers[side].mux.clone();
         let context = Context::new(RequestId(1), Duration::from_secs(3600));
-        let header = OpenHeader { endpoint: endpoint("t/t/queue"), context };
-        let mut opening: OpenFuture = Box::pin(async move { mux.open(header, payload(tag, 4)).await });
+        let header = OpenHeader {
+            endpoint: endpoint("t/t/queue"),
+            context,
+        };
+        let mut opening: OpenFuture =
+            Box::pin(async move { mux.open(header, payload(tag, 4)).await });
         assert!(poll(&mut opening).is_pending());
         self.pending.push(PendingOpen { tag, side, opening });
     }
 
     fn respond(&mut self) {
         let side = self.rng.below(2);
-        let Some(incoming) = self.peers[side].handler.0.lock().unwrap().pop_front() else { return };
+        let Some(incoming) = self.peers[side].handler.0.lock().unwrap().pop_front() else {
+            return;
+        };
         let tag = u32::from_be_bytes(incoming.body[..4].try_into().unwrap());
         match self.rng.below(6) {
             0 => {
                 self.rejected.push(tag);
-                incoming.acceptor.reject(RpcError::new(RpcErrorKind::Overloaded, "full"));
+                incoming
+                    .acceptor
+                    .reject(RpcError::new(RpcErrorKind::Overloaded, "full"));
             }
             1 => {
                 self.rejected.push(tag);
@@ -206,10 +200,22 @@ impl Simulation<'_> {
             match result {
                 Ok(OpenedStream { reply, tx, rx }) => {
                     assert_eq!(reply, payload(tag, 4));
-                    let server = self.accepted.iter().position(|server| server.tag == tag).expect("stream should have been accepted");
+                    let server = self
+                        .accepted
+                        .iter()
+                        .position(|server| server.tag == tag)
+                        .expect("stream should have been accepted");
                     let server = self.accepted.remove(server);
-                    self.flows.push(Flow { tx: Some(tx), rx: Some(server.rx), model: FlowModel::default() });
-                    self.flows.push(Flow { tx: Some(server.tx), rx: Some(rx), model: FlowModel::default() });
+                    self.flows.push(Flow {
+                        tx: Some(tx),
+                        rx: Some(server.rx),
+                        model: FlowModel::default(),
+                    });
+                    self.flows.push(Flow {
+                        tx: Some(server.tx),
+                        rx: Some(rx),
+                        model: FlowModel::default(),
+                    });
                 }
                 Err(OpenError::Stream(StreamError::Rejected(_))) => {
                     assert!(self.rejected.contains(&tag), "unexpected rejection");
@@ -224,7 +230,9 @@ impl Simulation<'_> {
     }
 
     fn send(&mut self) {
-        let Some(index) = self.pick_flow() else { return };
+        let Some(index) = self.pick_flow() else {
+            return;
+        };
         let flow = &mut self.flows[index];
         let Some(tx) = &flow.tx else { return };
         for _ in 0..1 + self.rng.below(8) {
@@ -245,15 +253,26 @@ impl Simulation<'_> {
             }
             let unread = &flow.model.sent[flow.model.read..];
             if !flow.model.receiver_dropped {
-                assert!(unread.len() <= STREAM_WINDOW_FRAMES, "more frames than the window");
-                let bytes: usize = unread.iter().map(|(_, len)| len.min(&(limits::STREAM_WINDOW_BYTES / 4 * 3))).sum();
-                assert!(bytes <= limits::STREAM_WINDOW_BYTES, "more bytes than the window");
+                assert!(
+                    unread.len() <= STREAM_WINDOW_FRAMES,
+                    "more frames than the window"
+                );
+                let bytes: usize = unread
+                    .iter()
+                    .map(|(_, len)| len.min(&(limits::STREAM_WINDOW_BYTES / 4 * 3)))
+                    .sum();
+                assert!(
+                    bytes <= limits::STREAM_WINDOW_BYTES,
+                    "more bytes than the window"
+                );
             }
         }
     }
 
     fn read(&mut self) {
-        let Some(index) = self.pick_flow() else { return };
+        let Some(index) = self.pick_flow() else {
+            return;
+        };
         for _ in 0..1 + self.rng.below(20) {
             if !read_one(&mut self.flows[index]) {
                 return;
@@ -262,10 +281,14 @@ impl Simulation<'_> {
     }
 
     fn finish(&mut self) {
-        let Some(index) = self.pick_flow() else { return };
+        let Some(index) = self.pick_flow() else {
+            return;
+        };
         let flow = &mut self.flows[index];
         let Some(tx) = flow.tx.take() else { return };
-        let finish = *self.rng.choose(&[SenderExit::End, SenderExit::Fail, SenderExit::Dropped]);
+        let finish = *self
+            .rng
+            .choose(&[SenderExit::End, SenderExit::Fail, SenderExit::Dropped]);
         flow.model.finish = Some(finish);
         match finish {
             SenderExit::End => tx.end(),
@@ -275,7 +298,9 @@ impl Simulation<'_> {
     }
 
     fn drop_receiver(&mut self) {
-        let Some(index) = self.pick_flow() else { return };
+        let Some(index) = self.pick_flow() else {
+            return;
+        };
         self.flows[index].rx = None;
         self.flows[index].model.receiver_dropped = true;
     }
@@ -300,7 +325,11 @@ impl Simulation<'_> {
         to.wire.extend(bytes);
         let chunk: Vec<u8> = to.wire.drain(..max_bytes.min(to.wire.len())).collect();
         to.decoder.buffer().extend_from_slice(&chunk);
-        assert_eq!(to.mux.process_frames(&mut to.decoder), Ok(None), "unexpected protocol error");
+        assert_eq!(
+            to.mux.process_frames(&mut to.decoder),
+            Ok(None),
+            "unexpected protocol error"
+        );
     }
 
     async fn run_until_idle(&mut self) {
@@ -309,7 +338,11 @@ impl Simulation<'_> {
             for _ in 0..20 {
                 tokio::task::yield_now().await;
             }
-            while self.peers.iter().any(|peer| !peer.wire.is_empty() || has_pending_writes(&peer.mux)) {
+            while self
+                .peers
+                .iter()
+                .any(|peer| !peer.wire.is_empty() || has_pending_writes(&peer.mux))
+            {
                 for side in 0..2 {
                     self.transfer(side, usize::MAX);
                 }
@@ -330,9 +363,20 @@ impl Simulation<'_> {
         self.run_until_idle().await;
         for flow in &mut self.flows {
             while read_one(flow) {}
-            let FlowModel { sent, finish, read, receiver_dropped, finished } = &flow.model;
+            let FlowModel {
+                sent,
+                finish,
+                read,
+                receiver_dropped,
+                finished,
+            } = &flow.model;
             if !receiver_dropped {
-                assert!(*read == sent.len() || flow.tx.is_some(), "{} of {} arrived", read, sent.len());
+                assert!(
+                    *read == sent.len() || flow.tx.is_some(),
+                    "{} of {} arrived",
+                    read,
+                    sent.len()
+                );
                 assert_eq!(*finished, finish.is_some());
             } else if let (Some(tx), false) = (&flow.tx, *finished) {
                 assert_eq!(tx.is_cancelled(), Some(StreamError::Cancelled));
@@ -341,39 +385,61 @@ impl Simulation<'_> {
         self.flows.clear();
         self.pending.clear();
         self.accepted.clear();
-        self.peers.iter().for_each(|peer| peer.handler.0.lock().unwrap().clear());
+        self.peers
+            .iter()
+            .for_each(|peer| peer.handler.0.lock().unwrap().clear());
         self.run_until_idle().await;
-        self.peers.iter().for_each(|peer| peer.handler.0.lock().unwrap().clear());
+        self.peers
+            .iter()
+            .for_each(|peer| peer.handler.0.lock().unwrap().clear());
         self.run_until_idle().await;
         for peer in &self.peers {
             assert_eq!(peer.mux.activity().0, 0, "streams leaked");
-            assert_eq!(peer.mux.write_capacity.available_permits(), limits::LINK_QUEUE_BYTES, "write capacity leaked");
+            assert_eq!(
+                peer.mux.write_capacity.available_permits(),
+                limits::LINK_QUEUE_BYTES,
+                "write capacity leaked"
+            );
             peer.mux.close(CloseReason::Leaving);
-            peer.mux.terminate(&LinkExit { reason: "over".into(), graceful: true });
+            peer.mux.terminate(&LinkExit {
+                reason: "over".into(),
+                graceful: true,
+            });
         }
     }
 }
 
 fn has_pending_writes(mux: &Mux) -> bool {
-    mux.write_queue.poll_ready(&TaskContext::from_waker(Waker::noop())).is_ready()
+    mux.write_queue
+        .poll_ready(&TaskContext::from_waker(Waker::noop()))
+        .is_ready()
 }
 
 fn batch_bytes(batch: &WriteBatch) -> Vec<u8> {
     let mut slices = Vec::with_capacity(10_000);
     batch.slices(0, &mut slices);
-    slices.iter().flat_map(|slice| slice.iter().copied()).collect()
+    slices
+        .iter()
+        .flat_map(|slice| slice.iter().copied())
+        .collect()
 }
 
 /// Reads one item and checks it against the model. Returns whether it was a data frame.
 fn read_one(flow: &mut Flow) -> bool {
     let Some(rx) = &mut flow.rx else { return false };
     let model = &mut flow.model;
-    let Poll::Ready(item) = poll(&mut Box::pin(rx.recv())) else { return false };
+    let Poll::Ready(item) = poll(&mut Box::pin(rx.recv())) else {
+        return false;
+    };
     let all_read = model.read == model.sent.len();
     match item {
         Some(Ok(frame)) => {
             let (number, len) = model.sent[model.read];
-            assert_eq!(frame, payload(number, len), "frames must arrive intact and in order");
+            assert_eq!(
+                frame,
+                payload(number, len),
+                "frames must arrive intact and in order"
+            );
             model.read += 1;
             return true;
         }
@@ -383,7 +449,9 @@ fn read_one(flow: &mut Flow) -> bool {
             assert_eq!(error.message, "injected");
             assert_eq!((model.finish, all_read), (Some(SenderExit::Fail), true));
         }
-        Some(Err(StreamError::Broken(_))) => assert_eq!((model.finish, all_read), (Some(SenderExit::Dropped), true)),
+        Some(Err(StreamError::Broken(_))) => {
+            assert_eq!((model.finish, all_read), (Some(SenderExit::Dropped), true))
+        }
         Some(Err(other)) => panic!("{other}"),
     }
     model.finished = true;
@@ -391,7 +459,10 @@ fn read_one(flow: &mut Flow) -> bool {
 }
 
 fn runtime() -> tokio::runtime::Runtime {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap()
 }
 
 #[test]
@@ -426,23 +497,52 @@ fn random_frame(rng: &mut fuzz::FuzzRng) -> Frame {
         0 => rng.next() as u32,
         _ => rng.below(12) as u32,
     };
-    let len = if rng.below(50) == 0 { rng.below(1 << 20) } else { rng.below(100) };
+    let len = if rng.below(50) == 0 {
+        rng.below(1 << 20)
+    } else {
+        rng.below(100)
+    };
     let context = Context::new(RequestId(1), Duration::from_millis(rng.next() % 1_000_000));
     let error = RpcError::new(RpcErrorKind::Invalid, "hostile");
     match rng.below(40) {
         0..8 => {
             let endpoint_name = *rng.choose(&["t/t/queue", "t/t/queue", "t/t/missing"]);
-            let header = OpenHeader { endpoint: endpoint(endpoint_name), context };
-            Frame::Open { stream, header: Box::new(header), body: payload(7, len) }
+            let header = OpenHeader {
+                endpoint: endpoint(endpoint_name),
+                context,
+            };
+            Frame::Open {
+                stream,
+                header: Box::new(header),
+                body: payload(7, len),
+            }
         }
-        8..12 => Frame::Accept { stream, reply: payload(1, len) },
-        12..14 => Frame::Reject { stream, error: Box::new(error) },
-        14..26 => Frame::Data { stream, payload: payload(2, len) },
-        26..29 => Frame::Credit { stream, amount: rng.next() as u32 },
+        8..12 => Frame::Accept {
+            stream,
+            reply: payload(1, len),
+        },
+        12..14 => Frame::Reject {
+            stream,
+            error: Box::new(error),
+        },
+        14..26 => Frame::Data {
+            stream,
+            payload: payload(2, len),
+        },
+        26..29 => Frame::Credit {
+            stream,
+            amount: rng.next() as u32,
+        },
         29..32 => Frame::Cancel { stream },
         32..34 => Frame::End { stream },
-        34 => Frame::Fail { stream, reason: Box::new(FailReason::Error(error)) },
-        35 => Frame::Fail { stream, reason: Box::new(FailReason::Dropped("gone".into())) },
+        34 => Frame::Fail {
+            stream,
+            reason: Box::new(FailReason::Error(error)),
+        },
+        35 => Frame::Fail {
+            stream,
+            reason: Box::new(FailReason::Dropped("gone".into())),
+        },
         36 => Frame::Ping(rng.next()),
         37 => Frame::Pong(rng.next()),
         38 if rng.below(20) == 0 => Frame::Goodbye(CloseReason::Leaving),
@@ -475,8 +575,12 @@ fn hostile_frames_never_panic_or_exceed_limits() {
                     0 if opening.len() < 10 => {
                         let mux = victim.mux.clone();
                         let context = Context::new(RequestId(1), Duration::from_secs(3600));
-                        let header = OpenHeader { endpoint: endpoint("t/t/x"), context };
-                        let mut open_future: OpenFuture = Box::pin(async move { mux.open(header, payload(1, 4)).await });
+                        let header = OpenHeader {
+                            endpoint: endpoint("t/t/x"),
+                            context,
+                        };
+                        let mut open_future: OpenFuture =
+                            Box::pin(async move { mux.open(header, payload(1, 4)).await });
                         if poll(&mut open_future).is_pending() {
                             opening.push(open_future);
                         }
@@ -484,7 +588,9 @@ fn hostile_frames_never_panic_or_exceed_limits() {
                     1 => tokio::task::yield_now().await,
                     2 => {
                         let incoming = victim.handler.0.lock().unwrap().pop_front();
-                        halves.extend(incoming.and_then(|incoming| incoming.acceptor.accept(Bytes::new())));
+                        halves.extend(
+                            incoming.and_then(|incoming| incoming.acceptor.accept(Bytes::new())),
+                        );
                     }
                     3 if !halves.is_empty() => drop(halves.swap_remove(rng.below(halves.len()))),
                     4 if !halves.is_empty() => {
@@ -509,7 +615,10 @@ fn hostile_frames_never_panic_or_exceed_limits() {
                 }
                 assert_within_limits(&victim);
             }
-            victim.mux.terminate(&LinkExit { reason: "over".into(), graceful: false });
+            victim.mux.terminate(&LinkExit {
+                reason: "over".into(),
+                graceful: false,
+            });
             for (tx, mut rx) in halves {
                 assert!(tx.try_send(Bytes::new()).is_err());
                 while let Some(Ok(_)) = rx.recv().await {}
@@ -522,6 +631,11 @@ fn hostile_frames_never_panic_or_exceed_limits() {
 fn assert_within_limits(victim: &TestPeer) {
     let table = victim.mux.table();
     assert!(table.streams.len() <= limits::MAX_STREAMS_PER_LINK);
-    let unread: usize = table.streams.values().filter_map(|entry| entry.queue.as_ref()).map(|queue| queue.unread_bytes()).sum();
+    let unread: usize = table
+        .streams
+        .values()
+        .filter_map(|entry| entry.queue.as_ref())
+        .map(|queue| queue.unread_bytes())
+        .sum();
     assert!(unread <= limits::LINK_UNREAD_BYTES);
 }

@@ -4,44 +4,50 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
-use starling_ids::EndpointName;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
-use starling_ids::RequestId;
+use starling_ids::{EndpointName, Incarnation, NodeId, RequestId};
 
 use super::*;
+use crate::error::{RpcError, RpcErrorKind};
 use crate::transport::context::Context;
-use crate::error::RpcError;
-use crate::error::RpcErrorKind;
-use crate::transport::wire::CloseReason;
-use crate::transport::wire::FailReason;
-use crate::transport::wire::Hello;
-use crate::transport::wire::OpenHeader;
-use crate::transport::wire::PeerKind;
-use crate::transport::wire::fuzz;
+use crate::transport::wire::{CloseReason, FailReason, Hello, OpenHeader, PeerKind, fuzz};
 
 fn rpc_error() -> impl Strategy<Value = RpcError> {
-    (".{0,40}", proptest::option::of(any::<u64>()), proptest::option::of(".{0,9}")).prop_map(
-        |(message, retry_after_ms, param)| RpcError { param, retry_after_ms, ..RpcError::new(RpcErrorKind::Invalid, message) },
+    (
+        ".{0,40}",
+        proptest::option::of(any::<u64>()),
+        proptest::option::of(".{0,9}"),
     )
+        .prop_map(|(message, retry_after_ms, param)| RpcError {
+            param,
+            retry_after_ms,
+            ..RpcError::new(RpcErrorKind::Invalid, message)
+        })
 }
 
 fn context() -> impl Strategy<Value = Context> {
-    (any::<u128>(), any::<u64>(), ".{0,20}", any::<i32>(), any::<bool>()).prop_map(
-        |(request, seconds, tenant, priority, subscription)| Context {
-            tenant,
-            priority,
-            subscription,
-            trace_parent: subscription.then(|| "00-ab-cd-01".to_owned()),
-            ..Context::new(RequestId(request), Duration::from_secs(seconds))
-        },
+    (
+        any::<u128>(),
+        any::<u64>(),
+        ".{0,20}",
+        any::<i32>(),
+        any::<bool>(),
     )
+        .prop_map(
+            |(request, seconds, tenant, priority, subscription)| Context {
+                tenant,
+                priority,
+                subscription,
+                trace_parent: subscription.then(|| "00-ab-cd-01".to_owned()),
+                ..Context::new(RequestId(request), Duration::from_secs(seconds))
+            },
+        )
 }
 
 fn bytes() -> impl Strategy<Value = Bytes> {
     prop_oneof![
         proptest::collection::vec(any::<u8>(), 0..50).prop_map(Bytes::from),
-        (limits::COPY_THRESHOLD - 2..limits::COPY_THRESHOLD + 3).prop_map(|len| Bytes::from(vec![len as u8; len])),
+        (limits::COPY_THRESHOLD - 2..limits::COPY_THRESHOLD + 3)
+            .prop_map(|len| Bytes::from(vec![len as u8; len])),
     ]
 }
 
@@ -56,21 +62,34 @@ fn frame() -> impl Strategy<Value = Frame> {
         Just(Frame::Hello(Box::new(hello))),
         (any::<u32>(), context(), bytes()).prop_map(move |(stream, context, body)| Frame::Open {
             stream,
-            header: Box::new(OpenHeader { endpoint: endpoint.clone(), context }),
+            header: Box::new(OpenHeader {
+                endpoint: endpoint.clone(),
+                context
+            }),
             body
         }),
         (any::<u32>(), bytes()).prop_map(|(stream, reply)| Frame::Accept { stream, reply }),
-        (any::<u32>(), rpc_error()).prop_map(|(stream, error)| Frame::Reject { stream, error: Box::new(error) }),
+        (any::<u32>(), rpc_error()).prop_map(|(stream, error)| Frame::Reject {
+            stream,
+            error: Box::new(error)
+        }),
         (any::<u32>(), bytes()).prop_map(|(stream, payload)| Frame::Data { stream, payload }),
         (any::<u32>(), any::<u32>()).prop_map(|(stream, amount)| Frame::Credit { stream, amount }),
         any::<u32>().prop_map(|stream| Frame::Cancel { stream }),
         any::<u32>().prop_map(|stream| Frame::End { stream }),
-        (any::<u32>(), rpc_error())
-            .prop_map(|(stream, error)| Frame::Fail { stream, reason: Box::new(FailReason::Error(error)) }),
-        (any::<u32>(), ".{0,9}").prop_map(|(stream, reason)| Frame::Fail { stream, reason: Box::new(FailReason::Dropped(reason)) }),
+        (any::<u32>(), rpc_error()).prop_map(|(stream, error)| Frame::Fail {
+            stream,
+            reason: Box::new(FailReason::Error(error))
+        }),
+        (any::<u32>(), ".{0,9}").prop_map(|(stream, reason)| Frame::Fail {
+            stream,
+            reason: Box::new(FailReason::Dropped(reason))
+        }),
         any::<u64>().prop_map(Frame::Ping),
         any::<u64>().prop_map(Frame::Pong),
-        any::<u64>().prop_map(|n| Frame::Goodbye(CloseReason::Stale { current: Incarnation(n) })),
+        any::<u64>().prop_map(|n| Frame::Goodbye(CloseReason::Stale {
+            current: Incarnation(n)
+        })),
     ]
 }
 
@@ -119,7 +138,12 @@ proptest! {
 
 #[test]
 fn invalid_length_is_rejected_before_body_arrives() {
-    for length in [0, FIXED_HEADER_LEN - 1, limits::MAX_FRAME_BYTES + 1, u32::MAX as usize] {
+    for length in [
+        0,
+        FIXED_HEADER_LEN - 1,
+        limits::MAX_FRAME_BYTES + 1,
+        u32::MAX as usize,
+    ] {
         let mut decoder = Decoder::default();
         decoder.buffer().put_u32(length as u32);
         assert_eq!(decoder.decode(), Err(WireError::InvalidLength(length)));
@@ -132,7 +156,13 @@ fn only_large_payloads_are_zero_copy() {
     let large = vec![2; limits::COPY_THRESHOLD + 1];
     let mut decoder = Decoder::default();
     for payload in [&small, &large] {
-        encode(&Frame::Data { stream: 1, payload: payload.clone().into() }, decoder.buffer());
+        encode(
+            &Frame::Data {
+                stream: 1,
+                payload: payload.clone().into(),
+            },
+            decoder.buffer(),
+        );
     }
     let range = decoder.buffer.as_ptr_range();
     let mut is_zero_copy = || match decoder.decode().unwrap().unwrap() {
@@ -147,8 +177,12 @@ fn only_large_payloads_are_zero_copy() {
 fn corrupt_frames_never_panic_or_exceed_buffer_limit() {
     fuzz::run_seeds("frames", 200, |random| {
         let seed: Vec<u8> = (0..4).flat_map(|_| random.next().to_be_bytes()).collect();
-        let rng = proptest::test_runner::TestRng::from_seed(proptest::test_runner::RngAlgorithm::ChaCha, &seed);
-        let mut runner = proptest::test_runner::TestRunner::new_with_rng(ProptestConfig::default(), rng);
+        let rng = proptest::test_runner::TestRng::from_seed(
+            proptest::test_runner::RngAlgorithm::ChaCha,
+            &seed,
+        );
+        let mut runner =
+            proptest::test_runner::TestRunner::new_with_rng(ProptestConfig::default(), rng);
         let mut wire = BytesMut::new();
         for _ in 0..1 + random.below(20) {
             let offset = wire.len();
@@ -166,7 +200,10 @@ fn corrupt_frames_never_panic_or_exceed_buffer_limit() {
                     Err(_) => break 'wire,
                 }
             }
-            assert!(decoder.buffer.capacity() <= limits::MAX_FRAME_BYTES + 2 * limits::READ_BUFFER_BYTES);
+            assert!(
+                decoder.buffer.capacity()
+                    <= limits::MAX_FRAME_BYTES + 2 * limits::READ_BUFFER_BYTES
+            );
         }
     });
 }

@@ -3,10 +3,7 @@
 use std::arch::x86_64::*;
 
 use super::super::generic;
-use super::super::generic::KEYS_PER_BLOCK;
-use super::super::generic::QuantizedBlock;
-use super::super::generic::SCORE_STRIDE;
-use super::super::generic::Simd;
+use super::super::generic::{KEYS_PER_BLOCK, QuantizedBlock, SCORE_STRIDE, Simd};
 use crate::quantization::QUANT_BLOCK;
 
 /// Quantizes a block to `-max_quant..=max_quant`. Returns the integers, the scale and their sum.
@@ -25,17 +22,29 @@ unsafe fn quantize_block(x: &[f32; QUANT_BLOCK], max_quant: f32) -> ([__m256i; 4
             _mm256_max_ps(b, a)
         };
         let lanes8 = _mm256_max_ps(pair(1), pair(0));
-        let lanes4 = _mm_max_ps(_mm256_extractf128_ps::<1>(lanes8), _mm256_castps256_ps128(lanes8));
+        let lanes4 = _mm_max_ps(
+            _mm256_extractf128_ps::<1>(lanes8),
+            _mm256_castps256_ps128(lanes8),
+        );
         let lanes2 = _mm_max_ps(_mm_movehl_ps(lanes4, lanes4), lanes4);
         let max_abs = _mm_cvtss_f32(_mm_max_ss(_mm_movehdup_ps(lanes2), lanes2));
         let (scale, inverse) = generic::scale_and_inverse(max_abs, max_quant);
         let inverse = _mm256_set1_ps(inverse);
         // The conversion rounds ties to even, like the portable kernel.
         let rounded = x.map(|x| _mm256_cvtps_epi32(_mm256_mul_ps(x, inverse)));
-        let sums = _mm256_add_epi32(_mm256_add_epi32(rounded[0], rounded[1]), _mm256_add_epi32(rounded[2], rounded[3]));
-        let lanes4 = _mm_add_epi32(_mm256_castsi256_si128(sums), _mm256_extracti128_si256::<1>(sums));
+        let sums = _mm256_add_epi32(
+            _mm256_add_epi32(rounded[0], rounded[1]),
+            _mm256_add_epi32(rounded[2], rounded[3]),
+        );
+        let lanes4 = _mm_add_epi32(
+            _mm256_castsi256_si128(sums),
+            _mm256_extracti128_si256::<1>(sums),
+        );
         let lanes2 = _mm_add_epi32(lanes4, _mm_shuffle_epi32::<0b01_00_11_10>(lanes4));
-        let sum = _mm_cvtsi128_si32(_mm_add_epi32(lanes2, _mm_shuffle_epi32::<0b10_11_00_01>(lanes2)));
+        let sum = _mm_cvtsi128_si32(_mm_add_epi32(
+            lanes2,
+            _mm_shuffle_epi32::<0b10_11_00_01>(lanes2),
+        ));
         (rounded, scale, sum)
     }
 }
@@ -80,7 +89,10 @@ impl Simd for Avx2 {
 
     #[inline(always)]
     unsafe fn f16_to_f32(src: &[u16], dst: &mut [f32]) {
-        assert!(src.len() == dst.len() && src.len().is_multiple_of(8), "lengths must be equal and a multiple of 8");
+        assert!(
+            src.len() == dst.len() && src.len().is_multiple_of(8),
+            "lengths must be equal and a multiple of 8"
+        );
         for offset in (0..src.len()).step_by(8) {
             // SAFETY: `offset + 8` is within both slices, and the caller guarantees F16C.
             unsafe {
@@ -92,8 +104,14 @@ impl Simd for Avx2 {
 
     #[inline(always)]
     unsafe fn score<const R: usize>(queries: &[f32], keys: &[f32], dim: usize, out: &mut [f32]) {
-        assert!(queries.len() >= R * dim && keys.len() >= dim * KEYS_PER_BLOCK, "query or key buffer too short");
-        assert!(out.len() >= (R - 1) * SCORE_STRIDE + KEYS_PER_BLOCK, "score buffer too short");
+        assert!(
+            queries.len() >= R * dim && keys.len() >= dim * KEYS_PER_BLOCK,
+            "query or key buffer too short"
+        );
+        assert!(
+            out.len() >= (R - 1) * SCORE_STRIDE + KEYS_PER_BLOCK,
+            "score buffer too short"
+        );
         // SAFETY: the assertions check the bounds, and the caller guarantees AVX2 and FMA.
         unsafe {
             let mut acc = [[_mm256_setzero_ps(); 2]; R];
@@ -115,12 +133,23 @@ impl Simd for Avx2 {
     }
 
     #[inline(always)]
-    unsafe fn accumulate_values<const R: usize>(weights: &[f32], values: &[f32], num_keys: usize, out: &mut [f32]) {
+    unsafe fn accumulate_values<const R: usize>(
+        weights: &[f32],
+        values: &[f32],
+        num_keys: usize,
+        out: &mut [f32],
+    ) {
         /// Registers of one row's output computed together.
         const TILE_REGISTERS: usize = 2;
         let dim = out.len() / R;
-        assert!(dim.is_multiple_of(8 * TILE_REGISTERS) && values.len() >= num_keys * dim, "invalid value block shape");
-        assert!(weights.len() >= (R - 1) * SCORE_STRIDE + num_keys, "weight buffer too short");
+        assert!(
+            dim.is_multiple_of(8 * TILE_REGISTERS) && values.len() >= num_keys * dim,
+            "invalid value block shape"
+        );
+        assert!(
+            weights.len() >= (R - 1) * SCORE_STRIDE + num_keys,
+            "weight buffer too short"
+        );
         for start in (0..dim).step_by(8 * TILE_REGISTERS) {
             // SAFETY: the assertions check the bounds, and the caller guarantees AVX2 and FMA.
             unsafe {
@@ -131,10 +160,12 @@ impl Simd for Avx2 {
                     }
                 }
                 for key in 0..num_keys {
-                    let value: [__m256; TILE_REGISTERS] =
-                        std::array::from_fn(|i| _mm256_loadu_ps(values.as_ptr().add(key * dim + start + i * 8)));
+                    let value: [__m256; TILE_REGISTERS] = std::array::from_fn(|i| {
+                        _mm256_loadu_ps(values.as_ptr().add(key * dim + start + i * 8))
+                    });
                     for (row, acc) in acc.iter_mut().enumerate() {
-                        let weight = _mm256_set1_ps(*weights.as_ptr().add(row * SCORE_STRIDE + key));
+                        let weight =
+                            _mm256_set1_ps(*weights.as_ptr().add(row * SCORE_STRIDE + key));
                         for (acc, value) in acc.iter_mut().zip(value) {
                             *acc = _mm256_fmadd_ps(weight, value, *acc);
                         }

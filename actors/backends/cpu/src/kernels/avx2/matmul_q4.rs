@@ -6,14 +6,9 @@
 
 use std::arch::x86_64::*;
 
-use super::super::QuantizedActivations;
-use super::super::prefetch;
+use super::super::{QuantizedActivations, prefetch};
 use crate::quantization::QUANT_BLOCK;
-use crate::repack::QuantFormat;
-use crate::repack::PANEL_ROWS;
-use crate::repack::Q4_QUANT_BYTES;
-use crate::repack::STEP_COLUMNS;
-use crate::repack::VECTOR_BYTES;
+use crate::repack::{PANEL_ROWS, Q4_QUANT_BYTES, QuantFormat, STEP_COLUMNS, VECTOR_BYTES};
 
 /// Steps of four columns in a block.
 pub(super) const STEPS_PER_BLOCK: usize = QUANT_BLOCK / STEP_COLUMNS;
@@ -65,10 +60,25 @@ pub(super) unsafe fn load_f16x8(bytes: &[u8], pos: usize) -> __m256 {
 /// `pos` is in bounds, and the precision of `x` matches `INT16`.
 #[target_feature(enable = "avx2,fma,f16c")]
 #[inline]
-pub(super) unsafe fn activation_ptr<const INT16: bool>(x: &QuantizedActivations, pos: usize) -> *const i8 {
-    debug_assert!(pos < if INT16 { x.quants_i16.len() } else { x.quants_i8.len() });
+pub(super) unsafe fn activation_ptr<const INT16: bool>(
+    x: &QuantizedActivations,
+    pos: usize,
+) -> *const i8 {
+    debug_assert!(
+        pos < if INT16 {
+            x.quants_i16.len()
+        } else {
+            x.quants_i8.len()
+        }
+    );
     // SAFETY: the caller upholds this function's contract.
-    unsafe { if INT16 { x.quants_i16.as_ptr().add(pos).cast() } else { x.quants_i8.as_ptr().add(pos).cast() } }
+    unsafe {
+        if INT16 {
+            x.quants_i16.as_ptr().add(pos).cast()
+        } else {
+            x.quants_i8.as_ptr().add(pos).cast()
+        }
+    }
 }
 
 /// Broadcasts four bytes of activations to every lane.
@@ -97,14 +107,22 @@ pub(super) fn multiply_add<const INT16: bool>(sums: __m256i, w: __m256i, x: __m2
 #[target_feature(enable = "avx2,fma,f16c")]
 #[inline]
 fn widen_sums<const INT16: bool>(sums: __m256i) -> __m256i {
-    if INT16 { sums } else { _mm256_madd_epi16(sums, _mm256_set1_epi16(1)) }
+    if INT16 {
+        sums
+    } else {
+        _mm256_madd_epi16(sums, _mm256_set1_epi16(1))
+    }
 }
 
 /// `acc = fma(dot * scale of x, scales of w, acc)` for eight rows.
 #[target_feature(enable = "avx2,fma,f16c")]
 #[inline]
 pub(super) fn scale_add(dot: __m256i, x_scale: f32, w_scale: __m256, acc: __m256) -> __m256 {
-    _mm256_fmadd_ps(_mm256_mul_ps(_mm256_cvtepi32_ps(dot), _mm256_set1_ps(x_scale)), w_scale, acc)
+    _mm256_fmadd_ps(
+        _mm256_mul_ps(_mm256_cvtepi32_ps(dot), _mm256_set1_ps(x_scale)),
+        w_scale,
+        acc,
+    )
 }
 
 /// Unpacks 32 bytes of Q4 weights in activation order: two u8 registers (low nibbles first), or
@@ -131,23 +149,40 @@ fn unpack_nibbles<const INT16: bool>(packed: __m256i) -> [__m256i; 4] {
 /// # Safety
 /// The bounds checked by `Kernels::matmul_panel` hold, and the precision of `x` matches `INT16`.
 #[target_feature(enable = "avx2,fma,f16c")]
-pub(super) unsafe fn matmul_q4<const INT16: bool>(panel: &[u8], x: &QuantizedActivations, first: usize, acc: &mut [f32]) {
+pub(super) unsafe fn matmul_q4<const INT16: bool>(
+    panel: &[u8],
+    x: &QuantizedActivations,
+    first: usize,
+    acc: &mut [f32],
+) {
     if acc.len() == PANEL_ROWS {
         // SAFETY: the caller upholds this function's contract.
         return unsafe { matvec_q4::<INT16>(panel, x, first, acc) };
     }
     acc.fill(0.0);
     let parts = if INT16 { 4 } else { 2 };
-    let mut w = UnpackedBlock { quants: [0; _], scales: [0.0; _], offsets: [0.0; _] };
-    for (index, block) in panel.chunks_exact(QuantFormat::Q4.block_bytes()).enumerate() {
+    let mut w = UnpackedBlock {
+        quants: [0; _],
+        scales: [0.0; _],
+        offsets: [0.0; _],
+    };
+    for (index, block) in panel
+        .chunks_exact(QuantFormat::Q4.block_bytes())
+        .enumerate()
+    {
         prefetch(block);
         for pair in 0..STEPS_PER_BLOCK / 2 {
             for half in 0..2 {
                 // SAFETY: a block has 256 packed bytes, which become 512 or 1,024.
                 unsafe {
-                    let unpacked = unpack_nibbles::<INT16>(load(block, pair * VECTOR_BYTES + half * 32));
+                    let unpacked =
+                        unpack_nibbles::<INT16>(load(block, pair * VECTOR_BYTES + half * 32));
                     for (part, quants) in unpacked.into_iter().enumerate().take(parts) {
-                        store(&mut w.quants, (pair * parts + part) * VECTOR_BYTES + half * 32, quants);
+                        store(
+                            &mut w.quants,
+                            (pair * parts + part) * VECTOR_BYTES + half * 32,
+                            quants,
+                        );
                     }
                 }
             }
@@ -169,7 +204,12 @@ pub(super) unsafe fn matmul_q4<const INT16: bool>(panel: &[u8], x: &QuantizedAct
 pub(super) unsafe fn load_f16x16(block: &[u8], pos: usize, out: &mut [f32; PANEL_ROWS]) {
     for half in 0..2 {
         // SAFETY: the caller guarantees the bounds of `block`, and `out` holds two registers.
-        unsafe { _mm256_storeu_ps(out.as_mut_ptr().add(half * 8), load_f16x8(block, pos + half * 16)) };
+        unsafe {
+            _mm256_storeu_ps(
+                out.as_mut_ptr().add(half * 8),
+                load_f16x8(block, pos + half * 16),
+            )
+        };
     }
 }
 
@@ -211,12 +251,20 @@ unsafe fn accumulate_tile<const C: usize, const INT16: bool, const HAS_OFFSET: b
 ) {
     let mut dots = [[_mm256_setzero_si256(); 2]; C];
     // SAFETY: the caller upholds this function's contract.
-    let columns: [*const i8; C] = std::array::from_fn(|column| unsafe { activation_ptr::<INT16>(x, pos + column) });
+    let columns: [*const i8; C] =
+        std::array::from_fn(|column| unsafe { activation_ptr::<INT16>(x, pos + column) });
     // `black_box` prevents unrolling, which would reorder the additions and spill registers.
-    for step in 0..std::hint::black_box(if INT16 { 2 * STEPS_PER_BLOCK } else { STEPS_PER_BLOCK }) {
+    for step in 0..std::hint::black_box(if INT16 {
+        2 * STEPS_PER_BLOCK
+    } else {
+        STEPS_PER_BLOCK
+    }) {
         // SAFETY: each step has 64 bytes of unpacked weights and four bytes of activations.
         unsafe {
-            let w = [load(&w.quants, step * VECTOR_BYTES), load(&w.quants, step * VECTOR_BYTES + 32)];
+            let w = [
+                load(&w.quants, step * VECTOR_BYTES),
+                load(&w.quants, step * VECTOR_BYTES + 32),
+            ];
             for (dots, column) in dots.iter_mut().zip(columns) {
                 let x = broadcast(column, step);
                 dots[0] = multiply_add::<INT16>(dots[0], w[0], x);
@@ -233,7 +281,12 @@ unsafe fn accumulate_tile<const C: usize, const INT16: bool, const HAS_OFFSET: b
             for (column, dots) in dots.iter().enumerate() {
                 let acc = acc.as_mut_ptr().add(column * PANEL_ROWS + half * 8);
                 let dot = widen_sums::<INT16>(dots[half]);
-                let mut sum = scale_add(dot, *x.scales.get_unchecked(pos + column), scale, _mm256_loadu_ps(acc));
+                let mut sum = scale_add(
+                    dot,
+                    *x.scales.get_unchecked(pos + column),
+                    scale,
+                    _mm256_loadu_ps(acc),
+                );
                 if HAS_OFFSET {
                     let x_sum = _mm256_set1_ps(*x.scaled_sums.get_unchecked(pos + column));
                     sum = _mm256_fmadd_ps(offset, x_sum, sum);
@@ -250,10 +303,18 @@ unsafe fn accumulate_tile<const C: usize, const INT16: bool, const HAS_OFFSET: b
 /// See `matmul_q4`. `acc` has one column.
 #[target_feature(enable = "avx2,fma,f16c")]
 #[inline]
-unsafe fn matvec_q4<const INT16: bool>(panel: &[u8], x: &QuantizedActivations, first: usize, acc: &mut [f32]) {
+unsafe fn matvec_q4<const INT16: bool>(
+    panel: &[u8],
+    x: &QuantizedActivations,
+    first: usize,
+    acc: &mut [f32],
+) {
     let parts = if INT16 { 4 } else { 2 };
     let mut sums = [_mm256_setzero_ps(); 2];
-    for (index, block) in panel.chunks_exact(QuantFormat::Q4.block_bytes()).enumerate() {
+    for (index, block) in panel
+        .chunks_exact(QuantFormat::Q4.block_bytes())
+        .enumerate()
+    {
         prefetch(block);
         let pos = index * x.num_columns + first;
         let mut dots = [[_mm256_setzero_si256(); 2]; 2];
@@ -261,7 +322,8 @@ unsafe fn matvec_q4<const INT16: bool>(panel: &[u8], x: &QuantizedActivations, f
             // SAFETY: a block has 256 packed bytes, and the caller guarantees the bounds of `x`.
             unsafe {
                 let x = activation_ptr::<INT16>(x, pos);
-                let x: [__m256i; 4] = std::array::from_fn(|part| broadcast(x, pair * parts + part % parts));
+                let x: [__m256i; 4] =
+                    std::array::from_fn(|part| broadcast(x, pair * parts + part % parts));
                 for (half, dots) in dots.iter_mut().enumerate() {
                     let w = unpack_nibbles::<INT16>(load(block, pair * VECTOR_BYTES + half * 32));
                     for part in 0..parts {
@@ -277,7 +339,11 @@ unsafe fn matvec_q4<const INT16: bool>(panel: &[u8], x: &QuantizedActivations, f
             let x_sum = _mm256_set1_ps(*x.scaled_sums.get_unchecked(pos));
             for half in 0..2 {
                 let [even, odd] = dots[half];
-                let dot = if INT16 { _mm256_add_epi32(even, odd) } else { _mm256_add_epi16(even, odd) };
+                let dot = if INT16 {
+                    _mm256_add_epi32(even, odd)
+                } else {
+                    _mm256_add_epi16(even, odd)
+                };
                 let scale = load_f16x8(block, Q4_QUANT_BYTES + half * 16);
                 let sum = scale_add(widen_sums::<INT16>(dot), x_scale, scale, sums[half]);
                 let offset = load_f16x8(block, Q4_QUANT_BYTES + 2 * PANEL_ROWS + half * 16);

@@ -5,43 +5,46 @@
 
 use std::arch::x86_64::*;
 
-use super::super::QuantizedActivations;
-use super::super::prefetch;
-use super::matmul_q4::STEPS_PER_BLOCK;
-use super::matmul_q4::TILE_COLUMNS;
-use super::matmul_q4::UnpackedBlock;
-use super::matmul_q4::load_f16x8;
-use super::matmul_q4::load;
-use super::matmul_q4::multiply_add;
-use super::matmul_q4::activation_ptr;
-use super::matmul_q4::scale_add;
-use super::matmul_q4::broadcast;
-use super::matmul_q4::store;
-use super::matmul_q4::accumulate_block;
-use super::matmul_q4::load_f16x16;
-use crate::repack::QuantFormat;
-use crate::repack::PANEL_ROWS;
-use crate::repack::Q8_QUANT_BYTES;
-use crate::repack::VECTOR_BYTES;
+use super::super::{QuantizedActivations, prefetch};
+use super::matmul_q4::{
+    STEPS_PER_BLOCK, TILE_COLUMNS, UnpackedBlock, accumulate_block, activation_ptr, broadcast,
+    load, load_f16x8, load_f16x16, multiply_add, scale_add, store,
+};
+use crate::repack::{PANEL_ROWS, Q8_QUANT_BYTES, QuantFormat, VECTOR_BYTES};
 
 /// Sign-extends 32 weights into two registers: even bytes, then odd bytes.
 #[target_feature(enable = "avx2,fma,f16c")]
 #[inline]
 fn widen_to_i16(bytes: __m256i) -> [__m256i; 2] {
-    [_mm256_srai_epi16::<8>(_mm256_slli_epi16::<8>(bytes)), _mm256_srai_epi16::<8>(bytes)]
+    [
+        _mm256_srai_epi16::<8>(_mm256_slli_epi16::<8>(bytes)),
+        _mm256_srai_epi16::<8>(bytes),
+    ]
 }
 
 /// # Safety
 /// The bounds checked by `Kernels::matmul_panel` hold, and `x` has `Int16` precision.
 #[target_feature(enable = "avx2,fma,f16c")]
-pub(super) unsafe fn matmul_q8_i16(panel: &[u8], x: &QuantizedActivations, first: usize, acc: &mut [f32]) {
+pub(super) unsafe fn matmul_q8_i16(
+    panel: &[u8],
+    x: &QuantizedActivations,
+    first: usize,
+    acc: &mut [f32],
+) {
     if acc.len() == PANEL_ROWS {
         // SAFETY: the caller upholds this function's contract.
         return unsafe { matvec_q8_i16(panel, x, first, acc) };
     }
     acc.fill(0.0);
-    let mut w = UnpackedBlock { quants: [0; _], scales: [0.0; _], offsets: [0.0; _] };
-    for (index, block) in panel.chunks_exact(QuantFormat::Q8.block_bytes()).enumerate() {
+    let mut w = UnpackedBlock {
+        quants: [0; _],
+        scales: [0.0; _],
+        offsets: [0.0; _],
+    };
+    for (index, block) in panel
+        .chunks_exact(QuantFormat::Q8.block_bytes())
+        .enumerate()
+    {
         prefetch(block);
         for step in 0..STEPS_PER_BLOCK {
             for half in 0..2 {
@@ -49,7 +52,11 @@ pub(super) unsafe fn matmul_q8_i16(panel: &[u8], x: &QuantizedActivations, first
                 unsafe {
                     let [even, odd] = widen_to_i16(load(block, step * VECTOR_BYTES + half * 32));
                     store(&mut w.quants, 2 * step * VECTOR_BYTES + half * 32, even);
-                    store(&mut w.quants, (2 * step + 1) * VECTOR_BYTES + half * 32, odd);
+                    store(
+                        &mut w.quants,
+                        (2 * step + 1) * VECTOR_BYTES + half * 32,
+                        odd,
+                    );
                 }
             }
         }
@@ -67,7 +74,10 @@ pub(super) unsafe fn matmul_q8_i16(panel: &[u8], x: &QuantizedActivations, first
 #[inline]
 unsafe fn matvec_q8_i16(panel: &[u8], x: &QuantizedActivations, first: usize, acc: &mut [f32]) {
     let mut sums = [_mm256_setzero_ps(); 2];
-    for (index, block) in panel.chunks_exact(QuantFormat::Q8.block_bytes()).enumerate() {
+    for (index, block) in panel
+        .chunks_exact(QuantFormat::Q8.block_bytes())
+        .enumerate()
+    {
         prefetch(block);
         let pos = index * x.num_columns + first;
         let mut dots = [[_mm256_setzero_si256(); 2]; 2];
@@ -101,9 +111,17 @@ unsafe fn matvec_q8_i16(panel: &[u8], x: &QuantizedActivations, first: usize, ac
 /// # Safety
 /// The bounds checked by `Kernels::matmul_panel` hold, and `x` has `Int8` precision.
 #[target_feature(enable = "avx2,fma,f16c")]
-pub(super) unsafe fn matmul_q8_i8(panel: &[u8], x: &QuantizedActivations, first: usize, acc: &mut [f32]) {
+pub(super) unsafe fn matmul_q8_i8(
+    panel: &[u8],
+    x: &QuantizedActivations,
+    first: usize,
+    acc: &mut [f32],
+) {
     acc.fill(0.0);
-    for (index, block) in panel.chunks_exact(QuantFormat::Q8.block_bytes()).enumerate() {
+    for (index, block) in panel
+        .chunks_exact(QuantFormat::Q8.block_bytes())
+        .enumerate()
+    {
         prefetch(block);
         let pos = index * x.num_columns + first;
         for (tile, acc) in acc.chunks_mut(TILE_COLUMNS * PANEL_ROWS).enumerate() {
@@ -125,13 +143,21 @@ pub(super) unsafe fn matmul_q8_i8(panel: &[u8], x: &QuantizedActivations, first:
 /// `acc` has `C` columns, `pos + C <= x.quants_i8.len()`, and `block` is one panel block.
 #[target_feature(enable = "avx2,fma,f16c")]
 #[inline]
-unsafe fn accumulate_tile_i8<const C: usize>(block: &[u8], x: &QuantizedActivations, pos: usize, acc: &mut [f32]) {
+unsafe fn accumulate_tile_i8<const C: usize>(
+    block: &[u8],
+    x: &QuantizedActivations,
+    pos: usize,
+    acc: &mut [f32],
+) {
     let ones = _mm256_set1_epi16(1);
     let mut dots = [[_mm256_setzero_si256(); 2]; C];
     for step in 0..std::hint::black_box(STEPS_PER_BLOCK) {
         // SAFETY: a block has 512 bytes of quants, and the caller guarantees the bounds of `x`.
         unsafe {
-            let w = [load(block, step * VECTOR_BYTES), load(block, step * VECTOR_BYTES + 32)];
+            let w = [
+                load(block, step * VECTOR_BYTES),
+                load(block, step * VECTOR_BYTES + 32),
+            ];
             let magnitude = w.map(|w| _mm256_abs_epi8(w));
             for (column, dots) in dots.iter_mut().enumerate() {
                 let x = broadcast(activation_ptr::<false>(x, pos + column), step);
@@ -149,7 +175,12 @@ unsafe fn accumulate_tile_i8<const C: usize>(block: &[u8], x: &QuantizedActivati
             let scale = load_f16x8(block, Q8_QUANT_BYTES + half * 16);
             for (column, dots) in dots.iter().enumerate() {
                 let acc = acc.as_mut_ptr().add(column * PANEL_ROWS + half * 8);
-                let sum = scale_add(dots[half], *x.scales.get_unchecked(pos + column), scale, _mm256_loadu_ps(acc));
+                let sum = scale_add(
+                    dots[half],
+                    *x.scales.get_unchecked(pos + column),
+                    scale,
+                    _mm256_loadu_ps(acc),
+                );
                 _mm256_storeu_ps(acc, sum);
             }
         }

@@ -1,15 +1,12 @@
 //! Kernels for AVX2 with FMA and F16C.
 
 mod attention;
-mod matmul_q8;
 mod matmul_q4;
+mod matmul_q8;
 
 pub(super) use self::attention::Avx2;
-use super::ActivationWriter;
-use super::Kernels;
-use super::generic;
-use super::generic::AttentionTask;
-use super::generic::AttentionScratch;
+use super::generic::{AttentionScratch, AttentionTask};
+use super::{ActivationWriter, Kernels, generic};
 
 pub(super) fn kernels() -> Kernels {
     Kernels {
