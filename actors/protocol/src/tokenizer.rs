@@ -45,7 +45,9 @@ impl TokenizerBundle {
         }
         hasher.update([u8::from(self.add_bos)]);
         if self.sampling_defaults != SamplingDefaults::default() {
-            hasher.update(format!("{:?}", self.sampling_defaults));
+            // Values only, so that renaming a type or field does not change model versions.
+            let encoded = rmp_serde::to_vec(&self.sampling_defaults);
+            hasher.update(encoded.expect("numbers serialize"));
         }
         hasher
             .finalize()
