@@ -15,8 +15,8 @@ use serde::de::DeserializeOwned;
 use starling_actors::client::ClusterClient;
 use starling_actors::kv_cache_stats::CacheTierStats;
 use starling_actors::planner::status::ModelScalingStatus;
-use starling_actors::worker::commands;
-use starling_actors::worker::commands::WorkerCommand;
+use starling_actors::worker::admin_endpoints;
+use starling_actors::worker::admin_endpoints::WorkerCommand;
 use starling_cluster::discovery::InstanceKind;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
@@ -260,17 +260,18 @@ async fn fan_out<T: DeserializeOwned>(
 }
 
 async fn set_role(mesh: &Mesh, body: &[u8]) -> Result<Bytes, RpcError> {
-    let previous: WorkerRole = forward_to_worker(commands::set_role(mesh), body).await?;
+    let previous: WorkerRole = forward_to_worker(admin_endpoints::set_role(mesh), body).await?;
     encode(&previous)
 }
 
 async fn drain_worker(mesh: &Mesh, body: &[u8]) -> Result<Bytes, RpcError> {
-    let in_flight: u64 = forward_to_worker(commands::drain(mesh), body).await?;
+    let in_flight: u64 = forward_to_worker(admin_endpoints::drain(mesh), body).await?;
     encode(&in_flight)
 }
 
 async fn set_fault(mesh: &Mesh, body: &[u8]) -> Result<Bytes, RpcError> {
-    let previous: EngineFault = forward_to_worker(commands::inject_fault(mesh), body).await?;
+    let previous: EngineFault =
+        forward_to_worker(admin_endpoints::inject_fault(mesh), body).await?;
     encode(&previous)
 }
 
@@ -292,5 +293,5 @@ where
         ))
     };
     let (node, index): (NodeId, u16) = parts.ok_or_else(invalid_worker)?;
-    commands::send(command, &WorkerId { node, index }, argument, CALL_TIMEOUT).await
+    admin_endpoints::send(command, &WorkerId { node, index }, argument, CALL_TIMEOUT).await
 }

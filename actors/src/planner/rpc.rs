@@ -20,7 +20,7 @@ use starling_sdk::Endpoint;
 
 use super::PlannerShared;
 use super::policy::{CounterSnapshot, WorkerObservation};
-use crate::worker::commands;
+use crate::worker::admin_endpoints;
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -169,7 +169,7 @@ pub(super) async fn set_role(
     worker: &WorkerId,
     role: WorkerRole,
 ) -> Result<(), String> {
-    commands::send(commands::set_role(mesh), worker, role, RPC_TIMEOUT)
+    admin_endpoints::send(admin_endpoints::set_role(mesh), worker, role, RPC_TIMEOUT)
         .await
         .map_err(|error| error.to_string())?;
     Ok(())
@@ -177,7 +177,7 @@ pub(super) async fn set_role(
 
 /// Drains a worker and returns its remaining request count.
 pub(super) async fn drain(mesh: &Mesh, worker: &WorkerId) -> Result<u64, String> {
-    commands::send(commands::drain(mesh), worker, (), RPC_TIMEOUT)
+    admin_endpoints::send(admin_endpoints::drain(mesh), worker, (), RPC_TIMEOUT)
         .await
         .map_err(|error| error.to_string())
 }

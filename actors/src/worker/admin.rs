@@ -11,8 +11,8 @@ use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_ids::NodeId;
 use starling_protocol::endpoints;
 
-use super::commands;
-use super::commands::WorkerCommand;
+use super::admin_endpoints;
+use super::admin_endpoints::WorkerCommand;
 use super::context::WorkerContext;
 
 /// Registers the control operations for this node's workers.
@@ -26,29 +26,33 @@ pub(crate) fn register_admin_ops(mesh: &Mesh, workers: &[Arc<WorkerContext>]) {
             Box::pin(std::future::ready(response.map(Bytes::from)))
         };
     mesh.serve_op(endpoints::OP_CACHES, Arc::new(caches));
-    serve(&commands::set_role(mesh), workers, |worker, role| {
+    serve(&admin_endpoints::set_role(mesh), workers, |worker, role| {
         let previous = worker.role();
         worker.set_role(role);
         Ok(previous)
     });
-    serve(&commands::drain(mesh), workers, |worker, ()| {
+    serve(&admin_endpoints::drain(mesh), workers, |worker, ()| {
         worker.drain();
         Ok(worker.num_in_flight())
     });
-    serve(&commands::inject_fault(mesh), workers, |worker, fault| {
-        let invalid = |text: String| RpcError::new(RpcErrorKind::Invalid, text);
-        let name = fault.to_string();
-        let fault = fault
-            .validated()
-            .ok_or_else(|| invalid(format!("invalid fault: {name}")))?;
-        let unsupported = || {
-            invalid(format!(
-                "worker {} does not support fault injection; use the simulated engine",
-                worker.id()
-            ))
-        };
-        worker.set_fault(fault).ok_or_else(unsupported)
-    });
+    serve(
+        &admin_endpoints::inject_fault(mesh),
+        workers,
+        |worker, fault| {
+            let invalid = |text: String| RpcError::new(RpcErrorKind::Invalid, text);
+            let name = fault.to_string();
+            let fault = fault
+                .validated()
+                .ok_or_else(|| invalid(format!("invalid fault: {name}")))?;
+            let unsupported = || {
+                invalid(format!(
+                    "worker {} does not support fault injection; use the simulated engine",
+                    worker.id()
+                ))
+            };
+            worker.set_fault(fault).ok_or_else(unsupported)
+        },
+    );
 }
 
 fn serve<Arg, Resp>(

@@ -8,7 +8,7 @@
 //! resubscribe and receive a new snapshot.
 
 pub(crate) mod admin;
-pub mod commands;
+pub mod admin_endpoints;
 pub mod config;
 pub mod context;
 mod disagg;

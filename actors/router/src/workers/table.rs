@@ -17,7 +17,7 @@ use twox_hash::XxHash3_64;
 use super::admission::AdmissionThresholds;
 use super::cost_columns::CostColumns;
 use super::decayed_load::{DecayedLoad, work_tokens};
-use super::rate_estimate::MeanRates;
+use super::mean_rates::MeanRates;
 use crate::hash::mix;
 
 /// A worker's index in the columns of a [`WorkerTable`].

@@ -8,8 +8,8 @@ mod groups;
 mod linked_actors;
 mod load_balancing;
 mod pipelines;
+mod send;
 mod shutdown;
-mod tell;
 
 use std::path::Path;
 use std::time::Duration;
