@@ -153,7 +153,7 @@ def measure(args, gateway, case):
     result = load_for(args.seconds)
     cpu_seconds = gateway.cpu_seconds() - cpu_before
     min_events = STREAM_TOKENS if case == "stream" else int("--stream" in CASES[case])
-    if result["failed"] or result["events_each"] < min_events:
+    if result["failed"] or result["events_per_request"] < min_events:
         raise SystemExit(f"{gateway.name} failed case {case}: {result}")
     return result | {"cpu_ms": cpu_seconds * 1e3 / result["requests"]}
 
@@ -172,7 +172,7 @@ def report(name, case, rounds, baseline):
 
     throughput = [median("requests_s", ",.0f"), median("tokens_s", ",.0f")]
     cpu = [median("cpu_ms", ".3f"), median("cpu_ms", ".2f", 1e3 / STREAM_TOKENS) if case == "stream" else "-"]
-    print_row(case, name, *throughput, latency("first_ms"), latency("whole_ms"), *cpu)
+    print_row(case, name, *throughput, latency("ttfb_ms"), latency("latency_ms"), *cpu)
 
 
 def main():

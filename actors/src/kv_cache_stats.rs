@@ -17,12 +17,12 @@ pub struct CacheTierStats {
     /// Blocks currently stored.
     pub blocks: u64,
     /// Capacity in blocks.
-    pub blocks_max: u64,
+    pub max_blocks: u64,
     /// Size of one block; 0 if unknown.
     pub block_bytes: u64,
     /// Lookups: prompt tokens for the device tier, blocks missing from the device for offload
     /// tiers.
-    pub asked: u64,
+    pub lookups: u64,
     /// Lookups served from this tier.
     pub hits: u64,
     /// Blocks written.
@@ -30,11 +30,11 @@ pub struct CacheTierStats {
     /// Blocks evicted.
     pub evicted: u64,
     /// Blocks rejected by the admission policy or dropped because too many writes were pending.
-    pub refused: u64,
+    pub rejected: u64,
     /// Blocks that were corrupt or failed to be read or written.
-    pub faults: u64,
+    pub errors: u64,
     /// Requests that timed out waiting for offloaded blocks and recomputed them.
-    pub late: u64,
+    pub timeouts: u64,
     /// Onboarding bandwidth; 0 until measured.
     pub bytes_per_second: f64,
 }
@@ -43,7 +43,7 @@ impl CacheTierStats {
     /// Returns the hit rate from 0 to 1, or `None` before the first lookup.
     #[must_use]
     pub fn hit_rate(&self) -> Option<f64> {
-        (self.asked > 0).then(|| self.hits as f64 / self.asked as f64)
+        (self.lookups > 0).then(|| self.hits as f64 / self.lookups as f64)
     }
 }
 
@@ -57,28 +57,28 @@ pub(crate) fn collect_tier_stats(
         worker: worker.to_string(),
         tier: "device".to_owned(),
         blocks: u64::from(load.blocks_pinned) + u64::from(load.blocks_cached),
-        blocks_max: u64::from(load.blocks_total),
+        max_blocks: u64::from(load.blocks_total),
         block_bytes: stats.map_or(0, |stats| stats.block_bytes),
-        asked: load.tokens_cached + load.tokens_prefilled,
+        lookups: load.tokens_cached + load.tokens_prefilled,
         hits: load.tokens_cached,
         stored: 0,
         evicted: 0,
-        refused: 0,
-        faults: 0,
-        late: 0,
+        rejected: 0,
+        errors: 0,
+        timeouts: 0,
         bytes_per_second: 0.0,
     };
     let offload_row = |stats: &OffloadStats, tier: &str, load: &TierUsage| CacheTierStats {
         tier: tier.to_owned(),
         blocks: load.blocks,
-        blocks_max: load.max_blocks,
-        asked: stats.lookups,
+        max_blocks: load.max_blocks,
+        lookups: stats.lookups,
         hits: load.fetched,
         stored: load.stored,
         evicted: load.evicted,
-        refused: load.rejected + load.dropped,
-        faults: load.read_errors + load.corrupt + load.write_errors,
-        late: stats.timeouts,
+        rejected: load.rejected + load.dropped,
+        errors: load.read_errors + load.corrupt + load.write_errors,
+        timeouts: stats.timeouts,
         bytes_per_second: load.bytes_per_second,
         ..device.clone()
     };
@@ -91,7 +91,7 @@ pub(crate) fn collect_tier_stats(
     let enabled = offload_rows
         .into_iter()
         .flatten()
-        .filter(|row| row.blocks_max > 0)
+        .filter(|row| row.max_blocks > 0)
         .collect::<Vec<_>>();
     std::iter::once(device.clone()).chain(enabled).collect()
 }
@@ -134,7 +134,7 @@ mod tests {
         let tiers: Vec<&str> = rows.iter().map(|row| row.tier.as_str()).collect();
         assert_eq!(tiers, ["device", "disk"]);
         assert_eq!(
-            (rows[0].hit_rate(), rows[1].hit_rate(), rows[1].faults),
+            (rows[0].hit_rate(), rows[1].hit_rate(), rows[1].errors),
             (Some(0.75), Some(0.5), 3)
         );
     }

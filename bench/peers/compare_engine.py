@@ -22,7 +22,7 @@ def main():
     for _ in range(args.rounds):
         output = run(RELEASE / "microbench", "engine", "--json", "--runs", 1, "--activations", args.activations, *flags)
         report = json.loads(output)
-        starling_runs.append({result["name"]: result["value"] for result in report["figures"]})
+        starling_runs.append({result["name"]: result["value"] for result in report["measurements"]})
         peer_runs.append(run_json(sys.executable, "-m", "peers.llama_cpp", "speed", "--repeat", 1, *flags))
     print(json.dumps(report["setting"] | {"activations": args.activations}))
     print_header(f"tokens/s, median of {args.rounds}", "Starling", "llama.cpp", "ratio")

@@ -58,7 +58,7 @@ def measure_memory(args, log_for):
         pairs = [run_pair(args, "memory", log_for(workers))]
         report(f"{workers} workers: heap per live block before the first eviction", pairs, "before", "B")
         report(f"{workers} workers: heap per live block after the trace", pairs, "after", "B")
-        mismatches = [f"{result['wrong']} of {result['asked']}" for result in run_pair(args, "check", log_for(workers))]
+        mismatches = [f"{row['mismatches']} of {row['checked']}" for row in run_pair(args, "check", log_for(workers))]
         print_row(f"{workers} workers: scores that differ from the oracle", *mismatches, "")
 
 

@@ -13,7 +13,7 @@ from harness import PEERS_TARGET, RELEASE, argument_parser, json_lines, print_he
 TARGET_RATIO = 0.5
 # Number of workers -> target p50 of a full decision for a prompt of 10,000 tokens.
 DECISION_TARGET_US = {32: 20, 1_024: 60, 10_000: 200}
-DECISIONS = {"decide": "without lookup", "whole-few": "prefix on 8 workers", "whole-all": "prefix on all workers"}
+DECISIONS = {"decide": "without lookup", "e2e-few": "prefix on 8 workers", "e2e-all": "prefix on all workers"}
 POLICIES = ("starling", "dynamo")
 QUANTILES = ("p50", "p99")
 
@@ -39,7 +39,7 @@ def main():
     results = collections.defaultdict(list)
     for command in commands * args.pairs:
         for row in json_lines(run(*command, *flags)):
-            results[row["what"], row.get("policy"), row["workers"]].append(row)
+            results[row["case"], row.get("policy"), row["workers"]].append(row)
 
     print_header("workers", "policy", "quantile", "Starling µs", "Dynamo µs", "ratio", "target")
     for workers, policy, quantile in itertools.product(DECISION_TARGET_US, POLICIES, QUANTILES):

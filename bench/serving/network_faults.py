@@ -55,7 +55,7 @@ def main():
     failures = []
     with tempfile.NamedTemporaryFile("r") as results:
         env = os.environ | {
-            "STARLING_FIGURES": results.name,
+            "STARLING_MEASUREMENTS": results.name,
             "STARLING_LONG": "0" if args.short else "1",
             "STARLING_TEST_BINARY": str(args.binary.resolve()),
         }

@@ -78,7 +78,7 @@ impl ClusterConfig {
             roles: Vec::new(),
             http: None,
             labels: BTreeMap::new(),
-            software: "program".to_owned(),
+            software: "sdk".to_owned(),
             timeouts: LinkTimeouts::default(),
         })
     }

@@ -182,7 +182,7 @@ pub(super) async fn explain_request(mesh: &Mesh, request: Bytes) -> ExplainRespo
             .collect::<Vec<_>>()
     };
     ExplainResponse {
-        receipts: responses.into_iter().flat_map(with_router).collect(),
+        decisions: responses.into_iter().flat_map(with_router).collect(),
         missing,
     }
 }

@@ -85,7 +85,7 @@ pub struct InstanceRow {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ExplainResponse {
     /// Router names and their decision records, in decision order per router.
-    pub receipts: Vec<(String, DecisionRecord)>,
+    pub decisions: Vec<(String, DecisionRecord)>,
     /// Routers that failed to respond.
     pub missing: Vec<NodeFailure>,
 }
@@ -183,7 +183,7 @@ pub struct ActorRow {
     pub mailbox_depth: u64,
     /// Seconds since the last start or restart.
     pub uptime_secs: u64,
-    /// The remote owner that bounds this actor's lifetime: `NODE`, or `NODE programs/NAME` for an
+    /// The remote owner that bounds this actor's lifetime: `NODE`, or `NODE sdk/NAME` for an
     /// actor.
     #[serde(default)]
     pub owner: Option<String>,
@@ -466,7 +466,7 @@ mod tests {
             restarts: 2,
             mailbox_depth: 0,
             uptime: Duration::from_millis(2_900),
-            owner: Some("b programs/parent".into()),
+            owner: Some("b sdk/parent".into()),
         };
         let rows = actor_rows(&NodeId::new("a").unwrap(), &[actor]);
         assert_eq!(
@@ -477,6 +477,6 @@ mod tests {
             ),
             ("a", "running", 2)
         );
-        assert_eq!(rows[0].owner.as_deref(), Some("b programs/parent"));
+        assert_eq!(rows[0].owner.as_deref(), Some("b sdk/parent"));
     }
 }

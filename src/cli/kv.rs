@@ -11,7 +11,7 @@ use crate::admin::{CachesResponse, op};
 const EXAMPLES: &str = "\
 Examples:
   starling kv
-  starling kv --json | jq '.caches[] | select(.tier == \"disk\") | .faults'
+  starling kv --json | jq '.caches[] | select(.tier == \"disk\") | .errors'
 
 Blocks evicted from the device pool are offloaded to the host and disk tiers
 (--kv-host-size, --kv-disk-dir) and loaded back when that beats recomputing them.
@@ -71,15 +71,15 @@ fn format_row(row: &CacheTierStats) -> [String; 11] {
         row.worker.clone(),
         row.tier.clone(),
         row.blocks.to_string(),
-        row.blocks_max.to_string(),
+        row.max_blocks.to_string(),
         table::or_dash(
             (row.block_bytes > 0).then(|| format_bytes(row.blocks as f64 * row.block_bytes as f64)),
         ),
         table::or_dash(row.hit_rate().map(|rate| format!("{:.1} %", rate * 100.0))),
         offload_cell(row.stored),
-        offload_cell(row.evicted + row.refused),
-        offload_cell(row.faults),
-        offload_cell(row.late),
+        offload_cell(row.evicted + row.rejected),
+        offload_cell(row.errors),
+        offload_cell(row.timeouts),
         table::or_dash(
             (row.bytes_per_second > 0.0)
                 .then(|| format!("{}/s", format_bytes(row.bytes_per_second))),

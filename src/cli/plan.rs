@@ -14,7 +14,7 @@ use crate::admin::{PlansResponse, op};
 const EXAMPLES: &str = "\
 Examples:
   starling plan
-  starling plan --json | jq '.plans[] | {model, wanted: .outlook.wanted}'
+  starling plan --json | jq '.plans[] | {model, desired: .evaluation.desired}'
   starling up --planner act --planner-ttft-ms 300 --planner-max-replicas 6 \\
       --planner-hook /usr/local/bin/scale-workers
 
@@ -190,7 +190,7 @@ mod tests {
     fn plan() -> ModelScalingStatus {
         let decision = ScalingDecision {
             action: ScalingAction::Hold,
-            reason: "the workers suffice".to_owned(),
+            reason: "no change needed".to_owned(),
         };
         let current = ReplicaCounts {
             both: 0,
@@ -245,7 +245,7 @@ mod tests {
             rows[1][7..],
             ["0", "120/480 (target 500)", "- (target 50)", "advise", "a"]
         );
-        assert_eq!(decision_lines(&plan()), ["m: hold: the workers suffice"]);
+        assert_eq!(decision_lines(&plan()), ["m: hold: no change needed"]);
         assert_eq!(
             format_rows(&ModelScalingStatus {
                 evaluation: None,

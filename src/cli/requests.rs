@@ -76,7 +76,7 @@ fn format_row(row: &RequestRow) -> [String; 10] {
         table::or_dash((row.waited_ms > 0.0).then(|| ms(row.waited_ms))),
         ms(row.predicted_ttft_ms),
         table::or_dash(outcome.map(|outcome| ms(outcome.ttft_ms))),
-        table::or_dash(outcome.map(|outcome| outcome.answer_tokens)),
+        table::or_dash(outcome.map(|outcome| outcome.output_tokens)),
         table::or_dash(outcome.map(|outcome| ms(outcome.total_ms))),
     ]
 }

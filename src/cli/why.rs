@@ -47,13 +47,13 @@ impl WhyArgs {
         if self.admin.json {
             return print_json(&response);
         }
-        if response.receipts.is_empty() {
+        if response.decisions.is_empty() {
             return Err(CliError::Failed(format!(
                 "no routing decision found for request {}",
                 self.request
             )));
         }
-        for (router, record) in &response.receipts {
+        for (router, record) in &response.decisions {
             print_decision(router, record);
         }
         Ok(())
@@ -64,7 +64,7 @@ impl WhyArgs {
 fn print_decision(router: &str, record: &DecisionRecord) {
     println!(
         "router {router}, policy {}: {} workers, {} prompt tokens, {} candidates near the lowest cost",
-        record.policy, record.workers, record.prompt_tokens, record.near_equals
+        record.policy, record.workers, record.prompt_tokens, record.num_ties
     );
     let terms = term_names(record);
     let mut columns = vec![
@@ -94,7 +94,7 @@ fn print_decision(router: &str, record: &DecisionRecord) {
     }
     table::print(out);
     for candidate in &record.candidates {
-        if let Some(offloaded) = &candidate.lower {
+        if let Some(offloaded) = &candidate.offloaded {
             println!(
                 "{}",
                 format_offloaded_hits(&candidate.worker.to_string(), offloaded)
@@ -102,23 +102,23 @@ fn print_decision(router: &str, record: &DecisionRecord) {
         }
     }
     if record.waited_ms > 0.0 {
-        let reason = if record.waited_for.is_empty() {
+        let reason = if record.queue_reason.is_empty() {
             "worker capacity"
         } else {
-            &record.waited_for
+            &record.queue_reason
         };
         println!(
             "queued at the router for {:.0} ms, waiting for {reason}",
             record.waited_ms
         );
     }
-    for (worker, breaker) in &record.cut_off {
+    for (worker, breaker) in &record.open_breakers {
         println!("{worker} skipped after repeated failures: circuit breaker {breaker}");
     }
     if let Some((decode, source)) = &record.source {
         println!("{}, decode on {decode}", format_kv_source(source));
     }
-    if let Some((target, source_step_ms, target_step_ms)) = &record.shifted {
+    if let Some((target, source_step_ms, target_step_ms)) = &record.migration {
         println!(
             "migration requested: step time {source_step_ms:.0} ms, estimated {target_step_ms:.0} ms on {target}"
         );
@@ -129,7 +129,7 @@ fn print_decision(router: &str, record: &DecisionRecord) {
             outcome.cached_tokens,
             record.prompt_tokens,
             outcome.ttft_ms,
-            outcome.answer_tokens,
+            outcome.output_tokens,
             outcome.total_ms,
             outcome.resumed
         ),
@@ -160,7 +160,7 @@ fn format_kv_source(source: &KvSource) -> String {
         blocks,
         host,
         disk,
-        reading_ms,
+        read_ms,
         ..
     } = source;
     if *compute {
@@ -175,7 +175,7 @@ fn format_kv_source(source: &KvSource) -> String {
     let tier_details = if tiers.is_empty() {
         String::new()
     } else {
-        format!(", {}, read in {reading_ms} ms", tiers.join(" and "))
+        format!(", {}, read in {read_ms} ms", tiers.join(" and "))
     };
     format!("prefix pulled from {worker} ({blocks} blocks{tier_details})")
 }
@@ -230,7 +230,7 @@ mod tests {
             blocks: 93,
             host: 0,
             disk: 0,
-            reading_ms: 0,
+            read_ms: 0,
         };
         assert_eq!(
             format_kv_source(&source),
@@ -238,7 +238,7 @@ mod tests {
         );
         source.host = 20;
         source.disk = 40;
-        source.reading_ms = 61;
+        source.read_ms = 61;
         assert_eq!(
             format_kv_source(&source),
             "prefix pulled from a/0 (93 blocks, 20 from host memory and 40 from disk, read in 61 ms)"
@@ -256,7 +256,7 @@ mod tests {
             host_ms: 0.1,
             disk_ms: 1.5,
             disk_wait_ms: 0.5,
-            lends: true,
+            serves_peers: true,
         };
         let mut offloaded = OffloadEstimate {
             host_blocks: 60,

@@ -27,7 +27,7 @@ async fn planner_status(cluster: &Cluster, node: &Node) -> Value {
 }
 
 async fn replica_count(cluster: &Cluster, node: &Node, role: &str) -> u64 {
-    planner_status(cluster, node).await["outlook"]["now"][role]
+    planner_status(cluster, node).await["evaluation"]["current"][role]
         .as_u64()
         .unwrap_or(0)
 }
@@ -119,15 +119,15 @@ async fn planner_rebalances_prefill_and_decode_workers_as_load_shifts() {
     );
     let status = planner_status(&cluster, &frontend).await;
     // The history is newest first and may also hold scaling advice.
-    let first = status["past"]
+    let first = status["history"]
         .as_array()
-        .and_then(|past| past.iter().rfind(|row| row["outcome"] != "advised"))
+        .and_then(|history| history.iter().rfind(|row| row["outcome"] != "advised"))
         .expect("a decision");
     assert_eq!(first["outcome"], "done", "{first}");
     assert!(
         first["reason"]
             .as_str()
-            .is_some_and(|reason| reason.contains("prompts need")),
+            .is_some_and(|reason| reason.contains("prefill needs")),
         "{first}"
     );
     // Under decode-heavy load, a prefill worker may become a decode or an aggregated worker.

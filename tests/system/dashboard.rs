@@ -64,7 +64,7 @@ async fn latest_request(cluster: &Cluster, node: &Node) -> Value {
 /// Waits until the latest request has an outcome and returns its ID.
 async fn wait_for_request_outcome(cluster: &Cluster, node: &Node) -> String {
     wait_until("the request outcome is recorded", WAIT_TIMEOUT, || async {
-        latest_request(cluster, node).await["outcome"]["answer_tokens"] == 4
+        latest_request(cluster, node).await["outcome"]["output_tokens"] == 4
     })
     .await;
     latest_request(cluster, node).await["request"]

@@ -422,7 +422,7 @@ async fn latest_candidates(cluster: &Cluster, node: &Node) -> Vec<Value> {
     ];
     let output: Value =
         serde_json::from_slice(&cluster.run(&args).await.stdout).expect("--json prints JSON");
-    output["receipts"][0][1]["candidates"]
+    output["decisions"][0][1]["candidates"]
         .as_array()
         .cloned()
         .unwrap_or_default()

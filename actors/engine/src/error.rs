@@ -53,7 +53,7 @@ pub enum SubmitError {
         engine: &'static str,
     },
     /// The structured output constraint is invalid, or the resumed output violates it.
-    #[error("`guide` cannot be enforced: {0}")]
+    #[error("`structured_output` cannot be enforced: {0}")]
     StructuredOutput(String),
     /// The engine is temporarily unreachable or out of memory.
     #[error("engine is unavailable: {0}")]

@@ -34,7 +34,7 @@ pub struct CandidateScore {
     pub ttft_ms: f64,
     /// Prefix hits in the worker's offload tiers, if any.
     #[serde(default)]
-    pub lower: Option<OffloadEstimate>,
+    pub offloaded: Option<OffloadEstimate>,
 }
 
 /// A candidate's prefix hits in its offload tiers and the rates used to estimate their cost.
@@ -56,7 +56,7 @@ pub struct RequestOutcome {
     /// Prompt tokens taken from the cache.
     pub cached_tokens: u32,
     /// Output tokens across all choices.
-    pub answer_tokens: u32,
+    pub output_tokens: u32,
     /// Time from submission to the first token.
     pub ttft_ms: f64,
     /// Time from submission to completion.
@@ -83,12 +83,12 @@ pub struct DecisionRecord {
     /// Index of the selected worker in `candidates`.
     pub chosen: usize,
     /// Number of candidates treated as tied for the lowest cost.
-    pub near_equals: usize,
+    pub num_ties: usize,
     /// `None` while the request runs, or if it was rejected or failed.
     pub outcome: Option<RequestOutcome>,
     /// Workers skipped by their circuit breaker, with its state: `open` or `half-open`.
     #[serde(default)]
-    pub cut_off: Vec<(WorkerId, String)>,
+    pub open_breakers: Vec<(WorkerId, String)>,
     /// Time spent in the router queue.
     #[serde(default)]
     pub waited_ms: f64,
@@ -102,10 +102,10 @@ pub struct DecisionRecord {
     /// Set if rebalancing requested a migration: the best target, then the step times in
     /// milliseconds on the source and the target.
     #[serde(default)]
-    pub shifted: Option<(WorkerId, f64, f64)>,
+    pub migration: Option<(WorkerId, f64, f64)>,
     /// Why the request was queued; empty if it was not.
     #[serde(default)]
-    pub waited_for: String,
+    pub queue_reason: String,
 }
 
 impl DecisionRecord {

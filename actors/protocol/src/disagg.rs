@@ -101,5 +101,5 @@ pub struct KvSource {
     pub disk: u32,
     /// Estimated onboarding time, excluding the transfer.
     #[serde(default)]
-    pub reading_ms: u32,
+    pub read_ms: u32,
 }

@@ -62,11 +62,11 @@ fn endpoint_name(name: &str) -> EndpointName {
 }
 
 /// Router operation: takes a request ID as text and returns its `Vec<DecisionRecord>`.
-pub const OP_EXPLAIN: &str = "router/receipts";
+pub const OP_EXPLAIN: &str = "router/explain";
 
 /// Router operation: takes a `u32` count and returns recent decisions with their age as
 /// `Vec<(ModelId, Duration, DecisionRecord)>`, newest first.
-pub const OP_RECENT_DECISIONS: &str = "router/newest";
+pub const OP_RECENT_DECISIONS: &str = "router/recent";
 
 /// Router operation: returns the latest plan for each model that the node's planner leads.
 pub const OP_PLAN: &str = "planner/plan";

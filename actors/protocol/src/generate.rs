@@ -51,7 +51,7 @@ pub struct GenerateSpec {
 
 /// Error `param` for a rejected structured output constraint. The gateway maps it to the API field
 /// that the client used.
-pub const STRUCTURED_OUTPUT_PARAM: &str = "guide";
+pub const STRUCTURED_OUTPUT_PARAM: &str = "structured_output";
 
 /// The output of one choice before a failover or migration.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -42,7 +42,7 @@ pub struct TierRates {
     pub disk_wait_ms: f64,
     /// Whether the worker also serves offloaded blocks to other workers.
     #[serde(default)]
-    pub lends: bool,
+    pub serves_peers: bool,
 }
 
 /// Coefficients of a linear model of a worker's step time.

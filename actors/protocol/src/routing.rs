@@ -61,7 +61,7 @@ pub struct RouteRequest {
 pub const TENANT_PARAM: &str = "tenant";
 
 /// Error `param` marking a rejection because no worker satisfies the routing constraints.
-pub const CONSTRAINTS_PARAM: &str = "wishes";
+pub const CONSTRAINTS_PARAM: &str = "routing_constraints";
 
 /// Progress that a client reports on its route stream, in variant order. Any message may be
 /// omitted.

@@ -174,7 +174,7 @@ impl RequestDispatcher {
         self.failovers_without_progress = self.failovers_without_progress + 1;
         self.num_failovers = self.num_failovers + 1;
         if self.failovers_without_progress > MAX_FAILOVERS_WITHOUT_PROGRESS {
-            count_failover("gave_up");
+            count_failover("exhausted");
             return None;
         }
         tracing::info!(request = %self.route_request.request, %worker, %error, "worker lost; failing over request");

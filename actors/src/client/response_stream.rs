@@ -97,7 +97,7 @@ impl GenerateStream {
 impl Drop for ResponseReader {
     /// Reports the outcome of a stream that is dropped early, for example on a stop string match.
     fn drop(&mut self) {
-        if self.outcome.answer_tokens > 0 {
+        if self.outcome.output_tokens > 0 {
             self.finish();
         }
     }
@@ -312,7 +312,7 @@ impl ResponseReader {
                     .record(previous.elapsed().as_secs_f64());
             }
         }
-        if self.outcome.answer_tokens == 0 && !frame.tokens.is_empty() {
+        if self.outcome.output_tokens == 0 && !frame.tokens.is_empty() {
             self.outcome.ttft_ms = elapsed_ms(self.dispatcher.started_at);
         }
         if !self.attempt.has_first_token && !frame.tokens.is_empty() {
@@ -327,7 +327,7 @@ impl ResponseReader {
                 .record_success(&self.attempt.worker, self.attempt.incarnation);
         }
         self.outcome.cached_tokens += frame.cached_tokens.unwrap_or(0);
-        self.outcome.answer_tokens += u32::try_from(frame.tokens.len()).unwrap_or(u32::MAX);
+        self.outcome.output_tokens += u32::try_from(frame.tokens.len()).unwrap_or(u32::MAX);
     }
 
     /// Reports the outcome and releases the reservation.

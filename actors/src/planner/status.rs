@@ -39,10 +39,8 @@ pub struct ModelScalingStatus {
     /// Whether a scaling hook is configured.
     pub hook: bool,
     /// Latest evaluation.
-    #[serde(rename = "outlook")]
     pub evaluation: Option<Evaluation>,
     /// Recent decisions other than holds, newest first.
-    #[serde(rename = "past")]
     pub history: Vec<ScalingEvent>,
 }
 

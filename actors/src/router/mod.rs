@@ -22,4 +22,4 @@ pub(crate) use actor::RouterShard;
 pub(crate) use handle::{ShardConfig, ShardHandle};
 
 /// Frame sent on a route stream to make the client migrate its request.
-pub(crate) const MIGRATE_FRAME: &[u8] = b"leave";
+pub(crate) const MIGRATE_FRAME: &[u8] = b"migrate";

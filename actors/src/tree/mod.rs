@@ -396,8 +396,8 @@ impl Node {
         actor::serve(&self.mesh, &handle);
         supervisor
             .add(child(
-                "budgets",
-                "budget-owner",
+                "rate-limiter",
+                "rate-limiter",
                 Restart::Permanent,
                 &handle,
                 || (QuotaActor, ()),
@@ -428,7 +428,7 @@ impl Node {
         let factory = move || (Planner, shared.clone());
         supervisor
             .add(child(
-                "lead",
+                "leader",
                 "planner",
                 Restart::Permanent,
                 &handle,

@@ -203,9 +203,9 @@ impl LoadGenerator {
             "seconds": seconds,
             "requests_s": completed as f64 / seconds,
             "tokens_s": (completed * self.tokens) as f64 / seconds,
-            "events_each": stats.events as f64 / completed.max(1) as f64,
-            "first_ms": quantiles(&mut stats.ttfb_ms),
-            "whole_ms": quantiles(&mut stats.latency_ms),
+            "events_per_request": stats.events as f64 / completed.max(1) as f64,
+            "ttfb_ms": quantiles(&mut stats.ttfb_ms),
+            "latency_ms": quantiles(&mut stats.latency_ms),
         });
         #[allow(clippy::print_stdout, reason = "benchmarks print their results")]
         {

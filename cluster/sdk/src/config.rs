@@ -47,7 +47,7 @@ impl JoinConfig {
             bind: SocketAddr::from(([0, 0, 0, 0], 0)),
             advertise: None,
             data_dir: None,
-            software: "program".to_owned(),
+            software: "sdk".to_owned(),
             timings: LinkTimeouts::default(),
         }
     }

@@ -110,7 +110,7 @@ impl Mesh {
         Ok(Group::new(self, name))
     }
 
-    /// Spawns a supervised actor at `programs/NAME`, calling `constructor` on every start and
+    /// Spawns a supervised actor at `sdk/NAME`, calling `constructor` on every start and
     /// restart.
     ///
     /// The name must be unique on this node and have 1 to 48 characters from `a-z 0-9 . _ -`. Other

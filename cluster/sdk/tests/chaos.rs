@@ -390,8 +390,8 @@ async fn inject_fault(
             shared.lock().unwrap()[index] = nodes[index].mesh.clone();
         }
         _ => {
-            let path = ["handlers", "programs/sum", "links/a", "program-owners"]
-                [rng.next_below(4) as usize];
+            let path =
+                ["handlers", "sdk/sum", "links/a", "owner-watch"][rng.next_below(4) as usize];
             nodes[index].mesh.actor_registry().inject_panic(path).await;
         }
     }

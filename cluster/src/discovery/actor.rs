@@ -24,7 +24,7 @@ use crate::membership::{MembershipHandle, MembershipListener, MembershipView, Re
 use crate::supervision::{ChildSpec, Handle, Restart, TaskOwner, child};
 
 /// Name of the RPC operation between directories.
-pub const OP_DIRECTORY: &str = "directory/ask";
+pub const OP_DIRECTORY: &str = "directory/sync";
 
 /// Arguments of the directory actor, reused on every restart.
 #[derive(Clone)]

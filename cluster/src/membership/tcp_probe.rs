@@ -22,7 +22,7 @@ use crate::error::{RpcError, RpcErrorKind};
 use crate::security::{Alpn, ClusterTls, TlsError};
 
 /// RPC operation for liveness pings.
-pub(super) const OP_PING: &str = "membership/here";
+pub(super) const OP_PING: &str = "membership/ping";
 /// Slightly below the driver's timeout, so that the result arrives in time.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(TCP_PROBE_TIMEOUT.as_millis() as u64 - 100);
 const MAX_CONNECT_PROBES: usize = 16;

@@ -3,7 +3,7 @@
 //! The root supervisor starts its children in this order:
 //!
 //! ```text
-//! handlers, links, dialler, sessions, control, directory, membership, keys, listener, roles...
+//! handlers, links, connection-pool, sessions, control, directory, membership, keys, listener, roles...
 //! ```
 //!
 //! Children stop in reverse order, so gossip stops while links can still flush remaining traffic.

@@ -196,7 +196,7 @@ async fn node_recovers_from_actor_panics() {
     wait_for_snapshot(&a, "b", |snapshot| snapshot.node(&id("actors-b")).is_some()).await;
     echo(&a, &b).await.unwrap();
     // The number of failures must stay below the supervisors' restart limits.
-    for path in ["handlers", "links/actors-b", "dialler", "listener"] {
+    for path in ["handlers", "links/actors-b", "connection-pool", "listener"] {
         assert!(a.actor_registry().inject_panic(path).await, "{path}");
     }
     let has_restarted = |path: &'static str| {
@@ -204,7 +204,7 @@ async fn node_recovers_from_actor_panics() {
         rows.into_iter()
             .any(|row| row.path == path && row.state.label() == "running" && row.restarts == 1)
     };
-    for path in ["handlers", "dialler", "listener"] {
+    for path in ["handlers", "connection-pool", "listener"] {
         let started = std::time::Instant::now();
         while !has_restarted(path) {
             assert!(

@@ -178,7 +178,7 @@ fn decision_record(worker: &str) -> DecisionRecord {
         cost: f64::from(index),
         terms: vec![("prefill".to_owned(), 1.0)],
         ttft_ms: 1.0,
-        lower: None,
+        offloaded: None,
     };
     DecisionRecord {
         request: RequestId(7),
@@ -188,14 +188,14 @@ fn decision_record(worker: &str) -> DecisionRecord {
         prompt_tokens: 40,
         candidates: (0..8).map(candidate).collect(),
         chosen: 5,
-        near_equals: 1,
+        num_ties: 1,
         outcome: None,
-        cut_off: Vec::new(),
+        open_breakers: Vec::new(),
         waited_ms: 0.0,
         source: None,
         regret_ms: None,
-        shifted: None,
-        waited_for: String::new(),
+        migration: None,
+        queue_reason: String::new(),
     }
 }
 
@@ -205,7 +205,7 @@ async fn decision_records_are_returned_on_request() {
         if let Some(trace) = &call.decision_trace {
             trace.push(decision_record("box"));
             trace.set_outcome(RequestOutcome {
-                answer_tokens: 5,
+                output_tokens: 5,
                 ..RequestOutcome::default()
             });
         }
@@ -236,7 +236,7 @@ async fn decision_records_are_returned_on_request() {
         "truncation keeps the selected worker"
     );
     assert_eq!(
-        records[0].outcome.map(|outcome| outcome.answer_tokens),
+        records[0].outcome.map(|outcome| outcome.output_tokens),
         Some(5)
     );
 

@@ -479,8 +479,8 @@ impl Engine for RemoteEngine {
                 engine: self.protocol.label(),
             });
         }
-        if let Some(guide) = &request.structured_output {
-            guide.validate()?;
+        if let Some(structured_output) = &request.structured_output {
+            structured_output.validate()?;
             if request.resumed_tokens > 0 {
                 // The server would restart the grammar in the middle of the output.
                 return Err(SubmitError::StructuredOutput(format!(

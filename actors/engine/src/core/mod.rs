@@ -92,7 +92,7 @@ impl<B: Backend> CoreEngine<B> {
             return Ok((state, request));
         };
         let grammars = self.grammars.as_ref().ok_or(SubmitError::Unsupported {
-            param: "guide",
+            param: "structured_output",
             engine: "custom",
         })?;
         let output_start = request

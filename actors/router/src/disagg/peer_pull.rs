@@ -89,7 +89,7 @@ fn exportable_hits(ctx: &ScoringContext<'_>, slot: Slot) -> OffloadedHits {
         .unwrap_or_default();
     let exports = ctx.workers.reports[slot]
         .tiers
-        .is_some_and(|tiers| tiers.lends);
+        .is_some_and(|tiers| tiers.serves_peers);
     if exports {
         offloaded.with_device_hits(hits)
     } else {

@@ -370,7 +370,7 @@ fn rebalance_selects_each_request_once_and_records_it() {
     assert!(migrations[0].0 >= 30, "{migrations:?}");
     let migration = router
         .decision_record(decisions[0].reservation)
-        .and_then(|record| record.shifted)
+        .and_then(|record| record.migration)
         .expect("migration is recorded");
     assert_eq!(migration.0, worker(1));
     assert!(migration.1 > 2.0 * migration.2, "{migration:?}");

@@ -126,7 +126,7 @@ impl LogEntry {
                     .map(|(name, value)| ((*name).to_owned(), *value))
                     .collect(),
                 ttft_ms: row.ttft_ms,
-                lower: row.offloaded,
+                offloaded: row.offloaded,
             }
         };
         DecisionRecord {
@@ -137,18 +137,18 @@ impl LogEntry {
             workers: self.header.num_workers,
             prompt_tokens: self.header.prompt_tokens,
             chosen: self.header.selected_index,
-            near_equals: self.header.num_ties,
+            num_ties: self.header.num_ties,
             outcome: self.outcome,
             regret_ms: self.regret_ms,
-            cut_off: self
+            open_breakers: self
                 .open_breakers
                 .iter()
                 .map(|(worker, state)| (worker.clone(), (*state).to_owned()))
                 .collect(),
             waited_ms: self.queue_ms,
-            waited_for: self.queue_reason.to_owned(),
+            queue_reason: self.queue_reason.to_owned(),
             source: self.source.clone(),
-            shifted: self.migration.clone(),
+            migration: self.migration.clone(),
         }
     }
 }

@@ -75,12 +75,12 @@ impl TrafficCounters {
     /// Counts a successful request and its latencies.
     pub fn record_completion(&mut self, outcome: &RequestOutcome) {
         self.completed += 1;
-        self.output_tokens += u64::from(outcome.answer_tokens);
+        self.output_tokens += u64::from(outcome.output_tokens);
         self.ttft.record(outcome.ttft_ms);
-        if outcome.answer_tokens > 1 {
+        if outcome.output_tokens > 1 {
             self.itl.record(
                 (outcome.total_ms - outcome.ttft_ms).max(0.0)
-                    / f64::from(outcome.answer_tokens - 1),
+                    / f64::from(outcome.output_tokens - 1),
             );
         }
     }

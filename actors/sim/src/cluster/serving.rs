@@ -110,7 +110,7 @@ impl SimCluster<'_> {
         self.result.completion_times.push(self.now);
         let state = &self.requests[request];
         let outcome = RequestOutcome {
-            answer_tokens: state.num_output_tokens,
+            output_tokens: state.num_output_tokens,
             ..RequestOutcome::default()
         };
         let gateway = state.gateway;

@@ -31,7 +31,6 @@ pub enum ScalingAction {
     /// Set the replica counts through the scaling hook.
     Scale {
         /// Desired replicas, excluding drained workers.
-        #[serde(rename = "wanted")]
         desired: ReplicaCounts,
         /// Drained workers to terminate.
         remove: Vec<WorkerId>,
@@ -176,18 +175,14 @@ pub struct Evaluation {
     /// Selected action and its reason.
     pub decision: ScalingDecision,
     /// Current healthy replicas.
-    #[serde(rename = "now")]
     pub current: ReplicaCounts,
     /// Desired replicas.
-    #[serde(rename = "wanted")]
     pub desired: ReplicaCounts,
     /// Replicas required by the load.
     pub demand: PhaseReplicas,
     /// Demand divided by capacity; above 1 means overload.
-    #[serde(rename = "pressure")]
     pub load_ratio: f64,
     /// Metrics behind the decision.
-    #[serde(rename = "figures")]
     pub metrics: LoadMetrics,
     /// Time left in the cooldown, or zero.
     pub cooldown_remaining: Duration,

@@ -79,7 +79,10 @@ async fn breaker_opens_on_failures_and_closes_after_recovery() {
     wait_for_open_breakers(&harness, 1).await;
     let record = route_once(&harness).await;
     assert!(
-        record.cut_off.iter().any(|(worker, _)| worker.index == 0),
+        record
+            .open_breakers
+            .iter()
+            .any(|(worker, _)| worker.index == 0),
         "{record:?}"
     );
     switch.send(false).expect("the handler is alive");
@@ -101,7 +104,7 @@ async fn breaker_opens_on_failures_and_closes_after_recovery() {
 async fn wait_for_open_breakers(harness: &TestNode, count: usize) {
     let poll = async {
         let mut seed = 1_000;
-        while route_once(harness).await.cut_off.len() != count {
+        while route_once(harness).await.open_breakers.len() != count {
             seed += 1;
             harness
                 .complete(spec(prompt(seed, 40), 1))
@@ -148,7 +151,7 @@ async fn client_errors_do_not_open_the_breaker() {
     );
     drop(harness.generate(spec(Vec::new(), 2)).await);
     _switch.send(false).expect("the handler is alive");
-    assert!(route_once(&harness).await.cut_off.is_empty());
+    assert!(route_once(&harness).await.open_breakers.is_empty());
     eventually("all reservations are released", || {
         harness.node.num_reservations() == 0
     })

@@ -288,7 +288,7 @@ async fn every_decision_can_be_explained() {
     assert_eq!(
         (
             outcome.cached_tokens,
-            outcome.answer_tokens,
+            outcome.output_tokens,
             outcome.resumed
         ),
         (0, 1, 0)

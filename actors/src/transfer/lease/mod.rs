@@ -80,11 +80,11 @@ impl LeaseOutcome {
             Self::Complete => "complete",
             Self::Aborted => "aborted",
             Self::Expired => "expired",
-            Self::PeerLost => "peer_gone",
+            Self::PeerLost => "peer_lost",
             Self::Superseded => "superseded",
             Self::Corrupt => "corrupt",
-            Self::Failed => "broken",
-            Self::TimedOut => "late",
+            Self::Failed => "failed",
+            Self::TimedOut => "timeout",
         }
     }
 }

@@ -139,7 +139,7 @@ impl NodePair {
             blocks: BLOCKS,
             host: BLOCKS,
             disk: 0,
-            reading_ms: 0,
+            read_ms: 0,
         };
         generate_on_worker(&self.consumer, spec, Some(source)).await
     }
@@ -373,7 +373,7 @@ async fn consumer_disconnect_during_onboarding_leaks_no_blocks() {
         blocks: BLOCKS,
         host: 0,
         disk: BLOCKS,
-        reading_ms: 0,
+        read_ms: 0,
     };
     for _ in 0..12 {
         let request = generate_on_worker(&nodes.consumer, &spec, Some(source.clone()));

@@ -44,7 +44,7 @@ async fn count_prefilled(
         blocks: BLOCKS,
         host: 0,
         disk: 0,
-        reading_ms: 0,
+        read_ms: 0,
     };
     let worker = workers[usize::from(index)].id.clone();
     let request = WorkerRequest {
@@ -210,7 +210,7 @@ async fn pull_deadline_covers_connection_setup() {
         blocks: BLOCKS,
         host: 0,
         disk: 0,
-        reading_ms: 0,
+        read_ms: 0,
     };
     let spec = long_spec(8, 700, "way");
     let context = Context::new(RequestId(rand::random()), Duration::from_secs(60));

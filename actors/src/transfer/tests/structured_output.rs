@@ -64,7 +64,7 @@ async fn invalid_schema_is_a_client_error() {
             panic!("{error:?}")
         };
         assert!(
-            param.as_deref() == Some("guide") && message.contains("book"),
+            param.as_deref() == Some("structured_output") && message.contains("book"),
             "{message}"
         );
     }

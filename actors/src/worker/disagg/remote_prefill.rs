@@ -121,7 +121,7 @@ async fn pull_prefix(request: &RemoteKvRequest, prompt: &Arc<[TokenId]>) -> Pull
         let Some(timeout) = pull_cost_model(request)
             .pull_timeout(u32::try_from(reserved.slots().len()).unwrap_or(u32::MAX))
         else {
-            record_outcome(source, "slower");
+            record_outcome(source, "recompute_faster");
             return PulledPrefix {
                 cached: Some(cached),
                 first_block,
@@ -181,7 +181,7 @@ fn pull_cost_model(request: &RemoteKvRequest) -> PullCostModel {
             .limits
             .get()
             .map_or(1, |limits| limits.max_num_batched_tokens),
-        onboard_ms: request.source.reading_ms,
+        onboard_ms: request.source.read_ms,
     }
 }
 

@@ -43,7 +43,7 @@ impl LoadMetrics {
         let previous = std::mem::replace(&mut self.tiers, *stats);
         for (reason, skipped) in [
             (
-                "slower",
+                "recompute_faster",
                 stats.skipped_slow.saturating_sub(previous.skipped_slow),
             ),
             (
@@ -187,7 +187,7 @@ fn tier_rates(stats: &OffloadStats, serves_offloaded: bool) -> Option<TierRates>
         host_ms,
         disk_ms,
         disk_wait_ms: stats.disk_wait_ms,
-        lends: serves_offloaded,
+        serves_peers: serves_offloaded,
     })
 }
 

@@ -381,7 +381,7 @@ fn validate_request(
                 "got {num_partial} partial outputs for {} choices; expected one per choice and at least one unfinished",
                 spec.choices
             ),
-            "so_far",
+            "partial_outputs",
         ));
     }
     if shared.draining.load(Ordering::SeqCst) {

@@ -162,7 +162,7 @@ fn kv_source(migration: &MigrationSource, blocks: usize) -> KvSource {
         blocks,
         host: 0,
         disk: 0,
-        reading_ms: 0,
+        read_ms: 0,
     }
 }
 

@@ -77,7 +77,7 @@ impl ReplayCommand {
                 let cpu = result.cpu.as_secs_f64();
                 let cpu_ns_per_block = cpu * 1e9 / blocks.max(1) as f64;
                 format!(
-                    "{{\"block_ops\":{blocks},\"seconds\":{elapsed:.4},\"handed_over\":{enqueue_seconds:.4},\"rate\":{rate:.0},\
+                    "{{\"block_ops\":{blocks},\"seconds\":{elapsed:.4},\"enqueue_seconds\":{enqueue_seconds:.4},\"rate\":{rate:.0},\
                      \"cpu_ns_per_block\":{cpu_ns_per_block:.2}}}"
                 )
             }
@@ -113,7 +113,7 @@ impl ReplayCommand {
             }
             "check" => {
                 let (checked, mismatches) = replay::check(&mut make_index(), log, 2_000);
-                format!("{{\"asked\":{checked},\"wrong\":{mismatches}}}")
+                format!("{{\"checked\":{checked},\"mismatches\":{mismatches}}}")
             }
             mode => return Err(format!("unknown mode {mode}")),
         })

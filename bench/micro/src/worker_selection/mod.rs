@@ -6,7 +6,7 @@
 //!   reservation.
 //! - `lookup-few`, `lookup-all`: index lookup for a 10,000-token prompt that is partly cached on
 //!   eight or on all workers.
-//! - `whole-few`, `whole-all`: that lookup plus the routing decision.
+//! - `e2e-few`, `e2e-all`: that lookup plus the routing decision.
 //! - `grant`: dispatching one queued request.
 
 mod fixture;
@@ -23,7 +23,7 @@ use starling_router::policy::{PolicyConfig, PolicyName, ScoringBuffers, ScoringC
 #[derive(Debug, Clone, Serialize)]
 pub struct LatencyRow {
     /// Case name, as listed in the module documentation.
-    pub what: &'static str,
+    pub case: &'static str,
     /// Name of the routing policy.
     pub policy: &'static str,
     /// Number of workers.
@@ -52,8 +52,8 @@ pub fn measure(
         row("decide", measure_decision(policy, workers, samples)?),
     ];
     let cases = [
-        ("lookup-few", "whole-few", CacheDistribution::EightWorkers),
-        ("lookup-all", "whole-all", CacheDistribution::AllWorkers),
+        ("lookup-few", "e2e-few", CacheDistribution::EightWorkers),
+        ("lookup-all", "e2e-all", CacheDistribution::AllWorkers),
     ];
     for (lookup_name, total_name, distribution) in cases {
         let (lookup, total) = measure_end_to_end(policy, workers, distribution, samples)?;
@@ -80,7 +80,7 @@ fn row(
             .unwrap_or_default()
     };
     LatencyRow {
-        what: case,
+        case,
         policy,
         workers,
         p50_ns: percentile(0.5),

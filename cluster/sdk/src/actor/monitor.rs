@@ -26,7 +26,7 @@ use super::lifecycle::{ActorStatus, StopReason};
 use crate::actor::registry::SdkRegistry;
 use crate::codec::{decode, decode_request, encode_reply};
 
-const MONITOR_ENDPOINT: &str = "starling/programs/monitor";
+const MONITOR_ENDPOINT: &str = "starling/sdk/monitor";
 const RESUBSCRIBE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// An actor lifecycle event.

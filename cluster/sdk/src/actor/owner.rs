@@ -41,7 +41,7 @@ pub(crate) struct Owner {
 impl fmt::Display for Owner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.actor {
-            Some((name, _)) => write!(f, "{} programs/{name}", self.node),
+            Some((name, _)) => write!(f, "{} sdk/{name}", self.node),
             None => write!(f, "{}", self.node),
         }
     }

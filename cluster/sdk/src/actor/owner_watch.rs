@@ -102,7 +102,7 @@ pub(crate) async fn watch_owners(mesh: &Mesh) -> Result<(), SupervisorError> {
         let weak = mesh.downgrade();
         let make = move || (OwnerWatcher, weak.clone());
         mesh.supervisor().add(child(
-            "program-owners",
+            "owner-watch",
             "owners",
             Restart::Permanent,
             &Handle::new(),

@@ -9,9 +9,9 @@ use thiserror::Error;
 
 use super::owner::Owner;
 
-pub(crate) const OP_SPAWN: &str = "program/spawn";
+pub(crate) const OP_SPAWN: &str = "sdk/spawn";
 
-pub(crate) const OP_STOP: &str = "program/stop";
+pub(crate) const OP_STOP: &str = "sdk/stop";
 
 /// Maximum number of SDK actors per node.
 pub(super) const MAX_ACTORS: usize = 16_384;

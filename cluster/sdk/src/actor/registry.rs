@@ -59,7 +59,7 @@ impl SdkRegistry {
             ..RestartPolicy::default()
         };
         self.supervisor
-            .get_or_try_init(|| mesh.supervisor().child_supervisor("programs", policy))
+            .get_or_try_init(|| mesh.supervisor().child_supervisor("sdk", policy))
             .await
     }
 

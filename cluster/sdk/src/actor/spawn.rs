@@ -114,7 +114,7 @@ pub(crate) async fn spawn_named<A: Actor>(
         };
         (ActorHost::<A>::new(), args)
     };
-    let spec = child(name, "program", restart, mailbox.handle(), make_host).on_started(on_ready);
+    let spec = child(name, "sdk-actor", restart, mailbox.handle(), make_host).on_started(on_ready);
     if let Err(error) = supervisor.add(spec).await {
         let constructor_error = constructor_error
             .lock()
@@ -132,7 +132,7 @@ pub(crate) async fn spawn_named<A: Actor>(
 fn register_actor(registry: &SdkRegistry, name: &str, entry: ActorEntry) -> Result<(), SpawnError> {
     let mut actors = registry.actors();
     if actors.contains_key(name) {
-        return Err(SupervisorError::Duplicate(format!("programs/{name}")).into());
+        return Err(SupervisorError::Duplicate(format!("sdk/{name}")).into());
     }
     if actors.len() >= MAX_ACTORS {
         return Err(SpawnError::Full);

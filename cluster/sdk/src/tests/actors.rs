@@ -57,7 +57,7 @@ async fn monitor_reports_start_restart_and_stop() {
             .actor_registry()
             .snapshot()
             .iter()
-            .any(|row| row.path == "programs/counter" && row.restarts == 1)
+            .any(|row| row.path == "sdk/counter" && row.restarts == 1)
     );
     assert_eq!(remote.stop().await, Ok(true));
     assert_eq!(

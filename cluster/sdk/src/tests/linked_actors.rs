@@ -26,7 +26,7 @@ fn sdk_actor_paths(mesh: &Mesh) -> Vec<String> {
         .actor_registry()
         .snapshot()
         .into_iter()
-        .filter(|row| row.kind == "program");
+        .filter(|row| row.kind == "sdk-actor");
     rows.map(|row| row.path).collect()
 }
 
@@ -103,7 +103,7 @@ async fn spawns_remote_actor_from_factory() {
         .await
         .unwrap();
     let rows = b.actor_registry().snapshot();
-    let row = rows.iter().find(|row| row.path == "programs/mine").unwrap();
+    let row = rows.iter().find(|row| row.path == "sdk/mine").unwrap();
     assert_eq!(
         row.owner.as_deref(),
         Some("a"),
@@ -184,7 +184,7 @@ async fn owner_node_failure_stops_linked_but_not_detached_actors() {
             last => break assert_eq!(last, Some(ActorEvent::Stopped(StopReason::OwnerExited))),
         }
     }
-    assert_eq!(sdk_actor_paths(cluster.b()), ["programs/detached"]);
+    assert_eq!(sdk_actor_paths(cluster.b()), ["sdk/detached"]);
     // A new incarnation does not own the actors spawned by the previous one.
     let restarted = cluster.join("c").await;
     let joined = restarted
@@ -205,7 +205,7 @@ async fn owner_node_failure_stops_linked_but_not_detached_actors() {
         None,
         "the caller's node has left"
     );
-    assert_eq!(sdk_actor_paths(cluster.b()), ["programs/detached"]);
+    assert_eq!(sdk_actor_paths(cluster.b()), ["sdk/detached"]);
     cluster.leave().await;
 }
 
@@ -265,9 +265,9 @@ async fn linked_actor_stops_when_its_owner_exits() {
         let rows = node.actor_registry().snapshot();
         let owner = rows
             .iter()
-            .find(|row| row.path == format!("programs/{name}"))
+            .find(|row| row.path == format!("sdk/{name}"))
             .and_then(|row| row.owner.clone());
-        assert_eq!(owner.as_deref(), Some("a programs/parent"));
+        assert_eq!(owner.as_deref(), Some("a sdk/parent"));
         let mut monitor = child.monitor();
         assert_eq!(
             with_timeout("started", monitor.next()).await,
@@ -300,13 +300,13 @@ async fn linked_actor_stops_when_its_owner_exits() {
         Some(ActorEvent::Started)
     );
     assert!(
-        b.actor_registry().inject_panic("program-owners").await,
+        b.actor_registry().inject_panic("owner-watch").await,
         "the owner watcher should exist"
     );
     wait_until("owner watcher restarts", || {
         let rows = b.actor_registry().snapshot();
         rows.iter().any(|row| {
-            row.path == "program-owners" && row.restarts == 1 && row.state.label() == "running"
+            row.path == "owner-watch" && row.restarts == 1 && row.state.label() == "running"
         })
     })
     .await;

@@ -96,7 +96,7 @@ async fn messages_reach_a_restarted_actor() {
             .actor_registry()
             .snapshot()
             .into_iter()
-            .find(|row| row.path == "programs/slow")
+            .find(|row| row.path == "sdk/slow")
             .unwrap()
     };
     wait_until("actor restarts", || {

@@ -1,6 +1,6 @@
 //! Entry point of the link transport.
 //!
-//! Starts the `links` supervisor, the connection pool (`dialler`) and the `listener`, and opens
+//! Starts the `links` supervisor, the connection pool and the `listener`, and opens
 //! streams to remote nodes.
 
 use std::net::SocketAddr;
@@ -93,8 +93,8 @@ impl LinkLayer {
             handle: handle.clone(),
         };
         root.add(child(
-            "dialler",
-            "dialler",
+            "connection-pool",
+            "connection-pool",
             Restart::Permanent,
             &handle,
             move || (LinkPool, args.clone()),

@@ -171,7 +171,7 @@ fn errors_name_the_field_path() {
 #[test]
 fn worker_errors_name_the_client_field() {
     let rejection = |param: Option<&str>| GenerateError::Invalid {
-        message: "`guide` is invalid: reason".to_owned(),
+        message: "`structured_output` is invalid: reason".to_owned(),
         param: param.map(str::to_owned),
     };
     let message = "`guided_json` is invalid: reason".to_owned();
@@ -180,7 +180,7 @@ fn worker_errors_name_the_client_field() {
         param: Some("guided_json".to_owned()),
     };
     assert_eq!(
-        with_client_field_name(rejection(Some("guide")), Some("guided_json")),
+        with_client_field_name(rejection(Some("structured_output")), Some("guided_json")),
         error
     );
     assert_eq!(

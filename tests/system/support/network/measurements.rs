@@ -20,7 +20,7 @@ fn append(path: impl AsRef<std::path::Path>, line: &str) {
     }
 }
 
-/// Fails if `value` exceeds `target`. `name` should include the unit. If `STARLING_FIGURES` names a
+/// Fails if `value` exceeds `target`. `name` should include the unit. If `STARLING_MEASUREMENTS` names a
 /// file, records the value there instead of failing.
 pub(crate) fn check_target(name: &str, value: f64, target: f64) {
     check(name, value, target, target);
@@ -28,7 +28,7 @@ pub(crate) fn check_target(name: &str, value: f64, target: f64) {
 
 fn check(name: &str, value: f64, target: f64, limit: f64) {
     eprintln!("measurement: {name}: {value:.2} (target {target})");
-    if let Some(path) = std::env::var_os("STARLING_FIGURES") {
+    if let Some(path) = std::env::var_os("STARLING_MEASUREMENTS") {
         let line = serde_json::json!({"name": name, "value": value, "target": target, "ok": value <= target});
         append(path, &line.to_string());
         return;

@@ -63,7 +63,7 @@ pub(crate) fn unsupported_param(
         .as_ref()
         .is_some_and(|constraint| structured_output::request_field(protocol, constraint).is_none())
     {
-        return Some("guide");
+        return Some("structured_output");
     }
     let params: &[(bool, &'static str)] = match protocol {
         EngineProtocol::Vllm | EngineProtocol::Sglang => &[],

@@ -511,7 +511,7 @@ fn structured_output_maps_to_protocol_fields() {
             let Some((field, value)) = expected else {
                 assert_eq!(
                     unsupported_param(protocol, &request, SEED),
-                    Some("guide"),
+                    Some("structured_output"),
                     "{protocol}: {constraint:?}"
                 );
                 continue;
@@ -531,7 +531,7 @@ fn structured_output_maps_to_protocol_fields() {
         }
         assert_eq!(
             unsupported_param(EngineProtocol::OpenAi, &request, SEED),
-            Some("guide")
+            Some("structured_output")
         );
     }
 }

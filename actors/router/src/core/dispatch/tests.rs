@@ -234,7 +234,7 @@ fn queued_request_uses_cache_state_at_dispatch() {
     );
     let record = fixture.router.explain(RequestId(2)).remove(0);
     assert_eq!(
-        (record.waited_ms, record.waited_for.as_str()),
+        (record.waited_ms, record.queue_reason.as_str()),
         (5.0, QueueReason::PrefillBacklog.label())
     );
 }

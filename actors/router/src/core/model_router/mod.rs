@@ -438,7 +438,7 @@ impl ModelRouter {
     /// completed request.
     pub fn record_outcome(&mut self, reservation: ReservationId, outcome: RequestOutcome) {
         self.mean_output_tokens +=
-            (f64::from(outcome.answer_tokens) - self.mean_output_tokens) * OUTPUT_EWMA_ALPHA;
+            (f64::from(outcome.output_tokens) - self.mean_output_tokens) * OUTPUT_EWMA_ALPHA;
         let regret_ms = self
             .regret_estimator
             .record_outcome(reservation, outcome.ttft_ms);

@@ -366,7 +366,7 @@ impl ModelRouter {
                 blocks,
                 host: reads.host,
                 disk: reads.disk,
-                reading_ms: read_ms,
+                read_ms,
             })
         });
         Some(RoutingDecision {

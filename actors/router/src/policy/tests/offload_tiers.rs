@@ -20,7 +20,7 @@ const TIERS: TierRates = TierRates {
     host_ms: 0.1,
     disk_ms: 1.0,
     disk_wait_ms: 0.5,
-    lends: true,
+    serves_peers: true,
 };
 
 struct IndexedFixture {
@@ -130,7 +130,7 @@ fn offloaded_hit_attracts_request() {
                 (term(&candidate, "prefill").expect("recorded") - (4.0 + 2.0)).abs() < 1e-9,
                 "{candidate:?}"
             );
-            let offloaded = candidate.lower.expect("recorded");
+            let offloaded = candidate.offloaded.expect("recorded");
             assert_eq!(
                 (
                     offloaded.host_blocks + offloaded.disk_blocks,
@@ -146,7 +146,7 @@ fn offloaded_hit_attracts_request() {
             let summed: f64 = candidate.terms.iter().map(|(_, ms)| ms).sum();
             assert!((summed - candidate.cost).abs() < 1e-6, "{candidate:?}");
             let (_, other) = fixture.route(&chain, 1 - owner);
-            assert_eq!((term(&other, "load"), other.lower), (None, None));
+            assert_eq!((term(&other, "load"), other.offloaded), (None, None));
         }
     }
 }
@@ -164,7 +164,7 @@ fn device_hit_beats_disk_hit() {
     fixture.store(0, Tier::Host, &longer[..96]);
     let (decision, candidate) = fixture.route(&longer, 0);
     assert_eq!((decision.worker, decision.hit_blocks), (worker(0), 32));
-    let offloaded = candidate.lower.expect("recorded");
+    let offloaded = candidate.offloaded.expect("recorded");
     assert_eq!(
         (
             offloaded.host_blocks,
@@ -188,7 +188,7 @@ fn stalled_disk_gives_no_advantage() {
     assert_eq!(
         (
             term(&candidate, "load"),
-            candidate.lower.map(|offloaded| offloaded.loaded)
+            candidate.offloaded.map(|offloaded| offloaded.loaded)
         ),
         (None, Some(0))
     );
@@ -205,7 +205,10 @@ fn tiers_without_reported_rates_are_ignored() {
     let mut fixture = IndexedFixture::new(PolicyName::Starling, [None, None]);
     fixture.store(0, Tier::Host, &chain);
     let (_, candidate) = fixture.route(&chain, 0);
-    assert_eq!((term(&candidate, "load"), candidate.lower), (None, None));
+    assert_eq!(
+        (term(&candidate, "load"), candidate.offloaded),
+        (None, None)
+    );
 }
 
 #[test]
@@ -319,7 +322,7 @@ fn pull_includes_only_tiers_faster_than_prefill() {
         ),
         (
             TierRates {
-                lends: false,
+                serves_peers: false,
                 ..TIERS
             },
             Some((16, 0, 0)),
@@ -358,7 +361,7 @@ fn pull_includes_only_tiers_faster_than_prefill() {
         );
         let read = decision
             .source
-            .map(|source| (source.worker, source.compute, source.reading_ms));
+            .map(|source| (source.worker, source.compute, source.read_ms));
         let ms = match expected {
             Some((_, 24, 23)) => 26,
             Some((_, 24, 0)) => 3,
@@ -425,7 +428,7 @@ proptest! {
         let mut hits = Vec::new();
         let mut offloaded = Vec::new();
         for (worker_index, (queued, device, host, disk, reports_tiers)) in workers.iter().copied().enumerate() {
-            let tiers = reports_tiers.then_some(TierRates { host_ms, disk_ms, disk_wait_ms, lends: false });
+            let tiers = reports_tiers.then_some(TierRates { host_ms, disk_ms, disk_wait_ms, serves_peers: false });
             let report = ReportedLoad { received_at: fixture.now, rates: Some(RATES), prefill_tokens: queued, tiers, ..ReportedLoad::default() };
             fixture.router.update_load(&worker(worker_index), Incarnation(1), report);
             hits.push(device);

@@ -43,7 +43,7 @@ struct Measurement {
 struct Report {
     setting: RunMetadata,
     load_ms: f64,
-    figures: Vec<Measurement>,
+    measurements: Vec<Measurement>,
 }
 
 /// Runs sequences on one engine.
@@ -190,13 +190,13 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
         next_id: 0,
         structured_output: None,
     };
-    let mut figures = Vec::new();
+    let mut measurements = Vec::new();
     let is_selected = |name: &str| only.is_empty() || only.split(',').any(|only| only == name);
     for len in PROMPT_LENS
         .into_iter()
         .filter(|len| is_selected(&format!("prefill_{len}")))
     {
-        figures.push(measure(format!("prefill_{len}"), "tokens/s", runs, || {
+        measurements.push(measure(format!("prefill_{len}"), "tokens/s", runs, || {
             runner.prefill(len)
         })?);
     }
@@ -204,7 +204,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
         .into_iter()
         .filter(|batch| is_selected(&format!("decode_b{batch}")))
     {
-        figures.push(measure(
+        measurements.push(measure(
             format!("decode_b{batch}"),
             "tokens/s",
             runs,
@@ -215,7 +215,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
         .into_iter()
         .filter(|len| is_selected(&format!("cached_{len}")))
     {
-        figures.push(measure(format!("cached_{len}"), "ms", runs, || {
+        measurements.push(measure(format!("cached_{len}"), "ms", runs, || {
             runner.cached_ttft(len)
         })?);
     }
@@ -224,7 +224,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
         .into_iter()
         .filter(|batch| is_selected(&format!("guided_b{batch}")))
     {
-        figures.push(measure(
+        measurements.push(measure(
             format!("guided_b{batch}"),
             "tokens/s",
             runs,
@@ -234,7 +234,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
     let report = Report {
         setting: RunMetadata::capture(SEED, model.threads(), model.kernels()),
         load_ms,
-        figures,
+        measurements,
     };
     if arguments.iter().any(|argument| argument == "--json") {
         println!("{}", serde_json::to_string_pretty(&report)?);
@@ -242,7 +242,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
     }
     println!("{:?}", report.setting);
     println!("load {:.0} ms", report.load_ms);
-    for measurement in &report.figures {
+    for measurement in &report.measurements {
         println!(
             "{:<14} {:>9.1} {:<9} ({:.1} by CPU time)",
             measurement.name, measurement.value, measurement.unit, measurement.per_cpu_second

@@ -114,7 +114,7 @@ fn measure(workers: usize, samples: usize) {
     let p50 = times[samples / 2];
     let p99 = times[samples * 99 / 100];
     println!(
-        "{{\"what\":\"choose\",\"workers\":{workers},\"p50_ns\":{p50},\"p99_ns\":{p99},\"samples\":{samples}}}"
+        "{{\"case\":\"choose\",\"workers\":{workers},\"p50_ns\":{p50},\"p99_ns\":{p99},\"samples\":{samples}}}"
     );
 }
 

@@ -227,7 +227,7 @@ async fn link_panic_breaks_streams_and_reconnects() {
     tx.send(frame(6)).await.unwrap();
     assert_eq!(client.rx.recv().await, Some(Ok(frame(6))));
     // Established links survive pool and listener restarts.
-    for path in ["dialler", "listener"] {
+    for path in ["connection-pool", "listener"] {
         assert!(b.root.registry().inject_panic(path).await);
     }
     let row = |path: &str| {
@@ -239,7 +239,7 @@ async fn link_panic_breaks_streams_and_reconnects() {
             .unwrap()
     };
     wait_until("restarted", || {
-        row("dialler").restarts == 1 && row("listener").restarts == 1
+        row("connection-pool").restarts == 1 && row("listener").restarts == 1
     })
     .await;
     tx.send(frame(7)).await.unwrap();
