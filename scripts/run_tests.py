@@ -23,17 +23,21 @@ OPTIONAL_IN_CI = {"IPv6"}
 # The only tests that may be marked #[ignore].
 IGNORED = {
     "peer_process": "child process of the transport tests",
-    "taker_process": "child process of the transport tests",
-    "mem_18_a_newcomer_among_500_workers_of_20_models": "manual benchmark",
-    "what_a_change_costs_at_10_000_nodes": "manual benchmark",
+    "consumer_process": "child process of the transport tests",
+    "join_with_500_workers_of_20_models": "manual benchmark",
+    "update_cost_at_10_000_nodes": "manual benchmark",
 }
 
 
 class Prerequisite(NamedTuple):
     name: str
     probe: Callable[[], object]  # raises OSError if the prerequisite is missing
-    tests: str  # nextest filterset
+    filters: list[str]  # nextest filtersets; each must match a test
     install: Optional[str] = None  # argument of need.sh
+
+    @property
+    def tests(self):
+        return " | ".join(self.filters)
 
 
 def output(*command, env=None):
@@ -76,6 +80,10 @@ def fetch(binary, *arguments, env=None):
         sys.exit(f"starling fetch failed: {error}")
 
 
+def system_tests(*prefixes):
+    return [f"binary(system) & test(/^{prefix}/)" for prefix in prefixes]
+
+
 def prerequisites(binary):
     def fetch_model():
         os.environ["STARLING_TEST_MODEL"] = fetch(binary)
@@ -84,23 +92,38 @@ def prerequisites(binary):
         with tempfile.TemporaryDirectory() as cache:
             fetch(binary, "--engine", "vllm", env={**os.environ, "HF_HUB_CACHE": cache})
 
-    model_tests = """test(real_model) | package(starling-backend-cpu) & test(structured_output) | binary(system) & (
-        test(/^(kv_transfer|remote_engine)::/) | test(killed_workers_answers_equal_undisturbed) | test(a_model_in_the_cache)
-        | test(greedy_answers_are_equal) | test(mesh_d_) | test(hung_external_server)
-        | test(engine_without_cache_control_serves_only_keys_that_opt_out_of_isolation)
-        | test(/^rollout::(disk_tier|rolling_update|worker_with_another_template|external_engine)/))"""
-    ucx_tests = (
-        "package(starling-kv-transport) & test(/^tests::ucx/) | binary(loopback) & !test(a_library_that_is_not_there)"
-    )
-    namespace_tests = "binary(system) & (test(/::.*mesh_/) | test(killed_stopped_and_cut_off))"
+    model_tests = [
+        "test(real_model)",
+        "package(starling-backend-cpu) & test(/^tests::structured_output::/)",
+        *system_tests(
+            "cluster_join::greedy_outputs_match",
+            "failover::failover_preserves_output_with_greedy",
+            "kv_transfer::",
+            "mesh_freeze::workers_keep_serving",
+            "model_download::cached_model",
+            "multi_tenancy::engine_without_cache_control",
+            "remote_engine::",
+            "rollout::disk_tier",
+            "rollout::external_engine",
+            "rollout::rolling_update",
+            "rollout::worker_with_another_template",
+            "supervision::hung_external_server",
+        ),
+    ]
+    ucx_tests = ["package(starling-kv-transport) & test(/^tests::ucx/)", "binary(loopback) & !test(missing_library)"]
+    browser_tests = system_tests("dashboard::dashboard_renders", "dashboard::dashboard_requires_login")
+    namespace_tests = [
+        "binary(system) & test(/^mesh_/) & !test(node_behind_port_forward)",
+        *system_tests("key_rotation::key_rotation_leaks_no_names", "kv_transfer_faults::partition_kill_or_freeze"),
+    ]
     return [
         Prerequisite("UCX", probe_ucx, ucx_tests, "ucx"),
-        Prerequisite("Chromium", probe_chromium, "test(in_a_browser)", "chromium"),
+        Prerequisite("Chromium", probe_chromium, browser_tests, "chromium"),
         Prerequisite("network namespaces", probe_namespaces, namespace_tests, "ip"),
-        Prerequisite("C++ compiler", lambda: output("c++", "--version"), "test(kernels_copy_every_byte)", "c++"),
-        Prerequisite("IPv6", probe_ipv6, "test(a_socket_on_all_addresses)"),
-        Prerequisite("hub", probe_hub, "binary(system) & test(from_the_hub)"),
-        Prerequisite("model", fetch_model, " ".join(model_tests.split())),
+        Prerequisite("C++ compiler", lambda: output("c++", "--version"), ["test(kernels_match_host_copy)"], "c++"),
+        Prerequisite("IPv6", probe_ipv6, ["test(dual_stack_socket_supports_ipv4)"]),
+        Prerequisite("hub", probe_hub, system_tests("model_download::fetch_for_remote_engine")),
+        Prerequisite("model", fetch_model, model_tests),
     ]
 
 
@@ -132,6 +155,9 @@ def main(binary, *nextest_arguments):
     unexpected = []
     missing = {}
     for prerequisite in prerequisites(binary):
+        for filterset in prerequisite.filters:
+            if not list_tests("-E", filterset):
+                return f"filter for prerequisite {prerequisite.name} matches no test: {filterset}"
         print(f"setting up: {prerequisite.name}", flush=True)
         reason = set_up(prerequisite)
         if reason is not None:

@@ -33,12 +33,12 @@
 //! ```no_run
 //! # async fn example(mesh: starling::Mesh) -> Result<(), Box<dyn std::error::Error>> {
 //! use std::time::Duration;
-//! use starling::{Endpoint, Fault, FaultKind, emit};
+//! use starling::{Endpoint, RpcError, RpcErrorKind, emit};
 //!
 //! let greet: Endpoint<String, String> = mesh.namespace("shop")?.component("api")?.endpoint("greet")?;
 //! let served = greet.serve(|name| async move {
 //!     if name.is_empty() {
-//!         return Err(Fault::new(FaultKind::Invalid, "name must not be empty"));
+//!         return Err(RpcError::new(RpcErrorKind::Invalid, "name must not be empty"));
 //!     }
 //!     Ok(format!("good morning, {name}"))
 //! })?;
@@ -81,14 +81,14 @@
 //!
 //! ```no_run
 //! # async fn example(mesh: starling::Mesh) -> Result<(), Box<dyn std::error::Error>> {
-//! use starling::{Endpoint, Fault, FaultKind, Opening, current_call};
+//! use starling::{Endpoint, RpcError, RpcErrorKind, IncomingDuplex, current_call};
 //!
 //! let sum: Endpoint<i64, i64> = mesh.namespace("shop")?.component("api")?.endpoint("sum")?;
-//! let served = sum.serve_opening(|opening: Opening<i64, i64>| async move {
+//! let served = sum.serve_incoming(|incoming: IncomingDuplex<i64, i64>| async move {
 //!     if current_call().is_some_and(|call| call.context.tenant == "anonymous") {
-//!         return Err(Fault::new(FaultKind::Invalid, "customers only"));
+//!         return Err(RpcError::new(RpcErrorKind::Invalid, "customers only"));
 //!     }
-//!     let (mut numbers, sums) = opening.accept()?;
+//!     let (mut numbers, sums) = incoming.accept()?;
 //!     let mut sum = 0;
 //!     while let Some(number) = numbers.next().await {
 //!         sum += number?;
@@ -99,7 +99,7 @@
 //! let mut call = sum.client().duplex().await?;
 //! call.send(&40).await?;
 //! call.send(&2).await?;
-//! assert_eq!(call.end().all().await?, [40, 42]);
+//! assert_eq!(call.end().collect_all().await?, [40, 42]);
 //! # drop(served);
 //! # Ok(())
 //! # }
@@ -115,7 +115,7 @@
 //! ```no_run
 //! # async fn example(greet: starling::Endpoint<String, String>) -> Result<(), Box<dyn std::error::Error>> {
 //! use std::time::Duration;
-//! use starling::{Advice, CallError, InstanceEvent, Picker};
+//! use starling::{RetryAdvice, CallError, InstanceEvent, Picker};
 //!
 //! let client = greet.client().pick(Picker::LeastInFlight).deadline(Duration::from_secs(2));
 //! let same_zone = client.clone().pick_with(|candidates| {
@@ -129,8 +129,8 @@
 //! match same_zone.unary(&"Ada".to_owned()).await {
 //!     Ok(response) => println!("{response}"),
 //!     Err(CallError::Directory(error)) => println!("request not sent: {error}"),
-//!     Err(error) if error.may_have_acted() => println!("outcome unknown: {error}"),
-//!     Err(error) if error.advice() == Advice::GiveUp => println!("permanent error: {error}"),
+//!     Err(error) if error.may_have_executed() => println!("outcome unknown: {error}"),
+//!     Err(error) if error.advice() == RetryAdvice::GiveUp => println!("permanent error: {error}"),
 //!     Err(error) => println!("retryable error: {error}"),
 //! }
 //! let mut events = greet.watch();
@@ -174,7 +174,7 @@
 //! actor that panics, and existing handles remain valid.
 //!
 //! ```no_run
-//! use starling::{Actor, Fault, supervision::Restart};
+//! use starling::{Actor, RpcError, supervision::Restart};
 //!
 //! struct Counter(u64);
 //!
@@ -182,7 +182,7 @@
 //!     type Request = u64;
 //!     type Reply = u64;
 //!
-//!     async fn handle(&mut self, amount: u64) -> Result<u64, Fault> {
+//!     async fn handle(&mut self, amount: u64) -> Result<u64, RpcError> {
 //!         self.0 += amount;
 //!         Ok(self.0)
 //!     }
@@ -190,8 +190,8 @@
 //!
 //! # async fn example(mesh: starling::Mesh) -> Result<(), Box<dyn std::error::Error>> {
 //! let counter = mesh.spawn("visits", Restart::Permanent, || Counter(0)).await?;
-//! assert_eq!(counter.ask(2).await?, 2);
-//! counter.tell(3)?;
+//! assert_eq!(counter.call(2).await?, 2);
+//! counter.send(3)?;
 //! # Ok(())
 //! # }
 //! ```
@@ -205,7 +205,7 @@
 //! # impl starling::Actor for Counter {
 //! #     type Request = u64;
 //! #     type Reply = u64;
-//! #     async fn handle(&mut self, more: u64) -> Result<u64, starling::Fault> { self.0 += more; Ok(self.0) }
+//! #     async fn handle(&mut self, more: u64) -> Result<u64, starling::RpcError> { self.0 += more; Ok(self.0) }
 //! # }
 //! # async fn example(mesh: starling::Mesh, remote: starling::NodeId) -> Result<(), Box<dyn std::error::Error>> {
 //! use starling::{ActorEvent, Lifetime, SpawnOptions};
@@ -214,9 +214,9 @@
 //! mesh.register_factory("counter", |initial: u64| Ok(Counter(initial)));
 //! // On the local node:
 //! let counter = mesh.spawn_on::<Counter>(&remote, "counter", &40u64).await?;
-//! assert_eq!(counter.ask(&2).await?, 42);
+//! assert_eq!(counter.call(&2).await?, 42);
 //! // Fire and forget. Fails if the bounded outbox is full.
-//! counter.tell(&1)?;
+//! counter.send(&1)?;
 //! let mut monitor = counter.monitor();
 //! while let Some(event) = monitor.next().await {
 //!     match event {
@@ -264,7 +264,7 @@
 //!
 //! ```no_run
 //! use futures::StreamExt;
-//! use starling::{Answers, Below, CallError, Operator, futures};
+//! use starling::{ResponseStream, InnerService, CallError, Operator, futures};
 //!
 //! /// Responds to "ping" directly and converts all other responses to upper case.
 //! struct Uppercase;
@@ -275,12 +275,12 @@
 //!     type InnerRequest = String;
 //!     type InnerResponse = String;
 //!
-//!     async fn call(&self, request: String, inner: Below<String, String>) -> Result<Answers<String>, CallError> {
+//!     async fn call(&self, request: String, inner: InnerService<String, String>) -> Result<ResponseStream<String>, CallError> {
 //!         if request == "ping" {
-//!             return Ok(Answers::once("PONG".to_owned()));
+//!             return Ok(ResponseStream::once("PONG".to_owned()));
 //!         }
 //!         let responses = inner.call(request).await?;
-//!         Ok(Answers::new(responses.map(|response| Ok(response?.to_uppercase()))))
+//!         Ok(ResponseStream::new(responses.map(|response| Ok(response?.to_uppercase()))))
 //!     }
 //! }
 //!
@@ -291,9 +291,9 @@
 //! use starling::Service;
 //!
 //! // On the client side:
-//! println!("{:?}", Uppercase.over(greet.client()).call("Ada".to_owned()).await?.all().await?);
+//! println!("{:?}", Uppercase.layer(greet.client()).call("Ada".to_owned()).await?.collect_all().await?);
 //! // On the server side:
-//! let served = proxy.serve_service(Uppercase.over(greet.client()))?;
+//! let served = proxy.serve_service(Uppercase.layer(greet.client()))?;
 //! # drop(served);
 //! # Ok(())
 //! # }

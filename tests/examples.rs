@@ -156,10 +156,10 @@ async fn remote_actor_panics_restarts_and_stops() {
     let expected = [
         "Some(Started)",
         "balance 105",
-        "rejected: internal: the actor ended before it answered",
+        "rejected: internal: actor exited before replying",
         "Some(Restarted { restarts: 1 })",
         "balance 101",
-        "Some(Stopped(Asked))",
+        "Some(Stopped(Requested))",
     ];
     assert_eq!(output, expected);
 }

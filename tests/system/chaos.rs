@@ -39,14 +39,13 @@ const TOPOLOGY: [(&str, &[&str]); 8] = [
     ("w3", &["--role", "worker", "--worker-role", "prefill"]),
 ];
 
-const ZERO_WHEN_IDLE: [&str; 11] = [
+const ZERO_WHEN_IDLE: [&str; 10] = [
     "starling_gateway_permits_in_use",
     "starling_gateway_requests_in_flight",
     "starling_router_queue_depth",
     "starling_router_reservations",
     "starling_streams_open",
     "starling_stream_credit_bytes_outstanding",
-    "starling_transfer_leases_open",
     "starling_transfer_leases_open",
     "starling_worker_kv_blocks_pinned",
     "starling_worker_sequences_running",

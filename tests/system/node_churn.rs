@@ -264,7 +264,7 @@ async fn cluster_key_mismatch_is_rejected_and_logged_on_both_nodes() {
         .ready()
         .await;
     let mismatch_logged = async || {
-        outsider.log_tail().contains("no seed answers")
+        outsider.log_tail().contains("no seed responds")
             && node.log_tail().contains("another cluster key")
     };
     wait_until(

@@ -10,6 +10,7 @@ use futures::StreamExt;
 use serde_json::Value;
 use starling::config::DEFAULT_MODEL;
 use starling_hub::RepoCache;
+use starling_metrics::Metric;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 
@@ -369,6 +370,14 @@ impl Node {
 
     /// Sum over all series of a metric whose line contains `filter`.
     pub(crate) async fn metric(&self, name: &str, filter: &str) -> f64 {
+        // An absent series sums to zero, so a misspelled name would pass a test unnoticed.
+        let is_known = Metric::ALL.iter().any(|metric| {
+            matches!(
+                name.strip_prefix(metric.name()),
+                Some("" | "_count" | "_sum" | "_bucket")
+            )
+        });
+        assert!(is_known, "unknown metric {name}");
         let text = client()
             .get(self.url("/metrics"))
             .send()

@@ -71,7 +71,7 @@ fn rejection_lists_differing_layout_fields() {
                 block_size: 32,
                 ..local
             },
-            "there: block_tokens 16 here, 32 there (these could be converted)",
+            "there: block_size 16 here, 32 there (these could be converted)",
         ),
         (
             KvLayout {
