@@ -120,7 +120,7 @@ async fn dashboard_renders_nodes_workers_and_routing_decisions() {
     let cluster = Cluster::new().await;
     let node = cluster
         .up(
-            "looked-at",
+            "dashboard",
             &["--engine", "simulated", "--label", "zone=<b>north</b>"],
         )
         .await;
@@ -135,15 +135,15 @@ async fn dashboard_renders_nodes_workers_and_routing_decisions() {
         browser,
         &cluster.path().join("browser"),
         &node.url(&format!("/ui#why/{id}")),
-        "shown",
+        "ready",
     )
     .await;
     for text in [
-        "1 node; 2 workers take requests",
-        "looked-at/0",
-        "looked-at/1",
+        "1 node; 2 routable workers",
+        "dashboard/0",
+        "dashboard/1",
         &id[..12],
-        "came of it: 0 prompt tokens cached",
+        "outcome: 0 prompt tokens cached",
         "queued tokens",
         "TTFT p50 / p99",
     ] {
@@ -177,7 +177,7 @@ async fn dashboard_requires_login_when_api_keys_are_set() {
         browser,
         &cluster.path().join("browser"),
         &node.url("/ui"),
-        "fault",
+        "error",
     )
     .await;
     assert!(

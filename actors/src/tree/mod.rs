@@ -8,9 +8,9 @@
 //! router               supervisor, on router nodes
 //! ├─ router/indexer    prefix index and load reports
 //! ├─ router/shard      routing, queueing and reservations
-//! └─ router/budgets    quota leases for tenant rate limits
+//! └─ router/rate-limiter  quota leases for tenant rate limits
 //! planner              supervisor, on router nodes
-//! └─ planner/lead      autoscaling for the models that this node leads
+//! └─ planner/leader    autoscaling for the models that this node leads
 //! ```
 //!
 //! The gateway adds its own supervisor alongside these.

@@ -1,227 +1,284 @@
 "use strict";
-// Reads the cluster every two seconds while the page is seen, and writes it into tables. What comes from the cluster becomes text
-// only, never markup. A part that cannot be read keeps what it showed; the line above the tables says so.
+// Cluster dashboard. Polls `/ui/data/*` while the page is visible and renders the responses as tables.
+// Cluster data is inserted only as text, never as markup. After a failed poll the tables keep their previous contents.
 
-const EVERY_MS = 2000;
-const place = (id) => document.getElementById(id);
-let key = sessionStorage.getItem("starling-key");
+const POLL_INTERVAL_MS = 2000;
+const HEALTHY_STATES = ["alive", "serving", "running", "yes"];
+const WARNING_STATES = ["suspect", "draining", "warming", "joining", "restarting", "last resort"];
+const ROLE_NAMES = { both: "aggregated", prefill: "prefill", decode: "decode" };
 
-class NeedsKey extends Error {}
+let apiKey = sessionStorage.getItem("starling-key");
 
-async function read(what) {
-  const headers = key ? { authorization: "Bearer " + key } : {};
-  const answer = await fetch("/ui/data/" + what, { headers, cache: "no-store" });
-  if (answer.status === 401 || answer.status === 403) throw new NeedsKey((await answer.json()).error.message);
-  if (!answer.ok) throw new Error(what + ": " + ((await answer.json().catch(() => null))?.error?.message ?? answer.status));
-  return answer.json();
+class AuthError extends Error {}
+
+async function fetchData(path) {
+  const headers = apiKey ? { authorization: `Bearer ${apiKey}` } : {};
+  const response = await fetch(`/ui/data/${path}`, { headers, cache: "no-store" });
+  if (response.ok) return response.json();
+  const body = await response.json().catch(() => null);
+  const message = body?.error?.message ?? response.status;
+  throw [401, 403].includes(response.status) ? new AuthError(message) : new Error(`${path}: ${message}`);
 }
 
-// A cell is a text, a number, or { text, look, link, share }.
-function cell(value) {
-  const td = document.createElement("td");
-  const of = value !== null && typeof value === "object" ? value : { text: value };
-  if (typeof of.text === "number") td.className = "number";
-  if (of.look) td.classList.add(of.look);
-  let into = td;
-  if (of.link) {
-    into = document.createElement("a");
-    into.href = of.link;
-    into.className = "id";
-    td.append(into);
+const formatMs = (ms) => (ms == null ? null : `${ms.toFixed(ms < 10 ? 1 : 0)} ms`);
+const formatPercent = (ratio) => `${(ratio * 100).toFixed(1)} %`;
+const formatCount = (count, noun) => `${count} ${noun}${count === 1 ? "" : "s"}`;
+const formatLabels = (labels) => Object.entries(labels ?? {}).map((pair) => pair.join("=")).join(" ");
+
+function formatAge(seconds) {
+  if (seconds < 60) return `${Math.round(seconds)} s`;
+  if (seconds < 3600) return `${Math.round(seconds / 60)} min`;
+  return `${(seconds / 3600).toFixed(1)} h`;
+}
+
+function formatLatency(p50, p99, target) {
+  const measured = p50 === null ? "–" : `${Math.round(p50)} / ${Math.round(p99)} ms`;
+  return `${measured} (target ${target})`;
+}
+
+function formatTier({ tier, blocks, max_blocks, errors }) {
+  return `${tier} ${blocks}/${max_blocks}` + (errors ? `, ${formatCount(errors, "error")}` : "");
+}
+
+function formatOutcome(outcome) {
+  if (!outcome) return "not reported (still running, rejected or lost)";
+  return (
+    `${outcome.cached_tokens} prompt tokens cached, TTFT ${formatMs(outcome.ttft_ms)}, ` +
+    `${outcome.output_tokens} output tokens in ${formatMs(outcome.total_ms)}`
+  );
+}
+
+const byId = (id) => document.getElementById(id);
+const createElement = (tag, properties) => Object.assign(document.createElement(tag), properties);
+const createParagraph = (textContent, className = "") => createElement("p", { textContent, className });
+
+// `value` is a string, a number, null or { text, className, href, ratio }.
+function createCell(value) {
+  const { text, className, href, ratio } = value !== null && typeof value === "object" ? value : { text: value };
+  const cell = createElement("td");
+  if (typeof text === "number") cell.classList.add("number");
+  if (className) cell.classList.add(className);
+  if (ratio !== undefined) cell.append(createElement("meter", { value: ratio, title: formatPercent(ratio) }), " ");
+  const textContent = String(text ?? "") || "–";
+  cell.append(href ? createElement("a", { href, textContent, className: "id" }) : textContent);
+  return cell;
+}
+
+// Each row maps column headings to cell values. The first row determines the columns.
+function createTable(rows, emptyText, chosenIndex) {
+  if (rows.length === 0) return createParagraph(emptyText, "muted");
+  const table = createElement("table");
+  const header = table.createTHead().insertRow();
+  const columns = Object.keys(rows[0]);
+  for (const column of columns) {
+    const value = rows[0][column];
+    const className = typeof (value?.text ?? value) === "number" ? "number" : "";
+    header.append(createElement("th", { scope: "col", textContent: column, className }));
   }
-  if (of.share !== undefined) {
-    const meter = document.createElement("meter");
-    meter.max = 1;
-    meter.value = of.share;
-    meter.title = percent(of.share);
-    td.append(meter, " ");
-  }
-  into.append(of.text === null || of.text === undefined || of.text === "" ? "–" : String(of.text));
-  return td;
-}
-
-function table(columns, rows, nothing) {
-  if (rows.length === 0) {
-    const p = document.createElement("p");
-    p.className = "soft";
-    p.textContent = nothing;
-    return p;
-  }
-  const out = document.createElement("table");
-  const head = out.createTHead().insertRow();
-  columns.forEach((name, at) => {
-    const th = document.createElement("th");
-    th.scope = "col";
-    const first = rows[0].cells[at];
-    if (typeof (first?.text ?? first) === "number") th.className = "number";
-    th.textContent = name;
-    head.append(th);
+  const body = table.createTBody();
+  rows.forEach((row, index) => {
+    const tableRow = body.insertRow();
+    if (index === chosenIndex) tableRow.className = "chosen";
+    tableRow.append(...columns.map((column) => createCell(row[column])));
   });
-  const body = out.createTBody();
-  for (const { cells, look } of rows) {
-    const tr = body.insertRow();
-    if (look) tr.className = look;
-    tr.append(...cells.map(cell));
-  }
-  return out;
+  return table;
 }
 
-const show = (id, ...parts) => place(id).replaceChildren(...parts);
-const row = (...cells) => ({ cells });
-const ms = (value) => (value === null || value === undefined ? null : value < 10 ? value.toFixed(1) + " ms" : Math.round(value) + " ms");
-const percent = (share) => (share * 100).toFixed(1) + " %";
-const count = (number, what) => number + " " + what + (number === 1 ? "" : "s");
-const pairs = (labels) => Object.entries(labels ?? {}).map(([name, value]) => name + "=" + value).join(" ");
-
-function age(seconds) {
-  if (seconds < 60) return Math.round(seconds) + " s";
-  if (seconds < 3600) return Math.round(seconds / 60) + " min";
-  return (seconds / 3600).toFixed(1) + " h";
+function stateCell(text) {
+  if (HEALTHY_STATES.includes(text)) return { text, className: "good" };
+  return { text, className: WARNING_STATES.includes(text) ? "warning" : "bad" };
 }
 
-function bytes(value) {
-  for (const unit of ["B", "KiB", "MiB", "GiB"]) {
-    if (value < 1024 || unit === "GiB") return (unit === "B" ? value : value.toFixed(1)) + " " + unit;
-    value /= 1024;
-  }
+function renderSection(id, content, missingNodes = []) {
+  const warnings = missingNodes.map(({ node, reason }) =>
+    createParagraph(`no response from ${node}: ${reason}`, "warning"),
+  );
+  byId(id).replaceChildren(...warnings, ...[content].flat());
 }
 
-function state(word) {
-  const look = { alive: "good", serving: "good", running: "good", yes: "good", suspect: "wait", draining: "wait", warming: "wait", joining: "wait", restarting: "wait", "last resort": "wait" };
-  return { text: word, look: look[word] ?? "bad" };
+function nodeRow(node) {
+  return {
+    node: node.name,
+    state: stateCell(node.state),
+    lifecycle: stateCell(node.lifecycle),
+    roles: node.roles.join(", "),
+    address: node.address,
+    HTTP: node.http,
+    instances: node.instances,
+    labels: formatLabels(node.labels),
+    software: node.software,
+  };
 }
 
-function missing(list, id) {
-  return (list ?? []).map((one) => {
-    const p = document.createElement("p");
-    p.className = "wait";
-    p.textContent = "no answer from " + one.node + ": " + one.reason;
-    return p;
-  });
+function workerRow(worker, caches) {
+  const index = worker.endpoint.match(/worker-(\d+)\//)?.[1];
+  const name = index === undefined ? worker.node : `${worker.node}/${index}`;
+  const tiers = caches.filter((cache) => cache.worker === name);
+  const device = tiers.find((cache) => cache.tier === "device");
+  return {
+    worker: name,
+    model: worker.model,
+    version: worker.version,
+    lifecycle: stateCell(worker.lifecycle),
+    routable: stateCell(worker.routable),
+    capacity: worker.capacity,
+    "KV blocks": device?.max_blocks
+      ? { ratio: device.blocks / device.max_blocks, text: `${device.blocks} of ${device.max_blocks}` }
+      : null,
+    "hit rate": device?.lookups ? formatPercent(device.hits / device.lookups) : null,
+    "offload tiers": tiers.filter((cache) => cache !== device).map(formatTier).join("; "),
+    labels: formatLabels(worker.labels),
+  };
 }
 
-function nodes(list) {
-  const columns = ["node", "state", "life", "roles", "address", "HTTP", "instances", "labels", "software"];
-  const line = (node) => row(node.name, state(node.state), state(node.lifecycle), node.roles.join(", "), node.address, node.http, node.instances, pairs(node.labels), node.software);
-  show("nodes", table(columns, list.map(line), "no node"));
+function planRow(plan) {
+  const { current, desired, load_ratio, metrics, decision } = plan.evaluation ?? {};
+  const roles = current ? Object.keys(ROLE_NAMES).filter((role) => current[role] + desired[role] > 0) : [];
+  const formatReplicas = (replicas) => roles.map((role) => `${replicas[role]} ${ROLE_NAMES[role]}`).join(", ");
+  const isConverged = roles.every((role) => current[role] === desired[role]);
+  const [latest] = plan.history;
+  return {
+    model: plan.model,
+    mode: plan.mode,
+    leader: plan.leader,
+    current: formatReplicas(current),
+    desired: desired && { text: formatReplicas(desired), className: isConverged ? "good" : "warning" },
+    load: metrics && { ratio: Math.min(1, load_ratio), text: formatPercent(load_ratio) },
+    "requests/s": metrics?.rate.toFixed(1),
+    waiting: metrics?.waiting,
+    "TTFT p50 / p99": metrics && formatLatency(metrics.ttft_p50_ms, metrics.ttft_p99_ms, plan.ttft_ms),
+    "ITL p50 / p99": metrics && formatLatency(metrics.itl_p50_ms, metrics.itl_p99_ms, plan.itl_ms),
+    "last decision": latest && `${formatAge(latest.ago_secs)} ago, ${latest.outcome}: ${latest.action}`,
+    status: decision?.reason ?? "waiting for the first full planner interval",
+  };
 }
 
-function workers(list, kv) {
-  const rows = list.filter((one) => one.kind === "worker").map((one) => {
-    const index = one.endpoint.match(/worker-(\d+)\//)?.[1];
-    const name = index === undefined ? one.node : one.node + "/" + index;
-    const tiers = kv.caches.filter((cache) => cache.worker === name);
-    const device = tiers.find((cache) => cache.tier === "device");
-    const below = tiers.filter((cache) => cache.tier !== "device").map((cache) => cache.tier + " " + cache.blocks + "/" + cache.blocks_max + (cache.faults ? ", " + cache.faults + " faults" : ""));
-    const used = device && device.blocks_max ? device.blocks / device.blocks_max : undefined;
-    const hit = device && device.asked ? percent(device.hits / device.asked) : null;
-    return row(name, one.model, one.version, state(one.lifecycle), state(one.routable), one.capacity, used === undefined ? null : { share: used, text: device.blocks + " of " + device.blocks_max }, hit, below.join("; "), pairs(one.labels));
-  });
-  const columns = ["worker", "model", "version", "life", "routable", "requests at once", "KV blocks", "prompt tokens from cache", "tiers below", "labels"];
-  show("workers", ...missing(kv.missing), table(columns, rows, "no worker yet: starling join ADDRESS --role worker"));
+function instanceRow(instance) {
+  return {
+    endpoint: instance.endpoint,
+    node: instance.node,
+    kind: instance.kind,
+    lifecycle: stateCell(instance.lifecycle),
+    routable: stateCell(instance.routable),
+    labels: formatLabels(instance.labels),
+  };
 }
 
-function plan(all) {
-  const seen = (p50, p99, target) => (p50 === null ? "–" : Math.round(p50) + " / " + Math.round(p99)) + " of " + target + " ms";
-  const rows = all.plans.map((one) => {
-    const now = one.outlook;
-    if (!now) return row(one.model, one.mode, one.leader, ...Array(8).fill(null), "has not looked long enough");
-    const roles = ["both", "prefill", "decode"].filter((role) => now.now[role] + now.wanted[role] > 0);
-    const counts = (fleet) => roles.map((role) => fleet[role] + " " + role).join(", ");
-    const changes = counts(now.now) !== counts(now.wanted);
-    const last = one.past[0] ? age(one.past[0].ago_secs) + " ago, " + one.past[0].outcome + ": " + one.past[0].action : null;
-    const figures = now.figures;
-    return row(one.model, one.mode, one.leader, counts(now.now), { text: counts(now.wanted), look: changes ? "wait" : "good" }, { share: Math.min(1, now.pressure), text: percent(now.pressure) }, figures.rate.toFixed(1), figures.waiting, seen(figures.ttft_p50_ms, figures.ttft_p99_ms, one.ttft_ms), seen(figures.itl_p50_ms, figures.itl_p99_ms, one.itl_ms), last, now.decision.reason);
-  });
-  const columns = ["model", "planner", "leader", "now", "wanted", "load", "requests/s", "waiting", "TTFT p50 / p99", "ITL p50 / p99", "last decision", "says"];
-  show("plan", ...missing(all.missing), table(columns, rows, "no router plans: --planner off, or no worker yet"));
+function requestRow(request) {
+  const { request: id, outcome } = request;
+  return {
+    request: { text: id.slice(0, 12), href: `#why/${id}` },
+    age: formatAge(request.ago_ms / 1000),
+    model: request.model,
+    worker: request.worker,
+    prompt: request.prompt_tokens,
+    "hit blocks": request.hit_blocks,
+    queued: formatMs(request.waited_ms || null),
+    "predicted TTFT": formatMs(request.predicted_ttft_ms),
+    TTFT: formatMs(outcome?.ttft_ms),
+    output: outcome?.output_tokens,
+    E2E: formatMs(outcome?.total_ms),
+    failovers: outcome?.resumed ? { text: outcome.resumed, className: "warning" } : null,
+  };
 }
 
-function instances(list) {
-  const rows = list.filter((one) => one.kind !== "worker").map((one) => row(one.endpoint, one.node, one.kind, state(one.lifecycle), state(one.routable), pairs(one.labels)));
-  show("instances", table(["endpoint", "node", "kind", "life", "routable", "labels"], rows, "none"));
+function actorRow(actor) {
+  return {
+    node: actor.node,
+    actor: actor.path,
+    kind: actor.kind,
+    state: stateCell(actor.state),
+    restarts: actor.restarts ? { text: actor.restarts, className: "warning" } : 0,
+    mailbox: actor.mailbox_depth,
+    uptime: formatAge(actor.uptime_secs),
+    owner: actor.owner,
+  };
 }
 
-function requests(newest) {
-  const rows = newest.requests.map((one) => {
-    const came = one.outcome;
-    return row({ text: one.request.slice(0, 12), link: "#why/" + one.request }, age(one.ago_ms / 1000), one.model, one.worker, one.prompt_tokens, one.hit_blocks, ms(one.waited_ms || null), ms(one.predicted_ttft_ms), ms(came?.ttft_ms), came ? came.answer_tokens : null, ms(came?.total_ms), came?.resumed ? { text: came.resumed, look: "wait" } : null);
-  });
-  const columns = ["request", "ago", "model", "worker", "prompt", "hit blocks", "waited", "TTFT expected", "TTFT", "tokens", "total", "went on elsewhere"];
-  show("requests", ...missing(newest.missing), table(columns, rows, "no request yet"));
-}
-
-function actors(all) {
-  const rows = all.actors.map((one) => row(one.node, one.path, one.kind, state(one.state), one.restarts ? { text: one.restarts, look: "wait" } : 0, one.mailbox_depth, age(one.uptime_secs), one.owner));
-  show("actors", ...missing(all.missing), table(["node", "actor", "kind", "state", "restarts", "mailbox", "up", "owner"], rows, "none"));
-}
-
-function receipt([router, one]) {
-  const title = document.createElement("h3");
-  title.textContent = "router " + router + ", policy " + one.policy + ": " + one.workers + " workers, prompt of " + one.prompt_tokens + " tokens, " + one.near_equals + " as good as the cheapest";
-  const terms = one.candidates[0]?.terms.map(([name]) => name) ?? [];
-  const rows = one.candidates.map((seen, at) => ({
-    look: at === one.chosen ? "chosen" : "",
-    cells: [{ text: at === one.chosen ? "chosen" : " " }, { text: seen.worker.node + "/" + seen.worker.index }, seen.hit_blocks, seen.in_flight, seen.queued_tokens, seen.cost.toFixed(1), ...seen.terms.map(([, value]) => value.toFixed(1))],
+function createDecision([router, record]) {
+  const title =
+    `router ${router}, policy ${record.policy}: ${record.workers} workers, ${record.prompt_tokens} prompt tokens, ` +
+    `${record.num_ties} candidates near the lowest cost`;
+  // A cost term may apply to only some candidates.
+  const termNames = [...new Set(record.candidates.flatMap(({ terms }) => terms.map(([name]) => name)))];
+  const rows = record.candidates.map((candidate, index) => ({
+    "": index === record.chosen ? "chosen" : " ",
+    worker: `${candidate.worker.node}/${candidate.worker.index}`,
+    "hit blocks": candidate.hit_blocks,
+    "in flight": candidate.in_flight,
+    "queued tokens": candidate.queued_tokens,
+    cost: candidate.cost.toFixed(1),
+    ...Object.fromEntries(termNames.map((name) => [name, new Map(candidate.terms).get(name)?.toFixed(1)])),
   }));
-  const end = document.createElement("p");
-  const came = one.outcome;
-  end.textContent = came
-    ? "came of it: " + came.cached_tokens + " prompt tokens cached, first token after " + ms(came.ttft_ms) + ", " + came.answer_tokens + " tokens in " + ms(came.total_ms)
-    : "came of it: it runs, or was refused or lost there";
-  return [title, table(["", "worker", "hit blocks", "in flight", "queued tokens", "cost", ...terms], rows, "no candidate"), end];
+  return [
+    createElement("h3", { textContent: title }),
+    createTable(rows, "no candidates", record.chosen),
+    createParagraph(`outcome: ${formatOutcome(record.outcome)}`),
+  ];
 }
 
-async function why() {
+async function refreshOverview() {
+  const paths = ["nodes", "instances", "kv", "plan", "requests"];
+  const [nodes, instances, kv, planner, recent] = await Promise.all(paths.map(fetchData));
+  const workers = instances.filter(({ kind }) => kind === "worker");
+  const otherInstances = instances.filter(({ kind }) => kind !== "worker");
+  const workerRows = workers.map((worker) => workerRow(worker, kv.caches));
+  renderSection("nodes", createTable(nodes.map(nodeRow), "no nodes"));
+  renderSection("workers", createTable(workerRows, "no workers; run starling join ADDRESS --role worker"), kv.missing);
+  renderSection("plan", createTable(planner.plans.map(planRow), "planner is off or has no workers"), planner.missing);
+  renderSection("instances", createTable(otherInstances.map(instanceRow), "none"));
+  renderSection("requests", createTable(recent.requests.map(requestRow), "no requests yet"), recent.missing);
+
+  const numUnhealthy = nodes.filter(({ state }) => state !== "alive").length;
+  const numRoutable = workers.filter(({ routable }) => routable === "yes").length;
+  const nodeSummary = formatCount(nodes.length, "node") + (numUnhealthy ? `, ${numUnhealthy} unhealthy` : "");
+  byId("summary").textContent = `${nodeSummary}; ${formatCount(numRoutable, "routable worker")}`;
+}
+
+async function refreshDecisions() {
   const id = location.hash.match(/^#why\/([0-9a-f]{32})$/)?.[1];
-  if (!id) return show("why");
-  const found = await read("why/" + id);
-  const none = document.createElement("p");
-  none.textContent = "no router remembers request " + id;
-  show("why", ...missing(found.missing), ...(found.receipts.length ? found.receipts.flatMap(receipt) : [none]));
+  if (!id) return renderSection("why", []);
+  const { decisions, missing } = await fetchData(`why/${id}`);
+  const content = decisions.length
+    ? decisions.flatMap(createDecision)
+    : createParagraph(`no routing decision found for request ${id}`);
+  renderSection("why", content, missing);
 }
 
-async function all() {
-  const [members, list, kv, plans, newest] = await Promise.all(["nodes", "instances", "kv", "plan", "requests"].map(read));
-  nodes(members);
-  workers(list, kv);
-  plan(plans);
-  instances(list);
-  requests(newest);
-  const away = members.filter((node) => node.state !== "alive").length;
-  const ready = list.filter((one) => one.kind === "worker" && one.routable === "yes").length;
-  place("summary").textContent = count(members.length, "node") + (away ? ", " + away + " not alive" : "") + "; " + count(ready, "worker") + (ready === 1 ? " takes" : " take") + " requests";
-  await why();
-  if (document.querySelector("details").open) actors(await read("actors"));
+async function refreshActors() {
+  if (!document.querySelector("details").open) return;
+  const { actors, missing } = await fetchData("actors");
+  renderSection("actors", createTable(actors.map(actorRow), "none"), missing);
 }
 
-async function look() {
+async function refresh() {
   try {
-    await all();
-    place("login").hidden = true;
-    place("fault").hidden = true;
-    place("clock").textContent = "as of " + new Date().toLocaleTimeString();
-    document.body.dataset.state = "shown";
+    await refreshOverview();
+    await refreshDecisions();
+    await refreshActors();
+    byId("login").hidden = true;
+    byId("error").hidden = true;
+    byId("clock").textContent = `updated ${new Date().toLocaleTimeString()}`;
+    document.body.dataset.state = "ready";
   } catch (error) {
-    place("login").hidden = !(error instanceof NeedsKey);
-    place("fault").hidden = false;
-    place("fault").textContent = error.message;
-    document.body.dataset.state = "fault";
+    byId("login").hidden = !(error instanceof AuthError);
+    byId("error").hidden = false;
+    byId("error").textContent = error.message;
+    document.body.dataset.state = "error";
   }
 }
 
-place("login").addEventListener("submit", (event) => {
-  event.preventDefault();
-  key = place("key").value;
-  sessionStorage.setItem("starling-key", key);
-  look();
-});
-addEventListener("hashchange", look);
-document.querySelector("details").addEventListener("toggle", look);
+async function poll() {
+  if (!document.hidden) await refresh();
+  setTimeout(poll, POLL_INTERVAL_MS);
+}
 
-(async () => {
-  for (;;) {
-    if (!document.hidden) await look();
-    await new Promise((again) => setTimeout(again, EVERY_MS));
-  }
-})();
+byId("login").addEventListener("submit", (event) => {
+  event.preventDefault();
+  apiKey = byId("key").value;
+  sessionStorage.setItem("starling-key", apiKey);
+  refresh();
+});
+addEventListener("hashchange", refresh);
+document.querySelector("details").addEventListener("toggle", refresh);
+poll();

@@ -1,6 +1,6 @@
 //! The [`Actor`] trait and handles to local actors.
 //!
-//! [`ActorHost`] adapts an [`Actor`] to ractor and runs under the `programs` supervisor. A restart
+//! [`ActorHost`] adapts an [`Actor`] to ractor and runs under the `sdk` supervisor. A restart
 //! constructs a new actor value: its state and queued messages are lost, and pending calls fail.
 
 use std::marker::PhantomData;

@@ -1,6 +1,6 @@
 //! Per-node registry of SDK actors and factories.
 //!
-//! All SDK actors run under the `programs` supervisor, which has no restart limit: a crash-looping
+//! All SDK actors run under the `sdk` supervisor, which has no restart limit: a crash-looping
 //! actor backs off without affecting its siblings.
 
 use std::collections::{BTreeMap, BTreeSet};
