@@ -1,19 +1,19 @@
 // Copies and hashes pages of KV blocks. Compiled to pages.ptx (compute_80); see kv/cuda/README.md for the command.
 //
-// Addresses may be those of device memory, of another process's device memory, or of pinned host memory: all lie in one
-// address space. Every page starts at a multiple of 16 bytes and has a multiple of 16 bytes; the host checks that.
+// With unified addressing, a page may be in device memory, IPC-mapped device memory or pinned host memory.
+// The host validates that every page address and length is a multiple of 16 bytes.
 
 typedef unsigned int u32;
 typedef unsigned long long u64;
 
 struct Page {
-    u64 from;  // address of the first byte to read
-    u64 to;    // address of the first byte to write; sums do not look at it
+    u64 from;  // source address
+    u64 to;    // destination address; unused by sum_pages
     u64 bytes; // a multiple of 16
 };
 
-// Each page is cut into `slices` parts of nearly the same size and each part is one thread block's. Four loads are on
-// their way before the first store waits for one.
+// Splits each page into `slices` parts, one per thread block. The loop is unrolled to keep four loads in flight,
+// which hides memory latency.
 extern "C" __global__ void copy_pages(const Page* pages, u32 slices) {
     const Page page = pages[blockIdx.x / slices];
     const u64 units = page.bytes / 16;
@@ -34,11 +34,11 @@ extern "C" __global__ void copy_pages(const Page* pages, u32 slices) {
     for (; at < end; at += step) to[at] = from[at];
 }
 
-// xxh3-64 with seed 0 and the default secret, for pages of more than 240 bytes: the same sums as on the host. Format:
+// xxh3-64 with seed 0 and the default secret, for pages of more than 240 bytes; matches the host checksum. Spec:
 // https://github.com/Cyan4973/xxHash/blob/dev/doc/xxhash_spec.md. Eight lanes of a warp hash one page, one accumulator
-// each; the constants are the secret's 64-bit words at the offsets that the format names.
+// each; the constants are the secret's 64-bit words at the offsets given in the spec.
 
-__constant__ u64 STRIPE_KEYS[24] = { // at 0, 8, 16 ...: stripe s of a 1,024-byte block takes 8 from s on
+__constant__ u64 STRIPE_KEYS[24] = { // offsets 0, 8, 16...; stripe s of a 1,024-byte block uses keys s to s + 7
     0xbe4ba423396cfeb8ULL, 0x1cad21f72c81017cULL, 0xdb979083e96dd4deULL, 0x1f67b3b7a4a44072ULL,
     0x78e5c0cc4ee679cbULL, 0x2172ffcc7dd05a82ULL, 0x8e2443f7744608b8ULL, 0x4c263a81e69035e0ULL,
     0xcb00c391bb52283cULL, 0xa32e531b8b65d088ULL, 0x4ef90da297486471ULL, 0xd8acdea946ef1938ULL,
@@ -46,11 +46,11 @@ __constant__ u64 STRIPE_KEYS[24] = { // at 0, 8, 16 ...: stripe s of a 1,024-byt
     0xc3ebd33483acc5eaULL, 0xeb6313faffa081c5ULL, 0x49daf0b751dd0d17ULL, 0x9e68d429265516d3ULL,
     0xfca1477d58be162bULL, 0xce31d07ad1b8f88fULL, 0x280416958f3acb45ULL, 0x7e404bbbcafbd7afULL
 };
-__constant__ u64 LAST_KEYS[8] = { // at 121
+__constant__ u64 LAST_KEYS[8] = { // offset 121
     0xea647378d9c97e9fULL, 0xc5c3ebd33483acc5ULL, 0x17eb6313faffa081ULL, 0xd349daf0b751dd0dULL,
     0x2b9e68d429265516ULL, 0x8ffca1477d58be16ULL, 0x45ce31d07ad1b8f8ULL, 0xaf280416958f3acbULL
 };
-__constant__ u64 MERGE_KEYS[8] = { // at 11
+__constant__ u64 MERGE_KEYS[8] = { // offset 11
     0x6dd4de1cad21f72cULL, 0xa44072db979083e9ULL, 0xe679cb1f67b3b7a4ULL, 0xd05a8278e5c0cc4eULL,
     0x4608b82172ffcc7dULL, 0x9035e08e2443f774ULL, 0x52283c4c263a81e6ULL, 0x65d088cb00c391bbULL
 };
@@ -88,7 +88,7 @@ __device__ static u64 merged(const u64* sums, u64 bytes) {
     return hash ^ (hash >> 32);
 }
 
-// 32 pages for each thread block of 256 threads.
+// Each block of 256 threads hashes 32 pages.
 extern "C" __global__ void sum_pages(const Page* pages, u32 count, u64* sums) {
     __shared__ u64 lanes[256];
     const u32 page = blockIdx.x * 32 + threadIdx.x / 8;
