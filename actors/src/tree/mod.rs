@@ -1,16 +1,16 @@
 //! Builds a node's supervision tree of inference actors.
 //!
 //! ```text
-//! workers              supervisor, on worker nodes
-//! ├─ workers/transfer  KV transfers between workers
-//! ├─ workers/0         one engine per worker
+//! workers                 supervisor, on worker nodes
+//! ├─ workers/transfer     KV transfers between workers
+//! ├─ workers/0            one engine per worker
 //! └─ workers/N
-//! router               supervisor, on router nodes
-//! ├─ router/indexer    prefix index and load reports
-//! ├─ router/shard      routing, queueing and reservations
+//! router                  supervisor, on router nodes
+//! ├─ router/indexer       prefix index and load reports
+//! ├─ router/shard         routing, queueing and reservations
 //! └─ router/rate-limiter  quota leases for tenant rate limits
-//! planner              supervisor, on router nodes
-//! └─ planner/leader    autoscaling for the models that this node leads
+//! planner                 supervisor, on router nodes
+//! └─ planner/leader       autoscaling for the models that this node leads
 //! ```
 //!
 //! The gateway adds its own supervisor alongside these.
