@@ -98,13 +98,11 @@ impl TextModel {
     }
 
     /// Returns the token that encodes `byte`.
-    #[must_use]
     pub fn token(byte: u8) -> TokenId {
         TokenId::from(byte_token_tables().0[usize::from(byte)])
     }
 
     /// Returns the byte that `token` encodes, or `None` for special tokens.
-    #[must_use]
     pub fn byte(token: TokenId) -> Option<u8> {
         byte_token_tables()
             .1

@@ -41,7 +41,6 @@ pub struct CacheTierStats {
 
 impl CacheTierStats {
     /// Returns the hit rate from 0 to 1, or `None` before the first lookup.
-    #[must_use]
     pub fn hit_rate(&self) -> Option<f64> {
         (self.lookups > 0).then(|| self.hits as f64 / self.lookups as f64)
     }

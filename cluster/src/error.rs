@@ -51,7 +51,6 @@ pub enum ErrorLayer {
 
 impl RpcErrorKind {
     /// Returns whether the request may succeed on another worker.
-    #[must_use]
     pub const fn is_retryable_elsewhere(self) -> bool {
         matches!(
             self,
@@ -64,7 +63,6 @@ impl RpcErrorKind {
     }
 
     /// Returns a stable name for metric labels and logs.
-    #[must_use]
     pub const fn label(self) -> &'static str {
         match self {
             Self::Invalid => "invalid",
@@ -95,7 +93,6 @@ pub struct RpcError {
 
 impl RpcError {
     /// Creates an error without `param` or a retry delay.
-    #[must_use]
     pub fn new(kind: RpcErrorKind, message: impl Into<String>) -> Self {
         Self {
             kind,
@@ -105,9 +102,43 @@ impl RpcError {
         }
     }
 
+    /// Creates an error of kind [`RpcErrorKind::Invalid`].
+    pub fn invalid(message: impl Into<String>) -> Self {
+        Self::new(RpcErrorKind::Invalid, message)
+    }
+
+    /// Creates an error of kind [`RpcErrorKind::NotFound`].
+    pub fn not_found(message: impl Into<String>) -> Self {
+        Self::new(RpcErrorKind::NotFound, message)
+    }
+
+    /// Creates an error of kind [`RpcErrorKind::Overloaded`].
+    pub fn overloaded(message: impl Into<String>) -> Self {
+        Self::new(RpcErrorKind::Overloaded, message)
+    }
+
+    /// Creates an error of kind [`RpcErrorKind::Draining`].
+    pub fn draining(message: impl Into<String>) -> Self {
+        Self::new(RpcErrorKind::Draining, message)
+    }
+
+    /// Creates an error of kind [`RpcErrorKind::DeadlineExceeded`].
+    pub fn deadline_exceeded(message: impl Into<String>) -> Self {
+        Self::new(RpcErrorKind::DeadlineExceeded, message)
+    }
+
+    /// Creates an error of kind [`RpcErrorKind::Unavailable`].
+    pub fn unavailable(message: impl Into<String>) -> Self {
+        Self::new(RpcErrorKind::Unavailable, message)
+    }
+
+    /// Creates an error of kind [`RpcErrorKind::Internal`].
+    pub fn internal(message: impl Into<String>) -> Self {
+        Self::new(RpcErrorKind::Internal, message)
+    }
+
     /// Returns the recommended retry action. Failover is preferred; if no other instance exists,
     /// `retry_after_ms` gives the delay for retrying the same one.
-    #[must_use]
     pub const fn retry_advice(&self) -> RetryAdvice {
         match (self.kind, self.retry_after_ms) {
             (RpcErrorKind::Invalid | RpcErrorKind::DeadlineExceeded, _)
@@ -208,7 +239,6 @@ impl StreamError {
     /// | broken, inactive | retry elsewhere | maybe |
     /// | deadline, canceled | give up | maybe |
     /// | frame too large | give up | no |
-    #[must_use]
     pub const fn retry_advice(&self) -> RetryAdvice {
         match self {
             Self::UnknownNode(_) | Self::Down { .. } | Self::Connect { .. } => {
@@ -226,7 +256,6 @@ impl StreamError {
 
     /// Returns whether the peer may have executed the request. If so, only idempotent requests are
     /// safe to retry.
-    #[must_use]
     pub const fn may_have_executed(&self) -> bool {
         match self {
             Self::UnknownNode(_)
@@ -243,7 +272,6 @@ impl StreamError {
     }
 
     /// Returns the layer that detected the failure.
-    #[must_use]
     pub const fn layer(&self) -> ErrorLayer {
         match self {
             Self::UnknownNode(_) | Self::Down { .. } | Self::Stale { .. } => ErrorLayer::Directory,
@@ -252,7 +280,6 @@ impl StreamError {
     }
 
     /// Returns a stable name for metric labels and logs.
-    #[must_use]
     pub const fn label(&self) -> &'static str {
         match self {
             Self::UnknownNode(_) => "unknown_node",
@@ -295,7 +322,7 @@ mod tests {
     #[test]
     fn stream_errors_are_classified() {
         let node = NodeId::new("w").expect("name");
-        let full = RpcError::new(RpcErrorKind::Overloaded, "full").retry_after_ms(9);
+        let full = RpcError::overloaded("full").retry_after_ms(9);
         let table = [
             (
                 StreamError::UnknownNode(node.clone()),
@@ -402,9 +429,7 @@ mod tests {
         }
         assert_eq!(advice(RpcErrorKind::Draining), RetryAdvice::RetryElsewhere);
         assert_eq!(
-            RpcError::new(RpcErrorKind::NotFound, "")
-                .retry_after_ms(3)
-                .retry_advice(),
+            RpcError::not_found("").retry_after_ms(3).retry_advice(),
             RetryAdvice::RetryAfter(3)
         );
     }

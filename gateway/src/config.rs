@@ -57,7 +57,6 @@ pub enum ParserChoice<F> {
 
 impl<F> ParserChoice<F> {
     /// Returns the format to use, given the one detected from the template.
-    #[must_use]
     pub fn resolve(self, detected: Option<F>) -> Option<F> {
         match self {
             Self::Auto => detected,
@@ -137,13 +136,11 @@ impl GatewayConfig {
     }
 
     /// The total timeout of a request, if one is set.
-    #[must_use]
     pub fn request_timeout(&self) -> Option<Duration> {
         (self.request_timeout_ms > 0).then(|| Duration::from_millis(self.request_timeout_ms))
     }
 
     /// The grace period for in-flight requests at shutdown.
-    #[must_use]
     pub fn drain_timeout(&self) -> Duration {
         Duration::from_millis(self.drain_timeout_ms)
     }

@@ -103,7 +103,6 @@ impl Gateway {
     }
 
     /// Returns the bound address.
-    #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.address
     }

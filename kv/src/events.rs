@@ -100,7 +100,6 @@ pub struct EventCursor {
 
 impl EventCursor {
     /// Creates a cursor at sequence number 0.
-    #[must_use]
     pub fn new(incarnation: Incarnation) -> Self {
         Self {
             incarnation,
@@ -111,13 +110,11 @@ impl EventCursor {
     }
 
     /// Returns the next expected sequence number, in the worker's numbering.
-    #[must_use]
     pub fn next_seq(&self) -> u64 {
         self.next_seq
     }
 
     /// Returns whether events are missing. The caller retries inventory requests that time out.
-    #[must_use]
     pub fn has_gap(&self) -> bool {
         !self.buffered.is_empty() || self.resyncing
     }

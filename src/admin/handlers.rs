@@ -19,7 +19,7 @@ use starling_actors::worker::admin_endpoints;
 use starling_actors::worker::admin_endpoints::WorkerCommand;
 use starling_cluster::discovery::InstanceKind;
 use starling_cluster::mesh::Mesh;
-use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_cluster::transport::stream::RpcError;
 use starling_engine::simulated::faults::InjectedFault as EngineFault;
 use starling_ids::{ModelId, NodeId, WorkerId};
 use starling_protocol::decision::DecisionRecord;
@@ -71,12 +71,8 @@ pub fn serve(mesh: &Mesh, client: ClusterClient) {
     });
     register(mesh, op::REQUESTS, |mesh, body| {
         Box::pin(async move {
-            let count: u32 = rmp_serde::from_slice(&body).map_err(|_| {
-                RpcError::new(
-                    RpcErrorKind::Invalid,
-                    "the body must be a number of requests",
-                )
-            })?;
+            let count: u32 = rmp_serde::from_slice(&body)
+                .map_err(|_| RpcError::invalid("the body must be a number of requests"))?;
             encode(&recent_requests(&mesh, count).await?)
         })
     });
@@ -94,12 +90,8 @@ pub fn serve(mesh: &Mesh, client: ClusterClient) {
     });
     register(mesh, op::PANIC, |mesh, body| {
         Box::pin(async move {
-            let path: String = rmp_serde::from_slice(&body).map_err(|_| {
-                RpcError::new(
-                    RpcErrorKind::Invalid,
-                    "the body must be the path of an actor",
-                )
-            })?;
+            let path: String = rmp_serde::from_slice(&body)
+                .map_err(|_| RpcError::invalid("the body must be the path of an actor"))?;
             tracing::warn!(%path, "injecting actor panic on admin request");
             encode(&mesh.actor_registry().inject_panic(&path).await)
         })
@@ -122,7 +114,7 @@ pub(super) fn encode<T: Serialize>(value: &T) -> Result<Bytes, RpcError> {
     let bytes = rmp_serde::to_vec_named(value);
     bytes
         .map(Bytes::from)
-        .map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))
+        .map_err(|error| RpcError::internal(error.to_string()))
 }
 
 fn local_actors(mesh: &Mesh) -> Vec<ActorRow> {
@@ -231,7 +223,7 @@ async fn fan_out<T: DeserializeOwned>(
                 .await
                 .and_then(|bytes| {
                     rmp_serde::from_slice(&bytes)
-                        .map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))
+                        .map_err(|error| RpcError::internal(error.to_string()))
                 });
             match response {
                 Ok(value) => Ok((node, value)),
@@ -281,7 +273,7 @@ where
     T: Serialize + DeserializeOwned,
     A: DeserializeOwned + Send + 'static,
 {
-    let invalid = |reason: String| RpcError::new(RpcErrorKind::Invalid, reason);
+    let invalid = |reason: String| RpcError::invalid(reason);
     let (worker, argument): (String, T) =
         rmp_serde::from_slice(body).map_err(|error| invalid(error.to_string()))?;
     let parts = worker

@@ -54,7 +54,6 @@ pub struct KeysResponse {
 
 impl KeysResponse {
     /// Returns the nodes on which the operation failed.
-    #[must_use]
     pub fn failed_nodes(&self) -> Vec<&str> {
         self.nodes
             .iter()
@@ -67,7 +66,7 @@ impl KeysResponse {
 const OK: &str = "ok";
 
 pub(super) async fn handle(mesh: &Mesh, body: &[u8]) -> Result<Bytes, RpcError> {
-    let invalid = |reason: String| RpcError::new(RpcErrorKind::Invalid, reason);
+    let invalid = |reason: String| RpcError::invalid(reason);
     let request: KeysRequest =
         rmp_serde::from_slice(body).map_err(|_| invalid("malformed keys request".to_owned()))?;
     let parse_id = |text: &str| {

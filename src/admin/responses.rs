@@ -124,7 +124,6 @@ pub struct RequestsResponse {
     pub missing: Vec<NodeFailure>,
 }
 
-#[must_use]
 pub(super) fn request_row(
     router: &NodeId,
     model: &ModelId,
@@ -208,7 +207,6 @@ pub struct ActorsResponse {
 }
 
 /// Lists members by name. `name_conflict` applies to the local node only.
-#[must_use]
 pub(super) fn node_rows(
     snapshot: &Snapshot,
     local_node: &NodeId,
@@ -233,7 +231,6 @@ pub(super) fn node_rows(
 }
 
 /// Lists instances, sorted by endpoint and node.
-#[must_use]
 pub(super) fn instance_rows(snapshot: &Snapshot, catalog: &Catalog) -> Vec<InstanceRow> {
     let routed: BTreeSet<&WorkerId> = catalog.workers().map(|(_, worker)| &worker.id).collect();
     let exclusion_reason = |view: &NodeView, instance: &Instance| {
@@ -298,7 +295,6 @@ pub(super) fn instance_rows(snapshot: &Snapshot, catalog: &Catalog) -> Vec<Insta
     rows
 }
 
-#[must_use]
 pub(super) fn actor_rows(node: &NodeId, actors: &[supervision::ActorInfo]) -> Vec<ActorRow> {
     let row = |actor: &supervision::ActorInfo| ActorRow {
         node: node.to_string(),

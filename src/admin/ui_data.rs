@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::Serialize;
 use starling_cluster::mesh::Mesh;
-use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_cluster::transport::stream::RpcError;
 use starling_gateway::InspectionQuery;
 use starling_router::catalog::Catalog;
 
@@ -43,5 +43,5 @@ pub(crate) async fn dashboard_json(
 fn to_json<T: Serialize>(rows: &T) -> Result<Bytes, RpcError> {
     let text = serde_json::to_vec(rows);
     text.map(Bytes::from)
-        .map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))
+        .map_err(|error| RpcError::internal(error.to_string()))
 }

@@ -98,7 +98,6 @@ enum CliCommand {
 }
 
 /// Parses the command line, runs the subcommand and returns its exit code.
-#[must_use]
 pub fn run() -> ExitCode {
     let cli = Cli::parse();
     let runtime = match tokio::runtime::Builder::new_multi_thread()

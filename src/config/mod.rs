@@ -60,7 +60,6 @@ pub enum ModelSource {
 
 impl ModelSource {
     /// Treats `text` as a path if it exists, ends in `.gguf` or is not a valid Hub model ID.
-    #[must_use]
     pub fn resolve(text: &str) -> Self {
         let path = PathBuf::from(text);
         match text.parse() {
@@ -124,7 +123,6 @@ pub struct NodeRoles {
 
 impl NodeRoles {
     /// Returns the names of the enabled roles, sorted.
-    #[must_use]
     pub fn names(self) -> Vec<String> {
         let all = [
             (self.gateway, "gateway"),

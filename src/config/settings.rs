@@ -29,7 +29,6 @@ pub struct Setting {
 
 impl Setting {
     /// Returns the name of the environment variable.
-    #[must_use]
     pub fn env_var(&self) -> String {
         env_var_name(self.name)
     }
@@ -48,7 +47,6 @@ impl Setting {
     }
 
     /// Returns the default for `up` or `join`, or `None` if it is derived at startup.
-    #[must_use]
     pub fn default_value(&self, join: bool) -> Option<&'static str> {
         let text = if join { self.join } else { self.up };
         (!text.starts_with('<')).then_some(text)
@@ -403,7 +401,6 @@ pub(super) fn env_var_name(name: &str) -> String {
 }
 
 /// Looks up a setting by name or alias.
-#[must_use]
 pub fn setting(name: &str) -> Option<&'static Setting> {
     SETTINGS
         .iter()
@@ -411,7 +408,6 @@ pub fn setting(name: &str) -> Option<&'static Setting> {
 }
 
 /// Returns the setting that `text` most likely misspells, if any.
-#[must_use]
 pub fn suggest(text: &str) -> Option<&'static str> {
     let normalized = text.to_lowercase().replace('_', "-");
     let candidates = similar(&normalized, SETTINGS.iter().flat_map(Setting::names));

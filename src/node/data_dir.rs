@@ -130,7 +130,6 @@ impl DataDir {
     }
 
     /// Returns whether a local `starling join` finds this key without `--key-file`.
-    #[must_use]
     pub fn key_is_default(&self) -> bool {
         default_data_dir().is_some_and(|data_dir| data_dir.join(KEY_FILE) == self.key_file)
     }

@@ -17,7 +17,6 @@ pub struct LoadProgress {
 
 impl LoadProgress {
     /// Starts a display labeled `model_name`.
-    #[must_use]
     pub fn start(model_name: &str) -> Self {
         if !std::io::stderr().is_terminal() {
             tracing::info!(model = model_name, "loading the model");

@@ -168,13 +168,11 @@ impl Node {
     }
 
     /// Returns the node's addresses, roles and model.
-    #[must_use]
     pub fn summary(&self) -> &StartupSummary {
         &self.summary
     }
 
     /// Returns the mesh handle, on which applications can spawn their own actors.
-    #[must_use]
     pub fn mesh(&self) -> &Mesh {
         &self.mesh
     }

@@ -33,7 +33,6 @@ impl StartupSummary {
     /// Formats `ready name=… node=… http=… model=… workers=…`, with `-` for absent values.
     ///
     /// A model name that contains spaces or quotes is written as a JSON string.
-    #[must_use]
     pub fn ready_line(&self) -> String {
         let http = self
             .http
@@ -50,7 +49,6 @@ impl StartupSummary {
     }
 
     /// Formats the human-readable banner with suggested commands.
-    #[must_use]
     pub fn banner(&self) -> String {
         let key = if self.key_is_default {
             String::new()

@@ -65,13 +65,11 @@ impl StallTimer {
     }
 
     /// Returns the time since the last progress.
-    #[must_use]
     pub fn silence(&self) -> Duration {
         self.silence
     }
 
     /// Whether the time without progress exceeds `timeout` plus the allowance.
-    #[must_use]
     pub fn exceeds(&self, timeout: Duration) -> bool {
         self.silence > timeout.saturating_add(self.allowance)
     }
@@ -92,7 +90,6 @@ impl Heartbeat {
     }
 
     /// Returns the number of progress reports so far.
-    #[must_use]
     pub fn count(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }

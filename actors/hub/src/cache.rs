@@ -27,13 +27,11 @@ pub struct HubModelError;
 
 impl HubModel {
     /// `ORG/NAME`.
-    #[must_use]
     pub fn repo(&self) -> &str {
         &self.repo
     }
 
     /// A branch, a tag or a commit.
-    #[must_use]
     pub fn revision(&self) -> &str {
         &self.revision
     }
@@ -102,7 +100,6 @@ pub struct RepoCache {
 
 impl RepoCache {
     /// Locates `model` under `cache`. The directory need not exist.
-    #[must_use]
     pub fn new(cache: &Path, model: &HubModel) -> Self {
         Self {
             cache: cache.to_owned(),
@@ -111,25 +108,21 @@ impl RepoCache {
     }
 
     /// Returns the `models--ORG--NAME` directory.
-    #[must_use]
     pub fn path(&self) -> PathBuf {
         self.cache.join(&self.name)
     }
 
     /// Returns the revision's snapshot directory if it exists. The snapshot may be incomplete.
-    #[must_use]
     pub fn cached_snapshot(&self, revision: &str) -> Option<PathBuf> {
         Some(self.snapshot(&self.commit(revision)?)).filter(|dir| dir.exists())
     }
 
     /// Returns the file that stores a revision's commit hash.
-    #[must_use]
     pub fn ref_path(&self, revision: &str) -> PathBuf {
         self.path().join("refs").join(revision)
     }
 
     /// Resolves a revision to a commit hash using the cached refs.
-    #[must_use]
     pub fn commit(&self, revision: &str) -> Option<String> {
         let is_commit =
             |text: &str| text.len() == 40 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -141,19 +134,16 @@ impl RepoCache {
     }
 
     /// Returns a commit's snapshot directory, from which engines load the model.
-    #[must_use]
     pub fn snapshot(&self, commit: &str) -> PathBuf {
         self.path().join("snapshots").join(commit)
     }
 
     /// Returns the content-addressed file that snapshots link to.
-    #[must_use]
     pub fn blob_path(&self, digest: &str) -> PathBuf {
         self.path().join("blobs").join(digest)
     }
 
     /// Returns the file locked while a blob is downloaded.
-    #[must_use]
     pub fn lock_path(&self, digest: &str) -> PathBuf {
         self.cache
             .join(".locks")
@@ -162,13 +152,11 @@ impl RepoCache {
     }
 
     /// Returns the marker recording that `file` does not exist at `commit`.
-    #[must_use]
     pub fn no_exist_path(&self, commit: &str, file: &str) -> PathBuf {
         self.path().join(".no_exist").join(commit).join(file)
     }
 
     /// Looks up `file` at `commit` in the cache.
-    #[must_use]
     pub fn file_status(&self, commit: &str, file: &str) -> FileStatus {
         if self.snapshot(commit).join(file).exists() {
             return FileStatus::Cached;

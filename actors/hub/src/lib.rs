@@ -197,7 +197,6 @@ struct SnapshotDownload<'a> {
 
 impl Hub {
     /// Creates a downloader without performing I/O.
-    #[must_use]
     pub fn new(options: HubOptions) -> Self {
         Self { options }
     }

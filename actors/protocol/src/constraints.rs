@@ -44,7 +44,6 @@ pub struct RoutingConstraints {
 
 impl RoutingConstraints {
     /// Describes the constraints for a "no worker that ..." error. Returns `None` if unrestricted.
-    #[must_use]
     pub fn describe(&self) -> Option<String> {
         let mut clauses = Vec::new();
         clauses.extend(self.worker.as_ref().map(|worker| format!("is {worker}")));
@@ -65,7 +64,6 @@ impl RoutingConstraints {
     }
 
     /// Returns whether a worker, selector, revision or adapter is required.
-    #[must_use]
     pub fn is_restricted(&self) -> bool {
         self.worker.is_some()
             || !self.selector.is_empty()
@@ -74,7 +72,6 @@ impl RoutingConstraints {
     }
 
     /// Returns whether the worker satisfies every constraint.
-    #[must_use]
     pub fn allows(&self, worker: &WorkerId, labels: &Labels) -> bool {
         self.worker.as_ref().is_none_or(|pinned| pinned == worker)
             && self.tolerates(labels)
@@ -86,13 +83,11 @@ impl RoutingConstraints {
     }
 
     /// Returns whether `labels` match the required revision, if any.
-    #[must_use]
     pub fn matches_revision(&self, labels: &Labels) -> bool {
         self.revision.is_none() || labels.get(REVISION_LABEL) == self.revision.as_ref()
     }
 
     /// Returns whether `labels` advertise the required adapter, if any.
-    #[must_use]
     pub fn matches_adapter(&self, labels: &Labels) -> bool {
         let has_adapter = |name: &String| {
             labels
@@ -103,7 +98,6 @@ impl RoutingConstraints {
     }
 
     /// Returns whether every taint in `labels` is tolerated.
-    #[must_use]
     pub fn tolerates(&self, labels: &Labels) -> bool {
         let is_tolerated = |taint: &str| {
             self.tolerations
@@ -159,7 +153,6 @@ impl LabelSelector {
     }
 
     /// Returns whether `labels` satisfy every term.
-    #[must_use]
     pub fn matches(&self, labels: &Labels) -> bool {
         self.terms.iter().all(|term| {
             let value = labels.get(&term.key);

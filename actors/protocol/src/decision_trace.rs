@@ -11,7 +11,6 @@ pub struct DecisionTrace(Arc<Mutex<Vec<DecisionRecord>>>);
 
 impl DecisionTrace {
     /// Returns the records in decision order. Empty if no router shard was reachable.
-    #[must_use]
     pub fn records(&self) -> Vec<DecisionRecord> {
         self.lock().clone()
     }

@@ -22,13 +22,11 @@ pub enum WorkerRole {
 
 impl WorkerRole {
     /// Returns whether the role prefills for other workers.
-    #[must_use]
     pub const fn can_prefill(self) -> bool {
         matches!(self, Self::Both | Self::Prefill)
     }
 
     /// Returns whether the role generates output tokens.
-    #[must_use]
     pub const fn can_decode(self) -> bool {
         matches!(self, Self::Both | Self::Decode)
     }
@@ -73,7 +71,6 @@ pub struct KvTransferRate {
 
 impl KvTransferRate {
     /// Estimates the time to transfer `blocks` blocks. Returns `None` if transfers are unavailable.
-    #[must_use]
     pub fn transfer_ms(&self, blocks: u32) -> Option<f64> {
         let can_transfer = self.block_bytes > 0 && self.bytes_per_ms > 0.0;
         // Below 2^52 bytes, so exact.

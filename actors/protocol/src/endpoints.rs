@@ -3,50 +3,42 @@
 use starling_ids::EndpointName;
 
 /// Accepts generation requests for a worker.
-#[must_use]
 pub fn worker_generate(index: u16) -> EndpointName {
     endpoint_name(&format!("starling/worker-{index}/generate"))
 }
 
 /// Streams a worker's KV events and load reports.
-#[must_use]
 pub fn worker_events(index: u16) -> EndpointName {
     endpoint_name(&format!("starling/worker-{index}/events"))
 }
 
 /// Serves a worker's KV blocks to other workers.
-#[must_use]
 pub fn worker_kv(index: u16) -> EndpointName {
     endpoint_name(&format!("starling/worker-{index}/kv"))
 }
 
 /// Receives a control command for the workers of a node. Panics unless `command` is a valid name
 /// segment.
-#[must_use]
 pub fn worker_command(command: &'static str) -> EndpointName {
     endpoint_name(&format!("starling/workers/{command}"))
 }
 
 /// Accepts route requests for a router shard.
-#[must_use]
 pub fn router_route() -> EndpointName {
     endpoint_name("starling/router/route")
 }
 
 /// Grants leases on a tenant's token quota.
-#[must_use]
 pub fn router_quota() -> EndpointName {
     endpoint_name("starling/router/quota")
 }
 
 /// Reports a router's traffic counters to planners.
-#[must_use]
 pub fn router_traffic() -> EndpointName {
     endpoint_name("starling/router/traffic")
 }
 
 /// Parses the worker index from a generate endpoint. Returns `None` for other endpoints.
-#[must_use]
 pub fn worker_index(endpoint: &EndpointName) -> Option<u16> {
     let digits = endpoint
         .as_str()

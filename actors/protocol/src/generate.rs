@@ -64,13 +64,11 @@ pub struct PartialOutput {
 
 impl GenerateSpec {
     /// Derives the block hash seed from the model's seed, the adapter and the cache salt.
-    #[must_use]
     pub fn hash_seed(&self, model_seed: HashSeed) -> HashSeed {
         model_seed.scoped(self.adapter.as_deref(), self.cache_salt.as_deref())
     }
 
     /// Returns the tokens already generated for `choice` and whether it needs more.
-    #[must_use]
     pub fn choice_progress(&self, choice: u32) -> (&[TokenId], bool) {
         match self.partial_outputs.get(choice as usize) {
             Some(output) => (

@@ -118,7 +118,6 @@ pub struct LoadReport {
 
 impl LoadReport {
     /// Returns whether the change since `previous` should be reported before the next heartbeat.
-    #[must_use]
     pub fn differs_significantly(&self, previous: &Self) -> bool {
         let sequences =
             |report: &Self| u64::from(report.load.running) + u64::from(report.load.waiting);

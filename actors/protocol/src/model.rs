@@ -65,7 +65,6 @@ pub struct ModelVersion(pub u64);
 
 impl ModelVersion {
     /// Computes the version of `card`.
-    #[must_use]
     pub fn from_card(card: &ModelCard) -> Self {
         // Exhaustive, so that a new field cannot be left out by accident.
         let ModelCard {
@@ -123,7 +122,6 @@ pub struct VersionedModel {
 
 impl VersionedModel {
     /// Returns the name and version of `card`.
-    #[must_use]
     pub fn from_card(card: &ModelCard) -> Self {
         Self {
             name: card.id.clone(),

@@ -31,7 +31,6 @@ pub struct SamplingParams {
 
 impl SamplingParams {
     /// Returns parameters for greedy decoding without penalties.
-    #[must_use]
     pub fn greedy() -> Self {
         Self {
             temperature: 0.0,
@@ -111,7 +110,6 @@ pub struct SamplingDefaults {
 
 impl SamplingDefaults {
     /// Reads `generation_config.json`, ignoring out-of-range values.
-    #[must_use]
     pub fn from_generation_config(generation: &Value) -> Self {
         let number = |key: &str| generation[key].as_f64().map(|number| number as f32);
         let positive = |max: f32| move |number: &f32| *number > 0.0 && *number <= max;

@@ -26,7 +26,6 @@ pub struct TokenizerBundle {
 
 impl TokenizerBundle {
     /// sha256 over all fields, hex.
-    #[must_use]
     pub fn digest(&self) -> String {
         let mut hasher = Sha256::new();
         let option = |text: &Option<String>| {

@@ -33,7 +33,6 @@ pub enum WorkerEvent {
 
 impl WorkerEvent {
     /// Returns the worker that the event describes.
-    #[must_use]
     pub fn worker(&self) -> &WorkerId {
         match self {
             Self::Snapshot(part) => &part.worker,

@@ -45,7 +45,6 @@ pub struct CatalogWorker {
 impl CatalogWorker {
     /// Returns whether the worker publishes no KV events, so its cache contents must be
     /// approximated.
-    #[must_use]
     pub fn kv_events_disabled(&self) -> bool {
         self.labels
             .get(KV_EVENTS_LABEL)
@@ -88,7 +87,6 @@ impl CatalogModel {
     }
 
     /// Returns the LoRA adapters that at least one worker has loaded.
-    #[must_use]
     pub fn adapters(&self) -> BTreeSet<&str> {
         let labels = self.workers.iter().flat_map(|worker| worker.labels.keys());
         labels
@@ -151,7 +149,6 @@ impl Catalog {
 
     /// Returns the versions of a model that have a worker satisfying `constraints`. If none has,
     /// returns all versions, so that the router can report which constraint failed.
-    #[must_use]
     pub fn eligible_versions(
         &self,
         name: &ModelId,
@@ -169,26 +166,22 @@ impl Catalog {
     }
 
     /// Returns whether any version of a model is routable.
-    #[must_use]
     pub fn serves(&self, name: &ModelId) -> bool {
         self.versions(name).next().is_some()
     }
 
     /// Returns whether this version has no routable worker while another version of the model does.
-    #[must_use]
     pub fn is_superseded(&self, model: &VersionedModel) -> bool {
         !self.models.contains_key(model) && self.serves(&model.name)
     }
 
     /// Returns the number of partitions of a model's requests.
-    #[must_use]
     pub fn num_partitions(&self, model: &ModelId) -> u32 {
         self.partitions.get(model).copied().unwrap_or(1)
     }
 
     /// Returns whether an unroutable model may become routable shortly, so requests should wait for
     /// it.
-    #[must_use]
     pub fn is_pending(&self, model: &ModelId) -> bool {
         !self.serves(model) && (self.is_syncing || self.pending_models.contains(model))
     }

@@ -1,7 +1,6 @@
 //! Deterministic integer hashing for tie-breaking and affinity.
 
 /// Hashes two integers, with the same result on every node.
-#[must_use]
 pub(crate) fn mix(a: u64, b: u64) -> u64 {
     // The finalizer of SplitMix64 (Steele, Lea, Flood 2014).
     let mut x = a ^ b.wrapping_mul(0x9e37_79b9_7f4a_7c15);

@@ -31,7 +31,6 @@ impl RecentModels {
     }
 
     /// Returns whether `model` had a worker within the retention period.
-    #[must_use]
     pub fn contains(&self, model: &ModelId, now: Instant) -> bool {
         self.last_seen
             .get(model)

@@ -47,7 +47,6 @@ pub struct SchedulingRequest<'a> {
 impl SchedulingRequest<'_> {
     /// Returns the tokens to prefill without cache hits. A migrating request brings its KV blocks
     /// and needs only one.
-    #[must_use]
     pub fn max_prefill_tokens(&self) -> u32 {
         if self.migration_source.is_some() {
             1

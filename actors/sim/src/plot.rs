@@ -18,7 +18,6 @@ const STYLE: &str = "<style>svg{background:#fff;color:#1b1b1b;font:12px system-u
 @media(prefers-color-scheme:dark){svg{background:#14171a;color:#e8e8e8}}</style>";
 
 /// Renders the sweep results of one cluster as an SVG document.
-#[must_use]
 pub fn render_svg(points: &[SweepPoint], title: &str) -> String {
     let mut policies: Vec<&str> = Vec::new();
     for point in points {

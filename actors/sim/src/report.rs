@@ -96,7 +96,6 @@ pub struct SimSummary {
 
 /// Summarizes a simulation. `ideal_cached` holds each request's cached tokens under a perfect
 /// cache.
-#[must_use]
 pub fn summarize(
     result: &SimResult,
     config: &SimConfig,

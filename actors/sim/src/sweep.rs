@@ -54,7 +54,6 @@ pub struct Sweep<'a> {
 
 impl<'a> Sweep<'a> {
     /// Creates a sweep and precomputes the trace's ideal cache hits.
-    #[must_use]
     pub fn new(trace: &'a [TraceRequest], base: SimConfig, slo: Slo) -> Self {
         Self {
             trace,

@@ -180,7 +180,6 @@ fn spread_equal_timestamps(trace: &mut [TraceRequest]) {
 }
 
 /// Multiplies arrival times by `factor`, leaving think times between turns unchanged.
-#[must_use]
 pub fn scale_arrivals(trace: &[TraceRequest], factor: f64) -> Vec<TraceRequest> {
     let mut trace = trace.to_vec();
     for request in trace
@@ -193,7 +192,6 @@ pub fn scale_arrivals(trace: &[TraceRequest], factor: f64) -> Vec<TraceRequest> 
 }
 
 /// Returns the mean requests per second, counting all turns of a session at its first arrival.
-#[must_use]
 pub fn request_rate(trace: &[TraceRequest]) -> f64 {
     let last = trace
         .iter()
@@ -220,7 +218,6 @@ pub fn write_tokens(segments: &[PromptSegment], vocab_size: u32, tokens: &mut Ve
 
 /// Returns each request's cached prefix length, assuming an unbounded, shared, instantly filled
 /// cache.
-#[must_use]
 pub fn ideal_cached_tokens(trace: &[TraceRequest]) -> Vec<u32> {
     let mut seen = HashSet::new();
     // Chained hash of each request's prompt and output, which its follow-ups extend.
@@ -248,7 +245,6 @@ pub fn ideal_cached_tokens(trace: &[TraceRequest]) -> Vec<u32> {
 }
 
 /// Hashes two integers into one.
-#[must_use]
 pub fn mix(a: u64, b: u64) -> u64 {
     // The finalizer of SplitMix64 (Steele, Lea, Flood 2014).
     let mut x = a ^ b.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);

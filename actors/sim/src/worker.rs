@@ -37,7 +37,6 @@ pub struct SimWorker {
 
 impl SimWorker {
     /// Creates an idle worker.
-    #[must_use]
     pub fn new(id: WorkerId, engine: CoreEngine<SimBackend>) -> Self {
         Self {
             id,
@@ -112,7 +111,6 @@ impl SimWorker {
 
     /// Returns the engine load. Steps execute eagerly, so the running step's prefill tokens are
     /// added back as pending.
-    #[must_use]
     pub fn load(&self) -> EngineLoad {
         let load = self.engine.load();
         EngineLoad {

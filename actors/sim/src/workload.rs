@@ -84,7 +84,6 @@ impl Default for AgentWorkload {
 }
 
 /// Generates a chat trace in which each session's requests are contiguous.
-#[must_use]
 pub fn generate_sessions(workload: &SessionWorkload, seed: u64) -> Vec<TraceRequest> {
     let mut rng = WorkloadRng(mix(seed, 1));
     let mut trace = Vec::new();
@@ -134,7 +133,6 @@ pub fn generate_sessions(workload: &SessionWorkload, seed: u64) -> Vec<TraceRequ
 }
 
 /// Generates an agentic trace.
-#[must_use]
 pub fn generate_agents(workload: &AgentWorkload, seed: u64) -> Vec<TraceRequest> {
     let mut rng = WorkloadRng(mix(seed, 11));
     let mut trace = Vec::new();

@@ -28,7 +28,6 @@ pub enum CardState {
 }
 
 /// Builds a catalog from `snapshot`, looking up model cards with `cards`.
-#[must_use]
 pub fn build_catalog(snapshot: &Snapshot, cards: impl Fn(BlobDigest) -> CardState) -> Catalog {
     let mut catalog = Catalog::default();
     for (view, instance, routable) in snapshot.routable(InstanceKind::Worker) {

@@ -51,7 +51,6 @@ struct CachedCatalog {
 
 impl CatalogCache {
     /// Creates the cache and starts watching the directory. Must be called within a tokio runtime.
-    #[must_use]
     pub fn new(mesh: &Mesh) -> Arc<Self> {
         let cache = Arc::new(Self {
             mesh: mesh.clone(),
@@ -70,7 +69,6 @@ impl CatalogCache {
     }
 
     /// Returns the current catalog, rebuilding it if stale.
-    #[must_use]
     pub fn catalog(self: &Arc<Self>) -> Arc<Catalog> {
         let generation = *self.changes.borrow();
         let snapshot = self.mesh.snapshot();
@@ -105,7 +103,6 @@ impl CatalogCache {
     }
 
     /// Returns whether a worker announces this model or recently did.
-    #[must_use]
     pub fn is_known_model(self: &Arc<Self>, model: &ModelId) -> bool {
         self.catalog().announced.contains(model)
             || self
@@ -120,7 +117,6 @@ impl CatalogCache {
     }
 
     /// Subscribes to catalog changes.
-    #[must_use]
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }
@@ -135,7 +131,6 @@ impl CatalogCache {
     }
 
     /// Returns the node's mesh handle.
-    #[must_use]
     pub fn mesh(&self) -> &Mesh {
         &self.mesh
     }

@@ -166,7 +166,7 @@ mod tests {
         let mut history = AttemptHistory::default();
         let rpc_error = RpcError {
             param: Some("prompt".to_owned()),
-            ..RpcError::new(RpcErrorKind::Invalid, "bad")
+            ..RpcError::invalid("bad")
         };
         let error = history
             .record_worker_error(&worker(), StreamError::Rejected(rpc_error))
@@ -239,7 +239,7 @@ mod tests {
         let mut history = AttemptHistory::default();
         let rpc_error = RpcError {
             param: Some(TENANT_PARAM.to_owned()),
-            ..RpcError::new(RpcErrorKind::Overloaded, "tenant limit")
+            ..RpcError::overloaded("tenant limit")
         };
         history.record_router_rejection(rpc_error.retry_after_ms(3_000));
         let reason = "tenant limit".to_owned();
@@ -251,7 +251,7 @@ mod tests {
             }
         );
         let mut history = AttemptHistory::default();
-        history.record_router_rejection(RpcError::new(RpcErrorKind::DeadlineExceeded, "late"));
+        history.record_router_rejection(RpcError::deadline_exceeded("late"));
         assert_eq!(history.into_error(), GenerateError::Deadline);
     }
 
@@ -261,9 +261,7 @@ mod tests {
         history
             .record_worker_error(
                 &worker(),
-                StreamError::Rejected(
-                    RpcError::new(RpcErrorKind::Overloaded, "").retry_after_ms(700),
-                ),
+                StreamError::Rejected(RpcError::overloaded("").retry_after_ms(700)),
             )
             .unwrap();
         history
@@ -279,10 +277,7 @@ mod tests {
         history
             .record_worker_error(&worker(), StreamError::Broken("gone".to_owned()))
             .expect("retryable");
-        history.record_router_rejection(RpcError::new(
-            RpcErrorKind::Overloaded,
-            "every worker rejected the request",
-        ));
+        history.record_router_rejection(RpcError::overloaded("every worker rejected the request"));
         assert_eq!(
             history.into_error(),
             GenerateError::Unavailable("n/0: stream broken: gone".to_owned())

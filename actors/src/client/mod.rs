@@ -46,7 +46,6 @@ pub struct ClusterClient {
 impl ClusterClient {
     /// Creates a client. `index` supplies load reports for fallback routing when no router shard
     /// responds.
-    #[must_use]
     pub fn new(catalog_cache: Arc<CatalogCache>, index: Option<Arc<IndexHandle>>) -> Self {
         let inner = ClientState {
             rate_limiter: RateLimiter::new(catalog_cache.clone()),
@@ -62,7 +61,6 @@ impl ClusterClient {
     }
 
     /// Returns every routable model version, sorted by name.
-    #[must_use]
     pub fn models(&self) -> Vec<ServedModel> {
         self.catalog()
             .models
@@ -72,26 +70,22 @@ impl ClusterClient {
     }
 
     /// Returns this node's current view of the routable workers.
-    #[must_use]
     pub fn catalog(&self) -> Arc<Catalog> {
         self.inner.catalog_cache.catalog()
     }
 
     /// Returns whether a worker announces this model or recently did, even if none is routable now.
-    #[must_use]
     pub fn is_known_model(&self, model: &ModelId) -> bool {
         self.inner.catalog_cache.is_known_model(model)
     }
 
     /// Returns this client's view of a tenant's token rate limit, or `None` if the tenant is
     /// unlimited.
-    #[must_use]
     pub fn rate_limit_status(&self, tenant: &str, per_minute: u64) -> Option<RateLimitStatus> {
         self.inner.rate_limiter.status(tenant, per_minute)
     }
 
     /// Returns the number of partitions that a model's routing is sharded into.
-    #[must_use]
     pub fn num_partitions(&self, model: &ModelId) -> u32 {
         self.inner.catalog_cache.catalog().num_partitions(model)
     }
@@ -106,7 +100,6 @@ impl ClusterClient {
     }
 
     /// Returns whether at least one model is routable.
-    #[must_use]
     pub fn is_ready(&self) -> bool {
         !self.inner.catalog_cache.catalog().models.is_empty()
     }

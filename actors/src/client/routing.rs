@@ -170,7 +170,7 @@ pub(super) async fn route(
                 "no worker is available for `{}`{constraints}",
                 request.model
             );
-            history.record_router_rejection(RpcError::new(RpcErrorKind::NotFound, message));
+            history.record_router_rejection(RpcError::not_found(message));
             None
         }
     }

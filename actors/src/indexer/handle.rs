@@ -92,14 +92,12 @@ impl Default for IndexHandle {
 
 impl IndexHandle {
     /// Returns the time since the handle was created. All index timestamps use this clock.
-    #[must_use]
     pub fn now(&self) -> Duration {
         self.created_at.elapsed()
     }
 
     /// Returns each worker's status for a prompt, in input order, using one index lookup. Untracked
     /// workers yield `None`.
-    #[must_use]
     pub fn worker_statuses<'a>(
         &self,
         workers: impl IntoIterator<Item = (&'a WorkerId, Incarnation)>,
@@ -175,19 +173,16 @@ impl IndexHandle {
     }
 
     /// Returns the number of indexed (worker, block) pairs.
-    #[must_use]
     pub fn num_entries(&self) -> usize {
         self.index.num_entries()
     }
 
     /// Returns how many leading blocks of `chain` the worker has cached.
-    #[must_use]
     pub fn prefix_depth(&self, worker: &WorkerId, chain: &[BlockHash]) -> usize {
         self.index.depth(worker, chain)
     }
 
     /// Returns the number of healthy workers whose snapshot has been indexed.
-    #[must_use]
     pub fn num_synced_workers(&self) -> usize {
         let now = self.now();
         self.statuses

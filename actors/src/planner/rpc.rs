@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use serde::Serialize;
 use starling_cluster::discovery::{InstanceKind, Snapshot};
 use starling_cluster::mesh::Mesh;
-use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_cluster::transport::stream::RpcError;
 use starling_ids::{ModelId, NodeId, WorkerId};
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::endpoints;
@@ -36,9 +36,10 @@ pub(super) fn serve(shared: &Arc<PlannerShared>) {
     traffic_endpoint(&mesh).serve_unlisted(move |()| {
         let shard = planner.shard.clone();
         async move {
-            shard.traffic().await.ok_or_else(|| {
-                RpcError::new(RpcErrorKind::Unavailable, "the router shard is starting")
-            })
+            shard
+                .traffic()
+                .await
+                .ok_or_else(|| RpcError::unavailable("the router shard is starting"))
         }
     });
     let planner = shared.clone();
@@ -57,7 +58,7 @@ fn encode<T: Serialize>(value: &T) -> Result<Bytes, RpcError> {
     let bytes = rmp_serde::to_vec_named(value);
     bytes
         .map(Bytes::from)
-        .map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))
+        .map_err(|error| RpcError::internal(error.to_string()))
 }
 
 pub(super) async fn fetch_traffic(mesh: &Mesh, routers: &[NodeId]) -> TrafficByRouter {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::Handle;
-use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_cluster::transport::stream::RpcError;
 use starling_metrics::Metric;
 use starling_protocol::endpoints;
 use starling_sdk::Endpoint;
@@ -80,7 +80,7 @@ pub(crate) fn serve(mesh: &Mesh, handle: &Handle<QuotaMsg>) {
             let lease = handle
                 .call(|reply| QuotaMsg::Lease(request, reply), GRANT_TIMEOUT)
                 .await;
-            lease.map_err(|error| RpcError::new(RpcErrorKind::Unavailable, error.to_string()))
+            lease.map_err(|error| RpcError::unavailable(error.to_string()))
         }
     });
 }

@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use ractor::RpcReplyPort;
 use starling_cluster::discovery::{Instance, InstanceKind};
 use starling_cluster::supervision::Handle;
-use starling_cluster::transport::stream::{IncomingStream, RpcError, RpcErrorKind, StreamHandler};
+use starling_cluster::transport::stream::{IncomingStream, RpcError, StreamHandler};
 use starling_ids::{ModelId, RequestId};
 use starling_metrics::Metric;
 use starling_protocol::decision::DecisionRecord;
@@ -102,10 +102,7 @@ impl ShardHandle {
             Err(error) => {
                 return reject(
                     acceptor,
-                    RpcError::new(
-                        RpcErrorKind::Invalid,
-                        format!("malformed route request: {error}"),
-                    ),
+                    RpcError::invalid(format!("malformed route request: {error}")),
                 );
             }
         };
@@ -113,16 +110,13 @@ impl ShardHandle {
         if !self.handle.is_running() {
             return reject(
                 acceptor,
-                RpcError::new(RpcErrorKind::Unavailable, "the router shard is starting"),
+                RpcError::unavailable("the router shard is starting"),
             );
         }
         let Ok(permit) = self.route_permits.clone().try_acquire_owned() else {
             return reject(
                 acceptor,
-                RpcError::new(
-                    RpcErrorKind::Unavailable,
-                    "the router shard has too many open streams",
-                ),
+                RpcError::unavailable("the router shard has too many open streams"),
             );
         };
         let overlaps = self.index.overlaps(&request.hashes);

@@ -1,6 +1,6 @@
 //! Converts routing rejections to stream errors.
 
-use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_cluster::transport::stream::RpcError;
 use starling_metrics::Metric;
 use starling_protocol::routing::{CONSTRAINTS_PARAM, TENANT_PARAM};
 use starling_router::core::RouteRejection;
@@ -12,13 +12,12 @@ pub(super) const NO_SPARE_CAPACITY: &str = "no_spare_capacity";
 
 pub(super) fn to_rpc_error(rejection: RouteRejection) -> RpcError {
     match rejection {
-        RouteRejection::ModelNotServed(model) => RpcError::new(
-            RpcErrorKind::NotFound,
-            format!("no worker serves `{model}` now"),
-        ),
+        RouteRejection::ModelNotServed(model) => {
+            RpcError::not_found(format!("no worker serves `{model}` now"))
+        }
         RouteRejection::NoSpareCapacity => RpcError {
             param: Some(NO_SPARE_CAPACITY.to_owned()),
-            ..RpcError::new(RpcErrorKind::Overloaded, "no worker has spare capacity")
+            ..RpcError::overloaded("no worker has spare capacity")
         },
         RouteRejection::UnsatisfiedConstraints { model, constraints } => {
             let message = format!(
@@ -26,14 +25,12 @@ pub(super) fn to_rpc_error(rejection: RouteRejection) -> RpcError {
             );
             RpcError {
                 param: Some(CONSTRAINTS_PARAM.to_owned()),
-                ..RpcError::new(RpcErrorKind::Invalid, message)
+                ..RpcError::invalid(message)
             }
         }
-        RouteRejection::NoWorkerAvailable => RpcError::new(
-            RpcErrorKind::Overloaded,
-            "every worker rejected this request",
-        )
-        .retry_after_ms(1_000),
+        RouteRejection::NoWorkerAvailable => {
+            RpcError::overloaded("every worker rejected this request").retry_after_ms(1_000)
+        }
         RouteRejection::Queue(rejection) => queue_rejection_error(rejection),
     }
 }
@@ -46,8 +43,7 @@ fn queue_rejection_error(rejection: QueueRejection) -> RpcError {
     } = rejection;
     metrics::counter!(Metric::RouterQueueRejected.name(), "reason" => reason.label()).increment(1);
     let retry_ms = u64::try_from(retry_after.as_millis()).unwrap_or(u64::MAX);
-    let overloaded =
-        |message: &str| RpcError::new(RpcErrorKind::Overloaded, message).retry_after_ms(retry_ms);
+    let overloaded = |message: &str| RpcError::overloaded(message).retry_after_ms(retry_ms);
     match reason {
         ShedReason::TenantShare => {
             let message = "this tenant has reached its limit of queued requests";
@@ -64,9 +60,8 @@ fn queue_rejection_error(rejection: QueueRejection) -> RpcError {
             "the request was evicted from the queue for a higher-priority request or another tenant's fair share",
         ),
         ShedReason::Timeout => overloaded("the request exceeded the maximum queue time"),
-        ShedReason::Deadline => RpcError::new(
-            RpcErrorKind::DeadlineExceeded,
-            "the request's deadline expired in the queue",
-        ),
+        ShedReason::Deadline => {
+            RpcError::deadline_exceeded("the request's deadline expired in the queue")
+        }
     }
 }

@@ -28,7 +28,7 @@ use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::{
     Handle, Restart, RestartPolicy, SupervisorError, SupervisorHandle, child,
 };
-use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_cluster::transport::stream::RpcError;
 use starling_ids::{BlockHash, ModelId, NodeId, RequestId, WorkerId};
 use starling_kv::offload::OffloadOptions;
 use starling_kv_transport::TransportPreference;
@@ -164,13 +164,11 @@ impl Node {
     }
 
     /// Returns this node's inference client.
-    #[must_use]
     pub fn client(&self) -> &ClusterClient {
         &self.client
     }
 
     /// The workers of this node.
-    #[must_use]
     pub fn workers(&self) -> &[Arc<WorkerContext>] {
         &self.workers
     }
@@ -211,7 +209,6 @@ impl Node {
     }
 
     /// Returns the number of requests in flight on this node's workers.
-    #[must_use]
     pub fn in_flight(&self) -> usize {
         self.workers
             .iter()
@@ -220,7 +217,6 @@ impl Node {
     }
 
     /// Returns the number of reservations held by this node's shard.
-    #[must_use]
     pub fn num_reservations(&self) -> usize {
         self.shard
             .as_ref()
@@ -228,13 +224,11 @@ impl Node {
     }
 
     /// Returns the number of requests queued at this node's shard.
-    #[must_use]
     pub fn num_queued(&self) -> usize {
         self.shard.as_ref().map_or(0, |shard| shard.num_queued())
     }
 
     /// Returns the number of (worker, block) pairs in this node's prefix index.
-    #[must_use]
     pub fn indexed_blocks(&self) -> usize {
         self.shard
             .as_ref()
@@ -242,7 +236,6 @@ impl Node {
     }
 
     /// Returns how many leading blocks of `chain` are indexed for `worker`.
-    #[must_use]
     pub fn hit_blocks(&self, worker: &WorkerId, chain: &[BlockHash]) -> usize {
         self.shard
             .as_ref()
@@ -250,7 +243,6 @@ impl Node {
     }
 
     /// Returns the number of healthy workers whose snapshot this node has indexed.
-    #[must_use]
     pub fn num_synced_workers(&self) -> usize {
         self.shard
             .as_ref()
@@ -258,7 +250,6 @@ impl Node {
     }
 
     /// Returns the number of partitions that a model's routing is sharded into.
-    #[must_use]
     pub fn num_partitions(&self, model: &ModelId) -> u32 {
         self.client.num_partitions(model)
     }
@@ -448,17 +439,12 @@ fn serve_explain(mesh: &Mesh, shard: &Arc<ShardHandle>) {
             Box::pin(async move {
                 let text = std::str::from_utf8(&body).ok();
                 let request = text.and_then(|text| text.parse().ok());
-                let invalid = || {
-                    RpcError::new(
-                        RpcErrorKind::Invalid,
-                        "the body must be a request id: 32 hex digits",
-                    )
-                };
+                let invalid = || RpcError::invalid("the body must be a request id: 32 hex digits");
                 let records = shard.explain(request.ok_or_else(invalid)?).await;
                 let bytes = rmp_serde::to_vec(&records);
                 bytes
                     .map(Bytes::from)
-                    .map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))
+                    .map_err(|error| RpcError::internal(error.to_string()))
             })
         };
     mesh.serve_op(endpoints::OP_EXPLAIN, Arc::new(handler));
@@ -472,8 +458,7 @@ fn serve_recent_decisions(mesh: &Mesh, shard: &Arc<ShardHandle>) {
             let shard = shard.clone();
             Box::pin(async move {
                 let count: Result<u32, _> = rmp_serde::from_slice(&body);
-                let count = count
-                    .map_err(|error| RpcError::new(RpcErrorKind::Invalid, error.to_string()))?;
+                let count = count.map_err(|error| RpcError::invalid(error.to_string()))?;
                 let bytes = rmp_serde::to_vec(
                     &shard
                         .recent_decisions(usize::try_from(count).unwrap_or(usize::MAX))
@@ -481,7 +466,7 @@ fn serve_recent_decisions(mesh: &Mesh, shard: &Arc<ShardHandle>) {
                 );
                 bytes
                     .map(Bytes::from)
-                    .map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))
+                    .map_err(|error| RpcError::internal(error.to_string()))
             })
         };
     mesh.serve_op(endpoints::OP_RECENT_DECISIONS, Arc::new(handler));

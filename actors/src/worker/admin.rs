@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use starling_cluster::mesh::Mesh;
-use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_cluster::transport::stream::RpcError;
 use starling_ids::NodeId;
 use starling_protocol::endpoints;
 
@@ -21,8 +21,8 @@ pub(crate) fn register_admin_ops(mesh: &Mesh, workers: &[Arc<WorkerContext>]) {
     let caches =
         move |_from: NodeId, _body: Bytes| -> BoxFuture<'static, Result<Bytes, RpcError>> {
             let rows: Vec<_> = all.iter().flat_map(|worker| worker.cache_stats()).collect();
-            let response = rmp_serde::to_vec(&rows)
-                .map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()));
+            let response =
+                rmp_serde::to_vec(&rows).map_err(|error| RpcError::internal(error.to_string()));
             Box::pin(std::future::ready(response.map(Bytes::from)))
         };
     mesh.serve_op(endpoints::OP_CACHES, Arc::new(caches));
@@ -39,7 +39,7 @@ pub(crate) fn register_admin_ops(mesh: &Mesh, workers: &[Arc<WorkerContext>]) {
         &admin_endpoints::inject_fault(mesh),
         workers,
         |worker, fault| {
-            let invalid = |text: String| RpcError::new(RpcErrorKind::Invalid, text);
+            let invalid = |text: String| RpcError::invalid(text);
             let name = fault.to_string();
             let fault = fault
                 .validated()
@@ -66,9 +66,7 @@ fn serve<Arg, Resp>(
     let workers = workers.to_vec();
     command.serve_unlisted(move |(index, argument)| {
         let worker = workers.iter().find(|worker| worker.id().index == index);
-        let worker = worker.ok_or_else(|| {
-            RpcError::new(RpcErrorKind::NotFound, format!("no worker {index} here"))
-        });
+        let worker = worker.ok_or_else(|| RpcError::not_found(format!("no worker {index} here")));
         std::future::ready(worker.and_then(|worker| handler(worker, argument)))
     });
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use starling_cluster::mesh::Mesh;
-use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_cluster::transport::stream::RpcError;
 use starling_engine::simulated::faults::InjectedFault as EngineFault;
 use starling_ids::WorkerId;
 use starling_protocol::disagg::WorkerRole;
@@ -16,19 +16,16 @@ use starling_sdk::{CallError, DirectoryError, Endpoint};
 pub type WorkerCommand<Arg, Resp> = Endpoint<(u16, Arg), Resp>;
 
 /// Changes a worker's role. Responds with the previous role.
-#[must_use]
 pub fn set_role(mesh: &Mesh) -> WorkerCommand<WorkerRole, WorkerRole> {
     Endpoint::new(mesh, endpoints::worker_command("set_role"))
 }
 
 /// Drains a worker. Responds with its number of in-flight requests.
-#[must_use]
 pub fn drain(mesh: &Mesh) -> WorkerCommand<(), u64> {
     Endpoint::new(mesh, endpoints::worker_command("drain"))
 }
 
 /// Injects a fault into a simulated engine. Responds with the previous fault.
-#[must_use]
 pub fn inject_fault(mesh: &Mesh) -> WorkerCommand<EngineFault, EngineFault> {
     Endpoint::new(mesh, endpoints::worker_command("inject_fault"))
 }
@@ -49,10 +46,9 @@ where
         .unary(&(worker.index, argument))
         .await
         .map_err(|error| match error {
-            CallError::Directory(DirectoryError::Down(node)) => RpcError::new(
-                RpcErrorKind::NotFound,
-                format!("node {node} is not a member"),
-            ),
+            CallError::Directory(DirectoryError::Down(node)) => {
+                RpcError::not_found(format!("node {node} is not a member"))
+            }
             error => error.into(),
         })
 }

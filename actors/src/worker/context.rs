@@ -132,19 +132,16 @@ impl WorkerContext {
     }
 
     /// Returns the worker's cluster-wide ID.
-    #[must_use]
     pub fn id(&self) -> &WorkerId {
         &self.id
     }
 
     /// Subscribes to the worker's lifecycle state.
-    #[must_use]
     pub fn lifecycle(&self) -> watch::Receiver<Lifecycle> {
         self.lifecycle.subscribe()
     }
 
     /// Returns the current role.
-    #[must_use]
     pub fn role(&self) -> WorkerRole {
         *self.role.borrow()
     }

@@ -1,6 +1,6 @@
 //! Maps admission failures to stream errors.
 
-use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_cluster::transport::stream::RpcError;
 use starling_engine::SubmitError;
 use starling_protocol::generate::STRUCTURED_OUTPUT_PARAM;
 
@@ -18,32 +18,29 @@ pub(super) fn admission_error(error: &SubmitError) -> RpcError {
         SubmitError::UnknownToken { .. } => invalid(error.to_string(), "prompt"),
         SubmitError::StructuredOutput(_) => invalid(error.to_string(), STRUCTURED_OUTPUT_PARAM),
         SubmitError::Unsupported { param, .. } => invalid(error.to_string(), param),
-        SubmitError::Unavailable(_) => RpcError::new(RpcErrorKind::Unavailable, error.to_string()),
+        SubmitError::Unavailable(_) => RpcError::unavailable(error.to_string()),
     }
 }
 
 pub(super) fn invalid(message: String, param: &str) -> RpcError {
     RpcError {
         param: Some(param.to_owned()),
-        ..RpcError::new(RpcErrorKind::Invalid, message)
+        ..RpcError::invalid(message)
     }
 }
 
 pub(super) fn overloaded(message: &str) -> RpcError {
-    RpcError::new(RpcErrorKind::Overloaded, message).retry_after_ms(RETRY_AFTER_MS)
+    RpcError::overloaded(message).retry_after_ms(RETRY_AFTER_MS)
 }
 
 pub(super) fn draining(shared: &WorkerContext) -> RpcError {
-    RpcError::new(
-        RpcErrorKind::Draining,
-        format!("worker {} is draining", shared.id),
-    )
+    RpcError::draining(format!("worker {} is draining", shared.id))
 }
 
 pub(super) fn restarting() -> RpcError {
-    RpcError::new(RpcErrorKind::Unavailable, "the worker is starting")
+    RpcError::unavailable("the worker is starting")
 }
 
 pub(super) fn unavailable(reason: String) -> RpcError {
-    RpcError::new(RpcErrorKind::Unavailable, reason)
+    RpcError::unavailable(reason)
 }

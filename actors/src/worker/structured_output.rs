@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_cluster::transport::stream::RpcError;
 use starling_protocol::structured_output::StructuredOutput;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -30,10 +30,9 @@ pub(crate) async fn compile_grammar(
     .await
     {
         Ok(Ok(compiled)) => compiled.map_err(|error| admission_error(&error)),
-        Ok(Err(error)) => Err(RpcError::new(
-            RpcErrorKind::Internal,
-            format!("grammar compilation failed: {error}"),
-        )),
+        Ok(Err(error)) => Err(RpcError::internal(format!(
+            "grammar compilation failed: {error}"
+        ))),
         // Compilation continues in the background, so a retry finds the grammar cached.
         Err(_) => Err(overloaded("timed out waiting for grammar compilation")),
     }

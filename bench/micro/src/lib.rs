@@ -35,7 +35,6 @@ pub struct RunMetadata {
 
 impl RunMetadata {
     /// Reads the machine details and the current commit.
-    #[must_use]
     pub fn capture(seed: u64, threads: usize, kernels: &str) -> Self {
         let cpu = read("/proc/cpuinfo");
         let name = cpu
@@ -79,7 +78,6 @@ fn git(arguments: &[&str]) -> Option<String> {
 }
 
 /// Returns the median, or 0 for an empty slice.
-#[must_use]
 pub fn median(values: &[f64]) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -91,7 +89,6 @@ pub fn median(values: &[f64]) -> f64 {
 }
 
 /// Returns the CPU time of all threads of this process in seconds, or 0 if unavailable.
-#[must_use]
 pub fn cpu_seconds() -> f64 {
     /// `USER_HZ`, fixed by the Linux ABI.
     const TICKS_PER_SECOND: f64 = 100.0;
@@ -118,7 +115,6 @@ pub struct SeededRng(u64);
 
 impl SeededRng {
     /// Creates a generator from `seed`.
-    #[must_use]
     pub fn new(seed: u64) -> Self {
         Self(seed)
     }
@@ -154,7 +150,6 @@ pub fn parse_flag<T: std::str::FromStr>(
 }
 
 /// Returns the path of the default model, as downloaded by `make model`.
-#[must_use]
 pub fn model_path() -> PathBuf {
     let cache = std::env::home_dir()
         .unwrap_or_default()

@@ -26,7 +26,6 @@ impl<K: Clone + Eq + Hash> InFlightCounts<K> {
     }
 
     /// Returns the number of requests in flight at `instance`.
-    #[must_use]
     pub fn get(&self, instance: &K) -> u32 {
         self.lock().get(instance).copied().unwrap_or(0)
     }

@@ -36,7 +36,6 @@ pub struct RetryBudget {
 
 impl RetryBudget {
     /// Creates a full budget.
-    #[must_use]
     pub fn new(config: RetryBudgetConfig) -> Self {
         Self {
             config,

@@ -85,7 +85,6 @@ impl Baggage {
     }
 
     /// Returns the value for `key`.
-    #[must_use]
     pub fn get(&self, key: &str) -> Option<&str> {
         self.0
             .iter()
@@ -107,19 +106,16 @@ impl Baggage {
     }
 
     /// Returns the number of pairs.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
     /// Returns `true` if there are no pairs.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Returns the combined size of all keys and values.
-    #[must_use]
     pub fn bytes(&self) -> usize {
         self.0
             .iter()
@@ -129,7 +125,6 @@ impl Baggage {
 
     /// Parses an HTTP `baggage` header, discarding entry properties (after `;`). Also returns the
     /// number of entries skipped as malformed or over a limit.
-    #[must_use]
     pub fn from_header(text: &str) -> (Self, usize) {
         let mut baggage = Self::default();
         let mut skipped = 0;
@@ -151,7 +146,6 @@ impl Baggage {
     }
 
     /// Formats the pairs as an HTTP `baggage` header value.
-    #[must_use]
     pub fn to_header(&self) -> String {
         let member = |(key, value): &(String, String)| format!("{key}={}", percent_encode(value));
         self.0.iter().map(member).collect::<Vec<_>>().join(",")

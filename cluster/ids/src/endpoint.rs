@@ -27,7 +27,6 @@ impl EndpointName {
     }
 
     /// Returns the name as a string slice.
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }

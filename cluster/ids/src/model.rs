@@ -29,7 +29,6 @@ impl ModelId {
     }
 
     /// Returns the name as a string slice.
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }

@@ -32,7 +32,6 @@ impl NodeId {
     }
 
     /// Returns the name as a string slice.
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }

@@ -24,19 +24,16 @@ macro_rules! metrics {
             pub const ALL: &'static [Metric] = &[$(Metric::$variant),*];
 
             /// The name on `/metrics`.
-            #[must_use]
             pub const fn name(self) -> &'static str {
                 match self { $(Metric::$variant => $name),* }
             }
 
             /// Counter, gauge or histogram.
-            #[must_use]
             pub const fn kind(self) -> MetricKind {
                 match self { $(Metric::$variant => MetricKind::$kind),* }
             }
 
             /// The Prometheus help text.
-            #[must_use]
             pub const fn help(self) -> &'static str {
                 match self { $(Metric::$variant => $help),* }
             }

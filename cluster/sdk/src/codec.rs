@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_cluster::transport::stream::RpcError;
 
 use crate::error::RequestError;
 
@@ -19,12 +19,12 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, RequestErro
 
 /// Server-side [`encode`], which reports failures as `Internal`.
 pub(crate) fn encode_reply<T: Serialize>(value: &T) -> Result<Bytes, RpcError> {
-    encode(value).map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))
+    encode(value).map_err(|error| RpcError::internal(error.to_string()))
 }
 
 /// Server-side [`decode`], which reports failures as `Invalid`.
 pub(crate) fn decode_request<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, RpcError> {
-    decode(bytes).map_err(|error| RpcError::new(RpcErrorKind::Invalid, error.to_string()))
+    decode(bytes).map_err(|error| RpcError::invalid(error.to_string()))
 }
 
 #[cfg(test)]

@@ -38,7 +38,6 @@ impl JoinConfig {
     ///
     /// By default the node listens on an ephemeral port, advertises the local address that routes
     /// to its first seed, and stores its boot counter in `./.starling/NAME`.
-    #[must_use]
     pub fn new(name: impl Into<String>) -> Self {
         Self {
             name: name.into(),

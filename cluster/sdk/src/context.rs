@@ -37,14 +37,12 @@ impl CallInfo {
     }
 
     /// Returns the time until the deadline, or `None` if there is no deadline.
-    #[must_use]
     pub fn time_left(&self) -> Option<Duration> {
         self.deadline
             .map(|deadline| deadline.saturating_duration_since(Instant::now()))
     }
 
     /// Returns the context for a downstream call, with the elapsed time deducted.
-    #[must_use]
     pub fn child(&self) -> Context {
         self.context.child(self.received_at.elapsed())
     }
@@ -61,7 +59,6 @@ impl CallInfo {
 }
 
 /// Returns the call being handled, or `None` outside a handler.
-#[must_use]
 pub fn current_call() -> Option<Arc<CallInfo>> {
     CURRENT_CALL.try_with(Arc::clone).ok()
 }

@@ -65,7 +65,6 @@ impl Component {
     }
 
     /// Instances of all endpoints of this component, sorted by (endpoint, node).
-    #[must_use]
     pub fn list_instances(&self) -> Vec<InstanceView> {
         let prefix = format!("{}/", self.path);
         instances::list(&self.mesh.current_snapshot(), |view| {
@@ -106,7 +105,6 @@ impl<Req, Resp> std::fmt::Debug for Endpoint<Req, Resp> {
 impl<Req, Resp> Endpoint<Req, Resp> {
     /// Creates an endpoint from its full name. Unlike [`crate::Mesh::namespace`], this accepts the
     /// `starling` namespace, which is meant for Starling's own services.
-    #[must_use]
     pub fn new(mesh: &Mesh, name: EndpointName) -> Self {
         let labels = BTreeMap::new();
         let max_in_flight = DEFAULT_MAX_IN_FLIGHT;
@@ -122,7 +120,6 @@ impl<Req, Resp> Endpoint<Req, Resp> {
     }
 
     /// Returns the full `namespace/component/endpoint` name.
-    #[must_use]
     pub fn name(&self) -> &EndpointName {
         &self.name
     }
@@ -144,19 +141,16 @@ impl<Req, Resp> Endpoint<Req, Resp> {
 
     /// Creates a client. All clients of this value and its clones share load-balancing state and a
     /// retry budget.
-    #[must_use]
     pub fn client(&self) -> Client<Req, Resp> {
         Client::new(&self.mesh, self.name.clone(), self.balancer.clone())
     }
 
     /// Returns the endpoint's instances, sorted by node.
-    #[must_use]
     pub fn list_instances(&self) -> Vec<InstanceView> {
         instances::for_endpoint(&self.mesh.current_snapshot(), &self.name)
     }
 
     /// Watches the endpoint's instances.
-    #[must_use]
     pub fn watch(&self) -> InstanceWatch {
         let name = self.name.clone();
         InstanceWatch::new(&self.mesh, move |view| view.id.endpoint == name)

@@ -100,7 +100,6 @@ pub enum CallError {
 impl CallError {
     /// Returns whether and how to retry, like [`StreamError::retry_advice`]. See also
     /// [`Self::may_have_executed`].
-    #[must_use]
     pub fn advice(&self) -> RetryAdvice {
         match self {
             Self::Directory(DirectoryError::Down(_)) => RetryAdvice::RetryElsewhere,
@@ -114,7 +113,6 @@ impl CallError {
 
     /// Returns whether the server may have executed the request. If so, retry only idempotent
     /// requests.
-    #[must_use]
     pub fn may_have_executed(&self) -> bool {
         match self {
             Self::Directory(_) => false,
@@ -123,7 +121,6 @@ impl CallError {
     }
 
     /// Returns the error sent by the server, if any.
-    #[must_use]
     pub fn rpc_error(&self) -> Option<&RpcError> {
         match self {
             Self::Request(RequestError::Rejected(rpc_error) | RequestError::Failed(rpc_error)) => {
@@ -136,7 +133,6 @@ impl CallError {
 
 impl RequestError {
     /// Returns whether and how to retry.
-    #[must_use]
     pub fn advice(&self) -> RetryAdvice {
         match self {
             Self::Connect { .. } | Self::Broken(_) | Self::Inactive(_) => {
@@ -149,7 +145,6 @@ impl RequestError {
     }
 
     /// Returns whether the server may have executed the request.
-    #[must_use]
     pub fn may_have_executed(&self) -> bool {
         match self {
             Self::Connect { .. } | Self::TooLarge { .. } | Self::Encode(_) => false,
@@ -245,7 +240,7 @@ mod tests {
             }),
             (RetryAdvice::RetryElsewhere, false)
         );
-        let overloaded = RpcError::new(RpcErrorKind::Overloaded, "full").retry_after_ms(5);
+        let overloaded = RpcError::overloaded("full").retry_after_ms(5);
         assert_eq!(
             advice(StreamError::Rejected(overloaded.clone())),
             (RetryAdvice::RetryElsewhere, false)
@@ -254,7 +249,7 @@ mod tests {
             advice(StreamError::Failed(overloaded)),
             (RetryAdvice::RetryElsewhere, true)
         );
-        let internal = RpcError::new(RpcErrorKind::Internal, "panic");
+        let internal = RpcError::internal("panic");
         assert_eq!(
             advice(StreamError::Rejected(internal)),
             (RetryAdvice::RetryElsewhere, true),
@@ -264,7 +259,7 @@ mod tests {
             advice(StreamError::Broken("cut".into())),
             (RetryAdvice::RetryElsewhere, true)
         );
-        let invalid = RpcError::new(RpcErrorKind::Invalid, "no");
+        let invalid = RpcError::invalid("no");
         assert_eq!(
             advice(StreamError::Rejected(invalid)),
             (RetryAdvice::GiveUp, false)
@@ -274,7 +269,7 @@ mod tests {
 
     #[test]
     fn propagated_error_keeps_its_kind() {
-        let rpc_error = RpcError::new(RpcErrorKind::Invalid, "unknown key");
+        let rpc_error = RpcError::invalid("unknown key");
         assert_eq!(
             RpcError::from(CallError::from(StreamError::Rejected(rpc_error.clone()))),
             rpc_error

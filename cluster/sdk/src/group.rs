@@ -109,7 +109,6 @@ impl<Req, Resp> Group<Req, Resp> {
     }
 
     /// Returns all known members, callable or not, sorted by (endpoint, node).
-    #[must_use]
     pub fn members(&self) -> Vec<InstanceView> {
         instances::list(&self.mesh.current_snapshot(), |view| {
             view.labels.contains_key(self.label.as_ref())
@@ -117,7 +116,6 @@ impl<Req, Resp> Group<Req, Resp> {
     }
 
     /// Watches the group's membership.
-    #[must_use]
     pub fn watch(&self) -> InstanceWatch {
         let label = self.label.clone();
         InstanceWatch::new(&self.mesh, move |view| {

@@ -50,7 +50,6 @@ impl Mesh {
     /// requests.
     ///
     /// Idempotent: all handles to one node share their actors, factories and drain state.
-    #[must_use]
     pub fn attach(core: &CoreMesh) -> Self {
         // Created eagerly, so that a node that leaves before serving anything still rejects later
         // registrations.
@@ -93,13 +92,11 @@ impl Mesh {
     }
 
     /// Returns all instances in the local directory, sorted by (endpoint, node).
-    #[must_use]
     pub fn list_instances(&self) -> Vec<InstanceView> {
         instances::list(&self.current_snapshot(), |_| true)
     }
 
     /// Watches the instances of all endpoints.
-    #[must_use]
     pub fn watch_instances(&self) -> InstanceWatch {
         InstanceWatch::new(self, |_| true)
     }
@@ -236,10 +233,7 @@ impl Mesh {
         .await;
         match result {
             Ok(Ok(_)) => Ok(()),
-            _ => Err(RpcError::new(
-                RpcErrorKind::NotFound,
-                format!("node {node} is not a member"),
-            )),
+            _ => Err(RpcError::not_found(format!("node {node} is not a member"))),
         }
     }
 
@@ -257,12 +251,7 @@ impl Mesh {
                 .node(node)
                 .map(|view| view.record.incarnation)
         };
-        let unknown = || {
-            RpcError::new(
-                RpcErrorKind::NotFound,
-                format!("node {node} is not a member"),
-            )
-        };
+        let unknown = || RpcError::not_found(format!("node {node} is not a member"));
         Ok(RemoteActor::new(
             self,
             node,

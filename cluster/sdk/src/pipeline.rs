@@ -35,7 +35,7 @@ pub trait Service: Send + Sync + 'static {
 ///
 /// ```
 /// use futures::StreamExt;
-/// use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+/// use starling_cluster::transport::stream::{RpcError};
 /// use starling_sdk::{CallError, InnerService, Operator, ResponseStream};
 ///
 /// /// Rejects blank requests, handles "ping" locally and appends a period to each response.
@@ -54,7 +54,7 @@ pub trait Service: Send + Sync + 'static {
 ///     ) -> Result<ResponseStream<String>, CallError> {
 ///         let request = request.trim().to_owned();
 ///         match request.as_str() {
-///             "" => Err(RpcError::new(RpcErrorKind::Invalid, "empty request").into()),
+///             "" => Err(RpcError::invalid("empty request").into()),
 ///             "ping" => Ok(ResponseStream::once("pong.".to_owned())),
 ///             _ => {
 ///                 let responses = inner.call(request).await?;

@@ -16,7 +16,7 @@ use metrics::{
 };
 use starling_cluster::security::ClusterKey;
 use starling_cluster::supervision::Restart;
-use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_cluster::transport::stream::RpcError;
 use starling_sdk::{
     Actor, CallError, Endpoint, JoinConfig, Lifetime, Mesh, Receiver, RemoteActor, SendError,
     Sender, ServedEndpoint, SpawnOptions, current_call, emit,
@@ -124,7 +124,7 @@ async fn start(key: &ClusterKey, name: &str, dir: &Path, seed: Option<&Mesh>) ->
         async move {
             assert!(current_call().is_some());
             if amount % 7 == 3 {
-                return Err(RpcError::new(RpcErrorKind::Overloaded, "not now"));
+                return Err(RpcError::overloaded("not now"));
             }
             sum.call(amount).await
         }

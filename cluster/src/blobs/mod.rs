@@ -132,7 +132,6 @@ impl Blobs {
     }
 
     /// Returns the blob if it is stored locally.
-    #[must_use]
     pub fn get_local(&self, digest: BlobDigest) -> Option<Bytes> {
         self.cache.get(&digest)
     }

@@ -7,7 +7,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 
 use super::{BlobCache, BlobDigest, MAX_CONCURRENT_UPLOADS};
-use crate::error::{RpcError, RpcErrorKind};
+use crate::error::RpcError;
 use crate::transport::stream::{IncomingStream, StreamHandler};
 
 pub(crate) const BLOB_ENDPOINT: &str = "starling/blobs/get";
@@ -32,20 +32,13 @@ impl StreamHandler for BlobHandler {
         let guard = UploadGuard(self.0.clone());
         async move {
             let error = match digest {
-                Err(_) => RpcError::new(
-                    RpcErrorKind::Invalid,
-                    "blob request must be a 32-byte digest",
-                ),
+                Err(_) => RpcError::invalid("blob request must be a 32-byte digest"),
                 Ok(_) if active >= MAX_CONCURRENT_UPLOADS => {
-                    RpcError::new(RpcErrorKind::Overloaded, "too many concurrent blob uploads")
-                        .retry_after_ms(200)
+                    RpcError::overloaded("too many concurrent blob uploads").retry_after_ms(200)
                 }
                 Ok(digest) => match guard.0.get(&digest) {
                     Some(bytes) => return send(incoming, bytes).await,
-                    None => RpcError::new(
-                        RpcErrorKind::NotFound,
-                        format!("blob {digest} not found on this node"),
-                    ),
+                    None => RpcError::not_found(format!("blob {digest} not found on this node")),
                 },
             };
             incoming.acceptor.reject(error);

@@ -70,17 +70,12 @@ impl Message for ControlMsg {
 
 pub(super) fn encode_request(envelope: &Envelope) -> Result<Vec<u8>, RpcError> {
     check_body_size(envelope.body.len(), RpcErrorKind::Invalid)?;
-    rmp_serde::to_vec(envelope)
-        .map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))
+    rmp_serde::to_vec(envelope).map_err(|error| RpcError::internal(error.to_string()))
 }
 
 pub(super) fn decode_request(bytes: &[u8]) -> Result<Envelope, RpcError> {
-    let envelope: Envelope = rmp_serde::from_slice(bytes).map_err(|error| {
-        RpcError::new(
-            RpcErrorKind::Invalid,
-            format!("failed to decode control request: {error}"),
-        )
-    })?;
+    let envelope: Envelope = rmp_serde::from_slice(bytes)
+        .map_err(|error| RpcError::invalid(format!("failed to decode control request: {error}")))?;
     check_body_size(envelope.body.len(), RpcErrorKind::Invalid)?;
     Ok(envelope)
 }
@@ -100,12 +95,8 @@ pub(super) fn encode_response(response: ControlResponse) -> Vec<u8> {
 }
 
 pub(super) fn decode_response(bytes: &[u8]) -> Result<ControlResponse, RpcError> {
-    rmp_serde::from_slice(bytes).map_err(|error| {
-        RpcError::new(
-            RpcErrorKind::Internal,
-            format!("failed to decode control response: {error}"),
-        )
-    })
+    rmp_serde::from_slice(bytes)
+        .map_err(|error| RpcError::internal(format!("failed to decode control response: {error}")))
 }
 
 fn check_body_size(length: usize, kind: RpcErrorKind) -> Result<(), RpcError> {
@@ -134,7 +125,6 @@ pub(super) fn parse_session_name(name: &str) -> Option<(NodeId, Incarnation)> {
 }
 
 /// Encodes `bytes` as lowercase hexadecimal.
-#[must_use]
 pub fn hex(bytes: &[u8]) -> String {
     bytes
         .iter()

@@ -15,7 +15,7 @@ use super::rpc::PendingCall;
 use super::session_table::PeerId;
 use super::sessions::SessionsMsg;
 use super::{MAX_BODY_BYTES, OpRegistry, SessionStream};
-use crate::error::{RpcError, RpcErrorKind};
+use crate::error::RpcError;
 use crate::record::Snapshot;
 use crate::supervision::Handle;
 
@@ -52,7 +52,6 @@ impl std::fmt::Debug for SessionsHandle {
 
 impl SessionsHandle {
     /// Creates a handle that serves `ops` and resolves peers through the directory's `snapshots`.
-    #[must_use]
     pub fn new(
         node: NodeId,
         incarnation: Incarnation,
@@ -86,18 +85,14 @@ impl SessionsHandle {
         timeout: Duration,
     ) -> Result<Bytes, RpcError> {
         let deadline = Instant::now() + timeout;
-        let timeout_error = || {
-            RpcError::new(
-                RpcErrorKind::DeadlineExceeded,
-                format!("{op} request to {node} timed out"),
-            )
-        };
+        let timeout_error =
+            || RpcError::deadline_exceeded(format!("{op} request to {node} timed out"));
         if body.len() > MAX_BODY_BYTES {
             let message = format!(
                 "body of {} bytes exceeds the limit of {MAX_BODY_BYTES}",
                 body.len()
             );
-            return Err(RpcError::new(RpcErrorKind::Invalid, message));
+            return Err(RpcError::invalid(message));
         }
         if *node == self.inner.local_id.0 {
             let response = self.inner.ops.dispatch(node.clone(), op, body);
@@ -121,16 +116,12 @@ impl SessionsHandle {
             .cast(SessionsMsg::Call(request, address))?;
         match timeout_at(deadline, response_rx).await {
             Ok(Ok(response)) => response,
-            Ok(Err(_)) => Err(RpcError::new(
-                RpcErrorKind::Unavailable,
-                "sessions actor dropped the request",
-            )),
+            Ok(Err(_)) => Err(RpcError::unavailable("sessions actor dropped the request")),
             Err(_) => Err(timeout_error()),
         }
     }
 
     /// Returns [`Self::call`] as a shareable closure.
-    #[must_use]
     pub fn caller(&self) -> ControlCaller {
         let sessions = self.clone();
         Arc::new(move |node, op, body, timeout| {
@@ -147,7 +138,6 @@ impl SessionsHandle {
     }
 
     /// Returns whether a session to this incarnation is already established.
-    #[must_use]
     pub fn is_open(&self, node: &NodeId, incarnation: Incarnation) -> bool {
         let open_peers = self
             .inner
@@ -166,7 +156,6 @@ impl SessionsHandle {
     }
 
     /// Returns the operations that this node serves.
-    #[must_use]
     pub fn ops(&self) -> &OpRegistry {
         &self.inner.ops
     }
@@ -204,15 +193,12 @@ impl SessionsHandle {
         let snapshot = match lookup {
             Ok(Ok(snapshot)) => snapshot.clone(),
             _ => {
-                return Err(RpcError::new(
-                    RpcErrorKind::NotFound,
-                    format!("node {node} is not a member"),
-                ));
+                return Err(RpcError::not_found(format!("node {node} is not a member")));
             }
         };
         let view = snapshot
             .node(node)
-            .ok_or_else(|| RpcError::new(RpcErrorKind::NotFound, "not a member"))?;
+            .ok_or_else(|| RpcError::not_found("not a member"))?;
         Ok((view.record.incarnation, view.record.address))
     }
 }

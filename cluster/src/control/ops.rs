@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use starling_ids::NodeId;
 
-use crate::error::{RpcError, RpcErrorKind};
+use crate::error::RpcError;
 
 /// Handler for a control operation. Takes the calling node and the request body.
 pub type OpHandler =
@@ -54,10 +54,7 @@ impl OpRegistry {
             Some(handler) => handler(from, body),
             None => {
                 let op: String = op.chars().take(80).collect();
-                let error = RpcError::new(
-                    RpcErrorKind::NotFound,
-                    format!("this node has no operation {op:?}"),
-                );
+                let error = RpcError::not_found(format!("this node has no operation {op:?}"));
                 Box::pin(std::future::ready(Err(error)))
             }
         }

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::envelope::{ControlMsg, ControlResponse, Envelope, decode_response, encode_request};
 use super::session_table::PeerId;
-use crate::error::{RpcError, RpcErrorKind};
+use crate::error::RpcError;
 
 /// Makes our deadline fire before ractor's timeout, which is indistinguishable from a lost peer.
 const TIMEOUT_MARGIN: Duration = Duration::from_millis(500);
@@ -41,12 +41,8 @@ pub(super) async fn execute_call(session: ActorRef<NodeSessionMessage>, request:
         deadline,
         response_tx: reply_tx,
     } = request;
-    let timeout_error = || {
-        RpcError::new(
-            RpcErrorKind::DeadlineExceeded,
-            format!("{op} request to {} timed out", to.0),
-        )
-    };
+    let timeout_error =
+        || RpcError::deadline_exceeded(format!("{op} request to {} timed out", to.0));
     let remaining = deadline.saturating_duration_since(Instant::now());
     let deadline_ms = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
     let envelope = Envelope {
@@ -122,10 +118,7 @@ async fn call_actor(
 }
 
 fn session_lost_error() -> RpcError {
-    RpcError::new(
-        RpcErrorKind::Unavailable,
-        "session closed before the response arrived",
-    )
+    RpcError::unavailable("session closed before the response arrived")
 }
 
 fn respond(reply_tx: oneshot::Sender<Result<Bytes, RpcError>>, result: Result<Bytes, RpcError>) {

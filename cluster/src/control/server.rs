@@ -114,21 +114,17 @@ impl State {
             let response = match result {
                 Ok(Ok(body)) => ControlResponse::Success(ByteBuf::from(Vec::from(body))),
                 Ok(Err(error)) => ControlResponse::Error(error),
-                Err(_) => ControlResponse::Error(RpcError::new(
-                    RpcErrorKind::DeadlineExceeded,
-                    format!("{op} timed out"),
-                )),
+                Err(_) => {
+                    ControlResponse::Error(RpcError::deadline_exceeded(format!("{op} timed out")))
+                }
             };
             if let Some(reply) = take_reply_port(&task_port) {
                 send(reply, response);
             }
         });
         if !started && let Some(reply) = take_reply_port(&port) {
-            let error = RpcError::new(
-                RpcErrorKind::Overloaded,
-                "too many in-flight control requests",
-            )
-            .retry_after_ms(100);
+            let error =
+                RpcError::overloaded("too many in-flight control requests").retry_after_ms(100);
             send(reply, ControlResponse::Error(error));
         }
     }

@@ -23,7 +23,7 @@ use super::envelope::{parse_session_name, session_name};
 use super::rpc::{PendingCall, execute_call, reject};
 use super::session_table::{PeerId, SessionAction, SessionTable};
 use super::transport::{SessionStream, SessionTransport};
-use crate::error::{RpcError, RpcErrorKind};
+use crate::error::RpcError;
 use crate::supervision::{ChildSpec, Restart, TaskOwner, child};
 
 /// Limit on concurrent dials and requests.
@@ -149,10 +149,8 @@ impl Actor for Sessions {
                 state.open(stream, peer_id.0.to_string(), false)?;
             }
             SessionsMsg::Dialed(peer_id, Err(error)) => {
-                let rpc_error = RpcError::new(
-                    RpcErrorKind::Unavailable,
-                    format!("no session to {}: {error}", peer_id.0),
-                );
+                let rpc_error =
+                    RpcError::unavailable(format!("no session to {}: {error}", peer_id.0));
                 let waiters = state.table.on_connect_failed(&peer_id, now, rand::random());
                 waiters
                     .into_iter()
@@ -187,10 +185,7 @@ impl State {
             SessionAction::Dial => self.dial(myself, peer_id, address, now),
             SessionAction::Wait => {}
             SessionAction::Backoff(request, wait) => {
-                let error = RpcError::new(
-                    RpcErrorKind::Unavailable,
-                    format!("the last dial of {} failed", peer_id.0),
-                );
+                let error = RpcError::unavailable(format!("the last dial of {} failed", peer_id.0));
                 reject(
                     request,
                     error.retry_after_ms(u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)),
@@ -199,10 +194,7 @@ impl State {
             SessionAction::Full(request) => {
                 reject(
                     request,
-                    RpcError::new(
-                        RpcErrorKind::Overloaded,
-                        format!("too many requests queued for {}", peer_id.0),
-                    ),
+                    RpcError::overloaded(format!("too many requests queued for {}", peer_id.0)),
                 );
             }
         }
@@ -230,10 +222,7 @@ impl State {
             notify(&actor, SessionsMsg::Dialed(dialed_peer, result));
         });
         if !started {
-            let error = RpcError::new(
-                RpcErrorKind::Overloaded,
-                "too many in-flight dials and control requests",
-            );
+            let error = RpcError::overloaded("too many in-flight dials and control requests");
             let waiters = self.table.on_connect_failed(&peer_id, now, 0.0);
             waiters
                 .into_iter()
@@ -291,10 +280,8 @@ impl State {
             session.stop(Some("peer is idle or no longer a member".into()));
         }
         for request in swept.fail {
-            let error = RpcError::new(
-                RpcErrorKind::Unavailable,
-                format!("failed to establish a session to {}", request.to.0),
-            );
+            let error =
+                RpcError::unavailable(format!("failed to establish a session to {}", request.to.0));
             reject(request, error);
         }
         self.publish_open_peers();

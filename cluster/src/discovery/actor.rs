@@ -66,7 +66,6 @@ impl MembershipListener for DirectoryHandle {
 
 impl DirectoryHandle {
     /// Creates a handle with the node's initial record.
-    #[must_use]
     pub fn new(local_record: NodeRecord) -> Self {
         let local_record = LocalRecord::new(local_record);
         let initial = super::RecordStore::new(local_record.get()).snapshot();
@@ -89,26 +88,22 @@ impl DirectoryHandle {
     }
 
     /// Returns this node's record.
-    #[must_use]
     pub fn local_record(&self) -> Arc<NodeRecord> {
         self.local_record.get()
     }
 
     /// Returns the latest snapshot of all members.
-    #[must_use]
     pub fn snapshot(&self) -> Arc<Snapshot> {
         self.snapshots.borrow().clone()
     }
 
     /// Subscribes to snapshots. Slow readers skip to the latest one. Small clusters publish every
     /// change immediately, large ones at most every 25 ms.
-    #[must_use]
     pub fn watch(&self) -> watch::Receiver<Arc<Snapshot>> {
         self.snapshots.subscribe()
     }
 
     /// Returns the time since `node` left or was declared down, while its tombstone lasts.
-    #[must_use]
     pub fn down_for(&self, node: &NodeId) -> Option<Duration> {
         self.tombstones.age(node, std::time::Instant::now())
     }

@@ -48,7 +48,6 @@ struct Shared {
 
 impl LocalRecord {
     /// Wraps the initial record, raising its version to at least 1.
-    #[must_use]
     pub fn new(mut record: NodeRecord) -> Self {
         record.version = record.version.max(1);
         let shared = Shared {
@@ -61,13 +60,11 @@ impl LocalRecord {
     }
 
     /// Returns the current record.
-    #[must_use]
     pub fn get(&self) -> Arc<NodeRecord> {
         self.lock().record.clone()
     }
 
     /// Returns the current record and, if the recent changes are small enough, their delta.
-    #[must_use]
     pub fn get_with_delta(&self) -> (Arc<NodeRecord>, Option<RecordDelta>) {
         let shared = self.lock();
         (shared.record.clone(), shared.recent.delta())

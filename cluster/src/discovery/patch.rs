@@ -74,7 +74,6 @@ pub enum PatchError {
 impl RecordPatch {
     /// Builds a patch with all changes since `base_version`. Includes the entire record if
     /// `base_version` is 0 or no diff can be computed.
-    #[must_use]
     pub fn full(record: &NodeRecord, base_version: u64) -> Self {
         let can_diff = base_version > 0
             && base_version >= record.removals.truncated_version
@@ -112,7 +111,6 @@ impl RecordPatch {
     }
 
     /// Builds a summary: the identity, addresses and endpoints that a joining node needs first.
-    #[must_use]
     pub fn summary(record: &NodeRecord) -> Self {
         Self::with_instances(record, &record.instances.iter().collect::<Vec<_>>())
     }
@@ -151,7 +149,6 @@ impl RecordPatch {
     }
 
     /// Returns `false` for a summary patch.
-    #[must_use]
     pub const fn is_full(&self) -> bool {
         self.record_details.is_some()
     }

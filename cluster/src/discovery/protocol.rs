@@ -82,7 +82,6 @@ pub enum DirectoryResponse {
 
 impl DirectoryRequest {
     /// Checks the size limits. Requests that exceed them are rejected.
-    #[must_use]
     pub fn is_within_limits(&self) -> bool {
         match self {
             Self::CompareRoot(_) => true,
@@ -93,7 +92,6 @@ impl DirectoryRequest {
     }
 
     /// Returns the metric label value.
-    #[must_use]
     pub const fn label(&self) -> &'static str {
         match self {
             Self::CompareRoot(_) => "root",
@@ -106,7 +104,6 @@ impl DirectoryRequest {
 
 impl DirectoryResponse {
     /// Checks the size limits. Responses that exceed them are dropped.
-    #[must_use]
     pub fn is_within_limits(&self) -> bool {
         match self {
             Self::InSync | Self::Ack => true,
@@ -118,7 +115,6 @@ impl DirectoryResponse {
 }
 
 /// Builds the response. Hints are only acknowledged here; the state machine acts on them.
-#[must_use]
 pub(super) fn handle_request(store: &RecordStore, request: &DirectoryRequest) -> DirectoryResponse {
     match request {
         DirectoryRequest::CompareRoot(root) if *root == store.digest().root() => {
@@ -187,7 +183,6 @@ fn handle_pull(
 /// the peer, then those that are newer locally.
 ///
 /// `buckets`, `after` and `has_more` delimit the key range that the page covers.
-#[must_use]
 pub(super) fn diff_page(
     local: &VersionDigest,
     buckets: &[u8],

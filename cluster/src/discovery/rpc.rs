@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::actor::{DirectoryMsg, OP_DIRECTORY};
 use super::protocol::{DirectoryRequest, DirectoryResponse};
 use crate::control::ControlCaller;
-use crate::error::{RpcError, RpcErrorKind};
+use crate::error::RpcError;
 use crate::supervision::Handle;
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
@@ -72,18 +72,16 @@ pub(super) async fn handle_request(
 ) -> Result<Bytes, RpcError> {
     let request: DirectoryRequest = decode(&body)?;
     if !request.is_within_limits() {
-        return Err(RpcError::new(
-            RpcErrorKind::Invalid,
+        return Err(RpcError::invalid(
             "directory request exceeds the size limit",
         ));
     }
     metrics::counter!(Metric::DiscoveryRequests.name(), "kind" => request.label()).increment(1);
     let _permit = RequestPermit::try_acquire(&inflight)
-        .ok_or_else(|| RpcError::new(RpcErrorKind::Overloaded, "the directory is busy"))?;
+        .ok_or_else(|| RpcError::overloaded("the directory is busy"))?;
     let (reply, response_rx) = tokio::sync::oneshot::channel();
     directory.cast(DirectoryMsg::Request(from, request, reply))?;
-    let unavailable =
-        || RpcError::new(RpcErrorKind::Unavailable, "directory actor did not respond");
+    let unavailable = || RpcError::unavailable("directory actor did not respond");
     let response = timeout(RPC_TIMEOUT, response_rx)
         .await
         .map_err(|_| unavailable())?
@@ -108,12 +106,10 @@ impl Drop for RequestPermit {
 }
 
 fn encode<T: serde::Serialize>(value: &T) -> Result<Bytes, RpcError> {
-    let bytes = rmp_serde::to_vec(value)
-        .map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))?;
+    let bytes = rmp_serde::to_vec(value).map_err(|error| RpcError::internal(error.to_string()))?;
     Ok(bytes.into())
 }
 
 fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, RpcError> {
-    rmp_serde::from_slice(bytes)
-        .map_err(|error| RpcError::new(RpcErrorKind::Invalid, error.to_string()))
+    rmp_serde::from_slice(bytes).map_err(|error| RpcError::invalid(error.to_string()))
 }

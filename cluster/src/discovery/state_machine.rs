@@ -78,7 +78,6 @@ pub struct DirectoryStateMachine {
 
 impl DirectoryStateMachine {
     /// Creates a state machine with no known peers.
-    #[must_use]
     pub fn new(local_record: Arc<NodeRecord>, seed: u64, now: Duration) -> Self {
         Self {
             store: RecordStore::new(local_record),
@@ -95,7 +94,6 @@ impl DirectoryStateMachine {
     }
 
     /// Returns the record replicas.
-    #[must_use]
     pub const fn store(&self) -> &RecordStore {
         &self.store
     }
@@ -106,7 +104,6 @@ impl DirectoryStateMachine {
     }
 
     /// Returns the deadline for the next call to [`Self::tick`].
-    #[must_use]
     pub fn next_tick(&self) -> Duration {
         let publish = self
             .published_at
@@ -409,7 +406,6 @@ impl DirectoryStateMachine {
 }
 
 /// Returns the mean anti-entropy interval for a node with `num_peers` peers.
-#[must_use]
 pub fn sync_interval(num_peers: usize) -> Duration {
     Duration::from_secs(match num_peers {
         0..=64 => 2,

@@ -90,7 +90,6 @@ pub struct RecordStore {
 
 impl RecordStore {
     /// Creates a store containing only the local record.
-    #[must_use]
     pub fn new(local_record: Arc<NodeRecord>) -> Self {
         let mut digest = VersionDigest::default();
         digest.set(&local_record.node, Some(stamp(&local_record)));
@@ -207,7 +206,6 @@ impl RecordStore {
     }
 
     /// Returns whether the broadcast matches the member's current incarnation and address.
-    #[must_use]
     pub fn is_current_process(&self, broadcast: &RecordBroadcast) -> bool {
         let same_process = |member: &MemberView| {
             member.incarnation == broadcast.incarnation
@@ -217,7 +215,6 @@ impl RecordStore {
     }
 
     /// Returns the nodes whose record is missing, partial or stale.
-    #[must_use]
     pub const fn outdated(&self) -> &BTreeSet<NodeId> {
         &self.outdated
     }
@@ -302,7 +299,6 @@ impl RecordStore {
     }
 
     /// Returns the record of a peer or this node, or `None` if it has not arrived yet.
-    #[must_use]
     pub fn record(&self, node: &NodeId) -> Option<&Arc<NodeRecord>> {
         if *node == self.local_record.node {
             return Some(&self.local_record);
@@ -314,20 +310,17 @@ impl RecordStore {
     }
 
     /// Returns the gossip state of a peer.
-    #[must_use]
     pub fn member(&self, node: &NodeId) -> Option<&MemberView> {
         self.peers.get(node).map(|peer| &peer.member)
     }
 
     /// Returns the number of members, excluding this node.
-    #[must_use]
     pub fn num_peers(&self) -> usize {
         self.peers.len()
     }
 
     /// Returns the first alive peer among the 64 members starting at `random_index`, wrapping
     /// around.
-    #[must_use]
     pub fn pick_peer(&self, random_index: usize) -> Option<&NodeId> {
         const MAX_SCAN: usize = 64;
         let count = self.views.len();
@@ -343,19 +336,16 @@ impl RecordStore {
     }
 
     /// Returns the digest of all stored record versions.
-    #[must_use]
     pub const fn digest(&self) -> &VersionDigest {
         &self.digest
     }
 
     /// Returns this node's record.
-    #[must_use]
     pub const fn local_record(&self) -> &Arc<NodeRecord> {
         &self.local_record
     }
 
     /// All members, this node included, sorted by name.
-    #[must_use]
     pub fn snapshot(&self) -> Snapshot {
         Snapshot {
             nodes: self.views.clone(),

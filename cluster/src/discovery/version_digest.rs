@@ -54,7 +54,6 @@ impl Default for VersionDigest {
 
 impl VersionDigest {
     /// Returns the bucket that `node` hashes into.
-    #[must_use]
     pub fn bucket(node: &NodeId) -> u8 {
         (XxHash3_64::oneshot(node.as_str().as_bytes()) & 0xff) as u8
     }
@@ -73,7 +72,6 @@ impl VersionDigest {
     }
 
     /// Returns the root hash, which is equal on nodes that store the same versions.
-    #[must_use]
     pub fn root(&self) -> u64 {
         self.sums
             .iter()
@@ -81,13 +79,11 @@ impl VersionDigest {
     }
 
     /// Returns the checksum of each bucket.
-    #[must_use]
     pub fn sums(&self) -> &[u64] {
         &self.sums
     }
 
     /// Returns the buckets whose checksums differ from `remote_sums`.
-    #[must_use]
     pub fn differing_buckets(&self, remote_sums: &[u64]) -> Vec<u8> {
         (0..=u8::MAX)
             .filter(|index| {
@@ -98,7 +94,6 @@ impl VersionDigest {
 
     /// Returns up to `max` entries following the cursor `after`, and whether more remain. Entries
     /// are ordered by position in `buckets`, then by node ID.
-    #[must_use]
     pub fn entries(
         &self,
         buckets: &[u8],
@@ -130,19 +125,16 @@ impl VersionDigest {
     }
 
     /// Returns the number of entries.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.entries.iter().map(BTreeMap::len).sum()
     }
 
     /// Returns whether the digest has no entries.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.iter().all(BTreeMap::is_empty)
     }
 
     /// Returns the stamp of `node`'s record.
-    #[must_use]
     pub fn stamp(&self, node: &NodeId) -> Option<VersionStamp> {
         self.entries[usize::from(Self::bucket(node))]
             .get(node)

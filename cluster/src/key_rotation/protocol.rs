@@ -13,7 +13,7 @@ use tokio::task::spawn_blocking;
 
 use super::status::KeyRingSummary;
 use crate::control::{ControlCaller, OpRegistry};
-use crate::error::{RpcError, RpcErrorKind};
+use crate::error::RpcError;
 use crate::security::{KeyRing, LiveKeyRing, SecretText, TlsError};
 use crate::transport::link::{ClientError, ControlClient};
 
@@ -58,7 +58,7 @@ pub(super) fn serve(ops: &OpRegistry, keys: &LiveKeyRing) {
 }
 
 async fn handle_request(keys: &LiveKeyRing, from: &NodeId, body: &[u8]) -> Result<Bytes, RpcError> {
-    let malformed = || RpcError::new(RpcErrorKind::Invalid, "malformed key exchange request");
+    let malformed = || RpcError::invalid("malformed key exchange request");
     let request: ExchangeRequest = rmp_serde::from_slice(body).map_err(|_| malformed())?;
     let before = KeyRingSummary::from(&*keys.ring());
     let mut persist_error = None;
@@ -84,14 +84,13 @@ async fn handle_request(keys: &LiveKeyRing, from: &NodeId, body: &[u8]) -> Resul
 async fn adopt(keys: &LiveKeyRing, incoming: KeyRing) -> Result<Option<String>, RpcError> {
     let keys = keys.clone();
     let adopted = spawn_blocking(move || keys.adopt(incoming)).await;
-    let adopted =
-        adopted.map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))?;
+    let adopted = adopted.map_err(|error| RpcError::internal(error.to_string()))?;
     Ok(adopted.err().map(|error| error.to_string()))
 }
 
 fn encode<T: Serialize>(value: &T) -> Result<Bytes, RpcError> {
-    let encoded = rmp_serde::to_vec_named(value)
-        .map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))?;
+    let encoded =
+        rmp_serde::to_vec_named(value).map_err(|error| RpcError::internal(error.to_string()))?;
     Ok(encoded.into())
 }
 
@@ -106,7 +105,7 @@ fn encode_request(keys: &LiveKeyRing, push: bool) -> Result<Bytes, RpcError> {
 
 /// Decodes a response and adopts its ring if newer.
 async fn handle_response(keys: &LiveKeyRing, response: &[u8]) -> Result<ExchangeOutcome, RpcError> {
-    let malformed = || RpcError::new(RpcErrorKind::Invalid, "malformed key exchange response");
+    let malformed = || RpcError::invalid("malformed key exchange response");
     let ExchangeResponse {
         before,
         after,

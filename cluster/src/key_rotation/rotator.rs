@@ -51,7 +51,6 @@ pub struct RotationReport {
 
 impl RotationReport {
     /// Returns the members that failed to adopt or persist the ring.
-    #[must_use]
     pub fn failed(&self) -> Vec<&NodeKeyStatus> {
         self.nodes
             .iter()
@@ -80,7 +79,6 @@ impl KeyRotator {
     }
 
     /// Returns the local ring's version and key IDs.
-    #[must_use]
     pub fn ring(&self) -> KeyRingSummary {
         KeyRingSummary::from(&*self.0.keys.ring())
     }

@@ -38,19 +38,16 @@ impl fmt::Display for KeyRingSummary {
 
 impl KeyRingSummary {
     /// Returns the ID of the key used for outgoing traffic.
-    #[must_use]
     pub fn primary(&self) -> Option<KeyId> {
         self.keys.first().copied()
     }
 
     /// Returns whether the ring accepts `key`.
-    #[must_use]
     pub fn contains(&self, key: KeyId) -> bool {
         self.keys.contains(&key)
     }
 
     /// Uses the same order as [`KeyRing::supersedes`].
-    #[must_use]
     pub fn supersedes(&self, other: &Self) -> bool {
         (self.version, &self.keys) > (other.version, &other.keys)
     }

@@ -19,7 +19,7 @@ use super::tcp_probe::{TcpProber, register_ping_handler};
 use super::tcp_tasks::OP_PUSH_PULL;
 use super::{Identity, MembershipView, RecordBroadcast, Seeds, tcp_tasks};
 use crate::control::{ControlCaller, OpRegistry};
-use crate::error::{RpcError, RpcErrorKind};
+use crate::error::RpcError;
 use crate::record::RecordDelta;
 use crate::security::LiveKeyRing;
 use crate::supervision::{ActorUnavailable, ChildSpec, Handle, Restart, TaskOwner, child};
@@ -317,12 +317,9 @@ async fn forward_push_pull(
 ) -> Result<Bytes, RpcError> {
     let (reply, response) = oneshot::channel();
     handle.cast(MembershipMsg::ServePushPull(request, reply))?;
-    response.await.map_err(|_| {
-        RpcError::new(
-            RpcErrorKind::Unavailable,
-            "membership is busy or was restarted",
-        )
-    })?
+    response
+        .await
+        .map_err(|_| RpcError::unavailable("membership is busy or was restarted"))?
 }
 
 /// Forwards gossip thread events to the listener and the membership actor.

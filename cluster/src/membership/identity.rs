@@ -47,13 +47,11 @@ impl Eq for NameKey {}
 
 impl NameKey {
     /// Hashes a name. The result is nonzero and the same on every node.
-    #[must_use]
     pub fn from_name(node: &NodeId) -> Self {
         Self(XxHash3_64::oneshot(node.as_str().as_bytes()).max(1))
     }
 
     /// Returns the raw hash.
-    #[must_use]
     pub fn as_u64(self) -> u64 {
         self.0
     }
@@ -67,7 +65,6 @@ enum CompactAddr {
 }
 
 /// Stable hash of an address. Distinguishes processes that share a name and an incarnation.
-#[must_use]
 pub fn address_hash(address: SocketAddr) -> u32 {
     let mut bytes = [0; 18];
     match address.ip() {
@@ -174,7 +171,6 @@ impl From<Identity> for Wire {
 
 impl Identity {
     /// Creates an identity with generation 0.
-    #[must_use]
     pub fn new(node: NodeId, address: SocketAddr, incarnation: Incarnation) -> Self {
         Self::from_parts(Some(node), address, incarnation, 0)
     }
@@ -206,7 +202,6 @@ impl Identity {
     }
 
     /// Advertised address for gossip, links and sessions.
-    #[must_use]
     pub fn address(&self) -> SocketAddr {
         match &self.address {
             CompactAddr::V4(address) => SocketAddr::V4(*address),
@@ -215,20 +210,17 @@ impl Identity {
     }
 
     /// Hash of the name, or 0 for a wildcard.
-    #[must_use]
     pub fn key(&self) -> u64 {
         self.key.0
     }
 
     /// Creates an identity that matches any node at `address`, for announcing to a seed of unknown
     /// name.
-    #[must_use]
     pub fn wildcard(address: SocketAddr) -> Self {
         Self::from_parts(None, address, Incarnation(0), 0)
     }
 
     /// Whether the identities are equal apart from the generation.
-    #[must_use]
     pub fn same_process(&self, other: &Self) -> bool {
         self.node == other.node
             && self.incarnation == other.incarnation
@@ -237,7 +229,6 @@ impl Identity {
 
     /// Whether this identity takes precedence over `other` of the same name. Compares incarnation,
     /// then generation, then address as a deterministic tiebreaker.
-    #[must_use]
     pub fn supersedes(&self, other: &Self) -> bool {
         let rank = |id: &Self| (id.incarnation, id.generation, id.address());
         rank(self) > rank(other)

@@ -63,7 +63,6 @@ pub(super) enum GossipPayload<'a> {
 }
 
 /// Prepends the SWIM tag to a foca packet.
-#[must_use]
 pub(super) fn encode_swim(packet: &[u8]) -> Vec<u8> {
     let mut payload = Vec::with_capacity(packet.len() + 1);
     payload.push(SWIM_TAG);
@@ -191,7 +190,6 @@ pub(super) fn build_packet(
 }
 
 /// Whether the state is alive or suspect.
-#[must_use]
 pub(super) fn is_active(state: State) -> bool {
     state != State::Down
 }

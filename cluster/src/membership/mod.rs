@@ -65,7 +65,6 @@ pub struct MembershipView {
 }
 
 /// Creates a watch channel holding an empty [`MembershipView`].
-#[must_use]
 pub fn view_watch() -> Arc<tokio::sync::watch::Sender<Arc<MembershipView>>> {
     Arc::new(tokio::sync::watch::Sender::new(Arc::default()))
 }

@@ -131,7 +131,6 @@ impl Seeds {
     }
 
     /// Uses a custom resolver with a timeout per lookup.
-    #[must_use]
     pub fn with_lookup(list: Vec<Seed>, lookup: DnsResolver, lookup_timeout: Duration) -> Self {
         Self(Arc::new(Inner {
             list,
@@ -142,7 +141,6 @@ impl Seeds {
     }
 
     /// Whether no seeds are configured.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.list.is_empty()
     }
@@ -185,7 +183,6 @@ impl Seeds {
     }
 
     /// Returns the latest error of each failing seed.
-    #[must_use]
     pub fn errors(&self) -> BTreeMap<String, String> {
         let cache = self.0.cache.lock().unwrap_or_else(PoisonError::into_inner);
         cache

@@ -40,7 +40,6 @@ pub type ConnectionPinger =
     Arc<dyn Fn(Peer, Duration) -> BoxFuture<'static, Option<bool>> + Send + Sync>;
 
 /// Creates a prober that tries `pingers` in order and falls back to a TLS handshake.
-#[must_use]
 pub fn new_tcp_prober(pingers: Vec<ConnectionPinger>, tls: ClusterTls) -> TcpProber {
     let pingers = Arc::new(pingers);
     let limiter = HandshakeLimiter::default();
@@ -105,7 +104,6 @@ async fn probe_handshake(tls: &ClusterTls, peer: &Peer) -> TcpProbeResult {
 }
 
 /// Creates a pinger that uses the peer's actor session if one is open.
-#[must_use]
 pub fn session_pinger(
     caller: ControlCaller,
     is_open: Arc<dyn Fn(&Peer) -> bool + Send + Sync>,
@@ -135,10 +133,9 @@ pub fn session_pinger(
 pub(super) fn register_ping_handler(ops: &OpRegistry, local_address: SocketAddr) {
     let handler = move |body: &Bytes| match strip_destination(local_address, body) {
         Some(_) => Ok(Bytes::new()),
-        None => Err(RpcError::new(
-            RpcErrorKind::NotFound,
-            format!("request for another node was received at {local_address}"),
-        )),
+        None => Err(RpcError::not_found(format!(
+            "request for another node was received at {local_address}"
+        ))),
     };
     ops.serve(
         OP_PING,

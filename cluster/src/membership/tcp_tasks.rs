@@ -13,7 +13,7 @@ use super::driver::{Peer, TcpProbeKind};
 use super::gossip_thread::GossipCommand;
 use super::tcp_probe::TcpProber;
 use crate::control::ControlCaller;
-use crate::error::{RpcError, RpcErrorKind};
+use crate::error::RpcError;
 
 /// RPC operation for one push/pull round trip.
 pub const OP_PUSH_PULL: &str = "membership/exchange";
@@ -68,8 +68,7 @@ async fn push_pull_rounds(
         })
         .await?;
     }
-    Err(RpcError::new(
-        RpcErrorKind::Internal,
+    Err(RpcError::internal(
         "push/pull sync exceeded the round limit",
     ))
 }
@@ -100,17 +99,15 @@ pub(super) async fn serve_push_pull(
     body: Bytes,
 ) -> Result<Bytes, RpcError> {
     let request = strip_destination(local_address, &body).ok_or_else(|| {
-        RpcError::new(
-            RpcErrorKind::NotFound,
-            format!("request for another node was received at {local_address}"),
-        )
+        RpcError::not_found(format!(
+            "request for another node was received at {local_address}"
+        ))
     })?;
     let reply: Option<Vec<u8>> = call_thread(&commands, |reply_tx| {
         GossipCommand::ServePushPull(request, reply_tx)
     })
     .await?;
-    let reply =
-        reply.ok_or_else(|| RpcError::new(RpcErrorKind::Invalid, "malformed push/pull request"))?;
+    let reply = reply.ok_or_else(|| RpcError::invalid("malformed push/pull request"))?;
     Ok(reply.into())
 }
 
@@ -118,8 +115,7 @@ async fn call_thread<T>(
     commands: &mpsc::Sender<GossipCommand>,
     command: impl FnOnce(oneshot::Sender<T>) -> GossipCommand,
 ) -> Result<T, RpcError> {
-    let unavailable =
-        || RpcError::new(RpcErrorKind::Unavailable, "gossip thread is not responding");
+    let unavailable = || RpcError::unavailable("gossip thread is not responding");
     let (reply_tx, reply_rx) = oneshot::channel();
     let sent = timeout(COMMAND_TIMEOUT, commands.send(command(reply_tx))).await;
     sent.map_err(|_| unavailable())?

@@ -89,7 +89,6 @@ const SIZE_CLASSES: [SizeClass; 4] = [
 
 /// Returns the size class for `members` nodes, including this one, with hysteresis relative to
 /// `current`.
-#[must_use]
 pub(super) fn size_class(members: usize, current: usize) -> usize {
     let class_for = |members: usize| {
         SIZE_CLASSES
@@ -102,12 +101,10 @@ pub(super) fn size_class(members: usize, current: usize) -> usize {
     if up > current { up } else { down.min(current) }
 }
 
-#[must_use]
 pub(super) fn settings(class: usize) -> &'static SizeClass {
     &SIZE_CLASSES[class.min(SIZE_CLASSES.len() - 1)]
 }
 
-#[must_use]
 pub(super) fn foca_config(class: usize) -> Config {
     let SizeClass {
         max_transmits,

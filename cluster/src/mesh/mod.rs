@@ -165,55 +165,46 @@ impl Mesh {
     }
 
     /// This node's name.
-    #[must_use]
     pub fn node(&self) -> &NodeId {
         &self.inner.node
     }
 
     /// Returns the incarnation of this process.
-    #[must_use]
     pub fn incarnation(&self) -> Incarnation {
         self.inner.incarnation
     }
 
     /// Returns the address advertised to peers.
-    #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.inner.address
     }
 
     /// Returns the handle for rotating cluster keys.
-    #[must_use]
     pub fn keys(&self) -> &KeyRotator {
         &self.inner.keys
     }
 
     /// Returns the registry of stream endpoints served by this node.
-    #[must_use]
     pub fn endpoints(&self) -> &Endpoints {
         &self.inner.connector.endpoints
     }
 
     /// Returns the root supervisor.
-    #[must_use]
     pub fn supervisor(&self) -> &SupervisorHandle {
         &self.inner.root
     }
 
     /// Returns the registry of this node's actors.
-    #[must_use]
     pub fn actor_registry(&self) -> &ActorRegistry {
         &self.inner.actor_registry
     }
 
     /// Returns the latest directory snapshot, which includes this node.
-    #[must_use]
     pub fn snapshot(&self) -> Arc<Snapshot> {
         self.inner.directory.snapshot()
     }
 
     /// Subscribes to directory snapshots.
-    #[must_use]
     pub fn watch(&self) -> watch::Receiver<Arc<Snapshot>> {
         self.inner.directory.watch()
     }
@@ -245,7 +236,6 @@ impl Mesh {
     }
 
     /// Returns the address of the last live process that unsuccessfully claimed this node's name.
-    #[must_use]
     pub fn conflicting_address(&self) -> Option<SocketAddr> {
         self.inner
             .view
@@ -256,7 +246,6 @@ impl Mesh {
     }
 
     /// Returns a handle for sharing content-addressed blobs between nodes.
-    #[must_use]
     pub fn blobs(&self) -> Blobs {
         Blobs::new(self.inner.connector.clone(), self.inner.blob_store.clone())
     }

@@ -11,7 +11,7 @@ use crate::discovery::{Instance, InstanceKind, Lifecycle};
 use crate::security::ClusterKey;
 use crate::transport::link::ControlClient;
 use crate::transport::link::timeouts::LinkTimeouts;
-use crate::transport::stream::{IncomingStream, RpcErrorKind, StreamHandler};
+use crate::transport::stream::{IncomingStream, StreamHandler};
 
 struct Echo;
 
@@ -61,7 +61,7 @@ async fn start(key: &ClusterKey, name: &str, data_dir: &Path, seeds: &[SocketAdd
             Box::pin(async move {
                 let body = String::from_utf8_lossy(&body).into_owned();
                 if body.is_empty() {
-                    return Err(RpcError::new(RpcErrorKind::Invalid, "empty"));
+                    return Err(RpcError::invalid("empty"));
                 }
                 Ok(Bytes::from(format!("{from} sent {body}")))
             })

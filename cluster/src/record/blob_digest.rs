@@ -12,7 +12,6 @@ pub struct BlobDigest(#[serde(with = "serde_bytes")] pub [u8; 32]);
 
 impl BlobDigest {
     /// Hashes `bytes`.
-    #[must_use]
     pub fn compute(bytes: &[u8]) -> Self {
         Self(Sha256::digest(bytes).into())
     }

@@ -36,7 +36,6 @@ pub struct RecordDelta {
 
 impl RecordDelta {
     /// Returns the record at `version`, or `None` if the delta does not apply to `current`.
-    #[must_use]
     pub fn apply(&self, current: &NodeRecord, version: u64) -> Option<NodeRecord> {
         if current.version < self.base_version || current.version >= version || current.version == 0
         {
@@ -154,7 +153,6 @@ fn diff_instances(before: &NodeRecord, after: &NodeRecord) -> Option<Vec<Instanc
 }
 
 /// Returns the MessagePack size of `value`, or `usize::MAX` if encoding fails.
-#[must_use]
 pub(crate) fn encoded_len<T: Serialize>(value: &T) -> usize {
     struct ByteCounter(usize);
     impl std::io::Write for ByteCounter {

@@ -53,7 +53,6 @@ impl Lifecycle {
     ];
 
     /// Returns whether the transition is valid. Self-transitions always are.
-    #[must_use]
     pub const fn can_transition_to(self, next: Self) -> bool {
         match (self, next) {
             (Self::Joining, Self::Joining) | (Self::Gone, Self::Gone) => true,
@@ -83,7 +82,6 @@ impl Lifecycle {
     }
 
     /// Returns the name used in tables, metrics and logs.
-    #[must_use]
     pub const fn label(self) -> &'static str {
         match self {
             Self::Joining => "joining",

@@ -74,7 +74,6 @@ pub struct Instance {
 
 impl Instance {
     /// Creates an instance with all optional fields unset.
-    #[must_use]
     pub const fn new(endpoint: EndpointName, kind: InstanceKind, lifecycle: Lifecycle) -> Self {
         let labels = BTreeMap::new();
         let model = None;
@@ -98,7 +97,6 @@ impl Instance {
 }
 
 /// Returns the compact endpoint ID used in deltas and removal logs.
-#[must_use]
 pub fn endpoint_hash(endpoint: &EndpointName) -> u64 {
     XxHash3_64::oneshot(endpoint.as_str().as_bytes())
 }
@@ -155,7 +153,6 @@ pub struct NodeRecord {
 
 impl NodeRecord {
     /// Creates an empty record at version 0.
-    #[must_use]
     pub fn new(node: NodeId, incarnation: Incarnation, address: SocketAddr) -> Self {
         Self {
             node,
@@ -174,7 +171,6 @@ impl NodeRecord {
 
     /// Returns the state of the most active instance. A node without instances counts as serving
     /// once its record has arrived.
-    #[must_use]
     pub fn lifecycle(&self) -> Lifecycle {
         let rank = |state: &Lifecycle| match state {
             Lifecycle::Serving => 5,
@@ -197,7 +193,6 @@ impl NodeRecord {
     }
 
     /// Looks up an instance by endpoint.
-    #[must_use]
     pub fn instance(&self, endpoint: &EndpointName) -> Option<&Instance> {
         let index = self
             .instances
@@ -220,7 +215,6 @@ pub enum NodeState {
 
 impl NodeState {
     /// Returns the name used in tables and logs.
-    #[must_use]
     pub const fn label(self) -> &'static str {
         match self {
             Self::Alive => "alive",
@@ -246,7 +240,6 @@ impl Routability {
     ///
     /// Suspect nodes stay routable because most suspicions are refuted within a second, and trying
     /// a hung node costs only one retry.
-    #[must_use]
     pub const fn from_state(lifecycle: Lifecycle, state: NodeState) -> Self {
         match (lifecycle, state) {
             (Lifecycle::Serving, NodeState::Alive) => Self::Yes,
@@ -267,7 +260,6 @@ pub struct NodeView {
 
 impl NodeView {
     /// Classifies one of this node's instances; see [`Routability::from_state`].
-    #[must_use]
     pub const fn routable(&self, instance: &Instance) -> Routability {
         Routability::from_state(instance.lifecycle, self.state)
     }
@@ -282,7 +274,6 @@ pub struct Snapshot {
 
 impl Snapshot {
     /// Looks up a member by ID.
-    #[must_use]
     pub fn node(&self, node: &NodeId) -> Option<&NodeView> {
         self.nodes
             .binary_search_by(|view| view.record.node.cmp(node))

@@ -61,7 +61,6 @@ pub enum DropReason {
 
 impl DropReason {
     /// Returns the metric label value.
-    #[must_use]
     pub const fn label(self) -> &'static str {
         match self {
             Self::TooShort => "short",
@@ -81,7 +80,6 @@ pub struct SenderId(u64);
 
 impl SenderId {
     /// Derives the ID. `salt` must be freshly randomized at every process start.
-    #[must_use]
     pub fn new(node: &NodeId, incarnation: Incarnation, salt: u64) -> Self {
         let mut input = node.as_str().as_bytes().to_vec();
         input.extend_from_slice(&incarnation.0.to_be_bytes());
@@ -110,7 +108,6 @@ impl Drop for GossipKey {
 
 impl GossipKey {
     /// Wraps a gossip-specific secret derived from the cluster key, and derives its ID.
-    #[must_use]
     pub fn new(secret: [u8; 32]) -> Self {
         let mut id = [0u8; 4];
         expand(&secret, &[b"starling gossip key id"], &mut id);
@@ -185,7 +182,6 @@ impl std::fmt::Debug for GossipSealer {
 
 impl GossipSealer {
     /// Creates a sealer for the primary `key`, bound to the cluster name.
-    #[must_use]
     pub fn new(key: &GossipKey, cluster: &str, sender: SenderId) -> Self {
         Self {
             key_id: key.id,
@@ -254,7 +250,6 @@ impl std::fmt::Debug for GossipOpener {
 
 impl GossipOpener {
     /// Creates an opener that accepts any of `keys`.
-    #[must_use]
     pub fn new(keys: Vec<GossipKey>, cluster: &str) -> Self {
         Self {
             keys,

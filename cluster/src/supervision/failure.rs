@@ -21,7 +21,6 @@ pub struct FailureSignal(Option<ActorCell>);
 
 impl FailureSignal {
     /// Creates a signal that fails `actor`.
-    #[must_use]
     pub fn new(actor: &ActorCell) -> Self {
         Self(Some(actor.clone()))
     }

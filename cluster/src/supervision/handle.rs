@@ -11,7 +11,7 @@ use ractor::{ActorCell, ActorRef, ActorStatus, Message, RpcReplyPort};
 use thiserror::Error;
 
 use super::ActorStats;
-use crate::error::{RpcError, RpcErrorKind};
+use crate::error::RpcError;
 
 /// Error from sending to or calling an actor.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -34,7 +34,7 @@ pub enum ActorUnavailable {
 
 impl From<ActorUnavailable> for RpcError {
     fn from(error: ActorUnavailable) -> Self {
-        RpcError::new(RpcErrorKind::Unavailable, error.to_string())
+        RpcError::unavailable(error.to_string())
     }
 }
 
@@ -70,7 +70,6 @@ impl<M: Message> Default for Handle<M> {
 
 impl<M: Message> Handle<M> {
     /// Creates an unbound handle.
-    #[must_use]
     pub fn new() -> Self {
         Self {
             inner: Arc::new(Inner {
@@ -124,14 +123,12 @@ impl<M: Message> Handle<M> {
     }
 
     /// Returns whether the actor currently accepts messages.
-    #[must_use]
     pub fn is_running(&self) -> bool {
         self.actor()
             .is_some_and(|actor| actor.get_status() <= ActorStatus::Upgrading)
     }
 
     /// Returns the current instance. A restart invalidates the reference.
-    #[must_use]
     pub fn actor(&self) -> Option<ActorRef<M>> {
         self.inner
             .slot
@@ -141,7 +138,6 @@ impl<M: Message> Handle<M> {
     }
 
     /// Returns the actor's mailbox depth, restart count and state.
-    #[must_use]
     pub fn stats(&self) -> &Arc<ActorStats> {
         &self.inner.stats
     }

@@ -35,7 +35,6 @@ impl ActorState {
     ];
 
     /// Returns the lowercase display name.
-    #[must_use]
     pub const fn label(self) -> &'static str {
         match self {
             Self::Starting => "starting",
@@ -176,7 +175,6 @@ impl std::fmt::Debug for ActorRegistry {
 
 impl ActorRegistry {
     /// All actors, sorted by path.
-    #[must_use]
     pub fn snapshot(&self) -> Vec<ActorInfo> {
         let row = |(path, entry): (&String, &Entry)| ActorInfo {
             path: path.clone(),

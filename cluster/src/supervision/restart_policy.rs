@@ -35,7 +35,6 @@ impl Default for RestartPolicy {
 
 impl RestartPolicy {
     /// Restarts with backoff indefinitely and never fails the supervisor.
-    #[must_use]
     pub fn without_escalation() -> Self {
         Self {
             max_failures: usize::MAX,
@@ -44,7 +43,6 @@ impl RestartPolicy {
     }
 
     /// Returns the restart delay after `consecutive_failures` failures, counting from 1.
-    #[must_use]
     pub fn delay(&self, consecutive_failures: u32) -> Duration {
         let doublings = consecutive_failures.saturating_sub(1).min(20);
         self.min_backoff

@@ -203,13 +203,11 @@ impl SupervisorHandle {
     }
 
     /// Returns the node's actor registry.
-    #[must_use]
     pub fn registry(&self) -> &ActorRegistry {
         &self.shared.registry
     }
 
     /// Returns the path in the supervision tree, which is empty for the root.
-    #[must_use]
     pub fn path(&self) -> &str {
         &self.shared.path
     }

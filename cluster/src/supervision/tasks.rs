@@ -26,7 +26,6 @@ pub struct TaskSpawner {
 
 impl TaskOwner {
     /// Creates a set of at most `max` running tasks. A panic in any of them fails `actor`.
-    #[must_use]
     pub fn new(max: usize, actor: &ActorCell) -> Self {
         Self::open(&TaskSpawner {
             signal: FailureSignal::new(actor),
@@ -36,19 +35,16 @@ impl TaskOwner {
 
     /// Creates a set of at most `max` independent tasks. A panic is logged and ends only the task
     /// that panicked.
-    #[must_use]
     pub fn isolated(max: usize) -> Self {
         Self::open(&TaskSpawner::closed(max))
     }
 
     /// Returns a spawner for this set.
-    #[must_use]
     pub fn spawner(&self) -> TaskSpawner {
         self.tasks.clone()
     }
 
     /// Opens the set behind `tasks`, aborting any tasks of a previous owner.
-    #[must_use]
     pub fn open(tasks: &TaskSpawner) -> Self {
         let previous = tasks.lock().replace(JoinSet::new());
         drop(previous);
@@ -69,7 +65,6 @@ impl Drop for TaskOwner {
 impl TaskSpawner {
     /// Creates an [isolated](TaskOwner::isolated) set that rejects tasks until [`TaskOwner::open`]
     /// is called.
-    #[must_use]
     pub fn closed(max: usize) -> Self {
         Self {
             set: Arc::new(Mutex::new(None)),
@@ -79,7 +74,6 @@ impl TaskSpawner {
     }
 
     /// Returns the signal that fails the owner of this set.
-    #[must_use]
     pub fn failure_signal(&self) -> FailureSignal {
         self.signal.clone()
     }
@@ -98,19 +92,16 @@ impl TaskSpawner {
     }
 
     /// Returns the number of running tasks.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.lock().as_mut().map_or(0, reap)
     }
 
     /// Returns whether a spawn would be rejected.
-    #[must_use]
     pub fn is_full(&self) -> bool {
         self.lock().as_mut().is_none_or(|set| reap(set) >= self.max)
     }
 
     /// Returns whether no tasks are running.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

@@ -45,7 +45,6 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 
 impl Context {
     /// Creates a context for a request that must finish within `time_left`.
-    #[must_use]
     pub fn new(request: RequestId, time_left: Duration) -> Self {
         Self {
             request,
@@ -60,7 +59,6 @@ impl Context {
     }
 
     /// Creates a context for a long-lived internal stream without timeouts.
-    #[must_use]
     pub fn subscription(request: RequestId) -> Self {
         Self {
             subscription: true,

@@ -16,7 +16,6 @@ pub struct ApiKeys(Arc<ArcSwap<Vec<ApiKey>>>);
 
 impl ApiKeys {
     /// The current keys.
-    #[must_use]
     pub fn load(&self) -> Arc<Vec<ApiKey>> {
         self.0.load_full()
     }

@@ -33,7 +33,6 @@ impl Scope {
     pub const ALL: [Self; 3] = [Self::Pin, Self::Select, Self::View];
 
     /// Returns the name used in the API keys file.
-    #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Pin => "pin",

@@ -77,7 +77,6 @@ impl FieldReader {
     }
 
     /// Returns the dotted path of `field`.
-    #[must_use]
     pub fn field_path(&self, field: &str) -> String {
         format!("{}{field}", self.path)
     }
@@ -185,7 +184,6 @@ impl FieldReader {
 }
 
 /// Describes the type of `value` for error messages.
-#[must_use]
 pub fn type_name(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
@@ -199,7 +197,6 @@ pub fn type_name(value: &Value) -> &'static str {
 }
 
 /// Builds a type mismatch error.
-#[must_use]
 pub fn type_error(param: &str, expected: &'static str, found: &Value) -> ValidationError {
     ValidationError::Type {
         param: param.to_owned(),

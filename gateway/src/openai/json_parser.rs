@@ -45,7 +45,6 @@ pub struct ParsedBody {
 
 impl ValueBudget {
     /// A budget of `limit` values.
-    #[must_use]
     pub fn new(limit: usize) -> Self {
         Self {
             limit,
@@ -100,7 +99,6 @@ impl ValueBudget {
 
 impl JsonNode {
     /// The plain value. A compact list keeps only its type, which is enough for an error message.
-    #[must_use]
     pub fn into_value(self) -> Value {
         match self {
             Self::Value(value) => value,
@@ -117,7 +115,6 @@ impl JsonNode {
 }
 
 /// Estimates the heap memory that `value` owns.
-#[must_use]
 pub fn heap_bytes(value: &Value) -> usize {
     const MEMBER_BYTES: usize = size_of::<(String, Value)>() + 3 * size_of::<usize>();
     match value {

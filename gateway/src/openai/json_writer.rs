@@ -44,7 +44,6 @@ pub fn write_string(out: &mut BytesMut, text: &str) {
 }
 
 /// The length of `text` once escaped, without quotes.
-#[must_use]
 pub fn escaped_len(text: &str) -> usize {
     let length = |byte: u8| match ESCAPES[byte as usize] {
         0 => 1,

@@ -119,7 +119,6 @@ pub struct CompletionRequest {
 
 impl CommonParams {
     /// Estimates the memory held while the choices for one prompt of `prompt_tokens` are generated.
-    #[must_use]
     pub fn generation_bytes(&self, prompt_tokens: usize) -> usize {
         /// Detokenizer and stream state.
         const CHOICE_BYTES: usize = 2 << 10;

@@ -56,7 +56,6 @@ pub struct ResponseWriter {
 
 impl ResponseWriter {
     /// Creates a writer. With `include_usage`, content chunks carry `"usage":null`.
-    #[must_use]
     pub fn new(metadata: ResponseMetadata, choices: usize, include_usage: bool) -> Self {
         let mut chunk_prefix = BytesMut::with_capacity(192);
         chunk_prefix.extend_from_slice(b"data: ");
@@ -352,7 +351,6 @@ impl ResponseWriter {
 
 /// Estimates the memory that `delta` adds to a non-streaming response, both aggregated and
 /// serialized.
-#[must_use]
 pub fn buffered_bytes(delta: &ChoiceDelta) -> usize {
     /// One log-probability with its token's text and bytes.
     const LOGPROB_BYTES: usize = 96;

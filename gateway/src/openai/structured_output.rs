@@ -218,7 +218,6 @@ fn parse_schema(schema: Value, field: &'static str) -> Result<StructuredOutput, 
 
 /// Rewrites a worker's structured output error to name the client's field. Mid-stream errors have
 /// no `param` and are recognized by their message.
-#[must_use]
 pub fn with_client_field_name(error: GenerateError, field: Option<&'static str>) -> GenerateError {
     let internal_name = format!("`{STRUCTURED_OUTPUT_PARAM}`");
     match (error, field) {

@@ -36,7 +36,6 @@ pub enum ToolChoice {
 
 impl ToolParams {
     /// Estimates the heap memory held.
-    #[must_use]
     pub fn heap_bytes(&self) -> usize {
         let available = self
             .available
@@ -48,7 +47,6 @@ impl ToolParams {
     }
 
     /// Returns the tools that satisfy a forced choice; empty for `auto`.
-    #[must_use]
     pub fn forced_tools(&self) -> Vec<&Tool> {
         let is_forced = |tool: &&Tool| match &self.choice {
             ToolChoice::Auto => false,

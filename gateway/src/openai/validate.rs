@@ -130,7 +130,6 @@ pub enum ValidationError {
 
 impl ValidationError {
     /// Builds a [`Self::Value`] error. `rule` follows the field name, as in `must be positive`.
-    #[must_use]
     pub fn invalid_value(param: impl Into<String>, rule: impl Into<String>) -> Self {
         Self::Value {
             param: param.into(),
@@ -139,7 +138,6 @@ impl ValidationError {
     }
 
     /// Returns the machine-readable error code.
-    #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
             Self::Json { .. } => "invalid_json",
@@ -156,7 +154,6 @@ impl ValidationError {
     }
 
     /// Returns the path of the offending field.
-    #[must_use]
     pub fn param(&self) -> Option<&str> {
         match self {
             Self::Json { param, .. } | Self::TooManyValues { param, .. } => param.as_deref(),

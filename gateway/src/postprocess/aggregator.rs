@@ -34,7 +34,6 @@ pub struct FrameDecoder {
 
 impl FrameDecoder {
     /// Creates an independent decoder for each choice.
-    #[must_use]
     pub fn new(config: &Arc<PostprocessConfig>, choices: u32) -> Self {
         let choices: Vec<_> = (0..choices)
             .map(|_| ChoiceDecoder::new(config.clone()))
@@ -74,13 +73,11 @@ impl FrameDecoder {
     }
 
     /// Whether every choice has a finish reason.
-    #[must_use]
     pub fn all_finished(&self) -> bool {
         self.unfinished == 0
     }
 
     /// Whether one choice has a finish reason.
-    #[must_use]
     pub fn is_finished(&self, choice: u32) -> bool {
         self.choices
             .get(choice as usize)
@@ -88,19 +85,16 @@ impl FrameDecoder {
     }
 
     /// Prompt tokens that came from a cache.
-    #[must_use]
     pub fn cached_tokens(&self) -> u64 {
         u64::from(self.cached_tokens.unwrap_or(0))
     }
 
     /// Output tokens over all choices.
-    #[must_use]
     pub fn completion_tokens(&self) -> u64 {
         self.choices.iter().map(ChoiceDecoder::num_tokens).sum()
     }
 
     /// The completion tokens spent on reasoning.
-    #[must_use]
     pub fn reasoning_tokens(&self) -> u64 {
         self.choices
             .iter()
@@ -142,7 +136,6 @@ pub struct AggregatedOutput {
 
 impl AggregatedOutput {
     /// Creates `choices` empty outputs.
-    #[must_use]
     pub fn new(choices: usize) -> Self {
         Self {
             outputs: vec![ChoiceOutput::default(); choices],

@@ -60,7 +60,6 @@ pub struct ChoiceDecoder {
 
 impl ChoiceDecoder {
     /// Creates the state before the first token.
-    #[must_use]
     pub fn new(config: Arc<PostprocessConfig>) -> Self {
         Self {
             detokenizer: Detokenizer::new(config.decoder.clone(), config.skip_special_tokens)
@@ -80,19 +79,16 @@ impl ChoiceDecoder {
     }
 
     /// Output tokens so far, including the stop token.
-    #[must_use]
     pub fn num_tokens(&self) -> u64 {
         self.num_tokens
     }
 
     /// The output tokens spent on reasoning.
-    #[must_use]
     pub fn reasoning_tokens(&self) -> u64 {
         self.parser.reasoning_tokens()
     }
 
     /// `None` until the choice has finished.
-    #[must_use]
     pub fn finish_reason(&self) -> Option<ChoiceFinishReason> {
         self.finish_reason
     }

@@ -15,7 +15,6 @@ pub enum ChoiceFinishReason {
 
 impl ChoiceFinishReason {
     /// Returns the OpenAI API value.
-    #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Stop => "stop",
@@ -71,7 +70,6 @@ impl ChoiceDelta {
     }
 
     /// Whether there is nothing to send to the client.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         let no_content =
             self.text.is_empty() && self.reasoning.is_empty() && self.tool_calls.is_empty();

@@ -37,7 +37,6 @@ struct DecodeWindow {
 
 impl Detokenizer {
     /// The state before the first token.
-    #[must_use]
     pub fn new(decoder: Arc<TokenDecoder>, skip_special_tokens: bool) -> Self {
         let preserved_tokens = Arc::default();
         Self {

@@ -17,7 +17,6 @@ pub struct MessageParserConfig {
 
 impl MessageParserConfig {
     /// Returns the tags that the enabled parsers scan for.
-    #[must_use]
     pub fn tags(&self) -> Vec<&'static str> {
         let reasoning = self
             .reasoning

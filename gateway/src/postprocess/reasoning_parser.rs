@@ -32,7 +32,6 @@ impl ReasoningFormat {
     ];
 
     /// Detects the format from a chat template's source.
-    #[must_use]
     pub fn from_template(source: &str) -> Option<Self> {
         let known = [("<think>", Self::Qwen3), ("[THINK]", Self::Mistral)];
         known
@@ -42,7 +41,6 @@ impl ReasoningFormat {
     }
 
     /// Returns the opening and closing tags.
-    #[must_use]
     pub const fn tags(self) -> &'static [&'static str; 2] {
         match self {
             Self::DeepseekR1 | Self::Qwen3 => &["<think>", "</think>"],
@@ -51,7 +49,6 @@ impl ReasoningFormat {
     }
 
     /// Whether the output for `prompt` starts inside the reasoning block.
-    #[must_use]
     pub fn starts_in_reasoning(self, prompt: &str) -> bool {
         let [open_tag, close_tag] = self.tags();
         let prompt = prompt.trim_end();

@@ -14,7 +14,6 @@ pub struct StopMatcher {
 
 impl StopMatcher {
     /// Creates a matcher. Stop strings must not be empty.
-    #[must_use]
     pub fn new(stops: Arc<[String]>) -> Self {
         Self {
             stops,

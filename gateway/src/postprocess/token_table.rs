@@ -17,7 +17,6 @@ pub enum TokenDecoder {
 
 impl TokenDecoder {
     /// Builds a table if the tokenizer's decoder is context-free.
-    #[must_use]
     pub fn new(tokenizer: &Tokenizer) -> Self {
         match TokenTable::new(tokenizer) {
             Some(table) => Self::Table(table),
@@ -26,7 +25,6 @@ impl TokenDecoder {
     }
 
     /// Returns the bytes of a single token for logprobs. Special tokens are not skipped.
-    #[must_use]
     pub fn token_bytes(&self, id: TokenId) -> Vec<u8> {
         match self {
             Self::Table(table) => table.bytes(id).to_vec(),
@@ -58,7 +56,6 @@ struct DecoderOptions {
 
 impl TokenTable {
     /// The table of a tokenizer, or `None` when its decoder needs context.
-    #[must_use]
     pub fn new(tokenizer: &Tokenizer) -> Option<Self> {
         let options = DecoderOptions::from_tokenizer(tokenizer)?;
         let added = tokenizer.get_added_tokens_decoder();
@@ -97,7 +94,6 @@ impl TokenTable {
     }
 
     /// Returns the bytes of a token; empty for an unknown ID.
-    #[must_use]
     pub fn bytes(&self, id: TokenId) -> &[u8] {
         let index = id as usize;
         let Some(&end) = self.ends.get(index) else {
@@ -108,7 +104,6 @@ impl TokenTable {
     }
 
     /// Whether `id` is a special token.
-    #[must_use]
     pub fn is_special(&self, id: TokenId) -> bool {
         self.special.get(id as usize).copied().unwrap_or(false)
     }
@@ -197,7 +192,6 @@ fn char_to_byte(c: char) -> Option<u8> {
 }
 
 /// Maps a byte to GPT-2's byte-level alphabet.
-#[must_use]
 pub fn byte_to_char(byte: u8) -> char {
     if is_printable(byte) {
         return byte as char;

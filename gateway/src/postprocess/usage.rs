@@ -15,7 +15,6 @@ pub struct Usage {
 
 impl Usage {
     /// Prompt plus completion tokens.
-    #[must_use]
     pub fn total_tokens(&self) -> u64 {
         self.prompt_tokens + self.completion_tokens
     }

@@ -122,7 +122,6 @@ impl ChatTemplate {
     }
 
     /// Whether the template mentions the `developer` role.
-    #[must_use]
     pub fn supports_developer_role(&self) -> bool {
         self.supports_developer_role
     }
@@ -163,7 +162,6 @@ impl ChatTemplate {
     }
 
     /// Whether any rendering has exceeded the [`TemplateLimits`].
-    #[must_use]
     pub fn has_hit_limit(&self) -> bool {
         self.has_hit_limit.load(Ordering::Relaxed)
     }

@@ -17,7 +17,6 @@ pub struct JsonStyle {
 }
 
 /// Python's `json.dumps(value)`. Non-JSON types are written as strings.
-#[must_use]
 pub fn json_dumps(value: &Value, style: &JsonStyle) -> String {
     let (item_separator, key_separator) = style.separators.clone().unwrap_or_else(|| {
         (
@@ -131,7 +130,6 @@ impl JsonWriter<'_> {
 }
 
 /// Python's `str(value)`, which uses `repr` inside lists and dicts.
-#[must_use]
 pub fn python_str(value: &Value) -> String {
     match value.kind() {
         ValueKind::Undefined => String::new(),
@@ -212,7 +210,6 @@ const DAYS: [&str; 7] = [
 ];
 
 /// Formats a Unix time in UTC. Unsupported directives are copied verbatim.
-#[must_use]
 pub fn strftime(unix_s: i64, format: &str) -> String {
     let days = unix_s.div_euclid(86_400);
     let second = unix_s.rem_euclid(86_400);

@@ -10,13 +10,11 @@ use crate::postprocess::tool_parsers::{Tool, ToolCallExtractor, ToolFormat, Tool
 use crate::postprocess::{AggregatedOutput, ChoiceDelta};
 
 /// Serializes JSON with Python's spacing, which most models use.
-#[must_use]
 pub fn to_python_json(value: &Json) -> String {
     json_dumps(&Value::from(Serde(value)), &JsonStyle::default())
 }
 
 /// Renders one call. `arguments` is an object, or a string if it failed to parse.
-#[must_use]
 pub fn render_tool_call(format: ToolFormat, name: &str, arguments: &Json) -> String {
     let text = |value: &Json| {
         value
@@ -61,7 +59,6 @@ pub fn render_tool_call(format: ToolFormat, name: &str, arguments: &Json) -> Str
 ///
 /// Llama's untagged format also matches inside other formats, so it is tried only with
 /// `allow_untagged`.
-#[must_use]
 pub fn detect_tool_format(
     text: &str,
     name: &str,

@@ -98,13 +98,11 @@ impl AddedTokenMatcher {
     }
 
     /// Whether `text` contains any of the tokens.
-    #[must_use]
     pub fn occurs_in(&self, text: &str) -> bool {
         self.find(text).is_some()
     }
 
     /// Whether any string or key in `messages` contains any of the tokens.
-    #[must_use]
     pub fn occurs_in_json(&self, messages: &[Json]) -> bool {
         messages
             .iter()
@@ -112,7 +110,6 @@ impl AddedTokenMatcher {
     }
 
     /// Splits a rendered prompt at the tokens.
-    #[must_use]
     pub fn split<'a>(&self, rendered: &'a str) -> Vec<Segment<'a>> {
         let mut segments = Vec::new();
         let mut rest = rendered;
@@ -147,7 +144,6 @@ pub struct TokenEscaper {
 impl TokenEscaper {
     /// Escapes the special tokens in all strings of `texts`. Returns `None` if adversarial input
     /// leaves no unused placeholder.
-    #[must_use]
     pub fn escape(matcher: &AddedTokenMatcher, texts: &mut [&mut [Json]]) -> Option<Self> {
         let mut found_tokens = BTreeSet::new();
         let mut used = BTreeSet::new();
@@ -181,7 +177,6 @@ impl TokenEscaper {
     }
 
     /// Restores the client's original text.
-    #[must_use]
     pub fn unescape(&self, text: &str) -> String {
         let mut out = String::with_capacity(text.len());
         for c in text.chars() {

@@ -38,7 +38,6 @@ const PROBE_ID: &str = "a1b2c3d4e";
 
 impl TemplateCapabilities {
     /// Probes `template`, which was compiled from `source`.
-    #[must_use]
     pub fn probe(template: &ChatTemplate, source: &str) -> Self {
         let arguments = json!({"probe_key": "probe value"});
         let styles = [(false, false), (false, true), (true, false), (true, true)];

@@ -111,39 +111,33 @@ impl ModelTokenizer {
     }
 
     /// Returns the model's default sampling parameters.
-    #[must_use]
     pub fn sampling_defaults(&self) -> SamplingDefaults {
         self.sampling_defaults
     }
 
     /// Returns the token-to-bytes decoder.
-    #[must_use]
     pub fn decoder(&self) -> &Arc<TokenDecoder> {
         &self.decoder
     }
 
     /// Returns the tool call format, or `None` if no parser supports it.
-    #[must_use]
     pub fn tool_format(&self) -> Option<ToolFormat> {
         self.capabilities
             .and_then(|capabilities| capabilities.format)
     }
 
     /// Whether the template renders tools, which implies the model was trained to call them.
-    #[must_use]
     pub fn supports_tools(&self) -> bool {
         self.capabilities
             .is_some_and(|capabilities| capabilities.lists_tools)
     }
 
     /// Returns the reasoning format detected from the template.
-    #[must_use]
     pub fn reasoning_format(&self) -> Option<ReasoningFormat> {
         self.reasoning
     }
 
     /// Returns the IDs of those `tags` that are special tokens.
-    #[must_use]
     pub fn special_token_ids(&self, tags: &[&str]) -> Vec<TokenId> {
         let special = |tag: &&&str| self.special_tokens.occurs_in(tag);
         tags.iter()
@@ -241,7 +235,6 @@ impl ModelTokenizer {
     }
 
     /// Whether the chat template has proven too expensive to render on an async runtime thread.
-    #[must_use]
     pub fn has_expensive_template(&self) -> bool {
         self.template
             .as_ref()

@@ -9,7 +9,6 @@ use crate::postprocess::tool_parsers::{Tool, ToolFormat};
 
 /// Returns a Lark grammar and the format in which to parse the output. With `starts_in_reasoning`,
 /// the grammar first accepts text up to `</think>`.
-#[must_use]
 pub fn build_grammar(
     format: ToolFormat,
     tools: &[&Tool],

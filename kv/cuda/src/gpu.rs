@@ -98,7 +98,6 @@ impl Gpu {
     }
 
     /// The device's product name.
-    #[must_use]
     pub fn name(&self) -> &str {
         &self.inner.name
     }

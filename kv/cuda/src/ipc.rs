@@ -75,7 +75,6 @@ impl PeerMemory {
     }
 
     /// Size in bytes.
-    #[must_use]
     #[allow(clippy::len_without_is_empty, reason = "a mapping is never empty")]
     pub fn len(&self) -> u64 {
         self.inner.range.len

@@ -68,13 +68,11 @@ impl DeviceMemory {
     }
 
     /// The GPU that holds the allocation.
-    #[must_use]
     pub fn gpu(&self) -> &Gpu {
         &self.inner.gpu
     }
 
     /// Size in bytes.
-    #[must_use]
     #[allow(clippy::len_without_is_empty, reason = "an allocation is never empty")]
     pub fn len(&self) -> u64 {
         self.inner.range.len

@@ -34,19 +34,16 @@ impl DevicePool {
     }
 
     /// The backing allocation.
-    #[must_use]
     pub fn memory(&self) -> &DeviceMemory {
         &self.memory
     }
 
     /// Size of one block in bytes.
-    #[must_use]
     pub fn block_bytes(&self) -> u64 {
         self.block_bytes
     }
 
     /// Returns spans that copy `blocks`, in order, into a contiguous buffer.
-    #[must_use]
     pub fn gather(&self, blocks: &[BlockSlot]) -> Vec<Span> {
         spans(self.block_bytes, blocks, |block, row| Span {
             from: block,
@@ -56,7 +53,6 @@ impl DevicePool {
     }
 
     /// Returns spans that copy a contiguous buffer into `blocks`, in order.
-    #[must_use]
     pub fn scatter(&self, blocks: &[BlockSlot]) -> Vec<Span> {
         spans(self.block_bytes, blocks, |block, row| Span {
             from: row,

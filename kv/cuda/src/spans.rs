@@ -19,7 +19,6 @@ pub struct DeviceRange {
 
 impl DeviceRange {
     /// Size in bytes.
-    #[must_use]
     #[allow(clippy::len_without_is_empty, reason = "a device range is never empty")]
     pub fn len(&self) -> u64 {
         self.len

@@ -85,7 +85,6 @@ impl StagingPool {
     }
 
     /// The backing region, for use with transports.
-    #[must_use]
     pub fn region(&self) -> &Region {
         &self.inner.region
     }
@@ -109,7 +108,6 @@ impl StagingPool {
     }
 
     /// Total unallocated bytes.
-    #[must_use]
     pub fn free_bytes(&self) -> usize {
         self.inner.free_list().free.values().sum()
     }
@@ -136,13 +134,11 @@ impl Drop for Allocation {
 
 impl StagingBuffer {
     /// Byte offset in [`StagingPool::region`].
-    #[must_use]
     pub fn offset(&self) -> u64 {
         self.allocation.offset as u64
     }
 
     /// Size in bytes, a multiple of 4 KiB.
-    #[must_use]
     #[allow(clippy::len_without_is_empty, reason = "a buffer is never empty")]
     pub fn len(&self) -> u64 {
         self.allocation.len as u64

@@ -99,7 +99,6 @@ pub struct EventTranslator {
 impl EventTranslator {
     /// Creates a translator for a model's `seed` and `block_size` that tracks at most `max_blocks`
     /// engine blocks.
-    #[must_use]
     pub fn new(seed: HashSeed, block_size: usize, max_blocks: usize) -> Self {
         Self {
             seed,
@@ -122,7 +121,6 @@ impl EventTranslator {
     }
 
     /// Returns the cumulative skip counts.
-    #[must_use]
     pub fn skipped(&self) -> SkipCounts {
         self.skipped
     }

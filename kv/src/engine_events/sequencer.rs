@@ -42,7 +42,6 @@ pub struct EventSequencer {
 
 impl EventSequencer {
     /// Creates a sequencer that expects sequence number 0 first.
-    #[must_use]
     pub fn new(translator: EventTranslator) -> Self {
         Self {
             translator,
@@ -54,13 +53,11 @@ impl EventSequencer {
     }
 
     /// Returns the translator, which tracks the cached blocks.
-    #[must_use]
     pub fn translator(&self) -> &EventTranslator {
         &self.translator
     }
 
     /// Returns the number of unrecovered gaps, each of which cleared the tracked blocks.
-    #[must_use]
     pub fn gaps(&self) -> u64 {
         self.gaps
     }

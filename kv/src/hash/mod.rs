@@ -33,7 +33,6 @@ pub struct SeedParts<'a> {
 
 impl HashSeed {
     /// Derives a seed from `parts`.
-    #[must_use]
     pub fn new(parts: SeedParts<'_>) -> Self {
         let mut bytes = Vec::with_capacity(128);
         for (tag, part) in [
@@ -70,7 +69,6 @@ impl HashSeed {
 const MAX_STACK_TOKENS: usize = 64;
 
 /// Hashes one full block, chained from `parent`, or from `seed` if there is no parent.
-#[must_use]
 pub fn block_hash(seed: HashSeed, parent: Option<BlockHash>, tokens: &[TokenId]) -> BlockHash {
     let previous = parent.map_or(seed.0, |hash| hash.0);
     if let Ok(block) = <&[TokenId; 16]>::try_from(tokens) {
@@ -95,7 +93,6 @@ fn hash_into(bytes: &mut [u8], previous: u128, tokens: &[TokenId]) -> BlockHash 
 }
 
 /// Hashes all full blocks of `tokens`, ignoring a trailing partial block.
-#[must_use]
 pub fn block_hashes(seed: HashSeed, tokens: &[TokenId], block_size: usize) -> Vec<BlockHash> {
     let mut hasher = BlockHasher::new(seed, block_size);
     hasher.extend(tokens);
@@ -112,7 +109,6 @@ pub struct BlockHasher {
 
 impl BlockHasher {
     /// Creates an empty hasher. `block_size` is clamped to at least 1.
-    #[must_use]
     pub fn new(seed: HashSeed, block_size: usize) -> Self {
         Self {
             seed,
@@ -152,7 +148,6 @@ impl BlockHasher {
     }
 
     /// One hash per full block so far.
-    #[must_use]
     pub fn hashes(&self) -> &[BlockHash] {
         &self.hashes
     }
@@ -189,7 +184,6 @@ impl BucketDigests {
     pub(crate) const HEAP_BYTES: usize = Self::BUCKETS * 8;
 
     /// Returns the bucket of `hash`, less than [`Self::BUCKETS`].
-    #[must_use]
     pub fn bucket(hash: BlockHash) -> usize {
         (hash.0 >> 122) as usize
     }
@@ -200,13 +194,11 @@ impl BucketDigests {
     }
 
     /// The digest of the whole set.
-    #[must_use]
     pub fn total(&self) -> SetDigest {
         SetDigest(self.0.iter().fold(0, |total, part| total ^ part.0))
     }
 
     /// Returns the digest of each bucket.
-    #[must_use]
     pub fn buckets(&self) -> &[SetDigest; Self::BUCKETS] {
         &self.0
     }

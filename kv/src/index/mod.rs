@@ -138,7 +138,6 @@ pub struct BucketContents<'a> {
 
 impl PrefixIndex {
     /// Creates an empty index.
-    #[must_use]
     pub fn new(limits: IndexLimits) -> Self {
         let shards = limits.shards.clamp(1, MAX_SHARDS);
         Self {
@@ -303,7 +302,6 @@ impl PrefixIndex {
     }
 
     /// Returns the worker, incarnation and rank of `owner`, or `None` if the handle is stale.
-    #[must_use]
     pub fn resolve_owner(&self, owner: CacheOwner) -> Option<(WorkerId, Incarnation, u16)> {
         self.registry()
             .resolve_owner(owner)
@@ -311,7 +309,6 @@ impl PrefixIndex {
     }
 
     /// Returns the best `limit` prefix matches, ordered by device depth, total depth and worker ID.
-    #[must_use]
     pub fn matches(&self, chain: &[BlockHash], limit: usize) -> Vec<PrefixMatch> {
         let mut overlaps = Vec::new();
         self.overlaps(chain, &mut overlaps);
@@ -344,7 +341,6 @@ impl PrefixIndex {
 
     /// Returns the longest prefix of `chain`, in blocks, on the device of any of the worker's
     /// ranks. `chain` must start at a root block.
-    #[must_use]
     pub fn depth(&self, id: &WorkerId, chain: &[BlockHash]) -> usize {
         let mut deepest = 0;
         for (_, owner) in self.registry().ranks(id) {
@@ -361,7 +357,6 @@ impl PrefixIndex {
     }
 
     /// Returns the number of device blocks of rank 0, or 0 for an unknown worker.
-    #[must_use]
     pub fn num_blocks(&self, id: &WorkerId) -> usize {
         self.with_summary(id, CacheId::default(), |summary| summary.blocks)
             .unwrap_or(0)
@@ -369,33 +364,28 @@ impl PrefixIndex {
 
     /// Returns the digest of rank 0's device blocks, comparable to
     /// [`crate::pool::BlockPool::digest`]. An unknown worker has the empty digest.
-    #[must_use]
     pub fn digest(&self, id: &WorkerId) -> SetDigest {
         self.with_summary(id, CacheId::default(), |summary| summary.digests.total())
             .unwrap_or_default()
     }
 
     /// Returns the per-bucket digests of `cache`, which are empty if it is unknown.
-    #[must_use]
     pub fn digests(&self, id: &WorkerId, cache: CacheId) -> BucketDigests {
         self.with_summary(id, cache, |summary| summary.digests.clone())
             .unwrap_or_default()
     }
 
     /// Returns the worker's registered incarnation.
-    #[must_use]
     pub fn incarnation(&self, id: &WorkerId) -> Option<Incarnation> {
         self.registry().incarnation(id)
     }
 
     /// Returns the number of registered workers.
-    #[must_use]
     pub fn num_workers(&self) -> usize {
         self.registry().num_workers()
     }
 
     /// Returns the number of (rank, tier, block) entries.
-    #[must_use]
     pub fn num_entries(&self) -> usize {
         // A store is counted on completion, so a concurrent removal can briefly underflow the
         // counter.
@@ -403,7 +393,6 @@ impl PrefixIndex {
     }
 
     /// Estimates memory usage from allocated capacities.
-    #[must_use]
     pub fn memory_bytes(&self) -> usize {
         let shard = |lock: &SpinRwLock<Shard>| {
             let shard = lock.read();
@@ -557,7 +546,6 @@ impl PrefixIndex {
 
     /// Lists the blocks of `cache`, or of one of its buckets, unordered. Empty for an unknown
     /// cache.
-    #[must_use]
     pub fn cached_blocks(
         &self,
         id: &WorkerId,

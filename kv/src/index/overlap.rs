@@ -28,7 +28,6 @@ pub struct CacheOwner {
 impl CacheOwner {
     /// Returns a small index, unique among live owners, for use in side tables. A later owner may
     /// reuse the index but compares unequal.
-    #[must_use]
     pub fn lane(self) -> usize {
         self.lane as usize
     }

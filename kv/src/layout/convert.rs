@@ -29,7 +29,6 @@ pub struct BlockView<'a, B> {
 
 impl KvLayout {
     /// Returns the number of KV heads across all tensor-parallel ranks.
-    #[must_use]
     pub fn total_heads(&self) -> u64 {
         u64::from(self.kv_heads) * u64::from(self.tp_size)
     }
@@ -43,7 +42,6 @@ impl KvLayout {
     ///
     /// Dimension orders always convert. Block sizes and tensor-parallel sizes convert if one
     /// divides the other. Layers, head dimension, dtype and total heads must match.
-    #[must_use]
     pub fn compatibility(&self, remote: &Self) -> LayoutCompatibility {
         let Err(LayoutError::Incompatible(mismatches)) = self.check_equal(remote) else {
             return LayoutCompatibility::Equal;
@@ -70,7 +68,6 @@ impl KvLayout {
 
     /// Returns whether only the dimension order differs, so blocks convert one-to-one at equal
     /// size.
-    #[must_use]
     pub fn differs_only_in_order(&self, remote: &Self) -> bool {
         self.order != remote.order
             && Self {

@@ -28,7 +28,6 @@ pub enum KvDtype {
 
 impl KvDtype {
     /// Returns the size of one element.
-    #[must_use]
     pub const fn bytes(self) -> usize {
         match self {
             Self::F32 => 4,
@@ -137,7 +136,6 @@ impl KvLayout {
     }
 
     /// Bytes of keys and values of one token, all layers.
-    #[must_use]
     pub fn token_bytes(&self) -> usize {
         2 * self.layers as usize
             * self.kv_heads as usize
@@ -146,7 +144,6 @@ impl KvLayout {
     }
 
     /// Bytes of one block, all layers.
-    #[must_use]
     pub fn block_bytes(&self) -> usize {
         self.token_bytes() * self.block_size as usize
     }
@@ -154,7 +151,6 @@ impl KvLayout {
     /// Identifies the layout in handshakes: xxh3-64 over a version tag, the dimensions
     /// (little-endian u32), the dtype and order names and, if sharded, the tensor-parallel rank and
     /// size.
-    #[must_use]
     pub fn digest(&self) -> u64 {
         let mut bytes = b"kv-layout-1".to_vec();
         for size in [self.layers, self.kv_heads, self.head_dim, self.block_size] {

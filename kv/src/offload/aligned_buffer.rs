@@ -15,7 +15,6 @@ pub struct AlignedBuffer {
 
 impl AlignedBuffer {
     /// Allocates `len` aligned, zeroed bytes.
-    #[must_use]
     pub fn new(len: usize) -> Self {
         let memory = vec![0; len + DIRECT_IO_ALIGN];
         let start = memory

@@ -114,7 +114,6 @@ impl FetchCostModel {
     }
 
     /// Returns a tier's read throughput, or 0 until measured.
-    #[must_use]
     pub(super) fn bytes_per_second(&self, tier: Tier) -> f64 {
         let rate = match tier {
             Tier::Device => return 0.0,
@@ -129,7 +128,6 @@ impl FetchCostModel {
     }
 
     /// Estimates the time to fetch one block from `tier`.
-    #[must_use]
     pub(super) fn block_ms(&self, tier: Tier, block_bytes: usize) -> f64 {
         match tier {
             Tier::Device => 0.0,
@@ -139,7 +137,6 @@ impl FetchCostModel {
     }
 
     /// Estimates the queueing delay of a new disk read.
-    #[must_use]
     pub(super) fn disk_wait_ms(
         &self,
         block_bytes: usize,
@@ -152,7 +149,6 @@ impl FetchCostModel {
     }
 
     /// Returns the prefill time per token, or 0 until measured.
-    #[must_use]
     pub(super) fn compute_ms(&self) -> f64 {
         if self.compute.measured {
             self.compute.ms

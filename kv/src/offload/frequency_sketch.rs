@@ -18,7 +18,6 @@ pub(super) struct FrequencySketch {
 
 impl FrequencySketch {
     /// Creates a sketch sized for a cache of `blocks` blocks.
-    #[must_use]
     pub(super) fn new(blocks: usize) -> Self {
         let width = blocks
             .saturating_mul(4)
@@ -47,7 +46,6 @@ impl FrequencySketch {
     }
 
     /// Estimates recent accesses. Returns at least 1, for the request that computed the block.
-    #[must_use]
     pub(super) fn estimate(&self, hash: BlockHash) -> u8 {
         let counts = self
             .rows

@@ -58,7 +58,6 @@ pub struct OffloadOptions {
 
 impl OffloadOptions {
     /// Returns whether no tier is configured.
-    #[must_use]
     pub fn is_disabled(&self) -> bool {
         self.host_bytes == 0 && self.disk.is_none()
     }

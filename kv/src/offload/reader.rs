@@ -29,7 +29,6 @@ impl TierReader {
 
     /// Opens a stream over the offloaded prefix of `chain`, bypassing the cost model. Blocks on a
     /// stalled disk are excluded. Returns `None` if no block is available.
-    #[must_use]
     pub fn read(&self, chain: &[BlockHash], timeout: Duration) -> Option<BlockReadStream> {
         let now = self.shared.opened_at.elapsed();
         let (sender, results) = channel();
@@ -72,7 +71,6 @@ pub struct BlockReadStream {
 
 impl BlockReadStream {
     /// Returns the total number of blocks expected.
-    #[must_use]
     pub fn num_blocks(&self) -> usize {
         self.chain.len()
     }

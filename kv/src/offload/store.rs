@@ -151,7 +151,6 @@ impl OffloadStore {
     }
 
     /// Returns the time since the store was opened. All deadlines use this clock.
-    #[must_use]
     pub fn now(&self) -> Duration {
         self.shared.opened_at.elapsed()
     }
@@ -171,7 +170,6 @@ impl OffloadStore {
     }
 
     /// Decides how many leading blocks of `chain` are faster to fetch than to recompute.
-    #[must_use]
     pub fn plan_fetch(&self, chain: &[BlockHash]) -> Option<FetchPlan> {
         let now = self.now();
         self.shared.lock().manager.plan_fetch(chain, now)
@@ -189,7 +187,6 @@ impl OffloadStore {
     }
 
     /// Returns a read handle for use on other threads.
-    #[must_use]
     pub fn reader(&self) -> TierReader {
         TierReader::new(Arc::clone(&self.shared))
     }
@@ -208,7 +205,6 @@ impl OffloadStore {
     }
 
     /// Returns all available fetch results, waiting up to `timeout` for the first.
-    #[must_use]
     pub fn poll_results(&self, timeout: Duration) -> Vec<FetchResult> {
         let first = if timeout.is_zero() {
             None
@@ -232,7 +228,6 @@ impl OffloadStore {
     }
 
     /// Returns whether a block evicted from the device should be passed to [`Self::offload`].
-    #[must_use]
     pub fn should_offload(&self, hash: BlockHash) -> bool {
         let now = self.now();
         self.shared.lock().manager.should_offload(hash, now)
@@ -266,13 +261,11 @@ impl OffloadStore {
     }
 
     /// Drains the KV events emitted since the last call.
-    #[must_use]
     pub fn take_events(&self) -> Vec<KvEvent> {
         self.shared.lock().manager.take_events()
     }
 
     /// Lists the blocks on each tier.
-    #[must_use]
     pub fn inventory(&self) -> Vec<TierInventory> {
         self.shared.lock().manager.inventory()
     }
@@ -284,14 +277,12 @@ impl OffloadStore {
     }
 
     /// Returns a snapshot of the statistics.
-    #[must_use]
     pub fn stats(&self) -> OffloadStats {
         let now = self.now();
         self.shared.lock().manager.stats(now)
     }
 
     /// Whether an I/O thread panicked or a panic poisoned the state. Failed tiers must be reopened.
-    #[must_use]
     pub fn has_failed(&self) -> bool {
         self.shared
             .state

@@ -68,7 +68,6 @@ pub(super) struct TierSlots {
 }
 
 impl TierSlots {
-    #[must_use]
     pub(super) fn new(capacity: u32) -> Self {
         Self {
             capacity,
@@ -83,7 +82,6 @@ impl TierSlots {
     }
 
     /// Restores `entries`, given in LRU order. Duplicates and out-of-range slots are skipped.
-    #[must_use]
     pub(super) fn from_entries(capacity: u32, entries: &[(BlockHash, SlotEntry)]) -> Self {
         let mut slots = Self::new(capacity);
         let valid_entries = || entries.iter().filter(|(_, entry)| entry.slot < capacity);
@@ -125,17 +123,14 @@ impl TierSlots {
         slots
     }
 
-    #[must_use]
     pub(super) fn capacity(&self) -> u32 {
         self.capacity
     }
 
-    #[must_use]
     pub(super) fn len(&self) -> usize {
         self.by_hash.len()
     }
 
-    #[must_use]
     pub(super) fn get(&self, hash: BlockHash) -> Option<SlotEntry> {
         let slot = *self.by_hash.get(&hash)?;
         let meta = self.metadata.get(slot as usize)?;
@@ -318,7 +313,6 @@ impl TierSlots {
     }
 
     /// Counts slots being written, pinned or waiting to be freed; 0 when idle.
-    #[must_use]
     pub(super) fn num_busy(&self) -> u32 {
         self.writing
             + self.pending_free

@@ -70,7 +70,6 @@ pub struct BlockCounts {
 
 impl BlockCounts {
     /// Returns the pool size.
-    #[must_use]
     pub fn total(self) -> u32 {
         self.free + self.filling + self.ready + self.pinned
     }

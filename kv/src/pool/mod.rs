@@ -92,7 +92,6 @@ pub struct BlockPool {
 
 impl BlockPool {
     /// Creates a pool of `blocks` free blocks. `block_size` is clamped to at least 1.
-    #[must_use]
     pub fn new(blocks: u32, block_size: usize) -> Self {
         let block_size = block_size.max(1);
         let empty = Block {
@@ -124,31 +123,26 @@ impl BlockPool {
     }
 
     /// Tokens per block.
-    #[must_use]
     pub fn block_size(&self) -> usize {
         self.block_size
     }
 
     /// Blocks by state.
-    #[must_use]
     pub fn counts(&self) -> BlockCounts {
         self.counts
     }
 
     /// Returns the number of allocatable blocks: free, or cached and unpinned.
-    #[must_use]
     pub fn available(&self) -> u32 {
         self.counts.free + self.counts.ready
     }
 
     /// Returns the digest of the cached blocks, which an up-to-date prefix index matches.
-    #[must_use]
     pub fn digest(&self) -> SetDigest {
         self.digest
     }
 
     /// The state of a block; `Free` for a slot outside the pool.
-    #[must_use]
     pub fn state(&self, slot: BlockSlot) -> BlockState {
         self.blocks
             .get(slot.0 as usize)
@@ -156,7 +150,6 @@ impl BlockPool {
     }
 
     /// Finds a cached block, verifying its parent and tokens as well as its hash.
-    #[must_use]
     pub fn find(&self, key: BlockKey<'_>) -> Option<BlockSlot> {
         self.cached
             .get(&key.hash)
@@ -167,7 +160,6 @@ impl BlockPool {
     /// Returns the slots of the longest cached prefix of `tokens` without pinning them.
     ///
     /// `hashes` are the block hashes of `tokens` and limit the match length.
-    #[must_use]
     pub fn match_prefix(&self, hashes: &[BlockHash], tokens: &[TokenId]) -> Vec<BlockSlot> {
         let mut slots = Vec::new();
         let mut parent = None;
@@ -186,13 +178,11 @@ impl BlockPool {
     }
 
     /// Looks up a cached block by hash alone.
-    #[must_use]
     pub fn slot_of(&self, hash: BlockHash) -> Option<BlockSlot> {
         self.cached.get(&hash).copied()
     }
 
     /// Returns a block's parent hash and tokens, or `None` if the slot is not cached.
-    #[must_use]
     pub fn content(&self, slot: BlockSlot) -> Option<(Option<BlockHash>, &[TokenId])> {
         let block = self.blocks.get(slot.0 as usize)?;
         block.hash?;
@@ -275,7 +265,6 @@ impl BlockPool {
     }
 
     /// Lists cached blocks as `(parent, hash)`, parents first.
-    #[must_use]
     pub fn inventory(&self) -> Vec<(Option<BlockHash>, BlockHash)> {
         let mut blocks: Vec<&Block> = self
             .blocks

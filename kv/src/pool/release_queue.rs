@@ -37,7 +37,6 @@ impl ReleaseQueue {
     }
 
     /// Drains the queue, keeping duplicates. Does not lock if the queue is empty.
-    #[must_use]
     pub fn take(&self) -> Vec<BlockSlot> {
         if self.has_pending.swap(false, Ordering::Acquire) {
             std::mem::take(&mut *self.lock())

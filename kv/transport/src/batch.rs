@@ -97,7 +97,6 @@ pub struct Batch {
 
 impl Batch {
     /// Creates a batch with no checksums and a timeout of 2 s plus 1 s per 64 MiB.
-    #[must_use]
     pub fn new(
         direction: Direction,
         local: &Region,
@@ -142,7 +141,6 @@ impl Batch {
     }
 
     /// Total size in bytes.
-    #[must_use]
     pub fn bytes(&self) -> u64 {
         self.pages.iter().map(|page| u64::from(page.len)).sum()
     }

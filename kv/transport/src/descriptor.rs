@@ -45,7 +45,6 @@ pub enum TransportKind {
 
 impl TransportKind {
     /// The name used in configuration, metric labels and CLI output.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Mem => "mem",
@@ -99,7 +98,6 @@ pub struct RegionDescriptor {
 
 impl RegionDescriptor {
     /// Returns the address offered for `kind`.
-    #[must_use]
     pub fn address(&self, kind: TransportKind) -> Option<&str> {
         self.offers
             .iter()

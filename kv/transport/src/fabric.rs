@@ -38,7 +38,6 @@ pub struct FabricConfig {
 
 impl FabricConfig {
     /// Enables all transports and listens on an ephemeral loopback port.
-    #[must_use]
     pub fn new(host: HostId, connect_token: GrantToken) -> Self {
         let listen = Some(SocketAddr::from(([127, 0, 0, 1], 0)));
         let transports = vec![
@@ -137,7 +136,6 @@ impl Fabric {
     }
 
     /// Whether the listener thread has exited, so that peers can no longer connect.
-    #[must_use]
     pub fn has_failed(&self) -> bool {
         self.listener
             .as_ref()
@@ -145,13 +143,11 @@ impl Fabric {
     }
 
     /// The grants that control peer access to registered regions.
-    #[must_use]
     pub fn grants(&self) -> &Arc<GrantTable> {
         &self.host.grants
     }
 
     /// Available transports, in order of preference.
-    #[must_use]
     pub fn kinds(&self) -> Vec<TransportKind> {
         self.transports
             .iter()

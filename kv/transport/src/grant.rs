@@ -79,7 +79,6 @@ impl GrantEntry {
 
 impl GrantTable {
     /// Creates an empty table.
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
@@ -142,7 +141,6 @@ impl GrantTable {
     }
 
     /// Number of transfers currently using the grant.
-    #[must_use]
     pub fn in_flight(&self, token: GrantToken) -> usize {
         self.table().get(&token).map_or(0, |entry| entry.in_flight)
     }
@@ -163,7 +161,6 @@ impl GrantTable {
     }
 
     /// Number of grants in the table.
-    #[must_use]
     #[allow(clippy::len_without_is_empty, reason = "a count for gauges")]
     pub fn len(&self) -> usize {
         self.table().len()

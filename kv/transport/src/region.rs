@@ -156,14 +156,12 @@ impl Region {
     }
 
     /// Size in bytes.
-    #[must_use]
     #[allow(clippy::len_without_is_empty, reason = "a region is never empty")]
     pub fn len(&self) -> usize {
         self.map.len
     }
 
     /// The memfd, if peers on this host can map it.
-    #[must_use]
     pub(crate) fn fd(&self) -> Option<BorrowedFd<'_>> {
         self.map.fd.as_ref().map(AsFd::as_fd)
     }
@@ -190,19 +188,16 @@ impl Region {
 
     /// The base address, stable while any handle lives. Dereferencing it requires a [`RegionGuard`]
     /// for the range.
-    #[must_use]
     pub fn base(&self) -> *mut u8 {
         self.map.base
     }
 
     /// Whether both handles refer to the same mapping.
-    #[must_use]
     pub fn ptr_eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.map, &other.map)
     }
 
     /// Whether `offset..offset + len` is in bounds.
-    #[must_use]
     pub fn contains(&self, offset: u64, len: u64) -> bool {
         offset
             .checked_add(len)
@@ -210,7 +205,6 @@ impl Region {
     }
 
     /// Returns a pointer to `len` bytes at `offset`, or `None` if the range is out of bounds.
-    #[must_use]
     pub fn ptr_at(&self, offset: u64, len: u64) -> Option<*mut u8> {
         // `offset` is at most `len()`, so it fits in a `usize`.
         self.contains(offset, len)
@@ -284,7 +278,6 @@ impl Region {
 
     /// Copies from the region. Returns `None` if the range is out of bounds or cannot be
     /// [locked](Region::lock).
-    #[must_use]
     pub fn read(&self, offset: u64, into: &mut [u8]) -> Option<()> {
         let len = into.len() as u64;
         let from = self.ptr_at(offset, len)?;
@@ -301,7 +294,6 @@ impl Region {
 
     /// Copies into the region. Returns `None` if the range is out of bounds or cannot be
     /// [locked](Region::lock).
-    #[must_use]
     pub fn write(&self, offset: u64, from: &[u8]) -> Option<()> {
         let len = from.len() as u64;
         let to = self.ptr_at(offset, len).filter(|_| self.map.writable)?;

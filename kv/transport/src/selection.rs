@@ -34,7 +34,6 @@ pub struct TransportPreference {
 impl TransportPreference {
     /// Returns the transports to start, in order of preference. If all peers are on this machine
     /// (`local_only`), UCX is skipped unless forced, because shared memory is cheaper.
-    #[must_use]
     pub fn kinds(&self, local_only: bool) -> Vec<TransportKind> {
         let inter_process = match self.forced {
             Some(forced) => vec![forced],

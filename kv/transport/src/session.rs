@@ -119,19 +119,16 @@ impl Session {
     }
 
     /// The transport in use.
-    #[must_use]
     pub fn kind(&self) -> TransportKind {
         self.kind
     }
 
     /// The peer's host ID.
-    #[must_use]
     pub fn peer(&self) -> HostId {
         self.peer
     }
 
     /// Estimated bytes per second, or `None` until a transfer of at least 256 KiB has succeeded.
-    #[must_use]
     pub fn bandwidth(&self) -> Option<f64> {
         self.shared.bandwidth.get()
     }

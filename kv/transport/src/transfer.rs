@@ -125,7 +125,6 @@ impl Transfer {
     }
 
     /// Number of leading pages that have been received and verified (pull) or written (push).
-    #[must_use]
     pub fn pages_done(&self) -> usize {
         self.progress.pages.load(Ordering::Acquire)
     }
@@ -146,7 +145,6 @@ impl Transfer {
     }
 
     /// Returns the result if the transfer has finished.
-    #[must_use]
     pub fn outcome(&self) -> Option<Result<TransferStats, TransferError>> {
         self.progress.state().outcome.clone()
     }

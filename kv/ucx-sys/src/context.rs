@@ -95,7 +95,6 @@ impl Context {
     }
 
     /// The library that created this context.
-    #[must_use]
     pub fn library(&self) -> &Arc<Library> {
         &self.library
     }

@@ -94,13 +94,11 @@ impl Library {
     }
 
     /// The version reported by the library.
-    #[must_use]
     pub fn version(&self) -> Version {
         self.version
     }
 
     /// The path or name passed to the dynamic loader.
-    #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }

@@ -153,7 +153,6 @@ impl Worker {
     }
 
     /// Advances pending operations without blocking. Returns whether any progress was made.
-    #[must_use]
     pub fn progress(&self) -> bool {
         self.inner.progress()
     }
@@ -173,7 +172,6 @@ impl Worker {
     }
 
     /// Becomes readable when an armed worker has an event. Poll it, but do not read from it.
-    #[must_use]
     pub fn event_fd(&self) -> BorrowedFd<'_> {
         // SAFETY: UCX keeps the descriptor open for the worker's lifetime.
         unsafe { BorrowedFd::borrow_raw(self.inner.event_fd) }

@@ -48,13 +48,11 @@ impl Default for Invariants {
 
 impl Invariants {
     /// Descriptions of the recorded violations.
-    #[must_use]
     pub fn violations(&self) -> &[String] {
         &self.violations
     }
 
     /// Descriptions of the recorded false positives.
-    #[must_use]
     pub fn log(&self) -> &[String] {
         &self.log
     }
@@ -119,13 +117,11 @@ impl Invariants {
     }
 
     /// Number of times that a healthy node was marked down by at least one peer.
-    #[must_use]
     pub fn false_positives(&self) -> u64 {
         self.false_positives
     }
 
     /// Duration of the longest false positive, including ongoing ones.
-    #[must_use]
     pub fn longest_false_positive(&self, now: Micros) -> Micros {
         self.falsely_down
             .values()
@@ -134,7 +130,6 @@ impl Invariants {
     }
 
     /// Number of healthy nodes that some peer currently considers down.
-    #[must_use]
     pub fn falsely_down(&self) -> usize {
         self.falsely_down.len()
     }

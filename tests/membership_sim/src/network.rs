@@ -79,13 +79,11 @@ impl Network {
     }
 
     /// Whether packets from group `from` arrive at group `to` at all.
-    #[must_use]
     pub fn is_reachable(&self, from: usize, to: usize) -> bool {
         !self.blocked[from % MAX_GROUPS][to % MAX_GROUPS]
     }
 
     /// Whether there are no partitions.
-    #[must_use]
     pub fn is_fully_connected(&self) -> bool {
         self.blocked.iter().flatten().all(|blocked| !blocked)
     }

@@ -21,7 +21,6 @@ pub struct Summary {
     pub ok: bool,
 }
 
-#[must_use]
 pub(super) fn summaries(scenario: &str, outcomes: &[ScenarioOutcome]) -> Vec<Summary> {
     let Some(first) = outcomes.first() else {
         return Vec::new();
@@ -49,7 +48,6 @@ pub(super) fn summaries(scenario: &str, outcomes: &[ScenarioOutcome]) -> Vec<Sum
 
 impl Summary {
     /// Returns one summary per measurement. All outcomes must come from the same scenario.
-    #[must_use]
     pub fn from_outcomes(scenario: &str, outcomes: &[ScenarioOutcome]) -> Vec<Self> {
         summaries(scenario, outcomes)
     }
@@ -69,7 +67,6 @@ fn format_value(value: f64) -> String {
 pub const TABLE_HEADER: &str = "| scenario | seeds | measurement | min | median | max | target | ok |\n|---|---|---|---|---|---|---|---|\n";
 
 /// Formats the table rows, without [`TABLE_HEADER`].
-#[must_use]
 pub fn format_table(summaries: &[Summary]) -> String {
     let mut text = String::new();
     for summary in summaries {

@@ -9,7 +9,6 @@ pub const MS: Micros = 1_000;
 pub const SECOND: Micros = 1_000 * MS;
 
 /// Converts virtual time to seconds.
-#[must_use]
 pub fn seconds(time: Micros) -> f64 {
     time as f64 / SECOND as f64
 }

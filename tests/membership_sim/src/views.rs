@@ -233,19 +233,16 @@ impl ViewTracker {
     }
 
     /// Whether every live node lists exactly the other live nodes, in their true incarnations.
-    #[must_use]
     pub fn is_converged(&self) -> bool {
         self.num_correct_views == self.num_live_views
     }
 
     /// Whether the view of `slot` matches the ground truth.
-    #[must_use]
     pub fn is_correct(&self, slot: usize) -> bool {
         self.views.get(slot).is_some_and(|view| view.is_correct)
     }
 
     /// Number of members that `slot` lists.
-    #[must_use]
     pub fn num_listed(&self, slot: usize) -> usize {
         self.views[slot].num_listed
     }
@@ -266,25 +263,21 @@ impl ViewTracker {
     }
 
     /// Number of processes that list any incarnation of `name`.
-    #[must_use]
     pub fn listed_by(&self, name: usize) -> usize {
         self.listed_by[name]
     }
 
     /// Number of processes that list the true incarnation of `name`.
-    #[must_use]
     pub fn known_by(&self, name: usize) -> usize {
         self.known_by[name]
     }
 
     /// Number of processes that have dropped the true incarnation of `name`.
-    #[must_use]
     pub fn dropped_by(&self, name: usize) -> usize {
         self.dropped_by[name]
     }
 
     /// Number of live processes.
-    #[must_use]
     pub fn num_live(&self) -> usize {
         self.num_live_views
     }

@@ -153,19 +153,16 @@ impl EmbeddedModel {
     }
 
     /// The kernels in use: `avx512`, `avx2` or `portable`.
-    #[must_use]
     pub fn kernels(&self) -> &'static str {
         self.model.kernels.name
     }
 
     /// Number of compute threads.
-    #[must_use]
     pub fn threads(&self) -> usize {
         self.model.pool.current().num_threads()
     }
 
     /// Size of one KV block in bytes.
-    #[must_use]
     pub fn block_bytes(&self) -> usize {
         KvShape::from_config(&self.model.config).block_bytes()
     }

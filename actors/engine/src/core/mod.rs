@@ -45,7 +45,6 @@ pub struct CoreEngine<B> {
 impl<B: Backend> CoreEngine<B> {
     /// Creates an idle engine. The backend's KV memory must match the block count and block size in
     /// `capabilities`.
-    #[must_use]
     pub fn new(backend: B, capabilities: Capabilities) -> Self {
         Self {
             scheduler: Scheduler::new(&capabilities),
@@ -69,13 +68,11 @@ impl<B: Backend> CoreEngine<B> {
     }
 
     /// Returns the scheduler for inspection.
-    #[must_use]
     pub fn scheduler(&self) -> &Scheduler {
         &self.scheduler
     }
 
     /// Returns the backend for inspection.
-    #[must_use]
     pub fn backend(&self) -> &B {
         &self.backend
     }

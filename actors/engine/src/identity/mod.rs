@@ -47,7 +47,6 @@ pub struct KvIdentity<'a> {
 
 impl KvIdentity<'_> {
     /// Returns the seed of the model's block hash chains.
-    #[must_use]
     pub fn hash_seed(&self) -> HashSeed {
         let Self {
             model,

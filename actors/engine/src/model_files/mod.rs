@@ -104,7 +104,6 @@ pub fn default_model_name(path: &Path) -> Result<ModelId, LoadError> {
 }
 
 /// Returns `ORG/NAME` if `snapshot` is in the Hugging Face Hub cache.
-#[must_use]
 pub fn repo_from_snapshot(snapshot: &Path) -> Option<String> {
     let snapshots = snapshot.parent().filter(|dir| dir.ends_with("snapshots"))?;
     let name = snapshots

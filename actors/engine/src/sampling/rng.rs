@@ -1,7 +1,6 @@
 //! Stateless counter-based RNG, so a resumed sequence samples the same tokens on any worker.
 
 /// A number in [0, 1), uniform over seeds and positions.
-#[must_use]
 pub fn uniform(seed: u64, position: u64) -> f64 {
     // Two rounds decorrelate adjacent seeds and adjacent positions.
     let bits = mix64(

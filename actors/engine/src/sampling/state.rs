@@ -27,7 +27,6 @@ pub struct SamplingState {
 
 impl SamplingState {
     /// Creates the state for `request`, replaying any resumed output.
-    #[must_use]
     pub fn new(request: &SequenceRequest, eos_ids: &[TokenId], vocab_size: u32) -> Self {
         let mut stop_token_ids = request.stop.token_ids.clone();
         let mut ignored_eos_ids = Vec::new();
@@ -86,13 +85,11 @@ impl SamplingState {
     }
 
     /// Returns the request's sampling parameters.
-    #[must_use]
     pub fn params(&self) -> &SamplingParams {
         &self.params
     }
 
     /// Returns the number of top log probabilities to report, if requested.
-    #[must_use]
     pub fn logprobs(&self) -> Option<u8> {
         self.logprobs
     }
@@ -109,7 +106,6 @@ impl SamplingState {
     }
 
     /// Returns `token` or an allowed substitute, for backends that return tokens instead of logits.
-    #[must_use]
     pub fn nearest_allowed(&self, token: TokenId) -> TokenId {
         if let Some(matcher) = &self.matcher {
             return matcher.simulate_token(token);

@@ -73,7 +73,6 @@ pub struct Scheduler {
 impl Scheduler {
     /// Creates an empty scheduler. The token budget is raised if needed to fit one token per
     /// running sequence.
-    #[must_use]
     pub fn new(capabilities: &Capabilities) -> Self {
         let mut limits = capabilities.limits.clone();
         limits.max_num_seqs = limits.max_num_seqs.max(1);
@@ -171,19 +170,16 @@ impl Scheduler {
     }
 
     /// Looks up an unfinished sequence.
-    #[must_use]
     pub fn sequence(&self, id: SequenceId) -> Option<&Sequence> {
         self.sequences.get(&id)
     }
 
     /// True when there is nothing to compute until the next submission.
-    #[must_use]
     pub fn is_idle(&self) -> bool {
         self.sequences.is_empty()
     }
 
     /// Returns the block pool.
-    #[must_use]
     pub fn pool(&self) -> &BlockPool {
         &self.pool
     }
@@ -194,13 +190,11 @@ impl Scheduler {
     }
 
     /// Returns the cumulative number of preemptions.
-    #[must_use]
     pub fn preemptions(&self) -> u64 {
         self.stats.preemptions
     }
 
     /// Returns queue lengths, KV cache usage and token counters.
-    #[must_use]
     pub fn load(&self) -> EngineLoad {
         let counts = self.pool.counts();
         EngineLoad {

@@ -113,7 +113,6 @@ impl Scheduler {
     }
 
     /// Returns the destination of a fetch's block `index`, or `None` if the fetch has ended.
-    #[must_use]
     pub fn onboard_target(&self, fetch_id: FetchId, index: usize) -> Option<OnboardTarget<'_>> {
         let (key, fetching) = self
             .fetching
@@ -166,7 +165,6 @@ impl Scheduler {
     }
 
     /// Returns the fetches whose deadline has passed.
-    #[must_use]
     pub fn expired_fetches(&self, now: Duration) -> Vec<FetchId> {
         let expired = self
             .fetching
@@ -176,7 +174,6 @@ impl Scheduler {
     }
 
     /// Returns the number of sequences waiting for offloaded blocks.
-    #[must_use]
     pub fn num_fetching(&self) -> usize {
         self.fetching.len()
     }

@@ -91,31 +91,26 @@ impl Sequence {
     }
 
     /// Returns the caller-assigned ID.
-    #[must_use]
     pub fn id(&self) -> SequenceId {
         self.key.id
     }
 
     /// Returns the prompt followed by the output.
-    #[must_use]
     pub fn tokens(&self) -> &[TokenId] {
         &self.tokens
     }
 
     /// Tokens in the prompt.
-    #[must_use]
     pub fn prompt_len(&self) -> usize {
         self.prompt_len
     }
 
     /// Returns the number of tokens generated on this engine.
-    #[must_use]
     pub fn num_output_tokens(&self) -> usize {
         self.tokens.len() - self.prompt_len
     }
 
     /// Returns the block table.
-    #[must_use]
     pub fn blocks(&self) -> &[BlockSlot] {
         &self.blocks
     }

@@ -101,7 +101,6 @@ impl Scheduler {
     }
 
     /// Returns the number of blocks pinned or reserved by transfers.
-    #[must_use]
     pub fn num_transfer_blocks(&self) -> usize {
         self.num_transfer_blocks
     }

@@ -104,7 +104,6 @@ impl FromStr for InjectedFault {
 
 impl InjectedFault {
     /// Returns `None` if a parameter is out of range.
-    #[must_use]
     pub fn validated(self) -> Option<Self> {
         match self {
             // NaN fails both comparisons.
@@ -130,7 +129,6 @@ impl FaultSwitch {
     }
 
     /// Returns the active fault.
-    #[must_use]
     pub fn current(&self) -> InjectedFault {
         self.lock().clone()
     }
@@ -168,7 +166,6 @@ pub struct FaultyEngine {
 
 impl FaultyEngine {
     /// Wraps `inner`.
-    #[must_use]
     pub fn new(inner: Box<dyn Engine>, switch: FaultSwitch) -> Self {
         Self {
             inner,

@@ -142,7 +142,6 @@ impl SimulatedModel {
     }
 
     /// Returns a layout of 32 bytes per token: four `f32` values each for key and value.
-    #[must_use]
     pub fn layout(&self) -> KvLayout {
         let dtype = KvDtype::F32;
         let order = KvOrder::LayerKvTokenHeadDim;
@@ -160,7 +159,6 @@ impl SimulatedModel {
     }
 
     /// Creates an engine with its concrete type, for tests and simulations.
-    #[must_use]
     pub fn core_engine(&self) -> CoreEngine<SimBackend> {
         let backend = SimBackend::new(
             Arc::clone(&self.generator),

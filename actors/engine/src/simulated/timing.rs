@@ -129,7 +129,6 @@ impl StepWork {
 
 impl TimingModel {
     /// Returns the timing of Dynamo's mock engine, without speedup.
-    #[must_use]
     pub fn dynamo_mocker() -> Self {
         Self {
             curve: LatencyCurve::Polynomial(PolynomialCoefficients::default()),
@@ -199,7 +198,6 @@ impl TimingModel {
     }
 
     /// Returns the time to prefill `tokens` on an idle engine in chunks of `chunk_size`.
-    #[must_use]
     pub fn prefill_time(&self, tokens: u64, chunk_size: u32) -> Duration {
         let mut start = 0;
         let mut time = Duration::ZERO;

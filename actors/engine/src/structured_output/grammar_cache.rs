@@ -86,7 +86,6 @@ impl CompiledGrammar {
 
 impl GrammarCache {
     /// Creates an empty cache for a model.
-    #[must_use]
     pub fn new(bundle: &TokenizerBundle, card: &ModelCard) -> Self {
         Self {
             tokenizer_json: bundle.tokenizer_json.clone(),

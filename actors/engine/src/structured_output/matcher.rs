@@ -105,7 +105,6 @@ impl GrammarMatcher {
     }
 
     /// Whether a token may come next.
-    #[must_use]
     pub fn allows(&self, token: TokenId) -> bool {
         (token as usize) < self.mask.len() && self.mask.is_allowed(token)
     }
@@ -135,7 +134,6 @@ impl GrammarMatcher {
 
     /// Picks an allowed token for a simulated engine. Prefers `proposed`, and steers toward
     /// completion once the output is long enough.
-    #[must_use]
     pub fn simulate_token(&self, proposed: TokenId) -> TokenId {
         let Ok(environment) = self.matcher.tok_env() else {
             return proposed;

@@ -70,7 +70,6 @@ impl StructuredOutput {
     }
 
     /// Size of the constraint text in bytes.
-    #[must_use]
     pub fn size_bytes(&self) -> usize {
         match self {
             Self::Schema(text) | Self::Regex(text) | Self::Grammar(text) => text.len(),

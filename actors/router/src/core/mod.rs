@@ -394,13 +394,11 @@ impl RouterCore {
     }
 
     /// Returns the retained decision records of a request.
-    #[must_use]
     pub fn explain(&self, request: RequestId) -> Vec<DecisionRecord> {
         self.models.explain(request)
     }
 
     /// Returns up to `count` decision records with their model and age, newest first.
-    #[must_use]
     pub fn recent_decisions(
         &self,
         count: usize,
@@ -413,7 +411,6 @@ impl RouterCore {
     }
 
     /// Returns each model's cumulative traffic counters and current queue depth.
-    #[must_use]
     pub fn traffic(&self) -> TrafficSnapshot {
         let models = self.traffic.iter().map(|(model, counters)| {
             let queues = self
@@ -445,26 +442,22 @@ impl RouterCore {
     }
 
     /// Returns the number of queued requests.
-    #[must_use]
     pub fn num_queued(&self) -> usize {
         self.queues.values().map(FairQueue::len).sum()
     }
 
     /// Returns the number of requests that have been routed and not yet released.
-    #[must_use]
     pub fn num_running(&self) -> usize {
         self.routes.states.len() - self.num_queued()
     }
 
     /// Returns the number of reservations on live workers. A request holds two during remote
     /// prefill.
-    #[must_use]
     pub fn num_reservations(&self) -> usize {
         self.models.num_reservations()
     }
 
     /// Returns the number of workers whose circuit breaker is open or half-open.
-    #[must_use]
     pub fn num_open_breakers(&self, now: Duration) -> usize {
         self.models.num_open_breakers(now)
     }

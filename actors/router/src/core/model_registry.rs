@@ -80,7 +80,6 @@ impl ModelRegistry {
             .collect()
     }
 
-    #[must_use]
     pub(super) fn num_reservations(&self) -> usize {
         self.routers
             .values()
@@ -89,7 +88,6 @@ impl ModelRegistry {
     }
 
     /// Counts open and half-open circuit breakers.
-    #[must_use]
     pub(super) fn num_open_breakers(&self, now: Duration) -> usize {
         self.routers
             .values()
@@ -98,7 +96,6 @@ impl ModelRegistry {
     }
 
     /// Returns the retained decision records of a request.
-    #[must_use]
     pub(super) fn explain(&self, request: RequestId) -> Vec<DecisionRecord> {
         self.routers
             .values()
@@ -107,7 +104,6 @@ impl ModelRegistry {
     }
 
     /// Returns up to `count` records, newest first, each with only its selected candidate.
-    #[must_use]
     pub(super) fn recent_decisions(&self, count: usize) -> Vec<(ModelId, DecisionRecord)> {
         let model_records = |(model, router): (&VersionedModel, &ModelRouter)| {
             router

@@ -42,7 +42,6 @@ pub struct KvSourcePlan {
 
 /// Returns the decode worker and its KV source, if any. With `may_reselect`, another worker
 /// replaces `selected` if pulling cached blocks makes it faster.
-#[must_use]
 pub fn plan_kv_source(
     ctx: &ScoringContext<'_>,
     eligible: &[Slot],

@@ -214,7 +214,6 @@ impl DecisionLog {
     }
 
     /// Returns a reservation's record, if still retained.
-    #[must_use]
     pub fn get(&self, reservation: ReservationId) -> Option<DecisionRecord> {
         self.index_of(reservation)
             .map(|index| self.ring[index].to_record())
@@ -257,7 +256,6 @@ impl DecisionLog {
     }
 
     /// Returns a request's records, oldest first.
-    #[must_use]
     pub fn for_request(&self, request: RequestId) -> Vec<DecisionRecord> {
         self.ring
             .iter()

@@ -24,7 +24,6 @@ pub struct PrefixHashScorer {
 
 impl PrefixHashScorer {
     /// Creates a scorer that hashes the first `blocks` blocks.
-    #[must_use]
     pub fn new(blocks: usize, load_factor: f64) -> Self {
         Self {
             blocks,
@@ -65,7 +64,6 @@ pub struct SessionScorer {
 
 impl SessionScorer {
     /// Creates a scorer. `load_factor` is ignored if `hard` is set.
-    #[must_use]
     pub fn new(hard: bool, load_factor: f64) -> Self {
         Self {
             hard,

@@ -62,7 +62,6 @@ impl PolicyName {
     ];
 
     /// Returns the name used in configuration.
-    #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Starling => "starling",
@@ -114,7 +113,6 @@ pub struct ComponentConfig {
 
 impl ComponentConfig {
     /// Returns a component with default settings and weight 1.
-    #[must_use]
     pub fn named(name: &str) -> Self {
         Self {
             name: name.to_owned(),
@@ -309,7 +307,6 @@ const PICKERS: &[BuiltinComponent<dyn Picker>] = &[
 
 impl PolicyConfig {
     /// Returns the configuration of a preset.
-    #[must_use]
     pub fn named(name: PolicyName) -> Self {
         Self {
             name,
@@ -346,7 +343,6 @@ impl PolicyConfig {
     }
 
     /// Returns the preset's name, or `composed` if its scorers or picker are overridden.
-    #[must_use]
     pub fn label(&self) -> &'static str {
         if self.scorers.is_empty() && self.picker.is_none() {
             self.name.as_str()

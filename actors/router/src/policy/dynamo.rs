@@ -90,7 +90,6 @@ pub struct DynamoScorer {
 
 impl DynamoScorer {
     /// Creates a scorer with no active requests.
-    #[must_use]
     pub fn new(weights: DynamoWeights) -> Self {
         Self {
             weights,

@@ -75,7 +75,6 @@ pub struct CostTerms {
 
 impl CostTerms {
     /// Returns the predicted time to first token.
-    #[must_use]
     pub fn ttft_ms(&self) -> f64 {
         self.base_ttft_ms() + self.onboard
     }
@@ -87,7 +86,6 @@ impl CostTerms {
     }
 
     /// Returns the total cost in milliseconds.
-    #[must_use]
     pub fn total(&self) -> f64 {
         self.ttft_ms() + self.interference + self.recompute - self.shared_discount
     }
@@ -191,7 +189,6 @@ fn continuation_score(request: &SchedulingRequest<'_>, max_hit_blocks: u32) -> f
 
 impl LatencyScorer {
     /// Creates a scorer with the given weights, each from 0 to 10.
-    #[must_use]
     pub fn new(interference_weight: f64, recompute_weight: f64) -> Self {
         Self {
             interference_weight,
@@ -211,7 +208,6 @@ impl LatencyScorer {
     }
 
     /// Returns the cost breakdown for one worker.
-    #[must_use]
     pub fn cost_terms(&self, ctx: &ScoringContext<'_>, slot: Slot) -> CostTerms {
         let factors = RequestFactors::new(ctx.request, self);
         let onboard = ctx.onboard_plan(slot);

@@ -56,7 +56,6 @@ pub struct ScoringContext<'a> {
 
 impl ScoringContext<'_> {
     /// Returns the prompt tokens missing from a worker's device cache; at least 1.
-    #[must_use]
     pub fn uncached_tokens(&self, slot: Slot) -> u32 {
         let hit_tokens = self.hits[slot].saturating_mul(self.request.block_size);
         // The last token is always computed to produce logits.
@@ -67,7 +66,6 @@ impl ScoringContext<'_> {
     }
 
     /// Returns the uncached tokens that remain to be computed after onboarding; at least 1.
-    #[must_use]
     pub fn prefill_tokens(&self, slot: Slot) -> u32 {
         let onboarded_tokens = self
             .onboard_plan(slot)
@@ -79,7 +77,6 @@ impl ScoringContext<'_> {
     }
 
     /// Returns the offloaded blocks that a worker can onboard faster than it can recompute them.
-    #[must_use]
     pub fn onboard_plan(&self, slot: Slot) -> OnboardPlan {
         let offloaded = self.offloaded.get(slot).copied().unwrap_or_default();
         let Some(rates) = self.workers.reports[slot]
@@ -226,7 +223,6 @@ impl ScoringBuffers {
 
 impl Policy {
     /// Assembles a policy from its components.
-    #[must_use]
     pub fn new(
         name: &'static str,
         filters: Vec<Box<dyn Filter>>,

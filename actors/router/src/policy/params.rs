@@ -55,7 +55,6 @@ pub struct PolicyError {
 
 impl PolicyError {
     /// Creates an error for `key`.
-    #[must_use]
     pub fn new(key: impl Into<String>, reason: impl Into<String>) -> Self {
         Self {
             key: key.into(),
@@ -64,7 +63,6 @@ impl PolicyError {
     }
 
     /// Creates an error for an unknown name, with suggestions and the list of valid names.
-    #[must_use]
     pub fn unknown<'a>(
         key: impl Into<String>,
         kind: &str,
@@ -97,7 +95,6 @@ pub struct Params {
 
 impl Params {
     /// Wraps the table found at `path`, such as `policy.picker`.
-    #[must_use]
     pub fn new(path: impl Into<String>, table: Table) -> Self {
         Self {
             path: path.into(),
@@ -107,7 +104,6 @@ impl Params {
     }
 
     /// Returns the table's key path.
-    #[must_use]
     pub fn path(&self) -> &str {
         &self.path
     }
@@ -186,7 +182,6 @@ impl Params {
     }
 
     /// Creates an error for a key of this table.
-    #[must_use]
     pub fn error(&self, key: &str, reason: impl Into<String>) -> PolicyError {
         PolicyError::new(format!("{}.{key}", self.path), reason)
     }

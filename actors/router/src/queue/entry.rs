@@ -71,7 +71,6 @@ pub enum ShedReason {
 
 impl ShedReason {
     /// Returns the metric label value.
-    #[must_use]
     pub const fn label(self) -> &'static str {
         match self {
             Self::TenantShare => "tenant_share",

@@ -94,7 +94,6 @@ pub struct FairQueue<T> {
 
 impl<T> FairQueue<T> {
     /// Creates an empty queue.
-    #[must_use]
     pub fn new(config: QueueConfig) -> Self {
         Self {
             config,
@@ -113,19 +112,16 @@ impl<T> FairQueue<T> {
     }
 
     /// Returns the number of queued requests.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
     /// Returns whether no request is queued.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
     /// Returns a queued request.
-    #[must_use]
     pub fn get(&self, entry_id: EntryId) -> Option<&QueueEntry<T>> {
         self.entries.get(&entry_id)
     }
@@ -183,7 +179,6 @@ impl<T> FairQueue<T> {
     }
 
     /// Returns the next request to dispatch, skipping parked ones.
-    #[must_use]
     pub fn peek(&self, now: Duration) -> Option<EntryId> {
         let regular = self.classes.values().find_map(PriorityClass::peek)?;
         if self.dispatches_since_aging + 1 < AGING_INTERVAL {
@@ -330,13 +325,11 @@ impl<T> FairQueue<T> {
     }
 
     /// Returns the `Retry-After` delay for a rejected request, from 1 to 60 seconds.
-    #[must_use]
     pub fn retry_after(&self, attrs: &QueueAttributes) -> Duration {
         clamp_retry_after(self.estimate_wait(attrs))
     }
 
     /// Estimates the queue time of a new request. Returns zero until the drain rate is known.
-    #[must_use]
     pub fn estimate_wait(&self, attrs: &QueueAttributes) -> Duration {
         let priority = effective_priority(attrs);
         let higher_priority_tokens: u64 = self

@@ -11,7 +11,6 @@ use twox_hash::XxHash3_64;
 
 /// Returns a request's partition from its session or else its first block, so conversations and
 /// shared prefixes stay on one shard.
-#[must_use]
 pub fn partition_for(
     session: Option<&str>,
     first_block: Option<BlockHash>,
@@ -27,7 +26,6 @@ pub fn partition_for(
 }
 
 /// Sorts router nodes for a partition: the owner first, then its fallbacks.
-#[must_use]
 pub fn rank_routers(model: &ModelId, partition: u32, mut nodes: Vec<NodeId>) -> Vec<NodeId> {
     nodes.sort_by_cached_key(|node| {
         (

@@ -56,7 +56,6 @@ impl LatencyHistogram {
     }
 
     /// Returns the number of samples.
-    #[must_use]
     pub fn count(&self) -> u64 {
         self.0
             .iter()
@@ -65,7 +64,6 @@ impl LatencyHistogram {
 
     /// Returns the latency in milliseconds at `quantile` (0 to 1), or `None` if there are no
     /// samples.
-    #[must_use]
     pub fn quantile(&self, quantile: f64) -> Option<f64> {
         let count = self.count();
         if count == 0 {

@@ -19,7 +19,6 @@ pub struct TrafficSnapshot {
 
 impl TrafficSnapshot {
     /// Returns a model's counters, or zeros if the model is absent.
-    #[must_use]
     pub fn for_model(&self, model: &ModelId) -> TrafficCounters {
         let found = self.models.iter().find(|(name, _)| name == model);
         TrafficCounters {

@@ -26,7 +26,6 @@ pub struct AdmissionThresholds {
 }
 
 /// How much of a worker's `capacity` best-effort requests may fill: three quarters, rounded down.
-#[must_use]
 pub const fn best_effort_limit(capacity: u32) -> u32 {
     capacity - capacity.div_ceil(4)
 }
@@ -58,7 +57,6 @@ pub enum QueueReason {
 
 impl QueueReason {
     /// Describes what the request waits for, as shown in decision records.
-    #[must_use]
     pub const fn label(self) -> &'static str {
         match self {
             Self::QueueNotEmpty => "earlier requests",
@@ -84,13 +82,11 @@ impl Default for AdmissionThresholds {
 
 impl AdmissionThresholds {
     /// Returns whether the worker is below all soft thresholds.
-    #[must_use]
     pub fn has_capacity(&self, workers: &WorkerTable, slot: Slot, block_size: u32) -> bool {
         self.saturation_reason(workers, slot, block_size).is_none()
     }
 
     /// Returns the first soft threshold that the worker has reached, if any.
-    #[must_use]
     pub fn saturation_reason(
         &self,
         workers: &WorkerTable,
@@ -118,7 +114,6 @@ impl AdmissionThresholds {
     }
 
     /// Returns whether `demand` fits within the worker's hard limits.
-    #[must_use]
     pub fn fits(
         &self,
         workers: &WorkerTable,
@@ -137,7 +132,6 @@ impl AdmissionThresholds {
     }
 
     /// Returns the KV blocks that can still be reserved, allowing for the worker's 1% watermark.
-    #[must_use]
     pub fn available_blocks(&self, workers: &WorkerTable, slot: Slot, block_size: u32) -> u64 {
         let pool = u64::from(workers.limits[slot].kv_blocks);
         if pool == 0 || self.kv_percent == 0 {

@@ -29,7 +29,6 @@ pub enum BreakerState {
 
 impl BreakerState {
     /// Returns the name used in tables and metric labels.
-    #[must_use]
     pub const fn label(self) -> &'static str {
         match self {
             Self::Closed => "closed",
@@ -50,13 +49,11 @@ pub struct CircuitBreaker {
 
 impl CircuitBreaker {
     /// Returns whether the breaker is closed.
-    #[must_use]
     pub const fn is_closed(&self) -> bool {
         self.open.is_none()
     }
 
     /// Returns the state at `now`.
-    #[must_use]
     pub fn state(&self, now: Duration) -> BreakerState {
         match self.open {
             None => BreakerState::Closed,
@@ -66,7 +63,6 @@ impl CircuitBreaker {
     }
 
     /// Returns whether a request may be sent.
-    #[must_use]
     pub fn allows(&self, now: Duration) -> bool {
         match self.state(now) {
             BreakerState::Closed => true,

@@ -42,7 +42,6 @@ pub struct TierReads {
 
 impl OffloadedHits {
     /// Returns whether any block is in an offload tier.
-    #[must_use]
     pub fn has_blocks(&self) -> bool {
         self.host | self.disk > 0
     }
@@ -60,14 +59,12 @@ impl OffloadedHits {
     }
 
     /// Returns the cumulative prefix lengths through the device, host and disk tiers.
-    #[must_use]
     pub fn depths(self) -> [u32; 3] {
         let host = self.device.saturating_add(self.host);
         [self.device, host, host.saturating_add(self.disk)]
     }
 
     /// Returns the reads needed to send blocks `from..to`.
-    #[must_use]
     pub fn plan_reads(self, rates: TierRates, from: u32, to: u32) -> TierReads {
         let [device, host, disk] = self.depths();
         let between = |first: u32, last: u32| last.min(to).saturating_sub(first.max(from));
@@ -101,7 +98,6 @@ impl OffloadedHits {
 
     /// Plans to onboard up to `max_blocks`, using each tier only if it beats recomputing at
     /// `block_ms` per block.
-    #[must_use]
     pub fn plan_onboard(self, rates: TierRates, block_ms: f64, max_blocks: u32) -> OnboardPlan {
         let host = self.host.min(max_blocks);
         let disk = self.disk.min(max_blocks - host);

@@ -13,7 +13,6 @@ pub struct PrefixHits {
 
 impl PrefixHits {
     /// Returns the number of workers with a hit.
-    #[must_use]
     pub fn num_workers(&self) -> usize {
         self.device.len()
     }

@@ -129,31 +129,26 @@ pub struct WorkerTable {
 
 impl WorkerTable {
     /// Returns the length of every column, including vacant slots.
-    #[must_use]
     pub fn num_slots(&self) -> usize {
         self.health.len()
     }
 
     /// Returns the number of workers.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.slots.len()
     }
 
     /// Returns whether there are no workers.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.slots.is_empty()
     }
 
     /// Returns a worker's slot.
-    #[must_use]
     pub fn slot(&self, worker: &WorkerId) -> Option<Slot> {
         self.slots.get(worker).copied()
     }
 
     /// Returns the worker and incarnation in a slot, or `None` if it is vacant.
-    #[must_use]
     pub fn identity(&self, slot: Slot) -> Option<&(WorkerId, Incarnation)> {
         self.identities.get(slot).and_then(Option::as_ref)
     }
@@ -164,14 +159,12 @@ impl WorkerTable {
     }
 
     /// Returns a worker's reported plus unreported sequences.
-    #[must_use]
     pub fn in_flight(&self, slot: Slot) -> u32 {
         self.columns.in_flight[slot]
     }
 
     /// Returns how many more sequences a worker accepts; `u32::MAX` if it is idle or its limit is
     /// unknown.
-    #[must_use]
     pub fn free_seqs(&self, slot: Slot) -> u32 {
         self.columns.free_seqs[slot]
     }
@@ -188,19 +181,16 @@ impl WorkerTable {
     }
 
     /// Returns the in-flight sequences of all workers.
-    #[must_use]
     pub fn in_flight_total(&self) -> u64 {
         self.columns.in_flight_total
     }
 
     /// Returns a hash of the worker ID that is the same on every node.
-    #[must_use]
     pub fn hash_key(&self, slot: Slot) -> u64 {
         self.columns.keys[slot]
     }
 
     /// Returns whether any worker is prefill-only or decode-only.
-    #[must_use]
     pub fn has_dedicated_roles(&self) -> bool {
         self.num_dedicated > 0
     }
@@ -211,7 +201,6 @@ impl WorkerTable {
     }
 
     /// Returns whether a worker is being avoided after a recent failure.
-    #[must_use]
     pub fn is_in_cooldown(&self, slot: Slot, now: Duration) -> bool {
         now < self.latest_cooldown_end && now < self.cooldown_until[slot]
     }
@@ -263,19 +252,16 @@ impl WorkerTable {
     }
 
     /// Returns a worker's prefill backlog in tokens.
-    #[must_use]
     pub fn queued_tokens(&self, slot: Slot) -> u64 {
         self.reports[slot].prefill_tokens + self.unreported_tokens[slot]
     }
 
     /// Returns a worker's pinned plus reserved KV blocks.
-    #[must_use]
     pub fn used_blocks(&self, slot: Slot) -> u64 {
         u64::from(self.reports[slot].blocks_pinned) + self.unreported_blocks[slot]
     }
 
     /// Returns a sort key that orders workers by recently assigned work, then by last selection.
-    #[must_use]
     pub fn recent_load_rank(&self, slot: Slot) -> (u64, u64) {
         (self.recent_load.rank(slot), self.last_selected[slot])
     }
@@ -300,13 +286,11 @@ impl WorkerTable {
     }
 
     /// Returns a worker's labels, including those of its node.
-    #[must_use]
     pub fn labels(&self, slot: Slot) -> Option<&Labels> {
         self.sets.get(self.label_set_id(slot)).map(|set| &**set)
     }
 
     /// Returns the index of a worker's labels in [`Self::label_sets`].
-    #[must_use]
     pub fn label_set_id(&self, slot: Slot) -> usize {
         self.label_set_ids
             .get(slot)
@@ -319,7 +303,6 @@ impl WorkerTable {
     }
 
     /// Returns whether any label set contains a taint.
-    #[must_use]
     pub fn has_taints(&self) -> bool {
         self.has_taints
     }

@@ -465,7 +465,6 @@ fn validate(config: &SimConfig, trace: &[TraceRequest]) -> Result<(), SimError> 
 }
 
 /// Returns the TTFT of a prompt with `uncached` tokens on an idle worker.
-#[must_use]
 pub fn unloaded_ttft_ms(timing: &TimingModel, uncached: u32, max_num_batched_tokens: u32) -> f64 {
     timing
         .prefill_time(u64::from(uncached.max(1)), max_num_batched_tokens)

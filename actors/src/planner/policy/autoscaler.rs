@@ -79,7 +79,6 @@ pub struct Autoscaler {
 
 impl Autoscaler {
     /// Creates an autoscaler in cooldown, because the previous leader may have just made a change.
-    #[must_use]
     pub fn new(config: AutoscalerConfig, now: Duration) -> Self {
         Self {
             config,
@@ -155,7 +154,6 @@ impl Autoscaler {
     }
 
     /// Returns whether `action` is to be applied rather than only recommended.
-    #[must_use]
     pub fn should_apply(&self, action: &ScalingAction) -> bool {
         let is_supported = match action {
             ScalingAction::Hold => false,
@@ -206,7 +204,6 @@ impl Autoscaler {
     }
 
     /// Returns the worker being drained, if any.
-    #[must_use]
     pub fn draining_worker(&self) -> Option<&WorkerId> {
         match &self.pending.as_ref()?.action {
             ScalingAction::Drain { worker, .. } => Some(worker),

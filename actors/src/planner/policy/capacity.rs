@@ -50,7 +50,6 @@ impl PhaseReplicas {
 
 impl ReplicaCounts {
     /// Counts healthy workers.
-    #[must_use]
     pub fn from_healthy(workers: &[WorkerObservation]) -> Self {
         workers
             .iter()
@@ -61,7 +60,6 @@ impl ReplicaCounts {
     }
 
     /// Counts all workers, including unhealthy ones.
-    #[must_use]
     pub fn from_workers(workers: &[WorkerObservation]) -> Self {
         workers.iter().fold(Self::default(), |replicas, worker| {
             replicas.with_added(worker.role)
@@ -69,13 +67,11 @@ impl ReplicaCounts {
     }
 
     /// Returns the count across all roles.
-    #[must_use]
     pub fn total(self) -> u32 {
         self.both + self.prefill + self.decode
     }
 
     /// Returns the count for `role`.
-    #[must_use]
     pub fn count(self, role: WorkerRole) -> u32 {
         match role {
             WorkerRole::Both => self.both,
@@ -85,7 +81,6 @@ impl ReplicaCounts {
     }
 
     /// Returns whether any worker is dedicated to prefill or decode.
-    #[must_use]
     pub fn is_disaggregated(self) -> bool {
         self.prefill + self.decode > 0
     }
@@ -115,7 +110,6 @@ impl ReplicaCounts {
 
     /// Returns whether each phase has at least `min` dedicated or aggregated workers. Fallback to
     /// the other phase's workers does not count.
-    #[must_use]
     pub fn meets_minimum(self, min: u32) -> bool {
         self.decode + self.both >= min && self.prefill + self.both >= min
     }
@@ -136,7 +130,6 @@ impl ReplicaCounts {
     }
 
     /// Returns each phase's capacity, dividing aggregated workers to equalize the load ratios.
-    #[must_use]
     pub fn allocate(self, demand: PhaseReplicas) -> PhaseReplicas {
         let (prefill, decode, both) = self.effective_counts();
         let sum = demand.prefill + demand.decode;
@@ -153,7 +146,6 @@ impl ReplicaCounts {
 
     /// Returns demand divided by capacity for the busier phase. The ratio exceeds 1 under overload
     /// and is infinite for demand without workers.
-    #[must_use]
     pub fn load_ratio(self, demand: PhaseReplicas) -> f64 {
         let allocation = self.allocate(demand);
         let ratio = |demand: f64, available: f64| {
@@ -167,14 +159,12 @@ impl ReplicaCounts {
     }
 
     /// Returns the prefill capacity left after serving `decode` demand at `load_ratio`.
-    #[must_use]
     pub fn available_for_prefill(self, decode: f64, load_ratio: f64) -> f64 {
         let (dedicated, other_phase, both) = self.effective_counts();
         dedicated + both - (decode / load_ratio - other_phase).clamp(0.0, both)
     }
 
     /// Returns the decode capacity left after serving `prefill` demand at `load_ratio`.
-    #[must_use]
     pub fn available_for_decode(self, prefill: f64, load_ratio: f64) -> f64 {
         let (other_phase, dedicated, both) = self.effective_counts();
         dedicated + both - (prefill / load_ratio - other_phase).clamp(0.0, both)

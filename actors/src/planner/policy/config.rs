@@ -105,13 +105,11 @@ impl Default for AutoscalerConfig {
 
 impl AutoscalerConfig {
     /// Returns the cooldown period after a replica change.
-    #[must_use]
     pub fn cooldown(&self) -> Duration {
         self.interval * self.cooldown_intervals
     }
 
     /// Returns the time after which a pending action is abandoned.
-    #[must_use]
     pub fn action_timeout(&self) -> Duration {
         self.interval * self.action_timeout_intervals
     }

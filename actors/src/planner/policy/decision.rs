@@ -46,7 +46,6 @@ pub enum ScalingAction {
 
 impl ScalingAction {
     /// Returns the metric label value.
-    #[must_use]
     pub const fn label(&self) -> &'static str {
         match self {
             Self::Hold => "hold",

@@ -58,7 +58,6 @@ pub struct LoadPredictor {
 
 impl LoadPredictor {
     /// Creates a predictor with no history.
-    #[must_use]
     pub fn new(kind: PredictorKind) -> Self {
         Self {
             kind,
@@ -84,7 +83,6 @@ impl LoadPredictor {
     }
 
     /// Returns a non-negative forecast, or 0 without history.
-    #[must_use]
     pub fn predict(&self) -> f64 {
         let Some(last) = self.last else { return 0.0 };
         match self.kind {

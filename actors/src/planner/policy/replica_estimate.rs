@@ -115,7 +115,6 @@ pub struct ReplicaEstimate {
 
 /// Estimates the demand at `rate` requests per second. SLO violations add demand only if
 /// `sustained_violation` is set.
-#[must_use]
 pub fn estimate_replicas(
     observation: &Observation,
     profile: &RequestProfile,

@@ -183,7 +183,6 @@ impl QuotaClient {
     }
 
     /// Estimates the tenant's remaining quota and the time until it is fully refilled.
-    #[must_use]
     pub fn status(&self, tenant: &str, per_minute: u64, now: Duration) -> RateLimitStatus {
         let rate = per_minute as f64;
         let capacity = burst_capacity(rate);
@@ -254,7 +253,6 @@ impl QuotaClient {
 
     /// Whether running requests have exhausted the overdraft; `share` is this gateway's part of the
     /// tokens per minute.
-    #[must_use]
     pub fn is_overdrawn(&self, tenant: &str, share: u64) -> bool {
         self.accounts
             .get(tenant)
@@ -262,7 +260,6 @@ impl QuotaClient {
     }
 
     /// Whether to repay the overdraft now: once a second, and before truncating a response.
-    #[must_use]
     pub fn is_renewal_due(&self, tenant: &str, share: u64, now: Duration) -> bool {
         let Some(account) = self
             .accounts

@@ -45,7 +45,6 @@ pub const OVERDRAFT_SECS: f64 = 45.0;
 pub const LEASE_TTL: Duration = Duration::from_secs(10);
 
 /// Ranks router nodes for `tenant` by rendezvous hashing. The first owns the quota.
-#[must_use]
 pub fn rank_owners(tenant: &str, mut nodes: Vec<NodeId>) -> Vec<NodeId> {
     let weight = |node: &NodeId| {
         let mut hasher = XxHash3_64::with_seed(1);

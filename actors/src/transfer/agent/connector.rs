@@ -7,7 +7,7 @@ use std::time::Duration;
 use ractor::RpcReplyPort;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::{ActorUnavailable, Handle};
-use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_cluster::transport::stream::RpcError;
 use starling_engine::backend::KvMemory;
 use starling_kv::layout::KvLayout;
 use starling_kv::offload::TierReader;
@@ -182,8 +182,6 @@ impl KvConnector {
 
     fn lease_permit(&self) -> Result<OwnedSemaphorePermit, RpcError> {
         let permit = self.lease_permits.clone().try_acquire_owned();
-        permit.map_err(|_| {
-            RpcError::new(RpcErrorKind::Overloaded, "too many open KV transfer leases")
-        })
+        permit.map_err(|_| RpcError::overloaded("too many open KV transfer leases"))
     }
 }

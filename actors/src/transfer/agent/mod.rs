@@ -26,7 +26,7 @@ use message::{AgentMsg, TableId};
 use producer_leases::ProducerLeases;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use starling_cluster::supervision::TaskOwner;
-use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_cluster::transport::stream::RpcError;
 
 /// Interval between lease expiry checks.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
@@ -125,10 +125,9 @@ impl Actor for TransferAgent {
             } => {
                 let opened = match state.data_plane.describe(&kv.memory, kv.layout_digest) {
                     Ok(memory) => state.producer_table(kv).open(now, *request, memory, permit),
-                    Err(error) => Err(RpcError::new(
-                        RpcErrorKind::Unavailable,
-                        format!("failed to register KV pool: {error}"),
-                    )),
+                    Err(error) => Err(RpcError::unavailable(format!(
+                        "failed to register KV pool: {error}"
+                    ))),
                 };
                 reply.send(opened).ok();
             }

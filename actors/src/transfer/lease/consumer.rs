@@ -91,7 +91,6 @@ pub(crate) struct ConsumerCore {
 }
 
 impl ConsumerCore {
-    #[must_use]
     pub(crate) fn new(limits: LeaseLimits) -> Self {
         Self {
             limits,
@@ -266,7 +265,6 @@ impl ConsumerCore {
     }
 
     /// Returns the length of the verified prefix and whether it fills the reservation.
-    #[must_use]
     pub(crate) fn progress(&self, lease_id: ConsumerLeaseId) -> Option<(usize, bool)> {
         let lease = self.leases.get(&lease_id)?;
         let num_verified = lease
@@ -323,7 +321,6 @@ impl ConsumerCore {
     }
 
     /// Counts unsettled leases.
-    #[must_use]
     pub(crate) fn num_leases(&self) -> usize {
         self.leases.len()
     }

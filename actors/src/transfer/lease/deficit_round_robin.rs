@@ -22,7 +22,6 @@ pub(crate) struct DeficitRoundRobin<K, T> {
 
 impl<K: Copy + Eq + Hash, T> DeficitRoundRobin<K, T> {
     /// `quantum` is in bytes per round, clamped to at least 1.
-    #[must_use]
     pub(crate) fn new(quantum: u64) -> Self {
         Self {
             quantum: quantum.max(1),
@@ -77,7 +76,6 @@ impl<K: Copy + Eq + Hash, T> DeficitRoundRobin<K, T> {
         }
     }
 
-    #[must_use]
     pub(crate) fn is_empty(&self) -> bool {
         self.queues.is_empty()
     }

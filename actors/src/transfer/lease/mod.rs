@@ -74,7 +74,6 @@ pub(crate) enum LeaseOutcome {
 
 impl LeaseOutcome {
     /// Returns the metric label value.
-    #[must_use]
     pub(crate) const fn label(self) -> &'static str {
         match self {
             Self::Complete => "complete",

@@ -92,7 +92,6 @@ fn describe_layout_mismatch(local: Option<&KvLayout>, remote: Option<&KvLayout>)
 
 impl LeaseRejection {
     /// Returns an additional counter to increment for this rejection.
-    #[must_use]
     pub(crate) const fn metric(&self) -> Option<Metric> {
         match self {
             Self::StaleIncarnation { .. } => Some(Metric::StaleIncarnationRejected),
@@ -152,7 +151,6 @@ pub(crate) struct ProducerCore {
 }
 
 impl ProducerCore {
-    #[must_use]
     pub(crate) fn new(
         peer_id: TransferPeer,
         layout_digest: u64,
@@ -349,7 +347,6 @@ impl ProducerCore {
             .collect()
     }
 
-    #[must_use]
     pub(crate) fn num_leases(&self) -> usize {
         self.leases.len()
     }

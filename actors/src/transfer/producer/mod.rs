@@ -13,7 +13,7 @@ use std::sync::mpsc::TrySendError;
 use std::time::Duration;
 
 use bytes::Bytes;
-use starling_cluster::transport::stream::{Context, RpcError, RpcErrorKind, StreamRx, StreamTx};
+use starling_cluster::transport::stream::{Context, RpcError, StreamRx, StreamTx};
 use starling_engine::SubmitError;
 use starling_engine::backend::KvMemory;
 use starling_ids::TokenId;
@@ -64,12 +64,7 @@ impl ProducerTask {
             memory: lease.memory.clone(),
             kv_layout: kv.kv_layout,
         })
-        .map_err(|error| {
-            RpcError::new(
-                RpcErrorKind::Internal,
-                format!("failed to encode reply: {error}"),
-            )
-        })?;
+        .map_err(|error| RpcError::internal(format!("failed to encode reply: {error}")))?;
         let tokens = request.spec.prompt.as_slice().into();
         let seed = request.spec.hash_seed(card.hash_seed);
         Ok((
@@ -193,10 +188,10 @@ pub(crate) async fn serve_lease(
     task.lease.close(outcome);
     match outcome {
         LeaseOutcome::Complete => tx.end(),
-        other => tx.fail(RpcError::new(
-            RpcErrorKind::Unavailable,
-            format!("KV lease ended: {}", other.label()),
-        )),
+        other => tx.fail(RpcError::unavailable(format!(
+            "KV lease ended: {}",
+            other.label()
+        ))),
     }
     drop(rx);
 }

@@ -528,7 +528,7 @@ fn to_rpc_error(error: &SequenceError) -> RpcError {
 }
 
 fn unknown_engine_error() -> RpcError {
-    RpcError::new(RpcErrorKind::Internal, "the engine failed on this request")
+    RpcError::internal("the engine failed on this request")
 }
 
 /// Builds the sequence for one choice, with its own seed and its remaining token budget.

@@ -115,10 +115,7 @@ async fn admit(
     body: &[u8],
 ) -> Result<AdmittedRequest, RpcError> {
     let request: WorkerRequest = rmp_serde::from_slice(body).map_err(|error| {
-        RpcError::new(
-            RpcErrorKind::Invalid,
-            format!("failed to decode generate request: {error}"),
-        )
+        RpcError::invalid(format!("failed to decode generate request: {error}"))
     })?;
     let engine = validate_request(shared, &request)?;
     if request.spec.cache_salt.is_some() {
@@ -248,12 +245,7 @@ fn select_start_mode(
     let outbox = outbox.clone();
     let kv = shared.connector(&engine);
     if let Some(migration) = migrate_from {
-        let kv = kv.ok_or_else(|| {
-            RpcError::new(
-                RpcErrorKind::Draining,
-                "this worker does not accept migrations",
-            )
-        })?;
+        let kv = kv.ok_or_else(|| RpcError::draining("this worker does not accept migrations"))?;
         let incoming = MigratingRequest {
             shared,
             engine,
@@ -295,12 +287,8 @@ fn encode_accepted(shared: &WorkerContext, admission_seq: u64) -> Result<Bytes, 
         incarnation: shared.incarnation,
         admission_seq,
     };
-    let reply = rmp_serde::to_vec(&accepted).map_err(|error| {
-        RpcError::new(
-            RpcErrorKind::Internal,
-            format!("failed to encode reply: {error}"),
-        )
-    })?;
+    let reply = rmp_serde::to_vec(&accepted)
+        .map_err(|error| RpcError::internal(format!("failed to encode reply: {error}")))?;
     Ok(reply.into())
 }
 
@@ -330,10 +318,10 @@ fn validate_request(
     request: &WorkerRequest,
 ) -> Result<Arc<EngineHandle>, RpcError> {
     if request.worker != shared.id {
-        return Err(RpcError::new(
-            RpcErrorKind::NotFound,
-            format!("this is worker {}, not {}", shared.id, request.worker),
-        ));
+        return Err(RpcError::not_found(format!(
+            "this is worker {}, not {}",
+            shared.id, request.worker
+        )));
     }
     if request.incarnation != shared.incarnation {
         metrics::counter!(Metric::StaleIncarnationRejected.name(), "kind" => "worker").increment(1);
@@ -350,17 +338,17 @@ fn validate_request(
             "worker {} does not serve the requested version of `{}`",
             shared.id, spec.model
         );
-        return Err(RpcError::new(RpcErrorKind::NotFound, message));
+        return Err(RpcError::not_found(message));
     }
     if let Some(adapter) = spec
         .adapter
         .as_ref()
         .filter(|name| !shared.adapters.contains(name))
     {
-        return Err(RpcError::new(
-            RpcErrorKind::NotFound,
-            format!("worker {} has no adapter `{adapter}`", shared.id),
-        ));
+        return Err(RpcError::not_found(format!(
+            "worker {} has no adapter `{adapter}`",
+            shared.id
+        )));
     }
     if !(1..=MAX_CHOICES).contains(&spec.choices) {
         return Err(invalid(

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use starling_cluster::transport::stream::{
-    IncomingStream, RpcError, RpcErrorKind, StreamHandler, StreamRx, StreamTx,
+    IncomingStream, RpcError, StreamHandler, StreamRx, StreamTx,
 };
 use starling_protocol::load::LoadReport;
 use starling_protocol::worker_events::WorkerEvent;
@@ -110,7 +110,7 @@ pub(crate) async fn forward_events(subscription: Subscription) {
                 Some(frame) => frame,
                 None => {
                     let reason = "KV event queue overflowed or the worker is restarting; subscribe again";
-                    break Some(RpcError::new(RpcErrorKind::Unavailable, reason));
+                    break Some(RpcError::unavailable(reason));
                 }
             },
             incoming = rx.recv(), if listening => {
@@ -124,7 +124,7 @@ pub(crate) async fn forward_events(subscription: Subscription) {
             }
             changed = load.changed() => match changed {
                 Ok(()) => encode_load_report(&mut load, &engine, &shared),
-                Err(_) => break Some(RpcError::new(RpcErrorKind::Unavailable, "the worker is being restarted")),
+                Err(_) => break Some(RpcError::unavailable("the worker is being restarted")),
             },
             _ = heartbeat.tick() => encode_load_report(&mut load, &engine, &shared),
         };

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use starling_cluster::transport::stream::{IncomingStream, RpcError, RpcErrorKind, StreamHandler};
+use starling_cluster::transport::stream::{IncomingStream, RpcError, StreamHandler};
 use starling_metrics::Metric;
 
 use crate::transfer::{KvTransferRequest, ProducerTask, serve_lease};
@@ -48,18 +48,12 @@ async fn admit(
     body: &[u8],
 ) -> Result<(ProducerTask, Option<InFlightGuard>, Bytes), RpcError> {
     let request: KvTransferRequest = rmp_serde::from_slice(body).map_err(|error| {
-        RpcError::new(
-            RpcErrorKind::Invalid,
-            format!("failed to decode KV transfer request: {error}"),
-        )
+        RpcError::invalid(format!("failed to decode KV transfer request: {error}"))
     })?;
     let engine = shared.engine_handle.get().ok_or_else(restarting)?;
-    let kv = shared.connector(&engine).ok_or_else(|| {
-        RpcError::new(
-            RpcErrorKind::Unavailable,
-            "KV transfer is unavailable on this worker",
-        )
-    })?;
+    let kv = shared
+        .connector(&engine)
+        .ok_or_else(|| RpcError::unavailable("KV transfer is unavailable on this worker"))?;
     let is_resumed =
         request.migrating_attempt.is_none() && !request.spec.partial_outputs.is_empty();
     // Only remote prefill is limited to one choice.
@@ -67,8 +61,7 @@ async fn admit(
         || is_resumed
         || !shared.serves(&request.spec)
     {
-        return Err(RpcError::new(
-            RpcErrorKind::Invalid,
+        return Err(RpcError::invalid(
             "KV transfer requires a matching model, a new or migrating request, and n=1 for prefill",
         ));
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::Serialize;
-use starling_cluster::transport::stream::{RpcError, RpcErrorKind, StreamRx, StreamTx};
+use starling_cluster::transport::stream::{RpcError, StreamRx, StreamTx};
 use starling_protocol::generate::{MigrationEvent, NO_DEADLINE};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until};
@@ -45,10 +45,7 @@ impl StreamTxGuard {
 impl Drop for StreamTxGuard {
     fn drop(&mut self) {
         if let Some(tx) = self.0.take() {
-            tx.fail(RpcError::new(
-                RpcErrorKind::Unavailable,
-                WORKER_STOPPED_MESSAGE,
-            ));
+            tx.fail(RpcError::unavailable(WORKER_STOPPED_MESSAGE));
         }
     }
 }
@@ -127,7 +124,7 @@ pub(crate) async fn forward_outputs(stream: RequestStream) {
         tokio::select! {
             biased;
             _ = sender.cancelled() => break None,
-            () = &mut expiry => break Some(RpcError::new(RpcErrorKind::DeadlineExceeded, "request deadline exceeded")),
+            () = &mut expiry => break Some(RpcError::deadline_exceeded("request deadline exceeded")),
             output = outbox.recv() => match output {
                 Some(RequestOutput::Frame(frame)) => {
                     if let Err(error) = send(sender, &frame).await {
@@ -151,7 +148,7 @@ pub(crate) async fn forward_outputs(stream: RequestStream) {
                         break error;
                     }
                 }
-                None => break Some(RpcError::new(RpcErrorKind::Unavailable, WORKER_STOPPED_MESSAGE)),
+                None => break Some(RpcError::unavailable(WORKER_STOPPED_MESSAGE)),
             },
             () = MigrationTrigger::wait(&mut trigger) => {
                 if let Ok(bytes) = rmp_serde::to_vec(&MigrationEvent::Requested) {
@@ -177,10 +174,9 @@ pub(crate) async fn forward_outputs(stream: RequestStream) {
 /// Sends one frame. `Err` holds the error, if any, with which to end the stream.
 async fn send(tx: &StreamTx, frame: &impl Serialize) -> Result<(), Option<RpcError>> {
     let bytes = rmp_serde::to_vec(frame).map_err(|error| {
-        Some(RpcError::new(
-            RpcErrorKind::Internal,
-            format!("failed to encode frame: {error}"),
-        ))
+        Some(RpcError::internal(format!(
+            "failed to encode frame: {error}"
+        )))
     })?;
     // A send fails only on disconnect or deadline expiry, which the client already knows about.
     tx.send(bytes.into()).await.map_err(|_| None)

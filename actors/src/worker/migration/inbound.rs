@@ -235,8 +235,7 @@ async fn pull_sequence(
         tracing::info!(request = %context.request, source = %migration.worker, outcome = outcome.label(), "KV migration incomplete; recomputing missing blocks");
     }
     if !tokens.starts_with(&known_tokens) {
-        return Err(RpcError::new(
-            RpcErrorKind::Internal,
+        return Err(RpcError::internal(
             "migrated tokens do not match the request",
         ));
     }

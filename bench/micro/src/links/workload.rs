@@ -42,12 +42,10 @@ pub struct StreamSpec {
     pub interval_us: u64,
 }
 
-#[must_use]
 pub fn encode_spec(spec: StreamSpec) -> Vec<u8> {
     rmp_serde::to_vec(&spec).unwrap_or_default()
 }
 
-#[must_use]
 pub fn decode_spec(bytes: &[u8]) -> Option<StreamSpec> {
     rmp_serde::from_slice(bytes).ok()
 }
@@ -65,7 +63,6 @@ pub fn encode_token(index: u32, out: &mut Vec<u8>) {
 }
 
 /// Returns the monotonic clock in nanoseconds.
-#[must_use]
 pub fn now_ns() -> u64 {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
     u64::try_from(now.tv_sec).unwrap_or(0) * 1_000_000_000 + u64::try_from(now.tv_nsec).unwrap_or(0)
@@ -87,7 +84,6 @@ pub fn runtime() -> Result<tokio::runtime::Runtime, BoxError> {
 }
 
 /// CPU time of all threads of a process so far, ns.
-#[must_use]
 pub fn cpu_ns(pid: u32) -> u64 {
     let tasks = std::fs::read_dir(format!("/proc/{pid}/task"))
         .into_iter()
@@ -101,7 +97,6 @@ pub fn cpu_ns(pid: u32) -> u64 {
 }
 
 /// Resident memory of a process, bytes.
-#[must_use]
 pub fn rss_bytes(pid: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let line = status
@@ -179,7 +174,6 @@ pub struct SinkStats {
 }
 
 impl SinkStats {
-    #[must_use]
     pub fn new(streams: u32, track_latency: bool) -> Arc<Self> {
         Arc::new(Self {
             tokens: AtomicU64::new(0),
@@ -412,7 +406,6 @@ async fn measure_window(stats: &SinkStats, config: RunConfig, source_pid: u32) -
 }
 
 #[allow(clippy::cast_precision_loss)]
-#[must_use]
 pub fn combined_rss(source_pid: u32) -> f64 {
     (rss_bytes(source_pid) + rss_bytes(std::process::id())) as f64
 }

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 /// Returns the total CPU time of all live threads, or zero if unavailable.
-#[must_use]
 pub fn process_time() -> Duration {
     let Ok(threads) = std::fs::read_dir("/proc/self/task") else {
         return Duration::ZERO;

@@ -37,7 +37,6 @@ unsafe impl GlobalAlloc for CountingAllocator {
 }
 
 /// Returns the number of bytes currently allocated.
-#[must_use]
 pub fn live_bytes() -> isize {
     LIVE_BYTES.load(Ordering::Relaxed)
 }

@@ -38,7 +38,6 @@ pub enum Op {
 
 impl Op {
     /// Returns the number of blocks. Throughput is measured in these block operations.
-    #[must_use]
     pub fn len(&self) -> usize {
         match self {
             Self::Find { chain } | Self::Store { chain, .. } => chain.len(),
@@ -47,7 +46,6 @@ impl Op {
     }
 
     /// Returns whether the operation has no blocks.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -73,7 +71,6 @@ impl OperationLog {
     }
 
     /// Returns the numbers of blocks queried, stored and removed.
-    #[must_use]
     pub fn totals(&self) -> (usize, usize, usize) {
         let mut totals = (0, 0, 0);
         for op in &self.ops {
@@ -176,7 +173,6 @@ impl OperationLog {
 }
 
 /// Hashes a block ID with SplitMix64.
-#[must_use]
 pub fn mix(seed: u64, value: u32) -> u64 {
     let mut x = seed.wrapping_add(u64::from(value).wrapping_mul(0x9e37_79b9_7f4a_7c15));
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

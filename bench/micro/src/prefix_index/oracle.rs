@@ -12,7 +12,6 @@ pub struct Oracle {
 
 impl Oracle {
     /// Creates an empty index.
-    #[must_use]
     pub fn new(workers: u32) -> Self {
         Self {
             worker_blocks: vec![HashSet::new(); workers as usize],
@@ -35,7 +34,6 @@ impl Oracle {
     }
 
     /// Returns `(worker, matched prefix blocks)` for each worker with a match, sorted by worker.
-    #[must_use]
     pub fn scores(&self, chain: &[u32]) -> Vec<(u32, u32)> {
         let depth = |cached: &HashSet<u32>| {
             chain
@@ -52,7 +50,6 @@ impl Oracle {
     }
 
     /// Returns the number of `(worker, block)` pairs.
-    #[must_use]
     pub fn memberships(&self) -> usize {
         self.worker_blocks.iter().map(HashSet::len).sum()
     }

@@ -284,7 +284,6 @@ pub fn check<S: IndexUnderTest>(
 }
 
 /// Returns a quantile of sorted values, or 0 if there are none.
-#[must_use]
 pub fn quantile(sorted: &[u64], fraction: f64) -> u64 {
     let position = ((sorted.len() as f64 * fraction) as usize).min(sorted.len().saturating_sub(1));
     sorted.get(position).copied().unwrap_or(0)

@@ -39,7 +39,6 @@ impl StarlingIndex {
     ///
     /// # Panics
     /// Panics if `workers` exceeds the index's limit.
-    #[must_use]
     pub fn new(workers: u32, threads: usize) -> Self {
         let limits = IndexLimits {
             max_entries: usize::MAX / 2,

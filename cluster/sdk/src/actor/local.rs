@@ -12,7 +12,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::Handle;
-use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_cluster::transport::stream::RpcError;
 use starling_ids::NodeId;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 
@@ -234,7 +234,6 @@ impl<A: Actor> ActorHandle<A> {
     }
 
     /// Returns the actor's name, which is unique on this node.
-    #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
@@ -258,7 +257,6 @@ impl<A: Actor> ActorHandle<A> {
     }
 
     /// Subscribes to the actor's lifecycle events.
-    #[must_use]
     pub fn monitor(&self) -> Monitor {
         Monitor::new(
             &self.mesh,
@@ -310,7 +308,7 @@ impl<A: Actor> Mailbox<A> {
         request: A::Request,
         call: Option<Arc<CallInfo>>,
     ) -> Result<(), RpcError> {
-        let closed = |_| RpcError::new(RpcErrorKind::Unavailable, "actor mailbox is closed");
+        let closed = |_| RpcError::unavailable("actor mailbox is closed");
         let permit = self.permits.clone().acquire_owned().await.map_err(closed)?;
         self.handle.cast(Envelope {
             request,
@@ -326,9 +324,7 @@ impl<A: Actor> Mailbox<A> {
         request: A::Request,
         reply: Option<oneshot::Sender<Result<A::Reply, RpcError>>>,
     ) -> Result<(), RpcError> {
-        let full = |_| {
-            RpcError::new(RpcErrorKind::Overloaded, "actor mailbox is full").retry_after_ms(100)
-        };
+        let full = |_| RpcError::overloaded("actor mailbox is full").retry_after_ms(100);
         let permit = self.permits.clone().try_acquire_owned().map_err(full)?;
         self.handle.cast(Envelope {
             request,
@@ -348,14 +344,8 @@ impl<A: Actor> Mailbox<A> {
         match tokio::time::timeout(remaining, reply_rx).await {
             Ok(Ok(result)) => result,
             // Not `Unavailable`: the request may have had side effects.
-            Ok(Err(_)) => Err(RpcError::new(
-                RpcErrorKind::Internal,
-                "actor exited before replying",
-            )),
-            Err(_) => Err(RpcError::new(
-                RpcErrorKind::DeadlineExceeded,
-                "actor call timed out",
-            )),
+            Ok(Err(_)) => Err(RpcError::internal("actor exited before replying")),
+            Err(_) => Err(RpcError::deadline_exceeded("actor call timed out")),
         }
     }
 }

@@ -265,12 +265,7 @@ impl StreamHandler for MonitorHandler {
         let status = decode_request::<String>(&incoming.body).and_then(|name| {
             let mesh = self.0.upgrade();
             let status = mesh.and_then(|mesh| SdkRegistry::from_mesh(&mesh).status(&name));
-            status.ok_or_else(|| {
-                RpcError::new(
-                    RpcErrorKind::NotFound,
-                    format!("no actor {name:?} on this node"),
-                )
-            })
+            status.ok_or_else(|| RpcError::not_found(format!("no actor {name:?} on this node")))
         });
         async move {
             match status {

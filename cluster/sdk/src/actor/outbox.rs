@@ -68,7 +68,6 @@ pub enum SendError {
 
 impl SendError {
     /// Returns whether and how to retry.
-    #[must_use]
     pub fn advice(&self) -> RetryAdvice {
         match self {
             Self::Directory(error) => CallError::Directory(error.clone()).advice(),
@@ -366,10 +365,7 @@ async fn deliver<A: Actor>(
     {
         Ok(status) if status.running => {}
         _ => {
-            return Err(RpcError::new(
-                RpcErrorKind::NotFound,
-                "actor has terminated",
-            ));
+            return Err(RpcError::not_found("actor has terminated"));
         }
     }
     mailbox.enqueue(request, call).await

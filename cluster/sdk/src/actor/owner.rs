@@ -71,13 +71,10 @@ impl Owner {
     /// Checks that the owner is on the requesting node and matches its current incarnation.
     pub(crate) fn validate(&self, mesh: &Mesh, requester: &NodeId) -> Result<(), RpcError> {
         if self.node != *requester {
-            return Err(RpcError::new(
-                RpcErrorKind::Invalid,
-                format!(
-                    "node {requester} cannot link an actor to an owner on node {}",
-                    self.node
-                ),
-            ));
+            return Err(RpcError::invalid(format!(
+                "node {requester} cannot link an actor to an owner on node {}",
+                self.node
+            )));
         }
         let snapshot = mesh.snapshot();
         let known_incarnation = snapshot
@@ -93,10 +90,10 @@ impl Owner {
                 Err(RpcError::new(RpcErrorKind::StaleIncarnation, message))
             }
             // The requester is alive, but gossip has not caught up.
-            _ => Err(RpcError::new(
-                RpcErrorKind::Unavailable,
-                format!("node {} is not in the local directory yet", self.node),
-            )),
+            _ => Err(RpcError::unavailable(format!(
+                "node {} is not in the local directory yet",
+                self.node
+            ))),
         }
     }
 }

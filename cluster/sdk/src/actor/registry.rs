@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use starling_cluster::mesh::{Extension, Mesh, WeakMesh};
 use starling_cluster::supervision::{RestartPolicy, SupervisorError, SupervisorHandle};
-use starling_cluster::transport::stream::{Endpoints, RpcError, RpcErrorKind};
+use starling_cluster::transport::stream::{Endpoints, RpcError};
 use starling_ids::{EndpointName, suggest};
 use tokio::sync::{Notify, OnceCell, watch};
 
@@ -112,10 +112,7 @@ impl SdkRegistry {
                 factories.keys().map(String::as_str),
                 "; no factories are registered",
             );
-            RpcError::new(
-                RpcErrorKind::NotFound,
-                format!("no factory {name:?} on this node{hint}"),
-            )
+            RpcError::not_found(format!("no factory {name:?} on this node{hint}"))
         })
     }
 

@@ -117,13 +117,11 @@ impl<A: Actor> RemoteActor<A> {
     }
 
     /// Returns the actor's name, which is unique on its node.
-    #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
     /// Returns the node that hosts the actor.
-    #[must_use]
     pub fn node(&self) -> &NodeId {
         &self.id.node
     }
@@ -147,13 +145,11 @@ impl<A: Actor> RemoteActor<A> {
     }
 
     /// Returns a client pinned to this actor, for example to set a different deadline.
-    #[must_use]
     pub fn client(&self) -> Client<A::Request, A::Reply> {
         self.client.clone()
     }
 
     /// Subscribes to the actor's lifecycle events, including the failure of its node.
-    #[must_use]
     pub fn monitor(&self) -> Monitor {
         Monitor::new(
             &self.mesh,

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use starling_cluster::mesh::{Mesh, WeakMesh};
 use starling_cluster::supervision::{Restart, SupervisorError, child};
-use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_cluster::transport::stream::RpcError;
 use starling_ids::NodeId;
 use tokio::sync::watch;
 
@@ -162,7 +162,7 @@ fn actor_handler<A: Actor>(
 }
 
 fn shutdown_error() -> RpcError {
-    RpcError::new(RpcErrorKind::Unavailable, "node has shut down")
+    RpcError::unavailable("node has shut down")
 }
 
 async fn handle_spawn(mesh: WeakMesh, from: NodeId, body: Bytes) -> Result<Bytes, RpcError> {

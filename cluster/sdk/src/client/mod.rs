@@ -176,7 +176,6 @@ impl<Req, Resp> Client<Req, Resp> {
     }
 
     /// Returns the endpoint's instances in the local directory, sorted by node.
-    #[must_use]
     pub fn instances(&self) -> Vec<InstanceView> {
         instances::for_endpoint(&self.mesh.current_snapshot(), &self.endpoint)
     }

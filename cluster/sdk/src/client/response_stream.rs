@@ -114,7 +114,6 @@ where
     }
 
     /// Returns the instance that accepted the call.
-    #[must_use]
     pub fn instance(&self) -> &InstanceId {
         &self.instance
     }
@@ -134,14 +133,12 @@ where
     }
 
     /// Closes the request direction and returns the remaining responses.
-    #[must_use]
     pub fn end(self) -> ResponseStream<Resp> {
         self.sender.end();
         from_receiver(self.receiver, self.in_flight)
     }
 
     /// Splits the call into halves that can be used from separate tasks.
-    #[must_use]
     pub fn split(self) -> (Sender<Req>, ResponseStream<Resp>) {
         (self.sender, from_receiver(self.receiver, self.in_flight))
     }

@@ -43,7 +43,6 @@ pub struct InstanceView {
 
 impl InstanceView {
     /// Returns whether the instance is serving and its node is not known to be unreachable.
-    #[must_use]
     pub fn is_callable(&self) -> bool {
         Routability::from_state(self.lifecycle, self.state) != Routability::No
     }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_cluster::transport::stream::RpcError;
 use tokio::sync::Notify;
 
 /// Retry hint for `Overloaded` rejections.
@@ -49,19 +49,13 @@ impl ConcurrencyLimiter {
         let previous = self.in_flight.fetch_add(1, Ordering::SeqCst);
         let permit = RequestPermit(self.clone());
         if !allow_draining && self.is_closed() {
-            return Err(RpcError::new(
-                RpcErrorKind::Draining,
-                "instance is draining",
-            ));
+            return Err(RpcError::draining("instance is draining"));
         }
         if previous >= self.max_in_flight {
-            let error = RpcError::new(
-                RpcErrorKind::Overloaded,
-                format!(
-                    "concurrency limit of {} requests reached",
-                    self.max_in_flight
-                ),
-            );
+            let error = RpcError::overloaded(format!(
+                "concurrency limit of {} requests reached",
+                self.max_in_flight
+            ));
             return Err(error.retry_after_ms(RETRY_AFTER_MS));
         }
         Ok(permit)

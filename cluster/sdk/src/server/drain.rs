@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use starling_cluster::discovery::{InstanceKind, Lifecycle};
 use starling_cluster::mesh::{Extension, Mesh};
-use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_cluster::transport::stream::RpcError;
 
 use super::admission::ConcurrencyLimiter;
 use super::handlers::{EndpointHandler, HandlerFn};
@@ -66,10 +66,7 @@ impl DrainState {
 
     pub(crate) fn ensure_not_draining(&self) -> Result<(), RpcError> {
         if self.limiter.is_closed() {
-            return Err(RpcError::new(
-                RpcErrorKind::Draining,
-                "this node is leaving the cluster",
-            ));
+            return Err(RpcError::draining("this node is leaving the cluster"));
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use starling_cluster::transport::stream::{Acceptor, RpcError, RpcErrorKind, StreamTx};
+use starling_cluster::transport::stream::{Acceptor, RpcError, StreamTx};
 use tokio::sync::oneshot;
 
 use crate::typed_stream::{Receiver, Sender};
@@ -47,8 +47,7 @@ impl<Req: DeserializeOwned, Resp: Serialize> IncomingDuplex<Req, Resp> {
 
     /// Accepts the call. Fails if the caller has stopped waiting.
     pub fn accept(self) -> Result<(Receiver<Req>, Sender<Resp>), RpcError> {
-        let caller_disconnected =
-            || RpcError::new(RpcErrorKind::Unavailable, "caller disconnected");
+        let caller_disconnected = || RpcError::unavailable("caller disconnected");
         let mut state = self.completion.lock();
         let DuplexState::Pending(acceptor) = std::mem::replace(&mut *state, DuplexState::Finished)
         else {

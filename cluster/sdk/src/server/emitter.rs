@@ -6,7 +6,7 @@
 use std::pin::Pin;
 
 use futures::Stream;
-use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_cluster::transport::stream::RpcError;
 use tokio::sync::mpsc;
 
 /// Yields items to the stream created by [`emit`].
@@ -22,7 +22,7 @@ impl<T> Emitter<T> {
         self.queue
             .send(value)
             .await
-            .map_err(|_| RpcError::new(RpcErrorKind::Unavailable, "response stream was dropped"))
+            .map_err(|_| RpcError::unavailable("response stream was dropped"))
     }
 }
 
@@ -83,7 +83,7 @@ mod tests {
 
     #[tokio::test]
     async fn yields_values_in_order_then_the_error() {
-        let error = RpcError::new(RpcErrorKind::Internal, "generator failed");
+        let error = RpcError::internal("generator failed");
         let returned_error = error.clone();
         let stream = emit(|out| async move {
             for n in 0..5u8 {

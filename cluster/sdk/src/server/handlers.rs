@@ -14,7 +14,7 @@ use metrics::Gauge;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use starling_cluster::transport::stream::{
-    Acceptor, IncomingStream, RpcError, RpcErrorKind, StreamHandler, StreamTx,
+    Acceptor, IncomingStream, RpcError, StreamHandler, StreamTx,
 };
 use starling_ids::NodeId;
 use starling_metrics::Metric;
@@ -173,10 +173,7 @@ async fn send_response(tx: StreamTx, outcome: Result<Bytes, RpcError>) {
 }
 
 fn deadline_exceeded() -> RpcError {
-    RpcError::new(
-        RpcErrorKind::DeadlineExceeded,
-        "handler exceeded the deadline",
-    )
+    RpcError::deadline_exceeded("handler exceeded the deadline")
 }
 
 async fn with_deadline<T>(
@@ -250,7 +247,7 @@ async fn forward_responses<Resp: Serialize>(
                 // Report only this error. The caller already knows about cancellations and
                 // timeouts.
                 Err(error @ starling_cluster::transport::stream::StreamError::TooLarge { .. }) => {
-                    return tx.fail(RpcError::new(RpcErrorKind::Internal, error.to_string()));
+                    return tx.fail(RpcError::internal(error.to_string()));
                 }
                 Err(_) => return,
             },

@@ -69,7 +69,6 @@ impl ServedEndpoint {
     }
 
     /// Returns the instance's ID, for use with [`crate::Client::direct`].
-    #[must_use]
     pub fn id(&self) -> InstanceId {
         let node = self.mesh.node().clone();
         let incarnation = self.mesh.incarnation();
@@ -81,7 +80,6 @@ impl ServedEndpoint {
     }
 
     /// Returns the number of requests being handled.
-    #[must_use]
     pub fn in_flight(&self) -> usize {
         self.limiter.in_flight()
     }

@@ -11,7 +11,7 @@ use super::*;
 fn serve_echo(mesh: &Mesh) -> ServedEndpoint {
     let echo = endpoint::<String, String>(mesh, "echo").serve(|text: String| async move {
         if text.is_empty() {
-            return Err(RpcError::new(RpcErrorKind::Invalid, "empty request"));
+            return Err(RpcError::invalid("empty request"));
         }
         Ok(text)
     });
@@ -21,14 +21,14 @@ fn serve_echo(mesh: &Mesh) -> ServedEndpoint {
 fn serve_count(mesh: &Mesh) -> ServedEndpoint {
     let served = endpoint::<u32, u32>(mesh, "count").serve_stream(|count: u32| async move {
         if count > 1_000 {
-            return Err(RpcError::new(RpcErrorKind::Invalid, "count too large"));
+            return Err(RpcError::invalid("count too large"));
         }
         Ok(emit(move |out| async move {
             for n in 0..count {
                 out.send(n).await?;
             }
             if count == 13 {
-                Err(RpcError::new(RpcErrorKind::Internal, "injected failure"))
+                Err(RpcError::internal("injected failure"))
             } else {
                 Ok(())
             }
@@ -414,7 +414,7 @@ impl ractor::Actor for Doubler {
         assert!(number != 13, "injected panic");
         let response = number
             .checked_mul(2)
-            .ok_or_else(|| RpcError::new(RpcErrorKind::Invalid, "too large"));
+            .ok_or_else(|| RpcError::invalid("too large"));
         Ok(reply.send(response)?)
     }
 }

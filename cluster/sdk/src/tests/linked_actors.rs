@@ -12,10 +12,7 @@ struct CounterArgs {
 fn register(mesh: &Mesh) {
     mesh.register_factory("counter", |args: CounterArgs| {
         if args.start < 0 {
-            return Err(RpcError::new(
-                RpcErrorKind::Invalid,
-                "start must not be negative",
-            ));
+            return Err(RpcError::invalid("start must not be negative"));
         }
         Ok(Counter { sum: args.start })
     });
@@ -87,10 +84,7 @@ async fn spawns_remote_actor_from_factory() {
         .unwrap_err();
     assert_eq!(
         rejection,
-        SpawnError::Rejected(RpcError::new(
-            RpcErrorKind::Invalid,
-            "start must not be negative"
-        ))
+        SpawnError::Rejected(RpcError::invalid("start must not be negative"))
     );
     assert_eq!(sdk_actor_paths(b).len(), 1);
 

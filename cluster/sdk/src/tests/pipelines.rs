@@ -22,7 +22,7 @@ impl Operator for Enumerate {
         inner: InnerService<String, String>,
     ) -> Result<ResponseStream<(usize, String)>, CallError> {
         if request.is_empty() {
-            return Err(RpcError::new(RpcErrorKind::Invalid, "empty request").into());
+            return Err(RpcError::invalid("empty request").into());
         }
         let responses = inner.call(request.to_lowercase()).await?;
         Ok(ResponseStream::new(
@@ -87,7 +87,7 @@ impl Operator for RecoverInvalid {
 async fn split_words(
     text: String,
 ) -> Result<impl Stream<Item = Result<String, RpcError>> + Send + 'static, RpcError> {
-    let invalid = || RpcError::new(RpcErrorKind::Invalid, "not that");
+    let invalid = || RpcError::invalid("not that");
     if text == "no" {
         return Err(invalid());
     }
@@ -222,7 +222,7 @@ async fn operator_can_retry_and_preserves_backpressure() {
         let produced = produced.clone();
         async move {
             if overloaded {
-                return Err(RpcError::new(RpcErrorKind::Overloaded, "not yet"));
+                return Err(RpcError::overloaded("not yet"));
             }
             Ok(futures::stream::iter(from..).map(move |n| {
                 produced.fetch_add(1, Ordering::SeqCst);

@@ -186,7 +186,7 @@ async fn messages_carry_the_call_context() {
     let served = endpoint::<(), ()>(cluster.a(), "relay").serve(move |()| {
         let sent = listener
             .send(&())
-            .map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()));
+            .map_err(|error| RpcError::internal(error.to_string()));
         async move { sent }
     });
     let _served = served.unwrap();

@@ -102,7 +102,6 @@ impl std::fmt::Debug for SwimDriver {
 
 impl SwimDriver {
     /// Creates a driver with an empty member list.
-    #[must_use]
     pub fn new(identity: Identity, seed: u64, now: Duration) -> Self {
         let (broadcast_tx, record_broadcasts) = mpsc::channel();
         let mut rng = StdRng::seed_from_u64(seed);
@@ -139,31 +138,26 @@ impl SwimDriver {
     }
 
     /// This node's current identity. The generation increases on each rejoin.
-    #[must_use]
     pub fn identity(&self) -> &Identity {
         self.foca.identity()
     }
 
     /// Builds a map of the alive and suspect members, excluding this node.
-    #[must_use]
     pub fn members(&self) -> BTreeMap<NodeId, MemberView> {
         self.foca.iter_members().filter_map(member_view).collect()
     }
 
     /// Number of alive and suspect members, excluding this node. O(1).
-    #[must_use]
     pub fn member_count(&self) -> usize {
         self.index.num_active()
     }
 
     /// Hash of the names and incarnations of all active members, including this node. O(1).
-    #[must_use]
     pub fn fingerprint(&self) -> u64 {
         self.index.fingerprint(self.foca.identity())
     }
 
     /// Returns a known member's incarnation and whether it is down. O(1).
-    #[must_use]
     pub fn member_status(&self, node: &NodeId) -> Option<(Incarnation, bool)> {
         let local = self.foca.identity();
         if local.node.as_ref() == Some(node) {
@@ -180,7 +174,6 @@ impl SwimDriver {
     }
 
     /// Deadline for the next call to [`Self::tick`].
-    #[must_use]
     pub fn next_tick(&self) -> Duration {
         let mut next = self.now + MAX_TICK_INTERVAL;
         let gossip = self.has_pending_broadcasts().then_some(self.next_gossip);

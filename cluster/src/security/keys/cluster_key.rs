@@ -60,19 +60,16 @@ impl fmt::Debug for ClusterKey {
 
 impl ClusterKey {
     /// Generates a random key.
-    #[must_use]
     pub fn generate() -> Self {
         Self::from_bytes(rand::random())
     }
 
     /// Wraps existing key material.
-    #[must_use]
     pub fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(Arc::new(Secret(bytes)))
     }
 
     /// Returns the public ID.
-    #[must_use]
     pub fn id(&self) -> KeyId {
         let derived = self.derive("key-id");
         KeyId(u32::from_be_bytes([
@@ -81,7 +78,6 @@ impl ClusterKey {
     }
 
     /// A 32-byte key for one purpose (HKDF-SHA256 with the label as info).
-    #[must_use]
     pub fn derive(&self, label: &str) -> [u8; 32] {
         let mut derived = [0; 32];
         let expanded = Hkdf::<Sha256>::new(Some(b"starling/1"), &self.0.0)

@@ -81,7 +81,6 @@ impl KeyRing {
     }
 
     /// Returns the backing file, if any.
-    #[must_use]
     pub fn file(&self) -> Option<&Path> {
         self.file.as_deref()
     }

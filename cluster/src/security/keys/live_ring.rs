@@ -57,13 +57,11 @@ impl From<&LiveKeyRing> for LiveKeyRing {
 
 impl LiveKeyRing {
     /// Returns the current ring.
-    #[must_use]
     pub fn ring(&self) -> Arc<KeyRing> {
         self.0.ring.borrow().clone()
     }
 
     /// Subscribes to ring updates.
-    #[must_use]
     pub fn watch(&self) -> watch::Receiver<Arc<KeyRing>> {
         self.0.ring.subscribe()
     }

@@ -105,39 +105,33 @@ impl From<&KeyRing> for KeyRing {
 
 impl KeyRing {
     /// Returns the version, which starts at 0 and is incremented on every change.
-    #[must_use]
     pub fn version(&self) -> u64 {
         self.version
     }
 
     /// Returns the key used to encrypt and sign.
-    #[must_use]
     pub fn primary(&self) -> &ClusterKey {
         // Every constructor adds a primary key, and the primary cannot be removed.
         &self.keys[0]
     }
 
     /// All keys that are accepted, the primary first.
-    #[must_use]
     pub fn keys(&self) -> &[ClusterKey] {
         &self.keys
     }
 
     /// Returns the key IDs, primary first.
-    #[must_use]
     pub fn ids(&self) -> Vec<KeyId> {
         self.keys.iter().map(ClusterKey::id).collect()
     }
 
     /// Returns whether the ring accepts this key.
-    #[must_use]
     pub fn contains(&self, id: KeyId) -> bool {
         self.keys.iter().any(|key| key.id() == id)
     }
 
     /// Returns whether this ring should replace `other`. The higher version wins; key IDs break
     /// ties between concurrent updates deterministically.
-    #[must_use]
     pub fn supersedes(&self, other: &Self) -> bool {
         (self.version, self.ids()) > (other.version, other.ids())
     }
@@ -204,13 +198,11 @@ impl KeyRing {
 
     /// Serializes the ring, including its secrets. The caller must send the text only over TLS and
     /// should zeroize it afterward.
-    #[must_use]
     pub fn to_text(&self) -> String {
         self.to_secret_text().as_str().to_owned()
     }
 
     /// Derives the gossip keys, primary first.
-    #[must_use]
     pub fn gossip_keys(&self) -> Vec<GossipKey> {
         self.keys
             .iter()

@@ -61,7 +61,6 @@ impl Alpn {
     const ALL: [Self; 2] = [Self::Link, Self::Session];
 
     /// Returns the ALPN identifier.
-    #[must_use]
     pub const fn name(self) -> &'static [u8] {
         match self {
             Self::Link => b"starling-link/1",
@@ -163,13 +162,11 @@ impl ClusterTls {
     }
 
     /// Returns the key ring from which certificates are derived.
-    #[must_use]
     pub fn keys(&self) -> &LiveKeyRing {
         &self.0.keys
     }
 
     /// Returns the key that authenticated the peer, or `None` if that key has been removed.
-    #[must_use]
     pub fn peer_key_id(&self, connection: &Connection) -> Option<KeyId> {
         self.configs()
             .ok()?
@@ -178,7 +175,6 @@ impl ClusterTls {
     }
 
     /// Returns whether the peer's certificate was issued for `node`.
-    #[must_use]
     pub fn is_node(&self, connection: &Connection, node: &NodeId) -> bool {
         let (Some(leaf), Ok(configs)) = (peer_leaf(connection), self.configs()) else {
             return false;

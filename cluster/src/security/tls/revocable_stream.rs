@@ -32,7 +32,6 @@ pub struct RevocableStream<S = Connection> {
 
 impl ClusterTls {
     /// Wraps `connection` so that it ends when the peer's key is revoked.
-    #[must_use]
     pub fn revocable(&self, connection: Connection) -> RevocableStream {
         let revoked = self.wait_for_revocation(&connection);
         RevocableStream::new(connection, revoked, IDLE_INTERVAL, MAX_IDLE_CHECKS)

@@ -18,7 +18,7 @@ use super::io;
 use super::mux::{LinkExit, Mux, OpenError};
 use super::timeouts::LinkTimeouts;
 use crate::control::OpRegistry;
-use crate::error::{RpcError, RpcErrorKind, StreamError};
+use crate::error::{RpcError, StreamError};
 use crate::limits;
 use crate::security::{Alpn, ClusterTls, LiveKeyRing, TlsError};
 use crate::supervision::TaskSpawner;
@@ -114,13 +114,11 @@ impl ControlClient {
     }
 
     /// Returns the name of the connected node.
-    #[must_use]
     pub fn node(&self) -> &NodeId {
         &self.mux.peer
     }
 
     /// Returns the incarnation of the connected node.
-    #[must_use]
     pub fn incarnation(&self) -> Incarnation {
         self.mux.incarnation
     }
@@ -134,11 +132,10 @@ impl ControlClient {
         {
             Ok(opened) => Ok(opened.reply),
             Err(StreamError::Rejected(error)) => Err(error),
-            Err(StreamError::Deadline) => Err(RpcError::new(
-                RpcErrorKind::DeadlineExceeded,
-                format!("{op} request timed out"),
-            )),
-            Err(error) => Err(RpcError::new(RpcErrorKind::Unavailable, error.to_string())),
+            Err(StreamError::Deadline) => Err(RpcError::deadline_exceeded(format!(
+                "{op} request timed out"
+            ))),
+            Err(error) => Err(RpcError::unavailable(error.to_string())),
         }
     }
 
@@ -172,10 +169,7 @@ impl ControlClient {
 /// Layout: `name length u8 | name | body`.
 fn encode_request(op: &str, body: &[u8]) -> Result<Bytes, RpcError> {
     let Ok(length) = u8::try_from(op.len()) else {
-        return Err(RpcError::new(
-            RpcErrorKind::Invalid,
-            "operation name exceeds 255 bytes",
-        ));
+        return Err(RpcError::invalid("operation name exceeds 255 bytes"));
     };
     let mut encoded = BytesMut::with_capacity(1 + op.len() + body.len());
     encoded.put_u8(length);
@@ -200,10 +194,9 @@ impl StreamHandler for ControlEndpoint {
         let ops = self.0.clone();
         Box::pin(async move {
             let Some((op, body)) = decode_request(&incoming.body) else {
-                incoming.acceptor.reject(RpcError::new(
-                    RpcErrorKind::Invalid,
-                    "not a control operation",
-                ));
+                incoming
+                    .acceptor
+                    .reject(RpcError::invalid("not a control operation"));
                 return;
             };
             match ops.dispatch(incoming.peer, op, body).await {

@@ -21,7 +21,7 @@ use super::stream_table::{
     Deadline, PendingOpen, ProtocolViolation, StreamEntry, StreamState, StreamTable,
 };
 use super::write_queue::{WriteBatch, WriteQueue};
-use crate::error::{RpcError, RpcErrorKind, StreamError};
+use crate::error::{RpcError, StreamError};
 use crate::limits;
 use crate::supervision::TaskSpawner;
 use crate::transport::stream::receive_queue::StreamEnd;
@@ -171,7 +171,7 @@ impl Mux {
         ) {
             self.remove(stream);
             self.write_capacity.add_permits(reserved_bytes as usize);
-            let error = RpcError::new(RpcErrorKind::Overloaded, "link write queue is full");
+            let error = RpcError::overloaded("link write queue is full");
             return Err(OpenError::Stream(StreamError::Rejected(error)));
         }
         receiver.await.unwrap_or_else(|_| Err(self.closed_error()))
@@ -184,7 +184,7 @@ impl Mux {
             return Err(self.closed_error());
         }
         if table.streams.len() >= limits::MAX_STREAMS_PER_LINK {
-            let error = RpcError::new(RpcErrorKind::Overloaded, "too many streams on one link");
+            let error = RpcError::overloaded("too many streams on one link");
             return Err(OpenError::Stream(StreamError::Rejected(error)));
         }
         let stream = table.next_id;
@@ -426,10 +426,7 @@ impl Mux {
             };
             tracing::warn!(peer = %self.peer, stream, "aborting stream: receiver is too slow");
             let reason = "link receive buffer is full and this stream has the largest backlog";
-            queue.abort(StreamEnd::Failed(RpcError::new(
-                RpcErrorKind::Overloaded,
-                reason,
-            )));
+            queue.abort(StreamEnd::Failed(RpcError::overloaded(reason)));
             self.write_queue.push_control(&Frame::Cancel { stream });
             table.remove_if_closed(stream, &self.write_queue);
         }
@@ -493,7 +490,7 @@ impl Mux {
         };
         if full {
             // The stream was never inserted, so `reject` would send nothing.
-            let error = RpcError::new(RpcErrorKind::Overloaded, "too many streams on this link");
+            let error = RpcError::overloaded("too many streams on this link");
             self.write_queue.push_control(&Frame::Reject {
                 stream,
                 error: Box::new(error),
@@ -503,7 +500,7 @@ impl Mux {
         if self.handlers.is_full() {
             self.reject(
                 stream,
-                RpcError::new(RpcErrorKind::Overloaded, "too many streams on this node"),
+                RpcError::overloaded("too many streams on this node"),
             );
             return Ok(());
         }
@@ -541,7 +538,7 @@ impl Mux {
             Ok(_) => {
                 self.reject(
                     stream,
-                    RpcError::new(RpcErrorKind::Internal, "the reply is over the frame limit"),
+                    RpcError::internal("the reply is over the frame limit"),
                 );
                 return None;
             }
@@ -578,10 +575,7 @@ impl Mux {
         // The open was canceled or is about to be rejected, so the peer ignores frames for this ID.
         stream_adapter::discard(tx, rx);
         if !queued {
-            self.reject(
-                stream,
-                RpcError::new(RpcErrorKind::Overloaded, "link control queue is full"),
-            );
+            self.reject(stream, RpcError::overloaded("link control queue is full"));
         }
         None
     }

@@ -129,7 +129,6 @@ impl WriteQueue {
     }
 
     /// Queues a control frame, or returns `false` if the control queue is full.
-    #[must_use]
     pub(super) fn try_push_control(&self, frame: &Frame, reserved_bytes: usize) -> bool {
         let mut state = self.lock();
         if state.is_closed() {

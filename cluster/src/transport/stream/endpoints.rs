@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use starling_ids::{EndpointName, NodeId, suggest};
 
-use super::{Context, RpcError, RpcErrorKind, StreamRx, StreamTx};
+use super::{Context, RpcError, StreamRx, StreamTx};
 
 /// Handles streams for an endpoint. Runs on the async runtime and must not block.
 pub trait StreamHandler: Send + Sync + 'static {
@@ -70,8 +70,7 @@ impl Acceptor {
 impl Drop for Acceptor {
     fn drop(&mut self) {
         if let Some(respond) = self.respond.take() {
-            respond(Err(RpcError::new(
-                RpcErrorKind::Internal,
+            respond(Err(RpcError::internal(
                 "handler dropped the stream without responding",
             )));
         }
@@ -113,7 +112,6 @@ impl Endpoints {
     }
 
     /// Returns the handler for `name`.
-    #[must_use]
     pub fn get(&self, name: &EndpointName) -> Option<Arc<dyn StreamHandler>> {
         self.table
             .read()
@@ -123,7 +121,6 @@ impl Endpoints {
     }
 
     /// Builds the error for an unknown endpoint, suggesting similar names from the same namespace.
-    #[must_use]
     pub fn not_found(&self, name: &EndpointName) -> RpcError {
         let table = self
             .table
@@ -140,10 +137,7 @@ impl Endpoints {
         } else {
             suggest::hint(name.as_str(), names, "")
         };
-        RpcError::new(
-            RpcErrorKind::NotFound,
-            format!("no endpoint {name} on this node{hint}"),
-        )
+        RpcError::not_found(format!("no endpoint {name} on this node{hint}"))
     }
 
     fn write(

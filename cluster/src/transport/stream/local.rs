@@ -16,8 +16,8 @@ use super::send_credits::SendCredits;
 use super::sender::FrameSink;
 use super::window::FlowWindow;
 use super::{
-    Acceptor, Context, Endpoints, IncomingStream, OpenedStream, RpcError, RpcErrorKind,
-    StreamError, StreamRx, StreamTx,
+    Acceptor, Context, Endpoints, IncomingStream, OpenedStream, RpcError, StreamError, StreamRx,
+    StreamTx,
 };
 use crate::limits::MAX_FRAME_PAYLOAD;
 use crate::supervision::TaskSpawner;
@@ -144,8 +144,7 @@ pub(crate) async fn open(
     };
     // Call the handler inside the task to isolate the caller from panics.
     if !tasks.spawn(async move { handler.open(incoming).await }) {
-        return Err(StreamError::Rejected(RpcError::new(
-            RpcErrorKind::Overloaded,
+        return Err(StreamError::Rejected(RpcError::overloaded(
             "too many streams are being handled",
         )));
     }

@@ -118,7 +118,6 @@ impl StreamTx {
     }
 
     /// Returns the reason if the receiver has canceled or the link has broken.
-    #[must_use]
     pub fn is_cancelled(&self) -> Option<StreamError> {
         self.credits.stop_reason().cloned()
     }

@@ -34,7 +34,7 @@ impl StreamHandler for RejectHandler {
         Box::pin(async move {
             incoming
                 .acceptor
-                .reject(RpcError::new(RpcErrorKind::Overloaded, "full").retry_after_ms(5))
+                .reject(RpcError::overloaded("full").retry_after_ms(5))
         })
     }
 }
@@ -123,7 +123,7 @@ async fn accepted_stream_is_bidirectional() {
 #[tokio::test]
 async fn rejections_return_typed_errors() {
     let fixture = fixture();
-    let rpc_error = RpcError::new(RpcErrorKind::Overloaded, "full").retry_after_ms(5);
+    let rpc_error = RpcError::overloaded("full").retry_after_ms(5);
     assert_eq!(
         fixture.open("t/t/no", context()).await.unwrap_err(),
         StreamError::Rejected(rpc_error)
@@ -160,7 +160,7 @@ async fn dropped_sender_breaks_stream_and_failure_preserves_error() {
     assert_eq!(client.rx.recv().await, None);
 
     let (mut client, (tx, _rx)) = fixture.pair(context()).await;
-    let rpc_error = RpcError::new(RpcErrorKind::Internal, "out of blocks");
+    let rpc_error = RpcError::internal("out of blocks");
     tx.fail(rpc_error.clone());
     assert_eq!(
         client.rx.recv().await,

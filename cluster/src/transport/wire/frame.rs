@@ -158,7 +158,6 @@ pub struct Hello {
 
 impl Hello {
     /// Creates a `Hello` with this build's limits and no target.
-    #[must_use]
     pub fn new(party: PeerKind, node: NodeId, incarnation: Incarnation, software: String) -> Self {
         Self {
             protocol: PROTOCOL,

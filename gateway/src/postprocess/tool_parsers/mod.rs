@@ -57,7 +57,6 @@ impl ToolFormat {
 
     /// Returns the format's delimiters, which detokenization must keep even if they are special
     /// tokens.
-    #[must_use]
     pub const fn tags(self) -> &'static [&'static str] {
         match self {
             Self::Hermes => hermes::TAGS,

@@ -65,7 +65,6 @@ impl CachedBpeEncoder {
     /// Returns `None` unless the tokenizer is BPE without dropout, its normalizer is none or NFC,
     /// and its pretokenizer consists of `Digits` and regex `Split` steps followed by `ByteLevel`
     /// without a prefix space.
-    #[must_use]
     pub fn new(tokenizer: &Tokenizer) -> Option<Self> {
         let ModelWrapper::BPE(bpe) = tokenizer.get_model() else {
             return None;
@@ -102,7 +101,6 @@ impl CachedBpeEncoder {
     }
 
     /// Whether the fast path applies to `text`.
-    #[must_use]
     pub fn supports(&self, text: &str) -> bool {
         !self.ascii_only || text.is_ascii()
     }

@@ -113,7 +113,6 @@ pub struct Measurement {
 
 impl Measurement {
     /// Creates a measurement that must not exceed `target`.
-    #[must_use]
     pub fn at_most(name: &'static str, value: f64, unit: &'static str, target: f64) -> Self {
         Self {
             name,
@@ -124,7 +123,6 @@ impl Measurement {
     }
 
     /// Creates a measurement without a target.
-    #[must_use]
     pub fn informational(name: &'static str, value: f64, unit: &'static str) -> Self {
         Self {
             name,
@@ -135,7 +133,6 @@ impl Measurement {
     }
 
     /// Whether the target, if any, is met.
-    #[must_use]
     pub fn ok(&self) -> bool {
         self.target.is_none_or(|target| self.value <= target)
     }
@@ -158,7 +155,6 @@ pub struct ScenarioOutcome {
 
 impl ScenarioOutcome {
     /// Whether all targets and all invariants hold.
-    #[must_use]
     pub fn ok(&self) -> bool {
         self.violations.is_empty() && self.measurements.iter().all(Measurement::ok)
     }

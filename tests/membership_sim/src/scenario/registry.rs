@@ -145,7 +145,6 @@ const fn scenario(
 
 impl Scenario {
     /// Looks up a scenario by its command-line name.
-    #[must_use]
     pub fn by_name(name: &str) -> Option<&'static Self> {
         SCENARIOS.iter().find(|scenario| scenario.name == name)
     }

@@ -173,7 +173,6 @@ impl World {
     }
 
     /// Number of live nodes that received a broadcast of at least `version` from `name`.
-    #[must_use]
     pub fn broadcast_reach(&self, name: usize, version: u64) -> usize {
         let live = self.nodes.iter().filter(|node| node.is_live());
         live.filter(|node| {
@@ -194,25 +193,21 @@ impl World {
     }
 
     /// Whether the process in `slot` is running and not frozen.
-    #[must_use]
     pub fn is_live(&self, slot: usize) -> bool {
         self.nodes.get(slot).is_some_and(Node::is_live)
     }
 
     /// Whether the process in `slot` is frozen.
-    #[must_use]
     pub fn is_frozen(&self, slot: usize) -> bool {
         self.nodes.get(slot).is_some_and(|node| node.frozen)
     }
 
     /// The name conflict that stopped the process in `slot`, if any.
-    #[must_use]
     pub fn name_conflict(&self, slot: usize) -> Option<&NameConflict> {
         self.nodes[slot].name_conflict.as_ref()
     }
 
     /// Total rejoins of running nodes after being declared down.
-    #[must_use]
     pub fn rejoins(&self) -> u64 {
         let drivers = self.nodes.iter().filter_map(|node| node.driver.as_ref());
         drivers
@@ -226,7 +221,6 @@ impl World {
     }
 
     /// Captures the traffic counters for [`World::rates_since`].
-    #[must_use]
     pub fn traffic_snapshot(&self) -> TrafficSnapshot {
         TrafficSnapshot {
             at: self.now,
@@ -239,7 +233,6 @@ impl World {
     }
 
     /// Send rates of live nodes since `snapshot`.
-    #[must_use]
     pub fn rates_since(&self, snapshot: &TrafficSnapshot) -> TrafficRates {
         let time = (self.now - snapshot.at).max(1) as f64 / SECOND as f64;
         let mut rates = TrafficRates::default();

@@ -72,7 +72,6 @@ impl World {
     }
 
     /// Number of live nodes that hold the complete record of `name` at `version` or later.
-    #[must_use]
     pub fn replica_count(&self, name: usize, version: u64) -> usize {
         let node = &self.names[name];
         let holds = |slot: usize| {
@@ -86,7 +85,6 @@ impl World {
     }
 
     /// Whether every live node holds the latest complete version of every record.
-    #[must_use]
     pub fn records_converged(&self) -> bool {
         let mut directories = self
             .live()

@@ -99,7 +99,6 @@ impl std::fmt::Debug for World {
 
 impl World {
     /// Creates an empty cluster at time 0.
-    #[must_use]
     pub fn new(config: WorldConfig) -> Self {
         let mut queue = EventQueue::with_capacity(1 << 16);
         queue.push(CHECK_INTERVAL, Event::Check);
@@ -123,7 +122,6 @@ impl World {
     }
 
     /// Virtual time since the run began.
-    #[must_use]
     pub fn now(&self) -> Micros {
         self.now
     }

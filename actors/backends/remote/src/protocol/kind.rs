@@ -18,7 +18,6 @@ pub enum EngineProtocol {
 
 impl EngineProtocol {
     /// The name used in settings and metric labels.
-    #[must_use]
     pub const fn label(self) -> &'static str {
         match self {
             Self::Vllm => "vllm",
@@ -29,7 +28,6 @@ impl EngineProtocol {
     }
 
     /// Whether such a server can publish its KV events.
-    #[must_use]
     pub const fn supports_kv_events(self) -> bool {
         matches!(self, Self::Vllm | Self::Sglang)
     }

@@ -26,7 +26,6 @@ pub struct AvailableBlocks {
 impl ModelRouter {
     /// Returns whether any worker is below the admission thresholds. Always true without
     /// thresholds.
-    #[must_use]
     pub fn has_capacity(&self, now: Duration) -> bool {
         self.eligibility.has_capacity(&self.workers, now)
     }
@@ -86,7 +85,6 @@ impl ModelRouter {
 
     /// Returns why a request could not be routed. If all workers are saturated, this is their most
     /// common bottleneck.
-    #[must_use]
     pub fn queue_reason(&self) -> QueueReason {
         self.eligibility
             .queue_reason(&self.workers)

@@ -74,7 +74,6 @@ pub struct ModelRouter {
 
 impl ModelRouter {
     /// Creates a router with no workers. `seed` breaks ties.
-    #[must_use]
     pub fn new(policy: Policy, seed: u64) -> Self {
         let uses_latency_cost = policy
             .scorers
@@ -114,19 +113,16 @@ impl ModelRouter {
     }
 
     /// Returns the EWMA of output lengths, capped at `max_tokens`.
-    #[must_use]
     pub fn expected_output_tokens(&self, max_tokens: u32) -> f64 {
         self.mean_output_tokens.min(f64::from(max_tokens.max(1)))
     }
 
     /// Returns the worker table.
-    #[must_use]
     pub fn workers(&self) -> &WorkerTable {
         &self.workers
     }
 
     /// Returns the number of active reservations.
-    #[must_use]
     pub fn num_reservations(&self) -> usize {
         self.reservations.len()
     }
@@ -447,19 +443,16 @@ impl ModelRouter {
     }
 
     /// Returns a reservation's decision record, if still retained.
-    #[must_use]
     pub fn decision_record(&self, reservation: ReservationId) -> Option<DecisionRecord> {
         self.decision_log.get(reservation)
     }
 
     /// Returns the regret statistics of sampled decisions.
-    #[must_use]
     pub fn regret(&self) -> RegretStats {
         self.regret_estimator.stats()
     }
 
     /// Returns the retained decision records of a request.
-    #[must_use]
     pub fn explain(&self, request: RequestId) -> Vec<DecisionRecord> {
         self.decision_log.for_request(request)
     }

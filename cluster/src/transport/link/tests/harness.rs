@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::super::*;
 use crate::control::OpRegistry;
-use crate::error::{RpcError, RpcErrorKind, StreamError};
+use crate::error::{RpcError, StreamError};
 use crate::record::{NodeRecord, NodeState, NodeView, Snapshot};
 use crate::security::{ClusterKey, ClusterTls};
 use crate::supervision::{ActorRegistry, RestartPolicy, SupervisorHandle, TaskOwner, TaskSpawner};
@@ -47,7 +47,7 @@ impl StreamHandler for RejectHandler {
         Box::pin(async move {
             incoming
                 .acceptor
-                .reject(RpcError::new(RpcErrorKind::Overloaded, "full").retry_after_ms(5))
+                .reject(RpcError::overloaded("full").retry_after_ms(5))
         })
     }
 }
@@ -119,10 +119,7 @@ pub(super) async fn start_node(key: &ClusterKey, name: &str, timeouts: LinkTimeo
         Arc::new(|from, body| {
             Box::pin(async move {
                 if body.is_empty() {
-                    Err(RpcError::new(
-                        RpcErrorKind::Invalid,
-                        format!("empty body from {from}"),
-                    ))
+                    Err(RpcError::invalid(format!("empty body from {from}")))
                 } else {
                     Ok(body)
                 }

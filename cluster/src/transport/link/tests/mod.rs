@@ -77,7 +77,7 @@ async fn rejections_failures_and_panics_return_typed_errors() {
         StreamError::Rejected(rpc_error) => rpc_error.kind,
         other => panic!("{other}"),
     };
-    let full = RpcError::new(RpcErrorKind::Overloaded, "full").retry_after_ms(5);
+    let full = RpcError::overloaded("full").retry_after_ms(5);
     let rejected = a
         .open(&b, "t/t/no", context(), Bytes::new())
         .await
@@ -98,7 +98,7 @@ async fn rejections_failures_and_panics_return_typed_errors() {
         );
     }
     let (mut client, (tx, rx)) = a.stream(&mut b).await;
-    let rpc_error = RpcError::new(RpcErrorKind::Internal, "out of blocks");
+    let rpc_error = RpcError::internal("out of blocks");
     tx.send(frame(1)).await.unwrap();
     tx.fail(rpc_error.clone());
     drop(rx);

@@ -14,7 +14,7 @@ use futures::future::BoxFuture;
 use starling_ids::{Incarnation, RequestId};
 
 use super::harness::{endpoint, id};
-use crate::error::{RpcError, RpcErrorKind, StreamError};
+use crate::error::{RpcError, StreamError};
 use crate::limits;
 use crate::limits::STREAM_WINDOW_FRAMES;
 use crate::supervision::{TaskOwner, TaskSpawner};
@@ -172,9 +172,7 @@ impl Simulation<'_> {
         match self.rng.below(6) {
             0 => {
                 self.rejected.push(tag);
-                incoming
-                    .acceptor
-                    .reject(RpcError::new(RpcErrorKind::Overloaded, "full"));
+                incoming.acceptor.reject(RpcError::overloaded("full"));
             }
             1 => {
                 self.rejected.push(tag);
@@ -292,7 +290,7 @@ impl Simulation<'_> {
         flow.model.finish = Some(finish);
         match finish {
             SenderExit::End => tx.end(),
-            SenderExit::Fail => tx.fail(RpcError::new(RpcErrorKind::Internal, "injected")),
+            SenderExit::Fail => tx.fail(RpcError::internal("injected")),
             SenderExit::Dropped => drop(tx),
         }
     }
@@ -503,7 +501,7 @@ fn random_frame(rng: &mut fuzz::FuzzRng) -> Frame {
         rng.below(100)
     };
     let context = Context::new(RequestId(1), Duration::from_millis(rng.next() % 1_000_000));
-    let error = RpcError::new(RpcErrorKind::Invalid, "hostile");
+    let error = RpcError::invalid("hostile");
     match rng.below(40) {
         0..8 => {
             let endpoint_name = *rng.choose(&["t/t/queue", "t/t/queue", "t/t/missing"]);

@@ -7,7 +7,7 @@ use proptest::strategy::ValueTree;
 use starling_ids::{EndpointName, Incarnation, NodeId, RequestId};
 
 use super::*;
-use crate::error::{RpcError, RpcErrorKind};
+use crate::error::RpcError;
 use crate::transport::context::Context;
 use crate::transport::wire::{CloseReason, FailReason, Hello, OpenHeader, PeerKind, fuzz};
 
@@ -20,7 +20,7 @@ fn rpc_error() -> impl Strategy<Value = RpcError> {
         .prop_map(|(message, retry_after_ms, param)| RpcError {
             param,
             retry_after_ms,
-            ..RpcError::new(RpcErrorKind::Invalid, message)
+            ..RpcError::invalid(message)
         })
 }
 
