@@ -175,7 +175,7 @@ mod tests {
         );
         let dir = tempfile::tempdir().expect("create temp dir");
         let file = dir.path().join("keys");
-        std::fs::write(&file, "write keys file").expect("written");
+        std::fs::write(&file, "# none yet\n").expect("write keys file");
         let error = read(&file).expect_err("no key").to_string();
         assert!(
             error.contains("api-keys-file") && error.contains("one per line"),

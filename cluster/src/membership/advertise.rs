@@ -221,7 +221,7 @@ mod tests {
             Ok(bound),
             "both on this machine"
         );
-        let error = select_address(&[addr("rejected"), other]).expect_err("refused");
+        let error = select_address(&[addr("127.0.0.1:9"), other]).expect_err("rejected");
         assert_eq!(error, AdvertiseError::LoopbackOnly(bound, other));
         assert!(error.to_string().contains("--bind"), "{error}");
     }
