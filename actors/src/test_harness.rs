@@ -11,8 +11,8 @@ use starling_cluster::discovery::InstanceKind;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::security::ClusterKey;
 use starling_engine::{
-    Engine, EngineError, ExportedBlock, LoadedModel, SequenceDelta, SequenceId, SequenceRequest,
-    StepOutput, SubmitError,
+    Engine, EngineError, LoadedModel, SequenceDelta, SequenceId, SequenceRequest, StepOutput,
+    SubmitError,
 };
 use starling_ids::{BlockHash, ModelId, NodeId, RequestId, TokenId};
 use starling_kv::events::KvEvent;
@@ -290,16 +290,6 @@ impl Engine for TestEngine {
             .iter()
             .map(|(hash, parent)| (*parent, *hash))
             .collect()
-    }
-
-    fn export_block(&self, _hash: BlockHash) -> Option<ExportedBlock> {
-        None
-    }
-
-    fn import_block(&mut self, _block: &ExportedBlock) -> Result<Vec<KvEvent>, EngineError> {
-        Err(EngineError::Block(
-            "the test engine does not import blocks".to_owned(),
-        ))
     }
 
     fn clear_cache(&mut self) -> Vec<KvEvent> {

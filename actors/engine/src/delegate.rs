@@ -48,19 +48,6 @@ macro_rules! delegate_engine_method {
             self.inner.inventory()
         }
     };
-    (export_block) => {
-        fn export_block(&self, hash: ::starling_ids::BlockHash) -> Option<$crate::ExportedBlock> {
-            self.inner.export_block(hash)
-        }
-    };
-    (import_block) => {
-        fn import_block(
-            &mut self,
-            block: &$crate::ExportedBlock,
-        ) -> ::std::result::Result<Vec<::starling_kv::events::KvEvent>, $crate::EngineError> {
-            self.inner.import_block(block)
-        }
-    };
     (memory) => {
         fn memory(&self) -> Option<$crate::backend::KvMemory> {
             self.inner.memory()
@@ -93,8 +80,8 @@ macro_rules! delegate_engine_method {
             tokens: &[::starling_ids::TokenId],
             first: usize,
             slots: &[$crate::backend::BlockSlot],
-        ) -> $crate::CommittedBlocks {
-            self.inner.commit_blocks(seed, tokens, first, slots)
+        ) {
+            self.inner.commit_blocks(seed, tokens, first, slots);
         }
     };
     (pin_sequence_blocks) => {

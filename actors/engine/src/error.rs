@@ -1,6 +1,6 @@
 //! Errors of model loading, engines and individual sequences.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use starling_ids::TokenId;
 use starling_protocol::structured_output::StructuredOutputError;
@@ -90,7 +90,7 @@ pub enum EngineError {
     /// The computation failed.
     #[error("engine step failed: {0}")]
     Step(String),
-    /// A block could not be imported.
+    /// A block could not be written to KV memory.
     #[error("block rejected: {0}")]
     Block(String),
 }
@@ -125,4 +125,22 @@ pub enum LoadError {
     /// The options are invalid or conflict.
     #[error("{0}")]
     Options(String),
+}
+
+impl LoadError {
+    /// Builds a [`LoadError::Malformed`] for `path`.
+    pub fn malformed(path: &Path, reason: impl Into<String>) -> Self {
+        Self::Malformed {
+            path: path.to_owned(),
+            reason: reason.into(),
+        }
+    }
+
+    /// Returns a `map_err` adapter that attaches `path` to an I/O error.
+    pub(crate) fn io(path: &Path) -> impl FnOnce(std::io::Error) -> Self {
+        move |source| Self::Io {
+            path: path.to_owned(),
+            source,
+        }
+    }
 }

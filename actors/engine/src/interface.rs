@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::events::KvEvent;
 use starling_kv::hash::HashSeed;
@@ -43,6 +42,15 @@ pub struct SequenceRequest {
     pub priority: i32,
     /// Constraint on the output. Completing it finishes the sequence with [`FinishReason::Stop`].
     pub structured_output: Option<StructuredOutput>,
+}
+
+impl SequenceRequest {
+    /// Splits `prompt` into the original prompt and the resumed output.
+    pub(crate) fn split_resumed(&self) -> (&[TokenId], &[TokenId]) {
+        let resumed = self.resumed_tokens as usize;
+        self.prompt
+            .split_at(self.prompt.len().saturating_sub(resumed))
+    }
 }
 
 /// One sequence's output from one step.
@@ -93,7 +101,8 @@ pub type Waker = Arc<dyn Fn() + Send + Sync>;
 ///
 /// A single thread drives the engine. While serving, only [`Engine::step`] blocks.
 pub trait Engine: Send {
-    /// Returns the model card, KV layout digest and limits, which never change.
+    /// Returns the model card, KV layout digest and limits. A remote engine updates them from its
+    /// server.
     fn capabilities(&self) -> &Capabilities;
     /// Validates and queues a sequence.
     fn submit(&mut self, request: SequenceRequest) -> Result<(), SubmitError>;
@@ -118,11 +127,7 @@ pub trait Engine: Send {
     }
     /// Lists all cached blocks as `(parent, hash)`, parents first.
     fn inventory(&self) -> Vec<(Option<BlockHash>, BlockHash)>;
-    /// Copies out a cached block, or returns `None` if it is not cached.
-    fn export_block(&self, hash: BlockHash) -> Option<ExportedBlock>;
-    /// Caches a block exported by an engine with the same layout and hash seed.
-    fn import_block(&mut self, block: &ExportedBlock) -> Result<Vec<KvEvent>, EngineError>;
-    /// Returns the KV memory, or `None` if blocks can only be copied. Transports read pinned blocks
+    /// Returns the KV memory, or `None` if transfers are unsupported. Transports read pinned blocks
     /// and write reserved blocks directly.
     fn memory(&self) -> Option<KvMemory> {
         None
@@ -153,12 +158,8 @@ pub trait Engine: Send {
         _seed: HashSeed,
         _tokens: &[TokenId],
         _first: usize,
-        slots: &[BlockSlot],
-    ) -> CommittedBlocks {
-        CommittedBlocks {
-            committed: 0,
-            released: slots.len(),
-        }
+        _slots: &[BlockSlot],
+    ) {
     }
     /// Pins the full blocks of a sequence without pausing it, skipping the first `from`, which the
     /// caller has already pinned. Returns `None` if the sequence is unknown.
@@ -213,30 +214,6 @@ pub trait Engine: Send {
     }
     /// Shuts down gracefully, flushing cached blocks to the disk tier within `timeout`.
     fn close(&mut self, _timeout: Duration) {}
-}
-
-/// A self-contained copy of a KV block.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ExportedBlock {
-    /// Chained hash of the prefix ending with this block.
-    pub hash: BlockHash,
-    /// Hash of the preceding block, or `None` for a root block.
-    pub parent: Option<BlockHash>,
-    /// Compared before reuse, so a hash collision causes a cache miss instead of incorrect output.
-    pub tokens: Vec<TokenId>,
-    /// Digest of the layout the bytes are in.
-    pub layout_digest: u64,
-    /// Keys and values.
-    pub bytes: Vec<u8>,
-}
-
-/// Result of [`Engine::commit_blocks`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct CommittedBlocks {
-    /// Number of leading blocks now cached.
-    pub committed: usize,
-    /// Number of reserved slots released unused.
-    pub released: usize,
 }
 
 /// State of a sequence removed by [`Engine::migrate_out`].

@@ -25,7 +25,7 @@ pub mod structured_output;
 pub use error::{EngineError, LoadError, SequenceError, SubmitError};
 pub use identity::{IdentityOptions, KvIdentity};
 pub use interface::{
-    CommittedBlocks, Engine, ExportedBlock, IncomingBlocks, MigratedSequence, SequenceDelta,
-    SequenceId, SequenceRequest, StepMeasurement, StepOutput, Waker,
+    Engine, IncomingBlocks, MigratedSequence, SequenceDelta, SequenceId, SequenceRequest,
+    StepMeasurement, StepOutput, Waker,
 };
 pub use model::{CacheIsolation, LoadedModel, ModelOptions, ProgressUpdate};

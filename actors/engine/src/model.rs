@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use starling_ids::ModelId;
 use starling_kv::layout::KvLayout;
-use starling_protocol::model::ModelCard;
+use starling_protocol::model::{EngineLimits, ModelCard};
 use starling_protocol::structured_output::StructuredOutput;
 use starling_protocol::tokenizer::TokenizerBundle;
 
@@ -15,7 +15,7 @@ use crate::interface::Engine;
 /// Model location and per-engine limits.
 #[derive(Debug, Clone)]
 pub struct ModelOptions {
-    /// A GGUF file or a Hugging Face folder. `None` is allowed for the simulated engine only.
+    /// A GGUF file or a Hugging Face directory. `None` is allowed only for the simulated engine.
     pub path: Option<PathBuf>,
     /// Served model name. `None` derives it from the path.
     pub served_name: Option<ModelId>,
@@ -29,6 +29,18 @@ pub struct ModelOptions {
     pub max_num_batched_tokens: u32,
     /// Revision name and digest cache.
     pub identity: IdentityOptions,
+}
+
+impl ModelOptions {
+    /// Returns the limits of an engine with `kv_blocks` blocks.
+    pub fn limits(&self, kv_blocks: u32) -> EngineLimits {
+        EngineLimits {
+            max_num_seqs: self.max_num_seqs,
+            max_waiting: self.max_waiting,
+            max_num_batched_tokens: self.max_num_batched_tokens,
+            kv_blocks,
+        }
+    }
 }
 
 /// Model loading progress, for display.

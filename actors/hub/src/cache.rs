@@ -48,6 +48,10 @@ impl fmt::Display for HubModel {
     }
 }
 
+pub(crate) fn is_commit(text: &str) -> bool {
+    text.len() == 40 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
 /// Accepts only the characters that the Hub allows, and rejects path traversal.
 fn is_valid_segment(text: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
@@ -124,8 +128,6 @@ impl RepoCache {
 
     /// Resolves a revision to a commit hash using the cached refs.
     pub fn commit(&self, revision: &str) -> Option<String> {
-        let is_commit =
-            |text: &str| text.len() == 40 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         if is_commit(revision) {
             return Some(revision.to_owned());
         }

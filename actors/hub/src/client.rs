@@ -11,7 +11,7 @@ use reqwest::header::{
 use reqwest::redirect::Policy;
 use reqwest::{Method, Response, StatusCode, Url};
 
-use super::cache::HubModel;
+use super::cache::{HubModel, is_commit};
 use super::{HubError, HubOptions};
 
 const MAX_REDIRECTS: usize = 10;
@@ -33,22 +33,11 @@ pub(super) struct HubClient<'a> {
     token: Option<HeaderValue>,
 }
 
-struct RequestParams {
-    method: Method,
-    /// Start of the requested byte range.
-    offset: u64,
-    follow_cross_origin: bool,
-    timeout: Duration,
-}
-
 impl<'a> HubClient<'a> {
     pub(super) fn new(options: &'a HubOptions, model: &'a HubModel) -> Result<Self, HubError> {
         if options.offline {
-            return Err(unreachable_error(
-                options,
-                model,
-                "HF_HUB_OFFLINE is set".to_owned(),
-            ));
+            let reason = "HF_HUB_OFFLINE is set".to_owned();
+            return Err(unreachable_error(options, model, reason));
         }
         let http = reqwest::Client::builder()
             .connect_timeout(CONNECT_TIMEOUT)
@@ -56,13 +45,10 @@ impl<'a> HubClient<'a> {
             .user_agent(concat!("starling/", env!("CARGO_PKG_VERSION")))
             .build()
             .map_err(|error| unreachable_error(options, model, root_cause(&error)))?;
-        let token = options
-            .token
-            .as_ref()
-            .and_then(|token| HeaderValue::from_str(&format!("Bearer {}", token.0)).ok());
-        let token = token.map(|mut value| {
+        let token = options.token.as_ref().and_then(|token| {
+            let mut value = HeaderValue::from_str(&format!("Bearer {}", token.0)).ok()?;
             value.set_sensitive(true);
-            value
+            Some(value)
         });
         Ok(Self {
             options,
@@ -76,11 +62,7 @@ impl<'a> HubClient<'a> {
         let response = self.head(self.model.revision(), "config.json").await?;
         // The header is present even if the file does not exist.
         match header(response.headers(), "x-repo-commit") {
-            Some(commit)
-                if commit.len() == 40 && commit.bytes().all(|byte| byte.is_ascii_hexdigit()) =>
-            {
-                Ok(commit)
-            }
+            Some(commit) if is_commit(&commit) => Ok(commit),
             _ if response.status() == StatusCode::NOT_FOUND => Err(self.model_not_found()),
             _ => Err(self.unexpected_response("missing x-repo-commit header")),
         }
@@ -121,34 +103,26 @@ impl<'a> HubClient<'a> {
         file: &str,
         offset: u64,
     ) -> Result<Response, HubError> {
-        let params = RequestParams {
-            method: Method::GET,
-            offset,
-            follow_cross_origin: true,
-            timeout: self.options.read_timeout,
-        };
-        let response = self.send(commit, file, &params).await?;
-        self.check_status(response)
+        self.send(Method::GET, commit, file, offset).await
     }
 
     async fn head(&self, revision: &str, file: &str) -> Result<Response, HubError> {
-        // The metadata headers come from the Hub, not from the storage server it redirects to.
-        let params = RequestParams {
-            method: Method::HEAD,
-            offset: 0,
-            follow_cross_origin: false,
-            timeout: self.options.metadata_timeout,
-        };
-        let response = self.send(revision, file, &params).await?;
-        self.check_status(response)
+        self.send(Method::HEAD, revision, file, 0).await
     }
 
     async fn send(
         &self,
+        method: Method,
         revision: &str,
         file: &str,
-        params: &RequestParams,
+        offset: u64,
     ) -> Result<Response, HubError> {
+        let is_download = method == Method::GET;
+        let timeout = if is_download {
+            self.options.read_timeout
+        } else {
+            self.options.metadata_timeout
+        };
         let hub = &self.options.endpoint;
         let repo = self.model.repo();
         let revision = revision.replace('/', "%2F");
@@ -156,20 +130,18 @@ impl<'a> HubClient<'a> {
         let initial_url = initial_url.map_err(|error| self.unreachable_error(error.to_string()))?;
         let mut url = initial_url.clone();
         for _ in 0..MAX_REDIRECTS {
-            let mut request = self.http.request(params.method.clone(), url.clone());
-            if let Some(token) = self
-                .token
-                .as_ref()
-                .filter(|_| url.origin() == initial_url.origin())
+            let mut request = self.http.request(method.clone(), url.clone());
+            if let Some(token) = &self.token
+                && url.origin() == initial_url.origin()
             {
                 request = request.header(AUTHORIZATION, token.clone());
             }
-            if params.offset > 0 {
-                request = request.header(RANGE, format!("bytes={}-", params.offset));
+            if offset > 0 {
+                request = request.header(RANGE, format!("bytes={}-", offset));
             }
-            let result = tokio::time::timeout(params.timeout, request.send()).await;
+            let result = tokio::time::timeout(timeout, request.send()).await;
             let result = result.map_err(|_| {
-                self.unreachable_error(format!("no response within {} s", params.timeout.as_secs()))
+                self.unreachable_error(format!("no response within {} s", timeout.as_secs()))
             })?;
             let response = result.map_err(|error| self.unreachable_error(root_cause(&error)))?;
             let next = response
@@ -178,10 +150,9 @@ impl<'a> HubClient<'a> {
                 .filter(|_| response.status().is_redirection());
             let next = next.and_then(|next| url.join(next.to_str().ok()?).ok());
             match next {
-                Some(next) if params.follow_cross_origin || next.origin() == url.origin() => {
-                    url = next
-                }
-                _ => return Ok(response),
+                // Metadata headers come from the Hub, not from the storage server it redirects to.
+                Some(next) if is_download || next.origin() == url.origin() => url = next,
+                _ => return self.check_status(response),
             }
         }
         Err(self.unexpected_response("too many redirects"))
@@ -217,11 +188,9 @@ impl<'a> HubClient<'a> {
     }
 
     fn unexpected_response(&self, reason: &str) -> HubError {
-        let model = self.model.clone();
-        let hub = self.options.endpoint.clone();
         HubError::UnexpectedResponse {
-            model,
-            hub,
+            model: self.model.clone(),
+            hub: self.options.endpoint.clone(),
             reason: reason.to_owned(),
         }
     }
@@ -233,21 +202,16 @@ impl<'a> HubClient<'a> {
 }
 
 fn unreachable_error(options: &HubOptions, model: &HubModel, reason: String) -> HubError {
-    let hub = options.endpoint.clone();
-    let cache = options.cache.clone();
     HubError::Unreachable {
         model: model.clone(),
-        hub,
+        hub: options.endpoint.clone(),
         reason,
-        cache,
+        cache: options.cache.clone(),
     }
 }
 
 fn header(headers: &HeaderMap, name: &str) -> Option<String> {
-    headers
-        .get(name)
-        .and_then(|value| value.to_str().ok())
-        .map(str::to_owned)
+    Some(headers.get(name)?.to_str().ok()?.to_owned())
 }
 
 /// Returns the innermost error message, which omits the possibly signed URL.

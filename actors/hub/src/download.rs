@@ -4,7 +4,7 @@
 //! snapshot. Processes coordinate through the same lock files as `huggingface_hub`.
 
 use std::fs::{File, TryLockError};
-use std::io::{Read, Seek, SeekFrom, Write};
+use std::io::{Read, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
@@ -42,9 +42,7 @@ pub(super) async fn download_file(
     on_progress: &mut (dyn FnMut(u64) + Send),
 ) -> Result<(), HubError> {
     let blob = fetch.repo_cache.blob_path(&remote.digest);
-    let partial = fetch
-        .repo_cache
-        .blob_path(&format!("{}.incomplete", remote.digest));
+    let partial = blob.with_extension("incomplete");
     let _lock = lock_blob(fetch, remote, &partial).await?;
     if !blob.exists() {
         let dir = blob.parent().unwrap_or(&blob);
@@ -52,12 +50,10 @@ pub(super) async fn download_file(
         let verified = download_and_verify(fetch, file, remote, &partial, on_progress).await?;
         // A leftover partial file may be corrupt, so retry once from the start.
         if !verified && !download_and_verify(fetch, file, remote, &partial, on_progress).await? {
-            let model = fetch.client.model.clone();
-            let digest = remote.digest.clone();
             return Err(HubError::Checksum {
-                model,
+                model: fetch.client.model.clone(),
                 file: file.to_owned(),
-                digest,
+                digest: remote.digest.clone(),
             });
         }
         fs::rename(&partial, &blob).map_err(io_error(&blob))?;
@@ -99,10 +95,8 @@ async fn lock_blob(
         }
         if last_progress.elapsed() > fetch.client.options.read_timeout {
             let message = "locked by another process whose download has stalled";
-            return Err(io_error(&path)(io::Error::new(
-                io::ErrorKind::TimedOut,
-                message,
-            )));
+            let error = io::Error::new(io::ErrorKind::TimedOut, message);
+            return Err(io_error(&path)(error));
         }
     }
 }
@@ -162,10 +156,7 @@ impl PartialFile {
     }
 
     fn restart(&mut self, remote: &RemoteFile) -> Result<(), HubError> {
-        let truncated = self
-            .file
-            .set_len(0)
-            .and_then(|()| self.file.seek(SeekFrom::Start(0)));
+        let truncated = self.file.set_len(0).and_then(|()| self.file.rewind());
         truncated.map_err(io_error(&self.path))?;
         self.bytes = 0;
         self.hasher = new_hasher(remote);
@@ -205,13 +196,7 @@ async fn download_and_verify(
         tokio::time::sleep(fetch.client.options.initial_backoff * (1 << (failed_attempts - 1)))
             .await;
     }
-    let actual_digest: String = partial
-        .hasher
-        .finish()
-        .as_ref()
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
+    let actual_digest = hex::encode(partial.hasher.finish());
     // Mirrors may use opaque ETags, in which case only the size is verified.
     let verifiable = matches!(remote.digest.len(), 40 | 64)
         && remote.digest.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -244,12 +229,10 @@ async fn download_attempt(
         status => return Err(client.unreachable_error(format!("HTTP {status} for {file}"))),
     }
     while partial.bytes < remote.size {
-        let chunk = tokio::time::timeout(client.options.read_timeout, response.chunk()).await;
+        let timeout = client.options.read_timeout;
+        let chunk = tokio::time::timeout(timeout, response.chunk()).await;
         let chunk = chunk.map_err(|_| {
-            client.unreachable_error(format!(
-                "no data received for {} s",
-                client.options.read_timeout.as_secs()
-            ))
+            client.unreachable_error(format!("no data received for {} s", timeout.as_secs()))
         })?;
         let chunk = chunk.map_err(|error| client.unreachable_error(root_cause(&error)))?;
         let chunk = chunk
@@ -280,12 +263,10 @@ fn check_disk_space(fetch: &SnapshotDownload<'_>, file: &str, bytes: u64) -> Res
 }
 
 fn disk_full(fetch: &SnapshotDownload<'_>, file: &str, bytes: u64) -> HubError {
-    let model = fetch.client.model.clone();
-    let cache = fetch.client.options.cache.clone();
     HubError::DiskFull {
-        model,
+        model: fetch.client.model.clone(),
         file: file.to_owned(),
         bytes,
-        cache,
+        cache: fetch.client.options.cache.clone(),
     }
 }

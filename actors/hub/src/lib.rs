@@ -14,7 +14,6 @@ mod download;
 mod tests;
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -39,14 +38,9 @@ const INDEX_FILE: &str = "model.safetensors.index.json";
 const WEIGHTS_FILE: &str = "model.safetensors";
 
 /// A Hub access token, redacted in debug output.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("AccessToken(..)")]
 pub struct AccessToken(pub String);
-
-impl fmt::Debug for AccessToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("AccessToken(..)")
-    }
-}
 
 /// Hub endpoint, cache location and timeouts.
 #[derive(Debug, Clone)]
@@ -211,24 +205,19 @@ impl Hub {
     ) -> Result<PathBuf, HubError> {
         let repo_cache = RepoCache::new(&self.options.cache, model);
         let commit = repo_cache.commit(model.revision());
-        let status = commit
-            .as_deref()
-            .map_or(SnapshotStatus::Incomplete, |commit| {
-                snapshot_status(&repo_cache, commit, scope)
-            });
-        if let (SnapshotStatus::Complete, Some(commit)) = (&status, &commit) {
-            return Ok(repo_cache.snapshot(commit));
+        let mut fallback = None;
+        if let Some(commit) = &commit {
+            match snapshot_status(&repo_cache, commit, scope) {
+                SnapshotStatus::Complete => return Ok(repo_cache.snapshot(commit)),
+                SnapshotStatus::Usable => fallback = Some(repo_cache.snapshot(commit)),
+                SnapshotStatus::Incomplete => {}
+            }
         }
-        match (
-            self.fetch(model, &repo_cache, commit.clone(), scope, on_progress)
-                .await,
-            commit,
-        ) {
-            (Err(HubError::Unreachable { reason, .. }), Some(commit))
-                if status == SnapshotStatus::Usable =>
-            {
+        let fetch = self.fetch(model, &repo_cache, commit, scope, on_progress);
+        match (fetch.await, fallback) {
+            (Err(HubError::Unreachable { reason, .. }), Some(snapshot)) => {
                 tracing::info!(%model, reason, "hub is unreachable; using the cached model without checking for optional files");
-                Ok(repo_cache.snapshot(&commit))
+                Ok(snapshot)
             }
             (fetched, _) => fetched,
         }
@@ -253,21 +242,17 @@ impl Hub {
             commit,
         };
         download::write_atomic(&repo_cache.ref_path(model.revision()), &fetch.commit)?;
-        let metadata = fetch.resolve_missing(&METADATA_FILES).await?;
-        fetch.download_files(metadata, &mut |_| {}).await?;
+        fetch.download_files(&METADATA_FILES, &mut |_| {}).await?;
         fetch.require_file(
             "config.json",
             "the model must be in Hugging Face transformers format",
         )?;
         fetch.require_file("tokenizer.json", "only fast tokenizers are supported")?;
         if scope == DownloadScope::Full {
-            let index = fetch.resolve_missing(&[INDEX_FILE]).await?;
-            fetch.download_files(index, &mut |_| {}).await?;
+            fetch.download_files(&[INDEX_FILE], &mut |_| {}).await?;
             let files = weight_files(&fetch.snapshot())?;
-            let files = fetch
-                .resolve_missing(&files.iter().map(String::as_str).collect::<Vec<_>>())
-                .await?;
-            fetch.download_files(files, on_progress).await?;
+            let files: Vec<_> = files.iter().map(String::as_str).collect();
+            fetch.download_files(&files, on_progress).await?;
             if !fetch.snapshot().join(INDEX_FILE).exists() {
                 fetch.require_file(
                     WEIGHTS_FILE,
@@ -304,9 +289,10 @@ impl SnapshotDownload<'_> {
 
     async fn download_files(
         &self,
-        files: Vec<(String, RemoteFile)>,
+        files: &[&str],
         on_progress: &mut (dyn FnMut(f32) + Send),
     ) -> Result<(), HubError> {
+        let files = self.resolve_missing(files).await?;
         let total: u64 = files.iter().map(|(_, remote)| remote.size).sum();
         if total > 10_000_000 {
             let model = self.client.model;
@@ -325,13 +311,11 @@ impl SnapshotDownload<'_> {
     }
 
     fn require_file(&self, file: &'static str, hint: &'static str) -> Result<(), HubError> {
-        let exists = self.snapshot().join(file).exists();
-        let model = self.client.model.clone();
-        if exists {
-            Ok(())
-        } else {
-            Err(HubError::MissingFile { model, file, hint })
+        if self.snapshot().join(file).exists() {
+            return Ok(());
         }
+        let model = self.client.model.clone();
+        Err(HubError::MissingFile { model, file, hint })
     }
 }
 

@@ -80,6 +80,17 @@ pub struct SampledToken {
     pub top: Vec<TokenLogprob>,
 }
 
+impl SampledToken {
+    /// Creates a token for a request that did not ask for log-probabilities.
+    pub fn without_logprobs(id: TokenId) -> Self {
+        Self {
+            id,
+            logprob: None,
+            top: Vec::new(),
+        }
+    }
+}
+
 /// Why a sequence ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FinishReason {

@@ -10,7 +10,6 @@
 
 mod block_state;
 mod eviction;
-mod import;
 mod release_queue;
 /// Synchronization primitives, aliased so that the loom test can replace them.
 mod sync {
@@ -25,7 +24,6 @@ use std::collections::{BTreeSet, HashMap};
 use block_state::BlockTransition;
 pub use block_state::{BlockCounts, BlockSlot, BlockState};
 pub use eviction::EvictedBlock;
-pub use import::{ImportOutcome, PoolImportError};
 pub use release_queue::ReleaseQueue;
 use starling_ids::{BlockHash, TokenId};
 
@@ -194,15 +192,11 @@ impl BlockPool {
 
     /// Pins a cached block and counts a hit. Chains must be pinned root first.
     pub fn pin(&mut self, slot: BlockSlot) {
-        self.pin_without_hit(slot);
+        self.unmark_evictable(slot);
+        self.transition(slot, BlockTransition::Pin);
         if let Some(block) = self.blocks.get_mut(slot.0 as usize) {
             block.hits = block.hits.saturating_add(1);
         }
-    }
-
-    fn pin_without_hit(&mut self, slot: BlockSlot) {
-        self.unmark_evictable(slot);
-        self.transition(slot, BlockTransition::Pin);
     }
 
     /// Allocates a block for writing, evicting a leaf if needed. Returns `None` if all are in use.

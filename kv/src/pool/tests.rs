@@ -195,46 +195,6 @@ fn hash_collision_is_a_miss() {
 }
 
 #[test]
-fn import_requires_parent_and_is_idempotent() {
-    let mut pool = BlockPool::new(2, BLOCK_SIZE);
-    let first = BlockHash(1);
-    let second = BlockHash(2);
-    assert_eq!(
-        pool.import_block(second, Some(first), &[0; 4]),
-        Err(PoolImportError::MissingParent(first))
-    );
-    assert_eq!(
-        pool.import_block(first, None, &[0; 3]),
-        Err(PoolImportError::WrongLength {
-            tokens: 3,
-            block_size: BLOCK_SIZE
-        })
-    );
-    assert!(matches!(
-        pool.import_block(first, None, &[0; 4]),
-        Ok(ImportOutcome::Allocated(_))
-    ));
-    assert_eq!(
-        pool.import_block(first, None, &[0; 4]),
-        Ok(ImportOutcome::AlreadyCached)
-    );
-    assert_eq!(
-        pool.import_block(first, None, &[1; 4]),
-        Err(PoolImportError::HashCollision(first))
-    );
-    assert!(matches!(
-        pool.import_block(second, Some(first), &[0; 4]),
-        Ok(ImportOutcome::Allocated(_))
-    ));
-    assert_eq!(
-        pool.import_block(BlockHash(3), Some(second), &[0; 4]),
-        Err(PoolImportError::PoolExhausted)
-    );
-    assert_eq!(pool.inventory(), [(None, first), (Some(first), second)]);
-    pool.check_invariants().expect("invariants hold");
-}
-
-#[test]
 fn discarded_blocks_are_not_kept() {
     let mut pool = BlockPool::new(4, BLOCK_SIZE);
     let (_, slots) = run_sequence(&mut pool, &[1; 8]).expect("pool has capacity");

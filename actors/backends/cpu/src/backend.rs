@@ -4,9 +4,10 @@
 //! Reduction order depends only on token position, so logits are bit-identical for any chunking,
 //! batch composition, thread count and block placement. A panic in a compute task fails the step.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use starling_engine::EngineError;
 use starling_engine::backend::{
     Backend, Batch, BatchItem, BlockSlot, ForwardOutput, KvMemory, LogitsRow,
@@ -41,7 +42,7 @@ pub(crate) struct BatchToken {
     pub(crate) item_index: usize,
     pub(crate) token: u32,
     pub(crate) position: usize,
-    pub(crate) wants_logits: bool,
+    pub(crate) needs_logits: bool,
 }
 
 #[derive(Debug, Default)]
@@ -51,7 +52,7 @@ pub(crate) struct ThreadScratch {
 }
 
 /// Intermediate tensors, reused across chunks.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ChunkBuffers {
     /// Residual stream, `[column][hidden]`.
     pub(crate) hidden_states: Vec<f32>,
@@ -66,23 +67,6 @@ pub(crate) struct ChunkBuffers {
     /// Quantized input of the down projection.
     pub(crate) ffn_input: QuantizedActivations,
     pub(crate) tiles: Vec<AttentionTile>,
-}
-
-impl ChunkBuffers {
-    fn new(activations: ActivationPrecision) -> Self {
-        let hidden_input = QuantizedActivations::new(activations);
-        let ffn_input = QuantizedActivations::new(activations);
-        let floats = Vec::new;
-        Self {
-            hidden_states: floats(),
-            qkv: floats(),
-            attention_output: floats(),
-            angles: floats(),
-            hidden_input,
-            ffn_input,
-            tiles: Vec::new(),
-        }
-    }
 }
 
 /// Computes batches on this machine's CPU.
@@ -118,7 +102,11 @@ impl CpuBackend {
         let num_threads = model.pool.current().num_threads();
         Self {
             cache,
-            buffers: ChunkBuffers::new(model.activations),
+            buffers: ChunkBuffers {
+                hidden_input: QuantizedActivations::new(model.activations),
+                ffn_input: QuantizedActivations::new(model.activations),
+                ..ChunkBuffers::default()
+            },
             thread_scratch: (0..num_threads).map(|_| Mutex::default()).collect(),
             matmul_scratch: MatmulScratch::new(num_threads),
             final_hidden_states: Vec::new(),
@@ -138,24 +126,16 @@ impl CpuBackend {
                 item.start
             )));
         }
-        if let Some(token) = item
-            .tokens
-            .iter()
-            .find(|token| **token as usize >= self.model.config.vocab_size)
-        {
+        let vocab_size = self.model.config.vocab_size;
+        if let Some(token) = item.tokens.iter().find(|id| **id as usize >= vocab_size) {
             return Err(step_error(format!(
                 "token {token} is not in the vocabulary"
             )));
         }
-        if let Some(slot) = item
-            .blocks
-            .iter()
-            .find(|slot| slot.0 as usize >= self.cache.num_blocks())
-        {
+        let capacity = self.cache.num_blocks();
+        if let Some(BlockSlot(slot)) = item.blocks.iter().find(|slot| slot.0 as usize >= capacity) {
             return Err(step_error(format!(
-                "block {} is out of range for a cache of {} blocks",
-                slot.0,
-                self.cache.num_blocks()
+                "block {slot} is out of range for a cache of {capacity} blocks"
             )));
         }
         Ok(())
@@ -164,16 +144,21 @@ impl CpuBackend {
 
 impl Backend for CpuBackend {
     fn forward(&mut self, batch: &Batch<'_>) -> Result<ForwardOutput<'_>, EngineError> {
-        batch
-            .items
-            .iter()
-            .try_for_each(|item| self.validate_item(item))?;
-        let columns: Vec<BatchToken> = batch
-            .items
-            .iter()
-            .enumerate()
-            .flat_map(|(i, item)| batch_tokens(i, item))
-            .collect();
+        let mut columns = Vec::new();
+        for (item_index, item) in batch.items.iter().enumerate() {
+            self.validate_item(item)?;
+            columns.extend(
+                item.tokens
+                    .iter()
+                    .enumerate()
+                    .map(|(i, &token)| BatchToken {
+                        item_index,
+                        token,
+                        position: item.start + i,
+                        needs_logits: item.needs_logits && i + 1 == item.tokens.len(),
+                    }),
+            );
+        }
         let model = &*self.model;
         let hidden = model.config.hidden_size;
         let vocab = model.config.vocab_size;
@@ -193,11 +178,9 @@ impl Backend for CpuBackend {
         for chunk in columns.chunks(CHUNK_TOKENS) {
             // SAFETY: `_blocks` locks the blocks of this batch.
             unsafe { pass.run_chunk(chunk, &mut self.buffers, &mut self.cache) }?;
-            for (column, hidden_states) in chunk
-                .iter()
-                .zip(self.buffers.hidden_states.chunks_exact(hidden))
-            {
-                if column.wants_logits {
+            let rows = self.buffers.hidden_states.chunks_exact(hidden);
+            for (column, hidden_states) in chunk.iter().zip(rows) {
+                if column.needs_logits {
                     self.final_hidden_states.extend_from_slice(hidden_states);
                 }
             }
@@ -205,20 +188,13 @@ impl Backend for CpuBackend {
         let num_logit_rows = self.final_hidden_states.len() / hidden;
         self.logits.resize(num_logit_rows * vocab, 0.0);
         if num_logit_rows > 0 {
-            pass.norm_and_quantize(
-                &self.final_hidden_states,
-                &model.weights.output_norm,
-                &mut self.buffers.hidden_input,
-            )?;
-            pass.compute_logits(&self.buffers.hidden_input, &mut self.logits)?;
+            let input = &mut self.buffers.hidden_input;
+            pass.norm_and_quantize(&self.final_hidden_states, &model.weights.output_norm, input)?;
+            pass.matmul_into(model.weights.output(), input, &mut self.logits)?;
         }
-        let rows = self
-            .logits
-            .chunks_exact(vocab)
-            .map(LogitsRow::Dense)
-            .collect();
+        let rows = self.logits.chunks_exact(vocab).map(LogitsRow::Dense);
         Ok(ForwardOutput {
-            rows,
+            rows: rows.collect(),
             simulated_time: Duration::ZERO,
         })
     }
@@ -245,20 +221,4 @@ impl Backend for CpuBackend {
             ))
         })
     }
-}
-
-fn batch_tokens<'a>(
-    index: usize,
-    item: &'a BatchItem<'a>,
-) -> impl Iterator<Item = BatchToken> + 'a {
-    let last = item.tokens.len() - 1;
-    item.tokens
-        .iter()
-        .enumerate()
-        .map(move |(i, token)| BatchToken {
-            item_index: index,
-            token: *token,
-            position: item.start + i,
-            wants_logits: item.needs_logits && i == last,
-        })
 }

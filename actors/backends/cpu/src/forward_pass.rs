@@ -2,8 +2,7 @@
 //!
 //! Each phase is a fork-join job on the thread pool. The backend owns all buffers.
 
-use std::sync::{Mutex, PoisonError};
-
+use parking_lot::Mutex;
 use starling_engine::EngineError;
 use starling_engine::backend::Batch;
 
@@ -90,15 +89,11 @@ impl<'a> ForwardPass<'a> {
     ) -> Result<(), EngineError> {
         let config = &self.model.config;
         let count = chunk.len();
-        buffers
-            .hidden_states
-            .resize(count * config.hidden_size, 0.0);
-        buffers
-            .qkv
-            .resize(count * (config.q_size() + 2 * config.kv_size()), 0.0);
-        buffers
-            .attention_output
-            .resize(count * config.q_size(), 0.0);
+        let hidden = config.hidden_size;
+        let q_size = config.q_size();
+        buffers.hidden_states.resize(count * hidden, 0.0);
+        buffers.qkv.resize(count * config.qkv_size(), 0.0);
+        buffers.attention_output.resize(count * q_size, 0.0);
         buffers.angles.clear();
         for column in chunk {
             for angle in &config.rope_inv_freq {
@@ -106,13 +101,10 @@ impl<'a> ForwardPass<'a> {
                 buffers.angles.extend([cosine as f32, sine as f32]);
             }
         }
-        split_into_tiles(
-            chunk,
-            (ATTENTION_TILE_ROWS / config.num_queries_per_kv()).max(1),
-            &mut buffers.tiles,
-        );
+        let tile_tokens = (ATTENTION_TILE_ROWS / config.num_queries_per_kv()).max(1);
+        split_into_tiles(chunk, tile_tokens, &mut buffers.tiles);
         self.embed(chunk, &mut buffers.hidden_states)?;
-        let needs_logits = chunk.iter().any(|column| column.wants_logits);
+        let needs_logits = chunk.iter().any(|column| column.needs_logits);
         for (index, layer) in self.model.weights.layers.iter().enumerate() {
             self.project_qkv(index, layer, chunk, buffers, cache)?;
             if index + 1 == config.num_layers && !needs_logits {
@@ -120,22 +112,11 @@ impl<'a> ForwardPass<'a> {
                 return Ok(());
             }
             self.attention(index, buffers, cache)?;
-            self.quantize_rows(
-                &buffers.attention_output,
-                config.q_size(),
-                &mut buffers.hidden_input,
-            )?;
-            self.matmul_add(
-                &layer.attention_out,
-                &buffers.hidden_input,
-                &mut buffers.hidden_states,
-            )?;
-            self.norm_and_quantize(
-                &buffers.hidden_states,
-                &layer.ffn_norm,
-                &mut buffers.hidden_input,
-            )?;
-            self.swiglu(layer, &buffers.hidden_input, &mut buffers.ffn_input)?;
+            let input = &mut buffers.hidden_input;
+            self.quantize_rows(&buffers.attention_output, q_size, input)?;
+            self.matmul_add(&layer.attention_out, input, &mut buffers.hidden_states)?;
+            self.norm_and_quantize(&buffers.hidden_states, &layer.ffn_norm, input)?;
+            self.swiglu(layer, input, &mut buffers.ffn_input)?;
             self.matmul_add(&layer.down, &buffers.ffn_input, &mut buffers.hidden_states)?;
         }
         Ok(())
@@ -164,13 +145,10 @@ impl<'a> ForwardPass<'a> {
         out.resize(rows.len() / width, width / QUANT_BLOCK);
         let columns = ActivationWriter::new(out);
         for_each_column(&mut self.pool, out.num_columns, &|column| {
+            let row = &rows[column * width..][..width];
             // SAFETY: each column is written by one task, and `out` is borrowed until they are
             // done.
-            unsafe {
-                self.model
-                    .kernels
-                    .quantize(&rows[column * width..][..width], &columns, 0, column)
-            }
+            unsafe { self.model.kernels.quantize(row, &columns, 0, column) }
         })
     }
 
@@ -187,27 +165,19 @@ impl<'a> ForwardPass<'a> {
         let columns = ActivationWriter::new(out);
         // The scale needs the whole row. Scaling then proceeds in stack-sized chunks.
         for_each_column(&mut self.pool, out.num_columns, &|column| {
-            let scale = kernels.norm_scale(
-                &x[column * hidden..][..hidden],
-                self.model.config.rms_norm_eps,
-            );
-            let pieces = x[column * hidden..][..hidden]
+            let row = &x[column * hidden..][..hidden];
+            let scale = kernels.norm_scale(row, self.model.config.rms_norm_eps);
+            let pieces = row
                 .chunks(NORM_CHUNK_SIZE)
                 .zip(weight.chunks(NORM_CHUNK_SIZE));
             for (index, (x, weight)) in pieces.enumerate() {
                 let mut piece = [0.0f32; NORM_CHUNK_SIZE];
                 let piece = &mut piece[..x.len()];
                 kernels.apply_norm(x, weight, scale, piece);
+                let first_block = index * (NORM_CHUNK_SIZE / QUANT_BLOCK);
                 // SAFETY: each column is written by one task, and `out` is borrowed until they are
                 // done.
-                unsafe {
-                    kernels.quantize(
-                        piece,
-                        &columns,
-                        index * (NORM_CHUNK_SIZE / QUANT_BLOCK),
-                        column,
-                    )
-                };
+                unsafe { kernels.quantize(piece, &columns, first_block, column) };
             }
         })
     }
@@ -222,29 +192,14 @@ impl<'a> ForwardPass<'a> {
         cache: &mut KvCache,
     ) -> Result<(), EngineError> {
         let config = &self.model.config;
-        self.norm_and_quantize(
-            &buffers.hidden_states,
-            &layer.attention_norm,
-            &mut buffers.hidden_input,
-        )?;
+        let input = &mut buffers.hidden_input;
+        self.norm_and_quantize(&buffers.hidden_states, &layer.attention_norm, input)?;
         let q = config.q_size();
         let kv = config.kv_size();
         let dim = config.head_dim;
-        let width = q + 2 * kv;
+        let width = config.qkv_size();
+        self.matmul_into(&layer.qkv, input, &mut buffers.qkv)?;
         let rows = RowWriter::new(&mut buffers.qkv, width);
-        self.matmul(&layer.qkv, &buffers.hidden_input).run(
-            &mut self.pool,
-            1,
-            &|panel, first_column, acc| {
-                for (column, acc) in acc.chunks_exact(PANEL_ROWS).enumerate() {
-                    // SAFETY: each (panel, column tile) pair is written by one task.
-                    unsafe {
-                        rows.slice_mut(first_column + column, panel * PANEL_ROWS, PANEL_ROWS)
-                    }
-                    .copy_from_slice(acc);
-                }
-            },
-        )?;
         let writer = cache.writer();
         for_each_column(&mut self.pool, chunk.len(), &|column| {
             let token = chunk[column];
@@ -255,17 +210,10 @@ impl<'a> ForwardPass<'a> {
                 .kernels
                 .apply_rope(rotated, &buffers.angles[column * dim..][..dim], dim);
             let slot = self.batch.items[token.item_index].blocks[token.position / KV_BLOCK_SIZE];
+            let offset = token.position % KV_BLOCK_SIZE;
             // SAFETY: each token is written by one task, and the lock rejects two items that write
             // the same block.
-            unsafe {
-                writer.write_token(
-                    slot,
-                    index,
-                    token.position % KV_BLOCK_SIZE,
-                    &rotated[q..],
-                    value,
-                )
-            };
+            unsafe { writer.write_token(slot, index, offset, &rotated[q..], value) };
         })
     }
 
@@ -279,7 +227,7 @@ impl<'a> ForwardPass<'a> {
         let kv_heads = config.num_kv_heads;
         let group_size = config.num_queries_per_kv();
         let dim = config.head_dim;
-        let stride = config.q_size() + 2 * config.kv_size();
+        let stride = config.qkv_size();
         let width = group_size * dim;
         let rows = RowWriter::new(&mut buffers.attention_output, config.q_size());
         let qkv = &buffers.qkv;
@@ -292,10 +240,8 @@ impl<'a> ForwardPass<'a> {
             // SAFETY: the caller of `run_chunk` has locked the batch's blocks, and this phase
             // writes none.
             let block = |i: usize| unsafe { cache.head(blocks[i], index, head) };
-            let mut worker = self.thread_scratch[worker]
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
-            let ThreadScratch { attention, out } = &mut *worker;
+            let mut scratch = self.thread_scratch[worker].lock();
+            let ThreadScratch { attention, out } = &mut *scratch;
             out.resize(tile.num_tokens * width, 0.0);
             let queries = &qkv[tile.first_column * stride + head * width..];
             let input = AttentionTask {
@@ -360,10 +306,8 @@ impl<'a> ForwardPass<'a> {
         out: &mut QuantizedActivations,
     ) -> Result<(), EngineError> {
         let kernels = &self.model.kernels;
-        out.resize(
-            columns.num_columns,
-            self.model.config.intermediate_size / QUANT_BLOCK,
-        );
+        let blocks = self.model.config.intermediate_size / QUANT_BLOCK;
+        out.resize(columns.num_columns, blocks);
         let outputs = ActivationWriter::new(out);
         self.matmul(&layer.gate_up, columns).run(
             &mut self.pool,
@@ -379,33 +323,27 @@ impl<'a> ForwardPass<'a> {
                         up[i * PANEL_ROWS..][..PANEL_ROWS].copy_from_slice(part(2 + i));
                     }
                     kernels.silu_mul(&mut gate, &up);
+                    let block = panel / GATE_UP_PANELS;
                     // SAFETY: a panel group produces one block, and each (group, column tile) pair is
                     // written by one task.
-                    unsafe {
-                        kernels.quantize(
-                            &gate,
-                            &outputs,
-                            panel / GATE_UP_PANELS,
-                            first_column + column,
-                        )
-                    };
+                    unsafe { kernels.quantize(&gate, &outputs, block, first_column + column) };
                 }
             },
         )
     }
 
-    pub(crate) fn compute_logits(
+    /// `out = matrix · columns`.
+    pub(crate) fn matmul_into(
         &mut self,
+        matrix: &PackedMatrix,
         columns: &QuantizedActivations,
-        compute_logits: &mut [f32],
+        out: &mut [f32],
     ) -> Result<(), EngineError> {
-        let output = self.model.weights.output();
-        let vocab = output.rows;
-        let rows = RowWriter::new(compute_logits, vocab);
-        self.matmul(output, columns)
+        let rows = RowWriter::new(out, matrix.rows);
+        self.matmul(matrix, columns)
             .run(&mut self.pool, 1, &|panel, first_column, acc| {
-                // The last panel may reach past the vocabulary.
-                let len = PANEL_ROWS.min(vocab - panel * PANEL_ROWS);
+                // The last panel may be padded.
+                let len = PANEL_ROWS.min(matrix.rows - panel * PANEL_ROWS);
                 for (column, acc) in acc.chunks_exact(PANEL_ROWS).enumerate() {
                     // SAFETY: each (panel, column tile) pair is written by one task.
                     unsafe { rows.slice_mut(first_column + column, panel * PANEL_ROWS, len) }

@@ -35,18 +35,13 @@ impl KvShape {
 
     /// Returns the layout descriptor used for KV transfers.
     pub(crate) fn layout(self) -> KvLayout {
-        let [layers, kv_heads, head_dim] =
-            [self.layers, self.heads, self.dim].map(|size| size as u32);
-        let dtype = KvDtype::F16;
-        let order = KvOrder::LayerHeadKeysTransposed;
-        let block_size = KEYS_PER_BLOCK as u32;
         KvLayout {
-            layers,
-            kv_heads,
-            head_dim,
-            dtype,
-            block_size,
-            order,
+            layers: self.layers as u32,
+            kv_heads: self.heads as u32,
+            head_dim: self.dim as u32,
+            dtype: KvDtype::F16,
+            block_size: KV_BLOCK_SIZE as u32,
+            order: KvOrder::LayerHeadKeysTransposed,
             tp_rank: 0,
             tp_size: 1,
         }
@@ -121,7 +116,7 @@ impl KvCache {
     }
 
     /// Write-locks the blocks that receive the tokens of `items` and read-locks their prefixes.
-    /// Fails if two items write the same block. An empty store has nothing to lock.
+    /// Fails if two items write the same block. An empty cache has nothing to lock.
     pub(crate) fn lock(
         &self,
         items: &[BatchItem<'_>],
@@ -136,8 +131,7 @@ impl KvCache {
             reads.extend(prefix.iter().map(range));
             writes.extend(written.iter().map(range));
         }
-        self.region
-            .as_ref()
+        self.region()
             .map(|region| region.lock(reads, writes))
             .transpose()
     }
@@ -155,11 +149,8 @@ impl KvCache {
         let start = self.shape.head_offset(slot, layer, head);
         let head_elements = self.shape.head_elements();
         let bytes = (4 * head_elements) as u64;
-        let Some(first) = self
-            .region
-            .as_ref()
-            .and_then(|region| region.ptr_at(2 * start as u64, bytes))
-        else {
+        let region = self.region();
+        let Some(first) = region.and_then(|region| region.ptr_at(2 * start as u64, bytes)) else {
             return (&[], &[]);
         };
         // SAFETY: the region is page-aligned, `start` counts u16 elements, and the range is in
@@ -171,8 +162,7 @@ impl KvCache {
     /// The cache must not be accessed while the writer is in use.
     pub(crate) fn writer(&mut self) -> KvWriter {
         let base = self
-            .region
-            .as_ref()
+            .region()
             .map_or(std::ptr::null_mut(), |region| region.base().cast());
         KvWriter {
             base,
@@ -185,8 +175,7 @@ impl KvCache {
     pub(crate) fn read(&self, slot: BlockSlot) -> Option<Vec<u8>> {
         let mut bytes = vec![0; self.shape.block_bytes()];
         let start = slot.0 as u64 * bytes.len() as u64;
-        self.region
-            .as_ref()
+        self.region()
             .filter(|_| (slot.0 as usize) < self.num_blocks)?
             .read(start, &mut bytes)?;
         Some(bytes)
@@ -196,8 +185,7 @@ impl KvCache {
     pub(crate) fn write(&mut self, slot: BlockSlot, bytes: &[u8]) -> Result<(), usize> {
         let len = self.shape.block_bytes();
         let region = self
-            .region
-            .as_ref()
+            .region()
             .filter(|_| bytes.len() == len && (slot.0 as usize) < self.num_blocks);
         region
             .and_then(|region| region.write(slot.0 as u64 * len as u64, bytes))

@@ -18,7 +18,6 @@ mod tests;
 mod thread_pool;
 mod weights;
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -34,7 +33,7 @@ use starling_engine::model_files::default_model_name;
 use starling_engine::structured_output::GrammarCache;
 use starling_engine::{Engine, LoadError, LoadedModel, ModelOptions, ProgressUpdate, SubmitError};
 use starling_kv::layout::KvLayout;
-use starling_protocol::model::{Capabilities, EngineLimits, ModelCard};
+use starling_protocol::model::{Capabilities, ModelCard};
 use starling_protocol::structured_output::StructuredOutput;
 use starling_protocol::tokenizer::TokenizerBundle;
 use thread_pool::{ReplaceablePool, ThreadPool};
@@ -67,42 +66,25 @@ impl EmbeddedModel {
         progress: &mut dyn FnMut(ProgressUpdate),
     ) -> Result<Self, LoadError> {
         let missing = || LoadError::Options("the embedded engine needs a model file".to_owned());
-        let path: PathBuf = options.path.clone().ok_or_else(missing)?;
-        progress(ProgressUpdate {
-            stage: "reading",
-            fraction: 0.0,
-        });
+        let path = options.path.clone().ok_or_else(missing)?;
+        let mut report = |stage, fraction| progress(ProgressUpdate { stage, fraction });
+        report("reading", 0.0);
         let files = Checkpoint::list(&path)?;
         let opened = open(&path)?;
-        let mut on_hashed = |fraction| {
-            progress(ProgressUpdate {
-                stage: "hashing",
-                fraction,
-            })
-        };
         let checkpoint = files.digest(
             options.identity.digest_cache.as_deref(),
             SystemTime::now(),
-            &mut on_hashed,
+            &mut |fraction| report("hashing", fraction),
         )?;
         let kernels = kernels::dispatch::select(cpu.kernel).map_err(LoadError::Options)?;
         let pool = ThreadPool::new(cpu.threads);
-        let mut on_repacked = |fraction| {
-            progress(ProgressUpdate {
-                stage: "repacking",
-                fraction,
-            })
-        };
         let weights = weights::load(
             &*opened.tensors,
             &opened.config,
             &mut pool.acquire(),
-            &mut on_repacked,
+            &mut |fraction| report("repacking", fraction),
         )
-        .map_err(|reason| LoadError::Malformed {
-            path: path.clone(),
-            reason,
-        })?;
+        .map_err(|reason| LoadError::malformed(&path, reason))?;
         files.ensure_unchanged()?;
         let id = options
             .served_name
@@ -138,10 +120,7 @@ impl EmbeddedModel {
             pool,
             activations: cpu.activations,
         });
-        progress(ProgressUpdate {
-            stage: "checking",
-            fraction: 1.0,
-        });
+        report("checking", 1.0);
         let grammar_cache = Arc::new(GrammarCache::new(&opened.bundle, &card));
         Ok(Self {
             model,
@@ -173,13 +152,10 @@ impl EmbeddedModel {
     /// # Errors
     /// Fails if the KV cache cannot be mapped.
     pub fn backend(&self) -> Result<(CpuBackend, u32), std::io::Error> {
-        let blocks = (self.options.kv_bytes / self.block_bytes())
-            .max(MIN_KV_BLOCKS)
-            .min(u32::MAX as usize);
-        Ok((
-            CpuBackend::new(Arc::clone(&self.model), blocks)?,
-            blocks as u32,
-        ))
+        let blocks = self.options.kv_bytes / self.block_bytes();
+        let blocks = blocks.clamp(MIN_KV_BLOCKS, u32::MAX as usize);
+        let backend = CpuBackend::new(Arc::clone(&self.model), blocks)?;
+        Ok((backend, blocks as u32))
     }
 
     /// Digest of the block layout and precision. The weights are covered by the block hashes.
@@ -231,16 +207,10 @@ impl LoadedModel for EmbeddedModel {
             tracing::error!(%error, "failed to allocate the KV cache; the engine will reject all requests");
             (CpuBackend::without_cache(Arc::clone(&self.model)), 0)
         });
-        let limits = EngineLimits {
-            max_num_seqs: self.options.max_num_seqs,
-            max_waiting: self.options.max_waiting,
-            max_num_batched_tokens: self.options.max_num_batched_tokens,
-            kv_blocks,
-        };
         let capabilities = Capabilities {
             card: self.card.clone(),
             layout_digest: self.layout_digest(),
-            limits,
+            limits: self.options.limits(kv_blocks),
         };
         Box::new(
             CoreEngine::new(backend, capabilities).with_grammar_cache(self.grammar_cache.clone()),

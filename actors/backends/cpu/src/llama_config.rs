@@ -32,6 +32,11 @@ impl LlamaConfig {
         self.num_kv_heads * self.head_dim
     }
 
+    /// Width of the fused QKV projection.
+    pub(crate) fn qkv_size(&self) -> usize {
+        self.q_size() + 2 * self.kv_size()
+    }
+
     pub(crate) fn num_queries_per_kv(&self) -> usize {
         self.num_heads / self.num_kv_heads
     }

@@ -3,8 +3,7 @@
 //! Each task multiplies a range of panels by a tile of columns. Results do not depend on task size
 //! or thread assignment.
 
-use std::sync::{Mutex, PoisonError};
-
+use parking_lot::Mutex;
 use starling_engine::EngineError;
 
 use crate::kernels::{Kernels, QuantizedActivations};
@@ -28,11 +27,8 @@ pub(crate) struct MatmulScratch(Vec<Mutex<Vec<f32>>>);
 
 impl MatmulScratch {
     pub(crate) fn new(num_threads: usize) -> Self {
-        Self(
-            (0..num_threads)
-                .map(|_| Mutex::new(vec![0.0; GATE_UP_PANELS * TILE_COLUMNS * PANEL_ROWS]))
-                .collect(),
-        )
+        let accumulator = |_| Mutex::new(vec![0.0; GATE_UP_PANELS * TILE_COLUMNS * PANEL_ROWS]);
+        Self((0..num_threads).map(accumulator).collect())
     }
 }
 
@@ -112,17 +108,13 @@ impl Matmul<'_> {
         let task = |worker: usize, task: usize| {
             let first = task % tiles * TILE_COLUMNS;
             let columns = TILE_COLUMNS.min(count - first);
-            let mut sums = self.scratch.0[worker]
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
+            let mut sums = self.scratch.0[worker].lock();
             let sums = &mut sums[..group_size * columns * PANEL_ROWS];
             let start = task / tiles * groups_per_task;
             for index in start..(start + groups_per_task).min(num_groups) {
                 let group_panels = &panels[index * group_size..(index + 1) * group_size];
-                for (panel, sums) in group_panels
-                    .iter()
-                    .zip(sums.chunks_exact_mut(columns * PANEL_ROWS))
-                {
+                let panel_sums = sums.chunks_exact_mut(columns * PANEL_ROWS);
+                for (panel, sums) in group_panels.iter().zip(panel_sums) {
                     self.kernels
                         .matmul_panel(self.arena.panel(*panel), self.columns, first, sums);
                 }

@@ -24,28 +24,24 @@ pub(crate) struct Q8Block {
     pub(crate) quants: [i8; QUANT_BLOCK],
 }
 
-fn read_f16(bytes: &[u8], offset: usize) -> f16 {
+#[inline]
+pub(crate) fn read_f16(bytes: &[u8], offset: usize) -> f16 {
     f16::from_le_bytes([bytes[offset], bytes[offset + 1]])
 }
 
 fn read_u32(bytes: &[u8], offset: usize) -> u32 {
-    u32::from_le_bytes([
-        bytes[offset],
-        bytes[offset + 1],
-        bytes[offset + 2],
-        bytes[offset + 3],
-    ])
+    u32::from_le_bytes(std::array::from_fn(|i| bytes[offset + i]))
+}
+
+/// Returns the low (`index` 0) or high (`index` 1) four bits of `byte`.
+#[inline]
+pub(crate) fn nibble(byte: u8, index: usize) -> u8 {
+    if index == 0 { byte & 15 } else { byte >> 4 }
 }
 
 /// Low nibbles hold the first 16 quants, high nibbles the last 16.
 fn unpack_nibbles(bytes: &[u8]) -> [u8; QUANT_BLOCK] {
-    std::array::from_fn(|i| {
-        if i < 16 {
-            bytes[i] & 15
-        } else {
-            bytes[i - 16] >> 4
-        }
-    })
+    std::array::from_fn(|i| nibble(bytes[i % 16], i / 16))
 }
 
 /// Unpacks the 6-bit scale and offset of sub-block `sub` (0 to 7) from a k-quant's 12 scale bytes.
@@ -65,13 +61,7 @@ fn k_scale(packed: &[u8], sub: usize) -> (f32, f32) {
 /// Unpacks the quants of sub-block `sub`. Two sub-blocks share 32 bytes, one in each nibble.
 fn k_nibbles(quants: &[u8], sub: usize) -> [u8; QUANT_BLOCK] {
     let pair = &quants[sub / 2 * 32..];
-    std::array::from_fn(|i| {
-        if sub.is_multiple_of(2) {
-            pair[i] & 15
-        } else {
-            pair[i] >> 4
-        }
-    })
+    std::array::from_fn(|i| nibble(pair[i], sub % 2))
 }
 
 /// Converts block `index` of a row. `dtype` must be a 4-bit type.
@@ -204,11 +194,7 @@ fn dequantize_q6k(raw: &[u8], sub: usize) -> [f32; QUANT_BLOCK] {
     let scales = &raw[192 + half_index * 8 + quarter * 2..][..2];
     let scale = read_f16(raw, 208).to_f32();
     std::array::from_fn(|i| {
-        let low_bits = if quarter < 2 {
-            low[i] & 15
-        } else {
-            low[i] >> 4
-        };
+        let low_bits = nibble(low[i], quarter / 2);
         let quant = low_bits | ((high[i] >> (2 * quarter)) & 3) << 4;
         scale * f32::from(scales[i / 16] as i8) * (f32::from(quant) - 32.0)
     })

@@ -4,16 +4,16 @@
 //! holds four adjacent columns of every row, so kernels accumulate 16 outputs in parallel without
 //! horizontal sums. The reduction order is therefore independent of the register width.
 //!
-//! | form | bytes of one panel block | content |
+//! | format | bytes of one panel block | content |
 //! |---|---|---|
 //! | [`QuantFormat::Q4`] | 320 | 4 vectors of 64 (low nibbles: columns 8j..8j+4, high: 8j+4..8j+8), 16 scales f16, 16 offsets f16 |
 //! | [`QuantFormat::Q8`] | 544 | 8 vectors of 64 (columns 4j..4j+4), 16 scales f16 |
 
-use half::f16;
 use memmap2::MmapMut;
+use parking_lot::Mutex;
 use starling_engine::model_files::tensor_type::TensorType;
 
-use crate::quantization::{QUANT_BLOCK, to_q4_block, to_q8_block};
+use crate::quantization::{QUANT_BLOCK, nibble, read_f16, to_q4_block, to_q8_block};
 use crate::thread_pool::PoolGuard;
 
 /// Rows of one panel.
@@ -39,11 +39,48 @@ pub(crate) enum QuantFormat {
 
 impl QuantFormat {
     /// Bytes of one panel block.
+    #[inline]
     pub(crate) fn block_bytes(self) -> usize {
         match self {
             Self::Q4 => Q4_QUANT_BYTES + 4 * PANEL_ROWS,
             Self::Q8 => Q8_QUANT_BYTES + 2 * PANEL_ROWS,
         }
+    }
+
+    /// Bytes of quantized values at the start of a panel block.
+    #[inline]
+    pub(crate) fn quant_bytes(self) -> usize {
+        match self {
+            Self::Q4 => Q4_QUANT_BYTES,
+            Self::Q8 => Q8_QUANT_BYTES,
+        }
+    }
+
+    #[inline(always)]
+    pub(crate) fn blocks(self, panel: &[u8]) -> std::slice::ChunksExact<'_, u8> {
+        panel.chunks_exact(self.block_bytes())
+    }
+
+    /// Reads one quantized weight of a panel block.
+    #[inline(always)]
+    pub(crate) fn quant(self, block: &[u8], row: usize, column: usize) -> i32 {
+        let step = column / STEP_COLUMNS;
+        let within = row * STEP_COLUMNS + column % STEP_COLUMNS;
+        match self {
+            Self::Q4 => i32::from(nibble(block[step / 2 * VECTOR_BYTES + within], step % 2)),
+            Self::Q8 => i32::from(block[step * VECTOR_BYTES + within] as i8),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn scale(self, block: &[u8], row: usize) -> f32 {
+        read_f16(block, self.quant_bytes() + 2 * row).to_f32()
+    }
+
+    #[inline]
+    pub(crate) fn offset(self, block: &[u8], row: usize) -> Option<f32> {
+        let pos = Q4_QUANT_BYTES + 2 * (PANEL_ROWS + row);
+        (self == Self::Q4).then(|| read_f16(block, pos).to_f32())
     }
 }
 
@@ -54,7 +91,7 @@ pub(crate) struct SourceTensor<'a> {
     /// Columns, a multiple of 32.
     pub(crate) cols: usize,
     pub(crate) rows: usize,
-    /// `rows` rows of `dtype.bytes_for(cols)` bytes.
+    /// `rows` rows of `dtype.row_bytes(cols)` bytes.
     pub(crate) data: &'a [u8],
     /// Head size, if rows must be permuted from the half-split RoPE layout to the interleaved one.
     pub(crate) rope_head_dim: Option<usize>,
@@ -101,7 +138,7 @@ pub(crate) struct Panel<'a> {
 }
 
 /// A matrix, as panels in the arena.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct PackedMatrix {
     /// In row order.
     pub(crate) panels: Vec<PanelRef>,
@@ -122,37 +159,15 @@ impl WeightArena {
     }
 
     /// `out` must have one element per matrix column.
-    pub(crate) fn dequantize_row(
-        &self,
-        matrix: &PackedMatrix,
-        dequantize_row: usize,
-        out: &mut [f32],
-    ) {
-        let panel = self.panel(matrix.panels[dequantize_row / PANEL_ROWS]);
-        let lane = dequantize_row % PANEL_ROWS;
-        let blocks = panel.bytes.chunks_exact(panel.format.block_bytes());
-        for (block, out) in blocks.zip(out.chunks_exact_mut(QUANT_BLOCK)) {
-            let read_f16 = |pos: usize| f16::from_le_bytes([block[pos], block[pos + 1]]).to_f32();
+    pub(crate) fn dequantize_row(&self, matrix: &PackedMatrix, row: usize, out: &mut [f32]) {
+        let Panel { format, bytes } = self.panel(matrix.panels[row / PANEL_ROWS]);
+        let lane = row % PANEL_ROWS;
+        for (block, out) in format.blocks(bytes).zip(out.chunks_exact_mut(QUANT_BLOCK)) {
+            let scale = format.scale(block, lane);
+            let offset = format.offset(block, lane);
             for (i, value) in out.iter_mut().enumerate() {
-                let step = i / STEP_COLUMNS;
-                let within = lane * STEP_COLUMNS + i % STEP_COLUMNS;
-                *value = match panel.format {
-                    QuantFormat::Q4 => {
-                        let pair = block[step / 2 * VECTOR_BYTES + within];
-                        let quant = if step.is_multiple_of(2) {
-                            pair & 15
-                        } else {
-                            pair >> 4
-                        };
-                        let scale = read_f16(Q4_QUANT_BYTES + 2 * lane);
-                        f32::from(quant) * scale
-                            + read_f16(Q4_QUANT_BYTES + 2 * (PANEL_ROWS + lane))
-                    }
-                    QuantFormat::Q8 => {
-                        f32::from(block[step * VECTOR_BYTES + within] as i8)
-                            * read_f16(Q8_QUANT_BYTES + 2 * lane)
-                    }
-                };
+                let scaled = format.quant(block, lane, i) as f32 * scale;
+                *value = offset.map_or(scaled, |offset| scaled + offset);
             }
         }
     }
@@ -170,10 +185,7 @@ impl<'a> WeightPacker<'a> {
     /// Concatenates `sources` by rows. Column counts must match, and all row counts but the last
     /// must be multiples of 16.
     pub(crate) fn stack(&mut self, sources: &[SourceTensor<'a>]) -> PackedMatrix {
-        let mut matrix = PackedMatrix {
-            panels: Vec::new(),
-            rows: 0,
-        };
+        let mut matrix = PackedMatrix::default();
         for source in sources {
             for first in (0..source.rows).step_by(PANEL_ROWS) {
                 matrix.panels.push(self.reserve_panel(*source, first));
@@ -185,19 +197,15 @@ impl<'a> WeightPacker<'a> {
 
     /// Interleaves two tensors of equal shape: 32 rows of `a`, then the same 32 rows of `b`.
     pub(crate) fn interleave(&mut self, a: SourceTensor<'a>, b: SourceTensor<'a>) -> PackedMatrix {
-        let mut matrix = PackedMatrix {
-            panels: Vec::new(),
-            rows: a.rows + b.rows,
-        };
+        let mut panels = Vec::new();
         for first in (0..a.rows).step_by(2 * PANEL_ROWS) {
             for source in [a, b] {
-                matrix.panels.push(self.reserve_panel(source, first));
-                matrix
-                    .panels
-                    .push(self.reserve_panel(source, first + PANEL_ROWS));
+                panels.push(self.reserve_panel(source, first));
+                panels.push(self.reserve_panel(source, first + PANEL_ROWS));
             }
         }
-        matrix
+        let rows = a.rows + b.rows;
+        PackedMatrix { panels, rows }
     }
 
     fn reserve_panel(&mut self, source: SourceTensor<'a>, first: usize) -> PanelRef {
@@ -231,7 +239,7 @@ impl<'a> WeightPacker<'a> {
         for (panel, source, first) in &self.pending_panels {
             let (_, tail) = std::mem::take(&mut rest).split_at_mut(panel.offset - pos);
             let (slice, tail) = tail.split_at_mut(panel.len);
-            slices.push(std::sync::Mutex::new((slice, *source, *first)));
+            slices.push(Mutex::new((slice, *source, *first)));
             rest = tail;
             pos = panel.offset + panel.len;
         }
@@ -241,10 +249,7 @@ impl<'a> WeightPacker<'a> {
         for (done, slices) in slices.chunks(panels_per_round).enumerate() {
             pool.run(slices.len().div_ceil(8), &|_, task| {
                 for slice in slices.iter().skip(task * 8).take(8) {
-                    let mut guard = slice
-                        .lock()
-                        .unwrap_or_else(std::sync::PoisonError::into_inner);
-                    let (slice, source, first) = &mut *guard;
+                    let (slice, source, first) = &mut *slice.lock();
                     fill_panel(slice, source, *first);
                 }
             })

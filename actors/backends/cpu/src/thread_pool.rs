@@ -5,11 +5,12 @@
 //! its job but leaves the pool usable.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU64, AtomicUsize, Ordering, fence};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::thread::JoinHandle;
 
+use parking_lot::{Condvar, Mutex};
 use starling_engine::stall::{CHECK_INTERVAL, report_progress};
 use thiserror::Error;
 
@@ -27,6 +28,7 @@ pub(crate) struct TaskPanicked;
 type Job<'a> = dyn Fn(usize, usize) + Sync + 'a;
 
 /// State shared with the worker threads, which may wake after a job has finished.
+#[derive(Default)]
 struct PoolState {
     /// Task count in the upper 32 bits and next task index in the lower. Sharing one atomic
     /// prevents a late thread from pairing one job's index with another job's count.
@@ -51,40 +53,22 @@ struct FifoLock {
 }
 
 /// Dropping the pool stops and joins its threads.
+#[derive(derive_more::Debug)]
+#[debug("ThreadPool({} threads)", self.num_threads())]
 pub(crate) struct ThreadPool {
     shared: Arc<PoolState>,
     threads: Vec<JoinHandle<()>>,
-}
-
-impl std::fmt::Debug for ThreadPool {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ThreadPool")
-            .field("threads", &self.num_threads())
-            .finish()
-    }
 }
 
 impl ThreadPool {
     /// `num_threads` includes the caller, and 0 means one per core. The pool is smaller if spawning
     /// fails.
     pub(crate) fn new(num_threads: usize) -> Self {
-        let cores = || thread::available_parallelism().map_or(1, usize::from);
-        let num_threads = if num_threads == 0 {
-            cores()
-        } else {
-            num_threads
+        let num_threads = match num_threads {
+            0 => thread::available_parallelism().map_or(1, usize::from),
+            requested => requested,
         };
-        let shared = Arc::new(PoolState {
-            state: AtomicU64::new(0),
-            job: AtomicPtr::new(std::ptr::null_mut()),
-            finished: AtomicUsize::new(0),
-            jobs_started: AtomicU64::new(0),
-            panicked: AtomicBool::new(false),
-            stopping: AtomicBool::new(false),
-            parked: AtomicUsize::new(0),
-            queue: Mutex::new(FifoLock::default()),
-            released: Condvar::new(),
-        });
+        let shared = Arc::new(PoolState::default());
         let threads = (1..num_threads).map_while(|index| {
             let shared = Arc::clone(&shared);
             let spawned = thread::Builder::new().name(format!("compute-{index}")).spawn(move || shared.worker_loop(index));
@@ -101,17 +85,12 @@ impl ThreadPool {
 
     /// Blocks until the caller has exclusive use of the pool.
     pub(crate) fn acquire(&self) -> PoolGuard<'_> {
-        let mut queue = self.shared.lock();
+        let mut queue = self.shared.queue.lock();
         let position = queue.next;
         queue.next += 1;
         while queue.serving != position {
             let jobs_before = self.shared.jobs_started.load(Ordering::Relaxed);
-            queue = self
-                .shared
-                .released
-                .wait_timeout(queue, CHECK_INTERVAL)
-                .unwrap_or_else(PoisonError::into_inner)
-                .0;
+            self.shared.released.wait_for(&mut queue, CHECK_INTERVAL);
             // Waiting behind another engine's long step is not a stall.
             if self.shared.jobs_started.load(Ordering::Relaxed) != jobs_before {
                 report_progress();
@@ -144,15 +123,12 @@ impl ReplaceablePool {
     }
 
     pub(crate) fn current(&self) -> Arc<ThreadPool> {
-        self.0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.0.lock().clone()
     }
 
     /// Starts new threads. The old ones exit when the last step that uses them returns.
     pub(crate) fn replace(&self) {
-        let mut pool = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pool = self.0.lock();
         *pool = Arc::new(ThreadPool::new(pool.num_threads()));
     }
 }
@@ -164,7 +140,7 @@ pub(crate) struct PoolGuard<'a> {
 
 impl Drop for PoolGuard<'_> {
     fn drop(&mut self) {
-        self.pool.shared.lock().serving += 1;
+        self.pool.shared.queue.lock().serving += 1;
         self.pool.shared.released.notify_all();
     }
 }
@@ -200,10 +176,9 @@ impl PoolGuard<'_> {
         shared.state.store((tasks as u64) << 32, Ordering::Release);
         fence(Ordering::SeqCst);
         if shared.parked.load(Ordering::SeqCst) > 0 {
-            self.pool
-                .threads
-                .iter()
-                .for_each(|thread| thread.thread().unpark());
+            for handle in &self.pool.threads {
+                handle.thread().unpark();
+            }
         }
         shared.run_tasks(0);
         let mut spins = 0u32;
@@ -224,10 +199,6 @@ impl PoolGuard<'_> {
 }
 
 impl PoolState {
-    fn lock(&self) -> MutexGuard<'_, FifoLock> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn has_work(&self) -> bool {
         let state = self.state.load(Ordering::SeqCst);
         (state & 0xFFFF_FFFF) < state >> 32

@@ -1,7 +1,7 @@
 //! Looks up, validates and repacks Llama weights, independent of the checkpoint format.
 
 use crate::llama_config::LlamaConfig;
-use crate::quantization::dequantize_row;
+use crate::quantization::{QUANT_BLOCK, dequantize_row};
 use crate::repack::{PANEL_ROWS, PackedMatrix, SourceTensor, WeightArena, WeightPacker};
 use crate::thread_pool::PoolGuard;
 
@@ -75,11 +75,16 @@ impl<'a> TensorLoader<'a> {
             return Ok(None);
         };
         let name = self.tensors.name(id);
-        if (source.rows, source.cols) != (rows, cols) {
-            let r = source.rows;
-            let c = source.cols;
+        if source.rows > 1 && !source.cols.is_multiple_of(QUANT_BLOCK) {
             return Err(format!(
-                "tensor {name:?} has shape {r} × {c}, expected {rows} × {cols}"
+                "tensor {name:?} has rows of {}, not a multiple of {QUANT_BLOCK}",
+                source.cols
+            ));
+        }
+        if (source.rows, source.cols) != (rows, cols) {
+            return Err(format!(
+                "tensor {name:?} has shape {} × {}, expected {rows} × {cols}",
+                source.rows, source.cols
             ));
         }
         let needed = source
@@ -150,18 +155,16 @@ pub(crate) fn load(
     );
     let loader = TensorLoader { tensors };
     let mut packer = WeightPacker::default();
+    let vocab = config.vocab_size;
+    let hidden = config.hidden_size;
     let layers = (0..config.num_layers)
         .map(|index| loader.layer(&mut packer, config, index))
         .collect::<Result<_, _>>()?;
-    let embedding = packer.stack(&[loader.matrix(
-        TensorId::Embedding,
-        config.vocab_size,
-        config.hidden_size,
-    )?]);
+    let embedding = packer.stack(&[loader.matrix(TensorId::Embedding, vocab, hidden)?]);
     let output = loader
-        .optional(TensorId::Output, config.vocab_size, config.hidden_size)?
+        .optional(TensorId::Output, vocab, hidden)?
         .map(|source| packer.stack(&[source]));
-    let output_norm = loader.vector(TensorId::OutputNorm, config.hidden_size)?;
+    let output_norm = loader.vector(TensorId::OutputNorm, hidden)?;
     let arena = packer.pack(pool, progress)?;
     Ok(Weights {
         arena,

@@ -1,4 +1,4 @@
-//! Identifies the checkpoint that an external engine has loaded.
+//! Identifies the checkpoint that a remote engine has loaded.
 //!
 //! No engine API reports a weight digest. The identity therefore combines `--model` (its hub
 //! commit, or else its content digest) with the model path that the engine reports each time it
@@ -11,7 +11,7 @@ use starling_engine::LoadError;
 use starling_engine::identity::{Checkpoint, IdentityOptions};
 use starling_engine::model_files::repo_from_snapshot;
 
-/// The local files that stand for an external engine's checkpoint.
+/// The local files that stand for a remote engine's checkpoint.
 #[derive(Debug, Clone)]
 pub(crate) struct CheckpointSource {
     /// The resolved value of `--model`.
@@ -42,12 +42,8 @@ impl CheckpointSource {
     /// weights, and the worker's tokenizer and template may be stale.
     pub(crate) fn identify(&self, engine_path: Option<&str>) -> Result<String, LoadError> {
         if commit_or_digest(&self.path, &self.options, &mut |_| {})? != self.loaded {
-            let reason =
-                "the model files changed; restart both the engine and this worker".to_owned();
-            return Err(LoadError::Malformed {
-                path: self.path.clone(),
-                reason,
-            });
+            let reason = "the model files changed; restart both the engine and this worker";
+            return Err(LoadError::malformed(&self.path, reason));
         }
         let other = engine_path
             .filter(|path| !self.is_same_model(path))
@@ -98,11 +94,8 @@ fn commit_or_digest(
 }
 
 fn hub_commit(path: &Path) -> Option<String> {
-    Some(format!(
-        "{}@{}",
-        repo_from_snapshot(path)?,
-        path.file_name()?.to_str()?
-    ))
+    let commit = path.file_name()?.to_str()?;
+    Some(format!("{}@{commit}", repo_from_snapshot(path)?))
 }
 
 #[cfg(test)]

@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use starling_engine::{
-    Engine, EngineError, ExportedBlock, SequenceDelta, SequenceError, SequenceId, SequenceRequest,
+    Engine, EngineError, SequenceDelta, SequenceError, SequenceId, SequenceRequest,
     StepMeasurement, StepOutput, SubmitError, Waker,
 };
 use starling_ids::BlockHash;
@@ -25,6 +25,7 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::io_thread::IoThread;
 use crate::kv_events::inventory::BlockInventory;
+use crate::options::BLOCK_SIZE;
 use crate::protocol::EngineProtocol;
 use crate::protocol::types::{RequestContext, ResponseChunk};
 use crate::sequence::RemoteSequence;
@@ -32,7 +33,7 @@ use crate::server_metrics::ServerLoad;
 use crate::task_context::{IoEvent, IoRequest, ServerInfo, TaskContext};
 use crate::tokenizer::TextCodec;
 use crate::watchdog::{PROBE_ID, ServerWatchdog, WatchdogAction};
-use crate::{BLOCK_SIZE, RemoteModel, protocol};
+use crate::{RemoteModel, protocol};
 
 /// Output tokens of a probe request: enough to exercise both prefill and decode.
 const PROBE_TOKENS: u32 = 4;
@@ -74,27 +75,21 @@ pub(crate) struct RemoteEngine {
 impl RemoteEngine {
     /// Starts the I/O thread, which begins health checks immediately.
     pub(crate) fn start(capabilities: Capabilities, model: &RemoteModel) -> Self {
-        let RemoteModel {
-            client,
-            codec,
-            options,
-            source,
-            ..
-        } = model;
+        let options = &model.options;
         let card = &capabilities.card;
-        let shared = TaskContext {
+        let context = TaskContext {
             protocol: options.protocol,
-            client: client.clone(),
-            codec: codec.clone(),
-            block_hashing: (card.hash_seed, BLOCK_SIZE as usize),
+            client: model.client.clone(),
+            codec: model.codec.clone(),
+            hash_seed: card.hash_seed,
             options: options.clone(),
-            checkpoint: source.clone(),
+            checkpoint: model.source.clone(),
             health_check_trigger: Notify::new(),
         };
         Self {
             protocol: options.protocol,
-            codec: codec.clone(),
-            io: IoThread::start(shared)
+            codec: model.codec.clone(),
+            io: IoThread::start(context)
                 .map_err(|error| format!("failed to start the I/O thread: {error}")),
             unavailable_reason: Some(format!(
                 "waiting for the first health check of {}",
@@ -126,13 +121,12 @@ impl RemoteEngine {
         match event {
             IoEvent::Chunk(id, chunk) => self.handle_chunk(id, chunk, now, output),
             IoEvent::KvEvents(events) => {
-                if events
-                    .iter()
-                    .any(|event| matches!(event, KvEvent::Stored { .. }))
-                {
-                    self.watchdog.record_activity();
+                for event in &events {
+                    if matches!(event, KvEvent::Stored { .. }) {
+                        self.watchdog.record_activity();
+                    }
+                    self.inventory.apply(event);
                 }
-                events.iter().for_each(|event| self.inventory.apply(event));
                 output.events.extend(events);
             }
             IoEvent::Load(load) => {
@@ -146,10 +140,8 @@ impl RemoteEngine {
             }
             IoEvent::Available(server_info) => {
                 let card = &mut self.capabilities.card;
-                card.context_length = server_info
-                    .context_length
-                    .unwrap_or(u32::MAX)
-                    .min(self.model_context);
+                let server_context = server_info.context_length.unwrap_or(u32::MAX);
+                card.context_length = server_context.min(self.model_context);
                 card.checkpoint.clone_from(&server_info.checkpoint);
                 self.server_info = server_info;
                 self.unavailable_reason = None;
@@ -166,12 +158,8 @@ impl RemoteEngine {
     }
 
     fn check_for_stall(&mut self, now: Instant, output: &mut StepOutput) {
-        match self.watchdog.check(
-            now,
-            self.running
-                .values_mut()
-                .map(|inflight| &mut inflight.sequence),
-        ) {
+        let sequences = self.running.values_mut().map(|entry| &mut entry.sequence);
+        match self.watchdog.check(now, sequences) {
             None => {}
             Some(WatchdogAction::FailAll) => {
                 let reason = self.watchdog.stall_reason().unwrap_or_default();
@@ -182,13 +170,8 @@ impl RemoteEngine {
             Some(WatchdogAction::Fail(expired)) => {
                 for id in expired {
                     self.remove_sequence(id);
-                    self.fail(
-                        id,
-                        SequenceError::Unavailable(
-                            "timed out waiting for the server's next token".to_owned(),
-                        ),
-                        output,
-                    );
+                    let reason = "timed out waiting for the server's next token";
+                    self.fail(id, SequenceError::Unavailable(reason.to_owned()), output);
                 }
             }
             Some(WatchdogAction::Probe) => self.send_probe(),
@@ -199,12 +182,11 @@ impl RemoteEngine {
     /// fails or is not sent.
     fn send_probe(&mut self) {
         self.update_up_gauge();
-        let seed = self.capabilities.card.hash_seed;
         let request = SequenceRequest {
             id: PROBE_ID,
             prompt: self.codec.encode("1, 2, 3,").unwrap_or_default().into(),
             resumed_tokens: 0,
-            hash_seed: seed,
+            hash_seed: self.capabilities.card.hash_seed,
             sampling: SamplingParams::greedy(),
             stop: StopParams {
                 max_tokens: PROBE_TOKENS,
@@ -216,27 +198,26 @@ impl RemoteEngine {
             priority: 0,
             structured_output: None,
         };
+        if let Ok(cancel) = self.try_send(&request) {
+            self.probe = cancel;
+        }
+    }
+
+    /// Passes a request to the I/O thread and returns its cancellation handle, or `None` if the
+    /// channel is full. Fails if the request cannot be encoded.
+    fn try_send(&self, request: &SequenceRequest) -> Result<Option<oneshot::Sender<()>>, String> {
         let context = RequestContext {
             model: self.server_info.model.as_deref(),
             codec: &self.codec,
-            seed,
+            seed: self.capabilities.card.hash_seed,
             has_salted_prompts: self.has_salted_prompts.load(Ordering::Relaxed),
         };
-        let Ok(http_request) = protocol::build_request(self.protocol, &request, &context) else {
-            return;
+        let request = IoRequest {
+            id: request.id,
+            http_request: protocol::build_request(self.protocol, request, &context)?,
+            parser: protocol::response_parser(self.protocol, request, &self.codec),
         };
-        let Ok(io) = &self.io else { return };
-        let parser = protocol::response_parser(self.protocol, &request, &self.codec);
-        let (cancel, cancelled) = oneshot::channel();
-        self.probe = io
-            .try_submit(IoRequest {
-                id: PROBE_ID,
-                http_request,
-                parser,
-                cancelled,
-            })
-            .is_ok()
-            .then_some(cancel);
+        Ok(self.io.as_ref().ok().and_then(|io| io.try_submit(request)))
     }
 
     fn update_up_gauge(&self) {
@@ -246,10 +227,8 @@ impl RemoteEngine {
 
     /// The server's KV capacity in routing blocks.
     fn server_kv_blocks(&self) -> Option<u32> {
-        let blocks = self
-            .server_load
-            .kv_capacity_tokens?
-            .div_ceil(BLOCK_SIZE.into());
+        let tokens = self.server_load.kv_capacity_tokens?;
+        let blocks = tokens.div_ceil(BLOCK_SIZE.into());
         Some(u32::try_from(blocks).unwrap_or(u32::MAX))
     }
 
@@ -258,20 +237,19 @@ impl RemoteEngine {
         let waiting = std::mem::take(&mut self.waiting)
             .into_values()
             .map(|request| request.id);
-        let num_inflight = std::mem::take(&mut self.running).into_keys();
-        for id in num_inflight.chain(waiting) {
+        let running = std::mem::take(&mut self.running).into_keys();
+        for id in running.chain(waiting) {
             self.fail(id, SequenceError::Unavailable(reason.to_owned()), output);
         }
     }
 
     fn fail(&mut self, id: SequenceId, error: SequenceError, output: &mut StepOutput) {
         self.errors.insert(id, error);
-        let finish = Some(FinishReason::Error);
         output.deltas.push(SequenceDelta {
             id,
             tokens: Vec::new(),
             cached_tokens: None,
-            finish,
+            finish: Some(FinishReason::Error),
         });
     }
 
@@ -290,21 +268,18 @@ impl RemoteEngine {
         let Some(inflight) = self.running.get_mut(&id) else {
             return;
         };
-        let outcome =
-            inflight
-                .sequence
-                .apply_chunk(chunk, &self.codec.eos_ids, self.codec.vocab_size);
-        if let Some(error) = outcome.error {
-            self.remove_sequence(id);
-            return self.fail(id, error, output);
-        }
-        let Some(delta) = outcome.delta else { return };
+        let delta = match inflight.sequence.apply_chunk(chunk, &self.codec) {
+            Ok(Some(delta)) => delta,
+            Ok(None) => return,
+            Err(error) => {
+                self.remove_sequence(id);
+                return self.fail(id, error, output);
+            }
+        };
         self.totals.tokens_generated += delta.tokens.len() as u64;
         if !delta.tokens.is_empty() {
-            output
-                .measurements
-                .get_or_insert_default()
-                .extend(self.estimate_step_time(id, delta.tokens.len(), now));
+            let step = self.estimate_step_time(id, delta.tokens.len(), now);
+            output.measurements.get_or_insert_default().extend(step);
         }
         if delta.finish.is_some() {
             self.remove_sequence(id);
@@ -323,17 +298,13 @@ impl RemoteEngine {
         let is_decoding = |inflight: &&InflightRequest| inflight.sequence.last_token_at.is_some();
         let num_decoding = self.running.values().filter(is_decoding).count();
         let all_decoding = num_decoding == self.running.len();
-        let oldest_id = self
-            .running
-            .iter()
-            .find(|(_, inflight)| is_decoding(inflight))
-            .map(|(id, _)| *id);
+        let is_oldest = self.running.keys().next() == Some(&id);
         let sequence = &mut self.running.get_mut(&id)?.sequence;
         match sequence.last_token_at.replace(now) {
             Some(last) => {
                 let elapsed = now.saturating_duration_since(last)
                     / u32::try_from(tokens).unwrap_or(u32::MAX).max(1);
-                (all_decoding && oldest_id == Some(id)).then_some(StepMeasurement {
+                (all_decoding && is_oldest).then_some(StepMeasurement {
                     duration: elapsed,
                     prefill_tokens: 0,
                     sampled_tokens: num_decoding as u64,
@@ -341,19 +312,14 @@ impl RemoteEngine {
             }
             None => {
                 // Assume that the server prefills prompts sequentially.
-                let prefill_start = self
-                    .last_prefill_end
-                    .replace(now)
-                    .map_or(sequence.sent_at, |previous_end| {
-                        previous_end.max(sequence.sent_at)
-                    });
+                let previous_end = self.last_prefill_end.replace(now);
+                let prefill_start = previous_end
+                    .unwrap_or(sequence.sent_at)
+                    .max(sequence.sent_at);
                 let is_cache_hit_known = sequence.cached_reported || self.inventory.len() > 0;
-                let prefilled = (sequence.request.prompt.len() as u64)
-                    .saturating_sub(sequence.num_cached_tokens.into());
-                let elapsed = now.saturating_duration_since(prefill_start);
                 is_cache_hit_known.then_some(StepMeasurement {
-                    duration: elapsed,
-                    prefill_tokens: prefilled.max(1),
+                    duration: now.saturating_duration_since(prefill_start),
+                    prefill_tokens: sequence.num_prefill_tokens().max(1),
                     sampled_tokens: num_decoding as u64 + 1,
                 })
             }
@@ -368,8 +334,7 @@ impl RemoteEngine {
         if sequence.last_token_at.is_none() {
             return;
         }
-        let computed = (sequence.request.prompt.len() as u64)
-            .saturating_sub(sequence.num_cached_tokens.into());
+        let computed = sequence.num_prefill_tokens();
         self.totals.tokens_prefilled += computed;
         self.totals.tokens_cached += u64::from(sequence.num_cached_tokens);
         if sequence.request.resumed_tokens > 0 {
@@ -385,11 +350,8 @@ impl RemoteEngine {
                 return;
             };
             let remaining_context = self.max_context().saturating_sub(request.prompt.len());
-            request.stop.max_tokens = request
-                .stop
-                .max_tokens
-                .min(u32::try_from(remaining_context).unwrap_or(u32::MAX))
-                .max(1);
+            let remaining_context = u32::try_from(remaining_context).unwrap_or(u32::MAX);
+            request.stop.max_tokens = request.stop.max_tokens.min(remaining_context).max(1);
             let seed = self.capabilities.card.hash_seed;
             let id = request.id;
             let is_first_salted =
@@ -399,42 +361,19 @@ impl RemoteEngine {
                     "prefix caching disabled: llama.cpp cannot isolate tenants (see cache-group=public)"
                 );
             }
-            let context = RequestContext {
-                model: self.server_info.model.as_deref(),
-                codec: &self.codec,
-                seed,
-                has_salted_prompts: self.has_salted_prompts.load(Ordering::Relaxed),
-            };
-            let http_request = match protocol::build_request(self.protocol, &request, &context) {
-                Ok(http_request) => http_request,
-                Err(reason) => {
-                    self.fail(id, SequenceError::Rejected(reason), output);
-                    continue;
+            match self.try_send(&request) {
+                Ok(Some(_cancel)) => {
+                    let cached = self.estimate_cached_tokens(&request);
+                    let sequence = RemoteSequence::new(request, cached, now);
+                    self.running
+                        .insert(id, InflightRequest { sequence, _cancel });
                 }
-            };
-            let parser = protocol::response_parser(self.protocol, &request, &self.codec);
-            let (cancel, cancelled) = oneshot::channel();
-            let dispatched = self.io.as_ref().is_ok_and(|io| {
-                io.try_submit(IoRequest {
-                    id,
-                    http_request,
-                    parser,
-                    cancelled,
-                })
-                .is_ok()
-            });
-            if !dispatched {
-                self.waiting.insert(queue_key, request);
-                return;
+                Ok(None) => {
+                    self.waiting.insert(queue_key, request);
+                    return;
+                }
+                Err(reason) => self.fail(id, SequenceError::Rejected(reason), output),
             }
-            let cached = self.estimate_cached_tokens(&request);
-            self.running.insert(
-                id,
-                InflightRequest {
-                    sequence: RemoteSequence::new(request, cached, now),
-                    _cancel: cancel,
-                },
-            );
         }
     }
 
@@ -446,10 +385,8 @@ impl RemoteEngine {
         let hashes = block_hashes(request.hash_seed, &request.prompt, BLOCK_SIZE as usize);
         // A server computes at least the last token.
         let max_cached = request.prompt.len().saturating_sub(1);
-        u32::try_from(
-            (self.inventory.cached_prefix_len(&hashes) * BLOCK_SIZE as usize).min(max_cached),
-        )
-        .unwrap_or(u32::MAX)
+        let cached = self.inventory.cached_prefix_len(&hashes) * BLOCK_SIZE as usize;
+        u32::try_from(cached.min(max_cached)).unwrap_or(u32::MAX)
     }
 }
 
@@ -521,11 +458,9 @@ impl Engine for RemoteEngine {
         }
         let events = io.drain_events();
         let now = Instant::now();
-        let idle = events.is_empty();
         let mut output = StepOutput {
             measurements: Some(Vec::new()),
-            simulated_time: Duration::ZERO,
-            idle,
+            idle: events.is_empty(),
             ..StepOutput::default()
         };
         for event in events {
@@ -551,19 +486,9 @@ impl Engine for RemoteEngine {
             .zip(self.server_kv_blocks())
             .map(|(usage, total)| (usage * f64::from(total)) as u32);
         let running = || self.running.values().map(|inflight| &inflight.sequence);
-        let estimate_blocks = || {
-            to_u32(
-                running()
-                    .map(|sequence| sequence.num_blocks(BLOCK_SIZE as usize))
-                    .sum(),
-            )
-        };
-        let pending_prefill = running().filter(|sequence| sequence.last_token_at.is_none());
-        let pending_prefill: u64 = pending_prefill
-            .map(|sequence| {
-                sequence.request.prompt.len() as u64 - u64::from(sequence.num_cached_tokens)
-            })
-            .sum();
+        let estimate_blocks = || to_u32(running().map(RemoteSequence::num_blocks).sum());
+        let prefilling = running().filter(|sequence| sequence.last_token_at.is_none());
+        let pending_prefill: u64 = prefilling.map(RemoteSequence::num_prefill_tokens).sum();
         let queued_tokens: u64 = self
             .waiting
             .values()
@@ -603,17 +528,6 @@ impl Engine for RemoteEngine {
 
     fn tier_inventory(&self) -> Vec<TierInventory> {
         self.inventory.offloaded_blocks()
-    }
-
-    fn export_block(&self, _hash: BlockHash) -> Option<ExportedBlock> {
-        None
-    }
-
-    fn import_block(&mut self, _block: &ExportedBlock) -> Result<Vec<KvEvent>, EngineError> {
-        Err(EngineError::Block(format!(
-            "{} does not support importing KV blocks",
-            self.protocol
-        )))
     }
 
     /// Does nothing, because the server manages its own cache.

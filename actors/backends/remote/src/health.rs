@@ -12,7 +12,8 @@ use starling_ids::TokenId;
 use starling_metrics::Metric;
 use tokio::time::timeout;
 
-use crate::http::HttpError;
+use crate::http::{HttpError, read_body};
+use crate::protocol::fields::{array_items, parse_count};
 use crate::protocol::{EngineProtocol, tokenize_request};
 use crate::server_metrics;
 use crate::task_context::{EventSender, IoEvent, ServerInfo, TaskContext};
@@ -59,7 +60,7 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
                     sender.send(IoEvent::Load(load)).await;
                 }
                 if let Some(server_info) = server_info {
-                    tracing::info!(engine = %context.protocol, url = %context.client.base_url(), model = ?server_info.model, "remote engine is available");
+                    tracing::info!(engine = %context.protocol, url = %context.options.url, model = ?server_info.model, "remote engine is available");
                     is_up = true;
                     gauge.set(1.0);
                     sender.send(IoEvent::Available(server_info)).await;
@@ -74,18 +75,13 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
                     || is_new_reason
                     || checks_while_down.is_multiple_of(CHECKS_PER_WARNING)
                 {
-                    tracing::warn!(engine = %context.protocol, url = %context.client.base_url(), reason, "remote engine is unavailable");
+                    tracing::warn!(engine = %context.protocol, url = %context.options.url, reason, "remote engine is unavailable");
                 }
                 gauge.set(0.0);
                 failures = 0;
                 checks_while_down = checks_while_down.wrapping_add(1);
-                sender
-                    .send(IoEvent::Unavailable(format!(
-                        "{} at {}: {reason}",
-                        context.protocol,
-                        context.client.base_url()
-                    )))
-                    .await;
+                let reason = context.describe_error(reason);
+                sender.send(IoEvent::Unavailable(reason)).await;
             }
         }
         let interval = if is_up {
@@ -124,18 +120,14 @@ async fn fetch_server_info(context: &TaskContext) -> Result<ServerInfo, String> 
     let server_info = match context.protocol {
         EngineProtocol::Vllm | EngineProtocol::OpenAi => {
             let models = get_metadata(context, "/v1/models").await?;
-            let list = models["data"]
-                .as_array()
-                .map(Vec::as_slice)
-                .unwrap_or_default();
             // LoRA adapters are listed too, with their base model as `parent`.
-            let base_model = list
+            let base_model = array_items(&models["data"])
                 .iter()
                 .find(|model| model["parent"].is_null())
                 .ok_or("/v1/models lists no model")?;
             ServerInfo {
                 model: base_model["id"].as_str().map(str::to_owned),
-                context_length: as_u32(&base_model["max_model_len"]),
+                context_length: parse_count(&base_model["max_model_len"]),
                 checkpoint: identify_checkpoint(context, &base_model["root"]).await?,
             }
         }
@@ -143,7 +135,7 @@ async fn fetch_server_info(context: &TaskContext) -> Result<ServerInfo, String> 
             let props = get_metadata(context, "/props").await?;
             ServerInfo {
                 model: None,
-                context_length: as_u32(&props["default_generation_settings"]["n_ctx"]),
+                context_length: parse_count(&props["default_generation_settings"]["n_ctx"]),
                 checkpoint: identify_checkpoint(context, &props["model_path"]).await?,
             }
         }
@@ -153,7 +145,7 @@ async fn fetch_server_info(context: &TaskContext) -> Result<ServerInfo, String> 
             let checkpoint = identify_checkpoint(context, &info["model_path"]).await?;
             ServerInfo {
                 model: None,
-                context_length: as_u32(&models["data"][0]["max_model_len"]),
+                context_length: parse_count(&models["data"][0]["max_model_len"]),
                 checkpoint,
             }
         }
@@ -177,12 +169,8 @@ async fn identify_checkpoint(context: &TaskContext, engine_path: &Value) -> Resu
 /// Returns null if the server has no such endpoint. Other failures are errors, since missing
 /// metadata would change the model version.
 async fn get_metadata(context: &TaskContext, path: &str) -> Result<Value, String> {
-    match context
-        .client
-        .get(path, REQUEST_TIMEOUT)
-        .await
-        .map_err(|error| format!("{path}: {error}"))?
-    {
+    let response = context.client.get(path, REQUEST_TIMEOUT).await;
+    match response.map_err(|error| format!("{path}: {error}"))? {
         (200, body) => serde_json::from_slice(&body)
             .map_err(|error| format!("{path} returned invalid JSON: {error}")),
         (404 | 405 | 501, _) => Ok(Value::Null),
@@ -197,16 +185,9 @@ async fn get_metadata(context: &TaskContext, path: &str) -> Result<Value, String
 async fn tokenize_on_server(context: &TaskContext, model: Option<&str>) -> Option<Vec<TokenId>> {
     let request = tokenize_request(context.protocol, model, TOKENIZER_PROBE)?;
     let fetch = async {
-        let response = context
-            .client
-            .post(request.path, &request.body)
-            .await
-            .ok()?;
-        if response.status() == 200 {
-            response.read_body().await.ok()
-        } else {
-            None
-        }
+        let response = context.client.post(request.path, &request.body).await;
+        let response = response.ok().filter(|response| response.status() == 200)?;
+        read_body(response).await.ok()
     };
     let body = timeout(REQUEST_TIMEOUT, fetch).await.ok()??;
     let value: Value = serde_json::from_slice(&body).ok()?;
@@ -220,10 +201,4 @@ async fn fetch_load(context: &TaskContext) -> Option<server_metrics::ServerLoad>
     }
     let (status, body) = context.client.get("/metrics", REQUEST_TIMEOUT).await.ok()?;
     (status == 200).then(|| server_metrics::parse(&String::from_utf8_lossy(&body)))
-}
-
-fn as_u32(value: &Value) -> Option<u32> {
-    value
-        .as_u64()
-        .map(|number| u32::try_from(number).unwrap_or(u32::MAX))
 }

@@ -4,15 +4,13 @@
 //! generation. The API key is never logged.
 
 use std::error::Error;
-use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
 use std::time::Duration;
 
-use bytes::Bytes;
 use reqwest::header::{AUTHORIZATION, HeaderValue};
 use reqwest::redirect::Policy;
-use reqwest::{Client, RequestBuilder, Response, Url};
+use reqwest::{Client, Response, Url};
 use serde_json::Value;
 use tokio::time::timeout;
 
@@ -25,7 +23,7 @@ const MAX_BODY_BYTES: usize = 4 << 20;
 pub struct UrlError;
 
 /// A server's base URL: `http://HOST:PORT` and an optional path prefix, without a trailing slash.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
 pub struct ServerUrl(String);
 
 impl FromStr for ServerUrl {
@@ -40,12 +38,6 @@ impl FromStr for ServerUrl {
         let port = url.port().unwrap_or(80);
         let prefix = url.path().trim_end_matches('/');
         Ok(Self(format!("http://{host}:{port}{prefix}")))
-    }
-}
-
-impl fmt::Display for ServerUrl {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
     }
 }
 
@@ -101,32 +93,16 @@ pub(crate) struct HttpClient {
     client: Client,
 }
 
-/// A streaming response. Dropping it closes the connection.
-pub(crate) struct HttpResponse {
-    response: Response,
-}
-
-impl HttpResponse {
-    pub(crate) fn status(&self) -> u16 {
-        self.response.status().as_u16()
-    }
-
-    /// The next bytes of the body; `None` at its end.
-    pub(crate) async fn next_chunk(&mut self) -> Result<Option<Bytes>, HttpError> {
-        Ok(self.response.chunk().await?)
-    }
-
-    /// Reads the remaining body, up to [`MAX_BODY_BYTES`].
-    pub(crate) async fn read_body(mut self) -> Result<Vec<u8>, HttpError> {
-        let mut body = Vec::new();
-        while let Some(bytes) = self.next_chunk().await? {
-            if body.len() + bytes.len() > MAX_BODY_BYTES {
-                return Err(HttpError::BodyTooLarge);
-            }
-            body.extend_from_slice(&bytes);
+/// Reads the remaining body, up to [`MAX_BODY_BYTES`].
+pub(crate) async fn read_body(mut response: Response) -> Result<Vec<u8>, HttpError> {
+    let mut body = Vec::new();
+    while let Some(bytes) = response.chunk().await? {
+        if body.len() + bytes.len() > MAX_BODY_BYTES {
+            return Err(HttpError::BodyTooLarge);
         }
-        Ok(body)
+        body.extend_from_slice(&bytes);
     }
+    Ok(body)
 }
 
 impl HttpClient {
@@ -146,10 +122,6 @@ impl HttpClient {
         Ok(Self { base_url, client })
     }
 
-    pub(crate) fn base_url(&self) -> &ServerUrl {
-        &self.base_url
-    }
-
     /// Sends a GET request with timeout `limit` and returns the status and body.
     pub(crate) async fn get(
         &self,
@@ -157,8 +129,9 @@ impl HttpClient {
         limit: Duration,
     ) -> Result<(u16, Vec<u8>), HttpError> {
         let fetch = async {
-            let response = Self::send(self.client.get(format!("{}{path}", self.base_url))).await?;
-            Ok((response.status(), response.read_body().await?))
+            let url = format!("{}{path}", self.base_url);
+            let response = self.client.get(url).send().await?;
+            Ok((response.status().as_u16(), read_body(response).await?))
         };
         timeout(limit, fetch)
             .await
@@ -166,19 +139,9 @@ impl HttpClient {
     }
 
     /// Sends a POST request and returns once the response headers arrive.
-    pub(crate) async fn post(&self, path: &str, body: &Value) -> Result<HttpResponse, HttpError> {
-        Self::send(
-            self.client
-                .post(format!("{}{path}", self.base_url))
-                .json(body),
-        )
-        .await
-    }
-
-    async fn send(request: RequestBuilder) -> Result<HttpResponse, HttpError> {
-        Ok(HttpResponse {
-            response: request.send().await?,
-        })
+    pub(crate) async fn post(&self, path: &str, body: &Value) -> Result<Response, HttpError> {
+        let url = format!("{}{path}", self.base_url);
+        Ok(self.client.post(url).json(body).send().await?)
     }
 }
 

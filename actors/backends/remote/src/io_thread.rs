@@ -20,7 +20,7 @@ const MAX_PENDING_REQUESTS: usize = 1_024;
 
 /// Dropping this handle stops the thread and closes its connections.
 pub(crate) struct IoThread {
-    requests: Option<mpsc::Sender<IoRequest>>,
+    requests: Option<mpsc::Sender<(IoRequest, oneshot::Receiver<()>)>>,
     events: mpsc::Receiver<IoEvent>,
     notifier: Arc<EngineNotifier>,
     thread: Option<JoinHandle<()>>,
@@ -60,14 +60,12 @@ impl IoThread {
         drop(self.notifier.waker.set(waker));
     }
 
-    /// Submits a request, or returns it if the channel is full or closed.
-    pub(crate) fn try_submit(&self, request: IoRequest) -> Result<(), Box<IoRequest>> {
-        let Some(requests) = &self.requests else {
-            return Err(Box::new(request));
-        };
-        requests
-            .try_send(request)
-            .map_err(|error| Box::new(error.into_inner()))
+    /// Submits a request, which runs until the returned sender is dropped. Returns `None` if the
+    /// channel is full or closed.
+    pub(crate) fn try_submit(&self, request: IoRequest) -> Option<oneshot::Sender<()>> {
+        let (cancel, canceled) = oneshot::channel();
+        self.requests.as_ref()?.try_send((request, canceled)).ok()?;
+        Some(cancel)
     }
 
     /// Whether the thread has exited, which only a panic causes.
@@ -78,13 +76,8 @@ impl IoThread {
     /// Returns pending events and re-arms the notifier.
     pub(crate) fn drain_events(&mut self) -> Vec<IoEvent> {
         self.notifier.notified.store(false, Ordering::SeqCst);
-        let mut events = Vec::new();
-        while events.len() < MAX_PENDING_EVENTS
-            && let Ok(event) = self.events.try_recv()
-        {
-            events.push(event);
-        }
-        events
+        let pending = std::iter::from_fn(|| self.events.try_recv().ok());
+        pending.take(MAX_PENDING_EVENTS).collect()
     }
 }
 
@@ -103,7 +96,7 @@ impl Drop for IoThread {
 
 async fn serve(
     context: Arc<TaskContext>,
-    mut requests: mpsc::Receiver<IoRequest>,
+    mut requests: mpsc::Receiver<(IoRequest, oneshot::Receiver<()>)>,
     event_sender: EventSender,
 ) {
     let mut tasks = JoinSet::new();
@@ -118,15 +111,16 @@ async fn serve(
                 Err(_) => return,
             },
         };
-        let Some(mut request) = received else { return };
+        let Some((request, canceled)) = received else {
+            return;
+        };
         let context = context.clone();
         let event_sender = event_sender.clone();
-        let cancelled = std::mem::replace(&mut request.cancelled, oneshot::channel().1);
         // Cancellation drops the request future, which closes its connection.
         tasks.spawn(async move {
             tokio::select! {
                 biased;
-                _ = cancelled => {}
+                _ = canceled => {}
                 () = request::run(&context, request, &event_sender) => {}
             }
         });

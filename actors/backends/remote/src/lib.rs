@@ -28,7 +28,6 @@ mod tests;
 mod tokenizer;
 mod watchdog;
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -46,11 +45,11 @@ use tokenizer::TextCodec;
 use self::checkpoint::CheckpointSource;
 use self::engine::RemoteEngine;
 use self::http::HttpClient;
-
-/// Block size for routing, in tokens. The server's block size may be a multiple or a divisor of it.
-const BLOCK_SIZE: u32 = 16;
+use self::options::BLOCK_SIZE;
 
 /// A model served by a remote engine. All its engines would share one server, so create only one.
+#[derive(derive_more::Debug)]
+#[debug("RemoteModel({} at {})", options.protocol, options.url)]
 pub struct RemoteModel {
     card: ModelCard,
     bundle: TokenizerBundle,
@@ -62,16 +61,6 @@ pub struct RemoteModel {
     /// Whether the server's cache may hold a salted prompt. Kept here to survive restarts of the
     /// worker actor.
     has_salted_prompts: Arc<AtomicBool>,
-}
-
-impl fmt::Debug for RemoteModel {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "RemoteModel({} at {})",
-            self.options.protocol, self.options.url
-        )
-    }
 }
 
 impl RemoteModel {
@@ -86,27 +75,19 @@ impl RemoteModel {
         server: &ServerOptions,
         progress: &mut dyn FnMut(ProgressUpdate),
     ) -> Result<Self, LoadError> {
-        let missing_path = || {
-            format!(
+        let Some(path) = &options.path else {
+            return Err(LoadError::Options(format!(
                 "engine {} needs the model's tokenizer; set --model PATH",
                 server.protocol
-            )
+            )));
         };
-        let path = options
-            .path
-            .as_ref()
-            .ok_or_else(|| LoadError::Options(missing_path()))?;
         let metadata = model_files::read_metadata(path)?;
         let id = options
             .served_name
             .clone()
             .map_or_else(|| model_files::default_model_name(path), Ok)?;
-        let malformed = |reason| LoadError::Malformed {
-            path: path.clone(),
-            reason,
-        };
         let codec = TextCodec::new(&metadata.bundle, &metadata.eos_ids, metadata.vocab_size)
-            .map_err(malformed)?;
+            .map_err(|reason| LoadError::malformed(path, reason))?;
         if server.protocol == EngineProtocol::OpenAi && !codec.supports_chunked_encoding() {
             return Err(LoadError::Options(format!(
                 "{}: --engine openai requires a tokenizer that round-trips text encoded in separate chunks",
@@ -132,7 +113,7 @@ impl RemoteModel {
         let source = CheckpointSource::load(path, &options.identity, &mut on_hashed)?;
         let checkpoint = source.loaded.clone();
         // What the engine reports later changes the model version but not this seed. That is safe
-        // because an external engine's block hashes are only routing hints: its KV is never
+        // because a remote engine's block hashes are only routing hints: its KV is never
         // transferred.
         let identity = KvIdentity {
             model: &id,
@@ -159,12 +140,7 @@ impl RemoteModel {
                 eos_ids: metadata.eos_ids,
             },
             bundle: metadata.bundle,
-            limits: EngineLimits {
-                max_num_seqs: options.max_num_seqs,
-                max_waiting: options.max_waiting,
-                max_num_batched_tokens: options.max_num_batched_tokens,
-                kv_blocks: blocks,
-            },
+            limits: options.limits(blocks),
             client: Arc::new(client),
             codec: Arc::new(codec),
             options: server.clone(),

@@ -1,6 +1,5 @@
 //! Remote backend options: server addresses, credentials and timeouts.
 
-use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
 
@@ -9,13 +8,17 @@ use starling_engine::stall::StallConfig;
 use crate::http::ServerUrl;
 use crate::protocol::EngineProtocol;
 
+/// Block size for routing, in tokens. The server's block size may be a multiple or a divisor of it.
+pub(crate) const BLOCK_SIZE: u32 = 16;
+
 /// An invalid ZeroMQ endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("expected an address such as tcp://127.0.0.1:5557")]
 pub struct EndpointError;
 
 /// A ZeroMQ endpoint of the form `tcp://HOST:PORT`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
+#[display("tcp://{host}:{port}")]
 pub struct ZmqEndpoint {
     pub(crate) host: String,
     pub(crate) port: u16,
@@ -27,24 +30,12 @@ impl FromStr for ZmqEndpoint {
     fn from_str(text: &str) -> Result<Self, EndpointError> {
         let address = text.trim().strip_prefix("tcp://").ok_or(EndpointError)?;
         let (host, port) = address.rsplit_once(':').ok_or(EndpointError)?;
-        let port = port
-            .parse()
-            .ok()
-            .filter(|port| *port > 0)
-            .ok_or(EndpointError)?;
-        let is_valid = !host.is_empty() && host != "*" && !host.contains(['/', '@', ' ']);
-        is_valid
-            .then(|| Self {
-                host: host.to_owned(),
-                port,
-            })
-            .ok_or(EndpointError)
-    }
-}
-
-impl fmt::Display for ZmqEndpoint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "tcp://{}:{}", self.host, self.port)
+        let port = port.parse().map_err(|_| EndpointError)?;
+        if port == 0 || host.is_empty() || host == "*" || host.contains(['/', '@', ' ']) {
+            return Err(EndpointError);
+        }
+        let host = host.to_owned();
+        Ok(Self { host, port })
     }
 }
 

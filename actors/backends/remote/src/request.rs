@@ -4,14 +4,15 @@
 
 use std::time::Duration;
 
+use reqwest::Response;
 use serde_json::Value;
 use starling_engine::SequenceError;
 use starling_metrics::Metric;
 use tokio::time::timeout;
 
-use crate::http::{HttpError, HttpResponse};
-use crate::protocol::fields::error_message;
-use crate::protocol::types::{ResponseChunk, StreamEnd};
+use crate::http::{HttpError, read_body};
+use crate::protocol::fields::{classify_error, error_message};
+use crate::protocol::types::{HttpRequest, ResponseChunk, StreamEnd};
 use crate::sse::SseDecoder;
 use crate::task_context::{EventSender, IoEvent, IoRequest, TaskContext};
 
@@ -19,128 +20,83 @@ use crate::task_context::{EventSender, IoEvent, IoRequest, TaskContext};
 const ERROR_BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) async fn run(context: &TaskContext, request: IoRequest, sender: &EventSender) {
-    let IoRequest {
-        id,
-        http_request,
-        mut parser,
-        ..
-    } = request;
-    let mut outcome = "ok";
-    let result = async {
-        let response = context
-            .client
-            .post(http_request.path, &http_request.body)
-            .await?;
-        if response.status() != 200 {
-            return Ok(Some(parse_error_response(response).await));
-        }
-        read_stream(response, |data| {
-            let chunk = match data {
-                Some(data) => parser.parse_event(data),
-                None => Ok(parser.finish()),
-            };
-            let chunk =
-                chunk.unwrap_or_else(|reason| error_chunk(SequenceError::Unavailable(reason)));
-            if let Some(StreamEnd::Error(error)) = &chunk.end {
-                outcome = outcome_label(error);
-            }
-            let is_last = chunk.end.is_some();
-            async move {
-                sender.send(IoEvent::Chunk(id, chunk)).await;
-                is_last
-            }
-        })
-        .await
+    let id = request.id;
+    let result = stream_response(context, request, sender).await;
+    let final_chunk = result.unwrap_or_else(|error| {
+        context.health_check_trigger.notify_one();
+        unavailable(context.describe_error(error))
+    });
+    let outcome = match &final_chunk.end {
+        Some(StreamEnd::Error(SequenceError::Unavailable(_))) => "gone",
+        Some(StreamEnd::Error(SequenceError::Busy(_))) => "busy",
+        Some(StreamEnd::Error(SequenceError::Rejected(_))) => "rejected",
+        _ => "ok",
     };
-    let result: Result<Option<SequenceError>, HttpError> = result.await;
-    let error = match result {
-        Ok(None) => None,
-        Ok(Some(error)) => Some(error),
-        Err(error) => {
-            context.health_check_trigger.notify_one();
-            Some(SequenceError::Unavailable(format!(
-                "{} at {}: {error}",
-                context.protocol,
-                context.client.base_url()
-            )))
-        }
-    };
-    let outcome = error.as_ref().map_or(outcome, outcome_label);
     metrics::counter!(Metric::EngineRequests.name(), "engine" => context.protocol.label(), "outcome" => outcome)
         .increment(1);
-    if let Some(error) = error {
-        sender.send(IoEvent::Chunk(id, error_chunk(error))).await;
-    }
+    sender.send(IoEvent::Chunk(id, final_chunk)).await;
 }
 
-fn outcome_label(error: &SequenceError) -> &'static str {
-    match error {
-        SequenceError::Unavailable(_) => "gone",
-        SequenceError::Busy(_) => "busy",
-        SequenceError::Rejected(_) => "rejected",
-    }
+fn unavailable(reason: impl Into<String>) -> ResponseChunk {
+    ResponseChunk::error(SequenceError::Unavailable(reason.into()))
 }
 
-fn error_chunk(error: SequenceError) -> ResponseChunk {
-    ResponseChunk {
-        end: Some(StreamEnd::Error(error)),
-        ..ResponseChunk::default()
+/// Sends the request, forwards intermediate chunks to the engine and returns the final chunk.
+async fn stream_response(
+    context: &TaskContext,
+    mut request: IoRequest,
+    sender: &EventSender,
+) -> Result<ResponseChunk, HttpError> {
+    let HttpRequest { path, body } = &request.http_request;
+    let mut response = context.client.post(path, body).await?;
+    if response.status() != 200 {
+        return Ok(ResponseChunk::error(parse_error_response(response).await));
     }
-}
-
-/// Passes each event to `on_event`, then `None` at the end of the stream, stopping once it returns
-/// true. Returns a sequence error if it never does.
-async fn read_stream<F: Future<Output = bool>>(
-    mut response: HttpResponse,
-    mut on_event: impl FnMut(Option<&Value>) -> F,
-) -> Result<Option<SequenceError>, HttpError> {
     let mut decoder = SseDecoder::default();
-    let mut data = Vec::new();
-    while let Some(bytes) = response.next_chunk().await? {
+    let mut events = Vec::new();
+    'stream: while let Some(bytes) = response.chunk().await? {
         decoder
-            .push(&bytes, &mut data)
+            .push(&bytes, &mut events)
             .map_err(|_| HttpError::BodyTooLarge)?;
-        for data in data.drain(..) {
-            if data == b"[DONE]" {
-                return Ok((!on_event(None).await).then(truncated_stream_error));
+        for event in events.drain(..) {
+            if event == b"[DONE]" {
+                break 'stream;
             }
-            let Ok(value) = serde_json::from_slice::<Value>(&data) else {
-                return Ok(Some(SequenceError::Unavailable(
-                    "the server sent an event that is not JSON".to_owned(),
-                )));
+            let chunk = match serde_json::from_slice(&event) {
+                Ok(data) => request
+                    .parser
+                    .parse_event(&data)
+                    .unwrap_or_else(unavailable),
+                Err(_) => unavailable("the server sent an event that is not JSON"),
             };
-            if on_event(Some(&value)).await {
-                return Ok(None);
+            if chunk.end.is_some() {
+                return Ok(chunk);
             }
+            sender.send(IoEvent::Chunk(request.id, chunk)).await;
         }
     }
-    Ok((!on_event(None).await).then(truncated_stream_error))
-}
-
-fn truncated_stream_error() -> SequenceError {
-    SequenceError::Unavailable(
-        "the server closed the stream before the response was complete".to_owned(),
-    )
+    let chunk = request.parser.finish();
+    if chunk.end.is_some() {
+        return Ok(chunk);
+    }
+    sender.send(IoEvent::Chunk(request.id, chunk)).await;
+    Ok(unavailable(
+        "the server closed the stream before the response was complete",
+    ))
 }
 
 /// Classifies a non-200 response.
-async fn parse_error_response(response: HttpResponse) -> SequenceError {
-    let status = response.status();
-    let body = timeout(ERROR_BODY_TIMEOUT, response.read_body())
+async fn parse_error_response(response: Response) -> SequenceError {
+    let status = response.status().as_u16();
+    let body = timeout(ERROR_BODY_TIMEOUT, read_body(response))
         .await
         .ok()
         .and_then(Result::ok)
         .unwrap_or_default();
-    let reason = serde_json::from_slice(&body)
-        .ok()
-        .and_then(|value: Value| error_message(&value));
-    let reason = reason.map_or_else(
-        || format!("status {status}"),
-        |reason| format!("status {status}: {reason}"),
-    );
-    match status {
-        400 | 413 | 422 => SequenceError::Rejected(reason),
-        429 | 503 => SequenceError::Busy(reason),
-        _ => SequenceError::Unavailable(reason),
-    }
+    let body: Value = serde_json::from_slice(&body).unwrap_or_default();
+    let reason = match error_message(&body) {
+        Some(message) => format!("status {status}: {message}"),
+        None => format!("status {status}"),
+    };
+    classify_error(Some(status.into()), reason)
 }

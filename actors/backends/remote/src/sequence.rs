@@ -7,10 +7,11 @@ use std::time::Instant;
 
 use starling_engine::stall::StallTimer;
 use starling_engine::{SequenceDelta, SequenceError, SequenceRequest};
-use starling_ids::TokenId;
 use starling_protocol::sampling::{FinishReason, SampledToken};
 
+use crate::options::BLOCK_SIZE;
 use crate::protocol::types::{ResponseChunk, StreamEnd};
+use crate::tokenizer::TextCodec;
 
 #[derive(Debug)]
 pub(crate) struct RemoteSequence {
@@ -29,13 +30,6 @@ pub(crate) struct RemoteSequence {
     pub(crate) stall_timer: StallTimer,
 }
 
-#[derive(Debug)]
-pub(crate) struct ChunkOutcome {
-    /// `None` if the chunk has neither tokens nor a finish reason.
-    pub(crate) delta: Option<SequenceDelta>,
-    pub(crate) error: Option<SequenceError>,
-}
-
 impl RemoteSequence {
     pub(crate) fn new(request: SequenceRequest, num_cached_tokens: u32, now: Instant) -> Self {
         Self {
@@ -50,76 +44,66 @@ impl RemoteSequence {
         }
     }
 
-    pub(crate) fn num_blocks(&self, block_size: usize) -> u64 {
-        (self.request.prompt.len() + self.num_output_tokens as usize).div_ceil(block_size.max(1))
-            as u64
+    pub(crate) fn num_blocks(&self) -> u64 {
+        let tokens = self.request.prompt.len() as u64 + u64::from(self.num_output_tokens);
+        tokens.div_ceil(BLOCK_SIZE.into())
     }
 
-    /// Validates a response chunk and converts it to a delta.
+    /// Prompt tokens that were not served from the server's cache.
+    pub(crate) fn num_prefill_tokens(&self) -> u64 {
+        (self.request.prompt.len() as u64).saturating_sub(self.num_cached_tokens.into())
+    }
+
+    /// Validates a response chunk and converts it to a delta. Returns `None` if the chunk has
+    /// neither tokens nor a finish reason.
     pub(crate) fn apply_chunk(
         &mut self,
         chunk: ResponseChunk,
-        eos: &[TokenId],
-        vocab: u32,
-    ) -> ChunkOutcome {
+        codec: &TextCodec,
+    ) -> Result<Option<SequenceDelta>, SequenceError> {
         self.stall_timer.reset();
-        let ResponseChunk {
-            mut tokens,
-            cached_tokens,
-            end,
-        } = chunk;
+        let mut tokens = chunk.tokens;
+        let vocab = codec.vocab_size;
         if let Some(invalid) = tokens.iter().find(|token| token.id >= vocab) {
             let reason = format!(
                 "the server returned token {} but the vocabulary size is {vocab}; check that --model matches the server",
                 invalid.id
             );
-            return self.fail(SequenceError::Unavailable(reason));
+            return Err(SequenceError::Unavailable(reason));
         }
         let finish = match self.truncate_at_stop(&mut tokens) {
             Some(finish) => Some(finish),
-            None => match end {
+            None => match chunk.end {
                 None => None,
                 Some(StreamEnd::Length) => Some(FinishReason::Length),
                 Some(StreamEnd::Stop { has_stop_token }) => {
                     // A stopped output must end with a stop token.
-                    if !has_stop_token && let Some(eos) = eos.first() {
-                        tokens.push(SampledToken {
-                            id: *eos,
-                            logprob: None,
-                            top: Vec::new(),
-                        });
+                    if !has_stop_token && let Some(eos) = codec.eos_ids.first() {
+                        tokens.push(SampledToken::without_logprobs(*eos));
                     }
                     Some(FinishReason::Stop)
                 }
-                Some(StreamEnd::Error(error)) => return self.fail(error),
+                Some(StreamEnd::Error(error)) => return Err(error),
             },
         };
         self.num_output_tokens = self
             .num_output_tokens
             .saturating_add(u32::try_from(tokens.len()).unwrap_or(u32::MAX));
-        let cached = cached_tokens
-            .map(|cached| cached.min(u32::try_from(self.request.prompt.len()).unwrap_or(u32::MAX)));
-        if let Some(cached) = cached {
+        if let Some(cached) = chunk.cached_tokens {
+            let cached = cached.min(u32::try_from(self.request.prompt.len()).unwrap_or(u32::MAX));
             self.num_cached_tokens = cached;
             self.cached_reported = true;
             self.pending_cached_tokens = Some(cached);
         }
         if tokens.is_empty() && finish.is_none() {
-            return ChunkOutcome {
-                delta: None,
-                error: None,
-            };
+            return Ok(None);
         }
-        let delta = SequenceDelta {
+        Ok(Some(SequenceDelta {
             id: self.request.id,
             tokens,
             cached_tokens: self.pending_cached_tokens.take(),
             finish,
-        };
-        ChunkOutcome {
-            delta: Some(delta),
-            error: None,
-        }
+        }))
     }
 
     /// Drops tokens that the server generated past a stop token or the token limit.
@@ -132,32 +116,12 @@ impl RemoteSequence {
             num_output_tokens + index >= min_tokens && stop.token_ids.contains(&token.id)
         };
         let remaining = (stop.max_tokens as usize).saturating_sub(num_output_tokens);
-        let stop_index = tokens
-            .iter()
-            .enumerate()
-            .position(is_stop)
-            .filter(|index| *index < remaining);
-        if let Some(index) = stop_index {
+        if let Some(index) = tokens.iter().take(remaining).enumerate().position(is_stop) {
             tokens.truncate(index + 1);
             return Some(FinishReason::Stop);
         }
         let exceeds_limit = tokens.len() > remaining;
         tokens.truncate(remaining);
         exceeds_limit.then_some(FinishReason::Length)
-    }
-
-    fn fail(&self, error: SequenceError) -> ChunkOutcome {
-        let id = self.request.id;
-        let finish = Some(FinishReason::Error);
-        let delta = SequenceDelta {
-            id,
-            tokens: Vec::new(),
-            cached_tokens: None,
-            finish,
-        };
-        ChunkOutcome {
-            delta: Some(delta),
-            error: Some(error),
-        }
     }
 }

@@ -27,11 +27,10 @@ pub(crate) struct ServerLoad {
 pub(crate) fn parse(text: &str) -> ServerLoad {
     let samples: Vec<Sample<'_>> = text.lines().filter_map(Sample::parse).collect();
     let values = |names: &[&str]| -> Vec<f64> {
-        let matching = samples
+        samples
             .iter()
             .filter(|sample| names.contains(&sample.name))
-            .map(|sample| sample.value);
-        matching
+            .map(|sample| sample.value)
             .filter(|value| value.is_finite() && *value >= 0.0)
             .collect()
     };

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use starling_engine::{SequenceId, Waker};
 use starling_kv::events::KvEvent;
 use starling_kv::hash::HashSeed;
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{Notify, mpsc};
 
 use crate::checkpoint::CheckpointSource;
 use crate::http::HttpClient;
@@ -43,20 +43,25 @@ pub(crate) struct IoRequest {
     pub(crate) id: SequenceId,
     pub(crate) http_request: HttpRequest,
     pub(crate) parser: Box<dyn ResponseParser>,
-    /// Resolves when the engine drops the sender.
-    pub(crate) cancelled: oneshot::Receiver<()>,
 }
 
 pub(crate) struct TaskContext {
     pub(crate) protocol: EngineProtocol,
     pub(crate) client: Arc<HttpClient>,
     pub(crate) codec: Arc<TextCodec>,
-    /// The model's default hash seed and the block size.
-    pub(crate) block_hashing: (HashSeed, usize),
+    /// The model's default hash seed.
+    pub(crate) hash_seed: HashSeed,
     pub(crate) options: ServerOptions,
     pub(crate) checkpoint: CheckpointSource,
     /// Requests an immediate health check after a transport error.
     pub(crate) health_check_trigger: Notify,
+}
+
+impl TaskContext {
+    /// Prefixes `error` with the server's protocol and URL.
+    pub(crate) fn describe_error(&self, error: impl std::fmt::Display) -> String {
+        format!("{} at {}: {error}", self.protocol, self.options.url)
+    }
 }
 
 /// Coalesces wakeups of the engine thread.

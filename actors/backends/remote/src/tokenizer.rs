@@ -68,11 +68,8 @@ impl TextCodec {
         let pieces = ["Hello", " wor", "ld", ",\n", "  x", "yz", " ", "é"];
         let tokens: Result<Vec<Vec<TokenId>>, String> =
             pieces.iter().map(|piece| self.encode(piece)).collect();
-        let joined = tokens.and_then(|tokens| {
-            self.tokenizer
-                .decode(&tokens.concat(), false)
-                .map_err(|error| error.to_string())
-        });
+        let Ok(tokens) = tokens else { return false };
+        let joined = self.tokenizer.decode(&tokens.concat(), false);
         joined.is_ok_and(|joined| joined == pieces.concat())
     }
 }

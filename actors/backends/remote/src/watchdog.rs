@@ -1,4 +1,4 @@
-//! Detects an external server that passes health checks but makes no progress. I/O-free.
+//! Detects a remote server that passes health checks but makes no progress. I/O-free.
 //!
 //! A stalled server stays out of service until a probe request completes.
 
@@ -123,17 +123,13 @@ impl ServerWatchdog {
         if self.timer.exceeds(timeout) {
             self.timer.reset();
             self.residual_allowance = Duration::ZERO;
-            let was_stalled = std::mem::replace(&mut self.stalled, true);
-            self.probe_timeout = if was_stalled {
-                (2 * timeout).min(FIRST_TOKEN_TIMEOUT).max(timeout)
-            } else {
-                timeout
-            };
-            return Some(if was_stalled {
-                WatchdogAction::Probe
-            } else {
-                WatchdogAction::FailAll
-            });
+            if self.stalled {
+                self.probe_timeout = (2 * timeout).min(FIRST_TOKEN_TIMEOUT).max(timeout);
+                return Some(WatchdogAction::Probe);
+            }
+            self.stalled = true;
+            self.probe_timeout = timeout;
+            return Some(WatchdogAction::FailAll);
         }
         let mut expired = Vec::new();
         for sequence in sequences {
@@ -142,13 +138,9 @@ impl ServerWatchdog {
             } else {
                 NEXT_TOKEN_TIMEOUT
             };
-            sequence
-                .stall_timer
-                .tick(self.config.prefill_allowance(backlog));
-            if sequence
-                .stall_timer
-                .exceeds(timeout.max(self.config.timeout))
-            {
+            let timer = &mut sequence.stall_timer;
+            timer.tick(self.config.prefill_allowance(backlog));
+            if timer.exceeds(timeout.max(self.config.timeout)) {
                 expired.push(sequence.request.id);
             }
         }

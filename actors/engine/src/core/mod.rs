@@ -9,17 +9,17 @@ use starling_ids::{BlockHash, TokenId};
 use starling_kv::events::KvEvent;
 use starling_kv::hash::HashSeed;
 use starling_kv::offload::{DiskError, OffloadOptions, OffloadStats, TierInventory, TierReader};
-use starling_kv::pool::{BlockSlot, BlockState, ImportOutcome};
+use starling_kv::pool::BlockSlot;
 use starling_protocol::load::EngineLoad;
 use starling_protocol::model::Capabilities;
-use starling_protocol::sampling::{SampledToken, StopParams, TokenLogprob};
+use starling_protocol::sampling::{SampledToken, TokenLogprob};
 use starling_protocol::structured_output::StructuredOutputError;
 
-use crate::backend::{Backend, Batch, BatchItem, ForwardOutput, KvMemory, LogitsRow};
+use crate::backend::{Backend, Batch, BatchItem, KvMemory, LogitsRow};
 use crate::error::{EngineError, SequenceError, SubmitError};
 use crate::interface::{
-    CommittedBlocks, Engine, ExportedBlock, IncomingBlocks, MigratedSequence, SequenceDelta,
-    SequenceId, SequenceRequest, StepOutput,
+    Engine, IncomingBlocks, MigratedSequence, SequenceDelta, SequenceId, SequenceRequest,
+    StepOutput,
 };
 use crate::sampling::{Sampler, SamplingState};
 use crate::scheduler::{SampleOutcome, Scheduler, SchedulerOutput};
@@ -60,11 +60,9 @@ impl<B: Backend> CoreEngine<B> {
 
     /// Enables structured output.
     #[must_use]
-    pub fn with_grammar_cache(self, grammars: Arc<GrammarCache>) -> Self {
-        Self {
-            grammars: Some(grammars),
-            ..self
-        }
+    pub fn with_grammar_cache(mut self, grammars: Arc<GrammarCache>) -> Self {
+        self.grammars = Some(grammars);
+        self
     }
 
     /// Returns the scheduler for inspection.
@@ -72,40 +70,26 @@ impl<B: Backend> CoreEngine<B> {
         &self.scheduler
     }
 
-    /// Returns the backend for inspection.
-    pub fn backend(&self) -> &B {
-        &self.backend
-    }
-
-    /// Builds the sampling state and the request to schedule. With structured output, the grammar
-    /// decides when the output may end, so the scheduler must honor every EOS token.
+    /// Builds the sampling state. With structured output, the grammar decides when the output may
+    /// end, so `request` is changed to make the scheduler honor every EOS token.
     fn prepare_sampling(
         &self,
-        request: SequenceRequest,
-    ) -> Result<(SamplingState, SequenceRequest), SubmitError> {
+        request: &mut SequenceRequest,
+    ) -> Result<SamplingState, SubmitError> {
         let card = &self.capabilities.card;
-        let state = SamplingState::new(&request, &card.eos_ids, card.vocab_size);
+        let state = SamplingState::new(request, &card.eos_ids, card.vocab_size);
         let Some(constraint) = &request.structured_output else {
-            return Ok((state, request));
+            return Ok(state);
         };
         let grammars = self.grammars.as_ref().ok_or(SubmitError::Unsupported {
             param: "structured_output",
             engine: "custom",
         })?;
-        let output_start = request
-            .prompt
-            .len()
-            .saturating_sub(request.resumed_tokens as usize);
-        let matcher = grammars.create_matcher(constraint, &request.prompt[output_start..])?;
-        let stop = StopParams {
-            min_tokens: 0,
-            ignore_eos: false,
-            ..request.stop
-        };
-        Ok((
-            state.with_matcher(matcher),
-            SequenceRequest { stop, ..request },
-        ))
+        let (_, output) = request.split_resumed();
+        let matcher = grammars.create_matcher(constraint, output)?;
+        request.stop.min_tokens = 0;
+        request.stop.ignore_eos = false;
+        Ok(state.with_matcher(matcher))
     }
 
     /// Runs the forward pass and samples a token for each item that needs logits, in item order.
@@ -113,51 +97,41 @@ impl<B: Backend> CoreEngine<B> {
         &mut self,
         scheduled: &SchedulerOutput,
     ) -> Result<(Vec<Option<SampledToken>>, Duration), EngineError> {
-        let mut batch = Batch {
-            items: Vec::with_capacity(scheduled.items.len()),
-        };
+        let mut items = Vec::with_capacity(scheduled.items.len());
         for item in &scheduled.items {
-            let unknown_sequence =
-                || EngineError::Step(format!("scheduled sequence {} is unknown", item.id.0));
-            let sequence = self
-                .scheduler
-                .sequence(item.id)
-                .ok_or_else(unknown_sequence)?;
-            batch.items.push(BatchItem {
+            let sequence = self.scheduler.sequence(item.id).ok_or_else(|| {
+                EngineError::Step(format!("scheduled sequence {} is unknown", item.id.0))
+            })?;
+            items.push(BatchItem {
                 tokens: &sequence.tokens()[item.start..item.start + item.num_tokens],
                 start: item.start,
                 blocks: sequence.blocks(),
                 needs_logits: item.needs_logits,
             });
         }
-        let ForwardOutput {
-            rows,
-            simulated_time,
-        } = self.backend.forward(&batch)?;
+        let output = self.backend.forward(&Batch { items })?;
         let items_to_sample = scheduled.items.iter().filter(|item| item.needs_logits);
-        if rows.len() != items_to_sample.clone().count() {
+        if output.rows.len() != items_to_sample.clone().count() {
             return Err(EngineError::Step(format!(
                 "backend returned {} logits rows for {} items",
-                rows.len(),
+                output.rows.len(),
                 items_to_sample.count()
             )));
         }
-        let mut sampled = Vec::with_capacity(rows.len());
-        for (item, row) in items_to_sample.zip(rows) {
+        let mut sampled = Vec::with_capacity(output.rows.len());
+        for (item, row) in items_to_sample.zip(output.rows) {
             let position = item.start + item.num_tokens;
             let token = match self.sampling_states.get_mut(&item.id) {
                 Some(state) => sample_token(&mut self.sampler, state, row, position),
                 None => Ok(None),
             };
             sampled.push(token.unwrap_or_else(|error| {
-                self.errors.insert(
-                    item.id,
-                    SequenceError::Rejected(SubmitError::from(error).to_string()),
-                );
+                let reason = SubmitError::from(error).to_string();
+                self.errors.insert(item.id, SequenceError::Rejected(reason));
                 None
             }));
         }
-        Ok((sampled, simulated_time))
+        Ok((sampled, output.simulated_time))
     }
 
     /// Commits the sampled tokens to the scheduler and returns deltas in submission order.
@@ -168,10 +142,9 @@ impl<B: Backend> CoreEngine<B> {
     ) -> Vec<SequenceDelta> {
         let outcomes: Vec<SampleOutcome> = sampled
             .iter()
-            .map(|token| {
-                token.as_ref().map_or(SampleOutcome::Failed, |token| {
-                    SampleOutcome::Token(token.id)
-                })
+            .map(|token| match token {
+                Some(token) => SampleOutcome::Token(token.id),
+                None => SampleOutcome::Failed,
             })
             .collect();
         let updates = self.scheduler.update_from_output(scheduled, &outcomes);
@@ -180,18 +153,13 @@ impl<B: Backend> CoreEngine<B> {
             if update.finish.is_some() {
                 self.sampling_states.remove(&update.id);
             }
-            let tokens = token.into_iter().collect();
-            let cached_tokens = update.cached_tokens;
-            let finish = update.finish;
-            deltas.push((
-                update.arrival,
-                SequenceDelta {
-                    id: update.id,
-                    tokens,
-                    cached_tokens,
-                    finish,
-                },
-            ));
+            let delta = SequenceDelta {
+                id: update.id,
+                tokens: token.into_iter().collect(),
+                cached_tokens: update.cached_tokens,
+                finish: update.finish,
+            };
+            deltas.push((update.arrival, delta));
         }
         deltas.sort_unstable_by_key(|(arrival, _)| *arrival);
         deltas.into_iter().map(|(_, delta)| delta).collect()
@@ -214,18 +182,11 @@ fn sample_token(
         },
         LogitsRow::Token(id) => {
             let id = state.nearest_allowed(id);
-            let logprobs = state.logprobs().map(|k| {
-                (
-                    0.0,
-                    if k > 0 {
-                        vec![TokenLogprob { id, logprob: 0.0 }]
-                    } else {
-                        vec![]
-                    },
-                )
-            });
-            let (logprob, top) =
-                logprobs.map_or((None, Vec::new()), |(logprob, top)| (Some(logprob), top));
+            let logprob = state.logprobs().map(|_| 0.0);
+            let top = match state.logprobs() {
+                Some(1..) => vec![TokenLogprob { id, logprob: 0.0 }],
+                _ => Vec::new(),
+            };
             SampledToken { id, logprob, top }
         }
     };
@@ -238,8 +199,8 @@ impl<B: Backend> Engine for CoreEngine<B> {
         &self.capabilities
     }
 
-    fn submit(&mut self, request: SequenceRequest) -> Result<(), SubmitError> {
-        let (state, request) = self.prepare_sampling(request)?;
+    fn submit(&mut self, mut request: SequenceRequest) -> Result<(), SubmitError> {
+        let state = self.prepare_sampling(&mut request)?;
         self.scheduler.submit(&request)?;
         self.sampling_states.insert(request.id, state);
         self.offloader
@@ -270,33 +231,21 @@ impl<B: Backend> Engine for CoreEngine<B> {
         self.offload_evicted();
         self.offloader.start_fetches(&scheduled.fetches);
         if scheduled.items.is_empty() {
-            if self.scheduler.is_idle() {
-                return Ok(StepOutput {
-                    events: self.collect_events(),
-                    idle: true,
-                    ..StepOutput::default()
-                });
-            }
-            if self.scheduler.num_fetching() > 0 {
+            let is_fetching = self.scheduler.num_fetching() > 0;
+            if is_fetching {
                 self.poll_fetches(offload::FETCH_POLL_TIMEOUT);
-                return Ok(StepOutput {
-                    events: self.collect_events(),
-                    ..StepOutput::default()
-                });
+            } else if !self.scheduler.is_idle() && self.scheduler.num_transfer_blocks() == 0 {
+                // Only transfers, whose leases expire, can withhold blocks from the first sequence.
+                // A scheduler invariant is broken, and restarting is better than stalling.
+                return Err(EngineError::Step(
+                    "no pending sequence can be scheduled".to_owned(),
+                ));
             }
-            if self.scheduler.num_transfer_blocks() > 0 {
-                // Transfers hold the blocks that the first sequence needs. Their leases expire
-                // eventually.
-                return Ok(StepOutput {
-                    events: self.collect_events(),
-                    idle: true,
-                    ..StepOutput::default()
-                });
-            }
-            // A scheduler invariant is broken. Restarting is better than stalling.
-            return Err(EngineError::Step(
-                "no pending sequence can be scheduled".to_owned(),
-            ));
+            return Ok(StepOutput {
+                events: self.collect_events(),
+                idle: !is_fetching,
+                ..StepOutput::default()
+            });
         }
         let started_at = self.offloader.now();
         let (sampled, simulated_time) = self.execute_model(&scheduled)?;
@@ -317,52 +266,6 @@ impl<B: Backend> Engine for CoreEngine<B> {
 
     fn inventory(&self) -> Vec<(Option<BlockHash>, BlockHash)> {
         self.scheduler.pool().inventory()
-    }
-
-    fn export_block(&self, hash: BlockHash) -> Option<ExportedBlock> {
-        let pool = self.scheduler.pool();
-        let slot = pool.slot_of(hash)?;
-        let (parent, tokens) = pool.content(slot)?;
-        debug_assert!(matches!(
-            pool.state(slot),
-            BlockState::Ready | BlockState::Pinned(_)
-        ));
-        Some(ExportedBlock {
-            hash,
-            parent,
-            tokens: tokens.to_vec(),
-            layout_digest: self.capabilities.layout_digest,
-            bytes: self.backend.read_block(slot),
-        })
-    }
-
-    fn import_block(&mut self, block: &ExportedBlock) -> Result<Vec<KvEvent>, EngineError> {
-        let rejected = |reason: String| EngineError::Block(reason);
-        if block.layout_digest != self.capabilities.layout_digest {
-            let actual = block.layout_digest;
-            let expected = self.capabilities.layout_digest;
-            return Err(rejected(format!(
-                "layout digest is {actual:016x}, expected {expected:016x}"
-            )));
-        }
-        check_hash(block, &self.capabilities)?;
-        self.discard_stale_evictions();
-        let pool = self.scheduler.pool_mut();
-        let imported = pool
-            .import_block(block.hash, block.parent, &block.tokens)
-            .map_err(|error| rejected(error.to_string()));
-        // Offload the evicted block before its slot is overwritten.
-        self.offload_evicted();
-        let imported = imported?;
-        if let ImportOutcome::Allocated(slot) = imported
-            && let Err(error) = self.backend.write_block(slot, &block.bytes)
-        {
-            // The slot has no valid data and must not be matched. The next step reports the
-            // eviction.
-            self.scheduler.pool_mut().try_evict(slot);
-            return Err(error);
-        }
-        Ok(self.collect_events())
     }
 
     fn memory(&self) -> Option<KvMemory> {
@@ -395,8 +298,8 @@ impl<B: Backend> Engine for CoreEngine<B> {
         tokens: &[TokenId],
         first: usize,
         slots: &[BlockSlot],
-    ) -> CommittedBlocks {
-        self.scheduler.commit_blocks(seed, tokens, first, slots)
+    ) {
+        self.scheduler.commit_blocks(seed, tokens, first, slots);
     }
 
     fn pin_sequence_blocks(&mut self, id: SequenceId, from: usize) -> Option<Vec<BlockSlot>> {
@@ -410,17 +313,13 @@ impl<B: Backend> Engine for CoreEngine<B> {
 
     fn migrate_in(
         &mut self,
-        request: SequenceRequest,
+        mut request: SequenceRequest,
         incoming: IncomingBlocks,
     ) -> Result<(), SubmitError> {
-        let (state, request) = match self.prepare_sampling(request) {
-            Ok(prepared) => prepared,
-            Err(error) => {
-                self.release_blocks(&incoming.received);
-                self.release_blocks(&incoming.local);
-                return Err(error);
-            }
-        };
+        let state = self.prepare_sampling(&mut request).inspect_err(|_| {
+            self.release_blocks(&incoming.received);
+            self.release_blocks(&incoming.local);
+        })?;
         self.scheduler.migrate_in(&request, incoming)?;
         self.sampling_states.insert(request.id, state);
         self.offloader
@@ -457,23 +356,6 @@ impl<B: Backend> Engine for CoreEngine<B> {
     fn close(&mut self, timeout: Duration) {
         self.close_offload_tiers(timeout);
     }
-}
-
-/// Verifies a block's hash against its tokens. Root blocks are skipped, because their seed may
-/// include an adapter or salt known only to the sender.
-fn check_hash(block: &ExportedBlock, capabilities: &Capabilities) -> Result<(), EngineError> {
-    let Some(parent) = block.parent else {
-        return Ok(());
-    };
-    let expected =
-        starling_kv::hash::block_hash(capabilities.card.hash_seed, Some(parent), &block.tokens);
-    if expected == block.hash {
-        return Ok(());
-    }
-    Err(EngineError::Block(format!(
-        "block hash is {}, but its tokens hash to {expected}",
-        block.hash
-    )))
 }
 
 #[cfg(test)]

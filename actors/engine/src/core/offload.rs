@@ -63,10 +63,8 @@ impl Offloader {
     pub(super) fn start_fetches(&mut self, fetches: &[FetchRequest]) {
         let Some(tiers) = &self.tiers else { return };
         for fetch in fetches {
-            self.pending.insert(
-                fetch.fetch_id,
-                vec![FetchStatus::Pending; fetch.chain.len()],
-            );
+            let statuses = vec![FetchStatus::Pending; fetch.chain.len()];
+            self.pending.insert(fetch.fetch_id, statuses);
             tiers.fetch(fetch.fetch_id, &fetch.chain);
         }
     }
@@ -79,13 +77,9 @@ impl Offloader {
         simulated_time: Duration,
     ) {
         let Some(tiers) = &self.tiers else { return };
-        let total_tokens: usize = scheduled.items.iter().map(|item| item.num_tokens).sum();
-        let prefill_tokens: usize = scheduled
-            .items
-            .iter()
-            .map(|item| item.num_tokens)
-            .filter(|count| *count > 1)
-            .sum();
+        let chunk_sizes = scheduled.items.iter().map(|item| item.num_tokens);
+        let total_tokens: usize = chunk_sizes.clone().sum();
+        let prefill_tokens: usize = chunk_sizes.filter(|count| *count > 1).sum();
         if 2 * prefill_tokens > total_tokens {
             let elapsed = if simulated_time.is_zero() {
                 tiers.now().saturating_sub(started_at)
@@ -139,12 +133,9 @@ impl Offloader {
     /// Ends a fetch and returns the number of leading blocks loaded.
     fn finish_fetch(&mut self, fetch_id: FetchId, timed_out: bool) -> usize {
         let blocks = self.pending.remove(&fetch_id).unwrap_or_default();
-        let tier = |block: &FetchStatus| {
-            if let FetchStatus::Loaded(tier) = block {
-                Some(*tier)
-            } else {
-                None
-            }
+        let tier = |block: &FetchStatus| match block {
+            FetchStatus::Loaded(tier) => Some(*tier),
+            _ => None,
         };
         let source_tiers: Vec<Tier> = blocks.iter().map_while(tier).collect();
         if let Some(tiers) = &self.tiers {
@@ -158,24 +149,24 @@ impl<B: Backend> CoreEngine<B> {
     /// Opens the offload tiers. If the disk is unusable, returns the error and keeps the host tier.
     pub(super) fn open_offload_tiers(&mut self, options: &OffloadOptions) -> Result<(), DiskError> {
         let card = &self.capabilities.card;
-        let shape = OffloadBlockSpec {
+        let spec = OffloadBlockSpec {
             block_bytes: self.backend.block_bytes(),
             block_size: card.block_size as usize,
             layout_digest: self.capabilities.layout_digest,
             seed: card.hash_seed,
         };
         // A backend without KV memory has nothing to offload.
-        if shape.block_bytes == 0 || self.capabilities.limits.kv_blocks == 0 {
+        if spec.block_bytes == 0 || self.capabilities.limits.kv_blocks == 0 {
             return Ok(());
         }
-        let (opened, result) = match OffloadStore::open(options, shape) {
+        let (opened, result) = match OffloadStore::open(options, spec) {
             Ok(tiers) => (tiers, Ok(())),
             Err(error) => {
                 let host = OffloadOptions {
                     host_bytes: options.host_bytes,
                     disk: None,
                 };
-                (OffloadStore::open(&host, shape).ok().flatten(), Err(error))
+                (OffloadStore::open(&host, spec).ok().flatten(), Err(error))
             }
         };
         if opened.is_some() {
@@ -202,15 +193,11 @@ impl<B: Backend> CoreEngine<B> {
         };
         for evicted in self.scheduler.pool_mut().take_evicted() {
             if tiers.should_offload(evicted.hash) {
-                let hash = evicted.hash;
-                let parent = evicted.parent;
-                let tokens = evicted.tokens;
-                let bytes = self.backend.read_block(evicted.slot).into();
                 tiers.offload(OffloadedBlock {
-                    hash,
-                    parent,
-                    tokens,
-                    bytes,
+                    hash: evicted.hash,
+                    parent: evicted.parent,
+                    tokens: evicted.tokens,
+                    bytes: self.backend.read_block(evicted.slot).into(),
                 });
             }
         }
@@ -265,7 +252,7 @@ impl<B: Backend> CoreEngine<B> {
         }
         let started_at = self.offloader.now();
         let written = self.backend.write_block(target.slot, &block.bytes).is_ok();
-        if let Some(tiers) = self.offloader.tiers.as_ref().filter(|_| written) {
+        if written && let Some(tiers) = &self.offloader.tiers {
             tiers.record_copy(fetched.tier, tiers.now().saturating_sub(started_at));
         }
         written

@@ -9,6 +9,7 @@ use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
 
 use super::*;
 use crate::backend::BlockSlot;
+use crate::backend::ForwardOutput;
 
 const VOCAB: usize = 64;
 /// This token produces NaN logits.

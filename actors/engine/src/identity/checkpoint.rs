@@ -57,11 +57,11 @@ impl Checkpoint {
         } else {
             list_shards(path)
         };
-        let mut paths = paths.map_err(io_error(path))?;
+        let mut paths = paths.map_err(LoadError::io(path))?;
         paths.sort();
         let files = paths
             .iter()
-            .map(|path| CheckpointFile::stat(path).map_err(io_error(path)));
+            .map(|path| CheckpointFile::stat(path).map_err(LoadError::io(path)));
         Ok(Self {
             files: files.collect::<Result<_, _>>()?,
             listed_path: path.to_owned(),
@@ -79,12 +79,8 @@ impl Checkpoint {
             return Ok(());
         }
         let reason =
-            "model files changed while being read; wait for the copy to finish, then restart"
-                .to_owned();
-        Err(LoadError::Malformed {
-            path: self.listed_path.clone(),
-            reason,
-        })
+            "model files changed while being read; wait for the copy to finish, then restart";
+        Err(LoadError::malformed(&self.listed_path, reason))
     }
 
     /// Returns the digest in hex, which does not depend on where the files are. `progress` receives
@@ -101,10 +97,8 @@ impl Checkpoint {
         for file in &self.files {
             let cache = cache.filter(|_| file.ctime + TIMESTAMP_GRANULARITY < now);
             let mut on_read = |bytes| progress((done_bytes + bytes) as f32 / total_bytes as f32);
-            digests.push(
-                file.digest(cache, &mut on_read)
-                    .map_err(io_error(&file.path))?,
-            );
+            let digest = file.digest(cache, &mut on_read);
+            digests.push(digest.map_err(LoadError::io(&file.path))?);
             done_bytes += file.len;
         }
         self.ensure_unchanged()?;
@@ -157,12 +151,8 @@ impl CheckpointFile {
         let mut hasher = XxHash3_128::new();
         let mut buffer = Vec::with_capacity(READ_BUFFER_BYTES);
         let mut offset = 0;
-        while file
-            .by_ref()
-            .take(READ_BUFFER_BYTES as u64)
-            .read_to_end(&mut buffer)?
-            > 0
-        {
+        let chunk_bytes = READ_BUFFER_BYTES as u64;
+        while file.by_ref().take(chunk_bytes).read_to_end(&mut buffer)? > 0 {
             hasher.write(&buffer);
             offset += buffer.len() as u64;
             on_read(offset);
@@ -185,12 +175,7 @@ fn list_directory(directory: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Expands llama.cpp's `NAME-00001-of-NNNNN.gguf` to all shards of the model.
 fn list_shards(file: &Path) -> io::Result<Vec<PathBuf>> {
-    let name = |path: &Path| {
-        path.file_name()
-            .unwrap_or_default()
-            .to_string_lossy()
-            .into_owned()
-    };
+    let name = |path: &Path| path.file_name().unwrap_or_default().display().to_string();
     let first = name(file);
     let Some((prefix, suffix)) = first.rsplit_once("-00001-of-") else {
         return Ok(vec![file.to_owned()]);
@@ -212,11 +197,4 @@ fn is_weights(path: &Path) -> bool {
     let extension = path.extension().unwrap_or_default();
     WEIGHT_EXTENSIONS.iter().any(|known| extension == *known)
         && !TRAINER_STATE.iter().any(|prefix| name.starts_with(prefix))
-}
-
-fn io_error(path: &Path) -> impl FnOnce(io::Error) -> LoadError {
-    move |source| LoadError::Io {
-        path: path.to_owned(),
-        source,
-    }
 }

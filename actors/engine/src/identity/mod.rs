@@ -2,7 +2,7 @@
 //!
 //! A served name does not identify a model, because weights and templates change under the same
 //! name. [`KvIdentity`] seeds the block hashes, so blocks computed by different models never match.
-//! [`ModelVersion`] adds the remaining fields of the model card and partitions a model's workers
+//! A model version adds the remaining fields of the model card and partitions a model's workers
 //! for routing.
 
 mod checkpoint;
@@ -34,12 +34,12 @@ pub struct IdentityOptions {
 pub struct KvIdentity<'a> {
     /// Served model name.
     pub model: &'a ModelId,
-    /// See [`ModelCard::checkpoint`].
+    /// See [`starling_protocol::model::ModelCard::checkpoint`].
     pub checkpoint: &'a str,
     /// The engine and its numerical settings, such as load-time quantization and activation
     /// precision.
     pub numerics: &'a str,
-    /// See [`ModelCard::bundle_digest`].
+    /// See [`starling_protocol::model::ModelCard::bundle_digest`].
     pub bundle_digest: &'a str,
     /// See [`IdentityOptions::revision`].
     pub revision: Option<&'a str>,
@@ -48,19 +48,12 @@ pub struct KvIdentity<'a> {
 impl KvIdentity<'_> {
     /// Returns the seed of the model's block hash chains.
     pub fn hash_seed(&self) -> HashSeed {
-        let Self {
-            model,
-            checkpoint,
-            numerics,
-            bundle_digest,
-            revision,
-        } = *self;
         HashSeed(hash_fields([
-            model.as_str(),
-            checkpoint,
-            numerics,
-            bundle_digest,
-            revision.unwrap_or_default(),
+            self.model.as_str(),
+            self.checkpoint,
+            self.numerics,
+            self.bundle_digest,
+            self.revision.unwrap_or_default(),
         ]))
     }
 }

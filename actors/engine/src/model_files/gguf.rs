@@ -65,18 +65,11 @@ struct Cursor<'a> {
 
 impl<'a> Cursor<'a> {
     fn take(&mut self, len: usize, field: &str) -> Result<&'a [u8], String> {
-        let end = self
-            .position
-            .checked_add(len)
-            .filter(|&end| end <= self.bytes.len());
-        let end = end.ok_or_else(|| {
-            format!(
-                "{field} at byte {} reaches past the end of the file",
-                self.position
-            )
-        })?;
-        let slice = &self.bytes[self.position..end];
-        self.position = end;
+        let start = self.position;
+        let slice = self.bytes[start..]
+            .get(..len)
+            .ok_or_else(|| format!("{field} at byte {start} reaches past the end of the file"))?;
+        self.position += len;
         Ok(slice)
     }
 
@@ -98,10 +91,7 @@ impl<'a> Cursor<'a> {
     fn count(&mut self, min_item_bytes: usize, field: &str) -> Result<usize, String> {
         let count = self.u64(field)?;
         let remaining = (self.bytes.len() - self.position) as u64;
-        if count
-            .checked_mul(min_item_bytes as u64)
-            .is_none_or(|needed| needed > remaining)
-        {
+        if count.saturating_mul(min_item_bytes as u64) > remaining {
             return Err(format!(
                 "{field} is {count}, more than the {remaining} bytes left in the file can hold"
             ));
@@ -112,9 +102,7 @@ impl<'a> Cursor<'a> {
     fn text(&mut self, field: &str) -> Result<String, String> {
         let len = self.count(1, field)?;
         let bytes = self.take(len, field)?;
-        std::str::from_utf8(bytes)
-            .map(str::to_owned)
-            .map_err(|_| format!("{field} is not UTF-8"))
+        String::from_utf8(bytes.to_vec()).map_err(|_| format!("{field} is not UTF-8"))
     }
 
     fn scalar(&mut self, kind: u32, key: &str) -> Result<Value, String> {
@@ -155,11 +143,8 @@ impl<'a> Cursor<'a> {
         };
         let count = self.count(min_item_bytes, key)?;
         if kind == 8 {
-            return Ok(Value::Texts(
-                (0..count)
-                    .map(|_| self.text(key))
-                    .collect::<Result<_, _>>()?,
-            ));
+            let texts: Result<_, _> = (0..count).map(|_| self.text(key)).collect();
+            return texts.map(Value::Texts);
         }
         let mut numbers = Vec::new();
         for _ in 0..count {
@@ -211,16 +196,13 @@ impl<'a> Cursor<'a> {
             .and_then(|row| row.checked_mul(rows))
             .ok_or_else(overflow)?;
         let offset = self.u64(&name)?;
-        Ok((
-            name,
-            TensorInfo {
-                kind,
-                cols,
-                rows,
-                bytes: 0..len,
-            },
-            offset,
-        ))
+        let info = TensorInfo {
+            kind,
+            cols,
+            rows,
+            bytes: 0..len,
+        };
+        Ok((name, info, offset))
     }
 }
 

@@ -3,6 +3,7 @@
 //! Unknown tokenizer models and pre-tokenizers are rejected, because an approximation would
 //! silently degrade output.
 
+use itertools::Itertools;
 use serde_json::{Value, json};
 use starling_ids::TokenId;
 use starling_protocol::tokenizer::TokenizerBundle;
@@ -41,23 +42,18 @@ fn byte_level(use_regex: bool) -> Value {
 
 /// Returns the pre-tokenizer definition and the BPE `ignore_merges` flag.
 fn pre_tokenizer(name: &str) -> Result<(Value, bool), String> {
+    let sequence = |steps: [Value; 2]| json!({"type": "Sequence", "pretokenizers": steps});
     match name {
         "smollm" => {
             let digits = json!({"type": "Digits", "individual_digits": true});
-            Ok((
-                json!({"type": "Sequence", "pretokenizers": [digits, byte_level(true)]}),
-                false,
-            ))
+            Ok((sequence([digits, byte_level(true)]), false))
         }
         "gpt2" | "gpt-2" | "default" => Ok((byte_level(true), false)),
         "llama-bpe" | "llama3" | "llama-v3" => {
             let split = json!({
                 "type": "Split", "pattern": {"Regex": LLAMA3_SPLIT}, "behavior": "Isolated", "invert": false
             });
-            Ok((
-                json!({"type": "Sequence", "pretokenizers": [split, byte_level(false)]}),
-                true,
-            ))
+            Ok((sequence([split, byte_level(false)]), true))
         }
         other => Err(format!(
             "pre-tokenizer {other:?} is not supported; supported: smollm, gpt2, llama-bpe. \
@@ -69,21 +65,15 @@ fn pre_tokenizer(name: &str) -> Result<(Value, bool), String> {
 impl GgufTokenizer {
     /// Builds the bundle from a file's metadata.
     pub fn build(gguf: &Gguf) -> Result<Self, String> {
-        match gguf.text("tokenizer.ggml.model") {
-            Some("gpt2") => {}
-            other => {
-                let other = other.unwrap_or("(none)");
-                return Err(format!(
-                    "tokenizer model {other:?} is not supported in a GGUF file, \"gpt2\" (byte-level BPE) is"
-                ));
-            }
+        let model = gguf.text("tokenizer.ggml.model").unwrap_or("(none)");
+        if model != "gpt2" {
+            return Err(format!(
+                "tokenizer model {model:?} is not supported in a GGUF file, \"gpt2\" (byte-level BPE) is"
+            ));
         }
-        let tokens = gguf
-            .texts("tokenizer.ggml.tokens")
-            .ok_or("tokenizer.ggml.tokens is missing")?;
-        let merges = gguf
-            .texts("tokenizer.ggml.merges")
-            .ok_or("tokenizer.ggml.merges is missing")?;
+        let required_texts = |key| gguf.texts(key).ok_or_else(|| format!("{key} is missing"));
+        let tokens = required_texts("tokenizer.ggml.tokens")?;
+        let merges = required_texts("tokenizer.ggml.merges")?;
         let types = gguf
             .numbers("tokenizer.ggml.token_type")
             .unwrap_or_default();
@@ -104,10 +94,7 @@ impl GgufTokenizer {
             .enumerate()
             .map(|(id, token)| (token.clone(), id.into()))
             .collect();
-        let merges = merges
-            .iter()
-            .map(|merge| parse_merge(merge))
-            .collect::<Result<Vec<_>, _>>()?;
+        let merges: Vec<_> = merges.iter().map(|text| parse_merge(text)).try_collect()?;
         let tokenizer = json!({
             "version": "1.0", "truncation": null, "padding": null, "added_tokens": added, "normalizer": null,
             "pre_tokenizer": pre_tokenizer_json, "post_processor": byte_level(false), "decoder": byte_level(false),
@@ -128,13 +115,7 @@ impl GgufTokenizer {
         let common_eos = EOS_TOKENS
             .iter()
             .filter_map(|text| (0..tokens.len()).find(|&id| special(id) && tokens[id] == *text));
-        let mut eos_ids: Vec<TokenId> = Vec::new();
-        for id in eos.into_iter().chain(eot).chain(common_eos) {
-            let id = id as TokenId;
-            if !eos_ids.contains(&id) {
-                eos_ids.push(id);
-            }
-        }
+        let eos_ids = eos.into_iter().chain(eot).chain(common_eos).unique();
         let bundle = TokenizerBundle {
             tokenizer_json: tokenizer.to_string(),
             chat_template: gguf.text("tokenizer.chat_template").map(str::to_owned),
@@ -148,7 +129,7 @@ impl GgufTokenizer {
         };
         Ok(Self {
             bundle,
-            eos_ids,
+            eos_ids: eos_ids.map(|id| id as TokenId).collect(),
             vocab_size: tokens.len(),
         })
     }

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 
+use itertools::Itertools;
 use serde_json::Value;
 use starling_ids::TokenId;
 use starling_protocol::sampling::SamplingDefaults;
@@ -11,25 +12,14 @@ use starling_protocol::tokenizer::TokenizerBundle;
 use super::ModelMetadata;
 use crate::error::LoadError;
 
-/// Builds a [`LoadError::Malformed`] for `path`.
-pub fn malformed(path: &Path, reason: impl Into<String>) -> LoadError {
-    LoadError::Malformed {
-        path: path.to_owned(),
-        reason: reason.into(),
-    }
-}
-
 fn read(path: &Path) -> Result<String, LoadError> {
-    fs::read_to_string(path).map_err(|source| LoadError::Io {
-        path: path.to_owned(),
-        source,
-    })
+    fs::read_to_string(path).map_err(LoadError::io(path))
 }
 
 /// Reads and parses a JSON file.
 pub fn read_json(path: &Path) -> Result<Value, LoadError> {
     serde_json::from_str(&read(path)?)
-        .map_err(|error| malformed(path, format!("not JSON: {error}")))
+        .map_err(|error| LoadError::malformed(path, format!("not JSON: {error}")))
 }
 
 /// Reads a JSON file, or returns `Null` if it does not exist.
@@ -51,7 +41,9 @@ pub(super) fn read_metadata(path: &Path) -> Result<ModelMetadata, LoadError> {
             .as_u64()
             .or_else(|| json["text_config"][key].as_u64());
         let value = value.and_then(|value| u32::try_from(value).ok());
-        value.ok_or_else(|| malformed(&config_path, format!("{key} is missing or not a count")))
+        value.ok_or_else(|| {
+            LoadError::malformed(&config_path, format!("{key} is missing or not a count"))
+        })
     };
     let vocab_size = count("vocab_size")?;
     let context_length = count("max_position_embeddings")?;
@@ -80,9 +72,10 @@ fn token_text(value: &Value) -> Option<String> {
 /// Reads the tokenizer and chat template in `path`. `generation` is the parsed
 /// `generation_config.json`.
 pub fn read_bundle(path: &Path, generation: &Value) -> Result<TokenizerBundle, LoadError> {
-    let tokenizer_json = read(&path.join("tokenizer.json"))?;
+    let tokenizer_path = path.join("tokenizer.json");
+    let tokenizer_json = read(&tokenizer_path)?;
     let parsed: Value = serde_json::from_str(&tokenizer_json)
-        .map_err(|error| malformed(&path.join("tokenizer.json"), format!("not JSON: {error}")))?;
+        .map_err(|error| LoadError::malformed(&tokenizer_path, format!("not JSON: {error}")))?;
     let settings = read_optional_json(&path.join("tokenizer_config.json"))?;
     let template_path = path.join("chat_template.jinja");
     let chat_template = if template_path.exists() {
@@ -100,15 +93,13 @@ pub fn read_bundle(path: &Path, generation: &Value) -> Result<TokenizerBundle, L
     let add_bos = settings["add_bos_token"]
         .as_bool()
         .unwrap_or_else(prepends_bos);
-    let eos_token = token_text(&settings["eos_token"]);
-    let sampling_defaults = SamplingDefaults::from_generation_config(generation);
     Ok(TokenizerBundle {
         tokenizer_json,
         chat_template,
         bos_token,
-        eos_token,
+        eos_token: token_text(&settings["eos_token"]),
         add_bos,
-        sampling_defaults,
+        sampling_defaults: SamplingDefaults::from_generation_config(generation),
     })
 }
 
@@ -126,30 +117,20 @@ fn chat_template(value: &Value) -> Option<String> {
 
 /// Returns whether a post-processor, or one nested in it, prepends `token` to a single input.
 fn prepends_token(processor: &Value, token: &str) -> bool {
-    let single = processor["single"].as_array();
-    let direct = single
-        .and_then(|parts| parts.first())
-        .is_some_and(|part| part["SpecialToken"]["id"] == token);
+    let direct = processor["single"][0]["SpecialToken"]["id"] == token;
     let nested = processor["processors"].as_array();
     direct || nested.is_some_and(|parts| parts.iter().any(|part| prepends_token(part, token)))
 }
 
 /// Returns the union of `eos_token_id` in both files. Each value is an ID or a list of IDs.
 pub fn eos_ids(config: &Value, generation: &Value) -> Vec<TokenId> {
-    let mut ids = Vec::new();
-    for value in [&config["eos_token_id"], &generation["eos_token_id"]] {
-        let listed = value
-            .as_array()
-            .map_or(std::slice::from_ref(value), Vec::as_slice);
-        for id in listed
-            .iter()
-            .filter_map(Value::as_u64)
-            .filter_map(|id| TokenId::try_from(id).ok())
-        {
-            if !ids.contains(&id) {
-                ids.push(id);
-            }
-        }
-    }
-    ids
+    [config, generation]
+        .into_iter()
+        .flat_map(|file| match &file["eos_token_id"] {
+            Value::Array(ids) => ids.as_slice(),
+            id => std::slice::from_ref(id),
+        })
+        .filter_map(|id| TokenId::try_from(id.as_u64()?).ok())
+        .unique()
+        .collect()
 }

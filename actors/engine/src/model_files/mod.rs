@@ -20,14 +20,10 @@ use crate::error::LoadError;
 /// Maps a file into memory.
 #[expect(unsafe_code, reason = "memory mapping has no safe API")]
 pub fn map_file(path: &Path) -> Result<Mmap, LoadError> {
-    let io = |source| LoadError::Io {
-        path: path.to_owned(),
-        source,
-    };
-    let file = File::open(path).map_err(io)?;
+    let file = File::open(path).map_err(LoadError::io(path))?;
     // SAFETY: the mapping is read-only. If another process truncates the file, this process
     // receives SIGBUS, as with any memory-mapped input.
-    unsafe { Mmap::map(&file) }.map_err(io)
+    unsafe { Mmap::map(&file) }.map_err(LoadError::io(path))
 }
 
 /// A model's tokenizer and limits, without its weights.
@@ -47,27 +43,18 @@ pub fn read_metadata(path: &Path) -> Result<ModelMetadata, LoadError> {
     if path.is_dir() {
         return huggingface::read_metadata(path);
     }
-    let malformed = |reason| LoadError::Malformed {
-        path: path.to_owned(),
-        reason,
-    };
+    let malformed = |reason| LoadError::malformed(path, reason);
     let file = Gguf::parse(&map_file(path)?).map_err(malformed)?;
-    let GgufTokenizer {
-        bundle,
-        eos_ids,
-        vocab_size,
-    } = GgufTokenizer::build(&file).map_err(malformed)?;
+    let tokenizer = GgufTokenizer::build(&file).map_err(malformed)?;
     let key = format!("{}.context_length", file.architecture());
     let context = file
         .unsigned(&key)
         .ok_or_else(|| malformed(format!("metadata {key:?} is missing")))?;
-    let vocab_size = u32::try_from(vocab_size).unwrap_or(u32::MAX);
-    let context_length = u32::try_from(context).unwrap_or(u32::MAX);
     Ok(ModelMetadata {
-        bundle,
-        eos_ids,
-        vocab_size,
-        context_length,
+        bundle: tokenizer.bundle,
+        eos_ids: tokenizer.eos_ids,
+        vocab_size: u32::try_from(tokenizer.vocab_size).unwrap_or(u32::MAX),
+        context_length: u32::try_from(context).unwrap_or(u32::MAX),
     })
 }
 
@@ -77,12 +64,10 @@ pub fn default_model_name(path: &Path) -> Result<ModelId, LoadError> {
         return Ok(id);
     }
     // Resolve paths like `.`, but not symlinks, whose target may be named by a hash.
-    let resolved = if path.file_name().is_none() {
-        path.canonicalize().ok()
-    } else {
-        None
+    let full = match path.file_name() {
+        Some(_) => path.to_owned(),
+        None => path.canonicalize().unwrap_or_else(|_| path.to_owned()),
     };
-    let full = resolved.unwrap_or_else(|| path.to_owned());
     let part = if full.is_dir() {
         full.file_name()
     } else {

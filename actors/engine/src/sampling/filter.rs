@@ -104,18 +104,11 @@ impl Scratch {
     ) -> bool {
         let is_last_pass = threshold == 0.0;
         self.candidates.clear();
-        let candidates = &mut self.candidates;
-        math::for_each_above(
-            logits,
-            filter.max + threshold.ln() * filter.temperature,
-            |id, logit| {
-                candidates.push(Candidate {
-                    logit,
-                    weight: filter.weight(logit),
-                    id,
-                });
-            },
-        );
+        let min_logit = filter.max + threshold.ln() * filter.temperature;
+        math::for_each_above(logits, min_logit, |id, logit| {
+            let weight = filter.weight(logit);
+            self.candidates.push(Candidate { logit, weight, id });
+        });
         if total_mass.is_none() && self.candidates.len() < filter.top_k && !is_last_pass {
             return false;
         }

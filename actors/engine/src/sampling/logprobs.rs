@@ -3,18 +3,13 @@
 use std::cmp::Ordering;
 
 use starling_ids::TokenId;
-use starling_protocol::sampling::TokenLogprob;
+use starling_protocol::sampling::{SampledToken, TokenLogprob};
 
 use super::math;
 
 /// Returns the log probabilities of `id` and of the top `count` tokens, with ties broken by lowest
 /// ID. `max` is the highest logit.
-pub(super) fn compute(
-    logits: &[f32],
-    max: f32,
-    id: TokenId,
-    count: u8,
-) -> (f32, Vec<TokenLogprob>) {
+pub(super) fn compute(logits: &[f32], max: f32, id: TokenId, count: u8) -> SampledToken {
     let norm = f64::from(max) + math::exp_sum(logits, max, 1.0).ln();
     let logprob = |id: TokenId| {
         let logit = logits
@@ -23,16 +18,17 @@ pub(super) fn compute(
             .unwrap_or(f32::NEG_INFINITY);
         (f64::from(logit) - norm) as f32
     };
-    let top = top_token_ids(logits, usize::from(count));
-    (
-        logprob(id),
-        top.into_iter()
-            .map(|id| TokenLogprob {
-                id,
-                logprob: logprob(id),
-            })
-            .collect(),
-    )
+    let top = top_token_ids(logits, usize::from(count))
+        .into_iter()
+        .map(|id| TokenLogprob {
+            id,
+            logprob: logprob(id),
+        });
+    SampledToken {
+        id,
+        logprob: Some(logprob(id)),
+        top: top.collect(),
+    }
 }
 
 /// Selects the top `count` tokens by insertion sort, since `count` is small.
@@ -52,11 +48,8 @@ fn top_token_ids(logits: &[f32], count: usize) -> Vec<TokenId> {
     let (chunks, rest) = logits.as_chunks::<{ math::BLOCK }>();
     for (chunk_index, chunk) in chunks.iter().enumerate() {
         // Once the list is full, most blocks can be skipped.
-        let worst = best
-            .last()
-            .filter(|_| best.len() == count)
-            .map(|(logit, _)| *logit);
-        if worst.is_none_or(|worst| math::block_max(chunk) > worst) {
+        let worst = best.get(count - 1);
+        if worst.is_none_or(|(worst, _)| math::block_max(chunk) > *worst) {
             chunk.iter().enumerate().for_each(|(lane, logit)| {
                 insert(&mut best, chunk_index * math::BLOCK + lane, *logit)
             });

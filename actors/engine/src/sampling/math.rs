@@ -7,6 +7,12 @@ const LANES: usize = 16;
 /// Number of logits that a scan can skip with one comparison.
 pub(super) const BLOCK: usize = 64;
 
+/// Compiles to one vector instruction, unlike `f32::max`, which handles NaN.
+#[inline(always)]
+fn fast_max(a: f32, b: f32) -> f32 {
+    if b > a { b } else { a }
+}
+
 /// Returns the highest logit, or `None` if any is NaN or +∞, or all are -∞.
 pub(super) fn finite_max(logits: &[f32]) -> Option<f32> {
     let mut highest = [f32::NEG_INFINITY; LANES];
@@ -15,11 +21,7 @@ pub(super) fn finite_max(logits: &[f32]) -> Option<f32> {
     for chunk in chunks {
         for lane in 0..LANES {
             let logit = chunk[lane];
-            highest[lane] = if logit > highest[lane] {
-                logit
-            } else {
-                highest[lane]
-            };
+            highest[lane] = fast_max(highest[lane], logit);
             has_nan[lane] |= logit.is_nan();
         }
     }
@@ -43,12 +45,10 @@ pub(super) fn index_of(logits: &[f32], value: f32) -> u32 {
 pub(super) fn for_each_above(logits: &[f32], threshold: f32, mut visit: impl FnMut(u32, f32)) {
     let (blocks, rest) = logits.as_chunks::<BLOCK>();
     let mut scan = |offset: usize, values: &[f32]| {
-        for (lane, logit) in values
-            .iter()
-            .enumerate()
-            .filter(|(_, logit)| **logit > threshold)
-        {
-            visit((offset + lane) as u32, *logit);
+        for (lane, logit) in values.iter().enumerate() {
+            if *logit > threshold {
+                visit((offset + lane) as u32, *logit);
+            }
         }
     };
     for (index, block) in blocks.iter().enumerate() {
@@ -65,18 +65,13 @@ pub(super) fn block_max(block: &[f32; BLOCK]) -> f32 {
     let mut highest = [f32::NEG_INFINITY; LANES];
     for chunk in block.as_chunks::<LANES>().0 {
         for lane in 0..LANES {
-            highest[lane] = if chunk[lane] > highest[lane] {
-                chunk[lane]
-            } else {
-                highest[lane]
-            };
+            highest[lane] = fast_max(highest[lane], chunk[lane]);
         }
     }
     // A fixed-width tree reduction stays in vector registers.
-    let fold = |low: f32, high: f32| if high > low { high } else { low };
-    let eight: [f32; 8] = std::array::from_fn(|lane| fold(highest[lane], highest[lane + 8]));
-    let four: [f32; 4] = std::array::from_fn(|lane| fold(eight[lane], eight[lane + 4]));
-    fold(fold(four[0], four[2]), fold(four[1], four[3]))
+    let eight: [f32; 8] = std::array::from_fn(|lane| fast_max(highest[lane], highest[lane + 8]));
+    let four: [f32; 4] = std::array::from_fn(|lane| fast_max(eight[lane], eight[lane + 4]));
+    fast_max(fast_max(four[0], four[2]), fast_max(four[1], four[3]))
 }
 
 /// e^x for x ≤ 0, relative error below 3e-7; 0 below -87.

@@ -57,18 +57,9 @@ impl Sampler {
         } else {
             self.scratch.sample(logits, params, raw_max, position)
         };
-        let Some(num_logprobs) = state.logprobs() else {
-            return Ok(SampledToken {
-                id,
-                logprob: None,
-                top: Vec::new(),
-            });
-        };
-        let (logprob, top) = logprobs::compute(logits, raw_max, id, num_logprobs);
-        Ok(SampledToken {
-            id,
-            logprob: Some(logprob),
-            top,
+        Ok(match state.logprobs() {
+            Some(count) => logprobs::compute(logits, raw_max, id, count),
+            None => SampledToken::without_logprobs(id),
         })
     }
 }

@@ -47,12 +47,7 @@ impl SamplingState {
             token_counts: HashMap::new(),
             matcher: None,
         };
-        let (prompt, output) = request.prompt.split_at(
-            request
-                .prompt
-                .len()
-                .saturating_sub(request.resumed_tokens as usize),
-        );
+        let (prompt, output) = request.split_resumed();
         if state.has_repetition_penalty() {
             state.token_counts = prompt.iter().map(|token| (*token, 0)).collect();
         }
@@ -62,11 +57,9 @@ impl SamplingState {
 
     /// Attaches a grammar matcher that has already consumed the resumed output.
     #[must_use]
-    pub fn with_matcher(self, matcher: GrammarMatcher) -> Self {
-        Self {
-            matcher: Some(matcher),
-            ..self
-        }
+    pub fn with_matcher(mut self, matcher: GrammarMatcher) -> Self {
+        self.matcher = Some(matcher);
+        self
     }
 
     /// Computes the grammar mask for the next token. Must be called before each sample.
@@ -100,9 +93,9 @@ impl SamplingState {
         if self.has_repetition_penalty() || self.has_count_penalty() {
             *self.token_counts.entry(token).or_insert(0) += 1;
         }
-        self.matcher
-            .iter_mut()
-            .for_each(|matcher| matcher.accept(token));
+        if let Some(matcher) = &mut self.matcher {
+            matcher.accept(token);
+        }
     }
 
     /// Returns `token` or an allowed substitute, for backends that return tokens instead of logits.

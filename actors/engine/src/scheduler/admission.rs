@@ -27,8 +27,7 @@ impl Scheduler {
         output: &mut SchedulerOutput,
         offload: &mut dyn OffloadLookup,
     ) {
-        let free_batch_slots =
-            (self.limits.max_num_seqs as usize).saturating_sub(self.num_active());
+        let free_batch_slots = self.free_batch_slots();
         if free_batch_slots == 0 || output.token_budget == 0 || self.waiting.is_empty() {
             return;
         }
@@ -39,15 +38,12 @@ impl Scheduler {
                 break;
             }
             match self.try_admit(key, output, offload) {
-                Admission::Admitted => admitted += 1,
-                Admission::Fetching => {
-                    admitted += 1;
-                    continue;
-                }
+                Admission::Admitted => self.schedule_sequence(key, output),
+                Admission::Fetching => {}
                 Admission::PrefixInFlight => continue,
                 Admission::NoCapacity => break,
             }
-            self.schedule_sequence(key, output);
+            admitted += 1;
         }
     }
 
@@ -60,10 +56,8 @@ impl Scheduler {
         let Some(sequence) = self.sequences.get(&key.id) else {
             return Admission::NoCapacity;
         };
-        if sequence
-            .blocked_on
-            .is_some_and(|hash| self.inflight_blocks.contains_key(&hash))
-        {
+        let is_inflight = |hash: &_| self.inflight_blocks.contains_key(hash);
+        if sequence.blocked_on.as_ref().is_some_and(is_inflight) {
             return Admission::PrefixInFlight;
         }
         if !sequence.blocks().is_empty() {
@@ -75,13 +69,8 @@ impl Scheduler {
             return Admission::Admitted;
         }
         let matched = self.find_cached_blocks(sequence);
-        let next = sequence
-            .hashes()
-            .get(matched.len())
-            .filter(|_| matched.len() < max_cache_hit_blocks(sequence, self));
-        let inflight_hash = next
-            .copied()
-            .filter(|hash| self.inflight_blocks.contains_key(hash));
+        let next = sequence.reusable_hashes().get(matched.len());
+        let inflight_hash = next.copied().filter(is_inflight);
         let fits = self.num_active() == 0 || self.can_allocate(sequence, &matched);
         let Some(sequence) = self.sequences.get_mut(&key.id) else {
             return Admission::NoCapacity;
@@ -125,15 +114,13 @@ impl Scheduler {
         self.running.insert(key);
     }
 
-    /// Returns the longest cached prefix, excluding the last token, which must be computed to
-    /// obtain logits.
+    /// Returns the longest reusable prefix that is cached.
     pub(super) fn find_cached_blocks(&self, sequence: &Sequence) -> Vec<BlockSlot> {
         if sequence.skip_caching {
             return Vec::new();
         }
-        let blocks = max_cache_hit_blocks(sequence, self).min(sequence.hashes().len());
         self.pool
-            .match_prefix(&sequence.hashes()[..blocks], sequence.tokens())
+            .match_prefix(sequence.reusable_hashes(), sequence.tokens())
     }
 
     /// Returns whether the sequence and one more token fit, after the needs of active sequences and
@@ -154,8 +141,4 @@ impl Scheduler {
         let watermark = self.limits.kv_blocks as usize / 100;
         needed + evictable_hits + outstanding + watermark <= self.pool.available() as usize
     }
-}
-
-pub(super) fn max_cache_hit_blocks(sequence: &Sequence, scheduler: &Scheduler) -> usize {
-    sequence.tokens().len().saturating_sub(1) / scheduler.pool.block_size()
 }

@@ -58,10 +58,8 @@ impl Scheduler {
     ) -> Option<SequenceUpdate> {
         let mut sequence = self.sequences.remove(&item.id)?;
         sequence.num_computed_tokens = item.start + item.num_tokens;
-        self.stats.prefilled += sequence
-            .prompt_len()
-            .min(sequence.num_computed_tokens)
-            .saturating_sub(item.start) as u64;
+        let prefill_end = sequence.prompt_len().min(sequence.num_computed_tokens);
+        self.stats.prefilled += prefill_end.saturating_sub(item.start) as u64;
         if outcome != Some(SampleOutcome::Failed) {
             self.cache_full_blocks(&mut sequence);
         }
@@ -108,13 +106,9 @@ impl Scheduler {
             let Some(hash) = sequence.hashes().get(index).copied() else {
                 break;
             };
-            let parent = index
-                .checked_sub(1)
-                .and_then(|previous| sequence.blocks.get(previous))
-                .copied();
             let key = BlockKey {
                 hash,
-                parent,
+                parent: sequence.blocks[..index].last().copied(),
                 tokens: sequence.tokens_in_block(index),
             };
             match self.pool.commit(sequence.blocks[index], key) {

@@ -32,12 +32,7 @@ impl Scheduler {
 
     /// Removes a sequence for migration. Returns `None` if it has already finished.
     pub fn migrate_out(&mut self, id: SequenceId, from: usize) -> Option<MigratedSequence> {
-        let mut sequence = self.sequences.remove(&id)?;
-        let key = sequence.key();
-        self.waiting.remove(&key);
-        self.running.remove(&key);
-        self.cancel_fetch(key);
-        self.clear_inflight_blocks(&sequence);
+        let mut sequence = self.remove_sequence(id)?;
         let block_size = self.pool.block_size();
         let covered = sequence
             .num_computed_tokens
@@ -112,25 +107,21 @@ impl Scheduler {
         // The last token is always computed, for its logits.
         let num_computed_tokens =
             num_computed_tokens.min(sequence.tokens().len().saturating_sub(1));
+        let needed = num_computed_tokens.div_ceil(block_size);
+        let missing = needed.saturating_sub(sequence.blocks.len());
         let mut received = received.into_iter();
-        while sequence.blocks.len() < num_computed_tokens.div_ceil(block_size) {
-            let Some(slot) = received.next() else { break };
-            sequence.blocks.push(slot);
-        }
+        sequence.blocks.extend(received.by_ref().take(missing));
         self.pool.release_all(received.as_slice());
         sequence.num_computed_tokens = num_computed_tokens.min(sequence.blocks.len() * block_size);
         self.cache_full_blocks(sequence);
-        let full_blocks = sequence
-            .blocks
-            .len()
-            .min(sequence.num_computed_tokens / block_size);
+        let full_blocks = sequence.num_computed_tokens / block_size;
         sequence.cache_hit_blocks = Some(full_blocks);
         sequence.partial_block_tokens = sequence.num_computed_tokens - full_blocks * block_size;
     }
 
     fn run_or_enqueue(&mut self, mut sequence: Sequence) {
         let key = sequence.key();
-        let has_batch_slot = self.num_active() < self.limits.max_num_seqs as usize;
+        let has_batch_slot = self.free_batch_slots() > 0;
         if !has_batch_slot && sequence.blocks().is_empty() {
             // Without blocks, the prefix cache lookup happens at admission.
             sequence.cache_hit_blocks = None;
@@ -162,21 +153,16 @@ impl Scheduler {
     /// Releases the blocks of the lowest-priority waiting sequence that holds any. Returns false if
     /// there is none.
     pub(super) fn reclaim_waiting_blocks(&mut self) -> bool {
-        let has_blocks = |key: &&PriorityKey| {
-            self.sequences
-                .get(&key.id)
-                .is_some_and(|sequence| !sequence.blocks().is_empty())
-        };
-        let Some(key) = self.waiting.iter().rev().find(has_blocks).copied() else {
-            return false;
-        };
-        let Some(sequence) = self.sequences.get_mut(&key.id) else {
-            return false;
-        };
-        sequence.cache_hit_blocks = None;
-        sequence.partial_block_tokens = 0;
-        let blocks = sequence.reset();
-        self.pool.release_all(&blocks);
-        true
+        for key in self.waiting.iter().rev() {
+            if let Some(sequence) = self.sequences.get_mut(&key.id)
+                && !sequence.blocks().is_empty()
+            {
+                sequence.cache_hit_blocks = None;
+                sequence.partial_block_tokens = 0;
+                self.pool.release_all(&sequence.reset());
+                return true;
+            }
+        }
+        false
     }
 }

@@ -21,6 +21,7 @@ mod transfer_blocks;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 pub use commit::{SampleOutcome, SequenceUpdate};
+use itertools::chain;
 use onboard::PendingFetch;
 pub use onboard::{FetchRequest, OffloadLookup, OnboardTarget};
 pub use schedule::{ScheduledChunk, SchedulerOutput};
@@ -113,31 +114,18 @@ impl Scheduler {
 
     fn validate(&self, request: &SequenceRequest) -> Result<(), SubmitError> {
         let prompt = request.prompt.len();
-        let param_token_ids = request
-            .sampling
-            .logit_bias
-            .iter()
-            .map(|(id, _)| id)
-            .chain(&request.stop.token_ids);
         if prompt == 0 {
             return Err(SubmitError::EmptyPrompt);
         }
-        if let Some(id) = request
-            .prompt
-            .iter()
-            .chain(param_token_ids)
-            .find(|id| **id >= self.vocab_size)
-        {
-            return Err(SubmitError::UnknownToken {
-                id: *id,
-                vocab: self.vocab_size,
-            });
+        let vocab = self.vocab_size;
+        let biased_ids = request.sampling.logit_bias.iter().map(|(id, _)| id);
+        let mut token_ids = chain!(&*request.prompt, biased_ids, &request.stop.token_ids);
+        if let Some(&id) = token_ids.find(|id| **id >= vocab) {
+            return Err(SubmitError::UnknownToken { id, vocab });
         }
-        if prompt >= self.context_length {
-            return Err(SubmitError::TooLong {
-                prompt,
-                context: self.context_length,
-            });
+        let context = self.context_length;
+        if prompt >= context {
+            return Err(SubmitError::TooLong { prompt, context });
         }
         let blocks = (prompt + 1).div_ceil(self.pool.block_size());
         let pool = self.limits.kv_blocks as usize;
@@ -147,9 +135,7 @@ impl Scheduler {
         let waiting = self.waiting.len();
         let limit = self.limits.max_waiting as usize;
         // Sequences that the next step can admit do not count against the queue limit.
-        let free_batch_slots =
-            (self.limits.max_num_seqs as usize).saturating_sub(self.num_active());
-        if waiting >= limit + free_batch_slots {
+        if waiting >= limit + self.free_batch_slots() {
             return Err(SubmitError::QueueFull { waiting, limit });
         }
         Ok(())
@@ -158,15 +144,21 @@ impl Scheduler {
     /// Aborts a sequence and releases its blocks; full blocks stay cached. Returns false if the
     /// sequence is unknown.
     pub fn cancel(&mut self, id: SequenceId) -> bool {
-        let Some(sequence) = self.sequences.remove(&id) else {
+        let Some(sequence) = self.remove_sequence(id) else {
             return false;
         };
+        self.pool.release_all(sequence.blocks());
+        true
+    }
+
+    /// Removes a sequence from all queues. The caller must release its blocks.
+    fn remove_sequence(&mut self, id: SequenceId) -> Option<Sequence> {
+        let sequence = self.sequences.remove(&id)?;
         self.waiting.remove(&sequence.key());
         self.running.remove(&sequence.key());
         self.cancel_fetch(sequence.key());
         self.clear_inflight_blocks(&sequence);
-        self.pool.release_all(sequence.blocks());
-        true
+        Some(sequence)
     }
 
     /// Looks up an unfinished sequence.
@@ -184,14 +176,9 @@ impl Scheduler {
         &self.pool
     }
 
-    /// Returns the block pool, for importing and clearing blocks between steps.
+    /// Returns the block pool, for draining events and clearing blocks between steps.
     pub fn pool_mut(&mut self) -> &mut BlockPool {
         &mut self.pool
-    }
-
-    /// Returns the cumulative number of preemptions.
-    pub fn preemptions(&self) -> u64 {
-        self.stats.preemptions
     }
 
     /// Returns queue lengths, KV cache usage and token counters.
@@ -215,6 +202,10 @@ impl Scheduler {
         }
     }
 
+    fn free_batch_slots(&self) -> usize {
+        (self.limits.max_num_seqs as usize).saturating_sub(self.num_active())
+    }
+
     fn num_active(&self) -> usize {
         self.running.len() + self.fetching.len()
     }
@@ -232,31 +223,5 @@ impl Scheduler {
                 self.inflight_blocks.remove(hash);
             }
         }
-    }
-
-    /// Checks that the pool and queues are consistent and no block has leaked. Intended for tests.
-    pub fn check_invariants(&self) -> Result<(), String> {
-        self.pool.check_invariants()?;
-        let sequence_blocks: usize = self
-            .sequences
-            .values()
-            .map(|sequence| sequence.blocks().len())
-            .sum();
-        let counts = self.pool.counts();
-        let idle = self.sequences.is_empty() && self.num_transfer_blocks == 0;
-        if idle && (counts.pinned + counts.filling > 0 || !self.inflight_blocks.is_empty()) {
-            return Err(format!(
-                "leak while idle: {counts:?}, {} in-flight blocks",
-                self.inflight_blocks.len()
-            ));
-        }
-        if sequence_blocks + self.num_transfer_blocks < (counts.pinned + counts.filling) as usize {
-            return Err(format!("{counts:?}, sequences hold {sequence_blocks}"));
-        }
-        let queued = self.waiting.len() + self.num_active();
-        if queued != self.sequences.len() || self.num_active() > self.limits.max_num_seqs as usize {
-            return Err(format!("{queued} queued, {} known", self.sequences.len()));
-        }
-        Ok(())
     }
 }

@@ -10,7 +10,6 @@ use starling_ids::{BlockHash, TokenId};
 use starling_kv::offload::{FetchId, FetchPlan};
 use starling_kv::pool::BlockSlot;
 
-use super::admission::max_cache_hit_blocks;
 use super::sequence::PriorityKey;
 use super::{Scheduler, SchedulerOutput};
 
@@ -66,70 +65,57 @@ impl Scheduler {
         output: &mut SchedulerOutput,
         offload: &mut dyn OffloadLookup,
     ) -> bool {
-        let Some(sequence) = self.sequences.get(&key.id) else {
+        let Some(sequence) = self.sequences.get_mut(&key.id) else {
             return false;
         };
         let first = sequence.num_cached_blocks;
-        let last = max_cache_hit_blocks(sequence, self).min(sequence.hashes().len());
-        let chain = sequence.hashes().get(first..last).unwrap_or_default();
+        let chain = sequence.reusable_hashes().get(first..).unwrap_or_default();
         if sequence.skip_caching || sequence.fetch_failed || chain.is_empty() {
             return false;
         }
         let Some(fetch_plan) = offload.plan_fetch(chain) else {
             return false;
         };
-        let mut chain: Vec<BlockHash> = chain.iter().copied().take(fetch_plan.blocks).collect();
-        let mut slots = Vec::with_capacity(chain.len());
-        while slots.len() < chain.len() {
-            let Some(slot) = self.pool.allocate() else {
-                break;
-            };
-            slots.push(slot);
-        }
-        chain.truncate(slots.len());
-        let Some(sequence) = self
-            .sequences
-            .get_mut(&key.id)
-            .filter(|_| !slots.is_empty())
-        else {
+        let num_blocks = chain.len().min(fetch_plan.blocks);
+        let slots: Vec<_> = (0..num_blocks)
+            .map_while(|_| self.pool.allocate())
+            .collect();
+        if slots.is_empty() {
             return false;
-        };
+        }
+        let chain = chain[..slots.len()].to_vec();
         sequence.blocks.extend(slots);
         sequence.set_expected_cache_hit(first + chain.len());
         self.last_fetch_id += 1;
         let fetch_id = FetchId(self.last_fetch_id);
         self.running.remove(&key);
-        self.fetching.insert(
-            key,
-            PendingFetch {
-                fetch_id,
-                first,
-                blocks: chain.len(),
-                deadline: fetch_plan.deadline,
-            },
-        );
+        let pending = PendingFetch {
+            fetch_id,
+            first,
+            blocks: chain.len(),
+            deadline: fetch_plan.deadline,
+        };
+        self.fetching.insert(key, pending);
         output.fetches.push(FetchRequest { fetch_id, chain });
         true
     }
 
+    fn find_fetch(&self, fetch_id: FetchId) -> Option<(PriorityKey, PendingFetch)> {
+        let mut fetches = self.fetching.iter().map(|(key, fetch)| (*key, *fetch));
+        fetches.find(|(_, fetch)| fetch.fetch_id == fetch_id)
+    }
+
     /// Returns the destination of a fetch's block `index`, or `None` if the fetch has ended.
     pub fn onboard_target(&self, fetch_id: FetchId, index: usize) -> Option<OnboardTarget<'_>> {
-        let (key, fetching) = self
-            .fetching
-            .iter()
-            .find(|(_, fetching)| fetching.fetch_id == fetch_id)?;
+        let (key, fetching) = self.find_fetch(fetch_id)?;
         let sequence = self
             .sequences
             .get(&key.id)
             .filter(|_| index < fetching.blocks)?;
         let block_index = fetching.first + index;
-        let parent = block_index
-            .checked_sub(1)
-            .and_then(|before| sequence.hashes().get(before))
-            .copied();
         Some(OnboardTarget {
             slot: *sequence.blocks.get(block_index)?,
-            parent,
+            parent: sequence.hashes()[..block_index].last().copied(),
             tokens: sequence.tokens_in_block(block_index),
         })
     }
@@ -137,11 +123,7 @@ impl Scheduler {
     /// Ends a fetch whose first `num_loaded` blocks were written. The sequence runs in the next
     /// step, so no further blocks may be written.
     pub fn complete_fetch(&mut self, fetch_id: FetchId, num_loaded: usize) {
-        let found = self
-            .fetching
-            .iter()
-            .find(|(_, fetching)| fetching.fetch_id == fetch_id);
-        let Some((key, fetching)) = found.map(|(key, fetching)| (*key, *fetching)) else {
+        let Some((key, fetching)) = self.find_fetch(fetch_id) else {
             return;
         };
         self.fetching.remove(&key);

@@ -41,9 +41,8 @@ impl Scheduler {
             token_budget: self.limits.max_num_batched_tokens as usize,
             ..SchedulerOutput::default()
         };
-        let order: Vec<PriorityKey> = self.running.iter().copied().collect();
         let (decoding, prefilling): (Vec<PriorityKey>, Vec<PriorityKey>) =
-            order.into_iter().partition(|key| {
+            self.running.iter().copied().partition(|key| {
                 self.sequences
                     .get(&key.id)
                     .is_some_and(|s| s.num_uncomputed_tokens() == 1)
@@ -63,13 +62,10 @@ impl Scheduler {
 
     /// Schedules as many tokens as the token budget and block pool allow.
     pub(super) fn schedule_sequence(&mut self, key: PriorityKey, output: &mut SchedulerOutput) {
-        let Some(remaining) = self
-            .sequences
-            .get(&key.id)
-            .map(super::Sequence::num_uncomputed_tokens)
-        else {
+        let Some(sequence) = self.sequences.get(&key.id) else {
             return;
         };
+        let remaining = sequence.num_uncomputed_tokens();
         let num_new_tokens = remaining.min(output.token_budget);
         if num_new_tokens == 0 {
             return;
@@ -102,10 +98,9 @@ impl Scheduler {
             let Some(sequence) = self.sequences.get_mut(&key.id) else {
                 return 0;
             };
-            while sequence.spare_capacity() < num_new_tokens {
-                let Some(slot) = self.pool.allocate() else {
-                    break;
-                };
+            while sequence.spare_capacity() < num_new_tokens
+                && let Some(slot) = self.pool.allocate()
+            {
                 sequence.blocks.push(slot);
             }
             let capacity = sequence.spare_capacity().min(num_new_tokens);
@@ -125,23 +120,15 @@ impl Scheduler {
 
     /// Requeues a sequence for recomputation. Its full blocks stay cached until evicted.
     fn preempt(&mut self, key: PriorityKey, output: &mut SchedulerOutput) {
-        let Some(mut sequence) = self.sequences.remove(&key.id) else {
+        let Some(mut sequence) = self.remove_sequence(key.id) else {
             return;
         };
-        self.clear_inflight_blocks(&sequence);
         self.pool.release_all(&sequence.reset());
         self.sequences.insert(key.id, sequence);
-        self.running.remove(&key);
-        self.cancel_fetch(key);
         self.waiting.insert(key);
-        let freed: usize = output
-            .items
-            .iter()
-            .filter(|item| item.id == key.id)
-            .map(|item| item.num_tokens)
-            .sum();
-        output.token_budget += freed;
-        output.items.retain(|item| item.id != key.id);
+        for item in output.items.extract_if(.., |item| item.id == key.id) {
+            output.token_budget += item.num_tokens;
+        }
         output.preempted.push(key.id);
         self.stats.preemptions += 1;
     }

@@ -54,10 +54,8 @@ impl Sequence {
         let mut hasher = BlockHasher::new(request.hash_seed, block_size);
         hasher.extend(&request.prompt);
         // Resumed output counts toward the minimum length.
-        let min_tokens = request
-            .stop
-            .min_tokens
-            .saturating_sub(request.resumed_tokens);
+        let mut stop = request.stop.clone();
+        stop.min_tokens = stop.min_tokens.saturating_sub(request.resumed_tokens);
         Self {
             key: PriorityKey {
                 priority: request.priority,
@@ -68,10 +66,7 @@ impl Sequence {
             prompt_len: request.prompt.len(),
             hasher,
             block_size,
-            stop: StopParams {
-                min_tokens,
-                ..request.stop.clone()
-            },
+            stop,
             blocks: Vec::new(),
             num_computed_tokens: 0,
             num_cached_blocks: 0,
@@ -132,6 +127,13 @@ impl Sequence {
     /// Returns the hashes of all full blocks.
     pub(crate) fn hashes(&self) -> &[BlockHash] {
         self.hasher.hashes()
+    }
+
+    /// Returns the hashes of the blocks that a cache hit may cover. The last token is excluded,
+    /// because it must be computed to obtain logits.
+    pub(super) fn reusable_hashes(&self) -> &[BlockHash] {
+        let blocks = self.tokens.len().saturating_sub(1) / self.block_size;
+        self.hashes().get(..blocks).unwrap_or(self.hashes())
     }
 
     /// Returns the hashes of full blocks not yet registered in the prefix cache.

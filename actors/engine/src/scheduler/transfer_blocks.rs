@@ -8,7 +8,6 @@ use starling_kv::hash::{HashSeed, block_hashes};
 use starling_kv::pool::{BlockKey, BlockSlot, CommitOutcome};
 
 use super::Scheduler;
-use crate::interface::CommittedBlocks;
 
 impl Scheduler {
     /// Pins the cached prefix of `tokens`, skipping the first `from` blocks, which the caller has
@@ -19,7 +18,8 @@ impl Scheduler {
         tokens: &[TokenId],
         from: usize,
     ) -> Vec<BlockSlot> {
-        let mut slots = self.pool.match_prefix(hashes, tokens).split_off_at(from);
+        let mut slots = self.pool.match_prefix(hashes, tokens);
+        slots.drain(..from.min(slots.len()));
         slots.truncate(self.transfer_capacity());
         slots.iter().for_each(|slot| self.pool.pin(*slot));
         self.num_transfer_blocks += slots.len();
@@ -38,14 +38,10 @@ impl Scheduler {
             return None;
         }
         let mut slots = Vec::with_capacity(blocks);
-        while slots.len() < blocks {
-            match self.pool.allocate() {
-                Some(slot) => slots.push(slot),
-                None => {
-                    self.pool.release_all(&slots);
-                    return None;
-                }
-            }
+        slots.extend((0..blocks).map_while(|_| self.pool.allocate()));
+        if slots.len() < blocks {
+            self.pool.release_all(&slots);
+            return None;
         }
         self.num_transfer_blocks += blocks;
         Some(slots)
@@ -59,7 +55,7 @@ impl Scheduler {
         tokens: &[TokenId],
         first: usize,
         slots: &[BlockSlot],
-    ) -> CommittedBlocks {
+    ) {
         let block_size = self.pool.block_size();
         let hashes = block_hashes(seed, tokens, block_size);
         let mut pinned = self
@@ -68,23 +64,17 @@ impl Scheduler {
         self.num_transfer_blocks = self.num_transfer_blocks.saturating_sub(slots.len());
         if pinned.len() < first || hashes.len() < first + slots.len() {
             self.pool.release_all(slots);
-            return CommittedBlocks {
-                committed: 0,
-                released: slots.len(),
-            };
+            return;
         }
         pinned.iter().for_each(|slot| self.pool.pin(*slot));
         let mut committed = 0;
         for (index, slot) in (first..).zip(slots) {
-            let tokens = &tokens[index * block_size..(index + 1) * block_size];
-            match self.pool.commit(
-                *slot,
-                BlockKey {
-                    hash: hashes[index],
-                    parent: pinned.last().copied(),
-                    tokens,
-                },
-            ) {
+            let key = BlockKey {
+                hash: hashes[index],
+                parent: pinned.last().copied(),
+                tokens: &tokens[index * block_size..(index + 1) * block_size],
+            };
+            match self.pool.commit(*slot, key) {
                 CommitOutcome::Stored => pinned.push(*slot),
                 CommitOutcome::Shared(existing) => pinned.push(existing),
                 CommitOutcome::Private => break,
@@ -94,10 +84,6 @@ impl Scheduler {
         // After a hash collision, the remaining blocks have no cached parent.
         self.pool.release_all(&slots[committed..]);
         self.pool.release_all(&pinned);
-        CommittedBlocks {
-            committed,
-            released: slots.len() - committed,
-        }
     }
 
     /// Returns the number of blocks pinned or reserved by transfers.
@@ -107,20 +93,5 @@ impl Scheduler {
 
     fn transfer_capacity(&self) -> usize {
         (self.limits.kv_blocks as usize / 2).saturating_sub(self.num_transfer_blocks)
-    }
-}
-
-trait SplitOffAt {
-    fn split_off_at(self, index: usize) -> Self;
-}
-
-impl SplitOffAt for Vec<BlockSlot> {
-    /// Returns the elements from `index` on, or none if it is out of range.
-    fn split_off_at(mut self, index: usize) -> Self {
-        if index >= self.len() {
-            Vec::new()
-        } else {
-            self.split_off(index)
-        }
     }
 }

@@ -67,27 +67,22 @@ impl SimBackend {
     }
 
     fn forward_item(&mut self, item: &BatchItem<'_>) -> Result<GeneratorState, EngineError> {
-        let mut state = match item.start.checked_sub(1) {
-            None => GeneratorState::default(),
-            Some(previous) => self
-                .read_state(self.token_index(item, previous)?)
-                .unwrap_or_default(),
-        };
-        if item.start > 0 && state.digest == 0 {
-            return Err(EngineError::Step(format!(
-                "position {} was never computed",
-                item.start - 1
-            )));
+        let mut state = GeneratorState::default();
+        if let Some(previous) = item.start.checked_sub(1) {
+            let index = self.token_index(item, previous)?;
+            state = self
+                .read_state(index)
+                .filter(|state| state.digest != 0)
+                .ok_or_else(|| {
+                    EngineError::Step(format!("position {previous} was never computed"))
+                })?;
         }
         // One write per block, because each write takes the region's lock.
         let mut position = item.start;
         let mut remaining = item.tokens;
         while !remaining.is_empty() {
-            let (tokens, rest) = remaining.split_at(
-                remaining
-                    .len()
-                    .min(self.block_size - position % self.block_size),
-            );
+            let block_remainder = self.block_size - position % self.block_size;
+            let (tokens, rest) = remaining.split_at(remaining.len().min(block_remainder));
             self.scratch.clear();
             for token in tokens {
                 state = self.generator.advance(state, *token);

@@ -3,21 +3,20 @@
 //! [`FaultyEngine`] checks a shared [`FaultSwitch`] on every step. One fault is active at a time.
 
 use std::collections::HashMap;
-use std::fmt;
 use std::str::FromStr;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::sync::Arc;
 
+use derive_more::Display;
+use itertools::Itertools;
+use parking_lot::{Condvar, Mutex};
 use serde::{Deserialize, Serialize};
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::events::KvEvent;
-use starling_protocol::sampling::{FinishReason, SampledToken};
+use starling_protocol::sampling::FinishReason;
 use thiserror::Error;
 
 use crate::error::{EngineError, SubmitError};
-use crate::interface::{
-    Engine, ExportedBlock, SequenceDelta, SequenceId, SequenceRequest, StepOutput,
-};
+use crate::interface::{Engine, SequenceDelta, SequenceId, SequenceRequest, StepOutput};
 
 /// Maximum factor of [`InjectedFault::Slow`].
 pub const MAX_SLOWDOWN: f64 = 1_000.0;
@@ -26,41 +25,31 @@ pub const MAX_SLOWDOWN: f64 = 1_000.0;
 pub const MAX_FIXED_OUTPUT_TOKENS: usize = 1_024;
 
 /// A failure mode to inject into an engine.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Display, PartialEq, Serialize, Deserialize)]
 pub enum InjectedFault {
     /// Normal operation.
     #[default]
+    #[display("none")]
     None,
     /// The next step blocks until the fault is changed.
+    #[display("hang")]
     Hang,
     /// The next step panics and clears the fault.
+    #[display("crash")]
     Crash,
     /// Multiplies step time by a factor above 1 and at most [`MAX_SLOWDOWN`].
+    #[display("slow={_0}")]
     Slow(f64),
     /// Rejects new sequences as if the queue were full.
+    #[display("reject")]
     Reject,
     /// Drops KV removal events and corrupts the hashes in store events.
+    #[display("wrong-events")]
     WrongEvents,
     /// Replaces every output with these 1 to [`MAX_FIXED_OUTPUT_TOKENS`] tokens, for example to
     /// split a character or stop string across tokens.
+    #[display("output={}", _0.iter().format(","))]
     FixedOutput(Vec<TokenId>),
-}
-
-impl fmt::Display for InjectedFault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::None => f.write_str("none"),
-            Self::Hang => f.write_str("hang"),
-            Self::Crash => f.write_str("crash"),
-            Self::Slow(factor) => write!(f, "slow={factor}"),
-            Self::Reject => f.write_str("reject"),
-            Self::WrongEvents => f.write_str("wrong-events"),
-            Self::FixedOutput(tokens) => {
-                let tokens: Vec<String> = tokens.iter().map(ToString::to_string).collect();
-                write!(f, "output={}", tokens.join(","))
-            }
-        }
-    }
 }
 
 /// An invalid fault specification.
@@ -76,29 +65,23 @@ impl FromStr for InjectedFault {
 
     fn from_str(text: &str) -> Result<Self, ParseFaultError> {
         let invalid = || ParseFaultError(text.to_owned());
-        match text {
-            "none" => Ok(Self::None),
-            "hang" => Ok(Self::Hang),
-            "crash" => Ok(Self::Crash),
-            "reject" => Ok(Self::Reject),
-            "wrong-events" => Ok(Self::WrongEvents),
+        let fault = match text.split_once('=') {
             // `say=` is the former spelling.
-            other if other.starts_with("output=") || other.starts_with("say=") => {
-                let (_, ids) = other.split_once('=').unwrap_or_default();
-                let tokens: Option<Vec<TokenId>> =
-                    ids.split(',').map(|id| id.trim().parse().ok()).collect();
-                tokens
-                    .and_then(|tokens| Self::FixedOutput(tokens).validated())
-                    .ok_or_else(invalid)
+            Some(("output" | "say", ids)) => {
+                let tokens = ids.split(',').map(|id| id.trim().parse::<TokenId>());
+                Self::FixedOutput(tokens.try_collect().map_err(|_| invalid())?)
             }
-            other => {
-                let factor: f64 = other
-                    .strip_prefix("slow=")
-                    .and_then(|text| text.parse().ok())
-                    .ok_or_else(invalid)?;
-                Self::Slow(factor).validated().ok_or_else(invalid)
-            }
-        }
+            Some(("slow", factor)) => Self::Slow(factor.parse().map_err(|_| invalid())?),
+            _ => match text {
+                "none" => Self::None,
+                "hang" => Self::Hang,
+                "crash" => Self::Crash,
+                "reject" => Self::Reject,
+                "wrong-events" => Self::WrongEvents,
+                _ => return Err(invalid()),
+            },
+        };
+        fault.validated().ok_or_else(invalid)
     }
 }
 
@@ -118,31 +101,29 @@ impl InjectedFault {
 
 /// Shared handle to an engine's injected fault. The fault persists across engine restarts.
 #[derive(Debug, Clone, Default)]
-pub struct FaultSwitch(Arc<(Mutex<InjectedFault>, Condvar)>);
+pub struct FaultSwitch {
+    fault: Arc<Mutex<InjectedFault>>,
+    changed: Arc<Condvar>,
+}
 
 impl FaultSwitch {
     /// Sets the fault and returns the previous one.
     pub fn set(&self, fault: InjectedFault) -> InjectedFault {
-        let previous = std::mem::replace(&mut *self.lock(), fault);
-        self.0.1.notify_all();
+        let previous = std::mem::replace(&mut *self.fault.lock(), fault);
+        self.changed.notify_all();
         previous
     }
 
     /// Returns the active fault.
     pub fn current(&self) -> InjectedFault {
-        self.lock().clone()
+        self.fault.lock().clone()
     }
 
     /// Returns the fault for the next step, blocking while it is `Hang`.
     fn for_step(&self) -> InjectedFault {
-        let mut fault = self.lock();
+        let mut fault = self.fault.lock();
         while *fault == InjectedFault::Hang {
-            fault = self
-                .0
-                .1
-                .wait_timeout(fault, Duration::from_secs(1))
-                .unwrap_or_else(PoisonError::into_inner)
-                .0;
+            self.changed.wait(&mut fault);
         }
         let current = fault.clone();
         if current == InjectedFault::Crash {
@@ -150,13 +131,11 @@ impl FaultSwitch {
         }
         current
     }
-
-    fn lock(&self) -> MutexGuard<'_, InjectedFault> {
-        self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// An engine wrapper that injects the fault selected by a [`FaultSwitch`].
+#[derive(derive_more::Debug)]
+#[debug("FaultyEngine({})", switch.current())]
 pub struct FaultyEngine {
     inner: Box<dyn Engine>,
     switch: FaultSwitch,
@@ -178,17 +157,11 @@ impl FaultyEngine {
     fn override_output(&mut self, tokens: &[TokenId], deltas: &mut [SequenceDelta]) {
         for delta in deltas {
             let emitted = self.emitted.entry(delta.id).or_default();
-            delta.tokens.truncate(tokens.len().saturating_sub(*emitted));
-            for (sampled, id) in delta
-                .tokens
-                .iter_mut()
-                .zip(&tokens[(*emitted).min(tokens.len())..])
-            {
-                *sampled = SampledToken {
-                    id: *id,
-                    logprob: sampled.logprob,
-                    top: Vec::new(),
-                };
+            let remaining = tokens.get(*emitted..).unwrap_or_default();
+            delta.tokens.truncate(remaining.len());
+            for (sampled, id) in delta.tokens.iter_mut().zip(remaining) {
+                sampled.id = *id;
+                sampled.top.clear();
             }
             *emitted += delta.tokens.len();
             let complete = *emitted >= tokens.len();
@@ -211,19 +184,10 @@ impl FaultyEngine {
     }
 }
 
-impl fmt::Debug for FaultyEngine {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "FaultyEngine({})", self.switch.current())
-    }
-}
-
 fn corrupt_event(event: KvEvent) -> Option<KvEvent> {
     match event {
         KvEvent::Stored { parent, blocks } => {
-            let blocks = blocks
-                .into_iter()
-                .map(|hash| BlockHash(hash.0 ^ 1))
-                .collect();
+            let blocks = blocks.iter().map(|hash| BlockHash(hash.0 ^ 1)).collect();
             Some(KvEvent::Stored { parent, blocks })
         }
         KvEvent::Removed { .. } => None,
@@ -233,7 +197,7 @@ fn corrupt_event(event: KvEvent) -> Option<KvEvent> {
 
 impl Engine for FaultyEngine {
     crate::delegate_engine! {
-        capabilities load take_error inventory export_block memory pin_prefix release_blocks
+        capabilities load take_error inventory memory pin_prefix release_blocks
         reserve commit_blocks pin_sequence_blocks migrate_out migrate_in
         open_tiers tier_inventory tier_stats tier_reader close
     }
@@ -267,11 +231,6 @@ impl Engine for FaultyEngine {
             _ => self.emitted.clear(),
         }
         Ok(output)
-    }
-
-    fn import_block(&mut self, block: &ExportedBlock) -> Result<Vec<KvEvent>, EngineError> {
-        let events = self.inner.import_block(block)?;
-        Ok(self.apply_event_fault(events))
     }
 
     fn take_events(&mut self) -> Vec<KvEvent> {

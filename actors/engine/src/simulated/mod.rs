@@ -118,12 +118,7 @@ impl SimulatedModel {
             bundle: metadata.bundle,
             generator: Arc::new(generator),
             timing,
-            limits: EngineLimits {
-                max_num_seqs: options.max_num_seqs,
-                max_waiting: options.max_waiting,
-                max_num_batched_tokens: options.max_num_batched_tokens,
-                kv_blocks: u32::try_from(blocks).unwrap_or(u32::MAX),
-            },
+            limits: options.limits(u32::try_from(blocks).unwrap_or(u32::MAX)),
         })
     }
 
@@ -143,16 +138,13 @@ impl SimulatedModel {
 
     /// Returns a layout of 32 bytes per token: four `f32` values each for key and value.
     pub fn layout(&self) -> KvLayout {
-        let dtype = KvDtype::F32;
-        let order = KvOrder::LayerKvTokenHeadDim;
-        let block_size = BLOCK_SIZE;
         KvLayout {
             layers: 1,
             kv_heads: 1,
             head_dim: 4,
-            dtype,
-            block_size,
-            order,
+            dtype: KvDtype::F32,
+            block_size: BLOCK_SIZE,
+            order: KvOrder::LayerKvTokenHeadDim,
             tp_rank: 0,
             tp_size: 1,
         }
@@ -166,11 +158,9 @@ impl SimulatedModel {
             self.limits.kv_blocks,
             BLOCK_SIZE as usize,
         );
-        let card = self.card.clone();
-        let layout_digest = self.layout().digest();
         let capabilities = Capabilities {
-            card,
-            layout_digest,
+            card: self.card.clone(),
+            layout_digest: self.layout().digest(),
             limits: self.limits.clone(),
         };
         CoreEngine::new(backend, capabilities).with_grammar_cache(self.grammars.clone())

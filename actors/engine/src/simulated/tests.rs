@@ -240,61 +240,20 @@ fn preemption_does_not_change_output() {
 }
 
 #[test]
-fn exported_blocks_are_reused_after_import() {
+fn clear_cache_evicts_all_blocks() {
     let model = model();
     let prompt = encode(&model, &"a long prompt ".repeat(8));
-    let mut source = model.core_engine();
-    let mut target = model.core_engine();
-    source
+    let mut engine = model.core_engine();
+    engine
         .submit(request(&model, 1, &prompt))
         .expect("has capacity");
-    let (expected, _) = run(&mut source);
-    let inventory = source.inventory();
-    for (parent, hash) in &inventory {
-        let block = source.export_block(*hash).expect("ready");
-        assert_eq!(
-            (block.parent, block.bytes.len()),
-            (*parent, model.layout().block_bytes())
-        );
-        let mut corrupt = block.clone();
-        corrupt.layout_digest ^= 1;
-        assert!(target.import_block(&corrupt).is_err());
-        corrupt = block.clone();
-        corrupt.bytes.pop();
-        assert!(target.import_block(&corrupt).is_err());
-        if parent.is_some() {
-            corrupt = block.clone();
-            corrupt.tokens[0] ^= 1;
-            assert!(target.import_block(&corrupt).is_err());
-        }
-        assert_eq!(
-            target
-                .inventory()
-                .iter()
-                .filter(|(_, cached)| cached == hash)
-                .count(),
-            0
-        );
-        assert!(!target.import_block(&block).expect("accepted").is_empty());
-        assert!(
-            target
-                .import_block(&block)
-                .expect("already cached")
-                .is_empty()
-        );
-    }
-    target
-        .submit(request(&model, 2, &prompt))
-        .expect("has capacity");
-    let (resumed, _) = run(&mut target);
-    assert_eq!(resumed[&2].tokens, expected[&1].tokens);
-    assert_eq!(resumed[&2].cached as usize, (prompt.len() - 1) / 16 * 16);
-    assert_eq!(target.export_block(starling_ids::BlockHash(1)), None);
+    run(&mut engine);
+    assert!(engine.load().blocks_cached > 0);
     assert_eq!(
-        target.clear_cache(),
+        engine.clear_cache(),
         [starling_kv::events::KvEvent::Cleared]
     );
-    assert_eq!(target.load().blocks_cached, 0);
+    assert_eq!(engine.load().blocks_cached, 0);
 }
 
 #[test]

@@ -4,6 +4,7 @@
 //! recomputed like real KV data. The prompt boundary is inferred: the output is the trailing run of
 //! tokens that match the generator's own predictions.
 
+use bytes::{Buf, BufMut};
 use starling_ids::TokenId;
 use tokenizers::Tokenizer;
 
@@ -53,12 +54,11 @@ impl TextGenerator {
         let eos = *eos_ids
             .first()
             .ok_or("tokenizer has no end-of-sequence token")?;
-        let capitalize = |word: &str| {
-            word.get(..1).unwrap_or_default().to_uppercase() + word.get(1..).unwrap_or_default()
-        };
-        let first = WORDS.iter().map(|word| capitalize(word));
+        let capitalized = WORDS
+            .iter()
+            .map(|word| word[..1].to_uppercase() + &word[1..]);
         let mut words = Vec::with_capacity(2 * WORDS.len());
-        for text in first.chain(WORDS.iter().map(|word| format!(" {word}"))) {
+        for text in capitalized.chain(WORDS.iter().map(|word| format!(" {word}"))) {
             let encoded = tokenizer
                 .encode_fast(text.as_str(), false)
                 .map_err(|error| format!("{text:?}: {error}"))?;
@@ -91,10 +91,8 @@ impl TextGenerator {
             return GeneratorState {
                 digest,
                 seed: mix(digest, 0),
-                output_len: 0,
                 word,
-                offset: 0,
-                ended: 0,
+                ..GeneratorState::default()
             };
         }
         let output_len = state.output_len + 1;
@@ -140,37 +138,25 @@ impl GeneratorState {
 
     pub(super) fn to_bytes(self) -> [u8; Self::BYTES] {
         let mut bytes = [0; Self::BYTES];
-        bytes[..8].copy_from_slice(&self.digest.to_le_bytes());
-        bytes[8..16].copy_from_slice(&self.seed.to_le_bytes());
-        for (chunk, value) in bytes[16..].chunks_exact_mut(4).zip([
-            self.output_len,
-            self.word,
-            self.offset,
-            self.ended,
-        ]) {
-            chunk.copy_from_slice(&value.to_le_bytes());
-        }
+        let mut writer = bytes.as_mut_slice();
+        writer.put_u64_le(self.digest);
+        writer.put_u64_le(self.seed);
+        writer.put_u32_le(self.output_len);
+        writer.put_u32_le(self.word);
+        writer.put_u32_le(self.offset);
+        writer.put_u32_le(self.ended);
         bytes
     }
 
     pub(super) fn from_bytes(bytes: &[u8; Self::BYTES]) -> Self {
-        let read_u64 = |start: usize| {
-            (0..8).fold(0, |value, byte| {
-                value | u64::from(bytes[start + byte]) << (8 * byte)
-            })
-        };
-        let read_u32 = |start: usize| read_u64(start) as u32;
-        let output_len = read_u32(16);
-        let word = read_u32(20);
-        let offset = read_u32(24);
-        let ended = (read_u64(24) >> 32) as u32;
+        let mut reader = bytes.as_slice();
         Self {
-            digest: read_u64(0),
-            seed: read_u64(8),
-            output_len,
-            word,
-            offset,
-            ended,
+            digest: reader.get_u64_le(),
+            seed: reader.get_u64_le(),
+            output_len: reader.get_u32_le(),
+            word: reader.get_u32_le(),
+            offset: reader.get_u32_le(),
+            ended: reader.get_u32_le(),
         }
     }
 }

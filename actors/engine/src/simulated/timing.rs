@@ -1,5 +1,6 @@
 //! Step latency models for the simulated engine.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -141,59 +142,34 @@ impl TimingModel {
     /// # Errors
     /// Reports the first parameter that is out of range.
     pub fn validated(self) -> Result<Self, TimingError> {
-        let non_negative: Vec<(&'static str, f64)> = match self.curve {
-            LatencyCurve::Terms(terms) => vec![
-                ("step_ms", terms.step_ms),
-                ("prefill_token_ms", terms.prefill_token_ms),
-                ("attention_million_ms", terms.attention_million_ms),
-                ("decode_sequence_ms", terms.decode_sequence_ms),
-                ("context_token_ms", terms.context_token_ms),
-            ],
-            // The curvature of the decode polynomial may be negative; its value is never below 1
-            // ms.
-            LatencyCurve::Polynomial(PolynomialCoefficients {
-                prefill: [p0, p1, p2],
-                decode: [d0, ..],
-            }) => {
-                vec![
-                    ("prefill[0]", p0),
-                    ("prefill[1]", p1),
-                    ("prefill[2]", p2),
-                    ("decode[0]", d0),
-                ]
+        let check = |name, value, range: RangeInclusive<f64>, bound| {
+            if range.contains(&value) {
+                Ok(())
+            } else {
+                Err(TimingError { name, value, bound })
             }
         };
-        for (name, value) in non_negative {
-            if !(0.0..=60_000.0).contains(&value) {
-                return Err(TimingError {
-                    name,
-                    value,
-                    bound: "0 to 60000",
-                });
+        let non_negative = |name, value| check(name, value, 0.0..=60_000.0, "0 to 60000");
+        let signed = |name, value| check(name, value, -60_000.0..=60_000.0, "-60000 to 60000");
+        match self.curve {
+            LatencyCurve::Terms(terms) => {
+                non_negative("step_ms", terms.step_ms)?;
+                non_negative("prefill_token_ms", terms.prefill_token_ms)?;
+                non_negative("attention_million_ms", terms.attention_million_ms)?;
+                non_negative("decode_sequence_ms", terms.decode_sequence_ms)?;
+                non_negative("context_token_ms", terms.context_token_ms)?;
+            }
+            LatencyCurve::Polynomial(PolynomialCoefficients { prefill, decode }) => {
+                non_negative("prefill[0]", prefill[0])?;
+                non_negative("prefill[1]", prefill[1])?;
+                non_negative("prefill[2]", prefill[2])?;
+                non_negative("decode[0]", decode[0])?;
+                // These may be negative, because the decode time is clamped to at least 1 ms.
+                signed("decode[1]", decode[1])?;
+                signed("decode[2]", decode[2])?;
             }
         }
-        if let LatencyCurve::Polynomial(PolynomialCoefficients {
-            decode: [_, d1, d2],
-            ..
-        }) = self.curve
-        {
-            for (name, value) in [("decode[1]", d1), ("decode[2]", d2)] {
-                if !(-60_000.0..=60_000.0).contains(&value) {
-                    return Err(TimingError {
-                        name,
-                        value,
-                        bound: "-60000 to 60000",
-                    });
-                }
-            }
-        }
-        if !(1e-3..=1e9).contains(&self.speedup) {
-            return Err(TimingError {
-                name: "speedup",
-                value: self.speedup,
-                bound: "0.001 to 1e9",
-            });
-        }
+        check("speedup", self.speedup, 1e-3..=1e9, "0.001 to 1e9")?;
         Ok(self)
     }
 

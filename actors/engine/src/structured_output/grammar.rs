@@ -34,6 +34,7 @@ pub(super) fn from_constraint(
 }
 
 fn from_schema(mut schema: Value) -> Result<TopLevelGrammar, StructuredOutputError> {
+    let invalid = |reason: &str| StructuredOutputError::Invalid(reason.to_owned());
     match &mut schema {
         Value::Object(fields) => {
             fields
@@ -42,29 +43,21 @@ fn from_schema(mut schema: Value) -> Result<TopLevelGrammar, StructuredOutputErr
         }
         // Boolean schemas accept every value or none.
         Value::Bool(true) => schema = json!({OPTIONS_KEY: {"whitespace_pattern": JSON_WHITESPACE}}),
-        Value::Bool(false) => {
-            return Err(StructuredOutputError::Invalid(
-                "the schema `false` allows nothing".to_owned(),
-            ));
-        }
-        _ => {
-            return Err(StructuredOutputError::Invalid(
-                "schema must be a JSON object".to_owned(),
-            ));
-        }
+        Value::Bool(false) => return Err(invalid("the schema `false` allows nothing")),
+        _ => return Err(invalid("schema must be a JSON object")),
     }
     Ok(TopLevelGrammar::from_json_schema(schema))
 }
 
 fn escape_regex(text: &str) -> String {
-    text.chars()
-        .fold(String::with_capacity(text.len()), |mut escaped, ch| {
-            if ch.is_alphanumeric() {
-                escaped.push(ch);
-            } else {
-                // Writing to a string cannot fail.
-                write!(escaped, "\\x{{{:X}}}", u32::from(ch)).ok();
-            }
-            escaped
-        })
+    let mut escaped = String::with_capacity(text.len());
+    for ch in text.chars() {
+        if ch.is_alphanumeric() {
+            escaped.push(ch);
+        } else {
+            // Writing to a string cannot fail.
+            write!(escaped, "\\x{{{:X}}}", u32::from(ch)).ok();
+        }
+    }
+    escaped
 }

@@ -6,13 +6,14 @@
 
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::{fmt, thread};
+use std::sync::{Arc, OnceLock};
+use std::thread;
 
 use llguidance::api::ParserLimits;
 use llguidance::panic_utils::catch_unwind;
 use llguidance::toktrie::{ApproximateTokEnv, TokEnv, TokRxInfo, TokTrie};
 use llguidance::{Matcher, ParserFactory, token_bytes_from_tokenizer_json};
+use parking_lot::Mutex;
 use starling_ids::TokenId;
 use starling_protocol::model::ModelCard;
 use starling_protocol::structured_output::{StructuredOutput, StructuredOutputError};
@@ -44,6 +45,8 @@ fn parser_limits() -> ParserLimits {
 }
 
 /// Compiles and caches structured output grammars for one model.
+#[derive(derive_more::Debug)]
+#[debug("GrammarCache({} entries)", entries.lock().len())]
 pub struct GrammarCache {
     tokenizer_json: String,
     eos_ids: Vec<TokenId>,
@@ -56,12 +59,6 @@ pub struct GrammarCache {
     entries: Mutex<Vec<(StructuredOutput, Arc<CompiledGrammar>)>>,
 }
 
-impl fmt::Debug for GrammarCache {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "GrammarCache({} entries)", lock(&self.entries).len())
-    }
-}
-
 /// Matchers in a grammar's start state.
 pub(super) struct CompiledGrammar {
     /// Never advanced, so its lazily built lexer tables stay minimal.
@@ -72,14 +69,14 @@ pub(super) struct CompiledGrammar {
 
 impl CompiledGrammar {
     pub(super) fn matcher(&self) -> Matcher {
-        lock(&self.shared).clone()
+        self.shared.lock().clone()
     }
 
     /// Discards the shared lexer tables after they hit a limit. Running sequences keep the old
     /// tables.
     pub(super) fn reset(&self) -> Matcher {
-        let pristine = lock(&self.pristine).deep_clone();
-        *lock(&self.shared) = pristine.clone();
+        let pristine = self.pristine.lock().deep_clone();
+        *self.shared.lock() = pristine.clone();
         pristine
     }
 }
@@ -127,28 +124,24 @@ impl GrammarCache {
             return Ok(cached);
         }
         let _permit = CompilePermit::try_acquire(&self.waiting)?;
-        let _guard = lock(&self.compile_lock);
+        let _guard = self.compile_lock.lock();
         // Another thread may have compiled this grammar in the meantime.
         if let Some(cached) = self.lookup(constraint) {
             return Ok(cached);
         }
         let compiled = Arc::new(run_on_large_stack(|| self.compile(constraint))?);
-        let mut entries = lock(&self.entries);
+        let mut entries = self.entries.lock();
         entries.push((constraint.clone(), compiled.clone()));
-        while entries.len() > MAX_ENTRIES
-            || entries
-                .iter()
-                .map(|(constraint, _)| constraint.size_bytes())
-                .sum::<usize>()
-                > MAX_SOURCE_BYTES
-        {
-            entries.remove(0);
+        let mut source_bytes: usize = entries.iter().map(|(source, _)| source.size_bytes()).sum();
+        while entries.len() > MAX_ENTRIES || source_bytes > MAX_SOURCE_BYTES {
+            let (evicted, _) = entries.remove(0);
+            source_bytes -= evicted.size_bytes();
         }
         Ok(compiled)
     }
 
     fn lookup(&self, constraint: &StructuredOutput) -> Option<Arc<CompiledGrammar>> {
-        let mut entries = lock(&self.entries);
+        let mut entries = self.entries.lock();
         let index = entries
             .iter()
             .position(|(cached, _)| cached == constraint)?;
@@ -160,11 +153,8 @@ impl GrammarCache {
         &self,
         constraint: &StructuredOutput,
     ) -> Result<CompiledGrammar, StructuredOutputError> {
-        let factory = self
-            .factory
-            .get_or_init(|| self.build_factory())
-            .as_ref()
-            .map_err(Clone::clone)?;
+        let factory = self.factory.get_or_init(|| self.build_factory());
+        let factory = factory.as_ref().map_err(Clone::clone)?;
         let parser = factory
             .create_parser(grammar::from_constraint(constraint)?)
             .map_err(|error| to_client_error(&error))?;
@@ -192,15 +182,11 @@ impl GrammarCache {
             // Some models pad the vocabulary beyond the tokenizer's size.
             token_bytes.resize(self.vocab_size, Vec::new());
             let primary_eos = self.eos_ids.first().copied().unwrap_or_default();
-            let trie = TokTrie::from(
-                &TokRxInfo::new(token_bytes.len() as u32, primary_eos),
-                &token_bytes,
-            );
-            let trie = if self.eos_ids.is_empty() {
-                trie
-            } else {
-                trie.with_eos_tokens(&self.eos_ids)
-            };
+            let info = TokRxInfo::new(token_bytes.len() as u32, primary_eos);
+            let mut trie = TokTrie::from(&info, &token_bytes);
+            if !self.eos_ids.is_empty() {
+                trie = trie.with_eos_tokens(&self.eos_ids);
+            }
             let environment: TokEnv = Arc::new(ApproximateTokEnv::new(trie));
             let mut factory = ParserFactory::new_simple(&environment)?;
             factory.quiet();
@@ -251,11 +237,9 @@ fn run_on_large_stack<T: Send>(
             .name("grammar".to_owned())
             .stack_size(STACK_BYTES);
         let thread = builder.spawn_scoped(scope, work).map_err(spawn_error)?;
-        thread.join().unwrap_or_else(|_| {
-            Err(StructuredOutputError::Invalid(
-                "grammar compiler panicked".to_owned(),
-            ))
-        })
+        thread
+            .join()
+            .map_err(|_| StructuredOutputError::Invalid("grammar compiler panicked".to_owned()))?
     })
 }
 
@@ -264,8 +248,4 @@ pub(super) fn to_client_error(error: &impl ToString) -> StructuredOutputError {
     let message = error.to_string();
     let message = message.split("\n<").next().unwrap_or_default().trim();
     StructuredOutputError::Invalid(message.chars().take(300).collect())
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

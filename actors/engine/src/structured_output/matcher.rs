@@ -3,7 +3,6 @@
 //! Sequences with the same grammar share llguidance's bounded lexer tables. If those overflow or
 //! another sequence leaves them in an error state, the matcher resets them and replays its output.
 
-use std::fmt;
 use std::sync::Arc;
 
 use llguidance::Matcher;
@@ -17,24 +16,14 @@ use super::grammar_cache::{CompiledGrammar, to_client_error};
 const SIMULATED_OUTPUT_TOKENS: usize = 48;
 
 /// Tracks a sequence's position in a grammar and the tokens allowed next.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("GrammarMatcher({} tokens, {} allowed)", output.len(), mask.num_set())]
 pub struct GrammarMatcher {
     compiled: Arc<CompiledGrammar>,
     matcher: Matcher,
     output: Vec<TokenId>,
     /// Allowed tokens as of the last [`Self::update_mask`].
     mask: SimpleVob,
-}
-
-impl fmt::Debug for GrammarMatcher {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "GrammarMatcher({} tokens, {} allowed)",
-            self.output.len(),
-            self.mask.num_set()
-        )
-    }
 }
 
 impl GrammarMatcher {
@@ -75,10 +64,7 @@ impl GrammarMatcher {
     /// Fails if the output violates the grammar or a parser limit is exceeded.
     pub fn update_mask(&mut self, suppressed: &[TokenId]) -> Result<(), StructuredOutputError> {
         let mask = self.matcher.compute_mask_or_eos();
-        self.mask = match mask {
-            Ok(mask) => mask,
-            Err(_) => self.reset_and_replay()?,
-        };
+        self.mask = mask.or_else(|_| self.reset_and_replay())?;
         let suppressed: Vec<TokenId> = suppressed
             .iter()
             .copied()
@@ -97,11 +83,10 @@ impl GrammarMatcher {
 
     fn reset_and_replay(&mut self) -> Result<SimpleVob, StructuredOutputError> {
         self.matcher = self.compiled.reset();
-        let result = self
-            .matcher
+        self.matcher
             .consume_tokens(&self.output)
-            .and_then(|()| self.matcher.compute_mask_or_eos());
-        result.map_err(|error| to_client_error(&error))
+            .and_then(|()| self.matcher.compute_mask_or_eos())
+            .map_err(|error| to_client_error(&error))
     }
 
     /// Whether a token may come next.
@@ -111,13 +96,8 @@ impl GrammarMatcher {
 
     /// Sets the logits of disallowed tokens to -∞.
     pub fn apply(&self, logits: &mut [f32]) {
-        let mask_chunks = self
-            .mask
-            .as_slice()
-            .iter()
-            .copied()
-            .chain(std::iter::repeat(0));
-        for (logits, bits) in logits.chunks_mut(u32::BITS as usize).zip(mask_chunks) {
+        let mask_chunks = self.mask.as_slice().iter().chain(std::iter::repeat(&0));
+        for (logits, &bits) in logits.chunks_mut(u32::BITS as usize).zip(mask_chunks) {
             match bits {
                 0 => logits.fill(f32::NEG_INFINITY),
                 u32::MAX => {}

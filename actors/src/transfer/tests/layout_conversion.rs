@@ -6,8 +6,7 @@ use std::time::Duration;
 use starling_backend_cpu::{CpuOptions, EmbeddedModel};
 use starling_engine::backend::{BlockSlot, KvMemory};
 use starling_engine::{
-    CommittedBlocks, Engine, IncomingBlocks, MigratedSequence, SequenceId, SequenceRequest,
-    SubmitError,
+    Engine, IncomingBlocks, MigratedSequence, SequenceId, SequenceRequest, SubmitError,
 };
 use starling_hub::RepoCache;
 use starling_ids::BlockHash;
@@ -106,7 +105,7 @@ fn convert_blocks(
 
 impl Engine for ReorderedEngine {
     starling_engine::delegate_engine! {
-        submit cancel step load inventory export_block import_block release_blocks reserve take_events clear_cache
+        submit cancel step load inventory release_blocks reserve take_events clear_cache
     }
 
     fn capabilities(&self) -> &Capabilities {
@@ -134,9 +133,9 @@ impl Engine for ReorderedEngine {
         tokens: &[TokenId],
         first: usize,
         slots: &[BlockSlot],
-    ) -> CommittedBlocks {
+    ) {
         convert_blocks(&self.exposed_pool, &self.inner_pool, slots);
-        self.inner.commit_blocks(seed, tokens, first, slots)
+        self.inner.commit_blocks(seed, tokens, first, slots);
     }
 
     fn pin_sequence_blocks(&mut self, id: SequenceId, from: usize) -> Option<Vec<BlockSlot>> {

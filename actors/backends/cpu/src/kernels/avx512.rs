@@ -9,6 +9,7 @@ use std::arch::x86_64::*;
 
 use super::generic::{AttentionScratch, AttentionTask};
 use super::{ActivationWriter, Kernels, QuantizedActivations, avx2, generic, prefetch};
+use crate::options::ActivationPrecision;
 use crate::quantization::QUANT_BLOCK;
 use crate::repack::{
     PANEL_ROWS, Q4_QUANT_BYTES, Q8_QUANT_BYTES, QuantFormat, STEP_COLUMNS, VECTOR_BYTES,
@@ -123,15 +124,8 @@ unsafe fn unpack_q8<const N: usize>(block: &[u8]) -> UnpackedBlock<N> {
 #[target_feature(enable = "avx512f,avx512bw,avx512vl,avx512dq,avx512vnni,avx2,fma,f16c")]
 #[inline]
 unsafe fn broadcast<const N: usize>(x: &QuantizedActivations, pos: usize, step: usize) -> __m512i {
-    debug_assert!(
-        step < N
-            && pos
-                < if N == I16_STEPS {
-                    x.quants_i16.len()
-                } else {
-                    x.quants_i8.len()
-                }
-    );
+    debug_assert!(step < N && pos < x.len());
+    debug_assert_eq!(N == I16_STEPS, x.precision == ActivationPrecision::Int16);
     // SAFETY: the caller guarantees the bounds, and the access needs no alignment.
     unsafe {
         let quants: *const i32 = if N == I16_STEPS {
@@ -175,19 +169,14 @@ unsafe fn accumulate_tile<const C: usize, const N: usize, const IS_Q4: bool>(
             let dot = if IS_Q4 || N == I16_STEPS {
                 *dot
             } else {
-                _mm512_sub_epi32(
-                    *dot,
-                    _mm512_set1_epi32(*x.quant_sums.get_unchecked(pos + column) * 128),
-                )
+                let bias = _mm512_set1_epi32(*x.quant_sums.get_unchecked(pos + column) * 128);
+                _mm512_sub_epi32(*dot, bias)
             };
             let scaled = _mm512_mul_ps(_mm512_cvtepi32_ps(dot), x_scale);
             let mut sum = _mm512_fmadd_ps(scaled, w.scale, _mm512_loadu_ps(acc));
             if IS_Q4 {
-                sum = _mm512_fmadd_ps(
-                    w.offset,
-                    _mm512_set1_ps(*x.scaled_sums.get_unchecked(pos + column)),
-                    sum,
-                );
+                let x_sum = _mm512_set1_ps(*x.scaled_sums.get_unchecked(pos + column));
+                sum = _mm512_fmadd_ps(w.offset, x_sum, sum);
             }
             _mm512_storeu_ps(acc, sum);
         }
@@ -232,15 +221,11 @@ unsafe fn matmul_q4<const N: usize>(
     acc: &mut [f32],
 ) {
     acc.fill(0.0);
-    for (index, block) in panel
-        .chunks_exact(QuantFormat::Q4.block_bytes())
-        .enumerate()
-    {
+    for (index, block) in QuantFormat::Q4.blocks(panel).enumerate() {
         prefetch(block);
+        let pos = index * x.num_columns + first;
         // SAFETY: the caller upholds this function's contract.
-        unsafe {
-            accumulate_block::<N, true>(&unpack_q4(block), x, index * x.num_columns + first, acc)
-        };
+        unsafe { accumulate_block::<N, true>(&unpack_q4(block), x, pos, acc) };
     }
 }
 
@@ -254,15 +239,11 @@ unsafe fn matmul_q8<const N: usize>(
     acc: &mut [f32],
 ) {
     acc.fill(0.0);
-    for (index, block) in panel
-        .chunks_exact(QuantFormat::Q8.block_bytes())
-        .enumerate()
-    {
+    for (index, block) in QuantFormat::Q8.blocks(panel).enumerate() {
         prefetch(block);
+        let pos = index * x.num_columns + first;
         // SAFETY: the caller upholds this function's contract.
-        unsafe {
-            accumulate_block::<N, false>(&unpack_q8(block), x, index * x.num_columns + first, acc)
-        };
+        unsafe { accumulate_block::<N, false>(&unpack_q8(block), x, pos, acc) };
     }
 }
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 use half::f16;
 
 use super::generic::{AttentionScratch, AttentionTask};
-use super::self_check::Lcg;
-use super::{ActivationWriter, Kernels, QuantizedActivations, dispatch, scalar};
+use super::self_check::{Lcg, quantize_columns};
+use super::{Kernels, dispatch, scalar};
 use crate::options::ActivationPrecision;
 use crate::quantization::QUANT_BLOCK;
 use crate::repack::{PANEL_ROWS, Panel, QuantFormat};
@@ -35,38 +35,33 @@ pub fn measure_kernel_speedups(time: &dyn Fn(&mut dyn FnMut()) -> Duration) -> V
     let portable = scalar::kernels();
     let mut speedups = Vec::new();
     for (_, kernels) in dispatch::available() {
-        let mut record = |kernel, factor| {
-            speedups.push(KernelSpeedup {
-                isa: kernels.name,
-                kernel,
-                factor,
-            })
-        };
-        record("attention", attention_speedup(&kernels, &portable, time));
-        record(
-            "q4 matmul",
-            matmul_speedup(&kernels, &portable, QuantFormat::Q4, time),
-        );
-        record(
-            "q8 matmul",
-            matmul_speedup(&kernels, &portable, QuantFormat::Q8, time),
-        );
+        let matmul = |format| matmul_speedup(&kernels, &portable, format, time);
+        let factors = [
+            ("attention", attention_speedup(&kernels, &portable, time)),
+            ("q4 matmul", matmul(QuantFormat::Q4)),
+            ("q8 matmul", matmul(QuantFormat::Q8)),
+        ];
+        speedups.extend(factors.map(|(kernel, factor)| KernelSpeedup {
+            isa: kernels.name,
+            kernel,
+            factor,
+        }));
     }
     speedups
 }
 
 fn measure_speedup(
     time: &dyn Fn(&mut dyn FnMut()) -> Duration,
-    [candidate, baseline]: [&mut dyn FnMut(); 2],
+    mut candidate: impl FnMut(),
+    mut baseline: impl FnMut(),
 ) -> f64 {
-    let mut shortest = [Duration::MAX; 2];
+    let mut candidate_time = Duration::MAX;
+    let mut baseline_time = Duration::MAX;
     for _ in 0..ROUNDS {
-        shortest = [
-            shortest[0].min(time(candidate)),
-            shortest[1].min(time(baseline)),
-        ];
+        candidate_time = candidate_time.min(time(&mut candidate));
+        baseline_time = baseline_time.min(time(&mut baseline));
     }
-    shortest[1].as_secs_f64() / shortest[0].as_secs_f64().max(1e-9)
+    baseline_time.as_secs_f64() / candidate_time.as_secs_f64().max(1e-9)
 }
 
 /// Benchmarks one prefill tile with a 512-token context.
@@ -105,7 +100,7 @@ fn attention_speedup(
             black_box(&out);
         }
     };
-    measure_speedup(time, [&mut work(candidate), &mut work(baseline)])
+    measure_speedup(time, work(candidate), work(baseline))
 }
 
 /// Benchmarks one weight panel times one prefill tile.
@@ -124,28 +119,15 @@ fn matmul_speedup(
     let work = |kernels: &Kernels| {
         let kernels = *kernels;
         let bytes = panel.as_slice();
-        let mut columns = QuantizedActivations::new(ActivationPrecision::Int16);
-        columns.resize(NUM_COLUMNS, BLOCKS);
-        let out = ActivationWriter::new(&mut columns);
-        for (column, x) in x.chunks_exact(BLOCKS * QUANT_BLOCK).enumerate() {
-            // SAFETY: no other thread has access, and `columns` outlives the writer.
-            unsafe { kernels.quantize(x, &out, 0, column) };
-        }
+        let columns = quantize_columns(&kernels, &x, NUM_COLUMNS, ActivationPrecision::Int16);
         let mut sums = vec![0.0; NUM_COLUMNS * PANEL_ROWS];
         move || {
             for _ in 0..ITERATIONS {
-                kernels.matmul_panel(
-                    Panel {
-                        format,
-                        bytes: black_box(bytes),
-                    },
-                    &columns,
-                    0,
-                    &mut sums,
-                );
+                let bytes = black_box(bytes);
+                kernels.matmul_panel(Panel { format, bytes }, &columns, 0, &mut sums);
             }
             black_box(&sums);
         }
     };
-    measure_speedup(time, [&mut work(candidate), &mut work(baseline)])
+    measure_speedup(time, work(candidate), work(baseline))
 }

@@ -7,15 +7,15 @@ use crate::options::KernelChoice;
 /// fails this self-check. An explicit choice that fails it or is unsupported is an error.
 pub(crate) fn select(choice: KernelChoice) -> Result<Kernels, String> {
     let is_allowed = |kind: KernelChoice| choice == KernelChoice::Auto || choice == kind;
-    for candidate in available() {
-        if !is_allowed(candidate.0) {
+    for (kind, kernels) in available() {
+        if !is_allowed(kind) {
             continue;
         }
-        match self_check::first_difference(&candidate.1, &scalar::kernels()) {
-            None => return Ok(candidate.1),
+        match self_check::first_difference(&kernels, &scalar::kernels()) {
+            None => return Ok(kernels),
             Some(operation) if choice == KernelChoice::Auto => {
                 tracing::warn!(
-                    kernels = candidate.1.name,
+                    kernels = kernels.name,
                     operation,
                     "skipping kernels that failed the self-check"
                 );
@@ -23,7 +23,7 @@ pub(crate) fn select(choice: KernelChoice) -> Result<Kernels, String> {
             Some(operation) => {
                 return Err(format!(
                     "{} kernels failed the self-check: {operation}",
-                    candidate.1.name
+                    kernels.name
                 ));
             }
         }

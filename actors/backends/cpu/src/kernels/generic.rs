@@ -71,8 +71,7 @@ pub(super) fn exp(x: f32) -> f32 {
 }
 
 #[inline(always)]
-fn horizontal_sum(lanes: [f32; LANES]) -> f32 {
-    let mut lanes = lanes;
+fn horizontal_sum(mut lanes: [f32; LANES]) -> f32 {
     for half in [8, 4, 2, 1] {
         for i in 0..half {
             lanes[i] += lanes[i + half];
@@ -360,11 +359,8 @@ pub(super) unsafe fn attention<S: Simd>(
     let scale = 1.0 / (dim as f32).sqrt();
     scratch.queries.clear();
     for token in 0..task.num_tokens {
-        scratch.queries.extend(
-            task.queries[token * task.stride..][..width]
-                .iter()
-                .map(|q| q * scale),
-        );
+        let queries = &task.queries[token * task.stride..][..width];
+        scratch.queries.extend(queries.iter().map(|q| q * scale));
     }
     scratch.block.resize(KEYS_PER_BLOCK * dim, 0.0);
     scratch.scores.resize(rows * SOFTMAX_CHUNK, 0.0);
@@ -396,12 +392,8 @@ pub(super) unsafe fn attention<S: Simd>(
         for row in first_token * group_size..rows {
             let valid = (task.start_position + row / group_size + 1 - base).min(SOFTMAX_CHUNK);
             let scores = &mut scratch.scores[row * SOFTMAX_CHUNK..][..SOFTMAX_CHUNK];
-            let rescale = online_softmax_step(
-                scores,
-                valid,
-                &mut scratch.running_max[row],
-                &mut scratch.sums[row],
-            );
+            let running_max = &mut scratch.running_max[row];
+            let rescale = online_softmax_step(scores, valid, running_max, &mut scratch.sums[row]);
             for value in &mut out[row * dim..][..dim] {
                 *value *= rescale;
             }
@@ -413,16 +405,12 @@ pub(super) unsafe fn attention<S: Simd>(
             for token in first.saturating_sub(task.start_position)..task.num_tokens {
                 let num_keys = (task.start_position + token + 1 - first).min(KEYS_PER_BLOCK);
                 for (row, rows) in row_groups(token * group_size, group_size) {
+                    let values = &scratch.block;
                     let weights = &scratch.scores[row * SOFTMAX_CHUNK + first - base..];
                     let out = &mut out[row * dim..(row + rows) * dim];
                     // SAFETY: the caller guarantees the CPU features, and the slices have the
                     // required lengths.
-                    unsafe {
-                        by_rows!(
-                            rows,
-                            S::accumulate_values(weights, &scratch.block, num_keys, out)
-                        )
-                    }
+                    unsafe { by_rows!(rows, S::accumulate_values(weights, values, num_keys, out)) }
                 }
             }
         }

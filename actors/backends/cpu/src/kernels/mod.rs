@@ -13,7 +13,7 @@ pub(crate) mod generic;
 mod scalar;
 mod self_check;
 
-use self::generic::{AttentionScratch, AttentionTask};
+use self::generic::{AttentionScratch, AttentionTask, QuantizedBlock};
 use super::options::ActivationPrecision;
 use super::repack::{PANEL_ROWS, Panel, QuantFormat, STEP_COLUMNS};
 use crate::quantization::QUANT_BLOCK;
@@ -49,12 +49,9 @@ const PREFETCH_DISTANCE: usize = 2048;
 fn prefetch(block: &[u8]) {
     use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
     for line in (0..block.len()).step_by(64) {
+        let address = block.as_ptr().wrapping_add(PREFETCH_DISTANCE + line);
         // SAFETY: a prefetch is only a hint, so any address is allowed.
-        unsafe {
-            _mm_prefetch::<_MM_HINT_T0>(
-                block.as_ptr().wrapping_add(PREFETCH_DISTANCE + line).cast(),
-            )
-        };
+        unsafe { _mm_prefetch::<_MM_HINT_T0>(address.cast()) };
     }
 }
 
@@ -166,7 +163,7 @@ impl ActivationWriter {
         &self,
         block: usize,
         column: usize,
-        quantized: &generic::QuantizedBlock<T>,
+        quantized: &QuantizedBlock<T>,
     ) -> usize {
         let index = block * self.num_columns + column;
         assert!(
@@ -186,37 +183,25 @@ impl ActivationWriter {
     /// # Safety
     /// See `write_metadata`. The precision must be `Int8`.
     #[inline(always)]
-    unsafe fn write_i8(
-        &self,
-        block: usize,
-        column: usize,
-        quantized: &generic::QuantizedBlock<i8>,
-    ) {
+    unsafe fn write_i8(&self, block: usize, column: usize, quantized: &QuantizedBlock<i8>) {
         debug_assert!(self.precision == ActivationPrecision::Int8);
         // SAFETY: the caller guarantees exclusive access, and `write_metadata` checks the bounds.
         unsafe {
-            *self
-                .quants_i8
-                .add(self.write_metadata(block, column, quantized)) = quantized.quants
-        };
+            let index = self.write_metadata(block, column, quantized);
+            *self.quants_i8.add(index) = quantized.quants;
+        }
     }
 
     /// # Safety
     /// See `write_metadata`. The precision must be `Int16`.
     #[inline(always)]
-    unsafe fn write_i16(
-        &self,
-        block: usize,
-        column: usize,
-        quantized: &generic::QuantizedBlock<i16>,
-    ) {
+    unsafe fn write_i16(&self, block: usize, column: usize, quantized: &QuantizedBlock<i16>) {
         debug_assert!(self.precision == ActivationPrecision::Int16);
         // SAFETY: the caller guarantees exclusive access, and `write_metadata` checks the bounds.
         unsafe {
-            *self
-                .quants_i16
-                .add(self.write_metadata(block, column, quantized)) = quantized.quants
-        };
+            let index = self.write_metadata(block, column, quantized);
+            *self.quants_i16.add(index) = quantized.quants;
+        }
     }
 }
 
@@ -224,12 +209,12 @@ impl Kernels {
     /// Overwrites `acc[column][row]` with `panel` times columns `first..first + acc.len() / 16`.
     pub(crate) fn matmul_panel(
         &self,
-        matmul_panel: Panel<'_>,
+        panel: Panel<'_>,
         columns: &QuantizedActivations,
         first: usize,
         acc: &mut [f32],
     ) {
-        let Panel { format, bytes } = matmul_panel;
+        let Panel { format, bytes } = panel;
         let blocks = bytes.len() / format.block_bytes();
         let num_columns = acc.len() / PANEL_ROWS;
         assert!(

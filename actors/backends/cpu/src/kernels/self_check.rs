@@ -8,7 +8,7 @@ use super::generic::{AttentionScratch, AttentionTask};
 use super::{ActivationWriter, Kernels, QuantizedActivations};
 use crate::options::ActivationPrecision;
 use crate::quantization::QUANT_BLOCK;
-use crate::repack::{PANEL_ROWS, Panel, Q4_QUANT_BYTES, Q8_QUANT_BYTES, QuantFormat};
+use crate::repack::{PANEL_ROWS, Panel, QuantFormat};
 
 /// Linear congruential generator for reproducible inputs.
 pub(super) struct Lcg(pub(super) u64);
@@ -33,10 +33,7 @@ impl Lcg {
 
     /// Returns a panel with random quants and small finite scales.
     pub(super) fn panel(&mut self, format: QuantFormat, blocks: usize) -> Vec<u8> {
-        let quant_bytes = match format {
-            QuantFormat::Q4 => Q4_QUANT_BYTES,
-            QuantFormat::Q8 => Q8_QUANT_BYTES,
-        };
+        let quant_bytes = format.quant_bytes();
         let mut panel = Vec::new();
         for _ in 0..blocks {
             panel.extend((0..quant_bytes).map(|_| self.next() as u8));
@@ -50,16 +47,16 @@ impl Lcg {
 
 const BLOCKS: usize = 5;
 
-fn quantize_columns(
+pub(super) fn quantize_columns(
     kernels: &Kernels,
     x: &[f32],
     count: usize,
     precision: ActivationPrecision,
 ) -> QuantizedActivations {
     let mut columns = QuantizedActivations::new(precision);
-    columns.resize(count, BLOCKS);
+    columns.resize(count, x.len() / count / QUANT_BLOCK);
     let out = ActivationWriter::new(&mut columns);
-    for (column, x) in x.chunks_exact(BLOCKS * QUANT_BLOCK).enumerate() {
+    for (column, x) in x.chunks_exact(x.len() / count).enumerate() {
         // SAFETY: no other thread has access, and `columns` outlives the writer.
         unsafe { kernels.quantize(x, &out, 0, column) };
     }
@@ -103,12 +100,9 @@ fn matmul_difference(
         return Some("quantized activations");
     }
     for format in [QuantFormat::Q4, QuantFormat::Q8] {
-        let panel = rng.panel(format, BLOCKS);
+        let bytes = &rng.panel(format, BLOCKS);
         let mut sums = [vec![1.0; count * PANEL_ROWS], vec![2.0; count * PANEL_ROWS]];
-        let panel = Panel {
-            format,
-            bytes: &panel,
-        };
+        let panel = Panel { format, bytes };
         a.matmul_panel(panel, &actual, 0, &mut sums[0]);
         b.matmul_panel(panel, &expected, 0, &mut sums[1]);
         if bits_differ(&sums[0], &sums[1]) {
@@ -175,6 +169,7 @@ fn attention_difference(a: &Kernels, b: &Kernels, rng: &mut Lcg) -> Option<&'sta
 mod tests {
     use super::*;
     use crate::kernels::{dispatch, scalar};
+    use crate::repack::Q8_QUANT_BYTES;
 
     #[test]
     fn simd_kernels_are_bit_identical_to_portable() {

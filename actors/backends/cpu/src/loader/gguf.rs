@@ -1,30 +1,46 @@
 //! Reads a Llama configuration and tensors from a memory-mapped GGUF file.
 
+use std::path::Path;
+
 use memmap2::Mmap;
+use starling_engine::LoadError;
 use starling_engine::model_files::gguf::Gguf;
+use starling_engine::model_files::gguf_tokenizer::GgufTokenizer;
+use starling_engine::model_files::map_file;
 use starling_engine::model_files::tensor_type::TensorType;
 
+use super::ParsedCheckpoint;
 use crate::llama_config::{LlamaConfig, RopeScaling, compute_inv_freq};
-use crate::quantization::{QUANT_BLOCK, dequantize_row};
+use crate::quantization::dequantize_row;
 use crate::repack::SourceTensor;
 use crate::weights::{TensorId, TensorProvider};
 
-pub(super) struct GgufModel {
+struct GgufModel {
     map: Mmap,
     header: Gguf,
 }
 
+pub(super) fn open(path: &Path) -> Result<ParsedCheckpoint, LoadError> {
+    let malformed = |reason| LoadError::malformed(path, reason);
+    let map = map_file(path)?;
+    let header = Gguf::parse(&map).map_err(malformed)?;
+    if header.architecture() != "llama" {
+        return Err(LoadError::Architecture {
+            path: path.to_owned(),
+            architecture: header.architecture().to_owned(),
+        });
+    }
+    let tokenizer = GgufTokenizer::build(&header).map_err(malformed)?;
+    let model = GgufModel { map, header };
+    Ok(ParsedCheckpoint {
+        config: model.config(tokenizer.vocab_size).map_err(malformed)?,
+        bundle: tokenizer.bundle,
+        eos_ids: tokenizer.eos_ids,
+        tensors: Box::new(model),
+    })
+}
+
 impl GgufModel {
-    /// Parses the header of `map`.
-    pub(super) fn open(map: Mmap) -> Result<Self, String> {
-        let header = Gguf::parse(&map)?;
-        Ok(Self { map, header })
-    }
-
-    pub(super) fn header(&self) -> &Gguf {
-        &self.header
-    }
-
     fn read_usize(&self, key: &str) -> Result<usize, String> {
         let value = self
             .header
@@ -33,8 +49,8 @@ impl GgufModel {
         usize::try_from(value).map_err(|_| format!("metadata {key:?} is {value}, too large"))
     }
 
-    /// Reads the hyperparameters. `vocab` is the tokenizer's vocabulary size.
-    pub(super) fn config(&self, vocab_size: usize) -> Result<LlamaConfig, String> {
+    /// Reads the hyperparameters. `vocab_size` comes from the tokenizer.
+    fn config(&self, vocab_size: usize) -> Result<LlamaConfig, String> {
         let hidden_size = self.read_usize("llama.embedding_length")?;
         let num_heads = self.read_usize("llama.attention.head_count")?;
         let head_dim = match self.header.unsigned("llama.attention.key_length") {
@@ -43,20 +59,13 @@ impl GgufModel {
                 .checked_div(num_heads)
                 .ok_or("llama.attention.head_count is 0")?,
         };
-        if self
-            .header
-            .unsigned("llama.rope.dimension_count")
-            .is_some_and(|dims| dims != head_dim as u64)
-        {
+        let rope_dims = self.header.unsigned("llama.rope.dimension_count");
+        if rope_dims.is_some_and(|dims| dims != head_dim as u64) {
             return Err(format!(
                 "llama.rope.dimension_count must equal the head size {head_dim}"
             ));
         }
-        if self
-            .header
-            .unsigned("llama.expert_count")
-            .is_some_and(|experts| experts > 0)
-        {
+        if self.header.unsigned("llama.expert_count").unwrap_or(0) > 0 {
             return Err("a mixture of experts is not supported".to_owned());
         }
         let epsilon = self.header.float("llama.attention.layer_norm_rms_epsilon");
@@ -83,36 +92,27 @@ impl GgufModel {
         if head_dim > 512 {
             return Err(format!("head size must be at most 512, got {head_dim}"));
         }
+        let float_or = |key, default| self.header.float(key).unwrap_or(default);
         let scaling = match self.header.text("llama.rope.scaling.type") {
             None | Some("none") => RopeScaling::None,
-            Some("linear") => RopeScaling::Linear(
-                self.header
-                    .float("llama.rope.scaling.factor")
-                    .unwrap_or(1.0),
-            ),
+            Some("linear") => RopeScaling::Linear(float_or("llama.rope.scaling.factor", 1.0)),
             Some(other) => {
                 return Err(format!(
                     "unsupported RoPE scaling {other:?}; expected none, linear or llama3"
                 ));
             }
         };
-        let base = self
-            .header
-            .float("llama.rope.freq_base")
-            .unwrap_or(10_000.0);
+        let base = float_or("llama.rope.freq_base", 10_000.0);
         let mut inv_freq = compute_inv_freq(head_dim, base, scaling);
         // Llama 3's scaling comes as one divisor per pair.
         if let Some(info) = self.header.tensors.get("rope_freqs.weight") {
-            let fits =
-                info.kind == TensorType::F32 && (info.rows, info.cols) == (1, inv_freq.len());
-            if !fits {
+            if info.kind != TensorType::F32 || (info.rows, info.cols) != (1, inv_freq.len()) {
                 return Err("tensor \"rope_freqs.weight\" does not match the head size".to_owned());
             }
             let factors = dequantize_row(info.kind, &self.map[info.bytes.clone()], info.cols);
-            inv_freq
-                .iter_mut()
-                .zip(factors)
-                .for_each(|(freq, factor)| *freq /= f64::from(factor));
+            for (freq, factor) in inv_freq.iter_mut().zip(factors) {
+                *freq /= f64::from(factor);
+            }
         }
         Ok(inv_freq)
     }
@@ -124,12 +124,6 @@ impl TensorProvider for GgufModel {
         let Some(info) = self.header.tensors.get(&name) else {
             return Ok(None);
         };
-        if info.rows > 1 && !info.cols.is_multiple_of(QUANT_BLOCK) {
-            return Err(format!(
-                "tensor {name:?} has rows of {}, not a multiple of {QUANT_BLOCK}",
-                info.cols
-            ));
-        }
         let data = &self.map[info.bytes.clone()];
         // Llama GGUF files already use the interleaved RoPE layout.
         Ok(Some(SourceTensor {

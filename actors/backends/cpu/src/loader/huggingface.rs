@@ -3,7 +3,7 @@
 //!
 //! Unsupported settings are rejected, and code in the directory is never executed.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
@@ -12,15 +12,13 @@ use safetensors::{Dtype, SafeTensors};
 use serde_json::Value;
 use starling_engine::LoadError;
 use starling_engine::model_files::huggingface::{
-    eos_ids, malformed, read_bundle, read_json, read_optional_json,
+    eos_ids, read_bundle, read_json, read_optional_json,
 };
 use starling_engine::model_files::map_file;
 use starling_engine::model_files::tensor_type::TensorType;
-use starling_ids::TokenId;
-use starling_protocol::tokenizer::TokenizerBundle;
 
+use super::ParsedCheckpoint;
 use crate::llama_config::{LlamaConfig, RopeScaling, compute_inv_freq};
-use crate::quantization::QUANT_BLOCK;
 use crate::repack::SourceTensor;
 use crate::weights::{TensorId, TensorProvider};
 
@@ -32,18 +30,11 @@ struct TensorEntry {
     bytes: Range<usize>,
 }
 
-pub(super) struct HfTensors {
+struct HfTensors {
     files: Vec<Mmap>,
     tensors: HashMap<String, TensorEntry>,
     tied_embeddings: bool,
     head_dim: usize,
-}
-
-pub(super) struct HfCheckpoint {
-    pub(super) config: LlamaConfig,
-    pub(super) bundle: TokenizerBundle,
-    pub(super) eos_ids: Vec<TokenId>,
-    pub(super) tensors: HfTensors,
 }
 
 /// Reads and validates `config.json`. The weights need not be present.
@@ -57,25 +48,28 @@ pub(super) fn read_config(path: &Path) -> Result<(Value, LlamaConfig), LoadError
             architecture: architecture.to_owned(),
         });
     }
-    let config = parse_config(&json).map_err(|reason| malformed(&config_path, reason))?;
+    let config =
+        parse_config(&json).map_err(|reason| LoadError::malformed(&config_path, reason))?;
     Ok((json, config))
 }
 
-pub(super) fn open(path: &Path) -> Result<HfCheckpoint, LoadError> {
+pub(super) fn open(path: &Path) -> Result<ParsedCheckpoint, LoadError> {
     let (json, config) = read_config(path)?;
-    let tensors = HfTensors::open(
-        path,
-        json["tie_word_embeddings"].as_bool().unwrap_or(false),
-        config.head_dim,
-    )?;
+    let mut tensors = HfTensors {
+        files: Vec::new(),
+        tensors: HashMap::new(),
+        tied_embeddings: json["tie_word_embeddings"].as_bool().unwrap_or(false),
+        head_dim: config.head_dim,
+    };
+    for shard in shard_paths(path)? {
+        tensors.add_shard(&shard)?;
+    }
     let generation = read_optional_json(&path.join("generation_config.json"))?;
-    let bundle = read_bundle(path, &generation)?;
-    let eos_ids = eos_ids(&json, &generation);
-    Ok(HfCheckpoint {
+    Ok(ParsedCheckpoint {
         config,
-        bundle,
-        eos_ids,
-        tensors,
+        bundle: read_bundle(path, &generation)?,
+        eos_ids: eos_ids(&json, &generation),
+        tensors: Box::new(tensors),
     })
 }
 
@@ -86,11 +80,9 @@ fn parse_config(json: &Value) -> Result<LlamaConfig, String> {
         ("hidden_act", Value::from("silu")),
         ("quantization_config", Value::Null),
     ] {
-        if !json[key].is_null() && json[key] != supported {
-            return Err(format!(
-                "{key} is {}, only {supported} is supported",
-                json[key]
-            ));
+        let value = &json[key];
+        if !value.is_null() && *value != supported {
+            return Err(format!("{key} is {value}, only {supported} is supported"));
         }
     }
     let read_usize = |key: &str| {
@@ -170,23 +162,10 @@ fn rope_inv_freq(json: &Value, head_dim: usize) -> Result<Vec<f64>, String> {
 }
 
 impl HfTensors {
-    fn open(dir: &Path, tied_embeddings: bool, head_dim: usize) -> Result<Self, LoadError> {
-        let mut model = Self {
-            files: Vec::new(),
-            tensors: HashMap::new(),
-            tied_embeddings,
-            head_dim,
-        };
-        for path in shard_paths(dir)? {
-            model.add_shard(&path)?;
-        }
-        Ok(model)
-    }
-
     fn add_shard(&mut self, path: &Path) -> Result<(), LoadError> {
         let file = map_file(path)?;
         let parsed = SafeTensors::deserialize(&file)
-            .map_err(|error| malformed(path, format!("not safetensors: {error}")))?;
+            .map_err(|error| LoadError::malformed(path, format!("not safetensors: {error}")))?;
         for (name, tensor) in parsed.iter() {
             let kind = match tensor.dtype() {
                 Dtype::F32 => TensorType::F32,
@@ -219,19 +198,15 @@ fn shard_paths(dir: &Path) -> Result<Vec<PathBuf>, LoadError> {
     let index = read_json(&index_path)?;
     let weight_map = index["weight_map"]
         .as_object()
-        .ok_or_else(|| malformed(&index_path, "weight_map is missing"))?;
-    let names: HashSet<&str> = weight_map.values().filter_map(Value::as_str).collect();
-    let mut names: Vec<&str> = names.into_iter().collect();
-    names.sort_unstable();
+        .ok_or_else(|| LoadError::malformed(&index_path, "weight_map is missing"))?;
+    let names: BTreeSet<&str> = weight_map.values().filter_map(Value::as_str).collect();
     // Prevent path traversal.
     if let Some(name) = names
         .iter()
         .find(|name| Path::new(name).components().count() != 1 || name.starts_with('.'))
     {
-        return Err(malformed(
-            &index_path,
-            format!("shard {name:?} is not a file in the model directory"),
-        ));
+        let reason = format!("shard {name:?} is not a file in the model directory");
+        return Err(LoadError::malformed(&index_path, reason));
     }
     Ok(names.into_iter().map(|name| dir.join(name)).collect())
 }
@@ -243,14 +218,12 @@ impl TensorProvider for HfTensors {
         }
         let name = self.name(id);
         let Some(entry) = self.tensors.get(&name) else {
-            let optional = id != TensorId::Output;
-            return if optional {
-                Ok(None)
-            } else {
-                Err(format!(
+            if id == TensorId::Output {
+                return Err(format!(
                     "tensor {name:?} is missing and the embedding is not tied"
-                ))
-            };
+                ));
+            }
+            return Ok(None);
         };
         let (rows, cols) = match entry.shape[..] {
             [cols] => (1, cols),
@@ -262,11 +235,6 @@ impl TensorProvider for HfTensors {
                 ));
             }
         };
-        if rows > 1 && !cols.is_multiple_of(QUANT_BLOCK) {
-            return Err(format!(
-                "tensor {name:?} has rows of {cols}, not a multiple of {QUANT_BLOCK}"
-            ));
-        }
         let rope_head_dim =
             matches!(id, TensorId::Query(_) | TensorId::Key(_)).then_some(self.head_dim);
         let data = &self.files[entry.file][entry.bytes.clone()];

@@ -1,6 +1,6 @@
 //! Mirror of the server's cached blocks, built from KV events and keyed by Starling block hashes.
 //!
-//! The event adapter's block limit bounds its size.
+//! The event translator's block limit bounds its size.
 
 use std::collections::{HashMap, HashSet};
 
@@ -60,38 +60,31 @@ impl BlockInventory {
     pub(crate) fn device_blocks(&self) -> Vec<(Option<BlockHash>, BlockHash)> {
         let mut list = Vec::with_capacity(self.device.len());
         let mut visited = HashSet::new();
-        let mut path = Vec::new();
         for hash in self.device.keys() {
+            let chain_start = list.len();
             let mut next = Some(*hash);
-            while let Some(current) =
-                next.filter(|current| self.device.contains_key(current) && visited.insert(*current))
+            while let Some(current) = next
+                && let Some(&parent) = self.device.get(&current)
+                && visited.insert(current)
             {
-                path.push(current);
-                next = self.device[&current];
+                list.push((parent, current));
+                next = parent;
             }
-            list.extend(
-                path.drain(..)
-                    .rev()
-                    .map(|current| (self.device[&current], current)),
-            );
+            list[chain_start..].reverse();
         }
         list
     }
 
     /// Returns the blocks of each non-empty offload tier.
     pub(crate) fn offloaded_blocks(&self) -> Vec<TierInventory> {
-        let tiers = [(Tier::Host, &self.host), (Tier::Disk, &self.disk)];
-        let to_pairs = |blocks: &ParentMap| {
-            blocks
-                .iter()
-                .map(|(hash, parent)| (*parent, *hash))
-                .collect()
-        };
+        let mut tiers = Vec::new();
+        for (tier, blocks) in [(Tier::Host, &self.host), (Tier::Disk, &self.disk)] {
+            if !blocks.is_empty() {
+                let pairs = blocks.iter().map(|(hash, parent)| (*parent, *hash));
+                tiers.push((tier, pairs.collect()));
+            }
+        }
         tiers
-            .into_iter()
-            .filter(|(_, blocks)| !blocks.is_empty())
-            .map(|(tier, blocks)| (tier, to_pairs(blocks)))
-            .collect()
     }
 }
 

@@ -4,6 +4,7 @@
 //! inventory, so routers may miss cache hits but do not rely on stale blocks. The subscriber
 //! reconnects with exponential backoff and then requests a full replay.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,11 +16,11 @@ use starling_kv::index::Tier;
 use starling_metrics::Metric;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::zmtp;
 use super::zmtp::{Decoder, SocketType, ZmtpItem};
-use crate::options::ZmqEndpoint;
+use crate::options::{BLOCK_SIZE, ZmqEndpoint};
 use crate::protocol::fields::seed_from_salt;
 use crate::task_context::{EventSender, IoEvent, TaskContext};
 
@@ -30,9 +31,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time allowed for a subscription to take effect on the publisher.
 const SUBSCRIBE_DELAY: Duration = Duration::from_millis(200);
-/// Initial and maximum reconnect delay.
-const RECONNECT_BACKOFF: (Duration, Duration) =
-    (Duration::from_millis(100), Duration::from_secs(5));
+const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(100);
+const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(5);
 /// Sequence number that marks the end of a replay.
 const REPLAY_END: u64 = u64::MAX;
 
@@ -41,18 +41,18 @@ pub(crate) async fn run(context: Arc<TaskContext>, sender: EventSender) {
     let Some(endpoint) = &context.options.events else {
         return;
     };
-    let mut backoff = RECONNECT_BACKOFF.0;
+    let mut backoff = MIN_RECONNECT_DELAY;
     loop {
         let error = match ZmtpSocket::connect(endpoint, SocketType::Sub).await {
             Err(error) => error,
             Ok(socket) => {
-                backoff = RECONNECT_BACKOFF.0;
+                backoff = MIN_RECONNECT_DELAY;
                 tracing::info!(%endpoint, "subscribed to the engine's KV events");
                 // Wait for the subscription, so that no event falls between the replay and the live
                 // stream.
                 sleep(SUBSCRIBE_DELAY).await;
                 let mut subscriber = Subscriber::new(&context, &sender);
-                let error = subscriber.run(socket).await;
+                let Err(error) = subscriber.run(socket).await;
                 // The cache may change while disconnected.
                 sender.send(IoEvent::KvEvents(clear_all_events())).await;
                 tracing::warn!(%endpoint, %error, "KV event stream ended; clearing the block inventory");
@@ -64,16 +64,16 @@ pub(crate) async fn run(context: Arc<TaskContext>, sender: EventSender) {
         };
         tracing::debug!(%endpoint, %error, "KV event stream unavailable; retrying");
         sleep(backoff).await;
-        backoff = (backoff * 2).min(RECONNECT_BACKOFF.1);
+        backoff = (backoff * 2).min(MAX_RECONNECT_DELAY);
     }
 }
 
 fn clear_all_events() -> Vec<KvEvent> {
-    let offload_tiers = [Tier::Host, Tier::Disk].map(|tier| KvEvent::OffloadCleared { tier });
-    [KvEvent::Cleared]
-        .into_iter()
-        .chain(offload_tiers)
-        .collect()
+    vec![
+        KvEvent::Cleared,
+        KvEvent::OffloadCleared { tier: Tier::Host },
+        KvEvent::OffloadCleared { tier: Tier::Disk },
+    ]
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -153,9 +153,8 @@ struct Subscriber<'a> {
 
 impl<'a> Subscriber<'a> {
     fn new(context: &'a TaskContext, sender: &'a EventSender) -> Self {
-        let (seed, block_size) = context.block_hashing;
         let sequencer = EventSequencer::new(
-            EventTranslator::new(seed, block_size, MAX_TRACKED_BLOCKS)
+            EventTranslator::new(context.hash_seed, BLOCK_SIZE as usize, MAX_TRACKED_BLOCKS)
                 .with_salt_resolver(seed_from_salt),
         );
         // Start with a full replay to learn the existing cache contents.
@@ -172,17 +171,12 @@ impl<'a> Subscriber<'a> {
         }
     }
 
-    async fn run(&mut self, mut live: ZmtpSocket) -> SubscriberError {
+    async fn run(&mut self, mut live: ZmtpSocket) -> Result<Infallible, SubscriberError> {
         loop {
-            if let Err(error) = self.begin_replay().await {
-                return error;
-            }
-            let result = tokio::select! {
-                item = live.recv() => self.handle_live(&mut live, item).await,
-                item = recv_replayed(&mut self.replay, self.replay_deadline) => self.handle_replayed(item).await,
-            };
-            if let Err(error) = result {
-                return error;
+            self.begin_replay().await?;
+            tokio::select! {
+                item = live.recv() => self.handle_live(&mut live, item?).await?,
+                item = recv_replayed(&mut self.replay, self.replay_deadline) => self.handle_replayed(item).await?,
             }
         }
     }
@@ -190,9 +184,9 @@ impl<'a> Subscriber<'a> {
     async fn handle_live(
         &mut self,
         live: &mut ZmtpSocket,
-        item: Result<ZmtpItem, SubscriberError>,
+        item: ZmtpItem,
     ) -> Result<(), SubscriberError> {
-        match item? {
+        match item {
             ZmtpItem::Ready => {}
             ZmtpItem::Ping(pong) => live.stream.write_all(&pong).await?,
             ZmtpItem::Message(frames) => {
@@ -207,13 +201,10 @@ impl<'a> Subscriber<'a> {
         Ok(())
     }
 
-    async fn handle_replayed(
-        &mut self,
-        item: Option<Result<ZmtpItem, SubscriberError>>,
-    ) -> Result<(), SubscriberError> {
+    async fn handle_replayed(&mut self, item: Option<ZmtpItem>) -> Result<(), SubscriberError> {
         self.replay_deadline = Instant::now() + REPLAY_TIMEOUT;
         let is_finished = match item {
-            Some(Ok(ZmtpItem::Message(frames))) => match frames.as_slice() {
+            Some(ZmtpItem::Message(frames)) => match frames.as_slice() {
                 [.., seq_frame, payload]
                     if parse_sequence_number(seq_frame) != Some(REPLAY_END) =>
                 {
@@ -223,8 +214,8 @@ impl<'a> Subscriber<'a> {
                 }
                 _ => true,
             },
-            Some(Ok(_)) => false,
-            Some(Err(_)) | None => true,
+            Some(_) => false,
+            None => true,
         };
         if is_finished {
             self.replay = None;
@@ -242,7 +233,7 @@ impl<'a> Subscriber<'a> {
         &mut self,
         seq_frame: &[u8],
         payload: &[u8],
-        arrival: MessageSource,
+        source: MessageSource,
     ) -> Result<(), SubscriberError> {
         let Some(seq) = parse_sequence_number(seq_frame) else {
             self.record_malformed("invalid sequence number frame");
@@ -250,7 +241,7 @@ impl<'a> Subscriber<'a> {
         };
         match decode(payload) {
             Ok(batch) => {
-                let step = self.sequencer.handle_message(seq, batch.events, arrival)?;
+                let step = self.sequencer.handle_message(seq, batch.events, source)?;
                 self.apply_step(step).await;
             }
             Err(error) => self.record_malformed(&error.to_string()),
@@ -297,10 +288,8 @@ impl<'a> Subscriber<'a> {
         };
         let request = async {
             let mut socket = ZmtpSocket::connect(endpoint, SocketType::Dealer).await?;
-            socket
-                .stream
-                .write_all(&zmtp::message(&[b"", &from.to_be_bytes()]))
-                .await?;
+            let message = zmtp::message(&[b"", &from.to_be_bytes()]);
+            socket.stream.write_all(&message).await?;
             Ok::<_, SubscriberError>(socket)
         };
         match request.await {
@@ -315,14 +304,11 @@ impl<'a> Subscriber<'a> {
     }
 }
 
-/// Receives from the replay socket, or returns `None` at `deadline`. Never completes without a
-/// socket.
-async fn recv_replayed(
-    socket: &mut Option<ZmtpSocket>,
-    deadline: Instant,
-) -> Option<Result<ZmtpItem, SubscriberError>> {
+/// Receives from the replay socket. Returns `None` on an error or at `deadline`. Never completes
+/// without a socket.
+async fn recv_replayed(socket: &mut Option<ZmtpSocket>, deadline: Instant) -> Option<ZmtpItem> {
     match socket {
-        Some(socket) => tokio::time::timeout_at(deadline, socket.recv()).await.ok(),
+        Some(socket) => timeout_at(deadline, socket.recv()).await.ok()?.ok(),
         None => std::future::pending().await,
     }
 }

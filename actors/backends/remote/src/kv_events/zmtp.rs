@@ -87,16 +87,13 @@ fn write_property(body: &mut Vec<u8>, name: &[u8], value: &[u8]) {
 }
 
 fn encode_frame(flags: u8, body: &[u8]) -> Vec<u8> {
-    let mut bytes = match u8::try_from(body.len()) {
-        Ok(len) => vec![flags, len],
+    match u8::try_from(body.len()) {
+        Ok(len) => [&[flags, len], body].concat(),
         Err(_) => {
-            let mut head = vec![flags | FLAG_LONG];
-            head.extend_from_slice(&(body.len() as u64).to_be_bytes());
-            head
+            let len = (body.len() as u64).to_be_bytes();
+            [&[flags | FLAG_LONG], len.as_slice(), body].concat()
         }
-    };
-    bytes.extend_from_slice(body);
-    bytes
+    }
 }
 
 /// Incremental decoder for a ZMTP byte stream.
@@ -153,15 +150,10 @@ impl Decoder {
         let Some(greeting) = rest.get(..GREETING_LEN) else {
             return Ok(false);
         };
-        let mechanism: Vec<u8> = greeting[12..32]
-            .iter()
-            .copied()
-            .take_while(|byte| *byte != 0)
-            .collect();
-        if mechanism != b"NULL" {
-            return Err(ZmtpError::Mechanism(
-                String::from_utf8_lossy(&mechanism).into_owned(),
-            ));
+        let padded = String::from_utf8_lossy(&greeting[12..32]);
+        let mechanism = padded.split('\0').next().unwrap_or_default();
+        if mechanism != "NULL" {
+            return Err(ZmtpError::Mechanism(mechanism.to_owned()));
         }
         self.read_pos += GREETING_LEN;
         self.greeting_received = true;
@@ -205,10 +197,8 @@ fn parse_command(body: &[u8]) -> Result<Option<ZmtpItem>, ZmtpError> {
         )),
         b"PING" => {
             let context = rest.get(2..).unwrap_or_default();
-            Ok(Some(ZmtpItem::Ping(encode_frame(
-                FLAG_COMMAND,
-                &[b"\x04PONG", context].concat(),
-            ))))
+            let pong = encode_frame(FLAG_COMMAND, &[b"\x04PONG", context].concat());
+            Ok(Some(ZmtpItem::Ping(pong)))
         }
         _ => Ok(None),
     }

@@ -6,8 +6,6 @@ use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
 use starling_protocol::sampling::SampledToken;
 
-use super::types::StreamEnd;
-
 /// Returns the cache salt for a request with a non-default hash seed. The salt encodes the seed so
 /// that KV events can be mapped back to block hashes.
 pub(crate) fn cache_salt(request: &SequenceRequest, seed: HashSeed) -> Option<String> {
@@ -26,20 +24,16 @@ pub(crate) fn seed_from_salt(salt: &str) -> Option<HashSeed> {
 
 /// The minimum output length, less the output tokens that a resumed prompt already contains.
 pub(super) fn remaining_min_tokens(request: &SequenceRequest) -> u32 {
-    request
-        .stop
-        .min_tokens
-        .saturating_sub(request.resumed_tokens)
-        .min(request.stop.max_tokens)
+    let stop = &request.stop;
+    let remaining = stop.min_tokens.saturating_sub(request.resumed_tokens);
+    remaining.min(stop.max_tokens)
 }
 
 /// Returns a 63-bit sampling seed, or `None` for greedy decoding.
 pub(super) fn sampling_seed(request: &SequenceRequest) -> Option<u64> {
     // A resumed request must not reuse the random numbers of its earlier output.
-    let seed = request
-        .sampling
-        .seed
-        .wrapping_add(u64::from(request.resumed_tokens).wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    let offset = u64::from(request.resumed_tokens).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let seed = request.sampling.seed.wrapping_add(offset);
     (request.sampling.temperature > 0.0).then_some(seed & (u64::MAX >> 1))
 }
 
@@ -49,55 +43,56 @@ pub(super) fn parse_token_id(value: &Value) -> Result<TokenId, String> {
 }
 
 pub(super) fn parse_token_ids(value: &Value) -> Result<Vec<TokenId>, String> {
-    let list = value
-        .as_array()
-        .ok_or_else(|| "expected an array of token ids".to_owned())?;
+    let list = value.as_array().ok_or("expected an array of token ids")?;
     list.iter().map(parse_token_id).collect()
 }
 
-pub(super) fn without_logprobs(ids: &[TokenId]) -> Vec<SampledToken> {
-    ids.iter()
-        .map(|id| SampledToken {
-            id: *id,
-            logprob: None,
-            top: Vec::new(),
-        })
+pub(super) fn without_logprobs(ids: Vec<TokenId>) -> Vec<SampledToken> {
+    ids.into_iter()
+        .map(SampledToken::without_logprobs)
         .collect()
 }
 
-pub(super) fn parse_count(value: &Value) -> Option<u32> {
-    value
-        .as_u64()
-        .map(|count| u32::try_from(count).unwrap_or(u32::MAX))
+/// Returns no items if `value` is not an array.
+pub(crate) fn array_items(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+/// Encodes the logit bias as an object keyed by token ID.
+pub(super) fn logit_bias_object(logit_bias: &[(TokenId, f32)]) -> Value {
+    let entries = logit_bias.iter().map(|(id, bias)| (id.to_string(), *bias));
+    entries.collect()
+}
+
+pub(crate) fn parse_count(value: &Value) -> Option<u32> {
+    Some(u32::try_from(value.as_u64()?).unwrap_or(u32::MAX))
 }
 
 /// Extracts the message from any known error envelope, truncated to 300 characters.
 pub(crate) fn error_message(value: &Value) -> Option<String> {
     let error = &value["error"];
-    let text = [
-        &error["message"],
-        error,
-        &value["message"],
-        &value["detail"],
-    ]
-    .into_iter()
-    .find_map(Value::as_str);
-    let text = text.map(str::to_owned).or_else(|| {
-        value["detail"]
-            .is_array()
-            .then(|| value["detail"].to_string())
-    });
-    text.map(|text| text.chars().take(300).collect())
+    let detail = &value["detail"];
+    let candidates = [&error["message"], error, &value["message"], detail];
+    let text = match candidates.into_iter().find_map(Value::as_str) {
+        Some(text) => text.to_owned(),
+        None if detail.is_array() => detail.to_string(),
+        None => return None,
+    };
+    Some(text.chars().take(300).collect())
 }
 
 /// Classifies an error event by status code. Returns `None` for other events.
-pub(super) fn parse_error_event(value: &Value) -> Option<StreamEnd> {
+pub(super) fn parse_error_event(value: &Value) -> Option<SequenceError> {
     let error = value.get("error").filter(|error| !error.is_null())?;
     let reason = error_message(value).unwrap_or_else(|| "unknown server error".to_owned());
     let code = error["code"].as_u64().or_else(|| value["code"].as_u64());
-    Some(StreamEnd::Error(match code {
+    Some(classify_error(code, reason))
+}
+
+pub(crate) fn classify_error(status: Option<u64>, reason: String) -> SequenceError {
+    match status {
         Some(400 | 413 | 422) => SequenceError::Rejected(reason),
         Some(429 | 503) => SequenceError::Busy(reason),
         _ => SequenceError::Unavailable(reason),
-    }))
+    }
 }

@@ -1,10 +1,10 @@
 //! The supported server protocols.
 
-use std::fmt;
 use std::str::FromStr;
 
 /// The HTTP API of a remote engine.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
+#[display("{}", self.label())]
 pub enum EngineProtocol {
     /// vLLM: `/v1/completions` with token ids both ways.
     Vllm,
@@ -30,12 +30,6 @@ impl EngineProtocol {
     /// Whether such a server can publish its KV events.
     pub const fn supports_kv_events(self) -> bool {
         matches!(self, Self::Vllm | Self::Sglang)
-    }
-}
-
-impl fmt::Display for EngineProtocol {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.label())
     }
 }
 

@@ -11,7 +11,7 @@ use starling_engine::SequenceRequest;
 use starling_protocol::sampling::{SampledToken, TokenLogprob};
 
 use super::fields::{
-    parse_count, parse_error_event, parse_token_id, parse_token_ids, sampling_seed,
+    array_items, parse_count, parse_error_event, parse_token_id, parse_token_ids, sampling_seed,
     without_logprobs,
 };
 use super::types::{HttpRequest, RequestContext, ResponseChunk, ResponseParser, StreamEnd};
@@ -23,11 +23,6 @@ pub(super) fn build_request(
 ) -> HttpRequest {
     let sampling = &request.sampling;
     let stop = &request.stop;
-    let bias: Vec<Value> = sampling
-        .logit_bias
-        .iter()
-        .map(|(id, bias)| json!([id, bias]))
-        .collect();
     let mut body = json!({
         "prompt": &*request.prompt,
         "n_predict": stop.max_tokens,
@@ -41,7 +36,7 @@ pub(super) fn build_request(
         "repeat_last_n": request.prompt.len() + stop.max_tokens as usize,
         "presence_penalty": sampling.presence_penalty,
         "frequency_penalty": sampling.frequency_penalty,
-        "logit_bias": bias,
+        "logit_bias": sampling.logit_bias,
         "samplers": ["penalties", "top_k", "top_p", "min_p", "temperature"],
         // llama.cpp cannot partition its cache, so prefix caching is disabled after the first
         // salted prompt.
@@ -87,21 +82,16 @@ impl LlamaCppParser {
     fn parse_new_tokens(&mut self, data: &Value) -> Result<Vec<SampledToken>, String> {
         let ids = parse_token_ids(&data["tokens"])?;
         let text = data["content"].as_str().unwrap_or_default();
-        let Some(total) = parse_count(&data["tokens_predicted"]) else {
-            return Err("tokens_predicted is missing".to_owned());
-        };
+        let total = parse_count(&data["tokens_predicted"]).ok_or("tokens_predicted is missing")?;
         let num_new = total.saturating_sub(self.num_received) as usize;
         self.num_received = total;
         if ids.len() < num_new && !text.is_empty() {
-            return Ok(without_logprobs(&self.codec.encode(text)?));
+            return Ok(without_logprobs(self.codec.encode(text)?));
         }
-        let probs = |index: usize| {
-            self.logprobs
-                .and(data["completion_probabilities"].get(index))
-        };
+        let probs = &data["completion_probabilities"];
         ids.iter()
             .enumerate()
-            .map(|(index, id)| parse_sampled_token(*id, probs(index), self.logprobs))
+            .map(|(index, id)| parse_sampled_token(*id, probs.get(index), self.logprobs))
             .collect()
     }
 }
@@ -112,35 +102,28 @@ fn parse_sampled_token(
     num_logprobs: Option<u8>,
 ) -> Result<SampledToken, String> {
     let logprob = |value: &Value| value["logprob"].as_f64().unwrap_or(f64::NEG_INFINITY) as f32;
-    let top = probs
-        .and_then(|probs| probs["top_logprobs"].as_array())
-        .map(Vec::as_slice)
-        .unwrap_or_default();
-    let parse_entry = |entry: &Value| {
-        parse_token_id(&entry["id"]).map(|id| TokenLogprob {
-            id,
-            logprob: logprob(entry),
-        })
+    let (Some(probs), Some(count)) = (probs, num_logprobs) else {
+        return Ok(SampledToken::without_logprobs(id));
     };
-    let top = top
-        .iter()
-        .take(num_logprobs.unwrap_or(0).into())
-        .map(parse_entry)
-        .collect::<Result<_, _>>()?;
+    let candidates = array_items(&probs["top_logprobs"]);
+    let mut top = Vec::new();
+    for entry in candidates.iter().take(count.into()) {
+        top.push(TokenLogprob {
+            id: parse_token_id(&entry["id"])?,
+            logprob: logprob(entry),
+        });
+    }
     Ok(SampledToken {
         id,
-        logprob: probs.map(logprob),
+        logprob: Some(logprob(probs)),
         top,
     })
 }
 
 impl ResponseParser for LlamaCppParser {
     fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, String> {
-        if let Some(end) = parse_error_event(data) {
-            return Ok(ResponseChunk {
-                end: Some(end),
-                ..ResponseChunk::default()
-            });
+        if let Some(error) = parse_error_event(data) {
+            return Ok(ResponseChunk::error(error));
         }
         let cached_tokens = parse_count(&data["timings"]["cache_n"])
             .filter(|_| !std::mem::replace(&mut self.cached_reported, true));
@@ -161,11 +144,8 @@ impl ResponseParser for LlamaCppParser {
         }
         let has_no_text = data["content"].as_str().is_none_or(str::is_empty);
         tokens.extend(self.parse_new_tokens(data)?);
-        if has_no_text
-            || tokens
-                .last()
-                .is_some_and(|last| self.codec.eos_ids.contains(&last.id))
-        {
+        let is_eos = |token: &SampledToken| self.codec.eos_ids.contains(&token.id);
+        if has_no_text || tokens.last().is_some_and(is_eos) {
             self.pending_eos = tokens.pop();
         }
         Ok(ResponseChunk {
@@ -173,9 +153,5 @@ impl ResponseParser for LlamaCppParser {
             cached_tokens,
             end: None,
         })
-    }
-
-    fn finish(&mut self) -> ResponseChunk {
-        ResponseChunk::default()
     }
 }

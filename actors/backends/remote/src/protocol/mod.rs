@@ -58,10 +58,8 @@ pub(crate) fn unsupported_param(
     let sampling = &request.sampling;
     let stop = &request.stop;
     let salted = request.hash_seed != seed;
-    if request
-        .structured_output
-        .as_ref()
-        .is_some_and(|constraint| structured_output::request_field(protocol, constraint).is_none())
+    if let Some(constraint) = &request.structured_output
+        && structured_output::request_field(protocol, constraint).is_none()
     {
         return Some("structured_output");
     }
@@ -101,10 +99,8 @@ pub(crate) fn build_request(
         EngineProtocol::LlamaCpp => llama_cpp::build_request(request, context),
         EngineProtocol::OpenAi => openai::build_request(request, context)?,
     };
-    if let Some((field, value)) = request
-        .structured_output
-        .as_ref()
-        .and_then(|constraint| structured_output::request_field(protocol, constraint))
+    if let Some(constraint) = &request.structured_output
+        && let Some((field, value)) = structured_output::request_field(protocol, constraint)
     {
         let params = if protocol == EngineProtocol::Sglang {
             &mut http_request.body["sampling_params"]

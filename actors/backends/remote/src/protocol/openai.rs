@@ -52,24 +52,17 @@ impl OpenAiParser {
 
 impl ResponseParser for OpenAiParser {
     fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, String> {
-        if let Some(end) = parse_error_event(data) {
-            return Ok(ResponseChunk {
-                end: Some(end),
-                ..ResponseChunk::default()
-            });
+        if let Some(error) = parse_error_event(data) {
+            return Ok(ResponseChunk::error(error));
         }
         let cached_tokens = parse_count(&data["usage"]["prompt_tokens_details"]["cached_tokens"]);
-        let Some(choice) = data["choices"].get(0) else {
-            return Ok(ResponseChunk {
-                cached_tokens,
-                ..ResponseChunk::default()
-            });
-        };
+        // A usage event has no choice, and therefore no text or finish reason.
+        let choice = &data["choices"][0];
         let text = choice["text"].as_str().unwrap_or_default();
         let tokens = if text.is_empty() {
             Vec::new()
         } else {
-            without_logprobs(&self.codec.encode(text)?)
+            without_logprobs(self.codec.encode(text)?)
         };
         let end = match choice["finish_reason"].as_str() {
             None | Some("") => None,
@@ -84,9 +77,5 @@ impl ResponseParser for OpenAiParser {
             cached_tokens,
             end,
         })
-    }
-
-    fn finish(&mut self) -> ResponseChunk {
-        ResponseChunk::default()
     }
 }

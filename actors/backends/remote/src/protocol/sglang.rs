@@ -4,14 +4,14 @@
 //! count identifies the new tokens in both modes. Priority is not sent because servers without
 //! priority scheduling reject it.
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use starling_engine::{SequenceError, SequenceRequest};
 use starling_ids::TokenId;
 use starling_protocol::sampling::{SampledToken, TokenLogprob};
 
 use super::fields::{
-    cache_salt, parse_count, parse_error_event, parse_token_id, parse_token_ids,
-    remaining_min_tokens, sampling_seed,
+    array_items, cache_salt, logit_bias_object, parse_count, parse_error_event, parse_token_id,
+    parse_token_ids, remaining_min_tokens, sampling_seed,
 };
 use super::types::{HttpRequest, RequestContext, ResponseChunk, ResponseParser, StreamEnd};
 
@@ -34,22 +34,14 @@ pub(super) fn build_request(
         "frequency_penalty": sampling.frequency_penalty,
         "skip_special_tokens": false,
     });
-    let mut optional = Map::new();
     if !stop.token_ids.is_empty() {
-        optional.insert("stop_token_ids".to_owned(), json!(&stop.token_ids));
+        params["stop_token_ids"] = json!(&stop.token_ids);
     }
     if let Some(seed) = sampling_seed(request) {
-        optional.insert("sampling_seed".to_owned(), json!(seed));
+        params["sampling_seed"] = json!(seed);
     }
     if !sampling.logit_bias.is_empty() {
-        let bias = sampling
-            .logit_bias
-            .iter()
-            .map(|(id, bias)| (id.to_string(), json!(bias)));
-        optional.insert("logit_bias".to_owned(), bias.collect::<Map<_, _>>().into());
-    }
-    if let Some(params) = params.as_object_mut() {
-        params.extend(optional);
+        params["logit_bias"] = logit_bias_object(&sampling.logit_bias);
     }
     let mut body =
         json!({"input_ids": &*request.prompt, "sampling_params": params, "stream": true});
@@ -104,12 +96,12 @@ impl SglangParser {
         })?;
         self.num_received = total;
         let meta = &data["meta_info"];
-        let tail = |list: &Value| -> Vec<Value> {
-            let list = list.as_array().map(Vec::as_slice).unwrap_or_default();
-            list[list.len().saturating_sub(num_new)..].to_vec()
+        let tail = |key: &str| {
+            let list = array_items(&meta[key]);
+            &list[list.len().saturating_sub(num_new)..]
         };
-        let chosen = tail(&meta["output_token_logprobs"]);
-        let top = tail(&meta["output_top_logprobs"]);
+        let chosen = tail("output_token_logprobs");
+        let top = tail("output_top_logprobs");
         let new_ids = ids[ids.len() - num_new..].iter().enumerate();
         new_ids
             .map(|(index, id)| self.parse_sampled_token(*id, chosen.get(index), top.get(index)))
@@ -123,43 +115,25 @@ impl SglangParser {
         top: Option<&Value>,
     ) -> Result<SampledToken, String> {
         if self.logprobs.is_none() {
-            return Ok(SampledToken {
-                id,
-                logprob: None,
-                top: Vec::new(),
-            });
+            return Ok(SampledToken::without_logprobs(id));
         }
-        let top = top
-            .and_then(Value::as_array)
-            .map(Vec::as_slice)
-            .unwrap_or_default();
+        let top = top.map(array_items).unwrap_or_default();
         let top = top.iter().map(parse_logprob).collect::<Result<_, _>>()?;
-        Ok(SampledToken {
-            id,
-            logprob: chosen
-                .map(parse_logprob)
-                .transpose()?
-                .map(|chosen| chosen.logprob),
-            top,
-        })
+        let chosen = chosen.map(parse_logprob).transpose()?;
+        let logprob = chosen.map(|chosen| chosen.logprob);
+        Ok(SampledToken { id, logprob, top })
     }
 }
 
 impl ResponseParser for SglangParser {
     fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, String> {
-        if let Some(end) = parse_error_event(data) {
-            return Ok(ResponseChunk {
-                end: Some(end),
-                ..ResponseChunk::default()
-            });
+        if let Some(error) = parse_error_event(data) {
+            return Ok(ResponseChunk::error(error));
         }
         let meta = &data["meta_info"];
-        let reason = &data["meta_info"]["finish_reason"];
+        let reason = &meta["finish_reason"];
         if reason["type"] == "abort" {
-            return Ok(ResponseChunk {
-                end: Some(parse_abort(reason)),
-                ..ResponseChunk::default()
-            });
+            return Ok(ResponseChunk::error(parse_abort(reason)));
         }
         let total = parse_count(&meta["completion_tokens"])
             .ok_or_else(|| "completion_tokens is missing".to_owned())?;
@@ -174,11 +148,7 @@ impl ResponseParser for SglangParser {
                 if let Ok(matched) = parse_token_id(&reason["matched"])
                     && tokens.last().is_none_or(|last| last.id != matched)
                 {
-                    tokens.push(SampledToken {
-                        id: matched,
-                        logprob: None,
-                        top: Vec::new(),
-                    });
+                    tokens.push(SampledToken::without_logprobs(matched));
                 }
                 Some(StreamEnd::Stop {
                     has_stop_token: !tokens.is_empty(),
@@ -192,24 +162,20 @@ impl ResponseParser for SglangParser {
             end,
         })
     }
-
-    fn finish(&mut self) -> ResponseChunk {
-        ResponseChunk::default()
-    }
 }
 
-fn parse_abort(reason: &Value) -> StreamEnd {
+fn parse_abort(reason: &Value) -> SequenceError {
     let message: String = reason["message"]
         .as_str()
         .unwrap_or("the server aborted the request")
         .chars()
         .take(300)
         .collect();
-    StreamEnd::Error(match reason["status_code"].as_u64() {
+    match reason["status_code"].as_u64() {
         Some(400) => SequenceError::Rejected(message),
         Some(429 | 503) => SequenceError::Busy(message),
         _ => SequenceError::Unavailable(message),
-    })
+    }
 }
 
 /// Parses a `[logprob, token_id, text]` entry.

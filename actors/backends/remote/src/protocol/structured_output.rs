@@ -5,6 +5,7 @@
 
 use std::fmt::Write;
 
+use itertools::Itertools;
 use serde_json::{Value, json};
 use starling_protocol::structured_output::StructuredOutput;
 
@@ -22,22 +23,19 @@ pub(super) fn request_field(
             StructuredOutput::Schema(text) => ("json_schema", json!(text)),
             StructuredOutput::Object => ("json_schema", json!(ANY_OBJECT)),
             StructuredOutput::Regex(expression) => ("regex", json!(expression)),
-            StructuredOutput::Choice(choices) => (
-                "regex",
-                json!(format!("({})", join_escaped(choices, "|", escape_regex))),
-            ),
+            StructuredOutput::Choice(choices) => {
+                let pattern = choices.iter().map(|text| escape_regex(text)).join("|");
+                ("regex", json!(format!("({pattern})")))
+            }
             StructuredOutput::Grammar(_) => return None,
         }),
         EngineProtocol::LlamaCpp => Some(match constraint {
             StructuredOutput::Schema(text) => ("json_schema", serde_json::from_str(text).ok()?),
             StructuredOutput::Object => ("json_schema", serde_json::from_str(ANY_OBJECT).ok()?),
-            StructuredOutput::Choice(choices) => (
-                "grammar",
-                json!(format!(
-                    "root ::= {}",
-                    join_escaped(choices, " | ", quote_gbnf)
-                )),
-            ),
+            StructuredOutput::Choice(choices) => {
+                let rule = choices.iter().map(|text| quote_gbnf(text)).join(" | ");
+                ("grammar", json!(format!("root ::= {rule}")))
+            }
             StructuredOutput::Regex(_) | StructuredOutput::Grammar(_) => return None,
         }),
         EngineProtocol::OpenAi => None,
@@ -58,31 +56,19 @@ fn vllm_value(constraint: &StructuredOutput) -> Option<Value> {
     })
 }
 
-fn join_escaped(choices: &[String], separator: &str, escape: fn(&str) -> String) -> String {
-    choices
-        .iter()
-        .map(|text| escape(text))
-        .collect::<Vec<_>>()
-        .join(separator)
-}
-
 /// Escapes `text` in a way that is portable across regex engines.
 fn escape_regex(text: &str) -> String {
-    text.chars()
-        .fold(String::with_capacity(text.len()), |mut escaped, ch| {
-            match ch {
-                '\n' => escaped.push_str("\\n"),
-                '\r' => escaped.push_str("\\r"),
-                '\t' => escaped.push_str("\\t"),
-                _ => {
-                    if r"\.^$*+?()[]{}|".contains(ch) {
-                        escaped.push('\\');
-                    }
-                    escaped.push(ch);
-                }
-            }
-            escaped
-        })
+    let mut escaped = String::with_capacity(text.len());
+    for ch in text.chars() {
+        match ch {
+            '\n' => escaped.push_str("\\n"),
+            '\r' => escaped.push_str("\\r"),
+            '\t' => escaped.push_str("\\t"),
+            _ if r"\.^$*+?()[]{}|".contains(ch) => escaped.extend(['\\', ch]),
+            _ => escaped.push(ch),
+        }
+    }
+    escaped
 }
 
 /// Quotes `text` as a literal in llama.cpp's GBNF.

@@ -40,12 +40,24 @@ pub(crate) struct ResponseChunk {
     pub(crate) end: Option<StreamEnd>,
 }
 
+impl ResponseChunk {
+    /// Creates the final chunk of a failed response.
+    pub(crate) fn error(error: SequenceError) -> Self {
+        Self {
+            end: Some(StreamEnd::Error(error)),
+            ..Self::default()
+        }
+    }
+}
+
 /// Stateful parser for one response stream.
 pub(crate) trait ResponseParser: Send {
     /// Parses the JSON payload of one server-sent event.
     fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, String>;
     /// Flushes buffered output at `[DONE]` or the end of the stream.
-    fn finish(&mut self) -> ResponseChunk;
+    fn finish(&mut self) -> ResponseChunk {
+        ResponseChunk::default()
+    }
 }
 
 /// Engine state needed to build a request.

@@ -4,13 +4,13 @@
 //! `--enable-prompt-tokens-details`. Priority is not sent because servers without priority
 //! scheduling reject it.
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use starling_engine::SequenceRequest;
 use starling_ids::TokenId;
 use starling_protocol::sampling::{SampledToken, TokenLogprob};
 
 use super::fields::{
-    cache_salt, parse_count, parse_error_event, parse_token_id, parse_token_ids,
+    cache_salt, logit_bias_object, parse_count, parse_error_event, parse_token_ids,
     remaining_min_tokens, sampling_seed,
 };
 use super::types::{HttpRequest, RequestContext, ResponseChunk, ResponseParser, StreamEnd};
@@ -40,30 +40,22 @@ pub(super) fn build_request(
         "skip_special_tokens": false,
         "add_special_tokens": false,
     });
-    let mut optional = Map::new();
     if let Some(model) = context.model {
-        optional.insert("model".to_owned(), json!(model));
+        body["model"] = json!(model);
     }
     if let Some(seed) = sampling_seed(request) {
-        optional.insert("seed".to_owned(), json!(seed));
+        body["seed"] = json!(seed);
     }
     if let Some(salt) = cache_salt(request, context.seed) {
-        optional.insert("cache_salt".to_owned(), json!(salt));
+        body["cache_salt"] = json!(salt);
     }
     if let Some(top) = request.logprobs {
-        optional.insert("logprobs".to_owned(), json!(top));
+        body["logprobs"] = json!(top);
         // Distinguishes tokens that decode to the same text.
-        optional.insert("return_tokens_as_token_ids".to_owned(), json!(true));
+        body["return_tokens_as_token_ids"] = json!(true);
     }
     if !sampling.logit_bias.is_empty() {
-        let bias = sampling
-            .logit_bias
-            .iter()
-            .map(|(id, bias)| (id.to_string(), json!(bias)));
-        optional.insert("logit_bias".to_owned(), bias.collect::<Map<_, _>>().into());
-    }
-    if let Some(body) = body.as_object_mut() {
-        body.extend(optional);
+        body["logit_bias"] = logit_bias_object(&sampling.logit_bias);
     }
     HttpRequest {
         path: "/v1/completions",
@@ -80,11 +72,8 @@ pub(super) struct VllmParser {
 
 impl ResponseParser for VllmParser {
     fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, String> {
-        if let Some(end) = parse_error_event(data) {
-            return Ok(ResponseChunk {
-                end: Some(end),
-                ..ResponseChunk::default()
-            });
+        if let Some(error) = parse_error_event(data) {
+            return Ok(ResponseChunk::error(error));
         }
         self.cached =
             parse_count(&data["usage"]["prompt_tokens_details"]["cached_tokens"]).or(self.cached);
@@ -132,23 +121,17 @@ impl ResponseParser for VllmParser {
 }
 
 fn attach_logprobs(ids: &[TokenId], payload: &Value) -> Result<Vec<SampledToken>, String> {
-    let logprobs = payload["token_logprobs"].as_array();
-    let parse_token = |(index, id): (usize, &TokenId)| {
-        let logprob = logprobs
-            .and_then(|list| list.get(index)?.as_f64())
-            .map(|value| value as f32);
-        let top = payload["top_logprobs"]
-            .get(index)
-            .and_then(Value::as_object);
-        let mut top = top.map_or(Ok(Vec::new()), |top| {
-            top.iter()
-                .map(|(name, logprob)| parse_logprob(name, logprob))
-                .collect::<Result<Vec<_>, _>>()
-        })?;
+    let parse_token = |(index, &id): (usize, &TokenId)| {
+        let logprob = payload["token_logprobs"][index].as_f64();
+        let candidates = payload["top_logprobs"][index].as_object();
+        let mut top = Vec::new();
+        for (name, logprob) in candidates.into_iter().flatten() {
+            top.push(parse_logprob(name, logprob)?);
+        }
         top.sort_by(|a, b| b.logprob.total_cmp(&a.logprob));
         Ok(SampledToken {
-            id: *id,
-            logprob,
+            id,
+            logprob: logprob.map(|value| value as f32),
             top,
         })
     };
@@ -159,9 +142,8 @@ fn attach_logprobs(ids: &[TokenId], payload: &Value) -> Result<Vec<SampledToken>
 fn parse_logprob(name: &str, logprob: &Value) -> Result<TokenLogprob, String> {
     let id = name
         .strip_prefix("token_id:")
-        .and_then(|id| id.parse::<u64>().ok());
-    let id = parse_token_id(&id.map_or(Value::Null, Value::from))
-        .map_err(|_| format!("invalid logprob token key {name:?}"))?;
+        .and_then(|id| id.parse().ok())
+        .ok_or_else(|| format!("invalid logprob token key {name:?}"))?;
     Ok(TokenLogprob {
         id,
         logprob: logprob.as_f64().unwrap_or(f64::NEG_INFINITY) as f32,

@@ -14,6 +14,7 @@ use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
 
 use super::super::*;
 use crate::backend::BlockSlot;
+use crate::backend::ForwardOutput;
 
 const BLOCK_SIZE: usize = 4;
 /// KV bytes per token: previous digest, token, next digest and a fill pattern.

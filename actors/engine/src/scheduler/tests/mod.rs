@@ -673,3 +673,35 @@ proptest! {
         prop_assert_eq!(first, (0..lengths.len() as u64).collect::<Vec<_>>());
     }
 }
+
+impl Scheduler {
+    pub(crate) fn preemptions(&self) -> u64 {
+        self.stats.preemptions
+    }
+
+    /// Checks that the pool and queues are consistent and no block has leaked.
+    pub(crate) fn check_invariants(&self) -> Result<(), String> {
+        self.pool.check_invariants()?;
+        let sequence_blocks: usize = self
+            .sequences
+            .values()
+            .map(|sequence| sequence.blocks().len())
+            .sum();
+        let counts = self.pool.counts();
+        let idle = self.sequences.is_empty() && self.num_transfer_blocks == 0;
+        if idle && (counts.pinned + counts.filling > 0 || !self.inflight_blocks.is_empty()) {
+            return Err(format!(
+                "leak while idle: {counts:?}, {} in-flight blocks",
+                self.inflight_blocks.len()
+            ));
+        }
+        if sequence_blocks + self.num_transfer_blocks < (counts.pinned + counts.filling) as usize {
+            return Err(format!("{counts:?}, sequences hold {sequence_blocks}"));
+        }
+        let queued = self.waiting.len() + self.num_active();
+        if queued != self.sequences.len() || self.num_active() > self.limits.max_num_seqs as usize {
+            return Err(format!("{queued} queued, {} known", self.sequences.len()));
+        }
+        Ok(())
+    }
+}

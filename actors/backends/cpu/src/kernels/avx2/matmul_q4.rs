@@ -7,6 +7,7 @@
 use std::arch::x86_64::*;
 
 use super::super::{QuantizedActivations, prefetch};
+use crate::options::ActivationPrecision;
 use crate::quantization::QUANT_BLOCK;
 use crate::repack::{PANEL_ROWS, Q4_QUANT_BYTES, QuantFormat, STEP_COLUMNS, VECTOR_BYTES};
 
@@ -22,6 +23,14 @@ pub(super) struct UnpackedBlock {
     pub(super) quants: [u8; 2 * QUANT_BLOCK * PANEL_ROWS],
     pub(super) scales: [f32; PANEL_ROWS],
     pub(super) offsets: [f32; PANEL_ROWS],
+}
+
+impl UnpackedBlock {
+    pub(super) const ZERO: Self = Self {
+        quants: [0; _],
+        scales: [0.0; _],
+        offsets: [0.0; _],
+    };
 }
 
 /// # Safety
@@ -64,13 +73,7 @@ pub(super) unsafe fn activation_ptr<const INT16: bool>(
     x: &QuantizedActivations,
     pos: usize,
 ) -> *const i8 {
-    debug_assert!(
-        pos < if INT16 {
-            x.quants_i16.len()
-        } else {
-            x.quants_i8.len()
-        }
-    );
+    debug_assert!(pos < x.len() && INT16 == (x.precision == ActivationPrecision::Int16));
     // SAFETY: the caller upholds this function's contract.
     unsafe {
         if INT16 {
@@ -118,11 +121,8 @@ fn widen_sums<const INT16: bool>(sums: __m256i) -> __m256i {
 #[target_feature(enable = "avx2,fma,f16c")]
 #[inline]
 pub(super) fn scale_add(dot: __m256i, x_scale: f32, w_scale: __m256, acc: __m256) -> __m256 {
-    _mm256_fmadd_ps(
-        _mm256_mul_ps(_mm256_cvtepi32_ps(dot), _mm256_set1_ps(x_scale)),
-        w_scale,
-        acc,
-    )
+    let scaled = _mm256_mul_ps(_mm256_cvtepi32_ps(dot), _mm256_set1_ps(x_scale));
+    _mm256_fmadd_ps(scaled, w_scale, acc)
 }
 
 /// Unpacks 32 bytes of Q4 weights in activation order: two u8 registers (low nibbles first), or
@@ -161,15 +161,8 @@ pub(super) unsafe fn matmul_q4<const INT16: bool>(
     }
     acc.fill(0.0);
     let parts = if INT16 { 4 } else { 2 };
-    let mut w = UnpackedBlock {
-        quants: [0; _],
-        scales: [0.0; _],
-        offsets: [0.0; _],
-    };
-    for (index, block) in panel
-        .chunks_exact(QuantFormat::Q4.block_bytes())
-        .enumerate()
-    {
+    let mut w = UnpackedBlock::ZERO;
+    for (index, block) in QuantFormat::Q4.blocks(panel).enumerate() {
         prefetch(block);
         for pair in 0..STEPS_PER_BLOCK / 2 {
             for half in 0..2 {
@@ -178,11 +171,8 @@ pub(super) unsafe fn matmul_q4<const INT16: bool>(
                     let unpacked =
                         unpack_nibbles::<INT16>(load(block, pair * VECTOR_BYTES + half * 32));
                     for (part, quants) in unpacked.into_iter().enumerate().take(parts) {
-                        store(
-                            &mut w.quants,
-                            (pair * parts + part) * VECTOR_BYTES + half * 32,
-                            quants,
-                        );
+                        let pos = (pair * parts + part) * VECTOR_BYTES + half * 32;
+                        store(&mut w.quants, pos, quants);
                     }
                 }
             }
@@ -205,11 +195,9 @@ pub(super) unsafe fn load_f16x16(block: &[u8], pos: usize, out: &mut [f32; PANEL
     for half in 0..2 {
         // SAFETY: the caller guarantees the bounds of `block`, and `out` holds two registers.
         unsafe {
-            _mm256_storeu_ps(
-                out.as_mut_ptr().add(half * 8),
-                load_f16x8(block, pos + half * 16),
-            )
-        };
+            let values = load_f16x8(block, pos + half * 16);
+            _mm256_storeu_ps(out.as_mut_ptr().add(half * 8), values);
+        }
     }
 }
 
@@ -254,11 +242,7 @@ unsafe fn accumulate_tile<const C: usize, const INT16: bool, const HAS_OFFSET: b
     let columns: [*const i8; C] =
         std::array::from_fn(|column| unsafe { activation_ptr::<INT16>(x, pos + column) });
     // `black_box` prevents unrolling, which would reorder the additions and spill registers.
-    for step in 0..std::hint::black_box(if INT16 {
-        2 * STEPS_PER_BLOCK
-    } else {
-        STEPS_PER_BLOCK
-    }) {
+    for step in 0..std::hint::black_box(STEPS_PER_BLOCK * if INT16 { 2 } else { 1 }) {
         // SAFETY: each step has 64 bytes of unpacked weights and four bytes of activations.
         unsafe {
             let w = [
@@ -281,12 +265,8 @@ unsafe fn accumulate_tile<const C: usize, const INT16: bool, const HAS_OFFSET: b
             for (column, dots) in dots.iter().enumerate() {
                 let acc = acc.as_mut_ptr().add(column * PANEL_ROWS + half * 8);
                 let dot = widen_sums::<INT16>(dots[half]);
-                let mut sum = scale_add(
-                    dot,
-                    *x.scales.get_unchecked(pos + column),
-                    scale,
-                    _mm256_loadu_ps(acc),
-                );
+                let x_scale = *x.scales.get_unchecked(pos + column);
+                let mut sum = scale_add(dot, x_scale, scale, _mm256_loadu_ps(acc));
                 if HAS_OFFSET {
                     let x_sum = _mm256_set1_ps(*x.scaled_sums.get_unchecked(pos + column));
                     sum = _mm256_fmadd_ps(offset, x_sum, sum);
@@ -311,10 +291,7 @@ unsafe fn matvec_q4<const INT16: bool>(
 ) {
     let parts = if INT16 { 4 } else { 2 };
     let mut sums = [_mm256_setzero_ps(); 2];
-    for (index, block) in panel
-        .chunks_exact(QuantFormat::Q4.block_bytes())
-        .enumerate()
-    {
+    for (index, block) in QuantFormat::Q4.blocks(panel).enumerate() {
         prefetch(block);
         let pos = index * x.num_columns + first;
         let mut dots = [[_mm256_setzero_si256(); 2]; 2];

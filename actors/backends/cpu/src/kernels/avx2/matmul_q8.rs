@@ -36,27 +36,17 @@ pub(super) unsafe fn matmul_q8_i16(
         return unsafe { matvec_q8_i16(panel, x, first, acc) };
     }
     acc.fill(0.0);
-    let mut w = UnpackedBlock {
-        quants: [0; _],
-        scales: [0.0; _],
-        offsets: [0.0; _],
-    };
-    for (index, block) in panel
-        .chunks_exact(QuantFormat::Q8.block_bytes())
-        .enumerate()
-    {
+    let mut w = UnpackedBlock::ZERO;
+    for (index, block) in QuantFormat::Q8.blocks(panel).enumerate() {
         prefetch(block);
         for step in 0..STEPS_PER_BLOCK {
             for half in 0..2 {
                 // SAFETY: a block has 512 bytes of quants, which widen to 1,024.
                 unsafe {
                     let [even, odd] = widen_to_i16(load(block, step * VECTOR_BYTES + half * 32));
-                    store(&mut w.quants, 2 * step * VECTOR_BYTES + half * 32, even);
-                    store(
-                        &mut w.quants,
-                        (2 * step + 1) * VECTOR_BYTES + half * 32,
-                        odd,
-                    );
+                    let pos = 2 * step * VECTOR_BYTES + half * 32;
+                    store(&mut w.quants, pos, even);
+                    store(&mut w.quants, pos + VECTOR_BYTES, odd);
                 }
             }
         }
@@ -74,10 +64,7 @@ pub(super) unsafe fn matmul_q8_i16(
 #[inline]
 unsafe fn matvec_q8_i16(panel: &[u8], x: &QuantizedActivations, first: usize, acc: &mut [f32]) {
     let mut sums = [_mm256_setzero_ps(); 2];
-    for (index, block) in panel
-        .chunks_exact(QuantFormat::Q8.block_bytes())
-        .enumerate()
-    {
+    for (index, block) in QuantFormat::Q8.blocks(panel).enumerate() {
         prefetch(block);
         let pos = index * x.num_columns + first;
         let mut dots = [[_mm256_setzero_si256(); 2]; 2];
@@ -118,10 +105,7 @@ pub(super) unsafe fn matmul_q8_i8(
     acc: &mut [f32],
 ) {
     acc.fill(0.0);
-    for (index, block) in panel
-        .chunks_exact(QuantFormat::Q8.block_bytes())
-        .enumerate()
-    {
+    for (index, block) in QuantFormat::Q8.blocks(panel).enumerate() {
         prefetch(block);
         let pos = index * x.num_columns + first;
         for (tile, acc) in acc.chunks_mut(TILE_COLUMNS * PANEL_ROWS).enumerate() {
@@ -175,12 +159,8 @@ unsafe fn accumulate_tile_i8<const C: usize>(
             let scale = load_f16x8(block, Q8_QUANT_BYTES + half * 16);
             for (column, dots) in dots.iter().enumerate() {
                 let acc = acc.as_mut_ptr().add(column * PANEL_ROWS + half * 8);
-                let sum = scale_add(
-                    dots[half],
-                    *x.scales.get_unchecked(pos + column),
-                    scale,
-                    _mm256_loadu_ps(acc),
-                );
+                let x_scale = *x.scales.get_unchecked(pos + column);
+                let sum = scale_add(dots[half], x_scale, scale, _mm256_loadu_ps(acc));
                 _mm256_storeu_ps(acc, sum);
             }
         }
