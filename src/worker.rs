@@ -5,6 +5,8 @@
 //! no files; implement [`LoadedModel`] to supply another. [`Node::start`] registers the model as a
 //! worker.
 
+use std::sync::LazyLock;
+
 pub use starling_actors::tree::{Node, NodeError, NodeOptions};
 pub use starling_actors::worker::config::WorkerConfig;
 pub use starling_engine::backend::{
@@ -31,16 +33,12 @@ const MAX_NUM_WAITING_SEQS: u32 = 256;
 const MAX_NUM_BATCHED_TOKENS: u32 = 2_048;
 
 /// A byte-level model driven by a [`Backend`], with a chat template and a 32,768-token context.
+#[derive(derive_more::Debug)]
+#[debug("TextModel({})", capabilities.card.id)]
 pub struct TextModel {
     capabilities: Capabilities,
     bundle: TokenizerBundle,
     make_engine: Box<dyn Fn(Capabilities) -> Box<dyn Engine> + Send + Sync>,
-}
-
-impl std::fmt::Debug for TextModel {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "TextModel({})", self.capabilities.card.id)
-    }
 }
 
 impl TextModel {
@@ -99,39 +97,27 @@ impl TextModel {
 
     /// Returns the token that encodes `byte`.
     pub fn token(byte: u8) -> TokenId {
-        TokenId::from(byte_token_tables().0[usize::from(byte)])
+        BYTE_TO_TOKEN[usize::from(byte)]
     }
 
     /// Returns the byte that `token` encodes, or `None` for special tokens.
     pub fn byte(token: TokenId) -> Option<u8> {
-        byte_token_tables()
-            .1
-            .get(usize::try_from(token).ok()?)
-            .copied()
+        TOKEN_TO_BYTE.get(usize::try_from(token).ok()?).copied()
     }
 }
 
-/// Returns the byte-to-token and token-to-byte tables. Printable Latin-1 comes first, as in
-/// byte-level BPE.
-fn byte_token_tables() -> &'static ([u8; 256], [u8; 256]) {
-    static TABLES: std::sync::OnceLock<([u8; 256], [u8; 256])> = std::sync::OnceLock::new();
-    TABLES.get_or_init(|| {
-        let visible = |byte: &u8| matches!(byte, b'!'..=b'~' | 0xa1..=0xac | 0xae..=0xff);
-        let all = || 0..=u8::MAX;
-        let mut tokens = [0; 256];
-        let mut bytes = [0; 256];
-        let numbered = (0..=u8::MAX).zip(
-            all()
-                .filter(visible)
-                .chain(all().filter(|byte| !visible(byte))),
-        );
-        for (token, byte) in numbered {
-            tokens[usize::from(byte)] = token;
-            bytes[usize::from(token)] = byte;
-        }
-        (tokens, bytes)
-    })
-}
+/// Printable Latin-1 comes first, as in byte-level BPE.
+static TOKEN_TO_BYTE: LazyLock<Vec<u8>> = LazyLock::new(|| {
+    let mut bytes: Vec<u8> = (0..=u8::MAX).collect();
+    bytes.sort_by_key(|byte| !matches!(byte, b'!'..=b'~' | 0xa1..=0xac | 0xae..=0xff));
+    bytes
+});
+
+static BYTE_TO_TOKEN: LazyLock<Vec<TokenId>> = LazyLock::new(|| {
+    let mut tokens: Vec<TokenId> = (0..256).collect();
+    tokens.sort_by_key(|&token| TOKEN_TO_BYTE[token as usize]);
+    tokens
+});
 
 impl LoadedModel for TextModel {
     fn card(&self) -> &ModelCard {

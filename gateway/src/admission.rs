@@ -94,12 +94,8 @@ impl AdmissionController {
     /// Waits until no request is in flight.
     pub(crate) async fn wait_idle(&self) {
         // The sender lives in `self`, so this cannot fail while it is borrowed.
-        let _closed = self
-            .in_flight
-            .subscribe()
-            .wait_for(|count| *count == 0)
-            .await
-            .is_err();
+        let mut in_flight = self.in_flight.subscribe();
+        in_flight.wait_for(|count| *count == 0).await.ok();
     }
 
     #[cfg(test)]
@@ -120,7 +116,7 @@ impl AdmissionPermit {
         if self.admission.is_draining() {
             return Err(HttpError::Draining);
         }
-        self.memory = Some(self.admission.memory.reserve(tenant, 0)?);
+        self.memory = Some(self.admission.memory.empty_reservation(tenant));
         self.slot = Some(self.admission.permits.reserve(tenant, 1)?);
         self.admission.metrics.permits.increment(1.0);
         Ok(())

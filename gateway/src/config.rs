@@ -15,7 +15,7 @@ use crate::postprocess::reasoning_parser::ReasoningFormat;
 use crate::postprocess::tool_parsers::ToolFormat;
 
 /// Settings of one gateway. [`GatewayConfig::validate`] checks the bounds.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(derive_more::Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct GatewayConfig {
     /// Listen address. Port 0 selects a free port.
@@ -32,6 +32,7 @@ pub struct GatewayConfig {
     pub drain_timeout_ms: u64,
     /// Accepted bearer tokens. An empty set disables authentication. Never serialized.
     #[serde(skip_serializing)]
+    #[debug("{}", api_keys.load().len())]
     pub api_keys: ApiKeys,
     /// Lowercase name of the session affinity header.
     pub session_header: String,
@@ -95,41 +96,18 @@ impl Default for GatewayConfig {
     }
 }
 
-impl std::fmt::Debug for GatewayConfig {
-    /// Prints only the number of API keys.
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("GatewayConfig")
-            .field("http", &self.http)
-            .field("limits", &self.limits)
-            .field("request_timeout_ms", &self.request_timeout_ms)
-            .field("stream_idle_timeout_ms", &self.stream_idle_timeout_ms)
-            .field("max_stream_buffer_bytes", &self.max_stream_buffer_bytes)
-            .field("drain_timeout_ms", &self.drain_timeout_ms)
-            .field("api_keys", &self.api_keys.load().len())
-            .field("session_header", &self.session_header)
-            .field("tool_parser", &self.tool_parser)
-            .field("reasoning_parser", &self.reasoning_parser)
-            .finish()
-    }
-}
-
 impl GatewayConfig {
     /// Checks every bound.
     pub fn validate(&self) -> Result<(), ConfigError> {
         self.limits.validate()?;
+        let idle_timeout_ms = self.stream_idle_timeout_ms;
         check_range("request_timeout_ms", self.request_timeout_ms, 0, 86_400_000)?;
-        check_range(
-            "stream_idle_timeout_ms",
-            self.stream_idle_timeout_ms,
-            100,
-            86_400_000,
-        )?;
+        check_range("stream_idle_timeout_ms", idle_timeout_ms, 100, 86_400_000)?;
         check_range("drain_timeout_ms", self.drain_timeout_ms, 0, 86_400_000)?;
         if HeaderName::from_lowercase(self.session_header.as_bytes()).is_err() {
-            let rule = "must be a lowercase header name".to_owned();
             return Err(ConfigError {
                 field: "session_header",
-                rule,
+                rule: "must be a lowercase header name".to_owned(),
             });
         }
         api_keys::validate(&self.api_keys.load())

@@ -5,11 +5,10 @@
 
 use std::time::Duration;
 
-use axum::body::Body;
-use axum::response::Response;
-use bytes::{Bytes, BytesMut};
+use axum::response::{IntoResponse, Response};
+use bytes::BytesMut;
 use hyper::StatusCode;
-use hyper::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER};
+use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER};
 use starling_protocol::generate::GenerateError;
 use thiserror::Error;
 
@@ -73,7 +72,7 @@ pub(crate) enum RequestError {
     #[error(transparent)]
     Validation(#[from] ValidationError),
     #[error(transparent)]
-    Prompt(PromptError),
+    Prompt(#[from] PromptError),
     #[error(transparent)]
     Generate(#[from] GenerateError),
     #[error(transparent)]
@@ -105,44 +104,53 @@ const DEFAULT_RETRY_AFTER: Duration = Duration::from_secs(1);
 
 impl RequestError {
     pub(crate) fn to_api_error(&self) -> ApiError {
-        let (status, code, param, retry_after) = match self {
+        let (status, code) = match self {
             Self::Http(error) => map_http_error(error),
-            Self::Validation(error) => (
-                StatusCode::BAD_REQUEST,
-                error.code(),
-                error.param().map(str::to_owned),
-                None,
-            ),
+            Self::Validation(error) => (StatusCode::BAD_REQUEST, error.code()),
             Self::Prompt(error) => map_prompt_error(error),
             Self::Generate(error) => map_generate_error(error),
-            Self::StreamIdle(_) => (
-                StatusCode::GATEWAY_TIMEOUT,
-                "stream_idle_timeout",
-                None,
-                None,
-            ),
-            Self::SlowReader => (StatusCode::REQUEST_TIMEOUT, "slow_reader", None, None),
-            Self::Frame(_) => (
-                StatusCode::INTERNAL_SERVER_ERROR,
-                "engine_error",
-                None,
-                None,
-            ),
+            Self::StreamIdle(_) => (StatusCode::GATEWAY_TIMEOUT, "stream_idle_timeout"),
+            Self::SlowReader => (StatusCode::REQUEST_TIMEOUT, "slow_reader"),
+            Self::Frame(_) => (StatusCode::INTERNAL_SERVER_ERROR, "engine_error"),
+        };
+        let retryable =
+            status == StatusCode::SERVICE_UNAVAILABLE || status == StatusCode::TOO_MANY_REQUESTS;
+        let retry_after = match self {
+            Self::Generate(
+                GenerateError::Overloaded { retry_after_ms }
+                | GenerateError::TenantLimit { retry_after_ms, .. },
+            ) => Duration::from_millis(*retry_after_ms),
+            _ => DEFAULT_RETRY_AFTER,
         };
         ApiError {
             status,
             code,
-            param,
+            param: self.param().map(str::to_owned),
             message: self.to_string(),
-            retry_after,
+            retry_after: retryable.then_some(retry_after),
+        }
+    }
+
+    /// Returns the offending request field or header.
+    fn param(&self) -> Option<&str> {
+        match self {
+            Self::Validation(error) => error.param(),
+            Self::Prompt(
+                PromptError::NoTemplate | PromptError::Rejected(_) | PromptError::TemplateLimit(_),
+            ) => Some("messages"),
+            Self::Prompt(PromptError::UnsupportedToolFormat) => Some("tools"),
+            Self::Prompt(PromptError::TooLong { param, .. }) => Some(param),
+            Self::Prompt(PromptError::Empty) => Some("prompt"),
+            Self::Generate(GenerateError::UnknownModel(_)) => Some("model"),
+            Self::Generate(GenerateError::UnknownAdapter { .. }) => Some(ADAPTER_HEADER),
+            Self::Generate(GenerateError::Invalid { param, .. }) => param.as_deref(),
+            _ => None,
         }
     }
 }
 
-type ErrorMapping = (StatusCode, &'static str, Option<String>, Option<Duration>);
-
-fn map_http_error(error: &HttpError) -> ErrorMapping {
-    let (status, code) = match error {
+fn map_http_error(error: &HttpError) -> (StatusCode, &'static str) {
+    match error {
         HttpError::BodyTooLarge { .. } => (StatusCode::PAYLOAD_TOO_LARGE, "request_too_large"),
         HttpError::BodyTimeout(_) => (StatusCode::REQUEST_TIMEOUT, "request_timeout"),
         HttpError::IncompleteBody => (StatusCode::BAD_REQUEST, "incomplete_body"),
@@ -163,90 +171,40 @@ fn map_http_error(error: &HttpError) -> ErrorMapping {
             (StatusCode::FORBIDDEN, "missing_scope")
         }
         HttpError::InvalidHeader { .. } => (StatusCode::BAD_REQUEST, "invalid_header"),
-        HttpError::Quota(QuotaError::Exhausted(_)) => {
-            (StatusCode::SERVICE_UNAVAILABLE, "overloaded")
-        }
-        HttpError::Quota(QuotaError::TenantShare(_)) => {
-            (StatusCode::TOO_MANY_REQUESTS, "rate_limit_exceeded")
-        }
-        HttpError::Quota(QuotaError::TooLarge(_)) => {
-            (StatusCode::PAYLOAD_TOO_LARGE, "request_too_large")
-        }
+        HttpError::Quota(error) => match error {
+            QuotaError::Exhausted(_) => (StatusCode::SERVICE_UNAVAILABLE, "overloaded"),
+            QuotaError::TenantShare(_) => (StatusCode::TOO_MANY_REQUESTS, "rate_limit_exceeded"),
+            QuotaError::TooLarge(_) => (StatusCode::PAYLOAD_TOO_LARGE, "request_too_large"),
+        },
         HttpError::Draining => (StatusCode::SERVICE_UNAVAILABLE, "shutting_down"),
-    };
-    let retryable = matches!(
-        status,
-        StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS
-    );
-    let retry = retryable.then_some(DEFAULT_RETRY_AFTER);
-    (status, code, None, retry)
-}
-
-fn map_prompt_error(error: &PromptError) -> ErrorMapping {
-    let bad_request =
-        |param: &str, code| (StatusCode::BAD_REQUEST, code, Some(param.to_owned()), None);
-    match error {
-        PromptError::NoTemplate => bad_request("messages", "no_chat_template"),
-        PromptError::Rejected(_) => bad_request("messages", "invalid_value"),
-        PromptError::UnsupportedToolFormat => bad_request("tools", "unsupported_value"),
-        PromptError::TooLong { param, .. } => bad_request(param, "context_length_exceeded"),
-        PromptError::TemplateLimit(_) => bad_request("messages", "template_limit_exceeded"),
-        PromptError::Empty => bad_request("prompt", "invalid_value"),
-        PromptError::Untokenizable(_) => (StatusCode::BAD_REQUEST, "invalid_value", None, None),
-        PromptError::Model { .. } => (StatusCode::INTERNAL_SERVER_ERROR, "model_error", None, None),
     }
 }
 
-fn map_generate_error(error: &GenerateError) -> ErrorMapping {
-    let client_error =
-        |status, code, param: Option<&str>| (status, code, param.map(str::to_owned), None);
+fn map_prompt_error(error: &PromptError) -> (StatusCode, &'static str) {
     match error {
-        GenerateError::UnknownModel(_) => {
-            client_error(StatusCode::NOT_FOUND, "model_not_found", Some("model"))
+        PromptError::NoTemplate => (StatusCode::BAD_REQUEST, "no_chat_template"),
+        PromptError::Rejected(_) | PromptError::Empty | PromptError::Untokenizable(_) => {
+            (StatusCode::BAD_REQUEST, "invalid_value")
         }
-        GenerateError::UnknownAdapter { .. } => client_error(
-            StatusCode::NOT_FOUND,
-            "adapter_not_found",
-            Some(ADAPTER_HEADER),
-        ),
-        GenerateError::Invalid { param, .. } => {
-            client_error(StatusCode::BAD_REQUEST, "invalid_value", param.as_deref())
-        }
-        GenerateError::ContextLength { .. } => {
-            client_error(StatusCode::BAD_REQUEST, "context_length_exceeded", None)
-        }
-        GenerateError::Overloaded { retry_after_ms } => {
-            let retry_after = Some(Duration::from_millis(*retry_after_ms));
-            (
-                StatusCode::SERVICE_UNAVAILABLE,
-                "overloaded",
-                None,
-                retry_after,
-            )
-        }
-        GenerateError::TenantLimit { retry_after_ms, .. } => {
-            let retry_after = Some(Duration::from_millis(*retry_after_ms));
-            (
-                StatusCode::TOO_MANY_REQUESTS,
-                "rate_limit_exceeded",
-                None,
-                retry_after,
-            )
-        }
-        GenerateError::Unavailable(_) => (
-            StatusCode::SERVICE_UNAVAILABLE,
-            "no_worker",
-            None,
-            Some(DEFAULT_RETRY_AFTER),
-        ),
-        GenerateError::WorkerLost { .. } => (StatusCode::BAD_GATEWAY, "worker_lost", None, None),
-        GenerateError::Deadline => (StatusCode::GATEWAY_TIMEOUT, "deadline_exceeded", None, None),
-        GenerateError::Internal(_) => (
-            StatusCode::INTERNAL_SERVER_ERROR,
-            "internal_error",
-            None,
-            None,
-        ),
+        PromptError::UnsupportedToolFormat => (StatusCode::BAD_REQUEST, "unsupported_value"),
+        PromptError::TooLong { .. } => (StatusCode::BAD_REQUEST, "context_length_exceeded"),
+        PromptError::TemplateLimit(_) => (StatusCode::BAD_REQUEST, "template_limit_exceeded"),
+        PromptError::Model { .. } => (StatusCode::INTERNAL_SERVER_ERROR, "model_error"),
+    }
+}
+
+fn map_generate_error(error: &GenerateError) -> (StatusCode, &'static str) {
+    match error {
+        GenerateError::UnknownModel(_) => (StatusCode::NOT_FOUND, "model_not_found"),
+        GenerateError::UnknownAdapter { .. } => (StatusCode::NOT_FOUND, "adapter_not_found"),
+        GenerateError::Invalid { .. } => (StatusCode::BAD_REQUEST, "invalid_value"),
+        GenerateError::ContextLength { .. } => (StatusCode::BAD_REQUEST, "context_length_exceeded"),
+        GenerateError::Overloaded { .. } => (StatusCode::SERVICE_UNAVAILABLE, "overloaded"),
+        GenerateError::TenantLimit { .. } => (StatusCode::TOO_MANY_REQUESTS, "rate_limit_exceeded"),
+        GenerateError::Unavailable(_) => (StatusCode::SERVICE_UNAVAILABLE, "no_worker"),
+        GenerateError::WorkerLost { .. } => (StatusCode::BAD_GATEWAY, "worker_lost"),
+        GenerateError::Deadline => (StatusCode::GATEWAY_TIMEOUT, "deadline_exceeded"),
+        GenerateError::Internal(_) => (StatusCode::INTERNAL_SERVER_ERROR, "internal_error"),
     }
 }
 
@@ -281,26 +239,18 @@ impl ApiError {
     pub(crate) fn to_response(&self) -> Response {
         let mut body = BytesMut::with_capacity(256);
         self.write_json(&mut body);
-        let mut response = json_response(self.status, body.freeze());
+        let mut response = (self.status, [JSON_CONTENT_TYPE], body).into_response();
         if let Some(delay) = self.retry_after {
             // Round up to at least one second.
-            let seconds = delay.as_millis().div_ceil(1_000).max(1);
-            if let Ok(value) = HeaderValue::from_str(&seconds.to_string()) {
-                response.headers_mut().insert(RETRY_AFTER, value);
-            }
+            let seconds = delay.as_millis().div_ceil(1_000).max(1) as u64;
+            response.headers_mut().insert(RETRY_AFTER, seconds.into());
         }
         response
     }
 }
 
-pub(crate) fn json_response(status: StatusCode, body: Bytes) -> Response {
-    let mut response = Response::new(Body::from(body));
-    *response.status_mut() = status;
-    response
-        .headers_mut()
-        .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    response
-}
+pub(crate) const JSON_CONTENT_TYPE: (HeaderName, HeaderValue) =
+    (CONTENT_TYPE, HeaderValue::from_static("application/json"));
 
 /// Selects a LoRA adapter and restricts routing to workers that have it.
 pub(crate) const ADAPTER_HEADER: &str = "x-starling-adapter";

@@ -104,45 +104,20 @@ impl Default for RequestLimits {
 impl Limits {
     /// Rejects values that the server cannot run with.
     pub(crate) fn validate(&self) -> Result<(), ConfigError> {
-        check_range("max_requests", self.max_requests as u64, 1, 1_000_000)?;
-        check_range("max_connections", self.max_connections as u64, 1, 1_000_000)?;
-        check_range(
-            "max_http2_streams",
-            self.max_http2_streams.into(),
-            1,
-            65_536,
-        )?;
-        check_range(
-            "max_header_size",
-            self.max_header_size as u64,
-            8 << 10,
-            1 << 20,
-        )?;
-        check_range(
-            "max_body_size",
-            self.max_body_size as u64,
-            1 << 10,
-            64 << 20,
-        )?;
+        check_range("max_requests", self.max_requests, 1, 1_000_000)?;
+        check_range("max_connections", self.max_connections, 1, 1_000_000)?;
+        check_range("max_http2_streams", self.max_http2_streams, 1, 65_536)?;
+        check_range("max_header_size", self.max_header_size, 8 << 10, 1 << 20)?;
+        check_range("max_body_size", self.max_body_size, 1 << 10, 64 << 20)?;
         check_range(
             "request_memory",
             self.request_memory as u64,
             1 << 20,
             1 << 40,
         )?;
-        check_range(
-            "tenant_share_percent",
-            self.tenant_share_percent as u64,
-            1,
-            100,
-        )?;
-        check_range(
-            "tenant_slots_percent",
-            self.tenant_slots_percent.into(),
-            1,
-            100,
-        )?;
-        check_range("tokenizer_threads", self.tokenizer_threads as u64, 0, 1_024)?;
+        check_range("tenant_share_percent", self.tenant_share_percent, 1, 100)?;
+        check_range("tenant_slots_percent", self.tenant_slots_percent, 1, 100)?;
+        check_range("tokenizer_threads", self.tokenizer_threads, 0, 1_024)?;
         let durations = [
             ("header_timeout", self.header_timeout),
             ("connection_idle_timeout", self.connection_idle_timeout),
@@ -150,16 +125,13 @@ impl Limits {
             ("write_timeout", self.write_timeout),
             ("sse_keep_alive", self.sse_keep_alive),
         ];
-        match durations
-            .into_iter()
-            .find(|(_, duration)| !(100..=3_600_000).contains(&duration.as_millis()))
-        {
-            Some((field, duration)) => Err(ConfigError {
-                field,
-                rule: format!("{duration:?} is not within 100ms to 1h"),
-            }),
-            None => Ok(()),
+        for (field, duration) in durations {
+            if !(100..=3_600_000).contains(&duration.as_millis()) {
+                let rule = format!("{duration:?} is not within 100ms to 1h");
+                return Err(ConfigError { field, rule });
+            }
         }
+        Ok(())
     }
 }
 
@@ -173,19 +145,17 @@ pub struct ConfigError {
     pub rule: String,
 }
 
-pub(crate) fn check_range(
+pub(crate) fn check_range<T: Ord + std::fmt::Display>(
     field: &'static str,
-    value: u64,
-    min: u64,
-    max: u64,
+    value: T,
+    min: T,
+    max: T,
 ) -> Result<(), ConfigError> {
-    if (min..=max).contains(&value) {
+    if min <= value && value <= max {
         return Ok(());
     }
-    Err(ConfigError {
-        field,
-        rule: format!("{value} is not within {min} to {max}"),
-    })
+    let rule = format!("{value} is not within {min} to {max}");
+    Err(ConfigError { field, rule })
 }
 
 /// The most urgent priority value.

@@ -2,14 +2,18 @@
 //!
 //! Label values come from enums, so clients cannot increase cardinality.
 
+use std::array;
 use std::sync::Arc;
 
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 use starling_metrics::Metric;
+use strum::{IntoStaticStr, VariantArray};
 
 /// The `route` label.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
 pub(crate) enum Route {
+    #[strum(serialize = "chat_completions")]
     Chat,
     Completions,
     Models,
@@ -19,43 +23,20 @@ pub(crate) enum Route {
 }
 
 /// The `class` label.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
 pub(crate) enum StatusClass {
+    #[strum(serialize = "2xx")]
     Ok,
+    #[strum(serialize = "4xx")]
     ClientError,
+    #[strum(serialize = "5xx")]
     ServerError,
     /// The client disconnected.
+    #[strum(serialize = "cancelled")]
     Cancelled,
 }
 
-impl Route {
-    const ALL: [Self; 5] = [
-        Self::Chat,
-        Self::Completions,
-        Self::Models,
-        Self::Ui,
-        Self::Unknown,
-    ];
-
-    const fn label(self) -> &'static str {
-        match self {
-            Self::Chat => "chat_completions",
-            Self::Completions => "completions",
-            Self::Models => "models",
-            Self::Ui => "ui",
-            Self::Unknown => "unknown",
-        }
-    }
-}
-
 impl StatusClass {
-    const ALL: [Self; 4] = [
-        Self::Ok,
-        Self::ClientError,
-        Self::ServerError,
-        Self::Cancelled,
-    ];
-
     pub(crate) const fn from_status(status: u16) -> Self {
         match status {
             0..400 => Self::Ok,
@@ -63,20 +44,11 @@ impl StatusClass {
             500.. => Self::ServerError,
         }
     }
-
-    const fn label(self) -> &'static str {
-        match self {
-            Self::Ok => "2xx",
-            Self::ClientError => "4xx",
-            Self::ServerError => "5xx",
-            Self::Cancelled => "cancelled",
-        }
-    }
 }
 
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub(crate) struct GatewayMetrics {
-    requests: [[Counter; 4]; 5],
+    requests: [[Counter; StatusClass::VARIANTS.len()]; Route::VARIANTS.len()],
     pub(crate) in_flight: Gauge,
     pub(crate) permits: Gauge,
     pub(crate) cancelled: Counter,
@@ -87,13 +59,13 @@ pub(crate) struct GatewayMetrics {
 impl GatewayMetrics {
     /// Registers the metrics with the currently installed recorder.
     pub(crate) fn new() -> Self {
-        let route_counters = |route: Route| {
-            StatusClass::ALL.map(|outcome| {
-                counter!(Metric::GatewayRequests.name(), "route" => route.label(), "class" => outcome.label())
-            })
+        let counter = |route: usize, class: usize| {
+            let route: &str = Route::VARIANTS[route].into();
+            let class: &str = StatusClass::VARIANTS[class].into();
+            counter!(Metric::GatewayRequests.name(), "route" => route, "class" => class)
         };
         Self {
-            requests: Route::ALL.map(route_counters),
+            requests: array::from_fn(|route| array::from_fn(|class| counter(route, class))),
             in_flight: gauge!(Metric::GatewayRequestsInFlight.name()),
             permits: gauge!(Metric::GatewayPermitsInUse.name()),
             cancelled: counter!(Metric::GatewayCancelled.name()),
@@ -104,12 +76,6 @@ impl GatewayMetrics {
 
     pub(crate) fn record_request(&self, route: Route, outcome: StatusClass) {
         self.requests[route as usize][outcome as usize].increment(1);
-    }
-}
-
-impl std::fmt::Debug for GatewayMetrics {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("GatewayMetrics")
     }
 }
 

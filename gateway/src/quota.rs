@@ -5,8 +5,9 @@
 //! without being partitioned in advance.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use thiserror::Error;
 
 /// The tenant that a request is accounted to.
@@ -102,7 +103,7 @@ impl Quota {
 
     #[cfg(test)]
     pub(crate) fn available(&self) -> usize {
-        self.resource.capacity - self.usage.lock().unwrap().total
+        self.resource.capacity - self.usage.lock().total
     }
 }
 
@@ -123,11 +124,7 @@ impl Reservation {
             return Err(QuotaError::TooLarge(resource));
         }
         let extra = amount - self.amount;
-        let mut usage = self
-            .quota
-            .usage
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut usage = self.quota.usage.lock();
         if usage.total + extra > resource.capacity {
             return Err(QuotaError::Exhausted(resource));
         }
@@ -149,11 +146,7 @@ impl Reservation {
             return;
         }
         self.amount -= amount;
-        let mut usage = self
-            .quota
-            .usage
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut usage = self.quota.usage.lock();
         usage.total -= amount;
         match usage.by_tenant.get_mut(&self.tenant.name) {
             Some(held) if *held > amount => *held -= amount,
@@ -191,7 +184,7 @@ mod tests {
         assert_eq!(held.each_ref().map(Vec::len), [50, 25, 13]);
         drop(held);
         assert_eq!(quota.available(), 100);
-        assert!(quota.usage.lock().unwrap().by_tenant.is_empty());
+        assert!(quota.usage.lock().by_tenant.is_empty());
     }
 
     #[test]

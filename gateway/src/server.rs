@@ -3,11 +3,10 @@
 //! On shutdown the gateway rejects new requests with 503 and keeps listening until the in-flight
 //! requests finish or the drain timeout expires. It then closes the connections.
 
-use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::extract::State;
@@ -15,14 +14,14 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Router, middleware};
-use hyper::header::{CONTENT_TYPE, HeaderValue};
-use hyper::{Request, StatusCode};
+use hyper::header::CONTENT_TYPE;
+use hyper::{Method, Request, StatusCode, Uri};
 use thiserror::Error;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 
 use crate::admission::AdmissionController;
-use crate::error::{HttpError, RequestError};
+use crate::error::HttpError;
 use crate::http::connection::Connections;
 use crate::http::{connection, json_response};
 use crate::metrics::{MetricsRenderer, Route};
@@ -109,13 +108,8 @@ impl Gateway {
 
     /// Serves until `shutdown` resolves, then drains. Returns when the last connection is closed.
     pub async fn serve(self, shutdown: impl Future<Output = ()>) -> DrainReport {
-        let Self {
-            listener,
-            app,
-            routes,
-            ..
-        } = self;
-        let mut connections = Connections::new(routes(app.clone()), app.config.limits);
+        let Self { listener, app, .. } = self;
+        let mut connections = Connections::new((self.routes)(app.clone()), app.config.limits);
         tokio::select! {
             () = shutdown => {}
             () = connections.accept(&listener) => {}
@@ -128,22 +122,13 @@ impl Gateway {
                 () = connections.accept(&listener) => {}
             }
         };
-        let timed_out = tokio::time::timeout(app.config.drain_timeout(), drained)
-            .await
-            .is_err();
-        let aborted = if timed_out {
-            app.admission.in_flight()
-        } else {
-            0
+        let drained = tokio::time::timeout(app.config.drain_timeout(), drained).await;
+        let (aborted, close_timeout) = match drained {
+            Ok(()) => (0, CLOSE_TIMEOUT),
+            Err(_) => (app.admission.in_flight(), Duration::ZERO),
         };
         drop(listener);
-        connections
-            .close(if timed_out {
-                Duration::ZERO
-            } else {
-                CLOSE_TIMEOUT
-            })
-            .await;
+        connections.close(close_timeout).await;
         DrainReport { aborted }
     }
 }
@@ -155,20 +140,11 @@ async fn preload_tokenizers(app: &AppState) {
     loop {
         ticks.tick().await;
         let models = app.backend.models();
-        app.tokenizers.retain(
-            &models
-                .iter()
-                .map(|served| served.card.bundle_digest.clone())
-                .collect(),
-        );
+        let digests = models.iter().map(|model| model.card.bundle_digest.clone());
+        app.tokenizers.retain(&digests.collect());
         for served in models {
-            if let Err(error) = app
-                .with_timeout(
-                    std::time::Instant::now(),
-                    app.tokenizers.get(&*app.backend, &served.card),
-                )
-                .await
-            {
+            let load = app.tokenizers.get(&*app.backend, &served.card);
+            if let Err(error) = app.with_timeout(Instant::now(), load).await {
                 tracing::debug!(model = %served.card.id, error = %error, "failed to preload tokenizer");
             }
         }
@@ -243,44 +219,25 @@ async fn health(State(app): State<Arc<AppState>>) -> Response {
         Readiness::Ready => return "ok\n".into_response(),
         Readiness::NotReady(reason) => reason,
     };
-    (
-        StatusCode::SERVICE_UNAVAILABLE,
-        format!("not ready: {reason}\n"),
-    )
-        .into_response()
+    let body = format!("not ready: {reason}\n");
+    (StatusCode::SERVICE_UNAVAILABLE, body).into_response()
 }
 
 async fn metrics_text(State(app): State<Arc<AppState>>) -> Response {
-    let mut response = (app.render_metrics)().into_response();
-    response.headers_mut().insert(
-        CONTENT_TYPE,
-        HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8"),
-    );
-    response
+    let headers = [(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
+    (headers, (app.render_metrics)()).into_response()
 }
 
-async fn unknown_route(State(app): State<Arc<AppState>>, request: Request<Body>) -> Response {
-    let (method, path) = method_and_path(&request);
+async fn unknown_route(app: State<Arc<AppState>>, method: Method, uri: Uri) -> Response {
+    let method = format!("{:.200}", method.as_str());
+    let path = format!("{:.200}", uri.path());
     let permit = app.admission.begin_request(Route::Unknown);
-    json_response::reject(
-        &RequestError::Http(HttpError::UnknownRoute { method, path }),
-        permit,
-    )
+    json_response::reject(&HttpError::UnknownRoute { method, path }.into(), permit)
 }
 
-async fn method_not_allowed(State(app): State<Arc<AppState>>, request: Request<Body>) -> Response {
-    let (method, path) = method_and_path(&request);
+async fn method_not_allowed(app: State<Arc<AppState>>, method: Method, uri: Uri) -> Response {
+    let method = format!("{:.200}", method.as_str());
+    let path = format!("{:.200}", uri.path());
     let permit = app.admission.begin_request(Route::Unknown);
-    json_response::reject(
-        &RequestError::Http(HttpError::MethodNotAllowed { method, path }),
-        permit,
-    )
-}
-
-fn method_and_path(request: &Request<Body>) -> (String, String) {
-    let truncate = |text: &str| text.chars().take(200).collect::<String>();
-    (
-        truncate(request.method().as_str()),
-        truncate(request.uri().path()),
-    )
+    json_response::reject(&HttpError::MethodNotAllowed { method, path }.into(), permit)
 }

@@ -1,6 +1,5 @@
 //! Admin RPC client. Authenticates with the cluster key but does not join the cluster.
 
-use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -39,23 +38,19 @@ pub async fn call(
         .await
         .map_err(|_| AdminError::Unreachable("connection timed out".to_owned()))??;
     let remaining = timeout.saturating_sub(started.elapsed());
-    client
-        .call(op, Bytes::from(body), remaining)
-        .await
-        .map_err(|error| match error.kind {
-            RpcErrorKind::DeadlineExceeded | RpcErrorKind::Unavailable => {
-                AdminError::Unreachable(error.message)
-            }
-            _ => AdminError::Rejected(error),
-        })
+    let response = client.call(op, Bytes::from(body), remaining).await;
+    response.map_err(|error| match error.kind {
+        RpcErrorKind::DeadlineExceeded | RpcErrorKind::Unavailable => {
+            AdminError::Unreachable(error.message)
+        }
+        _ => AdminError::Rejected(error),
+    })
 }
 
 /// Resolves `address` and tries each result in order.
 async fn connect(address: &str, keys: &KeyRing) -> Result<ControlClient, AdminError> {
     let resolved = tokio::net::lookup_host(address).await;
-    let resolved: Vec<SocketAddr> = resolved
-        .map_err(|error| AdminError::Unreachable(error.to_string()))?
-        .collect();
+    let resolved = resolved.map_err(|error| AdminError::Unreachable(error.to_string()))?;
     let mut reason = "host name resolved to no addresses".to_owned();
     for address in resolved {
         match ControlClient::connect(address, keys).await {

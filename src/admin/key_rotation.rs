@@ -3,7 +3,6 @@
 //! Responses contain only key IDs. Key material appears only in [`KeysRequest::Add`], which is sent
 //! over TLS.
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use starling_cluster::key_rotation::{NodeKeyStatus, RotationError, RotationReport};
 use starling_cluster::mesh::Mesh;
@@ -55,26 +54,22 @@ pub struct KeysResponse {
 impl KeysResponse {
     /// Returns the nodes on which the operation failed.
     pub fn failed_nodes(&self) -> Vec<&str> {
-        self.nodes
-            .iter()
-            .filter(|row| row.result != OK)
-            .map(|row| row.node.as_str())
-            .collect()
+        let failed = self.nodes.iter().filter(|row| row.result != OK);
+        failed.map(|row| row.node.as_str()).collect()
     }
 }
 
 const OK: &str = "ok";
 
-pub(super) async fn handle(mesh: &Mesh, body: &[u8]) -> Result<Bytes, RpcError> {
-    let invalid = |reason: String| RpcError::invalid(reason);
+pub(super) async fn handle(mesh: &Mesh, body: &[u8]) -> Result<KeysResponse, RpcError> {
     let request: KeysRequest =
-        rmp_serde::from_slice(body).map_err(|_| invalid("malformed keys request".to_owned()))?;
+        rmp_serde::from_slice(body).map_err(|_| RpcError::invalid("malformed keys request"))?;
     let parse_id = |text: &str| {
         text.parse()
-            .map_err(|error| invalid(format!("{text:?}: {error}")))
+            .map_err(|error| RpcError::invalid(format!("{text:?}: {error}")))
     };
     let keys = mesh.keys();
-    let response = match request {
+    Ok(match request {
         KeysRequest::List => KeysResponse {
             key: None,
             nodes: keys.list().await.iter().map(key_row).collect(),
@@ -82,13 +77,12 @@ pub(super) async fn handle(mesh: &Mesh, body: &[u8]) -> Result<Bytes, RpcError> 
         KeysRequest::Add(None) => rotation_response(keys.add(None).await)?,
         KeysRequest::Add(Some(text)) => {
             let ring = KeyRing::from_text(text)
-                .map_err(|error| invalid(format!("invalid key file: {error}")))?;
+                .map_err(|error| RpcError::invalid(format!("invalid key file: {error}")))?;
             rotation_response(keys.add(Some(ring.primary().clone())).await)?
         }
         KeysRequest::Use(key) => rotation_response(keys.promote(parse_id(&key)?).await)?,
         KeysRequest::Remove(key) => rotation_response(keys.remove(parse_id(&key)?).await)?,
-    };
-    super::handlers::encode(&response)
+    })
 }
 
 fn rotation_response(
@@ -110,21 +104,15 @@ fn rotation_response(
 }
 
 fn key_row(node: &NodeKeyStatus) -> KeyRow {
+    let after = node.after.as_ref();
+    let keys = after.into_iter().flat_map(|ring| &ring.keys);
     KeyRow {
         node: node.node.to_string(),
         before: node.before.as_ref().map(ToString::to_string),
-        after: node.after.as_ref().map(ToString::to_string),
-        primary: node
-            .after
-            .as_ref()
-            .and_then(|ring| ring.primary())
-            .map(|key| key.to_string()),
-        keys: node
-            .after
-            .iter()
-            .flat_map(|ring| ring.keys.iter().map(ToString::to_string))
-            .collect(),
-        version: node.after.as_ref().map(|ring| ring.version),
+        after: after.map(ToString::to_string),
+        primary: after.and_then(|ring| Some(ring.primary()?.to_string())),
+        keys: keys.map(ToString::to_string).collect(),
+        version: after.map(|ring| ring.version),
         result: node.error.clone().unwrap_or_else(|| OK.to_owned()),
     }
 }

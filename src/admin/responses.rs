@@ -1,7 +1,6 @@
 //! Response types of the admin API.
 //!
-//! Responses are sent as MessagePack and printed as tables or JSON. For compatibility, only append
-//! fields.
+//! Responses are sent as MessagePack and printed as tables or JSON.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -38,13 +37,10 @@ pub struct NodeRow {
     /// Software name and version.
     pub software: String,
     /// State of the most available instance, or `joining` until the discovery record arrives.
-    #[serde(default)]
     pub lifecycle: String,
     /// User-defined node labels.
-    #[serde(default)]
     pub labels: BTreeMap<String, String>,
     /// Address of another live process that claims this name. Reported only for the queried node.
-    #[serde(default)]
     pub name_conflict: Option<String>,
 }
 
@@ -68,16 +64,12 @@ pub struct InstanceRow {
     /// Instance labels, plus the node's revision label for workers.
     pub labels: BTreeMap<String, String>,
     /// Maximum number of concurrent requests.
-    #[serde(default)]
     pub capacity: Option<u32>,
     /// Routing eligibility: `yes`, `last resort` or `no`.
-    #[serde(default)]
     pub routable: String,
     /// The model version of a worker.
-    #[serde(default)]
     pub version: Option<String>,
     /// Why a live, serving worker is excluded from routing.
-    #[serde(default)]
     pub excluded: Option<String>,
 }
 
@@ -136,9 +128,7 @@ pub(super) fn request_row(
         ago_ms: age.as_secs_f64() * 1e3,
         model: model.to_string(),
         router: router.to_string(),
-        worker: chosen
-            .map(|worker| worker.worker.to_string())
-            .unwrap_or_default(),
+        worker: chosen.map_or_else(String::new, |worker| worker.worker.to_string()),
         prompt_tokens: record.prompt_tokens,
         hit_blocks: chosen.map_or(0, |worker| worker.hit_blocks),
         waited_ms: record.waited_ms,
@@ -184,7 +174,6 @@ pub struct ActorRow {
     pub uptime_secs: u64,
     /// The remote owner that bounds this actor's lifetime: `NODE`, or `NODE sdk/NAME` for an
     /// actor.
-    #[serde(default)]
     pub owner: Option<String>,
 }
 
@@ -212,7 +201,7 @@ pub(super) fn node_rows(
     local_node: &NodeId,
     name_conflict: Option<SocketAddr>,
 ) -> Vec<NodeRow> {
-    let row = |view: &starling_cluster::discovery::NodeView| NodeRow {
+    let row = |view: &NodeView| NodeRow {
         name: view.record.node.to_string(),
         state: view.state.label().to_owned(),
         incarnation: view.record.incarnation.0,
@@ -245,32 +234,25 @@ pub(super) fn instance_rows(snapshot: &Snapshot, catalog: &Catalog) -> Vec<Insta
             return None;
         }
         let rejection = catalog.rejected.iter().find(|(worker, _)| *worker == id);
-        Some(
-            rejection
-                .map_or("model card not fetched yet", |(_, reason)| reason)
-                .to_owned(),
-        )
+        let reason = rejection.map_or("model card not fetched yet", |(_, reason)| reason);
+        Some(reason.to_owned())
     };
-    let views = snapshot.nodes.iter();
-    let pairs = views.flat_map(|view| {
-        view.record
-            .instances
-            .iter()
-            .map(move |instance| (view, instance))
-    });
-    let mut rows: Vec<InstanceRow> = pairs
-        .map(|(view, instance)| {
+    let mut rows = Vec::new();
+    for view in &snapshot.nodes {
+        for instance in &view.record.instances {
             let excluded = exclusion_reason(view, instance);
+            let routable = match view.routable(instance) {
+                Routability::Yes if excluded.is_none() => "yes",
+                Routability::LastResort if excluded.is_none() => "last resort",
+                _ => "no",
+            };
             let mut labels = instance.labels.clone();
-            if let Some(revision) = view
-                .record
-                .labels
-                .get(REVISION_LABEL)
-                .filter(|_| instance.kind == InstanceKind::Worker)
+            if instance.kind == InstanceKind::Worker
+                && let Some(revision) = view.record.labels.get(REVISION_LABEL)
             {
                 labels.insert(REVISION_LABEL.to_owned(), revision.clone());
             }
-            InstanceRow {
+            rows.push(InstanceRow {
                 endpoint: instance.endpoint.to_string(),
                 node: view.record.node.to_string(),
                 incarnation: view.record.incarnation.0,
@@ -281,16 +263,11 @@ pub(super) fn instance_rows(snapshot: &Snapshot, catalog: &Catalog) -> Vec<Insta
                 version: labels.remove(MODEL_VERSION_LABEL),
                 labels,
                 capacity: instance.capacity,
-                routable: routable_label(if excluded.is_some() {
-                    Routability::No
-                } else {
-                    view.routable(instance)
-                })
-                .to_owned(),
+                routable: routable.to_owned(),
                 excluded,
-            }
-        })
-        .collect();
+            });
+        }
+    }
     rows.sort_by(|a, b| (&a.endpoint, &a.node).cmp(&(&b.endpoint, &b.node)));
     rows
 }
@@ -309,16 +286,8 @@ pub(super) fn actor_rows(node: &NodeId, actors: &[supervision::ActorInfo]) -> Ve
     actors.iter().map(row).collect()
 }
 
-fn routable_label(routable_label: Routability) -> &'static str {
-    match routable_label {
-        Routability::Yes => "yes",
-        Routability::LastResort => "last resort",
-        Routability::No => "no",
-    }
-}
-
-fn kind_label(kind_label: InstanceKind) -> &'static str {
-    match kind_label {
+fn kind_label(kind: InstanceKind) -> &'static str {
+    match kind {
         InstanceKind::Worker => "worker",
         InstanceKind::Router => "router",
         InstanceKind::Gateway => "gateway",

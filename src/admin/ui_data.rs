@@ -8,9 +8,9 @@ use starling_gateway::InspectionQuery;
 use starling_router::catalog::Catalog;
 
 use super::handlers::{
-    collect_actors, collect_caches, collect_plans, explain_request, recent_requests,
+    collect_actors, collect_caches, collect_plans, explain_request, list_nodes, recent_requests,
 };
-use super::responses::{instance_rows, node_rows};
+use super::responses::instance_rows;
 
 const MAX_RECENT_REQUESTS: u32 = 50;
 
@@ -21,14 +21,10 @@ const MAX_RECENT_REQUESTS: u32 = 50;
 pub(crate) async fn dashboard_json(
     mesh: &Mesh,
     catalog: &Catalog,
-    kind: InspectionQuery,
+    query: InspectionQuery,
 ) -> Result<Bytes, RpcError> {
-    match kind {
-        InspectionQuery::Nodes => to_json(&node_rows(
-            &mesh.snapshot(),
-            mesh.node(),
-            mesh.conflicting_address(),
-        )),
+    match query {
+        InspectionQuery::Nodes => to_json(&list_nodes(mesh)),
         InspectionQuery::Instances => to_json(&instance_rows(&mesh.snapshot(), catalog)),
         InspectionQuery::Actors => to_json(&collect_actors(mesh).await),
         InspectionQuery::Caches => to_json(&collect_caches(mesh).await),

@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use super::admin_args::{AdminArgs, print_json};
+use super::admin_args::{AdminArgs, print_failures, print_json};
 use super::error::CliError;
 use super::table;
 use crate::admin::{ActorsResponse, op};
@@ -44,13 +44,11 @@ impl ActorsArgs {
                 row.restarts.to_string(),
                 row.mailbox_depth.to_string(),
                 table::format_duration(row.uptime_secs),
-                row.owner.unwrap_or_else(|| "-".to_owned()),
+                table::or_dash(row.owner),
             ]);
         }
         table::print(out);
-        for missing in response.missing {
-            eprintln!("no response from {}: {}", missing.node, missing.reason);
-        }
+        print_failures("", &response.missing);
         Ok(())
     }
 }

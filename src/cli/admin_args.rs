@@ -4,12 +4,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use itertools::Itertools;
 use serde::de::DeserializeOwned;
 
 use super::error::CliError;
 use super::table;
 use crate::admin;
-use crate::config::env_var;
+use crate::config::env_path;
 use crate::node::data_dir;
 
 /// Must exceed the node's own fan-out timeout.
@@ -34,25 +35,13 @@ pub(super) struct AdminArgs {
 }
 
 impl AdminArgs {
-    fn explicit_data_dir(&self) -> Option<PathBuf> {
-        self.data_dir.clone().or_else(|| {
-            env_var("STARLING_DATA_DIR")
-                .filter(|v| !v.is_empty())
-                .map(PathBuf::from)
-        })
-    }
-
     /// Returns the address and key file of the node to query.
     fn resolve_target(&self) -> Result<(String, PathBuf), CliError> {
-        let explicit_key = self.key_file.clone().or_else(|| {
-            env_var("STARLING_KEY_FILE")
-                .filter(|v| !v.is_empty())
-                .map(PathBuf::from)
-        });
+        let explicit_key = self.key_file.clone().or(env_path("STARLING_KEY_FILE"));
         if let (Some(node), Some(key)) = (&self.node, &explicit_key) {
             return Ok((node.clone(), key.clone()));
         }
-        let local = find_local_node(self.explicit_data_dir());
+        let local = find_local_node(self.data_dir.clone().or(env_path("STARLING_DATA_DIR")));
         match (&self.node, local) {
             (None, Ok(file)) => Ok((
                 file.address.to_string(),
@@ -103,20 +92,22 @@ impl AdminArgs {
 pub(super) fn find_local_node(dir: Option<PathBuf>) -> Result<data_dir::NodeFile, CliError> {
     let mut nodes = data_dir::find_running_nodes(dir.as_deref())
         .map_err(|error| CliError::Unreachable(error.to_string()))?;
-    let (dir, file) = nodes.remove(0);
+    let first = nodes.remove(0);
     if !nodes.is_empty() {
-        let others: Vec<String> = nodes
-            .iter()
-            .map(|(dir, other)| format!("{} ({})", other.name, dir.display()))
-            .collect();
-        eprintln!(
-            "querying {} ({}); other local nodes: {}",
-            file.name,
-            dir.display(),
-            others.join(", ")
-        );
+        let describe = |(dir, node): &(PathBuf, data_dir::NodeFile)| {
+            format!("{} ({})", node.name, dir.display())
+        };
+        let others = nodes.iter().map(describe).join(", ");
+        eprintln!("querying {}; other local nodes: {others}", describe(&first));
     }
-    Ok(file)
+    Ok(first.1)
+}
+
+/// Lists unresponsive nodes on standard error, with `prefix` before each name.
+pub(super) fn print_failures(prefix: &str, failures: &[admin::NodeFailure]) {
+    for admin::NodeFailure { node, reason } in failures {
+        eprintln!("no response from {prefix}{node}: {reason}");
+    }
 }
 
 /// Pretty-prints JSON with a stable key order.

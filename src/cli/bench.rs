@@ -169,22 +169,22 @@ struct ReplayArgs {
     blocks: u32,
     /// Maximum number of sequences per batch
     #[arg(
-        long = "max-num-seqs",
+        long,
         alias = "sequences-max",
         value_name = "N",
         default_value_t = 256,
         help_heading = "Engine"
     )]
-    sequences_max: u32,
+    max_num_seqs: u32,
     /// Maximum number of tokens per engine step
     #[arg(
-        long = "max-num-batched-tokens",
+        long,
         alias = "batch-tokens-max",
         value_name = "N",
         default_value_t = 8_192,
         help_heading = "Engine"
     )]
-    batch_tokens_max: u32,
+    max_num_batched_tokens: u32,
     /// Step latency model: dynamo (the polynomial of Dynamo's mock engine), analytical or a TOML
     /// file
     #[arg(
@@ -292,10 +292,8 @@ impl ReplayArgs {
             }
         }
         if self.turns < 1.0 || !self.turns.is_finite() {
-            return Err(CliError::Usage(format!(
-                "--turns {}: must be at least 1",
-                self.turns
-            )));
+            let message = format!("--turns {}: must be at least 1", self.turns);
+            return Err(CliError::Usage(message));
         }
         for (flag, values) in [("--workers", &self.workers), ("--gateways", &self.gateways)] {
             if values.iter().any(|value| !(1..=10_000).contains(value)) {
@@ -335,10 +333,8 @@ impl ReplayArgs {
                     turns: self.turns,
                     ..SessionWorkload::default()
                 };
-                Ok((
-                    generate_sessions(&config, self.seed),
-                    format!("{count} sessions at {}/s", self.rate),
-                ))
+                let description = format!("{count} sessions at {}/s", self.rate);
+                Ok((generate_sessions(&config, self.seed), description))
             }
             (None, None, Some(count)) => {
                 let config = AgentWorkload {
@@ -346,10 +342,8 @@ impl ReplayArgs {
                     rate: self.rate,
                     ..AgentWorkload::default()
                 };
-                Ok((
-                    generate_agents(&config, self.seed),
-                    format!("{count} agents at {}/s", self.rate),
-                ))
+                let description = format!("{count} agents at {}/s", self.rate);
+                Ok((generate_agents(&config, self.seed), description))
             }
             (None, None, None) => Err(CliError::Usage(
                 "no workload: pass a TRACE, --sessions N or --agentic N".to_owned(),
@@ -363,8 +357,8 @@ impl ReplayArgs {
             workers,
             gateways,
             kv_blocks: self.blocks,
-            max_num_seqs: self.sequences_max.max(1),
-            max_num_batched_tokens: self.batch_tokens_max.max(16),
+            max_num_seqs: self.max_num_seqs.max(1),
+            max_num_batched_tokens: self.max_num_batched_tokens.max(16),
             timing: load_timing(&self.timing).map_err(CliError::Usage)?,
             network_latency: Duration::from_micros(self.link_us),
             max_gossip_delay: Duration::from_millis(self.gossip_ms),
@@ -385,24 +379,15 @@ impl ReplayArgs {
         let total = sweep.trace.len();
         let mut capacity = 0.0;
         let load_levels: Vec<ArrivalMode> = if !self.concurrency.is_empty() {
-            self.concurrency
-                .iter()
-                .map(|limit| ArrivalMode::ClosedLoop((*limit).max(1)))
-                .collect()
+            let limits = self.concurrency.iter().map(|&limit| limit.max(1));
+            limits.map(ArrivalMode::ClosedLoop).collect()
         } else if !self.speedup.is_empty() {
-            self.speedup
-                .iter()
-                .map(|speedup| ArrivalMode::Speedup(*speedup))
-                .collect()
+            let speedups = self.speedup.iter().copied();
+            speedups.map(ArrivalMode::Speedup).collect()
         } else if !self.load.is_empty() {
-            self.load
-                .iter()
-                .map(|load| ArrivalMode::Load(*load))
-                .collect()
+            self.load.iter().copied().map(ArrivalMode::Load).collect()
         } else if self.trace.is_some() {
-            [0.5, 0.7, 0.8, 0.9, 1.0, 1.2]
-                .map(ArrivalMode::Load)
-                .to_vec()
+            Vec::from([0.5, 0.7, 0.8, 0.9, 1.0, 1.2].map(ArrivalMode::Load))
         } else {
             vec![ArrivalMode::Speedup(1.0)]
         };
@@ -420,11 +405,8 @@ impl ReplayArgs {
         for level in load_levels {
             for policy in &self.policy {
                 let name = format!("{level:?} {}", policy.as_str());
-                points.push(
-                    sweep
-                        .run(*policy, level, capacity, progress_reporter(&name, total))
-                        .map_err(CliError::failed)?,
-                );
+                let point = sweep.run(*policy, level, capacity, progress_reporter(&name, total));
+                points.push(point.map_err(CliError::failed)?);
             }
         }
         Ok(points)
@@ -436,32 +418,17 @@ impl ReplayArgs {
                 .map_err(|error| CliError::Failed(format!("{flag} {}: {error}", path.display())))
         };
         if let Some(path) = &self.json {
-            write_file(
-                "--json",
-                path,
-                serde_json::to_string_pretty(report).map_err(CliError::failed)?,
-            )?;
+            let json = serde_json::to_string_pretty(report).map_err(CliError::failed)?;
+            write_file("--json", path, json)?;
         }
         if let Some(path) = &self.svg {
-            let first = report
-                .points
-                .first()
-                .map(|point| (point.workers, point.gateways));
-            let sweep_points: Vec<SweepPoint> = report
-                .points
-                .iter()
-                .filter(|point| Some((point.workers, point.gateways)) == first)
-                .cloned()
-                .collect();
-            let (workers, gateways) = first.unwrap_or_default();
-            write_file(
-                "--svg",
-                path,
-                render_svg(
-                    &sweep_points,
-                    &format!("{}: {workers} workers, {gateways} gateways", report.traffic),
-                ),
-            )?;
+            // The plot shows the first cluster size only.
+            let mut points = report.points.clone();
+            let cluster_size = |point: &SweepPoint| (point.workers, point.gateways);
+            let (workers, gateways) = points.first().map(cluster_size).unwrap_or_default();
+            points.retain(|point| cluster_size(point) == (workers, gateways));
+            let title = format!("{}: {workers} workers, {gateways} gateways", report.traffic);
+            write_file("--svg", path, render_svg(&points, &title))?;
         }
         Ok(())
     }
@@ -484,11 +451,7 @@ fn progress_reporter(name: &str, total: usize) -> impl FnMut(usize, Duration) + 
 }
 
 fn parse_freeze(text: &str) -> Result<(f64, f64), String> {
-    let number = |part: &str| {
-        part.parse::<f64>()
-            .ok()
-            .filter(|number| (0.0..=1e9).contains(number))
-    };
+    let number = |part: &str| part.parse().ok().filter(|secs| (0.0..=1e9).contains(secs));
     let parts = text
         .split_once(':')
         .and_then(|(at, duration)| Some((number(at)?, number(duration)?)));
@@ -521,18 +484,12 @@ fn print_results(points: &[SweepPoint]) {
     let mut out = table::with_columns(&columns);
     let format_quantiles =
         |q: &Quantiles, digits: usize| [q.p50, q.p90, q.p99].map(|ms| format!("{ms:.digits$}"));
-    for SweepPoint {
-        load,
-        policy,
-        rate,
-        summary,
-        ..
-    } in points
-    {
+    for point in points {
+        let summary = &point.summary;
         let mut row = vec![
-            table::or_dash(load.map(|load| format!("{load:.2}"))),
-            policy.clone(),
-            format!("{rate:.1}"),
+            table::or_dash(point.load.map(|load| format!("{load:.2}"))),
+            point.policy.clone(),
+            format!("{:.1}", point.rate),
         ];
         row.extend(format_quantiles(&summary.ttft, 0));
         row.push(format!("{:.0}", summary.ttft_ideal.p99));

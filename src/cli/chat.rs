@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use futures::StreamExt;
+use itertools::Itertools;
 use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue};
+use reqwest::{RequestBuilder, Response};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use starling_backend_remote::sse;
@@ -64,12 +66,6 @@ pub(super) struct ChatArgs {
     stats: bool,
 }
 
-/// Text received for one response.
-enum ChatOutput {
-    Complete(String),
-    Interrupted(String),
-}
-
 /// A conversation with one model at one gateway.
 struct ChatSession {
     http: reqwest::Client,
@@ -82,19 +78,16 @@ struct ChatSession {
 impl ChatArgs {
     pub(super) async fn run(self) -> Result<(), CliError> {
         let piped = self.message.is_none() && !std::io::stdin().is_terminal();
-        let message = match &self.message {
-            Some(text) => Some(text.clone()),
-            None if piped => {
-                Some(std::io::read_to_string(std::io::stdin()).map_err(CliError::failed)?)
-            }
-            None => None,
-        };
+        let mut message = self.message.clone();
+        if piped {
+            let input = std::io::read_to_string(std::io::stdin()).map_err(CliError::failed)?;
+            message = Some(input.trim().to_owned());
+        }
         if message.as_ref().is_some_and(|text| text.trim().is_empty()) {
             return Err(CliError::Usage("the message is empty".to_owned()));
         }
         let mut session = ChatSession::open(self).await?;
         match message {
-            Some(text) if piped => session.send_message(text.trim()).await,
             Some(text) => session.send_message(&text).await,
             None => session.run_interactive().await,
         }
@@ -146,26 +139,21 @@ fn base_url(text: &str) -> String {
 impl ChatSession {
     async fn open(options: ChatArgs) -> Result<Self, CliError> {
         let url = options.gateway_url()?;
-        let http = reqwest::Client::builder()
+        let mut http = reqwest::Client::builder()
             .no_proxy()
             .connect_timeout(Duration::from_secs(5))
             .default_headers(options.auth_headers()?);
         // Plain HTTP skips loading the system certificates, which may be missing.
-        let http = if url.starts_with("https:") {
-            http
-        } else {
-            http.tls_certs_only([])
-        };
+        if !url.starts_with("https:") {
+            http = http.tls_certs_only([]);
+        }
         let http = http.build().map_err(CliError::failed)?;
         let model = match &options.model {
             Some(model) => model.clone(),
             None => first_model(&http, &url).await?,
         };
-        let messages = options
-            .system
-            .iter()
-            .map(|text| json!({"role": "system", "content": text}))
-            .collect();
+        let system_message = |text| json!({"role": "system", "content": text});
+        let messages = options.system.iter().map(system_message).collect();
         Ok(Self {
             http,
             url,
@@ -207,8 +195,7 @@ impl ChatSession {
         if let Some(temperature) = self.options.temperature {
             body["temperature"] = json!(temperature);
         }
-        let output = self.stream_response(&body).await?;
-        let (ChatOutput::Complete(text) | ChatOutput::Interrupted(text)) = output;
+        let text = self.stream_response(&body).await?;
         self.messages
             .push(json!({"role": "assistant", "content": text}));
         Ok(())
@@ -216,19 +203,10 @@ impl ChatSession {
 
     /// Prints output as it arrives. Ctrl-C drops the response, which cancels the request at the
     /// worker.
-    async fn stream_response(&self, body: &Value) -> Result<ChatOutput, CliError> {
+    async fn stream_response(&self, body: &Value) -> Result<String, CliError> {
         let started = Instant::now();
-        let request = self
-            .http
-            .post(format!("{}/v1/chat/completions", self.url))
-            .json(body)
-            .send();
-        let response = request.await.map_err(|e| {
-            CliError::Unreachable(format!("{}: {}", self.url, format_error_chain(&e)))
-        })?;
-        if !response.status().is_success() {
-            return Err(response_error(response).await);
-        }
+        let request = self.http.post(format!("{}/v1/chat/completions", self.url));
+        let response = send_request(request.json(body), &self.url).await?;
         let mut events = sse::SseDecoder::default();
         let mut text = String::new();
         let mut stats = ResponseStats {
@@ -242,18 +220,16 @@ impl ChatSession {
             let chunk = tokio::select! {
                 _ = tokio::signal::ctrl_c() => {
                     println!();
-                    return Ok(ChatOutput::Interrupted(text));
+                    return Ok(text);
                 }
                 chunk = chunks.next() => chunk,
             };
             let Some(chunk) = chunk else {
                 return Err(CliError::failed("response stream ended unexpectedly"));
             };
-            let chunk = chunk.map_err(|e| {
-                CliError::Failed(format!(
-                    "response stream failed: {}",
-                    format_error_chain(&e)
-                ))
+            let chunk = chunk.map_err(|error| {
+                let reason = format_error_chain(&error);
+                CliError::Failed(format!("response stream failed: {reason}"))
             })?;
             let mut payloads = Vec::new();
             events
@@ -263,8 +239,10 @@ impl ChatSession {
                 let data = String::from_utf8_lossy(&payload);
                 if data == "[DONE]" {
                     println!();
-                    stats.print(self.options.stats);
-                    return Ok(ChatOutput::Complete(text));
+                    if self.options.stats {
+                        stats.print();
+                    }
+                    return Ok(text);
                 }
                 self.print_event(&data, &mut text, &mut stats)?;
             }
@@ -336,17 +314,13 @@ struct ResponseStats {
 }
 
 impl ResponseStats {
-    fn print(&self, enabled: bool) {
-        let (true, Some(first)) = (enabled, self.first_token_at) else {
+    fn print(&self) {
+        let Some(first) = self.first_token_at else {
             return;
         };
         let ttft_ms = first.duration_since(self.started).as_millis();
         // Decode throughput excludes the first token.
         let secs = first.elapsed().as_secs_f64();
-        #[expect(
-            clippy::cast_precision_loss,
-            reason = "token counts are far below 2^52"
-        )]
         let rate = if secs > 0.0 {
             self.output_tokens.saturating_sub(1) as f64 / secs
         } else {
@@ -379,16 +353,8 @@ async fn read_input_line() -> Result<Option<String>, CliError> {
 }
 
 async fn first_model(http: &reqwest::Client, url: &str) -> Result<String, CliError> {
-    let response = http
-        .get(format!("{url}/v1/models"))
-        .timeout(Duration::from_secs(10))
-        .send()
-        .await;
-    let response = response
-        .map_err(|e| CliError::Unreachable(format!("{url}: {}", format_error_chain(&e))))?;
-    if !response.status().is_success() {
-        return Err(response_error(response).await);
-    }
+    let request = http.get(format!("{url}/v1/models"));
+    let response = send_request(request.timeout(Duration::from_secs(10)), url).await?;
     let list: Value = response
         .json()
         .await
@@ -397,27 +363,23 @@ async fn first_model(http: &reqwest::Client, url: &str) -> Result<String, CliErr
     first.ok_or_else(|| CliError::failed("the gateway serves no model yet: no worker is ready"))
 }
 
-/// Extracts the message from an error response.
-async fn response_error(response: reqwest::Response) -> CliError {
+/// Sends a request to the gateway at `url`. An error status fails with the response's message.
+async fn send_request(request: RequestBuilder, url: &str) -> Result<Response, CliError> {
+    let unreachable =
+        |error| CliError::Unreachable(format!("{url}: {}", format_error_chain(&error)));
+    let response = request.send().await.map_err(unreachable)?;
     let status = response.status();
+    if status.is_success() {
+        return Ok(response);
+    }
     let body: Value = response.json().await.unwrap_or_default();
-    CliError::Failed(
-        body["error"]["message"]
-            .as_str()
-            .map_or_else(|| status.to_string(), str::to_owned),
-    )
+    let message = body["error"]["message"].as_str();
+    Err(message.map_or_else(|| CliError::failed(status), CliError::failed))
 }
 
 /// Formats an error and its sources on one line.
-fn format_error_chain(error: &reqwest::Error) -> String {
-    use std::error::Error;
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(inner) = cause {
-        text = format!("{text}: {inner}");
-        cause = inner.source();
-    }
-    text
+fn format_error_chain(error: &dyn std::error::Error) -> String {
+    std::iter::successors(Some(error), |&error| error.source()).join(": ")
 }
 
 #[cfg(test)]

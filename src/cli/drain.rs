@@ -53,13 +53,10 @@ impl DrainArgs {
                 self.worker
             );
         }
-        let done = in_flight == 0 || self.wait == 0;
-        if done {
-            Ok(())
-        } else {
-            Err(CliError::failed(format!(
-                "{in_flight} requests are still in flight"
-            )))
+        if in_flight == 0 || self.wait == 0 {
+            return Ok(());
         }
+        let message = format!("{in_flight} requests are still in flight");
+        Err(CliError::Failed(message))
     }
 }

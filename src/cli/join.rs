@@ -1,6 +1,7 @@
 //! `starling join`: starts a node that joins an existing cluster.
 
 use clap::Args;
+use itertools::Itertools;
 
 use super::error::CliError;
 use super::node_flags::NodeFlags;
@@ -51,12 +52,7 @@ impl JoinArgs {
                 .iter()
                 .position(|(name, _)| *name == "seeds")
                 .map(|index| flags.swap_remove(index).1);
-            let seeds = self
-                .members
-                .into_iter()
-                .chain(flag_seeds)
-                .collect::<Vec<_>>()
-                .join(",");
+            let seeds = self.members.into_iter().chain(flag_seeds).join(",");
             flags.push(("seeds", seeds));
         }
         run_node(Config::load(true, self.flags.file, &flags)?).await

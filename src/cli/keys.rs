@@ -154,11 +154,7 @@ async fn list_keys(admin: &AdminArgs) -> Result<(), CliError> {
             row.node.clone(),
             table::or_dash(row.version),
             table::or_dash(row.primary.as_ref()),
-            if row.keys.is_empty() {
-                "-".to_owned()
-            } else {
-                row.keys.join(" ")
-            },
+            table::or_dash((!row.keys.is_empty()).then(|| row.keys.join(" "))),
             row.result.clone(),
         ]);
     }

@@ -3,7 +3,7 @@
 use clap::Args;
 use starling_actors::kv_cache_stats::CacheTierStats;
 
-use super::admin_args::{AdminArgs, print_json};
+use super::admin_args::{AdminArgs, print_failures, print_json};
 use super::error::CliError;
 use super::table;
 use crate::admin::{CachesResponse, op};
@@ -36,9 +36,7 @@ pub(super) struct KvArgs {
 impl KvArgs {
     pub(super) async fn run(self) -> Result<(), CliError> {
         let response: CachesResponse = self.admin.call(op::CACHES, Vec::new()).await?;
-        for missing in &response.missing {
-            eprintln!("no response from {}: {}", missing.node, missing.reason);
-        }
+        print_failures("", &response.missing);
         if self.admin.json {
             return print_json(&response);
         }
@@ -56,9 +54,7 @@ impl KvArgs {
             "load bandwidth",
         ];
         let mut out = table::with_columns(&columns);
-        for row in &response.caches {
-            out.add_row(format_row(row));
-        }
+        out.add_rows(response.caches.iter().map(format_row));
         table::print(out);
         Ok(())
     }
@@ -67,23 +63,20 @@ impl KvArgs {
 fn format_row(row: &CacheTierStats) -> [String; 11] {
     let is_offload_tier = row.tier != "device";
     let offload_cell = |value: u64| table::or_dash(is_offload_tier.then_some(value));
+    let size = row.blocks as f64 * row.block_bytes as f64;
+    let bandwidth = row.bytes_per_second;
     [
         row.worker.clone(),
         row.tier.clone(),
         row.blocks.to_string(),
         row.max_blocks.to_string(),
-        table::or_dash(
-            (row.block_bytes > 0).then(|| format_bytes(row.blocks as f64 * row.block_bytes as f64)),
-        ),
+        table::or_dash((row.block_bytes > 0).then(|| format_bytes(size))),
         table::or_dash(row.hit_rate().map(|rate| format!("{:.1} %", rate * 100.0))),
         offload_cell(row.stored),
         offload_cell(row.evicted + row.rejected),
         offload_cell(row.errors),
         offload_cell(row.timeouts),
-        table::or_dash(
-            (row.bytes_per_second > 0.0)
-                .then(|| format!("{}/s", format_bytes(row.bytes_per_second))),
-        ),
+        table::or_dash((bandwidth > 0.0).then(|| format!("{}/s", format_bytes(bandwidth)))),
     ]
 }
 

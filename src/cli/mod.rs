@@ -100,10 +100,7 @@ enum CliCommand {
 /// Parses the command line, runs the subcommand and returns its exit code.
 pub fn run() -> ExitCode {
     let cli = Cli::parse();
-    let runtime = match tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-    {
+    let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,
         Err(error) => {
             eprintln!("starling: failed to start the async runtime: {error}");

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, value_parser};
+use itertools::Itertools;
 
 use crate::config::settings::{SETTINGS, Setting};
 
@@ -45,9 +46,7 @@ impl<const JOIN: bool> Args for NodeFlags<JOIN> {
             .value_name("FILE")
             .value_parser(value_parser!(PathBuf))
             .help("TOML configuration file with one key per flag; overrides STARLING_CONFIG");
-        SETTINGS.iter().fold(command.arg(file), |command, setting| {
-            command.arg(Self::build_arg(setting))
-        })
+        command.arg(file).args(SETTINGS.iter().map(Self::build_arg))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -65,12 +64,7 @@ impl<const JOIN: bool> FromArgMatches for NodeFlags<JOIN> {
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
         self.file = matches.get_one::<PathBuf>("config").cloned();
         for setting in SETTINGS {
-            let occurrences: Vec<&str> = matches
-                .get_many::<String>(setting.name)
-                .unwrap_or_default()
-                .map(String::as_str)
-                .collect();
-            if !occurrences.is_empty() {
+            if let Some(mut occurrences) = matches.get_many::<String>(setting.name) {
                 self.values.push((setting.name, occurrences.join(",")));
             }
         }

@@ -2,11 +2,10 @@
 
 use clap::Args;
 use starling_actors::planner::policy::Evaluation;
-use starling_actors::planner::policy::decision::LoadMetrics;
 use starling_actors::planner::status::ModelScalingStatus;
 use starling_protocol::disagg::WorkerRole;
 
-use super::admin_args::{AdminArgs, print_json};
+use super::admin_args::{AdminArgs, print_failures, print_json};
 use super::error::CliError;
 use super::table;
 use crate::admin::{PlansResponse, op};
@@ -41,9 +40,7 @@ pub(super) struct PlanArgs {
 impl PlanArgs {
     pub(super) async fn run(self) -> Result<(), CliError> {
         let response: PlansResponse = self.admin.call(op::PLAN, Vec::new()).await?;
-        for missing in &response.missing {
-            eprintln!("no response from {}: {}", missing.node, missing.reason);
-        }
+        print_failures("", &response.missing);
         if self.admin.json {
             return print_json(&response);
         }
@@ -62,15 +59,10 @@ impl PlanArgs {
             "leader",
         ];
         let mut out = table::with_columns(&columns);
-        response.plans.iter().flat_map(format_rows).for_each(|row| {
-            out.add_row(row);
-        });
+        out.add_rows(response.plans.iter().flat_map(format_rows));
         table::print(out);
         for plan in &response.plans {
-            println!();
-            decision_lines(plan)
-                .iter()
-                .for_each(|line| println!("{line}"));
+            println!("\n{}", decision_lines(plan).join("\n"));
         }
         Ok(())
     }
@@ -116,23 +108,13 @@ fn placeholder_row(plan: &ModelScalingStatus) -> [String; 12] {
 
 /// Returns a role's required worker count and formatted utilization.
 fn role_demand(evaluation: &Evaluation, role: WorkerRole) -> (f64, String) {
-    let LoadMetrics {
-        prefill_utilization,
-        decode_utilization,
-        ..
-    } = evaluation.metrics;
     let percent = |fraction: f64| format!("{:.0} %", fraction * 100.0);
+    let prefill = percent(evaluation.metrics.prefill_utilization);
+    let decode = percent(evaluation.metrics.decode_utilization);
     match role {
         WorkerRole::Both if !evaluation.current.is_disaggregated() => {
             let required = evaluation.demand.prefill + evaluation.demand.decode;
-            (
-                required,
-                format!(
-                    "{} + {}",
-                    percent(prefill_utilization),
-                    percent(decode_utilization)
-                ),
-            )
+            (required, format!("{prefill} + {decode}"))
         }
         // Aggregated workers cover the demand that dedicated workers cannot.
         WorkerRole::Both => {
@@ -142,8 +124,8 @@ fn role_demand(evaluation: &Evaluation, role: WorkerRole) -> (f64, String) {
                 + shortfall(evaluation.demand.decode, evaluation.current.decode);
             (required, "-".to_owned())
         }
-        WorkerRole::Prefill => (evaluation.demand.prefill, percent(prefill_utilization)),
-        WorkerRole::Decode => (evaluation.demand.decode, percent(decode_utilization)),
+        WorkerRole::Prefill => (evaluation.demand.prefill, prefill),
+        WorkerRole::Decode => (evaluation.demand.decode, decode),
     }
 }
 
@@ -156,15 +138,10 @@ fn format_latency(p50: Option<f64>, p99: Option<f64>, target: f64) -> String {
 
 /// Formats the current decision followed by the history.
 fn decision_lines(plan: &ModelScalingStatus) -> Vec<String> {
-    let current = plan.evaluation.as_ref().map_or_else(
-        || "waiting for the first full planner interval".to_owned(),
-        |evaluation| {
-            format!(
-                "{}: {}",
-                evaluation.decision.action, evaluation.decision.reason
-            )
-        },
-    );
+    let current = match &plan.evaluation {
+        Some(Evaluation { decision, .. }) => format!("{}: {}", decision.action, decision.reason),
+        None => "waiting for the first full planner interval".to_owned(),
+    };
     let mut lines = vec![format!("{}: {current}", plan.model)];
     lines.extend(plan.history.iter().map(|entry| {
         let age = table::format_duration(entry.ago_secs);
@@ -178,6 +155,7 @@ fn decision_lines(plan: &ModelScalingStatus) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use starling_actors::planner::policy::decision::LoadMetrics;
     use std::time::Duration;
 
     use starling_actors::planner::policy::capacity::PhaseReplicas;

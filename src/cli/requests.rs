@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use super::admin_args::{AdminArgs, print_json};
+use super::admin_args::{AdminArgs, print_failures, print_json};
 use super::error::CliError;
 use super::table;
 use crate::admin::{RequestRow, op};
@@ -34,12 +34,7 @@ impl RequestsArgs {
     pub(super) async fn run(self) -> Result<(), CliError> {
         let body = rmp_serde::to_vec(&self.last).map_err(CliError::failed)?;
         let response: crate::admin::RequestsResponse = self.admin.call(op::REQUESTS, body).await?;
-        for missing in &response.missing {
-            eprintln!(
-                "no response from router {}: {}",
-                missing.node, missing.reason
-            );
-        }
+        print_failures("router ", &response.missing);
         if self.admin.json {
             return print_json(&response);
         }
@@ -56,9 +51,7 @@ impl RequestsArgs {
             "e2e",
         ];
         let mut out = table::with_columns(&columns);
-        for row in &response.requests {
-            out.add_row(format_row(row));
-        }
+        out.add_rows(response.requests.iter().map(format_row));
         table::print(out);
         Ok(())
     }

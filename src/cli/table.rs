@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{IsTerminal, Write};
 
 use comfy_table::{ContentArrangement, Table, presets};
+use itertools::Itertools;
 
 pub(super) fn with_columns(columns: &[&str]) -> Table {
     let mut table = Table::new();
@@ -18,19 +19,12 @@ pub(super) fn with_columns(columns: &[&str]) -> Table {
     table
 }
 
-fn set_padding(table: &mut Table) {
-    table.column_iter_mut().for_each(|column| {
-        column.set_padding((0, 2));
-    });
-}
-
 /// Prints the table without trailing whitespace.
 pub(super) fn print(mut table: Table) {
-    set_padding(&mut table);
-    let lines: Vec<String> = table
-        .lines()
-        .map(|line| line.trim_end().to_owned())
-        .collect();
+    for column in table.column_iter_mut() {
+        column.set_padding((0, 2));
+    }
+    let mut lines = table.lines().map(|line| line.trim_end().to_owned());
     print_line(&lines.join("\n"));
 }
 
@@ -45,11 +39,8 @@ pub(super) fn or_dash<T: ToString>(value: Option<T>) -> String {
 
 /// Formats labels as `key=value` pairs, or a dash if there are none.
 pub(super) fn labels(labels: &BTreeMap<String, String>) -> String {
-    let pairs: Vec<String> = labels
-        .iter()
-        .map(|(key, value)| format!("{key}={value}"))
-        .collect();
-    or_dash((!pairs.is_empty()).then(|| pairs.join(" ")))
+    let mut pairs = labels.iter().map(|(key, value)| format!("{key}={value}"));
+    or_dash((!labels.is_empty()).then(|| pairs.join(" ")))
 }
 
 /// Formats seconds using the two largest units: `3d 4h`, `5m 12s`, `8s`.

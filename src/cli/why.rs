@@ -1,14 +1,15 @@
 //! `starling why`: explains a request's routing decisions and outcome.
 
 use clap::Args;
+use itertools::Itertools;
 use starling_ids::RequestId;
 use starling_protocol::decision::{DecisionRecord, OffloadEstimate};
 use starling_protocol::disagg::KvSource;
 
-use super::admin_args::{AdminArgs, print_json};
+use super::admin_args::{AdminArgs, print_failures, print_json};
 use super::error::CliError;
 use super::table;
-use crate::admin::op;
+use crate::admin::{ExplainResponse, op};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -34,24 +35,15 @@ pub(super) struct WhyArgs {
 
 impl WhyArgs {
     pub(super) async fn run(self) -> Result<(), CliError> {
-        let response: crate::admin::ExplainResponse = self
-            .admin
-            .call(op::WHY, self.request.to_string().into_bytes())
-            .await?;
-        for missing in &response.missing {
-            eprintln!(
-                "no response from router {}: {}",
-                missing.node, missing.reason
-            );
-        }
+        let body = self.request.to_string().into_bytes();
+        let response: ExplainResponse = self.admin.call(op::WHY, body).await?;
+        print_failures("router ", &response.missing);
         if self.admin.json {
             return print_json(&response);
         }
         if response.decisions.is_empty() {
-            return Err(CliError::Failed(format!(
-                "no routing decision found for request {}",
-                self.request
-            )));
+            let message = format!("no routing decision found for request {}", self.request);
+            return Err(CliError::Failed(message));
         }
         for (router, record) in &response.decisions {
             print_decision(router, record);
@@ -60,7 +52,6 @@ impl WhyArgs {
     }
 }
 
-#[allow(clippy::print_stdout, reason = "subcommand output")]
 fn print_decision(router: &str, record: &DecisionRecord) {
     println!(
         "router {router}, policy {}: {} workers, {} prompt tokens, {} candidates near the lowest cost",
@@ -95,10 +86,8 @@ fn print_decision(router: &str, record: &DecisionRecord) {
     table::print(out);
     for candidate in &record.candidates {
         if let Some(offloaded) = &candidate.offloaded {
-            println!(
-                "{}",
-                format_offloaded_hits(&candidate.worker.to_string(), offloaded)
-            );
+            let worker = candidate.worker.to_string();
+            println!("{}", format_offloaded_hits(&worker, offloaded));
         }
     }
     if record.waited_ms > 0.0 {
@@ -139,43 +128,25 @@ fn print_decision(router: &str, record: &DecisionRecord) {
 
 /// Returns the distinct cost term names in order of first appearance.
 fn term_names(record: &DecisionRecord) -> Vec<&str> {
-    let mut names: Vec<&str> = Vec::new();
-    for (name, _) in record
-        .candidates
-        .iter()
-        .flat_map(|candidate| &candidate.terms)
-    {
-        if !names.contains(&name.as_str()) {
-            names.push(name);
-        }
-    }
-    names
+    let terms = record.candidates.iter().flat_map(|worker| &worker.terms);
+    terms.map(|(name, _)| name.as_str()).unique().collect()
 }
 
 /// Describes a remote prefill or a KV pull from a peer.
 fn format_kv_source(source: &KvSource) -> String {
-    let KvSource {
-        worker,
-        compute,
-        blocks,
-        host,
-        disk,
-        read_ms,
-        ..
-    } = source;
-    if *compute {
+    let KvSource { worker, blocks, .. } = source;
+    if source.compute {
         return format!("remote prefill on {worker} ({blocks} blocks)");
     }
-    let tiers = [(*host, "host memory"), (*disk, "disk")]
+    let tiers = [(source.host, "host memory"), (source.disk, "disk")]
         .into_iter()
-        .filter(|(blocks, _)| *blocks > 0);
-    let tiers: Vec<String> = tiers
+        .filter(|(blocks, _)| *blocks > 0)
         .map(|(blocks, tier)| format!("{blocks} from {tier}"))
-        .collect();
+        .join(" and ");
     let tier_details = if tiers.is_empty() {
         String::new()
     } else {
-        format!(", {}, read in {read_ms} ms", tiers.join(" and "))
+        format!(", {tiers}, read in {} ms", source.read_ms)
     };
     format!("prefix pulled from {worker} ({blocks} blocks{tier_details})")
 }
@@ -201,7 +172,7 @@ fn format_offloaded_hits(worker: &str, offloaded: &OffloadEstimate) -> String {
             rates.disk_ms, rates.disk_wait_ms
         ));
     }
-    let recomputed = host_blocks + disk_blocks - loaded.min(&(host_blocks + disk_blocks));
+    let recomputed = (host_blocks + disk_blocks).saturating_sub(*loaded);
     let choice = match (*loaded, recomputed) {
         (0, _) => "recomputing is faster".to_owned(),
         (_, 0) => "loading is faster than recomputing".to_owned(),

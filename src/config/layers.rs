@@ -4,34 +4,26 @@
 //! one was set.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::ConfigError;
 use super::settings::{SETTINGS, Setting, env_var_name, setting, suggest};
 
 /// The layer that supplied a value, in increasing order of precedence.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
 pub enum SettingSource {
     /// The built-in default.
+    #[display("default")]
     Default,
     /// A key of the configuration file.
+    #[display("file {}", _0.display())]
     File(PathBuf),
     /// An environment variable.
+    #[display("environment {_0}")]
     Environment(String),
     /// A flag or an argument.
+    #[display("flag")]
     Flag,
-}
-
-impl fmt::Display for SettingSource {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Default => f.write_str("default"),
-            Self::File(path) => write!(f, "file {}", path.display()),
-            Self::Environment(name) => write!(f, "environment {name}"),
-            Self::Flag => f.write_str("flag"),
-        }
-    }
 }
 
 /// An unparsed value and its source.
@@ -55,26 +47,15 @@ pub(super) fn merge(
     flags: &[(&'static str, String)],
 ) -> Result<MergedSettings, ConfigError> {
     let mut values = MergedSettings::new();
+    let mut set = |name, text, source| values.insert(name, SettingValue { text, source });
     for setting in SETTINGS {
         if let Some(text) = setting.default_value(join) {
-            values.insert(
-                setting.name,
-                SettingValue {
-                    text: text.to_owned(),
-                    source: SettingSource::Default,
-                },
-            );
+            set(setting.name, text.to_owned(), SettingSource::Default);
         }
     }
     if let Some((path, text)) = file {
         for (setting, text) in parse_file(&path, &text)? {
-            values.insert(
-                setting.name,
-                SettingValue {
-                    text,
-                    source: SettingSource::File(path.clone()),
-                },
-            );
+            set(setting.name, text, SettingSource::File(path.clone()));
         }
     }
     for setting in SETTINGS {
@@ -90,32 +71,17 @@ pub(super) fn merge(
                 "{name} conflicts with its alias {alias}; unset {alias}"
             )));
         }
-        values.insert(
-            setting.name,
-            SettingValue {
-                text,
-                source: SettingSource::Environment(name),
-            },
-        );
+        set(setting.name, text, SettingSource::Environment(name));
     }
     for (name, text) in flags {
         let name = setting(name).map_or(*name, |definition| definition.name);
-        values.insert(
-            name,
-            SettingValue {
-                text: text.clone(),
-                source: SettingSource::Flag,
-            },
-        );
+        set(name, text.clone(), SettingSource::Flag);
     }
     Ok(values)
 }
 
 /// Parses a TOML file into settings, rejecting unknown keys.
-fn parse_file(
-    path: &std::path::Path,
-    text: &str,
-) -> Result<Vec<(&'static Setting, String)>, ConfigError> {
+fn parse_file(path: &Path, text: &str) -> Result<Vec<(&'static Setting, String)>, ConfigError> {
     let malformed = |reason: String| ConfigError::File {
         path: path.to_owned(),
         reason,
@@ -144,11 +110,9 @@ fn parse_file(
             _ => value_to_text(value),
         };
         let text = text.ok_or_else(|| {
-            malformed(format!(
-                "key `{key}` is a {}; it must be {}",
-                value.type_str(),
-                definition.rule
-            ))
+            let kind = value.type_str();
+            let rule = definition.rule;
+            malformed(format!("key `{key}` is a {kind}; it must be {rule}"))
         })?;
         values.push((definition, text));
     }
@@ -163,12 +127,9 @@ fn value_to_text(value: &toml::Value) -> Option<String> {
         toml::Value::Float(number) => Some(number.to_string()),
         toml::Value::Boolean(flag) => Some(flag.to_string()),
         toml::Value::Array(items) => {
-            let items: Option<Vec<String>> = items
-                .iter()
-                .filter(|item| !item.is_array())
-                .map(value_to_text)
-                .collect();
-            items.map(|items| items.join(","))
+            let items = items.iter().filter(|item| !item.is_array());
+            let texts: Option<Vec<String>> = items.map(value_to_text).collect();
+            Some(texts?.join(","))
         }
         toml::Value::Datetime(_) | toml::Value::Table(_) => None,
     }

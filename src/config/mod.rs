@@ -62,13 +62,9 @@ impl ModelSource {
     /// Treats `text` as a path if it exists, ends in `.gguf` or is not a valid Hub model ID.
     pub fn resolve(text: &str) -> Self {
         let path = PathBuf::from(text);
+        let is_gguf = path.extension() == Some("gguf".as_ref());
         match text.parse() {
-            Ok(model)
-                if !path.exists()
-                    && path.extension().is_none_or(|extension| extension != "gguf") =>
-            {
-                Self::Hub(model)
-            }
+            Ok(model) if !path.exists() && !is_gguf => Self::Hub(model),
             _ => Self::Path(path),
         }
     }
@@ -261,12 +257,8 @@ impl Config {
         file: Option<PathBuf>,
         flags: &[(&'static str, String)],
     ) -> Result<MergedSettings, ConfigError> {
-        let path = file.or_else(|| {
-            env_var("STARLING_CONFIG")
-                .filter(|p| !p.is_empty())
-                .map(PathBuf::from)
-        });
-        let file = path
+        let file = file
+            .or_else(|| env_path("STARLING_CONFIG"))
             .map(|path| match std::fs::read_to_string(&path) {
                 Ok(text) => Ok((path, text)),
                 Err(e) => Err(ConfigError::File {
@@ -332,17 +324,13 @@ impl Config {
             key_file: parser.path("key-file")?,
             policy: parser.policy()?,
             session_header: parser.session_header()?,
-            tool_call_parser: parser
-                .parse_optional("tool-call-parser")?
-                .unwrap_or_default(),
-            reasoning_parser: parser
-                .parse_optional("reasoning-parser")?
-                .unwrap_or_default(),
+            tool_call_parser: parser.or_default("tool-call-parser")?,
+            reasoning_parser: parser.or_default("reasoning-parser")?,
             limits: parser.limits()?,
             queue: parser.queue()?,
             planner: parser.planner()?,
             sharding: parser.sharding()?,
-            worker_role: parser.parse_optional("worker-role")?.unwrap_or_default(),
+            worker_role: parser.or_default("worker-role")?,
             engine_options: parser.engine_options(no_event_source)?,
             api_keys_file: parser.path("api-keys-file")?,
             seeds: parser.seeds()?,
@@ -420,22 +408,18 @@ pub(crate) fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
 
-/// `$XDG_DATA_HOME/starling`, else `~/.local/share/starling`.
-pub(crate) fn default_data_dir() -> Option<PathBuf> {
-    Some(xdg_dir("XDG_DATA_HOME", ".local/share")?.join("starling"))
+/// Reads a path from an environment variable. An empty value counts as unset.
+pub(crate) fn env_path(name: &str) -> Option<PathBuf> {
+    let text = env_var(name)?;
+    (!text.is_empty()).then(|| text.into())
 }
 
-/// Returns the XDG variable `name` if it is an absolute path, otherwise `home_fallback` under
-/// `$HOME`.
-fn xdg_dir(name: &str, home_fallback: &str) -> Option<PathBuf> {
-    let from_env = env_var(name)
-        .map(PathBuf::from)
-        .filter(|path| path.is_absolute());
-    from_env.or_else(|| {
-        env_var("HOME")
-            .filter(|home| !home.is_empty())
-            .map(|home| PathBuf::from(home).join(home_fallback))
-    })
+/// `$XDG_DATA_HOME/starling`, else `~/.local/share/starling`.
+pub(crate) fn default_data_dir() -> Option<PathBuf> {
+    let data_home = env_path("XDG_DATA_HOME")
+        .filter(|path| path.is_absolute())
+        .or_else(|| Some(env_path("HOME")?.join(".local/share")))?;
+    Some(data_home.join("starling"))
 }
 
 #[cfg(test)]

@@ -24,11 +24,14 @@ use starling_router::policy::{PolicyConfig, PolicyError, Table};
 use starling_router::queue::{QueueConfig, QueueOrder};
 use starling_router::sharding::partitioning::PartitionConfig;
 use starling_router::workers::admission::AdmissionThresholds;
+use tracing_subscriber::EnvFilter;
 
 use super::layers::{MergedSettings, SettingSource, SettingValue};
 use super::settings::setting;
 use super::{ConfigError, LogFormat, ModelSource, NodeRoles, narrow};
 use crate::config::EngineKind;
+
+type Result<T, E = ConfigError> = std::result::Result<T, E>;
 
 pub(super) struct SettingsParser<'a>(pub(super) &'a MergedSettings);
 
@@ -37,67 +40,61 @@ impl SettingsParser<'_> {
         self.0.get(name)
     }
 
+    /// Returns the value without surrounding whitespace; empty if the setting is unset.
+    fn text(&self, name: &str) -> &str {
+        self.value(name).map_or("", |value| value.text.trim())
+    }
+
+    /// Returns the trimmed items of a comma-separated value, including empty ones.
+    fn items(&self, name: &str) -> impl Iterator<Item = &str> {
+        self.text(name).split(',').map(str::trim)
+    }
+
     fn invalid(&self, name: &'static str) -> ConfigError {
-        let (text, origin) = self.value(name).map_or_else(
-            || (String::new(), "default".to_owned()),
-            |v| (v.text.clone(), v.source.to_string()),
-        );
-        let rule = setting(name).map_or("", |definition| definition.rule);
+        let value = self.value(name);
         ConfigError::Value {
             name,
-            text: text.chars().take(120).collect(),
-            origin,
-            rule,
+            text: format!("{:.120}", value.map_or("", |value| &value.text)),
+            origin: value.map_or("default".to_owned(), |value| value.source.to_string()),
+            rule: setting(name).map_or("", |definition| definition.rule),
         }
     }
 
     /// Parses a value with `FromStr`. Returns `None` if the setting is unset.
-    pub(super) fn parse_optional<T: FromStr>(
-        &self,
-        name: &'static str,
-    ) -> Result<Option<T>, ConfigError> {
+    pub(super) fn parse_optional<T: FromStr>(&self, name: &'static str) -> Result<Option<T>> {
         self.value(name)
-            .map(|v| v.text.trim().parse().map_err(|_| self.invalid(name)))
+            .map(|value| value.text.trim().parse().map_err(|_| self.invalid(name)))
             .transpose()
     }
 
+    pub(super) fn or_default<T: FromStr + Default>(&self, name: &'static str) -> Result<T> {
+        Ok(self.parse_optional(name)?.unwrap_or_default())
+    }
+
     /// Parses a required integer within `range`.
-    pub(super) fn number(
-        &self,
-        name: &'static str,
-        range: RangeInclusive<u64>,
-    ) -> Result<u64, ConfigError> {
+    pub(super) fn number(&self, name: &'static str, range: RangeInclusive<u64>) -> Result<u64> {
         self.parse_optional(name)?
             .filter(|n| range.contains(n))
             .ok_or_else(|| self.invalid(name))
     }
 
     /// Parses a preset name or an inline TOML table.
-    pub(super) fn policy(&self) -> Result<PolicyConfig, ConfigError> {
-        let text = self.value("policy").map_or("", |v| v.text.trim());
-        let table = if text.starts_with('{') {
-            format!("policy = {text}")
-        } else {
-            String::new()
-        };
+    pub(super) fn policy(&self) -> Result<PolicyConfig> {
+        let text = self.text("policy");
         let read = || -> Result<PolicyConfig, String> {
-            if table.is_empty() {
-                return Ok(PolicyConfig::named(
-                    text.parse()
-                        .map_err(|error: PolicyError| error.to_string())?,
-                ));
+            if !text.starts_with('{') {
+                let preset = text.parse().map(PolicyConfig::named);
+                return preset.map_err(|error: PolicyError| error.to_string());
             }
+            let table = format!("policy = {text}");
             let mut document: BTreeMap<String, Table> =
                 toml::from_str(&table).map_err(|error| format!("policy: {}", error.message()))?;
             let config = PolicyConfig::try_from(document.remove("policy").unwrap_or_default());
             config.map_err(|error| error.to_string())
         };
-        let origin = || {
-            self.value("policy")
-                .map_or_else(String::new, |v| v.source.to_string())
-        };
+        let value = self.value("policy");
         let invalid = |reason: String| ConfigError::Policy {
-            origin: origin(),
+            origin: value.map_or_else(String::new, |value| value.source.to_string()),
             reason,
         };
         let config = read().map_err(invalid)?;
@@ -105,16 +102,10 @@ impl SettingsParser<'_> {
         Ok(config)
     }
 
-    pub(super) fn session_header(&self) -> Result<String, ConfigError> {
-        let text = self
-            .value("session-header")
-            .map_or("", |v| v.text.trim())
-            .to_ascii_lowercase();
-        let is_valid = |byte: u8| {
-            byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'_')
-        };
-        let valid = (1..=64).contains(&text.len()) && text.bytes().all(is_valid);
-        if valid {
+    pub(super) fn session_header(&self) -> Result<String> {
+        let text = self.text("session-header").to_ascii_lowercase();
+        let is_valid = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_');
+        if (1..=64).contains(&text.len()) && text.bytes().all(is_valid) {
             Ok(text)
         } else {
             Err(self.invalid("session-header"))
@@ -122,16 +113,10 @@ impl SettingsParser<'_> {
     }
 
     /// Parses a byte size with an optional binary unit.
-    pub(super) fn bytes(
-        &self,
-        name: &'static str,
-        range: RangeInclusive<u64>,
-    ) -> Result<u64, ConfigError> {
-        let text = self.value(name).map_or("", |v| v.text.trim());
-        let digits = text
-            .find(|c: char| !c.is_ascii_digit())
-            .unwrap_or(text.len());
-        let (number, unit) = text.split_at(digits);
+    pub(super) fn bytes(&self, name: &'static str, range: RangeInclusive<u64>) -> Result<u64> {
+        let text = self.text(name);
+        let unit_start = text.find(|c: char| !c.is_ascii_digit());
+        let (number, unit) = text.split_at(unit_start.unwrap_or(text.len()));
         let shift = match unit.trim() {
             "" | "B" => 0,
             "KiB" => 10,
@@ -140,49 +125,46 @@ impl SettingsParser<'_> {
             "TiB" => 40,
             _ => return Err(self.invalid(name)),
         };
-        let bytes = number
-            .parse::<u64>()
-            .ok()
-            .and_then(|number| number.checked_mul(1 << shift));
-        bytes
+        let number = number.parse::<u64>().map_err(|_| self.invalid(name))?;
+        number
+            .checked_mul(1 << shift)
             .filter(|bytes| range.contains(bytes))
             .ok_or_else(|| self.invalid(name))
     }
 
-    pub(super) fn path(&self, name: &'static str) -> Result<Option<PathBuf>, ConfigError> {
+    pub(super) fn path(&self, name: &'static str) -> Result<Option<PathBuf>> {
         match self.value(name) {
-            Some(v) if v.text.is_empty() => Err(self.invalid(name)),
-            value => Ok(value.map(|v| PathBuf::from(&v.text))),
+            Some(value) if value.text.is_empty() => Err(self.invalid(name)),
+            value => Ok(value.map(|value| PathBuf::from(&value.text))),
         }
     }
 
-    pub(super) fn model(&self) -> Result<Option<ModelSource>, ConfigError> {
+    pub(super) fn model(&self) -> Result<Option<ModelSource>> {
         match self.value("model") {
-            Some(v) if v.text.trim().is_empty() => Err(self.invalid("model")),
-            value => Ok(value.map(|v| ModelSource::resolve(&v.text))),
+            Some(value) if value.text.trim().is_empty() => Err(self.invalid("model")),
+            value => Ok(value.map(|value| ModelSource::resolve(&value.text))),
         }
     }
 
-    pub(super) fn hub_endpoint(&self) -> Result<Option<String>, ConfigError> {
+    pub(super) fn hub_endpoint(&self) -> Result<Option<String>> {
         let is_http_url = |text: &str| {
-            reqwest::Url::parse(text)
-                .is_ok_and(|is_http_url| matches!(is_http_url.scheme(), "http" | "https"))
+            reqwest::Url::parse(text).is_ok_and(|url| matches!(url.scheme(), "http" | "https"))
         };
         match self.value("hub-endpoint") {
-            Some(v) if !is_http_url(&v.text) => Err(self.invalid("hub-endpoint")),
-            value => Ok(value.map(|v| v.text.clone())),
+            Some(value) if !is_http_url(&value.text) => Err(self.invalid("hub-endpoint")),
+            value => Ok(value.map(|value| value.text.clone())),
         }
     }
 
     /// Returns `None` if unset and `Some(None)` if disabled with `none`.
-    pub(super) fn http(&self) -> Result<Option<Option<SocketAddr>>, ConfigError> {
+    pub(super) fn http(&self) -> Result<Option<Option<SocketAddr>>> {
         match self.value("http") {
-            Some(v) if v.text.trim() == "none" => Ok(Some(None)),
+            Some(value) if value.text.trim() == "none" => Ok(Some(None)),
             _ => Ok(self.parse_optional("http")?.map(Some)),
         }
     }
 
-    pub(super) fn advertise(&self) -> Result<Option<SocketAddr>, ConfigError> {
+    pub(super) fn advertise(&self) -> Result<Option<SocketAddr>> {
         let address: Option<SocketAddr> = self.parse_optional("advertise")?;
         if address.is_some_and(|a| a.ip().is_unspecified()) {
             Err(self.invalid("advertise"))
@@ -191,29 +173,17 @@ impl SettingsParser<'_> {
         }
     }
 
-    pub(super) fn seeds(&self) -> Result<Vec<String>, ConfigError> {
-        let text = self.value("seeds").map_or("", |v| v.text.as_str());
-        let seeds: Vec<String> = text
-            .split(',')
-            .map(str::trim)
-            .filter(|s| !s.is_empty())
-            .map(str::to_owned)
-            .collect();
-        if Seeds::new(&seeds).is_ok() {
-            Ok(seeds)
-        } else {
-            Err(self.invalid("seeds"))
-        }
+    pub(super) fn seeds(&self) -> Result<Vec<String>> {
+        let seeds = self.items("seeds").filter(|seed| !seed.is_empty());
+        let seeds: Vec<String> = seeds.map(str::to_owned).collect();
+        Seeds::new(&seeds).map_err(|_| self.invalid("seeds"))?;
+        Ok(seeds)
     }
 
     /// Parses comma-separated `KEY=VALUE` pairs. The last value of a repeated key wins.
-    pub(super) fn labels(&self) -> Result<BTreeMap<String, String>, ConfigError> {
-        let text = self.value("label").map_or("", |v| v.text.as_str());
-        let pairs = text
-            .split(',')
-            .map(str::trim)
-            .filter(|pair| !pair.is_empty());
-        let pair = |pair: &str| {
+    pub(super) fn labels(&self) -> Result<BTreeMap<String, String>> {
+        let pairs = self.items("label").filter(|pair| !pair.is_empty());
+        let parse_pair = |pair: &str| {
             let (key, value) = pair.split_once('=')?;
             let key = key.trim();
             let value = value.trim();
@@ -221,24 +191,24 @@ impl SettingsParser<'_> {
                 !key.is_empty() && key.len() <= MAX_LABEL_BYTES && value.len() <= MAX_LABEL_BYTES;
             valid.then(|| (key.to_owned(), value.to_owned()))
         };
-        let labels: Option<BTreeMap<String, String>> = pairs.map(pair).collect();
+        let labels: Option<BTreeMap<String, String>> = pairs.map(parse_pair).collect();
         labels
             .filter(|labels| labels.len() <= 64)
             .ok_or_else(|| self.invalid("label"))
     }
 
     /// Returns `None` for `auto`.
-    pub(super) fn transport(&self) -> Result<Option<TransportKind>, ConfigError> {
-        match self.value("kv-transport").map(|v| v.text.trim()) {
-            Some("auto") => Ok(None),
-            Some("shm") => Ok(Some(TransportKind::Shm)),
-            Some("ucx") => Ok(Some(TransportKind::Ucx)),
-            Some("tcp") => Ok(Some(TransportKind::Tcp)),
+    pub(super) fn transport(&self) -> Result<Option<TransportKind>> {
+        match self.text("kv-transport") {
+            "auto" => Ok(None),
+            "shm" => Ok(Some(TransportKind::Shm)),
+            "ucx" => Ok(Some(TransportKind::Ucx)),
+            "tcp" => Ok(Some(TransportKind::Tcp)),
             _ => Err(self.invalid("kv-transport")),
         }
     }
 
-    pub(super) fn limits(&self) -> Result<Limits, ConfigError> {
+    pub(super) fn limits(&self) -> Result<Limits> {
         let seconds = |name| self.number(name, 1..=3_600).map(Duration::from_secs);
         Ok(Limits {
             max_requests: narrow(self.number("max-concurrent-requests", 1..=1_000_000)?),
@@ -266,36 +236,27 @@ impl SettingsParser<'_> {
         })
     }
 
-    pub(super) fn queue(&self) -> Result<QueueConfig, ConfigError> {
-        let order = match self.value("queue-order").map(|v| v.text.trim()) {
-            Some("cached") => QueueOrder::Cached,
-            Some("deadline") => QueueOrder::Deadline,
-            Some("shortest-miss") => QueueOrder::ShortestMiss,
+    pub(super) fn queue(&self) -> Result<QueueConfig> {
+        let order = match self.text("queue-order") {
+            "cached" => QueueOrder::Cached,
+            "deadline" => QueueOrder::Deadline,
+            "shortest-miss" => QueueOrder::ShortestMiss,
             _ => return Err(self.invalid("queue-order")),
         };
-        let max_queued = usize::try_from(self.number("max-queued-requests", 0..=1_048_576)?)
-            .unwrap_or(usize::MAX);
-        let max_wait_ms = self
-            .number("queue-timeout-secs", 1..=86_400)?
-            .saturating_mul(1_000);
-        // Limit each named tenant to half the queue so that it cannot starve the others.
-        let max_queued_per_tenant = max_queued.div_ceil(2);
-        let prefill_steps =
-            u32::try_from(self.number("queue-prefill-steps", 0..=1_024)?).unwrap_or(u32::MAX);
+        let capacity: usize = narrow(self.number("max-queued-requests", 0..=1_048_576)?);
+        let max_wait_ms = self.number("queue-timeout-secs", 1..=86_400)? * 1_000;
+        let prefill_steps = narrow(self.number("queue-prefill-steps", 0..=1_024)?);
         let defaults = QueueConfig::default();
-        let reorder_window_ms = self
-            .number("queue-reorder-window-secs", 0..=3_600)?
-            .saturating_mul(1_000);
-        let kv_percent =
-            u32::try_from(self.number("queue-kv-percent", 0..=1_000)?).unwrap_or(u32::MAX);
+        let reorder_window_ms = self.number("queue-reorder-window-secs", 0..=3_600)? * 1_000;
         let thresholds = AdmissionThresholds {
             prefill_steps,
-            kv_percent,
+            kv_percent: narrow(self.number("queue-kv-percent", 0..=1_000)?),
             ..defaults.thresholds
         };
         Ok(QueueConfig {
-            capacity: max_queued,
-            tenant_capacity: max_queued_per_tenant,
+            capacity,
+            // Limit each named tenant to half the queue so that it cannot starve the others.
+            tenant_capacity: capacity.div_ceil(2),
             max_wait_ms,
             order,
             reorder_window_ms,
@@ -304,32 +265,27 @@ impl SettingsParser<'_> {
         })
     }
 
-    pub(super) fn sharding(&self) -> Result<PartitionConfig, ConfigError> {
-        let per_second = u32::try_from(self.number("max-shard-decisions-per-sec", 1..=1_000_000)?)
-            .unwrap_or(u32::MAX);
+    pub(super) fn sharding(&self) -> Result<PartitionConfig> {
         Ok(PartitionConfig {
-            max_rate: f64::from(per_second),
+            max_rate: self.number("max-shard-decisions-per-sec", 1..=1_000_000)? as f64,
             ..PartitionConfig::default()
         })
     }
 
-    pub(super) fn planner(&self) -> Result<PlannerOptions, ConfigError> {
-        // All ranges below fit in `u32`.
-        let count = |name, range| Ok(u32::try_from(self.number(name, range)?).unwrap_or(u32::MAX));
+    pub(super) fn planner(&self) -> Result<PlannerOptions> {
+        let count = |name, range| self.number(name, range).map(narrow::<u32>);
         let ms = |name, range| count(name, range).map(f64::from);
         let config = AutoscalerConfig {
-            mode: self.parse_optional("planner")?.unwrap_or_default(),
+            mode: self.or_default("planner")?,
             ttft_ms: ms("planner-ttft-ms", 1..=3_600_000)?,
             itl_ms: ms("planner-itl-ms", 1..=60_000)?,
             min_replicas: count("planner-min-replicas", 1..=1_024)?,
             max_replicas: count("planner-max-replicas", 1..=65_536)?,
             interval: Duration::from_secs(self.number("planner-interval-secs", 1..=3_600)?),
-            predictor: self
-                .parse_optional("planner-predictor")?
-                .unwrap_or_default(),
+            predictor: self.or_default("planner-predictor")?,
             ..AutoscalerConfig::default()
         };
-        let timeout = Duration::from_secs(self.number("planner-hook-timeout-secs", 1..=3_600)?);
+        let time_limit = Duration::from_secs(self.number("planner-hook-timeout-secs", 1..=3_600)?);
         let path = self.path("planner-hook")?;
         let is_executable = |path: &PathBuf| {
             let file = std::fs::metadata(path);
@@ -338,36 +294,21 @@ impl SettingsParser<'_> {
         if path.as_ref().is_some_and(|path| !is_executable(path)) {
             return Err(self.invalid("planner-hook"));
         }
-        Ok(PlannerOptions {
-            config,
-            hook: path.map(|path| ScalingHook {
-                path,
-                time_limit: timeout,
-            }),
-        })
+        let hook = path.map(|path| ScalingHook { path, time_limit });
+        Ok(PlannerOptions { config, hook })
     }
 
     /// `no_event_source` is set for a remote engine without a KV events endpoint.
-    pub(super) fn engine_options(
-        &self,
-        no_event_source: bool,
-    ) -> Result<EngineOptions, ConfigError> {
-        let events_disabled = match self
-            .value("kv-events")
-            .map_or("on", |value| value.text.as_str())
-        {
+    pub(super) fn engine_options(&self, no_event_source: bool) -> Result<EngineOptions> {
+        let events_disabled = match self.value("kv-events").map_or("on", |value| &value.text) {
             "on" => false,
             "off" => true,
             _ => return Err(self.invalid("kv-events")),
         };
-        let names = self
-            .value("adapters")
-            .map_or("", |value| value.text.as_str());
-        let names = names
-            .split(',')
-            .map(str::trim)
-            .filter(|_| !names.trim().is_empty());
-        let adapters: Vec<String> = names.map(str::to_owned).collect();
+        let adapters: Vec<String> = match self.text("adapters") {
+            "" => Vec::new(),
+            _ => self.items("adapters").map(str::to_owned).collect(),
+        };
         let is_valid = |name: &String| {
             (1..=128).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic())
         };
@@ -376,62 +317,48 @@ impl SettingsParser<'_> {
         }
         Ok(EngineOptions {
             kv_events_disabled: events_disabled || no_event_source,
-            fault: self.parse_optional("fault")?.unwrap_or_default(),
+            fault: self.or_default("fault")?,
             adapters,
             stall: self.stall()?,
         })
     }
 
-    fn stall(&self) -> Result<StallConfig, ConfigError> {
+    fn stall(&self) -> Result<StallConfig> {
         Ok(StallConfig {
             timeout: Duration::from_secs(self.number("engine-stall-timeout-secs", 1..=86_400)?),
             min_prefill_rate: self.number("engine-min-prefill-rate", 1..=10_000_000)?,
         })
     }
 
-    pub(super) fn roles(&self) -> Result<NodeRoles, ConfigError> {
-        let text = self.value("role").map_or("", |v| v.text.as_str());
+    pub(super) fn roles(&self) -> Result<NodeRoles> {
         let mut roles = NodeRoles::default();
-        for name in text.split(',').map(str::trim) {
-            match name {
-                "worker" => roles.worker = true,
-                "router" => roles.router = true,
-                "gateway" => roles.gateway = true,
-                "all" => {
-                    roles = NodeRoles {
-                        worker: true,
-                        router: true,
-                        gateway: true,
-                    }
-                }
-                _ => return Err(self.invalid("role")),
+        for name in self.items("role") {
+            if !matches!(name, "worker" | "router" | "gateway" | "all") {
+                return Err(self.invalid("role"));
             }
+            roles.worker |= matches!(name, "worker" | "all");
+            roles.router |= matches!(name, "router" | "all");
+            roles.gateway |= matches!(name, "gateway" | "all");
         }
         Ok(roles)
     }
 
-    pub(super) fn engine(&self) -> Result<EngineKind, ConfigError> {
-        match self.value("engine").map(|v| v.text.trim()) {
-            Some("embedded") => Ok(EngineKind::Embedded),
-            Some("simulated") => Ok(EngineKind::Simulated),
-            Some(name) => name
+    pub(super) fn engine(&self) -> Result<EngineKind> {
+        match self.text("engine") {
+            "embedded" => Ok(EngineKind::Embedded),
+            "simulated" => Ok(EngineKind::Simulated),
+            name => name
                 .parse()
                 .map(EngineKind::Remote)
                 .map_err(|_| self.invalid("engine")),
-            None => Err(self.invalid("engine")),
         }
     }
 
     /// Returns `None` for in-process engines.
-    pub(super) fn remote_engine(
-        &self,
-        engine: EngineKind,
-    ) -> Result<Option<ServerOptions>, ConfigError> {
+    pub(super) fn remote_engine(&self, engine: EngineKind) -> Result<Option<ServerOptions>> {
         let url = self.parse_optional("engine-url")?;
-        let (events, replay) = (
-            self.parse_optional("kv-events-endpoint")?,
-            self.parse_optional("kv-events-replay-endpoint")?,
-        );
+        let events = self.parse_optional("kv-events-endpoint")?;
+        let replay = self.parse_optional("kv-events-replay-endpoint")?;
         let key_file = self.path("engine-api-key-file")?;
         let EngineKind::Remote(protocol) = engine else {
             let remote_settings = [
@@ -440,10 +367,8 @@ impl SettingsParser<'_> {
                 "kv-events-replay-endpoint",
                 "engine-api-key-file",
             ];
-            return match remote_settings
-                .into_iter()
-                .find(|name| self.value(name).is_some())
-            {
+            let is_set = |name: &&str| self.value(name).is_some();
+            return match remote_settings.into_iter().find(is_set) {
                 None => Ok(None),
                 Some(name) => Err(ConfigError::Invalid(format!(
                     "{name} requires a remote engine; pass --engine vllm, sglang, llama.cpp or openai"
@@ -475,7 +400,7 @@ impl SettingsParser<'_> {
 
     /// Returns the worker count. A remote engine has one worker, since more would share the same
     /// server.
-    pub(super) fn workers(&self, is_remote: bool) -> Result<u64, ConfigError> {
+    pub(super) fn workers(&self, is_remote: bool) -> Result<u64> {
         let count = self.number("workers", 1..=64)?;
         let is_explicit = self
             .value("workers")
@@ -491,15 +416,10 @@ impl SettingsParser<'_> {
     }
 
     /// Returns `(max_num_seqs, max_num_batched_tokens)`, with larger defaults for vLLM and SGLang.
-    pub(super) fn batch_limits(&self, engine: EngineKind) -> Result<(u32, u32), ConfigError> {
-        let large_batches = matches!(
-            engine,
-            EngineKind::Remote(EngineProtocol::Vllm | EngineProtocol::Sglang)
-        );
-        let (sequences, tokens) = if large_batches {
-            (256, 8_192)
-        } else {
-            (16, 512)
+    pub(super) fn batch_limits(&self, engine: EngineKind) -> Result<(u32, u32)> {
+        let (sequences, tokens) = match engine {
+            EngineKind::Remote(EngineProtocol::Vllm | EngineProtocol::Sglang) => (256, 8_192),
+            _ => (16, 512),
         };
         let read = |name, range, fallback| match self.value(name) {
             Some(_) => self.number(name, range).map(narrow),
@@ -511,47 +431,47 @@ impl SettingsParser<'_> {
         ))
     }
 
-    pub(super) fn kernel(&self) -> Result<KernelChoice, ConfigError> {
-        match self.value("kernel").map(|v| v.text.trim()) {
-            Some("auto") => Ok(KernelChoice::Auto),
-            Some("avx512") => Ok(KernelChoice::Avx512),
-            Some("avx2") => Ok(KernelChoice::Avx2),
-            Some("portable") => Ok(KernelChoice::Portable),
+    pub(super) fn kernel(&self) -> Result<KernelChoice> {
+        match self.text("kernel") {
+            "auto" => Ok(KernelChoice::Auto),
+            "avx512" => Ok(KernelChoice::Avx512),
+            "avx2" => Ok(KernelChoice::Avx2),
+            "portable" => Ok(KernelChoice::Portable),
             _ => Err(self.invalid("kernel")),
         }
     }
 
-    pub(super) fn activations(&self) -> Result<ActivationPrecision, ConfigError> {
-        match self.value("activations").map(|v| v.text.trim()) {
-            Some("int8") => Ok(ActivationPrecision::Int8),
-            Some("int16") => Ok(ActivationPrecision::Int16),
+    pub(super) fn activations(&self) -> Result<ActivationPrecision> {
+        match self.text("activations") {
+            "int8" => Ok(ActivationPrecision::Int8),
+            "int16" => Ok(ActivationPrecision::Int16),
             _ => Err(self.invalid("activations")),
         }
     }
 
-    pub(super) fn timing(&self) -> Result<TimingModel, ConfigError> {
-        let text = self.value("timing").map_or("analytical", |v| v.text.trim());
+    pub(super) fn timing(&self) -> Result<TimingModel> {
+        let text = self
+            .value("timing")
+            .map_or("analytical", |value| value.text.trim());
         super::simulated_timing::load_timing(text).map_err(ConfigError::Invalid)
     }
 
-    pub(super) fn log(&self) -> Result<LogFormat, ConfigError> {
-        match self.value("log").map(|v| v.text.trim()) {
-            Some("human") => Ok(LogFormat::Human),
-            Some("json") => Ok(LogFormat::Json),
+    pub(super) fn log(&self) -> Result<LogFormat> {
+        match self.text("log") {
+            "human" => Ok(LogFormat::Human),
+            "json" => Ok(LogFormat::Json),
             _ => Err(self.invalid("log")),
         }
     }
 
     /// Accepts a log level or an `EnvFilter` expression, but not a bare target name.
-    pub(super) fn log_level(&self) -> Result<String, ConfigError> {
-        let text = self.value("log-level").map_or("info", |v| v.text.trim());
+    pub(super) fn log_level(&self) -> Result<String> {
+        let text = self
+            .value("log-level")
+            .map_or("info", |value| value.text.trim());
         let is_single_directive = !text.contains(['=', ',']);
         let is_level = matches!(text, "error" | "warn" | "info" | "debug" | "trace" | "off");
-        if is_single_directive != is_level
-            || text
-                .parse::<tracing_subscriber::filter::EnvFilter>()
-                .is_err()
-        {
+        if is_single_directive != is_level || text.parse::<EnvFilter>().is_err() {
             return Err(self.invalid("log-level"));
         }
         Ok(text.to_owned())

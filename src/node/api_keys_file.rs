@@ -39,22 +39,18 @@ pub(crate) fn read(path: &Path) -> Result<Vec<ApiKey>, ApiKeysError> {
         path: path.to_owned(),
         reason,
     };
-    let size = std::fs::metadata(path)
-        .map_err(|error| invalid(format!("cannot be read: {error}")))?
-        .len();
+    let unreadable = |error| invalid(format!("cannot be read: {error}"));
+    let size = std::fs::metadata(path).map_err(unreadable)?.len();
     if size > MAX_FILE_BYTES {
         return Err(invalid(format!(
             "has {size} bytes, the limit is {MAX_FILE_BYTES}"
         )));
     }
-    let text = std::fs::read_to_string(path)
-        .map_err(|error| invalid(format!("cannot be read: {error}")))?;
+    let text = std::fs::read_to_string(path).map_err(unreadable)?;
     let keys = parse_keys(&text).map_err(invalid)?;
     if keys.is_empty() {
-        return Err(invalid(
-            "holds no keys; expected one per line, 8 to 512 visible ASCII characters each"
-                .to_owned(),
-        ));
+        let reason = "holds no keys; expected one per line, 8 to 512 visible ASCII characters each";
+        return Err(invalid(reason.to_owned()));
     }
     Ok(keys)
 }
@@ -129,18 +125,14 @@ fn parse_line(line: &str) -> Result<ApiKey, String> {
     for field in fields {
         // Do not echo an unknown field: it may be part of a key.
         let message = "after the key only tenant=NAME, weight=N, priority=N, budget=N, cache-group=NAME and scopes=NAME,.. are allowed";
-        let unknown = || message.to_owned();
-        let (name, value) = field.split_once('=').ok_or_else(unknown)?;
+        let (name, value) = field.split_once('=').ok_or(message)?;
         let caller: &mut Caller = &mut entry.caller;
-        let number = |option: &str| {
-            value
-                .parse::<i32>()
-                .map_err(|_| format!("{option} must be an integer"))
-        };
+        let not_an_integer = |_| format!("{name} must be an integer");
+        let number = || value.parse::<i32>().map_err(not_an_integer);
         match name {
             "tenant" => caller.tenant = value.to_owned(),
-            "weight" => caller.weight = u32::try_from(number("weight")?).unwrap_or(0),
-            "priority" => caller.min_priority = number("priority")?,
+            "weight" => caller.weight = u32::try_from(number()?).unwrap_or(0),
+            "priority" => caller.min_priority = number()?,
             "budget" => {
                 let tokens = value.parse().ok().filter(|tokens| *tokens > 0);
                 caller.tokens_per_minute =
@@ -148,19 +140,15 @@ fn parse_line(line: &str) -> Result<ApiKey, String> {
             }
             "cache-group" => caller.cache_group = Some(value.to_owned()),
             "scopes" => caller.scopes = parse_scopes(value)?,
-            _ => return Err(unknown()),
+            _ => return Err(message.to_owned()),
         }
     }
     Ok(entry)
 }
 
 fn parse_scopes(names: &str) -> Result<Vec<Scope>, String> {
-    let scope = |name: &str| Scope::ALL.into_iter().find(|scope| scope.as_str() == name);
-    let unknown = || "scopes must be a comma-separated list of pin, select and view".to_owned();
-    names
-        .split(',')
-        .map(|name| scope(name).ok_or_else(unknown))
-        .collect()
+    let scopes: Result<_, _> = names.split(',').map(str::parse::<Scope>).collect();
+    scopes.map_err(|_| "scopes must be a comma-separated list of pin, select and view".to_owned())
 }
 
 #[cfg(test)]

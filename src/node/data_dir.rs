@@ -10,6 +10,7 @@ use std::io::Write;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 use starling_ids::NodeId;
 use thiserror::Error;
@@ -100,19 +101,11 @@ impl DataDir {
     /// Locks the configured directory. Without one, `up` uses the default directory and `join` a
     /// free subdirectory of `nodes/`.
     pub fn acquire(config: &Config) -> Result<Self, DataDirError> {
+        let default_dir = || default_data_dir().ok_or(DataDirError::NoDefaultDir);
         let (dir, lock) = match (&config.data_dir, config.join) {
             (Some(dir), _) => (dir.clone(), lock_dir(dir)?),
-            (None, false) => {
-                let dir = default_data_dir().ok_or(DataDirError::NoDefaultDir)?;
-                let lock = lock_dir(&dir)?;
-                (dir, lock)
-            }
-            (None, true) => acquire_node_dir(
-                &default_data_dir()
-                    .ok_or(DataDirError::NoDefaultDir)?
-                    .join("nodes"),
-                config.name.as_ref(),
-            )?,
+            (None, false) => (default_dir()?, lock_dir(&default_dir()?)?),
+            (None, true) => acquire_node_dir(&default_dir()?.join("nodes"), config.name.as_ref())?,
         };
         let dir = std::path::absolute(&dir).map_err(io_error(&dir))?;
         let name = match &config.name {
@@ -137,11 +130,8 @@ impl DataDir {
     /// Writes `node.json` atomically.
     pub fn write_node_file(&self, file: &NodeFile) -> Result<(), DataDirError> {
         let path = self.dir.join(NODE_FILE);
-        let text = serde_json::to_string_pretty(file).map_err(|e| DataDirError::Io {
-            path: path.clone(),
-            source: e.into(),
-        })?;
-        write_atomic(&path, &text)
+        let text = serde_json::to_string_pretty(file).map_err(io::Error::from);
+        write_atomic(&path, &text.map_err(io_error(&path))?)
     }
 }
 
@@ -215,10 +205,8 @@ fn acquire_node_dir(nodes: &Path, name: Option<&NodeId>) -> Result<(PathBuf, Fil
         return Ok((dir, lock));
     }
     // Reuse only directories of automatically named nodes, which have a `name` file.
-    for dir in list_node_dirs(nodes)
-        .into_iter()
-        .filter(|dir| dir.join(NAME_FILE).exists())
-    {
+    let dirs = list_node_dirs(nodes).into_iter();
+    for dir in dirs.filter(|dir| dir.join(NAME_FILE).exists()) {
         match lock_dir(&dir) {
             Err(DataDirError::Locked { .. }) => {}
             result => return result.map(|lock| (dir, lock)),
@@ -230,12 +218,9 @@ fn acquire_node_dir(nodes: &Path, name: Option<&NodeId>) -> Result<(PathBuf, Fil
 }
 
 fn list_node_dirs(nodes: &Path) -> Vec<PathBuf> {
-    let mut dirs: Vec<PathBuf> = std::fs::read_dir(nodes)
-        .map(|entries| entries.flatten().map(|e| e.path()).collect())
-        .unwrap_or_default();
-    dirs.retain(|dir| dir.is_dir());
-    dirs.sort();
-    dirs
+    let entries = std::fs::read_dir(nodes).into_iter().flatten().flatten();
+    let paths = entries.map(|entry| entry.path());
+    paths.filter(|path| path.is_dir()).sorted().collect()
 }
 
 /// Loads the node name, or stores a new one: the host name for `up`, plus a random suffix for
@@ -274,25 +259,10 @@ fn host_name() -> String {
 
 fn sanitize_host_name(host: &str) -> String {
     let label = host.split('.').next().unwrap_or_default().to_lowercase();
-    let sanitized: String = label
-        .chars()
-        .map(|c| {
-            if c.is_ascii_alphanumeric() || c == '-' || c == '_' {
-                c
-            } else {
-                '-'
-            }
-        })
-        .collect();
-    let name: String = sanitized
-        .trim_matches(['-', '_'])
-        .chars()
-        .take(40)
-        .collect();
-    if name.is_empty() {
-        "node".to_owned()
-    } else {
-        name
+    let sanitized = label.replace(|c: char| !c.is_ascii_alphanumeric() && c != '_', "-");
+    match sanitized.trim_matches(['-', '_']) {
+        "" => "node".to_owned(),
+        name => format!("{name:.40}"),
     }
 }
 
@@ -301,9 +271,7 @@ fn random_node_name() -> String {
     let mut random = RandomState::new().hash_one(std::process::id());
     let mut name = host_name() + "-";
     for _ in 0..4 {
-        name.push(char::from(
-            b'a' + u8::try_from(random % 26).unwrap_or_default(),
-        ));
+        name.push(char::from(b'a' + (random % 26) as u8));
         random /= 26;
     }
     name
@@ -319,12 +287,10 @@ fn resolve_key_file(config: &Config, dir: &Path) -> Result<(PathBuf, bool), Data
     if !config.join || local_key.exists() {
         return Ok((local_key, !config.join));
     }
-    let default_key = default_data_dir()
-        .map(|data_dir| data_dir.join(KEY_FILE))
-        .filter(|path| path.exists());
-    default_key
-        .map(|path| (path, false))
-        .ok_or(DataDirError::NoKey)
+    match default_data_dir().map(|data_dir| data_dir.join(KEY_FILE)) {
+        Some(path) if path.exists() => Ok((path, false)),
+        _ => Err(DataDirError::NoKey),
+    }
 }
 
 /// Writes a temporary file and renames it over `path`.

@@ -5,9 +5,10 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
 use starling_cluster::supervision::{
     FailureSignal, Handle, Restart, SupervisorError, SupervisorHandle, child,
@@ -20,25 +21,18 @@ use tokio::task::JoinSet;
 
 use super::api_keys_file;
 
+#[derive(Clone)]
 pub(crate) struct HttpSettings {
-    pub(crate) gateway: GatewayConfig,
+    pub(crate) config: GatewayConfig,
     /// The file from which the gateway's API keys are reloaded.
     pub(crate) keys_file: Option<PathBuf>,
-}
-
-#[derive(Clone)]
-struct HttpActorArgs {
-    keys_file: Option<PathBuf>,
-    config: GatewayConfig,
-    backend: Arc<dyn Backend>,
-    render_metrics: MetricsRenderer,
+    pub(crate) backend: Arc<dyn Backend>,
+    pub(crate) render_metrics: MetricsRenderer,
     /// Whether to serve the OpenAI API in addition to health and metrics.
-    serve_api: bool,
-    /// Bound before the actor first starts, so that a bind error fails node startup.
-    prebound: Arc<Mutex<Option<Gateway>>>,
+    pub(crate) serve_api: bool,
 }
 
-impl HttpActorArgs {
+impl HttpSettings {
     async fn bind(&self) -> Result<Gateway, GatewayError> {
         let config = self.config.clone();
         let backend = self.backend.clone();
@@ -73,41 +67,20 @@ impl HttpServer {
     /// Binds the listener and spawns the actor under `supervisor`.
     pub(crate) async fn start(
         supervisor: &SupervisorHandle,
-        settings: HttpSettings,
-        backend: Arc<dyn Backend>,
-        render_metrics: MetricsRenderer,
-        serve_api: bool,
+        mut settings: HttpSettings,
     ) -> Result<Self, HttpError> {
-        let HttpSettings {
-            gateway: mut config,
-            keys_file,
-        } = settings;
-        let mut args = HttpActorArgs {
-            keys_file,
-            config: config.clone(),
-            backend,
-            render_metrics,
-            serve_api,
-            prebound: Arc::default(),
-        };
-        let gateway = args.bind().await?;
+        let gateway = settings.bind().await?;
         let address = gateway.local_addr();
         // Pin the resolved port so that a restart reuses it.
-        config.http = address;
-        let drain_timeout = config.drain_timeout();
-        args.config = config;
-        args.prebound = Arc::new(Mutex::new(Some(gateway)));
+        settings.config.http = address;
+        let drain_timeout = settings.config.drain_timeout();
+        let actor = HttpActor {
+            prebound: Arc::new(Mutex::new(Some(gateway))),
+        };
         let handle = Handle::new();
-        let factory = move || (HttpActor, args.clone());
-        supervisor
-            .add(child(
-                "http",
-                "http-server",
-                Restart::Permanent,
-                &handle,
-                factory,
-            ))
-            .await?;
+        let factory = move || (actor.clone(), settings.clone());
+        let spec = child("http", "http-server", Restart::Permanent, &handle, factory);
+        supervisor.add(spec).await?;
         Ok(Self {
             handle,
             address,
@@ -122,11 +95,8 @@ impl HttpServer {
     /// Stops accepting requests and waits up to the drain timeout for in-flight ones.
     pub(crate) async fn drain(&self) {
         // The server enforces the timeout. The margin allows for closing connections.
-        match self
-            .handle
-            .call(HttpMsg::Drain, self.drain_timeout + Duration::from_secs(5))
-            .await
-        {
+        let timeout = self.drain_timeout + Duration::from_secs(5);
+        match self.handle.call(HttpMsg::Drain, timeout).await {
             Ok(DrainReport { aborted: 0 }) => tracing::info!("gateway drained"),
             Ok(DrainReport { aborted }) => {
                 tracing::warn!(aborted, "drain timed out with requests in flight")
@@ -145,7 +115,11 @@ pub(crate) enum HttpError {
     Supervise(#[from] SupervisorError),
 }
 
-struct HttpActor;
+#[derive(Clone)]
+struct HttpActor {
+    /// Bound before the actor first starts, so that a bind error fails node startup.
+    prebound: Arc<Mutex<Option<Gateway>>>,
+}
 
 struct HttpActorState {
     stop: watch::Sender<bool>,
@@ -158,23 +132,19 @@ struct HttpActorState {
 impl Actor for HttpActor {
     type Msg = HttpMsg;
     type State = HttpActorState;
-    type Arguments = HttpActorArgs;
+    type Arguments = HttpSettings;
 
     async fn pre_start(
         &self,
         myself: ActorRef<HttpMsg>,
-        args: HttpActorArgs,
+        settings: HttpSettings,
     ) -> Result<HttpActorState, ActorProcessingErr> {
-        let prebound = args
-            .prebound
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        let prebound = self.prebound.lock().take();
         let gateway = match prebound {
             Some(gateway) => gateway,
-            None => args.bind().await?,
+            None => settings.bind().await?,
         };
-        let reload_keys = api_keys_file::watch(args.keys_file, args.config.api_keys)?;
+        let reload_keys = api_keys_file::watch(settings.keys_file, settings.config.api_keys)?;
         let (stop, mut stopped) = watch::channel(false);
         let mut server_task = JoinSet::new();
         server_task.spawn(FailureSignal::new(&myself).monitor(async move {
@@ -215,10 +185,9 @@ impl Actor for HttpActor {
             }
             (HttpMsg::Stopped(report), _) => {
                 state.drain_report = Some(report);
-                state
-                    .drain_waiters
-                    .drain(..)
-                    .for_each(|reply| send_report(reply, report));
+                for reply in state.drain_waiters.drain(..) {
+                    send_report(reply, report);
+                }
             }
         }
         Ok(())

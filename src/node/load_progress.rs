@@ -63,12 +63,6 @@ impl Drop for LoadProgress {
     }
 }
 
-#[expect(
-    clippy::cast_possible_truncation,
-    clippy::cast_sign_loss,
-    clippy::cast_precision_loss,
-    reason = "0 to 1000"
-)]
 fn bar_position(fraction: f32) -> u64 {
     (fraction.clamp(0.0, 1.0) * BAR_LENGTH as f32) as u64
 }

@@ -25,7 +25,7 @@ use std::time::{Duration, Instant, SystemTime};
 use api_keys_file::ApiKeysError;
 use data_dir::{DataDir, DataDirError, NodeFile};
 use gateway_backend::{AdminBackend, ClusterBackend};
-use http_server::{HttpError, HttpServer, HttpSettings};
+use http_server::{HttpServer, HttpSettings};
 use metrics_exporter_prometheus::PrometheusHandle;
 use shutdown::ShutdownSignals;
 use starling_actors::tree;
@@ -98,12 +98,6 @@ pub enum StartError {
     StaleIncarnation(FatalError),
 }
 
-impl From<HttpError> for StartError {
-    fn from(error: HttpError) -> Self {
-        Self::Http(error.to_string())
-    }
-}
-
 /// The reason a node stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExitReason {
@@ -136,11 +130,8 @@ impl Node {
         open_file_limit::raise();
         let data_dir = DataDir::acquire(&config)?;
         let keys = load_keys(&data_dir)?;
-        let model = timed_step(
-            "model",
-            Box::pin(model_loader::load(&config, &data_dir.dir)),
-        )
-        .await?;
+        let loading = Box::pin(model_loader::load(&config, &data_dir.dir));
+        let model = timed_step("model", loading).await?;
         let model_name = model.as_ref().map(|model| model.card().id.to_string());
         let mesh = timed_step("mesh", Box::pin(start_mesh(&config, &data_dir, keys))).await?;
         match Box::pin(Self::start_services(&config, &mesh, model, &metrics)).await {
@@ -201,11 +192,8 @@ impl Node {
         if let Some(http) = &self.http {
             http.drain().await;
         }
-        if !self
-            .actors
-            .drain(deadline.saturating_duration_since(Instant::now()))
-            .await
-        {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if !self.actors.drain(remaining).await {
             tracing::warn!("drain timed out with sequences still running");
         }
         self.actors.stop().await;
@@ -243,33 +231,24 @@ impl Node {
             count: config.workers,
             role: config.worker_role,
         });
-        let policy = config.policy.clone();
-        let tiers = tier_options(config, mesh)?;
-        let queue = config.queue.clone();
-        let sharding = config.sharding;
         let ucx = UcxConfig {
             library: config.ucx_lib.clone(),
             ..UcxConfig::default()
         };
-        let transports = TransportPreference {
-            forced: config.kv_transport,
-            ucx,
-        };
-        let router = config.roles.router;
-        let has_seeds = !config.seeds.is_empty();
-        let engine = config.engine_options.clone();
-        let planner = config.planner.clone();
         let options = NodeOptions {
             worker,
-            router,
-            policy,
-            tiers,
-            engine,
-            transport: transports,
-            queue,
-            partitioning: sharding,
-            planner,
-            expects_peers: has_seeds,
+            router: config.roles.router,
+            policy: config.policy.clone(),
+            tiers: tier_options(config, mesh)?,
+            engine: config.engine_options.clone(),
+            transport: TransportPreference {
+                forced: config.kv_transport,
+                ucx,
+            },
+            queue: config.queue.clone(),
+            partitioning: config.sharding,
+            planner: config.planner.clone(),
+            expects_peers: !config.seeds.is_empty(),
         };
         let actors = timed_step("actors", tree::Node::start(mesh, options)).await?;
         admin::serve(mesh, actors.client().clone());
@@ -297,8 +276,7 @@ fn recover_stale_incarnation(data_dir: &DataDir, fatal_error: &FatalError) -> bo
     else {
         return false;
     };
-    let raised = membership::boot_counter::raise_above(&data_dir.dir, *last_incarnation);
-    raised
+    membership::boot_counter::raise_above(&data_dir.dir, *last_incarnation)
         .inspect_err(|error| tracing::error!(%error, "failed to advance the boot counter"))
         .is_ok()
 }
@@ -388,11 +366,10 @@ fn default_bind_address(seeds: &[SocketAddr]) -> SocketAddr {
         socket.connect(seed).ok()?;
         Some(SocketAddr::new(socket.local_addr().ok()?.ip(), 0))
     };
-    let sources: Vec<SocketAddr> = seeds.iter().filter_map(source).collect();
-    let non_loopback = sources.iter().find(|source| !source.ip().is_loopback());
-    non_loopback
-        .or(sources.first())
-        .copied()
+    seeds
+        .iter()
+        .filter_map(source)
+        .min_by_key(|source| source.ip().is_loopback())
         .unwrap_or_else(|| SocketAddr::from(([0, 0, 0, 0], 0)))
 }
 
@@ -424,46 +401,39 @@ async fn start_http(
     };
     let drain_timeout_ms = u64::try_from(config.drain_timeout.as_millis()).unwrap_or(u64::MAX);
     let max_connections = open_file_limit::max_connections(config.limits.max_connections);
-    let api_keys = config
-        .api_keys_file
-        .as_deref()
-        .map(api_keys_file::read)
-        .transpose()?
-        .unwrap_or_default()
-        .into();
-    let session_header = config.session_header.clone();
-    let tool_parser = config.tool_call_parser;
-    let reasoning_parser = config.reasoning_parser;
-    let settings = GatewayConfig {
+    let api_keys = match &config.api_keys_file {
+        Some(path) => api_keys_file::read(path)?,
+        None => Vec::new(),
+    };
+    let gateway_config = GatewayConfig {
         http,
         drain_timeout_ms,
         limits: Limits {
             max_connections,
             ..config.limits
         },
-        api_keys,
-        session_header,
-        tool_parser,
-        reasoning_parser,
+        api_keys: api_keys.into(),
+        session_header: config.session_header.clone(),
+        tool_parser: config.tool_call_parser,
+        reasoning_parser: config.reasoning_parser,
         request_timeout_ms: config.request_timeout_secs * 1_000,
         stream_idle_timeout_ms: config.stream_idle_timeout_secs * 1_000,
         max_stream_buffer_bytes: config.stream_buffer_size,
     };
     let metrics = metrics.clone();
-    let render = Arc::new(move || metrics.render());
     let supervisor = mesh
         .supervisor()
         .child_supervisor("gateway", RestartPolicy::default())
         .await?;
     let settings = HttpSettings {
-        gateway: settings,
+        config: gateway_config,
         keys_file: config.api_keys_file.clone(),
+        backend,
+        render_metrics: Arc::new(move || metrics.render()),
+        serve_api,
     };
-    let server = timed_step(
-        "http",
-        HttpServer::start(&supervisor, settings, backend, render, serve_api),
-    )
-    .await?;
+    let started = timed_step("http", HttpServer::start(&supervisor, settings)).await;
+    let server = started.map_err(|error| StartError::Http(error.to_string()))?;
     Ok(Some(server))
 }
 
@@ -514,9 +484,7 @@ fn startup_summary(
 }
 
 fn node_file(summary: &StartupSummary, data_dir: &DataDir) -> NodeFile {
-    let since_epoch = SystemTime::now()
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .unwrap_or_default();
+    let since_epoch = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     NodeFile {
         name: summary.name.clone(),
         address: summary.address,

@@ -48,22 +48,17 @@ pub(crate) async fn resolve_path(
     }
     // Reject an unsupported model before downloading its weights.
     starling_backend_cpu::check_supported(&metadata_dir)?;
-    Ok(Some(
-        hub.snapshot_download(model, DownloadScope::Full, &mut on_progress)
-            .await?,
-    ))
+    let download = hub.snapshot_download(model, DownloadScope::Full, &mut on_progress);
+    Ok(Some(download.await?))
 }
 
 pub(crate) fn display_name(config: &Config) -> String {
-    match &config.model {
-        Some(ModelSource::Hub(model)) => model.to_string(),
-        Some(ModelSource::Path(path)) if path.file_name().is_some() => path
-            .file_name()
-            .unwrap_or_default()
-            .to_string_lossy()
-            .into_owned(),
-        _ => engine_label(config.engine).to_owned(),
-    }
+    let name = match &config.model {
+        Some(ModelSource::Hub(model)) => Some(model.to_string()),
+        Some(ModelSource::Path(path)) => path.file_name().map(|name| name.display().to_string()),
+        None => None,
+    };
+    name.unwrap_or_else(|| engine_label(config.engine).to_owned())
 }
 
 /// Loads the model on a blocking thread. Returns `None` without the worker role.
@@ -95,28 +90,16 @@ pub(crate) async fn load(
     };
     let server = config.remote_engine.clone();
     let timing = config.timing;
-    let kind = config.engine;
-    let loading =
-        tokio::task::spawn_blocking(move || -> Result<Arc<dyn LoadedModel>, LoadError> {
-            match &server {
-                Some(server) => Ok(Arc::new(RemoteModel::load(
-                    &options,
-                    server,
-                    &mut |update| progress.report(&update),
-                )?)),
-                None if kind == EngineKind::Simulated => {
-                    Ok(Arc::new(SimulatedModel::with_timing(&options, timing)?))
-                }
-                None => Ok(Arc::new(EmbeddedModel::load(
-                    &options,
-                    cpu,
-                    &mut |update| progress.report(&update),
-                )?)),
-            }
-        });
-    loading
-        .await
-        .map_err(|error| StartError::Aborted(error.to_string()))?
-        .map(Some)
-        .map_err(StartError::Model)
+    let is_simulated = config.engine == EngineKind::Simulated;
+    let load = move || -> Result<Arc<dyn LoadedModel>, LoadError> {
+        let mut on_progress = |update| progress.report(&update);
+        Ok(match &server {
+            Some(server) => Arc::new(RemoteModel::load(&options, server, &mut on_progress)?),
+            None if is_simulated => Arc::new(SimulatedModel::with_timing(&options, timing)?),
+            None => Arc::new(EmbeddedModel::load(&options, cpu, &mut on_progress)?),
+        })
+    };
+    let loaded = tokio::task::spawn_blocking(load).await;
+    let model = loaded.map_err(|error| StartError::Aborted(error.to_string()))??;
+    Ok(Some(model))
 }

@@ -10,13 +10,11 @@ pub(crate) fn raise() {
     if current == maximum {
         return;
     }
-    match setrlimit(
-        Resource::Nofile,
-        Rlimit {
-            current: maximum,
-            maximum,
-        },
-    ) {
+    let raised = Rlimit {
+        current: maximum,
+        maximum,
+    };
+    match setrlimit(Resource::Nofile, raised) {
         Ok(()) => tracing::debug!(from = ?current, to = ?maximum, "raised open file limit"),
         Err(error) => tracing::warn!(%error, "failed to raise open file limit"),
     }
@@ -28,7 +26,7 @@ pub(crate) fn max_connections(requested: usize) -> usize {
     if connections < requested {
         tracing::warn!(
             connections,
-            requested = requested,
+            requested,
             "max-connections lowered to fit the open file limit; raise the limit (ulimit -Hn)"
         );
     }

@@ -2,9 +2,8 @@
 //!
 //! Installation must precede the first recorded metric.
 
-use std::sync::{Mutex, PoisonError};
-
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
+use parking_lot::Mutex;
 use starling_metrics::{Metric, MetricKind};
 
 /// In seconds, from a cache hit to a long prefill on a slow machine.
@@ -23,13 +22,11 @@ const STEP_BUCKETS: &[f64] = &[
 /// Installs the global recorder. Later calls return the same handle.
 pub fn install() -> Result<PrometheusHandle, BuildError> {
     static INSTALLED: Mutex<Option<PrometheusHandle>> = Mutex::new(None);
-    let mut installed = INSTALLED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut installed = INSTALLED.lock();
     if let Some(handle) = &*installed {
         return Ok(handle.clone());
     }
-    let handle = build()?;
-    *installed = Some(handle.clone());
-    Ok(handle)
+    Ok(installed.insert(build()?).clone())
 }
 
 fn build() -> Result<PrometheusHandle, BuildError> {

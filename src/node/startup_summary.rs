@@ -1,6 +1,6 @@
 //! Formats the startup banner and the machine-readable `ready` line.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use starling_ids::NodeId;
 
@@ -55,11 +55,8 @@ impl StartupSummary {
         } else {
             format!(" --key-file {}", self.key_file)
         };
-        let mut lines = vec![format!(
-            "starling {} · node {}",
-            env!("CARGO_PKG_VERSION"),
-            self.name
-        )];
+        let version = env!("CARGO_PKG_VERSION");
+        let mut lines = vec![format!("starling {version} · node {}", self.name)];
         lines.push(format!("  roles     {}", self.components().join(", ")));
         if let Some(model) = &self.model {
             lines.push(format!("  model     {model}"));
@@ -116,13 +113,10 @@ impl StartupSummary {
 }
 
 /// Replaces an unspecified listen address with loopback.
-fn connect_address(listen_address: SocketAddr) -> SocketAddr {
-    let mut address = listen_address;
-    match listen_address {
-        SocketAddr::V4(v4) if v4.ip().is_unspecified() => address.set_ip([127, 0, 0, 1].into()),
-        SocketAddr::V6(v6) if v6.ip().is_unspecified() => {
-            address.set_ip(std::net::Ipv6Addr::LOCALHOST.into())
-        }
+fn connect_address(mut address: SocketAddr) -> SocketAddr {
+    match &mut address {
+        SocketAddr::V4(v4) if v4.ip().is_unspecified() => v4.set_ip(Ipv4Addr::LOCALHOST),
+        SocketAddr::V6(v6) if v6.ip().is_unspecified() => v6.set_ip(Ipv6Addr::LOCALHOST),
         _ => {}
     }
     address

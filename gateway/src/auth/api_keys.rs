@@ -6,6 +6,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use serde::Deserialize;
 
+use super::identity::is_visible_ascii;
 use crate::{ApiKey, ConfigError};
 
 /// A shared set of API keys; clones observe [`ApiKeys::replace`]. An empty set disables
@@ -52,15 +53,10 @@ impl Eq for ApiKeys {}
 pub(crate) fn validate(keys: &[ApiKey]) -> Result<(), ConfigError> {
     let mut rate_limits = HashMap::new();
     for (index, ApiKey { key, caller }) in keys.iter().enumerate() {
-        let violated = if !(8..=512).contains(&key.len())
-            || !key.bytes().all(|byte| byte.is_ascii_graphic())
-        {
+        let tenant_limit = rate_limits.entry(&caller.tenant);
+        let violated = if !is_visible_ascii(key, 8..=512) {
             Some("each key must have 8 to 512 visible ASCII characters")
-        } else if *rate_limits
-            .entry(&caller.tenant)
-            .or_insert(caller.tokens_per_minute)
-            != caller.tokens_per_minute
-        {
+        } else if *tenant_limit.or_insert(caller.tokens_per_minute) != caller.tokens_per_minute {
             Some("all keys of a tenant must have the same budget")
         } else {
             caller.violated_constraint()

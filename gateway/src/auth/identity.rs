@@ -1,12 +1,15 @@
 //! The tenant, scheduling limits and scopes associated with an API key.
 
+use std::ops::RangeInclusive;
+
 use hyper::HeaderMap;
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
+use strum::{EnumString, IntoStaticStr};
 
 use crate::error::HttpError;
 use crate::limits::{MAX_PRIORITY, MIN_PRIORITY};
-use crate::openai::validate::ValidationError;
+use crate::openai::validate::{ValidationError, invalid_value};
 
 /// The body's `priority` field takes precedence over this header.
 pub(crate) const PRIORITY_HEADER: &str = "x-starling-priority";
@@ -17,8 +20,9 @@ const PUBLIC_CACHE_GROUP: &str = "public";
 const MAX_TOKENS_PER_MINUTE: u64 = 1_000_000_000_000;
 
 /// A permission beyond inference requests.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, EnumString, IntoStaticStr)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum Scope {
     /// Pin a request to a worker with `x-starling-worker`.
     Pin,
@@ -26,20 +30,6 @@ pub enum Scope {
     Select,
     /// Read cluster state through `/ui`.
     View,
-}
-
-impl Scope {
-    /// Every scope.
-    pub const ALL: [Self; 3] = [Self::Pin, Self::Select, Self::View];
-
-    /// Returns the name used in the API keys file.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Pin => "pin",
-            Self::Select => "select",
-            Self::View => "view",
-        }
-    }
 }
 
 /// The identity and permissions of an API key.
@@ -74,8 +64,9 @@ impl Default for Caller {
     }
 }
 
-/// One key that clients may present.
-#[derive(Clone, PartialEq, Eq, Deserialize)]
+/// One key that clients may present. `Debug` omits the key.
+#[derive(derive_more::Debug, Clone, PartialEq, Eq, Deserialize)]
+#[debug("ApiKey({caller:?})")]
 #[serde(deny_unknown_fields)]
 pub struct ApiKey {
     /// 8 to 512 visible ASCII characters.
@@ -83,13 +74,6 @@ pub struct ApiKey {
     /// The key's identity and permissions.
     #[serde(default)]
     pub caller: Caller,
-}
-
-impl std::fmt::Debug for ApiKey {
-    /// Redacts the key.
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "ApiKey({:?})", self.caller)
-    }
 }
 
 impl From<&str> for ApiKey {
@@ -127,21 +111,15 @@ impl Caller {
     /// allows it.
     pub(crate) fn request_identity(
         &self,
-        headers: Option<i32>,
+        header: Option<i32>,
         body: Option<i32>,
     ) -> Result<RequestIdentity, ValidationError> {
-        let priority = body.or(headers).unwrap_or(self.min_priority.max(0));
-        if priority < self.min_priority {
-            let param = if body.is_some() {
-                "priority"
-            } else {
-                PRIORITY_HEADER
-            };
-            let rule = format!(
-                "must be {} or more with this API key, not {priority}",
-                self.min_priority
-            );
-            return Err(ValidationError::invalid_value(param, rule));
+        let min = self.min_priority;
+        let priority = body.or(header).unwrap_or(min.max(0));
+        if priority < min {
+            let param = body.map_or(PRIORITY_HEADER, |_| "priority");
+            let rule = format!("must be {min} or more with this API key, not {priority}");
+            return Err(invalid_value(param, rule));
         }
         Ok(RequestIdentity {
             tenant: self.tenant.clone(),
@@ -171,12 +149,7 @@ impl Caller {
             digest.update([0]);
             digest.update(salt);
         }
-        let truncated = digest
-            .finalize()
-            .iter()
-            .take(16)
-            .fold(0, |bits, byte| bits << 8 | u128::from(*byte));
-        Some(format!("{truncated:032x}"))
+        Some(hex::encode(&digest.finalize()[..16]))
     }
 
     /// Fails, naming `header`, if the caller lacks `scope`.
@@ -185,29 +158,23 @@ impl Caller {
         scope: Scope,
         header: &'static str,
     ) -> Result<(), HttpError> {
-        let scopes = &self.scopes;
-        if scopes.contains(&scope) {
-            Ok(())
-        } else {
-            Err(HttpError::Forbidden {
-                header,
-                scope: scope.as_str(),
-            })
+        if self.scopes.contains(&scope) {
+            return Ok(());
         }
+        let scope = scope.into();
+        Err(HttpError::Forbidden { header, scope })
     }
 
     pub(crate) fn violated_constraint(&self) -> Option<&'static str> {
-        if self.tenant.len() > 64 || !self.tenant.bytes().all(|byte| byte.is_ascii_graphic()) {
+        if !is_visible_ascii(&self.tenant, 0..=64) {
             return Some("a tenant name must have at most 64 visible ASCII characters");
         }
-        if let Some(group) = &self.cache_group {
-            let well_formed = (1..=64).contains(&group.len())
-                && group.bytes().all(|byte| byte.is_ascii_graphic());
-            if !well_formed || self.tenant.is_empty() {
-                return Some(
-                    "a cache-group has 1 to 64 visible ASCII characters and requires a tenant",
-                );
-            }
+        if let Some(group) = &self.cache_group
+            && (!is_visible_ascii(group, 1..=64) || self.tenant.is_empty())
+        {
+            return Some(
+                "a cache-group has 1 to 64 visible ASCII characters and requires a tenant",
+            );
         }
         if !(1..=1_000).contains(&self.weight) {
             return Some("weight must be 1 to 1000");
@@ -224,22 +191,22 @@ impl Caller {
     }
 }
 
+pub(crate) fn is_visible_ascii(text: &str, length: RangeInclusive<usize>) -> bool {
+    length.contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic())
+}
+
 /// Parses `x-starling-priority`.
 pub(crate) fn header_priority(headers: &HeaderMap) -> Result<Option<i32>, ValidationError> {
     let Some(value) = headers.get(PRIORITY_HEADER) else {
         return Ok(None);
     };
-    let number = value
-        .to_str()
-        .ok()
-        .and_then(|text| text.trim().parse::<i32>().ok());
-    match number.filter(|number| (MIN_PRIORITY..=MAX_PRIORITY).contains(number)) {
-        Some(number) => Ok(Some(number)),
-        None => Err(ValidationError::invalid_value(
-            PRIORITY_HEADER,
-            format!("must be within {MIN_PRIORITY} to {MAX_PRIORITY}"),
-        )),
+    if let Ok(text) = value.to_str()
+        && let Ok(priority @ MIN_PRIORITY..=MAX_PRIORITY) = text.trim().parse()
+    {
+        return Ok(Some(priority));
     }
+    let rule = format!("must be within {MIN_PRIORITY} to {MAX_PRIORITY}");
+    Err(invalid_value(PRIORITY_HEADER, rule))
 }
 
 #[cfg(test)]

@@ -131,10 +131,8 @@ impl BatchDispatcher {
     ) -> Poll<Result<Option<(usize, GenerateFrame)>, RequestError>> {
         self.dispatch(cx)?;
         for index in 0..self.running.len() {
-            let InflightPart {
-                sequences, events, ..
-            } = &mut self.running[index];
-            let Poll::Ready(event) = events.poll_next_unpin(cx) else {
+            let part = &mut self.running[index];
+            let Poll::Ready(event) = part.events.poll_next_unpin(cx) else {
                 continue;
             };
             let Some(PartEvent::Frame(mut frame)) = event.transpose()? else {
@@ -142,9 +140,9 @@ impl BatchDispatcher {
                     "the worker's stream ended before the response was complete".to_owned();
                 return Poll::Ready(Err(GenerateError::Internal(message).into()));
             };
-            let choice = sequences.choices.clone().nth(frame.choice as usize);
+            let choice = part.sequences.choices.clone().nth(frame.choice as usize);
             frame.choice = choice.ok_or(FrameError::UnknownChoice(frame.choice))?;
-            let prompt = sequences.prompt;
+            let prompt = part.sequences.prompt;
             self.running.rotate_left(index + 1);
             return Poll::Ready(Ok(Some((prompt, frame))));
         }
@@ -173,15 +171,9 @@ impl BatchDispatcher {
     }
 
     fn may_queue(&self) -> bool {
-        let in_flight = self
-            .pending
-            .iter()
-            .chain(&self.running)
-            .take(self.queue_limit);
-        in_flight
-            .map(|part| part.sequences.choices.len())
-            .sum::<usize>()
-            < self.queue_limit
+        let in_flight = self.pending.iter().chain(&self.running);
+        let sequences = in_flight.map(|part| part.sequences.choices.len());
+        sequences.take(self.queue_limit).sum::<usize>() < self.queue_limit
     }
 
     fn is_idle(&self) -> bool {
@@ -191,11 +183,10 @@ impl BatchDispatcher {
     /// Sends calls and handles their acceptance or rejection until nothing more is ready.
     fn dispatch(&mut self, cx: &mut Context<'_>) -> Result<(), RequestError> {
         loop {
-            if self
-                .retry
-                .take_if(|retry| retry.as_mut().poll(cx).is_ready())
-                .is_some()
+            if let Some(retry) = &mut self.retry
+                && retry.as_mut().poll(cx).is_ready()
             {
+                self.retry = None;
                 self.credits += 1;
             }
             while self.credits > 0
@@ -205,14 +196,11 @@ impl BatchDispatcher {
                 self.credits -= 1;
                 self.send(sequences);
             }
-            let ready = self
-                .pending
-                .iter_mut()
-                .enumerate()
-                .find_map(|(index, part)| match part.events.poll_next_unpin(cx) {
-                    Poll::Ready(event) => Some((index, event)),
-                    Poll::Pending => None,
-                });
+            let mut pending = self.pending.iter_mut().enumerate();
+            let ready = pending.find_map(|(index, part)| match part.events.poll_next_unpin(cx) {
+                Poll::Ready(event) => Some((index, event)),
+                Poll::Pending => None,
+            });
             let Some((index, event)) = ready else {
                 return Ok(());
             };

@@ -7,11 +7,11 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use starling_protocol::decision_trace::DecisionTrace;
 use starling_protocol::generate::{BatchPart, GenerateError, GenerateSpec, NO_DEADLINE};
-use tokio::time::Sleep;
+use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::batch::BatchDispatcher;
 use super::read_ahead::BufferBudget;
@@ -21,9 +21,9 @@ use crate::auth::identity::RequestIdentity;
 use crate::error::RequestError;
 use crate::http::routing_headers::RoutingHeaders;
 use crate::metrics::StatusClass;
-use crate::openai::generate_spec::{PromptOrigin, to_validation_error};
 use crate::openai::response::buffered_bytes;
 use crate::openai::structured_output;
+use crate::openai::validate::ValidationError;
 use crate::postprocess::{AggregatedOutput, ChoiceDelta, FrameDecoder, PostprocessConfig, Usage};
 use crate::state::{AppState, RequestContext};
 
@@ -38,93 +38,87 @@ pub(crate) struct OutputStream {
     choices_per_prompt: u32,
     batch: BatchDispatcher,
     timeouts: Timeouts,
-    origin: PromptOrigin,
+    prompt_field: &'static str,
     permit: AdmissionPermit,
-    last_token_at: Option<Instant>,
+    last_token_at: Option<std::time::Instant>,
     /// One per prompt if the client requested decision records, otherwise empty.
     decision_traces: Vec<DecisionTrace>,
     structured_output_field: Option<&'static str>,
 }
 
+/// A request's identity and routing inputs.
+pub(crate) struct RequestMeta<'a> {
+    pub(crate) context: &'a RequestContext,
+    pub(crate) identity: &'a RequestIdentity,
+    pub(crate) routing: &'a RoutingHeaders,
+    /// Sequence slots of the selected model version.
+    pub(crate) capacity: u32,
+}
+
 pub(crate) struct OutputStreamParams<'a> {
     pub(crate) app: &'a AppState,
-    pub(crate) context: &'a RequestContext,
-    pub(crate) identity: RequestIdentity,
-    pub(crate) routing: RoutingHeaders,
-    pub(crate) origin: PromptOrigin,
+    pub(crate) meta: RequestMeta<'a>,
+    /// The request field to name in context length errors.
+    pub(crate) prompt_field: &'static str,
     /// The request field to name in structured output errors.
     pub(crate) structured_output_field: Option<&'static str>,
     pub(crate) postprocess: Arc<PostprocessConfig>,
     pub(crate) streaming: bool,
-    /// Sequence slots of the model version.
-    pub(crate) capacity: u32,
 }
 
 impl OutputStream {
     /// Starts dispatching. Resolves when a worker has accepted the first call.
     pub(crate) async fn start(
         permit: AdmissionPermit,
-        start: OutputStreamParams<'_>,
+        params: OutputStreamParams<'_>,
         specs: Vec<GenerateSpec>,
     ) -> Result<Self, FailedRequest> {
-        let app = start.app;
+        let OutputStreamParams { app, meta, .. } = params;
         let choices_per_prompt = specs.first().map_or(1, |spec| spec.choices);
-        let deadline = app
-            .config
-            .request_timeout()
-            .map(|limit| (permit.arrived_at() + limit).into());
+        let timeout = app.config.request_timeout();
+        let deadline = timeout.map(|timeout| (permit.arrived_at() + timeout).into());
+        let idle_timeout = Duration::from_millis(app.config.stream_idle_timeout_ms);
         let new_state = |spec: &GenerateSpec| PromptState {
-            decoder: FrameDecoder::new(&start.postprocess, choices_per_prompt),
+            decoder: FrameDecoder::new(&params.postprocess, choices_per_prompt),
             prompt_tokens: spec.prompt.len() as u64,
         };
         let prompts = specs.iter().map(new_state).collect();
-        let decision_traces = specs
-            .iter()
-            .filter(|_| start.routing.constraints.explain)
-            .map(|_| DecisionTrace::default());
-        let decision_traces: Vec<DecisionTrace> = decision_traces.collect();
-        let calls = specs
-            .into_iter()
-            .enumerate()
-            .map(|(index, spec)| BackendRequest {
-                request: start.context.request_id,
-                spec: GenerateSpec {
-                    adapter: start.routing.adapter.clone(),
-                    ..spec
-                },
+        let mut decision_traces = Vec::new();
+        let mut calls = Vec::with_capacity(specs.len());
+        for mut spec in specs {
+            spec.adapter.clone_from(&meta.routing.adapter);
+            let constraints = meta.routing.constraints.clone();
+            let decision_trace = constraints.explain.then(DecisionTrace::default);
+            decision_traces.extend(decision_trace.clone());
+            calls.push(BackendRequest {
+                request: meta.context.request_id,
+                spec,
                 part: BatchPart::default(),
                 deadline: NO_DEADLINE,
-                trace_parent: start.context.trace_parent.clone(),
-                baggage: start.context.baggage.clone(),
-                identity: start.identity.clone(),
-                session: start.routing.session.clone(),
-                constraints: start.routing.constraints.clone(),
-                decision_trace: decision_traces.get(index).cloned(),
+                trace_parent: meta.context.trace_parent.clone(),
+                baggage: meta.context.baggage.clone(),
+                identity: meta.identity.clone(),
+                session: meta.routing.session.clone(),
+                constraints,
+                decision_trace,
             });
-        let tenant = permit.tenant().filter(|_| start.streaming).cloned();
+        }
+        let tenant = permit.tenant().filter(|_| params.streaming).cloned();
         let buffer = tenant.map(|tenant| BufferBudget {
             quota: app.stream_buffer.clone(),
             tenant,
         });
+        let backend = app.backend.clone();
         let mut stream = Self {
             prompts,
             choices_per_prompt,
-            batch: BatchDispatcher::new(
-                app.backend.clone(),
-                calls.collect(),
-                deadline,
-                buffer,
-                start.capacity,
-            ),
-            timeouts: Timeouts::new(
-                deadline,
-                Duration::from_millis(app.config.stream_idle_timeout_ms),
-            ),
-            origin: start.origin,
+            batch: BatchDispatcher::new(backend, calls, deadline, buffer, meta.capacity),
+            timeouts: Timeouts::new(deadline, idle_timeout),
+            prompt_field: params.prompt_field,
             permit,
             last_token_at: None,
             decision_traces,
-            structured_output_field: start.structured_output_field,
+            structured_output_field: params.structured_output_field,
         };
         let admitted = poll_fn(|cx| match stream.batch.poll_admitted(cx) {
             Poll::Pending => stream.timeouts.poll_expired(cx).map(Err),
@@ -144,11 +138,15 @@ impl OutputStream {
         let RequestError::Generate(error) = error else {
             return error;
         };
-        to_validation_error(
-            structured_output::with_client_field_name(error, self.structured_output_field),
-            self.origin,
-        )
-        .map_or_else(RequestError::Generate, RequestError::Validation)
+        match structured_output::with_client_field_name(error, self.structured_output_field) {
+            GenerateError::ContextLength { prompt, context } => ValidationError::PromptTooLong {
+                param: self.prompt_field,
+                prompt,
+                context,
+            }
+            .into(),
+            error => error.into(),
+        }
     }
 
     /// Returns the routing decision records as one line of JSON, if the client requested them.
@@ -209,47 +207,27 @@ impl OutputStream {
                     .retire(prompt, |choice| decoder.is_finished(choice));
             }
             if !delta.is_empty() {
-                return Poll::Ready(Ok(Some(
-                    prompt as u32 * self.choices_per_prompt + frame.choice,
-                )));
+                let choice = prompt as u32 * self.choices_per_prompt + frame.choice;
+                return Poll::Ready(Ok(Some(choice)));
             }
         }
         self.timeouts.poll_expired(cx).map(Err)
     }
 
     /// Aggregates the stream for a non-streaming response.
-    pub(crate) async fn collect(mut self) -> Result<CollectedOutput, FailedRequest> {
+    pub(crate) async fn collect(&mut self) -> Result<AggregatedOutput, RequestError> {
         let mut output = AggregatedOutput::new(self.num_choices());
         let mut delta = ChoiceDelta::default();
-        loop {
-            match poll_fn(|cx| self.poll_delta(cx, &mut delta)).await {
-                Ok(Some(choice)) => match self.permit.add_memory(buffered_bytes(&delta)) {
-                    Ok(()) => output.append(choice as usize, &mut delta),
-                    Err(error) => {
-                        return Err(FailedRequest {
-                            error: error.into(),
-                            permit: self.permit,
-                        });
-                    }
-                },
-                Ok(None) => {
-                    let usage = self.usage();
-                    let decision_records = self.decision_records(MAX_HEADER_CANDIDATES);
-                    return Ok(CollectedOutput {
-                        output,
-                        usage,
-                        decision_records,
-                        permit: self.permit,
-                    });
-                }
-                Err(error) => {
-                    return Err(FailedRequest {
-                        error,
-                        permit: self.permit,
-                    });
-                }
-            }
+        while let Some(choice) = poll_fn(|cx| self.poll_delta(cx, &mut delta)).await? {
+            self.permit.add_memory(buffered_bytes(&delta))?;
+            output.append(choice as usize, &mut delta);
         }
+        Ok(output)
+    }
+
+    /// Cancels remaining work and returns the admission permit.
+    pub(crate) fn into_permit(self) -> AdmissionPermit {
+        self.permit
     }
 
     /// Cancels remaining work and sets the outcome. The permit is held until the stream is dropped.
@@ -261,40 +239,33 @@ impl OutputStream {
 
 /// The optional total timeout and the stream idle timeout, on one timer.
 struct Timeouts {
-    deadline: Option<tokio::time::Instant>,
+    deadline: Option<Instant>,
     idle_timeout: Duration,
     /// When the wait for the next frame began. Time in which the client does not read pending
     /// output is not idle time.
-    idle_since: Option<tokio::time::Instant>,
+    idle_since: Option<Instant>,
     /// Fires no later than either timeout. It is moved only when it fires, which saves a timer
     /// update per token.
     timer: Pin<Box<Sleep>>,
 }
 
 impl Timeouts {
-    fn new(deadline: Option<tokio::time::Instant>, idle_timeout: Duration) -> Self {
-        let idle_at = tokio::time::Instant::now() + idle_timeout;
-        let timer = Box::pin(tokio::time::sleep_until(
-            deadline.map_or(idle_at, |at| at.min(idle_at)),
-        ));
+    fn new(deadline: Option<Instant>, idle_timeout: Duration) -> Self {
+        let idle_at = Instant::now() + idle_timeout;
         Self {
             deadline,
             idle_timeout,
             idle_since: None,
-            timer,
+            timer: Box::pin(sleep_until(deadline.map_or(idle_at, |at| at.min(idle_at)))),
         }
     }
 
     fn poll_expired(&mut self, cx: &mut Context<'_>) -> Poll<RequestError> {
-        let idle_at = *self
-            .idle_since
-            .get_or_insert_with(tokio::time::Instant::now)
-            + self.idle_timeout;
+        let idle_at = *self.idle_since.get_or_insert_with(Instant::now) + self.idle_timeout;
         let due = self.deadline.map_or(idle_at, |at| at.min(idle_at));
         while self.timer.as_mut().poll(cx).is_ready() {
             if self.timer.deadline() >= due {
-                let is_idle = due == idle_at;
-                return Poll::Ready(if is_idle {
+                return Poll::Ready(if due == idle_at {
                     RequestError::StreamIdle(self.idle_timeout)
                 } else {
                     GenerateError::Deadline.into()
@@ -306,17 +277,6 @@ impl Timeouts {
     }
 }
 
-/// Candidates per decision record in a response header. Proxies limit headers to a few kilobytes.
-const MAX_HEADER_CANDIDATES: usize = 3;
-
-pub(crate) struct CollectedOutput {
-    pub(crate) output: AggregatedOutput,
-    pub(crate) usage: Usage,
-    /// See [`OutputStream::decision_records`].
-    pub(crate) decision_records: Option<String>,
-    pub(crate) permit: AdmissionPermit,
-}
-
 /// An error that returns the request's permit to the caller.
 pub(crate) struct FailedRequest {
     pub(crate) error: RequestError,
@@ -324,17 +284,11 @@ pub(crate) struct FailedRequest {
 }
 
 /// Records TTFT for the first token and ITL afterward.
-fn record_token_latency(last_token_at: &mut Option<Instant>, permit: &AdmissionPermit) {
-    let now = Instant::now();
+fn record_token_latency(last_token_at: &mut Option<std::time::Instant>, permit: &AdmissionPermit) {
+    let now = std::time::Instant::now();
     match last_token_at.replace(now) {
-        None => permit
-            .metrics()
-            .ttft_s
-            .record((now - permit.arrived_at()).as_secs_f64()),
-        Some(previous) => permit
-            .metrics()
-            .itl_s
-            .record((now - previous).as_secs_f64()),
+        None => permit.metrics().ttft_s.record(now - permit.arrived_at()),
+        Some(previous) => permit.metrics().itl_s.record(now - previous),
     }
 }
 

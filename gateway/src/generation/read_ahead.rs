@@ -43,11 +43,8 @@ fn item_bytes(item: &Item) -> usize {
         Ok(PartEvent::Frame(frame)) => frame.tokens.as_slice(),
         _ => &[],
     };
-    size_of::<Item>()
-        + tokens
-            .iter()
-            .map(|token| size_of_val(token) + size_of_val(&*token.top))
-            .sum::<usize>()
+    let logprobs: usize = tokens.iter().map(|token| size_of_val(&*token.top)).sum();
+    size_of::<Item>() + size_of_val(tokens) + logprobs
 }
 
 struct State {
@@ -130,10 +127,8 @@ impl Stream for ReadAhead {
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Item>> {
         let Ok(mut state) = self.state.lock() else {
-            return Poll::Ready(Some(Err(GenerateError::Internal(
-                "the read-ahead task panicked".to_owned(),
-            )
-            .into())));
+            let error = GenerateError::Internal("the read-ahead task panicked".to_owned());
+            return Poll::Ready(Some(Err(error.into())));
         };
         if let Some(item) = state.pop() {
             return Poll::Ready(Some(item));
@@ -166,11 +161,7 @@ async fn fill(state: Weak<Mutex<State>>) {
 
 /// `None` when the consumer is gone or has panicked.
 fn with_state<T>(state: &Weak<Mutex<State>>, action: impl FnOnce(&mut State) -> T) -> Option<T> {
-    state
-        .upgrade()?
-        .lock()
-        .ok()
-        .map(|mut state| action(&mut state))
+    Some(action(&mut *state.upgrade()?.lock().ok()?))
 }
 
 #[cfg(test)]

@@ -8,18 +8,19 @@ use hyper::header::HeaderValue;
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::ModelCard;
 
-use super::output_stream::{CollectedOutput, FailedRequest, OutputStream, OutputStreamParams};
+use super::output_stream::{FailedRequest, OutputStream, OutputStreamParams, RequestMeta};
 use super::sse;
 use crate::admission::AdmissionPermit;
-use crate::auth::identity::RequestIdentity;
 use crate::http::json_response;
-use crate::http::routing_headers::{DECISION_RECORD_HEADER, RoutingHeaders};
-use crate::openai::generate_spec::PromptOrigin;
+use crate::http::routing_headers::DECISION_RECORD_HEADER;
 use crate::openai::request::{CommonParams, ResponseMode};
 use crate::openai::response::{CompletionKind, ResponseMetadata, ResponseWriter};
 use crate::postprocess::{MessageParserConfig, PostprocessConfig};
 use crate::preprocess::ModelTokenizer;
-use crate::state::{AppState, RequestContext, unix_time_secs};
+use crate::state::{AppState, unix_time_secs};
+
+/// Candidates per decision record in a response header. Proxies limit headers to a few kilobytes.
+const MAX_HEADER_CANDIDATES: usize = 3;
 
 /// Roughly how much faster a byte is serialized than tokenized; scales the size of a tokenizer pool
 /// job.
@@ -31,20 +32,12 @@ pub(crate) struct PreprocessedRequest {
     pub(crate) tokenizer: Arc<ModelTokenizer>,
     pub(crate) params: CommonParams,
     pub(crate) specs: Vec<GenerateSpec>,
-    pub(crate) origin: PromptOrigin,
+    /// `messages` or `prompt`.
+    pub(crate) prompt_field: &'static str,
     pub(crate) kind: CompletionKind,
     pub(crate) parser_config: MessageParserConfig,
     /// The text of each prompt; empty without `echo`.
     pub(crate) echo: Vec<String>,
-}
-
-/// A request's identity and routing inputs.
-pub(crate) struct RequestMeta<'a> {
-    pub(crate) context: &'a RequestContext,
-    pub(crate) identity: &'a RequestIdentity,
-    pub(crate) routing: &'a RoutingHeaders,
-    /// Sequence slots of the selected model version.
-    pub(crate) capacity: u32,
 }
 
 /// Sends the job to the workers and builds the response. On error, nothing has been sent to the
@@ -55,26 +48,18 @@ pub(crate) async fn respond(
     permit: AdmissionPermit,
     job: PreprocessedRequest,
 ) -> Result<Response, FailedRequest> {
-    let RequestMeta {
-        context,
-        identity,
-        routing,
-        capacity,
-    } = meta;
+    let preserved_tokens = job.tokenizer.special_token_ids(&job.parser_config.tags());
     let postprocess = PostprocessConfig {
         decoder: job.tokenizer.decoder().clone(),
         stop_strings: job.params.stop_strings.as_slice().into(),
         min_tokens: job.params.min_tokens,
         skip_special_tokens: job.params.skip_special_tokens,
-        preserved_tokens: job
-            .tokenizer
-            .special_token_ids(&job.parser_config.tags())
-            .into(),
+        preserved_tokens: preserved_tokens.into(),
         logprobs: job.params.logprobs.is_some(),
         parser_config: job.parser_config,
     };
     let metadata = ResponseMetadata {
-        request_id: context.request_id,
+        request_id: meta.context.request_id,
         created_s: unix_time_secs(),
         model: job.card.id.as_str().to_owned(),
         kind: job.kind,
@@ -84,16 +69,9 @@ pub(crate) async fn respond(
     };
     let stream_params = OutputStreamParams {
         app,
-        context,
-        identity: identity.clone(),
-        routing: routing.clone(),
-        capacity,
-        origin: job.origin,
-        structured_output_field: job
-            .params
-            .structured_output
-            .as_ref()
-            .map(|requested| requested.field),
+        meta,
+        prompt_field: job.prompt_field,
+        structured_output_field: job.params.structured_output.map(|output| output.field),
         postprocess: Arc::new(postprocess),
         streaming: matches!(job.params.response_mode, ResponseMode::Stream { .. }),
     };
@@ -122,17 +100,19 @@ pub(crate) async fn respond(
 
 async fn respond_unary(
     app: &AppState,
-    stream: OutputStream,
+    mut stream: OutputStream,
     metadata: ResponseMetadata,
     echo: Vec<String>,
 ) -> Result<Response, FailedRequest> {
     let writer = ResponseWriter::new(metadata, stream.num_choices(), false);
-    let CollectedOutput {
-        mut output,
-        usage,
-        decision_records,
-        permit,
-    } = stream.collect().await?;
+    let output = stream.collect().await;
+    let usage = stream.usage();
+    let decision_records = stream.decision_records(MAX_HEADER_CANDIDATES);
+    let permit = stream.into_permit();
+    let mut output = match output {
+        Ok(output) => output,
+        Err(error) => return Err(FailedRequest { error, permit }),
+    };
     let estimate = permit.memory_bytes();
     let serialize = move || {
         for (choice, prompt) in output.outputs.iter_mut().zip(echo) {
@@ -142,11 +122,8 @@ async fn respond_unary(
         writer.write_response(&mut out, &output, &usage);
         out.freeze()
     };
-    let mut response = match app
-        .pool
-        .run(permit.tenant(), estimate / SERIALIZE_SPEEDUP, serialize)
-        .await
-    {
+    let cost = estimate / SERIALIZE_SPEEDUP;
+    let mut response = match app.pool.run(permit.tenant(), cost, serialize).await {
         Ok(document) => json_response::ok(document, permit),
         Err(error) => return Err(FailedRequest { error, permit }),
     };

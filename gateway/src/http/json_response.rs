@@ -5,14 +5,12 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use axum::body::Body;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use hyper::StatusCode;
 use hyper::body::{Frame, SizeHint};
-use hyper::header::{CONTENT_TYPE, HeaderValue};
 
 use crate::admission::AdmissionPermit;
-use crate::error::RequestError;
+use crate::error::{JSON_CONTENT_TYPE, RequestError};
 use crate::metrics::StatusClass;
 use crate::quota::Reservation;
 
@@ -41,7 +39,11 @@ pub(crate) fn ok(bytes: Bytes, mut permit: AdmissionPermit) -> Response {
         bytes,
         _memory: permit.take_memory(),
     });
-    with_permit(StatusCode::OK, bytes, permit)
+    let body = PermitBody {
+        document: Some(bytes),
+        _permit: permit,
+    };
+    ([JSON_CONTENT_TYPE], Body::new(body)).into_response()
 }
 
 /// Builds an error response and records the outcome.
@@ -53,18 +55,6 @@ pub(crate) fn reject(error: &RequestError, mut permit: AdmissionPermit) -> Respo
     }
     permit.set_outcome(StatusClass::from_status(api_error.status.as_u16()));
     api_error.to_response()
-}
-
-fn with_permit(status: StatusCode, bytes: Bytes, permit: AdmissionPermit) -> Response {
-    let mut response = Response::new(Body::new(PermitBody {
-        document: Some(bytes),
-        _permit: permit,
-    }));
-    *response.status_mut() = status;
-    response
-        .headers_mut()
-        .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    response
 }
 
 impl hyper::body::Body for PermitBody {

@@ -15,21 +15,11 @@ const REMAINING: &str = "x-ratelimit-remaining-tokens";
 const RESET: &str = "x-ratelimit-reset-tokens";
 
 pub(crate) fn insert(headers: &mut HeaderMap, status: RateLimitStatus) {
-    let RateLimitStatus {
-        limit,
-        remaining,
-        reset,
-    } = status;
-    let values = [
-        (LIMIT, limit.to_string()),
-        (REMAINING, remaining.to_string()),
-        (RESET, format_duration(reset)),
-    ];
-    for (name, text) in values {
-        // Cannot fail for visible ASCII.
-        if let Ok(value) = HeaderValue::from_str(&text) {
-            headers.insert(name, value);
-        }
+    headers.insert(LIMIT, status.limit.into());
+    headers.insert(REMAINING, status.remaining.into());
+    // Cannot fail for visible ASCII.
+    if let Ok(reset) = HeaderValue::try_from(format_duration(status.reset)) {
+        headers.insert(RESET, reset);
     }
 }
 
@@ -45,12 +35,10 @@ fn format_duration(time: Duration) -> String {
             let hours = seconds / 3_600;
             let minutes = seconds / 60 % 60;
             let seconds = seconds % 60;
-            let hours = if hours > 0 {
-                format!("{hours}h")
-            } else {
-                String::new()
-            };
-            format!("{hours}{minutes}m{seconds}s")
+            match hours {
+                0 => format!("{minutes}m{seconds}s"),
+                _ => format!("{hours}h{minutes}m{seconds}s"),
+            }
         }
     }
 }

@@ -43,7 +43,8 @@ impl RoutingHeaders {
         let mut constraints = RoutingConstraints::default();
         if let Some(text) = header_str(headers, WORKER_HEADER)? {
             caller.require_scope(Scope::Pin, WORKER_HEADER)?;
-            constraints.worker = Some(parse_worker_id(text)?);
+            let invalid = || invalid_header(WORKER_HEADER, "must be NODE/INDEX, for example box/0");
+            constraints.worker = Some(parse_worker_id(text).ok_or_else(invalid)?);
         }
         if let Some(text) = header_str(headers, SELECT_HEADER)? {
             caller.require_scope(Scope::Select, SELECT_HEADER)?;
@@ -52,93 +53,62 @@ impl RoutingHeaders {
         }
         if let Some(text) = header_str(headers, TOLERATE_HEADER)? {
             caller.require_scope(Scope::Select, TOLERATE_HEADER)?;
-            constraints.tolerations = text
-                .split(',')
-                .map(|taint| taint.trim().to_owned())
-                .collect();
-            if constraints.tolerations.len() > MAX_TOLERATIONS
-                || constraints.tolerations.iter().any(String::is_empty)
-            {
-                return Err(invalid_header(
-                    TOLERATE_HEADER,
-                    format!("must list 1 to {MAX_TOLERATIONS} comma-separated taints"),
-                ));
+            let taints: Vec<String> = text.split(',').map(|taint| taint.trim().into()).collect();
+            if taints.len() > MAX_TOLERATIONS || taints.iter().any(String::is_empty) {
+                let rule = format!("must list 1 to {MAX_TOLERATIONS} comma-separated taints");
+                return Err(invalid_header(TOLERATE_HEADER, rule));
             }
+            constraints.tolerations = taints;
         }
         constraints.revision = parse_name(headers, REVISION_HEADER)?;
         let adapter = parse_name(headers, ADAPTER_HEADER)?;
         constraints.explain = match header_str(headers, DECISION_RECORD_HEADER)? {
             None | Some("0") => false,
             Some("1") => true,
-            Some(_) => {
-                return Err(invalid_header(
-                    DECISION_RECORD_HEADER,
-                    "must be 1 or 0".to_owned(),
-                ));
-            }
+            Some(_) => return Err(invalid_header(DECISION_RECORD_HEADER, "must be 1 or 0")),
         };
-        let session = headers.get(session_header).map(|value| {
-            let bytes = value.as_bytes();
-            // Session IDs are opaque and only compared, so any bytes are allowed.
-            let is_valid = (1..=MAX_SESSION_BYTES).contains(&bytes.len());
-            is_valid
-                .then(|| String::from_utf8_lossy(bytes).into_owned())
-                .ok_or_else(|| HttpError::InvalidHeader {
-                    name: session_header.to_owned(),
-                    rule: format!("must have 1 to {MAX_SESSION_BYTES} bytes"),
-                })
-        });
+        // Session IDs are opaque and only compared, so any bytes are allowed.
+        let session = headers.get(session_header).map(|value| value.as_bytes());
+        check_length(session_header, session, MAX_SESSION_BYTES)?;
         Ok(Self {
-            session: session.transpose()?,
+            session: session.map(|bytes| String::from_utf8_lossy(bytes).into_owned()),
             constraints,
             adapter,
         })
     }
 }
 
-fn header_str<'a>(
-    headers: &'a HeaderMap,
-    name: &'static str,
-) -> Result<Option<&'a str>, HttpError> {
-    let Some(value) = headers.get(name) else {
-        return Ok(None);
-    };
-    value
-        .to_str()
-        .map(|text| Some(text.trim()))
-        .map_err(|_| invalid_header(name, "must be ASCII text".to_owned()))
+fn header_str<'a>(headers: &'a HeaderMap, name: &str) -> Result<Option<&'a str>, HttpError> {
+    let text = headers.get(name).map(|value| value.to_str().map(str::trim));
+    text.transpose()
+        .map_err(|_| invalid_header(name, "must be ASCII text"))
 }
 
 /// Parses a revision or adapter name. Requires no scope.
 fn parse_name(headers: &HeaderMap, header: &'static str) -> Result<Option<String>, HttpError> {
-    let Some(name) = header_str(headers, header)? else {
-        return Ok(None);
-    };
-    let is_valid = (1..=MAX_NAME_BYTES).contains(&name.len());
-    is_valid
-        .then(|| Some(name.to_owned()))
-        .ok_or_else(|| invalid_header(header, format!("must have 1 to {MAX_NAME_BYTES} bytes")))
+    let name = header_str(headers, header)?;
+    check_length(header, name.map(str::as_bytes), MAX_NAME_BYTES)?;
+    Ok(name.map(str::to_owned))
 }
 
-fn parse_worker_id(text: &str) -> Result<WorkerId, HttpError> {
-    let parse = || {
-        let (node, index) = text.rsplit_once('/')?;
-        Some(WorkerId {
-            node: NodeId::new(node).ok()?,
-            index: index.parse().ok()?,
-        })
-    };
-    parse().ok_or_else(|| {
-        invalid_header(
-            WORKER_HEADER,
-            "must be NODE/INDEX, for example box/0".to_owned(),
-        )
+fn check_length(name: &str, value: Option<&[u8]>, max: usize) -> Result<(), HttpError> {
+    if value.is_some_and(|value| !(1..=max).contains(&value.len())) {
+        return Err(invalid_header(name, format!("must have 1 to {max} bytes")));
+    }
+    Ok(())
+}
+
+fn parse_worker_id(text: &str) -> Option<WorkerId> {
+    let (node, index) = text.rsplit_once('/')?;
+    Some(WorkerId {
+        node: NodeId::new(node).ok()?,
+        index: index.parse().ok()?,
     })
 }
 
-fn invalid_header(name: &'static str, rule: String) -> HttpError {
+fn invalid_header(name: &str, rule: impl Into<String>) -> HttpError {
     HttpError::InvalidHeader {
         name: name.to_owned(),
-        rule,
+        rule: rule.into(),
     }
 }

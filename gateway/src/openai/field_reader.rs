@@ -6,7 +6,7 @@
 use serde_json::{Map, Value};
 
 use super::json_parser::{JsonNode, ParsedBody, ValueBudget};
-use crate::openai::validate::ValidationError;
+use crate::openai::validate::{MAX_NAME_BYTES, ValidationError, invalid_value};
 
 /// The fields of one object that have not been read yet.
 #[derive(Debug)]
@@ -23,47 +23,35 @@ type FieldResult<T> = Result<Option<T>, ValidationError>;
 impl FieldReader {
     /// Wraps `value`, which must be an object. `param` is its path in error messages.
     pub fn new(param: &str, value: Value) -> Result<Self, ValidationError> {
-        match value {
-            Value::Object(map) if param.is_empty() => Ok(Self {
-                path: String::new(),
-                map,
-                prompt: None,
-            }),
-            Value::Object(map) => Ok(Self {
-                path: format!("{param}."),
-                map,
-                prompt: None,
-            }),
-            other => Err(type_error(param, "an object", &other)),
-        }
+        let Value::Object(map) = value else {
+            return Err(type_error(param, "an object", &value));
+        };
+        let separator = if param.is_empty() { "" } else { "." };
+        Ok(Self {
+            path: format!("{param}{separator}"),
+            map,
+            prompt: None,
+        })
     }
 
     /// Parses a request body. Syntax errors report the position and the enclosing field.
     pub fn parse(body: &[u8], budget: &ValueBudget) -> Result<Self, ValidationError> {
         let text = std::str::from_utf8(body).map_err(|error| {
             let position = error.valid_up_to();
-            let reason = format!("invalid UTF-8 at byte {position}");
             ValidationError::Json {
-                reason,
+                reason: format!("invalid UTF-8 at byte {position}"),
                 param: enclosing_field(&body[..position]),
             }
         })?;
         match budget.parse_body(text) {
-            Ok(ParsedBody {
-                root: Value::Object(map),
+            Ok(ParsedBody { root, prompt }) if root.is_object() => Ok(Self {
                 prompt,
-            }) => Ok(Self {
-                path: String::new(),
-                map,
-                prompt,
+                ..Self::new("", root)?
             }),
-            Ok(ParsedBody { root: other, .. }) => {
-                let reason = format!("expected an object, not {}", type_name(&other));
-                Err(ValidationError::Json {
-                    reason,
-                    param: None,
-                })
-            }
+            Ok(ParsedBody { root, .. }) => Err(ValidationError::Json {
+                reason: format!("expected an object, not {}", type_name(&root)),
+                param: None,
+            }),
             Err(error) => {
                 let position = byte_offset(body, error.line(), error.column());
                 let param = enclosing_field(&body[..position]);
@@ -79,6 +67,20 @@ impl FieldReader {
     /// Returns the dotted path of `field`.
     pub fn field_path(&self, field: &str) -> String {
         format!("{}{field}", self.path)
+    }
+
+    /// Takes a mandatory field with the getter `take`.
+    pub fn required<T>(
+        &mut self,
+        field: &str,
+        take: fn(&mut Self, &str) -> FieldResult<T>,
+    ) -> Result<T, ValidationError> {
+        take(self, field)?.ok_or_else(|| ValidationError::Missing(self.field_path(field)))
+    }
+
+    /// Builds the error for a `field` of this object that violates `rule`.
+    pub fn invalid(&self, field: &str, rule: impl Into<String>) -> ValidationError {
+        invalid_value(self.field_path(field), rule)
     }
 
     /// Takes a field of any type.
@@ -102,6 +104,16 @@ impl FieldReader {
             None => Ok(None),
             Some(Value::String(text)) => Ok(Some(text)),
             Some(other) => Err(type_error(&self.field_path(field), "a string", &other)),
+        }
+    }
+
+    /// Takes a string of 1 to [`MAX_NAME_BYTES`] bytes.
+    pub fn bounded_string(&mut self, field: &str) -> FieldResult<String> {
+        match self.string(field)? {
+            Some(text) if !(1..=MAX_NAME_BYTES).contains(&text.len()) => {
+                Err(self.invalid(field, format!("must have 1 to {MAX_NAME_BYTES} bytes")))
+            }
+            text => Ok(text),
         }
     }
 
@@ -143,10 +155,8 @@ impl FieldReader {
         if number <= max && number as f32 > 0.0 {
             return Ok(Some(number as f32));
         }
-        Err(ValidationError::invalid_value(
-            param,
-            format!("must be above 0 and at most {max}, not {number}"),
-        ))
+        let rule = format!("must be above 0 and at most {max}, not {number}");
+        Err(invalid_value(param, rule))
     }
 
     /// Takes an array.
@@ -171,11 +181,7 @@ impl FieldReader {
         let Some((field, _)) = self.map.iter().find(|(_, value)| !value.is_null()) else {
             return Ok(());
         };
-        let param = format!(
-            "{}{}",
-            self.path,
-            field.chars().take(100).collect::<String>()
-        );
+        let param = format!("{}{field:.100}", self.path);
         match unsupported.iter().find(|(name, _)| name == field) {
             Some((_, hint)) => Err(ValidationError::Unsupported { param, hint }),
             None => Err(ValidationError::Unknown(param)),
@@ -212,18 +218,15 @@ pub fn parse_integer(
     min: i64,
     max: i64,
 ) -> Result<i64, ValidationError> {
-    let Value::Number(number) = value else {
-        return Err(type_error(param, "an integer", value));
-    };
-    if number.is_f64() {
+    if !value.is_i64() && !value.is_u64() {
         return Err(type_error(param, "an integer", value));
     }
     // No field accepts values above `i64::MAX`.
-    match number.as_i64() {
+    match value.as_i64() {
         Some(integer) if (min..=max).contains(&integer) => Ok(integer),
-        _ => Err(ValidationError::invalid_value(
+        _ => Err(invalid_value(
             param,
-            format!("must be within {min} to {max}, not {number}"),
+            format!("must be within {min} to {max}, not {value}"),
         )),
     }
 }
@@ -241,23 +244,14 @@ pub fn parse_number(
     if (min..=max).contains(&number) {
         return Ok(number as f32);
     }
-    Err(ValidationError::invalid_value(
-        param,
-        format!("must be within {min} to {max}, not {number}"),
-    ))
+    let rule = format!("must be within {min} to {max}, not {number}");
+    Err(invalid_value(param, rule))
 }
 
 /// Converts the position of a parse error to a byte offset.
 fn byte_offset(body: &[u8], line: usize, column: usize) -> usize {
-    let start = match line {
-        0 | 1 => 0,
-        _ => body
-            .iter()
-            .enumerate()
-            .filter(|(_, byte)| **byte == b'\n')
-            .nth(line - 2)
-            .map_or(0, |(position, _)| position + 1),
-    };
+    let lines = body.split_inclusive(|byte| *byte == b'\n');
+    let start: usize = lines.take(line.saturating_sub(1)).map(<[u8]>::len).sum();
     (start + column).min(body.len())
 }
 
@@ -281,7 +275,10 @@ fn enclosing_field(body: &[u8]) -> Option<String> {
                 }
             }
             (true, _) => {}
-            (false, b'"') => (in_string, string_start) = (true, position + 1),
+            (false, b'"') => {
+                in_string = true;
+                string_start = position + 1;
+            }
             (false, b'{' | b'[') => {
                 depth += 1;
                 expects_key |= depth == 1;
@@ -292,7 +289,10 @@ fn enclosing_field(body: &[u8]) -> Option<String> {
                     key = None;
                 }
             }
-            (false, b',') if depth == 1 => (expects_key, key) = (true, None),
+            (false, b',') if depth == 1 => {
+                expects_key = true;
+                key = None;
+            }
             _ => {}
         }
     }

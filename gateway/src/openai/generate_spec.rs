@@ -1,39 +1,32 @@
 //! Converts a validated OpenAI request and its prompt tokens into a [`GenerateSpec`].
 
 use starling_ids::TokenId;
-use starling_protocol::generate::{GenerateError, GenerateSpec};
+use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::{ModelCard, ModelVersion};
 use starling_protocol::sampling::{SamplingParams, StopParams};
 
 use super::request::CommonParams;
-use super::validate::ValidationError;
-
-/// The request field that holds the prompt, for error messages.
-#[derive(Debug, Clone, Copy)]
-pub struct PromptOrigin {
-    /// `messages` or `prompt`.
-    pub param: &'static str,
-}
+use super::validate::{ValidationError, invalid_value};
 
 /// Validates a request against the model and builds the worker request. `seed` is used if the
-/// client sent none.
+/// client sent none. `prompt_field` is the request field to name in errors about the prompt.
 pub fn build_spec(
     params: &CommonParams,
     card: &ModelCard,
     prompt: Vec<TokenId>,
-    origin: PromptOrigin,
+    prompt_field: &'static str,
     seed: u64,
 ) -> Result<GenerateSpec, ValidationError> {
     let context = card.context_length as usize;
     let remaining_context = context.saturating_sub(prompt.len());
     if remaining_context == 0 {
         return Err(ValidationError::PromptTooLong {
-            param: origin.param,
+            param: prompt_field,
             prompt: prompt.len(),
             context,
         });
     }
-    check_token_ids(origin.param, &prompt, card.vocab_size)?;
+    check_token_ids(prompt_field, &prompt, card.vocab_size)?;
     check_token_ids("stop_token_ids", &params.stop_token_ids, card.vocab_size)?;
     for (id, _) in &params.logit_bias {
         check_token_ids("logit_bias", &[*id], card.vocab_size)?;
@@ -51,10 +44,8 @@ pub fn build_spec(
         Some(limit) => limit.tokens,
     };
     if params.min_tokens > max_tokens {
-        return Err(ValidationError::invalid_value(
-            "min_tokens",
-            format!("must be at most {max_tokens}, the output token limit"),
-        ));
+        let rule = format!("must be at most {max_tokens}, the output token limit");
+        return Err(invalid_value("min_tokens", rule));
     }
     Ok(GenerateSpec {
         partial_outputs: Vec::new(),
@@ -82,38 +73,15 @@ pub fn build_spec(
         },
         logprobs: params.logprobs,
         cache_salt: params.cache_salt.clone(),
-        structured_output: params
-            .structured_output
-            .as_ref()
-            .map(|requested| requested.constraint.clone()),
+        structured_output: params.constraint().cloned(),
     })
 }
 
 fn check_token_ids(param: &str, ids: &[TokenId], vocab_size: u32) -> Result<(), ValidationError> {
-    match ids.iter().find(|id| **id >= vocab_size) {
-        None => Ok(()),
-        Some(id) => Err(ValidationError::invalid_value(
-            param,
-            format!(
-                "contains token {id}; this model has tokens 0 to {}",
-                vocab_size - 1
-            ),
-        )),
+    if let Some(id) = ids.iter().find(|id| **id >= vocab_size) {
+        let max = vocab_size - 1;
+        let rule = format!("contains token {id}; this model has tokens 0 to {max}");
+        return Err(invalid_value(param, rule));
     }
-}
-
-/// Attributes a worker's context length error to the prompt field. Returns other errors unchanged
-/// as `Err`.
-pub fn to_validation_error(
-    error: GenerateError,
-    origin: PromptOrigin,
-) -> Result<ValidationError, GenerateError> {
-    match error {
-        GenerateError::ContextLength { prompt, context } => Ok(ValidationError::PromptTooLong {
-            param: origin.param,
-            prompt,
-            context,
-        }),
-        other => Err(other),
-    }
+    Ok(())
 }

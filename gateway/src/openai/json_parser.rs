@@ -82,13 +82,16 @@ impl ValueBudget {
 
     fn parse_at(&self, text: &str, position: Position<'_>) -> serde_json::Result<Value> {
         let mut deserializer = serde_json::Deserializer::from_str(text);
-        let node = NodeSeed {
+        let node = self.seed(position).deserialize(&mut deserializer)?;
+        deserializer.end()?;
+        Ok(node.into_value())
+    }
+
+    fn seed<'a>(&'a self, position: Position<'a>) -> NodeSeed<'a> {
+        NodeSeed {
             budget: self,
             position,
         }
-        .deserialize(&mut deserializer)?;
-        deserializer.end()?;
-        Ok(node.into_value())
     }
 
     fn spend<E: Error>(&self) -> Result<(), E> {
@@ -189,10 +192,7 @@ impl<'de> Visitor<'de> for NodeSeed<'_> {
     fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<JsonNode, A::Error> {
         if !matches!(self.position, Position::Prompt) {
             let mut items = Vec::new();
-            while let Some(node) = elements.next_element_seed(Self {
-                position: Position::Other,
-                ..self
-            })? {
+            while let Some(node) = elements.next_element_seed(self.budget.seed(Position::Other))? {
                 self.budget.spend()?;
                 items.push(node.into_value());
             }
@@ -218,10 +218,7 @@ impl<'de> Visitor<'de> for NodeSeed<'_> {
             self.budget.spend()?;
             let value = match self.position {
                 Position::Root(prompt) if key == "prompt" => {
-                    match members.next_value_seed(Self {
-                        position: Position::Prompt,
-                        ..self
-                    })? {
+                    match members.next_value_seed(self.budget.seed(Position::Prompt))? {
                         JsonNode::Value(value) => value,
                         list => {
                             prompt.set(Some(list));
@@ -230,10 +227,7 @@ impl<'de> Visitor<'de> for NodeSeed<'_> {
                     }
                 }
                 _ => members
-                    .next_value_seed(Self {
-                        position: Position::Other,
-                        ..self
-                    })?
+                    .next_value_seed(self.budget.seed(Position::Other))?
                     .into_value(),
             };
             map.insert(key, value);

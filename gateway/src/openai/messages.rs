@@ -4,7 +4,7 @@ use serde_json::{Map, Value};
 
 use super::field_reader::{FieldReader, type_error};
 use super::json_parser::ValueBudget;
-use crate::openai::validate::{MAX_NAME_BYTES, ValidationError};
+use crate::openai::validate::{ValidationError, invalid_value};
 
 const ROLES: [&str; 5] = ["system", "developer", "user", "assistant", "tool"];
 
@@ -20,12 +20,10 @@ pub fn parse_messages(
         Some(Value::Array(items)) => items,
         Some(other) => return Err(type_error("messages", "a list", &other)),
     };
-    if items.is_empty() || items.len() > max {
-        let rule = format!(
-            "must contain 1 to {max} messages (--max-messages), not {}",
-            items.len()
-        );
-        return Err(ValidationError::invalid_value("messages", rule));
+    let count = items.len();
+    if !(1..=max).contains(&count) {
+        let rule = format!("must contain 1 to {max} messages (--max-messages), not {count}");
+        return Err(invalid_value("messages", rule));
     }
     items
         .into_iter()
@@ -36,22 +34,14 @@ pub fn parse_messages(
 
 fn parse_message(param: &str, item: Value, budget: &ValueBudget) -> Result<Value, ValidationError> {
     let mut fields = FieldReader::new(param, item)?;
-    let role = fields
-        .string("role")?
-        .ok_or_else(|| ValidationError::Missing(fields.field_path("role")))?;
+    let role = fields.required("role", FieldReader::string)?;
     if !ROLES.contains(&role.as_str()) {
-        return Err(ValidationError::invalid_value(
-            fields.field_path("role"),
-            format!("must be one of {}", ROLES.join(", ")),
-        ));
+        return Err(fields.invalid("role", format!("must be one of {}", ROLES.join(", "))));
     }
     let content = parse_content(&mut fields)?;
     let tool_calls = parse_tool_calls(&mut fields, budget)?;
     if tool_calls.is_some() && role != "assistant" {
-        return Err(ValidationError::invalid_value(
-            fields.field_path("tool_calls"),
-            "is only allowed in assistant messages",
-        ));
+        return Err(fields.invalid("tool_calls", "is only allowed in assistant messages"));
     }
     let reasoning = fields.string("reasoning_content")?;
     // Output that was truncated during reasoning also has no content.
@@ -62,23 +52,20 @@ fn parse_message(param: &str, item: Value, budget: &ValueBudget) -> Result<Value
     let mut normalized = Map::new();
     normalized.insert("role".into(), role.into());
     normalized.insert("content".into(), content.map_or(Value::Null, Value::String));
-    if let Some(name) = take_bounded_string(&mut fields, "name")? {
+    if let Some(name) = fields.bounded_string("name")? {
         normalized.insert("name".into(), name.into());
     }
     if let Some(calls) = tool_calls {
         normalized.insert("tool_calls".into(), calls);
     }
-    if let Some(id) = take_bounded_string(&mut fields, "tool_call_id")? {
+    if let Some(id) = fields.bounded_string("tool_call_id")? {
         normalized.insert("tool_call_id".into(), id.into());
     }
     if let Some(reasoning) = reasoning {
         normalized.insert("reasoning_content".into(), reasoning.into());
     }
     // Clients send response messages back verbatim, including an empty `annotations`.
-    if fields
-        .list("annotations")?
-        .is_some_and(|list| !list.is_empty())
-    {
+    if !fields.list("annotations")?.unwrap_or_default().is_empty() {
         return Err(ValidationError::Unsupported {
             param: fields.field_path("annotations"),
             hint: "",
@@ -102,28 +89,17 @@ fn parse_content(fields: &mut FieldReader) -> Result<Option<String>, ValidationE
         Some(other) => return Err(type_error(&param, "a string or a list of parts", &other)),
     };
     if parts.is_empty() {
-        return Err(ValidationError::invalid_value(
-            param,
-            "must not be an empty list",
-        ));
+        return Err(invalid_value(param, "must not be an empty list"));
     }
     let mut texts = Vec::with_capacity(parts.len());
     for (index, part) in parts.into_iter().enumerate() {
         let mut fields = FieldReader::new(&format!("{param}[{index}]"), part)?;
-        let kind = fields
-            .string("type")?
-            .ok_or_else(|| ValidationError::Missing(fields.field_path("type")))?;
+        let kind = fields.required("type", FieldReader::string)?;
         if kind != "text" {
-            return Err(ValidationError::invalid_value(
-                fields.field_path("type"),
-                "must be \"text\": this server supports only text input",
-            ));
+            let rule = "must be \"text\": this server supports only text input";
+            return Err(fields.invalid("type", rule));
         }
-        texts.push(
-            fields
-                .string("text")?
-                .ok_or_else(|| ValidationError::Missing(fields.field_path("text")))?,
-        );
+        texts.push(fields.required("text", FieldReader::string)?);
         fields.finish(&[])?;
     }
     Ok(Some(texts.join("\n")))
@@ -136,27 +112,19 @@ fn parse_tool_calls(
     budget: &ValueBudget,
 ) -> Result<Option<Value>, ValidationError> {
     let param = fields.field_path("tool_calls");
-    let Some(items) = fields.list("tool_calls")? else {
-        return Ok(None);
-    };
+    let items = fields.list("tool_calls")?.unwrap_or_default();
     if items.is_empty() {
         return Ok(None);
     }
     let mut calls = Vec::with_capacity(items.len());
     for (index, item) in items.into_iter().enumerate() {
         let mut call = FieldReader::new(&format!("{param}[{index}]"), item)?;
-        let id = take_bounded_string(&mut call, "id")?;
+        let id = call.bounded_string("id")?;
         if call.string("type")?.is_some_and(|kind| kind != "function") {
-            return Err(ValidationError::invalid_value(
-                call.field_path("type"),
-                "must be \"function\"",
-            ));
+            return Err(call.invalid("type", "must be \"function\""));
         }
-        let mut function = call
-            .object("function")?
-            .ok_or_else(|| ValidationError::Missing(call.field_path("function")))?;
-        let name = take_bounded_string(&mut function, "name")?
-            .ok_or_else(|| ValidationError::Missing(function.field_path("name")))?;
+        let mut function = call.required("function", FieldReader::object)?;
+        let name = function.required("name", FieldReader::bounded_string)?;
         let arguments = match function.string("arguments")? {
             None => Value::Object(Map::new()),
             Some(text) if text.trim().is_empty() => Value::Object(Map::new()),
@@ -174,31 +142,11 @@ fn parse_tool_calls(
             normalized.insert("id".into(), id.into());
         }
         normalized.insert("type".into(), "function".into());
-        normalized.insert(
-            "function".into(),
-            serde_json::json!({"name": name, "arguments": arguments}),
-        );
+        let function = serde_json::json!({"name": name, "arguments": arguments});
+        normalized.insert("function".into(), function);
         calls.push(Value::Object(normalized));
     }
     Ok(Some(Value::Array(calls)))
-}
-
-/// Takes a non-empty string of bounded length.
-pub(super) fn take_bounded_string(
-    fields: &mut FieldReader,
-    field: &str,
-) -> Result<Option<String>, ValidationError> {
-    let text = fields.string(field)?;
-    if text
-        .as_ref()
-        .is_some_and(|text| text.is_empty() || text.len() > MAX_NAME_BYTES)
-    {
-        return Err(ValidationError::invalid_value(
-            fields.field_path(field),
-            format!("must have 1 to {MAX_NAME_BYTES} bytes"),
-        ));
-    }
-    Ok(text)
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Parses chat and text completion requests. Unsupported fields are rejected by name.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use starling_ids::TokenId;
 use starling_protocol::sampling::SamplingDefaults;
 use starling_protocol::structured_output::StructuredOutput;
@@ -11,11 +11,10 @@ use super::structured_output;
 use super::structured_output::StructuredOutputParam;
 use crate::RequestLimits;
 use crate::limits::{MAX_PRIORITY, MIN_PRIORITY};
-use crate::openai::messages::take_bounded_string;
 use crate::openai::tools::ToolParams;
 use crate::openai::validate::{
     MAX_CHOICES, MAX_LOGIT_BIAS_ENTRIES, MAX_STOP_BYTES, MAX_STOP_STRINGS, MAX_STOP_TOKENS,
-    MAX_TOP_LOGPROBS, UNSUPPORTED_FIELDS, ValidationError,
+    MAX_TOP_LOGPROBS, UNSUPPORTED_FIELDS, ValidationError, invalid_value,
 };
 use crate::openai::{messages, tools};
 
@@ -118,15 +117,16 @@ pub struct CompletionRequest {
 }
 
 impl CommonParams {
+    /// Returns the structured output constraint, if any.
+    pub fn constraint(&self) -> Option<&StructuredOutput> {
+        Some(&self.structured_output.as_ref()?.constraint)
+    }
+
     /// Estimates the memory held while the choices for one prompt of `prompt_tokens` are generated.
     pub fn generation_bytes(&self, prompt_tokens: usize) -> usize {
         /// Detokenizer and stream state.
         const CHOICE_BYTES: usize = 2 << 10;
-        let grammar_bytes = match self
-            .structured_output
-            .as_ref()
-            .map(|requested| &requested.constraint)
-        {
+        let grammar_bytes = match self.constraint() {
             None | Some(StructuredOutput::Object) => 0,
             Some(
                 StructuredOutput::Schema(text)
@@ -177,15 +177,11 @@ impl ParsedRequest for ChatRequest {
             messages::parse_messages(fields.take("messages"), limits.max_messages, &value_budget)?;
         let token_limit = parse_token_limit(&mut fields, "max_tokens")?;
         // `max_completion_tokens` takes precedence.
-        let token_limit =
-            self::parse_token_limit(&mut fields, "max_completion_tokens")?.or(token_limit);
+        let token_limit = parse_token_limit(&mut fields, "max_completion_tokens")?.or(token_limit);
         let logprobs_enabled = fields.boolean("logprobs")?.unwrap_or(false);
         let top_logprobs = fields.integer("top_logprobs", 0, MAX_TOP_LOGPROBS as i64)?;
         if top_logprobs.is_some() && !logprobs_enabled {
-            return Err(ValidationError::invalid_value(
-                "top_logprobs",
-                "needs `logprobs` to be true",
-            ));
+            return Err(invalid_value("top_logprobs", "needs `logprobs` to be true"));
         }
         let logprobs = logprobs_enabled.then_some(top_logprobs.unwrap_or(0) as u8);
         check_default_only_fields(&mut fields)?;
@@ -226,20 +222,15 @@ impl ParsedRequest for CompletionRequest {
             .map(|count| count as u8);
         let echo = fields.boolean("echo")?.unwrap_or(false);
         if echo && logprobs.is_some() {
-            return Err(ValidationError::invalid_value(
-                "echo",
-                "cannot be combined with `logprobs` on this server",
-            ));
+            let rule = "cannot be combined with `logprobs` on this server";
+            return Err(invalid_value("echo", rule));
         }
         let params = parse_common_params(&mut fields, model, token_limit, logprobs)?;
-        if prompts.len() * params.choices as usize > limits.max_choices {
-            return Err(ValidationError::invalid_value(
-                "n",
-                format!(
-                    "results in more than {} choices over all prompts (--max-choices)",
-                    limits.max_choices
-                ),
-            ));
+        let max = limits.max_choices;
+        if prompts.len() * params.choices as usize > max {
+            let rule =
+                format!("results in more than {max} choices over all prompts (--max-choices)");
+            return Err(invalid_value("n", rule));
         }
         fields.finish(UNSUPPORTED_FIELDS)?;
         Ok(Self {
@@ -253,9 +244,7 @@ impl ParsedRequest for CompletionRequest {
 fn parse_model(fields: &mut FieldReader) -> Result<String, ValidationError> {
     match fields.string("model")? {
         None => Err(ValidationError::Missing("model".into())),
-        Some(name) if name.is_empty() => {
-            Err(ValidationError::invalid_value("model", "must not be empty"))
-        }
+        Some(name) if name.is_empty() => Err(invalid_value("model", "must not be empty")),
         Some(name) => Ok(name),
     }
 }
@@ -287,7 +276,7 @@ fn parse_template_kwargs(fields: &mut FieldReader) -> Result<Value, ValidationEr
         None => Ok(Value::Null),
         Some(Value::Object(map)) => match map.keys().find(|key| reserved.contains(&key.as_str())) {
             None => Ok(Value::Object(map)),
-            Some(key) => Err(ValidationError::invalid_value(
+            Some(key) => Err(invalid_value(
                 format!("{FIELD}.{key}"),
                 "is set by the server",
             )),
@@ -298,30 +287,21 @@ fn parse_template_kwargs(fields: &mut FieldReader) -> Result<Value, ValidationEr
 
 /// Accepts unsupported chat fields only with values that have no effect.
 fn check_default_only_fields(fields: &mut FieldReader) -> Result<(), ValidationError> {
-    let mut allow_only =
-        |field: &'static str, is_default: &dyn Fn(&Value) -> bool| match fields.take(field) {
-            None => Ok(()),
-            Some(value) if is_default(&value) => Ok(()),
-            Some(_) => {
-                let hint = UNSUPPORTED_FIELDS
-                    .iter()
-                    .find(|(name, _)| *name == field)
-                    .map_or("", |(_, hint)| hint);
-                Err(ValidationError::Unsupported {
-                    param: field.into(),
-                    hint,
-                })
-            }
-        };
-    allow_only("functions", &|value| {
-        value.as_array().is_some_and(Vec::is_empty)
-    })?;
-    allow_only("function_call", &|value| value == "none")?;
-    allow_only("modalities", &|value| *value == serde_json::json!(["text"]))?;
-    allow_only("store", &|value| *value == Value::Bool(false))?;
-    allow_only("service_tier", &|value| {
-        value == "auto" || value == "default"
-    })
+    let mut allow_only = |field: &str, is_default: fn(&Value) -> bool| {
+        if fields.take(field).is_none_or(|value| is_default(&value)) {
+            return Ok(());
+        }
+        let known = UNSUPPORTED_FIELDS.iter().find(|(name, _)| *name == field);
+        Err(ValidationError::Unsupported {
+            param: field.into(),
+            hint: known.map_or("", |(_, hint)| hint),
+        })
+    };
+    allow_only("functions", |value| *value == json!([]))?;
+    allow_only("function_call", |value| value == "none")?;
+    allow_only("modalities", |value| *value == json!(["text"]))?;
+    allow_only("store", |value| value == false)?;
+    allow_only("service_tier", |tier| tier == "auto" || tier == "default")
 }
 
 fn parse_common_params(
@@ -364,16 +344,16 @@ fn parse_common_params(
             .unwrap_or(0.0),
         logit_bias: parse_logit_bias(fields)?,
         stop_strings: parse_stop_strings(fields)?,
-        stop_token_ids: take_token_ids(fields, "stop_token_ids", MAX_STOP_TOKENS)?,
+        stop_token_ids: parse_stop_token_ids(fields)?,
         ignore_eos: fields.boolean("ignore_eos")?.unwrap_or(false),
         skip_special_tokens: fields.boolean("skip_special_tokens")?.unwrap_or(true),
         choices: choices as u32,
         logprobs,
         response_mode: parse_response_mode(fields)?,
-        cache_salt: take_bounded_string(fields, "cache_salt")?,
+        cache_salt: fields.bounded_string("cache_salt")?,
         priority: fields
             .integer("priority", i64::from(MIN_PRIORITY), i64::from(MAX_PRIORITY))?
-            .map(|p| p as i32),
+            .map(|priority| priority as i32),
         structured_output: structured_output::parse(fields)?,
     })
 }
@@ -402,10 +382,7 @@ fn parse_response_mode(fields: &mut FieldReader) -> Result<ResponseMode, Validat
         });
     };
     if !stream {
-        return Err(ValidationError::invalid_value(
-            "stream_options",
-            "needs `stream` to be true",
-        ));
+        return Err(invalid_value("stream_options", "needs `stream` to be true"));
     }
     let include_usage = options.boolean("include_usage")?.unwrap_or(false);
     // Padding against traffic analysis is not implemented.
@@ -426,23 +403,17 @@ fn parse_stop_strings(fields: &mut FieldReader) -> Result<Vec<String>, Validatio
         Some(Value::Array(items)) => items,
         Some(other) => return Err(type_error("stop", "a string or a list of strings", &other)),
     };
-    if items.len() > MAX_STOP_STRINGS {
-        return Err(ValidationError::invalid_value(
-            "stop",
-            format!(
-                "may contain at most {MAX_STOP_STRINGS} strings, not {}",
-                items.len()
-            ),
-        ));
+    let count = items.len();
+    if count > MAX_STOP_STRINGS {
+        let rule = format!("may contain at most {MAX_STOP_STRINGS} strings, not {count}");
+        return Err(invalid_value("stop", rule));
     }
     let parse_entry = |(index, item): (usize, Value)| match item {
         Value::String(text) if (1..=MAX_STOP_BYTES).contains(&text.len()) => Ok(text),
         Value::String(text) => {
-            let rule = format!(
-                "strings must have 1 to {MAX_STOP_BYTES} bytes, not {}",
-                text.len()
-            );
-            Err(ValidationError::invalid_value("stop", rule))
+            let length = text.len();
+            let rule = format!("strings must have 1 to {MAX_STOP_BYTES} bytes, not {length}");
+            Err(invalid_value("stop", rule))
         }
         other => Err(type_error(&format!("stop[{index}]"), "a string", &other)),
     };
@@ -454,23 +425,18 @@ fn parse_logit_bias(fields: &mut FieldReader) -> Result<Vec<(TokenId, f32)>, Val
         None => return Ok(Vec::new()),
         Some(Value::Object(map)) => map,
         Some(other) => {
-            return Err(type_error(
-                "logit_bias",
-                "an object of token ids and biases",
-                &other,
-            ));
+            let expected = "an object of token ids and biases";
+            return Err(type_error("logit_bias", expected, &other));
         }
     };
     if map.len() > MAX_LOGIT_BIAS_ENTRIES {
-        return Err(ValidationError::invalid_value(
-            "logit_bias",
-            format!("may contain at most {MAX_LOGIT_BIAS_ENTRIES} tokens"),
-        ));
+        let rule = format!("may contain at most {MAX_LOGIT_BIAS_ENTRIES} tokens");
+        return Err(invalid_value("logit_bias", rule));
     }
     let parse_entry = |(key, value): (&String, &Value)| {
         let id = key.parse::<TokenId>().map_err(|_| {
             let truncated: String = key.chars().take(40).collect();
-            ValidationError::invalid_value(
+            invalid_value(
                 "logit_bias",
                 format!("keys must be token ids, not {truncated:?}"),
             )
@@ -480,26 +446,19 @@ fn parse_logit_bias(fields: &mut FieldReader) -> Result<Vec<(TokenId, f32)>, Val
     map.iter().map(parse_entry).collect()
 }
 
-fn take_token_ids(
-    fields: &mut FieldReader,
-    field: &str,
-    max: usize,
-) -> Result<Vec<TokenId>, ValidationError> {
-    let items = fields.list(field)?.unwrap_or_default();
-    if items.len() > max {
-        return Err(ValidationError::invalid_value(
-            field,
-            format!("may contain at most {max} tokens, not {}", items.len()),
-        ));
+fn parse_stop_token_ids(fields: &mut FieldReader) -> Result<Vec<TokenId>, ValidationError> {
+    const FIELD: &str = "stop_token_ids";
+    let items = fields.list(FIELD)?.unwrap_or_default();
+    let count = items.len();
+    if count > MAX_STOP_TOKENS {
+        let rule = format!("may contain at most {MAX_STOP_TOKENS} tokens, not {count}");
+        return Err(invalid_value(FIELD, rule));
     }
-    parse_token_ids(field, &items)
+    items.iter().map(|id| parse_token_id(FIELD, id)).collect()
 }
 
-fn parse_token_ids(param: &str, items: &[Value]) -> Result<Vec<TokenId>, ValidationError> {
-    items
-        .iter()
-        .map(|item| parse_integer(param, item, 0, i64::from(u32::MAX)).map(|id| id as TokenId))
-        .collect()
+fn parse_token_id(param: &str, value: &Value) -> Result<TokenId, ValidationError> {
+    parse_integer(param, value, 0, i64::from(u32::MAX)).map(|id| id as TokenId)
 }
 
 fn parse_prompts(node: Option<JsonNode>, max: usize) -> Result<Vec<PromptInput>, ValidationError> {
@@ -515,10 +474,8 @@ fn parse_prompts(node: Option<JsonNode>, max: usize) -> Result<Vec<PromptInput>,
                 && !matches!(rest.first(), None | Some(JsonNode::Value(Value::Number(_)))) =>
         {
             if rest.len() > max {
-                return Err(ValidationError::invalid_value(
-                    "prompt",
-                    format!("may contain at most {max} prompts (--max-prompts)"),
-                ));
+                let rule = format!("may contain at most {max} prompts (--max-prompts)");
+                return Err(invalid_value("prompt", rule));
             }
             rest.into_iter()
                 .enumerate()
@@ -534,18 +491,11 @@ fn parse_prompt(param: &str, node: JsonNode) -> Result<PromptInput, ValidationEr
         JsonNode::Value(Value::String(text)) => Ok(PromptInput::Text(text)),
         JsonNode::Value(other) => Err(type_error(param, "a string or a list of token ids", &other)),
         JsonNode::List { mut ids, rest } => {
-            ids.extend(parse_token_ids(
-                param,
-                &rest
-                    .into_iter()
-                    .map(JsonNode::into_value)
-                    .collect::<Vec<_>>(),
-            )?);
+            for node in rest {
+                ids.push(parse_token_id(param, &node.into_value())?);
+            }
             if ids.is_empty() {
-                return Err(ValidationError::invalid_value(
-                    param,
-                    "must not be an empty list",
-                ));
+                return Err(invalid_value(param, "must not be an empty list"));
             }
             Ok(PromptInput::Tokens(ids))
         }

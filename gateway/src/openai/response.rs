@@ -114,7 +114,7 @@ impl ResponseWriter {
             if let Some(name) = &call.name {
                 let id = self.call_id(choice, call.index);
                 self.write_content_chunk(out, choice, entries.take(), |out| {
-                    write_call_delta(out, call.index, Some((id.as_str(), name.as_str())), "")
+                    write_call_delta(out, call.index, Some((&id, name)), "")
                 });
             }
             if !call.arguments.is_empty() {
@@ -146,12 +146,10 @@ impl ResponseWriter {
             CompletionKind::Text => "text_completion",
         };
         write_prefix(out, &self.metadata, object);
-        for (index, output) in aggregated.outputs.iter().enumerate() {
-            if index > 0 {
-                out.extend_from_slice(b",");
-            }
-            self.write_choice(out, index as u64, output);
-        }
+        let choices = (0..).zip(&aggregated.outputs);
+        write_comma_separated(out, choices, |out, (index, output)| {
+            self.write_choice(out, index, output)
+        });
         out.extend_from_slice(b"],\"usage\":");
         write_usage(out, usage);
         out.extend_from_slice(b"}");
@@ -177,14 +175,10 @@ impl ResponseWriter {
                 }
                 if !output.tool_calls.is_empty() {
                     out.extend_from_slice(b",\"tool_calls\":[");
-                    let numbered: Vec<_> = (0..).zip(&output.tool_calls).collect();
-                    write_comma_separated(out, &numbered, |out, (number, call)| {
-                        write_call(
-                            out,
-                            &self.call_id(index as u32, *number),
-                            &call.name,
-                            &call.arguments,
-                        );
+                    let calls = (0..).zip(&output.tool_calls);
+                    write_comma_separated(out, calls, |out, (number, call)| {
+                        let id = self.call_id(index as u32, number);
+                        write_call(out, &id, &call.name, &call.arguments);
                     });
                     out.extend_from_slice(b"]");
                 }
@@ -238,11 +232,8 @@ impl ResponseWriter {
     /// Returns nine alphanumeric characters, the only ID format that Mistral's templates accept.
     fn call_id(&self, choice: u32, call: u32) -> String {
         const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
-        let number = self
-            .metadata
-            .tool_call_id_seed
-            .wrapping_add(u64::from(choice) << 16)
-            .wrapping_add(u64::from(call));
+        let offset = (u64::from(choice) << 16) + u64::from(call);
+        let number = self.metadata.tool_call_id_seed.wrapping_add(offset);
         (0..9)
             .map(|exponent| char::from(DIGITS[(number / 62u64.pow(exponent) % 62) as usize]))
             .collect()
@@ -303,12 +294,8 @@ impl ResponseWriter {
     fn write_text_top_logprobs(&self, out: &mut BytesMut, token: &SampledToken) {
         let mut names: Vec<(String, f32)> = Vec::with_capacity(token.top.len() + 1);
         let sampled = (token.id, sampled_logprob(token));
-        for (id, logprob) in token
-            .top
-            .iter()
-            .map(|top| (top.id, top.logprob))
-            .chain([sampled])
-        {
+        let top = token.top.iter().map(|top| (top.id, top.logprob));
+        for (id, logprob) in top.chain([sampled]) {
             let name = self.token_text(id);
             if names.iter().all(|(other, _)| *other != name) {
                 names.push((name, logprob));
@@ -413,12 +400,12 @@ fn sampled_logprob(token: &SampledToken) -> f32 {
     token.logprob.unwrap_or(f32::NEG_INFINITY)
 }
 
-fn write_comma_separated<T>(
+pub(crate) fn write_comma_separated<T>(
     out: &mut BytesMut,
-    items: &[T],
-    write_item: impl Fn(&mut BytesMut, &T),
+    items: impl IntoIterator<Item = T>,
+    write_item: impl Fn(&mut BytesMut, T),
 ) {
-    for (index, item) in items.iter().enumerate() {
+    for (index, item) in items.into_iter().enumerate() {
         if index > 0 {
             out.extend_from_slice(b",");
         }
@@ -445,7 +432,7 @@ fn write_prefix(out: &mut BytesMut, metadata: &ResponseMetadata, object: &str) {
 fn write_finish_reason(out: &mut BytesMut, finish: Option<ChoiceFinishReason>) {
     out.extend_from_slice(b",\"finish_reason\":");
     match finish {
-        Some(finish) => json_writer::write_string(out, finish.as_str()),
+        Some(finish) => json_writer::write_string(out, finish.into()),
         None => out.extend_from_slice(b"null"),
     }
 }

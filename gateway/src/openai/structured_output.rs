@@ -9,7 +9,7 @@ use starling_protocol::structured_output::StructuredOutput;
 
 use super::field_reader::{FieldReader, type_error};
 use super::json_parser::ValueBudget;
-use crate::openai::validate::ValidationError;
+use crate::openai::validate::{ValidationError, invalid_value};
 
 const MAX_SCHEMA_NAME_LEN: usize = 64;
 /// More JSON values than fit in the largest schema that workers accept.
@@ -32,39 +32,32 @@ pub fn parse(fields: &mut FieldReader) -> ParseResult {
     requested.extend(parse_response_format(fields)?);
     requested.extend(parse_structured_outputs(fields)?);
     let legacy_fields = [
-        "guided_json",
-        "guided_regex",
-        "guided_choice",
-        "guided_grammar",
+        ("guided_json", ConstraintKind::Json),
+        ("guided_regex", ConstraintKind::Regex),
+        ("guided_choice", ConstraintKind::Choice),
+        ("guided_grammar", ConstraintKind::Grammar),
     ];
-    for (name, kind) in legacy_fields.into_iter().zip(KINDS) {
-        requested.extend(parse_constraint(fields, name, name, kind)?);
+    for (field, kind) in legacy_fields {
+        requested.extend(parse_constraint(fields, field, kind)?);
     }
     if let [first, second, ..] = requested.as_slice() {
-        return Err(ValidationError::invalid_value(
-            second.field,
-            format!("cannot be combined with `{}`", first.field),
-        ));
+        let rule = format!("cannot be combined with `{}`", first.field);
+        return Err(invalid_value(second.field, rule));
     }
-    let Some(requested) = requested.pop() else {
-        return Ok(None);
-    };
-    match requested.constraint.validate() {
-        Ok(()) => Ok(Some(requested)),
-        Err(error) => Err(ValidationError::invalid_value(
-            requested.field,
-            format!("cannot be enforced: {error}"),
-        )),
+    if let Some(param) = requested.first()
+        && let Err(error) = param.constraint.validate()
+    {
+        let rule = format!("cannot be enforced: {error}");
+        return Err(invalid_value(param.field, rule));
     }
+    Ok(requested.pop())
 }
 
 fn parse_response_format(fields: &mut FieldReader) -> ParseResult {
     let Some(mut format) = fields.object("response_format")? else {
         return Ok(None);
     };
-    let kind = format
-        .string("type")?
-        .ok_or_else(|| ValidationError::Missing(format.field_path("type")))?;
+    let kind = format.required("type", FieldReader::string)?;
     let requested = match kind.as_str() {
         "text" => None,
         "json_object" => Some(StructuredOutputParam {
@@ -73,9 +66,7 @@ fn parse_response_format(fields: &mut FieldReader) -> ParseResult {
         }),
         "json_schema" => {
             const FIELD: &str = "response_format.json_schema.schema";
-            let json_schema = format.object("json_schema")?;
-            let mut json_schema = json_schema
-                .ok_or_else(|| ValidationError::Missing(format.field_path("json_schema")))?;
+            let mut json_schema = format.required("json_schema", FieldReader::object)?;
             check_schema_name(&mut json_schema)?;
             // Ignored: the description is not added to the prompt.
             json_schema.string("description")?;
@@ -92,10 +83,7 @@ fn parse_response_format(fields: &mut FieldReader) -> ParseResult {
         }
         _ => {
             let rule = "must be \"text\", \"json_object\" or \"json_schema\"";
-            return Err(ValidationError::invalid_value(
-                format.field_path("type"),
-                rule,
-            ));
+            return Err(format.invalid("type", rule));
         }
     };
     format.finish(&[])?;
@@ -103,33 +91,28 @@ fn parse_response_format(fields: &mut FieldReader) -> ParseResult {
 }
 
 fn check_schema_name(json_schema: &mut FieldReader) -> Result<(), ValidationError> {
-    let field = json_schema.field_path("name");
-    let name = json_schema
-        .string("name")?
-        .ok_or_else(|| ValidationError::Missing(field.clone()))?;
+    let name = json_schema.required("name", FieldReader::string)?;
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
     if (1..=MAX_SCHEMA_NAME_LEN).contains(&name.len()) && name.chars().all(is_allowed) {
         return Ok(());
     }
-    Err(ValidationError::invalid_value(
-        field,
-        format!("must have 1 to {MAX_SCHEMA_NAME_LEN} letters, digits, `_` and `-`"),
-    ))
+    let rule = format!("must have 1 to {MAX_SCHEMA_NAME_LEN} letters, digits, `_` and `-`");
+    Err(json_schema.invalid("name", rule))
 }
 
 fn parse_structured_outputs(fields: &mut FieldReader) -> ParseResult {
     let Some(mut options) = fields.object("structured_outputs")? else {
         return Ok(None);
     };
-    let names = [
-        ("json", "structured_outputs.json"),
-        ("regex", "structured_outputs.regex"),
-        ("choice", "structured_outputs.choice"),
-        ("grammar", "structured_outputs.grammar"),
+    let constraint_fields = [
+        ("structured_outputs.json", ConstraintKind::Json),
+        ("structured_outputs.regex", ConstraintKind::Regex),
+        ("structured_outputs.choice", ConstraintKind::Choice),
+        ("structured_outputs.grammar", ConstraintKind::Grammar),
     ];
     let mut requested = Vec::new();
-    for ((key, name), kind) in names.into_iter().zip(KINDS) {
-        requested.extend(parse_constraint(&mut options, key, name, kind)?);
+    for (field, kind) in constraint_fields {
+        requested.extend(parse_constraint(&mut options, field, kind)?);
     }
     if options.boolean("json_object")? == Some(true) {
         requested.push(StructuredOutputParam {
@@ -147,7 +130,7 @@ fn parse_structured_outputs(fields: &mut FieldReader) -> ParseResult {
     if requested.len() != 1 {
         let rule =
             "must contain exactly one of `json`, `regex`, `choice`, `grammar` and `json_object`";
-        return Err(ValidationError::invalid_value("structured_outputs", rule));
+        return Err(invalid_value("structured_outputs", rule));
     }
     Ok(requested.pop())
 }
@@ -160,19 +143,13 @@ enum ConstraintKind {
     Grammar,
 }
 
-const KINDS: [ConstraintKind; 4] = [
-    ConstraintKind::Json,
-    ConstraintKind::Regex,
-    ConstraintKind::Choice,
-    ConstraintKind::Grammar,
-];
-
+/// `field` is the dotted path of a member of `fields`.
 fn parse_constraint(
     fields: &mut FieldReader,
-    key: &str,
     field: &'static str,
     kind: ConstraintKind,
 ) -> ParseResult {
+    let key = field.rsplit_once('.').map_or(field, |(_, key)| key);
     let constraint = match kind {
         ConstraintKind::Json => fields
             .take(key)
@@ -203,11 +180,11 @@ fn parse_schema(schema: Value, field: &'static str) -> Result<StructuredOutput, 
             Ok(Some(schema @ (Value::Object(_) | Value::Bool(_)))) => {
                 Ok(StructuredOutput::Schema(schema.to_string()))
             }
-            Err(_) => Err(ValidationError::invalid_value(
+            Err(_) => Err(invalid_value(
                 field,
                 format!("may contain at most {MAX_SCHEMA_VALUES} JSON values"),
             )),
-            Ok(_) => Err(ValidationError::invalid_value(
+            Ok(_) => Err(invalid_value(
                 field,
                 "must be a JSON schema, or a string that contains one",
             )),
@@ -222,15 +199,11 @@ pub fn with_client_field_name(error: GenerateError, field: Option<&'static str>)
     let internal_name = format!("`{STRUCTURED_OUTPUT_PARAM}`");
     match (error, field) {
         (GenerateError::Invalid { message, param }, Some(field))
-            if param
-                .as_deref()
-                .map_or(message.contains(&internal_name), |param| {
-                    param == STRUCTURED_OUTPUT_PARAM
-                }) =>
+            if param.as_deref() == Some(STRUCTURED_OUTPUT_PARAM)
+                || (param.is_none() && message.contains(&internal_name)) =>
         {
-            let message = message.replace(&internal_name, &format!("`{field}`"));
             GenerateError::Invalid {
-                message,
+                message: message.replace(&internal_name, &format!("`{field}`")),
                 param: Some(field.to_owned()),
             }
         }

@@ -2,12 +2,11 @@
 
 use std::sync::Arc;
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::field_reader::{FieldReader, type_error};
 use super::json_parser::heap_bytes;
-use crate::openai::messages::take_bounded_string;
-use crate::openai::validate::ValidationError;
+use crate::openai::validate::{ValidationError, invalid_value};
 use crate::postprocess::tool_parsers::Tool;
 
 /// The tool calling parameters of a chat request.
@@ -37,13 +36,9 @@ pub enum ToolChoice {
 impl ToolParams {
     /// Estimates the heap memory held.
     pub fn heap_bytes(&self) -> usize {
-        let available = self
-            .available
-            .iter()
-            .map(|tool| tool.name.len() + heap_bytes(&tool.parameters));
-        available
-            .chain(self.definitions.iter().map(heap_bytes))
-            .sum()
+        let tool_bytes = |tool: &Tool| tool.name.len() + heap_bytes(&tool.parameters);
+        let definitions: usize = self.definitions.iter().map(heap_bytes).sum();
+        definitions + self.available.iter().map(tool_bytes).sum::<usize>()
     }
 
     /// Returns the tools that satisfy a forced choice; empty for `auto`.
@@ -61,27 +56,19 @@ impl ToolParams {
 /// dropped, because the model would otherwise emit calls as text.
 pub fn parse_tools(fields: &mut FieldReader, max: usize) -> Result<ToolParams, ValidationError> {
     let items = fields.list("tools")?.unwrap_or_default();
-    if items.len() > max {
-        return Err(ValidationError::invalid_value(
-            "tools",
-            format!(
-                "may contain at most {max} tools (--max-tools), not {}",
-                items.len()
-            ),
-        ));
+    let count = items.len();
+    if count > max {
+        let rule = format!("may contain at most {max} tools (--max-tools), not {count}");
+        return Err(invalid_value("tools", rule));
     }
     let parse_item = |(index, item)| parse_tool(&format!("tools[{index}]"), item);
-    let mut tools = items
-        .into_iter()
-        .enumerate()
-        .map(parse_item)
-        .collect::<Result<Vec<_>, _>>()?;
+    let mut tools: Vec<_> = (0..).zip(items).map(parse_item).collect::<Result<_, _>>()?;
     let parallel = fields.boolean("parallel_tool_calls")?.unwrap_or(true);
-    let forced = parse_tool_choice(fields.take("tool_choice"), &tools)?;
-    if forced.is_none() {
+    let choice = parse_tool_choice(fields.take("tool_choice"), &tools)?;
+    if choice.is_none() {
         tools.clear();
     }
-    let choice = forced.unwrap_or(ToolChoice::Auto);
+    let choice = choice.unwrap_or(ToolChoice::Auto);
     let parallel = parallel && !matches!(choice, ToolChoice::Named(_));
     let (definitions, available): (Vec<_>, Vec<_>) = tools.into_iter().unzip();
     Ok(ToolParams {
@@ -94,58 +81,35 @@ pub fn parse_tools(fields: &mut FieldReader, max: usize) -> Result<ToolParams, V
 
 fn parse_tool(param: &str, item: Value) -> Result<(Value, Tool), ValidationError> {
     let mut fields = FieldReader::new(param, item)?;
-    match fields.string("type")? {
-        None => return Err(ValidationError::Missing(fields.field_path("type"))),
-        Some(kind) if kind == "function" => {}
-        Some(_) => {
-            return Err(ValidationError::invalid_value(
-                fields.field_path("type"),
-                "must be \"function\"",
-            ));
-        }
+    if fields.required("type", FieldReader::string)? != "function" {
+        return Err(fields.invalid("type", "must be \"function\""));
     }
-    let mut function = fields
-        .object("function")?
-        .ok_or_else(|| ValidationError::Missing(fields.field_path("function")))?;
+    let mut function = fields.required("function", FieldReader::object)?;
     fields.finish(&[])?;
-    let name = take_bounded_string(&mut function, "name")?
-        .ok_or_else(|| ValidationError::Missing(function.field_path("name")))?;
+    let name = function.required("name", FieldReader::bounded_string)?;
     // Names appear unescaped inside tags and quotes.
-    if !name
-        .chars()
-        .all(|c| c.is_alphanumeric() || "_-.:/".contains(c))
-    {
-        return Err(ValidationError::invalid_value(
-            function.field_path("name"),
-            "may contain only letters, digits and _ - . : /",
-        ));
+    let is_allowed = |c: char| c.is_alphanumeric() || "_-.:/".contains(c);
+    if !name.chars().all(is_allowed) {
+        return Err(function.invalid("name", "may contain only letters, digits and _ - . : /"));
     }
-    let mut definition = Map::new();
-    definition.insert("name".into(), name.clone().into());
     // Some templates concatenate the description without a null check.
-    definition.insert(
-        "description".into(),
-        function.string("description")?.unwrap_or_default().into(),
-    );
+    let description = function.string("description")?.unwrap_or_default();
     let parameters = match function.take("parameters") {
         None => json!({"type": "object", "properties": {}}),
         Some(schema @ Value::Object(_)) => schema,
         Some(other) => {
-            return Err(type_error(
-                &function.field_path("parameters"),
-                "an object",
-                &other,
-            ));
+            let param = function.field_path("parameters");
+            return Err(type_error(&param, "an object", &other));
         }
     };
-    definition.insert("parameters".into(), parameters.clone());
     // Ignored: the schema is enforced if and only if the tool choice is forced.
     function.boolean("strict")?;
     function.finish(&[])?;
-    Ok((
-        json!({"type": "function", "function": definition}),
-        Tool { name, parameters },
-    ))
+    let definition = json!({
+        "type": "function",
+        "function": {"name": name, "description": description, "parameters": parameters},
+    });
+    Ok((definition, Tool { name, parameters }))
 }
 
 /// Returns `None` for `tool_choice: none`.
@@ -159,28 +123,20 @@ fn parse_tool_choice(
             "none" => return Ok(None),
             "auto" => return Ok(Some(ToolChoice::Auto)),
             "required" => None,
-            _ => {
-                return Err(ValidationError::invalid_value(
-                    "tool_choice",
-                    TOOL_CHOICE_RULE,
-                ));
-            }
+            _ => return Err(invalid_value("tool_choice", TOOL_CHOICE_RULE)),
         },
         Some(choice @ Value::Object(_)) => Some(parse_named_choice(choice)?),
         Some(other) => return Err(type_error("tool_choice", "a string or an object", &other)),
     };
     if tools.is_empty() {
-        return Err(ValidationError::invalid_value(
-            "tool_choice",
-            "needs `tools` to choose from",
-        ));
+        return Err(invalid_value("tool_choice", "needs `tools` to choose from"));
     }
     match function_name {
         None => Ok(Some(ToolChoice::Required)),
         Some(name) if tools.iter().any(|(_, tool)| tool.name == name) => {
             Ok(Some(ToolChoice::Named(name)))
         }
-        Some(_) => Err(ValidationError::invalid_value(
+        Some(_) => Err(invalid_value(
             "tool_choice.function.name",
             "must be the name of one of `tools`",
         )),
@@ -192,17 +148,11 @@ const TOOL_CHOICE_RULE: &str = "must be \"none\", \"auto\", \"required\" or a fu
 fn parse_named_choice(choice: Value) -> Result<String, ValidationError> {
     let mut fields = FieldReader::new("tool_choice", choice)?;
     if fields.string("type")?.is_none_or(|kind| kind != "function") {
-        return Err(ValidationError::invalid_value(
-            "tool_choice",
-            TOOL_CHOICE_RULE,
-        ));
+        return Err(invalid_value("tool_choice", TOOL_CHOICE_RULE));
     }
-    let mut function = fields
-        .object("function")?
-        .ok_or_else(|| ValidationError::Missing(fields.field_path("function")))?;
+    let mut function = fields.required("function", FieldReader::object)?;
     fields.finish(&[])?;
-    let name = take_bounded_string(&mut function, "name")?
-        .ok_or_else(|| ValidationError::Missing(function.field_path("name")))?;
+    let name = function.required("name", FieldReader::bounded_string)?;
     function.finish(&[])?;
     Ok(name)
 }

@@ -17,14 +17,13 @@ pub const MAX_TOP_LOGPROBS: u64 = 20;
 /// Maximum length of a name, ID or salt.
 pub const MAX_NAME_BYTES: usize = 256;
 
+const CHAT_ONLY_HINT: &str = " on this endpoint; use /v1/chat/completions";
+
 /// Known but unsupported fields, each with a hint that is appended to the error message.
 pub const UNSUPPORTED_FIELDS: &[(&str, &str)] = &[
-    ("tools", " on this endpoint; use /v1/chat/completions"),
-    ("tool_choice", " on this endpoint; use /v1/chat/completions"),
-    (
-        "parallel_tool_calls",
-        " on this endpoint; use /v1/chat/completions",
-    ),
+    ("tools", CHAT_ONLY_HINT),
+    ("tool_choice", CHAT_ONLY_HINT),
+    ("parallel_tool_calls", CHAT_ONLY_HINT),
     ("functions", ": use `tools`"),
     ("function_call", ": use `tool_choice`"),
     ("modalities", " unless it is [\"text\"]"),
@@ -37,10 +36,7 @@ pub const UNSUPPORTED_FIELDS: &[(&str, &str)] = &[
     ("service_tier", " unless it is \"auto\" or \"default\""),
     ("suffix", ""),
     ("chat_template", ""),
-    (
-        "chat_template_kwargs",
-        " on this endpoint; use /v1/chat/completions",
-    ),
+    ("chat_template_kwargs", CHAT_ONLY_HINT),
     ("add_generation_prompt", ""),
     ("continue_final_message", ""),
     ("include_stop_str_in_output", ""),
@@ -128,15 +124,15 @@ pub enum ValidationError {
     },
 }
 
-impl ValidationError {
-    /// Builds a [`Self::Value`] error. `rule` follows the field name, as in `must be positive`.
-    pub fn invalid_value(param: impl Into<String>, rule: impl Into<String>) -> Self {
-        Self::Value {
-            param: param.into(),
-            rule: rule.into(),
-        }
+/// Builds a [`ValidationError::Value`]. `rule` follows the field name, as in `must be positive`.
+pub fn invalid_value(param: impl Into<String>, rule: impl Into<String>) -> ValidationError {
+    ValidationError::Value {
+        param: param.into(),
+        rule: rule.into(),
     }
+}
 
+impl ValidationError {
     /// Returns the machine-readable error code.
     pub const fn code(&self) -> &'static str {
         match self {

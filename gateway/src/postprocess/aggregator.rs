@@ -28,19 +28,15 @@ pub enum FrameError {
 #[derive(Debug)]
 pub struct FrameDecoder {
     choices: Vec<ChoiceDecoder>,
-    unfinished: usize,
     cached_tokens: Option<u32>,
 }
 
 impl FrameDecoder {
     /// Creates an independent decoder for each choice.
     pub fn new(config: &Arc<PostprocessConfig>, choices: u32) -> Self {
-        let choices: Vec<_> = (0..choices)
-            .map(|_| ChoiceDecoder::new(config.clone()))
-            .collect();
+        let new_decoder = |_| ChoiceDecoder::new(config.clone());
         Self {
-            unfinished: choices.len(),
-            choices,
+            choices: (0..choices).map(new_decoder).collect(),
             cached_tokens: None,
         }
     }
@@ -56,25 +52,15 @@ impl FrameDecoder {
             Some(FinishReason::Cancelled) => return Err(FrameError::Cancelled),
             Some(FinishReason::Stop | FinishReason::Length) | None => {}
         }
-        let choice = self
-            .choices
-            .get_mut(frame.choice as usize)
-            .ok_or(FrameError::UnknownChoice(frame.choice))?;
+        let Some(choice) = self.choices.get_mut(frame.choice as usize) else {
+            return Err(FrameError::UnknownChoice(frame.choice));
+        };
         // Later choices hit the blocks cached by the first, so only its count is meaningful.
         if frame.choice == 0 && self.cached_tokens.is_none() {
             self.cached_tokens = frame.cached_tokens;
         }
-        let was_unfinished = choice.finish_reason().is_none();
         choice.push(&frame.tokens, frame.finish, out);
-        if was_unfinished && choice.finish_reason().is_some() {
-            self.unfinished -= 1;
-        }
         Ok(())
-    }
-
-    /// Whether every choice has a finish reason.
-    pub fn all_finished(&self) -> bool {
-        self.unfinished == 0
     }
 
     /// Whether one choice has a finish reason.

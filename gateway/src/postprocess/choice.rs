@@ -169,12 +169,9 @@ impl ChoiceDecoder {
     fn emit_logprobs(&mut self, end: usize, out: &mut ChoiceDelta) {
         while let Some(first) = self.pending_logprobs.front()
             && first.start < end
+            && let Some(pending) = self.pending_logprobs.pop_front()
         {
-            out.logprobs.extend(
-                self.pending_logprobs
-                    .pop_front()
-                    .map(|pending| pending.entry),
-            );
+            out.logprobs.push(pending.entry);
         }
     }
 

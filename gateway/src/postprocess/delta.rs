@@ -3,7 +3,8 @@
 use starling_protocol::sampling::SampledToken;
 
 /// The `finish_reason` reported to the client.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum ChoiceFinishReason {
     /// An EOS token, stop token or stop string.
     Stop,
@@ -11,17 +12,6 @@ pub enum ChoiceFinishReason {
     Length,
     /// Like [`Self::Stop`], with at least one tool call.
     ToolCalls,
-}
-
-impl ChoiceFinishReason {
-    /// Returns the OpenAI API value.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Stop => "stop",
-            Self::Length => "length",
-            Self::ToolCalls => "tool_calls",
-        }
-    }
 }
 
 /// An output token's logprobs and text offset.

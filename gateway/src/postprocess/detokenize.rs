@@ -38,11 +38,10 @@ struct DecodeWindow {
 impl Detokenizer {
     /// The state before the first token.
     pub fn new(decoder: Arc<TokenDecoder>, skip_special_tokens: bool) -> Self {
-        let preserved_tokens = Arc::default();
         Self {
             decoder,
             skip_special_tokens,
-            preserved_tokens,
+            preserved_tokens: Arc::default(),
             partial_char: Vec::new(),
             at_start: true,
             window: DecodeWindow::default(),
@@ -69,12 +68,10 @@ impl Detokenizer {
                 let hidden = self.skip_special_tokens
                     && table.is_special(id)
                     && !self.preserved_tokens.contains(&id);
-                let bytes = if hidden {
-                    &[]
-                } else {
-                    visible_bytes(table, id, &mut self.at_start)
-                };
-                append_utf8(&mut self.partial_char, bytes, out);
+                if !hidden {
+                    let bytes = visible_bytes(table, id, &mut self.at_start);
+                    append_utf8(&mut self.partial_char, bytes, out);
+                }
             }
             TokenDecoder::Window(tokenizer) => {
                 self.window.ids.push(id);
@@ -121,13 +118,9 @@ impl DecodeWindow {
         out: &mut String,
     ) {
         // The IDs are valid, so a decoder error yields no text instead of failing the request.
-        let decode = |ids: &[TokenId]| {
-            tokenizer
-                .decode(ids, skip_special_tokens)
-                .unwrap_or_default()
-        };
-        let prefix_text = decode(&self.ids[..self.read_offset]);
-        let full_text = decode(&self.ids);
+        let decode = |ids| tokenizer.decode(ids, skip_special_tokens);
+        let prefix_text = decode(&self.ids[..self.read_offset]).unwrap_or_default();
+        let full_text = decode(&self.ids).unwrap_or_default();
         let pending = self.ids.len() - self.read_offset;
         if full_text.ends_with('\u{FFFD}') && !is_final && pending < MAX_WINDOW_TOKENS {
             return;

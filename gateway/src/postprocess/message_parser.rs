@@ -18,13 +18,12 @@ pub struct MessageParserConfig {
 impl MessageParserConfig {
     /// Returns the tags that the enabled parsers scan for.
     pub fn tags(&self) -> Vec<&'static str> {
-        let reasoning = self
-            .reasoning
-            .iter()
-            .flat_map(|config| config.format.tags());
+        let tools = self.tools.iter().flat_map(|config| config.format.tags());
+        let reasoning = self.reasoning.map(|config| *config.format.tags());
         reasoning
-            .chain(self.tools.iter().flat_map(|config| config.format.tags()))
-            .copied()
+            .into_iter()
+            .flatten()
+            .chain(tools.copied())
             .collect()
     }
 }
@@ -59,11 +58,7 @@ impl MessageParser {
 
     /// Returns true if the choice must end because its only allowed tool call is complete.
     pub(super) fn push(&mut self, text: &str, delta: &mut ChoiceDelta) -> bool {
-        let Some(reasoning) = self
-            .reasoning
-            .as_mut()
-            .filter(|reasoning| !reasoning.is_done())
-        else {
+        let Some(reasoning) = self.reasoning.as_mut().filter(|parser| !parser.is_done()) else {
             return self.push_content(text, delta);
         };
         let mut content = String::new();
@@ -83,11 +78,10 @@ impl MessageParser {
             self.push_content(&content, delta);
         }
         let truncated = finish == ChoiceFinishReason::Length;
-        let has_calls = self
-            .tools
-            .as_mut()
-            .is_some_and(|tools| tools.finish(truncated, delta));
-        if has_calls && !truncated {
+        if let Some(tools) = &mut self.tools
+            && tools.finish(truncated, delta)
+            && !truncated
+        {
             ChoiceFinishReason::ToolCalls
         } else {
             finish

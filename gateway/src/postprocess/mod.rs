@@ -22,8 +22,3 @@ pub use detokenize::Detokenizer;
 pub use message_parser::MessageParserConfig;
 pub use token_table::TokenDecoder;
 pub use usage::Usage;
-
-/// An unrecognized tool call or reasoning parser name.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("unknown parser name")]
-pub struct UnknownParser;

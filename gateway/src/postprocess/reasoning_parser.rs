@@ -4,15 +4,15 @@
 //! matching the templates that render reasoning back into a prompt.
 
 use std::collections::VecDeque;
-use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use super::ChoiceDelta;
 use super::tag_scanner::TagScanner;
-use super::{ChoiceDelta, UnknownParser};
 
-/// How a model delimits reasoning.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+/// How a model delimits reasoning. Parses from the name of the matching vLLM parser.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::EnumString)]
+#[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub enum ReasoningFormat {
     /// `<think>`, with an optional opening tag: DeepSeek R1.
@@ -24,20 +24,11 @@ pub enum ReasoningFormat {
 }
 
 impl ReasoningFormat {
-    /// All formats, with their vLLM names.
-    pub const NAMES: [(&str, Self); 3] = [
-        ("deepseek_r1", Self::DeepseekR1),
-        ("qwen3", Self::Qwen3),
-        ("mistral", Self::Mistral),
-    ];
-
     /// Detects the format from a chat template's source.
     pub fn from_template(source: &str) -> Option<Self> {
-        let known = [("<think>", Self::Qwen3), ("[THINK]", Self::Mistral)];
-        known
+        [Self::Qwen3, Self::Mistral]
             .into_iter()
-            .find(|(tag, _)| source.contains(tag))
-            .map(|(_, format)| format)
+            .find(|format| source.contains(format.tags()[0]))
     }
 
     /// Returns the opening and closing tags.
@@ -53,18 +44,6 @@ impl ReasoningFormat {
         let [open_tag, close_tag] = self.tags();
         let prompt = prompt.trim_end();
         prompt.ends_with(open_tag) || (self == Self::DeepseekR1 && !prompt.ends_with(close_tag))
-    }
-}
-
-impl FromStr for ReasoningFormat {
-    type Err = UnknownParser;
-
-    fn from_str(text: &str) -> Result<Self, UnknownParser> {
-        Self::NAMES
-            .iter()
-            .find(|(name, _)| *name == text)
-            .map(|(_, format)| *format)
-            .ok_or(UnknownParser)
     }
 }
 

@@ -48,15 +48,11 @@ impl StopMatcher {
     /// Returns the start of the match that ends first.
     fn find_match(&self) -> Option<usize> {
         let match_span = |stop: &String| {
-            self.pending
-                .find(stop.as_str())
-                .map(|start| (start + stop.len(), start))
+            let start = self.pending.find(stop.as_str())?;
+            Some((start + stop.len(), start))
         };
-        self.stops
-            .iter()
-            .filter_map(match_span)
-            .min()
-            .map(|(_, start)| start)
+        let (_end, start) = self.stops.iter().filter_map(match_span).min()?;
+        Some(start)
     }
 
     /// Returns the start of the longest suffix that is a prefix of a stop string.

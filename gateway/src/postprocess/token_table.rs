@@ -48,6 +48,7 @@ pub struct TokenTable {
 }
 
 /// The decoder steps that a table can reproduce.
+#[derive(Default)]
 struct DecoderOptions {
     byte_level: bool,
     byte_fallback: bool,
@@ -59,11 +60,8 @@ impl TokenTable {
     pub fn new(tokenizer: &Tokenizer) -> Option<Self> {
         let options = DecoderOptions::from_tokenizer(tokenizer)?;
         let added = tokenizer.get_added_tokens_decoder();
-        let mut texts: Vec<(TokenId, String)> = tokenizer
-            .get_vocab(true)
-            .into_iter()
-            .map(|(text, id)| (id, text))
-            .collect();
+        let vocab = tokenizer.get_vocab(true);
+        let mut texts: Vec<_> = vocab.into_iter().map(|(text, id)| (id, text)).collect();
         texts.sort_unstable();
         let size = texts.last().map_or(0, |(id, _)| *id as usize + 1);
         let mut table = Self {
@@ -112,16 +110,9 @@ impl TokenTable {
 impl DecoderOptions {
     fn from_tokenizer(tokenizer: &Tokenizer) -> Option<Self> {
         let decoder = serde_json::to_value(tokenizer.get_decoder()?).ok()?;
-        let mut options = Self {
-            byte_level: false,
-            byte_fallback: false,
-            strips_first_space: false,
-        };
+        let mut options = Self::default();
         let mut uses_metaspace = false;
-        let steps = match decoder
-            .get("decoders")
-            .and_then(serde_json::Value::as_array)
-        {
+        let steps = match decoder["decoders"].as_array() {
             Some(list) => list.clone(),
             None => vec![decoder],
         };
@@ -161,9 +152,8 @@ impl DecoderOptions {
             return;
         }
         if self.byte_fallback
-            && let Some(byte) = text
-                .strip_prefix("<0x")
-                .and_then(|rest| rest.strip_suffix('>'))
+            && let Some(rest) = text.strip_prefix("<0x")
+            && let Some(byte) = rest.strip_suffix('>')
             && byte.len() == 2
             && let Ok(byte) = u8::from_str_radix(byte, 16)
         {

@@ -7,6 +7,7 @@
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use itertools::Itertools;
 use minijinja::syntax::SyntaxConfig;
 use minijinja::value::{Kwargs, Serde};
 use minijinja::{Environment, Error, ErrorKind, State, Value, context};
@@ -88,17 +89,11 @@ impl ChatTemplate {
         environment.set_fuel(Some(limits.fuel));
         // Debug mode copies the conversation into every error.
         environment.set_debug(false);
-        let model_error = |error: Error| PromptError::Model {
-            part: "chat template",
-            reason: error.to_string(),
-        };
-        environment.set_syntax(
-            SyntaxConfig::builder()
-                .trim_blocks(true)
-                .lstrip_blocks(true)
-                .build()
-                .map_err(model_error)?,
-        );
+        let syntax = SyntaxConfig::builder()
+            .trim_blocks(true)
+            .lstrip_blocks(true)
+            .build();
+        environment.set_syntax(syntax.map_err(PromptError::invalid_template)?);
         environment
             .set_unknown_method_callback(minijinja_contrib::pycompat::unknown_method_callback);
         environment.set_formatter(|out, _state, value| match value.as_str() {
@@ -110,7 +105,7 @@ impl ChatTemplate {
         environment.add_function("strftime_now", strftime_now);
         environment
             .add_template_owned(TEMPLATE_NAME, without_generation_tags(source))
-            .map_err(model_error)?;
+            .map_err(PromptError::invalid_template)?;
         Ok(Self {
             environment,
             bos_token: bos_token.map(str::to_owned),
@@ -129,13 +124,8 @@ impl ChatTemplate {
     /// Renders a conversation with the generation prompt. `unix_s` is the time that `strftime_now`
     /// formats, in UTC.
     pub fn render(&self, conversation: &Conversation, unix_s: i64) -> Result<String, PromptError> {
-        let template = self
-            .environment
-            .get_template(TEMPLATE_NAME)
-            .map_err(|error| PromptError::Model {
-                part: "chat template",
-                reason: error.to_string(),
-            })?;
+        let template = self.environment.get_template(TEMPLATE_NAME);
+        let template = template.map_err(PromptError::invalid_template)?;
         let Conversation {
             messages,
             tools,
@@ -197,19 +187,14 @@ fn strftime_now(state: &State, format: String) -> String {
 }
 
 fn tojson(value: Value, indent: Option<usize>, kwargs: Kwargs) -> Result<Value, Error> {
+    let indent = kwargs.get::<Option<usize>>("indent")?.or(indent);
     let style = JsonStyle {
-        indent: kwargs
-            .get::<Option<usize>>("indent")?
-            .or(indent)
-            .map(|indent| indent.min(MAX_INDENT)),
+        indent: indent.map(|indent| indent.min(MAX_INDENT)),
         sort_keys: kwargs.get::<Option<bool>>("sort_keys")?.unwrap_or(false),
         ensure_ascii: kwargs.get::<Option<bool>>("ensure_ascii")?.unwrap_or(false),
         separators: kwargs
             .get::<Option<Vec<String>>>("separators")?
-            .and_then(|pair| {
-                let mut parts = pair.into_iter();
-                Some((parts.next()?, parts.next()?))
-            }),
+            .and_then(|pair| pair.into_iter().next_tuple()),
     };
     kwargs.assert_all_used()?;
     Ok(Value::from_safe_string(json_dumps(&value, &style)))

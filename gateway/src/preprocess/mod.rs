@@ -28,19 +28,13 @@ pub struct Conversation {
 
 impl Conversation {
     fn client_values(&self) -> [&[Json]; 3] {
-        [
-            &self.messages,
-            &self.tools,
-            std::slice::from_ref(&self.template_kwargs),
-        ]
+        let kwargs = std::slice::from_ref(&self.template_kwargs);
+        [&self.messages, &self.tools, kwargs]
     }
 
     fn client_values_mut(&mut self) -> [&mut [Json]; 3] {
-        [
-            &mut self.messages,
-            &mut self.tools,
-            std::slice::from_mut(&mut self.template_kwargs),
-        ]
+        let kwargs = std::slice::from_mut(&mut self.template_kwargs);
+        [&mut self.messages, &mut self.tools, kwargs]
     }
 }
 
@@ -97,4 +91,24 @@ pub enum PromptError {
         /// The underlying error.
         reason: String,
     },
+}
+
+impl PromptError {
+    fn invalid_tokenizer(reason: impl ToString) -> Self {
+        Self::Model {
+            part: "tokenizer",
+            reason: reason.to_string(),
+        }
+    }
+
+    fn invalid_template(reason: impl ToString) -> Self {
+        Self::Model {
+            part: "chat template",
+            reason: reason.to_string(),
+        }
+    }
+
+    fn untokenizable(reason: impl ToString) -> Self {
+        Self::Untokenizable(reason.to_string())
+    }
 }

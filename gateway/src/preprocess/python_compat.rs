@@ -1,5 +1,6 @@
 //! Python-compatible `json.dumps`, `str`, `repr` and `strftime` for chat templates.
 
+use itertools::Itertools;
 use minijinja::Value;
 use minijinja::value::ValueKind;
 
@@ -18,29 +19,12 @@ pub struct JsonStyle {
 
 /// Python's `json.dumps(value)`. Non-JSON types are written as strings.
 pub fn json_dumps(value: &Value, style: &JsonStyle) -> String {
-    let (item_separator, key_separator) = style.separators.clone().unwrap_or_else(|| {
-        (
-            if style.indent.is_some() { "," } else { ", " }.to_owned(),
-            ": ".to_owned(),
-        )
-    });
     let mut out = String::new();
-    JsonWriter {
-        style,
-        item_separator,
-        key_separator,
-    }
-    .write(value, 1, &mut out);
+    style.write(value, 1, &mut out);
     out
 }
 
-struct JsonWriter<'a> {
-    style: &'a JsonStyle,
-    item_separator: String,
-    key_separator: String,
-}
-
-impl JsonWriter<'_> {
+impl JsonStyle {
     fn write(&self, value: &Value, level: usize, out: &mut String) {
         match value.kind() {
             ValueKind::None | ValueKind::Undefined => out.push_str("null"),
@@ -48,7 +32,7 @@ impl JsonWriter<'_> {
             ValueKind::Map => {
                 let mut keys: Vec<Value> =
                     value.try_iter().map(Iterator::collect).unwrap_or_default();
-                if self.style.sort_keys {
+                if self.sort_keys {
                     keys.sort_by_key(ToString::to_string);
                 }
                 let members = keys
@@ -57,16 +41,8 @@ impl JsonWriter<'_> {
                 self.write_collection(['{', '}'], members, level, out);
             }
             ValueKind::Seq | ValueKind::Iterable => {
-                self.write_collection(
-                    ['[', ']'],
-                    value
-                        .try_iter()
-                        .into_iter()
-                        .flatten()
-                        .map(|item| (item, None)),
-                    level,
-                    out,
-                );
+                let items = value.try_iter().into_iter().flatten();
+                self.write_collection(['[', ']'], items.map(|item| (item, None)), level, out);
             }
             _ => self.write_string(&value.to_string(), out),
         }
@@ -79,17 +55,22 @@ impl JsonWriter<'_> {
         level: usize,
         out: &mut String,
     ) {
+        let (item_separator, key_separator) = match &self.separators {
+            Some((item, key)) => (item.as_str(), key.as_str()),
+            None if self.indent.is_some() => (",", ": "),
+            None => (", ", ": "),
+        };
         out.push(brackets[0]);
         let mut empty = true;
         for (item, key) in items {
             if !empty {
-                out.push_str(&self.item_separator);
+                out.push_str(item_separator);
             }
             empty = false;
             self.write_indent(level, out);
             if let Some(key) = key {
                 self.write_string(&key.to_string(), out);
-                out.push_str(&self.key_separator);
+                out.push_str(key_separator);
             }
             self.write(&item, level + 1, out);
         }
@@ -100,7 +81,7 @@ impl JsonWriter<'_> {
     }
 
     fn write_indent(&self, level: usize, out: &mut String) {
-        if let Some(indent) = self.style.indent {
+        if let Some(indent) = self.indent {
             out.push('\n');
             out.extend(std::iter::repeat_n(' ', indent * level));
         }
@@ -117,7 +98,7 @@ impl JsonWriter<'_> {
                 '\t' => out.push_str("\\t"),
                 '\u{8}' => out.push_str("\\b"),
                 '\u{c}' => out.push_str("\\f"),
-                c if u32::from(c) < 0x20 || (self.style.ensure_ascii && !c.is_ascii()) => {
+                c if u32::from(c) < 0x20 || (self.ensure_ascii && !c.is_ascii()) => {
                     for unit in c.encode_utf16(&mut [0; 2]) {
                         out.push_str(&format!("\\u{unit:04x}"));
                     }
@@ -166,21 +147,12 @@ fn repr(value: &Value) -> String {
         }
         ValueKind::Map => {
             let pair = |key: Value| {
-                format!(
-                    "{}: {}",
-                    repr(&key),
-                    repr(&value.get_item(&key).unwrap_or_default())
-                )
+                let item = value.get_item(&key).unwrap_or_default();
+                format!("{}: {}", repr(&key), repr(&item))
             };
-            format!("{{{}}}", items().map(pair).collect::<Vec<_>>().join(", "))
+            format!("{{{}}}", items().map(pair).join(", "))
         }
-        ValueKind::Seq => format!(
-            "[{}]",
-            items()
-                .map(|item| repr(&item))
-                .collect::<Vec<_>>()
-                .join(", ")
-        ),
+        ValueKind::Seq => format!("[{}]", items().map(|item| repr(&item)).join(", ")),
         _ => python_str(value),
     }
 }
@@ -199,6 +171,7 @@ const MONTHS: [&str; 12] = [
     "November",
     "December",
 ];
+/// Starts at the weekday of the Unix epoch.
 const DAYS: [&str; 7] = [
     "Thursday",
     "Friday",
@@ -261,11 +234,7 @@ fn civil_from_days(days: i64) -> (i64, i64, i64) {
     let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
     let month_from_march = (5 * day_of_year + 2) / 153;
     let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
-    let month = if month_from_march < 10 {
-        month_from_march + 3
-    } else {
-        month_from_march - 9
-    };
+    let month = (month_from_march + 2) % 12 + 1;
     (year_of_era + era * 400 + i64::from(month <= 2), month, day)
 }
 

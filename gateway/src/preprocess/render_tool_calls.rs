@@ -4,6 +4,7 @@
 use minijinja::Value;
 use minijinja::value::Serde;
 use serde_json::Value as Json;
+use strum::VariantArray;
 
 use super::python_compat::{JsonStyle, json_dumps};
 use crate::postprocess::tool_parsers::{Tool, ToolCallExtractor, ToolFormat, ToolParserConfig};
@@ -16,12 +17,13 @@ pub fn to_python_json(value: &Json) -> String {
 
 /// Renders one call. `arguments` is an object, or a string if it failed to parse.
 pub fn render_tool_call(format: ToolFormat, name: &str, arguments: &Json) -> String {
-    let text = |value: &Json| {
-        value
-            .as_str()
-            .map_or_else(|| to_python_json(value), str::to_owned)
+    let text = |value: &Json| match value {
+        Json::String(text) => text.clone(),
+        other => to_python_json(other),
     };
     let arguments_text = text(arguments);
+    let fields = arguments.as_object().into_iter().flatten();
+    let fields = fields.map(|(key, value)| (key, text(value)));
     match format {
         ToolFormat::Hermes => format!(
             "<tool_call>\n{{\"name\": \"{name}\", \"arguments\": {arguments_text}}}\n</tool_call>"
@@ -31,20 +33,13 @@ pub fn render_tool_call(format: ToolFormat, name: &str, arguments: &Json) -> Str
         }
         ToolFormat::Mistral => format!("[TOOL_CALLS]{name}[ARGS]{arguments_text}"),
         ToolFormat::Qwen3Coder => {
-            let fields = arguments.as_object().into_iter().flatten();
-            let render_field = |(key, value): (&String, &Json)| {
-                format!("<parameter={key}>\n{}\n</parameter>\n", text(value))
-            };
+            let render_field = |(key, value)| format!("<parameter={key}>\n{value}\n</parameter>\n");
             let rendered: String = fields.map(render_field).collect();
             format!("<tool_call>\n<function={name}>\n{rendered}</function>\n</tool_call>")
         }
         ToolFormat::Glm45 => {
-            let fields = arguments.as_object().into_iter().flatten();
-            let render_field = |(key, value): (&String, &Json)| {
-                format!(
-                    "<arg_key>{key}</arg_key>\n<arg_value>{}</arg_value>\n",
-                    text(value)
-                )
+            let render_field = |(key, value)| {
+                format!("<arg_key>{key}</arg_key>\n<arg_value>{value}</arg_value>\n")
             };
             let rendered: String = fields.map(render_field).collect();
             format!("<tool_call>{name}\n{rendered}</tool_call>")
@@ -92,7 +87,7 @@ pub fn detect_tool_format(
             && serde_json::from_str::<Json>(&call.arguments)
                 .is_ok_and(|parsed| parsed == *arguments)
     };
-    let formats = ToolFormat::NAMES.iter().map(|(_, format)| *format);
+    let formats = ToolFormat::VARIANTS.iter().copied();
     formats
         .filter(|format| allow_untagged || *format != ToolFormat::Llama3Json)
         .find(parses)

@@ -70,11 +70,8 @@ impl AddedTokenMatcher {
         let texts = tokens.iter().map(|token| &token.text);
         let automaton = AhoCorasick::builder()
             .match_kind(MatchKind::LeftmostLongest)
-            .build(texts);
-        let automaton = automaton.map_err(|error| PromptError::Model {
-            part: "tokenizer",
-            reason: error.to_string(),
-        })?;
+            .build(texts)
+            .map_err(PromptError::invalid_tokenizer)?;
         Ok(Self { tokens, automaton })
     }
 
@@ -106,7 +103,7 @@ impl AddedTokenMatcher {
     pub fn occurs_in_json(&self, messages: &[Json]) -> bool {
         messages
             .iter()
-            .any(|message| any_string(message, &|text| self.find(text).is_some()))
+            .any(|message| any_string(message, &|text| self.occurs_in(text)))
     }
 
     /// Splits a rendered prompt at the tokens.
@@ -114,11 +111,10 @@ impl AddedTokenMatcher {
         let mut segments = Vec::new();
         let mut rest = rendered;
         while let Some((offset, token)) = self.find(rest) {
-            let before = if token.strips_left {
-                rest[..offset].trim_end()
-            } else {
-                &rest[..offset]
-            };
+            let mut before = &rest[..offset];
+            if token.strips_left {
+                before = before.trim_end();
+            }
             if !before.is_empty() {
                 segments.push(Segment::Text(before));
             }
@@ -150,30 +146,26 @@ impl TokenEscaper {
         for value in texts.iter_mut().flat_map(|values| values.iter_mut()) {
             for_each_string(value, &mut |text| {
                 matcher.collect(text, &mut found_tokens);
-                used.extend(
-                    text.chars()
-                        .filter(|c| PLACEHOLDER_RANGE.contains(&u32::from(*c))),
-                );
+                let is_placeholder = |c: &char| PLACEHOLDER_RANGE.contains(&u32::from(*c));
+                used.extend(text.chars().filter(is_placeholder));
             });
         }
         let mut free = PLACEHOLDER_RANGE
             .filter_map(char::from_u32)
             .filter(|c| !used.contains(c));
         let mut placeholders: BTreeMap<&str, char> = BTreeMap::new();
+        let mut originals = BTreeMap::new();
         for text in found_tokens {
-            placeholders.insert(text, free.next()?);
+            let placeholder = free.next()?;
+            placeholders.insert(text, placeholder);
+            originals.insert(placeholder, text.to_owned());
         }
         for value in texts.iter_mut().flat_map(|values| values.iter_mut()) {
             for_each_string(value, &mut |text| {
                 *text = replace_all(matcher, &placeholders, text)
             });
         }
-        Some(Self {
-            originals: placeholders
-                .into_iter()
-                .map(|(text, c)| (c, text.to_owned()))
-                .collect(),
-        })
+        Some(Self { originals })
     }
 
     /// Restores the client's original text.

@@ -4,6 +4,7 @@
 //! whether content may be null. [`TemplateCapabilities::adapt`] inlines unsupported tool
 //! definitions, calls and results into ordinary messages, so they are never silently dropped.
 
+use itertools::{Itertools, iproduct};
 use serde_json::{Value as Json, json};
 
 use super::Conversation;
@@ -40,34 +41,21 @@ impl TemplateCapabilities {
     /// Probes `template`, which was compiled from `source`.
     pub fn probe(template: &ChatTemplate, source: &str) -> Self {
         let arguments = json!({"probe_key": "probe value"});
-        let styles = [(false, false), (false, true), (true, false), (true, true)];
-        let detected = styles
-            .into_iter()
-            .find_map(|(string_arguments, requires_content)| {
-                let probe_arguments = if string_arguments {
-                    Json::from(arguments.to_string())
-                } else {
-                    arguments.clone()
-                };
-                let rendered = template
-                    .render(&probe_with_tool_call(&probe_arguments, requires_content), 0)
-                    .ok()?;
-                // Skip the tool definitions, which may contain example calls.
-                let (_, call_text) = rendered.rsplit_once(PROBE_MESSAGE)?;
-                // Reject styles that leak Python's `None` or dict syntax into the prompt.
-                let is_valid = call_text.contains(PROBE_NAME)
-                    && call_text.contains("probe_key")
-                    && !call_text.contains("'probe_key'");
-                (is_valid && !call_text.contains("None")).then(|| {
-                    (
-                        ToolCallStyle {
-                            string_arguments,
-                            requires_content,
-                        },
-                        call_text.to_owned(),
-                    )
-                })
-            });
+        let mut styles = iproduct!([false, true], [false, true]);
+        let detected = styles.find_map(|(string_arguments, requires_content)| {
+            let style = ToolCallStyle {
+                string_arguments,
+                requires_content,
+            };
+            let conversation = probe_with_tool_call(&arguments, style);
+            let rendered = template.render(&conversation, 0).ok()?;
+            // Skip the tool definitions, which may contain example calls.
+            let (_, call_text) = rendered.rsplit_once(PROBE_MESSAGE)?;
+            let has_call = call_text.contains(PROBE_NAME) && call_text.contains("probe_key");
+            // Reject styles that leak Python's `None` or dict syntax into the prompt.
+            let leaks_python = call_text.contains("'probe_key'") || call_text.contains("None");
+            (has_call && !leaks_python).then(|| (style, call_text.to_owned()))
+        });
         let lists_tools = template
             .render(&probe_conversation(), 0)
             .is_ok_and(|rendered| rendered.contains(PROBE_NAME));
@@ -122,20 +110,18 @@ fn probe_conversation() -> Conversation {
     }
 }
 
-fn probe_with_tool_call(arguments: &Json, requires_content: bool) -> Conversation {
-    let content = if requires_content {
-        json!("")
-    } else {
-        Json::Null
-    };
+fn probe_with_tool_call(arguments: &Json, style: ToolCallStyle) -> Conversation {
+    let content = style.requires_content.then_some("");
+    let mut arguments = arguments.clone();
+    if style.string_arguments {
+        arguments = arguments.to_string().into();
+    }
     let call = json!({"id": PROBE_ID, "type": "function", "function": {"name": PROBE_NAME, "arguments": arguments}});
     let mut conversation = probe_conversation();
-    conversation
-        .messages
-        .push(json!({"role": "assistant", "content": content, "tool_calls": [call]}));
-    conversation
-        .messages
-        .push(json!({"role": "tool", "content": "done", "tool_call_id": PROBE_ID}));
+    conversation.messages.extend([
+        json!({"role": "assistant", "content": content, "tool_calls": [call]}),
+        json!({"role": "tool", "content": "done", "tool_call_id": PROBE_ID}),
+    ]);
     conversation
 }
 
@@ -158,18 +144,11 @@ fn inline_tool_calls(message: &mut Json, format: ToolFormat) {
     let calls = message
         .as_object_mut()
         .and_then(|fields| fields.shift_remove("tool_calls"));
-    let mut parts: Vec<String> = message["content"]
-        .as_str()
-        .map(str::to_owned)
-        .into_iter()
-        .collect();
+    let mut parts = Vec::from_iter(message["content"].as_str().map(str::to_owned));
     for call in calls.iter().filter_map(Json::as_array).flatten() {
         let function = &call["function"];
-        parts.push(render_tool_call(
-            format,
-            function["name"].as_str().unwrap_or_default(),
-            &function["arguments"],
-        ));
+        let name = function["name"].as_str().unwrap_or_default();
+        parts.push(render_tool_call(format, name, &function["arguments"]));
     }
     message["content"] = parts.join("\n").into();
 }
@@ -177,15 +156,10 @@ fn inline_tool_calls(message: &mut Json, format: ToolFormat) {
 /// Converts a tool result to a user message. Consecutive results are merged, since roles may have
 /// to alternate.
 fn inline_tool_result(messages: &mut Vec<Json>, message: &Json) {
-    let text = format!(
-        "{RESULT}\n{}\n{RESULT_END}",
-        message["content"].as_str().unwrap_or_default()
-    );
-    match messages
-        .last_mut()
-        .filter(|last| last["role"] == "user")
-        .map(|last| &mut last["content"])
-    {
+    let result = message["content"].as_str().unwrap_or_default();
+    let text = format!("{RESULT}\n{result}\n{RESULT_END}");
+    let previous = messages.last_mut().filter(|last| last["role"] == "user");
+    match previous.map(|last| &mut last["content"]) {
         Some(Json::String(content)) if content.ends_with(RESULT_END) => {
             content.extend(["\n", &text])
         }
@@ -198,10 +172,7 @@ const RESULT_END: &str = "</tool_response>";
 
 /// Builds the tool section of the system prompt for templates without one.
 fn tool_instructions(tools: &[Json], format: ToolFormat) -> String {
-    let list: Vec<String> = tools
-        .iter()
-        .map(|tool| to_python_json(&tool["function"]))
-        .collect();
+    let mut list = tools.iter().map(|tool| to_python_json(&tool["function"]));
     let call = render_tool_call(format, "NAME", &json!({"ARGUMENT": "VALUE"}));
     format!(
         "You can call these tools. Each is described by a JSON object, its arguments by a JSON schema:\n\n{}\n\n\

@@ -6,9 +6,9 @@
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
-use std::sync::{Mutex, PoisonError};
 
 use foldhash::quality::RandomState;
+use parking_lot::Mutex;
 use starling_ids::TokenId;
 
 /// Shorter segments encode as fast as a lookup; longer ones would evict too much.
@@ -41,17 +41,14 @@ impl TokenizationCache {
         }
         let key = [&salt.len().to_string(), ":", salt, text].concat();
         // The evicted generation is dropped outside the lock.
-        if let Some((ids, _evicted)) = self.with_lock(|generations| generations.get(&key)) {
+        let hit = self.0.lock().get(&key);
+        if let Some((ids, _evicted)) = hit {
             return Ok(ids);
         }
         let ids = encode()?;
         let cached = ids.as_slice().into();
-        let _evicted = self.with_lock(|generations| generations.insert(key.into(), cached));
+        let _evicted = self.0.lock().insert(key.into(), cached);
         Ok(ids)
-    }
-
-    fn with_lock<T>(&self, action: impl FnOnce(&mut Generations) -> T) -> T {
-        action(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
@@ -101,7 +98,8 @@ mod tests {
             assert!(!is_miss(&cache, 1), "the hot entry stays cached");
         }
         assert!(is_miss(&cache, 2), "the cold entry is evicted");
-        let cached = cache.with_lock(|generations| generations.young.len() + generations.old.len());
+        let generations = cache.0.lock();
+        let cached = generations.young.len() + generations.old.len();
         assert!(
             cached * 104_000 <= 2 * GENERATION_BYTES + 104_000,
             "{cached} texts"
@@ -135,6 +133,6 @@ mod tests {
             cache.get_or_encode("", &"x".repeat(300), || Err(())),
             Err(())
         );
-        assert!(cache.with_lock(|generations| generations.young.is_empty()));
+        assert!(cache.0.lock().young.is_empty());
     }
 }

@@ -60,28 +60,19 @@ pub struct EncodeOptions {
 impl ModelTokenizer {
     /// Loads a bundle. Takes about 100 ms for a typical vocabulary.
     pub fn new(bundle: &TokenizerBundle, limits: TemplateLimits) -> Result<Self, PromptError> {
-        let to_error = |reason: String| PromptError::Model {
-            part: "tokenizer",
-            reason,
-        };
-        let mut tokenizer: Tokenizer = bundle
-            .tokenizer_json
-            .parse()
-            .map_err(|error: tokenizers::Error| to_error(error.to_string()))?;
+        let parsed = bundle.tokenizer_json.parse::<Tokenizer>();
+        let mut tokenizer = parsed.map_err(PromptError::invalid_tokenizer)?;
         tokenizer
             .with_truncation(None)
-            .map_err(|error| to_error(error.to_string()))?;
+            .map_err(PromptError::invalid_tokenizer)?;
         tokenizer.with_padding(None);
         let bos_token = bundle.bos_token.as_deref();
-        let bos = match (bundle.add_bos, bos_token) {
-            (false, _) => None,
-            (true, Some(text)) => {
-                Some(tokenizer.token_to_id(text).ok_or_else(|| {
-                    to_error(format!("BOS token {text:?} is not in the vocabulary"))
-                })?)
-            }
-            (true, None) => return Err(to_error("a BOS token is required but not defined".into())),
-        };
+        let bos = bundle.add_bos.then(|| {
+            let text = bos_token.ok_or("a BOS token is required but not defined")?;
+            let id = tokenizer.token_to_id(text);
+            id.ok_or_else(|| format!("BOS token {text:?} is not in the vocabulary"))
+        });
+        let bos = bos.transpose().map_err(PromptError::invalid_tokenizer)?;
         let compile = |source: &String| {
             ChatTemplate::new(source, bos_token, bundle.eos_token.as_deref(), limits)
         };
@@ -122,8 +113,7 @@ impl ModelTokenizer {
 
     /// Returns the tool call format, or `None` if no parser supports it.
     pub fn tool_format(&self) -> Option<ToolFormat> {
-        self.capabilities
-            .and_then(|capabilities| capabilities.format)
+        self.capabilities?.format
     }
 
     /// Whether the template renders tools, which implies the model was trained to call them.
@@ -157,37 +147,22 @@ impl ModelTokenizer {
         unix_s: i64,
         options: &EncodeOptions,
     ) -> Result<ChatPrompt, PromptError> {
-        let (template, capabilities) = self
-            .template
-            .as_ref()
-            .zip(self.capabilities)
-            .ok_or(PromptError::NoTemplate)?;
-        if !template.supports_developer_role() {
-            conversation
-                .messages
-                .iter_mut()
-                .filter(|message| message["role"] == "developer")
-                .for_each(|message| {
-                    message["role"] = "system".into();
-                });
+        let (Some(template), Some(capabilities)) = (&self.template, self.capabilities) else {
+            return Err(PromptError::NoTemplate);
+        };
+        for message in &mut conversation.messages {
+            if !template.supports_developer_role() && message["role"] == "developer" {
+                message["role"] = "system".into();
+            }
         }
         capabilities.adapt(&mut conversation, format);
-        if !conversation
-            .client_values()
-            .into_iter()
-            .any(|texts| self.special_tokens.occurs_in_json(texts))
-        {
+        let context = options.context_length;
+        let needs_escaping = |texts: &[_]| self.special_tokens.occurs_in_json(texts);
+        if !conversation.client_values().into_iter().any(needs_escaping) {
             let rendered = template.render(&conversation, unix_s)?;
-            self.check_length(
-                "messages",
-                &rendered,
-                &TokenEscaper::default(),
-                options.context_length,
-            )?;
-            return build_chat_prompt(
-                self.encode_with_special_tokens(&rendered, options)?,
-                &rendered,
-            );
+            self.check_length("messages", &rendered, &TokenEscaper::default(), context)?;
+            let ids = self.encode_with_special_tokens(&rendered, options)?;
+            return build_chat_prompt(ids, &rendered);
         }
         let no_placeholder =
             || PromptError::Rejected("too many distinct private-use characters".into());
@@ -195,7 +170,7 @@ impl ModelTokenizer {
             TokenEscaper::escape(&self.special_tokens, &mut conversation.client_values_mut())
                 .ok_or_else(no_placeholder)?;
         let rendered = template.render(&conversation, unix_s)?;
-        self.check_length("messages", &rendered, &escaper, options.context_length)?;
+        self.check_length("messages", &rendered, &escaper, context)?;
         let mut ids = Vec::new();
         for segment in self.special_tokens.split(&rendered) {
             match segment {
@@ -214,12 +189,8 @@ impl ModelTokenizer {
         text: &str,
         options: &EncodeOptions,
     ) -> Result<Vec<TokenId>, PromptError> {
-        self.check_length(
-            "prompt",
-            text,
-            &TokenEscaper::default(),
-            options.context_length,
-        )?;
+        let context = options.context_length;
+        self.check_length("prompt", text, &TokenEscaper::default(), context)?;
         let mut ids: Vec<_> = self.bos.into_iter().collect();
         ids.extend(self.encode_with_special_tokens(text, options)?);
         require_non_empty(ids)
@@ -227,11 +198,9 @@ impl ModelTokenizer {
 
     /// Decodes token IDs, including special tokens.
     pub fn decode(&self, ids: &[TokenId]) -> Result<String, PromptError> {
-        let to_error = |error: tokenizers::Error| PromptError::Model {
-            part: "tokenizer",
-            reason: error.to_string(),
-        };
-        self.tokenizer.decode(ids, false).map_err(to_error)
+        self.tokenizer
+            .decode(ids, false)
+            .map_err(PromptError::invalid_tokenizer)
     }
 
     /// Whether the chat template has proven too expensive to render on an async runtime thread.
@@ -254,9 +223,8 @@ impl ModelTokenizer {
         escaper: &TokenEscaper,
         context: usize,
     ) -> Result<(), PromptError> {
-        if text.len()
-            <= (context * UNCHECKED_BYTES_PER_TOKEN).clamp(CHUNK_BYTES, MAX_UNCHECKED_BYTES)
-        {
+        let unchecked_bytes = context * UNCHECKED_BYTES_PER_TOKEN;
+        if text.len() <= unchecked_bytes.clamp(CHUNK_BYTES, MAX_UNCHECKED_BYTES) {
             return Ok(());
         }
         let mut tokens = 0;
@@ -270,30 +238,22 @@ impl ModelTokenizer {
         };
         // Added tokens are split off first because they can absorb any amount of adjacent
         // whitespace.
-        let segments =
-            self.special_tokens
-                .split(text)
-                .into_iter()
-                .flat_map(|segment| match segment {
-                    Segment::Text(text) => self.added_tokens.split(text),
-                    special => vec![special],
-                });
+        let segments = self.special_tokens.split(text).into_iter();
+        let segments = segments.flat_map(|segment| match segment {
+            Segment::Text(text) => self.added_tokens.split(text),
+            special => vec![special],
+        });
         for segment in segments {
             let Segment::Text(mut rest) = segment else {
                 count(1)?;
                 continue;
             };
             while !rest.is_empty() {
-                let end = (CHUNK_BYTES..rest.len())
-                    .find(|offset| rest.is_char_boundary(*offset))
-                    .unwrap_or(rest.len());
+                let end = ceil_char_boundary(rest, CHUNK_BYTES);
                 let ids = self.encode_uncached(&escaper.unescape(&rest[..end]))?;
                 rest = &rest[end..];
-                count(ids.len().saturating_sub(if rest.is_empty() {
-                    0
-                } else {
-                    CHUNK_SLACK_TOKENS
-                }))?;
+                let slack = usize::from(!rest.is_empty()) * CHUNK_SLACK_TOKENS;
+                count(ids.len().saturating_sub(slack))?;
             }
         }
         Ok(())
@@ -323,31 +283,24 @@ impl ModelTokenizer {
         text: &str,
         options: &EncodeOptions,
     ) -> Result<Vec<TokenId>, PromptError> {
-        self.cache.get_or_encode(
-            options.cache_salt.as_deref().unwrap_or_default(),
-            text,
-            || self.encode_uncached(text),
-        )
+        let salt = options.cache_salt.as_deref().unwrap_or_default();
+        self.cache
+            .get_or_encode(salt, text, || self.encode_uncached(text))
     }
 
     fn encode_uncached(&self, text: &str) -> Result<Vec<TokenId>, PromptError> {
         match &self.fast_encoder {
-            Some(fast_encoder)
-                if fast_encoder.supports(text) && !self.added_tokens.occurs_in(text) =>
-            {
-                fast_encoder.encode(&self.tokenizer, text)
+            Some(encoder) if encoder.supports(text) && !self.added_tokens.occurs_in(text) => {
+                encoder.encode(&self.tokenizer, text)
             }
             _ => self.encode(self.plain_tokenizer(), text),
         }
     }
 
     fn encode(&self, tokenizer: &Tokenizer, text: &str) -> Result<Vec<TokenId>, PromptError> {
-        let to_error = |error: tokenizers::Error| PromptError::Untokenizable(error.to_string());
-        Ok(tokenizer
-            .encode_fast(text, false)
-            .map_err(to_error)?
-            .get_ids()
-            .to_vec())
+        let encoding = tokenizer.encode_fast(text, false);
+        let encoding = encoding.map_err(PromptError::untokenizable)?;
+        Ok(encoding.get_ids().to_vec())
     }
 
     fn plain_tokenizer(&self) -> &Tokenizer {
@@ -375,14 +328,16 @@ fn require_non_empty(ids: Vec<TokenId>) -> Result<Vec<TokenId>, PromptError> {
     }
 }
 
+fn ceil_char_boundary(text: &str, offset: usize) -> usize {
+    let boundary = (offset..text.len()).find(|offset| text.is_char_boundary(*offset));
+    boundary.unwrap_or(text.len())
+}
+
 /// Enough for a reasoning tag and trailing whitespace.
 const SUFFIX_BYTES: usize = 64;
 
 fn build_chat_prompt(ids: Vec<TokenId>, rendered: &str) -> Result<ChatPrompt, PromptError> {
-    let min_start = rendered.len().saturating_sub(SUFFIX_BYTES);
-    let start = (min_start..rendered.len())
-        .find(|offset| rendered.is_char_boundary(*offset))
-        .unwrap_or(rendered.len());
+    let start = ceil_char_boundary(rendered, rendered.len().saturating_sub(SUFFIX_BYTES));
     Ok(ChatPrompt {
         ids: require_non_empty(ids)?,
         suffix: rendered[start..].to_owned(),

@@ -3,6 +3,7 @@
 //! Hermes models keep their format; all others are constrained to Llama's untagged JSON. Arguments
 //! always follow the tool's schema, regardless of `strict`.
 
+use itertools::Itertools;
 use serde_json::Value as Json;
 
 use crate::postprocess::tool_parsers::{Tool, ToolFormat};
@@ -31,34 +32,18 @@ pub fn build_grammar(
     } else {
         String::new()
     };
-    let names: Vec<String> = (0..tools.len())
-        .map(|index| format!("call_{index}"))
-        .collect();
-    let mut out = format!(
-        "start: {reasoning}call{repetition}\ncall: {}\n",
-        names.join(" | ")
-    );
-    for (index, tool) in tools.iter().enumerate() {
-        let (prefix, suffix) = if hermes {
-            (
-                format!(
-                    "<tool_call>\n{{\"name\": \"{}\", \"arguments\": ",
-                    tool.name
-                ),
-                "}\n</tool_call>",
-            )
+    let mut names = (0..tools.len()).map(|index| format!("call_{index}"));
+    let alternatives = names.join(" | ");
+    let mut out = format!("start: {reasoning}call{repetition}\ncall: {alternatives}\n");
+    let suffix = quoted(if hermes { "}\n</tool_call>" } else { "}" });
+    for (index, Tool { name, parameters }) in tools.iter().enumerate() {
+        let prefix = quoted(&if hermes {
+            format!("<tool_call>\n{{\"name\": \"{name}\", \"arguments\": ")
         } else {
-            (
-                format!("{{\"name\": \"{}\", \"parameters\": ", tool.name),
-                "}",
-            )
-        };
-        let prefix = quoted(&prefix);
-        let suffix = quoted(suffix);
-        out.push_str(&format!(
-            "call_{index}: {prefix} arguments_{index} {suffix}\n"
-        ));
-        out.push_str(&format!("arguments_{index}: %json {}\n", tool.parameters));
+            format!("{{\"name\": \"{name}\", \"parameters\": ")
+        });
+        out += &format!("call_{index}: {prefix} arguments_{index} {suffix}\n");
+        out += &format!("arguments_{index}: %json {parameters}\n");
     }
     if starts_in_reasoning {
         // Matches up to the first closing tag; opening tags may occur before it.

@@ -9,13 +9,12 @@ use crate::admission::AdmissionPermit;
 use crate::error::RequestError;
 use crate::generation::response::PreprocessedRequest;
 use crate::metrics::Route;
-use crate::openai::generate_spec;
-use crate::openai::generate_spec::PromptOrigin;
+use crate::openai::generate_spec::build_spec;
 use crate::openai::request::{ChatRequest, CommonParams};
 use crate::openai::response::CompletionKind;
 use crate::openai::structured_output::StructuredOutputParam;
 use crate::openai::tools::{ToolChoice, ToolParams};
-use crate::openai::validate::ValidationError;
+use crate::openai::validate::{ValidationError, invalid_value};
 use crate::postprocess::MessageParserConfig;
 use crate::postprocess::reasoning_parser::ReasoningConfig;
 use crate::postprocess::tool_parsers::{ToolFormat, ToolParserConfig};
@@ -23,7 +22,7 @@ use crate::preprocess::{Conversation, EncodeOptions, PromptError, tool_choice};
 use crate::state::version_affinity::ConversationKey;
 use crate::state::{AppState, unix_time_secs};
 
-const ORIGIN: PromptOrigin = PromptOrigin { param: "messages" };
+const PROMPT_FIELD: &str = "messages";
 
 impl ApiRequest for ChatRequest {
     const ROUTE: Route = Route::Chat;
@@ -38,13 +37,8 @@ impl ApiRequest for ChatRequest {
         permit: &mut AdmissionPermit,
         card: ModelCard,
     ) -> Result<PreprocessedRequest, RequestError> {
-        let bytes = permit.body_bytes();
-        let Self {
-            messages,
-            mut tools,
-            template_kwargs,
-            mut params,
-        } = self;
+        let mut tools = self.tools;
+        let mut params = self.params;
         let tokenizer = app.tokenizers.get(&*app.backend, &card).await?;
         params.sampling = params.sampling.or(tokenizer.sampling_defaults());
         let job_tokenizer = tokenizer.clone();
@@ -60,28 +54,22 @@ impl ApiRequest for ChatRequest {
         {
             return Err(PromptError::UnsupportedToolFormat.into());
         }
-        let definitions = std::mem::take(&mut tools.definitions);
         let conversation = Conversation {
-            messages,
-            tools: definitions,
-            template_kwargs,
+            messages: self.messages,
+            tools: std::mem::take(&mut tools.definitions),
+            template_kwargs: self.template_kwargs,
         };
         let prompt_tool_format = format.unwrap_or(ToolFormat::Hermes);
         let cost = if tokenizer.has_expensive_template() {
             usize::MAX
         } else {
-            bytes
+            permit.body_bytes()
         };
-        let prompt = app
-            .pool
-            .run(permit.tenant(), cost, move || {
-                job_tokenizer.encode_chat(conversation, prompt_tool_format, now, &options)
-            })
-            .await??;
-        let reasoning = app
-            .config
-            .reasoning_parser
-            .resolve(tokenizer.reasoning_format());
+        let job =
+            move || job_tokenizer.encode_chat(conversation, prompt_tool_format, now, &options);
+        let prompt = app.pool.run(permit.tenant(), cost, job).await??;
+        let detected_reasoning = tokenizer.reasoning_format();
+        let reasoning = app.config.reasoning_parser.resolve(detected_reasoning);
         let reasoning = reasoning.map(|format| ReasoningConfig {
             format,
             starts_in_reasoning: format.starts_in_reasoning(&prompt.suffix),
@@ -92,19 +80,13 @@ impl ApiRequest for ChatRequest {
         let tools_bytes = tools.heap_bytes();
         let parser_config = configure_parsers(format, reasoning, tools, &mut params)?;
         permit.set_memory(tools_bytes + params.generation_bytes(prompt.ids.len()))?;
-        let specs = vec![generate_spec::build_spec(
-            &params,
-            &card,
-            prompt.ids,
-            ORIGIN,
-            rand::random(),
-        )?];
+        let spec = build_spec(&params, &card, prompt.ids, PROMPT_FIELD, rand::random())?;
         Ok(PreprocessedRequest {
             card,
             tokenizer,
             params,
-            specs,
-            origin: ORIGIN,
+            specs: vec![spec],
+            prompt_field: PROMPT_FIELD,
             kind: CompletionKind::Chat,
             parser_config,
             echo: Vec::new(),
@@ -121,10 +103,8 @@ fn configure_parsers(
 ) -> Result<MessageParserConfig, ValidationError> {
     if let Some(requested) = &params.structured_output {
         if !tools.available.is_empty() {
-            return Err(ValidationError::invalid_value(
-                requested.field,
-                "cannot be combined with `tools`, unless `tool_choice` is none",
-            ));
+            let rule = "cannot be combined with `tools`, unless `tool_choice` is none";
+            return Err(invalid_value(requested.field, rule));
         }
         // Structured output applies from the first token, so there is no reasoning.
         return Ok(MessageParserConfig::default());
@@ -141,9 +121,9 @@ fn configure_parsers(
         let (grammar, output_format) =
             tool_choice::build_grammar(format, &forced, tools.parallel, starts_in_reasoning);
         let constraint = StructuredOutput::Grammar(grammar);
-        constraint.validate().map_err(|error| {
-            ValidationError::invalid_value("tool_choice", format!("cannot be forced: {error}"))
-        })?;
+        constraint
+            .validate()
+            .map_err(|error| invalid_value("tool_choice", format!("cannot be forced: {error}")))?;
         params.structured_output = Some(StructuredOutputParam {
             constraint,
             field: "tool_choice",

@@ -8,17 +8,17 @@ use crate::admission::AdmissionPermit;
 use crate::error::RequestError;
 use crate::generation::response::PreprocessedRequest;
 use crate::metrics::Route;
-use crate::openai::generate_spec::PromptOrigin;
+use crate::openai::generate_spec::build_spec;
+use crate::openai::json_writer;
 use crate::openai::request::{CompletionRequest, PromptInput};
 use crate::openai::response::CompletionKind;
-use crate::openai::validate::ValidationError;
-use crate::openai::{generate_spec, json_writer};
+use crate::openai::validate::{ValidationError, invalid_value};
 use crate::postprocess::MessageParserConfig;
 use crate::preprocess::{EncodeOptions, ModelTokenizer};
 use crate::state::AppState;
 use crate::state::version_affinity::ConversationKey;
 
-const ORIGIN: PromptOrigin = PromptOrigin { param: "prompt" };
+const PROMPT_FIELD: &str = "prompt";
 
 impl ApiRequest for CompletionRequest {
     const ROUTE: Route = Route::Completions;
@@ -34,11 +34,7 @@ impl ApiRequest for CompletionRequest {
         card: ModelCard,
     ) -> Result<PreprocessedRequest, RequestError> {
         let bytes = permit.body_bytes();
-        let Self {
-            prompts,
-            echo,
-            mut params,
-        } = self;
+        let mut params = self.params;
         let tokenizer = app.tokenizers.get(&*app.backend, &card).await?;
         params.sampling = params.sampling.or(tokenizer.sampling_defaults());
         let job_tokenizer = tokenizer.clone();
@@ -46,46 +42,31 @@ impl ApiRequest for CompletionRequest {
             context_length: card.context_length as usize,
             cache_salt: params.cache_salt.clone(),
         };
-        let max_echo_bytes = echo.then_some(app.config.limits.max_body_size);
-        let job = move || tokenize(&job_tokenizer, prompts, &options, max_echo_bytes);
+        let max_echo_bytes = self.echo.then_some(app.config.limits.max_body_size);
+        let job = move || tokenize(&job_tokenizer, self.prompts, &options, max_echo_bytes);
         let TokenizedBatch { prompts, echo } = app.pool.run(permit.tenant(), bytes, job).await??;
         // Every choice holds a copy of its echoed prompt, and the response holds another.
         let echoes = echo
             .iter()
             .map(|text| params.choices as usize * (text.len() + json_writer::escaped_len(text)));
-        permit.set_memory(
-            prompts
-                .iter()
-                .map(|ids| params.generation_bytes(ids.len()))
-                .chain(echoes)
-                .sum(),
-        )?;
-        let seed = rand::random::<u64>();
-        let spec = |(index, prompt)| {
+        let generations = prompts.iter().map(|ids| params.generation_bytes(ids.len()));
+        permit.set_memory(generations.chain(echoes).sum())?;
+        let mut seed = rand::random::<u64>();
+        let mut specs = Vec::with_capacity(prompts.len());
+        for prompt in prompts {
+            specs.push(build_spec(&params, &card, prompt, PROMPT_FIELD, seed)?);
             // Each prompt gets a distinct sampling seed. A client-provided seed overrides it for
             // every prompt.
-            generate_spec::build_spec(
-                &params,
-                &card,
-                prompt,
-                ORIGIN,
-                seed.wrapping_add(index as u64 * u64::from(params.choices)),
-            )
-        };
-        let specs = prompts
-            .into_iter()
-            .enumerate()
-            .map(spec)
-            .collect::<Result<_, _>>()?;
-        let parser_config = MessageParserConfig::default();
+            seed = seed.wrapping_add(params.choices.into());
+        }
         Ok(PreprocessedRequest {
             card,
             tokenizer,
             params,
             specs,
-            origin: ORIGIN,
+            prompt_field: PROMPT_FIELD,
             kind: CompletionKind::Text,
-            parser_config,
+            parser_config: MessageParserConfig::default(),
             echo,
         })
     }
@@ -116,7 +97,7 @@ fn tokenize(
         };
         if ids.len() >= context {
             return Err(ValidationError::PromptTooLong {
-                param: ORIGIN.param,
+                param: PROMPT_FIELD,
                 prompt: ids.len(),
                 context,
             }
@@ -128,7 +109,7 @@ fn tokenize(
             if echo_bytes > max {
                 let rule =
                     format!("may repeat at most {max} bytes (--max-body-size); send fewer prompts");
-                return Err(ValidationError::invalid_value("echo", rule).into());
+                return Err(invalid_value("echo", rule).into());
             }
             batch.echo.push(text);
         }

@@ -21,8 +21,8 @@ use starling_protocol::model::{ModelCard, ModelVersion, ServedModel};
 use crate::admission::AdmissionPermit;
 use crate::auth::identity::{RequestIdentity, header_priority};
 use crate::error::RequestError;
-use crate::generation::output_stream::FailedRequest;
-use crate::generation::response::{PreprocessedRequest, RequestMeta, respond};
+use crate::generation::output_stream::{FailedRequest, RequestMeta};
+use crate::generation::response::{PreprocessedRequest, respond};
 use crate::http::routing_headers::RoutingHeaders;
 use crate::http::{json_response, rate_limit_headers};
 use crate::metrics::Route;
@@ -69,13 +69,9 @@ pub(crate) async fn serve<R: ApiRequest>(
     request: Request<Body>,
 ) -> Response {
     let mut permit = app.admission.begin_request(R::ROUTE);
-    let mut admitted = match app
-        .with_timeout(
-            permit.arrived_at(),
-            AdmittedRequest::<R>::admit(&app, &mut permit, request),
-        )
-        .await
-    {
+    let arrived_at = permit.arrived_at();
+    let admission = AdmittedRequest::<R>::admit(&app, &mut permit, request);
+    let mut admitted = match app.with_timeout(arrived_at, admission).await {
         Ok(admitted) => admitted,
         Err(error) => return json_response::reject(&error, permit),
     };
@@ -129,38 +125,29 @@ impl<R: ApiRequest> AdmittedRequest<R> {
     ) -> Response {
         let mut tried = Vec::new();
         let mut failures = Vec::new();
+        let arrived_at = permit.arrived_at();
         while tried.len() < MAX_VERSIONS_TRIED
-            && let Some(ServedModel {
-                card,
-                version,
-                capacity,
-                ..
-            }) = self.next_version(app, &tried)
+            && let Some(served) = self.next_version(app, &tried)
         {
-            let context_length = card.context_length;
-            let result = match app
-                .with_timeout(permit.arrived_at(), self.preprocess(app, &mut permit, card))
-                .await
-            {
-                Ok(job) => {
-                    respond(
-                        app,
-                        RequestMeta {
-                            context,
-                            identity: &self.identity,
-                            routing: &self.routing,
-                            capacity,
-                        },
-                        permit,
-                        job,
-                    )
-                    .await
-                }
+            let version = served.version;
+            let context_length = served.card.context_length;
+            let preprocessing = self.preprocess(app, &mut permit, served.card);
+            let job = app.with_timeout(arrived_at, preprocessing).await;
+            let meta = RequestMeta {
+                context,
+                identity: &self.identity,
+                routing: &self.routing,
+                capacity: served.capacity,
+            };
+            let result = match job {
+                Ok(job) => respond(app, meta, permit, job).await,
                 Err(error) => Err(FailedRequest { error, permit }),
             };
             match result {
                 Ok(mut response) => {
-                    app.version_affinity().record(self.conversation, version);
+                    app.version_affinity
+                        .lock()
+                        .record(self.conversation, version);
                     if let Ok(value) = HeaderValue::try_from(version.to_string()) {
                         response.headers_mut().insert(MODEL_VERSION_HEADER, value);
                     }
@@ -179,13 +166,10 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         let best = failures
             .into_iter()
             .max_by_key(|(error, length)| (error.to_api_error().retry_after.is_some(), *length));
-        json_response::reject(
-            &best.map_or_else(
-                || app.unserved_model_error(self.model.as_str()),
-                |(error, _)| error,
-            ),
-            permit,
-        )
+        match best {
+            Some((error, _)) => json_response::reject(&error, permit),
+            None => json_response::reject(&app.unserved_model_error(self.model.as_str()), permit),
+        }
     }
 
     /// Reads the catalog on every call, because a new version may have appeared while the request
@@ -198,7 +182,8 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         let mut candidates = app.backend.versions(&self.model, &constraints);
         candidates.retain(|served| !tried.contains(&served.version));
         if candidates.len() > 1 {
-            app.version_affinity()
+            app.version_affinity
+                .lock()
                 .rank(&mut candidates, self.conversation, rand::random());
         }
         candidates.into_iter().next()
@@ -225,12 +210,9 @@ async fn parse<R: ApiRequest>(
     body: Bytes,
 ) -> Result<R, RequestError> {
     let limits = app.config.limits.request;
-    let parsed = app
-        .pool
-        .run(permit.tenant(), body.len(), move || {
-            R::parse(&body, &limits)
-        })
-        .await??;
+    let bytes = body.len();
+    let job = move || R::parse(&body, &limits);
+    let parsed = app.pool.run(permit.tenant(), bytes, job).await??;
     permit.set_memory(parsed.heap_bytes())?;
     Ok(parsed)
 }
@@ -240,16 +222,8 @@ fn is_version_specific(error: &RequestError) -> bool {
     use GenerateError::{ContextLength, Invalid, Overloaded, Unavailable, WorkerLost};
     match error {
         RequestError::Validation(_) | RequestError::Prompt(_) => true,
-        RequestError::Generate(cause) => {
-            matches!(
-                cause,
-                ContextLength { .. }
-                    | Invalid { .. }
-                    | Overloaded { .. }
-                    | Unavailable(_)
-                    | WorkerLost { .. }
-            )
-        }
+        RequestError::Generate(ContextLength { .. } | Invalid { .. }) => true,
+        RequestError::Generate(Overloaded { .. } | Unavailable(_) | WorkerLost { .. }) => true,
         _ => false,
     }
 }

@@ -10,10 +10,10 @@ use bytes::BytesMut;
 use hyper::HeaderMap;
 use starling_protocol::model::ModelCard;
 
-use crate::error::RequestError;
 use crate::http::json_response;
 use crate::metrics::Route;
 use crate::openai::json_writer;
+use crate::openai::response::write_comma_separated;
 use crate::state::{AppState, response_buffer};
 
 /// Lists the routable models.
@@ -28,12 +28,8 @@ pub(crate) async fn list(State(app): State<Arc<AppState>>, headers: HeaderMap) -
     let mut models = app.backend.models();
     models.sort_by_key(|served| (served.card.id.clone(), Reverse(served.card.context_length)));
     models.dedup_by(|a, b| a.card.id == b.card.id);
-    for (index, served) in models.iter().enumerate() {
-        if index > 0 {
-            out.extend_from_slice(b",");
-        }
-        write_model(&mut out, &served.card);
-    }
+    let cards = models.iter().map(|served| &served.card);
+    write_comma_separated(&mut out, cards, write_model);
     out.extend_from_slice(b"]}");
     json_response::ok(out.freeze(), permit)
 }
@@ -47,11 +43,10 @@ pub(crate) async fn retrieve(
     let permit = app.admission.begin_request(Route::Models);
     // A name that is not UTF-8 is rejected like an empty one.
     let name = name.map_or_else(|_| String::new(), |Path(name)| name);
-    let card = app
-        .authenticate(&headers)
-        .map_err(RequestError::from)
-        .and_then(|_| app.model_card(&name));
-    match card {
+    if let Err(error) = app.authenticate(&headers) {
+        return json_response::reject(&error.into(), permit);
+    }
+    match app.model_card(&name) {
         Ok(card) => {
             let mut out = response_buffer();
             write_model(&mut out, &card);

@@ -4,7 +4,7 @@ pub(crate) mod tokenizer_pool;
 pub(crate) mod tokenizer_registry;
 pub(crate) mod version_affinity;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use axum::body::Body;
@@ -13,6 +13,7 @@ use http_body_util::BodyExt;
 use hyper::body::Body as _;
 use hyper::header::{AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE, HeaderValue};
 use hyper::{HeaderMap, Request};
+use parking_lot::Mutex;
 use starling_ids::baggage::Baggage;
 use starling_ids::{ModelId, RequestId};
 use starling_protocol::generate::GenerateError;
@@ -22,10 +23,11 @@ use tokio::sync::Semaphore;
 use version_affinity::VersionAffinity;
 
 use crate::admission::{AdmissionController, AdmissionPermit};
-use crate::auth::identity::Caller;
+use crate::auth::identity::{Caller, is_visible_ascii};
 use crate::error::{HttpError, RequestError};
 use crate::http::connection::OpenRequest;
 use crate::http::routing_headers::RoutingHeaders;
+use crate::openai::validate::invalid_value;
 use crate::quota::{Quota, Tenant};
 use crate::state::tokenizer_registry::TokenizerRegistry;
 use crate::{Backend, GatewayConfig};
@@ -64,9 +66,8 @@ impl RequestContext {
     /// otherwise.
     pub(crate) fn from_headers(headers: &HeaderMap) -> Self {
         let provided = headers.get(REQUEST_ID_HEADER).filter(|value| {
-            let bytes = value.as_bytes();
-            (1..=MAX_REQUEST_ID_BYTES).contains(&bytes.len())
-                && bytes.iter().all(u8::is_ascii_graphic)
+            let text = value.to_str();
+            text.is_ok_and(|text| is_visible_ascii(text, 1..=MAX_REQUEST_ID_BYTES))
         });
         let text = provided.and_then(|value| value.to_str().ok());
         let parsed = text
@@ -93,11 +94,8 @@ impl RequestContext {
 /// Merges all `baggage` headers. Malformed or excess entries are dropped without failing the
 /// request.
 fn parse_baggage(headers: &HeaderMap) -> Baggage {
-    let values: Vec<&str> = headers
-        .get_all("baggage")
-        .iter()
-        .filter_map(|value| value.to_str().ok())
-        .collect();
+    let values = headers.get_all("baggage").iter();
+    let values: Vec<&str> = values.filter_map(|value| value.to_str().ok()).collect();
     if values.is_empty() {
         return Baggage::default();
     }
@@ -110,12 +108,8 @@ fn parse_baggage(headers: &HeaderMap) -> Baggage {
 
 /// `00-<32 hex>-<16 hex>-<2 hex>`, lower case.
 fn is_trace_parent(text: &str) -> bool {
-    let parts: Vec<&str> = text.split('-').collect();
-    let hex = |part: &str| {
-        part.bytes()
-            .all(|byte| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte))
-    };
-    parts.iter().map(|part| part.len()).eq([2, 32, 16, 2]) && parts.iter().all(|part| hex(part))
+    let is_allowed = |byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f' | b'-');
+    text.split('-').map(str::len).eq([2, 32, 16, 2]) && text.bytes().all(is_allowed)
 }
 
 pub(crate) fn unix_time_secs() -> u64 {
@@ -137,13 +131,12 @@ impl AppState {
             .and_then(bearer_token)
             .unwrap_or(b"");
         // Compare every key in full to avoid a timing side channel.
-        let matched = keys.iter().fold(None, |matched, entry| {
+        let mut matched = None;
+        for entry in keys.iter() {
             if constant_time_eq(entry.key.as_bytes(), provided) {
-                Some(&entry.caller)
-            } else {
-                matched
+                matched = Some(&entry.caller);
             }
-        });
+        }
         matched.cloned().ok_or(HttpError::Unauthorized)
     }
 
@@ -161,22 +154,15 @@ impl AppState {
     }
 
     fn has_other_tenants(&self, caller: &Caller) -> bool {
-        self.config
-            .api_keys
-            .load()
-            .iter()
-            .any(|key| key.caller.tenant != caller.tenant)
+        let keys = self.config.api_keys.load();
+        keys.iter().any(|key| key.caller.tenant != caller.tenant)
     }
 
     /// Returns the card of a model's routable version with the longest context.
     pub(crate) fn model_card(&self, name: &str) -> Result<ModelCard, RequestError> {
-        let cards = self
-            .backend
-            .models()
-            .into_iter()
-            .map(|served| served.card)
-            .filter(|card| card.id.as_str() == name);
+        let cards = self.backend.models().into_iter().map(|served| served.card);
         cards
+            .filter(|card| card.id.as_str() == name)
             .max_by_key(|card| card.context_length)
             .ok_or_else(|| self.unserved_model_error(name))
     }
@@ -184,30 +170,15 @@ impl AppState {
     /// Returns the error for a model without routable workers: retryable if the model is known,
     /// "not found" otherwise.
     pub(crate) fn unserved_model_error(&self, name: &str) -> RequestError {
-        let printable: String = name
-            .trim()
-            .chars()
-            .filter(|c| !c.is_control())
-            .take(80)
-            .collect();
+        let printable = name.trim().chars().filter(|c| !c.is_control());
+        let printable: String = printable.take(80).collect();
         match ModelId::new(name).or_else(|_| ModelId::new(printable.trim())) {
             Ok(id) if id.as_str() == name && self.backend.is_known_model(&id) => {
                 GenerateError::Unavailable(format!("model `{id}` has no available worker")).into()
             }
             Ok(id) => GenerateError::UnknownModel(id).into(),
-            Err(_) => crate::openai::validate::ValidationError::invalid_value(
-                "model",
-                "is not a valid model name",
-            )
-            .into(),
+            Err(_) => invalid_value("model", "is not a valid model name").into(),
         }
-    }
-
-    pub(crate) fn version_affinity(&self) -> MutexGuard<'_, VersionAffinity> {
-        // Every entry is valid on its own, so poisoning is harmless.
-        self.version_affinity
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Bounds a step before generation by the idle timeout and by what is left of the request's
@@ -293,12 +264,8 @@ impl AppState {
 }
 
 fn check_content_headers(headers: &HeaderMap) -> Result<(), HttpError> {
-    let truncate = |value: &HeaderValue| {
-        String::from_utf8_lossy(value.as_bytes())
-            .chars()
-            .take(100)
-            .collect::<String>()
-    };
+    let truncate =
+        |value: &HeaderValue| format!("{:.100}", String::from_utf8_lossy(value.as_bytes()));
     if let Some(value) = headers.get(CONTENT_ENCODING)
         && !value.as_bytes().eq_ignore_ascii_case(b"identity")
     {
@@ -307,13 +274,8 @@ fn check_content_headers(headers: &HeaderMap) -> Result<(), HttpError> {
     let Some(value) = headers.get(CONTENT_TYPE) else {
         return Ok(());
     };
-    let media_type = value
-        .to_str()
-        .unwrap_or("")
-        .split(';')
-        .next()
-        .unwrap_or("")
-        .trim();
+    let text = value.to_str().unwrap_or("");
+    let media_type = text.split(';').next().unwrap_or("").trim();
     if media_type.eq_ignore_ascii_case("application/json") {
         Ok(())
     } else {

@@ -6,8 +6,9 @@
 //! bounded by the request permits.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use starling_protocol::generate::GenerateError;
 use tokio::sync::Semaphore;
 
@@ -64,7 +65,7 @@ impl TokenizerPool {
     }
 
     fn tenant_slots(&self, tenant: &Tenant) -> Arc<Semaphore> {
-        let mut tenants = self.tenants.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tenants = self.tenants.lock();
         if let Some(slots) = tenants.get(&tenant.name).and_then(Weak::upgrade) {
             return slots;
         }

@@ -3,16 +3,17 @@
 //! Concurrent requests share one load, and failures are not cached.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use starling_protocol::model::ModelCard;
 use tokio::sync::OnceCell;
 
 use super::tokenizer_pool::TokenizerPool;
 use crate::backend::Backend;
 use crate::error::RequestError;
+use crate::preprocess::ModelTokenizer;
 use crate::preprocess::chat_template::TemplateLimits;
-use crate::preprocess::{ModelTokenizer, PromptError};
 
 type Slot = Arc<OnceCell<Arc<ModelTokenizer>>>;
 
@@ -43,12 +44,8 @@ impl TokenizerRegistry {
         let load = || async {
             let bundle = backend.bundle(card).await?;
             let limits = self.limits;
-            let tokenizer = self
-                .pool
-                .run(None, usize::MAX, move || {
-                    ModelTokenizer::new(&bundle, limits)
-                })
-                .await??;
+            let job = move || ModelTokenizer::new(&bundle, limits);
+            let tokenizer = self.pool.run(None, usize::MAX, job).await??;
             Ok::<_, RequestError>(Arc::new(tokenizer))
         };
         slot.get_or_try_init(load).await.cloned()
@@ -58,18 +55,11 @@ impl TokenizerRegistry {
     pub(crate) fn retain(&self, digests: &HashSet<String>) {
         self.slots
             .lock()
-            .unwrap_or_else(PoisonError::into_inner)
             .retain(|digest, _| digests.contains(digest));
     }
 
     fn slot(&self, digest: &str) -> Slot {
-        let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slots = self.slots.lock();
         slots.entry(digest.to_owned()).or_default().clone()
-    }
-}
-
-impl From<PromptError> for RequestError {
-    fn from(error: PromptError) -> Self {
-        Self::Prompt(error)
     }
 }

@@ -157,13 +157,11 @@ impl VersionAffinity {
         if self.young.len() >= GENERATION_SIZE {
             self.old = std::mem::take(&mut self.young);
         }
-        self.young.insert(
-            prefix,
-            Entry {
-                version,
-                continuations,
-            },
-        );
+        let entry = Entry {
+            version,
+            continuations,
+        };
+        self.young.insert(prefix, entry);
     }
 }
 

@@ -10,10 +10,7 @@ use axum::extract::{Path, State};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use hyper::HeaderMap;
-use hyper::header::{
-    CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderName, HeaderValue,
-    X_CONTENT_TYPE_OPTIONS,
-};
+use hyper::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 
 use crate::auth::identity::Scope;
 use crate::backend::InspectionQuery;
@@ -22,43 +19,31 @@ use crate::http::json_response;
 use crate::metrics::Route;
 use crate::state::AppState;
 
-/// Further queries wait.
+/// Cluster inspection queries in flight; further queries wait.
 pub(crate) const MAX_CONCURRENT_QUERIES: usize = 4;
 
 /// Allows only same-origin resources and forbids framing.
 const CSP: &str = "default-src 'none'; img-src data:; script-src 'self'; style-src 'self'; connect-src 'self'; frame-ancestors 'none'; base-uri 'none'";
 
 pub(crate) fn routes() -> Router<Arc<AppState>> {
+    let html = async || static_asset("text/html; charset=utf-8", include_str!("page.html"));
+    let css = async || static_asset("text/css; charset=utf-8", include_str!("page.css"));
+    let script = async || static_asset("text/javascript; charset=utf-8", include_str!("page.js"));
     Router::new()
-        .route(
-            "/ui",
-            get(async || static_asset("text/html; charset=utf-8", include_str!("page.html"))),
-        )
-        .route(
-            "/ui/page.css",
-            get(async || static_asset("text/css; charset=utf-8", include_str!("page.css"))),
-        )
-        .route(
-            "/ui/page.js",
-            get(async || static_asset("text/javascript; charset=utf-8", include_str!("page.js"))),
-        )
+        .route("/ui", get(html))
+        .route("/ui/page.css", get(css))
+        .route("/ui/page.js", get(script))
         .route("/ui/data/{*resource}", get(serve_data))
 }
 
 fn static_asset(content_type: &'static str, text: &'static str) -> Response {
-    let mut response = text.into_response();
-    let headers: [(HeaderName, &'static str); 4] = [
+    let headers = [
         (CONTENT_TYPE, content_type),
         (CONTENT_SECURITY_POLICY, CSP),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (CACHE_CONTROL, "no-cache"),
     ];
-    for (name, value) in headers {
-        response
-            .headers_mut()
-            .insert(name, HeaderValue::from_static(value));
-    }
-    response
+    (headers, text).into_response()
 }
 
 async fn serve_data(

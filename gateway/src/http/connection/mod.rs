@@ -49,11 +49,10 @@ const HTTP2_SEND_BUFFER: usize = 32 << 10;
 
 /// Binds a listener with a deep accept queue.
 pub(crate) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = if address.is_ipv4() {
-        TcpSocket::new_v4()
-    } else {
-        TcpSocket::new_v6()
-    }?;
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(LISTEN_BACKLOG)
@@ -132,10 +131,7 @@ impl Connections {
     /// Handles an `accept` error. Returns whether a connection was evicted to free a file
     /// descriptor.
     async fn recover(&mut self, error: &io::Error) -> bool {
-        if matches!(
-            error.kind(),
-            io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset
-        ) {
+        if let io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset = error.kind() {
             return false;
         }
         if self
@@ -145,10 +141,8 @@ impl Connections {
             tracing::warn!(%error, "failed to accept a connection");
             self.last_warning = Some(Instant::now());
         }
-        let out_of_descriptors = matches!(
-            Errno::from_io_error(error),
-            Some(Errno::MFILE | Errno::NFILE)
-        );
+        let errno = Errno::from_io_error(error);
+        let out_of_descriptors = matches!(errno, Some(Errno::MFILE | Errno::NFILE));
         if out_of_descriptors && self.table.evict() {
             return true;
         }
@@ -219,11 +213,8 @@ impl Server {
         let version = head.version;
         let body = RequestBody::new(body, &head.headers);
         head.extensions.insert(open.clone());
-        let Ok(mut response) = self
-            .router
-            .clone()
-            .oneshot(Request::from_parts(head, Body::new(body.clone())))
-            .await;
+        let request = Request::from_parts(head, Body::new(body.clone()));
+        let Ok(mut response) = self.router.clone().oneshot(request).await;
         if version == Version::HTTP_2 && !open.reserve_stream() {
             return Err(io::Error::other(
                 "too many pending responses to requests without a permit",

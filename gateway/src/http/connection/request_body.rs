@@ -4,7 +4,7 @@
 //! instead of the error if the server stopped reading.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use http_body_util::BodyExt as _;
 use hyper::HeaderMap;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::header::EXPECT;
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
 use crate::Limits;
@@ -57,24 +58,16 @@ impl RequestBody {
     pub(super) async fn discard_rest(mut self, limits: &Limits) -> bool {
         let deadline = Instant::now() + limits.body_timeout;
         let mut discarded = 0;
-        while self.state().progress == Progress::Reading
+        while self.0.lock().progress == Progress::Reading
             && discarded <= limits.max_body_size * DISCARD_FACTOR
         {
-            match timeout_at(
-                deadline.min(Instant::now() + DISCARD_IDLE_TIMEOUT),
-                self.frame(),
-            )
-            .await
-            {
+            let idle_at = Instant::now() + DISCARD_IDLE_TIMEOUT;
+            match timeout_at(deadline.min(idle_at), self.frame()).await {
                 Ok(Some(Ok(frame))) => discarded += frame.data_ref().map_or(0, Bytes::len),
                 _ => break,
             }
         }
-        self.state().progress == Progress::Complete
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().progress == Progress::Complete
     }
 }
 
@@ -86,7 +79,7 @@ impl Body for RequestBody {
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         let frame = Pin::new(&mut state.body).poll_frame(cx);
         state.progress = match frame {
             Poll::Ready(None) => Progress::Complete,
@@ -97,6 +90,6 @@ impl Body for RequestBody {
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.state().body.size_hint()
+        self.0.lock().body.size_hint()
     }
 }

@@ -11,9 +11,10 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
@@ -79,10 +80,6 @@ pub(crate) struct OpenRequest {
     stream_permit: OnceLock<OwnedSemaphorePermit>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl EvictionQueues {
     fn push(&mut self, tenant: Option<Arc<str>>, eviction: Arc<Notify>) -> QueuePosition {
         self.next_sequence += 1;
@@ -107,10 +104,8 @@ impl EvictionQueues {
 
     /// Removes the next victim, sparing the newest `spared` unauthenticated connections.
     fn pop(&mut self, spared: usize) -> Option<Arc<Notify>> {
-        let unauthenticated = self
-            .by_tenant
-            .get_key_value(&None)
-            .filter(|(_, queue)| queue.len() > spared);
+        let unauthenticated = self.by_tenant.get_key_value(&None);
+        let unauthenticated = unauthenticated.filter(|(_, queue)| queue.len() > spared);
         let tenants = self.by_tenant.iter().filter(|(tenant, _)| tenant.is_some());
         let (tenant, queue) =
             unauthenticated.or_else(|| tenants.max_by_key(|(_, queue)| queue.len()))?;
@@ -143,7 +138,7 @@ impl ConnectionTable {
     pub(super) fn register(self: &Arc<Self>) -> Registration {
         self.open.fetch_add(1, Ordering::Relaxed);
         let eviction = Arc::new(Notify::new());
-        let phase = Phase::Evictable(lock(&self.queues).push(None, eviction.clone()));
+        let phase = Phase::Evictable(self.queues.lock().push(None, eviction.clone()));
         let state = ConnectionState {
             phase,
             open_requests: 0,
@@ -163,18 +158,18 @@ impl ConnectionTable {
 
     /// Signals one connection to close. Returns false if none is eligible.
     pub(super) fn evict(&self) -> bool {
-        lock(&self.queues)
-            .pop(self.headroom)
-            .inspect(|eviction| eviction.notify_one())
-            .is_some()
+        self.evict_sparing(self.headroom)
     }
 
     /// Like [`Self::evict`], but does not spare the newest unauthenticated connections.
     pub(super) fn evict_unauthenticated(&self) -> bool {
-        lock(&self.queues)
-            .pop(0)
-            .inspect(|eviction| eviction.notify_one())
-            .is_some()
+        self.evict_sparing(0)
+    }
+
+    fn evict_sparing(&self, spared: usize) -> bool {
+        let mut queues = self.queues.lock();
+        let victim = queues.pop(spared);
+        victim.inspect(|eviction| eviction.notify_one()).is_some()
     }
 }
 
@@ -188,9 +183,9 @@ impl Drop for Registration {
     fn drop(&mut self) {
         let table = &self.0.table;
         if let Phase::Evictable(position) =
-            std::mem::replace(&mut lock(&self.0.state).phase, Phase::Closed)
+            std::mem::replace(&mut self.0.state.lock().phase, Phase::Closed)
         {
-            lock(&table.queues).remove(&position);
+            table.queues.lock().remove(&position);
         }
         table.open.fetch_sub(1, Ordering::Relaxed);
     }
@@ -199,11 +194,11 @@ impl Drop for Registration {
 impl Connection {
     /// Records a new request and moves the connection to the back of its eviction queue.
     pub(super) fn open_request(self: &Arc<Self>) -> Arc<OpenRequest> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.open_requests += 1;
         state.has_served = true;
         if let Phase::Evictable(position) = &mut state.phase {
-            let mut queues = lock(&self.table.queues);
+            let mut queues = self.table.queues.lock();
             if let Some(eviction) = queues.remove(position) {
                 *position = queues.push(position.tenant.take(), eviction);
             }
@@ -224,7 +219,7 @@ impl Connection {
     /// on a used one.
     pub(super) async fn idle_for(&self, before_first: Duration, between: Duration) {
         loop {
-            let remaining = match &*lock(&self.state) {
+            let remaining = match &*self.state.lock() {
                 state if state.open_requests > 0 => between,
                 state if state.has_served => between.saturating_sub(state.idle_since.elapsed()),
                 state => before_first.saturating_sub(state.idle_since.elapsed()),
@@ -241,11 +236,11 @@ impl OpenRequest {
     /// Protects the connection from eviction until this request ends. Call at most once.
     pub(crate) fn admit(&self, tenant: &Tenant) -> Result<(), QuotaError> {
         let table = &self.connection.table;
-        let mut state = lock(&self.connection.state);
+        let mut state = self.connection.state.lock();
         match &mut state.phase {
             Phase::Evictable(position) => {
                 let reservation = table.busy.reserve(tenant, 1)?;
-                lock(&table.queues).remove(position);
+                table.queues.lock().remove(position);
                 state.phase = Phase::Busy {
                     reservation,
                     requests: 1,
@@ -261,16 +256,12 @@ impl OpenRequest {
     /// Whether an HTTP/2 stream may stay open for its response. Without this bound, a client with
     /// no API key could pin an unread response on every stream of every connection.
     pub(super) fn reserve_stream(&self) -> bool {
-        if self.admitted.load(Ordering::Relaxed) || lock(&self.connection.state).open_requests == 1
+        if self.admitted.load(Ordering::Relaxed) || self.connection.state.lock().open_requests == 1
         {
             return true;
         }
-        let permit = self
-            .connection
-            .table
-            .unadmitted_streams
-            .clone()
-            .try_acquire_owned();
+        let table = &self.connection.table;
+        let permit = table.unadmitted_streams.clone().try_acquire_owned();
         permit.is_ok_and(|permit| self.stream_permit.set(permit).is_ok())
     }
 }
@@ -278,7 +269,7 @@ impl OpenRequest {
 impl Drop for OpenRequest {
     fn drop(&mut self) {
         let connection = &self.connection;
-        let mut state = lock(&connection.state);
+        let mut state = connection.state.lock();
         state.open_requests -= 1;
         state.idle_since = Instant::now();
         if *self.admitted.get_mut()
@@ -291,7 +282,11 @@ impl Drop for OpenRequest {
             if *requests == 0 {
                 let tenant = Some(reservation.tenant().name.clone());
                 state.phase = Phase::Evictable(
-                    lock(&connection.table.queues).push(tenant, connection.eviction.clone()),
+                    connection
+                        .table
+                        .queues
+                        .lock()
+                        .push(tenant, connection.eviction.clone()),
                 );
             }
         }

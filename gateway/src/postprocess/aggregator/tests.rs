@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 use starling_ids::TokenId;
 use starling_protocol::sampling::SampledToken;
+use strum::VariantArray;
 
 use super::*;
 use crate::fixtures;
@@ -54,7 +55,7 @@ fn aggregate(
             .expect("valid frames");
         aggregated.append(frame.choice as usize, &mut delta);
     }
-    assert!(decoder.all_finished());
+    assert!((0..choices).all(|choice| decoder.is_finished(choice)));
     (
         aggregated,
         [decoder.completion_tokens(), decoder.reasoning_tokens()],
@@ -210,10 +211,10 @@ proptest! {
     fn reasoning_and_tool_calls_are_independent_of_frame_boundaries(
         parts in prop::collection::vec(0..FRAGMENTS.len(), 1..14),
         splits in prop::collection::vec(0usize..300, 0..20),
-        format in 0..ToolFormat::NAMES.len(),
+        format in 0..ToolFormat::VARIANTS.len(),
         (starts_in_reasoning, single_call, stopped, stops) in any::<(bool, bool, bool, bool)>(),
     ) {
-        let format = ToolFormat::NAMES[format].1;
+        let format = ToolFormat::VARIANTS[format];
         let reasoning = ReasoningFormat::Qwen3;
         let config = Arc::new(PostprocessConfig {
             parser_config: MessageParserConfig {

@@ -108,10 +108,8 @@ impl DeepSeekParser {
                 Some(ParserState::BetweenCalls)
             }
             ParserState::Fence if c == '{' && out.in_call() => {
-                let mut value = JsonValueScanner::default();
-                value.push(c);
                 out.push_arguments("{");
-                Some(ParserState::Arguments(value))
+                Some(ParserState::Arguments(JsonValueScanner::starting_with(c)))
             }
             _ => None,
         }

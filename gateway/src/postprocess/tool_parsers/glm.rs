@@ -90,19 +90,19 @@ impl GlmParser {
     }
 
     fn next_state(&mut self, tag_index: usize, out: &mut ToolCallSink<'_>) -> ParserState {
-        match (self.state, tag_index) {
-            (ParserState::Text, _) => return ParserState::Name,
-            (ParserState::Name, _) => self.arguments.begin_call(self.pending.trim(), out),
-            (ParserState::Key, _) => {
+        match self.state {
+            ParserState::Text => return ParserState::Name,
+            ParserState::Name => self.arguments.begin_call(self.pending.trim(), out),
+            ParserState::Key => {
                 self.arguments.begin_value(self.pending.trim(), out);
                 return ParserState::AfterKey;
             }
-            (ParserState::AfterKey, _) => return ParserState::Value,
-            (ParserState::Value, _) => {
+            ParserState::AfterKey => return ParserState::Value,
+            ParserState::Value => {
                 self.arguments.end_value(out);
                 return ParserState::AfterValue;
             }
-            (ParserState::AfterValue, _) => {}
+            ParserState::AfterValue => {}
         }
         if tag_index == 0 {
             return ParserState::Key;

@@ -91,11 +91,8 @@ impl ToolCallBlock {
     fn flush_as_text(self, text: &mut String) {
         let has_call =
             self.has_call || self.object.as_ref().is_some_and(JsonCallParser::is_started);
-        let rest = self.raw
-            + &self
-                .object
-                .map(JsonCallParser::into_raw)
-                .unwrap_or_default();
+        let mut rest = self.raw;
+        rest.extend(self.object.map(JsonCallParser::into_raw));
         if has_call && CLOSE.starts_with(rest.trim_start()) {
             return;
         }

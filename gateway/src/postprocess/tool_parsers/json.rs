@@ -26,6 +26,13 @@ pub(super) struct JsonValueScanner {
 }
 
 impl JsonValueScanner {
+    /// Creates a scanner that has consumed the value's first character.
+    pub(super) fn starting_with(c: char) -> Self {
+        let mut scanner = Self::default();
+        scanner.push(c);
+        scanner
+    }
+
     pub(super) fn push(&mut self, c: char) -> ValuePosition {
         if self.in_string {
             match c {
@@ -108,13 +115,10 @@ impl JsonStringDecoder {
     }
 
     fn push_utf16(&mut self, unit: u16, out: &mut String) {
-        let pair = [self.high_surrogate.take().unwrap_or(0), unit];
-        if pair[0] != 0
-            && let Some(Ok(c)) = char::decode_utf16(pair).next()
-        {
-            return out.push(c);
-        }
-        if pair[0] != 0 {
+        if let Some(high) = self.high_surrogate.take() {
+            if let Some(Ok(c)) = char::decode_utf16([high, unit]).next() {
+                return out.push(c);
+            }
             out.push('\u{FFFD}');
         }
         match char::decode_utf16([unit]).next() {
@@ -150,8 +154,7 @@ impl ArgumentsParser {
         if c == '"' {
             return Self::Text(JsonStringDecoder::default());
         }
-        let mut value = JsonValueScanner::default();
-        value.push(c);
+        let value = JsonValueScanner::starting_with(c);
         if matches!(c, '{' | '[') {
             out.push(c);
             return Self::Object(value);
@@ -194,7 +197,7 @@ pub(super) enum ParseStatus {
 }
 
 /// Parses one call: an object with a name and arguments in any order.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct JsonCallParser {
     state: ParserState,
     key: String,
@@ -211,8 +214,9 @@ pub(super) struct JsonCallParser {
     allowed_tools: Option<Arc<[Tool]>>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 enum ParserState {
+    #[default]
     Key,
     InKey(JsonStringDecoder),
     Colon,
@@ -226,14 +230,9 @@ impl JsonCallParser {
     /// Creates a parser positioned after the opening `{`.
     pub(super) fn new(allowed_tools: Option<Arc<[Tool]>>) -> Self {
         Self {
-            state: ParserState::Key,
-            key: String::new(),
-            name: String::new(),
-            started: false,
-            buffered_arguments: String::new(),
             raw: "{".to_owned(),
-            wrapper_depth: 0,
             allowed_tools,
+            ..Self::default()
         }
     }
 
@@ -250,10 +249,6 @@ impl JsonCallParser {
         if !self.started {
             self.raw.push(c);
         }
-        self.advance(c, out)
-    }
-
-    fn advance(&mut self, c: char, out: &mut ToolCallSink<'_>) -> ParseStatus {
         match &mut self.state {
             ParserState::Key => return self.between_members(c, out),
             ParserState::InKey(text) => {
@@ -273,11 +268,7 @@ impl JsonCallParser {
             ParserState::Arguments(arguments) => {
                 let mut text = String::new();
                 let position = arguments.push(c, &mut text);
-                if self.started {
-                    out.push_arguments(&text)
-                } else {
-                    self.buffered_arguments.push_str(&text)
-                }
+                self.push_arguments(&text, out);
                 return self.after_value_char(position, c, out);
             }
             ParserState::SkippedValue(value) => {
@@ -286,6 +277,14 @@ impl JsonCallParser {
             }
         }
         ParseStatus::Incomplete
+    }
+
+    fn push_arguments(&mut self, text: &str, out: &mut ToolCallSink<'_>) {
+        if self.started {
+            out.push_arguments(text);
+        } else {
+            self.buffered_arguments.push_str(text);
+        }
     }
 
     fn after_value_char(
@@ -341,19 +340,15 @@ impl JsonCallParser {
                 self.wrapper_depth += 1;
                 ParserState::Key
             }
-            "type" => skip_value(c),
+            "type" => ParserState::SkippedValue(JsonValueScanner::starting_with(c)),
             _ if self.allowed_tools.is_some() && !self.started => return ParseStatus::NotACall,
             "arguments" | "parameters" => {
                 let mut text = String::new();
                 let arguments = ArgumentsParser::begin(c, &mut text);
-                if self.started {
-                    out.push_arguments(&text)
-                } else {
-                    self.buffered_arguments.push_str(&text)
-                }
+                self.push_arguments(&text, out);
                 ParserState::Arguments(arguments)
             }
-            _ => skip_value(c),
+            _ => ParserState::SkippedValue(JsonValueScanner::starting_with(c)),
         };
         ParseStatus::Incomplete
     }
@@ -371,10 +366,4 @@ impl JsonCallParser {
         out.push_arguments(&self.buffered_arguments);
         ParseStatus::Incomplete
     }
-}
-
-fn skip_value(c: char) -> ParserState {
-    let mut value = JsonValueScanner::default();
-    value.push(c);
-    ParserState::SkippedValue(value)
 }

@@ -37,14 +37,14 @@ impl ToolParser for LlamaParser {
         if let Some(object) = &mut self.object {
             match object.push(c, out) {
                 ParseStatus::Incomplete => {}
-                ParseStatus::Complete => (self.object, self.after_call) = (None, true),
-                ParseStatus::NotACall => out.push_text(
-                    &self
-                        .object
-                        .take()
-                        .map(JsonCallParser::into_raw)
-                        .unwrap_or_default(),
-                ),
+                ParseStatus::Complete => {
+                    self.object = None;
+                    self.after_call = true;
+                }
+                ParseStatus::NotACall => {
+                    let raw = self.object.take().map(JsonCallParser::into_raw);
+                    out.push_text(&raw.unwrap_or_default());
+                }
             }
             return;
         }

@@ -110,9 +110,7 @@ fn parse_header(mut header: String, c: char, out: &mut ToolCallSink<'_>) -> Pars
             let name = header.split('[').next().unwrap_or_default().trim();
             out.begin_call(name);
             out.push_arguments("{");
-            let mut value = JsonValueScanner::default();
-            value.push(c);
-            return ParserState::Arguments(value);
+            return ParserState::Arguments(JsonValueScanner::starting_with(c));
         }
         _ => header.push(c),
     }

@@ -15,18 +15,18 @@ mod qwen_coder;
 mod tests;
 mod xml_arguments;
 
-use std::fmt::Debug;
-use std::str::FromStr;
 use std::sync::Arc;
 
 pub use parser::Tool;
 use parser::{ToolCallSink, ToolCallState, ToolParser};
 use serde::{Deserialize, Serialize};
+use strum::{EnumString, VariantArray};
 
-use super::{ChoiceDelta, UnknownParser};
+use super::ChoiceDelta;
 
-/// A model's tool call syntax.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+/// A model's tool call syntax. Parses from the name of the matching vLLM parser.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, EnumString, VariantArray)]
+#[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub enum ToolFormat {
     /// `<tool_call>{"name": …, "arguments": …}</tool_call>`: Hermes, Qwen 2.5 and 3, SmolLM.
@@ -45,16 +45,6 @@ pub enum ToolFormat {
 }
 
 impl ToolFormat {
-    /// All formats, with their vLLM names.
-    pub const NAMES: [(&str, Self); 6] = [
-        ("hermes", Self::Hermes),
-        ("llama3_json", Self::Llama3Json),
-        ("mistral", Self::Mistral),
-        ("qwen3_coder", Self::Qwen3Coder),
-        ("deepseek_v3", Self::DeepseekV3),
-        ("glm45", Self::Glm45),
-    ];
-
     /// Returns the format's delimiters, which detokenization must keep even if they are special
     /// tokens.
     pub const fn tags(self) -> &'static [&'static str] {
@@ -77,18 +67,6 @@ impl ToolFormat {
             Self::DeepseekV3 => Box::new(deepseek::DeepSeekParser::default()),
             Self::Glm45 => Box::new(glm::GlmParser::new(tools.clone())),
         }
-    }
-}
-
-impl FromStr for ToolFormat {
-    type Err = UnknownParser;
-
-    fn from_str(text: &str) -> Result<Self, UnknownParser> {
-        Self::NAMES
-            .iter()
-            .find(|(name, _)| *name == text)
-            .map(|(_, format)| *format)
-            .ok_or(UnknownParser)
     }
 }
 
@@ -123,13 +101,8 @@ impl ToolCallExtractor {
     /// Returns true if `single_call` is set and that call is complete.
     pub(crate) fn push(&mut self, text: &str, delta: &mut ChoiceDelta) -> bool {
         for c in text.chars() {
-            self.parser.push(
-                c,
-                &mut ToolCallSink {
-                    calls: &mut self.calls,
-                    delta,
-                },
-            );
+            let calls = &mut self.calls;
+            self.parser.push(c, &mut ToolCallSink { calls, delta });
             if self.single_call && self.calls.count > 0 && !self.calls.in_call {
                 return true;
             }
@@ -140,10 +113,8 @@ impl ToolCallExtractor {
     /// Flushes the parser and returns whether there were any calls. A truncated call is left
     /// incomplete.
     pub(crate) fn finish(&mut self, truncated: bool, delta: &mut ChoiceDelta) -> bool {
-        let mut sink = ToolCallSink {
-            calls: &mut self.calls,
-            delta,
-        };
+        let calls = &mut self.calls;
+        let mut sink = ToolCallSink { calls, delta };
         self.parser.finish(&mut sink);
         if !truncated {
             sink.end_call();

@@ -110,12 +110,10 @@ impl QwenCoderParser {
                 if !self.pending.trim().is_empty() {
                     // Not a call: emit the input, including an unmatched opening tag, as content.
                     self.scanner.finish(&mut self.pending);
-                    let tag = if self.state == ParserState::AfterOpenTag {
-                        OPEN
-                    } else {
-                        ""
-                    };
-                    out.push_text(&format!("{tag}{}", self.pending));
+                    if self.state == ParserState::AfterOpenTag {
+                        self.pending.insert_str(0, OPEN);
+                    }
+                    out.push_text(&self.pending);
                     self.transition(ParserState::Text);
                 }
             }

@@ -7,7 +7,7 @@ use crate::postprocess::{AggregatedOutput, ChoiceOutput, ToolCall};
 use crate::preprocess::render_tool_calls::{detect_tool_format, render_tool_call};
 
 fn all_formats() -> impl Iterator<Item = ToolFormat> {
-    ToolFormat::NAMES.into_iter().map(|(_, format)| format)
+    ToolFormat::VARIANTS.iter().copied()
 }
 
 fn sample_tools() -> Arc<[Tool]> {
@@ -290,4 +290,18 @@ fn single_call_mode_stops_after_first_call() {
             "{call}"
         );
     }
+}
+
+#[test]
+fn formats_parse_from_vllm_names() {
+    let names = [
+        "hermes",
+        "llama3_json",
+        "mistral",
+        "qwen3_coder",
+        "deepseek_v3",
+        "glm45",
+    ];
+    let parsed = names.map(|name| name.parse::<ToolFormat>().unwrap());
+    assert_eq!(parsed, ToolFormat::VARIANTS);
 }

@@ -10,10 +10,10 @@
 mod split_patterns;
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 
 use fancy_regex::Regex;
 use foldhash::quality::RandomState;
+use parking_lot::Mutex;
 use serde_json::Value as Json;
 use split_patterns::{BYTE_LEVEL, PatternFamily};
 use starling_ids::TokenId;
@@ -85,16 +85,10 @@ impl CachedBpeEncoder {
             alphabet: std::array::from_fn(|byte| byte_to_char(byte as u8)),
             caches: Mutex::default(),
         };
-        let agrees = [
-            SELF_TEST_TEXT,
-            &SELF_TEST_TEXT.replace(|c: char| !c.is_ascii(), ""),
-        ]
-        .into_iter()
-        .all(|text| {
-            let expected = tokenizer
-                .encode_fast(text, false)
-                .map(|encoding| encoding.get_ids().to_vec())
-                .ok();
+        let ascii_text = SELF_TEST_TEXT.replace(|c: char| !c.is_ascii(), "");
+        let agrees = [SELF_TEST_TEXT, &ascii_text].into_iter().all(|text| {
+            let encoding = tokenizer.encode_fast(text, false).ok();
+            let expected = encoding.map(|encoding| encoding.get_ids().to_vec());
             !encoder.supports(text) || encoder.encode(tokenizer, text).ok() == expected
         });
         agrees.then_some(encoder)
@@ -107,17 +101,12 @@ impl CachedBpeEncoder {
 
     /// Encodes `text`, which must satisfy [`Self::supports`] and contain no added token.
     pub fn encode(&self, tokenizer: &Tokenizer, text: &str) -> Result<Vec<TokenId>, PromptError> {
-        let mut cache = self
-            .caches
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .pop()
-            .unwrap_or_default();
+        let mut cache = self.caches.lock().pop().unwrap_or_default();
         let mut ids = Vec::with_capacity(text.len() / 3);
         self.split(&self.splitters, text, &mut |word| {
             self.encode_word(tokenizer, &mut cache, word, &mut ids)
         })?;
-        let mut caches = self.caches.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut caches = self.caches.lock();
         if caches.len() < MAX_POOLED_CACHES {
             caches.push(cache);
         }
@@ -168,7 +157,7 @@ impl CachedBpeEncoder {
             }
             Splitter::Pattern(pattern) => {
                 for found in pattern.find_iter(text) {
-                    let found = found.map_err(|error| tokenize_error(error.to_string()))?;
+                    let found = found.map_err(PromptError::untokenizable)?;
                     emit_match(found.start(), found.end())?;
                 }
             }
@@ -177,12 +166,10 @@ impl CachedBpeEncoder {
                 while offset < text.len() {
                     let (start, end) = match family.match_end(text, offset) {
                         Some(end) => (offset, end),
-                        None => match pattern
-                            .find_from_pos(text, offset)
-                            .map_err(|error| tokenize_error(error.to_string()))?
-                        {
-                            Some(found) => (found.start(), found.end()),
-                            None => break,
+                        None => match pattern.find_from_pos(text, offset) {
+                            Ok(Some(found)) => (found.start(), found.end()),
+                            Ok(None) => break,
+                            Err(error) => return Err(PromptError::untokenizable(error)),
                         },
                     };
                     emit_match(start, end)?;
@@ -191,10 +178,9 @@ impl CachedBpeEncoder {
             }
         }
         if cursor < text.len() {
-            self.split(rest, &text[cursor..], on_word)
-        } else {
-            Ok(())
+            self.split(rest, &text[cursor..], on_word)?;
         }
+        Ok(())
     }
 
     fn encode_word(
@@ -212,10 +198,8 @@ impl CachedBpeEncoder {
             .bytes()
             .map(|byte| self.alphabet[byte as usize])
             .collect();
-        let tokens = tokenizer
-            .get_model()
-            .tokenize(&mapped)
-            .map_err(|error| tokenize_error(error.to_string()))?;
+        let tokens = tokenizer.get_model().tokenize(&mapped);
+        let tokens = tokens.map_err(PromptError::untokenizable)?;
         ids.extend(tokens.iter().map(|token| token.id));
         if word.len() <= MAX_CACHED_WORD_BYTES {
             if cache.spans.len() >= MAX_CACHED_WORDS {
@@ -245,10 +229,6 @@ fn next_digit(text: &str, mut cursor: usize) -> Option<(usize, usize)> {
 }
 
 type WordCallback<'a> = dyn FnMut(&str) -> Result<(), PromptError> + 'a;
-
-fn tokenize_error(reason: String) -> PromptError {
-    PromptError::Untokenizable(reason)
-}
 
 /// Returns `None` if any step is unsupported.
 fn parse_splitters(pre_tokenizer: &Json) -> Option<Vec<Splitter>> {

@@ -78,10 +78,7 @@ impl PatternFamily {
                     Self::Llama3 { .. } => candidate.eq_ignore_ascii_case(suffix),
                 })
         };
-        CONTRACTIONS
-            .iter()
-            .find(is_match)
-            .map(|suffix| offset + 1 + suffix.len())
+        Some(offset + 1 + CONTRACTIONS.iter().find(is_match)?.len())
     }
 
     /// Matches a run of letters, digits or symbols, with its optional prefix.
@@ -109,21 +106,15 @@ impl PatternFamily {
         if class != ByteClass::Symbol || self == Self::Gpt2 {
             return Some(end);
         }
-        Some(
-            end + text[end..]
-                .iter()
-                .take_while(|byte| matches!(byte, b'\r' | b'\n'))
-                .count(),
-        )
+        let is_newline = |byte: &&u8| matches!(byte, b'\r' | b'\n');
+        Some(end + text[end..].iter().take_while(is_newline).count())
     }
 
     /// Spaces are handled separately by the caller.
     fn can_prefix_word(self, byte: u8) -> bool {
+        let class = ByteClass::from_byte(byte);
         self != Self::Gpt2
-            && matches!(
-                ByteClass::from_byte(byte),
-                ByteClass::Whitespace | ByteClass::Symbol
-            )
+            && matches!(class, ByteClass::Whitespace | ByteClass::Symbol)
             && !matches!(byte, b'\r' | b'\n')
     }
 
@@ -135,9 +126,9 @@ impl PatternFamily {
         let mut line_end = None;
         let mut end = offset;
         for c in text[offset..].chars().take_while(|c| c.is_whitespace()) {
-            count = count + 1;
+            count += 1;
             last = end;
-            end = end + c.len_utf8();
+            end += c.len_utf8();
             if matches!(c, '\r' | '\n') {
                 line_end = Some(end);
             }
