@@ -81,18 +81,15 @@ pub(crate) fn collect_tier_stats(
         bytes_per_second: load.bytes_per_second,
         ..device.clone()
     };
-    let offload_rows = stats.map(|stats| {
-        [
-            offload_row(stats, "host", &stats.host),
-            offload_row(stats, "disk", &stats.disk),
-        ]
-    });
-    let enabled = offload_rows
-        .into_iter()
-        .flatten()
-        .filter(|row| row.max_blocks > 0)
-        .collect::<Vec<_>>();
-    std::iter::once(device.clone()).chain(enabled).collect()
+    let mut rows = vec![device.clone()];
+    if let Some(stats) = stats {
+        for (tier, usage) in [("host", &stats.host), ("disk", &stats.disk)] {
+            if usage.max_blocks > 0 {
+                rows.push(offload_row(stats, tier, usage));
+            }
+        }
+    }
+    rows
 }
 
 #[cfg(test)]

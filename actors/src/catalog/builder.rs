@@ -33,43 +33,24 @@ pub fn build_catalog(snapshot: &Snapshot, cards: impl Fn(BlobDigest) -> CardStat
     for (view, instance, routable) in snapshot.routable(InstanceKind::Worker) {
         add_worker(&mut catalog, view, instance, routable, &cards);
     }
-    let announced = snapshot
-        .instances(InstanceKind::Worker)
-        .filter_map(|(_, instance)| instance.model.clone());
-    catalog.announced = announced.collect();
-    let temporarily_unavailable =
-        snapshot
-            .instances(InstanceKind::Worker)
-            .filter(|(view, instance)| {
-                instance.lifecycle == Lifecycle::Serving
-                    && (view.state == NodeState::Unreachable || view.record.partial)
-            });
-    catalog
-        .pending_models
-        .extend(temporarily_unavailable.filter_map(|(_, instance)| instance.model.clone()));
-    let unreachable = snapshot
-        .instances(InstanceKind::Worker)
-        .filter(|(view, instance)| {
-            instance.lifecycle == Lifecycle::Serving && view.state == NodeState::Unreachable
-        });
-    catalog
-        .disconnected
-        .extend(unreachable.filter_map(|(view, instance)| {
-            let index = endpoints::worker_index(&instance.endpoint)?;
-            Some((
-                WorkerId {
-                    node: view.record.node.clone(),
-                    index,
-                },
-                view.record.incarnation,
-            ))
-        }));
+    for (view, instance) in snapshot.instances(InstanceKind::Worker) {
+        catalog.announced.extend(instance.model.clone());
+        if instance.lifecycle != Lifecycle::Serving {
+            continue;
+        }
+        let is_unreachable = view.state == NodeState::Unreachable;
+        if is_unreachable || view.record.partial {
+            catalog.pending_models.extend(instance.model.clone());
+        }
+        if is_unreachable && let Some(id) = worker_id(view, instance) {
+            catalog.disconnected.insert((id, view.record.incarnation));
+        }
+    }
     let has_unsynced_nodes = snapshot.nodes.iter().any(|view| view.record.version == 0);
     catalog.is_syncing = has_unsynced_nodes && catalog.announced.is_empty();
     for (view, instance, routable) in snapshot.routable(InstanceKind::Router) {
         add_partition_counts(&mut catalog, instance);
-        let suspect = routable == Routability::LastResort;
-        let list = if suspect {
+        let list = if routable == Routability::LastResort {
             &mut catalog.suspect_routers
         } else {
             &mut catalog.routers
@@ -79,19 +60,22 @@ pub fn build_catalog(snapshot: &Snapshot, cards: impl Fn(BlobDigest) -> CardStat
     catalog
 }
 
+fn worker_id(view: &NodeView, instance: &Instance) -> Option<WorkerId> {
+    Some(WorkerId {
+        node: view.record.node.clone(),
+        index: endpoints::worker_index(&instance.endpoint)?,
+    })
+}
+
 /// Merges a router's desired partition counts into the catalog. The highest count for a model wins.
 fn add_partition_counts(catalog: &mut Catalog, router: &Instance) {
     for (key, value) in &router.labels {
-        let Some(model) = key
-            .strip_prefix(PARTITIONS_LABEL_PREFIX)
-            .and_then(|name| ModelId::new(name).ok())
-        else {
-            continue;
-        };
-        let desired = value.parse().unwrap_or(1).clamp(1, MAX_PARTITIONS);
-        if desired > 1 {
+        if let Some(name) = key.strip_prefix(PARTITIONS_LABEL_PREFIX)
+            && let Ok(model) = ModelId::new(name)
+            && let Ok(desired @ 2..) = value.parse::<u32>()
+        {
             let partitions = catalog.partitions.entry(model).or_insert(1);
-            *partitions = desired.max(*partitions);
+            *partitions = desired.min(MAX_PARTITIONS).max(*partitions);
         }
     }
 }
@@ -103,12 +87,8 @@ fn add_worker(
     routable: Routability,
     cards: impl Fn(BlobDigest) -> CardState,
 ) {
-    let Some(index) = endpoints::worker_index(&instance.endpoint) else {
+    let Some(id) = worker_id(view, instance) else {
         return;
-    };
-    let id = WorkerId {
-        node: view.record.node.clone(),
-        index,
     };
     // Skip the worker until its node's full record arrives.
     let Some(digest) = instance.card.filter(|_| !view.record.partial) else {
@@ -122,36 +102,28 @@ fn add_worker(
             return;
         }
         CardState::Unreadable => {
-            catalog.rejected.push((
-                id,
-                "unreadable model card; run the same Starling release on every node".to_owned(),
-            ));
+            let reason = "unreadable model card; run the same Starling release on every node";
+            catalog.rejected.push((id, reason.to_owned()));
             return;
         }
     };
+    let role = instance.labels.get("role");
     let worker = CatalogWorker {
         id,
         incarnation: view.record.incarnation,
         limits: capabilities.limits.clone(),
         // An unknown role from a newer release must not exclude the worker.
-        role: instance
-            .labels
-            .get("role")
-            .and_then(|role| role.parse().ok())
-            .unwrap_or_default(),
+        role: role.and_then(|role| role.parse().ok()).unwrap_or_default(),
         suspect: routable == Routability::LastResort,
         labels: Arc::new(merge_labels(view, instance)),
     };
     let card = &capabilities.card;
-    let empty = || CatalogModel {
+    let key = VersionedModel::from_card(card);
+    let model = catalog.models.entry(key).or_insert_with(|| CatalogModel {
         card: card.clone(),
         bundle: None,
         workers: Vec::new(),
-    };
-    let model = catalog
-        .models
-        .entry(VersionedModel::from_card(card))
-        .or_insert_with(empty);
+    });
     model.bundle = model.bundle.or(instance.bundle.map(|digest| digest.0));
     model.workers.push(worker);
 }

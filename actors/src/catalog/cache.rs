@@ -4,10 +4,11 @@
 
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
+use parking_lot::Mutex;
 use starling_cluster::blobs::BlobDigest;
 use starling_cluster::discovery::Snapshot;
 use starling_cluster::mesh::Mesh;
@@ -82,16 +83,15 @@ impl CatalogCache {
         let catalog = Arc::new(build_catalog(&snapshot, |digest| {
             self.cards.get(&blobs, digest)
         }));
-        catalog
-            .missing_cards
-            .iter()
-            .for_each(|digest| self.spawn_fetch(BlobDigest(*digest)));
+        for digest in &catalog.missing_cards {
+            self.spawn_fetch(BlobDigest(*digest));
+        }
         // Recorded before the new catalog is visible, so that a departing model is never briefly
         // unknown.
         if let Some(previous) = self.cached.load().as_ref() {
             for model in previous.catalog.announced.difference(&catalog.announced) {
-                self.recent_models()
-                    .record(model, Instant::now().into_std());
+                let now = Instant::now().into_std();
+                self.recent_models.lock().record(model, now);
             }
         }
         self.cached.store(Some(Arc::new(CachedCatalog {
@@ -104,16 +104,8 @@ impl CatalogCache {
 
     /// Returns whether a worker announces this model or recently did.
     pub fn is_known_model(self: &Arc<Self>, model: &ModelId) -> bool {
-        self.catalog().announced.contains(model)
-            || self
-                .recent_models()
-                .contains(model, Instant::now().into_std())
-    }
-
-    fn recent_models(&self) -> std::sync::MutexGuard<'_, RecentModels> {
-        self.recent_models
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        let now = Instant::now().into_std();
+        self.catalog().announced.contains(model) || self.recent_models.lock().contains(model, now)
     }
 
     /// Subscribes to catalog changes.
@@ -135,24 +127,15 @@ impl CatalogCache {
         &self.mesh
     }
 
-    fn pending_fetches(&self) -> std::sync::MutexGuard<'_, BTreeSet<BlobDigest>> {
-        self.pending_fetches
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Fetches a card in the background. At the concurrency limit, the fetch is deferred to the
     /// next rebuild.
     fn spawn_fetch(self: &Arc<Self>, digest: BlobDigest) {
-        if !self.pending_fetches().insert(digest) {
+        if !self.pending_fetches.lock().insert(digest) {
             return;
         }
-        if !self
-            .tasks
-            .spawner()
-            .spawn(fetch_card(Arc::downgrade(self), digest))
-        {
-            self.pending_fetches().remove(&digest);
+        let fetch = fetch_card(Arc::downgrade(self), digest);
+        if !self.tasks.spawner().spawn(fetch) {
+            self.pending_fetches.lock().remove(&digest);
         }
     }
 
@@ -164,10 +147,7 @@ impl CatalogCache {
 /// Rebuilds the catalog on every directory change, so that cards are fetched before requests need
 /// them.
 async fn watch_directory(cache: Weak<CatalogCache>, mut snapshots: watch::Receiver<Arc<Snapshot>>) {
-    loop {
-        let Some(strong) = cache.upgrade() else {
-            return;
-        };
+    while let Some(strong) = cache.upgrade() {
         strong.invalidate();
         // No actor restarts this task. The catalog is rebuilt from each snapshot, so a panic leaves
         // no partial state.
@@ -195,7 +175,7 @@ async fn fetch_card(cache: Weak<CatalogCache>, digest: BlobDigest) {
     if let Ok(bytes) = fetched {
         cache.cards.decode_and_insert(digest, &bytes);
     }
-    cache.pending_fetches().remove(&digest);
+    cache.pending_fetches.lock().remove(&digest);
     cache.invalidate();
     drop(cache.catalog());
 }

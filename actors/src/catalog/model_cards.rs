@@ -1,8 +1,9 @@
 //! Publishes model cards as content-addressed blobs and caches the decoded cards.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use starling_cluster::blobs::{BlobDigest, Blobs};
 use starling_cluster::mesh::Mesh;
 
@@ -14,13 +15,12 @@ const MAX_CACHED_CARDS: usize = 4_096;
 /// Stores `value` as a blob that other nodes can fetch. Logs and returns `None` on failure.
 pub(crate) fn publish_blob<T: serde::Serialize>(mesh: &Mesh, value: &T) -> Option<BlobDigest> {
     let encoded = rmp_serde::to_vec(value).map_err(|error| error.to_string());
-    match encoded.and_then(|bytes| mesh.blobs().put(bytes).map_err(|error| error.to_string())) {
-        Ok(digest) => Some(digest),
-        Err(error) => {
-            tracing::error!(error, "failed to publish model card or tokenizer blob");
-            None
-        }
-    }
+    encoded
+        .and_then(|bytes| mesh.blobs().put(bytes).map_err(|error| error.to_string()))
+        .inspect_err(|error| {
+            tracing::error!(error, "failed to publish model card or tokenizer blob")
+        })
+        .ok()
 }
 
 #[derive(Debug, Default)]
@@ -31,7 +31,7 @@ pub(crate) struct ModelCardCache {
 impl ModelCardCache {
     /// Looks up a card in the cache, then in the local blob store.
     pub(crate) fn get(&self, blobs: &Blobs, digest: BlobDigest) -> CardState {
-        if let Some(card) = self.lock().get(&digest) {
+        if let Some(card) = self.decoded.lock().get(&digest) {
             return card.clone();
         }
         blobs.get_local(digest).map_or(CardState::Missing, |bytes| {
@@ -43,15 +43,11 @@ impl ModelCardCache {
         let card = rmp_serde::from_slice(bytes).map_or(CardState::Unreadable, |card| {
             CardState::Loaded(Arc::new(card))
         });
-        let mut decoded = self.lock();
+        let mut decoded = self.decoded.lock();
         if decoded.len() >= MAX_CACHED_CARDS {
             decoded.clear();
         }
         decoded.insert(digest, card.clone());
         card
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<BlobDigest, CardState>> {
-        self.decoded.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

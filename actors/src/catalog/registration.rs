@@ -8,12 +8,10 @@ use starling_ids::EndpointName;
 /// where unset.
 pub(crate) fn register_instance(mesh: &Mesh, mut instance: Instance) {
     let published = mesh.publish(move |record| {
-        match record
-            .instances
-            .binary_search_by(|existing| existing.endpoint.cmp(&instance.endpoint))
-        {
+        let instances = &mut record.instances;
+        match instances.binary_search_by(|existing| existing.endpoint.cmp(&instance.endpoint)) {
             Ok(index) => {
-                let existing = &mut record.instances[index];
+                let existing = &mut instances[index];
                 instance.card = instance.card.or(existing.card);
                 instance.bundle = instance.bundle.or(existing.bundle);
                 instance.capacity = instance.capacity.or(existing.capacity);
@@ -23,18 +21,16 @@ pub(crate) fn register_instance(mesh: &Mesh, mut instance: Instance) {
                 }
                 *existing = instance;
             }
-            Err(index) => record.instances.insert(index, instance),
+            Err(index) => instances.insert(index, instance),
         }
     });
     log_publish_error(published);
 }
 
 pub(crate) fn deregister_instance(mesh: &Mesh, endpoint: &EndpointName) {
-    log_publish_error(mesh.publish(|record| {
-        record
-            .instances
-            .retain(|existing| existing.endpoint != *endpoint)
-    }));
+    let published =
+        mesh.publish(|record| record.instances.retain(|other| other.endpoint != *endpoint));
+    log_publish_error(published);
 }
 
 /// Publishing fails on an oversized record or an invalid lifecycle transition, leaving the entry

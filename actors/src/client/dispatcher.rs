@@ -19,7 +19,7 @@ use starling_protocol::endpoints;
 use starling_protocol::generate::{
     AdmissionAck, GenerateError, GenerateFrame, GenerateSpec, MigrationSource, PartialOutput,
 };
-use starling_protocol::routing::{RequestProgress, RouteRequest};
+use starling_protocol::routing::{RequestProgress, RouteReply, RouteRequest};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::attempt::Attempt;
@@ -85,9 +85,6 @@ impl RequestDispatcher {
         context: Context,
         deadline: Instant,
     ) -> Self {
-        let started_at = Instant::now();
-        let num_failovers = 0;
-        let failovers_without_progress = 0;
         Self {
             client,
             route_request,
@@ -95,18 +92,16 @@ impl RequestDispatcher {
             spec,
             context,
             deadline,
-            started_at,
-            num_failovers,
+            started_at: Instant::now(),
+            num_failovers: 0,
             trace: None,
-            failovers_without_progress,
+            failovers_without_progress: 0,
             migrate_from: None,
         }
     }
 
     /// Finds a worker that accepts the request before its deadline and returns the open stream.
-    pub(super) async fn dispatch(
-        &mut self,
-    ) -> Result<(OpenedStream, WorkerAssignment), GenerateError> {
+    pub(super) async fn dispatch(&mut self) -> Result<Attempt, GenerateError> {
         self.client.failures.record_request();
         let dispatched = timeout_at(self.deadline, self.dispatch_or_wait()).await;
         let dispatched = dispatched.map_err(|_| GenerateError::Deadline)??;
@@ -117,9 +112,7 @@ impl RequestDispatcher {
 
     /// Dispatches the request, waiting briefly for links to reconnect if all of the model's workers
     /// are unreachable.
-    async fn dispatch_or_wait(
-        &mut self,
-    ) -> Result<(OpenedStream, WorkerAssignment), GenerateError> {
+    async fn dispatch_or_wait(&mut self) -> Result<Attempt, GenerateError> {
         let wait_deadline = Instant::now() + MODEL_WAIT_TIMEOUT;
         loop {
             let dispatched = self.dispatch_with_retries(AttemptHistory::default()).await;
@@ -134,10 +127,8 @@ impl RequestDispatcher {
             catalog_cache
                 .wait_for_model(&self.spec.model, wait_deadline)
                 .await;
-            if !catalog_cache
-                .catalog()
-                .models
-                .contains_key(&self.route_request.model)
+            let catalog = catalog_cache.catalog();
+            if !catalog.models.contains_key(&self.route_request.model)
                 || !self.client.failures.try_acquire_retry()
             {
                 return dispatched;
@@ -147,15 +138,13 @@ impl RequestDispatcher {
 
     /// Records received tokens so that another worker can resume from them.
     pub(super) fn record_output(&mut self, frame: &GenerateFrame) {
-        if self.spec.partial_outputs.is_empty() {
-            self.spec
-                .partial_outputs
-                .resize_with(self.spec.choices as usize, PartialOutput::default);
+        let outputs = &mut self.spec.partial_outputs;
+        if outputs.is_empty() {
+            outputs.resize_with(self.spec.choices as usize, PartialOutput::default);
         }
-        if let Some(output) = self.spec.partial_outputs.get_mut(frame.choice as usize) {
-            output
-                .tokens
-                .extend(frame.tokens.iter().map(|token| token.id));
+        if let Some(output) = outputs.get_mut(frame.choice as usize) {
+            let token_ids = frame.tokens.iter().map(|token| token.id);
+            output.tokens.extend(token_ids);
             output.finished |= frame.finish.is_some();
             self.failovers_without_progress = 0;
         }
@@ -167,12 +156,12 @@ impl RequestDispatcher {
         &mut self,
         worker: &WorkerId,
         error: &StreamError,
-    ) -> Option<(OpenedStream, WorkerAssignment)> {
+    ) -> Option<Attempt> {
         if !can_fail_over(error) {
             return None;
         }
-        self.failovers_without_progress = self.failovers_without_progress + 1;
-        self.num_failovers = self.num_failovers + 1;
+        self.failovers_without_progress += 1;
+        self.num_failovers += 1;
         if self.failovers_without_progress > MAX_FAILOVERS_WITHOUT_PROGRESS {
             count_failover("exhausted");
             return None;
@@ -194,11 +183,7 @@ impl RequestDispatcher {
             }
         });
         let outcome = outcome.await.ok().flatten();
-        count_failover(if outcome.is_some() {
-            "resumed"
-        } else {
-            "failed"
-        });
+        count_failover(outcome.as_ref().map_or("failed", |_| "resumed"));
         outcome
     }
 
@@ -217,50 +202,37 @@ impl RequestDispatcher {
             trace: self.trace.clone(),
             ..*self
         };
-        self.context.attempt = AttemptId(
-            self.context
-                .attempt
-                .0
-                .saturating_add(MAX_ATTEMPTS + MAX_REQUEUES),
-        );
+        self.reserve_attempt_ids(MAX_ATTEMPTS + MAX_REQUEUES);
         fork
     }
 
     pub(super) async fn open_migration_target(mut self) -> Option<Attempt> {
-        match self
-            .dispatch_with_retries(AttemptHistory::excluding(
-                self.migrate_from
-                    .as_ref()
-                    .map(|migrate_from| &migrate_from.worker),
-            ))
-            .await
-        {
-            Ok((opened, routed)) => Some(Attempt::new(opened, routed, self.last_attempt_id())),
-            Err(error) => {
-                tracing::debug!(request = %self.route_request.request, %error, "no migration target available");
-                None
-            }
+        let history = AttemptHistory::excluding(self.route_request.migrate_from.as_ref());
+        let dispatched = self.dispatch_with_retries(history).await;
+        if let Err(error) = &dispatched {
+            tracing::debug!(request = %self.route_request.request, %error, "no migration target available");
         }
+        dispatched.ok()
     }
 
-    pub(super) fn last_attempt_id(&self) -> AttemptId {
-        AttemptId(self.context.attempt.0.saturating_sub(1))
+    /// Reserves `count` consecutive attempt IDs and returns the first.
+    fn reserve_attempt_ids(&mut self, count: u32) -> AttemptId {
+        let first = self.context.attempt;
+        self.context.attempt = AttemptId(first.0.saturating_add(count));
+        first
     }
 
     /// Returns the number of tokens received for choices that have not finished.
     pub(super) fn num_unfinished_output_tokens(&self) -> usize {
-        self.spec
-            .partial_outputs
-            .iter()
-            .filter(|output| !output.finished)
-            .map(|output| output.tokens.len())
-            .sum()
+        let outputs = &self.spec.partial_outputs;
+        let unfinished = outputs.iter().filter(|output| !output.finished);
+        unfinished.map(|output| output.tokens.len()).sum()
     }
 
     async fn dispatch_with_retries(
         &mut self,
         mut history: AttemptHistory,
-    ) -> Result<(OpenedStream, WorkerAssignment), GenerateError> {
+    ) -> Result<Attempt, GenerateError> {
         let mut attempt = 0;
         let mut num_requeues = 0;
         self.route_builder
@@ -273,77 +245,79 @@ impl RequestDispatcher {
             self.context.time_left = self.deadline.saturating_duration_since(Instant::now());
             self.route_request.exclude.clone_from(&history.exclude);
             self.route_request.failed.clone_from(&history.failed);
-            let Some(routed) = route(
-                &self.client,
-                &self.route_request,
-                &self.context,
-                &mut history,
-            )
-            .await
-            else {
-                break;
-            };
-            // A shard running an older release may assign a queued migration to its own source.
-            if self
-                .migrate_from
-                .as_ref()
-                .is_some_and(|migrate_from| migrate_from.worker == routed.worker)
-            {
+            let WorkerAssignment { reply, reservation } =
+                match route(&self.client, &self.route_request, &self.context).await {
+                    Ok(assignment) => assignment,
+                    Err(rejection) => {
+                        history.record_router_rejection(rejection);
+                        break;
+                    }
+                };
+            let worker = &reply.worker;
+            // A request must not migrate to its own source.
+            if self.route_request.migrate_from.as_ref() == Some(worker) {
                 break;
             }
             if attempt + num_requeues > 0 {
                 metrics::counter!(Metric::GatewayRetries.name()).increment(1);
             }
-            let opened = self.open(&routed).await;
-            self.context.attempt = AttemptId(self.context.attempt.0.saturating_add(1));
-            match opened {
-                Ok(opened) => {
-                    self.pin_revision(&routed.worker);
-                    if let (Some(trace), Some(record)) = (&self.trace, routed.record.clone()) {
-                        trace.push(record);
-                    }
-                    // Workers running an older release send no admission sequence number.
-                    if let Ok(accepted) = rmp_serde::from_slice::<AdmissionAck>(&opened.reply)
-                        && accepted.admission_seq > 0
-                    {
-                        routed
-                            .reservation
-                            .report_progress(RequestProgress::Admitted(accepted.admission_seq));
-                    }
-                    return Ok((opened, routed));
-                }
-                Err(error) => {
-                    if is_worker_failure(&error) && Instant::now() < self.deadline {
-                        self.record_worker_failure(
-                            &routed.worker,
-                            routed.incarnation,
-                            Some(&routed.reservation),
-                        );
-                    }
-                    // An overload rejection means the shard's load view was stale, so the request
-                    // queues again.
-                    let is_overloaded = matches!(&error, StreamError::Rejected(rpc_error) if rpc_error.kind == RpcErrorKind::Overloaded);
-                    let should_requeue = is_overloaded
-                        && routed.reservation.is_from_shard()
-                        && num_requeues < MAX_REQUEUES;
-                    (attempt, num_requeues) = if should_requeue {
-                        (attempt, num_requeues + 1)
-                    } else {
-                        (attempt + 1, num_requeues)
-                    };
-                    let WorkerAssignment {
-                        worker,
-                        reservation,
-                        ..
-                    } = routed;
-                    // Release the reservation before routing again.
-                    drop(reservation);
-                    tracing::debug!(request = %self.route_request.request, %worker, %error, "failed to dispatch request to worker");
-                    history.record_worker_error(&worker, error)?;
-                }
+            let opened = self.open(&reply).await;
+            let id = self.reserve_attempt_ids(1);
+            let error = match opened {
+                Ok(opened) => return Ok(self.start_attempt(id, opened, reply, reservation)),
+                Err(error) => error,
+            };
+            if is_worker_failure(&error) && Instant::now() < self.deadline {
+                self.record_worker_failure(worker, reply.incarnation, Some(&reservation));
             }
+            // An overload rejection means the shard's load view was stale, so the request queues
+            // again.
+            if let StreamError::Rejected(rejection) = &error
+                && rejection.kind == RpcErrorKind::Overloaded
+                && reservation.is_from_shard()
+                && num_requeues < MAX_REQUEUES
+            {
+                num_requeues += 1;
+            } else {
+                attempt += 1;
+            }
+            // Release the reservation before routing again.
+            drop(reservation);
+            tracing::debug!(request = %self.route_request.request, %worker, %error, "failed to dispatch request to worker");
+            history.record_worker_error(worker, error)?;
         }
         Err(history.into_error())
+    }
+
+    /// Records that a worker accepted the request and reports the admission to the router.
+    fn start_attempt(
+        &mut self,
+        id: AttemptId,
+        opened: OpenedStream,
+        routed: RouteReply,
+        reservation: ReservationGuard,
+    ) -> Attempt {
+        self.pin_revision(&routed.worker);
+        if let (Some(trace), Some(record)) = (&self.trace, routed.record) {
+            trace.push(record);
+        }
+        // The sequence number is 0 if the engine has not admitted the request yet.
+        if let Ok(accepted) = rmp_serde::from_slice::<AdmissionAck>(&opened.reply)
+            && accepted.admission_seq > 0
+        {
+            reservation.report_progress(RequestProgress::Admitted(accepted.admission_seq));
+        }
+        // The request was in the first body; nothing more is sent.
+        opened.tx.end();
+        Attempt {
+            rx: opened.rx,
+            worker: routed.worker,
+            incarnation: routed.incarnation,
+            id,
+            hit_blocks: routed.hit_blocks,
+            reservation: Some(reservation),
+            has_first_token: false,
+        }
     }
 
     /// Restricts failover and migration to `worker`'s revision label, which a custom model's card
@@ -351,9 +325,7 @@ impl RequestDispatcher {
     fn pin_revision(&mut self, worker: &WorkerId) {
         let catalog = self.client.catalog_cache.catalog();
         if let Some(model) = catalog.models.get(&self.route_request.model)
-            && let Ok(index) = model
-                .workers
-                .binary_search_by(|candidate| candidate.id.cmp(worker))
+            && let Ok(index) = model.workers.binary_search_by(|other| other.id.cmp(worker))
         {
             self.route_request.constraints.revision =
                 model.workers[index].labels.get(REVISION_LABEL).cloned();
@@ -367,21 +339,19 @@ impl RequestDispatcher {
         incarnation: Incarnation,
         reservation: Option<&ReservationGuard>,
     ) {
-        reservation
-            .iter()
-            .for_each(|reservation| reservation.report_progress(RequestProgress::Failed));
+        if let Some(reservation) = reservation {
+            reservation.report_progress(RequestProgress::Failed);
+        }
         self.client.failures.record_failure(worker, incarnation);
     }
 
-    async fn open(&self, routed: &WorkerAssignment) -> Result<OpenedStream, StreamError> {
+    async fn open(&self, routed: &RouteReply) -> Result<OpenedStream, StreamError> {
+        let is_migration = self.migrate_from.is_some();
         let request = WorkerRequestRef {
             spec: &self.spec,
             worker: &routed.worker,
             incarnation: routed.incarnation,
-            source: routed
-                .source
-                .as_ref()
-                .filter(|_| self.migrate_from.is_none()),
+            source: routed.source.as_ref().filter(|_| !is_migration),
             migrate_from: self.migrate_from.as_ref(),
             supports_migration: true,
         };

@@ -21,7 +21,7 @@ pub(super) struct AttemptHistory {
 }
 
 impl AttemptHistory {
-    /// Starts with the migration source excluded, since older shards honor only the exclusion list.
+    /// Starts with the migration source excluded.
     pub(super) fn excluding(worker: Option<&WorkerId>) -> Self {
         Self {
             exclude: worker.into_iter().cloned().collect(),
@@ -65,7 +65,7 @@ impl AttemptHistory {
             _ => None,
         };
         if rpc_error.kind == RpcErrorKind::Overloaded && self.exclude.is_empty() {
-            self.retry_after_ms = Some(rpc_error.retry_after_ms.unwrap_or(DEFAULT_RETRY_AFTER_MS));
+            self.retry_after_ms = Some(retry_after_ms);
         }
         self.reason.get_or_insert(rpc_error.message);
     }
@@ -115,15 +115,14 @@ impl AttemptHistory {
 /// Returns whether `error` counts toward the worker's circuit breaker. Stale discovery, overload,
 /// draining and client errors do not.
 pub(super) fn is_worker_failure(error: &StreamError) -> bool {
-    let is_server_error =
-        |kind: RpcErrorKind| matches!(kind, RpcErrorKind::Internal | RpcErrorKind::Unavailable);
     match error {
         StreamError::Connect { .. }
         | StreamError::Broken(_)
         | StreamError::Inactive(_)
         | StreamError::Deadline => true,
-        StreamError::Rejected(rpc_error) | StreamError::Failed(rpc_error) => {
-            is_server_error(rpc_error.kind)
+        StreamError::Rejected(RpcError { kind, .. })
+        | StreamError::Failed(RpcError { kind, .. }) => {
+            matches!(kind, RpcErrorKind::Internal | RpcErrorKind::Unavailable)
         }
         StreamError::UnknownNode(_) | StreamError::Down { .. } | StreamError::Stale { .. } => false,
         StreamError::Cancelled | StreamError::TooLarge { .. } => false,

@@ -3,9 +3,9 @@
 //! Router shards keep their own breakers. The client's breakers apply only to fallback routing.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use starling_balance::{RetryBudget, RetryBudgetConfig};
 use starling_ids::{Incarnation, WorkerId};
 use starling_router::workers::circuit_breaker::CircuitBreaker;
@@ -42,50 +42,42 @@ impl FailureTracker {
     /// Returns whether the worker's circuit breaker admits a request.
     pub(super) fn allows(&self, worker: &WorkerId, incarnation: Incarnation) -> bool {
         let now = self.now();
-        let state = self.lock();
-        state
-            .breakers
-            .get(&(worker.clone(), incarnation))
-            .is_none_or(|breaker| breaker.allows(now))
+        let state = self.state.lock();
+        let breaker = state.breakers.get(&(worker.clone(), incarnation));
+        breaker.is_none_or(|breaker| breaker.allows(now))
     }
 
     /// Records a failure before the first token.
     pub(super) fn record_failure(&self, worker: &WorkerId, incarnation: Incarnation) {
         let now = self.now();
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.breakers.len() >= MAX_TRACKED_WORKERS {
             state.breakers.clear();
         }
-        state
-            .breakers
-            .entry((worker.clone(), incarnation))
-            .or_default()
-            .record_failure(now);
+        let key = (worker.clone(), incarnation);
+        state.breakers.entry(key).or_default().record_failure(now);
     }
 
     /// Resets the worker's breaker after it produced a first token.
     pub(super) fn record_success(&self, worker: &WorkerId, incarnation: Incarnation) {
-        self.lock().breakers.remove(&(worker.clone(), incarnation));
+        let key = (worker.clone(), incarnation);
+        self.state.lock().breakers.remove(&key);
     }
 
     /// Credits the retry budget for a new request.
     pub(super) fn record_request(&self) {
         let now = self.now();
-        self.lock().retry_budget.deposit(now);
+        self.state.lock().retry_budget.deposit(now);
     }
 
     /// Withdraws one retry from the budget. Returns `false` if it is exhausted.
     pub(super) fn try_acquire_retry(&self) -> bool {
         let now = self.now();
-        self.lock().retry_budget.try_withdraw(now)
+        self.state.lock().retry_budget.try_withdraw(now)
     }
 
     fn now(&self) -> Duration {
         self.created_at.elapsed()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, TrackerState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -108,6 +100,8 @@ mod tests {
             !tracker.allows(&worker, Incarnation(1)) && tracker.allows(&worker, Incarnation(2))
         );
         tracker.record_success(&worker, Incarnation(1));
-        assert!(tracker.allows(&worker, Incarnation(1)) && tracker.lock().breakers.is_empty());
+        assert!(
+            tracker.allows(&worker, Incarnation(1)) && tracker.state.lock().breakers.is_empty()
+        );
     }
 }

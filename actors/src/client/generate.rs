@@ -25,12 +25,10 @@ pub(super) async fn generate(
     mut call: GenerateCall,
 ) -> Result<GenerateStream, GenerateError> {
     let deadline = Instant::now() + call.time_left.min(NO_DEADLINE);
+    let wait_deadline = deadline.min(Instant::now() + MODEL_WAIT_TIMEOUT);
     client
         .catalog_cache
-        .wait_for_model(
-            &call.spec.model,
-            deadline.min(Instant::now() + MODEL_WAIT_TIMEOUT),
-        )
+        .wait_for_model(&call.spec.model, wait_deadline)
         .await;
     let ServedModel { card, version, .. } = select_version(client, &call)?;
     call.spec.version = Some(version);
@@ -62,8 +60,8 @@ pub(super) async fn generate(
         deadline,
     );
     dispatcher.trace = call.trace;
-    let (opened, routed) = dispatcher.dispatch().await?;
-    Ok(GenerateStream::new(opened, routed, dispatcher).metered(charge))
+    let attempt = dispatcher.dispatch().await?;
+    Ok(GenerateStream::new(attempt, dispatcher, charge))
 }
 
 /// Selects the model version for a call: the one it names, or else one whose context fits the
@@ -78,11 +76,8 @@ fn select_version(client: &ClientState, call: &GenerateCall) -> Result<ServedMod
     };
     let mut candidates = catalog.eligible_versions(name, &constraints);
     candidates.retain(|served| spec.version.is_none_or(|version| version == served.version));
-    let Some(context) = candidates
-        .iter()
-        .map(|served| served.card.context_length as usize)
-        .max()
-    else {
+    let context_length = |served: &ServedModel| served.card.context_length as usize;
+    let Some(context) = candidates.iter().map(context_length).max() else {
         return Err(if client.catalog_cache.is_known_model(name) {
             GenerateError::Unavailable(format!(
                 "the workers for `{name}` are starting or shutting down"
@@ -105,16 +100,14 @@ fn select_version(client: &ClientState, call: &GenerateCall) -> Result<ServedMod
             });
         }
     }
-    let key = call
-        .session
-        .as_ref()
-        .map_or(call.request.0 as u64, |session| {
-            XxHash3_64::oneshot(session.as_bytes())
-        });
+    let key = match &call.session {
+        Some(session) => XxHash3_64::oneshot(session.as_bytes()),
+        None => call.request.0 as u64,
+    };
     version_selection::rank(&mut candidates, key);
     let prompt = spec.prompt.len();
-    let fitting = candidates
+    candidates
         .into_iter()
-        .find(|served| prompt < served.card.context_length as usize);
-    fitting.ok_or(GenerateError::ContextLength { prompt, context })
+        .find(|served| prompt < context_length(served))
+        .ok_or(GenerateError::ContextLength { prompt, context })
 }

@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use starling_cluster::transport::stream::StreamError;
 use starling_ids::WorkerId;
@@ -27,8 +26,8 @@ pub(super) enum MigrationState {
     Searching(BoxFuture<'static, Option<Attempt>>),
     /// The target accepted the request and sends no output before the cutover.
     AwaitingCutover(Box<Attempt>),
-    /// The target resumed the request. Holds the target's first message.
-    Resumed(Box<Attempt>, Bytes),
+    /// The target sent its first message. Holds the output position at which it resumed, if any.
+    Resumed(Box<Attempt>, Option<usize>),
 }
 
 impl MigrationState {
@@ -44,10 +43,8 @@ impl MigrationState {
         };
         let fork = dispatcher.fork_for_migration(source);
         *self = Self::Searching(Box::pin(async move {
-            timeout(TARGET_SEARCH_TIMEOUT, fork.open_migration_target())
-                .await
-                .ok()
-                .flatten()
+            let search = timeout(TARGET_SEARCH_TIMEOUT, fork.open_migration_target());
+            search.await.ok().flatten()
         }));
     }
 
@@ -55,26 +52,26 @@ impl MigrationState {
     pub(super) async fn advance(&mut self) {
         match self {
             Self::Idle | Self::Resumed(..) => std::future::pending().await,
-            Self::Searching(search) => {
-                let target = search.await;
-                if target.is_none() {
+            Self::Searching(search) => match search.await {
+                Some(target) => *self = Self::AwaitingCutover(Box::new(target)),
+                None => {
                     count_migration("no_target");
+                    *self = Self::Idle;
                 }
-                *self = target.map_or(Self::Idle, |attempt| {
-                    Self::AwaitingCutover(Box::new(attempt))
-                });
-            }
+            },
             Self::AwaitingCutover(attempt) => match attempt.rx.recv().await {
                 Some(Ok(bytes)) if bytes.is_empty() => {}
-                // The target is draining too. It repeats the event after the cutover.
-                Some(Ok(bytes))
-                    if matches!(
-                        WorkerMessage::decode(&bytes),
-                        Ok(WorkerMessage::Migration(MigrationEvent::Requested))
-                    ) => {}
                 Some(Ok(bytes)) => {
+                    let position = match WorkerMessage::decode(&bytes) {
+                        // The target is draining too. It repeats the event after the cutover.
+                        Ok(WorkerMessage::Migration(MigrationEvent::Requested)) => return,
+                        Ok(WorkerMessage::Migration(MigrationEvent::ResumedAt(position))) => {
+                            Some(position as usize)
+                        }
+                        _ => None,
+                    };
                     if let Self::AwaitingCutover(attempt) = std::mem::take(self) {
-                        *self = Self::Resumed(attempt, bytes);
+                        *self = Self::Resumed(attempt, position);
                     }
                 }
                 closed => {
@@ -85,42 +82,19 @@ impl MigrationState {
         }
     }
 
-    /// Waits for the target's first message after the cutover. Returns `None` if the target failed.
-    pub(super) async fn wait_for_target(&mut self) -> Option<(Attempt, Bytes)> {
-        loop {
-            match std::mem::take(self) {
-                Self::Idle => return None,
-                Self::Resumed(attempt, bytes) => return Some((*attempt, bytes)),
-                pending => {
-                    *self = pending;
-                    self.advance().await;
-                }
-            }
+    /// Waits until the target has sent its first message or failed.
+    pub(super) async fn wait_for_target(&mut self) {
+        while matches!(self, Self::Searching(_) | Self::AwaitingCutover(_)) {
+            self.advance().await;
         }
     }
 
-    /// After a source failure, returns the target if it already resumed at exactly
-    /// `num_output_tokens`.
-    pub(super) fn take_resumed_target(
-        &mut self,
-        num_output_tokens: usize,
-    ) -> Option<(Attempt, Bytes)> {
+    /// Ends the migration. Returns the target if it resumed at exactly `num_output_tokens`.
+    pub(super) fn take_resumed_target(&mut self, num_output_tokens: usize) -> Option<Attempt> {
         match std::mem::take(self) {
-            Self::Resumed(attempt, bytes) if resume_position(&bytes) == Some(num_output_tokens) => {
-                Some((*attempt, bytes))
-            }
+            Self::Resumed(target, position) if position == Some(num_output_tokens) => Some(*target),
             _ => None,
         }
-    }
-}
-
-/// Returns the output position if `bytes` encodes a `ResumedAt` event.
-pub(super) fn resume_position(bytes: &[u8]) -> Option<usize> {
-    match WorkerMessage::decode(bytes) {
-        Ok(WorkerMessage::Migration(MigrationEvent::ResumedAt(num_output_tokens))) => {
-            Some(num_output_tokens as usize)
-        }
-        _ => None,
     }
 }
 

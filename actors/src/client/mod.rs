@@ -87,7 +87,7 @@ impl ClusterClient {
 
     /// Returns the number of partitions that a model's routing is sharded into.
     pub fn num_partitions(&self, model: &ModelId) -> u32 {
-        self.inner.catalog_cache.catalog().num_partitions(model)
+        self.catalog().num_partitions(model)
     }
 
     /// Waits up to 5 s for a temporarily unreachable model. Returns immediately if the model is
@@ -101,7 +101,7 @@ impl ClusterClient {
 
     /// Returns whether at least one model is routable.
     pub fn is_ready(&self) -> bool {
-        !self.inner.catalog_cache.catalog().models.is_empty()
+        !self.catalog().models.is_empty()
     }
 
     /// Fetches a model's tokenizer and chat template. Results are cached by digest, and concurrent

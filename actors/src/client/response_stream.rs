@@ -6,10 +6,9 @@
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, stream};
-use starling_cluster::transport::stream::{OpenedStream, RpcErrorKind, StreamError};
+use starling_cluster::transport::stream::{RpcErrorKind, StreamError};
 use starling_ids::{Incarnation, WorkerId};
 use starling_metrics::Metric;
 use starling_protocol::decision::RequestOutcome;
@@ -20,8 +19,8 @@ use tokio::time::Instant;
 use super::attempt::Attempt;
 use super::dispatcher::RequestDispatcher;
 use super::error_classification::{is_worker_failure, to_generate_error};
-use super::migration::{MigrationState, count_migration, resume_position};
-use super::routing::{ReservationGuard, WorkerAssignment};
+use super::migration::{MigrationState, count_migration};
+use super::routing::ReservationGuard;
 use crate::rate_limit::limiter::QuotaCharge;
 
 /// Ordered output frames. Ends after the last choice finishes or after the first error.
@@ -50,23 +49,23 @@ impl Stream for GenerateStream {
 }
 
 impl GenerateStream {
+    /// Streams the output of `attempt`, charging it to the tenant's rate limit if there is one.
     pub(super) fn new(
-        opened: OpenedStream,
-        routed: WorkerAssignment,
+        attempt: Attempt,
         dispatcher: RequestDispatcher,
+        charge: Option<QuotaCharge>,
     ) -> Self {
-        let worker = routed.worker.clone();
-        let incarnation = routed.incarnation;
-        let hit_blocks = routed.hit_blocks;
+        let worker = attempt.worker.clone();
+        let incarnation = attempt.incarnation;
+        let hit_blocks = attempt.hit_blocks;
         let num_unfinished = dispatcher.spec.choices;
-        let cached_tokens_reported = vec![false; num_unfinished as usize];
         let reader = ResponseReader {
-            attempt: Attempt::new(opened, routed, dispatcher.last_attempt_id()),
+            attempt,
             migration: MigrationState::Idle,
             pause: MigrationPause::default(),
             dispatcher,
             num_unfinished,
-            cached_tokens_reported,
+            cached_tokens_reported: vec![false; num_unfinished as usize],
             outcome: RequestOutcome::default(),
             failed: false,
         };
@@ -78,18 +77,10 @@ impl GenerateStream {
             worker,
             incarnation,
             hit_blocks,
-            frames: frames.boxed(),
-        }
-    }
-
-    /// Charges the output to the tenant's rate limit, if it has one.
-    pub(super) fn metered(self, charge: Option<QuotaCharge>) -> Self {
-        match charge {
-            Some(charge) => Self {
-                frames: charge.meter(self.frames),
-                ..self
+            frames: match charge {
+                Some(charge) => charge.meter(frames.boxed()),
+                None => frames.boxed(),
             },
-            None => self,
         }
     }
 }
@@ -178,16 +169,7 @@ impl ResponseReader {
                 None
             }
             Ok(WorkerMessage::Migration(MigrationEvent::Completed)) => {
-                let target = self.migration.wait_for_target().await;
-                self.complete_migration(
-                    target,
-                    StreamError::Broken(
-                        "the migration target failed to resume the request".to_owned(),
-                    ),
-                )
-                .await
-                .err()
-                .map(Err)
+                self.complete_migration().await.err().map(Err)
             }
             Ok(WorkerMessage::Migration(MigrationEvent::ResumedAt(_))) => None,
         }
@@ -195,25 +177,19 @@ impl ResponseReader {
 
     /// Switches to the migration target. Fails over if the target is missing or resumed at a
     /// different position.
-    async fn complete_migration(
-        &mut self,
-        target: Option<(Attempt, Bytes)>,
-        error: StreamError,
-    ) -> Result<(), GenerateError> {
+    async fn complete_migration(&mut self) -> Result<(), GenerateError> {
+        self.migration.wait_for_target().await;
         let num_output_tokens = self.dispatcher.num_unfinished_output_tokens();
-        match target.filter(|(_, bytes)| resume_position(bytes) == Some(num_output_tokens)) {
-            Some((attempt, _)) => {
-                count_migration("migrated");
-                tracing::debug!(from = %self.attempt.worker, to = %attempt.worker, num_output_tokens, "request migrated");
-                self.switch_to(attempt);
-                self.pause.migrated = true;
-                Ok(())
-            }
-            None => {
-                count_migration("lost");
-                self.fail_over(error).await
-            }
-        }
+        let Some(target) = self.migration.take_resumed_target(num_output_tokens) else {
+            count_migration("lost");
+            let reason = "the migration target failed to resume the request";
+            return self.fail_over(StreamError::Broken(reason.to_owned())).await;
+        };
+        count_migration("migrated");
+        tracing::debug!(from = %self.attempt.worker, to = %target.worker, num_output_tokens, "request migrated");
+        self.switch_to(target);
+        self.pause.migrated = true;
+        Ok(())
     }
 
     /// Resumes on another worker, or returns the error to report to the caller.
@@ -240,57 +216,39 @@ impl ResponseReader {
         }
         // Release the failed worker's reservation before routing again.
         self.attempt.reservation = None;
-        if let Some((attempt, _)) = self
-            .migration
-            .take_resumed_target(self.dispatcher.num_unfinished_output_tokens())
-        {
+        let num_output_tokens = self.dispatcher.num_unfinished_output_tokens();
+        if let Some(attempt) = self.migration.take_resumed_target(num_output_tokens) {
             count_migration("migrated");
             self.switch_to(attempt);
             return Ok(());
         }
-        match self
-            .dispatcher
-            .fail_over(&self.attempt.worker, &error)
-            .await
-        {
-            Some((opened, routed)) => {
-                self.switch_to(Attempt::new(
-                    opened,
-                    routed,
-                    self.dispatcher.last_attempt_id(),
-                ));
-                Ok(())
-            }
-            None => Err(to_generate_error(&self.attempt.worker, error)),
-        }
+        let worker = &self.attempt.worker;
+        let attempt = self.dispatcher.fail_over(worker, &error).await;
+        self.switch_to(attempt.ok_or_else(|| to_generate_error(worker, error))?);
+        Ok(())
     }
 
     /// Switches to a new attempt. Its cached token counts are ignored for choices that already have
     /// output, since they would include this request's own blocks. That also applies if the first
     /// worker never reported a count, as remote engines do so only at the end.
     fn switch_to(&mut self, attempt: Attempt) {
-        for (reported, output) in self
-            .cached_tokens_reported
-            .iter_mut()
-            .zip(&self.dispatcher.spec.partial_outputs)
-        {
+        let outputs = &self.dispatcher.spec.partial_outputs;
+        for (reported, output) in self.cached_tokens_reported.iter_mut().zip(outputs) {
             *reported |= !output.tokens.is_empty();
         }
         self.attempt = attempt;
     }
 
-    fn handle_frame(&mut self, mut handle_frame: GenerateFrame) -> GenerateFrame {
-        self.dispatcher.record_output(&handle_frame);
+    fn handle_frame(&mut self, mut frame: GenerateFrame) -> GenerateFrame {
+        self.dispatcher.record_output(&frame);
         // Report cached tokens at most once per choice.
-        if let Some(reported) = self
-            .cached_tokens_reported
-            .get_mut(handle_frame.choice as usize)
-            && std::mem::replace(reported, *reported || handle_frame.cached_tokens.is_some())
+        if let Some(reported) = self.cached_tokens_reported.get_mut(frame.choice as usize)
+            && std::mem::replace(reported, *reported || frame.cached_tokens.is_some())
         {
-            handle_frame.cached_tokens = None;
+            frame.cached_tokens = None;
         }
-        self.record_progress(&handle_frame);
-        if handle_frame.finish.is_some() {
+        self.record_progress(&frame);
+        if frame.finish.is_some() {
             self.num_unfinished = self.num_unfinished.saturating_sub(1);
             if self.num_unfinished == 0 {
                 // Release the reservation now, so that the next routing decision sees the free
@@ -298,35 +256,33 @@ impl ResponseReader {
                 self.finish();
             }
         }
-        handle_frame
+        frame
     }
 
     /// Updates the outcome and reports an attempt's first token to the router.
     fn record_progress(&mut self, frame: &GenerateFrame) {
-        if !frame.tokens.is_empty() {
-            let previous = self.pause.last_token.replace(Instant::now());
-            if std::mem::take(&mut self.pause.migrated)
-                && let Some(previous) = previous
-            {
-                metrics::histogram!(Metric::GatewayMigrationPauseSeconds.name())
-                    .record(previous.elapsed().as_secs_f64());
-            }
+        self.outcome.cached_tokens += frame.cached_tokens.unwrap_or(0);
+        if frame.tokens.is_empty() {
+            return;
         }
-        if self.outcome.output_tokens == 0 && !frame.tokens.is_empty() {
+        let previous = self.pause.last_token.replace(Instant::now());
+        if std::mem::take(&mut self.pause.migrated)
+            && let Some(previous) = previous
+        {
+            metrics::histogram!(Metric::GatewayMigrationPauseSeconds.name())
+                .record(previous.elapsed().as_secs_f64());
+        }
+        if self.outcome.output_tokens == 0 {
             self.outcome.ttft_ms = elapsed_ms(self.dispatcher.started_at);
         }
-        if !self.attempt.has_first_token && !frame.tokens.is_empty() {
+        if !self.attempt.has_first_token {
             self.attempt.has_first_token = true;
-            self.attempt
-                .reservation
-                .iter()
-                .for_each(|reservation| reservation.report_progress(RequestProgress::Prefilled));
-            self.dispatcher
-                .client
-                .failures
-                .record_success(&self.attempt.worker, self.attempt.incarnation);
+            if let Some(reservation) = &self.attempt.reservation {
+                reservation.report_progress(RequestProgress::Prefilled);
+            }
+            let failures = &self.dispatcher.client.failures;
+            failures.record_success(&self.attempt.worker, self.attempt.incarnation);
         }
-        self.outcome.cached_tokens += frame.cached_tokens.unwrap_or(0);
         self.outcome.output_tokens += u32::try_from(frame.tokens.len()).unwrap_or(u32::MAX);
     }
 
@@ -334,18 +290,15 @@ impl ResponseReader {
     fn finish(&mut self) {
         self.migration = MigrationState::Idle;
         if let Some(reservation) = self.attempt.reservation.take() {
-            let total_ms = elapsed_ms(self.dispatcher.started_at);
-            let resumed = self.dispatcher.num_failovers;
             let outcome = RequestOutcome {
-                total_ms,
-                resumed,
+                total_ms: elapsed_ms(self.dispatcher.started_at),
+                resumed: self.dispatcher.num_failovers,
                 ..self.outcome
             };
             reservation.report_progress(RequestProgress::Completed(outcome));
-            self.dispatcher
-                .trace
-                .iter()
-                .for_each(|trace| trace.set_outcome(outcome));
+            if let Some(trace) = &self.dispatcher.trace {
+                trace.set_outcome(outcome);
+            }
         }
     }
 

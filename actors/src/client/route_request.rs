@@ -21,10 +21,9 @@ pub(super) struct RouteRequestBuilder {
 
 impl RouteRequestBuilder {
     pub(super) fn new(spec: &GenerateSpec, card: &ModelCard) -> Self {
-        let seed = spec.hash_seed(card.hash_seed);
         Self {
             version: ModelVersion::from_card(card),
-            seed,
+            seed: spec.hash_seed(card.hash_seed),
             block_size: (card.block_size as usize).max(1),
         }
     }
@@ -62,35 +61,24 @@ impl RouteRequestBuilder {
     pub(super) fn update_for_resume(self, request: &mut RouteRequest, spec: &GenerateSpec) {
         let unfinished = (0..spec.choices)
             .map(|choice| spec.choice_progress(choice))
-            .filter(|(_, is_unfinished)| *is_unfinished);
-        let remaining = |num_generated: usize| {
-            u64::from(spec.stop.max_tokens).saturating_sub(num_generated as u64)
-        };
-        let (num_unfinished, remaining_tokens) =
-            unfinished.clone().fold((0, 0), |(n, sum), (output, _)| {
-                (n + 1, sum + remaining(output.len()))
-            });
-        let Some((output, _)) = unfinished
-            .max_by_key(|(output, _)| output.len())
-            .filter(|(output, _)| !output.is_empty())
-        else {
+            .filter_map(|(output, is_unfinished)| is_unfinished.then_some(output));
+        let longest = unfinished.clone().max_by_key(|output| output.len());
+        let Some(output) = longest.filter(|output| !output.is_empty()) else {
             return;
         };
         // Keep only the prompt's full blocks, since a different choice may now be the longest.
         request.hashes.truncate(spec.prompt.len() / self.block_size);
-        let rest = spec
-            .prompt
-            .get(request.hashes.len() * self.block_size..)
-            .unwrap_or_default();
+        let rest = &spec.prompt[request.hashes.len() * self.block_size..];
         let tail = [rest, output].concat();
         for block in tail.chunks_exact(self.block_size) {
-            request
-                .hashes
-                .push(block_hash(self.seed, request.hashes.last().copied(), block));
+            let parent = request.hashes.last().copied();
+            request.hashes.push(block_hash(self.seed, parent, block));
         }
         request.prompt_tokens = saturating_u32(spec.prompt.len() + output.len());
-        request.max_output_tokens = u32::try_from(remaining_tokens).unwrap_or(u32::MAX);
-        request.choices = num_unfinished;
+        request.choices = saturating_u32(unfinished.clone().count());
+        let max_tokens = spec.stop.max_tokens as usize;
+        let remaining = unfinished.map(|output| max_tokens.saturating_sub(output.len()));
+        request.max_output_tokens = saturating_u32(remaining.sum());
     }
 }
 

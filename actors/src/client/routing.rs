@@ -12,8 +12,6 @@ use starling_cluster::transport::stream::{
 };
 use starling_ids::{Incarnation, NodeId, WorkerId};
 use starling_metrics::Metric;
-use starling_protocol::decision::DecisionRecord;
-use starling_protocol::disagg::KvSource;
 use starling_protocol::endpoints;
 use starling_protocol::routing::{CONSTRAINTS_PARAM, RequestProgress, RouteReply, RouteRequest};
 use starling_router::catalog::{Catalog, CatalogWorker};
@@ -21,7 +19,6 @@ use starling_router::sharding::rendezvous::{partition_for, rank_routers};
 use starling_router::workers::admission::best_effort_limit;
 use tokio::time::timeout;
 
-use super::error_classification::AttemptHistory;
 use super::state::ClientState;
 use crate::indexer::handle::WorkerStatus;
 use crate::router::MIGRATE_FRAME;
@@ -43,11 +40,7 @@ const RESUBMIT_DELAY: Duration = Duration::from_millis(150);
 /// The selected worker and the capacity reserved on it.
 #[derive(Debug)]
 pub(super) struct WorkerAssignment {
-    pub(super) worker: WorkerId,
-    pub(super) incarnation: Incarnation,
-    pub(super) hit_blocks: u32,
-    pub(super) source: Option<KvSource>,
-    pub(super) record: Option<DecisionRecord>,
+    pub(super) reply: RouteReply,
     pub(super) reservation: ReservationGuard,
 }
 
@@ -71,11 +64,7 @@ impl RouteStream {
     async fn wait_for_reply(&mut self) -> Result<Bytes, StreamError> {
         loop {
             let frame = timeout(QUEUE_KEEPALIVE_TIMEOUT, self.rx.recv()).await;
-            let timed_out = |_| {
-                StreamError::Inactive(
-                    u64::try_from(QUEUE_KEEPALIVE_TIMEOUT.as_millis()).unwrap_or(u64::MAX),
-                )
-            };
+            let timed_out = |_| StreamError::Inactive(QUEUE_KEEPALIVE_TIMEOUT.as_millis() as u64);
             let closed = || {
                 StreamError::Broken("the router shard closed the stream without a reply".to_owned())
             };
@@ -127,21 +116,16 @@ impl ReservationGuard {
     }
 }
 
-/// Selects a worker for one attempt. On failure, records the reason in `history` and returns
-/// `None`.
+/// Selects a worker for one attempt.
 pub(super) async fn route(
     client: &ClientState,
     request: &RouteRequest,
     context: &Context,
-    history: &mut AttemptHistory,
-) -> Option<WorkerAssignment> {
+) -> Result<WorkerAssignment, RpcError> {
     for num_resubmits in 0..=MAX_RESUBMITS {
         match query_shards(client, request, context).await {
-            ShardOutcome::Routed(routed) => return Some(*routed),
-            ShardOutcome::Rejected(rejection) => {
-                history.record_router_rejection(rejection);
-                return None;
-            }
+            ShardOutcome::Routed(routed) => return Ok(*routed),
+            ShardOutcome::Rejected(rejection) => return Err(rejection),
             ShardOutcome::QueueEntryLost | ShardOutcome::Unavailable
                 if client.catalog_cache.catalog().is_superseded(&request.model) =>
             {
@@ -159,21 +143,14 @@ pub(super) async fn route(
         }
     }
     metrics::counter!(Metric::RouterFallbacks.name()).increment(1);
-    match route_locally(client, &client.catalog_cache.catalog(), request) {
-        Some(reply) => Some(new_assignment(client, reply, None)),
-        None => {
-            let constraints = request
-                .constraints
-                .describe()
-                .map_or_else(String::new, |constraints| format!(" that {constraints}"));
-            let message = format!(
-                "no worker is available for `{}`{constraints}",
-                request.model
-            );
-            history.record_router_rejection(RpcError::not_found(message));
-            None
-        }
+    if let Some(reply) = route_locally(client, &client.catalog_cache.catalog(), request) {
+        return Ok(new_assignment(client, reply, None));
     }
+    let mut message = format!("no worker is available for `{}`", request.model);
+    if let Some(constraints) = request.constraints.describe() {
+        message += &format!(" that {constraints}");
+    }
+    Err(RpcError::not_found(message))
 }
 
 enum ShardOutcome {
@@ -191,22 +168,18 @@ async fn query_shards(
     context: &Context,
 ) -> ShardOutcome {
     let catalog = client.catalog_cache.catalog();
+    let model = &request.model.name;
     let slot = partition_for(
         request.session.as_deref(),
         request.hashes.first().copied(),
-        catalog.num_partitions(&request.model.name),
+        catalog.num_partitions(model),
     );
-    let mut shards = rank_routers(&request.model.name, slot, catalog.routers.clone());
-    shards.extend(rank_routers(
-        &request.model.name,
-        slot,
-        catalog.suspect_routers.clone(),
-    ));
+    let mut shards = rank_routers(model, slot, catalog.routers.clone());
+    shards.extend(rank_routers(model, slot, catalog.suspect_routers.clone()));
     let is_terminal = |rejection: &RpcError| match rejection.kind {
         RpcErrorKind::Overloaded | RpcErrorKind::DeadlineExceeded => true,
-        kind => {
-            kind == RpcErrorKind::Invalid && rejection.param.as_deref() == Some(CONSTRAINTS_PARAM)
-        }
+        RpcErrorKind::Invalid => rejection.param.as_deref() == Some(CONSTRAINTS_PARAM),
+        _ => false,
     };
     for shard in shards.iter().take(MAX_SHARDS_TRIED) {
         let mut was_queued = false;
@@ -245,17 +218,10 @@ async fn query_shard(
     let node = snapshot
         .node(shard)
         .ok_or_else(|| StreamError::UnknownNode(shard.clone()))?;
-    let body: Bytes = rmp_serde::to_vec(request)
-        .map_err(|error| codec_error(&error))?
-        .into();
+    let incarnation = node.record.incarnation;
+    let body = rmp_serde::to_vec(request).map_err(|error| codec_error(&error))?;
     let endpoint = endpoints::router_route();
-    let opening = mesh.open(
-        shard,
-        node.record.incarnation,
-        &endpoint,
-        context.clone(),
-        body,
-    );
+    let opening = mesh.open(shard, incarnation, &endpoint, context.clone(), body.into());
     let opened = timeout(SHARD_TIMEOUT, opening)
         .await
         .map_err(|_| StreamError::Deadline)?;
@@ -291,13 +257,13 @@ fn route_locally(
     if workers.iter().any(breaker_allows) {
         workers.retain(breaker_allows);
     }
+    let in_flight = |worker: &CatalogWorker| {
+        let key = (worker.id.clone(), worker.incarnation);
+        client.in_flight.get(&key)
+    };
     if request.best_effort {
         workers.retain(|worker| {
-            client
-                .in_flight
-                .get(&(worker.id.clone(), worker.incarnation))
-                + request.choices
-                <= best_effort_limit(worker.limits.max_num_seqs)
+            in_flight(worker) + request.choices <= best_effort_limit(worker.limits.max_num_seqs)
         });
     }
     let incarnations = workers
@@ -310,34 +276,25 @@ fn route_locally(
     let loads: Vec<u32> = workers
         .iter()
         .zip(statuses)
-        .map(|(worker, status)| estimate_load(client, worker, status))
+        .map(|(worker, status)| in_flight(worker).max(reported_load(status)))
         .collect();
-    let chosen = workers.get(
-        PickStrategy::PowerOfTwoChoices(rand::random()).pick(loads.len(), |index| loads[index])?,
-    )?;
-    let worker = chosen.id.clone();
-    let incarnation = chosen.incarnation;
+    let strategy = PickStrategy::PowerOfTwoChoices(rand::random());
+    let chosen = workers.get(strategy.pick(loads.len(), |index| loads[index])?)?;
     Some(RouteReply {
-        worker,
-        incarnation,
+        worker: chosen.id.clone(),
+        incarnation: chosen.incarnation,
         hit_blocks: 0,
         source: None,
         record: None,
     })
 }
 
-fn estimate_load(
-    client: &ClientState,
-    worker: &CatalogWorker,
-    status: Option<WorkerStatus>,
-) -> u32 {
-    let local = client
-        .in_flight
-        .get(&(worker.id.clone(), worker.incarnation));
-    let reported = status
-        .and_then(|status| status.report)
-        .map(|(_, report)| report.load);
-    local.max(reported.map_or(0, |load| load.running.saturating_add(load.waiting)))
+/// Returns the number of sequences in a worker's latest load report.
+fn reported_load(status: Option<WorkerStatus>) -> u32 {
+    match status.and_then(|status| status.report) {
+        Some((_, report)) => report.load.running.saturating_add(report.load.waiting),
+        None => 0,
+    }
 }
 
 fn new_assignment(
@@ -345,23 +302,10 @@ fn new_assignment(
     reply: RouteReply,
     stream: Option<RouteStream>,
 ) -> WorkerAssignment {
-    let RouteReply {
-        worker,
-        incarnation,
-        hit_blocks,
-        source,
-        record,
-    } = reply;
+    let key = (reply.worker.clone(), reply.incarnation);
     let reservation = ReservationGuard {
         stream,
-        _in_flight: client.in_flight.track((worker.clone(), incarnation)),
+        _in_flight: client.in_flight.track(key),
     };
-    WorkerAssignment {
-        worker,
-        incarnation,
-        hit_blocks,
-        source,
-        record,
-        reservation,
-    }
+    WorkerAssignment { reply, reservation }
 }

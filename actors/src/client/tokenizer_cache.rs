@@ -1,14 +1,14 @@
 //! Fetches tokenizer bundles from the mesh's blob store and caches them by digest.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use starling_cluster::blobs::BlobDigest;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::model::ModelCard;
 use starling_protocol::tokenizer::TokenizerBundle;
-use starling_router::catalog::CatalogModel;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
@@ -39,7 +39,7 @@ impl TokenizerCache {
     }
 
     fn cell(&self, digest: &str) -> BundleCell {
-        let mut cells = self.cells.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cells = self.cells.lock();
         if cells.len() >= MAX_CACHED_BUNDLES && !cells.contains_key(digest) {
             // Overflow is rare and refetching is cheap, so no eviction policy is needed.
             cells.clear();
@@ -63,20 +63,15 @@ async fn fetch(
         .wait_for_model(&card.id, Instant::now() + MODEL_WAIT_TIMEOUT)
         .await;
     let catalog = catalog_cache.catalog();
-    let has_bundle = |model: &&CatalogModel| model.card.bundle_digest == card.bundle_digest;
-    let blob = catalog
+    let digest = catalog
         .models
         .values()
-        .filter(has_bundle)
+        .filter(|model| model.card.bundle_digest == card.bundle_digest)
         .find_map(|model| model.bundle)
-        .map(BlobDigest);
-    let blob = blob.ok_or_else(|| unavailable(&"no node serves it"))?;
-    let bytes = catalog_cache
-        .mesh()
-        .blobs()
-        .get(blob, FETCH_TIMEOUT)
-        .await
-        .map_err(|error| unavailable(&error))?;
+        .ok_or_else(|| unavailable(&"no node serves it"))?;
+    let blobs = catalog_cache.mesh().blobs();
+    let fetched = blobs.get(BlobDigest(digest), FETCH_TIMEOUT).await;
+    let bytes = fetched.map_err(|error| unavailable(&error))?;
     let bundle: TokenizerBundle =
         rmp_serde::from_slice(&bytes).map_err(|error| unavailable(&error))?;
     if bundle.digest() != card.bundle_digest {

@@ -69,10 +69,8 @@ impl BlockGuard {
     /// Splits off up to `count` leading blocks into a separate guard.
     pub(crate) fn split_front(&mut self, count: usize) -> Self {
         let rest = self.slots.split_off(count.min(self.slots.len()));
-        Self::new(
-            std::mem::replace(&mut self.slots, rest),
-            &self.release_queue,
-        )
+        let front = std::mem::replace(&mut self.slots, rest);
+        Self::new(front, &self.release_queue)
     }
 
     /// Disarms the guard. The caller must release the blocks.

@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::blocks::BlockGuard;
 use super::migration::{InboundMigration, OutboundMigration};
-use super::request::{RequestKey, Submission};
+use super::request::Submission;
 
 /// Capacity of the command channel, which is drained between steps.
 pub(crate) const MAX_QUEUED_COMMANDS: usize = 1_024;
@@ -25,8 +25,8 @@ pub(crate) enum EngineCommand {
     Subscribe(SubscribeRequest, oneshot::Sender<Option<SubscriberChannel>>),
     /// Sends a subscriber the block hashes in the requested digest buckets.
     ResyncBuckets(SubscriberId, ResyncRequest),
-    /// Pins the blocks of a prefix as they become available.
-    PinPrefix(Box<PrefixWatch>),
+    /// Pins the cached part of a prefix.
+    PinPrefix(Box<PinRequest>),
     /// Pins the cached part of a prefix and reserves blocks for the rest.
     ReserveBlocks(Box<ReserveRequest>),
     /// Adds transferred blocks to the prefix cache, then optionally queues a request.
@@ -43,24 +43,13 @@ pub(crate) enum EngineCommand {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SubscriberId(pub(crate) u64);
 
-/// A prefix whose blocks are pinned for transfer as they become available.
+/// Requests that the cached blocks of a prefix be pinned for transfer.
 #[derive(Debug)]
-pub(crate) struct PrefixWatch {
+pub(crate) struct PinRequest {
     /// Hashes of the requested full blocks of `tokens`.
     pub(crate) hashes: Vec<BlockHash>,
     pub(crate) tokens: Arc<[TokenId]>,
-    /// The request that computes the blocks. If `None`, only cached blocks are pinned.
-    pub(crate) prefill: Option<RequestKey>,
-    /// Has capacity for one message per block.
-    pub(crate) pinned_tx: mpsc::Sender<PinnedBlocks>,
-    pub(crate) num_pinned: usize,
-}
-
-/// The next blocks of a watched prefix.
-#[derive(Debug)]
-pub(crate) struct PinnedBlocks {
-    pub(crate) pins: BlockGuard,
-    pub(crate) is_last: bool,
+    pub(crate) reply: oneshot::Sender<BlockGuard>,
 }
 
 /// Requests destination blocks for the uncached part of a prefix.

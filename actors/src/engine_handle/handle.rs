@@ -5,8 +5,9 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::SyncSender;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
 use starling_cluster::supervision::TaskSpawner;
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::offload::OffloadStats;
@@ -80,21 +81,17 @@ pub(crate) struct CancelQueue {
 
 impl CancelQueue {
     fn push(&self, key: RequestKey) {
-        self.lock().push(key);
+        self.keys.lock().push(key);
         self.non_empty.store(true, Ordering::Release);
     }
 
     /// Drains the queue. Cheap when empty.
     pub(crate) fn take(&self) -> Vec<RequestKey> {
         if self.non_empty.swap(false, Ordering::Acquire) {
-            std::mem::take(&mut *self.lock())
+            std::mem::take(&mut *self.keys.lock())
         } else {
             Vec::new()
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<RequestKey>> {
-        self.keys.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

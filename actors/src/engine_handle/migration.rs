@@ -1,10 +1,11 @@
 //! Migration state exchanged with the engine thread.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use starling_ids::{AttemptId, RequestId, TokenId};
 use tokio::sync::mpsc;
 
@@ -16,10 +17,6 @@ use super::request::{RequestKey, Submission};
 pub(crate) struct ActiveRequests(Mutex<HashMap<(RequestId, AttemptId), RequestKey>>);
 
 impl ActiveRequests {
-    fn lock(&self) -> MutexGuard<'_, HashMap<(RequestId, AttemptId), RequestKey>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Registers a request until the returned guard is dropped.
     pub(crate) fn register(
         self: &Arc<Self>,
@@ -28,7 +25,7 @@ impl ActiveRequests {
         key: RequestKey,
     ) -> ActiveRequestGuard {
         let id = (request, attempt);
-        self.lock().insert(id, key);
+        self.0.lock().insert(id, key);
         ActiveRequestGuard {
             active_requests: self.clone(),
             id,
@@ -37,7 +34,7 @@ impl ActiveRequests {
     }
 
     pub(crate) fn find(&self, request: RequestId, attempt: AttemptId) -> Option<RequestKey> {
-        self.lock().get(&(request, attempt)).copied()
+        self.0.lock().get(&(request, attempt)).copied()
     }
 }
 
@@ -51,7 +48,7 @@ pub(crate) struct ActiveRequestGuard {
 
 impl Drop for ActiveRequestGuard {
     fn drop(&mut self) {
-        let mut active_requests = self.active_requests.lock();
+        let mut active_requests = self.active_requests.0.lock();
         if active_requests.get(&self.id) == Some(&self.key) {
             active_requests.remove(&self.id);
         }
@@ -120,7 +117,9 @@ pub(crate) struct InboundMigration {
 /// Inbound migrations in cutover. The engine briefly delays its next step so that they can join the
 /// batch.
 #[derive(Debug, Default)]
-pub(crate) struct PendingMigrations(Mutex<PendingState>);
+pub(crate) struct PendingMigrations {
+    state: Mutex<PendingState>,
+}
 
 #[derive(Debug, Default)]
 struct PendingState {
@@ -131,24 +130,18 @@ struct PendingState {
 }
 
 impl PendingMigrations {
-    fn lock(&self) -> MutexGuard<'_, PendingState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns when the next step should stop waiting, or `None` if no sequence is paused.
     pub(crate) fn deadline(&self, timeout: Duration) -> Option<Instant> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.count == 0 {
             state.paused_since = None;
         }
-        state
-            .paused_since
-            .map(|paused_since| paused_since + timeout)
+        Some(state.paused_since? + timeout)
     }
 
     /// Stops delaying steps until another sequence pauses.
     pub(crate) fn clear_deadline(&self) {
-        self.lock().paused_since = None;
+        self.state.lock().paused_since = None;
     }
 }
 
@@ -158,19 +151,20 @@ pub(crate) struct PendingMigrationGuard(Arc<PendingMigrations>);
 
 impl PendingMigrationGuard {
     pub(crate) fn new(pending_migrations: &Arc<PendingMigrations>) -> Self {
-        pending_migrations.lock().count += 1;
+        pending_migrations.state.lock().count += 1;
         Self(pending_migrations.clone())
     }
 
     /// Records that the source has stopped the sequence.
     pub(crate) fn mark_paused(&self) {
-        self.0.lock().paused_since.get_or_insert_with(Instant::now);
+        let mut state = self.0.state.lock();
+        state.paused_since.get_or_insert_with(Instant::now);
     }
 }
 
 impl Drop for PendingMigrationGuard {
     fn drop(&mut self) {
-        let mut state = self.0.lock();
+        let mut state = self.0.state.lock();
         state.count = state.count.saturating_sub(1);
     }
 }

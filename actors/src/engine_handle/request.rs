@@ -1,13 +1,12 @@
 //! Requests submitted to the engine thread, and their outputs.
 
-use std::hash::Hash;
 use std::sync::Arc;
 
 use starling_cluster::transport::stream::RpcError;
 use starling_engine::SubmitError;
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
-use starling_protocol::generate::GenerateFrame;
+use starling_protocol::generate::{GenerateFrame, GenerateSpec};
 use starling_protocol::sampling::{SamplingParams, StopParams};
 use starling_protocol::structured_output::StructuredOutput;
 use tokio::sync::{mpsc, oneshot};
@@ -47,6 +46,36 @@ pub(crate) struct Submission {
     pub(crate) outbox: mpsc::Sender<RequestOutput>,
     /// Receives the admission sequence number or the rejection reason.
     pub(crate) admission: oneshot::Sender<Result<u64, SubmitError>>,
+}
+
+/// Receives a request's admission sequence number or the reason for its rejection.
+pub(crate) type AdmissionReceiver = oneshot::Receiver<Result<u64, SubmitError>>;
+
+impl Submission {
+    /// Creates a submission with the generation parameters of `spec`.
+    pub(crate) fn new(
+        key: RequestKey,
+        hash_seed: HashSeed,
+        choices: Vec<ChoiceInput>,
+        spec: GenerateSpec,
+        priority: i32,
+        outbox: mpsc::Sender<RequestOutput>,
+    ) -> (Self, AdmissionReceiver) {
+        let (admission, admission_rx) = oneshot::channel();
+        let submission = Self {
+            key,
+            hash_seed,
+            choices,
+            sampling: spec.sampling,
+            stop: spec.stop,
+            logprobs: spec.logprobs,
+            structured_output: spec.structured_output,
+            priority,
+            outbox,
+            admission,
+        };
+        (submission, admission_rx)
+    }
 }
 
 /// Initial state of one choice of a request.

@@ -49,10 +49,8 @@ impl Watchdog {
                 timer.tick(Duration::ZERO);
             }
             previous = count;
-            self.ms_since_progress.store(
-                u64::try_from(timer.silence().as_millis()).unwrap_or(u64::MAX),
-                Ordering::Relaxed,
-            );
+            let silence_ms = u64::try_from(timer.silence().as_millis()).unwrap_or(u64::MAX);
+            self.ms_since_progress.store(silence_ms, Ordering::Relaxed);
         }
         self.stalled.store(true, Ordering::Relaxed);
     }

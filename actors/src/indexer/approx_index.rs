@@ -37,14 +37,11 @@ impl ApproxIndex {
         while self.expiries.len() > max_blocks.max(1)
             && let Some((expiry, hash)) = self.expiry_queue.pop_front()
         {
-            self.remove_if_current(expiry, hash, &mut removed);
+            removed.extend(self.remove_if_current(expiry, hash));
         }
         if self.expiry_queue.len() > 2 * self.expiries.len() + 1_024 {
-            let Self {
-                expiries,
-                expiry_queue,
-            } = self;
-            expiry_queue.retain(|(expiry, hash)| expiries.get(hash) == Some(expiry));
+            self.expiry_queue
+                .retain(|(expiry, hash)| self.expiries.get(hash) == Some(expiry));
         }
         removed
     }
@@ -52,14 +49,11 @@ impl ApproxIndex {
     /// Removes and returns the expired blocks.
     pub(super) fn expire(&mut self, now: Duration) -> Vec<BlockHash> {
         let mut removed = Vec::new();
-        while let Some((expiry, hash)) = self
-            .expiry_queue
-            .front()
-            .copied()
-            .filter(|(expiry, _)| *expiry <= now)
+        while let Some(&(expiry, hash)) = self.expiry_queue.front()
+            && expiry <= now
         {
             self.expiry_queue.pop_front();
-            self.remove_if_current(expiry, hash, &mut removed);
+            removed.extend(self.remove_if_current(expiry, hash));
         }
         removed
     }
@@ -69,16 +63,13 @@ impl ApproxIndex {
         self.expiry_queue.front().map(|(expiry, _)| *expiry)
     }
 
-    fn remove_if_current(
-        &mut self,
-        expiry: Duration,
-        hash: BlockHash,
-        removed: &mut Vec<BlockHash>,
-    ) {
-        if self.expiries.get(&hash) == Some(&expiry) {
-            self.expiries.remove(&hash);
-            removed.push(hash);
+    /// Removes and returns a block unless a later use has extended its expiry.
+    fn remove_if_current(&mut self, expiry: Duration, hash: BlockHash) -> Option<BlockHash> {
+        if self.expiries.get(&hash) != Some(&expiry) {
+            return None;
         }
+        self.expiries.remove(&hash);
+        Some(hash)
     }
 }
 

@@ -5,9 +5,10 @@
 //! sent to the indexer as messages.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use starling_ids::{BlockHash, Incarnation, WorkerId};
 use starling_kv::index::{CacheOwner, IndexLimits, Overlap, PrefixIndex};
 use starling_protocol::load::LoadReport;
@@ -74,7 +75,9 @@ pub struct IndexHandle {
     created_at: Instant,
     pub(super) index: PrefixIndex,
     pub(super) statuses: watch::Sender<HashMap<WorkerId, PublishedStatus>>,
-    unread_reports: Mutex<HashSet<WorkerId>>,
+    /// Coalescing queue from the indexer to the router: the workers whose latest load report is
+    /// unread.
+    pub(super) unread_reports: Mutex<HashSet<WorkerId>>,
     pub(super) indexer: Arc<HandleSlot<IndexerSender>>,
 }
 
@@ -116,13 +119,9 @@ impl IndexHandle {
             let status = statuses
                 .get(worker)
                 .filter(|status| status.incarnation == incarnation)?;
-            let prefix_depth = depths
-                .get(&(worker.clone(), incarnation))
-                .copied()
-                .unwrap_or(0);
-            let hit_blocks = u32::try_from(prefix_depth).unwrap_or(u32::MAX);
+            let depth = *depths.get(&(worker.clone(), incarnation)).unwrap_or(&0);
             Some(WorkerStatus {
-                hit_blocks,
+                hit_blocks: u32::try_from(depth).unwrap_or(u32::MAX),
                 report: status.report.clone(),
                 is_healthy: status.is_healthy(now),
             })
@@ -132,7 +131,7 @@ impl IndexHandle {
 
     /// Returns the latest unread load report of each worker and marks it read.
     pub(crate) fn take_reports(&self) -> Vec<ReceivedReport> {
-        let unread = std::mem::take(&mut *self.unread_reports());
+        let unread = std::mem::take(&mut *self.unread_reports.lock());
         if unread.is_empty() {
             return Vec::new();
         }
@@ -148,7 +147,7 @@ impl IndexHandle {
     /// Makes every worker's latest report available again, for a restarted shard.
     pub(crate) fn mark_reports_unread(&self) {
         let workers: Vec<_> = self.statuses.borrow().keys().cloned().collect();
-        self.unread_reports().extend(workers);
+        self.unread_reports.lock().extend(workers);
     }
 
     /// Returns each tracked worker and whether it is healthy.
@@ -199,10 +198,9 @@ impl IndexHandle {
     ) -> bool {
         let statuses = self.statuses.borrow();
         workers.into_iter().all(|(worker, incarnation)| {
-            let status = statuses
+            statuses
                 .get(worker)
-                .filter(|status| status.incarnation == incarnation);
-            status.is_some_and(|status| status.synced)
+                .is_some_and(|status| status.incarnation == incarnation && status.synced)
         })
     }
 
@@ -217,12 +215,13 @@ impl IndexHandle {
         chain: &[BlockHash],
         max_blocks: u32,
     ) {
+        let is_approximate = |status: &PublishedStatus| status.approximate;
         if !chain.is_empty()
             && self
                 .statuses
                 .borrow()
                 .get(worker)
-                .is_some_and(|status| status.approximate)
+                .is_some_and(is_approximate)
         {
             self.send(IndexerMsg::PromptRouted {
                 worker: worker.clone(),
@@ -236,13 +235,8 @@ impl IndexHandle {
     /// Requests removal of expired approximate entries, if there are any.
     pub(crate) fn expire_approximate(&self) {
         let now = self.now();
-        if self
-            .statuses
-            .borrow()
-            .values()
-            .filter_map(|status| status.next_expiry)
-            .any(|expiry| expiry <= now)
-        {
+        let has_expired = |status: &PublishedStatus| status.next_expiry.is_some_and(|at| at <= now);
+        if self.statuses.borrow().values().any(has_expired) {
             self.send(IndexerMsg::ExpireApproximate);
         }
     }
@@ -251,14 +245,6 @@ impl IndexHandle {
     #[cfg(test)]
     pub(crate) fn inject_task_panic(&self) {
         self.send(IndexerMsg::InjectTaskPanic);
-    }
-
-    /// Coalescing queue from the indexer to the router: the workers whose latest load report is
-    /// unread.
-    pub(super) fn unread_reports(&self) -> MutexGuard<'_, HashSet<WorkerId>> {
-        self.unread_reports
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn send(&self, message: IndexerMsg) {

@@ -91,15 +91,13 @@ impl Actor for Indexer {
         args: IndexerArgs,
     ) -> Result<IndexerState, ActorProcessingErr> {
         let watcher = watch_catalog(args.catalog_cache.watch(), IndexerSender::new(&myself, 1));
+        let router_sender = Arc::new(IndexerSender::new(&myself, ROUTER_CAPACITY));
         let mut state = IndexerState {
             writer: IndexWriter::new(args.index.clone()),
             subscriptions: HashMap::new(),
             tasks: JoinSet::new(),
             warned: Vec::new(),
-            _router_sender: args
-                .index
-                .indexer
-                .install(Arc::new(IndexerSender::new(&myself, ROUTER_CAPACITY))),
+            _router_sender: args.index.indexer.install(router_sender),
             args,
             myself,
         };
@@ -171,12 +169,9 @@ impl IndexerState {
         self.subscriptions.retain(|id, subscription| {
             // An unreachable worker keeps its blocks: within seconds it either reconnects or is
             // declared dead.
-            let keep = routable
-                .get(id)
-                .is_some_and(|worker| worker.incarnation == subscription.incarnation)
-                || catalog
-                    .disconnected
-                    .contains(&(id.clone(), subscription.incarnation));
+            let incarnation = subscription.incarnation;
+            let keep = routable.get(id).map(|worker| worker.incarnation) == Some(incarnation)
+                || catalog.disconnected.contains(&(id.clone(), incarnation));
             if !keep {
                 self.writer.remove_worker(id);
             }
@@ -186,10 +181,8 @@ impl IndexerState {
             if self.subscriptions.contains_key(id) {
                 continue;
             }
-            match self
-                .writer
-                .add_worker(id, worker.incarnation, worker.kv_events_disabled())
-            {
+            let approximate = worker.kv_events_disabled();
+            match self.writer.add_worker(id, worker.incarnation, approximate) {
                 Ok(token) => self.subscribe(id, worker.incarnation, token, Duration::ZERO),
                 Err(error) => {
                     tracing::warn!(worker = %id, %error, "failed to add worker to the KV index")
@@ -197,11 +190,8 @@ impl IndexerState {
             }
         }
         if self.warned != catalog.rejected {
-            for (worker, reason) in catalog
-                .rejected
-                .iter()
-                .filter(|rejected| !self.warned.contains(rejected))
-            {
+            let is_new = |rejected: &&(WorkerId, String)| !self.warned.contains(rejected);
+            for (worker, reason) in catalog.rejected.iter().filter(is_new) {
                 tracing::warn!(%worker, reason, "worker excluded from routing");
             }
             self.warned.clone_from(&catalog.rejected);
@@ -253,17 +243,13 @@ impl IndexerState {
             token,
             resume_from: self.writer.resume_position(worker, token),
         };
-        let task = self.spawn(task.run(delay));
-        let backoff = (delay * 2).clamp(MIN_BACKOFF, MAX_BACKOFF);
-        self.subscriptions.insert(
-            worker.clone(),
-            Subscription {
-                incarnation,
-                task,
-                sender: None,
-                backoff,
-            },
-        );
+        let subscription = Subscription {
+            incarnation,
+            task: self.spawn(task.run(delay)),
+            sender: None,
+            backoff: (delay * 2).clamp(MIN_BACKOFF, MAX_BACKOFF),
+        };
+        self.subscriptions.insert(worker.clone(), subscription);
     }
 
     /// Spawns a task whose panic restarts the actor, and reaps finished tasks.

@@ -45,14 +45,12 @@ impl SubscriptionTask {
             tokio::time::sleep(delay).await;
         }
         let Err(error) = self.forward_events().await;
-        let reason = error.to_string();
-        self.indexer
-            .send(IndexerMsg::Disconnected {
-                worker: self.worker,
-                token: self.token,
-                reason,
-            })
-            .await;
+        let message = IndexerMsg::Disconnected {
+            worker: self.worker,
+            token: self.token,
+            reason: error.to_string(),
+        };
+        self.indexer.send(message).await;
     }
 
     async fn forward_events(&self) -> Result<Infallible, SubscriptionError> {
@@ -74,14 +72,12 @@ impl SubscriptionTask {
             .await
             .map_err(|_| StreamError::Deadline)??;
         rx.set_inactivity_timeout(Some(INACTIVITY_TIMEOUT));
-        let token = self.token;
-        self.indexer
-            .send(IndexerMsg::Connected {
-                worker: self.worker.clone(),
-                token,
-                sender: tx,
-            })
-            .await;
+        let message = IndexerMsg::Connected {
+            worker: self.worker.clone(),
+            token: self.token,
+            sender: tx,
+        };
+        self.indexer.send(message).await;
         loop {
             let frame = rx.recv().await.ok_or(SubscriptionError::Closed)??;
             let event: Box<WorkerEvent> = rmp_serde::from_slice(&frame)?;
@@ -89,15 +85,14 @@ impl SubscriptionTask {
             if worker != self.worker {
                 return Err(SubscriptionError::WrongWorker(worker));
             }
+            let message = IndexerMsg::Event {
+                worker,
+                token: self.token,
+                event,
+            };
             // While this waits, the stream is not read and its flow control applies backpressure to
             // the worker.
-            self.indexer
-                .send(IndexerMsg::Event {
-                    worker,
-                    token,
-                    event,
-                })
-                .await;
+            self.indexer.send(message).await;
         }
     }
 }

@@ -9,6 +9,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use itertools::Itertools;
 use starling_ids::{BlockHash, Incarnation, WorkerId};
 use starling_kv::events::{EventBatch, EventCursor, KvEvent, WrongIncarnation};
 use starling_kv::index::{BucketContents, CacheId, IndexError, IndexLimits, Tier};
@@ -210,22 +211,13 @@ impl IndexWriter {
         cursor.finish_resync(part.incarnation, part.seq)?;
         tracked.cursor = Some(cursor);
         tracked.epoch = part.epoch;
-        self.handle
-            .index
-            .reset(worker, part.incarnation, &blocks[Tier::Device as usize])?;
+        let index = &self.handle.index;
+        index.reset(worker, part.incarnation, &blocks[Tier::Device as usize])?;
         for tier in [Tier::Host, Tier::Disk] {
             let cache = CacheId { rank: 0, tier };
             let blocks = &blocks[tier as usize];
-            if !blocks.is_empty()
-                || !self
-                    .handle
-                    .index
-                    .cached_blocks(worker, cache, None)
-                    .is_empty()
-            {
-                self.handle
-                    .index
-                    .reset_cache(worker, part.incarnation, cache, blocks)?;
+            if !blocks.is_empty() || !index.cached_blocks(worker, cache, None).is_empty() {
+                index.reset_cache(worker, part.incarnation, cache, blocks)?;
             }
         }
         self.publish(worker, |status| status.synced = true);
@@ -266,11 +258,8 @@ impl IndexWriter {
         reported: &CacheDigests,
     ) -> Result<Option<ResyncRequest>, ApplyError> {
         let tracked = self.record_activity(worker, token)?;
-        let next_seq = tracked
-            .cursor
-            .as_ref()
-            .ok_or(ApplyError::MissingSnapshot)?
-            .next_seq();
+        let cursor = tracked.cursor.as_ref().ok_or(ApplyError::MissingSnapshot)?;
+        let next_seq = cursor.next_seq();
         let incarnation = tracked.incarnation;
         // A full index evicts blocks deliberately. Resyncing them would only evict others.
         let is_full =
@@ -278,25 +267,15 @@ impl IndexWriter {
         if reported.incarnation != incarnation || reported.seq != next_seq || is_full {
             return Ok(None);
         }
-        let indexed = self.handle.index.digests(
-            worker,
-            CacheId {
-                rank: 0,
-                tier: reported.tier,
-            },
-        );
-        let pairs = indexed.buckets().iter().zip(&reported.digests).enumerate();
-        let differing = pairs
-            .filter(|(_, (indexed, reported))| indexed != reported)
-            .map(|(bucket, _)| bucket);
-        let buckets = differing.fold(0, |mask, bucket| mask | 1u64 << bucket);
+        let tier = reported.tier;
+        let indexed = self.handle.index.digests(worker, CacheId { rank: 0, tier });
+        let buckets = std::iter::zip(indexed.buckets(), &reported.digests)
+            .positions(|(indexed, reported)| indexed != reported)
+            .fold(0, |mask, bucket| mask | 1u64 << bucket);
         if buckets != 0 {
-            tracing::warn!(%worker, tier = ?reported.tier, buckets = buckets.count_ones(), "KV index digest mismatch; resyncing buckets");
+            tracing::warn!(%worker, ?tier, buckets = buckets.count_ones(), "KV index digest mismatch; resyncing buckets");
         }
-        Ok((buckets != 0).then_some(ResyncRequest {
-            tier: reported.tier,
-            buckets,
-        }))
+        Ok((buckets != 0).then_some(ResyncRequest { tier, buckets }))
     }
 
     /// Buffers a bucket part. The last part replaces that bucket in the index.
@@ -307,12 +286,8 @@ impl IndexWriter {
         part: BucketPart,
     ) -> Result<(), ApplyError> {
         let tracked = self.record_activity(worker, token)?;
-        let next_seq = tracked
-            .cursor
-            .as_ref()
-            .ok_or(ApplyError::MissingSnapshot)?
-            .next_seq();
-        if part.incarnation != tracked.incarnation || part.seq != next_seq {
+        let cursor = tracked.cursor.as_ref().ok_or(ApplyError::MissingSnapshot)?;
+        if part.incarnation != tracked.incarnation || part.seq != cursor.next_seq() {
             tracked.bucket_blocks = Vec::new();
             return Ok(());
         }
@@ -357,29 +332,24 @@ impl IndexWriter {
         removed.extend(approx_index.insert(&chain, max_blocks as usize, now));
         let next_expiry = approx_index.next_expiry();
         self.publish(worker, |status| status.next_expiry = next_expiry);
-        self.apply_approximate(
-            worker,
-            incarnation,
-            &KvEvent::Stored {
-                parent: None,
-                blocks: chain,
-            },
-        );
+        let stored = KvEvent::Stored {
+            parent: None,
+            blocks: chain,
+        };
+        self.apply_approximate(worker, incarnation, &stored);
         self.apply_approximate(worker, incarnation, &KvEvent::Removed { blocks: removed });
         self.update_gauge();
     }
 
     /// Removes a worker's approximate entries that have expired by `now`.
     pub(super) fn expire_approximate(&mut self, worker: &WorkerId, now: Duration) {
-        let Some(TrackedWorker {
-            approx_index: Some(approx_index),
-            incarnation,
-            ..
-        }) = self.workers.get_mut(worker)
-        else {
+        let Some(tracked) = self.workers.get_mut(worker) else {
             return;
         };
-        let incarnation = *incarnation;
+        let Some(approx_index) = &mut tracked.approx_index else {
+            return;
+        };
+        let incarnation = tracked.incarnation;
         let blocks = approx_index.expire(now);
         let next_expiry = approx_index.next_expiry();
         self.publish(worker, |status| status.next_expiry = next_expiry);
@@ -413,7 +383,7 @@ impl IndexWriter {
             status.last_event_at = Some(now);
             status.report = Some((now, report));
         });
-        self.handle.unread_reports().insert(worker.clone());
+        self.handle.unread_reports.lock().insert(worker.clone());
         Ok(())
     }
 

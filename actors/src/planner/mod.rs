@@ -15,16 +15,18 @@ pub mod status;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use policy::{
-    Autoscaler, AutoscalerConfig, DeltaTracker, Evaluation, Observation, PlannerMode, ScalingAction,
+    Autoscaler, AutoscalerConfig, DeltaTracker, Evaluation, Observation, PlannerMode,
+    ReplicaCounts, ScalingAction,
 };
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use scaling_hook::{ScaleRequest, ScalingHook};
-use starling_cluster::supervision::{Handle, TaskOwner};
+use starling_cluster::supervision::TaskOwner;
 use starling_ids::{ModelId, NodeId};
 use starling_metrics::Metric;
 use starling_protocol::disagg::WorkerRole;
@@ -56,7 +58,6 @@ pub(crate) struct PlannerShared {
     hook: Option<ScalingHook>,
     started_at: Instant,
     status: Mutex<PlannerStatus>,
-    handle: Handle<PlannerMsg>,
 }
 
 impl PlannerShared {
@@ -71,26 +72,16 @@ impl PlannerShared {
             can_scale: hook.is_some(),
             ..config
         };
-        let catalog_cache = catalog_cache.clone();
-        let shard = shard.clone();
-        let status = Mutex::new(PlannerStatus::default());
-        let started_at = Instant::now();
-        let handle = Handle::new();
         let shared = Arc::new(Self {
-            catalog_cache,
-            shard,
+            catalog_cache: catalog_cache.clone(),
+            shard: shard.clone(),
             config,
             hook,
-            started_at,
-            status,
-            handle,
+            started_at: Instant::now(),
+            status: Mutex::default(),
         });
         rpc::serve(&shared);
         shared
-    }
-
-    pub(crate) fn handle(&self) -> &Handle<PlannerMsg> {
-        &self.handle
     }
 
     pub(crate) fn is_enabled(&self) -> bool {
@@ -99,7 +90,7 @@ impl PlannerShared {
 
     /// Returns the status of each model this node leads.
     pub(crate) fn model_statuses(&self) -> Vec<ModelScalingStatus> {
-        lock(&self.status).model_statuses(
+        self.status.lock().model_statuses(
             self.catalog_cache.mesh().node(),
             &self.config,
             self.started_at.elapsed(),
@@ -143,14 +134,11 @@ impl Actor for Planner {
         myself: ActorRef<PlannerMsg>,
         shared: Arc<PlannerShared>,
     ) -> Result<PlannerState, ActorProcessingErr> {
-        *lock(&shared.status) = PlannerStatus::default();
+        *shared.status.lock() = PlannerStatus::default();
         let tasks = TaskOwner::new(2, &myself);
         let tick_pending = Arc::<AtomicBool>::default();
-        if !tasks.spawner().spawn(run_ticker(
-            shared.config.interval,
-            tick_pending.clone(),
-            myself,
-        )) {
+        let ticker = run_ticker(shared.config.interval, tick_pending.clone(), myself);
+        if !tasks.spawner().spawn(ticker) {
             return Err("failed to spawn the planner ticker".into());
         }
         Ok(PlannerState {
@@ -221,22 +209,24 @@ impl PlannerState {
             else {
                 continue;
             };
-            let Some(model_state) = self.models.get_mut(&model) else {
+            let Some(ModelState {
+                autoscaler,
+                tracker,
+            }) = self.models.get_mut(&model)
+            else {
                 continue;
             };
-            if let Some(worker) = model_state.autoscaler.draining_worker().cloned()
+            if let Some(worker) = autoscaler.draining_worker().cloned()
                 && rpc::is_drained(self.shared.catalog_cache.mesh(), &worker).await
             {
-                model_state.autoscaler.on_worker_drained(&worker);
+                autoscaler.on_worker_drained(&worker);
             }
-            let Some(observation) = model_state.tracker.update(snapshot, now) else {
+            let Some(observation) = tracker.update(snapshot, now) else {
                 continue;
             };
-            let evaluation = model_state.autoscaler.evaluate(&observation, now);
-            let should_apply = model_state
-                .autoscaler
-                .should_apply(&evaluation.decision.action);
-            publish_metrics(&model, &evaluation);
+            let evaluation = autoscaler.evaluate(&observation, now);
+            let should_apply = autoscaler.should_apply(&evaluation.decision.action);
+            publish_metrics(&model, evaluation.desired, evaluation.load_ratio);
             self.record_decision(&model, &evaluation, should_apply);
             if should_apply {
                 self.apply(&model, &evaluation, &observation).await;
@@ -258,13 +248,13 @@ impl PlannerState {
             .take(MAX_MODELS)
             .cloned()
             .collect();
-        let mut status = lock(&self.shared.status);
+        let mut status = self.shared.status.lock();
         self.models.retain(|model, _| {
             let is_owned = owned.contains(model);
             if !is_owned {
                 tracing::info!(%model, "released planner leadership");
                 status.remove_model(model);
-                clear_metrics(model);
+                publish_metrics(model, ReplicaCounts::default(), 0.0);
             }
             is_owned
         });
@@ -274,15 +264,11 @@ impl PlannerState {
             if !self.models.contains_key(&model) {
                 tracing::info!(%model, mode = %self.shared.config.mode, "acquired planner leadership");
                 status.add_model(&model, now);
-                let autoscaler = Autoscaler::new(self.shared.config, now);
-                let tracker = DeltaTracker::default();
-                self.models.insert(
-                    model,
-                    ModelState {
-                        autoscaler,
-                        tracker,
-                    },
-                );
+                let state = ModelState {
+                    autoscaler: Autoscaler::new(self.shared.config, now),
+                    tracker: DeltaTracker::default(),
+                };
+                self.models.insert(model, state);
             }
         }
         // The count is far below 2^52, so the cast is exact.
@@ -291,7 +277,7 @@ impl PlannerState {
 
     /// Updates the status, and logs and counts the decision if it is new.
     fn record_decision(&self, model: &ModelId, evaluation: &Evaluation, should_apply: bool) {
-        let is_new = lock(&self.shared.status).record_evaluation(
+        let is_new = self.shared.status.lock().record_evaluation(
             model,
             evaluation,
             should_apply,
@@ -299,7 +285,7 @@ impl PlannerState {
         );
         if is_new {
             let outcome = if should_apply { "started" } else { "advised" };
-            let action = evaluation.decision.action.label();
+            let action: &'static str = (&evaluation.decision.action).into();
             metrics::counter!(Metric::PlannerDecisions.name(), "action" => action, "outcome" => outcome).increment(1);
             tracing::info!(%model, action = %evaluation.decision.action, reason = evaluation.decision.reason, outcome, "planner decision");
         }
@@ -312,14 +298,9 @@ impl PlannerState {
             ScalingAction::Switch { worker, to, .. } => rpc::set_role(mesh, worker, *to).await,
             ScalingAction::Drain { worker, .. } => rpc::drain(mesh, worker).await.map(|_| ()),
             ScalingAction::Scale { .. } => {
-                let leader = mesh.node();
-                let request = ScaleRequest::new(
-                    model,
-                    leader,
-                    &evaluation.decision,
-                    observation,
-                    lock(&self.shared.status).next_request_id(),
-                );
+                let id = self.shared.status.lock().next_request_id();
+                let request =
+                    ScaleRequest::new(model, mesh.node(), &evaluation.decision, observation, id);
                 self.scale_requests.push_back((model.clone(), request));
                 return;
             }
@@ -339,25 +320,21 @@ impl PlannerState {
                 model_state.autoscaler.on_action_failed(now);
             }
         }
-        lock(&self.shared.status).record_result(model, result);
+        self.shared.status.lock().record_result(model, result);
     }
 
     /// Starts the hook for the next request unless a hook is still running.
     fn run_hook(&mut self, myself: &ActorRef<PlannerMsg>, previous_finished: bool) {
-        let running = self
-            .scale_requests
-            .front()
-            .is_some_and(|(_, request)| request.is_running());
-        if running && !previous_finished {
-            return;
-        }
         let Some(hook) = self.shared.hook.clone() else {
             return;
         };
         let Some((model, request)) = self.scale_requests.front_mut() else {
             return;
         };
-        request.mark_running();
+        if request.is_running && !previous_finished {
+            return;
+        }
+        request.is_running = true;
         let model = model.clone();
         let payload = request.to_json();
         let planner = myself.clone();
@@ -372,19 +349,14 @@ impl PlannerState {
         if !self.tasks.spawner().spawn(task)
             && let Some((model, _)) = self.scale_requests.pop_front()
         {
-            self.record_result(
-                &model,
-                Err(
-                    "failed to start scaling hook: the previous invocation is still running"
-                        .to_owned(),
-                ),
-            );
+            let error = "failed to start scaling hook: the previous invocation is still running";
+            self.record_result(&model, Err(error.to_owned()));
         }
     }
 
     fn on_hook_finished(&mut self, model: &ModelId, result: Result<(), String>) {
         self.scale_requests
-            .retain(|(queued_model, request)| queued_model != model || !request.is_running());
+            .retain(|(queued_model, request)| queued_model != model || !request.is_running);
         self.record_result(model, result);
     }
 }
@@ -398,24 +370,11 @@ fn live_routers(catalog: &Catalog) -> Vec<NodeId> {
     }
 }
 
-fn publish_metrics(model: &ModelId, evaluation: &Evaluation) {
+fn publish_metrics(model: &ModelId, desired: ReplicaCounts, load_ratio: f64) {
     for role in [WorkerRole::Both, WorkerRole::Prefill, WorkerRole::Decode] {
         let labels = [("model", model.to_string()), ("role", role.to_string())];
         metrics::gauge!(Metric::PlannerDesiredReplicas.name(), &labels)
-            .set(f64::from(evaluation.desired.count(role)));
+            .set(f64::from(desired.count(role)));
     }
-    metrics::gauge!(Metric::PlannerLoadRatio.name(), "model" => model.to_string())
-        .set(evaluation.load_ratio);
-}
-
-fn clear_metrics(model: &ModelId) {
-    for role in [WorkerRole::Both, WorkerRole::Prefill, WorkerRole::Decode] {
-        let labels = [("model", model.to_string()), ("role", role.to_string())];
-        metrics::gauge!(Metric::PlannerDesiredReplicas.name(), &labels).set(0.0);
-    }
-    metrics::gauge!(Metric::PlannerLoadRatio.name(), "model" => model.to_string()).set(0.0);
-}
-
-fn lock(status: &Mutex<PlannerStatus>) -> MutexGuard<'_, PlannerStatus> {
-    status.lock().unwrap_or_else(PoisonError::into_inner)
+    metrics::gauge!(Metric::PlannerLoadRatio.name(), "model" => model.to_string()).set(load_ratio);
 }

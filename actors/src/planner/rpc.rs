@@ -7,7 +7,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
-use serde::Serialize;
 use starling_cluster::discovery::{InstanceKind, Snapshot};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::RpcError;
@@ -20,6 +19,7 @@ use starling_sdk::Endpoint;
 
 use super::PlannerShared;
 use super::policy::{CounterSnapshot, WorkerObservation};
+use crate::indexer::handle::WorkerStatus;
 use crate::worker::admin_endpoints;
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
@@ -36,16 +36,16 @@ pub(super) fn serve(shared: &Arc<PlannerShared>) {
     traffic_endpoint(&mesh).serve_unlisted(move |()| {
         let shard = planner.shard.clone();
         async move {
-            shard
-                .traffic()
-                .await
-                .ok_or_else(|| RpcError::unavailable("the router shard is starting"))
+            let traffic = shard.traffic().await;
+            traffic.ok_or_else(|| RpcError::unavailable("the router shard is starting"))
         }
     });
     let planner = shared.clone();
     let status_handler =
         move |_from: NodeId, _body: Bytes| -> BoxFuture<'static, Result<Bytes, RpcError>> {
-            Box::pin(std::future::ready(encode(&planner.model_statuses())))
+            let response = rmp_serde::to_vec_named(&planner.model_statuses())
+                .map_err(|error| RpcError::internal(error.to_string()));
+            Box::pin(std::future::ready(response.map(Bytes::from)))
         };
     mesh.serve_op(endpoints::OP_PLAN, Arc::new(status_handler));
 }
@@ -54,21 +54,10 @@ fn traffic_endpoint(mesh: &Mesh) -> Endpoint<(), TrafficSnapshot> {
     Endpoint::new(mesh, endpoints::router_traffic())
 }
 
-fn encode<T: Serialize>(value: &T) -> Result<Bytes, RpcError> {
-    let bytes = rmp_serde::to_vec_named(value);
-    bytes
-        .map(Bytes::from)
-        .map_err(|error| RpcError::internal(error.to_string()))
-}
-
 pub(super) async fn fetch_traffic(mesh: &Mesh, routers: &[NodeId]) -> TrafficByRouter {
     let fetch = |router: NodeId| async move {
-        let response = traffic_endpoint(mesh)
-            .client()
-            .on_node(&router)
-            .deadline(RPC_TIMEOUT)
-            .unary(&())
-            .await;
+        let client = traffic_endpoint(mesh).client().on_node(&router);
+        let response = client.deadline(RPC_TIMEOUT).unary(&()).await;
         let response = response.inspect_err(
             |error| tracing::debug!(%router, %error, "failed to fetch router traffic counters"),
         );
@@ -97,17 +86,13 @@ pub(super) fn build_snapshot(
         .collect();
     workers.sort_by_key(|worker| &worker.id);
     let routers = traffic.iter().map(|(router, counters)| {
-        (
-            router.clone(),
-            counters.as_ref().map(|counters| counters.for_model(model)),
-        )
+        let counters = counters.as_ref().map(|counters| counters.for_model(model));
+        (router.clone(), counters)
     });
-    let incarnations = || {
-        workers
-            .iter()
-            .map(|worker| (&worker.id, worker.incarnation))
-    };
-    let statuses = shared.shard.index.worker_statuses(incarnations(), &[]);
+    let incarnations = workers
+        .iter()
+        .map(|worker| (&worker.id, worker.incarnation));
+    let statuses = shared.shard.index.worker_statuses(incarnations, &[]);
     let snapshot = shared.catalog_cache.mesh().snapshot();
     let worker = |(worker, status): (&CatalogWorker, _)| observe_worker(&snapshot, worker, status);
     let workers = workers.iter().copied().zip(statuses).map(worker).collect();
@@ -121,24 +106,17 @@ pub(super) fn build_snapshot(
 fn observe_worker(
     snapshot: &Snapshot,
     worker: &CatalogWorker,
-    status: Option<crate::indexer::handle::WorkerStatus>,
+    status: Option<WorkerStatus>,
 ) -> WorkerObservation {
-    let healthy = status
-        .as_ref()
-        .is_some_and(|status| status.is_healthy && status.report.is_some())
-        && !worker.suspect;
-    let report = status
-        .and_then(|status| status.report)
-        .map(|(_, report)| report);
-    let load = report
-        .as_ref()
-        .map(|report| report.load)
-        .unwrap_or_default();
+    let is_healthy = status.as_ref().is_some_and(|status| status.is_healthy);
+    let report = status.and_then(|status| status.report);
+    let report = report.as_ref().map(|(_, report)| report);
+    let load = report.map(|report| report.load).unwrap_or_default();
     WorkerObservation {
         id: worker.id.clone(),
         incarnation: worker.incarnation,
         role: worker.role,
-        healthy,
+        healthy: is_healthy && report.is_some() && !worker.suspect,
         removable: has_dedicated_process(snapshot, &worker.id),
         rates: report.and_then(|report| report.rates),
         max_num_seqs: worker.limits.max_num_seqs,
@@ -156,11 +134,8 @@ fn observe_worker(
 /// Returns whether the worker's node runs no other worker or role.
 fn has_dedicated_process(snapshot: &Snapshot, worker: &WorkerId) -> bool {
     snapshot.node(&worker.node).is_some_and(|view| {
-        let workers = view
-            .record
-            .instances
-            .iter()
-            .filter(|instance| instance.kind == InstanceKind::Worker);
+        let instances = view.record.instances.iter();
+        let workers = instances.filter(|instance| instance.kind == InstanceKind::Worker);
         view.record.roles == ["worker"] && workers.count() == 1
     })
 }

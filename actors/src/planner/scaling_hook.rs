@@ -48,7 +48,7 @@ pub(super) struct ScaleRequest {
     remove: Vec<String>,
     workers: Vec<HookWorker>,
     #[serde(skip)]
-    is_running: bool,
+    pub(super) is_running: bool,
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -86,14 +86,11 @@ impl ScaleRequest {
             current: current.count(role),
             desired: desired.count(role),
         };
-        let workers = observation.workers.iter();
-        let workers = workers
-            .map(|worker| HookWorker {
-                worker: worker.id.to_string(),
-                role: worker.role,
-                healthy: worker.healthy,
-            })
-            .collect();
+        let workers = observation.workers.iter().map(|worker| HookWorker {
+            worker: worker.id.to_string(),
+            role: worker.role,
+            healthy: worker.healthy,
+        });
         Self {
             version: VERSION,
             id: format!("{leader}-{sequence}"),
@@ -104,17 +101,9 @@ impl ScaleRequest {
                 .map(count)
                 .into(),
             remove: remove.iter().map(ToString::to_string).collect(),
-            workers,
+            workers: workers.collect(),
             is_running: false,
         }
-    }
-
-    pub(super) fn mark_running(&mut self) {
-        self.is_running = true;
-    }
-
-    pub(super) fn is_running(&self) -> bool {
-        self.is_running
     }
 
     /// Serializes the request.
@@ -138,33 +127,25 @@ impl ScalingHook {
     pub(super) async fn run(&self, document: Result<String, String>) -> Result<(), String> {
         let document = document?;
         let path = self.path.display();
-        let mut command = Command::new(&self.path);
         // `kill_on_drop` stops the hook on timeout or planner shutdown.
-        command
+        let child = Command::new(&self.path)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
-            .kill_on_drop(true);
-        let child = command
+            .kill_on_drop(true)
             .spawn()
             .map_err(|error| format!("failed to start {path}: {error}"))?;
         let result = timeout(self.time_limit, communicate(child, &document)).await;
         let (code, stderr_output) = result
             .map_err(|_| format!("{path} timed out after {} s", self.time_limit.as_secs()))??;
+        let mut last_line = "no stderr output";
         for line in stderr_output.lines().filter(|line| !line.trim().is_empty()) {
             tracing::info!(hook = %path, "{line}");
+            last_line = line;
         }
-        let last_line = || {
-            stderr_output
-                .lines()
-                .rev()
-                .find(|line| !line.trim().is_empty())
-                .unwrap_or("no stderr output")
-                .to_owned()
-        };
         match code {
             Some(0) => Ok(()),
-            Some(code) => Err(format!("{path} exited with code {code}: {}", last_line())),
+            Some(code) => Err(format!("{path} exited with code {code}: {last_line}")),
             None => Err(format!("{path} was killed by a signal")),
         }
     }
@@ -185,11 +166,8 @@ async fn communicate(mut child: Child, document: &str) -> Result<(Option<i32>, S
     let wait_for_exit = async {
         let reading = async {
             if let Some(mut stderr) = stderr {
-                (&mut stderr)
-                    .take(MAX_STDERR_BYTES)
-                    .read_to_end(&mut stderr_output)
-                    .await
-                    .ok();
+                let mut head = (&mut stderr).take(MAX_STDERR_BYTES);
+                head.read_to_end(&mut stderr_output).await.ok();
                 // Discard the rest so the hook never blocks on a full pipe.
                 tokio::io::copy(&mut stderr, &mut tokio::io::sink())
                     .await

@@ -81,14 +81,12 @@ pub(super) struct PlannerStatus {
 
 impl PlannerStatus {
     pub(super) fn add_model(&mut self, model: &ModelId, now: Duration) {
-        self.entries.insert(
-            model.clone(),
-            ModelEntry {
-                leader_since: now,
-                last_evaluation: None,
-                history: VecDeque::new(),
-            },
-        );
+        let entry = ModelEntry {
+            leader_since: now,
+            last_evaluation: None,
+            history: VecDeque::new(),
+        };
+        self.entries.insert(model.clone(), entry);
     }
 
     pub(super) fn remove_model(&mut self, model: &ModelId) {
@@ -119,13 +117,11 @@ impl PlannerStatus {
         if *action == ScalingAction::Hold || (is_repeat && !applied) {
             return false;
         }
-        let outcome = if applied { "started" } else { "advised" }.to_owned();
-        let reason = evaluation.decision.reason.clone();
         entry.history.push_front(HistoryEntry {
             at: now,
             action: action.clone(),
-            reason,
-            outcome,
+            reason: evaluation.decision.reason.clone(),
+            outcome: if applied { "started" } else { "advised" }.to_owned(),
         });
         entry.history.truncate(MAX_HISTORY);
         true
@@ -133,11 +129,10 @@ impl PlannerStatus {
 
     /// Records the outcome of the most recently started action.
     pub(super) fn record_result(&mut self, model: &ModelId, result: Result<(), String>) {
-        let newest = self
-            .entries
-            .get_mut(model)
-            .and_then(|entry| entry.history.front_mut());
-        if let Some(event) = newest.filter(|event| event.outcome == "started") {
+        if let Some(entry) = self.entries.get_mut(model)
+            && let Some(event) = entry.history.front_mut()
+            && event.outcome == "started"
+        {
             event.outcome = match result {
                 Ok(()) => "done".to_owned(),
                 Err(error) => format!("failed: {error}"),

@@ -4,11 +4,12 @@
 //! most one renewal in flight, which concurrent requests wait for.
 
 use std::hash::{BuildHasher, RandomState};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
+use parking_lot::Mutex;
 use starling_cluster::discovery::InstanceKind;
 use starling_metrics::Metric;
 use starling_protocol::generate::{BatchPart, GenerateError, GenerateFrame, GenerateSpec};
@@ -37,7 +38,7 @@ pub(crate) struct RateLimiter {
     started_at: Instant,
     quota: Mutex<QuotaClient>,
     hasher: RandomState,
-    renewal_locks: Vec<tokio::sync::Mutex<()>>,
+    renewal_locks: [tokio::sync::Mutex<()>; RENEWAL_LOCK_STRIPES],
 }
 
 /// The parts of a request that determine its charge.
@@ -114,37 +115,32 @@ impl QuotaCharge {
         }
         self.reserved = generated;
         let limiter = &self.limiter;
-        let share = self.per_minute
-            / *self
-                .gateways
-                .get_or_insert_with(|| limiter.count_gateways()) as u64;
-        limiter
-            .quota()
-            .charge_output(&self.tenant, excess, limiter.now());
-        let is_due = || {
-            limiter
-                .quota()
-                .is_renewal_due(&self.tenant, share, limiter.now())
-        };
+        let tenant = &self.tenant;
+        let quota = &limiter.quota;
+        let gateways = *self
+            .gateways
+            .get_or_insert_with(|| limiter.count_gateways());
+        let share = self.per_minute / gateways as u64;
+        quota.lock().charge_output(tenant, excess, limiter.now());
+        let is_due = || quota.lock().is_renewal_due(tenant, share, limiter.now());
         if !is_due() {
             return true;
         }
-        let _renewal = limiter.lock_renewal(&self.tenant).await;
+        let _renewal = limiter.lock_renewal(tenant).await;
         if is_due() {
-            let request =
-                limiter
-                    .quota()
-                    .lease_request(&self.tenant, self.per_minute, limiter.now());
+            let request = quota
+                .lock()
+                .lease_request(tenant, self.per_minute, limiter.now());
             Box::pin(limiter.renew(&request)).await;
         }
-        !limiter.quota().is_overdrawn(&self.tenant, share)
+        !quota.lock().is_overdrawn(tenant, share)
     }
 }
 
 impl Drop for QuotaCharge {
     fn drop(&mut self) {
         let now = self.limiter.now();
-        let mut quota = self.limiter.quota();
+        let mut quota = self.limiter.quota.lock();
         match self.generated {
             Some(generated) => quota.settle(&self.tenant, self.reserved, generated, now),
             None => quota.refund(&self.tenant, self.prompt + self.reserved, now),
@@ -157,22 +153,19 @@ impl RateLimiter {
         let lease_client = lease_endpoint(catalog_cache.mesh())
             .client()
             .deadline(LEASE_RPC_TIMEOUT);
-        let renewal_locks = std::iter::repeat_with(tokio::sync::Mutex::default)
-            .take(RENEWAL_LOCK_STRIPES)
-            .collect();
         Arc::new(Self {
             catalog_cache,
             lease_client,
             started_at: Instant::now(),
             quota: Mutex::default(),
             hasher: RandomState::new(),
-            renewal_locks,
+            renewal_locks: std::array::from_fn(|_| tokio::sync::Mutex::default()),
         })
     }
 
     /// Returns the local view of the tenant's rate limit, or `None` if unlimited.
     pub(crate) fn status(&self, tenant: &str, per_minute: u64) -> Option<RateLimitStatus> {
-        (per_minute > 0).then(|| self.quota().status(tenant, per_minute, self.now()))
+        (per_minute > 0).then(|| self.quota.lock().status(tenant, per_minute, self.now()))
     }
 
     /// Charges the prompt and reserves output tokens. Returns `None` for unlimited tenants.
@@ -200,11 +193,10 @@ impl RateLimiter {
             fills_context: spec.prompt.len() + spec.stop.max_tokens as usize
                 >= context_length as usize,
         };
-        self.quota().set_limit(tenant, per_minute, self.now());
-        let reserved = u64::from(spec.choices)
-            * self
-                .quota()
-                .reservation(tenant, per_minute, limit, self.now());
+        let quota = || self.quota.lock();
+        quota().set_limit(tenant, per_minute, self.now());
+        let per_choice = quota().reservation(tenant, per_minute, limit, self.now());
+        let reserved = u64::from(spec.choices) * per_choice;
         if part.best_effort
             && spec.choices > 1
             && reserved as f64 > burst_capacity(per_minute as f64)
@@ -218,9 +210,7 @@ impl RateLimiter {
         let mut renewal_guard = None;
         let mut renewals = 0;
         loop {
-            let outcome = self
-                .quota()
-                .try_charge(tenant, prompt + reserved, self.now());
+            let outcome = quota().try_charge(tenant, prompt + reserved, self.now());
             match outcome {
                 ChargeOutcome::Charged => break,
                 ChargeOutcome::Denied(wait) => {
@@ -237,7 +227,7 @@ impl RateLimiter {
                     renewals += 1;
                     let lease_request = LeaseRequest {
                         requested,
-                        ..self.quota().lease_request(tenant, per_minute, self.now())
+                        ..quota().lease_request(tenant, per_minute, self.now())
                     };
                     self.renew(&lease_request).await;
                 }
@@ -259,24 +249,20 @@ impl RateLimiter {
     async fn renew(&self, request: &LeaseRequest) {
         let requested_at = self.now();
         if let Some(lease) = self.request_lease(request).await {
-            self.quota()
-                .apply_lease(&request.tenant, lease, requested_at);
+            let mut quota = self.quota.lock();
+            quota.apply_lease(&request.tenant, lease, requested_at);
             return;
         }
         metrics::counter!(Metric::RateLimitLeases.name(), "outcome" => "local_fallback")
             .increment(1);
         let gateways = self.count_gateways();
-        self.quota()
-            .grant_local_share(&request.tenant, request.per_minute, gateways, self.now());
+        let mut quota = self.quota.lock();
+        quota.grant_local_share(&request.tenant, request.per_minute, gateways, self.now());
     }
 
     fn count_gateways(&self) -> usize {
-        self.catalog_cache
-            .mesh()
-            .snapshot()
-            .routable(InstanceKind::Gateway)
-            .count()
-            .max(1)
+        let snapshot = self.catalog_cache.mesh().snapshot();
+        snapshot.routable(InstanceKind::Gateway).count().max(1)
     }
 
     async fn request_lease(&self, request: &LeaseRequest) -> Option<QuotaLease> {
@@ -286,22 +272,13 @@ impl RateLimiter {
         } else {
             &catalog.routers
         };
-        let owner = rank_owners(&request.tenant, live.clone())
-            .into_iter()
-            .next()?;
-        match self
-            .lease_client
-            .clone()
-            .on_node(&owner)
-            .unary(request)
-            .await
-        {
-            Ok(lease) => Some(lease),
-            Err(error) => {
-                tracing::debug!(%owner, %error, "quota lease request failed");
-                None
-            }
-        }
+        let owners = rank_owners(&request.tenant, live.clone());
+        let owner = owners.first()?;
+        let client = self.lease_client.clone().on_node(owner);
+        let lease = client.unary(request).await;
+        lease
+            .inspect_err(|error| tracing::debug!(%owner, %error, "quota lease request failed"))
+            .ok()
     }
 
     fn now(&self) -> Duration {
@@ -310,21 +287,15 @@ impl RateLimiter {
 
     /// Serializes the lease requests of one tenant.
     async fn lock_renewal(&self, tenant: &str) -> tokio::sync::MutexGuard<'_, ()> {
-        self.renewal_locks[self.hasher.hash_one(tenant) as usize % RENEWAL_LOCK_STRIPES]
-            .lock()
-            .await
-    }
-
-    fn quota(&self) -> MutexGuard<'_, QuotaClient> {
-        self.quota.lock().unwrap_or_else(PoisonError::into_inner)
+        let stripe = self.hasher.hash_one(tenant) as usize % RENEWAL_LOCK_STRIPES;
+        self.renewal_locks[stripe].lock().await
     }
 }
 
 fn rate_limit_error(tenant: &str, wait_ms: u128) -> GenerateError {
     metrics::counter!(Metric::RateLimitRejected.name()).increment(1);
-    let reason = format!("tenant `{tenant}` exceeded its rate limit in tokens per minute");
     GenerateError::TenantLimit {
-        reason,
+        reason: format!("tenant `{tenant}` exceeded its rate limit in tokens per minute"),
         retry_after_ms: u64::try_from(wait_ms).unwrap_or(u64::MAX),
     }
 }

@@ -13,7 +13,7 @@ use starling_metrics::Metric;
 use starling_protocol::routing::{RequestProgress, RouteReply};
 use starling_router::core::decision::RoutingDecision;
 use starling_router::core::dispatch::CacheIndex;
-use starling_router::core::{Assignment, Effect, QUEUE_TICK_INTERVAL, RouteId, RouterCore};
+use starling_router::core::{Effect, QUEUE_TICK_INTERVAL, RouteId, RouterCore};
 use starling_router::explain::regret::RegretStats;
 use starling_router::sharding::partitioning::WINDOW;
 
@@ -185,11 +185,8 @@ impl ShardState {
     fn update_ownership(&mut self, now: Duration) {
         let shared = &self.shared;
         if !shared.ownership.is_warm() {
-            if !is_ready(
-                &shared.catalog_cache,
-                &shared.index,
-                shared.config.expects_peers,
-            ) {
+            let expects_peers = shared.config.expects_peers;
+            if !is_ready(&shared.catalog_cache, &shared.index, expects_peers) {
                 if now < self.warmup_deadline {
                     return self.schedule(WARMUP_POLL_INTERVAL, ShardMsg::UpdateOwnership);
                 }
@@ -201,10 +198,8 @@ impl ShardState {
             shared.publish();
         }
         self.core.update_catalog(shared.catalog_cache.catalog());
-        if shared
-            .ownership
-            .update_partitions(self.core.update_partitions(shared.config.partitioning, now))
-        {
+        let desired = self.core.update_partitions(shared.config.partitioning, now);
+        if shared.ownership.update_partitions(desired) {
             shared.publish();
         }
         self.schedule(WINDOW, ShardMsg::UpdateOwnership);
@@ -223,33 +218,20 @@ impl ShardState {
 
     fn apply_effect(&mut self, effect: Effect, now: Duration) -> Result<(), ActorProcessingErr> {
         match effect {
-            Effect::Routed(
-                id,
-                Assignment {
-                    decision,
-                    record,
-                    queue_time,
-                },
-            ) => {
-                let RoutingDecision {
-                    worker,
-                    incarnation,
-                    hit_blocks,
-                    source,
-                    ..
-                } = decision;
+            Effect::Routed(id, assignment) => {
+                let decision = assignment.decision;
                 metrics::counter!(Metric::RouterHitBlocksPredicted.name())
-                    .increment(u64::from(hit_blocks));
-                if let Some(queue_time) = queue_time {
+                    .increment(u64::from(decision.hit_blocks));
+                if let Some(queue_time) = assignment.queue_time {
                     metrics::histogram!(Metric::RouterQueueWaitSeconds.name())
                         .record(queue_time.as_secs_f64());
                 }
                 let reply = RouteReply {
-                    worker,
-                    incarnation,
-                    hit_blocks,
-                    source,
-                    record: record.map(|record| *record),
+                    worker: decision.worker,
+                    incarnation: decision.incarnation,
+                    hit_blocks: decision.hit_blocks,
+                    source: decision.source,
+                    record: assignment.record.map(|record| *record),
                 };
                 if !self.streams.send(id, rmp_serde::to_vec(&reply)?.into()) {
                     self.release(id, now);
@@ -321,13 +303,7 @@ impl CacheIndex for IndexHandle {
     }
 
     fn record_dispatch(&self, decision: &RoutingDecision, chain: &[BlockHash], max_blocks: u32) {
-        Self::record_routed_prompt(
-            self,
-            &decision.worker,
-            decision.incarnation,
-            chain,
-            max_blocks,
-        );
+        self.record_routed_prompt(&decision.worker, decision.incarnation, chain, max_blocks);
     }
 }
 

@@ -22,6 +22,7 @@ use starling_router::queue::QueueConfig;
 use starling_router::sharding::partitioning::PartitionConfig;
 use starling_router::stats::traffic::TrafficSnapshot;
 use tokio::sync::Semaphore;
+use tokio::time::timeout;
 
 use super::message::{PendingStream, ShardMsg, ShardQuery};
 use super::ownership::OwnershipState;
@@ -91,46 +92,33 @@ impl ShardHandle {
     /// Decodes a route request, looks up its prefix and sends it to the actor. Runs on the stream's
     /// task, so lookups for concurrent requests proceed in parallel.
     fn submit(&self, incoming: IncomingStream) {
-        let IncomingStream {
-            peer,
-            context,
-            body,
-            acceptor,
-        } = incoming;
-        let request: RouteRequest = match rmp_serde::from_slice(&body) {
+        let context = incoming.context;
+        let acceptor = incoming.acceptor;
+        let request: RouteRequest = match rmp_serde::from_slice(&incoming.body) {
             Ok(request) => request,
             Err(error) => {
-                return reject(
-                    acceptor,
-                    RpcError::invalid(format!("malformed route request: {error}")),
-                );
+                let error = RpcError::invalid(format!("malformed route request: {error}"));
+                return reject(acceptor, error);
             }
         };
         // `Unavailable` makes the client try the next shard or route locally.
         if !self.handle.is_running() {
-            return reject(
-                acceptor,
-                RpcError::unavailable("the router shard is starting"),
-            );
+            let error = RpcError::unavailable("the router shard is starting");
+            return reject(acceptor, error);
         }
         let Ok(permit) = self.route_permits.clone().try_acquire_owned() else {
-            return reject(
-                acceptor,
-                RpcError::unavailable("the router shard has too many open streams"),
-            );
+            let error = RpcError::unavailable("the router shard has too many open streams");
+            return reject(acceptor, error);
         };
         let overlaps = self.index.overlaps(&request.hashes);
+        let snapshot = self.catalog_cache.mesh().snapshot();
+        let origin = snapshot.node(&incoming.peer);
         let input = Box::new(RouteInput {
             request,
             tenant: context.tenant.as_str().into(),
             priority: context.priority,
             deadline: self.index.now().saturating_add(context.time_left),
-            origin: self
-                .catalog_cache
-                .mesh()
-                .snapshot()
-                .node(&peer)
-                .map(|node| node.record.labels.clone()),
+            origin: origin.map(|node| node.record.labels.clone()),
         });
         let stream = PendingStream {
             acceptor,
@@ -174,11 +162,8 @@ impl ShardHandle {
         &self,
         build: impl FnOnce(RpcReplyPort<T>) -> ShardQuery,
     ) -> Option<T> {
-        let permit =
-            tokio::time::timeout(QUERY_TIMEOUT, self.query_permits.clone().acquire_owned())
-                .await
-                .ok()?
-                .ok()?;
+        let acquire = self.query_permits.clone().acquire_owned();
+        let permit = timeout(QUERY_TIMEOUT, acquire).await.ok()?.ok()?;
         self.handle
             .call(|reply| ShardMsg::Query(build(reply), permit), QUERY_TIMEOUT)
             .await
@@ -195,11 +180,13 @@ impl ShardHandle {
     }
 
     /// Returns the number of reservations last published by the actor.
+    #[cfg(test)]
     pub(crate) fn num_reservations(&self) -> usize {
         self.num_reservations.load(Ordering::Relaxed)
     }
 
     /// Returns the number of queued requests last published by the actor.
+    #[cfg(test)]
     pub(crate) fn num_queued(&self) -> usize {
         self.num_queued.load(Ordering::Relaxed)
     }
@@ -242,11 +229,9 @@ impl ShardHandle {
 
     /// Removes the route endpoint and the directory entry.
     pub(crate) fn close(&self) {
-        self.catalog_cache
-            .mesh()
-            .endpoints()
-            .remove(&endpoints::router_route());
-        deregister_instance(self.catalog_cache.mesh(), &endpoints::router_route());
+        let mesh = self.catalog_cache.mesh();
+        mesh.endpoints().remove(&endpoints::router_route());
+        deregister_instance(mesh, &endpoints::router_route());
     }
 }
 

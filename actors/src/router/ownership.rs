@@ -5,9 +5,10 @@
 //! loses its slots immediately but still serves requests.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use starling_cluster::discovery::Lifecycle;
 use starling_ids::{ModelId, NodeId};
 use starling_router::catalog::{Catalog, PARTITIONS_LABEL_PREFIX};
@@ -33,37 +34,35 @@ struct Inner {
 
 impl OwnershipState {
     pub(super) fn drain(&self) {
-        self.lock().draining = true;
+        self.0.lock().draining = true;
     }
 
     /// Returns the lifecycle state and labels to publish.
     pub(super) fn directory_entry(&self) -> (Lifecycle, BTreeMap<String, String>) {
-        let inner = self.lock();
+        let inner = self.0.lock();
         let lifecycle = match (inner.draining, inner.warm) {
             (true, _) => Lifecycle::Draining,
             (false, true) => Lifecycle::Serving,
             (false, false) => Lifecycle::Warming,
         };
         let labels = inner.partitions.iter().map(|(model, partitions)| {
-            (
-                format!("{PARTITIONS_LABEL_PREFIX}{model}"),
-                partitions.to_string(),
-            )
+            let key = format!("{PARTITIONS_LABEL_PREFIX}{model}");
+            (key, partitions.to_string())
         });
         (lifecycle, labels.collect())
     }
 
     pub(super) fn mark_warm(&self) {
-        self.lock().warm = true;
+        self.0.lock().warm = true;
     }
 
     pub(super) fn is_warm(&self) -> bool {
-        self.lock().warm
+        self.0.lock().warm
     }
 
     /// Stores the desired partition counts and returns whether any changed.
     pub(super) fn update_partitions(&self, desired: Vec<(ModelId, u32)>) -> bool {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         let mut changed = false;
         for (model, partitions) in desired {
             if partitions > 1 || inner.partitions.contains_key(&model) {
@@ -71,10 +70,6 @@ impl OwnershipState {
             }
         }
         changed
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -86,19 +81,11 @@ pub(super) fn is_ready(
 ) -> bool {
     let catalog = catalog_cache.catalog();
     let is_isolated = expects_peers && catalog_cache.mesh().snapshot().nodes.len() < 2;
+    // Suspect workers cannot be expected to send a snapshot.
+    let workers = catalog.workers().filter(|(_, worker)| !worker.suspect);
     should_own_slots(&catalog, catalog_cache.mesh().node(), is_isolated, || {
-        index.is_synced_with(non_suspect_workers(&catalog))
+        index.is_synced_with(workers.map(|(_, worker)| (&worker.id, worker.incarnation)))
     })
-}
-
-/// Returns the workers that can be expected to send a snapshot.
-fn non_suspect_workers(
-    catalog: &Catalog,
-) -> impl Iterator<Item = (&starling_ids::WorkerId, starling_ids::Incarnation)> {
-    catalog
-        .workers()
-        .filter(|(_, worker)| !worker.suspect)
-        .map(|(_, worker)| (&worker.id, worker.incarnation))
 }
 
 /// Requires a complete catalog, and also a complete index unless this is the only router.

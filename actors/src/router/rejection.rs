@@ -37,21 +37,15 @@ pub(super) fn to_rpc_error(rejection: RouteRejection) -> RpcError {
 
 /// Counts a queue rejection and converts it to a stream error.
 fn queue_rejection_error(rejection: QueueRejection) -> RpcError {
-    let QueueRejection {
-        reason,
-        retry_after,
-    } = rejection;
+    let reason = rejection.reason;
     metrics::counter!(Metric::RouterQueueRejected.name(), "reason" => reason.label()).increment(1);
-    let retry_ms = u64::try_from(retry_after.as_millis()).unwrap_or(u64::MAX);
+    let retry_ms = u64::try_from(rejection.retry_after.as_millis()).unwrap_or(u64::MAX);
     let overloaded = |message: &str| RpcError::overloaded(message).retry_after_ms(retry_ms);
     match reason {
-        ShedReason::TenantShare => {
-            let message = "this tenant has reached its limit of queued requests";
-            RpcError {
-                param: Some(TENANT_PARAM.to_owned()),
-                ..overloaded(message)
-            }
-        }
+        ShedReason::TenantShare => RpcError {
+            param: Some(TENANT_PARAM.to_owned()),
+            ..overloaded("this tenant has reached its limit of queued requests")
+        },
         ShedReason::Full => overloaded("the queue is full"),
         ShedReason::PredictedTimeout => {
             overloaded("the estimated queue time exceeds the time the request can wait")

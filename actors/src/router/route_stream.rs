@@ -60,10 +60,8 @@ impl RouteStreams {
     /// request is queued. Returns `false` if the client is gone or not reading.
     pub(super) fn send(&mut self, id: RouteId, frame: Bytes) -> bool {
         let Some(stream) = self.take_pending(id) else {
-            return self
-                .open
-                .get(&id)
-                .is_some_and(|tx| tx.try_send(frame).is_ok());
+            let tx = self.open.get(&id);
+            return tx.is_some_and(|tx| tx.try_send(frame).is_ok());
         };
         count_decision(if frame.is_empty() { "queued" } else { "routed" });
         let guard = ReleaseGuard {
@@ -109,11 +107,9 @@ impl RouteStreams {
 
 /// Rejects a stream that has not been accepted and counts the outcome.
 pub(super) fn reject(acceptor: Acceptor, error: RpcError) {
-    let is_best_effort = error.param.as_deref() == Some(NO_SPARE_CAPACITY);
-    count_decision(if is_best_effort {
-        NO_SPARE_CAPACITY
-    } else {
-        error.kind.label()
+    count_decision(match error.param.as_deref() {
+        Some(NO_SPARE_CAPACITY) => NO_SPARE_CAPACITY,
+        _ => error.kind.label(),
     });
     acceptor.reject(error);
 }
@@ -156,23 +152,16 @@ async fn read_progress(mut guard: ReleaseGuard, mut rx: StreamRx, time_left: Dur
                 Ok(RequestProgress::Completed(outcome)) => guard.outcome = Some(outcome),
                 Ok(progress) if forwarded < MAX_PROGRESS_MESSAGES => {
                     forwarded += 1;
-                    guard
-                        .mailbox
-                        .cast(ShardMsg::Progress(guard.id, progress))
-                        .ok();
+                    let message = ShardMsg::Progress(guard.id, progress);
+                    guard.mailbox.cast(message).ok();
                 }
                 Ok(_) => {}
                 Err(error) => tracing::debug!(%error, "ignoring malformed progress frame"),
             }
         }
     };
-    if tokio::time::timeout(
-        time_left.saturating_add(DEADLINE_GRACE).min(NO_DEADLINE),
-        read,
-    )
-    .await
-    .is_err()
-    {
+    let time_limit = time_left.saturating_add(DEADLINE_GRACE).min(NO_DEADLINE);
+    if tokio::time::timeout(time_limit, read).await.is_err() {
         tracing::debug!("releasing a reservation that outlived its request's deadline");
     }
 }

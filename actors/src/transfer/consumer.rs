@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use starling_cluster::mesh::Mesh;
-use starling_cluster::transport::stream::{Context, OpenedStream, StreamTx};
+use starling_cluster::transport::stream::{Context, OpenedStream};
 use starling_ids::{AttemptId, TokenId};
 use starling_kv::layout::KvLayout;
 use starling_protocol::disagg::KvSource;
@@ -88,7 +88,7 @@ pub(crate) async fn pull_blocks(
         producer: producer.clone(),
         first_block: u32::try_from(request.first_block).unwrap_or(u32::MAX),
         reserved: reserved.slots().to_vec(),
-        block_bytes: request.kv.memory.block_bytes,
+        block_bytes: request.kv.pool.memory.block_bytes,
     };
     let Ok(mut lease) = request.kv.open_consumer_lease(spec, reserved).await else {
         return (None, LeaseOutcome::Failed);
@@ -99,16 +99,12 @@ pub(crate) async fn pull_blocks(
     };
     lease.close(outcome);
     // In-flight transfers have their own deadlines, so this wait is bounded.
-    loop {
-        match lease.events.recv().await {
-            Some(LeaseEvent::Settled {
-                outcome: final_outcome,
-                received,
-            }) => return (Some(received), final_outcome),
-            Some(LeaseEvent::Renew | LeaseEvent::Ended) => {}
-            None => return (None, LeaseOutcome::Failed),
+    while let Some(event) = lease.events.recv().await {
+        if let LeaseEvent::Settled { outcome, received } = event {
+            return (Some(received), outcome);
         }
     }
+    (None, LeaseOutcome::Failed)
 }
 
 /// The control stream of an accepted lease.
@@ -119,15 +115,17 @@ struct LeaseStream {
 }
 
 impl LeaseStream {
+    /// Drops the message if the stream has no flow-control credit; the next renewal or lease expiry
+    /// covers the loss.
     fn send(&self, op: LeaseOp) {
-        send_to_producer(
-            &self.stream.tx,
-            ConsumerMsg {
-                lease_id: self.remote_id,
-                attempt: self.attempt,
-                op,
-            },
-        );
+        let message = ConsumerMsg {
+            lease_id: self.remote_id,
+            attempt: self.attempt,
+            op,
+        };
+        if let Ok(bytes) = rmp_serde::to_vec(&message) {
+            self.stream.tx.try_send(bytes.into()).ok();
+        }
     }
 }
 
@@ -144,11 +142,11 @@ async fn open_stream(
         producer: producer.clone(),
         request: request.context.request,
         attempt,
-        layout_digest: kv.layout_digest,
-        block_bytes: kv.memory.block_bytes,
+        layout_digest: kv.pool.layout_digest,
+        block_bytes: kv.pool.memory.block_bytes,
         choice: request.choice,
-        kv_layout: kv.kv_layout,
-        numerics_digest: kv.numerics_digest,
+        kv_layout: kv.pool.kv_layout,
+        numerics_digest: kv.pool.numerics_digest,
     };
     let transfer_request = KvTransferRequest {
         lease_request,
@@ -158,18 +156,13 @@ async fn open_stream(
         priority: request.context.priority,
         migrating_attempt: request.migrating_attempt,
         first_block: u32::try_from(request.first_block).unwrap_or(u32::MAX),
-        migrate_after_prefill: request.source.compute,
     };
     let body = rmp_serde::to_vec(&transfer_request).map_err(|_| LeaseOutcome::Failed)?;
     let node = &producer.worker.node;
     let endpoint = endpoints::worker_kv(producer.worker.index);
-    let opening = request.mesh.open(
-        node,
-        producer.incarnation,
-        &endpoint,
-        request.context.clone(),
-        body.into(),
-    );
+    let mesh = request.mesh;
+    let context = request.context.clone();
+    let opening = mesh.open(node, producer.incarnation, &endpoint, context, body.into());
     let opened = tokio::select! {
         biased;
         opened = timeout(OPEN_TIMEOUT, opening) => opened,
@@ -221,15 +214,14 @@ fn layout_to_convert(
     kv: &KvConnector,
     opened: &KvTransferAccepted,
 ) -> Result<Option<KvLayout>, LeaseOutcome> {
-    if opened.memory.layout_digest == kv.layout_digest {
+    if opened.memory.layout_digest == kv.pool.layout_digest {
         return Ok(None);
     }
-    let remote = opened.kv_layout.filter(|remote| {
-        kv.kv_layout
-            .is_some_and(|local| local.differs_only_in_order(remote))
-    });
     // The producer accepts a different layout only if the numerics digests match.
-    remote.map(Some).ok_or(LeaseOutcome::Failed)
+    match (kv.pool.kv_layout, opened.kv_layout) {
+        (Some(local), Some(remote)) if local.differs_only_in_order(&remote) => Ok(Some(remote)),
+        _ => Err(LeaseOutcome::Failed),
+    }
 }
 
 /// Handles producer messages until all granted blocks are received or the lease ends.
@@ -241,13 +233,13 @@ async fn receive_blocks(
 ) -> LeaseOutcome {
     let remote = lease_stream.remote_id;
     let mut granted = 0;
-    let mut sealed = false;
+    let mut all_granted = false;
     let mut first_token_done = !request.source.compute;
     // A migrating request keeps running on the source until its initial blocks are received.
     let mut needs_cutover = request.migrating_attempt.is_some();
     let mut cutover_at = None;
     let outcome = loop {
-        if sealed
+        if all_granted
             && first_token_done
             && !lease.events.is_closed()
             && *lease.progress.borrow() >= granted
@@ -256,7 +248,7 @@ async fn receive_blocks(
                 break LeaseOutcome::Complete;
             }
             needs_cutover = false;
-            sealed = false;
+            all_granted = false;
             cutover_at = Some(Instant::now());
             lease_stream.send(LeaseOp::Cutover);
             on_event(PullEvent::CutoverRequested);
@@ -274,16 +266,16 @@ async fn receive_blocks(
                     first_token_done = true;
                     on_event(PullEvent::Frame(frame));
                 }
-                Some(Ok(ProducerMsg::EndOfBlocks)) => sealed = true,
+                Some(Ok(ProducerMsg::EndOfBlocks)) => all_granted = true,
                 Some(Ok(ProducerMsg::Cutover { tokens, num_computed_tokens, cutover_delay_us, paused_for_us })) => {
                     needs_cutover = false;
-                    sealed = true;
+                    all_granted = true;
                     let paused_at = estimate_pause_start(cutover_at.zip(cutover_delay_us), paused_for_us);
                     on_event(PullEvent::Cutover { tokens, num_computed_tokens: num_computed_tokens as usize, paused_at });
                 }
                 Some(Ok(ProducerMsg::Finished)) => {
                     needs_cutover = false;
-                    sealed = true;
+                    all_granted = true;
                     on_event(PullEvent::Finished);
                 }
                 Some(Ok(ProducerMsg::Heartbeat)) => {
@@ -311,8 +303,7 @@ async fn receive_blocks(
     } else {
         LeaseOp::Abort
     });
-    let OpenedStream { tx, .. } = lease_stream.stream;
-    tx.end();
+    lease_stream.stream.tx.end();
     outcome
 }
 
@@ -322,27 +313,17 @@ async fn receive_blocks(
 /// accounts for network latency. Without a cutover request, the reported pause is subtracted from
 /// the current time.
 fn estimate_pause_start(cutover_at: Option<(Instant, i64)>, paused_for_us: u64) -> Instant {
-    let now = Instant::now();
     let subtract_us = |instant: Instant, us: u64| {
         instant
             .checked_sub(Duration::from_micros(us))
             .unwrap_or(instant)
     };
-    let from_cutover =
-        cutover_at.map(
-            |(cutover_at, cutover_delay_us)| match u64::try_from(cutover_delay_us) {
-                Ok(after) => cutover_at + Duration::from_micros(after),
-                Err(_) => subtract_us(cutover_at, cutover_delay_us.unsigned_abs()),
-            },
-        );
-    let from_now = subtract_us(now, paused_for_us);
-    from_cutover.map_or(from_now, |from_cutover| from_cutover.min(from_now))
-}
-
-/// Drops the message if the stream has no flow-control credit; the next renewal or lease expiry
-/// covers the loss.
-fn send_to_producer(tx: &StreamTx, message: ConsumerMsg) {
-    if let Ok(bytes) = rmp_serde::to_vec(&message) {
-        tx.try_send(bytes.into()).ok();
-    }
+    let from_now = subtract_us(Instant::now(), paused_for_us);
+    let Some((cutover_at, delay_us)) = cutover_at else {
+        return from_now;
+    };
+    from_now.min(match u64::try_from(delay_us) {
+        Ok(delay_us) => cutover_at + Duration::from_micros(delay_us),
+        Err(_) => subtract_us(cutover_at, delay_us.unsigned_abs()),
+    })
 }

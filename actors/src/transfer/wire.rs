@@ -18,20 +18,16 @@ pub(crate) struct KvTransferRequest {
     pub(crate) lease_request: LeaseRequest,
     /// The request whose prompt identifies the blocks.
     pub(crate) spec: GenerateSpec,
-    /// Whether to prefill and sample the first token. Otherwise only cached blocks are granted.
+    /// Whether to prefill, sample the first token and then migrate the sequence, including its
+    /// partial last block. Otherwise only cached blocks are granted.
     pub(crate) run_prefill: bool,
     /// Maximum prefix length in blocks.
     pub(crate) max_blocks: u32,
     pub(crate) priority: i32,
     /// For a migration, the attempt that is running on the producer.
-    #[serde(default)]
     pub(crate) migrating_attempt: Option<AttemptId>,
     /// Number of leading blocks that the consumer already has.
-    #[serde(default)]
     pub(crate) first_block: u32,
-    /// Whether to migrate the sequence, including its partial last block, after the first token.
-    #[serde(default)]
-    pub(crate) migrate_after_prefill: bool,
 }
 
 /// The producer's reply when it accepts a lease.
@@ -41,7 +37,6 @@ pub(crate) struct KvTransferAccepted {
     /// Address of the producer's KV pool.
     pub(crate) memory: RegionDescriptor,
     /// `None` if the engine does not report its layout.
-    #[serde(default)]
     pub(crate) kv_layout: Option<KvLayout>,
 }
 
@@ -61,10 +56,8 @@ pub(crate) enum ProducerMsg {
         tokens: Vec<TokenId>,
         num_computed_tokens: u32,
         /// Time from receiving the cutover request to the end of the last step; may be negative.
-        #[serde(default)]
         cutover_delay_us: Option<i64>,
         /// Time from the end of the last step to this message.
-        #[serde(default)]
         paused_for_us: u64,
     },
     /// This choice finished before cutover; other choices are still running.

@@ -22,17 +22,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::FutureExt;
 use starling_cluster::discovery::{Lifecycle, Snapshot};
 use starling_cluster::mesh::Mesh;
+use starling_cluster::supervision::Restart::Permanent;
 use starling_cluster::supervision::{
-    Handle, Restart, RestartPolicy, SupervisorError, SupervisorHandle, child,
+    Handle, RestartPolicy, SupervisorError, SupervisorHandle, child,
 };
 use starling_cluster::transport::stream::RpcError;
-use starling_ids::{BlockHash, ModelId, NodeId, RequestId, WorkerId};
 use starling_kv::offload::OffloadOptions;
 use starling_kv_transport::TransportPreference;
-use starling_protocol::decision::DecisionRecord;
 use starling_protocol::endpoints;
 use starling_router::policy::{PolicyConfig, PolicyError};
 use starling_router::queue::QueueConfig;
@@ -45,7 +44,7 @@ use crate::client::ClusterClient;
 use crate::indexer::handle::IndexHandle;
 use crate::indexer::{Indexer, IndexerArgs};
 use crate::planner::{Planner, PlannerOptions, PlannerShared};
-use crate::rate_limit::actor;
+use crate::rate_limit;
 use crate::rate_limit::actor::QuotaActor;
 use crate::router::{RouterShard, ShardConfig, ShardHandle};
 use crate::transfer::{TransferAgent, TransferAgentHandle};
@@ -107,12 +106,8 @@ pub struct Node {
 
 impl std::fmt::Debug for Node {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(
-            f,
-            "Node({}, {} workers)",
-            self.mesh.node(),
-            self.workers.len()
-        )
+        let node = self.mesh.node();
+        write!(f, "Node({node}, {} workers)", self.workers.len())
     }
 }
 
@@ -122,43 +117,26 @@ impl Node {
     pub async fn start(mesh: &Mesh, options: NodeOptions) -> Result<Self, NodeError> {
         let catalog_cache = CatalogCache::new(mesh);
         let index = options.router.then(Arc::<IndexHandle>::default);
-        let client = ClusterClient::new(catalog_cache.clone(), index.clone());
-        let workers = Vec::new();
-        let shard = None;
-        let supervisors = Vec::new();
         let mut node = Self {
             mesh: mesh.clone(),
-            client,
-            workers,
-            shard,
-            supervisors,
+            client: ClusterClient::new(catalog_cache.clone(), index.clone()),
+            workers: Vec::new(),
+            shard: None,
+            supervisors: Vec::new(),
         };
-        if let Some(worker_config) = options.worker {
-            node.start_workers(
-                worker_config,
-                &options.tiers,
-                &options.engine,
-                options.transport,
-            )
-            .await?;
+        if let Some(worker_config) = &options.worker {
+            node.start_workers(worker_config, &options).await?;
         }
         if let Some(index) = index {
-            let NodeOptions {
-                policy,
-                queue,
-                partitioning,
-                expects_peers,
-                planner,
-                ..
-            } = options;
             let config = ShardConfig {
-                policy,
-                queue,
-                partitioning,
-                expects_peers,
+                policy: options.policy,
+                queue: options.queue,
+                partitioning: options.partitioning,
+                expects_peers: options.expects_peers,
             };
             let shard = node.start_router(&catalog_cache, &index, config).await?;
-            node.start_planner(&catalog_cache, &shard, planner).await?;
+            node.start_planner(&catalog_cache, &shard, options.planner)
+                .await?;
         }
         Ok(node)
     }
@@ -168,11 +146,6 @@ impl Node {
         &self.client
     }
 
-    /// The workers of this node.
-    pub fn workers(&self) -> &[Arc<WorkerContext>] {
-        &self.workers
-    }
-
     /// Waits until the local directory lists every worker of this node as serving.
     pub async fn ready(&self) {
         let mut directory = self.mesh.watch();
@@ -180,78 +153,14 @@ impl Node {
             let endpoint = endpoints::worker_generate(worker.id().index);
             let is_listed = |snapshot: &Arc<Snapshot>| {
                 snapshot.node(self.mesh.node()).is_some_and(|node| {
-                    let registered = node
-                        .record
-                        .instances
-                        .iter()
-                        .find(|instance| instance.endpoint == endpoint);
+                    let mut instances = node.record.instances.iter();
+                    let registered = instances.find(|instance| instance.endpoint == endpoint);
                     registered.is_some_and(|instance| instance.lifecycle >= Lifecycle::Serving)
                 })
             };
             // The channel closes only when the node shuts down.
             directory.wait_for(is_listed).await.ok();
         }
-    }
-
-    /// Returns the decision records that this node's shard retains for a request.
-    pub async fn explain(&self, request: RequestId) -> Vec<DecisionRecord> {
-        match &self.shard {
-            Some(shard) => shard.explain(request).await,
-            None => Vec::new(),
-        }
-    }
-
-    /// Requests migration of every running request routed by this node's shard and returns their
-    /// number.
-    #[cfg(test)]
-    pub(crate) fn migrate_all(&self) -> usize {
-        self.shard.as_ref().map_or(0, |shard| shard.migrate_all())
-    }
-
-    /// Returns the number of requests in flight on this node's workers.
-    pub fn in_flight(&self) -> usize {
-        self.workers
-            .iter()
-            .map(|worker| *worker.in_flight.borrow())
-            .sum()
-    }
-
-    /// Returns the number of reservations held by this node's shard.
-    pub fn num_reservations(&self) -> usize {
-        self.shard
-            .as_ref()
-            .map_or(0, |shard| shard.num_reservations())
-    }
-
-    /// Returns the number of requests queued at this node's shard.
-    pub fn num_queued(&self) -> usize {
-        self.shard.as_ref().map_or(0, |shard| shard.num_queued())
-    }
-
-    /// Returns the number of (worker, block) pairs in this node's prefix index.
-    pub fn indexed_blocks(&self) -> usize {
-        self.shard
-            .as_ref()
-            .map_or(0, |shard| shard.index.num_entries())
-    }
-
-    /// Returns how many leading blocks of `chain` are indexed for `worker`.
-    pub fn hit_blocks(&self, worker: &WorkerId, chain: &[BlockHash]) -> usize {
-        self.shard
-            .as_ref()
-            .map_or(0, |shard| shard.index.prefix_depth(worker, chain))
-    }
-
-    /// Returns the number of healthy workers whose snapshot this node has indexed.
-    pub fn num_synced_workers(&self) -> usize {
-        self.shard
-            .as_ref()
-            .map_or(0, |shard| shard.index.num_synced_workers())
-    }
-
-    /// Returns the number of partitions that a model's routing is sharded into.
-    pub fn num_partitions(&self, model: &ModelId) -> u32 {
-        self.client.num_partitions(model)
     }
 
     /// Stops admitting requests and drains the workers. Returns whether they finished within
@@ -284,56 +193,48 @@ impl Node {
         }
     }
 
+    async fn add_supervisor(
+        &mut self,
+        name: &str,
+        policy: RestartPolicy,
+    ) -> Result<SupervisorHandle, NodeError> {
+        let root = self.mesh.supervisor();
+        let supervisor = root.child_supervisor(name, policy).await?;
+        self.supervisors.push(supervisor.clone());
+        Ok(supervisor)
+    }
+
     async fn start_workers(
         &mut self,
-        worker_config: WorkerConfig,
-        tiers: &OffloadOptions,
-        engine_options: &EngineOptions,
-        transport: TransportPreference,
+        worker_config: &WorkerConfig,
+        options: &NodeOptions,
     ) -> Result<(), NodeError> {
-        let supervisor = self
-            .mesh
-            .supervisor()
-            .child_supervisor("workers", RestartPolicy::default())
-            .await?;
-        self.supervisors.push(supervisor.clone());
+        let policy = RestartPolicy::default();
+        let supervisor = self.add_supervisor("workers", policy).await?;
         let bundle = model_cards::publish_blob(&self.mesh, worker_config.model.bundle())
             .ok_or(NodeError::Bundle)?;
-        let agent = TransferAgentHandle::new(&self.mesh, transport);
-        let handle = agent.handle().clone();
+        let agent = TransferAgentHandle::new(&self.mesh, options.transport.clone());
+        let handle = agent.handle();
         let shared = agent.clone();
         let factory = move || (TransferAgent, shared.clone());
-        supervisor
-            .add(child(
-                "transfer",
-                "transfer-agent",
-                Restart::Permanent,
-                &handle,
-                factory,
-            ))
-            .await?;
+        let spec = child("transfer", "transfer-agent", Permanent, handle, factory);
+        supervisor.add(spec).await?;
         for index in 0..worker_config.count {
             let shared = WorkerContext::new(
                 &self.mesh,
                 index,
-                &worker_config,
-                Some(bundle),
+                worker_config,
+                bundle,
                 &agent,
-                tiers.clone(),
-                engine_options.clone(),
+                options.tiers.clone(),
+                options.engine.clone(),
             );
             self.workers.push(shared.clone());
             register_endpoints(&shared);
             let factory = move || (Worker, shared.clone());
-            supervisor
-                .add(child(
-                    index.to_string(),
-                    "worker",
-                    Restart::Permanent,
-                    &Handle::new(),
-                    factory,
-                ))
-                .await?;
+            let name = index.to_string();
+            let spec = child(name, "worker", Permanent, &Handle::new(), factory);
+            supervisor.add(spec).await?;
         }
         register_admin_ops(&self.mesh, &self.workers);
         Ok(())
@@ -347,53 +248,27 @@ impl Node {
     ) -> Result<Arc<ShardHandle>, NodeError> {
         // Clients can route without a shard, so requests that keep crashing a scorer must not shut
         // the node down.
-        let supervisor = self
-            .mesh
-            .supervisor()
-            .child_supervisor("router", RestartPolicy::without_escalation())
-            .await?;
-        self.supervisors.push(supervisor.clone());
+        let policy = RestartPolicy::without_escalation();
+        let supervisor = self.add_supervisor("router", policy).await?;
         let args = IndexerArgs {
             catalog_cache: catalog_cache.clone(),
             index: index.clone(),
         };
         let factory = move || (Indexer, args.clone());
-        supervisor
-            .add(child(
-                "indexer",
-                "indexer",
-                Restart::Permanent,
-                &Handle::new(),
-                factory,
-            ))
-            .await?;
+        let spec = child("indexer", "indexer", Permanent, &Handle::new(), factory);
+        supervisor.add(spec).await?;
         let shared = ShardHandle::new(catalog_cache, index, config)?;
-        serve_explain(&self.mesh, &shared);
-        serve_recent_decisions(&self.mesh, &shared);
+        serve_decision_log(&self.mesh, &shared);
         self.shard = Some(shared.clone());
-        let handle = shared.handle().clone();
         let shard = shared.clone();
         let factory = move || (RouterShard, shard.clone());
-        supervisor
-            .add(child(
-                "shard",
-                "router-shard",
-                Restart::Permanent,
-                &handle,
-                factory,
-            ))
-            .await?;
+        let spec = child("shard", "router-shard", Permanent, shared.handle(), factory);
+        supervisor.add(spec).await?;
         let handle = Handle::new();
-        actor::serve(&self.mesh, &handle);
-        supervisor
-            .add(child(
-                "rate-limiter",
-                "rate-limiter",
-                Restart::Permanent,
-                &handle,
-                || (QuotaActor, ()),
-            ))
-            .await?;
+        rate_limit::actor::serve(&self.mesh, &handle);
+        let factory = || (QuotaActor, ());
+        let spec = child("rate-limiter", "rate-limiter", Permanent, &handle, factory);
+        supervisor.add(spec).await?;
         Ok(shared)
     }
 
@@ -409,65 +284,39 @@ impl Node {
         if !shared.is_enabled() {
             return Ok(());
         }
-        let supervisor = self
-            .mesh
-            .supervisor()
-            .child_supervisor("planner", RestartPolicy::default())
-            .await?;
-        self.supervisors.push(supervisor.clone());
-        let handle = shared.handle().clone();
+        let policy = RestartPolicy::default();
+        let supervisor = self.add_supervisor("planner", policy).await?;
         let factory = move || (Planner, shared.clone());
-        supervisor
-            .add(child(
-                "leader",
-                "planner",
-                Restart::Permanent,
-                &handle,
-                factory,
-            ))
-            .await?;
+        let spec = child("leader", "planner", Permanent, &Handle::new(), factory);
+        supervisor.add(spec).await?;
         Ok(())
     }
 }
 
-/// Registers the control operation that returns a request's decision records.
-fn serve_explain(mesh: &Mesh, shard: &Arc<ShardHandle>) {
-    let shard = shard.clone();
-    let handler =
-        move |_from: NodeId, body: Bytes| -> BoxFuture<'static, Result<Bytes, RpcError>> {
-            let shard = shard.clone();
-            Box::pin(async move {
-                let text = std::str::from_utf8(&body).ok();
-                let request = text.and_then(|text| text.parse().ok());
-                let invalid = || RpcError::invalid("the body must be a request id: 32 hex digits");
-                let records = shard.explain(request.ok_or_else(invalid)?).await;
-                let bytes = rmp_serde::to_vec(&records);
-                bytes
-                    .map(Bytes::from)
-                    .map_err(|error| RpcError::internal(error.to_string()))
-            })
-        };
+/// Registers the control operations that return the shard's decision records.
+fn serve_decision_log(mesh: &Mesh, shard: &Arc<ShardHandle>) {
+    let handle = shard.clone();
+    let handler = move |_from, body| explain(handle.clone(), body).boxed();
     mesh.serve_op(endpoints::OP_EXPLAIN, Arc::new(handler));
+    let handle = shard.clone();
+    let handler = move |_from, body| recent_decisions(handle.clone(), body).boxed();
+    mesh.serve_op(endpoints::OP_RECENT_DECISIONS, Arc::new(handler));
 }
 
-/// Registers the control operation that returns the most recent decision records.
-fn serve_recent_decisions(mesh: &Mesh, shard: &Arc<ShardHandle>) {
-    let shard = shard.clone();
-    let handler =
-        move |_from: NodeId, body: Bytes| -> BoxFuture<'static, Result<Bytes, RpcError>> {
-            let shard = shard.clone();
-            Box::pin(async move {
-                let count: Result<u32, _> = rmp_serde::from_slice(&body);
-                let count = count.map_err(|error| RpcError::invalid(error.to_string()))?;
-                let bytes = rmp_serde::to_vec(
-                    &shard
-                        .recent_decisions(usize::try_from(count).unwrap_or(usize::MAX))
-                        .await,
-                );
-                bytes
-                    .map(Bytes::from)
-                    .map_err(|error| RpcError::internal(error.to_string()))
-            })
-        };
-    mesh.serve_op(endpoints::OP_RECENT_DECISIONS, Arc::new(handler));
+async fn explain(shard: Arc<ShardHandle>, body: Bytes) -> Result<Bytes, RpcError> {
+    let text = std::str::from_utf8(&body).ok();
+    let request = text.and_then(|text| text.parse().ok());
+    let invalid = || RpcError::invalid("the body must be a request id: 32 hex digits");
+    encode(&shard.explain(request.ok_or_else(invalid)?).await)
+}
+
+async fn recent_decisions(shard: Arc<ShardHandle>, body: Bytes) -> Result<Bytes, RpcError> {
+    let count: u32 =
+        rmp_serde::from_slice(&body).map_err(|error| RpcError::invalid(error.to_string()))?;
+    encode(&shard.recent_decisions(count as usize).await)
+}
+
+fn encode(value: &impl serde::Serialize) -> Result<Bytes, RpcError> {
+    let bytes = rmp_serde::to_vec(value).map_err(|error| RpcError::internal(error.to_string()))?;
+    Ok(bytes.into())
 }

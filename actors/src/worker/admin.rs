@@ -35,24 +35,17 @@ pub(crate) fn register_admin_ops(mesh: &Mesh, workers: &[Arc<WorkerContext>]) {
         worker.drain();
         Ok(worker.num_in_flight())
     });
-    serve(
-        &admin_endpoints::inject_fault(mesh),
-        workers,
-        |worker, fault| {
-            let invalid = |text: String| RpcError::invalid(text);
-            let name = fault.to_string();
-            let fault = fault
-                .validated()
-                .ok_or_else(|| invalid(format!("invalid fault: {name}")))?;
-            let unsupported = || {
-                invalid(format!(
-                    "worker {} does not support fault injection; use the simulated engine",
-                    worker.id()
-                ))
-            };
-            worker.set_fault(fault).ok_or_else(unsupported)
-        },
-    );
+    let inject_fault = admin_endpoints::inject_fault(mesh);
+    serve(&inject_fault, workers, |worker, fault| {
+        let invalid = RpcError::invalid(format!("invalid fault: {fault}"));
+        let fault = fault.validated().ok_or(invalid)?;
+        worker.set_fault(fault).ok_or_else(|| {
+            RpcError::invalid(format!(
+                "worker {} does not support fault injection; use the simulated engine",
+                worker.id()
+            ))
+        })
+    });
 }
 
 fn serve<Arg, Resp>(

@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::RpcError;
-use starling_engine::simulated::faults::InjectedFault as EngineFault;
+use starling_engine::simulated::faults::InjectedFault;
 use starling_ids::WorkerId;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::endpoints;
@@ -26,7 +26,7 @@ pub fn drain(mesh: &Mesh) -> WorkerCommand<(), u64> {
 }
 
 /// Injects a fault into a simulated engine. Responds with the previous fault.
-pub fn inject_fault(mesh: &Mesh) -> WorkerCommand<EngineFault, EngineFault> {
+pub fn inject_fault(mesh: &Mesh) -> WorkerCommand<InjectedFault, InjectedFault> {
     Endpoint::new(mesh, endpoints::worker_command("inject_fault"))
 }
 
@@ -42,13 +42,11 @@ where
     Resp: DeserializeOwned + Send + 'static,
 {
     let client = command.client().on_node(&worker.node).deadline(timeout);
-    client
-        .unary(&(worker.index, argument))
-        .await
-        .map_err(|error| match error {
-            CallError::Directory(DirectoryError::Down(node)) => {
-                RpcError::not_found(format!("node {node} is not a member"))
-            }
-            error => error.into(),
-        })
+    let response = client.unary(&(worker.index, argument)).await;
+    response.map_err(|error| match error {
+        CallError::Directory(DirectoryError::Down(node)) => {
+            RpcError::not_found(format!("node {node} is not a member"))
+        }
+        error => error.into(),
+    })
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use starling_engine::LoadedModel;
-use starling_engine::simulated::faults::InjectedFault as EngineFault;
+use starling_engine::simulated::faults::InjectedFault;
 use starling_engine::stall::StallConfig;
 use starling_protocol::disagg::WorkerRole;
 
@@ -26,7 +26,7 @@ pub struct EngineOptions {
     /// Disables KV events, so routers approximate cache contents from their routing decisions.
     pub kv_events_disabled: bool,
     /// Fault injected into simulated engines at startup.
-    pub fault: EngineFault,
+    pub fault: InjectedFault,
     /// Names of the available LoRA adapters.
     pub adapters: Vec<String>,
     /// Stall detection thresholds.

@@ -46,7 +46,7 @@ pub struct WorkerContext {
     /// or context length.
     version: AtomicU64,
     /// Digest of the tokenizer bundle.
-    bundle: Option<BlobDigest>,
+    bundle: BlobDigest,
     /// For example `embedded`, `simulated` or `vllm`.
     pub(crate) engine_name: String,
     /// Offload tiers. Each worker has its own disk directory.
@@ -75,7 +75,7 @@ pub struct WorkerContext {
 
 impl std::fmt::Debug for WorkerContext {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "WorkerShared({})", self.id)
+        write!(f, "WorkerContext({})", self.id)
     }
 }
 
@@ -84,7 +84,7 @@ impl WorkerContext {
         mesh: &Mesh,
         index: u16,
         config: &WorkerConfig,
-        bundle: Option<BlobDigest>,
+        bundle: BlobDigest,
         agent: &Arc<TransferAgentHandle>,
         mut tiers: OffloadOptions,
         options: EngineOptions,
@@ -92,15 +92,9 @@ impl WorkerContext {
         if let Some(disk) = &mut tiers.disk {
             disk.dir.push(format!("worker-{index}"));
         }
-        let EngineOptions {
-            kv_events_disabled,
-            fault,
-            adapters,
-            stall,
-        } = options;
         let faults = (config.engine == SIMULATED_ENGINE).then(FaultSwitch::default);
         if let Some(switch) = &faults {
-            switch.set(fault);
+            switch.set(options.fault);
         }
         Arc::new(Self {
             id: WorkerId {
@@ -114,19 +108,19 @@ impl WorkerContext {
             bundle,
             engine_name: config.engine.clone(),
             tiers,
-            kv_events_disabled,
-            adapters,
+            kv_events_disabled: options.kv_events_disabled,
+            adapters: options.adapters,
             faults,
             engine_handle: Arc::default(),
             kv: Arc::default(),
             draining: AtomicBool::new(false),
-            should_migrate: watch::channel(false).0,
+            should_migrate: watch::Sender::new(false),
             agent: agent.clone(),
-            role: watch::channel(config.role).0,
-            in_flight: watch::channel(0).0,
-            lifecycle: watch::channel(Lifecycle::Joining).0,
+            role: watch::Sender::new(config.role),
+            in_flight: watch::Sender::new(0),
+            lifecycle: watch::Sender::new(Lifecycle::Joining),
             epoch: AtomicU64::new(0),
-            stall_timeout: stall.timeout,
+            stall_timeout: options.stall.timeout,
             engine_slots: Arc::new(Semaphore::new(MAX_ENGINES)),
         })
     }
@@ -134,11 +128,6 @@ impl WorkerContext {
     /// Returns the worker's cluster-wide ID.
     pub fn id(&self) -> &WorkerId {
         &self.id
-    }
-
-    /// Subscribes to the worker's lifecycle state.
-    pub fn lifecycle(&self) -> watch::Receiver<Lifecycle> {
-        self.lifecycle.subscribe()
     }
 
     /// Returns the current role.
@@ -159,20 +148,16 @@ impl WorkerContext {
 
     /// Injects a fault and returns the previous one, or `None` if the engine is not simulated.
     pub(crate) fn set_fault(&self, fault: InjectedFault) -> Option<InjectedFault> {
-        let previous = self.faults.as_ref().map(|switch| switch.set(fault.clone()));
-        if previous.is_some() {
-            tracing::warn!(worker = %self.id, %fault, "engine fault injected");
-        }
-        previous
+        let previous = self.faults.as_ref()?.set(fault.clone());
+        tracing::warn!(worker = %self.id, %fault, "engine fault injected");
+        Some(previous)
     }
 
     /// Returns whether `spec` is for this worker's model version. A sender with a stale catalog may
     /// name another.
     pub(crate) fn serves(&self, spec: &GenerateSpec) -> bool {
-        spec.model == self.model.card().id
-            && spec
-                .version
-                .is_none_or(|version| version.0 == self.version.load(Ordering::SeqCst))
+        let served = ModelVersion(self.version.load(Ordering::SeqCst));
+        spec.model == self.model.card().id && spec.version.is_none_or(|version| version == served)
     }
 
     fn update_should_migrate(&self) {
@@ -210,25 +195,17 @@ impl WorkerContext {
     /// Waits until no request is in flight, then publishes the `Drained` state.
     pub(crate) async fn wait_drained(&self) {
         // The sender of the watch lives in `self`, so waiting cannot fail.
-        self.in_flight
-            .subscribe()
-            .wait_for(|count| *count == 0)
-            .await
-            .ok();
+        let mut in_flight = self.in_flight.subscribe();
+        in_flight.wait_for(|count| *count == 0).await.ok();
         self.publish(Lifecycle::Drained, None);
     }
 
     /// Unregisters the worker's endpoints and directory entry.
     pub(crate) fn close(&self) {
-        self.mesh
-            .endpoints()
-            .remove(&endpoints::worker_generate(self.id.index));
-        self.mesh
-            .endpoints()
-            .remove(&endpoints::worker_events(self.id.index));
-        self.mesh
-            .endpoints()
-            .remove(&endpoints::worker_kv(self.id.index));
+        let registry = self.mesh.endpoints();
+        registry.remove(&endpoints::worker_generate(self.id.index));
+        registry.remove(&endpoints::worker_events(self.id.index));
+        registry.remove(&endpoints::worker_kv(self.id.index));
         deregister_instance(&self.mesh, &endpoints::worker_generate(self.id.index));
         // An injected hang would prevent the engine from stopping.
         if let Some(switch) = &self.faults {
@@ -242,15 +219,11 @@ impl WorkerContext {
         let mut labels = BTreeMap::new();
         labels.insert("engine".to_owned(), self.engine_name.clone());
         labels.insert("role".to_owned(), self.role().to_string());
-        labels.insert(
-            "epoch".to_owned(),
-            self.epoch.load(Ordering::Relaxed).to_string(),
-        );
-        labels.extend(
-            self.adapters
-                .iter()
-                .map(|name| (format!("{ADAPTER_LABEL_PREFIX}{name}"), "yes".to_owned())),
-        );
+        let epoch = self.epoch.load(Ordering::Relaxed);
+        labels.insert("epoch".to_owned(), epoch.to_string());
+        for name in &self.adapters {
+            labels.insert(format!("{ADAPTER_LABEL_PREFIX}{name}"), "yes".to_owned());
+        }
         if let Some(capabilities) = capabilities {
             let version = ModelVersion::from_card(&capabilities.card);
             self.version.store(version.0, Ordering::SeqCst);
@@ -265,7 +238,7 @@ impl WorkerContext {
             labels,
             card: capabilities
                 .and_then(|capabilities| model_cards::publish_blob(&self.mesh, capabilities)),
-            bundle: self.bundle,
+            bundle: Some(self.bundle),
             capacity: capabilities.map(|capabilities| capabilities.limits.max_num_seqs),
             layout: capabilities.map(|capabilities| capabilities.layout_digest),
             ..Instance::new(endpoint, InstanceKind::Worker, lifecycle)

@@ -14,8 +14,8 @@ pub(super) fn admission_error(error: &SubmitError) -> RpcError {
         SubmitError::QueueFull { .. } => overloaded(&error.to_string()),
         SubmitError::EmptyPrompt
         | SubmitError::TooLong { .. }
-        | SubmitError::PoolTooSmall { .. } => invalid(error.to_string(), "prompt"),
-        SubmitError::UnknownToken { .. } => invalid(error.to_string(), "prompt"),
+        | SubmitError::PoolTooSmall { .. }
+        | SubmitError::UnknownToken { .. } => invalid(error.to_string(), "prompt"),
         SubmitError::StructuredOutput(_) => invalid(error.to_string(), STRUCTURED_OUTPUT_PARAM),
         SubmitError::Unsupported { param, .. } => invalid(error.to_string(), param),
         SubmitError::Unavailable(_) => RpcError::unavailable(error.to_string()),
@@ -39,8 +39,4 @@ pub(super) fn draining(shared: &WorkerContext) -> RpcError {
 
 pub(super) fn restarting() -> RpcError {
     RpcError::unavailable("the worker is starting")
-}
-
-pub(super) fn unavailable(reason: String) -> RpcError {
-    RpcError::unavailable(reason)
 }

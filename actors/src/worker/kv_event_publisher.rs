@@ -20,7 +20,7 @@ use starling_protocol::worker_events::{
 };
 use tokio::sync::mpsc;
 
-use crate::engine_handle::command::SubscriberId;
+use crate::engine_handle::command::{SubscriberChannel, SubscriberId};
 
 /// Queue capacity beyond the initial snapshot. At one frame per step, this covers several seconds.
 pub(crate) const MAX_QUEUED_FRAMES: usize = 1_024;
@@ -70,60 +70,41 @@ impl KvEventPublisher {
         epoch: u64,
         disabled: bool,
     ) -> Self {
-        let subscribers = Vec::new();
-        let next_seq = 0;
-        let last_subscriber_id = 0;
-        let dirty = false;
-        let last_digest_at = None;
-        let replay_buffer = VecDeque::new();
-        let replay_bytes = 0;
-        let digest_interval = DIGEST_INTERVAL;
         Self {
             worker,
             incarnation,
             disabled,
-            next_seq,
-            subscribers,
-            last_subscriber_id,
-            dirty,
-            last_digest_at,
-            digest_interval,
+            next_seq: 0,
+            subscribers: Vec::new(),
+            last_subscriber_id: 0,
+            dirty: false,
+            last_digest_at: None,
+            digest_interval: DIGEST_INTERVAL,
             epoch,
-            replay_buffer,
-            replay_bytes,
+            replay_buffer: VecDeque::new(),
+            replay_bytes: 0,
         }
     }
 
     /// Resumes a subscription from the replay buffer. Returns `None` if the missed events were
     /// evicted or belong to another epoch.
-    pub(crate) fn resume(
-        &mut self,
-        options: SubscribeRequest,
-    ) -> Option<(SubscriberId, mpsc::Receiver<Bytes>)> {
+    pub(crate) fn resume(&mut self, options: SubscribeRequest) -> Option<SubscriberChannel> {
         let from = options.resume_from.filter(|from| {
             from.epoch == self.epoch && from.seq <= self.next_seq && !self.disabled
         })?;
         self.subscribers
             .retain(|subscriber| !subscriber.queue.is_closed());
-        let oldest = self
-            .replay_buffer
-            .front()
-            .map_or(self.next_seq, |(seq, _)| *seq);
+        let buffer = &self.replay_buffer;
+        let oldest = buffer.front().map_or(self.next_seq, |(seq, _)| *seq);
         if from.seq < oldest || self.subscribers.len() >= MAX_SUBSCRIBERS {
             return None;
         }
         // Replay starts at a batch boundary; the subscriber skips duplicates.
-        let first = self
-            .replay_buffer
-            .partition_point(|(seq, _)| *seq <= from.seq)
-            .saturating_sub(1);
-        let missed = self
-            .replay_buffer
-            .range(first..)
-            .map(|(_, frame)| frame.clone());
+        let next_batch = buffer.partition_point(|(seq, _)| *seq <= from.seq);
+        let missed = buffer.range(next_batch.saturating_sub(1)..);
         let (sender, queue) = mpsc::channel(missed.len() + MAX_QUEUED_FRAMES);
-        for frame in missed {
-            sender.try_send(frame).ok()?;
+        for (_, frame) in missed {
+            sender.try_send(frame.clone()).ok()?;
         }
         Some((self.add_subscriber(sender, options), queue))
     }
@@ -149,27 +130,18 @@ impl KvEventPublisher {
         inventory: &[(Option<BlockHash>, BlockHash)],
         offloaded: &[TierInventory],
         options: SubscribeRequest,
-    ) -> Option<(SubscriberId, mpsc::Receiver<Bytes>)> {
+    ) -> Option<SubscriberChannel> {
         self.subscribers
             .retain(|subscriber| !subscriber.queue.is_closed());
         if self.subscribers.len() >= MAX_SUBSCRIBERS {
             return None;
         }
-        let (inventory, offloaded) = if self.disabled {
-            Default::default()
-        } else {
-            (inventory, offloaded)
-        };
-        let device = inventory
-            .chunks(SNAPSHOT_PART_BLOCKS)
-            .map(|blocks| (Tier::Device, blocks));
-        let mut parts: Vec<_> = device.collect();
-        for (tier, blocks) in offloaded {
-            parts.extend(
-                blocks
-                    .chunks(SNAPSHOT_PART_BLOCKS)
-                    .map(|blocks| (*tier, blocks)),
-            );
+        let mut parts = Vec::new();
+        if !self.disabled {
+            let offloaded = offloaded.iter().map(|(tier, blocks)| (*tier, &blocks[..]));
+            for (tier, blocks) in std::iter::once((Tier::Device, inventory)).chain(offloaded) {
+                parts.extend(blocks.chunks(SNAPSHOT_PART_BLOCKS).map(|part| (tier, part)));
+            }
         }
         if parts.is_empty() {
             parts.push((Tier::Device, &[]));
@@ -253,30 +225,22 @@ impl KvEventPublisher {
     ) {
         self.dirty = false;
         self.last_digest_at = Some(now);
-        let blocks = device.len()
-            + offloaded
-                .iter()
-                .map(|(_, blocks)| blocks.len())
-                .sum::<usize>();
+        let num_offloaded: usize = offloaded.iter().map(|(_, blocks)| blocks.len()).sum();
+        let blocks = device.len() + num_offloaded;
         self.digest_interval = DIGEST_INTERVAL
             * u32::try_from(1 + blocks / BLOCKS_PER_DIGEST_INTERVAL).unwrap_or(u32::MAX);
-        for (tier, blocks) in blocks_by_tier(device, offloaded) {
+        for tier in Tier::ALL {
+            let blocks = tier_blocks(tier, device, offloaded);
             let mut digests = BucketDigests::default();
             blocks.iter().for_each(|(_, hash)| digests.toggle(*hash));
-            let worker = self.worker.clone();
-            let incarnation = self.incarnation;
-            let seq = self.next_seq;
-            let digests = digests.buckets().to_vec();
-            let message = CacheDigests {
-                worker,
-                incarnation,
-                seq,
+            let event = WorkerEvent::Digests(CacheDigests {
+                worker: self.worker.clone(),
+                incarnation: self.incarnation,
+                seq: self.next_seq,
                 tier,
-                digests,
-            };
-            self.send_to(&WorkerEvent::Digests(message), |subscriber| {
-                subscriber.digests
+                digests: digests.buckets().to_vec(),
             });
+            self.send_to(&event, |subscriber| subscriber.digests);
         }
     }
 
@@ -289,11 +253,7 @@ impl KvEventPublisher {
         device: &[(Option<BlockHash>, BlockHash)],
         offloaded: &[TierInventory],
     ) {
-        let Some((tier, blocks)) =
-            blocks_by_tier(device, offloaded).find(|(tier, _)| *tier == request.tier)
-        else {
-            return;
-        };
+        let blocks = tier_blocks(request.tier, device, offloaded);
         for bucket in
             (0..BucketDigests::BUCKETS).filter(|bucket| request.buckets >> bucket & 1 == 1)
         {
@@ -308,24 +268,16 @@ impl KvEventPublisher {
             }
             let last = parts.len() - 1;
             for (index, part) in parts.into_iter().enumerate() {
-                let worker = self.worker.clone();
-                let incarnation = self.incarnation;
-                let seq = self.next_seq;
-                let bucket = bucket as u8;
-                let has_more = index < last;
-                let blocks = part.to_vec();
-                let message = BucketPart {
-                    worker,
-                    incarnation,
-                    seq,
-                    tier,
-                    bucket,
-                    has_more,
-                    blocks,
-                };
-                self.send_to(&WorkerEvent::Bucket(message), |subscriber| {
-                    subscriber.id == subscriber_id
+                let event = WorkerEvent::Bucket(BucketPart {
+                    worker: self.worker.clone(),
+                    incarnation: self.incarnation,
+                    seq: self.next_seq,
+                    tier: request.tier,
+                    bucket: bucket as u8,
+                    has_more: index < last,
+                    blocks: part.to_vec(),
                 });
+                self.send_to(&event, |subscriber| subscriber.id == subscriber_id);
             }
         }
     }
@@ -341,32 +293,25 @@ impl KvEventPublisher {
     }
 }
 
-/// Yields the blocks of every tier. Unconfigured tiers are empty.
-fn blocks_by_tier<'a>(
+/// Returns the blocks of `tier`, which are empty if the tier is not configured.
+fn tier_blocks<'a>(
+    tier: Tier,
     device: &'a [(Option<BlockHash>, BlockHash)],
     offloaded: &'a [TierInventory],
-) -> impl Iterator<Item = (Tier, &'a [(Option<BlockHash>, BlockHash)])> {
-    Tier::ALL.into_iter().map(move |tier| match tier {
-        Tier::Device => (tier, device),
-        offload_tier => (
-            offload_tier,
-            offloaded
-                .iter()
-                .find(|(candidate, _)| *candidate == offload_tier)
-                .map_or(&[][..], |(_, blocks)| blocks),
-        ),
-    })
+) -> &'a [(Option<BlockHash>, BlockHash)] {
+    if tier == Tier::Device {
+        return device;
+    }
+    let inventory = offloaded.iter().find(|(candidate, _)| *candidate == tier);
+    inventory.map_or(&[], |(_, blocks)| blocks)
 }
 
 /// Encodes an event. A failure indicates a bug and is logged.
 pub(crate) fn encode(event: &WorkerEvent) -> Option<Bytes> {
-    match rmp_serde::to_vec(event) {
-        Ok(bytes) => Some(bytes.into()),
-        Err(error) => {
-            tracing::error!(%error, "failed to encode worker event");
-            None
-        }
-    }
+    rmp_serde::to_vec(event)
+        .inspect_err(|error| tracing::error!(%error, "failed to encode worker event"))
+        .ok()
+        .map(Bytes::from)
 }
 
 #[cfg(test)]

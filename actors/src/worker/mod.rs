@@ -17,6 +17,7 @@ mod errors;
 mod handlers;
 mod kv_event_publisher;
 mod migration;
+mod remote_kv;
 mod request_table;
 mod structured_output;
 #[cfg(test)]
@@ -89,7 +90,7 @@ pub(crate) struct WorkerState {
     engine: Arc<EngineHandle>,
     _engine_thread: EngineThread,
     _tasks: TaskOwner,
-    _routing_guard: RoutingGuard,
+    routing_guard: RoutingGuard,
 }
 
 /// Marks a serving worker as warming on drop, which removes it from routing until its engine is
@@ -135,11 +136,8 @@ impl Actor for Worker {
             next_key: AtomicU64::new(0),
             active_requests: Arc::default(),
         });
-        engine.tasks.spawn(report_stall(
-            engine.clone(),
-            shared.stall_timeout,
-            myself.clone(),
-        ));
+        let watchdog = report_stall(engine.clone(), shared.stall_timeout, myself.clone());
+        engine.tasks.spawn(watchdog);
         let args = EngineArgs {
             worker: shared.id.clone(),
             incarnation: shared.incarnation,
@@ -159,14 +157,13 @@ impl Actor for Worker {
             notify: Box::new(move |event| drop(myself.send_message(WorkerMsg::Engine(event)))),
         };
         let engine_thread = EngineThread::start(args, commands, shared.engine_slots.clone())?;
-        let routing_guard = RoutingGuard(shared.clone());
         Ok(WorkerState {
             _handle_guard: shared.engine_handle.install(engine.clone()),
             _connector: None,
             engine,
             _engine_thread: engine_thread,
             _tasks: tasks,
-            _routing_guard: routing_guard,
+            routing_guard: RoutingGuard(shared),
         })
     }
 
@@ -176,7 +173,7 @@ impl Actor for Worker {
         message: WorkerMsg,
         state: &mut WorkerState,
     ) -> Result<(), ActorProcessingErr> {
-        let shared = &state._routing_guard.0;
+        let shared = &state.routing_guard.0;
         match message {
             WorkerMsg::Engine(EngineLoopEvent::KvPool(pool)) => {
                 let peer_id = TransferPeer {

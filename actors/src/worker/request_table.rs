@@ -63,25 +63,20 @@ impl<O> RequestTable<O> {
                 id
             })
             .collect();
-        self.requests.insert(
-            key,
-            Entry {
-                outbox,
-                unfinished: unfinished.clone(),
-                num_output_tokens: 0,
-            },
-        );
+        let entry = Entry {
+            outbox,
+            unfinished: unfinished.clone(),
+            num_output_tokens: 0,
+        };
+        self.requests.insert(key, entry);
         unfinished
     }
 
     /// Returns the sequence of an unfinished choice.
     pub(crate) fn sequence(&self, key: RequestKey, choice: u32) -> Option<SequenceId> {
         let unfinished = &self.requests.get(&key)?.unfinished;
-        unfinished.iter().copied().find(|id| {
-            self.sequences
-                .get(id)
-                .is_some_and(|(_, candidate)| *candidate == choice)
-        })
+        let is_choice = |id: &SequenceId| self.sequences.get(id) == Some(&(key, choice));
+        unfinished.iter().copied().find(is_choice)
     }
 
     pub(crate) fn num_unfinished(&self, key: RequestKey) -> usize {
@@ -96,12 +91,10 @@ impl<O> RequestTable<O> {
         self.sequences.remove(&id);
         let entry = self.requests.get_mut(&key)?;
         entry.unfinished.retain(|other| *other != id);
-        let is_empty = entry.unfinished.is_empty();
-        if is_empty {
-            self.remove(key).map(|(outbox, _)| outbox)
-        } else {
-            None
+        if !entry.unfinished.is_empty() {
+            return None;
         }
+        self.remove(key).map(|(outbox, _)| outbox)
     }
 
     pub(crate) fn num_output_tokens(&self, key: RequestKey) -> u64 {
@@ -137,30 +130,18 @@ impl<O> RequestTable<O> {
         if delta.finish.is_some() {
             entry.unfinished.retain(|id| *id != delta.id);
         }
-        if matches!(
-            delta.finish,
-            Some(FinishReason::Cancelled | FinishReason::Error)
-        ) {
+        if let Some(FinishReason::Cancelled | FinishReason::Error) = delta.finish {
             return DeltaOutcome::Failed { key };
         }
         entry.num_output_tokens += delta.tokens.len() as u64;
         let last = entry.unfinished.is_empty();
-        let SequenceDelta {
-            tokens,
-            cached_tokens,
-            finish,
-            ..
-        } = delta;
-        DeltaOutcome::Frame {
-            key,
-            frame: GenerateFrame {
-                choice,
-                tokens,
-                cached_tokens,
-                finish,
-            },
-            last,
-        }
+        let frame = GenerateFrame {
+            choice,
+            tokens: delta.tokens,
+            cached_tokens: delta.cached_tokens,
+            finish: delta.finish,
+        };
+        DeltaOutcome::Frame { key, frame, last }
     }
 
     pub(crate) fn len(&self) -> usize {

@@ -23,12 +23,8 @@ pub(crate) async fn compile_grammar(
         return Ok(());
     };
     let model = Arc::clone(&shared.model);
-    match timeout(
-        COMPILE_TIMEOUT,
-        spawn_blocking(move || model.compile_grammar(&structured_output)),
-    )
-    .await
-    {
+    let compilation = spawn_blocking(move || model.compile_grammar(&structured_output));
+    match timeout(COMPILE_TIMEOUT, compilation).await {
         Ok(Ok(compiled)) => compiled.map_err(|error| admission_error(&error)),
         Ok(Err(error)) => Err(RpcError::internal(format!(
             "grammar compilation failed: {error}"

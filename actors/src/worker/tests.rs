@@ -444,7 +444,7 @@ async fn drain_finishes_running_requests_and_rejects_new_ones() {
         (100, 100)
     );
     for worker in harness.node.workers() {
-        assert_eq!(*worker.lifecycle().borrow(), Lifecycle::Drained);
+        assert_eq!(*worker.lifecycle.borrow(), Lifecycle::Drained);
     }
     harness.shutdown().await;
 }

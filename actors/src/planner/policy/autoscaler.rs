@@ -25,8 +25,8 @@ const SCALE_UP_THRESHOLD: f64 = 1.05;
 const SCALE_DOWN_THRESHOLD: f64 = 0.85;
 /// A role switch must reduce the load ratio to at most this fraction of its current value.
 const MAX_SWITCH_LOAD_FACTOR: f64 = 0.8;
-/// Initial and maximum exponential backoff after a failed action, in cooldown periods.
-const RETRY_BACKOFF_COOLDOWNS: (u32, u32) = (1, 32);
+/// Maximum exponential backoff after a failed action, in cooldown periods.
+const MAX_BACKOFF_COOLDOWNS: u32 = 32;
 
 /// Cooldown periods before a role switch may be reversed.
 const SWITCH_REVERSAL_COOLDOWNS: u32 = 3;
@@ -130,13 +130,9 @@ impl Autoscaler {
                 demand: estimate.demand,
                 steady_demand: estimate.steady_demand,
             });
-            while self.history.len()
-                > self
-                    .config
-                    .scale_down_intervals
-                    .max(self.config.scale_up_intervals)
-                    .max(1)
-            {
+            let config = &self.config;
+            let max_samples = config.scale_down_intervals.max(config.scale_up_intervals);
+            while self.history.len() > max_samples.max(1) {
                 self.history.pop_front();
             }
         }
@@ -166,13 +162,9 @@ impl Autoscaler {
     /// Clears the pending action and backs off exponentially.
     pub fn on_action_failed(&mut self, now: Duration) {
         self.pending = None;
-        let backoff = self.config.cooldown()
-            * RETRY_BACKOFF_COOLDOWNS
-                .0
-                .saturating_mul(1 << self.failures.min(16))
-                .min(RETRY_BACKOFF_COOLDOWNS.1);
+        let cooldowns = MAX_BACKOFF_COOLDOWNS.min(1 << self.failures.min(16));
         self.failures = self.failures.saturating_add(1);
-        self.retry_at = now + backoff;
+        self.retry_at = now + self.config.cooldown() * cooldowns;
         self.cooldown_until = self.cooldown_until.max(self.retry_at);
     }
 
@@ -185,9 +177,8 @@ impl Autoscaler {
         pending.acknowledged = true;
         if let ScalingAction::Scale { remove, .. } = &pending.action {
             // Drained workers serve no traffic, so there is no need to wait for them to exit.
-            let removed = remove.clone();
-            self.drained.retain(|(worker, _)| !removed.contains(worker));
-            if !removed.is_empty() {
+            self.drained.retain(|(worker, _)| !remove.contains(worker));
+            if !remove.is_empty() {
                 self.finish_action(now);
             }
         }
@@ -195,8 +186,7 @@ impl Autoscaler {
 
     /// Marks the draining worker as idle and ready for removal.
     pub fn on_worker_drained(&mut self, worker: &WorkerId) {
-        let is_drain = |pending: &PendingAction| matches!(&pending.action, ScalingAction::Drain { worker: target, .. } if target == worker);
-        if self.pending.as_ref().is_some_and(is_drain) {
+        if self.draining_worker() == Some(worker) {
             self.pending = None;
             self.drained
                 .push((worker.clone(), self.draining_incarnation));
@@ -313,11 +303,7 @@ impl Autoscaler {
         if !self.drained.is_empty() && now >= self.retry_at {
             let reason = "drain complete; replica is ready for termination".to_owned();
             let desired = ReplicaCounts::from_workers(&observation.workers);
-            let remove = self
-                .drained
-                .iter()
-                .map(|(worker, _)| worker.clone())
-                .collect();
+            let remove = self.drained.iter().map(|(id, _)| id.clone()).collect();
             return ScalingDecision {
                 action: ScalingAction::Scale { desired, remove },
                 reason,
@@ -339,14 +325,7 @@ impl Autoscaler {
             PhaseReplicas::min,
         );
         if missing_role.is_some() || replicas.load_ratio(min_demand) > SCALE_UP_THRESHOLD {
-            return self.scale_up(
-                observation,
-                now,
-                replicas,
-                missing_role,
-                estimate,
-                min_demand,
-            );
+            return self.scale_up(observation, now, replicas, estimate, min_demand);
         }
         self.scale_down(observation, replicas)
     }
@@ -358,37 +337,23 @@ impl Autoscaler {
         select: fn(&DemandSample) -> PhaseReplicas,
         combine: fn(PhaseReplicas, PhaseReplicas) -> PhaseReplicas,
     ) -> PhaseReplicas {
-        self.history
-            .iter()
-            .rev()
-            .take(intervals.max(1))
-            .map(select)
-            .reduce(combine)
-            .unwrap_or_default()
+        let window = self.history.iter().rev().take(intervals.max(1));
+        window.map(select).reduce(combine).unwrap_or_default()
     }
 
     /// Returns the role to add if prefill or decode is under the minimum replica count.
     fn role_under_minimum(&self, replicas: ReplicaCounts) -> Option<WorkerRole> {
         let min = self.config.min_replicas.max(1);
-        let is_disaggregated = replicas.is_disaggregated();
-        match (
-            replicas.decode + replicas.both < min,
-            replicas.prefill + replicas.both < min,
-        ) {
-            // If all workers have one role, they run both phases.
-            (true, _) if replicas.prefill == replicas.total() && replicas.total() >= min => None,
-            (_, true) if replicas.decode == replicas.total() && replicas.total() >= min => None,
-            (true, _) => Some(if is_disaggregated {
-                WorkerRole::Decode
-            } else {
-                WorkerRole::Both
-            }),
-            (_, true) => Some(if is_disaggregated {
-                WorkerRole::Prefill
-            } else {
-                WorkerRole::Both
-            }),
-            _ => None,
+        // If all workers have one role, they run both phases.
+        let has_one_role = replicas.prefill.max(replicas.decode) == replicas.total();
+        if replicas.meets_minimum(min) || (has_one_role && replicas.total() >= min) {
+            None
+        } else if !replicas.is_disaggregated() {
+            Some(WorkerRole::Both)
+        } else if replicas.decode + replicas.both < min {
+            Some(WorkerRole::Decode)
+        } else {
+            Some(WorkerRole::Prefill)
         }
     }
 
@@ -398,10 +363,10 @@ impl Autoscaler {
         observation: &Observation,
         now: Duration,
         replicas: ReplicaCounts,
-        missing_role: Option<WorkerRole>,
         estimate: &ReplicaEstimate,
         min_demand: PhaseReplicas,
     ) -> ScalingDecision {
+        let missing_role = self.role_under_minimum(replicas);
         let explain =
             || scale_up_reason(replicas, min_demand, estimate, missing_role, &self.config);
         let switch = self.best_role_switch(observation, now, replicas);
@@ -429,13 +394,7 @@ impl Autoscaler {
                 let grown = self.scale_up_target(replicas, missing_role, min_demand, headroom);
                 let desired =
                     unhealthy.fold(grown, |desired, worker| desired.with_added(worker.role));
-                ScalingDecision {
-                    action: ScalingAction::Scale {
-                        desired,
-                        remove: Vec::new(),
-                    },
-                    reason: explain(),
-                }
+                ScalingDecision::scale_to(desired, explain())
             }
         }
     }
@@ -487,16 +446,10 @@ impl Autoscaler {
         {
             return None;
         }
-        let min_demand = self.stabilized_demand(
-            self.config.scale_up_intervals,
-            |sample| sample.steady_demand,
-            PhaseReplicas::min,
-        );
-        let max_demand = self.stabilized_demand(
-            self.config.scale_up_intervals,
-            |sample| sample.steady_demand,
-            PhaseReplicas::max,
-        );
+        let window = self.config.scale_up_intervals;
+        let steady = |sample: &DemandSample| sample.steady_demand;
+        let min_demand = self.stabilized_demand(window, steady, PhaseReplicas::min);
+        let max_demand = self.stabilized_demand(window, steady, PhaseReplicas::max);
         let reverses_last_switch = |from: WorkerRole, to: WorkerRole| {
             let last = self
                 .last_switch
@@ -550,12 +503,11 @@ impl Autoscaler {
             |sample| sample.demand,
             PhaseReplicas::max,
         );
+        let min = self.config.min_replicas.max(1);
         let try_remove = |role: WorkerRole| {
             let after = replicas.with_removed(role)?;
-            let is_sufficient = after.total() >= self.config.min_replicas.max(1)
-                && (after.meets_minimum(self.config.min_replicas.max(1))
-                    || (!replicas.meets_minimum(self.config.min_replicas.max(1))
-                        && after.total() > 0))
+            let is_sufficient = after.total() >= min
+                && (after.meets_minimum(min) || !replicas.meets_minimum(min))
                 && after.load_ratio(max_demand) <= SCALE_DOWN_THRESHOLD;
             is_sufficient.then_some((after, role))
         };
@@ -591,13 +543,7 @@ impl Autoscaler {
             max_demand.decode
         );
         if !(self.config.mode == PlannerMode::Act && self.config.can_scale) {
-            return ScalingDecision {
-                action: ScalingAction::Scale {
-                    desired: after,
-                    remove: Vec::new(),
-                },
-                reason: explanation,
-            };
+            return ScalingDecision::scale_to(after, explanation);
         }
         match least_loaded_worker(&observation.workers, role, true) {
             Some(worker) => ScalingDecision {
@@ -623,11 +569,8 @@ fn least_loaded_worker(
         worker.role == role && worker.healthy && (worker.removable || !require_removable)
     });
     candidates.min_by_key(|worker| {
-        (
-            worker.running + worker.waiting,
-            worker.queued_tokens,
-            worker.id.clone(),
-        )
+        let num_sequences = worker.running + worker.waiting;
+        (num_sequences, worker.queued_tokens, &worker.id)
     })
 }
 
@@ -654,10 +597,9 @@ fn scale_up_reason(
     let decode = min_demand.decode;
     if replicas.is_disaggregated() {
         let allocation = replicas.allocate(min_demand);
-        let p = allocation.prefill;
-        let d = allocation.decode;
         return format!(
-            "{violation}prefill needs {prefill:.1} replicas (current: {p:.1}), decode needs {decode:.1} (current: {d:.1})"
+            "{violation}prefill needs {prefill:.1} replicas (current: {:.1}), decode needs {decode:.1} (current: {:.1})",
+            allocation.prefill, allocation.decode
         );
     }
     format!(

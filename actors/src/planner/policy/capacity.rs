@@ -51,19 +51,13 @@ impl PhaseReplicas {
 impl ReplicaCounts {
     /// Counts healthy workers.
     pub fn from_healthy(workers: &[WorkerObservation]) -> Self {
-        workers
-            .iter()
-            .filter(|worker| worker.healthy)
-            .fold(Self::default(), |replicas, worker| {
-                replicas.with_added(worker.role)
-            })
+        Self::from_workers(workers.iter().filter(|worker| worker.healthy))
     }
 
     /// Counts all workers, including unhealthy ones.
-    pub fn from_workers(workers: &[WorkerObservation]) -> Self {
-        workers.iter().fold(Self::default(), |replicas, worker| {
-            replicas.with_added(worker.role)
-        })
+    pub fn from_workers<'a>(workers: impl IntoIterator<Item = &'a WorkerObservation>) -> Self {
+        let roles = workers.into_iter().map(|worker| worker.role);
+        roles.fold(Self::default(), Self::with_added)
     }
 
     /// Returns the count across all roles.

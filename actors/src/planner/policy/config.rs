@@ -1,6 +1,5 @@
 //! Autoscaler configuration: latency targets, replica limits and stabilization windows.
 
-use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -9,8 +8,9 @@ use serde::{Deserialize, Serialize};
 use super::load_predictor::PredictorKind;
 
 /// Whether the planner runs and applies its decisions.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum PlannerMode {
     /// The planner is disabled.
     Off,
@@ -19,16 +19,6 @@ pub enum PlannerMode {
     Advise,
     /// Decisions are applied.
     Act,
-}
-
-impl fmt::Display for PlannerMode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Off => "off",
-            Self::Advise => "advise",
-            Self::Act => "act",
-        })
-    }
 }
 
 /// An unrecognized planner mode.

@@ -6,6 +6,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 use starling_ids::WorkerId;
 use starling_protocol::disagg::WorkerRole;
@@ -14,8 +15,9 @@ use super::capacity::{PhaseReplicas, ReplicaCounts};
 use super::observation::Observation;
 use super::replica_estimate::{ReplicaEstimate, RequestProfile};
 
-/// A change to a model's replicas.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// A change to a model's replicas. Converts into its metric label value.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum ScalingAction {
     /// Make no change.
     Hold,
@@ -44,18 +46,6 @@ pub enum ScalingAction {
     },
 }
 
-impl ScalingAction {
-    /// Returns the metric label value.
-    pub const fn label(&self) -> &'static str {
-        match self {
-            Self::Hold => "hold",
-            Self::Switch { .. } => "switch",
-            Self::Scale { .. } => "scale",
-            Self::Drain { .. } => "drain",
-        }
-    }
-}
-
 impl fmt::Display for ScalingAction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -69,19 +59,17 @@ impl fmt::Display for ScalingAction {
 
 impl fmt::Display for ReplicaCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut first = true;
-        for role in [WorkerRole::Both, WorkerRole::Prefill, WorkerRole::Decode] {
-            let count = self.count(role);
-            if count > 0 {
-                let separator = if first { "" } else { ", " };
-                match role {
-                    WorkerRole::Both => write!(f, "{separator}{count} aggregated")?,
-                    _ => write!(f, "{separator}{count} {role}")?,
-                }
-                first = false;
-            }
+        if self.total() == 0 {
+            return f.write_str("none");
         }
-        if first { f.write_str("none") } else { Ok(()) }
+        let counts = [
+            (self.both, "aggregated"),
+            (self.prefill, "prefill"),
+            (self.decode, "decode"),
+        ];
+        let present = counts.iter().filter(|(count, _)| *count > 0);
+        let mut parts = present.map(|(count, role)| format!("{count} {role}"));
+        f.write_str(&parts.join(", "))
     }
 }
 
@@ -100,6 +88,14 @@ impl ScalingDecision {
             action: ScalingAction::Hold,
             reason: reason.into(),
         }
+    }
+
+    pub(super) fn scale_to(desired: ReplicaCounts, reason: String) -> Self {
+        let action = ScalingAction::Scale {
+            desired,
+            remove: Vec::new(),
+        };
+        Self { action, reason }
     }
 }
 
@@ -148,9 +144,9 @@ impl LoadMetrics {
             rate: request_rate(observation),
             forecast,
             waiting: traffic.queue_depth,
-            prompt_tokens: profile.prompt_tokens,
-            output_tokens: profile.output_tokens,
-            cached: profile.hit_rate,
+            prompt_tokens: profile.prompt_tokens.mean,
+            output_tokens: profile.output_tokens.mean,
+            cached: profile.hit_rate.mean,
             ttft_p50_ms: traffic.ttft.quantile(0.5),
             ttft_p99_ms: traffic.ttft.quantile(0.99),
             itl_p50_ms: traffic.itl.quantile(0.5),

@@ -1,25 +1,16 @@
 //! Request rate forecasting.
 
-use std::fmt;
 use std::str::FromStr;
 
 /// Forecasting method.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, strum::Display)]
+#[strum(serialize_all = "lowercase")]
 pub enum PredictorKind {
     /// Repeats the last observation.
     #[default]
     Constant,
     /// Holt's linear exponential smoothing, which anticipates ramps.
     Trend,
-}
-
-impl fmt::Display for PredictorKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Constant => "constant",
-            Self::Trend => "trend",
-        })
-    }
 }
 
 /// An unrecognized predictor name.

@@ -80,7 +80,7 @@ pub struct DeltaTracker {
 impl DeltaTracker {
     /// Returns the change since the previous snapshot, or `None` if there is none or no time has
     /// elapsed.
-    pub fn update(&mut self, snapshot: CounterSnapshot, now: Duration) -> Option<Observation> {
+    pub fn update(&mut self, mut snapshot: CounterSnapshot, now: Duration) -> Option<Observation> {
         let previous = self.updated_at.replace(now);
         let mut traffic = TrafficCounters::default();
         let mut missing = Vec::new();
@@ -96,20 +96,16 @@ impl DeltaTracker {
         }
         // Drop the baselines of unresponsive routers, whose next delta would span several
         // intervals.
-        self.routers.clear();
-        self.routers.extend(
-            snapshot
-                .routers
-                .into_iter()
-                .filter_map(|(router, counters)| Some((router, counters?))),
-        );
-        let workers: Vec<WorkerObservation> = snapshot
-            .workers
+        self.routers = snapshot
+            .routers
             .into_iter()
-            .map(|worker| self.worker_delta(worker))
+            .filter_map(|(router, counters)| Some((router, counters?)))
             .collect();
+        for worker in &mut snapshot.workers {
+            self.convert_to_deltas(worker);
+        }
         self.workers
-            .retain(|id, _| workers.iter().any(|worker| worker.id == *id));
+            .retain(|id, _| snapshot.workers.iter().any(|worker| worker.id == *id));
         let window = previous
             .and_then(|previous| now.checked_sub(previous))
             .filter(|window| !window.is_zero())?;
@@ -117,30 +113,21 @@ impl DeltaTracker {
             window,
             traffic,
             missing,
-            workers,
+            workers: snapshot.workers,
             block_size: snapshot.block_size.max(1),
         })
     }
 
     /// Replaces cumulative counters with deltas, handling counter resets. A new incarnation yields
     /// zero.
-    fn worker_delta(&mut self, worker: WorkerObservation) -> WorkerObservation {
+    fn convert_to_deltas(&mut self, worker: &mut WorkerObservation) {
         let counters = (worker.incarnation, worker.prefilled, worker.generated);
-        let (prefilled, generated) = match self.workers.insert(worker.id.clone(), counters) {
-            Some((incarnation, prefilled, generated)) if incarnation == worker.incarnation => {
-                let delta =
-                    |current: u64, previous: u64| current.checked_sub(previous).unwrap_or(current);
-                (
-                    delta(worker.prefilled, prefilled),
-                    delta(worker.generated, generated),
-                )
-            }
-            _ => (0, 0),
-        };
-        WorkerObservation {
-            prefilled,
-            generated,
-            ..worker
-        }
+        let previous = self.workers.insert(worker.id.clone(), counters);
+        let (_, prefilled, generated) = previous
+            .filter(|(incarnation, ..)| *incarnation == worker.incarnation)
+            .unwrap_or(counters);
+        let delta = |current: u64, previous: u64| current.checked_sub(previous).unwrap_or(current);
+        worker.prefilled = delta(worker.prefilled, prefilled);
+        worker.generated = delta(worker.generated, generated);
     }
 }

@@ -5,7 +5,6 @@
 //! throughput of the largest batch that meets the ITL target. Running sequences set a lower bound,
 //! so load is visible before any request completes.
 
-use serde::{Deserialize, Serialize};
 use starling_protocol::load::StepRates;
 use starling_router::stats::latency_histogram::LatencyHistogram;
 
@@ -29,76 +28,57 @@ const MIN_P99_SAMPLES: u64 = 200;
 /// Load ratio imposed by a sustained SLO violation, just enough to trigger a scale-up.
 pub(super) const VIOLATION_LOAD_RATIO: f64 = 1.1;
 
-/// EWMAs of request lengths and the cache hit rate.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub struct RequestProfile {
-    /// Average prompt length.
-    pub prompt_tokens: f64,
-    /// Average output length; 0 until a request completes.
-    pub output_tokens: f64,
-    /// Prefix cache hit rate, 0 to 1.
-    pub hit_rate: f64,
-    /// Sample counts of the three averages, in field order.
-    num_samples: (u32, u32, u32),
+/// An EWMA of per-interval means, seeded with the first one.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Ewma {
+    pub(super) mean: f64,
+    is_seeded: bool,
 }
 
-impl Default for RequestProfile {
-    fn default() -> Self {
-        Self {
-            prompt_tokens: 0.0,
-            output_tokens: 0.0,
-            hit_rate: 0.0,
-            num_samples: (0, 0, 0),
+impl Ewma {
+    fn update(&mut self, sum: u64, count: u64) {
+        if count == 0 {
+            return;
+        }
+        let sample = sum as f64 / count as f64;
+        if self.is_seeded {
+            self.mean += (sample - self.mean) * PROFILE_EWMA_ALPHA;
+        } else {
+            self.mean = sample;
+            self.is_seeded = true;
         }
     }
+}
+
+/// EWMAs of request lengths and the cache hit rate.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RequestProfile {
+    pub(super) prompt_tokens: Ewma,
+    /// 0 until a request completes.
+    pub(super) output_tokens: Ewma,
+    /// Prefix cache hit rate, 0 to 1.
+    pub(super) hit_rate: Ewma,
 }
 
 impl RequestProfile {
     /// Updates each average for which the interval has data.
     pub fn update(&mut self, observation: &Observation) {
         let traffic = &observation.traffic;
-        let update_ewma = |value: &mut f64, num_samples: &mut u32, sum: u64, count: u64| {
-            if count == 0 {
-                return;
-            }
-            let mean = sum as f64 / count as f64;
-            *value = if *num_samples == 0 {
-                mean
-            } else {
-                *value + (mean - *value) * PROFILE_EWMA_ALPHA
-            };
-            *num_samples = num_samples.saturating_add(1);
-        };
-        update_ewma(
-            &mut self.prompt_tokens,
-            &mut self.num_samples.0,
-            traffic.prompt_tokens,
-            traffic.arrivals,
-        );
-        update_ewma(
-            &mut self.output_tokens,
-            &mut self.num_samples.1,
-            traffic.output_tokens,
-            traffic.completed,
-        );
-        update_ewma(
-            &mut self.hit_rate,
-            &mut self.num_samples.2,
-            traffic.hit_blocks,
-            traffic.blocks,
-        );
+        self.prompt_tokens
+            .update(traffic.prompt_tokens, traffic.arrivals);
+        self.output_tokens
+            .update(traffic.output_tokens, traffic.completed);
+        self.hit_rate.update(traffic.hit_blocks, traffic.blocks);
     }
 }
 
 /// Estimated replica demand and its inputs.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default)]
 pub struct ReplicaEstimate {
     /// Replicas required, including for the backlog.
     pub demand: PhaseReplicas,
     /// Demand excluding the backlog, and thus independent of which phase is the bottleneck.
     pub steady_demand: PhaseReplicas,
-    /// Mean prefill time per token, in milliseconds.
-    pub prefill_ms: f64,
     /// Largest decode batch within the ITL target and the KV and sequence limits.
     pub batch_size: f64,
     /// Fraction of prefill capacity in use, 0 to about 1.
@@ -155,26 +135,15 @@ pub fn estimate_replicas(
                 / decode_model.target_utilization,
         });
     }
+    let prefill_demand = prefill_model.replicas_for_rate(rate + backlog_rate, queued);
+    let decode_demand = decode_model
+        .replicas_for_rate(rate + backlog_rate, profile)
+        .max(decode_model.replicas_for_running());
     let demand = PhaseReplicas {
-        prefill: cap_backlog_demand(
-            prefill_model.replicas_for_rate(rate + backlog_rate, queued),
-            steady_demand.prefill,
-        ),
-        decode: cap_backlog_demand(
-            decode_model
-                .replicas_for_rate(rate + backlog_rate, profile)
-                .max(decode_model.replicas_for_running()),
-            steady_demand.decode,
-        ),
+        prefill: cap_backlog_demand(prefill_demand, steady_demand.prefill),
+        decode: cap_backlog_demand(decode_demand, steady_demand.decode),
     };
-    let mut estimate = ReplicaEstimate {
-        demand,
-        steady_demand,
-        prefill_ms: token_ms,
-        batch_size: decode_model.batch_size,
-        ..ReplicaEstimate::default()
-    };
-    let allocation = replicas.allocate(estimate.demand);
+    let allocation = replicas.allocate(demand);
     let ratio = |work: f64, available: f64| {
         if available > 0.0 {
             work / available
@@ -182,15 +151,17 @@ pub fn estimate_replicas(
             0.0
         }
     };
-    estimate.prefill_utilization = ratio(
-        prefilled as f64 * token_ms / (observation.window.as_secs_f64() * 1e3),
-        allocation.prefill,
-    );
-    estimate.decode_utilization = ratio(
-        decode_model.running / decode_model.batch_size,
-        allocation.decode,
-    );
-    estimate.kv_utilization = decode_model.kv_utilization;
+    let prefill_load = prefilled as f64 * token_ms / (observation.window.as_secs_f64() * 1e3);
+    let decode_load = decode_model.running / decode_model.batch_size;
+    let mut estimate = ReplicaEstimate {
+        demand,
+        steady_demand,
+        batch_size: decode_model.batch_size,
+        prefill_utilization: ratio(prefill_load, allocation.prefill),
+        decode_utilization: ratio(decode_load, allocation.decode),
+        kv_utilization: decode_model.kv_utilization,
+        ..ReplicaEstimate::default()
+    };
     estimate.detect_slo_violations(observation, prefill_model.unloaded_ttft_ms, config);
     if sustained_violation {
         estimate.boost_for_violations(replicas);
@@ -214,15 +185,10 @@ impl ReplicaEstimate {
         config: &AutoscalerConfig,
     ) {
         let exceeds_target = |histogram: &LatencyHistogram, target: f64| {
-            let quantile = if histogram.count() >= MIN_P99_SAMPLES {
-                0.99
-            } else {
-                0.5
-            };
-            histogram.count() >= MIN_SAMPLES
-                && histogram
-                    .quantile(quantile)
-                    .is_some_and(|ms| ms > target * 1.1)
+            let count = histogram.count();
+            let quantile = if count >= MIN_P99_SAMPLES { 0.99 } else { 0.5 };
+            let latency = histogram.quantile(quantile);
+            count >= MIN_SAMPLES && latency.is_some_and(|ms| ms > target * 1.1)
         };
         let traffic = &observation.traffic;
         // Scaling cannot help if TTFT exceeds the target even on an idle worker.
@@ -265,7 +231,8 @@ impl PrefillModel {
         step_ms: f64,
         config: &AutoscalerConfig,
     ) -> Self {
-        let work_ms = profile.prompt_tokens * (1.0 - profile.hit_rate).clamp(0.0, 1.0) * token_ms;
+        let work_ms =
+            profile.prompt_tokens.mean * (1.0 - profile.hit_rate.mean).clamp(0.0, 1.0) * token_ms;
         let unloaded_ttft_ms = work_ms + step_ms;
         // Solve the M/D/1 mean wait, `work_ms * u / (2 * (1 - u))`, for the utilization `u`.
         let slack = 2.0 * (config.ttft_ms - unloaded_ttft_ms).max(0.0);
@@ -315,7 +282,7 @@ impl DecodeModel {
         let blocks = sum(|worker| worker.blocks);
         let pinned = sum(|worker| worker.blocks_pinned);
         let divisor = num_workers.max(1.0);
-        let context = profile.prompt_tokens + profile.output_tokens / 2.0;
+        let context = profile.prompt_tokens.mean + profile.output_tokens.mean / 2.0;
         let tokens = blocks / divisor * f64::from(observation.block_size);
         let kv_limit = if context > 0.0 && tokens > 0.0 {
             MAX_KV_UTILIZATION * tokens / context
@@ -344,8 +311,8 @@ impl DecodeModel {
 
     /// Falls back to the running sequences until the output length is known.
     fn replicas_for_rate(&self, rate: f64, profile: &RequestProfile) -> f64 {
-        if profile.output_tokens > 0.0 {
-            rate * profile.output_tokens / self.tokens_per_second / self.target_utilization
+        if profile.output_tokens.mean > 0.0 {
+            rate * profile.output_tokens.mean / self.tokens_per_second / self.target_utilization
         } else {
             self.replicas_for_running()
         }
@@ -392,12 +359,8 @@ fn mean_rates(healthy: &[&WorkerObservation]) -> StepRates {
 }
 
 fn is_valid(rates: &StepRates) -> bool {
-    let StepRates {
-        prefill_ms_per_token,
-        decode_ms_per_sequence,
-        step_ms,
-    } = *rates;
-    [prefill_ms_per_token, decode_ms_per_sequence, step_ms]
-        .iter()
-        .all(|ms| ms.is_finite() && *ms >= 0.0)
+    let is_duration = |ms: f64| ms.is_finite() && ms >= 0.0;
+    is_duration(rates.prefill_ms_per_token)
+        && is_duration(rates.decode_ms_per_sequence)
+        && is_duration(rates.step_ms)
 }

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use starling_protocol::rate_limit::RateLimitStatus;
 
-use super::{LEASE_TTL, LeaseRequest, OVERDRAFT_SECS, QuotaLease, TokenBucket, burst_capacity};
+use super::{
+    LEASE_TTL, LeaseRequest, OVERDRAFT_SECS, QuotaLease, TokenBucket, burst_capacity, evict_oldest,
+};
 
 /// Maximum tenants tracked. The least recently used is evicted and forfeits its lease.
 pub const MAX_TENANTS: usize = 16_384;
@@ -42,7 +44,7 @@ pub struct OutputLimit {
     pub fills_context: bool,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Account {
     /// Unspent leased tokens; negative when in debt.
     balance: i64,
@@ -170,16 +172,12 @@ impl QuotaClient {
             .min(now.saturating_sub(account.charged_at).as_secs_f64() * share / 60.0);
         let available = bucket.level.floor().max(0.0) as u64;
         bucket.try_take(available);
-        let tokens = available + account.debt().min(overflow as u64);
-        self.apply_lease(
-            tenant,
-            QuotaLease {
-                tokens,
-                retry_after_ms: 1_000,
-                remaining: 0,
-            },
-            now,
-        );
+        let lease = QuotaLease {
+            tokens: available + account.debt().min(overflow as u64),
+            retry_after_ms: 1_000,
+            remaining: 0,
+        };
+        self.apply_lease(tenant, lease, now);
     }
 
     /// Estimates the tenant's remaining quota and the time until it is fully refilled.
@@ -194,14 +192,10 @@ impl QuotaClient {
             } else {
                 account.balance.min(0)
             } as f64;
-            let server_balance =
-                account
-                    .server_remaining
-                    .map_or(capacity, |(at, server_remaining)| {
-                        (server_remaining as f64
-                            + now.saturating_sub(at).as_secs_f64() * rate / 60.0)
-                            .min(capacity)
-                    });
+            let server_balance = account.server_remaining.map_or(capacity, |(at, level)| {
+                let refill = now.saturating_sub(at).as_secs_f64() * rate / 60.0;
+                (level as f64 + refill).min(capacity)
+            });
             local_balance + server_balance
         });
         let denied =
@@ -211,13 +205,11 @@ impl QuotaClient {
         } else {
             available.clamp(0.0, capacity)
         };
-        let reset = Duration::from_secs_f64(
-            ((capacity - available).max(0.0) * 60.0 / rate.max(1.0)).min(86_400.0),
-        );
+        let reset_secs = (capacity - available).max(0.0) * 60.0 / rate.max(1.0);
         RateLimitStatus {
             limit: per_minute,
             remaining: remaining.floor() as u64,
-            reset,
+            reset: Duration::from_secs_f64(reset_secs.min(86_400.0)),
         }
     }
 
@@ -261,30 +253,24 @@ impl QuotaClient {
 
     /// Whether to repay the overdraft now: once a second, and before truncating a response.
     pub fn is_renewal_due(&self, tenant: &str, share: u64, now: Duration) -> bool {
-        let Some(account) = self
-            .accounts
-            .get(tenant)
-            .filter(|account| account.overdraft > 0)
-        else {
-            return false;
-        };
-        account
-            .last_lease
-            .is_none_or(|(at, _)| at + TARGET_RENEWAL_INTERVAL <= now)
-            || self.is_overdrawn(tenant, share)
+        self.accounts.get(tenant).is_some_and(|account| {
+            let interval_elapsed = account
+                .last_lease
+                .is_none_or(|(at, _)| at + TARGET_RENEWAL_INTERVAL <= now);
+            account.overdraft > 0 && (interval_elapsed || self.is_overdrawn(tenant, share))
+        })
     }
 
     /// A lease request that repays the debt and leaves a positive balance.
     pub fn lease_request(&mut self, tenant: &str, per_minute: u64, now: Duration) -> LeaseRequest {
         let account = self.account(tenant, now);
         let debt = account.debt();
-        let debt_age = now.saturating_sub(account.charged_at);
         LeaseRequest {
             tenant: tenant.to_owned(),
             per_minute,
             requested: debt.saturating_add(1),
             debt,
-            debt_age,
+            debt_age: now.saturating_sub(account.charged_at),
         }
     }
 
@@ -316,28 +302,12 @@ impl QuotaClient {
 
     fn account(&mut self, tenant: &str, now: Duration) -> &mut Account {
         if !self.accounts.contains_key(tenant) && self.accounts.len() >= MAX_TENANTS {
-            let oldest = self
-                .accounts
-                .iter()
-                .min_by_key(|(_, account)| account.last_used)
-                .map(|(name, _)| name.clone());
-            if let Some(oldest) = oldest {
-                self.accounts.remove(&oldest);
-            }
+            evict_oldest(&mut self.accounts, |account| account.last_used);
         }
         let fresh = || Account {
-            balance: 0,
-            overdraft: 0,
             charged_at: now,
-            expires_at: Duration::ZERO,
-            denied_until: Duration::ZERO,
-            per_minute: 0,
-            last_lease: None,
-            spent: 0,
-            fallback_bucket: None,
             mean_output_tokens: INITIAL_OUTPUT_ESTIMATE,
-            last_used: now,
-            server_remaining: None,
+            ..Account::default()
         };
         let account = self.accounts.entry(tenant.to_owned()).or_insert_with(fresh);
         account.last_used = account.last_used.max(now);

@@ -27,6 +27,7 @@ pub mod server;
 #[cfg(test)]
 mod tests;
 
+use std::collections::HashMap;
 use std::hash::Hasher;
 use std::time::Duration;
 
@@ -68,10 +69,8 @@ pub struct LeaseRequest {
     /// Tokens requested, including `debt`.
     pub requested: u64,
     /// Tokens already spent beyond earlier leases.
-    #[serde(default)]
     pub debt: u64,
     /// Time since the debt last grew.
-    #[serde(default)]
     pub debt_age: Duration,
 }
 
@@ -83,7 +82,6 @@ pub struct QuotaLease {
     /// Milliseconds until refill exceeds the remaining debt; 0 if this grant already does.
     pub retry_after_ms: u64,
     /// Tokens left in the server's bucket.
-    #[serde(default)]
     pub remaining: u64,
 }
 
@@ -117,6 +115,13 @@ impl TokenBucket {
             self.level -= tokens as f64;
         }
         enough
+    }
+}
+
+/// Removes the least recently used tenant.
+fn evict_oldest<T>(tenants: &mut HashMap<String, T>, last_used: impl Fn(&T) -> Duration) {
+    if let Some((oldest, _)) = tenants.iter().min_by_key(|(_, state)| last_used(state)) {
+        tenants.remove(&oldest.clone());
     }
 }
 

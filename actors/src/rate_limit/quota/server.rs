@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use super::{LeaseRequest, QuotaLease, TokenBucket};
+use super::{LeaseRequest, QuotaLease, TokenBucket, evict_oldest};
 
 /// Maximum tenants tracked. The least recently used is evicted and restarts with a full bucket.
 pub const MAX_TENANTS: usize = 16_384;
@@ -19,8 +19,8 @@ impl QuotaServer {
     /// others.
     pub fn grant(&mut self, request: &LeaseRequest, now: Duration) -> QuotaLease {
         let per_minute = request.per_minute as f64;
-        if !self.buckets.contains_key(&request.tenant) {
-            self.evict_if_full();
+        if !self.buckets.contains_key(&request.tenant) && self.buckets.len() >= MAX_TENANTS {
+            evict_oldest(&mut self.buckets, |bucket| bucket.refilled_at);
         }
         let bucket = self
             .buckets
@@ -38,31 +38,12 @@ impl QuotaServer {
         bucket.try_take(taken);
         let tokens = repaid + taken;
         // Admission needs a positive balance, hence one token more than the debt.
-        let shortfall = if tokens > request.debt {
-            0
-        } else {
-            request.debt + 1 - tokens
-        };
+        let shortfall = request.debt.saturating_add(1).saturating_sub(tokens);
         let wait_s = shortfall as f64 * 60.0 / per_minute.max(1.0);
-        let remaining = bucket.level.floor().max(0.0) as u64;
         QuotaLease {
             tokens,
             retry_after_ms: (wait_s.min(600.0) * 1e3).ceil() as u64,
-            remaining,
-        }
-    }
-
-    fn evict_if_full(&mut self) {
-        if self.buckets.len() < MAX_TENANTS {
-            return;
-        }
-        let oldest = self
-            .buckets
-            .iter()
-            .min_by_key(|(_, bucket)| bucket.refilled_at)
-            .map(|(tenant, _)| tenant.clone());
-        if let Some(tenant) = oldest {
-            self.buckets.remove(&tenant);
+            remaining: bucket.level.floor().max(0.0) as u64,
         }
     }
 }

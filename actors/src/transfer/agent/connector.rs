@@ -8,9 +8,6 @@ use ractor::RpcReplyPort;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::{ActorUnavailable, Handle};
 use starling_cluster::transport::stream::RpcError;
-use starling_engine::backend::KvMemory;
-use starling_kv::layout::KvLayout;
-use starling_kv::offload::TierReader;
 use starling_kv_transport::{RegionDescriptor, Session, TransferError, TransportPreference};
 use starling_protocol::disagg::KvTransferRate;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -67,12 +64,8 @@ impl TransferAgentHandle {
         &self,
         peer: RegionDescriptor,
     ) -> Result<Arc<Session>, TransferError> {
-        let connected = self
-            .call(|reply| AgentMsg::Connect {
-                peer: Box::new(peer),
-                reply,
-            })
-            .await;
+        let peer = Box::new(peer);
+        let connected = self.call(|reply| AgentMsg::Connect { peer, reply }).await;
         connected.map_err(|error| TransferError::Local(error.to_string()))?
     }
 
@@ -92,12 +85,7 @@ impl TransferAgentHandle {
 /// Connects one engine's KV pool to the agent. A restarted worker creates a new connector.
 pub(crate) struct KvConnector {
     pub(crate) peer_id: TransferPeer,
-    /// See [`KvPoolInfo`] for the pool fields.
-    pub(crate) layout_digest: u64,
-    pub(crate) kv_layout: Option<KvLayout>,
-    pub(crate) numerics_digest: u64,
-    pub(crate) memory: KvMemory,
-    pub(crate) tier_reader: Option<TierReader>,
+    pub(crate) pool: KvPoolInfo,
     /// Limits concurrent reads of offloaded prefixes.
     pub(crate) onboard_permits: Semaphore,
     pub(crate) engine: Arc<EngineHandle>,
@@ -112,26 +100,13 @@ impl KvConnector {
         engine: Arc<EngineHandle>,
         agent: Arc<TransferAgentHandle>,
     ) -> Self {
-        let KvPoolInfo {
-            layout_digest,
-            kv_layout,
-            numerics_digest,
-            memory,
-            tier_reader,
-        } = pool;
-        let onboard_permits = Semaphore::new(MAX_CONCURRENT_ONBOARDS);
-        let lease_permits = Arc::new(Semaphore::new(MAX_LEASES));
         Self {
             peer_id,
-            layout_digest,
-            kv_layout,
-            numerics_digest,
-            memory,
-            tier_reader,
-            onboard_permits,
+            pool,
+            onboard_permits: Semaphore::new(MAX_CONCURRENT_ONBOARDS),
             engine,
             agent,
-            lease_permits,
+            lease_permits: Arc::new(Semaphore::new(MAX_LEASES)),
         }
     }
 
@@ -139,7 +114,7 @@ impl KvConnector {
     pub(crate) fn link_estimate(&self) -> KvTransferRate {
         let bandwidth = f64::from_bits(self.agent.bandwidth.load(Ordering::Relaxed));
         KvTransferRate {
-            block_bytes: self.memory.block_bytes,
+            block_bytes: self.pool.memory.block_bytes,
             bytes_per_ms: bandwidth / 1e3,
         }
     }
@@ -150,15 +125,13 @@ impl KvConnector {
         request: LeaseRequest,
     ) -> Result<ProducerLease, RpcError> {
         let permit = self.lease_permit()?;
-        let request = Box::new(request);
-        self.agent
-            .call(|reply| AgentMsg::OpenProducer {
-                kv: self.clone(),
-                request,
-                permit,
-                reply,
-            })
-            .await?
+        let open = |reply| AgentMsg::OpenProducer {
+            kv: self.clone(),
+            request: Box::new(request),
+            permit,
+            reply,
+        };
+        self.agent.call(open).await?
     }
 
     /// Opens a consumer lease. `reserved` must hold the slots listed in `spec`.
@@ -168,16 +141,14 @@ impl KvConnector {
         reserved: BlockGuard,
     ) -> Result<ConsumerLease, RpcError> {
         let permit = self.lease_permit()?;
-        Ok(self
-            .agent
-            .call(|reply| AgentMsg::OpenConsumer {
-                kv: self.clone(),
-                spec,
-                reserved,
-                permit,
-                reply,
-            })
-            .await?)
+        let open = |reply| AgentMsg::OpenConsumer {
+            kv: self.clone(),
+            spec,
+            reserved,
+            permit,
+            reply,
+        };
+        Ok(self.agent.call(open).await?)
     }
 
     fn lease_permit(&self) -> Result<OwnedSemaphorePermit, RpcError> {

@@ -115,14 +115,11 @@ impl ConsumerLeases {
                 };
                 let grant_index = u32::try_from(source.grants.len()).unwrap_or(u32::MAX);
                 source.grants.push(grant);
-                blocks
-                    .iter_mut()
-                    .for_each(|block| block.grant_index = grant_index);
-                if self
-                    .leases
-                    .on_granted(now, lease_id, remote, &blocks)
-                    .is_ok()
-                {
+                for block in &mut blocks {
+                    block.grant_index = grant_index;
+                }
+                let queued = self.leases.on_granted(now, lease_id, remote, &blocks);
+                if queued.is_ok() {
                     reply.send(()).ok();
                 }
             }
@@ -158,18 +155,14 @@ impl ConsumerLeases {
     fn start_transfers(&mut self, producer: &TransferPeer) {
         while let Some((lease_id, _, copies)) = self.leases.next_transfer(producer) {
             // Only accepted leases have queued blocks.
-            let Some(Entry {
-                source: Some(source),
-                reserved,
-                ..
-            }) = self.entries.get(&lease_id)
-            else {
-                continue;
-            };
-            let transfer =
-                InflightTransfer::new(&self.kv, self.id, lease_id, copies, reserved.clone());
-            // A rejected task is dropped, which reports the transfer as failed.
-            self.tasks.spawn(run_transfer(transfer, source.clone()));
+            if let Some(entry) = self.entries.get(&lease_id)
+                && let Some(source) = &entry.source
+            {
+                let reserved = entry.reserved.clone();
+                let transfer = InflightTransfer::new(&self.kv, self.id, lease_id, copies, reserved);
+                // A rejected task is dropped, which reports the transfer as failed.
+                self.tasks.spawn(run_transfer(transfer, source.clone()));
+            }
         }
     }
 
@@ -179,10 +172,8 @@ impl ConsumerLeases {
         for effect in effects {
             match effect {
                 ConsumerEffect::Renew { lease_id } => {
-                    if let Some(entry) = self
-                        .entries
-                        .get(&lease_id)
-                        .filter(|entry| entry.events.capacity() > 2)
+                    if let Some(entry) = self.entries.get(&lease_id)
+                        && entry.events.capacity() > 2
                     {
                         entry.events.try_send(LeaseEvent::Renew).ok();
                     }
@@ -213,10 +204,8 @@ impl ConsumerLeases {
                     let received = reserved.split_front(received.len());
                     debug_assert_eq!(reserved.slots(), unused);
                     drop(reserved);
-                    entry
-                        .events
-                        .try_send(LeaseEvent::Settled { outcome, received })
-                        .ok();
+                    let event = LeaseEvent::Settled { outcome, received };
+                    entry.events.try_send(event).ok();
                 }
             }
         }

@@ -42,11 +42,8 @@ impl DataPlane {
         memory: &KvMemory,
         layout: u64,
     ) -> Result<RegionDescriptor, TransferError> {
-        if let Some((_, id)) = self
-            .regions
-            .iter()
-            .find(|(region, _)| region.ptr_eq(&memory.region))
-        {
+        let mut registered = self.regions.iter();
+        if let Some((_, id)) = registered.find(|(region, _)| region.ptr_eq(&memory.region)) {
             return self.fabric.describe(*id, layout);
         }
         let id = self.fabric.register(&memory.region)?;
@@ -77,12 +74,9 @@ impl DataPlane {
                 connected.unwrap_or_else(|error| Err(TransferError::Local(error.to_string())));
             if let Ok(session) = &connected {
                 tracing::info!(transport = %session.kind(), "opened KV transport session to peer");
-                agent
-                    .send_message(AgentMsg::Connected {
-                        region,
-                        session: session.clone(),
-                    })
-                    .ok();
+                let session = session.clone();
+                let message = AgentMsg::Connected { region, session };
+                agent.send_message(message).ok();
             }
             reply.send(connected).ok();
         });
@@ -109,19 +103,15 @@ fn start_fabric(mesh: &Mesh, preference: &TransportPreference) -> Result<Fabric,
         ucx: preference.ucx.clone(),
         ..FabricConfig::new(HostId(rand::random()), GrantToken(rand::random()))
     };
-    let listen = SocketAddr::new(mesh.address().ip(), 0);
     let ucx_requested = config.transports.contains(&TransportKind::Ucx);
-    let fabric = Fabric::start(FabricConfig {
-        listen: Some(listen),
-        ..config.clone()
-    })
-    .or_else(|_| {
-        let wildcard = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
+    let start_on = |ip| {
         Fabric::start(FabricConfig {
-            listen: Some(wildcard),
-            ..config
+            listen: Some(SocketAddr::new(ip, 0)),
+            ..config.clone()
         })
-    })?;
+    };
+    let fabric =
+        start_on(mesh.address().ip()).or_else(|_| start_on(Ipv4Addr::UNSPECIFIED.into()))?;
     match fabric.ucx_version() {
         Ok(version) => tracing::info!(version, "UCX is available for KV transfer"),
         Err(reason) if ucx_requested && preference.forced.is_some() => {

@@ -89,18 +89,14 @@ pub(super) async fn run_transfer(inflight: Arc<InflightTransfer>, source: Transf
     }
     let result = outcome.map_err(|error| {
         tracing::debug!(lease_id = ?inflight.lease_id, %error, "KV block transfer failed");
-        if matches!(
-            error,
-            TransferError::PeerDisconnected
-                | TransferError::Unreachable(_)
-                | TransferError::Timeout
-        ) {
+        let outcome = outcome_for_error(&error);
+        if outcome == LeaseOutcome::PeerLost || matches!(error, TransferError::Timeout) {
             inflight.kv.agent.cast(AgentMsg::SessionFailed {
                 host: source.route.session.peer(),
                 region: source.route.region,
             });
         }
-        outcome_for_error(&error)
+        outcome
     });
     inflight.result.get_or_init(|| result);
 }
@@ -140,15 +136,14 @@ async fn convert_layout(
 ) -> Result<(), TransferError> {
     let inflight = inflight.clone();
     let convert = move || {
-        let kv = &inflight.kv;
-        let local_layout = kv
-            .kv_layout
-            .ok_or_else(|| TransferError::Local("local KV layout is unknown".to_owned()))?;
-        let mut converter = LayoutConverter::new(&kv.memory, remote_layout, local_layout);
-        inflight
-            .copies
-            .iter()
-            .try_for_each(|copy| converter.convert_block(copy.destination))?;
+        let pool = &inflight.kv.pool;
+        let Some(local_layout) = pool.kv_layout else {
+            return Err(TransferError::Local("local KV layout is unknown".into()));
+        };
+        let mut converter = LayoutConverter::new(&pool.memory, remote_layout, local_layout);
+        for copy in &inflight.copies {
+            converter.convert_block(copy.destination)?;
+        }
         metrics::counter!(Metric::TransferConvertedBlocks.name())
             .increment(inflight.copies.len() as u64);
         Ok(())
@@ -160,15 +155,13 @@ async fn convert_layout(
 
 /// Builds one batch per grant.
 fn build_batches(inflight: &Arc<InflightTransfer>, source: &TransferSource) -> Vec<Batch> {
-    let len = inflight.kv.memory.block_bytes;
+    let len = inflight.kv.pool.memory.block_bytes;
     let mut by_grant: BTreeMap<u32, (Vec<Page>, Vec<u64>)> = BTreeMap::new();
     for copy in &inflight.copies {
-        let local = u64::from(copy.destination.0) * len;
-        let remote = u64::from(copy.granted.slot.0) * len;
         let (pages, checksums) = by_grant.entry(copy.granted.grant_index).or_default();
         pages.push(Page {
-            local,
-            remote,
+            local: u64::from(copy.destination.0) * len,
+            remote: u64::from(copy.granted.slot.0) * len,
             len: u32::try_from(len).unwrap_or(u32::MAX),
         });
         checksums.push(copy.granted.checksum);
@@ -176,20 +169,12 @@ fn build_batches(inflight: &Arc<InflightTransfer>, source: &TransferSource) -> V
     let batch = |(grant_index, (pages, checksums)): (u32, (Vec<Page>, Vec<u64>))| {
         let grant = *source.grants.get(grant_index as usize)?;
         let bytes = len * pages.len() as u64;
-        let batch = Batch::new(
-            Direction::Pull,
-            &inflight.kv.memory.region,
-            source.route.region,
-            pages,
-            grant,
-        );
-        let deadline = BASE_TIMEOUT + Duration::from_millis(bytes.saturating_mul(1_000) >> 26);
-        Some(
-            batch
-                .with_checksums(Checksums::Pages(checksums))
-                .with_timeout(deadline)
-                .with_guard(inflight.clone()),
-        )
+        let timeout = BASE_TIMEOUT + Duration::from_millis(bytes.saturating_mul(1_000) >> 26);
+        let local = &inflight.kv.pool.memory.region;
+        let batch = Batch::new(Direction::Pull, local, source.route.region, pages, grant)
+            .with_checksums(Checksums::Pages(checksums))
+            .with_timeout(timeout);
+        Some(batch.with_guard(inflight.clone()))
     };
     by_grant.into_iter().filter_map(batch).collect()
 }

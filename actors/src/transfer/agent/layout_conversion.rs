@@ -27,38 +27,29 @@ impl<'a> LayoutConverter<'a> {
 
     /// The caller must have exclusive access to `slot`.
     pub(super) fn convert_block(&mut self, slot: BlockSlot) -> Result<(), TransferError> {
-        let Self {
-            memory,
-            from,
-            to,
-            input,
-            output,
-        } = self;
+        let region = &self.memory.region;
         let local_error = |message: &str| TransferError::Local(message.to_owned());
-        if [input.len() as u64, output.len() as u64] != [memory.block_bytes; 2] {
+        let out_of_range = || local_error("block is outside the KV pool");
+        if [self.input.len() as u64, self.output.len() as u64] != [self.memory.block_bytes; 2] {
             return Err(local_error("KV block size does not match its layout"));
         }
-        let offset = u64::from(slot.0) * memory.block_bytes;
-        memory
-            .region
-            .read(offset, input)
-            .ok_or_else(|| local_error("block is outside the KV pool"))?;
+        let offset = u64::from(slot.0) * self.memory.block_bytes;
+        region
+            .read(offset, &mut self.input)
+            .ok_or_else(out_of_range)?;
         let source = BlockView {
-            layout: from,
-            bytes: input.as_slice(),
+            layout: &self.from,
+            bytes: self.input.as_slice(),
             token_offset: 0,
         };
         let mut target = BlockView {
-            layout: to,
-            bytes: output.as_mut_slice(),
+            layout: &self.to,
+            bytes: self.output.as_mut_slice(),
             token_offset: 0,
         };
-        convert(&source, &mut target, from.block_size as usize)
+        convert(&source, &mut target, self.from.block_size as usize)
             .map_err(|error| local_error(&error.to_string()))?;
-        memory
-            .region
-            .write(offset, output)
-            .ok_or_else(|| local_error("block is outside the KV pool"))
+        region.write(offset, &self.output).ok_or_else(out_of_range)
     }
 }
 

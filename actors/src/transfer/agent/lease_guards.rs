@@ -24,13 +24,11 @@ pub(crate) struct ProducerLease {
 impl ProducerLease {
     /// Resolves when the agent ends the lease.
     pub(crate) async fn ended(&self) -> LeaseOutcome {
-        self.outcome
-            .clone()
-            .wait_for(Option::is_some)
-            .await
-            .ok()
-            .and_then(|outcome| *outcome)
-            .unwrap_or(LeaseOutcome::Failed)
+        let mut outcome = self.outcome.clone();
+        match outcome.wait_for(Option::is_some).await.as_deref() {
+            Ok(&Some(outcome)) => outcome,
+            _ => LeaseOutcome::Failed,
+        }
     }
 
     /// Sends an operation to the agent and waits for its result.

@@ -4,7 +4,6 @@
 //! close message is handled, and awaits each reply before sending the next request. Transfers and
 //! connection attempts are started by the agent itself and report only their outcome.
 
-use std::hash::Hash;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 

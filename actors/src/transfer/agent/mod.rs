@@ -77,10 +77,8 @@ impl AgentState {
             table.sweep(now);
             table.len() > 0
         });
-        self.data_plane
-            .fabric
-            .grants()
-            .remove_expired(Instant::now());
+        let grants = self.data_plane.fabric.grants();
+        grants.remove_expired(Instant::now());
     }
 }
 
@@ -123,7 +121,8 @@ impl Actor for TransferAgent {
                 permit,
                 reply,
             } => {
-                let opened = match state.data_plane.describe(&kv.memory, kv.layout_digest) {
+                let pool = &kv.pool;
+                let opened = match state.data_plane.describe(&pool.memory, pool.layout_digest) {
                     Ok(memory) => state.producer_table(kv).open(now, *request, memory, permit),
                     Err(error) => Err(RpcError::unavailable(format!(
                         "failed to register KV pool: {error}"
@@ -147,9 +146,8 @@ impl Actor for TransferAgent {
                 permit,
                 reply,
             } => {
-                reply
-                    .send(state.consumer_table(kv).open(now, spec, reserved, permit))
-                    .ok();
+                let lease = state.consumer_table(kv).open(now, spec, reserved, permit);
+                reply.send(lease).ok();
             }
             AgentMsg::Consumer {
                 table,

@@ -41,11 +41,11 @@ impl ProducerLeases {
     pub(super) fn new(id: TableId, kv: Arc<KvConnector>, grants: Arc<GrantTable>) -> Self {
         let leases = ProducerCore::new(
             kv.peer_id.clone(),
-            kv.layout_digest,
-            kv.memory.block_bytes,
+            kv.pool.layout_digest,
+            kv.pool.memory.block_bytes,
             LeaseLimits::default(),
         )
-        .with_layout(kv.kv_layout, kv.numerics_digest);
+        .with_layout(kv.pool.kv_layout, kv.pool.numerics_digest);
         Self {
             id,
             kv,
@@ -66,19 +66,14 @@ impl ProducerLeases {
         memory: RegionDescriptor,
         permit: OwnedSemaphorePermit,
     ) -> Result<ProducerLease, RpcError> {
-        let (lease_id, effects) = self
-            .leases
-            .open(now, request)
-            .map_err(|rejection| rejection_to_error(&rejection))?;
+        let (lease_id, effects) = self.leases.open(now, request).map_err(rejection_to_error)?;
         let (sender, outcome) = watch::channel(None);
-        self.entries.insert(
-            lease_id,
-            Entry {
-                region: memory.region,
-                tokens: Vec::new(),
-                outcome: sender,
-            },
-        );
+        let entry = Entry {
+            region: memory.region,
+            tokens: Vec::new(),
+            outcome: sender,
+        };
+        self.entries.insert(lease_id, entry);
         metrics::gauge!(Metric::TransferLeasesOpen.name(), "side" => "producer").increment(1.0);
         self.apply(effects);
         Ok(ProducerLease {
@@ -129,23 +124,17 @@ impl ProducerLeases {
         slots: &[BlockSlot],
     ) -> Option<GrantToken> {
         let entry = self.entries.get_mut(&lease_id)?;
-        let bytes = self.kv.memory.block_bytes;
-        let ranges = slots
-            .iter()
-            .map(|slot| u64::from(slot.0) * bytes)
-            .map(|start| start..start + bytes)
-            .collect();
+        let bytes = self.kv.pool.memory.block_bytes;
+        let offsets = slots.iter().map(|slot| u64::from(slot.0) * bytes);
         let token = GrantToken(rand::random());
-        let expires = Instant::now() + LeaseLimits::default().ttl;
-        self.grants
-            .issue(Grant {
-                token,
-                direction: Direction::Pull,
-                region: entry.region,
-                ranges,
-                expires,
-            })
-            .ok()?;
+        let grant = Grant {
+            token,
+            direction: Direction::Pull,
+            region: entry.region,
+            ranges: offsets.map(|start| start..start + bytes).collect(),
+            expires: Instant::now() + LeaseLimits::default().ttl,
+        };
+        self.grants.issue(grant).ok()?;
         entry.tokens.push(token);
         Some(token)
     }
@@ -217,14 +206,13 @@ impl Drop for ProducerLeases {
     }
 }
 
-fn rejection_to_error(rejection: &LeaseRejection) -> RpcError {
-    if let Some(metric) = rejection.metric() {
-        metrics::counter!(metric.name()).increment(1);
-    }
+fn rejection_to_error(rejection: LeaseRejection) -> RpcError {
     let kind = match rejection {
-        LeaseRejection::StaleIncarnation { .. } | LeaseRejection::StaleAttempt { .. } => {
+        LeaseRejection::StaleIncarnation { .. } => {
+            metrics::counter!(Metric::StaleIncarnationRejected.name()).increment(1);
             RpcErrorKind::StaleIncarnation
         }
+        LeaseRejection::StaleAttempt { .. } => RpcErrorKind::StaleIncarnation,
         LeaseRejection::LayoutMismatch { .. } => RpcErrorKind::Invalid,
         LeaseRejection::TooManyLeases { .. } => RpcErrorKind::Overloaded,
     };

@@ -75,6 +75,20 @@ struct LeaseState {
     outcome: Option<LeaseOutcome>,
 }
 
+impl LeaseState {
+    /// Returns the length of the contiguous verified prefix.
+    fn num_verified(&self) -> usize {
+        let is_verified = |state: &&BlockState| **state == BlockState::Verified;
+        self.block_states.iter().take_while(is_verified).count()
+    }
+
+    fn set_block_states(&mut self, copies: &[BlockCopy], state: BlockState) {
+        for copy in copies {
+            self.block_states[(copy.granted.index - self.spec.first_block) as usize] = state;
+        }
+    }
+}
+
 #[derive(Debug)]
 struct PeerQueue {
     queue: DeficitRoundRobin<ConsumerLeaseId, BlockCopy>,
@@ -104,21 +118,16 @@ impl ConsumerCore {
     pub(crate) fn open(&mut self, now: Duration, spec: ConsumerLeaseSpec) -> ConsumerLeaseId {
         self.next_id += 1;
         let lease_id = ConsumerLeaseId(self.next_id);
-        let block_states = vec![BlockState::Empty; spec.reserved.len()];
-        let expires_at = now + self.limits.ttl;
-        let renewed_at = now;
-        self.leases.insert(
-            lease_id,
-            LeaseState {
-                spec,
-                remote_id: None,
-                block_states,
-                inflight: 0,
-                expires_at,
-                renewed_at,
-                outcome: None,
-            },
-        );
+        let lease = LeaseState {
+            block_states: vec![BlockState::Empty; spec.reserved.len()],
+            spec,
+            remote_id: None,
+            inflight: 0,
+            expires_at: now + self.limits.ttl,
+            renewed_at: now,
+            outcome: None,
+        };
+        self.leases.insert(lease_id, lease);
         lease_id
     }
 
@@ -161,40 +170,26 @@ impl ConsumerCore {
         blocks: &[GrantedBlock],
     ) -> Result<(), LeaseClosed> {
         self.on_heartbeat(now, lease_id)?;
-        let quantum = self.limits.quantum;
-        let Some(lease) = self
-            .leases
-            .get_mut(&lease_id)
-            .filter(|lease| lease.remote_id == Some(remote_id))
-        else {
+        let lease = self.leases.get_mut(&lease_id).ok_or(LeaseClosed)?;
+        if lease.remote_id != Some(remote_id) {
             return Err(LeaseClosed);
-        };
+        }
         let producer = lease.spec.producer.clone();
         let peer = self.peers.entry(producer).or_insert_with(|| PeerQueue {
-            queue: DeficitRoundRobin::new(quantum),
+            queue: DeficitRoundRobin::new(self.limits.quantum),
             inflight: 0,
         });
         for granted in blocks {
-            let Some(index) = granted
-                .index
-                .checked_sub(lease.spec.first_block)
-                .map(|index| index as usize)
-            else {
-                continue;
-            };
-            let Some(state) = lease
-                .block_states
-                .get_mut(index)
-                .filter(|state| **state == BlockState::Empty)
-            else {
-                continue;
-            };
-            *state = BlockState::Queued;
-            let copy = BlockCopy {
-                granted: *granted,
-                destination: lease.spec.reserved[index],
-            };
-            peer.queue.push(lease_id, copy, lease.spec.block_bytes);
+            if let Some(index) = granted.index.checked_sub(lease.spec.first_block)
+                && let Some(state @ BlockState::Empty) = lease.block_states.get_mut(index as usize)
+            {
+                *state = BlockState::Queued;
+                let copy = BlockCopy {
+                    granted: *granted,
+                    destination: lease.spec.reserved[index as usize],
+                };
+                peer.queue.push(lease_id, copy, lease.spec.block_bytes);
+            }
         }
         Ok(())
     }
@@ -211,23 +206,15 @@ impl ConsumerCore {
             .filter(|peer| peer.inflight < self.limits.max_inflight_per_peer)?;
         loop {
             let (lease_id, copies) = peer.queue.pop_batch()?;
-            let Some(lease) = self
-                .leases
-                .get_mut(&lease_id)
-                .filter(|lease| lease.outcome.is_none())
-            else {
-                continue;
-            };
-            let Some(remote_id) = lease.remote_id else {
-                continue;
-            };
-            for copy in &copies {
-                lease.block_states[(copy.granted.index - lease.spec.first_block) as usize] =
-                    BlockState::InFlight;
+            if let Some(lease) = self.leases.get_mut(&lease_id)
+                && lease.outcome.is_none()
+                && let Some(remote_id) = lease.remote_id
+            {
+                lease.set_block_states(&copies, BlockState::InFlight);
+                lease.inflight += 1;
+                peer.inflight += 1;
+                return Some((lease_id, remote_id, copies));
             }
-            lease.inflight += 1;
-            peer.inflight += 1;
-            return Some((lease_id, remote_id, copies));
         }
     }
 
@@ -247,17 +234,13 @@ impl ConsumerCore {
             peer.inflight = peer.inflight.saturating_sub(1);
         }
         let in_time = lease.outcome.is_none() && lease.expires_at > now;
-        let verified = result.is_ok() && in_time;
-        for copy in copies {
-            let index = (copy.granted.index - lease.spec.first_block) as usize;
-            lease.block_states[index] = if verified {
-                BlockState::Verified
-            } else {
-                BlockState::Empty
-            };
+        if result.is_ok() && in_time {
+            lease.set_block_states(copies, BlockState::Verified);
+        } else {
+            lease.set_block_states(copies, BlockState::Empty);
         }
         match (lease.outcome, result) {
-            (Some(_), _) => self.settle(lease_id),
+            (Some(_), _) => self.settle(lease_id).into_iter().collect(),
             (None, Err(outcome)) => self.close(lease_id, outcome),
             (None, Ok(())) if !in_time => self.close(lease_id, LeaseOutcome::Expired),
             (None, Ok(())) => Vec::new(),
@@ -267,11 +250,7 @@ impl ConsumerCore {
     /// Returns the length of the verified prefix and whether it fills the reservation.
     pub(crate) fn progress(&self, lease_id: ConsumerLeaseId) -> Option<(usize, bool)> {
         let lease = self.leases.get(&lease_id)?;
-        let num_verified = lease
-            .block_states
-            .iter()
-            .take_while(|state| **state == BlockState::Verified)
-            .count();
+        let num_verified = lease.num_verified();
         Some((num_verified, num_verified == lease.block_states.len()))
     }
 
@@ -289,10 +268,7 @@ impl ConsumerCore {
         if let Some(peer) = self.peers.get_mut(&producer) {
             peer.queue.remove(lease_id);
         }
-        let mut effects = vec![ConsumerEffect::Ended {
-            lease_id,
-            outcome: outcome,
-        }];
+        let mut effects = vec![ConsumerEffect::Ended { lease_id, outcome }];
         effects.extend(self.settle(lease_id));
         effects
     }
@@ -300,19 +276,15 @@ impl ConsumerCore {
     /// Expires overdue leases and renews the others every quarter of the TTL.
     pub(crate) fn tick(&mut self, now: Duration) -> Vec<ConsumerEffect> {
         let mut effects = Vec::new();
-        let open = self
-            .leases
-            .iter()
-            .filter(|(_, lease)| lease.outcome.is_none())
-            .map(|(id, _)| *id);
-        let open: Vec<ConsumerLeaseId> = open.collect();
-        for lease_id in open {
-            let Some(lease) = self.leases.get_mut(&lease_id) else {
+        let lease_ids: Vec<ConsumerLeaseId> = self.leases.keys().copied().collect();
+        let renewal_interval = self.limits.ttl / 4;
+        for lease_id in lease_ids {
+            let Ok(lease) = self.get_open_mut(lease_id) else {
                 continue;
             };
             if lease.expires_at <= now {
                 effects.extend(self.close(lease_id, LeaseOutcome::Expired));
-            } else if lease.remote_id.is_some() && lease.renewed_at + self.limits.ttl / 4 <= now {
+            } else if lease.remote_id.is_some() && lease.renewed_at + renewal_interval <= now {
                 lease.renewed_at = now;
                 effects.push(ConsumerEffect::Renew { lease_id });
             }
@@ -341,38 +313,21 @@ impl ConsumerCore {
     }
 
     /// Removes an ended lease if no transfer is in flight.
-    fn settle(&mut self, lease_id: ConsumerLeaseId) -> Vec<ConsumerEffect> {
-        let done = self
-            .leases
-            .get(&lease_id)
-            .is_some_and(|lease| lease.outcome.is_some() && lease.inflight == 0);
-        let Some(LeaseState {
-            spec,
-            block_states,
-            outcome: Some(outcome),
-            ..
-        }) = done.then(|| self.leases.remove(&lease_id)).flatten()
-        else {
-            return Vec::new();
-        };
-        let idle = self
-            .peers
-            .get(&spec.producer)
-            .is_some_and(|peer| peer.inflight == 0 && peer.queue.is_empty());
-        if idle {
+    fn settle(&mut self, lease_id: ConsumerLeaseId) -> Option<ConsumerEffect> {
+        let lease = self.leases.get(&lease_id)?;
+        let outcome = lease.outcome.filter(|_| lease.inflight == 0)?;
+        let lease = self.leases.remove(&lease_id)?;
+        let spec = &lease.spec;
+        let peer = self.peers.get(&spec.producer);
+        if peer.is_some_and(|peer| peer.inflight == 0 && peer.queue.is_empty()) {
             self.peers.remove(&spec.producer);
         }
-        let num_verified = block_states
-            .iter()
-            .take_while(|state| **state == BlockState::Verified)
-            .count();
-        let (received, unused) = spec.reserved.split_at(num_verified);
-        let received = (spec.first_block..).zip(received.iter().copied()).collect();
-        vec![ConsumerEffect::Settled {
+        let (received, unused) = spec.reserved.split_at(lease.num_verified());
+        Some(ConsumerEffect::Settled {
             lease_id,
             outcome,
-            received,
+            received: (spec.first_block..).zip(received.iter().copied()).collect(),
             unused: unused.to_vec(),
-        }]
+        })
     }
 }

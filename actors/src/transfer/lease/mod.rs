@@ -14,7 +14,6 @@ pub(crate) mod producer;
 #[cfg(test)]
 mod tests;
 
-use std::hash::Hash;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -52,7 +51,8 @@ pub(crate) struct GrantedBlock {
 }
 
 /// How a lease ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub(crate) enum LeaseOutcome {
     /// All granted blocks were received.
     Complete,
@@ -69,22 +69,14 @@ pub(crate) enum LeaseOutcome {
     /// A transport, the engine or the agent failed.
     Failed,
     /// The pull deadline passed; recomputing would have been faster.
+    #[strum(serialize = "timeout")]
     TimedOut,
 }
 
 impl LeaseOutcome {
     /// Returns the metric label value.
-    pub(crate) const fn label(self) -> &'static str {
-        match self {
-            Self::Complete => "complete",
-            Self::Aborted => "aborted",
-            Self::Expired => "expired",
-            Self::PeerLost => "peer_lost",
-            Self::Superseded => "superseded",
-            Self::Corrupt => "corrupt",
-            Self::Failed => "failed",
-            Self::TimedOut => "timeout",
-        }
+    pub(crate) fn label(self) -> &'static str {
+        self.into()
     }
 }
 

@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 use starling_ids::{AttemptId, RequestId};
 use starling_kv::layout::{KvLayout, LayoutCompatibility, LayoutMismatch};
 use starling_kv::pool::BlockSlot;
-use starling_metrics::Metric;
 
 use super::{
     ConsumerLeaseId, LeaseClosed, LeaseLimits, LeaseOutcome, ProducerLeaseId, TransferPeer,
@@ -26,14 +26,11 @@ pub(crate) struct LeaseRequest {
     pub(crate) layout_digest: u64,
     pub(crate) block_bytes: u64,
     /// Each choice of a request has its own lease.
-    #[serde(default)]
     pub(crate) choice: u32,
     /// `None` if the engine does not report its layout.
-    #[serde(default)]
     pub(crate) kv_layout: Option<KvLayout>,
     /// See [`starling_engine::LoadedModel::numerics_digest`]. 0 if the consumer cannot convert
     /// between dimension orders.
-    #[serde(default)]
     pub(crate) numerics_digest: u64,
 }
 
@@ -74,29 +71,13 @@ fn describe_layout_mismatch(local: Option<&KvLayout>, remote: Option<&KvLayout>)
     let (Some(local), Some(remote)) = (local, remote) else {
         return String::new();
     };
-    let list = |mismatches: &[LayoutMismatch]| {
-        mismatches
-            .iter()
-            .map(LayoutMismatch::to_string)
-            .collect::<Vec<_>>()
-            .join("; ")
-    };
+    let list = |mismatches: &[LayoutMismatch]| mismatches.iter().join("; ");
     match local.compatibility(remote) {
         LayoutCompatibility::Equal => ": same layout, different numerics".to_owned(),
         LayoutCompatibility::Convertible(mismatches) => {
             format!(": {} (these could be converted)", list(&mismatches))
         }
         LayoutCompatibility::Incompatible(mismatches) => format!(": {}", list(&mismatches)),
-    }
-}
-
-impl LeaseRejection {
-    /// Returns an additional counter to increment for this rejection.
-    pub(crate) const fn metric(&self) -> Option<Metric> {
-        match self {
-            Self::StaleIncarnation { .. } => Some(Metric::StaleIncarnationRejected),
-            _ => None,
-        }
     }
 }
 
@@ -201,66 +182,51 @@ impl ProducerCore {
                 requested: request.producer,
             });
         }
-        let Self {
-            layout_digest: local,
-            block_bytes: local_bytes,
-            ..
-        } = *self;
-        let LeaseRequest {
-            layout_digest: remote,
-            block_bytes: remote_bytes,
-            ..
-        } = request;
-        if (local, local_bytes) != (remote, remote_bytes) && !self.consumer_can_convert(&request) {
+        let same_layout =
+            self.layout_digest == request.layout_digest && self.block_bytes == request.block_bytes;
+        if !same_layout && !self.consumer_can_convert(&request) {
             let details =
                 describe_layout_mismatch(self.kv_layout.as_ref(), request.kv_layout.as_ref());
             return Err(LeaseRejection::LayoutMismatch {
-                local,
-                local_bytes,
-                remote,
-                remote_bytes,
+                local: self.layout_digest,
+                local_bytes: self.block_bytes,
+                remote: request.layout_digest,
+                remote_bytes: request.block_bytes,
                 details,
             });
         }
-        let key =
-            |request: &LeaseRequest| (request.consumer.clone(), request.request, request.choice);
-        let same_key = |lease: &LeaseState| key(&lease.request) == key(&request);
-        let existing = self
-            .leases
-            .iter()
-            .find(|(_, lease)| same_key(lease))
-            .map(|(id, lease)| (*id, lease.request.attempt));
-        if let Some((_, newest)) = existing.filter(|(_, newest)| *newest >= request.attempt) {
-            return Err(LeaseRejection::StaleAttempt { newest });
-        }
         let peer_leases = self
             .leases
-            .values()
-            .filter(|lease| lease.request.consumer == request.consumer)
-            .count();
-        let bounds = [
-            (self.leases.len(), self.limits.max_leases),
-            (peer_leases, self.limits.max_leases_per_peer),
-        ];
-        if let Some((_, limit)) = bounds
-            .into_iter()
-            .find(|(open, limit)| existing.is_none() && open >= limit)
-        {
-            return Err(LeaseRejection::TooManyLeases { limit });
-        }
-        let effects = existing
-            .map(|(id, _)| self.close(id, LeaseOutcome::Superseded))
-            .unwrap_or_default();
+            .iter()
+            .filter(|(_, lease)| lease.request.consumer == request.consumer);
+        let existing = peer_leases.clone().find(|(_, lease)| {
+            lease.request.request == request.request && lease.request.choice == request.choice
+        });
+        let effects = if let Some((&id, lease)) = existing {
+            let newest = lease.request.attempt;
+            if newest >= request.attempt {
+                return Err(LeaseRejection::StaleAttempt { newest });
+            }
+            self.close(id, LeaseOutcome::Superseded)
+        } else {
+            for (open, limit) in [
+                (self.leases.len(), self.limits.max_leases),
+                (peer_leases.count(), self.limits.max_leases_per_peer),
+            ] {
+                if open >= limit {
+                    return Err(LeaseRejection::TooManyLeases { limit });
+                }
+            }
+            Vec::new()
+        };
         self.next_id += 1;
         let lease_id = ProducerLeaseId(self.next_id);
-        self.leases.insert(
-            lease_id,
-            LeaseState {
-                request,
-                pins: Vec::new(),
-                expires_at: now + self.limits.ttl,
-            },
-        );
+        let lease = LeaseState {
+            request,
+            pins: Vec::new(),
+            expires_at: now + self.limits.ttl,
+        };
+        self.leases.insert(lease_id, lease);
         Ok((lease_id, effects))
     }
 
@@ -291,7 +257,6 @@ impl ProducerCore {
         attempt: AttemptId,
         op: LeaseOp,
     ) -> Result<Vec<ProducerEffect>, LeaseClosed> {
-        let ttl = self.limits.ttl;
         let lease = self
             .leases
             .get_mut(&lease_id)
@@ -302,7 +267,7 @@ impl ProducerCore {
         }
         match op {
             LeaseOp::Renew | LeaseOp::Cutover => {
-                lease.expires_at = now + ttl;
+                lease.expires_at = now + self.limits.ttl;
                 Ok(Vec::new())
             }
             LeaseOp::Complete => Ok(self.close(lease_id, LeaseOutcome::Complete)),
@@ -322,7 +287,7 @@ impl ProducerCore {
         let mut effects = vec![ProducerEffect::Ended {
             lease_id,
             consumer_id: lease.request.lease_id,
-            outcome: outcome,
+            outcome,
         }];
         if !lease.pins.is_empty() {
             effects.push(ProducerEffect::Release {

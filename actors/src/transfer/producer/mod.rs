@@ -9,31 +9,29 @@ mod onboard;
 mod prefix;
 
 use std::sync::Arc;
-use std::sync::mpsc::TrySendError;
 use std::time::Duration;
 
 use bytes::Bytes;
-use starling_cluster::transport::stream::{Context, RpcError, StreamRx, StreamTx};
-use starling_engine::SubmitError;
+use starling_cluster::transport::stream::{Context, RpcError, StreamError, StreamRx, StreamTx};
 use starling_engine::backend::KvMemory;
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
 use starling_kv::pool::BlockSlot;
 use starling_kv_transport::page_checksum;
 use starling_protocol::model::ModelCard;
-use starling_protocol::sampling::StopParams;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Interval, MissedTickBehavior};
 
 use super::agent::connector::KvConnector;
 use super::agent::lease_guards::ProducerLease;
 use super::agent::message::ProducerOp;
 use super::lease::producer::LeaseOp;
-use super::lease::{GrantedBlock, LeaseOutcome};
+use super::lease::{GrantedBlock, LeaseLimits, LeaseOutcome};
 use super::wire::{ConsumerMsg, KvTransferAccepted, KvTransferRequest, ProducerMsg};
 use crate::engine_handle::blocks::BlockGuard;
 use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::handle::CancelGuard;
-use crate::engine_handle::request::{ChoiceInput, RequestOutput, Submission};
+use crate::engine_handle::request::{AdmissionReceiver, ChoiceInput, RequestOutput, Submission};
 
 /// Lease heartbeats stop when the engine has made no progress for this long.
 const STALL_THRESHOLD: Duration = Duration::from_secs(10);
@@ -62,36 +60,51 @@ impl ProducerTask {
         let reply = rmp_serde::to_vec(&KvTransferAccepted {
             lease_id: lease.lease_id,
             memory: lease.memory.clone(),
-            kv_layout: kv.kv_layout,
+            kv_layout: kv.pool.kv_layout,
         })
         .map_err(|error| RpcError::internal(format!("failed to encode reply: {error}")))?;
-        let tokens = request.spec.prompt.as_slice().into();
-        let seed = request.spec.hash_seed(card.hash_seed);
-        Ok((
-            Self {
-                kv,
-                request,
-                tokens,
-                lease,
-                seed,
-                block_size: card.block_size as usize,
-            },
-            reply.into(),
-        ))
+        let task = Self {
+            kv,
+            tokens: request.spec.prompt.as_slice().into(),
+            seed: request.spec.hash_seed(card.hash_seed),
+            request,
+            lease,
+            block_size: card.block_size as usize,
+        };
+        Ok((task, reply.into()))
     }
+
+    /// Fails if the command channel is full or closed.
+    fn send_to_engine(&self, command: EngineCommand) -> Result<(), LeaseOutcome> {
+        let sent = self.kv.engine.commands.try_send(command);
+        sent.map_err(|_| LeaseOutcome::Failed)
+    }
+
+    /// Resolves at the next tick at which the engine is not stalled. Cancel safe.
+    async fn heartbeat_due(&self, ticks: &mut Interval) {
+        ticks.tick().await;
+        while self.kv.engine.watchdog.time_since_progress() >= STALL_THRESHOLD {
+            ticks.tick().await;
+        }
+    }
+}
+
+fn heartbeat_interval() -> Interval {
+    let mut ticks = tokio::time::interval(LeaseLimits::default().ttl / 4);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    ticks
 }
 
 /// A prefill that runs on behalf of the consumer.
 struct PrefillRequest {
     outbox: mpsc::Receiver<RequestOutput>,
-    admission: Option<oneshot::Receiver<Result<u64, SubmitError>>>,
+    admission: Option<AdmissionReceiver>,
     cancel: CancelGuard,
 }
 
 impl PrefillRequest {
-    /// Submits the prompt. Output is limited to one token unless the sequence will migrate after
-    /// prefill.
-    fn submit(task: &ProducerTask) -> Result<Self, TrySendError<()>> {
+    /// Submits the prompt to the local engine.
+    fn submit(task: &ProducerTask) -> Result<Self, LeaseOutcome> {
         let spec = &task.request.spec;
         let key = task.kv.engine.allocate_key();
         let (sender, outbox) = mpsc::channel(4);
@@ -105,14 +118,7 @@ impl PrefillRequest {
                 num_output_tokens: 0,
             }],
             sampling: spec.sampling.clone(),
-            stop: StopParams {
-                max_tokens: if task.request.migrate_after_prefill {
-                    spec.stop.max_tokens
-                } else {
-                    1
-                },
-                ..spec.stop.clone()
-            },
+            stop: spec.stop.clone(),
             logprobs: spec.logprobs,
             structured_output: spec.structured_output.clone(),
             priority: task.request.priority,
@@ -124,15 +130,7 @@ impl PrefillRequest {
             key,
             finished: false,
         };
-        let sent = task
-            .kv
-            .engine
-            .commands
-            .try_send(EngineCommand::Submit(Box::new(submission)));
-        sent.map_err(|error| match error {
-            TrySendError::Full(_) => TrySendError::Full(()),
-            TrySendError::Disconnected(_) => TrySendError::Disconnected(()),
-        })?;
+        task.send_to_engine(EngineCommand::Submit(Box::new(submission)))?;
         Ok(Self {
             outbox,
             admission: Some(admission_rx),
@@ -174,15 +172,17 @@ pub(crate) async fn serve_lease(
     mut rx: StreamRx,
     context: Context,
 ) {
+    let serve = async {
+        if task.request.run_prefill || task.request.migrating_attempt.is_some() {
+            migration::serve(&task, &tx, &mut rx).await
+        } else {
+            prefix::serve(&task, &tx, &mut rx).await
+        }
+    };
     let outcome = tokio::select! {
         biased;
         outcome = task.lease.ended() => outcome,
-        outcome = async {
-            match task.request.migrating_attempt {
-                None if !(task.request.run_prefill && task.request.migrate_after_prefill) => prefix::serve(&task, &tx, &mut rx).await,
-                attempt => migration::serve(&task, attempt, &tx, &mut rx).await,
-            }
-        } => outcome,
+        Err(outcome) = serve => outcome,
         () = tokio::time::sleep(context.time_left) => LeaseOutcome::Aborted,
     };
     task.lease.close(outcome);
@@ -210,17 +210,16 @@ async fn send_to_consumer(tx: &StreamTx, messages: Vec<ProducerMsg>) -> Result<(
 /// without extending the lease.
 async fn handle_consumer_message(
     task: &ProducerTask,
-    bytes: &[u8],
+    incoming: Option<Result<Bytes, StreamError>>,
 ) -> Result<LeaseOp, LeaseOutcome> {
-    let Ok(ConsumerMsg {
-        lease_id,
-        attempt,
-        op,
-    }) = rmp_serde::from_slice(bytes)
-    else {
+    let Some(Ok(bytes)) = incoming else {
+        return Err(LeaseOutcome::PeerLost);
+    };
+    let Ok(message) = rmp_serde::from_slice::<ConsumerMsg>(&bytes) else {
         return Ok(LeaseOp::Renew);
     };
-    if lease_id != task.lease.lease_id || attempt != task.request.lease_request.attempt {
+    let ConsumerMsg { attempt, op, .. } = message;
+    if message.lease_id != task.lease.lease_id || attempt != task.request.lease_request.attempt {
         return Ok(LeaseOp::Renew);
     }
     task.lease
@@ -235,19 +234,22 @@ async fn handle_consumer_message(
 }
 
 /// Checksums pinned blocks and grants the consumer read access. `first_block` is their start index
-/// in the sequence.
+/// in the sequence. Returns the messages for the consumer, or `None` on failure.
 async fn checksum_and_grant(
     task: &ProducerTask,
     first_block: usize,
     pins: BlockGuard,
-) -> Option<ProducerMsg> {
-    let memory = task.kv.memory.clone();
+) -> Option<Vec<ProducerMsg>> {
+    if pins.slots().is_empty() {
+        return Some(Vec::new());
+    }
+    let memory = task.kv.pool.memory.clone();
     let (granted, pins) = tokio::task::spawn_blocking(move || {
         (checksum_blocks(&memory, first_block, pins.slots()), pins)
     })
     .await
     .ok()?;
-    issue_grant(task, pins, granted?).await
+    Some(vec![issue_grant(task, pins, granted?).await?])
 }
 
 /// Grants read access to pinned blocks whose checksums are known.
@@ -256,12 +258,8 @@ async fn issue_grant(
     pins: BlockGuard,
     granted: Vec<GrantedBlock>,
 ) -> Option<ProducerMsg> {
-    let token = task
-        .lease
-        .call(|reply| ProducerOp::Grant { pins, reply })
-        .await
-        .ok()?;
-    Some(ProducerMsg::Blocks(token, granted))
+    let token = task.lease.call(|reply| ProducerOp::Grant { pins, reply });
+    Some(ProducerMsg::Blocks(token.await.ok()?, granted))
 }
 
 /// Pinned blocks are not written to, so the checksums stay valid.

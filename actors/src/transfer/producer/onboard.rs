@@ -18,7 +18,6 @@ use tokio::sync::{SemaphorePermit, mpsc};
 
 use super::ProducerTask;
 use crate::engine_handle::blocks::BlockGuard;
-use crate::engine_handle::command::BlockReservation;
 use crate::engine_handle::handle::EngineHandle;
 use crate::transfer::agent::connector::KvConnector;
 use crate::transfer::lease::GrantedBlock;
@@ -49,13 +48,11 @@ pub(super) fn start_onboarding(
         tokens: task.tokens.clone(),
         block_size: task.block_size,
         first_block,
-        memory: task.kv.memory.clone(),
+        memory: task.kv.pool.memory.clone(),
     };
     // If the worker has stopped, the task is dropped and the channel closes.
-    task.kv
-        .engine
-        .tasks
-        .spawn(run(task.kv.clone(), job, sender));
+    let tasks = &task.kv.engine.tasks;
+    tasks.spawn(run(task.kv.clone(), job, sender));
     receiver
 }
 
@@ -106,10 +103,8 @@ impl OnboardJob {
 async fn run(kv: Arc<KvConnector>, job: OnboardJob, sender: mpsc::Sender<OnboardedBlocks>) {
     let setup = async {
         let permit = kv.onboard_permits.try_acquire().ok()?;
-        let reader = kv
-            .tier_reader
-            .as_ref()?
-            .read(job.hashes.get(job.first_block..)?, READ_TIMEOUT)?;
+        let hashes = job.hashes.get(job.first_block..)?;
+        let reader = kv.pool.tier_reader.as_ref()?.read(hashes, READ_TIMEOUT)?;
         let reserved = reserve_up_to(&kv.engine, reader.num_blocks()).await?;
         Some((permit, reader, reserved))
     };
@@ -122,10 +117,8 @@ async fn run(kv: Arc<KvConnector>, job: OnboardJob, sender: mpsc::Sender<Onboard
         return;
     };
     // The copy ends at `READ_TIMEOUT`, or earlier if the receiver is dropped.
-    if tokio::task::spawn_blocking(move || copy_to_device(&job, reader, reserved, &sender))
-        .await
-        .is_err()
-    {
+    let copy = move || copy_to_device(&job, reader, reserved, &sender);
+    if tokio::task::spawn_blocking(copy).await.is_err() {
         tracing::error!("onboarding blocks for a peer panicked");
     }
 }
@@ -133,12 +126,10 @@ async fn run(kv: Arc<KvConnector>, job: OnboardJob, sender: mpsc::Sender<Onboard
 /// Reserves up to `blocks` blocks, halving the count after each failed attempt.
 async fn reserve_up_to(engine: &EngineHandle, blocks: usize) -> Option<BlockGuard> {
     for attempt in 0..MAX_RESERVE_ATTEMPTS {
-        if let Some(BlockReservation { reserved, .. }) = engine
-            .reserve_blocks(Vec::new(), Arc::default(), (blocks >> attempt).max(1))
-            .await
-            .ok()?
-        {
-            return Some(reserved);
+        let count = (blocks >> attempt).max(1);
+        let reservation = engine.reserve_blocks(Vec::new(), Arc::default(), count);
+        if let Some(reservation) = reservation.await.ok()? {
+            return Some(reservation.reserved);
         }
     }
     None
@@ -168,10 +159,8 @@ fn copy_to_device(
         if batch.len() == MAX_BATCH_BLOCKS || copied == total || !reader.is_next_ready() {
             let granted = std::mem::take(&mut batch);
             let pins = reserved.split_front(granted.len());
-            if sender
-                .blocking_send(OnboardedBlocks { pins, granted })
-                .is_err()
-            {
+            let blocks = OnboardedBlocks { pins, granted };
+            if sender.blocking_send(blocks).is_err() {
                 // The lease has ended.
                 return;
             }

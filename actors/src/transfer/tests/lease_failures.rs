@@ -51,7 +51,7 @@ impl<'a> TestConsumer<'a> {
     }
 
     fn memory(&self) -> &KvMemory {
-        &self.kv.memory
+        &self.kv.pool.memory
     }
 
     fn lease_request(&self, attempt: u32) -> LeaseRequest {
@@ -66,11 +66,11 @@ impl<'a> TestConsumer<'a> {
             producer: self.kv.peer_id.clone(),
             request: self.request,
             attempt: AttemptId(attempt),
-            layout_digest: self.kv.layout_digest,
+            layout_digest: self.kv.pool.layout_digest,
             block_bytes: self.memory().block_bytes,
             choice: 0,
-            kv_layout: self.kv.kv_layout,
-            numerics_digest: self.kv.numerics_digest,
+            kv_layout: self.kv.pool.kv_layout,
+            numerics_digest: self.kv.pool.numerics_digest,
         }
     }
 
@@ -87,7 +87,6 @@ impl<'a> TestConsumer<'a> {
             priority: 0,
             migrating_attempt: None,
             first_block: 0,
-            migrate_after_prefill: false,
         };
         let body = rmp_serde::to_vec(&request).expect("encoded");
         let node = self.harness.mesh.node();
@@ -359,7 +358,7 @@ async fn open_consumer(kv: &std::sync::Arc<KvConnector>) -> impl Future<Output =
         producer: kv.peer_id.clone(),
         first_block: 0,
         reserved: slots,
-        block_bytes: kv.memory.block_bytes,
+        block_bytes: kv.pool.memory.block_bytes,
     };
     kv.open_consumer_lease(spec, reserved).map(Result::unwrap)
 }

@@ -191,7 +191,7 @@ async fn pull_deadline_covers_connection_setup() {
     let memory = RegionDescriptor {
         offers,
         ..fabric
-            .describe(region, kv.layout_digest)
+            .describe(region, kv.pool.layout_digest)
             .expect("described")
     };
     harness

@@ -1,5 +1,6 @@
 //! Tests of the supervision tree.
 
+mod inspection;
 mod supervision;
 
 use std::collections::HashSet;

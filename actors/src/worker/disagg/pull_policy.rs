@@ -10,8 +10,8 @@ use starling_protocol::disagg::KvTransferRate;
 use starling_protocol::load::StepRates;
 
 const LEASE_OVERHEAD_MS: f64 = 5.0;
-/// Minimum and maximum pull timeout.
-const TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(3));
+const MIN_TIMEOUT: Duration = Duration::from_millis(500);
+const MAX_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Local estimates of transfer and prefill speed.
 #[derive(Debug, Clone, Copy)]
@@ -30,7 +30,7 @@ impl PullCostModel {
     /// estimates, the router's decision to pull stands.
     pub(crate) fn pull_timeout(&self, blocks: u32) -> Option<Duration> {
         let (Some(rates), Some(transfer_ms)) = (self.rates, self.link.transfer_ms(blocks)) else {
-            return Some(TIMEOUT_RANGE.1);
+            return Some(MAX_TIMEOUT);
         };
         let tokens = f64::from(blocks) * f64::from(self.block_size);
         let steps = (tokens / f64::from(self.max_num_batched_tokens.max(1))).ceil();
@@ -41,11 +41,8 @@ impl PullCostModel {
         }
         // Allow twice the compute time to ride out load spikes. Blocks received before the timeout
         // are kept.
-        Some(
-            Duration::try_from_secs_f64(compute_ms * 2.0 / 1e3)
-                .unwrap_or(TIMEOUT_RANGE.1)
-                .clamp(TIMEOUT_RANGE.0, TIMEOUT_RANGE.1),
-        )
+        let timeout = Duration::try_from_secs_f64(compute_ms * 2.0 / 1e3).unwrap_or(MAX_TIMEOUT);
+        Some(timeout.clamp(MIN_TIMEOUT, MAX_TIMEOUT))
     }
 }
 
@@ -89,17 +86,14 @@ mod tests {
         );
         assert_eq!(
             cost_model(1_000.0, 0.1).pull_timeout(64),
-            Some(TIMEOUT_RANGE.0),
+            Some(MIN_TIMEOUT),
             "110 ms to compute"
         );
         assert_eq!(
             cost_model(1_000.0, 1.0).pull_timeout(64),
             Some(Duration::from_millis(2_064))
         );
-        assert_eq!(
-            cost_model(1_000.0, 9.0).pull_timeout(64),
-            Some(TIMEOUT_RANGE.1)
-        );
+        assert_eq!(cost_model(1_000.0, 9.0).pull_timeout(64), Some(MAX_TIMEOUT));
         assert_eq!(
             cost_model(1.0, 1.0).pull_timeout(64),
             None,
@@ -123,7 +117,7 @@ mod tests {
                 with_onboard_ms(100),
                 with_onboard_ms(106)
             ),
-            (Some(TIMEOUT_RANGE.0), Some(TIMEOUT_RANGE.0), None)
+            (Some(MIN_TIMEOUT), Some(MIN_TIMEOUT), None)
         );
     }
 
@@ -135,9 +129,9 @@ mod tests {
                 ..cost_model(1.0, 1.0)
             }
             .pull_timeout(64),
-            Some(TIMEOUT_RANGE.1)
+            Some(MAX_TIMEOUT)
         );
-        assert_eq!(cost_model(0.0, 1.0).pull_timeout(64), Some(TIMEOUT_RANGE.1));
+        assert_eq!(cost_model(0.0, 1.0).pull_timeout(64), Some(MAX_TIMEOUT));
     }
 
     proptest! {
@@ -150,7 +144,7 @@ mod tests {
             let transfer_ms = f64::from(blocks) * 1_000.0 / bytes_per_ms + LEASE_OVERHEAD_MS;
             let timeout = cost_model.pull_timeout(blocks);
             prop_assert_eq!(timeout.is_some(), transfer_ms < compute_ms);
-            prop_assert!(timeout.is_none_or(|wait| (TIMEOUT_RANGE.0..=TIMEOUT_RANGE.1).contains(&wait)));
+            prop_assert!(timeout.is_none_or(|wait| (MIN_TIMEOUT..=MAX_TIMEOUT).contains(&wait)));
         }
     }
 }

@@ -41,31 +41,20 @@ impl LoadMetrics {
             return;
         }
         let previous = std::mem::replace(&mut self.tiers, *stats);
+        let delta = |field: fn(&OffloadStats) -> u64| field(stats).saturating_sub(field(&previous));
         for (reason, skipped) in [
-            (
-                "recompute_faster",
-                stats.skipped_slow.saturating_sub(previous.skipped_slow),
-            ),
-            (
-                "stalled",
-                stats
-                    .skipped_stalled
-                    .saturating_sub(previous.skipped_stalled),
-            ),
+            ("recompute_faster", delta(|stats| stats.skipped_slow)),
+            ("stalled", delta(|stats| stats.skipped_stalled)),
         ] {
             if skipped > 0 {
                 let worker = self.gauges.worker.clone();
                 metrics::counter!(Metric::KvTierSkippedBlocks.name(), "worker" => worker, "reason" => reason).increment(skipped);
             }
         }
-        self.gauges.increment(
-            Metric::KvTierLookupBlocks,
-            stats.lookups.saturating_sub(previous.lookups),
-        );
-        self.gauges.increment(
-            Metric::KvTierTimeouts,
-            stats.timeouts.saturating_sub(previous.timeouts),
-        );
+        self.gauges
+            .increment(Metric::KvTierLookupBlocks, delta(|stats| stats.lookups));
+        self.gauges
+            .increment(Metric::KvTierTimeouts, delta(|stats| stats.timeouts));
         for (tier, current, previous) in [
             ("host", &stats.host, &previous.host),
             ("disk", &stats.disk, &previous.disk),
@@ -102,15 +91,10 @@ impl LoadMetrics {
 
     /// Updates the step time model with a step measured on a remote engine.
     pub(crate) fn observe_remote_step(&mut self, step: &StepMeasurement) {
-        let StepMeasurement {
-            duration,
-            prefill_tokens,
-            sampled_tokens,
-        } = *step;
         self.rates.observe(StepSample {
-            duration,
-            prefill_tokens,
-            sampled_tokens,
+            duration: step.duration,
+            prefill_tokens: step.prefill_tokens,
+            sampled_tokens: step.sampled_tokens,
         });
     }
 
@@ -123,13 +107,11 @@ impl LoadMetrics {
         admitted: u64,
         elapsed: Option<Duration>,
     ) {
-        let sampled_tokens = load
-            .tokens_generated
-            .saturating_sub(self.last.tokens_generated);
-        let prefill_tokens = load
-            .tokens_prefilled
-            .saturating_sub(self.last.tokens_prefilled);
-        let cached = load.tokens_cached.saturating_sub(self.last.tokens_cached);
+        let delta = |field: fn(&EngineLoad) -> u64| field(&load).saturating_sub(field(&self.last));
+        let sampled_tokens = delta(|load| load.tokens_generated);
+        let prefill_tokens = delta(|load| load.tokens_prefilled);
+        let cached = delta(|load| load.tokens_cached);
+        let recomputed = delta(|load| load.tokens_recomputed);
         if let Some(elapsed) = elapsed {
             self.rates.observe(StepSample {
                 duration: elapsed,
@@ -139,9 +121,6 @@ impl LoadMetrics {
             let step = metrics::histogram!(Metric::WorkerStepSeconds.name(), "worker" => self.gauges.worker.clone());
             step.record(elapsed.as_secs_f64());
         }
-        let recomputed = load
-            .tokens_recomputed
-            .saturating_sub(self.last.tokens_recomputed);
         self.gauges
             .increment(Metric::WorkerTokensRecomputed, recomputed);
         self.gauges
@@ -154,14 +133,12 @@ impl LoadMetrics {
         }
         self.last = load;
         report.send_if_modified(|published| {
-            let rates = self.rates.rates();
-            let tiers = tier_rates(&self.tiers, self.serves_offloaded);
             let current = LoadReport {
                 load,
                 admitted,
-                rates,
+                rates: self.rates.rates(),
                 heartbeat_age_ms: 0,
-                tiers,
+                tiers: tier_rates(&self.tiers, self.serves_offloaded),
                 ..published.clone()
             };
             let significant = current.differs_significantly(published);
@@ -181,11 +158,9 @@ impl LoadMetrics {
 /// Returns the offload read latencies reported to routers, or `None` without offload tiers.
 fn tier_rates(stats: &OffloadStats, serves_offloaded: bool) -> Option<TierRates> {
     let has_tiers = stats.host.max_blocks + stats.disk.max_blocks > 0;
-    let host_ms = stats.host.block_ms;
-    let disk_ms = stats.disk.block_ms;
     has_tiers.then_some(TierRates {
-        host_ms,
-        disk_ms,
+        host_ms: stats.host.block_ms,
+        disk_ms: stats.disk.block_ms,
         disk_wait_ms: stats.disk_wait_ms,
         serves_peers: serves_offloaded,
     })

@@ -8,19 +8,21 @@ pub(crate) mod thread;
 mod transfer_blocks;
 
 use std::collections::HashMap;
+use std::iter::zip;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use itertools::izip;
 use load_metrics::LoadMetrics;
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_engine::simulated::faults::{FaultSwitch, FaultyEngine};
 use starling_engine::stall::report_progress;
 use starling_engine::{
     Engine, IncomingBlocks, LoadedModel, SequenceDelta, SequenceError, SequenceId, SequenceRequest,
-    StepOutput, SubmitError,
+    SubmitError,
 };
 use starling_ids::{Incarnation, WorkerId};
 use starling_kv::offload::{OffloadOptions, OffloadStats};
@@ -35,7 +37,7 @@ use super::request_table::{DeltaOutcome, RequestTable};
 use crate::engine_handle::blocks::{BlockGuard, BlockReleaser, KvPoolInfo};
 use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::handle::CancelQueue;
-use crate::engine_handle::migration::{InboundMigration, MigratedBlocks, PendingMigrations};
+use crate::engine_handle::migration::{InboundMigration, PendingMigrations};
 use crate::engine_handle::request::{ChoiceInput, RequestKey, RequestOutput, Submission};
 use crate::engine_handle::watchdog::Watchdog;
 
@@ -85,7 +87,6 @@ pub(crate) struct EngineArgs {
 
 /// Builds the engine and steps it until `stop` is set. Reports a failure or panic to the actor.
 pub(super) fn run(args: EngineArgs, stop: &AtomicBool) {
-    let worker = args.worker.clone();
     let body = AssertUnwindSafe(|| EngineLoop::new(&args).run(stop));
     let reason = match catch_unwind(body) {
         Ok(Ok(())) => return,
@@ -96,7 +97,7 @@ pub(super) fn run(args: EngineArgs, stop: &AtomicBool) {
             format!("panic: {}", text.unwrap_or("no text"))
         }
     };
-    tracing::error!(%worker, reason, "engine thread exited");
+    tracing::error!(worker = %args.worker, reason, "engine thread exited");
     (args.notify)(EngineLoopEvent::Exited(reason));
 }
 
@@ -126,16 +127,12 @@ impl<'a> EngineLoop<'a> {
             tracing::error!(worker = %args.worker, %error, "failed to open disk tier; continuing without it");
         }
         engine.set_waker(args.release_queue.waker());
-        let capabilities = engine.capabilities().clone();
         let mut serves_offloaded = false;
         if let Some(memory) = engine.memory() {
-            let layout_digest = capabilities.layout_digest;
-            let kv_layout = args.model.layout();
-            let numerics_digest = args.model.numerics_digest();
             let pool = KvPoolInfo {
-                layout_digest,
-                kv_layout,
-                numerics_digest,
+                layout_digest: engine.capabilities().layout_digest,
+                kv_layout: args.model.layout(),
+                numerics_digest: args.model.numerics_digest(),
                 memory,
                 tier_reader: engine.tier_reader(),
             };
@@ -148,24 +145,17 @@ impl<'a> EngineLoop<'a> {
             args.epoch,
             args.kv_events_disabled,
         );
-        let load_metrics = LoadMetrics::new(&args.worker, serves_offloaded);
-        let transfer_blocks = TransferBlocks::new(args.release_queue.clone());
-        let outbound = OutboundMigrations::new(args.release_queue.clone());
-        let paused_at = HashMap::new();
-        let requests = RequestTable::new();
-        let admitted = 0;
-        let reported_available = None;
         Self {
             args,
             engine,
-            requests,
+            requests: RequestTable::new(),
             publisher,
-            load_metrics,
-            transfer_blocks,
-            outbound,
-            paused_at,
-            admitted,
-            reported_available,
+            load_metrics: LoadMetrics::new(&args.worker, serves_offloaded),
+            transfer_blocks: TransferBlocks::new(args.release_queue.clone()),
+            outbound: OutboundMigrations::new(args.release_queue.clone()),
+            paused_at: HashMap::new(),
+            admitted: 0,
+            reported_available: None,
         }
     }
 
@@ -200,45 +190,35 @@ impl<'a> EngineLoop<'a> {
     fn step_until_stopped(&mut self, stop: &AtomicBool) -> Result<(), String> {
         let mut step_end = Instant::now();
         let mut step_time = Duration::ZERO;
-        loop {
-            if !self.drain_commands(stop) {
-                return Ok(());
-            }
+        while self.drain_commands(stop) {
             // Cutover must happen between steps.
             self.outbound
                 .advance(&mut *self.engine, &mut self.requests, step_end);
             self.wait_for_migrations(step_time, stop);
             let step_start = Instant::now();
             let output = self.engine.step().map_err(|error| error.to_string())?;
-            let StepOutput {
-                deltas,
-                events,
-                simulated_time,
-                idle,
-                measurements,
-            } = output;
+            let idle = output.idle;
+            let simulated_time = output.simulated_time;
             self.report_availability();
-            self.publisher.publish(events);
+            self.publisher.publish(output.events);
             if !idle {
                 self.publisher.mark_dirty();
             }
             self.publish_digests_if_due();
             self.wait_until(step_start + simulated_time, stop);
             step_end = Instant::now();
-            for delta in deltas {
+            for delta in output.deltas {
                 self.deliver(delta, step_start);
             }
-            self.pin_ready_blocks();
             let elapsed = if simulated_time.is_zero() {
                 step_start.elapsed()
             } else {
                 simulated_time
             };
-            let timed_locally = measurements.is_none() && !idle;
-            measurements
-                .iter()
-                .flatten()
-                .for_each(|step| self.load_metrics.observe_remote_step(step));
+            let timed_locally = output.measurements.is_none() && !idle;
+            for step in output.measurements.iter().flatten() {
+                self.load_metrics.observe_remote_step(step);
+            }
             step_time = if idle { Duration::ZERO } else { elapsed };
             if let Some(stats) = self.engine.tier_stats() {
                 self.load_metrics.observe_tiers(&stats);
@@ -251,20 +231,19 @@ impl<'a> EngineLoop<'a> {
                 timed_locally.then_some(elapsed),
             );
             if idle && !self.wait_for_command() {
-                return Ok(());
+                break;
             }
         }
+        Ok(())
     }
 
     fn publish_digests_if_due(&mut self) {
         let now = Instant::now();
         if self.publisher.time_until_digests(now) == Some(Duration::ZERO) {
             self.publisher.publish(self.engine.take_events());
-            self.publisher.publish_digests(
-                &self.engine.inventory(),
-                &self.engine.tier_inventory(),
-                now,
-            );
+            let device = self.engine.inventory();
+            let offloaded = self.engine.tier_inventory();
+            self.publisher.publish_digests(&device, &offloaded, now);
         }
     }
 
@@ -291,10 +270,7 @@ impl<'a> EngineLoop<'a> {
         } else if let Some(delay) = self.publisher.time_until_digests(Instant::now()) {
             self.args.commands.recv_timeout(delay)
         } else {
-            self.args
-                .commands
-                .recv()
-                .map_err(|_| RecvTimeoutError::Disconnected)
+            self.args.commands.recv().map_err(RecvTimeoutError::from)
         };
         match command {
             Ok(command) => self.apply(command),
@@ -357,9 +333,8 @@ impl<'a> EngineLoop<'a> {
                 self.publisher
                     .send_buckets(subscriber, request, &device, &offloaded);
             }
-            EngineCommand::PinPrefix(watch) => {
-                self.transfer_blocks.watch(*watch);
-                self.pin_ready_blocks();
+            EngineCommand::PinPrefix(request) => {
+                self.transfer_blocks.pin_prefix(&mut *self.engine, *request)
             }
             EngineCommand::ReserveBlocks(request) => {
                 self.transfer_blocks.reserve(&mut *self.engine, *request)
@@ -378,12 +353,6 @@ impl<'a> EngineLoop<'a> {
         }
     }
 
-    fn pin_ready_blocks(&mut self) {
-        let requests = &self.requests;
-        self.transfer_blocks
-            .pin_ready_blocks(&mut *self.engine, |key| requests.outbox(key).is_some());
-    }
-
     fn apply_cancels(&mut self) {
         self.transfer_blocks.release_queued(&mut *self.engine);
         for key in self.args.cancels.take() {
@@ -393,19 +362,19 @@ impl<'a> EngineLoop<'a> {
 
     /// Admits either all choices of a request or none.
     fn submit(&mut self, submission: Submission) {
-        let key = submission.key;
-        let choices = submission.choices.iter().map(|input| input.choice);
-        let ids = self
-            .requests
-            .insert(key, choices, submission.outbox.clone());
-        let rejection = ids
-            .into_iter()
-            .zip(&submission.choices)
-            .find_map(|(id, input)| {
-                let request = build_sequence_request(&submission, id, input);
-                self.engine.submit(request).err()
-            });
+        let ids = self.register_request(&submission);
+        let rejection = zip(ids, &submission.choices).find_map(|(id, input)| {
+            let request = build_sequence_request(&submission, id, input);
+            self.engine.submit(request).err()
+        });
         self.finish_admission(submission, rejection);
+    }
+
+    /// Adds a request to the table and returns one sequence ID per choice.
+    fn register_request(&mut self, submission: &Submission) -> Vec<SequenceId> {
+        let choices = submission.choices.iter().map(|input| input.choice);
+        self.requests
+            .insert(submission.key, choices, submission.outbox.clone())
     }
 
     /// Reports the admission result. Aborts the request if it was rejected or its caller was
@@ -425,47 +394,27 @@ impl<'a> EngineLoop<'a> {
 
     /// Resumes a request migrated from another worker.
     fn migrate_in(&mut self, migration: InboundMigration) {
-        let InboundMigration {
-            submission,
-            migrated_blocks,
-            paused_at,
-            pending,
-        } = migration;
-        drop(pending);
-        self.paused_at
-            .extend(paused_at.map(|paused_at| (submission.key, paused_at)));
-        let choices = submission.choices.iter().map(|input| input.choice);
-        let ids = self
-            .requests
-            .insert(submission.key, choices, submission.outbox.clone());
-        let mut rejection = (ids.len() != migrated_blocks.len() || ids.is_empty())
+        drop(migration.pending);
+        let submission = migration.submission;
+        if let Some(paused_at) = migration.paused_at {
+            self.paused_at.insert(submission.key, paused_at);
+        }
+        let ids = self.register_request(&submission);
+        let mut rejection = (ids.len() != migration.migrated_blocks.len() || ids.is_empty())
             .then_some(SubmitError::EmptyPrompt);
-        for (
-            (id, input),
-            MigratedBlocks {
-                cached,
-                received,
-                num_computed_tokens,
-            },
-        ) in ids
-            .into_iter()
-            .zip(&submission.choices)
-            .zip(migrated_blocks)
-        {
+        for (id, input, migrated) in izip!(ids, &submission.choices, migration.migrated_blocks) {
             if rejection.is_some() {
                 // The remaining guards release their blocks on drop.
                 break;
             }
-            let received_slots = received.map(BlockGuard::into_slots).unwrap_or_default();
+            let received = migrated.received.map(BlockGuard::into_slots);
             let blocks = IncomingBlocks {
-                local: cached.into_slots(),
-                received: received_slots,
-                num_computed_tokens,
+                local: migrated.cached.into_slots(),
+                received: received.unwrap_or_default(),
+                num_computed_tokens: migrated.num_computed_tokens,
             };
-            rejection = self
-                .engine
-                .migrate_in(build_sequence_request(&submission, id, input), blocks)
-                .err();
+            let request = build_sequence_request(&submission, id, input);
+            rejection = self.engine.migrate_in(request, blocks).err();
         }
         self.publisher.publish(self.engine.take_events());
         self.finish_admission(submission, rejection);
@@ -491,10 +440,10 @@ impl<'a> EngineLoop<'a> {
                 }
             }
             DeltaOutcome::Failed { key } => {
-                let error = self
-                    .engine
-                    .take_error(id)
-                    .map_or_else(unknown_engine_error, |error| to_rpc_error(&error));
+                let error = match self.engine.take_error(id) {
+                    Some(error) => to_rpc_error(&error),
+                    None => RpcError::internal("the engine failed on this request"),
+                };
                 self.abort_request(key, Some(error));
             }
         }
@@ -527,10 +476,6 @@ fn to_rpc_error(error: &SequenceError) -> RpcError {
     RpcError::new(kind, error.to_string())
 }
 
-fn unknown_engine_error() -> RpcError {
-    RpcError::internal("the engine failed on this request")
-}
-
 /// Builds the sequence for one choice, with its own seed and its remaining token budget.
 fn build_sequence_request(
     submission: &Submission,
@@ -540,10 +485,8 @@ fn build_sequence_request(
     let mut sampling = submission.sampling.clone();
     sampling.seed = sampling.seed.wrapping_add(u64::from(input.choice));
     let mut stop = submission.stop.clone();
-    stop.max_tokens = stop
-        .max_tokens
-        .saturating_sub(input.num_output_tokens)
-        .max(1);
+    let remaining = stop.max_tokens.saturating_sub(input.num_output_tokens);
+    stop.max_tokens = remaining.max(1);
     SequenceRequest {
         id,
         prompt: input.tokens.clone(),

@@ -5,24 +5,17 @@ use std::sync::Arc;
 use starling_engine::Engine;
 
 use crate::engine_handle::blocks::{BlockGuard, BlockReleaser};
-use crate::engine_handle::command::{
-    BlockImport, BlockReservation, PinnedBlocks, PrefixWatch, ReserveRequest,
-};
-use crate::engine_handle::request::RequestKey;
+use crate::engine_handle::command::{BlockImport, BlockReservation, PinRequest, ReserveRequest};
 
-/// Tracks the prefixes being pinned for transfer.
+/// Hands out an engine's blocks in guards that return them on drop.
 #[derive(Debug)]
 pub(crate) struct TransferBlocks {
     release_queue: Arc<BlockReleaser>,
-    watches: Vec<PrefixWatch>,
 }
 
 impl TransferBlocks {
     pub(crate) fn new(release_queue: Arc<BlockReleaser>) -> Self {
-        Self {
-            release_queue,
-            watches: Vec::new(),
-        }
+        Self { release_queue }
     }
 
     /// Returns released blocks to the engine's pool.
@@ -33,55 +26,27 @@ impl TransferBlocks {
         }
     }
 
-    pub(crate) fn watch(&mut self, watch: PrefixWatch) {
-        self.watches.push(watch);
-    }
-
-    /// Pins newly available blocks of each watched prefix.
-    pub(crate) fn pin_ready_blocks(
-        &mut self,
-        engine: &mut dyn Engine,
-        is_running: impl Fn(RequestKey) -> bool,
-    ) {
-        let release_queue = &self.release_queue;
-        self.watches.retain_mut(|watch| {
-            if watch.pinned_tx.is_closed() {
-                return false;
-            }
-            let slots = engine.pin_prefix(&watch.hashes, &watch.tokens, watch.num_pinned);
-            watch.num_pinned += slots.len();
-            let is_last =
-                watch.num_pinned == watch.hashes.len() || !watch.prefill.is_some_and(&is_running);
-            if slots.is_empty() && !is_last {
-                return true;
-            }
-            // The channel cannot be full. If it is closed, the dropped guard unpins the blocks.
-            watch
-                .pinned_tx
-                .try_send(PinnedBlocks {
-                    pins: BlockGuard::new(slots, release_queue),
-                    is_last,
-                })
-                .is_ok()
-                && !is_last
-        });
+    /// Pins the cached part of a prefix.
+    pub(crate) fn pin_prefix(&self, engine: &mut dyn Engine, request: PinRequest) {
+        if !request.reply.is_closed() {
+            let slots = engine.pin_prefix(&request.hashes, &request.tokens, 0);
+            let pins = BlockGuard::new(slots, &self.release_queue);
+            // If the caller was canceled meanwhile, the dropped guard unpins the blocks.
+            request.reply.send(pins).ok();
+        }
     }
 
     /// Pins the cached part of a prefix and reserves blocks for the rest.
     pub(crate) fn reserve(&self, engine: &mut dyn Engine, request: ReserveRequest) {
-        let cached = BlockGuard::new(
-            engine.pin_prefix(&request.hashes, &request.tokens, 0),
-            &self.release_queue,
-        );
+        let slots = engine.pin_prefix(&request.hashes, &request.tokens, 0);
+        let cached = BlockGuard::new(slots, &self.release_queue);
         let missing = request.hashes.len() - cached.slots().len();
-        let reserved = engine
-            .reserve(missing + request.extra)
-            .map(|slots| BlockGuard::new(slots, &self.release_queue));
+        let reservation = engine.reserve(missing + request.extra).map(|slots| {
+            let reserved = BlockGuard::new(slots, &self.release_queue);
+            BlockReservation { cached, reserved }
+        });
         // If the caller was canceled, the dropped guards release the blocks.
-        request
-            .reply
-            .send(reserved.map(|reserved| BlockReservation { cached, reserved }))
-            .ok();
+        request.reply.send(reservation).ok();
     }
 
     /// Adds received blocks to the prefix cache.

@@ -14,24 +14,22 @@ use futures::future::BoxFuture;
 use starling_cluster::transport::stream::{
     Context, IncomingStream, RpcError, RpcErrorKind, StreamHandler,
 };
-use starling_engine::{CacheIsolation, SubmitError};
+use starling_engine::CacheIsolation;
 use starling_ids::TokenId;
-use starling_kv::hash::HashSeed;
 use starling_metrics::Metric;
 use starling_protocol::generate::{AdmissionAck, GenerateSpec, WorkerRequest};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 use super::response_stream::{MigrationTrigger, RequestStream, StreamTxGuard, forward_outputs};
 use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::handle::{CancelGuard, EngineHandle};
-use crate::engine_handle::request::{ChoiceInput, RequestKey, RequestOutput, Submission};
+use crate::engine_handle::request::{AdmissionReceiver, ChoiceInput, RequestOutput, Submission};
 use crate::worker::context::{InFlightGuard, WorkerContext};
 use crate::worker::disagg::remote_prefill;
-use crate::worker::disagg::remote_prefill::RemoteKvRequest;
 use crate::worker::errors::{admission_error, draining, invalid, overloaded, restarting};
 use crate::worker::migration::inbound;
-use crate::worker::migration::inbound::MigratingRequest;
+use crate::worker::remote_kv::RemoteKvRequest;
 use crate::worker::structured_output::compile_grammar;
 
 const MAX_CHOICES: u32 = 16;
@@ -43,62 +41,41 @@ pub(crate) struct GenerateHandler(pub(crate) Arc<WorkerContext>);
 
 impl StreamHandler for GenerateHandler {
     fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
-        let shared = self.0.clone();
-        async move {
-            let IncomingStream {
-                context,
-                body,
-                acceptor,
-                ..
-            } = incoming;
-            match admit(&shared, &context, &body).await {
-                Err(error) => {
-                    let reason = error.kind.label();
-                    metrics::counter!(Metric::WorkerRejected.name(), "reason" => reason)
-                        .increment(1);
-                    acceptor.reject(error);
-                }
-                Ok(AdmittedRequest {
-                    outbox,
-                    cancel,
-                    in_flight,
-                    reply,
-                    allow_migration,
-                }) => {
-                    // If the client has disconnected, dropping the guards cancels the request.
-                    let Some((tx, rx)) = acceptor.accept(reply) else {
-                        return;
-                    };
-                    let deadline = Instant::now().checked_add(context.time_left);
-                    let tasks = cancel.engine.tasks.clone();
-                    let migration = allow_migration.then(|| {
-                        (
-                            MigrationTrigger::new(&shared),
-                            cancel.engine.active_requests.register(
-                                context.request,
-                                context.attempt,
-                                cancel.key,
-                            ),
-                        )
-                    });
-                    let tx = StreamTxGuard::new(tx);
-                    let stream = RequestStream {
-                        outbox,
-                        tx,
-                        rx,
-                        cancel,
-                        in_flight,
-                        deadline,
-                        migration,
-                    };
-                    // If the worker has stopped, the dropped guards cancel the request and fail the
-                    // stream.
-                    tasks.spawn(forward_outputs(stream));
-                }
-            }
-        }
-        .boxed()
+        serve(self.0.clone(), incoming).boxed()
     }
+}
+
+async fn serve(shared: Arc<WorkerContext>, incoming: IncomingStream) {
+    let context = incoming.context;
+    let admitted = match admit(&shared, &context, &incoming.body).await {
+        Ok(admitted) => admitted,
+        Err(error) => {
+            let reason = error.kind.label();
+            metrics::counter!(Metric::WorkerRejected.name(), "reason" => reason).increment(1);
+            return incoming.acceptor.reject(error);
+        }
+    };
+    // If the client has disconnected, dropping the guards cancels the request.
+    let Some((tx, rx)) = incoming.acceptor.accept(admitted.reply) else {
+        return;
+    };
+    let cancel = admitted.cancel;
+    let tasks = cancel.engine.tasks.clone();
+    let migration = admitted.allow_migration.then(|| {
+        let active_requests = &cancel.engine.active_requests;
+        let registration = active_requests.register(context.request, context.attempt, cancel.key);
+        (MigrationTrigger::new(&shared), registration)
+    });
+    // If the worker has stopped, the dropped guards cancel the request and fail the stream.
+    tasks.spawn(forward_outputs(RequestStream {
+        outbox: admitted.outbox,
+        tx: StreamTxGuard::new(tx),
+        rx,
+        cancel,
+        in_flight: admitted.in_flight,
+        deadline: Instant::now().checked_add(context.time_left),
+        migration,
+    }));
 }
 
 struct AdmittedRequest {
@@ -119,11 +96,8 @@ async fn admit(
     })?;
     let engine = validate_request(shared, &request)?;
     if request.spec.cache_salt.is_some() {
-        check_cache_isolation(
-            &shared.engine_name,
-            shared.model.cache_isolation(),
-            &context.tenant,
-        )?;
+        let isolation = shared.model.cache_isolation();
+        check_cache_isolation(&shared.engine_name, isolation, &context.tenant)?;
     }
     compile_grammar(shared, request.spec.structured_output.as_ref()).await?;
     let in_flight = InFlightGuard::new(shared);
@@ -138,39 +112,50 @@ async fn admit(
         key,
         finished: false,
     };
-    let seed = request.spec.hash_seed(shared.model.card().hash_seed);
-    let allow_migration = request.supports_migration && shared.connector(&engine).is_some();
-    let spec = match select_start_mode(shared, &engine, context, request, seed, key, &sender)? {
-        StartMode::Local(spec) => *spec,
-        StartMode::AfterTransfer(task) => {
-            // There is no admission number yet, so the router counts the request until a load
-            // report is due to include it.
-            let reply = encode_accepted(shared, 0)?;
-            if !engine.tasks.spawn(task) {
-                return Err(restarting());
-            }
-            return Ok(AdmittedRequest {
-                outbox,
-                cancel,
-                in_flight,
-                reply,
-                allow_migration,
-            });
-        }
-    };
-    let (admission, mut admission_rx) = oneshot::channel();
-    let submission = Submission {
+    let spec = request.spec;
+    let seed = spec.hash_seed(shared.model.card().hash_seed);
+    let kv = shared.connector(&engine);
+    let allow_migration = request.supports_migration && kv.is_some();
+    let kv_blocks = engine.limits.get().map_or(0, |limits| limits.kv_blocks);
+    let remote = |kv, spec| RemoteKvRequest {
+        shared: shared.clone(),
+        kv,
+        spec,
+        context: context.clone(),
+        seed,
         key,
-        hash_seed: seed,
-        choices: choice_inputs(&spec),
-        sampling: spec.sampling,
-        stop: spec.stop,
-        logprobs: spec.logprobs,
-        structured_output: spec.structured_output,
-        priority: context.priority,
         outbox: sender.clone(),
-        admission,
     };
+    let admission_seq = if let Some(source) = request.migrate_from {
+        let kv = kv.ok_or_else(|| RpcError::draining("this worker does not accept migrations"))?;
+        defer_admission(&engine, inbound::run(remote(kv, spec), source).boxed())?
+    } else if let Some((source, kv)) = request.source.zip(kv)
+        && remote_prefill::is_eligible(shared, &spec, kv_blocks)
+    {
+        let task = remote_prefill::run(remote(kv, spec), source);
+        defer_admission(&engine, task.boxed())?
+    } else {
+        let choices = choice_inputs(&spec);
+        let (submission, admission) =
+            Submission::new(key, seed, choices, spec, context.priority, sender);
+        submit(&engine, submission, admission).await?
+    };
+    Ok(AdmittedRequest {
+        outbox,
+        cancel,
+        in_flight,
+        reply: encode_accepted(shared, admission_seq)?,
+        allow_migration,
+    })
+}
+
+/// Submits a request for local prefill and returns its admission sequence number.
+async fn submit(
+    engine: &EngineHandle,
+    submission: Submission,
+    mut admission: AdmissionReceiver,
+) -> Result<u64, RpcError> {
+    let outbox = submission.outbox.clone();
     engine
         .commands
         .try_send(EngineCommand::Submit(Box::new(submission)))
@@ -178,106 +163,28 @@ async fn admit(
             TrySendError::Full(_) => overloaded("engine command queue is full"),
             TrySendError::Disconnected(_) => restarting(),
         })?;
-    let admission_seq = match timeout(ADMISSION_TIMEOUT, &mut admission_rx).await {
-        Ok(admission) => admission
-            .map_err(|_| restarting())?
-            .map_err(|error| admission_error(&error))?,
-        Err(_) => {
-            // The engine is in a long step. Accept now, or the client would count the worker as
-            // failed.
-            if !engine
-                .tasks
-                .spawn(forward_late_rejection(admission_rx, sender))
-            {
-                return Err(restarting());
-            }
-            0
-        }
-    };
-    encode_accepted(shared, admission_seq).map(|reply| AdmittedRequest {
-        outbox,
-        cancel,
-        in_flight,
-        reply,
-        allow_migration,
-    })
+    match timeout(ADMISSION_TIMEOUT, &mut admission).await {
+        Ok(Ok(admitted)) => admitted.map_err(|error| admission_error(&error)),
+        Ok(Err(_)) => Err(restarting()),
+        // The engine is in a long step. Accept now, or the client would count the worker as failed.
+        Err(_) => defer_admission(engine, forward_late_rejection(admission, outbox).boxed()),
+    }
+}
+
+/// Spawns a task that completes admission after the stream is accepted. Returns sequence number 0,
+/// so the router counts the request until a load report is due to include it.
+fn defer_admission(engine: &EngineHandle, task: BoxFuture<'static, ()>) -> Result<u64, RpcError> {
+    engine.tasks.spawn(task).then_some(0).ok_or_else(restarting)
 }
 
 /// Fails an already accepted stream if the engine rejects its request.
-async fn forward_late_rejection(
-    admission: oneshot::Receiver<Result<u64, SubmitError>>,
-    outbox: mpsc::Sender<RequestOutput>,
-) {
+async fn forward_late_rejection(admission: AdmissionReceiver, outbox: mpsc::Sender<RequestOutput>) {
     tokio::select! {
         admission = admission => if let Ok(Err(error)) = admission {
             // Fails only if the client has disconnected.
             outbox.try_send(RequestOutput::Fail(admission_error(&error))).ok();
         },
         () = outbox.closed() => {}
-    }
-}
-
-enum StartMode {
-    /// Prefill runs on this worker.
-    Local(Box<GenerateSpec>),
-    /// A task pulls KV blocks from another worker and then submits the request.
-    AfterTransfer(BoxFuture<'static, ()>),
-}
-
-fn select_start_mode(
-    shared: &Arc<WorkerContext>,
-    engine: &Arc<EngineHandle>,
-    context: &Context,
-    request: WorkerRequest,
-    seed: HashSeed,
-    key: RequestKey,
-    outbox: &mpsc::Sender<RequestOutput>,
-) -> Result<StartMode, RpcError> {
-    let WorkerRequest {
-        spec,
-        source,
-        migrate_from,
-        ..
-    } = request;
-    let shared = shared.clone();
-    let engine = engine.clone();
-    let context = context.clone();
-    let outbox = outbox.clone();
-    let kv = shared.connector(&engine);
-    if let Some(migration) = migrate_from {
-        let kv = kv.ok_or_else(|| RpcError::draining("this worker does not accept migrations"))?;
-        let incoming = MigratingRequest {
-            shared,
-            engine,
-            kv,
-            migration,
-            spec,
-            context,
-            seed,
-            key,
-            outbox,
-        };
-        return Ok(StartMode::AfterTransfer(inbound::run(incoming).boxed()));
-    }
-    let kv_blocks = engine.limits.get().map_or(0, |limits| limits.kv_blocks);
-    match source.zip(kv.filter(|_| remote_prefill::is_eligible(&shared, &spec, kv_blocks))) {
-        Some((source, kv)) => {
-            let remote = RemoteKvRequest {
-                shared,
-                engine,
-                kv,
-                source,
-                spec,
-                context,
-                seed,
-                key,
-                outbox,
-            };
-            Ok(StartMode::AfterTransfer(
-                remote_prefill::run(remote).boxed(),
-            ))
-        }
-        None => Ok(StartMode::Local(Box::new(spec))),
     }
 }
 
@@ -317,60 +224,42 @@ fn validate_request(
     shared: &WorkerContext,
     request: &WorkerRequest,
 ) -> Result<Arc<EngineHandle>, RpcError> {
-    if request.worker != shared.id {
-        return Err(RpcError::not_found(format!(
-            "this is worker {}, not {}",
-            shared.id, request.worker
-        )));
+    let worker = &shared.id;
+    if request.worker != *worker {
+        let message = format!("this is worker {worker}, not {}", request.worker);
+        return Err(RpcError::not_found(message));
     }
     if request.incarnation != shared.incarnation {
         metrics::counter!(Metric::StaleIncarnationRejected.name(), "kind" => "worker").increment(1);
         let requested = request.incarnation;
         let current = shared.incarnation;
-        return Err(RpcError::new(
-            RpcErrorKind::StaleIncarnation,
-            format!("addressed to incarnation {requested}, this is {current}"),
-        ));
+        let message = format!("addressed to incarnation {requested}, this is {current}");
+        return Err(RpcError::new(RpcErrorKind::StaleIncarnation, message));
     }
     let spec = &request.spec;
     if !shared.serves(spec) {
-        let message = format!(
-            "worker {} does not serve the requested version of `{}`",
-            shared.id, spec.model
-        );
+        let model = &spec.model;
+        let message = format!("worker {worker} does not serve the requested version of `{model}`");
         return Err(RpcError::not_found(message));
     }
-    if let Some(adapter) = spec
-        .adapter
-        .as_ref()
-        .filter(|name| !shared.adapters.contains(name))
+    if let Some(adapter) = &spec.adapter
+        && !shared.adapters.contains(adapter)
     {
-        return Err(RpcError::not_found(format!(
-            "worker {} has no adapter `{adapter}`",
-            shared.id
-        )));
+        let message = format!("worker {worker} has no adapter `{adapter}`");
+        return Err(RpcError::not_found(message));
     }
-    if !(1..=MAX_CHOICES).contains(&spec.choices) {
-        return Err(invalid(
-            format!(
-                "n is {}, but must be between 1 and {MAX_CHOICES}",
-                spec.choices
-            ),
-            "n",
-        ));
+    let choices = spec.choices;
+    if !(1..=MAX_CHOICES).contains(&choices) {
+        let message = format!("n is {choices}, but must be between 1 and {MAX_CHOICES}");
+        return Err(invalid(message, "n"));
     }
     let num_partial = spec.partial_outputs.len();
-    if num_partial > 0
-        && (num_partial != spec.choices as usize
-            || !(0..spec.choices).any(|choice| spec.choice_progress(choice).1))
-    {
-        return Err(invalid(
-            format!(
-                "got {num_partial} partial outputs for {} choices; expected one per choice and at least one unfinished",
-                spec.choices
-            ),
-            "partial_outputs",
-        ));
+    let has_unfinished = (0..choices).any(|choice| spec.choice_progress(choice).1);
+    if num_partial > 0 && (num_partial != choices as usize || !has_unfinished) {
+        let message = format!(
+            "got {num_partial} partial outputs for {choices} choices; expected one per choice and at least one unfinished"
+        );
+        return Err(invalid(message, "partial_outputs"));
     }
     if shared.draining.load(Ordering::SeqCst) {
         return Err(draining(shared));
@@ -400,10 +289,8 @@ fn check_cache_isolation(
         }
         _ => return Ok(()),
     };
-    Err(invalid(
-        format!("engine {engine} cannot isolate its prefix cache; {remedy}"),
-        "cache_salt",
-    ))
+    let message = format!("engine {engine} cannot isolate its prefix cache; {remedy}");
+    Err(invalid(message, "cache_salt"))
 }
 
 /// Returns an upper bound on a request's outputs: one per token, plus a finish frame per choice.

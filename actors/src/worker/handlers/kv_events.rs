@@ -38,14 +38,7 @@ impl StreamHandler for KvEventsHandler {
                     };
                     let tasks = engine.tasks.clone();
                     // If the worker has stopped, the stream breaks and the indexer resubscribes.
-                    tasks.spawn(forward_events(Subscription {
-                        id,
-                        queue,
-                        tx,
-                        rx,
-                        engine,
-                        shared,
-                    }));
+                    tasks.spawn(forward_events(shared, engine, id, queue, tx, rx));
                 }
             }
         }
@@ -57,7 +50,7 @@ async fn subscribe(
     shared: &WorkerContext,
     body: &[u8],
 ) -> Result<(Arc<EngineHandle>, SubscriberChannel), RpcError> {
-    // Routers of other releases may send missing or unknown options; default to plain events.
+    // Missing or malformed options default to a snapshot followed by plain events.
     let options = rmp_serde::from_slice(body).unwrap_or_default();
     let engine = shared.engine_handle.get().ok_or_else(restarting)?;
     let (reply, response) = oneshot::channel();
@@ -65,10 +58,9 @@ async fn subscribe(
         .commands
         .try_send(EngineCommand::Subscribe(options, reply))
         .map_err(|_| restarting())?;
-    let queue = timeout(SUBSCRIBE_TIMEOUT, response)
-        .await
-        .map_err(|_| restarting())?
-        .map_err(|_| restarting())?;
+    let Ok(Ok(queue)) = timeout(SUBSCRIBE_TIMEOUT, response).await else {
+        return Err(restarting());
+    };
     let queue = queue.ok_or_else(|| overloaded("too many subscribers"))?;
     Ok((engine, queue))
 }
@@ -76,27 +68,16 @@ async fn subscribe(
 /// Interval between load reports while the load is unchanged.
 pub(crate) const LOAD_REPORT_INTERVAL: Duration = Duration::from_millis(200);
 
-/// One subscriber's stream.
-pub(crate) struct Subscription {
-    pub(crate) id: SubscriberId,
-    pub(crate) queue: mpsc::Receiver<Bytes>,
-    pub(crate) tx: StreamTx,
-    pub(crate) rx: StreamRx,
-    pub(crate) engine: Arc<EngineHandle>,
-    pub(crate) shared: Arc<WorkerContext>,
-}
-
 /// Forwards KV events and load reports until the subscriber disconnects or lags, or the engine
 /// stops.
-pub(crate) async fn forward_events(subscription: Subscription) {
-    let Subscription {
-        id,
-        mut queue,
-        tx,
-        mut rx,
-        engine,
-        shared,
-    } = subscription;
+async fn forward_events(
+    shared: Arc<WorkerContext>,
+    engine: Arc<EngineHandle>,
+    id: SubscriberId,
+    mut queue: mpsc::Receiver<Bytes>,
+    tx: StreamTx,
+    mut rx: StreamRx,
+) {
     let mut listening = true;
     let mut load = engine.load.clone();
     load.mark_changed();
@@ -143,11 +124,10 @@ pub(crate) async fn forward_events(subscription: Subscription) {
 fn handle_resync_request(engine: &EngineHandle, id: SubscriberId, frame: &[u8]) {
     match rmp_serde::from_slice(frame) {
         // If the channel is full, the next digest mismatch triggers a retry.
-        Ok(request) => drop(
-            engine
-                .commands
-                .try_send(EngineCommand::ResyncBuckets(id, request)),
-        ),
+        Ok(request) => {
+            let command = EngineCommand::ResyncBuckets(id, request);
+            engine.commands.try_send(command).ok();
+        }
         Err(error) => tracing::debug!(%error, "ignoring unknown subscriber request"),
     }
 }

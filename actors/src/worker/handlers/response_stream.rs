@@ -76,12 +76,8 @@ impl MigrationTrigger {
         let Some(trigger) = trigger else {
             return std::future::pending().await;
         };
-        if trigger
-            .should_migrate
-            .wait_for(|should_migrate| *should_migrate)
-            .await
-            .is_err()
-        {
+        let requested = trigger.should_migrate.wait_for(|migrate| *migrate);
+        if requested.await.is_err() {
             return std::future::pending().await;
         }
         sleep_until(trigger.next_at).await;
@@ -173,11 +169,8 @@ pub(crate) async fn forward_outputs(stream: RequestStream) {
 
 /// Sends one frame. `Err` holds the error, if any, with which to end the stream.
 async fn send(tx: &StreamTx, frame: &impl Serialize) -> Result<(), Option<RpcError>> {
-    let bytes = rmp_serde::to_vec(frame).map_err(|error| {
-        Some(RpcError::internal(format!(
-            "failed to encode frame: {error}"
-        )))
-    })?;
+    let bytes = rmp_serde::to_vec(frame)
+        .map_err(|error| RpcError::internal(format!("failed to encode frame: {error}")))?;
     // A send fails only on disconnect or deadline expiry, which the client already knows about.
     tx.send(bytes.into()).await.map_err(|_| None)
 }

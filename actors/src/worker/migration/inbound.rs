@@ -6,43 +6,27 @@
 //! again.
 
 use std::sync::Arc;
-use std::sync::mpsc::TrySendError;
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use starling_cluster::transport::stream::{Context, RpcError, RpcErrorKind};
+use starling_cluster::transport::stream::RpcError;
 use starling_ids::{BlockHash, TokenId};
-use starling_kv::hash::{HashSeed, block_hashes};
 use starling_protocol::disagg::KvSource;
 use starling_protocol::generate::{GenerateSpec, MigrationSource};
-use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use crate::engine_handle::command::{BlockImport, BlockReservation, EngineCommand};
 use crate::engine_handle::handle::EngineHandle;
 use crate::engine_handle::migration::{InboundMigration, MigratedBlocks, PendingMigrationGuard};
-use crate::engine_handle::request::{ChoiceInput, RequestKey, RequestOutput, Submission};
-use crate::transfer::{KvConnector, LeaseOutcome, PullEvent, PullRequest, pull_blocks};
-use crate::worker::context::WorkerContext;
-use crate::worker::errors::{admission_error, unavailable};
+use crate::engine_handle::request::{ChoiceInput, RequestOutput, Submission};
+use crate::transfer::{LeaseOutcome, PullEvent, PullRequest, pull_blocks};
+use crate::worker::remote_kv::{RemoteKvRequest, send_command, wait_for_admission};
 
 /// Headroom for blocks filled during pre-copy. A sequence that would exceed it cuts over early.
 const EXTRA_BLOCKS: usize = 6;
 
 const RESERVE_TIMEOUT: Duration = Duration::from_secs(5);
 const RESERVE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
-
-pub(crate) struct MigratingRequest {
-    pub(crate) shared: Arc<WorkerContext>,
-    pub(crate) engine: Arc<EngineHandle>,
-    pub(crate) kv: Arc<KvConnector>,
-    pub(crate) migration: MigrationSource,
-    pub(crate) spec: GenerateSpec,
-    pub(crate) context: Context,
-    pub(crate) seed: HashSeed,
-    pub(crate) key: RequestKey,
-    pub(crate) outbox: mpsc::Sender<RequestOutput>,
-}
 
 /// One choice after cutover.
 struct MigratedSequence {
@@ -54,13 +38,13 @@ struct MigratedSequence {
 }
 
 /// Migrates the request and resumes it on the local engine.
-pub(crate) async fn run(request: MigratingRequest) {
+pub(crate) async fn run(request: RemoteKvRequest, migration: MigrationSource) {
     let outbox = request.outbox.clone();
     let sequences = tokio::select! {
         biased;
         // The client disconnected or abandoned the migration; the guards release all blocks.
         () = outbox.closed() => return,
-        sequences = pull_sequences(&request) => sequences,
+        sequences = pull_sequences(&request, &migration) => sequences,
     };
     let outcome = match sequences {
         Ok(sequences) => resume(request, sequences).await,
@@ -72,48 +56,38 @@ pub(crate) async fn run(request: MigratingRequest) {
 }
 
 /// Pulls all unfinished choices, which cut over together.
-async fn pull_sequences(request: &MigratingRequest) -> Result<Vec<MigratedSequence>, RpcError> {
+async fn pull_sequences(
+    request: &RemoteKvRequest,
+    migration: &MigrationSource,
+) -> Result<Vec<MigratedSequence>, RpcError> {
     let spec = &request.spec;
     let unfinished: Vec<u32> = (0..spec.choices)
         .filter(|choice| spec.choice_progress(*choice).1)
         .collect();
     if unfinished.len() > 1 {
-        pull_shared_prefix(request).await;
+        pull_shared_prefix(request, migration).await;
     }
-    let sequences = try_join_all(
-        unfinished
-            .into_iter()
-            .map(|choice| pull_sequence(request, choice)),
-    )
-    .await?;
+    let pull = |choice| pull_sequence(request, migration, choice);
+    let sequences = try_join_all(unfinished.into_iter().map(pull)).await?;
     let sequences: Vec<MigratedSequence> = sequences.into_iter().flatten().collect();
     if sequences.is_empty() {
-        return Err(unavailable(
-            "all choices finished on the source worker".to_owned(),
+        return Err(RpcError::unavailable(
+            "all choices finished on the source worker",
         ));
     }
     Ok(sequences)
 }
 
 /// Pulls the prompt blocks once for all choices, on a best-effort basis.
-async fn pull_shared_prefix(request: &MigratingRequest) -> Option<()> {
-    let MigratingRequest {
-        shared,
-        engine,
-        kv,
-        migration,
-        spec,
-        context,
-        seed,
-        ..
-    } = request;
+async fn pull_shared_prefix(request: &RemoteKvRequest, migration: &MigrationSource) -> Option<()> {
+    let engine = &request.kv.engine;
     let spec = GenerateSpec {
         choices: 1,
         partial_outputs: Vec::new(),
-        ..spec.clone()
+        ..request.spec.clone()
     };
     let prompt: Arc<[TokenId]> = spec.prompt.as_slice().into();
-    let hashes = block_hashes(*seed, &prompt, shared.model.card().block_size as usize);
+    let hashes = request.block_hashes(&prompt);
     let max_blocks = hashes.len();
     let BlockReservation { cached, reserved } =
         reserve_with_retry(engine, hashes, &prompt, 0).await?;
@@ -122,44 +96,30 @@ async fn pull_shared_prefix(request: &MigratingRequest) -> Option<()> {
     }
     let source = kv_source(migration, max_blocks);
     let first_block = cached.slots().len();
-    // A sentinel keeps this lease distinct from the per-choice leases.
-    let choice = u32::MAX;
-    let job = PullRequest {
-        mesh: &shared.mesh,
-        kv,
-        source: &source,
+    let pull = PullRequest {
         spec: &spec,
-        context,
-        first_block,
-        max_blocks,
-        migrating_attempt: None,
-        choice,
-        deadline: None,
+        // A sentinel keeps this lease distinct from the per-choice leases.
+        choice: u32::MAX,
+        ..request.pull_from(&source, first_block..max_blocks)
     };
-    let (received, _) = pull_blocks(&job, reserved, |_| {}).await;
+    let (received, _) = pull_blocks(&pull, reserved, |_| {}).await;
     let import = BlockImport {
         cached: Some(cached),
         first_block,
         received,
-        seed: *seed,
+        seed: request.seed,
         tokens: prompt,
         submission: None,
     };
-    engine
-        .commands
-        .try_send(EngineCommand::ImportBlocks(Box::new(import)))
-        .ok()
+    send_command(engine, EngineCommand::ImportBlocks(Box::new(import))).ok()
 }
 
 fn kv_source(migration: &MigrationSource, blocks: usize) -> KvSource {
-    let worker = migration.worker.clone();
-    let incarnation = migration.incarnation;
-    let blocks = u32::try_from(blocks).unwrap_or(u32::MAX);
     KvSource {
-        worker,
-        incarnation,
+        worker: migration.worker.clone(),
+        incarnation: migration.incarnation,
         compute: false,
-        blocks,
+        blocks: u32::try_from(blocks).unwrap_or(u32::MAX),
         host: 0,
         disk: 0,
         read_ms: 0,
@@ -168,50 +128,30 @@ fn kv_source(migration: &MigrationSource, blocks: usize) -> KvSource {
 
 /// Pulls one choice. Returns `None` if it finished on the source.
 async fn pull_sequence(
-    request: &MigratingRequest,
+    request: &RemoteKvRequest,
+    migration: &MigrationSource,
     choice: u32,
 ) -> Result<Option<MigratedSequence>, RpcError> {
-    let MigratingRequest {
-        shared,
-        engine,
-        kv,
-        migration,
-        spec,
-        context,
-        ..
-    } = request;
-    let known_tokens: Arc<[TokenId]> = [&spec.prompt, spec.choice_progress(choice).0]
-        .concat()
-        .into();
-    let hashes = block_hashes(
-        request.seed,
-        &known_tokens,
-        shared.model.card().block_size as usize,
-    );
+    let RemoteKvRequest { spec, context, .. } = request;
+    let engine = &request.kv.engine;
+    let (output, _) = spec.choice_progress(choice);
+    let known_tokens: Arc<[TokenId]> = [&spec.prompt, output].concat().into();
+    let hashes = request.block_hashes(&known_tokens);
     let max_blocks = hashes.len() + EXTRA_BLOCKS;
     let BlockReservation { cached, reserved } =
         reserve_with_retry(engine, hashes, &known_tokens, EXTRA_BLOCKS)
             .await
-            .ok_or_else(|| unavailable("not enough free KV blocks for migration".to_owned()))?;
+            .ok_or_else(|| RpcError::unavailable("not enough free KV blocks for migration"))?;
     let source = kv_source(migration, max_blocks);
-    let first_block = cached.slots().len();
-    let migrating_attempt = Some(migration.attempt);
-    let job = PullRequest {
-        mesh: &shared.mesh,
-        kv,
-        source: &source,
-        spec,
-        context,
-        first_block,
-        max_blocks,
-        migrating_attempt,
+    let pull = PullRequest {
+        migrating_attempt: Some(migration.attempt),
         choice,
-        deadline: None,
+        ..request.pull_from(&source, cached.slots().len()..max_blocks)
     };
     let mut cutover = None;
     let mut pending = None::<PendingMigrationGuard>;
     let mut finished = false;
-    let (received, outcome) = pull_blocks(&job, reserved, |event| match event {
+    let (received, outcome) = pull_blocks(&pull, reserved, |event| match event {
         PullEvent::CutoverRequested => pending = Some(PendingMigrationGuard::new(&engine.pending_migrations)),
         PullEvent::Cutover { tokens, num_computed_tokens, paused_at } => {
             pending.get_or_insert_with(|| PendingMigrationGuard::new(&engine.pending_migrations)).mark_paused();
@@ -226,10 +166,8 @@ async fn pull_sequence(
         return Ok(None);
     }
     let Some((tokens, num_computed_tokens, paused_at)) = cutover else {
-        return Err(unavailable(format!(
-            "migration ended before cutover: {}",
-            outcome.label()
-        )));
+        let message = format!("migration ended before cutover: {}", outcome.label());
+        return Err(RpcError::unavailable(message));
     };
     if outcome != LeaseOutcome::Complete {
         tracing::info!(request = %context.request, source = %migration.worker, outcome = outcome.label(), "KV migration incomplete; recomputing missing blocks");
@@ -275,77 +213,42 @@ async fn reserve_with_retry(
 
 /// Submits the migrated sequences to the engine.
 async fn resume(
-    request: MigratingRequest,
+    request: RemoteKvRequest,
     sequences: Vec<MigratedSequence>,
 ) -> Result<(), RpcError> {
-    let MigratingRequest {
-        engine,
-        spec,
-        context,
-        seed,
-        key,
-        outbox,
-        ..
-    } = request;
+    let prompt_len = request.spec.prompt.len();
     let paused_at = sequences.iter().map(|sequence| sequence.paused_at).min();
     let mut choices = Vec::new();
     let mut migrated_blocks = Vec::new();
     let mut pending = Vec::new();
     for sequence in sequences {
-        let num_output_tokens =
-            u32::try_from(sequence.tokens.len().saturating_sub(spec.prompt.len()))
-                .unwrap_or(u32::MAX);
+        let num_output_tokens = sequence.tokens.len().saturating_sub(prompt_len);
         choices.push(ChoiceInput {
             choice: sequence.choice,
             tokens: sequence.tokens.into(),
-            num_output_tokens,
+            num_output_tokens: u32::try_from(num_output_tokens).unwrap_or(u32::MAX),
         });
         migrated_blocks.push(sequence.migrated_blocks);
         pending.extend(sequence.pending);
     }
-    let total_output_tokens = choices.iter().fold(0u32, |total_output_tokens, sequence| {
-        total_output_tokens.saturating_add(sequence.num_output_tokens)
-    });
+    let output_lengths = choices.iter().map(|choice| choice.num_output_tokens);
+    let resumed = RequestOutput::MigratedIn(output_lengths.fold(0, u32::saturating_add));
     // The outbox capacity includes this message.
-    outbox
-        .try_send(RequestOutput::MigratedIn(total_output_tokens))
-        .ok();
-    let (admission, admission_rx) = oneshot::channel();
-    let submission = Submission {
-        key,
-        hash_seed: seed,
+    request.outbox.try_send(resumed).ok();
+    let (submission, admission) = Submission::new(
+        request.key,
+        request.seed,
         choices,
-        sampling: spec.sampling,
-        stop: spec.stop,
-        logprobs: spec.logprobs,
-        structured_output: spec.structured_output,
-        priority: context.priority,
-        outbox,
-        admission,
-    };
+        request.spec,
+        request.context.priority,
+        request.outbox,
+    );
     let inbound = Box::new(InboundMigration {
         submission,
         migrated_blocks,
         paused_at,
         pending,
     });
-    let starting = || unavailable("the worker is starting".to_owned());
-    engine
-        .commands
-        .try_send(EngineCommand::MigrateIn(inbound))
-        .map_err(|error| match error {
-            TrySendError::Full(_) => unavailable("engine command queue is full".to_owned()),
-            TrySendError::Disconnected(_) => starting(),
-        })?;
-    match admission_rx.await {
-        Ok(Ok(_)) => Ok(()),
-        Ok(Err(error)) => Err(match admission_error(&error) {
-            // The stream is already accepted, so report `Unavailable` to trigger failover.
-            rejection if rejection.kind == RpcErrorKind::Overloaded => {
-                unavailable(error.to_string())
-            }
-            rejection => rejection,
-        }),
-        Err(_) => Err(starting()),
-    }
+    send_command(&request.kv.engine, EngineCommand::MigrateIn(inbound))?;
+    wait_for_admission(admission).await
 }

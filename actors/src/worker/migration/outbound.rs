@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use starling_engine::{Engine, MigratedSequence};
+use itertools::Itertools;
+use starling_engine::Engine;
 use tokio::sync::mpsc;
 
 use crate::engine_handle::blocks::{BlockGuard, BlockReleaser};
@@ -66,30 +67,16 @@ impl OutboundMigrations {
         &self,
         requests: &RequestTable<mpsc::Sender<RequestOutput>>,
     ) -> Vec<RequestKey> {
-        let requested = |migration: &&OutboundMigration| {
-            migration
-                .cutover
-                .as_ref()
-                .is_some_and(|requested| requested.load(Ordering::Acquire))
-        };
-        let ready_choices = |key: RequestKey| {
-            self.migrations
-                .iter()
-                .filter(requested)
-                .filter(move |migration| migration.key == key)
-        };
-        let is_running = |migration: &&OutboundMigration| {
-            requests.sequence(migration.key, migration.choice).is_some()
-        };
-        let keys = self
-            .migrations
-            .iter()
-            .filter(requested)
-            .map(|migration| migration.key);
-        keys.filter(|key| {
-            ready_choices(*key).filter(is_running).count() == requests.num_unfinished(*key)
-        })
-        .collect()
+        let requested = self.migrations.iter().filter(|migration| {
+            let cutover = migration.cutover.as_ref();
+            cutover.is_some_and(|requested| requested.load(Ordering::Acquire))
+        });
+        requested
+            .filter(|migration| requests.sequence(migration.key, migration.choice).is_some())
+            .counts_by(|migration| migration.key)
+            .into_iter()
+            .filter_map(|(key, count)| (count == requests.num_unfinished(key)).then_some(key))
+            .collect()
     }
 
     /// Pins newly filled blocks and performs due cutovers. The last step's outputs must already be
@@ -136,15 +123,10 @@ impl OutboundMigrations {
                 if let Some(outbox) = requests.remove_sequence(key, id) {
                     outbox.try_send(RequestOutput::MigratedOut).ok();
                 }
-                let MigratedSequence {
-                    slots,
-                    tokens,
-                    num_computed_tokens,
-                } = exported;
                 let update = MigrationUpdate::Cutover {
-                    pins: BlockGuard::new(slots, release_queue),
-                    tokens,
-                    num_computed_tokens,
+                    pins: BlockGuard::new(exported.slots, release_queue),
+                    tokens: exported.tokens,
+                    num_computed_tokens: exported.num_computed_tokens,
                     paused_at: step_end,
                 };
                 // If the target has disconnected, the blocks are unpinned and the client retries
@@ -160,13 +142,9 @@ impl OutboundMigrations {
             if slots.is_empty() && !initial {
                 return true;
             }
-            migration
-                .updates
-                .try_send(MigrationUpdate::FullBlocks {
-                    pins: BlockGuard::new(slots, release_queue),
-                    initial,
-                })
-                .is_ok()
+            let pins = BlockGuard::new(slots, release_queue);
+            let update = MigrationUpdate::FullBlocks { pins, initial };
+            migration.updates.try_send(update).is_ok()
         });
     }
 }

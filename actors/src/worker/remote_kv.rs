@@ -1,0 +1,77 @@
+//! Requests that pull KV blocks from another worker before they are submitted to the engine.
+//!
+//! Their streams are already accepted, so overload is reported as `Unavailable` to trigger
+//! failover.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::mpsc::TrySendError;
+
+use starling_cluster::transport::stream::{Context, RpcError};
+use starling_engine::SubmitError;
+use starling_ids::{BlockHash, TokenId};
+use starling_kv::hash::{HashSeed, block_hashes};
+use starling_protocol::disagg::KvSource;
+use starling_protocol::generate::GenerateSpec;
+use tokio::sync::mpsc;
+
+use super::context::WorkerContext;
+use super::errors::{admission_error, restarting};
+use crate::engine_handle::command::EngineCommand;
+use crate::engine_handle::handle::EngineHandle;
+use crate::engine_handle::request::{AdmissionReceiver, RequestKey, RequestOutput};
+use crate::transfer::{KvConnector, PullRequest};
+
+/// A request that starts with a remote prefill, a prefix pull or a migration.
+pub(crate) struct RemoteKvRequest {
+    pub(super) shared: Arc<WorkerContext>,
+    pub(super) kv: Arc<KvConnector>,
+    pub(super) spec: GenerateSpec,
+    pub(super) context: Context,
+    pub(super) seed: HashSeed,
+    pub(super) key: RequestKey,
+    pub(super) outbox: mpsc::Sender<RequestOutput>,
+}
+
+impl RemoteKvRequest {
+    pub(super) fn block_hashes(&self, tokens: &[TokenId]) -> Vec<BlockHash> {
+        let block_size = self.shared.model.card().block_size as usize;
+        block_hashes(self.seed, tokens, block_size)
+    }
+
+    /// Describes a pull of `blocks` for the first choice, without a deadline.
+    pub(super) fn pull_from<'a>(
+        &'a self,
+        source: &'a KvSource,
+        blocks: Range<usize>,
+    ) -> PullRequest<'a> {
+        PullRequest {
+            mesh: &self.shared.mesh,
+            kv: &self.kv,
+            source,
+            spec: &self.spec,
+            context: &self.context,
+            first_block: blocks.start,
+            max_blocks: blocks.end,
+            migrating_attempt: None,
+            choice: 0,
+            deadline: None,
+        }
+    }
+}
+
+pub(super) fn send_command(engine: &EngineHandle, command: EngineCommand) -> Result<(), RpcError> {
+    match engine.commands.try_send(command) {
+        Ok(()) => Ok(()),
+        Err(TrySendError::Full(_)) => Err(RpcError::unavailable("engine command queue is full")),
+        Err(TrySendError::Disconnected(_)) => Err(restarting()),
+    }
+}
+
+pub(super) async fn wait_for_admission(admission: AdmissionReceiver) -> Result<(), RpcError> {
+    match admission.await.map_err(|_| restarting())? {
+        Ok(_) => Ok(()),
+        Err(error @ SubmitError::QueueFull { .. }) => Err(RpcError::unavailable(error.to_string())),
+        Err(error) => Err(admission_error(&error)),
+    }
+}
