@@ -32,13 +32,10 @@ pub struct RoutingConstraints {
     /// Whether to include the decision record in the route reply.
     pub explain: bool,
     /// Required value of the worker's [`REVISION_LABEL`].
-    #[serde(default)]
     pub revision: Option<String>,
     /// LoRA adapter that the worker must advertise.
-    #[serde(default)]
     pub adapter: Option<String>,
     /// The request queues while its tenant holds this percentage of the model's sequence slots.
-    #[serde(default)]
     pub tenant_slots_percent: Option<u8>,
 }
 
@@ -46,20 +43,18 @@ impl RoutingConstraints {
     /// Describes the constraints for a "no worker that ..." error. Returns `None` if unrestricted.
     pub fn describe(&self) -> Option<String> {
         let mut clauses = Vec::new();
-        clauses.extend(self.worker.as_ref().map(|worker| format!("is {worker}")));
-        clauses.extend(
-            (!self.selector.is_empty()).then(|| format!("has the labels {:?}", self.selector)),
-        );
-        clauses.extend(
-            self.revision
-                .as_ref()
-                .map(|revision| format!("has revision {revision:?}")),
-        );
-        clauses.extend(
-            self.adapter
-                .as_ref()
-                .map(|adapter| format!("has adapter {adapter:?}")),
-        );
+        if let Some(worker) = &self.worker {
+            clauses.push(format!("is {worker}"));
+        }
+        if !self.selector.is_empty() {
+            clauses.push(format!("has the labels {:?}", self.selector));
+        }
+        if let Some(revision) = &self.revision {
+            clauses.push(format!("has revision {revision:?}"));
+        }
+        if let Some(adapter) = &self.adapter {
+            clauses.push(format!("has adapter {adapter:?}"));
+        }
         (!clauses.is_empty()).then(|| clauses.join(" and "))
     }
 
@@ -89,12 +84,11 @@ impl RoutingConstraints {
 
     /// Returns whether `labels` advertise the required adapter, if any.
     pub fn matches_adapter(&self, labels: &Labels) -> bool {
-        let has_adapter = |name: &String| {
-            labels
-                .keys()
-                .any(|key| key.strip_prefix(ADAPTER_LABEL_PREFIX) == Some(name))
-        };
-        self.adapter.as_ref().is_none_or(has_adapter)
+        let mut advertised = labels
+            .keys()
+            .filter_map(|key| key.strip_prefix(ADAPTER_LABEL_PREFIX));
+        let required = self.adapter.as_deref();
+        required.is_none_or(|required| advertised.any(|name| name == required))
     }
 
     /// Returns whether every taint in `labels` is tolerated.
@@ -180,12 +174,7 @@ impl SelectorTerm {
         let key = key.trim();
         let is_valid =
             !key.is_empty() && !key.contains(['!', '|', '=']) && !key.contains(char::is_whitespace);
-        let values = values.map(|values| {
-            values
-                .split('|')
-                .map(|value| value.trim().to_owned())
-                .collect()
-        });
+        let values = values.map(|list| list.split('|').map(str::trim).map(String::from).collect());
         is_valid.then(|| Self {
             key: key.to_owned(),
             values,

@@ -30,10 +30,8 @@ pub struct CandidateScore {
     /// Breakdown of `cost` by named term.
     pub terms: Vec<(String, f64)>,
     /// Predicted time to first token, recorded regardless of the policy.
-    #[serde(default)]
     pub ttft_ms: f64,
     /// Prefix hits in the worker's offload tiers, if any.
-    #[serde(default)]
     pub offloaded: Option<OffloadEstimate>,
 }
 
@@ -87,24 +85,18 @@ pub struct DecisionRecord {
     /// `None` while the request runs, or if it was rejected or failed.
     pub outcome: Option<RequestOutcome>,
     /// Workers skipped by their circuit breaker, with its state: `open` or `half-open`.
-    #[serde(default)]
     pub open_breakers: Vec<(WorkerId, String)>,
     /// Time spent in the router queue.
-    #[serde(default)]
     pub waited_ms: f64,
     /// The decode worker and the remote source of its KV blocks, if there is one.
-    #[serde(default)]
     pub source: Option<(WorkerId, KvSource)>,
     /// How much faster the best candidate would have been in hindsight. Set only for sampled
     /// decisions.
-    #[serde(default)]
     pub regret_ms: Option<f64>,
     /// Set if rebalancing requested a migration: the best target, then the step times in
     /// milliseconds on the source and the target.
-    #[serde(default)]
     pub migration: Option<(WorkerId, f64, f64)>,
     /// Why the request was queued; empty if it was not.
-    #[serde(default)]
     pub queue_reason: String,
 }
 

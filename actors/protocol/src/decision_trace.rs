@@ -1,7 +1,9 @@
 //! Collects the routing decisions of one request, one per worker that accepted it. Local to a
 //! process.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::decision::{DecisionRecord, RequestOutcome};
 
@@ -12,22 +14,18 @@ pub struct DecisionTrace(Arc<Mutex<Vec<DecisionRecord>>>);
 impl DecisionTrace {
     /// Returns the records in decision order. Empty if no router shard was reachable.
     pub fn records(&self) -> Vec<DecisionRecord> {
-        self.lock().clone()
+        self.0.lock().clone()
     }
 
     /// Appends a record.
     pub fn push(&self, record: DecisionRecord) {
-        self.lock().push(record);
+        self.0.lock().push(record);
     }
 
     /// Sets the outcome of the latest record.
     pub fn set_outcome(&self, outcome: RequestOutcome) {
-        if let Some(last) = self.lock().last_mut() {
+        if let Some(last) = self.0.lock().last_mut() {
             last.outcome = Some(outcome);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<DecisionRecord>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,14 +1,15 @@
 //! Disaggregated prefill and decode: worker roles, KV transfer cost and the remote source of KV
 //! blocks.
 
-use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 use starling_ids::{Incarnation, WorkerId};
+use strum::Display;
 
 /// The inference phases that a worker runs.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Display, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[strum(serialize_all = "lowercase")]
 #[serde(rename_all = "lowercase")]
 pub enum WorkerRole {
     /// Aggregated serving: runs both prefill and decode.
@@ -29,16 +30,6 @@ impl WorkerRole {
     /// Returns whether the role generates output tokens.
     pub const fn can_decode(self) -> bool {
         matches!(self, Self::Both | Self::Decode)
-    }
-}
-
-impl fmt::Display for WorkerRole {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Both => "both",
-            Self::Prefill => "prefill",
-            Self::Decode => "decode",
-        })
     }
 }
 
@@ -91,12 +82,9 @@ pub struct KvSource {
     /// Number of prefix blocks expected from the producer.
     pub blocks: u32,
     /// How many of `blocks` the producer must first onboard from host memory.
-    #[serde(default)]
     pub host: u32,
     /// How many of `blocks` the producer must first onboard from disk.
-    #[serde(default)]
     pub disk: u32,
     /// Estimated onboarding time, excluding the transfer.
-    #[serde(default)]
     pub read_ms: u32,
 }

@@ -34,18 +34,14 @@ pub struct GenerateSpec {
     pub cache_salt: Option<String>,
     /// LoRA adapter, or `None` for the base model. Requests with different adapters never share KV
     /// blocks.
-    #[serde(default)]
     pub adapter: Option<String>,
     /// Output already generated for each choice of a resumed request; empty for a new request.
-    #[serde(default)]
     pub partial_outputs: Vec<PartialOutput>,
     /// Constraint on each output. A worker that cannot enforce it rejects the request with
     /// [`STRUCTURED_OUTPUT_PARAM`].
-    #[serde(default)]
     pub structured_output: Option<StructuredOutput>,
     /// The model version that the prompt was tokenized for; workers of other versions reject the
     /// request. With `None`, the client selects a version.
-    #[serde(default)]
     pub version: Option<ModelVersion>,
 }
 
@@ -91,13 +87,10 @@ pub struct WorkerRequest {
     pub incarnation: Incarnation,
     /// Remote source of prefix blocks. The worker falls back to local prefill if the transfer
     /// fails.
-    #[serde(default)]
     pub source: Option<KvSource>,
     /// Set to migrate a running request and its KV blocks from another worker.
-    #[serde(default)]
     pub migrate_from: Option<MigrationSource>,
     /// Whether the client handles [`MigrationEvent::Requested`].
-    #[serde(default)]
     pub supports_migration: bool,
 }
 
@@ -155,7 +148,6 @@ pub struct AdmissionAck {
     pub incarnation: Incarnation,
     /// Position in the worker's admission order. Routers use it to determine whether a load report
     /// includes the request.
-    #[serde(default)]
     pub admission_seq: u64,
 }
 
@@ -253,19 +245,11 @@ pub struct BatchPart {
 /// Formats a truncated list of adapters for an error message.
 fn describe_adapters(available: &[String]) -> String {
     const MAX_LISTED: usize = 8;
+    let listed = available[..available.len().min(MAX_LISTED)].join(", ");
     match available.len() {
         0 => "no adapters are available".to_owned(),
-        count => {
-            let more = if count > MAX_LISTED {
-                format!(" and {} more", count - MAX_LISTED)
-            } else {
-                String::new()
-            };
-            format!(
-                "available adapters: {}{more}",
-                available[..count.min(MAX_LISTED)].join(", ")
-            )
-        }
+        1..=MAX_LISTED => format!("available adapters: {listed}"),
+        len => format!("available adapters: {listed} and {} more", len - MAX_LISTED),
     }
 }
 

@@ -12,8 +12,8 @@
 //! [`load`]).
 //!
 //! Messages are encoded as MessagePack, with struct fields by position and enum variants by name.
-//! Append new fields with `#[serde(default)]`; reordering fields or renaming a variant changes the
-//! wire format. This crate does no I/O.
+//! Adding or reordering fields, or renaming a variant, changes the wire format. This crate does no
+//! I/O.
 #![forbid(unsafe_code)]
 
 pub mod constraints;

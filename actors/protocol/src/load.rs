@@ -27,7 +27,6 @@ pub struct EngineLoad {
     /// Prompt tokens taken from the cache since start.
     pub tokens_cached: u64,
     /// Prompt and output tokens recomputed for resumed requests since start.
-    #[serde(default)]
     pub tokens_recomputed: u64,
 }
 
@@ -41,7 +40,6 @@ pub struct TierRates {
     /// Milliseconds until a new disk read returns its first block, including queued reads.
     pub disk_wait_ms: f64,
     /// Whether the worker also serves offloaded blocks to other workers.
-    #[serde(default)]
     pub serves_peers: bool,
 }
 
@@ -106,13 +104,10 @@ pub struct LoadReport {
     /// Time since the engine last finished a step or idle poll.
     pub heartbeat_age_ms: u64,
     /// Requests admitted since the worker last started. `load` includes the unfinished ones.
-    #[serde(default)]
     pub admitted: u64,
     /// Inbound KV transfer rate.
-    #[serde(default)]
     pub transfer_rate: KvTransferRate,
     /// Offload tier read times; `None` without offloading.
-    #[serde(default)]
     pub tiers: Option<TierRates>,
 }
 
@@ -121,14 +116,12 @@ impl LoadReport {
     pub fn differs_significantly(&self, previous: &Self) -> bool {
         let sequences =
             |report: &Self| u64::from(report.load.running) + u64::from(report.load.waiting);
-        let token_delta = self
-            .load
-            .prefill_tokens
-            .abs_diff(previous.load.prefill_tokens);
+        let previous_tokens = previous.load.prefill_tokens;
+        let token_delta = self.load.prefill_tokens.abs_diff(previous_tokens);
         self.draining != previous.draining
             || (sequences(self) == 0) != (sequences(previous) == 0)
             || sequences(self).abs_diff(sequences(previous)) * 4 > sequences(previous)
-            || token_delta * 4 > previous.load.prefill_tokens.max(256)
+            || token_delta * 4 > previous_tokens.max(256)
     }
 }
 

@@ -1,8 +1,7 @@
 //! Model cards, engine limits and capabilities, and the content hash that identifies a model
 //! version.
 
-use std::fmt;
-
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 use starling_ids::{ModelId, TokenId};
 use starling_kv::hash::HashSeed;
@@ -59,7 +58,10 @@ pub struct Capabilities {
 
 /// A 48-bit digest of a [`ModelCard`], displayed as 12 hex digits. Workers of the same version are
 /// interchangeable.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug, Display, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+#[display("{_0:012x}")]
 #[serde(transparent)]
 pub struct ModelVersion(pub u64);
 
@@ -94,12 +96,6 @@ impl ModelVersion {
     }
 }
 
-impl fmt::Display for ModelVersion {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:012x}", self.0)
-    }
-}
-
 /// XXH3-128 over length-prefixed fields.
 pub fn hash_fields(fields: impl IntoIterator<Item = impl AsRef<[u8]>>) -> u128 {
     let mut bytes = Vec::with_capacity(256);
@@ -112,7 +108,8 @@ pub fn hash_fields(fields: impl IntoIterator<Item = impl AsRef<[u8]>>) -> u128 {
 
 /// One version of a served model. Routing, queueing, KV transfer and failover stay within a
 /// version.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Display, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[display("{name}@{version}")]
 pub struct VersionedModel {
     /// Served model name.
     pub name: ModelId,
@@ -127,12 +124,6 @@ impl VersionedModel {
             name: card.id.clone(),
             version: ModelVersion::from_card(card),
         }
-    }
-}
-
-impl std::fmt::Display for VersionedModel {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}@{}", self.name, self.version)
     }
 }
 

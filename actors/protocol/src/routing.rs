@@ -1,8 +1,8 @@
 //! Messages on the stream between a client and a router shard.
 //!
 //! The client sends a [`RouteRequest`], receives a [`RouteReply`] and reports progress with
-//! [`RequestProgress`]s. The open stream reserves capacity on the selected worker; closing it
-//! releases the reservation.
+//! [`RequestProgress`] messages. The open stream reserves capacity on the selected worker; closing
+//! it releases the reservation.
 
 use serde::{Deserialize, Serialize};
 use starling_ids::{BlockHash, Incarnation, RequestId, WorkerId};
@@ -28,32 +28,23 @@ pub struct RouteRequest {
     /// Workers that already rejected or failed this request.
     pub exclude: Vec<WorkerId>,
     /// Workers that failed this request with an error or timeout, as opposed to rejecting it.
-    #[serde(default)]
     pub failed: Vec<WorkerId>,
     /// Number of independent outputs; 0 is treated as 1.
-    #[serde(default)]
     pub choices: u32,
     /// Session affinity key.
-    #[serde(default)]
     pub session: Option<String>,
     /// Whether the request may queue for capacity. A queued stream is accepted with an empty body
     /// and receives empty keepalive frames until the reply.
-    #[serde(default)]
     pub allow_queueing: bool,
     /// Set for failover and migration, which take precedence over new requests.
-    #[serde(default)]
     pub is_resumed: bool,
     /// The tenant's fair-share weight, 1 to 1,000; 0 is treated as 1.
-    #[serde(default)]
     pub weight: u32,
     /// Restrictions on worker selection.
-    #[serde(default)]
     pub constraints: RoutingConstraints,
     /// The migration source, which is excluded without being penalized.
-    #[serde(default)]
     pub migrate_from: Option<WorkerId>,
     /// See [`crate::generate::BatchPart::best_effort`].
-    #[serde(default)]
     pub best_effort: bool,
 }
 
@@ -87,9 +78,7 @@ pub struct RouteReply {
     /// Prefix blocks expected in the worker's cache.
     pub hit_blocks: u32,
     /// Remote source of prefix blocks, if any.
-    #[serde(default)]
     pub source: Option<KvSource>,
     /// The decision record, if requested.
-    #[serde(default)]
     pub record: Option<DecisionRecord>,
 }

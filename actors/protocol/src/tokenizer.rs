@@ -20,12 +20,11 @@ pub struct TokenizerBundle {
     /// Put the begin-of-sequence token before a raw completion prompt.
     pub add_bos: bool,
     /// Defaults from the model's `generation_config.json`.
-    #[serde(default)]
     pub sampling_defaults: SamplingDefaults,
 }
 
 impl TokenizerBundle {
-    /// sha256 over all fields, hex.
+    /// Returns the hex-encoded SHA-256 digest of all fields.
     pub fn digest(&self) -> String {
         let mut hasher = Sha256::new();
         let option = |text: &Option<String>| {
@@ -48,10 +47,6 @@ impl TokenizerBundle {
             let encoded = rmp_serde::to_vec(&self.sampling_defaults);
             hasher.update(encoded.expect("numbers serialize"));
         }
-        hasher
-            .finalize()
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect()
+        hex::encode(hasher.finalize())
     }
 }

@@ -50,7 +50,6 @@ pub struct SubscribeRequest {
     /// Whether to send anti-entropy digests.
     pub digests: bool,
     /// Replays events from this position instead of sending a snapshot, if they are still buffered.
-    #[serde(default)]
     pub resume_from: Option<EventPosition>,
 }
 
@@ -123,10 +122,8 @@ pub struct SnapshotPart {
     /// Offload tiers are unordered.
     pub blocks: Vec<(Option<BlockHash>, BlockHash)>,
     /// The tier that stores the blocks.
-    #[serde(default)]
     pub tier: Tier,
     /// Engine epoch for resuming the stream; 0 if resuming is unsupported.
-    #[serde(default)]
     pub epoch: u64,
 }
 

@@ -125,12 +125,9 @@ pub struct Catalog {
 impl Catalog {
     /// Iterates over all workers with their model cards.
     pub fn workers(&self) -> impl Iterator<Item = (&ModelCard, &CatalogWorker)> {
-        self.models.values().flat_map(|model| {
-            model
-                .workers
-                .iter()
-                .map(move |worker| (&model.card, worker))
-        })
+        self.models
+            .values()
+            .flat_map(|model| std::iter::repeat(&model.card).zip(&model.workers))
     }
 
     /// Iterates over the routable versions of a model.

@@ -20,12 +20,9 @@ impl RecentModels {
     pub fn record(&mut self, model: &ModelId, now: Instant) {
         self.last_seen.insert(model.clone(), now);
         if self.last_seen.len() > MAX_MODELS
-            && let Some(oldest) = self
-                .last_seen
-                .iter()
-                .min_by_key(|(_, seen)| **seen)
-                .map(|(model, _)| model.clone())
+            && let Some((oldest, _)) = self.last_seen.iter().min_by_key(|(_, seen)| **seen)
         {
+            let oldest = oldest.clone();
             self.last_seen.remove(&oldest);
         }
     }

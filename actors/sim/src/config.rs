@@ -85,16 +85,21 @@ impl SimConfig {
             ..self.clone()
         }
     }
+
+    /// Returns the TTFT of a prompt with `uncached` tokens on an idle worker.
+    pub fn unloaded_ttft_ms(&self, uncached: u32) -> f64 {
+        let tokens = u64::from(uncached.max(1));
+        let step_tokens = self.max_num_batched_tokens;
+        self.timing.prefill_time(tokens, step_tokens).as_secs_f64() * 1e3
+    }
 }
 
 /// A queue that never sheds load, so policies are compared on the latency of all requests.
 fn unbounded_queue() -> QueueConfig {
-    let capacity = usize::MAX;
-    let max_wait_ms = 1_000_000_000;
     QueueConfig {
-        capacity,
-        tenant_capacity: capacity,
-        max_wait_ms,
+        capacity: usize::MAX,
+        tenant_capacity: usize::MAX,
+        max_wait_ms: 1_000_000_000,
         ..QueueConfig::default()
     }
 }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::cluster::{RequestStats, SimResult, unloaded_ttft_ms};
-use crate::config::SimConfig;
+use super::cluster::{RequestStats, SimResult};
+use crate::config::{BLOCK_SIZE, SimConfig};
 
 /// Latency objectives that define goodput.
 #[derive(Debug, Clone, Copy, Serialize)]
@@ -114,46 +114,31 @@ pub fn summarize(
         .for_each(|request| request_counts[request.worker] += 1.0);
     let ideal = |request: &RequestStats| {
         let cached = ideal_cached.get(request.index).copied().unwrap_or(0);
-        unloaded_ttft_ms(
-            &config.timing,
-            request.prompt_tokens.saturating_sub(cached),
-            config.max_num_batched_tokens,
-        )
+        config.unloaded_ttft_ms(request.prompt_tokens.saturating_sub(cached))
     };
-    let follow_ups: Vec<&RequestStats> = completed
-        .iter()
-        .filter(|request| request.parent_tokens > 0)
-        .collect();
-    let block_size = crate::config::BLOCK_SIZE;
+    let follow_ups = || completed.iter().filter(|request| request.parent_tokens > 0);
+    let multi_token = completed.iter().filter(|request| request.output_tokens > 1);
+    let duration_secs = result.duration.as_secs_f64().max(1e-9);
     SimSummary {
         requests: completed.len(),
         failed: result.failed,
         fallbacks: result.fallbacks,
-        per_second: completed.len() as f64 / result.duration.as_secs_f64().max(1e-9),
+        per_second: completed.len() as f64 / duration_secs,
         ttft: quantiles(completed.iter().map(|request| ms(request.ttft))),
         ttft_ideal: quantiles(completed.iter().map(ideal)),
-        itl: quantiles(
-            completed
-                .iter()
-                .filter(|request| request.output_tokens > 1)
-                .map(|request| ms(request.itl_mean)),
-        ),
+        itl: quantiles(multi_token.map(|request| ms(request.itl_mean))),
         e2e: quantiles(completed.iter().map(|request| ms(request.e2e))),
         slowest: tail_breakdown(completed, config),
-        hit_rate: prompt_fraction(completed.iter(), |request| request.cached_tokens),
-        predicted_rate: prompt_fraction(completed.iter(), |request| {
-            request.predicted_cached_tokens
-        }),
-        follow_up_share: prompt_fraction(follow_ups.iter().copied(), |request| {
-            request.cached_tokens
-        }),
-        follow_up_ideal: prompt_fraction(follow_ups.iter().copied(), |request| {
-            request.parent_tokens / block_size * block_size
+        hit_rate: prompt_fraction(completed, |request| request.cached_tokens),
+        predicted_rate: prompt_fraction(completed, |request| request.predicted_cached_tokens),
+        follow_up_share: prompt_fraction(follow_ups(), |request| request.cached_tokens),
+        follow_up_ideal: prompt_fraction(follow_ups(), |request| {
+            request.parent_tokens / BLOCK_SIZE * BLOCK_SIZE
         }),
         goodput: completed.iter().filter(meets_slo).count() as f64 / total,
         load_cov: coefficient_of_variation(&busy),
         request_cov: coefficient_of_variation(&request_counts),
-        utilisation: busy.iter().sum::<f64>() / total_worker_secs(result, busy.len()),
+        utilisation: busy.iter().sum::<f64>() / (duration_secs * busy.len().max(1) as f64),
         regret: quantiles(result.regrets_ms.iter().copied()),
         decision_us: result.routing_time.as_secs_f64() * 1e6 / total,
     }
@@ -163,20 +148,16 @@ fn ms(time: Duration) -> f64 {
     time.as_secs_f64() * 1e3
 }
 
-fn total_worker_secs(result: &SimResult, workers: usize) -> f64 {
-    result.duration.as_secs_f64().max(1e-9) * workers.max(1) as f64
-}
-
 fn prompt_fraction<'a>(
-    completed: impl Iterator<Item = &'a RequestStats>,
+    completed: impl IntoIterator<Item = &'a RequestStats>,
     metric: impl Fn(&RequestStats) -> u32,
 ) -> f64 {
-    let (part, total) = completed.fold((0.0, 0.0), |(part, total), request| {
-        (
-            part + f64::from(metric(request)),
-            total + f64::from(request.prompt_tokens),
-        )
-    });
+    let mut part = 0.0;
+    let mut total = 0.0;
+    for request in completed {
+        part += f64::from(metric(request));
+        total += f64::from(request.prompt_tokens);
+    }
     if total > 0.0 { part / total } else { 0.0 }
 }
 
@@ -190,13 +171,7 @@ fn tail_breakdown(completed: &[RequestStats], config: &SimConfig) -> TailBreakdo
     };
     let uncached =
         |request: &RequestStats| request.prompt_tokens.saturating_sub(request.cached_tokens);
-    let prefill = |request: &RequestStats| {
-        unloaded_ttft_ms(
-            &config.timing,
-            uncached(request),
-            config.max_num_batched_tokens,
-        )
-    };
+    let prefill = |request: &RequestStats| config.unloaded_ttft_ms(uncached(request));
     TailBreakdown {
         queued: mean(&|request| ms(request.queue_time)),
         prefill: mean(&prefill),
@@ -209,16 +184,9 @@ fn tail_breakdown(completed: &[RequestStats], config: &SimConfig) -> TailBreakdo
 fn coefficient_of_variation(values: &[f64]) -> f64 {
     let count = values.len().max(1) as f64;
     let mean = values.iter().sum::<f64>() / count;
-    let variance = values
-        .iter()
-        .map(|value| (value - mean).powi(2))
-        .sum::<f64>()
-        / count;
-    if mean > 0.0 {
-        variance.sqrt() / mean
-    } else {
-        0.0
-    }
+    let squared_errors = values.iter().map(|value| (value - mean).powi(2));
+    let std_dev = (squared_errors.sum::<f64>() / count).sqrt();
+    if mean > 0.0 { std_dev / mean } else { 0.0 }
 }
 
 fn quantiles(values: impl Iterator<Item = f64>) -> Quantiles {

@@ -10,7 +10,7 @@ use starling_router::policy::PolicyName;
 use super::cluster::{SimCluster, SimError};
 use super::report::{SimSummary, Slo, summarize};
 use super::trace::{TraceRequest, ideal_cached_tokens, request_rate, scale_arrivals};
-use crate::config::SimConfig;
+use crate::config::{FaultSchedule, SimConfig};
 
 /// How request arrivals are timed.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -71,10 +71,9 @@ impl<'a> Sweep<'a> {
         let max_inflight = self.base.workers * self.base.max_num_seqs as usize;
         let config = SimConfig {
             concurrency: Some(max_inflight),
-            faults: crate::config::FaultSchedule::default(),
-            ..self.base.clone()
+            faults: FaultSchedule::default(),
+            ..self.base.with_policy(PolicyName::Dynamo)
         };
-        let config = config.with_policy(PolicyName::Dynamo);
         let completion_times = SimCluster::new(&config, self.trace)?
             .run(progress)?
             .completion_times;
@@ -109,31 +108,24 @@ impl<'a> Sweep<'a> {
             ArrivalMode::ClosedLoop(_) => 1.0,
         };
         let scaled_trace = scale_arrivals(self.trace, factor);
-        let concurrency = if let ArrivalMode::ClosedLoop(max_inflight) = mode {
-            Some(max_inflight)
-        } else {
-            None
+        let mut config = self.base.with_policy(policy);
+        config.concurrency = match mode {
+            ArrivalMode::ClosedLoop(concurrency) => Some(concurrency),
+            _ => None,
         };
-        let config = SimConfig {
-            concurrency,
-            ..self.base.clone()
-        }
-        .with_policy(policy);
         let run = SimCluster::new(&config, &scaled_trace)?.run(progress)?;
         let summary = summarize(&run, &config, &self.ideal_cached, self.slo);
         Ok(SweepPoint {
             workers: config.workers,
             gateways: config.gateways,
             policy: policy.as_str().to_owned(),
-            load: if let ArrivalMode::Load(load) = mode {
-                Some(load)
-            } else {
-                None
+            load: match mode {
+                ArrivalMode::Load(load) => Some(load),
+                _ => None,
             },
-            rate: if concurrency.is_some() {
-                summary.per_second
-            } else {
-                request_rate(&scaled_trace)
+            rate: match mode {
+                ArrivalMode::ClosedLoop(_) => summary.per_second,
+                _ => request_rate(&scaled_trace),
             },
             summary,
         })

@@ -138,11 +138,10 @@ pub fn read_mooncake(path: &Path) -> Result<Vec<TraceRequest>, TraceError> {
         source,
     })?;
     let mut trace = Vec::new();
-    for (number, line) in text
-        .lines()
-        .enumerate()
-        .filter(|(_, line)| !line.trim().is_empty())
-    {
+    for (number, line) in text.lines().enumerate() {
+        if line.trim().is_empty() {
+            continue;
+        }
         let line_error = |reason: String| TraceError::InvalidLine {
             path: name(),
             line: number + 1,
@@ -163,30 +162,27 @@ pub fn read_mooncake(path: &Path) -> Result<Vec<TraceRequest>, TraceError> {
 
 /// Trace timestamps are coarse, so requests that share one are spaced evenly up to the next.
 fn spread_equal_timestamps(trace: &mut [TraceRequest]) {
-    let mut from = 0;
-    while from < trace.len() {
-        let at = trace[from].arrival_offset;
-        let to = (from..trace.len())
-            .find(|next| trace[*next].arrival_offset > at)
-            .unwrap_or(trace.len());
-        let gap = trace
-            .get(to)
-            .map_or(Duration::ZERO, |next| next.arrival_offset - at);
-        for (offset, request) in trace[from..to].iter_mut().enumerate() {
-            request.arrival_offset = at + gap.mul_f64(offset as f64 / (to - from) as f64);
+    let mut groups = trace
+        .chunk_by_mut(|a, b| a.arrival_offset == b.arrival_offset)
+        .peekable();
+    while let Some(group) = groups.next()
+        && let Some(next) = groups.peek()
+    {
+        let gap = next[0].arrival_offset - group[0].arrival_offset;
+        let count = group.len() as f64;
+        for (index, request) in group.iter_mut().enumerate() {
+            request.arrival_offset += gap.mul_f64(index as f64 / count);
         }
-        from = to;
     }
 }
 
 /// Multiplies arrival times by `factor`, leaving think times between turns unchanged.
 pub fn scale_arrivals(trace: &[TraceRequest], factor: f64) -> Vec<TraceRequest> {
     let mut trace = trace.to_vec();
-    for request in trace
-        .iter_mut()
-        .filter(|request| request.dependencies.is_empty())
-    {
-        request.arrival_offset = request.arrival_offset.mul_f64(factor);
+    for request in &mut trace {
+        if request.dependencies.is_empty() {
+            request.arrival_offset = request.arrival_offset.mul_f64(factor);
+        }
     }
     trace
 }
@@ -224,12 +220,10 @@ pub fn ideal_cached_tokens(trace: &[TraceRequest]) -> Vec<u32> {
     let mut final_hashes = vec![0u64; trace.len()];
     let mut cached = Vec::with_capacity(trace.len());
     for (index, request) in trace.iter().enumerate() {
-        let parent = request
-            .dependencies
-            .first()
-            .copied()
-            .filter(|parent| *parent < index);
-        let mut chain = parent.map_or(0, |parent| final_hashes[parent]);
+        let mut chain = match request.dependencies.first() {
+            Some(&parent) if parent < index => final_hashes[parent],
+            _ => 0,
+        };
         let new_tokens: u32 = request.segments.iter().map(|segment| segment.tokens).sum();
         let mut tokens = request.prompt_tokens.saturating_sub(new_tokens);
         let mut is_hit = true;

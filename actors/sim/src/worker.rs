@@ -12,13 +12,14 @@ use starling_router::workers::step_time_model::{StepSample, StepTimeModel};
 /// An unchanged load is reported again after this interval.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Simulated workers never restart.
+pub(crate) const WORKER_INCARNATION: Incarnation = Incarnation(1);
+
 /// An engine driven by the virtual clock.
 #[derive(Debug)]
 pub struct SimWorker {
     /// Identity in the catalog and KV index.
     pub id: WorkerId,
-    /// Always 1, because simulated workers never restart.
-    pub incarnation: Incarnation,
     /// Engine with a simulated backend.
     pub engine: CoreEngine<SimBackend>,
     /// Output of the running step, withheld until the step ends.
@@ -40,7 +41,6 @@ impl SimWorker {
     pub fn new(id: WorkerId, engine: CoreEngine<SimBackend>) -> Self {
         Self {
             id,
-            incarnation: Incarnation(1),
             engine,
             current_step: None,
             step_ends_at: Duration::ZERO,
@@ -89,7 +89,7 @@ impl SimWorker {
         self.inflight_prefill_tokens = after.tokens_prefilled - before.tokens_prefilled;
         self.step_time_model.observe(StepSample {
             duration,
-            prefill_tokens: after.tokens_prefilled - before.tokens_prefilled,
+            prefill_tokens: self.inflight_prefill_tokens,
             sampled_tokens: after.tokens_generated - before.tokens_generated,
         });
         self.current_step = Some(output);
@@ -112,18 +112,16 @@ impl SimWorker {
     /// Returns the engine load. Steps execute eagerly, so the running step's prefill tokens are
     /// added back as pending.
     pub fn load(&self) -> EngineLoad {
-        let load = self.engine.load();
-        EngineLoad {
-            prefill_tokens: load.prefill_tokens + self.inflight_prefill_tokens,
-            ..load
-        }
+        let mut load = self.engine.load();
+        load.prefill_tokens += self.inflight_prefill_tokens;
+        load
     }
 
     /// Returns a load report if the load changed significantly or a heartbeat is due.
     pub fn report(&mut self, now: Duration) -> Option<LoadReport> {
         let report = LoadReport {
             worker: self.id.clone(),
-            incarnation: self.incarnation,
+            incarnation: WORKER_INCARNATION,
             draining: false,
             load: self.load(),
             rates: self.step_time_model.rates(),

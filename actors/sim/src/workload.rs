@@ -96,16 +96,15 @@ pub fn generate_sessions(workload: &SessionWorkload, seed: u64) -> Vec<TraceRequ
             id: mix(mix(seed, 3), application),
             tokens: workload.system_tokens,
         };
-        let mut segments = vec![
-            system,
-            PromptSegment {
-                id: segment_seed,
-                tokens: rng.sample_length(workload.first_turn_tokens),
-            },
-        ];
+        let mut segments = vec![system];
         let mut last: Option<usize> = None;
-        let mut turn: u64 = 0;
-        loop {
+        for turn in 0u64.. {
+            let (id, mean_tokens) = match turn {
+                0 => (segment_seed, workload.first_turn_tokens),
+                _ => (mix(segment_seed, turn), workload.follow_up_tokens),
+            };
+            let tokens = rng.sample_length(mean_tokens);
+            segments.push(PromptSegment { id, tokens });
             let arrival_offset = match last {
                 None => Duration::from_secs_f64(start_secs),
                 Some(_) => rng.sample_delay(workload.think_time),
@@ -122,11 +121,6 @@ pub fn generate_sessions(workload: &SessionWorkload, seed: u64) -> Vec<TraceRequ
                 break;
             }
             last = Some(trace.len() - 1);
-            turn = turn + 1;
-            segments.push(PromptSegment {
-                id: mix(segment_seed, turn),
-                tokens: rng.sample_length(workload.follow_up_tokens),
-            });
         }
     }
     trace
@@ -151,11 +145,8 @@ pub fn generate_agents(workload: &AgentWorkload, seed: u64) -> Vec<TraceRequest>
             tokens: workload.system_tokens,
         };
         let task = builder.next_segment();
-        let first = builder.add_request(
-            vec![system, task],
-            Vec::new(),
-            Duration::from_secs_f64(start_secs),
-        );
+        let start = Duration::from_secs_f64(start_secs);
+        let first = builder.add_request(vec![system, task], Vec::new(), start);
         let fork_point = builder.add_steps(first, workload.steps.saturating_sub(1));
         let subagents: Vec<usize> = (0..workload.branches)
             .map(|_| builder.add_subagent(fork_point))

@@ -2,7 +2,9 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 /// In-flight requests by instance. Clones share their counts; idle instances have no entry.
 #[derive(Debug, Clone)]
@@ -18,7 +20,7 @@ impl<K: Clone + Eq + Hash> InFlightCounts<K> {
     /// Counts one request until the guard is dropped.
     #[must_use]
     pub fn track(&self, instance: K) -> InFlightGuard<K> {
-        *self.lock().entry(instance.clone()).or_default() += 1;
+        *self.0.lock().entry(instance.clone()).or_default() += 1;
         InFlightGuard {
             counts: self.clone(),
             instance,
@@ -27,11 +29,7 @@ impl<K: Clone + Eq + Hash> InFlightCounts<K> {
 
     /// Returns the number of requests in flight at `instance`.
     pub fn get(&self, instance: &K) -> u32 {
-        self.lock().get(instance).copied().unwrap_or(0)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<K, u32>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().get(instance).copied().unwrap_or(0)
     }
 }
 
@@ -51,7 +49,7 @@ impl<K: Clone + Eq + Hash> InFlightGuard<K> {
 
 impl<K: Clone + Eq + Hash> Drop for InFlightGuard<K> {
     fn drop(&mut self) {
-        let mut counts = self.counts.lock();
+        let mut counts = self.counts.0.lock();
         if let Some(count) = counts.get_mut(&self.instance) {
             *count -= 1;
             if *count == 0 {
@@ -72,6 +70,6 @@ mod tests {
         assert_eq!(counts.get(&"a"), 2);
         assert_eq!(counts.get(&"b"), 0);
         drop(guards);
-        assert!(counts.lock().is_empty());
+        assert!(counts.0.lock().is_empty());
     }
 }

@@ -29,11 +29,8 @@ impl PickStrategy {
                 let second = ((random >> 32) as usize)
                     .checked_rem(count - 1)
                     .map(|skip| (first + 1 + skip) % count);
-                Some(
-                    second
-                        .filter(|second| load(*second) < load(first))
-                        .unwrap_or(first),
-                )
+                let less_loaded = second.filter(|second| load(*second) < load(first));
+                Some(less_loaded.unwrap_or(first))
             }
         }
     }

@@ -61,15 +61,11 @@ impl RetryBudget {
     }
 
     fn refill(&mut self, now: Duration) {
-        let RetryBudgetConfig {
-            deposits_per_retry,
-            retries_per_second,
-            burst,
-        } = self.config;
-        let retries = now.saturating_sub(self.refilled_at).as_secs_f64() * retries_per_second;
+        let config = self.config;
+        let elapsed = now.saturating_sub(self.refilled_at).as_secs_f64();
+        let deposits = elapsed * config.retries_per_second * config.deposits_per_retry;
         self.refilled_at = self.refilled_at.max(now);
-        self.balance =
-            (self.balance + retries * deposits_per_retry).min(burst * deposits_per_retry);
+        self.balance = (self.balance + deposits).min(config.burst * config.deposits_per_retry);
     }
 }
 

@@ -30,6 +30,7 @@ pub(crate) fn decode_request<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Rpc
 #[cfg(test)]
 mod tests {
     use serde::{Deserialize, Serialize};
+    use starling_cluster::transport::stream::RpcErrorKind;
 
     use super::*;
 

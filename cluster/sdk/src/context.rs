@@ -22,17 +22,16 @@ pub struct CallInfo {
     /// arrival.
     pub context: Context,
     received_at: Instant,
-    deadline: Option<Instant>,
+    pub(crate) deadline: Option<Instant>,
 }
 
 impl CallInfo {
     pub(crate) fn new(peer: NodeId, context: Context) -> Arc<Self> {
-        let deadline = context.deadline();
         Arc::new(Self {
+            deadline: context.deadline(),
+            received_at: Instant::now(),
             peer,
             context,
-            received_at: Instant::now(),
-            deadline,
         })
     }
 
@@ -52,10 +51,6 @@ impl CallInfo {
     pub async fn scope<F: Future>(self: Arc<Self>, future: F) -> F::Output {
         CURRENT_CALL.scope(self, future).await
     }
-
-    pub(crate) fn deadline(&self) -> Option<Instant> {
-        self.deadline
-    }
 }
 
 /// Returns the call being handled, or `None` outside a handler.
@@ -65,14 +60,10 @@ pub fn current_call() -> Option<Arc<CallInfo>> {
 
 /// Derives a context from the current call or creates a new one, capped at `timeout`.
 pub(crate) fn outgoing_context(timeout: Duration) -> Context {
-    match current_call() {
-        Some(call) => {
-            let context = call.child();
-            Context {
-                time_left: context.time_left.min(timeout),
-                ..context
-            }
-        }
-        None => Context::new(RequestId(rand::random()), timeout),
-    }
+    let Some(call) = current_call() else {
+        return Context::new(RequestId(rand::random()), timeout);
+    };
+    let mut context = call.child();
+    context.time_left = context.time_left.min(timeout);
+    context
 }

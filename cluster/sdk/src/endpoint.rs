@@ -1,14 +1,14 @@
 //! Typed endpoints, named `namespace/component/endpoint`.
 //!
-//! `mesh.namespace("shop")?.component("stock")?.endpoint::<Req,
-//! Resp>("count")?` refers to `shop/stock/count`. Servers and clients build the same [`Endpoint`].
+//! `mesh.namespace("shop")?.component("stock")?.endpoint::<Req, Resp>("count")?` refers to
+//! `shop/stock/count`. Servers and clients build the same [`Endpoint`].
 
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::Stream;
+use futures::{Stream, TryStreamExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use starling_cluster::mesh::Mesh;
@@ -18,15 +18,13 @@ use starling_ids::{EndpointName, NameError};
 
 use crate::client::Client;
 use crate::client::balancer::LoadBalancer;
-use crate::discovery::instances;
-use crate::discovery::instances::InstanceView;
+use crate::discovery::instances::{self, InstanceView};
 use crate::discovery::watch::InstanceWatch;
 use crate::pipeline::Service;
 use crate::server::admission::ConcurrencyLimiter;
 use crate::server::drain::DrainState;
 use crate::server::duplex::IncomingDuplex;
-use crate::server::handlers;
-use crate::server::handlers::HandlerFn;
+use crate::server::handlers::{self, HandlerFn};
 use crate::server::registration::{ServeError, ServedEndpoint};
 use crate::typed_stream::{Receiver, Sender};
 
@@ -74,6 +72,8 @@ impl Component {
 }
 
 /// A named endpoint with its request and response types. Cheap to clone.
+#[derive(derive_more::Debug)]
+#[debug("Endpoint({name})")]
 pub struct Endpoint<Req, Resp> {
     pub(crate) mesh: Mesh,
     pub(crate) name: EndpointName,
@@ -96,25 +96,16 @@ impl<Req, Resp> Clone for Endpoint<Req, Resp> {
     }
 }
 
-impl<Req, Resp> std::fmt::Debug for Endpoint<Req, Resp> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Endpoint({})", self.name)
-    }
-}
-
 impl<Req, Resp> Endpoint<Req, Resp> {
     /// Creates an endpoint from its full name. Unlike [`crate::Mesh::namespace`], this accepts the
     /// `starling` namespace, which is meant for Starling's own services.
     pub fn new(mesh: &Mesh, name: EndpointName) -> Self {
-        let labels = BTreeMap::new();
-        let max_in_flight = DEFAULT_MAX_IN_FLIGHT;
-        let balancer = LoadBalancer::new();
         Self {
             mesh: mesh.clone(),
             name,
-            labels,
-            max_in_flight,
-            balancer,
+            labels: BTreeMap::new(),
+            max_in_flight: DEFAULT_MAX_IN_FLIGHT,
+            balancer: LoadBalancer::new(),
             _marker: PhantomData,
         }
     }
@@ -253,10 +244,8 @@ where
             let actor = actor.clone();
             let wrap = wrap.clone();
             async move {
-                actor
-                    .call(move |port| wrap(request, port), timeout)
-                    .await
-                    .map_err(actor_call_error)?
+                let reply = actor.call(move |port| wrap(request, port), timeout).await;
+                reply.map_err(actor_call_error)?
             }
         })
     }
@@ -270,9 +259,8 @@ where
         self.serve_stream(move |request| {
             let service = service.clone();
             async move {
-                use futures::StreamExt;
-                let responses = service.call(request).await.map_err(RpcError::from)?;
-                Ok(responses.map(|response| response.map_err(RpcError::from)))
+                let responses = service.call(request).await?;
+                Ok(responses.map_err(RpcError::from))
             }
         })
     }

@@ -107,7 +107,7 @@ impl CallError {
                 wanted, current, ..
             }) if wanted < current => RetryAdvice::RetrySame,
             Self::Directory(_) => RetryAdvice::RetryAfter(GOSSIP_RETRY_DELAY_MS),
-            Self::Request(rpc_error) => rpc_error.advice(),
+            Self::Request(error) => error.advice(),
         }
     }
 
@@ -116,7 +116,7 @@ impl CallError {
     pub fn may_have_executed(&self) -> bool {
         match self {
             Self::Directory(_) => false,
-            Self::Request(rpc_error) => rpc_error.may_have_executed(),
+            Self::Request(error) => error.may_have_executed(),
         }
     }
 
@@ -204,10 +204,10 @@ impl From<StreamError> for CallError {
 /// Lets a handler propagate the error of a downstream call with `?`.
 impl From<CallError> for RpcError {
     fn from(error: CallError) -> Self {
+        if let Some(rpc_error) = error.rpc_error() {
+            return rpc_error.clone();
+        }
         let kind = match &error {
-            CallError::Request(
-                RequestError::Rejected(rpc_error) | RequestError::Failed(rpc_error),
-            ) => return rpc_error.clone(),
             CallError::Request(RequestError::Deadline) => RpcErrorKind::DeadlineExceeded,
             CallError::Request(
                 RequestError::Encode(_) | RequestError::Decode(_) | RequestError::TooLarge { .. },

@@ -14,20 +14,20 @@ use starling_cluster::mesh::Mesh;
 use starling_ids::EndpointName;
 
 use crate::actor::local::{Actor, ActorHandle};
-use crate::actor::protocol::actor_endpoint;
+use crate::actor::protocol::{ACTOR_ENDPOINT_PREFIX, actor_endpoint};
 use crate::actor::registry::{SdkRegistry, unpublish_actor};
 use crate::client::Client;
 use crate::client::balancer::LoadBalancer;
-use crate::discovery::instances;
-use crate::discovery::instances::{InstanceId, InstanceView};
+use crate::discovery::instances::{self, InstanceId, InstanceView};
 use crate::discovery::watch::InstanceWatch;
 use crate::error::CallError;
 use crate::server::registration::{ServeError, ServedEndpoint, update_instance};
 
-const ACTOR_ENDPOINT_PREFIX: &str = "starling/program/";
 const BROADCAST_CONCURRENCY: usize = 128;
 
 /// A named, cluster-wide group of endpoints and actors. Cheap to clone.
+#[derive(derive_more::Debug)]
+#[debug("Group({label})")]
 pub struct Group<Req, Resp> {
     mesh: Mesh,
     label: Arc<str>,
@@ -44,12 +44,6 @@ impl<Req, Resp> Clone for Group<Req, Resp> {
     }
 }
 
-impl<Req, Resp> std::fmt::Debug for Group<Req, Resp> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Group({})", self.label)
-    }
-}
-
 impl<Req, Resp> Group<Req, Resp> {
     pub(crate) fn new(mesh: &Mesh, name: &str) -> Self {
         Self {
@@ -62,11 +56,10 @@ impl<Req, Resp> Group<Req, Resp> {
     /// Adds a local endpoint until the guard is dropped or the endpoint is unregistered.
     pub fn join(&self, served: &ServedEndpoint) -> Result<GroupMember, ServeError> {
         served.set_label(self.label.as_ref(), "member")?;
-        let endpoint = served.id().endpoint;
         Ok(GroupMember {
             mesh: self.mesh.clone(),
             label: self.label.clone(),
-            endpoint,
+            endpoint: served.id().endpoint,
         })
     }
 
@@ -79,11 +72,8 @@ impl<Req, Resp> Group<Req, Resp> {
         let endpoint = actor_endpoint(actor.name())?;
         let label = self.label.as_ref().to_owned();
         actor.mesh.publish(|record| {
-            let existing = record
-                .instances
-                .iter_mut()
-                .find(|instance| instance.endpoint == endpoint);
-            if let Some(instance) = existing {
+            let mut instances = record.instances.iter_mut();
+            if let Some(instance) = instances.find(|instance| instance.endpoint == endpoint) {
                 instance.labels.insert(label, "member".to_owned());
                 return;
             }
@@ -95,10 +85,8 @@ impl<Req, Resp> Group<Req, Resp> {
             });
         })?;
         // If the actor terminated concurrently, its cleanup may have run before the publish above.
-        if SdkRegistry::from_mesh(&actor.mesh)
-            .status(actor.name())
-            .is_none()
-        {
+        let registry = SdkRegistry::from_mesh(&actor.mesh);
+        if registry.status(actor.name()).is_none() {
             unpublish_actor(&actor.mesh, &endpoint);
         }
         Ok(GroupMember {
@@ -132,19 +120,12 @@ where
     /// Calls every callable member, up to 128 concurrently, and returns the results in member
     /// order.
     pub async fn broadcast(&self, request: &Req) -> Vec<(InstanceId, Result<Resp, CallError>)> {
-        let callable: Vec<InstanceView> = self
-            .members()
-            .into_iter()
-            .filter(InstanceView::is_callable)
-            .collect();
+        let mut callable = self.members();
+        callable.retain(InstanceView::is_callable);
         let calls = callable.into_iter().map(|member| async move {
-            let client = Client::<Req, Resp>::new(
-                &self.mesh,
-                member.id.endpoint.clone(),
-                LoadBalancer::new(),
-            );
-            let client = client.direct(&member.id);
-            let response = client.unary(request).await;
+            let endpoint = member.id.endpoint.clone();
+            let client = Client::<Req, Resp>::new(&self.mesh, endpoint, LoadBalancer::new());
+            let response = client.direct(&member.id).unary(request).await;
             (member.id, response)
         });
         futures::stream::iter(calls)

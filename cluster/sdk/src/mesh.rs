@@ -1,11 +1,9 @@
 //! The entry point of the SDK: a node handle that creates endpoints, groups and actors.
 
-use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::BoxFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_bytes::ByteBuf;
@@ -23,8 +21,7 @@ use crate::actor::registry::SdkRegistry;
 use crate::actor::remote::{Lifetime, RemoteActor, SpawnOptions};
 use crate::actor::spawn::{SpawnParams, install, spawn_named};
 use crate::codec::{decode_request, encode_reply};
-use crate::discovery::instances;
-use crate::discovery::instances::{InstanceView, RESERVED_NAMESPACE};
+use crate::discovery::instances::{self, InstanceView, RESERVED_NAMESPACE};
 use crate::discovery::watch::InstanceWatch;
 use crate::endpoint::Namespace;
 use crate::group::Group;
@@ -34,16 +31,8 @@ use crate::server::drain::DrainState;
 ///
 /// Dereferences to the [core handle](CoreMesh), which provides membership, raw streams and
 /// shutdown. Dropping the last clone leaves the node running: call [`leave`](CoreMesh::leave).
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, derive_more::Deref)]
 pub struct Mesh(CoreMesh);
-
-impl Deref for Mesh {
-    type Target = CoreMesh;
-
-    fn deref(&self) -> &CoreMesh {
-        &self.0
-    }
-}
 
 impl Mesh {
     /// Attaches the SDK to a running node, which then accepts remote spawn, stop and monitor
@@ -77,11 +66,10 @@ impl Mesh {
     /// reserved.
     pub fn namespace(&self, name: &str) -> Result<Namespace, NameError> {
         if name == RESERVED_NAMESPACE {
-            let rule = "this namespace is reserved for Starling";
             return Err(NameError {
                 field: "namespace",
                 value: name.to_owned(),
-                rule,
+                rule: "this namespace is reserved for Starling",
             });
         }
         EndpointName::new(&format!("{name}/c/e"))?;
@@ -139,28 +127,18 @@ impl Mesh {
         A: Actor,
     {
         let constructor = Arc::new(constructor);
-        let factory = move |mesh: CoreMesh,
-                            request: SpawnRequest|
-              -> BoxFuture<'static, Result<(), RpcError>> {
+        let factory = move |mesh: CoreMesh, request: SpawnRequest| {
             let constructor = constructor.clone();
             async move {
-                let SpawnRequest {
-                    name,
-                    id,
-                    args,
-                    restart,
-                    owner,
-                    ..
-                } = request;
                 // Reject malformed arguments before spawning. Each start decodes its own copy.
-                decode_request::<Args>(&args)?;
-                let construct = move || constructor(decode_request(&args)?);
+                decode_request::<Args>(&request.args)?;
+                let construct = move || constructor(decode_request(&request.args)?);
                 let params = SpawnParams {
-                    restart: restart.into(),
-                    id,
-                    owner,
+                    restart: request.restart,
+                    id: request.id,
+                    owner: request.owner,
                 };
-                spawn_named(&mesh, &name, params, Arc::new(construct)).await?;
+                spawn_named(&mesh, &request.name, params, Arc::new(construct)).await?;
                 Ok(())
             }
             .boxed()
@@ -201,7 +179,7 @@ impl Mesh {
             factory: factory.to_owned(),
             name: name.clone(),
             id,
-            restart: options.restart.into(),
+            restart: options.restart,
             args: ByteBuf::from(Vec::from(encode_reply(args)?)),
             owner: linked.then_some(owner),
         })?;
@@ -226,12 +204,8 @@ impl Mesh {
     /// Waits until `node` is a cluster member. Fails with `NotFound` on timeout.
     pub async fn wait_for_node(&self, node: &NodeId, timeout: Duration) -> Result<(), RpcError> {
         let mut snapshots = self.watch();
-        let result = tokio::time::timeout(
-            timeout,
-            snapshots.wait_for(|snapshot| snapshot.node(node).is_some()),
-        )
-        .await;
-        match result {
+        let joined = snapshots.wait_for(|snapshot| snapshot.node(node).is_some());
+        match tokio::time::timeout(timeout, joined).await {
             Ok(Ok(_)) => Ok(()),
             _ => Err(RpcError::not_found(format!("node {node} is not a member"))),
         }
@@ -245,18 +219,11 @@ impl Mesh {
         name: &str,
     ) -> Result<RemoteActor<A>, SpawnError> {
         let incarnation = if node == self.node() {
-            Some(self.incarnation())
+            self.incarnation()
         } else {
-            self.snapshot()
-                .node(node)
-                .map(|view| view.record.incarnation)
+            instances::node_incarnation(&self.snapshot(), node)
+                .ok_or_else(|| RpcError::not_found(format!("node {node} is not a member")))?
         };
-        let unknown = || RpcError::not_found(format!("node {node} is not a member"));
-        Ok(RemoteActor::new(
-            self,
-            node,
-            incarnation.ok_or_else(unknown)?,
-            name.to_owned(),
-        )?)
+        Ok(RemoteActor::new(self, node, incarnation, name.to_owned())?)
     }
 }

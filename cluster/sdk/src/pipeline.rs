@@ -8,7 +8,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use futures::{FutureExt, StreamExt};
+use futures::{FutureExt, TryStreamExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use starling_cluster::transport::stream::RpcError;
@@ -35,7 +35,7 @@ pub trait Service: Send + Sync + 'static {
 ///
 /// ```
 /// use futures::StreamExt;
-/// use starling_cluster::transport::stream::{RpcError};
+/// use starling_cluster::transport::stream::RpcError;
 /// use starling_sdk::{CallError, InnerService, Operator, ResponseStream};
 ///
 /// /// Rejects blank requests, handles "ping" locally and appends a period to each response.
@@ -96,17 +96,13 @@ pub trait Operator: Send + Sync + 'static {
 }
 
 /// The service that an [`Operator`] wraps. Cheap to clone.
+#[derive(derive_more::Debug)]
+#[debug("InnerService")]
 pub struct InnerService<Req, Resp>(Arc<dyn Service<Request = Req, Response = Resp>>);
 
 impl<Req, Resp> Clone for InnerService<Req, Resp> {
     fn clone(&self) -> Self {
         Self(self.0.clone())
-    }
-}
-
-impl<Req, Resp> std::fmt::Debug for InnerService<Req, Resp> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("InnerService")
     }
 }
 
@@ -119,6 +115,8 @@ impl<Req: Send + 'static, Resp: Send + 'static> InnerService<Req, Resp> {
 
 /// An [`Operator`] combined with its inner service. Implements [`Service`], so pipelines nest.
 /// Cheap to clone.
+#[derive(derive_more::Debug)]
+#[debug("Pipeline")]
 pub struct Pipeline<O: Operator> {
     operator: Arc<O>,
     inner: InnerService<O::InnerRequest, O::InnerResponse>,
@@ -130,12 +128,6 @@ impl<O: Operator> Clone for Pipeline<O> {
             operator: self.operator.clone(),
             inner: self.inner.clone(),
         }
-    }
-}
-
-impl<O: Operator> std::fmt::Debug for Pipeline<O> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Pipeline")
     }
 }
 
@@ -168,15 +160,11 @@ where
 }
 
 /// The [`Service`] returned by [`service_fn`].
+#[derive(derive_more::Debug)]
+#[debug("ServiceFn")]
 pub struct ServiceFn<Req, F> {
     function: F,
     _marker: PhantomData<fn(Req)>,
-}
-
-impl<Req, F> std::fmt::Debug for ServiceFn<Req, F> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("ServiceFn")
-    }
 }
 
 /// Creates a [`Service`] from an async function that returns a stream.
@@ -207,10 +195,7 @@ where
         let responses = (self.function)(request);
         async move {
             let failed = |error| CallError::Request(RequestError::Failed(error));
-            let responses = responses.await?;
-            Ok(ResponseStream::new(
-                responses.map(move |response| response.map_err(failed)),
-            ))
+            Ok(ResponseStream::new(responses.await?.map_err(failed)))
         }
         .boxed()
     }

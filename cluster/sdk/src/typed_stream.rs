@@ -34,14 +34,9 @@ impl<T: Serialize> Sender<T> {
     /// Creates a sender that returns `tx` on drop, so that the handler's result can end the stream.
     pub(crate) fn with_return_channel(tx: StreamTx) -> (Self, oneshot::Receiver<StreamTx>) {
         let (return_to, returned_tx) = oneshot::channel();
-        (
-            Self {
-                tx: Some(tx),
-                return_to: Some(return_to),
-                _marker: PhantomData,
-            },
-            returned_tx,
-        )
+        let mut sender = Self::new(tx);
+        sender.return_to = Some(return_to);
+        (sender, returned_tx)
     }
 
     /// Sends a value, waiting under backpressure.
@@ -101,10 +96,7 @@ impl<T: DeserializeOwned> Receiver<T> {
 
     /// Returns the next value, or `None` at the end of the stream. Stream errors are final.
     pub async fn next(&mut self) -> Option<Result<T, CallError>> {
-        let frame = match self.rx.recv().await? {
-            Ok(frame) => frame,
-            Err(error) => return Some(Err(error.into())),
-        };
-        Some(decode(&frame).map_err(CallError::from))
+        let frame = self.rx.recv().await?.map_err(CallError::from);
+        Some(frame.and_then(|frame| Ok(decode(&frame)?)))
     }
 }

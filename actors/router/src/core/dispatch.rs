@@ -66,12 +66,8 @@ pub fn select_worker(
         overdue: queue_time >= KV_WAIT_TIMEOUT,
         ..request
     };
-    let decision = router.select_from_overlaps(
-        &request,
-        overlaps,
-        |owner| caches.resolve_owner(owner),
-        now,
-    )?;
+    let resolve_owner = |owner| caches.resolve_owner(owner);
+    let decision = router.select_from_overlaps(&request, overlaps, resolve_owner, now)?;
     let max_blocks = router
         .workers()
         .slot(&decision.worker)
@@ -89,19 +85,13 @@ pub fn estimate_attributes(
     overlaps: &[Overlap],
     base: QueueAttributes,
 ) -> QueueAttributes {
-    let hit_blocks = overlaps
-        .iter()
-        .map(|overlap| overlap.device)
-        .max()
-        .unwrap_or(0);
-    let hit_tokens = u64::from(hit_blocks) * u64::from(request.block_size);
+    let hit_blocks = overlaps.iter().map(|overlap| overlap.device).max();
+    let hit_tokens = u64::from(hit_blocks.unwrap_or(0)) * u64::from(request.block_size);
     let uncached_tokens = u64::from(request.prompt_tokens)
         .saturating_sub(hit_tokens)
         .max(1);
-    let output_tokens = router
-        .expected_output_tokens(request.max_output_tokens)
-        .ceil() as u64
-        * u64::from(request.num_choices.max(1));
+    let tokens_per_choice = router.expected_output_tokens(request.max_output_tokens);
+    let output_tokens = tokens_per_choice.ceil() as u64 * u64::from(request.num_choices.max(1));
     let prefill =
         router.estimate_prefill_time(request, overlaps, |owner| caches.resolve_owner(owner));
     QueueAttributes {
@@ -118,19 +108,25 @@ pub fn estimate_attributes(
 struct SkipTracker {
     /// One representative of each constraint group whose workers are all saturated.
     groups: Vec<EntryId>,
-    /// Blocked groups and individually skipped requests per tenant.
-    tenants: HashMap<Arc<str>, (usize, u32)>,
+    tenants: HashMap<Arc<str>, TenantSkips>,
     /// Individually skipped requests of all tenants.
     num_skipped: u32,
 }
 
+/// One tenant's blocked groups and individually skipped requests.
+#[derive(Debug, Clone, Copy, Default)]
+struct TenantSkips {
+    groups: usize,
+    requests: u32,
+}
+
 impl SkipTracker {
-    fn tenant_counts(&self, tenant: &Arc<str>) -> (usize, u32) {
+    fn tenant_counts(&self, tenant: &Arc<str>) -> TenantSkips {
         self.tenants.get(tenant).copied().unwrap_or_default()
     }
 
     fn can_add_group(&self, tenant: &Arc<str>) -> bool {
-        let tenant_count = self.tenant_counts(tenant).0;
+        let tenant_count = self.tenant_counts(tenant).groups;
         let total = self.groups.len();
         tenant_count < MAX_GROUPS_PER_TENANT && total < MAX_GROUPS
             || tenant_count == 0 && total < 2 * MAX_GROUPS
@@ -138,13 +134,13 @@ impl SkipTracker {
 
     fn add_group(&mut self, tenant: &Arc<str>, entry_id: EntryId) {
         self.groups.push(entry_id);
-        self.tenants.entry(tenant.clone()).or_default().0 += 1;
+        self.tenants.entry(tenant.clone()).or_default().groups += 1;
     }
 
     /// Returns whether the tenant has reached its skip limit.
     fn record_skip(&mut self, tenant: &Arc<str>) -> bool {
         self.num_skipped += 1;
-        let tenant_count = &mut self.tenants.entry(tenant.clone()).or_default().1;
+        let tenant_count = &mut self.tenants.entry(tenant.clone()).or_default().requests;
         *tenant_count += 1;
         *tenant_count >= MAX_SKIPS_PER_TENANT
     }
@@ -183,8 +179,7 @@ pub fn dispatch_queued<T: Schedulable>(
         let overlaps = caches.overlaps(request.hashes);
         let Some(decision) = select_worker(router, caches, request, queue_time, &overlaps, now)
         else {
-            let tenant = entry.attrs.tenant.clone();
-            if skips.record_skip(&tenant) {
+            if skips.record_skip(&entry.attrs.tenant) {
                 queue.suspend_tenant(entry_id);
             }
             queue.park(entry_id);
@@ -215,7 +210,7 @@ fn skip_if_blocked<T: Schedulable>(
     };
     let tenant = entry.attrs.tenant.clone();
     // A suspended tenant can still come up through another priority class or through aging.
-    if skips.tenant_counts(&tenant).1 >= MAX_SKIPS_PER_TENANT {
+    if skips.tenant_counts(&tenant).requests >= MAX_SKIPS_PER_TENANT {
         queue.suspend_tenant(entry_id);
         queue.park(entry_id);
         return true;
@@ -252,8 +247,9 @@ fn skip_if_blocked<T: Schedulable>(
 /// Returns whether the same workers are eligible for both requests.
 fn same_constraints(a: &SchedulingRequest<'_>, b: &SchedulingRequest<'_>) -> bool {
     a.constraints == b.constraints
-        && (a.num_choices, a.exclude, a.migration_source)
-            == (b.num_choices, b.exclude, b.migration_source)
+        && a.num_choices == b.num_choices
+        && a.exclude == b.exclude
+        && a.migration_source == b.migration_source
         && a.origin == b.origin
         && a.tenant_cap == b.tenant_cap
 }
@@ -269,6 +265,7 @@ fn rescore_queue<T: Schedulable>(
     let num_slots = router.workers().num_slots().max(1);
     let max_entries = (RESCORE_HEAD + RESCORE_WINDOW) * MAX_WORKERS_FOR_FULL_RESCORE
         / num_slots.max(MAX_WORKERS_FOR_FULL_RESCORE);
+    let max_groups = (RESCORE_HEAD * MAX_WORKERS_FOR_FULL_RESCORE / num_slots).max(1);
     // Capacity is computed once per constraint group; usually there is only one.
     let mut groups: Vec<(EntryId, bool, AvailableBlocks)> = Vec::new();
     for entry_id in queue.rescore_candidates(head, max_entries) {
@@ -285,30 +282,25 @@ fn rescore_queue<T: Schedulable>(
                     same_constraints(&member.payload.scheduling_request(), &request)
                 })
         };
-        let existing_group = groups.iter().position(in_group);
-        if existing_group.is_none()
-            && groups.len() >= (RESCORE_HEAD * MAX_WORKERS_FOR_FULL_RESCORE / num_slots).max(1)
-        {
-            continue;
-        }
-        let group_index = existing_group.unwrap_or_else(|| {
-            groups.push((
-                entry_id,
-                request.overdue,
-                router.available_blocks(&request, now),
-            ));
-            groups.len() - 1
-        });
+        let group_index = match groups.iter().position(in_group) {
+            Some(index) => index,
+            None if groups.len() >= max_groups => continue,
+            None => {
+                let available = router.available_blocks(&request, now);
+                groups.push((entry_id, request.overdue, available));
+                groups.len() - 1
+            }
+        };
+        let (_, _, available) = &groups[group_index];
         let needs_lookup =
             num_slots < MIN_WORKERS_FOR_HIT_CACHE || queue.cached_hits(entry_id, now).is_none();
         let hits = needs_lookup.then(|| {
-            router.snapshot_hits(&caches.overlaps(request.hashes), |owner| {
-                caches.resolve_owner(owner)
-            })
+            let overlaps = caches.overlaps(request.hashes);
+            router.snapshot_hits(&overlaps, |owner| caches.resolve_owner(owner))
         });
         let current_hits = hits.as_ref().or_else(|| queue.cached_hits(entry_id, now));
-        let prefill = current_hits
-            .and_then(|hits| router.min_prefill_time(&groups[group_index].2, &request, hits));
+        let prefill =
+            current_hits.and_then(|hits| router.min_prefill_time(available, &request, hits));
         if let Some(hits) = hits {
             queue.cache_hits(entry_id, hits, now);
         }

@@ -56,6 +56,8 @@ impl PendingRoute {
 impl Schedulable for PendingRoute {
     fn scheduling_request(&self) -> SchedulingRequest<'_> {
         let request = &self.input.request;
+        let tenant = &self.input.tenant;
+        let slots_percent = request.constraints.tenant_slots_percent;
         SchedulingRequest {
             id: request.request,
             prompt_tokens: request.prompt_tokens,
@@ -72,13 +74,7 @@ impl Schedulable for PendingRoute {
             constraints: Some(&request.constraints),
             origin: self.input.origin.as_ref(),
             overdue: false,
-            tenant_cap: request
-                .constraints
-                .tenant_slots_percent
-                .map(|percent| TenantCap {
-                    tenant: &self.input.tenant,
-                    percent,
-                }),
+            tenant_cap: slots_percent.map(|percent| TenantCap { tenant, percent }),
         }
     }
 }

@@ -12,15 +12,17 @@ mod model_registry;
 pub mod model_router;
 mod route_table;
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dispatch::{CacheIndex, Schedulable};
+use dispatch::{CacheIndex, Schedulable, estimate_attributes, select_worker};
 pub use effect::{Assignment, Effect, RouteRejection};
 use input::PendingRoute;
 pub use input::{RouteId, RouteInput};
 use model_registry::ModelRegistry;
+use model_router::ModelRouter;
 use route_table::{RouteState, RouteTable};
 use starling_ids::{Incarnation, ModelId, RequestId, WorkerId};
 use starling_kv::index::Overlap;
@@ -31,10 +33,11 @@ use starling_protocol::routing::RequestProgress;
 
 use crate::catalog::Catalog;
 use crate::policy::{PolicyConfig, PolicyError};
-use crate::queue::{FairQueue, QueueConfig, QueueRejection, ShedReason};
+use crate::queue::{FairQueue, QueueConfig, ShedReason};
 use crate::sharding::partitioning::{PartitionConfig, PartitionScaler};
 use crate::stats::traffic::{TrafficCounters, TrafficSnapshot};
 use crate::workers::admission::QueueReason;
+use crate::workers::table::ReportedLoad;
 
 /// The interval at which to call [`RouterCore::tick_queues`] while requests are queued.
 pub const QUEUE_TICK_INTERVAL: Duration = Duration::from_millis(10);
@@ -64,13 +67,10 @@ impl RouterCore {
         queue: Option<QueueConfig>,
         seed: u64,
     ) -> Result<Self, PolicyError> {
-        let mut models = ModelRegistry::new(policy, seed)?;
-        if let Some(queue) = &queue {
-            models = models.with_thresholds(queue.thresholds);
-        }
+        let thresholds = queue.as_ref().map(|queue| queue.thresholds);
         Ok(Self {
             catalog: Arc::default(),
-            models,
+            models: ModelRegistry::new(policy, thresholds, seed)?,
             queues: HashMap::new(),
             queue_config: queue.unwrap_or_default(),
             routes: RouteTable::default(),
@@ -101,8 +101,20 @@ impl RouterCore {
         received_at: Duration,
         report: &LoadReport,
     ) {
-        self.models
-            .update_load(worker, incarnation, received_at, report);
+        let load = ReportedLoad {
+            received_at,
+            running: report.load.running,
+            waiting: report.load.waiting,
+            prefill_tokens: report.load.prefill_tokens,
+            blocks_pinned: report.load.blocks_pinned,
+            admitted: report.admitted,
+            rates: report.rates,
+            link: report.transfer_rate,
+            tiers: report.tiers,
+        };
+        if let Some(router) = self.models.router_for_worker(worker) {
+            router.update_load(worker, incarnation, load);
+        }
     }
 
     /// Sets a worker's health. Unhealthy workers are selected only as a last resort.
@@ -123,10 +135,8 @@ impl RouterCore {
         now: Duration,
     ) {
         let model = input.request.model.clone();
-        let (Some(served), Some(router)) = (
-            self.catalog.models.get(&model),
-            self.models.router_mut(&model),
-        ) else {
+        let served = self.catalog.models.get(&model);
+        let Some((served, router)) = served.zip(self.models.router_mut(&model)) else {
             return self
                 .routes
                 .reject(id, RouteRejection::ModelNotServed(model));
@@ -137,10 +147,9 @@ impl RouterCore {
             block_size: served.card.block_size,
         };
         let request = &route.input.request;
-        self.partitions
-            .entry(model.name.clone())
-            .or_default()
-            .record_request();
+        let scheduling = route.scheduling_request();
+        let scaler = self.partitions.entry(model.name.clone()).or_default();
+        scaler.record_request();
         let traffic = self.traffic.entry(model.name.clone()).or_default();
         let is_retry = request.is_resumed || !request.exclude.is_empty();
         let is_new = !is_retry && request.migrate_from.is_none();
@@ -149,15 +158,9 @@ impl RouterCore {
         }
         let bypasses_queue = is_retry || self.queues.get(&model).is_none_or(FairQueue::is_empty);
         if bypasses_queue
-            && (!request.best_effort || router.has_spare_capacity(&route.scheduling_request(), now))
-            && let Some(decision) = dispatch::select_worker(
-                router,
-                caches,
-                route.scheduling_request(),
-                Duration::ZERO,
-                overlaps,
-                now,
-            )
+            && (!request.best_effort || router.has_spare_capacity(&scheduling, now))
+            && let Some(decision) =
+                select_worker(router, caches, scheduling, Duration::ZERO, overlaps, now)
         {
             if is_new && request.best_effort {
                 traffic.record_arrival(request.prompt_tokens);
@@ -168,7 +171,7 @@ impl RouterCore {
         if request.best_effort {
             return self.routes.reject(id, RouteRejection::NoSpareCapacity);
         }
-        let has_candidate = router.has_eligible_worker(&route.scheduling_request());
+        let has_candidate = router.has_eligible_worker(&scheduling);
         if has_candidate && request.allow_queueing {
             let reason = if bypasses_queue {
                 router.queue_reason()
@@ -177,16 +180,13 @@ impl RouterCore {
             };
             return self.enqueue(route, reason, overlaps, caches, now);
         }
-        let rejection = match request
-            .constraints
-            .describe()
-            .filter(|_| !has_candidate && request.failed.is_empty())
-        {
-            Some(constraints) => RouteRejection::UnsatisfiedConstraints {
+        let is_unsatisfiable = !has_candidate && request.failed.is_empty();
+        let rejection = match request.constraints.describe() {
+            Some(constraints) if is_unsatisfiable => RouteRejection::UnsatisfiedConstraints {
                 model: model.name,
                 constraints,
             },
-            None => RouteRejection::NoWorkerAvailable,
+            _ => RouteRejection::NoWorkerAvailable,
         };
         self.routes.reject(id, rejection);
     }
@@ -209,15 +209,10 @@ impl RouterCore {
         };
         // Workers that were only full may have capacity by the time the request is dispatched.
         request.exclude.clone_from(&request.failed);
-        let mut attrs = dispatch::estimate_attributes(
-            router,
-            caches,
-            &route.scheduling_request(),
-            overlaps,
-            route.base_attributes(),
-        );
-        attrs.has_capacity =
-            router.has_capacity(now) && router.has_capacity_for(&route.scheduling_request(), now);
+        let scheduling = route.scheduling_request();
+        let base = route.base_attributes();
+        let mut attrs = estimate_attributes(router, caches, &scheduling, overlaps, base);
+        attrs.has_capacity = router.has_capacity(now) && router.has_capacity_for(&scheduling, now);
         let queue = self
             .queues
             .entry(model.clone())
@@ -227,10 +222,7 @@ impl RouterCore {
             Err((rejection, _)) => return self.routes.reject(id, RouteRejection::Queue(rejection)),
         };
         if let Some(displaced) = displaced {
-            let rejection = QueueRejection {
-                reason: ShedReason::Displaced,
-                retry_after: queue.retry_after(&displaced.attrs),
-            };
+            let rejection = queue.rejection(ShedReason::Displaced, &displaced.attrs);
             self.routes
                 .reject(displaced.payload.id, RouteRejection::Queue(rejection));
         }
@@ -250,10 +242,8 @@ impl RouterCore {
             return;
         };
         if let RequestProgress::Completed(outcome) = &progress {
-            self.traffic
-                .entry(model.name.clone())
-                .or_default()
-                .record_completion(outcome);
+            let traffic = self.traffic.entry(model.name.clone()).or_default();
+            traffic.record_completion(outcome);
         }
         let Some(router) = self.models.router_mut(model) else {
             return;
@@ -261,16 +251,14 @@ impl RouterCore {
         let effects = &mut self.routes.effects;
         match progress {
             RequestProgress::Admitted(admission_seq) => router.confirm(reservation, admission_seq),
-            RequestProgress::Prefilled => effects.extend(
-                router
-                    .record_first_token(reservation)
-                    .then_some(Effect::BreakerClosed),
-            ),
-            RequestProgress::Failed => effects.extend(
-                router
-                    .record_failure(reservation, now)
-                    .then_some(Effect::BreakerOpened),
-            ),
+            RequestProgress::Prefilled => {
+                let closed = router.record_first_token(reservation);
+                effects.extend(closed.then_some(Effect::BreakerClosed));
+            }
+            RequestProgress::Failed => {
+                let opened = router.record_failure(reservation, now);
+                effects.extend(opened.then_some(Effect::BreakerOpened));
+            }
             RequestProgress::Completed(outcome) => {
                 router.record_outcome(reservation, outcome);
                 effects.push_back(Effect::RegretUpdated(model.name.clone(), router.regret()));
@@ -309,14 +297,9 @@ impl RouterCore {
             // Requests queued for a superseded version are rejected, so that the gateway can try
             // another version.
             if !is_known || self.catalog.is_superseded(model) {
-                while let Some(entry) = queue
-                    .peek(now)
-                    .and_then(|entry_id| queue.dequeue(entry_id, now))
-                {
-                    self.routes.reject(
-                        entry.payload.id,
-                        RouteRejection::ModelNotServed(model.clone()),
-                    );
+                while let Some(entry) = queue.peek(now).and_then(|id| queue.dequeue(id, now)) {
+                    let rejection = RouteRejection::ModelNotServed(model.clone());
+                    self.routes.reject(entry.payload.id, rejection);
                 }
             }
             if !queue.is_empty() {
@@ -340,10 +323,8 @@ impl RouterCore {
         for (entry, decision) in dispatch::dispatch_queued(queue, router, caches, now) {
             let queue_time = now.saturating_sub(entry.enqueued_at);
             traffic.queue_time.record(queue_time.as_secs_f64() * 1e3);
-            traffic.record_dispatch(
-                entry.payload.input.request.hashes.len(),
-                decision.hit_blocks,
-            );
+            let blocks = entry.payload.input.request.hashes.len();
+            traffic.record_dispatch(blocks, decision.hit_blocks);
             self.routes
                 .assign(entry.payload, router, decision, Some(queue_time));
         }
@@ -352,14 +333,13 @@ impl RouterCore {
     /// Selects at most one request per model to migrate off a worker that is much slower than its
     /// peers.
     pub fn rebalance(&mut self, now: Duration) {
-        for (model, reservation, plan) in self.models.rebalance(now) {
-            let selected = RouteState::Reserved(model, reservation);
-            if let Some((id, _)) = self
-                .routes
-                .states
-                .iter()
-                .find(|(_, state)| **state == selected)
-            {
+        for (model, router) in &mut self.models.routers {
+            let Some((reservation, plan)) = router.rebalance(now) else {
+                continue;
+            };
+            let selected = RouteState::Reserved(model.clone(), reservation);
+            let mut states = self.routes.states.iter();
+            if let Some((id, _)) = states.find(|(_, state)| **state == selected) {
                 self.routes.effects.push_back(Effect::Migrate(*id, plan));
             }
         }
@@ -377,54 +357,46 @@ impl RouterCore {
             .retain(|model, _| catalog.announced.contains(model));
         self.traffic
             .retain(|model, _| catalog.announced.contains(model));
-        self.partitions
-            .iter_mut()
-            .map(|(model, scaler)| {
-                (
-                    model.clone(),
-                    scaler.update(
-                        config,
-                        catalog.num_partitions(model),
-                        catalog.routers.len(),
-                        now,
-                    ),
-                )
-            })
-            .collect()
+        let desired_counts = self.partitions.iter_mut().map(|(model, scaler)| {
+            let current = catalog.num_partitions(model);
+            let desired = scaler.update(config, current, catalog.routers.len(), now);
+            (model.clone(), desired)
+        });
+        desired_counts.collect()
     }
 
     /// Returns the retained decision records of a request.
     pub fn explain(&self, request: RequestId) -> Vec<DecisionRecord> {
-        self.models.explain(request)
+        let routers = self.models.routers.values();
+        routers.flat_map(|router| router.explain(request)).collect()
     }
 
-    /// Returns up to `count` decision records with their model and age, newest first.
+    /// Returns up to `count` decision records with their model and age, newest first. Each lists
+    /// only its selected candidate.
     pub fn recent_decisions(
         &self,
         count: usize,
         now: Duration,
     ) -> Vec<(ModelId, Duration, DecisionRecord)> {
-        let records = self.models.recent_decisions(count).into_iter();
+        let mut records = Vec::new();
+        for (model, router) in &self.models.routers {
+            for record in router.recent_decisions().take(count) {
+                records.push((model.name.clone(), now.saturating_sub(record.at), record));
+            }
+        }
+        records.sort_by_key(|(_, _, record)| Reverse(record.at));
+        records.truncate(count);
         records
-            .map(|(model, record)| (model, now.saturating_sub(record.at), record))
-            .collect()
     }
 
     /// Returns each model's cumulative traffic counters and current queue depth.
     pub fn traffic(&self) -> TrafficSnapshot {
         let models = self.traffic.iter().map(|(model, counters)| {
-            let queues = self
-                .queues
-                .iter()
-                .filter(|(versioned, _)| versioned.name == *model);
+            let queues = self.queues.iter().filter(|(key, _)| key.name == *model);
             let depth: usize = queues.map(|(_, queue)| queue.len()).sum();
-            (
-                model.clone(),
-                TrafficCounters {
-                    queue_depth: u32::try_from(depth).unwrap_or(u32::MAX),
-                    ..counters.clone()
-                },
-            )
+            let mut counters = counters.clone();
+            counters.queue_depth = u32::try_from(depth).unwrap_or(u32::MAX);
+            (model.clone(), counters)
         });
         TrafficSnapshot {
             epoch: self.epoch,
@@ -454,11 +426,13 @@ impl RouterCore {
     /// Returns the number of reservations on live workers. A request holds two during remote
     /// prefill.
     pub fn num_reservations(&self) -> usize {
-        self.models.num_reservations()
+        let routers = self.models.routers.values();
+        routers.map(ModelRouter::num_reservations).sum()
     }
 
     /// Returns the number of workers whose circuit breaker is open or half-open.
     pub fn num_open_breakers(&self, now: Duration) -> usize {
-        self.models.num_open_breakers(now)
+        let routers = self.models.routers.values();
+        routers.flat_map(|router| router.open_breakers(now)).count()
     }
 }

@@ -38,18 +38,14 @@ impl RouteTable {
         } else {
             None
         };
-        self.states.insert(
-            route.id,
-            RouteState::Reserved(request.model, decision.reservation),
-        );
-        self.effects.push_back(Effect::Routed(
-            route.id,
-            Assignment {
-                decision,
-                record,
-                queue_time,
-            },
-        ));
+        let state = RouteState::Reserved(request.model, decision.reservation);
+        self.states.insert(route.id, state);
+        let assignment = Assignment {
+            decision,
+            record,
+            queue_time,
+        };
+        self.effects.push_back(Effect::Routed(route.id, assignment));
     }
 
     pub(super) fn reject(&mut self, id: RouteId, rejection: RouteRejection) {

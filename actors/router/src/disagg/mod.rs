@@ -25,6 +25,9 @@ pub const MIN_TRANSFER_TOKENS: u32 = 256;
 const OVERHEAD_MS: f64 = 5.0;
 /// Disaggregation is preferred up to this multiple of the local cost.
 const DISAGG_COST_TOLERANCE: f64 = 1.5;
+/// The number of cheapest prefill workers considered as partners.
+const MAX_PREFILL_CANDIDATES: usize = 8;
+
 /// The peer that supplies a prompt's KV blocks.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct KvSourcePlan {
@@ -90,24 +93,19 @@ fn plan_remote_prefill(
     let total_cost_ms = |slot: Slot| scorer.cost_terms(ctx, slot).total();
     let can_prefill = |slot: &Slot| can_transfer(ctx, *slot) && role(*slot).can_prefill();
     // Sort by cost; dedicated prefill workers win ties.
-    let prefill_workers = (0..workers.num_slots())
+    let mut prefill_workers: Vec<(f64, Slot)> = (0..workers.num_slots())
         .filter(can_prefill)
-        .map(|slot| (total_cost_ms(slot), slot));
-    let mut prefill_workers: Vec<(f64, Slot)> = prefill_workers.collect();
-    prefill_workers.sort_by(|a, b| {
-        a.0.total_cmp(&b.0)
-            .then(role_rank(role(a.1)).cmp(&role_rank(role(b.1))))
-    });
-    prefill_workers.truncate(8);
+        .map(|slot| (total_cost_ms(slot), slot))
+        .collect();
+    let rank = |slot: &Slot| role(*slot) != WorkerRole::Prefill;
+    prefill_workers
+        .sort_by(|(a_ms, a), (b_ms, b)| a_ms.total_cmp(b_ms).then(rank(a).cmp(&rank(b))));
+    prefill_workers.truncate(MAX_PREFILL_CANDIDATES);
     let decode_cost_ms = |slot: Slot| {
         let terms = scorer.cost_terms(ctx, slot);
         let missing_blocks = blocks.saturating_sub(ctx.hits[slot]);
-        Some(
-            terms.slot_wait
-                + terms.kv_wait
-                + workers.reports[slot].link.transfer_ms(missing_blocks)?
-                + OVERHEAD_MS,
-        )
+        let transfer_ms = workers.reports[slot].link.transfer_ms(missing_blocks)?;
+        Some(terms.slot_wait + terms.kv_wait + transfer_ms + OVERHEAD_MS)
     };
     let decode_workers = eligible
         .iter()
@@ -138,41 +136,22 @@ fn plan_remote_prefill(
         }
     }
     let (cost_ms, decode, slot) = best?;
-    let tolerance = if role(decode) == WorkerRole::Decode || role(slot) == WorkerRole::Prefill {
-        DISAGG_COST_TOLERANCE
-    } else {
-        1.0
+    let is_worthwhile = cost_ms <= total_cost_ms(selected) * DISAGG_COST_TOLERANCE + OVERHEAD_MS;
+    let plan = KvSourcePlan {
+        slot,
+        remote_prefill: true,
+        blocks,
+        cost_ms,
+        reads: TierReads::default(),
     };
-    let is_worthwhile = cost_ms <= total_cost_ms(selected) * tolerance + OVERHEAD_MS;
-    is_worthwhile.then_some((
-        decode,
-        KvSourcePlan {
-            slot,
-            remote_prefill: true,
-            blocks,
-            cost_ms,
-            reads: TierReads::default(),
-        },
-    ))
-}
-
-fn role_rank(role: WorkerRole) -> u8 {
-    u8::from(role != WorkerRole::Prefill)
+    is_worthwhile.then_some((decode, plan))
 }
 
 /// Returns whether a worker may take part in a KV transfer for this request.
 fn can_transfer(ctx: &ScoringContext<'_>, slot: Slot) -> bool {
-    let workers = ctx.workers;
-    let reachable = workers.reports[slot].link.block_bytes > 0;
-    let is_excluded = |worker| {
-        ctx.request.exclude.contains(worker) || ctx.request.migration_source == Some(worker)
-    };
-    let is_allowed = workers
-        .identity(slot)
-        .is_some_and(|(worker, _)| !is_excluded(worker));
-    workers.health[slot] == WorkerHealth::Healthy
-        && reachable
-        && is_allowed
+    ctx.workers.health[slot] == WorkerHealth::Healthy
+        && ctx.workers.reports[slot].link.block_bytes > 0
+        && !ctx.is_excluded(slot)
         && tolerates_taints(ctx, slot)
 }
 

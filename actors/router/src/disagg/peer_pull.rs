@@ -6,7 +6,7 @@
 
 use super::{KvSourcePlan, MIN_TRANSFER_TOKENS, OVERHEAD_MS, can_transfer};
 use crate::policy::{LatencyScorer, ScoringContext};
-use crate::workers::offloaded_hits::{OffloadedHits, OnboardPlan, TierReads};
+use crate::workers::offloaded_hits::OffloadedHits;
 use crate::workers::table::Slot;
 
 /// A pull must beat recomputation by this factor.
@@ -17,6 +17,7 @@ const MAX_ALTERNATIVES: usize = 4;
 
 /// The two workers with the longest prefix on the device, and the two across all tiers. Lower load
 /// breaks ties.
+#[derive(Default)]
 pub(super) struct PeerCandidates {
     device: [Option<Slot>; 2],
     all_tiers: [Option<Slot>; 2],
@@ -34,21 +35,14 @@ impl PeerCandidates {
         let all_tiers = (0..ctx.offloaded.len()).any(|slot| {
             is_long_enough(exportable_depth(ctx, slot)) && exportable_hits(ctx, slot).has_blocks()
         });
-        if !device && !all_tiers {
-            return None;
+        let mut peers = Self::default();
+        if device {
+            peers.device = top_two(ctx, |slot| ctx.hits[slot]);
         }
-        Some(Self {
-            device: if device {
-                top_two(ctx, |slot| ctx.hits[slot])
-            } else {
-                [None; 2]
-            },
-            all_tiers: if all_tiers {
-                top_two(ctx, |slot| exportable_depth(ctx, slot))
-            } else {
-                [None; 2]
-            },
-        })
+        if all_tiers {
+            peers.all_tiers = top_two(ctx, |slot| exportable_depth(ctx, slot));
+        }
+        (device || all_tiers).then_some(peers)
     }
 
     /// Iterates over the best peers other than `slot`.
@@ -56,10 +50,8 @@ impl PeerCandidates {
         let first =
             |list: &[Option<Slot>; 2]| list.iter().flatten().copied().find(|peer| *peer != slot);
         let device = first(&self.device);
-        let all_tiers = first(&self.all_tiers);
-        device
-            .into_iter()
-            .chain(all_tiers.filter(|all_tiers| Some(*all_tiers) != device))
+        let all_tiers = first(&self.all_tiers).filter(|peer| Some(*peer) != device);
+        device.into_iter().chain(all_tiers)
     }
 }
 
@@ -80,24 +72,13 @@ fn top_two(ctx: &ScoringContext<'_>, depth: impl Fn(Slot) -> u32) -> [Option<Slo
 
 /// Returns a worker's hits, without its offload tiers unless it serves them to peers.
 fn exportable_hits(ctx: &ScoringContext<'_>, slot: Slot) -> OffloadedHits {
-    let hits = ctx.hits[slot];
-    let offloaded = ctx
-        .offloaded
-        .get(slot)
-        .filter(|offloaded| offloaded.has_blocks())
-        .copied()
-        .unwrap_or_default();
-    let exports = ctx.workers.reports[slot]
-        .tiers
-        .is_some_and(|tiers| tiers.serves_peers);
-    if exports {
-        offloaded.with_device_hits(hits)
-    } else {
-        OffloadedHits {
-            device: hits,
-            ..OffloadedHits::default()
-        }
-    }
+    let tiers = ctx.workers.reports[slot].tiers;
+    let serves_peers = tiers.is_some_and(|tiers| tiers.serves_peers);
+    let offloaded = match ctx.offloaded.get(slot) {
+        Some(offloaded) if serves_peers && offloaded.has_blocks() => *offloaded,
+        _ => OffloadedHits::default(),
+    };
+    offloaded.with_device_hits(ctx.hits[slot])
 }
 
 /// Returns the prefix length in blocks that a worker can send.
@@ -105,32 +86,13 @@ fn exportable_depth(ctx: &ScoringContext<'_>, slot: Slot) -> u32 {
     exportable_hits(ctx, slot).depths()[2]
 }
 
-struct PullOption {
-    producer: Slot,
-    /// The prefix length after the pull.
-    blocks: u32,
-    reads: TierReads,
-    cost_ms: f64,
-}
-
-impl PullOption {
-    fn to_plan(&self, cost_ms: f64) -> KvSourcePlan {
-        KvSourcePlan {
-            slot: self.producer,
-            remote_prefill: false,
-            blocks: self.blocks,
-            cost_ms,
-            reads: self.reads,
-        }
-    }
-}
-
-/// Iterates over the pulls that would extend the consumer's cached prefix.
+/// Iterates over the pulls that would extend the consumer's cached prefix. Their costs cover only
+/// the pull itself.
 fn pull_options<'a>(
     ctx: &'a ScoringContext<'_>,
     peers: &'a PeerCandidates,
     consumer: Slot,
-) -> impl Iterator<Item = PullOption> + 'a {
+) -> impl Iterator<Item = KvSourcePlan> + 'a {
     let workers = ctx.workers;
     let local_blocks = ctx.hits[consumer];
     // The last token is always computed.
@@ -151,14 +113,14 @@ fn pull_options<'a>(
             let transfer_ms = workers.reports[consumer].link.transfer_ms(gained)?;
             let cost_ms = transfer_ms.max(reads.duration_ms) + reads.wait_ms + OVERHEAD_MS;
             // Skip options with non-finite rates.
-            (reads.duration_ms + cost_ms)
-                .is_finite()
-                .then_some(PullOption {
-                    producer,
-                    blocks,
-                    reads,
-                    cost_ms,
-                })
+            let is_finite = (reads.duration_ms + cost_ms).is_finite();
+            is_finite.then_some(KvSourcePlan {
+                slot: producer,
+                remote_prefill: false,
+                blocks,
+                cost_ms,
+                reads,
+            })
         })
     })
 }
@@ -169,14 +131,14 @@ pub(super) fn plan_pull(
     peers: &PeerCandidates,
     selected: Slot,
 ) -> Option<KvSourcePlan> {
-    let with_savings = |option: PullOption| {
+    let with_savings = |option: KvSourcePlan| {
         let saved_ms = local_prefill_ms(ctx, selected, option.blocks) - option.cost_ms;
         (saved_ms > option.cost_ms * (MIN_PULL_SPEEDUP - 1.0)).then_some((saved_ms, option))
     };
     let best = pull_options(ctx, peers, selected)
         .filter_map(with_savings)
         .max_by(|a, b| a.0.total_cmp(&b.0));
-    best.map(|(_, option)| option.to_plan(option.cost_ms))
+    best.map(|(_, option)| option)
 }
 
 /// Returns the time to build a prefix of `blocks` locally, by prefill and onboarding.
@@ -184,21 +146,13 @@ fn local_prefill_ms(ctx: &ScoringContext<'_>, selected: Slot, blocks: u32) -> f6
     let workers = ctx.workers;
     let gained = blocks.saturating_sub(ctx.hits[selected]);
     let rates = workers.rates[selected];
-    let offloaded = ctx
-        .offloaded
-        .get(selected)
-        .copied()
-        .unwrap_or_default()
-        .with_device_hits(ctx.hits[selected]);
+    let offloaded = ctx.offloaded.get(selected).copied().unwrap_or_default();
+    let offloaded = offloaded.with_device_hits(ctx.hits[selected]);
+    let block_ms = f64::from(ctx.request.block_size) * rates.prefill_ms_per_token;
     let onboard = workers.reports[selected]
         .tiers
-        .map_or(OnboardPlan::default(), |tiers| {
-            offloaded.plan_onboard(
-                tiers,
-                f64::from(ctx.request.block_size) * rates.prefill_ms_per_token,
-                gained,
-            )
-        });
+        .map(|tiers| offloaded.plan_onboard(tiers, block_ms, gained))
+        .unwrap_or_default();
     let prefill_tokens = f64::from((gained - onboard.blocks) * ctx.request.block_size);
     let steps =
         (prefill_tokens / f64::from(workers.limits[selected].max_num_batched_tokens.max(1))).ceil();
@@ -224,11 +178,8 @@ pub(super) fn plan_pull_to_alternative(
     let mut alternatives: Vec<Slot> = Vec::with_capacity(MAX_ALTERNATIVES + 1);
     let load = |slot: Slot| (workers.in_flight(slot), workers.queued_tokens(slot));
     for slot in eligible.iter().copied().filter(|slot| *slot != selected) {
-        if alternatives.len() == MAX_ALTERNATIVES
-            && alternatives
-                .last()
-                .is_some_and(|last| load(slot) >= load(*last))
-        {
+        let cutoff = alternatives.get(MAX_ALTERNATIVES - 1);
+        if cutoff.is_some_and(|cutoff| load(slot) >= load(*cutoff)) {
             continue;
         }
         let index = alternatives.partition_point(|other| load(*other) <= load(slot));
@@ -237,25 +188,18 @@ pub(super) fn plan_pull_to_alternative(
     }
     let mut hits = ctx.hits.to_vec();
     let mut best: Option<(Slot, KvSourcePlan)> = None;
-    for slot in alternatives
-        .into_iter()
-        .filter(|slot| can_transfer(ctx, *slot))
-    {
+    alternatives.retain(|slot| can_transfer(ctx, *slot));
+    for slot in alternatives {
         let local_blocks = hits[slot];
         for option in pull_options(ctx, peers, slot) {
             hits[slot] = option.blocks;
-            let cost_ms = option.cost_ms
-                + scorer
-                    .cost_terms(
-                        &ScoringContext {
-                            hits: &hits,
-                            ..*ctx
-                        },
-                        slot,
-                    )
-                    .total();
+            let after_pull = ScoringContext {
+                hits: &hits,
+                ..*ctx
+            };
+            let cost_ms = option.cost_ms + scorer.cost_terms(&after_pull, slot).total();
             if best.is_none_or(|(_, best_source)| cost_ms < best_source.cost_ms) {
-                best = Some((slot, option.to_plan(cost_ms)));
+                best = Some((slot, KvSourcePlan { cost_ms, ..option }));
             }
         }
         hits[slot] = local_blocks;

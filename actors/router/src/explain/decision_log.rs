@@ -3,12 +3,11 @@
 //! New entries reuse the buffers of evicted ones, so a full log does not allocate.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::time::Duration;
 
-use starling_ids::{Incarnation, RequestId, WorkerId};
-use starling_protocol::decision::{
-    CandidateScore, DecisionRecord, OffloadEstimate, RequestOutcome,
-};
+use starling_ids::{RequestId, WorkerId};
+use starling_protocol::decision::{CandidateScore, DecisionRecord, RequestOutcome};
 use starling_protocol::disagg::KvSource;
 
 use crate::request::ReservationId;
@@ -18,28 +17,21 @@ pub const MAX_RECORDS: usize = 1_024;
 
 #[derive(Debug)]
 struct CandidateRow {
-    worker: WorkerId,
-    incarnation: Incarnation,
-    hit_blocks: u32,
-    in_flight: u32,
-    queued_tokens: u64,
-    cost: f64,
-    ttft_ms: f64,
-    offloaded: Option<OffloadEstimate>,
-    /// The end of this candidate's range in [`LogEntry::terms`].
-    terms_end: usize,
+    /// Has no `terms`, because their owned names would allocate on every decision.
+    score: CandidateScore,
+    /// This candidate's range in [`LogEntry::terms`].
+    terms: Range<usize>,
 }
 
-/// A candidate's state at decision time.
-#[derive(Debug, Clone)]
-pub(crate) struct CandidateSnapshot<'a> {
-    pub(crate) identity: &'a (WorkerId, Incarnation),
-    pub(crate) hit_blocks: u32,
-    pub(crate) in_flight: u32,
-    pub(crate) queued_tokens: u64,
-    pub(crate) cost: f64,
-    pub(crate) ttft_ms: f64,
-    pub(crate) offloaded: Option<OffloadEstimate>,
+/// The parts of a [`DecisionRecord`] that become known after worker selection.
+#[derive(Debug, Default)]
+pub(crate) struct Annotations {
+    pub(crate) outcome: Option<RequestOutcome>,
+    pub(crate) regret_ms: Option<f64>,
+    pub(crate) queue_ms: f64,
+    pub(crate) queue_reason: &'static str,
+    pub(crate) source: Option<(WorkerId, KvSource)>,
+    pub(crate) migration: Option<(WorkerId, f64, f64)>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -59,13 +51,8 @@ pub(crate) struct LogEntry {
     header: DecisionHeader,
     rows: Vec<CandidateRow>,
     terms: Vec<(&'static str, f64)>,
-    outcome: Option<RequestOutcome>,
-    regret_ms: Option<f64>,
     open_breakers: Vec<(WorkerId, &'static str)>,
-    queue_ms: f64,
-    queue_reason: &'static str,
-    source: Option<(WorkerId, KvSource)>,
-    migration: Option<(WorkerId, f64, f64)>,
+    annotations: Annotations,
 }
 
 impl LogEntry {
@@ -76,58 +63,22 @@ impl LogEntry {
     /// Adds a candidate. `terms` emits each cost term through the callback.
     pub(crate) fn add_candidate(
         &mut self,
-        candidate: CandidateSnapshot<'_>,
+        score: CandidateScore,
         terms: impl FnOnce(&mut dyn FnMut(&'static str, f64)),
     ) {
-        let list = &mut self.terms;
-        terms(&mut |name, value| list.push((name, value)));
-        let CandidateSnapshot {
-            identity: (worker, incarnation),
-            hit_blocks,
-            in_flight,
-            queued_tokens,
-            cost,
-            ttft_ms,
-            offloaded,
-        } = candidate;
-        let worker = worker.clone();
-        let incarnation = *incarnation;
-        let terms_end = self.terms.len();
-        self.rows.push(CandidateRow {
-            worker,
-            incarnation,
-            hit_blocks,
-            in_flight,
-            queued_tokens,
-            cost,
-            ttft_ms,
-            offloaded,
-            terms_end,
-        });
+        let start = self.terms.len();
+        terms(&mut |name, value| self.terms.push((name, value)));
+        let terms = start..self.terms.len();
+        self.rows.push(CandidateRow { score, terms });
     }
 
     fn to_record(&self) -> DecisionRecord {
-        let mut terms_start = 0;
-        let to_candidate = |row: &CandidateRow| {
-            let terms = self
-                .terms
-                .get(terms_start..row.terms_end)
-                .unwrap_or_default()
-                .iter();
-            terms_start = row.terms_end;
-            CandidateScore {
-                worker: row.worker.clone(),
-                incarnation: row.incarnation,
-                hit_blocks: row.hit_blocks,
-                in_flight: row.in_flight,
-                queued_tokens: row.queued_tokens,
-                cost: row.cost,
-                terms: terms
-                    .map(|(name, value)| ((*name).to_owned(), *value))
-                    .collect(),
-                ttft_ms: row.ttft_ms,
-                offloaded: row.offloaded,
-            }
+        let to_candidate = |row: &CandidateRow| CandidateScore {
+            terms: self.terms[row.terms.clone()]
+                .iter()
+                .map(|&(name, value)| (name.to_owned(), value))
+                .collect(),
+            ..row.score.clone()
         };
         DecisionRecord {
             candidates: self.rows.iter().map(to_candidate).collect(),
@@ -138,17 +89,17 @@ impl LogEntry {
             prompt_tokens: self.header.prompt_tokens,
             chosen: self.header.selected_index,
             num_ties: self.header.num_ties,
-            outcome: self.outcome,
-            regret_ms: self.regret_ms,
+            outcome: self.annotations.outcome,
+            regret_ms: self.annotations.regret_ms,
             open_breakers: self
                 .open_breakers
                 .iter()
                 .map(|(worker, state)| (worker.clone(), (*state).to_owned()))
                 .collect(),
-            waited_ms: self.queue_ms,
-            queue_reason: self.queue_reason.to_owned(),
-            source: self.source.clone(),
-            migration: self.migration.clone(),
+            waited_ms: self.annotations.queue_ms,
+            queue_reason: self.annotations.queue_reason.to_owned(),
+            source: self.annotations.source.clone(),
+            migration: self.annotations.migration.clone(),
         }
     }
 }
@@ -177,82 +128,28 @@ impl DecisionLog {
         rows.clear();
         terms.clear();
         open_breakers.clear();
-        let outcome = None;
-        let regret_ms = None;
-        let queue_ms = 0.0;
-        let source = None;
-        let migration = None;
-        let queue_reason = "";
-        let entry = LogEntry {
+        self.ring.push_back(LogEntry {
             reservation,
             header,
             rows,
             terms,
-            outcome,
-            regret_ms,
             open_breakers,
-            queue_ms,
-            queue_reason,
-            source,
-            migration,
-        };
-        self.ring.push_back(entry);
+            annotations: Annotations::default(),
+        });
         let last = self.ring.len() - 1;
         &mut self.ring[last]
     }
 
-    pub(crate) fn record_outcome(
-        &mut self,
-        reservation: ReservationId,
-        outcome: RequestOutcome,
-        regret_ms: Option<f64>,
-    ) {
-        if let Some(index) = self.index_of(reservation) {
-            self.ring[index].outcome = Some(outcome);
-            self.ring[index].regret_ms = regret_ms;
-        }
+    /// Returns a reservation's annotations, if its entry is still retained.
+    pub(crate) fn annotations_mut(&mut self, id: ReservationId) -> Option<&mut Annotations> {
+        let index = self.index_of(id)?;
+        Some(&mut self.ring[index].annotations)
     }
 
     /// Returns a reservation's record, if still retained.
     pub fn get(&self, reservation: ReservationId) -> Option<DecisionRecord> {
         self.index_of(reservation)
             .map(|index| self.ring[index].to_record())
-    }
-
-    pub(crate) fn record_queue_time(
-        &mut self,
-        reservation: ReservationId,
-        time: Duration,
-        reason: &'static str,
-    ) {
-        if let Some(index) = self.index_of(reservation) {
-            self.ring[index].queue_reason = reason;
-            self.ring[index].queue_ms = time.as_secs_f64() * 1e3;
-        }
-    }
-
-    /// Records the decode worker and the peer that supplies its KV blocks.
-    pub(crate) fn record_kv_source(
-        &mut self,
-        reservation: ReservationId,
-        worker: WorkerId,
-        source: KvSource,
-    ) {
-        if let Some(index) = self.index_of(reservation) {
-            self.ring[index].source = Some((worker, source));
-        }
-    }
-
-    pub(crate) fn record_migration(
-        &mut self,
-        reservation: ReservationId,
-        target: WorkerId,
-        source_step_ms: f64,
-        target_step_ms: f64,
-    ) {
-        if let Some(index) = self.index_of(reservation) {
-            self.ring[index].migration = Some((target, source_step_ms, target_step_ms));
-        }
     }
 
     /// Returns a request's records, oldest first.

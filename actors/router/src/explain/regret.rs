@@ -77,16 +77,14 @@ impl RegretEstimator {
         predicted_ms: f64,
         alternatives: impl Iterator<Item = (Slot, PrefillWork)>,
     ) {
-        let evicted = if self.tracked.len() >= MAX_TRACKED {
-            self.tracked.pop_front()
-        } else {
-            None
-        };
-        if let Some(oldest) = &evicted {
+        let mut buffer = Vec::new();
+        if self.tracked.len() >= MAX_TRACKED
+            && let Some(oldest) = self.tracked.pop_front()
+        {
             self.cancel_pending(&oldest.alternatives);
+            buffer = oldest.alternatives;
+            buffer.clear();
         }
-        let mut buffer = evicted.map_or_else(Vec::new, |oldest| oldest.alternatives);
-        buffer.clear();
         buffer.extend(alternatives.map(|(slot, work)| Alternative {
             slot,
             work,
@@ -114,24 +112,15 @@ impl RegretEstimator {
         now: Duration,
         predict_ttft_ms: impl Fn(u32) -> f64,
     ) {
-        if self
-            .pending_reports
-            .get(slot)
-            .is_none_or(|pending_reports| *pending_reports == 0)
-        {
+        if matches!(self.pending_reports.get(slot), None | Some(0)) {
             return;
         }
-        for decision in self
-            .tracked
-            .iter_mut()
-            .filter(|decision| decision.decided_at < now)
-        {
-            for alternative in decision.alternatives.iter_mut().filter(|alternative| {
-                alternative.slot == slot && alternative.hindsight_ttft_ms.is_none()
-            }) {
-                alternative.hindsight_ttft_ms = Some(
-                    predict_ttft_ms(alternative.work.prefill_tokens) + alternative.work.onboard_ms,
-                );
+        let decisions = self.tracked.iter_mut();
+        let earlier = decisions.filter(|decision| decision.decided_at < now);
+        for alternative in earlier.flat_map(|decision| &mut decision.alternatives) {
+            if alternative.slot == slot && alternative.hindsight_ttft_ms.is_none() {
+                let ttft_ms = predict_ttft_ms(alternative.work.prefill_tokens);
+                alternative.hindsight_ttft_ms = Some(ttft_ms + alternative.work.onboard_ms);
                 self.pending_reports[slot] -= 1;
             }
         }
@@ -183,11 +172,10 @@ impl RegretEstimator {
     }
 
     fn cancel_pending(&mut self, alternatives: &[Alternative]) {
-        for alternative in alternatives
-            .iter()
-            .filter(|alternative| alternative.hindsight_ttft_ms.is_none())
-        {
-            if let Some(pending_reports) = self.pending_reports.get_mut(alternative.slot) {
+        for alternative in alternatives {
+            if alternative.hindsight_ttft_ms.is_none()
+                && let Some(pending_reports) = self.pending_reports.get_mut(alternative.slot)
+            {
                 *pending_reports = pending_reports.saturating_sub(1);
             }
         }

@@ -1,6 +1,7 @@
 //! Baseline scorers and pickers: load, cache misses, utilization, topology, round robin and random.
 
-use super::{Params, Picker, PolicyError, Scorer, ScoringContext, filters};
+use super::filters::LabelMatches;
+use super::{Params, Picker, PolicyError, Scorer, ScoringContext};
 use crate::hash::mix;
 use crate::workers::table::Slot;
 
@@ -71,15 +72,16 @@ impl Scorer for KvUtilizationScorer {
 #[derive(Debug, Clone)]
 pub struct TopologyScorer {
     label: String,
-    is_local: Vec<bool>,
+    is_local: LabelMatches,
+    has_remote_workers: bool,
 }
 
 impl TopologyScorer {
     pub(super) fn from_params(params: &mut Params) -> Result<Self, PolicyError> {
-        let label = params.string("label")?.unwrap_or_else(|| "zone".to_owned());
         Ok(Self {
-            label,
-            is_local: Vec::new(),
+            label: params.string("label")?.unwrap_or_else(|| "zone".to_owned()),
+            is_local: LabelMatches::default(),
+            has_remote_workers: false,
         })
     }
 }
@@ -90,18 +92,11 @@ impl Scorer for TopologyScorer {
     }
 
     fn prepare(&mut self, ctx: &ScoringContext<'_>) {
-        if !filters::match_origin(ctx, &self.label, &mut self.is_local) {
-            self.is_local.clear();
-        }
+        self.has_remote_workers = self.is_local.match_origin(ctx, &self.label);
     }
 
     fn cost(&self, ctx: &ScoringContext<'_>, slot: Slot) -> f64 {
-        let is_local = self
-            .is_local
-            .get(ctx.workers.label_set_id(slot))
-            .copied()
-            .unwrap_or(true);
-        if is_local { 0.0 } else { 1.0 }
+        f64::from(self.has_remote_workers && !self.is_local.contains(ctx, slot))
     }
 }
 
@@ -126,9 +121,7 @@ pub struct Random;
 impl Picker for Random {
     fn pick(&mut self, ctx: &ScoringContext<'_>, slots: &[Slot], _costs: &[f64]) -> (Slot, usize) {
         let index = mix(ctx.seed, 1) % slots.len().max(1) as u64;
-        (
-            slots.get(index as usize).copied().unwrap_or_default(),
-            slots.len(),
-        )
+        let slot = slots.get(index as usize).copied().unwrap_or_default();
+        (slot, slots.len())
     }
 }

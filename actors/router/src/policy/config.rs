@@ -15,18 +15,23 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use strum::IntoStaticStr;
 
+use super::affinity::Affinity;
 use super::params::list;
 use super::{
-    BalancedPicker, BatchUtilizationScorer, DynamoScorer, DynamoWeights, ExclusionFilter, Filter,
-    KvCapacityFilter, KvUtilizationScorer, LabelFilter, LatencyScorer, LoadScorer, LoraFilter,
-    LowestCostPicker, Params, Picker, PinnedWorkerFilter, Policy, PolicyError, PowerOfTwoChoices,
-    PrefixHashScorer, PrefixMissScorer, Random, RequestSelectorFilter, RevisionFilter, RoundRobin,
-    Scorer, SessionScorer, Softmin, Table, TaintFilter, TopologyFilter, TopologyScorer, Value,
+    AffinityScorer, BalancedPicker, BatchUtilizationScorer, ConstraintFilter, DynamoScorer,
+    ExclusionFilter, Filter, KvCapacityFilter, KvUtilizationScorer, LabelFilter, LatencyScorer,
+    LoadScorer, LowestCostPicker, Params, Picker, PinnedWorkerFilter, Policy, PolicyError,
+    PowerOfTwoChoices, PrefixMissScorer, Random, RoundRobin, Scorer, Softmin, Table,
+    TopologyFilter, TopologyScorer, Value,
 };
 
 /// A built-in policy preset.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize, IntoStaticStr,
+)]
+#[strum(serialize_all = "kebab-case")]
 #[serde(rename_all = "kebab-case")]
 pub enum PolicyName {
     /// Lowest predicted latency cost in milliseconds.
@@ -62,17 +67,8 @@ impl PolicyName {
     ];
 
     /// Returns the name used in configuration.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Starling => "starling",
-            Self::Dynamo => "dynamo",
-            Self::RoundRobin => "round-robin",
-            Self::Random => "random",
-            Self::P2c => "p2c",
-            Self::LeastLoaded => "least-loaded",
-            Self::Session => "session",
-            Self::PrefixHash => "prefix-hash",
-        }
+    pub fn as_str(self) -> &'static str {
+        self.into()
     }
 
     /// Returns the names of the preset's scorer, if any, and picker.
@@ -127,16 +123,15 @@ impl ComponentConfig {
             Value::String(name) => return Ok(Self::named(&name)),
             Value::Table(table) => table,
             _ => {
-                return Err(PolicyError::new(
-                    path,
-                    "must be a name, or a table such as { name = \"load\" }",
-                ));
+                let reason = "must be a name, or a table such as { name = \"load\" }";
+                return Err(PolicyError::new(path, reason));
             }
         };
+        let invalid = |key: &str, reason: &str| PolicyError::new(format!("{path}.{key}"), reason);
         let name = match settings.remove("name") {
             Some(Value::String(name)) => name,
-            Some(_) => return Err(PolicyError::new(format!("{path}.name"), "must be a string")),
-            None => return Err(PolicyError::new(format!("{path}.name"), "is missing")),
+            Some(_) => return Err(invalid("name", "must be a string")),
+            None => return Err(invalid("name", "is missing")),
         };
         let weight = match settings.remove("weight").filter(|_| has_weight) {
             None => 1.0,
@@ -145,16 +140,36 @@ impl ComponentConfig {
             Some(_) => f64::NAN,
         };
         if !weight.is_finite() || weight == 0.0 {
-            return Err(PolicyError::new(
-                format!("{path}.weight"),
-                "must be a finite number that is not 0",
-            ));
+            return Err(invalid("weight", "must be a finite number that is not 0"));
         }
         Ok(Self {
             name,
             weight,
             settings,
         })
+    }
+
+    /// Instantiates the component. Custom components take precedence over built-in ones.
+    fn build<T: ?Sized>(
+        &self,
+        path: &str,
+        kind: &str,
+        builtins: &[BuiltinComponent<T>],
+        custom: &BTreeMap<String, Arc<ComponentFactory<T>>>,
+    ) -> Result<Box<T>, PolicyError> {
+        let mut params = Params::new(path, self.settings.clone());
+        let instance = if let Some(factory) = custom.get(&self.name) {
+            factory(&mut params)?
+        } else if let Some((_, factory)) = builtins.iter().find(|(name, _)| *name == self.name) {
+            factory(&mut params)?
+        } else {
+            let builtin_names = builtins.iter().map(|(name, _)| *name);
+            let known = builtin_names.chain(custom.keys().map(String::as_str));
+            let key = format!("{path}.name");
+            return Err(PolicyError::unknown(key, kind, &self.name, known));
+        };
+        params.finish()?;
+        Ok(instance)
     }
 }
 
@@ -179,11 +194,10 @@ impl TryFrom<Table> for PolicyConfig {
 
     fn try_from(table: Table) -> Result<Self, PolicyError> {
         let mut params = Params::new("policy", table);
-        let name = params
-            .string("name")?
-            .map(|name| name.parse())
-            .transpose()?
-            .unwrap_or_default();
+        let name = match params.string("name")? {
+            Some(name) => name.parse()?,
+            None => PolicyName::default(),
+        };
         let parse_list = |params: &mut Params, key: &'static str, has_weight: bool| {
             let numbered = list(params, key)?.into_iter().enumerate();
             numbered
@@ -237,7 +251,6 @@ impl PartialEq for CustomComponents {
 }
 
 const DEFAULT_PREFIX_BLOCKS: u32 = 16;
-const DEFAULT_LOAD_FACTOR: f64 = 1.25;
 
 const FILTERS: &[BuiltinComponent<dyn Filter>] = &[
     ("labels", |params| {
@@ -253,9 +266,7 @@ const SCORERS: &[BuiltinComponent<dyn Scorer>] = &[
         Ok(Box::new(LatencyScorer::from_params(params)?))
     }),
     ("dynamo", |params| {
-        Ok(Box::new(DynamoScorer::new(DynamoWeights::from_params(
-            params,
-        )?)))
+        Ok(Box::new(DynamoScorer::from_params(params)?))
     }),
     ("load", |_| Ok(Box::new(LoadScorer))),
     ("batch-utilization", |_| {
@@ -267,33 +278,23 @@ const SCORERS: &[BuiltinComponent<dyn Scorer>] = &[
         Ok(Box::new(TopologyScorer::from_params(params)?))
     }),
     ("session", |params| {
-        Ok(Box::new(SessionScorer::new(
-            params.boolean("hard")?,
-            params.number("overload", 1.0..=100.0, DEFAULT_LOAD_FACTOR)?,
-        )))
+        let hard = params.boolean("hard")?;
+        let affinity = Affinity::Session { hard };
+        Ok(Box::new(AffinityScorer::new(affinity, params)?))
     }),
     ("prefix-hash", |params| {
         let blocks = params.integer("blocks", 1..=1024, DEFAULT_PREFIX_BLOCKS)? as usize;
-        Ok(Box::new(PrefixHashScorer::new(
-            blocks,
-            params.number("overload", 1.0..=100.0, DEFAULT_LOAD_FACTOR)?,
-        )))
+        let affinity = Affinity::Prefix { blocks };
+        Ok(Box::new(AffinityScorer::new(affinity, params)?))
     }),
 ];
 
 const PICKERS: &[BuiltinComponent<dyn Picker>] = &[
     ("balanced", |params| {
-        let BalancedPicker {
-            tolerance,
-            tolerance_ms,
-        } = BalancedPicker::default();
-        let (tolerance, tolerance_ms) = (
-            params.number("tolerance", 0.0..=1.0, tolerance)?,
-            params.number("tolerance-ms", 0.0..=60_000.0, tolerance_ms)?,
-        );
+        let defaults = BalancedPicker::default();
         Ok(Box::new(BalancedPicker {
-            tolerance,
-            tolerance_ms,
+            tolerance: params.number("tolerance", 0.0..=1.0, defaults.tolerance)?,
+            tolerance_ms: params.number("tolerance-ms", 0.0..=60_000.0, defaults.tolerance_ms)?,
         }))
     }),
     ("lowest", |_| Ok(Box::new(LowestCostPicker))),
@@ -321,9 +322,7 @@ impl PolicyConfig {
         name: &str,
         factory: impl Fn(&mut Params) -> Result<S, PolicyError> + Send + Sync + 'static,
     ) -> Self {
-        let boxed = move |params: &mut Params| {
-            factory(params).map(|instance| Box::new(instance) as Box<dyn Scorer>)
-        };
+        let boxed = move |params: &mut Params| Ok(Box::new(factory(params)?) as Box<dyn Scorer>);
         self.custom.scorers.insert(name.to_owned(), Arc::new(boxed));
         self
     }
@@ -335,9 +334,7 @@ impl PolicyConfig {
         name: &str,
         factory: impl Fn(&mut Params) -> Result<F, PolicyError> + Send + Sync + 'static,
     ) -> Self {
-        let boxed = move |params: &mut Params| {
-            factory(params).map(|instance| Box::new(instance) as Box<dyn Filter>)
-        };
+        let boxed = move |params: &mut Params| Ok(Box::new(factory(params)?) as Box<dyn Filter>);
         self.custom.filters.insert(name.to_owned(), Arc::new(boxed));
         self
     }
@@ -360,76 +357,32 @@ impl PolicyConfig {
         let mut filters: Vec<Box<dyn Filter>> = vec![
             Box::new(ExclusionFilter),
             Box::new(PinnedWorkerFilter::default()),
-            Box::new(RequestSelectorFilter::default()),
-            Box::new(RevisionFilter::default()),
-            Box::new(LoraFilter::default()),
+            Box::new(ConstraintFilter::default()),
             Box::new(KvCapacityFilter::default()),
-            Box::new(TaintFilter::default()),
         ];
         for (index, component) in self.filters.iter().enumerate() {
-            filters.push(build_component(
-                &format!("policy.filters[{index}]"),
-                "filter",
-                component,
-                FILTERS,
-                &self.custom.filters,
-            )?);
+            let path = format!("policy.filters[{index}]");
+            filters.push(component.build(&path, "filter", FILTERS, &self.custom.filters)?);
         }
         let preset = scorer
             .filter(|_| self.scorers.is_empty())
             .map(ComponentConfig::named);
         let mut scorers = Vec::new();
         for (index, component) in preset.iter().chain(&self.scorers).enumerate() {
-            let instance = build_component(
-                &format!("policy.scorers[{index}]"),
-                "scorer",
-                component,
-                SCORERS,
-                &self.custom.scorers,
-            )?;
+            let path = format!("policy.scorers[{index}]");
+            let instance = component.build(&path, "scorer", SCORERS, &self.custom.scorers)?;
             scorers.push((component.weight, instance));
         }
         // The tolerance of `balanced` is in milliseconds.
-        let uses_latency_cost = self.scorers.is_empty()
-            || self
-                .scorers
-                .iter()
-                .any(|component| component.name == "latency");
+        let uses_latency_cost =
+            self.scorers.is_empty() || self.scorers.iter().any(|scorer| scorer.name == "latency");
         let picker = ComponentConfig::named(if uses_latency_cost { picker } else { "lowest" });
         let picker = self.picker.as_ref().unwrap_or(&picker);
-        let picker = build_component("policy.picker", "picker", picker, PICKERS, &BTreeMap::new())?;
-        Ok(Policy::new(self.label(), filters, scorers, picker))
+        Ok(Policy {
+            name: self.label(),
+            filters,
+            scorers,
+            picker: picker.build("policy.picker", "picker", PICKERS, &BTreeMap::new())?,
+        })
     }
-}
-
-/// Instantiates a component by name. Custom components take precedence.
-fn build_component<T: ?Sized>(
-    path: &str,
-    kind: &str,
-    component: &ComponentConfig,
-    builtins: &[BuiltinComponent<T>],
-    custom: &BTreeMap<String, Arc<ComponentFactory<T>>>,
-) -> Result<Box<T>, PolicyError> {
-    let mut params = Params::new(path, component.settings.clone());
-    let instance = match (
-        custom.get(&component.name),
-        builtins.iter().find(|(name, _)| *name == component.name),
-    ) {
-        (Some(factory), _) => factory(&mut params)?,
-        (None, Some((_, factory))) => factory(&mut params)?,
-        (None, None) => {
-            let known = builtins
-                .iter()
-                .map(|(name, _)| *name)
-                .chain(custom.keys().map(String::as_str));
-            return Err(PolicyError::unknown(
-                format!("{path}.name"),
-                kind,
-                &component.name,
-                known,
-            ));
-        }
-    };
-    params.finish()?;
-    Ok(instance)
 }

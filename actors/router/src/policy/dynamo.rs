@@ -20,45 +20,17 @@ use super::{Params, PolicyError, Scorer, ScoringContext};
 use crate::request::SchedulingRequest;
 use crate::workers::table::Slot;
 
-/// Weights of the cost function, with Dynamo's defaults.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub struct DynamoWeights {
+/// Weights of the cost function.
+#[derive(Debug)]
+struct DynamoWeights {
     /// Credit per cached block, in blocks; at least 0.
-    pub overlap: f64,
+    overlap: f64,
     /// How fast the credit decays with a worker's excess prefill backlog; 0 disables decay.
-    pub overlap_decay: f64,
+    overlap_decay: f64,
     /// Weight of prefill against decode.
-    pub prefill: f64,
+    prefill: f64,
     /// Cost per active request, in blocks.
-    pub request: f64,
-}
-
-impl Default for DynamoWeights {
-    fn default() -> Self {
-        Self {
-            overlap: 1.0,
-            overlap_decay: 0.0,
-            prefill: 1.0,
-            request: 0.0,
-        }
-    }
-}
-
-impl DynamoWeights {
-    pub(super) fn from_params(params: &mut Params) -> Result<Self, PolicyError> {
-        let Self {
-            overlap,
-            overlap_decay,
-            prefill,
-            request,
-        } = Self::default();
-        Ok(Self {
-            overlap: params.number("overlap", 0.0..=1e6, overlap)?,
-            overlap_decay: params.number("overlap-decay", 0.0..=1e6, overlap_decay)?,
-            prefill: params.number("prefill", 0.0..=1e6, prefill)?,
-            request: params.number("request", 0.0..=1e6, request)?,
-        })
-    }
+    request: f64,
 }
 
 #[derive(Debug, Default, Clone, Copy)]
@@ -78,7 +50,7 @@ struct ActiveRequest {
 }
 
 /// `dynamo`: scores workers by their potential prefill and decode blocks.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct DynamoScorer {
     weights: DynamoWeights,
     loads: Vec<WorkerLoad>,
@@ -89,12 +61,20 @@ pub struct DynamoScorer {
 }
 
 impl DynamoScorer {
-    /// Creates a scorer with no active requests.
-    pub fn new(weights: DynamoWeights) -> Self {
-        Self {
-            weights,
-            ..Self::default()
-        }
+    /// Unset weights take Dynamo's defaults.
+    pub(super) fn from_params(params: &mut Params) -> Result<Self, PolicyError> {
+        Ok(Self {
+            weights: DynamoWeights {
+                overlap: params.number("overlap", 0.0..=1e6, 1.0)?,
+                overlap_decay: params.number("overlap-decay", 0.0..=1e6, 0.0)?,
+                prefill: params.number("prefill", 0.0..=1e6, 1.0)?,
+                request: params.number("request", 0.0..=1e6, 0.0)?,
+            },
+            loads: Vec::new(),
+            active: HashMap::new(),
+            ref_counts: HashMap::new(),
+            min_prefill_tokens: 0,
+        })
     }
 
     fn load_mut(&mut self, slot: Slot) -> &mut WorkerLoad {
@@ -134,25 +114,14 @@ impl Scorer for DynamoScorer {
         if self.loads.len() < num_slots {
             self.loads.resize(num_slots, WorkerLoad::default());
         }
-        let loads = || {
-            self.loads
-                .iter()
-                .enumerate()
-                .filter(|(slot, _)| ctx.workers.identity(*slot).is_some())
-        };
-        self.min_prefill_tokens = loads()
-            .map(|(_, load)| load.prefill_tokens)
-            .min()
-            .unwrap_or(0);
-        self.loads
-            .iter_mut()
-            .for_each(|load| load.shared_blocks = 0);
-        for ref_counts in ctx
-            .request
-            .hashes
-            .iter()
-            .filter_map(|hash| self.ref_counts.get(hash))
-        {
+        let slots = ctx.workers.occupied_slots();
+        let backlogs = slots.map(|slot| self.loads[slot].prefill_tokens);
+        self.min_prefill_tokens = backlogs.min().unwrap_or(0);
+        for load in &mut self.loads {
+            load.shared_blocks = 0;
+        }
+        let hashes = ctx.request.hashes.iter();
+        for ref_counts in hashes.filter_map(|hash| self.ref_counts.get(hash)) {
             for (slot, _) in ref_counts {
                 self.loads[*slot].shared_blocks += 1;
             }
@@ -173,14 +142,11 @@ impl Scorer for DynamoScorer {
             (load.prefill_tokens as f64 + f64::from(request.prompt_tokens)) / block_size;
         let prefill = self.weights.prefill
             * (pending_blocks - self.weights.overlap * decay * cached).max(0.0);
-        let new_blocks = request
-            .hashes
-            .len()
-            .saturating_sub(load.shared_blocks as usize);
+        let full_blocks = request.hashes.len();
+        let new_blocks = full_blocks.saturating_sub(load.shared_blocks as usize);
         // A trailing partial block is never shared.
-        let partial = usize::from(
-            request.prompt_tokens as usize > request.hashes.len() * request.block_size as usize,
-        );
+        let partial =
+            usize::from(request.prompt_tokens as usize > full_blocks * request.block_size as usize);
         let decode = (load.blocks as usize + load.requests as usize + new_blocks + partial) as f64;
         prefill + decode + self.weights.request * f64::from(load.requests)
     }
@@ -201,13 +167,9 @@ impl Scorer for DynamoScorer {
                 }
             }
         }
-        self.active.insert(
-            (request.id, slot),
-            ActiveRequest {
-                tokens,
-                blocks: request.hashes.to_vec(),
-            },
-        );
+        let blocks = request.hashes.to_vec();
+        self.active
+            .insert((request.id, slot), ActiveRequest { tokens, blocks });
     }
 
     fn on_first_token(&mut self, request_id: RequestId, slot: Slot) {

@@ -3,10 +3,34 @@
 //! [`LabelFilter`] and [`TopologyFilter`] are enabled by configuration; every policy includes the
 //! others. Label predicates are evaluated once per distinct label set rather than per worker.
 
-use starling_protocol::constraints::LabelSelector;
+use starling_protocol::constraints::{LabelSelector, Labels, RoutingConstraints};
 
 use super::{Filter, Params, PolicyError, ScoringContext};
 use crate::workers::table::Slot;
+
+/// The result of a label predicate for each distinct label set.
+#[derive(Debug, Clone, Default)]
+pub(super) struct LabelMatches(Vec<bool>);
+
+impl LabelMatches {
+    /// Evaluates `predicate` and returns whether it rejects any label set.
+    fn update(&mut self, ctx: &ScoringContext<'_>, predicate: impl Fn(&Labels) -> bool) -> bool {
+        self.0.clear();
+        self.0.extend(ctx.workers.label_sets().map(predicate));
+        self.0.contains(&false)
+    }
+
+    /// Matches the label sets that share the origin's value of `label`. Returns `false` if the
+    /// origin has none or all sets match.
+    pub(super) fn match_origin(&mut self, ctx: &ScoringContext<'_>, label: &str) -> bool {
+        let origin = ctx.request.origin.and_then(|labels| labels.get(label));
+        origin.is_some() && self.update(ctx, |labels| labels.get(label) == origin)
+    }
+
+    pub(super) fn contains(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool {
+        self.0.get(ctx.workers.label_set_id(slot)) == Some(&true)
+    }
+}
 
 /// Excludes the migration source and workers that already rejected or failed the request.
 #[derive(Debug, Clone, Copy, Default)]
@@ -22,12 +46,7 @@ impl Filter for ExclusionFilter {
     }
 
     fn accepts(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool {
-        let is_excluded = |worker| {
-            ctx.request.exclude.contains(worker) || ctx.request.migration_source == Some(worker)
-        };
-        ctx.workers
-            .identity(slot)
-            .is_some_and(|(worker, _)| !is_excluded(worker))
+        !ctx.is_excluded(slot)
     }
 }
 
@@ -43,15 +62,10 @@ impl Filter for PinnedWorkerFilter {
     }
 
     fn prepare(&mut self, ctx: &ScoringContext<'_>) -> bool {
-        let Some(worker) = ctx
-            .request
-            .constraints
-            .and_then(|constraints| constraints.worker.as_ref())
-        else {
-            return false;
-        };
-        self.slot = ctx.workers.slot(worker);
-        true
+        let constraints = ctx.request.constraints;
+        let pinned = constraints.and_then(|constraints| constraints.worker.as_ref());
+        self.slot = pinned.and_then(|worker| ctx.workers.slot(worker));
+        pinned.is_some()
     }
 
     fn accepts(&self, _ctx: &ScoringContext<'_>, slot: Slot) -> bool {
@@ -59,80 +73,41 @@ impl Filter for PinnedWorkerFilter {
     }
 }
 
-/// Excludes workers that do not match the request's label selector.
+/// Excludes workers that do not match the request's label selector, revision or LoRA adapter, or
+/// that have a taint which the request does not tolerate.
 #[derive(Debug, Clone, Default)]
-pub struct RequestSelectorFilter {
-    matches: Vec<bool>,
+pub struct ConstraintFilter {
+    matches: LabelMatches,
 }
 
-impl Filter for RequestSelectorFilter {
+impl Filter for ConstraintFilter {
     fn name(&self) -> &'static str {
-        "selected"
+        "constraints"
     }
 
     fn prepare(&mut self, ctx: &ScoringContext<'_>) -> bool {
-        let Some(text) = ctx
-            .request
-            .constraints
-            .map(|constraints| &constraints.selector)
-            .filter(|text| !text.is_empty())
-        else {
+        let unconstrained = RoutingConstraints::default();
+        let constraints = ctx.request.constraints.unwrap_or(&unconstrained);
+        let has_taints = ctx.workers.has_taints();
+        if !constraints.is_restricted() && !has_taints {
             return false;
-        };
+        }
         // An invalid selector matches no worker. The gateway validates selectors, but other clients
         // may not.
-        let selector = LabelSelector::parse(text);
-        self.matches.clear();
-        let matches = ctx.workers.label_sets().map(|set| {
-            selector
-                .as_ref()
-                .is_ok_and(|selector| selector.matches(set))
-        });
-        self.matches.extend(matches);
-        true
-    }
-
-    fn accepts(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool {
-        self.matches
-            .get(ctx.workers.label_set_id(slot))
-            .copied()
-            .unwrap_or(false)
-    }
-}
-
-/// Excludes workers whose `revision` label differs from the requested one.
-#[derive(Debug, Clone, Default)]
-pub struct RevisionFilter {
-    matches: Vec<bool>,
-}
-
-impl Filter for RevisionFilter {
-    fn name(&self) -> &'static str {
-        "revision"
-    }
-
-    fn prepare(&mut self, ctx: &ScoringContext<'_>) -> bool {
-        let Some(constraints) = ctx
-            .request
-            .constraints
-            .filter(|constraints| constraints.revision.is_some())
-        else {
-            return false;
+        let selector = match constraints.selector.as_str() {
+            "" => Ok(LabelSelector::default()),
+            text => LabelSelector::parse(text),
         };
-        self.matches.clear();
-        self.matches.extend(
-            ctx.workers
-                .label_sets()
-                .map(|set| constraints.matches_revision(set)),
-        );
-        self.matches.contains(&false)
+        self.matches.update(ctx, |labels| {
+            matches!(&selector, Ok(selector) if selector.matches(labels))
+                && constraints.matches_revision(labels)
+                && constraints.matches_adapter(labels)
+                && (!has_taints || constraints.tolerates(labels))
+        })
     }
 
     fn accepts(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool {
-        self.matches
-            .get(ctx.workers.label_set_id(slot))
-            .copied()
-            .unwrap_or(false)
+        self.matches.contains(ctx, slot)
     }
 }
 
@@ -149,20 +124,11 @@ impl Filter for KvCapacityFilter {
     }
 
     fn prepare(&mut self, ctx: &ScoringContext<'_>) -> bool {
-        let ScoringContext {
-            request, workers, ..
-        } = ctx;
-        self.required_blocks = request
-            .prompt_tokens
-            .saturating_add(1)
-            .div_ceil(request.block_size.max(1));
-        workers
-            .min_kv_blocks
-            .is_some_and(|smallest| smallest < self.required_blocks)
-            && workers
-                .limits
-                .iter()
-                .any(|limits| limits.kv_blocks >= self.required_blocks)
+        let tokens = ctx.request.prompt_tokens.saturating_add(1);
+        self.required_blocks = tokens.div_ceil(ctx.request.block_size.max(1));
+        let fits = |pool: u32| pool >= self.required_blocks;
+        let mut pools = ctx.workers.limits.iter().map(|limits| limits.kv_blocks);
+        !ctx.workers.min_kv_blocks.is_none_or(fits) && pools.any(fits)
     }
 
     fn accepts(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool {
@@ -172,82 +138,13 @@ impl Filter for KvCapacityFilter {
     }
 }
 
-/// Excludes workers that lack the requested LoRA adapter.
-#[derive(Debug, Clone, Default)]
-pub struct LoraFilter {
-    matches: Vec<bool>,
-}
-
-impl Filter for LoraFilter {
-    fn name(&self) -> &'static str {
-        "lora"
-    }
-
-    fn prepare(&mut self, ctx: &ScoringContext<'_>) -> bool {
-        let Some(constraints) = ctx
-            .request
-            .constraints
-            .filter(|constraints| constraints.adapter.is_some())
-        else {
-            return false;
-        };
-        self.matches.clear();
-        self.matches.extend(
-            ctx.workers
-                .label_sets()
-                .map(|set| constraints.matches_adapter(set)),
-        );
-        self.matches.contains(&false)
-    }
-
-    fn accepts(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool {
-        self.matches
-            .get(ctx.workers.label_set_id(slot))
-            .copied()
-            .unwrap_or(false)
-    }
-}
-
-/// Excludes workers with a `taint.*` label that the request does not tolerate.
-#[derive(Debug, Clone, Default)]
-pub struct TaintFilter {
-    tolerated: Vec<bool>,
-}
-
-impl Filter for TaintFilter {
-    fn name(&self) -> &'static str {
-        "tainted"
-    }
-
-    fn prepare(&mut self, ctx: &ScoringContext<'_>) -> bool {
-        if !ctx.workers.has_taints() {
-            return false;
-        }
-        let constraints = ctx.request.constraints.cloned().unwrap_or_default();
-        self.tolerated.clear();
-        self.tolerated.extend(
-            ctx.workers
-                .label_sets()
-                .map(|set| constraints.tolerates(set)),
-        );
-        self.tolerated.contains(&false)
-    }
-
-    fn accepts(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool {
-        self.tolerated
-            .get(ctx.workers.label_set_id(slot))
-            .copied()
-            .unwrap_or(false)
-    }
-}
-
 /// `{ name = "labels", selector = "gpu=h200,!spot" }`: excludes workers that do not match the
 /// selector.
 #[derive(Debug, Clone)]
 pub struct LabelFilter {
     selector: LabelSelector,
     prefer: bool,
-    matches: Vec<bool>,
+    matches: LabelMatches,
 }
 
 impl LabelFilter {
@@ -260,7 +157,7 @@ impl LabelFilter {
         Ok(Self {
             selector,
             prefer: params.boolean("prefer")?,
-            matches: Vec::new(),
+            matches: LabelMatches::default(),
         })
     }
 }
@@ -271,20 +168,11 @@ impl Filter for LabelFilter {
     }
 
     fn prepare(&mut self, ctx: &ScoringContext<'_>) -> bool {
-        self.matches.clear();
-        self.matches.extend(
-            ctx.workers
-                .label_sets()
-                .map(|set| self.selector.matches(set)),
-        );
-        self.matches.contains(&false)
+        self.matches.update(ctx, |set| self.selector.matches(set))
     }
 
     fn accepts(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool {
-        self.matches
-            .get(ctx.workers.label_set_id(slot))
-            .copied()
-            .unwrap_or(false)
+        self.matches.contains(ctx, slot)
     }
 
     fn is_soft(&self) -> bool {
@@ -298,16 +186,15 @@ impl Filter for LabelFilter {
 pub struct TopologyFilter {
     label: String,
     prefer: bool,
-    is_local: Vec<bool>,
+    is_local: LabelMatches,
 }
 
 impl TopologyFilter {
     pub(super) fn from_params(params: &mut Params) -> Result<Self, PolicyError> {
-        let label = params.string("label")?.unwrap_or_else(|| "zone".to_owned());
         Ok(Self {
-            label,
+            label: params.string("label")?.unwrap_or_else(|| "zone".to_owned()),
             prefer: params.boolean("prefer")?,
-            is_local: Vec::new(),
+            is_local: LabelMatches::default(),
         })
     }
 }
@@ -318,36 +205,14 @@ impl Filter for TopologyFilter {
     }
 
     fn prepare(&mut self, ctx: &ScoringContext<'_>) -> bool {
-        match_origin(ctx, &self.label, &mut self.is_local)
+        self.is_local.match_origin(ctx, &self.label)
     }
 
     fn accepts(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool {
-        self.is_local
-            .get(ctx.workers.label_set_id(slot))
-            .copied()
-            .unwrap_or(false)
+        self.is_local.contains(ctx, slot)
     }
 
     fn is_soft(&self) -> bool {
         self.prefer
     }
-}
-
-/// Marks the label sets that share the origin's value of `label`. Returns `false` if the origin has
-/// none or all sets match.
-pub(super) fn match_origin(
-    ctx: &ScoringContext<'_>,
-    label: &str,
-    is_local: &mut Vec<bool>,
-) -> bool {
-    let Some(origin) = ctx.request.origin.and_then(|labels| labels.get(label)) else {
-        return false;
-    };
-    is_local.clear();
-    is_local.extend(
-        ctx.workers
-            .label_sets()
-            .map(|set| set.get(label) == Some(origin)),
-    );
-    is_local.contains(&false)
 }

@@ -199,12 +199,10 @@ impl LatencyScorer {
     }
 
     pub(super) fn from_params(params: &mut Params) -> Result<Self, PolicyError> {
-        let interference_weight =
+        let interference =
             params.number("interference", 0.0..=10.0, DEFAULT_INTERFERENCE_WEIGHT)?;
-        Ok(Self::new(
-            interference_weight,
-            params.number("recompute", 0.0..=10.0, DEFAULT_RECOMPUTE_WEIGHT)?,
-        ))
+        let recompute = params.number("recompute", 0.0..=10.0, DEFAULT_RECOMPUTE_WEIGHT)?;
+        Ok(Self::new(interference, recompute))
     }
 
     /// Returns the cost breakdown for one worker.
@@ -253,22 +251,16 @@ impl Scorer for LatencyScorer {
         let num_slots = costs.len().min(ctx.workers.num_slots()).min(ctx.hits.len());
         let costs = &mut costs[..num_slots];
         let hits = &ctx.hits[..num_slots];
+        // The last token is always computed to produce logits.
         let uncached_tokens = |hits: f64| fast_max(prompt_tokens - hits * block_size, 1.0);
-        let onboarding = ctx
-            .offloaded
-            .iter()
-            .take(num_slots)
-            .enumerate()
-            .filter(|(_, offloaded)| offloaded.has_blocks());
-        let onboarding: Vec<(Slot, f64)> =
-            onboarding.map(|(slot, _)| (slot, costs[slot])).collect();
+        let onboarding: Vec<(Slot, f64)> = (0..num_slots.min(ctx.offloaded.len()))
+            .filter(|slot| ctx.offloaded[*slot].has_blocks())
+            .map(|slot| (slot, costs[slot]))
+            .collect();
         ctx.workers.columns.accumulate(costs, hits, |worker, hits| {
-            // The last token is always computed to produce logits.
             let hits = f64::from(hits);
-            weight
-                * factors
-                    .cost_terms(worker, uncached_tokens(hits), hits)
-                    .base_total()
+            let terms = factors.cost_terms(worker, uncached_tokens(hits), hits);
+            weight * terms.base_total()
         });
         if !self.popular_prefix.is_empty() {
             let prefill = ctx.workers.columns.prefill_ms_per_token(num_slots);
@@ -283,33 +275,18 @@ impl Scorer for LatencyScorer {
     }
 
     fn terms(&self, ctx: &ScoringContext<'_>, slot: Slot, emit: &mut dyn FnMut(&'static str, f64)) {
-        let CostTerms {
-            queue,
-            prefill,
-            onboard,
-            slot_wait,
-            kv_wait,
-            interference,
-            recompute,
-            shared_discount,
-        } = self.cost_terms(ctx, slot);
-        let ttft_terms = [
-            ("queue", queue),
-            ("prefill", prefill),
-            ("batch-slot", slot_wait),
-            ("blocks", kv_wait),
-        ];
-        for (name, ms) in ttft_terms
-            .into_iter()
-            .chain([("interference", interference), ("recompute", recompute)])
-        {
-            emit(name, ms);
+        let terms = self.cost_terms(ctx, slot);
+        emit("queue", terms.queue);
+        emit("prefill", terms.prefill);
+        emit("batch-slot", terms.slot_wait);
+        emit("blocks", terms.kv_wait);
+        emit("interference", terms.interference);
+        emit("recompute", terms.recompute);
+        if terms.onboard > 0.0 {
+            emit("load", terms.onboard);
         }
-        if onboard > 0.0 {
-            emit("load", onboard);
-        }
-        if shared_discount > 0.0 {
-            emit("shared", -shared_discount);
+        if terms.shared_discount > 0.0 {
+            emit("shared", -terms.shared_discount);
         }
     }
 }

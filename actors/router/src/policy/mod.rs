@@ -17,16 +17,16 @@ mod popular_prefix;
 
 use std::fmt::Debug;
 
-pub use affinity::{PrefixHashScorer, SessionScorer};
+pub use affinity::AffinityScorer;
 pub use baselines::{
     BatchUtilizationScorer, KvUtilizationScorer, LoadScorer, PrefixMissScorer, Random, RoundRobin,
     TopologyScorer,
 };
 pub use config::{ComponentConfig, CustomComponents, PolicyConfig, PolicyName};
-pub use dynamo::{DynamoScorer, DynamoWeights};
+pub use dynamo::DynamoScorer;
 pub use filters::{
-    ExclusionFilter, KvCapacityFilter, LabelFilter, LoraFilter, PinnedWorkerFilter,
-    RequestSelectorFilter, RevisionFilter, TaintFilter, TopologyFilter,
+    ConstraintFilter, ExclusionFilter, KvCapacityFilter, LabelFilter, PinnedWorkerFilter,
+    TopologyFilter,
 };
 pub use latency_cost::LatencyScorer;
 pub(super) use latency_cost::ttft_from_report;
@@ -54,35 +54,51 @@ pub struct ScoringContext<'a> {
     pub seed: u64,
 }
 
-impl ScoringContext<'_> {
+impl<'a> ScoringContext<'a> {
+    pub(crate) fn new(
+        request: &'a SchedulingRequest<'a>,
+        workers: &'a WorkerTable,
+        hits: &'a [u32],
+        offloaded: &'a [OffloadedHits],
+        seed: u64,
+    ) -> Self {
+        Self {
+            request,
+            workers,
+            hits,
+            offloaded,
+            seed,
+        }
+    }
+
+    /// Returns whether a slot is vacant, or holds the migration source or a worker that already
+    /// rejected or failed the request.
+    pub(crate) fn is_excluded(&self, slot: Slot) -> bool {
+        self.workers.worker_id(slot).is_none_or(|worker| {
+            self.request.exclude.contains(worker) || self.request.migration_source == Some(worker)
+        })
+    }
+
     /// Returns the prompt tokens missing from a worker's device cache; at least 1.
     pub fn uncached_tokens(&self, slot: Slot) -> u32 {
         let hit_tokens = self.hits[slot].saturating_mul(self.request.block_size);
+        let tokens = self.request.max_prefill_tokens();
         // The last token is always computed to produce logits.
-        self.request
-            .max_prefill_tokens()
-            .saturating_sub(hit_tokens)
-            .max(1)
+        tokens.saturating_sub(hit_tokens).max(1)
     }
 
     /// Returns the uncached tokens that remain to be computed after onboarding; at least 1.
     pub fn prefill_tokens(&self, slot: Slot) -> u32 {
-        let onboarded_tokens = self
-            .onboard_plan(slot)
-            .blocks
-            .saturating_mul(self.request.block_size);
-        self.uncached_tokens(slot)
-            .saturating_sub(onboarded_tokens)
-            .max(1)
+        let blocks = self.onboard_plan(slot).blocks;
+        let onboarded = blocks.saturating_mul(self.request.block_size);
+        self.uncached_tokens(slot).saturating_sub(onboarded).max(1)
     }
 
     /// Returns the offloaded blocks that a worker can onboard faster than it can recompute them.
     pub fn onboard_plan(&self, slot: Slot) -> OnboardPlan {
         let offloaded = self.offloaded.get(slot).copied().unwrap_or_default();
-        let Some(rates) = self.workers.reports[slot]
-            .tiers
-            .filter(|_| offloaded.has_blocks())
-        else {
+        let tiers = self.workers.reports[slot].tiers;
+        let Some(rates) = tiers.filter(|_| offloaded.has_blocks()) else {
             return OnboardPlan::default();
         };
         let hits = self.hits[slot];
@@ -100,7 +116,7 @@ impl ScoringContext<'_> {
 
 /// Excludes workers from selection.
 pub trait Filter: Debug + Send {
-    /// Returns the name shown in decision records.
+    /// Returns the filter's name.
     fn name(&self) -> &'static str;
     /// Prepares for a request. Returning `false` skips the filter, accepting all workers.
     fn prepare(&mut self, _ctx: &ScoringContext<'_>) -> bool {
@@ -191,22 +207,12 @@ impl ScoringBuffers {
         if count == 0 {
             return;
         }
-        for (slots, costs) in self
-            .slots
-            .chunks(SCAN_CHUNK_SIZE)
-            .zip(self.candidate_costs.chunks(SCAN_CHUNK_SIZE))
-        {
+        let cost_chunks = self.candidate_costs.chunks(SCAN_CHUNK_SIZE);
+        for (slots, costs) in self.slots.chunks(SCAN_CHUNK_SIZE).zip(cost_chunks) {
             // Most chunks hold no better candidate and are skipped with one vectorized check.
-            let worst = best
-                .get(count - 1)
-                .map_or(f64::INFINITY, |(_, worst)| *worst);
-            if best.len() == count
-                && costs
-                    .iter()
-                    .filter(|cost| **cost < worst || cost.is_nan())
-                    .count()
-                    == 0
-            {
+            let worst = best.get(count - 1).map_or(f64::INFINITY, |(_, cost)| *cost);
+            let better = costs.iter().filter(|cost| **cost < worst || cost.is_nan());
+            if best.len() == count && better.count() == 0 {
                 continue;
             }
             for (slot, cost) in slots.iter().zip(costs) {
@@ -222,21 +228,6 @@ impl ScoringBuffers {
 }
 
 impl Policy {
-    /// Assembles a policy from its components.
-    pub fn new(
-        name: &'static str,
-        filters: Vec<Box<dyn Filter>>,
-        scorers: Vec<(f64, Box<dyn Scorer>)>,
-        picker: Box<dyn Picker>,
-    ) -> Self {
-        Self {
-            name,
-            filters,
-            scorers,
-            picker,
-        }
-    }
-
     /// Removes the slots that a hard filter rejects.
     pub fn apply_hard_filters(&mut self, ctx: &ScoringContext<'_>, slots: &mut Vec<Slot>) {
         for filter in self.filters.iter_mut().filter(|filter| !filter.is_soft()) {
@@ -276,14 +267,9 @@ impl Policy {
             scorer.add_costs(ctx, *weight, costs);
         }
         candidate_costs.clear();
-        if slots.len() == costs.len()
-            && slots
-                .iter()
-                .enumerate()
-                .filter(|(index, slot)| index != *slot)
-                .count()
-                == 0
-        {
+        let indexed = slots.iter().enumerate();
+        let out_of_order = indexed.filter(|(index, slot)| index != *slot);
+        if slots.len() == costs.len() && out_of_order.count() == 0 {
             // Fast path: every slot is a candidate, in order.
             candidate_costs.extend_from_slice(costs);
         } else {
@@ -309,42 +295,15 @@ impl Policy {
         }
     }
 
-    pub(super) fn on_reserve(
-        &mut self,
-        request: &SchedulingRequest<'_>,
-        slot: Slot,
-        hit_blocks: u32,
-    ) {
-        self.scorers
-            .iter_mut()
-            .for_each(|(_, scorer)| scorer.on_reserve(request, slot, hit_blocks));
-    }
-
-    pub(super) fn on_first_token(&mut self, request_id: RequestId, slot: Slot) {
-        self.scorers
-            .iter_mut()
-            .for_each(|(_, scorer)| scorer.on_first_token(request_id, slot));
-    }
-
-    pub(super) fn on_release(&mut self, request_id: RequestId, slot: Slot) {
-        self.scorers
-            .iter_mut()
-            .for_each(|(_, scorer)| scorer.on_release(request_id, slot));
-    }
-
-    pub(super) fn on_worker_removed(&mut self, slot: Slot) {
-        self.scorers
-            .iter_mut()
-            .for_each(|(_, scorer)| scorer.on_worker_removed(slot));
+    pub(super) fn scorers_mut(&mut self) -> impl Iterator<Item = &mut Box<dyn Scorer>> {
+        self.scorers.iter_mut().map(|(_, scorer)| scorer)
     }
 }
 
 /// Returns a hash of the prompt's first `blocks` blocks, or of all if there are fewer.
 pub(super) fn prefix_key(hashes: &[BlockHash], blocks: usize) -> Option<u64> {
-    let index = blocks.min(hashes.len()).checked_sub(1)?;
-    hashes
-        .get(index)
-        .map(|hash| (hash.0 >> 64) as u64 ^ hash.0 as u64)
+    let BlockHash(hash) = hashes[blocks.min(hashes.len()).checked_sub(1)?];
+    Some((hash >> 64) as u64 ^ hash as u64)
 }
 
 #[cfg(test)]

@@ -118,16 +118,17 @@ impl Params {
         range: RangeInclusive<f64>,
         default: f64,
     ) -> Result<f64, PolicyError> {
+        let expected = format!("a number from {} to {}", range.start(), range.end());
         let number = match self.take(key) {
             None => return Ok(default),
             Some(Value::Float(number)) => number,
             Some(Value::Int(number)) => number as f64,
-            Some(other) => return Err(self.invalid_value(key, &other, &describe_range(&range))),
+            Some(other) => return Err(self.invalid_value(key, &other, &expected)),
         };
         if range.contains(&number) {
             return Ok(number);
         }
-        Err(self.invalid_value(key, &Value::Float(number), &describe_range(&range)))
+        Err(self.invalid_value(key, &Value::Float(number), &expected))
     }
 
     /// Takes an integer, or `default` if the key is absent.
@@ -198,12 +199,8 @@ impl Params {
         if self.known_keys.is_empty() {
             return Err(PolicyError::new(path, "this component has no settings"));
         }
-        Err(PolicyError::unknown(
-            path,
-            "setting",
-            key,
-            self.known_keys.iter().copied(),
-        ))
+        let known = self.known_keys.iter().copied();
+        Err(PolicyError::unknown(path, "setting", key, known))
     }
 
     fn invalid_value(&self, key: &str, value: &Value, expected: &str) -> PolicyError {
@@ -225,8 +222,4 @@ pub(super) fn list(params: &mut Params, key: &'static str) -> Result<Vec<Value>,
         Some(Value::List(list)) => Ok(list),
         Some(other) => Err(params.error(key, format!("must be a list, got {}", other.kind()))),
     }
-}
-
-fn describe_range(range: &RangeInclusive<f64>) -> String {
-    format!("a number from {} to {}", range.start(), range.end())
 }

@@ -71,10 +71,8 @@ impl Picker for PowerOfTwoChoices {
         } else {
             first
         };
-        (
-            slots.get(chosen).copied().unwrap_or_default(),
-            slots.len().min(2),
-        )
+        let slot = slots.get(chosen).copied().unwrap_or_default();
+        (slot, slots.len().min(2))
     }
 }
 
@@ -92,10 +90,8 @@ pub(super) fn argmin(costs: &[f64]) -> Option<usize> {
     let low = lanes.iter().chain(rest).fold(f64::INFINITY, min);
     let contains_min = |costs: &[f64]| costs.iter().filter(|cost| **cost <= low).count() > 0;
     let index = costs.chunks(SCAN_CHUNK_SIZE).position(contains_min)? * SCAN_CHUNK_SIZE;
-    costs[index..]
-        .iter()
-        .position(|cost| *cost <= low)
-        .map(|offset| index + offset)
+    let offset = costs[index..].iter().position(|cost| *cost <= low)?;
+    Some(index + offset)
 }
 
 /// Returns the lowest-ranked slot among those costing at most `limit`, and the number of such
@@ -108,10 +104,8 @@ pub(super) fn pick_within_limit<R: Ord>(
 ) -> (Slot, usize) {
     let mut best: Option<(R, Slot)> = None;
     let mut count = 0;
-    for (slots, costs) in slots
-        .chunks(SCAN_CHUNK_SIZE)
-        .zip(costs.chunks(SCAN_CHUNK_SIZE))
-    {
+    let cost_chunks = costs.chunks(SCAN_CHUNK_SIZE);
+    for (slots, costs) in slots.chunks(SCAN_CHUNK_SIZE).zip(cost_chunks) {
         // Most chunks hold no match and are skipped with one vectorized check.
         if costs.iter().filter(|cost| **cost <= limit).count() == 0 {
             continue;
@@ -148,10 +142,8 @@ impl Softmin {
 
 impl Picker for Softmin {
     fn pick(&mut self, ctx: &ScoringContext<'_>, slots: &[Slot], costs: &[f64]) -> (Slot, usize) {
-        let bounds = |(low, high): (f64, f64), cost: &f64| (low.min(*cost), high.max(*cost));
-        let (low, high) = costs
-            .iter()
-            .fold((f64::INFINITY, f64::NEG_INFINITY), bounds);
+        let low = costs.iter().copied().fold(f64::INFINITY, f64::min);
+        let high = costs.iter().copied().fold(f64::NEG_INFINITY, f64::max);
         let scale = (high - low) * self.temperature;
         if scale.is_nan() || scale <= 0.0 {
             return LowestCostPicker.pick(ctx, slots, costs);

@@ -41,12 +41,6 @@ impl PopularPrefixDiscount {
     }
 
     fn count_depths(&mut self, hits: &[u32]) {
-        let Self {
-            counts,
-            seen_depths,
-            level_depths,
-            ..
-        } = self;
         let mut levels_left = MAX_LEVELS;
         // Most workers have no hit, so skip all-zero chunks.
         let nonzero_chunks = hits
@@ -54,39 +48,31 @@ impl PopularPrefixDiscount {
             .filter(|chunk| chunk.iter().fold(0, |any, hit| any | hit) > 0);
         for hit in nonzero_chunks.flatten().filter(|hit| **hit > 0) {
             let depth = (*hit).min(MAX_DEPTH) as usize;
-            if depth >= counts.len() {
-                seen_depths.resize(depth / 64 + 1, 0);
-                level_depths.resize(depth / 64 + 1, 0);
-                counts.resize(seen_depths.len() * 64, 0);
+            if depth >= self.counts.len() {
+                self.seen_depths.resize(depth / 64 + 1, 0);
+                self.level_depths.resize(depth / 64 + 1, 0);
+                self.counts.resize(self.seen_depths.len() * 64, 0);
             }
-            if counts[depth] == 0 {
-                seen_depths[depth / 64] |= 1 << (depth % 64);
-                level_depths[depth / 64] |= u64::from(levels_left > 0) << (depth % 64);
+            if self.counts[depth] == 0 {
+                self.seen_depths[depth / 64] |= 1 << (depth % 64);
+                self.level_depths[depth / 64] |= u64::from(levels_left > 0) << (depth % 64);
                 levels_left = levels_left.saturating_sub(1);
             }
-            counts[depth] += 1;
+            self.counts[depth] += 1;
         }
     }
 
     /// Accumulates replica counts from the deepest hit down, and resets the counts and bitsets.
     fn build_levels(&mut self) {
-        let Self {
-            counts,
-            seen_depths,
-            level_depths,
-            levels,
-            ..
-        } = self;
-        levels.clear();
+        self.levels.clear();
         let mut replicas = 0;
-        for (word, (seen_depths, level_depths)) in
-            seen_depths.iter_mut().zip(level_depths).enumerate().rev()
-        {
+        let words = self.seen_depths.iter_mut().zip(&mut self.level_depths);
+        for (word, (seen_depths, level_depths)) in words.enumerate().rev() {
             while *seen_depths != 0 {
                 let bit = 63 - seen_depths.leading_zeros() as usize;
-                replicas += std::mem::take(&mut counts[word * 64 + bit]);
+                replicas += std::mem::take(&mut self.counts[word * 64 + bit]);
                 if *level_depths >> bit & 1 == 1 {
-                    levels.push(((word * 64 + bit) as u32, replicas));
+                    self.levels.push(((word * 64 + bit) as u32, replicas));
                 }
                 *seen_depths &= !(1 << bit);
             }
@@ -95,16 +81,10 @@ impl PopularPrefixDiscount {
     }
 
     fn build_discounts(&mut self, recompute_weight: f64) {
-        let Self {
-            levels,
-            discounts,
-            max_depth,
-            ..
-        } = self;
         let mut cumulative = [0.0; MAX_LEVELS + 1];
         let mut previous_depth = 0;
         let mut sum = 0.0;
-        for (index, (depth, replicas)) in levels.iter().rev().enumerate() {
+        for (index, (depth, replicas)) in self.levels.iter().rev().enumerate() {
             let replicas = f64::from(*replicas);
             let per_block = if replicas > MAX_FULL_COST_REPLICAS {
                 1.0 - MAX_FULL_COST_REPLICAS / replicas + recompute_weight
@@ -115,23 +95,18 @@ impl PopularPrefixDiscount {
             previous_depth = *depth;
             cumulative[index + 1] = sum;
         }
-        *max_depth = if sum > 0.0 {
-            previous_depth as usize
-        } else {
-            0
-        };
-        if *max_depth > discounts.len() {
-            discounts.resize(*max_depth, 0.0);
+        if sum <= 0.0 {
+            self.max_depth = 0;
+            return;
         }
-        let mut rest = &mut discounts[..*max_depth];
-        let mut previous_depth = 0;
-        for ((depth, _), cached_discount) in
-            levels.iter().rev().zip(cumulative).filter(|_| sum > 0.0)
-        {
-            let (level, deeper) = rest.split_at_mut((*depth - previous_depth) as usize);
-            level.fill(sum - cached_discount);
-            rest = deeper;
-            previous_depth = *depth;
+        self.max_depth = previous_depth as usize;
+        if self.max_depth > self.discounts.len() {
+            self.discounts.resize(self.max_depth, 0.0);
+        }
+        let mut start = 0;
+        for (&(depth, _), cached_discount) in self.levels.iter().rev().zip(cumulative) {
+            self.discounts[start..depth as usize].fill(sum - cached_discount);
+            start = depth as usize;
         }
     }
 

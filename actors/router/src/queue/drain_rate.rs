@@ -43,10 +43,10 @@ impl DrainRate {
 
     /// Advances the moving average to `now`.
     pub(super) fn advance(&mut self, now: Duration) {
-        let Some(last_update) = self.last_update.replace(now) else {
-            self.last_update = None;
+        let Some(last_update) = self.last_update else {
             return;
         };
+        self.last_update = Some(now);
         let elapsed = now.saturating_sub(last_update).as_secs_f64();
         let decay = (-elapsed / TIME_CONSTANT_SECS).exp();
         self.tokens *= decay;

@@ -53,7 +53,8 @@ pub struct QueueEntry<T> {
 }
 
 /// Why the queue rejected or dropped a request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum ShedReason {
     /// The tenant has used its share of the queue.
     TenantShare,
@@ -71,15 +72,8 @@ pub enum ShedReason {
 
 impl ShedReason {
     /// Returns the metric label value.
-    pub const fn label(self) -> &'static str {
-        match self {
-            Self::TenantShare => "tenant_share",
-            Self::Full => "full",
-            Self::PredictedTimeout => "predicted_timeout",
-            Self::Displaced => "displaced",
-            Self::Timeout => "timeout",
-            Self::Deadline => "deadline",
-        }
+    pub fn label(self) -> &'static str {
+        self.into()
     }
 }
 

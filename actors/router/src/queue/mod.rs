@@ -150,29 +150,20 @@ impl<T> FairQueue<T> {
         payload: T,
         now: Duration,
     ) -> EnqueueResult<T> {
-        if !attrs.is_failover && self.would_time_out(&attrs, now) {
-            let excess_wait = self
-                .estimate_wait(&attrs)
-                .saturating_sub(self.max_wait(&attrs, now));
-            return Err((
-                QueueRejection {
+        if !attrs.is_failover && !attrs.has_capacity {
+            let wait = self.estimate_wait(&attrs);
+            let max_wait = self.config.max_wait(&attrs, now);
+            if wait > max_wait {
+                let rejection = QueueRejection {
                     reason: ShedReason::PredictedTimeout,
-                    retry_after: clamp_retry_after(excess_wait),
-                },
-                payload,
-            ));
+                    retry_after: clamp_retry_after(wait - max_wait),
+                };
+                return Err((rejection, payload));
+            }
         }
         let victim = match self.select_victim(&attrs) {
             Ok(victim) => victim,
-            Err(reason) => {
-                return Err((
-                    QueueRejection {
-                        reason,
-                        retry_after: self.retry_after(&attrs),
-                    },
-                    payload,
-                ));
-            }
+            Err(reason) => return Err((self.rejection(reason, &attrs), payload)),
         };
         let displaced = victim.and_then(|entry_id| self.remove(entry_id, now));
         Ok((self.insert(attrs, queue_reason, payload, now), displaced))
@@ -201,20 +192,14 @@ impl<T> FairQueue<T> {
         prefill_tokens: u64,
         now: Duration,
     ) -> Option<QueueEntry<T>> {
-        let by_age = self.oldest_overdue(now);
-        self.dispatches_since_aging = match by_age {
-            Some(oldest) if oldest == entry_id => 0,
-            Some(_) => self.dispatches_since_aging.saturating_add(1),
-            None => 0,
+        self.dispatches_since_aging = match self.oldest_overdue(now) {
+            Some(oldest) if oldest != entry_id => self.dispatches_since_aging.saturating_add(1),
+            _ => 0,
         };
-        let entry = self.entries.get(&entry_id)?;
-        let priority = effective_priority(&entry.attrs);
-        let attrs = entry.attrs.clone();
-        if let Some(class) = self.classes.get_mut(&priority) {
-            class.charge(
-                &attrs,
-                attrs.cost_tokens.saturating_sub(attrs.uncached_tokens) + prefill_tokens,
-            );
+        let attrs = &self.entries.get(&entry_id)?.attrs;
+        if let Some(class) = self.classes.get_mut(&effective_priority(attrs)) {
+            let output_tokens = attrs.cost_tokens.saturating_sub(attrs.uncached_tokens);
+            class.charge(attrs, output_tokens + prefill_tokens);
         }
         // The backlog is measured in arrival estimates, so the drain rate must be too.
         self.drain_rate.record(attrs.cost_tokens, now);
@@ -232,8 +217,8 @@ impl<T> FairQueue<T> {
             }
         }
         self.by_arrival.remove(&(entry.enqueued_at, entry_id));
-        self.deadlines
-            .remove(&(self.expires_at(&entry.attrs, entry.enqueued_at), entry_id));
+        let expires_at = self.config.expires_at(&entry.attrs, entry.enqueued_at);
+        self.deadlines.remove(&(expires_at, entry_id));
         self.update_usage(&entry.attrs, false);
         if entry.parked {
             self.parked.retain(|parked| *parked != entry_id);
@@ -247,11 +232,8 @@ impl<T> FairQueue<T> {
 
     /// Skips a request until [`Self::unpark_all`].
     pub fn park(&mut self, entry_id: EntryId) {
-        let Some(entry) = self
-            .entries
-            .get_mut(&entry_id)
-            .filter(|entry| !entry.parked)
-        else {
+        let entry = self.entries.get_mut(&entry_id);
+        let Some(entry) = entry.filter(|entry| !entry.parked) else {
             return;
         };
         entry.parked = true;
@@ -297,11 +279,8 @@ impl<T> FairQueue<T> {
     /// Removes and returns the requests that timed out or missed their deadline.
     pub fn expire(&mut self, now: Duration) -> Vec<(QueueEntry<T>, QueueRejection)> {
         let mut expired = Vec::new();
-        while let Some((expires_at, entry_id)) = self
-            .deadlines
-            .first()
-            .copied()
-            .filter(|(expires_at, _)| *expires_at <= now)
+        while let Some(&(expires_at, entry_id)) = self.deadlines.first()
+            && expires_at <= now
         {
             let Some(entry) = self.remove(entry_id, now) else {
                 self.deadlines.remove(&(expires_at, entry_id));
@@ -312,58 +291,35 @@ impl<T> FairQueue<T> {
             } else {
                 ShedReason::Timeout
             };
-            let retry_after = self.retry_after(&entry.attrs);
-            expired.push((
-                entry,
-                QueueRejection {
-                    reason,
-                    retry_after,
-                },
-            ));
+            let rejection = self.rejection(reason, &entry.attrs);
+            expired.push((entry, rejection));
         }
         expired
     }
 
-    /// Returns the `Retry-After` delay for a rejected request, from 1 to 60 seconds.
-    pub fn retry_after(&self, attrs: &QueueAttributes) -> Duration {
-        clamp_retry_after(self.estimate_wait(attrs))
+    /// Builds a rejection whose `Retry-After` delay is the estimated wait, from 1 to 60 seconds.
+    pub fn rejection(&self, reason: ShedReason, attrs: &QueueAttributes) -> QueueRejection {
+        QueueRejection {
+            reason,
+            retry_after: clamp_retry_after(self.estimate_wait(attrs)),
+        }
     }
 
     /// Estimates the queue time of a new request. Returns zero until the drain rate is known.
     pub fn estimate_wait(&self, attrs: &QueueAttributes) -> Duration {
         let priority = effective_priority(attrs);
-        let higher_priority_tokens: u64 = self
-            .classes
-            .range(..priority)
-            .map(|(_, class)| class.tokens())
-            .sum();
-        let same_class_tokens = self
-            .classes
-            .get(&priority)
-            .map_or(0, |class| class.tokens_ahead(attrs));
+        let higher_classes = self.classes.range(..priority);
+        let higher_priority_tokens: u64 = higher_classes.map(|(_, class)| class.tokens()).sum();
+        let same_class = self.classes.get(&priority);
+        let same_class_tokens = same_class.map_or(0, |class| class.tokens_ahead(attrs));
         self.drain_rate
             .time_to_drain(higher_priority_tokens + same_class_tokens)
     }
 
-    fn max_wait(&self, attrs: &QueueAttributes, now: Duration) -> Duration {
-        self.expires_at(attrs, now).saturating_sub(now)
-    }
-
-    fn would_time_out(&self, attrs: &QueueAttributes, now: Duration) -> bool {
-        !attrs.has_capacity && self.estimate_wait(attrs) > self.max_wait(attrs, now)
-    }
-
-    fn expires_at(&self, attrs: &QueueAttributes, enqueued_at: Duration) -> Duration {
-        self.config.expires_at(attrs, enqueued_at)
-    }
-
     fn oldest_overdue(&self, now: Duration) -> Option<EntryId> {
         let threshold = Duration::from_millis(self.config.aging_threshold_ms);
-        let oldest = self
-            .by_arrival
-            .first()
-            .filter(|(enqueued_at, _)| now.saturating_sub(*enqueued_at) >= threshold);
-        oldest.map(|(_, entry_id)| *entry_id)
+        let &(enqueued_at, entry_id) = self.by_arrival.first()?;
+        (now.saturating_sub(enqueued_at) >= threshold).then_some(entry_id)
     }
 
     fn insert(
@@ -377,26 +333,22 @@ impl<T> FairQueue<T> {
         self.next_id += 1;
         let sort_key = self.config.sort_key(&attrs, now);
         self.drain_rate.start(now);
-        self.classes
-            .entry(effective_priority(&attrs))
-            .or_default()
-            .insert(&attrs, sort_key, entry_id);
+        let class = self.classes.entry(effective_priority(&attrs)).or_default();
+        class.insert(&attrs, sort_key, entry_id);
         self.by_arrival.insert((now, entry_id));
         self.deadlines
-            .insert((self.expires_at(&attrs, now), entry_id));
+            .insert((self.config.expires_at(&attrs, now), entry_id));
         self.update_usage(&attrs, true);
-        self.entries.insert(
-            entry_id,
-            QueueEntry {
-                attrs,
-                enqueued_at: now,
-                queue_reason,
-                payload,
-                sort_key,
-                parked: false,
-                cached_hits: None,
-            },
-        );
+        let entry = QueueEntry {
+            attrs,
+            enqueued_at: now,
+            queue_reason,
+            payload,
+            sort_key,
+            parked: false,
+            cached_hits: None,
+        };
+        self.entries.insert(entry_id, entry);
         entry_id
     }
 }

@@ -45,15 +45,9 @@ impl QueueConfig {
             QueueOrder::ShortestMiss => attrs.uncached_tokens,
             QueueOrder::Cached => {
                 // Keep the penalty from making the request expire.
-                let max_penalty = self
-                    .expires_at(attrs, enqueued_at)
-                    .saturating_sub(enqueued_at)
-                    / 4;
-                let penalty = attrs
-                    .prefill_time
-                    .saturating_mul(self.prefill_penalty)
-                    .min(self.reorder_window())
-                    .min(max_penalty);
+                let max_penalty = self.max_wait(attrs, enqueued_at) / 4;
+                let penalty = attrs.prefill_time.saturating_mul(self.prefill_penalty);
+                let penalty = penalty.min(self.reorder_window()).min(max_penalty);
                 micros(attrs.deadline.saturating_add(penalty))
             }
         }
@@ -63,6 +57,10 @@ impl QueueConfig {
         attrs
             .deadline
             .min(enqueued_at + Duration::from_millis(self.max_wait_ms))
+    }
+
+    pub(super) fn max_wait(&self, attrs: &QueueAttributes, arrival: Duration) -> Duration {
+        self.expires_at(attrs, arrival).saturating_sub(arrival)
     }
 
     fn reorder_window(&self) -> Duration {
@@ -83,11 +81,10 @@ impl<T> FairQueue<T> {
         let key_span = u64::try_from(self.config.reorder_window().as_micros()).unwrap_or(u64::MAX);
         let head_len = (max_entries * RESCORE_HEAD / (RESCORE_HEAD + RESCORE_WINDOW)).max(1);
         let window_len = max_entries.saturating_sub(head_len);
-        let class = self.classes.get_mut(&effective_priority(&entry.attrs));
-        class
-            .map(|class| {
-                class.rescore_candidates(&entry.attrs.tenant, head, head_len, window_len, key_span)
-            })
+        self.classes
+            .get_mut(&effective_priority(&entry.attrs))
+            .and_then(|class| class.tenant_mut(&entry.attrs.tenant))
+            .map(|tenant| tenant.rescore_candidates(head, head_len, window_len, key_span))
             .unwrap_or_default()
     }
 
@@ -99,18 +96,14 @@ impl<T> FairQueue<T> {
 
     pub(crate) fn cache_hits(&mut self, entry_id: EntryId, hits: PrefixHits, now: Duration) {
         if let Some(entry) = self.entries.get_mut(&entry_id) {
-            entry.cached_hits =
-                Some((now, hits)).filter(|(_, hits)| hits.num_workers() <= MAX_CACHED_HITS);
+            entry.cached_hits = (hits.device.len() <= MAX_CACHED_HITS).then_some((now, hits));
         }
     }
 
     /// Updates a request's prefill estimate and reorders it.
     pub(crate) fn update_prefill_time(&mut self, entry_id: EntryId, prefill: Duration) {
-        let Some(entry) = self
-            .entries
-            .get_mut(&entry_id)
-            .filter(|entry| !entry.parked)
-        else {
+        let entry = self.entries.get_mut(&entry_id);
+        let Some(entry) = entry.filter(|entry| !entry.parked) else {
             return;
         };
         entry.attrs.prefill_time = prefill;

@@ -17,7 +17,7 @@ const MAX_IDLE_TENANTS: usize = 4_096;
 const VIRTUAL_TIME_SCALE: u64 = 1_024;
 
 #[derive(Debug, Default)]
-struct TenantQueue {
+pub(super) struct TenantQueue {
     virtual_time: u64,
     weight: u32,
     /// Unparked entries by sort key.
@@ -39,47 +39,34 @@ impl TenantQueue {
         !self.suspended && !self.entries.is_empty()
     }
 
-    /// See [`PriorityClass::rescore_candidates`].
-    fn rescore_candidates(
+    /// Returns the first `head_len` entries and a rotating window of `window_len` more whose keys
+    /// are within `key_span` of the first.
+    pub(super) fn rescore_candidates(
         &mut self,
         head: EntryId,
         head_len: usize,
         window_len: usize,
         key_span: u64,
     ) -> Vec<EntryId> {
-        let Self {
-            entries,
-            rescore_cursor,
-            ..
-        } = self;
+        let entries = &self.entries;
         // If `head` is not first, aging promoted it and the order is irrelevant.
-        let Some(first) = entries
-            .first()
-            .copied()
-            .filter(|(_, entry_id)| *entry_id == head)
-        else {
+        let Some((first_key, _)) = entries.first().filter(|(_, id)| *id == head) else {
             return Vec::new();
         };
-        let mut candidates: Vec<EntryId> = entries
-            .iter()
-            .take(head_len)
-            .map(|(_, entry_id)| *entry_id)
-            .collect();
+        let mut candidates: Vec<_> = entries.iter().take(head_len).map(|(_, id)| *id).collect();
         let Some(last) = entries.iter().nth(head_len - 1).copied() else {
             return candidates;
         };
         // Resume at the cursor and stop at entries too far back to reach the head.
-        let from = rescore_cursor.map_or(last, |rescore_cursor| last.max(rescore_cursor));
-        let max_key = first.0.saturating_add(key_span);
+        let from = self.rescore_cursor.map_or(last, |cursor| last.max(cursor));
+        let max_key = first_key.saturating_add(key_span);
         let rest = entries
             .range((Excluded(from), Unbounded))
             .take_while(|(key, _)| *key <= max_key);
         let window: Vec<(u64, EntryId)> = rest.take(window_len).copied().collect();
         // Wrap around after a partial window.
-        *rescore_cursor = window
-            .last()
-            .copied()
-            .filter(|_| window.len() == window_len);
+        let is_full = window.len() == window_len;
+        self.rescore_cursor = window.last().copied().filter(|_| is_full);
         candidates.extend(window.into_iter().map(|(_, entry_id)| entry_id));
         candidates
     }
@@ -130,11 +117,8 @@ impl PriorityClass {
 
     pub(super) fn peek(&self) -> Option<EntryId> {
         let (_, tenant) = self.ready.first()?;
-        self.tenants
-            .get(tenant)?
-            .entries
-            .first()
-            .map(|(_, entry_id)| *entry_id)
+        let (_, entry_id) = self.tenants.get(tenant)?.entries.first()?;
+        Some(*entry_id)
     }
 
     /// Returns the last request of the tenant with the highest virtual time.
@@ -144,22 +128,18 @@ impl PriorityClass {
     }
 
     pub(super) fn last_of_tenant(&self, tenant: &Arc<str>) -> Option<EntryId> {
-        self.tenants
-            .get(tenant)?
-            .entries
-            .last()
-            .map(|(_, entry_id)| *entry_id)
+        let (_, entry_id) = self.tenants.get(tenant)?.entries.last()?;
+        Some(*entry_id)
     }
 
     pub(super) fn insert(&mut self, attrs: &QueueAttributes, key: u64, entry_id: EntryId) {
-        let virtual_time = self.virtual_time;
         let name = attrs.tenant.clone();
         let tenant = self.tenants.entry(name.clone()).or_default();
         if tenant.is_backlogged() {
             self.total_weight -= u64::from(tenant.weight);
         } else {
             self.idle.remove(&(tenant.virtual_time, name.clone()));
-            tenant.virtual_time = tenant.virtual_time.max(virtual_time);
+            tenant.virtual_time = tenant.virtual_time.max(self.virtual_time);
         }
         tenant.weight = attrs.weight.max(1);
         self.total_weight += u64::from(tenant.weight);
@@ -194,10 +174,9 @@ impl PriorityClass {
         }
         while let Some((idle_time, _)) = self.idle.first()
             && (*idle_time <= self.virtual_time || self.idle.len() > MAX_IDLE_TENANTS)
+            && let Some((_, name)) = self.idle.pop_first()
         {
-            if let Some((_, name)) = self.idle.pop_first() {
-                self.tenants.remove(&name);
-            }
+            self.tenants.remove(&name);
         }
     }
 
@@ -234,20 +213,8 @@ impl PriorityClass {
         }
     }
 
-    /// Returns the tenant's first `head_len` entries and a rotating window of `window_len` more
-    /// whose keys are within `key_span` of the first.
-    pub(super) fn rescore_candidates(
-        &mut self,
-        tenant: &Arc<str>,
-        head: EntryId,
-        head_len: usize,
-        window_len: usize,
-        key_span: u64,
-    ) -> Vec<EntryId> {
-        self.tenants
-            .get_mut(tenant)
-            .map(|tenant| tenant.rescore_candidates(head, head_len, window_len, key_span))
-            .unwrap_or_default()
+    pub(super) fn tenant_mut(&mut self, name: &str) -> Option<&mut TenantQueue> {
+        self.tenants.get_mut(name)
     }
 
     /// Changes the sort key of an unparked entry.

@@ -52,10 +52,8 @@ impl<T> FairQueue<T> {
         };
         let new_usage = (tenant_queued as u64 + 1) * 1_000 / u64::from(attrs.weight.max(1));
         if *largest != attrs.tenant && *weighted_usage > new_usage {
-            return self
-                .tenant_victim(largest, attrs.priority)
-                .map(Some)
-                .ok_or(ShedReason::Full);
+            let victim = self.tenant_victim(largest, attrs.priority);
+            return victim.map(Some).ok_or(ShedReason::Full);
         }
         Err(if self.tenants.len() > 1 && *largest == attrs.tenant {
             ShedReason::TenantShare
@@ -85,8 +83,8 @@ impl<T> FairQueue<T> {
         usage.weight = attrs.weight;
         let class_count = usage.classes.entry(attrs.priority).or_default();
         if is_insert {
-            *class_count = *class_count + 1;
-            usage.num_queued = usage.num_queued + 1;
+            *class_count += 1;
+            usage.num_queued += 1;
         } else {
             *class_count = class_count.saturating_sub(1);
             usage.num_queued = usage.num_queued.saturating_sub(1);
@@ -97,9 +95,8 @@ impl<T> FairQueue<T> {
         if usage.num_queued == 0 {
             self.tenants.remove(&attrs.tenant);
         } else {
-            let weighted_usage = usage.weighted_usage();
             self.tenants_by_usage
-                .insert((weighted_usage, attrs.tenant.clone()));
+                .insert((usage.weighted_usage(), attrs.tenant.clone()));
         }
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 /// The window over which the request rate is measured.
 pub const WINDOW: Duration = Duration::from_secs(1);
 
-/// The maximum number of partitions per model.
+/// The maximum number of partitions per model; a power of two.
 pub const MAX_PARTITIONS: u32 = 64;
 
 /// Thresholds for splitting and merging partitions.
@@ -90,11 +90,9 @@ impl PartitionScaler {
 
 /// Allows one or two partitions per router.
 fn max_useful_partitions(routers: usize) -> u32 {
-    u32::try_from(routers)
-        .unwrap_or(u32::MAX)
-        .clamp(1, MAX_PARTITIONS)
-        .next_power_of_two()
-        .min(MAX_PARTITIONS)
+    routers
+        .clamp(1, MAX_PARTITIONS as usize)
+        .next_power_of_two() as u32
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 //! moves only its own partitions. Failover needs no state transfer: every router indexes all
 //! workers, and load reports cover the previous owner's reservations.
 
+use std::cmp::Reverse;
 use std::hash::Hasher;
 
 use starling_ids::{BlockHash, ModelId, NodeId};
@@ -27,12 +28,7 @@ pub fn partition_for(
 
 /// Sorts router nodes for a partition: the owner first, then its fallbacks.
 pub fn rank_routers(model: &ModelId, partition: u32, mut nodes: Vec<NodeId>) -> Vec<NodeId> {
-    nodes.sort_by_cached_key(|node| {
-        (
-            std::cmp::Reverse(weight(model, partition, node)),
-            node.clone(),
-        )
-    });
+    nodes.sort_by_cached_key(|node| (Reverse(weight(model, partition, node)), node.clone()));
     nodes
 }
 

@@ -46,20 +46,14 @@ impl LatencyHistogram {
     #[must_use]
     pub fn since(&self, before: &Self) -> Self {
         let before = before.0.iter().copied().chain(std::iter::repeat(0));
-        Self(
-            self.0
-                .iter()
-                .zip(before)
-                .map(|(now, before)| now.saturating_sub(before))
-                .collect(),
-        )
+        let counts = self.0.iter().zip(before);
+        let increases = counts.map(|(now, before)| now.saturating_sub(before));
+        Self(increases.collect())
     }
 
     /// Returns the number of samples.
     pub fn count(&self) -> u64 {
-        self.0
-            .iter()
-            .fold(0, |sum, count| sum.saturating_add(*count))
+        self.0.iter().copied().fold(0, u64::saturating_add)
     }
 
     /// Returns the latency in milliseconds at `quantile` (0 to 1), or `None` if there are no
@@ -76,11 +70,7 @@ impl LatencyHistogram {
             cumulative >= rank
         })?;
         // Use the bucket's geometric midpoint.
-        let middle = if bucket == 0 {
-            0.0
-        } else {
-            bucket as f64 - 0.5
-        };
+        let middle = (bucket as f64 - 0.5).max(0.0);
         Some(FIRST_BUCKET_MS * (middle / BUCKETS_PER_DOUBLING).exp2())
     }
 }

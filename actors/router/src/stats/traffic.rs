@@ -1,6 +1,6 @@
 //! Cumulative per-model traffic counters of a router shard.
 //!
-//! These types are sent between nodes as MessagePack, so fields may only be appended.
+//! These types are sent between nodes as MessagePack.
 
 use serde::{Deserialize, Serialize};
 use starling_ids::ModelId;

@@ -30,15 +30,6 @@ pub const fn best_effort_limit(capacity: u32) -> u32 {
     capacity - capacity.div_ceil(4)
 }
 
-/// The worker resources that a request needs.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct ResourceDemand {
-    /// Sequence slots, one per choice.
-    pub sequences: u32,
-    /// Uncached prompt blocks; 0 skips the KV check.
-    pub blocks: u64,
-}
-
 /// Why a request has to wait or a worker is saturated.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum QueueReason {
@@ -113,24 +104,6 @@ impl AdmissionThresholds {
         }
     }
 
-    /// Returns whether `demand` fits within the worker's hard limits.
-    pub fn fits(
-        &self,
-        workers: &WorkerTable,
-        slot: Slot,
-        demand: ResourceDemand,
-        block_size: u32,
-    ) -> bool {
-        let free_seqs = workers.free_seqs(slot);
-        // Idle workers and workers with unknown limits accept any request.
-        if free_seqs == u32::MAX {
-            return true;
-        }
-        free_seqs >= demand.sequences
-            && (demand.blocks == 0
-                || demand.blocks <= self.available_blocks(workers, slot, block_size))
-    }
-
     /// Returns the KV blocks that can still be reserved, allowing for the worker's 1% watermark.
     pub fn available_blocks(&self, workers: &WorkerTable, slot: Slot, block_size: u32) -> u64 {
         let pool = u64::from(workers.limits[slot].kv_blocks);
@@ -142,5 +115,40 @@ impl AdmissionThresholds {
             .div_ceil(u64::from(block_size.max(1)));
         let max_blocks = (pool - pool / 100) * u64::from(self.kv_percent) / 100;
         max_blocks.saturating_sub(workers.used_blocks(slot) + queued_blocks)
+    }
+}
+
+/// A scalar reference for the vectorized capacity checks.
+#[cfg(test)]
+pub(crate) mod reference {
+    use super::{AdmissionThresholds, Slot, WorkerTable};
+
+    /// The worker resources that a request needs.
+    #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+    pub(crate) struct ResourceDemand {
+        /// Sequence slots, one per choice.
+        pub(crate) sequences: u32,
+        /// Uncached prompt blocks; 0 skips the KV check.
+        pub(crate) blocks: u64,
+    }
+
+    impl AdmissionThresholds {
+        /// Returns whether `demand` fits within the worker's hard limits.
+        pub(crate) fn fits(
+            &self,
+            workers: &WorkerTable,
+            slot: Slot,
+            demand: ResourceDemand,
+            block_size: u32,
+        ) -> bool {
+            let free_seqs = workers.free_seqs(slot);
+            // Idle workers and workers with unknown limits accept any request.
+            if free_seqs == u32::MAX {
+                return true;
+            }
+            free_seqs >= demand.sequences
+                && (demand.blocks == 0
+                    || demand.blocks <= self.available_blocks(workers, slot, block_size))
+        }
     }
 }

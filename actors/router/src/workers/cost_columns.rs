@@ -136,7 +136,7 @@ impl CostColumns {
     #[inline(always)]
     #[allow(
         clippy::needless_range_loop,
-        reason = "indexing is clearer than zipping ten slices"
+        reason = "clearer than zipping ten slices"
     )]
     pub(crate) fn accumulate(
         &self,
@@ -189,36 +189,23 @@ impl CostColumns {
                 f64::INFINITY
             }
         };
-        let num_slots = available_blocks
-            .len()
-            .min(hits.len())
-            .min(self.prefill_ms_per_token.len());
-        let (available_blocks, rest) = available_blocks[..num_slots].as_chunks::<8>();
+        let rates = &self.prefill_ms_per_token;
+        let num_slots = available_blocks.len().min(hits.len()).min(rates.len());
+        let (blocks, blocks_rest) = available_blocks[..num_slots].as_chunks::<8>();
         let (hits, hits_rest) = hits[..num_slots].as_chunks::<8>();
-        let (prefill_ms_per_token, prefill_rest) =
-            self.prefill_ms_per_token[..num_slots].as_chunks::<8>();
+        let (rates, rates_rest) = rates[..num_slots].as_chunks::<8>();
         // Eight accumulators break the dependency chain.
         let mut minima = [f64::INFINITY; 8];
-        for ((available_blocks, hits), prefill_ms_per_token) in
-            available_blocks.iter().zip(hits).zip(prefill_ms_per_token)
-        {
+        for ((blocks, hits), rates) in blocks.iter().zip(hits).zip(rates) {
             for index in 0..8 {
-                minima[index] = fast_min(
-                    cost_fn(
-                        available_blocks[index],
-                        hits[index],
-                        prefill_ms_per_token[index],
-                    ),
-                    minima[index],
-                );
+                let cost = cost_fn(blocks[index], hits[index], rates[index]);
+                minima[index] = fast_min(cost, minima[index]);
             }
         }
-        let rest = rest.iter().zip(hits_rest).zip(prefill_rest);
-        rest.map(|((available_blocks, hits), prefill_ms_per_token)| {
-            cost_fn(*available_blocks, *hits, *prefill_ms_per_token)
-        })
-        .chain(minima)
-        .fold(f64::INFINITY, fast_min)
+        let rest = blocks_rest.iter().zip(hits_rest).zip(rates_rest);
+        rest.map(|((blocks, hits), rate)| cost_fn(*blocks, *hits, *rate))
+            .chain(minima)
+            .fold(f64::INFINITY, fast_min)
     }
 
     pub(crate) fn set_capacity(&mut self, slot: Slot, available_blocks: u64, has_capacity: bool) {
@@ -236,18 +223,11 @@ impl CostColumns {
 
     /// Returns whether the request fits on every worker even without cache hits.
     pub(crate) fn all_fit(&self, sequences: u32, tokens: f64, block_size: f64) -> bool {
+        let lacks_seqs = |free: &&u32| **free < sequences;
+        let lacks_blocks = |available: &&f64| **available * block_size < tokens;
         // `count` vectorizes, and an early exit would rarely be taken.
-        self.free_seqs
-            .iter()
-            .filter(|free_seqs| **free_seqs < sequences)
-            .count()
-            == 0
-            && self
-                .available_blocks
-                .iter()
-                .filter(|available_blocks| **available_blocks * block_size < tokens)
-                .count()
-                == 0
+        self.free_seqs.iter().filter(lacks_seqs).count() == 0
+            && self.available_blocks.iter().filter(lacks_blocks).count() == 0
     }
 
     pub(crate) fn push_slot(&mut self) {

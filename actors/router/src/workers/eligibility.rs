@@ -125,19 +125,17 @@ impl Eligibility {
             return eligible.clear();
         }
         let sequences = request.num_choices.max(1);
-        let (tokens, block_size) = prompt_and_block_size(request);
+        let tokens = f64::from(request.prompt_tokens);
+        let block_size = f64::from(request.block_size.max(1));
         let columns = &workers.columns;
         let any_backoff = now < self.latest_backoff_end;
         if !any_backoff && columns.all_fit(sequences, tokens.max(1.0), block_size) {
             return;
         }
-        eligible.retain(|slot| {
-            let slot = *slot;
+        eligible.retain(|&slot| {
+            let hit_tokens = f64::from(hits.get(slot).copied().unwrap_or(0)) * block_size;
             // The last token is always computed to produce logits.
-            let uncached = fast_max(
-                tokens - f64::from(hits.get(slot).copied().unwrap_or(0)) * block_size,
-                1.0,
-            );
+            let uncached = fast_max(tokens - hit_tokens, 1.0);
             // An overdue request may wait for blocks on any unsaturated worker.
             let fits = uncached <= columns.available_blocks[slot] * block_size
                 || request.overdue && columns.has_capacity[slot];
@@ -155,22 +153,17 @@ impl Eligibility {
         workers: &WorkerTable,
         eligible: &[Slot],
         now: Duration,
-        available_blocks: &mut Vec<f64>,
-    ) {
-        available_blocks.clear();
-        available_blocks.resize(workers.num_slots(), -1.0);
-        if workers.thresholds().is_some() && !self.any_has_capacity(workers, eligible, now) {
-            return;
+    ) -> Vec<f64> {
+        let mut available_blocks = vec![-1.0; workers.num_slots()];
+        let is_unlimited = workers.thresholds().is_none();
+        if !is_unlimited && !self.any_has_capacity(workers, eligible, now) {
+            return available_blocks;
         }
         let columns = &workers.columns;
         let sequences = request.num_choices.max(1);
-        let any_backoff = workers.thresholds().is_some() && now < self.latest_backoff_end;
-        for slot in eligible
-            .iter()
-            .copied()
-            .filter(|slot| !(any_backoff && self.is_backing_off(*slot, now)))
-        {
-            if columns.free_seqs[slot] >= sequences || workers.thresholds().is_none() {
+        for &slot in eligible {
+            let has_free_seqs = columns.free_seqs[slot] >= sequences;
+            if is_unlimited || (has_free_seqs && !self.is_backing_off(slot, now)) {
                 let may_wait_on_worker = request.overdue && columns.has_capacity[slot];
                 available_blocks[slot] = if may_wait_on_worker {
                     f64::INFINITY
@@ -179,6 +172,7 @@ impl Eligibility {
                 };
             }
         }
+        available_blocks
     }
 
     pub(crate) fn has_capacity(&self, workers: &WorkerTable, now: Duration) -> bool {
@@ -201,20 +195,13 @@ impl Eligibility {
             };
             counts[index] = (counts[index].0 + 1, Some(reason));
         }
-        counts
-            .into_iter()
-            .max_by_key(|(count, _)| *count)
-            .and_then(|(_, reason)| reason)
+        let (_, reason) = counts.into_iter().max_by_key(|(count, _)| *count)?;
+        reason
     }
 
-    pub(crate) fn record_dispatch(
-        &mut self,
-        slot: Slot,
-        reservation: ReservationId,
-        now: Duration,
-    ) {
+    pub(crate) fn record_dispatch(&mut self, slot: Slot, id: ReservationId, now: Duration) {
         if self.breakers[slot].record_dispatch(now) {
-            self.probes[slot] = Some(reservation);
+            self.probes[slot] = Some(id);
         }
     }
 
@@ -257,14 +244,12 @@ impl Eligibility {
     }
 
     fn update_tripped(&mut self, slot: Slot) {
-        match (
-            self.tripped.binary_search(&slot),
-            self.breakers[slot].is_closed(),
-        ) {
-            (Ok(index), true) => {
+        let is_closed = self.breakers[slot].is_closed();
+        match self.tripped.binary_search(&slot) {
+            Ok(index) if is_closed => {
                 self.tripped.remove(index);
             }
-            (Err(index), false) => self.tripped.insert(index, slot),
+            Err(index) if !is_closed => self.tripped.insert(index, slot),
             _ => {}
         }
     }
@@ -278,18 +263,9 @@ impl Eligibility {
     }
 
     fn any_has_capacity(&self, workers: &WorkerTable, slots: &[Slot], now: Duration) -> bool {
-        workers.columns.num_with_capacity > 0
-            && slots
-                .iter()
-                .any(|slot| self.slot_has_capacity(workers, *slot, now))
+        let has_capacity = |slot: &Slot| self.slot_has_capacity(workers, *slot, now);
+        workers.columns.num_with_capacity > 0 && slots.iter().any(has_capacity)
     }
-}
-
-fn prompt_and_block_size(request: &SchedulingRequest<'_>) -> (f64, f64) {
-    (
-        f64::from(request.prompt_tokens),
-        f64::from(request.block_size.max(1)),
-    )
 }
 
 fn is_serving(workers: &WorkerTable, slot: Slot) -> bool {

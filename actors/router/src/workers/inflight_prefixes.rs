@@ -55,16 +55,11 @@ impl InflightPrefixes {
         self.root_by_reservation.insert(reservation, root);
     }
 
-    pub(crate) fn mark_prefilled(&mut self, reservation: ReservationId) {
-        let siblings = self
-            .root_by_reservation
-            .get(&reservation)
-            .and_then(|root| self.roots.get_mut(root));
-        if let Some(prompt) = siblings.and_then(|prompts| {
-            prompts
-                .iter_mut()
-                .find(|prompt| prompt.reservation == reservation)
-        }) {
+    pub(crate) fn mark_prefilled(&mut self, id: ReservationId) {
+        if let Some(root) = self.root_by_reservation.get(&id)
+            && let Some(siblings) = self.roots.get_mut(root)
+            && let Some(prompt) = siblings.iter_mut().find(|prompt| prompt.reservation == id)
+        {
             prompt.is_prefilled = true;
         }
     }
@@ -95,20 +90,11 @@ impl InflightPrefixes {
         for prompt in siblings {
             let mut depth = common_prefix_len(&prompt.chain, chain);
             if !prompt.is_prefilled {
-                depth = depth.min(
-                    prompt
-                        .chain
-                        .len()
-                        .saturating_sub(blocks_per_step(prompt.slot)),
-                );
+                let last_chunk = blocks_per_step(prompt.slot);
+                depth = depth.min(prompt.chain.len().saturating_sub(last_chunk));
             }
             on_hit(prompt.slot, u32::try_from(depth).unwrap_or(u32::MAX));
         }
-    }
-
-    #[cfg(test)]
-    fn len(&self) -> usize {
-        self.root_by_reservation.len()
     }
 }
 
@@ -145,6 +131,12 @@ mod tests {
         let mut hits = Vec::new();
         inflight.for_each_hit(chain, |_| 4, |slot, depth| hits.push((slot, depth)));
         hits
+    }
+
+    impl InflightPrefixes {
+        fn len(&self) -> usize {
+            self.root_by_reservation.len()
+        }
     }
 
     #[test]

@@ -2,23 +2,13 @@
 
 use starling_protocol::load::StepRates;
 
-#[derive(Debug, Clone, Copy)]
+/// Running sums of each rate over `count` workers.
+#[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct MeanRates {
-    sum: StepRates,
+    prefill_sum: f64,
+    decode_sum: f64,
+    step_sum: f64,
     count: usize,
-}
-
-impl Default for MeanRates {
-    fn default() -> Self {
-        Self {
-            sum: StepRates {
-                prefill_ms_per_token: 0.0,
-                decode_ms_per_sequence: 0.0,
-                step_ms: 0.0,
-            },
-            count: 0,
-        }
-    }
 }
 
 impl MeanRates {
@@ -46,16 +36,16 @@ impl MeanRates {
         }
         let count = self.count as f64;
         StepRates {
-            prefill_ms_per_token: self.sum.prefill_ms_per_token / count,
-            decode_ms_per_sequence: self.sum.decode_ms_per_sequence / count,
-            step_ms: self.sum.step_ms / count,
+            prefill_ms_per_token: self.prefill_sum / count,
+            decode_ms_per_sequence: self.decode_sum / count,
+            step_ms: self.step_sum / count,
         }
     }
 
     fn add(&mut self, rates: StepRates, sign: f64) {
-        self.sum.prefill_ms_per_token += sign * rates.prefill_ms_per_token;
-        self.sum.decode_ms_per_sequence += sign * rates.decode_ms_per_sequence;
-        self.sum.step_ms += sign * rates.step_ms;
+        self.prefill_sum += sign * rates.prefill_ms_per_token;
+        self.decode_sum += sign * rates.decode_ms_per_sequence;
+        self.step_sum += sign * rates.step_ms;
     }
 }
 

@@ -66,9 +66,10 @@ impl OffloadedHits {
 
     /// Returns the reads needed to send blocks `from..to`.
     pub fn plan_reads(self, rates: TierRates, from: u32, to: u32) -> TierReads {
-        let [device, host, disk] = self.depths();
+        let [device_end, host_end, disk_end] = self.depths();
         let between = |first: u32, last: u32| last.min(to).saturating_sub(first.max(from));
-        let (host, disk) = (between(device, host), between(host, disk));
+        let host = between(device_end, host_end);
+        let disk = between(host_end, disk_end);
         // Ignore the rate of an unused tier, which may be NaN.
         let if_read = |blocks: u32, duration_ms: f64| if blocks > 0 { duration_ms } else { 0.0 };
         let duration_ms = f64::from(host) * if_read(host, rates.host_ms)
@@ -84,16 +85,9 @@ impl OffloadedHits {
     /// Returns the hits with the longer total prefix.
     #[must_use]
     pub fn longer(self, other: Self) -> Self {
-        let total_depth = |hits: &Self| {
-            hits.device
-                .saturating_add(hits.host)
-                .saturating_add(hits.disk)
-        };
-        if total_depth(&other) > total_depth(&self) {
-            other
-        } else {
-            self
-        }
+        let [.., depth] = self.depths();
+        let [.., other_depth] = other.depths();
+        if other_depth > depth { other } else { self }
     }
 
     /// Plans to onboard up to `max_blocks`, using each tier only if it beats recomputing at
@@ -105,10 +99,8 @@ impl OffloadedHits {
         let mut add_if_faster = |blocks: u32, duration_ms: f64| {
             // A NaN rate fails the comparison.
             if blocks > 0 && duration_ms >= 0.0 && duration_ms < f64::from(blocks) * block_ms {
-                plan = OnboardPlan {
-                    blocks: plan.blocks + blocks,
-                    duration_ms: plan.duration_ms + duration_ms,
-                };
+                plan.blocks += blocks;
+                plan.duration_ms += duration_ms;
             }
         };
         add_if_faster(host, f64::from(host) * rates.host_ms);

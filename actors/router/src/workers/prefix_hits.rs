@@ -10,10 +10,3 @@ pub struct PrefixHits {
     /// Slots and their offload-tier hits.
     pub(crate) offloaded: Vec<(u32, OffloadedHits)>,
 }
-
-impl PrefixHits {
-    /// Returns the number of workers with a hit.
-    pub fn num_workers(&self) -> usize {
-        self.device.len()
-    }
-}

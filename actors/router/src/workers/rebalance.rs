@@ -61,12 +61,8 @@ pub struct Rebalancer {
 impl Rebalancer {
     /// Returns a migration off the slowest overloaded worker, if one is due.
     pub fn evaluate(&mut self, estimates: &[StepEstimate], now: Duration) -> Option<RebalancePlan> {
-        let num_slots = estimates
-            .iter()
-            .map(|estimate| estimate.slot + 1)
-            .max()
-            .unwrap_or(0);
-        self.overloaded_since.resize(num_slots, None);
+        let num_slots = estimates.iter().map(|estimate| estimate.slot + 1).max();
+        self.overloaded_since.resize(num_slots.unwrap_or(0), None);
         let mut worst: Option<RebalancePlan> = None;
         for estimate in estimates {
             let plan =
@@ -83,13 +79,11 @@ impl Rebalancer {
                 worst = Some(plan);
             }
         }
-        if self
-            .last_migration
-            .is_some_and(|last_migration| now.saturating_sub(last_migration) < MIGRATION_INTERVAL)
-        {
+        let elapsed = self.last_migration.map(|last| now.saturating_sub(last));
+        if worst.is_none() || elapsed.is_some_and(|elapsed| elapsed < MIGRATION_INTERVAL) {
             return None;
         }
-        self.last_migration = worst.map_or(self.last_migration, |_| Some(now));
+        self.last_migration = Some(now);
         worst
     }
 

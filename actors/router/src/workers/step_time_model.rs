@@ -104,10 +104,8 @@ impl StepTimeModel {
             self.decode.observe(sampled_tokens, duration_ms);
         } else {
             let (intercept, slope) = self.decode_line();
-            self.prefill.observe(
-                prefill_tokens,
-                (duration_ms - intercept - slope * sampled_tokens).max(0.0),
-            );
+            let residual_ms = (duration_ms - intercept - slope * sampled_tokens).max(0.0);
+            self.prefill.observe(prefill_tokens, residual_ms);
         }
     }
 

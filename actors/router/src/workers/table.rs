@@ -4,7 +4,6 @@
 //! removed workers are reused.
 
 use std::collections::HashMap;
-use std::hash::Hasher;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -153,9 +152,18 @@ impl WorkerTable {
         self.identities.get(slot).and_then(Option::as_ref)
     }
 
+    pub(crate) fn worker_id(&self, slot: Slot) -> Option<&WorkerId> {
+        self.identity(slot).map(|(worker, _)| worker)
+    }
+
     /// Iterates over workers and their slots in arbitrary order.
     pub fn iter_slots(&self) -> impl Iterator<Item = (&WorkerId, Slot)> {
         self.slots.iter().map(|(worker, slot)| (worker, *slot))
+    }
+
+    /// Iterates over the slots that hold a worker, in ascending order.
+    pub(crate) fn occupied_slots(&self) -> impl Iterator<Item = Slot> {
+        (0..self.num_slots()).filter(|slot| self.identity(*slot).is_some())
     }
 
     /// Returns a worker's reported plus unreported sequences.
@@ -171,13 +179,9 @@ impl WorkerTable {
 
     /// Returns whether every slot holds a healthy worker that is not in cooldown.
     pub(crate) fn all_healthy(&self, now: Duration) -> bool {
-        now >= self.latest_cooldown_end
-            && self
-                .health
-                .iter()
-                .filter(|health| **health != WorkerHealth::Healthy)
-                .count()
-                == 0
+        let is_unhealthy = |health: &&WorkerHealth| **health != WorkerHealth::Healthy;
+        // Unlike `any`, `count` vectorizes.
+        now >= self.latest_cooldown_end && self.health.iter().filter(is_unhealthy).count() == 0
     }
 
     /// Returns the in-flight sequences of all workers.
@@ -217,26 +221,20 @@ impl WorkerTable {
         // Reservations undercount after a shard restart, and reports undercount when they are late.
         let in_flight = (report.running + report.waiting + self.unreported_seqs[slot])
             .max(self.sequences[slot]);
-        let queued = self.queued_tokens(slot);
-        let used_blocks = self.used_blocks(slot);
         self.columns.refresh(
             slot,
             self.rates[slot],
             self.limits[slot],
             in_flight,
-            queued,
-            used_blocks,
+            self.queued_tokens(slot),
+            self.used_blocks(slot),
         );
-        let (available_blocks, has_capacity) =
-            self.thresholds
-                .map_or((u64::MAX, true), |(thresholds, block_size)| {
-                    (
-                        thresholds.available_blocks(self, slot, block_size),
-                        thresholds.has_capacity(self, slot, block_size),
-                    )
-                });
-        self.columns
-            .set_capacity(slot, available_blocks, has_capacity);
+        let Some((thresholds, block_size)) = self.thresholds else {
+            return self.columns.set_capacity(slot, u64::MAX, true);
+        };
+        let available = thresholds.available_blocks(self, slot, block_size);
+        let has_capacity = thresholds.has_capacity(self, slot, block_size);
+        self.columns.set_capacity(slot, available, has_capacity);
     }
 
     /// Returns the thresholds and block size, or `None` if admission control is off.
@@ -273,11 +271,8 @@ impl WorkerTable {
         output_tokens: f64,
         now: Duration,
     ) {
-        self.recent_load.add(
-            slot,
-            work_tokens(self.rates[slot], prefill_tokens, output_tokens),
-            now,
-        );
+        let work = work_tokens(self.rates[slot], prefill_tokens, output_tokens);
+        self.recent_load.add(slot, work, now);
     }
 
     /// Raises a recovered worker's recent load to the maximum, so that it does not attract a burst.
@@ -347,9 +342,7 @@ impl WorkerTable {
         limits: WorkerLimits,
     ) -> Slot {
         let slot = self
-            .slots
-            .get(worker)
-            .copied()
+            .slot(worker)
             .or_else(|| self.vacant.pop())
             .unwrap_or_else(|| self.push_slot());
         let is_registered = self.identities[slot]
@@ -463,7 +456,6 @@ impl WorkerTable {
 
 /// Hashes a worker ID, with the same result on every node.
 fn worker_key(WorkerId { node, index }: &WorkerId) -> u64 {
-    let mut hasher = XxHash3_64::with_seed(1);
-    hasher.write(node.as_str().as_bytes());
-    mix(hasher.finish(), u64::from(*index))
+    let node_hash = XxHash3_64::oneshot_with_seed(1, node.as_str().as_bytes());
+    mix(node_hash, u64::from(*index))
 }

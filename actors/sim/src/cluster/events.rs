@@ -1,7 +1,4 @@
-//! Simulation events, ordered by time and then by insertion order for determinism.
-
-use std::cmp::Ordering;
-use std::time::Duration;
+//! Simulation events. Requests, workers, routers and gateways are identified by index.
 
 use starling_ids::BlockHash;
 use starling_kv::events::KvEvent;
@@ -37,7 +34,7 @@ pub(super) enum Event {
     },
     Admitted {
         request: usize,
-        number: u64,
+        seq: u64,
     },
     Prefilled(usize),
     Completed(usize),
@@ -58,31 +55,4 @@ pub(super) enum Event {
         worker: usize,
         blocks: Vec<(Option<BlockHash>, BlockHash)>,
     },
-}
-
-#[derive(Debug)]
-pub(super) struct ScheduledEvent {
-    pub(super) at: Duration,
-    pub(super) seq: u64,
-    pub(super) event: Event,
-}
-
-impl PartialEq for ScheduledEvent {
-    fn eq(&self, other: &Self) -> bool {
-        self.seq == other.seq
-    }
-}
-
-impl Eq for ScheduledEvent {}
-
-impl PartialOrd for ScheduledEvent {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl Ord for ScheduledEvent {
-    fn cmp(&self, other: &Self) -> Ordering {
-        (self.at, self.seq).cmp(&(other.at, other.seq))
-    }
 }

@@ -20,57 +20,38 @@ const LINK_BYTES_PER_SEC: f64 = 1e9;
 
 impl SimCluster<'_> {
     pub(super) fn schedule_faults(&mut self) {
-        if let Some(at) = self
-            .config
-            .faults
-            .kill_owner
-            .filter(|_| !self.config.per_gateway_routing)
+        if let Some(at) = self.config.faults.kill_owner
+            && !self.config.per_gateway_routing
         {
             self.schedule(at, Event::KillOwner);
         }
         if let Some((from, duration)) = self.config.faults.freeze_gateway {
             // The lowest-ranked node is the least likely to own the shard.
             let gateway = self.ranked_routers(0).last().copied().unwrap_or_default();
-            self.frozen = Some((gateway, from, from + duration));
+            self.frozen = Some((gateway, from..from + duration));
         }
     }
 
     pub(super) fn kill_owner(&mut self) {
-        let Some(owner) = self
-            .routers
-            .iter()
-            .position(|router| matches!(router, RouterState::Active(_)))
-        else {
+        let is_active = |router: &RouterState| matches!(router, RouterState::Active(_));
+        let Some(router) = self.routers.iter().position(is_active) else {
             return;
         };
-        if let RouterState::Active(shard) = self.routers[owner] {
+        if let RouterState::Active(shard) = self.routers[router] {
             self.kill_shard(shard);
         }
-        self.routers[owner] = RouterState::Dead;
-        self.subscriptions
-            .iter_mut()
-            .for_each(|subscription| *subscription = SubscriptionState::Unsubscribed);
+        self.routers[router] = RouterState::Dead;
+        self.subscriptions.fill(SubscriptionState::Unsubscribed);
         let successor = self
             .ranked_routers(0)
             .into_iter()
             .find(|router| self.routers[*router] != RouterState::Dead);
         for gateway in 0..self.gateways.len() {
-            let gossip_delay = self
-                .config
-                .max_gossip_delay
-                .mul_f64((mix(self.config.seed, gateway as u64) % 1_000) as f64 / 1e3);
-            self.schedule(
-                FAILURE_DETECTION_DELAY + gossip_delay,
-                Event::RouterDown {
-                    gateway,
-                    router: owner,
-                },
-            );
+            let jitter = (mix(self.config.seed, gateway as u64) % 1_000) as f64 / 1e3;
+            let delay = FAILURE_DETECTION_DELAY + self.config.max_gossip_delay.mul_f64(jitter);
+            self.schedule(delay, Event::RouterDown { gateway, router });
             if successor == Some(gateway) {
-                self.schedule(
-                    FAILURE_DETECTION_DELAY + gossip_delay,
-                    Event::StartFailover { router: gateway },
-                );
+                self.schedule(delay, Event::StartFailover { router: gateway });
             }
         }
     }
@@ -87,10 +68,7 @@ impl SimCluster<'_> {
             self.index
                 .add_worker(self.workers[worker].id.clone(), WORKER_INCARNATION)?;
             self.subscriptions[worker] = SubscriptionState::Syncing(Vec::new());
-            self.schedule(
-                self.config.network_latency,
-                Event::SnapshotRequested { worker },
-            );
+            self.send(1, Event::SnapshotRequested { worker });
         }
         Ok(())
     }
@@ -99,10 +77,8 @@ impl SimCluster<'_> {
         let blocks = self.workers[worker].engine.inventory();
         let transfer_time =
             Duration::from_secs_f64(blocks.len() as f64 * ENTRY_BYTES / LINK_BYTES_PER_SEC);
-        self.schedule(
-            self.config.network_latency + transfer_time,
-            Event::SnapshotReceived { worker, blocks },
-        );
+        let delay = self.config.network_latency + transfer_time;
+        self.schedule(delay, Event::SnapshotReceived { worker, blocks });
     }
 
     pub(super) fn apply_snapshot(
@@ -119,26 +95,14 @@ impl SimCluster<'_> {
                 self.index.apply(&id, WORKER_INCARNATION, event)?;
             }
         }
-        if self
-            .subscriptions
-            .iter()
-            .all(|subscription| matches!(subscription, SubscriptionState::Synced))
+        // The new owner starts routing once all snapshots have arrived.
+        let is_synced = |state: &SubscriptionState| matches!(state, SubscriptionState::Synced);
+        let is_rebuilding = |state: &RouterState| *state == RouterState::Rebuilding;
+        if self.subscriptions.iter().all(is_synced)
+            && let Some(router) = self.routers.iter().position(is_rebuilding)
         {
-            self.finish_failover()?;
+            self.routers[router] = RouterState::Active(self.start_shard()?);
         }
-        Ok(())
-    }
-
-    /// Starts routing on the new owner once all snapshots have arrived.
-    fn finish_failover(&mut self) -> Result<(), SimError> {
-        let Some(router) = self
-            .routers
-            .iter()
-            .position(|router| *router == RouterState::Rebuilding)
-        else {
-            return Ok(());
-        };
-        self.routers[router] = RouterState::Active(self.start_shard()?);
         Ok(())
     }
 }

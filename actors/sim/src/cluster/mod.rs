@@ -6,15 +6,15 @@ mod routing;
 mod serving;
 mod shard;
 
-use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use events::{Event, ScheduledEvent};
-use starling_engine::simulated::{SimulatedModel, TimingModel};
+use events::Event;
+use starling_engine::simulated::SimulatedModel;
 use starling_engine::{EngineError, LoadError, LoadedModel, ModelOptions};
-use starling_ids::{BlockHash, Incarnation, NameError, NodeId, TokenId, WorkerId};
+use starling_ids::{BlockHash, NameError, NodeId, TokenId, WorkerId};
 use starling_kv::events::KvEvent;
 use starling_kv::hash::HashSeed;
 use starling_kv::index::{IndexError, IndexLimits, PrefixIndex};
@@ -28,8 +28,8 @@ use starling_router::policy::PolicyError;
 use thiserror::Error;
 
 use super::trace::TraceRequest;
-use super::worker::SimWorker;
-use crate::config::SimConfig;
+use super::worker::{SimWorker, WORKER_INCARNATION};
+use crate::config::{BLOCK_SIZE, FaultSchedule, SimConfig};
 
 /// Worker queue limit, high enough that no request is rejected.
 const MAX_WAITING: u32 = u32::MAX / 2;
@@ -110,7 +110,7 @@ pub struct SimResult {
     pub completion_times: Vec<Duration>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 struct RequestState {
     tokens: Option<Arc<[TokenId]>>,
     hashes: Arc<[BlockHash]>,
@@ -120,14 +120,13 @@ struct RequestState {
     pending_dependencies: usize,
     gateway: usize,
     shard: Option<usize>,
-    first_token_at: Option<Duration>,
-    num_output_tokens: u32,
+    has_first_token: bool,
     done: bool,
     stats: RequestStats,
 }
 
 /// A gateway's view of the live routers and its in-flight request count per worker.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Gateway {
     routers: Vec<NodeId>,
     inflight: Vec<u32>,
@@ -145,7 +144,7 @@ enum RouterState {
 }
 
 /// State of the index's subscription to a worker's KV events.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 enum SubscriptionState {
     Synced,
     /// Buffers events until the snapshot arrives.
@@ -158,7 +157,8 @@ pub struct SimCluster<'a> {
     config: &'a SimConfig,
     trace: &'a [TraceRequest],
     now: Duration,
-    queue: BinaryHeap<Reverse<ScheduledEvent>>,
+    /// Pending events by time, then by insertion order for determinism.
+    queue: BTreeMap<(Duration, u64), Event>,
     next_seq: u64,
     model: VersionedModel,
     catalog: Arc<Catalog>,
@@ -177,7 +177,8 @@ pub struct SimCluster<'a> {
     seed: HashSeed,
     context_length: u32,
     result: SimResult,
-    frozen: Option<(usize, Duration, Duration)>,
+    /// The gateway to freeze and the interval of the freeze.
+    frozen: Option<(usize, Range<Duration>)>,
     is_queue_timer_armed: bool,
 }
 
@@ -191,25 +192,20 @@ impl<'a> SimCluster<'a> {
         let context_length = trace
             .iter()
             .map(|request| request.prompt_tokens + request.output_tokens + 1)
-            .max()
-            .unwrap_or(1)
-            .max(1_024);
-        let options = model_options(config);
-        let model = SimulatedModel::with_timing(&options, config.timing)?
+            .fold(1_024, u32::max);
+        let model = SimulatedModel::with_timing(&model_options(config), config.timing)?
             .with_context_length(context_length)
             .with_blocks(config.kv_blocks);
         let mut workers = Vec::with_capacity(config.workers);
         for number in 0..config.workers {
-            let id = WorkerId {
-                node: NodeId::new(&format!("w{number}"))?,
-                index: 0,
-            };
+            let node = NodeId::new(&format!("w{number}"))?;
+            let id = WorkerId { node, index: 0 };
             workers.push(SimWorker::new(id, model.core_engine()));
         }
         let nodes: Vec<NodeId> = (0..config.gateways)
             .map(|index| NodeId::new(&format!("g{index}")))
             .collect::<Result<_, _>>()?;
-        let new_gateway = || Gateway {
+        let gateway = Gateway {
             routers: nodes.clone(),
             inflight: vec![0; config.workers],
         };
@@ -217,25 +213,19 @@ impl<'a> SimCluster<'a> {
             config,
             trace,
             now: Duration::ZERO,
-            queue: BinaryHeap::new(),
+            queue: BTreeMap::new(),
             next_seq: 0,
             model: VersionedModel::from_card(model.card()),
             catalog: Arc::new(build_catalog(config, model.card(), &workers)),
-            gateways: std::iter::repeat_with(new_gateway)
-                .take(config.gateways)
-                .collect(),
+            gateways: vec![gateway; config.gateways],
             routers: vec![RouterState::Standby; config.gateways],
             nodes,
             shards: Vec::new(),
             index: PrefixIndex::new(IndexLimits::default()),
-            subscriptions: (0..config.workers)
-                .map(|_| SubscriptionState::Synced)
-                .collect(),
+            subscriptions: vec![SubscriptionState::Synced; config.workers],
             load_reports: vec![None; config.workers],
             workers,
-            requests: std::iter::repeat_with(RequestState::default)
-                .take(trace.len())
-                .collect(),
+            requests: vec![RequestState::default(); trace.len()],
             next_arrival: 0,
             seed: model.card().hash_seed,
             context_length,
@@ -253,19 +243,15 @@ impl<'a> SimCluster<'a> {
     fn init_routing(&mut self) -> Result<(), SimError> {
         for worker in &self.workers {
             self.index
-                .add_worker(worker.id.clone(), worker.incarnation)?;
+                .add_worker(worker.id.clone(), WORKER_INCARNATION)?;
         }
-        let num_shards = if self.config.per_gateway_routing {
-            self.config.gateways
+        if self.config.per_gateway_routing {
+            for _ in 0..self.config.gateways {
+                self.start_shard()?;
+            }
         } else {
-            1
-        };
-        for _ in 0..num_shards {
-            self.start_shard()?;
-        }
-        if !self.config.per_gateway_routing {
             let owner = self.ranked_routers(0).first().copied().unwrap_or_default();
-            self.routers[owner] = RouterState::Active(0);
+            self.routers[owner] = RouterState::Active(self.start_shard()?);
         }
         Ok(())
     }
@@ -285,57 +271,45 @@ impl<'a> SimCluster<'a> {
     /// # Errors
     /// Propagates engine, index and policy errors.
     pub fn run(mut self, mut progress: impl FnMut(usize, Duration)) -> Result<SimResult, SimError> {
-        match self.config.concurrency {
-            Some(concurrency) => (0..concurrency).for_each(|_| self.schedule_next_arrival()),
-            None => self.schedule_next_arrival(),
+        for _ in 0..self.config.concurrency.unwrap_or(1) {
+            self.schedule_next_arrival();
         }
         let mut first_arrival = None;
-        while let Some(Reverse(scheduled)) = self.queue.pop() {
-            self.now = scheduled.at;
-            if matches!(scheduled.event, Event::Arrive(_)) {
-                first_arrival.get_or_insert(scheduled.at);
+        while let Some(((at, _), event)) = self.queue.pop_first() {
+            self.now = at;
+            if matches!(event, Event::Arrive(_)) {
+                first_arrival.get_or_insert(at);
             }
-            let is_completion = matches!(scheduled.event, Event::Completed(_));
-            self.handle_event(scheduled.event)?;
+            let is_completion = matches!(event, Event::Completed(_));
+            self.handle_event(event)?;
             if is_completion && self.result.completion_times.len().is_multiple_of(256) {
                 progress(self.result.completion_times.len(), self.now);
             }
         }
-        let last = self
-            .result
-            .completion_times
-            .last()
-            .copied()
-            .unwrap_or_default();
-        Ok(SimResult {
-            duration: last.saturating_sub(first_arrival.unwrap_or_default()),
-            busy_time: self.workers.iter().map(|worker| worker.busy_time).collect(),
-            failed: self.requests.iter().filter(|state| !state.done).count(),
-            completed: self
-                .requests
-                .into_iter()
-                .filter(|state| state.done)
-                .map(|state| state.stats)
-                .collect(),
-            ..self.result
-        })
+        let mut result = self.result;
+        let last = result.completion_times.last().copied().unwrap_or_default();
+        result.duration = last.saturating_sub(first_arrival.unwrap_or_default());
+        result.busy_time = self.workers.iter().map(|worker| worker.busy_time).collect();
+        let completed = self.requests.into_iter().filter(|state| state.done);
+        result.completed = completed.map(|state| state.stats).collect();
+        result.failed = self.trace.len() - result.completed.len();
+        Ok(result)
     }
 
     fn schedule(&mut self, delay: Duration, event: Event) {
         self.next_seq += 1;
-        self.queue.push(Reverse(ScheduledEvent {
-            at: self.now + delay,
-            seq: self.next_seq,
-            event,
-        }));
+        self.queue.insert((self.now + delay, self.next_seq), event);
+    }
+
+    /// Schedules the arrival of a message that takes `hops` network hops.
+    fn send(&mut self, hops: u32, event: Event) {
+        self.schedule(self.config.network_latency * hops, event);
     }
 
     /// Schedules the next request that has no dependencies.
     fn schedule_next_arrival(&mut self) {
-        while self
-            .trace
-            .get(self.next_arrival)
-            .is_some_and(|request| !request.dependencies.is_empty())
+        while let Some(request) = self.trace.get(self.next_arrival)
+            && !request.dependencies.is_empty()
         {
             self.next_arrival += 1;
         }
@@ -381,8 +355,8 @@ impl<'a> SimCluster<'a> {
                 events,
                 report,
             } => self.on_worker_update(worker, events, report)?,
-            Event::Admitted { request, number } => {
-                self.record_progress(request, RequestProgress::Admitted(number))
+            Event::Admitted { request, seq } => {
+                self.record_progress(request, RequestProgress::Admitted(seq))
             }
             Event::Prefilled(request) => self.record_progress(request, RequestProgress::Prefilled),
             Event::Completed(request) => {
@@ -402,7 +376,7 @@ impl<'a> SimCluster<'a> {
 fn build_catalog(config: &SimConfig, card: &ModelCard, workers: &[SimWorker]) -> Catalog {
     let workers = workers.iter().map(|worker| CatalogWorker {
         id: worker.id.clone(),
-        incarnation: worker.incarnation,
+        incarnation: WORKER_INCARNATION,
         limits: EngineLimits {
             max_num_seqs: config.max_num_seqs,
             max_waiting: MAX_WAITING,
@@ -437,40 +411,26 @@ fn model_options(config: &SimConfig) -> ModelOptions {
 }
 
 fn validate(config: &SimConfig, trace: &[TraceRequest]) -> Result<(), SimError> {
+    let invalid = |reason: &str| Err(SimError::InvalidConfig(reason.to_owned()));
     if config.workers == 0 || config.gateways == 0 {
-        return Err(SimError::InvalidConfig(
-            "at least one worker and one gateway are needed".to_owned(),
-        ));
+        return invalid("at least one worker and one gateway are needed");
     }
-    if config.gateways == 1 && config.faults != crate::config::FaultSchedule::default() {
-        return Err(SimError::InvalidConfig(
-            "fault injection requires at least two gateways".to_owned(),
-        ));
+    if config.gateways == 1 && config.faults != FaultSchedule::default() {
+        return invalid("fault injection requires at least two gateways");
     }
-    let longest = trace
+    let length = |request: &TraceRequest| request.prompt_tokens + request.output_tokens + 1;
+    let (longest, number) = trace
         .iter()
-        .enumerate()
-        .max_by_key(|(_, request)| request.prompt_tokens + request.output_tokens);
-    let needed = longest.map_or(0, |(_, request)| {
-        (request.prompt_tokens + request.output_tokens + 1).div_ceil(crate::config::BLOCK_SIZE)
-    });
-    if needed > config.kv_blocks {
-        let index = longest.map_or(0, |(index, _)| index + 1);
-        let blocks = config.kv_blocks;
-        return Err(SimError::InvalidConfig(format!(
-            "request {index} needs {needed} KV blocks, a worker has {blocks}"
-        )));
+        .map(length)
+        .zip(1usize..)
+        .max()
+        .unwrap_or_default();
+    let needed = longest.div_ceil(BLOCK_SIZE);
+    let blocks = config.kv_blocks;
+    if needed > blocks {
+        return invalid(&format!(
+            "request {number} needs {needed} KV blocks, a worker has {blocks}"
+        ));
     }
     Ok(())
 }
-
-/// Returns the TTFT of a prompt with `uncached` tokens on an idle worker.
-pub fn unloaded_ttft_ms(timing: &TimingModel, uncached: u32, max_num_batched_tokens: u32) -> f64 {
-    timing
-        .prefill_time(u64::from(uncached.max(1)), max_num_batched_tokens)
-        .as_secs_f64()
-        * 1e3
-}
-
-/// Simulated workers never restart.
-const WORKER_INCARNATION: Incarnation = Incarnation(1);

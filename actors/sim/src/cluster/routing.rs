@@ -7,12 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_balance::PickStrategy;
-use starling_ids::{BlockHash, TokenId};
+use starling_engine::Engine;
+use starling_ids::TokenId;
 use starling_kv::hash::block_hashes;
 use starling_router::core::decision::RoutingDecision;
 use starling_router::sharding::rendezvous::{partition_for, rank_routers};
 
-use super::{Event, RequestStats, RouterState, SimCluster, unloaded_ttft_ms};
+use super::{Event, RequestState, RequestStats, RouterState, SimCluster};
 use crate::config::BLOCK_SIZE;
 use crate::trace::{mix, write_tokens};
 
@@ -26,10 +27,10 @@ const REGRET_SAMPLE_INTERVAL: usize = 8;
 impl SimCluster<'_> {
     /// Ranks the routers that `gateway` considers alive by rendezvous hashing.
     pub(super) fn ranked_routers(&self, gateway: usize) -> Vec<usize> {
-        let slot = partition_for(None, None, 1);
+        let partition = partition_for(None, None, 1);
         let alive = self.gateways[gateway].routers.clone();
         let index_of = |node| self.nodes.iter().position(|candidate| *candidate == node);
-        rank_routers(&self.model.name, slot, alive)
+        rank_routers(&self.model.name, partition, alive)
             .into_iter()
             .filter_map(index_of)
             .collect()
@@ -38,36 +39,25 @@ impl SimCluster<'_> {
     pub(super) fn on_arrival(&mut self, request: usize) {
         let spec = &self.trace[request];
         let tokens = self.build_prompt(request);
-        let parent_tokens = tokens.len() as u32
-            - spec
-                .segments
-                .iter()
-                .map(|segment| segment.tokens)
-                .sum::<u32>();
-        let hashes: Arc<[BlockHash]> = block_hashes(self.seed, &tokens, BLOCK_SIZE as usize).into();
-        let stats = RequestStats {
+        let new_tokens: u32 = spec.segments.iter().map(|segment| segment.tokens).sum();
+        let gateway = self.pick_gateway(request);
+        let state = &mut self.requests[request];
+        state.stats = RequestStats {
             arrived_at: self.now,
             index: request,
             prompt_tokens: tokens.len() as u32,
-            parent_tokens,
+            parent_tokens: tokens.len() as u32 - new_tokens,
             ..RequestStats::default()
         };
-        let gateway = self.pick_gateway(request);
-        let state = &mut self.requests[request];
+        state.hashes = block_hashes(self.seed, &tokens, BLOCK_SIZE as usize).into();
         state.tokens = Some(tokens);
-        state.hashes = hashes;
-        state.stats = stats;
         state.gateway = gateway;
-        let delay = self
-            .frozen_until(gateway)
-            .map_or(Duration::ZERO, |until| until - self.now);
-        self.schedule(
-            delay,
-            Event::SendRouteRequest {
-                request,
-                attempt: 0,
-            },
-        );
+        let delay = self.resumes_at(gateway) - self.now;
+        let event = Event::SendRouteRequest {
+            request,
+            attempt: 0,
+        };
+        self.schedule(delay, event);
     }
 
     /// Concatenates the parent's prompt and output with the request's own segments.
@@ -102,25 +92,25 @@ impl SimCluster<'_> {
     fn pick_gateway(&self, request: usize) -> usize {
         let count = self.gateways.len() as u64;
         let sampled = (mix(self.config.seed ^ 0xba1a, request as u64) % count) as usize;
-        match self.frozen {
-            Some((gateway, from, until))
-                if gateway == sampled
-                    && (from + GATEWAY_EJECTION_DELAY..until).contains(&self.now)
-                    && count > 1 =>
-            {
-                (sampled + 1 + (mix(request as u64, 7) % (count - 1)) as usize) % count as usize
-            }
-            _ => sampled,
+        if let Some((gateway, freeze)) = &self.frozen
+            && *gateway == sampled
+            && (freeze.start + GATEWAY_EJECTION_DELAY..freeze.end).contains(&self.now)
+            && count > 1
+        {
+            let skip = (mix(request as u64, 7) % (count - 1)) as usize;
+            return (sampled + 1 + skip) % count as usize;
         }
+        sampled
     }
 
-    /// Returns when `gateway` resumes, if it is currently frozen.
-    pub(super) fn frozen_until(&self, gateway: usize) -> Option<Duration> {
-        self.frozen
-            .filter(|(frozen, from, until)| {
-                *frozen == gateway && (*from..*until).contains(&self.now)
-            })
-            .map(|(_, _, until)| until)
+    /// Returns the end of the gateway's freeze, or the current time if it is not frozen.
+    pub(super) fn resumes_at(&self, gateway: usize) -> Duration {
+        match &self.frozen {
+            Some((frozen, freeze)) if *frozen == gateway && freeze.contains(&self.now) => {
+                freeze.end
+            }
+            _ => self.now,
+        }
     }
 
     pub(super) fn send_route_request(&mut self, request: usize, attempt: usize) {
@@ -129,48 +119,27 @@ impl SimCluster<'_> {
             self.route(request, gateway);
             return;
         }
-        match self
-            .ranked_routers(gateway)
-            .get(attempt)
-            .filter(|_| attempt < MAX_ROUTE_ATTEMPTS)
-        {
-            Some(router) => {
-                let delay = if *router == gateway {
-                    Duration::ZERO
-                } else {
-                    self.config.network_latency
+        match self.ranked_routers(gateway).get(attempt) {
+            Some(&router) if attempt < MAX_ROUTE_ATTEMPTS => {
+                let event = Event::RouteRequestReceived {
+                    request,
+                    router,
+                    attempt,
                 };
-                self.schedule(
-                    delay,
-                    Event::RouteRequestReceived {
-                        request,
-                        router: *router,
-                        attempt,
-                    },
-                );
+                self.send(u32::from(router != gateway), event);
             }
-            None => self.route_fallback(request),
+            _ => self.route_fallback(request),
         }
     }
 
     pub(super) fn on_route_request(&mut self, request: usize, router: usize, attempt: usize) {
-        let is_local = router == self.requests[request].gateway;
         match self.routers[router] {
             RouterState::Active(shard) => self.route(request, shard),
             // These routers fail fast, so the gateway retries without a timeout.
             RouterState::Dead | RouterState::Standby | RouterState::Rebuilding => {
-                let delay = if is_local {
-                    Duration::ZERO
-                } else {
-                    self.config.network_latency
-                };
-                self.schedule(
-                    delay,
-                    Event::SendRouteRequest {
-                        request,
-                        attempt: attempt + 1,
-                    },
-                );
+                let hops = u32::from(router != self.requests[request].gateway);
+                let attempt = attempt + 1;
+                self.send(hops, Event::SendRouteRequest { request, attempt });
             }
         }
     }
@@ -191,14 +160,8 @@ impl SimCluster<'_> {
 
     /// Records the TTFT gap between the chosen and the best worker, using actual engine state.
     fn record_regret(&mut self, request: usize) {
-        let matches = self
-            .index
-            .matches(&self.requests[request].hashes, usize::MAX);
-        let RequestStats {
-            worker: chosen,
-            prompt_tokens,
-            ..
-        } = self.requests[request].stats;
+        let RequestState { hashes, stats, .. } = &self.requests[request];
+        let matches = self.index.matches(hashes, usize::MAX);
         let ttft_ms = |index: usize| {
             let worker = &self.workers[index];
             let overlap = matches.iter().find(|hit| hit.worker == worker.id);
@@ -208,57 +171,34 @@ impl SimCluster<'_> {
             } else {
                 Duration::ZERO
             };
-            let queued =
-                u32::try_from(starling_engine::Engine::load(&worker.engine).prefill_tokens)
-                    .unwrap_or(u32::MAX);
-            let prefill_tokens = prompt_tokens
-                .saturating_sub(hit)
-                .max(1)
-                .saturating_add(queued);
-            step_remaining.as_secs_f64() * 1e3
-                + unloaded_ttft_ms(
-                    &self.config.timing,
-                    prefill_tokens,
-                    self.config.max_num_batched_tokens,
-                )
+            let queued = u32::try_from(worker.engine.load().prefill_tokens).unwrap_or(u32::MAX);
+            let uncached = stats.prompt_tokens.saturating_sub(hit).max(1);
+            let prefill_tokens = uncached.saturating_add(queued);
+            step_remaining.as_secs_f64() * 1e3 + self.config.unloaded_ttft_ms(prefill_tokens)
         };
-        let best = (0..self.workers.len())
-            .map(ttft_ms)
-            .min_by(f64::total_cmp)
-            .unwrap_or_default();
-        let regret = ttft_ms(chosen) - best;
+        let best = (0..self.workers.len()).map(ttft_ms).min_by(f64::total_cmp);
+        let regret = ttft_ms(stats.worker) - best.unwrap_or_default();
         self.result.regrets_ms.push(regret);
     }
 
     fn route_fallback(&mut self, request: usize) {
         self.result.fallbacks += 1;
         let inflight = &self.gateways[self.requests[request].gateway].inflight;
-        let reported = self.load_reports.iter().map(|latest| {
-            latest
-                .as_ref()
-                .map_or(0, |(_, report)| report.load.running + report.load.waiting)
-        });
-        let loads: Vec<u32> = reported
-            .zip(inflight)
-            .map(|(reported, inflight)| reported.max(*inflight))
-            .collect();
-        let random = mix(self.config.seed ^ 0xfa11, request as u64);
-        let Some(worker) =
-            PickStrategy::PowerOfTwoChoices(random).pick(loads.len(), |index| loads[index])
-        else {
-            return;
+        let load = |worker: usize| match &self.load_reports[worker] {
+            Some((_, report)) => inflight[worker].max(report.load.running + report.load.waiting),
+            None => inflight[worker],
         };
-        self.requests[request].stats.worker = worker;
-        self.send_to_worker(request, 1);
+        let random = mix(self.config.seed ^ 0xfa11, request as u64);
+        if let Some(worker) = PickStrategy::PowerOfTwoChoices(random).pick(inflight.len(), load) {
+            self.requests[request].stats.worker = worker;
+            self.send_to_worker(request, 1);
+        }
     }
 
     pub(super) fn send_to_worker(&mut self, request: usize, hops: u32) {
         let state = &self.requests[request];
         let worker = state.stats.worker;
         self.gateways[state.gateway].inflight[worker] += 1;
-        self.schedule(
-            self.config.network_latency * hops,
-            Event::Submit { worker, request },
-        );
+        self.send(hops, Event::Submit { worker, request });
     }
 }

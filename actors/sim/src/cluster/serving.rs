@@ -36,17 +36,10 @@ impl SimCluster<'_> {
             structured_output: None,
         };
         // A rejected request never completes and counts as failed.
-        let Ok(admission_seq) = self.workers[worker].submit(sequence) else {
-            return;
-        };
-        self.schedule(
-            self.config.network_latency * 2,
-            Event::Admitted {
-                request,
-                number: admission_seq,
-            },
-        );
-        self.send_worker_update(worker, Vec::new());
+        if let Ok(seq) = self.workers[worker].submit(sequence) {
+            self.send(2, Event::Admitted { request, seq });
+            self.send_worker_update(worker, Vec::new());
+        }
     }
 
     pub(super) fn step(&mut self, worker: usize) -> Result<(), SimError> {
@@ -74,26 +67,25 @@ impl SimCluster<'_> {
     fn deliver(&mut self, delta: &SequenceDelta) {
         let request = delta.id.0 as usize;
         let gateway = self.requests[request].gateway;
-        let arrived = self.frozen_until(gateway).unwrap_or(self.now) + self.config.network_latency;
+        let arrived = self.resumes_at(gateway) + self.config.network_latency;
         let state = &mut self.requests[request];
         state.stats.cached_tokens += delta.cached_tokens.unwrap_or(0);
-        state.num_output_tokens += delta.tokens.len() as u32;
+        state.stats.output_tokens += delta.tokens.len() as u32;
         if !state.dependents.is_empty() {
             state
                 .output
                 .extend(delta.tokens.iter().map(|token| token.id));
         }
-        let is_first = state.first_token_at.is_none();
+        let is_first = !state.has_first_token;
         if is_first {
-            state.first_token_at = Some(arrived);
+            state.has_first_token = true;
             state.stats.ttft = arrived - state.stats.arrived_at;
         }
         let is_finished = delta.finish.is_some();
         if is_finished {
             state.done = true;
             state.stats.e2e = arrived - state.stats.arrived_at;
-            state.stats.output_tokens = state.num_output_tokens;
-            let gaps = state.num_output_tokens.saturating_sub(1).max(1);
+            let gaps = state.stats.output_tokens.saturating_sub(1).max(1);
             state.stats.itl_mean = state.stats.e2e.saturating_sub(state.stats.ttft) / gaps;
         }
         let delay = arrived + self.config.network_latency - self.now;
@@ -110,22 +102,18 @@ impl SimCluster<'_> {
         self.result.completion_times.push(self.now);
         let state = &self.requests[request];
         let outcome = RequestOutcome {
-            output_tokens: state.num_output_tokens,
+            output_tokens: state.stats.output_tokens,
             ..RequestOutcome::default()
         };
-        let gateway = state.gateway;
-        let worker = state.stats.worker;
+        let inflight = &mut self.gateways[state.gateway].inflight[state.stats.worker];
+        *inflight = inflight.saturating_sub(1);
         self.record_progress(request, RequestProgress::Completed(outcome));
         self.requests[request].hashes = Arc::default();
-        let inflight = &mut self.gateways[gateway].inflight[worker];
-        *inflight = inflight.saturating_sub(1);
         for dependent in self.requests[request].dependents.clone() {
             self.requests[dependent].pending_dependencies -= 1;
             if self.requests[dependent].pending_dependencies == 0 {
-                self.schedule(
-                    self.trace[dependent].arrival_offset,
-                    Event::Arrive(dependent),
-                );
+                let think_time = self.trace[dependent].arrival_offset;
+                self.schedule(think_time, Event::Arrive(dependent));
             }
         }
         self.free_unused_tokens(request);
@@ -138,14 +126,12 @@ impl SimCluster<'_> {
     fn send_worker_update(&mut self, worker: usize, events: Vec<KvEvent>) {
         let report = self.workers[worker].report(self.now).map(Box::new);
         if !events.is_empty() || report.is_some() {
-            self.schedule(
-                self.config.network_latency,
-                Event::WorkerUpdate {
-                    worker,
-                    events,
-                    report,
-                },
-            );
+            let update = Event::WorkerUpdate {
+                worker,
+                events,
+                report,
+            };
+            self.send(1, update);
         }
     }
 
@@ -155,24 +141,19 @@ impl SimCluster<'_> {
         events: Vec<KvEvent>,
         report: Option<Box<LoadReport>>,
     ) -> Result<(), SimError> {
+        let id = &self.workers[worker].id;
         match &mut self.subscriptions[worker] {
             SubscriptionState::Unsubscribed => {}
             SubscriptionState::Syncing(buffered) => buffered.extend(events),
             SubscriptionState::Synced => {
                 for event in &events {
-                    self.index
-                        .apply(&self.workers[worker].id, WORKER_INCARNATION, event)?;
+                    self.index.apply(id, WORKER_INCARNATION, event)?;
                 }
             }
         }
         if let Some(report) = report {
             for core in self.shards.iter_mut().flatten() {
-                core.update_load(
-                    &self.workers[worker].id,
-                    WORKER_INCARNATION,
-                    self.now,
-                    &report,
-                );
+                core.update_load(id, WORKER_INCARNATION, self.now, &report);
             }
             self.load_reports[worker] = Some((self.now, *report));
         }

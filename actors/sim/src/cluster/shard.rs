@@ -61,13 +61,11 @@ impl SimCluster<'_> {
         let mut queued: Vec<_> = core.queued_routes().collect();
         queued.sort_unstable();
         for id in queued {
-            self.schedule(
-                self.config.network_latency,
-                Event::SendRouteRequest {
-                    request: id.0 as usize,
-                    attempt: 1,
-                },
-            );
+            let retry = Event::SendRouteRequest {
+                request: id.0 as usize,
+                attempt: 1,
+            };
+            self.send(1, retry);
         }
     }
 
@@ -102,21 +100,15 @@ impl SimCluster<'_> {
         };
         let started = Instant::now();
         let caches = IndexLookup(&self.index);
-        core.route(
-            RouteId(request as u64),
-            input,
-            &caches.overlaps(&state.hashes),
-            &caches,
-            self.now,
-        );
+        let overlaps = caches.overlaps(&state.hashes);
+        core.route(RouteId(request as u64), input, &overlaps, &caches, self.now);
         self.result.routing_time += started.elapsed();
         self.apply_effects(shard);
     }
 
     pub(super) fn record_progress(&mut self, request: usize, progress: RequestProgress) {
-        if let Some(core) = self.requests[request]
-            .shard
-            .and_then(|shard| self.shards[shard].as_mut())
+        if let Some(shard) = self.requests[request].shard
+            && let Some(core) = &mut self.shards[shard]
         {
             core.record_progress(RouteId(request as u64), progress, self.now);
         }
@@ -152,9 +144,8 @@ impl SimCluster<'_> {
     }
 
     fn apply_effects(&mut self, shard: usize) {
-        while let Some(effect) = self.shards[shard]
-            .as_mut()
-            .and_then(RouterCore::poll_effect)
+        while let Some(core) = &mut self.shards[shard]
+            && let Some(effect) = core.poll_effect()
         {
             match effect {
                 Effect::Routed(id, assignment) => {
@@ -172,9 +163,8 @@ impl SimCluster<'_> {
             }
         }
         if !self.is_queue_timer_armed
-            && self.shards[shard]
-                .as_ref()
-                .is_some_and(|core| core.num_queued() > 0)
+            && let Some(core) = &self.shards[shard]
+            && core.num_queued() > 0
         {
             self.is_queue_timer_armed = true;
             self.schedule(QUEUE_TICK_INTERVAL, Event::TickQueues { shard });

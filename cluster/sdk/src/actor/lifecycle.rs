@@ -11,14 +11,10 @@ pub(crate) struct ActorStatus {
     /// The actor will not be restarted.
     pub(crate) terminated: bool,
     /// Epoch of the latest start attempt, successful or not.
-    #[serde(default)]
     pub(crate) epoch: u64,
-    #[serde(default)]
     pub(crate) last_exited_epoch: u64,
     /// Whether the last exit was abnormal.
-    #[serde(default)]
     pub(crate) failed: bool,
-    #[serde(default)]
     pub(crate) stop_reason: Option<StopReason>,
 }
 

@@ -63,13 +63,7 @@ pub(crate) struct Envelope<A: Actor> {
 impl<A: Actor> ractor::Message for Envelope<A> {}
 
 /// The ractor actor that wraps a user's [`Actor`].
-pub(crate) struct ActorHost<A>(PhantomData<fn() -> A>);
-
-impl<A> ActorHost<A> {
-    pub(crate) fn new() -> Self {
-        Self(PhantomData)
-    }
-}
+pub(crate) struct ActorHost<A>(pub(crate) PhantomData<fn() -> A>);
 
 /// Constructs the actor on every start.
 pub(crate) type ActorConstructor<A> = Arc<dyn Fn() -> Result<A, RpcError> + Send + Sync>;
@@ -129,27 +123,21 @@ impl<A: Actor> ractor::Actor for ActorHost<A> {
     async fn pre_start(
         &self,
         _myself: ActorRef<Envelope<A>>,
-        HostArgs {
-            constructor,
-            status,
-            node,
-            name,
-        }: HostArgs<A>,
+        args: HostArgs<A>,
     ) -> Result<HostState<A>, ActorProcessingErr> {
-        let epoch_guard = EpochGuard::begin(status);
+        let epoch_guard = EpochGuard::begin(args.status);
         let identity = Arc::new(ActorIdentity {
-            node,
-            name,
+            node: args.node,
+            name: args.name,
             epoch: epoch_guard.epoch,
         });
         let actor = with_actor_identity(identity.clone(), async {
-            let mut actor = constructor()?;
+            let mut actor = (args.constructor)()?;
             actor.started().await?;
             Ok::<A, RpcError>(actor)
         });
-        let actor = actor.await?;
         Ok(HostState {
-            actor,
+            actor: actor.await?,
             identity,
             epoch_guard,
         })
@@ -202,10 +190,12 @@ impl<A: Actor> ractor::Actor for ActorHost<A> {
 
 /// A handle to a local actor. Cheap to clone and valid across restarts. Dropping it does not stop
 /// the actor.
+#[derive(derive_more::Debug)]
+#[debug("ActorHandle({name})")]
 pub struct ActorHandle<A: Actor> {
     pub(crate) mesh: Mesh,
     pub(crate) name: String,
-    mailbox: Mailbox<A>,
+    pub(super) mailbox: Mailbox<A>,
 }
 
 impl<A: Actor> Clone for ActorHandle<A> {
@@ -218,21 +208,7 @@ impl<A: Actor> Clone for ActorHandle<A> {
     }
 }
 
-impl<A: Actor> std::fmt::Debug for ActorHandle<A> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "ActorHandle({})", self.name)
-    }
-}
-
 impl<A: Actor> ActorHandle<A> {
-    pub(crate) fn new(mesh: &Mesh, name: String, mailbox: Mailbox<A>) -> Self {
-        Self {
-            mesh: mesh.clone(),
-            name,
-            mailbox,
-        }
-    }
-
     /// Returns the actor's name, which is unique on this node.
     pub fn name(&self) -> &str {
         &self.name
@@ -258,12 +234,8 @@ impl<A: Actor> ActorHandle<A> {
 
     /// Subscribes to the actor's lifecycle events.
     pub fn monitor(&self) -> Monitor {
-        Monitor::new(
-            &self.mesh,
-            self.mesh.node().clone(),
-            self.mesh.incarnation(),
-            self.name.clone(),
-        )
+        let node = self.mesh.node();
+        Monitor::new(&self.mesh, node, self.mesh.incarnation(), &self.name)
     }
 
     /// Stops the actor after its current request, discarding queued ones. Returns `false` if it was
@@ -277,7 +249,7 @@ impl<A: Actor> ActorHandle<A> {
 
 /// Bounds ractor's unbounded mailbox with a semaphore.
 pub(crate) struct Mailbox<A: Actor> {
-    handle: Handle<Envelope<A>>,
+    pub(super) handle: Handle<Envelope<A>>,
     permits: Arc<Semaphore>,
 }
 
@@ -296,10 +268,6 @@ impl<A: Actor> Mailbox<A> {
             handle: Handle::new(),
             permits: Arc::new(Semaphore::new(MAILBOX_CAPACITY)),
         }
-    }
-
-    pub(crate) fn handle(&self) -> &Handle<Envelope<A>> {
-        &self.handle
     }
 
     /// Enqueues a one-way message, waiting for capacity. Fails if the actor is not running.

@@ -25,6 +25,7 @@ use tokio::sync::watch;
 use super::lifecycle::{ActorStatus, StopReason};
 use crate::actor::registry::SdkRegistry;
 use crate::codec::{decode, decode_request, encode_reply};
+use crate::discovery::instances::node_incarnation;
 
 const MONITOR_ENDPOINT: &str = "starling/sdk/monitor";
 const RESUBSCRIBE_INTERVAL: Duration = Duration::from_millis(200);
@@ -50,37 +51,30 @@ fn transition_events(previous: Option<ActorStatus>, current: ActorStatus) -> Vec
     let mut events = Vec::new();
     let previous_starts = previous.map_or(0, |status| status.starts);
     if current.starts > previous_starts {
-        let first = previous_starts == 0;
-        events.push(if first {
-            ActorEvent::Started
-        } else {
-            ActorEvent::Restarted {
+        events.push(match previous_starts {
+            0 => ActorEvent::Started,
+            _ => ActorEvent::Restarted {
                 restarts: current.starts - 1,
-            }
+            },
         });
     }
     if current.terminated && !previous.is_some_and(|status| status.terminated) {
-        events.push(ActorEvent::Stopped(
-            current.stop_reason.unwrap_or(StopReason::Unknown),
-        ));
+        let reason = current.stop_reason.unwrap_or(StopReason::Unknown);
+        events.push(ActorEvent::Stopped(reason));
     }
     events
 }
 
 /// A [`Stream`] of [`ActorEvent`]s. Ends after [`ActorEvent::Stopped`] or [`ActorEvent::NodeDown`],
 /// or when the local node shuts down.
+#[derive(derive_more::Debug)]
+#[debug("Monitor")]
 pub struct Monitor {
     events: BoxStream<'static, ActorEvent>,
 }
 
-impl std::fmt::Debug for Monitor {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Monitor")
-    }
-}
-
 impl Monitor {
-    pub(crate) fn new(mesh: &Mesh, node: NodeId, incarnation: Incarnation, name: String) -> Self {
+    pub(crate) fn new(mesh: &Mesh, node: &NodeId, incarnation: Incarnation, name: &str) -> Self {
         let state = MonitorState::new(mesh, node, incarnation, name);
         let events = futures::stream::unfold(state, |mut state| async move {
             let event = state.next().await?;
@@ -128,43 +122,33 @@ pub(crate) async fn wait_for_exit(
     name: &str,
     epoch: u64,
 ) {
-    let mut state = MonitorState::new(mesh, node.clone(), incarnation, name.to_owned());
-    while !state.done
-        && !state
-            .last_status
-            .is_some_and(|status| status.has_exited(epoch))
-    {
+    let mut state = MonitorState::new(mesh, node, incarnation, name);
+    let has_exited = |status: ActorStatus| status.has_exited(epoch);
+    while !state.done && !state.last_status.is_some_and(has_exited) {
         state.step().await;
     }
 }
 
 impl MonitorState {
-    fn new(mesh: &Mesh, node: NodeId, incarnation: Incarnation, name: String) -> Self {
-        let snapshots = mesh.watch();
-        let pending = VecDeque::new();
+    fn new(mesh: &Mesh, node: &NodeId, incarnation: Incarnation, name: &str) -> Self {
         Self {
             mesh: mesh.clone(),
-            node,
+            node: node.clone(),
             incarnation,
-            name,
-            snapshots,
+            name: name.to_owned(),
+            snapshots: mesh.watch(),
             last_status: None,
             subscription: None,
-            pending,
+            pending: VecDeque::new(),
             done: false,
         }
     }
 
     async fn next(&mut self) -> Option<ActorEvent> {
-        loop {
-            if let Some(event) = self.pending.pop_front() {
-                return Some(event);
-            }
-            if self.done {
-                return None;
-            }
+        while self.pending.is_empty() && !self.done {
             self.step().await;
         }
+        self.pending.pop_front()
     }
 
     /// Processes one update from the actor's node or from the directory.
@@ -187,10 +171,7 @@ impl MonitorState {
         if self.node == *self.mesh.node() {
             return self.incarnation != self.mesh.incarnation();
         }
-        let snapshot = self.snapshots.borrow();
-        snapshot
-            .node(&self.node)
-            .is_none_or(|view| view.record.incarnation != self.incarnation)
+        node_incarnation(&self.snapshots.borrow(), &self.node) != Some(self.incarnation)
     }
 
     async fn subscribe(&mut self) {

@@ -6,11 +6,12 @@
 //! full.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use starling_cluster::limits::MAX_FRAME_PAYLOAD;
@@ -111,10 +112,6 @@ impl Outbox {
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, OutboxState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Queues a message and starts the flush task if it is not running.
     pub(crate) fn push(
         self: &Arc<Self>,
@@ -125,7 +122,7 @@ impl Outbox {
         mesh.check_alive(&self.destination.node, self.destination.incarnation)
             .map_err(|error| self.to_send_error(&error))?;
         {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             match &state.rejection {
                 Some((until, error)) if Instant::now() < *until => return Err(error.clone()),
                 _ => state.rejection = None,
@@ -142,7 +139,7 @@ impl Outbox {
             }
         }
         // Acquire the permit before spawning, so that a concurrent drain waits for the task.
-        let Ok(permit) = DrainState::from_mesh(mesh).outgoing().try_acquire() else {
+        let Ok(permit) = DrainState::from_mesh(mesh).outgoing.try_acquire() else {
             self.discard_all(None, "closed");
             return Err(SendError::Closed);
         };
@@ -152,11 +149,11 @@ impl Outbox {
             completed: false,
             _permit: permit,
         };
-        if mesh.spawn_handler(task.run()) {
-            return Ok(());
+        // If the task set is closed or full, dropping the task discards the queue.
+        if !mesh.spawn_handler(task.run()) {
+            return Err(SendError::Closed);
         }
-        // The task set is closed or full. Dropping the task has discarded the queue.
-        Err(SendError::Closed)
+        Ok(())
     }
 
     fn to_send_error(&self, error: &StreamError) -> SendError {
@@ -171,7 +168,7 @@ impl Outbox {
 
     /// Pops a message, or atomically marks the flush as finished if the queue is empty.
     fn pop_or_finish(&self) -> Option<Bytes> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let first = state.queue.pop_front();
         match &first {
             Some(frame) => state.bytes -= frame.len(),
@@ -181,13 +178,13 @@ impl Outbox {
     }
 
     fn requeue(&self, frame: Bytes) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.bytes += frame.len();
         state.queue.push_front(frame);
     }
 
     fn pop(&self) -> Option<Bytes> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let next = state.queue.pop_front()?;
         state.bytes -= next.len();
         Some(next)
@@ -195,7 +192,7 @@ impl Outbox {
 
     /// Drops all queued messages and records the loss.
     fn discard_all(&self, rejection: Option<SendError>, reason: &'static str) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let dropped = state.queue.len() as u64;
         state.queue.clear();
         state.bytes = 0;
@@ -271,16 +268,9 @@ impl FlushTask {
 
     /// Sends until the outbox is empty, then waits for the receiver's acknowledgment.
     async fn send_batch(&self, first: Bytes) -> Result<(), StreamError> {
-        let InstanceId {
-            node,
-            incarnation,
-            endpoint,
-        } = &self.outbox.destination;
+        let destination = &self.outbox.destination;
         let context = Context::subscription(RequestId(rand::random()));
-        let opened = self
-            .mesh
-            .open(node, *incarnation, endpoint, context, Bytes::new())
-            .await;
+        let opened = destination.open(&self.mesh, context, Bytes::new()).await;
         let OpenedStream { tx, mut rx, .. } = match opened {
             Ok(opened) => opened,
             Err(error) => {
@@ -359,14 +349,9 @@ async fn deliver<A: Actor>(
     let request: A::Request = decode_request(&body)?;
     let call = context.map(|context| CallInfo::new(peer.clone(), context));
     // Wait out a restart. The sender's queues are bounded.
-    match status
-        .wait_for(|status| status.running || status.terminated)
-        .await
-    {
-        Ok(status) if status.running => {}
-        _ => {
-            return Err(RpcError::not_found("actor has terminated"));
-        }
+    let settled = status.wait_for(|status| status.running || status.terminated);
+    if !settled.await.is_ok_and(|status| status.running) {
+        return Err(RpcError::not_found("actor has terminated"));
     }
     mailbox.enqueue(request, call).await
 }

@@ -9,6 +9,8 @@ use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_ids::{Incarnation, NodeId};
 
+use crate::discovery::instances::node_incarnation;
+
 tokio::task_local! {
     static CURRENT_ACTOR: Arc<ActorIdentity>;
 }
@@ -63,36 +65,27 @@ impl Owner {
     }
 
     pub(super) fn is_node_down(&self, snapshot: &Snapshot) -> bool {
-        snapshot
-            .node(&self.node)
-            .is_none_or(|view| view.record.incarnation != self.incarnation)
+        node_incarnation(snapshot, &self.node) != Some(self.incarnation)
     }
 
     /// Checks that the owner is on the requesting node and matches its current incarnation.
     pub(crate) fn validate(&self, mesh: &Mesh, requester: &NodeId) -> Result<(), RpcError> {
-        if self.node != *requester {
-            return Err(RpcError::invalid(format!(
-                "node {requester} cannot link an actor to an owner on node {}",
-                self.node
-            )));
+        let node = &self.node;
+        if node != requester {
+            let message =
+                format!("node {requester} cannot link an actor to an owner on node {node}");
+            return Err(RpcError::invalid(message));
         }
-        let snapshot = mesh.snapshot();
-        let known_incarnation = snapshot
-            .node(&self.node)
-            .map(|view| view.record.incarnation);
-        match known_incarnation {
-            Some(current) if current == self.incarnation => Ok(()),
-            Some(current) if current > self.incarnation => {
-                let message = format!(
-                    "{} is in incarnation {current}, not {}",
-                    self.node, self.incarnation
-                );
+        let claimed = self.incarnation;
+        match node_incarnation(&mesh.snapshot(), node) {
+            Some(current) if current == claimed => Ok(()),
+            Some(current) if current > claimed => {
+                let message = format!("{node} is in incarnation {current}, not {claimed}");
                 Err(RpcError::new(RpcErrorKind::StaleIncarnation, message))
             }
             // The requester is alive, but gossip has not caught up.
             _ => Err(RpcError::unavailable(format!(
-                "node {} is not in the local directory yet",
-                self.node
+                "node {node} is not in the local directory yet"
             ))),
         }
     }

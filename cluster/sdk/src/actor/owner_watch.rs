@@ -59,7 +59,7 @@ async fn reconcile_watches(mesh: WeakMesh, signal: FailureSignal) {
             };
             watches.entry(owner).or_insert_with_key(spawn_watch);
         }
-        let owners_changed = SdkRegistry::from_mesh(&strong).owners_changed();
+        let owners_changed = SdkRegistry::from_mesh(&strong).owners_changed.clone();
         drop(strong);
         tokio::select! {
             () = owners_changed.notified() => {}
@@ -75,22 +75,17 @@ async fn stop_children_on_exit(mesh: Mesh, owner: Owner) {
         }
         None => {
             let mut snapshots = mesh.watch();
-            // The local node is shutting down, which stops its actors anyway.
-            if snapshots
-                .wait_for(|snapshot| owner.is_node_down(snapshot))
-                .await
-                .is_err()
-            {
+            let node_down = snapshots.wait_for(|snapshot| owner.is_node_down(snapshot));
+            if node_down.await.is_err() {
+                // The local node is shutting down, which stops its actors anyway.
                 return;
             }
         }
     }
-    for name in SdkRegistry::from_mesh(&mesh).owned_by(&owner) {
+    let registry = SdkRegistry::from_mesh(&mesh);
+    for name in registry.owned_by(&owner) {
         tracing::info!(actor = %name, %owner, "stopping linked actor: owner exited");
-        if let Err(error) = SdkRegistry::from_mesh(&mesh)
-            .stop(&mesh, &name, StopReason::OwnerExited)
-            .await
-        {
+        if let Err(error) = registry.stop(&mesh, &name, StopReason::OwnerExited).await {
             tracing::warn!(actor = %name, %error, "failed to stop orphaned actor");
         }
     }
@@ -101,16 +96,12 @@ pub(crate) async fn watch_owners(mesh: &Mesh) -> Result<(), SupervisorError> {
     let start = || {
         let weak = mesh.downgrade();
         let make = move || (OwnerWatcher, weak.clone());
-        mesh.supervisor().add(child(
-            "owner-watch",
-            "owners",
-            Restart::Permanent,
-            &Handle::new(),
-            make,
-        ))
+        let handle = Handle::new();
+        let spec = child("owner-watch", "owners", Restart::Permanent, &handle, make);
+        mesh.supervisor().add(spec)
     };
     let registry = SdkRegistry::from_mesh(mesh);
     registry.owner_watcher.get_or_try_init(start).await?;
-    registry.owners_changed().notify_one();
+    registry.owners_changed.notify_one();
     Ok(())
 }

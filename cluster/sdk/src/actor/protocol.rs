@@ -13,6 +13,9 @@ pub(crate) const OP_SPAWN: &str = "sdk/spawn";
 
 pub(crate) const OP_STOP: &str = "sdk/stop";
 
+/// An actor's endpoint is this prefix followed by its name.
+pub(crate) const ACTOR_ENDPOINT_PREFIX: &str = "starling/program/";
+
 /// Maximum number of SDK actors per node.
 pub(super) const MAX_ACTORS: usize = 16_384;
 
@@ -39,40 +42,28 @@ pub(crate) struct SpawnRequest {
     pub(crate) factory: String,
     pub(crate) name: String,
     pub(crate) id: u64,
-    pub(crate) restart: WireRestart,
+    #[serde(with = "WireRestart")]
+    pub(crate) restart: Restart,
     pub(crate) args: ByteBuf,
     /// `None` for a detached actor.
-    #[serde(default)]
     pub(crate) owner: Option<Owner>,
 }
 
 /// Serializable form of [`Restart`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum WireRestart {
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Restart")]
+enum WireRestart {
     Permanent,
     Transient,
     Temporary,
 }
 
-impl From<Restart> for WireRestart {
-    fn from(restart: Restart) -> Self {
-        match restart {
-            Restart::Permanent => Self::Permanent,
-            Restart::Transient => Self::Transient,
-            Restart::Temporary => Self::Temporary,
-        }
-    }
-}
-
 /// Returns the endpoint on which an actor receives remote messages.
 pub(crate) fn actor_endpoint(name: &str) -> Result<EndpointName, NameError> {
-    EndpointName::new(&format!("starling/program/{name}")).map_err(|_| {
-        let value = name.chars().take(80).collect();
-        NameError {
-            field: "actor name",
-            value,
-            rule: "1 to 48 of a-z 0-9 . _ -, beginning with a letter or digit",
-        }
+    EndpointName::new(&format!("{ACTOR_ENDPOINT_PREFIX}{name}")).map_err(|_| NameError {
+        field: "actor name",
+        value: name.chars().take(80).collect(),
+        rule: "1 to 48 of a-z 0-9 . _ -, beginning with a letter or digit",
     })
 }
 
@@ -88,15 +79,5 @@ impl From<SpawnError> for RpcError {
             SpawnError::Supervise(_) => RpcErrorKind::Internal,
         };
         RpcError::new(kind, error.to_string())
-    }
-}
-
-impl From<WireRestart> for Restart {
-    fn from(restart: WireRestart) -> Self {
-        match restart {
-            WireRestart::Permanent => Self::Permanent,
-            WireRestart::Transient => Self::Transient,
-            WireRestart::Temporary => Self::Temporary,
-        }
     }
 }

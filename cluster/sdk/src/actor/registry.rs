@@ -4,10 +4,11 @@
 //! actor backs off without affecting its siblings.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use starling_cluster::mesh::{Extension, Mesh, WeakMesh};
 use starling_cluster::supervision::{RestartPolicy, SupervisorError, SupervisorHandle};
 use starling_cluster::transport::stream::{Endpoints, RpcError};
@@ -18,6 +19,7 @@ use super::lifecycle::{ActorStatus, StopReason};
 use super::protocol::{SpawnError, SpawnRequest};
 use crate::actor::owner::Owner;
 use crate::server::drain::DrainState;
+use crate::server::registration::remove_instance;
 
 pub(crate) type ActorFactory =
     dyn Fn(Mesh, SpawnRequest) -> BoxFuture<'static, Result<(), RpcError>> + Send + Sync;
@@ -38,7 +40,7 @@ pub(crate) struct SdkRegistry {
     pub(super) owner_watcher: OnceCell<()>,
     factories: RwLock<BTreeMap<String, Arc<ActorFactory>>>,
     actors: ActorTable,
-    owners_changed: Arc<Notify>,
+    pub(super) owners_changed: Arc<Notify>,
 }
 
 impl Extension for SdkRegistry {}
@@ -64,13 +66,11 @@ impl SdkRegistry {
     }
 
     pub(crate) fn actors(&self) -> MutexGuard<'_, BTreeMap<String, ActorEntry>> {
-        lock(&self.actors)
+        self.actors.lock()
     }
 
     pub(crate) fn status(&self, name: &str) -> Option<watch::Receiver<ActorStatus>> {
-        self.actors()
-            .get(name)
-            .map(|entry| entry.status.subscribe())
+        Some(self.actors().get(name)?.status.subscribe())
     }
 
     /// Returns the owners of all local linked actors.
@@ -89,29 +89,16 @@ impl SdkRegistry {
         owned.map(|(name, _)| name.clone()).collect()
     }
 
-    pub(crate) fn owners_changed(&self) -> Arc<Notify> {
-        self.owners_changed.clone()
-    }
-
     pub(crate) fn add_factory(&self, name: &str, factory: Arc<ActorFactory>) {
-        self.factories
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(name.to_owned(), factory);
+        self.factories.write().insert(name.to_owned(), factory);
     }
 
     /// Looks up a factory. The error suggests similar names.
     pub(crate) fn factory(&self, name: &str) -> Result<Arc<ActorFactory>, RpcError> {
-        let factories = self
-            .factories
-            .read()
-            .unwrap_or_else(PoisonError::into_inner);
+        let factories = self.factories.read();
         factories.get(name).cloned().ok_or_else(|| {
-            let hint = suggest::hint(
-                name,
-                factories.keys().map(String::as_str),
-                "; no factories are registered",
-            );
+            let names = factories.keys().map(String::as_str);
+            let hint = suggest::hint(name, names, "; no factories are registered");
             RpcError::not_found(format!("no factory {name:?} on this node{hint}"))
         })
     }
@@ -122,31 +109,23 @@ impl SdkRegistry {
         name: &str,
         reason: StopReason,
     ) -> Result<bool, RpcError> {
-        let supervisor = self
-            .supervisor(mesh)
-            .await
-            .map_err(|error| RpcError::from(SpawnError::from(error)))?;
+        let supervisor = self.supervisor(mesh).await.map_err(SpawnError::from)?;
         let status = self.actors().get(name).map(|entry| entry.status.clone());
         if let Some(status) = &status {
             status.send_modify(|status| status.stop_reason = status.stop_reason.or(Some(reason)));
         }
         match supervisor.remove(name).await {
-            Ok(()) => {
-                if let Some(status) = status {
-                    // The supervisor replies just before it drops the child spec, which releases
-                    // the name.
-                    let mut status = status.subscribe();
-                    let terminated = status.wait_for(|status| status.terminated);
-                    let _terminated_in_time =
-                        tokio::time::timeout(Duration::from_secs(1), terminated)
-                            .await
-                            .is_ok();
-                }
-                Ok(true)
-            }
-            Err(SupervisorError::Unknown(_)) => Ok(false),
-            Err(error) => Err(SpawnError::from(error).into()),
+            Ok(()) => {}
+            Err(SupervisorError::Unknown(_)) => return Ok(false),
+            Err(error) => return Err(SpawnError::from(error).into()),
         }
+        if let Some(status) = status {
+            // The supervisor replies just before it drops the child spec, which releases the name.
+            let mut status = status.subscribe();
+            let terminated = status.wait_for(|status| status.terminated);
+            drop(tokio::time::timeout(Duration::from_secs(1), terminated).await);
+        }
+        Ok(true)
     }
 
     pub(crate) fn registration_guard(
@@ -187,19 +166,17 @@ impl Drop for RegistrationGuard {
         if let Some(mesh) = self.mesh.upgrade() {
             unpublish_actor(&mesh, &self.endpoint);
         }
-        lock(&self.actors).remove(&self.name);
+        self.actors.lock().remove(&self.name);
         let leaving = self.drain.ensure_not_draining().is_err();
         self.status.send_modify(|status| {
-            let exit_reason = if status.failed {
+            let reason = if leaving {
+                StopReason::NodeLeaving
+            } else if status.failed {
                 StopReason::Failed
             } else {
                 StopReason::Finished
             };
-            status.stop_reason = status.stop_reason.or(Some(if leaving {
-                StopReason::NodeLeaving
-            } else {
-                exit_reason
-            }));
+            status.stop_reason.get_or_insert(reason);
             status.running = false;
             status.terminated = true;
         });
@@ -207,28 +184,13 @@ impl Drop for RegistrationGuard {
     }
 }
 
-fn lock(
-    actors: &Mutex<BTreeMap<String, ActorEntry>>,
-) -> MutexGuard<'_, BTreeMap<String, ActorEntry>> {
-    actors.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Removes an actor from the directory, and thereby from all groups.
 pub(crate) fn unpublish_actor(mesh: &Mesh, endpoint: &EndpointName) {
-    if !mesh
-        .local_record()
-        .instances
-        .iter()
-        .any(|instance| instance.endpoint == *endpoint)
+    let record = mesh.local_record();
+    let mut instances = record.instances.iter();
+    if instances.any(|instance| instance.endpoint == *endpoint)
+        && let Err(error) = remove_instance(mesh, endpoint)
     {
-        return;
-    }
-    let result = mesh.publish(|record| {
-        record
-            .instances
-            .retain(|instance| instance.endpoint != *endpoint)
-    });
-    if let Err(error) = result {
         tracing::debug!(%error, "failed to remove actor from the directory");
     }
 }

@@ -3,7 +3,6 @@
 //! Spawning and stopping are control operations. Messages use streams to the actor's endpoint and
 //! are pinned to one incarnation of its node.
 
-use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,8 +18,10 @@ use crate::actor::outbox::{Outbox, SendError};
 use crate::client::Client;
 use crate::client::balancer::LoadBalancer;
 use crate::codec::{decode_request, encode_reply};
-use crate::discovery::instances::InstanceId;
+use crate::discovery::instances::{InstanceId, node_incarnation};
 use crate::error::CallError;
+
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Whether a remotely spawned actor stops with its owner.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -51,25 +52,25 @@ pub struct SpawnOptions {
 
 impl Default for SpawnOptions {
     fn default() -> Self {
-        let timeout = Duration::from_secs(10);
         Self {
             name: None,
             restart: Restart::Permanent,
             lifetime: Lifetime::Linked,
-            timeout,
+            timeout: Duration::from_secs(10),
         }
     }
 }
 
 /// A handle to an actor on any node, valid until that node restarts. Cheap to clone. Dropping it
 /// does not stop the actor.
+#[derive(derive_more::Debug)]
+#[debug("RemoteActor({name}@{})", id.node)]
 pub struct RemoteActor<A: Actor> {
     mesh: Mesh,
     name: String,
     id: InstanceId,
     client: Client<A::Request, A::Reply>,
     outbox: Arc<Outbox>,
-    _marker: PhantomData<fn() -> A>,
 }
 
 impl<A: Actor> Clone for RemoteActor<A> {
@@ -80,14 +81,7 @@ impl<A: Actor> Clone for RemoteActor<A> {
             id: self.id.clone(),
             client: self.client.clone(),
             outbox: self.outbox.clone(),
-            _marker: PhantomData,
         }
-    }
-}
-
-impl<A: Actor> std::fmt::Debug for RemoteActor<A> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "RemoteActor({}@{})", self.name, self.id.node)
     }
 }
 
@@ -104,15 +98,12 @@ impl<A: Actor> RemoteActor<A> {
             node: node.clone(),
             incarnation,
         };
-        let client = Client::new(mesh, endpoint, LoadBalancer::new()).direct(&id);
-        let outbox = Outbox::new(id.clone(), name.clone());
         Ok(Self {
             mesh: mesh.clone(),
+            client: Client::new(mesh, endpoint, LoadBalancer::new()).direct(&id),
+            outbox: Outbox::new(id.clone(), name.clone()),
             name,
             id,
-            client,
-            outbox,
-            _marker: PhantomData,
         })
     }
 
@@ -151,34 +142,19 @@ impl<A: Actor> RemoteActor<A> {
 
     /// Subscribes to the actor's lifecycle events, including the failure of its node.
     pub fn monitor(&self) -> Monitor {
-        Monitor::new(
-            &self.mesh,
-            self.id.node.clone(),
-            self.id.incarnation,
-            self.name.clone(),
-        )
+        Monitor::new(&self.mesh, &self.id.node, self.id.incarnation, &self.name)
     }
 
     /// Stops the actor gracefully. Returns `false` if it was already stopped or its node has
     /// restarted.
     pub async fn stop(&self) -> Result<bool, RpcError> {
-        let known_incarnation = self
-            .mesh
-            .snapshot()
-            .node(&self.id.node)
-            .map(|view| view.record.incarnation);
+        let node = &self.id.node;
+        let known_incarnation = node_incarnation(&self.mesh.snapshot(), node);
         if known_incarnation.is_some_and(|current| current > self.id.incarnation) {
             return Ok(false);
         }
-        let reply = self
-            .mesh
-            .call(
-                &self.id.node,
-                OP_STOP,
-                encode_reply(&self.name)?,
-                Duration::from_secs(20),
-            )
-            .await?;
+        let body = encode_reply(&self.name)?;
+        let reply = self.mesh.call(node, OP_STOP, body, STOP_TIMEOUT).await?;
         decode_request(&reply)
     }
 }

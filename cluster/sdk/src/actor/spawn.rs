@@ -1,9 +1,11 @@
 //! Spawns SDK actors on this node and handles remote spawn and stop requests.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::marker::PhantomData;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::FutureExt;
+use parking_lot::Mutex;
 use starling_cluster::mesh::{Mesh, WeakMesh};
 use starling_cluster::supervision::{Restart, SupervisorError, child};
 use starling_cluster::transport::stream::RpcError;
@@ -20,8 +22,7 @@ use crate::actor::{monitor, outbox};
 use crate::codec::{decode_request, encode_reply};
 use crate::server::admission::ConcurrencyLimiter;
 use crate::server::drain::DrainState;
-use crate::server::handlers;
-use crate::server::handlers::{AdmittedRequest, HandlerFn};
+use crate::server::handlers::{self, AdmittedRequest, HandlerFn};
 
 /// Concurrency limit of an actor's endpoint.
 const MAX_REQUESTS_PER_ACTOR: usize = 1_024;
@@ -29,15 +30,11 @@ const MAX_REQUESTS_PER_ACTOR: usize = 1_024;
 /// Registers the spawn, stop and monitor handlers. Idempotent.
 pub(crate) fn install(mesh: &Mesh) {
     let weak = mesh.downgrade();
-    mesh.serve_op(
-        OP_SPAWN,
-        Arc::new(move |from, body| handle_spawn(weak.clone(), from, body).boxed()),
-    );
+    let spawn = move |from, body| handle_spawn(weak.clone(), from, body).boxed();
+    mesh.serve_op(OP_SPAWN, Arc::new(spawn));
     let weak = mesh.downgrade();
-    mesh.serve_op(
-        OP_STOP,
-        Arc::new(move |_from, body| handle_stop(weak.clone(), body).boxed()),
-    );
+    let stop = move |_from, body| handle_stop(weak.clone(), body).boxed();
+    mesh.serve_op(OP_STOP, Arc::new(stop));
     monitor::serve(mesh);
 }
 
@@ -58,40 +55,28 @@ pub(crate) async fn spawn_named<A: Actor>(
     let drain = DrainState::from_mesh(mesh);
     drain.ensure_not_draining()?;
     let supervisor = registry.supervisor(mesh).await?;
-    let SpawnParams {
-        restart,
-        id: spawn_id,
-        owner,
-    } = params;
+    let SpawnParams { restart, id, owner } = params;
     let linked = owner.is_some();
     let status = Arc::new(watch::Sender::new(ActorStatus::default()));
     let mailbox = Mailbox::<A>::new();
     if let Some(owner) = &owner {
-        mailbox.handle().stats().set_owner(&owner.to_string());
+        mailbox.handle.stats().set_owner(&owner.to_string());
     }
-    register_actor(
-        &registry,
-        name,
-        ActorEntry {
-            spawn_id,
-            status: status.clone(),
-            owner,
-        },
-    )?;
+    let entry = ActorEntry {
+        spawn_id: id,
+        status: status.clone(),
+        owner,
+    };
+    register_actor(&registry, name, entry)?;
     let registration = registry.registration_guard(mesh, name, &endpoint, status.clone());
-    let handler = drain.endpoint_handler(
-        mesh,
-        ConcurrencyLimiter::new(MAX_REQUESTS_PER_ACTOR),
-        actor_handler(&mailbox, &status),
-    );
+    let limiter = ConcurrencyLimiter::new(MAX_REQUESTS_PER_ACTOR);
+    let handler = drain.endpoint_handler(mesh, limiter, actor_handler(&mailbox, &status));
     mesh.endpoints().serve(endpoint, Arc::new(handler));
     // The supervisor reports start failures as text, so keep the typed error for the caller.
     let constructor_error = Arc::new(Mutex::new(None::<RpcError>));
     let error_slot = constructor_error.clone();
     let constructor: ActorConstructor<A> = Arc::new(move || {
-        constructor().inspect_err(|error| {
-            *error_slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(error.clone())
-        })
+        constructor().inspect_err(|error| *error_slot.lock() = Some(error.clone()))
     });
     let node: NodeId = mesh.node().clone();
     let actor_name: Arc<str> = name.into();
@@ -112,20 +97,21 @@ pub(crate) async fn spawn_named<A: Actor>(
             node: node.clone(),
             name: actor_name.clone(),
         };
-        (ActorHost::<A>::new(), args)
+        (ActorHost::<A>(PhantomData), args)
     };
-    let spec = child(name, "sdk-actor", restart, mailbox.handle(), make_host).on_started(on_ready);
+    let spec = child(name, "sdk-actor", restart, &mailbox.handle, make_host).on_started(on_ready);
     if let Err(error) = supervisor.add(spec).await {
-        let constructor_error = constructor_error
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        let constructor_error = constructor_error.lock().take();
         return Err(constructor_error.map_or_else(|| error.into(), SpawnError::Rejected));
     }
     if linked {
         watch_owners(mesh).await?;
     }
-    Ok(ActorHandle::new(mesh, name.to_owned(), mailbox))
+    Ok(ActorHandle {
+        mesh: mesh.clone(),
+        name: name.to_owned(),
+        mailbox,
+    })
 }
 
 /// Adds an actor to the registry, unless the name is in use or the node is at its limit.
@@ -185,9 +171,6 @@ async fn handle_spawn(mesh: WeakMesh, from: NodeId, body: Bytes) -> Result<Bytes
 async fn handle_stop(mesh: WeakMesh, body: Bytes) -> Result<Bytes, RpcError> {
     let name: String = decode_request(&body)?;
     let mesh = mesh.upgrade().ok_or_else(shutdown_error)?;
-    encode_reply(
-        &SdkRegistry::from_mesh(&mesh)
-            .stop(&mesh, &name, StopReason::Requested)
-            .await?,
-    )
+    let registry = SdkRegistry::from_mesh(&mesh);
+    encode_reply(&registry.stop(&mesh, &name, StopReason::Requested).await?)
 }

@@ -1,16 +1,16 @@
 //! Load-balancing state and retry budget shared by the clients of an endpoint.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use starling_balance::{InFlightCounts, InFlightGuard, RetryBudget, RetryBudgetConfig};
 use starling_cluster::discovery::Snapshot;
 use starling_ids::{EndpointName, suggest};
 
 use crate::client::picker::{Candidate, Picker, filter_callable};
-use crate::discovery::instances;
-use crate::discovery::instances::{InstanceId, InstanceView, RESERVED_NAMESPACE};
+use crate::discovery::instances::{self, InstanceId, InstanceView, RESERVED_NAMESPACE};
 use crate::error::DirectoryError;
 
 pub(crate) type InFlight = InFlightGuard<InstanceId>;
@@ -36,12 +36,10 @@ impl LoadBalancer {
     /// Starts the round-robin counter at random, so that clients that start together spread their
     /// load.
     pub(crate) fn new() -> Arc<Self> {
-        let counter = AtomicUsize::new(usize::from(rand::random::<u16>()));
-        let budget = Mutex::new(RetryBudget::new(RetryBudgetConfig::RPC));
         Arc::new(Self {
             counts: InFlightCounts::default(),
-            budget,
-            counter,
+            budget: Mutex::new(RetryBudget::new(RetryBudgetConfig::RPC)),
+            counter: AtomicUsize::new(usize::from(rand::random::<u16>())),
             cache: Mutex::default(),
         })
     }
@@ -53,18 +51,12 @@ impl LoadBalancer {
 
     /// Credits a successful call to the retry budget.
     pub(crate) fn record_success(&self) {
-        self.budget
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .deposit(Duration::ZERO);
+        self.budget.lock().deposit(Duration::ZERO);
     }
 
     /// Debits one retry. Returns `false` if the budget is exhausted.
     pub(crate) fn try_retry(&self) -> bool {
-        self.budget
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .try_withdraw(Duration::ZERO)
+        self.budget.lock().try_withdraw(Duration::ZERO)
     }
 
     fn cached_instances(
@@ -72,21 +64,19 @@ impl LoadBalancer {
         snapshot: Arc<Snapshot>,
         endpoint: &EndpointName,
     ) -> Arc<[Arc<InstanceView>]> {
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
-        match cache.as_ref() {
-            Some(cache) if Arc::ptr_eq(&cache.snapshot, &snapshot) => cache.instances.clone(),
-            _ => {
-                let instances: Arc<[_]> = instances::for_endpoint(&snapshot, endpoint)
-                    .into_iter()
-                    .map(Arc::new)
-                    .collect();
-                *cache = Some(InstanceCache {
-                    snapshot,
-                    instances: instances.clone(),
-                });
-                instances
-            }
+        let mut cache = self.cache.lock();
+        if let Some(cache) = &*cache
+            && Arc::ptr_eq(&cache.snapshot, &snapshot)
+        {
+            return cache.instances.clone();
         }
+        let views = instances::for_endpoint(&snapshot, endpoint);
+        let instances: Arc<[_]> = views.into_iter().map(Arc::new).collect();
+        *cache = Some(InstanceCache {
+            snapshot,
+            instances: instances.clone(),
+        });
+        instances
     }
 
     /// Picks a callable instance that is not in `tried`.
@@ -101,18 +91,13 @@ impl LoadBalancer {
         if instances.is_empty() {
             return Err(unknown_endpoint_error(snapshot, endpoint));
         }
-        let untried = instances
-            .iter()
-            .filter(|view| !tried.contains(&view.id))
-            .cloned();
+        let untried = instances.iter().filter(|view| !tried.contains(&view.id));
         let candidate = |instance: Arc<InstanceView>| Candidate {
             in_flight: self.counts.get(&instance.id) as usize,
             instance,
         };
-        let candidates: Vec<Candidate> = filter_callable(untried)
-            .into_iter()
-            .map(candidate)
-            .collect();
+        let callable = filter_callable(untried.cloned());
+        let candidates: Vec<Candidate> = callable.into_iter().map(candidate).collect();
         // Retries do not advance the counter, or a failing instance could get every first attempt.
         let counter = self
             .counter

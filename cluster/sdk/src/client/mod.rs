@@ -27,8 +27,7 @@ use crate::client::picker::{Candidate, Picker, filter_callable};
 use crate::client::response_stream::{Duplex, ResponseStream, from_receiver};
 use crate::codec::{decode, encode};
 use crate::context::outgoing_context;
-use crate::discovery::instances;
-use crate::discovery::instances::{InstanceId, InstanceView};
+use crate::discovery::instances::{self, InstanceId, InstanceView};
 use crate::error::{CallError, DirectoryError, RequestError};
 use crate::typed_stream::{Receiver, Sender};
 
@@ -49,6 +48,8 @@ enum Target {
 ///
 /// All clients created from one [`crate::Endpoint`] or its clones share load-balancing state and a
 /// retry budget.
+#[derive(derive_more::Debug)]
+#[debug("Client({endpoint}, {picker:?})")]
 pub struct Client<Req, Resp> {
     mesh: Mesh,
     endpoint: EndpointName,
@@ -78,12 +79,6 @@ impl<Req, Resp> Clone for Client<Req, Resp> {
             balancer: self.balancer.clone(),
             _marker: PhantomData,
         }
-    }
-}
-
-impl<Req, Resp> std::fmt::Debug for Client<Req, Resp> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Client({}, {:?})", self.endpoint, self.picker)
     }
 }
 
@@ -187,10 +182,8 @@ impl<Req, Resp> Client<Req, Resp> {
         let enough = |snapshot: &Arc<Snapshot>| {
             filter_callable(instances::for_endpoint(snapshot, &self.endpoint).iter()).len() >= count
         };
-        matches!(
-            tokio::time::timeout(timeout, snapshots.wait_for(enough)).await,
-            Ok(Ok(_))
-        )
+        let result = tokio::time::timeout(timeout, snapshots.wait_for(enough)).await;
+        matches!(result, Ok(Ok(_)))
     }
 
     fn build_context(&self) -> Context {
@@ -231,9 +224,7 @@ where
             tx.end();
             if !reply.is_empty() {
                 // A unary endpoint replied in the accept frame.
-                return decode(&reply)
-                    .map(ResponseStream::once)
-                    .map_err(CallError::from);
+                return Ok(ResponseStream::once(decode(&reply)?));
             }
             if idle_timeout.is_some() {
                 rx.set_inactivity_timeout(idle_timeout);
@@ -246,22 +237,17 @@ where
     /// Starts a bidirectional streaming call. Resolves once an instance accepts it.
     pub async fn duplex(&self) -> Result<Duplex<Req, Resp>, CallError> {
         let idle_timeout = self.idle_timeout;
-        self.call_with_retries(
-            Bytes::new(),
-            |opened: OpenedStream, in_flight: InFlight| async move {
-                let OpenedStream { tx, mut rx, .. } = opened;
-                if idle_timeout.is_some() {
-                    rx.set_inactivity_timeout(idle_timeout);
-                }
-                let instance = in_flight.instance().clone();
-                Ok(Duplex::new(
-                    instance,
-                    Sender::new(tx),
-                    Receiver::new(rx),
-                    in_flight,
-                ))
-            },
-        )
+        self.call_with_retries(Bytes::new(), |opened, in_flight| async move {
+            let OpenedStream { tx, mut rx, .. } = opened;
+            if idle_timeout.is_some() {
+                rx.set_inactivity_timeout(idle_timeout);
+            }
+            Ok(Duplex {
+                sender: Sender::new(tx),
+                receiver: Receiver::new(rx),
+                in_flight,
+            })
+        })
         .await
     }
 
@@ -289,23 +275,15 @@ where
             let time_left = deadline.map_or(context.time_left, |deadline| {
                 deadline.saturating_duration_since(Instant::now())
             });
-            let attempt_id = AttemptId(context.attempt.0.saturating_add(attempt));
             let context = Context {
-                attempt: attempt_id,
+                attempt: AttemptId(context.attempt.0.saturating_add(attempt)),
                 time_left,
                 ..context.clone()
             };
             let in_flight = self.balancer.track_request(&instance);
-            let InstanceId {
-                node,
-                incarnation,
-                endpoint,
-            } = &instance;
             // `open` applies the timeout to connecting and to the request separately; bound their
             // sum.
-            let open = self
-                .mesh
-                .open(node, *incarnation, endpoint, context, body.clone());
+            let open = instance.open(&self.mesh, context, body.clone());
             let outcome = match tokio::time::timeout(time_left, open).await {
                 Ok(Ok(opened)) => on_open(opened, in_flight).await,
                 Ok(Err(error)) => Err(error.into()),
@@ -343,27 +321,20 @@ where
                 );
             }
             Target::Instance(instance) => instance.clone(),
-            Target::Node(node) => {
-                let snapshot = self.mesh.snapshot();
-                let view = snapshot
-                    .node(node)
-                    .ok_or_else(|| DirectoryError::Down(node.clone()))?;
-                InstanceId {
-                    endpoint: self.endpoint.clone(),
-                    node: node.clone(),
-                    incarnation: view.record.incarnation,
-                }
-            }
-        };
-        let exhausted = DirectoryError::NoneServing {
-            endpoint: direct.endpoint.clone(),
-            listed: 1,
+            Target::Node(node) => InstanceId {
+                endpoint: self.endpoint.clone(),
+                node: node.clone(),
+                incarnation: instances::node_incarnation(&self.mesh.snapshot(), node)
+                    .ok_or_else(|| DirectoryError::Down(node.clone()))?,
+            },
         };
         if tried.is_empty() {
-            Ok(direct)
-        } else {
-            Err(exhausted)
+            return Ok(direct);
         }
+        Err(DirectoryError::NoneServing {
+            endpoint: direct.endpoint,
+            listed: 1,
+        })
     }
 }
 
@@ -378,16 +349,13 @@ async fn read_unary_response<Resp: DeserializeOwned>(
     }
     // A slow unary handler is not an idle stream. The deadline and link keepalives bound the wait.
     rx.set_inactivity_timeout(None);
-    let frame = match rx.recv().await {
-        Some(frame) => frame?,
-        None => return Err(RequestError::Decode("response stream is empty".to_owned()).into()),
+    let invalid = |reason: &str| Err(RequestError::Decode(reason.to_owned()).into());
+    let Some(frame) = rx.recv().await.transpose()? else {
+        return invalid("response stream is empty");
     };
     match rx.recv().await {
         None => Ok(decode(&frame)?),
-        Some(Ok(_)) => Err(RequestError::Decode(
-            "response has more than one value; use `stream`".to_owned(),
-        )
-        .into()),
+        Some(Ok(_)) => invalid("response has more than one value; use `stream`"),
         Some(Err(error)) => Err(error.into()),
     }
 }

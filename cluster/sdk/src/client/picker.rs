@@ -1,6 +1,5 @@
 //! Load-balancing policies for endpoint clients.
 
-use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 
@@ -21,7 +20,7 @@ pub struct Candidate {
 type PickFn = dyn Fn(&[Candidate]) -> Option<usize> + Send + Sync;
 
 /// A load-balancing policy.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, derive_more::Debug)]
 pub enum Picker {
     /// Cycles through the instances.
     #[default]
@@ -31,18 +30,8 @@ pub enum Picker {
     /// Picks the lowest [`Candidate::in_flight`], breaking ties by round robin.
     LeastInFlight,
     /// Calls a function that returns a candidate's index, or `None` to fail the call.
+    #[debug("Custom")]
     Custom(Arc<PickFn>),
-}
-
-impl fmt::Debug for Picker {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::RoundRobin => "RoundRobin",
-            Self::Random => "Random",
-            Self::LeastInFlight => "LeastInFlight",
-            Self::Custom(_) => "Custom",
-        })
-    }
 }
 
 impl Picker {

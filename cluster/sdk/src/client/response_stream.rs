@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use futures::stream::BoxStream;
-use futures::{Stream, StreamExt};
+use futures::{Stream, StreamExt, TryStreamExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -14,15 +14,11 @@ use crate::error::CallError;
 use crate::typed_stream::{Receiver, Sender};
 
 /// A [`Stream`] of responses that ends after the first error. Dropping it cancels the call.
+#[derive(derive_more::Debug)]
+#[debug("ResponseStream")]
 pub struct ResponseStream<T> {
     /// Cleared on the first error, so that local streams behave like remote ones.
     inner: Option<BoxStream<'static, Result<T, CallError>>>,
-}
-
-impl<T> std::fmt::Debug for ResponseStream<T> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("ResponseStream")
-    }
 }
 
 impl<T: Send + 'static> ResponseStream<T> {
@@ -44,12 +40,8 @@ impl<T: Send + 'static> ResponseStream<T> {
     }
 
     /// Collects all responses, stopping at the first error.
-    pub async fn collect_all(mut self) -> Result<Vec<T>, CallError> {
-        let mut responses = Vec::new();
-        while let Some(response) = self.next().await {
-            responses.push(response?);
-        }
-        Ok(responses)
+    pub async fn collect_all(self) -> Result<Vec<T>, CallError> {
+        self.try_collect().await
     }
 }
 
@@ -68,30 +60,25 @@ impl<T> Stream for ResponseStream<T> {
     }
 }
 
-/// Wraps a receiver, holding `guard` until the stream ends.
-pub(crate) fn from_receiver<T, K>(receiver: Receiver<T>, guard: K) -> ResponseStream<T>
+/// Wraps a receiver, counting the call as in flight until the stream ends or fails.
+pub(crate) fn from_receiver<T>(receiver: Receiver<T>, guard: InFlight) -> ResponseStream<T>
 where
     T: DeserializeOwned + Send + 'static,
-    K: Send + 'static,
 {
-    ResponseStream::new(futures::stream::unfold(
-        Some((receiver, guard)),
-        |state| async move {
-            let (mut receiver, guard) = state?;
-            let next = receiver.next().await?;
-            let failed = next.is_err();
-            Some((next, (!failed).then_some((receiver, guard))))
-        },
-    ))
+    let responses =
+        futures::stream::unfold((receiver, guard), |(mut receiver, guard)| async move {
+            let response = receiver.next().await?;
+            Some((response, (receiver, guard)))
+        });
+    ResponseStream::new(responses)
 }
 
 /// The client side of a bidirectional streaming call.
 #[derive(Debug)]
 pub struct Duplex<Req, Resp> {
-    instance: InstanceId,
-    sender: Sender<Req>,
-    receiver: Receiver<Resp>,
-    in_flight: InFlight,
+    pub(super) sender: Sender<Req>,
+    pub(super) receiver: Receiver<Resp>,
+    pub(super) in_flight: InFlight,
 }
 
 impl<Req, Resp> Duplex<Req, Resp>
@@ -99,23 +86,9 @@ where
     Req: Serialize,
     Resp: DeserializeOwned + Send + 'static,
 {
-    pub(crate) fn new(
-        instance: InstanceId,
-        sender: Sender<Req>,
-        receiver: Receiver<Resp>,
-        in_flight: InFlight,
-    ) -> Self {
-        Self {
-            instance,
-            sender,
-            receiver,
-            in_flight,
-        }
-    }
-
     /// Returns the instance that accepted the call.
     pub fn instance(&self) -> &InstanceId {
-        &self.instance
+        self.in_flight.instance()
     }
 
     /// Sends a value, waiting under backpressure.

@@ -1,16 +1,22 @@
 //! Lists the instances in a directory snapshot and diffs two such lists.
 
-use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-use starling_cluster::discovery::{InstanceKind, Lifecycle, NodeState, Routability, Snapshot};
+use bytes::Bytes;
+use itertools::{EitherOrBoth, merge_join_by};
+use starling_cluster::discovery::{
+    Instance, InstanceKind, Lifecycle, NodeState, NodeView, Routability, Snapshot,
+};
+use starling_cluster::mesh::Mesh;
+use starling_cluster::transport::stream::{Context, OpenedStream, StreamError};
 use starling_ids::{EndpointName, Incarnation, NodeId};
 
 /// Namespace of Starling's internal endpoints.
 pub(crate) const RESERVED_NAMESPACE: &str = "starling";
 
 /// Identifies an endpoint on one node incarnation. Restarting the node yields a new instance.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display)]
+#[display("{endpoint}@{node}.{incarnation}")]
 pub struct InstanceId {
     /// The endpoint's full name.
     pub endpoint: EndpointName,
@@ -20,10 +26,21 @@ pub struct InstanceId {
     pub incarnation: Incarnation,
 }
 
-impl std::fmt::Display for InstanceId {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}@{}.{}", self.endpoint, self.node, self.incarnation)
+impl InstanceId {
+    /// Opens a raw stream to this instance.
+    pub(crate) fn open(
+        &self,
+        mesh: &Mesh,
+        context: Context,
+        body: Bytes,
+    ) -> impl Future<Output = Result<OpenedStream, StreamError>> {
+        mesh.open(&self.node, self.incarnation, &self.endpoint, context, body)
     }
+}
+
+/// Returns a node's current incarnation, or `None` if it is not a member.
+pub(crate) fn node_incarnation(snapshot: &Snapshot, node: &NodeId) -> Option<Incarnation> {
+    snapshot.node(node).map(|view| view.record.incarnation)
 }
 
 /// An instance as recorded in the local directory.
@@ -42,6 +59,20 @@ pub struct InstanceView {
 }
 
 impl InstanceView {
+    fn new(node: &NodeView, instance: &Instance) -> Self {
+        Self {
+            id: InstanceId {
+                endpoint: instance.endpoint.clone(),
+                node: node.record.node.clone(),
+                incarnation: node.record.incarnation,
+            },
+            kind: instance.kind,
+            lifecycle: instance.lifecycle,
+            state: node.state,
+            labels: instance.labels.clone(),
+        }
+    }
+
     /// Returns whether the instance is serving and its node is not known to be unreachable.
     pub fn is_callable(&self) -> bool {
         Routability::from_state(self.lifecycle, self.state) != Routability::No
@@ -53,21 +84,9 @@ pub(crate) fn list(
     snapshot: &Snapshot,
     filter: impl Fn(&InstanceView) -> bool,
 ) -> Vec<InstanceView> {
-    let views = snapshot.nodes.iter().flat_map(|view| {
-        view.record
-            .instances
-            .iter()
-            .map(move |instance| InstanceView {
-                id: InstanceId {
-                    endpoint: instance.endpoint.clone(),
-                    node: view.record.node.clone(),
-                    incarnation: view.record.incarnation,
-                },
-                kind: instance.kind,
-                lifecycle: instance.lifecycle,
-                state: view.state,
-                labels: instance.labels.clone(),
-            })
+    let views = snapshot.nodes.iter().flat_map(|node| {
+        let instances = node.record.instances.iter();
+        instances.map(move |instance| InstanceView::new(node, instance))
     });
     let mut list: Vec<InstanceView> = views.filter(filter).collect();
     list.sort_by(|a, b| a.id.cmp(&b.id));
@@ -76,26 +95,10 @@ pub(crate) fn list(
 
 /// Instances of one endpoint, sorted by node; cheaper than [`list`] on a large directory.
 pub(crate) fn for_endpoint(snapshot: &Snapshot, endpoint: &EndpointName) -> Vec<InstanceView> {
-    let find_instance = |view: &starling_cluster::discovery::NodeView| {
-        let index = view
-            .record
-            .instances
-            .binary_search_by(|instance| instance.endpoint.cmp(endpoint))
-            .ok()?;
-        let instance = &view.record.instances[index];
-        let node = view.record.node.clone();
-        let incarnation = view.record.incarnation;
-        Some(InstanceView {
-            id: InstanceId {
-                endpoint: endpoint.clone(),
-                node,
-                incarnation,
-            },
-            kind: instance.kind,
-            lifecycle: instance.lifecycle,
-            state: view.state,
-            labels: instance.labels.clone(),
-        })
+    let find_instance = |node: &NodeView| {
+        let instances = &node.record.instances;
+        let index = instances.binary_search_by(|instance| instance.endpoint.cmp(endpoint));
+        Some(InstanceView::new(node, &instances[index.ok()?]))
     };
     snapshot.nodes.iter().filter_map(find_instance).collect()
 }
@@ -122,25 +125,13 @@ pub(crate) fn diff(
     max_events: usize,
 ) -> Vec<InstanceEvent> {
     let mut events = Vec::new();
-    let mut left = old.iter().peekable();
-    let mut right = new.iter().peekable();
-    loop {
-        let order = match (left.peek(), right.peek()) {
-            (None, None) => break,
-            (Some(_), None) => Ordering::Less,
-            (None, Some(_)) => Ordering::Greater,
-            (Some(previous), Some(current)) => previous.id.cmp(&current.id),
-        };
-        let previous = if order.is_le() { left.next() } else { None };
-        let current = if order.is_ge() { right.next() } else { None };
-        match (previous, current) {
-            (Some(previous), Some(current)) if previous != current => {
-                events.push(InstanceEvent::Changed(current.clone()))
-            }
-            (Some(previous), None) => events.push(InstanceEvent::Removed(previous.id.clone())),
-            (None, Some(current)) => events.push(InstanceEvent::Added(current.clone())),
-            _ => {}
-        }
+    for pair in merge_join_by(old, new, |previous, current| previous.id.cmp(&current.id)) {
+        events.push(match pair {
+            EitherOrBoth::Both(previous, current) if previous == current => continue,
+            EitherOrBoth::Both(_, current) => InstanceEvent::Changed(current.clone()),
+            EitherOrBoth::Left(previous) => InstanceEvent::Removed(previous.id.clone()),
+            EitherOrBoth::Right(current) => InstanceEvent::Added(current.clone()),
+        });
         if events.len() > max_events {
             return vec![InstanceEvent::Resync(new.to_vec())];
         }

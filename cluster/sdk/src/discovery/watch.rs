@@ -11,8 +11,7 @@ use starling_cluster::discovery::Snapshot;
 use starling_cluster::mesh::Mesh;
 use tokio::sync::watch;
 
-use crate::discovery::instances;
-use crate::discovery::instances::{InstanceEvent, InstanceView};
+use crate::discovery::instances::{self, InstanceEvent, InstanceView};
 
 /// Larger diffs are replaced by a resync.
 const MAX_PENDING_EVENTS: usize = 256;
@@ -32,14 +31,10 @@ type InstanceFilter = dyn Fn(&InstanceView) -> bool + Send + Sync;
 /// - More than 256 changes at once arrive as one `Resync`, which replaces the map.
 /// - Views are eventually consistent: nodes see a change within one or two gossip rounds of each
 ///   other.
+#[derive(derive_more::Debug)]
+#[debug("InstanceWatch")]
 pub struct InstanceWatch {
     events: BoxStream<'static, InstanceEvent>,
-}
-
-impl std::fmt::Debug for InstanceWatch {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("InstanceWatch")
-    }
 }
 
 struct WatchState {
@@ -55,15 +50,12 @@ impl InstanceWatch {
         mesh: &Mesh,
         filter: impl Fn(&InstanceView) -> bool + Send + Sync + 'static,
     ) -> Self {
-        let snapshots = mesh.watch();
-        let filter = Box::new(filter);
-        let pending = VecDeque::new();
         let state = WatchState {
             mesh: mesh.clone(),
-            snapshots,
-            filter,
+            snapshots: mesh.watch(),
+            filter: Box::new(filter),
             reported: None,
-            pending,
+            pending: VecDeque::new(),
         };
         let events = futures::stream::unfold(state, |mut state| async move {
             let event = state.next().await?;
@@ -102,12 +94,10 @@ impl WatchState {
             }
             let snapshot = self.snapshots.borrow_and_update().clone();
             let current = instances::list(&snapshot, &self.filter);
-            match self.reported.replace(current.clone()) {
-                None => return Some(InstanceEvent::Resync(current)),
-                Some(previous) => {
-                    self.pending = instances::diff(&previous, &current, MAX_PENDING_EVENTS).into()
-                }
-            }
+            let Some(previous) = self.reported.replace(current.clone()) else {
+                return Some(InstanceEvent::Resync(current));
+            };
+            self.pending = instances::diff(&previous, &current, MAX_PENDING_EVENTS).into();
         }
     }
 }

@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 const RETRY_AFTER_MS: u64 = 100;
 
 /// Counts in-flight requests and rejects those over the limit.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ConcurrencyLimiter {
     in_flight: AtomicUsize,
     closed: AtomicBool,
@@ -26,10 +26,8 @@ pub(crate) struct RequestPermit(Arc<ConcurrencyLimiter>);
 impl ConcurrencyLimiter {
     pub(crate) fn new(max_in_flight: usize) -> Arc<Self> {
         Arc::new(Self {
-            in_flight: AtomicUsize::new(0),
-            closed: AtomicBool::new(false),
-            idle: Notify::new(),
             max_in_flight: max_in_flight.max(1),
+            ..Self::default()
         })
     }
 
@@ -77,8 +75,7 @@ impl ConcurrencyLimiter {
     /// Waits until no request is in flight.
     pub(crate) async fn wait_idle(&self) {
         loop {
-            let idle = self.idle.notified();
-            let mut idle = std::pin::pin!(idle);
+            let mut idle = std::pin::pin!(self.idle.notified());
             // Register before reading the count, to avoid a lost wakeup.
             idle.as_mut().enable();
             if self.in_flight() == 0 {
@@ -99,6 +96,8 @@ impl Drop for RequestPermit {
 
 #[cfg(test)]
 mod tests {
+    use starling_cluster::transport::stream::RpcErrorKind;
+
     use super::*;
 
     #[tokio::test]

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use starling_cluster::discovery::{InstanceKind, Lifecycle};
+use starling_cluster::discovery::{Instance, InstanceKind, Lifecycle};
 use starling_cluster::mesh::{Extension, Mesh};
 use starling_cluster::transport::stream::RpcError;
 
@@ -16,7 +16,7 @@ pub(crate) struct DrainState {
     /// Requests running in handlers. Closed when the node starts to leave.
     limiter: Arc<ConcurrencyLimiter>,
     /// Outboxes that still hold messages for remote actors.
-    outgoing: Arc<ConcurrencyLimiter>,
+    pub(crate) outgoing: Arc<ConcurrencyLimiter>,
 }
 
 impl Default for DrainState {
@@ -59,11 +59,6 @@ impl DrainState {
         self.limiter.in_flight()
     }
 
-    /// Returns the limiter that tracks unflushed outboxes.
-    pub(crate) fn outgoing(&self) -> &Arc<ConcurrencyLimiter> {
-        &self.outgoing
-    }
-
     pub(crate) fn ensure_not_draining(&self) -> Result<(), RpcError> {
         if self.limiter.is_closed() {
             return Err(RpcError::draining("this node is leaving the cluster"));
@@ -75,19 +70,13 @@ impl DrainState {
     /// in-flight work.
     async fn drain(&self, mesh: &Mesh, timeout: Duration) {
         self.limiter.close();
-        let serving =
-            |kind, lifecycle| kind == InstanceKind::Service && lifecycle == Lifecycle::Serving;
-        let local_record = mesh.local_record();
-        if local_record
-            .instances
-            .iter()
-            .any(|instance| serving(instance.kind, instance.lifecycle))
-        {
+        let is_serving = |instance: &Instance| {
+            instance.kind == InstanceKind::Service && instance.lifecycle == Lifecycle::Serving
+        };
+        if mesh.local_record().instances.iter().any(is_serving) {
             let result = mesh.publish(|record| {
-                let services = record.instances.iter_mut();
-                for instance in
-                    services.filter(|instance| serving(instance.kind, instance.lifecycle))
-                {
+                let instances = record.instances.iter_mut();
+                for instance in instances.filter(|instance| is_serving(instance)) {
                     instance.lifecycle = Lifecycle::Draining;
                 }
             });
@@ -100,11 +89,9 @@ impl DrainState {
             self.outgoing.wait_idle().await;
         };
         if tokio::time::timeout(timeout, idle).await.is_err() {
-            let requests = self.limiter.in_flight();
-            let messages = self.outgoing.in_flight();
             tracing::warn!(
-                requests,
-                messages,
+                requests = self.limiter.in_flight(),
+                messages = self.outgoing.in_flight(),
                 ?timeout,
                 "drain timed out with SDK requests or messages in flight"
             );

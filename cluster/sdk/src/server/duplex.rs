@@ -1,9 +1,10 @@
 //! Accepts or rejects incoming bidirectional calls.
 
 use std::marker::PhantomData;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use starling_cluster::transport::stream::{Acceptor, RpcError, StreamTx};
@@ -36,19 +37,17 @@ enum DuplexState {
 impl<Req: DeserializeOwned, Resp: Serialize> IncomingDuplex<Req, Resp> {
     pub(crate) fn new(acceptor: Acceptor) -> (Self, DuplexCompletion) {
         let completion = DuplexCompletion(Arc::new(Mutex::new(DuplexState::Pending(acceptor))));
-        (
-            Self {
-                completion: completion.clone(),
-                _marker: PhantomData,
-            },
-            completion,
-        )
+        let incoming = Self {
+            completion: completion.clone(),
+            _marker: PhantomData,
+        };
+        (incoming, completion)
     }
 
     /// Accepts the call. Fails if the caller has stopped waiting.
     pub fn accept(self) -> Result<(Receiver<Req>, Sender<Resp>), RpcError> {
         let caller_disconnected = || RpcError::unavailable("caller disconnected");
-        let mut state = self.completion.lock();
+        let mut state = self.completion.0.lock();
         let DuplexState::Pending(acceptor) = std::mem::replace(&mut *state, DuplexState::Finished)
         else {
             return Err(caller_disconnected());
@@ -63,13 +62,9 @@ impl<Req: DeserializeOwned, Resp: Serialize> IncomingDuplex<Req, Resp> {
 }
 
 impl DuplexCompletion {
-    fn lock(&self) -> MutexGuard<'_, DuplexState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Rejects the call or ends the response stream, according to the handler's result.
     pub(crate) async fn finish(self, outcome: Result<(), RpcError>) {
-        let state = std::mem::replace(&mut *self.lock(), DuplexState::Finished);
+        let state = std::mem::replace(&mut *self.0.lock(), DuplexState::Finished);
         let tx = match state {
             DuplexState::Pending(acceptor) => match outcome {
                 Err(error) => return acceptor.reject(error),

@@ -14,7 +14,7 @@ use metrics::Gauge;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use starling_cluster::transport::stream::{
-    Acceptor, IncomingStream, RpcError, StreamHandler, StreamTx,
+    Acceptor, IncomingStream, RpcError, StreamError, StreamHandler, StreamTx,
 };
 use starling_ids::NodeId;
 use starling_metrics::Metric;
@@ -64,15 +64,13 @@ impl Drop for AdmissionGuard {
 impl EndpointHandler {
     fn admit(&self, peer: &NodeId) -> Result<AdmissionGuard, RpcError> {
         // Admit local calls during a drain, because in-flight requests may depend on them.
-        let permits = (
-            self.node_limiter
-                .try_acquire_with(*peer == self.local_node)?,
-            self.endpoint_limiter.try_acquire()?,
-        );
+        let is_local = *peer == self.local_node;
+        let node_permit = self.node_limiter.try_acquire_with(is_local)?;
+        let endpoint_permit = self.endpoint_limiter.try_acquire()?;
         let gauge = metrics::gauge!(Metric::SdkRequestsInFlight.name());
         gauge.increment(1.0);
         Ok(AdmissionGuard {
-            _permits: permits,
+            _permits: (node_permit, endpoint_permit),
             gauge,
         })
     }
@@ -80,26 +78,20 @@ impl EndpointHandler {
 
 impl StreamHandler for EndpointHandler {
     fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
-        let IncomingStream {
-            peer,
-            context,
-            body,
-            acceptor,
-        } = incoming;
-        let guard = match self.admit(&peer) {
+        let guard = match self.admit(&incoming.peer) {
             Ok(guard) => guard,
             Err(error) => {
-                acceptor.reject(error);
+                incoming.acceptor.reject(error);
                 return std::future::ready(()).boxed();
             }
         };
-        let accept_deadline = Instant::now().checked_add(context.open_timeout());
-        let call = CallInfo::new(peer.clone(), context);
+        let accept_deadline = Instant::now().checked_add(incoming.context.open_timeout());
+        let call = CallInfo::new(incoming.peer.clone(), incoming.context);
         let response = (self.handler)(AdmittedRequest {
-            peer,
-            body,
-            acceptor,
-            deadline: call.deadline(),
+            peer: incoming.peer,
+            body: incoming.body,
+            acceptor: incoming.acceptor,
+            deadline: call.deadline,
             accept_deadline,
         });
         call.scope(async move {
@@ -121,17 +113,11 @@ where
     let handler = Arc::new(handler);
     Arc::new(move |admitted: AdmittedRequest| {
         let handler = handler.clone();
-        let AdmittedRequest {
-            body,
-            acceptor,
-            deadline,
-            ..
-        } = admitted;
         let future = async move {
-            let response = handler(decode_request(&body)?).await?;
+            let response = handler(decode_request(&admitted.body)?).await?;
             encode_reply(&response)
         };
-        respond_unary(future.boxed(), acceptor, deadline).boxed()
+        respond_unary(future.boxed(), admitted.acceptor, admitted.deadline).boxed()
     })
 }
 
@@ -153,9 +139,8 @@ async fn respond_unary(
                 return;
             };
             let outcome = tokio::select! {
-                outcome = future => outcome,
+                outcome = with_deadline(deadline, future) => outcome,
                 _reason = tx.cancelled() => return,
-                () = wait_for_deadline(deadline) => Err(deadline_exceeded()),
             };
             send_response(tx, outcome).await;
         }
@@ -172,10 +157,6 @@ async fn send_response(tx: StreamTx, outcome: Result<Bytes, RpcError>) {
     }
 }
 
-fn deadline_exceeded() -> RpcError {
-    RpcError::deadline_exceeded("handler exceeded the deadline")
-}
-
 async fn with_deadline<T>(
     deadline: Option<Instant>,
     future: impl Future<Output = Result<T, RpcError>>,
@@ -183,15 +164,8 @@ async fn with_deadline<T>(
     match deadline {
         Some(deadline) => timeout_at(deadline, future)
             .await
-            .unwrap_or_else(|_| Err(deadline_exceeded())),
+            .unwrap_or_else(|_| Err(RpcError::deadline_exceeded("handler exceeded the deadline"))),
         None => future.await,
-    }
-}
-
-async fn wait_for_deadline(deadline: Option<Instant>) {
-    match deadline {
-        Some(deadline) => tokio::time::sleep_until(deadline).await,
-        None => std::future::pending().await,
     }
 }
 
@@ -214,10 +188,9 @@ where
             };
             match responses {
                 Ok(responses) => {
-                    let Some((tx, _rx)) = admitted.acceptor.accept(Bytes::new()) else {
-                        return;
-                    };
-                    forward_responses(Box::pin(responses), tx).await;
+                    if let Some((tx, _rx)) = admitted.acceptor.accept(Bytes::new()) {
+                        forward_responses(Box::pin(responses), tx).await;
+                    }
                 }
                 Err(error) => admitted.acceptor.reject(error),
             }
@@ -236,22 +209,17 @@ async fn forward_responses<Resp: Serialize>(
             _reason = tx.cancelled() => return,
             next = responses.next() => next,
         };
-        let outcome = match next {
-            None => return tx.end(),
-            Some(Ok(value)) => encode_reply(&value),
-            Some(Err(error)) => Err(error),
-        };
-        match outcome {
-            Ok(frame) => match tx.send(frame).await {
-                Ok(()) => {}
-                // Report only this error. The caller already knows about cancellations and
-                // timeouts.
-                Err(error @ starling_cluster::transport::stream::StreamError::TooLarge { .. }) => {
-                    return tx.fail(RpcError::internal(error.to_string()));
-                }
-                Err(_) => return,
-            },
+        let Some(next) = next else { return tx.end() };
+        let frame = match next.and_then(|value| encode_reply(&value)) {
+            Ok(frame) => frame,
             Err(error) => return tx.fail(error),
+        };
+        if let Err(error) = tx.send(frame).await {
+            // The caller already knows about cancellations and timeouts.
+            if matches!(error, StreamError::TooLarge { .. }) {
+                tx.fail(RpcError::internal(error.to_string()));
+            }
+            return;
         }
     }
 }

@@ -54,10 +54,8 @@ impl ServedEndpoint {
             .ensure_not_draining()
             .map_err(|_| ServeError::Leaving)?;
         let limiter = ConcurrencyLimiter::new(max_in_flight);
-        if !mesh.endpoints().try_serve(
-            name.clone(),
-            Arc::new(drain.endpoint_handler(mesh, limiter.clone(), handler)),
-        ) {
+        let handler = drain.endpoint_handler(mesh, limiter.clone(), handler);
+        if !mesh.endpoints().try_serve(name.clone(), Arc::new(handler)) {
             return Err(ServeError::AlreadyRegistered(name.clone()));
         }
         Ok(Self {
@@ -70,12 +68,10 @@ impl ServedEndpoint {
 
     /// Returns the instance's ID, for use with [`crate::Client::direct`].
     pub fn id(&self) -> InstanceId {
-        let node = self.mesh.node().clone();
-        let incarnation = self.mesh.incarnation();
         InstanceId {
             endpoint: self.name.clone(),
-            node,
-            incarnation,
+            node: self.mesh.node().clone(),
+            incarnation: self.mesh.incarnation(),
         }
     }
 
@@ -140,14 +136,16 @@ pub(crate) fn update_instance(
     update: impl FnOnce(&mut Instance),
 ) -> Result<(), PublishError> {
     mesh.publish(|record| {
-        if let Some(instance) = record
-            .instances
-            .iter_mut()
-            .find(|instance| instance.endpoint == *endpoint)
-        {
+        let mut instances = record.instances.iter_mut();
+        if let Some(instance) = instances.find(|instance| instance.endpoint == *endpoint) {
             update(instance);
         }
     })
+}
+
+/// Removes this node's instance of an endpoint from the directory.
+pub(crate) fn remove_instance(mesh: &Mesh, endpoint: &EndpointName) -> Result<(), PublishError> {
+    mesh.publish(|record| record.instances.retain(|other| other.endpoint != *endpoint))
 }
 
 impl Drop for ServedEndpoint {
@@ -156,12 +154,7 @@ impl Drop for ServedEndpoint {
             return;
         }
         // Unpublish before removing the handler, so that new calls are routed elsewhere.
-        let result = self.mesh.publish(|record| {
-            record
-                .instances
-                .retain(|instance| instance.endpoint != self.name)
-        });
-        if let Err(error) = result {
+        if let Err(error) = remove_instance(&self.mesh, &self.name) {
             tracing::debug!(%error, "failed to unregister instance");
         }
         self.mesh.endpoints().remove(&self.name);

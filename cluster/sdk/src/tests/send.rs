@@ -145,7 +145,7 @@ async fn send_fails_for_missing_actor_or_dead_node() {
     with_timeout(
         "outboxes are empty",
         crate::server::drain::DrainState::from_mesh(cluster.a())
-            .outgoing()
+            .outgoing
             .wait_idle(),
     )
     .await;

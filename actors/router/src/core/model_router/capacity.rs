@@ -40,47 +40,30 @@ impl ModelRouter {
     /// quarter of its sequence slots and KV blocks, and less than one step of queued prefill.
     pub fn has_spare_capacity(&mut self, request: &SchedulingRequest<'_>, now: Duration) -> bool {
         self.collect_available(request, 0, now);
+        let workers = &self.workers;
+        let sequences = request.num_choices.max(1);
         self.eligible.iter().any(|&slot| {
-            let limits = self.workers.limits[slot];
-            self.workers
-                .in_flight(slot)
-                .saturating_add(request.num_choices.max(1))
-                <= best_effort_limit(limits.max_num_seqs)
-                && self.workers.queued_tokens(slot) < u64::from(limits.max_num_batched_tokens)
-                && (limits.kv_blocks == 0
-                    || self.workers.used_blocks(slot)
-                        <= u64::from(best_effort_limit(limits.kv_blocks)))
+            let limits = workers.limits[slot];
+            let in_flight = workers.in_flight(slot).saturating_add(sequences);
+            let max_blocks = u64::from(best_effort_limit(limits.kv_blocks));
+            in_flight <= best_effort_limit(limits.max_num_seqs)
+                && workers.queued_tokens(slot) < u64::from(limits.max_num_batched_tokens)
+                && (limits.kv_blocks == 0 || workers.used_blocks(slot) <= max_blocks)
         })
     }
 
     /// Returns whether any worker passes the filters and has not failed the request, regardless of
     /// capacity.
     pub fn has_eligible_worker(&mut self, request: &SchedulingRequest<'_>) -> bool {
-        let Self {
-            workers,
-            hits,
-            offloaded,
-            policy,
-            eligible,
-            ..
-        } = self;
         let request = SchedulingRequest {
             exclude: request.failed,
             ..*request
         };
-        eligible.clear();
-        eligible.extend((0..workers.num_slots()).filter(|slot| workers.identity(*slot).is_some()));
-        policy.apply_hard_filters(
-            &ScoringContext {
-                request: &request,
-                workers,
-                hits,
-                offloaded,
-                seed: 0,
-            },
-            eligible,
-        );
-        !eligible.is_empty()
+        let ctx = ScoringContext::new(&request, &self.workers, &self.hits, &self.offloaded, 0);
+        self.eligible.clear();
+        self.eligible.extend(self.workers.occupied_slots());
+        self.policy.apply_hard_filters(&ctx, &mut self.eligible);
+        !self.eligible.is_empty()
     }
 
     /// Returns why a request could not be routed. If all workers are saturated, this is their most
@@ -98,26 +81,19 @@ impl ModelRouter {
         now: Duration,
     ) -> AvailableBlocks {
         self.collect_eligible(request, 0, now);
-        let mut available = AvailableBlocks::default();
-        self.eligibility.available_blocks(
-            request,
-            &self.workers,
-            &self.eligible,
-            now,
-            &mut available.free_blocks,
-        );
+        let free_blocks =
+            self.eligibility
+                .available_blocks(request, &self.workers, &self.eligible, now);
+        let mut decode_free_blocks = Vec::new();
         if self.workers.has_dedicated_roles() {
-            let decodes = |slot: Slot| self.workers.limits[slot].role.can_decode();
-            let decode_only =
-                |(slot, free_blocks): (Slot, &f64)| if decodes(slot) { *free_blocks } else { -1.0 };
-            available.decode_free_blocks = available
-                .free_blocks
-                .iter()
-                .enumerate()
-                .map(decode_only)
-                .collect();
+            let decode_only = std::iter::zip(&self.workers.limits, &free_blocks)
+                .map(|(limits, &free)| if limits.role.can_decode() { free } else { -1.0 });
+            decode_free_blocks.extend(decode_only);
         }
-        available
+        AvailableBlocks {
+            free_blocks,
+            decode_free_blocks,
+        }
     }
 
     /// Converts prefix index results to per-slot hits.
@@ -136,8 +112,7 @@ impl ModelRouter {
             .offloaded
             .drain(..)
             .enumerate()
-            .filter(|(_, offloaded)| offloaded.has_blocks());
-        let offloaded = offloaded
+            .filter(|(_, offloaded)| offloaded.has_blocks())
             .map(|(slot, offloaded)| (narrow(slot), offloaded))
             .collect();
         self.slot_hits = slot_hits;
@@ -154,12 +129,8 @@ impl ModelRouter {
     ) -> Option<Duration> {
         let mut slot_hits = std::mem::take(&mut self.slot_hits);
         slot_hits.clear();
-        slot_hits.extend(
-            snapshot
-                .device
-                .iter()
-                .map(|(slot, depth)| (*slot as Slot, *depth)),
-        );
+        let device_hits = snapshot.device.iter();
+        slot_hits.extend(device_hits.map(|(slot, depth)| (*slot as Slot, *depth)));
         if !snapshot.offloaded.is_empty() {
             self.offloaded
                 .resize(self.workers.num_slots(), OffloadedHits::default());
@@ -170,13 +141,7 @@ impl ModelRouter {
             }
         }
         self.set_hits(request, &slot_hits);
-        let ctx = ScoringContext {
-            request,
-            workers: &self.workers,
-            hits: &self.hits,
-            offloaded: &self.offloaded,
-            seed: 0,
-        };
+        let ctx = ScoringContext::new(request, &self.workers, &self.hits, &self.offloaded, 0);
         let min_ms = [&available.decode_free_blocks, &available.free_blocks]
             .into_iter()
             .find_map(|free_blocks| min_prefill_ms(&ctx, free_blocks));
@@ -193,63 +158,40 @@ impl ModelRouter {
         overlaps: &[Overlap],
         resolve_owner: impl Fn(CacheOwner) -> Option<WorkerId>,
     ) -> Option<Duration> {
-        let unlimited = |slot| {
-            if self.workers.identity(slot).is_some() {
-                f64::INFINITY
-            } else {
-                -1.0
-            }
+        let unlimited = |slot| self.workers.identity(slot).map_or(-1.0, |_| f64::INFINITY);
+        let available = AvailableBlocks {
+            free_blocks: (0..self.workers.num_slots()).map(unlimited).collect(),
+            decode_free_blocks: Vec::new(),
         };
-        let free_blocks = (0..self.workers.num_slots()).map(unlimited).collect();
         let snapshot = self.snapshot_hits(overlaps, resolve_owner);
-        self.min_prefill_time(
-            &AvailableBlocks {
-                free_blocks,
-                decode_free_blocks: Vec::new(),
-            },
-            request,
-            &snapshot,
-        )
+        self.min_prefill_time(&available, request, &snapshot)
     }
 
     /// Adds the queue time and its cause to the decision record.
-    pub fn record_queue_time(
-        &mut self,
-        reservation: ReservationId,
-        time: Duration,
-        queue_reason: QueueReason,
-    ) {
-        self.decision_log
-            .record_queue_time(reservation, time, queue_reason.label());
+    pub fn record_queue_time(&mut self, id: ReservationId, time: Duration, reason: QueueReason) {
+        if let Some(annotations) = self.decision_log.annotations_mut(id) {
+            annotations.queue_ms = time.as_secs_f64() * 1e3;
+            annotations.queue_reason = reason.label();
+        }
     }
 }
 
 /// Returns the shortest prefill plus onboarding time among workers with enough free blocks.
 fn min_prefill_ms(ctx: &ScoringContext<'_>, free_blocks: &[f64]) -> Option<f64> {
-    let ScoringContext {
-        request,
-        workers,
-        hits,
-        offloaded,
-        ..
-    } = ctx;
-    let tokens = f64::from(request.prompt_tokens);
-    let block_size = f64::from(request.block_size);
-    let compute_only_ms = workers
-        .columns
-        .min_prefill_ms(free_blocks, hits, tokens, block_size);
+    let tokens = f64::from(ctx.request.prompt_tokens);
+    let block_size = f64::from(ctx.request.block_size);
+    let columns = &ctx.workers.columns;
+    let compute_only_ms = columns.min_prefill_ms(free_blocks, ctx.hits, tokens, block_size);
     // Onboarding can only lower the time, so the few workers with offloaded hits get a second pass.
-    let with_onboarding_ms = |(slot, offloaded): (Slot, &OffloadedHits)| {
-        let fits = offloaded.has_blocks()
+    let with_onboarding_ms = |slot: Slot| {
+        let fits = ctx.offloaded[slot].has_blocks()
             && f64::from(ctx.uncached_tokens(slot)) <= free_blocks.get(slot)? * block_size;
-        let rate = workers.rates[slot].prefill_ms_per_token;
+        let rate = ctx.workers.rates[slot].prefill_ms_per_token;
         fits.then(|| {
             f64::from(ctx.prefill_tokens(slot)) * rate + ctx.onboard_plan(slot).duration_ms
         })
     };
-    let min_ms = offloaded
-        .iter()
-        .enumerate()
+    let min_ms = (0..ctx.offloaded.len())
         .filter_map(with_onboarding_ms)
         .fold(compute_only_ms, f64::min);
     min_ms.is_finite().then_some(min_ms)

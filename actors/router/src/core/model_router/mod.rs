@@ -17,12 +17,12 @@ use starling_ids::{Incarnation, RequestId, WorkerId};
 use starling_kv::index::{CacheOwner, Overlap};
 use starling_protocol::constraints::Labels;
 use starling_protocol::decision::{
-    DecisionRecord, MAX_RECORDED_CANDIDATES, OffloadEstimate, RequestOutcome,
+    CandidateScore, DecisionRecord, MAX_RECORDED_CANDIDATES, OffloadEstimate, RequestOutcome,
 };
 
 use super::decision::RoutingDecision;
 use crate::disagg;
-use crate::explain::decision_log::{CandidateSnapshot, DecisionHeader, DecisionLog};
+use crate::explain::decision_log::{DecisionHeader, DecisionLog};
 use crate::explain::regret::{PrefillWork, RegretEstimator, RegretStats, SAMPLE_INTERVAL};
 use crate::hash::mix;
 use crate::policy::{LatencyScorer, Policy, ScoringBuffers, ScoringContext, Selection};
@@ -143,8 +143,7 @@ impl ModelRouter {
         if previous.is_some_and(|previous| previous != incarnation) {
             self.remove_worker(worker);
         }
-        let is_registered = previous == Some(incarnation);
-        if !is_registered {
+        if previous != Some(incarnation) {
             self.owner_slots.clear();
         }
         let slot = self.workers.insert(worker, incarnation, limits);
@@ -189,30 +188,18 @@ impl ModelRouter {
         self.set_hits(&request, hits);
         let seed = mix(self.seed, self.num_decisions);
         self.collect_available(&request, seed, now);
-        let ctx = ScoringContext {
-            request: &request,
-            workers: &self.workers,
-            hits: &self.hits,
-            offloaded: &self.offloaded,
-            seed,
-        };
+        let ctx = ScoringContext::new(&request, &self.workers, &self.hits, &self.offloaded, seed);
         let selection = self.policy.select(&ctx, &self.eligible, &mut self.scratch);
-        let placement = selection.map(|selection| self.plan_kv_source(&request, selection, seed));
-        let decision = selection
-            .zip(placement)
-            .and_then(|(selection, (slot, source))| {
-                self.log_decision(&request, selection, source.is_some(), now, seed);
-                self.reserve(&request, Selection { slot, ..selection }, source, now)
-            });
-        if let Some(RoutingDecision {
-            reservation,
-            worker,
-            source: Some(source),
-            ..
-        }) = &decision
+        let decision = selection.and_then(|selection| {
+            let (slot, source) = self.plan_kv_source(&request, selection, seed);
+            self.log_decision(&request, selection, source.is_some(), now, seed);
+            self.reserve(&request, Selection { slot, ..selection }, source, now)
+        });
+        if let Some(decision) = &decision
+            && let Some(source) = &decision.source
+            && let Some(annotations) = self.decision_log.annotations_mut(decision.reservation)
         {
-            self.decision_log
-                .record_kv_source(*reservation, worker.clone(), source.clone());
+            annotations.source = Some((decision.worker.clone(), source.clone()));
         }
         self.clear_hits(hits);
         decision
@@ -246,25 +233,19 @@ impl ModelRouter {
 
     /// Counts the prefixes that running requests are about to cache as hits.
     fn add_inflight_hits(&mut self, request: &SchedulingRequest<'_>) {
-        let Self {
-            inflight,
-            hits,
-            indexed_hits,
-            workers,
-            ..
-        } = self;
         let blocks_per_step = |slot: Slot| {
-            workers.limits[slot]
-                .max_num_batched_tokens
-                .div_ceil(request.block_size.max(1)) as usize
+            let step_tokens = self.workers.limits[slot].max_num_batched_tokens;
+            step_tokens.div_ceil(request.block_size.max(1)) as usize
         };
-        inflight.for_each_hit(request.hashes, blocks_per_step, |slot, depth| {
-            if let Some(hit) = hits.get_mut(slot)
-                && *hit < depth
-            {
-                indexed_hits.push((slot, std::mem::replace(hit, depth)));
-            }
-        });
+        self.inflight
+            .for_each_hit(request.hashes, blocks_per_step, |slot, depth| {
+                if let Some(hit) = self.hits.get_mut(slot)
+                    && *hit < depth
+                {
+                    self.indexed_hits.push((slot, *hit));
+                    *hit = depth;
+                }
+            });
     }
 
     /// Returns the decode worker and its KV source. In-flight blocks cannot be transferred yet, so
@@ -283,19 +264,9 @@ impl ModelRouter {
                 std::mem::swap(saved_depth, &mut self.hits[*slot]);
             }
         }
-        let ctx = ScoringContext {
-            request,
-            workers: &self.workers,
-            hits: &self.hits,
-            offloaded: &self.offloaded,
-            seed,
-        };
-        let placement = disagg::plan_kv_source(
-            &ctx,
-            &self.eligible,
-            selection.slot,
-            self.uses_latency_cost && !relies_on_inflight,
-        );
+        let ctx = ScoringContext::new(request, &self.workers, &self.hits, &self.offloaded, seed);
+        let may_reselect = self.uses_latency_cost && !relies_on_inflight;
+        let placement = disagg::plan_kv_source(&ctx, &self.eligible, selection.slot, may_reselect);
         for (slot, saved_depth) in &mut self.indexed_hits {
             if *slot != selection.slot {
                 std::mem::swap(saved_depth, &mut self.hits[*slot]);
@@ -310,61 +281,46 @@ impl ModelRouter {
             return self.eligible.clear();
         }
         self.collect_eligible(request, seed, now);
-        let Self {
+        let workers = &self.workers;
+        self.eligibility.retain_with_capacity(
+            request,
             workers,
-            hits,
-            eligibility,
-            eligible,
-            ..
-        } = self;
-        eligibility.retain_with_capacity(request, workers, hits, now, eligible);
+            &self.hits,
+            now,
+            &mut self.eligible,
+        );
         let decodes = |slot: &Slot| workers.limits[*slot].role.can_decode();
-        if workers.has_dedicated_roles() && eligible.iter().any(decodes) {
-            eligible.retain(decodes);
+        if workers.has_dedicated_roles() && self.eligible.iter().any(decodes) {
+            self.eligible.retain(decodes);
         }
     }
 
     /// Migration and failover are exempt, because they replace a reservation.
     fn exceeds_tenant_cap(&self, request: &SchedulingRequest<'_>) -> bool {
-        let decoding = self
-            .workers
-            .limits
-            .iter()
-            .filter(|limits| limits.role.can_decode());
+        let Some(cap) = request.tenant_cap else {
+            return false;
+        };
+        let limits = self.workers.limits.iter();
+        let decoding = limits.filter(|limits| limits.role.can_decode());
         let total_slots = || decoding.map(|limits| u64::from(limits.max_num_seqs)).sum();
-        let cap = request
-            .tenant_cap
-            .filter(|_| request.migration_source.is_none() && request.failed.is_empty());
-        cap.is_some_and(|cap| {
-            !self
-                .tenant_slots
-                .allows(cap, request.num_choices.max(1), total_slots)
-        })
+        let is_exempt = request.migration_source.is_some() || !request.failed.is_empty();
+        let sequences = request.num_choices.max(1);
+        !is_exempt && !self.tenant_slots.allows(cap, sequences, total_slots)
     }
 
     /// Fills `self.eligible` regardless of capacity. Workers that are suspect, in cooldown or
     /// behind an open breaker are a last resort.
     fn collect_eligible(&mut self, request: &SchedulingRequest<'_>, seed: u64, now: Duration) {
-        let Self {
-            workers,
-            hits,
-            offloaded,
-            policy,
-            eligibility,
-            eligible,
-            ..
-        } = self;
-        let ctx = ScoringContext {
-            request,
-            workers,
-            hits,
-            offloaded,
-            seed,
-        };
+        let ctx = ScoringContext::new(request, &self.workers, &self.hits, &self.offloaded, seed);
         for last_resort in [false, true] {
-            eligibility.collect_candidates(workers, now, last_resort, eligible);
-            policy.apply_hard_filters(&ctx, eligible);
-            if !eligible.is_empty() {
+            self.eligibility.collect_candidates(
+                &self.workers,
+                now,
+                last_resort,
+                &mut self.eligible,
+            );
+            self.policy.apply_hard_filters(&ctx, &mut self.eligible);
+            if !self.eligible.is_empty() {
                 break;
             }
         }
@@ -422,11 +378,7 @@ impl ModelRouter {
 
     /// Iterates over the workers whose circuit breaker is open or half-open.
     pub fn open_breakers(&self, now: Duration) -> impl Iterator<Item = (&WorkerId, BreakerState)> {
-        let with_worker = |(slot, state)| {
-            self.workers
-                .identity(slot)
-                .map(|(worker, _)| (worker, state))
-        };
+        let with_worker = |(slot, state)| Some((self.workers.worker_id(slot)?, state));
         self.eligibility.open_breakers(now).filter_map(with_worker)
     }
 
@@ -438,8 +390,10 @@ impl ModelRouter {
         let regret_ms = self
             .regret_estimator
             .record_outcome(reservation, outcome.ttft_ms);
-        self.decision_log
-            .record_outcome(reservation, outcome, regret_ms);
+        if let Some(annotations) = self.decision_log.annotations_mut(reservation) {
+            annotations.outcome = Some(outcome);
+            annotations.regret_ms = regret_ms;
+        }
     }
 
     /// Returns a reservation's decision record, if still retained.
@@ -472,80 +426,65 @@ impl ModelRouter {
         now: Duration,
         seed: u64,
     ) {
-        let Self {
-            workers,
-            hits,
-            offloaded,
-            policy,
-            scratch,
-            top_candidates,
-            decision_log,
-            regret_estimator,
-            eligibility,
-            ..
-        } = self;
-        let ctx = ScoringContext {
-            request,
-            workers,
-            hits,
-            offloaded,
-            seed,
-        };
-        scratch.cheapest(MAX_RECORDED_CANDIDATES, top_candidates);
-        if !top_candidates
-            .iter()
-            .any(|(slot, _)| *slot == selection.slot)
-        {
-            top_candidates.truncate(MAX_RECORDED_CANDIDATES - 1);
-            top_candidates.push((selection.slot, selection.cost));
-        }
+        let workers = &self.workers;
+        let ctx = ScoringContext::new(request, workers, &self.hits, &self.offloaded, seed);
+        let candidates = &mut self.top_candidates;
+        self.scratch.cheapest(MAX_RECORDED_CANDIDATES, candidates);
+        let is_selected = |(slot, _): &(Slot, f64)| *slot == selection.slot;
+        let selected_index = candidates.iter().position(is_selected).unwrap_or_else(|| {
+            candidates.truncate(MAX_RECORDED_CANDIDATES - 1);
+            candidates.push((selection.slot, selection.cost));
+            candidates.len() - 1
+        });
         let reservation = ReservationId(self.num_decisions + 1);
         let header = DecisionHeader {
             request: request.id,
-            policy: policy.name,
+            policy: self.policy.name,
             decided_at: now,
             num_workers: u32::try_from(workers.len()).unwrap_or(u32::MAX),
             prompt_tokens: request.prompt_tokens,
             num_ties: selection.num_ties,
-            selected_index: top_candidates
-                .iter()
-                .position(|(slot, _)| *slot == selection.slot)
-                .unwrap_or_default(),
+            selected_index,
         };
         let predicted_ttft_ms =
             |slot: Slot| LatencyScorer::default().cost_terms(&ctx, slot).ttft_ms();
-        let entry = decision_log.push(reservation, header);
-        for (slot, state) in eligibility.open_breakers(now) {
-            if let Some((worker, _)) = workers.identity(slot) {
+        let entry = self.decision_log.push(reservation, header);
+        for (slot, state) in self.eligibility.open_breakers(now) {
+            if let Some(worker) = workers.worker_id(slot) {
                 entry.add_open_breaker(worker, state.label());
             }
         }
-        for (slot, cost) in top_candidates.iter() {
-            let Some(identity) = workers.identity(*slot) else {
+        for (slot, cost) in candidates.iter() {
+            let Some((worker, incarnation)) = workers.identity(*slot) else {
                 continue;
             };
-            let candidate = CandidateSnapshot {
-                identity,
-                hit_blocks: hits[*slot],
+            let candidate = CandidateScore {
+                worker: worker.clone(),
+                incarnation: *incarnation,
+                hit_blocks: self.hits[*slot],
                 in_flight: workers.in_flight(*slot),
                 queued_tokens: workers.queued_tokens(*slot),
                 cost: *cost,
+                terms: Vec::new(),
                 ttft_ms: predicted_ttft_ms(*slot),
                 offloaded: offload_summary(&ctx, *slot),
             };
-            entry.add_candidate(candidate, |emit| policy.explain(&ctx, *slot, emit));
+            entry.add_candidate(candidate, |emit| self.policy.explain(&ctx, *slot, emit));
         }
         // The TTFT prediction does not cover KV transfers.
         if !has_kv_source && reservation.0.is_multiple_of(SAMPLE_INTERVAL) {
-            let others = top_candidates
-                .iter()
-                .filter(|(slot, _)| *slot != selection.slot);
+            let others = candidates.iter().filter(|other| !is_selected(other));
             let work = |slot| PrefillWork {
                 prefill_tokens: ctx.prefill_tokens(slot),
                 onboard_ms: ctx.onboard_plan(slot).duration_ms,
             };
             let others = others.map(|(slot, _)| (*slot, work(*slot)));
-            regret_estimator.track(reservation, now, predicted_ttft_ms(selection.slot), others);
+            self.regret_estimator.track(
+                reservation,
+                now,
+                predicted_ttft_ms(selection.slot),
+                others,
+            );
         }
     }
 }
@@ -557,12 +496,10 @@ fn offload_summary(ctx: &ScoringContext<'_>, slot: Slot) -> Option<OffloadEstima
         .get(slot)
         .filter(|offloaded| offloaded.has_blocks())?
         .with_device_hits(ctx.hits[slot]);
-    let rates = ctx.workers.reports[slot].tiers?;
-    let onboarded = ctx.onboard_plan(slot).blocks;
     Some(OffloadEstimate {
         host_blocks: offloaded.host,
         disk_blocks: offloaded.disk,
-        loaded: onboarded,
-        rates,
+        loaded: ctx.onboard_plan(slot).blocks,
+        rates: ctx.workers.reports[slot].tiers?,
     })
 }

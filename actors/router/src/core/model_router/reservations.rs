@@ -54,30 +54,24 @@ impl ModelRouter {
         let Some(slot) = self.workers.remove(worker) else {
             return;
         };
-        let removed = self
-            .reservations
-            .iter()
-            .filter(|(_, reservation)| reservation.slot == slot);
-        let (ids, remote_prefills): (Vec<ReservationId>, Vec<_>) = removed
-            .map(|(id, reservation)| (*id, reservation.remote_prefill))
-            .unzip();
-        ids.into_iter().for_each(|id| self.inflight.remove(id));
-        for (_, reservation) in self
-            .reservations
-            .extract_if(|_, reservation| reservation.slot == slot)
-        {
+        let mut remote_prefills = Vec::new();
+        for (id, reservation) in self.reservations.extract_if(|_, entry| entry.slot == slot) {
+            self.inflight.remove(id);
+            remote_prefills.extend(reservation.remote_prefill);
             if let Some(tenant) = &reservation.tenant {
                 self.tenant_slots.release(tenant, reservation.sequences);
             }
         }
         // A remote prefill ends with its decode worker.
-        for remote_prefill in remote_prefills.into_iter().flatten() {
+        for remote_prefill in remote_prefills {
             self.release(remote_prefill);
         }
         self.unreported[slot].clear();
         self.eligibility.reset_slot(slot);
         self.owner_slots.clear();
-        self.policy.on_worker_removed(slot);
+        for scorer in self.policy.scorers_mut() {
+            scorer.on_worker_removed(slot);
+        }
         self.regret_estimator.remove_worker(slot);
     }
 
@@ -92,20 +86,20 @@ impl ModelRouter {
         let Some(slot) = self.workers.slot(worker) else {
             return;
         };
-        if self
-            .workers
-            .identity(slot)
-            .is_none_or(|(_, current)| *current != incarnation)
-        {
+        let identity = self.workers.identity(slot);
+        if identity.is_none_or(|(_, current)| *current != incarnation) {
             return;
         }
         self.workers.update_load(slot, report);
         self.eligibility.on_load_report(slot);
-        let workers = &self.workers;
-        let output_tokens = self.mean_output_tokens;
         self.regret_estimator
             .on_load_report(slot, report.received_at, |uncached_tokens| {
-                ttft_from_report(workers, slot, uncached_tokens, output_tokens)
+                ttft_from_report(
+                    &self.workers,
+                    slot,
+                    uncached_tokens,
+                    self.mean_output_tokens,
+                )
             });
         let mut unreported = std::mem::take(&mut self.unreported[slot]);
         unreported.retain(|pending| {
@@ -123,20 +117,14 @@ impl ModelRouter {
 
     /// Records that the worker admitted the request with the given sequence number.
     pub fn confirm(&mut self, id: ReservationId, admission_seq: u64) {
-        let Some(slot) = self
-            .reservations
-            .get(&id)
-            .map(|reservation| reservation.slot)
-        else {
+        let Some(&Reservation { slot, .. }) = self.reservations.get(&id) else {
             return;
         };
+        let unreported = &mut self.unreported[slot];
         if admission_seq <= self.workers.reports[slot].admitted {
-            self.unreported[slot].retain(|pending| pending.id != id);
+            unreported.retain(|pending| pending.id != id);
             self.clear_unreported(slot, id);
-        } else if let Some(pending) = self.unreported[slot]
-            .iter_mut()
-            .find(|pending| pending.id == id)
-        {
+        } else if let Some(pending) = unreported.iter_mut().find(|pending| pending.id == id) {
             pending.admission_seq = Some(admission_seq);
         }
     }
@@ -151,14 +139,14 @@ impl ModelRouter {
         let remote_prefill = reservation.remote_prefill.take();
         // Requests with transferred KV blocks get no sequence number, but the next report includes
         // them.
-        let is_unconfirmed = |pending: &&mut UnreportedReservation| {
-            pending.id == id && pending.admission_seq.is_none()
-        };
-        if let Some(pending) = self.unreported[slot].iter_mut().find(is_unconfirmed) {
-            pending.admission_seq = Some(0);
+        let unreported = &mut self.unreported[slot];
+        if let Some(pending) = unreported.iter_mut().find(|pending| pending.id == id) {
+            pending.admission_seq.get_or_insert(0);
         }
         self.inflight.mark_prefilled(id);
-        self.policy.on_first_token(reservation.request_id, slot);
+        for scorer in self.policy.scorers_mut() {
+            scorer.on_first_token(reservation.request_id, slot);
+        }
         if let Some(remote_prefill) = remote_prefill {
             self.release(remote_prefill);
         }
@@ -184,22 +172,16 @@ impl ModelRouter {
         };
         // The newest request likely has the fewest blocks to transfer and the most output
         // remaining.
-        let (id, _) = self
+        let (&id, reservation) = self
             .reservations
-            .iter()
+            .iter_mut()
             .filter(|(_, reservation)| is_candidate(reservation))
             .max_by_key(|(id, _)| **id)?;
-        let id = *id;
-        if let Some(reservation) = self.reservations.get_mut(&id) {
-            reservation.can_migrate = false;
-        }
-        if let Some((worker, _)) = self.workers.identity(plan.target) {
-            self.decision_log.record_migration(
-                id,
-                worker.clone(),
-                plan.source_step_ms,
-                plan.target_step_ms,
-            );
+        reservation.can_migrate = false;
+        if let Some(target) = self.workers.worker_id(plan.target).cloned()
+            && let Some(annotations) = self.decision_log.annotations_mut(id)
+        {
+            annotations.migration = Some((target, plan.source_step_ms, plan.target_step_ms));
         }
         Some((id, plan))
     }
@@ -207,9 +189,9 @@ impl ModelRouter {
     /// Estimates a worker's step time from its last load report, if any.
     fn estimate_step(&self, slot: Slot) -> Option<StepEstimate> {
         let workers = &self.workers;
-        workers
-            .identity(slot)
-            .filter(|_| workers.has_reported[slot])?;
+        if workers.identity(slot).is_none() || !workers.has_reported[slot] {
+            return None;
+        }
         let report = &workers.reports[slot];
         let rates = &workers.rates[slot];
         let limits = &workers.limits[slot];
@@ -243,11 +225,7 @@ impl ModelRouter {
     /// Releases a reservation. Returns `false` if it was already released or its worker left or
     /// restarted.
     pub fn release(&mut self, id: ReservationId) -> bool {
-        let Some(slot) = self
-            .reservations
-            .get(&id)
-            .map(|reservation| reservation.slot)
-        else {
+        let Some(&Reservation { slot, .. }) = self.reservations.get(&id) else {
             return false;
         };
         self.clear_unreported(slot, id);
@@ -263,7 +241,9 @@ impl ModelRouter {
         self.workers.requests[slot] -= 1;
         self.workers.sequences[slot] -= reservation.sequences;
         self.workers.refresh(slot);
-        self.policy.on_release(reservation.request_id, slot);
+        for scorer in self.policy.scorers_mut() {
+            scorer.on_release(reservation.request_id, slot);
+        }
         if let Some(remote_prefill) = reservation.remote_prefill {
             self.release(remote_prefill);
         }
@@ -295,20 +275,10 @@ impl ModelRouter {
         let (worker, incarnation) = self.workers.identity(slot)?.clone();
         let hit_blocks = self.hits[slot];
         let (mut tokens, blocks) = uncached_demand(request, hit_blocks);
-        if self.uses_latency_cost
-            && self
-                .offloaded
-                .get(slot)
-                .is_some_and(OffloadedHits::has_blocks)
-        {
+        let offloaded = self.offloaded.get(slot);
+        if self.uses_latency_cost && offloaded.is_some_and(OffloadedHits::has_blocks) {
             // Onboarded blocks need KV capacity but no prefill.
-            let ctx = ScoringContext {
-                request,
-                workers: &self.workers,
-                hits: &self.hits,
-                offloaded: &self.offloaded,
-                seed: 0,
-            };
+            let ctx = ScoringContext::new(request, &self.workers, &self.hits, &self.offloaded, 0);
             tokens = u64::from(ctx.prefill_tokens(slot));
         }
         let sequences = request.num_choices.max(1);
@@ -316,9 +286,7 @@ impl ModelRouter {
             Some(source) if source.remote_prefill => {
                 uncached_demand(request, self.hits[source.slot]).0
             }
-            Some(source) => uncached_demand(request, hit_blocks.max(source.blocks))
-                .0
-                .min(tokens),
+            Some(source) => tokens.min(uncached_demand(request, hit_blocks.max(source.blocks)).0),
             None => tokens,
         };
         // Prefill tokens are charged to the prefill worker; the decode worker still needs the
@@ -326,16 +294,12 @@ impl ModelRouter {
         let remote_prefill = source.filter(|source| source.remote_prefill);
         let tokens = if remote_prefill.is_some() { 1 } else { tokens };
         let id = self.add_reservation(request.id, slot, sequences, tokens, blocks, now);
-        self.workers.record_work(
-            slot,
-            tokens,
-            request.expected_output_tokens * f64::from(sequences),
-            now,
-        );
+        let output_tokens = request.expected_output_tokens * f64::from(sequences);
+        self.workers.record_work(slot, tokens, output_tokens, now);
         let remote_prefill = remote_prefill.map(|source| {
-            let load = uncached_demand(request, self.hits[source.slot]);
-            self.workers.record_work(source.slot, load.0, 0.0, now);
-            self.add_reservation(request.id, source.slot, 1, load.0, load.1, now)
+            let (tokens, blocks) = uncached_demand(request, self.hits[source.slot]);
+            self.workers.record_work(source.slot, tokens, 0.0, now);
+            self.add_reservation(request.id, source.slot, 1, tokens, blocks, now)
         });
         if let Some(reservation) = self.reservations.get_mut(&id) {
             reservation.remote_prefill = remote_prefill;
@@ -348,25 +312,20 @@ impl ModelRouter {
         if self.uses_latency_cost && source.is_none() {
             self.inflight.insert(id, slot, request.hashes);
         }
-        self.policy.on_reserve(request, slot, hit_blocks);
+        for scorer in self.policy.scorers_mut() {
+            scorer.on_reserve(request, slot, hit_blocks);
+        }
         let source = source.and_then(|source| {
             let (worker, incarnation) = self.workers.identity(source.slot)?.clone();
-            let KvSourcePlan {
-                remote_prefill,
-                blocks,
-                reads,
-                ..
-            } = source;
-            // The cast saturates and maps NaN to 0.
-            let read_ms = (reads.wait_ms + reads.duration_ms).ceil() as u32;
             Some(KvSource {
                 worker,
                 incarnation,
-                compute: remote_prefill,
-                blocks,
-                host: reads.host,
-                disk: reads.disk,
-                read_ms,
+                compute: source.remote_prefill,
+                blocks: source.blocks,
+                host: source.reads.host,
+                disk: source.reads.disk,
+                // The cast saturates and maps NaN to 0.
+                read_ms: (source.reads.wait_ms + source.reads.duration_ms).ceil() as u32,
             })
         });
         Some(RoutingDecision {
@@ -403,19 +362,17 @@ impl ModelRouter {
             created_at: now,
             admission_seq: None,
         });
-        self.reservations.insert(
-            id,
-            Reservation {
-                request_id,
-                slot,
-                sequences,
-                unreported: Some((tokens, blocks)),
-                remote_prefill: None,
-                created_at: now,
-                can_migrate: false,
-                tenant: None,
-            },
-        );
+        let reservation = Reservation {
+            request_id,
+            slot,
+            sequences,
+            unreported: Some((tokens, blocks)),
+            remote_prefill: None,
+            created_at: now,
+            can_migrate: false,
+            tenant: None,
+        };
+        self.reservations.insert(id, reservation);
         id
     }
 }
