@@ -130,14 +130,11 @@ impl EventCursor {
         }
         if batch.seq > self.next_seq {
             output.resync = !std::mem::replace(&mut self.resyncing, true);
-            let longer = self
-                .buffered
-                .get(&batch.seq)
-                .is_none_or(|buffered| buffered.len() < batch.events.len());
-            if longer
-                && (self.buffered.len() < MAX_BUFFERED_BATCHES
-                    || self.buffered.contains_key(&batch.seq))
-            {
+            let should_buffer = match self.buffered.get(&batch.seq) {
+                Some(buffered) => buffered.len() < batch.events.len(),
+                None => self.buffered.len() < MAX_BUFFERED_BATCHES,
+            };
+            if should_buffer {
                 self.buffered.insert(batch.seq, batch.events);
             }
             return Ok(output);

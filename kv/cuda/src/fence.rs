@@ -8,13 +8,14 @@ use std::any::Any;
 use std::ffi::c_void;
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use cudarc::driver::{CudaStream, sys};
 use futures::task::AtomicWaker;
+use parking_lot::{Condvar, Mutex};
 
 use crate::error::{CudaError, DriverResultExt};
 
@@ -38,14 +39,8 @@ pub(crate) struct GpuWork {
 }
 
 impl GpuWork {
-    fn resources(&self) -> MutexGuard<'_, Vec<Arc<dyn Any + Send + Sync>>> {
-        self.resources
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn keep_alive(&self, resource: Arc<dyn Any + Send + Sync>) {
-        self.resources().push(resource);
+        self.resources.lock().push(resource);
     }
 
     pub(crate) fn is_complete(&self) -> bool {
@@ -56,7 +51,7 @@ impl GpuWork {
     pub(crate) fn release_if_complete(&self) -> bool {
         let is_complete = self.is_complete();
         if is_complete {
-            let resources = std::mem::take(&mut *self.resources());
+            let resources = std::mem::take(&mut *self.resources.lock());
             drop(resources);
         }
         is_complete
@@ -89,11 +84,7 @@ impl CompletionSignal {
     fn notify(&self) {
         self.complete.store(true, Ordering::Release);
         self.waker.wake();
-        drop(
-            self.wait_lock
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner),
-        );
+        drop(self.wait_lock.lock());
         self.condvar.notify_all();
     }
 }
@@ -121,51 +112,36 @@ impl std::fmt::Debug for Fence {
 }
 
 impl Fence {
-    fn try_result(&self) -> Option<Result<(), CudaError>> {
+    fn check_complete(&self) -> Result<bool, CudaError> {
         if self.work.release_if_complete() {
-            return Some(Ok(()));
+            return Ok(true);
         }
-        if let Err(error) = self
-            .stream
-            .context()
-            .bind_to_thread()
-            .operation("binding the GPU to a thread")
-        {
-            return Some(Err(error));
-        }
+        let bound = self.stream.context().bind_to_thread();
+        bound.operation("binding the GPU to a thread")?;
         // SAFETY: the stream is valid, and the query has no side effects.
         match unsafe { sys::cuStreamQuery(self.stream.cu_stream()) } {
-            sys::CUresult::CUDA_SUCCESS | sys::CUresult::CUDA_ERROR_NOT_READY => None,
-            failed => Some(failed.result().operation("executing GPU work")),
+            sys::CUresult::CUDA_ERROR_NOT_READY => {}
+            status => status.result().operation("executing GPU work")?,
         }
+        Ok(false)
     }
 
     /// Blocks until the operation completes. Returns `false` on timeout.
     pub fn wait(&self, timeout: Duration) -> Result<bool, CudaError> {
         let deadline = Instant::now() + timeout;
-        loop {
-            if let Some(outcome) = self.try_result() {
-                return outcome.map(|()| true);
-            }
-            let Some(remaining) = deadline
-                .checked_duration_since(Instant::now())
-                .filter(|remaining| !remaining.is_zero())
-            else {
+        while !self.check_complete()? {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 return Ok(false);
-            };
+            }
             let signal = &self.work.signal;
-            let wait_lock = signal
-                .wait_lock
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
+            let mut wait_lock = signal.wait_lock.lock();
             if !self.work.is_complete() {
-                drop(
-                    signal
-                        .condvar
-                        .wait_timeout(wait_lock, remaining.min(ERROR_POLL_INTERVAL)),
-                );
+                let interval = remaining.min(ERROR_POLL_INTERVAL);
+                signal.condvar.wait_for(&mut wait_lock, interval);
             }
         }
+        Ok(true)
     }
 }
 
@@ -174,6 +150,9 @@ impl Future for Fence {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         self.work.signal.waker.register(cx.waker());
-        self.try_result().map_or(Poll::Pending, Poll::Ready)
+        if self.check_complete()? {
+            return Poll::Ready(Ok(()));
+        }
+        Poll::Pending
     }
 }

@@ -1,6 +1,5 @@
 //! GPU device handle that owns the CUDA context and the loaded kernels.
 
-use std::fmt;
 use std::sync::Arc;
 
 use cudarc::driver::result::DriverError;
@@ -13,7 +12,8 @@ use crate::kernels;
 const BLOCKS_PER_SM: u32 = 8;
 
 /// Reference-counted handle to a GPU.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Gpu({}: {})", inner.context.ordinal(), inner.name)]
 pub struct Gpu {
     inner: Arc<Inner>,
 }
@@ -24,17 +24,6 @@ struct Inner {
     checksum_kernel: CudaFunction,
     name: String,
     min_grid_size: u32,
-}
-
-impl fmt::Debug for Gpu {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "Gpu({}: {})",
-            self.inner.context.ordinal(),
-            self.inner.name
-        )
-    }
 }
 
 /// Initializes the driver. Must run first, because `cudarc` panics if the library is missing.
@@ -104,8 +93,7 @@ impl Gpu {
 
     /// Returns free and total device memory in bytes.
     pub fn memory_info(&self) -> Result<(usize, usize), CudaError> {
-        self.inner
-            .context
+        self.context()
             .mem_get_info()
             .operation("querying free memory")
     }
@@ -113,8 +101,7 @@ impl Gpu {
     /// The device's globally unique ID.
     pub fn uuid(&self) -> Result<[u8; 16], CudaError> {
         let uuid = self
-            .inner
-            .context
+            .context()
             .uuid()
             .operation("querying the device UUID")?;
         Ok(uuid.bytes.map(|byte| byte.cast_unsigned()))
@@ -126,10 +113,17 @@ impl Gpu {
 
     /// Makes the context current on this thread, as driver calls require.
     pub(crate) fn bind(&self) -> Result<(), CudaError> {
-        self.inner
-            .context
+        self.context()
             .bind_to_thread()
             .operation("binding the GPU to a thread")
+    }
+
+    /// Runs a destructor's driver call. A failure is recorded on the context for a later call.
+    pub(crate) fn release(&self, call: impl FnOnce() -> Result<(), DriverError>) {
+        if self.bind().is_err() || call().is_err() {
+            let error = DriverError(sys::CUresult::CUDA_ERROR_UNKNOWN);
+            self.context().record_err::<()>(Err(error));
+        }
     }
 
     pub(crate) fn copy_kernel(&self) -> &CudaFunction {

@@ -6,7 +6,7 @@
 use std::any::Any;
 use std::sync::Arc;
 
-use cudarc::driver::{DriverError, sys};
+use cudarc::driver::sys;
 
 use crate::error::{CudaError, DriverResultExt};
 use crate::gpu::Gpu;
@@ -27,15 +27,9 @@ struct Inner {
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        let closed = self.gpu.bind().and_then(|()| {
-            // SAFETY: `open` created this mapping, and no handle or kernel still uses it.
-            unsafe { sys::cuIpcCloseMemHandle(self.range.base) }
-                .result()
-                .operation("closing shared memory")
-        });
-        self.gpu
-            .context()
-            .record_err(closed.map_err(|_| DriverError(sys::CUresult::CUDA_ERROR_UNKNOWN)));
+        // SAFETY: `open` created this mapping, and no handle or kernel still uses it.
+        let close = || unsafe { sys::cuIpcCloseMemHandle(self.range.base) }.result();
+        self.gpu.release(close);
     }
 }
 

@@ -37,12 +37,8 @@ struct Inner {
 impl Drop for Inner {
     fn drop(&mut self) {
         // SAFETY: `new` made this allocation, and no handle or kernel still uses it.
-        let freed = self.gpu.bind().and_then(|()| {
-            unsafe { result::free_sync(self.range.base) }.operation("freeing memory")
-        });
-        self.gpu.context().record_err(
-            freed.map_err(|_| cudarc::driver::DriverError(sys::CUresult::CUDA_ERROR_UNKNOWN)),
-        );
+        let free = || unsafe { result::free_sync(self.range.base) };
+        self.gpu.release(free);
     }
 }
 
@@ -95,11 +91,8 @@ impl DeviceMemory {
 
     fn checked_address(&self, offset: u64, len: usize) -> Result<u64, CudaError> {
         self.inner.gpu.bind()?;
-        let end = offset
-            .checked_add(len as u64)
-            .filter(|end| *end <= self.len());
-        end.map(|_| self.inner.range.base + offset)
-            .ok_or(CudaError::OutOfBounds { page: 0 })
+        let address = self.inner.range.checked_address(offset, len as u64);
+        address.ok_or(CudaError::OutOfBounds { page: 0 })
     }
 
     /// Exports a handle that gives a local process read-write access to the whole allocation. Send
@@ -112,15 +105,12 @@ impl DeviceMemory {
         result
             .result()
             .operation("exporting an IPC memory handle")?;
-        let handle = handle.reserved.map(|byte| byte.cast_unsigned());
-        let boot_id = boot_id()?;
-        let pid = std::process::id();
         Ok(IpcHandle {
-            boot_id,
-            pid,
+            boot_id: boot_id()?,
+            pid: std::process::id(),
             gpu: self.inner.gpu.uuid()?,
             len: self.len(),
-            handle,
+            handle: handle.reserved.map(|byte| byte.cast_unsigned()),
         })
     }
 }
@@ -146,7 +136,8 @@ pub(crate) fn boot_id() -> Result<u128, CudaError> {
 
 /// CUDA IPC handle of a device allocation. The text form is
 /// `cuda1:MACHINE:PROCESS:GPU:BYTES:HANDLE`, in hex.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("IpcHandle({len} bytes of process {pid})")]
 pub struct IpcHandle {
     pub(crate) boot_id: u128,
     pub(crate) pid: u32,
@@ -155,23 +146,15 @@ pub struct IpcHandle {
     pub(crate) handle: [u8; 64],
 }
 
-impl fmt::Debug for IpcHandle {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "IpcHandle({} bytes of process {})", self.len, self.pid)
-    }
-}
-
 impl fmt::Display for IpcHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let gpu = u128::from_be_bytes(self.gpu);
+        let gpu = hex::encode(self.gpu);
+        let handle = hex::encode(self.handle);
         write!(
             f,
-            "cuda1:{:032x}:{:x}:{gpu:032x}:{:x}:",
+            "cuda1:{:032x}:{:x}:{gpu}:{:x}:{handle}",
             self.boot_id, self.pid, self.len
-        )?;
-        self.handle
-            .iter()
-            .try_for_each(|byte| write!(f, "{byte:02x}"))
+        )
     }
 }
 
@@ -187,15 +170,8 @@ impl FromStr for IpcHandle {
                 "the text as cuda1:MACHINE:PROCESS:GPU:BYTES:HANDLE",
             ));
         };
-        let digits: Vec<u8> = handle.bytes().filter(u8::is_ascii_hexdigit).collect();
-        if digits.len() != 128 || handle.len() != 128 {
-            return Err(parse_error("the handle"));
-        }
         let mut bytes = [0; 64];
-        for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
-            let pair = std::str::from_utf8(pair).map_err(|_| parse_error("the handle"))?;
-            *byte = u8::from_str_radix(pair, 16).map_err(|_| parse_error("the handle"))?;
-        }
+        hex::decode_to_slice(handle, &mut bytes).map_err(|_| parse_error("the handle"))?;
         Ok(Self {
             boot_id: u128::from_str_radix(boot_id, 16).map_err(|_| parse_error("the machine"))?,
             pid: u32::from_str_radix(pid, 16).map_err(|_| parse_error("the process"))?,

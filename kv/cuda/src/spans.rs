@@ -67,13 +67,9 @@ pub(crate) fn copy_list(
     check_page_count(spans)?;
     let mut list: Vec<KernelPage> = Vec::with_capacity(spans.len());
     for (page, span) in spans.iter().enumerate() {
-        let addresses = (
-            from.checked_address(span.from, span.len),
-            to.checked_address(span.to, span.len),
-        );
-        let (Some(src), Some(dst)) = addresses else {
-            return Err(CudaError::OutOfBounds { page });
-        };
+        let src = from.checked_address(span.from, span.len);
+        let dst = to.checked_address(span.to, span.len);
+        let (src, dst) = src.zip(dst).ok_or(CudaError::OutOfBounds { page })?;
         if span.len == 0 || (src | dst | span.len) % PAGE_ALIGN != 0 {
             return Err(CudaError::Misaligned { page });
         }

@@ -6,9 +6,10 @@
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::ffi::c_void;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
-use cudarc::driver::{DriverError, sys};
+use cudarc::driver::sys;
+use parking_lot::Mutex;
 use starling_kv_transport::Region;
 
 use crate::error::{CudaError, DriverResultExt};
@@ -35,24 +36,10 @@ struct Inner {
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        let released = self.gpu.bind().and_then(|()| {
-            // SAFETY: `new` registered the region, which is still mapped. No buffer or kernel uses
-            // it.
-            unsafe { sys::cuMemHostUnregister(self.region.base().cast::<c_void>()) }
-                .result()
-                .operation("unpinning")
-        });
-        self.gpu
-            .context()
-            .record_err(released.map_err(|_| DriverError(sys::CUresult::CUDA_ERROR_UNKNOWN)));
-    }
-}
-
-impl Inner {
-    fn free_list(&self) -> MutexGuard<'_, FreeList> {
-        self.free_list
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        let base = self.region.base().cast::<c_void>();
+        // SAFETY: `new` registered the region, which is still mapped. No buffer or kernel uses it.
+        let unpin = || unsafe { sys::cuMemHostUnregister(base) }.result();
+        self.gpu.release(unpin);
     }
 }
 
@@ -91,7 +78,7 @@ impl StagingPool {
 
     /// Allocates a contiguous buffer of at least `len` bytes.
     pub fn allocate(&self, len: usize) -> Result<StagingBuffer, CudaError> {
-        let mut free_list = self.inner.free_list();
+        let mut free_list = self.inner.free_list.lock();
         let Some((offset, len)) = free_list.allocate(len) else {
             return Err(CudaError::StagingFull {
                 requested: len,
@@ -109,7 +96,7 @@ impl StagingPool {
 
     /// Total unallocated bytes.
     pub fn free_bytes(&self) -> usize {
-        self.inner.free_list().free.values().sum()
+        self.inner.free_list.lock().free.values().sum()
     }
 }
 
@@ -128,7 +115,7 @@ struct Allocation {
 
 impl Drop for Allocation {
     fn drop(&mut self) {
-        self.staging.free_list().release(self.offset, self.len);
+        self.staging.free_list.lock().release(self.offset, self.len);
     }
 }
 

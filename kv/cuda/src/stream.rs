@@ -6,11 +6,12 @@
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use cudarc::driver::{CudaStream, LaunchConfig, PushKernelArg, sys};
+use parking_lot::Mutex;
 
 use crate::error::{CudaError, DriverResultExt};
 use crate::fence::{Fence, GpuWork};
@@ -54,7 +55,8 @@ impl Drop for Stream {
             .bind()
             .and_then(|()| self.stream.synchronize().operation("waiting for the GPU"));
         debug_assert!(synchronized.is_ok() || cfg!(not(test)), "{synchronized:?}");
-        self.inflight()
+        self.inflight
+            .lock()
             .drain(..)
             .for_each(|work| work.mark_complete());
     }
@@ -130,13 +132,9 @@ impl Stream {
     ) -> Result<Fence, CudaError> {
         let from = from.memory();
         let to = to.memory();
-        let addresses = (
-            from.range().checked_address(span.from, span.len),
-            to.range().checked_address(span.to, span.len),
-        );
-        let (Some(src), Some(dst)) = addresses else {
-            return Err(CudaError::OutOfBounds { page: 0 });
-        };
+        let src = from.range().checked_address(span.from, span.len);
+        let dst = to.range().checked_address(span.to, span.len);
+        let (src, dst) = src.zip(dst).ok_or(CudaError::OutOfBounds { page: 0 })?;
         let len = usize::try_from(span.len).map_err(|_| CudaError::OutOfBounds { page: 0 })?;
         self.gpu.bind()?;
         let work = self.new_work(&[from, to]);
@@ -162,7 +160,7 @@ impl Stream {
             let checksums = result.range().base;
             let mut launch = self.stream.launch_builder(self.gpu.checksum_kernel());
             launch.arg(&address).arg(&count).arg(&checksums);
-            // SAFETY: the arguments match `checksum_kernel`, `work` keeps every listed range alive,
+            // SAFETY: the arguments match `sum_pages`, `work` keeps every listed range alive,
             // and the output holds `count` values.
             unsafe { launch.launch(launch_config(count.div_ceil(CHECKSUMS_PER_BLOCK))) }
                 .operation("starting a hash")?;
@@ -175,13 +173,11 @@ impl Stream {
         })
     }
 
-    fn inflight(&self) -> MutexGuard<'_, Vec<Arc<GpuWork>>> {
-        self.inflight.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Releases completed work, then creates an entry that keeps `buffers` alive.
     fn new_work(&self, buffers: &[&dyn DeviceAccessible]) -> Arc<GpuWork> {
-        self.inflight().retain(|work| !work.release_if_complete());
+        self.inflight
+            .lock()
+            .retain(|work| !work.release_if_complete());
         let work = Arc::new(GpuWork::default());
         buffers
             .iter()
@@ -213,7 +209,7 @@ impl Stream {
             work.mark_complete();
             return Err(error);
         }
-        self.inflight().push(Arc::clone(&work));
+        self.inflight.lock().push(Arc::clone(&work));
         Ok(Fence {
             work,
             stream: Arc::clone(&self.stream),
@@ -242,11 +238,7 @@ pub struct ChecksumFuture {
 impl ChecksumFuture {
     /// Blocks until the checksums are ready. Returns `None` on timeout.
     pub fn wait(&self, timeout: Duration) -> Result<Option<Vec<u64>>, CudaError> {
-        Ok(if self.fence.wait(timeout)? {
-            Some(self.read()?)
-        } else {
-            None
-        })
+        self.fence.wait(timeout)?.then(|| self.read()).transpose()
     }
 
     fn read(&self) -> Result<Vec<u64>, CudaError> {
@@ -256,10 +248,7 @@ impl ChecksumFuture {
             .read(self.result.offset(), &mut bytes)
             .ok_or(CudaError::OutOfBounds { page: 0 })?;
         let (values, _) = bytes.as_chunks::<8>();
-        Ok(values
-            .iter()
-            .map(|value| u64::from_ne_bytes(*value))
-            .collect())
+        Ok(values.iter().copied().map(u64::from_ne_bytes).collect())
     }
 }
 
@@ -267,10 +256,7 @@ impl Future for ChecksumFuture {
     type Output = Result<Vec<u64>, CudaError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        match Pin::new(&mut self.fence).poll(cx) {
-            Poll::Ready(Ok(())) => Poll::Ready(self.read()),
-            Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
-            Poll::Pending => Poll::Pending,
-        }
+        ready!(Pin::new(&mut self.fence).poll(cx))?;
+        Poll::Ready(self.read())
     }
 }

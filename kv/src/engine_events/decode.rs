@@ -274,24 +274,15 @@ impl EventFields {
 
     fn into_stored(self) -> StoredBlocks {
         // SGLang sends a map containing the salt at the position of `lora_name`.
-        let salt = self.salt.or_else(|| {
-            self.lora
-                .get("cache_salt")
-                .and_then(DynamicValue::as_str)
-                .map(str::to_owned)
-        });
+        let sglang_salt = self.lora.get("cache_salt").and_then(DynamicValue::as_str);
+        let salt = self.salt.or_else(|| sglang_salt.map(str::to_owned));
         let adapter = match (self.lora.as_str(), self.lora_id) {
             (Some(name), _) => Ok(Some(name.to_owned())),
             (None, None | Some(0)) => Ok(None),
             (None, Some(_)) => Err(UnnamedAdapter),
         };
-        let keys = |block: &DynamicValue| {
-            block
-                .items()
-                .iter()
-                .map(|key| key.as_str().map(str::to_owned))
-                .collect()
-        };
+        let key = |key: &DynamicValue| key.as_str().map(str::to_owned);
+        let keys = |block: &DynamicValue| block.items().iter().map(key).collect();
         StoredBlocks {
             extra_keys: self.extra_keys.items().iter().map(keys).collect(),
             hashes: self.hashes,

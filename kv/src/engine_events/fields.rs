@@ -23,18 +23,9 @@ pub(super) fn tier_for_medium(medium: Option<&str>) -> Option<Tier> {
 
 /// Returns a block's extra hash keys, excluding the adapter name.
 fn extra_keys(stored: &StoredBlocks, index: usize) -> impl Iterator<Item = Option<&str>> {
-    let adapter = stored
-        .adapter
-        .as_ref()
-        .ok()
-        .and_then(|name| name.as_deref());
-    let keys = stored
-        .extra_keys
-        .get(index)
-        .map(Vec::as_slice)
-        .unwrap_or_default();
-    keys.iter()
-        .map(|key| key.as_deref())
+    let adapter = stored.adapter.as_ref().ok().and_then(Option::as_deref);
+    let keys = stored.extra_keys.get(index).into_iter().flatten();
+    keys.map(|key| key.as_deref())
         .filter(move |key| key.is_none() || *key != adapter)
 }
 

@@ -154,11 +154,7 @@ impl EventTranslator {
     /// Drops all tracked blocks and emits a clear event for each non-empty tier.
     pub fn clear(&mut self, out: &mut Vec<KvEvent>) {
         for tier in Tier::ALL {
-            if self
-                .router_blocks
-                .values()
-                .any(|counts| counts[tier as usize] > 0)
-            {
+            if self.blocks(tier).next().is_some() {
                 out.push(if tier == Tier::Device {
                     KvEvent::Cleared
                 } else {
@@ -172,10 +168,10 @@ impl EventTranslator {
 
     fn apply_stored(
         &mut self,
-        apply_stored: &StoredBlocks,
+        stored: &StoredBlocks,
         out: &mut Vec<KvEvent>,
     ) -> Result<(), BlockSizeMismatch> {
-        let engine_block_size = apply_stored.block_size;
+        let engine_block_size = stored.block_size;
         let router_block_size = self.block_size;
         if engine_block_size == 0
             || (engine_block_size % router_block_size != 0
@@ -186,28 +182,24 @@ impl EventTranslator {
                 router_block_size,
             });
         }
-        let count = apply_stored.hashes.len() as u64;
-        if !self.tracks_group(apply_stored.group, apply_stored.kind.as_deref()) {
+        let count = stored.hashes.len() as u64;
+        if !self.tracks_group(stored.group, stored.kind.as_deref()) {
             self.skipped.ignored_group += count;
             return Ok(());
         }
-        let Some(tier) = tier_for_medium(apply_stored.medium.as_deref()) else {
+        let Some(tier) = tier_for_medium(stored.medium.as_deref()) else {
             self.skipped.unknown_medium += count;
             return Ok(());
         };
-        let Some(mut cursor) = self.start_cursor(apply_stored) else {
+        let Some(mut cursor) = self.start_cursor(stored) else {
             return Ok(());
         };
-        let mut parent = apply_stored.parent;
+        let mut parent = stored.parent;
         let mut chain = StoredEventBuilder::new(tier);
-        for (index, (hash, tokens)) in apply_stored
-            .hashes
-            .iter()
-            .zip(apply_stored.tokens.chunks_exact(engine_block_size))
-            .enumerate()
-        {
+        let blocks = stored.tokens.chunks_exact(engine_block_size);
+        for (index, (hash, tokens)) in stored.hashes.iter().zip(blocks).enumerate() {
             let remaining = count - index as u64;
-            if !is_hashable(apply_stored, index) {
+            if !is_hashable(stored, index) {
                 self.skipped.unhashable += remaining;
                 break;
             }
@@ -279,17 +271,15 @@ impl EventTranslator {
         }
         let mut ref_counts = [0; NUM_TIERS];
         ref_counts[tier as usize] = 1;
-        self.engine_blocks.insert(
-            hash,
-            EngineBlock {
-                parent,
-                end: end.clone(),
-                completed_hashes,
-                partial_hashes: Vec::new(),
-                ref_counts,
-                published: [false; NUM_TIERS],
-            },
-        );
+        let block = EngineBlock {
+            parent,
+            end: end.clone(),
+            completed_hashes,
+            partial_hashes: Vec::new(),
+            ref_counts,
+            published: [false; NUM_TIERS],
+        };
+        self.engine_blocks.insert(hash, block);
         end
     }
 
@@ -355,21 +345,22 @@ impl EventTranslator {
         true
     }
 
-    fn apply_removed(&mut self, apply_removed: &RemovedBlocks, out: &mut Vec<KvEvent>) {
-        let count = apply_removed.hashes.len() as u64;
-        if apply_removed
+    fn apply_removed(&mut self, removed: &RemovedBlocks, out: &mut Vec<KvEvent>) {
+        let count = removed.hashes.len() as u64;
+        if removed
             .group
             .is_some_and(|group| self.group.is_some_and(|tracked| tracked != group))
         {
             self.skipped.ignored_group += count;
             return;
         }
-        let Some(tier) = tier_for_medium(apply_removed.medium.as_deref()) else {
+        let Some(tier) = tier_for_medium(removed.medium.as_deref()) else {
             self.skipped.unknown_medium += count;
             return;
         };
         let mut blocks = Vec::new();
-        for hash in &apply_removed.hashes {
+        let mut release = |hash, count| release_refs(&mut self.router_blocks, hash, tier, count);
+        for hash in &removed.hashes {
             let Some(block) = self.engine_blocks.get_mut(hash) else {
                 continue;
             };
@@ -380,16 +371,11 @@ impl EventTranslator {
             }
             // Losing any part invalidates a router block, regardless of its reference count.
             for router_hash in &block.partial_hashes {
-                blocks.extend(release_refs(
-                    &mut self.router_blocks,
-                    *router_hash,
-                    tier,
-                    u32::MAX,
-                ));
+                blocks.extend(release(*router_hash, u32::MAX));
             }
             if std::mem::take(&mut block.published[tier as usize]) {
                 for router_hash in &block.completed_hashes {
-                    blocks.extend(release_refs(&mut self.router_blocks, *router_hash, tier, 1));
+                    blocks.extend(release(*router_hash, 1));
                 }
             }
             if block.ref_counts == [0; NUM_TIERS] {

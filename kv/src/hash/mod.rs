@@ -202,11 +202,6 @@ impl BucketDigests {
     pub fn buckets(&self) -> &[SetDigest; Self::BUCKETS] {
         &self.0
     }
-
-    /// The buckets in which two sets differ.
-    pub fn differing_buckets<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = usize> + 'a {
-        (0..Self::BUCKETS).filter(|bucket| self.0[*bucket] != other.0[*bucket])
-    }
 }
 
 /// Hasher for maps keyed by [`BlockHash`]. The key is already a hash, so one multiply suffices.

@@ -139,3 +139,13 @@ proptest! {
         prop_assert_eq!(reordered, SetDigest::default());
     }
 }
+
+impl BucketDigests {
+    /// The buckets in which two sets differ.
+    pub(crate) fn differing_buckets<'a>(
+        &'a self,
+        other: &'a Self,
+    ) -> impl Iterator<Item = usize> + 'a {
+        (0..Self::BUCKETS).filter(|bucket| self.0[*bucket] != other.0[*bucket])
+    }
+}

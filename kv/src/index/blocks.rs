@@ -6,7 +6,7 @@
 use starling_ids::BlockHash;
 
 use super::hash_table::{Fingerprint, HashSource, SlotTable};
-use super::page::{PAGE_SLOTS, Page, PageArena, SlotId, set_bits, split_slot};
+use super::page::{PAGE_SLOTS, Page, PageArena, SlotId, join_slot, set_bits, split_slot};
 use super::prefetch::prefetch;
 
 /// Blocks written per batch (about 1 µs), sized to the cache misses a CPU can keep in flight.
@@ -91,10 +91,8 @@ impl BlockStore {
             cursor.buckets += PAGE_SLOTS;
         }
         while within(cursor.pages, PREFETCH_PAGES) {
-            if let Some(slot) = self
-                .heads
-                .probe_unverified(Fingerprint::from_hash(chain[cursor.pages]))
-            {
+            let fingerprint = Fingerprint::from_hash(chain[cursor.pages]);
+            if let Some(slot) = self.heads.probe_unverified(fingerprint) {
                 self.pages.get(split_slot(slot).0).prefetch_summary();
             }
             cursor.pages += PAGE_SLOTS;
@@ -151,11 +149,8 @@ impl BlockStore {
             return self.find_head(fingerprint, hash);
         };
         let (page_id, offset) = split_slot(next);
-        let Some(page) = self
-            .pages
-            .get_mut(page_id)
-            .filter(|page| page.live >> offset & 1 == 1)
-        else {
+        let page = self.pages.get_mut(page_id);
+        let Some(page) = page.filter(|page| page.live >> offset & 1 == 1) else {
             return self.find_head(fingerprint, hash);
         };
         if offset > 0 && page.links >> offset & 1 == 0 {
@@ -175,7 +170,7 @@ impl BlockStore {
                 .then_some(parent + 1);
         }
         let next = self.pages.get(page.next);
-        (next.allocated > 0 && next.hashes[0] == hash).then(|| page.next * PAGE_SLOTS as u32)
+        (next.allocated > 0 && next.hashes[0] == hash).then(|| join_slot(page.next, 0))
     }
 
     /// Allocates a slot for a block, reusing its previous slot next to `parent` if possible.
@@ -209,22 +204,16 @@ impl BlockStore {
             return;
         }
         let page = self.pages.get(page_id);
-        let hashes = &page.hashes;
+        let fingerprint = |offset: usize| Fingerprint::from_hash(page.hashes[offset]);
         let linked = page.links;
         let orphans = (slots << 1) & linked & page.live & !slots;
         for offset in set_bits(slots & !linked) {
-            self.heads.remove(
-                Fingerprint::from_hash(hashes[offset]),
-                page_id * PAGE_SLOTS as u32 + offset as u32,
-                &self.pages,
-            );
+            let slot = join_slot(page_id, offset);
+            self.heads.remove(fingerprint(offset), slot, &self.pages);
         }
         for offset in set_bits(orphans) {
-            self.heads.insert(
-                Fingerprint::from_hash(hashes[offset]),
-                page_id * PAGE_SLOTS as u32 + offset as u32,
-                &self.pages,
-            );
+            let slot = join_slot(page_id, offset);
+            self.heads.insert(fingerprint(offset), slot, &self.pages);
         }
         self.pages.free_slots(page_id, slots);
     }
@@ -237,7 +226,7 @@ impl BlockStore {
         parent: Option<SlotId>,
         retired_lanes: u64,
     ) -> SlotId {
-        let old = page_id * PAGE_SLOTS as u32 + offset as u32;
+        let old = join_slot(page_id, offset);
         let hash = self.pages.get(page_id).hashes[offset];
         let was_head = self.pages.get(page_id).links >> offset & 1 == 0;
         let new = self.pages.append(hash);
@@ -246,14 +235,11 @@ impl BlockStore {
         if linked && let Some(page) = self.pages.get_mut(target_page) {
             page.links |= 1 << target_offset;
         }
+        let fingerprint = Fingerprint::from_hash(hash);
         match (was_head, linked) {
-            (true, false) => self.heads.relocate(Fingerprint::from_hash(hash), old, new),
-            (true, true) => self
-                .heads
-                .remove(Fingerprint::from_hash(hash), old, &self.pages),
-            (false, false) => self
-                .heads
-                .insert(Fingerprint::from_hash(hash), new, &self.pages),
+            (true, false) => self.heads.relocate(fingerprint, old, new),
+            (true, true) => self.heads.remove(fingerprint, old, &self.pages),
+            (false, false) => self.heads.insert(fingerprint, new, &self.pages),
             (false, true) => {}
         }
         self.pages
@@ -272,50 +258,16 @@ impl BlockStore {
         if offset < PAGE_SLOTS {
             return page
                 .contains(offset, hash)
-                .then(|| page_id * PAGE_SLOTS as u32 + offset as u32);
+                .then(|| join_slot(page_id, offset));
         }
         self.pages
             .get(page.next)
             .contains(0, hash)
-            .then(|| page.next * PAGE_SLOTS as u32)
+            .then(|| join_slot(page.next, 0))
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
         self.heads.heap_bytes() + self.pages.heap_bytes()
-    }
-
-    #[cfg(test)]
-    pub(super) fn check_invariants(&self) {
-        let mut heads = 0;
-        for page_id in 0..self.pages.id_limit() {
-            let page = self.pages.get(page_id);
-            assert_eq!(
-                page.links & (!page.live | !(page.live << 1)),
-                0,
-                "links must join live slots"
-            );
-            assert_eq!(
-                page.live.count_ones() as usize,
-                self.pages.live_slots(page_id)
-            );
-            for offset in set_bits(page.live) {
-                let slot = page_id * PAGE_SLOTS as u32 + offset as u32;
-                let found = self.find_head(
-                    Fingerprint::from_hash(page.hashes[offset]),
-                    page.hashes[offset],
-                );
-                let head = page.links >> offset & 1 == 0;
-                heads += usize::from(head);
-                assert_eq!(found, head.then_some(slot), "a block is a head or linked");
-            }
-            for (segment, common) in page.common_owners.iter().enumerate() {
-                let exact = page.device[segment * 16..][..16]
-                    .iter()
-                    .fold(u64::MAX, |common, owners| common & owners);
-                assert_eq!(common & !exact, 0, "segment summary contains an extra lane");
-            }
-        }
-        assert_eq!(heads, self.heads.len());
     }
 }
 
@@ -327,5 +279,45 @@ impl HashSource for PageArena {
     fn prefetch(&self, slot: u32) {
         let (page_id, offset) = split_slot(slot);
         prefetch(&self.get(page_id).hashes[offset]);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl BlockStore {
+        pub(crate) fn check_invariants(&self) {
+            let mut heads = 0;
+            for page_id in 0..self.pages.id_limit() {
+                let page = self.pages.get(page_id);
+                assert_eq!(
+                    page.links & (!page.live | !(page.live << 1)),
+                    0,
+                    "links must join live slots"
+                );
+                assert_eq!(
+                    page.live.count_ones() as usize,
+                    self.pages.live_slots(page_id)
+                );
+                for offset in set_bits(page.live) {
+                    let slot = join_slot(page_id, offset);
+                    let found = self.find_head(
+                        Fingerprint::from_hash(page.hashes[offset]),
+                        page.hashes[offset],
+                    );
+                    let head = page.links >> offset & 1 == 0;
+                    heads += usize::from(head);
+                    assert_eq!(found, head.then_some(slot), "a block is a head or linked");
+                }
+                for (segment, common) in page.common_owners.iter().enumerate() {
+                    let exact = page.device[segment * 16..][..16]
+                        .iter()
+                        .fold(u64::MAX, |common, owners| common & owners);
+                    assert_eq!(common & !exact, 0, "segment summary contains an extra lane");
+                }
+            }
+            assert_eq!(heads, self.heads.len());
+        }
     }
 }

@@ -4,7 +4,7 @@
 //! occupancy at 60% or more, with four pages of slack.
 
 use super::hash_table::{Fingerprint, SlotTable};
-use super::page::{PAGE_SLOTS, set_bits};
+use super::page::{PAGE_SLOTS, join_slot, set_bits};
 use super::shard::Shard;
 use crate::tier::Tier;
 
@@ -32,16 +32,15 @@ impl MaintenanceNeeds {
 
 impl Shard {
     pub(super) fn maintenance_needs(&self) -> MaintenanceNeeds {
-        let cleanup = self.sweeping | self.sweep_pending != 0 || self.is_sparse();
         MaintenanceNeeds {
-            cleanup,
+            cleanup: self.retired_lanes() != 0 || self.is_sparse(),
             spare_pages: self.blocks.pages.needs_spare_pages(),
         }
     }
 
     /// Sweeps and compacts in proportion to a write of `changed` blocks.
     pub(super) fn run_maintenance(&mut self, changed: usize) {
-        if self.sweeping | self.sweep_pending != 0 {
+        if self.retired_lanes() != 0 {
             self.sweep_pages(8 + changed / 8);
         }
         if self.is_sparse() {
@@ -79,12 +78,13 @@ impl Shard {
 
     /// Moves a page's owned blocks to the open page and frees the page.
     fn evacuate_page(&mut self, page_id: u32) {
-        let retired_lanes = self.sweeping | self.sweep_pending;
+        let retired_lanes = self.retired_lanes();
         let live_lanes = self.live_lanes();
         let page = self.blocks.pages.get(page_id);
         let live = page.live;
         let links = page.links;
         let mut last: Option<(usize, u32)> = None;
+        let mut moved = 0u64;
         for offset in set_bits(live) {
             let page = self.blocks.pages.get(page_id);
             let owners = page.owners(offset) & live_lanes;
@@ -97,18 +97,14 @@ impl Shard {
                 .map(|(_, new)| new);
             let new = self.blocks.relocate(page_id, offset, parent, retired_lanes);
             let fingerprint = Fingerprint::from_hash(hash);
-            let old = page_id * PAGE_SLOTS as u32 + offset as u32;
+            let old = join_slot(page_id, offset);
             set_bits(owners)
                 .for_each(|lane| self.lanes[lane].table.relocate(fingerprint, old, new));
             last = Some((offset, new));
+            moved |= 1 << offset;
         }
-        let moved = set_bits(live)
-            .filter(|offset| self.blocks.pages.get(page_id).owners(*offset) & live_lanes != 0);
-        let moved = moved.fold(0u64, |moved, offset| moved | 1 << offset);
         self.blocks.pages.free_slots(page_id, moved);
-        if live & !moved != 0 {
-            self.blocks.free_slots(page_id, live & !moved);
-        }
+        self.blocks.free_slots(page_id, live & !moved);
     }
 
     /// Clears retired lanes from up to `pages` pages.
@@ -126,14 +122,10 @@ impl Shard {
             let Some(page_id) = self.sweep_range.next() else {
                 return;
             };
-            let retired_lanes = self.sweeping | self.sweep_pending;
+            let retired_lanes = self.retired_lanes();
             let live_lanes = self.live_lanes();
-            let unowned = self
-                .blocks
-                .pages
-                .get_mut(page_id)
-                .map_or(0, |page| page.remove_lanes(retired_lanes, live_lanes));
-            if unowned != 0 {
+            if let Some(page) = self.blocks.pages.get_mut(page_id) {
+                let unowned = page.remove_lanes(retired_lanes, live_lanes);
                 self.blocks.free_slots(page_id, unowned);
             }
         }
@@ -151,7 +143,7 @@ impl Shard {
 
     /// Sweeps all retired lanes, then compacts fully.
     pub(super) fn sweep_all(&mut self) {
-        while self.sweeping | self.sweep_pending != 0 {
+        while self.retired_lanes() != 0 {
             self.sweep_pages(MAX_EAGER_SWEEP_PAGES as usize);
         }
         while self.is_sparse() {
@@ -251,33 +243,20 @@ impl Shard {
         if evicted < max_entries {
             *page.referenced.get_mut() &= !spared;
         }
-        let page = self.blocks.pages.get(page_id);
+        let pages = &self.blocks.pages;
         for offset in set_bits(removed) {
-            let slot = page_id * PAGE_SLOTS as u32 + offset as u32;
-            self.lanes[lane].table.remove(
-                Fingerprint::from_hash(page.hashes[offset]),
-                slot,
-                &self.blocks.pages,
-            );
+            let slot = join_slot(page_id, offset);
+            let fingerprint = Fingerprint::from_hash(pages.hash(slot));
+            self.lanes[lane].table.remove(fingerprint, slot, pages);
         }
-        if unowned != 0 {
-            self.blocks.free_slots(page_id, unowned);
-        }
+        self.blocks.free_slots(page_id, unowned);
         evicted
     }
 
     /// Returns the lane with the most entries and its entry count.
     pub(super) fn largest_lane(&self) -> Option<(usize, usize)> {
-        let blocks = |lane: usize| {
-            self.lanes[lane]
-                .summaries
-                .iter()
-                .map(|summary| summary.blocks)
-                .sum::<usize>()
-        };
         set_bits(self.live_lanes())
-            .map(|lane| (blocks(lane), lane))
-            .max()
-            .map(|(blocks, lane)| (lane, blocks))
+            .map(|lane| (lane, self.lanes[lane].entries()))
+            .max_by_key(|(_, entries)| *entries)
     }
 }

@@ -459,28 +459,22 @@ impl SlotTable {
     #[cold]
     fn remove_slow(&mut self, fingerprint: Fingerprint, slot: u32, hashes: &impl HashSource) {
         let Some(found) = self.find(fingerprint, |other| other == slot) else {
-            let index = self
-                .stash
-                .iter()
-                .position(|entry| *entry == (fingerprint, slot));
-            self.len -= usize::from(index.is_some());
-            index.map(|index| self.stash.swap_remove(index));
+            if let Some(index) = self.find_in_stash(fingerprint, slot) {
+                self.stash.swap_remove(index);
+                self.len -= 1;
+            }
             return;
         };
-        let Segment {
-            buckets,
-            len,
-            depth,
-        } = &mut self.segments[found.segment];
-        buckets[found.bucket].clear(found.way);
+        let segment = &mut self.segments[found.segment];
+        segment.buckets[found.bucket].clear(found.way);
         let mut index = fingerprint.bucket(self.mask);
         while index != found.bucket {
-            buckets[index].decrement_overflow();
+            segment.buckets[index].decrement_overflow();
             index = (index + 1) & self.mask;
         }
         self.len -= 1;
-        *len -= 1;
-        if *depth > 0 && (*len as usize) < SPARSE_SEGMENT_LEN {
+        segment.len -= 1;
+        if segment.depth > 0 && (segment.len as usize) < SPARSE_SEGMENT_LEN {
             self.merge(found.segment, fingerprint, hashes);
         } else if self.len == 0 {
             *self = Self::default();
@@ -491,13 +485,14 @@ impl SlotTable {
     pub(super) fn relocate(&mut self, fingerprint: Fingerprint, old: u32, new: u32) {
         if let Some(found) = self.find(fingerprint, |slot| slot == old) {
             self.segments[found.segment].buckets[found.bucket].slots[found.way] = new;
-        } else if let Some(entry) = self
-            .stash
-            .iter_mut()
-            .find(|entry| **entry == (fingerprint, old))
-        {
-            entry.1 = new;
+        } else if let Some(index) = self.find_in_stash(fingerprint, old) {
+            self.stash[index].1 = new;
         }
+    }
+
+    fn find_in_stash(&self, fingerprint: Fingerprint, slot: u32) -> Option<usize> {
+        let wanted = (fingerprint, slot);
+        self.stash.iter().position(|entry| *entry == wanted)
     }
 
     /// Splits a full segment, or doubles an undersized one. Returns `false` if the segment is
@@ -519,11 +514,8 @@ impl SlotTable {
             return false;
         }
         if depth == self.global_depth {
-            self.directory = self
-                .directory
-                .iter()
-                .flat_map(|segment| [*segment, *segment])
-                .collect();
+            let doubled = self.directory.iter().flat_map(|segment| [*segment; 2]);
+            self.directory = doubled.collect();
             self.global_depth += 1;
         }
         let other = self.segments.len();
@@ -639,11 +631,8 @@ impl SlotTable {
     /// Halves the directory while no segment is at the global depth.
     fn shrink_directory(&mut self) {
         while self.global_depth > 0 && self.segments.len() * 4 <= self.directory.len() {
-            if self
-                .segments
-                .iter()
-                .any(|segment| segment.depth == self.global_depth)
-            {
+            let is_deepest = |segment: &Segment| segment.depth == self.global_depth;
+            if self.segments.iter().any(is_deepest) {
                 return;
             }
             self.directory = self.directory.iter().step_by(2).copied().collect();
@@ -652,10 +641,7 @@ impl SlotTable {
     }
 
     pub(super) fn slots(&self) -> impl Iterator<Item = u32> {
-        let buckets = self
-            .segments
-            .iter()
-            .flat_map(|segment| segment.buckets.iter());
+        let buckets = self.segments.iter().flat_map(|segment| &segment.buckets);
         let occupied_slots = |bucket: &Bucket| {
             let slots = bucket.slots;
             bucket.occupied_ways().map(move |way| slots[way])
@@ -670,10 +656,10 @@ impl SlotTable {
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
-        self.segments.len() * (self.mask + 1) * std::mem::size_of::<Bucket>()
+        self.segments.len() * (self.mask + 1) * size_of::<Bucket>()
             + self.directory.capacity() * 4
-            + self.segments.capacity() * std::mem::size_of::<Segment>()
-            + self.stash.capacity() * std::mem::size_of::<(Fingerprint, u32)>()
+            + self.segments.capacity() * size_of::<Segment>()
+            + self.stash.capacity() * size_of::<(Fingerprint, u32)>()
     }
 }
 

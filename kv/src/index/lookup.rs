@@ -65,10 +65,8 @@ impl Shard {
         let mut prefetch_cursor = PrefetchCursor::default();
         while depth < chain.len() {
             let hash = chain[depth];
-            let Some(slot) = next_slot
-                .take()
-                .or_else(|| self.blocks.find_head(Fingerprint::from_hash(hash), hash))
-            else {
+            let find_head = || self.blocks.find_head(Fingerprint::from_hash(hash), hash);
+            let Some(slot) = next_slot.take().or_else(find_head) else {
                 break;
             };
             let (page_id, offset) = split_slot(slot);
@@ -116,13 +114,8 @@ impl Shard {
                 let dropped = matching & !(on_device | host | disk);
                 matching &= on_device | host | disk;
                 for lane in set_bits(dropped).filter(|_| depth + k > 0) {
-                    on_match(
-                        lane,
-                        LaneOverlap {
-                            total: (depth + k) as u32,
-                            ..overlaps[lane]
-                        },
-                    );
+                    overlaps[lane].total = (depth + k) as u32;
+                    on_match(lane, overlaps[lane]);
                 }
                 set_bits(matching & !on_device & host).for_each(|lane| overlaps[lane].host += 1);
                 set_bits(matching & !on_device & !host).for_each(|lane| overlaps[lane].disk += 1);
@@ -130,19 +123,11 @@ impl Shard {
             matching != 0
         });
         for lane in set_bits(matching).filter(|_| depth > 0) {
-            let device = if device >> lane & 1 == 1 {
-                depth as u32
-            } else {
-                overlaps[lane].device
-            };
-            on_match(
-                lane,
-                LaneOverlap {
-                    device,
-                    total: depth as u32,
-                    ..overlaps[lane]
-                },
-            );
+            if device >> lane & 1 == 1 {
+                overlaps[lane].device = depth as u32;
+            }
+            overlaps[lane].total = depth as u32;
+            on_match(lane, overlaps[lane]);
         }
     }
 }

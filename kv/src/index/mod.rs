@@ -27,22 +27,22 @@ mod tests;
 mod worker_registry;
 
 use std::collections::HashSet;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use hash_table::Fingerprint;
 pub use overlap::{CacheId, CacheOwner, Overlap, PrefixMatch};
+use parking_lot::RwLock;
 use shard::{LANES, LaneRetired, LaneTarget, Shard};
 use spin_lock::SpinRwLock;
 use starling_ids::{BlockHash, Incarnation, WorkerId};
 use thiserror::Error;
 use worker_registry::WorkerRegistry;
 
-use self::compaction::MaintenanceNeeds;
 use self::page::Page;
 use self::shard::WriteProgress;
 use crate::events::KvEvent;
-use crate::hash::{BucketDigests, BuildFoldHasher, SetDigest};
+use crate::hash::{BucketDigests, BuildFoldHasher};
 pub use crate::tier::Tier;
 
 const MAX_SHARDS: usize = 1024;
@@ -154,7 +154,7 @@ impl PrefixIndex {
 
     /// Registers a worker with an empty cache, replacing any earlier incarnation. Idempotent.
     pub fn add_worker(&self, id: WorkerId, incarnation: Incarnation) -> Result<(), IndexError> {
-        let mut registry = self.registry_mut();
+        let mut registry = self.registry.write();
         if let Some(current) = registry.incarnation(&id) {
             if incarnation == current {
                 return Ok(());
@@ -168,9 +168,7 @@ impl PrefixIndex {
             }
             self.retire_all(&mut registry, &id);
         }
-        let owner = self
-            .open_lane(&registry)
-            .ok_or(IndexError::TooManyWorkers)?;
+        let owner = self.open_lane(&registry)?;
         registry.add(id.clone(), incarnation);
         registry.assign_lane(&id, 0, owner);
         Ok(())
@@ -178,13 +176,13 @@ impl PrefixIndex {
 
     /// Removes a worker and its blocks. Returns `false` if the worker was not registered.
     pub fn remove_worker(&self, id: &WorkerId) -> bool {
-        self.retire_all(&mut self.registry_mut(), id)
+        self.retire_all(&mut self.registry.write(), id)
     }
 
     /// Removes every worker without reading the old contents, so it also recovers from an
     /// interrupted update.
     pub fn clear(&self) {
-        let mut registry = self.registry_mut();
+        let mut registry = self.registry.write();
         *registry = WorkerRegistry::default();
         for lock in self.shard_locks() {
             lock.write().clear();
@@ -211,90 +209,48 @@ impl PrefixIndex {
         cache: CacheId,
         event: &KvEvent,
     ) -> Result<ApplyStats, IndexError> {
-        let cache_on = |tier| CacheId { tier, ..cache };
-        match event {
-            KvEvent::OffloadStored {
-                tier,
-                parent,
-                blocks,
-            } => self.apply_stored(id, incarnation, cache_on(*tier), *parent, blocks),
-            KvEvent::OffloadRemoved { tier, blocks } => {
-                let owner = self.get_or_create_owner(id, incarnation, cache.rank)?;
-                self.remove(owner, *tier, blocks)
-                    .map_err(|LaneRetired| unknown_worker(id))
-            }
-            KvEvent::OffloadCleared { tier } => {
-                self.apply_to_cache(id, incarnation, cache_on(*tier), &KvEvent::Cleared)
-            }
-            KvEvent::Stored { parent, blocks } => {
-                self.apply_stored(id, incarnation, cache, *parent, blocks)
-            }
-            KvEvent::Removed { blocks } => {
-                let owner = self.get_or_create_owner(id, incarnation, cache.rank)?;
-                self.remove(owner, cache.tier, blocks)
-                    .map_err(|LaneRetired| unknown_worker(id))
-            }
-            KvEvent::Cleared => Ok(ApplyStats {
-                added: 0,
-                unchanged: 0,
-                ..self.reset_cache(id, incarnation, cache, &[])?
-            }),
-        }
-    }
-
-    fn apply_stored(
-        &self,
-        id: &WorkerId,
-        incarnation: Incarnation,
-        cache: CacheId,
-        parent: Option<BlockHash>,
-        blocks: &[BlockHash],
-    ) -> Result<ApplyStats, IndexError> {
+        let tier = match event {
+            KvEvent::OffloadStored { tier, .. }
+            | KvEvent::OffloadRemoved { tier, .. }
+            | KvEvent::OffloadCleared { tier } => *tier,
+            KvEvent::Stored { .. } | KvEvent::Removed { .. } | KvEvent::Cleared => cache.tier,
+        };
         let owner = self.get_or_create_owner(id, incarnation, cache.rank)?;
-        let mut stats = self
-            .store(owner, cache.tier, parent, blocks)
-            .map_err(|LaneRetired| unknown_worker(id))?;
-        stats.evicted = self.enforce_limit();
-        Ok(stats)
-    }
-
-    /// Runs one step of memory reclamation. Writes do this too, so only an idle index needs it.
-    pub fn run_maintenance(&self) {
-        self.shard_locks()
-            .for_each(|lock| lock.write().run_maintenance(MAINTENANCE_BATCH));
+        let retired = |LaneRetired| unknown_worker(id);
+        match event {
+            KvEvent::Stored { parent, blocks } | KvEvent::OffloadStored { parent, blocks, .. } => {
+                let mut stats = self.store(owner, tier, *parent, blocks).map_err(retired)?;
+                stats.evicted = self.enforce_limit();
+                Ok(stats)
+            }
+            KvEvent::Removed { blocks } | KvEvent::OffloadRemoved { blocks, .. } => {
+                self.remove(owner, tier, blocks).map_err(retired)
+            }
+            KvEvent::Cleared | KvEvent::OffloadCleared { .. } => {
+                self.reset_cache(id, incarnation, CacheId { tier, ..cache }, &[])
+            }
+        }
     }
 
     /// Replaces the contents of `overlaps` with every rank's non-empty prefix match, unordered.
     pub fn overlaps(&self, chain: &[BlockHash], overlaps: &mut Vec<Overlap>) {
         overlaps.clear();
         let num_shards = self.num_shards.load(Ordering::Acquire);
-        for (group, locks) in self.shards[..num_shards]
-            .chunks(PREFETCH_SHARDS)
-            .enumerate()
-        {
+        let groups = self.shards[..num_shards].chunks(PREFETCH_SHARDS);
+        for (group, locks) in groups.enumerate() {
             prefetch_shards(locks, chain);
             for (index, lock) in locks.iter().enumerate() {
                 let Some(shard) = lock.get().map(|lock| lock.read()) else {
                     continue;
                 };
-                let base = (group * PREFETCH_SHARDS + index) * LANES;
+                let shard_index = group * PREFETCH_SHARDS + index;
                 shard.match_prefix(chain, u64::MAX, |lane, overlap| {
-                    let owner = CacheOwner {
-                        lane: (base + lane) as u32,
-                        generation: shard.generations[lane],
-                    };
-                    let lookup::LaneOverlap {
-                        device,
-                        total,
-                        host,
-                        disk,
-                    } = overlap;
                     overlaps.push(Overlap {
-                        owner,
-                        device,
-                        total,
-                        host,
-                        disk,
+                        owner: CacheOwner::new(shard_index, lane, shard.generations[lane]),
+                        device: overlap.device,
+                        total: overlap.total,
+                        host: overlap.host,
+                        disk: overlap.disk,
                     });
                 });
             }
@@ -303,21 +259,18 @@ impl PrefixIndex {
 
     /// Returns the worker, incarnation and rank of `owner`, or `None` if the handle is stale.
     pub fn resolve_owner(&self, owner: CacheOwner) -> Option<(WorkerId, Incarnation, u16)> {
-        self.registry()
-            .resolve_owner(owner)
-            .map(|identity| (identity.worker.clone(), identity.incarnation, identity.rank))
+        let registry = self.registry.read();
+        let identity = registry.resolve_owner(owner)?;
+        Some((identity.worker.clone(), identity.incarnation, identity.rank))
     }
 
     /// Returns the best `limit` prefix matches, ordered by device depth, total depth and worker ID.
     pub fn matches(&self, chain: &[BlockHash], limit: usize) -> Vec<PrefixMatch> {
         let mut overlaps = Vec::new();
         self.overlaps(chain, &mut overlaps);
-        let registry = self.registry();
-        let with_identity = |overlap: Overlap| {
-            registry
-                .resolve_owner(overlap.owner)
-                .map(|identity| (overlap, identity))
-        };
+        let registry = self.registry.read();
+        let with_identity =
+            |overlap: Overlap| Some((overlap, registry.resolve_owner(overlap.owner)?));
         let mut matches: Vec<_> = overlaps.into_iter().filter_map(with_identity).collect();
         matches.sort_unstable_by(|(a, a_identity), (b, b_identity)| {
             let depths = (b.device, b.total).cmp(&(a.device, a.total));
@@ -343,7 +296,7 @@ impl PrefixIndex {
     /// ranks. `chain` must start at a root block.
     pub fn depth(&self, id: &WorkerId, chain: &[BlockHash]) -> usize {
         let mut deepest = 0;
-        for (_, owner) in self.registry().ranks(id) {
+        for (_, owner) in self.registry.read().ranks(id) {
             let (shard, target) = locate(*owner, Tier::Device);
             let Some(lock) = self.shard_lock(shard) else {
                 continue;
@@ -356,33 +309,10 @@ impl PrefixIndex {
         deepest as usize
     }
 
-    /// Returns the number of device blocks of rank 0, or 0 for an unknown worker.
-    pub fn num_blocks(&self, id: &WorkerId) -> usize {
-        self.with_summary(id, CacheId::default(), |summary| summary.blocks)
-            .unwrap_or(0)
-    }
-
-    /// Returns the digest of rank 0's device blocks, comparable to
-    /// [`crate::pool::BlockPool::digest`]. An unknown worker has the empty digest.
-    pub fn digest(&self, id: &WorkerId) -> SetDigest {
-        self.with_summary(id, CacheId::default(), |summary| summary.digests.total())
-            .unwrap_or_default()
-    }
-
     /// Returns the per-bucket digests of `cache`, which are empty if it is unknown.
     pub fn digests(&self, id: &WorkerId, cache: CacheId) -> BucketDigests {
         self.with_summary(id, cache, |summary| summary.digests.clone())
             .unwrap_or_default()
-    }
-
-    /// Returns the worker's registered incarnation.
-    pub fn incarnation(&self, id: &WorkerId) -> Option<Incarnation> {
-        self.registry().incarnation(id)
-    }
-
-    /// Returns the number of registered workers.
-    pub fn num_workers(&self) -> usize {
-        self.registry().num_workers()
     }
 
     /// Returns the number of (rank, tier, block) entries.
@@ -396,28 +326,16 @@ impl PrefixIndex {
     pub fn memory_bytes(&self) -> usize {
         let shard = |lock: &SpinRwLock<Shard>| {
             let shard = lock.read();
-            let lane = std::mem::size_of::<shard::Lane>() + 3 * BucketDigests::HEAP_BYTES;
+            let lane = size_of::<shard::Lane>() + 3 * BucketDigests::HEAP_BYTES;
             let tables: usize = shard.lanes.iter().map(|lane| lane.table.heap_bytes()).sum();
             let lanes = shard.lanes.len() * lane + tables;
-            std::mem::size_of::<Shard>()
+            size_of::<Shard>()
                 + shard.blocks.heap_bytes()
                 + lanes
                 + shard.eviction_queue.capacity() * 8
         };
-        let locks = self.shards.len() * std::mem::size_of::<OnceLock<Box<SpinRwLock<Shard>>>>();
-        locks + self.registry().heap_bytes() + self.shard_locks().map(shard).sum::<usize>()
-    }
-
-    #[cfg(test)]
-    fn check_invariants(&self) {
-        self.shard_locks()
-            .for_each(|lock| lock.read().check_invariants());
-        assert_eq!(
-            self.num_entries(),
-            self.shard_locks()
-                .map(|lock| lock.read().entries)
-                .sum::<usize>()
-        );
+        let locks = self.shards.len() * size_of::<OnceLock<Box<SpinRwLock<Shard>>>>();
+        locks + self.registry.read().heap_bytes() + self.shard_locks().map(shard).sum::<usize>()
     }
 
     fn with_summary<T>(
@@ -426,25 +344,11 @@ impl PrefixIndex {
         cache: CacheId,
         read: impl FnOnce(&shard::TierSummary) -> T,
     ) -> Option<T> {
-        let (_, owner) = *self
-            .registry()
-            .ranks(id)
-            .iter()
-            .find(|(rank, _)| *rank == cache.rank)?;
+        let owner = self.registry.read().owner(id, cache.rank)?;
         let (shard, target) = locate(owner, cache.tier);
         let shard = self.shard_lock(shard)?.read();
         let lane = shard.lane(target.lane, target.generation).ok()?;
         Some(read(&lane.summaries[cache.tier as usize]))
-    }
-
-    fn registry(&self) -> RwLockReadGuard<'_, WorkerRegistry> {
-        self.registry.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn registry_mut(&self) -> RwLockWriteGuard<'_, WorkerRegistry> {
-        self.registry
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn shard_lock(&self, shard: usize) -> Option<&SpinRwLock<Shard>> {
@@ -484,26 +388,13 @@ impl PrefixIndex {
         let (shard, target) = locate(owner, cache.tier);
         let uses_other_tiers = self.with_shard_mut(shard, |shard| {
             let lane = shard.lane(target.lane, target.generation)?;
-            let others = Tier::ALL.into_iter().filter(|tier| *tier != cache.tier);
-            Ok(others
-                .map(|tier| lane.summaries[tier as usize].blocks)
-                .sum::<usize>()
-                > 0)
+            Ok(lane.entries() > lane.summaries[cache.tier as usize].blocks)
         });
-        let mut stats = if uses_other_tiers.map_err(|LaneRetired| unknown_worker(id))? {
-            let old = self
-                .list_blocks(owner, cache.tier, None)
-                .map_err(|LaneRetired| unknown_worker(id))?;
-            let removed = self
-                .remove(owner, cache.tier, &old)
-                .map_err(|LaneRetired| unknown_worker(id))?
-                .removed;
-            ApplyStats {
-                removed,
-                ..self
-                    .store_inventory(owner, cache.tier, inventory)
-                    .map_err(|LaneRetired| unknown_worker(id))?
-            }
+        let retired = |LaneRetired| unknown_worker(id);
+        let mut stats = if uses_other_tiers.map_err(retired)? {
+            let old = self.list_blocks(owner, cache.tier, None).map_err(retired)?;
+            self.replace(owner, cache.tier, &old, inventory)
+                .map_err(retired)?
         } else {
             self.rebuild_lane(id, incarnation, cache, inventory)?
         };
@@ -524,24 +415,17 @@ impl PrefixIndex {
         let in_bucket = |hash: &&BlockHash| BucketDigests::bucket(**hash) == bucket;
         let expected: HashSet<BlockHash, BuildFoldHasher> =
             blocks.iter().filter(in_bucket).copied().collect();
+        let retired = |LaneRetired| unknown_worker(id);
         let mut stale = self
             .list_blocks(owner, cache.tier, Some(bucket))
-            .map_err(|LaneRetired| unknown_worker(id))?;
+            .map_err(retired)?;
         stale.retain(|hash| !expected.contains(hash));
-        let removed = self
-            .remove(owner, cache.tier, &stale)
-            .map_err(|LaneRetired| unknown_worker(id))?
-            .removed;
-        let unchained: Vec<(Option<BlockHash>, BlockHash)> =
-            expected.into_iter().map(|hash| (None, hash)).collect();
-        let filled = self
-            .store_inventory(owner, cache.tier, &unchained)
-            .map_err(|LaneRetired| unknown_worker(id))?;
-        Ok(ApplyStats {
-            removed,
-            evicted: self.enforce_limit(),
-            ..filled
-        })
+        let unchained: Vec<_> = expected.into_iter().map(|hash| (None, hash)).collect();
+        let mut stats = self
+            .replace(owner, cache.tier, &stale, &unchained)
+            .map_err(retired)?;
+        stats.evicted = self.enforce_limit();
+        Ok(stats)
     }
 
     /// Lists the blocks of `cache`, or of one of its buckets, unordered. Empty for an unknown
@@ -552,12 +436,7 @@ impl PrefixIndex {
         cache: CacheId,
         bucket: Option<usize>,
     ) -> Vec<BlockHash> {
-        let owner = self
-            .registry()
-            .ranks(id)
-            .iter()
-            .find(|(rank, _)| *rank == cache.rank)
-            .map(|(_, owner)| *owner);
+        let owner = self.registry.read().owner(id, cache.rank);
         owner
             .and_then(|owner| self.list_blocks(owner, cache.tier, bucket).ok())
             .unwrap_or_default()
@@ -570,10 +449,8 @@ impl PrefixIndex {
         bucket: Option<usize>,
     ) -> Result<Vec<BlockHash>, LaneRetired> {
         let (shard, target) = locate(owner, tier);
-        self.shard_lock(shard)
-            .ok_or(LaneRetired)?
-            .read()
-            .list_blocks(target, bucket)
+        let lock = self.shard_lock(shard).ok_or(LaneRetired)?;
+        lock.read().list_blocks(target, bucket)
     }
 
     /// Fills a hidden lane, then swaps it with the rank's current lane.
@@ -585,7 +462,11 @@ impl PrefixIndex {
         inventory: &[(Option<BlockHash>, BlockHash)],
     ) -> Result<ApplyStats, IndexError> {
         let old = self.get_or_create_owner(id, incarnation, cache.rank)?;
-        let (shard, old_target) = locate(old, cache.tier);
+        let (shard, _) = locate(old, cache.tier);
+        let fill = |owner| {
+            self.replace(owner, cache.tier, &[], inventory)
+                .map_err(|LaneRetired| unknown_worker(id))
+        };
         let spare = if inventory.is_empty() {
             None
         } else {
@@ -596,38 +477,15 @@ impl PrefixIndex {
         let Some((lane, generation)) = spare else {
             // Without a spare lane, the rank appears empty until it is refilled.
             let removed = self.swap_lane(id, incarnation, cache.rank, old, None)?;
-            let owner = self.get_or_create_owner(id, incarnation, cache.rank)?;
-            return Ok(ApplyStats {
-                removed,
-                ..self
-                    .store_inventory(owner, cache.tier, inventory)
-                    .map_err(|LaneRetired| unknown_worker(id))?
-            });
+            let filled = fill(self.get_or_create_owner(id, incarnation, cache.rank)?)?;
+            return Ok(ApplyStats { removed, ..filled });
         };
-        let new = CacheOwner {
-            lane: (shard * LANES + lane) as u32,
-            generation,
-        };
-        let filled = self
-            .store_inventory(new, cache.tier, inventory)
-            .map_err(|LaneRetired| unknown_worker(id));
-        let swapped = filled.and_then(|filled| {
-            Ok((
-                self.swap_lane(id, incarnation, cache.rank, old, Some(new))?,
-                filled,
-            ))
+        let new = CacheOwner::new(shard, lane, generation);
+        let swapped = fill(new).and_then(|filled| {
+            let removed = self.swap_lane(id, incarnation, cache.rank, old, Some(new))?;
+            Ok(ApplyStats { removed, ..filled })
         });
-        let (removed, filled) = swapped.inspect_err(|_| {
-            self.retire(
-                shard,
-                LaneTarget {
-                    lane,
-                    generation,
-                    ..old_target
-                },
-            )
-        })?;
-        Ok(ApplyStats { removed, ..filled })
+        swapped.inspect_err(|_| self.retire(new))
     }
 
     /// Moves a rank to `new`, or to an empty lane. Returns the retired lane's entry count.
@@ -639,7 +497,7 @@ impl PrefixIndex {
         old: CacheOwner,
         new: Option<CacheOwner>,
     ) -> Result<usize, IndexError> {
-        let mut registry = self.registry_mut();
+        let mut registry = self.registry.write();
         if registry.find(id, incarnation, rank)? != Some(old) {
             return Err(unknown_worker(id));
         }
@@ -658,10 +516,7 @@ impl PrefixIndex {
             None => {
                 // At worst this reuses the lane just retired.
                 let (lane, generation) = shard.open_lane(true).ok_or(IndexError::TooManyWorkers)?;
-                CacheOwner {
-                    lane: (shard_index * LANES + lane) as u32,
-                    generation,
-                }
+                CacheOwner::new(shard_index, lane, generation)
             }
         };
         drop(shard);
@@ -669,14 +524,18 @@ impl PrefixIndex {
         Ok(removed)
     }
 
-    /// Stores an inventory, batching consecutive parent-child runs.
-    fn store_inventory(
+    /// Removes `stale`, then stores `inventory`, batching consecutive parent-child runs.
+    fn replace(
         &self,
         owner: CacheOwner,
         tier: Tier,
+        stale: &[BlockHash],
         inventory: &[(Option<BlockHash>, BlockHash)],
     ) -> Result<ApplyStats, LaneRetired> {
-        let mut stats = ApplyStats::default();
+        let mut stats = ApplyStats {
+            removed: self.remove(owner, tier, stale)?.removed,
+            ..ApplyStats::default()
+        };
         let mut hashes = Vec::new();
         for chain in inventory.chunk_by(|previous, next| next.0 == Some(previous.1)) {
             hashes.clear();
@@ -747,12 +606,21 @@ impl PrefixIndex {
         let lock = self.shard_lock(shard).ok_or(LaneRetired)?;
         let readers_waiting = || lock.has_waiting_readers();
         while !blocks.is_empty() {
-            let (written, needs) = self.with_shard_mut(shard, |shard| {
-                let written = write(shard, blocks, &readers_waiting)?;
-                Ok((written, shard.maintenance_needs()))
-            })?;
+            let mut shard = lock.write_after_readers();
+            let written = write(&mut shard, blocks, &readers_waiting)?;
+            let needs = shard.maintenance_needs();
+            drop(shard);
             blocks = &blocks[written.blocks..];
-            self.maintain_shard(shard, written.blocks, needs)?;
+            // One critical section per maintenance task, so that lookups can interleave.
+            if needs.spare_pages {
+                // Allocate outside the lock.
+                let pages = Page::allocate_batch();
+                let mut shard = lock.write_after_readers();
+                shard.blocks.pages.add_spare_pages(pages);
+            }
+            if needs.cleanup {
+                lock.write_after_readers().run_maintenance(written.blocks);
+            }
         }
         Ok(())
     }
@@ -764,32 +632,7 @@ impl PrefixIndex {
         write: impl FnOnce(&mut Shard) -> Result<T, LaneRetired>,
     ) -> Result<T, LaneRetired> {
         let lock = self.shard_lock(shard).ok_or(LaneRetired)?;
-        lock.yield_to_readers();
-        write(&mut lock.write())
-    }
-
-    /// Performs pending maintenance, one critical section per task so that lookups can interleave.
-    fn maintain_shard(
-        &self,
-        shard: usize,
-        changed: usize,
-        needs: MaintenanceNeeds,
-    ) -> Result<(), LaneRetired> {
-        if needs.spare_pages {
-            // Allocate outside the lock.
-            let pages = Page::allocate_batch();
-            self.with_shard_mut(shard, |shard| {
-                shard.blocks.pages.add_spare_pages(pages);
-                Ok(())
-            })?;
-        }
-        if needs.cleanup {
-            self.with_shard_mut(shard, |shard| {
-                shard.run_maintenance(changed);
-                Ok(())
-            })?;
-        }
-        Ok(())
+        write(&mut lock.write_after_readers())
     }
 
     fn get_or_create_owner(
@@ -798,45 +641,40 @@ impl PrefixIndex {
         incarnation: Incarnation,
         rank: u16,
     ) -> Result<CacheOwner, IndexError> {
-        if let Some(owner) = self.registry().find(id, incarnation, rank)? {
+        if let Some(owner) = self.registry.read().find(id, incarnation, rank)? {
             return Ok(owner);
         }
-        let mut registry = self.registry_mut();
+        let mut registry = self.registry.write();
         if let Some(owner) = registry.find(id, incarnation, rank)? {
             return Ok(owner);
         }
-        let owner = self
-            .open_lane(&registry)
-            .ok_or(IndexError::TooManyWorkers)?;
+        let owner = self.open_lane(&registry)?;
         registry.assign_lane(id, rank, owner);
         Ok(owner)
     }
 
     /// Opens a lane in the least loaded shard.
-    fn open_lane(&self, registry: &WorkerRegistry) -> Option<CacheOwner> {
+    fn open_lane(&self, registry: &WorkerRegistry) -> Result<CacheOwner, IndexError> {
         let in_use = |shard: usize| registry.lanes_in_use.get(shard).copied().unwrap_or(0);
-        let shards = self
-            .num_shards
-            .load(Ordering::Acquire)
-            .max(self.limits.shards);
+        let initialized = self.num_shards.load(Ordering::Acquire);
+        let shards = initialized.max(self.limits.shards);
         let least_loaded = (0..shards)
             .min_by_key(|shard| in_use(*shard))
             .filter(|shard| in_use(*shard) < ASSIGNABLE_LANES);
         let shard_index = least_loaded.unwrap_or(shards);
         if shard_index >= MAX_SHARDS {
-            return None;
+            return Err(IndexError::TooManyWorkers);
         }
         for shard in &self.shards[..=shard_index] {
             shard.get_or_init(Box::default);
         }
         self.num_shards
             .fetch_max(shard_index + 1, Ordering::Release);
-        let lock: &SpinRwLock<Shard> = self.shard_lock(shard_index)?;
-        let (lane, generation) = lock.write().open_lane(true)?;
-        Some(CacheOwner {
-            lane: (shard_index * LANES + lane) as u32,
-            generation,
-        })
+        let (lane, generation) = self
+            .shard_lock(shard_index)
+            .and_then(|lock| lock.write().open_lane(true))
+            .ok_or(IndexError::TooManyWorkers)?;
+        Ok(CacheOwner::new(shard_index, lane, generation))
     }
 
     fn retire_all(&self, registry: &mut WorkerRegistry, id: &WorkerId) -> bool {
@@ -844,13 +682,13 @@ impl PrefixIndex {
             return false;
         };
         for owner in lanes {
-            let (shard, target) = locate(owner, Tier::Device);
-            self.retire(shard, target);
+            self.retire(owner);
         }
         true
     }
 
-    fn retire(&self, shard: usize, target: LaneTarget) {
+    fn retire(&self, owner: CacheOwner) {
+        let (shard, target) = locate(owner, Tier::Device);
         let retired = self.with_shard_mut(shard, |shard| {
             shard.lane(target.lane, target.generation)?;
             self.num_entries
@@ -869,24 +707,17 @@ impl PrefixIndex {
         }
         let low_watermark = limit - limit / 1024;
         let mut evicted = 0;
-        while let Some(excess) = self
-            .num_entries()
-            .checked_sub(low_watermark)
-            .filter(|excess| *excess > 0)
-        {
-            let largest = self.shard_locks().enumerate().filter_map(|(index, lock)| {
-                let (lane, blocks) = lock.read().largest_lane()?;
-                Some((blocks, index, lane))
+        while let excess @ 1.. = self.num_entries().saturating_sub(low_watermark) {
+            let largest_lanes = self.shard_locks().filter_map(|lock| {
+                let (lane, entries) = lock.read().largest_lane()?;
+                Some((entries, lock, lane))
             });
-            let Some((_, shard, lane)) = largest.max() else {
+            let Some((_, lock, lane)) = largest_lanes.max_by_key(|(entries, ..)| *entries) else {
                 break;
             };
-            let removed = self.with_shard_mut(shard, |shard| {
-                let removed = shard.evict(lane, excess.min(MAINTENANCE_BATCH));
-                self.num_entries.fetch_sub(removed, Ordering::Relaxed);
-                Ok(removed)
-            });
-            let removed = removed.unwrap_or(0);
+            let mut shard = lock.write_after_readers();
+            let removed = shard.evict(lane, excess.min(MAINTENANCE_BATCH));
+            self.num_entries.fetch_sub(removed, Ordering::Relaxed);
             if removed == 0 {
                 break;
             }
@@ -914,13 +745,10 @@ fn prefetch_shards(locks: &[OnceLock<Box<SpinRwLock<Shard>>>], chain: &[BlockHas
 
 /// Returns the owner's shard index and its lane within that shard.
 fn locate(owner: CacheOwner, tier: Tier) -> (usize, LaneTarget) {
-    let lane = owner.lane as usize;
-    (
-        lane / LANES,
-        LaneTarget {
-            lane: lane % LANES,
-            generation: owner.generation,
-            tier,
-        },
-    )
+    let target = LaneTarget {
+        lane: owner.lane() % LANES,
+        generation: owner.generation,
+        tier,
+    };
+    (owner.lane() / LANES, target)
 }

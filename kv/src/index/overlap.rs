@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use starling_ids::{Incarnation, WorkerId};
 
+use super::shard::LANES;
 use crate::tier::Tier;
 
 /// Identifies one of a worker's caches.
@@ -26,6 +27,11 @@ pub struct CacheOwner {
 }
 
 impl CacheOwner {
+    pub(super) fn new(shard: usize, lane: usize, generation: u32) -> Self {
+        let lane = (shard * LANES + lane) as u32;
+        Self { lane, generation }
+    }
+
     /// Returns a small index, unique among live owners, for use in side tables. A later owner may
     /// reuse the index but compares unequal.
     pub fn lane(self) -> usize {

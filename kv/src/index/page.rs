@@ -30,6 +30,10 @@ pub(super) fn split_slot(slot: SlotId) -> (u32, usize) {
     (slot / PAGE_SLOTS as u32, slot as usize % PAGE_SLOTS)
 }
 
+pub(super) fn join_slot(page: u32, offset: usize) -> SlotId {
+    page * PAGE_SLOTS as u32 + offset as u32
+}
+
 /// Per-slot owner masks for the offload tiers.
 #[derive(Debug, Clone)]
 pub(super) struct OffloadOwners {
@@ -193,12 +197,6 @@ impl Page {
         added
     }
 
-    pub(super) fn set_offloaded(&mut self, offset: usize, host: u64, disk: u64) {
-        let offloaded = self.offloaded_mut();
-        offloaded.host[offset] = host;
-        offloaded.disk[offset] = disk;
-    }
-
     fn offloaded_mut(&mut self) -> &mut OffloadOwners {
         self.offloaded.get_or_insert_with(|| {
             Box::new(OffloadOwners {
@@ -310,13 +308,8 @@ impl Page {
         self.common_owners
             .iter_mut()
             .for_each(|common_owners| *common_owners &= !lanes);
-        if let Some(offloaded) = &mut self.offloaded {
-            for (offset, (host, disk)) in offloaded
-                .host
-                .iter_mut()
-                .zip(&mut offloaded.disk)
-                .enumerate()
-            {
+        if let Some(OffloadOwners { host, disk }) = self.offloaded.as_deref_mut() {
+            for (offset, (host, disk)) in host.iter_mut().zip(disk).enumerate() {
                 all_owners |= *host | *disk;
                 *host &= !lanes;
                 *disk &= !lanes;
@@ -423,7 +416,7 @@ impl PageArena {
         page.live |= 1 << offset;
         self.live[open as usize] += 1;
         self.blocks += 1;
-        open * PAGE_SLOTS as u32 + offset as u32
+        join_slot(open, offset)
     }
 
     /// Appends linked blocks at `offset`, the end of the open page. They must fit.
@@ -445,6 +438,7 @@ impl PageArena {
     fn open_page(&mut self) {
         let mut page = self.spare.pop().unwrap_or_else(|| Box::new(Page::new(0)));
         page.reset(self.opened);
+        page.prev = self.open;
         self.opened = self.opened.wrapping_add(1);
         let page_id = match self.free.pop() {
             Some(page_id) => {
@@ -458,9 +452,6 @@ impl PageArena {
             }
         };
         let prev = std::mem::replace(&mut self.open, page_id);
-        if let Some(page) = self.get_mut(page_id) {
-            page.prev = prev;
-        }
         match self.get_mut(prev) {
             Some(page) if page.live == 0 => self.free_page(prev),
             Some(page) => page.next = page_id,
@@ -504,17 +495,15 @@ impl PageArena {
     ) {
         let page = self.get(from);
         let device = page.device[offset] & !retired_lanes;
-        let offloaded = page.offloaded.as_ref().map_or((0, 0), |offloaded| {
-            (
-                offloaded.host[offset] & !retired_lanes,
-                offloaded.disk[offset] & !retired_lanes,
-            )
-        });
+        let host = page.owners_on(Tier::Host, offset) & !retired_lanes;
+        let disk = page.owners_on(Tier::Disk, offset) & !retired_lanes;
         let referenced = page.referenced.load(Ordering::Relaxed) >> offset & 1;
         let Some(page) = self.get_mut(to) else { return };
         page.device[target_offset] = device;
-        if offloaded != (0, 0) {
-            page.set_offloaded(target_offset, offloaded.0, offloaded.1);
+        if host | disk != 0 {
+            let offloaded = page.offloaded_mut();
+            offloaded.host[target_offset] = host;
+            offloaded.disk[target_offset] = disk;
         }
         *page.referenced.get_mut() |= referenced << target_offset;
         if target_offset % SEGMENT_SLOTS == SEGMENT_SLOTS - 1 {
@@ -526,8 +515,8 @@ impl PageArena {
         self.spare.is_empty()
     }
 
-    pub(super) fn add_spare_pages(&mut self, memory: PageBatch) {
-        self.spare.extend(memory);
+    pub(super) fn add_spare_pages(&mut self, pages: PageBatch) {
+        self.spare.extend(pages);
     }
 
     fn free_page(&mut self, page: u32) {
@@ -554,14 +543,10 @@ impl PageArena {
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
-        let offloaded = self
-            .pages
-            .iter()
-            .flatten()
-            .filter(|page| page.offloaded.is_some())
-            .count();
-        let pages = (self.count() + self.spare.len()) * std::mem::size_of::<Page>()
-            + offloaded * std::mem::size_of::<OffloadOwners>();
+        let in_use = self.pages.iter().flatten();
+        let offloaded = in_use.filter(|page| page.offloaded.is_some()).count();
+        let pages = (self.count() + self.spare.len()) * size_of::<Page>()
+            + offloaded * size_of::<OffloadOwners>();
         pages + self.pages.capacity() * 8 + self.live.capacity() + self.free.capacity() * 4
     }
 }

@@ -7,7 +7,7 @@ use starling_ids::BlockHash;
 
 use super::blocks::{BATCH_SIZE, BlockStore, FingerprintBatch, fingerprint_batch};
 use super::hash_table::{Fingerprint, SlotTable};
-use super::page::{PAGE_SLOTS, SEGMENT_SLOTS, SlotId, set_bits, split_slot};
+use super::page::{PAGE_SLOTS, SEGMENT_SLOTS, SlotId, join_slot, set_bits, split_slot};
 use crate::hash::BucketDigests;
 use crate::tier::Tier;
 
@@ -28,6 +28,12 @@ pub(super) struct Lane {
     pub(super) summaries: [TierSummary; 3],
     /// Slots of the lane's blocks on all tiers. A retired lane keeps its table until it is swept.
     pub(super) table: SlotTable,
+}
+
+impl Lane {
+    pub(super) fn entries(&self) -> usize {
+        self.summaries.iter().map(|summary| summary.blocks).sum()
+    }
 }
 
 /// Shard state. Sets of lanes are `u64` bitmasks.
@@ -66,7 +72,7 @@ pub(super) struct LaneTarget {
 }
 
 /// Progress made in one critical section.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(super) struct WriteProgress {
     /// Input blocks consumed.
     pub(super) blocks: usize,
@@ -83,6 +89,11 @@ impl Shard {
         self.active | self.hidden
     }
 
+    /// Lanes that have not been fully swept from the pages yet.
+    pub(super) fn retired_lanes(&self) -> u64 {
+        self.sweep_pending | self.sweeping
+    }
+
     pub(super) fn lane(&self, lane: usize, generation: u32) -> Result<&Lane, LaneRetired> {
         self.lanes
             .get(lane)
@@ -92,7 +103,7 @@ impl Shard {
 
     /// Allocates a lane and returns its index and generation, or `None` if all are in use.
     pub(super) fn open_lane(&mut self, visible: bool) -> Option<(usize, u32)> {
-        let free = |shard: &Self| !(shard.live_lanes() | shard.sweeping | shard.sweep_pending);
+        let free = |shard: &Self| !(shard.live_lanes() | shard.retired_lanes());
         if free(self) == 0 {
             self.sweep_all();
         }
@@ -101,12 +112,11 @@ impl Shard {
             self.lanes.push(Lane::default());
             self.generations.push(0);
         }
-        let set = if visible {
-            &mut self.active
+        if visible {
+            self.active |= 1 << lane;
         } else {
-            &mut self.hidden
-        };
-        *set |= 1 << lane;
+            self.hidden |= 1 << lane;
+        }
         Some((lane, self.generations[lane]))
     }
 
@@ -137,15 +147,8 @@ impl Shard {
             return 0;
         };
         self.generations[lane] = self.generations[lane].wrapping_add(1);
-        let table = std::mem::take(&mut state.table);
-        let retired = std::mem::replace(
-            state,
-            Lane {
-                table,
-                ..Lane::default()
-            },
-        );
-        let blocks_on = |tier: Tier| retired.summaries[tier as usize].blocks;
+        let summaries = std::mem::take(&mut state.summaries);
+        let blocks_on = |tier: Tier| summaries[tier as usize].blocks;
         let device = blocks_on(Tier::Device);
         let offloaded = blocks_on(Tier::Host) + blocks_on(Tier::Disk);
         self.entries -= device + offloaded;
@@ -204,10 +207,7 @@ impl Shard {
         mut write: impl FnMut(&mut Self, &[BlockHash], &[Fingerprint]) -> usize,
     ) -> WriteProgress {
         let batch_at = |from: usize| &blocks[from..blocks.len().min(from + BATCH_SIZE)];
-        let mut progress = WriteProgress {
-            blocks: 0,
-            entries: 0,
-        };
+        let mut progress = WriteProgress::default();
         let mut fingerprints = [
             prefetch_batch(self, batch_at(0)),
             FingerprintBatch::default(),
@@ -243,24 +243,14 @@ impl Shard {
             let fingerprint = fingerprints[offset];
             let existing = self.find_existing(*parent_slot, hash, fingerprint);
             let slot = existing.unwrap_or_else(|| self.blocks.add(*parent_slot, hash, fingerprint));
-            added += self.add_owner(
-                target,
-                slot,
-                &chain[offset..=offset],
-                &fingerprints[offset..],
-            );
+            added += self.add_owner(target, slot, &[hash], &[fingerprint]);
             *parent_slot = Some(slot);
             offset += 1;
             if existing.is_none() {
-                let run = self
-                    .blocks
-                    .append_run(slot, &chain[offset..], &fingerprints[offset..]);
-                added += self.add_owner(
-                    target,
-                    slot + 1,
-                    &chain[offset..offset + run],
-                    &fingerprints[offset..],
-                );
+                let rest = &chain[offset..];
+                let fingerprints = &fingerprints[offset..];
+                let run = self.blocks.append_run(slot, rest, fingerprints);
+                added += self.add_owner(target, slot + 1, &rest[..run], fingerprints);
                 *parent_slot = Some(slot + run as u32);
                 offset += run;
             }
@@ -281,13 +271,16 @@ impl Shard {
         if existing.is_some() || parent_slot.is_some() {
             return existing;
         }
-        find_linked(
-            &self.blocks,
-            &self.lanes,
-            self.live_lanes() | self.sweeping | self.sweep_pending,
-            hash,
-            fingerprint,
-        )
+        self.find_linked(hash, fingerprint)
+    }
+
+    /// Finds a non-head block by searching the tables of all lanes, including retired ones.
+    #[cold]
+    fn find_linked(&self, hash: BlockHash, fingerprint: Fingerprint) -> Option<SlotId> {
+        set_bits(self.live_lanes() | self.retired_lanes())
+            .map(|lane| &self.lanes[lane].table)
+            .filter(|table| table.len() > 0)
+            .find_map(|table| self.blocks.find_in_table(table, fingerprint, hash))
     }
 
     /// Adds the lane as owner of consecutive blocks from `slot`. Returns the number of new entries.
@@ -301,17 +294,11 @@ impl Shard {
     ) -> usize {
         let LaneTarget { lane, tier, .. } = target;
         let lane_bit = 1 << lane;
-        let Lane {
-            summaries, table, ..
-        } = &mut self.lanes[lane];
+        let Lane { summaries, table } = &mut self.lanes[lane];
         let digests = &mut summaries[tier as usize].digests;
         let (page_id, offset) = split_slot(slot);
-        let Some(page) = self
-            .blocks
-            .pages
-            .get_mut(page_id)
-            .filter(|_| !hashes.is_empty())
-        else {
+        let page = self.blocks.pages.get_mut(page_id);
+        let Some(page) = page.filter(|_| !hashes.is_empty()) else {
             return 0;
         };
         let (newly_owned, added) = if tier == Tier::Device && page.offloaded.is_none() {
@@ -337,12 +324,10 @@ impl Shard {
     /// Finds a block's slot, trying the table of `lane` first.
     fn find(&self, lane: usize, hash: BlockHash) -> Option<SlotId> {
         let fingerprint = Fingerprint::from_hash(hash);
-        let own = self
-            .blocks
-            .find_in_table(&self.lanes[lane].table, fingerprint, hash);
-        let others = self.live_lanes() | self.sweeping | self.sweep_pending;
-        own.or_else(|| self.blocks.find_head(fingerprint, hash))
-            .or_else(|| find_linked(&self.blocks, &self.lanes, others, hash, fingerprint))
+        self.blocks
+            .find_in_table(&self.lanes[lane].table, fingerprint, hash)
+            .or_else(|| self.blocks.find_head(fingerprint, hash))
+            .or_else(|| self.find_linked(hash, fingerprint))
     }
 
     /// Removes as many of `hashes` as fit in one critical section.
@@ -390,9 +375,7 @@ impl Shard {
         let lane_bit = 1 << lane;
         let live_lanes = self.live_lanes();
         let Self { blocks, lanes, .. } = self;
-        let Lane {
-            summaries, table, ..
-        } = &mut lanes[lane];
+        let Lane { summaries, table } = &mut lanes[lane];
         let digests = &mut summaries[tier as usize].digests;
         let mut removed = 0;
         let mut k = 0;
@@ -426,11 +409,8 @@ impl Shard {
             set_bits(removed_slots)
                 .for_each(|position| digests.toggle(hashes[k + offset - position]));
             for position in set_bits(fully_removed) {
-                table.remove(
-                    fingerprints[k + offset - position],
-                    page_id * PAGE_SLOTS as u32 + position as u32,
-                    &blocks.pages,
-                );
+                let slot = join_slot(page_id, position);
+                table.remove(fingerprints[k + offset - position], slot, &blocks.pages);
             }
             k += run;
         }
@@ -454,76 +434,9 @@ impl Shard {
         };
         let in_bucket =
             |hash: &BlockHash| bucket.is_none_or(|bucket| BucketDigests::bucket(*hash) == bucket);
-        Ok(slots
-            .into_iter()
-            .filter_map(hash_if_owned)
-            .filter(in_bucket)
-            .collect())
+        let owned = slots.into_iter().filter_map(hash_if_owned);
+        Ok(owned.filter(in_bucket).collect())
     }
-}
-
-#[cfg(test)]
-impl Shard {
-    pub(super) fn check_invariants(&self) {
-        self.blocks.check_invariants();
-        let mut entries = [[0; 3]; LANES];
-        let mut owned = [0; LANES];
-        for page_id in 0..self.blocks.pages.id_limit() {
-            let page = self.blocks.pages.get(page_id);
-            for offset in set_bits(page.live) {
-                let slot = page_id * PAGE_SLOTS as u32 + offset as u32;
-                let hash = page.hashes[offset];
-                for lane in set_bits(page.owners(offset) & self.live_lanes()) {
-                    let found = self.blocks.find_in_table(
-                        &self.lanes[lane].table,
-                        Fingerprint::from_hash(hash),
-                        hash,
-                    );
-                    assert_eq!(found, Some(slot), "lane table is missing an owned block");
-                    owned[lane] += 1;
-                    for tier in Tier::ALL {
-                        entries[lane][tier as usize] +=
-                            (page.owners_on(tier, offset) >> lane & 1) as usize;
-                    }
-                }
-            }
-        }
-        for lane in set_bits(self.live_lanes()) {
-            assert_eq!(
-                self.lanes[lane].table.len(),
-                owned[lane],
-                "lane table has extra entries"
-            );
-            let counts = self.lanes[lane]
-                .summaries
-                .each_ref()
-                .map(|summary| summary.blocks);
-            assert_eq!(counts, entries[lane], "lane counts must match the pages");
-        }
-        assert_eq!(self.entries, entries.iter().flatten().sum::<usize>());
-        assert_eq!(
-            self.offloaded,
-            entries
-                .iter()
-                .map(|tiers| tiers[1] + tiers[2])
-                .sum::<usize>()
-        );
-    }
-}
-
-/// Finds a non-head block by searching the tables of the `candidates` lanes.
-#[cold]
-fn find_linked(
-    blocks: &BlockStore,
-    lanes: &[Lane],
-    candidates: u64,
-    hash: BlockHash,
-    fingerprint: Fingerprint,
-) -> Option<SlotId> {
-    let tables = set_bits(candidates).map(|lane| &lanes[lane].table);
-    tables
-        .filter(|table| table.len() > 0)
-        .find_map(|table| blocks.find_in_table(table, fingerprint, hash))
 }
 
 /// Looks for `hash` on either side of `last`. Removals come in runs, usually tail first.
@@ -535,4 +448,57 @@ fn find_adjacent(blocks: &BlockStore, last: SlotId, hash: BlockHash) -> Option<S
         return Some(last - 1);
     }
     (offset + 1 < PAGE_SLOTS && page.contains(offset + 1, hash)).then_some(last + 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl Shard {
+        pub(crate) fn check_invariants(&self) {
+            self.blocks.check_invariants();
+            let mut entries = [[0; 3]; LANES];
+            let mut owned = [0; LANES];
+            for page_id in 0..self.blocks.pages.id_limit() {
+                let page = self.blocks.pages.get(page_id);
+                for offset in set_bits(page.live) {
+                    let slot = join_slot(page_id, offset);
+                    let hash = page.hashes[offset];
+                    for lane in set_bits(page.owners(offset) & self.live_lanes()) {
+                        let found = self.blocks.find_in_table(
+                            &self.lanes[lane].table,
+                            Fingerprint::from_hash(hash),
+                            hash,
+                        );
+                        assert_eq!(found, Some(slot), "lane table is missing an owned block");
+                        owned[lane] += 1;
+                        for tier in Tier::ALL {
+                            entries[lane][tier as usize] +=
+                                (page.owners_on(tier, offset) >> lane & 1) as usize;
+                        }
+                    }
+                }
+            }
+            for lane in set_bits(self.live_lanes()) {
+                assert_eq!(
+                    self.lanes[lane].table.len(),
+                    owned[lane],
+                    "lane table has extra entries"
+                );
+                let counts = self.lanes[lane]
+                    .summaries
+                    .each_ref()
+                    .map(|summary| summary.blocks);
+                assert_eq!(counts, entries[lane], "lane counts must match the pages");
+            }
+            assert_eq!(self.entries, entries.iter().flatten().sum::<usize>());
+            assert_eq!(
+                self.offloaded,
+                entries
+                    .iter()
+                    .map(|tiers| tiers[1] + tiers[2])
+                    .sum::<usize>()
+            );
+        }
+    }
 }

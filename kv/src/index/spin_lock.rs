@@ -25,14 +25,10 @@ impl<T> SpinRwLock<T> {
             return guard;
         }
         self.waiting_readers.fetch_add(1, Ordering::Relaxed);
-        let mut acquired = None;
-        for _ in 0..MAX_READ_SPINS {
+        let acquired = (0..MAX_READ_SPINS).find_map(|_| {
             std::hint::spin_loop();
-            acquired = self.try_read();
-            if acquired.is_some() {
-                break;
-            }
-        }
+            self.try_read()
+        });
         let guard =
             acquired.unwrap_or_else(|| self.inner.read().unwrap_or_else(PoisonError::into_inner));
         self.waiting_readers.fetch_sub(1, Ordering::Relaxed);
@@ -62,13 +58,14 @@ impl<T> SpinRwLock<T> {
         self.waiting_readers.load(Ordering::Relaxed) > 0
     }
 
-    /// Spins briefly so that waiting readers can acquire the lock before the next write.
-    pub(super) fn yield_to_readers(&self) {
+    /// Spins briefly so that waiting readers can go first, then takes the write lock.
+    pub(super) fn write_after_readers(&self) -> RwLockWriteGuard<'_, T> {
         for _ in 0..MAX_YIELD_SPINS {
             if !self.has_waiting_readers() {
-                return;
+                break;
             }
             std::hint::spin_loop();
         }
+        self.write()
     }
 }

@@ -7,7 +7,7 @@ use starling_ids::NodeId;
 
 use super::*;
 use crate::events::{EventBatch, EventCursor};
-use crate::hash::{HashSeed, block_hashes};
+use crate::hash::{HashSeed, SetDigest, block_hashes};
 
 fn worker(index: u16) -> WorkerId {
     WorkerId {
@@ -730,4 +730,38 @@ fn concurrent_readers_see_consistent_depths() {
         reader.join().expect("a reader");
     });
     index.check_invariants();
+}
+
+impl PrefixIndex {
+    fn run_maintenance(&self) {
+        self.shard_locks()
+            .for_each(|lock| lock.write().run_maintenance(MAINTENANCE_BATCH));
+    }
+
+    /// Returns the number of device blocks of rank 0, or 0 for an unknown worker.
+    fn num_blocks(&self, id: &WorkerId) -> usize {
+        self.with_summary(id, CacheId::default(), |summary| summary.blocks)
+            .unwrap_or(0)
+    }
+
+    /// Returns the digest of rank 0's device blocks.
+    fn digest(&self, id: &WorkerId) -> SetDigest {
+        self.with_summary(id, CacheId::default(), |summary| summary.digests.total())
+            .unwrap_or_default()
+    }
+
+    fn num_workers(&self) -> usize {
+        self.registry.read().num_workers()
+    }
+
+    fn check_invariants(&self) {
+        self.shard_locks()
+            .for_each(|lock| lock.read().check_invariants());
+        assert_eq!(
+            self.num_entries(),
+            self.shard_locks()
+                .map(|lock| lock.read().entries)
+                .sum::<usize>()
+        );
+    }
 }

@@ -23,6 +23,13 @@ struct WorkerEntry {
     ranks: Vec<(u16, CacheOwner)>,
 }
 
+impl WorkerEntry {
+    fn owner(&self, rank: u16) -> Option<CacheOwner> {
+        let (_, owner) = self.ranks.iter().find(|(other, _)| *other == rank)?;
+        Some(*owner)
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct WorkerRegistry {
     by_id: HashMap<WorkerId, WorkerEntry>,
@@ -33,6 +40,7 @@ pub(super) struct WorkerRegistry {
 }
 
 impl WorkerRegistry {
+    #[cfg(test)]
     pub(super) fn num_workers(&self) -> usize {
         self.by_id.len()
     }
@@ -43,6 +51,10 @@ impl WorkerRegistry {
 
     pub(super) fn ranks(&self, id: &WorkerId) -> &[(u16, CacheOwner)] {
         self.by_id.get(id).map_or(&[], |entry| &entry.ranks)
+    }
+
+    pub(super) fn owner(&self, id: &WorkerId, rank: u16) -> Option<CacheOwner> {
+        self.by_id.get(id)?.owner(rank)
     }
 
     /// Validates the incarnation and returns the rank's lane, if any.
@@ -58,11 +70,7 @@ impl WorkerRegistry {
             .ok_or_else(|| IndexError::UnknownWorker(id.clone()))?;
         let current = entry.incarnation;
         match received.cmp(&current) {
-            std::cmp::Ordering::Equal => Ok(entry
-                .ranks
-                .iter()
-                .find(|(lane_rank, _)| *lane_rank == rank)
-                .map(|(_, owner)| *owner)),
+            std::cmp::Ordering::Equal => Ok(entry.owner(rank)),
             std::cmp::Ordering::Less => Err(IndexError::StaleIncarnation {
                 worker: id.clone(),
                 received,
@@ -77,13 +85,8 @@ impl WorkerRegistry {
     }
 
     pub(super) fn add(&mut self, id: WorkerId, incarnation: Incarnation) {
-        self.by_id.insert(
-            id,
-            WorkerEntry {
-                incarnation,
-                ranks: Vec::new(),
-            },
-        );
+        let ranks = Vec::new();
+        self.by_id.insert(id, WorkerEntry { incarnation, ranks });
     }
 
     /// Assigns a lane to a rank of a registered worker, replacing any previous lane.
@@ -91,11 +94,7 @@ impl WorkerRegistry {
         let Some(entry) = self.by_id.get_mut(id) else {
             return;
         };
-        if let Some(index) = entry
-            .ranks
-            .iter()
-            .position(|(lane_rank, _)| *lane_rank == rank)
-        {
+        if let Some(index) = entry.ranks.iter().position(|(other, _)| *other == rank) {
             let (_, old) = entry.ranks.swap_remove(index);
             self.identities[old.lane as usize] = None;
             self.lanes_in_use[old.lane as usize / LANES] -= 1;
@@ -138,9 +137,8 @@ impl WorkerRegistry {
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
-        let entry_bytes = std::mem::size_of::<(WorkerId, WorkerEntry)>()
-            + std::mem::size_of::<(u16, CacheOwner)>();
+        let entry_bytes = size_of::<(WorkerId, WorkerEntry)>() + size_of::<(u16, CacheOwner)>();
         self.by_id.capacity() * entry_bytes
-            + self.identities.capacity() * std::mem::size_of::<Option<RankIdentity>>()
+            + self.identities.capacity() * size_of::<Option<RankIdentity>>()
     }
 }

@@ -138,30 +138,17 @@ pub fn convert(
     let first = from.first_head().max(to.first_head());
     let last =
         (from.first_head() + from.kv_heads as usize).min(to.first_head() + to.kv_heads as usize);
+    let dim = from.head_dim as usize;
+    let width = from.dtype.bytes();
     for layer in 0..from.layers as usize {
         for kv in 0..2 {
             for head in first..last {
+                let source_head = head - from.first_head();
+                let target_head = head - to.first_head();
                 for token in 0..tokens {
-                    let read = from.row(
-                        layer,
-                        kv,
-                        source.token_offset + token,
-                        head - from.first_head(),
-                    );
-                    let write = to.row(
-                        layer,
-                        kv,
-                        target.token_offset + token,
-                        head - to.first_head(),
-                    );
-                    copy_row(
-                        source.bytes,
-                        read,
-                        target.bytes,
-                        write,
-                        from.head_dim as usize,
-                        from.dtype.bytes(),
-                    );
+                    let read = from.row(layer, kv, source.token_offset + token, source_head);
+                    let write = to.row(layer, kv, target.token_offset + token, target_head);
+                    copy_row(source.bytes, read, target.bytes, write, dim, width);
                 }
             }
         }

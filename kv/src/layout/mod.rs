@@ -65,19 +65,14 @@ pub struct KvLayout {
     /// Dimension order.
     pub order: KvOrder,
     /// Tensor-parallel rank, less than `tp_size`.
-    #[serde(default)]
     pub tp_rank: u32,
     /// Tensor-parallel size, at least 1. Each rank has a contiguous range of heads.
-    #[serde(default = "default_tp_size")]
     pub tp_size: u32,
 }
 
-fn default_tp_size() -> u32 {
-    1
-}
-
 /// One difference between two layouts.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
+#[display("{field} (local {local}, remote {remote})")]
 pub struct LayoutMismatch {
     /// The field that differs.
     pub field: &'static str,
@@ -85,16 +80,6 @@ pub struct LayoutMismatch {
     pub local: String,
     /// Value in the remote layout.
     pub remote: String,
-}
-
-impl fmt::Display for LayoutMismatch {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{} (local {}, remote {})",
-            self.field, self.local, self.remote
-        )
-    }
 }
 
 /// An invalid or incompatible KV layout.
@@ -165,54 +150,22 @@ impl KvLayout {
 
     /// Checks that `remote` blocks are usable without conversion. The error lists every mismatch.
     pub fn check_equal(&self, remote: &Self) -> Result<(), LayoutError> {
-        let pairs = [
-            ("layers", self.layers.to_string(), remote.layers.to_string()),
-            (
-                "kv_heads",
-                self.kv_heads.to_string(),
-                remote.kv_heads.to_string(),
-            ),
-            (
-                "head_dim",
-                self.head_dim.to_string(),
-                remote.head_dim.to_string(),
-            ),
-            (
-                "dtype",
-                format!("{:?}", self.dtype),
-                format!("{:?}", remote.dtype),
-            ),
-            (
-                "block_size",
-                self.block_size.to_string(),
-                remote.block_size.to_string(),
-            ),
-            (
-                "order",
-                format!("{:?}", self.order),
-                format!("{:?}", remote.order),
-            ),
-            (
-                "tp_rank",
-                self.tp_rank.to_string(),
-                remote.tp_rank.to_string(),
-            ),
-            (
-                "tp_size",
-                self.tp_size.to_string(),
-                remote.tp_size.to_string(),
-            ),
+        let compare = |field, local: &dyn fmt::Debug, remote: &dyn fmt::Debug| LayoutMismatch {
+            field,
+            local: format!("{local:?}"),
+            remote: format!("{remote:?}"),
+        };
+        let mut mismatches = vec![
+            compare("layers", &self.layers, &remote.layers),
+            compare("kv_heads", &self.kv_heads, &remote.kv_heads),
+            compare("head_dim", &self.head_dim, &remote.head_dim),
+            compare("dtype", &self.dtype, &remote.dtype),
+            compare("block_size", &self.block_size, &remote.block_size),
+            compare("order", &self.order, &remote.order),
+            compare("tp_rank", &self.tp_rank, &remote.tp_rank),
+            compare("tp_size", &self.tp_size, &remote.tp_size),
         ];
-        let mismatches = pairs
-            .into_iter()
-            .filter(|(_, local, remote)| local != remote);
-        let mismatches: Vec<LayoutMismatch> = mismatches
-            .map(|(field, local, remote)| LayoutMismatch {
-                field,
-                local,
-                remote,
-            })
-            .collect();
+        mismatches.retain(|field| field.local != field.remote);
         if mismatches.is_empty() {
             Ok(())
         } else {
@@ -348,12 +301,5 @@ mod tests {
             Err(LayoutError::InvalidDimension("tp_rank"))
         );
         assert_eq!(SMALL.validated(), Ok(SMALL));
-        let json = serde_json::to_string(&SMALL)
-            .expect("encodes")
-            .replace(r#","tp_rank":0,"tp_size":1"#, "");
-        assert_eq!(
-            serde_json::from_str::<KvLayout>(&json).expect("an older node's layout"),
-            SMALL
-        );
     }
 }

@@ -1,12 +1,13 @@
 //! Page-aligned byte buffers for direct I/O.
 
-use std::fmt;
 use std::ops::Deref;
 
 /// Alignment of addresses, lengths and offsets for `O_DIRECT`.
 pub const DIRECT_IO_ALIGN: usize = 4_096;
 
 /// An owned byte buffer, aligned to [`DIRECT_IO_ALIGN`] if created by [`AlignedBuffer::new`].
+#[derive(derive_more::Debug)]
+#[debug("{} bytes", self.len())]
 pub struct AlignedBuffer {
     memory: Vec<u8>,
     start: usize,
@@ -36,7 +37,8 @@ impl AlignedBuffer {
     /// Restricts the buffer to `from..to` of its current contents, without copying.
     pub fn narrow(&mut self, from: usize, to: usize) {
         let end = self.start + to;
-        (self.start, self.end) = ((self.start + from).min(self.end), end.min(self.end));
+        self.start = (self.start + from).min(self.end);
+        self.end = end.min(self.end);
     }
 }
 
@@ -66,9 +68,3 @@ impl PartialEq for AlignedBuffer {
 }
 
 impl Eq for AlignedBuffer {}
-
-impl fmt::Debug for AlignedBuffer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} bytes", self.len())
-    }
-}

@@ -82,8 +82,8 @@ impl Default for FetchCostModel {
 const DISK_LATENCY_MS: f64 = 0.5;
 /// How often a disk estimated to be too slow is measured again.
 const DISK_PROBE_INTERVAL: Duration = Duration::from_secs(30);
-const FETCH_TIMEOUT_RANGE: (Duration, Duration) =
-    (Duration::from_millis(100), Duration::from_secs(3));
+const MIN_FETCH_TIMEOUT: Duration = Duration::from_millis(100);
+const MAX_FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl FetchCostModel {
     pub(super) fn record_prefill(&mut self, tokens: usize, elapsed: Duration) {
@@ -164,20 +164,21 @@ impl FetchCostModel {
             self.disk_wait_ms(query.block_bytes, query.queued_reads, query.oldest_read_age);
         let mut cost = 0.0;
         let mut saved = 0.0;
-        let mut best = (0.0, 0);
+        let mut best_gain = 0.0;
+        let mut blocks = 0;
         let mut disk_used = false;
         for (index, tier) in query.chain.iter().enumerate() {
             cost += self.block_ms(*tier, query.block_bytes);
             if *tier == Tier::Disk && !disk_used {
-                cost = cost + latency;
+                cost += latency;
                 disk_used = true;
             }
             saved += compute;
-            if saved - cost > best.0 {
-                best = (saved - cost, index + 1);
+            if saved - cost > best_gain {
+                best_gain = saved - cost;
+                blocks = index + 1;
             }
         }
-        let mut blocks = best.1;
         // Probe periodically, or a pessimistic estimate would never be corrected.
         if blocks < query.chain.len()
             && query.oldest_read_age.is_zero()
@@ -190,8 +191,8 @@ impl FetchCostModel {
             return None;
         }
         let timeout = Duration::try_from_secs_f64(compute * blocks as f64 / 1e3)
-            .unwrap_or(FETCH_TIMEOUT_RANGE.1)
-            .clamp(FETCH_TIMEOUT_RANGE.0, FETCH_TIMEOUT_RANGE.1);
+            .unwrap_or(MAX_FETCH_TIMEOUT)
+            .clamp(MIN_FETCH_TIMEOUT, MAX_FETCH_TIMEOUT);
         Some(FetchPlan {
             blocks,
             deadline: query.now + timeout,

@@ -8,18 +8,19 @@ use std::fs::{File, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::{fmt, fs, io};
 
+use parking_lot::Mutex;
 use starling_ids::BlockHash;
 use thiserror::Error;
 
-use super::OffloadBlockSpec;
 use super::aligned_buffer::{AlignedBuffer, DIRECT_IO_ALIGN};
 use super::disk_format::{
     IndexRecord, RECORD_BYTES, index_header, parse_index, replay_records, slot_bytes,
 };
-use super::tier_slots::SlotEntry;
+use super::tier_slots::{SlotEntry, TierSlots};
+use super::{DiskOptions, OffloadBlockSpec};
 
 /// Records allowed beyond twice the live count before the index is compacted.
 const COMPACTION_SLACK_RECORDS: usize = 4_096;
@@ -46,6 +47,13 @@ pub enum DiskError {
         /// Size of one slot.
         slot_bytes: usize,
     },
+}
+
+fn io_error(path: &Path) -> impl Fn(io::Error) -> DiskError {
+    move |source| DiskError::Io {
+        path: path.to_owned(),
+        source,
+    }
 }
 
 /// Backing storage for blocks. Addresses, lengths and offsets are multiples of [`DIRECT_IO_ALIGN`].
@@ -86,30 +94,24 @@ struct IndexLog {
 
 /// Index contents recovered at startup.
 #[derive(Debug, Default)]
-pub(super) struct RecoveredIndex {
+struct RecoveredIndex {
     /// Oldest first.
-    pub(super) entries: Vec<(BlockHash, SlotEntry)>,
-    pub(super) corrupt_records: usize,
+    entries: Vec<(BlockHash, SlotEntry)>,
+    corrupt_records: usize,
 }
 
 impl DiskTier {
-    /// Opens or creates a tier of `bytes` capacity. Also returns the slot count and recovered
-    /// index. `file` replaces the block file in tests.
+    /// Opens or creates a tier. Also returns its slot table, with the recovered blocks.
     pub(super) fn open(
-        dir: &Path,
-        bytes: u64,
+        options: &DiskOptions,
         spec: &OffloadBlockSpec,
-        file: Option<Arc<dyn BlockFile>>,
-    ) -> Result<(Self, u32, RecoveredIndex), DiskError> {
-        let io_error = |path: &Path| {
-            let path = path.to_owned();
-            move |source| DiskError::Io { path, source }
-        };
+    ) -> Result<(Self, TierSlots), DiskError> {
+        let DiskOptions { dir, bytes, file } = options;
         let slot_size = slot_bytes(spec);
         let num_slots = u32::try_from(bytes / slot_size as u64).unwrap_or(u32::MAX);
         if num_slots == 0 {
             return Err(DiskError::TooSmall {
-                bytes,
+                bytes: *bytes,
                 slot_bytes: slot_size,
             });
         }
@@ -117,8 +119,8 @@ impl DiskTier {
         let lock = lock_dir(dir)?;
         let path = dir.join("index");
         let recovered = recover_index(&path, spec, num_slots).map_err(io_error(&path))?;
-        let file = match file {
-            Some(file) => file,
+        let blocks = match file {
+            Some(file) => Arc::clone(file),
             None => open_blocks(&dir.join("blocks"), u64::from(num_slots) * slot_size as u64)?,
         };
         let mut index = IndexLog {
@@ -129,17 +131,20 @@ impl DiskTier {
         index
             .rewrite(spec, &recovered.entries)
             .map_err(io_error(&path))?;
-        let index = Mutex::new(index);
-        Ok((
-            Self {
-                blocks: file,
-                slot_bytes: slot_size as u64,
-                index,
-                lock,
-            },
-            num_slots,
-            recovered,
-        ))
+        tracing::info!(
+            dir = %dir.display(),
+            slots = num_slots,
+            recovered_blocks = recovered.entries.len(),
+            corrupt_records = recovered.corrupt_records,
+            "disk tier opened"
+        );
+        let tier = Self {
+            blocks,
+            slot_bytes: slot_size as u64,
+            index: Mutex::new(index),
+            lock,
+        };
+        Ok((tier, TierSlots::from_entries(num_slots, &recovered.entries)))
     }
 
     pub(super) fn read(&self, slot: u32) -> io::Result<AlignedBuffer> {
@@ -166,7 +171,7 @@ impl DiskTier {
         live: impl FnOnce() -> Vec<(BlockHash, SlotEntry)>,
         live_count: usize,
     ) -> io::Result<()> {
-        let mut index = self.index.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut index = self.index.lock();
         if index.records + records.len() > 2 * live_count + COMPACTION_SLACK_RECORDS {
             // The live snapshot already reflects `records`.
             return index.rewrite(spec, &live());
@@ -183,7 +188,7 @@ impl DiskTier {
 
     /// Flushes the index to stable storage.
     pub(super) fn sync(&self) -> io::Result<()> {
-        let index = self.index.lock().unwrap_or_else(PoisonError::into_inner);
+        let index = self.index.lock();
         index.file.as_ref().map_or(Ok(()), File::sync_data)
     }
 }
@@ -234,11 +239,8 @@ fn lock_dir(dir: &Path) -> Result<File, DiskError> {
         .create(true)
         .truncate(false)
         .write(true)
-        .open(&path);
-    let file = file.map_err(|source| DiskError::Io {
-        path: path.clone(),
-        source,
-    })?;
+        .open(&path)
+        .map_err(io_error(&path))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(fs::TryLockError::WouldBlock) => Err(DiskError::InUse(dir.to_owned())),
@@ -272,10 +274,7 @@ fn recover_index(
 
 /// Opens the block file, with direct I/O if supported, and truncates it to `max_bytes`.
 fn open_blocks(path: &Path, max_bytes: u64) -> Result<Arc<dyn BlockFile>, DiskError> {
-    let io_error = |source| DiskError::Io {
-        path: path.to_owned(),
-        source,
-    };
+    let io_error = &io_error(path);
     let buffered = OpenOptions::new()
         .create(true)
         .truncate(false)

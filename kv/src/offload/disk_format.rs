@@ -36,6 +36,10 @@ fn read_array<const N: usize>(bytes: &[u8], offset: usize) -> [u8; N] {
     value
 }
 
+fn write_parent(bytes: &mut [u8], parent: Option<BlockHash>) {
+    write_bytes(bytes, 32, &parent.map_or(0, |hash| hash.0).to_le_bytes());
+}
+
 fn write_checksum(bytes: &mut [u8]) -> u64 {
     let checksum = XxHash3_64::oneshot(&bytes[8..]);
     write_bytes(bytes, 0, &checksum.to_le_bytes());
@@ -56,19 +60,12 @@ pub(super) fn encode_block(
     write_bytes(out, 8, &BLOCK_MAGIC);
     write_bytes(out, 12, &u32::from(block.parent.is_some()).to_le_bytes());
     write_bytes(out, 16, &block.hash.0.to_le_bytes());
-    write_bytes(
-        out,
-        32,
-        &block.parent.map_or(0, |parent| parent.0).to_le_bytes(),
-    );
+    write_parent(out, block.parent);
     write_bytes(out, 48, &(block.tokens.len() as u32).to_le_bytes());
     write_bytes(out, 52, &(block.bytes.len() as u32).to_le_bytes());
     write_bytes(out, 56, &spec.layout_digest.to_le_bytes());
-    for (chunk, token) in out[BLOCK_HEADER_BYTES..]
-        .chunks_exact_mut(4)
-        .zip(&block.tokens)
-    {
-        chunk.copy_from_slice(&token.to_le_bytes());
+    for (index, token) in block.tokens.iter().enumerate() {
+        write_bytes(out, BLOCK_HEADER_BYTES + 4 * index, &token.to_le_bytes());
     }
     let offset = BLOCK_HEADER_BYTES + 4 * block.tokens.len();
     write_bytes(out, offset, &block.bytes);
@@ -138,11 +135,7 @@ impl IndexRecord {
                 record[9] = u8::from(stored.parent.is_some());
                 write_bytes(&mut record, 12, &stored.slot.to_le_bytes());
                 write_bytes(&mut record, 16, &hash.0.to_le_bytes());
-                write_bytes(
-                    &mut record,
-                    32,
-                    &stored.parent.map_or(0, |parent| parent.0).to_le_bytes(),
-                );
+                write_parent(&mut record, stored.parent);
                 write_bytes(&mut record, 48, &stored.checksum.to_le_bytes());
             }
             Self::Remove(hash) => {
@@ -165,16 +158,12 @@ impl IndexRecord {
             1 => {
                 let parent = (record[9] == 1)
                     .then(|| BlockHash(u128::from_le_bytes(read_array(record, 32))));
-                let slot = SlotId::from_le_bytes(read_array(record, 12));
-                let checksum = u64::from_le_bytes(read_array(record, 48));
-                Some(Self::Put(
-                    hash,
-                    SlotEntry {
-                        slot,
-                        parent,
-                        checksum,
-                    },
-                ))
+                let entry = SlotEntry {
+                    slot: SlotId::from_le_bytes(read_array(record, 12)),
+                    parent,
+                    checksum: u64::from_le_bytes(read_array(record, 48)),
+                };
+                Some(Self::Put(hash, entry))
             }
             2 => Some(Self::Remove(hash)),
             _ => None,
@@ -233,13 +222,10 @@ pub(super) fn replay_records(records: &[IndexRecord]) -> Vec<(BlockHash, SlotEnt
             }
         }
     }
-    let mut live: Vec<_> = live
-        .into_iter()
-        .map(|(hash, (seq, stored))| (seq, hash, stored))
-        .collect();
-    live.sort_unstable_by_key(|(seq, ..)| *seq);
+    let mut live: Vec<_> = live.into_iter().collect();
+    live.sort_unstable_by_key(|(_, (seq, _))| *seq);
     live.into_iter()
-        .map(|(_, hash, stored)| (hash, stored))
+        .map(|(hash, (_, stored))| (hash, stored))
         .collect()
 }
 

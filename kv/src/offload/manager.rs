@@ -136,11 +136,11 @@ impl OffloadManager {
             now,
         });
         let skipped = (tiers.len() - plan.map_or(0, |plan| plan.blocks)) as u64;
-        *if oldest_read_age > DISK_STALL_THRESHOLD {
-            &mut self.stats.skipped_stalled
+        if oldest_read_age > DISK_STALL_THRESHOLD {
+            self.stats.skipped_stalled += skipped;
         } else {
-            &mut self.stats.skipped_slow
-        } += skipped;
+            self.stats.skipped_slow += skipped;
+        }
         plan
     }
 
@@ -163,6 +163,11 @@ impl OffloadManager {
             .map_or(Duration::ZERO, |oldest| now.saturating_sub(*oldest))
     }
 
+    fn host_block(&self, hash: BlockHash) -> Option<Arc<OffloadedBlock>> {
+        let slot = self.host.get(hash)?.slot;
+        self.host_blocks.get(slot as usize)?.clone()
+    }
+
     /// Starts a fetch, numbering blocks from `first`. Returns memory hits and misses immediately
     /// and queues disk reads for [`Self::next_read`].
     pub(super) fn fetch(
@@ -173,27 +178,22 @@ impl OffloadManager {
     ) -> Vec<FetchResult> {
         let mut ready = Vec::new();
         for (index, hash) in (first..).zip(chain.iter().copied()) {
-            let in_memory = self
-                .host
-                .get(hash)
-                .and_then(|entry| self.host_blocks.get(entry.slot as usize)?.clone());
-            let (tier, block) = match in_memory.or_else(|| self.pending_writes.get(&hash).cloned())
-            {
-                Some(block) => (Tier::Host, Some(block)),
-                None => match self.disk.pin(hash) {
-                    Some(entry) => {
-                        self.last_read_id += 1;
-                        self.read_queue.push_back(ReadJob {
-                            id: self.last_read_id,
-                            fetch_id,
-                            index,
-                            hash,
-                            entry,
-                        });
-                        continue;
-                    }
-                    None => (Tier::Disk, None),
-                },
+            let pending_write = || self.pending_writes.get(&hash).cloned();
+            let block = self.host_block(hash).or_else(pending_write);
+            let tier = if block.is_some() {
+                Tier::Host
+            } else if let Some(entry) = self.disk.pin(hash) {
+                self.last_read_id += 1;
+                self.read_queue.push_back(ReadJob {
+                    id: self.last_read_id,
+                    fetch_id,
+                    index,
+                    hash,
+                    entry,
+                });
+                continue;
+            } else {
+                Tier::Disk
             };
             ready.push(FetchResult {
                 fetch_id,
@@ -207,14 +207,12 @@ impl OffloadManager {
 
     /// Cancels a fetch's queued reads. In-flight reads run to completion.
     pub(super) fn cancel_fetch(&mut self, fetch_id: FetchId) {
-        let (canceled, kept): (VecDeque<ReadJob>, _) = self
-            .read_queue
-            .drain(..)
-            .partition(|job| job.fetch_id == fetch_id);
-        self.read_queue = kept;
-        canceled
-            .iter()
-            .for_each(|job| self.disk.unpin(job.entry.slot));
+        self.read_queue.retain(|job| {
+            if job.fetch_id == fetch_id {
+                self.disk.unpin(job.entry.slot);
+            }
+            job.fetch_id != fetch_id
+        });
     }
 
     pub(super) fn record_timeout(&mut self) {
@@ -223,7 +221,10 @@ impl OffloadManager {
 
     pub(super) fn record_fetched(&mut self, tier: Tier) {
         self.stats.fetched += 1;
-        self.usage_mut(tier).fetched += 1;
+        match tier {
+            Tier::Disk => self.stats.disk.fetched += 1,
+            Tier::Host | Tier::Device => self.stats.host.fetched += 1,
+        }
     }
 
     pub(super) fn next_read(&mut self, now: Duration) -> Option<ReadJob> {
@@ -247,31 +248,25 @@ impl OffloadManager {
             .record_read(Tier::Disk, self.spec.block_bytes, elapsed, now);
         self.disk.unpin(job.entry.slot);
         let mut record = None;
-        let block = match read {
-            Ok(block) => Some(Arc::new(block)),
-            Err(error) => {
-                match error {
-                    ReadError::Unreadable => self.stats.disk.read_errors += 1,
-                    ReadError::Corrupt => self.stats.disk.corrupt += 1,
-                }
-                // The block may have been rewritten during the read.
-                if self.disk.get(job.hash) == Some(job.entry) {
-                    self.disk.remove(job.hash);
-                    self.emit_removed(Tier::Disk, job.hash);
-                    record = Some(IndexRecord::Remove(job.hash));
-                }
-                None
+        if let Err(error) = read {
+            match error {
+                ReadError::Unreadable => self.stats.disk.read_errors += 1,
+                ReadError::Corrupt => self.stats.disk.corrupt += 1,
             }
+            // The block may have been rewritten during the read.
+            if self.disk.get(job.hash) == Some(job.entry) {
+                self.disk.remove(job.hash);
+                self.emit_removed(Tier::Disk, job.hash);
+                record = Some(IndexRecord::Remove(job.hash));
+            }
+        }
+        let result = FetchResult {
+            fetch_id: job.fetch_id,
+            index: job.index,
+            tier: Tier::Disk,
+            block: read.ok().map(Arc::new),
         };
-        (
-            FetchResult {
-                fetch_id: job.fetch_id,
-                index: job.index,
-                tier: Tier::Disk,
-                block,
-            },
-            record,
-        )
+        (result, record)
     }
 
     // Write path.
@@ -310,11 +305,8 @@ impl OffloadManager {
             SlotAllocation::Replaced(slot, evicted) => {
                 self.stats.host.evicted += 1;
                 self.emit_removed(Tier::Host, evicted);
-                if let Some(evicted) = self
-                    .host_blocks
-                    .get_mut(slot as usize)
-                    .and_then(Option::take)
-                {
+                let replaced = self.host_blocks.get_mut(slot as usize);
+                if let Some(evicted) = replaced.and_then(Option::take) {
                     self.enqueue_write(evicted, now);
                 }
                 slot
@@ -348,20 +340,12 @@ impl OffloadManager {
         let is_host_only = |hash: &BlockHash| {
             self.disk.get(*hash).is_none() && !self.pending_writes.contains_key(hash)
         };
-        let host_hashes: Vec<BlockHash> = self
-            .host
-            .iter()
-            .map(|(hash, _)| hash)
-            .filter(is_host_only)
-            .collect();
+        let host_hashes: Vec<_> = self.host.hashes().filter(is_host_only).collect();
         for hash in host_hashes {
             if self.write_queue.len() >= self.max_queued_writes {
                 return false;
             }
-            let entry = self.host.get(hash);
-            if let Some(block) =
-                entry.and_then(|entry| self.host_blocks.get(entry.slot as usize)?.clone())
-            {
+            if let Some(block) = self.host_block(hash) {
                 self.enqueue_write(block, now);
             }
             // Remove the block even if the disk rejects it, so the next flush does not retry it.
@@ -422,14 +406,12 @@ impl OffloadManager {
             Some(checksum) if self.disk.commit_write(job.slot, parent, checksum) => {
                 self.stats.disk.stored += 1;
                 self.emit_stored(Tier::Disk, parent, hash);
-                records.push(IndexRecord::Put(
-                    hash,
-                    SlotEntry {
-                        slot: job.slot,
-                        parent,
-                        checksum,
-                    },
-                ));
+                let entry = SlotEntry {
+                    slot: job.slot,
+                    parent,
+                    checksum,
+                };
+                records.push(IndexRecord::Put(hash, entry));
             }
             Some(_) => {}
             None => {
@@ -472,11 +454,11 @@ impl OffloadManager {
     pub(super) fn clear(&mut self) -> Vec<IndexRecord> {
         self.write_queue.clear();
         self.host_blocks.clear();
-        let host_hashes: Vec<BlockHash> = self.host.iter().map(|(hash, _)| hash).collect();
+        let host_hashes: Vec<_> = self.host.hashes().collect();
         for hash in host_hashes {
             self.host.remove(hash);
         }
-        let disk_hashes: Vec<BlockHash> = self.disk.iter().map(|(hash, _)| hash).collect();
+        let disk_hashes: Vec<_> = self.disk.hashes().collect();
         for hash in &disk_hashes {
             self.disk.remove(*hash);
         }
@@ -515,6 +497,33 @@ impl OffloadManager {
         }
     }
 
+    fn emit_stored(&mut self, tier: Tier, parent: Option<BlockHash>, hash: BlockHash) {
+        match self.events.last_mut() {
+            Some(KvEvent::OffloadStored {
+                tier: last, blocks, ..
+            }) if *last == tier && parent.is_some() && blocks.last().copied() == parent => {
+                blocks.push(hash);
+            }
+            _ => self.events.push(KvEvent::OffloadStored {
+                tier,
+                parent,
+                blocks: vec![hash],
+            }),
+        }
+    }
+
+    fn emit_removed(&mut self, tier: Tier, hash: BlockHash) {
+        match self.events.last_mut() {
+            Some(KvEvent::OffloadRemoved { tier: last, blocks }) if *last == tier => {
+                blocks.push(hash)
+            }
+            _ => self.events.push(KvEvent::OffloadRemoved {
+                tier,
+                blocks: vec![hash],
+            }),
+        }
+    }
+
     /// Verifies that slot tables, host blocks and queues agree and that no slot has leaked.
     pub(super) fn check_invariants(&self) -> Result<(), String> {
         self.host.check_invariants()?;
@@ -545,40 +554,5 @@ impl OffloadManager {
             ));
         }
         Ok(())
-    }
-
-    fn usage_mut(&mut self, tier: Tier) -> &mut TierUsage {
-        if tier == Tier::Disk {
-            &mut self.stats.disk
-        } else {
-            &mut self.stats.host
-        }
-    }
-
-    fn emit_stored(&mut self, tier: Tier, parent: Option<BlockHash>, hash: BlockHash) {
-        match self.events.last_mut() {
-            Some(KvEvent::OffloadStored {
-                tier: last, blocks, ..
-            }) if *last == tier && parent.is_some() && blocks.last().copied() == parent => {
-                blocks.push(hash);
-            }
-            _ => self.events.push(KvEvent::OffloadStored {
-                tier,
-                parent,
-                blocks: vec![hash],
-            }),
-        }
-    }
-
-    fn emit_removed(&mut self, tier: Tier, hash: BlockHash) {
-        match self.events.last_mut() {
-            Some(KvEvent::OffloadRemoved { tier: last, blocks }) if *last == tier => {
-                blocks.push(hash)
-            }
-            _ => self.events.push(KvEvent::OffloadRemoved {
-                tier,
-                blocks: vec![hash],
-            }),
-        }
     }
 }

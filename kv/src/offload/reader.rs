@@ -30,7 +30,7 @@ impl TierReader {
     /// Opens a stream over the offloaded prefix of `chain`, bypassing the cost model. Blocks on a
     /// stalled disk are excluded. Returns `None` if no block is available.
     pub fn read(&self, chain: &[BlockHash], timeout: Duration) -> Option<BlockReadStream> {
-        let now = self.shared.opened_at.elapsed();
+        let now = self.shared.now();
         let (sender, results) = channel();
         let mut state = self.shared.lock();
         let blocks = state.manager.readable_prefix_len(chain, now);
@@ -81,9 +81,7 @@ impl BlockReadStream {
         let index = self.delivered_tiers.len();
         self.request_up_to(index + READ_AHEAD_BLOCKS);
         while !self.reorder_buffer.contains_key(&index) && index < self.chain.len() {
-            let remaining = self
-                .deadline
-                .saturating_sub(self.shared.opened_at.elapsed());
+            let remaining = self.deadline.saturating_sub(self.shared.now());
             let result = self.results.recv_timeout(remaining).ok()?;
             self.reorder_buffer.insert(result.index, result);
         }

@@ -48,7 +48,7 @@ pub(super) struct StoreState {
 #[derive(Debug)]
 pub(super) struct SharedStore {
     spec: OffloadBlockSpec,
-    pub(super) opened_at: Instant,
+    opened_at: Instant,
     state: Mutex<StoreState>,
     /// Signaled when a read is queued and on shutdown.
     pub(super) read_ready: Condvar,
@@ -77,29 +77,12 @@ impl OffloadStore {
         if options.is_disabled() {
             return Ok(None);
         }
-        let mut disk_slots = TierSlots::new(0);
-        let mut disk = None;
-        if let Some(disk_options) = &options.disk {
-            let (opened, num_slots, recovered) = DiskTier::open(
-                &disk_options.dir,
-                disk_options.bytes,
-                &spec,
-                disk_options.file.clone(),
-            )?;
-            disk_slots = TierSlots::from_entries(num_slots, &recovered.entries);
-            tracing::info!(
-                dir = %disk_options.dir.display(),
-                slots = num_slots,
-                recovered_blocks = recovered.entries.len(),
-                corrupt_records = recovered.corrupt_records,
-                "disk tier opened"
-            );
-            disk = Some(opened);
-        }
-        let has_disk = disk.is_some();
-        let manager = OffloadManager::new(spec, options.host_bytes, disk_slots);
+        let (disk, disk_slots) = match &options.disk {
+            Some(disk) => DiskTier::open(disk, &spec).map(|(disk, slots)| (Some(disk), slots))?,
+            None => (None, TierSlots::new(0)),
+        };
         let state = StoreState {
-            manager,
+            manager: OffloadManager::new(spec, options.host_bytes, disk_slots),
             stop: false,
             threads: 0,
             thread_panicked: false,
@@ -115,13 +98,13 @@ impl OffloadStore {
             progress: Condvar::new(),
             disk,
         });
-        let (sender, results) = channel();
+        let (result_tx, results) = channel();
         let store = Self {
             shared,
             results,
-            result_tx: sender,
+            result_tx,
         };
-        if has_disk {
+        if store.shared.disk.is_some() {
             store.start_threads();
         }
         Ok(Some(store))
@@ -152,7 +135,7 @@ impl OffloadStore {
 
     /// Returns the time since the store was opened. All deadlines use this clock.
     pub fn now(&self) -> Duration {
-        self.shared.opened_at.elapsed()
+        self.shared.now()
     }
 
     /// Updates the frequency and recency of a request's blocks.
@@ -162,11 +145,8 @@ impl OffloadStore {
 
     /// Feeds a prefill measurement to the cost model.
     pub fn record_prefill(&self, tokens: usize, elapsed: Duration) {
-        self.shared
-            .lock()
-            .manager
-            .cost_model
-            .record_prefill(tokens, elapsed);
+        let mut state = self.shared.lock();
+        state.manager.cost_model.record_prefill(tokens, elapsed);
     }
 
     /// Decides how many leading blocks of `chain` are faster to fetch than to recompute.
@@ -218,12 +198,8 @@ impl OffloadStore {
     pub fn record_copy(&self, tier: Tier, elapsed: Duration) {
         if tier == Tier::Host {
             let now = self.now();
-            self.shared.lock().manager.cost_model.record_read(
-                tier,
-                self.shared.spec.block_bytes,
-                elapsed,
-                now,
-            );
+            let cost_model = &mut self.shared.lock().manager.cost_model;
+            cost_model.record_read(tier, self.shared.spec.block_bytes, elapsed, now);
         }
     }
 
@@ -248,9 +224,7 @@ impl OffloadStore {
         deadline: Duration,
         block: impl FnOnce() -> Option<OffloadedBlock>,
     ) -> bool {
-        let has_capacity = self
-            .shared
-            .wait_until(deadline, |state| state.manager.has_write_capacity());
+        let has_capacity = self.shared.wait_for_write_capacity(deadline);
         if has_capacity
             && self.should_offload(hash)
             && let Some(block) = block()
@@ -290,11 +264,6 @@ impl OffloadStore {
             .map_or(true, |state| state.thread_panicked)
     }
 
-    /// Verifies slot accounting, for tests and debug assertions.
-    pub fn check_invariants(&self) -> Result<(), String> {
-        self.shared.lock().manager.check_invariants()
-    }
-
     /// Flushes host-only blocks to disk and shuts down. Blocks not written within `timeout` are
     /// lost.
     pub fn close(self, timeout: Duration) {
@@ -306,24 +275,23 @@ impl OffloadStore {
             let now = self.now();
             let all_queued = self.shared.lock().manager.flush(now);
             self.shared.write_ready.notify_one();
-            if all_queued
-                || !self
-                    .shared
-                    .wait_until(deadline, |state| state.manager.has_write_capacity())
-            {
+            if all_queued || !self.shared.wait_for_write_capacity(deadline) {
                 break;
             }
         }
-        if !self
-            .shared
-            .wait_until(deadline, |state| state.manager.is_flushed())
-        {
+        let is_flushed = |state: &StoreState| state.manager.is_flushed();
+        if !self.shared.wait_until(deadline, is_flushed) {
             let pending = self.stats().pending_writes;
             tracing::warn!(pending, "timed out flushing KV blocks to disk");
         }
         if let Err(error) = disk.sync() {
             tracing::warn!(%error, "failed to sync disk tier index");
         }
+    }
+
+    /// Verifies slot accounting, for tests.
+    pub fn check_invariants(&self) -> Result<(), String> {
+        self.shared.lock().manager.check_invariants()
     }
 }
 
@@ -364,9 +332,17 @@ impl SharedStore {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    pub(super) fn now(&self) -> Duration {
+        self.opened_at.elapsed()
+    }
+
+    fn wait_for_write_capacity(&self, deadline: Duration) -> bool {
+        self.wait_until(deadline, |state| state.manager.has_write_capacity())
+    }
+
     /// Returns `false` if `condition` does not hold by `deadline`.
     fn wait_until(&self, deadline: Duration, condition: impl Fn(&StoreState) -> bool) -> bool {
-        let timeout = deadline.saturating_sub(self.opened_at.elapsed());
+        let timeout = deadline.saturating_sub(self.now());
         let state = self.lock();
         let waited = self
             .progress
@@ -396,7 +372,7 @@ fn read_loop(shared: &SharedStore, results: &Sender<FetchResult>) {
             if state.stop {
                 return;
             }
-            if let Some(job) = state.manager.next_read(shared.opened_at.elapsed()) {
+            if let Some(job) = state.manager.next_read(shared.now()) {
                 break job;
             }
             state = shared
@@ -414,9 +390,7 @@ fn read_loop(shared: &SharedStore, results: &Sender<FetchResult>) {
             }
         };
         let mut state = shared.lock();
-        let (result, record) = state
-            .manager
-            .complete_read(&job, shared.opened_at.elapsed(), read);
+        let (result, record) = state.manager.complete_read(&job, shared.now(), read);
         let stream = (result.fetch_id.0 & STREAM_ID_BIT != 0)
             .then(|| state.streams.get(&result.fetch_id).cloned());
         drop(state);
@@ -424,7 +398,7 @@ fn read_loop(shared: &SharedStore, results: &Sender<FetchResult>) {
             None => results.send(result).ok(),
             Some(stream) => stream.and_then(|stream| stream.send(result).ok()),
         };
-        shared.append_to_index(&record.into_iter().collect::<Vec<_>>());
+        shared.append_to_index(record.as_slice());
     }
 }
 
@@ -449,11 +423,9 @@ fn write_loop(shared: &SharedStore) {
         };
         drop(state);
         let written = execute_write(shared, disk, &job, &mut buffer);
-        let records =
-            shared
-                .lock()
-                .manager
-                .complete_write(&job, shared.opened_at.elapsed(), written);
+        let mut state = shared.lock();
+        let records = state.manager.complete_write(&job, shared.now(), written);
+        drop(state);
         shared.append_to_index(&records);
         shared.progress.notify_all();
     }

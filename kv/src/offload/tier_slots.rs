@@ -34,6 +34,27 @@ struct SlotMeta {
     readers: u32,
 }
 
+impl SlotMeta {
+    fn new(state: SlotState, hash: BlockHash) -> Self {
+        Self {
+            state,
+            hash,
+            parent: None,
+            checksum: 0,
+            last_used: 0,
+            readers: 0,
+        }
+    }
+
+    fn entry(&self, slot: SlotId) -> SlotEntry {
+        SlotEntry {
+            slot,
+            parent: self.parent,
+            checksum: self.checksum,
+        }
+    }
+}
+
 /// The result of [`TierSlots::allocate`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SlotAllocation {
@@ -53,7 +74,7 @@ pub(super) struct SlotEntry {
     pub(super) checksum: u64,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct TierSlots {
     capacity: u32,
     /// Grows on demand up to `capacity`.
@@ -71,13 +92,7 @@ impl TierSlots {
     pub(super) fn new(capacity: u32) -> Self {
         Self {
             capacity,
-            metadata: Vec::new(),
-            free: Vec::new(),
-            by_hash: HashMap::default(),
-            lru: BTreeSet::new(),
-            writing: 0,
-            pending_free: 0,
-            tick: 0,
+            ..Self::default()
         }
     }
 
@@ -89,34 +104,21 @@ impl TierSlots {
             .map(|(_, entry)| entry.slot + 1)
             .max()
             .unwrap_or(0);
-        let empty = SlotMeta {
-            state: SlotState::Free,
-            hash: BlockHash(0),
-            parent: None,
-            checksum: 0,
-            last_used: 0,
-            readers: 0,
-        };
-        slots.metadata = vec![empty; num_slots as usize];
+        slots.metadata = vec![SlotMeta::new(SlotState::Free, BlockHash(0)); num_slots as usize];
         for (hash, entry) in valid_entries() {
             slots.tick += 1;
             let meta = &mut slots.metadata[entry.slot as usize];
             if meta.state == SlotState::Stored || slots.by_hash.contains_key(hash) {
                 continue;
             }
-            let parent = entry.parent;
-            let checksum = entry.checksum;
-            let last_used = slots.tick;
             *meta = SlotMeta {
-                state: SlotState::Stored,
-                hash: *hash,
-                parent,
-                checksum,
-                last_used,
-                readers: 0,
+                parent: entry.parent,
+                checksum: entry.checksum,
+                last_used: slots.tick,
+                ..SlotMeta::new(SlotState::Stored, *hash)
             };
             slots.by_hash.insert(*hash, entry.slot);
-            slots.lru.insert((last_used, entry.slot));
+            slots.lru.insert((slots.tick, entry.slot));
         }
         let free = |slot: &SlotId| slots.metadata[*slot as usize].state == SlotState::Free;
         slots.free = (0..num_slots).rev().filter(free).collect();
@@ -133,27 +135,19 @@ impl TierSlots {
 
     pub(super) fn get(&self, hash: BlockHash) -> Option<SlotEntry> {
         let slot = *self.by_hash.get(&hash)?;
-        let meta = self.metadata.get(slot as usize)?;
-        Some(SlotEntry {
-            slot,
-            parent: meta.parent,
-            checksum: meta.checksum,
-        })
+        Some(self.metadata.get(slot as usize)?.entry(slot))
     }
 
     /// Iterates over stored blocks, least recently used first.
     pub(super) fn iter(&self) -> impl Iterator<Item = (BlockHash, SlotEntry)> + '_ {
         self.lru.iter().filter_map(|(_, slot)| {
             let meta = self.metadata.get(*slot as usize)?;
-            Some((
-                meta.hash,
-                SlotEntry {
-                    slot: *slot,
-                    parent: meta.parent,
-                    checksum: meta.checksum,
-                },
-            ))
+            Some((meta.hash, meta.entry(*slot)))
         })
+    }
+
+    pub(super) fn hashes(&self) -> impl Iterator<Item = BlockHash> + '_ {
+        self.iter().map(|(hash, _)| hash)
     }
 
     /// Marks a block as most recently used. Touch chains tail first so children are evicted before
@@ -180,21 +174,13 @@ impl TierSlots {
         if let Some(slot) = self.allocate_free(hash) {
             return SlotAllocation::Free(slot);
         }
-        let is_unpinned = |(_, slot): &&(u64, SlotId)| {
-            self.metadata
-                .get(*slot as usize)
-                .is_some_and(|meta| meta.readers == 0)
-        };
-        let Some((_, slot)) = self
-            .lru
+        let unpinned = self
             .iter()
             .take(MAX_VICTIM_CANDIDATES)
-            .find(is_unpinned)
-            .copied()
-        else {
+            .find(|(_, entry)| self.metadata[entry.slot as usize].readers == 0);
+        let Some((victim, _)) = unpinned else {
             return SlotAllocation::Rejected;
         };
-        let victim = self.metadata[slot as usize].hash;
         if sketch.estimate(victim) > sketch.estimate(hash) {
             self.touch(victim);
             return SlotAllocation::Rejected;
@@ -207,14 +193,7 @@ impl TierSlots {
     }
 
     fn allocate_free(&mut self, hash: BlockHash) -> Option<SlotId> {
-        let fresh = SlotMeta {
-            state: SlotState::Writing,
-            hash,
-            parent: None,
-            checksum: 0,
-            last_used: 0,
-            readers: 0,
-        };
+        let fresh = SlotMeta::new(SlotState::Writing, hash);
         let slot = match self.free.pop() {
             Some(slot) => {
                 self.metadata[slot as usize] = fresh;
@@ -238,11 +217,8 @@ impl TierSlots {
         parent: Option<BlockHash>,
         checksum: u64,
     ) -> bool {
-        let Some(meta) = self
-            .metadata
-            .get_mut(slot as usize)
-            .filter(|meta| meta.state == SlotState::Writing)
-        else {
+        let meta = self.metadata.get_mut(slot as usize);
+        let Some(meta) = meta.filter(|meta| meta.state == SlotState::Writing) else {
             return false;
         };
         if self.by_hash.contains_key(&meta.hash) {
@@ -262,10 +238,8 @@ impl TierSlots {
 
     /// Frees a slot after a failed write.
     pub(super) fn abort_write(&mut self, slot: SlotId) {
-        if let Some(meta) = self
-            .metadata
-            .get_mut(slot as usize)
-            .filter(|meta| meta.state == SlotState::Writing)
+        if let Some(meta) = self.metadata.get_mut(slot as usize)
+            && meta.state == SlotState::Writing
         {
             meta.state = SlotState::Free;
             self.writing -= 1;
@@ -297,11 +271,8 @@ impl TierSlots {
     }
 
     pub(super) fn unpin(&mut self, slot: SlotId) {
-        let Some(meta) = self
-            .metadata
-            .get_mut(slot as usize)
-            .filter(|meta| meta.readers > 0)
-        else {
+        let meta = self.metadata.get_mut(slot as usize);
+        let Some(meta) = meta.filter(|meta| meta.readers > 0) else {
             return;
         };
         meta.readers -= 1;

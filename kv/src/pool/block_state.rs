@@ -69,11 +69,6 @@ pub struct BlockCounts {
 }
 
 impl BlockCounts {
-    /// Returns the pool size.
-    pub fn total(self) -> u32 {
-        self.free + self.filling + self.ready + self.pinned
-    }
-
     pub(crate) fn count_mut(&mut self, state: BlockState) -> Option<&mut u32> {
         match state {
             BlockState::Free => Some(&mut self.free),

@@ -61,7 +61,9 @@ impl BlockPool {
     pub fn clear(&mut self) {
         let cached_before = self.cached.len();
         let events = self.events.len();
-        while self.evict_oldest().is_some() {}
+        while let Some(&(_, slot)) = self.evictable.first() {
+            self.evict(slot);
+        }
         if cached_before > 0 && self.cached.is_empty() {
             // `Cleared` supersedes the removals just emitted.
             self.events.truncate(events);
@@ -71,21 +73,12 @@ impl BlockPool {
 
     /// Evicts the block if it is an unpinned leaf, and returns whether it was.
     pub fn try_evict(&mut self, slot: BlockSlot) -> bool {
-        let is_leaf = self
-            .blocks
-            .get(slot.0 as usize)
-            .is_some_and(|b| b.state == BlockState::Ready && b.children == 0);
+        let block = self.blocks.get(slot.0 as usize);
+        let is_leaf = block.is_some_and(Block::is_unpinned_leaf);
         if is_leaf {
             self.evict(slot);
         }
         is_leaf
-    }
-
-    /// Evicts the next leaf without recording it for offloading.
-    pub(super) fn evict_oldest(&mut self) -> Option<BlockSlot> {
-        let (_, slot) = self.evictable.first().copied()?;
-        self.evict(slot);
-        Some(slot)
     }
 
     /// Ready → evicting → free.
@@ -110,20 +103,16 @@ impl BlockPool {
 
     /// Last-use time plus one pool turnover per doubling of hits. The lowest key is evicted first.
     fn eviction_key(&self, block: &Block) -> u64 {
-        let turnovers = block
-            .hits
-            .saturating_add(1)
-            .ilog2()
-            .min(MAX_BONUS_TURNOVERS);
+        let doublings = block.hits.saturating_add(1).ilog2();
+        let turnovers = doublings.min(MAX_BONUS_TURNOVERS);
         block.last_used + u64::from(turnovers) * self.blocks.len() as u64
     }
 
     /// Adds the block to the eviction order if it is an unpinned leaf.
     pub(super) fn mark_evictable(&mut self, slot: BlockSlot) {
-        let Some(block) = self.blocks.get(slot.0 as usize) else {
-            return;
-        };
-        if block.state == BlockState::Ready && block.children == 0 {
+        if let Some(block) = self.blocks.get(slot.0 as usize)
+            && block.is_unpinned_leaf()
+        {
             self.evictable.insert((self.eviction_key(block), slot));
         }
     }
@@ -146,7 +135,7 @@ impl BlockPool {
     /// assertions.
     pub fn check_invariants(&self) -> Result<(), String> {
         let mut counts = BlockCounts::default();
-        let mut children = vec![0u32; self.blocks.len()];
+        let mut children = vec![0; self.blocks.len()];
         let mut digest = SetDigest::default();
         for block in &self.blocks {
             *counts
@@ -173,34 +162,20 @@ impl BlockPool {
             ));
         }
         check_equal("free list", self.free.len(), counts.free as usize)?;
-        check_equal(
-            "cached blocks",
-            self.cached.len(),
-            (counts.ready + counts.pinned) as usize,
-        )?;
+        let num_cached = (counts.ready + counts.pinned) as usize;
+        check_equal("cached blocks", self.cached.len(), num_cached)?;
         let mut leaves = 0;
         for (index, block) in self.blocks.iter().enumerate() {
-            check_equal(
-                "children",
-                block.children as usize,
-                children[index] as usize,
-            )?;
+            check_equal("children", block.children as usize, children[index])?;
             let is_cached = matches!(block.state, BlockState::Ready | BlockState::Pinned(_));
-            check_equal(
-                "hash of a cached block",
-                usize::from(block.hash.is_some()),
-                usize::from(is_cached),
-            )?;
-            let is_leaf = block.state == BlockState::Ready && block.children == 0;
+            let has_hash = block.hash.is_some();
+            check_equal("hash of a cached block", has_hash.into(), is_cached.into())?;
+            let is_leaf = block.is_unpinned_leaf();
             leaves += usize::from(is_leaf);
             let listed = self
                 .evictable
                 .contains(&(self.eviction_key(block), BlockSlot(index as u32)));
-            check_equal(
-                "eviction order entry",
-                usize::from(listed),
-                usize::from(is_leaf),
-            )?;
+            check_equal("eviction order entry", listed.into(), is_leaf.into())?;
             let parent_unpinned = block
                 .parent
                 .is_some_and(|p| self.state(p) == BlockState::Ready);

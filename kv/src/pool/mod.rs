@@ -68,6 +68,12 @@ struct Block {
     hits: u32,
 }
 
+impl Block {
+    fn is_unpinned_leaf(&self) -> bool {
+        self.state == BlockState::Ready && self.children == 0
+    }
+}
+
 /// A fixed-size pool of KV blocks.
 #[derive(Debug, Clone)]
 pub struct BlockPool {
@@ -149,9 +155,7 @@ impl BlockPool {
 
     /// Finds a cached block, verifying its parent and tokens as well as its hash.
     pub fn find(&self, key: BlockKey<'_>) -> Option<BlockSlot> {
-        self.cached
-            .get(&key.hash)
-            .copied()
+        self.slot_of(key.hash)
             .filter(|slot| self.matches_key(*slot, key))
     }
 
@@ -184,10 +188,8 @@ impl BlockPool {
     pub fn content(&self, slot: BlockSlot) -> Option<(Option<BlockHash>, &[TokenId])> {
         let block = self.blocks.get(slot.0 as usize)?;
         block.hash?;
-        Some((
-            block.parent.and_then(|parent| self.hash_of(parent)),
-            self.tokens_of(slot),
-        ))
+        let parent = block.parent.and_then(|parent| self.hash_of(parent));
+        Some((parent, self.tokens_of(slot)))
     }
 
     /// Pins a cached block and counts a hit. Chains must be pinned root first.
@@ -260,17 +262,12 @@ impl BlockPool {
 
     /// Lists cached blocks as `(parent, hash)`, parents first.
     pub fn inventory(&self) -> Vec<(Option<BlockHash>, BlockHash)> {
-        let mut blocks: Vec<&Block> = self
-            .blocks
-            .iter()
-            .filter(|block| block.hash.is_some())
-            .collect();
+        let cached = self.blocks.iter().filter(|block| block.hash.is_some());
+        let mut blocks: Vec<&Block> = cached.collect();
         blocks.sort_by_key(|block| (block.depth, block.hash));
         let entry = |block: &Block| {
-            Some((
-                block.parent.and_then(|parent| self.hash_of(parent)),
-                block.hash?,
-            ))
+            let parent = block.parent.and_then(|parent| self.hash_of(parent));
+            Some((parent, block.hash?))
         };
         blocks.into_iter().filter_map(entry).collect()
     }
@@ -333,9 +330,7 @@ impl BlockPool {
     }
 
     fn hash_of(&self, slot: BlockSlot) -> Option<BlockHash> {
-        self.blocks
-            .get(slot.0 as usize)
-            .and_then(|block| block.hash)
+        self.blocks.get(slot.0 as usize)?.hash
     }
 
     fn tokens_of(&self, slot: BlockSlot) -> &[TokenId] {

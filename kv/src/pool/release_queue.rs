@@ -7,20 +7,11 @@ use super::BlockSlot;
 use super::sync::{AtomicBool, Mutex, MutexGuard, Ordering, PoisonError};
 
 /// Multi-producer, single-consumer queue of released block slots.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct ReleaseQueue {
     released: Mutex<Vec<BlockSlot>>,
     /// Set after each push, so a consumer that sees the flag also sees the slots.
     has_pending: AtomicBool,
-}
-
-impl Default for ReleaseQueue {
-    fn default() -> Self {
-        Self {
-            released: Mutex::new(Vec::new()),
-            has_pending: AtomicBool::new(false),
-        }
-    }
 }
 
 impl ReleaseQueue {

@@ -273,3 +273,9 @@ proptest! {
         prop_assert_eq!(pool.available(), blocks);
     }
 }
+
+impl BlockCounts {
+    fn total(self) -> u32 {
+        self.free + self.filling + self.ready + self.pinned
+    }
+}

@@ -2,7 +2,6 @@
 
 use std::any::Any;
 use std::borrow::Cow;
-use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -12,7 +11,7 @@ use crate::checksum::combine_checksums;
 use crate::error::TransferError;
 use crate::grant::GrantToken;
 use crate::range_lock::RangeSet;
-use crate::region::{Region, page_range};
+use crate::region::{Region, RegionGuard, page_range};
 
 /// Maximum number of pages per batch.
 pub const MAX_PAGES: usize = 65_536;
@@ -62,18 +61,6 @@ pub enum Checksums {
     },
 }
 
-/// Type-erased guard (pins, a lease or a permit), dropped once the batch's pages are no longer
-/// accessed.
-pub struct BatchGuard(
-    #[allow(dead_code, reason = "held only for its destructor")] Option<Box<dyn Any + Send>>,
-);
-
-impl fmt::Debug for BatchGuard {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("BatchGuard")
-    }
-}
-
 /// The pages and parameters of one transfer.
 #[derive(Debug)]
 pub struct Batch {
@@ -91,8 +78,8 @@ pub struct Batch {
     pub grant: GrantToken,
     /// Time limit, measured from submission.
     pub timeout: Duration,
-    /// Dropped when the transfer ends.
-    pub guard: BatchGuard,
+    /// Pins, a lease or a permit, dropped once the pages are no longer accessed.
+    pub guard: Option<Box<dyn Any + Send>>,
 }
 
 impl Batch {
@@ -115,7 +102,7 @@ impl Batch {
             checksums: Checksums::None,
             grant,
             timeout,
-            guard: BatchGuard(None),
+            guard: None,
         }
     }
 
@@ -133,11 +120,9 @@ impl Batch {
 
     /// Keeps `guard` alive until the pages are no longer accessed, even on failure or cancellation.
     #[must_use]
-    pub fn with_guard(self, guard: impl Any + Send) -> Self {
-        Self {
-            guard: BatchGuard(Some(Box::new(guard))),
-            ..self
-        }
+    pub fn with_guard(mut self, guard: impl Any + Send) -> Self {
+        self.guard = Some(Box::new(guard));
+        self
     }
 
     /// Total size in bytes.
@@ -145,11 +130,41 @@ impl Batch {
         self.pages.iter().map(|page| u64::from(page.len)).sum()
     }
 
-    pub(crate) fn local_ranges(&self) -> Vec<Range<u64>> {
+    /// Local pages as (offset, length).
+    pub(crate) fn local_pages(&self) -> Vec<(u64, u32)> {
         self.pages
             .iter()
-            .map(|page| page_range(page.local, page.len))
+            .map(|page| (page.local, page.len))
             .collect()
+    }
+
+    /// Remote pages as (offset, length).
+    pub(crate) fn remote_pages(&self) -> Vec<(u64, u32)> {
+        self.pages
+            .iter()
+            .map(|page| (page.remote, page.len))
+            .collect()
+    }
+
+    /// The checksums for the peer to verify. Pulls are verified locally.
+    pub(crate) fn remote_checksums(&self) -> Checksums {
+        match self.direction {
+            Direction::Pull => Checksums::None,
+            Direction::Push => self.checksums.clone(),
+        }
+    }
+
+    /// Locks the local pages: for writing in a pull, for reading in a push.
+    pub(crate) fn lock_local(
+        &self,
+        keep_waiting: impl FnMut() -> Result<(), TransferError>,
+    ) -> Result<RegionGuard, TransferError> {
+        let range = |page: &Page| page_range(page.local, page.len);
+        let ranges = self.pages.iter().map(range).collect();
+        match self.direction {
+            Direction::Pull => self.local.lock_while(Vec::new(), ranges, keep_waiting),
+            Direction::Push => self.local.lock_while(ranges, Vec::new(), keep_waiting),
+        }
     }
 
     pub(crate) fn remote_ranges(&self) -> Vec<Range<u64>> {
@@ -207,21 +222,10 @@ pub(crate) struct ChecksumVerifier<'a> {
     pending_group: Vec<u64>,
 }
 
-impl ChecksumVerifier<'static> {
-    pub(crate) fn new_owned(expected: Checksums, num_pages: usize) -> Self {
-        Self {
-            expected: Cow::Owned(expected),
-            num_pages,
-            next_page: 0,
-            pending_group: Vec::new(),
-        }
-    }
-}
-
 impl<'a> ChecksumVerifier<'a> {
-    pub(crate) fn new(expected: &'a Checksums, num_pages: usize) -> Self {
+    pub(crate) fn new(expected: Cow<'a, Checksums>, num_pages: usize) -> Self {
         Self {
-            expected: Cow::Borrowed(expected),
+            expected,
             num_pages,
             next_page: 0,
             pending_group: Vec::new(),
@@ -274,13 +278,15 @@ pub(crate) struct Segment {
     pub(crate) ends_page: bool,
 }
 
+/// Keeps operations short so that timeouts, cancellation and lease expiry are noticed promptly.
 const MAX_SEGMENT_BYTES: u32 = 1 << 20;
-const MAX_SEGMENT_PAGES: usize = 256;
 
-/// Splits pages into segments. Both peers compute the same split, so boundaries need not be sent.
+/// Splits pages into segments. `can_extend(first, next)` decides whether page `next` may join the
+/// segment that starts at page `first`.
 pub(crate) fn segments(
     page_len: impl Fn(usize) -> u32,
     num_pages: usize,
+    can_extend: impl Fn(usize, usize) -> bool,
 ) -> impl Iterator<Item = Segment> {
     let mut index = 0;
     let mut page_offset = 0_u32;
@@ -297,18 +303,19 @@ pub(crate) fn segments(
                 bytes,
                 ends_page: bytes == remaining,
             };
-            (index, page_offset) = if bytes == remaining {
-                (index + 1, 0)
-            } else {
-                (index, page_offset + bytes)
-            };
+            page_offset += bytes;
+            if segment.ends_page {
+                index += 1;
+                page_offset = 0;
+            }
             return Some(segment);
         }
         let first = index;
-        let mut bytes = 0;
+        let mut bytes = remaining;
+        index += 1;
         while index < num_pages
-            && index - first < MAX_SEGMENT_PAGES
-            && bytes + page_len(index).min(MAX_SEGMENT_BYTES + 1) <= MAX_SEGMENT_BYTES
+            && can_extend(first, index)
+            && page_len(index) <= MAX_SEGMENT_BYTES - bytes
         {
             bytes += page_len(index);
             index += 1;

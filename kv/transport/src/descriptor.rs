@@ -3,7 +3,6 @@
 //! A descriptor (about 1 KiB) contains the connect token and UCX keys, so it must be sent only over
 //! authenticated links.
 
-use std::fmt;
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
@@ -15,18 +14,15 @@ use crate::grant::GrantToken;
 pub const PROTOCOL_VERSION: u16 = 2;
 
 /// Random 128-bit ID of a data plane instance, regenerated on every start.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(derive_more::Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[debug("HostId({_0:032x})")]
 pub struct HostId(pub u128);
-
-impl fmt::Debug for HostId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "HostId({:032x})", self.0)
-    }
-}
 
 /// Identifies a KV transport.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[derive(derive_more::Display)]
+#[display("{}", self.name())]
 pub enum TransportKind {
     /// In-process copy.
     Mem,
@@ -54,12 +50,6 @@ impl TransportKind {
             Self::Cuda => "cuda",
             Self::Unknown => "unknown",
         }
-    }
-}
-
-impl fmt::Display for TransportKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
     }
 }
 

@@ -5,7 +5,9 @@ use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::sync::Arc;
 
 use crate::batch::RegionId;
-use crate::descriptor::{HostId, PROTOCOL_VERSION, RegionDescriptor, TransportKind};
+use crate::descriptor::{
+    HostId, PROTOCOL_VERSION, RegionDescriptor, TransportKind, TransportOffer,
+};
 use crate::error::{PeerRejection, TransferError};
 use crate::grant::{GrantTable, GrantToken};
 use crate::host::Host;
@@ -71,10 +73,8 @@ pub struct Fabric {
 
 /// Returns the kernel boot ID, or an empty string if it is unavailable.
 fn read_boot_id() -> String {
-    fs::read_to_string("/proc/sys/kernel/random/boot_id")
-        .unwrap_or_default()
-        .trim()
-        .to_owned()
+    let contents = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    contents.trim().to_owned()
 }
 
 impl Fabric {
@@ -87,24 +87,19 @@ impl Fabric {
         if is_enabled(TransportKind::Mem) {
             transports.push(Box::new(InProcessTransport));
         }
-        let unix_listener = is_enabled(TransportKind::Shm)
-            .then(|| sockets::listen_unix(&sockets::unix_socket_name(host.id)))
-            .transpose()?;
+        let mut unix_listener = None;
         if is_enabled(TransportKind::Shm) {
+            unix_listener = Some(sockets::listen_unix(&sockets::unix_socket_name(host.id))?);
             transports.push(Box::new(ShmTransport::new(host.id, &boot_id)));
         }
         let needs_tcp = is_enabled(TransportKind::Tcp) || is_enabled(TransportKind::Ucx);
-        let tcp = config
-            .listen
-            .filter(|_| needs_tcp)
-            .map(TcpListener::bind)
-            .transpose()?;
-        if let Some(listener) = &tcp {
+        let mut tcp = None;
+        let mut advertised = None;
+        if needs_tcp && let Some(address) = config.listen {
+            let listener = tcp.insert(TcpListener::bind(address)?);
             listener.set_nonblocking(true)?;
+            advertised = server::advertised_addr(listener, config.advertise);
         }
-        let advertised = tcp
-            .as_ref()
-            .and_then(|listener| server::advertised_addr(listener, config.advertise));
         let mut backend = None;
         let mut ucx_version = Err("not enabled".to_owned());
         if let Some(control) = advertised.filter(|_| is_enabled(TransportKind::Ucx)) {
@@ -179,6 +174,11 @@ impl Fabric {
             .host
             .region(region)
             .ok_or(PeerRejection::UnknownRegion)?;
+        let offers = self.transports.iter().filter_map(|transport| {
+            let kind = transport.kind();
+            let address = transport.address(region)?;
+            Some(TransportOffer { kind, address })
+        });
         Ok(RegionDescriptor {
             version: PROTOCOL_VERSION,
             host: self.host.id,
@@ -188,11 +188,7 @@ impl Fabric {
             len: memory.len() as u64,
             layout_digest,
             connect_token: self.host.connect_token,
-            offers: self
-                .transports
-                .iter()
-                .filter_map(|transport| transport.offer(region))
-                .collect(),
+            offers: offers.collect(),
         })
     }
 

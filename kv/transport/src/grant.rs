@@ -3,9 +3,10 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::batch::{Direction, RegionId};
@@ -22,11 +23,8 @@ pub struct GrantToken(pub [u8; 16]);
 impl fmt::Debug for GrantToken {
     /// Shows a fingerprint, never the token.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "GrantToken(#{:08x})",
-            crate::checksum::page_checksum(&self.0) as u32
-        )
+        let fingerprint = crate::checksum::page_checksum(&self.0) as u32;
+        write!(f, "GrantToken(#{fingerprint:08x})")
     }
 }
 
@@ -78,45 +76,27 @@ impl GrantEntry {
 }
 
 impl GrantTable {
-    /// Creates an empty table.
-    pub fn new() -> Self {
-        Self::default()
-    }
-
-    fn table(&self) -> MutexGuard<'_, HashMap<GrantToken, GrantEntry>> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Adds a grant. Fails with `Busy` if the table is full or the token already exists.
     pub fn issue(&self, grant: Grant) -> Result<(), PeerRejection> {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         if table.len() >= MAX_GRANTS || table.contains_key(&grant.token) {
             return Err(PeerRejection::Busy);
         }
-        let Grant {
-            token,
-            direction,
-            region,
-            ranges,
-            expires,
-        } = grant;
-        table.insert(
-            token,
-            GrantEntry {
-                direction,
-                region,
-                ranges: RangeSet::union(ranges),
-                expires,
-                in_flight: 0,
-                revoked: false,
-            },
-        );
+        let entry = GrantEntry {
+            direction: grant.direction,
+            region: grant.region,
+            ranges: RangeSet::union(grant.ranges),
+            expires: grant.expires,
+            in_flight: 0,
+            revoked: false,
+        };
+        table.insert(grant.token, entry);
         Ok(())
     }
 
     /// Sets a new expiry time. Returns `false` if the grant is unknown, revoked or expired.
     pub fn renew(&self, token: GrantToken, expires: Instant, now: Instant) -> bool {
-        match self.table().get_mut(&token) {
+        match self.table.lock().get_mut(&token) {
             Some(entry) if entry.check_valid(now).is_ok() => {
                 entry.expires = expires;
                 true
@@ -128,7 +108,7 @@ impl GrantTable {
     /// Revokes a grant and returns the number of transfers still using it. The pages must not be
     /// reused until [`GrantTable::in_flight`] returns 0.
     pub fn revoke(&self, token: GrantToken) -> usize {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         let Some(entry) = table.get_mut(&token) else {
             return 0;
         };
@@ -142,28 +122,21 @@ impl GrantTable {
 
     /// Number of transfers currently using the grant.
     pub fn in_flight(&self, token: GrantToken) -> usize {
-        self.table().get(&token).map_or(0, |entry| entry.in_flight)
+        let table = self.table.lock();
+        table.get(&token).map_or(0, |entry| entry.in_flight)
     }
 
     /// Removes expired, unused grants and returns their tokens.
     pub fn remove_expired(&self, now: Instant) -> Vec<GrantToken> {
-        let mut table = self.table();
-        let is_removable = |entry: &GrantEntry| entry.in_flight == 0 && entry.expires <= now;
-        let expired: Vec<GrantToken> = table
-            .iter()
-            .filter(|(_, entry)| is_removable(entry))
-            .map(|(token, _)| *token)
-            .collect();
-        for token in &expired {
-            table.remove(token);
-        }
-        expired
+        let mut table = self.table.lock();
+        let expired = table.extract_if(|_, entry| entry.in_flight == 0 && entry.expires <= now);
+        expired.map(|(token, _)| token).collect()
     }
 
     /// Number of grants in the table.
     #[allow(clippy::len_without_is_empty, reason = "a count for gauges")]
     pub fn len(&self) -> usize {
-        self.table().len()
+        self.table.lock().len()
     }
 
     /// Checks `pages` (offset, length) against the grant, which stays in use until the guard is
@@ -174,7 +147,7 @@ impl GrantTable {
         pages: impl IntoIterator<Item = (u64, u32)>,
         now: Instant,
     ) -> Result<GrantGuard, PeerRejection> {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         let entry = table
             .get_mut(&access.token)
             .ok_or(PeerRejection::UnknownGrant)?;
@@ -218,16 +191,14 @@ pub(crate) struct GrantGuard {
 impl GrantGuard {
     /// Fails if the grant has expired or been revoked.
     pub(crate) fn check_valid(&self, now: Instant) -> Result<(), PeerRejection> {
-        self.grants
-            .table()
-            .get(&self.token)
-            .ok_or(PeerRejection::UnknownGrant)?
-            .check_valid(now)
+        let table = self.grants.table.lock();
+        let entry = table.get(&self.token).ok_or(PeerRejection::UnknownGrant)?;
+        entry.check_valid(now)
     }
 
     /// Time until expiry, unless the grant is renewed or revoked first.
     pub(crate) fn remaining(&self, now: Instant) -> Duration {
-        let table = self.grants.table();
+        let table = self.grants.table.lock();
         table.get(&self.token).map_or(Duration::ZERO, |entry| {
             entry.expires.saturating_duration_since(now)
         })
@@ -236,7 +207,7 @@ impl GrantGuard {
 
 impl Drop for GrantGuard {
     fn drop(&mut self) {
-        let mut table = self.grants.table();
+        let mut table = self.grants.table.lock();
         let Some(entry) = table.get_mut(&self.token) else {
             return;
         };

@@ -5,8 +5,10 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, RwLock, Weak};
+use std::sync::{Arc, LazyLock, Weak};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, RwLock};
 
 use crate::batch::{Direction, RegionId};
 use crate::descriptor::HostId;
@@ -89,13 +91,9 @@ impl WaitContext for ServerWaitContext<'_> {
         if self.shutdown.is_triggered() {
             return Err(TransferError::Cancelled);
         }
-        if self
-            .deadline
-            .is_some_and(|deadline| Instant::now() >= deadline)
-        {
-            Err(TransferError::Timeout)
-        } else {
-            Ok(())
+        match self.deadline {
+            Some(deadline) if Instant::now() >= deadline => Err(TransferError::Timeout),
+            _ => Ok(()),
         }
     }
 
@@ -104,24 +102,18 @@ impl WaitContext for ServerWaitContext<'_> {
     }
 }
 
-fn hosts() -> MutexGuard<'static, HashMap<u128, Weak<Host>>> {
-    HOSTS.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Host {
     /// Creates a host and adds it to the process-wide registry.
     pub(crate) fn start(id: HostId, connect_token: GrantToken) -> Result<Arc<Self>, TransferError> {
         let probe = Region::shared("starling-kv-probe", PROBE_BYTES)?;
         probe.populate()?;
-        let grants = Arc::new(GrantTable::new());
-        let direction = Direction::Pull;
-        let ranges = std::iter::once(0..PROBE_BYTES as u64).collect();
+        let grants = Arc::new(GrantTable::default());
         let century = Duration::from_secs(100 * 365 * 86_400);
         grants.issue(Grant {
             token: connect_token,
-            direction,
+            direction: Direction::Pull,
             region: PROBE_REGION,
-            ranges,
+            ranges: std::iter::once(0..PROBE_BYTES as u64).collect(),
             expires: Instant::now() + century,
         })?;
         let shutdown = ShutdownSignal {
@@ -136,7 +128,7 @@ impl Host {
             regions: RwLock::default(),
             probe,
         });
-        let mut hosts = hosts();
+        let mut hosts = HOSTS.lock();
         hosts.retain(|_, host| host.strong_count() > 0);
         hosts.insert(id.0, Arc::downgrade(&host));
         Ok(host)
@@ -144,14 +136,12 @@ impl Host {
 
     /// Looks up a running host in this process.
     pub(crate) fn find(id: HostId) -> Option<Arc<Self>> {
-        hosts()
-            .get(&id.0)
-            .and_then(Weak::upgrade)
-            .filter(|host| !host.shutdown.is_triggered())
+        let host = HOSTS.lock().get(&id.0)?.upgrade()?;
+        (!host.shutdown.is_triggered()).then_some(host)
     }
 
     pub(crate) fn register(&self, region: &Region) -> Result<RegionId, TransferError> {
-        let mut regions = self.regions.write().unwrap_or_else(PoisonError::into_inner);
+        let mut regions = self.regions.write();
         if regions.len() >= MAX_REGIONS {
             return Err(PeerRejection::Busy.into());
         }
@@ -163,11 +153,7 @@ impl Host {
         if id == PROBE_REGION {
             return Some(self.probe.clone());
         }
-        self.regions
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(id.0 as usize)
-            .cloned()
+        self.regions.read().get(id.0 as usize).cloned()
     }
 
     /// Checks a request against its grant and the region's bounds. All transports go through this

@@ -1,10 +1,11 @@
 //! In-process transport. Enforces grants like the other transports.
 
+use std::borrow::Cow;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use crate::batch::{Batch, ChecksumVerifier, Direction, RegionId};
-use crate::descriptor::{RegionDescriptor, TransportKind, TransportOffer};
+use crate::descriptor::{RegionDescriptor, TransportKind};
 use crate::error::TransferError;
 use crate::grant::AccessRequest;
 use crate::host::Host;
@@ -25,28 +26,15 @@ impl Transport for InProcessTransport {
         TransportKind::Mem
     }
 
-    fn register(&self, _: RegionId, _: &Region) -> Result<(), TransferError> {
-        Ok(())
-    }
-
-    fn offer(&self, _: RegionId) -> Option<TransportOffer> {
-        Some(TransportOffer {
-            kind: TransportKind::Mem,
-            address: String::new(),
-        })
+    fn address(&self, _: RegionId) -> Option<String> {
+        Some(String::new())
     }
 
     fn connect(&self, peer: &RegionDescriptor) -> Result<Session, TransferError> {
-        let host = Host::find(peer.host);
-        let host = host
+        let host = Host::find(peer.host)
             .ok_or_else(|| TransferError::Unreachable("peer is not in this process".to_owned()))?;
-        Session::start(
-            TransportKind::Mem,
-            peer.host,
-            InProcessClient {
-                host: Arc::downgrade(&host),
-            },
-        )
+        let host = Arc::downgrade(&host);
+        Session::start(TransportKind::Mem, peer.host, || InProcessClient { host })
     }
 }
 
@@ -61,17 +49,12 @@ impl TransportClient for InProcessClient {
             .upgrade()
             .filter(|host| !host.shutdown.is_triggered())
             .ok_or(TransferError::PeerDisconnected)?;
-        let pages: Vec<(u64, u32)> = batch
-            .pages
-            .iter()
-            .map(|page| (page.remote, page.len))
-            .collect();
         let access = AccessRequest {
             token: batch.grant,
             direction: batch.direction,
             region: batch.remote,
         };
-        let (remote, grant) = host.authorize(access, &pages)?;
+        let (remote, grant) = host.authorize(access, &batch.remote_pages())?;
         copy_pages(batch, &remote, progress, || {
             if host.shutdown.is_triggered() {
                 return Err(TransferError::PeerDisconnected);
@@ -92,19 +75,15 @@ pub(crate) fn copy_pages(
     let mut keep_waiting = || progress.check_active().and_then(|()| check_lease());
     let _guards = match batch.direction {
         Direction::Pull => [
-            batch
-                .local
-                .lock_while(Vec::new(), batch.local_ranges(), &mut keep_waiting)?,
+            batch.lock_local(&mut keep_waiting)?,
             remote.lock_while(batch.remote_ranges(), Vec::new(), &mut keep_waiting)?,
         ],
         Direction::Push => [
             remote.lock_while(Vec::new(), batch.remote_ranges(), &mut keep_waiting)?,
-            batch
-                .local
-                .lock_while(batch.local_ranges(), Vec::new(), &mut keep_waiting)?,
+            batch.lock_local(&mut keep_waiting)?,
         ],
     };
-    let mut verifier = ChecksumVerifier::new(&batch.checksums, batch.pages.len());
+    let mut verifier = ChecksumVerifier::new(Cow::Borrowed(&batch.checksums), batch.pages.len());
     let mut verified = 0;
     for (index, page) in batch.pages.iter().enumerate() {
         if index % CHECK_INTERVAL_PAGES == 0 {
@@ -113,13 +92,8 @@ pub(crate) fn copy_pages(
             copy::fence();
             progress.advance(verified);
         }
-        let pointers = (
-            batch.local.ptr_at(page.local, u64::from(page.len)),
-            remote.ptr_at(page.remote, u64::from(page.len)),
-        );
-        let (Some(local), Some(remote)) = pointers else {
-            return Err(TransferError::OutOfBounds { page: index });
-        };
+        let local = batch.local.page_ptr(index, page.local, page.len)?;
+        let remote = remote.page_ptr(index, page.remote, page.len)?;
         let (from, to) = match batch.direction {
             Direction::Pull => (remote, local),
             Direction::Push => (local, remote),

@@ -48,9 +48,7 @@ mod ucx;
 
 use std::fmt;
 
-pub use batch::{
-    Batch, BatchGuard, Checksums, Direction, MAX_PAGE_BYTES, MAX_PAGES, Page, RegionId,
-};
+pub use batch::{Batch, Checksums, Direction, MAX_PAGE_BYTES, MAX_PAGES, Page, RegionId};
 pub use checksum::{combine_checksums, page_checksum};
 pub use descriptor::{HostId, PROTOCOL_VERSION, RegionDescriptor, TransportKind, TransportOffer};
 pub use error::{PeerRejection, TransferError};
@@ -73,10 +71,12 @@ pub trait Transport: fmt::Debug + Send + Sync {
     fn kind(&self) -> TransportKind;
 
     /// Registers a local region. An unsupported region is not an error; it is simply not offered.
-    fn register(&self, id: RegionId, region: &Region) -> Result<(), TransferError>;
+    fn register(&self, _id: RegionId, _region: &Region) -> Result<(), TransferError> {
+        Ok(())
+    }
 
     /// Returns the address for `region`, or `None` if this transport cannot serve it.
-    fn offer(&self, region: RegionId) -> Option<TransportOffer>;
+    fn address(&self, region: RegionId) -> Option<String>;
 
     /// Opens a session. Connecting may be lazy, in which case the first batch reports connection
     /// errors.

@@ -1,5 +1,6 @@
 //! Vectored socket I/O directly from and into region pages, with no user-space copy.
 
+use std::borrow::Cow;
 use std::hash::Hasher;
 use std::io::IoSlice;
 use std::ops::Range;
@@ -16,8 +17,12 @@ use crate::region::{Region, RegionGuard, page_range};
 /// Pages as (offset, length), in stream order.
 pub(crate) type PageList<'a> = &'a [(u64, u32)];
 
+const MAX_SEGMENT_PAGES: usize = 256;
+
+/// Splits pages into segments. Both peers compute the same split, so boundaries need not be sent.
 pub(crate) fn split_segments(pages: PageList<'_>) -> impl Iterator<Item = Segment> + '_ {
-    segments(|page| pages[page].1, pages.len())
+    let can_extend = |first, next| next - first < MAX_SEGMENT_PAGES;
+    segments(|page| pages[page].1, pages.len(), can_extend)
 }
 
 /// Returns a segment's byte ranges, coalescing adjacent pages.
@@ -27,12 +32,11 @@ fn segment_ranges(pages: PageList<'_>, segment: &Segment) -> Vec<Range<u64>> {
         let (offset, len) = pages[page];
         let is_whole_page =
             segment.pages.len() > 1 || (segment.page_offset == 0 && segment.bytes == len);
-        let (offset, len) = if is_whole_page {
-            (offset, len)
+        let range = if is_whole_page {
+            page_range(offset, len)
         } else {
-            (offset + u64::from(segment.page_offset), segment.bytes)
+            page_range(offset + u64::from(segment.page_offset), segment.bytes)
         };
-        let range = page_range(offset, len);
         match ranges.last_mut() {
             Some(last) if last.end == range.start => last.end = range.end,
             _ => ranges.push(range),
@@ -58,11 +62,8 @@ pub(crate) fn send_segment(
         let mut slices = Vec::with_capacity(ranges.len() + 1);
         slices.push(IoSlice::new(header));
         for range in &ranges {
-            slices.push(IoSlice::new(guard.bytes(range).ok_or(
-                TransferError::OutOfBounds {
-                    page: segment.pages.start,
-                },
-            )?));
+            let bytes = page_bytes(&guard, segment.pages.start, range)?;
+            slices.push(IoSlice::new(bytes));
         }
         let mut unsent = &mut slices[..];
         IoSlice::advance_slices(&mut unsent, sent);
@@ -90,7 +91,7 @@ impl<'a> PageReceiver<'a> {
         Self {
             guard,
             pages,
-            verifier: ChecksumVerifier::new(checksums, pages.len()),
+            verifier: ChecksumVerifier::new(Cow::Borrowed(checksums), pages.len()),
             hasher: None,
             verified: 0,
         }
@@ -103,16 +104,12 @@ impl<'a> PageReceiver<'a> {
         segment: &Segment,
         wait: &impl WaitContext,
     ) -> Result<usize, TransferError> {
-        let slices = self
+        let page = segment.pages.start;
+        let mut slices = self
             .guard
-            .io_slices_mut(&segment_ranges(self.pages, segment));
-        receive_vectored(
-            fd,
-            &mut slices.ok_or(TransferError::OutOfBounds {
-                page: segment.pages.start,
-            })?,
-            wait,
-        )?;
+            .io_slices_mut(&segment_ranges(self.pages, segment))
+            .ok_or(TransferError::OutOfBounds { page })?;
+        receive_vectored(fd, &mut slices, wait)?;
         self.verify_segment(segment)
     }
 
@@ -123,7 +120,7 @@ impl<'a> PageReceiver<'a> {
             for page in segment.pages.clone() {
                 let (offset, len) = self.pages[page];
                 let checksum = if self.verifier.is_enabled() {
-                    page_checksum(page_bytes(self.guard, page, offset, len)?)
+                    page_checksum(page_bytes(self.guard, page, &page_range(offset, len))?)
                 } else {
                     0
                 };
@@ -133,12 +130,8 @@ impl<'a> PageReceiver<'a> {
         }
         let page = segment.pages.start;
         if self.verifier.is_enabled() {
-            let bytes = page_bytes(
-                self.guard,
-                page,
-                self.pages[page].0 + u64::from(segment.page_offset),
-                segment.bytes,
-            )?;
+            let offset = self.pages[page].0 + u64::from(segment.page_offset);
+            let bytes = page_bytes(self.guard, page, &page_range(offset, segment.bytes))?;
             self.hasher.get_or_insert_with(XxHash3_64::new).write(bytes);
         }
         if segment.ends_page {
@@ -149,14 +142,13 @@ impl<'a> PageReceiver<'a> {
     }
 }
 
-fn page_bytes(
-    guard: &RegionGuard,
+fn page_bytes<'a>(
+    guard: &'a RegionGuard,
     page: usize,
-    offset: u64,
-    len: u32,
-) -> Result<&[u8], TransferError> {
+    range: &Range<u64>,
+) -> Result<&'a [u8], TransferError> {
     guard
-        .bytes(&page_range(offset, len))
+        .bytes(range)
         .ok_or(TransferError::OutOfBounds { page })
 }
 

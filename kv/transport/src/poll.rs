@@ -39,10 +39,8 @@ pub(crate) struct WakeEvent(OwnedFd);
 
 impl WakeEvent {
     pub(crate) fn new() -> Result<Self, TransferError> {
-        Ok(Self(eventfd(
-            0,
-            EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK,
-        )?))
+        let flags = EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK;
+        Ok(Self(eventfd(0, flags)?))
     }
 
     pub(crate) fn notify(&self) {
@@ -74,12 +72,7 @@ pub(crate) trait WaitContext {
 }
 
 fn poll_timeout(deadline: Option<Instant>) -> Option<Timespec> {
-    let remaining = deadline?.saturating_duration_since(Instant::now());
-    let secs = i64::try_from(remaining.as_secs()).unwrap_or(i64::MAX);
-    Some(Timespec {
-        tv_sec: secs,
-        tv_nsec: i64::from(remaining.subsec_nanos()),
-    })
+    Timespec::try_from(deadline?.saturating_duration_since(Instant::now())).ok()
 }
 
 /// Waits until `fd` is ready or has failed. Returns an error on timeout or cancellation.
@@ -133,11 +126,7 @@ pub(crate) fn is_readable(fd: BorrowedFd<'_>) -> bool {
 
 fn poll_now(fd: BorrowedFd<'_>, interest: PollFlags) -> PollFlags {
     let mut fds = [PollFd::from_borrowed_fd(fd, interest)];
-    let zero_timeout = Timespec {
-        tv_sec: 0,
-        tv_nsec: 0,
-    };
-    match poll(&mut fds, Some(&zero_timeout)) {
+    match poll(&mut fds, Some(&Timespec::default())) {
         Ok(_) => fds[0].revents(),
         Err(_) => PollFlags::empty(),
     }

@@ -20,7 +20,7 @@ const PAGE_ENTRY_BYTES: usize = 12;
 pub(crate) const MAX_ADDRESS_BYTES: usize = 16 << 10;
 
 /// Request opcode.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::FromRepr)]
 #[repr(u8)]
 pub(crate) enum Op {
     /// Streams pages from the server.
@@ -48,26 +48,6 @@ pub(crate) enum Op {
     MessagePush = 11,
 }
 
-impl Op {
-    fn from_byte(byte: u8) -> Option<Self> {
-        [
-            Self::Pull,
-            Self::Push,
-            Self::Map,
-            Self::MapWritable,
-            Self::BeginPull,
-            Self::BeginPush,
-            Self::End,
-            Self::OpenWorker,
-            Self::CheckLease,
-            Self::MessagePull,
-            Self::MessagePush,
-        ]
-        .into_iter()
-        .find(|op| *op as u8 == byte)
-    }
-}
-
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Request {
     pub(crate) op: Op,
@@ -92,33 +72,30 @@ pub(crate) struct Header {
 }
 
 fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
-    Some(u32::from_le_bytes(
-        bytes.get(offset..offset + 4)?.try_into().ok()?,
-    ))
+    Some(u32::from_le_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
 fn u64_at(bytes: &[u8], offset: usize) -> Option<u64> {
-    Some(u64::from_le_bytes(
-        bytes.get(offset..offset + 8)?.try_into().ok()?,
-    ))
+    Some(u64::from_le_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
 impl Request {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let (group_size, sums): (u32, &[u64]) = match &self.checksums {
+        let (group_size, checksums): (u32, &[u64]) = match &self.checksums {
             Checksums::None => (0, &[]),
-            Checksums::Pages(sums) => (0, sums),
+            Checksums::Pages(checksums) => (0, checksums),
             Checksums::Groups { pages, checksums } => (*pages, checksums),
         };
-        let mut out =
-            Vec::with_capacity(HEADER_BYTES + self.pages.len() * PAGE_ENTRY_BYTES + sums.len() * 8);
+        let mut out = Vec::with_capacity(
+            HEADER_BYTES + self.pages.len() * PAGE_ENTRY_BYTES + checksums.len() * 8,
+        );
         out.extend_from_slice(&MAGIC.to_le_bytes());
         out.extend_from_slice(&PROTOCOL_VERSION.to_le_bytes());
         out.extend_from_slice(&[self.op as u8, 0]);
         out.extend_from_slice(&self.region.0.to_le_bytes());
         out.extend_from_slice(&(self.pages.len() as u32).to_le_bytes());
         out.extend_from_slice(&self.token.0);
-        for value in [self.timeout_ms, sums.len() as u32, group_size] {
+        for value in [self.timeout_ms, checksums.len() as u32, group_size] {
             out.extend_from_slice(&value.to_le_bytes());
         }
         out.resize(HEADER_BYTES, 0);
@@ -126,8 +103,9 @@ impl Request {
             out.extend_from_slice(&offset.to_le_bytes());
             out.extend_from_slice(&len.to_le_bytes());
         }
-        sums.iter()
-            .for_each(|sum| out.extend_from_slice(&sum.to_le_bytes()));
+        checksums
+            .iter()
+            .for_each(|checksum| out.extend_from_slice(&checksum.to_le_bytes()));
         out
     }
 }
@@ -144,7 +122,7 @@ impl Header {
         let mut token = [0; 16];
         token.copy_from_slice(&bytes[16..32]);
         let header = Self {
-            op: Op::from_byte(bytes[6]).ok_or(PeerRejection::Malformed)?,
+            op: Op::from_repr(bytes[6]).ok_or(PeerRejection::Malformed)?,
             region: RegionId(read_u32(8)?),
             token: GrantToken(token),
             timeout_ms: read_u32(32)?,
@@ -158,11 +136,7 @@ impl Header {
         };
         let is_valid = header.num_pages <= MAX_PAGES
             && (header.num_checksums == 0 || header.num_checksums == expected_checksums);
-        if is_valid {
-            Ok(header)
-        } else {
-            Err(PeerRejection::Malformed)
-        }
+        is_valid.then_some(header).ok_or(PeerRejection::Malformed)
     }
 
     pub(crate) fn body_len(&self) -> usize {
@@ -173,12 +147,15 @@ impl Header {
         if body.len() != self.body_len() {
             return Err(PeerRejection::Malformed);
         }
-        let (pages, sums) = body.split_at(self.num_pages * PAGE_ENTRY_BYTES);
+        let (pages, checksums) = body.split_at(self.num_pages * PAGE_ENTRY_BYTES);
         let page = |bytes: &[u8]| Some((u64_at(bytes, 0)?, u32_at(bytes, 8)?));
         let pages: Option<Vec<(u64, u32)>> =
             pages.chunks_exact(PAGE_ENTRY_BYTES).map(page).collect();
-        let sums: Option<Vec<u64>> = sums.chunks_exact(8).map(|bytes| u64_at(bytes, 0)).collect();
-        let (Some(pages), Some(checksums)) = (pages, sums) else {
+        let checksums: Option<Vec<u64>> = checksums
+            .chunks_exact(8)
+            .map(|bytes| u64_at(bytes, 0))
+            .collect();
+        let (Some(pages), Some(checksums)) = (pages, checksums) else {
             return Err(PeerRejection::Malformed);
         };
         let checksums = match (checksums.is_empty(), self.group_size) {
@@ -189,18 +166,11 @@ impl Header {
                 checksums,
             },
         };
-        let Self {
-            op,
-            region,
-            token,
-            timeout_ms,
-            ..
-        } = self;
         Ok(Request {
-            op,
-            region,
-            token,
-            timeout_ms,
+            op: self.op,
+            region: self.region,
+            token: self.token,
+            timeout_ms: self.timeout_ms,
             pages,
             checksums,
         })

@@ -67,15 +67,11 @@ impl Region {
     /// Allocates `len` zeroed bytes (at least 1) in a memfd that local peers can map. The memfd is
     /// sealed against resizing, and pages are faulted in lazily.
     pub fn shared(name: &str, len: usize) -> Result<Self, TransferError> {
-        let fd = fs::memfd_create(
-            name,
-            fs::MemfdFlags::CLOEXEC | fs::MemfdFlags::ALLOW_SEALING,
-        )?;
+        let flags = fs::MemfdFlags::CLOEXEC | fs::MemfdFlags::ALLOW_SEALING;
+        let fd = fs::memfd_create(name, flags)?;
         fs::ftruncate(&fd, len.max(1) as u64)?;
-        fs::fcntl_add_seals(
-            &fd,
-            fs::SealFlags::SHRINK | fs::SealFlags::GROW | fs::SealFlags::SEAL,
-        )?;
+        let seals = fs::SealFlags::SHRINK | fs::SealFlags::GROW | fs::SealFlags::SEAL;
+        fs::fcntl_add_seals(&fd, seals)?;
         Self::map(fd, len.max(1), true)
     }
 
@@ -114,22 +110,11 @@ impl Region {
     }
 
     fn map(fd: OwnedFd, len: usize, writable: bool) -> Result<Self, TransferError> {
-        let protection = if writable {
-            mm::ProtFlags::READ | mm::ProtFlags::WRITE
-        } else {
-            mm::ProtFlags::READ
-        };
+        let mut protection = mm::ProtFlags::READ;
+        protection.set(mm::ProtFlags::WRITE, writable);
+        let flags = mm::MapFlags::SHARED;
         // SAFETY: a new mapping at an address that the kernel chooses.
-        let base = unsafe {
-            mm::mmap(
-                ptr::null_mut(),
-                len,
-                protection,
-                mm::MapFlags::SHARED,
-                &fd,
-                0,
-            )?
-        };
+        let base = unsafe { mm::mmap(ptr::null_mut(), len, protection, flags, &fd, 0)? };
         // SAFETY: the advice applies to the mapping above and has no effect without huge pages.
         let _without_huge_pages = unsafe { mm::madvise(base, len, mm::Advice::LinuxHugepage) };
         Ok(Self {
@@ -179,11 +164,8 @@ impl Region {
         } else {
             fs::OFlags::RDONLY
         };
-        Ok(fs::open(
-            path,
-            access | fs::OFlags::CLOEXEC,
-            fs::Mode::empty(),
-        )?)
+        let flags = access | fs::OFlags::CLOEXEC;
+        Ok(fs::open(path, flags, fs::Mode::empty())?)
     }
 
     /// The base address, stable while any handle lives. Dereferencing it requires a [`RegionGuard`]
@@ -209,6 +191,17 @@ impl Region {
         // `offset` is at most `len()`, so it fits in a `usize`.
         self.contains(offset, len)
             .then(|| self.map.base.wrapping_add(offset as usize))
+    }
+
+    /// Like [`Region::ptr_at`], but reports an invalid range as an error in `page`.
+    pub(crate) fn page_ptr(
+        &self,
+        page: usize,
+        offset: u64,
+        len: u32,
+    ) -> Result<*mut u8, TransferError> {
+        self.ptr_at(offset, u64::from(len))
+            .ok_or(TransferError::OutOfBounds { page })
     }
 
     /// Locks `reads` for shared and `writes` for exclusive access, waiting up to 30 s for
@@ -266,14 +259,8 @@ impl Region {
         pages: &[(u64, u32)],
         keep_waiting: impl FnMut() -> Result<(), TransferError>,
     ) -> Result<RegionGuard, TransferError> {
-        self.lock_while(
-            Vec::new(),
-            pages
-                .iter()
-                .map(|(offset, len)| page_range(*offset, *len))
-                .collect(),
-            keep_waiting,
-        )
+        let writes = pages.iter().map(|(offset, len)| page_range(*offset, *len));
+        self.lock_while(Vec::new(), writes.collect(), keep_waiting)
     }
 
     /// Copies from the region. Returns `None` if the range is out of bounds or cannot be
@@ -342,11 +329,8 @@ impl RegionGuard {
     pub(crate) fn io_slices_mut(&mut self, ranges: &[Range<u64>]) -> Option<Vec<IoSliceMut<'_>>> {
         RangeSet::disjoint(ranges.to_vec())?;
         let borrow = |range: &Range<u64>| {
-            let len = self
-                .claim
-                .writes
-                .covers(range)
-                .then(|| range.end - range.start)?;
+            let locked = self.claim.writes.covers(range);
+            let len = locked.then(|| range.end - range.start)?;
             let start = self.region.ptr_at(range.start, len)?;
             // SAFETY: in bounds, locked exclusively and disjoint from the other slices, which all
             // borrow `self` mutably.

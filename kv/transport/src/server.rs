@@ -17,12 +17,10 @@ use rustix::event::PollFlags;
 use crate::batch::{Checksums, Direction};
 use crate::error::{PeerRejection, TransferError};
 use crate::grant::{AccessRequest, GrantGuard};
-use crate::host::Host;
+use crate::host::{Host, ServerWaitContext};
 use crate::page_io::{PageReceiver, drain, send_segment, split_segments};
 use crate::poll::{WaitContext, receive, send, wait_any};
-use crate::protocol::{
-    HEADER_BYTES, Header, MAX_ADDRESS_BYTES, Op, RESPONSE_BYTES, Request, encode_response,
-};
+use crate::protocol::{HEADER_BYTES, Header, MAX_ADDRESS_BYTES, Op, Request, encode_response};
 use crate::region::{Region, RegionGuard};
 use crate::server_backend::{MessageTransfer, PeerWorker, ServerBackend};
 use crate::sockets;
@@ -85,37 +83,28 @@ fn accept_loop(
         .map(AsFd::as_fd)
         .chain(unix_listener.iter().map(AsFd::as_fd))
         .collect();
+    let serve = |fd: OwnedFd, is_unix| {
+        let connection = Connection {
+            host: Arc::clone(host),
+            fd,
+            is_unix,
+            backend: backend.clone(),
+        };
+        spawn_connection(connection, &num_connections);
+    };
     while wait_any(&listeners, PollFlags::IN, &host.shutdown.wait_context(None)).is_ok() {
         if let Some(listener) = tcp
             && let Ok((socket, _)) = listener.accept()
+            && sockets::configure_tcp(socket.as_fd()).is_ok()
         {
-            let configured = sockets::configure_tcp(socket.as_fd());
-            if configured.is_ok() {
-                spawn_connection(
-                    Connection {
-                        host: Arc::clone(host),
-                        fd: socket.into(),
-                        unix_listener: false,
-                        backend: backend.clone(),
-                    },
-                    &num_connections,
-                );
-            }
+            serve(socket.into(), false);
         }
         if let Some(listener) = unix_listener
             && let Ok((socket, _)) = listener.accept()
             && sockets::is_same_user_or_root(socket.as_fd())
             && socket.set_nonblocking(true).is_ok()
         {
-            spawn_connection(
-                Connection {
-                    host: Arc::clone(host),
-                    fd: socket.into(),
-                    unix_listener: true,
-                    backend: backend.clone(),
-                },
-                &num_connections,
-            );
+            serve(socket.into(), true);
         }
     }
 }
@@ -143,7 +132,7 @@ struct Connection {
     host: Arc<Host>,
     fd: OwnedFd,
     /// Unix sockets can pass file descriptors.
-    unix_listener: bool,
+    is_unix: bool,
     backend: Option<Arc<dyn ServerBackend>>,
 }
 
@@ -155,10 +144,8 @@ impl Connection {
         let mut worker: Option<Box<dyn PeerWorker>> = None;
         loop {
             if let Some(worker) = &worker {
-                worker.progress_until_readable(
-                    self.fd.as_fd(),
-                    &self.host.shutdown.wait_context(None),
-                )?;
+                let wait = self.host.shutdown.wait_context(None);
+                worker.progress_until_readable(self.fd.as_fd(), &wait)?;
             }
             let request = self.next_request(timeout)?;
             match request.op {
@@ -166,10 +153,48 @@ impl Connection {
                 Op::MessagePull | Op::MessagePush => {
                     self.transfer_messages(&request, worker.as_deref())?
                 }
-                _ => self.dispatch(request, &mut one_sided)?,
+                Op::Pull => self.pull(&request)?,
+                Op::Push => self.push(&request)?,
+                Op::Map | Op::MapWritable => self.map(&request)?,
+                Op::BeginPull | Op::BeginPush => self.begin_one_sided(request, &mut one_sided)?,
+                Op::CheckLease => {
+                    let grant = &one_sided.as_ref().ok_or(PeerRejection::Malformed)?.grant;
+                    match grant.check_valid(Instant::now()) {
+                        Ok(()) => self.respond(Ok(()), remaining_lease_ms(grant))?,
+                        Err(reason) => self.respond(Err(&reason.into()), 0)?,
+                    }
+                }
+                Op::End => {
+                    let mut access = one_sided.take().ok_or(PeerRejection::Malformed)?;
+                    let outcome = access.finish();
+                    drop(access);
+                    self.respond(outcome.as_ref().copied(), 0)?;
+                }
             }
             timeout = None;
         }
+    }
+
+    fn io_wait(&self) -> ServerWaitContext<'_> {
+        self.host.shutdown.wait_context(Some(IO_TIMEOUT))
+    }
+
+    fn transfer_wait(&self, request: &Request) -> ServerWaitContext<'_> {
+        let timeout = Duration::from_millis(request.timeout_ms.into()).min(MAX_TRANSFER_TIMEOUT);
+        self.host.shutdown.wait_context(Some(timeout))
+    }
+
+    fn authorize(&self, request: &Request) -> Result<(Region, GrantGuard), PeerRejection> {
+        let direction = match request.op {
+            Op::Push | Op::BeginPush | Op::MapWritable | Op::MessagePush => Direction::Push,
+            _ => Direction::Pull,
+        };
+        let access = AccessRequest {
+            token: request.token,
+            direction,
+            region: request.region,
+        };
+        self.host.authorize(access, &request.pages)
     }
 
     fn open_worker(
@@ -177,7 +202,7 @@ impl Connection {
         request: &Request,
         worker: &mut Option<Box<dyn PeerWorker>>,
     ) -> Result<(), TransferError> {
-        if let Err(reason) = self.host.authorize(access_request(request), &request.pages) {
+        if let Err(reason) = self.authorize(request) {
             return self.reject(reason);
         }
         let Some(backend) = self.backend.clone() else {
@@ -188,11 +213,7 @@ impl Connection {
             return Err(PeerRejection::Malformed.into());
         }
         let mut peer_address = vec![0; len];
-        receive(
-            self.fd.as_fd(),
-            &mut peer_address,
-            &self.host.shutdown.wait_context(Some(IO_TIMEOUT)),
-        )?;
+        receive(self.fd.as_fd(), &mut peer_address, &self.io_wait())?;
         let opened = match backend.open_worker(&peer_address) {
             Ok(opened) => worker.insert(opened),
             Err(error) => {
@@ -201,11 +222,7 @@ impl Connection {
             }
         };
         self.respond(Ok(()), opened.address().len() as u32)?;
-        send(
-            self.fd.as_fd(),
-            opened.address(),
-            &self.host.shutdown.wait_context(Some(IO_TIMEOUT)),
-        )
+        send(self.fd.as_fd(), opened.address(), &self.io_wait())
     }
 
     fn next_request(&self, timeout: Option<Duration>) -> Result<Request, TransferError> {
@@ -219,33 +236,20 @@ impl Connection {
     fn read_request(&self, timeout: Option<Duration>) -> Result<Request, TransferError> {
         let mut header = [0; HEADER_BYTES];
         // The next request often follows immediately, so spin on established connections.
-        let wait = self.host.shutdown.wait_context(timeout);
-        let wait = if timeout.is_none() {
-            wait.with_spin()
-        } else {
-            wait
-        };
+        let mut wait = self.host.shutdown.wait_context(timeout);
+        if timeout.is_none() {
+            wait = wait.with_spin();
+        }
         receive(self.fd.as_fd(), &mut header, &wait)?;
         let header = Header::decode(&header)?;
         let mut body = vec![0; header.body_len()];
-        receive(
-            self.fd.as_fd(),
-            &mut body,
-            &self
-                .host
-                .shutdown
-                .wait_context(Some(IO_TIMEOUT))
-                .with_spin(),
-        )?;
+        receive(self.fd.as_fd(), &mut body, &self.io_wait().with_spin())?;
         Ok(header.decode_body(&body)?)
     }
 
     fn respond(&self, result: Result<(), &TransferError>, value: u32) -> Result<(), TransferError> {
-        send(
-            self.fd.as_fd(),
-            &encode_response(result, value),
-            &self.host.shutdown.wait_context(Some(IO_TIMEOUT)),
-        )
+        let response = encode_response(result, value);
+        send(self.fd.as_fd(), &response, &self.io_wait())
     }
 
     /// Sends a rejection. Closes the connection if the token is unknown.
@@ -258,62 +262,23 @@ impl Connection {
         }
     }
 
-    fn dispatch(
-        &self,
-        request: Request,
-        one_sided: &mut Option<OneSidedAccess>,
-    ) -> Result<(), TransferError> {
-        match request.op {
-            Op::Pull => self.pull(&request),
-            Op::Push => self.push(&request),
-            Op::Map | Op::MapWritable => self.map(&request),
-            Op::BeginPull | Op::BeginPush => self.begin_one_sided(request, one_sided),
-            Op::CheckLease => {
-                let OneSidedAccess { grant, .. } = one_sided
-                    .as_ref()
-                    .ok_or(TransferError::Rejected(PeerRejection::Malformed))?;
-                match grant.check_valid(Instant::now()) {
-                    Ok(()) => self.respond(Ok(()), remaining_lease_ms(grant)),
-                    Err(reason) => self.respond(Err(&reason.into()), 0),
-                }
-            }
-            Op::End => {
-                let mut one_sided = one_sided
-                    .take()
-                    .ok_or(TransferError::Rejected(PeerRejection::Malformed))?;
-                let outcome = one_sided.finish();
-                drop(one_sided);
-                self.respond(outcome.as_ref().copied(), 0)
-            }
-            Op::OpenWorker | Op::MessagePull | Op::MessagePush => {
-                Err(PeerRejection::Malformed.into())
-            }
-        }
-    }
-
     /// Transfers pages as active messages through this connection's UCX worker.
     fn transfer_messages(
         &self,
         request: &Request,
         worker: Option<&dyn PeerWorker>,
     ) -> Result<(), TransferError> {
-        let worker = worker.ok_or(TransferError::Rejected(PeerRejection::Malformed))?;
-        let (region, grant) = match self.host.authorize(access_request(request), &request.pages) {
+        let worker = worker.ok_or(PeerRejection::Malformed)?;
+        let (region, grant) = match self.authorize(request) {
             Ok(authorized) => authorized,
             Err(reason) => return self.reject(reason),
         };
         let check_lease = || Ok(grant.check_valid(Instant::now())?);
-        let Request {
-            pages, checksums, ..
-        } = request;
-        let wait = self
-            .host
-            .shutdown
-            .wait_context(Some(request_timeout(request)));
+        let wait = self.transfer_wait(request);
         let transfer = MessageTransfer {
             region: &region,
-            pages,
-            checksums,
+            pages: &request.pages,
+            checksums: &request.checksums,
             fd: self.fd.as_fd(),
             wait: &wait,
             check_lease: &check_lease,
@@ -346,10 +311,7 @@ impl Connection {
         request: &Request,
         grant: &GrantGuard,
     ) -> Result<RegionGuard, TransferError> {
-        let wait = self
-            .host
-            .shutdown
-            .wait_context(Some(request_timeout(request)));
+        let wait = self.transfer_wait(request);
         region.lock_destination(&request.pages, || {
             grant.check_valid(Instant::now())?;
             wait.check_active()
@@ -361,10 +323,7 @@ impl Connection {
         request: Request,
         one_sided: &mut Option<OneSidedAccess>,
     ) -> Result<(), TransferError> {
-        let (region, grant) = match self
-            .host
-            .authorize(access_request(&request), &request.pages)
-        {
+        let (region, grant) = match self.authorize(&request) {
             Ok(authorized) => authorized,
             Err(reason) => return self.reject(reason),
         };
@@ -378,67 +337,43 @@ impl Connection {
     }
 
     fn pull(&self, request: &Request) -> Result<(), TransferError> {
-        let (region, grant) = match self.host.authorize(access_request(request), &request.pages) {
+        let (region, grant) = match self.authorize(request) {
             Ok(authorized) => authorized,
             Err(reason) => return self.reject(reason),
         };
-        let wait = self
-            .host
-            .shutdown
-            .wait_context(Some(request_timeout(request)));
-        send(self.fd.as_fd(), &encode_response(Ok(()), 0), &wait)?;
+        let wait = self.transfer_wait(request);
+        let fd = self.fd.as_fd();
+        send(fd, &encode_response(Ok(()), 0), &wait)?;
         for segment in split_segments(&request.pages) {
             if let Err(reason) = grant.check_valid(Instant::now()) {
-                return send(
-                    self.fd.as_fd(),
-                    &encode_response(Err(&reason.into()), 0),
-                    &wait,
-                );
+                return send(fd, &encode_response(Err(&reason.into()), 0), &wait);
             }
             let header = encode_response(Ok(()), segment.bytes);
-            send_segment(
-                self.fd.as_fd(),
-                &header,
-                &region,
-                &request.pages,
-                &segment,
-                &wait,
-            )?;
+            send_segment(fd, &header, &region, &request.pages, &segment, &wait)?;
         }
         // The last segment is valid only if the lease outlasted the read.
         match grant.check_valid(Instant::now()) {
-            Ok(()) => send(self.fd.as_fd(), &encode_response(Ok(()), 0), &wait),
-            Err(reason) => send(
-                self.fd.as_fd(),
-                &encode_response(Err(&reason.into()), 0),
-                &wait,
-            ),
+            Ok(()) => send(fd, &encode_response(Ok(()), 0), &wait),
+            Err(reason) => send(fd, &encode_response(Err(&reason.into()), 0), &wait),
         }
     }
 
     fn push(&self, request: &Request) -> Result<(), TransferError> {
-        let (region, grant) = match self.host.authorize(access_request(request), &request.pages) {
+        let (region, grant) = match self.authorize(request) {
             Ok(authorized) => authorized,
             Err(reason) => return self.reject(reason),
         };
-        let wait = self
-            .host
-            .shutdown
-            .wait_context(Some(request_timeout(request)));
+        let wait = self.transfer_wait(request);
         let mut guard = self.lock_destination(&region, request, &grant)?;
         send(self.fd.as_fd(), &encode_response(Ok(()), 0), &wait)?;
         let mut receiver = PageReceiver::new(&mut guard, &request.pages, &request.checksums);
         for segment in split_segments(&request.pages) {
-            let lease_status = grant
-                .check_valid(Instant::now())
-                .map_err(TransferError::from);
-            let result = lease_status.and_then(|()| {
-                receiver
-                    .receive_segment(self.fd.as_fd(), &segment, &wait)
-                    .map(drop)
-            });
+            let result = match grant.check_valid(Instant::now()) {
+                Ok(()) => receiver.receive_segment(self.fd.as_fd(), &segment, &wait),
+                Err(reason) => Err(reason.into()),
+            };
             match result {
-                Ok(()) => {}
+                Ok(_) => {}
                 Err(error @ (TransferError::Checksum { .. } | TransferError::Rejected(_))) => {
                     // Report the error immediately so that the peer stops. Then drain the socket,
                     // because closing with unread data sends a reset that could overtake the
@@ -459,35 +394,14 @@ impl Connection {
 
     fn map(&self, request: &Request) -> Result<(), TransferError> {
         let writable = request.op == Op::MapWritable;
-        let region = match self.host.authorize(access_request(request), &request.pages) {
-            Ok((region, _)) if self.unix_listener && region.fd().is_some() => region,
+        let region = match self.authorize(request) {
+            Ok((region, _)) if self.is_unix && region.fd().is_some() => region,
             Ok(_) => return self.reject(PeerRejection::NotOffered),
             Err(reason) => return self.reject(reason),
         };
-        let bytes: [u8; RESPONSE_BYTES] = encode_response(Ok(()), 0);
-        sockets::send_with_fd(
-            self.fd.as_fd(),
-            &bytes,
-            region.reopen_fd(writable)?.as_fd(),
-            &self.host.shutdown.wait_context(Some(IO_TIMEOUT)),
-        )
-    }
-}
-
-fn access_request(request: &Request) -> AccessRequest {
-    let is_push = matches!(
-        request.op,
-        Op::Push | Op::BeginPush | Op::MapWritable | Op::MessagePush
-    );
-    let direction = if is_push {
-        Direction::Push
-    } else {
-        Direction::Pull
-    };
-    AccessRequest {
-        token: request.token,
-        direction,
-        region: request.region,
+        let response = encode_response(Ok(()), 0);
+        let memfd = region.reopen_fd(writable)?;
+        sockets::send_with_fd(self.fd.as_fd(), &response, memfd.as_fd(), &self.io_wait())
     }
 }
 
@@ -498,17 +412,11 @@ fn remaining_lease_ms(grant: &GrantGuard) -> u32 {
         .saturating_add(1)
 }
 
-fn request_timeout(request: &Request) -> Duration {
-    Duration::from_millis(u64::from(request.timeout_ms)).min(MAX_TRANSFER_TIMEOUT)
-}
-
 pub(crate) fn advertised_addr(
     listener: &TcpListener,
     advertise: Option<std::net::IpAddr>,
 ) -> Option<SocketAddr> {
     let bound = listener.local_addr().ok()?;
-    Some(SocketAddr::new(
-        advertise.unwrap_or(bound.ip()),
-        bound.port(),
-    ))
+    let ip = advertise.unwrap_or(bound.ip());
+    Some(SocketAddr::new(ip, bound.port()))
 }

@@ -4,11 +4,13 @@
 //! runtime. Each batch has its own timeout, and a failed batch does not affect the next.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::batch::Batch;
 use crate::descriptor::{HostId, TransportKind};
@@ -57,12 +59,6 @@ struct SessionState {
     bandwidth: BandwidthEstimator,
 }
 
-impl SessionState {
-    fn set_current(&self, progress: Option<Arc<TransferProgress>>) {
-        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = progress;
-    }
-}
-
 /// A connection to a peer's memory. Dropping it cancels unfinished transfers.
 #[derive(Debug)]
 pub struct Session {
@@ -73,40 +69,26 @@ pub struct Session {
 }
 
 impl Session {
-    pub(crate) fn start(
+    /// Constructs the client on the session thread, because some clients are not `Send`.
+    pub(crate) fn start<C: TransportClient>(
         kind: TransportKind,
         peer: HostId,
-        client: impl TransportClient + Send,
-    ) -> Result<Self, TransferError> {
-        Self::start_with(kind, peer, || client)
-    }
-
-    /// Constructs the client on the session thread, for clients that are not `Send`.
-    pub(crate) fn start_with<W: TransportClient>(
-        kind: TransportKind,
-        peer: HostId,
-        make_client: impl FnOnce() -> W + Send + 'static,
+        make_client: impl FnOnce() -> C + Send + 'static,
     ) -> Result<Self, TransferError> {
         let (jobs, queue) = sync_channel(MAX_QUEUED_BATCHES);
-        let closing = AtomicBool::new(false);
-        let current = Mutex::new(None);
-        let shared = SessionState {
+        let shared = Arc::new(SessionState {
             wake_event: Arc::new(WakeEvent::new()?),
-            closing,
-            current,
+            closing: AtomicBool::new(false),
+            current: Mutex::new(None),
             bandwidth: BandwidthEstimator::default(),
-        };
-        let shared = Arc::new(shared);
+        });
         let thread = thread::Builder::new().name(format!("kv-{kind}"));
         let thread_state = Arc::clone(&shared);
         // The thread is detached and exits when the queue closes. Batch guards keep pages reserved
         // until then.
         thread.spawn(move || {
-            if catch_unwind(AssertUnwindSafe(|| {
-                run_session(make_client(), &queue, &thread_state)
-            }))
-            .is_err()
-            {
+            let run = AssertUnwindSafe(|| run_session(make_client(), &queue, &thread_state));
+            if catch_unwind(run).is_err() {
                 fail_transfers(&queue, &thread_state);
             }
         })?;
@@ -161,12 +143,7 @@ impl Session {
 impl Drop for Session {
     fn drop(&mut self) {
         self.shared.closing.store(true, Ordering::Release);
-        if let Some(progress) = &*self
-            .shared
-            .current
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-        {
+        if let Some(progress) = &*self.shared.current.lock() {
             progress.cancel();
         }
     }
@@ -175,11 +152,7 @@ impl Drop for Session {
 /// Fails the current transfer and all later ones after a transport panic, so that the caller
 /// reconnects.
 fn fail_transfers(queue: &Receiver<(Batch, Arc<TransferProgress>)>, shared: &SessionState) {
-    let current = shared
-        .current
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .take();
+    let current = shared.current.lock().take();
     if let Some(progress) = current {
         progress.finish(Err(TransferError::PeerDisconnected));
     }
@@ -197,7 +170,7 @@ fn run_session(
     // Batches often arrive back to back, so spin before blocking.
     let next = || spin_until(|| queue.try_recv().ok()).or_else(|| queue.recv().ok());
     while let Some((batch, progress)) = next() {
-        shared.set_current(Some(Arc::clone(&progress)));
+        *shared.current.lock() = Some(Arc::clone(&progress));
         // Checked after setting `current`, so that either this check or `Session::drop` cancels the
         // batch.
         if shared.closing.load(Ordering::Acquire) {
@@ -212,7 +185,7 @@ fn run_session(
         if outcome.is_ok() && bytes >= MIN_BANDWIDTH_SAMPLE_BYTES {
             shared.bandwidth.record(bytes, elapsed);
         }
-        shared.set_current(None);
+        *shared.current.lock() = None;
         // Drop the guard before publishing the result: the caller may reuse the pages immediately.
         drop(batch);
         progress.finish(outcome.map(|()| TransferStats { bytes, elapsed }));

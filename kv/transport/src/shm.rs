@@ -11,20 +11,20 @@
 
 use std::collections::HashMap;
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustix::io;
 
 use crate::batch::{Batch, Checksums, Direction, RegionId};
-use crate::descriptor::{HostId, RegionDescriptor, TransportKind, TransportOffer};
+use crate::descriptor::{HostId, RegionDescriptor, TransportKind};
 use crate::error::{PeerRejection, TransferError};
 use crate::in_process::copy_pages;
-use crate::poll::{WaitContext, is_closed, receive, send};
-use crate::protocol::{Op, RESPONSE_BYTES, Request, decode_response};
+use crate::poll::{is_closed, receive, send};
+use crate::protocol::{Op, RESPONSE_BYTES, decode_response};
 use crate::region::Region;
 use crate::session::{Session, TransportClient};
-use crate::tcp::{build_request, read_response};
+use crate::tcp::{control_request, read_response, send_request};
 use crate::transfer::TransferProgress;
 use crate::{Transport, sockets};
 
@@ -54,24 +54,14 @@ impl Transport for ShmTransport {
 
     fn register(&self, id: RegionId, region: &Region) -> Result<(), TransferError> {
         if region.fd().is_some() {
-            self.shared_regions
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .push(id);
+            self.shared_regions.lock().push(id);
         }
         Ok(())
     }
 
-    fn offer(&self, region: RegionId) -> Option<TransportOffer> {
-        let shared_regions = self
-            .shared_regions
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        let address = self.socket_name.clone();
-        shared_regions.contains(&region).then_some(TransportOffer {
-            kind: TransportKind::Shm,
-            address,
-        })
+    fn address(&self, region: RegionId) -> Option<String> {
+        let is_shared = self.shared_regions.lock().contains(&region);
+        is_shared.then(|| self.socket_name.clone())
     }
 
     fn connect(&self, peer: &RegionDescriptor) -> Result<Session, TransferError> {
@@ -88,7 +78,7 @@ impl Transport for ShmTransport {
             response_pending: false,
             mappings: HashMap::new(),
         };
-        Session::start(TransportKind::Shm, peer.host, client)
+        Session::start(TransportKind::Shm, peer.host, || client)
     }
 }
 
@@ -108,11 +98,8 @@ struct ShmClient {
 
 impl TransportClient for ShmClient {
     fn run(&mut self, batch: &Batch, progress: &TransferProgress) -> Result<(), TransferError> {
-        let socket = match self
-            .socket
-            .take()
-            .filter(|socket| !is_closed(socket.as_fd()))
-        {
+        let cached_socket = self.socket.take();
+        let socket = match cached_socket.filter(|socket| !is_closed(socket.as_fd())) {
             Some(socket) => socket,
             None => {
                 self.response_pending = false;
@@ -188,7 +175,7 @@ impl ShmClient {
         if Instant::now() >= transfer.lease_expiry {
             return transfer.finish();
         }
-        self.deferred_end = Some(transfer.encode_control(Op::End));
+        self.deferred_end = Some(control_request(Op::End, batch, progress).encode());
         Ok(())
     }
 
@@ -202,18 +189,11 @@ impl ShmClient {
         let key = (batch.remote, batch.direction);
         let writable = batch.direction == Direction::Push;
         let op = if writable { Op::MapWritable } else { Op::Map };
-        let message = Request {
-            pages: Vec::new(),
-            checksums: Checksums::None,
-            ..build_request(op, batch, progress.deadline())
-        };
-        send(socket.as_fd(), &message.encode(), progress)?;
+        let request = control_request(op, batch, progress);
+        send(socket.as_fd(), &request.encode(), progress)?;
         let (response, fd) = sockets::receive_with_fd(socket.as_fd(), progress)?;
         decode_response(&response)?;
-        let region = Region::from_peer_fd(
-            fd.ok_or(TransferError::Rejected(PeerRejection::Malformed))?,
-            writable,
-        )?;
+        let region = Region::from_peer_fd(fd.ok_or(PeerRejection::Malformed)?, writable)?;
         self.mappings.insert(key, region.clone());
         Ok(region)
     }
@@ -250,11 +230,7 @@ impl<'a> OneSidedTransfer<'a> {
             Direction::Pull => Op::BeginPull,
             Direction::Push => Op::BeginPush,
         };
-        let message = Request {
-            checksums,
-            ..build_request(op, batch, progress.deadline())
-        };
-        send(socket.as_fd(), &message.encode(), progress)?;
+        send_request(socket, op, batch, checksums, progress)?;
         Ok(Self {
             socket,
             batch,
@@ -263,12 +239,9 @@ impl<'a> OneSidedTransfer<'a> {
         })
     }
 
-    fn wait_authorized(self) -> Result<Self, TransferError> {
-        let lease_expiry = deadline_after_ms(read_response(self.socket, self.progress)?);
-        Ok(Self {
-            lease_expiry,
-            ..self
-        })
+    fn wait_authorized(mut self) -> Result<Self, TransferError> {
+        self.lease_expiry = deadline_after_ms(read_response(self.socket, self.progress)?);
+        Ok(self)
     }
 
     /// Checks the connection and the lease. Queries the owner only after the last known expiry.
@@ -288,18 +261,9 @@ impl<'a> OneSidedTransfer<'a> {
     }
 
     fn call(&self, op: Op) -> Result<u32, TransferError> {
-        send(self.socket.as_fd(), &self.encode_control(op), self.progress)?;
+        let request = control_request(op, self.batch, self.progress);
+        send(self.socket.as_fd(), &request.encode(), self.progress)?;
         read_response(self.socket, self.progress)
-    }
-
-    fn encode_control(&self, op: Op) -> Vec<u8> {
-        let message = build_request(op, self.batch, self.progress.deadline());
-        Request {
-            pages: Vec::new(),
-            checksums: Checksums::None,
-            ..message
-        }
-        .encode()
     }
 }
 

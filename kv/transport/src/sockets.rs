@@ -109,12 +109,8 @@ pub(crate) fn send_with_fd(
     loop {
         let mut control = SendAncillaryBuffer::new(&mut space);
         control.push(net::SendAncillaryMessage::ScmRights(&fds));
-        match net::sendmsg(
-            fd,
-            &[IoSlice::new(bytes)],
-            &mut control,
-            SendFlags::NOSIGNAL,
-        ) {
+        let data = [IoSlice::new(bytes)];
+        match net::sendmsg(fd, &data, &mut control, SendFlags::NOSIGNAL) {
             // A response is smaller than any socket buffer, so there are no partial writes.
             Ok(RESPONSE_BYTES) => return Ok(()),
             Ok(_) => return Err(TransferError::PeerDisconnected),
@@ -134,13 +130,8 @@ pub(crate) fn receive_with_fd(
     let mut bytes = [0; RESPONSE_BYTES];
     loop {
         let mut control = RecvAncillaryBuffer::new(&mut space);
-        let received = net::recvmsg(
-            fd,
-            &mut [IoSliceMut::new(&mut bytes)],
-            &mut control,
-            RecvFlags::CMSG_CLOEXEC,
-        );
-        let received = match received {
+        let mut data = [IoSliceMut::new(&mut bytes)];
+        let received = match net::recvmsg(fd, &mut data, &mut control, RecvFlags::CMSG_CLOEXEC) {
             Ok(message) => message.bytes,
             Err(Errno::AGAIN) => {
                 wait_ready(fd, PollFlags::IN, wait)?;

@@ -6,15 +6,13 @@
 
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
-use std::time::Instant;
 
-use crate::batch::{Batch, Direction, RegionId};
-use crate::descriptor::{RegionDescriptor, TransportKind, TransportOffer};
+use crate::batch::{Batch, Checksums, Direction, RegionId};
+use crate::descriptor::{RegionDescriptor, TransportKind};
 use crate::error::{PeerRejection, TransferError};
 use crate::page_io::{PageList, PageReceiver, send_segment, split_segments};
 use crate::poll::{WaitContext, is_closed, is_readable, receive, send};
 use crate::protocol::{Op, RESPONSE_BYTES, Request, decode_response};
-use crate::region::Region;
 use crate::session::{Session, TransportClient};
 use crate::transfer::TransferProgress;
 use crate::{Transport, sockets};
@@ -31,30 +29,18 @@ impl Transport for TcpTransport {
         TransportKind::Tcp
     }
 
-    fn register(&self, _: RegionId, _: &Region) -> Result<(), TransferError> {
-        Ok(())
-    }
-
-    fn offer(&self, _: RegionId) -> Option<TransportOffer> {
-        let address = self.advertised?.to_string();
-        Some(TransportOffer {
-            kind: TransportKind::Tcp,
-            address,
-        })
+    fn address(&self, _: RegionId) -> Option<String> {
+        Some(self.advertised?.to_string())
     }
 
     fn connect(&self, peer: &RegionDescriptor) -> Result<Session, TransferError> {
         let address = peer.socket_addr(TransportKind::Tcp);
         let address = address
             .ok_or_else(|| TransferError::Unreachable("peer does not offer TCP".to_owned()))?;
-        Session::start(
-            TransportKind::Tcp,
-            peer.host,
-            TcpClient {
-                address,
-                socket: None,
-            },
-        )
+        Session::start(TransportKind::Tcp, peer.host, move || TcpClient {
+            address,
+            socket: None,
+        })
     }
 }
 
@@ -65,11 +51,8 @@ struct TcpClient {
 
 impl TransportClient for TcpClient {
     fn run(&mut self, batch: &Batch, progress: &TransferProgress) -> Result<(), TransferError> {
-        let socket = match self
-            .socket
-            .take()
-            .filter(|socket| !is_closed(socket.as_fd()))
-        {
+        let cached_socket = self.socket.take();
+        let socket = match cached_socket.filter(|socket| !is_closed(socket.as_fd())) {
             Some(socket) => socket,
             None => sockets::connect_tcp(self.address, progress)?,
         };
@@ -79,22 +62,32 @@ impl TransportClient for TcpClient {
     }
 }
 
-pub(crate) fn build_request(op: Op, batch: &Batch, deadline: Option<Instant>) -> Request {
-    let remaining = deadline.map_or(batch.timeout, |deadline| {
-        deadline.saturating_duration_since(Instant::now())
-    });
+/// Builds a request that carries the batch's grant but no pages.
+pub(crate) fn control_request(op: Op, batch: &Batch, progress: &TransferProgress) -> Request {
     Request {
         op,
         region: batch.remote,
         token: batch.grant,
-        timeout_ms: u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX),
-        pages: batch
-            .pages
-            .iter()
-            .map(|page| (page.remote, page.len))
-            .collect(),
-        checksums: batch.checksums.clone(),
+        timeout_ms: u32::try_from(progress.remaining().as_millis()).unwrap_or(u32::MAX),
+        pages: Vec::new(),
+        checksums: Checksums::None,
     }
+}
+
+/// Sends a request for the batch's pages, with the `checksums` for the peer to verify.
+pub(crate) fn send_request(
+    socket: &OwnedFd,
+    op: Op,
+    batch: &Batch,
+    checksums: Checksums,
+    progress: &TransferProgress,
+) -> Result<(), TransferError> {
+    let request = Request {
+        pages: batch.remote_pages(),
+        checksums,
+        ..control_request(op, batch, progress)
+    };
+    send(socket.as_fd(), &request.encode(), progress)
 }
 
 pub(crate) fn read_response(
@@ -111,21 +104,12 @@ fn transfer_batch(
     batch: &Batch,
     progress: &TransferProgress,
 ) -> Result<(), TransferError> {
-    let local: Vec<(u64, u32)> = batch
-        .pages
-        .iter()
-        .map(|page| (page.local, page.len))
-        .collect();
+    let local = batch.local_pages();
     let op = match batch.direction {
         Direction::Pull => Op::Pull,
         Direction::Push => Op::Push,
     };
-    let mut request = build_request(op, batch, progress.deadline());
-    if batch.direction == Direction::Pull {
-        // Pulls are verified locally.
-        request.checksums = super::batch::Checksums::None;
-    }
-    send(socket.as_fd(), &request.encode(), progress)?;
+    send_request(socket, op, batch, batch.remote_checksums(), progress)?;
     read_response(socket, progress)?;
     match batch.direction {
         Direction::Pull => pull(socket, batch, &local, progress),
@@ -139,9 +123,7 @@ fn pull(
     local: PageList<'_>,
     progress: &TransferProgress,
 ) -> Result<(), TransferError> {
-    let mut guard = batch
-        .local
-        .lock_destination(local, || progress.check_active())?;
+    let mut guard = batch.lock_local(|| progress.check_active())?;
     let mut receiver = PageReceiver::new(&mut guard, local, &batch.checksums);
     for segment in split_segments(local) {
         if read_response(socket, progress)? != segment.bytes {

@@ -3,12 +3,14 @@
 //! Supports async and blocking waits on any runtime. A transfer resolves only after all access to
 //! its pages has stopped.
 
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
 
 use crate::error::TransferError;
 use crate::poll::{WakeEvent, spin_until};
@@ -45,24 +47,19 @@ pub(crate) struct TransferProgress {
 impl TransferProgress {
     /// `wake_event` interrupts the session thread on cancellation.
     pub(crate) fn new(wake_event: Arc<WakeEvent>, deadline: Instant) -> Arc<Self> {
-        let pages = AtomicUsize::new(0);
-        let cancelled = AtomicBool::new(false);
-        let state = Mutex::default();
-        let finished = AtomicBool::new(false);
-        let condvar = Condvar::new();
         Arc::new(Self {
-            pages,
-            cancelled,
+            pages: AtomicUsize::new(0),
+            cancelled: AtomicBool::new(false),
             wake_event,
             deadline,
-            state,
-            finished,
-            condvar,
+            state: Mutex::default(),
+            finished: AtomicBool::new(false),
+            condvar: Condvar::new(),
         })
     }
 
-    fn state(&self) -> MutexGuard<'_, CompletionState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn remaining(&self) -> Duration {
+        self.deadline.saturating_duration_since(Instant::now())
     }
 
     /// Fails if the transfer was canceled or has timed out.
@@ -80,20 +77,15 @@ impl TransferProgress {
     /// Marks the first `pages` pages as transferred and verified.
     pub(crate) fn advance(&self, pages: usize) {
         self.pages.store(pages, Ordering::Release);
-        let mut state = self.state();
-        let mut index = 0;
-        while index < state.waiters.len() {
-            if state.waiters[index].0 <= pages {
-                state.waiters.swap_remove(index).1.wake()
-            } else {
-                index += 1
-            }
+        let mut state = self.state.lock();
+        for (_, waker) in state.waiters.extract_if(.., |(target, _)| *target <= pages) {
+            waker.wake();
         }
     }
 
     /// Publishes the outcome. Later calls are ignored.
     pub(crate) fn finish(&self, outcome: Result<TransferStats, TransferError>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.outcome.is_some() {
             return;
         }
@@ -132,11 +124,8 @@ impl Transfer {
     /// Waits until the first `pages` pages are done or the transfer has ended.
     /// Returns the pages done. Destination pages stay locked until the transfer ends.
     pub async fn wait_for_pages(&self, pages: usize) -> usize {
-        WaitForPages {
-            progress: &self.progress,
-            pages,
-        }
-        .await
+        poll_fn(|cx| self.poll_pages(pages, cx)).await;
+        self.pages_done()
     }
 
     /// Requests cancellation. The transfer resolves to `Cancelled` unless it has already finished.
@@ -146,38 +135,30 @@ impl Transfer {
 
     /// Returns the result if the transfer has finished.
     pub fn outcome(&self) -> Option<Result<TransferStats, TransferError>> {
-        self.progress.state().outcome.clone()
+        self.progress.state.lock().outcome.clone()
     }
 
     /// Blocks until the transfer finishes or times out.
     pub fn wait(self) -> Result<TransferStats, TransferError> {
         // Spin first: a small transfer finishes faster than a thread can sleep and wake.
         spin_until(|| self.progress.finished.load(Ordering::Acquire).then_some(()));
-        let mut state = self.progress.state();
+        let mut state = self.progress.state.lock();
         loop {
             if let Some(outcome) = state.outcome.clone() {
                 return outcome;
             }
-            state = self
-                .progress
-                .condvar
-                .wait(state)
-                .unwrap_or_else(PoisonError::into_inner);
+            self.progress.condvar.wait(&mut state);
         }
     }
 
-    fn poll_pages(progress: &TransferProgress, pages: usize, cx: &mut Context<'_>) -> Poll<()> {
-        let mut state = progress.state();
-        if state.outcome.is_some() || progress.pages.load(Ordering::Acquire) >= pages {
+    fn poll_pages(&self, pages: usize, cx: &mut Context<'_>) -> Poll<()> {
+        let mut state = self.progress.state.lock();
+        if state.outcome.is_some() || self.pages_done() >= pages {
             return Poll::Ready(());
         }
-        match state
-            .waiters
-            .iter_mut()
-            .find(|(target, waker)| *target == pages && waker.will_wake(cx.waker()))
-        {
-            Some(_) => {}
-            None => state.waiters.push((pages, cx.waker().clone())),
+        let mut waiters = state.waiters.iter();
+        if !waiters.any(|(target, waker)| *target == pages && waker.will_wake(cx.waker())) {
+            state.waiters.push((pages, cx.waker().clone()));
         }
         Poll::Pending
     }
@@ -187,32 +168,16 @@ impl Future for Transfer {
     type Output = Result<TransferStats, TransferError>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        match Self::poll_pages(&self.progress, usize::MAX, cx) {
-            Poll::Ready(()) => Poll::Ready(self.outcome().unwrap_or(Err(TransferError::Cancelled))),
-            Poll::Pending => Poll::Pending,
-        }
+        self.poll_pages(usize::MAX, cx)
+            .map(|()| self.outcome().unwrap_or(Err(TransferError::Cancelled)))
     }
 }
 
 impl Drop for Transfer {
     fn drop(&mut self) {
-        if self.progress.state().outcome.is_none() {
+        if self.progress.state.lock().outcome.is_none() {
             self.progress.cancel();
         }
-    }
-}
-
-struct WaitForPages<'a> {
-    progress: &'a Arc<TransferProgress>,
-    pages: usize,
-}
-
-impl Future for WaitForPages<'_> {
-    type Output = usize;
-
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<usize> {
-        Transfer::poll_pages(self.progress, self.pages, cx)
-            .map(|()| self.progress.pages.load(Ordering::Acquire))
     }
 }
 

@@ -134,16 +134,14 @@ impl Endpoint {
         // The rendezvous protocol defers the read, and its requests hang if the peer dies.
         params.flags = UCP_AM_SEND_FLAG_EAGER;
         let api = &self.inner.worker.library().api;
-        let header_ptr = header.as_ptr().cast();
-        let header_len = header.len();
         // SAFETY: the endpoint and parameters are valid, the header is static, and the caller
         // guarantees the buffer.
         let status_ptr = unsafe {
             (api.ucp_am_send_nbx)(
                 self.inner.raw,
                 ACTIVE_MESSAGE_ID,
-                header_ptr,
-                header_len,
+                header.as_ptr().cast(),
+                header.len(),
                 src.cast(),
                 len,
                 &raw const params,
@@ -166,9 +164,7 @@ impl Inner {
             pending: Cell::new(pending),
         })
     }
-}
 
-impl Inner {
     fn close(&self) {
         let library = self.worker.library();
         let mut params = default_params();

@@ -98,11 +98,6 @@ impl Library {
         self.version
     }
 
-    /// The path or name passed to the dynamic loader.
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
     /// Converts a negative status to an error.
     pub(crate) fn check(&self, call: &'static str, status: ucs_status_t) -> Result<(), UcxError> {
         if status >= 0 {

@@ -127,17 +127,11 @@ impl Worker {
     pub fn on_message(&self, callback: impl Fn(&[u8], &[u8]) + 'static) -> Result<(), UcxError> {
         let library = self.inner.library();
         let call = "ucp_worker_set_am_recv_handler";
-        let installed = self
-            .inner
-            .handler
-            .set(Box::new(MessageHandler(Box::new(callback))))
-            .is_ok();
-        let handler = self
-            .inner
-            .handler
-            .get()
-            .filter(|_| installed)
-            .ok_or_else(|| library.status_error(call, UCS_ERR_INVALID_PARAM))?;
+        let slot = &self.inner.handler;
+        if slot.get().is_some() {
+            return Err(library.status_error(call, UCS_ERR_INVALID_PARAM));
+        }
+        let handler = slot.get_or_init(|| Box::new(MessageHandler(Box::new(callback))));
         // SAFETY: all-zero is a valid value for this C struct.
         let mut params: ucp_am_handler_param_t = unsafe { zeroed() };
         params.field_mask = UCP_AM_HANDLER_PARAM_FIELD_ID
@@ -165,10 +159,8 @@ impl Worker {
         if status == UCS_ERR_BUSY {
             return Ok(false);
         }
-        self.inner
-            .library()
-            .check("ucp_worker_arm", status)
-            .map(|()| true)
+        self.inner.library().check("ucp_worker_arm", status)?;
+        Ok(true)
     }
 
     /// Becomes readable when an armed worker has an event. Poll it, but do not read from it.

@@ -34,12 +34,8 @@ fn init_accumulators() -> Accumulators {
         PRIME32_3, PRIME_1, PRIME_2, PRIME_3, PRIME_4, PRIME32_2, PRIME_5, PRIME32_1,
     ];
     // SAFETY: `lanes` has 64 bytes.
-    unsafe {
-        Accumulators(
-            _mm256_loadu_si256(lanes.as_ptr().cast()),
-            _mm256_loadu_si256(lanes.as_ptr().add(4).cast()),
-        )
-    }
+    let (low, high) = unsafe { load(lanes.as_ptr().cast()) };
+    Accumulators(low, high)
 }
 
 #[target_feature(enable = "avx2")]
@@ -58,12 +54,7 @@ fn accumulate_half(lanes: __m256i, data: __m256i, key: __m256i) -> __m256i {
 fn accumulate_stripe(lanes: Accumulators, data: (__m256i, __m256i), offset: usize) -> Accumulators {
     debug_assert!(offset <= 128);
     // SAFETY: `offset + 64` is within the 192-byte secret.
-    let keys = unsafe {
-        (
-            _mm256_loadu_si256(secret(offset).cast()),
-            _mm256_loadu_si256(secret(offset + 32).cast()),
-        )
-    };
+    let keys = unsafe { load(secret(offset)) };
     Accumulators(
         accumulate_half(lanes.0, data.0, keys.0),
         accumulate_half(lanes.1, data.1, keys.1),
@@ -73,12 +64,7 @@ fn accumulate_stripe(lanes: Accumulators, data: (__m256i, __m256i), offset: usiz
 #[target_feature(enable = "avx2")]
 fn scramble(lanes: Accumulators) -> Accumulators {
     // SAFETY: 128 + 64 is the length of the secret.
-    let keys = unsafe {
-        (
-            _mm256_loadu_si256(secret(128).cast()),
-            _mm256_loadu_si256(secret(160).cast()),
-        )
-    };
+    let keys = unsafe { load(secret(128)) };
     let scramble_half = |lanes: __m256i, key: __m256i| {
         let mixed = _mm256_xor_si256(_mm256_xor_si256(lanes, _mm256_srli_epi64::<47>(lanes)), key);
         let prime = _mm256_set1_epi64x(PRIME32_1 as i64);

@@ -1,12 +1,14 @@
 //! Tests for grants, segmentation and checksum groups.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use proptest::prelude::*;
 
-use super::super::batch::{ChecksumVerifier, segments};
+use super::super::batch::ChecksumVerifier;
 use super::super::grant::AccessRequest;
+use super::super::page_io::split_segments;
 use super::super::*;
 use super::{Instant, token};
 
@@ -24,7 +26,7 @@ proptest! {
         ranges in prop::collection::vec((0_u64..60, 0_u64..20), 0..8),
         page in (0_u64..80, 0_u32..24),
     ) {
-        let grants = Arc::new(GrantTable::new());
+        let grants = Arc::new(GrantTable::default());
         let now = Instant::now();
         let granted_ranges = ranges.iter().map(|(start, len)| *start..start + len).collect();
         let expires = now + Duration::from_secs(1);
@@ -39,7 +41,8 @@ proptest! {
     #[test]
     fn segments_cover_every_byte_once_and_stay_small(lengths in prop::collection::vec(1_u32..3_000_000, 0..40)) {
         let mut covered: Vec<u32> = vec![0; lengths.len()];
-        for segment in segments(|page| lengths[page], lengths.len()) {
+        let pages: Vec<_> = lengths.iter().map(|len| (0, *len)).collect();
+        for segment in split_segments(&pages) {
             prop_assert!(segment.bytes > 0 && segment.bytes <= 1 << 20 && segment.pages.len() <= 256);
             if segment.pages.len() == 1 {
                 let page = segment.pages.start;
@@ -58,7 +61,7 @@ proptest! {
 
 #[test]
 fn grant_expires_renews_and_is_removed_after_last_use() {
-    let grants = Arc::new(GrantTable::new());
+    let grants = Arc::new(GrantTable::default());
     let now = Instant::now();
     let expiry = now + Duration::from_millis(10);
     let ranges = std::iter::once(0..100).collect();
@@ -105,7 +108,7 @@ fn checksum_groups_are_verified_when_complete() {
         pages: 2,
         checksums: vec![combine_checksums(&[1, 2]), combine_checksums(&[3])],
     };
-    let mut verifier = ChecksumVerifier::new(&expected, 3);
+    let mut verifier = ChecksumVerifier::new(Cow::Borrowed(&expected), 3);
     assert_eq!(
         [1, 2, 3].map(|checksum| verifier.verify_next(checksum)),
         [Ok(0), Ok(2), Ok(3)]

@@ -759,9 +759,15 @@ fn stalled_tcp_reader_does_not_block_writes_to_the_source() {
     let batch = long_batch(&remote, &descriptor, Direction::Pull, token(1));
     let mut socket =
         std::net::TcpStream::connect(descriptor.socket_addr(TransportKind::Tcp).unwrap()).unwrap();
-    socket
-        .write_all(&super::tcp::build_request(crate::protocol::Op::Pull, &batch, None).encode())
-        .unwrap();
+    let request = crate::protocol::Request {
+        op: crate::protocol::Op::Pull,
+        region: batch.remote,
+        token: batch.grant,
+        timeout_ms: batch.timeout.as_millis() as u32,
+        pages: batch.remote_pages(),
+        checksums: batch.checksums.clone(),
+    };
+    socket.write_all(&request.encode()).unwrap();
     socket.read_exact(&mut [0; 1024]).unwrap();
     for _ in 0..1_000 {
         remote

@@ -4,19 +4,20 @@
 //! over the data. Explicit messages let the receiver copy and hash from UCX's buffer in one pass.
 //! Out-of-sequence messages fail the transfer.
 
+use std::borrow::Cow;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::hash::Hasher;
 
 use twox_hash::XxHash3_64;
-use ucx_sys::{Endpoint, Request, UcxError};
+use ucx_sys::{Endpoint, Request};
 
-use super::super::batch::{ChecksumVerifier, Checksums};
-use super::super::copy;
-use super::super::error::{PeerRejection, TransferError};
-use super::super::region::{Region, RegionGuard};
 use super::{MAX_INFLIGHT_OPS, classify_error};
+use crate::batch::{ChecksumVerifier, Checksums};
+use crate::copy;
+use crate::error::{PeerRejection, TransferError};
 use crate::page_io::PageList;
+use crate::region::{Region, RegionGuard};
 
 /// A message and its header fit one shared-memory segment ([`super::SHM_SEGMENT_BYTES`]), which
 /// avoids a reassembly copy.
@@ -41,8 +42,8 @@ pub(super) struct Fragment {
     /// Byte offset in the region.
     pub(super) offset: u64,
     pub(super) len: u32,
-    /// Whether this is the page's first fragment, and whether it is the last.
-    pub(super) first_last: (bool, bool),
+    pub(super) starts_page: bool,
+    pub(super) ends_page: bool,
     pub(super) header: &'static [u8],
 }
 
@@ -60,20 +61,21 @@ impl Fragmenter {
         let page_offset = self.page_offset;
         let (offset, bytes) = *pages.get(page)?;
         let len = (bytes - page_offset).min(MAX_MESSAGE_BYTES);
-        let first_last = (page_offset == 0, page_offset + len == bytes);
+        let ends_page = page_offset + len == bytes;
         let header = &SEQUENCE_HEADERS[usize::from(self.sequence)..=usize::from(self.sequence)];
-        (self.page, self.page_offset) = if first_last.1 {
-            (page + 1, 0)
-        } else {
-            (page, page_offset + len)
-        };
+        self.page_offset += len;
+        if ends_page {
+            self.page += 1;
+            self.page_offset = 0;
+        }
         self.sequence = self.sequence.wrapping_add(1);
         // An overflowing offset saturates and fails the bounds check.
         Some(Fragment {
             page,
             offset: offset.saturating_add(u64::from(page_offset)),
             len,
-            first_last,
+            starts_page: page_offset == 0,
+            ends_page,
             header,
         })
     }
@@ -93,7 +95,11 @@ pub(super) fn send_pages(
         while inflight.len() < MAX_INFLIGHT_OPS
             && let Some(fragment) = fragmenter.next_fragment(pages)
         {
-            let request = send_fragment(endpoint, region, &fragment)?;
+            let from = region.page_ptr(fragment.page, fragment.offset, fragment.len)?;
+            // SAFETY: the range is within the region, which the caller keeps alive until all
+            // requests complete or the worker is destroyed.
+            let request = unsafe { endpoint.send(fragment.header, from, fragment.len as usize) }
+                .map_err(classify_error)?;
             if !request.is_complete().map_err(classify_error)? {
                 inflight.push_back(request);
             }
@@ -108,23 +114,6 @@ pub(super) fn send_pages(
             wait(true)?;
         }
     }
-}
-
-fn send_fragment(
-    endpoint: &Endpoint,
-    region: &Region,
-    fragment: &Fragment,
-) -> Result<Request, TransferError> {
-    let from = region
-        .ptr_at(fragment.offset, u64::from(fragment.len))
-        .ok_or(TransferError::OutOfBounds {
-            page: fragment.page,
-        })?;
-    // SAFETY: the range is within the region, which the caller keeps alive until all requests
-    // complete or the worker is destroyed.
-    let sent: Result<Request, UcxError> =
-        unsafe { endpoint.send(fragment.header, from, fragment.len as usize) };
-    sent.map_err(classify_error)
 }
 
 struct ReceiveState {
@@ -150,13 +139,12 @@ impl MessageReceiver {
         pages: Vec<(u64, u32)>,
         checksums: Checksums,
     ) {
-        let verifier = ChecksumVerifier::new_owned(checksums, pages.len());
-        let fragmenter = Fragmenter::default();
+        let verifier = ChecksumVerifier::new(Cow::Owned(checksums), pages.len());
         *self.0.borrow_mut() = Some(ReceiveState {
             guard,
             pages,
             verifier,
-            fragmenter,
+            fragmenter: Fragmenter::default(),
             hasher: None,
             verified: 0,
             error: None,
@@ -195,19 +183,14 @@ impl ReceiveState {
         let fragment = self
             .fragmenter
             .next_fragment(&self.pages)
-            .ok_or(TransferError::Rejected(PeerRejection::Malformed))?;
+            .ok_or(PeerRejection::Malformed)?;
         if header != fragment.header || bytes.len() != fragment.len as usize {
             return Err(PeerRejection::Malformed.into());
         }
-        let to = self
-            .guard
-            .region()
-            .ptr_at(fragment.offset, u64::from(fragment.len))
-            .ok_or(TransferError::OutOfBounds {
-                page: fragment.page,
-            })?;
+        let region = self.guard.region();
+        let to = region.page_ptr(fragment.page, fragment.offset, fragment.len)?;
         let verify = self.verifier.is_enabled();
-        let is_whole_page = fragment.first_last == (true, true);
+        let is_whole_page = fragment.starts_page && fragment.ends_page;
         if verify && !is_whole_page {
             self.hasher.get_or_insert_with(XxHash3_64::new).write(bytes);
         }
@@ -215,7 +198,7 @@ impl ReceiveState {
         // UCX's buffer.
         let checksum =
             unsafe { copy::copy_page(bytes.as_ptr(), to, bytes.len(), verify && is_whole_page) };
-        if fragment.first_last.1 {
+        if fragment.ends_page {
             let checksum = self
                 .hasher
                 .take()

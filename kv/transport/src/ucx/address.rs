@@ -3,16 +3,16 @@
 //! The format is `<control address>/<base>/<key>/<probe base>/<probe key>`, with bases and keys in
 //! hex. A typical address has a few hundred bytes.
 
-use std::fmt;
 use std::net::SocketAddr;
 use std::str::FromStr;
 
-use super::super::error::PeerRejection;
+use crate::error::PeerRejection;
 
 const MAX_KEY_BYTES: usize = 4 << 10;
 
 /// A remotely accessible region.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
+#[display("{base:x}/{}", hex::encode(key))]
 pub(super) struct RmaWindow {
     /// Base address in the owner's process.
     pub(super) base: u64,
@@ -20,7 +20,8 @@ pub(super) struct RmaWindow {
     pub(super) key: Vec<u8>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
+#[display("{control}/{window}/{probe}")]
 pub(super) struct UcxAddress {
     /// Address of the owner's data plane server.
     pub(super) control: SocketAddr,
@@ -28,33 +29,11 @@ pub(super) struct UcxAddress {
     pub(super) probe: RmaWindow,
 }
 
-struct Hex<'a>(&'a [u8]);
-
-impl fmt::Display for Hex<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+fn decode_key(text: &str) -> Option<Vec<u8>> {
+    if text.is_empty() || text.len() > 2 * MAX_KEY_BYTES {
+        return None;
     }
-}
-
-impl fmt::Display for UcxAddress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.control)?;
-        [&self.window, &self.probe]
-            .iter()
-            .try_for_each(|window| write!(f, "/{:x}/{}", window.base, Hex(&window.key)))
-    }
-}
-
-fn decode_hex(text: &str) -> Option<Vec<u8>> {
-    let valid_len =
-        !text.is_empty() && text.len().is_multiple_of(2) && text.len() <= 2 * MAX_KEY_BYTES;
-    let digit = |byte: u8| char::from(byte).to_digit(16);
-    let byte = |pair: &[u8]| u8::try_from(digit(pair[0])? << 4 | digit(pair[1])?).ok();
-    if valid_len {
-        text.as_bytes().chunks_exact(2).map(byte).collect()
-    } else {
-        None
-    }
+    hex::decode(text).ok()
 }
 
 fn parse_address(text: &str) -> Option<UcxAddress> {
@@ -63,15 +42,15 @@ fn parse_address(text: &str) -> Option<UcxAddress> {
     let mut window = || {
         Some(RmaWindow {
             base: u64::from_str_radix(parts.next()?, 16).ok()?,
-            key: decode_hex(parts.next()?)?,
+            key: decode_key(parts.next()?)?,
         })
     };
-    let (window, probe) = (window()?, window()?);
-    parts.next().is_none().then_some(UcxAddress {
+    let address = UcxAddress {
         control,
-        window,
-        probe,
-    })
+        window: window()?,
+        probe: window()?,
+    };
+    parts.next().is_none().then_some(address)
 }
 
 impl FromStr for UcxAddress {

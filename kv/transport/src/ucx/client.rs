@@ -13,26 +13,26 @@ use std::sync::Arc;
 
 use ucx_sys::{Endpoint, MemoryRegistration, RemoteKey, Request, Worker};
 
-use super::super::batch::{Batch, Checksums, Direction, RegionId, Segment};
-use super::super::error::{PeerRejection, TransferError};
-use super::super::grant::GrantToken;
-use super::super::host::PROBE_REGION;
-use super::super::region::RegionGuard;
-use super::super::session::TransportClient;
-use super::super::shm::OneSidedTransfer;
-use super::super::sockets;
-use super::super::tcp::read_response;
-use super::super::transfer::TransferProgress;
 use super::active_message::MessageReceiver;
 use super::address::RmaWindow;
 use super::progress::{PollOutcome, WorkerPoller};
 use super::rma_plan::rma_segments;
 use super::two_sided::{TwoSidedError, TwoSidedTransfer};
 use super::{MAX_INFLIGHT_OPS, UcxBackend, classify_error, local_error};
+use crate::batch::{Batch, Checksums, Direction, RegionId, Segment};
+use crate::error::{PeerRejection, TransferError};
+use crate::grant::GrantToken;
+use crate::host::PROBE_REGION;
 use crate::page_io::PageReceiver;
 use crate::poll::{is_closed, is_readable, receive, send};
 use crate::protocol;
 use crate::protocol::{MAX_ADDRESS_BYTES, Op};
+use crate::region::RegionGuard;
+use crate::session::TransportClient;
+use crate::shm::OneSidedTransfer;
+use crate::sockets;
+use crate::tcp::read_response;
+use crate::transfer::TransferProgress;
 
 /// Operations or worker polls between deadline, cancellation, lease and peer checks.
 pub(super) const CHECK_INTERVAL_STEPS: usize = 32;
@@ -57,6 +57,12 @@ pub(super) struct UcxConnection {
     pub(super) socket: OwnedFd,
 }
 
+impl UcxConnection {
+    pub(super) fn check_connected(&self) -> Result<(), TransferError> {
+        self.endpoint.check_connected().map_err(classify_error)
+    }
+}
+
 impl UcxClient {
     pub(super) fn new(
         backend: Arc<UcxBackend>,
@@ -79,25 +85,16 @@ impl UcxClient {
         let socket = sockets::connect_tcp(self.control, progress)?;
         let worker = Worker::new(&self.backend.context).map_err(local_error)?;
         let receiver = Rc::<MessageReceiver>::default();
-        let (peer_address, windows) = if self.use_messages {
+        let (local_address, windows) = if self.use_messages {
             let handler = Rc::clone(&receiver);
             worker
                 .on_message(move |header, bytes| handler.handle_message(header, bytes))
                 .map_err(local_error)?;
-            (
-                self.open_remote_worker(
-                    &socket,
-                    &worker.address().map_err(local_error)?,
-                    progress,
-                )?,
-                &[][..],
-            )
+            (worker.address().map_err(local_error)?, &[][..])
         } else {
-            (
-                self.open_remote_worker(&socket, &[], progress)?,
-                &self.windows[..],
-            )
+            (Vec::new(), &self.windows[..])
         };
+        let peer_address = self.open_remote_worker(&socket, &local_address, progress)?;
         // SAFETY: the address comes from the process whose descriptor arrived over the
         // authenticated link.
         let endpoint = unsafe { worker.connect(&peer_address) };
@@ -127,16 +124,14 @@ impl UcxClient {
         local_address: &[u8],
         progress: &TransferProgress,
     ) -> Result<Vec<u8>, TransferError> {
-        let pages = Vec::new();
-        let checksums = Checksums::None;
-        let timeout_ms = local_address.len() as u32;
         let request = protocol::Request {
             op: Op::OpenWorker,
             region: PROBE_REGION,
             token: self.connect_token,
-            timeout_ms,
-            pages,
-            checksums,
+            // `OpenWorker` carries the address length in this field.
+            timeout_ms: local_address.len() as u32,
+            pages: Vec::new(),
+            checksums: Checksums::None,
         };
         send(socket.as_fd(), &request.encode(), progress)?;
         send(socket.as_fd(), local_address, progress)?;
@@ -168,26 +163,22 @@ impl TransportClient for UcxClient {
             .windows
             .iter()
             .find(|(id, ..)| *id == batch.remote)
-            .ok_or(TransferError::Rejected(PeerRejection::UnknownRegion))?;
+            .ok_or(PeerRejection::UnknownRegion)?;
         // Declared before `connection`, so that after an error pending operations end before their
         // pages are unlocked.
         let mut guard;
-        let connection = match self
-            .connection
-            .take()
-            .filter(|connection| !is_closed(connection.socket.as_fd()))
-        {
+        let is_open = |connection: &UcxConnection| !is_closed(connection.socket.as_fd());
+        let connection = match self.connection.take().filter(is_open) {
             Some(connection) => connection,
             None => self.connect(progress)?,
         };
         if self.use_messages {
-            return match (TwoSidedTransfer {
+            let transfer = TwoSidedTransfer {
                 batch,
                 progress,
                 connection: &connection,
-            })
-            .run()
-            {
+            };
+            return match transfer.run() {
                 Ok(()) => {
                     self.connection = Some(connection);
                     Ok(())
@@ -199,24 +190,9 @@ impl TransportClient for UcxClient {
         let key = connection
             .keys
             .get(&batch.remote)
-            .ok_or(TransferError::Rejected(PeerRejection::UnknownRegion))?;
-        let keep_waiting = || progress.check_active();
-        guard = match batch.direction {
-            Direction::Pull => {
-                batch
-                    .local
-                    .lock_while(Vec::new(), batch.local_ranges(), keep_waiting)?
-            }
-            Direction::Push => {
-                batch
-                    .local
-                    .lock_while(batch.local_ranges(), Vec::new(), keep_waiting)?
-            }
-        };
-        let checksums = match batch.direction {
-            Direction::Pull => Checksums::None,
-            Direction::Push => batch.checksums.clone(),
-        };
+            .ok_or(PeerRejection::UnknownRegion)?;
+        guard = batch.lock_local(|| progress.check_active())?;
+        let checksums = batch.remote_checksums();
         let control = match OneSidedTransfer::begin(&connection.socket, batch, checksums, progress)
         {
             Ok(control) => control,
@@ -257,12 +233,7 @@ impl RmaTransfer<'_> {
         mut control: OneSidedTransfer<'_>,
         guard: &mut RegionGuard,
     ) -> Result<(), TransferError> {
-        let pages: Vec<(u64, u32)> = self
-            .batch
-            .pages
-            .iter()
-            .map(|page| (page.local, page.len))
-            .collect();
+        let pages = self.batch.local_pages();
         let mut receiver = PageReceiver::new(guard, &pages, &self.batch.checksums);
         let mut segments = rma_segments(&self.batch.pages);
         let mut inflight: VecDeque<(Segment, Request)> = VecDeque::with_capacity(MAX_INFLIGHT_OPS);
@@ -371,10 +342,7 @@ impl RmaTransfer<'_> {
 
     fn check_liveness(&self, control: &mut OneSidedTransfer<'_>) -> Result<(), TransferError> {
         self.progress.check_active()?;
-        self.connection
-            .endpoint
-            .check_connected()
-            .map_err(classify_error)?;
+        self.connection.check_connected()?;
         control.check_lease()
     }
 }

@@ -22,23 +22,23 @@ mod server;
 mod tests;
 mod two_sided;
 
-use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use address::{RmaWindow, UcxAddress};
 use client::UcxClient;
+use parking_lot::Mutex;
 use ucx_sys::{Context, Library, MemoryRegistration, UcxError};
 
-use super::Transport;
-use super::batch::RegionId;
-use super::descriptor::{RegionDescriptor, TransportKind, TransportOffer};
-use super::error::TransferError;
-use super::host::{Host, PROBE_BYTES, PROBE_REGION};
-use super::region::Region;
-use super::session::Session;
+use crate::Transport;
+use crate::batch::RegionId;
+use crate::descriptor::{RegionDescriptor, TransportKind};
+use crate::error::TransferError;
+use crate::host::{Host, PROBE_BYTES, PROBE_REGION};
+use crate::region::Region;
 use crate::server_backend::ServerBackend;
+use crate::session::Session;
 
 /// Excludes TCP, and cross-memory attach, which is slower than UCX's shared memory.
 const DEFAULT_TRANSPORTS: &str = "^tcp,cma";
@@ -67,6 +67,8 @@ pub struct UcxConfig {
 }
 
 /// Transport between hosts that both have UCX.
+#[derive(derive_more::Debug)]
+#[debug("Ucx({}, {control})", self.version())]
 pub struct UcxTransport {
     backend: Arc<UcxBackend>,
     control: SocketAddr,
@@ -87,12 +89,6 @@ struct RegisteredRegion {
     region: Region,
 }
 
-impl fmt::Debug for UcxTransport {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Ucx({}, {})", self.version(), self.control)
-    }
-}
-
 fn local_error(error: UcxError) -> TransferError {
     TransferError::Local(format!("UCX: {error}"))
 }
@@ -109,11 +105,9 @@ fn classify_error(error: UcxError) -> TransferError {
 /// UCX options, without the `UCX_` prefix. Shared-memory transports need `MM_ERROR_HANDLING` to
 /// accept endpoints with peer error handling.
 fn options(config: &UcxConfig) -> [(&'static str, &str); 3] {
+    let transports = config.transports.as_deref().unwrap_or(DEFAULT_TRANSPORTS);
     [
-        (
-            "TLS",
-            config.transports.as_deref().unwrap_or(DEFAULT_TRANSPORTS),
-        ),
+        ("TLS", transports),
         ("MM_ERROR_HANDLING", "y"),
         ("MM_SEG_SIZE", SHM_SEGMENT_BYTES),
     ]
@@ -160,20 +154,17 @@ impl UcxTransport {
 }
 
 impl UcxBackend {
-    fn regions(&self) -> MutexGuard<'_, Vec<RegisteredRegion>> {
-        self.regions.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the region's registration, if any. UCX registers other memory on demand.
     fn registration(&self, region: &Region) -> Option<Arc<MemoryRegistration>> {
-        self.regions()
+        self.regions
+            .lock()
             .iter()
             .find(|entry| entry.region.ptr_eq(region))
             .map(|entry| Arc::clone(&entry.memory))
     }
 
     fn window(&self, id: RegionId) -> Option<RmaWindow> {
-        let regions = self.regions();
+        let regions = self.regions.lock();
         let RegisteredRegion { memory, region, .. } =
             regions.iter().find(|entry| entry.id == id)?;
         Some(RmaWindow {
@@ -193,7 +184,7 @@ impl Transport for UcxTransport {
         // worker holds the backend that owns both.
         let memory = unsafe { self.backend.context.register(region.base(), region.len()) }
             .map_err(local_error)?;
-        self.backend.regions().push(RegisteredRegion {
+        self.backend.regions.lock().push(RegisteredRegion {
             id,
             memory: Arc::new(memory),
             region: region.clone(),
@@ -201,18 +192,13 @@ impl Transport for UcxTransport {
         Ok(())
     }
 
-    fn offer(&self, region: RegionId) -> Option<TransportOffer> {
-        let window = self.backend.window(region)?;
-        let probe = self.backend.window(PROBE_REGION)?;
-        let ucx_address = UcxAddress {
+    fn address(&self, region: RegionId) -> Option<String> {
+        let address = UcxAddress {
             control: self.control,
-            window,
-            probe,
+            window: self.backend.window(region)?,
+            probe: self.backend.window(PROBE_REGION)?,
         };
-        Some(TransportOffer {
-            kind: TransportKind::Ucx,
-            address: ucx_address.to_string(),
-        })
+        Some(address.to_string())
     }
 
     fn connect(&self, peer: &RegionDescriptor) -> Result<Session, TransferError> {
@@ -229,7 +215,7 @@ impl Transport for UcxTransport {
         let control = ucx_address.control;
         let connect_token = peer.connect_token;
         let use_messages = !self.boot_id.is_empty() && peer.boot_id == self.boot_id;
-        Session::start_with(TransportKind::Ucx, peer.host, move || {
+        Session::start(TransportKind::Ucx, peer.host, move || {
             UcxClient::new(backend, control, connect_token, windows, use_messages)
         })
     }

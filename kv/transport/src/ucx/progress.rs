@@ -9,8 +9,8 @@ use std::time::Instant;
 use rustix::event::PollFlags;
 use ucx_sys::Worker;
 
-use super::super::error::TransferError;
 use super::local_error;
+use crate::error::TransferError;
 use crate::poll::{SPIN_DURATION, WaitContext, wait_any};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

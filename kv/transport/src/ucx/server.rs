@@ -9,13 +9,13 @@ use std::sync::Arc;
 
 use ucx_sys::{Endpoint, Worker};
 
-use super::super::error::{PeerRejection, TransferError};
-use super::super::host::ServerWaitContext;
-use super::super::region::RegionGuard;
 use super::active_message::{MessageReceiver, send_pages};
 use super::progress::{PollOutcome, WorkerPoller};
 use super::{UcxBackend, classify_error, local_error};
+use crate::error::{PeerRejection, TransferError};
+use crate::host::ServerWaitContext;
 use crate::poll::{WaitContext, is_readable};
+use crate::region::RegionGuard;
 use crate::server_backend::{MessageTransfer, PeerWorker, ServerBackend};
 
 /// Worker polls between checks of the control connection.
@@ -124,10 +124,7 @@ impl PeerWorker for UcxPeerWorker {
     }
 
     fn send(&self, transfer: &MessageTransfer<'_>) -> Result<(), TransferError> {
-        let endpoint = self
-            .endpoint
-            .as_ref()
-            .ok_or(TransferError::Rejected(PeerRejection::NotOffered))?;
+        let endpoint = self.endpoint.as_ref().ok_or(PeerRejection::NotOffered)?;
         let mut poller = WorkerPoller::new();
         let mut steps = 0;
         send_pages(endpoint, transfer.region, transfer.pages, |blocked| {

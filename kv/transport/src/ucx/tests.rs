@@ -2,9 +2,9 @@
 
 use proptest::prelude::*;
 
-use super::super::batch::Page;
 use super::address::{RmaWindow, UcxAddress};
 use super::rma_plan::rma_segments;
+use crate::batch::Page;
 
 fn window() -> impl Strategy<Value = RmaWindow> {
     (any::<u64>(), prop::collection::vec(any::<u8>(), 1..60))

@@ -5,16 +5,15 @@
 
 use std::os::fd::AsFd;
 
-use super::super::batch::{Batch, Checksums, Direction};
-use super::super::error::TransferError;
-use super::super::tcp::{build_request, read_response};
-use super::super::transfer::TransferProgress;
 use super::active_message::send_pages;
-use super::classify_error;
 use super::client::{CHECK_INTERVAL_STEPS, UcxConnection};
 use super::progress::{PollOutcome, WorkerPoller};
-use crate::poll::{WaitContext, is_closed, is_readable, send};
-use crate::protocol::{Op, Request};
+use crate::batch::{Batch, Direction};
+use crate::error::TransferError;
+use crate::poll::{is_closed, is_readable};
+use crate::protocol::Op;
+use crate::tcp::{read_response, send_request};
+use crate::transfer::TransferProgress;
 
 pub(super) struct TwoSidedTransfer<'a> {
     pub(super) batch: &'a Batch,
@@ -31,55 +30,32 @@ pub(super) enum TwoSidedError {
 
 impl TwoSidedTransfer<'_> {
     pub(super) fn run(&self) -> Result<(), TwoSidedError> {
-        let local: Vec<(u64, u32)> = self
-            .batch
-            .pages
-            .iter()
-            .map(|page| (page.local, page.len))
-            .collect();
-        let is_pull = self.batch.direction == Direction::Pull;
-        let (op, remote_checksums) = match is_pull {
-            true => (Op::MessagePull, Checksums::None),
-            false => (Op::MessagePush, self.batch.checksums.clone()),
+        let outcome = match self.begin() {
+            Err(error) => Err(TwoSidedError::Setup(error)),
+            Ok(()) => match self.batch.direction {
+                Direction::Pull => self.pull().map_err(TwoSidedError::InFlight),
+                Direction::Push => self.push().map_err(TwoSidedError::InFlight),
+            },
         };
-        if is_pull {
-            let guard = self
-                .batch
-                .local
-                .lock_destination(&local, || self.progress.check_active())
-                .map_err(TwoSidedError::Setup)?;
-            self.connection.receiver.start_receive(
-                guard,
-                local.clone(),
-                self.batch.checksums.clone(),
-            );
-        }
-        let outcome = self
-            .authorize(op, remote_checksums)
-            .map_err(TwoSidedError::Setup)
-            .and_then(|()| {
-                let result = if is_pull {
-                    self.pull()
-                } else {
-                    self.push(&local)
-                };
-                result.map_err(TwoSidedError::InFlight)
-            });
         self.connection.receiver.close();
         outcome
     }
 
-    fn authorize(&self, op: Op, checksums: Checksums) -> Result<(), TransferError> {
-        let message = Request {
-            checksums,
-            ..build_request(op, self.batch, self.progress.deadline())
+    /// Prepares the receiver for a pull, then waits for the server to authorize the batch.
+    fn begin(&self) -> Result<(), TransferError> {
+        let batch = self.batch;
+        let op = match batch.direction {
+            Direction::Pull => {
+                let guard = batch.lock_local(|| self.progress.check_active())?;
+                let receiver = &self.connection.receiver;
+                receiver.start_receive(guard, batch.local_pages(), batch.checksums.clone());
+                Op::MessagePull
+            }
+            Direction::Push => Op::MessagePush,
         };
-        send(
-            self.connection.socket.as_fd(),
-            &message.encode(),
-            self.progress,
-        )?;
-        read_response(&self.connection.socket, self.progress).map(drop)
+        let socket = &self.connection.socket;
+        send_request(socket, op, batch, batch.remote_checksums(), self.progress)?;
+        read_response(socket, self.progress).map(drop)
     }
 
     fn pull(&self) -> Result<(), TransferError> {
@@ -111,37 +87,32 @@ impl TwoSidedTransfer<'_> {
         }
     }
 
-    fn push(&self, local: &[(u64, u32)]) -> Result<(), TransferError> {
+    fn push(&self) -> Result<(), TransferError> {
         let mut poller = WorkerPoller::new();
         let mut steps = 0;
         let socket = self.connection.socket.as_fd();
-        send_pages(
-            &self.connection.endpoint,
-            &self.batch.local,
-            local,
-            |blocked| {
-                let check_socket = if blocked {
-                    self.poll_worker(&mut poller, &mut steps, true)?
-                } else {
-                    self.check_periodically(&mut steps)?
-                };
-                if check_socket && is_readable(socket) {
-                    // An early response reports an error.
-                    return read_response(&self.connection.socket, self.progress)
-                        .and(Err(TransferError::PeerDisconnected));
-                }
-                Ok(())
-            },
-        )?;
-        loop {
-            if is_readable(socket) {
-                read_response(&self.connection.socket, self.progress)?;
-                self.progress.advance(self.batch.pages.len());
-                return Ok(());
+        let endpoint = &self.connection.endpoint;
+        let pages = self.batch.local_pages();
+        send_pages(endpoint, &self.batch.local, &pages, |blocked| {
+            let check_socket = if blocked {
+                self.poll_worker(&mut poller, &mut steps, true)?
+            } else {
+                self.check_periodically(&mut steps)?
+            };
+            if check_socket && is_readable(socket) {
+                // An early response reports an error.
+                return read_response(&self.connection.socket, self.progress)
+                    .and(Err(TransferError::PeerDisconnected));
             }
+            Ok(())
+        })?;
+        while !is_readable(socket) {
             // Progress the worker to flush buffered messages.
             self.poll_worker(&mut poller, &mut steps, true)?;
         }
+        read_response(&self.connection.socket, self.progress)?;
+        self.progress.advance(self.batch.pages.len());
+        Ok(())
     }
 
     /// Polls the worker once. With `watch_socket`, control messages also wake the thread. Returns
@@ -170,10 +141,7 @@ impl TwoSidedTransfer<'_> {
 
     fn check_liveness(&self) -> Result<(), TransferError> {
         self.progress.check_active()?;
-        self.connection
-            .endpoint
-            .check_connected()
-            .map_err(classify_error)?;
+        self.connection.check_connected()?;
         if is_closed(self.connection.socket.as_fd()) {
             Err(TransferError::PeerDisconnected)
         } else {
