@@ -7,7 +7,6 @@ use std::path::PathBuf;
 use starling_ids::{NameError, NodeId};
 use thiserror::Error;
 
-use crate::limits;
 use crate::limits::MAX_LABEL_BYTES;
 use crate::membership::{SeedError, Seeds};
 use crate::security::KeyRing;
@@ -139,10 +138,7 @@ impl ClusterConfig {
                 "ping_interval must be positive and at most half of keepalive_timeout",
             );
         }
-        limits::check().map_err(|rule| ConfigError {
-            field: "limits",
-            rule,
-        })
+        Ok(())
     }
 }
 

@@ -12,6 +12,8 @@ use crate::transport::stream::{Context, Endpoints, OpenedStream, StreamError, lo
 use crate::transport::wire::OpenHeader;
 
 /// Resolves a stream's target through discovery and rejects stale incarnations.
+#[derive(derive_more::Debug)]
+#[debug("Connector({})", self.node)]
 pub(crate) struct Connector {
     pub(crate) node: NodeId,
     pub(crate) incarnation: Incarnation,
@@ -19,12 +21,6 @@ pub(crate) struct Connector {
     pub(crate) handlers: TaskSpawner,
     pub(crate) links: LinkLayer,
     pub(crate) directory: DirectoryHandle,
-}
-
-impl std::fmt::Debug for Connector {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Connector({})", self.node)
-    }
 }
 
 impl Connector {
@@ -36,13 +32,9 @@ impl Connector {
         context: Context,
         body: Bytes,
     ) -> Result<OpenedStream, StreamError> {
-        let opened = self
-            .try_open(node, incarnation, endpoint, context, body)
-            .await;
-        if let Err(error) = &opened {
-            error.record_metric();
-        }
-        opened
+        self.try_open(node, incarnation, endpoint, context, body)
+            .await
+            .inspect_err(StreamError::record_metric)
     }
 
     async fn try_open(
@@ -87,17 +79,9 @@ impl Connector {
                 .await
             }
             Some(_) => {
-                self.links
-                    .open(
-                        node,
-                        incarnation,
-                        OpenHeader {
-                            endpoint: endpoint.clone(),
-                            context,
-                        },
-                        body,
-                    )
-                    .await
+                let endpoint = endpoint.clone();
+                let header = OpenHeader { endpoint, context };
+                self.links.open(node, incarnation, header, body).await
             }
             None => Err(self.non_member_error(node)),
         }

@@ -3,10 +3,12 @@
 use serde::{Deserialize, Serialize};
 use starling_ids::{Incarnation, NodeId};
 use starling_metrics::Metric;
+use strum::IntoStaticStr;
 use thiserror::Error;
 
 /// Category of an [`RpcError`]. Determines retry behavior and the gateway's HTTP status.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum RpcErrorKind {
     /// The request is invalid and must not be retried.
     Invalid,
@@ -63,17 +65,8 @@ impl RpcErrorKind {
     }
 
     /// Returns a stable name for metric labels and logs.
-    pub const fn label(self) -> &'static str {
-        match self {
-            Self::Invalid => "invalid",
-            Self::NotFound => "not_found",
-            Self::Overloaded => "overloaded",
-            Self::Draining => "draining",
-            Self::StaleIncarnation => "stale_incarnation",
-            Self::DeadlineExceeded => "deadline_exceeded",
-            Self::Unavailable => "unavailable",
-            Self::Internal => "internal",
-        }
+    pub fn label(self) -> &'static str {
+        self.into()
     }
 }
 
@@ -141,17 +134,9 @@ impl RpcError {
     /// `retry_after_ms` gives the delay for retrying the same one.
     pub const fn retry_advice(&self) -> RetryAdvice {
         match (self.kind, self.retry_after_ms) {
-            (RpcErrorKind::Invalid | RpcErrorKind::DeadlineExceeded, _)
-            | (RpcErrorKind::NotFound, None) => RetryAdvice::GiveUp,
+            (kind, _) if kind.is_retryable_elsewhere() => RetryAdvice::RetryElsewhere,
             (RpcErrorKind::NotFound, Some(ms)) => RetryAdvice::RetryAfter(ms),
-            (
-                RpcErrorKind::Overloaded
-                | RpcErrorKind::Draining
-                | RpcErrorKind::StaleIncarnation
-                | RpcErrorKind::Unavailable
-                | RpcErrorKind::Internal,
-                _,
-            ) => RetryAdvice::RetryElsewhere,
+            _ => RetryAdvice::GiveUp,
         }
     }
 
@@ -164,7 +149,8 @@ impl RpcError {
 }
 
 /// Error from opening, reading or writing a stream.
-#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[derive(Debug, Clone, PartialEq, Eq, Error, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum StreamError {
     /// The node is not in the service directory.
     #[error("node {0} is not a member")]
@@ -280,20 +266,8 @@ impl StreamError {
     }
 
     /// Returns a stable name for metric labels and logs.
-    pub const fn label(&self) -> &'static str {
-        match self {
-            Self::UnknownNode(_) => "unknown_node",
-            Self::Down { .. } => "down",
-            Self::Stale { .. } => "stale",
-            Self::Connect { .. } => "connect",
-            Self::Rejected(_) => "rejected",
-            Self::Failed(_) => "failed",
-            Self::Broken(_) => "broken",
-            Self::Inactive(_) => "inactive",
-            Self::Deadline => "deadline",
-            Self::Cancelled => "cancelled",
-            Self::TooLarge { .. } => "too_large",
-        }
+    pub fn label(&self) -> &'static str {
+        self.into()
     }
 
     /// Increments the error counter of this error's layer.

@@ -1,6 +1,6 @@
 //! Transport size limits and timeouts.
 //!
-//! Sizes are in bytes. [`check`] verifies at startup that the limits are mutually consistent.
+//! Sizes are in bytes. Compile-time assertions verify that the limits are mutually consistent.
 
 use std::time::Duration;
 
@@ -57,84 +57,27 @@ pub const KEY_REMOVED_GRACE: Duration = Duration::from_secs(60);
 /// Default inactivity timeout on the client side of a request stream.
 pub const STREAM_INACTIVITY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Verifies that the limits are consistent, returning the first violated constraint otherwise.
-pub fn check() -> Result<(), String> {
-    let rules = [
-        (
-            MAX_FRAME_PAYLOAD < MAX_FRAME_BYTES,
-            "a frame must hold its largest payload",
-        ),
-        (
-            MAX_FRAME_BYTES <= u32::MAX as usize,
-            "the frame length must fit the length prefix",
-        ),
-        (
-            MAX_FRAME_PAYLOAD <= LINK_QUEUE_BYTES,
-            "the largest payload must fit the writer's queue",
-        ),
-        (
-            COPY_THRESHOLD < WRITE_BATCH_BYTES,
-            "copied payloads must fit one coalesced write",
-        ),
-        (
-            WRITE_BATCH_BYTES <= READ_BUFFER_BYTES,
-            "one coalesced write should fit one read",
-        ),
-        (
-            STREAM_WINDOW_FRAMES >= 4,
-            "credits are returned in quarters of a window",
-        ),
-        (
-            STREAM_WINDOW_BYTES.is_multiple_of(4 * STREAM_WINDOW_FRAMES),
-            "a window must divide into its frames",
-        ),
-        (
-            STREAM_WINDOW_BYTES <= u32::MAX as usize,
-            "a window must fit its field in the hello",
-        ),
-        (
-            MAX_FRAME_BYTES <= LINK_CONTROL_BYTES / 2,
-            "the largest reply must fit the control queue",
-        ),
-        (
-            2 * MAX_FRAME_PAYLOAD + STREAM_WINDOW_BYTES <= LINK_UNREAD_BYTES,
-            "a few full streams must fit a link",
-        ),
-        (
-            LINK_QUEUE_BYTES
-                + LINK_CONTROL_BYTES
-                + LINK_UNREAD_BYTES
-                + LINK_OVERHEAD
-                + MAX_STREAMS_PER_LINK * STREAM_OVERHEAD
-                <= MAX_LINK_BYTES,
-            "per-link limits must not exceed the link memory limit",
-        ),
-        (
-            MAX_STREAMS_PER_LINK <= MAX_HANDLERS,
-            "the handler limit must cover all streams of one link",
-        ),
-        (
-            HANDSHAKE_GRACE < HANDSHAKE_TIMEOUT,
-            "the handshake grace period must be shorter than the timeout",
-        ),
-        (
-            DIAL_TIMEOUT < HANDSHAKE_TIMEOUT + DIAL_TIMEOUT,
-            "the handshake timeout must be positive",
-        ),
-    ];
-    rules
-        .iter()
-        .find(|(holds, _)| !holds)
-        .map_or(Ok(()), |(_, rule)| Err((*rule).to_owned()))
-}
-
 /// Maximum length of a label key or value.
 pub const MAX_LABEL_BYTES: usize = 1024;
 
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn limits_are_consistent() {
-        assert_eq!(super::check(), Ok(()));
-    }
-}
+const _: () = {
+    assert!(MAX_FRAME_PAYLOAD < MAX_FRAME_BYTES);
+    // The length prefix and the window in the hello are 32-bit fields.
+    assert!(MAX_FRAME_BYTES <= u32::MAX as usize);
+    assert!(STREAM_WINDOW_BYTES <= u32::MAX as usize);
+    // A copied payload fits one coalesced write, which fits one read.
+    assert!(COPY_THRESHOLD < WRITE_BATCH_BYTES);
+    assert!(WRITE_BATCH_BYTES <= READ_BUFFER_BYTES);
+    // Credits are returned in quarters of a window.
+    assert!(STREAM_WINDOW_FRAMES >= 4);
+    assert!(STREAM_WINDOW_BYTES.is_multiple_of(4 * STREAM_WINDOW_FRAMES));
+    // The largest payload fits every queue.
+    assert!(MAX_FRAME_PAYLOAD <= LINK_QUEUE_BYTES);
+    assert!(MAX_FRAME_BYTES <= LINK_CONTROL_BYTES / 2);
+    assert!(2 * MAX_FRAME_PAYLOAD + STREAM_WINDOW_BYTES <= LINK_UNREAD_BYTES);
+
+    let queues = LINK_QUEUE_BYTES + LINK_CONTROL_BYTES + LINK_UNREAD_BYTES;
+    assert!(queues + LINK_OVERHEAD + MAX_STREAMS_PER_LINK * STREAM_OVERHEAD <= MAX_LINK_BYTES);
+    assert!(MAX_STREAMS_PER_LINK <= MAX_HANDLERS);
+    assert!(HANDSHAKE_GRACE.as_nanos() < HANDSHAKE_TIMEOUT.as_nanos());
+};

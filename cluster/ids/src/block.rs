@@ -1,7 +1,6 @@
 //! Token and KV cache block identifiers.
 
-use std::fmt;
-
+use derive_more::{Debug, Display};
 use serde::{Deserialize, Serialize};
 
 /// A token id of a model's vocabulary.
@@ -11,18 +10,10 @@ pub type TokenId = u32;
 ///
 /// Under the same seed, equal hashes identify equal prefixes. Token IDs are still compared before a
 /// block is reused.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Display, Debug,
+)]
+#[debug("{:08x}…", self.0 >> 96)]
+#[display("{:032x}", self.0)]
 #[serde(transparent)]
 pub struct BlockHash(pub u128);
-
-impl fmt::Display for BlockHash {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}", self.0)
-    }
-}
-
-impl fmt::Debug for BlockHash {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:08x}…", self.0 >> 96)
-    }
-}

@@ -4,12 +4,14 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use derive_more::Debug;
 use serde::{Deserialize, Serialize};
 
 use crate::name::{NameError, is_label};
 
 /// The name of an endpoint: three labels of 1 to 48 bytes of `a-z 0-9 . _ -`, joined by `/`.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
+#[debug("{_0}")]
 #[serde(try_from = "String", into = "String")]
 pub struct EndpointName(Arc<str>);
 
@@ -33,12 +35,6 @@ impl EndpointName {
 }
 
 impl fmt::Display for EndpointName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl fmt::Debug for EndpointName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }

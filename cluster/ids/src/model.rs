@@ -4,13 +4,15 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use derive_more::Debug;
 use serde::{Deserialize, Serialize};
 
 use crate::name::NameError;
 
 /// The name a model is served under: 1 to 256 bytes, any script, slashes and inner spaces allowed,
 /// no control characters, no space at either end. Compared byte for byte.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
+#[debug("{_0}")]
 #[serde(try_from = "String", into = "String")]
 pub struct ModelId(Arc<str>);
 
@@ -35,12 +37,6 @@ impl ModelId {
 }
 
 impl fmt::Display for ModelId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl fmt::Debug for ModelId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }

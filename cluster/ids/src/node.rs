@@ -4,6 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use derive_more::{Debug, Display};
 use serde::{Deserialize, Serialize};
 
 use crate::name::{NameError, is_label};
@@ -11,7 +12,8 @@ use crate::name::{NameError, is_label};
 /// Stable node name: 1 to 48 bytes of `a-z 0-9 . _ -`, starting with a letter or digit.
 ///
 /// The name survives restarts. [`Incarnation`] distinguishes successive processes.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
+#[debug("{_0}")]
 #[serde(try_from = "String", into = "String")]
 pub struct NodeId(Arc<str>);
 
@@ -38,12 +40,6 @@ impl NodeId {
 }
 
 impl fmt::Display for NodeId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl fmt::Debug for NodeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
@@ -86,24 +82,14 @@ impl fmt::Display for Incarnation {
 }
 
 /// Identifies a worker by node and index. Displayed as `node/0`.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Display, Debug)]
+#[debug("{self}")]
+#[display("{}/{}", self.node, self.index)]
 pub struct WorkerId {
     /// Node that hosts the worker.
     pub node: NodeId,
     /// The worker's index on its node, from 0.
     pub index: u16,
-}
-
-impl fmt::Display for WorkerId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.node, self.index)
-    }
-}
-
-impl fmt::Debug for WorkerId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{self}")
-    }
 }
 
 #[cfg(test)]

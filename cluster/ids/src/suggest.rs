@@ -1,7 +1,6 @@
 //! "Did you mean" suggestions for unknown names, ranked by optimal string alignment distance.
 
 use std::collections::BTreeSet;
-use std::fmt::Write;
 
 /// Bounds the cost of a hint in large clusters.
 const MAX_CANDIDATES: usize = 512;
@@ -18,16 +17,11 @@ pub fn hint<'a>(input: &str, names: impl Iterator<Item = &'a str>, fallback: &st
     if similar.is_empty() {
         let listed: Vec<&str> = names.iter().copied().take(MAX_SUGGESTIONS).collect();
         let more = names.len() - listed.len();
-        let mut text = format!(
-            "; there {} {}",
-            if names.len() == 1 { "is" } else { "are" },
-            quoted(&listed)
-        );
-        if more > 0 {
-            // Writing to a string cannot fail.
-            write!(text, " and {more} more").ok();
-        }
-        return text;
+        let verb = if names.len() == 1 { "is" } else { "are" };
+        return match more {
+            0 => format!("; there {verb} {}", quoted(&listed)),
+            _ => format!("; there {verb} {} and {more} more", quoted(&listed)),
+        };
     }
     format!("; did you mean {}?", quoted(&similar))
 }

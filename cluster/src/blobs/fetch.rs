@@ -4,20 +4,20 @@
 //! cached the blob. Hedging pays off because a packet lost during connection setup costs seconds
 //! and all replicas are equivalent. [`Blobs::get`] applies the overall timeout.
 
-use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use rand::seq::SliceRandom;
 use starling_ids::{EndpointName, Incarnation, NodeId, RequestId};
 use starling_metrics::Metric;
 use tokio::time::Instant;
 
-use super::{BLOB_ENDPOINT, BlobDigest, BlobError, Blobs, MAX_BLOB_BYTES, lock};
+use super::{BLOB_ENDPOINT, BlobDigest, BlobError, Blobs, MAX_BLOB_BYTES};
 use crate::error::{RpcErrorKind, StreamError};
-use crate::record::{NodeState, NodeView, Snapshot};
+use crate::record::{NodeState, NodeView};
 use crate::transport::stream::{Context, OpenedStream};
 
 const PEER_FETCH_TIMEOUT: Duration = Duration::from_secs(15);
@@ -37,7 +37,7 @@ pub(super) async fn fetch(
     digest: BlobDigest,
     last_error: &Mutex<String>,
 ) -> Result<Bytes, BlobError> {
-    let _permit = blobs.cache.inner.fetch_permits.acquire().await;
+    let _permit = blobs.cache.fetch_permits.acquire().await;
     let mut not_found_rounds = 0;
     for round in 0_u32.. {
         let timer = HedgeTimer::new(HEDGE_DELAY);
@@ -45,13 +45,11 @@ pub(super) async fn fetch(
             let outcome = fetch_from_peer(blobs, &node, incarnation, digest, timer).await;
             outcome.map_err(|error| {
                 tracing::debug!(%node, %digest, %error, "blob fetch failed");
-                *lock(last_error) = format!("{node}: {error}");
+                *last_error.lock() = format!("{node}: {error}");
                 matches!(&error, StreamError::Rejected(rejection) if rejection.kind == RpcErrorKind::NotFound)
             })
         };
-        let all_not_found = match first_success(select_candidates(blobs, digest), request, &timer)
-            .await
-        {
+        match first_success(select_candidates(blobs, digest), request, &timer).await {
             Ok(bytes) => {
                 metrics::counter!(Metric::BlobsFetched.name(), "outcome" => "fetched").increment(1);
                 // The caller gets the blob even if the cache is full.
@@ -60,18 +58,13 @@ pub(super) async fn fetch(
                 }
                 return Ok(bytes);
             }
-            Err(all_not_found) => all_not_found,
-        };
-        not_found_rounds += u32::from(all_not_found);
+            Err(all_not_found) => not_found_rounds += u32::from(all_not_found),
+        }
         if not_found_rounds >= MAX_NOT_FOUND_ROUNDS {
             break;
         }
-        tokio::time::sleep(
-            INITIAL_BACKOFF
-                .saturating_mul(1 << round.min(8))
-                .min(MAX_BACKOFF),
-        )
-        .await;
+        let backoff = INITIAL_BACKOFF.saturating_mul(1 << round.min(8));
+        tokio::time::sleep(backoff.min(MAX_BACKOFF)).await;
     }
     metrics::counter!(Metric::BlobsFetched.name(), "outcome" => "not_found").increment(1);
     Err(BlobError::NotFound(digest))
@@ -96,11 +89,11 @@ impl HedgeTimer {
     }
 
     fn reset(&self) {
-        *lock(&self.last_progress) = Instant::now();
+        *self.last_progress.lock() = Instant::now();
     }
 
     fn deadline(&self) -> Instant {
-        *lock(&self.last_progress) + self.delay
+        *self.last_progress.lock() + self.delay
     }
 }
 
@@ -130,7 +123,10 @@ where
         tokio::select! {
             result = inflight.next() => match result {
                 Some(Ok(blob)) => return Ok(blob),
-                Some(Err(not_found)) => (all_not_found, start_next) = (all_not_found && not_found, true),
+                Some(Err(not_found)) => {
+                    all_not_found &= not_found;
+                    start_next = true;
+                }
                 None => return Err(all_not_found),
             },
             () = tokio::time::sleep_until(timer.deadline()), if inflight.len() < MAX_HEDGED_REQUESTS && remaining.len() > 0 => {}
@@ -141,7 +137,9 @@ where
 fn select_candidates(blobs: &Blobs, digest: BlobDigest) -> Vec<Candidate> {
     let snapshot = blobs.connector.directory.snapshot();
     let local_node = &blobs.connector.node;
-    let peers = reachable_peers(&snapshot, local_node);
+    let is_reachable_peer =
+        |view: &&NodeView| view.record.node != *local_node && view.state != NodeState::Unreachable;
+    let peers = snapshot.nodes.iter().filter(is_reachable_peer);
     let advertises_blob = |view: &&NodeView| {
         let mut instances = view.record.instances.iter();
         instances.any(|instance| instance.card == Some(digest) || instance.bundle == Some(digest))
@@ -158,15 +156,6 @@ fn select_candidates(blobs: &Blobs, digest: BlobDigest) -> Vec<Candidate> {
         .chain(fallbacks)
         .map(|view| (view.record.node.clone(), view.record.incarnation))
         .collect()
-}
-
-fn reachable_peers<'a>(
-    snapshot: &'a Snapshot,
-    local_node: &'a NodeId,
-) -> impl Iterator<Item = &'a NodeView> {
-    let nodes = snapshot.nodes.iter();
-    nodes
-        .filter(move |view| view.record.node != *local_node && view.state != NodeState::Unreachable)
 }
 
 async fn fetch_from_peer(

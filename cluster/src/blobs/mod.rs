@@ -15,11 +15,11 @@ mod store;
 mod tests;
 
 use std::collections::HashMap;
-use std::sync::atomic::AtomicUsize;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 pub(crate) use server::{BLOB_ENDPOINT, BlobHandler};
 use starling_metrics::Metric;
 use thiserror::Error;
@@ -67,42 +67,34 @@ pub enum BlobError {
 
 type InflightFetch = Arc<OnceCell<Bytes>>;
 
-/// Shared handle to the local blob store and its concurrency limits.
-#[derive(Debug, Clone)]
-pub(crate) struct BlobCache {
-    inner: Arc<Inner>,
-}
-
+/// The local blob store and its concurrency limits.
 #[derive(Debug)]
-struct Inner {
+pub(crate) struct BlobCache {
     store: Mutex<BlobStore>,
     /// Deduplicates concurrent fetches of one digest.
     inflight: Mutex<HashMap<BlobDigest, InflightFetch>>,
     fetch_permits: Semaphore,
-    active_uploads: AtomicUsize,
+    upload_permits: Arc<Semaphore>,
 }
 
 impl Default for BlobCache {
     fn default() -> Self {
-        let inner = Inner {
+        Self {
             store: Mutex::new(BlobStore::new(MAX_STORE_BYTES)),
             inflight: Mutex::default(),
             fetch_permits: Semaphore::new(MAX_CONCURRENT_FETCHES),
-            active_uploads: AtomicUsize::new(0),
-        };
-        Self {
-            inner: Arc::new(inner),
+            upload_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_UPLOADS)),
         }
     }
 }
 
 impl BlobCache {
     fn get(&self, digest: &BlobDigest) -> Option<Bytes> {
-        lock(&self.inner.store).get(digest)
+        self.store.lock().get(digest)
     }
 
     fn insert(&self, digest: BlobDigest, bytes: Bytes, pinned: bool) -> Result<(), BlobError> {
-        let mut store = lock(&self.inner.store);
+        let mut store = self.store.lock();
         let result = store.put(digest, bytes, pinned);
         #[allow(clippy::cast_precision_loss)] // below 2^29
         metrics::gauge!(Metric::BlobBytes.name()).set(store.used_bytes() as f64);
@@ -114,11 +106,11 @@ impl BlobCache {
 #[derive(Debug, Clone)]
 pub struct Blobs {
     connector: Arc<Connector>,
-    cache: BlobCache,
+    cache: Arc<BlobCache>,
 }
 
 impl Blobs {
-    pub(crate) const fn new(connector: Arc<Connector>, cache: BlobCache) -> Self {
+    pub(crate) const fn new(connector: Arc<Connector>, cache: Arc<BlobCache>) -> Self {
         Self { connector, cache }
     }
 
@@ -142,7 +134,10 @@ impl Blobs {
         if let Some(bytes) = self.get_local(digest) {
             return Ok(bytes);
         }
-        let pending = lock(&self.cache.inner.inflight)
+        let pending = self
+            .cache
+            .inflight
+            .lock()
             .entry(digest)
             .or_default()
             .clone();
@@ -150,15 +145,11 @@ impl Blobs {
         let fetched = pending.get_or_try_init(|| fetch::fetch(self, digest, &last_error));
         let outcome = match tokio::time::timeout(timeout, fetched).await {
             Ok(outcome) => outcome.cloned(),
-            Err(_) => {
-                let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-                let reason = lock(&last_error).clone();
-                Err(BlobError::Unavailable {
-                    digest,
-                    timeout_ms,
-                    reason,
-                })
-            }
+            Err(_) => Err(BlobError::Unavailable {
+                digest,
+                timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
+                reason: last_error.lock().clone(),
+            }),
         };
         self.finish_fetch(digest, pending);
         outcome
@@ -167,7 +158,7 @@ impl Blobs {
     /// Removes the in-flight entry once its last waiter is done.
     fn finish_fetch(&self, digest: BlobDigest, pending: InflightFetch) {
         drop(pending);
-        let mut inflight = lock(&self.cache.inner.inflight);
+        let mut inflight = self.cache.inflight.lock();
         if inflight
             .get(&digest)
             .is_some_and(|pending| Arc::strong_count(pending) == 1)
@@ -175,8 +166,4 @@ impl Blobs {
             inflight.remove(&digest);
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,12 +1,12 @@
-//! Streams locally stored blobs to other nodes, at most [`MAX_CONCURRENT_UPLOADS`] at a time.
+//! Streams locally stored blobs to other nodes, with a limit on concurrent uploads.
 
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
-use super::{BlobCache, BlobDigest, MAX_CONCURRENT_UPLOADS};
+use super::{BlobCache, BlobDigest};
 use crate::error::RpcError;
 use crate::transport::stream::{IncomingStream, StreamHandler};
 
@@ -14,29 +14,20 @@ pub(crate) const BLOB_ENDPOINT: &str = "starling/blobs/get";
 const CHUNK_BYTES: usize = 60 * 1024;
 
 /// Stream handler for [`BLOB_ENDPOINT`].
-pub(crate) struct BlobHandler(pub(crate) BlobCache);
-
-/// Decrements the active upload count on drop.
-struct UploadGuard(BlobCache);
-
-impl Drop for UploadGuard {
-    fn drop(&mut self) {
-        self.0.inner.active_uploads.fetch_sub(1, Ordering::Relaxed);
-    }
-}
+pub(crate) struct BlobHandler(pub(crate) Arc<BlobCache>);
 
 impl StreamHandler for BlobHandler {
     fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
         let digest = <[u8; 32]>::try_from(incoming.body.as_ref()).map(BlobDigest);
-        let active = self.0.inner.active_uploads.fetch_add(1, Ordering::Relaxed);
-        let guard = UploadGuard(self.0.clone());
+        let cache = self.0.clone();
+        let permit = cache.upload_permits.clone().try_acquire_owned();
         async move {
             let error = match digest {
                 Err(_) => RpcError::invalid("blob request must be a 32-byte digest"),
-                Ok(_) if active >= MAX_CONCURRENT_UPLOADS => {
+                Ok(_) if permit.is_err() => {
                     RpcError::overloaded("too many concurrent blob uploads").retry_after_ms(200)
                 }
-                Ok(digest) => match guard.0.get(&digest) {
+                Ok(digest) => match cache.get(&digest) {
                     Some(bytes) => return send(incoming, bytes).await,
                     None => RpcError::not_found(format!("blob {digest} not found on this node")),
                 },

@@ -62,23 +62,17 @@ impl BlobStore {
                 .iter()
                 .filter(|(_, entry)| !entry.pinned)
                 .min_by_key(|(_, entry)| entry.last_used);
-            let Some(oldest) = oldest.map(|(digest, _)| *digest) else {
-                return Err(BlobError::Full);
-            };
-            self.used_bytes -= self
-                .entries
-                .remove(&oldest)
-                .map_or(0, |entry| entry.bytes.len());
+            let (&oldest, entry) = oldest.ok_or(BlobError::Full)?;
+            self.used_bytes -= entry.bytes.len();
+            self.entries.remove(&oldest);
         }
         self.used_bytes += bytes.len();
-        self.entries.insert(
-            digest,
-            StoredBlob {
-                bytes,
-                pinned,
-                last_used: self.clock,
-            },
-        );
+        let blob = StoredBlob {
+            bytes,
+            pinned,
+            last_used: self.clock,
+        };
+        self.entries.insert(digest, blob);
         Ok(())
     }
 

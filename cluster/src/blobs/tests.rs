@@ -71,7 +71,7 @@ async fn fetched_blob_is_cached_and_served_to_peers() {
         assert!(fetched.unwrap() == bytes);
     }
     assert!(
-        b.blobs().cache.inner.inflight.lock().unwrap().is_empty(),
+        b.blobs().cache.inflight.lock().is_empty(),
         "in-flight entry leaked"
     );
 
@@ -108,7 +108,11 @@ async fn peer_with_corrupt_blob_is_skipped() {
     let reader = start(&key, "lc", dir.path(), &[corrupt.address()]).await;
     let digest = healthy.blobs().put(&b"the truth"[..]).unwrap();
     // Store content that does not match the digest.
-    lock(&corrupt.blobs().cache.inner.store)
+    corrupt
+        .blobs()
+        .cache
+        .store
+        .lock()
         .put(digest, Bytes::from_static(b"something else"), true)
         .unwrap();
     advertise(&corrupt, digest);

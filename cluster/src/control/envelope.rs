@@ -81,15 +81,12 @@ pub(super) fn decode_request(bytes: &[u8]) -> Result<Envelope, RpcError> {
 }
 
 /// Encodes a response, replacing an oversized body with an error.
-pub(super) fn encode_response(response: ControlResponse) -> Vec<u8> {
-    let response = match response {
-        ControlResponse::Success(body) => match check_body_size(body.len(), RpcErrorKind::Internal)
-        {
-            Ok(()) => ControlResponse::Success(body),
-            Err(error) => ControlResponse::Error(error),
-        },
-        other => other,
-    };
+pub(super) fn encode_response(mut response: ControlResponse) -> Vec<u8> {
+    if let ControlResponse::Success(body) = &response
+        && let Err(error) = check_body_size(body.len(), RpcErrorKind::Internal)
+    {
+        response = ControlResponse::Error(error);
+    }
     // An empty reply fails to decode, so the caller gets an error instead of a timeout.
     rmp_serde::to_vec(&response).unwrap_or_default()
 }
@@ -99,14 +96,12 @@ pub(super) fn decode_response(bytes: &[u8]) -> Result<ControlResponse, RpcError>
         .map_err(|error| RpcError::internal(format!("failed to decode control response: {error}")))
 }
 
-fn check_body_size(length: usize, kind: RpcErrorKind) -> Result<(), RpcError> {
+pub(super) fn check_body_size(length: usize, kind: RpcErrorKind) -> Result<(), RpcError> {
     if length <= MAX_BODY_BYTES {
         return Ok(());
     }
-    Err(RpcError::new(
-        kind,
-        format!("body of {length} bytes exceeds the limit of {MAX_BODY_BYTES}"),
-    ))
+    let message = format!("body of {length} bytes exceeds the limit of {MAX_BODY_BYTES}");
+    Err(RpcError::new(kind, message))
 }
 
 /// Returns the two parts of the session name `NAME.INCARNATION@NAME`. The host part keeps
@@ -117,18 +112,11 @@ pub(super) fn session_name(node: &NodeId, incarnation: Incarnation) -> (String, 
 
 pub(super) fn parse_session_name(name: &str) -> Option<(NodeId, Incarnation)> {
     let (prefix, host) = name.split_once('@')?;
-    let (node, boot) = prefix.rsplit_once('.')?;
+    let (node, incarnation) = prefix.rsplit_once('.')?;
     let node = NodeId::new(node)
         .ok()
         .filter(|node| node.as_str() == host)?;
-    Some((node, Incarnation(boot.parse().ok()?)))
-}
-
-/// Encodes `bytes` as lowercase hexadecimal.
-pub fn hex(bytes: &[u8]) -> String {
-    bytes
-        .iter()
-        .fold(String::new(), |text, byte| text + &format!("{byte:02x}"))
+    Some((node, Incarnation(incarnation.parse().ok()?)))
 }
 
 #[cfg(test)]

@@ -2,20 +2,22 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use parking_lot::RwLock;
 use starling_ids::{Incarnation, NodeId};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 
+use super::envelope::check_body_size;
 use super::rpc::PendingCall;
 use super::session_table::PeerId;
 use super::sessions::SessionsMsg;
-use super::{MAX_BODY_BYTES, OpRegistry, SessionStream};
-use crate::error::RpcError;
+use super::{OpRegistry, SessionStream};
+use crate::error::{RpcError, RpcErrorKind};
 use crate::record::Snapshot;
 use crate::supervision::Handle;
 
@@ -30,7 +32,8 @@ pub type ControlCaller = Arc<
 const DISCOVERY_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Handle to the Sessions actor. Cheap to clone.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("SessionsHandle({})", self.inner.local_id.0)]
 pub struct SessionsHandle {
     inner: Arc<Inner>,
 }
@@ -42,12 +45,6 @@ struct Inner {
     snapshots: watch::Receiver<Arc<Snapshot>>,
     /// Peers with an established session. Updated by the actor.
     open_peers: RwLock<BTreeSet<PeerId>>,
-}
-
-impl std::fmt::Debug for SessionsHandle {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "SessionsHandle({})", self.inner.local_id.0)
-    }
 }
 
 impl SessionsHandle {
@@ -75,7 +72,7 @@ impl SessionsHandle {
     /// # Errors
     /// - `NotFound`: the node or the operation is unknown.
     /// - `Unavailable`: the session failed. The request may have been executed.
-    /// - `Invalid`: the body exceeds [`MAX_BODY_BYTES`].
+    /// - `Invalid`: the body exceeds [`super::MAX_BODY_BYTES`].
     /// - `DeadlineExceeded`: no response arrived within `timeout`.
     pub async fn call(
         &self,
@@ -87,13 +84,7 @@ impl SessionsHandle {
         let deadline = Instant::now() + timeout;
         let timeout_error =
             || RpcError::deadline_exceeded(format!("{op} request to {node} timed out"));
-        if body.len() > MAX_BODY_BYTES {
-            let message = format!(
-                "body of {} bytes exceeds the limit of {MAX_BODY_BYTES}",
-                body.len()
-            );
-            return Err(RpcError::invalid(message));
-        }
+        check_body_size(body.len(), RpcErrorKind::Invalid)?;
         if *node == self.inner.local_id.0 {
             let response = self.inner.ops.dispatch(node.clone(), op, body);
             return timeout_at(deadline, response)
@@ -102,9 +93,8 @@ impl SessionsHandle {
         }
         let (incarnation, address) = self.resolve(node, timeout.min(DISCOVERY_TIMEOUT)).await?;
         let (response_tx, response_rx) = oneshot::channel();
-        let to = (node.clone(), incarnation);
         let request = PendingCall {
-            to,
+            to: (node.clone(), incarnation),
             from: self.inner.local_id.clone(),
             op: op.to_owned(),
             body,
@@ -139,20 +129,12 @@ impl SessionsHandle {
 
     /// Returns whether a session to this incarnation is already established.
     pub fn is_open(&self, node: &NodeId, incarnation: Incarnation) -> bool {
-        let open_peers = self
-            .inner
-            .open_peers
-            .read()
-            .unwrap_or_else(PoisonError::into_inner);
+        let open_peers = self.inner.open_peers.read();
         open_peers.contains(&(node.clone(), incarnation))
     }
 
     pub(super) fn set_open_peers(&self, open_peers: BTreeSet<PeerId>) {
-        *self
-            .inner
-            .open_peers
-            .write()
-            .unwrap_or_else(PoisonError::into_inner) = open_peers;
+        *self.inner.open_peers.write() = open_peers;
     }
 
     /// Returns the operations that this node serves.
@@ -185,20 +167,12 @@ impl SessionsHandle {
         wait: Duration,
     ) -> Result<(Incarnation, SocketAddr), RpcError> {
         let mut snapshots = self.inner.snapshots.clone();
-        let lookup = timeout(
-            wait,
-            snapshots.wait_for(|snapshot| snapshot.node(node).is_some()),
-        )
-        .await;
-        let snapshot = match lookup {
-            Ok(Ok(snapshot)) => snapshot.clone(),
-            _ => {
-                return Err(RpcError::not_found(format!("node {node} is not a member")));
-            }
-        };
-        let view = snapshot
-            .node(node)
-            .ok_or_else(|| RpcError::not_found("not a member"))?;
-        Ok((view.record.incarnation, view.record.address))
+        let discovered = snapshots.wait_for(|snapshot| snapshot.node(node).is_some());
+        if let Ok(Ok(snapshot)) = timeout(wait, discovered).await
+            && let Some(view) = snapshot.node(node)
+        {
+            return Ok((view.record.incarnation, view.record.address));
+        }
+        Err(RpcError::not_found(format!("node {node} is not a member")))
     }
 }

@@ -27,7 +27,7 @@ mod tests;
 #[cfg(test)]
 mod tls_tests;
 
-pub use envelope::{MAX_BODY_BYTES, hex};
+pub use envelope::MAX_BODY_BYTES;
 pub use handle::{ControlCaller, SessionsHandle};
 pub use ops::{OpHandler, OpRegistry};
 pub use server::control_child;

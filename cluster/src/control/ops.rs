@@ -3,10 +3,12 @@
 //! Callers are responsible for limiting concurrency.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::FutureExt;
 use futures::future::BoxFuture;
+use parking_lot::RwLock;
 use starling_ids::NodeId;
 
 use crate::error::RpcError;
@@ -23,7 +25,7 @@ pub struct OpRegistry {
 
 impl std::fmt::Debug for OpRegistry {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
+        let table = self.table.read();
         f.debug_set().entries(table.keys()).finish()
     }
 }
@@ -31,10 +33,18 @@ impl std::fmt::Debug for OpRegistry {
 impl OpRegistry {
     /// Registers or replaces an operation, named `subject/verb`.
     pub fn serve(&self, op: &'static str, handler: OpHandler) {
-        self.table
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(op, handler);
+        self.table.write().insert(op, handler);
+    }
+
+    /// Like [`Self::serve`], for an unboxed async handler.
+    pub(crate) fn serve_fn<F>(
+        &self,
+        op: &'static str,
+        handler: impl Fn(NodeId, Bytes) -> F + Send + Sync + 'static,
+    ) where
+        F: Future<Output = Result<Bytes, RpcError>> + Send + 'static,
+    {
+        self.serve(op, Arc::new(move |from, body| handler(from, body).boxed()));
     }
 
     /// Runs the handler for `op`, or fails with `NotFound`.
@@ -44,12 +54,7 @@ impl OpRegistry {
         op: &str,
         body: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, RpcError>> {
-        let handler = self
-            .table
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(op)
-            .cloned();
+        let handler = self.table.read().get(op).cloned();
         match handler {
             Some(handler) => handler(from, body),
             None => {

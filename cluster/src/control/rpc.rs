@@ -33,38 +33,25 @@ pub(super) fn reject(request: PendingCall, error: RpcError) {
 }
 
 pub(super) async fn execute_call(session: ActorRef<NodeSessionMessage>, request: PendingCall) {
-    let PendingCall {
-        to,
-        from,
-        op,
-        body,
-        deadline,
-        response_tx: reply_tx,
-    } = request;
-    let timeout_error =
-        || RpcError::deadline_exceeded(format!("{op} request to {} timed out", to.0));
-    let remaining = deadline.saturating_duration_since(Instant::now());
-    let deadline_ms = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
+    let remaining = request.deadline.saturating_duration_since(Instant::now());
     let envelope = Envelope {
-        to: to.clone(),
-        from,
-        op: op.clone(),
-        deadline_ms,
-        body: serde_bytes::ByteBuf::from(Vec::from(body)),
+        to: request.to,
+        from: request.from,
+        op: request.op,
+        deadline_ms: u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX),
+        body: serde_bytes::ByteBuf::from(Vec::from(request.body)),
     };
-    let result = match encode_request(&envelope) {
-        Ok(bytes) => match timeout_at(
-            deadline,
-            call_control_actors(&session, &bytes, remaining + TIMEOUT_MARGIN),
-        )
+    let call = async {
+        let bytes = encode_request(&envelope)?;
+        call_control_actors(&session, &bytes, remaining + TIMEOUT_MARGIN).await
+    };
+    let result = timeout_at(request.deadline, call)
         .await
-        {
-            Ok(result) => result,
-            Err(_) => Err(timeout_error()),
-        },
-        Err(error) => Err(error),
-    };
-    respond(reply_tx, result);
+        .unwrap_or_else(|_| {
+            let message = format!("{} request to {} timed out", envelope.op, envelope.to.0);
+            Err(RpcError::deadline_exceeded(message))
+        });
+    respond(request.response_tx, result);
 }
 
 /// Tries each Control actor of the peer process. There are several only if that process hosts
@@ -93,10 +80,7 @@ async fn call_control_actors(
                 Err(_) => failed = true,
             }
         }
-        if failed {
-            return Err(session_lost_error());
-        }
-        if session.get_status() >= ractor::ActorStatus::Stopping {
+        if failed || session.get_status() >= ractor::ActorStatus::Stopping {
             return Err(session_lost_error());
         }
         sleep(POLL_INTERVAL).await;
@@ -108,10 +92,8 @@ async fn call_actor(
     envelope: Vec<u8>,
     timeout: Duration,
 ) -> Result<ControlResponse, RpcError> {
-    match control
-        .call(|reply| ControlMsg { envelope, reply }, Some(timeout))
-        .await
-    {
+    let call = control.call(|reply| ControlMsg { envelope, reply }, Some(timeout));
+    match call.await {
         Ok(CallResult::Success(bytes)) => decode_response(&bytes),
         Ok(CallResult::Timeout | CallResult::SenderError) | Err(_) => Err(session_lost_error()),
     }

@@ -8,15 +8,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
 use serde_bytes::ByteBuf;
-use starling_ids::{Incarnation, NodeId};
 use starling_metrics::Metric;
 
 use super::SessionsHandle;
 use super::envelope::{ControlMsg, ControlResponse, Envelope, decode_request, encode_response};
 use crate::error::{RpcError, RpcErrorKind};
-use crate::supervision::{ChildSpec, Handle, Restart, TaskOwner, child};
+use crate::supervision::{ChildSpec, Handle, TaskOwner, permanent_child};
 
 const MAX_INFLIGHT_REQUESTS: usize = 1024;
 /// Upper bound on the timeout requested by the caller.
@@ -25,15 +25,9 @@ const MAX_HANDLER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Returns the child specification of the Control actor.
 #[must_use]
 pub fn control_child(sessions: &SessionsHandle) -> ChildSpec {
-    let handle: Handle<ControlMsg> = Handle::new();
     let sessions = sessions.clone();
-    child(
-        "control",
-        "control",
-        Restart::Permanent,
-        &handle,
-        move || (Control, sessions.clone()),
-    )
+    let factory = move || (Control, sessions.clone());
+    permanent_child("control", &Handle::new(), factory)
 }
 
 struct Control;
@@ -87,27 +81,22 @@ impl State {
         if *requested != current {
             metrics::counter!(Metric::StaleIncarnationRejected.name(), "kind" => "control")
                 .increment(1);
-            return Err(stale_incarnation_error(node, *requested, current));
+            let message = format!(
+                "node {node} is in incarnation {current}, but the request targeted {requested}"
+            );
+            return Err(RpcError::new(RpcErrorKind::StaleIncarnation, message));
         }
         Ok(Some(envelope))
     }
 
     fn spawn_handler(&self, envelope: Envelope, reply: RpcReplyPort<Vec<u8>>) {
-        let Envelope {
-            from,
-            op,
-            deadline_ms,
-            body,
-            ..
-        } = envelope;
+        let Envelope { from, op, .. } = envelope;
         self.sessions.touch(&from);
-        let timeout = Duration::from_millis(deadline_ms).min(MAX_HANDLER_TIMEOUT);
-        let handler = self
-            .sessions
-            .ops()
-            .dispatch(from.0, &op, Bytes::from(body.into_vec()));
+        let timeout = Duration::from_millis(envelope.deadline_ms).min(MAX_HANDLER_TIMEOUT);
+        let body = Bytes::from(envelope.body.into_vec());
+        let handler = self.sessions.ops().dispatch(from.0, &op, body);
         // Share the reply port so that an error can still be sent if the spawn is rejected.
-        let port = Arc::new(std::sync::Mutex::new(Some(reply)));
+        let port = Arc::new(Mutex::new(Some(reply)));
         let task_port = port.clone();
         let started = self.tasks.spawner().spawn(async move {
             let result = tokio::time::timeout(timeout, handler).await;
@@ -118,34 +107,16 @@ impl State {
                     ControlResponse::Error(RpcError::deadline_exceeded(format!("{op} timed out")))
                 }
             };
-            if let Some(reply) = take_reply_port(&task_port) {
+            if let Some(reply) = task_port.lock().take() {
                 send(reply, response);
             }
         });
-        if !started && let Some(reply) = take_reply_port(&port) {
+        if !started && let Some(reply) = port.lock().take() {
             let error =
                 RpcError::overloaded("too many in-flight control requests").retry_after_ms(100);
             send(reply, ControlResponse::Error(error));
         }
     }
-}
-
-fn take_reply_port(
-    port: &std::sync::Mutex<Option<RpcReplyPort<Vec<u8>>>>,
-) -> Option<RpcReplyPort<Vec<u8>>> {
-    port.lock()
-        .unwrap_or_else(std::sync::PoisonError::into_inner)
-        .take()
-}
-
-fn stale_incarnation_error(
-    node: &NodeId,
-    requested: Incarnation,
-    current: Incarnation,
-) -> RpcError {
-    let message =
-        format!("node {node} is in incarnation {current}, but the request targeted {requested}");
-    RpcError::new(RpcErrorKind::StaleIncarnation, message)
 }
 
 fn send(reply: RpcReplyPort<Vec<u8>>, response: ControlResponse) {

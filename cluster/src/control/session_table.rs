@@ -135,10 +135,8 @@ impl<S: Clone, W> SessionTable<S, W> {
     }
 
     pub(super) fn on_dialed(&mut self, peer_id: &PeerId, now: Instant) {
-        if let Some(peer) = self
-            .peers
-            .get_mut(peer_id)
-            .filter(|peer| peer.connect_deadline.is_some())
+        if let Some(peer) = self.peers.get_mut(peer_id)
+            && peer.connect_deadline.is_some()
         {
             peer.connect_deadline = Some(now + READY_TIMEOUT);
         }
@@ -151,11 +149,8 @@ impl<S: Clone, W> SessionTable<S, W> {
         now: Instant,
         jitter: f64,
     ) -> Vec<W> {
-        let Some(peer) = self
-            .peers
-            .get_mut(peer_id)
-            .filter(|peer| peer.session.is_none())
-        else {
+        let peer = self.peers.get_mut(peer_id);
+        let Some(peer) = peer.filter(|peer| peer.session.is_none()) else {
             return Vec::new();
         };
         let backoff = INITIAL_BACKOFF
@@ -168,12 +163,8 @@ impl<S: Clone, W> SessionTable<S, W> {
     }
 
     pub(super) fn remove_sessions(&mut self, predicate: impl Fn(&S) -> bool) {
-        for peer in self
-            .peers
-            .values_mut()
-            .filter(|peer| peer.session.as_ref().is_some_and(&predicate))
-        {
-            peer.session = None;
+        for peer in self.peers.values_mut() {
+            peer.session.take_if(|session| predicate(session));
         }
     }
 
@@ -191,10 +182,8 @@ impl<S: Clone, W> SessionTable<S, W> {
         now: Instant,
         jitter: f64,
     ) -> SweepResult<S, W> {
-        let mut swept = SweepResult {
-            close: Vec::new(),
-            fail: Vec::new(),
-        };
+        let mut close = Vec::new();
+        let mut fail = Vec::new();
         let overdue =
             |peer: &PeerState<S, W>| peer.connect_deadline.is_some_and(|deadline| now > deadline);
         let timed_out: Vec<PeerId> = self
@@ -204,9 +193,7 @@ impl<S: Clone, W> SessionTable<S, W> {
             .map(|(peer_id, _)| peer_id.clone())
             .collect();
         for peer_id in timed_out {
-            swept
-                .fail
-                .extend(self.on_connect_failed(&peer_id, now, jitter));
+            fail.extend(self.on_connect_failed(&peer_id, now, jitter));
         }
         self.peers.retain(|peer_id, peer| {
             if is_member(peer_id) {
@@ -218,11 +205,11 @@ impl<S: Clone, W> SessionTable<S, W> {
             {
                 return true;
             }
-            swept.close.extend(peer.session.take());
-            swept.fail.append(&mut peer.waiters);
+            close.extend(peer.session.take());
+            fail.append(&mut peer.waiters);
             false
         });
-        swept
+        SweepResult { close, fail }
     }
 
     pub(super) fn open_peers(&self) -> impl Iterator<Item = &PeerId> {

@@ -24,7 +24,7 @@ use super::rpc::{PendingCall, execute_call, reject};
 use super::session_table::{PeerId, SessionAction, SessionTable};
 use super::transport::{SessionStream, SessionTransport};
 use crate::error::RpcError;
-use crate::supervision::{ChildSpec, Restart, TaskOwner, child};
+use crate::supervision::{ChildSpec, TaskOwner, permanent_child};
 
 /// Limit on concurrent dials and requests.
 const MAX_TASKS: usize = 8192;
@@ -42,23 +42,12 @@ pub type SessionDialer =
 /// the streams must already be authenticated.
 #[must_use]
 pub fn sessions_child(handle: &SessionsHandle, cookie: String, dial: SessionDialer) -> ChildSpec {
-    let sessions = handle.clone();
-    child(
-        "sessions",
-        "sessions",
-        Restart::Permanent,
-        handle.actor(),
-        move || {
-            (
-                Sessions,
-                SessionsArgs {
-                    sessions: sessions.clone(),
-                    cookie: cookie.clone(),
-                    dial: dial.clone(),
-                },
-            )
-        },
-    )
+    let args = SessionsArgs {
+        sessions: handle.clone(),
+        cookie,
+        dial,
+    };
+    permanent_child("sessions", handle.actor(), move || (Sessions, args.clone()))
 }
 
 pub(crate) enum SessionsMsg {
@@ -76,6 +65,7 @@ impl ractor::Message for SessionsMsg {}
 
 struct Sessions;
 
+#[derive(Clone)]
 struct SessionsArgs {
     sessions: SessionsHandle,
     cookie: String,
@@ -149,12 +139,10 @@ impl Actor for Sessions {
                 state.open(stream, peer_id.0.to_string(), false)?;
             }
             SessionsMsg::Dialed(peer_id, Err(error)) => {
-                let rpc_error =
-                    RpcError::unavailable(format!("no session to {}: {error}", peer_id.0));
-                let waiters = state.table.on_connect_failed(&peer_id, now, rand::random());
-                waiters
-                    .into_iter()
-                    .for_each(|request| reject(request, rpc_error.clone()));
+                let error = RpcError::unavailable(format!("no session to {}: {error}", peer_id.0));
+                for request in state.table.on_connect_failed(&peer_id, now, rand::random()) {
+                    reject(request, error.clone());
+                }
             }
             SessionsMsg::Opened(session) => {
                 state.handshaking.insert(session.get_id(), (session, now));
@@ -186,16 +174,12 @@ impl State {
             SessionAction::Wait => {}
             SessionAction::Backoff(request, wait) => {
                 let error = RpcError::unavailable(format!("the last dial of {} failed", peer_id.0));
-                reject(
-                    request,
-                    error.retry_after_ms(u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)),
-                );
+                let wait_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
+                reject(request, error.retry_after_ms(wait_ms));
             }
             SessionAction::Full(request) => {
-                reject(
-                    request,
-                    RpcError::overloaded(format!("too many requests queued for {}", peer_id.0)),
-                );
+                let message = format!("too many requests queued for {}", peer_id.0);
+                reject(request, RpcError::overloaded(message));
             }
         }
     }
@@ -223,10 +207,9 @@ impl State {
         });
         if !started {
             let error = RpcError::overloaded("too many in-flight dials and control requests");
-            let waiters = self.table.on_connect_failed(&peer_id, now, 0.0);
-            waiters
-                .into_iter()
-                .for_each(|request| reject(request, error.clone()));
+            for request in self.table.on_connect_failed(&peer_id, now, 0.0) {
+                reject(request, error.clone());
+            }
         }
     }
 

@@ -79,7 +79,7 @@ async fn start_node(
         *dial_count.lock().unwrap() += 1;
         Box::pin(async move { Ok(Box::new(TcpStream::connect(address).await?) as SessionStream) })
     });
-    root.add(sessions_child(&sessions, hex(b"cookie"), dial))
+    root.add(sessions_child(&sessions, "cookie".to_owned(), dial))
         .await
         .unwrap();
     root.add(control_child(&sessions)).await.unwrap();

@@ -22,10 +22,8 @@ pub(super) struct SessionTransport {
 impl ClusterBidiStream for SessionTransport {
     fn split(self: Box<Self>) -> (BoxRead, BoxWrite) {
         let (read, write) = tokio::io::split(self.stream);
-        (
-            Box::new(BufReader::with_capacity(READ_BUFFER_BYTES, read)),
-            Box::new(write),
-        )
+        let read = BufReader::with_capacity(READ_BUFFER_BYTES, read);
+        (Box::new(read), Box::new(write))
     }
 
     fn peer_label(&self) -> Option<String> {

@@ -5,12 +5,11 @@
 //! in [`DirectoryHandle`].
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use starling_ids::{Incarnation, NodeId};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::time::Instant;
 
 use super::protocol::{DirectoryRequest, DirectoryResponse};
@@ -21,7 +20,7 @@ use super::{
 };
 use crate::control::{ControlCaller, OpRegistry};
 use crate::membership::{MembershipHandle, MembershipListener, MembershipView, RecordBroadcast};
-use crate::supervision::{ChildSpec, Handle, Restart, TaskOwner, child};
+use crate::supervision::{ChildSpec, Handle, TaskOwner, permanent_child};
 
 /// Name of the RPC operation between directories.
 pub const OP_DIRECTORY: &str = "directory/sync";
@@ -40,18 +39,13 @@ pub struct DirectoryArgs {
 }
 
 /// Handle to the directory actor. Owns the state that survives actor restarts.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("DirectoryHandle({})", self.local_record.get().node)]
 pub struct DirectoryHandle {
     handle: Handle<DirectoryMsg>,
     local_record: LocalRecord,
     snapshots: Arc<watch::Sender<Arc<Snapshot>>>,
     tombstones: Arc<Tombstones>,
-}
-
-impl std::fmt::Debug for DirectoryHandle {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "DirectoryHandle({})", self.local_record.get().node)
-    }
 }
 
 impl MembershipListener for DirectoryHandle {
@@ -125,26 +119,13 @@ impl DirectoryHandle {
 #[must_use]
 pub fn directory_child(handle: &DirectoryHandle, args: DirectoryArgs) -> ChildSpec {
     let actor = handle.handle.clone();
-    let inflight = Arc::new(AtomicUsize::new(0));
-    args.ops.serve(
-        OP_DIRECTORY,
-        Arc::new(move |from, body| {
-            Box::pin(rpc::handle_request(
-                actor.clone(),
-                inflight.clone(),
-                from,
-                body,
-            ))
-        }),
-    );
+    let permits = Arc::new(Semaphore::new(rpc::MAX_CONCURRENT_REQUESTS));
+    args.ops.serve_fn(OP_DIRECTORY, move |from, body| {
+        rpc::handle_request(actor.clone(), permits.clone(), from, body)
+    });
     let directory = handle.clone();
-    child(
-        "directory",
-        "directory",
-        Restart::Permanent,
-        &handle.handle,
-        move || (DirectoryActor, (directory.clone(), args.clone())),
-    )
+    let factory = move || (DirectoryActor, (directory.clone(), args.clone()));
+    permanent_child("directory", &handle.handle, factory)
 }
 
 pub(crate) enum DirectoryMsg {
@@ -153,11 +134,7 @@ pub(crate) enum DirectoryMsg {
     RecordBroadcast(RecordBroadcast),
     Reachable(NodeId, Incarnation, bool),
     /// Incoming request from a peer.
-    Request(
-        NodeId,
-        DirectoryRequest,
-        tokio::sync::oneshot::Sender<DirectoryResponse>,
-    ),
+    Request(NodeId, DirectoryRequest, oneshot::Sender<DirectoryResponse>),
     /// Result of an outgoing request; `None` if it failed.
     Response(u64, Option<DirectoryResponse>),
     Tick,
@@ -189,18 +166,13 @@ impl Actor for DirectoryActor {
         myself: ActorRef<DirectoryMsg>,
         (directory, args): Self::Arguments,
     ) -> Result<DirectoryState, ActorProcessingErr> {
-        let machine = DirectoryStateMachine::new(
-            directory.local_record.get(),
-            rand::random(),
-            Duration::ZERO,
-        );
+        let local_record = directory.local_record();
+        let machine = DirectoryStateMachine::new(local_record, rand::random(), Duration::ZERO);
         let tasks = TaskOwner::new(4 * MAX_CONCURRENT_PULLS, &myself);
         let started_at = Instant::now();
         let deadline = watch::Sender::new(started_at);
-        if !tasks
-            .spawner()
-            .spawn(rpc::run_timer(myself.clone(), deadline.subscribe()))
-        {
+        let timer = rpc::run_timer(myself.clone(), deadline.subscribe());
+        if !tasks.spawner().spawn(timer) {
             return Err("failed to spawn the directory timer".into());
         }
         myself.cast(DirectoryMsg::MembersChanged)?;
@@ -241,9 +213,8 @@ impl Actor for DirectoryActor {
                     .set_reachable(&node, incarnation, reachable, now);
             }
             DirectoryMsg::Request(from, request, reply) => {
-                let _closed = reply
-                    .send(state.machine.handle_request(&from, &request, now))
-                    .is_err();
+                let response = state.machine.handle_request(&from, &request, now);
+                reply.send(response).ok();
             }
             DirectoryMsg::Response(request_id, response) => {
                 state.machine.on_response(request_id, response, now)
@@ -280,18 +251,10 @@ impl DirectoryState {
                     to,
                     request,
                 } => {
-                    let call = rpc::send_request(
-                        self.args.caller.clone(),
-                        request_id,
-                        to,
-                        request,
-                        myself.clone(),
-                    );
-                    if !self.tasks.spawner().spawn(call)
-                        && myself
-                            .cast(DirectoryMsg::Response(request_id, None))
-                            .is_err()
-                    {
+                    let caller = self.args.caller.clone();
+                    let call = rpc::send_request(caller, request_id, to, request, myself.clone());
+                    let failure = DirectoryMsg::Response(request_id, None);
+                    if !self.tasks.spawner().spawn(call) && myself.cast(failure).is_err() {
                         tracing::debug!("directory actor is stopping");
                     }
                 }
@@ -303,10 +266,9 @@ impl DirectoryState {
                         tracing::debug!(%error, "failed to broadcast record version; relying on anti-entropy");
                     }
                 }
-                DirectoryEffect::Down(node, incarnation) => {
-                    self.directory
-                        .tombstones
-                        .insert(node, incarnation, std::time::Instant::now());
+                DirectoryEffect::Down(node, _) => {
+                    let now = std::time::Instant::now();
+                    self.directory.tombstones.insert(node, now);
                 }
             }
         }

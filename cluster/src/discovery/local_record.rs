@@ -1,13 +1,14 @@
 //! Validates and versions updates to the local node's record.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use starling_ids::EndpointName;
 use thiserror::Error;
 
 use super::patch::MAX_RECORD_BYTES;
-use super::{Instance, InvalidTransition, NodeRecord};
+use super::{InvalidTransition, NodeRecord};
 use crate::limits::MAX_LABEL_BYTES;
 use crate::record::delta::{RecentChanges, encoded_len};
 use crate::record::{RecordDelta, endpoint_hash};
@@ -61,12 +62,12 @@ impl LocalRecord {
 
     /// Returns the current record.
     pub fn get(&self) -> Arc<NodeRecord> {
-        self.lock().record.clone()
+        self.shared.lock().record.clone()
     }
 
     /// Returns the current record and, if the recent changes are small enough, their delta.
     pub fn get_with_delta(&self) -> (Arc<NodeRecord>, Option<RecordDelta>) {
-        let shared = self.lock();
+        let shared = self.shared.lock();
         (shared.record.clone(), shared.recent.delta())
     }
 
@@ -76,7 +77,7 @@ impl LocalRecord {
         &self,
         change: impl FnOnce(&mut NodeRecord),
     ) -> Result<Arc<NodeRecord>, PublishError> {
-        let mut shared = self.lock();
+        let mut shared = self.shared.lock();
         let before = shared.record.clone();
         let mut record = NodeRecord::clone(&before);
         change(&mut record);
@@ -98,10 +99,6 @@ impl LocalRecord {
         shared.recent.record(&before, &record);
         shared.record = Arc::new(record);
         Ok(shared.record.clone())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Shared> {
-        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -129,16 +126,12 @@ fn validate_and_track_changes(
             instance.modified_version = record.version;
         }
     }
-    let is_removed = |previous: &&Instance| record.instance(&previous.endpoint).is_none();
-    let removed: Vec<u64> = before
-        .instances
-        .iter()
-        .filter(is_removed)
-        .map(|previous| endpoint_hash(&previous.endpoint))
-        .collect();
-    removed
-        .into_iter()
-        .for_each(|endpoint| record.removals.add(endpoint, record.version));
+    for previous in &before.instances {
+        if record.instance(&previous.endpoint).is_none() {
+            let hash = endpoint_hash(&previous.endpoint);
+            record.removals.add(hash, record.version);
+        }
+    }
     Ok(())
 }
 

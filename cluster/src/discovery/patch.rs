@@ -38,27 +38,31 @@ pub struct RecordPatch {
     record_details: Option<RecordDetails>,
 }
 
-/// The last field is the version at which the instance last changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct InstanceSummary(EndpointName, InstanceKind, Lifecycle, Option<ModelId>, u64);
+struct InstanceSummary {
+    endpoint: EndpointName,
+    kind: InstanceKind,
+    lifecycle: Lifecycle,
+    model: Option<ModelId>,
+    modified_version: u64,
+}
 
 /// Fields omitted from a summary. `instance_details` is parallel to the patch's `summaries`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct RecordDetails {
     labels: BTreeMap<String, String>,
-    withdrawn: RemovalLog,
+    removals: RemovalLog,
     instance_details: Vec<InstanceDetails>,
 }
 
-/// Labels, card, bundle, capacity and KV layout.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct InstanceDetails(
-    BTreeMap<String, String>,
-    Option<BlobDigest>,
-    Option<BlobDigest>,
-    Option<u32>,
-    Option<u64>,
-);
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct InstanceDetails {
+    labels: BTreeMap<String, String>,
+    card: Option<BlobDigest>,
+    bundle: Option<BlobDigest>,
+    capacity: Option<u32>,
+    layout: Option<u64>,
+}
 
 /// Failure to apply a patch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -85,20 +89,16 @@ impl RecordPatch {
             .iter()
             .filter(|instance| base_version == 0 || instance.modified_version > base_version)
             .collect();
-        let instance_details = included.iter().map(|instance| {
-            let Instance {
-                labels,
-                card,
-                bundle,
-                capacity,
-                layout,
-                ..
-            } = instance;
-            InstanceDetails(labels.clone(), *card, *bundle, *capacity, *layout)
+        let instance_details = included.iter().map(|instance| InstanceDetails {
+            labels: instance.labels.clone(),
+            card: instance.card,
+            bundle: instance.bundle,
+            capacity: instance.capacity,
+            layout: instance.layout,
         });
         let record_details = RecordDetails {
             labels: record.labels.clone(),
-            withdrawn: record.removals.clone(),
+            removals: record.removals.clone(),
             instance_details: instance_details.collect(),
         };
         // A partial replica can only produce a summary.
@@ -116,22 +116,12 @@ impl RecordPatch {
     }
 
     fn with_instances(record: &NodeRecord, included: &[&Instance]) -> Self {
-        let summarize = |instance: &&Instance| {
-            let Instance {
-                endpoint,
-                kind,
-                lifecycle,
-                model,
-                modified_version,
-                ..
-            } = instance;
-            InstanceSummary(
-                endpoint.clone(),
-                *kind,
-                *lifecycle,
-                model.clone(),
-                *modified_version,
-            )
+        let summarize = |instance: &&Instance| InstanceSummary {
+            endpoint: instance.endpoint.clone(),
+            kind: instance.kind,
+            lifecycle: instance.lifecycle,
+            model: instance.model.clone(),
+            modified_version: instance.modified_version,
         };
         Self {
             node: record.node.clone(),
@@ -163,20 +153,12 @@ impl RecordPatch {
             return Err(PatchError::VersionGap);
         }
         let partial = self.record_details.is_none();
-        let (labels, removals, instance_details) = match self.record_details {
-            Some(record_details)
-                if record_details.instance_details.len() == self.summaries.len() =>
-            {
-                (
-                    record_details.labels,
-                    record_details.withdrawn,
-                    record_details.instance_details,
-                )
-            }
-            Some(_) => return Err(PatchError::Malformed),
-            None if self.base_version > 0 => return Err(PatchError::Malformed),
-            None => (BTreeMap::new(), RemovalLog::default(), Vec::new()),
+        let details = match self.record_details {
+            Some(details) if details.instance_details.len() == self.summaries.len() => details,
+            None if self.base_version == 0 => RecordDetails::default(),
+            _ => return Err(PatchError::Malformed),
         };
+        let removals = details.removals;
         let mut instances: BTreeMap<EndpointName, Instance> = BTreeMap::new();
         if self.base_version > 0 {
             let is_retained = |instance: &&Instance| {
@@ -189,26 +171,22 @@ impl RecordPatch {
             instances
                 .extend(retained.map(|instance| (instance.endpoint.clone(), instance.clone())));
         }
-        let mut instance_details = instance_details.into_iter();
-        for InstanceSummary(endpoint, kind, lifecycle, model, modified_version) in self.summaries {
-            let mut instance = Instance {
-                model,
-                modified_version,
-                ..Instance::new(endpoint.clone(), kind, lifecycle)
+        let mut instance_details = details.instance_details.into_iter();
+        for summary in self.summaries {
+            let details = instance_details.next().unwrap_or_default();
+            let instance = Instance {
+                endpoint: summary.endpoint.clone(),
+                kind: summary.kind,
+                lifecycle: summary.lifecycle,
+                model: summary.model,
+                modified_version: summary.modified_version,
+                labels: details.labels,
+                card: details.card,
+                bundle: details.bundle,
+                capacity: details.capacity,
+                layout: details.layout,
             };
-            if let Some(InstanceDetails(labels, card, bundle, capacity, layout)) =
-                instance_details.next()
-            {
-                instance = Instance {
-                    labels,
-                    card,
-                    bundle,
-                    capacity,
-                    layout,
-                    ..instance
-                };
-            }
-            instances.insert(endpoint, instance);
+            instances.insert(summary.endpoint, instance);
         }
         if instances.len() != self.num_instances as usize
             || removals.recent.len() > RemovalLog::MAX_ENTRIES
@@ -227,7 +205,7 @@ impl RecordPatch {
             http: self.http,
             roles: self.roles,
             software: self.software,
-            labels,
+            labels: details.labels,
             instances: instances.into_values().collect(),
             removals,
             partial,

@@ -116,21 +116,15 @@ impl DirectoryResponse {
 
 /// Builds the response. Hints are only acknowledged here; the state machine acts on them.
 pub(super) fn handle_request(store: &RecordStore, request: &DirectoryRequest) -> DirectoryResponse {
+    let digest = store.digest();
     match request {
-        DirectoryRequest::CompareRoot(root) if *root == store.digest().root() => {
-            DirectoryResponse::InSync
-        }
-        DirectoryRequest::CompareRoot(_) => {
-            DirectoryResponse::BucketSums(store.digest().sums().to_vec())
-        }
+        DirectoryRequest::CompareRoot(root) if *root == digest.root() => DirectoryResponse::InSync,
+        DirectoryRequest::CompareRoot(_) => DirectoryResponse::BucketSums(digest.sums().to_vec()),
         DirectoryRequest::ListVersions(buckets, after) => {
             let mut buckets = buckets.clone();
             buckets.sort_unstable();
             buckets.dedup();
-            let (entries, has_more) =
-                store
-                    .digest()
-                    .entries(&buckets, after.as_ref(), MAX_DIGEST_ENTRIES);
+            let (entries, has_more) = digest.entries(&buckets, after.as_ref(), MAX_DIGEST_ENTRIES);
             DirectoryResponse::Entries(entries, has_more)
         }
         DirectoryRequest::Hint(_) => DirectoryResponse::Ack,
@@ -148,11 +142,10 @@ fn handle_pull(
 ) -> DirectoryResponse {
     let mut remaining_bytes = MAX_PULL_RESPONSE_BYTES;
     let mut patches = Vec::new();
+    let mut num_processed = queries.len();
     for (index, query) in queries.iter().enumerate() {
-        let Some(record) = store
-            .record(&query.node)
-            .filter(|record| record.incarnation == query.incarnation)
-        else {
+        let record = store.record(&query.node);
+        let Some(record) = record.filter(|record| record.incarnation == query.incarnation) else {
             continue;
         };
         let patch = if summary_only {
@@ -165,16 +158,14 @@ fn handle_pull(
         }
         let len = encoded_len(&patch);
         if len > remaining_bytes && !patches.is_empty() {
-            return DirectoryResponse::Patches {
-                num_processed: u32::try_from(index).unwrap_or(u32::MAX),
-                patches,
-            };
+            num_processed = index;
+            break;
         }
         remaining_bytes = remaining_bytes.saturating_sub(len);
         patches.push(patch);
     }
     DirectoryResponse::Patches {
-        num_processed: u32::try_from(queries.len()).unwrap_or(u32::MAX),
+        num_processed: u32::try_from(num_processed).unwrap_or(u32::MAX),
         patches,
     }
 }
@@ -197,7 +188,7 @@ pub(super) fn diff_page(
     });
     let newer: Vec<DigestEntry> = newer.cloned().collect();
     // A well-formed page is sorted, so its last entry ends the range.
-    let (local_entries, _) = local.entries(buckets, after, usize::MAX);
+    let (mut local_entries, _) = local.entries(buckets, after, usize::MAX);
     let sort_key = |node: &NodeId| (VersionDigest::bucket(node), node.clone());
     let end = remote
         .last()
@@ -214,11 +205,6 @@ pub(super) fn diff_page(
             .get(&entry.node)
             .is_none_or(|stamp| *stamp < entry.stamp)
     };
-    (
-        newer,
-        local_entries
-            .into_iter()
-            .filter(|entry| in_page(entry) && is_stale_on_peer(entry))
-            .collect(),
-    )
+    local_entries.retain(|entry| in_page(entry) && is_stale_on_peer(entry));
+    (newer, local_entries)
 }

@@ -42,6 +42,12 @@ struct InflightRequest {
     sent_at: Duration,
 }
 
+impl InflightRequest {
+    fn is_full(&self) -> bool {
+        self.nodes.len() >= MAX_RECORDS_PER_PULL
+    }
+}
+
 /// Tracks at most one pending pull per member, and the requests in flight.
 #[derive(Debug, Default)]
 pub(super) struct PullScheduler {
@@ -57,13 +63,11 @@ impl PullScheduler {
         preferred_peer: Option<&NodeId>,
         not_before: Duration,
     ) {
-        let already_pending = self.pending.contains_key(node);
-        let pull = self.pending.entry(node.clone()).or_default();
-        pull.not_before = if already_pending {
-            pull.not_before.min(not_before)
-        } else {
-            not_before
-        };
+        let pull = self.pending.entry(node.clone()).or_insert(PendingPull {
+            not_before,
+            ..PendingPull::default()
+        });
+        pull.not_before = pull.not_before.min(not_before);
         if preferred_peer.is_some() {
             pull.preferred_peer = preferred_peer.cloned();
             pull.failures = 0;
@@ -134,56 +138,48 @@ impl PullScheduler {
         let (missing, stale): (Vec<NodeId>, Vec<NodeId>) =
             due.partition(|node| store.record(node).is_none());
         let summary_only = missing.len() > SUMMARY_THRESHOLD;
-        let mut batches: Vec<(NodeId, bool, Vec<NodeId>)> = Vec::new();
+        let mut batches: Vec<InflightRequest> = Vec::new();
         let mut random_peer = None;
-        for (node, summary_only) in missing
-            .into_iter()
-            .map(|node| (node, summary_only))
-            .chain(stale.into_iter().map(|n| (n, false)))
-        {
+        let missing = missing.into_iter().map(|node| (node, summary_only));
+        let stale = stale.into_iter().map(|node| (node, false));
+        for (node, summary_only) in missing.chain(stale) {
             let Some(peer) = self.select_peer(&node, store, &mut random_peer, rng) else {
                 continue;
             };
-            let can_join =
-                |(batch_peer, batch_summary_only, nodes): &&mut (NodeId, bool, Vec<NodeId>)| {
-                    *batch_peer == peer
-                        && *batch_summary_only == summary_only
-                        && nodes.len() < MAX_RECORDS_PER_PULL
-                };
+            let can_join = |batch: &&mut InflightRequest| {
+                batch.peer == peer && batch.summary_only == summary_only && !batch.is_full()
+            };
             match batches.iter_mut().find(can_join) {
-                Some((.., nodes)) => nodes.push(node),
+                Some(batch) => batch.nodes.push(node),
                 None if free_slots == 0 => continue,
                 None => {
                     free_slots -= 1;
-                    batches.push((peer, summary_only, vec![node]));
+                    batches.push(InflightRequest {
+                        peer,
+                        summary_only,
+                        nodes: vec![node],
+                        sent_at: now,
+                    });
                 }
             }
-            if batches
-                .last()
-                .is_some_and(|(.., nodes)| nodes.len() == MAX_RECORDS_PER_PULL)
-            {
+            if batches.last().is_some_and(InflightRequest::is_full) {
                 random_peer = None;
             }
         }
         batches
             .into_iter()
-            .map(|(peer, summary_only, nodes)| {
-                self.start_request(store, peer, summary_only, nodes, last_request_id, now)
-            })
+            .map(|batch| self.start_request(store, batch, last_request_id))
             .collect()
     }
 
     fn start_request(
         &mut self,
         store: &RecordStore,
-        peer: NodeId,
-        summary_only: bool,
-        nodes: Vec<NodeId>,
+        batch: InflightRequest,
         last_request_id: &mut u64,
-        now: Duration,
     ) -> (u64, NodeId, DirectoryRequest) {
-        let mut queries = Vec::with_capacity(nodes.len());
-        for node in &nodes {
+        let mut queries = Vec::with_capacity(batch.nodes.len());
+        for node in &batch.nodes {
             let Some((member, pull)) = store.member(node).zip(self.pending.get_mut(node)) else {
                 continue;
             };
@@ -199,23 +195,13 @@ impl PullScheduler {
             });
         }
         *last_request_id += 1;
-        self.inflight.insert(
-            *last_request_id,
-            InflightRequest {
-                peer: peer.clone(),
-                summary_only,
-                nodes,
-                sent_at: now,
-            },
-        );
-        (
-            *last_request_id,
-            peer,
-            DirectoryRequest::Pull {
-                summary_only,
-                queries,
-            },
-        )
+        let peer = batch.peer.clone();
+        let request = DirectoryRequest::Pull {
+            summary_only: batch.summary_only,
+            queries,
+        };
+        self.inflight.insert(*last_request_id, batch);
+        (*last_request_id, peer, request)
     }
 
     fn select_peer(
@@ -226,11 +212,7 @@ impl PullScheduler {
         rng: &mut StdRng,
     ) -> Option<NodeId> {
         let pull = self.pending.get(node)?;
-        let is_healthy = |peer: &&NodeId| {
-            store
-                .member(peer)
-                .is_some_and(|is_healthy| !is_healthy.suspect)
-        };
+        let is_healthy = |peer: &&NodeId| store.member(peer).is_some_and(|member| !member.suspect);
         if let Some(preferred_peer) = pull.preferred_peer.as_ref().filter(is_healthy) {
             return Some(preferred_peer.clone());
         }
@@ -288,8 +270,8 @@ impl PullScheduler {
         true
     }
 
-    pub(super) fn inflight_peer(&self, request_id: u64) -> Option<&NodeId> {
-        self.inflight.get(&request_id).map(|request| &request.peer)
+    pub(super) fn is_inflight(&self, request_id: u64) -> bool {
+        self.inflight.contains_key(&request_id)
     }
 }
 

@@ -1,14 +1,13 @@
 //! RPC client, RPC handler and timer of the directory actor.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use ractor::ActorRef;
 use starling_ids::NodeId;
 use starling_metrics::Metric;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::actor::{DirectoryMsg, OP_DIRECTORY};
@@ -19,7 +18,7 @@ use crate::supervision::Handle;
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 /// Incoming requests beyond this limit are rejected as overloaded.
-const MAX_CONCURRENT_REQUESTS: usize = 16;
+pub(super) const MAX_CONCURRENT_REQUESTS: usize = 16;
 
 /// Sends a tick whenever the deadline set by the actor expires.
 pub(super) async fn run_timer(
@@ -48,17 +47,14 @@ pub(super) async fn send_request(
     reply_to: ActorRef<DirectoryMsg>,
 ) {
     let response = async {
-        decode::<DirectoryResponse>(
-            &caller(to.clone(), OP_DIRECTORY, encode(&request)?, RPC_TIMEOUT).await?,
-        )
+        let body = caller(to.clone(), OP_DIRECTORY, encode(&request)?, RPC_TIMEOUT).await?;
+        decode::<DirectoryResponse>(&body)
     };
     let response = response.await.inspect_err(
         |error| tracing::debug!(%to, %error, kind = request.label(), "directory request failed"),
     );
-    if reply_to
-        .cast(DirectoryMsg::Response(request_id, response.ok()))
-        .is_err()
-    {
+    let message = DirectoryMsg::Response(request_id, response.ok());
+    if reply_to.cast(message).is_err() {
         tracing::debug!("directory actor stopped; dropping response");
     }
 }
@@ -66,7 +62,7 @@ pub(super) async fn send_request(
 /// Serves [`OP_DIRECTORY`].
 pub(super) async fn handle_request(
     directory: Handle<DirectoryMsg>,
-    inflight: Arc<AtomicUsize>,
+    permits: Arc<Semaphore>,
     from: NodeId,
     body: Bytes,
 ) -> Result<Bytes, RpcError> {
@@ -77,31 +73,14 @@ pub(super) async fn handle_request(
         ));
     }
     metrics::counter!(Metric::DiscoveryRequests.name(), "kind" => request.label()).increment(1);
-    let _permit = RequestPermit::try_acquire(&inflight)
-        .ok_or_else(|| RpcError::overloaded("the directory is busy"))?;
+    let _permit = permits
+        .try_acquire()
+        .map_err(|_| RpcError::overloaded("the directory is busy"))?;
     let (reply, response_rx) = tokio::sync::oneshot::channel();
     directory.cast(DirectoryMsg::Request(from, request, reply))?;
-    let unavailable = || RpcError::unavailable("directory actor did not respond");
-    let response = timeout(RPC_TIMEOUT, response_rx)
-        .await
-        .map_err(|_| unavailable())?
-        .map_err(|_| unavailable())?;
-    encode(&response)
-}
-
-/// Counts toward [`MAX_CONCURRENT_REQUESTS`] until dropped.
-struct RequestPermit(Arc<AtomicUsize>);
-
-impl RequestPermit {
-    fn try_acquire(inflight: &Arc<AtomicUsize>) -> Option<Self> {
-        let permit = Self(inflight.clone());
-        (inflight.fetch_add(1, Ordering::Relaxed) < MAX_CONCURRENT_REQUESTS).then_some(permit)
-    }
-}
-
-impl Drop for RequestPermit {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
+    match timeout(RPC_TIMEOUT, response_rx).await {
+        Ok(Ok(response)) => encode(&response),
+        _ => Err(RpcError::unavailable("directory actor did not respond")),
     }
 }
 

@@ -16,7 +16,7 @@ use super::protocol::{DirectoryRequest, DirectoryResponse, MAX_DIGEST_ENTRIES};
 use super::pull_scheduler::PullScheduler;
 use super::{
     BroadcastOutcome, DigestEntry, NodeRecord, PatchRejectReason, RecordDelta, RecordStore,
-    Snapshot, VersionStamp, protocol,
+    Snapshot, protocol,
 };
 use crate::membership::{MemberView, RecordBroadcast};
 
@@ -110,12 +110,9 @@ impl DirectoryStateMachine {
             .filter(|_| self.stale_snapshot)
             .map(|last| last + COALESCE_INTERVAL);
         let sync_deadline = self.sync.as_ref().map(|sync| sync.sent_at + SYNC_TIMEOUT);
-        let due = [publish, sync_deadline, self.pulls.next_deadline()]
-            .into_iter()
-            .flatten()
-            .min();
-        due.map_or(self.next_sync, |due| due.min(self.next_sync))
-            .max(self.now)
+        let deadlines = [publish, sync_deadline, self.pulls.next_deadline()];
+        let deadlines = deadlines.into_iter().flatten();
+        deadlines.fold(self.next_sync, Duration::min).max(self.now)
     }
 
     /// Replaces the local record and announces its version, with `delta` if there is one.
@@ -147,10 +144,8 @@ impl DirectoryStateMachine {
         }
         let just_joined = was_alone && !diff.added.is_empty();
         if just_joined {
-            self.effects.push(DirectoryEffect::Announce(
-                self.store.local_record().version,
-                None,
-            ));
+            let version = self.store.local_record().version;
+            self.effects.push(DirectoryEffect::Announce(version, None));
             self.next_sync = now;
         }
         // Small clusters and joining nodes do not need the delay to spread load.
@@ -190,13 +185,7 @@ impl DirectoryStateMachine {
 
     /// Runs expired timers.
     pub fn tick(&mut self, now: Duration) {
-        if self
-            .sync
-            .as_ref()
-            .is_some_and(|sync| sync.sent_at + SYNC_TIMEOUT <= now)
-        {
-            self.sync = None;
-        }
+        self.sync.take_if(|sync| sync.sent_at + SYNC_TIMEOUT <= now);
         if now >= self.next_sync {
             self.next_sync = now
                 + sync_interval(self.store.num_peers()).mul_f64(self.rng.random_range(0.75..1.25));
@@ -213,10 +202,9 @@ impl DirectoryStateMachine {
         now: Duration,
     ) -> DirectoryResponse {
         if let DirectoryRequest::Hint(entries) = request {
-            entries
-                .iter()
-                .take(MAX_DIGEST_ENTRIES)
-                .for_each(|entry| self.on_remote_entry(entry, from, now));
+            for entry in entries.iter().take(MAX_DIGEST_ENTRIES) {
+                self.on_remote_entry(entry, from, now);
+            }
             self.flush(now);
         }
         protocol::handle_request(&self.store, request)
@@ -239,17 +227,13 @@ impl DirectoryStateMachine {
             Some(DirectoryResponse::Patches {
                 num_processed,
                 patches,
-            }) if self.pulls.inflight_peer(request_id).is_some() => {
+            }) if self.pulls.is_inflight(request_id) => {
                 patches
                     .into_iter()
                     .for_each(|patch| self.apply_patch(patch));
-                self.pulls.on_response(
-                    &self.store,
-                    request_id,
-                    num_processed as usize,
-                    &mut self.rng,
-                    now,
-                );
+                let num_processed = num_processed as usize;
+                self.pulls
+                    .on_response(&self.store, request_id, num_processed, &mut self.rng, now);
                 metrics::counter!(Metric::DiscoveryPulls.name(), "outcome" => "ok").increment(1);
             }
             _ => {
@@ -326,10 +310,8 @@ impl DirectoryStateMachine {
         };
         sync.pages += 1;
         if should_continue && sync.pages <= MAX_SYNC_PAGES {
-            sync.request_id = self.send_request(
-                sync.peer.clone(),
-                DirectoryRequest::ListVersions(sync.buckets.clone(), sync.after.clone()),
-            );
+            let request = DirectoryRequest::ListVersions(sync.buckets.clone(), sync.after.clone());
+            sync.request_id = self.send_request(sync.peer.clone(), request);
             sync.sent_at = now;
             self.sync = Some(sync);
         }
@@ -337,17 +319,11 @@ impl DirectoryStateMachine {
 
     /// Queues a pull from `peer` if its digest entry improves on the local replica.
     fn on_remote_entry(&mut self, entry: &DigestEntry, peer: &NodeId, now: Duration) {
-        let VersionStamp {
-            incarnation,
-            address_hash,
-            version,
-            ..
-        } = entry.stamp;
         let broadcast = RecordBroadcast {
             node: entry.node.clone(),
-            incarnation,
-            addr_hash: address_hash,
-            version,
+            incarnation: entry.stamp.incarnation,
+            addr_hash: entry.stamp.address_hash,
+            version: entry.stamp.version,
             delta: None,
             sender: None,
         };

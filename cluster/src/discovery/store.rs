@@ -144,14 +144,10 @@ impl RecordStore {
                     self.upsert_view(view);
                 }
                 None => {
-                    let record = Arc::new(NodeRecord::new(
-                        node.clone(),
-                        member.incarnation,
-                        member.address,
-                    ));
+                    let record = NodeRecord::new(node.clone(), member.incarnation, member.address);
                     let peer = PeerState {
                         member: member.clone(),
-                        record,
+                        record: Arc::new(record),
                         latest_version: 0,
                         link: None,
                     };
@@ -188,11 +184,8 @@ impl RecordStore {
         }
         let is_newer = broadcast.version > peer.latest_version;
         peer.latest_version = peer.latest_version.max(broadcast.version);
-        match broadcast
-            .delta
-            .as_ref()
-            .and_then(|delta| delta.apply(&peer.record, broadcast.version))
-        {
+        let delta = broadcast.delta.as_ref();
+        match delta.and_then(|delta| delta.apply(&peer.record, broadcast.version)) {
             Some(record) => {
                 self.store_record(record);
                 BroadcastOutcome::Applied
@@ -231,11 +224,9 @@ impl RecordStore {
         if patch.incarnation != peer.member.incarnation || patch.address != peer.member.address {
             return Err(PatchRejectReason::Stale);
         }
-        let incarnation = patch.incarnation;
-        let address_hash = address_hash(patch.address);
         let incoming = VersionStamp {
-            incarnation,
-            address_hash,
+            incarnation: patch.incarnation,
+            address_hash: address_hash(patch.address),
             version: patch.version,
             is_full: patch.is_full(),
         };
@@ -303,10 +294,8 @@ impl RecordStore {
         if *node == self.local_record.node {
             return Some(&self.local_record);
         }
-        self.peers
-            .get(node)
-            .map(|peer| &peer.record)
-            .filter(|record| record.version > 0)
+        let record = &self.peers.get(node)?.record;
+        (record.version > 0).then_some(record)
     }
 
     /// Returns the gossip state of a peer.
@@ -327,10 +316,8 @@ impl RecordStore {
         let alive = |view: &&NodeView| {
             view.state == NodeState::Alive && view.record.node != self.local_record.node
         };
-        let candidates = (0..count.min(MAX_SCAN))
-            .map(|step| &self.views[(random_index.wrapping_add(step)) % count]);
-        candidates
-            .into_iter()
+        (0..count.min(MAX_SCAN))
+            .map(|step| &self.views[random_index.wrapping_add(step) % count])
             .find(alive)
             .map(|view| &view.record.node)
     }
@@ -382,11 +369,9 @@ pub struct MembershipDiff {
 }
 
 pub(super) fn stamp(record: &NodeRecord) -> VersionStamp {
-    let incarnation = record.incarnation;
-    let address_hash = address_hash(record.address);
     VersionStamp {
-        incarnation,
-        address_hash,
+        incarnation: record.incarnation,
+        address_hash: address_hash(record.address),
         version: record.version,
         is_full: !record.partial,
     }

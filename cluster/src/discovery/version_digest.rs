@@ -19,7 +19,7 @@ pub const NUM_BUCKETS: usize = 256;
 pub struct VersionStamp {
     /// Incarnation of the record's owner.
     pub incarnation: Incarnation,
-    /// Hash of the owner's address; see [`crate::membership::place`].
+    /// Hash of the owner's address; see [`crate::membership::address_hash`].
     pub address_hash: u32,
     /// The record's version.
     pub version: u64,

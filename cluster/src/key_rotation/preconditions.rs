@@ -63,31 +63,27 @@ impl RotationStep {
 
     /// Checks that every peer is ready for this step.
     pub(super) fn check(&self, peers: &[NodeKeyStatus]) -> Result<(), RotationError> {
-        let reports = peers.iter().map(|peer| match (&peer.after, &peer.error) {
-            (Some(ring), _) => Ok((&peer.node, ring)),
-            (None, reason) => Err(RotationError::Unresponsive {
-                node: peer.node.clone(),
-                reason: reason.clone().unwrap_or_else(|| "no response".to_owned()),
-            }),
-        });
-        match *self {
-            // Adding a key cannot lock out a member.
-            Self::Add(_) => Ok(()),
-            Self::Promote(key) => reports.into_iter().try_for_each(|report| match report? {
-                (_, ring) if ring.contains(key) => Ok(()),
-                (node, _) => Err(RotationError::KeyMissing {
-                    node: node.clone(),
-                    key,
-                }),
-            }),
-            Self::Remove(key) => reports.into_iter().try_for_each(|report| match report? {
-                (node, ring) if ring.primary() == Some(key) => Err(RotationError::StillPrimary {
-                    node: node.clone(),
-                    key,
-                }),
-                _ => Ok(()),
-            }),
+        // Adding a key cannot lock out a member.
+        if matches!(self, Self::Add(_)) {
+            return Ok(());
         }
+        for peer in peers {
+            let node = peer.node.clone();
+            let Some(ring) = &peer.after else {
+                let reason = peer.error.as_deref().unwrap_or("no response").to_owned();
+                return Err(RotationError::Unresponsive { node, reason });
+            };
+            match *self {
+                Self::Promote(key) if !ring.contains(key) => {
+                    return Err(RotationError::KeyMissing { node, key });
+                }
+                Self::Remove(key) if ring.primary() == Some(key) => {
+                    return Err(RotationError::StillPrimary { node, key });
+                }
+                _ => {}
+            }
+        }
+        Ok(())
     }
 
     /// Returns the updated ring, or `None` if the step was already applied and only needs to be

@@ -3,7 +3,6 @@
 //! Rings are sent only over mutually authenticated TLS. The ring parser limits their size.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -48,13 +47,10 @@ pub(super) struct ExchangeOutcome {
 /// Registers the RPC handler.
 pub(super) fn serve(ops: &OpRegistry, keys: &LiveKeyRing) {
     let keys = keys.clone();
-    ops.serve(
-        OP_EXCHANGE,
-        Arc::new(move |from, body| {
-            let keys = keys.clone();
-            Box::pin(async move { handle_request(&keys, &from, &body).await })
-        }),
-    );
+    ops.serve_fn(OP_EXCHANGE, move |from, body| {
+        let keys = keys.clone();
+        async move { handle_request(&keys, &from, &body).await }
+    });
 }
 
 async fn handle_request(keys: &LiveKeyRing, from: &NodeId, body: &[u8]) -> Result<Bytes, RpcError> {
@@ -106,21 +102,16 @@ fn encode_request(keys: &LiveKeyRing, push: bool) -> Result<Bytes, RpcError> {
 /// Decodes a response and adopts its ring if newer.
 async fn handle_response(keys: &LiveKeyRing, response: &[u8]) -> Result<ExchangeOutcome, RpcError> {
     let malformed = || RpcError::invalid("malformed key exchange response");
-    let ExchangeResponse {
-        before,
-        after,
-        ring,
-        persist_error,
-    } = rmp_serde::from_slice(response).map_err(|_| malformed())?;
-    if let Some(text) = ring {
+    let response: ExchangeResponse = rmp_serde::from_slice(response).map_err(|_| malformed())?;
+    if let Some(text) = response.ring {
         let incoming = KeyRing::parse(text.as_str()).map_err(|_| malformed())?;
         // Persistence errors are already logged.
         adopt(keys, incoming).await?;
     }
     Ok(ExchangeOutcome {
-        before,
-        after,
-        persist_error,
+        before: response.before,
+        after: response.after,
+        persist_error: response.persist_error,
     })
 }
 
@@ -131,13 +122,8 @@ pub(super) async fn exchange_with_member(
     node: &NodeId,
     push: bool,
 ) -> Result<ExchangeOutcome, RpcError> {
-    let response = caller(
-        node.clone(),
-        OP_EXCHANGE,
-        encode_request(keys, push)?,
-        EXCHANGE_TIMEOUT,
-    )
-    .await?;
+    let request = encode_request(keys, push)?;
+    let response = caller(node.clone(), OP_EXCHANGE, request, EXCHANGE_TIMEOUT).await?;
     handle_response(keys, &response).await
 }
 

@@ -16,14 +16,15 @@ use super::status::{KeyRingSummary, NodeKeyStatus};
 use crate::control::{ControlCaller, OpRegistry};
 use crate::error::RpcError;
 use crate::record::Snapshot;
-use crate::security::{ClusterKey, KeyId, KeyRingUpdate, LiveKeyRing};
+use crate::security::{ClusterKey, KeyId, KeyRing, KeyRingUpdate, LiveKeyRing};
 
 const MAX_CONCURRENT_EXCHANGES: usize = 32;
 const MAX_ATTEMPTS: usize = 3;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Rotates cluster keys. Cheap to clone; steps are serialized across clones.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("KeyRotator({}, {})", self.0.node, self.0.keys.ring())]
 pub struct KeyRotator(Arc<Inner>);
 
 struct Inner {
@@ -32,12 +33,6 @@ struct Inner {
     caller: ControlCaller,
     snapshots: watch::Receiver<Arc<Snapshot>>,
     step_lock: Mutex<()>,
-}
-
-impl std::fmt::Debug for KeyRotator {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "KeyRotator({}, {})", self.0.node, self.0.keys.ring())
-    }
 }
 
 /// Per-member result of a rotation step.
@@ -85,10 +80,7 @@ impl KeyRotator {
 
     /// Adopts `ring` as if a peer had pushed it. Returns whether it was newer.
     #[cfg(test)]
-    pub(super) fn adopt(
-        &self,
-        ring: crate::security::KeyRing,
-    ) -> Result<bool, crate::security::KeyFileError> {
+    pub(super) fn adopt(&self, ring: KeyRing) -> Result<bool, crate::security::KeyFileError> {
         self.0.keys.adopt(ring)
     }
 
@@ -124,24 +116,20 @@ impl KeyRotator {
         step.check(&peers)?;
         let key = step.key();
         let before = self.ring();
-        let previous_views: BTreeMap<NodeId, KeyRingSummary> = peers
+        let previous_rings: BTreeMap<NodeId, KeyRingSummary> = peers
             .iter()
             .filter_map(|peer| Some((peer.node.clone(), peer.after.clone()?)))
             .collect();
-        let persist_error = match next {
-            Some(_) => self
-                .apply_locally(step, peers)
-                .await?
-                .persisted
-                .err()
-                .map(|error| error.to_string()),
-            None => None,
-        };
+        let mut persist_error = None;
+        if next.is_some() {
+            let update = self.apply_locally(step, peers).await?;
+            persist_error = update.persisted.err().map(|error| error.to_string());
+        }
         let target = self.ring();
         let peers = self.exchange_with_peers(true).await;
         let peers = peers.into_iter().map(|peer| {
             // After a retry, the peer's `before` may already include this step.
-            let before = previous_views.get(&peer.node).cloned().or(peer.before);
+            let before = previous_rings.get(&peer.node).cloned().or(peer.before);
             match (before, peer.after) {
                 (Some(before), Some(after)) => {
                     node_status(peer.node, &target, before, after, peer.error)
@@ -167,15 +155,10 @@ impl KeyRotator {
     ) -> Result<KeyRingUpdate, RotationError> {
         let keys = self.0.keys.clone();
         // Reapply the step under the lock, because the ring may have changed since the check.
-        let update = move || {
-            keys.update(|ring| {
-                step.apply(ring, &peers)
-                    .map(|next| next.unwrap_or_else(|| ring.clone()))
-            })
-        };
-        Ok(spawn_blocking(update)
-            .await
-            .map_err(|error| RotationError::Failed(error.to_string()))??)
+        let modify =
+            move |ring: &KeyRing| Ok(step.apply(ring, &peers)?.unwrap_or_else(|| ring.clone()));
+        let updated = spawn_blocking(move || keys.update(modify)).await;
+        Ok(updated.map_err(|error| RotationError::Failed(error.to_string()))??)
     }
 
     fn with_local_status(
@@ -185,13 +168,9 @@ impl KeyRotator {
         after: KeyRingSummary,
         persist_error: Option<String>,
     ) -> Vec<NodeKeyStatus> {
-        nodes.push(node_status(
-            self.0.node.clone(),
-            &after.clone(),
-            before,
-            after,
-            persist_error,
-        ));
+        let node = self.0.node.clone();
+        let local = node_status(node, &after, before, after.clone(), persist_error);
+        nodes.push(local);
         nodes.sort_by(|a, b| a.node.cmp(&b.node));
         nodes
     }
@@ -206,15 +185,11 @@ impl KeyRotator {
             .filter(|node| *node != self.0.node);
         let exchanges = peers.map(|node| async move {
             match self.exchange_with_retries(&node, push).await {
-                Ok(ExchangeOutcome {
-                    before,
-                    after,
-                    persist_error,
-                }) => NodeKeyStatus {
+                Ok(outcome) => NodeKeyStatus {
                     node,
-                    before: Some(before),
-                    after: Some(after),
-                    error: persist_error,
+                    before: Some(outcome.before),
+                    after: Some(outcome.after),
+                    error: outcome.persist_error,
                 },
                 Err(error) => NodeKeyStatus::unresponsive(node, error.to_string()),
             }

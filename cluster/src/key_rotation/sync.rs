@@ -10,12 +10,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
-use ractor::{Actor, ActorProcessingErr, ActorRef};
 use rand::RngExt;
 use rand::seq::IteratorRandom;
 use starling_ids::NodeId;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 
 use super::protocol::{
     ExchangeError, ExchangeOutcome, exchange_with_address, exchange_with_member,
@@ -24,7 +22,7 @@ use crate::control::ControlCaller;
 use crate::membership::Seeds;
 use crate::record::Snapshot;
 use crate::security::LiveKeyRing;
-use crate::supervision::{ChildSpec, FailureSignal, Handle, Restart, child};
+use crate::supervision::{ChildSpec, task_child};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Mean interval; jittered by 50%.
@@ -86,12 +84,9 @@ impl RejectionLogger {
         from: SocketAddr,
         outcome: &Result<ExchangeOutcome, ExchangeError>,
     ) -> bool {
-        let error = match outcome {
-            Ok(_) => {
-                self.0 = None;
-                return true;
-            }
-            Err(error) => error,
+        let Err(error) = outcome else {
+            self.0 = None;
+            return true;
         };
         let logged_recently = self
             .0
@@ -112,36 +107,7 @@ impl RejectionLogger {
 
 /// Returns the supervisor spec of the key sync actor.
 pub(crate) fn key_sync_child(args: KeySyncArgs) -> ChildSpec {
-    child(
-        "keys",
-        "keys",
-        Restart::Permanent,
-        &Handle::new(),
-        move || (KeySync, args.clone()),
-    )
-}
-
-struct KeySync;
-
-/// Placeholder: the actor only supervises its background task.
-struct KeySyncMsg;
-
-impl ractor::Message for KeySyncMsg {}
-
-impl Actor for KeySync {
-    type Msg = KeySyncMsg;
-    type State = JoinSet<()>;
-    type Arguments = KeySyncArgs;
-
-    async fn pre_start(
-        &self,
-        myself: ActorRef<KeySyncMsg>,
-        args: KeySyncArgs,
-    ) -> Result<JoinSet<()>, ActorProcessingErr> {
-        let mut tasks = JoinSet::new();
-        tasks.spawn(FailureSignal::new(&myself).monitor(KeySyncLoop::new(args).run()));
-        Ok(tasks)
-    }
+    task_child("keys", move || KeySyncLoop::new(args.clone()).run())
 }
 
 struct KeySyncLoop {
@@ -187,12 +153,9 @@ impl KeySyncLoop {
         let snapshot = self.args.snapshots.borrow().clone();
         self.record_addresses(&snapshot);
         let now = Instant::now();
-        let peer = snapshot
-            .nodes
-            .iter()
-            .map(|view| &view.record.node)
-            .filter(|node| **node != self.args.node);
-        let peer = peer.choose(&mut rand::rng());
+        let nodes = snapshot.nodes.iter().map(|view| &view.record.node);
+        let peers = nodes.filter(|node| **node != self.args.node);
+        let peer = peers.choose(&mut rand::rng());
         match peer {
             Some(peer) if now >= self.next_member_sync => {
                 self.next_member_sync =

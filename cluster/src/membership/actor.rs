@@ -5,24 +5,25 @@
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use bytes::Bytes;
 use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
 use starling_ids::{Incarnation, NodeId};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{oneshot, watch};
+use tokio::time::timeout;
 
 use super::driver::{Peer, TcpProbeKind};
-use super::gossip_thread::{GossipCommand, GossipObserver, GossipThread, ThreadArgs};
+use super::gossip_thread::{GossipCommand, GossipThread};
 use super::tcp_probe::{TcpProber, register_ping_handler};
 use super::tcp_tasks::OP_PUSH_PULL;
-use super::{Identity, MembershipView, RecordBroadcast, Seeds, tcp_tasks};
+use super::{MembershipView, RecordBroadcast, Seeds, tcp_tasks};
 use crate::control::{ControlCaller, OpRegistry};
 use crate::error::RpcError;
 use crate::record::RecordDelta;
 use crate::security::LiveKeyRing;
-use crate::supervision::{ActorUnavailable, ChildSpec, Handle, Restart, TaskOwner, child};
+use crate::supervision::{ActorUnavailable, ChildSpec, Handle, TaskOwner, permanent_child};
 
 /// Limit on concurrent tasks: one per liveness check, plus headroom for push/pull.
 const MAX_TASKS: usize = 72;
@@ -70,7 +71,8 @@ pub struct MembershipArgs {
 #[derive(Debug, Clone, Default)]
 pub struct MembershipHandle {
     handle: Handle<MembershipMsg>,
-    generation: Arc<AtomicU32>,
+    /// Generation with which the next gossip thread starts.
+    pub(super) generation: Arc<AtomicU32>,
 }
 
 impl MembershipHandle {
@@ -80,18 +82,24 @@ impl MembershipHandle {
         version: u64,
         delta: Option<RecordDelta>,
     ) -> Result<(), ActorUnavailable> {
-        self.handle
-            .cast(MembershipMsg::AnnounceVersion(version, delta))
+        let command = GossipCommand::AnnounceVersion(version, delta);
+        self.handle.cast(MembershipMsg::Command(command))
     }
 
     /// Triggers an immediate liveness check after a link to the member failed. Best effort:
     /// periodic probes cover a lost report.
     pub fn report_link_failure(&self, node: &NodeId, incarnation: Incarnation) {
-        if let Err(error) = self
-            .handle
-            .cast(MembershipMsg::LinkFailed(node.clone(), incarnation))
-        {
+        let command = GossipCommand::LinkFailed(node.clone(), incarnation);
+        if let Err(error) = self.handle.cast(MembershipMsg::Command(command)) {
             tracing::debug!(%node, %error, "failed to report link failure to membership actor");
+        }
+    }
+
+    /// Sends an event from the gossip thread. Dropping it during an actor restart is safe because
+    /// the thread is replaced too.
+    pub(super) fn notify(&self, message: MembershipMsg) {
+        if let Err(error) = self.handle.cast(message) {
+            tracing::debug!(%error, "dropping gossip event: membership actor unavailable");
         }
     }
 
@@ -104,33 +112,19 @@ impl MembershipHandle {
 /// Registers the membership RPC handlers and returns the actor's child spec.
 #[must_use]
 pub fn membership_child(handle: &MembershipHandle, args: MembershipArgs) -> ChildSpec {
-    let inner = handle.handle.clone();
-    let generation = handle.generation.clone();
     let rpc_handle = handle.handle.clone();
     register_ping_handler(&args.ops, args.address);
-    args.ops.serve(
-        OP_PUSH_PULL,
-        Arc::new(move |_from, body| Box::pin(forward_push_pull(rpc_handle.clone(), body))),
-    );
-    child(
-        "membership",
-        "membership",
-        Restart::Permanent,
-        &handle.handle,
-        move || {
-            let start = StartArgs {
-                args: args.clone(),
-                handle: inner.clone(),
-                generation: generation.clone(),
-            };
-            (Membership, start)
-        },
-    )
+    args.ops.serve_fn(OP_PUSH_PULL, move |_from, body| {
+        forward_push_pull(rpc_handle.clone(), body)
+    });
+    let membership = handle.clone();
+    let factory = move || (Membership(membership.clone()), args.clone());
+    permanent_child("membership", &handle.handle, factory)
 }
 
-pub(crate) enum MembershipMsg {
-    AnnounceVersion(u64, Option<RecordDelta>),
-    LinkFailed(NodeId, Incarnation),
+pub(super) enum MembershipMsg {
+    /// Forwarded to the gossip thread.
+    Command(GossipCommand),
     PushPull(Peer),
     TcpProbe(Peer, TcpProbeKind),
     ServePushPull(Bytes, oneshot::Sender<Result<Bytes, RpcError>>),
@@ -140,13 +134,7 @@ pub(crate) enum MembershipMsg {
 
 impl ractor::Message for MembershipMsg {}
 
-struct Membership;
-
-struct StartArgs {
-    args: MembershipArgs,
-    handle: Handle<MembershipMsg>,
-    generation: Arc<AtomicU32>,
-}
+struct Membership(MembershipHandle);
 
 struct State {
     args: MembershipArgs,
@@ -158,35 +146,14 @@ struct State {
 impl Actor for Membership {
     type Msg = MembershipMsg;
     type State = State;
-    type Arguments = StartArgs;
+    type Arguments = MembershipArgs;
 
     async fn pre_start(
         &self,
         myself: ActorRef<MembershipMsg>,
-        start: StartArgs,
+        args: MembershipArgs,
     ) -> Result<State, ActorProcessingErr> {
-        let StartArgs {
-            args,
-            handle,
-            generation,
-        } = start;
-        let first_generation = generation.load(Ordering::Relaxed);
-        let identity = Identity::new(args.node.clone(), args.address, args.incarnation)
-            .with_generation(first_generation);
-        let observer = Box::new(EventForwarder {
-            listener: args.listener.clone(),
-            handle,
-        });
-        let (thread, ended) = GossipThread::start(ThreadArgs {
-            identity,
-            generation,
-            socket: args.socket.clone(),
-            keys: args.keys.clone(),
-            cluster: args.cluster.clone(),
-            seeds: args.seeds.clone(),
-            view: args.view.clone(),
-            observer,
-        })?;
+        let (thread, ended) = GossipThread::start(args.clone(), self.0.clone())?;
         let tasks = TaskOwner::new(MAX_TASKS, &myself);
         let spawned = tasks.spawner().spawn(async move {
             // Resolves with an error by design: the thread drops its end.
@@ -213,12 +180,7 @@ impl Actor for Membership {
         state: &mut State,
     ) -> Result<(), ActorProcessingErr> {
         match message {
-            MembershipMsg::AnnounceVersion(version, delta) => {
-                state.send_command(GossipCommand::AnnounceVersion(version, delta))
-            }
-            MembershipMsg::LinkFailed(node, incarnation) => {
-                state.send_command(GossipCommand::LinkFailed(node, incarnation))
-            }
+            MembershipMsg::Command(command) => state.send_command(command),
             MembershipMsg::PushPull(peer) => state.spawn_push_pull(peer),
             MembershipMsg::TcpProbe(peer, kind) => state.spawn_tcp_probe(peer, kind),
             MembershipMsg::ServePushPull(request, reply) => state.serve_push_pull(request, reply),
@@ -232,9 +194,9 @@ impl Actor for Membership {
 impl State {
     /// Drops the command if the thread is stalled and its queue is full. Anti-entropy repairs the
     /// loss.
-    fn send_command(&self, send_command: GossipCommand) {
+    fn send_command(&self, command: GossipCommand) {
         let stopped = self.left || self.args.view.borrow().name_conflict.is_some();
-        if self.thread.commands().try_send(send_command).is_err() && !stopped {
+        if self.thread.commands().try_send(command).is_err() && !stopped {
             tracing::warn!("gossip command queue is full or closed");
         }
     }
@@ -248,12 +210,8 @@ impl State {
     }
 
     fn spawn_tcp_probe(&self, peer: Peer, kind: TcpProbeKind) {
-        let task = tcp_tasks::run_tcp_probe(
-            self.args.tcp_prober.clone(),
-            peer,
-            kind,
-            self.thread.commands(),
-        );
+        let commands = self.thread.commands();
+        let task = tcp_tasks::run_tcp_probe(self.args.tcp_prober.clone(), peer, kind, commands);
         if !self.tasks.spawner().spawn(task) {
             tracing::debug!("skipping TCP probe: task limit reached");
         }
@@ -264,10 +222,8 @@ impl State {
         let commands = self.thread.commands();
         let local_address = self.args.address;
         let spawned = self.tasks.spawner().spawn(async move {
-            if reply
-                .send(tcp_tasks::serve_push_pull(commands, local_address, request).await)
-                .is_err()
-            {
+            let response = tcp_tasks::serve_push_pull(commands, local_address, request).await;
+            if reply.send(response).is_err() {
                 tracing::debug!("push/pull request was canceled");
             }
         });
@@ -279,11 +235,9 @@ impl State {
     async fn leave(&mut self, reply: RpcReplyPort<()>) {
         self.left = true;
         let (done_tx, done_rx) = oneshot::channel();
-        if send_with_timeout(&self.thread.commands(), GossipCommand::Leave(done_tx)).await
-            && tokio::time::timeout(LEAVE_TIMEOUT / 2, done_rx)
-                .await
-                .is_err()
-        {
+        let commands = self.thread.commands();
+        let sent = commands.send_timeout(GossipCommand::Leave(done_tx), LEAVE_TIMEOUT / 2);
+        if sent.await.is_ok() && timeout(LEAVE_TIMEOUT / 2, done_rx).await.is_err() {
             tracing::warn!("graceful leave timed out");
         }
         if reply.send(()).is_err() {
@@ -294,20 +248,13 @@ impl State {
     /// Fails the actor if the thread exited unexpectedly, so that the supervisor restarts both.
     fn on_thread_ended(&self) -> Result<(), ActorProcessingErr> {
         // The mesh reports name conflicts to the application, which exits or restarts the node.
-        let outranked = self.args.view.borrow().name_conflict.is_some();
-        if outranked || self.left {
+        let name_lost = self.args.view.borrow().name_conflict.is_some();
+        if name_lost || self.left {
             Ok(())
         } else {
             Err("the gossip thread ended".into())
         }
     }
-}
-
-async fn send_with_timeout(commands: &mpsc::Sender<GossipCommand>, command: GossipCommand) -> bool {
-    matches!(
-        tokio::time::timeout(LEAVE_TIMEOUT / 2, commands.send(command)).await,
-        Ok(Ok(()))
-    )
 }
 
 /// Serves a push/pull request through the actor, so that the task is canceled when the actor stops.
@@ -320,37 +267,4 @@ async fn forward_push_pull(
     response
         .await
         .map_err(|_| RpcError::unavailable("membership is busy or was restarted"))?
-}
-
-/// Forwards gossip thread events to the listener and the membership actor.
-struct EventForwarder {
-    listener: Arc<dyn MembershipListener>,
-    handle: Handle<MembershipMsg>,
-}
-
-impl GossipObserver for EventForwarder {
-    fn on_members_changed(&self) {
-        self.listener.on_members_changed();
-    }
-
-    fn on_record_broadcast(&self, broadcast: RecordBroadcast) {
-        self.listener.on_record_broadcast(broadcast);
-    }
-
-    fn request_tcp_probe(&self, peer: Peer, kind: TcpProbeKind) {
-        self.send(MembershipMsg::TcpProbe(peer, kind));
-    }
-
-    fn request_push_pull(&self, peer: Peer) {
-        self.send(MembershipMsg::PushPull(peer));
-    }
-}
-
-impl EventForwarder {
-    /// Dropping events during an actor restart is safe because the thread is replaced too.
-    fn send(&self, message: MembershipMsg) {
-        if let Err(error) = self.handle.cast(message) {
-            tracing::debug!(%error, "dropping gossip event: membership actor unavailable");
-        }
-    }
 }

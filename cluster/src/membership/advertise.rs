@@ -48,17 +48,14 @@ fn select_address(
     source: impl Fn(IpAddr) -> Option<IpAddr>,
 ) -> Result<SocketAddr, AdvertiseError> {
     if let Some(configured) = advertise {
-        let port = if configured.port() == 0 {
-            bound.port()
-        } else {
-            configured.port()
+        if configured.ip().is_unspecified() {
+            return Err(AdvertiseError::Unspecified(configured));
+        }
+        let port = match configured.port() {
+            0 => bound.port(),
+            port => port,
         };
-        let unspecified = configured.ip().is_unspecified();
-        return if unspecified {
-            Err(AdvertiseError::Unspecified(configured))
-        } else {
-            Ok(SocketAddr::new(configured.ip(), port))
-        };
+        return Ok(SocketAddr::new(configured.ip(), port));
     }
     if !bound.ip().is_unspecified() {
         let is_local = |ip: IpAddr| ip.is_loopback() || source(ip) == Some(ip);
@@ -69,17 +66,12 @@ fn select_address(
             Err(AdvertiseError::LoopbackOnly(bound, *seed))
         });
     }
-    let external = if bound.is_ipv4() {
-        vec![EXTERNAL_V4]
-    } else {
-        vec![EXTERNAL_V4, EXTERNAL_V6]
-    };
     let reachable = |ip: &IpAddr| bound.is_ipv6() || ip.is_ipv4();
     let ips = seeds
         .iter()
         .map(SocketAddr::ip)
         .filter(|ip| !ip.is_loopback())
-        .chain(external)
+        .chain([EXTERNAL_V4, EXTERNAL_V6])
         .filter(reachable);
     let routed = ips.filter_map(source).find(is_routable);
     let all_local = !seeds.is_empty() && seeds.iter().all(|seed| seed.ip().is_loopback());

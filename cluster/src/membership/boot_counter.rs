@@ -43,26 +43,23 @@ pub fn increment(data_dir: &Path) -> Result<Incarnation, BootCounterError> {
 /// Raises the counter above its stored value and above `floor`, for a node whose counter was lost.
 pub fn raise_above(data_dir: &Path, floor: Incarnation) -> Result<Incarnation, BootCounterError> {
     let path = data_dir.join(FILE);
-    fs::create_dir_all(data_dir).map_err(|source| BootCounterError::Io {
-        path: data_dir.into(),
-        source,
-    })?;
+    fs::create_dir_all(data_dir).map_err(io_error(data_dir))?;
     let stored = read(&path)?;
     let raised = Incarnation(stored.0.max(floor.0) + 1);
-    write(data_dir, &path, raised).map_err(|source| BootCounterError::Io { path, source })?;
+    write(data_dir, &path, raised).map_err(io_error(&path))?;
     Ok(raised)
+}
+
+fn io_error(path: &Path) -> impl FnOnce(io::Error) -> BootCounterError {
+    let path = path.to_owned();
+    |source| BootCounterError::Io { path, source }
 }
 
 fn read(path: &Path) -> Result<Incarnation, BootCounterError> {
     let text = match fs::read(path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Incarnation(0)),
-        Err(source) => {
-            return Err(BootCounterError::Io {
-                path: path.into(),
-                source,
-            });
-        }
+        Err(error) => return Err(io_error(path)(error)),
     };
     let text = String::from_utf8_lossy(&text);
     // Reject `u64::MAX` so that incrementing cannot overflow.

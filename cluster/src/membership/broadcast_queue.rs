@@ -55,23 +55,19 @@ impl BroadcastQueue {
         self.seq = self.seq.wrapping_add(1);
         let key = member.id().key();
         let seq = self.seq;
-        let urgent = member.state() != State::Alive || member.incarnation() > 0;
         let is_failure_report = member.state() != State::Alive;
-        self.items.insert(
-            key,
-            Broadcast {
-                bytes: bytes.into(),
-                is_failure_report,
-                limit,
-                seq,
-            },
-        );
-        let queue = if urgent {
-            &mut self.urgent
-        } else {
-            &mut self.joins
+        let broadcast = Broadcast {
+            bytes: bytes.into(),
+            is_failure_report,
+            limit,
+            seq,
         };
-        queue.push(0, (key, seq));
+        self.items.insert(key, broadcast);
+        if is_failure_report || member.incarnation() > 0 {
+            self.urgent.push(0, (key, seq));
+        } else {
+            self.joins.push(0, (key, seq));
+        }
     }
 
     pub(super) fn remove(&mut self, key: u64) {
@@ -85,11 +81,8 @@ impl BroadcastQueue {
 
     fn evict_if_full(&mut self) {
         while self.items.len() >= MAX_BROADCASTS {
-            let Some((key, seq)) = self
-                .joins
-                .pop_most_transmitted()
-                .or_else(|| self.urgent.pop_most_transmitted())
-            else {
+            let join = self.joins.pop_most_transmitted();
+            let Some((key, seq)) = join.or_else(|| self.urgent.pop_most_transmitted()) else {
                 self.items.clear();
                 return;
             };
@@ -105,9 +98,8 @@ impl BroadcastQueue {
             return 0;
         }
         let end = out.len() + max_bytes;
-        let mut count = self.urgent.fill(&mut self.items, end, out);
-        count = count.saturating_add(self.joins.fill(&mut self.items, end, out));
-        count
+        let count = self.urgent.fill(&mut self.items, end, out);
+        count.saturating_add(self.joins.fill(&mut self.items, end, out))
     }
 }
 
@@ -131,10 +123,7 @@ impl TransmitQueue {
         let mut misses = 0;
         let mut requeue: Vec<(usize, (u64, u32))> = Vec::new();
         'full: for transmits in 0..self.by_transmits.len() {
-            for _ in 0..self.by_transmits[transmits].len() {
-                let Some((key, seq)) = self.by_transmits[transmits].pop_front() else {
-                    break;
-                };
+            while let Some((key, seq)) = self.by_transmits[transmits].pop_front() {
                 let Some(item) = items.get(&key).filter(|item| item.seq == seq) else {
                     continue;
                 };

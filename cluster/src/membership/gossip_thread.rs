@@ -4,9 +4,9 @@
 //! actor restarts it if it exits unexpectedly.
 
 use std::io;
-use std::net::UdpSocket as StdSocket;
+use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -16,13 +16,11 @@ use starling_metrics::Metric;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
-use super::driver::{Peer, TcpProbeKind, TcpProbeResult};
+use super::actor::{MembershipArgs, MembershipHandle, MembershipListener, MembershipMsg};
+use super::driver::{Peer, TcpProbeResult};
 use super::socket::{SealedSocket, count_dropped};
-use super::{
-    Identity, MembershipView, NameConflict, RecordBroadcast, Seeds, SwimDriver, SwimEffect,
-};
+use super::{Identity, MembershipView, NameConflict, Seeds, SwimDriver, SwimEffect};
 use crate::record::RecordDelta;
-use crate::security::LiveKeyRing;
 
 const COMMAND_QUEUE_CAPACITY: usize = 256;
 const ISOLATED_RESOLVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -48,27 +46,6 @@ pub(super) enum GossipCommand {
     Leave(oneshot::Sender<()>),
 }
 
-/// Callbacks that run on the gossip thread and must not block.
-pub(super) trait GossipObserver: Send + 'static {
-    fn on_members_changed(&self);
-    fn on_record_broadcast(&self, broadcast: RecordBroadcast);
-    /// Requests a TCP probe. The result returns as [`GossipCommand::TcpProbeDone`].
-    fn request_tcp_probe(&self, peer: Peer, kind: TcpProbeKind);
-    /// Requests a push/pull sync with `peer`.
-    fn request_push_pull(&self, peer: Peer);
-}
-
-pub(super) struct ThreadArgs {
-    pub(super) identity: Identity,
-    pub(super) generation: Arc<AtomicU32>,
-    pub(super) socket: Arc<StdSocket>,
-    pub(super) keys: LiveKeyRing,
-    pub(super) cluster: String,
-    pub(super) seeds: Seeds,
-    pub(super) view: Arc<watch::Sender<Arc<MembershipView>>>,
-    pub(super) observer: Box<dyn GossipObserver>,
-}
-
 /// The running thread. Dropping it ends and joins the thread.
 pub(super) struct GossipThread {
     commands: mpsc::Sender<GossipCommand>,
@@ -79,7 +56,10 @@ pub(super) struct GossipThread {
 
 impl GossipThread {
     /// Spawns the thread. The receiver resolves when the thread exits for any reason.
-    pub(super) fn start(args: ThreadArgs) -> io::Result<(Self, oneshot::Receiver<()>)> {
+    pub(super) fn start(
+        args: MembershipArgs,
+        actor: MembershipHandle,
+    ) -> io::Result<(Self, oneshot::Receiver<()>)> {
         let (commands, inbox) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
         let (alive, ended) = oneshot::channel();
         let (stop, stopped) = oneshot::channel();
@@ -91,7 +71,7 @@ impl GossipThread {
             .spawn(move || {
                 let _alive: oneshot::Sender<()> = alive;
                 match runtime.block_on(async {
-                    GossipLoop::new(args).map(|gossip| gossip.run(inbox, stopped))
+                    GossipLoop::new(args, actor).map(|gossip| gossip.run(inbox, stopped))
                 }) {
                     Ok(run) => runtime.block_on(run),
                     Err(error) => tracing::error!(%error, "failed to open gossip socket"),
@@ -99,14 +79,12 @@ impl GossipThread {
                 // A resolver that hangs in the C library must not hold up a leaving node.
                 runtime.shutdown_background();
             })?;
-        Ok((
-            Self {
-                commands,
-                stop: Some(stop),
-                thread: Some(thread),
-            },
-            ended,
-        ))
+        let handle = Self {
+            commands,
+            stop: Some(stop),
+            thread: Some(thread),
+        };
+        Ok((handle, ended))
     }
 
     pub(super) fn commands(&self) -> mpsc::Sender<GossipCommand> {
@@ -130,12 +108,12 @@ struct GossipLoop {
     socket: SealedSocket,
     epoch: Instant,
     seeds: Seeds,
-    resolving: JoinSet<Vec<std::net::SocketAddr>>,
+    resolving: JoinSet<Vec<SocketAddr>>,
     next_resolve: Instant,
     next_warning: Instant,
-    generation: Arc<AtomicU32>,
+    actor: MembershipHandle,
     view: Arc<watch::Sender<Arc<MembershipView>>>,
-    observer: Box<dyn GossipObserver>,
+    listener: Arc<dyn MembershipListener>,
     /// Whether a member change is waiting to be published.
     unpublished: bool,
     next_publish: Instant,
@@ -145,32 +123,27 @@ struct GossipLoop {
 }
 
 impl GossipLoop {
-    fn new(args: ThreadArgs) -> io::Result<Self> {
-        let ThreadArgs {
-            identity,
-            generation,
-            socket,
-            keys,
-            cluster,
-            seeds,
-            view,
-            observer,
-        } = args;
-        let Some(node) = identity.node.clone() else {
-            return Err(io::Error::other("a member needs a name"));
-        };
-        let socket = SealedSocket::new(&socket, &keys, &cluster, &node, identity.incarnation)?;
+    fn new(args: MembershipArgs, actor: MembershipHandle) -> io::Result<Self> {
+        let socket = SealedSocket::new(
+            &args.socket,
+            &args.keys,
+            &args.cluster,
+            &args.node,
+            args.incarnation,
+        )?;
+        let identity = Identity::new(args.node, args.address, args.incarnation)
+            .with_generation(actor.generation.load(Ordering::Relaxed));
         Ok(Self {
             driver: SwimDriver::new(identity, rand::random(), Duration::ZERO),
             socket,
             epoch: Instant::now(),
-            seeds,
+            seeds: args.seeds,
             resolving: JoinSet::new(),
             next_resolve: Instant::now(),
             next_warning: Instant::now() + ISOLATION_WARNING_DELAY,
-            generation,
-            view,
-            observer,
+            actor,
+            view: args.view,
+            listener: args.listener,
             unpublished: false,
             next_publish: Instant::now(),
             name_conflict: None,
@@ -233,16 +206,11 @@ impl GossipLoop {
             GossipCommand::StartPushPull(reply) => drop(reply.send(self.driver.start_push_pull())),
             GossipCommand::ServePushPull(request, reply) => {
                 let response = self.driver.serve_push_pull(&request, now);
-                drop(reply.send(response.inspect_err(|dropped| count_dropped(*dropped)).ok()));
+                drop(reply.send(response.map_err(count_dropped).ok()));
             }
             GossipCommand::PushPullResponse(response, reply) => {
                 let next = self.driver.on_push_pull_response(&response, now);
-                drop(
-                    reply.send(
-                        next.inspect_err(|dropped| count_dropped(*dropped))
-                            .unwrap_or(None),
-                    ),
-                );
+                drop(reply.send(next.map_err(count_dropped).unwrap_or(None)));
             }
             GossipCommand::PushPullFailed => self.driver.on_push_pull_failed(now),
             GossipCommand::Leave(reply) => {
@@ -283,19 +251,12 @@ impl GossipLoop {
         }
     }
 
-    fn on_seeds_resolved(
-        &mut self,
-        result: Result<Vec<std::net::SocketAddr>, tokio::task::JoinError>,
-    ) {
+    fn on_seeds_resolved(&mut self, result: Result<Vec<SocketAddr>, tokio::task::JoinError>) {
         match result {
-            Ok(addresses) if !addresses.is_empty() => {
+            Ok(mut addresses) if !addresses.is_empty() => {
                 let local_address = self.driver.identity().address();
-                self.driver.set_seeds(
-                    addresses
-                        .into_iter()
-                        .filter(|seed| *seed != local_address)
-                        .collect(),
-                );
+                addresses.retain(|seed| *seed != local_address);
+                self.driver.set_seeds(addresses);
             }
             // Keep the previous addresses until the seeds resolve again.
             Ok(_) => {}
@@ -310,10 +271,12 @@ impl GossipLoop {
                 SwimEffect::Send { to, payload } => self.socket.send(to, &payload),
                 SwimEffect::MembersChanged(_) => self.unpublished = true,
                 SwimEffect::RecordBroadcast(broadcast) => {
-                    self.observer.on_record_broadcast(broadcast)
+                    self.listener.on_record_broadcast(broadcast)
                 }
-                SwimEffect::PushPull(peer) => self.observer.request_push_pull(peer),
-                SwimEffect::TcpProbe(peer, kind) => self.observer.request_tcp_probe(peer, kind),
+                SwimEffect::PushPull(peer) => self.actor.notify(MembershipMsg::PushPull(peer)),
+                SwimEffect::TcpProbe(peer, kind) => {
+                    self.actor.notify(MembershipMsg::TcpProbe(peer, kind))
+                }
                 SwimEffect::DuplicateName(duplicate) => self.on_duplicate_name(duplicate),
                 SwimEffect::NameConflict(conflict) => {
                     self.name_conflict = Some(conflict);
@@ -327,10 +290,8 @@ impl GossipLoop {
             self.publish();
         }
         // A restarted thread must use a higher generation than this one.
-        self.generation.fetch_max(
-            self.driver.identity().generation.saturating_add(1),
-            Ordering::Relaxed,
-        );
+        let next = self.driver.identity().generation.saturating_add(1);
+        self.actor.generation.fetch_max(next, Ordering::Relaxed);
     }
 
     /// Counts a rejected claim to this node's name, and warns once per process.
@@ -364,7 +325,7 @@ impl GossipLoop {
             duplicate: self.duplicate.clone(),
         };
         self.view.send_replace(Arc::new(view));
-        self.observer.on_members_changed();
+        self.listener.on_members_changed();
     }
 }
 

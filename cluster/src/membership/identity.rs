@@ -141,30 +141,17 @@ fn intern(text: &str) -> Result<NodeId, starling_ids::NameError> {
 
 impl From<Wire> for Identity {
     fn from(wire: Wire) -> Self {
-        let Wire {
-            node: WireName(node),
-            address,
-            incarnation,
-            generation,
-        } = wire;
-        Self::from_parts(node, address, incarnation, generation)
+        Self::from_parts(wire.node.0, wire.address, wire.incarnation, wire.generation)
     }
 }
 
 impl From<Identity> for Wire {
     fn from(identity: Identity) -> Self {
-        let address = identity.address();
-        let Identity {
-            node,
-            incarnation,
-            generation,
-            ..
-        } = identity;
         Self {
-            node: WireName(node),
-            address,
-            incarnation,
-            generation,
+            address: identity.address(),
+            node: WireName(identity.node),
+            incarnation: identity.incarnation,
+            generation: identity.generation,
         }
     }
 }
@@ -240,10 +227,7 @@ impl foca::Identity for Identity {
 
     fn renew(&self) -> Option<Self> {
         let generation = self.generation.checked_add(1)?;
-        Some(Self {
-            generation,
-            ..self.clone()
-        })
+        Some(self.clone().with_generation(generation))
     }
 
     fn addr(&self) -> NameKey {

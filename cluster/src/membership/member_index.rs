@@ -122,10 +122,14 @@ impl MemberIndex {
         self.entries.get(&key).copied()
     }
 
+    /// Returns the entry for `id`'s name only if it describes this exact identity.
+    pub(super) fn get_exact(&self, id: &Identity) -> Option<MemberEntry> {
+        self.get(id.key()).filter(|entry| entry.matches(id))
+    }
+
     /// Whether this exact identity is alive or suspect.
     pub(super) fn is_active(&self, id: &Identity) -> bool {
-        self.get(id.key())
-            .is_some_and(|entry| entry.matches(id) && entry.is_active())
+        self.get_exact(id).is_some_and(|entry| entry.is_active())
     }
 
     /// Number of alive and suspect members.
@@ -219,10 +223,10 @@ fn addr_hash(id: &Identity) -> u16 {
 }
 
 /// Combines two values with the SplitMix64 finalizer, so that sums of results work as set hashes.
-fn mix(one: u64, two: u64) -> u64 {
-    let mut mixed = one
+fn mix(hash: u64, value: u64) -> u64 {
+    let mut mixed = hash
         .rotate_left(23)
-        .wrapping_add(two)
+        .wrapping_add(value)
         .wrapping_add(0x9e37_79b9_7f4a_7c15);
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

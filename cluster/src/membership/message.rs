@@ -64,10 +64,7 @@ pub(super) enum GossipPayload<'a> {
 
 /// Prepends the SWIM tag to a foca packet.
 pub(super) fn encode_swim(packet: &[u8]) -> Vec<u8> {
-    let mut payload = Vec::with_capacity(packet.len() + 1);
-    payload.push(SWIM_TAG);
-    payload.extend_from_slice(packet);
-    payload
+    [&[SWIM_TAG], packet].concat()
 }
 
 pub(super) fn encode_control(
@@ -79,20 +76,17 @@ pub(super) fn encode_control(
 }
 
 pub(super) fn decode(payload: &[u8]) -> Result<GossipPayload<'_>, DropReason> {
-    match payload.split_first() {
+    let decoded = match payload.split_first() {
         Some((&SWIM_TAG, packet)) => decode_swim(packet),
-        Some((&CONTROL_TAG, rest)) => rmp_serde::from_slice(rest)
-            .map(GossipPayload::Control)
-            .map_err(|_| DropReason::Malformed),
-        _ => Err(DropReason::Malformed),
-    }
+        Some((&CONTROL_TAG, rest)) => rmp_serde::from_slice(rest).ok().map(GossipPayload::Control),
+        _ => None,
+    };
+    decoded.ok_or(DropReason::Malformed)
 }
 
-fn decode_swim(packet: &[u8]) -> Result<GossipPayload<'_>, DropReason> {
+fn decode_swim(packet: &[u8]) -> Option<GossipPayload<'_>> {
     let mut rest = packet;
-    let header: Header<Identity> = PostcardCodec
-        .decode_header(&mut rest)
-        .map_err(|_| DropReason::Malformed)?;
+    let header: Header<Identity> = PostcardCodec.decode_header(&mut rest).ok()?;
     let head = &packet[..packet.len() - rest.len()];
     let mut valid = is_valid_member(&header.src);
     if let Message::PingReq { target: other, .. }
@@ -108,23 +102,17 @@ fn decode_swim(packet: &[u8]) -> Result<GossipPayload<'_>, DropReason> {
     {
         rest = members;
         for _ in 0..u16::from_be_bytes(*count) {
-            let member: Member<Identity> = PostcardCodec
-                .decode_member(&mut rest)
-                .map_err(|_| DropReason::Malformed)?;
+            let member: Member<Identity> = PostcardCodec.decode_member(&mut rest).ok()?;
             valid &= is_valid_member(member.id());
             updates.push(member);
         }
     }
-    if valid {
-        Ok(GossipPayload::Swim {
-            header,
-            updates,
-            head,
-            tail: rest,
-        })
-    } else {
-        Err(DropReason::Malformed)
-    }
+    valid.then_some(GossipPayload::Swim {
+        header,
+        updates,
+        head,
+        tail: rest,
+    })
 }
 
 /// Rejects out-of-range generations, and wildcards, which would overwrite an arbitrary member.
@@ -142,13 +130,12 @@ pub(super) fn carries_updates(message: &Message<Identity>) -> bool {
 
 /// Rebuilds a packet for foca without the updates, which the driver has already applied.
 pub(super) fn without_updates(head: &[u8], tail: &[u8], message: &Message<Identity>) -> Vec<u8> {
-    let mut packet = Vec::with_capacity(head.len() + 2 + tail.len());
-    packet.extend_from_slice(head);
-    if carries_updates(message) {
-        packet.extend_from_slice(&[0, 0]);
-    }
-    packet.extend_from_slice(tail);
-    packet
+    let update_count: &[u8] = if carries_updates(message) {
+        &[0, 0]
+    } else {
+        &[]
+    };
+    [head, update_count, tail].concat()
 }
 
 /// Tags a foca packet and piggybacks updates on it. `fill` receives the free space in bytes and the

@@ -71,12 +71,8 @@ pub struct NameClaim<'a> {
 /// the name.
 pub async fn claim(claim: NameClaim<'_>) -> Result<Incarnation, NameClaimError> {
     let incarnation = boot_counter::increment(claim.data_dir)?;
-    let seeds: Vec<SocketAddr> = claim
-        .seeds
-        .iter()
-        .copied()
-        .filter(|seed| *seed != claim.address)
-        .collect();
+    let mut seeds = claim.seeds.to_vec();
+    seeds.retain(|seed| *seed != claim.address);
     if seeds.is_empty() {
         return Ok(incarnation);
     }
@@ -97,32 +93,23 @@ pub async fn claim(claim: NameClaim<'_>) -> Result<Incarnation, NameClaimError> 
                 live_owner = Some(owner);
             }
             Some(Some((owner, true))) if owner.incarnation >= incarnation => {
-                return Ok(boot_counter::raise_above(
-                    claim.data_dir,
-                    owner.incarnation,
-                )?);
+                let raised = boot_counter::raise_above(claim.data_dir, owner.incarnation)?;
+                return Ok(raised);
             }
             Some(_) => return Ok(incarnation),
             None => {}
         }
     }
-    match live_owner {
-        Some(owner) => {
-            notify_owner(
-                &mut socket,
-                &owner,
-                Identity::new(claim.node.clone(), claim.address, incarnation),
-            );
-            let address = owner.address();
-            let incarnation = owner.incarnation;
-            Err(NameClaimError::Taken {
-                name: claim.node.clone(),
-                address,
-                incarnation,
-            })
-        }
-        None => Ok(incarnation),
-    }
+    let Some(owner) = live_owner else {
+        return Ok(incarnation);
+    };
+    let duplicate = Identity::new(claim.node.clone(), claim.address, incarnation);
+    notify_owner(&mut socket, &owner, duplicate);
+    Err(NameClaimError::Taken {
+        name: claim.node.clone(),
+        address: owner.address(),
+        incarnation: owner.incarnation,
+    })
 }
 
 /// Notifies the owner of the duplicate. Sends three copies to tolerate packet loss.

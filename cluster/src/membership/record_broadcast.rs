@@ -79,17 +79,11 @@ impl BroadcastHandler<Identity> for RecordBroadcastHandler {
         }
         self.latest.insert(process, version);
         // The driver owns both this handler and the receiver, so the channel stays open.
-        let sender = sender.and_then(|sender| sender.node.clone());
-        if self
-            .tx
-            .send(RecordBroadcast {
-                sender,
-                ..broadcast.clone()
-            })
-            .is_err()
-        {
-            return Err(InvalidBroadcast);
-        }
+        let received = RecordBroadcast {
+            sender: sender.and_then(|sender| sender.node.clone()),
+            ..broadcast.clone()
+        };
+        self.tx.send(received).map_err(|_| InvalidBroadcast)?;
         Ok(Some(BroadcastKey(broadcast)))
     }
 }

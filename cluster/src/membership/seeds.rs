@@ -9,11 +9,12 @@ use std::io::Read;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use starling_metrics::Metric;
 use thiserror::Error;
 
@@ -54,19 +55,13 @@ impl FromStr for Seed {
     fn from_str(text: &str) -> Result<Self, SeedError> {
         let invalid = || SeedError(text.chars().take(120).collect());
         if let Some(path) = text.strip_prefix("file:") {
-            return if path.is_empty() {
-                Err(invalid())
-            } else {
-                Ok(Self::File(path.into()))
-            };
+            return (!path.is_empty())
+                .then(|| Self::File(path.into()))
+                .ok_or_else(invalid);
         }
         if let Ok(address) = text.parse::<SocketAddr>() {
             let usable = address.port() != 0 && !address.ip().is_unspecified();
-            return if usable {
-                Ok(Self::Address(address))
-            } else {
-                Err(invalid())
-            };
+            return usable.then_some(Self::Address(address)).ok_or_else(invalid);
         }
         let (host, port) = text.rsplit_once(':').ok_or_else(invalid)?;
         let is_host_char =
@@ -87,7 +82,8 @@ pub type DnsResolver =
     Arc<dyn Fn(String, u16) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> + Send + Sync>;
 
 /// A node's seeds and their cached resolutions. Clones share the cache.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Seeds({self})")]
 pub struct Seeds(Arc<Inner>);
 
 struct Inner {
@@ -101,12 +97,6 @@ struct Inner {
 struct Resolution {
     addresses: Vec<SocketAddr>,
     error: Option<String>,
-}
-
-impl fmt::Debug for Seeds {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Seeds({self})")
-    }
 }
 
 /// Formats the seeds as a comma-separated list.
@@ -151,28 +141,24 @@ impl Seeds {
         let mut results: Vec<(String, Result<Vec<SocketAddr>, String>)> = Vec::new();
         let mut entries = Vec::new();
         for seed in &self.0.list {
-            match seed {
-                Seed::File(path) => match read_seed_file(path).await {
-                    Ok(listed) => {
-                        results.push((seed.to_string(), Ok(Vec::new())));
-                        for (line, text) in listed {
-                            match text.parse() {
-                                Ok(entry @ (Seed::Address(_) | Seed::Name(..))) => {
-                                    entries.push(entry)
-                                }
-                                _ => results.push((
-                                    format!("{seed} line {line}"),
-                                    Err("not HOST:PORT".to_owned()),
-                                )),
-                            }
-                        }
-                    }
-                    Err(error) => {
-                        results.push((seed.to_string(), Err(error.to_string())));
-                        entries.extend(self.cached_file_seeds());
-                    }
-                },
-                seed => entries.push(seed.clone()),
+            let Seed::File(path) = seed else {
+                entries.push(seed.clone());
+                continue;
+            };
+            let listed = match read_seed_file(path).await {
+                Ok(listed) => listed,
+                Err(error) => {
+                    results.push((seed.to_string(), Err(error.to_string())));
+                    entries.extend(self.cached_file_seeds());
+                    continue;
+                }
+            };
+            results.push((seed.to_string(), Ok(Vec::new())));
+            for (line, text) in listed {
+                match text.parse() {
+                    Ok(entry @ (Seed::Address(_) | Seed::Name(..))) => entries.push(entry),
+                    _ => results.push((format!("{seed} line {line}"), Err("not HOST:PORT".into()))),
+                }
             }
         }
         let lookups = entries
@@ -182,18 +168,9 @@ impl Seeds {
         self.update_cache(results)
     }
 
-    /// Returns the latest error of each failing seed.
-    pub fn errors(&self) -> BTreeMap<String, String> {
-        let cache = self.0.cache.lock().unwrap_or_else(PoisonError::into_inner);
-        cache
-            .iter()
-            .filter_map(|(seed, entry)| Some((seed.clone(), entry.error.clone()?)))
-            .collect()
-    }
-
     /// Returns the cached seeds that came from files, as a fallback while a file is unreadable.
     fn cached_file_seeds(&self) -> Vec<Seed> {
-        let cache = self.0.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let cache = self.0.cache.lock();
         let is_from_file =
             |seed: &Seed| !matches!(seed, Seed::File(_)) && !self.0.list.contains(seed);
         cache
@@ -209,14 +186,12 @@ impl Seeds {
             Seed::Name(host, port) => (host.clone(), *port),
             Seed::File(_) => return Ok(Vec::new()),
         };
-        match tokio::time::timeout(self.0.lookup_timeout, (self.0.lookup)(host, port)).await {
+        let timeout = self.0.lookup_timeout;
+        match tokio::time::timeout(timeout, (self.0.lookup)(host, port)).await {
             Ok(Ok(addresses)) if addresses.is_empty() => Err("the name has no address".to_owned()),
             Ok(Ok(addresses)) => Ok(addresses),
             Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err(format!(
-                "DNS lookup timed out after {:?}",
-                self.0.lookup_timeout
-            )),
+            Err(_) => Err(format!("DNS lookup timed out after {timeout:?}")),
         }
     }
 
@@ -225,7 +200,7 @@ impl Seeds {
         &self,
         results: Vec<(String, Result<Vec<SocketAddr>, String>)>,
     ) -> Vec<SocketAddr> {
-        let mut cache = self.0.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.0.cache.lock();
         let mut next = BTreeMap::new();
         for (seed, result) in results {
             let mut resolution = cache.get(&seed).cloned().unwrap_or_default();
@@ -276,16 +251,25 @@ async fn read_seed_file(path: &Path) -> io::Result<Vec<(usize, String)>> {
         Err(_) => return Err(io::Error::from(io::ErrorKind::TimedOut)),
     };
     let strip_comment = |line: &str| line.split('#').next().unwrap_or_default().trim().to_owned();
-    let lines = text
-        .lines()
-        .enumerate()
-        .map(|(index, line)| (index + 1, strip_comment(line)));
+    let lines = (1..).zip(text.lines().map(strip_comment));
     Ok(lines.filter(|(_, line)| !line.is_empty()).collect())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl Seeds {
+        /// Returns the latest error of each failing seed.
+        fn errors(&self) -> BTreeMap<String, String> {
+            self.0
+                .cache
+                .lock()
+                .iter()
+                .filter_map(|(seed, entry)| Some((seed.clone(), entry.error.clone()?)))
+                .collect()
+        }
+    }
 
     fn addr(text: &str) -> SocketAddr {
         text.parse().expect("address")
@@ -297,7 +281,7 @@ mod tests {
     fn seeds(texts: &[&str], zone: &Zone) -> Seeds {
         let zone = zone.clone();
         let lookup: DnsResolver = Arc::new(move |host, port| {
-            let found = zone.lock().expect("zone").get(&host).cloned();
+            let found = zone.lock().get(&host).cloned();
             Box::pin(async move {
                 if host == "hangs" {
                     std::future::pending::<()>().await;
@@ -317,9 +301,7 @@ mod tests {
     }
 
     fn set(zone: &Zone, name: &str, ips: &[&'static str]) {
-        zone.lock()
-            .expect("zone")
-            .insert(name.to_owned(), ips.to_vec());
+        zone.lock().insert(name.to_owned(), ips.to_vec());
     }
 
     #[test]

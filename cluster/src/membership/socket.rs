@@ -71,7 +71,8 @@ impl SealedSocket {
         let primary = seal_keys
             .first()
             .ok_or_else(|| io::Error::other("gossip needs a key"))?;
-        let (socket, send_socket) = (socket.try_clone()?, socket.try_clone()?);
+        let send_socket = socket.try_clone()?;
+        let socket = socket.try_clone()?;
         socket.set_nonblocking(true)?;
         let is_ipv6 = socket.local_addr()?.is_ipv6();
         let sender = SenderId::new(node, incarnation, rand::random());

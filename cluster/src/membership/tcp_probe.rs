@@ -6,19 +6,20 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::driver::{Peer, TCP_PROBE_TIMEOUT, TcpProbeKind, TcpProbeResult};
-use super::tcp_tasks::{strip_destination, with_destination};
+use super::tcp_tasks::{misrouted, strip_destination, with_destination};
 use crate::control::{ControlCaller, OpRegistry};
-use crate::error::{RpcError, RpcErrorKind};
+use crate::error::RpcErrorKind;
 use crate::security::{Alpn, ClusterTls, TlsError};
 
 /// RPC operation for liveness pings.
@@ -27,8 +28,9 @@ pub(super) const OP_PING: &str = "membership/ping";
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(TCP_PROBE_TIMEOUT.as_millis() as u64 - 100);
 const MAX_CONNECT_PROBES: usize = 16;
 const MAX_HANDSHAKES: usize = 2;
-/// Minimum and maximum interval between handshake starts.
-const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(8));
+/// Minimum interval between handshake starts.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
+const MAX_BACKOFF: Duration = Duration::from_secs(8);
 
 /// Probes a member over TCP. Returns `None` if the probe is inconclusive or was throttled.
 pub type TcpProber =
@@ -57,12 +59,10 @@ pub fn new_tcp_prober(pingers: Vec<ConnectionPinger>, tls: ClusterTls) -> TcpPro
                 }
                 TcpProbeKind::Ping => {
                     for pinger in pingers.iter() {
-                        if let Some(responded) = pinger(peer.clone(), ATTEMPT_TIMEOUT).await {
-                            return Some(if responded {
-                                TcpProbeResult::Alive
-                            } else {
-                                TcpProbeResult::NoResponse
-                            });
+                        match pinger(peer.clone(), ATTEMPT_TIMEOUT).await {
+                            Some(true) => return Some(TcpProbeResult::Alive),
+                            Some(false) => return Some(TcpProbeResult::NoResponse),
+                            None => {}
                         }
                     }
                     let permit = limiter.try_acquire(Instant::now())?;
@@ -112,12 +112,8 @@ pub fn session_pinger(
         if !is_open(&peer) {
             return Box::pin(std::future::ready(None));
         }
-        let response = caller(
-            peer.node.clone(),
-            OP_PING,
-            with_destination(peer.address, &[]),
-            limit,
-        );
+        let request = with_destination(peer.address, &[]);
+        let response = caller(peer.node, OP_PING, request, limit);
         Box::pin(async move {
             match response.await {
                 Ok(_) => Some(true),
@@ -131,21 +127,17 @@ pub fn session_pinger(
 
 /// Registers the [`OP_PING`] handler.
 pub(super) fn register_ping_handler(ops: &OpRegistry, local_address: SocketAddr) {
-    let handler = move |body: &Bytes| match strip_destination(local_address, body) {
-        Some(_) => Ok(Bytes::new()),
-        None => Err(RpcError::not_found(format!(
-            "request for another node was received at {local_address}"
-        ))),
-    };
-    ops.serve(
-        OP_PING,
-        Arc::new(move |_from, body| Box::pin(std::future::ready(handler(&body)))),
-    );
+    ops.serve_fn(OP_PING, move |_from, body| async move {
+        strip_destination(local_address, &body).ok_or_else(|| misrouted(local_address))?;
+        Ok(Bytes::new())
+    });
 }
 
 /// Concurrency limit and backoff for handshake probes.
 #[derive(Debug, Clone, Default)]
-struct HandshakeLimiter(Arc<Mutex<LimiterState>>);
+struct HandshakeLimiter {
+    state: Arc<Mutex<LimiterState>>,
+}
 
 #[derive(Debug, Default)]
 struct LimiterState {
@@ -160,35 +152,29 @@ struct HandshakePermit(HandshakeLimiter);
 
 impl HandshakeLimiter {
     fn try_acquire(&self, now: Instant) -> Option<HandshakePermit> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.running >= MAX_HANDSHAKES || state.next.is_some_and(|next| now < next) {
             return None;
         }
         state.running += 1;
-        state.next = Some(now + state.backoff.max(BACKOFF_RANGE.0));
+        state.next = Some(now + state.backoff.max(INITIAL_BACKOFF));
         Some(HandshakePermit(self.clone()))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, LimiterState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl HandshakePermit {
     fn record_result(&self, result: TcpProbeResult) {
-        let mut state = self.0.lock();
+        let mut state = self.0.state.lock();
         state.backoff = match result {
-            TcpProbeResult::NoResponse => {
-                (state.backoff.max(BACKOFF_RANGE.0) * 2).min(BACKOFF_RANGE.1)
-            }
-            TcpProbeResult::Alive | TcpProbeResult::Refused => BACKOFF_RANGE.0,
+            TcpProbeResult::NoResponse => (state.backoff.max(INITIAL_BACKOFF) * 2).min(MAX_BACKOFF),
+            TcpProbeResult::Alive | TcpProbeResult::Refused => INITIAL_BACKOFF,
         };
     }
 }
 
 impl Drop for HandshakePermit {
     fn drop(&mut self) {
-        self.0.lock().running -= 1;
+        self.0.state.lock().running -= 1;
     }
 }
 
@@ -206,28 +192,28 @@ mod tests {
             "minimum interval applies"
         );
         let second = limiter
-            .try_acquire(now + BACKOFF_RANGE.0)
+            .try_acquire(now + INITIAL_BACKOFF)
             .expect("a second one");
         assert!(
-            limiter.try_acquire(now + 9 * BACKOFF_RANGE.0).is_none(),
+            limiter.try_acquire(now + 9 * INITIAL_BACKOFF).is_none(),
             "two at a time"
         );
         drop(second);
         first.record_result(TcpProbeResult::NoResponse);
         drop(first);
-        now += 9 * BACKOFF_RANGE.0;
+        now += 9 * INITIAL_BACKOFF;
         let third = limiter.try_acquire(now).expect("a third one");
         third.record_result(TcpProbeResult::NoResponse);
         drop(third);
-        assert!(limiter.try_acquire(now + BACKOFF_RANGE.0).is_none());
+        assert!(limiter.try_acquire(now + INITIAL_BACKOFF).is_none());
         let fourth = limiter
-            .try_acquire(now + 2 * BACKOFF_RANGE.0)
+            .try_acquire(now + 2 * INITIAL_BACKOFF)
             .expect("backoff has elapsed");
         fourth.record_result(TcpProbeResult::Alive);
         drop(fourth);
-        assert!(limiter.try_acquire(now + 7 * BACKOFF_RANGE.0).is_some());
+        assert!(limiter.try_acquire(now + 7 * INITIAL_BACKOFF).is_some());
         assert!(
-            limiter.try_acquire(now + 8 * BACKOFF_RANGE.0).is_some(),
+            limiter.try_acquire(now + 8 * INITIAL_BACKOFF).is_some(),
             "success resets the backoff"
         );
     }

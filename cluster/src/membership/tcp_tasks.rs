@@ -56,17 +56,10 @@ async fn push_pull_rounds(
     let mut request = Some(call_thread(commands, GossipCommand::StartPushPull).await?);
     for _ in 0..MAX_ROUNDS {
         let Some(body) = request else { return Ok(()) };
-        let reply = caller(
-            peer.node.clone(),
-            OP_PUSH_PULL,
-            with_destination(peer.address, &body),
-            REQUEST_TIMEOUT,
-        )
-        .await?;
-        request = call_thread(commands, |reply_tx| {
-            GossipCommand::PushPullResponse(reply, reply_tx)
-        })
-        .await?;
+        let body = with_destination(peer.address, &body);
+        let reply = caller(peer.node.clone(), OP_PUSH_PULL, body, REQUEST_TIMEOUT).await?;
+        let command = |reply_tx| GossipCommand::PushPullResponse(reply, reply_tx);
+        request = call_thread(commands, command).await?;
     }
     Err(RpcError::internal(
         "push/pull sync exceeded the round limit",
@@ -92,21 +85,21 @@ pub(super) fn strip_destination(local_address: SocketAddr, body: &Bytes) -> Opti
     is_local.then(|| body.slice_ref(request))
 }
 
+pub(super) fn misrouted(local_address: SocketAddr) -> RpcError {
+    let message = format!("request for another node was received at {local_address}");
+    RpcError::not_found(message)
+}
+
 /// Handles an [`OP_PUSH_PULL`] request.
 pub(super) async fn serve_push_pull(
     commands: mpsc::Sender<GossipCommand>,
     local_address: SocketAddr,
     body: Bytes,
 ) -> Result<Bytes, RpcError> {
-    let request = strip_destination(local_address, &body).ok_or_else(|| {
-        RpcError::not_found(format!(
-            "request for another node was received at {local_address}"
-        ))
-    })?;
-    let reply: Option<Vec<u8>> = call_thread(&commands, |reply_tx| {
-        GossipCommand::ServePushPull(request, reply_tx)
-    })
-    .await?;
+    let request =
+        strip_destination(local_address, &body).ok_or_else(|| misrouted(local_address))?;
+    let command = |reply_tx| GossipCommand::ServePushPull(request, reply_tx);
+    let reply = call_thread(&commands, command).await?;
     let reply = reply.ok_or_else(|| RpcError::invalid("malformed push/pull request"))?;
     Ok(reply.into())
 }
@@ -115,22 +108,19 @@ async fn call_thread<T>(
     commands: &mpsc::Sender<GossipCommand>,
     command: impl FnOnce(oneshot::Sender<T>) -> GossipCommand,
 ) -> Result<T, RpcError> {
-    let unavailable = || RpcError::unavailable("gossip thread is not responding");
     let (reply_tx, reply_rx) = oneshot::channel();
-    let sent = timeout(COMMAND_TIMEOUT, commands.send(command(reply_tx))).await;
-    sent.map_err(|_| unavailable())?
-        .map_err(|_| unavailable())?;
-    timeout(COMMAND_TIMEOUT, reply_rx)
-        .await
-        .map_err(|_| unavailable())?
-        .map_err(|_| unavailable())
+    let sent = commands.send_timeout(command(reply_tx), COMMAND_TIMEOUT);
+    if sent.await.is_ok()
+        && let Ok(Ok(reply)) = timeout(COMMAND_TIMEOUT, reply_rx).await
+    {
+        return Ok(reply);
+    }
+    Err(RpcError::unavailable("gossip thread is not responding"))
 }
 
 async fn send_command(commands: &mpsc::Sender<GossipCommand>, command: GossipCommand) {
-    if !matches!(
-        timeout(COMMAND_TIMEOUT, commands.send(command)).await,
-        Ok(Ok(()))
-    ) {
+    let sent = commands.send_timeout(command, COMMAND_TIMEOUT).await;
+    if sent.is_err() {
         tracing::debug!("gossip command queue is full or closed");
     }
 }

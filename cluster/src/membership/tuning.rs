@@ -90,12 +90,7 @@ const SIZE_CLASSES: [SizeClass; 4] = [
 /// Returns the size class for `members` nodes, including this one, with hysteresis relative to
 /// `current`.
 pub(super) fn size_class(members: usize, current: usize) -> usize {
-    let class_for = |members: usize| {
-        SIZE_CLASSES
-            .iter()
-            .position(|class| members <= class.max_members)
-            .unwrap_or(SIZE_CLASSES.len() - 1)
-    };
+    let class_for = |members| SIZE_CLASSES.partition_point(|class| class.max_members < members);
     let up = class_for(members);
     let down = class_for(members.saturating_mul(HYSTERESIS.1) / HYSTERESIS.0);
     if up > current { up } else { down.min(current) }
@@ -106,23 +101,18 @@ pub(super) fn settings(class: usize) -> &'static SizeClass {
 }
 
 pub(super) fn foca_config(class: usize) -> Config {
-    let SizeClass {
-        max_transmits,
-        suspicion_timeout,
-        announce_interval,
-        ..
-    } = *settings(class);
+    let settings = settings(class);
     Config {
         probe_period: PROBE_PERIOD,
         probe_rtt: PROBE_RTT,
         num_indirect_probes: at_least_one(3),
-        max_transmissions: NonZeroU8::new(max_transmits).unwrap_or(NonZeroU8::MIN),
-        suspect_to_down_after: suspicion_timeout,
+        max_transmissions: NonZeroU8::new(settings.max_transmits).unwrap_or(NonZeroU8::MIN),
+        suspect_to_down_after: settings.suspicion_timeout,
         remove_down_after: Some(TOMBSTONE_TTL),
         max_packet_size: at_least_one(MAX_FOCA_PACKET_BYTES),
         notify_down_members: true,
         periodic_announce: Some(PeriodicParams {
-            frequency: announce_interval,
+            frequency: settings.announce_interval,
             num_members: at_least_one(1),
         }),
         // The driver announces to down members, because foca stops doing so once it has no peers.

@@ -2,10 +2,11 @@
 //! weak handles.
 
 use std::any::Any;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
 use starling_ids::{Incarnation, NodeId};
 
 use super::{Inner, Mesh};
@@ -26,11 +27,7 @@ pub(super) struct Extensions(Mutex<Vec<Arc<dyn Extension>>>);
 
 impl Extensions {
     pub(super) async fn before_leave(&self, mesh: &Mesh, timeout: Duration) {
-        let extensions = self
-            .0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+        let extensions = self.0.lock().clone();
         let hooks: Vec<_> = extensions
             .iter()
             .map(|extension| extension.before_leave(mesh, timeout))
@@ -103,12 +100,7 @@ impl Mesh {
 
     /// Returns this node's instance of `T`, creating it on first use.
     pub fn extension<T: Extension + Default>(&self) -> Arc<T> {
-        let mut extensions = self
-            .inner
-            .extensions
-            .0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut extensions = self.inner.extensions.0.lock();
         for extension in extensions.iter() {
             let extension: Arc<dyn Any + Send + Sync> = extension.clone();
             if let Ok(found) = extension.downcast() {

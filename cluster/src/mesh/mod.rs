@@ -30,7 +30,7 @@ use tokio::sync::watch;
 
 use self::extension::Extensions;
 pub use self::extension::{Extension, WeakMesh};
-use crate::blobs::{BlobCache, Blobs};
+use crate::blobs::Blobs;
 use crate::config::{ClusterConfig, ConfigError};
 use crate::connector::Connector;
 use crate::control::{OpHandler, SessionsHandle};
@@ -87,7 +87,8 @@ impl From<Infallible> for ClusterError {
 }
 
 /// A running node. Cheap to clone. Dropping the last clone leaves it running: call [`Mesh::leave`].
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Mesh({}, {})", self.inner.node, self.inner.incarnation)]
 pub struct Mesh {
     inner: Arc<Inner>,
 }
@@ -96,7 +97,6 @@ struct Inner {
     node: NodeId,
     incarnation: Incarnation,
     address: SocketAddr,
-    actor_registry: ActorRegistry,
     root: SupervisorHandle,
     connector: Arc<Connector>,
     sessions: SessionsHandle,
@@ -104,14 +104,8 @@ struct Inner {
     membership: MembershipHandle,
     view: watch::Receiver<Arc<MembershipView>>,
     extensions: Extensions,
-    blob_store: BlobCache,
+    blobs: Blobs,
     keys: KeyRotator,
-}
-
-impl std::fmt::Debug for Mesh {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Mesh({}, {})", self.inner.node, self.inner.incarnation)
-    }
 }
 
 impl Mesh {
@@ -120,11 +114,9 @@ impl Mesh {
     pub async fn start(config: ClusterConfig) -> Result<Self, ClusterError> {
         config.validate()?;
         let seeds = Seeds::new(&config.seeds).map_err(ConfigError::invalid_seeds)?;
-        let (listener, gossip) =
-            bind_pair(config.bind).map_err(|error| ClusterError::Bind(config.bind, error))?;
-        let bound = listener
-            .local_addr()
-            .map_err(|error| ClusterError::Bind(config.bind, error))?;
+        let bind_error = |error| ClusterError::Bind(config.bind, error);
+        let (listener, gossip) = bind_pair(config.bind).map_err(bind_error)?;
+        let bound = listener.local_addr().map_err(bind_error)?;
         let seed_addresses = seeds.resolve().await;
         let address = advertise(bound, config.advertise, &seed_addresses)?;
         let keys = LiveKeyRing::from(&config.keys);
@@ -196,7 +188,7 @@ impl Mesh {
 
     /// Returns the registry of this node's actors.
     pub fn actor_registry(&self) -> &ActorRegistry {
-        &self.inner.actor_registry
+        self.inner.root.registry()
     }
 
     /// Returns the latest directory snapshot, which includes this node.
@@ -237,17 +229,12 @@ impl Mesh {
 
     /// Returns the address of the last live process that unsuccessfully claimed this node's name.
     pub fn conflicting_address(&self) -> Option<SocketAddr> {
-        self.inner
-            .view
-            .borrow()
-            .duplicate
-            .as_ref()
-            .map(|claimant| claimant.address())
+        Some(self.inner.view.borrow().duplicate.as_ref()?.address())
     }
 
     /// Returns a handle for sharing content-addressed blobs between nodes.
     pub fn blobs(&self) -> Blobs {
-        Blobs::new(self.inner.connector.clone(), self.inner.blob_store.clone())
+        self.inner.blobs.clone()
     }
 
     /// Calls a control operation on `node`, which may be the local node.

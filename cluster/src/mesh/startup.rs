@@ -3,13 +3,13 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use ractor::{Actor, ActorProcessingErr, ActorRef};
+use ractor::ActorCell;
 use starling_ids::{EndpointName, Incarnation};
 use tokio::net::TcpListener;
 
 use super::extension::Extensions;
 use super::{CLUSTER_NAME, ClusterError, Inner, Mesh};
-use crate::blobs::{BLOB_ENDPOINT, BlobCache, BlobHandler};
+use crate::blobs::{BLOB_ENDPOINT, BlobCache, BlobHandler, Blobs};
 use crate::config::ClusterConfig;
 use crate::connector::Connector;
 use crate::control::{
@@ -25,7 +25,7 @@ use crate::membership::{
 };
 use crate::security::{Alpn, ClusterTls};
 use crate::supervision::{
-    ChildSpec, Handle, Restart, SupervisorHandle, TaskOwner, TaskSpawner, child,
+    ChildSpec, Handle, PassiveActor, SupervisorHandle, TaskOwner, TaskSpawner, permanent_child,
 };
 use crate::transport::link::{CONTROL_ENDPOINT, ControlEndpoint, LinkLayer, LinkLayerArgs};
 use crate::transport::stream::Endpoints;
@@ -49,15 +49,11 @@ impl NodeStartup {
         let ops = OpRegistry::default();
         let endpoints = Endpoints::default();
         let root = self.root.clone();
-        endpoints.serve(
-            EndpointName::new(CONTROL_ENDPOINT)?,
-            Arc::new(ControlEndpoint(ops.clone())),
-        );
-        let blob_store = BlobCache::default();
-        endpoints.serve(
-            EndpointName::new(BLOB_ENDPOINT)?,
-            Arc::new(BlobHandler(blob_store.clone())),
-        );
+        let control_handler = Arc::new(ControlEndpoint(ops.clone()));
+        endpoints.serve(EndpointName::new(CONTROL_ENDPOINT)?, control_handler);
+        let blob_cache = Arc::new(BlobCache::default());
+        let blob_handler = Arc::new(BlobHandler(blob_cache.clone()));
+        endpoints.serve(EndpointName::new(BLOB_ENDPOINT)?, blob_handler);
         let directory = DirectoryHandle::new(self.initial_record());
         let membership = MembershipHandle::default();
         let sessions = SessionsHandle::new(
@@ -70,12 +66,8 @@ impl NodeStartup {
         let setup = self.link_setup(&endpoints, &handlers, &directory, &membership, &sessions);
         let links = LinkLayer::start(&root, setup).await?;
         // The cookie only detects misconfiguration. TLS has already authenticated both ends.
-        root.add(sessions_child(
-            &sessions,
-            CLUSTER_NAME.to_owned(),
-            self.session_dialer(),
-        ))
-        .await?;
+        let spec = sessions_child(&sessions, CLUSTER_NAME.to_owned(), self.session_dialer());
+        root.add(spec).await?;
         root.add(control_child(&sessions)).await?;
         let view = view_watch();
         let watch = view.subscribe();
@@ -87,7 +79,13 @@ impl NodeStartup {
             ops: ops.clone(),
         };
         root.add(directory_child(&directory, args)).await?;
-        let rotator = self.key_rotator(&caller, &ops, &directory);
+        let rotator = KeyRotator::new(
+            self.config.name.clone(),
+            self.tls.keys().clone(),
+            caller.clone(),
+            &ops,
+            directory.watch(),
+        );
         let key_sync = self.key_sync_spec(&caller, &directory);
         let args = MembershipArgs {
             node: self.config.name.clone(),
@@ -118,7 +116,7 @@ impl NodeStartup {
             node: self.config.name,
             incarnation: self.incarnation,
             address: self.address,
-            actor_registry: root.registry().clone(),
+            blobs: Blobs::new(connector.clone(), blob_cache),
             root,
             connector,
             sessions,
@@ -126,7 +124,6 @@ impl NodeStartup {
             membership,
             view: watch,
             extensions: Extensions::default(),
-            blob_store,
             keys: rotator,
         };
         Ok(Mesh {
@@ -144,25 +141,8 @@ impl NodeStartup {
         });
         let is_open =
             Arc::new(move |peer: &Peer| open_sessions.is_open(&peer.node, peer.incarnation));
-        new_tcp_prober(
-            vec![link_probe, session_pinger(sessions.caller(), is_open)],
-            self.tls.clone(),
-        )
-    }
-
-    fn key_rotator(
-        &self,
-        caller: &ControlCaller,
-        ops: &OpRegistry,
-        directory: &DirectoryHandle,
-    ) -> KeyRotator {
-        KeyRotator::new(
-            self.config.name.clone(),
-            self.tls.keys().clone(),
-            caller.clone(),
-            ops,
-            directory.watch(),
-        )
+        let pingers = vec![link_probe, session_pinger(sessions.caller(), is_open)];
+        new_tcp_prober(pingers, self.tls.clone())
     }
 
     fn key_sync_spec(&self, caller: &ControlCaller, directory: &DirectoryHandle) -> ChildSpec {
@@ -238,39 +218,12 @@ impl NodeStartup {
     }
 }
 
+/// Starts the owner of the stream handler tasks. A restart aborts them and breaks their streams.
 async fn start_handlers(root: &SupervisorHandle) -> Result<TaskSpawner, ClusterError> {
     let tasks = TaskSpawner::closed(limits::MAX_HANDLERS);
-    let handle = Handle::new();
     let actor_tasks = tasks.clone();
-    let factory = move || (Handlers, actor_tasks.clone());
-    root.add(child(
-        "handlers",
-        "handlers",
-        Restart::Permanent,
-        &handle,
-        factory,
-    ))
-    .await?;
+    let actor = PassiveActor(move |_: &ActorCell| TaskOwner::open(&actor_tasks));
+    let spec = permanent_child("handlers", &Handle::new(), move || (actor.clone(), ()));
+    root.add(spec).await?;
     Ok(tasks)
-}
-
-/// Owns the stream handler tasks. A restart aborts them and breaks their streams.
-struct Handlers;
-
-struct HandlersMsg;
-
-impl ractor::Message for HandlersMsg {}
-
-impl Actor for Handlers {
-    type Msg = HandlersMsg;
-    type State = TaskOwner;
-    type Arguments = TaskSpawner;
-
-    async fn pre_start(
-        &self,
-        _myself: ActorRef<HandlersMsg>,
-        tasks: TaskSpawner,
-    ) -> Result<TaskOwner, ActorProcessingErr> {
-        Ok(TaskOwner::open(&tasks))
-    }
 }

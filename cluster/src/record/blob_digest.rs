@@ -1,12 +1,15 @@
 //! Content address of a blob.
 
-use std::fmt;
-
+use derive_more::{Debug, Display};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 /// SHA-256 of a blob. Displays as 64 hex digits and encodes to 34 bytes in MessagePack.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug, Display,
+)]
+#[debug("{}…", hex::encode(&self.0[..4]))]
+#[display("{}", hex::encode(self.0))]
 #[serde(transparent)]
 pub struct BlobDigest(#[serde(with = "serde_bytes")] pub [u8; 32]);
 
@@ -14,22 +17,6 @@ impl BlobDigest {
     /// Hashes `bytes`.
     pub fn compute(bytes: &[u8]) -> Self {
         Self(Sha256::digest(bytes).into())
-    }
-}
-
-impl fmt::Display for BlobDigest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
-    }
-}
-
-impl fmt::Debug for BlobDigest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0
-            .iter()
-            .take(4)
-            .try_for_each(|byte| write!(f, "{byte:02x}"))?;
-        f.write_str("…")
     }
 }
 

@@ -126,23 +126,16 @@ fn diff_instances(before: &NodeRecord, after: &NodeRecord) -> Option<Vec<Instanc
         if new.lifecycle != old.lifecycle {
             changes.push(InstanceChange::Lifecycle(hash, new.lifecycle));
         }
-        let label_change = |(key, value): (&String, &String)| {
-            InstanceChange::Label(hash, key.clone(), value.clone())
-        };
-        changes.extend(
-            new.labels
-                .iter()
-                .filter(|(key, value)| old.labels.get(*key) != Some(value))
-                .map(label_change),
-        );
-        let lifecycle = old.lifecycle;
-        let modified_version = old.modified_version;
-        let labels = old.labels.clone();
+        for (key, value) in &new.labels {
+            if old.labels.get(key) != Some(value) {
+                changes.push(InstanceChange::Label(hash, key.clone(), value.clone()));
+            }
+        }
         let label_removed = old.labels.keys().any(|key| !new.labels.contains_key(key));
         let reverted = Instance {
-            lifecycle,
-            modified_version,
-            labels,
+            lifecycle: old.lifecycle,
+            modified_version: old.modified_version,
+            labels: old.labels.clone(),
             ..new.clone()
         };
         if label_removed || reverted != *old {

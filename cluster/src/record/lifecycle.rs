@@ -54,18 +54,14 @@ impl Lifecycle {
 
     /// Returns whether the transition is valid. Self-transitions always are.
     pub const fn can_transition_to(self, next: Self) -> bool {
-        match (self, next) {
-            (Self::Joining, Self::Joining) | (Self::Gone, Self::Gone) => true,
-            (Self::Gone, _) | (_, Self::Joining) => false,
-            (_, Self::Gone) => true,
-            (
-                Self::Joining | Self::Warming | Self::Serving,
-                Self::Warming | Self::Serving | Self::Draining,
-            ) => true,
-            (Self::Draining, Self::Draining | Self::Drained) | (Self::Drained, Self::Drained) => {
-                true
+        match next {
+            Self::Joining => matches!(self, Self::Joining),
+            Self::Warming | Self::Serving => {
+                matches!(self, Self::Joining | Self::Warming | Self::Serving)
             }
-            _ => false,
+            Self::Draining => !matches!(self, Self::Drained | Self::Gone),
+            Self::Drained => matches!(self, Self::Draining | Self::Drained),
+            Self::Gone => true,
         }
     }
 

@@ -75,23 +75,17 @@ pub struct Instance {
 impl Instance {
     /// Creates an instance with all optional fields unset.
     pub const fn new(endpoint: EndpointName, kind: InstanceKind, lifecycle: Lifecycle) -> Self {
-        let labels = BTreeMap::new();
-        let model = None;
-        let card = None;
-        let bundle = None;
-        let capacity = None;
-        let layout = None;
         Self {
             endpoint,
             kind,
             lifecycle,
-            model,
+            model: None,
             modified_version: 0,
-            labels,
-            card,
-            bundle,
-            capacity,
-            layout,
+            labels: BTreeMap::new(),
+            card: None,
+            bundle: None,
+            capacity: None,
+            layout: None,
         }
     }
 }
@@ -286,10 +280,8 @@ impl Snapshot {
         self.nodes
             .iter()
             .flat_map(|view| {
-                view.record
-                    .instances
-                    .iter()
-                    .map(move |instance| (view, instance))
+                let instances = view.record.instances.iter();
+                instances.map(move |instance| (view, instance))
             })
             .filter(move |(_, instance)| instance.kind == kind)
     }

@@ -14,6 +14,7 @@
 use std::collections::HashMap;
 
 use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
+use bytes::Buf;
 use hkdf::Hkdf;
 use sha2::Sha256;
 use starling_ids::{Incarnation, NodeId};
@@ -88,16 +89,11 @@ impl SenderId {
 }
 
 /// A 256-bit gossip key and its public ID.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("GossipKey({:08x})", self.id)]
 pub struct GossipKey {
     id: u32,
     secret: [u8; 32],
-}
-
-impl std::fmt::Debug for GossipKey {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "GossipKey({:08x})", self.id)
-    }
 }
 
 impl Drop for GossipKey {
@@ -162,22 +158,14 @@ fn expand(secret: &[u8; 32], info: &[&[u8]], out: &mut [u8]) {
 }
 
 /// Encrypts outgoing gossip.
+#[derive(derive_more::Debug)]
+#[debug("GossipSealer({:08x}, {:?}, {})", self.key_id, self.sender, self.counter)]
 pub struct GossipSealer {
     key_id: u32,
     cipher: Cipher,
     sender: SenderId,
     counter: u64,
     cluster: Vec<u8>,
-}
-
-impl std::fmt::Debug for GossipSealer {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(
-            f,
-            "GossipSealer({:08x}, {:?}, {})",
-            self.key_id, self.sender, self.counter
-        )
-    }
 }
 
 impl GossipSealer {
@@ -222,6 +210,8 @@ impl GossipSealer {
 }
 
 /// Decrypts incoming gossip with any key in the ring and rejects replays.
+#[derive(derive_more::Debug)]
+#[debug("GossipOpener({:?}, {} senders)", self.keys, self.senders.len())]
 pub struct GossipOpener {
     keys: Vec<GossipKey>,
     cluster: Vec<u8>,
@@ -235,17 +225,6 @@ struct SenderState {
     cipher: Cipher,
     window: ReplayWindow,
     last_seen: u64,
-}
-
-impl std::fmt::Debug for GossipOpener {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(
-            f,
-            "GossipOpener({:?}, {} senders)",
-            self.keys,
-            self.senders.len()
-        )
-    }
 }
 
 impl GossipOpener {
@@ -291,14 +270,12 @@ impl GossipOpener {
         let mut window = ReplayWindow::default();
         window.mark_seen(counter);
         self.evict_if_full();
-        self.senders.insert(
-            (key_id, sender),
-            SenderState {
-                cipher,
-                window,
-                last_seen: self.clock,
-            },
-        );
+        let state = SenderState {
+            cipher,
+            window,
+            last_seen: self.clock,
+        };
+        self.senders.insert((key_id, sender), state);
         Ok(payload)
     }
 
@@ -322,28 +299,17 @@ fn parse_header(datagram: &[u8]) -> Result<(u32, SenderId, u64), DropReason> {
     if datagram.len() > MAX_DATAGRAM_BYTES {
         return Err(DropReason::Oversized);
     }
-    let Some((header, rest)) = datagram.split_first_chunk::<HEADER_LEN>() else {
-        return Err(DropReason::TooShort);
-    };
-    if rest.len() < TAG_LEN {
+    if datagram.len() < OVERHEAD {
         return Err(DropReason::TooShort);
     }
-    if header[0] != VERSION {
+    let mut header = &datagram[..HEADER_LEN];
+    if header.get_u8() != VERSION {
         return Err(DropReason::UnknownVersion);
     }
-    let key_id = u32::from_be_bytes([header[1], header[2], header[3], header[4]]);
-    Ok((
-        key_id,
-        SenderId(be_u64(&header[5..13])),
-        be_u64(&header[13..21]),
-    ))
-}
-
-/// Big-endian; `bytes` holds at most eight.
-fn be_u64(bytes: &[u8]) -> u64 {
-    bytes
-        .iter()
-        .fold(0, |value, byte| value << 8 | u64::from(*byte))
+    let key_id = header.get_u32();
+    let sender = SenderId(header.get_u64());
+    let counter = header.get_u64();
+    Ok((key_id, sender, counter))
 }
 
 fn nonce(counter: u64) -> Nonce {
@@ -357,21 +323,13 @@ fn aad(header: &[u8], cluster: &[u8]) -> Vec<u8> {
 }
 
 /// Sliding bitmap of received counters, indexed by `counter % REPLAY_WINDOW`.
+#[derive(Default)]
 struct ReplayWindow {
     newest: u64,
     seen: [u64; BITMAP_LEN],
 }
 
 const BITMAP_LEN: usize = (REPLAY_WINDOW / 64) as usize;
-
-impl Default for ReplayWindow {
-    fn default() -> Self {
-        Self {
-            newest: 0,
-            seen: [0; BITMAP_LEN],
-        }
-    }
-}
 
 impl ReplayWindow {
     fn check(&self, counter: u64) -> Result<(), DropReason> {

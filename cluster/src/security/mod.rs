@@ -19,6 +19,5 @@ pub use keys::cluster_key::{ClusterKey, KeyId, KeyIdError};
 pub use keys::file::KeyFileError;
 pub use keys::live_ring::{KeyRingUpdate, LiveKeyRing};
 pub use keys::ring::{KeyRing, KeyRingError, MAX_KEYS, ParseKeyRingError};
-pub use tls::buffered_socket::BufferedSocket;
 pub use tls::revocable_stream::RevocableStream;
 pub use tls::{Alpn, ClusterTls, Connection, TlsError};

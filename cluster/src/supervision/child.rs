@@ -4,13 +4,15 @@
 //! before the supervisor is notified.
 
 use std::panic::AssertUnwindSafe;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use ractor::{Actor, ActorCell, ActorProcessingErr, ActorRef, SpawnErr, SupervisionEvent};
+use tokio::task::JoinSet;
 
-use super::{ActorState, ActorStats, Handle};
+use super::{ActorState, ActorStats, FailureSignal, Handle};
 
 /// Determines whether a terminated child is restarted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,7 +28,8 @@ pub enum Restart {
 type StartFn = dyn Fn(ActorCell) -> BoxFuture<'static, Result<ActorCell, SpawnErr>> + Send + Sync;
 
 /// Describes how to start and restart a child actor.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("ChildSpec({}, {}, {:?})", self.name, self.kind, self.restart)]
 pub struct ChildSpec {
     /// Last segment of the actor's path. Must be unique among siblings.
     pub name: String,
@@ -36,16 +39,6 @@ pub struct ChildSpec {
     pub restart: Restart,
     pub(crate) stats: Arc<ActorStats>,
     pub(crate) start: Arc<StartFn>,
-}
-
-impl std::fmt::Debug for ChildSpec {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(
-            f,
-            "ChildSpec({}, {}, {:?})",
-            self.name, self.kind, self.restart
-        )
-    }
 }
 
 /// Creates a child specification. Each start calls `factory` and points `handle` at the new
@@ -63,7 +56,7 @@ pub fn child<A: Actor>(
     let handle = handle.clone();
     let factory = Mutex::new(factory);
     let start = move |supervisor: ActorCell| {
-        let (inner, arguments) = (factory.lock().unwrap_or_else(PoisonError::into_inner))();
+        let (inner, arguments) = (factory.lock())();
         let handle = handle.clone();
         async move {
             let actor = Supervised {
@@ -82,6 +75,50 @@ pub fn child<A: Actor>(
         restart,
         stats,
         start: Arc::new(start),
+    }
+}
+
+/// Specifies a singleton that is always restarted. `name` is also its kind.
+pub(crate) fn permanent_child<A: Actor>(
+    name: &'static str,
+    handle: &Handle<A::Msg>,
+    factory: impl FnMut() -> (A, A::Arguments) + Send + 'static,
+) -> ChildSpec {
+    child(name, name, Restart::Permanent, handle, factory)
+}
+
+/// Specifies a singleton that runs `task` and is restarted if the task panics.
+pub(crate) fn task_child<F: Future<Output = ()> + Send + 'static>(
+    name: &'static str,
+    task: impl Fn() -> F + Clone + Send + Sync + 'static,
+) -> ChildSpec {
+    let actor = PassiveActor(move |myself: &ActorCell| {
+        let mut tasks = JoinSet::new();
+        tasks.spawn(FailureSignal::new(myself).monitor(task()));
+        tasks
+    });
+    permanent_child(name, &Handle::new(), move || (actor.clone(), ()))
+}
+
+/// An actor without messages. It owns the state that the closure creates on start.
+#[derive(Clone)]
+pub(crate) struct PassiveActor<F>(pub(crate) F);
+
+pub(crate) struct NoMessage;
+
+impl ractor::Message for NoMessage {}
+
+impl<S: ractor::State, F: Fn(&ActorCell) -> S + Send + Sync + 'static> Actor for PassiveActor<F> {
+    type Msg = NoMessage;
+    type State = S;
+    type Arguments = ();
+
+    async fn pre_start(
+        &self,
+        myself: ActorRef<NoMessage>,
+        (): (),
+    ) -> Result<S, ActorProcessingErr> {
+        Ok(self.0(&myself))
     }
 }
 
@@ -125,13 +162,9 @@ impl<A: Actor> Supervised<A> {
         let Some(state) = slot.0.as_mut() else {
             return Err("actor state was already dropped".into());
         };
-        match AssertUnwindSafe(async { run(state).await })
-            .catch_unwind()
-            .await
-        {
-            Ok(result) => result,
-            Err(panic) => Err(panic_message(panic.as_ref()).into()),
-        }
+        let handler = AssertUnwindSafe(async { run(state).await });
+        let result = handler.catch_unwind().await;
+        result.unwrap_or_else(|panic| Err(panic_message(panic.as_ref()).into()))
     }
 }
 

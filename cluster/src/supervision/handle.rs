@@ -130,11 +130,7 @@ impl<M: Message> Handle<M> {
 
     /// Returns the current instance. A restart invalidates the reference.
     pub fn actor(&self) -> Option<ActorRef<M>> {
-        self.inner
-            .slot
-            .load()
-            .as_ref()
-            .map(|actor| actor.as_ref().clone())
+        self.inner.slot.load().as_deref().cloned()
     }
 
     /// Returns the actor's mailbox depth, restart count and state.

@@ -18,7 +18,8 @@ mod tasks;
 mod tests;
 
 pub use child::{ChildSpec, Restart, child};
-pub use failure::{FailureSignal, StateGuard, StateLock};
+pub(crate) use child::{PassiveActor, permanent_child, task_child};
+pub use failure::FailureSignal;
 pub use handle::{ActorUnavailable, Handle};
 pub use registry::{ActorInfo, ActorRegistry, ActorState, ActorStats};
 pub use restart_policy::RestartPolicy;

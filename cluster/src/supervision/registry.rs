@@ -4,14 +4,20 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use ractor::{Actor, ActorCell, ActorProcessingErr, ActorRef};
+use parking_lot::Mutex;
+use ractor::{Actor, ActorCell};
 use serde::{Deserialize, Serialize};
+use strum::{FromRepr, IntoStaticStr};
+
+use super::PassiveActor;
 
 /// Lifecycle state of an actor.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, FromRepr, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+#[repr(u8)]
 pub enum ActorState {
     /// Initializing for the first time.
     Starting,
@@ -26,23 +32,9 @@ pub enum ActorState {
 }
 
 impl ActorState {
-    const ALL: [Self; 5] = [
-        Self::Starting,
-        Self::Running,
-        Self::Restarting,
-        Self::Stopping,
-        Self::Stopped,
-    ];
-
     /// Returns the lowercase display name.
-    pub const fn label(self) -> &'static str {
-        match self {
-            Self::Starting => "starting",
-            Self::Running => "running",
-            Self::Restarting => "restarting",
-            Self::Stopping => "stopping",
-            Self::Stopped => "stopped",
-        }
+    pub fn label(self) -> &'static str {
+        self.into()
     }
 }
 
@@ -77,15 +69,14 @@ impl ActorStats {
 
     /// Returns the lifecycle state.
     pub fn state(&self) -> ActorState {
-        ActorState::ALL
-            .get(usize::from(self.state.load(Ordering::Relaxed)))
-            .copied()
-            .unwrap_or(ActorState::Stopped)
+        ActorState::from_repr(self.state.load(Ordering::Relaxed)).unwrap_or(ActorState::Stopped)
     }
 
     /// Returns the time since the last start.
     pub fn uptime(&self) -> Duration {
-        lock(&self.started).map_or(Duration::ZERO, |started| started.elapsed())
+        self.started
+            .lock()
+            .map_or(Duration::ZERO, |started| started.elapsed())
     }
 
     pub(crate) fn set_path(&self, path: &str) {
@@ -114,7 +105,7 @@ impl ActorStats {
     pub(crate) fn record_start(&self) {
         self.depth.store(0, Ordering::Relaxed);
         self.panic_next.store(false, Ordering::Relaxed);
-        *lock(&self.started) = Some(Instant::now());
+        *self.started.lock() = Some(Instant::now());
     }
 
     pub(crate) fn record_restart(&self) {
@@ -151,26 +142,20 @@ pub struct ActorInfo {
     /// Time since the last start.
     pub uptime: Duration,
     /// For a remotely spawned actor, the node or actor whose termination also stops it.
-    #[serde(default)]
     pub owner: Option<String>,
 }
 
 struct Entry {
     kind: &'static str,
     stats: Arc<ActorStats>,
-    cell: Option<ActorCell>,
+    cell: ActorCell,
 }
 
 /// All actors of this node. Cheap to clone.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, derive_more::Debug)]
+#[debug("ActorRegistry")]
 pub struct ActorRegistry {
     entries: Arc<Mutex<BTreeMap<String, Entry>>>,
-}
-
-impl std::fmt::Debug for ActorRegistry {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("ActorRegistry")
-    }
 }
 
 impl ActorRegistry {
@@ -185,29 +170,25 @@ impl ActorRegistry {
             uptime: entry.stats.uptime(),
             owner: entry.stats.owner.get().map(ToString::to_string),
         };
-        self.lock().iter().map(row).collect()
+        self.entries.lock().iter().map(row).collect()
     }
 
     /// Makes the actor at `path` panic before it handles its next message. Returns `false` if the
     /// actor is not running.
     pub async fn inject_panic(&self, path: &str) -> bool {
         let target = self
+            .entries
             .lock()
             .get(path)
-            .and_then(|entry| Some((entry.stats.clone(), entry.cell.clone()?)));
+            .map(|entry| (entry.stats.clone(), entry.cell.clone()));
         let Some((stats, cell)) = target else {
             return false;
         };
         stats.panic_next.store(true, Ordering::Relaxed);
         // Spawning a child wakes the target with a supervision event, regardless of its message
         // type.
-        match WakeupActor::spawn_linked(None, WakeupActor, (), cell).await {
-            Ok((wakeup, _join_handle)) => {
-                wakeup.stop(None);
-                true
-            }
-            Err(_) => false,
-        }
+        let spawned = Actor::spawn_linked(None, PassiveActor(|_: &ActorCell| ()), (), cell).await;
+        spawned.map(|(wakeup, _)| wakeup.stop(None)).is_ok()
     }
 
     pub(crate) fn insert(
@@ -215,42 +196,14 @@ impl ActorRegistry {
         path: &str,
         kind: &'static str,
         stats: Arc<ActorStats>,
-        cell: Option<ActorCell>,
+        cell: ActorCell,
     ) {
-        self.lock()
+        self.entries
+            .lock()
             .insert(path.to_owned(), Entry { kind, stats, cell });
     }
 
     pub(crate) fn remove(&self, path: &str) {
-        self.lock().remove(path);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Entry>> {
-        lock(&self.entries)
-    }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Short-lived child that triggers a supervision event in its parent.
-struct WakeupActor;
-
-struct WakeupMsg;
-
-impl ractor::Message for WakeupMsg {}
-
-impl Actor for WakeupActor {
-    type Msg = WakeupMsg;
-    type State = ();
-    type Arguments = ();
-
-    async fn pre_start(
-        &self,
-        _myself: ActorRef<WakeupMsg>,
-        (): (),
-    ) -> Result<(), ActorProcessingErr> {
-        Ok(())
+        self.entries.lock().remove(path);
     }
 }

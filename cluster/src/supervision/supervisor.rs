@@ -122,17 +122,19 @@ impl Actor for Supervisor {
 }
 
 impl State {
+    fn child_index(&self, name: &str) -> Option<usize> {
+        self.children
+            .iter()
+            .position(|child| child.spec.name == name)
+    }
+
     async fn add(
         &mut self,
         myself: &ActorRef<SupervisorMsg>,
         spec: ChildSpec,
     ) -> Result<(), SupervisorError> {
         let path = self.shared.child_path(&spec.name);
-        if self
-            .children
-            .iter()
-            .any(|child| child.spec.name == spec.name)
-        {
+        if self.child_index(&spec.name).is_some() {
             return Err(SupervisorError::Duplicate(path));
         }
         self.shared.specs().push(spec.clone());
@@ -157,7 +159,7 @@ impl State {
         let cell = (spec.start)(myself.get_cell()).await?;
         self.shared
             .registry
-            .insert(&path, spec.kind, spec.stats.clone(), Some(cell.clone()));
+            .insert(&path, spec.kind, spec.stats.clone(), cell.clone());
         let started = Instant::now();
         self.children.push(Child {
             spec,
@@ -173,14 +175,9 @@ impl State {
     /// Stops the child in a task to keep the supervisor responsive. [`Self::on_child_exit`]
     /// completes the removal.
     fn remove(&mut self, name: &str, reply: Reply) {
-        let Some(index) = self
-            .children
-            .iter()
-            .position(|child| child.spec.name == name)
-        else {
-            reply
-                .send(Err(SupervisorError::Unknown(self.shared.child_path(name))))
-                .ok();
+        let Some(index) = self.child_index(name) else {
+            let error = SupervisorError::Unknown(self.shared.child_path(name));
+            reply.send(Err(error)).ok();
             return;
         };
         let child = &mut self.children[index];
@@ -206,12 +203,7 @@ impl State {
         cell: &ActorCell,
         failure: Option<String>,
     ) -> Result<(), ActorProcessingErr> {
-        let has_cell = |child: &Child| {
-            child
-                .cell
-                .as_ref()
-                .is_some_and(|child_cell| child_cell.get_id() == cell.get_id())
-        };
+        let has_cell = |child: &Child| child.cell.as_ref() == Some(cell);
         let Some(index) = self.children.iter().position(has_cell) else {
             return Ok(());
         };
@@ -228,18 +220,13 @@ impl State {
             if let Some(reason) = failure {
                 tracing::warn!(actor = %child.spec.stats.path(), reason, "actor failed");
             }
-            child
-                .removal_waiters
-                .into_iter()
-                .flatten()
-                .for_each(|reply| drop(reply.send(Ok(()))));
+            for reply in child.removal_waiters.into_iter().flatten() {
+                reply.send(Ok(())).ok();
+            }
             return Ok(());
         }
-        self.schedule_restart(
-            myself,
-            index,
-            &failure.unwrap_or_else(|| "exited normally".to_owned()),
-        )
+        let reason = failure.as_deref().unwrap_or("exited normally");
+        self.schedule_restart(myself, index, reason)
     }
 
     /// Schedules a restart, or fails the supervisor if the intensity limit is exceeded.
@@ -298,23 +285,15 @@ impl State {
         let spec = self.children[index].spec.clone();
         spec.stats.record_restart();
         metrics::counter!(Metric::ActorRestarts.name(), "kind" => spec.kind).increment(1);
-        match (spec.start)(myself.get_cell()).await {
-            Ok(cell) => {
-                self.shared.registry.insert(
-                    &spec.stats.path(),
-                    spec.kind,
-                    spec.stats.clone(),
-                    Some(cell.clone()),
-                );
-                let child = &mut self.children[index];
-                child.cell = Some(cell);
-                child.started = Instant::now();
-                Ok(())
-            }
-            Err(error) => {
-                self.children[index].started = Instant::now();
-                self.schedule_restart(myself, index, &error.to_string())
-            }
-        }
+        let started = (spec.start)(myself.get_cell()).await;
+        self.children[index].started = Instant::now();
+        let cell = match started {
+            Ok(cell) => cell,
+            Err(error) => return self.schedule_restart(myself, index, &error.to_string()),
+        };
+        let registry = &self.shared.registry;
+        registry.insert(&spec.stats.path(), spec.kind, spec.stats, cell.clone());
+        self.children[index].cell = Some(cell);
+        Ok(())
     }
 }

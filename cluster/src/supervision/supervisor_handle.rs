@@ -1,8 +1,9 @@
 //! Supervisor handle for adding and removing children and stopping a subtree.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use ractor::{Actor, ActorCell, RpcReplyPort};
 use thiserror::Error;
 
@@ -69,7 +70,7 @@ impl SupervisorShared {
     }
 
     pub(super) fn specs(&self) -> MutexGuard<'_, Vec<ChildSpec>> {
-        self.specs.lock().unwrap_or_else(PoisonError::into_inner)
+        self.specs.lock()
     }
 
     pub(super) fn unregister(&self, spec: &ChildSpec) {
@@ -80,18 +81,13 @@ impl SupervisorShared {
 }
 
 /// Adds and removes children of one supervisor. Cheap to clone.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("SupervisorHandle({})", self.shared.path)]
 pub struct SupervisorHandle {
     handle: Handle<SupervisorMsg>,
     shared: Arc<SupervisorShared>,
     /// The parent and this supervisor's name under it. `None` for the root.
     parent: Option<(Box<SupervisorHandle>, String)>,
-}
-
-impl std::fmt::Debug for SupervisorHandle {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "SupervisorHandle({})", self.shared.path)
-    }
 }
 
 impl SupervisorHandle {
@@ -120,7 +116,7 @@ impl SupervisorHandle {
         let cell = handle.set(actor);
         shared
             .registry
-            .insert("root", "supervisor", handle.stats().clone(), Some(cell));
+            .insert("root", "supervisor", handle.stats().clone(), cell);
         Ok(Self {
             handle,
             shared,
@@ -130,23 +126,15 @@ impl SupervisorHandle {
 
     /// Starts a child and keeps it running. A child that fails its first start is not added.
     pub async fn add(&self, spec: ChildSpec) -> Result<(), SupervisorError> {
-        self.handle
-            .call(
-                |reply| SupervisorMsg::Add(Box::new(spec), reply),
-                START_TIMEOUT,
-            )
-            .await?
+        let request = |reply| SupervisorMsg::Add(Box::new(spec), reply);
+        self.handle.call(request, START_TIMEOUT).await?
     }
 
     /// Stops a child and waits for it to exit, killing it after the policy's `stop_timeout`.
     pub async fn remove(&self, name: &str) -> Result<(), SupervisorError> {
         let timeout = self.shared.policy.stop_timeout * 2 + START_TIMEOUT;
-        self.handle
-            .call(
-                |reply| SupervisorMsg::Remove(name.to_owned(), reply),
-                timeout,
-            )
-            .await?
+        let request = |reply| SupervisorMsg::Remove(name.to_owned(), reply);
+        self.handle.call(request, timeout).await?
     }
 
     /// Adds a supervisor as a child.
@@ -155,25 +143,17 @@ impl SupervisorHandle {
         name: &str,
         policy: RestartPolicy,
     ) -> Result<Self, SupervisorError> {
-        let path = self.shared.child_path(name);
-        let registry = self.shared.registry.clone();
         let shared = Arc::new(SupervisorShared {
-            path,
-            registry,
+            path: self.shared.child_path(name),
+            registry: self.shared.registry.clone(),
             policy,
             specs: Mutex::default(),
         });
         let handle = Handle::new();
         let args = shared.clone();
         let factory = move || (Supervisor, args.clone());
-        self.add(child::<Supervisor>(
-            name,
-            "supervisor",
-            Restart::Permanent,
-            &handle,
-            factory,
-        ))
-        .await?;
+        let spec = child(name, "supervisor", Restart::Permanent, &handle, factory);
+        self.add(spec).await?;
         Ok(Self {
             handle,
             shared,

@@ -3,8 +3,9 @@
 //! The actor keeps a [`TaskOwner`] in its state, so any exit aborts the tasks. Other components
 //! spawn into the set through a [`TaskSpawner`].
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use ractor::ActorCell;
 use tokio::task::JoinSet;
 
@@ -46,7 +47,7 @@ impl TaskOwner {
 
     /// Opens the set behind `tasks`, aborting any tasks of a previous owner.
     pub fn open(tasks: &TaskSpawner) -> Self {
-        let previous = tasks.lock().replace(JoinSet::new());
+        let previous = tasks.set.lock().replace(JoinSet::new());
         drop(previous);
         Self {
             tasks: tasks.clone(),
@@ -56,7 +57,7 @@ impl TaskOwner {
 
 impl Drop for TaskOwner {
     fn drop(&mut self) {
-        let set = self.tasks.lock().take();
+        let set = self.tasks.set.lock().take();
         // Dropped outside the lock: an aborted task may hold a handle to this very set.
         drop(set);
     }
@@ -73,14 +74,9 @@ impl TaskSpawner {
         }
     }
 
-    /// Returns the signal that fails the owner of this set.
-    pub fn failure_signal(&self) -> FailureSignal {
-        self.signal.clone()
-    }
-
     /// Spawns a task. Drops it and returns `false` if the set is full or closed.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> bool {
-        let mut guard = self.lock();
+        let mut guard = self.set.lock();
         let Some(set) = guard.as_mut() else {
             return false;
         };
@@ -93,21 +89,20 @@ impl TaskSpawner {
 
     /// Returns the number of running tasks.
     pub fn len(&self) -> usize {
-        self.lock().as_mut().map_or(0, reap)
+        self.set.lock().as_mut().map_or(0, reap)
     }
 
     /// Returns whether a spawn would be rejected.
     pub fn is_full(&self) -> bool {
-        self.lock().as_mut().is_none_or(|set| reap(set) >= self.max)
+        self.set
+            .lock()
+            .as_mut()
+            .is_none_or(|set| reap(set) >= self.max)
     }
 
     /// Returns whether no tasks are running.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<JoinSet<()>>> {
-        self.set.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

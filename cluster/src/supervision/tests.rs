@@ -479,22 +479,6 @@ async fn task_panic_restarts_the_owner_even_during_a_handler() {
 }
 
 #[tokio::test]
-async fn poisoned_state_lock_restarts_the_owner_and_denies_access() {
-    let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy())
-        .await
-        .unwrap();
-    let (handle, cell) = supervised(&root).await;
-    let state = StateLock::new(0, FailureSignal::new(&cell));
-    let poison = std::panic::AssertUnwindSafe(|| {
-        let _guard = state.lock();
-        panic!("injected");
-    });
-    std::panic::catch_unwind(poison).unwrap_err();
-    assert!(state.lock().is_none());
-    wait_until("the owner restarts", || handle.stats().restarts() == 1).await;
-}
-
-#[tokio::test]
 async fn isolated_task_panic_leaves_other_tasks_running() {
     let owner = TaskOwner::isolated(2);
     let tasks = owner.spawner();

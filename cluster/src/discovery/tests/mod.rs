@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 
 use super::*;
 use crate::control::{
-    OpRegistry, SessionDialer, SessionStream, SessionsHandle, control_child, hex, sessions_child,
+    OpRegistry, SessionDialer, SessionStream, SessionsHandle, control_child, sessions_child,
 };
 use crate::membership::{
     MembershipArgs, MembershipHandle, MembershipView, NameClaim, NameClaimError, Seeds,
@@ -101,7 +101,7 @@ async fn start(config: TestNodeConfig<'_>) -> Result<TestNode, NameClaimError> {
         .unwrap();
     let directory = DirectoryHandle::new(initial_record(&node, incarnation, address));
     let sessions = SessionsHandle::new(node.clone(), incarnation, ops.clone(), directory.watch());
-    root.add(sessions_child(&sessions, hex(b"cookie"), dial()))
+    root.add(sessions_child(&sessions, "cookie".to_owned(), dial()))
         .await
         .unwrap();
     root.add(control_child(&sessions)).await.unwrap();

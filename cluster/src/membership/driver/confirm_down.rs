@@ -40,14 +40,12 @@ impl PendingDownReports {
         if self.0.len() >= MAX_PENDING_REPORTS {
             return false;
         }
-        self.0.insert(
-            down.id().key(),
-            DownReport {
-                down: down.clone(),
-                deadline: now + CONFIRM_TIMEOUT,
-                next_ping: now,
-            },
-        );
+        let report = DownReport {
+            down: down.clone(),
+            deadline: now + CONFIRM_TIMEOUT,
+            next_ping: now,
+        };
+        self.0.insert(down.id().key(), report);
         true
     }
 

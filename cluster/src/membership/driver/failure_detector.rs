@@ -80,6 +80,17 @@ struct SweepProbe {
     retransmitted: bool,
 }
 
+impl SweepProbe {
+    /// Time of the retransmission or, after it, of the timeout.
+    fn deadline(&self) -> Duration {
+        if self.retransmitted {
+            self.started_at + PROBE_TIMEOUT
+        } else {
+            self.started_at + PROBE_TIMEOUT / 2
+        }
+    }
+}
+
 /// Liveness checks and sweep probes in progress.
 #[derive(Debug, Default)]
 pub(super) struct FailureDetector {
@@ -95,14 +106,7 @@ impl FailureDetector {
             .checks
             .values()
             .map(|check| check.next_ping.min(check.deadline));
-        let sweep_probes = self.sweep_probes.iter().map(|probe| {
-            probe.started_at
-                + if probe.retransmitted {
-                    PROBE_TIMEOUT
-                } else {
-                    PROBE_TIMEOUT / 2
-                }
-        });
+        let sweep_probes = self.sweep_probes.iter().map(SweepProbe::deadline);
         checks.chain(sweep_probes).min()
     }
 
@@ -127,10 +131,8 @@ impl FailureDetector {
 
     pub(super) fn on_ack(&mut self, id: &Identity) {
         self.sweep_probes.retain(|probe| probe.id != *id);
-        if self
-            .checks
-            .get(&id.key())
-            .is_some_and(|check| check.id == *id)
+        if let Some(check) = self.checks.get(&id.key())
+            && check.id == *id
         {
             self.checks.remove(&id.key());
         }
@@ -156,19 +158,14 @@ impl SwimDriver {
     pub fn suspect_hint(&mut self, node: &NodeId, incarnation: Incarnation, now: Duration) {
         self.advance_clock(now);
         let key = NameKey::from_name(node).as_u64();
-        let in_cooldown = self
-            .detector
-            .hints
-            .iter()
-            .any(|(hinted, at)| *hinted == key && now.saturating_sub(*at) < HINT_COOLDOWN);
+        let hints = &mut self.detector.hints;
+        hints.retain(|(_, at)| now.saturating_sub(*at) < HINT_COOLDOWN);
+        let in_cooldown = hints.iter().any(|(hinted, _)| *hinted == key);
         let target = self
             .find_member(key)
             .map(|member| member.id().clone())
             .filter(|id| id.incarnation == incarnation);
         if let Some(id) = target.filter(|_| !in_cooldown) {
-            self.detector
-                .hints
-                .retain(|(_, at)| now.saturating_sub(*at) < HINT_COOLDOWN);
             if self.detector.hints.len() < MAX_HINTS {
                 self.detector.hints.push((key, now));
             }
@@ -188,11 +185,8 @@ impl SwimDriver {
     ) {
         self.advance_clock(now);
         let key = NameKey::from_name(node).as_u64();
-        if let Some(check) = self
-            .detector
-            .checks
-            .get_mut(&key)
-            .filter(|check| check.id.incarnation == incarnation)
+        if let Some(check) = self.detector.checks.get_mut(&key)
+            && check.id.incarnation == incarnation
         {
             check.tcp_result = Some(tcp_result);
             if tcp_result == TcpProbeResult::Alive {
@@ -207,11 +201,7 @@ impl SwimDriver {
     /// Starts checking a member that has been unresponsive since `started_at`.
     pub(super) fn begin_check(&mut self, id: Identity, started_at: Duration) {
         let key = id.key();
-        let Some(entry) = self
-            .index
-            .get(key)
-            .filter(|entry| entry.matches(&id) && entry.is_active())
-        else {
+        let Some(entry) = self.index.get_exact(&id).filter(|entry| entry.is_active()) else {
             return;
         };
         if self.detector.checks.contains_key(&key) || self.detector.checks.len() >= MAX_CHECKS {
@@ -244,13 +234,9 @@ impl SwimDriver {
     /// Restarts every check with a full timeout, after a pause or a rejoin.
     pub(super) fn restart_checks(&mut self) {
         self.detector.sweep_probes.clear();
-        let targets: Vec<Identity> = std::mem::take(&mut self.detector.checks)
-            .into_values()
-            .map(|check| check.id)
-            .collect();
-        targets
-            .into_iter()
-            .for_each(|id| self.begin_check(id, self.now));
+        for check in std::mem::take(&mut self.detector.checks).into_values() {
+            self.begin_check(check.id, self.now);
+        }
     }
 
     pub(super) fn run_checks(&mut self) {
@@ -278,16 +264,16 @@ impl SwimDriver {
         {
             // The refusal proves that this node is connected. Firewalls also refuse connections, so
             // the member first gets time to ack a ping.
-            return self.declare_down(key, true);
+            return self.declare_down(key, Rebroadcast::Yes);
         }
         if now >= check.deadline {
             if check.packet_received && !check.extended {
                 check.extended = true;
                 check.deadline = now + suspicion_timeout;
             } else if healthy_for.is_some_and(|healthy_for| healthy_for >= MIN_HEALTHY_FOR_DOWN) {
-                return self.declare_down(key, true);
+                return self.declare_down(key, Rebroadcast::Yes);
             } else if healthy_for.is_none() && !receiving && !check.packet_received {
-                return self.declare_down(key, false);
+                return self.declare_down(key, Rebroadcast::No);
             } else {
                 check.deadline = now + RECHECK_INTERVAL;
             }
@@ -307,21 +293,14 @@ impl SwimDriver {
         if may_suspect && (tcp_failed || now >= check.started_at + SUSPECT_DELAY) {
             self.broadcast_suspicion(key);
         }
-        if let Some(check) = self
-            .detector
-            .checks
-            .get_mut(&key)
-            .filter(|check| check.next_ping <= now)
+        if let Some(check) = self.detector.checks.get_mut(&key)
+            && check.next_ping <= now
         {
             check.next_ping = now + PING_INTERVAL;
             let id = check.id.clone();
-            let swim_incarnation = check.swim_incarnation;
-            let suspected = check.suspected;
-            self.ping(
-                &id,
-                0,
-                suspected.then(|| Member::new(id.clone(), swim_incarnation, State::Suspect)),
-            );
+            let suspicion = Member::new(id.clone(), check.swim_incarnation, State::Suspect);
+            let update = check.suspected.then_some(suspicion);
+            self.ping(&id, 0, update);
         }
     }
 
@@ -349,19 +328,14 @@ impl SwimDriver {
         self.apply_updates(vec![suspect], Rebroadcast::Yes);
     }
 
-    fn declare_down(&mut self, key: u64, broadcast: bool) {
+    fn declare_down(&mut self, key: u64, rebroadcast: Rebroadcast) {
         let Some(check) = self.detector.checks.remove(&key) else {
             return;
         };
         self.local_health.record_member_down(self.now);
         let down = Member::new(check.id.clone(), check.swim_incarnation, State::Down);
-        let rebroadcast = if broadcast {
-            Rebroadcast::Yes
-        } else {
-            Rebroadcast::No
-        };
         self.apply_updates(vec![down.clone()], rebroadcast);
-        if !broadcast {
+        if rebroadcast == Rebroadcast::No {
             self.locally_down.insert(key);
         } else if check.tcp_result != Some(TcpProbeResult::Refused) {
             // If the member is alive, the down report makes it rejoin sooner.
@@ -378,29 +352,15 @@ impl SwimDriver {
     }
 
     fn run_sweep(&mut self) {
-        let due: Vec<SweepProbe> = {
-            let now = self.now;
-            self.detector
-                .sweep_probes
-                .extract_if(.., |probe| {
-                    now >= probe.started_at
-                        + if probe.retransmitted {
-                            PROBE_TIMEOUT
-                        } else {
-                            PROBE_TIMEOUT / 2
-                        }
-                })
-                .collect()
-        };
-        for probe in due {
+        let is_due = |probe: &mut SweepProbe| self.now >= probe.deadline();
+        let due: Vec<_> = self.detector.sweep_probes.extract_if(.., is_due).collect();
+        for mut probe in due {
             if probe.retransmitted {
                 self.begin_check(probe.id, probe.started_at);
             } else {
                 self.ping(&probe.id, 0, None);
-                self.detector.sweep_probes.push(SweepProbe {
-                    retransmitted: true,
-                    ..probe
-                });
+                probe.retransmitted = true;
+                self.detector.sweep_probes.push(probe);
             }
         }
         if self.now < self.detector.next_sweep || !self.should_sweep() {
@@ -408,13 +368,10 @@ impl SwimDriver {
         }
         self.detector.next_sweep = self.now + SWEEP_INTERVAL;
         for id in self.sample_members(SWEEP_FANOUT) {
+            let probes = &self.detector.sweep_probes;
             let in_progress = self.detector.checks.contains_key(&id.key())
-                || self
-                    .detector
-                    .sweep_probes
-                    .iter()
-                    .any(|probe| probe.id == id);
-            if !in_progress && self.detector.sweep_probes.len() < MAX_SWEEP_PROBES {
+                || probes.iter().any(|probe| probe.id == id);
+            if !in_progress && probes.len() < MAX_SWEEP_PROBES {
                 self.ping(&id, 0, None);
                 self.detector.sweep_probes.push(SweepProbe {
                     id,
@@ -482,20 +439,15 @@ impl SwimDriver {
         let id = probe.id.clone();
         let seq = probe.seq;
         let started_at = probe.started_at;
-        let Some(entry) = self
-            .index
-            .get(id.key())
-            .filter(|entry| entry.matches(&id) && entry.is_active())
-        else {
+        let Some(entry) = self.index.get_exact(&id).filter(|entry| entry.is_active()) else {
             return;
         };
         self.local_health.probe_failed();
         self.begin_check(id.clone(), started_at);
-        let local = self.foca.identity().clone();
         let ack = Header {
             src: id,
             src_incarnation: entry.swim_incarnation,
-            dst: local,
+            dst: self.foca.identity().clone(),
             message: Message::Ack(seq),
         };
         if let Some(packet) = message::build_packet(&ack, None) {
@@ -516,25 +468,18 @@ impl SwimDriver {
         }
         self.detector.on_ack(id);
         // The member may not know that it is suspected. Send the suspicion so that it can refute.
-        let entry = self.index.get(id.key()).filter(|entry| entry.matches(id));
-        if let Some(entry) = entry.filter(|entry| entry.state() == State::Suspect) {
-            self.ping(
-                id,
-                0,
-                Some(Member::new(
-                    id.clone(),
-                    entry.swim_incarnation,
-                    State::Suspect,
-                )),
-            );
+        if let Some(entry) = self.index.get_exact(id)
+            && entry.state() == State::Suspect
+        {
+            let suspicion = Member::new(id.clone(), entry.swim_incarnation, State::Suspect);
+            self.ping(id, 0, Some(suspicion));
         }
     }
 
     /// Sends a ping outside foca's schedule. The receiver applies `update` before it acks.
     pub(super) fn ping(&mut self, to: &Identity, seq: u8, update: Option<Member<Identity>>) {
-        let src = self.foca.identity().clone();
         let header = Header {
-            src,
+            src: self.foca.identity().clone(),
             src_incarnation: self.outbox.swim_incarnation,
             dst: to.clone(),
             message: Message::Ping(seq),

@@ -68,13 +68,8 @@ impl LocalHealth {
 
     pub(super) fn record_member_down(&mut self, now: Duration) {
         self.recent_failures.push_back(now);
-        while self
-            .recent_failures
-            .front()
-            .is_some_and(|at| now.saturating_sub(*at) > FAILURE_WINDOW)
-        {
-            self.recent_failures.pop_front();
-        }
+        self.recent_failures
+            .retain(|at| now.saturating_sub(*at) <= FAILURE_WINDOW);
     }
 
     /// Number of members that this node declared down within [`FAILURE_WINDOW`].

@@ -38,14 +38,8 @@ impl SwimDriver {
         self.detector.on_packet(src.key());
         self.down_reports.remove(src.key());
         self.revert_local_down(src);
-        self.apply_updates(
-            vec![Member::new(
-                src.clone(),
-                header.src_incarnation,
-                State::Alive,
-            )],
-            Rebroadcast::Yes,
-        );
+        let sender = Member::new(src.clone(), header.src_incarnation, State::Alive);
+        self.apply_updates(vec![sender], Rebroadcast::Yes);
         // Updates from a down member may be stale. foca notifies the sender that it is down.
         if !self.index.is_active(src) {
             return;
@@ -111,14 +105,12 @@ impl SwimDriver {
         {
             for update in &accepted {
                 let is_join = update.state() == State::Alive && update.incarnation() == 0;
-                self.outbox.broadcasts.add(
-                    update,
-                    if is_join {
-                        settings.max_join_transmits
-                    } else {
-                        settings.max_transmits
-                    },
-                );
+                let limit = if is_join {
+                    settings.max_join_transmits
+                } else {
+                    settings.max_transmits
+                };
+                self.outbox.broadcasts.add(update, limit);
             }
         }
         let result = self
@@ -156,7 +148,7 @@ impl SwimDriver {
             Self::log_foca_error("update about local node", result);
         } else {
             let down = !is_active(update.state());
-            self.yield_name_to(&update.id().clone(), down);
+            self.yield_name_to(update.id(), down);
         }
     }
 
@@ -170,12 +162,7 @@ impl SwimDriver {
 
     /// Reverts a down state that this node assigned while it was isolated.
     fn revert_local_down(&mut self, id: &Identity) {
-        if self.locally_down.contains(&id.key())
-            && self
-                .index
-                .get(id.key())
-                .is_some_and(|current| current.matches(id))
-        {
+        if self.locally_down.contains(&id.key()) && self.index.get_exact(id).is_some() {
             self.locally_down.remove(&id.key());
             self.reap_member(id);
             let result = self
@@ -197,10 +184,8 @@ impl SwimDriver {
 
     /// Removes a down member that foca is about to reap.
     pub(super) fn reap_member(&mut self, id: &Identity) {
-        if self
-            .index
-            .get(id.key())
-            .is_some_and(|current| current.matches(id) && !current.is_active())
+        if let Some(current) = self.index.get_exact(id)
+            && !current.is_active()
         {
             self.index.remove(id.key());
             self.outbox.broadcasts.remove(id.key());
@@ -211,17 +196,12 @@ impl SwimDriver {
     pub(super) fn defer_down_reports(
         &mut self,
         sender: u64,
-        updates: Vec<Member<Identity>>,
+        mut updates: Vec<Member<Identity>>,
     ) -> Vec<Member<Identity>> {
-        if self.index.num_active() >= MAX_CONFIRM_CLUSTER_SIZE
-            || updates.iter().all(|update| update.state() != State::Down)
-        {
-            return updates;
+        if self.index.num_active() < MAX_CONFIRM_CLUSTER_SIZE {
+            updates.retain(|update| !self.try_defer_down_report(sender, update));
         }
         updates
-            .into_iter()
-            .filter(|update| !self.try_defer_down_report(sender, update))
-            .collect()
     }
 
     fn try_defer_down_report(&mut self, sender: u64, update: &Member<Identity>) -> bool {
@@ -236,7 +216,7 @@ impl SwimDriver {
         let corroborated = self
             .detector
             .started_at(key)
-            .is_some_and(|begun| begun + PROBE_TIMEOUT <= self.now);
+            .is_some_and(|started_at| started_at + PROBE_TIMEOUT <= self.now);
         if corroborated || !self.down_reports.try_insert(update, self.now) {
             return false;
         }
@@ -261,15 +241,13 @@ impl SwimDriver {
 
     /// Handles a graceful leave. Ignores messages from another process or an earlier generation.
     pub(super) fn on_leave(&mut self, id: &Identity) {
-        let current = self
-            .find_member(id.key())
-            .filter(|member| member.id().same_process(id));
-        let Some(current) =
-            current.filter(|current| is_active(current.state()) && !current.id().supersedes(id))
-        else {
-            return;
-        };
-        let down = Member::new(current.id().clone(), current.incarnation(), State::Down);
-        self.apply_updates(vec![down], Rebroadcast::Yes);
+        if let Some(current) = self.find_member(id.key())
+            && current.id().same_process(id)
+            && is_active(current.state())
+            && !current.id().supersedes(id)
+        {
+            let down = Member::new(current.id().clone(), current.incarnation(), State::Down);
+            self.apply_updates(vec![down], Rebroadcast::Yes);
+        }
     }
 }

@@ -65,6 +65,8 @@ const LEAVE_FANOUT: usize = 256;
 const LEAVE_GOSSIP_ROUNDS: usize = 3;
 
 /// SWIM state machine of one node.
+#[derive(derive_more::Debug)]
+#[debug("SwimDriver({:?}, {} members)", self.foca.identity(), self.index.num_active())]
 pub struct SwimDriver {
     foca: Foca<Identity, PostcardCodec, StdRng, RecordBroadcastHandler>,
     outbox: Outbox,
@@ -87,17 +89,6 @@ pub struct SwimDriver {
     last_duplicate_notice: Duration,
     stopped: bool,
     effects: Vec<SwimEffect>,
-}
-
-impl std::fmt::Debug for SwimDriver {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(
-            f,
-            "Driver({:?}, {} members)",
-            self.foca.identity(),
-            self.index.num_active()
-        )
-    }
 }
 
 impl SwimDriver {
@@ -175,7 +166,7 @@ impl SwimDriver {
 
     /// Deadline for the next call to [`Self::tick`].
     pub fn next_tick(&self) -> Duration {
-        let mut next = self.now + MAX_TICK_INTERVAL;
+        let latest = self.now + MAX_TICK_INTERVAL;
         let gossip = self.has_pending_broadcasts().then_some(self.next_gossip);
         let probe = self.probe.as_ref().and_then(Probe::next_deadline);
         let due = [
@@ -184,12 +175,9 @@ impl SwimDriver {
             probe,
             self.detector.next_deadline(),
             self.push_pull.next_deadline(),
+            self.down_reports.next_deadline(),
         ];
-        let due = due.into_iter().chain([self.down_reports.next_deadline()]);
-        for at in due.flatten() {
-            next = next.min(at);
-        }
-        next
+        due.into_iter().flatten().fold(latest, Duration::min)
     }
 
     /// Replaces the seed addresses. A node without peers announces to them on the next tick.
@@ -256,12 +244,10 @@ impl SwimDriver {
         let Some(node) = local.node.clone() else {
             return;
         };
-        let incarnation = local.incarnation;
-        let addr_hash = address_hash(local.address());
         let broadcast = RecordBroadcast {
             node,
-            incarnation,
-            addr_hash,
+            incarnation: local.incarnation,
+            addr_hash: address_hash(local.address()),
             version,
             delta,
             sender: None,
@@ -315,11 +301,8 @@ impl SwimDriver {
     }
 
     fn local_member(&self) -> Member<Identity> {
-        Member::new(
-            self.foca.identity().clone(),
-            self.outbox.swim_incarnation,
-            State::Alive,
-        )
+        let identity = self.identity().clone();
+        Member::new(identity, self.outbox.swim_incarnation, State::Alive)
     }
 
     /// Advances the clock and compensates for any stall or pause since the previous call.
@@ -365,12 +348,8 @@ impl SwimDriver {
 
     fn announce_when_due(&mut self) {
         let alone = self.index.num_active() == 0;
-        for target in self.announcer.poll(
-            || self.foca.iter_membership_state(),
-            alone,
-            &mut self.rng,
-            self.now,
-        ) {
+        let members = || self.foca.iter_membership_state();
+        for target in self.announcer.poll(members, alone, &mut self.rng, self.now) {
             Self::log_foca_error("announcement", self.foca.announce(target, &mut self.outbox));
         }
     }
@@ -403,11 +382,9 @@ impl SwimDriver {
         }
         let sends = std::mem::take(&mut self.outbox.sends);
         if !self.stopped {
-            self.effects.extend(
-                sends
-                    .into_iter()
-                    .map(|(to, payload)| SwimEffect::Send { to, payload }),
-            );
+            for (to, payload) in sends {
+                self.effects.push(SwimEffect::Send { to, payload });
+            }
         }
     }
 
@@ -417,10 +394,8 @@ impl SwimDriver {
         let size_class = tuning::size_class(self.index.num_active() + 1, self.size_class);
         if size_class != self.size_class {
             self.size_class = size_class;
-            Self::log_foca_error(
-                "reconfigure",
-                self.foca.set_config(tuning::foca_config(size_class)),
-            );
+            let result = self.foca.set_config(tuning::foca_config(size_class));
+            Self::log_foca_error("reconfigure", result);
         }
     }
 
@@ -434,19 +409,13 @@ impl SwimDriver {
 
 fn member_view(member: &Member<Identity>) -> Option<(NodeId, MemberView)> {
     let id = member.id();
-    let node = id.node.clone()?;
-    let incarnation = id.incarnation;
-    let address = id.address();
-    let suspect = member.state() == State::Suspect;
-    Some((
-        node.clone(),
-        MemberView {
-            node,
-            incarnation,
-            address,
-            suspect,
-        },
-    ))
+    let view = MemberView {
+        node: id.node.clone()?,
+        incarnation: id.incarnation,
+        address: id.address(),
+        suspect: member.state() == State::Suspect,
+    };
+    Some((view.node.clone(), view))
 }
 
 #[cfg(test)]

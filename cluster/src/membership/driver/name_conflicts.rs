@@ -73,11 +73,7 @@ impl SwimDriver {
             return false;
         }
         // Fast path: a known sender needs no linear search.
-        if self
-            .index
-            .get(src.key())
-            .is_some_and(|member| member.matches(src))
-        {
+        if self.index.get_exact(src).is_some() {
             return true;
         }
         let owner = src.node.as_ref().and_then(|node| self.name_owner(node));
@@ -101,10 +97,8 @@ impl SwimDriver {
             self.on_duplicate_name(duplicate.clone());
         } else if self.now >= self.last_duplicate_notice + DUPLICATE_NOTICE_INTERVAL {
             self.last_duplicate_notice = self.now;
-            self.send_control(
-                owner.address(),
-                &ControlMessage::DuplicateName(duplicate.clone()),
-            );
+            let notice = ControlMessage::DuplicateName(duplicate.clone());
+            self.send_control(owner.address(), &notice);
         }
     }
 
@@ -181,13 +175,8 @@ impl SwimDriver {
             .apply_many(std::iter::empty(), false, &mut self.outbox);
         Self::log_foca_error("rejoin", result);
         self.rejoins.push_back(self.now);
-        while self
-            .rejoins
-            .front()
-            .is_some_and(|at| self.now.saturating_sub(*at) > REJOIN_WINDOW)
-        {
-            self.rejoins.pop_front();
-        }
+        self.rejoins
+            .retain(|at| self.now.saturating_sub(*at) <= REJOIN_WINDOW);
         if self.rejoins.len() >= MAX_REJOINS {
             self.stop_on_conflict(NameConflict {
                 owner: None,

@@ -40,13 +40,8 @@ impl Probe {
 
     /// Time of the next retransmission or of the timeout; `None` once finished.
     pub(super) fn next_deadline(&self) -> Option<Duration> {
-        (!self.finished).then(|| {
-            self.started_at
-                + RETRANSMIT_OFFSETS
-                    .get(self.retransmits)
-                    .copied()
-                    .unwrap_or(PROBE_TIMEOUT)
-        })
+        let offset = RETRANSMIT_OFFSETS.get(self.retransmits);
+        (!self.finished).then(|| self.started_at + *offset.unwrap_or(&PROBE_TIMEOUT))
     }
 
     /// Counts a retransmission. Returns `false` if none is left.

@@ -67,9 +67,7 @@ impl PushPullSchedule {
     }
 
     fn expedite(&mut self, now: Duration) {
-        if self.next.is_some() {
-            self.next = Some(self.next.unwrap_or(now).min(now + EARLY_SYNC_DELAY));
-        }
+        self.next = self.next.map(|next| next.min(now + EARLY_SYNC_DELAY));
     }
 }
 
@@ -180,17 +178,12 @@ impl SwimDriver {
         let members = self.defer_down_reports(from_key, members);
         let num_applied = self.apply_updates(members, rebroadcast);
         self.resync_if_behind(num_applied);
-        let pushed = self
-            .members_in_buckets(&included)
-            .into_iter()
-            .filter(|local| local.id().key() != from_key);
-        let pushed: Vec<_> = pushed
-            .filter(|local| {
-                remote_members
-                    .get(&local.id().key())
-                    .map_or(is_active(local.state()), |remote| local != remote)
-            })
-            .collect();
+        let mut pushed = self.members_in_buckets(&included);
+        pushed.retain(|local| match remote_members.get(&local.id().key()) {
+            _ if local.id().key() == from_key => false,
+            Some(remote) => local != remote,
+            None => is_active(local.state()),
+        });
         self.flush_outbox();
         let more = !pushed.is_empty() || !deferred.is_empty();
         Ok(more.then(|| self.encode_push_pull_request(&deferred, pushed)))
@@ -223,11 +216,7 @@ impl SwimDriver {
     }
 
     pub(super) fn push_pull_when_due(&mut self) {
-        if self
-            .push_pull
-            .next
-            .is_none_or(|deadline| deadline > self.now)
-        {
+        if self.push_pull.next.is_none_or(|next| next > self.now) {
             return;
         }
         let joined_at = self.push_pull.joined_at;
@@ -238,10 +227,8 @@ impl SwimDriver {
         self.push_pull.next = Some(match next {
             Some(deadline) => deadline + EARLY_SYNC_DELAY.mul_f64(self.rng.random_range(0.0..1.0)),
             None => {
-                self.now
-                    + tuning::settings(self.size_class)
-                        .push_pull_interval
-                        .mul_f64(self.rng.random_range(0.7..1.3))
+                let interval = tuning::settings(self.size_class).push_pull_interval;
+                self.now + interval.mul_f64(self.rng.random_range(0.7..1.3))
             }
         });
         if let Some(id) = self.sample_members(1).pop() {

@@ -3,25 +3,22 @@
 //! Gossip encryption, certificates and hashed node names each use an independent key derived with
 //! HKDF. The secret is never printed and is zeroized when the last clone is dropped.
 
-use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::{Ordering, compiler_fence};
 
+use derive_more::{Debug, Display};
 use hkdf::Hkdf;
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
 use thiserror::Error;
 
 /// Public key ID for tables, logs and certificates. A truncated hash that does not reveal the key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, Display,
+)]
+#[display("{:08x}", self.0)]
 pub struct KeyId(u32);
-
-impl fmt::Display for KeyId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:08x}", self.0)
-    }
-}
 
 /// Failure to parse a [`KeyId`].
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -32,16 +29,15 @@ impl FromStr for KeyId {
     type Err = KeyIdError;
 
     fn from_str(text: &str) -> Result<Self, KeyIdError> {
-        let is_valid = text.len() == 8 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let number = is_valid
-            .then(|| u32::from_str_radix(text, 16).ok())
-            .flatten();
-        number.map(Self).ok_or(KeyIdError)
+        let mut bytes = [0; 4];
+        hex::decode_to_slice(text, &mut bytes).map_err(|_| KeyIdError)?;
+        Ok(Self(u32::from_be_bytes(bytes)))
     }
 }
 
 /// 32 random bytes shared by all nodes of a cluster. Cheap to clone.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
+#[debug("ClusterKey({})", self.id())]
 pub struct ClusterKey(Arc<Secret>);
 
 struct Secret([u8; 32]);
@@ -49,12 +45,6 @@ struct Secret([u8; 32]);
 impl Drop for Secret {
     fn drop(&mut self) {
         zeroize(&mut self.0);
-    }
-}
-
-impl fmt::Debug for ClusterKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ClusterKey({})", self.id())
     }
 }
 
@@ -100,13 +90,8 @@ impl ClusterKey {
 
     /// Reads exactly 64 hex digits.
     pub(super) fn from_hex(digits: &str) -> Option<Self> {
-        if digits.len() != 64 || !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            return None;
-        }
         let mut secret = Secret([0; 32]);
-        for (byte, pair) in secret.0.iter_mut().zip(digits.as_bytes().chunks(2)) {
-            *byte = u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok()?;
-        }
+        hex::decode_to_slice(digits, &mut secret.0).ok()?;
         Some(Self(Arc::new(secret)))
     }
 }

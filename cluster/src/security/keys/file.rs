@@ -80,11 +80,6 @@ impl KeyRing {
         Self::load(path)
     }
 
-    /// Returns the backing file, if any.
-    pub fn file(&self) -> Option<&Path> {
-        self.file.as_deref()
-    }
-
     /// Writes the ring unless the file is at least as new, since nodes on one host may share the
     /// file.
     pub(super) fn persist(&self) -> Result<(), KeyFileError> {

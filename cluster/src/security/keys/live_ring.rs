@@ -4,26 +4,22 @@
 //! run on a thread that may block.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::security::{ClusterKey, KeyFileError, KeyId, KeyRing, KeyRingError};
 
 /// Handle to a node's current key ring. Clones share the ring.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("LiveKeyRing({})", self.ring())]
 pub struct LiveKeyRing(Arc<Inner>);
 
 struct Inner {
     ring: watch::Sender<Arc<KeyRing>>,
     update_lock: Mutex<()>,
     unknown_key_senders: watch::Sender<Option<SocketAddr>>,
-}
-
-impl std::fmt::Debug for LiveKeyRing {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "LiveKeyRing({})", self.ring())
-    }
 }
 
 impl From<KeyRing> for LiveKeyRing {
@@ -79,11 +75,7 @@ impl LiveKeyRing {
     ///
     /// Fails if the key file cannot be written. The new ring is still active.
     pub fn adopt(&self, incoming: KeyRing) -> Result<bool, KeyFileError> {
-        let _guard = self
-            .0
-            .update_lock
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.0.update_lock.lock();
         let current = self.ring();
         if !incoming.supersedes(&current) {
             return Ok(false);
@@ -96,11 +88,7 @@ impl LiveKeyRing {
         &self,
         modify: impl FnOnce(&KeyRing) -> Result<KeyRing, KeyRingError>,
     ) -> Result<KeyRingUpdate, KeyRingError> {
-        let _guard = self
-            .0
-            .update_lock
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.0.update_lock.lock();
         let current = self.ring();
         let persisted = self.install(&current, modify(&current)?);
         Ok(KeyRingUpdate {

@@ -55,19 +55,14 @@ pub enum KeyRingError {
 pub struct ParseKeyRingError;
 
 /// A versioned, non-empty set of cluster keys. Cheap to clone.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("KeyRing({self})")]
 pub struct KeyRing {
     version: u64,
     /// Primary first.
     keys: Vec<ClusterKey>,
     /// File to which updates are persisted.
     pub(super) file: Option<Arc<Path>>,
-}
-
-impl fmt::Debug for KeyRing {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "KeyRing({self})")
-    }
 }
 
 /// `v3 1a2b3c4d* 9f8e7d6c`: version, ids, the primary marked.
@@ -151,11 +146,7 @@ impl KeyRing {
 
     /// Returns a ring with `id` as the primary key.
     pub fn promote(&self, id: KeyId) -> Result<Self, KeyRingError> {
-        let index = self
-            .keys
-            .iter()
-            .position(|key| key.id() == id)
-            .ok_or(KeyRingError::Unknown(id))?;
+        let index = self.position(id)?;
         if index == 0 {
             return Err(KeyRingError::AlreadyPrimary(id));
         }
@@ -167,11 +158,7 @@ impl KeyRing {
 
     /// Returns a ring without the secondary key `id`.
     pub fn remove(&self, id: KeyId) -> Result<Self, KeyRingError> {
-        let index = self
-            .keys
-            .iter()
-            .position(|key| key.id() == id)
-            .ok_or(KeyRingError::Unknown(id))?;
+        let index = self.position(id)?;
         if index == 0 {
             return Err(KeyRingError::CannotRemovePrimary(id));
         }
@@ -182,6 +169,11 @@ impl KeyRing {
 
     pub(super) fn with_file(self, file: Option<Arc<Path>>) -> Self {
         Self { file, ..self }
+    }
+
+    fn position(&self, id: KeyId) -> Result<usize, KeyRingError> {
+        let index = self.keys.iter().position(|key| key.id() == id);
+        index.ok_or(KeyRingError::Unknown(id))
     }
 
     fn next_version(&self) -> Self {
@@ -214,21 +206,17 @@ impl KeyRing {
     pub(crate) fn to_secret_text(&self) -> SecretText {
         // Preallocate, because reallocation would leave copies of the secrets in freed memory.
         let mut text = String::with_capacity(64 + self.keys.len() * 80);
-        if self.version == 0 && self.keys.len() == 1 {
+        let single = self.version == 0 && self.keys.len() == 1;
+        if single {
             text.push_str(HEADER_KEY);
             text.push('\n');
         } else {
             text.push_str(&format!("{HEADER_RING}\nversion {}\n", self.version));
         }
         for (index, key) in self.keys.iter().enumerate() {
-            let single = self.version == 0 && self.keys.len() == 1;
-            text.push_str(if single {
-                ""
-            } else if index == 0 {
-                "primary "
-            } else {
-                "key "
-            });
+            if !single {
+                text.push_str(if index == 0 { "primary " } else { "key " });
+            }
             key.write_hex(&mut text);
             text.push('\n');
         }

@@ -25,7 +25,7 @@ pub(super) const ANY_NODE: &str = "node.starling";
 /// Returns the server name passed to rustls for `node`. Never sent on the wire.
 pub(super) fn local_name(node: &NodeId) -> String {
     let digest = Sha256::digest(node.as_str().as_bytes());
-    format!("{}.{ANY_NODE}", hex(&digest[..16]))
+    format!("{}.{ANY_NODE}", hex::encode(&digest[..16]))
 }
 
 /// Keyed hash that hides node names from parties without the cluster key.
@@ -41,7 +41,7 @@ impl NodeNameHasher {
             result.is_ok(),
             "16 bytes are within what HKDF-SHA256 yields"
         );
-        format!("{}.{ANY_NODE}", hex(&hash))
+        format!("{}.{ANY_NODE}", hex::encode(hash))
     }
 }
 
@@ -127,10 +127,6 @@ fn pkcs8(seed: &[u8; 32]) -> Vec<u8> {
         0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20,
     ];
     [PREFIX.as_slice(), seed].concat()
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

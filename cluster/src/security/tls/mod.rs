@@ -12,7 +12,6 @@
 //! Ring changes affect only new handshakes. The owner of a connection must close it when
 //! [`ClusterTls::wait_for_revocation`] resolves. No process-wide crypto provider is installed.
 
-pub(crate) mod buffered_socket;
 pub(crate) mod certificates;
 pub(crate) mod hedged_connect;
 pub(crate) mod revocable_stream;
@@ -20,12 +19,13 @@ pub(crate) mod verifier;
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use certificates::{ANY_NODE, CertificateAuthority, local_name};
 use hedged_connect::connect_hedged;
+use parking_lot::Mutex;
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -35,17 +35,20 @@ use rustls::{AlertDescription, ClientConfig, ServerConfig};
 use socket2::{SockRef, TcpKeepalive};
 use starling_ids::NodeId;
 use thiserror::Error;
+use tokio::io::BufReader;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use verifier::{CertResolver, RingVerifier};
 
-use super::{BufferedSocket, KeyId, KeyRing, LiveKeyRing};
+use super::{KeyId, KeyRing, LiveKeyRing};
 use crate::limits;
 
 /// An encrypted connection between two processes of the cluster.
-pub type Connection = TlsStream<BufferedSocket>;
+pub type Connection = TlsStream<BufReader<TcpStream>>;
 
+/// rustls reads 4 KiB at a time, which without a buffer would cost one system call per read.
+const READ_BUFFER_BYTES: usize = 64 << 10;
 const SESSION_CACHE_SIZE: usize = 1024;
 
 /// Application protocol of a connection. Both protocols share one port.
@@ -101,7 +104,8 @@ impl TlsError {
 }
 
 /// TLS connector and acceptor for one node. Cheap to clone.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("ClusterTls({})", self.0.node)]
 pub struct ClusterTls(Arc<Shared>);
 
 struct Shared {
@@ -117,12 +121,6 @@ struct TlsConfigs {
     verifier: Arc<RingVerifier>,
     clients: [Arc<ClientConfig>; 2],
     server: Arc<ServerConfig>,
-}
-
-impl std::fmt::Debug for ClusterTls {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "ClusterTls({})", self.0.node)
-    }
 }
 
 impl ClusterTls {
@@ -146,11 +144,7 @@ impl ClusterTls {
         if Arc::ptr_eq(&cached.ring, &ring) {
             return Ok(cached);
         }
-        let _guard = self
-            .0
-            .rebuild_lock
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.0.rebuild_lock.lock();
         let cached = self.0.configs.load_full();
         let ring = self.0.keys.ring();
         if Arc::ptr_eq(&cached.ring, &ring) {
@@ -214,7 +208,8 @@ impl ClusterTls {
         let name = ServerName::try_from(name).map_err(TlsError::setup)?;
         let configs = self.configs()?;
         let connector = TlsConnector::from(configs.clients[alpn as usize].clone());
-        let handshake = Box::pin(connector.connect(name, BufferedSocket::new(stream)));
+        let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
+        let handshake = Box::pin(connector.connect(name, stream));
         let stream = with_handshake_timeout(handshake)
             .await
             .map_err(|error| configs.classify_error(error))?;
@@ -228,9 +223,9 @@ impl ClusterTls {
     /// Performs the server handshake on an accepted TCP connection.
     pub async fn accept(&self, stream: TcpStream) -> Result<(Connection, Alpn), TlsError> {
         configure_socket(&stream).map_err(TlsError::Handshake)?;
-        let handshake = Box::pin(
-            TlsAcceptor::from(self.configs()?.server.clone()).accept(BufferedSocket::new(stream)),
-        );
+        let acceptor = TlsAcceptor::from(self.configs()?.server.clone());
+        let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
+        let handshake = Box::pin(acceptor.accept(stream));
         let stream = with_handshake_timeout(handshake).await?;
         let negotiated = stream.get_ref().1.alpn_protocol();
         let alpn = Alpn::ALL
@@ -251,15 +246,12 @@ impl TlsConfigs {
             .map(CertificateAuthority::from_key)
             .collect::<Result<Vec<_>, _>>()?;
         let verifier = Arc::new(RingVerifier::new(&authorities, &provider)?);
-        let leaf = |authority: &CertificateAuthority| {
-            Ok::<_, TlsError>((
-                authority.subject.clone(),
-                Arc::new(authority.issue_leaf(node, &provider)?),
-            ))
-        };
-        let resolver = Arc::new(CertResolver(
-            authorities.iter().map(leaf).collect::<Result<_, _>>()?,
-        ));
+        let mut leaves = Vec::new();
+        for authority in &authorities {
+            let leaf = authority.issue_leaf(node, &provider)?;
+            leaves.push((authority.subject.clone(), Arc::new(leaf)));
+        }
+        let resolver = Arc::new(CertResolver(leaves));
         let client = |alpn| client_config(&provider, &verifier, &resolver, alpn).map(Arc::new);
         let clients = [client(Alpn::Link)?, client(Alpn::Session)?];
         let mut server = ServerConfig::builder_with_provider(provider)
@@ -280,18 +272,14 @@ impl TlsConfigs {
 
     /// A peer signals that there is no shared key with an `AccessDenied` alert.
     fn classify_error(&self, error: TlsError) -> TlsError {
-        let TlsError::Handshake(io) = &error else {
-            return error;
-        };
-        let tls = io
-            .get_ref()
-            .and_then(|inner| inner.downcast_ref::<rustls::Error>());
-        match tls {
-            Some(rustls::Error::AlertReceived(AlertDescription::AccessDenied)) => {
-                TlsError::NoSharedKey(self.ring.to_string())
-            }
-            _ => error,
+        if let TlsError::Handshake(io) = &error
+            && let Some(inner) = io.get_ref()
+            && let Some(rustls::Error::AlertReceived(AlertDescription::AccessDenied)) =
+                inner.downcast_ref()
+        {
+            return TlsError::NoSharedKey(self.ring.to_string());
         }
+        error
     }
 }
 
@@ -321,13 +309,10 @@ fn peer_leaf(connection: &Connection) -> Option<&CertificateDer<'static>> {
 async fn with_handshake_timeout<T>(
     handshake: impl Future<Output = io::Result<T>>,
 ) -> Result<T, TlsError> {
-    match timeout(limits::HANDSHAKE_TIMEOUT, handshake).await {
-        Ok(result) => result.map_err(TlsError::Handshake),
-        Err(_) => Err(TlsError::Timeout(
-            "TLS handshake",
-            limits::HANDSHAKE_TIMEOUT,
-        )),
-    }
+    timeout(limits::HANDSHAKE_TIMEOUT, handshake)
+        .await
+        .map_err(|_| TlsError::Timeout("TLS handshake", limits::HANDSHAKE_TIMEOUT))?
+        .map_err(TlsError::Handshake)
 }
 
 /// Disables Nagle's algorithm and enables dead-peer detection in the kernel.

@@ -71,14 +71,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for RevocableStream<S> {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        match &mut self.closed {
-            Some(closed) => {
-                if closed.poll_unpin(cx).is_ready() {
-                    self.closed = None;
-                    return Poll::Ready(Ok(()));
-                }
-            }
-            None => return Poll::Ready(Ok(())),
+        self.closed
+            .take_if(|closed| closed.poll_unpin(cx).is_ready());
+        if self.closed.is_none() {
+            return Poll::Ready(Ok(()));
         }
         ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
         self.active.store(true, Ordering::Relaxed);

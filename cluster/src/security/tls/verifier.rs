@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, WebPkiServerVerifier, verify_server_name};
-use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{
+    CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
+};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert, WebPkiClientVerifier};
@@ -22,7 +24,7 @@ use crate::security::{KeyId, TlsError};
 pub(super) struct RingVerifier {
     keys: Vec<KeyVerifier>,
     subjects: Vec<DistinguishedName>,
-    provider: Arc<CryptoProvider>,
+    algorithms: WebPkiSupportedAlgorithms,
 }
 
 struct KeyVerifier {
@@ -70,7 +72,7 @@ impl RingVerifier {
                 .iter()
                 .map(|authority| authority.subject.clone())
                 .collect(),
-            provider: provider.clone(),
+            algorithms: provider.signature_verification_algorithms,
         })
     }
 
@@ -139,12 +141,7 @@ impl ServerCertVerifier for RingVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(
-            message,
-            cert,
-            dss,
-            &self.provider.signature_verification_algorithms,
-        )
+        verify_tls12_signature(message, cert, dss, &self.algorithms)
     }
 
     fn verify_tls13_signature(
@@ -153,18 +150,11 @@ impl ServerCertVerifier for RingVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(
-            message,
-            cert,
-            dss,
-            &self.provider.signature_verification_algorithms,
-        )
+        verify_tls13_signature(message, cert, dss, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider
-            .signature_verification_algorithms
-            .supported_schemes()
+        self.algorithms.supported_schemes()
     }
 
     fn root_hint_subjects(&self) -> Option<&[DistinguishedName]> {
@@ -190,11 +180,8 @@ impl ClientCertVerifier for RingVerifier {
                 .verify_client_cert(leaf, intermediates, now)
             {
                 Ok(verified) => {
-                    return verify_server_name(
-                        &ParsedCertificate::try_from(leaf)?,
-                        &verifier.key_name,
-                    )
-                    .map(|()| verified);
+                    let leaf = ParsedCertificate::try_from(leaf)?;
+                    return verify_server_name(&leaf, &verifier.key_name).map(|()| verified);
                 }
                 Err(error) => last_error = error,
             }
@@ -208,12 +195,7 @@ impl ClientCertVerifier for RingVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(
-            message,
-            cert,
-            dss,
-            &self.provider.signature_verification_algorithms,
-        )
+        verify_tls12_signature(message, cert, dss, &self.algorithms)
     }
 
     fn verify_tls13_signature(
@@ -222,29 +204,18 @@ impl ClientCertVerifier for RingVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(
-            message,
-            cert,
-            dss,
-            &self.provider.signature_verification_algorithms,
-        )
+        verify_tls13_signature(message, cert, dss, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider
-            .signature_verification_algorithms
-            .supported_schemes()
+        self.algorithms.supported_schemes()
     }
 }
 
 /// This process's leaf certificates by issuer, primary key first.
+#[derive(derive_more::Debug)]
+#[debug("CertResolver({})", self.0.len())]
 pub(super) struct CertResolver(pub(super) Vec<(DistinguishedName, Arc<CertifiedKey>)>);
-
-impl std::fmt::Debug for CertResolver {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "CertResolver({})", self.0.len())
-    }
-}
 
 impl CertResolver {
     fn first_accepted(&self, accepts: impl Fn(&[u8]) -> bool) -> Option<Arc<CertifiedKey>> {

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use metrics::Gauge;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
@@ -50,10 +51,7 @@ async fn close_on_key_removal(mux: Arc<Mux>, key_removed: BoxFuture<'static, ()>
     tracing::debug!(peer = %mux.peer, "the link's key was removed");
     mux.close(CloseReason::Duplicate);
     tokio::time::sleep(limits::KEY_REMOVED_GRACE).await;
-    LinkExit {
-        reason: "the peer's key was removed from the cluster".into(),
-        graceful: false,
-    }
+    LinkExit::error("the peer's key was removed from the cluster")
 }
 
 /// Fails all streams and notifies the pool on every exit path.
@@ -66,15 +64,8 @@ struct LinkGuard {
 
 impl Drop for LinkGuard {
     fn drop(&mut self) {
-        let aborted = || LinkExit {
-            reason: "link actor stopped".into(),
-            graceful: false,
-        };
-        let exit = self
-            .exit
-            .take()
-            .or_else(|| self.mux.exit_status())
-            .unwrap_or_else(aborted);
+        let exit = self.exit.take().or_else(|| self.mux.exit_status());
+        let exit = exit.unwrap_or_else(|| LinkExit::error("link actor stopped"));
         self.mux.terminate(&exit);
         self.open_gauge.decrement(1.0);
         self.pool
@@ -93,44 +84,30 @@ impl Actor for Link {
         myself: ActorRef<LinkMsg>,
         args: Option<LinkArgs>,
     ) -> Result<State, ActorProcessingErr> {
-        let LinkArgs {
-            mux,
-            connection,
-            decoder,
-            timeouts,
-            key_removed,
-            pool,
-        } = args.ok_or("link actor cannot be restarted")?;
+        let args = args.ok_or("link actor cannot be restarted")?;
+        let mux = args.mux;
         let open_gauge = metrics::gauge!(Metric::LinksOpen.name());
         open_gauge.increment(1.0);
         let guard = LinkGuard {
             mux: mux.clone(),
-            pool,
+            pool: args.pool,
             exit: None,
             open_gauge,
         };
-        let (reader, writer) = tokio::io::split(connection);
         let signal = FailureSignal::new(&myself);
         let mut tasks = JoinSet::new();
-        let exit_reporter = |mux: Arc<Mux>, myself: ActorRef<LinkMsg>| {
-            move |exit: LinkExit| {
+        let io_loops = io::loops(&mux, args.connection, args.decoder, args.timeouts);
+        let revocation = close_on_key_removal(mux.clone(), args.key_removed).boxed();
+        for task in io_loops.into_iter().chain([revocation]) {
+            let mux = mux.clone();
+            let myself = myself.clone();
+            tasks.spawn(signal.monitor(async move {
+                let exit = task.await;
                 // Fail the streams without waiting for the actor to process the message.
                 mux.terminate(&exit);
                 myself.send_message(LinkMsg::TaskExited(exit)).ok();
-            }
-        };
-        let on_exit = exit_reporter(mux.clone(), myself.clone());
-        let reading = io::read_loop(mux.clone(), reader, decoder);
-        tasks.spawn(signal.monitor(async move { on_exit(reading.await) }));
-        let on_exit = exit_reporter(mux.clone(), myself.clone());
-        let writing = io::write_loop(mux.clone(), writer);
-        tasks.spawn(signal.monitor(async move { on_exit(writing.await) }));
-        let on_exit = exit_reporter(mux.clone(), myself.clone());
-        let keepalive = io::keepalive_loop(mux.clone(), timeouts);
-        tasks.spawn(signal.monitor(async move { on_exit(keepalive.await) }));
-        let on_exit = exit_reporter(mux.clone(), myself);
-        let revocation = close_on_key_removal(mux, key_removed);
-        tasks.spawn(signal.monitor(async move { on_exit(revocation.await) }));
+            }));
+        }
         Ok(State { guard, tasks })
     }
 
@@ -156,14 +133,7 @@ impl Actor for Link {
         if state.guard.exit.is_none() {
             state.guard.mux.close(CloseReason::Leaving);
             // The writer exits after `Goodbye`. The timeout covers a peer that is not reading.
-            let goodbye = async {
-                while state
-                    .tasks
-                    .join_next()
-                    .await
-                    .is_some_and(|task| task.is_err())
-                {}
-            };
+            let goodbye = async { while let Some(Err(_)) = state.tasks.join_next().await {} };
             tokio::time::timeout(std::time::Duration::from_millis(500), goodbye)
                 .await
                 .ok();

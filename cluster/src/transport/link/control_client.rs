@@ -7,15 +7,15 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use starling_ids::{EndpointName, Incarnation, NameError, NodeId, RequestId};
 use thiserror::Error;
 use tokio::task::JoinSet;
 
-use super::handshake::{EstablishedLink, client_handshake};
+use super::handshake::client_handshake;
 use super::io;
-use super::mux::{LinkExit, Mux, OpenError};
+use super::mux::{Mux, OpenError};
 use super::timeouts::LinkTimeouts;
 use crate::control::OpRegistry;
 use crate::error::{RpcError, StreamError};
@@ -61,56 +61,28 @@ impl ControlClient {
         let connection = tls
             .connect(address, None, Alpn::Link, limits::DIAL_TIMEOUT)
             .await?;
-        let hello = Hello::new(
-            PeerKind::Client,
-            name,
-            Incarnation(0),
-            "starling client".to_owned(),
-        );
-        let established = client_handshake(connection, &hello)
+        let software = "starling client".to_owned();
+        let hello = Hello::new(PeerKind::Client, name, Incarnation(0), software);
+        let link = client_handshake(connection, &hello)
             .await
             .map_err(|error| ClientError::Handshake(error.to_string()))?;
-        Ok(Self::from_connection(
-            established,
-            EndpointName::new(CONTROL_ENDPOINT)?,
-        ))
-    }
-
-    fn from_connection(established: EstablishedLink, control: EndpointName) -> Self {
-        let EstablishedLink {
-            connection,
-            decoder,
-            peer,
-            is_dialer,
-        } = established;
-        let mux = Mux::new(
-            &peer,
-            is_dialer,
-            Endpoints::default(),
-            TaskSpawner::closed(0),
-        );
-        let (reader, writer) = tokio::io::split(connection);
-        let mut tasks = JoinSet::new();
-        let exit_handler = |mux: Arc<Mux>| move |exit: LinkExit| mux.terminate(&exit);
-        let on_exit = exit_handler(mux.clone());
-        let reading = io::read_loop(mux.clone(), reader, decoder);
-        tasks.spawn(async move { on_exit(reading.await) });
-        let on_exit = exit_handler(mux.clone());
-        let writing = io::write_loop(mux.clone(), writer);
-        tasks.spawn(async move { on_exit(writing.await) });
+        let handlers = TaskSpawner::closed(0);
+        let mux = Mux::new(&link.peer, link.is_dialer, Endpoints::default(), handlers);
         // Disable the idle timeout: the link stays open until the client is dropped.
         let timeouts = LinkTimeouts {
             idle_timeout: Duration::from_secs(u64::from(u32::MAX)),
             ..LinkTimeouts::default()
         };
-        let on_exit = exit_handler(mux.clone());
-        let keepalive = io::keepalive_loop(mux.clone(), timeouts);
-        tasks.spawn(async move { on_exit(keepalive.await) });
-        Self {
-            mux,
-            control,
-            _tasks: tasks,
+        let mut tasks = JoinSet::new();
+        for task in io::loops(&mux, link.connection, link.decoder, timeouts) {
+            let mux = mux.clone();
+            tasks.spawn(async move { mux.terminate(&task.await) });
         }
+        Ok(Self {
+            mux,
+            control: EndpointName::new(CONTROL_ENDPOINT)?,
+            _tasks: tasks,
+        })
     }
 
     /// Returns the name of the connected node.
@@ -126,10 +98,8 @@ impl ControlClient {
     /// Calls a control operation and waits up to `timeout` for the response.
     pub async fn call(&self, op: &str, body: Bytes, timeout: Duration) -> Result<Bytes, RpcError> {
         let context = Context::new(RequestId(rand::random()), timeout);
-        match self
-            .open(&self.control, context, encode_request(op, &body)?)
-            .await
-        {
+        let request = encode_request(op, &body)?;
+        match self.open(&self.control, context, request).await {
             Ok(opened) => Ok(opened.reply),
             Err(StreamError::Rejected(error)) => Err(error),
             Err(StreamError::Deadline) => Err(RpcError::deadline_exceeded(format!(
@@ -146,23 +116,12 @@ impl ControlClient {
         context: Context,
         body: Bytes,
     ) -> Result<OpenedStream, StreamError> {
-        match self
-            .mux
-            .open(
-                OpenHeader {
-                    endpoint: endpoint.clone(),
-                    context,
-                },
-                body,
-            )
-            .await
-        {
-            Ok(opened) => Ok(opened),
-            Err(OpenError::Stream(error)) => Err(error),
-            Err(OpenError::Closed) => {
-                Err(StreamError::Broken("the node closed the link".to_owned()))
-            }
-        }
+        let endpoint = endpoint.clone();
+        let opened = self.mux.open(OpenHeader { endpoint, context }, body).await;
+        opened.map_err(|error| match error {
+            OpenError::Stream(error) => error,
+            OpenError::Closed => StreamError::Broken("the node closed the link".to_owned()),
+        })
     }
 }
 
@@ -171,11 +130,7 @@ fn encode_request(op: &str, body: &[u8]) -> Result<Bytes, RpcError> {
     let Ok(length) = u8::try_from(op.len()) else {
         return Err(RpcError::invalid("operation name exceeds 255 bytes"));
     };
-    let mut encoded = BytesMut::with_capacity(1 + op.len() + body.len());
-    encoded.put_u8(length);
-    encoded.put_slice(op.as_bytes());
-    encoded.put_slice(body);
-    Ok(encoded.freeze())
+    Ok([&[length], op.as_bytes(), body].concat().into())
 }
 
 fn decode_request(encoded: &Bytes) -> Option<(&str, Bytes)> {

@@ -111,23 +111,17 @@ fn validate_peer(
     peer: &Hello,
 ) -> Result<(), CloseReason> {
     negotiate_version(local, peer).map_err(CloseReason::Rejected)?;
+    let reject = |reason| Err(CloseReason::Rejected(reason));
     if peer.party == PeerKind::Node && !tls.is_node(connection, &peer.node) {
-        return Err(CloseReason::Rejected(format!(
-            "certificate does not belong to node {}",
-            peer.node
-        )));
+        return reject(format!("certificate does not belong to node {}", peer.node));
     }
     if peer.party == PeerKind::Node && peer.node == local.node {
-        return Err(CloseReason::Rejected(format!(
-            "both nodes are named {}",
-            peer.node
-        )));
+        return reject(format!("both nodes are named {}", peer.node));
     }
     match &peer.target {
-        Some((node, _)) if *node != local.node => Err(CloseReason::Rejected(format!(
-            "this is node {}, not {node}",
-            local.node
-        ))),
+        Some((node, _)) if *node != local.node => {
+            reject(format!("this is node {}, not {node}", local.node))
+        }
         Some((_, incarnation)) if *incarnation != local.incarnation => Err(CloseReason::Stale {
             current: local.incarnation,
         }),

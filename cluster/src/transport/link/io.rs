@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
@@ -27,8 +28,23 @@ const MAX_IO_SLICES: usize = 32;
 /// Error message for a peer that disconnected without `Goodbye`.
 const PEER_CLOSED_MESSAGE: &str = "connection closed by peer";
 
+/// Returns the read, write and keepalive loops, each to be run in its own task.
+pub(super) fn loops(
+    mux: &Arc<Mux>,
+    connection: Connection,
+    decoder: Decoder,
+    timeouts: LinkTimeouts,
+) -> [BoxFuture<'static, LinkExit>; 3] {
+    let (reader, writer) = tokio::io::split(connection);
+    [
+        Box::pin(read_loop(mux.clone(), reader, decoder)),
+        Box::pin(write_loop(mux.clone(), writer)),
+        Box::pin(keepalive_loop(mux.clone(), timeouts)),
+    ]
+}
+
 /// Reads frames until the peer closes, the connection fails or a protocol error occurs.
-pub(super) async fn read_loop(
+async fn read_loop(
     mux: Arc<Mux>,
     mut reader: ReadHalf<Connection>,
     mut decoder: Decoder,
@@ -36,28 +52,14 @@ pub(super) async fn read_loop(
     loop {
         match mux.process_frames(&mut decoder) {
             Ok(None) => {}
-            Ok(Some(reason)) => return graceful_exit(&reason),
-            Err(error) => return error_exit(error.to_string()),
+            Ok(Some(reason)) => return LinkExit::graceful(format!("closed by peer: {reason:?}")),
+            Err(error) => return LinkExit::error(error.to_string()),
         }
         match reader.read_buf(decoder.buffer()).await {
-            Ok(0) => return error_exit(PEER_CLOSED_MESSAGE.to_owned()),
+            Ok(0) => return LinkExit::error(PEER_CLOSED_MESSAGE),
             Ok(_) => mux.record_received(),
             Err(error) => return io_error_exit("read", &error),
         }
-    }
-}
-
-fn graceful_exit(reason: &CloseReason) -> LinkExit {
-    LinkExit {
-        reason: format!("closed by peer: {reason:?}").into(),
-        graceful: true,
-    }
-}
-
-fn error_exit(reason: String) -> LinkExit {
-    LinkExit {
-        reason: reason.into(),
-        graceful: false,
     }
 }
 
@@ -69,13 +71,13 @@ fn io_error_exit(operation: &str, error: &std::io::Error) -> LinkExit {
         | ErrorKind::ConnectionReset
         | ErrorKind::ConnectionAborted
         | ErrorKind::BrokenPipe
-        | ErrorKind::NotConnected => error_exit(PEER_CLOSED_MESSAGE.to_owned()),
-        _ => error_exit(format!("{operation}: {error}")),
+        | ErrorKind::NotConnected => LinkExit::error(PEER_CLOSED_MESSAGE),
+        _ => LinkExit::error(format!("{operation}: {error}")),
     }
 }
 
 /// Writes queued frames until `Goodbye` is sent or the connection fails.
-pub(super) async fn write_loop(mux: Arc<Mux>, mut writer: WriteHalf<Connection>) -> LinkExit {
+async fn write_loop(mux: Arc<Mux>, mut writer: WriteHalf<Connection>) -> LinkExit {
     let mut batch = WriteBatch::default();
     let mut batcher = WriteBatcher::new(std::time::Instant::now());
     loop {
@@ -99,10 +101,7 @@ pub(super) async fn write_loop(mux: Arc<Mux>, mut writer: WriteHalf<Connection>)
         batcher.record_write(std::time::Instant::now(), batch.frames);
         if batch.is_final {
             return match writer.shutdown().await {
-                Ok(()) => LinkExit {
-                    reason: "closed locally".into(),
-                    graceful: true,
-                },
+                Ok(()) => LinkExit::graceful("closed locally"),
                 Err(error) => io_error_exit("write", &error),
             };
         }
@@ -142,37 +141,29 @@ async fn write_batch(
 ///
 /// The dialer closes an idle link first, because its own opens cannot race with its `Goodbye`. The
 /// acceptor waits twice as long.
-pub(super) async fn keepalive_loop(mux: Arc<Mux>, timeouts: LinkTimeouts) -> LinkExit {
+async fn keepalive_loop(mux: Arc<Mux>, timeouts: LinkTimeouts) -> LinkExit {
     let idle_timeout = if mux.is_dialer {
         timeouts.idle_timeout
     } else {
         timeouts.idle_timeout.saturating_mul(2)
     };
-    let mut ticks = interval(
-        timeouts
-            .ping_interval
-            .min(timeouts.idle_timeout)
-            .max(Duration::from_millis(1)),
-    );
+    let keepalive_timeout = timeouts.keepalive_timeout;
+    let period = timeouts.ping_interval.min(timeouts.idle_timeout);
+    let mut ticks = interval(period.max(Duration::from_millis(1)));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut first_ping_at: Option<Instant> = None;
     let mut closing_since: Option<Instant> = None;
     for sequence in 0.. {
         ticks.tick().await;
         if mux.is_poisoned() {
-            return error_exit("a panic poisoned the link state".to_owned());
+            return LinkExit::error("a panic poisoned the link state");
         }
         if mux.exit_status().is_some() {
             // The writer exits after sending `Goodbye`, but a frozen peer can block that write.
             let since = closing_since.get_or_insert_with(Instant::now).elapsed();
-            let silent = since.min(mux.time_since_received()) >= timeouts.keepalive_timeout;
-            if silent
-                || since
-                    >= timeouts
-                        .keepalive_timeout
-                        .saturating_mul(CLOSE_TIMEOUT_FACTOR)
-            {
-                return error_exit(format!("graceful close timed out after {since:?}"));
+            let silent = since.min(mux.time_since_received()) >= keepalive_timeout;
+            if silent || since >= keepalive_timeout.saturating_mul(CLOSE_TIMEOUT_FACTOR) {
+                return LinkExit::error(format!("graceful close timed out after {since:?}"));
             }
             continue;
         }
@@ -187,12 +178,9 @@ pub(super) async fn keepalive_loop(mux: Arc<Mux>, timeouts: LinkTimeouts) -> Lin
         mux.write_queue.push_control(&Frame::Ping(sequence));
         let since = *first_ping_at.get_or_insert_with(Instant::now);
         // The link was already quiet for one interval before the first ping.
-        if since.elapsed() + timeouts.ping_interval >= timeouts.keepalive_timeout {
-            return error_exit(format!(
-                "keepalive timed out after {:?}",
-                timeouts.keepalive_timeout
-            ));
+        if since.elapsed() + timeouts.ping_interval >= keepalive_timeout {
+            return LinkExit::error(format!("keepalive timed out after {keepalive_timeout:?}"));
         }
     }
-    error_exit("keepalive loop exited".to_owned())
+    LinkExit::error("keepalive loop exited")
 }

@@ -13,17 +13,16 @@ use tokio::net::TcpListener;
 use tokio::sync::{oneshot, watch};
 
 use super::handshake::server_handshake;
-use super::listener::{Listener, ListenerArgs};
-use super::mux::{Mux, OpenError};
-use super::pool::{
-    DialResult, LinkPool, LinkPoolArgs, LinkPoolMsg, LinkRegistry, ReachabilityCallback,
-};
+use super::listener::accept_loop;
+use super::mux::OpenError;
+use super::pool::{DialResult, LinkPool, LinkPoolMsg, LinkRegistry, ReachabilityCallback};
 use super::timeouts::LinkTimeouts;
 use crate::error::StreamError;
 use crate::record::Snapshot;
 use crate::security::{Alpn, ClusterTls, Connection};
 use crate::supervision::{
-    Handle, Restart, RestartPolicy, SupervisorError, SupervisorHandle, TaskSpawner, child,
+    Handle, RestartPolicy, SupervisorError, SupervisorHandle, TaskSpawner, permanent_child,
+    task_child,
 };
 use crate::transport::stream::{Endpoints, OpenedStream};
 use crate::transport::wire::{CloseReason, Hello, OpenHeader, PeerKind};
@@ -45,10 +44,11 @@ pub(crate) struct LinkLayerArgs {
 /// Opens streams to remote nodes. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct LinkLayer {
-    registry: LinkRegistry,
-    handle: Handle<LinkPoolMsg>,
-    dispatcher: ConnectionDispatcher,
-    tls: ClusterTls,
+    pub(super) args: Arc<LinkLayerArgs>,
+    pub(super) registry: LinkRegistry,
+    pub(super) pool: Handle<LinkPoolMsg>,
+    /// Parent of the Link actors.
+    pub(super) supervisor: SupervisorHandle,
 }
 
 impl LinkLayer {
@@ -56,61 +56,20 @@ impl LinkLayer {
     /// [`Self::listen`].
     pub(crate) async fn start(
         root: &SupervisorHandle,
-        layer_args: LinkLayerArgs,
+        args: LinkLayerArgs,
     ) -> Result<Self, SupervisorError> {
-        let parent = root
-            .child_supervisor("links", RestartPolicy::default())
-            .await?;
-        let registry = LinkRegistry::default();
-        let handle = Handle::new();
-        let LinkLayerArgs {
-            hello,
-            tls,
-            timeouts,
-            endpoints,
-            handlers,
-            snapshots,
-            on_reachability,
-            sessions,
-        } = layer_args;
-        let dispatcher = ConnectionDispatcher {
-            tls: tls.clone(),
-            hello: hello.clone(),
-            snapshots: snapshots.clone(),
-            pool: handle.clone(),
-            sessions,
+        let policy = RestartPolicy::default();
+        let layer = Self {
+            args: Arc::new(args),
+            registry: LinkRegistry::default(),
+            pool: Handle::new(),
+            supervisor: root.child_supervisor("links", policy).await?,
         };
-        let args = LinkPoolArgs {
-            hello,
-            tls: tls.clone(),
-            timeouts,
-            endpoints,
-            handlers,
-            snapshots,
-            on_reachability,
-            registry: registry.clone(),
-            parent,
-            handle: handle.clone(),
-        };
-        root.add(child(
-            "connection-pool",
-            "connection-pool",
-            Restart::Permanent,
-            &handle,
-            move || (LinkPool, args.clone()),
-        ))
-        .await?;
-        Ok(Self {
-            registry,
-            handle,
-            dispatcher,
-            tls,
-        })
-    }
-
-    #[cfg(test)]
-    pub(super) fn registry(&self) -> &LinkRegistry {
-        &self.registry
+        let pool_layer = layer.clone();
+        let factory = move || (LinkPool, pool_layer.clone());
+        let spec = permanent_child("connection-pool", &layer.pool, factory);
+        root.add(spec).await?;
+        Ok(layer)
     }
 
     /// Starts to accept connections.
@@ -119,19 +78,9 @@ impl LinkLayer {
         root: &SupervisorHandle,
         socket: Arc<TcpListener>,
     ) -> Result<(), SupervisorError> {
-        let args = ListenerArgs {
-            socket,
-            tls: self.tls.clone(),
-            dispatcher: self.dispatcher.clone(),
-        };
-        let spec = child(
-            "listener",
-            "listener",
-            Restart::Permanent,
-            &Handle::new(),
-            move || (Listener, args.clone()),
-        );
-        root.add(spec).await
+        let layer = self.clone();
+        let task = move || accept_loop(socket.clone(), layer.clone());
+        root.add(task_child("listener", task)).await
     }
 
     /// Opens a stream to a node incarnation, dialing if necessary.
@@ -142,7 +91,7 @@ impl LinkLayer {
         header: OpenHeader,
         body: Bytes,
     ) -> Result<OpenedStream, StreamError> {
-        for last_attempt in [false, true] {
+        for _attempt in 0..2 {
             let mux = self
                 .get_or_dial(node, incarnation, header.context.open_timeout())
                 .await?;
@@ -150,7 +99,6 @@ impl LinkLayer {
                 Ok(opened) => return Ok(opened),
                 Err(OpenError::Stream(error)) => return Err(error),
                 // The open raced with an idle or duplicate close and is safe to retry.
-                Err(OpenError::Closed) if last_attempt => break,
                 Err(OpenError::Closed) => {}
             }
         }
@@ -184,45 +132,29 @@ impl LinkLayer {
             node: node.clone(),
             reason,
         };
-        self.handle
+        self.pool
             .cast(LinkPoolMsg::Acquire(node.clone(), incarnation, waiter))
             .map_err(|error| unavailable(error.to_string()))?;
         match tokio::time::timeout(timeout, dial_result).await {
-            Ok(Ok(result)) => result.and_then(|mux| check_incarnation(mux, incarnation)),
+            Ok(Ok(Ok(mux))) if mux.incarnation != incarnation => Err(StreamError::Stale {
+                node: mux.peer.clone(),
+                requested: incarnation,
+                current: mux.incarnation,
+            }),
+            Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(unavailable("link pool is restarting".to_owned())),
             Err(_) => Err(StreamError::Deadline),
         }
     }
-}
 
-fn check_incarnation(mux: Arc<Mux>, requested: Incarnation) -> DialResult {
-    if mux.incarnation == requested {
-        return Ok(mux);
-    }
-    Err(StreamError::Stale {
-        node: mux.peer.clone(),
-        requested,
-        current: mux.incarnation,
-    })
-}
-
-/// Dispatches accepted connections by ALPN protocol.
-#[derive(Clone)]
-pub(crate) struct ConnectionDispatcher {
-    tls: ClusterTls,
-    hello: Hello,
-    snapshots: watch::Receiver<Arc<Snapshot>>,
-    pool: Handle<LinkPoolMsg>,
-    sessions: SessionSink,
-}
-
-impl ConnectionDispatcher {
+    /// Dispatches an accepted connection by ALPN protocol.
     pub(super) async fn dispatch(&self, connection: Connection, alpn: Alpn, from: SocketAddr) {
         if alpn == Alpn::Session {
-            (self.sessions)(connection, from);
+            (self.args.sessions)(connection, from);
             return;
         }
-        match server_handshake(connection, &self.tls, &self.hello, |peer| self.admit(peer)).await {
+        let admit = |peer: &Hello| self.admit(peer);
+        match server_handshake(connection, &self.args.tls, &self.args.hello, admit).await {
             Ok(established) => {
                 if let Err(error) = self.pool.cast(LinkPoolMsg::Accepted(Box::new(established))) {
                     tracing::debug!(%from, %error, "accepted link dropped");
@@ -234,7 +166,7 @@ impl ConnectionDispatcher {
 
     /// Rejects a peer whose incarnation is older than the one in the directory.
     fn admit(&self, peer: &Hello) -> Result<(), CloseReason> {
-        let snapshot = self.snapshots.borrow();
+        let snapshot = self.args.snapshots.borrow();
         match snapshot.node(&peer.node) {
             Some(view)
                 if peer.party == PeerKind::Node && view.record.incarnation > peer.incarnation =>

@@ -1,4 +1,4 @@
-//! The Listener actor accepts TCP connections, performs the TLS handshake and dispatches them by
+//! The listener task accepts TCP connections, performs the TLS handshake and dispatches them by
 //! ALPN protocol.
 //!
 //! At most [`limits::MAX_HANDSHAKES`] handshakes run concurrently. A restart aborts pending
@@ -9,54 +9,22 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
-use super::layer::ConnectionDispatcher;
+use super::layer::LinkLayer;
 use crate::limits;
-use crate::security::ClusterTls;
-use crate::supervision::FailureSignal;
 
 /// Delay after an accept error, such as file descriptor exhaustion.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
-pub(crate) struct ListenerMsg;
-
-impl ractor::Message for ListenerMsg {}
-
-#[derive(Clone)]
-pub(crate) struct ListenerArgs {
-    pub(crate) socket: Arc<TcpListener>,
-    pub(crate) tls: ClusterTls,
-    pub(crate) dispatcher: ConnectionDispatcher,
-}
-
-pub(crate) struct Listener;
-
-impl Actor for Listener {
-    type Msg = ListenerMsg;
-    type State = JoinSet<()>;
-    type Arguments = ListenerArgs;
-
-    async fn pre_start(
-        &self,
-        myself: ActorRef<ListenerMsg>,
-        args: ListenerArgs,
-    ) -> Result<JoinSet<()>, ActorProcessingErr> {
-        let mut tasks = JoinSet::new();
-        tasks.spawn(FailureSignal::new(&myself).monitor(accept_loop(args)));
-        Ok(tasks)
-    }
-}
-
-async fn accept_loop(args: ListenerArgs) {
+pub(super) async fn accept_loop(socket: Arc<TcpListener>, layer: LinkLayer) {
     let mut handshakes = PendingHandshakes::default();
     loop {
         handshakes.wait_for_capacity().await;
-        match args.socket.accept().await {
-            Ok((stream, from)) => handshakes.spawn(handshake(args.clone(), stream, from)),
+        match socket.accept().await {
+            Ok((stream, from)) => handshakes.spawn(handshake(layer.clone(), stream, from)),
             Err(error) => {
                 tracing::warn!(%error, "failed to accept connection");
                 tokio::time::sleep(ACCEPT_BACKOFF).await;
@@ -102,9 +70,9 @@ impl PendingHandshakes {
     }
 }
 
-async fn handshake(args: ListenerArgs, stream: TcpStream, from: SocketAddr) {
-    match args.tls.accept(stream).await {
-        Ok((connection, alpn)) => args.dispatcher.dispatch(connection, alpn, from).await,
+async fn handshake(layer: LinkLayer, stream: TcpStream, from: SocketAddr) {
+    match layer.args.tls.accept(stream).await {
+        Ok((connection, alpn)) => layer.dispatch(connection, alpn, from).await,
         Err(error) => tracing::debug!(%from, %error, "inbound TLS handshake failed"),
     }
 }

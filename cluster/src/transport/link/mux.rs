@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use starling_ids::{Incarnation, NodeId};
-use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::sync::{Semaphore, oneshot};
 
 use super::stream_adapter;
 use super::stream_table::{
@@ -41,6 +41,22 @@ pub(crate) struct LinkExit {
     pub(crate) graceful: bool,
 }
 
+impl LinkExit {
+    pub(super) fn graceful(reason: impl Into<Arc<str>>) -> Self {
+        Self {
+            reason: reason.into(),
+            graceful: true,
+        }
+    }
+
+    pub(super) fn error(reason: impl Into<Arc<str>>) -> Self {
+        Self {
+            reason: reason.into(),
+            graceful: false,
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(crate) enum OpenError {
     Stream(StreamError),
@@ -49,6 +65,8 @@ pub(crate) enum OpenError {
 }
 
 /// Link state shared by the I/O tasks and all streams.
+#[derive(derive_more::Debug)]
+#[debug("Mux({} {} #{})", self.peer, self.incarnation, self.id)]
 pub(crate) struct Mux {
     /// Monotonically increasing within the process.
     pub(crate) id: u64,
@@ -62,17 +80,10 @@ pub(crate) struct Mux {
     pub(super) write_capacity: Semaphore,
     pub(super) write_queue: WriteQueue,
     table: Mutex<StreamTable>,
-    exit_tx: watch::Sender<Option<LinkExit>>,
     created_at: Instant,
     last_received_ms: AtomicU64,
     endpoints: Endpoints,
     handlers: TaskSpawner,
-}
-
-impl std::fmt::Debug for Mux {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Mux({} {} #{})", self.peer, self.incarnation, self.id)
-    }
 }
 
 const MAX_FRAMES_PER_LOCK: usize = 256;
@@ -103,9 +114,8 @@ impl Mux {
             max_payload: limits::MAX_FRAME_PAYLOAD.min(peer.max_payload as usize),
             window: FlowWindow::new(peer.window, peer.window_bytes),
             write_capacity: Semaphore::new(limits::LINK_QUEUE_BYTES),
-            write_queue: WriteQueue::new(),
+            write_queue: WriteQueue::default(),
             table: Mutex::new(StreamTable::new(if is_dialer { 1 } else { 2 }, now)),
-            exit_tx: watch::channel(None).0,
             created_at: now,
             last_received_ms: AtomicU64::new(0),
             endpoints,
@@ -161,14 +171,16 @@ impl Mux {
         };
         // Cancels the open if this future is dropped or times out.
         let _cancel_guard = CancelOpenGuard(self, stream);
-        if !self.write_queue.try_push_control(
-            &Frame::Open {
-                stream,
-                header: Box::new(header),
-                body,
-            },
-            reserved_bytes as usize,
-        ) {
+        let frame = Frame::Open {
+            stream,
+            header: Box::new(header),
+            body,
+        };
+        let queued = self
+            .write_queue
+            .try_push_control(&frame, reserved_bytes as usize);
+        drop(frame);
+        if !queued {
             self.remove(stream);
             self.write_capacity.add_permits(reserved_bytes as usize);
             let error = RpcError::overloaded("link write queue is full");
@@ -219,10 +231,8 @@ impl Mux {
 
     pub(super) fn on_sender_closed(&self, stream: StreamId) {
         let mut table = self.table();
-        let credits = table
-            .streams
-            .get_mut(&stream)
-            .and_then(|entry| entry.credits.take());
+        let entry = table.streams.get_mut(&stream);
+        let credits = entry.and_then(|entry| entry.credits.take());
         table.remove_if_closed(stream, &self.write_queue);
         drop((table, credits));
     }
@@ -237,13 +247,7 @@ impl Mux {
     /// Cancels a pending open. Does nothing if the peer has already responded.
     fn cancel_open(&self, stream: StreamId) {
         let mut table = self.table();
-        if !matches!(
-            table.streams.get(&stream),
-            Some(StreamEntry {
-                state: StreamState::PendingOutbound(..),
-                ..
-            })
-        ) {
+        if !matches!(table.state(stream), Some(StreamState::PendingOutbound(_))) {
             return;
         }
         let entry = table.streams.remove(&stream);
@@ -282,9 +286,6 @@ impl Mux {
                 .queue
                 .inspect(|queue| queue.finish(StreamEnd::Broken(exit.reason.clone())));
         }
-        self.exit_tx.send_if_modified(|current| {
-            current.is_none() && current.replace(exit.clone()).is_none()
-        });
     }
 
     /// Sends `Goodbye` and stops accepting opens. If streams are active, `Idle` is ignored and
@@ -330,11 +331,8 @@ impl Mux {
     }
 
     pub(crate) fn time_since_received(&self) -> Duration {
-        self.created_at
-            .elapsed()
-            .saturating_sub(Duration::from_millis(
-                self.last_received_ms.load(Ordering::Relaxed),
-            ))
+        let received_at = Duration::from_millis(self.last_received_ms.load(Ordering::Relaxed));
+        self.age().saturating_sub(received_at)
     }
 
     /// Pings the peer and returns whether any data arrives within `timeout`, or `None` if the link
@@ -417,11 +415,8 @@ impl Mux {
     /// Aborts the streams with the largest backlog if the link is near its unread limit.
     pub(super) fn abort_slow_streams(&self, table: &mut StreamTable) {
         for stream in table.select_streams_to_abort() {
-            let Some(queue) = table
-                .streams
-                .get_mut(&stream)
-                .and_then(|entry| entry.queue.take())
-            else {
+            let entry = table.streams.get_mut(&stream);
+            let Some(queue) = entry.and_then(|entry| entry.queue.take()) else {
                 continue;
             };
             tracing::warn!(peer = %self.peer, stream, "aborting stream: receiver is too slow");
@@ -470,38 +465,29 @@ impl Mux {
         body: Bytes,
     ) -> Result<(), ProtocolViolation> {
         let is_peer_id = stream.is_multiple_of(2) == self.is_dialer && stream != 0;
-        let full = {
-            let mut table = self.table();
-            if !is_peer_id || table.streams.contains_key(&stream) {
-                return Err(ProtocolViolation(
-                    "open with an invalid or duplicate stream ID",
-                ));
-            }
-            if table.exit.is_some() {
-                return Ok(());
-            }
-            let full = table.streams.len() >= limits::MAX_STREAMS_PER_LINK;
-            if !full {
-                table
-                    .streams
-                    .insert(stream, StreamEntry::new(StreamState::PendingInbound));
-            }
-            full
-        };
-        if full {
-            // The stream was never inserted, so `reject` would send nothing.
-            let error = RpcError::overloaded("too many streams on this link");
-            self.write_queue.push_control(&Frame::Reject {
-                stream,
-                error: Box::new(error),
-            });
+        let mut table = self.table();
+        if !is_peer_id || table.streams.contains_key(&stream) {
+            return Err(ProtocolViolation(
+                "open with an invalid or duplicate stream ID",
+            ));
+        }
+        if table.exit.is_some() {
             return Ok(());
         }
+        if table.streams.len() >= limits::MAX_STREAMS_PER_LINK {
+            drop(table);
+            // The stream was never inserted, so `reject` would send nothing.
+            let error = Box::new(RpcError::overloaded("too many streams on this link"));
+            self.write_queue
+                .push_control(&Frame::Reject { stream, error });
+            return Ok(());
+        }
+        let entry = StreamEntry::new(StreamState::PendingInbound);
+        table.streams.insert(stream, entry);
+        drop(table);
         if self.handlers.is_full() {
-            self.reject(
-                stream,
-                RpcError::overloaded("too many streams on this node"),
-            );
+            let error = RpcError::overloaded("too many streams on this node");
+            self.reject(stream, error);
             return Ok(());
         }
         let Some(handler) = self.endpoints.get(&header.endpoint) else {
@@ -536,10 +522,8 @@ impl Mux {
         let reply = match decision {
             Ok(reply) if reply.len() <= self.max_payload => reply,
             Ok(_) => {
-                self.reject(
-                    stream,
-                    RpcError::internal("the reply is over the frame limit"),
-                );
+                let error = RpcError::internal("the reply is over the frame limit");
+                self.reject(stream, error);
                 return None;
             }
             Err(error) => {
@@ -547,34 +531,22 @@ impl Mux {
                 return None;
             }
         };
-        let (tx, rx, shared) = stream_adapter::create_stream(self, stream, context, deadline);
-        let mut queued = true;
-        let accepted = {
-            let mut table = self.table();
-            match table.streams.get_mut(&stream) {
-                Some(entry) if matches!(entry.state, StreamState::PendingInbound) => {
-                    // Holding the lock ensures that `Accept` is the stream's first queued frame.
-                    queued = self
-                        .write_queue
-                        .try_push_control(&Frame::Accept { stream, reply }, 0);
-                    if queued {
-                        *entry = StreamEntry {
-                            state: StreamState::Open,
-                            queue: Some(shared.queue),
-                            credits: Some(shared.credits),
-                        };
-                    }
-                    queued
-                }
-                _ => false,
+        let (tx, rx, open_entry) = stream_adapter::create_stream(self, stream, context, deadline);
+        let mut queue_full = false;
+        if let Some(entry) = self.table().streams.get_mut(&stream)
+            && matches!(entry.state, StreamState::PendingInbound)
+        {
+            // Holding the lock ensures that `Accept` is the stream's first queued frame.
+            let accept = Frame::Accept { stream, reply };
+            if self.write_queue.try_push_control(&accept, 0) {
+                *entry = open_entry;
+                return Some((tx, rx));
             }
-        };
-        if accepted {
-            return Some((tx, rx));
+            queue_full = true;
         }
         // The open was canceled or is about to be rejected, so the peer ignores frames for this ID.
-        stream_adapter::discard(tx, rx);
-        if !queued {
+        drop((tx, rx));
+        if queue_full {
             self.reject(stream, RpcError::overloaded("link control queue is full"));
         }
         None
@@ -595,83 +567,61 @@ impl Mux {
         stream: StreamId,
         reply: Bytes,
     ) -> Result<(), ProtocolViolation> {
-        let (response_tx, opened) = {
-            let mut table = self.table();
-            // An unknown ID means that the open was canceled locally.
-            let Some(entry) = table.streams.get_mut(&stream) else {
-                return Ok(());
-            };
-            if !matches!(entry.state, StreamState::PendingOutbound(_)) {
-                return Err(ProtocolViolation("accept without a pending open"));
-            }
-            let StreamState::PendingOutbound(pending) =
-                std::mem::replace(&mut entry.state, StreamState::Open)
-            else {
-                return Ok(());
-            };
-            let (tx, rx, shared) =
-                stream_adapter::create_stream(self, stream, &pending.context, pending.deadline);
-            entry.queue = Some(shared.queue);
-            entry.credits = Some(shared.credits);
-            (
-                pending.response_tx,
-                OpenedStream {
-                    reply,
-                    tx,
-                    rx: rx.with_default_inactivity_timeout(&pending.context),
-                },
-            )
+        let mut table = self.table();
+        // An unknown ID means that the open was canceled locally.
+        let Some(entry) = table.streams.get_mut(&stream) else {
+            return Ok(());
         };
+        if !matches!(entry.state, StreamState::PendingOutbound(_)) {
+            return Err(ProtocolViolation("accept without a pending open"));
+        }
+        let StreamState::PendingOutbound(pending) =
+            std::mem::replace(&mut entry.state, StreamState::Open)
+        else {
+            return Ok(());
+        };
+        let (tx, rx, open_entry) =
+            stream_adapter::create_stream(self, stream, &pending.context, pending.deadline);
+        *entry = open_entry;
+        drop(table);
+        let rx = rx.with_default_inactivity_timeout(&pending.context);
+        let opened = OpenedStream { reply, tx, rx };
         // If the caller is gone, dropping the halves cancels the stream. This must happen outside
         // the lock.
-        response_tx.send(Ok(opened)).ok();
+        pending.response_tx.send(Ok(opened)).ok();
         Ok(())
     }
 
     fn on_reject(&self, stream: StreamId, error: RpcError) -> Result<(), ProtocolViolation> {
-        let pending = {
-            let mut table = self.table();
-            // An unknown ID means that the open was canceled locally.
-            let Some(entry) = table.streams.get(&stream) else {
-                return Ok(());
-            };
-            if !matches!(entry.state, StreamState::PendingOutbound(_)) {
-                return Err(ProtocolViolation("reject without a pending open"));
-            }
-            let entry = table.streams.remove(&stream);
-            table.on_stream_removed(&self.write_queue);
-            entry
-        };
-        if let Some(StreamEntry {
-            state: StreamState::PendingOutbound(pending),
-            ..
-        }) = pending
-        {
-            pending
-                .response_tx
-                .send(Err(OpenError::Stream(StreamError::Rejected(error))))
-                .ok();
+        let mut table = self.table();
+        match table.state(stream) {
+            Some(StreamState::PendingOutbound(_)) => {}
+            Some(_) => return Err(ProtocolViolation("reject without a pending open")),
+            // The open was canceled locally.
+            None => return Ok(()),
+        }
+        let entry = table.streams.remove(&stream);
+        table.on_stream_removed(&self.write_queue);
+        drop(table);
+        if let Some(StreamState::PendingOutbound(pending)) = entry.map(|entry| entry.state) {
+            let error = OpenError::Stream(StreamError::Rejected(error));
+            pending.response_tx.send(Err(error)).ok();
         }
         Ok(())
     }
 
     fn on_cancel(&self, stream: StreamId) {
-        let credits = {
-            let mut table = self.table();
-            match table.streams.get(&stream) {
-                Some(StreamEntry {
-                    state: StreamState::PendingInbound,
-                    ..
-                }) => {
-                    table.streams.remove(&stream);
-                    table.on_stream_removed(&self.write_queue);
-                    return;
-                }
-                Some(entry) => entry.credits.clone(),
-                None => None,
-            }
+        let mut table = self.table();
+        let Some(entry) = table.streams.get(&stream) else {
+            return;
         };
-        credits.inspect(|credits| credits.stop(StreamError::Cancelled));
+        if matches!(entry.state, StreamState::PendingInbound) {
+            table.streams.remove(&stream);
+            table.on_stream_removed(&self.write_queue);
+        } else if let Some(credits) = entry.credits.clone() {
+            drop(table);
+            credits.stop(StreamError::Cancelled);
+        }
     }
 
     /// Closes the inbound direction of a stream.

@@ -6,31 +6,29 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::RwLock;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use starling_ids::{Incarnation, NodeId};
 use starling_metrics::Metric;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
 use super::actor::{Link, LinkArgs};
 use super::handshake::{EstablishedLink, HandshakeError, client_handshake};
+use super::layer::LinkLayer;
 use super::mux::{LinkExit, Mux};
-use super::timeouts::LinkTimeouts;
 use crate::error::StreamError;
 use crate::limits;
-use crate::record::{NodeView, Snapshot};
-use crate::security::{Alpn, ClusterTls};
-use crate::supervision::{
-    FailureSignal, Handle, Restart, SupervisorError, SupervisorHandle, TaskSpawner, child,
-};
-use crate::transport::stream::Endpoints;
+use crate::record::NodeView;
+use crate::security::Alpn;
+use crate::supervision::{FailureSignal, Handle, Restart, SupervisorError, child};
 use crate::transport::wire::{CloseReason, Hello, PeerKind};
 
-/// Initial and maximum redial delay.
-const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
+const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
 pub(crate) type DialResult = Result<Arc<Mux>, StreamError>;
 /// Called when a node becomes reachable or unreachable.
@@ -61,7 +59,7 @@ pub(crate) struct LinkRegistry(Arc<RwLock<HashMap<NodeId, Vec<Arc<Mux>>>>>);
 impl LinkRegistry {
     /// Returns the newest open link to this incarnation.
     pub(crate) fn get(&self, node: &NodeId, incarnation: Incarnation) -> Option<Arc<Mux>> {
-        let links = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let links = self.0.read();
         let candidates = links
             .get(node)?
             .iter()
@@ -70,25 +68,19 @@ impl LinkRegistry {
     }
 
     fn all(&self, node: &NodeId) -> Vec<Arc<Mux>> {
-        self.0
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(node)
-            .cloned()
-            .unwrap_or_default()
+        self.0.read().get(node).cloned().unwrap_or_default()
     }
 
     fn insert(&self, mux: Arc<Mux>) {
         self.0
             .write()
-            .unwrap_or_else(PoisonError::into_inner)
             .entry(mux.peer.clone())
             .or_default()
             .push(mux);
     }
 
     fn remove(&self, mux: &Mux) {
-        let mut links = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut links = self.0.write();
         if let Some(list) = links.get_mut(&mux.peer) {
             list.retain(|existing| existing.id != mux.id);
             if list.is_empty() {
@@ -98,25 +90,10 @@ impl LinkRegistry {
     }
 }
 
-#[derive(Clone)]
-pub(crate) struct LinkPoolArgs {
-    pub(crate) hello: Hello,
-    pub(crate) tls: ClusterTls,
-    pub(crate) timeouts: LinkTimeouts,
-    pub(crate) endpoints: Endpoints,
-    pub(crate) handlers: TaskSpawner,
-    pub(crate) snapshots: watch::Receiver<Arc<Snapshot>>,
-    pub(crate) on_reachability: ReachabilityCallback,
-    pub(crate) registry: LinkRegistry,
-    /// Parent of the Link actors.
-    pub(crate) parent: SupervisorHandle,
-    pub(crate) handle: Handle<LinkPoolMsg>,
-}
-
 pub(crate) struct LinkPool;
 
 pub(crate) struct State {
-    args: LinkPoolArgs,
+    layer: LinkLayer,
     dials: HashMap<NodeId, Vec<oneshot::Sender<DialResult>>>,
     /// Consecutive dial failures per unreachable node.
     unreachable: HashMap<NodeId, u32>,
@@ -126,15 +103,15 @@ pub(crate) struct State {
 impl Actor for LinkPool {
     type Msg = LinkPoolMsg;
     type State = State;
-    type Arguments = LinkPoolArgs;
+    type Arguments = LinkLayer;
 
     async fn pre_start(
         &self,
         _myself: ActorRef<LinkPoolMsg>,
-        args: LinkPoolArgs,
+        layer: LinkLayer,
     ) -> Result<State, ActorProcessingErr> {
         Ok(State {
-            args,
+            layer,
             dials: HashMap::new(),
             unreachable: HashMap::new(),
             tasks: JoinSet::new(),
@@ -176,7 +153,7 @@ impl State {
         incarnation: Incarnation,
         waiter: oneshot::Sender<DialResult>,
     ) {
-        if let Some(mux) = self.args.registry.get(&node, incarnation) {
+        if let Some(mux) = self.layer.registry.get(&node, incarnation) {
             waiter.send(Ok(mux)).ok();
             return;
         }
@@ -200,12 +177,12 @@ impl State {
         };
         let hello = Hello {
             target: Some((node.clone(), incarnation)),
-            ..self.args.hello.clone()
+            ..self.layer.args.hello.clone()
         };
-        let tls = self.args.tls.clone();
-        let dial_timeout = self.args.timeouts.dial_timeout;
+        let tls = self.layer.args.tls.clone();
+        let dial_timeout = self.layer.args.timeouts.dial_timeout;
         let myself = myself.clone();
-        let mut snapshots = self.args.snapshots.clone();
+        let mut snapshots = self.layer.args.snapshots.clone();
         self.tasks.spawn(FailureSignal::new(&myself).monitor(async move {
             let connect = async {
                 let connection = tls.connect(address, Some(&node), Alpn::Link, dial_timeout).await?;
@@ -225,11 +202,9 @@ impl State {
     }
 
     fn resolve(&self, node: &NodeId) -> Option<(SocketAddr, Incarnation)> {
-        self.args
-            .snapshots
-            .borrow()
-            .node(node)
-            .map(|view| (view.record.address, view.record.incarnation))
+        let snapshot = self.layer.args.snapshots.borrow();
+        let record = &snapshot.node(node)?.record;
+        Some((record.address, record.incarnation))
     }
 
     async fn on_dialed(&mut self, node: NodeId, established: EstablishedLink) {
@@ -262,21 +237,18 @@ impl State {
         }
         let failures = self.unreachable.entry(node.clone()).or_insert(0);
         *failures = failures.saturating_add(1);
-        let delay = BACKOFF_RANGE
-            .0
+        let delay = INITIAL_BACKOFF
             .saturating_mul(1 << failures.saturating_sub(1).min(16))
-            .min(BACKOFF_RANGE.1);
+            .min(MAX_BACKOFF);
         // Jitter avoids a thundering herd when the node recovers.
         let delay = delay.mul_f64(rand::random_range(0.5..1.0));
         tracing::debug!(%node, %error, retry_ms = delay.as_millis() as u64, "dial failed");
-        (self.args.on_reachability)(&node, incarnation, false);
-        self.notify_waiters(
-            &node,
-            &Err(StreamError::Connect {
-                node: node.clone(),
-                reason: error.to_string(),
-            }),
-        );
+        (self.layer.args.on_reachability)(&node, incarnation, false);
+        let error = StreamError::Connect {
+            node: node.clone(),
+            reason: error.to_string(),
+        };
+        self.notify_waiters(&node, &Err(error));
         let myself = myself.clone();
         self.tasks
             .spawn(FailureSignal::new(&myself).monitor(async move {
@@ -291,9 +263,9 @@ impl State {
         }
     }
 
-    fn notify_waiters(&mut self, node: &NodeId, notify_waiters: &DialResult) {
+    fn notify_waiters(&mut self, node: &NodeId, result: &DialResult) {
         for waiter in self.dials.remove(node).into_iter().flatten() {
-            waiter.send(notify_waiters.clone()).ok();
+            waiter.send(result.clone()).ok();
         }
     }
 
@@ -302,30 +274,23 @@ impl State {
         &mut self,
         established: EstablishedLink,
     ) -> Result<Arc<Mux>, SupervisorError> {
-        let EstablishedLink {
-            connection,
-            decoder,
-            peer,
-            is_dialer,
-        } = established;
-        let mux = Mux::new(
-            &peer,
-            is_dialer,
-            self.args.endpoints.clone(),
-            self.args.handlers.clone(),
-        );
+        let peer = established.peer;
+        let connection = established.connection;
+        let endpoints = self.layer.args.endpoints.clone();
+        let handlers = self.layer.args.handlers.clone();
+        let mux = Mux::new(&peer, established.is_dialer, endpoints, handlers);
         let is_node = peer.party == PeerKind::Node;
-        let key_removed = Box::pin(self.args.tls.wait_for_revocation(&connection));
+        let key_removed = Box::pin(self.layer.args.tls.wait_for_revocation(&connection));
         let mut args = Some(LinkArgs {
             mux: mux.clone(),
             connection,
-            decoder,
-            timeouts: self.args.timeouts,
+            decoder: established.decoder,
+            timeouts: self.layer.args.timeouts,
             key_removed,
-            pool: self.args.handle.clone(),
+            pool: self.layer.pool.clone(),
         });
         let others = if is_node {
-            self.args.registry.all(&peer.node)
+            self.layer.registry.all(&peer.node)
         } else {
             Vec::new()
         };
@@ -335,22 +300,17 @@ impl State {
             (false, _) => format!("client~{}", mux.id),
         };
         if is_node {
-            self.args.registry.insert(mux.clone());
+            self.layer.registry.insert(mux.clone());
         }
-        let spec = child(
-            name,
-            "link",
-            Restart::Temporary,
-            &Handle::new(),
-            move || (Link, args.take()),
-        );
-        if let Err(error) = self.args.parent.add(spec).await {
-            self.args.registry.remove(&mux);
+        let factory = move || (Link, args.take());
+        let spec = child(name, "link", Restart::Temporary, &Handle::new(), factory);
+        if let Err(error) = self.layer.supervisor.add(spec).await {
+            self.layer.registry.remove(&mux);
             return Err(error);
         }
         if is_node {
             self.unreachable.remove(&peer.node);
-            (self.args.on_reachability)(&peer.node, peer.incarnation, true);
+            (self.layer.args.on_reachability)(&peer.node, peer.incarnation, true);
             others
                 .iter()
                 .for_each(|other| self.deduplicate(other, &mux));
@@ -371,16 +331,14 @@ impl State {
             // Queue `Goodbye` first, because a terminated link sends nothing. The old incarnation
             // may only be frozen and would otherwise keep waiting for credits.
             stale.close(CloseReason::Leaving);
-            stale.terminate(&LinkExit {
-                reason: format!("the node is in incarnation {} now", current.incarnation).into(),
-                graceful: false,
-            });
+            let reason = format!("the node is in incarnation {} now", current.incarnation);
+            stale.terminate(&LinkExit::error(reason));
             return;
         }
         // After a simultaneous dial, keep the link dialed by the node with the lower name.
         // Otherwise the redial implies that the old link is half-open.
         let simultaneous = old.is_dialer != new.is_dialer && old.age() < limits::HANDSHAKE_TIMEOUT;
-        let old_dialed_by_lower = old.is_dialer == (self.args.hello.node < old.peer);
+        let old_dialed_by_lower = old.is_dialer == (self.layer.args.hello.node < old.peer);
         if simultaneous && old_dialed_by_lower {
             new.close(CloseReason::Duplicate)
         } else {
@@ -388,19 +346,23 @@ impl State {
         }
     }
 
-    fn on_closed(&mut self, myself: &ActorRef<LinkPoolMsg>, mux: &Mux, on_closed: &LinkExit) {
-        self.args.registry.remove(mux);
+    fn on_closed(&mut self, myself: &ActorRef<LinkPoolMsg>, mux: &Mux, exit: &LinkExit) {
+        self.layer.registry.remove(mux);
         let is_current = self
             .resolve(&mux.peer)
             .is_some_and(|(_, incarnation)| incarnation == mux.incarnation);
-        if on_closed.graceful
+        if exit.graceful
             || !is_current
-            || self.args.registry.get(&mux.peer, mux.incarnation).is_some()
+            || self
+                .layer
+                .registry
+                .get(&mux.peer, mux.incarnation)
+                .is_some()
         {
             return;
         }
-        tracing::info!(peer = %mux.peer, reason = %on_closed.reason, "link broken");
-        (self.args.on_reachability)(&mux.peer, mux.incarnation, false);
+        tracing::info!(peer = %mux.peer, reason = %exit.reason, "link broken");
+        (self.layer.args.on_reachability)(&mux.peer, mux.incarnation, false);
         self.unreachable.entry(mux.peer.clone()).or_insert(0);
         self.retry(myself, mux.peer.clone());
     }

@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::mux::Mux;
+use super::stream_table::{StreamEntry, StreamState};
 use crate::error::StreamError;
 use crate::transport::stream::gauges::OpenGuard;
 use crate::transport::stream::receive_queue::{ReceiveQueue, StreamEnd};
@@ -17,70 +18,55 @@ use crate::transport::stream::sender::FrameSink;
 use crate::transport::stream::{Context, StreamRx, StreamTx};
 use crate::transport::wire::{FailReason, Frame, StreamId};
 
-/// Per-stream state that the stream table shares with the two halves.
-pub(super) struct SharedStreamState {
-    pub(super) queue: Arc<ReceiveQueue>,
-    pub(super) credits: Arc<SendCredits>,
-}
-
+/// Returns the halves of an accepted stream and its table entry.
 pub(super) fn create_stream(
     mux: &Arc<Mux>,
     stream: StreamId,
     context: &Context,
     deadline: Option<Instant>,
-) -> (StreamTx, StreamRx, SharedStreamState) {
+) -> (StreamTx, StreamRx, StreamEntry) {
     // Each side allocates stream IDs in steps of two.
     let queue = ReceiveQueue::staggered(stream / 2);
     let credits = SendCredits::new(context, mux.window);
     let open_guard = OpenGuard::new(context);
-    let sink = Arc::new(LinkSink {
+    let link = Arc::new(LinkStream {
         mux: mux.clone(),
         stream,
     });
-    let feedback = Arc::new(LinkFeedback {
-        mux: mux.clone(),
-        stream,
-    });
-    let tx = StreamTx::new(sink, credits.clone(), deadline, open_guard.clone());
-    let rx = StreamRx::new(queue.clone(), feedback, deadline, open_guard);
-    (tx, rx, SharedStreamState { queue, credits })
-}
-
-/// Drops the halves of a stream that was never established. The peer ignores the resulting frames.
-pub(super) fn discard(tx: StreamTx, rx: StreamRx) {
-    drop((tx, rx));
+    let tx = StreamTx::new(link.clone(), credits.clone(), deadline, open_guard.clone());
+    let rx = StreamRx::new(queue.clone(), link, deadline, open_guard);
+    let entry = StreamEntry {
+        state: StreamState::Open,
+        queue: Some(queue),
+        credits: Some(credits),
+    };
+    (tx, rx, entry)
 }
 
 #[derive(Debug)]
-struct LinkSink {
+struct LinkStream {
     mux: Arc<Mux>,
     stream: StreamId,
 }
 
-impl FrameSink for LinkSink {
+impl FrameSink for LinkStream {
     fn max_payload(&self) -> usize {
         self.mux.max_payload
     }
 
     fn reserve(&self, len: usize) -> BoxFuture<'_, Result<(), StreamError>> {
         async move {
-            match self.mux.write_capacity.acquire_many(permits_for(len)).await {
-                Ok(permit) => {
-                    permit.forget();
-                    Ok(())
-                }
-                Err(_) => Err(StreamError::Broken("link closed".to_owned())),
-            }
+            let permit = self.mux.write_capacity.acquire_many(permits_for(len)).await;
+            let permit = permit.map_err(|_| StreamError::Broken("link closed".to_owned()))?;
+            permit.forget();
+            Ok(())
         }
         .boxed()
     }
 
     fn try_reserve(&self, len: usize) -> bool {
-        self.mux
-            .write_capacity
-            .try_acquire_many(permits_for(len))
-            .map(|permit| permit.forget())
-            .is_ok()
+        let permit = self.mux.write_capacity.try_acquire_many(permits_for(len));
+        permit.map(|permit| permit.forget()).is_ok()
     }
 
     fn push(&self, frame: Bytes) {
@@ -107,13 +93,7 @@ impl FrameSink for LinkSink {
     }
 }
 
-#[derive(Debug)]
-struct LinkFeedback {
-    mux: Arc<Mux>,
-    stream: StreamId,
-}
-
-impl ReceiverFeedback for LinkFeedback {
+impl ReceiverFeedback for LinkStream {
     fn credit(&self, amount: u32) {
         self.mux.write_queue.push_control(&Frame::Credit {
             stream: self.stream,

@@ -89,6 +89,10 @@ impl StreamTable {
         }
     }
 
+    pub(super) fn state(&self, stream: StreamId) -> Option<&StreamState> {
+        self.streams.get(&stream).map(|entry| &entry.state)
+    }
+
     /// Queues a frame for its receiver. Returns whether unread data is due for a recount.
     pub(super) fn deliver(
         &mut self,
@@ -116,10 +120,8 @@ impl StreamTable {
 
     /// Applies credits returned by the peer.
     pub(super) fn credit(&self, stream: StreamId, amount: u32) {
-        if let Some(credits) = self
-            .streams
-            .get(&stream)
-            .and_then(|entry| entry.credits.as_ref())
+        if let Some(entry) = self.streams.get(&stream)
+            && let Some(credits) = &entry.credits
         {
             credits.grant(amount);
         }
@@ -130,10 +132,7 @@ impl StreamTable {
     pub(super) fn select_streams_to_abort(&mut self) -> Vec<StreamId> {
         self.bytes_since_recount = 0;
         let backlog = |(stream, entry): (&StreamId, &StreamEntry)| {
-            entry
-                .queue
-                .as_ref()
-                .map(|queue| (queue.unread_bytes(), *stream))
+            Some((entry.queue.as_ref()?.unread_bytes(), *stream))
         };
         let mut backlogs: Vec<(usize, StreamId)> =
             self.streams.iter().filter_map(backlog).collect();
@@ -154,10 +153,8 @@ impl StreamTable {
     }
 
     pub(super) fn remove_if_closed(&mut self, stream: StreamId, write_queue: &WriteQueue) {
-        if self
-            .streams
-            .get(&stream)
-            .is_some_and(StreamEntry::is_closed)
+        if let Some(entry) = self.streams.get(&stream)
+            && entry.is_closed()
         {
             self.streams.remove(&stream);
             self.on_stream_removed(write_queue);
@@ -174,10 +171,7 @@ impl StreamTable {
     }
 
     pub(super) fn send_goodbye(&mut self, reason: CloseReason, write_queue: &WriteQueue) {
-        self.exit = Some(LinkExit {
-            reason: format!("closed locally: {reason:?}").into(),
-            graceful: true,
-        });
+        self.exit = Some(LinkExit::graceful(format!("closed locally: {reason:?}")));
         write_queue.push_goodbye(reason);
     }
 }

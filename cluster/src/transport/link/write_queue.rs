@@ -20,6 +20,7 @@ const ZERO_COPY_THRESHOLD: usize = 8 << 10;
 const CONTROL_HEADROOM: usize = 1 << 20;
 const MAX_SPARE_BUFFERS: usize = 2;
 
+#[derive(Default)]
 pub(super) struct WriteQueue {
     state: Mutex<State>,
 }
@@ -97,18 +98,21 @@ impl WriteBatch {
         }
     }
 
+    fn push(&mut self, chunk: Chunk) {
+        self.bytes += chunk.bytes.as_slice().len();
+        self.chunks.push(chunk);
+    }
+
+    fn reserved_bytes(&self) -> usize {
+        self.chunks.iter().map(|chunk| chunk.reserved_bytes).sum()
+    }
+
     pub(super) fn len(&self) -> usize {
         self.bytes
     }
 }
 
 impl WriteQueue {
-    pub(super) fn new() -> Self {
-        Self {
-            state: Mutex::default(),
-        }
-    }
-
     /// Queues a data frame. The caller must already have reserved capacity.
     pub(super) fn push_data(&self, stream: StreamId, payload: Bytes, reserved_bytes: usize) {
         let mut state = self.lock();
@@ -212,20 +216,14 @@ impl WriteQueue {
         state.waker = None;
         state.wake_threshold = 0;
         batch.frames = std::mem::take(&mut state.frames);
-        let State {
-            control,
-            data,
-            spares,
-            goodbye,
-            ..
-        } = &mut *state;
-        if control.drain_into(batch, spares) {
-            batch.control_bytes = batch.bytes - batch.reserved_bytes();
-            data.drain_into(batch, spares);
-        } else {
-            batch.control_bytes = batch.bytes - batch.reserved_bytes();
+        let state = &mut *state;
+        let control_drained = state.control.drain_into(batch, &mut state.spares);
+        batch.control_bytes = batch.bytes - batch.reserved_bytes();
+        if control_drained {
+            state.data.drain_into(batch, &mut state.spares);
         }
-        if let (true, Some(reason)) = (control.is_empty() && data.is_empty(), goodbye.clone()) {
+        let drained = state.control.is_empty() && state.data.is_empty();
+        if drained && let Some(reason) = state.goodbye.clone() {
             let mut bytes = BytesMut::new();
             encode_header(&Frame::Goodbye(reason), &mut bytes);
             batch.push(Chunk {
@@ -291,9 +289,9 @@ impl FrameBuffer {
     }
 
     /// Appends a frame and returns its encoded size.
-    fn push_frame(&mut self, push_frame: &Frame, reserved_bytes: usize) -> usize {
+    fn push_frame(&mut self, frame: &Frame, reserved_bytes: usize) -> usize {
         let before = self.current.len();
-        let payload = encode_header(push_frame, &mut self.current);
+        let payload = encode_header(frame, &mut self.current);
         let header_len = self.current.len() - before;
         let payload = payload.unwrap_or_default();
         let len = header_len + payload.len();
@@ -302,9 +300,9 @@ impl FrameBuffer {
     }
 
     /// Appends the payload for the most recently appended header.
-    fn push_payload(&mut self, push_payload: Bytes, reserved_bytes: usize) {
-        if push_payload.len() < ZERO_COPY_THRESHOLD {
-            self.current.extend_from_slice(&push_payload);
+    fn push_payload(&mut self, payload: Bytes, reserved_bytes: usize) {
+        if payload.len() < ZERO_COPY_THRESHOLD {
+            self.current.extend_from_slice(&payload);
             self.reserved_bytes += reserved_bytes;
             if self.current.len() >= limits::WRITE_BATCH_BYTES {
                 self.seal();
@@ -312,7 +310,7 @@ impl FrameBuffer {
         } else {
             self.seal();
             self.sealed.push_back(Chunk {
-                bytes: ChunkData::Payload(push_payload),
+                bytes: ChunkData::Payload(payload),
                 reserved_bytes,
             });
         }
@@ -351,17 +349,6 @@ impl FrameBuffer {
             });
         }
         true
-    }
-}
-
-impl WriteBatch {
-    fn push(&mut self, chunk: Chunk) {
-        self.bytes += chunk.bytes.as_slice().len();
-        self.chunks.push(chunk);
-    }
-
-    fn reserved_bytes(&self) -> usize {
-        self.chunks.iter().map(|chunk| chunk.reserved_bytes).sum()
     }
 }
 
@@ -419,7 +406,7 @@ mod tests {
 
     #[test]
     fn control_precedes_data_and_order_is_preserved() {
-        let queue = WriteQueue::new();
+        let queue = WriteQueue::default();
         let large = data(1, 3 * limits::WRITE_BATCH_BYTES);
         for frame in [
             data(1, 3),
@@ -455,7 +442,7 @@ mod tests {
 
     #[test]
     fn control_frame_skips_data_backlog() {
-        let queue = WriteQueue::new();
+        let queue = WriteQueue::default();
         for _ in 0..100 {
             push(&queue, data(1, 4000));
         }
@@ -473,7 +460,7 @@ mod tests {
 
     #[test]
     fn goodbye_is_the_final_frame() {
-        let queue = WriteQueue::new();
+        let queue = WriteQueue::default();
         push(&queue, data(1, 3));
         queue.push_goodbye(CloseReason::Idle);
         push(&queue, Frame::Ping(1));
@@ -486,7 +473,7 @@ mod tests {
 
     #[test]
     fn control_queue_is_bounded() {
-        let queue = WriteQueue::new();
+        let queue = WriteQueue::default();
         let reply = Bytes::from(vec![0; 1 << 20]);
         let accept = |stream| Frame::Accept {
             stream,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use parking_lot::RwLock;
 use starling_ids::{EndpointName, NodeId, suggest};
 
 use super::{Context, RpcError, StreamRx, StreamTx};
@@ -32,14 +33,10 @@ pub struct IncomingStream {
 type RespondFn = Box<dyn FnOnce(Result<Bytes, RpcError>) -> Option<(StreamTx, StreamRx)> + Send>;
 
 /// One-shot responder for an [`IncomingStream`].
+#[derive(derive_more::Debug)]
+#[debug("Acceptor")]
 pub struct Acceptor {
     respond: Option<RespondFn>,
-}
-
-impl std::fmt::Debug for Acceptor {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Acceptor")
-    }
 }
 
 impl Acceptor {
@@ -78,26 +75,21 @@ impl Drop for Acceptor {
 }
 
 /// The endpoints of this node, shared by links and local opens. Cheap to clone.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, derive_more::Debug)]
+#[debug("Endpoints")]
 pub struct Endpoints {
-    table: Arc<std::sync::RwLock<HashMap<EndpointName, Arc<dyn StreamHandler>>>>,
-}
-
-impl std::fmt::Debug for Endpoints {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Endpoints")
-    }
+    table: Arc<RwLock<HashMap<EndpointName, Arc<dyn StreamHandler>>>>,
 }
 
 impl Endpoints {
     /// Registers or replaces a handler.
     pub fn serve(&self, name: EndpointName, handler: Arc<dyn StreamHandler>) {
-        self.write().insert(name, handler);
+        self.table.write().insert(name, handler);
     }
 
     /// Registers a handler, or returns `false` if the name is in use.
     pub fn try_serve(&self, name: EndpointName, handler: Arc<dyn StreamHandler>) -> bool {
-        match self.write().entry(name) {
+        match self.table.write().entry(name) {
             std::collections::hash_map::Entry::Occupied(_) => false,
             std::collections::hash_map::Entry::Vacant(entry) => {
                 entry.insert(handler);
@@ -108,24 +100,17 @@ impl Endpoints {
 
     /// Unregisters a handler. Later opens fail with `NotFound`.
     pub fn remove(&self, name: &EndpointName) {
-        self.write().remove(name);
+        self.table.write().remove(name);
     }
 
     /// Returns the handler for `name`.
     pub fn get(&self, name: &EndpointName) -> Option<Arc<dyn StreamHandler>> {
-        self.table
-            .read()
-            .unwrap_or_else(std::sync::PoisonError::into_inner)
-            .get(name)
-            .cloned()
+        self.table.read().get(name).cloned()
     }
 
     /// Builds the error for an unknown endpoint, suggesting similar names from the same namespace.
     pub fn not_found(&self, name: &EndpointName) -> RpcError {
-        let table = self
-            .table
-            .read()
-            .unwrap_or_else(std::sync::PoisonError::into_inner);
+        let table = self.table.read();
         let namespace = |name: &EndpointName| name.as_str().split('/').next().map(str::to_owned);
         let requested = namespace(name);
         let names = table
@@ -138,13 +123,5 @@ impl Endpoints {
             suggest::hint(name.as_str(), names, "")
         };
         RpcError::not_found(format!("no endpoint {name} on this node{hint}"))
-    }
-
-    fn write(
-        &self,
-    ) -> std::sync::RwLockWriteGuard<'_, HashMap<EndpointName, Arc<dyn StreamHandler>>> {
-        self.table
-            .write()
-            .unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 }

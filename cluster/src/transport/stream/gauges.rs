@@ -9,13 +9,9 @@ use starling_metrics::Metric;
 use super::Context;
 
 /// Counts a stream as open until both halves are dropped.
+#[derive(derive_more::Debug)]
+#[debug("OpenGuard")]
 pub(crate) struct OpenGuard(Gauge);
-
-impl std::fmt::Debug for OpenGuard {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("OpenGuard")
-    }
-}
 
 impl OpenGuard {
     pub(crate) fn new(context: &Context) -> Arc<Self> {
@@ -37,19 +33,11 @@ impl Drop for OpenGuard {
 }
 
 /// Tracks a sender's outstanding credits in bytes. Subscriptions are excluded.
+#[derive(derive_more::Debug)]
+#[debug("CreditGauge({})", self.outstanding.load(Ordering::Relaxed))]
 pub(crate) struct CreditGauge {
     gauge: Option<Gauge>,
     outstanding: AtomicI64,
-}
-
-impl std::fmt::Debug for CreditGauge {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(
-            f,
-            "CreditGauge({})",
-            self.outstanding.load(Ordering::Relaxed)
-        )
-    }
 }
 
 impl CreditGauge {

@@ -71,40 +71,18 @@ fn stream_pair(
 ) -> ((StreamTx, StreamRx), (StreamTx, StreamRx)) {
     let client_guard = OpenGuard::new(context);
     let server_guard = OpenGuard::new(context);
-    let client_credits = SendCredits::new(context, FlowWindow::LOCAL);
-    let server_credits = SendCredits::new(context, FlowWindow::LOCAL);
-    let to_server = ReceiveQueue::new();
-    let to_client = ReceiveQueue::new();
-    let client = (
-        StreamTx::new(
-            Arc::new(LocalSink(to_server.clone())),
-            client_credits.clone(),
-            deadline,
-            client_guard.clone(),
-        ),
-        StreamRx::new(
-            to_client.clone(),
-            Arc::new(LocalFeedback(server_credits.clone())),
-            deadline,
-            client_guard,
-        )
-        .with_default_inactivity_timeout(context),
-    );
-    let server = (
-        StreamTx::new(
-            Arc::new(LocalSink(to_client)),
-            server_credits,
-            deadline,
-            server_guard.clone(),
-        ),
-        StreamRx::new(
-            to_server,
-            Arc::new(LocalFeedback(client_credits)),
-            deadline,
-            server_guard,
-        ),
-    );
-    (client, server)
+    let channel = |tx_guard, rx_guard| {
+        let credits = SendCredits::new(context, FlowWindow::LOCAL);
+        let queue = ReceiveQueue::new();
+        let sink = Arc::new(LocalSink(queue.clone()));
+        let tx = StreamTx::new(sink, credits.clone(), deadline, tx_guard);
+        let rx = StreamRx::new(queue, Arc::new(LocalFeedback(credits)), deadline, rx_guard);
+        (tx, rx)
+    };
+    let (client_tx, server_rx) = channel(client_guard.clone(), server_guard.clone());
+    let (server_tx, client_rx) = channel(server_guard, client_guard);
+    let client_rx = client_rx.with_default_inactivity_timeout(context);
+    ((client_tx, client_rx), (server_tx, server_rx))
 }
 
 /// Opens a stream to an endpoint of this node.

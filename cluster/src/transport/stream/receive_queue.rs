@@ -115,11 +115,7 @@ impl ReceiveQueue {
         }
         state.closed = true;
         state.end = Some(end);
-        let dropped = if discard_unread {
-            state.drop_frames()
-        } else {
-            VecDeque::new()
-        };
+        let dropped = discard_unread.then(|| state.drop_frames());
         let waker = state.waker.take();
         drop(state);
         drop(dropped);
@@ -141,14 +137,9 @@ impl ReceiveQueue {
                 state.frames = VecDeque::new();
             }
             // Free the window before notifying the sender, so that its next frames fit.
-            let threshold_reached =
-                state.pending_credit + state.stagger >= FlowWindow::LOCAL.update_threshold();
-            let credit = if threshold_reached {
-                std::mem::take(&mut state.pending_credit)
-            } else {
-                0
-            };
-            if threshold_reached {
+            let mut credit = 0;
+            if state.pending_credit + state.stagger >= FlowWindow::LOCAL.update_threshold() {
+                credit = std::mem::take(&mut state.pending_credit);
                 state.stagger = 0;
             }
             state.window_used -= credit;

@@ -60,16 +60,13 @@ impl StreamRx {
         deadline: Option<Instant>,
         open_guard: Arc<OpenGuard>,
     ) -> Self {
-        let inactivity_timeout = None;
-        let waiting_since = None;
-        let timer = None;
         Self {
             queue,
             feedback,
             deadline,
-            inactivity_timeout,
-            waiting_since,
-            timer,
+            inactivity_timeout: None,
+            waiting_since: None,
+            timer: None,
             wait_restarted: false,
             finished: false,
             _open_guard: open_guard,
@@ -131,39 +128,29 @@ impl StreamRx {
         let Some((expires_at, error)) = self.next_timeout() else {
             return Poll::Pending;
         };
-        match self.poll_timer(expires_at, cx) {
-            Poll::Ready(())
-                if error != StreamError::Deadline
-                    && !self.wait_restarted
-                    && expires_at.elapsed() >= SUSPENSION_THRESHOLD =>
-            {
-                // No frame could arrive during the suspension, so restart the inactivity timeout.
-                self.wait_restarted = true;
-                self.waiting_since = None;
-                self.poll(cx)
-            }
-            Poll::Ready(()) => Poll::Ready(Err(error)),
-            Poll::Pending => Poll::Pending,
+        ready!(self.poll_timer(expires_at, cx));
+        let suspended = expires_at.elapsed() >= SUSPENSION_THRESHOLD;
+        if suspended && error != StreamError::Deadline && !self.wait_restarted {
+            // No frame could arrive during the suspension, so restart the inactivity timeout.
+            self.wait_restarted = true;
+            self.waiting_since = None;
+            return self.poll(cx);
         }
+        Poll::Ready(Err(error))
     }
 
     /// Returns the earlier of the deadline and the inactivity timeout, with the matching error.
     fn next_timeout(&mut self) -> Option<(Instant, StreamError)> {
-        let inactive_at = match self.inactivity_timeout {
-            Some(timeout) => self
-                .waiting_since
-                .get_or_insert_with(Instant::now)
-                .checked_add(timeout),
-            None => None,
-        };
-        match (self.deadline, inactive_at) {
-            (Some(deadline), Some(inactive_at)) if inactive_at < deadline => {
-                Some((inactive_at, self.inactivity_error()))
+        if let Some(timeout) = self.inactivity_timeout {
+            let since = self.waiting_since.get_or_insert_with(Instant::now);
+            if let Some(inactive_at) = since.checked_add(timeout)
+                && self.deadline.is_none_or(|deadline| inactive_at < deadline)
+            {
+                let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+                return Some((inactive_at, StreamError::Inactive(timeout_ms)));
             }
-            (None, Some(inactive_at)) => Some((inactive_at, self.inactivity_error())),
-            (Some(deadline), _) => Some((deadline, StreamError::Deadline)),
-            (None, None) => None,
         }
+        Some((self.deadline?, StreamError::Deadline))
     }
 
     fn poll_timer(&mut self, expires_at: Instant, cx: &mut task::Context<'_>) -> Poll<()> {
@@ -199,17 +186,8 @@ impl StreamRx {
         Poll::Pending
     }
 
-    fn inactivity_error(&self) -> StreamError {
-        let timeout = self.inactivity_timeout.unwrap_or_default();
-        StreamError::Inactive(u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX))
-    }
-
     fn abort(&mut self, error: StreamError) -> StreamError {
-        count_broken(if error == StreamError::Deadline {
-            "deadline"
-        } else {
-            "inactive"
-        });
+        count_broken(error.label());
         self.feedback.cancel();
         self.queue.close_receiver();
         self.close();

@@ -58,11 +58,8 @@ const DATA_HEADER_LEN: usize = 4 + FIXED_HEADER_LEN;
 /// Appends the header of a data frame with a payload of `len` bytes.
 pub fn encode_data_header(stream: StreamId, len: usize, out: &mut BytesMut) {
     let mut header = [0; DATA_HEADER_LEN];
-    header[..4].copy_from_slice(
-        &u32::try_from(FIXED_HEADER_LEN + len)
-            .unwrap_or(u32::MAX)
-            .to_be_bytes(),
-    );
+    let length = u32::try_from(FIXED_HEADER_LEN + len).unwrap_or(u32::MAX);
+    header[..4].copy_from_slice(&length.to_be_bytes());
     header[4] = kind::DATA;
     header[5..].copy_from_slice(&stream.to_be_bytes());
     out.extend_from_slice(&header);

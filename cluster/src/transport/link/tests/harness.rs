@@ -218,7 +218,7 @@ impl TestNode {
 
     pub(super) fn open_streams(&self, to: &TestNode) -> usize {
         self.layer
-            .registry()
+            .registry
             .get(&to.name, to.incarnation)
             .map_or(0, |mux| mux.activity().0)
     }
