@@ -207,7 +207,8 @@ impl IndexHandle {
     /// Reports a routed prompt to the indexer if the worker publishes no KV events.
     ///
     /// The update is asynchronous and is dropped if the indexer is overloaded or restarting, which
-    /// can only cost a cache hit.
+    /// can only cost a cache hit. Until it is applied, the router predicts hits from its in-flight
+    /// prompts, as it does for workers whose KV events have not arrived yet.
     pub(crate) fn record_routed_prompt(
         &self,
         worker: &WorkerId,

@@ -4,6 +4,7 @@
 //! refills all buckets, adding one burst to the bound in [`super::quota`]. Clients fall back to
 //! their local share while the actor is down.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
@@ -13,6 +14,7 @@ use starling_cluster::transport::stream::RpcError;
 use starling_metrics::Metric;
 use starling_protocol::endpoints;
 use starling_sdk::Endpoint;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::quota::server::QuotaServer;
 use super::quota::{LeaseRequest, QuotaLease};
@@ -20,9 +22,12 @@ use super::quota::{LeaseRequest, QuotaLease};
 /// Timeout of the actor call. A grant normally takes microseconds.
 const GRANT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Mailbox bound. A request keeps its permit until it is handled, even if its caller times out.
+const MAX_QUEUED_REQUESTS: usize = 4_096;
+
 #[derive(Debug)]
 pub(crate) enum QuotaMsg {
-    Lease(LeaseRequest, RpcReplyPort<QuotaLease>),
+    Lease(LeaseRequest, RpcReplyPort<QuotaLease>, OwnedSemaphorePermit),
 }
 
 impl ractor::Message for QuotaMsg {}
@@ -56,7 +61,7 @@ impl Actor for QuotaActor {
         message: QuotaMsg,
         state: &mut QuotaActorState,
     ) -> Result<(), ActorProcessingErr> {
-        let QuotaMsg::Lease(request, reply) = message;
+        let QuotaMsg::Lease(request, reply, _permit) = message;
         let lease = state.server.grant(&request, state.started_at.elapsed());
         let outcome = match lease.tokens {
             0 => "empty",
@@ -74,11 +79,18 @@ impl Actor for QuotaActor {
 /// Registers the lease RPC handler.
 pub(crate) fn serve(mesh: &Mesh, handle: &Handle<QuotaMsg>) {
     let handle = handle.clone();
+    let permits = Arc::new(Semaphore::new(MAX_QUEUED_REQUESTS));
     lease_endpoint(mesh).serve_unlisted(move |request| {
         let handle = handle.clone();
+        let permit = permits.clone().try_acquire_owned();
         async move {
+            let permit =
+                permit.map_err(|_| RpcError::overloaded("too many queued quota requests"))?;
             let lease = handle
-                .call(|reply| QuotaMsg::Lease(request, reply), GRANT_TIMEOUT)
+                .call(
+                    |reply| QuotaMsg::Lease(request, reply, permit),
+                    GRANT_TIMEOUT,
+                )
                 .await;
             lease.map_err(|error| RpcError::unavailable(error.to_string()))
         }

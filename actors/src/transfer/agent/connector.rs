@@ -13,7 +13,7 @@ use starling_protocol::disagg::KvTransferRate;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::lease_guards::{ConsumerLease, ProducerLease};
-use super::message::AgentMsg;
+use super::message::{AgentMsg, OpenProducer};
 use crate::engine_handle::blocks::{BlockGuard, KvPoolInfo};
 use crate::engine_handle::handle::EngineHandle;
 use crate::transfer::lease::TransferPeer;
@@ -125,11 +125,13 @@ impl KvConnector {
         request: LeaseRequest,
     ) -> Result<ProducerLease, RpcError> {
         let permit = self.lease_permit()?;
-        let open = |reply| AgentMsg::OpenProducer {
-            kv: self.clone(),
-            request: Box::new(request),
-            permit,
-            reply,
+        let open = |reply| {
+            AgentMsg::OpenProducer(OpenProducer {
+                kv: self.clone(),
+                request: Box::new(request),
+                permit,
+                reply,
+            })
         };
         self.agent.call(open).await?
     }

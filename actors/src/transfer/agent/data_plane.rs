@@ -7,13 +7,12 @@ use std::sync::Arc;
 use ractor::{ActorRef, RpcReplyPort};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::TaskSpawner;
-use starling_engine::backend::KvMemory;
 use starling_kv_transport::{
     Fabric, FabricConfig, GrantToken, HostId, Region, RegionDescriptor, RegionId, Session,
     TransferError, TransportKind, TransportPreference,
 };
 
-use super::message::AgentMsg;
+use super::message::{AgentMsg, OpenProducer};
 
 /// Size at which the session cache is cleared. Leases keep the sessions that they are using.
 const MAX_SESSIONS: usize = 1_024;
@@ -21,6 +20,8 @@ const MAX_SESSIONS: usize = 1_024;
 pub(super) struct DataPlane {
     pub(super) fabric: Arc<Fabric>,
     regions: Vec<(Region, RegionId)>,
+    /// Opens that wait for their pool to be registered. Each holds a lease permit.
+    deferred: Vec<OpenProducer>,
     sessions: HashMap<(HostId, RegionId), Arc<Session>>,
 }
 
@@ -32,23 +33,56 @@ impl DataPlane {
         Ok(Self {
             fabric: Arc::new(start_fabric(mesh, preference)?),
             regions: Vec::new(),
+            deferred: Vec::new(),
             sessions: HashMap::new(),
         })
     }
 
-    /// Returns the descriptor of a local KV pool, registering the pool on first use.
-    pub(super) fn describe(
+    /// Returns the ID of a local KV pool, or `None` if the pool is not registered yet.
+    pub(super) fn region_id(&self, region: &Region) -> Option<RegionId> {
+        let entry = self.regions.iter().find(|(known, _)| known.ptr_eq(region));
+        entry.map(|(_, id)| *id)
+    }
+
+    /// Defers `open` and registers its pool on a blocking thread. Pinning a large pool for RDMA can
+    /// take seconds, during which the agent must keep renewing other leases.
+    pub(super) fn start_registration(
         &mut self,
-        memory: &KvMemory,
-        layout: u64,
-    ) -> Result<RegionDescriptor, TransferError> {
-        let mut registered = self.regions.iter();
-        if let Some((_, id)) = registered.find(|(region, _)| region.ptr_eq(&memory.region)) {
-            return self.fabric.describe(*id, layout);
+        open: OpenProducer,
+        tasks: &TaskSpawner,
+        agent: ActorRef<AgentMsg>,
+    ) {
+        let region = open.region().clone();
+        let in_progress = self
+            .deferred
+            .iter()
+            .any(|other| other.region().ptr_eq(&region));
+        let fabric = self.fabric.clone();
+        let register = async move {
+            let pool = region.clone();
+            let result = tokio::task::spawn_blocking(move || fabric.register(&pool))
+                .await
+                .unwrap_or_else(|error| Err(TransferError::Local(error.to_string())));
+            agent
+                .send_message(AgentMsg::PoolRegistered { region, result })
+                .ok();
+        };
+        // At the task limit, dropping `open` fails the call.
+        if in_progress || tasks.spawn(register) {
+            self.deferred.push(open);
         }
-        let id = self.fabric.register(&memory.region)?;
-        self.regions.push((memory.region.clone(), id));
-        self.fabric.describe(id, layout)
+    }
+
+    /// Records a pool's ID, or `None` if registration failed, and returns the deferred opens.
+    pub(super) fn finish_registration(
+        &mut self,
+        region: &Region,
+        id: Option<RegionId>,
+    ) -> Vec<OpenProducer> {
+        self.regions.extend(id.map(|id| (region.clone(), id)));
+        self.deferred
+            .extract_if(.., |open| open.region().ptr_eq(region))
+            .collect()
     }
 
     /// Replies with a cached session, or connects on a blocking thread and reports the new session

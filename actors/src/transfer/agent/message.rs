@@ -12,7 +12,7 @@ use starling_cluster::transport::stream::RpcError;
 use starling_ids::AttemptId;
 use starling_kv::layout::KvLayout;
 use starling_kv_transport::{
-    GrantToken, HostId, RegionDescriptor, RegionId, Session, TransferError,
+    GrantToken, HostId, Region, RegionDescriptor, RegionId, Session, TransferError,
 };
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -37,11 +37,11 @@ impl TableId {
 
 pub(crate) enum AgentMsg {
     /// Opens a lease on local blocks for a peer.
-    OpenProducer {
-        kv: Arc<KvConnector>,
-        request: Box<LeaseRequest>,
-        permit: OwnedSemaphorePermit,
-        reply: RpcReplyPort<Result<ProducerLease, RpcError>>,
+    OpenProducer(OpenProducer),
+    /// Completes the opens that waited for a pool's registration with the transports.
+    PoolRegistered {
+        region: Region,
+        result: Result<RegionId, TransferError>,
     },
     /// Updates a producer lease.
     Producer {
@@ -75,7 +75,7 @@ pub(crate) enum AgentMsg {
     },
     /// Evicts a failed session, so that the next lease reconnects.
     SessionFailed { host: HostId, region: RegionId },
-    /// Expires leases and grants, and schedules renewals.
+    /// Timer, rearmed when handled: expires leases and grants, and schedules renewals.
     Sweep,
     /// Returns the number of producer and consumer leases.
     #[cfg(test)]
@@ -83,6 +83,19 @@ pub(crate) enum AgentMsg {
 }
 
 impl ractor::Message for AgentMsg {}
+
+pub(crate) struct OpenProducer {
+    pub(super) kv: Arc<KvConnector>,
+    pub(super) request: Box<LeaseRequest>,
+    pub(super) permit: OwnedSemaphorePermit,
+    pub(super) reply: RpcReplyPort<Result<ProducerLease, RpcError>>,
+}
+
+impl OpenProducer {
+    pub(super) fn region(&self) -> &Region {
+        &self.kv.pool.memory.region
+    }
+}
 
 /// An operation on a producer lease. On failure the reply port is dropped.
 pub(crate) enum ProducerOp {

@@ -22,11 +22,12 @@ use std::time::{Duration, Instant};
 use connector::{KvConnector, TransferAgentHandle};
 use consumer_leases::ConsumerLeases;
 use data_plane::DataPlane;
-use message::{AgentMsg, TableId};
+use message::{AgentMsg, OpenProducer, TableId};
 use producer_leases::ProducerLeases;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use starling_cluster::supervision::TaskOwner;
 use starling_cluster::transport::stream::RpcError;
+use starling_kv_transport::{RegionId, TransferError};
 
 /// Interval between lease expiry checks.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
@@ -46,6 +47,23 @@ pub(crate) struct AgentState {
 }
 
 impl AgentState {
+    fn open_producer(
+        &mut self,
+        now: Duration,
+        open: OpenProducer,
+        region: Result<RegionId, TransferError>,
+    ) {
+        let layout = open.kv.pool.layout_digest;
+        let lease = region
+            .and_then(|id| self.data_plane.fabric.describe(id, layout))
+            .map_err(|error| RpcError::unavailable(format!("failed to register KV pool: {error}")))
+            .and_then(|memory| {
+                self.producer_table(open.kv)
+                    .open(now, *open.request, memory, open.permit)
+            });
+        open.reply.send(lease).ok();
+    }
+
     fn producer_table(&mut self, kv: Arc<KvConnector>) -> &mut ProducerLeases {
         let existing = self
             .producers
@@ -94,8 +112,7 @@ impl Actor for TransferAgent {
     ) -> Result<AgentState, ActorProcessingErr> {
         let data_plane = DataPlane::start(&shared.mesh, &shared.transports)
             .map_err(|error| format!("failed to start KV transports: {error}"))?;
-        // The timer stops with the actor.
-        drop(myself.send_interval(SWEEP_INTERVAL, || AgentMsg::Sweep));
+        drop(myself.send_after(SWEEP_INTERVAL, || AgentMsg::Sweep));
         Ok(AgentState {
             producers: HashMap::new(),
             consumers: HashMap::new(),
@@ -115,20 +132,17 @@ impl Actor for TransferAgent {
         // If a caller was cancelled, its undelivered reply is dropped, and the guard inside closes
         // the lease.
         match message {
-            AgentMsg::OpenProducer {
-                kv,
-                request,
-                permit,
-                reply,
-            } => {
-                let pool = &kv.pool;
-                let opened = match state.data_plane.describe(&pool.memory, pool.layout_digest) {
-                    Ok(memory) => state.producer_table(kv).open(now, *request, memory, permit),
-                    Err(error) => Err(RpcError::unavailable(format!(
-                        "failed to register KV pool: {error}"
-                    ))),
-                };
-                reply.send(opened).ok();
+            AgentMsg::OpenProducer(open) => match state.data_plane.region_id(open.region()) {
+                Some(id) => state.open_producer(now, open, Ok(id)),
+                None => state
+                    .data_plane
+                    .start_registration(open, &state.tasks.spawner(), myself),
+            },
+            AgentMsg::PoolRegistered { region, result } => {
+                let id = result.as_ref().ok().copied();
+                for open in state.data_plane.finish_registration(&region, id) {
+                    state.open_producer(now, open, result.clone());
+                }
             }
             AgentMsg::Producer {
                 table,
@@ -172,7 +186,10 @@ impl Actor for TransferAgent {
             AgentMsg::Sweep if state.data_plane.fabric.has_failed() => {
                 return Err("the KV listener exited".into());
             }
-            AgentMsg::Sweep => state.sweep(now),
+            AgentMsg::Sweep => {
+                state.sweep(now);
+                drop(myself.send_after(SWEEP_INTERVAL, || AgentMsg::Sweep));
+            }
             #[cfg(test)]
             AgentMsg::CountLeases(reply) => {
                 let producers = state.producers.values().map(ProducerLeases::len).sum();
