@@ -183,7 +183,8 @@ mod tests {
     proptest! {
         #[test]
         fn decoding_arbitrary_bytes_never_panics(noise in proptest::collection::vec(any::<u8>(), 0..200)) {
-            let _ = (decode_request(&noise), decode_response(&noise));
+            decode_request(&noise).ok();
+            decode_response(&noise).ok();
         }
     }
 }

@@ -222,8 +222,14 @@ fn is_version_specific(error: &RequestError) -> bool {
     use GenerateError::{ContextLength, Invalid, Overloaded, Unavailable, WorkerLost};
     match error {
         RequestError::Validation(_) | RequestError::Prompt(_) => true,
-        RequestError::Generate(ContextLength { .. } | Invalid { .. }) => true,
-        RequestError::Generate(Overloaded { .. } | Unavailable(_) | WorkerLost { .. }) => true,
+        RequestError::Generate(error) => matches!(
+            error,
+            ContextLength { .. }
+                | Invalid { .. }
+                | Overloaded { .. }
+                | Unavailable(_)
+                | WorkerLost { .. }
+        ),
         _ => false,
     }
 }

@@ -174,8 +174,8 @@ impl EventTranslator {
         let engine_block_size = stored.block_size;
         let router_block_size = self.block_size;
         if engine_block_size == 0
-            || (engine_block_size % router_block_size != 0
-                && router_block_size % engine_block_size != 0)
+            || (!engine_block_size.is_multiple_of(router_block_size)
+                && !router_block_size.is_multiple_of(engine_block_size))
         {
             return Err(BlockSizeMismatch {
                 engine_block_size,

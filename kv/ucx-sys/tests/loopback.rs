@@ -159,9 +159,9 @@ fn idle_worker_arms_and_endpoint_closes_with_inflight_requests() {
         let endpoint = connect(&worker, &peer);
         // SAFETY: the key comes from `MemoryRegistration::pack_rkey`.
         let key = unsafe { endpoint.unpack_rkey(&peer.key) }.expect("a key");
-        // SAFETY: `bytes` outlives the worker.
         let requests: Vec<Request> = (0..50)
             .map(|_| {
+                // SAFETY: `bytes` outlives the worker.
                 unsafe { key.get(bytes.as_mut_ptr(), BYTES, peer.base, Some(&memory)) }
                     .expect("start get")
             })

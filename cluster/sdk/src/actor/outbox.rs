@@ -233,7 +233,7 @@ struct FlushTask {
 impl Drop for FlushTask {
     fn drop(&mut self) {
         if !self.completed {
-            self.outbox.discard_all(None, "the node ended");
+            self.outbox.discard_all(None, "node_stopped");
         }
     }
 }

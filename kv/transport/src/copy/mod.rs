@@ -49,8 +49,8 @@ pub(crate) unsafe fn copy_page(from: *const u8, to: *mut u8, len: usize, checksu
         // SAFETY: the caller guarantees valid ranges.
         unsafe { ptr::copy(from, to, len) };
     }
-    // SAFETY: the caller has exclusive access to `to`.
     if checksum {
+        // SAFETY: the caller has exclusive access to `to`.
         page_checksum(unsafe { std::slice::from_raw_parts(to, len) })
     } else {
         0

@@ -353,7 +353,7 @@ pub(super) unsafe fn attention<S: Simd>(
     let width = group_size * dim;
     let rows = task.num_tokens * group_size;
     assert!(
-        dim % LANES == 0 && out.len() == rows * dim,
+        dim.is_multiple_of(LANES) && out.len() == rows * dim,
         "attention output shape must match the queries"
     );
     let scale = 1.0 / (dim as f32).sqrt();

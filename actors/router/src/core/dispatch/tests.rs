@@ -507,8 +507,8 @@ fn tenants_are_charged_for_tokens_uncached_at_dispatch() {
             ms(step),
         ) {
             let (dispatches, tokens) = served.entry(&*entry.attrs.tenant == "cached").or_default();
-            *dispatches = *dispatches + 1;
-            *tokens = *tokens + decision.prefill_tokens;
+            *dispatches += 1;
+            *tokens += decision.prefill_tokens;
             assert!(fixture.router.release(decision.reservation));
         }
     }
