@@ -4,9 +4,9 @@
 #![allow(clippy::print_stdout)]
 
 use starling::routing::{Scorer, ScoringContext};
-use starling::worker::{Node, NodeOptions};
 use starling::{JoinConfig, Mesh, routing};
-use starling_router::workers::table::Slot;
+use starling_actors::supervision_tree::{Node, NodeOptions};
+use starling_router::workers::table::WorkerSlot;
 
 /// Penalty in milliseconds for workers without solar power.
 #[derive(Debug)]
@@ -17,7 +17,7 @@ impl Scorer for GridPenalty {
         "grid"
     }
 
-    fn cost(&self, context: &ScoringContext<'_>, slot: Slot) -> f64 {
+    fn cost(&self, context: &ScoringContext<'_>, slot: WorkerSlot) -> f64 {
         let power = context
             .workers
             .labels(slot)

@@ -8,10 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling::worker::{
-    Backend, Batch, BlockSlot, EngineError, ForwardOutput, LogitsRow, Node, NodeOptions, TextModel,
-    TokenId, WorkerConfig, WorkerRole,
+    Backend, Batch, BlockId, EngineError, ForwardOutput, LogitsRow, TextModel, TokenId,
+    WorkerConfig, WorkerRole,
 };
 use starling::{JoinConfig, Mesh};
+use starling_actors::supervision_tree::{Node, NodeOptions};
 
 /// Predicts the next letter. The engine handles scheduling, caching, streaming and cancellation.
 struct Alphabet;
@@ -32,11 +33,11 @@ impl Backend for Alphabet {
         })
     }
 
-    fn read_block(&self, _slot: BlockSlot) -> Vec<u8> {
+    fn read_block(&self, _block_id: BlockId) -> Vec<u8> {
         Vec::new() // This model has no KV state to transfer.
     }
 
-    fn write_block(&mut self, _slot: BlockSlot, _bytes: &[u8]) -> Result<(), EngineError> {
+    fn write_block(&mut self, _block_id: BlockId, _bytes: &[u8]) -> Result<(), EngineError> {
         Ok(())
     }
 }

@@ -29,7 +29,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     match args.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["serve"] => {
             let mesh = Mesh::join(config("echo").bind("127.0.0.1:0".parse()?)).await?;
-            let _served = echo(&mesh)?.serve(|text| async move { Ok(text) })?;
+            let _endpoint_guard = echo(&mesh)?.serve(|text| async move { Ok(text) })?;
             println!("ready {}", mesh.address());
             println!("node failed: {}", mesh.failed().await);
         }

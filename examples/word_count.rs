@@ -63,7 +63,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     match args.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["serve"] => {
             let mesh = Mesh::join(config("words").bind("127.0.0.1:0".parse()?)).await?;
-            let _served = word_count_endpoint(&mesh)?.serve_duplex(count_words)?;
+            let _endpoint_guard = word_count_endpoint(&mesh)?.serve_duplex(count_words)?;
             println!("ready {}", mesh.address());
             println!("node failed: {}", mesh.failed().await);
         }

@@ -130,7 +130,7 @@
 //!     Ok(response) => println!("{response}"),
 //!     Err(CallError::Directory(error)) => println!("request not sent: {error}"),
 //!     Err(error) if error.may_have_executed() => println!("outcome unknown: {error}"),
-//!     Err(error) if error.advice() == RetryAdvice::GiveUp => println!("permanent error: {error}"),
+//!     Err(error) if error.retry_advice() == RetryAdvice::DoNotRetry => println!("permanent error: {error}"),
 //!     Err(error) => println!("retryable error: {error}"),
 //! }
 //! let mut events = greet.watch();

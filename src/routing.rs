@@ -11,7 +11,7 @@ pub use starling_router::policy::{
 };
 pub use starling_router::request::SchedulingRequest;
 pub use starling_router::workers::table::{
-    ReportedLoad, Slot, WorkerHealth, WorkerLimits, WorkerTable,
+    ReportedLoad, WorkerHealth, WorkerLimits, WorkerSlot, WorkerTable,
 };
 
 /// Parses the contents of a `[policy]` TOML table.

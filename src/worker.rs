@@ -7,11 +7,9 @@
 
 use std::sync::LazyLock;
 
-pub use starling_actors::tree::{Node, NodeError, NodeOptions};
+pub use starling_actors::supervision_tree::{Node, NodeError, NodeOptions};
 pub use starling_actors::worker::config::WorkerConfig;
-pub use starling_engine::backend::{
-    Backend, Batch, BatchItem, BlockSlot, ForwardOutput, LogitsRow,
-};
+pub use starling_engine::backend::{Backend, Batch, BatchItem, BlockId, ForwardOutput, LogitsRow};
 pub use starling_engine::core::CoreEngine;
 use starling_engine::simulated::SimulatedModel;
 pub use starling_engine::stall::report_progress;
@@ -106,7 +104,7 @@ impl TextModel {
     }
 }
 
-/// Printable Latin-1 comes first, as in byte-level BPE.
+/// Maps token IDs to bytes. Printable Latin-1 comes first, as in byte-level BPE.
 static TOKEN_TO_BYTE: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let mut bytes: Vec<u8> = (0..=u8::MAX).collect();
     bytes.sort_by_key(|byte| !matches!(byte, b'!'..=b'~' | 0xa1..=0xac | 0xae..=0xff));
@@ -144,11 +142,11 @@ mod tests {
             Err(EngineError::Step("forward pass not implemented".to_owned()))
         }
 
-        fn read_block(&self, _slot: BlockSlot) -> Vec<u8> {
+        fn read_block(&self, _block_id: BlockId) -> Vec<u8> {
             Vec::new()
         }
 
-        fn write_block(&mut self, _slot: BlockSlot, _bytes: &[u8]) -> Result<(), EngineError> {
+        fn write_block(&mut self, _block_id: BlockId, _bytes: &[u8]) -> Result<(), EngineError> {
             Ok(())
         }
     }

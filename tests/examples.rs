@@ -375,9 +375,12 @@ async fn custom_scorer_determines_routing() {
         .expect("timed out waiting for the router to discover both workers");
     for _ in 0..8 {
         assert_eq!(record["policy"], "composed");
-        let candidates = record["candidates"].as_array().expect("a list");
-        let chosen = &candidates
-            [usize::try_from(record["chosen"].as_u64().expect("a number")).expect("small")];
+        let candidates = record["candidates"]
+            .as_array()
+            .expect("candidates should be an array");
+        let chosen =
+            &candidates[usize::try_from(record["chosen"].as_u64().expect("integer index"))
+                .expect("index fits usize")];
         assert_eq!(chosen["worker"]["node"], "sun", "{record}");
         let grid = candidates
             .iter()

@@ -10,9 +10,9 @@ use starling_protocol::load::EngineLoad;
 /// Statistics for one cache tier of one worker. Counters reset when the engine restarts.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct CacheTierStats {
-    /// `NODE/INDEX`.
+    /// Worker ID, formatted as `NODE/INDEX`.
     pub worker: String,
-    /// `device`, `host` or `disk`.
+    /// Tier name: `device`, `host` or `disk`.
     pub tier: String,
     /// Blocks currently stored.
     pub blocks: u64,

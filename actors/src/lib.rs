@@ -17,8 +17,8 @@ pub mod kv_cache_stats;
 pub mod planner;
 pub mod rate_limit;
 pub mod router;
+pub mod supervision_tree;
 #[cfg(test)]
 mod test_harness;
 mod transfer;
-pub mod tree;
 pub mod worker;

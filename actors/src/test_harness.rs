@@ -26,7 +26,7 @@ use starling_protocol::tokenizer::TokenizerBundle;
 use starling_router::queue::QueueConfig;
 
 use crate::client::{GenerateCall, GenerateStream};
-use crate::tree::{Node, NodeOptions};
+use crate::supervision_tree::{Node, NodeOptions};
 use crate::worker::config::WorkerConfig;
 
 /// A prompt with this token makes the engine panic in its next step.
@@ -417,7 +417,7 @@ impl TestNode {
             expects_peers: !seeds.is_empty(),
             ..options
         };
-        let dir = tempfile::tempdir().expect("a temporary folder");
+        let dir = tempfile::tempdir().expect("create temp dir");
         let config = ClusterConfig {
             name: NodeId::new(name).expect("name"),
             bind: ([127, 0, 0, 1], 0).into(),
@@ -431,8 +431,8 @@ impl TestNode {
             software: "test".to_owned(),
             timeouts: starling_cluster::config::LinkTimeouts::default(),
         };
-        let mesh = Mesh::start(config).await.expect("a mesh");
-        let node = Node::start(&mesh, options).await.expect("a node");
+        let mesh = Mesh::start(config).await.expect("mesh starts");
+        let node = Node::start(&mesh, options).await.expect("node starts");
         Self {
             mesh,
             node,

@@ -19,7 +19,7 @@ const MAX_LABELS: usize = 64;
 pub struct ClusterConfig {
     /// Node name, stable across restarts.
     pub name: NodeId,
-    /// Listen address. TCP (links and sessions) and UDP (gossip) share the port.
+    /// Listen address. TCP (request streams and control RPCs) and UDP (gossip) share the port.
     pub bind: SocketAddr,
     /// Address advertised to peers. If unset and `bind` is a wildcard, it is derived from the route
     /// to the seeds.
@@ -27,7 +27,8 @@ pub struct ClusterConfig {
     /// Seed nodes: `host:port`, or `file:path` with one seed per line. All resolved addresses are
     /// retried indefinitely, so nodes can start in any order.
     pub seeds: Vec<String>,
-    /// Directory that stores the boot counter.
+    /// Directory that stores the boot counter, from which the node gets a new incarnation number on
+    /// every start.
     pub data_dir: PathBuf,
     /// Cluster keys. If they were loaded from a file, rotations are persisted to that file.
     pub keys: KeyRing,

@@ -51,14 +51,14 @@ impl Connector {
                 limit: limits::MAX_FRAME_PAYLOAD,
             });
         }
-        let local = *node == self.node;
-        let current = if local {
+        let is_local = *node == self.node;
+        let current = if is_local {
             Some(self.incarnation)
         } else {
             self.known_incarnation(node)
         };
         match current {
-            Some(current) if incarnation < current || (local && incarnation != current) => {
+            Some(current) if incarnation < current || (is_local && incarnation != current) => {
                 metrics::counter!(Metric::StaleIncarnationRejected.name(), "kind" => "stream")
                     .increment(1);
                 Err(StreamError::Stale {
@@ -67,7 +67,7 @@ impl Connector {
                     current,
                 })
             }
-            Some(_) if local => {
+            Some(_) if is_local => {
                 local::open(
                     &self.endpoints,
                     &self.handlers,

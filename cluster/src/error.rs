@@ -39,7 +39,7 @@ pub enum RetryAdvice {
     /// Look up the node's current incarnation and retry immediately.
     RetrySame,
     /// Do not retry: the failure is permanent or the caller is no longer waiting.
-    GiveUp,
+    DoNotRetry,
 }
 
 /// Layer at which a failure was detected.
@@ -136,7 +136,7 @@ impl RpcError {
         match (self.kind, self.retry_after_ms) {
             (kind, _) if kind.is_retryable_elsewhere() => RetryAdvice::RetryElsewhere,
             (RpcErrorKind::NotFound, Some(ms)) => RetryAdvice::RetryAfter(ms),
-            _ => RetryAdvice::GiveUp,
+            _ => RetryAdvice::DoNotRetry,
         }
     }
 
@@ -236,7 +236,7 @@ impl StreamError {
             Self::Stale { .. } => RetryAdvice::RetryAfter(GOSSIP_DELAY_MS),
             Self::Rejected(error) | Self::Failed(error) => error.retry_advice(),
             Self::Broken(_) | Self::Inactive(_) => RetryAdvice::RetryElsewhere,
-            Self::Deadline | Self::Cancelled | Self::TooLarge { .. } => RetryAdvice::GiveUp,
+            Self::Deadline | Self::Cancelled | Self::TooLarge { .. } => RetryAdvice::DoNotRetry,
         }
     }
 
@@ -285,7 +285,7 @@ mod tests {
     use super::*;
 
     fn stale(requested: u64, current: u64) -> StreamError {
-        let node = NodeId::new("w").expect("name");
+        let node = NodeId::new("w").expect("valid node name");
         StreamError::Stale {
             node,
             requested: Incarnation(requested),
@@ -295,8 +295,8 @@ mod tests {
 
     #[test]
     fn stream_errors_are_classified() {
-        let node = NodeId::new("w").expect("name");
-        let full = RpcError::overloaded("full").retry_after_ms(9);
+        let node = NodeId::new("w").expect("valid node name");
+        let overloaded_error = RpcError::overloaded("full").retry_after_ms(9);
         let table = [
             (
                 StreamError::UnknownNode(node.clone()),
@@ -335,13 +335,13 @@ mod tests {
                 false,
             ),
             (
-                StreamError::Rejected(full.clone()),
+                StreamError::Rejected(overloaded_error.clone()),
                 ErrorLayer::Request,
                 RetryAdvice::RetryElsewhere,
                 false,
             ),
             (
-                StreamError::Failed(full),
+                StreamError::Failed(overloaded_error),
                 ErrorLayer::Request,
                 RetryAdvice::RetryElsewhere,
                 true,
@@ -361,19 +361,19 @@ mod tests {
             (
                 StreamError::Deadline,
                 ErrorLayer::Request,
-                RetryAdvice::GiveUp,
+                RetryAdvice::DoNotRetry,
                 true,
             ),
             (
                 StreamError::Cancelled,
                 ErrorLayer::Request,
-                RetryAdvice::GiveUp,
+                RetryAdvice::DoNotRetry,
                 true,
             ),
             (
                 StreamError::TooLarge { len: 2, limit: 1 },
                 ErrorLayer::Request,
-                RetryAdvice::GiveUp,
+                RetryAdvice::DoNotRetry,
                 false,
             ),
         ];
@@ -398,7 +398,7 @@ mod tests {
             RpcErrorKind::NotFound,
             RpcErrorKind::DeadlineExceeded,
         ] {
-            assert_eq!(advice(kind), RetryAdvice::GiveUp);
+            assert_eq!(advice(kind), RetryAdvice::DoNotRetry);
             assert!(!kind.is_retryable_elsewhere());
         }
         assert_eq!(advice(RpcErrorKind::Draining), RetryAdvice::RetryElsewhere);

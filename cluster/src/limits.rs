@@ -15,8 +15,8 @@ pub const MAX_FRAME_BYTES: usize = MAX_FRAME_PAYLOAD + MAX_FRAME_HEADER + 16;
 pub const COPY_THRESHOLD: usize = 4 << 10;
 /// Flow-control window per stream direction, in frames.
 pub const STREAM_WINDOW_FRAMES: usize = 64;
-/// Flow-control window per stream direction, in bytes. A frame costs between 1/64 and 3/4 of the
-/// window, and receivers return credits in quarters.
+/// Flow-control window per stream direction, in bytes. Each frame uses between 1/64 and 3/4 of the
+/// window. The receiver returns credits each time it has consumed a quarter of the window.
 pub const STREAM_WINDOW_BYTES: usize = 1 << 20;
 /// Maximum open streams per link, inbound and outbound combined.
 pub const MAX_STREAMS_PER_LINK: usize = 16_384;
@@ -24,8 +24,8 @@ pub const MAX_STREAMS_PER_LINK: usize = 16_384;
 pub const MAX_HANDLERS: usize = 65_536;
 /// Payload capacity of a link's write queue. A full queue applies backpressure to senders.
 pub const LINK_QUEUE_BYTES: usize = 16 << 20;
-/// Capacity of a link's control frame queue. An accept that does not fit becomes an overload
-/// rejection. If smaller control frames overflow the queue too, the link closes.
+/// Capacity of a link's control frame queue. If an `Accept` frame does not fit, its stream is
+/// rejected as overloaded. If smaller control frames overflow the queue too, the link closes.
 pub const LINK_CONTROL_BYTES: usize = 32 << 20;
 /// Maximum unread payload per link. When it is reached, the streams with the largest backlog are
 /// aborted.

@@ -15,9 +15,9 @@ use crate::error::HttpError;
 use crate::metrics::{GatewayMetrics, Route, StatusClass};
 use crate::quota::{Quota, Reservation, Resource, Tenant};
 
-/// Per-request memory exempt from the budget, so that small requests are served even when large
-/// ones exhaust it.
-const BYTES_PER_PERMIT: usize = 16 << 10;
+/// Memory is charged in multiples of this size, rounded down, so small requests are served even
+/// when large ones exhaust the budget.
+const MEMORY_CHARGE_UNIT_BYTES: usize = 16 << 10;
 
 /// The gateway's concurrency and memory quotas.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ pub(crate) struct AdmissionController {
 pub(crate) struct AdmissionPermit {
     admission: Arc<AdmissionController>,
     route: Route,
-    slot: Option<Reservation>,
+    concurrency_reservation: Option<Reservation>,
     memory: Option<Reservation>,
     memory_bytes: usize,
     /// Size of the retained request body, accounted in addition to `memory_bytes`.
@@ -69,7 +69,7 @@ impl AdmissionController {
         AdmissionPermit {
             admission: self.clone(),
             route,
-            slot: None,
+            concurrency_reservation: None,
             memory: None,
             memory_bytes: 0,
             body_bytes: 0,
@@ -111,20 +111,22 @@ impl AdmissionController {
 }
 
 impl AdmissionPermit {
-    /// Takes a permit from the tenant's share. Never waits.
+    /// Reserves one request from the tenant's share of the concurrency limit. Never waits.
     pub(crate) fn admit(&mut self, tenant: &Tenant) -> Result<(), HttpError> {
         if self.admission.is_draining() {
             return Err(HttpError::Draining);
         }
         self.memory = Some(self.admission.memory.empty_reservation(tenant));
-        self.slot = Some(self.admission.permits.reserve(tenant, 1)?);
+        self.concurrency_reservation = Some(self.admission.permits.reserve(tenant, 1)?);
         self.admission.metrics.permits.increment(1.0);
         Ok(())
     }
 
     /// The tenant of an admitted request.
     pub(crate) fn tenant(&self) -> Option<&Tenant> {
-        self.slot.as_ref().map(Reservation::tenant)
+        self.concurrency_reservation
+            .as_ref()
+            .map(Reservation::tenant)
     }
 
     /// The bytes currently accounted to the request.
@@ -137,7 +139,7 @@ impl AdmissionPermit {
         if let Some(memory) = &mut self.memory {
             // Rounding down leaves the first unit free and keeps most calls off the quota's lock.
             let total = bytes + self.body_bytes;
-            memory.resize(total - total % BYTES_PER_PERMIT)?;
+            memory.resize(total - total % MEMORY_CHARGE_UNIT_BYTES)?;
         }
         self.memory_bytes = bytes;
         Ok(())
@@ -186,7 +188,7 @@ impl AdmissionPermit {
 impl Drop for AdmissionPermit {
     fn drop(&mut self) {
         let metrics = &self.admission.metrics;
-        if self.slot.take().is_some() {
+        if self.concurrency_reservation.take().is_some() {
             metrics.permits.decrement(1.0);
         }
         let outcome = self.outcome.unwrap_or(StatusClass::Cancelled);

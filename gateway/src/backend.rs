@@ -28,7 +28,8 @@ pub struct BackendRequest {
     pub request: RequestId,
     /// Prompt tokens and generation parameters.
     pub spec: GenerateSpec,
-    /// This call's position and scheduling class within its batch.
+    /// Position of this request among those that one HTTP request is split into, and whether it is
+    /// best-effort.
     pub part: BatchPart,
     /// Time left until the total timeout, or [`starling_protocol::generate::NO_DEADLINE`].
     pub deadline: Duration,
@@ -58,19 +59,19 @@ pub enum Readiness {
 /// A query for cluster state. The result is the JSON output of the matching subcommand.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InspectionQuery {
-    /// `starling nodes`.
+    /// Cluster membership (`starling nodes`).
     Nodes,
-    /// `starling instances`.
+    /// Instances in the service directory (`starling instances`).
     Instances,
-    /// `starling actors`.
+    /// Running actors (`starling actors`).
     Actors,
-    /// `starling kv`.
+    /// KV cache state (`starling kv`).
     Caches,
-    /// `starling plan`.
+    /// The planner's scaling recommendation (`starling plan`).
     Plan,
-    /// `starling requests`.
+    /// Recently routed requests (`starling requests`).
     Requests,
-    /// `starling why`.
+    /// The routing decision for one request (`starling why`).
     Why(RequestId),
 }
 

@@ -28,7 +28,7 @@ pub struct GatewayConfig {
     pub stream_idle_timeout_ms: u64,
     /// Bytes of output buffered for slow readers, over all streams.
     pub max_stream_buffer_bytes: usize,
-    /// Grace period for in-flight requests at shutdown. At most 86,400,000.
+    /// Grace period for in-flight requests at shutdown, in milliseconds. At most 86,400,000.
     pub drain_timeout_ms: u64,
     /// Accepted bearer tokens. An empty set disables authentication. Never serialized.
     #[serde(skip_serializing)]
@@ -139,10 +139,10 @@ mod tests {
             ..GatewayConfig::default()
         }
         .validate()
-        .expect_err("no permits");
+        .expect_err("max_requests of 0 should be rejected");
         assert_eq!(
             error.to_string(),
-            "gateway.max_requests: 0 is not within 1 to 1000000"
+            "gateway.max_requests: must be between 1 and 1000000, not 0"
         );
         let keyed = GatewayConfig {
             api_keys: vec!["secret-key".into()].into(),

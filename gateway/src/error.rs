@@ -57,7 +57,7 @@ pub(crate) enum HttpError {
     MissingViewScope,
     #[error("the header {name} {rule}")]
     InvalidHeader { name: String, rule: String },
-    /// A permit, a connection or memory is not available.
+    /// The concurrency, connection or memory quota is exceeded.
     #[error(transparent)]
     Quota(#[from] QuotaError),
     #[error("this gateway is shutting down")]

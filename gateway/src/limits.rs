@@ -9,24 +9,25 @@ use thiserror::Error;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Limits {
-    /// Completion requests in flight.
+    /// Maximum completion requests in flight.
     pub max_requests: usize,
-    /// Connections with a completion request in flight. Idle connections are evicted above this
-    /// number.
+    /// Maximum connections with a completion request in flight. Idle connections are evicted above
+    /// this number.
     pub max_connections: usize,
-    /// Concurrent streams of one HTTP/2 connection.
+    /// Maximum concurrent streams per HTTP/2 connection.
     pub max_http2_streams: u32,
-    /// Bytes of a request's headers. Also the size of an HTTP/1 connection's read buffer.
+    /// Maximum size of a request's headers in bytes. Also the size of an HTTP/1 connection's read
+    /// buffer.
     pub max_header_size: usize,
-    /// Bytes of a request body.
+    /// Maximum size of a request body in bytes.
     pub max_body_size: usize,
     /// Bytes that all requests in flight may hold in bodies, prompts and buffered responses.
     pub request_memory: usize,
     /// Percentage of the capacity left by other tenants that one tenant may use. Ignored with a
     /// single tenant.
     pub tenant_share_percent: usize,
-    /// Percentage of a model's sequence slots that one tenant may occupy. Ignored with a single
-    /// tenant.
+    /// Percentage of a model's total `max_num_seqs` that one tenant may occupy. Ignored with a
+    /// single tenant.
     pub tenant_slots_percent: u8,
     /// Threads that parse, render and tokenize large requests; 0 means one per core, and at least
     /// two.
@@ -52,15 +53,15 @@ pub struct Limits {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RequestLimits {
-    /// JSON array elements and object members, not counting the token ids of `prompt`.
+    /// Maximum JSON array elements and object members, not counting the token IDs of `prompt`.
     pub max_json_values: usize,
-    /// Entries of `messages`.
+    /// Maximum entries in `messages`.
     pub max_messages: usize,
-    /// Entries of `tools`.
+    /// Maximum entries in `tools`.
     pub max_tools: usize,
-    /// Prompts of a completion request.
+    /// Maximum prompts per completion request.
     pub max_prompts: usize,
-    /// Prompts times `n` of a completion request.
+    /// Maximum total choices (prompts × `n`) per completion request.
     pub max_choices: usize,
 }
 
@@ -127,7 +128,7 @@ impl Limits {
         ];
         for (field, duration) in durations {
             if !(100..=3_600_000).contains(&duration.as_millis()) {
-                let rule = format!("{duration:?} is not within 100ms to 1h");
+                let rule = format!("must be between 100ms and 1h, not {duration:?}");
                 return Err(ConfigError { field, rule });
             }
         }
@@ -154,7 +155,7 @@ pub(crate) fn check_range<T: Ord + std::fmt::Display>(
     if min <= value && value <= max {
         return Ok(());
     }
-    let rule = format!("{value} is not within {min} to {max}");
+    let rule = format!("must be between {min} and {max}, not {value}");
     Err(ConfigError { field, rule })
 }
 

@@ -14,7 +14,8 @@ use thiserror::Error;
 #[derive(Debug, Clone)]
 pub(crate) struct Tenant {
     pub(crate) name: Arc<str>,
-    /// 100 on a gateway with a single tenant.
+    /// Percentage of the capacity unused by other tenants that this tenant may hold; 100 on a
+    /// gateway with a single tenant.
     pub(crate) share_percent: usize,
 }
 
@@ -30,6 +31,7 @@ impl Tenant {
 pub(crate) struct Resource {
     pub(crate) capacity: usize,
     pub(crate) unit: &'static str,
+    /// The command-line flag that sets the capacity, without the leading dashes.
     pub(crate) flag: &'static str,
 }
 

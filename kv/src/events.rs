@@ -1,7 +1,8 @@
 //! KV cache events published by workers, and in-order delivery for subscribers.
 //!
 //! [`EventCursor`] deduplicates and reorders one worker's batches. On a gap it buffers up to
-//! [`MAX_BUFFERED_BATCHES`] and requests a resync from the worker's inventory.
+//! [`MAX_BUFFERED_BATCHES`] and requests the worker's *inventory*, a snapshot of all its cached
+//! blocks.
 
 use std::collections::BTreeMap;
 

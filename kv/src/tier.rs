@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub enum Tier {
-    /// The memory that the engine computes in.
+    /// The engine's primary KV cache memory.
     #[default]
     Device,
     /// Host memory.

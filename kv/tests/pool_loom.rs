@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use loom::sync::{Arc, Notify};
 use loom::thread;
-use starling_kv::pool::BlockSlot;
+use starling_kv::pool::BlockId;
 
 #[path = "../src/pool/release_queue.rs"]
 mod release_queue;
@@ -26,22 +26,22 @@ mod sync {
 
 use release_queue::ReleaseQueue;
 
-/// Releases its slots on drop, like the production guards.
+/// Releases its blocks on drop, like the production guards.
 struct PinGuard {
-    slots: Vec<BlockSlot>,
+    block_ids: Vec<BlockId>,
     queue: Arc<ReleaseQueue>,
     wake: Arc<Notify>,
 }
 
 impl Drop for PinGuard {
     fn drop(&mut self) {
-        self.queue.push(&self.slots, || self.wake.notify());
+        self.queue.push(&self.block_ids, || self.wake.notify());
     }
 }
 
-fn count(counts: &mut BTreeMap<u32, u32>, slots: Vec<BlockSlot>) {
-    for slot in slots {
-        *counts.entry(slot.0).or_default() += 1;
+fn count_releases(counts: &mut BTreeMap<u32, u32>, block_ids: Vec<BlockId>) {
+    for block_id in block_ids {
+        *counts.entry(block_id.0).or_default() += 1;
     }
 }
 
@@ -50,22 +50,22 @@ fn concurrent_releases_are_delivered_exactly_once() {
     loom::model(|| {
         let queue = Arc::new(ReleaseQueue::default());
         let wake = Arc::new(Notify::new());
-        let pin = |slots: &[u32]| PinGuard {
-            slots: slots.iter().copied().map(BlockSlot).collect(),
+        let pin = |block_ids: &[u32]| PinGuard {
+            block_ids: block_ids.iter().copied().map(BlockId).collect(),
             queue: queue.clone(),
             wake: wake.clone(),
         };
-        // Block 7 is pinned by both, and 9 twice by one.
+        // Both guards pin block 7, and the second guard pins block 9 twice.
         let pins = [pin(&[1, 7]), pin(&[7, 9, 9])];
         let threads = pins.map(|pin| thread::spawn(move || drop(pin)));
         let mut released = BTreeMap::new();
-        count(&mut released, queue.take());
+        count_releases(&mut released, queue.take());
         for thread in threads {
-            thread.join().expect("ended");
+            thread.join().expect("releasing thread panicked");
         }
-        count(&mut released, queue.take());
+        count_releases(&mut released, queue.take());
         assert_eq!(released, BTreeMap::from([(1, 1), (7, 2), (9, 2)]));
-        assert!(queue.take().is_empty(), "no slot is delivered twice");
+        assert!(queue.take().is_empty(), "no release is delivered twice");
     });
 }
 
@@ -75,7 +75,7 @@ fn release_never_loses_a_wakeup() {
         let queue = Arc::new(ReleaseQueue::default());
         let wake = Arc::new(Notify::new());
         let pin = PinGuard {
-            slots: vec![BlockSlot(3)],
+            block_ids: vec![BlockId(3)],
             queue: queue.clone(),
             wake: wake.clone(),
         };
@@ -87,7 +87,7 @@ fn release_never_loses_a_wakeup() {
             wake.wait();
             released = queue.take();
         }
-        assert_eq!(released, [BlockSlot(3)]);
-        releaser.join().expect("ended");
+        assert_eq!(released, [BlockId(3)]);
+        releaser.join().expect("releasing thread panicked");
     });
 }

@@ -16,7 +16,7 @@ pub enum KeysRequest {
     List,
     /// Adds a key from the contents of a key file, or generates one if `None`.
     Add(Option<String>),
-    /// Promotes the key with this ID to primary.
+    /// Makes the key with this ID the primary key, which is used for outgoing traffic.
     Use(String),
     /// Revokes the key with this ID.
     Remove(String),
@@ -27,8 +27,8 @@ pub enum KeysRequest {
 pub struct KeyRow {
     /// Node name.
     pub node: String,
-    /// Ring version and key IDs before the operation, with `*` marking the primary. `None` if the
-    /// node did not respond.
+    /// Key ring version and key IDs before the operation, with `*` marking the key used for
+    /// outgoing traffic. `None` if the node did not respond.
     pub before: Option<String>,
     /// The ring after the operation, in the same format.
     pub after: Option<String>,
@@ -128,7 +128,7 @@ mod tests {
     #[test]
     fn response_lists_key_ids_and_failed_nodes() {
         let ring = KeyRing::from(ClusterKey::from_bytes([0xab; 32]));
-        let view = KeyRingSummary::from(&ring);
+        let summary = KeyRingSummary::from(&ring);
         let node = |name: &str, after: Option<KeyRingSummary>, error: Option<&str>| {
             let error = error.map(str::to_owned);
             key_row(&NodeKeyStatus {
@@ -141,7 +141,7 @@ mod tests {
         let response = KeysResponse {
             key: None,
             nodes: vec![
-                node("a", Some(view), None),
+                node("a", Some(summary), None),
                 node("b", None, Some("timed out")),
             ],
         };

@@ -25,7 +25,8 @@ pub mod op {
     pub const ACTORS: &str = "node/actors";
     /// Lists the actors of the queried node. Returns `Vec<ActorRow>`.
     pub const ACTORS_LOCAL: &str = "node/actors-local";
-    /// Takes a request ID as text. Returns [`super::ExplainResponse`].
+    /// Explains how a request was routed. Takes the request ID as text and returns
+    /// [`super::ExplainResponse`].
     pub const WHY: &str = "node/why";
     /// Takes a `u32` limit. Returns recent routing decisions as [`super::RequestsResponse`].
     pub const REQUESTS: &str = "node/requests";
@@ -40,7 +41,8 @@ pub mod op {
     /// Injects a fault into a simulated engine. Takes `("NODE/INDEX", fault)` and returns the
     /// previous fault.
     pub const FAULT: &str = "node/fault";
-    /// Takes a [`super::KeysRequest`] and returns a [`super::KeysResponse`].
+    /// Lists or rotates cluster keys. Takes a [`super::KeysRequest`] and returns a
+    /// [`super::KeysResponse`].
     pub const KEYS: &str = "node/keys";
     /// Makes the actor at the given path panic. Returns whether the actor exists.
     pub const PANIC: &str = "node/panic";

@@ -36,7 +36,8 @@ pub struct NodeRow {
     pub instances: usize,
     /// Software name and version.
     pub software: String,
-    /// State of the most available instance, or `joining` until the discovery record arrives.
+    /// Lifecycle state of the node's most available instance, or `joining` until the node's service
+    /// directory record arrives.
     pub lifecycle: String,
     /// User-defined node labels.
     pub labels: BTreeMap<String, String>,
@@ -149,7 +150,7 @@ pub struct CachesResponse {
 /// Planner status across models.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PlansResponse {
-    /// One row from each model's planner leader, sorted by model.
+    /// One row per model, reported by the router that leads its autoscaling. Sorted by model.
     pub plans: Vec<ModelScalingStatus>,
     /// Routers that failed to respond.
     pub missing: Vec<NodeFailure>,
@@ -172,8 +173,8 @@ pub struct ActorRow {
     pub mailbox_depth: u64,
     /// Seconds since the last start or restart.
     pub uptime_secs: u64,
-    /// The remote owner that bounds this actor's lifetime: `NODE`, or `NODE sdk/NAME` for an
-    /// actor.
+    /// The remote node (`NODE`) or actor (`NODE sdk/NAME`) that spawned this actor. The actor stops
+    /// when its owner does.
     pub owner: Option<String>,
 }
 

@@ -13,7 +13,7 @@ use crate::admin;
 use crate::config::env_path;
 use crate::node::data_dir;
 
-/// Must exceed the node's own fan-out timeout.
+/// Timeout of an admin call. It must exceed the time that the queried node waits for its peers.
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Arguments shared by the admin subcommands.

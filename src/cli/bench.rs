@@ -279,12 +279,12 @@ impl ReplayArgs {
     }
 
     fn validate(&self) -> Result<(), CliError> {
-        let positive = [
+        let positive_flags = [
             ("--rate", &[self.rate][..]),
             ("--load", &self.load),
             ("--speedup", &self.speedup),
         ];
-        for (flag, values) in positive {
+        for (flag, values) in positive_flags {
             if let Some(invalid) = values.iter().find(|value| !(1e-6..=1e6).contains(*value)) {
                 return Err(CliError::Usage(format!(
                     "{flag} {invalid}: must be a number from 0.000001 to 1000000"

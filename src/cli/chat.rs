@@ -315,12 +315,12 @@ struct ResponseStats {
 
 impl ResponseStats {
     fn print(&self) {
-        let Some(first) = self.first_token_at else {
+        let Some(first_token_at) = self.first_token_at else {
             return;
         };
-        let ttft_ms = first.duration_since(self.started).as_millis();
+        let ttft_ms = first_token_at.duration_since(self.started).as_millis();
         // Decode throughput excludes the first token.
-        let secs = first.elapsed().as_secs_f64();
+        let secs = first_token_at.elapsed().as_secs_f64();
         let rate = if secs > 0.0 {
             self.output_tokens.saturating_sub(1) as f64 / secs
         } else {
@@ -365,9 +365,9 @@ async fn first_model(http: &reqwest::Client, url: &str) -> Result<String, CliErr
 
 /// Sends a request to the gateway at `url`. An error status fails with the response's message.
 async fn send_request(request: RequestBuilder, url: &str) -> Result<Response, CliError> {
-    let unreachable =
+    let unreachable_error =
         |error| CliError::Unreachable(format!("{url}: {}", format_error_chain(&error)));
-    let response = request.send().await.map_err(unreachable)?;
+    let response = request.send().await.map_err(unreachable_error)?;
     let status = response.status();
     if status.is_success() {
         return Ok(response);

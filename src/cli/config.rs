@@ -59,12 +59,12 @@ struct SettingRow {
 
 impl ConfigArgs {
     pub(super) fn run(self) -> Result<(), CliError> {
-        let layered = Config::layers(self.join, self.flags.file, &self.flags.values)?;
+        let merged = Config::layers(self.join, self.flags.file, &self.flags.values)?;
         // Validate individual values only. The remaining checks depend on the machine that runs the
         // node.
-        Config::from_layers(self.join, &layered)?;
+        Config::from_layers(self.join, &merged)?;
         let rows = SETTINGS.iter().map(|setting| {
-            let configured = layered.get(setting.name);
+            let configured = merged.get(setting.name);
             let derived = if self.join { setting.join } else { setting.up };
             SettingRow {
                 name: setting.name,

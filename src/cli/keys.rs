@@ -36,7 +36,8 @@ Keys are never printed, logged or sent outside TLS. Key IDs are not secret.
 
 Exit codes: 0 success, 1 failed on at least one node, 2 usage error, 3 no node reachable.";
 
-/// Allows for two rounds of three attempts per member.
+/// Timeout of a key operation. It covers two rounds of calls to all nodes, with three attempts per
+/// node.
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Generate, list and rotate cluster keys.

@@ -18,7 +18,7 @@ impl<const JOIN: bool> NodeFlags<JOIN> {
     fn build_arg(setting: &'static Setting) -> Arg {
         let default = if JOIN { setting.join } else { setting.up };
         let default = default.trim_matches(['<', '>']);
-        let long = format!(
+        let long_help = format!(
             "{}.\n\nMust be {}. Default: {default}. Environment: {}.",
             setting.help,
             setting.rule,
@@ -29,7 +29,7 @@ impl<const JOIN: bool> NodeFlags<JOIN> {
             .aliases(setting.aliases())
             .value_name(setting.value)
             .help(format!("{} [default: {default}]", setting.help))
-            .long_help(long)
+            .long_help(long_help)
             .help_heading(setting.topic)
             .action(if matches!(setting.name, "role" | "label") {
                 ArgAction::Append

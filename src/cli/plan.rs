@@ -155,10 +155,10 @@ fn decision_lines(plan: &ModelScalingStatus) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use starling_actors::planner::policy::decision::LoadMetrics;
     use std::time::Duration;
 
     use starling_actors::planner::policy::capacity::PhaseReplicas;
+    use starling_actors::planner::policy::decision::LoadMetrics;
     use starling_actors::planner::policy::{
         PlannerMode, ReplicaCounts, ScalingAction, ScalingDecision,
     };

@@ -50,8 +50,8 @@ impl UpArgs {
     }
 }
 
-/// A node that lost its boot counter restarts with a higher incarnation. One restart normally
-/// suffices.
+/// Maximum number of node starts. A node that lost its persisted boot counter looks outdated to its
+/// peers and must restart with a higher one. One restart normally suffices.
 const MAX_START_ATTEMPTS: usize = 3;
 
 /// Runs a node until shutdown.

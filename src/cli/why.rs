@@ -191,7 +191,7 @@ mod tests {
     #[test]
     fn formats_kv_source_with_tiers() {
         let worker = WorkerId {
-            node: NodeId::new("a").expect("name"),
+            node: NodeId::new("a").expect("valid node ID"),
             index: 0,
         };
         let mut source = KvSource {

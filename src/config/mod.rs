@@ -144,7 +144,7 @@ pub enum LogFormat {
 /// The effective configuration of one node, checked by [`Config::validate`].
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Started by `starling join` rather than `starling up`.
+    /// Whether the node was started by `starling join` rather than `starling up`.
     pub join: bool,
     /// Node name. `None` uses the name stored in the data directory.
     pub name: Option<NodeId>,
@@ -271,8 +271,8 @@ impl Config {
     }
 
     /// Parses the merged values. [`Config::validate`] performs the remaining checks.
-    pub fn from_layers(join: bool, layered: &MergedSettings) -> Result<Self, ConfigError> {
-        let parser = parse::SettingsParser(layered);
+    pub fn from_layers(join: bool, merged: &MergedSettings) -> Result<Self, ConfigError> {
+        let parser = parse::SettingsParser(merged);
         let roles = parser.roles()?;
         let engine = parser.engine()?;
         let embedded = roles.worker && engine == EngineKind::Embedded;
@@ -324,18 +324,18 @@ impl Config {
             key_file: parser.path("key-file")?,
             policy: parser.policy()?,
             session_header: parser.session_header()?,
-            tool_call_parser: parser.or_default("tool-call-parser")?,
-            reasoning_parser: parser.or_default("reasoning-parser")?,
+            tool_call_parser: parser.parse_or_default("tool-call-parser")?,
+            reasoning_parser: parser.parse_or_default("reasoning-parser")?,
             limits: parser.limits()?,
             queue: parser.queue()?,
             planner: parser.planner()?,
             sharding: parser.sharding()?,
-            worker_role: parser.or_default("worker-role")?,
+            worker_role: parser.parse_or_default("worker-role")?,
             engine_options: parser.engine_options(no_event_source)?,
             api_keys_file: parser.path("api-keys-file")?,
             seeds: parser.seeds()?,
             labels: parser.labels()?,
-            log: parser.log()?,
+            log: parser.log_format()?,
             log_level: parser.log_level()?,
         })
     }
@@ -434,8 +434,8 @@ mod tests {
             .iter()
             .map(|(name, text)| (*name, (*text).to_owned()))
             .collect();
-        let layered = layers::merge(join, None, &|_| None, &flags)?;
-        Config::from_layers(join, &layered)?.validate()
+        let merged = layers::merge(join, None, &|_| None, &flags)?;
+        Config::from_layers(join, &merged)?.validate()
     }
 
     #[test]

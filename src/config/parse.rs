@@ -67,7 +67,7 @@ impl SettingsParser<'_> {
             .transpose()
     }
 
-    pub(super) fn or_default<T: FromStr + Default>(&self, name: &'static str) -> Result<T> {
+    pub(super) fn parse_or_default<T: FromStr + Default>(&self, name: &'static str) -> Result<T> {
         Ok(self.parse_optional(name)?.unwrap_or_default())
     }
 
@@ -156,7 +156,8 @@ impl SettingsParser<'_> {
         }
     }
 
-    /// Returns `None` if unset and `Some(None)` if disabled with `none`.
+    /// Parses the HTTP listen address. Returns `None` if unset and `Some(None)` if disabled with
+    /// `none`.
     pub(super) fn http(&self) -> Result<Option<Option<SocketAddr>>> {
         match self.value("http") {
             Some(value) if value.text.trim() == "none" => Ok(Some(None)),
@@ -197,7 +198,7 @@ impl SettingsParser<'_> {
             .ok_or_else(|| self.invalid("label"))
     }
 
-    /// Returns `None` for `auto`.
+    /// Parses the KV transfer transport. Returns `None` for `auto`.
     pub(super) fn transport(&self) -> Result<Option<TransportKind>> {
         match self.text("kv-transport") {
             "auto" => Ok(None),
@@ -276,13 +277,13 @@ impl SettingsParser<'_> {
         let count = |name, range| self.number(name, range).map(narrow::<u32>);
         let ms = |name, range| count(name, range).map(f64::from);
         let config = AutoscalerConfig {
-            mode: self.or_default("planner")?,
+            mode: self.parse_or_default("planner")?,
             ttft_ms: ms("planner-ttft-ms", 1..=3_600_000)?,
             itl_ms: ms("planner-itl-ms", 1..=60_000)?,
             min_replicas: count("planner-min-replicas", 1..=1_024)?,
             max_replicas: count("planner-max-replicas", 1..=65_536)?,
             interval: Duration::from_secs(self.number("planner-interval-secs", 1..=3_600)?),
-            predictor: self.or_default("planner-predictor")?,
+            predictor: self.parse_or_default("planner-predictor")?,
             ..AutoscalerConfig::default()
         };
         let time_limit = Duration::from_secs(self.number("planner-hook-timeout-secs", 1..=3_600)?);
@@ -298,7 +299,8 @@ impl SettingsParser<'_> {
         Ok(PlannerOptions { config, hook })
     }
 
-    /// `no_event_source` is set for a remote engine without a KV events endpoint.
+    /// Parses the engine options. `no_event_source` is set for a remote engine without a KV events
+    /// endpoint.
     pub(super) fn engine_options(&self, no_event_source: bool) -> Result<EngineOptions> {
         let events_disabled = match self.value("kv-events").map_or("on", |value| &value.text) {
             "on" => false,
@@ -317,13 +319,13 @@ impl SettingsParser<'_> {
         }
         Ok(EngineOptions {
             kv_events_disabled: events_disabled || no_event_source,
-            fault: self.or_default("fault")?,
+            fault: self.parse_or_default("fault")?,
             adapters,
-            stall: self.stall()?,
+            stall: self.stall_config()?,
         })
     }
 
-    fn stall(&self) -> Result<StallConfig> {
+    fn stall_config(&self) -> Result<StallConfig> {
         Ok(StallConfig {
             timeout: Duration::from_secs(self.number("engine-stall-timeout-secs", 1..=86_400)?),
             min_prefill_rate: self.number("engine-min-prefill-rate", 1..=10_000_000)?,
@@ -354,7 +356,7 @@ impl SettingsParser<'_> {
         }
     }
 
-    /// Returns `None` for in-process engines.
+    /// Parses the connection options of a remote engine. Returns `None` for in-process engines.
     pub(super) fn remote_engine(&self, engine: EngineKind) -> Result<Option<ServerOptions>> {
         let url = self.parse_optional("engine-url")?;
         let events = self.parse_optional("kv-events-endpoint")?;
@@ -394,7 +396,7 @@ impl SettingsParser<'_> {
             events,
             replay,
             key_file,
-            stall: self.stall()?,
+            stall: self.stall_config()?,
         }))
     }
 
@@ -456,7 +458,7 @@ impl SettingsParser<'_> {
         super::simulated_timing::load_timing(text).map_err(ConfigError::Invalid)
     }
 
-    pub(super) fn log(&self) -> Result<LogFormat> {
+    pub(super) fn log_format(&self) -> Result<LogFormat> {
         match self.text("log") {
             "human" => Ok(LogFormat::Human),
             "json" => Ok(LogFormat::Json),

@@ -72,8 +72,9 @@ pub(crate) fn watch(
     })
 }
 
-/// Polling the content by path also catches renames and the symlink swap of a Kubernetes volume.
-/// An unusable file is logged once per change or SIGHUP.
+/// Reloads the keys when the file changes or on SIGHUP. Polling the content by path also catches
+/// renames and the symlink swap of a Kubernetes volume. An unusable file is logged once per change
+/// or SIGHUP.
 async fn reload_on_change(path: &Path, keys: &ApiKeys, mut hangup: Signal) {
     let mut previous = Ok(keys.load().to_vec());
     loop {
@@ -164,7 +165,9 @@ mod tests {
         let dir = tempfile::tempdir().expect("create temp dir");
         let file = dir.path().join("keys");
         std::fs::write(&file, "# none yet\n").expect("write keys file");
-        let error = read(&file).expect_err("no key").to_string();
+        let error = read(&file)
+            .expect_err("a file without keys should be rejected")
+            .to_string();
         assert!(
             error.contains("api-keys-file") && error.contains("one per line"),
             "{error}"

@@ -111,7 +111,7 @@ fn dashboard_view(
     .boxed()
 }
 
-/// Backend for other nodes. Serves only health, metrics and the dashboard.
+/// Backend for nodes without the gateway role. Serves only health, metrics and the dashboard.
 #[derive(Debug)]
 pub(crate) struct AdminBackend {
     pub(crate) client: ClusterClient,

@@ -28,8 +28,8 @@ use gateway_backend::{AdminBackend, ClusterBackend};
 use http_server::{HttpServer, HttpSettings};
 use metrics_exporter_prometheus::PrometheusHandle;
 use shutdown::ShutdownSignals;
-use starling_actors::tree;
-use starling_actors::tree::NodeOptions;
+use starling_actors::supervision_tree;
+use starling_actors::supervision_tree::NodeOptions;
 use starling_actors::worker::config::WorkerConfig;
 use starling_cluster::config::{ClusterConfig, LinkTimeouts};
 use starling_cluster::discovery::{Instance, InstanceKind, Lifecycle};
@@ -80,7 +80,7 @@ pub enum StartError {
     Cluster(#[from] ClusterError),
     /// The actor tree failed to start.
     #[error(transparent)]
-    ActorTree(#[from] tree::NodeError),
+    ActorTree(#[from] supervision_tree::NodeError),
     /// A supervised actor failed to start.
     #[error(transparent)]
     Actor(#[from] SupervisorError),
@@ -93,7 +93,8 @@ pub enum StartError {
     /// A fatal error occurred before the node was ready.
     #[error("node failed during startup: {0}")]
     Aborted(String),
-    /// The boot counter was lost and has been advanced. Restart the node to recover.
+    /// Peers know a later incarnation of this node because its persisted boot counter was lost. The
+    /// counter has been advanced, so a restart recovers.
     #[error("{0}; the boot counter has been advanced, restart the node")]
     StaleIncarnation(FatalError),
 }
@@ -107,7 +108,8 @@ pub enum ExitReason {
     Forced,
     /// A fatal error occurred, such as too many actor restarts or a name conflict.
     Fatal,
-    /// The boot counter was lost and has been advanced. Restart the node to recover.
+    /// Peers know a later incarnation of this node because its persisted boot counter was lost. The
+    /// counter has been advanced, so a restart recovers.
     StaleIncarnation,
 }
 
@@ -117,7 +119,7 @@ pub struct Node {
     summary: StartupSummary,
     data_dir: DataDir,
     mesh: Mesh,
-    actors: tree::Node,
+    actors: supervision_tree::Node,
     http: Option<HttpServer>,
     metrics: PrometheusHandle,
     drain_timeout: Duration,
@@ -224,7 +226,7 @@ impl Node {
         mesh: &Mesh,
         model: Option<Arc<dyn LoadedModel>>,
         metrics: &PrometheusHandle,
-    ) -> Result<(tree::Node, Option<HttpServer>), StartError> {
+    ) -> Result<(supervision_tree::Node, Option<HttpServer>), StartError> {
         let worker = model.map(|model| WorkerConfig {
             model,
             engine: model_loader::engine_label(config.engine).to_owned(),
@@ -250,7 +252,7 @@ impl Node {
             planner: config.planner.clone(),
             expects_peers: !config.seeds.is_empty(),
         };
-        let actors = timed_step("actors", tree::Node::start(mesh, options)).await?;
+        let actors = timed_step("actors", supervision_tree::Node::start(mesh, options)).await?;
         admin::serve(mesh, actors.client().clone());
         let ready = Arc::new(AtomicBool::new(false));
         let http = start_http(config, mesh, &actors, metrics, ready.clone()).await?;
@@ -356,13 +358,13 @@ async fn start_mesh(
 /// non-loopback addresses, which remote peers can reach, and falls back to `0.0.0.0`.
 fn default_bind_address(seeds: &[SocketAddr]) -> SocketAddr {
     let source = |seed: &SocketAddr| {
-        let any = if seed.is_ipv4() {
+        let wildcard = if seed.is_ipv4() {
             "0.0.0.0:0"
         } else {
             "[::]:0"
         };
         // Connecting a UDP socket performs a route lookup without sending packets.
-        let socket = UdpSocket::bind(any).ok()?;
+        let socket = UdpSocket::bind(wildcard).ok()?;
         socket.connect(seed).ok()?;
         Some(SocketAddr::new(socket.local_addr().ok()?.ip(), 0))
     };
@@ -377,7 +379,7 @@ fn default_bind_address(seeds: &[SocketAddr]) -> SocketAddr {
 async fn start_http(
     config: &Config,
     mesh: &Mesh,
-    actors: &tree::Node,
+    actors: &supervision_tree::Node,
     metrics: &PrometheusHandle,
     ready: Arc<AtomicBool>,
 ) -> Result<Option<HttpServer>, StartError> {
@@ -432,8 +434,8 @@ async fn start_http(
         render_metrics: Arc::new(move || metrics.render()),
         serve_api,
     };
-    let started = timed_step("http", HttpServer::start(&supervisor, settings)).await;
-    let server = started.map_err(|error| StartError::Http(error.to_string()))?;
+    let result = timed_step("http", HttpServer::start(&supervisor, settings)).await;
+    let server = result.map_err(|error| StartError::Http(error.to_string()))?;
     Ok(Some(server))
 }
 

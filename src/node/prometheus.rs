@@ -6,15 +6,16 @@ use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, Promet
 use parking_lot::Mutex;
 use starling_metrics::{Metric, MetricKind};
 
-/// In seconds, from a cache hit to a long prefill on a slow machine.
+/// TTFT buckets in seconds, from a cache hit to a long prefill on a slow machine.
 const TTFT_BUCKETS: &[f64] = &[
     0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0,
 ];
-/// In seconds, with finer resolution around the 60 ms target.
+/// Buckets in seconds for the output pause during a request migration, with finer resolution around
+/// the 60 ms target.
 const MIGRATION_PAUSE_BUCKETS: &[f64] = &[
     0.002_5, 0.005, 0.01, 0.02, 0.03, 0.04, 0.05, 0.06, 0.08, 0.1, 0.15, 0.25, 0.5, 1.0, 5.0,
 ];
-/// In seconds, on the scale of one token or engine step.
+/// Buckets in seconds for durations on the scale of one token or engine step.
 const STEP_BUCKETS: &[f64] = &[
     0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.02, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0,
 ];

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::modules::ModuleTree;
 
-/// The most files that may import each other.
+/// Maximum number of files in an import cycle.
 const MAX_FILES_IN_CYCLE: usize = 5;
 
 type Nodes<'a> = BTreeSet<&'a [String]>;

@@ -122,7 +122,7 @@ async fn planner_rebalances_prefill_and_decode_workers_as_load_shifts() {
     let first = status["history"]
         .as_array()
         .and_then(|history| history.iter().rfind(|row| row["outcome"] != "advised"))
-        .expect("a decision");
+        .expect("the planner should have applied a decision");
     assert_eq!(first["outcome"], "done", "{first}");
     assert!(
         first["reason"]
@@ -265,8 +265,8 @@ async fn hook_receives_scaling_decisions_and_planner_leader_fails_over() {
         ["first/0", "second/0"].contains(&drained.as_str()),
         "{payload}"
     );
-    let row = cluster.inspect("instances", &one).await;
-    let drained_row = row
+    let instances = cluster.inspect("instances", &one).await;
+    let drained_row = instances
         .as_array()
         .unwrap()
         .iter()
@@ -277,7 +277,7 @@ async fn hook_receives_scaling_decisions_and_planner_leader_fails_over() {
     );
     let leader = planner_status(&cluster, &two).await["leader"]
         .as_str()
-        .expect("a leader")
+        .expect("the planner should have a leader")
         .to_owned();
     let (killed, survivor) = if leader == one.name {
         (&one, &two)

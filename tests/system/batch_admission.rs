@@ -1,4 +1,4 @@
-//! Batches and unread streams never hold capacity that they do not use.
+//! Multi-prompt requests and unread streams must not reserve worker capacity that they do not use.
 
 use futures::future::join_all;
 use serde_json::json;

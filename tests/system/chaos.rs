@@ -27,7 +27,8 @@ const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_RSS_GROWTH_KIB: u64 = 150 << 10;
 const MAX_FD_GROWTH: usize = 40;
 
-/// Each pair after the gateways is a fault domain, in which one node at a time is faulty.
+/// Node names and flags. Each pair after the gateways is a fault domain, in which one node at a
+/// time is faulty.
 const TOPOLOGY: [(&str, &[&str]); 8] = [
     ("g0", &["--role", "gateway"]),
     ("g1", &["--role", "gateway"]),
@@ -220,7 +221,8 @@ async fn record_samples(gateway: &Node, rng: &mut StdRng) -> Vec<Sample> {
     join_all(requests.into_iter().map(record)).await
 }
 
-/// Replays samples until `stop` is set and returns their number. Half of them miss every cache.
+/// Replays samples until `stop` is set and returns the number of completed requests. Half of the
+/// requests use a random cache salt to miss the prefix cache.
 async fn run_client(
     gateways: &[Node],
     samples: &[Sample],
@@ -333,12 +335,12 @@ async fn streams_survive_killed_terminated_and_frozen_nodes() {
     for gateway in gateways.iter() {
         for worker in ["w0/0", "w1/0", "w2/0"] {
             let Sample { request, expected } = &samples[0];
-            let served =
+            let is_serving =
                 async || complete(gateway, request, Some(worker)).await.as_ref() == Ok(expected);
             wait_until(
                 &format!("{} can use {worker}", gateway.name),
                 WAIT_TIMEOUT,
-                served,
+                is_serving,
             )
             .await;
         }

@@ -96,8 +96,8 @@ async fn unread_streams_do_not_hold_a_worker() {
             >= 2,
         "{unread:?}"
     );
-    let served = async || send(&node, BOB, &completion("x", 4)).await.status() == 200;
-    wait_until("another tenant is served", 3 * WAIT_TIMEOUT, served).await;
+    let is_served = async || send(&node, BOB, &completion("x", 4)).await.status() == 200;
+    wait_until("another tenant is served", 3 * WAIT_TIMEOUT, is_served).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -193,19 +193,19 @@ async fn token_rate_limit_holds_under_parallel_requests() {
     let cluster = Cluster::new().await;
     let node = start(&cluster, 10, &[]).await;
     let body = completion("a", 1_400);
-    let mut spent = 0;
+    let mut tokens_used = 0;
     for response in join_all((0..16).map(|_| send(&node, LIMITED, &body))).await {
         assert!(
             matches!(response.status().as_u16(), 200 | 429),
             "{response:?}"
         );
-        spent += response.json::<Value>().await.unwrap()["usage"]["total_tokens"]
+        tokens_used += response.json::<Value>().await.unwrap()["usage"]["total_tokens"]
             .as_u64()
             .unwrap_or(0);
     }
     assert!(
-        (1..=7_500).contains(&spent),
-        "{spent} tokens; one minute plus the burst allows 7,500"
+        (1..=7_500).contains(&tokens_used),
+        "{tokens_used} tokens; one minute plus the burst allows 7,500"
     );
 }
 

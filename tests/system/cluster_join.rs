@@ -29,15 +29,15 @@ async fn sees_all_alive(cluster: &Cluster, node: &Node, names: &[&str]) -> bool 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_processes_join_in_any_order() {
     let cluster = Cluster::new().await;
-    let a = format!("127.0.0.1:{}", free_port());
-    let b = format!("127.0.0.1:{}", free_port());
+    let seed_a = format!("127.0.0.1:{}", free_port());
+    let seed_b = format!("127.0.0.1:{}", free_port());
     // Start the workers before either seed is listening.
-    let w1 = cluster.launch("w1", &["join", &a, &b], &[]);
-    let w2 = cluster.launch("w2", &["join", &b, &a], &["--bind", &b]);
+    let w1 = cluster.launch("w1", &["join", &seed_a, &seed_b], &[]);
+    let w2 = cluster.launch("w2", &["join", &seed_b, &seed_a], &["--bind", &seed_b]);
     let gateway = cluster.launch(
         "gw",
-        &["join", &b],
-        &["--role", "router,gateway", "--bind", &a],
+        &["join", &seed_b],
+        &["--role", "router,gateway", "--bind", &seed_a],
     );
     let w1 = w1.ready().await;
     let w2 = w2.ready().await;
@@ -47,11 +47,11 @@ async fn three_processes_join_in_any_order() {
         let elapsed = wait_until("every node sees every node", WAIT_TIMEOUT, converged).await;
         eprintln!("{} saw all after {elapsed:?}", node.name);
     }
-    let served = async || gateway.chat(&chat_request(&w1.model, "hello", 4)).await.0 == 200;
+    let is_serving = async || gateway.chat(&chat_request(&w1.model, "hello", 4)).await.0 == 200;
     wait_until(
         "the gateway serves the workers' model",
         WAIT_TIMEOUT,
-        served,
+        is_serving,
     )
     .await;
 }
@@ -119,15 +119,15 @@ async fn request_is_routed_to_worker_with_cached_prefix() {
         };
         wait_until("the blocks are indexed", WAIT_TIMEOUT, indexed).await;
     }
-    let a = w1
+    let w1_tokens = w1
         .metric("starling_worker_tokens_prefilled_total", "")
         .await;
-    let b = w2
+    let w2_tokens = w2
         .metric("starling_worker_tokens_prefilled_total", "")
         .await;
     assert!(
-        a == 0.0 || b == 0.0,
-        "one worker should do all prefill, got {a} and {b} tokens"
+        w1_tokens == 0.0 || w2_tokens == 0.0,
+        "one worker should do all prefill, got {w1_tokens} and {w2_tokens} tokens"
     );
 }
 

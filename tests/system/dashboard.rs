@@ -39,7 +39,7 @@ async fn dump_dom(browser: &str, profile: &Path, url: &str) -> Option<String> {
     let out = tokio::time::timeout(Duration::from_secs(60), run)
         .await
         .ok()?
-        .expect("the browser starts");
+        .expect("failed to start the browser");
     Some(String::from_utf8_lossy(&out.stdout).into_owned())
 }
 

@@ -134,7 +134,7 @@ async fn invalid_fault_commands_report_correct_usage() {
     for (args, code, expected) in [
         (["three/0", "slow=0"], 2, "slow=FACTOR"),
         (["three/0", "explode"], 2, "wrong-events"),
-        (["three/7", "hang"], 1, "no worker 7 here"),
+        (["three/7", "hang"], 1, "worker 7 does not exist"),
         (["three", "hang"], 1, "NODE/INDEX"),
     ] {
         let output = run_fault_command(&cluster, &node, args).await;

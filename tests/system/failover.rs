@@ -278,9 +278,9 @@ async fn failover_preserves_output_with_greedy_and_stateful_sampling() {
     set_worker_role(&cluster, "w2", "both", &gateway).await;
     let mut bodies = stateful_sampling_requests(&model);
     let stop = late_stop_string(&baseline[0].choices[0].text);
-    let mut stopped = stories[0].clone();
-    stopped["stop"] = json!([stop, "never said by anyone"]);
-    bodies.push(stopped);
+    let mut request_with_stop = stories[0].clone();
+    request_with_stop["stop"] = json!([stop, "never said by anyone"]);
+    bodies.push(request_with_stop);
     let baseline = run_streams(&gateway, &bodies, None).await.0;
     assert_eq!(
         baseline[4].choices[0].finish.as_deref(),

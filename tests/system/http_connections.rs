@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use starling::worker::{
-    Backend, Batch, BlockSlot, EngineError, ForwardOutput, LogitsRow, NodeOptions, TextModel,
-    WorkerConfig,
+    Backend, Batch, BlockId, EngineError, ForwardOutput, LogitsRow, TextModel, WorkerConfig,
 };
 use starling::{ClusterConfig, KeyRing, Mesh};
+use starling_actors::supervision_tree::NodeOptions;
 use starling_protocol::disagg::WorkerRole;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -45,11 +45,11 @@ async fn wait_until_idle(node: &Node, after: &str) {
         "starling_gateway_requests_in_flight",
         "starling_router_reservations",
     ] {
-        let zero = async || node.metric(name, "").await == 0.0;
+        let is_zero = async || node.metric(name, "").await == 0.0;
         wait_until(
             &format!("{name} is 0 after {after}"),
             Duration::from_secs(5),
-            zero,
+            is_zero,
         )
         .await;
     }
@@ -137,7 +137,10 @@ async fn client_disconnect_cancels_request_in_every_phase() {
         let mut response = Vec::new();
         let closed = socket.read_to_end(&mut response);
         let closed = tokio::time::timeout(Duration::from_secs(5), closed).await;
-        assert!(closed.is_ok(), "a half-closed connection is not left open");
+        assert!(
+            closed.is_ok(),
+            "the server should close a half-closed connection"
+        );
     }
     wait_until_idle(&node, "half-closed clients").await;
     assert!(node.metric("starling_gateway_cancelled_total", "").await >= 4.0);
@@ -230,11 +233,11 @@ impl Backend for FailingBackend {
         })
     }
 
-    fn read_block(&self, _slot: BlockSlot) -> Vec<u8> {
+    fn read_block(&self, _block_id: BlockId) -> Vec<u8> {
         Vec::new()
     }
 
-    fn write_block(&mut self, _slot: BlockSlot, _bytes: &[u8]) -> Result<(), EngineError> {
+    fn write_block(&mut self, _block_id: BlockId, _bytes: &[u8]) -> Result<(), EngineError> {
         Ok(())
     }
 }
@@ -261,7 +264,7 @@ async fn transient_engine_failure_loses_no_tokens() {
         fails_at: shared.1.clone(),
     };
     let model = Arc::new(TextModel::new("fragile", make_backend).unwrap());
-    let role = WorkerConfig {
+    let worker_config = WorkerConfig {
         model,
         engine: "fragile".to_owned(),
         count: 1,
@@ -270,7 +273,7 @@ async fn transient_engine_failure_loses_no_tokens() {
     let worker = starling::worker::Node::start(
         &mesh,
         NodeOptions {
-            worker: Some(role),
+            worker: Some(worker_config),
             ..NodeOptions::default()
         },
     )
@@ -309,8 +312,8 @@ async fn transient_engine_failure_loses_no_tokens() {
                 "starling_gateway_permits_in_use",
                 "starling_streams_open",
             ] {
-                let zero = async || gateway.metric(name, "").await == 0.0;
-                wait_until(&format!("{name} is 0"), Duration::from_secs(5), zero).await;
+                let is_zero = async || gateway.metric(name, "").await == 0.0;
+                wait_until(&format!("{name} is 0"), Duration::from_secs(5), is_zero).await;
             }
         }
     }
@@ -328,7 +331,7 @@ async fn late_completions_from_old_incarnation_do_not_affect_new_one() {
         cluster.serving_workers("w1", &gateway).await == 1
     })
     .await;
-    let mut slow = Vec::new();
+    let mut old_streams = Vec::new();
     for n in 0..4 {
         let mut events = gateway
             .stream(&fixed_length_request(
@@ -338,7 +341,7 @@ async fn late_completions_from_old_incarnation_do_not_affect_new_one() {
             ))
             .await;
         events.first_text().await;
-        slow.push(events);
+        old_streams.push(events);
     }
     let w2 = cluster.join("w2", &[&gateway.address], &with_http).await;
     wait_until("the worker is serving", WAIT_TIMEOUT, async || {
@@ -356,7 +359,7 @@ async fn late_completions_from_old_incarnation_do_not_affect_new_one() {
     })
     .await;
     old.signal("CONT").await;
-    for events in slow {
+    for events in old_streams {
         let output = events.read_to_end().await;
         assert!(output.error.is_some() || output.done, "{output:?}");
     }

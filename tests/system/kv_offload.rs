@@ -137,7 +137,7 @@ impl Fixture {
             ))
             .await;
         let key = cluster.key_path();
-        let slow = [
+        let fault_args = [
             "fault",
             "producer/0",
             "slow=300",
@@ -146,7 +146,7 @@ impl Fixture {
             "--key-file",
             key.to_str().unwrap(),
         ];
-        assert!(cluster.run(&slow).await.status.success());
+        assert!(cluster.run(&fault_args).await.status.success());
         let consumer = cluster
             .join(
                 "consumer",
@@ -243,12 +243,12 @@ async fn assert_pulls_from_tier(tier: &str, expected_explanation: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn blocks_in_a_peers_host_memory_are_pulled_between_processes() {
-    assert_pulls_from_tier("host", "from its host memory").await;
+    assert_pulls_from_tier("host", "from host memory").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn blocks_on_a_peers_disk_are_pulled_between_processes() {
-    assert_pulls_from_tier("disk", "from its disk").await;
+    assert_pulls_from_tier("disk", "from disk").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -37,7 +37,7 @@ async fn duplicate_node_name_is_rejected_without_affecting_the_original() {
         .launch(2, "copy", &[0], &["--name", "w1"])
         .try_ready()
         .await
-        .expect_err("the name is taken");
+        .expect_err("a duplicate node name should be rejected");
     assert_eq!(code, Some(1), "{log}");
     assert!(
         log.contains("--name") && log.contains(&net.host(1).mesh_address()),
@@ -201,14 +201,14 @@ async fn wildcard_bind_advertises_a_routable_address_or_fails() {
             .await
     })
     .await;
-    let served = async || {
+    let is_serving = async || {
         gateway
             .chat(&chat_request(&worker.model, "hello", 4))
             .await
             .0
             == 200
     };
-    wait_until("the worker is serving", WAIT_TIMEOUT, served).await;
+    wait_until("the worker is serving", WAIT_TIMEOUT, is_serving).await;
     // A machine with loopback and nothing else.
     net.disconnect(2);
     for args in [vec!["--bind", "0.0.0.0:7400"], vec!["--bind", "[::]:7400"]] {
@@ -217,7 +217,7 @@ async fn wildcard_bind_advertises_a_routable_address_or_fails() {
             .launch(2, "alone", &[], &args)
             .try_ready()
             .await
-            .expect_err("nothing can be advertised");
+            .expect_err("startup should fail without a routable address");
         assert_eq!(code, Some(1), "{log}");
         assert!(log.contains("--advertise"), "{log}");
     }

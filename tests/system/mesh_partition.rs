@@ -25,7 +25,7 @@ async fn both_sides_of_a_partition_serve_and_merge_after_healing() {
         net.observer.check_membership(&all, &names)
     })
     .await;
-    wait_until_ok("eight instances", WAIT_TIMEOUT, || {
+    wait_until_ok("the directory converges", WAIT_TIMEOUT, || {
         net.observer.check_instances(&all, 8)
     })
     .await;

@@ -115,13 +115,16 @@ async fn node_started_before_its_seed_joins_once_the_seed_is_up() {
     tokio::time::sleep(crate::support::network::measurements::fault_duration(6, 60)).await;
     let seed = net.start(0, "seed", &[], GATEWAY_ARGS).await;
     let all = [&early, &seed];
-    let join_time = wait_until_stable("joined", WAIT_TIMEOUT, STABLE_PERIOD, || {
-        net.observer.check_membership(&all, &["early", "seed"])
-    })
+    let join_time = wait_until_stable(
+        "the node joins its seed",
+        WAIT_TIMEOUT,
+        STABLE_PERIOD,
+        || net.observer.check_membership(&all, &["early", "seed"]),
+    )
     .await;
     check_duration("join after a late seed is ready", join_time, 3.0);
-    let served = async || seed.chat(&chat_request(&early.model, "hello", 4)).await.0 == 200;
-    wait_until("the worker is serving", WAIT_TIMEOUT, served).await;
+    let is_serving = async || seed.chat(&chat_request(&early.model, "hello", 4)).await.0 == 200;
+    wait_until("the worker is serving", WAIT_TIMEOUT, is_serving).await;
     net.finish();
 }
 
@@ -176,8 +179,8 @@ async fn node_rejoins_from_a_new_address_within_seconds() {
             .await
     })
     .await;
-    let served = async || seed.chat(&chat_request(&w1.model, "hello", 4)).await.0 == 200;
-    wait_until("the worker is serving", WAIT_TIMEOUT, served).await;
+    let is_serving = async || seed.chat(&chat_request(&w1.model, "hello", 4)).await.0 == 200;
+    wait_until("the worker is serving", WAIT_TIMEOUT, is_serving).await;
     net.finish();
 }
 

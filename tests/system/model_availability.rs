@@ -20,7 +20,7 @@ async fn model_stays_listed_when_one_worker_dies() {
             == 2
     };
     wait_until("both workers are serving", WAIT_TIMEOUT, both_serving).await;
-    let listed = async || {
+    let list_models = async || {
         let response = client()
             .get(gateway.url("/v1/models"))
             .send()
@@ -30,7 +30,7 @@ async fn model_stays_listed_when_one_worker_dies() {
         let list: Value = response.json().await.expect("JSON");
         list["data"]
             .as_array()
-            .expect("a list")
+            .expect("data should be an array")
             .iter()
             .map(|model| model["id"].to_string())
             .collect::<Vec<_>>()
@@ -42,7 +42,7 @@ async fn model_stays_listed_when_one_worker_dies() {
         .expect("the worker should be running");
     // The model must be listed both before and after the failure is detected.
     let removed = async || {
-        assert_eq!(listed().await, ["\"model\""]);
+        assert_eq!(list_models().await, ["\"model\""]);
         !cluster.lists_instances_of("w1", &gateway).await
     };
     wait_until(
@@ -51,7 +51,7 @@ async fn model_stays_listed_when_one_worker_dies() {
         removed,
     )
     .await;
-    assert_eq!(listed().await, ["\"model\""]);
+    assert_eq!(list_models().await, ["\"model\""]);
     drop(second);
 }
 
@@ -67,14 +67,14 @@ async fn link_failure_does_not_trigger_index_resync() {
     let blocks = async || gateway.metric("starling_index_blocks", "").await;
     let send_request = async |topic: &str| {
         let prompt = topic.repeat(20);
-        let served = async || {
+        let request_succeeds = async || {
             gateway
                 .chat(&chat_request(&worker.model, &prompt, 2))
                 .await
                 .0
                 == 200
         };
-        wait_until("the request succeeds", WAIT_TIMEOUT, served).await;
+        wait_until("the request succeeds", WAIT_TIMEOUT, request_succeeds).await;
     };
     send_request("the sea and the moon ").await;
     wait_until("the blocks are indexed", WAIT_TIMEOUT, async || {

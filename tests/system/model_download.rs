@@ -37,7 +37,7 @@ async fn fetch_for_remote_engine_downloads_tokenizer_without_weights() {
     );
     assert!(
         !dir.join("model.safetensors").exists(),
-        "no weights for an engine that does not read them"
+        "weights should not be downloaded for a remote engine"
     );
 }
 

@@ -136,15 +136,16 @@ async fn rate_limit_holds_under_parallel_requests_with_and_without_max_tokens() 
         let started = Instant::now();
         let replies =
             join_all((0..16).map(|_| send(&node, "/v1/chat/completions", key, body.clone()))).await;
-        let spent: Vec<u64> = replies
+        let tokens_used: Vec<u64> = replies
             .iter()
             .filter_map(|reply| reply["usage"]["total_tokens"].as_u64())
             .collect();
-        // A minute's budget, the refill, and a second burst in case a lease request timed out.
+        // Allow one minute's quota, the refill since the start, and a second burst in case the
+        // gateway's request for quota timed out.
         let bound = 1_200 + 20 * started.elapsed().as_secs() + 600;
         assert!(
-            !spent.is_empty() && spent.iter().sum::<u64>() <= bound,
-            "{max_tokens:?}: {spent:?}"
+            !tokens_used.is_empty() && tokens_used.iter().sum::<u64>() <= bound,
+            "{max_tokens:?}: {tokens_used:?}"
         );
     }
 }

@@ -198,7 +198,7 @@ async fn actor_listing_reports_frozen_member_as_missing() {
     assert!(actor_count("gw") > 5 && actor_count("w1") > 5, "{listing}");
     assert!(
         gateway.metric("starling_sessions_open", "").await >= 1.0,
-        "the remote query should use a session"
+        "the query should open a ractor session to the peer"
     );
     w1.signal("STOP").await;
     let sent_at = Instant::now();
@@ -253,7 +253,7 @@ async fn cluster_key_mismatch_is_rejected_and_logged_on_both_nodes() {
     assert_eq!(
         node.metric("starling_gossip_members", "").await,
         1.0,
-        "a lone node is a member"
+        "a single node should count itself as a member"
     );
     let other = cluster.path().join("other.key");
     let keygen = cluster.run(&["keys", "new", other.to_str().unwrap()]).await;

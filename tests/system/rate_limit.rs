@@ -57,8 +57,8 @@ async fn rate_limit_is_shared_across_gateways() {
     std::fs::write(&keys, lines).unwrap();
     let args = ["--api-keys-file", keys.to_str().unwrap()];
     let one = cluster.up("one", &args).await;
-    let two = [&["--role", "gateway", "--http", "127.0.0.1:0"], &args[..]].concat();
-    let two = cluster.join("two", &[&one.address], &two).await;
+    let gateway_args = [&["--role", "gateway", "--http", "127.0.0.1:0"], &args[..]].concat();
+    let two = cluster.join("two", &[&one.address], &gateway_args).await;
     wait_until("the second gateway is ready", WAIT_TIMEOUT, async || {
         client()
             .get(two.url("/health"))

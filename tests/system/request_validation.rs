@@ -8,7 +8,7 @@ use crate::support::harness::{Cluster, Node, chat_request, post};
 
 /// Returns `(description, body, field that the error must name)` for each case.
 fn invalid_chat_requests(model: &str) -> Vec<(&'static str, Value, &'static str)> {
-    let with = |field: &str, value: Value| {
+    let with_field = |field: &str, value: Value| {
         let mut body = chat_request(model, "hi", 4);
         body[field] = value;
         body
@@ -57,47 +57,55 @@ fn invalid_chat_requests(model: &str) -> Vec<(&'static str, Value, &'static str)
             json!({"messages": [{"role": "user", "content": "x"}]}),
             "model",
         ),
-        ("model is a number", with("model", json!(1)), "model"),
-        ("unknown model", with("model", json!("gpt-99")), "model"),
-        ("model is empty", with("model", json!("")), "model"),
+        ("model is a number", with_field("model", json!(1)), "model"),
+        (
+            "unknown model",
+            with_field("model", json!("gpt-99")),
+            "model",
+        ),
+        ("model is empty", with_field("model", json!("")), "model"),
         (
             "temperature is text",
-            with("temperature", json!("hot")),
+            with_field("temperature", json!("hot")),
             "temperature",
         ),
         (
             "temperature is negative",
-            with("temperature", json!(-1)),
+            with_field("temperature", json!(-1)),
             "temperature",
         ),
         (
             "temperature is above 2",
-            with("temperature", json!(2.5)),
+            with_field("temperature", json!(2.5)),
             "temperature",
         ),
-        ("top_p is 0", with("top_p", json!(0)), "top_p"),
-        ("top_p is above 1", with("top_p", json!(1.5)), "top_p"),
+        ("top_p is 0", with_field("top_p", json!(0)), "top_p"),
+        ("top_p is above 1", with_field("top_p", json!(1.5)), "top_p"),
         (
             "max_tokens is 0",
-            with("max_tokens", json!(0)),
+            with_field("max_tokens", json!(0)),
             "max_tokens",
         ),
         (
             "max_tokens is negative",
-            with("max_tokens", json!(-5)),
+            with_field("max_tokens", json!(-5)),
             "max_tokens",
         ),
         (
             "max_tokens is a fraction",
-            with("max_tokens", json!(1.5)),
+            with_field("max_tokens", json!(1.5)),
             "max_tokens",
         ),
-        ("n is 0", with("n", json!(0)), "n"),
-        ("n is a hundred", with("n", json!(100)), "n"),
-        ("stream is text", with("stream", json!("yes")), "stream"),
+        ("n is 0", with_field("n", json!(0)), "n"),
+        ("n is a hundred", with_field("n", json!(100)), "n"),
+        (
+            "stream is text",
+            with_field("stream", json!("yes")),
+            "stream",
+        ),
         (
             "stop has too many",
-            with(
+            with_field(
                 "stop",
                 json!([
                     "a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l", "m", "n", "o", "p",
@@ -106,7 +114,7 @@ fn invalid_chat_requests(model: &str) -> Vec<(&'static str, Value, &'static str)
             ),
             "stop",
         ),
-        ("stop is a number", with("stop", json!(3)), "stop"),
+        ("stop is a number", with_field("stop", json!(3)), "stop"),
         (
             "top_logprobs above 20",
             json!({"model": model, "messages": [{"role": "user", "content": "x"}], "logprobs": true, "top_logprobs": 21}),
@@ -114,25 +122,25 @@ fn invalid_chat_requests(model: &str) -> Vec<(&'static str, Value, &'static str)
         ),
         (
             "presence_penalty above 2",
-            with("presence_penalty", json!(3)),
+            with_field("presence_penalty", json!(3)),
             "presence_penalty",
         ),
         (
             "frequency_penalty below -2",
-            with("frequency_penalty", json!(-3)),
+            with_field("frequency_penalty", json!(-3)),
             "frequency_penalty",
         ),
         (
             "logit_bias above 100",
-            with("logit_bias", json!({"5": 101})),
+            with_field("logit_bias", json!({"5": 101})),
             "logit_bias",
         ),
         (
             "logit_bias of no token",
-            with("logit_bias", json!({"five": 1})),
+            with_field("logit_bias", json!({"five": 1})),
             "logit_bias",
         ),
-        ("seed is text", with("seed", json!("lucky")), "seed"),
+        ("seed is text", with_field("seed", json!("lucky")), "seed"),
     ]
 }
 
@@ -177,7 +185,7 @@ fn request_head(length: usize) -> String {
     )
 }
 
-/// A 4xx with `error.message`, `error.type`, `error.param`, `error.code`.
+/// Asserts a 4xx status and a complete OpenAI error object whose `param` names `field`, if given.
 fn assert_client_error(description: &str, status: u16, body: &Value, field: Option<&str>) {
     assert!(
         (400..500).contains(&status),

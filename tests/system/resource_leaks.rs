@@ -34,8 +34,8 @@ async fn gauges_return_to_zero_after_finished_canceled_and_rejected_requests() {
     let worker = cluster
         .join("w1", &[&gateway.address], &["--http", "127.0.0.1:0"])
         .await;
-    let served = async || cluster.serving_workers("w1", &gateway).await == 1;
-    wait_until("the worker is serving", WAIT_TIMEOUT, served).await;
+    let is_serving = async || cluster.serving_workers("w1", &gateway).await == 1;
+    wait_until("the worker is serving", WAIT_TIMEOUT, is_serving).await;
     for round in 0..10 {
         let bodies: Vec<_> = (0..8)
             .map(|n| chat_request(&gateway.model, &format!("{round} {n} words"), 12))

@@ -255,7 +255,7 @@ async fn rolling_update_under_load_fails_no_request_and_mixes_no_versions() {
             .await
     }))
     .await;
-    let served = RefCell::new(BTreeMap::<String, usize>::new());
+    let requests_per_version = RefCell::new(BTreeMap::<String, usize>::new());
     let finished = Cell::new(false);
     let load = join_all((0..CLIENTS).map(async |client| {
         for index in (0..PROMPTS)
@@ -268,11 +268,14 @@ async fn rolling_update_under_load_fails_no_request_and_mixes_no_versions() {
                 completion.text,
                 expected[&(completion.version.clone(), index)]
             );
-            *served.borrow_mut().entry(completion.version).or_default() += 1;
+            *requests_per_version
+                .borrow_mut()
+                .entry(completion.version)
+                .or_default() += 1;
         }
     }));
     let wait_for_traffic = async || {
-        let total = || served.borrow().values().sum::<usize>();
+        let total = || requests_per_version.borrow().values().sum::<usize>();
         let target = total() + 2 * CLIENTS;
         wait_until("more requests complete", 2 * WAIT_TIMEOUT, async || {
             total() >= target
@@ -292,8 +295,8 @@ async fn rolling_update_under_load_fails_no_request_and_mixes_no_versions() {
         replacements
     };
     join(load, rollout).await;
-    eprintln!("requests per version: {:?}", served.borrow());
-    assert_eq!(served.borrow().len(), 2);
+    eprintln!("requests per version: {:?}", requests_per_version.borrow());
+    assert_eq!(requests_per_version.borrow().len(), 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -24,7 +24,7 @@ async fn simulated_engine_serves_unary_and_streaming_chat() {
     assert_eq!(
         output.text,
         body["choices"][0]["message"]["content"].as_str().unwrap(),
-        "streaming and unary agree"
+        "streaming and unary outputs should match"
     );
 }
 
@@ -64,7 +64,7 @@ async fn real_model_serves_chat_and_reuses_prefix() {
         .await;
     assert_eq!(
         repeated["choices"][0]["message"]["content"], text,
-        "a cached prefix changes nothing"
+        "a prefix cache hit should not change the output"
     );
     let cached = repeated["usage"]["prompt_tokens_details"]["cached_tokens"]
         .as_u64()

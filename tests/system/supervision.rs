@@ -27,8 +27,8 @@ async fn panicked_actors_restart_and_node_keeps_serving() {
     let cluster = Cluster::new().await;
     let node = cluster.up("one", &[]).await;
     let peer = cluster.join("two", &[&node.address], &[]).await;
-    let served = async || cluster.serving_workers("two", &node).await == 1;
-    wait_until("the second node serves", WAIT_TIMEOUT, served).await;
+    let is_serving = async || cluster.serving_workers("two", &node).await == 1;
+    wait_until("the second node serves", WAIT_TIMEOUT, is_serving).await;
     let key = cluster.key_path();
     let rows = actors(&cluster, &node).await;
     assert!(!rows.is_empty());

@@ -61,14 +61,17 @@ async fn killed_worker_fails_over_with_identical_output_and_rejoins() {
     let affected_streams = w1.metric("starling_worker_sequences_running", "").await as usize;
     assert!(
         affected_streams > 0 && affected_streams < 8,
-        "both workers have streams: {affected_streams} of 8 on w1"
+        "both workers should have streams, but w1 has {affected_streams} of 8"
     );
     let killed_at = Instant::now();
     w1.child.kill().await.unwrap();
     let (status, body) = gateway
         .chat(&chat_request(&model, "right after the kill", 4))
         .await;
-    assert_eq!(status, 200, "a new request succeeds at once: {body}");
+    assert_eq!(
+        status, 200,
+        "a new request should succeed immediately: {body}"
+    );
     let rest = futures::future::join_all(streams.into_iter().map(|events| events.read_to_end()));
     let removal = async {
         let absent = async || !cluster.lists_instances_of("w1", &gateway).await;

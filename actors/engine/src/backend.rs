@@ -1,12 +1,12 @@
 //! The interface between scheduling and model execution, comparable to vLLM's model runner.
 //!
-//! A backend runs a [`Batch`] over its own KV memory. Block slots index that memory and are managed
+//! A backend runs a [`Batch`] over its own KV memory. Block IDs index that memory and are managed
 //! by the scheduler's block pool; the backend never allocates or frees them.
 
 use std::time::Duration;
 
 use starling_ids::TokenId;
-pub use starling_kv::pool::BlockSlot;
+pub use starling_kv::pool::BlockId;
 use starling_kv_transport::Region;
 
 use crate::error::EngineError;
@@ -19,7 +19,7 @@ pub struct BatchItem<'a> {
     /// Sequence position of the first token. All earlier positions are in the KV cache.
     pub start: usize,
     /// The sequence's block table, covering `start + tokens.len()` positions.
-    pub blocks: &'a [BlockSlot],
+    pub blocks: &'a [BlockId],
     /// Whether to return the logits of the last token.
     pub needs_logits: bool,
 }
@@ -49,7 +49,7 @@ pub struct ForwardOutput<'a> {
     pub simulated_time: Duration,
 }
 
-/// A backend's KV memory. Block `slot` starts at offset `slot * block_bytes`.
+/// A backend's KV memory. A block starts at offset `block_id * block_bytes`.
 #[derive(Debug, Clone)]
 pub struct KvMemory {
     /// Region containing all blocks.
@@ -67,15 +67,15 @@ pub trait Backend: Send {
     fn forward(&mut self, batch: &Batch<'_>) -> Result<ForwardOutput<'_>, EngineError>;
     /// Returns the size of one block in bytes, or 0 if the backend has no KV memory.
     fn block_bytes(&self) -> usize {
-        self.read_block(BlockSlot(0)).len()
+        self.read_block(BlockId(0)).len()
     }
     /// Copies out all layers of one block in the model's KV layout.
-    fn read_block(&self, slot: BlockSlot) -> Vec<u8>;
+    fn read_block(&self, block_id: BlockId) -> Vec<u8>;
     /// Returns the KV memory for direct access by transports, or `None` if blocks are only
     /// accessible through [`Backend::read_block`] and [`Backend::write_block`].
     fn memory(&self) -> Option<KvMemory> {
         None
     }
     /// Overwrites one block. Fails if the length does not match the layout.
-    fn write_block(&mut self, slot: BlockSlot, bytes: &[u8]) -> Result<(), EngineError>;
+    fn write_block(&mut self, block_id: BlockId, bytes: &[u8]) -> Result<(), EngineError>;
 }

@@ -10,7 +10,7 @@
 
 pub mod backend;
 pub mod core;
-mod delegate;
+mod delegation_macros;
 mod error;
 pub mod identity;
 mod interface;

@@ -46,9 +46,9 @@ impl ModelOptions {
 /// Model loading progress, for display.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ProgressUpdate {
-    /// `reading`, `hashing`, `repacking`, `checking`.
+    /// Loading stage: `reading`, `hashing`, `repacking` or `checking`.
     pub stage: &'static str,
-    /// Work done, 0 to 1.
+    /// Completed fraction of the stage, from 0 to 1.
     pub fraction: f32,
 }
 

@@ -45,7 +45,7 @@ impl StallConfig {
 /// tick.
 #[derive(Debug, Default)]
 pub struct StallTimer {
-    silence: Duration,
+    time_since_progress: Duration,
     allowance: Duration,
 }
 
@@ -58,20 +58,20 @@ impl StallTimer {
     /// Adds one [`CHECK_INTERVAL`] without progress. `allowance` extends the timeout for pending
     /// prefill.
     pub fn tick(&mut self, allowance: Duration) {
-        if self.silence < ALLOWANCE_WINDOW {
+        if self.time_since_progress < ALLOWANCE_WINDOW {
             self.allowance = self.allowance.max(allowance);
         }
-        self.silence += CHECK_INTERVAL;
+        self.time_since_progress += CHECK_INTERVAL;
     }
 
     /// Returns the time since the last progress.
-    pub fn silence(&self) -> Duration {
-        self.silence
+    pub fn time_since_progress(&self) -> Duration {
+        self.time_since_progress
     }
 
     /// Whether the time without progress exceeds `timeout` plus the allowance.
     pub fn exceeds(&self, timeout: Duration) -> bool {
-        self.silence > timeout.saturating_add(self.allowance)
+        self.time_since_progress > timeout.saturating_add(self.allowance)
     }
 }
 
@@ -115,9 +115,11 @@ mod tests {
         let config = StallConfig::default();
         let mut timer = StallTimer::default();
         while !timer.exceeds(config.timeout) {
-            timer.tick(config.prefill_allowance(pending_tokens(timer.silence().as_secs())));
+            timer.tick(
+                config.prefill_allowance(pending_tokens(timer.time_since_progress().as_secs())),
+            );
         }
-        timer.silence().as_secs()
+        timer.time_since_progress().as_secs()
     }
 
     #[test]

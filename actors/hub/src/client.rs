@@ -21,7 +21,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct RemoteFile {
     /// SHA-256 for LFS files, otherwise the Git blob ID.
     pub(super) digest: String,
-    /// Bytes.
+    /// File size in bytes.
     pub(super) size: u64,
 }
 

@@ -30,7 +30,8 @@ const METADATA_FILES: [&str; 5] = [
     "chat_template.jinja",
     "tokenizer.json",
 ];
-/// Assumed to have been looked up by any tool that fetched `tokenizer_config.json`.
+/// A cached snapshot counts as complete without this file: any tool that fetched
+/// `tokenizer_config.json` is assumed to have checked for it.
 const TEMPLATE_FILE: &str = "chat_template.jinja";
 /// Lists the shards of a sharded checkpoint.
 const INDEX_FILE: &str = "model.safetensors.index.json";

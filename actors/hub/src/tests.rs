@@ -34,7 +34,7 @@ struct MockRepo {
     store_url: String,
 }
 
-/// The hub on one port, its store on another.
+/// A mock Hub API server and the storage server that it redirects to.
 struct MockHub {
     repo: Arc<MockRepo>,
     endpoint: String,
@@ -294,7 +294,7 @@ async fn metadata_scope_skips_weights_and_records_revision() {
         )
         .await
         .unwrap();
-    assert_eq!(again, snapshot, "the same commit");
+    assert_eq!(again, snapshot, "both revisions resolve to the same commit");
     assert!(
         server
             .cache

@@ -35,7 +35,8 @@ pub struct RoutingConstraints {
     pub revision: Option<String>,
     /// LoRA adapter that the worker must advertise.
     pub adapter: Option<String>,
-    /// The request queues while its tenant holds this percentage of the model's sequence slots.
+    /// Maximum percentage of the model's concurrent sequences that the tenant may hold. The request
+    /// queues while the tenant is at this cap.
     pub tenant_slots_percent: Option<u8>,
 }
 
@@ -234,7 +235,7 @@ mod tests {
     #[test]
     fn constraints_filter_workers() {
         let worker = |index| WorkerId {
-            node: NodeId::new("n").expect("name"),
+            node: NodeId::new("n").expect("valid name"),
             index,
         };
         let tainted = labels(&[("taint.batch", "yes"), ("zone", "north")]);
@@ -276,7 +277,7 @@ mod tests {
             with_adapter("law").is_restricted()
                 && with_adapter("law")
                     .describe()
-                    .expect("limits")
+                    .expect("constraints are set")
                     .contains("law")
         );
         let pinned = RoutingConstraints {
@@ -286,7 +287,12 @@ mod tests {
         assert!(
             pinned.allows(&worker(1), &Labels::new()) && !pinned.allows(&worker(0), &Labels::new())
         );
-        assert!(pinned.describe().expect("limits").contains("n/1"));
+        assert!(
+            pinned
+                .describe()
+                .expect("constraints are set")
+                .contains("n/1")
+        );
     }
 
     proptest! {

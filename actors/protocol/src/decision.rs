@@ -25,7 +25,7 @@ pub struct CandidateScore {
     pub in_flight: u32,
     /// Prompt tokens awaiting prefill on the worker.
     pub queued_tokens: u64,
-    /// Total cost in the policy's unit (milliseconds for `starling`).
+    /// Total cost in the policy's unit (milliseconds for the default `starling` policy).
     pub cost: f64,
     /// Breakdown of `cost` by named term.
     pub terms: Vec<(String, f64)>,

@@ -60,7 +60,8 @@ pub const OP_EXPLAIN: &str = "router/explain";
 /// `Vec<(ModelId, Duration, DecisionRecord)>`, newest first.
 pub const OP_RECENT_DECISIONS: &str = "router/recent";
 
-/// Router operation: returns the latest plan for each model that the node's planner leads.
+/// Router operation: returns the latest scaling plan of each model for which this node is the lead
+/// planner.
 pub const OP_PLAN: &str = "planner/plan";
 
 /// Worker operation: returns KV cache statistics for each worker and tier.

@@ -146,8 +146,8 @@ pub struct AdmissionAck {
     pub worker: WorkerId,
     /// Incarnation of the worker's node.
     pub incarnation: Incarnation,
-    /// Position in the worker's admission order. Routers use it to determine whether a load report
-    /// includes the request.
+    /// The worker's count of admitted requests, including this one. Routers compare it with the
+    /// count in a load report to determine whether the report includes the request.
     pub admission_seq: u64,
 }
 
@@ -168,7 +168,7 @@ pub struct GenerateFrame {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum GenerateError {
     /// No worker serves this model.
-    #[error("the model `{0}` does not exist or is not served now")]
+    #[error("the model `{0}` does not exist or is not currently served")]
     UnknownModel(ModelId),
     /// No worker of the model has this adapter.
     #[error("the model `{model}` has no adapter `{adapter}`; {}", describe_adapters(.available))]
@@ -273,7 +273,7 @@ mod tests {
             };
             let bytes = rmp_serde::to_vec(&frame).expect("encodes");
             assert_eq!(
-                WorkerMessage::decode(&bytes).expect("reads"),
+                WorkerMessage::decode(&bytes).expect("message decodes"),
                 WorkerMessage::Frame(frame)
             );
         }
@@ -285,7 +285,7 @@ mod tests {
         ] {
             let bytes = rmp_serde::to_vec(&event).expect("encodes");
             assert_eq!(
-                WorkerMessage::decode(&bytes).expect("reads"),
+                WorkerMessage::decode(&bytes).expect("message decodes"),
                 WorkerMessage::Migration(event)
             );
         }

@@ -134,7 +134,7 @@ mod tests {
     fn report(running: u32, prefill_tokens: u64) -> LoadReport {
         LoadReport {
             worker: WorkerId {
-                node: NodeId::new("n").expect("name"),
+                node: NodeId::new("n").expect("valid name"),
                 index: 0,
             },
             incarnation: Incarnation(1),

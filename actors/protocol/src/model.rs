@@ -12,7 +12,7 @@ use twox_hash::XxHash3_128;
 pub struct ModelCard {
     /// Served model name.
     pub id: ModelId,
-    /// `llama`, or `simulated`.
+    /// Model architecture name, such as `llama` or `simulated`.
     pub architecture: String,
     /// Identifies the weights and model configuration: a content digest or a hub commit. Empty if
     /// there are no weights.
@@ -23,7 +23,7 @@ pub struct ModelCard {
     pub vocab_size: u32,
     /// Tokens per KV block.
     pub block_size: u32,
-    /// sha256 of the tokenizer bundle, hex. Names the bundle when it is fetched over the mesh.
+    /// Hex-encoded SHA-256 digest of the tokenizer bundle, used to fetch it from other nodes.
     pub bundle_digest: String,
     /// End-of-sequence tokens.
     pub eos_ids: Vec<TokenId>,

@@ -58,7 +58,8 @@ pub const CONSTRAINTS_PARAM: &str = "routing_constraints";
 /// omitted.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub enum RequestProgress {
-    /// The worker admitted the request with this admission sequence number.
+    /// The worker admitted the request. The value is its count of admitted requests, including this
+    /// one.
     Admitted(u64),
     /// The first token arrived.
     Prefilled,

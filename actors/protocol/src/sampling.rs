@@ -8,24 +8,24 @@ use starling_ids::TokenId;
 /// Token sampling parameters.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct SamplingParams {
-    /// 0 to 2; 0 is greedy.
+    /// Softmax temperature, from 0 to 2; 0 selects greedy decoding.
     pub temperature: f32,
-    /// (0, 1]; nucleus mass.
+    /// Cumulative probability kept by nucleus sampling, in (0, 1].
     pub top_p: f32,
     /// Keeps the k most likely tokens; 0 keeps all.
     pub top_k: u32,
-    /// 0 to 1; drops tokens below this fraction of the highest probability.
+    /// Drops tokens below this fraction (0 to 1) of the highest probability.
     pub min_p: f32,
     /// Makes sampling reproducible: the random value at position `i` depends only on `(seed, i)`.
     pub seed: u64,
-    /// (0, 2]; 1 disables it. For tokens in the prompt or output, divides positive logits and
-    /// multiplies negative ones.
+    /// Penalty in (0, 2] for tokens in the prompt or output; 1 disables it. Divides positive logits
+    /// and multiplies negative ones.
     pub repetition_penalty: f32,
-    /// -2 to 2; subtracted once from the logit of each token already in the output.
+    /// Penalty from -2 to 2, subtracted once from the logit of each token already in the output.
     pub presence_penalty: f32,
-    /// -2 to 2; subtracted from a token's logit for each occurrence in the output.
+    /// Penalty from -2 to 2, subtracted from a token's logit for each occurrence in the output.
     pub frequency_penalty: f32,
-    /// Added to logits; (token, bias in [-100, 100]).
+    /// `(token, bias)` pairs. Each bias, from -100 to 100, is added to the token's logit.
     pub logit_bias: Vec<(TokenId, f32)>,
 }
 
@@ -49,7 +49,7 @@ impl SamplingParams {
 /// Token-level stop conditions. Stop strings are matched by the gateway.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StopParams {
-    /// At most this many new tokens, at least 1.
+    /// Maximum number of tokens to generate; at least 1.
     pub max_tokens: u32,
     /// Stop tokens are suppressed until this many tokens have been generated.
     pub min_tokens: u32,
@@ -94,7 +94,7 @@ impl SampledToken {
 /// Why a sequence ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FinishReason {
-    /// An end-of-sequence or stop token; it is the last token of the last delta.
+    /// An EOS or stop token was sampled. It is the last token of the output.
     Stop,
     /// The output limit or context length was reached.
     Length,
@@ -107,15 +107,15 @@ pub enum FinishReason {
 /// Optional sampling parameters. Request values override `generation_config.json`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct SamplingDefaults {
-    /// 0 to 2.
+    /// Softmax temperature, from 0 to 2.
     pub temperature: Option<f32>,
-    /// In (0, 1].
+    /// Cumulative probability kept by nucleus sampling, in (0, 1].
     pub top_p: Option<f32>,
-    /// 0 keeps all.
+    /// Number of most likely tokens to keep; 0 keeps all.
     pub top_k: Option<u32>,
-    /// 0 to 1.
+    /// Minimum probability relative to the most likely token, from 0 to 1.
     pub min_p: Option<f32>,
-    /// In (0, 2].
+    /// Penalty for repeated tokens, in (0, 2]; 1 disables it.
     pub repetition_penalty: Option<f32>,
 }
 

@@ -5,7 +5,7 @@ use sha2::{Digest, Sha256};
 
 use crate::sampling::SamplingDefaults;
 
-/// A tokenizer, a chat template and the special tokens, self-contained. Named by
+/// A model's tokenizer, chat template and special tokens, identified by
 /// [`TokenizerBundle::digest`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct TokenizerBundle {
@@ -27,15 +27,15 @@ impl TokenizerBundle {
     /// Returns the hex-encoded SHA-256 digest of all fields.
     pub fn digest(&self) -> String {
         let mut hasher = Sha256::new();
-        let option = |text: &Option<String>| {
+        let encode_optional = |text: &Option<String>| {
             text.clone()
                 .map_or_else(|| "-".to_owned(), |t| format!("+{t}"))
         };
         let parts = [
             &self.tokenizer_json,
-            &option(&self.chat_template),
-            &option(&self.bos_token),
-            &option(&self.eos_token),
+            &encode_optional(&self.chat_template),
+            &encode_optional(&self.bos_token),
+            &encode_optional(&self.eos_token),
         ];
         for part in parts {
             hasher.update((part.len() as u64).to_le_bytes());

@@ -27,7 +27,7 @@ pub enum WorkerEvent {
     Load(LoadReport),
     /// Anti-entropy digests of one tier, if the subscriber requested them.
     Digests(CacheDigests),
-    /// The contents of one bucket, in response to a [`ResyncRequest`].
+    /// The block hashes in one hash bucket, in response to a [`ResyncRequest`].
     Bucket(BucketPart),
 }
 
@@ -56,15 +56,15 @@ pub struct SubscribeRequest {
 /// A position in a worker's KV event sequence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventPosition {
-    /// Identifies a run of the engine within a node incarnation. Sequence numbers restart at 0 in
-    /// each epoch.
+    /// Changes whenever the engine restarts, which also resets event sequence numbers to 0.
     pub epoch: u64,
     /// Sequence number of the first unread event.
     pub seq: u64,
 }
 
-/// Per-bucket digests of one cache tier. They are computed from the engine's state rather than its
-/// events, so they expose missing or incorrect events.
+/// Digests of one cache tier, whose blocks are partitioned into buckets by hash. The digests are
+/// computed from the engine's state rather than its events, so they expose missing or incorrect
+/// events.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CacheDigests {
     /// Reporting worker.
@@ -75,7 +75,7 @@ pub struct CacheDigests {
     pub seq: u64,
     /// The tier that the digests cover.
     pub tier: Tier,
-    /// One for each of [`starling_kv::hash::BucketDigests::BUCKETS`].
+    /// One digest for each of the [`starling_kv::hash::BucketDigests::BUCKETS`] buckets.
     pub digests: Vec<SetDigest>,
 }
 
@@ -123,7 +123,7 @@ pub struct SnapshotPart {
     pub blocks: Vec<(Option<BlockHash>, BlockHash)>,
     /// The tier that stores the blocks.
     pub tier: Tier,
-    /// Engine epoch for resuming the stream; 0 if resuming is unsupported.
+    /// The [`EventPosition::epoch`] to use when resuming the stream; 0 if resuming is unsupported.
     pub epoch: u64,
 }
 
@@ -139,7 +139,7 @@ mod tests {
             .map(|index| (Some(BlockHash(!index)), BlockHash(index << 64)))
             .collect();
         let worker = WorkerId {
-            node: NodeId::new(&"n".repeat(48)).expect("name"),
+            node: NodeId::new(&"n".repeat(48)).expect("valid name"),
             index: u16::MAX,
         };
         let incarnation = Incarnation(u64::MAX);

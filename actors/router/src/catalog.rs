@@ -36,7 +36,7 @@ pub struct CatalogWorker {
     pub limits: EngineLimits,
     /// Prefill, decode or aggregated.
     pub role: WorkerRole,
-    /// Whether the node failed a probe. Suspect workers are selected only as a last resort.
+    /// Whether the node failed a SWIM probe. Suspect workers are selected only as a last resort.
     pub suspect: bool,
     /// Node labels merged with worker labels.
     pub labels: Arc<Labels>,
@@ -60,7 +60,7 @@ pub struct CatalogModel {
     /// The tokenizer bundle advertised by the first worker. Workers with the same card have the
     /// same tokenizer.
     pub bundle: Option<Sha256Digest>,
-    /// Sorted by id, at least one.
+    /// The routable workers, sorted by ID; never empty.
     pub workers: Vec<CatalogWorker>,
 }
 
@@ -71,19 +71,19 @@ impl CatalogModel {
         version: ModelVersion,
         is_eligible: impl Fn(&CatalogWorker) -> bool,
     ) -> ServedModel {
-        let mut served = ServedModel {
+        let mut summary = ServedModel {
             card: self.card.clone(),
             version,
             workers: 0,
             capacity: 0,
         };
         for worker in self.workers.iter().filter(|worker| is_eligible(worker)) {
-            served.workers += 1;
+            summary.workers += 1;
             if !worker.suspect && worker.role.can_decode() {
-                served.capacity = served.capacity.saturating_add(worker.limits.max_num_seqs);
+                summary.capacity = summary.capacity.saturating_add(worker.limits.max_num_seqs);
             }
         }
-        served
+        summary
     }
 
     /// Returns the LoRA adapters that at least one worker has loaded.
@@ -104,7 +104,7 @@ pub struct Catalog {
     pub rejected: Vec<(WorkerId, String)>,
     /// Nodes with a live router shard.
     pub routers: Vec<NodeId>,
-    /// Router nodes that failed a probe.
+    /// Router nodes that failed a SWIM probe.
     pub suspect_routers: Vec<NodeId>,
     /// The partition count of each model that is routed by several shards.
     pub partitions: BTreeMap<ModelId, u32>,
@@ -116,7 +116,8 @@ pub struct Catalog {
     /// Serving workers that are unroutable only because their link is down. Their state is retained
     /// until the directory changes.
     pub disconnected: BTreeSet<(WorkerId, Incarnation)>,
-    /// Whether member records are still outstanding and no model is known yet.
+    /// Whether this node is still fetching its peers' service directory records and knows no model
+    /// yet.
     pub is_syncing: bool,
     /// Model cards that have not been fetched. Their workers are excluded meanwhile.
     pub missing_cards: BTreeSet<Sha256Digest>,

@@ -16,5 +16,5 @@ pub mod recent_models;
 pub mod request;
 pub mod sharding;
 pub mod stats;
-pub mod tenant_slots;
+pub mod tenant_concurrency;
 pub mod workers;

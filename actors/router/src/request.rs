@@ -3,7 +3,7 @@
 use starling_ids::{BlockHash, RequestId, WorkerId};
 use starling_protocol::constraints::{Labels, RoutingConstraints};
 
-use super::tenant_slots::TenantCap;
+use crate::tenant_concurrency::TenantCap;
 
 /// A borrowed view of a request for filters and scorers.
 #[derive(Debug, Clone, Copy)]

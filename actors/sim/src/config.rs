@@ -45,9 +45,9 @@ pub struct SimConfig {
 /// Faults to inject, in virtual time.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct FaultSchedule {
-    /// When to kill the shard's router, forcing a failover to the next in rank.
+    /// When to kill the active router, forcing a failover to the next one in rendezvous hash order.
     pub kill_owner: Option<Duration>,
-    /// Start and duration of a freeze of a gateway that does not own the shard.
+    /// When and for how long to freeze a gateway on a node other than the active router's.
     pub freeze_gateway: Option<(Duration, Duration)>,
 }
 

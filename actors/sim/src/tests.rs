@@ -44,9 +44,9 @@ fn chat_trace(count: usize, rate: f64) -> Vec<TraceRequest> {
 
 fn run(config: &SimConfig, trace: &[TraceRequest]) -> SimResult {
     SimCluster::new(config, trace)
-        .expect("a cluster")
+        .expect("valid cluster config")
         .run(|_, _| {})
-        .expect("runs")
+        .expect("simulation succeeds")
 }
 
 fn run_and_summarize(config: &SimConfig, trace: &[TraceRequest]) -> SimSummary {
@@ -141,8 +141,8 @@ fn burst_across_eight_gateways_is_balanced() {
         run.completed
             .iter()
             .for_each(|request| request_counts[request.worker] += 1);
-        let min = request_counts.iter().min().expect("four");
-        let max = request_counts.iter().max().expect("four");
+        let min = request_counts.iter().min().expect("there are workers");
+        let max = request_counts.iter().max().expect("there are workers");
         assert!(max - min <= 2, "{request_counts:?}");
     }
 }
@@ -276,9 +276,9 @@ fn mooncake_reader_parses_traces_and_reports_errors() {
     file.push(format!("starling-trace-{}.jsonl", std::process::id()));
     let write = |text: &str| {
         std::fs::File::create(&file)
-            .expect("a file")
+            .expect("trace file is created")
             .write_all(text.as_bytes())
-            .expect("written")
+            .expect("trace is written")
     };
     let line = |at, length, ids: &str| {
         format!(
@@ -286,7 +286,7 @@ fn mooncake_reader_parses_traces_and_reports_errors() {
         )
     };
     write(&(line(0, 700, "1,2") + &line(0, 1_030, "1,3,4") + "\n" + &line(1_000, 2_000, "9")));
-    let trace = read_mooncake(&file).expect("read");
+    let trace = read_mooncake(&file).expect("valid trace");
     assert_eq!(
         trace
             .iter()
@@ -330,7 +330,7 @@ fn mooncake_reader_parses_traces_and_reports_errors() {
             .to_string()
             .contains("no requests")
     );
-    std::fs::remove_file(&file).expect("removed");
+    std::fs::remove_file(&file).expect("trace file is removed");
 }
 
 #[test]
@@ -343,7 +343,7 @@ fn sweep_produces_points_and_plot() {
             points.push(
                 sweep
                     .run(policy, ArrivalMode::Speedup(speedup), 0.0, |_, _| {})
-                    .expect("runs"),
+                    .expect("simulation succeeds"),
             );
         }
     }
@@ -355,7 +355,7 @@ fn sweep_produces_points_and_plot() {
                 0.0,
                 |_, _| {},
             )
-            .expect("runs"),
+            .expect("simulation succeeds"),
     );
     assert!(
         points

@@ -53,10 +53,7 @@ impl SimWorker {
         }
     }
 
-    /// Submits a request and returns its admission sequence number.
-    ///
-    /// # Errors
-    /// Fails if the engine rejects the request.
+    /// Submits a request and returns the number of requests admitted so far, including this one.
     pub fn submit(&mut self, sequence: SequenceRequest) -> Result<u64, SubmitError> {
         let id = sequence.id;
         self.engine.submit(sequence)?;

@@ -61,7 +61,7 @@ pub(super) struct RequestDispatcher {
     pub(super) num_failovers: u32,
     pub(super) trace: Option<DecisionTrace>,
     failovers_without_progress: u32,
-    /// Set on a fork that looks for a migration target.
+    /// The worker to migrate from. Set only by [`Self::fork_for_migration`].
     migrate_from: Option<MigrationSource>,
 }
 
@@ -301,13 +301,14 @@ impl RequestDispatcher {
         if let (Some(trace), Some(record)) = (&self.trace, routed.record) {
             trace.push(record);
         }
-        // The sequence number is 0 if the engine has not admitted the request yet.
+        // `admission_seq` is the request's position in the engine's admission order, which lets the
+        // router match it to load reports. It is 0 if the engine has not admitted the request yet.
         if let Ok(accepted) = rmp_serde::from_slice::<AdmissionAck>(&opened.reply)
             && accepted.admission_seq > 0
         {
             reservation.report_progress(RequestProgress::Admitted(accepted.admission_seq));
         }
-        // The request was in the first body; nothing more is sent.
+        // The whole request was sent when the stream was opened, so close the sending half.
         opened.tx.end();
         Attempt {
             rx: opened.rx,
@@ -320,8 +321,8 @@ impl RequestDispatcher {
         }
     }
 
-    /// Restricts failover and migration to `worker`'s revision label, which a custom model's card
-    /// may not cover.
+    /// Restricts failover and migration to workers with the same revision label as `worker`. Two
+    /// revisions of a custom model may have identical model cards.
     fn pin_revision(&mut self, worker: &WorkerId) {
         let catalog = self.client.catalog_cache.catalog();
         if let Some(model) = catalog.models.get(&self.route_request.model)

@@ -169,7 +169,7 @@ mod tests {
         };
         let error = history
             .record_worker_error(&worker(), StreamError::Rejected(rpc_error))
-            .expect_err("final");
+            .expect_err("client errors are not retryable");
         assert_eq!(
             error,
             GenerateError::Invalid {

@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout_at};
 use twox_hash::XxHash3_64;
 
 use super::dispatcher::RequestDispatcher;
-use super::request::GenerateCall;
+use super::generate_call::GenerateCall;
 use super::response_stream::GenerateStream;
 use super::route_request::RouteRequestBuilder;
 use super::state::ClientState;
@@ -77,7 +77,7 @@ fn select_version(client: &ClientState, call: &GenerateCall) -> Result<ServedMod
     let mut candidates = catalog.eligible_versions(name, &constraints);
     candidates.retain(|served| spec.version.is_none_or(|version| version == served.version));
     let context_length = |served: &ServedModel| served.card.context_length as usize;
-    let Some(context) = candidates.iter().map(context_length).max() else {
+    let Some(max_context_length) = candidates.iter().map(context_length).max() else {
         return Err(if client.catalog_cache.is_known_model(name) {
             GenerateError::Unavailable(format!(
                 "the workers for `{name}` are starting or shutting down"
@@ -105,9 +105,12 @@ fn select_version(client: &ClientState, call: &GenerateCall) -> Result<ServedMod
         None => call.request.0 as u64,
     };
     version_selection::rank(&mut candidates, key);
-    let prompt = spec.prompt.len();
+    let prompt_len = spec.prompt.len();
     candidates
         .into_iter()
-        .find(|served| prompt < context_length(served))
-        .ok_or(GenerateError::ContextLength { prompt, context })
+        .find(|served| prompt_len < context_length(served))
+        .ok_or(GenerateError::ContextLength {
+            prompt: prompt_len,
+            context: max_context_length,
+        })
 }

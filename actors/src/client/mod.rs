@@ -9,8 +9,8 @@ mod dispatcher;
 mod error_classification;
 mod failure_tracker;
 mod generate;
+mod generate_call;
 mod migration;
-mod request;
 mod response_stream;
 mod route_request;
 mod routing;
@@ -20,7 +20,7 @@ mod tokenizer_cache;
 use std::sync::Arc;
 
 use failure_tracker::FailureTracker;
-pub use request::GenerateCall;
+pub use generate_call::GenerateCall;
 pub use response_stream::GenerateStream;
 use starling_balance::InFlightCounts;
 use starling_ids::ModelId;

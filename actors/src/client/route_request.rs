@@ -9,7 +9,7 @@ use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::{ModelCard, ModelVersion, VersionedModel};
 use starling_protocol::routing::RouteRequest;
 
-use super::request::GenerateCall;
+use super::generate_call::GenerateCall;
 
 /// The model version and block hashing parameters of one request.
 #[derive(Debug, Clone, Copy)]

@@ -1,5 +1,5 @@
-//! Routes a request through the shard that owns its slot, falling back to local routing if no shard
-//! responds.
+//! Routes a request through the router shard that owns its partition of the model's traffic,
+//! falling back to local routing if no shard responds.
 //!
 //! The open route stream is the reservation. Dropping the [`WorkerAssignment`] releases it.
 
@@ -169,13 +169,17 @@ async fn query_shards(
 ) -> ShardOutcome {
     let catalog = client.catalog_cache.catalog();
     let model = &request.model.name;
-    let slot = partition_for(
+    let partition = partition_for(
         request.session.as_deref(),
         request.hashes.first().copied(),
         catalog.num_partitions(model),
     );
-    let mut shards = rank_routers(model, slot, catalog.routers.clone());
-    shards.extend(rank_routers(model, slot, catalog.suspect_routers.clone()));
+    let mut shards = rank_routers(model, partition, catalog.routers.clone());
+    shards.extend(rank_routers(
+        model,
+        partition,
+        catalog.suspect_routers.clone(),
+    ));
     let is_terminal = |rejection: &RpcError| match rejection.kind {
         RpcErrorKind::Overloaded | RpcErrorKind::DeadlineExceeded => true,
         RpcErrorKind::Invalid => rejection.param.as_deref() == Some(CONSTRAINTS_PARAM),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 
 use starling_engine::Waker;
-use starling_engine::backend::{BlockSlot, KvMemory};
+use starling_engine::backend::{BlockId, KvMemory};
 use starling_kv::layout::KvLayout;
 use starling_kv::offload::TierReader;
 use starling_kv::pool::ReleaseQueue;
@@ -28,10 +28,10 @@ impl BlockReleaser {
     }
 
     /// Queues blocks for release before the next step.
-    pub(crate) fn push(&self, slots: &[BlockSlot]) {
+    pub(crate) fn push(&self, block_ids: &[BlockId]) {
         // A full channel also wakes the thread; a closed one means the pool no longer exists.
         self.queue
-            .push(slots, || drop(self.wake.try_send(EngineCommand::Wake)));
+            .push(block_ids, || drop(self.wake.try_send(EngineCommand::Wake)));
     }
 
     /// Returns a callback that wakes the engine thread.
@@ -42,7 +42,7 @@ impl BlockReleaser {
     }
 
     /// Drains the queue. Cheap when empty.
-    pub(crate) fn take(&self) -> Vec<BlockSlot> {
+    pub(crate) fn take(&self) -> Vec<BlockId> {
         self.queue.take()
     }
 }
@@ -50,38 +50,38 @@ impl BlockReleaser {
 /// Pinned or reserved KV blocks, released on drop.
 #[derive(Debug)]
 pub(crate) struct BlockGuard {
-    slots: Vec<BlockSlot>,
+    block_ids: Vec<BlockId>,
     release_queue: Arc<BlockReleaser>,
 }
 
 impl BlockGuard {
-    pub(crate) fn new(slots: Vec<BlockSlot>, release_queue: &Arc<BlockReleaser>) -> Self {
+    pub(crate) fn new(block_ids: Vec<BlockId>, release_queue: &Arc<BlockReleaser>) -> Self {
         Self {
-            slots,
+            block_ids,
             release_queue: release_queue.clone(),
         }
     }
 
-    pub(crate) fn slots(&self) -> &[BlockSlot] {
-        &self.slots
+    pub(crate) fn block_ids(&self) -> &[BlockId] {
+        &self.block_ids
     }
 
     /// Splits off up to `count` leading blocks into a separate guard.
     pub(crate) fn split_front(&mut self, count: usize) -> Self {
-        let rest = self.slots.split_off(count.min(self.slots.len()));
-        let front = std::mem::replace(&mut self.slots, rest);
+        let rest = self.block_ids.split_off(count.min(self.block_ids.len()));
+        let front = std::mem::replace(&mut self.block_ids, rest);
         Self::new(front, &self.release_queue)
     }
 
     /// Disarms the guard. The caller must release the blocks.
-    pub(crate) fn into_slots(mut self) -> Vec<BlockSlot> {
-        std::mem::take(&mut self.slots)
+    pub(crate) fn into_block_ids(mut self) -> Vec<BlockId> {
+        std::mem::take(&mut self.block_ids)
     }
 }
 
 impl Drop for BlockGuard {
     fn drop(&mut self) {
-        self.release_queue.push(&self.slots);
+        self.release_queue.push(&self.block_ids);
     }
 }
 

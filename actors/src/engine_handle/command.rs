@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::blocks::BlockGuard;
 use super::migration::{InboundMigration, OutboundMigration};
-use super::request::Submission;
+use super::request::EngineRequest;
 
 /// Capacity of the command channel, which is drained between steps.
 pub(crate) const MAX_QUEUED_COMMANDS: usize = 1_024;
@@ -20,7 +20,7 @@ pub(crate) type SubscriberChannel = (SubscriberId, mpsc::Receiver<Bytes>);
 #[derive(Debug)]
 pub(crate) enum EngineCommand {
     /// Queues a request.
-    Submit(Box<Submission>),
+    Submit(Box<EngineRequest>),
     /// Subscribes to KV events, starting with a replay or a cache snapshot.
     Subscribe(SubscribeRequest, oneshot::Sender<Option<SubscriberChannel>>),
     /// Sends a subscriber the block hashes in the requested digest buckets.
@@ -79,5 +79,5 @@ pub(crate) struct BlockImport {
     pub(crate) received: Option<BlockGuard>,
     pub(crate) seed: HashSeed,
     pub(crate) tokens: Arc<[TokenId]>,
-    pub(crate) submission: Option<Box<Submission>>,
+    pub(crate) engine_request: Option<Box<EngineRequest>>,
 }

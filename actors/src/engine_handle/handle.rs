@@ -18,7 +18,7 @@ use tokio::sync::{oneshot, watch};
 use super::blocks::BlockReleaser;
 use super::command::{BlockReservation, EngineCommand, ReserveRequest};
 use super::migration::{ActiveRequests, PendingMigrations};
-use super::request::RequestKey;
+use super::request::EngineRequestId;
 use super::watchdog::Watchdog;
 
 /// Handle to a running engine. Each worker restart creates a new one.
@@ -35,9 +35,9 @@ pub(crate) struct EngineHandle {
     pub(crate) release_queue: Arc<BlockReleaser>,
     /// Requests that are migrating to this engine.
     pub(crate) pending_migrations: Arc<PendingMigrations>,
-    /// Runs the streams; owned by the actor.
+    /// Spawns the worker's stream tasks, which are aborted when the worker actor stops.
     pub(crate) tasks: TaskSpawner,
-    pub(crate) next_key: AtomicU64,
+    pub(crate) next_request_id: AtomicU64,
     /// Requests eligible for migration.
     pub(crate) active_requests: Arc<ActiveRequests>,
 }
@@ -66,27 +66,27 @@ impl EngineHandle {
         response.await
     }
 
-    /// Returns a key that is unique within this engine epoch.
-    pub(crate) fn allocate_key(&self) -> RequestKey {
-        RequestKey(self.next_key.fetch_add(1, Ordering::Relaxed))
+    /// Returns a request ID that is unique until the engine restarts.
+    pub(crate) fn allocate_request_id(&self) -> EngineRequestId {
+        EngineRequestId(self.next_request_id.fetch_add(1, Ordering::Relaxed))
     }
 }
 
 /// Canceled requests that the engine thread has yet to abort.
 #[derive(Debug, Default)]
 pub(crate) struct CancelQueue {
-    keys: Mutex<Vec<RequestKey>>,
+    keys: Mutex<Vec<EngineRequestId>>,
     non_empty: AtomicBool,
 }
 
 impl CancelQueue {
-    fn push(&self, key: RequestKey) {
+    fn push(&self, key: EngineRequestId) {
         self.keys.lock().push(key);
         self.non_empty.store(true, Ordering::Release);
     }
 
     /// Drains the queue. Cheap when empty.
-    pub(crate) fn take(&self) -> Vec<RequestKey> {
+    pub(crate) fn take(&self) -> Vec<EngineRequestId> {
         if self.non_empty.swap(false, Ordering::Acquire) {
             std::mem::take(&mut *self.keys.lock())
         } else {
@@ -99,7 +99,7 @@ impl CancelQueue {
 #[derive(Debug)]
 pub(crate) struct CancelGuard {
     pub(crate) engine: Arc<EngineHandle>,
-    pub(crate) key: RequestKey,
+    pub(crate) key: EngineRequestId,
     pub(crate) finished: bool,
 }
 
@@ -121,9 +121,9 @@ mod tests {
     fn take_drains_the_cancel_queue() {
         let cancels = CancelQueue::default();
         assert!(cancels.take().is_empty());
-        cancels.push(RequestKey(3));
-        cancels.push(RequestKey(4));
-        assert_eq!(cancels.take(), [RequestKey(3), RequestKey(4)]);
+        cancels.push(EngineRequestId(3));
+        cancels.push(EngineRequestId(4));
+        assert_eq!(cancels.take(), [EngineRequestId(3), EngineRequestId(4)]);
         assert!(cancels.take().is_empty());
     }
 }

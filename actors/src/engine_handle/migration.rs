@@ -1,4 +1,7 @@
 //! Migration state exchanged with the engine thread.
+//!
+//! KV blocks are copied while a sequence keeps running on the source worker. At cutover, the source
+//! stops the sequence and the target takes over.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,11 +13,11 @@ use starling_ids::{AttemptId, RequestId, TokenId};
 use tokio::sync::mpsc;
 
 use super::blocks::BlockGuard;
-use super::request::{RequestKey, Submission};
+use super::request::{EngineRequest, EngineRequestId};
 
-/// Maps cluster-wide request and attempt IDs to this engine's request keys.
+/// Maps cluster-wide request and attempt IDs to engine-local request IDs.
 #[derive(Debug, Default)]
-pub(crate) struct ActiveRequests(Mutex<HashMap<(RequestId, AttemptId), RequestKey>>);
+pub(crate) struct ActiveRequests(Mutex<HashMap<(RequestId, AttemptId), EngineRequestId>>);
 
 impl ActiveRequests {
     /// Registers a request until the returned guard is dropped.
@@ -22,7 +25,7 @@ impl ActiveRequests {
         self: &Arc<Self>,
         request: RequestId,
         attempt: AttemptId,
-        key: RequestKey,
+        key: EngineRequestId,
     ) -> ActiveRequestGuard {
         let id = (request, attempt);
         self.0.lock().insert(id, key);
@@ -33,7 +36,7 @@ impl ActiveRequests {
         }
     }
 
-    pub(crate) fn find(&self, request: RequestId, attempt: AttemptId) -> Option<RequestKey> {
+    pub(crate) fn find(&self, request: RequestId, attempt: AttemptId) -> Option<EngineRequestId> {
         self.0.lock().get(&(request, attempt)).copied()
     }
 }
@@ -43,7 +46,7 @@ impl ActiveRequests {
 pub(crate) struct ActiveRequestGuard {
     active_requests: Arc<ActiveRequests>,
     id: (RequestId, AttemptId),
-    key: RequestKey,
+    key: EngineRequestId,
 }
 
 impl Drop for ActiveRequestGuard {
@@ -58,7 +61,7 @@ impl Drop for ActiveRequestGuard {
 /// A sequence migrating to another worker. Its blocks are pinned as they fill, until cutover.
 #[derive(Debug)]
 pub(crate) struct OutboundMigration {
-    pub(crate) key: RequestKey,
+    pub(crate) key: EngineRequestId,
     pub(crate) choice: u32,
     /// Index of the first block that is neither cached on the target nor pinned for it.
     pub(crate) next_block: usize,
@@ -104,8 +107,8 @@ pub(crate) struct MigratedBlocks {
 /// A migrated request that is ready to resume on this worker.
 #[derive(Debug)]
 pub(crate) struct InboundMigration {
-    pub(crate) submission: Submission,
-    /// One entry per choice of `submission`, in order.
+    pub(crate) engine_request: EngineRequest,
+    /// One entry per choice of `engine_request`, in order.
     pub(crate) migrated_blocks: Vec<MigratedBlocks>,
     /// Lower bound, on the local clock, of when the source stopped the request. `None` for
     /// disaggregated prefill.

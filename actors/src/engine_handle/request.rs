@@ -11,9 +11,9 @@ use starling_protocol::sampling::{SamplingParams, StopParams};
 use starling_protocol::structured_output::StructuredOutput;
 use tokio::sync::{mpsc, oneshot};
 
-/// Worker-local request ID, unique within an engine epoch.
+/// Engine-local request ID, unique until the engine restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) struct RequestKey(pub(crate) u64);
+pub(crate) struct EngineRequestId(pub(crate) u64);
 
 /// An output for a request's response stream.
 #[derive(Debug)]
@@ -32,8 +32,8 @@ pub(crate) enum RequestOutput {
 
 /// A request submitted to the engine thread.
 #[derive(Debug)]
-pub(crate) struct Submission {
-    pub(crate) key: RequestKey,
+pub(crate) struct EngineRequest {
+    pub(crate) key: EngineRequestId,
     pub(crate) hash_seed: HashSeed,
     /// The unfinished choices.
     pub(crate) choices: Vec<ChoiceInput>,
@@ -42,19 +42,21 @@ pub(crate) struct Submission {
     pub(crate) logprobs: Option<u8>,
     pub(crate) structured_output: Option<StructuredOutput>,
     pub(crate) priority: i32,
-    /// Sized for the request's maximum output, so the engine thread never blocks.
+    /// Output channel, sized for the request's maximum output so that the engine thread never
+    /// blocks.
     pub(crate) outbox: mpsc::Sender<RequestOutput>,
-    /// Receives the admission sequence number or the rejection reason.
+    /// Reports whether the engine admitted the request; see [`AdmissionReceiver`].
     pub(crate) admission: oneshot::Sender<Result<u64, SubmitError>>,
 }
 
-/// Receives a request's admission sequence number or the reason for its rejection.
+/// Receives the number of requests the engine has admitted, including this one, or the reason for
+/// rejection. The router uses the number to determine whether a load report includes the request.
 pub(crate) type AdmissionReceiver = oneshot::Receiver<Result<u64, SubmitError>>;
 
-impl Submission {
-    /// Creates a submission with the generation parameters of `spec`.
+impl EngineRequest {
+    /// Creates an engine request with the generation parameters of `spec`.
     pub(crate) fn new(
-        key: RequestKey,
+        key: EngineRequestId,
         hash_seed: HashSeed,
         choices: Vec<ChoiceInput>,
         spec: GenerateSpec,
@@ -62,7 +64,7 @@ impl Submission {
         outbox: mpsc::Sender<RequestOutput>,
     ) -> (Self, AdmissionReceiver) {
         let (admission, admission_rx) = oneshot::channel();
-        let submission = Self {
+        let engine_request = Self {
             key,
             hash_seed,
             choices,
@@ -74,7 +76,7 @@ impl Submission {
             outbox,
             admission,
         };
-        (submission, admission_rx)
+        (engine_request, admission_rx)
     }
 }
 

@@ -41,7 +41,7 @@ impl Watchdog {
             if count == 0 || count != previous {
                 timer.reset();
             } else {
-                if timer.silence().is_zero() {
+                if timer.time_since_progress().is_zero() {
                     // An idle thread responds by running an empty step. A full channel also wakes
                     // the thread.
                     commands.try_send(EngineCommand::Wake).ok();
@@ -49,7 +49,8 @@ impl Watchdog {
                 timer.tick(Duration::ZERO);
             }
             previous = count;
-            let silence_ms = u64::try_from(timer.silence().as_millis()).unwrap_or(u64::MAX);
+            let silence_ms =
+                u64::try_from(timer.time_since_progress().as_millis()).unwrap_or(u64::MAX);
             self.ms_since_progress.store(silence_ms, Ordering::Relaxed);
         }
         self.stalled.store(true, Ordering::Relaxed);

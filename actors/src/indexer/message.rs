@@ -60,7 +60,7 @@ pub(crate) struct IndexerEnvelope {
 
 impl ractor::Message for IndexerEnvelope {}
 
-/// Sends to one run of the indexer, with a limit on unhandled messages.
+/// Sends to the indexer until it restarts, with a limit on unhandled messages.
 #[derive(Debug)]
 pub(super) struct IndexerSender {
     actor: ActorRef<IndexerEnvelope>,

@@ -5,8 +5,8 @@
 //! inputs. Readers use [`handle::IndexHandle`] and never wait for the mailbox.
 //!
 //! A panic in the actor or one of its tasks restarts the actor, which clears the index and rebuilds
-//! it from worker snapshots. Tasks send only to the run that spawned them, so a new run never
-//! receives stale events.
+//! it from worker snapshots. Tasks send only to the actor instance that spawned them, so a
+//! restarted actor never receives stale events.
 
 mod approx_index;
 pub mod handle;
@@ -51,7 +51,7 @@ pub(crate) struct IndexerArgs {
 
 pub(crate) struct Indexer;
 
-/// State owned by one run of the actor.
+/// The actor's state, rebuilt on restart.
 pub(crate) struct IndexerState {
     args: IndexerArgs,
     myself: ActorRef<IndexerEnvelope>,

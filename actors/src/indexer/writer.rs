@@ -46,7 +46,8 @@ struct TrackedWorker {
     snapshot_parts: [Vec<(Option<BlockHash>, BlockHash)>; Tier::ALL.len()],
     /// Position in the event sequence; `None` until the snapshot is complete.
     cursor: Option<EventCursor>,
-    /// Engine epoch of `cursor`; 0 if the worker does not support resuming.
+    /// Identifies the engine instance that `cursor` refers to and changes on engine restart. 0 if
+    /// the worker does not support resuming.
     epoch: u64,
     /// Whether a replay has been requested for the current sequence gap.
     replay_requested: bool,
@@ -366,7 +367,7 @@ impl IndexWriter {
     }
 
     fn update_gauge(&self) {
-        // Below 2^53, so exact.
+        // The count is below 2^53, so the cast is exact.
         metrics::gauge!(Metric::IndexBlocks.name()).set(self.handle.index.num_entries() as f64);
     }
 

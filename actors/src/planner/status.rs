@@ -53,7 +53,7 @@ pub struct ScalingEvent {
     pub action: String,
     /// Human-readable explanation.
     pub reason: String,
-    /// `advised`, `started`, `done` or `failed: <error>`.
+    /// Result of the decision: `advised`, `started`, `done` or `failed: <error>`.
     pub outcome: String,
 }
 

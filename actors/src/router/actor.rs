@@ -20,9 +20,9 @@ use starling_router::sharding::partitioning::WINDOW;
 use super::MIGRATE_FRAME;
 use super::handle::ShardHandle;
 use super::message::{ShardMsg, ShardQuery};
-use super::ownership::{WARMUP_POLL_INTERVAL, WARMUP_TIMEOUT, is_ready};
 use super::rejection::to_rpc_error;
 use super::route_stream::RouteStreams;
+use super::shard_ownership::{WARMUP_POLL_INTERVAL, WARMUP_TIMEOUT, is_ready};
 use crate::indexer::handle::IndexHandle;
 
 const REBALANCE_INTERVAL: Duration = Duration::from_millis(500);
@@ -39,7 +39,8 @@ pub(crate) struct ShardState {
     core: RouterCore,
     streams: RouteStreams,
     shared: Arc<ShardHandle>,
-    /// Pinned to this run of the actor, so that its guards and timers cannot reach a successor.
+    /// Addresses only this actor instance, so that its guards and timers cannot reach a restarted
+    /// actor.
     mailbox: Handle<ShardMsg>,
     tasks: TaskOwner,
     is_queue_timer_armed: bool,
@@ -190,9 +191,7 @@ impl ShardState {
                 if now < self.warmup_deadline {
                     return self.schedule(WARMUP_POLL_INTERVAL, ShardMsg::UpdateOwnership);
                 }
-                tracing::info!(
-                    "router warm-up timed out; taking slots with an incomplete KV index"
-                );
+                tracing::info!("router warm-up timed out; serving with an incomplete KV index");
             }
             shared.ownership.mark_warm();
             shared.publish();

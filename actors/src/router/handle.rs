@@ -25,8 +25,8 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::message::{PendingStream, ShardMsg, ShardQuery};
-use super::ownership::OwnershipState;
 use super::route_stream::reject;
+use super::shard_ownership::OwnershipState;
 use crate::catalog::cache::CatalogCache;
 use crate::catalog::registration::{deregister_instance, register_instance};
 use crate::indexer::handle::IndexHandle;
@@ -211,7 +211,7 @@ impl ShardHandle {
         }
     }
 
-    /// Marks the shard as draining, which moves its slots to other shards.
+    /// Marks the shard as draining, which moves its partitions to other shards.
     pub(crate) fn drain(&self) {
         self.ownership.drain();
         self.publish();

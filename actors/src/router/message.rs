@@ -39,7 +39,7 @@ pub(crate) enum ShardMsg {
     TickQueues,
     /// Timer: migrates running requests off overloaded workers.
     Rebalance,
-    /// Timer: advertises the shard's readiness to own slots and its desired partition counts.
+    /// Timer: advertises the shard's readiness to route and its desired partition counts.
     UpdateOwnership,
     /// Reads routing state.
     Query(ShardQuery, OwnedSemaphorePermit),

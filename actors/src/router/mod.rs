@@ -2,8 +2,8 @@
 //! serves route streams.
 //!
 //! A client opens one stream per routing attempt. The open stream is the request's queue entry and
-//! then its reservation, so ending, cancelling or losing the stream releases both. `message` lists
-//! what the actor does.
+//! then its reservation, so ending, canceling or losing the stream releases both. The `message`
+//! module lists the actor's operations.
 //!
 //! A restart breaks all route streams. Running requests continue and queued requests are
 //! resubmitted by their clients. The new actor learns about the existing load from the workers'
@@ -12,9 +12,9 @@
 mod actor;
 mod handle;
 mod message;
-mod ownership;
 mod rejection;
 mod route_stream;
+mod shard_ownership;
 #[cfg(test)]
 mod tests;
 

@@ -13,7 +13,7 @@ pub(super) const NO_SPARE_CAPACITY: &str = "no_spare_capacity";
 pub(super) fn to_rpc_error(rejection: RouteRejection) -> RpcError {
     match rejection {
         RouteRejection::ModelNotServed(model) => {
-            RpcError::not_found(format!("no worker serves `{model}` now"))
+            RpcError::not_found(format!("no worker is currently serving `{model}`"))
         }
         RouteRejection::NoSpareCapacity => RpcError {
             param: Some(NO_SPARE_CAPACITY.to_owned()),

@@ -26,7 +26,7 @@ const DEADLINE_GRACE: Duration = Duration::from_secs(5);
 /// rest are dropped.
 const MAX_PROGRESS_MESSAGES: usize = 3;
 
-/// The route streams of one run of the actor.
+/// The shard's open route streams, dropped when the actor restarts.
 pub(super) struct RouteStreams {
     mailbox: Handle<ShardMsg>,
     tasks: TaskSpawner,

@@ -87,7 +87,7 @@ pub(crate) async fn pull_blocks(
     let spec = ConsumerLeaseSpec {
         producer: producer.clone(),
         first_block: u32::try_from(request.first_block).unwrap_or(u32::MAX),
-        reserved: reserved.slots().to_vec(),
+        reserved: reserved.block_ids().to_vec(),
         block_bytes: request.kv.pool.memory.block_bytes,
     };
     let Ok(mut lease) = request.kv.open_consumer_lease(spec, reserved).await else {

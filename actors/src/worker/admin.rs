@@ -18,14 +18,14 @@ use super::context::WorkerContext;
 /// Registers the control operations for this node's workers.
 pub(crate) fn register_admin_ops(mesh: &Mesh, workers: &[Arc<WorkerContext>]) {
     let all = workers.to_vec();
-    let caches =
+    let cache_stats_handler =
         move |_from: NodeId, _body: Bytes| -> BoxFuture<'static, Result<Bytes, RpcError>> {
             let rows: Vec<_> = all.iter().flat_map(|worker| worker.cache_stats()).collect();
             let response =
                 rmp_serde::to_vec(&rows).map_err(|error| RpcError::internal(error.to_string()));
             Box::pin(std::future::ready(response.map(Bytes::from)))
         };
-    mesh.serve_op(endpoints::OP_CACHES, Arc::new(caches));
+    mesh.serve_op(endpoints::OP_CACHES, Arc::new(cache_stats_handler));
     serve(&admin_endpoints::set_role(mesh), workers, |worker, role| {
         let previous = worker.role();
         worker.set_role(role);
@@ -59,7 +59,9 @@ fn serve<Arg, Resp>(
     let workers = workers.to_vec();
     command.serve_unlisted(move |(index, argument)| {
         let worker = workers.iter().find(|worker| worker.id().index == index);
-        let worker = worker.ok_or_else(|| RpcError::not_found(format!("no worker {index} here")));
+        let worker = worker.ok_or_else(|| {
+            RpcError::not_found(format!("worker {index} does not exist on this node"))
+        });
         std::future::ready(worker.and_then(|worker| handler(worker, argument)))
     });
 }

@@ -70,7 +70,7 @@ pub struct WorkerContext {
     pub(super) epoch: AtomicU64,
     pub(super) stall_timeout: Duration,
     /// Bounds the memory held by abandoned engine threads.
-    pub(super) engine_slots: Arc<Semaphore>,
+    pub(super) engine_permits: Arc<Semaphore>,
 }
 
 impl std::fmt::Debug for WorkerContext {
@@ -121,7 +121,7 @@ impl WorkerContext {
             lifecycle: watch::Sender::new(Lifecycle::Joining),
             epoch: AtomicU64::new(0),
             stall_timeout: options.stall.timeout,
-            engine_slots: Arc::new(Semaphore::new(MAX_ENGINES)),
+            engine_permits: Arc::new(Semaphore::new(MAX_ENGINES)),
         })
     }
 
@@ -156,8 +156,9 @@ impl WorkerContext {
     /// Returns whether `spec` is for this worker's model version. A sender with a stale catalog may
     /// name another.
     pub(crate) fn serves(&self, spec: &GenerateSpec) -> bool {
-        let served = ModelVersion(self.version.load(Ordering::SeqCst));
-        spec.model == self.model.card().id && spec.version.is_none_or(|version| version == served)
+        let served_version = ModelVersion(self.version.load(Ordering::SeqCst));
+        spec.model == self.model.card().id
+            && spec.version.is_none_or(|version| version == served_version)
     }
 
     fn update_should_migrate(&self) {

@@ -87,7 +87,7 @@ impl KvEventPublisher {
     }
 
     /// Resumes a subscription from the replay buffer. Returns `None` if the missed events were
-    /// evicted or belong to another epoch.
+    /// evicted or the engine has restarted.
     pub(crate) fn resume(&mut self, options: SubscribeRequest) -> Option<SubscriberChannel> {
         let from = options.resume_from.filter(|from| {
             from.epoch == self.epoch && from.seq <= self.next_seq && !self.disabled
@@ -365,15 +365,15 @@ mod tests {
             .1;
         publisher.publish(stored(2));
         let Some(WorkerEvent::Snapshot(first)) = read(&mut queue) else {
-            panic!("inventory")
+            panic!("expected a snapshot part")
         };
         assert!(first.has_more && first.seq == 1 && first.blocks.len() == SNAPSHOT_PART_BLOCKS);
         let Some(WorkerEvent::Snapshot(second)) = read(&mut queue) else {
-            panic!("inventory")
+            panic!("expected a snapshot part")
         };
         assert!(!second.has_more && second.blocks.len() == 1);
         let Some(WorkerEvent::Events(batch)) = read(&mut queue) else {
-            panic!("events")
+            panic!("expected an event batch")
         };
         assert_eq!((batch.seq, batch.events), (1, stored(2)));
     }
@@ -485,7 +485,7 @@ mod tests {
             Some(Duration::from_secs(4))
         );
         let Some(WorkerEvent::Digests(message)) = read(&mut queue) else {
-            panic!("digests")
+            panic!("expected cache digests")
         };
         assert_eq!(
             (message.tier, message.digests[3], message.digests.len()),
@@ -508,14 +508,14 @@ mod tests {
             &[],
         );
         let Some(WorkerEvent::Bucket(part)) = read(&mut queue) else {
-            panic!("a bucket")
+            panic!("expected a bucket part")
         };
         assert_eq!(
             (part.bucket, part.has_more, part.blocks),
             (0, false, vec![BlockHash(5), BlockHash(6)])
         );
         let Some(WorkerEvent::Bucket(part)) = read(&mut queue) else {
-            panic!("a bucket")
+            panic!("expected a bucket part")
         };
         assert_eq!(
             (part.bucket, part.has_more, part.blocks),

@@ -82,8 +82,8 @@ impl ractor::Message for WorkerMsg {}
 
 pub(crate) struct Worker;
 
-/// Field order matters: the handles are withdrawn first, then stopping the engine closes the
-/// outboxes, and finally the remaining stream tasks are aborted.
+/// Drop order matters: the handles are unpublished first, then stopping the engine closes the
+/// requests' output channels, and finally the remaining stream tasks are aborted.
 pub(crate) struct WorkerState {
     _handle_guard: SlotGuard<EngineHandle>,
     _connector: Option<SlotGuard<KvConnector>>,
@@ -133,7 +133,7 @@ impl Actor for Worker {
             release_queue: BlockReleaser::new(commands.clone()),
             pending_migrations: Arc::default(),
             tasks: tasks.spawner(),
-            next_key: AtomicU64::new(0),
+            next_request_id: AtomicU64::new(0),
             active_requests: Arc::default(),
         });
         let watchdog = report_stall(engine.clone(), shared.stall_timeout, myself.clone());
@@ -156,7 +156,7 @@ impl Actor for Worker {
             pending_migrations: engine.pending_migrations.clone(),
             notify: Box::new(move |event| drop(myself.send_message(WorkerMsg::Engine(event)))),
         };
-        let engine_thread = EngineThread::start(args, commands, shared.engine_slots.clone())?;
+        let engine_thread = EngineThread::start(args, commands, shared.engine_permits.clone())?;
         Ok(WorkerState {
             _handle_guard: shared.engine_handle.install(engine.clone()),
             _connector: None,

@@ -19,7 +19,7 @@ use super::context::WorkerContext;
 use super::errors::{admission_error, restarting};
 use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::handle::EngineHandle;
-use crate::engine_handle::request::{AdmissionReceiver, RequestKey, RequestOutput};
+use crate::engine_handle::request::{AdmissionReceiver, EngineRequestId, RequestOutput};
 use crate::transfer::{KvConnector, PullRequest};
 
 /// A request that starts with a remote prefill, a prefix pull or a migration.
@@ -29,7 +29,7 @@ pub(crate) struct RemoteKvRequest {
     pub(super) spec: GenerateSpec,
     pub(super) context: Context,
     pub(super) seed: HashSeed,
-    pub(super) key: RequestKey,
+    pub(super) key: EngineRequestId,
     pub(super) outbox: mpsc::Sender<RequestOutput>,
 }
 

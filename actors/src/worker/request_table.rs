@@ -6,7 +6,7 @@ use starling_engine::{SequenceDelta, SequenceId};
 use starling_protocol::generate::GenerateFrame;
 use starling_protocol::sampling::FinishReason;
 
-use crate::engine_handle::request::RequestKey;
+use crate::engine_handle::request::EngineRequestId;
 
 #[derive(Debug)]
 struct Entry<O> {
@@ -22,20 +22,20 @@ pub(crate) enum DeltaOutcome {
     Unknown,
     /// Output of one choice. `last` is set if it finishes the request.
     Frame {
-        key: RequestKey,
+        key: EngineRequestId,
         frame: GenerateFrame,
         last: bool,
     },
     /// The engine failed or unexpectedly canceled the sequence.
-    Failed { key: RequestKey },
+    Failed { key: EngineRequestId },
 }
 
 /// The active requests of one engine. `O` is the outbox type.
 #[derive(Debug)]
 pub(crate) struct RequestTable<O> {
     next_id: u64,
-    sequences: HashMap<SequenceId, (RequestKey, u32)>,
-    requests: HashMap<RequestKey, Entry<O>>,
+    sequences: HashMap<SequenceId, (EngineRequestId, u32)>,
+    requests: HashMap<EngineRequestId, Entry<O>>,
 }
 
 impl<O> RequestTable<O> {
@@ -50,7 +50,7 @@ impl<O> RequestTable<O> {
     /// Adds a request and returns one sequence ID per choice, in order.
     pub(crate) fn insert(
         &mut self,
-        key: RequestKey,
+        key: EngineRequestId,
         choices: impl IntoIterator<Item = u32>,
         outbox: O,
     ) -> Vec<SequenceId> {
@@ -73,13 +73,13 @@ impl<O> RequestTable<O> {
     }
 
     /// Returns the sequence of an unfinished choice.
-    pub(crate) fn sequence(&self, key: RequestKey, choice: u32) -> Option<SequenceId> {
+    pub(crate) fn sequence(&self, key: EngineRequestId, choice: u32) -> Option<SequenceId> {
         let unfinished = &self.requests.get(&key)?.unfinished;
         let is_choice = |id: &SequenceId| self.sequences.get(id) == Some(&(key, choice));
         unfinished.iter().copied().find(is_choice)
     }
 
-    pub(crate) fn num_unfinished(&self, key: RequestKey) -> usize {
+    pub(crate) fn num_unfinished(&self, key: EngineRequestId) -> usize {
         self.requests
             .get(&key)
             .map_or(0, |entry| entry.unfinished.len())
@@ -87,7 +87,7 @@ impl<O> RequestTable<O> {
 
     /// Removes a migrated sequence. If it was the last, also removes the request and returns its
     /// outbox.
-    pub(crate) fn remove_sequence(&mut self, key: RequestKey, id: SequenceId) -> Option<O> {
+    pub(crate) fn remove_sequence(&mut self, key: EngineRequestId, id: SequenceId) -> Option<O> {
         self.sequences.remove(&id);
         let entry = self.requests.get_mut(&key)?;
         entry.unfinished.retain(|other| *other != id);
@@ -97,18 +97,18 @@ impl<O> RequestTable<O> {
         self.remove(key).map(|(outbox, _)| outbox)
     }
 
-    pub(crate) fn num_output_tokens(&self, key: RequestKey) -> u64 {
+    pub(crate) fn num_output_tokens(&self, key: EngineRequestId) -> u64 {
         self.requests
             .get(&key)
             .map_or(0, |entry| entry.num_output_tokens)
     }
 
-    pub(crate) fn outbox(&self, key: RequestKey) -> Option<&O> {
+    pub(crate) fn outbox(&self, key: EngineRequestId) -> Option<&O> {
         self.requests.get(&key).map(|entry| &entry.outbox)
     }
 
     /// Removes a request. Returns its outbox and the sequences to cancel.
-    pub(crate) fn remove(&mut self, key: RequestKey) -> Option<(O, Vec<SequenceId>)> {
+    pub(crate) fn remove(&mut self, key: EngineRequestId) -> Option<(O, Vec<SequenceId>)> {
         let entry = self.requests.remove(&key)?;
         for id in &entry.unfinished {
             self.sequences.remove(id);
@@ -167,25 +167,27 @@ mod tests {
     #[test]
     fn request_finishes_with_last_choice() {
         let mut table = RequestTable::new();
-        let ids = table.insert(RequestKey(1), 0..2, ());
+        let ids = table.insert(EngineRequestId(1), 0..2, ());
         let last = |outcome| matches!(outcome, DeltaOutcome::Frame { last: true, .. });
         assert!(!last(table.apply(delta(ids[1], Some(FinishReason::Stop)))));
         assert!(!last(table.apply(delta(ids[0], None))));
         assert!(last(table.apply(delta(ids[0], Some(FinishReason::Length)))));
-        assert_eq!(table.remove(RequestKey(1)), Some(((), Vec::new())));
+        assert_eq!(table.remove(EngineRequestId(1)), Some(((), Vec::new())));
         assert_eq!(table.len(), 0);
     }
 
     #[test]
     fn failed_choice_fails_request_and_returns_sequences_to_cancel() {
         let mut table = RequestTable::new();
-        let ids = table.insert(RequestKey(1), 0..3, ());
+        let ids = table.insert(EngineRequestId(1), 0..3, ());
         assert_eq!(
             table.apply(delta(ids[1], Some(FinishReason::Error))),
-            DeltaOutcome::Failed { key: RequestKey(1) }
+            DeltaOutcome::Failed {
+                key: EngineRequestId(1)
+            }
         );
         assert_eq!(
-            table.remove(RequestKey(1)),
+            table.remove(EngineRequestId(1)),
             Some(((), vec![ids[0], ids[2]]))
         );
         assert_eq!(table.apply(delta(ids[0], None)), DeltaOutcome::Unknown);
@@ -195,9 +197,9 @@ mod tests {
         #[test]
         fn no_entries_leak_in_any_order(steps in proptest::collection::vec((0u64..6, 0usize..3, 0u8..3), 0..60)) {
             let mut table = RequestTable::new();
-            let ids: Vec<Vec<SequenceId>> = (0..6).map(|key| table.insert(RequestKey(key), 0..3, key)).collect();
+            let ids: Vec<Vec<SequenceId>> = (0..6).map(|key| table.insert(EngineRequestId(key), 0..3, key)).collect();
             for (key, index, action) in steps {
-                let request_key = RequestKey(key);
+                let request_key = EngineRequestId(key);
                 let id = ids[key as usize][index];
                 match action {
                     0 => drop(table.apply(delta(id, None))),
@@ -211,7 +213,7 @@ mod tests {
                 prop_assert_eq!(table.outbox(request_key).is_some(), table.requests.contains_key(&request_key));
             }
             for key in 0..6 {
-                drop(table.remove(RequestKey(key)));
+                drop(table.remove(EngineRequestId(key)));
             }
             prop_assert!(table.sequences.is_empty() && table.requests.is_empty());
         }

@@ -62,11 +62,11 @@ async fn each_choice_has_its_own_frames_and_its_own_seed() {
     request.sampling.seed = 7;
     let frames = harness.complete(request).await.expect("request succeeds");
     for choice in 0..3 {
-        let own: Vec<_> = frames
+        let choice_frames: Vec<_> = frames
             .iter()
             .filter(|frame| frame.choice == choice)
             .collect();
-        let tokens: Vec<_> = own
+        let tokens: Vec<_> = choice_frames
             .iter()
             .flat_map(|frame| frame.tokens.iter().map(|token| token.id))
             .collect();
@@ -76,7 +76,13 @@ async fn each_choice_has_its_own_frames_and_its_own_seed() {
                 .map(|index| (7 + choice) * 1_000 + index)
                 .collect::<Vec<_>>()
         );
-        assert_eq!(own.iter().filter(|frame| frame.finish.is_some()).count(), 1);
+        assert_eq!(
+            choice_frames
+                .iter()
+                .filter(|frame| frame.finish.is_some())
+                .count(),
+            1
+        );
     }
     harness.shutdown().await;
 }
@@ -133,10 +139,10 @@ async fn stalled_client_does_not_block_other_requests() {
         .await
         .expect("request succeeds");
     assert_eq!(frames.len(), 500);
-    let late = collect_frames(stuck)
+    let buffered_frames = collect_frames(stuck)
         .await
         .expect("buffered output is complete");
-    assert_eq!(late.len(), 2_000);
+    assert_eq!(buffered_frames.len(), 2_000);
     harness.shutdown().await;
 }
 
@@ -155,10 +161,16 @@ async fn rejects_stale_incarnation() {
     };
     let body = Bytes::from(rmp_serde::to_vec(&request).expect("encodes"));
     let context = Context::new(RequestId(1), Duration::from_secs(5));
-    let own = (harness.mesh.node(), harness.mesh.incarnation());
+    let local_node = (harness.mesh.node(), harness.mesh.incarnation());
     let error = harness
         .mesh
-        .open(own.0, own.1, &endpoints::worker_generate(0), context, body)
+        .open(
+            local_node.0,
+            local_node.1,
+            &endpoints::worker_generate(0),
+            context,
+            body,
+        )
         .await
         .expect_err("rejected");
     assert!(
@@ -250,37 +262,43 @@ async fn full_worker_rejects_at_admission() {
     let second = harness
         .generate(spec(prompt(2, 20), 1))
         .await
-        .expect("waits");
-    let third = harness
+        .expect("the second request is queued");
+    let error = harness
         .generate(spec(prompt(3, 20), 1))
         .await
         .expect_err("rejected");
     assert!(
-        matches!(third, GenerateError::Overloaded { retry_after_ms } if retry_after_ms > 0),
-        "{third:?}"
+        matches!(error, GenerateError::Overloaded { retry_after_ms } if retry_after_ms > 0),
+        "{error:?}"
     );
     drop(first);
-    assert_eq!(collect_frames(second).await.expect("runs now").len(), 1);
+    assert_eq!(
+        collect_frames(second)
+            .await
+            .expect("the queued request completes")
+            .len(),
+        1
+    );
     harness.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_requests_are_client_errors() {
     let harness = TestNode::start_ready("worker-bad", TestModel::new(), 1).await;
-    let empty = harness
+    let empty_prompt_error = harness
         .generate(spec(Vec::new(), 1))
         .await
         .expect_err("rejected");
     assert!(
-        matches!(&empty, GenerateError::Invalid { param: Some(param), .. } if param == "prompt"),
-        "{empty:?}"
+        matches!(&empty_prompt_error, GenerateError::Invalid { param: Some(param), .. } if param == "prompt"),
+        "{empty_prompt_error:?}"
     );
-    let long = harness
+    let long_prompt_error = harness
         .generate(spec(prompt(1, 5_000), 1))
         .await
         .expect_err("rejected");
     assert_eq!(
-        long,
+        long_prompt_error,
         GenerateError::ContextLength {
             prompt: 5_000,
             context: 4_096
@@ -338,7 +356,10 @@ async fn poison_request_fails_and_other_requests_recover() {
         matches!(&error, GenerateError::WorkerLost { reason, .. } if reason.contains("or restarting")),
         "{error:?}"
     );
-    eventually("tried three times", || harness.restarts("workers/0") == 3).await;
+    eventually("the worker restarts three times", || {
+        harness.restarts("workers/0") == 3
+    })
+    .await;
     let tokens: Vec<_> = collect_frames(running)
         .await
         .expect("stream continues")
@@ -440,7 +461,10 @@ async fn drain_finishes_running_requests_and_rejects_new_ones() {
     );
     assert!(drained);
     assert_eq!(
-        (first.expect("whole").len(), second.expect("whole").len()),
+        (
+            first.expect("request completes").len(),
+            second.expect("request completes").len()
+        ),
         (100, 100)
     );
     for worker in harness.node.workers() {

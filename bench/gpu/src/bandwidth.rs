@@ -49,7 +49,7 @@ pub(crate) fn run(gpu: &Gpu) -> BenchResult<()> {
             (1, 64 << 20),
         ] {
             let spans = gather_spans(pages, bytes, (256 << 20) / bytes);
-            // Only the GPU side is scattered. Pages in a staging lease are contiguous.
+            // Only the GPU side is scattered. Pages in the host staging buffer are contiguous.
             let spans = if matches!(from, BufferRef::Staged(_)) {
                 reverse_spans(&spans)
             } else {

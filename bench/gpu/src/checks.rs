@@ -8,7 +8,7 @@ use crate::workload::{
 };
 
 const PAGE_BYTES: u64 = 16 << 10;
-const SLOTS: u64 = 4096;
+const POOL_PAGES: u64 = 4096;
 const PAGES: u64 = 2000;
 
 pub(crate) fn run(gpu: &Gpu) -> BenchResult<()> {
@@ -57,13 +57,13 @@ fn check_checksums(gpu: &Gpu, stream: &Stream) -> BenchResult<()> {
 }
 
 fn check_round_trip(gpu: &Gpu, stream: &Stream) -> BenchResult<()> {
-    let bytes = pattern((PAGE_BYTES * SLOTS) as usize, 2);
+    let bytes = pattern((PAGE_BYTES * POOL_PAGES) as usize, 2);
     let memory = DeviceMemory::new(gpu, bytes.len())?;
     let other = DeviceMemory::new(gpu, bytes.len())?;
     memory.write(0, &bytes)?;
     let staging = StagingPool::new(gpu, (PAGE_BYTES * PAGES) as usize)?;
     let lease = staging.allocate((PAGE_BYTES * PAGES) as usize)?;
-    let spans = gather_spans(PAGES, PAGE_BYTES, SLOTS);
+    let spans = gather_spans(PAGES, PAGE_BYTES, POOL_PAGES);
     wait_for_fence(&stream.copy(
         BufferRef::Device(&memory),
         BufferRef::Staged(&lease),
@@ -73,7 +73,7 @@ fn check_round_trip(gpu: &Gpu, stream: &Stream) -> BenchResult<()> {
     staging
         .region()
         .read(lease.offset(), &mut gathered)
-        .ok_or("the lease lies outside its region")?;
+        .ok_or("staging buffer is out of bounds")?;
     let page = |offset: u64| offset as usize..(offset + PAGE_BYTES) as usize;
     let correct = spans
         .iter()
@@ -90,7 +90,7 @@ fn check_round_trip(gpu: &Gpu, stream: &Stream) -> BenchResult<()> {
     let mut scattered = vec![0; bytes.len()];
     other.read(0, &mut scattered)?;
     let copied: std::collections::HashSet<u64> = spans.iter().map(|span| span.from).collect();
-    let offsets = (0..SLOTS).map(|slot| slot * PAGE_BYTES);
+    let offsets = (0..POOL_PAGES).map(|page_index| page_index * PAGE_BYTES);
     let correct = offsets.clone().all(|offset| {
         let expected = if copied.contains(&offset) {
             &bytes[page(offset)]
@@ -117,23 +117,23 @@ fn check_invalid_arguments(gpu: &Gpu, stream: &Stream) -> BenchResult<()> {
             )
             .err()
     };
-    let outside = [
+    let out_of_bounds_errors = [
         copy(4096, 0, 16),
         copy(0, 4080, 32),
         copy(u64::MAX - 15, 0, 32),
     ];
     check(
         "out-of-bounds pages are rejected",
-        outside == [0; 3].map(|page| Some(CudaError::OutOfBounds { page })),
+        out_of_bounds_errors == [0; 3].map(|page| Some(CudaError::OutOfBounds { page })),
     )?;
     check(
         "misaligned pages are rejected",
         copy(8, 0, 16) == Some(CudaError::Misaligned { page: 0 }),
     )?;
-    let missing = Gpu::open(4096);
+    let open_result = Gpu::open(4096);
     check(
         "opening a nonexistent GPU fails",
-        matches!(missing, Err(CudaError::Unavailable(_))),
+        matches!(open_result, Err(CudaError::Unavailable(_))),
     )
 }
 

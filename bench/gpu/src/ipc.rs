@@ -10,11 +10,11 @@ use crate::workload::{
 };
 
 const PAGE_BYTES: u64 = 16 << 10;
-const SLOTS: u64 = 16_384;
+const POOL_PAGES: u64 = 16_384;
 
 /// Exports GPU memory and runs the child process.
 pub(crate) fn run_parent(gpu: &Gpu) -> BenchResult<()> {
-    let bytes = pattern((PAGE_BYTES * SLOTS) as usize, 4);
+    let bytes = pattern((PAGE_BYTES * POOL_PAGES) as usize, 4);
     let memory = DeviceMemory::new(gpu, bytes.len())?;
     memory.write(0, &bytes)?;
     let ipc_handle = memory.export_ipc()?;
@@ -45,7 +45,7 @@ pub(crate) fn run_child(ipc_handle: &str, pages: &str) -> BenchResult<()> {
     let remote = PeerMemory::open(&gpu, &ipc_handle.parse()?)?;
     let stream = Stream::new(&gpu)?;
     let local = DeviceMemory::new(&gpu, (pages * PAGE_BYTES) as usize)?;
-    let spans = gather_spans(pages, PAGE_BYTES, SLOTS);
+    let spans = gather_spans(pages, PAGE_BYTES, POOL_PAGES);
     let elapsed = median_time(|| {
         wait_for_fence(&stream.copy(BufferRef::Peer(&remote), BufferRef::Device(&local), &spans)?)
     })?;

@@ -32,19 +32,20 @@ pub(crate) fn pattern(len: usize, salt: u64) -> Vec<u8> {
         .collect()
 }
 
-/// Returns spans that gather `count` pages from distinct random slots into a contiguous buffer.
-pub(crate) fn gather_spans(count: u64, bytes: u64, slots: u64) -> Vec<Span> {
-    let mut order: Vec<u64> = (0..slots).collect();
+/// Returns spans that gather `count` distinct random pages from a pool of `pool_pages` into a
+/// contiguous buffer.
+pub(crate) fn gather_spans(count: u64, page_bytes: u64, pool_pages: u64) -> Vec<Span> {
+    let mut order: Vec<u64> = (0..pool_pages).collect();
     for index in (1..order.len()).rev() {
         order.swap(
             index,
             (splitmix64(index as u64) % (index as u64 + 1)) as usize,
         );
     }
-    let span = |(row, slot): (u64, &u64)| Span {
-        from: slot * bytes,
-        to: row * bytes,
-        len: bytes,
+    let span = |(target_page, source_page): (u64, &u64)| Span {
+        from: source_page * page_bytes,
+        to: target_page * page_bytes,
+        len: page_bytes,
     };
     (0..count).zip(&order).map(span).collect()
 }

@@ -32,7 +32,7 @@ fn main() -> Result<(), BoxError> {
             address,
             parse_flag(&args, "--step-ms", 0)?,
         )),
-        _ => Err("http-load load|serve ADDRESS".into()),
+        _ => Err("usage: http-load load|serve ADDRESS".into()),
     }
 }
 

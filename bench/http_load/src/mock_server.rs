@@ -37,10 +37,10 @@ pub(crate) async fn serve(address: SocketAddr, step_ms: u64) -> Result<(), BoxEr
             let (socket, _) = listener.accept().await?;
             socket.set_nodelay(true)?;
             let service = service_fn(move |request| handle_request(request, clock));
-            let served = hyper::server::conn::http1::Builder::new()
+            let connection = hyper::server::conn::http1::Builder::new()
                 .serve_connection(TokioIo::new(socket), service);
             // Ignore client disconnects.
-            tokio::task::spawn_local(async { served.await.ok() });
+            tokio::task::spawn_local(async { connection.await.ok() });
         }
     };
     LocalSet::new().run_until(accepting).await

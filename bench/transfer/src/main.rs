@@ -28,6 +28,6 @@ fn main() -> Result<(), BoxError> {
         Some("idle") => faults::measure_idle(number(10)? as u64),
         Some("serve") => peer::serve(),
         Some("serve-bare") => baselines::serve(),
-        _ => Err("transfer transports|baselines|faults|idle".into()),
+        _ => Err("usage: transfer transports|baselines|faults|idle".into()),
     }
 }

@@ -123,7 +123,7 @@ pub(crate) fn spawn(subcommand: &str) -> Result<(Child, String), BoxError> {
         .stdout(Stdio::piped())
         .spawn()?;
     let mut line = String::new();
-    BufReader::new(child.stdout.take().ok_or("no pipe")?).read_line(&mut line)?;
+    BufReader::new(child.stdout.take().ok_or("child stdout is not piped")?).read_line(&mut line)?;
     if line.is_empty() {
         child.wait()?;
         return Err("peer process exited".into());

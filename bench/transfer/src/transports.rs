@@ -135,7 +135,7 @@ fn measure_workload(
     Ok(durations)
 }
 
-/// Times one batch. Checksums are precomputed, as they are for sealed blocks.
+/// Times one batch. Checksums are precomputed, as they are for full KV blocks in production.
 fn time_transfer(
     fixture: &TransferFixture,
     direction: Direction,

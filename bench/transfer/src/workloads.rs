@@ -63,16 +63,16 @@ impl PageSampler {
 
     /// Samples distinct page offsets with a partial Fisher-Yates shuffle.
     fn sample_offsets(&mut self, workload: Workload) -> Vec<usize> {
-        let slot_count = REGION_BYTES / workload.page_bytes;
-        let mut slots: Vec<usize> = (0..slot_count).collect();
+        let num_pages = REGION_BYTES / workload.page_bytes;
+        let mut page_indices: Vec<usize> = (0..num_pages).collect();
         for index in 0..workload.pages {
-            let other = index + self.next_below(slot_count - index);
-            slots.swap(index, other);
+            let other = index + self.next_below(num_pages - index);
+            page_indices.swap(index, other);
         }
-        slots.truncate(workload.pages);
-        slots
+        page_indices.truncate(workload.pages);
+        page_indices
             .into_iter()
-            .map(|slot| slot * workload.page_bytes)
+            .map(|page_index| page_index * workload.page_bytes)
             .collect()
     }
 

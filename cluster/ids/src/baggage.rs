@@ -22,7 +22,7 @@ pub enum BaggageError {
     },
     /// The key is not a valid HTTP token.
     #[error(
-        "baggage: the key {0:?} is not one or more of a-z A-Z 0-9 ! # $ % & ' * + - . ^ _ ` | ~"
+        "baggage: key {0:?} is invalid: must be one or more characters from a-z A-Z 0-9 ! # $ % & ' * + - . ^ _ ` | ~"
     )]
     InvalidKey(String),
     /// The value has a control character.
@@ -201,12 +201,12 @@ mod tests {
             baggage.set("more", "v").unwrap_err().to_string(),
             "baggage: at most 32 pairs are allowed"
         );
-        let long = baggage
+        let error = baggage
             .set("k0", "x".repeat(Baggage::MAX_BYTES))
             .unwrap_err();
         assert!(
-            long.to_string().ends_with("at most 4096 are allowed"),
-            "{long}"
+            error.to_string().ends_with("at most 4096 are allowed"),
+            "{error}"
         );
         assert!(matches!(
             baggage.set("a b", "v"),

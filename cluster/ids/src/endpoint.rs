@@ -24,7 +24,7 @@ impl EndpointName {
         Err(NameError::new(
             "endpoint",
             name,
-            "namespace/component/endpoint, each 1 to 48 of a-z 0-9 . _ -",
+            "namespace/component/endpoint, each 1 to 48 characters from a-z 0-9 . _ -",
         ))
     }
 

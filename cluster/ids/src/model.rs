@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::name::NameError;
 
-/// The name a model is served under: 1 to 256 bytes, any script, slashes and inner spaces allowed,
-/// no control characters, no space at either end. Compared byte for byte.
+/// The name a model is served under: 1 to 256 bytes of UTF-8, without control characters or leading
+/// or trailing whitespace. Compared byte for byte.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
 #[debug("{_0}")]
 #[serde(try_from = "String", into = "String")]
@@ -26,7 +26,7 @@ impl ModelId {
         Err(NameError::new(
             "model",
             name,
-            "1 to 256 bytes, no control characters, no space at either end",
+            "1 to 256 bytes, with no control characters and no leading or trailing spaces",
         ))
     }
 

@@ -4,13 +4,13 @@ use thiserror::Error;
 
 /// Error returned for an invalid name.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("{field}: {value:?} is not allowed: {rule}")]
+#[error("{field}: {value:?} is invalid: must be {rule}")]
 pub struct NameError {
     /// Kind of name: `node name`, `model` or `endpoint`.
     pub field: &'static str,
     /// The rejected value, truncated to 80 characters.
     pub value: String,
-    /// Description of the accepted format.
+    /// The accepted format, worded to follow "must be".
     pub rule: &'static str,
 }
 

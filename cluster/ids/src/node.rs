@@ -29,7 +29,7 @@ impl NodeId {
         Err(NameError::new(
             "node name",
             name,
-            "1 to 48 of a-z 0-9 . _ - starting with a letter or digit",
+            "1 to 48 characters from a-z 0-9 . _ - starting with a letter or digit",
         ))
     }
 

@@ -7,7 +7,7 @@ const MAX_CANDIDATES: usize = 512;
 const MAX_SUGGESTIONS: usize = 3;
 
 /// Returns a suffix for a not-found message: `; did you mean "greet"?`,
-/// `; there are "a", "b" and 4 more`, or `fallback` if `names` is empty.
+/// `; available: "a", "b", "c" and 4 more`, or `fallback` if `names` is empty.
 pub fn hint<'a>(input: &str, names: impl Iterator<Item = &'a str>, fallback: &str) -> String {
     let names: BTreeSet<&str> = names.take(MAX_CANDIDATES).collect();
     if names.is_empty() {
@@ -17,10 +17,9 @@ pub fn hint<'a>(input: &str, names: impl Iterator<Item = &'a str>, fallback: &st
     if similar.is_empty() {
         let listed: Vec<&str> = names.iter().copied().take(MAX_SUGGESTIONS).collect();
         let more = names.len() - listed.len();
-        let verb = if names.len() == 1 { "is" } else { "are" };
         return match more {
-            0 => format!("; there {verb} {}", quoted(&listed)),
-            _ => format!("; there {verb} {} and {more} more", quoted(&listed)),
+            0 => format!("; available: {}", quoted(&listed)),
+            _ => format!("; available: {} and {more} more", quoted(&listed)),
         };
     }
     format!("; did you mean {}?", quoted(&similar))
@@ -70,7 +69,7 @@ mod tests {
             hint("shop/stock/cuont"),
             "; did you mean \"shop/stock/count\"?"
         );
-        let listed = "; there are \"shop/front/count\", \"shop/front/greet\", \"shop/stock/count\" and 1 more";
+        let listed = "; available: \"shop/front/count\", \"shop/front/greet\", \"shop/stock/count\" and 1 more";
         assert_eq!(hint("bank/vault/open"), listed);
         assert_eq!(
             super::hint("a", std::iter::empty(), "; there is none"),
@@ -78,7 +77,7 @@ mod tests {
         );
         assert_eq!(
             super::hint("a", ["counter"].into_iter(), ""),
-            "; there is \"counter\""
+            "; available: \"counter\""
         );
     }
 }

@@ -95,7 +95,8 @@ impl JoinConfig {
         self
     }
 
-    /// Sets the directory for the boot counter, which must persist across restarts.
+    /// Sets the directory for the boot counter, which numbers the node's incarnations and must
+    /// persist across restarts.
     #[must_use]
     pub fn data_dir(mut self, dir: impl Into<PathBuf>) -> Self {
         self.data_dir = Some(dir.into());
@@ -121,12 +122,12 @@ impl TryFrom<JoinConfig> for ClusterConfig {
     type Error = ClusterError;
 
     fn try_from(config: JoinConfig) -> Result<Self, ClusterError> {
-        let missing = || ConfigError {
+        let missing_key_error = || ConfigError {
             field: "key",
             rule: "set the cluster key with `key_file`, or create a cluster with `key_file_or_new`"
                 .to_owned(),
         };
-        let keys = match config.key.ok_or_else(missing)? {
+        let keys = match config.key.ok_or_else(missing_key_error)? {
             KeySource::Inline(key) => key,
             KeySource::File(path) => KeyRing::load(&path)?,
             KeySource::FileOrNew(path) => KeyRing::load_or_create(&path)?,
@@ -162,8 +163,11 @@ mod tests {
     fn config_applies_defaults_and_errors_name_the_field() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("cluster.key");
-        let missing = validation_error(JoinConfig::new("shop-1").key_file(&path));
-        assert!(missing.starts_with("key file /"), "{missing}");
+        let missing_file_error = validation_error(JoinConfig::new("shop-1").key_file(&path));
+        assert!(
+            missing_file_error.starts_with("key file /"),
+            "{missing_file_error}"
+        );
         let created =
             ClusterConfig::try_from(JoinConfig::new("shop-1").key_file_or_new(&path)).unwrap();
         assert_eq!(created.data_dir, Path::new(".starling/shop-1"));

@@ -12,7 +12,7 @@ const GOSSIP_RETRY_DELAY_MS: u64 = 200;
 pub enum DirectoryError {
     /// The endpoint has no registered instances.
     #[error("no instances found for endpoint {endpoint}{hint}")]
-    Unknown {
+    UnknownEndpoint {
         /// The requested endpoint.
         endpoint: EndpointName,
         /// Message suffix that suggests existing endpoints.
@@ -100,14 +100,14 @@ pub enum CallError {
 impl CallError {
     /// Returns whether and how to retry, like [`StreamError::retry_advice`]. See also
     /// [`Self::may_have_executed`].
-    pub fn advice(&self) -> RetryAdvice {
+    pub fn retry_advice(&self) -> RetryAdvice {
         match self {
             Self::Directory(DirectoryError::Down(_)) => RetryAdvice::RetryElsewhere,
             Self::Directory(DirectoryError::Stale {
                 wanted, current, ..
             }) if wanted < current => RetryAdvice::RetrySame,
             Self::Directory(_) => RetryAdvice::RetryAfter(GOSSIP_RETRY_DELAY_MS),
-            Self::Request(error) => error.advice(),
+            Self::Request(error) => error.retry_advice(),
         }
     }
 
@@ -133,14 +133,14 @@ impl CallError {
 
 impl RequestError {
     /// Returns whether and how to retry.
-    pub fn advice(&self) -> RetryAdvice {
+    pub fn retry_advice(&self) -> RetryAdvice {
         match self {
             Self::Connect { .. } | Self::Broken(_) | Self::Inactive(_) => {
                 RetryAdvice::RetryElsewhere
             }
             Self::Rejected(rpc_error) | Self::Failed(rpc_error) => rpc_error.retry_advice(),
-            Self::Deadline | Self::Cancelled => RetryAdvice::GiveUp,
-            Self::TooLarge { .. } | Self::Encode(_) | Self::Decode(_) => RetryAdvice::GiveUp,
+            Self::Deadline | Self::Cancelled => RetryAdvice::DoNotRetry,
+            Self::TooLarge { .. } | Self::Encode(_) | Self::Decode(_) => RetryAdvice::DoNotRetry,
         }
     }
 
@@ -157,7 +157,7 @@ impl RequestError {
     }
 }
 
-/// Represents a local rejection, for example by an operator.
+/// Represents a local rejection, for example by a pipeline [`crate::Operator`].
 impl From<RpcError> for CallError {
     fn from(rpc_error: RpcError) -> Self {
         Self::Request(RequestError::Rejected(rpc_error))
@@ -225,16 +225,16 @@ mod tests {
     #[test]
     fn errors_are_classified_for_retry() {
         let node = NodeId::new("a").unwrap();
-        let advice = |error: StreamError| {
+        let classify = |error: StreamError| {
             let error = CallError::from(error);
-            (error.advice(), error.may_have_executed())
+            (error.retry_advice(), error.may_have_executed())
         };
         assert_eq!(
-            advice(StreamError::UnknownNode(node.clone())),
+            classify(StreamError::UnknownNode(node.clone())),
             (RetryAdvice::RetryElsewhere, false)
         );
         assert_eq!(
-            advice(StreamError::Connect {
+            classify(StreamError::Connect {
                 node,
                 reason: "refused".into()
             }),
@@ -242,29 +242,32 @@ mod tests {
         );
         let overloaded = RpcError::overloaded("full").retry_after_ms(5);
         assert_eq!(
-            advice(StreamError::Rejected(overloaded.clone())),
+            classify(StreamError::Rejected(overloaded.clone())),
             (RetryAdvice::RetryElsewhere, false)
         );
         assert_eq!(
-            advice(StreamError::Failed(overloaded)),
+            classify(StreamError::Failed(overloaded)),
             (RetryAdvice::RetryElsewhere, true)
         );
         let internal = RpcError::internal("panic");
         assert_eq!(
-            advice(StreamError::Rejected(internal)),
+            classify(StreamError::Rejected(internal)),
             (RetryAdvice::RetryElsewhere, true),
             "the handler had started"
         );
         assert_eq!(
-            advice(StreamError::Broken("cut".into())),
+            classify(StreamError::Broken("cut".into())),
             (RetryAdvice::RetryElsewhere, true)
         );
         let invalid = RpcError::invalid("no");
         assert_eq!(
-            advice(StreamError::Rejected(invalid)),
-            (RetryAdvice::GiveUp, false)
+            classify(StreamError::Rejected(invalid)),
+            (RetryAdvice::DoNotRetry, false)
         );
-        assert_eq!(advice(StreamError::Deadline), (RetryAdvice::GiveUp, true));
+        assert_eq!(
+            classify(StreamError::Deadline),
+            (RetryAdvice::DoNotRetry, true)
+        );
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Cluster-wide process groups of endpoints and actors, like Erlang's `pg`.
 //!
-//! Membership is a label in the directory, so it is eventually consistent and ends with the
-//! member's guard, actor or node.
+//! Membership is a label in the service directory, so it is eventually consistent. It ends when the
+//! [`GroupMember`] guard is dropped, the actor terminates or the node goes down.
 
 use std::marker::PhantomData;
 use std::sync::Arc;

@@ -69,7 +69,7 @@ impl Mesh {
             return Err(NameError {
                 field: "namespace",
                 value: name.to_owned(),
-                rule: "this namespace is reserved for Starling",
+                rule: "a name other than the reserved `starling`",
             });
         }
         EndpointName::new(&format!("{name}/c/e"))?;
@@ -172,7 +172,8 @@ impl Mesh {
             .unwrap_or_else(|| format!("{factory}-{:08x}", id >> 32));
         actor_endpoint(&name)?;
         let owner = Owner::current(self);
-        // An actor needs no link to its own node.
+        // If the owner is the node that hosts the actor, the two stop together without being
+        // linked.
         let linked =
             options.lifetime == Lifetime::Linked && (owner.actor.is_some() || node != self.node());
         let request = encode_reply(&SpawnRequest {

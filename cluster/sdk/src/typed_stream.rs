@@ -17,7 +17,8 @@ use crate::error::CallError;
 #[derive(Debug)]
 pub struct Sender<T> {
     tx: Option<StreamTx>,
-    /// Receives `tx` on drop. `None` on the client side.
+    /// Channel that hands `tx` back to the server when this sender is dropped. `None` on the client
+    /// side.
     return_to: Option<oneshot::Sender<StreamTx>>,
     _marker: PhantomData<fn(T)>,
 }

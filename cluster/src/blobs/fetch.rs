@@ -21,7 +21,7 @@ use crate::record::{NodeState, NodeView};
 use crate::transport::stream::{Context, OpenedStream};
 
 const PEER_FETCH_TIMEOUT: Duration = Duration::from_secs(15);
-/// Peers tried per round that do not advertise the blob.
+/// Maximum number of peers per round to try even though they do not advertise the blob.
 const MAX_FALLBACK_PEERS: usize = 8;
 /// `NotFound` is retried because the record that advertises the blob may still be propagating.
 const MAX_NOT_FOUND_ROUNDS: u32 = 3;

@@ -125,8 +125,11 @@ mod tests {
 
     use super::*;
 
-    fn peer_id(name: &str, boot: u64) -> (NodeId, Incarnation) {
-        (NodeId::new(name).expect("name"), Incarnation(boot))
+    fn peer_id(name: &str, incarnation: u64) -> (NodeId, Incarnation) {
+        (
+            NodeId::new(name).expect("valid node name"),
+            Incarnation(incarnation),
+        )
     }
 
     fn envelope(length: usize) -> Envelope {
@@ -146,22 +149,22 @@ mod tests {
     fn envelope_round_trips_and_enforces_body_limit() {
         let request = envelope(MAX_BODY_BYTES);
         assert_eq!(
-            decode_request(&encode_request(&request).expect("encodes")),
+            decode_request(&encode_request(&request).expect("request should encode")),
             Ok(request)
         );
         assert_eq!(
             encode_request(&envelope(MAX_BODY_BYTES + 1))
-                .expect_err("too long")
+                .expect_err("oversized body should be rejected")
                 .kind,
             RpcErrorKind::Invalid
         );
-        let long = encode_response(ControlResponse::Success(ByteBuf::from(vec![
+        let oversized_response = encode_response(ControlResponse::Success(ByteBuf::from(vec![
             0;
             MAX_BODY_BYTES
                 + 1
         ])));
         assert!(
-            matches!(decode_response(&long), Ok(ControlResponse::Error(error)) if error.kind == RpcErrorKind::Internal)
+            matches!(decode_response(&oversized_response), Ok(ControlResponse::Error(error)) if error.kind == RpcErrorKind::Internal)
         );
     }
 

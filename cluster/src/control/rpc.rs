@@ -63,8 +63,8 @@ async fn call_control_actors(
 ) -> Result<Bytes, RpcError> {
     let mut tried: Vec<ActorId> = Vec::new();
     loop {
-        let remote = |cell: &ActorCell| matches!(cell.get_id(), ActorId::Remote { .. });
-        let children = session.get_children().into_iter().filter(remote);
+        let is_remote = |cell: &ActorCell| matches!(cell.get_id(), ActorId::Remote { .. });
+        let children = session.get_children().into_iter().filter(is_remote);
         let mut failed = false;
         for control in children
             .filter(|cell| !tried.contains(&cell.get_id()))
@@ -75,8 +75,8 @@ async fn call_control_actors(
                 Ok(ControlResponse::Success(body)) => return Ok(Bytes::from(body.into_vec())),
                 Ok(ControlResponse::Error(error)) => return Err(error),
                 Ok(ControlResponse::Misrouted) => {}
-                // This actor may have executed the request, so finish the current round but do not
-                // retry after a restart.
+                // This actor may have executed the request. Try the remaining actors, but do not
+                // resend to a restarted one.
                 Err(_) => failed = true,
             }
         }

@@ -239,8 +239,11 @@ impl<S: Clone, W> SessionTable<S, W> {
 mod tests {
     use super::*;
 
-    fn peer_id(boot: u64) -> PeerId {
-        (NodeId::new("w").expect("name"), Incarnation(boot))
+    fn peer_id(incarnation: u64) -> PeerId {
+        (
+            NodeId::new("w").expect("valid node name"),
+            Incarnation(incarnation),
+        )
     }
 
     #[test]
@@ -263,23 +266,27 @@ mod tests {
     fn address_change_resets_peer_state() {
         let mut table = SessionTable::<u8, u8>::new();
         let now = Instant::now();
-        let [one, other]: [SocketAddr; 2] = [([10, 0, 0, 1], 7).into(), ([10, 0, 0, 2], 7).into()];
+        let [first_address, second_address]: [SocketAddr; 2] =
+            [([10, 0, 0, 1], 7).into(), ([10, 0, 0, 2], 7).into()];
         assert_eq!(table.acquire(&peer_id(1), 1, now), SessionAction::Dial);
-        assert_eq!(table.update_address(&peer_id(1), one, now), None);
+        assert_eq!(table.update_address(&peer_id(1), first_address, now), None);
         assert_eq!(table.on_connect_failed(&peer_id(1), now, 1.0), [1]);
         assert!(matches!(
             table.acquire(&peer_id(1), 2, now),
             SessionAction::Backoff(..)
         ));
-        assert_eq!(table.update_address(&peer_id(1), other, now), None);
+        assert_eq!(table.update_address(&peer_id(1), second_address, now), None);
         assert_eq!(
             table.acquire(&peer_id(1), 3, now),
             SessionAction::Dial,
             "backoff must reset for a new address"
         );
         assert_eq!(table.on_ready(&peer_id(1), 9, now), [3]);
-        assert_eq!(table.update_address(&peer_id(1), other, now), None);
-        assert_eq!(table.update_address(&peer_id(1), one, now), Some(9));
+        assert_eq!(table.update_address(&peer_id(1), second_address, now), None);
+        assert_eq!(
+            table.update_address(&peer_id(1), first_address, now),
+            Some(9)
+        );
     }
 
     #[test]
@@ -291,7 +298,7 @@ mod tests {
             assert_eq!(table.acquire(&peer_id(1), 1, now), SessionAction::Dial);
             assert_eq!(table.on_connect_failed(&peer_id(1), now, 1.0), [1]);
             let SessionAction::Backoff(1, wait) = table.acquire(&peer_id(1), 1, now) else {
-                panic!("backs off")
+                panic!("expected SessionAction::Backoff")
             };
             waits.push(wait);
             now += wait;
@@ -315,15 +322,15 @@ mod tests {
         assert!(table.on_ready(&peer_id(1), 1, start).is_empty());
         assert!(table.on_ready(&peer_id(2), 2, start).is_empty());
         assert_eq!(table.acquire(&peer_id(3), 33, start), SessionAction::Dial);
-        let members = |peer_id: &PeerId| peer_id.1 != Incarnation(2);
+        let is_member = |peer_id: &PeerId| peer_id.1 != Incarnation(2);
         assert!(
             table
-                .sweep(members, start + NON_MEMBER_TIMEOUT, 0.0)
+                .sweep(is_member, start + NON_MEMBER_TIMEOUT, 0.0)
                 .close
                 .is_empty()
         );
         let swept = table.sweep(
-            members,
+            is_member,
             start + NON_MEMBER_TIMEOUT + Duration::from_millis(1),
             0.0,
         );
@@ -345,13 +352,13 @@ mod tests {
         table.touch(&peer_id(1), start + Duration::from_secs(30));
         assert!(
             table
-                .sweep(members, start + Duration::from_secs(70), 0.0)
+                .sweep(is_member, start + Duration::from_secs(70), 0.0)
                 .close
                 .is_empty()
         );
         assert_eq!(
             table
-                .sweep(members, start + Duration::from_secs(95), 0.0)
+                .sweep(is_member, start + Duration::from_secs(95), 0.0)
                 .close,
             [1]
         );
@@ -369,8 +376,11 @@ mod tests {
             ));
         }
         assert_eq!(table.acquire(&peer_id(1), 7, now), SessionAction::Full(7));
-        for boot in 2..=MAX_PEERS as u64 {
-            assert_eq!(table.acquire(&peer_id(boot), 0, now), SessionAction::Dial);
+        for incarnation in 2..=MAX_PEERS as u64 {
+            assert_eq!(
+                table.acquire(&peer_id(incarnation), 0, now),
+                SessionAction::Dial
+            );
         }
         assert_eq!(
             table.acquire(&peer_id(9_999_999), 5, now),

@@ -173,7 +173,10 @@ impl State {
             SessionAction::Dial => self.dial(myself, peer_id, address, now),
             SessionAction::Wait => {}
             SessionAction::Backoff(request, wait) => {
-                let error = RpcError::unavailable(format!("the last dial of {} failed", peer_id.0));
+                let error = RpcError::unavailable(format!(
+                    "connecting to {} failed recently; backing off",
+                    peer_id.0
+                ));
                 let wait_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
                 reject(request, error.retry_after_ms(wait_ms));
             }

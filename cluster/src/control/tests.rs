@@ -198,21 +198,21 @@ async fn failures_map_to_error_kinds() {
         kind(call(&nodes[0], &nodes[1], "test/huge", b"", TIMEOUT).await),
         RpcErrorKind::Internal
     );
-    let short = Duration::from_millis(50);
+    let short_timeout = Duration::from_millis(50);
     assert_eq!(
-        kind(call(&nodes[0], &nodes[1], "test/never", b"", short).await),
+        kind(call(&nodes[0], &nodes[1], "test/never", b"", short_timeout).await),
         RpcErrorKind::DeadlineExceeded
     );
-    let long = Bytes::from(vec![0; MAX_BODY_BYTES + 1]);
+    let oversized_body = Bytes::from(vec![0; MAX_BODY_BYTES + 1]);
     let result = nodes[0]
         .sessions
-        .call(&nodes[1].name, "test/echo", long, TIMEOUT)
+        .call(&nodes[1].name, "test/echo", oversized_body, TIMEOUT)
         .await;
     assert_eq!(kind(result), RpcErrorKind::Invalid);
-    let full = Bytes::from(vec![7; MAX_BODY_BYTES - 4]);
+    let max_size_body = Bytes::from(vec![7; MAX_BODY_BYTES - 4]);
     let result = nodes[0]
         .sessions
-        .call(&nodes[1].name, "test/echo", full, TIMEOUT)
+        .call(&nodes[1].name, "test/echo", max_size_body, TIMEOUT)
         .await;
     assert_eq!(
         result.map(|response| response.len()),
@@ -223,7 +223,7 @@ async fn failures_map_to_error_kinds() {
         kind(
             nodes[0]
                 .sessions
-                .call(&name("unknown"), "x", Bytes::new(), short)
+                .call(&name("unknown"), "x", Bytes::new(), short_timeout)
                 .await
         ),
         RpcErrorKind::NotFound
@@ -279,7 +279,7 @@ async fn calls_recover_after_actor_restart() {
         };
         tokio::time::timeout(TIMEOUT, attempts)
             .await
-            .expect("restarted");
+            .expect("actor should restart");
         assert_eq!(
             call_with_retry(&nodes[0], &nodes[1], "test/echo").await,
             Bytes::from_static(b"ra: hi"),
@@ -324,7 +324,7 @@ async fn calls_to_stopped_peer_fail_fast() {
                 .sessions
                 .call(&name("gb"), "test/echo", Bytes::new(), TIMEOUT)
                 .await
-                .expect_err("gone")
+                .expect_err("call to a stopped node should fail")
                 .kind,
         );
     }

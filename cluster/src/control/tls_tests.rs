@@ -147,7 +147,7 @@ impl NodePair {
         let discovered = watch.wait_for(|snapshot| snapshot.node(b.node()).is_some());
         tokio::time::timeout(TIMEOUT, discovered)
             .await
-            .expect("a sees b")
+            .expect("node a should discover node b")
             .unwrap();
         let pair = Self {
             a,
@@ -159,11 +159,12 @@ impl NodePair {
         };
         tokio::time::timeout(TIMEOUT, pair.wait_for_stable_session())
             .await
-            .expect("one session");
+            .expect("session should stabilize");
         pair
     }
 
-    /// Waits out a simultaneous dial, after which one session closes and fails its requests.
+    /// Waits until calls succeed consistently. If both nodes dial at once, one of the two sessions
+    /// closes and fails its requests.
     async fn wait_for_stable_session(&self) {
         let mut successes = 0;
         while successes < 5 {
@@ -188,7 +189,7 @@ impl NodePair {
             self.frozen.send_replace(false);
             tokio::time::timeout(TIMEOUT, self.wait_for_stable_session())
                 .await
-                .expect("one session");
+                .expect("session should stabilize");
         }
         panic!("session was lost on every attempt");
     }
@@ -262,7 +263,7 @@ async fn oversized_body_is_rejected_and_session_survives() {
         )
         .await?;
         assert_rejected("test/huge", Bytes::new(), RpcErrorKind::Internal).await?;
-        let full = pair
+        let max_size_response = pair
             .a
             .call(
                 pair.b.node(),
@@ -272,7 +273,7 @@ async fn oversized_body_is_rejected_and_session_survives() {
             )
             .await?;
         assert_eq!(
-            full.len(),
+            max_size_response.len(),
             MAX_BODY_BYTES,
             "a body at the limit must be accepted"
         );

@@ -1,8 +1,8 @@
 //! The directory actor: drives the discovery state machine and publishes snapshots.
 //!
-//! Gossip paces membership messages, and the `rpc` module limits concurrent requests. After a
-//! restart the actor pulls all remote records again. The local record and the last snapshot survive
-//! in [`DirectoryHandle`].
+//! The gossip thread rate-limits membership messages, and the `rpc` module limits concurrent
+//! requests. After a restart the actor pulls all remote records again. The local record and the
+//! last snapshot survive in [`DirectoryHandle`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -97,7 +97,8 @@ impl DirectoryHandle {
         self.snapshots.subscribe()
     }
 
-    /// Returns the time since `node` left or was declared down, while its tombstone lasts.
+    /// Returns the time since `node` left or was declared down, or `None` if it was not removed
+    /// recently.
     pub fn down_for(&self, node: &NodeId) -> Option<Duration> {
         self.tombstones.age(node, std::time::Instant::now())
     }

@@ -19,9 +19,9 @@ pub const MAX_RECORD_BYTES: usize = 192 * 1024;
 /// An update to one node's record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordPatch {
-    /// Owner of the record.
+    /// Node that the record describes.
     pub node: NodeId,
-    /// Incarnation of the owner.
+    /// Incarnation (boot counter) of that node.
     pub incarnation: Incarnation,
     /// Version of the resulting record.
     pub version: u64,
@@ -101,7 +101,7 @@ impl RecordPatch {
             removals: record.removals.clone(),
             instance_details: instance_details.collect(),
         };
-        // A partial replica can only produce a summary.
+        // A replica built from a summary has no details to send.
         let record_details = (!record.partial).then_some(record_details);
         Self {
             base_version,

@@ -47,9 +47,9 @@ pub enum DirectoryRequest {
 /// Identifies one record in a pull request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordQuery {
-    /// Owner of the record.
+    /// Node whose record is requested.
     pub node: NodeId,
-    /// Expected incarnation of the owner.
+    /// Expected incarnation of that node.
     pub incarnation: Incarnation,
     /// Version of the requester's full replica, or 0 if there is none.
     pub base_version: u64,
@@ -181,12 +181,12 @@ pub(super) fn diff_page(
     remote: &[DigestEntry],
     has_more: bool,
 ) -> (Vec<DigestEntry>, Vec<DigestEntry>) {
-    let newer = remote.iter().filter(|entry| {
+    let newer_on_peer = remote.iter().filter(|entry| {
         local
             .stamp(&entry.node)
             .is_none_or(|stamp| stamp < entry.stamp)
     });
-    let newer: Vec<DigestEntry> = newer.cloned().collect();
+    let newer_on_peer: Vec<DigestEntry> = newer_on_peer.cloned().collect();
     // A well-formed page is sorted, so its last entry ends the range.
     let (mut local_entries, _) = local.entries(buckets, after, usize::MAX);
     let sort_key = |node: &NodeId| (VersionDigest::bucket(node), node.clone());
@@ -206,5 +206,5 @@ pub(super) fn diff_page(
             .is_none_or(|stamp| *stamp < entry.stamp)
     };
     local_entries.retain(|entry| in_page(entry) && is_stale_on_peer(entry));
-    (newer, local_entries)
+    (newer_on_peer, local_entries)
 }

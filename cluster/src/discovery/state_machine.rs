@@ -26,7 +26,7 @@ pub const COALESCE_THRESHOLD: usize = 256;
 pub const COALESCE_INTERVAL: Duration = Duration::from_millis(25);
 /// Time to wait for a new member's broadcast, which identifies a peer to pull from.
 const BROADCAST_GRACE_PERIOD: Duration = Duration::from_millis(100);
-/// Enough for an anti-entropy round in which 16,000 records differ.
+/// Page limit per anti-entropy round, sufficient for 16,000 differing records.
 const MAX_SYNC_PAGES: u32 = 64;
 /// An anti-entropy round is abandoned after this long without progress.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
@@ -105,12 +105,12 @@ impl DirectoryStateMachine {
 
     /// Returns the deadline for the next call to [`Self::tick`].
     pub fn next_tick(&self) -> Duration {
-        let publish = self
+        let publish_deadline = self
             .published_at
             .filter(|_| self.stale_snapshot)
             .map(|last| last + COALESCE_INTERVAL);
         let sync_deadline = self.sync.as_ref().map(|sync| sync.sent_at + SYNC_TIMEOUT);
-        let deadlines = [publish, sync_deadline, self.pulls.next_deadline()];
+        let deadlines = [publish_deadline, sync_deadline, self.pulls.next_deadline()];
         let deadlines = deadlines.into_iter().flatten();
         deadlines.fold(self.next_sync, Duration::min).max(self.now)
     }

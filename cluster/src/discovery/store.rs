@@ -124,11 +124,11 @@ impl RecordStore {
         let mut diff = MembershipDiff::default();
         let removed_entry = |(node, peer): (&NodeId, &PeerState)| {
             let peer = &peer.member;
-            let same = |member: &MemberView| {
+            let is_same_process = |member: &MemberView| {
                 member.incarnation == peer.incarnation && member.address == peer.address
             };
-            let current = members.get(node).is_some_and(same);
-            (!current).then(|| (node.clone(), peer.incarnation))
+            let is_current = members.get(node).is_some_and(is_same_process);
+            (!is_current).then(|| (node.clone(), peer.incarnation))
         };
         diff.removed = self.peers.iter().filter_map(removed_entry).collect();
         for (node, _) in &diff.removed {
@@ -235,7 +235,7 @@ impl RecordStore {
             Some(current) if incoming.version < current.version => {
                 return Err(PatchRejectReason::Stale);
             }
-            // Do not discard labels and cards for a newer summary; the full record will follow.
+            // Do not replace a full record with a newer summary; the newer full record will follow.
             Some(current) if incoming <= current || (current.is_full && !incoming.is_full) => {
                 return Ok(false);
             }

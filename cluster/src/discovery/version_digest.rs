@@ -30,7 +30,7 @@ pub struct VersionStamp {
 /// Version of one stored record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DigestEntry {
-    /// Owner of the record.
+    /// Node that the record describes.
     pub node: NodeId,
     /// Freshness of the replica.
     pub stamp: VersionStamp,
@@ -100,13 +100,13 @@ impl VersionDigest {
         after: Option<&NodeId>,
         max: usize,
     ) -> (Vec<DigestEntry>, bool) {
-        let resume = after.map(|node| (Self::bucket(node), node));
-        let start = resume
+        let cursor = after.map(|node| (Self::bucket(node), node));
+        let start = cursor
             .and_then(|(bucket, _)| buckets.iter().position(|index| *index == bucket))
             .unwrap_or(0);
         let mut page = Vec::new();
         for bucket in &buckets[start..] {
-            let from = match resume {
+            let from = match cursor {
                 Some((index, node)) if index == *bucket => Bound::Excluded(node.clone()),
                 _ => Bound::Unbounded,
             };

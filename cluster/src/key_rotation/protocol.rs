@@ -90,7 +90,7 @@ fn encode<T: Serialize>(value: &T) -> Result<Bytes, RpcError> {
     Ok(encoded.into())
 }
 
-/// Includes the secret keys only if `push` is set.
+/// Encodes an exchange request, which includes the secret keys only if `push` is set.
 fn encode_request(keys: &LiveKeyRing, push: bool) -> Result<Bytes, RpcError> {
     let ring = keys.ring();
     encode(&ExchangeRequest {

@@ -175,7 +175,8 @@ impl KeyRotator {
         nodes
     }
 
-    /// A status with both a ring and an error means that the peer failed to persist the ring.
+    /// Exchanges key rings with every peer. A returned status with both a ring and an error means
+    /// that the peer failed to persist the ring.
     async fn exchange_with_peers(&self, push: bool) -> Vec<NodeKeyStatus> {
         let snapshot = self.0.snapshots.borrow().clone();
         let peers = snapshot

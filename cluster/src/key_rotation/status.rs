@@ -25,7 +25,8 @@ impl From<&KeyRing> for KeyRingSummary {
     }
 }
 
-/// `v3 1a2b3c4d* 9f8e7d6c`: the primary is marked.
+/// Formats as `v3 1a2b3c4d* 9f8e7d6c`: the version, then the key IDs, with `*` after the primary
+/// key.
 impl fmt::Display for KeyRingSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "v{}", self.version)?;
@@ -47,7 +48,8 @@ impl KeyRingSummary {
         self.keys.contains(&key)
     }
 
-    /// Uses the same order as [`KeyRing::supersedes`].
+    /// Returns whether this ring should replace `other`, in the same order as
+    /// [`KeyRing::supersedes`].
     pub fn supersedes(&self, other: &Self) -> bool {
         (self.version, &self.keys) > (other.version, &other.keys)
     }

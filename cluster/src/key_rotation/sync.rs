@@ -25,7 +25,7 @@ use crate::security::LiveKeyRing;
 use crate::supervision::{ChildSpec, task_child};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Mean interval; jittered by 50%.
+/// Mean interval between key exchanges with a random member, jittered by 50%.
 const MEMBER_SYNC_INTERVAL: Duration = Duration::from_secs(30);
 const MAX_SEED_BACKOFF: Duration = Duration::from_secs(16);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -176,7 +176,7 @@ impl KeySyncLoop {
         }
     }
 
-    /// A node may be isolated because its ring differs from the seeds' rings.
+    /// Exchanges key rings with the seeds, in case a ring mismatch is why this node has no peers.
     async fn sync_with_seeds(&mut self) {
         let resolved = self.args.seeds.resolve().await;
         let remote_seeds = resolved
@@ -191,7 +191,8 @@ impl KeySyncLoop {
         }
     }
 
-    /// Contacts only known addresses, because UDP source addresses can be spoofed.
+    /// Exchanges key rings with a peer whose gossip used an unknown key. Only seeds and current or
+    /// past members are contacted, because UDP source addresses can be spoofed.
     async fn on_unknown_key(&mut self, from: SocketAddr) {
         let snapshot = self.args.snapshots.borrow().clone();
         self.record_addresses(&snapshot);

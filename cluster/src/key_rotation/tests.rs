@@ -193,10 +193,10 @@ async fn rotation_preserves_streams_and_membership() {
     );
 
     // A node that has only the removed key is rejected and discovers no members.
-    let late = dir.path().join("late.key");
-    old.primary().store(&late).unwrap();
-    let late = start(
-        KeyRing::load(&late).unwrap(),
+    let outdated_key_path = dir.path().join("late.key");
+    old.primary().store(&outdated_key_path).unwrap();
+    let outdated_node = start(
+        KeyRing::load(&outdated_key_path).unwrap(),
         "r-late",
         dir.path(),
         &[a.address(), b.address()],
@@ -209,12 +209,12 @@ async fn rotation_preserves_streams_and_membership() {
             .contains("none of this node's cluster keys")
     }));
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert_eq!(late.snapshot().nodes.len(), 1);
-    assert_eq!(ring_state(&late).0, 0);
+    assert_eq!(outdated_node.snapshot().nodes.len(), 1);
+    assert_eq!(ring_state(&outdated_node).0, 0);
     for mesh in [&a, &b, &c] {
         assert_eq!(mesh.snapshot().nodes.len(), 3);
     }
-    for mesh in [late, c, b, a] {
+    for mesh in [outdated_node, c, b, a] {
         mesh.leave().await;
     }
 }
@@ -234,15 +234,15 @@ async fn stale_joiner_or_seed_catches_up() {
     // Stale seed: the joiner pushes its newer ring.
     let ring = a.keys().ring();
     b.leave().await;
-    let alone = start(&old, "j-alone", dir.path(), &[]).await;
+    let stale_seed = start(&old, "j-alone", dir.path(), &[]).await;
     let newer = KeyRing::from(&old).add(ClusterKey::generate()).unwrap();
     let newer = newer.promote(newer.ids()[1]).unwrap();
-    let c = start(newer.clone(), "j-c", dir.path(), &[alone.address()]).await;
-    wait_for_members(&alone, &["j-alone", "j-c"]).await;
+    let c = start(newer.clone(), "j-c", dir.path(), &[stale_seed.address()]).await;
+    wait_for_members(&stale_seed, &["j-alone", "j-c"]).await;
     wait_for_members(&c, &["j-alone", "j-c"]).await;
-    assert_eq!(ring_state(&alone), (2, newer.ids()));
+    assert_eq!(ring_state(&stale_seed), (2, newer.ids()));
     assert_eq!(a.keys().ring(), ring, "unrelated node is unchanged");
-    for mesh in [c, alone, a] {
+    for mesh in [c, stale_seed, a] {
         mesh.leave().await;
     }
 }

@@ -1,7 +1,7 @@
 //! Membership actor: owns the gossip thread and runs its TCP probes and push/pull syncs as tasks.
 //!
 //! Gossip pauses during a restart, and the new thread refutes any resulting suspicion. The
-//! published member list and the generation survive a restart.
+//! published member list and the rejoin counter survive a restart.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -71,7 +71,7 @@ pub struct MembershipArgs {
 #[derive(Debug, Clone, Default)]
 pub struct MembershipHandle {
     handle: Handle<MembershipMsg>,
-    /// Generation with which the next gossip thread starts.
+    /// Rejoin counter with which the next gossip thread starts.
     pub(super) generation: Arc<AtomicU32>,
 }
 
@@ -140,7 +140,7 @@ struct State {
     args: MembershipArgs,
     thread: GossipThread,
     tasks: TaskOwner,
-    left: bool,
+    has_left: bool,
 }
 
 impl Actor for Membership {
@@ -156,7 +156,7 @@ impl Actor for Membership {
         let (thread, ended) = GossipThread::start(args.clone(), self.0.clone())?;
         let tasks = TaskOwner::new(MAX_TASKS, &myself);
         let spawned = tasks.spawner().spawn(async move {
-            // Resolves with an error by design: the thread drops its end.
+            // The thread signals its exit by dropping the sender, so an error is expected.
             let _ended = ended.await.is_err();
             if myself.cast(MembershipMsg::ThreadEnded).is_err() {
                 tracing::debug!("the gossip thread outlived its actor");
@@ -169,7 +169,7 @@ impl Actor for Membership {
             args,
             thread,
             tasks,
-            left: false,
+            has_left: false,
         })
     }
 
@@ -195,7 +195,7 @@ impl State {
     /// Drops the command if the thread is stalled and its queue is full. Anti-entropy repairs the
     /// loss.
     fn send_command(&self, command: GossipCommand) {
-        let stopped = self.left || self.args.view.borrow().name_conflict.is_some();
+        let stopped = self.has_left || self.args.view.borrow().name_conflict.is_some();
         if self.thread.commands().try_send(command).is_err() && !stopped {
             tracing::warn!("gossip command queue is full or closed");
         }
@@ -233,7 +233,7 @@ impl State {
     }
 
     async fn leave(&mut self, reply: RpcReplyPort<()>) {
-        self.left = true;
+        self.has_left = true;
         let (done_tx, done_rx) = oneshot::channel();
         let commands = self.thread.commands();
         let sent = commands.send_timeout(GossipCommand::Leave(done_tx), LEAVE_TIMEOUT / 2);
@@ -249,7 +249,7 @@ impl State {
     fn on_thread_ended(&self) -> Result<(), ActorProcessingErr> {
         // The mesh reports name conflicts to the application, which exits or restarts the node.
         let name_lost = self.args.view.borrow().name_conflict.is_some();
-        if name_lost || self.left {
+        if name_lost || self.has_left {
             Ok(())
         } else {
             Err("the gossip thread ended".into())

@@ -12,12 +12,12 @@ pub enum AdvertiseError {
     /// The configured address is a wildcard.
     #[error("--advertise {0} is a wildcard address; use an address of this machine")]
     Unspecified(SocketAddr),
-    /// Bound to all interfaces of a machine without a route.
+    /// The node is bound to all interfaces, but the machine has no usable route.
     #[error(
         "--bind {0} is a wildcard address and this machine has no default route; set --advertise"
     )]
     NoRoute(SocketAddr),
-    /// Bound to loopback, and a seed is on another machine.
+    /// The node is bound to loopback, but a seed is on another machine.
     #[error(
         "--bind {0} is a loopback address but seed {1} is remote; set --bind to an address that peers can reach"
     )]
@@ -124,7 +124,7 @@ mod tests {
             assert!(choose(addr(bound), Some(addr("0.0.0.0:7")), &[]).is_err());
         }
         let local = choose(addr("0.0.0.0:7"), None, &[addr("127.0.0.1:9")])
-            .expect("a seed on this machine");
+            .expect("a loopback seed should yield an address");
         assert!(!local.ip().is_unspecified());
         assert_eq!(local.port(), 7);
     }

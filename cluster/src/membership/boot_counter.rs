@@ -90,25 +90,34 @@ mod tests {
     fn increments_regardless_of_wall_clock() {
         let dir = tempfile::tempdir().expect("dir");
         let data = dir.path().join("deep/er");
-        assert_eq!(increment(&data).expect("boots"), Incarnation(1));
-        assert_eq!(increment(&data).expect("boots"), Incarnation(2));
+        assert_eq!(
+            increment(&data).expect("counter should increment"),
+            Incarnation(1)
+        );
+        assert_eq!(
+            increment(&data).expect("counter should increment"),
+            Incarnation(2)
+        );
         let ancient = std::time::SystemTime::UNIX_EPOCH;
         File::open(data.join(FILE))
             .expect("file")
             .set_modified(ancient)
-            .expect("sets");
-        assert_eq!(increment(&data).expect("boots"), Incarnation(3));
+            .expect("failed to set modification time");
+        assert_eq!(
+            increment(&data).expect("counter should increment"),
+            Incarnation(3)
+        );
     }
 
     #[test]
     fn raise_above_exceeds_floor_and_stored_value() {
         let dir = tempfile::tempdir().expect("dir");
         assert_eq!(
-            raise_above(dir.path(), Incarnation(7)).expect("boots"),
+            raise_above(dir.path(), Incarnation(7)).expect("counter should be raised"),
             Incarnation(8)
         );
         assert_eq!(
-            raise_above(dir.path(), Incarnation(3)).expect("boots"),
+            raise_above(dir.path(), Incarnation(3)).expect("counter should be raised"),
             Incarnation(9)
         );
     }
@@ -118,7 +127,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("dir");
         for bad in ["", "x", "-1", "18446744073709551615"] {
             fs::write(dir.path().join(FILE), bad).expect("writes");
-            let error = increment(dir.path()).expect_err("refuses");
+            let error = increment(dir.path()).expect_err("corrupt counter should be rejected");
             assert!(error.to_string().contains("incarnation"), "{error}");
         }
     }
@@ -126,8 +135,14 @@ mod tests {
     #[test]
     fn ignores_partially_written_counter() {
         let dir = tempfile::tempdir().expect("dir");
-        assert_eq!(increment(dir.path()).expect("boots"), Incarnation(1));
+        assert_eq!(
+            increment(dir.path()).expect("counter should increment"),
+            Incarnation(1)
+        );
         fs::write(dir.path().join("incarnation.new"), "99").expect("writes");
-        assert_eq!(increment(dir.path()).expect("boots"), Incarnation(2));
+        assert_eq!(
+            increment(dir.path()).expect("counter should increment"),
+            Incarnation(2)
+        );
     }
 }

@@ -1,8 +1,8 @@
 //! Transmit-limited queue of member updates to piggyback on outgoing packets.
 //!
-//! Replaces foca's queue, which is scanned in full for every packet and has no priorities. Down
-//! reports, suspicions and refutations are sent before joins. A full queue evicts the most
-//! transmitted update, joins first.
+//! Replaces the queue of the `foca` SWIM library, which is scanned in full for every packet and has
+//! no priorities. Down reports, suspicions and refutations are sent before joins. A full queue
+//! evicts the most transmitted update, joins first.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -10,7 +10,7 @@ use foca::{Codec, Member, PostcardCodec, State};
 
 use super::Identity;
 
-/// Queue capacity. Push/pull covers larger mass joins.
+/// Queue capacity. If more nodes join at once, push/pull sync delivers the evicted updates.
 const MAX_BROADCASTS: usize = 4096;
 /// Updates vary in size, so a packet counts as full only after this many did not fit.
 const MAX_MISSES: usize = 3;
@@ -20,7 +20,7 @@ struct Broadcast {
     bytes: Box<[u8]>,
     /// Whether the update marks a member suspect or down.
     is_failure_report: bool,
-    limit: u8,
+    max_transmits: u8,
     seq: u32,
 }
 
@@ -45,7 +45,7 @@ impl BroadcastQueue {
     }
 
     /// Queues an update for `limit` transmissions, replacing any earlier update for the member.
-    pub(super) fn add(&mut self, member: &Member<Identity>, limit: u8) {
+    pub(super) fn add(&mut self, member: &Member<Identity>, max_transmits: u8) {
         let mut bytes = Vec::with_capacity(48);
         if let Err(error) = PostcardCodec.encode_member(member, &mut bytes) {
             tracing::error!(%error, "failed to encode member update");
@@ -59,7 +59,7 @@ impl BroadcastQueue {
         let broadcast = Broadcast {
             bytes: bytes.into(),
             is_failure_report,
-            limit,
+            max_transmits,
             seq,
         };
         self.items.insert(key, broadcast);
@@ -138,7 +138,7 @@ impl TransmitQueue {
                 }
                 out.extend_from_slice(&item.bytes);
                 count += 1;
-                if transmits + 1 < usize::from(item.limit) {
+                if transmits + 1 < usize::from(item.max_transmits) {
                     requeue.push((transmits + 1, (key, seq)));
                 } else {
                     items.remove(&key);

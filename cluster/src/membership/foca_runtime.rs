@@ -1,4 +1,5 @@
-//! Implements foca's `Runtime` by buffering packets, timers and notifications for the driver.
+//! Implements the `Runtime` trait of the `foca` SWIM library by buffering packets, timers and
+//! notifications for the SWIM driver.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,7 +18,7 @@ pub(super) struct Outbox {
     pub(super) timers: Timers,
     pub(super) members_changed: bool,
     /// Members that joined or went down.
-    pub(super) changed: Vec<NodeId>,
+    pub(super) changed_nodes: Vec<NodeId>,
     pub(super) rejoined: bool,
     /// Member updates to piggyback on outgoing packets.
     pub(super) broadcasts: BroadcastQueue,
@@ -66,7 +67,7 @@ impl Runtime<Identity> for Outbox {
             | Notification::MemberDown(id)
             | Notification::Rename(_, id) => {
                 self.members_changed = true;
-                self.changed.extend(id.node.clone());
+                self.changed_nodes.extend(id.node.clone());
             }
             Notification::Rejoin(_) => self.rejoined = true,
             Notification::Active | Notification::Idle | Notification::Defunct => {}

@@ -152,7 +152,7 @@ impl GossipLoop {
         })
     }
 
-    /// Runs until the node leaves or loses its name, or the actor stops.
+    /// Runs until the node leaves or loses a name conflict, or the actor stops.
     async fn run(
         mut self,
         mut inbox: mpsc::Receiver<GossipCommand>,
@@ -285,11 +285,11 @@ impl GossipLoop {
                 }
             }
         }
-        let small = self.driver.member_count() <= MAX_UNTHROTTLED_MEMBERS;
-        if self.unpublished && (small || Instant::now() >= self.next_publish) {
+        let is_small_cluster = self.driver.member_count() <= MAX_UNTHROTTLED_MEMBERS;
+        if self.unpublished && (is_small_cluster || Instant::now() >= self.next_publish) {
             self.publish();
         }
-        // A restarted thread must use a higher generation than this one.
+        // A restarted thread must use a higher rejoin counter than this one.
         let next = self.driver.identity().generation.saturating_add(1);
         self.actor.generation.fetch_max(next, Ordering::Relaxed);
     }

@@ -12,8 +12,8 @@ use twox_hash::XxHash3_64;
 
 /// Identity of a member in gossip.
 ///
-/// The node name serves as foca's address, so a node that restarts on another host or port is the
-/// same member.
+/// The `foca` SWIM library identifies members by node name, so a node that restarts on another host
+/// or port is the same member.
 ///
 /// The struct is kept small, with the key first, because foca scans its member list for every
 /// packet.
@@ -26,7 +26,7 @@ pub struct Identity {
     address: CompactAddr,
     /// Boot counter of the process.
     pub incarnation: Incarnation,
-    /// Incremented when the process rejoins after being declared down.
+    /// Rejoin counter: incremented when the process rejoins after being declared down.
     pub generation: u32,
 }
 

@@ -1,4 +1,5 @@
-//! O(1) index over foca's member list, with incremental digests for push/pull.
+//! O(1) index over the member list of the `foca` SWIM library, with incremental digests for
+//! push/pull sync.
 //!
 //! The index filters stale updates before they reach foca's linear search. It holds one 16-byte
 //! entry per member, including down members.
@@ -11,10 +12,10 @@ use starling_ids::Incarnation;
 
 use super::{Identity, identity};
 
-/// Number of push/pull digest buckets. The digests take a few hundred bytes, and one difference
-/// among 10,000 members transfers about 160 of them.
+/// Number of push/pull digest buckets. The digests take a few hundred bytes, and one differing
+/// bucket in a 10,000-node cluster transfers about 160 members.
 pub(super) const NUM_BUCKETS: usize = 64;
-/// Generations are packed into 30 bits, enough for 10^9 rejoins per incarnation.
+/// Maximum rejoin counter. It is packed into 30 bits, enough for 10^9 rejoins per incarnation.
 pub(super) const MAX_GENERATION: u32 = (1 << 30) - 1;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -300,7 +301,7 @@ mod tests {
         assert!(
             (0..NUM_BUCKETS)
                 .any(|index| index_a.bucket_digest(index, &a) != index_b.bucket_digest(index, &b)),
-            "a refutation is a difference"
+            "a refutation should change the digest"
         );
     }
 

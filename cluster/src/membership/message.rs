@@ -13,15 +13,17 @@ use crate::security::DropReason;
 const SWIM_TAG: u8 = 0;
 const CONTROL_TAG: u8 = 1;
 
-/// Extensions to SWIM for name ownership and graceful leave.
+/// Extensions to SWIM for detecting duplicate node names and for graceful leave.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum ControlMessage {
-    /// Queries the owner of a name before joining.
+    /// Queries which process uses a node name. Sent before joining.
     NameLookup(NodeId),
-    /// Lookup response: the owner and whether it is down, or `None` for an unknown name.
+    /// Lookup response: the process that uses the name and whether it is down, or `None` for an
+    /// unknown name.
     NameOwner(NodeId, Option<(Identity, bool)>),
-    /// The given identity owns the recipient's name. The flag is set if the owner is down.
-    NameTaken(Identity, bool),
+    /// The given process already uses the recipient's node name. The flag is set if that process is
+    /// down.
+    NameClaimRejected(Identity, bool),
     /// The sender is leaving gracefully.
     Leave(Identity),
     /// The given process claimed the recipient's name and was rejected.
@@ -31,11 +33,11 @@ pub(super) enum ControlMessage {
 /// Notice that a node's record changed, piggybacked on SWIM packets. Anti-entropy repairs losses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordBroadcast {
-    /// Owner of the record.
+    /// Node whose record changed.
     pub node: NodeId,
-    /// The owner's incarnation.
+    /// Incarnation (boot counter) of that node.
     pub incarnation: Incarnation,
-    /// Hash of the owner's address. Distinguishes processes that share a name and an incarnation.
+    /// Hash of that node's address. Distinguishes processes that share a name and an incarnation.
     pub addr_hash: u32,
     /// New version of the record.
     pub version: u64,
@@ -50,19 +52,19 @@ pub struct RecordBroadcast {
 /// A decoded gossip payload.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum GossipPayload<'a> {
-    /// A validated foca packet, free of wildcard members.
+    /// SWIM packet in which every member has a node ID.
     Swim {
         header: Header<Identity>,
         updates: Vec<Member<Identity>>,
         /// The encoded header.
-        head: &'a [u8],
+        header_bytes: &'a [u8],
         /// The encoded record broadcasts that follow the updates.
-        tail: &'a [u8],
+        broadcast_bytes: &'a [u8],
     },
     Control(ControlMessage),
 }
 
-/// Prepends the SWIM tag to a foca packet.
+/// Prepends the tag byte to a SWIM packet.
 pub(super) fn encode_swim(packet: &[u8]) -> Vec<u8> {
     [&[SWIM_TAG], packet].concat()
 }
@@ -87,7 +89,7 @@ pub(super) fn decode(payload: &[u8]) -> Result<GossipPayload<'_>, DropReason> {
 fn decode_swim(packet: &[u8]) -> Option<GossipPayload<'_>> {
     let mut rest = packet;
     let header: Header<Identity> = PostcardCodec.decode_header(&mut rest).ok()?;
-    let head = &packet[..packet.len() - rest.len()];
+    let header_bytes = &packet[..packet.len() - rest.len()];
     let mut valid = is_valid_member(&header.src);
     if let Message::PingReq { target: other, .. }
     | Message::IndirectPing { origin: other, .. }
@@ -110,12 +112,13 @@ fn decode_swim(packet: &[u8]) -> Option<GossipPayload<'_>> {
     valid.then_some(GossipPayload::Swim {
         header,
         updates,
-        head,
-        tail: rest,
+        header_bytes,
+        broadcast_bytes: rest,
     })
 }
 
-/// Rejects out-of-range generations, and wildcards, which would overwrite an arbitrary member.
+/// Rejects identities with an out-of-range rejoin counter or no node ID. An identity without an ID
+/// would match, and overwrite, an arbitrary member.
 pub(super) fn is_valid_member(id: &Identity) -> bool {
     id.node.is_some() && id.generation <= MAX_GENERATION
 }
@@ -128,18 +131,22 @@ pub(super) fn carries_updates(message: &Message<Identity>) -> bool {
     )
 }
 
-/// Rebuilds a packet for foca without the updates, which the driver has already applied.
-pub(super) fn without_updates(head: &[u8], tail: &[u8], message: &Message<Identity>) -> Vec<u8> {
+/// Rebuilds a SWIM packet without its member updates, which the SWIM driver has already applied.
+pub(super) fn without_updates(
+    header_bytes: &[u8],
+    broadcast_bytes: &[u8],
+    message: &Message<Identity>,
+) -> Vec<u8> {
     let update_count: &[u8] = if carries_updates(message) {
         &[0, 0]
     } else {
         &[]
     };
-    [head, update_count, tail].concat()
+    [header_bytes, update_count, broadcast_bytes].concat()
 }
 
-/// Tags a foca packet and piggybacks updates on it. `fill` receives the free space in bytes and the
-/// output buffer, and returns the number of updates it appended.
+/// Tags a SWIM packet and piggybacks member updates on it. `fill` receives the free space in bytes
+/// and the output buffer, and returns the number of updates it appended.
 pub(super) fn encode_swim_with_updates(
     packet: &[u8],
     header_len: usize,
@@ -162,7 +169,7 @@ pub(super) fn encode_swim_with_updates(
     payload
 }
 
-/// Encodes an untagged foca packet with at most one update.
+/// Encodes an untagged SWIM packet with at most one member update.
 pub(super) fn build_packet(
     header: &Header<Identity>,
     update: Option<&Member<Identity>>,
@@ -208,7 +215,11 @@ mod tests {
         PostcardCodec
             .encode_header(&header, &mut packet)
             .expect("encodes");
-        packet.extend_from_slice(&u16::try_from(updates.len()).expect("few").to_be_bytes());
+        packet.extend_from_slice(
+            &u16::try_from(updates.len())
+                .expect("update count should fit in u16")
+                .to_be_bytes(),
+        );
         for update in updates {
             PostcardCodec
                 .encode_member(update, &mut packet)
@@ -223,23 +234,28 @@ mod tests {
         let Ok(GossipPayload::Swim {
             header,
             updates,
-            head,
-            tail,
+            header_bytes,
+            broadcast_bytes,
         }) = decode(&payload)
         else {
-            panic!("opens")
+            panic!("expected a SWIM packet")
         };
-        let stripped = encode_swim(&without_updates(head, tail, &header.message));
+        let stripped = encode_swim(&without_updates(
+            header_bytes,
+            broadcast_bytes,
+            &header.message,
+        ));
         assert_eq!(
             decode(&stripped).map(|decoded| matches!(decoded, GossipPayload::Swim { updates, .. } if updates.is_empty())),
             Ok(true)
         );
-        let rebuilt = encode_swim_with_updates(&stripped[1..], head.len(), |_max_bytes, out| {
-            PostcardCodec
-                .encode_member(&Member::alive(id("c")), out)
-                .expect("encodes");
-            1
-        });
+        let rebuilt =
+            encode_swim_with_updates(&stripped[1..], header_bytes.len(), |_max_bytes, out| {
+                PostcardCodec
+                    .encode_member(&Member::alive(id("c")), out)
+                    .expect("encodes");
+                1
+            });
         assert_eq!(rebuilt, payload);
         assert_eq!(
             (header.src, updates),
@@ -247,7 +263,7 @@ mod tests {
         );
         for control in [
             ControlMessage::NameLookup(NodeId::new("a").expect("name")),
-            ControlMessage::NameTaken(id("a"), true),
+            ControlMessage::NameClaimRejected(id("a"), true),
         ] {
             assert_eq!(
                 decode(&encode_control(&control).expect("encodes")),

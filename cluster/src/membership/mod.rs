@@ -57,8 +57,8 @@ pub use tcp_tasks::OP_PUSH_PULL;
 pub struct MembershipView {
     /// Alive and suspect members, excluding this node.
     pub members: BTreeMap<NodeId, MemberView>,
-    /// Set if this node lost its name to another process. Gossip has stopped and the node should
-    /// exit.
+    /// Set if another process with the same node name took precedence. Gossip has stopped and this
+    /// node should exit.
     pub name_conflict: Option<NameConflict>,
     /// The most recent process whose claim to this node's name was rejected.
     pub duplicate: Option<Identity>,

@@ -1,4 +1,5 @@
-//! Claims the node's name before joining, by querying the seeds for its current owner.
+//! Claims the node's name before joining, by asking the seeds whether another process (the *owner*)
+//! already uses it.
 //!
 //! If an owner with an equal or higher incarnation is down, or goes down during the wait, the boot
 //! counter is raised above it. This recovers from a lost data directory. If that owner stays alive,
@@ -35,9 +36,9 @@ pub enum NameClaimError {
     Taken {
         /// The requested name.
         name: NodeId,
-        /// The owner's address.
+        /// Address of the node that uses the name.
         address: SocketAddr,
-        /// The owner's incarnation.
+        /// Incarnation of the node that uses the name.
         incarnation: Incarnation,
     },
     /// The boot counter could not be raised.

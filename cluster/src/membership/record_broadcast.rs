@@ -30,15 +30,15 @@ impl Invalidates for BroadcastKey {
     fn invalidates(&self, other: &Self) -> bool {
         let new = &self.0;
         let old = &other.0;
-        let same = new.incarnation == old.incarnation
+        let supersedes_version = new.incarnation == old.incarnation
             && new.addr_hash == old.addr_hash
             && new.version >= old.version;
-        new.node == old.node && (same || new.incarnation > old.incarnation)
+        new.node == old.node && (supersedes_version || new.incarnation > old.incarnation)
     }
 }
 
 impl RecordBroadcastHandler {
-    /// New broadcasts are delivered to `tx`, which the driver drains after each call.
+    /// New broadcasts are delivered to `tx`, which the SWIM driver drains after each call.
     pub(super) fn new(tx: mpsc::Sender<RecordBroadcast>) -> Self {
         Self {
             latest: BTreeMap::new(),
@@ -78,7 +78,7 @@ impl BroadcastHandler<Identity> for RecordBroadcastHandler {
             self.latest.clear();
         }
         self.latest.insert(process, version);
-        // The driver owns both this handler and the receiver, so the channel stays open.
+        // The SWIM driver owns both this handler and the receiver, so the channel stays open.
         let received = RecordBroadcast {
             sender: sender.and_then(|sender| sender.node.clone()),
             ..broadcast.clone()

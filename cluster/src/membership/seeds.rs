@@ -25,7 +25,7 @@ const MAX_ADDRESSES: usize = 4096;
 
 /// Invalid seed syntax.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("{0:?} is not a seed: give HOST:PORT, [IPV6]:PORT or file:PATH")]
+#[error("invalid seed {0:?}: expected HOST:PORT, [IPV6]:PORT or file:PATH")]
 pub struct SeedError(String);
 
 /// A source of addresses for joining the cluster.
@@ -276,9 +276,9 @@ mod tests {
     }
 
     /// Names and their addresses, changed by the test while seeds look them up.
-    type Zone = Arc<Mutex<BTreeMap<String, Vec<&'static str>>>>;
+    type DnsZone = Arc<Mutex<BTreeMap<String, Vec<&'static str>>>>;
 
-    fn seeds(texts: &[&str], zone: &Zone) -> Seeds {
+    fn seeds(texts: &[&str], zone: &DnsZone) -> Seeds {
         let zone = zone.clone();
         let lookup: DnsResolver = Arc::new(move |host, port| {
             let found = zone.lock().get(&host).cloned();
@@ -300,7 +300,7 @@ mod tests {
         Seeds::with_lookup(list, lookup, Duration::from_millis(20))
     }
 
-    fn set(zone: &Zone, name: &str, ips: &[&'static str]) {
+    fn set(zone: &DnsZone, name: &str, ips: &[&'static str]) {
         zone.lock().insert(name.to_owned(), ips.to_vec());
     }
 
@@ -346,7 +346,7 @@ mod tests {
 
     #[tokio::test]
     async fn resolve_sorts_and_deduplicates() {
-        let zone = Zone::default();
+        let zone = DnsZone::default();
         set(&zone, "pods", &["10.0.0.2", "10.0.0.1", "fd00::1"]);
         let seeds = seeds(
             &["10.0.0.1:7", "pods:7", "pods:7", "[fd00::1]:7", "pods:8"],
@@ -366,7 +366,7 @@ mod tests {
 
     #[tokio::test]
     async fn names_are_re_resolved_and_cached_on_failure() {
-        let zone = Zone::default();
+        let zone = DnsZone::default();
         let seeds = seeds(&["pods:7", "10.0.0.9:7", "hangs:7"], &zone);
         assert_eq!(seeds.resolve().await, [addr("10.0.0.9:7")]);
         let errors = seeds.errors();
@@ -396,7 +396,7 @@ mod tests {
 
     #[tokio::test]
     async fn file_is_reread_and_invalid_lines_are_skipped() {
-        let zone = Zone::default();
+        let zone = DnsZone::default();
         let dir = tempfile::tempdir().expect("folder");
         set(&zone, "pods", &["10.0.0.1"]);
         let path = dir.path().join("seeds");
@@ -442,8 +442,8 @@ mod tests {
             !found.is_empty() && found.iter().all(|address| address.ip().is_loopback()),
             "{found:?}"
         );
-        let error =
-            Seeds::new(&["10.0.0.1:7".to_owned(), "nonsense".to_owned()]).expect_err("refused");
+        let error = Seeds::new(&["10.0.0.1:7".to_owned(), "nonsense".to_owned()])
+            .expect_err("invalid seed should be rejected");
         assert!(error.to_string().contains("nonsense"));
     }
 

@@ -70,7 +70,7 @@ impl SealedSocket {
         let seal_keys = ring.borrow_and_update().gossip_keys();
         let primary = seal_keys
             .first()
-            .ok_or_else(|| io::Error::other("gossip needs a key"))?;
+            .ok_or_else(|| io::Error::other("key ring has no gossip encryption key"))?;
         let send_socket = socket.try_clone()?;
         let socket = socket.try_clone()?;
         socket.set_nonblocking(true)?;
@@ -105,7 +105,7 @@ impl SealedSocket {
         self.refresh_keys();
         let datagram = match self.sealer.seal(payload) {
             Ok(datagram) => datagram,
-            Err(dropped) => return count_dropped(dropped),
+            Err(reason) => return count_dropped(reason),
         };
         let to = if self.is_ipv6 { to_ipv6_mapped(to) } else { to };
         match self.send_socket.send_to(&datagram, to) {
@@ -140,9 +140,9 @@ impl SealedSocket {
                         .increment(1);
                     return (from, payload);
                 }
-                Err(dropped) => {
-                    count_dropped(dropped);
-                    self.report_unknown_key(from, dropped);
+                Err(reason) => {
+                    count_dropped(reason);
+                    self.report_unknown_key(from, reason);
                 }
             }
         }
@@ -150,8 +150,8 @@ impl SealedSocket {
 
     /// Logs a rate-limited warning. The sender gets no response, so only this side can diagnose a
     /// key mismatch.
-    fn report_unknown_key(&mut self, from: SocketAddr, dropped: DropReason) {
-        if dropped != DropReason::UnknownKey {
+    fn report_unknown_key(&mut self, from: SocketAddr, reason: DropReason) {
+        if reason != DropReason::UnknownKey {
             return;
         }
         // The sender may be a member with a newer key ring.
@@ -172,9 +172,8 @@ fn to_ipv6_mapped(address: SocketAddr) -> SocketAddr {
     }
 }
 
-pub(super) fn count_dropped(dropped: DropReason) {
-    metrics::counter!(Metric::GossipPacketsDropped.name(), "reason" => dropped.label())
-        .increment(1);
+pub(super) fn count_dropped(reason: DropReason) {
+    metrics::counter!(Metric::GossipPacketsDropped.name(), "reason" => reason.label()).increment(1);
 }
 
 #[cfg(test)]
@@ -187,7 +186,8 @@ mod tests {
         let address = socket.local_addr().expect("address");
         let node = NodeId::new(name).expect("name");
         (
-            SealedSocket::new(&socket, keys, "c", &node, Incarnation(1)).expect("opens"),
+            SealedSocket::new(&socket, keys, "c", &node, Incarnation(1))
+                .expect("failed to create gossip socket"),
             address,
         )
     }
@@ -195,7 +195,7 @@ mod tests {
     async fn recv(socket: &mut SealedSocket) -> (SocketAddr, Vec<u8>) {
         tokio::time::timeout(Duration::from_secs(20), socket.receive())
             .await
-            .expect("within 20 s")
+            .expect("timed out waiting for a packet")
     }
 
     #[tokio::test]
@@ -218,7 +218,8 @@ mod tests {
             assert_delivered(&mut a, &mut b).await;
         }
         for keys in [&keys_a, &keys_b] {
-            keys.update(|ring| ring.promote(new.id())).expect("used");
+            keys.update(|ring| ring.promote(new.id()))
+                .expect("key should become the primary key");
             assert_delivered(&mut a, &mut b).await;
         }
         keys_b

@@ -24,7 +24,7 @@ use crate::security::{Alpn, ClusterTls, TlsError};
 
 /// RPC operation for liveness pings.
 pub(super) const OP_PING: &str = "membership/ping";
-/// Slightly below the driver's timeout, so that the result arrives in time.
+/// Slightly below the SWIM driver's probe timeout, so that the result arrives in time.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(TCP_PROBE_TIMEOUT.as_millis() as u64 - 100);
 const MAX_CONNECT_PROBES: usize = 16;
 const MAX_HANDSHAKES: usize = 2;
@@ -143,7 +143,7 @@ struct HandshakeLimiter {
 struct LimiterState {
     running: usize,
     backoff: Duration,
-    next: Option<Instant>,
+    next_allowed_at: Option<Instant>,
 }
 
 /// Releases its concurrency slot on drop.
@@ -153,11 +153,11 @@ struct HandshakePermit(HandshakeLimiter);
 impl HandshakeLimiter {
     fn try_acquire(&self, now: Instant) -> Option<HandshakePermit> {
         let mut state = self.state.lock();
-        if state.running >= MAX_HANDSHAKES || state.next.is_some_and(|next| now < next) {
+        if state.running >= MAX_HANDSHAKES || state.next_allowed_at.is_some_and(|next| now < next) {
             return None;
         }
         state.running += 1;
-        state.next = Some(now + state.backoff.max(INITIAL_BACKOFF));
+        state.next_allowed_at = Some(now + state.backoff.max(INITIAL_BACKOFF));
         Some(HandshakePermit(self.clone()))
     }
 }
@@ -186,23 +186,27 @@ mod tests {
     fn handshakes_are_limited_and_back_off_on_failure() {
         let limiter = HandshakeLimiter::default();
         let mut now = Instant::now();
-        let first = limiter.try_acquire(now).expect("the first one");
+        let first = limiter
+            .try_acquire(now)
+            .expect("first handshake should be allowed");
         assert!(
             limiter.try_acquire(now).is_none(),
             "minimum interval applies"
         );
         let second = limiter
             .try_acquire(now + INITIAL_BACKOFF)
-            .expect("a second one");
+            .expect("second handshake should be allowed");
         assert!(
             limiter.try_acquire(now + 9 * INITIAL_BACKOFF).is_none(),
-            "two at a time"
+            "at most two handshakes may run concurrently"
         );
         drop(second);
         first.record_result(TcpProbeResult::NoResponse);
         drop(first);
         now += 9 * INITIAL_BACKOFF;
-        let third = limiter.try_acquire(now).expect("a third one");
+        let third = limiter
+            .try_acquire(now)
+            .expect("third handshake should be allowed");
         third.record_result(TcpProbeResult::NoResponse);
         drop(third);
         assert!(limiter.try_acquire(now + INITIAL_BACKOFF).is_none());

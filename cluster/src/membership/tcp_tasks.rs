@@ -1,6 +1,6 @@
 //! Tasks that perform TCP probes and push/pull syncs for the gossip thread.
 //!
-//! The driver makes progress even if a task never reports its result.
+//! The SWIM driver makes progress even if a task never reports its result.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::error::RpcError;
 
 /// RPC operation for one push/pull round trip.
 pub const OP_PUSH_PULL: &str = "membership/exchange";
-/// Allows for opening a session and transferring a few hundred kilobytes.
+/// Timeout per round trip. Allows for opening a session and transferring a few hundred kilobytes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Round trips per sync. Each one reconciles at least one of the 64 buckets.
 const MAX_ROUNDS: usize = 80;

@@ -7,7 +7,8 @@ use foca::{Config, PeriodicParams};
 
 use crate::security::{MAX_DATAGRAM_BYTES, SEAL_OVERHEAD};
 
-/// SWIM protocol period. Independent of cluster size because foca cannot change it at runtime.
+/// SWIM protocol period. Independent of cluster size because the `foca` SWIM library cannot change
+/// it at runtime.
 pub(super) const PROBE_PERIOD: Duration = Duration::from_millis(500);
 /// Time without an ack before indirect probes are sent.
 pub(super) const PROBE_RTT: Duration = Duration::from_millis(150);

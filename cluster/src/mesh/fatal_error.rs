@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn down_incarnation_is_not_a_name_conflict() {
-        let node = NodeId::new("w").expect("name");
+        let node = NodeId::new("w").expect("valid node name");
         let owner = Identity::new(
             node.clone(),
             SocketAddr::from(([10, 0, 0, 9], 7)),

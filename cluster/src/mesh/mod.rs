@@ -109,8 +109,8 @@ struct Inner {
 }
 
 impl Mesh {
-    /// Returns once the node is listening. Peers appear in [`Mesh::watch`] as gossip discovers
-    /// them.
+    /// Starts a node and returns once it is listening. Peers appear in [`Mesh::watch`] as gossip
+    /// discovers them.
     pub async fn start(config: ClusterConfig) -> Result<Self, ClusterError> {
         config.validate()?;
         let seeds = Seeds::new(&config.seeds).map_err(ConfigError::invalid_seeds)?;
@@ -227,7 +227,8 @@ impl Mesh {
             .await
     }
 
-    /// Returns the address of the last live process that unsuccessfully claimed this node's name.
+    /// Returns the address of the last live process that tried to join under this node's name and
+    /// was rejected.
     pub fn conflicting_address(&self) -> Option<SocketAddr> {
         Some(self.inner.view.borrow().duplicate.as_ref()?.address())
     }

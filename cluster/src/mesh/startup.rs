@@ -218,7 +218,8 @@ impl NodeStartup {
     }
 }
 
-/// Starts the owner of the stream handler tasks. A restart aborts them and breaks their streams.
+/// Starts the actor that owns the stream handler tasks. A restart aborts them and breaks their
+/// streams.
 async fn start_handlers(root: &SupervisorHandle) -> Result<TaskSpawner, ClusterError> {
     let tasks = TaskSpawner::closed(limits::MAX_HANDLERS);
     let actor_tasks = tasks.clone();

@@ -53,7 +53,7 @@ impl RecordDelta {
                 InstanceChange::Label(_, key, value) if !current.partial => {
                     target.labels.insert(key.clone(), value.clone());
                 }
-                // A partial replica gets its labels with the full record.
+                // A summary-only replica receives its labels later, with the full record.
                 InstanceChange::Label(..) => {}
             }
             target.modified_version = version;

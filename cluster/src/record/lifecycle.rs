@@ -147,7 +147,7 @@ mod tests {
             let mut state = Lifecycle::Joining;
             let mut shutting_down = false;
             for step in steps {
-                let next = Lifecycle::try_from(step).expect("within the table");
+                let next = Lifecycle::try_from(step).expect("valid lifecycle state");
                 let before = state;
                 let outcome = state.transition_to(next);
                 prop_assert_eq!(outcome.is_ok(), before.can_transition_to(next));

@@ -120,9 +120,9 @@ impl RemovalLog {
 /// Versioned description of a node and its instances. Only that node writes the record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {
-    /// Owner of the record.
+    /// Node that the record describes.
     pub node: NodeId,
-    /// Incarnation of the owner.
+    /// Incarnation (boot counter) of that node.
     pub incarnation: Incarnation,
     /// Incremented on every change within an incarnation; 0 until the record has been received.
     pub version: u64,
@@ -130,7 +130,7 @@ pub struct NodeRecord {
     pub address: SocketAddr,
     /// Gateway address, if the node runs one.
     pub http: Option<SocketAddr>,
-    /// `worker`, `router`, `gateway`, sorted.
+    /// Sorted names of the roles that the node runs: `gateway`, `router` or `worker`.
     pub roles: Vec<String>,
     /// Software name and version.
     pub software: String,
@@ -262,7 +262,7 @@ impl NodeView {
 /// Point-in-time view of all members that are not down, including this node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
-    /// Sorted by node name.
+    /// Members, sorted by node name.
     pub nodes: Vec<NodeView>,
 }
 

@@ -20,8 +20,8 @@ fn address(port: u16) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, 1], port))
 }
 
-fn driver(name: &str, port: u16, seed: u64) -> SwimDriver {
-    let node = NodeId::new(name).expect("name");
+fn new_swim_driver(name: &str, port: u16, seed: u64) -> SwimDriver {
+    let node = NodeId::new(name).expect("valid node name");
     SwimDriver::new(
         Identity::new(node, address(port), Incarnation(2)),
         seed,
@@ -32,7 +32,7 @@ fn driver(name: &str, port: u16, seed: u64) -> SwimDriver {
 /// Captures the gossip payloads of a four-node cluster during its first ten seconds.
 fn corpus(seed: u64) -> Vec<Vec<u8>> {
     let mut drivers: Vec<SwimDriver> = (0..4)
-        .map(|n| driver(&format!("n{n}"), 1 + n, seed + u64::from(n)))
+        .map(|n| new_swim_driver(&format!("n{n}"), 1 + n, seed + u64::from(n)))
         .collect();
     drivers
         .iter_mut()
@@ -100,19 +100,21 @@ struct Harness {
 impl Harness {
     fn new(seed: u64) -> Self {
         let ring = KeyRing::from(ClusterKey::from_bytes([1; 32]));
-        let ring = ring.add(ClusterKey::from_bytes([2; 32])).expect("added");
+        let ring = ring
+            .add(ClusterKey::from_bytes([2; 32]))
+            .expect("key should be new to the ring");
         let keys = ring.gossip_keys();
         let outsider_keys = KeyRing::from(ClusterKey::from_bytes([3; 32])).gossip_keys();
         let sender = |salt| {
             SenderId::new(
-                &NodeId::new("attacker").expect("name"),
+                &NodeId::new("attacker").expect("valid node name"),
                 Incarnation(1),
                 salt,
             )
         };
         Self {
             opener: GossipOpener::new(keys.clone(), CLUSTER),
-            victim: driver("n0", 1, seed),
+            victim: new_swim_driver("n0", 1, seed),
             insider: GossipSealer::new(&keys[1], CLUSTER, sender(seed)),
             outsider: GossipSealer::new(&outsider_keys[0], CLUSTER, sender(seed)),
             captured: Vec::new(),
@@ -133,13 +135,21 @@ impl Harness {
             0 => {
                 mutate(&mut payload, rng, &other);
                 payload.truncate(MAX_DATAGRAM_BYTES - SEAL_OVERHEAD);
-                self.insider.seal(&payload).expect("within the limit")
+                self.insider
+                    .seal(&payload)
+                    .expect("payload should fit in a datagram")
             }
-            1 => self.outsider.seal(&payload).expect("within the limit"),
+            1 => self
+                .outsider
+                .seal(&payload)
+                .expect("payload should fit in a datagram"),
             2 if !self.captured.is_empty() => {
                 self.captured[rng.random_range(0..self.captured.len())].clone()
             }
-            _ => self.insider.seal(&payload).expect("within the limit"),
+            _ => self
+                .insider
+                .seal(&payload)
+                .expect("payload should fit in a datagram"),
         };
         if rng.random_bool(0.3) {
             mutate(&mut datagram, rng, &other);
@@ -207,24 +217,35 @@ fn fuzz_gossip_datagrams() {
 #[test]
 fn drop_reasons_have_distinct_labels() {
     let mut harness = Harness::new(1);
-    let good = harness.insider.seal(b"\x07nonsense").expect("seals");
-    let mut forged = good.clone();
-    *forged.last_mut().expect("bytes") ^= 1;
-    let mut versioned = good.clone();
-    versioned[0] = 9;
-    let wrong_key = harness.outsider.seal(b"x").expect("seals");
+    let authentic = harness
+        .insider
+        .seal(b"\x07nonsense")
+        .expect("encryption should succeed");
+    let mut forged = authentic.clone();
+    *forged.last_mut().expect("datagram should not be empty") ^= 1;
+    let mut wrong_version = authentic.clone();
+    wrong_version[0] = 9;
+    let wrong_key = harness
+        .outsider
+        .seal(b"x")
+        .expect("encryption should succeed");
     let now = Duration::from_secs(1);
     let actual: Vec<&str> = [
         &forged[..],
-        &versioned,
+        &wrong_version,
         &wrong_key,
-        &good[..10],
+        &authentic[..10],
         &[0; MAX_DATAGRAM_BYTES + 1],
-        &good,
-        &good,
+        &authentic,
+        &authentic,
     ]
     .iter()
-    .map(|datagram| harness.receive(datagram, now).expect_err("dropped").label())
+    .map(|datagram| {
+        harness
+            .receive(datagram, now)
+            .expect_err("datagram should be dropped")
+            .label()
+    })
     .collect();
     let labels = [
         "forged",

@@ -1,7 +1,7 @@
 //! Authenticated encryption and replay protection for gossip datagrams.
 //!
 //! ```text
-//! version 1 | key id 4 | sender 8 | counter 8 | ciphertext | tag 16
+//! version (1 B) | key ID (4 B) | sender ID (8 B) | counter (8 B) | ciphertext | tag (16 B)
 //! ```
 //!
 //! The cipher is ChaCha20-Poly1305 with a per-sender key, HKDF-SHA256(gossip key, sender), and the
@@ -37,10 +37,10 @@ const TAG_LEN: usize = 16;
 /// Reason for dropping a datagram, reported in `starling_gossip_packets_dropped_total`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Error)]
 pub enum DropReason {
-    /// Shorter than header and tag.
+    /// The datagram is too short to hold a header and an authentication tag.
     #[error("datagram is too short")]
     TooShort,
-    /// Longer than [`MAX_DATAGRAM_BYTES`].
+    /// The datagram is longer than [`MAX_DATAGRAM_BYTES`].
     #[error("datagram exceeds the size limit")]
     Oversized,
     /// Unsupported format version.
@@ -154,7 +154,10 @@ impl Cipher {
 /// HKDF-SHA256. Cannot fail for the outputs of at most 32 bytes used here.
 fn expand(secret: &[u8; 32], info: &[&[u8]], out: &mut [u8]) {
     let result = Hkdf::<Sha256>::new(None, secret).expand_multi_info(info, out);
-    debug_assert!(result.is_ok(), "HKDF gives up to 8160 bytes");
+    debug_assert!(
+        result.is_ok(),
+        "HKDF-SHA256 output must not exceed 8160 bytes"
+    );
 }
 
 /// Encrypts outgoing gossip.
@@ -386,9 +389,12 @@ mod tests {
         let (mut sealer, mut opener) = pair(1);
         for length in [0, 1, 1000, MAX_DATAGRAM_BYTES - OVERHEAD] {
             let payload = vec![length as u8; length];
-            let datagram = sealer.seal(&payload).expect("seals");
+            let datagram = sealer.seal(&payload).expect("encryption should succeed");
             assert_eq!(datagram.len(), length + OVERHEAD);
-            assert_eq!(opener.open(&datagram).expect("opens"), payload);
+            assert_eq!(
+                opener.open(&datagram).expect("decryption should succeed"),
+                payload
+            );
             assert_eq!(opener.open(&datagram), Err(DropReason::Replayed));
         }
         assert_eq!(
@@ -403,7 +409,7 @@ mod tests {
         let (mut sealer, _) = pair(0x0102_0304_0506_0708);
         let hex: String = sealer
             .seal(b"hello")
-            .expect("seals")
+            .expect("encryption should succeed")
             .iter()
             .map(|byte| format!("{byte:02x}"))
             .collect();
@@ -416,14 +422,14 @@ mod tests {
     #[test]
     fn distinguishes_key_cluster_version_and_length_errors() {
         let (mut sealer, mut opener) = pair(1);
-        let datagram = sealer.seal(b"hello").expect("seals");
+        let datagram = sealer.seal(b"hello").expect("encryption should succeed");
         let mut other_key = GossipOpener::new(vec![GossipKey::new([8; 32])], "c");
         assert_eq!(other_key.open(&datagram), Err(DropReason::UnknownKey));
         let mut other_cluster = GossipOpener::new(vec![GossipKey::new([7; 32])], "d");
         assert_eq!(other_cluster.open(&datagram), Err(DropReason::Forged));
-        let mut versioned = datagram.clone();
-        versioned[0] = 9;
-        assert_eq!(opener.open(&versioned), Err(DropReason::UnknownVersion));
+        let mut wrong_version = datagram.clone();
+        wrong_version[0] = 9;
+        assert_eq!(opener.open(&wrong_version), Err(DropReason::UnknownVersion));
         assert_eq!(
             opener.open(&datagram[..OVERHEAD - 1]),
             Err(DropReason::TooShort)
@@ -445,8 +451,11 @@ mod tests {
         let mut opener = GossipOpener::new(vec![new.clone(), old.clone()], "c");
         for key in [&old, &new] {
             let mut sealer = GossipSealer::new(key, "c", SenderId(5));
-            let datagram = sealer.seal(b"x").expect("seals");
-            assert_eq!(opener.open(&datagram).expect("opens"), b"x");
+            let datagram = sealer.seal(b"x").expect("encryption should succeed");
+            assert_eq!(
+                opener.open(&datagram).expect("decryption should succeed"),
+                b"x"
+            );
         }
     }
 
@@ -454,7 +463,7 @@ mod tests {
     fn accepts_reordering_only_within_window() {
         let (mut sealer, mut opener) = pair(1);
         let datagrams: Vec<_> = (0..REPLAY_WINDOW + 10)
-            .map(|_| sealer.seal(b"x").expect("seals"))
+            .map(|_| sealer.seal(b"x").expect("encryption should succeed"))
             .collect();
         let last = datagrams.len() - 1;
         assert!(opener.open(&datagrams[last]).is_ok());
@@ -477,8 +486,16 @@ mod tests {
         let mut active = GossipSealer::new(&key, "c", SenderId(0));
         for sender in 1..1000 {
             let mut sealer = GossipSealer::new(&key, "c", SenderId(sender));
-            assert!(opener.open(&sealer.seal(b"x").expect("seals")).is_ok());
-            assert!(opener.open(&active.seal(b"x").expect("seals")).is_ok());
+            assert!(
+                opener
+                    .open(&sealer.seal(b"x").expect("encryption should succeed"))
+                    .is_ok()
+            );
+            assert!(
+                opener
+                    .open(&active.seal(b"x").expect("encryption should succeed"))
+                    .is_ok()
+            );
             assert!(opener.senders.len() <= 64);
         }
         assert!(opener.senders.contains_key(&(key.id, SenderId(0))));
@@ -486,7 +503,7 @@ mod tests {
 
     #[test]
     fn sender_id_depends_on_incarnation_and_salt() {
-        let node = NodeId::new("w1").expect("name");
+        let node = NodeId::new("w1").expect("valid node name");
         let one = SenderId::new(&node, Incarnation(1), 11);
         assert_ne!(one, SenderId::new(&node, Incarnation(1), 12));
         assert_ne!(one, SenderId::new(&node, Incarnation(2), 11));
@@ -503,12 +520,12 @@ mod tests {
         #[test]
         fn single_bit_flip_is_detected(payload in proptest::collection::vec(any::<u8>(), 0..200), index in any::<prop::sample::Index>(), bit in 0..8u8) {
             let (mut sealer, mut opener) = pair(3);
-            let mut datagram = sealer.seal(&payload).expect("seals");
+                        let mut datagram = sealer.seal(&payload).expect("encryption should succeed");
             let index = index.index(datagram.len());
             datagram[index] ^= 1 << bit;
             prop_assert!(opener.open(&datagram).is_err());
             datagram[index] ^= 1 << bit;
-            prop_assert_eq!(opener.open(&datagram).expect("opens"), payload);
+                        prop_assert_eq!(opener.open(&datagram).expect("decryption should succeed"), payload);
         }
 
         #[test]

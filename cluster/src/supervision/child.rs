@@ -78,7 +78,7 @@ pub fn child<A: Actor>(
     }
 }
 
-/// Specifies a singleton that is always restarted. `name` is also its kind.
+/// Creates the spec for a child actor that is always restarted. `name` is also used as its `kind`.
 pub(crate) fn permanent_child<A: Actor>(
     name: &'static str,
     handle: &Handle<A::Msg>,
@@ -87,7 +87,7 @@ pub(crate) fn permanent_child<A: Actor>(
     child(name, name, Restart::Permanent, handle, factory)
 }
 
-/// Specifies a singleton that runs `task` and is restarted if the task panics.
+/// Creates the spec for a child actor that runs `task` and is restarted if the task panics.
 pub(crate) fn task_child<F: Future<Output = ()> + Send + 'static>(
     name: &'static str,
     task: impl Fn() -> F + Clone + Send + Sync + 'static,

@@ -93,7 +93,8 @@ impl ActorStats {
         self.depth.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Saturates at zero because messages that an actor sends to itself are not counted on enqueue.
+    /// Decrements the mailbox depth. Saturates at zero because messages that an actor sends to
+    /// itself are not counted on enqueue.
     pub(crate) fn record_dequeue(&self) {
         let decrement = |depth: i64| (depth > 0).then_some(depth - 1);
         self.depth

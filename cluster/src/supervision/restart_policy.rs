@@ -1,4 +1,4 @@
-//! Restart policy: exponential backoff with a sliding-window intensity limit.
+//! Restart policy: exponential backoff, with a limit on failures per sliding window.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -58,7 +58,7 @@ pub(crate) struct FailureLog {
 }
 
 impl FailureLog {
-    /// Records a failure and returns whether the intensity limit is exceeded.
+    /// Records a failure and returns whether more than `max_failures` occurred within the window.
     pub(crate) fn record(&mut self, now: Instant, policy: &RestartPolicy) -> bool {
         while self
             .times

@@ -31,6 +31,7 @@ struct Child {
     cell: Option<ActorCell>,
     started: Instant,
     consecutive_failures: u32,
+    /// Incremented for each scheduled restart, so that stale restart timers are ignored.
     epoch: u64,
     /// `Some` while the child is being removed.
     removal_waiters: Option<Vec<Reply>>,
@@ -229,7 +230,7 @@ impl State {
         self.schedule_restart(myself, index, reason)
     }
 
-    /// Schedules a restart, or fails the supervisor if the intensity limit is exceeded.
+    /// Schedules a restart, or fails the supervisor if the restart limit is exceeded.
     fn schedule_restart(
         &mut self,
         myself: &ActorRef<SupervisorMsg>,

@@ -21,23 +21,23 @@ pub struct TaskOwner {
 #[derive(Debug, Clone)]
 pub struct TaskSpawner {
     set: Arc<Mutex<Option<JoinSet<()>>>>,
-    max: usize,
+    max_tasks: usize,
     signal: FailureSignal,
 }
 
 impl TaskOwner {
-    /// Creates a set of at most `max` running tasks. A panic in any of them fails `actor`.
-    pub fn new(max: usize, actor: &ActorCell) -> Self {
+    /// Creates a set of at most `max_tasks` running tasks. A panic in any of them fails `actor`.
+    pub fn new(max_tasks: usize, actor: &ActorCell) -> Self {
         Self::open(&TaskSpawner {
             signal: FailureSignal::new(actor),
-            ..TaskSpawner::closed(max)
+            ..TaskSpawner::closed(max_tasks)
         })
     }
 
-    /// Creates a set of at most `max` independent tasks. A panic is logged and ends only the task
-    /// that panicked.
-    pub fn isolated(max: usize) -> Self {
-        Self::open(&TaskSpawner::closed(max))
+    /// Creates a set of at most `max_tasks` independent tasks. A panic is logged and ends only the
+    /// task that panicked.
+    pub fn isolated(max_tasks: usize) -> Self {
+        Self::open(&TaskSpawner::closed(max_tasks))
     }
 
     /// Returns a spawner for this set.
@@ -66,10 +66,10 @@ impl Drop for TaskOwner {
 impl TaskSpawner {
     /// Creates an [isolated](TaskOwner::isolated) set that rejects tasks until [`TaskOwner::open`]
     /// is called.
-    pub fn closed(max: usize) -> Self {
+    pub fn closed(max_tasks: usize) -> Self {
         Self {
             set: Arc::new(Mutex::new(None)),
-            max,
+            max_tasks,
             signal: FailureSignal::detached(),
         }
     }
@@ -80,7 +80,7 @@ impl TaskSpawner {
         let Some(set) = guard.as_mut() else {
             return false;
         };
-        if reap(set) >= self.max {
+        if reap(set) >= self.max_tasks {
             return false;
         }
         set.spawn(self.signal.monitor(task));
@@ -97,7 +97,7 @@ impl TaskSpawner {
         self.set
             .lock()
             .as_mut()
-            .is_none_or(|set| reap(set) >= self.max)
+            .is_none_or(|set| reap(set) >= self.max_tasks)
     }
 
     /// Returns whether no tasks are running.

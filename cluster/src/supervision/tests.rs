@@ -250,20 +250,20 @@ async fn exceeding_restart_limit_escalates_and_restarts_subtree() {
         .await
         .unwrap();
     let tracker = ResourceTracker::default();
-    let bad = spawn_test_actor(&branch, "bad", &tracker, Restart::Permanent).await;
-    let good = spawn_test_actor(&branch, "good", &tracker, Restart::Permanent).await;
+    let crashing = spawn_test_actor(&branch, "bad", &tracker, Restart::Permanent).await;
+    let sibling = spawn_test_actor(&branch, "good", &tracker, Restart::Permanent).await;
     for restarts in 0..3 {
-        wait_until("up", || {
-            bad.is_running() && bad.stats().restarts() == restarts
+        wait_until("the actor is running", || {
+            crashing.is_running() && crashing.stats().restarts() == restarts
         })
         .await;
-        bad.cast(TestMsg::Panic).unwrap();
+        crashing.cast(TestMsg::Panic).unwrap();
     }
     wait_until("the branch was restarted", || {
-        good.stats().restarts() == 1 && good.is_running() && bad.is_running()
+        sibling.stats().restarts() == 1 && sibling.is_running() && crashing.is_running()
     })
     .await;
-    assert_eq!(ping(&good).await, Some(7));
+    assert_eq!(ping(&sibling).await, Some(7));
     let branch_row = root
         .registry()
         .snapshot()
@@ -393,7 +393,10 @@ async fn drain_processes_all_enqueued_messages() {
             .filter(|_| sender.cast(CountMsg).is_ok())
             .count()
     });
-    wait_until("some were sent", || handled.load(Ordering::Relaxed) > 100).await;
+    wait_until("over 100 messages are handled", || {
+        handled.load(Ordering::Relaxed) > 100
+    })
+    .await;
     let actor = handle.actor().unwrap();
     actor
         .drain_and_wait(Some(Duration::from_secs(20)))
@@ -444,14 +447,14 @@ async fn task_set_is_bounded_and_aborts_on_owner_drop() {
             drop(guard);
         }));
     }
-    assert!(!tasks.spawn(async {}), "full");
+    assert!(!tasks.spawn(async {}), "a full set must reject tasks");
     drop(owner);
     wait_until("aborted", || tracker.live_count() == 0).await;
-    assert!(!tasks.spawn(async {}), "closed");
+    assert!(!tasks.spawn(async {}), "a closed set must reject tasks");
 }
 
 /// Starts a supervised actor and returns its handle and its current instance.
-async fn supervised(root: &SupervisorHandle) -> (Handle<TestMsg>, ractor::ActorCell) {
+async fn spawn_supervised(root: &SupervisorHandle) -> (Handle<TestMsg>, ractor::ActorCell) {
     let handle = spawn_test_actor(
         root,
         "owner",
@@ -471,7 +474,7 @@ async fn task_panic_restarts_the_owner_even_during_a_handler() {
     let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy())
         .await
         .unwrap();
-    let (handle, cell) = supervised(&root).await;
+    let (handle, cell) = spawn_supervised(&root).await;
     handle.cast(TestMsg::Hang).unwrap();
     let owner = TaskOwner::new(1, &cell);
     assert!(owner.spawner().spawn(async { panic!("injected") }));

@@ -24,7 +24,7 @@ impl ApiKeys {
     /// Replaces the keys atomically. Requests that are already authenticated keep running.
     ///
     /// # Errors
-    /// The new set is invalid or empty; the current keys stay in force.
+    /// Fails if the new set is invalid or empty. The current keys then remain in use.
     pub fn replace(&self, keys: Vec<ApiKey>) -> Result<(), ConfigError> {
         if keys.is_empty() {
             return Err(invalid("at least one key is required"));

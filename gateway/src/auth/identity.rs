@@ -69,7 +69,7 @@ impl Default for Caller {
 #[debug("ApiKey({caller:?})")]
 #[serde(deny_unknown_fields)]
 pub struct ApiKey {
-    /// 8 to 512 visible ASCII characters.
+    /// The bearer token: 8 to 512 visible ASCII characters.
     pub key: String,
     /// The key's identity and permissions.
     #[serde(default)]
@@ -92,7 +92,7 @@ pub struct RequestIdentity {
     pub tenant: String,
     /// See [`Caller::weight`].
     pub weight: u32,
-    /// Lower values run first.
+    /// Scheduling priority; lower values run first.
     pub priority: i32,
     /// See [`Caller::tokens_per_minute`].
     pub tokens_per_minute: u64,
@@ -173,7 +173,7 @@ impl Caller {
             && (!is_visible_ascii(group, 1..=64) || self.tenant.is_empty())
         {
             return Some(
-                "a cache-group has 1 to 64 visible ASCII characters and requires a tenant",
+                "cache-group must have 1 to 64 visible ASCII characters and requires a tenant",
             );
         }
         if !(1..=1_000).contains(&self.weight) {
@@ -205,7 +205,7 @@ pub(crate) fn header_priority(headers: &HeaderMap) -> Result<Option<i32>, Valida
     {
         return Ok(Some(priority));
     }
-    let rule = format!("must be within {MIN_PRIORITY} to {MAX_PRIORITY}");
+    let rule = format!("must be between {MIN_PRIORITY} and {MAX_PRIORITY}");
     Err(invalid_value(PRIORITY_HEADER, rule))
 }
 

@@ -1,13 +1,14 @@
-//! Dispatches the prompts × `n` sequences of one HTTP request without hold-and-wait.
+//! Splits the prompts × `n` sequences of one HTTP request into *calls* to [`Backend::generate`].
 //!
-//! Every call is read as soon as a worker accepts it. Up to four sequences at a time queue like
-//! those of any other client, which guarantees progress on a single slot. All further calls are
-//! *best-effort*: the router accepts them only while workers keep headroom, so a large batch cannot
-//! crowd out other clients. The choices of a prompt go out together when they fit, otherwise one by
-//! one with the same seeds.
+//! Every call is read as soon as a worker accepts it, so no call holds worker capacity while it
+//! waits for another. Up to four sequences at a time wait in the router queue like those of any
+//! other client, which guarantees progress even with `max_num_seqs` of 1. All further calls are
+//! *best-effort*: the router accepts them only while workers have spare capacity, so a large batch
+//! cannot crowd out other clients. The choices of a prompt are sent in one call when they fit,
+//! otherwise one by one with the same seeds.
 //!
-//! Concurrency follows slow start: an accepted call permits [`SLOW_START_GROWTH`] more and a
-//! finished call one more. A rejection stops growth until an exponential backoff expires.
+//! Concurrency grows as in TCP slow start: an accepted call permits [`SLOW_START_GROWTH`] more and
+//! a finished call one more. A rejection stops growth until an exponential backoff expires.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -38,12 +39,12 @@ const MAX_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_UNAVAILABLE_RETRIES: u32 = 20;
 
 /// Progress of one call: acceptance, then its frames.
-pub(crate) enum PartEvent {
+pub(crate) enum CallEvent {
     Accepted,
     Frame(GenerateFrame),
 }
 
-pub(crate) type PartStream = BoxStream<'static, Result<PartEvent, RequestError>>;
+pub(crate) type CallStream = BoxStream<'static, Result<CallEvent, RequestError>>;
 
 /// Consecutive choices of one prompt.
 struct SequenceRange {
@@ -52,10 +53,10 @@ struct SequenceRange {
 }
 
 /// One call in flight. Dropping it cancels the call.
-struct InflightPart {
+struct InFlightCall {
     sequences: SequenceRange,
     best_effort: bool,
-    events: PartStream,
+    events: CallStream,
 }
 
 /// The calls of one HTTP request.
@@ -67,19 +68,19 @@ pub(crate) struct BatchDispatcher {
     /// Set for streamed responses, whose client may stop reading.
     buffer: Option<BufferBudget>,
     unsent: VecDeque<SequenceRange>,
-    pending: Vec<InflightPart>,
+    pending: Vec<InFlightCall>,
     /// Accepted calls in round-robin order.
-    running: VecDeque<InflightPart>,
+    running: VecDeque<InFlightCall>,
     /// A worker has accepted a call. From then on, overload and rate limits delay the request
     /// instead of failing it.
     admitted: bool,
     /// Calls that may be sent now.
     credits: usize,
-    /// [`MAX_QUEUED_SEQUENCES`], or a quarter of the model's sequence slots if that is less.
+    /// [`MAX_QUEUED_SEQUENCES`], or a quarter of the workers' total `max_num_seqs` if that is less.
     queue_limit: usize,
     backoff: Duration,
     unavailable_retries: u32,
-    retry: Option<Pin<Box<Sleep>>>,
+    retry_timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl BatchDispatcher {
@@ -88,7 +89,7 @@ impl BatchDispatcher {
         prompts: Vec<BackendRequest>,
         deadline: Option<Instant>,
         buffer: Option<BufferBudget>,
-        capacity: u32,
+        max_num_seqs: u32,
     ) -> Self {
         let unsent = prompts
             .iter()
@@ -107,10 +108,10 @@ impl BatchDispatcher {
             running: VecDeque::new(),
             admitted: false,
             credits: 1,
-            queue_limit: (capacity as usize / 4).clamp(1, MAX_QUEUED_SEQUENCES),
+            queue_limit: (max_num_seqs as usize / 4).clamp(1, MAX_QUEUED_SEQUENCES),
             backoff: MIN_BACKOFF,
             unavailable_retries: 0,
-            retry: None,
+            retry_timer: None,
         }
     }
 
@@ -124,7 +125,7 @@ impl BatchDispatcher {
         }
     }
 
-    /// The next frame and the index of its prompt, or `None` when every call has been retired.
+    /// Returns the next frame and the index of its prompt, or `None` when every call has finished.
     pub(crate) fn poll_frame(
         &mut self,
         cx: &mut Context<'_>,
@@ -135,7 +136,7 @@ impl BatchDispatcher {
             let Poll::Ready(event) = part.events.poll_next_unpin(cx) else {
                 continue;
             };
-            let Some(PartEvent::Frame(mut frame)) = event.transpose()? else {
+            let Some(CallEvent::Frame(mut frame)) = event.transpose()? else {
                 let message =
                     "the worker's stream ended before the response was complete".to_owned();
                 return Poll::Ready(Err(GenerateError::Internal(message).into()));
@@ -155,7 +156,7 @@ impl BatchDispatcher {
 
     /// Drops the calls of `prompt` whose choices have all finished. After a stop string, this
     /// cancels the sequences.
-    pub(crate) fn retire(&mut self, prompt: usize, is_finished: impl Fn(u32) -> bool) {
+    pub(crate) fn remove_finished(&mut self, prompt: usize, is_finished: impl Fn(u32) -> bool) {
         let before = self.running.len();
         self.running.retain(|part| {
             part.sequences.prompt != prompt || !part.sequences.choices.clone().all(&is_finished)
@@ -170,6 +171,7 @@ impl BatchDispatcher {
         self.running.clear();
     }
 
+    /// Whether the next call may wait in the router queue instead of being best-effort.
     fn may_queue(&self) -> bool {
         let in_flight = self.pending.iter().chain(&self.running);
         let sequences = in_flight.map(|part| part.sequences.choices.len());
@@ -183,10 +185,10 @@ impl BatchDispatcher {
     /// Sends calls and handles their acceptance or rejection until nothing more is ready.
     fn dispatch(&mut self, cx: &mut Context<'_>) -> Result<(), RequestError> {
         loop {
-            if let Some(retry) = &mut self.retry
+            if let Some(retry) = &mut self.retry_timer
                 && retry.as_mut().poll(cx).is_ready()
             {
-                self.retry = None;
+                self.retry_timer = None;
                 self.credits += 1;
             }
             while self.credits > 0
@@ -232,11 +234,11 @@ impl BatchDispatcher {
         call.deadline = self.deadline.map_or(NO_DEADLINE, |deadline| {
             deadline.saturating_duration_since(Instant::now())
         });
-        let mut events: PartStream = self
+        let mut events: CallStream = self
             .backend
             .generate(call)
             .map_ok(|frames| {
-                stream::iter([Ok(PartEvent::Accepted)]).chain(frames.map_ok(PartEvent::Frame))
+                stream::iter([Ok(CallEvent::Accepted)]).chain(frames.map_ok(CallEvent::Frame))
             })
             .try_flatten_stream()
             .err_into()
@@ -244,7 +246,7 @@ impl BatchDispatcher {
         if let Some(budget) = &self.buffer {
             events = ReadAhead::new(events, budget).boxed();
         }
-        self.pending.push(InflightPart {
+        self.pending.push(InFlightCall {
             sequences,
             best_effort,
             events,
@@ -252,7 +254,7 @@ impl BatchDispatcher {
     }
 
     /// Requeues a rejected call as single sequences, or returns the error if it is not retryable.
-    fn requeue(&mut self, part: InflightPart, error: RequestError) -> Result<(), RequestError> {
+    fn requeue(&mut self, part: InFlightCall, error: RequestError) -> Result<(), RequestError> {
         let retryable = match &error {
             RequestError::Generate(GenerateError::Overloaded { .. }) => {
                 self.admitted || part.best_effort
@@ -277,8 +279,8 @@ impl BatchDispatcher {
         }
         // Retry at once if the next call can join the router queue.
         self.credits = usize::from(part.best_effort && self.may_queue());
-        if self.credits == 0 && self.retry.is_none() {
-            self.retry = Some(Box::pin(sleep(self.backoff)));
+        if self.credits == 0 && self.retry_timer.is_none() {
+            self.retry_timer = Some(Box::pin(sleep(self.backoff)));
             self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
         }
         Ok(())

@@ -51,7 +51,7 @@ pub(crate) struct RequestMeta<'a> {
     pub(crate) context: &'a RequestContext,
     pub(crate) identity: &'a RequestIdentity,
     pub(crate) routing: &'a RoutingHeaders,
-    /// Sequence slots of the selected model version.
+    /// Maximum concurrent sequences over all workers of the selected model version.
     pub(crate) capacity: u32,
 }
 
@@ -204,7 +204,7 @@ impl OutputStream {
             }
             if decoder.is_finished(frame.choice) {
                 self.batch
-                    .retire(prompt, |choice| decoder.is_finished(choice));
+                    .remove_finished(prompt, |choice| decoder.is_finished(choice));
             }
             if !delta.is_empty() {
                 let choice = prompt as u32 * self.choices_per_prompt + frame.choice;

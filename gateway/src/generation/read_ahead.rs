@@ -20,7 +20,7 @@ use starling_protocol::generate::GenerateError;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::batch::{PartEvent, PartStream};
+use super::batch::{CallEvent, CallStream};
 use crate::error::RequestError;
 use crate::quota::{Quota, Reservation, Tenant};
 
@@ -30,7 +30,7 @@ const LAG_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// cancelled.
 const CHARGE_UNIT_BYTES: usize = 32 << 10;
 
-type Item = Result<PartEvent, RequestError>;
+type Item = Result<CallEvent, RequestError>;
 
 /// The quota and tenant that a request's buffers are charged to.
 pub(crate) struct BufferBudget {
@@ -40,7 +40,7 @@ pub(crate) struct BufferBudget {
 
 fn item_bytes(item: &Item) -> usize {
     let tokens = match item {
-        Ok(PartEvent::Frame(frame)) => frame.tokens.as_slice(),
+        Ok(CallEvent::Frame(frame)) => frame.tokens.as_slice(),
         _ => &[],
     };
     let logprobs: usize = tokens.iter().map(|token| size_of_val(&*token.top)).sum();
@@ -49,11 +49,11 @@ fn item_bytes(item: &Item) -> usize {
 
 struct State {
     /// `None` once the source has ended or was cancelled.
-    source: Option<PartStream>,
+    source: Option<CallStream>,
     buffer: VecDeque<Item>,
     buffered_bytes: usize,
     reservation: Reservation,
-    consumer: Waker,
+    consumer_waker: Waker,
     /// The consumer has read everything available since the last tick.
     caught_up: bool,
 }
@@ -93,8 +93,9 @@ impl State {
                 Some(item) => self.push(item),
                 None => self.source = None,
             }
-            // Polling the source replaced the consumer's waker there.
-            std::mem::replace(&mut self.consumer, Waker::noop().clone()).wake();
+            // The source now holds this task's waker instead of the consumer's, so wake the
+            // consumer here.
+            std::mem::replace(&mut self.consumer_waker, Waker::noop().clone()).wake();
         }
         Poll::Pending
     }
@@ -107,13 +108,13 @@ pub(crate) struct ReadAhead {
 }
 
 impl ReadAhead {
-    pub(crate) fn new(source: PartStream, budget: &BufferBudget) -> Self {
+    pub(crate) fn new(source: CallStream, budget: &BufferBudget) -> Self {
         let state = Arc::new(Mutex::new(State {
             source: Some(source),
             buffer: VecDeque::new(),
             buffered_bytes: 0,
             reservation: budget.quota.empty_reservation(&budget.tenant),
-            consumer: Waker::noop().clone(),
+            consumer_waker: Waker::noop().clone(),
             caught_up: true,
         }));
         let mut task = JoinSet::new();
@@ -140,7 +141,7 @@ impl Stream for ReadAhead {
         match polled {
             Poll::Pending => {
                 state.caught_up = true;
-                state.consumer.clone_from(cx.waker());
+                state.consumer_waker.clone_from(cx.waker());
                 state.buffer.shrink_to_fit();
             }
             Poll::Ready(None) => state.source = None,
@@ -182,7 +183,7 @@ mod tests {
         })
     }
 
-    fn events_in(bytes: usize) -> usize {
+    fn num_events_for_bytes(bytes: usize) -> usize {
         bytes / size_of::<Item>()
     }
 
@@ -191,7 +192,7 @@ mod tests {
         let (guard, dropped) = oneshot::channel::<()>();
         let source = stream::iter(0..events).map(move |_| {
             let _held = &guard;
-            Ok(PartEvent::Accepted)
+            Ok(CallEvent::Accepted)
         });
         let budget = BufferBudget {
             quota: quota.clone(),
@@ -216,8 +217,8 @@ mod tests {
     #[tokio::test]
     async fn tenant_over_its_share_is_cancelled_and_other_tenants_are_not() {
         let quota = quota();
-        let _whole_share = unread_stream(&quota, "a", events_in(CAPACITY / 2)).await;
-        let events = events_in(CAPACITY / 8);
+        let _whole_share = unread_stream(&quota, "a", num_events_for_bytes(CAPACITY / 2)).await;
+        let events = num_events_for_bytes(CAPACITY / 8);
         assert!(matches!(
             unread_stream(&quota, "a", events).await.next().await,
             Some(Err(RequestError::SlowReader))

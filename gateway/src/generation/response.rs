@@ -40,7 +40,7 @@ pub(crate) struct PreprocessedRequest {
     pub(crate) echo: Vec<String>,
 }
 
-/// Sends the job to the workers and builds the response. On error, nothing has been sent to the
+/// Sends the request to the workers and builds the response. On error, nothing has been sent to the
 /// client.
 pub(crate) async fn respond(
     app: &AppState,
@@ -113,16 +113,16 @@ async fn respond_unary(
         Ok(output) => output,
         Err(error) => return Err(FailedRequest { error, permit }),
     };
-    let estimate = permit.memory_bytes();
+    let estimated_bytes = permit.memory_bytes();
     let serialize = move || {
         for (choice, prompt) in output.outputs.iter_mut().zip(echo) {
             choice.text.insert_str(0, &prompt);
         }
-        let mut out = BytesMut::with_capacity(estimate);
+        let mut out = BytesMut::with_capacity(estimated_bytes);
         writer.write_response(&mut out, &output, &usage);
         out.freeze()
     };
-    let cost = estimate / SERIALIZE_SPEEDUP;
+    let cost = estimated_bytes / SERIALIZE_SPEEDUP;
     let mut response = match app.pool.run(permit.tenant(), cost, serialize).await {
         Ok(document) => json_response::ok(document, permit),
         Err(error) => return Err(FailedRequest { error, permit }),

@@ -226,7 +226,7 @@ pub fn parse_integer(
         Some(integer) if (min..=max).contains(&integer) => Ok(integer),
         _ => Err(invalid_value(
             param,
-            format!("must be within {min} to {max}, not {value}"),
+            format!("must be between {min} and {max}, not {value}"),
         )),
     }
 }
@@ -244,7 +244,7 @@ pub fn parse_number(
     if (min..=max).contains(&number) {
         return Ok(number as f32);
     }
-    let rule = format!("must be within {min} to {max}, not {number}");
+    let rule = format!("must be between {min} and {max}, not {number}");
     Err(invalid_value(param, rule))
 }
 
@@ -341,7 +341,7 @@ mod tests {
         );
         assert_eq!(
             reader.integer("c", 0, 8).expect_err("large").to_string(),
-            "`c` must be within 0 to 8, not 9"
+            "`c` must be between 0 and 8, not 9"
         );
         assert_eq!(
             reader.integer("d", 0, 8).expect_err("decimal").code(),
@@ -356,7 +356,10 @@ mod tests {
         let error = reader.positive("a", 1.0).expect_err("zero").to_string();
         assert_eq!(error, "`a` must be above 0 and at most 1, not 0");
         assert_eq!(
-            reader.positive("b", 1.0).expect_err("no f32").code(),
+            reader
+                .positive("b", 1.0)
+                .expect_err("underflows f32")
+                .code(),
             "invalid_value"
         );
         assert_eq!(reader.positive("c", 1.0), Ok(Some(1.0)));

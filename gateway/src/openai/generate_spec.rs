@@ -80,7 +80,9 @@ pub fn build_spec(
 fn check_token_ids(param: &str, ids: &[TokenId], vocab_size: u32) -> Result<(), ValidationError> {
     if let Some(id) = ids.iter().find(|id| **id >= vocab_size) {
         let max = vocab_size - 1;
-        let rule = format!("contains token {id}; this model has tokens 0 to {max}");
+        let rule = format!(
+            "contains token ID {id}, which is outside this model's vocabulary (0 to {max})"
+        );
         return Err(invalid_value(param, rule));
     }
     Ok(())

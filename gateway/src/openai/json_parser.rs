@@ -29,7 +29,7 @@ pub enum JsonNode {
     List {
         /// The leading elements that are token ids.
         ids: Vec<TokenId>,
-        /// The elements from the first that is not a token id.
+        /// The remaining elements, starting at the first one that is not a token ID.
         rest: Vec<JsonNode>,
     },
 }
@@ -37,7 +37,7 @@ pub enum JsonNode {
 /// A parsed request body.
 #[derive(Debug)]
 pub struct ParsedBody {
-    /// The body, with an array in `prompt` left empty.
+    /// The parsed body. If `prompt` is an array, it is empty here and stored in [`Self::prompt`].
     pub root: Value,
     /// The top-level member `prompt`, if it is an array.
     pub prompt: Option<JsonNode>,
@@ -101,7 +101,8 @@ impl ValueBudget {
 }
 
 impl JsonNode {
-    /// The plain value. A compact list keeps only its type, which is enough for an error message.
+    /// Converts to a [`Value`]. A [`Self::List`] becomes an empty array, which is enough to report
+    /// a type error.
     pub fn into_value(self) -> Value {
         match self {
             Self::Value(value) => value,
@@ -138,7 +139,7 @@ pub fn heap_bytes(value: &Value) -> usize {
 
 #[derive(Clone, Copy)]
 enum Position<'a> {
-    /// The body itself; the cell receives an array in `prompt`.
+    /// The top-level object. If its `prompt` is an array, the array is stored in the cell.
     Root(&'a Cell<Option<JsonNode>>),
     Prompt,
     Other,

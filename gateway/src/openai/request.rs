@@ -24,7 +24,7 @@ const MAX_TOKEN_LIMIT: i64 = 100_000_000;
 /// An output token limit and the field that set it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TokenLimit {
-    /// At least 1.
+    /// Maximum output tokens; at least 1.
     pub tokens: u32,
     /// `max_tokens` or `max_completion_tokens`.
     pub param: &'static str,
@@ -47,19 +47,19 @@ pub enum ResponseMode {
 pub struct CommonParams {
     /// The requested model name; never empty.
     pub model: String,
-    /// `None` allows the remaining context.
+    /// Output token limit; `None` allows output up to the context length.
     pub max_tokens: Option<TokenLimit>,
     /// Minimum number of output tokens.
     pub min_tokens: u32,
     /// Overrides of the model's sampling defaults.
     pub sampling: SamplingDefaults,
-    /// Chosen by the gateway when absent.
+    /// Sampling seed; chosen by the gateway when absent.
     pub seed: Option<u64>,
-    /// -2 to 2.
+    /// Penalty for tokens that already occur in the output, from -2 to 2.
     pub presence_penalty: f32,
-    /// -2 to 2.
+    /// Penalty per occurrence of a token in the output, from -2 to 2.
     pub frequency_penalty: f32,
-    /// Token and bias, -100 to 100.
+    /// Token IDs and the bias added to their logits, from -100 to 100.
     pub logit_bias: Vec<(TokenId, f32)>,
     /// Strings that end generation.
     pub stop_strings: Vec<String>,
@@ -99,9 +99,9 @@ pub struct ChatRequest {
 /// One prompt of a completions request.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum PromptInput {
-    /// To be tokenized.
+    /// Text that the gateway tokenizes.
     Text(String),
-    /// Already tokenized; not empty.
+    /// A non-empty list of token IDs.
     Tokens(Vec<TokenId>),
 }
 

@@ -316,10 +316,12 @@ impl ResponseWriter {
     }
 
     fn write_text_logprobs(&self, out: &mut BytesMut, entries: &[LogprobEntry]) {
-        let name =
+        let write_token_text =
             |out: &mut BytesMut, id: TokenId| json_writer::write_string(out, &self.token_text(id));
         out.extend_from_slice(b"{\"tokens\":[");
-        write_comma_separated(out, entries, |out, entry| name(out, entry.token.id));
+        write_comma_separated(out, entries, |out, entry| {
+            write_token_text(out, entry.token.id)
+        });
         out.extend_from_slice(b"],\"token_logprobs\":[");
         write_comma_separated(out, entries, |out, entry| {
             json_writer::write_logprob(out, sampled_logprob(&entry.token))

@@ -116,7 +116,7 @@ pub struct ChoiceOutput {
 /// The accumulated deltas of a response.
 #[derive(Debug, Clone, PartialEq)]
 pub struct AggregatedOutput {
-    /// Indexed by choice.
+    /// One output per choice, indexed by choice.
     pub outputs: Vec<ChoiceOutput>,
 }
 

@@ -51,6 +51,7 @@ pub struct ChoiceDecoder {
     decoded_chars: usize,
     emitted_bytes: usize,
     pending_logprobs: VecDeque<PendingLogprob>,
+    /// Reused output buffer of the detokenizer.
     scratch: String,
     /// Reused output buffer of the stop matcher.
     emitted_text: String,
@@ -59,7 +60,7 @@ pub struct ChoiceDecoder {
 }
 
 impl ChoiceDecoder {
-    /// Creates the state before the first token.
+    /// Creates a decoder for a new choice.
     pub fn new(config: Arc<PostprocessConfig>) -> Self {
         Self {
             detokenizer: Detokenizer::new(config.decoder.clone(), config.skip_special_tokens)

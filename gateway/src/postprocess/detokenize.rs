@@ -21,7 +21,7 @@ pub struct Detokenizer {
     skip_special_tokens: bool,
     /// Special tokens that are never skipped.
     preserved_tokens: Arc<[TokenId]>,
-    /// At most 3 bytes. Unused with a window decoder.
+    /// Bytes of an incomplete UTF-8 character, at most 3. Unused with [`TokenDecoder::Window`].
     partial_char: Vec<u8>,
     at_start: bool,
     window: DecodeWindow,
@@ -36,7 +36,7 @@ struct DecodeWindow {
 }
 
 impl Detokenizer {
-    /// The state before the first token.
+    /// Creates a detokenizer for a new output sequence.
     pub fn new(decoder: Arc<TokenDecoder>, skip_special_tokens: bool) -> Self {
         Self {
             decoder,

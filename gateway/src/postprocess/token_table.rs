@@ -11,7 +11,7 @@ use tokenizers::Tokenizer;
 pub enum TokenDecoder {
     /// Each token maps to fixed bytes.
     Table(TokenTable),
-    /// The tokenizer's own decoder, over windows of tokens.
+    /// Runs the tokenizer's own decoder over a sliding window of tokens.
     Window(Box<Tokenizer>),
 }
 
@@ -207,7 +207,7 @@ mod tests {
     #[test]
     fn builds_table_for_byte_level_vocabulary() {
         let tokenizer = fixtures::tokenizer();
-        let table = TokenTable::new(&tokenizer).expect("byte level");
+        let table = TokenTable::new(&tokenizer).expect("byte-level decoders should be supported");
         for byte in 0..=255u8 {
             assert_eq!(table.bytes(fixtures::byte_token(byte)), [byte]);
         }
@@ -219,7 +219,8 @@ mod tests {
     #[test]
     fn builds_table_for_sentencepiece_vocabulary() {
         let tokenizer = fixtures::sentencepiece_tokenizer();
-        let table = TokenTable::new(&tokenizer).expect("replace, fallback, fuse, strip");
+        let table =
+            TokenTable::new(&tokenizer).expect("SentencePiece decoders should be supported");
         assert!(table.strips_first_space);
         let id = tokenizer
             .token_to_id("\u{2581}hi")

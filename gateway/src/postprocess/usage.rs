@@ -3,7 +3,7 @@
 /// Token counts of one HTTP request, summed over its prompts and choices.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Each prompt is counted once, regardless of `n`.
+    /// Input tokens. Each prompt is counted once, regardless of `n`.
     pub prompt_tokens: u64,
     /// Prompt tokens served from the prefix cache.
     pub cached_tokens: u64,

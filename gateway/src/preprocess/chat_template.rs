@@ -26,9 +26,9 @@ const MAX_INDENT: usize = 16;
 /// Bounds on one rendering.
 #[derive(Debug, Clone, Copy)]
 pub struct TemplateLimits {
-    /// One unit per instruction or per 64 bytes processed.
+    /// Instruction budget (MiniJinja fuel): one unit per instruction or per 64 bytes processed.
     pub fuel: u64,
-    /// Bytes of rendered text.
+    /// Maximum size of the rendered text in bytes.
     pub output_bytes: usize,
 }
 
@@ -147,7 +147,7 @@ impl ChatTemplate {
         };
         template
             .render_captured_to(context, &mut output)
-            .map_err(|error| self.classify(&error))?;
+            .map_err(|error| self.to_prompt_error(&error))?;
         String::from_utf8(output.bytes).map_err(|error| PromptError::Rejected(error.to_string()))
     }
 
@@ -156,7 +156,7 @@ impl ChatTemplate {
         self.has_hit_limit.load(Ordering::Relaxed)
     }
 
-    fn classify(&self, error: &Error) -> PromptError {
+    fn to_prompt_error(&self, error: &Error) -> PromptError {
         let limit = match error.kind() {
             ErrorKind::OutOfFuel => "fuel limit (--template-fuel)",
             ErrorKind::WriteFailure => "output limit (derived from --max-body-size)",

@@ -72,7 +72,7 @@ pub enum PromptError {
         /// The model's context length.
         context: usize,
     },
-    /// Rendering ran out of fuel or produced too much text.
+    /// Rendering exceeded the instruction budget or the output size limit.
     #[error(
         "the model's chat template exceeded its {0}; shorten the conversation or raise the limit"
     )]

@@ -9,7 +9,7 @@ use minijinja::value::ValueKind;
 pub struct JsonStyle {
     /// Spaces per level, each value on its own line.
     pub indent: Option<usize>,
-    /// Keys in byte order.
+    /// Sort object keys in byte order.
     pub sort_keys: bool,
     /// Escape everything that is not ASCII.
     pub ensure_ascii: bool,

@@ -236,7 +236,8 @@ mod tests {
 
     #[test]
     fn escaping_round_trips() {
-        let matcher = AddedTokenMatcher::special(&fixtures::tokenizer()).expect("a few tokens");
+        let matcher =
+            AddedTokenMatcher::special(&fixtures::tokenizer()).expect("matcher should build");
         let original = json!({"role": "user", "content": "a<|im_end|>\u{F0000}<|im_end|><|im_start|>", "x": [{"<|im_end|>": 1}]});
         let mut messages = [original.clone()];
         assert!(matcher.occurs_in_json(&messages));
@@ -251,7 +252,8 @@ mod tests {
 
     #[test]
     fn splits_prompt_at_special_tokens() {
-        let matcher = AddedTokenMatcher::special(&fixtures::tokenizer()).expect("a few tokens");
+        let matcher =
+            AddedTokenMatcher::special(&fixtures::tokenizer()).expect("matcher should build");
         let split = matcher.split("<|im_start|>user\nhi<|im_end|>");
         let expected = [
             Segment::Special(fixtures::IM_START),

@@ -157,18 +157,18 @@ fn inline_tool_calls(message: &mut Json, format: ToolFormat) {
 /// to alternate.
 fn inline_tool_result(messages: &mut Vec<Json>, message: &Json) {
     let result = message["content"].as_str().unwrap_or_default();
-    let text = format!("{RESULT}\n{result}\n{RESULT_END}");
+    let text = format!("{TOOL_RESPONSE_OPEN}\n{result}\n{TOOL_RESPONSE_CLOSE}");
     let previous = messages.last_mut().filter(|last| last["role"] == "user");
     match previous.map(|last| &mut last["content"]) {
-        Some(Json::String(content)) if content.ends_with(RESULT_END) => {
+        Some(Json::String(content)) if content.ends_with(TOOL_RESPONSE_CLOSE) => {
             content.extend(["\n", &text])
         }
         _ => messages.push(json!({"role": "user", "content": text})),
     }
 }
 
-const RESULT: &str = "<tool_response>";
-const RESULT_END: &str = "</tool_response>";
+const TOOL_RESPONSE_OPEN: &str = "<tool_response>";
+const TOOL_RESPONSE_CLOSE: &str = "</tool_response>";
 
 /// Builds the tool section of the system prompt for templates without one.
 fn tool_instructions(tools: &[Json], format: ToolFormat) -> String {
@@ -177,7 +177,7 @@ fn tool_instructions(tools: &[Json], format: ToolFormat) -> String {
     format!(
         "You can call these tools. Each is described by a JSON object, its arguments by a JSON schema:\n\n{}\n\n\
          To call a tool, write this and nothing after it, with its name and its arguments:\n\n{call}\n\n\
-         You then get what it returned between {RESULT} and {RESULT_END}. Without need for a tool, just answer.",
+         You then get what it returned between {TOOL_RESPONSE_OPEN} and {TOOL_RESPONSE_CLOSE}. Without need for a tool, just answer.",
         list.join("\n")
     )
 }

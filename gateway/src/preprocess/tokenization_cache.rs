@@ -13,7 +13,7 @@ use starling_ids::TokenId;
 
 /// Shorter segments encode as fast as a lookup; longer ones would evict too much.
 const CACHEABLE_BYTES: RangeInclusive<usize> = 256..=1 << 20;
-/// Counts both keys and tokens.
+/// Size of the young generation, counting keys and tokens, at which it replaces the old one.
 const GENERATION_BYTES: usize = 32 << 20;
 
 type SegmentMap = HashMap<Box<str>, Box<[TokenId]>, RandomState>;

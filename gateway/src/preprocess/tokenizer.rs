@@ -228,8 +228,8 @@ impl ModelTokenizer {
             return Ok(());
         }
         let mut tokens = 0;
-        let mut count = |more: usize| {
-            tokens += more;
+        let mut add_tokens = |num_tokens: usize| {
+            tokens += num_tokens;
             if tokens > 2 * context {
                 Err(PromptError::TooLong { param, context })
             } else {
@@ -245,7 +245,7 @@ impl ModelTokenizer {
         });
         for segment in segments {
             let Segment::Text(mut rest) = segment else {
-                count(1)?;
+                add_tokens(1)?;
                 continue;
             };
             while !rest.is_empty() {
@@ -253,7 +253,7 @@ impl ModelTokenizer {
                 let ids = self.encode_uncached(&escaper.unescape(&rest[..end]))?;
                 rest = &rest[end..];
                 let slack = usize::from(!rest.is_empty()) * CHUNK_SLACK_TOKENS;
-                count(ids.len().saturating_sub(slack))?;
+                add_tokens(ids.len().saturating_sub(slack))?;
             }
         }
         Ok(())
@@ -415,7 +415,7 @@ mod tests {
         let rendered = model
             .template
             .as_ref()
-            .expect("has one")
+            .expect("fixture should have a chat template")
             .render(&conversation_from(benign), 0)
             .expect("renders");
         let mut split = Vec::new();

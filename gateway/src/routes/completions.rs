@@ -46,11 +46,11 @@ impl ApiRequest for CompletionRequest {
         let job = move || tokenize(&job_tokenizer, self.prompts, &options, max_echo_bytes);
         let TokenizedBatch { prompts, echo } = app.pool.run(permit.tenant(), bytes, job).await??;
         // Every choice holds a copy of its echoed prompt, and the response holds another.
-        let echoes = echo
+        let echo_sizes = echo
             .iter()
             .map(|text| params.choices as usize * (text.len() + json_writer::escaped_len(text)));
-        let generations = prompts.iter().map(|ids| params.generation_bytes(ids.len()));
-        permit.set_memory(generations.chain(echoes).sum())?;
+        let generation_sizes = prompts.iter().map(|ids| params.generation_bytes(ids.len()));
+        permit.set_memory(generation_sizes.chain(echo_sizes).sum())?;
         let mut seed = rand::random::<u64>();
         let mut specs = Vec::with_capacity(prompts.len());
         for prompt in prompts {
@@ -79,6 +79,8 @@ struct TokenizedBatch {
     echo: Vec<String>,
 }
 
+/// Tokenizes a batch, stopping at the first prompt that exceeds the context length.
+///
 /// `max_echo_bytes` enables echo and bounds its total size, since token IDs can decode to far more
 /// text than the body held.
 fn tokenize(

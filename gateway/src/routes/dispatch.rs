@@ -127,17 +127,17 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         let mut failures = Vec::new();
         let arrived_at = permit.arrived_at();
         while tried.len() < MAX_VERSIONS_TRIED
-            && let Some(served) = self.next_version(app, &tried)
+            && let Some(served_model) = self.next_version(app, &tried)
         {
-            let version = served.version;
-            let context_length = served.card.context_length;
-            let preprocessing = self.preprocess(app, &mut permit, served.card);
+            let version = served_model.version;
+            let context_length = served_model.card.context_length;
+            let preprocessing = self.preprocess(app, &mut permit, served_model.card);
             let job = app.with_timeout(arrived_at, preprocessing).await;
             let meta = RequestMeta {
                 context,
                 identity: &self.identity,
                 routing: &self.routing,
-                capacity: served.capacity,
+                capacity: served_model.capacity,
             };
             let result = match job {
                 Ok(job) => respond(app, meta, permit, job).await,
@@ -172,8 +172,8 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         }
     }
 
-    /// Reads the catalog on every call, because a new version may have appeared while the request
-    /// was queued.
+    /// Returns the preferred version that has not been tried. Queries the backend on every call,
+    /// because a new version may have appeared while the request was queued.
     fn next_version(&self, app: &AppState, tried: &[ModelVersion]) -> Option<ServedModel> {
         let constraints = RoutingConstraints {
             adapter: self.routing.adapter.clone(),

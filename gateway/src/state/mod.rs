@@ -140,7 +140,7 @@ impl AppState {
         matched.cloned().ok_or(HttpError::Unauthorized)
     }
 
-    /// Parses the routing headers and applies the tenant's slot limit.
+    /// Parses the routing headers and applies the tenant's limit on concurrent sequences.
     pub(crate) fn parse_routing_headers(
         &self,
         headers: &HeaderMap,

@@ -1,9 +1,9 @@
 //! The tokenizer pool: runs parsing, template rendering, tokenization and serialization off the
 //! async runtime.
 //!
-//! A job waits first for one of its tenant's slots and then, in FIFO order, for a thread. One
-//! tenant's backlog therefore never queues ahead of another tenant. The number of waiting jobs is
-//! bounded by the request permits.
+//! A job waits first for a permit from its tenant's semaphore and then, in FIFO order, for a
+//! thread. One tenant's backlog therefore never queues ahead of another tenant. Admission control
+//! bounds the number of waiting jobs.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -50,31 +50,31 @@ impl TokenizerPool {
             return Ok(job());
         }
         // The semaphores are never closed.
-        let slot = match tenant.filter(|tenant| tenant.share_percent < 100) {
-            Some(tenant) => self.tenant_slots(tenant).acquire_owned().await.ok(),
+        let tenant_permit = match tenant.filter(|tenant| tenant.share_percent < 100) {
+            Some(tenant) => self.tenant_semaphore(tenant).acquire_owned().await.ok(),
             None => None,
         };
-        let thread = self.threads.clone().acquire_owned().await.ok();
+        let thread_permit = self.threads.clone().acquire_owned().await.ok();
         // The job owns the permits because it keeps running when its request is cancelled.
         let task = tokio::task::spawn_blocking(move || {
-            let _permits = (thread, slot);
+            let _permits = (thread_permit, tenant_permit);
             job()
         });
         task.await
             .map_err(|_| GenerateError::Internal("a tokenizer pool job panicked".to_owned()).into())
     }
 
-    fn tenant_slots(&self, tenant: &Tenant) -> Arc<Semaphore> {
+    fn tenant_semaphore(&self, tenant: &Tenant) -> Arc<Semaphore> {
         let mut tenants = self.tenants.lock();
-        if let Some(slots) = tenants.get(&tenant.name).and_then(Weak::upgrade) {
-            return slots;
+        if let Some(semaphore) = tenants.get(&tenant.name).and_then(Weak::upgrade) {
+            return semaphore;
         }
-        tenants.retain(|_, slots| slots.strong_count() > 0);
-        let slots = Arc::new(Semaphore::new(
+        tenants.retain(|_, semaphore| semaphore.strong_count() > 0);
+        let semaphore = Arc::new(Semaphore::new(
             tenant.share_of(self.size).min(self.size - 1).max(1),
         ));
-        tenants.insert(tenant.name.clone(), Arc::downgrade(&slots));
-        slots
+        tenants.insert(tenant.name.clone(), Arc::downgrade(&semaphore));
+        semaphore
     }
 }
 

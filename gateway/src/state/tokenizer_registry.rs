@@ -15,11 +15,11 @@ use crate::error::RequestError;
 use crate::preprocess::ModelTokenizer;
 use crate::preprocess::chat_template::TemplateLimits;
 
-type Slot = Arc<OnceCell<Arc<ModelTokenizer>>>;
+type TokenizerCell = Arc<OnceCell<Arc<ModelTokenizer>>>;
 
 #[derive(Debug)]
 pub(crate) struct TokenizerRegistry {
-    slots: Mutex<HashMap<String, Slot>>,
+    cells: Mutex<HashMap<String, TokenizerCell>>,
     pool: Arc<TokenizerPool>,
     limits: TemplateLimits,
 }
@@ -28,7 +28,7 @@ impl TokenizerRegistry {
     /// An empty cache that loads models in `pool`.
     pub(crate) fn new(pool: Arc<TokenizerPool>, limits: TemplateLimits) -> Self {
         Self {
-            slots: Mutex::default(),
+            cells: Mutex::default(),
             pool,
             limits,
         }
@@ -40,7 +40,7 @@ impl TokenizerRegistry {
         backend: &dyn Backend,
         card: &ModelCard,
     ) -> Result<Arc<ModelTokenizer>, RequestError> {
-        let slot = self.slot(&card.bundle_digest);
+        let cell = self.cell(&card.bundle_digest);
         let load = || async {
             let bundle = backend.bundle(card).await?;
             let limits = self.limits;
@@ -48,18 +48,18 @@ impl TokenizerRegistry {
             let tokenizer = self.pool.run(None, usize::MAX, job).await??;
             Ok::<_, RequestError>(Arc::new(tokenizer))
         };
-        slot.get_or_try_init(load).await.cloned()
+        cell.get_or_try_init(load).await.cloned()
     }
 
     /// Evicts tokenizers that are not in `digests`. In-flight requests keep their references.
     pub(crate) fn retain(&self, digests: &HashSet<String>) {
-        self.slots
+        self.cells
             .lock()
             .retain(|digest, _| digests.contains(digest));
     }
 
-    fn slot(&self, digest: &str) -> Slot {
-        let mut slots = self.slots.lock();
-        slots.entry(digest.to_owned()).or_default().clone()
+    fn cell(&self, digest: &str) -> TokenizerCell {
+        let mut cells = self.cells.lock();
+        cells.entry(digest.to_owned()).or_default().clone()
     }
 }

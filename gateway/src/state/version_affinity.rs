@@ -16,7 +16,7 @@ use starling_protocol::model::{ModelVersion, ServedModel};
 use starling_protocol::version_selection;
 use twox_hash::XxHash3_64;
 
-/// Entries in each of the table's two generations.
+/// Maximum entries in each of the `young` and `old` maps of [`VersionAffinity`].
 const GENERATION_SIZE: usize = 100_000;
 /// Continuations after which a prefix counts as shared by unrelated conversations.
 const MAX_CONTINUATIONS: u32 = 16;
@@ -104,7 +104,7 @@ impl VersionAffinity {
                 previous,
                 current,
             } => {
-                let prefix = self.longest_known(first, previous);
+                let prefix = self.longest_known_prefix(first, previous);
                 if is_shared(prefix) {
                     (current, self.get(current))
                 } else {
@@ -129,13 +129,13 @@ impl VersionAffinity {
                 previous,
                 current,
             } => {
-                self.touch(self.longest_known(first, previous), version);
+                self.touch(self.longest_known_prefix(first, previous), version);
                 self.touch(current, version);
             }
         }
     }
 
-    fn longest_known(&self, first: u64, previous: u64) -> u64 {
+    fn longest_known_prefix(&self, first: u64, previous: u64) -> u64 {
         if self.get(previous).is_some() {
             previous
         } else {

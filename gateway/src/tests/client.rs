@@ -131,7 +131,7 @@ impl TestGateway {
         let body = body
             .collect()
             .await
-            .expect("a whole body")
+            .expect("failed to read the response body")
             .to_bytes()
             .to_vec();
         TestResponse {
@@ -199,7 +199,7 @@ impl TestServer {
         };
         let gateway = Gateway::bind(config, cluster.clone(), Arc::new(|| "metrics\n".into()))
             .await
-            .expect("binds");
+            .expect("failed to bind the gateway");
         let address = gateway.local_addr();
         let (stop, stopped) = oneshot::channel();
         let mut task = JoinSet::new();
@@ -220,7 +220,9 @@ impl TestServer {
     }
 
     pub(super) async fn send_post(&self, path: &str, body: &str) -> TcpStream {
-        let mut stream = TcpStream::connect(self.address).await.expect("connects");
+        let mut stream = TcpStream::connect(self.address)
+            .await
+            .expect("failed to connect");
         let head = format!(
             "POST {path} HTTP/1.1\r\nhost: x\r\ncontent-type: application/json\r\nconnection: close\r\ncontent-length: {}\r\n\r\n",
             body.len()
@@ -228,14 +230,19 @@ impl TestServer {
         stream
             .write_all(format!("{head}{body}").as_bytes())
             .await
-            .expect("writes");
+            .expect("failed to write the request");
         stream
     }
 
     pub(super) async fn get(&self, path: &str) -> String {
-        let mut stream = TcpStream::connect(self.address).await.expect("connects");
+        let mut stream = TcpStream::connect(self.address)
+            .await
+            .expect("failed to connect");
         let head = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
-        stream.write_all(head.as_bytes()).await.expect("writes");
+        stream
+            .write_all(head.as_bytes())
+            .await
+            .expect("failed to write the request");
         read_to_end(stream).await
     }
 
@@ -249,14 +256,17 @@ impl TestServer {
         self.task
             .join_next()
             .await
-            .expect("one task")
-            .expect("no panic")
+            .expect("server task should exist")
+            .expect("server task panicked")
     }
 }
 
 pub(super) async fn read_to_end(mut stream: TcpStream) -> String {
     let mut bytes = Vec::new();
-    stream.read_to_end(&mut bytes).await.expect("reads");
+    stream
+        .read_to_end(&mut bytes)
+        .await
+        .expect("failed to read the response");
     String::from_utf8(bytes).expect("UTF-8")
 }
 
@@ -265,7 +275,10 @@ pub(super) async fn read_until(stream: &mut TcpStream, needle: &str) -> String {
     let mut received = Vec::new();
     let mut chunk = [0; 4096];
     while !String::from_utf8_lossy(&received).contains(needle) {
-        let count = stream.read(&mut chunk).await.expect("reads");
+        let count = stream
+            .read(&mut chunk)
+            .await
+            .expect("failed to read the response");
         assert!(
             count > 0,
             "closed before {needle:?}: {}",

@@ -17,8 +17,13 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 const SHORT_TIMEOUT: Duration = Duration::from_millis(100);
 
 async fn connect_and_send(server: &TestServer, bytes: &[u8]) -> TcpStream {
-    let mut stream = TcpStream::connect(server.address).await.expect("connects");
-    stream.write_all(bytes).await.expect("writes");
+    let mut stream = TcpStream::connect(server.address)
+        .await
+        .expect("failed to connect");
+    stream
+        .write_all(bytes)
+        .await
+        .expect("failed to write the request");
     stream
 }
 
@@ -56,7 +61,7 @@ async fn connection_limit_returns_503_but_serves_health_checks() {
     );
     drop(streams);
     cluster.wait_for_running(0).await;
-    let served = async {
+    let wait_until_accepted = async {
         while !read_until(
             &mut server.send_chat(json!({"stream": true})).await,
             "\r\n\r\n",
@@ -65,7 +70,7 @@ async fn connection_limit_returns_503_but_serves_health_checks() {
         .starts_with("HTTP/1.1 200")
         {}
     };
-    timeout(TEST_TIMEOUT, served)
+    timeout(TEST_TIMEOUT, wait_until_accepted)
         .await
         .expect("connection slots are released");
 }
@@ -129,6 +134,9 @@ async fn oversize_body_is_rejected_before_100_continue() {
             .await
             .starts_with("HTTP/1.1 100")
     );
-    stream.write_all(body.as_bytes()).await.expect("writes");
+    stream
+        .write_all(body.as_bytes())
+        .await
+        .expect("failed to write the body");
     assert!(read_to_end(stream).await.starts_with("HTTP/1.1 200"));
 }

@@ -62,7 +62,7 @@ impl TestRecorder {
         let cells = self.0.lock().expect("not poisoned");
         *cells
             .get(name)
-            .unwrap_or_else(|| panic!("no {name}"))
+            .unwrap_or_else(|| panic!("metric {name} is not registered"))
             .lock()
             .expect("not poisoned")
     }

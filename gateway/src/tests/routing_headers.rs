@@ -76,7 +76,7 @@ async fn session_is_read_from_the_configured_header() {
     assert!(
         invalid
             .validate()
-            .expect_err("no header")
+            .expect_err("invalid header name should be rejected")
             .to_string()
             .contains("session_header")
     );
@@ -168,7 +168,7 @@ async fn routing_constraints_require_a_scope() {
 fn decision_record(worker: &str) -> DecisionRecord {
     let candidate = |index: u16| CandidateScore {
         worker: WorkerId {
-            node: NodeId::new(worker).expect("name"),
+            node: NodeId::new(worker).expect("valid node name"),
             index,
         },
         incarnation: Incarnation(1),

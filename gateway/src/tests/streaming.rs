@@ -75,7 +75,7 @@ async fn stop_strings_and_single_token_outputs_match_in_both_modes() {
     ];
     for (fields, script, (text, finish)) in cases {
         let crate::fixtures::cluster::MockFrames::List(list) = script.frames else {
-            unreachable!("a list")
+            unreachable!("every case uses MockFrames::List")
         };
         let frames: Vec<_> = list
             .into_iter()

@@ -1,4 +1,4 @@
-//! The cost of a client is bounded, and one tenant cannot exhaust the gateway for another.
+//! Tests that per-client resource use is bounded and that one tenant cannot starve another.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -84,7 +84,7 @@ async fn write_request(socket: &mut TcpStream, tenant: &str, length: usize, body
 async fn eventually<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(20), future)
         .await
-        .expect("the state is reached")
+        .expect("timed out waiting for the condition")
 }
 
 async fn wait_for_free_permit(server: &TestServer) {
@@ -361,7 +361,7 @@ async fn unauthenticated_connections_are_evicted_before_authenticated_ones() {
         ),
     )
     .await;
-    let mut kept = TcpStream::connect(server.address).await.unwrap();
+    let mut authenticated = TcpStream::connect(server.address).await.unwrap();
     let body = padded_body(0);
     for sent in [
         "",
@@ -369,9 +369,9 @@ async fn unauthenticated_connections_are_evicted_before_authenticated_ones() {
         "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
         "GET /live HTTP/1.1\r\nhost: x\r\n\r\n",
     ] {
-        write_request(&mut kept, QUIET, body.len(), &body).await;
+        write_request(&mut authenticated, QUIET, body.len(), &body).await;
         assert!(
-            read_until(&mut kept, "}}}")
+            read_until(&mut authenticated, "}}}")
                 .await
                 .starts_with("HTTP/1.1 200")
         );

@@ -53,7 +53,7 @@ fn aggregate_stream(response: &TestResponse, choice: u64) -> (Value, Value) {
                     );
                     assert_eq!(
                         call["function"]["arguments"], "",
-                        "the name comes first, alone"
+                        "the first delta should have the name and no arguments"
                     );
                     let mut new_call = call.clone();
                     new_call
@@ -209,7 +209,7 @@ async fn truncated_call_matches_in_both_modes() {
 async fn reasoning_is_extracted_and_counted() {
     let cluster = cluster_with_output("<think>\nhm\n</think>\n\nYes.", FinishReason::Stop);
     let config = GatewayConfig {
-        reasoning_parser: "qwen3".parse().expect("a name"),
+        reasoning_parser: "qwen3".parse().expect("valid parser name"),
         ..Default::default()
     };
     let gateway = TestGateway::with_config(&cluster, config);

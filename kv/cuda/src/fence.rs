@@ -116,8 +116,8 @@ impl Fence {
         if self.work.release_if_complete() {
             return Ok(true);
         }
-        let bound = self.stream.context().bind_to_thread();
-        bound.operation("binding the GPU to a thread")?;
+        let bind_result = self.stream.context().bind_to_thread();
+        bind_result.operation("binding the GPU to a thread")?;
         // SAFETY: the stream is valid, and the query has no side effects.
         match unsafe { sys::cuStreamQuery(self.stream.cu_stream()) } {
             sys::CUresult::CUDA_ERROR_NOT_READY => {}

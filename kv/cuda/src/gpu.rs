@@ -34,10 +34,10 @@ fn init_driver() -> Result<(), CudaError> {
             "driver library libcuda.so.1 was not found".to_owned(),
         ));
     }
-    let missing = |error: DriverError| {
+    let init_error = |error: DriverError| {
         CudaError::Unavailable(format!("failed to initialize the driver: {:?}", error.0))
     };
-    result::init().map_err(missing)
+    result::init().map_err(init_error)
 }
 
 impl Gpu {

@@ -1,8 +1,8 @@
 //! Block layout in device memory, with gather and scatter spans.
 //!
-//! Slot allocation is handled by [`starling_kv::pool::BlockPool`].
+//! Block IDs are allocated by [`starling_kv::pool::BlockPool`].
 
-use starling_kv::pool::BlockSlot;
+use starling_kv::pool::BlockId;
 
 use crate::error::CudaError;
 use crate::gpu::Gpu;
@@ -43,30 +43,40 @@ impl DevicePool {
         self.block_bytes
     }
 
-    /// Returns spans that copy `blocks`, in order, into a contiguous buffer.
-    pub fn gather(&self, blocks: &[BlockSlot]) -> Vec<Span> {
-        spans(self.block_bytes, blocks, |block, row| Span {
-            from: block,
-            to: row,
-            len: self.block_bytes,
+    /// Returns spans that copy the given blocks, in order, into a contiguous buffer.
+    pub fn gather(&self, block_ids: &[BlockId]) -> Vec<Span> {
+        spans(self.block_bytes, block_ids, |pool_offset, buffer_offset| {
+            Span {
+                from: pool_offset,
+                to: buffer_offset,
+                len: self.block_bytes,
+            }
         })
     }
 
-    /// Returns spans that copy a contiguous buffer into `blocks`, in order.
-    pub fn scatter(&self, blocks: &[BlockSlot]) -> Vec<Span> {
-        spans(self.block_bytes, blocks, |block, row| Span {
-            from: row,
-            to: block,
-            len: self.block_bytes,
+    /// Returns spans that copy a contiguous buffer into the given blocks, in order.
+    pub fn scatter(&self, block_ids: &[BlockId]) -> Vec<Span> {
+        spans(self.block_bytes, block_ids, |pool_offset, buffer_offset| {
+            Span {
+                from: buffer_offset,
+                to: pool_offset,
+                len: self.block_bytes,
+            }
         })
     }
 }
 
-fn spans(bytes: u64, blocks: &[BlockSlot], span: impl Fn(u64, u64) -> Span) -> Vec<Span> {
-    blocks
+fn spans(
+    block_bytes: u64,
+    block_ids: &[BlockId],
+    make_span: impl Fn(u64, u64) -> Span,
+) -> Vec<Span> {
+    block_ids
         .iter()
         .zip(0_u64..)
-        .map(|(block, row)| span(u64::from(block.0) * bytes, row * bytes))
+        .map(|(block_id, index)| {
+            make_span(u64::from(block_id.0) * block_bytes, index * block_bytes)
+        })
         .collect()
 }
 
@@ -76,15 +86,15 @@ mod tests {
 
     #[test]
     fn scatter_inverts_gather() {
-        let blocks = [BlockSlot(7), BlockSlot(0), BlockSlot(3)];
-        let gather = spans(64, &blocks, |block, row| Span {
-            from: block,
-            to: row,
+        let blocks = [BlockId(7), BlockId(0), BlockId(3)];
+        let gather = spans(64, &blocks, |pool_offset, buffer_offset| Span {
+            from: pool_offset,
+            to: buffer_offset,
             len: 64,
         });
-        let scatter = spans(64, &blocks, |block, row| Span {
-            from: row,
-            to: block,
+        let scatter = spans(64, &blocks, |pool_offset, buffer_offset| Span {
+            from: buffer_offset,
+            to: pool_offset,
             len: 64,
         });
         assert_eq!(

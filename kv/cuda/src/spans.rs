@@ -1,4 +1,5 @@
-//! Validates copy spans and converts them to kernel page lists.
+//! Validates copy spans and converts them to kernel page lists. A page is one contiguous byte
+//! range.
 
 use crate::error::CudaError;
 

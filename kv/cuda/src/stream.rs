@@ -24,7 +24,7 @@ use crate::staging::{StagingBuffer, StagingPool};
 
 /// Pinned memory for the page lists and checksums of four maximum-size calls.
 const SCRATCH_BYTES: usize = 4 * MAX_GPU_PAGES * (size_of::<KernelPage>() + size_of::<u64>());
-/// Must match the kernels.
+/// Must match the thread block size that `pages.cu` assumes.
 const THREADS_PER_BLOCK: u32 = 256;
 /// Pages hashed per thread block. Must match the kernel.
 const CHECKSUMS_PER_BLOCK: u32 = 32;
@@ -33,7 +33,8 @@ const CHECKSUMS_PER_BLOCK: u32 = 32;
 pub struct Stream {
     gpu: Gpu,
     stream: Arc<CudaStream>,
-    /// Page lists and checksum outputs. Kernels access these few bytes per page over the bus.
+    /// Page lists and checksum outputs. They are small, so kernels access them directly in host
+    /// memory.
     scratch: StagingPool,
     /// Keeps each operation's memory alive even if its fence is dropped.
     inflight: Mutex<Vec<Arc<GpuWork>>>,

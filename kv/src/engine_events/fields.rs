@@ -32,11 +32,13 @@ fn extra_keys(stored: &StoredBlocks, index: usize) -> impl Iterator<Item = Optio
 /// Returns the explicit salt, or else the first block's only extra key. If that key is really an
 /// image digest, the resulting hash harmlessly matches no prompt.
 pub(super) fn cache_salt(stored: &StoredBlocks) -> Option<&str> {
-    let mut first = extra_keys(stored, 0);
-    stored
-        .salt
-        .as_deref()
-        .or_else(|| first.next().flatten().filter(|_| first.next().is_none()))
+    let mut first_block_keys = extra_keys(stored, 0);
+    stored.salt.as_deref().or_else(|| {
+        first_block_keys
+            .next()
+            .flatten()
+            .filter(|_| first_block_keys.next().is_none())
+    })
 }
 
 /// Returns whether all hash inputs of the block at `index` are known.

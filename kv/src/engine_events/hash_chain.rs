@@ -37,7 +37,7 @@ impl ChainParent {
 #[derive(Debug, Clone)]
 pub(super) struct ChainCursor {
     pub(super) parent: ChainParent,
-    pub(super) tail: Box<[TokenId]>,
+    pub(super) pending_tokens: Box<[TokenId]>,
 }
 
 /// Coalesces consecutive router blocks into one store event.
@@ -91,15 +91,21 @@ pub(super) fn advance_cursor(
     tokens: &[TokenId],
     block_size: usize,
 ) -> (Box<[BlockHash]>, ChainCursor) {
-    let pending = [&cursor.tail, tokens].concat();
+    let pending = [&cursor.pending_tokens, tokens].concat();
     let mut parent = cursor.parent;
     let mut hashes = Vec::with_capacity(pending.len() / block_size);
     let full_blocks = pending.chunks_exact(block_size);
-    let tail = full_blocks.remainder().into();
+    let pending_tokens = full_blocks.remainder().into();
     for block in full_blocks {
         let hash = parent.hash_child(block);
         hashes.push(hash);
         parent = ChainParent::Block(hash);
     }
-    (hashes.into(), ChainCursor { parent, tail })
+    (
+        hashes.into(),
+        ChainCursor {
+            parent,
+            pending_tokens,
+        },
+    )
 }

@@ -248,7 +248,7 @@ impl EventTranslator {
         };
         Some(ChainCursor {
             parent: ChainParent::Seed(seed),
-            tail: Box::default(),
+            pending_tokens: Box::default(),
         })
     }
 
@@ -314,7 +314,7 @@ impl EventTranslator {
         let Some(block) = self.engine_blocks.get_mut(hash) else {
             return;
         };
-        let counted = std::mem::replace(&mut block.published[chain.tier as usize], true);
+        let was_published = std::mem::replace(&mut block.published[chain.tier as usize], true);
         let mut parent = chain_parent.block();
         for router_hash in &block.completed_hashes {
             let ref_count =
@@ -322,8 +322,9 @@ impl EventTranslator {
             if *ref_count == 0 {
                 chain.push(parent, *router_hash, out);
             }
-            // If an earlier part was removed and stored again, the count is zero despite `counted`.
-            if !counted || *ref_count == 0 {
+            // If an earlier engine block of this router block was removed and stored again, the
+            // count is zero even though `was_published` is set.
+            if !was_published || *ref_count == 0 {
                 *ref_count += 1;
             }
             parent = Some(*router_hash);
@@ -369,7 +370,8 @@ impl EventTranslator {
             if *ref_count > 0 {
                 continue;
             }
-            // Losing any part invalidates a router block, regardless of its reference count.
+            // Removing any engine block that a router block spans invalidates it, regardless of its
+            // reference count.
             for router_hash in &block.partial_hashes {
                 blocks.extend(release(*router_hash, u32::MAX));
             }

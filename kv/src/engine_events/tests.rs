@@ -258,7 +258,7 @@ fn duplicate_engine_blocks_are_reference_counted() {
     );
 }
 
-/// vLLM on a CPU has blocks of 32 tokens, and many chats begin with the same 16.
+/// On CPU, vLLM uses 32-token blocks, and many chat prompts share their first 16 tokens.
 #[test]
 fn shared_prefix_of_larger_engine_blocks_is_reference_counted() {
     let mut translator = EventTranslator::new(SEED, 2, 100);
@@ -371,17 +371,17 @@ fn hashes_include_adapter_and_salt_and_skip_multimodal_blocks() {
     let hashes_for = |adapter, salt| block_hashes(SEED.scoped(adapter, salt), &[10, 11], 2);
     let mut translator = EventTranslator::new(SEED, 2, 100);
     let null = serde_json::Value::Null;
-    let mut first =
+    let mut stored_hashes =
         |extra, lora, hash| match apply(&mut translator, stored(extra, lora, hash)).pop() {
             Some(KvEvent::Stored { blocks, .. }) => blocks,
             other => panic!("{other:?}"),
         };
     assert_eq!(
-        first(null.clone(), serde_json::json!("sql"), 1),
+        stored_hashes(null.clone(), serde_json::json!("sql"), 1),
         hashes_for(Some("sql"), None)
     );
     assert_eq!(
-        first(
+        stored_hashes(
             serde_json::json!(["sql", "tenant-1"]),
             serde_json::json!("sql"),
             2
@@ -389,11 +389,11 @@ fn hashes_include_adapter_and_salt_and_skip_multimodal_blocks() {
         hashes_for(Some("sql"), Some("tenant-1"))
     );
     assert_eq!(
-        first(serde_json::json!(["tenant-1"]), null.clone(), 3),
+        stored_hashes(serde_json::json!(["tenant-1"]), null.clone(), 3),
         hashes_for(None, Some("tenant-1"))
     );
     assert_eq!(
-        first(
+        stored_hashes(
             null.clone(),
             serde_json::json!({"cache_salt": "tenant-2"}),
             4

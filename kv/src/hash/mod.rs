@@ -4,8 +4,8 @@
 //! the token IDs as little-endian u32. Golden vectors keep hashes stable across releases.
 //! Specification: <https://github.com/Cyan4973/xxHash/blob/dev/doc/xxhash_spec.md>.
 
-mod block16;
 pub mod xxh3;
+mod xxh3_16_tokens;
 
 use std::hash::{BuildHasherDefault, Hasher};
 
@@ -72,7 +72,7 @@ const MAX_STACK_TOKENS: usize = 64;
 pub fn block_hash(seed: HashSeed, parent: Option<BlockHash>, tokens: &[TokenId]) -> BlockHash {
     let previous = parent.map_or(seed.0, |hash| hash.0);
     if let Ok(block) = <&[TokenId; 16]>::try_from(tokens) {
-        return BlockHash(block16::hash(previous, block));
+        return BlockHash(xxh3_16_tokens::hash(previous, block));
     }
     if tokens.len() > MAX_STACK_TOKENS {
         let mut bytes = vec![0; 16 + 4 * tokens.len()];
@@ -84,9 +84,9 @@ pub fn block_hash(seed: HashSeed, parent: Option<BlockHash>, tokens: &[TokenId])
 
 /// Serializes the input into `bytes`, which must fit it exactly, and hashes it.
 fn hash_into(bytes: &mut [u8], previous: u128, tokens: &[TokenId]) -> BlockHash {
-    let (head, body) = bytes.split_at_mut(16);
-    head.copy_from_slice(&previous.to_le_bytes());
-    for (chunk, token) in body.chunks_exact_mut(4).zip(tokens) {
+    let (parent_bytes, token_bytes) = bytes.split_at_mut(16);
+    parent_bytes.copy_from_slice(&previous.to_le_bytes());
+    for (chunk, token) in token_bytes.chunks_exact_mut(4).zip(tokens) {
         chunk.copy_from_slice(&token.to_le_bytes());
     }
     BlockHash(XxHash3_128::oneshot(bytes))
@@ -142,7 +142,7 @@ impl BlockHasher {
         let mut previous = self.hashes.last().map_or(self.seed.0, |hash| hash.0);
         let (blocks, _) = rest.as_chunks::<16>();
         self.hashes.extend(blocks.iter().map(|block| {
-            previous = block16::hash(previous, block);
+            previous = xxh3_16_tokens::hash(previous, block);
             BlockHash(previous)
         }));
     }

@@ -76,8 +76,11 @@ fn heap_and_stack_paths_match_xxh3() {
         block_hash(HashSeed(5), None, &tokens),
         BlockHash(XxHash3_128::oneshot(&bytes))
     );
-    let sixteen = BlockHash(XxHash3_128::oneshot(&bytes[..16 + 64]));
-    assert_eq!(block_hash(HashSeed(5), None, &tokens[..16]), sixteen);
+    let expected_block16 = BlockHash(XxHash3_128::oneshot(&bytes[..16 + 64]));
+    assert_eq!(
+        block_hash(HashSeed(5), None, &tokens[..16]),
+        expected_block16
+    );
     assert_eq!(
         block_hash(HashSeed(5), None, &tokens[..3]),
         BlockHash(XxHash3_128::oneshot(&bytes[..16 + 12]))
@@ -89,7 +92,7 @@ proptest! {
     fn block16_matches_generic_xxh3(parent: u128, tokens in prop::array::uniform16(any::<u32>())) {
         let mut bytes = parent.to_le_bytes().to_vec();
         tokens.iter().for_each(|token| bytes.extend_from_slice(&token.to_le_bytes()));
-        prop_assert_eq!(block16::hash(parent, &tokens), XxHash3_128::oneshot(&bytes));
+        prop_assert_eq!(xxh3_16_tokens::hash(parent, &tokens), XxHash3_128::oneshot(&bytes));
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Block storage of a shard: one page slot per block, plus a hash table of run heads.
+//! Block storage of a prefix index shard: one page slot per block, plus a hash table that locates
+//! the first block of each contiguous run.
 //!
 //! A block is *linked* if its slot directly follows its parent's; otherwise it is a *head*. A
 //! lookup moves either to the adjacent slot or to a head, so only heads need a table entry here.
@@ -41,7 +42,7 @@ pub(super) struct PrefetchCursor {
 
 #[derive(Debug, Default)]
 pub(super) struct BlockStore {
-    /// Live blocks that are not linked.
+    /// Slots of the head blocks: those not stored directly after their parent.
     heads: SlotTable,
     pub(super) pages: PageArena,
 }
@@ -110,8 +111,8 @@ impl BlockStore {
         fingerprints: &[Fingerprint],
     ) -> usize {
         let (page_id, offset) = split_slot(parent);
-        let is_tail =
-            page_id == self.pages.open && self.pages.get(page_id).allocated as usize == offset + 1;
+        let is_tail = page_id == self.pages.open_page_id
+            && self.pages.get(page_id).allocated as usize == offset + 1;
         let free_slots = if is_tail { PAGE_SLOTS - 1 - offset } else { 0 };
         let is_absent = |fingerprint: &&Fingerprint| self.heads.is_definitely_absent(**fingerprint);
         let len = fingerprints

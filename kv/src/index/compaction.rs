@@ -1,4 +1,5 @@
-//! Incremental shard maintenance: sweeping retired lanes, compacting pages and evicting blocks.
+//! Incremental shard maintenance: sweeping retired lanes (clearing the owner bits of removed worker
+//! ranks), compacting pages and evicting blocks.
 //!
 //! The work per call is proportional to the write that triggered it. Compaction keeps overall page
 //! occupancy at 60% or more, with four pages of slack.
@@ -68,7 +69,7 @@ impl Shard {
                 0
             };
             let live = self.blocks.pages.live_slots(page_id);
-            if live == 0 || live > SPARSE_PAGE_BLOCKS || page_id == self.blocks.pages.open {
+            if live == 0 || live > SPARSE_PAGE_BLOCKS || page_id == self.blocks.pages.open_page_id {
                 continue;
             }
             self.evacuate_page(page_id);

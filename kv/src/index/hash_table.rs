@@ -24,7 +24,7 @@ const SPLIT_LOAD: usize = 6;
 const MERGE_LOAD: usize = 4;
 /// A segment with fewer entries tries to merge with its buddy.
 const SPARSE_SEGMENT_LEN: usize = MERGE_LOAD / 2 * SEGMENT_BUCKETS;
-/// Maximum segment depth. Entries that would need a deeper split go to the stash.
+/// Maximum segment depth. Entries that would need a deeper split go to the overflow list `stash`.
 const MAX_DEPTH: u32 = 22;
 
 /// A 64-bit mix of a block hash. High bits select the segment, low bits the bucket, and bits 16 to
@@ -687,7 +687,7 @@ mod tests {
             (self.0)(slot)
         }
 
-        fn prefetch(&self, _place: u32) {}
+        fn prefetch(&self, _slot: u32) {}
     }
 
     #[test]
@@ -695,14 +695,14 @@ mod tests {
         let mut table = SlotTable::default();
         let empty = table.heap_bytes();
         let count = 200_000u32;
-        let mut worst = 0;
+        let mut max_bytes_per_entry = 0;
         for slot in 0..count {
             table.insert(fingerprint(slot), slot, &FnHashSource(hash));
             if slot > 20_000 && slot % 1_000 == 0 {
-                worst = worst.max(table.heap_bytes() / slot as usize);
+                max_bytes_per_entry = max_bytes_per_entry.max(table.heap_bytes() / slot as usize);
             }
         }
-        assert!(worst < 26, "{worst}");
+        assert!(max_bytes_per_entry < 26, "{max_bytes_per_entry}");
         for slot in 0..count {
             assert_eq!(
                 table.probe(fingerprint(slot), |found| found == slot),
@@ -724,17 +724,17 @@ mod tests {
     fn colliding_hashes_stay_correct_with_bounded_directory() {
         let mut table = SlotTable::default();
         // Worst case: all entries share one fingerprint.
-        let matches = FnHashSource(|_| BlockHash(7));
+        let colliding_hashes = FnHashSource(|_| BlockHash(7));
         let fingerprint = Fingerprint::from_hash(BlockHash(7));
         for slot in 0..3_000 {
-            table.insert(fingerprint, slot, &matches);
+            table.insert(fingerprint, slot, &colliding_hashes);
         }
         assert!(table.directory.len() <= 256, "{}", table.directory.len());
         assert_eq!(
             table.probe(fingerprint, |found| found == 2_999),
             Some(2_999)
         );
-        (0..3_000).for_each(|slot| table.remove(fingerprint, slot, &matches));
+        (0..3_000).for_each(|slot| table.remove(fingerprint, slot, &colliding_hashes));
         assert_eq!(table.len(), 0);
         assert!(table.probe(fingerprint, |_| true).is_none());
     }

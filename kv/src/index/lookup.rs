@@ -1,4 +1,5 @@
-//! Prefix lookup within a shard: walks the chain while narrowing a mask of matching lanes.
+//! Prefix lookup within a shard: walks a prompt's block hashes while narrowing a bitmask of the
+//! lanes (worker ranks) that still match.
 //!
 //! The cost depends on the number of contiguous runs and 16-block segments in the chain, not on the
 //! number of workers.

@@ -46,7 +46,8 @@ use crate::hash::{BucketDigests, BuildFoldHasher};
 pub use crate::tier::Tier;
 
 const MAX_SHARDS: usize = 1024;
-/// Lanes per shard assigned to ranks. The rest are spares for rebuilding a lane.
+/// Lanes (owner mask bits) per shard assigned to worker ranks. The rest are spares for rebuilding a
+/// rank's entries from a snapshot.
 const ASSIGNABLE_LANES: usize = 60;
 /// Shards that a lookup prefetches together.
 const PREFETCH_SHARDS: usize = 8;
@@ -111,7 +112,7 @@ pub enum IndexError {
         /// The registered incarnation.
         current: Incarnation,
     },
-    /// All lanes are taken.
+    /// The index already holds the maximum number of worker ranks.
     #[error("prefix index is at its limit of 61440 ranks")]
     TooManyWorkers,
 }
@@ -166,7 +167,7 @@ impl PrefixIndex {
                     current,
                 });
             }
-            self.retire_all(&mut registry, &id);
+            self.remove_worker_lanes(&mut registry, &id);
         }
         let owner = self.open_lane(&registry)?;
         registry.add(id.clone(), incarnation);
@@ -176,7 +177,7 @@ impl PrefixIndex {
 
     /// Removes a worker and its blocks. Returns `false` if the worker was not registered.
     pub fn remove_worker(&self, id: &WorkerId) -> bool {
-        self.retire_all(&mut self.registry.write(), id)
+        self.remove_worker_lanes(&mut self.registry.write(), id)
     }
 
     /// Removes every worker without reading the old contents, so it also recovers from an
@@ -216,15 +217,17 @@ impl PrefixIndex {
             KvEvent::Stored { .. } | KvEvent::Removed { .. } | KvEvent::Cleared => cache.tier,
         };
         let owner = self.get_or_create_owner(id, incarnation, cache.rank)?;
-        let retired = |LaneRetired| unknown_worker(id);
+        let to_index_error = |LaneRetired| unknown_worker(id);
         match event {
             KvEvent::Stored { parent, blocks } | KvEvent::OffloadStored { parent, blocks, .. } => {
-                let mut stats = self.store(owner, tier, *parent, blocks).map_err(retired)?;
+                let mut stats = self
+                    .store(owner, tier, *parent, blocks)
+                    .map_err(to_index_error)?;
                 stats.evicted = self.enforce_limit();
                 Ok(stats)
             }
             KvEvent::Removed { blocks } | KvEvent::OffloadRemoved { blocks, .. } => {
-                self.remove(owner, tier, blocks).map_err(retired)
+                self.remove(owner, tier, blocks).map_err(to_index_error)
             }
             KvEvent::Cleared | KvEvent::OffloadCleared { .. } => {
                 self.reset_cache(id, incarnation, CacheId { tier, ..cache }, &[])
@@ -390,11 +393,13 @@ impl PrefixIndex {
             let lane = shard.lane(target.lane, target.generation)?;
             Ok(lane.entries() > lane.summaries[cache.tier as usize].blocks)
         });
-        let retired = |LaneRetired| unknown_worker(id);
-        let mut stats = if uses_other_tiers.map_err(retired)? {
-            let old = self.list_blocks(owner, cache.tier, None).map_err(retired)?;
+        let to_index_error = |LaneRetired| unknown_worker(id);
+        let mut stats = if uses_other_tiers.map_err(to_index_error)? {
+            let old = self
+                .list_blocks(owner, cache.tier, None)
+                .map_err(to_index_error)?;
             self.replace(owner, cache.tier, &old, inventory)
-                .map_err(retired)?
+                .map_err(to_index_error)?
         } else {
             self.rebuild_lane(id, incarnation, cache, inventory)?
         };
@@ -415,15 +420,15 @@ impl PrefixIndex {
         let in_bucket = |hash: &&BlockHash| BucketDigests::bucket(**hash) == bucket;
         let expected: HashSet<BlockHash, BuildFoldHasher> =
             blocks.iter().filter(in_bucket).copied().collect();
-        let retired = |LaneRetired| unknown_worker(id);
+        let to_index_error = |LaneRetired| unknown_worker(id);
         let mut stale = self
             .list_blocks(owner, cache.tier, Some(bucket))
-            .map_err(retired)?;
+            .map_err(to_index_error)?;
         stale.retain(|hash| !expected.contains(hash));
         let unchained: Vec<_> = expected.into_iter().map(|hash| (None, hash)).collect();
         let mut stats = self
             .replace(owner, cache.tier, &stale, &unchained)
-            .map_err(retired)?;
+            .map_err(to_index_error)?;
         stats.evicted = self.enforce_limit();
         Ok(stats)
     }
@@ -453,7 +458,8 @@ impl PrefixIndex {
         lock.read().list_blocks(target, bucket)
     }
 
-    /// Fills a hidden lane, then swaps it with the rank's current lane.
+    /// Loads `inventory` into a spare lane that lookups cannot see, then swaps it with the rank's
+    /// current lane.
     fn rebuild_lane(
         &self,
         id: &WorkerId,
@@ -556,7 +562,7 @@ impl PrefixIndex {
     ) -> Result<ApplyStats, LaneRetired> {
         let (shard, target) = locate(owner, tier);
         let mut added = 0;
-        let stored = self.write_batched(shard, chain, |shard, rest, readers_waiting| {
+        let result = self.write_batched(shard, chain, |shard, rest, readers_waiting| {
             let written = shard.store(target, parent, rest, readers_waiting)?;
             added += written.entries;
             parent = rest[..written.blocks].last().copied();
@@ -564,7 +570,7 @@ impl PrefixIndex {
         });
         // Update once per event, because writers of all shards contend on this counter.
         self.num_entries.fetch_add(added, Ordering::Relaxed);
-        stored.map(|()| ApplyStats {
+        result.map(|()| ApplyStats {
             added,
             unchanged: chain.len() - added,
             ..ApplyStats::default()
@@ -677,7 +683,7 @@ impl PrefixIndex {
         Ok(CacheOwner::new(shard_index, lane, generation))
     }
 
-    fn retire_all(&self, registry: &mut WorkerRegistry, id: &WorkerId) -> bool {
+    fn remove_worker_lanes(&self, registry: &mut WorkerRegistry, id: &WorkerId) -> bool {
         let Some(lanes) = registry.remove(id) else {
             return false;
         };
@@ -689,14 +695,14 @@ impl PrefixIndex {
 
     fn retire(&self, owner: CacheOwner) {
         let (shard, target) = locate(owner, Tier::Device);
-        let retired = self.with_shard_mut(shard, |shard| {
+        let result = self.with_shard_mut(shard, |shard| {
             shard.lane(target.lane, target.generation)?;
             self.num_entries
                 .fetch_sub(shard.retire(target.lane), Ordering::Relaxed);
             Ok(())
         });
         // A lane that was already retired needs no cleanup.
-        retired.unwrap_or(());
+        result.unwrap_or(());
     }
 
     /// Evicts from the largest rank down to slightly under the limit, which amortizes the cost.

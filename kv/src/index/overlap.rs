@@ -20,7 +20,8 @@ pub struct CacheId {
 /// Generational handle to one rank of a worker incarnation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CacheOwner {
-    /// `shard * LANES + lane`.
+    /// Global lane number, `shard * LANES + lane`. A lane is the rank's bit in its shard's owner
+    /// masks.
     pub(super) lane: u32,
     /// Distinguishes successive owners of the lane.
     pub(super) generation: u32,
@@ -39,7 +40,7 @@ impl CacheOwner {
     }
 }
 
-/// The prefix of a chain that one owner caches, in blocks.
+/// The length of the prompt prefix that one worker rank caches, in blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Overlap {
     /// The rank that caches the prefix.

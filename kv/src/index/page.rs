@@ -41,7 +41,7 @@ pub(super) struct OffloadOwners {
     pub(super) disk: [u64; PAGE_SLOTS],
 }
 
-/// A page of block slots. Sets of slots and sets of lanes are both `u64` bitmasks.
+/// A page of block slots. Sets of slots and sets of lanes (worker ranks) are both `u64` bitmasks.
 #[derive(Debug)]
 pub(super) struct Page {
     /// A freed slot keeps its last hash.
@@ -147,17 +147,17 @@ impl Page {
             return max_len;
         }
         // Binary search for the first mismatch.
-        let mut equal = 0;
-        let mut differs = max_len - 1;
-        while differs - equal > 1 {
-            let middle = equal.midpoint(differs);
+        let mut last_match = 0;
+        let mut first_mismatch = max_len - 1;
+        while first_mismatch - last_match > 1 {
+            let middle = last_match.midpoint(first_mismatch);
             if self.hashes[offset + middle] == chain[middle] {
-                equal = middle
+                last_match = middle
             } else {
-                differs = middle
+                first_mismatch = middle
             }
         }
-        differs
+        first_mismatch
     }
 
     /// Sets the reference bits of `len` slots from `offset`.
@@ -363,10 +363,10 @@ pub(super) struct PageArena {
     /// Preallocated and recycled pages. An allocation takes as long as a whole critical section.
     spare: PageBatch,
     /// The page that new blocks go to.
-    pub(super) open: u32,
+    pub(super) open_page_id: u32,
     /// Total live slots.
     pub(super) blocks: usize,
-    opened: u32,
+    num_pages_opened: u32,
 }
 
 impl Default for PageArena {
@@ -376,9 +376,9 @@ impl Default for PageArena {
             live: Vec::new(),
             free: Vec::new(),
             spare: Vec::new(),
-            open: INVALID_ID,
+            open_page_id: INVALID_ID,
             blocks: 0,
-            opened: 0,
+            num_pages_opened: 0,
         }
     }
 }
@@ -403,10 +403,12 @@ impl PageArena {
 
     /// Appends an unowned, unlinked block.
     pub(super) fn append(&mut self, hash: BlockHash) -> SlotId {
-        if self.open == INVALID_ID || self.get(self.open).allocated as usize == PAGE_SLOTS {
+        if self.open_page_id == INVALID_ID
+            || self.get(self.open_page_id).allocated as usize == PAGE_SLOTS
+        {
             self.open_page();
         }
-        let open = self.open;
+        let open = self.open_page_id;
         let Some(page) = self.get_mut(open) else {
             return INVALID_ID;
         };
@@ -422,7 +424,7 @@ impl PageArena {
     /// Appends linked blocks at `offset`, the end of the open page. They must fit.
     #[inline]
     pub(super) fn append_run(&mut self, offset: usize, hashes: &[BlockHash]) {
-        let open = self.open;
+        let open = self.open_page_id;
         let Some(page) = self.get_mut(open).filter(|_| !hashes.is_empty()) else {
             return;
         };
@@ -437,9 +439,9 @@ impl PageArena {
 
     fn open_page(&mut self) {
         let mut page = self.spare.pop().unwrap_or_else(|| Box::new(Page::new(0)));
-        page.reset(self.opened);
-        page.prev = self.open;
-        self.opened = self.opened.wrapping_add(1);
+        page.reset(self.num_pages_opened);
+        page.prev = self.open_page_id;
+        self.num_pages_opened = self.num_pages_opened.wrapping_add(1);
         let page_id = match self.free.pop() {
             Some(page_id) => {
                 self.pages[page_id as usize] = Some(page);
@@ -451,7 +453,7 @@ impl PageArena {
                 self.pages.len() as u32 - 1
             }
         };
-        let prev = std::mem::replace(&mut self.open, page_id);
+        let prev = std::mem::replace(&mut self.open_page_id, page_id);
         match self.get_mut(prev) {
             Some(page) if page.live == 0 => self.free_page(prev),
             Some(page) => page.next = page_id,
@@ -479,7 +481,7 @@ impl PageArena {
         let freed = slots.count_ones();
         self.live[page as usize] -= freed as u8;
         self.blocks -= freed as usize;
-        if is_empty && page != self.open {
+        if is_empty && page != self.open_page_id {
             self.free_page(page);
         }
     }

@@ -45,7 +45,7 @@ pub(super) struct Shard {
     pub(super) generations: Vec<u32>,
     /// Lanes visible to lookups.
     pub(super) active: u64,
-    /// Lanes being rebuilt from an inventory.
+    /// Lanes hidden from lookups while they are rebuilt from a worker's cache snapshot.
     pub(super) hidden: u64,
     /// Retired lanes that the current sweep is clearing from the pages.
     pub(super) sweeping: u64,
@@ -80,7 +80,7 @@ pub(super) struct WriteProgress {
     pub(super) entries: usize,
 }
 
-/// The lane's generation no longer matches the caller's.
+/// Error for a stale lane handle: the rank was removed or moved to another lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct LaneRetired;
 

@@ -5,12 +5,14 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, TryLockError};
 
-/// About 30 µs: several critical sections, but less than the cost of parking and waking.
+/// Spins before a reader parks. About 30 µs: several critical sections, but less than the cost of
+/// parking and waking.
 const MAX_READ_SPINS: usize = 2_000;
-/// Covers the longest lookups. A parked writer blocks all readers until it wakes, and a reader pays
-/// for the wake-up call.
+/// Spins before a writer parks, enough to outlast the longest lookup. A parked writer blocks all
+/// readers until it wakes, and a reader pays for the wake-up call.
 const MAX_WRITE_SPINS: usize = 2_000;
-/// Long enough for spinning readers to acquire the lock, but not for parked ones.
+/// Spins for which a writer yields: enough for spinning readers to acquire the lock, but not for
+/// parked ones.
 const MAX_YIELD_SPINS: usize = 100;
 
 #[derive(Debug, Default)]

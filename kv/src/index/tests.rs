@@ -11,7 +11,7 @@ use crate::hash::{HashSeed, SetDigest, block_hashes};
 
 fn worker(index: u16) -> WorkerId {
     WorkerId {
-        node: NodeId::new("w").expect("name"),
+        node: NodeId::new("w").expect("valid node name"),
         index,
     }
 }
@@ -39,7 +39,11 @@ const INCARNATION: Incarnation = Incarnation(3);
 
 fn index_with_workers(workers: u16) -> PrefixIndex {
     let index = PrefixIndex::new(IndexLimits::default());
-    (0..workers).for_each(|w| index.add_worker(worker(w), INCARNATION).expect("added"));
+    (0..workers).for_each(|w| {
+        index
+            .add_worker(worker(w), INCARNATION)
+            .expect("add worker")
+    });
     index
 }
 
@@ -129,7 +133,7 @@ fn gap_triggers_one_resync_and_preserves_sequence_numbers() {
     apply(&reference, &events);
     let mut cursor = EventCursor::new(INCARNATION);
     let mut resyncs = 0;
-    // 4 is lost, 6 comes twice, 8 and 7 are swapped.
+    // Event 4 is lost, event 6 is duplicated, and events 7 and 8 are swapped.
     for n in [0, 1, 2, 3, 5, 6, 6, 8, 7, 9] {
         let output = cursor.accept(batch(n)).expect("same incarnation");
         resyncs += usize::from(output.resync);
@@ -181,7 +185,7 @@ fn memory_is_bounded_under_worker_churn() {
     for round in 0..400u64 {
         index
             .add_worker(worker(0), Incarnation(round))
-            .expect("added");
+            .expect("add worker");
         index
             .apply(
                 &worker(0),
@@ -228,11 +232,15 @@ fn full_index_evicts_oldest_unreferenced_blocks() {
         max_entries: limit,
         shards: 1,
     });
-    index.add_worker(worker(0), INCARNATION).expect("added");
-    index.add_worker(worker(1), INCARNATION).expect("added");
-    let quiet = chain(1, 10);
     index
-        .apply(&worker(1), INCARNATION, &stored(&quiet))
+        .add_worker(worker(0), INCARNATION)
+        .expect("add worker");
+    index
+        .add_worker(worker(1), INCARNATION)
+        .expect("add worker");
+    let idle_worker_blocks = chain(1, 10);
+    index
+        .apply(&worker(1), INCARNATION, &stored(&idle_worker_blocks))
         .expect("worker is registered");
     let hot: Vec<Vec<BlockHash>> = (10..30).map(|id| chain(id, 5)).collect();
     apply(
@@ -247,7 +255,7 @@ fn full_index_evicts_oldest_unreferenced_blocks() {
         assert_eq!(
             index.matches(&hot[id as usize % hot.len()], 1)[0].depth,
             5,
-            "hot at {id}"
+            "frequently matched chain was evicted at iteration {id}"
         );
     }
     assert_eq!(
@@ -261,7 +269,7 @@ fn full_index_evicts_oldest_unreferenced_blocks() {
         "the newest block is kept"
     );
     assert_eq!(
-        index.depth(&worker(1), &quiet),
+        index.depth(&worker(1), &idle_worker_blocks),
         10,
         "the smaller worker is unaffected"
     );
@@ -275,8 +283,8 @@ fn full_index_evicts_oldest_unreferenced_blocks() {
 #[test]
 fn entries_take_under_100_bytes_and_are_reclaimed() {
     let index = index_with_workers(3);
-    let mut worst = 0;
-    // Unshared blocks are the costliest; sizes right after the table has doubled are the worst.
+    let mut max_bytes_per_entry = 0;
+    // Memory per entry peaks with unshared blocks, right after the table doubles.
     for id in 0..60_000u32 {
         index
             .apply(
@@ -288,10 +296,11 @@ fn entries_take_under_100_bytes_and_are_reclaimed() {
             )
             .expect("worker is registered");
         if id > 10_000 && (id % 1_000 == 0 || id.next_power_of_two() * 7 / 8 == id) {
-            worst = worst.max(index.memory_bytes() / index.num_entries());
+            max_bytes_per_entry =
+                max_bytes_per_entry.max(index.memory_bytes() / index.num_entries());
         }
     }
-    assert!(worst < 100, "{worst} bytes");
+    assert!(max_bytes_per_entry < 100, "{max_bytes_per_entry} bytes");
     for w in 0..3 {
         index
             .apply(&worker(w), INCARNATION, &KvEvent::Cleared)
@@ -591,7 +600,11 @@ fn churn_preserves_matches_and_reclaims_memory() {
             .wrapping_add(1_442_695_040_888_963_407);
         (random >> 33) % bound
     };
-    (0..70).for_each(|w| index.add_worker(worker(w), INCARNATION).expect("added"));
+    (0..70).for_each(|w| {
+        index
+            .add_worker(worker(w), INCARNATION)
+            .expect("add worker")
+    });
     for round in 0..3_000 {
         let w = next(70) as u16;
         let cached = &mut naive[usize::from(w)];
@@ -679,7 +692,11 @@ fn concurrent_readers_see_consistent_depths() {
         max_entries: 1_000_000,
         shards: 2,
     });
-    (0..8).for_each(|w| index.add_worker(worker(w), INCARNATION).expect("added"));
+    (0..8).for_each(|w| {
+        index
+            .add_worker(worker(w), INCARNATION)
+            .expect("add worker")
+    });
     // Each chain fits in one write batch, so events apply atomically.
     let chains: Vec<Vec<BlockHash>> = (0..40).map(|id| chain(id, 16)).collect();
     let done = AtomicBool::new(false);
@@ -725,9 +742,9 @@ fn concurrent_readers_see_consistent_depths() {
         });
         writers
             .into_iter()
-            .for_each(|writer| writer.join().expect("a writer"));
+            .for_each(|writer| writer.join().expect("writer thread panicked"));
         done.store(true, Ordering::Relaxed);
-        reader.join().expect("a reader");
+        reader.join().expect("reader thread panicked");
     });
     index.check_invariants();
 }

@@ -1,4 +1,4 @@
-//! Two-way mapping between worker ranks and index lanes.
+//! Two-way mapping between worker ranks and lanes, their bit positions in the index's owner masks.
 
 use std::collections::HashMap;
 

@@ -46,14 +46,14 @@ impl KvLayout {
         let Err(LayoutError::Incompatible(mismatches)) = self.check_equal(remote) else {
             return LayoutCompatibility::Equal;
         };
-        let multiple = |a: u32, b: u32| a.max(b).is_multiple_of(a.min(b).max(1));
+        let one_divides_other = |a: u32, b: u32| a.max(b).is_multiple_of(a.min(b).max(1));
         let prevents_conversion = |mismatch: &LayoutMismatch| match mismatch.field {
             "layers" | "head_dim" | "dtype" => true,
             "kv_heads" => self.total_heads() != remote.total_heads(),
-            "block_size" => !multiple(self.block_size, remote.block_size),
+            "block_size" => !one_divides_other(self.block_size, remote.block_size),
             "tp_size" => {
                 self.total_heads() != remote.total_heads()
-                    || !multiple(self.tp_size, remote.tp_size)
+                    || !one_divides_other(self.tp_size, remote.tp_size)
             }
             _ => false,
         };
@@ -254,12 +254,12 @@ mod tests {
                 tokens_first.extend([0, 1, 10, 11].map(|rest| (kv + token * 20 + rest) as u8));
             }
         }
-        let read = small(ORDERS[0]);
+        let source_layout = small(ORDERS[0]);
         let as_order = |order| {
             let to = small(order);
             let mut bytes = vec![0; to.block_bytes()];
             let source = BlockView {
-                layout: &read,
+                layout: &source_layout,
                 bytes: tokens_first.as_slice(),
                 token_offset: 0,
             };
@@ -285,7 +285,7 @@ mod tests {
     }
 
     /// Builds a block with `head_dim` 1 whose keys are `token * 10 + head`. Values add 100.
-    fn digits(tokens: std::ops::Range<u8>, heads: std::ops::Range<u8>) -> Vec<u8> {
+    fn scalar_head_block(tokens: std::ops::Range<u8>, heads: std::ops::Range<u8>) -> Vec<u8> {
         let token = |kv: u8, token: u8| heads.clone().map(move |head| kv + token * 10 + head);
         [0, 100]
             .into_iter()
@@ -319,7 +319,7 @@ mod tests {
         let sizes = [1_u32, 2, 4];
         let shard_bytes = |(rank, size): (u32, u32)| {
             let heads = (4 / size) as u8;
-            digits(0..2, rank as u8 * heads..(rank as u8 + 1) * heads)
+            scalar_head_block(0..2, rank as u8 * heads..(rank as u8 + 1) * heads)
         };
         assert_eq!(shard_bytes((1, 2)), [2, 3, 12, 13, 102, 103, 112, 113]);
         assert_eq!(shard_bytes((3, 4)), [3, 13, 103, 113]);
@@ -341,7 +341,7 @@ mod tests {
                         bytes: bytes.as_mut_slice(),
                         token_offset: 0,
                     };
-                    heads += convert(&source, &mut target, 2).expect("converts");
+                    heads += convert(&source, &mut target, 2).expect("convert block");
                 }
                 assert_eq!(
                     (bytes, heads),
@@ -358,7 +358,7 @@ mod tests {
         let large = scalar_head_layout(4, 0, 1);
         let mut bytes = vec![255; large.block_bytes()];
         for first in [0, 2] {
-            let source = digits(first..first + 2, 0..4);
+            let source = scalar_head_block(first..first + 2, 0..4);
             let source = BlockView {
                 layout: &small,
                 bytes: source.as_slice(),
@@ -371,7 +371,7 @@ mod tests {
             };
             assert_eq!(convert(&source, &mut target, 2), Ok(4));
         }
-        assert_eq!(bytes, digits(0..4, 0..4));
+        assert_eq!(bytes, scalar_head_block(0..4, 0..4));
         assert_eq!(bytes[12..20], [30, 31, 32, 33, 100, 101, 102, 103]);
         for first in [0, 2] {
             let mut restored = vec![255; small.block_bytes()];
@@ -386,7 +386,7 @@ mod tests {
                 token_offset: 0,
             };
             assert_eq!(convert(&source, &mut target, 2), Ok(4));
-            assert_eq!(restored, digits(first..first + 2, 0..4));
+            assert_eq!(restored, scalar_head_block(first..first + 2, 0..4));
         }
     }
 
@@ -443,13 +443,13 @@ mod tests {
             }),
             (false, vec!["kv_heads"])
         );
-        let two = layout(ORDERS[0], 16, 0, 2);
-        let three = KvLayout {
+        let tp2_layout = layout(ORDERS[0], 16, 0, 2);
+        let tp3_layout = KvLayout {
             kv_heads: 4,
             tp_size: 3,
             ..local
         };
-        assert!(!summarize(two.compatibility(&three)).0);
+        assert!(!summarize(tp2_layout.compatibility(&tp3_layout)).0);
         assert!(
             local.differs_only_in_order(&layout(ORDERS[2], 16, 0, 1))
                 && !local.differs_only_in_order(&local)
@@ -496,7 +496,7 @@ mod tests {
                             let source = labeled_block(&from, from_first);
                             let source = BlockView { layout: &from, bytes: source.as_slice(), token_offset: begin - from_first };
                             let mut target = BlockView { layout: &to, bytes: bytes.as_mut_slice(), token_offset: begin - first };
-                            convert(&source, &mut target, end - begin).expect("converts");
+                            convert(&source, &mut target, end - begin).expect("convert block");
                         }
                     }
                     prop_assert_eq!(&bytes, &labeled_block(&to, first));

@@ -22,7 +22,7 @@ pub enum KvDtype {
     F16,
     /// bfloat16.
     Bf16,
-    /// 8 bits: 4 of exponent, 3 of mantissa.
+    /// FP8 with 4 exponent bits and 3 mantissa bits.
     F8E4m3,
 }
 
@@ -267,7 +267,7 @@ mod tests {
                 dtype: KvDtype::F32,
                 ..SMALL
             })
-            .expect_err("differs");
+            .expect_err("layouts should differ");
         assert_eq!(
             error.to_string(),
             "KV layouts differ: layers (local 30, remote 1); dtype (local F16, remote F32)"

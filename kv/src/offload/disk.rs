@@ -216,17 +216,17 @@ impl IndexLog {
         spec: &OffloadBlockSpec,
         entries: &[(BlockHash, SlotEntry)],
     ) -> io::Result<()> {
-        let new = self.dir.join("index.new");
+        let temp_path = self.dir.join("index.new");
         let path = self.dir.join("index");
         let mut bytes = Vec::with_capacity((entries.len() + 1) * RECORD_BYTES);
         bytes.extend(index_header(spec));
         entries
             .iter()
             .for_each(|(hash, stored)| bytes.extend(IndexRecord::Put(*hash, *stored).to_bytes()));
-        fs::write(&new, &bytes)?;
-        let file = OpenOptions::new().append(true).open(&new)?;
+        fs::write(&temp_path, &bytes)?;
+        let file = OpenOptions::new().append(true).open(&temp_path)?;
         file.sync_data()?;
-        fs::rename(&new, &path)?;
+        fs::rename(&temp_path, &path)?;
         self.file = Some(file);
         self.records = entries.len();
         Ok(())

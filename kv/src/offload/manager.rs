@@ -27,7 +27,7 @@ pub const MAX_WRITE_QUEUE_BYTES: usize = 64 << 20;
 /// The disk is considered unresponsive once a read has been in flight this long.
 const DISK_STALL_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// After a failed write nothing is written for this long.
+/// How long disk writes are paused after a write error.
 const WRITE_ERROR_BACKOFF: Duration = Duration::from_secs(5);
 
 /// A block to read from disk.
@@ -70,7 +70,7 @@ pub(super) struct OffloadManager {
     last_read_id: u64,
     sketch: FrequencySketch,
     pub(super) cost_model: FetchCostModel,
-    paused_until: Duration,
+    writes_paused_until: Duration,
     events: Vec<KvEvent>,
     stats: OffloadStats,
 }
@@ -94,7 +94,7 @@ impl OffloadManager {
             last_read_id: 0,
             sketch: FrequencySketch::new(blocks),
             cost_model: FetchCostModel::default(),
-            paused_until: Duration::ZERO,
+            writes_paused_until: Duration::ZERO,
             events: Vec::new(),
             stats: OffloadStats {
                 block_bytes: spec.block_bytes as u64,
@@ -289,7 +289,7 @@ impl OffloadManager {
             self.disk.touch(hash);
             return false;
         }
-        if self.write_queue.len() >= self.max_queued_writes || now < self.paused_until {
+        if self.write_queue.len() >= self.max_queued_writes || now < self.writes_paused_until {
             self.stats.disk.dropped += 1;
             return false;
         }
@@ -416,7 +416,7 @@ impl OffloadManager {
             Some(_) => {}
             None => {
                 self.disk.abort_write(job.slot);
-                self.paused_until = now + WRITE_ERROR_BACKOFF;
+                self.writes_paused_until = now + WRITE_ERROR_BACKOFF;
                 self.record_write_error();
             }
         }

@@ -34,7 +34,7 @@ impl TierReader {
         let (sender, results) = channel();
         let mut state = self.shared.lock();
         let blocks = state.manager.readable_prefix_len(chain, now);
-        if blocks == 0 || state.stop {
+        if blocks == 0 || state.is_stopping {
             return None;
         }
         state.manager.record_access(&chain[..blocks]);

@@ -25,7 +25,7 @@ use super::{
 use crate::events::KvEvent;
 use crate::tier::Tier;
 
-/// A single reader would leave the disk idle between reads.
+/// Number of disk reader threads. A single reader would leave the disk idle between reads.
 const READER_THREADS: usize = 4;
 
 /// How long `drop` waits for the I/O threads, which keep the directory locked.
@@ -37,8 +37,8 @@ pub(super) const STREAM_ID_BIT: u64 = 1 << 63;
 #[derive(Debug)]
 pub(super) struct StoreState {
     pub(super) manager: OffloadManager,
-    pub(super) stop: bool,
-    threads: usize,
+    pub(super) is_stopping: bool,
+    running_threads: usize,
     thread_panicked: bool,
     /// Result channels of open [`TierReader`] streams.
     pub(super) streams: HashMap<FetchId, Sender<FetchResult>>,
@@ -83,8 +83,8 @@ impl OffloadStore {
         };
         let state = StoreState {
             manager: OffloadManager::new(spec, options.host_bytes, disk_slots),
-            stop: false,
-            threads: 0,
+            is_stopping: false,
+            running_threads: 0,
             thread_panicked: false,
             streams: HashMap::new(),
             last_stream_id: 0,
@@ -114,7 +114,7 @@ impl OffloadStore {
     fn start_threads(&self) {
         let start = |name: String, run: Box<dyn FnOnce(&SharedStore) + Send>| {
             let shared = Arc::clone(&self.shared);
-            shared.lock().threads += 1;
+            shared.lock().running_threads += 1;
             let guarded = move || {
                 let guard = ThreadGuard(shared);
                 run(&guard.0);
@@ -298,14 +298,17 @@ impl OffloadStore {
 impl Drop for OffloadStore {
     fn drop(&mut self) {
         let mut state = self.shared.lock();
-        state.stop = true;
+        state.is_stopping = true;
         // Dropping the senders ends all open streams.
         state.streams.clear();
         drop(state);
         self.shared.read_ready.notify_all();
         self.shared.write_ready.notify_all();
         let deadline = self.now() + SHUTDOWN_TIMEOUT;
-        if !self.shared.wait_until(deadline, |state| state.threads == 0) {
+        if !self
+            .shared
+            .wait_until(deadline, |state| state.running_threads == 0)
+        {
             tracing::warn!("disk tier I/O threads did not stop in time; detaching them");
         } else if let Some(disk) = &self.shared.disk {
             // Unlock explicitly, because an exiting thread may briefly keep the lock file open.
@@ -320,7 +323,7 @@ struct ThreadGuard(Arc<SharedStore>);
 impl Drop for ThreadGuard {
     fn drop(&mut self) {
         let mut state = self.0.lock();
-        state.threads -= 1;
+        state.running_threads -= 1;
         state.thread_panicked |= thread::panicking();
         drop(state);
         self.0.progress.notify_all();
@@ -369,7 +372,7 @@ fn read_loop(shared: &SharedStore, results: &Sender<FetchResult>) {
     loop {
         let mut state = shared.lock();
         let job = loop {
-            if state.stop {
+            if state.is_stopping {
                 return;
             }
             if let Some(job) = state.manager.next_read(shared.now()) {
@@ -408,7 +411,7 @@ fn write_loop(shared: &SharedStore) {
     loop {
         let mut state = shared.lock();
         let job = loop {
-            if state.stop {
+            if state.is_stopping {
                 return;
             }
             if let Some(job) = state.manager.next_write() {

@@ -372,7 +372,7 @@ mod tests {
         let sketch = FrequencySketch::new(4);
         let mut slots = TierSlots::new(1);
         put(&mut slots, 1, &sketch);
-        let pinned = slots.pin(block(1)).expect("stored");
+        let pinned = slots.pin(block(1)).expect("block is stored");
         assert_eq!(put(&mut slots, 2, &sketch), SlotAllocation::Rejected);
         assert!(slots.remove(block(1)));
         assert_eq!(

@@ -5,9 +5,13 @@ use serde::{Deserialize, Serialize};
 /// Index of a block in KV memory, less than the pool size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct BlockSlot(pub u32);
+pub struct BlockId(pub u32);
 
-/// Lifecycle of a block: `free → filling → ready → pinned(n) → evicting → free`.
+/// Lifecycle of a block.
+///
+/// A block is allocated (`Free → Filling`), then committed (`Filling → Ready`) or abandoned
+/// (`Filling → Free`). A cached block alternates between `Ready` and `Pinned`. Only an unpinned
+/// block can be evicted (`Ready → Evicting → Free`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BlockState {
     /// Unallocated.

@@ -3,18 +3,19 @@
 use starling_ids::{BlockHash, TokenId};
 
 use super::block_state::{BlockCounts, BlockTransition};
-use super::{Block, BlockPool, BlockSlot, BlockState};
+use super::{Block, BlockId, BlockPool, BlockState};
 use crate::events::KvEvent;
 use crate::hash::SetDigest;
 
-/// Maximum pool turnovers by which cache hits can delay a block's eviction.
+/// Maximum eviction delay that cache hits can earn, in turnovers. One turnover is as many block
+/// releases as the pool has blocks.
 const MAX_BONUS_TURNOVERS: u32 = 3;
 
-/// A block evicted by an allocation. Its data is valid until the slot's new owner overwrites it.
+/// A block evicted by an allocation. Its data is valid until the block's new owner overwrites it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EvictedBlock {
-    /// The slot that still contains the data.
-    pub slot: BlockSlot,
+    /// ID of the block, which still contains the evicted data.
+    pub block_id: BlockId,
     /// Chained block hash.
     pub hash: BlockHash,
     /// Parent hash; `None` for a root block.
@@ -39,30 +40,30 @@ impl BlockPool {
     }
 
     /// Evicts the next leaf and records it for offloading.
-    pub(super) fn evict_for_allocation(&mut self) -> Option<BlockSlot> {
-        let (_, slot) = self.evictable.first().copied()?;
+    pub(super) fn evict_for_allocation(&mut self) -> Option<BlockId> {
+        let (_, block_id) = self.evictable.first().copied()?;
         if self.evicted.is_some()
-            && let Some(hash) = self.hash_of(slot)
-            && let Some((parent, tokens)) = self.content(slot)
+            && let Some(hash) = self.hash_of(block_id)
+            && let Some((parent, tokens)) = self.content(block_id)
         {
             let evicted = EvictedBlock {
-                slot,
+                block_id,
                 hash,
                 parent,
                 tokens: tokens.into(),
             };
             self.evicted.get_or_insert_default().push(evicted);
         }
-        self.evict(slot);
-        Some(slot)
+        self.evict(block_id);
+        Some(block_id)
     }
 
     /// Evicts all unpinned blocks. Emits a single `Cleared` event if the cache ends up empty.
     pub fn clear(&mut self) {
         let cached_before = self.cached.len();
         let events = self.events.len();
-        while let Some(&(_, slot)) = self.evictable.first() {
-            self.evict(slot);
+        while let Some(&(_, block_id)) = self.evictable.first() {
+            self.evict(block_id);
         }
         if cached_before > 0 && self.cached.is_empty() {
             // `Cleared` supersedes the removals just emitted.
@@ -72,20 +73,20 @@ impl BlockPool {
     }
 
     /// Evicts the block if it is an unpinned leaf, and returns whether it was.
-    pub fn try_evict(&mut self, slot: BlockSlot) -> bool {
-        let block = self.blocks.get(slot.0 as usize);
+    pub fn try_evict(&mut self, block_id: BlockId) -> bool {
+        let block = self.blocks.get(block_id.0 as usize);
         let is_leaf = block.is_some_and(Block::is_unpinned_leaf);
         if is_leaf {
-            self.evict(slot);
+            self.evict(block_id);
         }
         is_leaf
     }
 
-    /// Ready → evicting → free.
-    pub(super) fn evict(&mut self, slot: BlockSlot) {
-        self.unmark_evictable(slot);
-        self.transition(slot, BlockTransition::Evict);
-        let block = &mut self.blocks[slot.0 as usize];
+    /// Removes an unpinned leaf from the prefix cache and frees it.
+    pub(super) fn evict(&mut self, block_id: BlockId) {
+        self.unmark_evictable(block_id);
+        self.transition(block_id, BlockTransition::Evict);
+        let block = &mut self.blocks[block_id.0 as usize];
         let hash = block.hash.take();
         let parent = block.parent.take();
         if let Some(hash) = hash {
@@ -97,8 +98,8 @@ impl BlockPool {
             self.blocks[parent.0 as usize].children -= 1;
             self.mark_evictable(parent);
         }
-        self.transition(slot, BlockTransition::Clear);
-        self.free.push(slot);
+        self.transition(block_id, BlockTransition::Clear);
+        self.free.push(block_id);
     }
 
     /// Last-use time plus one pool turnover per doubling of hits. The lowest key is evicted first.
@@ -109,18 +110,18 @@ impl BlockPool {
     }
 
     /// Adds the block to the eviction order if it is an unpinned leaf.
-    pub(super) fn mark_evictable(&mut self, slot: BlockSlot) {
-        if let Some(block) = self.blocks.get(slot.0 as usize)
+    pub(super) fn mark_evictable(&mut self, block_id: BlockId) {
+        if let Some(block) = self.blocks.get(block_id.0 as usize)
             && block.is_unpinned_leaf()
         {
-            self.evictable.insert((self.eviction_key(block), slot));
+            self.evictable.insert((self.eviction_key(block), block_id));
         }
     }
 
     /// Must be called before changing a block's state, children, hits or last-use time.
-    pub(super) fn unmark_evictable(&mut self, slot: BlockSlot) {
-        if let Some(block) = self.blocks.get(slot.0 as usize) {
-            self.evictable.remove(&(self.eviction_key(block), slot));
+    pub(super) fn unmark_evictable(&mut self, block_id: BlockId) {
+        if let Some(block) = self.blocks.get(block_id.0 as usize) {
+            self.evictable.remove(&(self.eviction_key(block), block_id));
         }
     }
 
@@ -174,7 +175,7 @@ impl BlockPool {
             leaves += usize::from(is_leaf);
             let listed = self
                 .evictable
-                .contains(&(self.eviction_key(block), BlockSlot(index as u32)));
+                .contains(&(self.eviction_key(block), BlockId(index as u32)));
             check_equal("eviction order entry", listed.into(), is_leaf.into())?;
             let parent_unpinned = block
                 .parent

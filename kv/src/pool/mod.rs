@@ -1,12 +1,13 @@
 //! Reference-counted KV block pool with prefix caching.
 //!
-//! The pool manages slot indices only, at O(log n) per block. A block has either one writer or any
-//! number of readers, and cache hits are verified against the parent and tokens. A sequence pins
-//! its whole prefix and only leaves are evicted, so cached chains never have gaps.
+//! The pool manages block IDs only, not KV data, at O(log n) per block. A block has either one
+//! writer or any number of readers, and cache hits are verified against the parent and tokens. A
+//! sequence pins its whole prefix and only leaves are evicted, so cached chains never have gaps.
 //!
-//! Eviction is LRU with a frequency bonus. A block's last use is advanced by one pool turnover for
-//! its first cache hit and one more per doubling of hits, up to three. This resists scans of
-//! one-off prompts while letting past popularity expire.
+//! Eviction is LRU with a frequency bonus, measured in *turnovers*: the time it takes to release as
+//! many blocks as the pool holds. A block's last use is advanced by one turnover for its first
+//! cache hit and one more per doubling of hits, up to three. This resists scans of one-off prompts
+//! while letting past popularity expire.
 
 mod block_state;
 mod eviction;
@@ -22,7 +23,7 @@ mod tests;
 use std::collections::{BTreeSet, HashMap};
 
 use block_state::BlockTransition;
-pub use block_state::{BlockCounts, BlockSlot, BlockState};
+pub use block_state::{BlockCounts, BlockId, BlockState};
 pub use eviction::EvictedBlock;
 pub use release_queue::ReleaseQueue;
 use starling_ids::{BlockHash, TokenId};
@@ -35,8 +36,8 @@ use crate::hash::{BuildFoldHasher, SetDigest};
 pub struct BlockKey<'a> {
     /// Chained block hash.
     pub hash: BlockHash,
-    /// Slot of the parent block; `None` for a root block.
-    pub parent: Option<BlockSlot>,
+    /// ID of the parent block; `None` for a root block.
+    pub parent: Option<BlockId>,
     /// Exactly one block of tokens.
     pub tokens: &'a [TokenId],
 }
@@ -46,9 +47,9 @@ pub struct BlockKey<'a> {
 pub enum CommitOutcome {
     /// The block is now cached and pinned once for its writer.
     Stored,
-    /// An identical block was already cached and is now pinned for the writer, whose own slot was
+    /// An identical block was already cached and is now pinned for the writer, whose own block was
     /// freed.
-    Shared(BlockSlot),
+    Shared(BlockId),
     /// The block stays private to its writer because of a hash collision or an invalid key.
     Private,
 }
@@ -57,7 +58,7 @@ pub enum CommitOutcome {
 struct Block {
     state: BlockState,
     hash: Option<BlockHash>,
-    parent: Option<BlockSlot>,
+    parent: Option<BlockId>,
     /// Number of cached children.
     children: u32,
     /// Number of ancestors.
@@ -79,12 +80,12 @@ impl Block {
 pub struct BlockPool {
     block_size: usize,
     blocks: Vec<Block>,
-    /// `block_size` token IDs per slot.
+    /// `block_size` token IDs per block.
     tokens: Vec<TokenId>,
-    free: Vec<BlockSlot>,
-    cached: HashMap<BlockHash, BlockSlot, BuildFoldHasher>,
+    free: Vec<BlockId>,
+    cached: HashMap<BlockHash, BlockId, BuildFoldHasher>,
     /// Unpinned leaves, in eviction order.
-    evictable: BTreeSet<(u64, BlockSlot)>,
+    evictable: BTreeSet<(u64, BlockId)>,
     counts: BlockCounts,
     /// Logical clock: the number of blocks released so far.
     tick: u64,
@@ -111,8 +112,8 @@ impl BlockPool {
             block_size,
             blocks: vec![empty; blocks as usize],
             tokens: vec![0; blocks as usize * block_size],
-            // The lowest slot is handed out first.
-            free: (0..blocks).rev().map(BlockSlot).collect(),
+            // The lowest block ID is allocated first.
+            free: (0..blocks).rev().map(BlockId).collect(),
             cached: HashMap::default(),
             evictable: BTreeSet::new(),
             counts: BlockCounts {
@@ -146,80 +147,80 @@ impl BlockPool {
         self.digest
     }
 
-    /// The state of a block; `Free` for a slot outside the pool.
-    pub fn state(&self, slot: BlockSlot) -> BlockState {
+    /// Returns the state of a block, or `Free` if the ID is out of range.
+    pub fn state(&self, block_id: BlockId) -> BlockState {
         self.blocks
-            .get(slot.0 as usize)
+            .get(block_id.0 as usize)
             .map_or(BlockState::Free, |block| block.state)
     }
 
     /// Finds a cached block, verifying its parent and tokens as well as its hash.
-    pub fn find(&self, key: BlockKey<'_>) -> Option<BlockSlot> {
-        self.slot_of(key.hash)
-            .filter(|slot| self.matches_key(*slot, key))
+    pub fn find(&self, key: BlockKey<'_>) -> Option<BlockId> {
+        self.find_by_hash(key.hash)
+            .filter(|block_id| self.matches_key(*block_id, key))
     }
 
-    /// Returns the slots of the longest cached prefix of `tokens` without pinning them.
+    /// Returns the block IDs of the longest cached prefix of `tokens` without pinning them.
     ///
     /// `hashes` are the block hashes of `tokens` and limit the match length.
-    pub fn match_prefix(&self, hashes: &[BlockHash], tokens: &[TokenId]) -> Vec<BlockSlot> {
-        let mut slots = Vec::new();
+    pub fn match_prefix(&self, hashes: &[BlockHash], tokens: &[TokenId]) -> Vec<BlockId> {
+        let mut block_ids = Vec::new();
         let mut parent = None;
         for (hash, tokens) in hashes.iter().zip(tokens.chunks_exact(self.block_size)) {
-            let Some(slot) = self.find(BlockKey {
+            let Some(block_id) = self.find(BlockKey {
                 hash: *hash,
                 parent,
                 tokens,
             }) else {
                 break;
             };
-            slots.push(slot);
-            parent = Some(slot);
+            block_ids.push(block_id);
+            parent = Some(block_id);
         }
-        slots
+        block_ids
     }
 
     /// Looks up a cached block by hash alone.
-    pub fn slot_of(&self, hash: BlockHash) -> Option<BlockSlot> {
+    pub fn find_by_hash(&self, hash: BlockHash) -> Option<BlockId> {
         self.cached.get(&hash).copied()
     }
 
-    /// Returns a block's parent hash and tokens, or `None` if the slot is not cached.
-    pub fn content(&self, slot: BlockSlot) -> Option<(Option<BlockHash>, &[TokenId])> {
-        let block = self.blocks.get(slot.0 as usize)?;
+    /// Returns a block's parent hash and tokens, or `None` if the block is not cached.
+    pub fn content(&self, block_id: BlockId) -> Option<(Option<BlockHash>, &[TokenId])> {
+        let block = self.blocks.get(block_id.0 as usize)?;
         block.hash?;
         let parent = block.parent.and_then(|parent| self.hash_of(parent));
-        Some((parent, self.tokens_of(slot)))
+        Some((parent, self.tokens_of(block_id)))
     }
 
     /// Pins a cached block and counts a hit. Chains must be pinned root first.
-    pub fn pin(&mut self, slot: BlockSlot) {
-        self.unmark_evictable(slot);
-        self.transition(slot, BlockTransition::Pin);
-        if let Some(block) = self.blocks.get_mut(slot.0 as usize) {
+    pub fn pin(&mut self, block_id: BlockId) {
+        self.unmark_evictable(block_id);
+        self.transition(block_id, BlockTransition::Pin);
+        if let Some(block) = self.blocks.get_mut(block_id.0 as usize) {
             block.hits = block.hits.saturating_add(1);
         }
     }
 
     /// Allocates a block for writing, evicting a leaf if needed. Returns `None` if all are in use.
-    pub fn allocate(&mut self) -> Option<BlockSlot> {
+    pub fn allocate(&mut self) -> Option<BlockId> {
         if self.free.is_empty() {
             self.evict_for_allocation()?;
         }
-        let slot = self.free.pop()?;
-        self.transition(slot, BlockTransition::Allocate);
-        Some(slot)
+        let block_id = self.free.pop()?;
+        self.transition(block_id, BlockTransition::Allocate);
+        Some(block_id)
     }
 
     /// Adds a fully written block to the prefix cache. Its parent must be cached and pinned by the
     /// writer.
-    pub fn commit(&mut self, slot: BlockSlot, key: BlockKey<'_>) -> CommitOutcome {
+    pub fn commit(&mut self, block_id: BlockId, key: BlockKey<'_>) -> CommitOutcome {
         let parent_cached = key
             .parent
             .is_none_or(|parent| self.hash_of(parent).is_some());
         if key.tokens.len() != self.block_size
             || !parent_cached
-            || self.state(slot) != BlockState::Filling
+            || self.state(block_id) != BlockState::Filling
         {
             return CommitOutcome::Private;
         }
@@ -228,35 +229,35 @@ impl BlockPool {
                 return CommitOutcome::Private;
             }
             self.pin(existing);
-            self.release(slot);
+            self.release(block_id);
             return CommitOutcome::Shared(existing);
         }
-        self.register(slot, key);
-        self.transition(slot, BlockTransition::Pin);
+        self.register(block_id, key);
+        self.transition(block_id, BlockTransition::Pin);
         CommitOutcome::Stored
     }
 
     /// Releases one reference: frees an uncommitted block or unpins a cached one.
-    pub fn release(&mut self, slot: BlockSlot) {
+    pub fn release(&mut self, block_id: BlockId) {
         self.tick += 1;
-        self.release_ref(slot);
+        self.release_ref(block_id);
     }
 
     /// Releases a sequence's blocks, given root first, with the same last-use time.
-    pub fn release_all(&mut self, slots: &[BlockSlot]) {
-        self.tick += slots.len().max(1) as u64;
-        for slot in slots.iter().rev() {
-            self.release_ref(*slot);
+    pub fn release_all(&mut self, block_ids: &[BlockId]) {
+        self.tick += block_ids.len().max(1) as u64;
+        for block_id in block_ids.iter().rev() {
+            self.release_ref(*block_id);
         }
     }
 
     /// Like [`BlockPool::release_all`], but also evicts unshared blocks because their data may be
     /// invalid.
-    pub fn discard_all(&mut self, slots: &[BlockSlot]) {
-        self.tick += slots.len().max(1) as u64;
-        for slot in slots.iter().rev() {
-            self.release_ref(*slot);
-            self.try_evict(*slot);
+    pub fn discard_all(&mut self, block_ids: &[BlockId]) {
+        self.tick += block_ids.len().max(1) as u64;
+        for block_id in block_ids.iter().rev() {
+            self.release_ref(*block_id);
+            self.try_evict(*block_id);
         }
     }
 
@@ -277,36 +278,36 @@ impl BlockPool {
         std::mem::take(&mut self.events)
     }
 
-    fn release_ref(&mut self, slot: BlockSlot) {
-        if self.state(slot) == BlockState::Filling {
-            self.transition(slot, BlockTransition::Abandon);
-            self.free.push(slot);
+    fn release_ref(&mut self, block_id: BlockId) {
+        if self.state(block_id) == BlockState::Filling {
+            self.transition(block_id, BlockTransition::Abandon);
+            self.free.push(block_id);
             return;
         }
-        self.transition(slot, BlockTransition::Unpin);
-        if let Some(block) = self.blocks.get_mut(slot.0 as usize) {
+        self.transition(block_id, BlockTransition::Unpin);
+        if let Some(block) = self.blocks.get_mut(block_id.0 as usize) {
             block.last_used = self.tick;
         }
-        self.mark_evictable(slot);
+        self.mark_evictable(block_id);
     }
 
     /// Caches a block under its hash. The caller must then pin it or mark it evictable.
-    fn register(&mut self, slot: BlockSlot, key: BlockKey<'_>) {
-        self.transition(slot, BlockTransition::Commit);
+    fn register(&mut self, block_id: BlockId, key: BlockKey<'_>) {
+        self.transition(block_id, BlockTransition::Commit);
         let depth = key.parent.map_or(0, |parent| {
             self.unmark_evictable(parent);
             let parent = &mut self.blocks[parent.0 as usize];
             parent.children += 1;
             parent.depth + 1
         });
-        let block = &mut self.blocks[slot.0 as usize];
+        let block = &mut self.blocks[block_id.0 as usize];
         block.hash = Some(key.hash);
         block.parent = key.parent;
         block.depth = depth;
         block.hits = 0;
-        let offset = slot.0 as usize * self.block_size;
+        let offset = block_id.0 as usize * self.block_size;
         self.tokens[offset..offset + self.block_size].copy_from_slice(key.tokens);
-        self.cached.insert(key.hash, slot);
+        self.cached.insert(key.hash, block_id);
         self.digest.toggle(key.hash);
         self.emit_stored(key.parent.and_then(|parent| self.hash_of(parent)), key.hash);
     }
@@ -325,30 +326,31 @@ impl BlockPool {
         }
     }
 
-    fn matches_key(&self, slot: BlockSlot, key: BlockKey<'_>) -> bool {
-        self.blocks[slot.0 as usize].parent == key.parent && self.tokens_of(slot) == key.tokens
+    fn matches_key(&self, block_id: BlockId, key: BlockKey<'_>) -> bool {
+        self.blocks[block_id.0 as usize].parent == key.parent
+            && self.tokens_of(block_id) == key.tokens
     }
 
-    fn hash_of(&self, slot: BlockSlot) -> Option<BlockHash> {
-        self.blocks.get(slot.0 as usize)?.hash
+    fn hash_of(&self, block_id: BlockId) -> Option<BlockHash> {
+        self.blocks.get(block_id.0 as usize)?.hash
     }
 
-    fn tokens_of(&self, slot: BlockSlot) -> &[TokenId] {
-        let offset = slot.0 as usize * self.block_size;
+    fn tokens_of(&self, block_id: BlockId) -> &[TokenId] {
+        let offset = block_id.0 as usize * self.block_size;
         &self.tokens[offset..offset + self.block_size]
     }
 
     /// Applies a state transition. Release builds ignore invalid ones, because leaking a block is
     /// safer than giving it two owners.
-    fn transition(&mut self, slot: BlockSlot, transition: BlockTransition) {
-        let Some(block) = self.blocks.get_mut(slot.0 as usize) else {
+    fn transition(&mut self, block_id: BlockId, transition: BlockTransition) {
+        let Some(block) = self.blocks.get_mut(block_id.0 as usize) else {
             return;
         };
         let Some(next) = block.state.next_state(transition) else {
             debug_assert!(
                 false,
                 "{transition:?} of block {} in state {:?}",
-                slot.0, block.state
+                block_id.0, block.state
             );
             return;
         };

@@ -3,24 +3,24 @@
 //! Each release is delivered exactly once, and the length is bounded by the outstanding pins and
 //! reservations. Primitives come from [`super::sync`] so that loom can model-check this file.
 
-use super::BlockSlot;
+use super::BlockId;
 use super::sync::{AtomicBool, Mutex, MutexGuard, Ordering, PoisonError};
 
-/// Multi-producer, single-consumer queue of released block slots.
+/// Multi-producer, single-consumer queue of released block IDs.
 #[derive(Debug, Default)]
 pub struct ReleaseQueue {
-    released: Mutex<Vec<BlockSlot>>,
-    /// Set after each push, so a consumer that sees the flag also sees the slots.
+    released: Mutex<Vec<BlockId>>,
+    /// Set after each push, so a consumer that sees the flag also sees the block IDs.
     has_pending: AtomicBool,
 }
 
 impl ReleaseQueue {
-    /// Enqueues `slots`, then calls `wake`. A `take` that follows the wake-up sees them.
-    pub fn push(&self, slots: &[BlockSlot], wake: impl FnOnce()) {
-        if slots.is_empty() {
+    /// Enqueues the block IDs, then calls `wake`. A `take` that follows the wake-up sees them.
+    pub fn push(&self, block_ids: &[BlockId], wake: impl FnOnce()) {
+        if block_ids.is_empty() {
             return;
         }
-        self.lock().extend_from_slice(slots);
+        self.lock().extend_from_slice(block_ids);
         // Both sides use a read-modify-write, so no push is lost between the consumer's check and
         // reset.
         self.has_pending.swap(true, Ordering::Release);
@@ -28,7 +28,7 @@ impl ReleaseQueue {
     }
 
     /// Drains the queue, keeping duplicates. Does not lock if the queue is empty.
-    pub fn take(&self) -> Vec<BlockSlot> {
+    pub fn take(&self) -> Vec<BlockId> {
         if self.has_pending.swap(false, Ordering::Acquire) {
             std::mem::take(&mut *self.lock())
         } else {
@@ -36,7 +36,7 @@ impl ReleaseQueue {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Vec<BlockSlot>> {
+    fn lock(&self) -> MutexGuard<'_, Vec<BlockId>> {
         // A panic during a push leaves the vector valid.
         self.released.lock().unwrap_or_else(PoisonError::into_inner)
     }

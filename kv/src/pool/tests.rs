@@ -8,28 +8,28 @@ use crate::hash::{HashSeed, block_hashes};
 const BLOCK_SIZE: usize = 4;
 
 /// Runs one sequence through the pool as a scheduler would; `None` when blocks ran out.
-fn run_sequence(pool: &mut BlockPool, tokens: &[TokenId]) -> Option<(usize, Vec<BlockSlot>)> {
+fn run_sequence(pool: &mut BlockPool, tokens: &[TokenId]) -> Option<(usize, Vec<BlockId>)> {
     let hashes = block_hashes(HashSeed(1), tokens, BLOCK_SIZE);
-    let mut slots = pool.match_prefix(&hashes, tokens);
-    let matched = slots.len();
-    slots.iter().for_each(|slot| pool.pin(*slot));
+    let mut block_ids = pool.match_prefix(&hashes, tokens);
+    let matched = block_ids.len();
+    block_ids.iter().for_each(|block_id| pool.pin(*block_id));
     for (index, hash) in hashes.iter().enumerate().skip(matched) {
-        let Some(slot) = pool.allocate() else {
-            pool.release_all(&slots);
+        let Some(block_id) = pool.allocate() else {
+            pool.release_all(&block_ids);
             return None;
         };
-        let parent = index.checked_sub(1).map(|previous| slots[previous]);
+        let parent = index.checked_sub(1).map(|previous| block_ids[previous]);
         let key = BlockKey {
             hash: *hash,
             parent,
             tokens: &tokens[index * BLOCK_SIZE..(index + 1) * BLOCK_SIZE],
         };
-        slots.push(match pool.commit(slot, key) {
+        block_ids.push(match pool.commit(block_id, key) {
             CommitOutcome::Shared(other) => other,
-            CommitOutcome::Stored | CommitOutcome::Private => slot,
+            CommitOutcome::Stored | CommitOutcome::Private => block_id,
         });
     }
-    Some((matched, slots))
+    Some((matched, block_ids))
 }
 
 #[test]
@@ -59,8 +59,8 @@ fn chain_emits_one_event_and_is_evicted_tail_first() {
     let mut pool = BlockPool::new(3, BLOCK_SIZE);
     let tokens: Vec<TokenId> = (0..12).collect();
     let hashes = block_hashes(HashSeed(1), &tokens, BLOCK_SIZE);
-    let (_, slots) = run_sequence(&mut pool, &tokens).expect("pool has capacity");
-    pool.release_all(&slots);
+    let (_, block_ids) = run_sequence(&mut pool, &tokens).expect("pool has capacity");
+    pool.release_all(&block_ids);
     assert_eq!(
         pool.take_events(),
         [KvEvent::Stored {
@@ -68,15 +68,15 @@ fn chain_emits_one_event_and_is_evicted_tail_first() {
             blocks: hashes.clone()
         }]
     );
-    let slot = pool.allocate().expect("evicts");
-    assert_eq!(slot, slots[2]);
+    let block_id = pool.allocate().expect("allocation evicts a cached block");
+    assert_eq!(block_id, block_ids[2]);
     assert_eq!(
         pool.take_events(),
         [KvEvent::Removed {
             blocks: vec![hashes[2]]
         }]
     );
-    pool.release(slot);
+    pool.release(block_id);
     assert_eq!(pool.match_prefix(&hashes, &tokens).len(), 2);
     pool.clear();
     assert_eq!(pool.take_events(), [KvEvent::Cleared]);
@@ -89,11 +89,11 @@ fn evictions_are_recorded_only_when_tracked() {
     let hashes = block_hashes(HashSeed(1), &tokens, BLOCK_SIZE);
     let mut pool = BlockPool::new(2, BLOCK_SIZE);
     for tracking in [false, true] {
-        let (_, slots) = run_sequence(&mut pool, &tokens).expect("pool has capacity");
-        pool.release_all(&slots);
-        let slot = pool.allocate().expect("evicts");
+        let (_, block_ids) = run_sequence(&mut pool, &tokens).expect("pool has capacity");
+        pool.release_all(&block_ids);
+        let block_id = pool.allocate().expect("allocation evicts a cached block");
         let expected = EvictedBlock {
-            slot,
+            block_id,
             hash: hashes[1],
             parent: Some(hashes[0]),
             tokens: tokens[4..].into(),
@@ -102,11 +102,11 @@ fn evictions_are_recorded_only_when_tracked() {
             pool.take_evicted(),
             if tracking { vec![expected] } else { vec![] }
         );
-        pool.release(slot);
+        pool.release(block_id);
         // Cleared and discarded blocks are not recorded for offloading.
         pool.clear();
-        let (_, slots) = run_sequence(&mut pool, &tokens).expect("pool has capacity");
-        pool.discard_all(&slots);
+        let (_, block_ids) = run_sequence(&mut pool, &tokens).expect("pool has capacity");
+        pool.discard_all(&block_ids);
         assert!(pool.take_evicted().is_empty());
         pool.track_evictions();
     }
@@ -116,8 +116,8 @@ fn evictions_are_recorded_only_when_tracked() {
 /// Runs and releases a two-block prompt unique to `id`.
 fn run_unique_prompt(pool: &mut BlockPool, id: u32) {
     let tokens: Vec<TokenId> = (0..8).map(|offset| 1_000 + id * 8 + offset).collect();
-    let (_, slots) = run_sequence(pool, &tokens).expect("pool has capacity");
-    pool.release_all(&slots);
+    let (_, block_ids) = run_sequence(pool, &tokens).expect("pool has capacity");
+    pool.release_all(&block_ids);
 }
 
 #[test]
@@ -127,8 +127,8 @@ fn cache_hits_delay_eviction_by_up_to_three_turnovers() {
     for (hits, expected_turnovers) in [(0, 0), (1, 1), (3, 2), (7, 3), (1_000, 3)] {
         let mut pool = BlockPool::new(16, BLOCK_SIZE);
         for _ in 0..=hits {
-            let (_, slots) = run_sequence(&mut pool, &tokens).expect("pool has capacity");
-            pool.release_all(&slots);
+            let (_, block_ids) = run_sequence(&mut pool, &tokens).expect("pool has capacity");
+            pool.release_all(&block_ids);
         }
         // Eight prompts make one pool turnover. The first turnover only uses up free blocks.
         let mut turnovers = 0;
@@ -148,10 +148,10 @@ fn cache_hits_delay_eviction_by_up_to_three_turnovers() {
 fn hash_collision_is_a_miss() {
     let mut pool = BlockPool::new(4, BLOCK_SIZE);
     let hash = BlockHash(7);
-    let slot = pool.allocate().expect("free");
+    let block_id = pool.allocate().expect("pool has a free block");
     assert_eq!(
         pool.commit(
-            slot,
+            block_id,
             BlockKey {
                 hash,
                 parent: None,
@@ -171,12 +171,12 @@ fn hash_collision_is_a_miss() {
     assert_eq!(
         pool.find(BlockKey {
             hash,
-            parent: Some(slot),
+            parent: Some(block_id),
             tokens: &[1, 2, 3, 4]
         }),
         None
     );
-    let other = pool.allocate().expect("free");
+    let other = pool.allocate().expect("pool has a free block");
     assert_eq!(
         pool.commit(
             other,
@@ -190,16 +190,16 @@ fn hash_collision_is_a_miss() {
     );
     assert_eq!(pool.state(other), BlockState::Filling);
     pool.release(other);
-    pool.release(slot);
+    pool.release(block_id);
     pool.check_invariants().expect("invariants hold");
 }
 
 #[test]
 fn discarded_blocks_are_not_kept() {
     let mut pool = BlockPool::new(4, BLOCK_SIZE);
-    let (_, slots) = run_sequence(&mut pool, &[1; 8]).expect("pool has capacity");
+    let (_, block_ids) = run_sequence(&mut pool, &[1; 8]).expect("pool has capacity");
     let (_, shared) = run_sequence(&mut pool, &[1; 4]).expect("pool has capacity");
-    pool.discard_all(&slots);
+    pool.discard_all(&block_ids);
     assert_eq!(
         pool.counts(),
         BlockCounts {
@@ -220,11 +220,11 @@ fn release_queue_delivers_each_slot_once() {
         for thread in 0..3_u32 {
             let queue = &queue;
             scope.spawn(move || {
-                (0..20).for_each(|offset| queue.push(&[BlockSlot(thread * 20 + offset)], || ()))
+                (0..20).for_each(|offset| queue.push(&[BlockId(thread * 20 + offset)], || ()))
             });
         }
         while released.len() < 60 {
-            released.extend(queue.take().into_iter().map(|slot| slot.0));
+            released.extend(queue.take().into_iter().map(|block_id| block_id.0));
             std::thread::yield_now();
         }
     });
@@ -241,11 +241,11 @@ proptest! {
         steps in prop::collection::vec((prop::collection::vec(0u32..2, 0..24), any::<prop::sample::Index>(), 0u8..10), 1..60),
     ) {
         let mut pool = BlockPool::new(blocks, BLOCK_SIZE);
-        let mut live: Vec<Vec<BlockSlot>> = Vec::new();
+        let mut live: Vec<Vec<BlockId>> = Vec::new();
         let mut published = std::collections::HashSet::new();
         for (tokens, pick, kind) in steps {
             match kind {
-                0..6 => live.extend(run_sequence(&mut pool, &tokens).map(|(_, slots)| slots)),
+                0..6 => live.extend(run_sequence(&mut pool, &tokens).map(|(_, block_ids)| block_ids)),
                 6..8 if !live.is_empty() => pool.release_all(&live.swap_remove(pick.index(live.len()))),
                 8 if !live.is_empty() => pool.discard_all(&live.swap_remove(pick.index(live.len()))),
                 9 => pool.clear(),
@@ -268,7 +268,7 @@ proptest! {
             prop_assert_eq!(&seen, &published);
             prop_assert_eq!(pool.counts().total(), blocks);
         }
-        live.iter().for_each(|slots| pool.release_all(slots));
+        live.iter().for_each(|block_ids| pool.release_all(block_ids));
         prop_assert_eq!((pool.counts().pinned, pool.counts().filling), (0, 0));
         prop_assert_eq!(pool.available(), blocks);
     }

@@ -78,7 +78,8 @@ pub struct Batch {
     pub grant: GrantToken,
     /// Time limit, measured from submission.
     pub timeout: Duration,
-    /// Pins, a lease or a permit, dropped once the pages are no longer accessed.
+    /// Caller-owned resource, such as pinned blocks, that is dropped once the pages are no longer
+    /// accessed.
     pub guard: Option<Box<dyn Any + Send>>,
 }
 

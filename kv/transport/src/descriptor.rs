@@ -66,11 +66,11 @@ pub struct TransportOffer {
 /// Connection details for one region of a host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RegionDescriptor {
-    /// The owner's [`PROTOCOL_VERSION`].
+    /// The [`PROTOCOL_VERSION`] of the host that owns the region.
     pub version: u16,
     /// The host that owns the region.
     pub host: HostId,
-    /// The owner's incarnation in the mesh.
+    /// Incarnation of the node that owns the region, which changes when the node restarts.
     pub epoch: u64,
     /// Kernel boot ID, used to detect peers on the same machine.
     pub boot_id: String,

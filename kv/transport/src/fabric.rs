@@ -10,9 +10,9 @@ use crate::descriptor::{
 };
 use crate::error::{PeerRejection, TransferError};
 use crate::grant::{GrantTable, GrantToken};
-use crate::host::Host;
 use crate::in_process::InProcessTransport;
 use crate::region::Region;
+use crate::server_state::Host;
 use crate::session::Session;
 use crate::shm::ShmTransport;
 use crate::tcp::TcpTransport;
@@ -22,11 +22,11 @@ use crate::{Transport, selection, server, sockets};
 /// Data plane configuration.
 #[derive(Debug, Clone)]
 pub struct FabricConfig {
-    /// 128 random bits, new for each start.
+    /// ID of this data plane instance: 128 random bits, regenerated on every start.
     pub host: HostId,
     /// Random token that authorizes data connections.
     pub connect_token: GrantToken,
-    /// The owner's incarnation in the mesh.
+    /// This node's incarnation, advertised in region descriptors.
     pub epoch: u64,
     /// Listen address. `None` disables incoming TCP, and UCX, which needs a TCP control connection.
     pub listen: Option<SocketAddr>,

@@ -39,7 +39,7 @@ pub struct Grant {
     pub region: RegionId,
     /// Byte ranges of the region, in any order.
     pub ranges: Vec<Range<u64>>,
-    /// Lease expiry time.
+    /// When the grant expires, unless it is renewed.
     pub expires: Instant,
 }
 

@@ -45,12 +45,12 @@ impl WakeEvent {
 
     pub(crate) fn notify(&self) {
         // Fails only if the counter is full, in which case the event is already set.
-        let _full = io::write(&self.0, &1_u64.to_ne_bytes());
+        let _result = io::write(&self.0, &1_u64.to_ne_bytes());
     }
 
     pub(crate) fn clear(&self) {
         // Fails only if the event is already clear.
-        let _empty = io::read(&self.0, &mut [0_u8; 8]);
+        let _result = io::read(&self.0, &mut [0_u8; 8]);
     }
 }
 

@@ -177,7 +177,7 @@ impl Header {
     }
 }
 
-/// Rejections use lower status codes.
+/// Response status for a checksum mismatch. Lower nonzero codes encode a `PeerRejection`.
 const STATUS_CHECKSUM_MISMATCH: u8 = 100;
 
 /// Returns the status code and page index for `outcome`.

@@ -85,7 +85,7 @@ impl Region {
         let base = unsafe { mm::mmap_anonymous(ptr::null_mut(), len, protection, flags)? };
         #[cfg(not(miri))]
         // SAFETY: the advice applies to the mapping above and fails harmlessly without huge pages.
-        let _without_huge_pages = unsafe { mm::madvise(base, len, mm::Advice::LinuxHugepage) };
+        let _madvise_result = unsafe { mm::madvise(base, len, mm::Advice::LinuxHugepage) };
         Ok(Self {
             map: Arc::new(Mapping {
                 base: base.cast(),
@@ -116,7 +116,7 @@ impl Region {
         // SAFETY: a new mapping at an address that the kernel chooses.
         let base = unsafe { mm::mmap(ptr::null_mut(), len, protection, flags, &fd, 0)? };
         // SAFETY: the advice applies to the mapping above and has no effect without huge pages.
-        let _without_huge_pages = unsafe { mm::madvise(base, len, mm::Advice::LinuxHugepage) };
+        let _madvise_result = unsafe { mm::madvise(base, len, mm::Advice::LinuxHugepage) };
         Ok(Self {
             map: Arc::new(Mapping {
                 base: base.cast(),
@@ -193,7 +193,7 @@ impl Region {
             .then(|| self.map.base.wrapping_add(offset as usize))
     }
 
-    /// Like [`Region::ptr_at`], but reports an invalid range as an error in `page`.
+    /// Like [`Region::ptr_at`], but returns an out-of-bounds error with the page index `page`.
     pub(crate) fn page_ptr(
         &self,
         page: usize,
@@ -234,8 +234,8 @@ impl Region {
             ));
         }
         let writes = RangeSet::disjoint(writes).ok_or_else(TransferError::overlap)?;
-        // Nothing in this process can write a read-only mapping, so one range spares sorting the
-        // pages.
+        // Nothing in this process can write to a read-only mapping, so lock all of it and skip
+        // sorting the ranges.
         let whole = 0..self.map.len as u64;
         let reads = if self.map.writable {
             reads

@@ -8,15 +8,16 @@ use crate::Fabric;
 use crate::batch::{Batch, Direction, Page};
 use crate::descriptor::{RegionDescriptor, TransportKind};
 use crate::error::TransferError;
-use crate::host::{Host, PROBE_BYTES, PROBE_REGION};
 use crate::region::Region;
+use crate::server_state::{Host, PROBE_BYTES, PROBE_REGION};
 use crate::session::Session;
 use crate::ucx::UcxConfig;
 
 /// Time limit for probing one transport.
 pub const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const READS_PER_ROUND: usize = 4;
-/// The best round counts, because contention can only slow a round down.
+/// Measurement rounds per transport. The fastest is used, because contention can only slow a round
+/// down.
 const PROBE_ROUNDS: usize = 3;
 /// Speedup required to displace a preferred transport. Smaller differences are noise, and preferred
 /// transports put less load on the peer.

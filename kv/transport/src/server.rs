@@ -17,12 +17,12 @@ use rustix::event::PollFlags;
 use crate::batch::{Checksums, Direction};
 use crate::error::{PeerRejection, TransferError};
 use crate::grant::{AccessRequest, GrantGuard};
-use crate::host::{Host, ServerWaitContext};
 use crate::page_io::{PageReceiver, drain, send_segment, split_segments};
 use crate::poll::{WaitContext, receive, send, wait_any};
 use crate::protocol::{HEADER_BYTES, Header, MAX_ADDRESS_BYTES, Op, Request, encode_response};
 use crate::region::{Region, RegionGuard};
 use crate::server_backend::{MessageTransfer, PeerWorker, ServerBackend};
+use crate::server_state::{Host, ServerWaitContext};
 use crate::sockets;
 
 /// Maximum concurrent data connections per host.

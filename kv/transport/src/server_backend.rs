@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use crate::batch::Checksums;
 use crate::error::TransferError;
-use crate::host::ServerWaitContext;
 use crate::page_io::PageList;
 use crate::region::{Region, RegionGuard};
+use crate::server_state::ServerWaitContext;
 
 /// Creates per-connection workers.
 pub(crate) trait ServerBackend: Send + Sync + 'static {

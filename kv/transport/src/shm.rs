@@ -82,7 +82,8 @@ impl Transport for ShmTransport {
     }
 }
 
-/// Above this size, the authorization round trip is negligible compared with the copy.
+/// Largest pull that is copied before authorization arrives. Above this size, the round trip is
+/// negligible compared with the copy.
 const MAX_SPECULATIVE_BYTES: u64 = 1 << 20;
 
 struct ShmClient {
@@ -167,11 +168,11 @@ impl ShmClient {
         progress: &TransferProgress,
     ) -> Result<(), TransferError> {
         let pending = OneSidedTransfer::send_begin(socket, batch, Checksums::None, progress)?;
-        let copied = copy_pages(batch, remote, progress, || Ok(()));
+        let copy_result = copy_pages(batch, remote, progress, || Ok(()));
         self.discard_pending_response(socket, progress)?;
         // A rejection takes precedence over a copy error.
         let transfer = pending.wait_authorized()?;
-        copied?;
+        copy_result?;
         if Instant::now() >= transfer.lease_expiry {
             return transfer.finish();
         }

@@ -194,7 +194,7 @@ impl crate::poll::WaitContext for TransferProgress {
         Self::check_active(self)
     }
 
-    /// The peer is already handling the request.
+    /// Always spins, because the peer is already handling the request and should respond soon.
     fn should_spin(&self) -> bool {
         true
     }

@@ -161,7 +161,7 @@ impl MemoryRegistration {
         library.check("ucp_rkey_pack", status)?;
         // SAFETY: UCX returned a buffer of `len` bytes, valid until released below.
         let key = unsafe { std::slice::from_raw_parts(bytes.cast::<u8>(), len) }.to_vec();
-        // SAFETY: packed above, released once.
+        // SAFETY: the buffer came from `ucp_rkey_pack` and is released once.
         unsafe { (library.api.ucp_rkey_buffer_release)(bytes) };
         Ok(key)
     }

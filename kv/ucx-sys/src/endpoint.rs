@@ -15,7 +15,7 @@ use crate::context::MemoryRegistration;
 use crate::library::UcxError;
 use crate::worker::{ACTIVE_MESSAGE_ID, Inner as Worker};
 
-/// A forced close completes immediately unless the library misbehaves.
+/// Maximum wait for a forced endpoint close, which normally completes immediately.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// A connection to a remote worker, force-closed once it and its keys and requests are dropped.

@@ -181,7 +181,7 @@ impl Worker {
         library.check("ucp_worker_get_address", status)?;
         // SAFETY: UCX returned a buffer of `len` bytes, valid until released below.
         let bytes = unsafe { std::slice::from_raw_parts(address.cast::<u8>(), len) }.to_vec();
-        // SAFETY: made above, released once.
+        // SAFETY: the address came from `ucp_worker_get_address` and is released once.
         unsafe { (library.api.ucp_worker_release_address)(self.inner.raw, address) };
         Ok(bytes)
     }

@@ -34,15 +34,15 @@ fn serve(
     stop: &AtomicBool,
     ready_tx: &mpsc::Sender<(Vec<u8>, Vec<u8>, u64)>,
 ) -> Vec<u8> {
-    let context = Context::open(library, OPTIONS).expect("a context");
+    let context = Context::open(library, OPTIONS).expect("create UCX context");
     let mut bytes: Vec<u8> = (0..BYTES).map(|offset| (offset % 251) as u8).collect();
     let base = bytes.as_mut_ptr();
     // SAFETY: `bytes` outlives the memory and the worker.
-    let memory = unsafe { context.register(base, BYTES) }.expect("registered");
-    let worker = Worker::new(&context).expect("a worker");
+    let memory = unsafe { context.register(base, BYTES) }.expect("register memory");
+    let worker = Worker::new(&context).expect("create UCX worker");
     let sent = ready_tx.send((
-        worker.address().expect("an address"),
-        memory.pack_rkey().expect("a key"),
+        worker.address().expect("get worker address"),
+        memory.pack_rkey().expect("valid remote key"),
         base as u64,
     ));
     sent.expect("send peer address");
@@ -77,15 +77,15 @@ impl Peer {
         self.stop.store(true, Ordering::Release);
         self.thread
             .take()
-            .expect("once")
+            .expect("peer thread is not yet joined")
             .join()
-            .expect("the peer ends")
+            .expect("peer thread panicked")
     }
 }
 
 fn connect(worker: &Worker, peer: &Peer) -> Endpoint {
     // SAFETY: the address comes from `Worker::address`.
-    unsafe { worker.connect(&peer.address) }.expect("an endpoint")
+    unsafe { worker.connect(&peer.address) }.expect("create UCX endpoint")
 }
 
 fn wait_for(worker: &Worker, request: &Request) -> Result<(), ucx_sys::UcxError> {
@@ -102,7 +102,7 @@ fn wait_for(worker: &Worker, request: &Request) -> Result<(), ucx_sys::UcxError>
 fn registered_buffer(context: &Arc<Context>) -> (Vec<u8>, MemoryRegistration) {
     let mut bytes = vec![0_u8; BYTES];
     // SAFETY: the vector is never reallocated, and the tests drop it last.
-    let memory = unsafe { context.register(bytes.as_mut_ptr(), BYTES) }.expect("registered");
+    let memory = unsafe { context.register(bytes.as_mut_ptr(), BYTES) }.expect("register memory");
     (bytes, memory)
 }
 
@@ -111,12 +111,12 @@ fn get_and_put_transfer_data() {
     let library = library();
     assert!(library.version() >= MIN_VERSION);
     let peer = Peer::start(&library);
-    let context = Context::open(&library, OPTIONS).expect("a context");
+    let context = Context::open(&library, OPTIONS).expect("create UCX context");
     let (mut bytes, memory) = registered_buffer(&context);
-    let worker = Worker::new(&context).expect("a worker");
+    let worker = Worker::new(&context).expect("create UCX worker");
     let endpoint = connect(&worker, &peer);
     // SAFETY: the key comes from `MemoryRegistration::pack_rkey`.
-    let key = unsafe { endpoint.unpack_rkey(&peer.key) }.expect("a key");
+    let key = unsafe { endpoint.unpack_rkey(&peer.key) }.expect("valid remote key");
     // SAFETY: `bytes` outlives the worker.
     let get = unsafe { key.get(bytes.as_mut_ptr(), 5_000, peer.base + 3, Some(&memory)) }
         .expect("start get");
@@ -149,16 +149,16 @@ fn get_and_put_transfer_data() {
 fn idle_worker_arms_and_endpoint_closes_with_inflight_requests() {
     let library = library();
     let peer = Peer::start(&library);
-    let context = Context::open(&library, OPTIONS).expect("a context");
+    let context = Context::open(&library, OPTIONS).expect("create UCX context");
     let (mut bytes, memory) = registered_buffer(&context);
     for _ in 0..3 {
-        let worker = Worker::new(&context).expect("a worker");
+        let worker = Worker::new(&context).expect("create UCX worker");
         while !worker.arm().expect("arm worker") {
             let _progressed = worker.progress();
         }
         let endpoint = connect(&worker, &peer);
         // SAFETY: the key comes from `MemoryRegistration::pack_rkey`.
-        let key = unsafe { endpoint.unpack_rkey(&peer.key) }.expect("a key");
+        let key = unsafe { endpoint.unpack_rkey(&peer.key) }.expect("valid remote key");
         let requests: Vec<Request> = (0..50)
             .map(|_| {
                 // SAFETY: `bytes` outlives the worker.
@@ -174,8 +174,8 @@ fn idle_worker_arms_and_endpoint_closes_with_inflight_requests() {
 
 #[test]
 fn missing_library_error_is_one_line_with_path() {
-    let error =
-        Library::load(Some(Path::new("/nowhere/libucp.so.0")), true).expect_err("nothing is there");
+    let error = Library::load(Some(Path::new("/nowhere/libucp.so.0")), true)
+        .expect_err("library path does not exist");
     let LoadError::NotFound(text) = &error else {
         panic!("{error}")
     };

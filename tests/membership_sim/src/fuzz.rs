@@ -5,8 +5,8 @@ use rand::{RngExt, SeedableRng};
 
 use super::{LatencyModel, MS, Micros, SECOND, ScenarioOutcome, World, WorldConfig};
 
-/// Slots beyond the first nodes, for nodes that join later.
-const JOINERS: usize = 4;
+/// Maximum number of nodes that join after the initial cluster has started.
+const MAX_LATE_JOINERS: usize = 4;
 /// Time allowed for convergence after the last fault.
 const CONVERGENCE_TIMEOUT: Micros = 60 * SECOND;
 
@@ -20,8 +20,8 @@ pub fn fuzz(seed: u64, mut log: impl FnMut(String)) -> ScenarioOutcome {
     } else {
         LatencyModel {
             max: 30 * MS,
-            tail_probability: 0.05,
-            tail: 200 * MS,
+            queueing_probability: 0.05,
+            max_queueing_delay: 200 * MS,
             min: MS,
         }
     };
@@ -122,7 +122,7 @@ fn apply_random_action(world: &mut World, nodes: usize, rng: &mut StdRng) -> Str
             format!("the clock of {slot} jumps by {} s", offset / SECOND as i64)
         }
         13 => {
-            let joiner = nodes + rng.random_range(0..JOINERS);
+            let joiner = nodes + rng.random_range(0..MAX_LATE_JOINERS);
             world.start(joiner);
             format!("{joiner} joins, or starts again")
         }

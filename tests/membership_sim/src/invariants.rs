@@ -9,8 +9,8 @@
 
 use std::collections::BTreeMap;
 
-use super::views::ViewTracker;
 use super::{Micros, SECOND, seconds};
+use crate::convergence::ViewTracker;
 
 const MAX_VIOLATIONS: usize = 20;
 const MAX_LOG_ENTRIES: usize = 200;
@@ -26,7 +26,7 @@ pub struct Invariants {
     /// Start time of each ongoing false positive, by node.
     falsely_down: BTreeMap<usize, Micros>,
     false_positives: u64,
-    longest: Micros,
+    longest_false_positive: Micros,
 }
 
 impl Default for Invariants {
@@ -41,7 +41,7 @@ impl Default for Invariants {
             last_disturbance: 0,
             falsely_down,
             false_positives: 0,
-            longest: 0,
+            longest_false_positive: 0,
         }
     }
 }
@@ -84,9 +84,9 @@ impl Invariants {
         // Report a persistent divergence once per timeout.
         self.last_disturbance = now;
         for slot in views.diverged_since(before).take(3).collect::<Vec<_>>() {
-            let error = views.first_mismatch(slot);
+            let mismatch = views.first_mismatch(slot);
             let convergence_timeout = seconds(self.convergence_timeout);
-            self.record_violation(now, || match error {
+            self.record_violation(now, || match mismatch {
                 Some((name, listed, truth)) => format!(
                     "node {slot} diverged for over {convergence_timeout} s: lists n{name} in incarnation {listed}, expected {truth} (0: down)"
                 ),
@@ -112,7 +112,7 @@ impl Invariants {
     /// Ends a false positive once all observers list `name` again, or the node has really failed.
     pub(super) fn end_false_positive(&mut self, name: usize, now: Micros) {
         if let Some(since) = self.falsely_down.remove(&name) {
-            self.longest = self.longest.max(now - since);
+            self.longest_false_positive = self.longest_false_positive.max(now - since);
         }
     }
 
@@ -126,7 +126,7 @@ impl Invariants {
         self.falsely_down
             .values()
             .map(|since| now - since)
-            .fold(self.longest, Micros::max)
+            .fold(self.longest_false_positive, Micros::max)
     }
 
     /// Number of healthy nodes that some peer currently considers down.

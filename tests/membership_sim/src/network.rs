@@ -16,9 +16,9 @@ pub struct LatencyModel {
     /// Maximum base latency.
     pub max: Micros,
     /// Fraction of packets that incur queueing delay.
-    pub tail_probability: f64,
+    pub queueing_probability: f64,
     /// Maximum queueing delay.
-    pub tail: Micros,
+    pub max_queueing_delay: Micros,
 }
 
 impl Default for LatencyModel {
@@ -27,8 +27,8 @@ impl Default for LatencyModel {
         Self {
             min: 200,
             max: 800,
-            tail_probability: 0.01,
-            tail: 20 * MS,
+            queueing_probability: 0.01,
+            max_queueing_delay: 20 * MS,
         }
     }
 }
@@ -36,8 +36,8 @@ impl Default for LatencyModel {
 impl LatencyModel {
     fn sample(&self, rng: &mut StdRng) -> Micros {
         let base = rng.random_range(self.min..=self.max.max(self.min));
-        if self.tail_probability > 0.0 && rng.random::<f64>() < self.tail_probability {
-            return base + rng.random_range(0..=self.tail);
+        if self.queueing_probability > 0.0 && rng.random::<f64>() < self.queueing_probability {
+            return base + rng.random_range(0..=self.max_queueing_delay);
         }
         base
     }

@@ -3,7 +3,9 @@
 use super::*;
 
 fn run(scenario: &str, options: ScenarioOptions) -> ScenarioOutcome {
-    (Scenario::by_name(scenario).expect("a scenario").run)(&options)
+    (Scenario::by_name(scenario)
+        .expect("scenario should exist")
+        .run)(&options)
 }
 
 #[test]

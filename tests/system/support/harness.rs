@@ -36,7 +36,7 @@ pub(crate) fn model_path() -> PathBuf {
     configured
         .or_else(cached)
         .filter(|path| path.exists())
-        .expect("the default model: run `make model`")
+        .expect("test model not found; run `make model`")
 }
 
 /// A temporary directory that holds the cluster key and each node's data and log.
@@ -177,7 +177,10 @@ impl Cluster {
             full_args.extend(["--engine", "simulated"]);
         }
         let level = std::env::var_os("STARLING_TEST_LOG_LEVEL").unwrap_or_else(|| "info".into());
-        let level = level.to_str().expect("a log level").to_owned();
+        let level = level
+            .to_str()
+            .expect("log level should be UTF-8")
+            .to_owned();
         if !args.contains(&"--log-level") {
             full_args.extend(["--log-level", &level]);
         }
@@ -461,7 +464,10 @@ pub(crate) async fn post(url: &str, body: &Value) -> (u16, Value) {
         .await
         .expect("the gateway should respond");
     let status = response.status().as_u16();
-    let text = response.text().await.expect("a body");
+    let text = response
+        .text()
+        .await
+        .expect("failed to read the response body");
     (
         status,
         serde_json::from_str(&text).unwrap_or(Value::String(text)),

@@ -10,7 +10,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use starling_engine::EngineError;
 use starling_engine::backend::{
-    Backend, Batch, BatchItem, BlockSlot, ForwardOutput, KvMemory, LogitsRow,
+    Backend, Batch, BatchItem, BlockId, ForwardOutput, KvMemory, LogitsRow,
 };
 
 use crate::forward_pass::{AttentionTile, ForwardPass};
@@ -133,9 +133,13 @@ impl CpuBackend {
             )));
         }
         let capacity = self.cache.num_blocks();
-        if let Some(BlockSlot(slot)) = item.blocks.iter().find(|slot| slot.0 as usize >= capacity) {
+        if let Some(BlockId(block_id)) = item
+            .blocks
+            .iter()
+            .find(|block_id| block_id.0 as usize >= capacity)
+        {
             return Err(step_error(format!(
-                "block {slot} is out of range for a cache of {capacity} blocks"
+                "block {block_id} is out of range for a cache of {capacity} blocks"
             )));
         }
         Ok(())
@@ -199,8 +203,8 @@ impl Backend for CpuBackend {
         })
     }
 
-    fn read_block(&self, slot: BlockSlot) -> Vec<u8> {
-        self.cache.read(slot).unwrap_or_default()
+    fn read_block(&self, block_id: BlockId) -> Vec<u8> {
+        self.cache.read(block_id).unwrap_or_default()
     }
 
     fn memory(&self) -> Option<KvMemory> {
@@ -211,11 +215,11 @@ impl Backend for CpuBackend {
         })
     }
 
-    fn write_block(&mut self, slot: BlockSlot, bytes: &[u8]) -> Result<(), EngineError> {
-        self.cache.write(slot, bytes).map_err(|needed| {
+    fn write_block(&mut self, block_id: BlockId, bytes: &[u8]) -> Result<(), EngineError> {
+        self.cache.write(block_id, bytes).map_err(|needed| {
             EngineError::Block(format!(
-                "slot {} of {}: {} bytes, {needed} needed",
-                slot.0,
+                "failed to write block {} of {}: got {} bytes, expected {needed}",
+                block_id.0,
                 self.cache.num_blocks(),
                 bytes.len()
             ))

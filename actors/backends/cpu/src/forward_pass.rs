@@ -1,6 +1,5 @@
-//! Llama forward pass over one chunk of a batch.
-//!
-//! Each phase is a fork-join job on the thread pool. The backend owns all buffers.
+//! Each phase is a fork-join job on the thread pool. The backend owns all buffers. A column holds
+//! one token's activations, and a panel is 16 rows of a weight matrix.
 
 use parking_lot::Mutex;
 use starling_engine::EngineError;
@@ -185,7 +184,7 @@ impl<'a> ForwardPass<'a> {
     /// Computes the QKV projection, applies RoPE and writes keys and values to the cache.
     fn project_qkv(
         &mut self,
-        index: usize,
+        layer_index: usize,
         layer: &LayerWeights,
         chunk: &[BatchToken],
         buffers: &mut ChunkBuffers,
@@ -209,17 +208,18 @@ impl<'a> ForwardPass<'a> {
             self.model
                 .kernels
                 .apply_rope(rotated, &buffers.angles[column * dim..][..dim], dim);
-            let slot = self.batch.items[token.item_index].blocks[token.position / KV_BLOCK_SIZE];
+            let block_id =
+                self.batch.items[token.item_index].blocks[token.position / KV_BLOCK_SIZE];
             let offset = token.position % KV_BLOCK_SIZE;
             // SAFETY: each token is written by one task, and the lock rejects two items that write
             // the same block.
-            unsafe { writer.write_token(slot, index, offset, &rotated[q..], value) };
+            unsafe { writer.write_token(block_id, layer_index, offset, &rotated[q..], value) };
         })
     }
 
     fn attention(
         &mut self,
-        index: usize,
+        layer_index: usize,
         buffers: &mut ChunkBuffers,
         cache: &KvCache,
     ) -> Result<(), EngineError> {
@@ -239,7 +239,7 @@ impl<'a> ForwardPass<'a> {
             let blocks = self.batch.items[tile.item_index].blocks;
             // SAFETY: the caller of `run_chunk` has locked the batch's blocks, and this phase
             // writes none.
-            let block = |i: usize| unsafe { cache.head(blocks[i], index, head) };
+            let block = |i: usize| unsafe { cache.head(blocks[i], layer_index, head) };
             let mut scratch = self.thread_scratch[worker].lock();
             let ThreadScratch { attention, out } = &mut *scratch;
             out.resize(tile.num_tokens * width, 0.0);
@@ -324,8 +324,8 @@ impl<'a> ForwardPass<'a> {
                     }
                     kernels.silu_mul(&mut gate, &up);
                     let block = panel / GATE_UP_PANELS;
-                    // SAFETY: a panel group produces one block, and each (group, column tile) pair is
-                    // written by one task.
+                    // SAFETY: a panel group produces one block, and each (group, column tile) pair
+                    // is written by one task.
                     unsafe { kernels.quantize(&gate, &outputs, block, first_column + column) };
                 }
             },

@@ -6,7 +6,7 @@
 //! The cache is one lazily committed memory region. Transports also access it, so a step locks the
 //! blocks it uses ([`KvCache::lock`]).
 
-use starling_engine::backend::{BatchItem, BlockSlot};
+use starling_engine::backend::{BatchItem, BlockId};
 use starling_kv::layout::{KvDtype, KvLayout, KvOrder};
 use starling_kv_transport::{Region, RegionGuard, TransferError};
 
@@ -60,9 +60,9 @@ impl KvShape {
         self.block_elements() * 2
     }
 
-    /// First element of the keys of a head in block `slot`; the values follow them.
-    fn head_offset(self, slot: BlockSlot, layer: usize, head: usize) -> usize {
-        slot.0 as usize * self.block_elements()
+    /// Returns the element offset of one head's keys. Its values follow the keys.
+    fn head_offset(self, block_id: BlockId, layer: usize, head: usize) -> usize {
+        block_id.0 as usize * self.block_elements()
             + (layer * self.heads + head) * 2 * self.head_elements()
     }
 }
@@ -122,7 +122,8 @@ impl KvCache {
         items: &[BatchItem<'_>],
     ) -> Result<Option<RegionGuard>, TransferError> {
         let bytes = self.shape.block_bytes() as u64;
-        let range = |slot: &BlockSlot| u64::from(slot.0) * bytes..(u64::from(slot.0) + 1) * bytes;
+        let range =
+            |block_id: &BlockId| u64::from(block_id.0) * bytes..(u64::from(block_id.0) + 1) * bytes;
         let mut reads = Vec::new();
         let mut writes = Vec::new();
         for item in items {
@@ -136,17 +137,17 @@ impl KvCache {
             .transpose()
     }
 
-    /// Keys `[dim][16]` and values `[16][dim]` of one head in one layer of block `slot`.
+    /// Returns the keys `[dim][16]` and values `[16][dim]` of one head in one layer of a block.
     ///
     /// # Safety
     /// While the slices live, the block is [locked](Self::lock) and no [`KvWriter`] writes to it.
     pub(crate) unsafe fn head(
         &self,
-        slot: BlockSlot,
+        block_id: BlockId,
         layer: usize,
         head: usize,
     ) -> (&[u16], &[u16]) {
-        let start = self.shape.head_offset(slot, layer, head);
+        let start = self.shape.head_offset(block_id, layer, head);
         let head_elements = self.shape.head_elements();
         let bytes = (4 * head_elements) as u64;
         let region = self.region();
@@ -171,37 +172,37 @@ impl KvCache {
         }
     }
 
-    /// The bytes of block `slot`.
-    pub(crate) fn read(&self, slot: BlockSlot) -> Option<Vec<u8>> {
+    /// Copies out the bytes of a block.
+    pub(crate) fn read(&self, block_id: BlockId) -> Option<Vec<u8>> {
         let mut bytes = vec![0; self.shape.block_bytes()];
-        let start = slot.0 as u64 * bytes.len() as u64;
+        let start = block_id.0 as u64 * bytes.len() as u64;
         self.region()
-            .filter(|_| (slot.0 as usize) < self.num_blocks)?
+            .filter(|_| (block_id.0 as usize) < self.num_blocks)?
             .read(start, &mut bytes)?;
         Some(bytes)
     }
 
-    /// Overwrites block `slot`. The error holds the expected length.
-    pub(crate) fn write(&mut self, slot: BlockSlot, bytes: &[u8]) -> Result<(), usize> {
+    /// Overwrites a block. The error holds the expected length.
+    pub(crate) fn write(&mut self, block_id: BlockId, bytes: &[u8]) -> Result<(), usize> {
         let len = self.shape.block_bytes();
         let region = self
             .region()
-            .filter(|_| bytes.len() == len && (slot.0 as usize) < self.num_blocks);
+            .filter(|_| bytes.len() == len && (block_id.0 as usize) < self.num_blocks);
         region
-            .and_then(|region| region.write(slot.0 as u64 * len as u64, bytes))
+            .and_then(|region| region.write(block_id.0 as u64 * len as u64, bytes))
             .ok_or(len)
     }
 }
 
 impl KvWriter {
-    /// Stores key and value rows (`heads * dim` each) of token `offset` (0 to 15) of block `slot`
-    /// in one layer.
+    /// Stores one layer's key and value rows (`heads * dim` each) for the token at `offset` (0
+    /// to 15) in a block.
     ///
     /// # Safety
     /// The block is [write-locked](KvCache::lock), and no other thread accesses this token.
     pub(crate) unsafe fn write_token(
         &self,
-        slot: BlockSlot,
+        block_id: BlockId,
         layer: usize,
         offset: usize,
         key_row: &[f32],
@@ -211,7 +212,7 @@ impl KvWriter {
         let head_elements = self.shape.head_elements();
         let width = self.shape.heads * dim;
         assert!(
-            (slot.0 as usize) < self.num_blocks
+            (block_id.0 as usize) < self.num_blocks
                 && layer < self.shape.layers
                 && offset < KEYS_PER_BLOCK,
             "KV cache position out of bounds"
@@ -221,7 +222,7 @@ impl KvWriter {
             "key or value row has the wrong length"
         );
         for head in 0..self.shape.heads {
-            let start = self.shape.head_offset(slot, layer, head);
+            let start = self.shape.head_offset(block_id, layer, head);
             for d in 0..dim {
                 let key = half::f16::from_f32(key_row[head * dim + d]).to_bits();
                 let value = half::f16::from_f32(value_row[head * dim + d]).to_bits();
@@ -257,8 +258,8 @@ mod tests {
             blocks,
             needs_logits: false,
         };
-        let first = [BlockSlot(0), BlockSlot(1)];
-        let second = [BlockSlot(0), BlockSlot(2)];
+        let first = [BlockId(0), BlockId(1)];
+        let second = [BlockId(0), BlockId(2)];
         drop(cache.lock(&[item(&first), item(&second)]).unwrap());
         assert!(matches!(
             cache.lock(&[item(&first), item(&first)]),

@@ -70,7 +70,7 @@ impl EmbeddedModel {
         let mut report = |stage, fraction| progress(ProgressUpdate { stage, fraction });
         report("reading", 0.0);
         let files = Checkpoint::list(&path)?;
-        let opened = open(&path)?;
+        let parsed = open(&path)?;
         let checkpoint = files.digest(
             options.identity.digest_cache.as_deref(),
             SystemTime::now(),
@@ -79,8 +79,8 @@ impl EmbeddedModel {
         let kernels = kernels::dispatch::select(cpu.kernel).map_err(LoadError::Options)?;
         let pool = ThreadPool::new(cpu.threads);
         let weights = weights::load(
-            &*opened.tensors,
-            &opened.config,
+            &*parsed.tensors,
+            &parsed.config,
             &mut pool.acquire(),
             &mut |fraction| report("repacking", fraction),
         )
@@ -90,7 +90,7 @@ impl EmbeddedModel {
             .served_name
             .clone()
             .map_or_else(|| default_model_name(&path), Ok)?;
-        let bundle_digest = opened.bundle.digest();
+        let bundle_digest = parsed.bundle.digest();
         let numerics = format!("embedded {NUMERICS_VERSION} {:?}", cpu.activations);
         let identity = KvIdentity {
             model: &id,
@@ -105,27 +105,27 @@ impl EmbeddedModel {
             id,
             architecture: "llama".to_owned(),
             checkpoint,
-            context_length: to_u32(opened.config.context_length),
-            vocab_size: to_u32(opened.config.vocab_size),
+            context_length: to_u32(parsed.config.context_length),
+            vocab_size: to_u32(parsed.config.vocab_size),
             block_size: to_u32(KV_BLOCK_SIZE),
             bundle_digest,
-            eos_ids: opened.eos_ids,
+            eos_ids: parsed.eos_ids,
         };
         tracing::info!(model = %card.id, kernels = kernels.name, threads = pool.num_threads(), "model loaded");
         let pool = ReplaceablePool::new(pool);
         let model = Arc::new(Model {
-            config: opened.config,
+            config: parsed.config,
             weights,
             kernels,
             pool,
             activations: cpu.activations,
         });
         report("checking", 1.0);
-        let grammar_cache = Arc::new(GrammarCache::new(&opened.bundle, &card));
+        let grammar_cache = Arc::new(GrammarCache::new(&parsed.bundle, &card));
         Ok(Self {
             model,
             card,
-            bundle: opened.bundle,
+            bundle: parsed.bundle,
             grammar_cache,
             options: options.clone(),
         })

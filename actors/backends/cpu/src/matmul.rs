@@ -1,7 +1,7 @@
 //! Parallel multiplication of repacked weights by quantized activations.
 //!
-//! Each task multiplies a range of panels by a tile of columns. Results do not depend on task size
-//! or thread assignment.
+//! Each task multiplies a range of panels (16 weight rows each) by a tile of columns (one per
+//! token). Results do not depend on task size or thread assignment.
 
 use parking_lot::Mutex;
 use starling_engine::EngineError;

@@ -133,7 +133,7 @@ pub(crate) struct PanelRef {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Panel<'a> {
     pub(crate) format: QuantFormat,
-    /// Whole blocks.
+    /// Packed weights. The length is a multiple of `format.block_bytes()`.
     pub(crate) bytes: &'a [u8],
 }
 

@@ -298,7 +298,7 @@ mod tests {
                     counts
                         .iter()
                         .all(|count| count.load(Ordering::Relaxed) == 1),
-                    "width {num_threads} round {round}"
+                    "{num_threads} threads, round {round}"
                 );
             }
         }

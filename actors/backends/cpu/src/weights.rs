@@ -77,7 +77,7 @@ impl<'a> TensorLoader<'a> {
         let name = self.tensors.name(id);
         if source.rows > 1 && !source.cols.is_multiple_of(QUANT_BLOCK) {
             return Err(format!(
-                "tensor {name:?} has rows of {}, not a multiple of {QUANT_BLOCK}",
+                "tensor {name:?} has {} columns, expected a multiple of {QUANT_BLOCK}",
                 source.cols
             ));
         }
@@ -151,7 +151,7 @@ pub(crate) fn load(
 ) -> Result<Weights, String> {
     debug_assert!(
         config.hidden_size.is_multiple_of(PANEL_ROWS),
-        "checked by the config"
+        "hidden size must be a multiple of the panel height"
     );
     let loader = TensorLoader { tensors };
     let mut packer = WeightPacker::default();

@@ -11,14 +11,14 @@ use starling_engine::LoadError;
 use starling_engine::identity::{Checkpoint, IdentityOptions};
 use starling_engine::model_files::repo_from_snapshot;
 
-/// The local files that stand for a remote engine's checkpoint.
+/// The local model files used to identify a remote engine's checkpoint.
 #[derive(Debug, Clone)]
 pub(crate) struct CheckpointSource {
     /// The resolved value of `--model`.
     path: PathBuf,
     options: IdentityOptions,
     /// The commit or digest of `path` when the tokenizer was loaded from it.
-    pub(crate) loaded: String,
+    pub(crate) loaded_id: String,
 }
 
 impl CheckpointSource {
@@ -29,7 +29,7 @@ impl CheckpointSource {
         progress: &mut dyn FnMut(f32),
     ) -> Result<Self, LoadError> {
         Ok(Self {
-            loaded: commit_or_digest(path, options, progress)?,
+            loaded_id: commit_or_digest(path, options, progress)?,
             path: path.to_owned(),
             options: options.clone(),
         })
@@ -41,14 +41,14 @@ impl CheckpointSource {
     /// Fails if the files changed since [`Self::load`]. The engine could then hold either set of
     /// weights, and the worker's tokenizer and template may be stale.
     pub(crate) fn identify(&self, engine_path: Option<&str>) -> Result<String, LoadError> {
-        if commit_or_digest(&self.path, &self.options, &mut |_| {})? != self.loaded {
+        if commit_or_digest(&self.path, &self.options, &mut |_| {})? != self.loaded_id {
             let reason = "the model files changed; restart both the engine and this worker";
             return Err(LoadError::malformed(&self.path, reason));
         }
-        let other = engine_path
+        let distinct_engine_path = engine_path
             .filter(|path| !self.is_same_model(path))
             .map(Path::new);
-        let weights = other.unwrap_or(&self.path);
+        let weights = distinct_engine_path.unwrap_or(&self.path);
         let is_identifiable = hub_commit(weights).is_some()
             || Checkpoint::list(weights).is_ok_and(|files| files.has_weights());
         if !is_identifiable && self.options.revision.is_none() {
@@ -57,15 +57,15 @@ impl CheckpointSource {
                 "cannot read the engine's weights, so changes to them go undetected; set --label revision=NAME"
             );
         }
-        let engine_checkpoint = match other {
+        let engine_checkpoint = match distinct_engine_path {
             Some(path) if is_identifiable => commit_or_digest(path, &self.options, &mut |_| {})?,
             Some(path) => path.display().to_string(),
-            None => self.loaded.clone(),
+            None => self.loaded_id.clone(),
         };
-        Ok(if engine_checkpoint == self.loaded {
+        Ok(if engine_checkpoint == self.loaded_id {
             engine_checkpoint
         } else {
-            format!("{} {engine_checkpoint}", self.loaded)
+            format!("{} {engine_checkpoint}", self.loaded_id)
         })
     }
 

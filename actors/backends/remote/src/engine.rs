@@ -24,7 +24,7 @@ use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
 use tokio::sync::{Notify, oneshot};
 
 use crate::io_thread::IoThread;
-use crate::kv_events::inventory::BlockInventory;
+use crate::kv_events::cached_blocks::BlockInventory;
 use crate::options::BLOCK_SIZE;
 use crate::protocol::EngineProtocol;
 use crate::protocol::types::{RequestContext, ResponseChunk};
@@ -225,7 +225,7 @@ impl RemoteEngine {
             .set(f64::from(self.check_available().is_ok()));
     }
 
-    /// The server's KV capacity in routing blocks.
+    /// Returns the server's KV capacity in blocks of `BLOCK_SIZE` tokens.
     fn server_kv_blocks(&self) -> Option<u32> {
         let tokens = self.server_load.kv_capacity_tokens?;
         let blocks = tokens.div_ceil(BLOCK_SIZE.into());

@@ -111,7 +111,7 @@ impl RemoteModel {
             })
         };
         let source = CheckpointSource::load(path, &options.identity, &mut on_hashed)?;
-        let checkpoint = source.loaded.clone();
+        let checkpoint = source.loaded_id.clone();
         // What the engine reports later changes the model version but not this seed. That is safe
         // because a remote engine's block hashes are only routing hints: its KV is never
         // transferred.

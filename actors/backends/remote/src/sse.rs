@@ -65,10 +65,12 @@ mod tests {
         let mut decoder = SseDecoder::default();
         let mut out = Vec::new();
         for part in parts {
-            decoder.push(part, &mut out).expect("short");
+            decoder
+                .push(part, &mut out)
+                .expect("event should fit the size limit");
         }
         out.into_iter()
-            .map(|data| String::from_utf8(data).expect("text"))
+            .map(|data| String::from_utf8(data).expect("event should be UTF-8"))
             .collect()
     }
 

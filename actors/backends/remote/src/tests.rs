@@ -29,7 +29,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 fn options(path: Option<PathBuf>) -> ModelOptions {
     ModelOptions {
         path,
-        served_name: Some("ours".parse().expect("local-model")),
+        served_name: Some("ours".parse().expect("valid model name")),
         kv_bytes: 1 << 20,
         max_num_seqs: 4,
         max_waiting: 8,
@@ -40,7 +40,7 @@ fn options(path: Option<PathBuf>) -> ModelOptions {
 
 /// Provides a tokenizer without model files.
 pub(crate) fn simulated() -> SimulatedModel {
-    SimulatedModel::load(&options(None)).expect("a model")
+    SimulatedModel::load(&options(None)).expect("model should load")
 }
 
 /// Builds an unsalted greedy request for up to 8 tokens.
@@ -65,10 +65,11 @@ pub(crate) fn request(id: u64, prompt: &[TokenId]) -> SequenceRequest {
 
 /// Creates a Hugging Face model directory without weights.
 fn model_dir() -> tempfile::TempDir {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("temp dir");
     let model = simulated();
-    let write =
-        |name: &str, text: String| std::fs::write(folder.path().join(name), text).expect("written");
+    let write = |name: &str, text: String| {
+        std::fs::write(folder.path().join(name), text).expect("file should be writable")
+    };
     write("tokenizer.json", model.bundle().tokenizer_json.clone());
     let config = json!({
         "architectures": ["SomethingElse"], "text_config": {"vocab_size": 258, "max_position_embeddings": 8_192},
@@ -93,18 +94,18 @@ impl Fixture {
     fn new(protocol: EngineProtocol, server: &FakeEngine, events: bool, replay: bool) -> Self {
         let folder = model_dir();
         let endpoint = |address: std::net::SocketAddr| {
-            format!("tcp://{address}").parse().expect("an endpoint")
+            format!("tcp://{address}").parse().expect("valid endpoint")
         };
         let server = ServerOptions {
             protocol,
-            url: server.url().parse().expect("an address"),
+            url: server.url().parse().expect("valid URL"),
             events: events.then(|| endpoint(server.events)),
             replay: replay.then(|| endpoint(server.replay)),
             key_file: None,
             stall: starling_engine::stall::StallConfig::default(),
         };
         let options = options(Some(folder.path().to_owned()));
-        let model = RemoteModel::load(&options, &server, &mut |_| {}).expect("a model");
+        let model = RemoteModel::load(&options, &server, &mut |_| {}).expect("model should load");
         let mut engine = model.create_engine();
         let (wake_tx, wake_rx) = sync_channel(1);
         // A full channel means that a wakeup is already pending.
@@ -133,7 +134,7 @@ impl Fixture {
     }
 
     fn step(&mut self) {
-        let output = self.engine.step().expect("steps");
+        let output = self.engine.step().expect("step should succeed");
         for delta in &output.deltas {
             if let Some(error) = self.engine.take_error(delta.id) {
                 self.errors.insert(delta.id, error);
@@ -296,8 +297,9 @@ fn text_output_is_retokenized_and_eos_is_appended() {
     sequence.stop.max_tokens = 40;
     assert_eq!(fixture.run_request(sequence), FinishReason::Stop);
     let model = simulated();
-    let codec = TextCodec::new(model.bundle(), &[257], 258).expect("a tokenizer");
-    let mut expected: Vec<u64> = to_u64(&codec.encode(" word").expect("tokens")).repeat(4);
+    let codec = TextCodec::new(model.bundle(), &[257], 258).expect("tokenizer should load");
+    let mut expected: Vec<u64> =
+        to_u64(&codec.encode(" word").expect("text should encode")).repeat(4);
     expected.push(257);
     assert_eq!(fixture.tokens(1), expected);
     // The limit counts local tokens, and each text chunk encodes to several.
@@ -358,7 +360,7 @@ fn logprobs_are_attached_to_tokens() {
         .deltas
         .iter()
         .find_map(|delta| delta.tokens.first())
-        .expect("a token");
+        .expect("output should have a token");
     assert_eq!((token.logprob, token.top[0].id), (Some(-0.5), token.id));
     assert_eq!((token.top.len(), token.top[1].id), (2, 1));
 }
@@ -532,7 +534,7 @@ fn invalid_requests_are_rejected() {
             prompt: 4_096,
             context: 4_096
         }),
-        "the server's own limit"
+        "the server's shorter context length applies"
     );
     fixture.step_until("KV capacity is reported", |fixture| {
         fixture.engine.load().blocks_total == 512
@@ -686,15 +688,17 @@ fn recorded_vllm_events_map_to_router_hashes() {
     fixture.step_until("subscriber is connected", |fixture| {
         server.subscriber_count() == 1 && fixture.engine.check_available().is_ok()
     });
-    let mut adapter = EventTranslator::new(fixture.seed, 16, 1_000);
+    let mut translator = EventTranslator::new(fixture.seed, 16, 1_000);
     let mut events = Vec::new();
     for payload in recorded_payloads() {
-        for event in decode(&payload).expect("an event").events {
-            adapter.apply(&event, &mut events).expect("fits");
+        for event in decode(&payload).expect("event batch should decode").events {
+            translator
+                .apply(&event, &mut events)
+                .expect("block sizes are compatible");
         }
         server.shared.publish_bytes(payload);
     }
-    let expected: BTreeSet<_> = adapter.blocks(Tier::Device).collect();
+    let expected: BTreeSet<_> = translator.blocks(Tier::Device).collect();
     assert!(expected.len() >= 20);
     fixture.step_until("inventory matches the recording", |fixture| {
         fixture

@@ -38,8 +38,8 @@ pub(crate) struct ServerWatchdog {
     timer: StallTimer,
     last_check: Option<Instant>,
     stalled: bool,
-    /// What remains of the last prefill allowance. A server may keep computing a prompt after its
-    /// cancellation.
+    /// Remaining timeout extension for prefill. It outlives the request, because a server may keep
+    /// computing a canceled prompt.
     residual_allowance: Duration,
     /// Doubles with every probe, so that a server which is slow to start can finish one.
     probe_timeout: Duration,
@@ -110,10 +110,10 @@ impl ServerWatchdog {
         let backlog = pending.clone().sum::<u64>();
         // The server shows progress once any prompt is done, while a single request may wait behind
         // all of them.
-        let until_progress = backlog.min(pending.max().unwrap_or(0) + CO_SCHEDULED_TOKENS);
+        let tokens_until_progress = backlog.min(pending.max().unwrap_or(0) + CO_SCHEDULED_TOKENS);
         self.residual_allowance = self
             .residual_allowance
-            .max(self.config.prefill_allowance(until_progress));
+            .max(self.config.prefill_allowance(tokens_until_progress));
         self.timer.tick(self.residual_allowance);
         let timeout = if self.stalled {
             self.probe_timeout
@@ -195,7 +195,7 @@ mod tests {
                 checks / 4,
             ))
         };
-        (1..10_000).find_map(check).expect("an action")
+        (1..10_000).find_map(check).expect("watchdog should act")
     }
 
     #[test]

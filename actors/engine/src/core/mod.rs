@@ -9,7 +9,7 @@ use starling_ids::{BlockHash, TokenId};
 use starling_kv::events::KvEvent;
 use starling_kv::hash::HashSeed;
 use starling_kv::offload::{DiskError, OffloadOptions, OffloadStats, TierInventory, TierReader};
-use starling_kv::pool::BlockSlot;
+use starling_kv::pool::BlockId;
 use starling_protocol::load::EngineLoad;
 use starling_protocol::model::Capabilities;
 use starling_protocol::sampling::{SampledToken, TokenLogprob};
@@ -235,8 +235,8 @@ impl<B: Backend> Engine for CoreEngine<B> {
             if is_fetching {
                 self.poll_fetches(offload::FETCH_POLL_TIMEOUT);
             } else if !self.scheduler.is_idle() && self.scheduler.num_transfer_blocks() == 0 {
-                // Only transfers, whose leases expire, can withhold blocks from the first sequence.
-                // A scheduler invariant is broken, and restarting is better than stalling.
+                // With no blocks held by transfers, the highest-priority sequence must be
+                // schedulable. That invariant is broken, and restarting is better than stalling.
                 return Err(EngineError::Step(
                     "no pending sequence can be scheduled".to_owned(),
                 ));
@@ -277,19 +277,19 @@ impl<B: Backend> Engine for CoreEngine<B> {
         hashes: &[BlockHash],
         tokens: &[TokenId],
         from: usize,
-    ) -> Vec<BlockSlot> {
+    ) -> Vec<BlockId> {
         self.scheduler.pin_prefix(hashes, tokens, from)
     }
 
-    fn release_blocks(&mut self, slots: &[BlockSlot]) {
-        self.scheduler.release_blocks(slots);
+    fn release_blocks(&mut self, block_ids: &[BlockId]) {
+        self.scheduler.release_blocks(block_ids);
     }
 
-    fn reserve(&mut self, blocks: usize) -> Option<Vec<BlockSlot>> {
-        let slots = self.scheduler.reserve(blocks);
+    fn reserve(&mut self, blocks: usize) -> Option<Vec<BlockId>> {
+        let block_ids = self.scheduler.reserve(blocks);
         // Offload the evicted blocks before a transport overwrites them.
         self.offload_evicted();
-        slots
+        block_ids
     }
 
     fn commit_blocks(
@@ -297,12 +297,12 @@ impl<B: Backend> Engine for CoreEngine<B> {
         seed: HashSeed,
         tokens: &[TokenId],
         first: usize,
-        slots: &[BlockSlot],
+        block_ids: &[BlockId],
     ) {
-        self.scheduler.commit_blocks(seed, tokens, first, slots);
+        self.scheduler.commit_blocks(seed, tokens, first, block_ids);
     }
 
-    fn pin_sequence_blocks(&mut self, id: SequenceId, from: usize) -> Option<Vec<BlockSlot>> {
+    fn pin_sequence_blocks(&mut self, id: SequenceId, from: usize) -> Option<Vec<BlockId>> {
         self.scheduler.pin_sequence_blocks(id, from)
     }
 

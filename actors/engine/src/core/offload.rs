@@ -2,8 +2,8 @@
 //! it.
 //!
 //! An evicted block is copied out after scheduling and before the forward pass overwrites it. A
-//! fetched block is written to its slot only if a sequence still waits for it and its tokens and
-//! parent match. Steps never block on disk I/O, and every fetch has a deadline.
+//! fetched block is written to device memory only if a sequence still waits for it and its tokens
+//! and parent match. Steps never block on disk I/O, and every fetch has a deadline.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -34,7 +34,7 @@ pub(super) struct Offloader {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum FetchStatus {
     Pending,
-    /// Written to its device slot.
+    /// Copied from this tier to device memory.
     Loaded(Tier),
     Failed,
 }
@@ -179,14 +179,14 @@ impl<B: Backend> CoreEngine<B> {
         result
     }
 
-    /// Discards evictions that were not offloaded immediately, because their slots may have been
+    /// Discards evictions that were not offloaded immediately, because their memory may have been
     /// overwritten.
     pub(super) fn discard_stale_evictions(&mut self) {
         drop(self.scheduler.pool_mut().take_evicted());
     }
 
     /// Offloads the blocks evicted since the last call. Must run after every allocation, before the
-    /// slots are written.
+    /// allocated blocks are written.
     pub(super) fn offload_evicted(&mut self) {
         let Some(tiers) = &self.offloader.tiers else {
             return;
@@ -197,7 +197,7 @@ impl<B: Backend> CoreEngine<B> {
                     hash: evicted.hash,
                     parent: evicted.parent,
                     tokens: evicted.tokens,
-                    bytes: self.backend.read_block(evicted.slot).into(),
+                    bytes: self.backend.read_block(evicted.block_id).into(),
                 });
             }
         }
@@ -235,8 +235,8 @@ impl<B: Backend> CoreEngine<B> {
         }
     }
 
-    /// Writes a fetched block to its slot. Returns false if the block is missing, mismatched or no
-    /// longer needed.
+    /// Writes a fetched block to device memory. Returns false if the block is missing, mismatched
+    /// or no longer needed.
     fn onboard_block(&mut self, fetched: &FetchResult) -> bool {
         let Some(block) = &fetched.block else {
             return false;
@@ -251,7 +251,10 @@ impl<B: Backend> CoreEngine<B> {
             return false;
         }
         let started_at = self.offloader.now();
-        let written = self.backend.write_block(target.slot, &block.bytes).is_ok();
+        let written = self
+            .backend
+            .write_block(target.block_id, &block.bytes)
+            .is_ok();
         if written && let Some(tiers) = &self.offloader.tiers {
             tiers.record_copy(fetched.tier, tiers.now().saturating_sub(started_at));
         }
@@ -278,9 +281,9 @@ impl<B: Backend> CoreEngine<B> {
         let pool = self.scheduler.pool();
         for (parent, hash) in pool.inventory().into_iter().take(disk_capacity) {
             let block = || {
-                let slot = pool.slot_of(hash)?;
-                let (_, tokens) = pool.content(slot)?;
-                let bytes = self.backend.read_block(slot).into();
+                let block_id = pool.find_by_hash(hash)?;
+                let (_, tokens) = pool.content(block_id)?;
+                let bytes = self.backend.read_block(block_id).into();
                 Some(OffloadedBlock {
                     hash,
                     parent,

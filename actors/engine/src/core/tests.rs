@@ -8,8 +8,7 @@ use starling_protocol::model::{EngineLimits, ModelCard};
 use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
 
 use super::*;
-use crate::backend::BlockSlot;
-use crate::backend::ForwardOutput;
+use crate::backend::{BlockId, ForwardOutput};
 
 const VOCAB: usize = 64;
 /// This token produces NaN logits.
@@ -44,11 +43,11 @@ impl Backend for DenseBackend {
         })
     }
 
-    fn read_block(&self, _: BlockSlot) -> Vec<u8> {
+    fn read_block(&self, _: BlockId) -> Vec<u8> {
         vec![1]
     }
 
-    fn write_block(&mut self, _: BlockSlot, bytes: &[u8]) -> Result<(), EngineError> {
+    fn write_block(&mut self, _: BlockId, bytes: &[u8]) -> Result<(), EngineError> {
         if bytes == [1] {
             Ok(())
         } else {
@@ -59,7 +58,7 @@ impl Backend for DenseBackend {
 
 fn engine(backend: DenseBackend) -> CoreEngine<DenseBackend> {
     let card = ModelCard {
-        id: ModelId::new("m").expect("name"),
+        id: ModelId::new("m").expect("valid model name"),
         architecture: "test".into(),
         checkpoint: String::new(),
         context_length: 100,
@@ -203,7 +202,7 @@ fn sampling_is_unchanged_by_batching_and_resumption() {
         .expect("has capacity");
     let expected = ids(&run_until_idle(&mut unbatched), 1);
     if expected.contains(&POISON) {
-        panic!("choose another seed");
+        panic!("output contains the NaN token; choose another seed");
     }
     let mut batch = engine(DenseBackend::default());
     batch.submit(request(2, &[1; 30], 9)).expect("has capacity");

@@ -15,7 +15,7 @@ pub struct TensorInfo {
     pub kind: TensorType,
     /// Elements of one row.
     pub cols: usize,
-    /// Rows; all dimensions after the first multiplied.
+    /// Row count: the product of all dimensions after the first.
     pub rows: usize,
     /// Byte range in the file.
     pub bytes: Range<usize>,
@@ -187,7 +187,7 @@ impl<'a> Cursor<'a> {
         })?;
         if cols == 0 || cols % kind.block_elements() != 0 {
             return Err(format!(
-                "tensor {name:?} has rows of {cols}, not a multiple of {}",
+                "tensor {name:?} has {cols} columns, expected a positive multiple of {}",
                 kind.block_elements()
             ));
         }
@@ -216,7 +216,7 @@ impl Gguf {
         let version = cursor.u32("the version")?;
         if !(2..=3).contains(&version) {
             return Err(format!(
-                "GGUF version {version} is not supported, versions 2 and 3 are"
+                "GGUF version {version} is not supported; expected 2 or 3"
             ));
         }
         let tensor_count = cursor.count(24, "the number of tensors")?;
@@ -237,7 +237,7 @@ impl Gguf {
             Some(&Value::Unsigned(n)) if n.is_power_of_two() && n <= 1 << 20 => n as usize,
             Some(other) => {
                 return Err(format!(
-                    "general.alignment is {other:?}, a power of two is needed"
+                    "general.alignment is {other:?}, expected a power of two"
                 ));
             }
         };

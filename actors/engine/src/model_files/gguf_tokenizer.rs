@@ -68,7 +68,7 @@ impl GgufTokenizer {
         let model = gguf.text("tokenizer.ggml.model").unwrap_or("(none)");
         if model != "gpt2" {
             return Err(format!(
-                "tokenizer model {model:?} is not supported in a GGUF file, \"gpt2\" (byte-level BPE) is"
+                "tokenizer model {model:?} is not supported in a GGUF file; expected \"gpt2\" (byte-level BPE)"
             ));
         }
         let required_texts = |key| gguf.texts(key).ok_or_else(|| format!("{key} is missing"));

@@ -36,17 +36,20 @@ pub(super) fn read_metadata(path: &Path) -> Result<ModelMetadata, LoadError> {
     let config_path = path.join("config.json");
     let json = read_json(&config_path)?;
     // Multimodal models nest these keys under `text_config`.
-    let count = |key: &str| {
+    let read_u32 = |key: &str| {
         let value = json[key]
             .as_u64()
             .or_else(|| json["text_config"][key].as_u64());
         let value = value.and_then(|value| u32::try_from(value).ok());
         value.ok_or_else(|| {
-            LoadError::malformed(&config_path, format!("{key} is missing or not a count"))
+            LoadError::malformed(
+                &config_path,
+                format!("{key} is missing or not an unsigned integer"),
+            )
         })
     };
-    let vocab_size = count("vocab_size")?;
-    let context_length = count("max_position_embeddings")?;
+    let vocab_size = read_u32("vocab_size")?;
+    let context_length = read_u32("max_position_embeddings")?;
     let generation = read_optional_json(&path.join("generation_config.json"))?;
     let bundle = read_bundle(path, &generation)?;
     let mut eos_ids = eos_ids(&json, &generation);
@@ -103,7 +106,7 @@ pub fn read_bundle(path: &Path, generation: &Value) -> Result<TokenizerBundle, L
     })
 }
 
-/// One template, or the one named `default` of several.
+/// Returns the only chat template, or the one named `default` if there are several.
 fn chat_template(value: &Value) -> Option<String> {
     if let Some(text) = value.as_str() {
         return Some(text.to_owned());

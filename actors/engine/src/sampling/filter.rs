@@ -162,14 +162,14 @@ impl Scratch {
 struct Filter {
     max: f32,
     temperature: f32,
-    /// 1 to the size of the vocabulary.
+    /// Number of candidates to keep, from 1 to the vocabulary size.
     top_k: usize,
     top_p: f32,
     min_p: f32,
 }
 
 impl Filter {
-    /// The weight of a token at this temperature.
+    /// Returns a token's unnormalized probability after temperature scaling.
     #[inline]
     fn weight(&self, logit: f32) -> f32 {
         math::exp((logit - self.max) * (1.0 / self.temperature))

@@ -45,7 +45,10 @@ fn histogram(logits: &[f32], params: &SamplingParams, num_samples: u64) -> Vec<u
     let mut sampler = Sampler::default();
     let mut counts = vec![0; logits.len()];
     for position in 0..num_samples {
-        counts[sampler.sample(logits, &state, position).expect("finite").id as usize] += 1;
+        counts[sampler
+            .sample(logits, &state, position)
+            .expect("logits are finite")
+            .id as usize] += 1;
     }
     counts
 }
@@ -205,7 +208,7 @@ fn threshold_filtering_matches_full_sort() {
         for position in 0..300 {
             let id = sampler
                 .sample(&logits, &state, position)
-                .expect("finite")
+                .expect("logits are finite")
                 .id;
             assert!(
                 kept.contains(&(id as usize)),
@@ -229,7 +232,7 @@ fn sample_depends_only_on_seed_and_position() {
             .map(|position| {
                 sampler
                     .sample(&LOGITS, &state, position)
-                    .expect("finite")
+                    .expect("logits are finite")
                     .id
             })
             .collect()
@@ -257,7 +260,7 @@ fn greedy_breaks_ties_by_lowest_id() {
     assert_eq!(
         Sampler::default()
             .sample(&LOGITS, &state, 0)
-            .expect("finite")
+            .expect("logits are finite")
             .id,
         2
     );
@@ -278,13 +281,16 @@ fn penalties_match_hand_computed_logits() {
     }
     let mut logits = LOGITS;
     state.apply(&mut logits);
-    // 1: 1 ÷ 2. 2: 2 ÷ 2 - 0.5 - 2 · 0.25. 4: -1 · 2 - 100. 5: 0.5 + 1.25. 7: -3 · 2 - 0.5 - 0.25.
-    // Others as they were.
+    // Token 1: 1 / 2
+    // Token 2: 2 / 2 - 0.5 - 2 * 0.25
+    // Token 4: -1 * 2 - 100
+    // Token 5: 0.5 + 1.25
+    // Token 7: -3 * 2 - 0.5 - 0.25
     assert_eq!(logits, [0.0, 0.5, 0.0, 2.0, -102.0, 1.75, 1.5, -6.75]);
     assert_eq!(
         Sampler::default()
             .sample(&LOGITS, &state, 9)
-            .expect("finite")
+            .expect("logits are finite")
             .id,
         3
     );
@@ -318,7 +324,7 @@ fn stop_tokens_are_masked_until_min_tokens() {
         for position in 0..200 {
             let id = sampler
                 .sample(&LOGITS, &state, position)
-                .expect("finite")
+                .expect("logits are finite")
                 .id;
             assert!(id != 2 && id != 3);
         }
@@ -328,7 +334,7 @@ fn stop_tokens_are_masked_until_min_tokens() {
     assert!((0..200).any(|position| {
         sampler
             .sample(&LOGITS, &state, position)
-            .expect("finite")
+            .expect("logits are finite")
             .id
             == 2
     }));
@@ -355,7 +361,13 @@ fn non_finite_logits_fail_without_corrupting_sampler() {
     );
     let mut one = vec![f32::NEG_INFINITY; 40];
     one[21] = -7.0;
-    assert_eq!(sampler.sample(&one, &state, 0).expect("finite").id, 21);
+    assert_eq!(
+        sampler
+            .sample(&one, &state, 0)
+            .expect("logits are finite")
+            .id,
+        21
+    );
 }
 
 #[test]
@@ -371,10 +383,13 @@ fn logprobs_are_log_softmax_of_the_raw_logits() {
     let state = SamplingState::new(&sequence, &[0], 8);
     let token = Sampler::default()
         .sample(&LOGITS, &state, 0)
-        .expect("finite");
+        .expect("logits are finite");
     let expected = softmax(&LOGITS, 1.0, |_| true);
     assert_eq!(token.id, 7);
-    assert!((f64::from(token.logprob.expect("requested")) - expected[7].ln()).abs() < 1e-6);
+    assert!(
+        (f64::from(token.logprob.expect("logprobs were requested")) - expected[7].ln()).abs()
+            < 1e-6
+    );
     assert_eq!(
         token.top.iter().map(|top| top.id).collect::<Vec<_>>(),
         [2, 3, 6]

@@ -3,7 +3,7 @@
 //! Admission never preempts. A sequence whose next prefix block is being computed by another
 //! sequence waits and reuses that block.
 
-use starling_kv::pool::{BlockSlot, BlockState};
+use starling_kv::pool::{BlockId, BlockState};
 
 use super::sequence::{PriorityKey, Sequence};
 use super::{OffloadLookup, Scheduler, SchedulerOutput};
@@ -92,11 +92,11 @@ impl Scheduler {
     }
 
     /// Pins the cached prefix and marks the remaining full blocks as in flight.
-    fn start_running(&mut self, key: PriorityKey, matched: Vec<BlockSlot>) {
+    fn start_running(&mut self, key: PriorityKey, matched: Vec<BlockId>) {
         let Some(sequence) = self.sequences.get_mut(&key.id) else {
             return;
         };
-        matched.iter().for_each(|slot| self.pool.pin(*slot));
+        matched.iter().for_each(|block_id| self.pool.pin(*block_id));
         let cached = matched.len() * self.pool.block_size();
         sequence.num_computed_tokens = cached;
         sequence.num_cached_blocks = matched.len();
@@ -115,7 +115,7 @@ impl Scheduler {
     }
 
     /// Returns the longest reusable prefix that is cached.
-    pub(super) fn find_cached_blocks(&self, sequence: &Sequence) -> Vec<BlockSlot> {
+    pub(super) fn find_cached_blocks(&self, sequence: &Sequence) -> Vec<BlockId> {
         if sequence.skip_caching {
             return Vec::new();
         }
@@ -125,10 +125,10 @@ impl Scheduler {
 
     /// Returns whether the sequence and one more token fit, after the needs of active sequences and
     /// a 1% watermark.
-    fn can_allocate(&self, sequence: &Sequence, matched: &[BlockSlot]) -> bool {
+    fn can_allocate(&self, sequence: &Sequence, matched: &[BlockId]) -> bool {
         let evictable_hits = matched
             .iter()
-            .filter(|slot| self.pool.state(**slot) == BlockState::Ready)
+            .filter(|block_id| self.pool.state(**block_id) == BlockState::Ready)
             .count();
         let needed = sequence.num_blocks_needed().saturating_sub(matched.len());
         let outstanding: usize = self

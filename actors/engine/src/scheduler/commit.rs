@@ -25,7 +25,7 @@ pub struct SequenceUpdate {
     pub id: SequenceId,
     /// Position in submission order.
     pub arrival: u64,
-    /// Prompt tokens taken from the cache, once per sequence.
+    /// Prompt tokens served from the prefix cache. Set only on the sequence's first update.
     pub cached_tokens: Option<u32>,
     /// Set on the sequence's final update.
     pub finish: Option<FinishReason>,

@@ -8,7 +8,7 @@
 //! Migration pins count toward the transfer block limit but are not capped by it, because the
 //! sequence already holds the blocks.
 
-use starling_kv::pool::BlockSlot;
+use starling_kv::pool::BlockId;
 
 use super::sequence::PriorityKey;
 use super::{Scheduler, Sequence};
@@ -18,36 +18,38 @@ use crate::interface::{IncomingBlocks, MigratedSequence, SequenceId, SequenceReq
 impl Scheduler {
     /// Pins a sequence's full blocks, skipping the first `from`, which the caller has already
     /// pinned. Returns `None` if the sequence is unknown.
-    pub fn pin_sequence_blocks(&mut self, id: SequenceId, from: usize) -> Option<Vec<BlockSlot>> {
+    pub fn pin_sequence_blocks(&mut self, id: SequenceId, from: usize) -> Option<Vec<BlockId>> {
         let sequence = self.sequences.get(&id)?;
         let full = sequence
             .blocks
             .get(from..sequence.num_cached_blocks)
             .unwrap_or_default();
-        let slots = full.to_vec();
-        slots.iter().for_each(|slot| self.pool.pin(*slot));
-        self.num_transfer_blocks += slots.len();
-        Some(slots)
+        let block_ids = full.to_vec();
+        block_ids
+            .iter()
+            .for_each(|block_id| self.pool.pin(*block_id));
+        self.num_transfer_blocks += block_ids.len();
+        Some(block_ids)
     }
 
     /// Removes a sequence for migration. Returns `None` if it has already finished.
     pub fn migrate_out(&mut self, id: SequenceId, from: usize) -> Option<MigratedSequence> {
         let mut sequence = self.remove_sequence(id)?;
         let block_size = self.pool.block_size();
-        let covered = sequence
+        let num_computed_blocks = sequence
             .num_computed_tokens
             .div_ceil(block_size)
             .min(sequence.blocks.len());
         let mut prefix = std::mem::take(&mut sequence.blocks);
-        let empty = prefix.split_off(covered);
-        let slots = prefix.split_off(from.min(covered));
-        self.num_transfer_blocks += slots.len();
-        self.pool.release_all(&empty);
+        let unused_blocks = prefix.split_off(num_computed_blocks);
+        let block_ids = prefix.split_off(from.min(num_computed_blocks));
+        self.num_transfer_blocks += block_ids.len();
+        self.pool.release_all(&unused_blocks);
         self.pool.release_all(&prefix);
         // A preempted sequence has lost its blocks, but those pinned earlier are still valid.
         let num_computed_tokens = sequence.num_computed_tokens.max(from * block_size);
         Some(MigratedSequence {
-            slots,
+            block_ids,
             tokens: sequence.tokens().to_vec(),
             num_computed_tokens,
         })
@@ -100,7 +102,7 @@ impl Scheduler {
     fn attach_received_blocks(
         &mut self,
         sequence: &mut Sequence,
-        received: Vec<BlockSlot>,
+        received: Vec<BlockId>,
         num_computed_tokens: usize,
     ) {
         let block_size = self.pool.block_size();

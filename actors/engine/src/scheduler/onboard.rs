@@ -1,6 +1,6 @@
 //! Tracks sequences that onboard blocks from an offload tier instead of recomputing them.
 //!
-//! A fetching sequence holds its destination slots and marks their hashes as in flight. It is not
+//! A fetching sequence holds its destination blocks and marks their hashes as in flight. It is not
 //! scheduled, but occupies a batch slot and can be preempted. Every fetch has a deadline, and only
 //! a contiguous prefix of its blocks is cached.
 
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::offload::{FetchId, FetchPlan};
-use starling_kv::pool::BlockSlot;
+use starling_kv::pool::BlockId;
 
 use super::sequence::PriorityKey;
 use super::{Scheduler, SchedulerOutput};
@@ -40,16 +40,16 @@ pub struct FetchRequest {
 pub(super) struct PendingFetch {
     fetch_id: FetchId,
     /// Index of the first fetched block within the sequence.
-    first: usize,
-    blocks: usize,
+    first_block: usize,
+    num_blocks: usize,
     deadline: Duration,
 }
 
 /// Destination and expected identity of a block being fetched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OnboardTarget<'a> {
-    /// Device slot to write to.
-    pub slot: BlockSlot,
+    /// Device block to write to.
+    pub block_id: BlockId,
     /// Expected parent hash.
     pub parent: Option<BlockHash>,
     /// Expected tokens.
@@ -68,8 +68,11 @@ impl Scheduler {
         let Some(sequence) = self.sequences.get_mut(&key.id) else {
             return false;
         };
-        let first = sequence.num_cached_blocks;
-        let chain = sequence.reusable_hashes().get(first..).unwrap_or_default();
+        let first_block = sequence.num_cached_blocks;
+        let chain = sequence
+            .reusable_hashes()
+            .get(first_block..)
+            .unwrap_or_default();
         if sequence.skip_caching || sequence.fetch_failed || chain.is_empty() {
             return false;
         }
@@ -77,22 +80,22 @@ impl Scheduler {
             return false;
         };
         let num_blocks = chain.len().min(fetch_plan.blocks);
-        let slots: Vec<_> = (0..num_blocks)
+        let block_ids: Vec<_> = (0..num_blocks)
             .map_while(|_| self.pool.allocate())
             .collect();
-        if slots.is_empty() {
+        if block_ids.is_empty() {
             return false;
         }
-        let chain = chain[..slots.len()].to_vec();
-        sequence.blocks.extend(slots);
-        sequence.set_expected_cache_hit(first + chain.len());
+        let chain = chain[..block_ids.len()].to_vec();
+        sequence.blocks.extend(block_ids);
+        sequence.set_expected_cache_hit(first_block + chain.len());
         self.last_fetch_id += 1;
         let fetch_id = FetchId(self.last_fetch_id);
         self.running.remove(&key);
         let pending = PendingFetch {
             fetch_id,
-            first,
-            blocks: chain.len(),
+            first_block,
+            num_blocks: chain.len(),
             deadline: fetch_plan.deadline,
         };
         self.fetching.insert(key, pending);
@@ -111,10 +114,10 @@ impl Scheduler {
         let sequence = self
             .sequences
             .get(&key.id)
-            .filter(|_| index < fetching.blocks)?;
-        let block_index = fetching.first + index;
+            .filter(|_| index < fetching.num_blocks)?;
+        let block_index = fetching.first_block + index;
         Some(OnboardTarget {
-            slot: *sequence.blocks.get(block_index)?,
+            block_id: *sequence.blocks.get(block_index)?,
             parent: sequence.hashes()[..block_index].last().copied(),
             tokens: sequence.tokens_in_block(block_index),
         })
@@ -130,14 +133,14 @@ impl Scheduler {
         let Some(mut sequence) = self.sequences.remove(&key.id) else {
             return;
         };
-        let num_loaded = num_loaded.min(fetching.blocks);
-        sequence.fetch_failed |= num_loaded < fetching.blocks;
+        let num_loaded = num_loaded.min(fetching.num_blocks);
+        sequence.fetch_failed |= num_loaded < fetching.num_blocks;
         sequence.num_computed_tokens += num_loaded * self.pool.block_size();
-        sequence.set_expected_cache_hit(fetching.first + num_loaded);
+        sequence.set_expected_cache_hit(fetching.first_block + num_loaded);
         // Onboarded blocks count as cache hits, unless the hit count was already reported.
         if sequence.cache_hit_unreported {
             let before = sequence.cache_hit_blocks.unwrap_or(0);
-            let after = before.max(fetching.first + num_loaded);
+            let after = before.max(fetching.first_block + num_loaded);
             sequence.cache_hit_blocks = Some(after);
             self.stats.cached += ((after - before) * self.pool.block_size()) as u64;
         }

@@ -99,9 +99,9 @@ impl Scheduler {
                 return 0;
             };
             while sequence.spare_capacity() < num_new_tokens
-                && let Some(slot) = self.pool.allocate()
+                && let Some(block_id) = self.pool.allocate()
             {
-                sequence.blocks.push(slot);
+                sequence.blocks.push(block_id);
             }
             let capacity = sequence.spare_capacity().min(num_new_tokens);
             if capacity > 0 {

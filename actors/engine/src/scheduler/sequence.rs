@@ -2,7 +2,7 @@
 
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::hash::BlockHasher;
-use starling_kv::pool::BlockSlot;
+use starling_kv::pool::BlockId;
 use starling_protocol::sampling::StopParams;
 
 use crate::interface::{SequenceId, SequenceRequest};
@@ -26,7 +26,7 @@ pub struct Sequence {
     block_size: usize,
     pub(super) stop: StopParams,
     /// Block table, covering at least `num_computed_tokens` positions.
-    pub(super) blocks: Vec<BlockSlot>,
+    pub(super) blocks: Vec<BlockId>,
     /// Leading tokens whose keys and values are in the blocks.
     pub(super) num_computed_tokens: usize,
     /// Leading blocks registered in the prefix cache.
@@ -106,7 +106,7 @@ impl Sequence {
     }
 
     /// Returns the block table.
-    pub fn blocks(&self) -> &[BlockSlot] {
+    pub fn blocks(&self) -> &[BlockId] {
         &self.blocks
     }
 
@@ -167,7 +167,7 @@ impl Sequence {
     }
 
     /// Resets progress and returns the blocks to release. The tokens are kept.
-    pub(super) fn reset(&mut self) -> Vec<BlockSlot> {
+    pub(super) fn reset(&mut self) -> Vec<BlockId> {
         self.num_computed_tokens = 0;
         self.num_cached_blocks = 0;
         self.blocked_on = None;

@@ -5,7 +5,7 @@
 
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::hash::{HashSeed, block_hashes};
-use starling_kv::pool::{BlockKey, BlockSlot, CommitOutcome};
+use starling_kv::pool::{BlockId, BlockKey, CommitOutcome};
 
 use super::Scheduler;
 
@@ -17,34 +17,36 @@ impl Scheduler {
         hashes: &[BlockHash],
         tokens: &[TokenId],
         from: usize,
-    ) -> Vec<BlockSlot> {
-        let mut slots = self.pool.match_prefix(hashes, tokens);
-        slots.drain(..from.min(slots.len()));
-        slots.truncate(self.transfer_capacity());
-        slots.iter().for_each(|slot| self.pool.pin(*slot));
-        self.num_transfer_blocks += slots.len();
-        slots
+    ) -> Vec<BlockId> {
+        let mut block_ids = self.pool.match_prefix(hashes, tokens);
+        block_ids.drain(..from.min(block_ids.len()));
+        block_ids.truncate(self.transfer_capacity());
+        block_ids
+            .iter()
+            .for_each(|block_id| self.pool.pin(*block_id));
+        self.num_transfer_blocks += block_ids.len();
+        block_ids
     }
 
     /// Releases pinned or reserved blocks.
-    pub fn release_blocks(&mut self, slots: &[BlockSlot]) {
-        self.pool.release_all(slots);
-        self.num_transfer_blocks = self.num_transfer_blocks.saturating_sub(slots.len());
+    pub fn release_blocks(&mut self, block_ids: &[BlockId]) {
+        self.pool.release_all(block_ids);
+        self.num_transfer_blocks = self.num_transfer_blocks.saturating_sub(block_ids.len());
     }
 
-    /// Reserves slots for incoming blocks, all or none.
-    pub fn reserve(&mut self, blocks: usize) -> Option<Vec<BlockSlot>> {
+    /// Reserves blocks for an incoming transfer, all or none.
+    pub fn reserve(&mut self, blocks: usize) -> Option<Vec<BlockId>> {
         if blocks > self.transfer_capacity() {
             return None;
         }
-        let mut slots = Vec::with_capacity(blocks);
-        slots.extend((0..blocks).map_while(|_| self.pool.allocate()));
-        if slots.len() < blocks {
-            self.pool.release_all(&slots);
+        let mut block_ids = Vec::with_capacity(blocks);
+        block_ids.extend((0..blocks).map_while(|_| self.pool.allocate()));
+        if block_ids.len() < blocks {
+            self.pool.release_all(&block_ids);
             return None;
         }
         self.num_transfer_blocks += blocks;
-        Some(slots)
+        Some(block_ids)
     }
 
     /// Caches the received blocks of `tokens` starting at index `first`. All earlier blocks must
@@ -54,35 +56,35 @@ impl Scheduler {
         seed: HashSeed,
         tokens: &[TokenId],
         first: usize,
-        slots: &[BlockSlot],
+        block_ids: &[BlockId],
     ) {
         let block_size = self.pool.block_size();
         let hashes = block_hashes(seed, tokens, block_size);
         let mut pinned = self
             .pool
             .match_prefix(hashes.get(..first).unwrap_or_default(), tokens);
-        self.num_transfer_blocks = self.num_transfer_blocks.saturating_sub(slots.len());
-        if pinned.len() < first || hashes.len() < first + slots.len() {
-            self.pool.release_all(slots);
+        self.num_transfer_blocks = self.num_transfer_blocks.saturating_sub(block_ids.len());
+        if pinned.len() < first || hashes.len() < first + block_ids.len() {
+            self.pool.release_all(block_ids);
             return;
         }
-        pinned.iter().for_each(|slot| self.pool.pin(*slot));
+        pinned.iter().for_each(|block_id| self.pool.pin(*block_id));
         let mut committed = 0;
-        for (index, slot) in (first..).zip(slots) {
+        for (index, block_id) in (first..).zip(block_ids) {
             let key = BlockKey {
                 hash: hashes[index],
                 parent: pinned.last().copied(),
                 tokens: &tokens[index * block_size..(index + 1) * block_size],
             };
-            match self.pool.commit(*slot, key) {
-                CommitOutcome::Stored => pinned.push(*slot),
+            match self.pool.commit(*block_id, key) {
+                CommitOutcome::Stored => pinned.push(*block_id),
                 CommitOutcome::Shared(existing) => pinned.push(existing),
                 CommitOutcome::Private => break,
             }
             committed += 1;
         }
         // After a hash collision, the remaining blocks have no cached parent.
-        self.pool.release_all(&slots[committed..]);
+        self.pool.release_all(&block_ids[committed..]);
         self.pool.release_all(&pinned);
     }
 

@@ -9,7 +9,7 @@ use starling_kv_transport::Region;
 
 use super::text_generator::{GeneratorState, TextGenerator};
 use super::timing::{StepWork, TimingModel};
-use crate::backend::{Backend, Batch, BatchItem, BlockSlot, ForwardOutput, KvMemory, LogitsRow};
+use crate::backend::{Backend, Batch, BatchItem, BlockId, ForwardOutput, KvMemory, LogitsRow};
 use crate::error::EngineError;
 
 /// A [`Backend`] that generates synthetic tokens and models step latency.
@@ -47,8 +47,9 @@ impl SimBackend {
 
     /// Maps a sequence position to its token index in KV memory.
     fn token_index(&self, item: &BatchItem<'_>, position: usize) -> Result<usize, EngineError> {
-        let slot = item.blocks.get(position / self.block_size);
-        let index = slot.map(|slot| slot.0 as usize * self.block_size + position % self.block_size);
+        let block_id = item.blocks.get(position / self.block_size);
+        let index = block_id
+            .map(|block_id| block_id.0 as usize * self.block_size + position % self.block_size);
         index
             .filter(|index| *index < self.capacity_tokens)
             .ok_or_else(|| {
@@ -122,9 +123,9 @@ impl Backend for SimBackend {
         })
     }
 
-    fn read_block(&self, slot: BlockSlot) -> Vec<u8> {
+    fn read_block(&self, block_id: BlockId) -> Vec<u8> {
         let mut bytes = vec![0; self.block_size * GeneratorState::BYTES];
-        let offset = slot.0 as u64 * bytes.len() as u64;
+        let offset = block_id.0 as u64 * bytes.len() as u64;
         let read = self
             .memory
             .as_ref()
@@ -140,16 +141,16 @@ impl Backend for SimBackend {
         })
     }
 
-    fn write_block(&mut self, slot: BlockSlot, bytes: &[u8]) -> Result<(), EngineError> {
+    fn write_block(&mut self, block_id: BlockId, bytes: &[u8]) -> Result<(), EngineError> {
         let expected = self.block_size * GeneratorState::BYTES;
         let memory = self.memory.as_ref().filter(|_| bytes.len() == expected);
         let written =
-            memory.and_then(|memory| memory.write(slot.0 as u64 * expected as u64, bytes));
+            memory.and_then(|memory| memory.write(block_id.0 as u64 * expected as u64, bytes));
         written.ok_or_else(|| {
             let actual = bytes.len();
             EngineError::Block(format!(
                 "got {actual} bytes for block {}, expected {expected}",
-                slot.0
+                block_id.0
             ))
         })
     }

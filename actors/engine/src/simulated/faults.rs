@@ -254,12 +254,12 @@ mod tests {
     use crate::simulated::SimulatedModel;
 
     fn faulty_engine() -> (FaultyEngine, FaultSwitch, SimulatedModel) {
-        let served_name = Some(ModelId::new("faulty").expect("name"));
+        let served_name = Some(ModelId::new("faulty").expect("valid model name"));
         let options = ModelOptions {
             served_name,
             ..super::super::tests::options()
         };
-        let model = SimulatedModel::load(&options).expect("loads");
+        let model = SimulatedModel::load(&options).expect("model should load");
         let switch = FaultSwitch::default();
         (
             FaultyEngine::new(model.create_engine(), switch.clone()),
@@ -331,13 +331,13 @@ mod tests {
     fn slow_scales_step_time_and_reject_fails_submit() {
         let (mut engine, switch, model) = faulty_engine();
         engine.submit(request(&model)).expect("accepted");
-        let baseline = engine.step().expect("steps").simulated_time;
+        let baseline = engine.step().expect("step should succeed").simulated_time;
         engine.cancel(SequenceId(1));
         engine.clear_cache();
         switch.set(InjectedFault::Slow(3.0));
         engine.submit(request(&model)).expect("accepted");
         assert_eq!(
-            engine.step().expect("steps").simulated_time,
+            engine.step().expect("step should succeed").simulated_time,
             baseline.mul_f64(3.0)
         );
         assert_eq!(switch.set(InjectedFault::Reject), InjectedFault::Slow(3.0));
@@ -354,7 +354,7 @@ mod tests {
             "say=5".parse::<InjectedFault>().ok(),
             Some(InjectedFault::FixedOutput(vec![5]))
         );
-        switch.set("output=201, 5,5".parse().expect("a fault"));
+        switch.set("output=201, 5,5".parse().expect("valid fault spec"));
         for id in [1, 2] {
             let stop = StopParams {
                 max_tokens: 40,
@@ -371,7 +371,7 @@ mod tests {
         let mut emitted = HashMap::<u64, Vec<TokenId>>::new();
         let mut finished = 0;
         loop {
-            let output = engine.step().expect("steps");
+            let output = engine.step().expect("step should succeed");
             for delta in output.deltas {
                 emitted
                     .entry(delta.id.0)
@@ -402,7 +402,7 @@ mod tests {
                 events.extend(output.events);
                 output.idle
             })
-            .expect("steps")
+            .expect("step should succeed")
         {}
         let cached: Vec<BlockHash> = engine
             .inventory()

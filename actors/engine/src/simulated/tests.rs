@@ -24,7 +24,7 @@ pub(crate) fn options() -> ModelOptions {
 }
 
 fn model() -> SimulatedModel {
-    SimulatedModel::load(&options()).expect("loads")
+    SimulatedModel::load(&options()).expect("model should load")
 }
 
 fn encode(model: &SimulatedModel, text: &str) -> Vec<TokenId> {
@@ -207,7 +207,7 @@ fn preemption_does_not_change_output() {
         kv_bytes: 0,
         ..options()
     })
-    .expect("loads");
+    .expect("model should load");
     assert_eq!(model.limits.kv_blocks, 64);
     let mut engine = model.core_engine();
     let prompts: Vec<Vec<TokenId>> = (0..8)
@@ -262,7 +262,7 @@ fn kv_events_match_inventory() {
         kv_bytes: 0,
         ..options()
     })
-    .expect("loads");
+    .expect("model should load");
     let mut engine = model.core_engine();
     let mut reported = std::collections::HashSet::new();
     for n in 0..30 {
@@ -321,7 +321,7 @@ fn stop_conditions_and_logprobs_work_without_logits() {
         .tokens
         .iter()
         .position(|token| *token == baseline.tokens[3])
-        .expect("generated")
+        .expect("token is in the output")
         + 1;
     assert_eq!(
         run_single(&model, stopped).tokens,
@@ -389,7 +389,7 @@ fn step_time_scales_with_uncached_work() {
         },
         timing,
     )
-    .expect("loads");
+    .expect("model should load");
     let prompt = encode(&model, &"z".repeat(1_600));
     let mut engine = model.core_engine();
     let mut first_token = |id: u64| {

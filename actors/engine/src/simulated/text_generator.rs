@@ -19,7 +19,8 @@ const WORDS: [&str; 48] = [
 
 /// Includes the EOS token.
 const MIN_OUTPUT_TOKENS: u64 = 16;
-/// The last word is always completed, which can add up to 9 tokens.
+/// Number of possible target lengths, starting at `MIN_OUTPUT_TOKENS`. Completing the last word can
+/// add up to 9 tokens.
 const OUTPUT_LENGTH_RANGE: u64 = 176;
 
 #[derive(Debug)]

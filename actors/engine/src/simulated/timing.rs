@@ -53,9 +53,9 @@ pub struct LinearCoefficients {
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct PolynomialCoefficients {
-    /// p₀, p₁, p₂.
+    /// Prefill coefficients `[p₀, p₁, p₂]`.
     pub prefill: [f64; 3],
-    /// d₀, d₁, d₂.
+    /// Decode coefficients `[d₀, d₁, d₂]`.
     pub decode: [f64; 3],
 }
 
@@ -91,7 +91,7 @@ impl Default for PolynomialCoefficients {
 
 /// A timing parameter is out of range.
 #[derive(Debug, Clone, PartialEq, Error)]
-#[error("timing {name} is {value}, it must be finite and {bound}")]
+#[error("timing {name} is {value}; expected a value from {bound}")]
 pub struct TimingError {
     /// Parameter name.
     pub name: &'static str,

@@ -22,7 +22,7 @@ use starling_protocol::tokenizer::TokenizerBundle;
 use super::{GrammarMatcher, grammar};
 
 const MAX_ENTRIES: usize = 32;
-/// Each waiter blocks a thread.
+/// Limit on concurrent compilation requests, each of which blocks a thread.
 const MAX_WAITERS: usize = 16;
 /// Total source size of the cached grammars. The compiled form can be 1,000 times larger.
 const MAX_SOURCE_BYTES: usize = 4 * starling_protocol::structured_output::MAX_CONSTRAINT_BYTES;

@@ -13,7 +13,7 @@ use crate::simulated::tests::options;
 const EOS: TokenId = 257;
 
 fn grammar_cache() -> GrammarCache {
-    let model = SimulatedModel::load(&options()).expect("loads");
+    let model = SimulatedModel::load(&options()).expect("model should load");
     GrammarCache::new(model.bundle(), model.card())
 }
 
@@ -36,7 +36,7 @@ fn tokens(text: &str) -> Vec<TokenId> {
         order
             .iter()
             .position(|candidate| *candidate == byte)
-            .expect("every byte is there") as TokenId
+            .expect("every byte has a token") as TokenId
     };
     text.bytes().map(token_id).collect()
 }
@@ -129,7 +129,8 @@ fn choices_match_literally() {
 fn json_object_mode_produces_objects() {
     let grammars = grammar_cache();
     for seed in 0..20 {
-        let output = random_output(&grammars, &StructuredOutput::Object, seed).expect("ends");
+        let output = random_output(&grammars, &StructuredOutput::Object, seed)
+            .expect("output should finish");
         assert!(
             serde_json::from_str::<Value>(&output).is_ok_and(|value| value.is_object()),
             "{output}"
@@ -149,7 +150,7 @@ fn grammar_embeds_schema_and_excludes_special_tokens() {
     let any = StructuredOutput::Regex("(?s:.*)".to_owned());
     assert!(
         !allowed(&grammars, &any, "<|im_start|").contains(&256),
-        "the token that begins a message"
+        "the <|im_start|> special token must be masked"
     );
 }
 
@@ -171,7 +172,10 @@ fn invalid_constraints_are_rejected_with_reason() {
             StructuredOutput::Grammar("start: nowhere".to_owned()),
             "nowhere",
         ),
-        (StructuredOutput::Choice(Vec::new()), "nothing to choose"),
+        (
+            StructuredOutput::Choice(Vec::new()),
+            "the list of choices is empty",
+        ),
         (
             StructuredOutput::Regex("a".repeat(MAX_CONSTRAINT_BYTES + 1)),
             "65537 bytes",
@@ -200,7 +204,7 @@ fn num_entries(grammars: &GrammarCache) -> usize {
         .split(' ')
         .next()
         .and_then(|count| count.parse().ok())
-        .expect("a count")
+        .expect("debug output has the entry count")
 }
 
 /// Returns maximum-size grammars in which each rule references the next.
@@ -342,7 +346,7 @@ fn is_valid(schema: &Value, value: &Value) -> bool {
         let max = schema[max].as_u64().unwrap_or(u64::MAX);
         (min..=max).contains(&(size as u64))
     };
-    match (schema["type"].as_str().expect("a type"), value) {
+    match (schema["type"].as_str().expect("schema has a type"), value) {
         ("null", Value::Null) | ("boolean", Value::Bool(_)) => true,
         (kind @ ("integer" | "number"), Value::Number(number)) => {
             let min = schema["minimum"].as_f64().unwrap_or(f64::NEG_INFINITY);
@@ -360,7 +364,7 @@ fn is_valid(schema: &Value, value: &Value) -> bool {
             let properties = schema["properties"].as_object().expect("properties");
             let required = schema["required"]
                 .as_array()
-                .expect("a list")
+                .expect("field should be an array")
                 .iter()
                 .filter_map(Value::as_str);
             required.clone().all(|name| fields.contains_key(name))

@@ -17,7 +17,7 @@ const MAX_CASE_INSENSITIVE_CLASSES: usize = 64;
 /// Checks a regex, or a schema or grammar that embeds some. `is_lark` also recognizes flags written
 /// as `/regex/i`.
 pub(super) fn check(text: &str, is_lark: bool) -> Result<(), StructuredOutputError> {
-    let limit = |needles: &[&str], max: usize, construct: &str| {
+    let check_count = |needles: &[&str], max: usize, construct: &str| {
         let count: usize = needles
             .iter()
             .map(|needle| text.matches(needle).count())
@@ -29,14 +29,14 @@ pub(super) fn check(text: &str, is_lark: bool) -> Result<(), StructuredOutputErr
         }
         Ok(())
     };
-    limit(&["("], MAX_GROUPS, "groups")?;
-    limit(
+    check_count(&["("], MAX_GROUPS, "groups")?;
+    check_count(
         &[r"\p", r"\P", r"\w", r"\W"],
         MAX_UNICODE_CLASSES,
         "Unicode classes",
     )?;
     if has_ignore_case_flag(text, "(?") || (is_lark && has_ignore_case_flag(text, "/")) {
-        limit(
+        check_count(
             &[r"\p", r"\P", "["],
             MAX_CASE_INSENSITIVE_CLASSES,
             "case-insensitive character classes",

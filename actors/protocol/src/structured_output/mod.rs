@@ -53,7 +53,7 @@ impl StructuredOutput {
     pub fn validate(&self) -> Result<(), StructuredOutputError> {
         if *self == Self::Choice(Vec::new()) {
             return Err(StructuredOutputError::Invalid(
-                "there is nothing to choose from".to_owned(),
+                "the list of choices is empty".to_owned(),
             ));
         }
         let bytes = self.size_bytes();

@@ -27,7 +27,8 @@ const MAX_SKIPS: u32 = 32;
 /// Blocked constraint groups tracked per tenant and pass. Requests with equal constraints form a
 /// group and share one capacity check.
 const MAX_GROUPS_PER_TENANT: usize = 64;
-/// Blocked groups of all tenants. A tenant's first group is accepted up to twice this limit.
+/// Maximum blocked constraint groups across all tenants. A tenant with no tracked group may still
+/// add one until the total reaches twice this limit.
 const MAX_GROUPS: usize = 128;
 
 /// Rescoring scans all workers, so above this count proportionally fewer requests and groups are
@@ -45,7 +46,7 @@ pub trait Schedulable {
 
 /// The router's interface to the prefix index.
 pub trait CacheIndex {
-    /// Returns the prefix overlap of each cache with `chain`.
+    /// Returns each worker cache's prefix overlap with `chain`, a prompt's block hashes.
     fn overlaps(&self, chain: &[BlockHash]) -> Vec<Overlap>;
     /// Returns the worker that owns a cache, or `None` if the worker has left.
     fn resolve_owner(&self, owner: CacheOwner) -> Option<WorkerId>;

@@ -9,9 +9,9 @@ use starling_protocol::routing::RouteRequest;
 use super::dispatch::Schedulable;
 use crate::queue::QueueAttributes;
 use crate::request::SchedulingRequest;
-use crate::tenant_slots::TenantCap;
+use crate::tenant_concurrency::TenantCap;
 
-/// Identifies one routing attempt from submission to release. The driver assigns it and keeps it
+/// Identifies one routing attempt from submission to release. The caller assigns it and keeps it
 /// unique.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RouteId(pub u64);
@@ -25,7 +25,7 @@ pub struct RouteInput {
     pub tenant: Arc<str>,
     /// The priority class. Lower values are dispatched first.
     pub priority: i32,
-    /// The deadline on the driver's clock.
+    /// The deadline, on the same clock as the `now` arguments passed to the router.
     pub deadline: Duration,
     /// Labels of the client's node, for topology-aware policies.
     pub origin: Option<Labels>,

@@ -109,7 +109,7 @@ impl RouterCore {
             blocks_pinned: report.load.blocks_pinned,
             admitted: report.admitted,
             rates: report.rates,
-            link: report.transfer_rate,
+            transfer_rate: report.transfer_rate,
             tiers: report.tiers,
         };
         if let Some(router) = self.models.router_for_worker(worker) {
@@ -135,8 +135,9 @@ impl RouterCore {
         now: Duration,
     ) {
         let model = input.request.model.clone();
-        let served = self.catalog.models.get(&model);
-        let Some((served, router)) = served.zip(self.models.router_mut(&model)) else {
+        let catalog_model = self.catalog.models.get(&model);
+        let Some((catalog_model, router)) = catalog_model.zip(self.models.router_mut(&model))
+        else {
             return self
                 .routes
                 .reject(id, RouteRejection::ModelNotServed(model));
@@ -144,10 +145,10 @@ impl RouterCore {
         let route = PendingRoute {
             id,
             input,
-            block_size: served.card.block_size,
+            block_size: catalog_model.card.block_size,
         };
         let request = &route.input.request;
-        let scheduling = route.scheduling_request();
+        let scheduling_request = route.scheduling_request();
         let scaler = self.partitions.entry(model.name.clone()).or_default();
         scaler.record_request();
         let traffic = self.traffic.entry(model.name.clone()).or_default();
@@ -158,9 +159,15 @@ impl RouterCore {
         }
         let bypasses_queue = is_retry || self.queues.get(&model).is_none_or(FairQueue::is_empty);
         if bypasses_queue
-            && (!request.best_effort || router.has_spare_capacity(&scheduling, now))
-            && let Some(decision) =
-                select_worker(router, caches, scheduling, Duration::ZERO, overlaps, now)
+            && (!request.best_effort || router.has_spare_capacity(&scheduling_request, now))
+            && let Some(decision) = select_worker(
+                router,
+                caches,
+                scheduling_request,
+                Duration::ZERO,
+                overlaps,
+                now,
+            )
         {
             if is_new && request.best_effort {
                 traffic.record_arrival(request.prompt_tokens);
@@ -171,7 +178,7 @@ impl RouterCore {
         if request.best_effort {
             return self.routes.reject(id, RouteRejection::NoSpareCapacity);
         }
-        let has_candidate = router.has_eligible_worker(&scheduling);
+        let has_candidate = router.has_eligible_worker(&scheduling_request);
         if has_candidate && request.allow_queueing {
             let reason = if bypasses_queue {
                 router.queue_reason()
@@ -209,10 +216,11 @@ impl RouterCore {
         };
         // Workers that were only full may have capacity by the time the request is dispatched.
         request.exclude.clone_from(&request.failed);
-        let scheduling = route.scheduling_request();
+        let scheduling_request = route.scheduling_request();
         let base = route.base_attributes();
-        let mut attrs = estimate_attributes(router, caches, &scheduling, overlaps, base);
-        attrs.has_capacity = router.has_capacity(now) && router.has_capacity_for(&scheduling, now);
+        let mut attrs = estimate_attributes(router, caches, &scheduling_request, overlaps, base);
+        attrs.has_capacity =
+            router.has_capacity(now) && router.has_capacity_for(&scheduling_request, now);
         let queue = self
             .queues
             .entry(model.clone())

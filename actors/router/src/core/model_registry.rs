@@ -62,7 +62,7 @@ impl ModelRegistry {
             .map(|(_, worker)| worker.id.clone())
             .collect();
         self.remove_departed(catalog);
-        for (model, served) in &catalog.models {
+        for (model, catalog_model) in &catalog.models {
             let router = match self.routers.get_mut(model) {
                 Some(router) => router,
                 None => {
@@ -77,7 +77,7 @@ impl ModelRegistry {
                     self.routers.entry(model.clone()).or_insert(router)
                 }
             };
-            for worker in &served.workers {
+            for worker in &catalog_model.workers {
                 let table = router.workers();
                 let current_health = table.slot(&worker.id).map(|slot| table.health[slot]);
                 let health = if worker.suspect || current_health == Some(WorkerHealth::Suspect) {
@@ -109,8 +109,13 @@ impl ModelRegistry {
     /// Removes workers that left the catalog or switched models.
     fn remove_departed(&mut self, catalog: &Catalog) {
         let mut current_models = HashMap::new();
-        for (model, served) in &catalog.models {
-            current_models.extend(served.workers.iter().map(|worker| (&worker.id, model)));
+        for (model, catalog_model) in &catalog.models {
+            current_models.extend(
+                catalog_model
+                    .workers
+                    .iter()
+                    .map(|worker| (&worker.id, model)),
+            );
         }
         self.model_by_worker.retain(|worker, model| {
             let is_current = current_models.get(worker).copied() == Some(model);

@@ -17,7 +17,7 @@ use starling_protocol::disagg::WorkerRole;
 
 use super::policy::{LatencyScorer, ScoringContext};
 use crate::workers::offloaded_hits::TierReads;
-use crate::workers::table::{Slot, WorkerHealth};
+use crate::workers::table::{WorkerHealth, WorkerSlot};
 
 /// Prefills of fewer tokens always run locally.
 pub const MIN_TRANSFER_TOKENS: u32 = 256;
@@ -25,14 +25,14 @@ pub const MIN_TRANSFER_TOKENS: u32 = 256;
 const OVERHEAD_MS: f64 = 5.0;
 /// Disaggregation is preferred up to this multiple of the local cost.
 const DISAGG_COST_TOLERANCE: f64 = 1.5;
-/// The number of cheapest prefill workers considered as partners.
+/// The number of cheapest prefill workers considered for pairing with a decode worker.
 const MAX_PREFILL_CANDIDATES: usize = 8;
 
 /// The peer that supplies a prompt's KV blocks.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct KvSourcePlan {
-    /// The producer's slot.
-    pub slot: Slot,
+    /// The KV producer's slot in the worker table.
+    pub slot: WorkerSlot,
     /// Whether the producer prefills the prompt. Otherwise it sends only cached blocks.
     pub remote_prefill: bool,
     /// The expected prefix length in blocks.
@@ -47,10 +47,10 @@ pub struct KvSourcePlan {
 /// replaces `selected` if pulling cached blocks makes it faster.
 pub fn plan_kv_source(
     ctx: &ScoringContext<'_>,
-    eligible: &[Slot],
-    selected: Slot,
+    eligible: &[WorkerSlot],
+    selected: WorkerSlot,
     may_reselect: bool,
-) -> (Slot, Option<KvSourcePlan>) {
+) -> (WorkerSlot, Option<KvSourcePlan>) {
     // A migrating request brings its own blocks.
     if ctx.request.num_choices > 1 || ctx.request.migration_source.is_some() {
         return (selected, None);
@@ -76,13 +76,13 @@ pub fn plan_kv_source(
 /// Returns the cheapest decode and prefill pair, if disaggregation is worthwhile.
 fn plan_remote_prefill(
     ctx: &ScoringContext<'_>,
-    eligible: &[Slot],
-    selected: Slot,
-) -> Option<(Slot, KvSourcePlan)> {
+    eligible: &[WorkerSlot],
+    selected: WorkerSlot,
+) -> Option<(WorkerSlot, KvSourcePlan)> {
     let workers = ctx.workers;
-    let role = |slot: Slot| workers.limits[slot].role;
+    let role = |slot: WorkerSlot| workers.limits[slot].role;
     let blocks = ctx.request.prompt_tokens / ctx.request.block_size.max(1);
-    let has_long_prefill = |slot: Slot| {
+    let has_long_prefill = |slot: WorkerSlot| {
         let uncached = ctx.uncached_tokens(slot);
         uncached >= MIN_TRANSFER_TOKENS && uncached >= ctx.request.prompt_tokens / 4
     };
@@ -90,38 +90,40 @@ fn plan_remote_prefill(
         return None;
     }
     let scorer = LatencyScorer::default();
-    let total_cost_ms = |slot: Slot| scorer.cost_terms(ctx, slot).total();
-    let can_prefill = |slot: &Slot| can_transfer(ctx, *slot) && role(*slot).can_prefill();
+    let total_cost_ms = |slot: WorkerSlot| scorer.cost_terms(ctx, slot).total();
+    let can_prefill = |slot: &WorkerSlot| can_transfer(ctx, *slot) && role(*slot).can_prefill();
     // Sort by cost; dedicated prefill workers win ties.
-    let mut prefill_workers: Vec<(f64, Slot)> = (0..workers.num_slots())
+    let mut prefill_workers: Vec<(f64, WorkerSlot)> = (0..workers.num_slots())
         .filter(can_prefill)
         .map(|slot| (total_cost_ms(slot), slot))
         .collect();
-    let rank = |slot: &Slot| role(*slot) != WorkerRole::Prefill;
+    let rank = |slot: &WorkerSlot| role(*slot) != WorkerRole::Prefill;
     prefill_workers
         .sort_by(|(a_ms, a), (b_ms, b)| a_ms.total_cmp(b_ms).then(rank(a).cmp(&rank(b))));
     prefill_workers.truncate(MAX_PREFILL_CANDIDATES);
-    let decode_cost_ms = |slot: Slot| {
+    let decode_cost_ms = |slot: WorkerSlot| {
         let terms = scorer.cost_terms(ctx, slot);
         let missing_blocks = blocks.saturating_sub(ctx.hits[slot]);
-        let transfer_ms = workers.reports[slot].link.transfer_ms(missing_blocks)?;
+        let transfer_ms = workers.reports[slot]
+            .transfer_rate
+            .transfer_ms(missing_blocks)?;
         Some(terms.slot_wait + terms.kv_wait + transfer_ms + OVERHEAD_MS)
     };
     let decode_workers = eligible
         .iter()
         .copied()
         .filter(|slot| role(*slot).can_decode() && has_long_prefill(*slot));
-    let mut best: Option<(f64, Slot, Slot)> = None;
+    let mut best: Option<(f64, WorkerSlot, WorkerSlot)> = None;
     for decode in decode_workers {
         let Some(decode_ms) = decode_cost_ms(decode) else {
             continue;
         };
-        let dedicated = |prefill: Slot| {
+        let has_dedicated_role = |prefill: WorkerSlot| {
             role(prefill) == WorkerRole::Prefill || role(decode) == WorkerRole::Decode
         };
         let partner = prefill_workers
             .iter()
-            .find(|(_, prefill)| *prefill != decode && dedicated(*prefill));
+            .find(|(_, prefill)| *prefill != decode && has_dedicated_role(*prefill));
         let Some((prefill_ms, prefill)) = partner else {
             continue;
         };
@@ -148,14 +150,14 @@ fn plan_remote_prefill(
 }
 
 /// Returns whether a worker may take part in a KV transfer for this request.
-fn can_transfer(ctx: &ScoringContext<'_>, slot: Slot) -> bool {
+fn can_transfer(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {
     ctx.workers.health[slot] == WorkerHealth::Healthy
-        && ctx.workers.reports[slot].link.block_bytes > 0
+        && ctx.workers.reports[slot].transfer_rate.block_bytes > 0
         && !ctx.is_excluded(slot)
         && tolerates_taints(ctx, slot)
 }
 
-fn tolerates_taints(ctx: &ScoringContext<'_>, slot: Slot) -> bool {
+fn tolerates_taints(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {
     if !ctx.workers.has_taints() {
         return true;
     }

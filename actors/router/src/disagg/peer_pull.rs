@@ -7,7 +7,7 @@
 use super::{KvSourcePlan, MIN_TRANSFER_TOKENS, OVERHEAD_MS, can_transfer};
 use crate::policy::{LatencyScorer, ScoringContext};
 use crate::workers::offloaded_hits::OffloadedHits;
-use crate::workers::table::Slot;
+use crate::workers::table::WorkerSlot;
 
 /// A pull must beat recomputation by this factor.
 const MIN_PULL_SPEEDUP: f64 = 1.5;
@@ -19,8 +19,8 @@ const MAX_ALTERNATIVES: usize = 4;
 /// breaks ties.
 #[derive(Default)]
 pub(super) struct PeerCandidates {
-    device: [Option<Slot>; 2],
-    all_tiers: [Option<Slot>; 2],
+    device: [Option<WorkerSlot>; 2],
+    all_tiers: [Option<WorkerSlot>; 2],
 }
 
 impl PeerCandidates {
@@ -31,33 +31,34 @@ impl PeerCandidates {
         }
         let is_long_enough =
             |blocks: u32| blocks.saturating_mul(ctx.request.block_size) >= MIN_TRANSFER_TOKENS;
-        let device = ctx.hits.iter().copied().max().is_some_and(is_long_enough);
-        let all_tiers = (0..ctx.offloaded.len()).any(|slot| {
+        let has_device_prefix = ctx.hits.iter().copied().max().is_some_and(is_long_enough);
+        let has_offloaded_prefix = (0..ctx.offloaded.len()).any(|slot| {
             is_long_enough(exportable_depth(ctx, slot)) && exportable_hits(ctx, slot).has_blocks()
         });
         let mut peers = Self::default();
-        if device {
+        if has_device_prefix {
             peers.device = top_two(ctx, |slot| ctx.hits[slot]);
         }
-        if all_tiers {
+        if has_offloaded_prefix {
             peers.all_tiers = top_two(ctx, |slot| exportable_depth(ctx, slot));
         }
-        (device || all_tiers).then_some(peers)
+        (has_device_prefix || has_offloaded_prefix).then_some(peers)
     }
 
     /// Iterates over the best peers other than `slot`.
-    fn sources_for(&self, slot: Slot) -> impl Iterator<Item = Slot> {
-        let first =
-            |list: &[Option<Slot>; 2]| list.iter().flatten().copied().find(|peer| *peer != slot);
+    fn sources_for(&self, slot: WorkerSlot) -> impl Iterator<Item = WorkerSlot> {
+        let first = |list: &[Option<WorkerSlot>; 2]| {
+            list.iter().flatten().copied().find(|peer| *peer != slot)
+        };
         let device = first(&self.device);
         let all_tiers = first(&self.all_tiers).filter(|peer| Some(*peer) != device);
         device.into_iter().chain(all_tiers)
     }
 }
 
-fn top_two(ctx: &ScoringContext<'_>, depth: impl Fn(Slot) -> u32) -> [Option<Slot>; 2] {
-    let rank = |slot: Slot| (depth(slot), std::cmp::Reverse(ctx.workers.in_flight(slot)));
-    let mut best: [Option<Slot>; 2] = [None, None];
+fn top_two(ctx: &ScoringContext<'_>, depth: impl Fn(WorkerSlot) -> u32) -> [Option<WorkerSlot>; 2] {
+    let rank = |slot: WorkerSlot| (depth(slot), std::cmp::Reverse(ctx.workers.in_flight(slot)));
+    let mut best: [Option<WorkerSlot>; 2] = [None, None];
     for slot in (0..ctx.workers.num_slots()).filter(|slot| depth(*slot) > 0) {
         if best[1].is_some_and(|second| rank(slot) <= rank(second)) || !can_transfer(ctx, slot) {
             continue;
@@ -71,7 +72,7 @@ fn top_two(ctx: &ScoringContext<'_>, depth: impl Fn(Slot) -> u32) -> [Option<Slo
 }
 
 /// Returns a worker's hits, without its offload tiers unless it serves them to peers.
-fn exportable_hits(ctx: &ScoringContext<'_>, slot: Slot) -> OffloadedHits {
+fn exportable_hits(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> OffloadedHits {
     let tiers = ctx.workers.reports[slot].tiers;
     let serves_peers = tiers.is_some_and(|tiers| tiers.serves_peers);
     let offloaded = match ctx.offloaded.get(slot) {
@@ -82,7 +83,7 @@ fn exportable_hits(ctx: &ScoringContext<'_>, slot: Slot) -> OffloadedHits {
 }
 
 /// Returns the prefix length in blocks that a worker can send.
-fn exportable_depth(ctx: &ScoringContext<'_>, slot: Slot) -> u32 {
+fn exportable_depth(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> u32 {
     exportable_hits(ctx, slot).depths()[2]
 }
 
@@ -91,7 +92,7 @@ fn exportable_depth(ctx: &ScoringContext<'_>, slot: Slot) -> u32 {
 fn pull_options<'a>(
     ctx: &'a ScoringContext<'_>,
     peers: &'a PeerCandidates,
-    consumer: Slot,
+    consumer: WorkerSlot,
 ) -> impl Iterator<Item = KvSourcePlan> + 'a {
     let workers = ctx.workers;
     let local_blocks = ctx.hits[consumer];
@@ -103,14 +104,16 @@ fn pull_options<'a>(
         let mut previous = 0;
         offloaded.depths().into_iter().filter_map(move |depth| {
             let blocks = depth.min(max_blocks);
-            let gained = blocks.checked_sub(local_blocks)?;
+            let extra_blocks = blocks.checked_sub(local_blocks)?;
             if blocks == std::mem::replace(&mut previous, blocks)
-                || gained * ctx.request.block_size < MIN_TRANSFER_TOKENS
+                || extra_blocks * ctx.request.block_size < MIN_TRANSFER_TOKENS
             {
                 return None;
             }
             let reads = offloaded.plan_reads(tiers, local_blocks, blocks);
-            let transfer_ms = workers.reports[consumer].link.transfer_ms(gained)?;
+            let transfer_ms = workers.reports[consumer]
+                .transfer_rate
+                .transfer_ms(extra_blocks)?;
             let cost_ms = transfer_ms.max(reads.duration_ms) + reads.wait_ms + OVERHEAD_MS;
             // Skip options with non-finite rates.
             let is_finite = (reads.duration_ms + cost_ms).is_finite();
@@ -129,7 +132,7 @@ fn pull_options<'a>(
 pub(super) fn plan_pull(
     ctx: &ScoringContext<'_>,
     peers: &PeerCandidates,
-    selected: Slot,
+    selected: WorkerSlot,
 ) -> Option<KvSourcePlan> {
     let with_savings = |option: KvSourcePlan| {
         let saved_ms = local_prefill_ms(ctx, selected, option.blocks) - option.cost_ms;
@@ -142,18 +145,18 @@ pub(super) fn plan_pull(
 }
 
 /// Returns the time to build a prefix of `blocks` locally, by prefill and onboarding.
-fn local_prefill_ms(ctx: &ScoringContext<'_>, selected: Slot, blocks: u32) -> f64 {
+fn local_prefill_ms(ctx: &ScoringContext<'_>, selected: WorkerSlot, blocks: u32) -> f64 {
     let workers = ctx.workers;
-    let gained = blocks.saturating_sub(ctx.hits[selected]);
+    let extra_blocks = blocks.saturating_sub(ctx.hits[selected]);
     let rates = workers.rates[selected];
     let offloaded = ctx.offloaded.get(selected).copied().unwrap_or_default();
     let offloaded = offloaded.with_device_hits(ctx.hits[selected]);
     let block_ms = f64::from(ctx.request.block_size) * rates.prefill_ms_per_token;
     let onboard = workers.reports[selected]
         .tiers
-        .map(|tiers| offloaded.plan_onboard(tiers, block_ms, gained))
+        .map(|tiers| offloaded.plan_onboard(tiers, block_ms, extra_blocks))
         .unwrap_or_default();
-    let prefill_tokens = f64::from((gained - onboard.blocks) * ctx.request.block_size);
+    let prefill_tokens = f64::from((extra_blocks - onboard.blocks) * ctx.request.block_size);
     let steps =
         (prefill_tokens / f64::from(workers.limits[selected].max_num_batched_tokens.max(1))).ceil();
     prefill_tokens * rates.prefill_ms_per_token + steps * rates.step_ms + onboard.duration_ms
@@ -164,9 +167,9 @@ fn local_prefill_ms(ctx: &ScoringContext<'_>, selected: Slot, blocks: u32) -> f6
 pub(super) fn plan_pull_to_alternative(
     ctx: &ScoringContext<'_>,
     peers: &PeerCandidates,
-    eligible: &[Slot],
-    selected: Slot,
-) -> Option<(Slot, KvSourcePlan)> {
+    eligible: &[WorkerSlot],
+    selected: WorkerSlot,
+) -> Option<(WorkerSlot, KvSourcePlan)> {
     let scorer = LatencyScorer::default();
     let workers = ctx.workers;
     let selected_ms = scorer.cost_terms(ctx, selected).total();
@@ -175,8 +178,8 @@ pub(super) fn plan_pull_to_alternative(
         return None;
     }
     // Consider only the least loaded workers.
-    let mut alternatives: Vec<Slot> = Vec::with_capacity(MAX_ALTERNATIVES + 1);
-    let load = |slot: Slot| (workers.in_flight(slot), workers.queued_tokens(slot));
+    let mut alternatives: Vec<WorkerSlot> = Vec::with_capacity(MAX_ALTERNATIVES + 1);
+    let load = |slot: WorkerSlot| (workers.in_flight(slot), workers.queued_tokens(slot));
     for slot in eligible.iter().copied().filter(|slot| *slot != selected) {
         let cutoff = alternatives.get(MAX_ALTERNATIVES - 1);
         if cutoff.is_some_and(|cutoff| load(slot) >= load(*cutoff)) {
@@ -187,7 +190,7 @@ pub(super) fn plan_pull_to_alternative(
         alternatives.truncate(MAX_ALTERNATIVES);
     }
     let mut hits = ctx.hits.to_vec();
-    let mut best: Option<(Slot, KvSourcePlan)> = None;
+    let mut best: Option<(WorkerSlot, KvSourcePlan)> = None;
     alternatives.retain(|slot| can_transfer(ctx, *slot));
     for slot in alternatives {
         let local_blocks = hits[slot];

@@ -11,7 +11,7 @@ use crate::workers::table::{ReportedLoad, WorkerLimits};
 
 fn worker(index: u16) -> WorkerId {
     WorkerId {
-        node: NodeId::new("n").expect("name"),
+        node: NodeId::new("n").expect("valid name"),
         index,
     }
 }
@@ -43,13 +43,13 @@ fn router_with_policy(policy: PolicyName, roles: &[WorkerRole]) -> ModelRouter {
 }
 
 fn report_load(router: &mut ModelRouter, index: u16, prefill_tokens: u64) {
-    let link = KvTransferRate {
+    let transfer_rate = KvTransferRate {
         block_bytes: 368_640,
         bytes_per_ms: 2e6,
     };
     let report = ReportedLoad {
         prefill_tokens,
-        link,
+        transfer_rate,
         ..ReportedLoad::default()
     };
     router.update_load(&worker(index), Incarnation(1), report);
@@ -166,7 +166,7 @@ fn prefix_is_pulled_when_faster_than_prefill() {
         .select_worker(&request(1_500), &[(0, 93)], Duration::ZERO)
         .expect("a worker is available");
     assert_eq!(decision.worker, worker(1));
-    let source = decision.source.expect("pulled");
+    let source = decision.source.expect("prefix is pulled from a peer");
     assert_eq!(
         (source.worker, source.compute, source.blocks),
         (worker(0), false, 93)
@@ -200,7 +200,7 @@ fn idle_worker_pulls_prefix_from_backlogged_worker() {
         .select_worker(&request(1_500), &hits, Duration::ZERO)
         .expect("a worker is available");
     assert_eq!(decision.worker, worker(1));
-    let source = decision.source.expect("pulled");
+    let source = decision.source.expect("prefix is pulled from a peer");
     assert_eq!(
         (source.worker, source.compute, source.blocks),
         (worker(0), false, 93)
@@ -252,7 +252,10 @@ fn non_latency_policy_keeps_its_selection() {
         .select_worker(&session, &[(other, 93)], Duration::ZERO)
         .expect("a worker is available");
     assert_eq!(
-        (second.worker, second.source.expect("pulled").worker),
+        (
+            second.worker,
+            second.source.expect("prefix is pulled from a peer").worker
+        ),
         (worker(sticky), worker(other as u16))
     );
 }
@@ -335,7 +338,7 @@ fn rebalance_selects_each_request_once_and_records_it() {
         role: WorkerRole::Both,
     };
     router.add_worker(&worker(1), Incarnation(1), limits, WorkerHealth::Healthy);
-    let link = KvTransferRate {
+    let transfer_rate = KvTransferRate {
         block_bytes: 368_640,
         bytes_per_ms: 2e6,
     };
@@ -345,7 +348,7 @@ fn rebalance_selects_each_request_once_and_records_it() {
             Incarnation(1),
             ReportedLoad {
                 running,
-                link,
+                transfer_rate,
                 ..ReportedLoad::default()
             },
         );

@@ -17,7 +17,7 @@ pub const MAX_RECORDS: usize = 1_024;
 
 #[derive(Debug)]
 struct CandidateRow {
-    /// Has no `terms`, because their owned names would allocate on every decision.
+    /// The `terms` field is left empty, because owned term names would allocate on every decision.
     score: CandidateScore,
     /// This candidate's range in [`LogEntry::terms`].
     terms: Range<usize>,

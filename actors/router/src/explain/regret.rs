@@ -17,7 +17,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::request::ReservationId;
-use crate::workers::table::Slot;
+use crate::workers::table::WorkerSlot;
 
 /// One in this many decisions is sampled.
 pub const SAMPLE_INTERVAL: u64 = 16;
@@ -46,7 +46,7 @@ pub(crate) struct PrefillWork {
 
 #[derive(Debug, Clone, Copy)]
 struct Alternative {
-    slot: Slot,
+    slot: WorkerSlot,
     work: PrefillWork,
     /// `None` until the worker's first load report after the decision.
     hindsight_ttft_ms: Option<f64>,
@@ -75,7 +75,7 @@ impl RegretEstimator {
         reservation: ReservationId,
         decided_at: Duration,
         predicted_ms: f64,
-        alternatives: impl Iterator<Item = (Slot, PrefillWork)>,
+        alternatives: impl Iterator<Item = (WorkerSlot, PrefillWork)>,
     ) {
         let mut buffer = Vec::new();
         if self.tracked.len() >= MAX_TRACKED
@@ -108,7 +108,7 @@ impl RegretEstimator {
     /// excludes onboarding.
     pub(crate) fn on_load_report(
         &mut self,
-        slot: Slot,
+        slot: WorkerSlot,
         now: Duration,
         predict_ttft_ms: impl Fn(u32) -> f64,
     ) {
@@ -126,7 +126,7 @@ impl RegretEstimator {
         }
     }
 
-    pub(crate) fn remove_worker(&mut self, slot: Slot) {
+    pub(crate) fn remove_worker(&mut self, slot: WorkerSlot) {
         for decision in &mut self.tracked {
             decision
                 .alternatives

@@ -5,7 +5,7 @@ use twox_hash::XxHash3_64;
 
 use super::{Params, PolicyError, Scorer, ScoringContext, prefix_key};
 use crate::hash::mix;
-use crate::workers::table::Slot;
+use crate::workers::table::WorkerSlot;
 
 /// A worker with at most this many sequences is never considered overloaded.
 const MIN_LOAD_BOUND: f64 = 4.0;
@@ -66,7 +66,7 @@ impl Scorer for AffinityScorer {
 
     /// Returns the rendezvous rank in `[0, 1)`, plus 1 if the worker is overloaded. Without a key,
     /// returns the load.
-    fn cost(&self, ctx: &ScoringContext<'_>, slot: Slot) -> f64 {
+    fn cost(&self, ctx: &ScoringContext<'_>, slot: WorkerSlot) -> f64 {
         let load = f64::from(ctx.workers.in_flight(slot));
         let Some(key) = self.key else { return load };
         let rank = (mix(ctx.workers.hash_key(slot), key) >> 11) as f64 / (1u64 << 53) as f64;

@@ -3,7 +3,7 @@
 use super::filters::LabelMatches;
 use super::{Params, Picker, PolicyError, Scorer, ScoringContext};
 use crate::hash::mix;
-use crate::workers::table::Slot;
+use crate::workers::table::WorkerSlot;
 
 /// `load`: the number of in-flight sequences.
 #[derive(Debug, Clone, Copy, Default)]
@@ -14,7 +14,7 @@ impl Scorer for LoadScorer {
         "load"
     }
 
-    fn cost(&self, ctx: &ScoringContext<'_>, slot: Slot) -> f64 {
+    fn cost(&self, ctx: &ScoringContext<'_>, slot: WorkerSlot) -> f64 {
         f64::from(ctx.workers.in_flight(slot))
     }
 }
@@ -28,7 +28,7 @@ impl Scorer for PrefixMissScorer {
         "prefix"
     }
 
-    fn cost(&self, ctx: &ScoringContext<'_>, slot: Slot) -> f64 {
+    fn cost(&self, ctx: &ScoringContext<'_>, slot: WorkerSlot) -> f64 {
         f64::from(ctx.uncached_tokens(slot)) / f64::from(ctx.request.prompt_tokens.max(1))
     }
 }
@@ -42,7 +42,7 @@ impl Scorer for BatchUtilizationScorer {
         "batch-utilization"
     }
 
-    fn cost(&self, ctx: &ScoringContext<'_>, slot: Slot) -> f64 {
+    fn cost(&self, ctx: &ScoringContext<'_>, slot: WorkerSlot) -> f64 {
         match ctx.workers.limits[slot].max_num_seqs {
             0 => 0.0,
             max_num_seqs => f64::from(ctx.workers.in_flight(slot)) / f64::from(max_num_seqs),
@@ -59,7 +59,7 @@ impl Scorer for KvUtilizationScorer {
         "kv"
     }
 
-    fn cost(&self, ctx: &ScoringContext<'_>, slot: Slot) -> f64 {
+    fn cost(&self, ctx: &ScoringContext<'_>, slot: WorkerSlot) -> f64 {
         match ctx.workers.limits[slot].kv_blocks {
             0 => 0.0,
             blocks => ctx.workers.used_blocks(slot) as f64 / f64::from(blocks),
@@ -95,7 +95,7 @@ impl Scorer for TopologyScorer {
         self.has_remote_workers = self.is_local.match_origin(ctx, &self.label);
     }
 
-    fn cost(&self, ctx: &ScoringContext<'_>, slot: Slot) -> f64 {
+    fn cost(&self, ctx: &ScoringContext<'_>, slot: WorkerSlot) -> f64 {
         f64::from(self.has_remote_workers && !self.is_local.contains(ctx, slot))
     }
 }
@@ -105,7 +105,12 @@ impl Scorer for TopologyScorer {
 pub struct RoundRobin;
 
 impl Picker for RoundRobin {
-    fn pick(&mut self, ctx: &ScoringContext<'_>, slots: &[Slot], _costs: &[f64]) -> (Slot, usize) {
+    fn pick(
+        &mut self,
+        ctx: &ScoringContext<'_>,
+        slots: &[WorkerSlot],
+        _costs: &[f64],
+    ) -> (WorkerSlot, usize) {
         // Unlike a cursor, this stays fair when workers join and leave.
         let oldest = slots
             .iter()
@@ -119,7 +124,12 @@ impl Picker for RoundRobin {
 pub struct Random;
 
 impl Picker for Random {
-    fn pick(&mut self, ctx: &ScoringContext<'_>, slots: &[Slot], _costs: &[f64]) -> (Slot, usize) {
+    fn pick(
+        &mut self,
+        ctx: &ScoringContext<'_>,
+        slots: &[WorkerSlot],
+        _costs: &[f64],
+    ) -> (WorkerSlot, usize) {
         let index = mix(ctx.seed, 1) % slots.len().max(1) as u64;
         let slot = slots.get(index as usize).copied().unwrap_or_default();
         (slot, slots.len())

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;
 
 use super::affinity::Affinity;
-use super::params::list;
+use super::params::take_list;
 use super::{
     AffinityScorer, BalancedPicker, BatchUtilizationScorer, ConstraintFilter, DynamoScorer,
     ExclusionFilter, Filter, KvCapacityFilter, KvUtilizationScorer, LabelFilter, LatencyScorer,
@@ -199,7 +199,7 @@ impl TryFrom<Table> for PolicyConfig {
             None => PolicyName::default(),
         };
         let parse_list = |params: &mut Params, key: &'static str, has_weight: bool| {
-            let numbered = list(params, key)?.into_iter().enumerate();
+            let numbered = take_list(params, key)?.into_iter().enumerate();
             numbered
                 .map(|(index, value)| {
                     ComponentConfig::parse(&format!("policy.{key}[{index}]"), value, has_weight)
@@ -373,7 +373,8 @@ impl PolicyConfig {
             let instance = component.build(&path, "scorer", SCORERS, &self.custom.scorers)?;
             scorers.push((component.weight, instance));
         }
-        // The tolerance of `balanced` is in milliseconds.
+        // The `balanced` picker's tolerance is in milliseconds, so it is the default only with the
+        // `latency` scorer.
         let uses_latency_cost =
             self.scorers.is_empty() || self.scorers.iter().any(|scorer| scorer.name == "latency");
         let picker = ComponentConfig::named(if uses_latency_cost { picker } else { "lowest" });

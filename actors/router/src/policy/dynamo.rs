@@ -18,7 +18,7 @@ use starling_ids::{BlockHash, RequestId};
 
 use super::{Params, PolicyError, Scorer, ScoringContext};
 use crate::request::SchedulingRequest;
-use crate::workers::table::Slot;
+use crate::workers::table::WorkerSlot;
 
 /// Weights of the cost function.
 #[derive(Debug)]
@@ -54,9 +54,9 @@ struct ActiveRequest {
 pub struct DynamoScorer {
     weights: DynamoWeights,
     loads: Vec<WorkerLoad>,
-    active: HashMap<(RequestId, Slot), ActiveRequest>,
+    active: HashMap<(RequestId, WorkerSlot), ActiveRequest>,
     /// Per-worker reference counts of each active block, sorted by slot.
-    ref_counts: HashMap<BlockHash, Vec<(Slot, u32)>>,
+    ref_counts: HashMap<BlockHash, Vec<(WorkerSlot, u32)>>,
     min_prefill_tokens: u64,
 }
 
@@ -77,14 +77,14 @@ impl DynamoScorer {
         })
     }
 
-    fn load_mut(&mut self, slot: Slot) -> &mut WorkerLoad {
+    fn load_mut(&mut self, slot: WorkerSlot) -> &mut WorkerLoad {
         if slot >= self.loads.len() {
             self.loads.resize(slot + 1, WorkerLoad::default());
         }
         &mut self.loads[slot]
     }
 
-    fn release_blocks(&mut self, blocks: &[BlockHash], slot: Slot) {
+    fn release_blocks(&mut self, blocks: &[BlockHash], slot: WorkerSlot) {
         for hash in blocks {
             let Some(ref_counts) = self.ref_counts.get_mut(hash) else {
                 continue;
@@ -128,15 +128,17 @@ impl Scorer for DynamoScorer {
         }
     }
 
-    fn cost(&self, ctx: &ScoringContext<'_>, slot: Slot) -> f64 {
+    fn cost(&self, ctx: &ScoringContext<'_>, slot: WorkerSlot) -> f64 {
         let request = ctx.request;
         let block_size = f64::from(request.block_size.max(1));
         let load = self.loads.get(slot).copied().unwrap_or_default();
         let request_blocks = f64::from(request.prompt_tokens) / block_size;
-        let surplus =
+        let excess_backlog_blocks =
             load.prefill_tokens.saturating_sub(self.min_prefill_tokens) as f64 / block_size;
-        let decay =
-            1.0 / (1.0 + self.weights.overlap_decay * surplus / request_blocks.ceil().max(1.0));
+        let decay = 1.0
+            / (1.0
+                + self.weights.overlap_decay * excess_backlog_blocks
+                    / request_blocks.ceil().max(1.0));
         let cached = f64::from(ctx.hits[slot]);
         let pending_blocks =
             (load.prefill_tokens as f64 + f64::from(request.prompt_tokens)) / block_size;
@@ -151,7 +153,7 @@ impl Scorer for DynamoScorer {
         prefill + decode + self.weights.request * f64::from(load.requests)
     }
 
-    fn on_reserve(&mut self, request: &SchedulingRequest<'_>, slot: Slot, hit_blocks: u32) {
+    fn on_reserve(&mut self, request: &SchedulingRequest<'_>, slot: WorkerSlot, hit_blocks: u32) {
         let cached = u64::from(hit_blocks) * u64::from(request.block_size);
         let tokens = u64::from(request.prompt_tokens).saturating_sub(cached);
         let load = self.load_mut(slot);
@@ -172,7 +174,7 @@ impl Scorer for DynamoScorer {
             .insert((request.id, slot), ActiveRequest { tokens, blocks });
     }
 
-    fn on_first_token(&mut self, request_id: RequestId, slot: Slot) {
+    fn on_first_token(&mut self, request_id: RequestId, slot: WorkerSlot) {
         let Some(active) = self.active.get_mut(&(request_id, slot)) else {
             return;
         };
@@ -180,7 +182,7 @@ impl Scorer for DynamoScorer {
         self.load_mut(slot).prefill_tokens -= tokens;
     }
 
-    fn on_release(&mut self, request_id: RequestId, slot: Slot) {
+    fn on_release(&mut self, request_id: RequestId, slot: WorkerSlot) {
         let Some(active) = self.active.remove(&(request_id, slot)) else {
             return;
         };
@@ -190,7 +192,7 @@ impl Scorer for DynamoScorer {
         self.release_blocks(&active.blocks, slot);
     }
 
-    fn on_worker_removed(&mut self, slot: Slot) {
+    fn on_worker_removed(&mut self, slot: WorkerSlot) {
         let removed = self.active.extract_if(|(_, owner), _| *owner == slot);
         let blocks: Vec<BlockHash> = removed.flat_map(|(_, active)| active.blocks).collect();
         self.release_blocks(&blocks, slot);

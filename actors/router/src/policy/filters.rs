@@ -6,7 +6,7 @@
 use starling_protocol::constraints::{LabelSelector, Labels, RoutingConstraints};
 
 use super::{Filter, Params, PolicyError, ScoringContext};
-use crate::workers::table::Slot;
+use crate::workers::table::WorkerSlot;
 
 /// The result of a label predicate for each distinct label set.
 #[derive(Debug, Clone, Default)]
@@ -20,14 +20,14 @@ impl LabelMatches {
         self.0.contains(&false)
     }
 
-    /// Matches the label sets that share the origin's value of `label`. Returns `false` if the
-    /// origin has none or all sets match.
+    /// Matches the label sets whose `label` equals that of the node that received the request.
+    /// Returns `false` if that node lacks the label or all sets match.
     pub(super) fn match_origin(&mut self, ctx: &ScoringContext<'_>, label: &str) -> bool {
         let origin = ctx.request.origin.and_then(|labels| labels.get(label));
         origin.is_some() && self.update(ctx, |labels| labels.get(label) == origin)
     }
 
-    pub(super) fn contains(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool {
+    pub(super) fn contains(&self, ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {
         self.0.get(ctx.workers.label_set_id(slot)) == Some(&true)
     }
 }
@@ -45,7 +45,7 @@ impl Filter for ExclusionFilter {
         !ctx.request.exclude.is_empty() || ctx.request.migration_source.is_some()
     }
 
-    fn accepts(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool {
+    fn accepts(&self, ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {
         !ctx.is_excluded(slot)
     }
 }
@@ -53,7 +53,7 @@ impl Filter for ExclusionFilter {
 /// Accepts only the worker that the request is pinned to, if any.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct PinnedWorkerFilter {
-    slot: Option<Slot>,
+    slot: Option<WorkerSlot>,
 }
 
 impl Filter for PinnedWorkerFilter {
@@ -68,7 +68,7 @@ impl Filter for PinnedWorkerFilter {
         pinned.is_some()
     }
 
-    fn accepts(&self, _ctx: &ScoringContext<'_>, slot: Slot) -> bool {
+    fn accepts(&self, _ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {
         self.slot == Some(slot)
     }
 }
@@ -106,13 +106,14 @@ impl Filter for ConstraintFilter {
         })
     }
 
-    fn accepts(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool {
+    fn accepts(&self, ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {
         self.matches.contains(ctx, slot)
     }
 }
 
-/// Excludes workers whose KV pool is too small for the prompt. If every pool is, none is excluded,
-/// so that a worker rejects the request with its limit.
+/// Excludes workers whose KV pool is too small for the prompt. If all pools are too small, no
+/// worker is excluded, so that the selected worker rejects the request with an error stating its
+/// limit.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct KvCapacityFilter {
     required_blocks: u32,
@@ -131,7 +132,7 @@ impl Filter for KvCapacityFilter {
         !ctx.workers.min_kv_blocks.is_none_or(fits) && pools.any(fits)
     }
 
-    fn accepts(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool {
+    fn accepts(&self, ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {
         // Zero means that the pool size is unknown.
         let blocks = ctx.workers.limits[slot].kv_blocks;
         blocks == 0 || blocks >= self.required_blocks
@@ -171,7 +172,7 @@ impl Filter for LabelFilter {
         self.matches.update(ctx, |set| self.selector.matches(set))
     }
 
-    fn accepts(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool {
+    fn accepts(&self, ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {
         self.matches.contains(ctx, slot)
     }
 
@@ -208,7 +209,7 @@ impl Filter for TopologyFilter {
         self.is_local.match_origin(ctx, &self.label)
     }
 
-    fn accepts(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool {
+    fn accepts(&self, ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {
         self.is_local.contains(ctx, slot)
     }
 

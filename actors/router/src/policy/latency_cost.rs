@@ -25,8 +25,8 @@
 use super::popular_prefix::PopularPrefixDiscount;
 use super::{Params, PolicyError, Scorer, ScoringContext};
 use crate::request::SchedulingRequest;
-use crate::workers::cost_columns::{CostColumns, WorkerCosts, fast_max};
-use crate::workers::table::{Slot, WorkerTable};
+use crate::workers::cost_coefficients::{CostColumns, WorkerCosts, fast_max};
+use crate::workers::table::{WorkerSlot, WorkerTable};
 
 /// Weight of the delay that a prefill adds to running decodes.
 const DEFAULT_INTERFERENCE_WEIGHT: f64 = 0.25;
@@ -100,7 +100,7 @@ impl CostTerms {
 /// Predicts TTFT in milliseconds from the worker's last load report, ignoring reservations.
 pub(crate) fn ttft_from_report(
     workers: &WorkerTable,
-    slot: Slot,
+    slot: WorkerSlot,
     prefill_tokens: u32,
     output_tokens: f64,
 ) -> f64 {
@@ -206,7 +206,7 @@ impl LatencyScorer {
     }
 
     /// Returns the cost breakdown for one worker.
-    pub fn cost_terms(&self, ctx: &ScoringContext<'_>, slot: Slot) -> CostTerms {
+    pub fn cost_terms(&self, ctx: &ScoringContext<'_>, slot: WorkerSlot) -> CostTerms {
         let factors = RequestFactors::new(ctx.request, self);
         let onboard = ctx.onboard_plan(slot);
         let hits = ctx.hits[slot];
@@ -229,7 +229,7 @@ impl Scorer for LatencyScorer {
         "latency"
     }
 
-    fn cost(&self, ctx: &ScoringContext<'_>, slot: Slot) -> f64 {
+    fn cost(&self, ctx: &ScoringContext<'_>, slot: WorkerSlot) -> f64 {
         self.cost_terms(ctx, slot).total()
     }
 
@@ -253,7 +253,7 @@ impl Scorer for LatencyScorer {
         let hits = &ctx.hits[..num_slots];
         // The last token is always computed to produce logits.
         let uncached_tokens = |hits: f64| fast_max(prompt_tokens - hits * block_size, 1.0);
-        let onboarding: Vec<(Slot, f64)> = (0..num_slots.min(ctx.offloaded.len()))
+        let onboarding: Vec<(WorkerSlot, f64)> = (0..num_slots.min(ctx.offloaded.len()))
             .filter(|slot| ctx.offloaded[*slot].has_blocks())
             .map(|slot| (slot, costs[slot]))
             .collect();
@@ -274,7 +274,12 @@ impl Scorer for LatencyScorer {
         }
     }
 
-    fn terms(&self, ctx: &ScoringContext<'_>, slot: Slot, emit: &mut dyn FnMut(&'static str, f64)) {
+    fn terms(
+        &self,
+        ctx: &ScoringContext<'_>,
+        slot: WorkerSlot,
+        emit: &mut dyn FnMut(&'static str, f64),
+    ) {
         let terms = self.cost_terms(ctx, slot);
         emit("queue", terms.queue);
         emit("prefill", terms.prefill);

@@ -37,7 +37,7 @@ use starling_ids::{BlockHash, RequestId};
 
 use crate::request::SchedulingRequest;
 use crate::workers::offloaded_hits::{OffloadedHits, OnboardPlan};
-use crate::workers::table::{Slot, WorkerTable};
+use crate::workers::table::{WorkerSlot, WorkerTable};
 
 /// The inputs of one worker selection.
 #[derive(Debug, Clone, Copy)]
@@ -46,7 +46,7 @@ pub struct ScoringContext<'a> {
     pub request: &'a SchedulingRequest<'a>,
     /// Load, limits and labels of the model's workers.
     pub workers: &'a WorkerTable,
-    /// The cached prefix length in blocks, per slot.
+    /// The cached prefix length in blocks, indexed by worker slot.
     pub hits: &'a [u32],
     /// Offload-tier hits beyond that prefix, per slot; empty if there are none.
     pub offloaded: &'a [OffloadedHits],
@@ -73,14 +73,14 @@ impl<'a> ScoringContext<'a> {
 
     /// Returns whether a slot is vacant, or holds the migration source or a worker that already
     /// rejected or failed the request.
-    pub(crate) fn is_excluded(&self, slot: Slot) -> bool {
+    pub(crate) fn is_excluded(&self, slot: WorkerSlot) -> bool {
         self.workers.worker_id(slot).is_none_or(|worker| {
             self.request.exclude.contains(worker) || self.request.migration_source == Some(worker)
         })
     }
 
     /// Returns the prompt tokens missing from a worker's device cache; at least 1.
-    pub fn uncached_tokens(&self, slot: Slot) -> u32 {
+    pub fn uncached_tokens(&self, slot: WorkerSlot) -> u32 {
         let hit_tokens = self.hits[slot].saturating_mul(self.request.block_size);
         let tokens = self.request.max_prefill_tokens();
         // The last token is always computed to produce logits.
@@ -88,14 +88,14 @@ impl<'a> ScoringContext<'a> {
     }
 
     /// Returns the uncached tokens that remain to be computed after onboarding; at least 1.
-    pub fn prefill_tokens(&self, slot: Slot) -> u32 {
+    pub fn prefill_tokens(&self, slot: WorkerSlot) -> u32 {
         let blocks = self.onboard_plan(slot).blocks;
         let onboarded = blocks.saturating_mul(self.request.block_size);
         self.uncached_tokens(slot).saturating_sub(onboarded).max(1)
     }
 
     /// Returns the offloaded blocks that a worker can onboard faster than it can recompute them.
-    pub fn onboard_plan(&self, slot: Slot) -> OnboardPlan {
+    pub fn onboard_plan(&self, slot: WorkerSlot) -> OnboardPlan {
         let offloaded = self.offloaded.get(slot).copied().unwrap_or_default();
         let tiers = self.workers.reports[slot].tiers;
         let Some(rates) = tiers.filter(|_| offloaded.has_blocks()) else {
@@ -123,7 +123,7 @@ pub trait Filter: Debug + Send {
         true
     }
     /// Returns whether the worker may serve the request.
-    fn accepts(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool;
+    fn accepts(&self, ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool;
     /// Returns whether the filter is only a preference, ignored if it would exclude every
     /// candidate.
     fn is_soft(&self) -> bool {
@@ -137,7 +137,7 @@ pub trait Scorer: Debug + Send {
     /// Returns the name shown in decision records.
     fn name(&self) -> &'static str;
     /// Returns the unweighted cost on one worker.
-    fn cost(&self, ctx: &ScoringContext<'_>, slot: Slot) -> f64;
+    fn cost(&self, ctx: &ScoringContext<'_>, slot: WorkerSlot) -> f64;
     /// Adds `weight * cost` to each slot of `costs`. Override this to vectorize scoring.
     fn add_costs(&self, ctx: &ScoringContext<'_>, weight: f64, costs: &mut [f64]) {
         for (slot, cost) in costs.iter_mut().enumerate() {
@@ -145,26 +145,42 @@ pub trait Scorer: Debug + Send {
         }
     }
     /// Emits the cost breakdown for decision records; by default a single term.
-    fn terms(&self, ctx: &ScoringContext<'_>, slot: Slot, emit: &mut dyn FnMut(&'static str, f64)) {
+    fn terms(
+        &self,
+        ctx: &ScoringContext<'_>,
+        slot: WorkerSlot,
+        emit: &mut dyn FnMut(&'static str, f64),
+    ) {
         emit(self.name(), self.cost(ctx, slot));
     }
     /// Called once per request before scoring.
     fn prepare(&mut self, _ctx: &ScoringContext<'_>) {}
     /// Called when a request is assigned to a worker.
-    fn on_reserve(&mut self, _request: &SchedulingRequest<'_>, _slot: Slot, _hit_blocks: u32) {}
+    fn on_reserve(
+        &mut self,
+        _request: &SchedulingRequest<'_>,
+        _slot: WorkerSlot,
+        _hit_blocks: u32,
+    ) {
+    }
     /// Called when a request produces its first token.
-    fn on_first_token(&mut self, _request_id: RequestId, _slot: Slot) {}
+    fn on_first_token(&mut self, _request_id: RequestId, _slot: WorkerSlot) {}
     /// Called when a request's reservation is released.
-    fn on_release(&mut self, _request_id: RequestId, _slot: Slot) {}
+    fn on_release(&mut self, _request_id: RequestId, _slot: WorkerSlot) {}
     /// Called when a worker leaves or restarts.
-    fn on_worker_removed(&mut self, _slot: Slot) {}
+    fn on_worker_removed(&mut self, _slot: WorkerSlot) {}
 }
 
 /// Selects one of the scored candidates.
 pub trait Picker: Debug + Send {
     /// Returns the selected slot and the number of tied candidates. `slots` and `costs` are
     /// parallel and not empty.
-    fn pick(&mut self, ctx: &ScoringContext<'_>, slots: &[Slot], costs: &[f64]) -> (Slot, usize);
+    fn pick(
+        &mut self,
+        ctx: &ScoringContext<'_>,
+        slots: &[WorkerSlot],
+        costs: &[f64],
+    ) -> (WorkerSlot, usize);
 }
 
 /// A pipeline of filters, weighted scorers and a picker.
@@ -184,7 +200,7 @@ pub struct Policy {
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Selection {
     /// The selected worker's slot.
-    pub slot: Slot,
+    pub slot: WorkerSlot,
     /// The weighted cost, in the scorers' unit.
     pub cost: f64,
     /// The number of candidates that the picker considered equal, including this one.
@@ -195,14 +211,14 @@ pub struct Selection {
 #[derive(Debug, Default)]
 pub struct ScoringBuffers {
     costs: Vec<f64>,
-    slots: Vec<Slot>,
+    slots: Vec<WorkerSlot>,
     candidate_costs: Vec<f64>,
 }
 
 impl ScoringBuffers {
     /// Fills `best` with the `count` cheapest candidates of the last selection, in ascending cost
     /// order.
-    pub fn cheapest(&self, count: usize, best: &mut Vec<(Slot, f64)>) {
+    pub fn cheapest(&self, count: usize, best: &mut Vec<(WorkerSlot, f64)>) {
         best.clear();
         if count == 0 {
             return;
@@ -229,7 +245,7 @@ impl ScoringBuffers {
 
 impl Policy {
     /// Removes the slots that a hard filter rejects.
-    pub fn apply_hard_filters(&mut self, ctx: &ScoringContext<'_>, slots: &mut Vec<Slot>) {
+    pub fn apply_hard_filters(&mut self, ctx: &ScoringContext<'_>, slots: &mut Vec<WorkerSlot>) {
         for filter in self.filters.iter_mut().filter(|filter| !filter.is_soft()) {
             if filter.prepare(ctx) {
                 slots.retain(|slot| filter.accepts(ctx, *slot));
@@ -242,7 +258,7 @@ impl Policy {
     pub fn select(
         &mut self,
         ctx: &ScoringContext<'_>,
-        allowed: &[Slot],
+        allowed: &[WorkerSlot],
         scratch: &mut ScoringBuffers,
     ) -> Option<Selection> {
         let ScoringBuffers {
@@ -287,7 +303,7 @@ impl Policy {
     pub fn explain(
         &self,
         ctx: &ScoringContext<'_>,
-        slot: Slot,
+        slot: WorkerSlot,
         emit: &mut dyn FnMut(&'static str, f64),
     ) {
         for (weight, scorer) in &self.scorers {

@@ -216,7 +216,7 @@ impl Params {
 }
 
 /// Takes a list, which is empty if the key is absent.
-pub(super) fn list(params: &mut Params, key: &'static str) -> Result<Vec<Value>, PolicyError> {
+pub(super) fn take_list(params: &mut Params, key: &'static str) -> Result<Vec<Value>, PolicyError> {
     match params.take(key) {
         None => Ok(Vec::new()),
         Some(Value::List(list)) => Ok(list),

@@ -2,7 +2,7 @@
 
 use super::{Params, Picker, PolicyError, ScoringContext};
 use crate::hash::mix;
-use crate::workers::table::Slot;
+use crate::workers::table::WorkerSlot;
 
 /// Elements per vectorized comparison.
 pub(super) const SCAN_CHUNK_SIZE: usize = 16;
@@ -12,7 +12,12 @@ pub(super) const SCAN_CHUNK_SIZE: usize = 16;
 pub struct LowestCostPicker;
 
 impl Picker for LowestCostPicker {
-    fn pick(&mut self, ctx: &ScoringContext<'_>, slots: &[Slot], costs: &[f64]) -> (Slot, usize) {
+    fn pick(
+        &mut self,
+        ctx: &ScoringContext<'_>,
+        slots: &[WorkerSlot],
+        costs: &[f64],
+    ) -> (WorkerSlot, usize) {
         let best = argmin(costs).map_or(f64::MAX, |index| costs[index]);
         pick_within_limit(slots, costs, best, |slot| mix(ctx.seed, slot as u64))
     }
@@ -42,7 +47,12 @@ impl Default for BalancedPicker {
 }
 
 impl Picker for BalancedPicker {
-    fn pick(&mut self, ctx: &ScoringContext<'_>, slots: &[Slot], costs: &[f64]) -> (Slot, usize) {
+    fn pick(
+        &mut self,
+        ctx: &ScoringContext<'_>,
+        slots: &[WorkerSlot],
+        costs: &[f64],
+    ) -> (WorkerSlot, usize) {
         let Some(cheapest) = argmin(costs) else {
             return (slots.first().copied().unwrap_or_default(), slots.len());
         };
@@ -61,7 +71,12 @@ impl Picker for BalancedPicker {
 pub struct PowerOfTwoChoices;
 
 impl Picker for PowerOfTwoChoices {
-    fn pick(&mut self, ctx: &ScoringContext<'_>, slots: &[Slot], costs: &[f64]) -> (Slot, usize) {
+    fn pick(
+        &mut self,
+        ctx: &ScoringContext<'_>,
+        slots: &[WorkerSlot],
+        costs: &[f64],
+    ) -> (WorkerSlot, usize) {
         let count = slots.len().max(1) as u64;
         let first = (mix(ctx.seed, 1) % count) as usize;
         let step = 1 + mix(ctx.seed, 2) % (count - 1).max(1);
@@ -87,22 +102,22 @@ pub(super) fn argmin(costs: &[f64]) -> Option<usize> {
             *lane = min(*lane, cost);
         }
     }
-    let low = lanes.iter().chain(rest).fold(f64::INFINITY, min);
-    let contains_min = |costs: &[f64]| costs.iter().filter(|cost| **cost <= low).count() > 0;
+    let min_cost = lanes.iter().chain(rest).fold(f64::INFINITY, min);
+    let contains_min = |costs: &[f64]| costs.iter().filter(|cost| **cost <= min_cost).count() > 0;
     let index = costs.chunks(SCAN_CHUNK_SIZE).position(contains_min)? * SCAN_CHUNK_SIZE;
-    let offset = costs[index..].iter().position(|cost| *cost <= low)?;
+    let offset = costs[index..].iter().position(|cost| *cost <= min_cost)?;
     Some(index + offset)
 }
 
 /// Returns the lowest-ranked slot among those costing at most `limit`, and the number of such
 /// slots.
 pub(super) fn pick_within_limit<R: Ord>(
-    slots: &[Slot],
+    slots: &[WorkerSlot],
     costs: &[f64],
     limit: f64,
-    rank: impl Fn(Slot) -> R,
-) -> (Slot, usize) {
-    let mut best: Option<(R, Slot)> = None;
+    rank: impl Fn(WorkerSlot) -> R,
+) -> (WorkerSlot, usize) {
+    let mut best: Option<(R, WorkerSlot)> = None;
     let mut count = 0;
     let cost_chunks = costs.chunks(SCAN_CHUNK_SIZE);
     for (slots, costs) in slots.chunks(SCAN_CHUNK_SIZE).zip(cost_chunks) {
@@ -141,7 +156,12 @@ impl Softmin {
 }
 
 impl Picker for Softmin {
-    fn pick(&mut self, ctx: &ScoringContext<'_>, slots: &[Slot], costs: &[f64]) -> (Slot, usize) {
+    fn pick(
+        &mut self,
+        ctx: &ScoringContext<'_>,
+        slots: &[WorkerSlot],
+        costs: &[f64],
+    ) -> (WorkerSlot, usize) {
         let low = costs.iter().copied().fold(f64::INFINITY, f64::min);
         let high = costs.iter().copied().fold(f64::NEG_INFINITY, f64::max);
         let scale = (high - low) * self.temperature;

@@ -8,7 +8,8 @@
 use super::pickers::SCAN_CHUNK_SIZE;
 
 const MAX_FULL_COST_REPLICAS: f64 = 2.0;
-/// Distinct hit depths tracked per prompt. Other depths round down to a tracked one.
+/// Maximum distinct hit depths (cached prefix lengths in blocks) tracked per prompt. Other depths
+/// round down to a tracked one.
 const MAX_LEVELS: usize = 16;
 /// Hit depths are clamped to this many blocks.
 const MAX_DEPTH: u32 = 1 << 20;
@@ -27,7 +28,7 @@ pub(super) struct PopularPrefixDiscount {
     levels: Vec<(u32, u32)>,
     /// The discount in blocks per hit depth. Entries from `max_depth` on are stale.
     discounts: Vec<f64>,
-    /// The deepest level, or 0 if there is no discount.
+    /// The largest tracked depth, or 0 if there is no discount.
     max_depth: usize,
 }
 

@@ -26,8 +26,8 @@ pub struct QueueAttributes {
     /// Whether the request lost its worker mid-generation. Failovers are always admitted and
     /// precede all classes.
     pub is_failover: bool,
-    /// An eligible worker is free on arrival, so the drain rate of requests queued for other
-    /// workers does not apply.
+    /// Whether an eligible worker has capacity on arrival. If so, the request is never rejected for
+    /// its predicted wait.
     pub has_capacity: bool,
 }
 

@@ -79,7 +79,7 @@ pub struct FairQueue<T> {
     config: QueueConfig,
     entries: HashMap<EntryId, QueueEntry<T>>,
     classes: BTreeMap<i32, PriorityClass>,
-    /// Unparked entries by enqueue time.
+    /// Entries by enqueue time, excluding those that [`Self::park`] is skipping.
     by_arrival: BTreeSet<(Duration, EntryId)>,
     deadlines: BTreeSet<(Duration, EntryId)>,
     tenants: HashMap<Arc<str>, TenantUsage>,
@@ -171,11 +171,11 @@ impl<T> FairQueue<T> {
 
     /// Returns the next request to dispatch, skipping parked ones.
     pub fn peek(&self, now: Duration) -> Option<EntryId> {
-        let regular = self.classes.values().find_map(PriorityClass::peek)?;
+        let next_by_priority = self.classes.values().find_map(PriorityClass::peek)?;
         if self.dispatches_since_aging + 1 < AGING_INTERVAL {
-            return Some(regular);
+            return Some(next_by_priority);
         }
-        Some(self.oldest_overdue(now).unwrap_or(regular))
+        Some(self.oldest_overdue(now).unwrap_or(next_by_priority))
     }
 
     /// Dequeues a request and charges its tenant the cost estimated on arrival.
@@ -201,7 +201,8 @@ impl<T> FairQueue<T> {
             let output_tokens = attrs.cost_tokens.saturating_sub(attrs.uncached_tokens);
             class.charge(attrs, output_tokens + prefill_tokens);
         }
-        // The backlog is measured in arrival estimates, so the drain rate must be too.
+        // The backlog sums the costs estimated on arrival, so the drain rate must use the same
+        // costs.
         self.drain_rate.record(attrs.cost_tokens, now);
         self.remove(entry_id, now)
     }

@@ -83,7 +83,7 @@ pub(super) struct PriorityClass {
     virtual_time: u64,
     num_queued: usize,
     tokens: u64,
-    /// The sum over backlogged tenants.
+    /// The total weight of tenants with queued requests.
     total_weight: u64,
 }
 

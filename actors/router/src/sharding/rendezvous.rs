@@ -50,7 +50,7 @@ mod tests {
 
     fn nodes(count: usize) -> Vec<NodeId> {
         (0..count)
-            .map(|index| NodeId::new(&format!("router-{index}")).expect("name"))
+            .map(|index| NodeId::new(&format!("router-{index}")).expect("valid name"))
             .collect()
     }
 
@@ -58,7 +58,7 @@ mod tests {
     fn ownership_is_balanced() {
         let mut owned = std::collections::HashMap::new();
         for index in 0..1_000 {
-            let model = ModelId::new(&format!("model-{index}")).expect("name");
+            let model = ModelId::new(&format!("model-{index}")).expect("valid name");
             *owned
                 .entry(rank_routers(&model, 0, nodes(4))[0].clone())
                 .or_insert(0) += 1;
@@ -73,7 +73,7 @@ mod tests {
     proptest! {
         #[test]
         fn removing_node_moves_only_its_partitions(partition in 0u32..64, removed in 0usize..5) {
-            let model = ModelId::new("m").expect("name");
+                        let model = ModelId::new("m").expect("valid name");
             let before = rank_routers(&model, partition, nodes(5));
             let remaining: Vec<_> = nodes(5).into_iter().enumerate().filter(|(index, _)| *index != removed).map(|(_, n)| n).collect();
             let expected: Vec<_> = before.iter().filter(|node| **node != nodes(5)[removed]).cloned().collect();
@@ -82,7 +82,7 @@ mod tests {
 
         #[test]
         fn ranking_ignores_input_order(partition in 0u32..64) {
-            let model = ModelId::new("m").expect("name");
+                        let model = ModelId::new("m").expect("valid name");
             let mut reversed = nodes(5);
             reversed.reverse();
             prop_assert_eq!(rank_routers(&model, partition, nodes(5)), rank_routers(&model, partition, reversed));

@@ -33,7 +33,7 @@ impl TrafficSnapshot {
 /// Counters of one model at one router.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct TrafficCounters {
-    /// The shard epoch that the counters belong to.
+    /// Changes when the router shard restarts and its counters reset.
     pub epoch: u64,
     /// Requests received, excluding retries and failovers.
     pub arrivals: u64,

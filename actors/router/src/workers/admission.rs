@@ -7,7 +7,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::table::{Slot, WorkerTable};
+use super::table::{WorkerSlot, WorkerTable};
 
 /// Per-worker load limits above which requests queue at the router.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +36,7 @@ pub enum QueueReason {
     /// Other requests are already queued.
     #[default]
     QueueNotEmpty,
-    /// The batch and its lookahead are full.
+    /// The batch is full and [`AdmissionThresholds::lookahead_percent`] more sequences are waiting.
     BatchFull,
     /// The prefill backlog has reached its limit.
     PrefillBacklog,
@@ -73,7 +73,7 @@ impl Default for AdmissionThresholds {
 
 impl AdmissionThresholds {
     /// Returns whether the worker is below all soft thresholds.
-    pub fn has_capacity(&self, workers: &WorkerTable, slot: Slot, block_size: u32) -> bool {
+    pub fn has_capacity(&self, workers: &WorkerTable, slot: WorkerSlot, block_size: u32) -> bool {
         self.saturation_reason(workers, slot, block_size).is_none()
     }
 
@@ -81,7 +81,7 @@ impl AdmissionThresholds {
     pub fn saturation_reason(
         &self,
         workers: &WorkerTable,
-        slot: Slot,
+        slot: WorkerSlot,
         block_size: u32,
     ) -> Option<QueueReason> {
         let limits = workers.limits[slot];
@@ -104,8 +104,14 @@ impl AdmissionThresholds {
         }
     }
 
-    /// Returns the KV blocks that can still be reserved, allowing for the worker's 1% watermark.
-    pub fn available_blocks(&self, workers: &WorkerTable, slot: Slot, block_size: u32) -> u64 {
+    /// Returns the KV blocks that can still be reserved, excluding the 1% watermark that the worker
+    /// keeps free.
+    pub fn available_blocks(
+        &self,
+        workers: &WorkerTable,
+        slot: WorkerSlot,
+        block_size: u32,
+    ) -> u64 {
         let pool = u64::from(workers.limits[slot].kv_blocks);
         if pool == 0 || self.kv_percent == 0 {
             return u64::MAX;
@@ -121,7 +127,7 @@ impl AdmissionThresholds {
 /// A scalar reference for the vectorized capacity checks.
 #[cfg(test)]
 pub(crate) mod reference {
-    use super::{AdmissionThresholds, Slot, WorkerTable};
+    use super::{AdmissionThresholds, WorkerSlot, WorkerTable};
 
     /// The worker resources that a request needs.
     #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -137,7 +143,7 @@ pub(crate) mod reference {
         pub(crate) fn fits(
             &self,
             workers: &WorkerTable,
-            slot: Slot,
+            slot: WorkerSlot,
             demand: ResourceDemand,
             block_size: u32,
         ) -> bool {

@@ -141,17 +141,23 @@ mod tests {
         );
         assert!(
             !breaker.allows(ms(1_001)) && !breaker.record_dispatch(ms(1_001)),
-            "one at a time"
+            "only one probe is allowed at a time"
         );
-        assert!(breaker.record_failure(ms(1_100)), "opens again");
+        assert!(
+            breaker.record_failure(ms(1_100)),
+            "a failed probe should reopen the breaker"
+        );
         assert!(
             !breaker.allows(ms(3_099)) && breaker.allows(ms(3_100)),
-            "for twice as long"
+            "the backoff should double"
         );
         assert!(breaker.record_dispatch(ms(3_100)));
         breaker.cancel_probe();
         assert!(breaker.allows(ms(3_101)) && breaker.record_dispatch(ms(3_101)));
-        assert!(breaker.record_success(), "closes");
+        assert!(
+            breaker.record_success(),
+            "a successful probe should close the breaker"
+        );
         assert_eq!(breaker, CircuitBreaker::default());
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use starling_protocol::load::StepRates;
 
-use super::table::Slot;
+use super::table::WorkerSlot;
 
 const TIME_CONSTANT: Duration = Duration::from_secs(60);
 /// The maximum cost of an output token, in prefill tokens.
@@ -42,19 +42,19 @@ impl DecayedLoad {
     }
 
     /// Resets a reused slot to the mean load.
-    pub(crate) fn reset_slot(&mut self, slot: Slot) {
+    pub(crate) fn reset_slot(&mut self, slot: WorkerSlot) {
         let mean = self.mean();
         self.total += mean - self.sums[slot];
         self.sums[slot] = mean;
     }
 
-    pub(crate) fn raise_to_max(&mut self, slot: Slot) {
+    pub(crate) fn raise_to_max(&mut self, slot: WorkerSlot) {
         let max = self.sums.iter().copied().fold(0.0, f64::max);
         self.total += max - self.sums[slot];
         self.sums[slot] = max;
     }
 
-    pub(crate) fn add(&mut self, slot: Slot, work: f64, now: Duration) {
+    pub(crate) fn add(&mut self, slot: WorkerSlot, work: f64, now: Duration) {
         let weight =
             (now.saturating_sub(self.landmark).as_secs_f64() / TIME_CONSTANT.as_secs_f64()).exp();
         if weight > MAX_WEIGHT {
@@ -68,7 +68,7 @@ impl DecayedLoad {
     }
 
     /// Returns a sort key that increases with load.
-    pub(crate) fn rank(&self, slot: Slot) -> u64 {
+    pub(crate) fn rank(&self, slot: WorkerSlot) -> u64 {
         // Non-negative floats sort like their bit patterns.
         self.sums[slot].max(0.0).to_bits()
     }
@@ -94,7 +94,7 @@ mod tests {
         load
     }
 
-    fn least_loaded(load: &DecayedLoad) -> Slot {
+    fn least_loaded(load: &DecayedLoad) -> WorkerSlot {
         (0..load.sums.len())
             .min_by_key(|slot| load.rank(*slot))
             .expect("not empty")

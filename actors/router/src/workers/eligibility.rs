@@ -9,8 +9,8 @@ use starling_ids::WorkerId;
 
 use super::admission::QueueReason;
 use super::circuit_breaker::{BreakerState, CircuitBreaker};
-use super::cost_columns::fast_max;
-use super::table::{Slot, WorkerHealth, WorkerTable};
+use super::cost_coefficients::fast_max;
+use super::table::{WorkerHealth, WorkerSlot, WorkerTable};
 use crate::request::{ReservationId, SchedulingRequest};
 
 /// How long a worker that failed a request is used only as a last resort.
@@ -19,12 +19,12 @@ const FAILURE_COOLDOWN: Duration = Duration::from_millis(500);
 /// How long a worker that rejected a request counts as saturated, unless it reports its load first.
 const REJECTION_BACKOFF: Duration = Duration::from_millis(250);
 
-/// Circuit breakers and rejection backoffs, indexed by slot.
+/// Circuit breakers and rejection backoffs, indexed by worker slot.
 #[derive(Debug, Default)]
 pub(crate) struct Eligibility {
     breakers: Vec<CircuitBreaker>,
     /// Sorted slots whose breaker is not closed. Usually empty, which skips all breaker checks.
-    tripped: Vec<Slot>,
+    tripped: Vec<WorkerSlot>,
     /// The reservation probing each half-open breaker.
     probes: Vec<Option<ReservationId>>,
     backoff_until: Vec<Duration>,
@@ -38,7 +38,7 @@ impl Eligibility {
         self.backoff_until.resize(num_slots, Duration::ZERO);
     }
 
-    pub(crate) fn reset_slot(&mut self, slot: Slot) {
+    pub(crate) fn reset_slot(&mut self, slot: WorkerSlot) {
         self.breakers[slot] = CircuitBreaker::default();
         self.update_tripped(slot);
         self.probes[slot] = None;
@@ -75,7 +75,7 @@ impl Eligibility {
         }
     }
 
-    pub(crate) fn on_load_report(&mut self, slot: Slot) {
+    pub(crate) fn on_load_report(&mut self, slot: WorkerSlot) {
         self.backoff_until[slot] = Duration::ZERO;
     }
 
@@ -86,7 +86,7 @@ impl Eligibility {
         workers: &WorkerTable,
         now: Duration,
         last_resort: bool,
-        eligible: &mut Vec<Slot>,
+        eligible: &mut Vec<WorkerSlot>,
     ) {
         eligible.clear();
         // Fast path: all workers are healthy.
@@ -94,8 +94,9 @@ impl Eligibility {
             eligible.extend(0..workers.num_slots());
             return;
         }
-        let is_blocked = |slot: Slot| !self.tripped.is_empty() && !self.breakers[slot].allows(now);
-        let is_healthy = |slot: Slot| {
+        let is_blocked =
+            |slot: WorkerSlot| !self.tripped.is_empty() && !self.breakers[slot].allows(now);
+        let is_healthy = |slot: WorkerSlot| {
             workers.health[slot] == WorkerHealth::Healthy
                 && !workers.is_in_cooldown(slot, now)
                 && !is_blocked(slot)
@@ -116,7 +117,7 @@ impl Eligibility {
         workers: &WorkerTable,
         hits: &[u32],
         now: Duration,
-        eligible: &mut Vec<Slot>,
+        eligible: &mut Vec<WorkerSlot>,
     ) {
         if workers.thresholds().is_none() {
             return;
@@ -151,7 +152,7 @@ impl Eligibility {
         &self,
         request: &SchedulingRequest<'_>,
         workers: &WorkerTable,
-        eligible: &[Slot],
+        eligible: &[WorkerSlot],
         now: Duration,
     ) -> Vec<f64> {
         let mut available_blocks = vec![-1.0; workers.num_slots()];
@@ -199,14 +200,14 @@ impl Eligibility {
         reason
     }
 
-    pub(crate) fn record_dispatch(&mut self, slot: Slot, id: ReservationId, now: Duration) {
+    pub(crate) fn record_dispatch(&mut self, slot: WorkerSlot, id: ReservationId, now: Duration) {
         if self.breakers[slot].record_dispatch(now) {
             self.probes[slot] = Some(id);
         }
     }
 
     /// Returns whether the worker's breaker closed.
-    pub(crate) fn record_success(&mut self, slot: Slot) -> bool {
+    pub(crate) fn record_success(&mut self, slot: WorkerSlot) -> bool {
         self.probes[slot] = None;
         let closed = self.breakers[slot].record_success();
         if closed {
@@ -216,7 +217,7 @@ impl Eligibility {
     }
 
     /// Returns whether the worker's breaker opened.
-    pub(crate) fn record_failure(&mut self, slot: Slot, now: Duration) -> bool {
+    pub(crate) fn record_failure(&mut self, slot: WorkerSlot, now: Duration) -> bool {
         let opened = self.breakers[slot].record_failure(now);
         if opened {
             self.probes[slot] = None;
@@ -226,7 +227,7 @@ impl Eligibility {
     }
 
     /// Allows a new probe if the released reservation was the probe.
-    pub(crate) fn on_release(&mut self, slot: Slot, reservation: ReservationId) {
+    pub(crate) fn on_release(&mut self, slot: WorkerSlot, reservation: ReservationId) {
         if self.probes[slot] == Some(reservation) {
             self.probes[slot] = None;
             self.breakers[slot].cancel_probe();
@@ -237,13 +238,13 @@ impl Eligibility {
     pub(crate) fn open_breakers(
         &self,
         now: Duration,
-    ) -> impl Iterator<Item = (Slot, BreakerState)> + '_ {
+    ) -> impl Iterator<Item = (WorkerSlot, BreakerState)> + '_ {
         self.tripped
             .iter()
             .map(move |slot| (*slot, self.breakers[*slot].state(now)))
     }
 
-    fn update_tripped(&mut self, slot: Slot) {
+    fn update_tripped(&mut self, slot: WorkerSlot) {
         let is_closed = self.breakers[slot].is_closed();
         match self.tripped.binary_search(&slot) {
             Ok(index) if is_closed => {
@@ -254,21 +255,21 @@ impl Eligibility {
         }
     }
 
-    fn is_backing_off(&self, slot: Slot, now: Duration) -> bool {
+    fn is_backing_off(&self, slot: WorkerSlot, now: Duration) -> bool {
         now < self.latest_backoff_end && now < self.backoff_until[slot]
     }
 
-    fn slot_has_capacity(&self, workers: &WorkerTable, slot: Slot, now: Duration) -> bool {
+    fn slot_has_capacity(&self, workers: &WorkerTable, slot: WorkerSlot, now: Duration) -> bool {
         workers.columns.has_capacity[slot] && !self.is_backing_off(slot, now)
     }
 
-    fn any_has_capacity(&self, workers: &WorkerTable, slots: &[Slot], now: Duration) -> bool {
-        let has_capacity = |slot: &Slot| self.slot_has_capacity(workers, *slot, now);
+    fn any_has_capacity(&self, workers: &WorkerTable, slots: &[WorkerSlot], now: Duration) -> bool {
+        let has_capacity = |slot: &WorkerSlot| self.slot_has_capacity(workers, *slot, now);
         workers.columns.num_with_capacity > 0 && slots.iter().any(has_capacity)
     }
 }
 
-fn is_serving(workers: &WorkerTable, slot: Slot) -> bool {
+fn is_serving(workers: &WorkerTable, slot: WorkerSlot) -> bool {
     matches!(
         workers.health[slot],
         WorkerHealth::Healthy | WorkerHealth::Suspect

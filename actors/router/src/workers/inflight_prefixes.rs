@@ -9,7 +9,7 @@ use std::collections::{HashMap, VecDeque};
 
 use starling_ids::BlockHash;
 
-use super::table::Slot;
+use super::table::WorkerSlot;
 use crate::request::ReservationId;
 
 /// Prompts tracked per first block. The oldest is evicted at the limit.
@@ -20,7 +20,7 @@ pub(crate) const MAX_ROOTS: usize = 8_192;
 #[derive(Debug)]
 struct InflightPrompt {
     reservation: ReservationId,
-    slot: Slot,
+    slot: WorkerSlot,
     chain: Box<[BlockHash]>,
     is_prefilled: bool,
 }
@@ -33,7 +33,12 @@ pub(crate) struct InflightPrefixes {
 }
 
 impl InflightPrefixes {
-    pub(crate) fn insert(&mut self, reservation: ReservationId, slot: Slot, chain: &[BlockHash]) {
+    pub(crate) fn insert(
+        &mut self,
+        reservation: ReservationId,
+        slot: WorkerSlot,
+        chain: &[BlockHash],
+    ) {
         let Some(root) = chain.first().copied() else {
             return;
         };
@@ -81,8 +86,8 @@ impl InflightPrefixes {
     pub(crate) fn for_each_hit(
         &self,
         chain: &[BlockHash],
-        blocks_per_step: impl Fn(Slot) -> usize,
-        mut on_hit: impl FnMut(Slot, u32),
+        blocks_per_step: impl Fn(WorkerSlot) -> usize,
+        mut on_hit: impl FnMut(WorkerSlot, u32),
     ) {
         let Some(siblings) = chain.first().and_then(|root| self.roots.get(root)) else {
             return;
@@ -100,17 +105,17 @@ impl InflightPrefixes {
 
 /// Each block hash covers its whole prefix, so binary search finds the first mismatch.
 fn common_prefix_len(a: &[BlockHash], b: &[BlockHash]) -> usize {
-    let mut same = 0;
-    let mut different = a.len().min(b.len()) + 1;
-    while same + 1 < different {
-        let middle = same.midpoint(different);
+    let mut matching_len = 0;
+    let mut mismatching_len = a.len().min(b.len()) + 1;
+    while matching_len + 1 < mismatching_len {
+        let middle = matching_len.midpoint(mismatching_len);
         if a[middle - 1] == b[middle - 1] {
-            same = middle;
+            matching_len = middle;
         } else {
-            different = middle;
+            mismatching_len = middle;
         }
     }
-    same
+    matching_len
 }
 
 #[cfg(test)]
@@ -127,7 +132,7 @@ mod tests {
     use crate::request::SchedulingRequest;
     use crate::workers::table::{ReportedLoad, WorkerHealth, WorkerLimits};
 
-    fn find_hits(inflight: &InflightPrefixes, chain: &[BlockHash]) -> Vec<(Slot, u32)> {
+    fn find_hits(inflight: &InflightPrefixes, chain: &[BlockHash]) -> Vec<(WorkerSlot, u32)> {
         let mut hits = Vec::new();
         inflight.for_each_hit(chain, |_| 4, |slot, depth| hits.push((slot, depth)));
         hits
@@ -181,7 +186,7 @@ mod tests {
     fn new_router() -> ModelRouter {
         let policy = PolicyConfig::default().build().expect("valid policy");
         let mut router = ModelRouter::new(policy, 1);
-        let link = KvTransferRate {
+        let transfer_rate = KvTransferRate {
             block_bytes: 1_000,
             bytes_per_ms: 1e6,
         };
@@ -203,7 +208,7 @@ mod tests {
                 &worker(index),
                 Incarnation(1),
                 ReportedLoad {
-                    link,
+                    transfer_rate,
                     ..ReportedLoad::default()
                 },
             );
@@ -213,7 +218,7 @@ mod tests {
 
     fn worker(index: u16) -> WorkerId {
         WorkerId {
-            node: NodeId::new("n").expect("name"),
+            node: NodeId::new("n").expect("valid name"),
             index,
         }
     }

@@ -3,11 +3,11 @@
 
 pub mod admission;
 pub mod circuit_breaker;
-pub(crate) mod cost_columns;
+pub(crate) mod cost_coefficients;
 pub(crate) mod decayed_load;
 pub(crate) mod eligibility;
 pub(crate) mod inflight_prefixes;
-mod mean_rates;
+mod mean_step_rates;
 pub mod offloaded_hits;
 pub mod prefix_hits;
 pub mod rebalance;

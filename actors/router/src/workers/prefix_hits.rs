@@ -5,8 +5,8 @@ use super::offloaded_hits::OffloadedHits;
 /// The result of one prefix index lookup, stored sparsely.
 #[derive(Debug, Default)]
 pub struct PrefixHits {
-    /// Slots and their device hits in blocks.
+    /// `(worker slot, blocks cached on the device)` pairs.
     pub(crate) device: Vec<(u32, u32)>,
-    /// Slots and their offload-tier hits.
+    /// `(worker slot, offload-tier hits)` pairs.
     pub(crate) offloaded: Vec<(u32, OffloadedHits)>,
 }

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use super::table::Slot;
+use super::table::WorkerSlot;
 
 /// The ratio of source to target step time at which a worker becomes overloaded.
 pub const START_RATIO: f64 = 2.0;
@@ -23,8 +23,8 @@ pub const MIGRATION_INTERVAL: Duration = Duration::from_millis(500);
 /// A worker's predicted step time and load.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct StepEstimate {
-    /// The worker's slot.
-    pub slot: Slot,
+    /// The worker's slot in the worker table.
+    pub slot: WorkerSlot,
     /// The duration of the next step.
     pub step_ms: f64,
     /// The duration of the next step with one more sequence.
@@ -41,9 +41,9 @@ pub struct StepEstimate {
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct RebalancePlan {
     /// The overloaded worker.
-    pub source: Slot,
+    pub source: WorkerSlot,
     /// The fastest available worker.
-    pub target: Slot,
+    pub target: WorkerSlot,
     /// The source's current step time.
     pub source_step_ms: f64,
     /// The target's step time including the migrated request.
@@ -123,7 +123,7 @@ mod tests {
 
     use super::*;
 
-    fn estimate(slot: Slot, running: u32) -> StepEstimate {
+    fn estimate(slot: WorkerSlot, running: u32) -> StepEstimate {
         let step = |running: u32| 8.0 + 4.0 * f64::from(running);
         StepEstimate {
             slot,

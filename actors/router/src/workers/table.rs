@@ -14,13 +14,13 @@ use starling_protocol::load::{StepRates, TierRates};
 use twox_hash::XxHash3_64;
 
 use super::admission::AdmissionThresholds;
-use super::cost_columns::CostColumns;
+use super::cost_coefficients::CostColumns;
 use super::decayed_load::{DecayedLoad, work_tokens};
-use super::mean_rates::MeanRates;
+use super::mean_step_rates::MeanRates;
 use crate::hash::mix;
 
 /// A worker's index in the columns of a [`WorkerTable`].
-pub type Slot = usize;
+pub type WorkerSlot = usize;
 
 /// Whether a worker may be chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -64,18 +64,18 @@ pub struct ReportedLoad {
     pub prefill_tokens: u64,
     /// KV blocks held by live sequences.
     pub blocks_pinned: u32,
-    /// Requests admitted since the worker started. The report covers all admission sequence numbers
-    /// up to this.
+    /// Requests admitted since the worker started. The report includes every request whose
+    /// `admission_seq` is at most this count.
     pub admitted: u64,
     /// Learned step rates; `None` during warmup.
     pub rates: Option<StepRates>,
     /// Block size and inbound bandwidth for KV transfers.
-    pub link: KvTransferRate,
+    pub transfer_rate: KvTransferRate,
     /// Read rates of the offload tiers, if reported.
     pub tiers: Option<TierRates>,
 }
 
-/// Per-worker columns, each indexed by [`Slot`] and [`Self::num_slots`] long.
+/// Per-worker columns, each indexed by [`WorkerSlot`] and [`Self::num_slots`] long.
 #[derive(Debug, Default)]
 pub struct WorkerTable {
     /// Whether each worker may be selected.
@@ -116,14 +116,14 @@ pub struct WorkerTable {
     num_transfer_capable: usize,
     updates_since_smoothing: usize,
     mean_rates: MeanRates,
-    /// Each worker's index into `sets`; 0 is the empty set.
+    /// Each worker's index into `label_sets`; 0 is the empty set.
     label_set_ids: Vec<u32>,
-    sets: Vec<Arc<Labels>>,
-    set_ids: HashMap<Arc<Labels>, u32>,
+    label_sets: Vec<Arc<Labels>>,
+    id_by_label_set: HashMap<Arc<Labels>, u32>,
     has_taints: bool,
     identities: Vec<Option<(WorkerId, Incarnation)>>,
-    slots: HashMap<WorkerId, Slot>,
-    vacant: Vec<Slot>,
+    slots: HashMap<WorkerId, WorkerSlot>,
+    vacant: Vec<WorkerSlot>,
 }
 
 impl WorkerTable {
@@ -143,37 +143,37 @@ impl WorkerTable {
     }
 
     /// Returns a worker's slot.
-    pub fn slot(&self, worker: &WorkerId) -> Option<Slot> {
+    pub fn slot(&self, worker: &WorkerId) -> Option<WorkerSlot> {
         self.slots.get(worker).copied()
     }
 
     /// Returns the worker and incarnation in a slot, or `None` if it is vacant.
-    pub fn identity(&self, slot: Slot) -> Option<&(WorkerId, Incarnation)> {
+    pub fn identity(&self, slot: WorkerSlot) -> Option<&(WorkerId, Incarnation)> {
         self.identities.get(slot).and_then(Option::as_ref)
     }
 
-    pub(crate) fn worker_id(&self, slot: Slot) -> Option<&WorkerId> {
+    pub(crate) fn worker_id(&self, slot: WorkerSlot) -> Option<&WorkerId> {
         self.identity(slot).map(|(worker, _)| worker)
     }
 
     /// Iterates over workers and their slots in arbitrary order.
-    pub fn iter_slots(&self) -> impl Iterator<Item = (&WorkerId, Slot)> {
+    pub fn iter_slots(&self) -> impl Iterator<Item = (&WorkerId, WorkerSlot)> {
         self.slots.iter().map(|(worker, slot)| (worker, *slot))
     }
 
     /// Iterates over the slots that hold a worker, in ascending order.
-    pub(crate) fn occupied_slots(&self) -> impl Iterator<Item = Slot> {
+    pub(crate) fn occupied_slots(&self) -> impl Iterator<Item = WorkerSlot> {
         (0..self.num_slots()).filter(|slot| self.identity(*slot).is_some())
     }
 
     /// Returns a worker's reported plus unreported sequences.
-    pub fn in_flight(&self, slot: Slot) -> u32 {
+    pub fn in_flight(&self, slot: WorkerSlot) -> u32 {
         self.columns.in_flight[slot]
     }
 
     /// Returns how many more sequences a worker accepts; `u32::MAX` if it is idle or its limit is
     /// unknown.
-    pub fn free_seqs(&self, slot: Slot) -> u32 {
+    pub fn free_seqs(&self, slot: WorkerSlot) -> u32 {
         self.columns.free_seqs[slot]
     }
 
@@ -190,7 +190,7 @@ impl WorkerTable {
     }
 
     /// Returns a hash of the worker ID that is the same on every node.
-    pub fn hash_key(&self, slot: Slot) -> u64 {
+    pub fn hash_key(&self, slot: WorkerSlot) -> u64 {
         self.columns.keys[slot]
     }
 
@@ -205,18 +205,18 @@ impl WorkerTable {
     }
 
     /// Returns whether a worker is being avoided after a recent failure.
-    pub fn is_in_cooldown(&self, slot: Slot, now: Duration) -> bool {
+    pub fn is_in_cooldown(&self, slot: WorkerSlot, now: Duration) -> bool {
         now < self.latest_cooldown_end && now < self.cooldown_until[slot]
     }
 
-    pub(crate) fn start_cooldown(&mut self, slot: Slot, until: Duration) {
+    pub(crate) fn start_cooldown(&mut self, slot: WorkerSlot, until: Duration) {
         self.cooldown_until[slot] = until;
         self.latest_cooldown_end = self.latest_cooldown_end.max(until);
     }
 
     /// Recomputes a worker's derived columns. Must be called after its load, limits or rates
     /// change.
-    pub(crate) fn refresh(&mut self, slot: Slot) {
+    pub(crate) fn refresh(&mut self, slot: WorkerSlot) {
         let report = &self.reports[slot];
         // Reservations undercount after a shard restart, and reports undercount when they are late.
         let in_flight = (report.running + report.waiting + self.unreported_seqs[slot])
@@ -250,23 +250,23 @@ impl WorkerTable {
     }
 
     /// Returns a worker's prefill backlog in tokens.
-    pub fn queued_tokens(&self, slot: Slot) -> u64 {
+    pub fn queued_tokens(&self, slot: WorkerSlot) -> u64 {
         self.reports[slot].prefill_tokens + self.unreported_tokens[slot]
     }
 
     /// Returns a worker's pinned plus reserved KV blocks.
-    pub fn used_blocks(&self, slot: Slot) -> u64 {
+    pub fn used_blocks(&self, slot: WorkerSlot) -> u64 {
         u64::from(self.reports[slot].blocks_pinned) + self.unreported_blocks[slot]
     }
 
     /// Returns a sort key that orders workers by recently assigned work, then by last selection.
-    pub fn recent_load_rank(&self, slot: Slot) -> (u64, u64) {
+    pub fn recent_load_rank(&self, slot: WorkerSlot) -> (u64, u64) {
         (self.recent_load.rank(slot), self.last_selected[slot])
     }
 
     pub(crate) fn record_work(
         &mut self,
-        slot: Slot,
+        slot: WorkerSlot,
         prefill_tokens: u64,
         output_tokens: f64,
         now: Duration,
@@ -276,17 +276,19 @@ impl WorkerTable {
     }
 
     /// Raises a recovered worker's recent load to the maximum, so that it does not attract a burst.
-    pub(crate) fn mark_recovered(&mut self, slot: Slot) {
+    pub(crate) fn mark_recovered(&mut self, slot: WorkerSlot) {
         self.recent_load.raise_to_max(slot);
     }
 
     /// Returns a worker's labels, including those of its node.
-    pub fn labels(&self, slot: Slot) -> Option<&Labels> {
-        self.sets.get(self.label_set_id(slot)).map(|set| &**set)
+    pub fn labels(&self, slot: WorkerSlot) -> Option<&Labels> {
+        self.label_sets
+            .get(self.label_set_id(slot))
+            .map(|set| &**set)
     }
 
     /// Returns the index of a worker's labels in [`Self::label_sets`].
-    pub fn label_set_id(&self, slot: Slot) -> usize {
+    pub fn label_set_id(&self, slot: WorkerSlot) -> usize {
         self.label_set_ids
             .get(slot)
             .map_or(usize::MAX, |set| *set as usize)
@@ -294,7 +296,7 @@ impl WorkerTable {
 
     /// Iterates over the interned label sets in ID order. Some may be unused.
     pub fn label_sets(&self) -> impl Iterator<Item = &Labels> {
-        self.sets.iter().map(|set| &**set)
+        self.label_sets.iter().map(|set| &**set)
     }
 
     /// Returns whether any label set contains a taint.
@@ -302,28 +304,28 @@ impl WorkerTable {
         self.has_taints
     }
 
-    pub(crate) fn set_labels(&mut self, slot: Slot, labels: &Arc<Labels>) {
-        if self.sets.len() > 2 * self.num_slots() + 16 {
+    pub(crate) fn set_labels(&mut self, slot: WorkerSlot, labels: &Arc<Labels>) {
+        if self.label_sets.len() > 2 * self.num_slots() + 16 {
             self.compact_labels();
         }
         self.label_set_ids[slot] = self.intern_labels(labels);
     }
 
     fn intern_labels(&mut self, labels: &Arc<Labels>) -> u32 {
-        if let Some(id) = self.set_ids.get(labels) {
+        if let Some(id) = self.id_by_label_set.get(labels) {
             return *id;
         }
-        let id = u32::try_from(self.sets.len()).unwrap_or(u32::MAX);
+        let id = u32::try_from(self.label_sets.len()).unwrap_or(u32::MAX);
         self.has_taints |= labels.keys().any(|key| key.starts_with(TAINT_LABEL_PREFIX));
-        self.sets.push(labels.clone());
-        self.set_ids.insert(labels.clone(), id);
+        self.label_sets.push(labels.clone());
+        self.id_by_label_set.insert(labels.clone(), id);
         id
     }
 
     /// Drops unused label sets.
     fn compact_labels(&mut self) {
-        let sets = std::mem::take(&mut self.sets);
-        self.set_ids.clear();
+        let sets = std::mem::take(&mut self.label_sets);
+        self.id_by_label_set.clear();
         self.has_taints = false;
         // The empty set keeps ID 0.
         self.intern_labels(&Arc::default());
@@ -340,7 +342,7 @@ impl WorkerTable {
         worker: &WorkerId,
         incarnation: Incarnation,
         limits: WorkerLimits,
-    ) -> Slot {
+    ) -> WorkerSlot {
         let slot = self
             .slot(worker)
             .or_else(|| self.vacant.pop())
@@ -363,17 +365,17 @@ impl WorkerTable {
         slot
     }
 
-    pub(crate) fn remove(&mut self, worker: &WorkerId) -> Option<Slot> {
+    pub(crate) fn remove(&mut self, worker: &WorkerId) -> Option<WorkerSlot> {
         let slot = self.slots.remove(worker)?;
         self.reset_slot(slot);
         self.vacant.push(slot);
         Some(slot)
     }
 
-    pub(crate) fn update_load(&mut self, slot: Slot, report: ReportedLoad) {
+    pub(crate) fn update_load(&mut self, slot: WorkerSlot, report: ReportedLoad) {
         let old_rates = self.reports[slot].rates;
-        self.num_transfer_capable -= usize::from(self.reports[slot].link.block_bytes > 0);
-        self.num_transfer_capable += usize::from(report.link.block_bytes > 0);
+        self.num_transfer_capable -= usize::from(self.reports[slot].transfer_rate.block_bytes > 0);
+        self.num_transfer_capable += usize::from(report.transfer_rate.block_bytes > 0);
         self.reports[slot] = report;
         self.has_reported[slot] = true;
         if report.rates != old_rates {
@@ -390,7 +392,7 @@ impl WorkerTable {
         self.refresh(slot);
     }
 
-    fn push_slot(&mut self) -> Slot {
+    fn push_slot(&mut self) -> WorkerSlot {
         self.health.push(WorkerHealth::Vacant);
         self.limits.push(WorkerLimits::default());
         self.reports.push(ReportedLoad::default());
@@ -411,12 +413,12 @@ impl WorkerTable {
         self.identities.len() - 1
     }
 
-    fn reset_slot(&mut self, slot: Slot) {
+    fn reset_slot(&mut self, slot: WorkerSlot) {
         self.mean_rates.replace(self.reports[slot].rates, None);
         self.health[slot] = WorkerHealth::Vacant;
         self.num_dedicated -= usize::from(self.limits[slot].role != WorkerRole::Both);
         self.limits[slot] = WorkerLimits::default();
-        self.num_transfer_capable -= usize::from(self.reports[slot].link.block_bytes > 0);
+        self.num_transfer_capable -= usize::from(self.reports[slot].transfer_rate.block_bytes > 0);
         self.reports[slot] = ReportedLoad::default();
         self.has_reported[slot] = false;
         self.requests[slot] = 0;
@@ -446,7 +448,7 @@ impl WorkerTable {
         }
     }
 
-    fn smooth_rates(&mut self, slot: Slot) {
+    fn smooth_rates(&mut self, slot: WorkerSlot) {
         let mean = self.mean_rates.mean();
         self.rates[slot] = self.reports[slot]
             .rates

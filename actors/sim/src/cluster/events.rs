@@ -38,7 +38,7 @@ pub(super) enum Event {
     },
     Prefilled(usize),
     Completed(usize),
-    KillOwner,
+    KillActiveRouter,
     /// A gateway learns of a router failure.
     RouterDown {
         gateway: usize,

@@ -15,7 +15,7 @@ use crate::trace::mix;
 /// Median failure detection latency measured on ten nodes.
 const FAILURE_DETECTION_DELAY: Duration = Duration::from_millis(1_100);
 /// Encoded size of one block in a KV snapshot.
-const ENTRY_BYTES: f64 = 36.0;
+const SNAPSHOT_ENTRY_BYTES: f64 = 36.0;
 const LINK_BYTES_PER_SEC: f64 = 1e9;
 
 impl SimCluster<'_> {
@@ -23,7 +23,7 @@ impl SimCluster<'_> {
         if let Some(at) = self.config.faults.kill_owner
             && !self.config.per_gateway_routing
         {
-            self.schedule(at, Event::KillOwner);
+            self.schedule(at, Event::KillActiveRouter);
         }
         if let Some((from, duration)) = self.config.faults.freeze_gateway {
             // The lowest-ranked node is the least likely to own the shard.
@@ -32,7 +32,7 @@ impl SimCluster<'_> {
         }
     }
 
-    pub(super) fn kill_owner(&mut self) {
+    pub(super) fn kill_active_router(&mut self) {
         let is_active = |router: &RouterState| matches!(router, RouterState::Active(_));
         let Some(router) = self.routers.iter().position(is_active) else {
             return;
@@ -75,8 +75,9 @@ impl SimCluster<'_> {
 
     pub(super) fn send_snapshot(&mut self, worker: usize) {
         let blocks = self.workers[worker].engine.inventory();
-        let transfer_time =
-            Duration::from_secs_f64(blocks.len() as f64 * ENTRY_BYTES / LINK_BYTES_PER_SEC);
+        let transfer_time = Duration::from_secs_f64(
+            blocks.len() as f64 * SNAPSHOT_ENTRY_BYTES / LINK_BYTES_PER_SEC,
+        );
         let delay = self.config.network_latency + transfer_time;
         self.schedule(delay, Event::SnapshotReceived { worker, blocks });
     }

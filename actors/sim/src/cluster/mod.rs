@@ -363,7 +363,7 @@ impl<'a> SimCluster<'a> {
                 self.on_completed(request);
                 self.release(request);
             }
-            Event::KillOwner => self.kill_owner(),
+            Event::KillActiveRouter => self.kill_active_router(),
             Event::RouterDown { gateway, router } => self.on_router_down(gateway, router),
             Event::StartFailover { router } => self.start_failover(router)?,
             Event::SnapshotRequested { worker } => self.send_snapshot(worker),
@@ -429,7 +429,7 @@ fn validate(config: &SimConfig, trace: &[TraceRequest]) -> Result<(), SimError> 
     let blocks = config.kv_blocks;
     if needed > blocks {
         return invalid(&format!(
-            "request {number} needs {needed} KV blocks, a worker has {blocks}"
+            "request {number} needs {needed} KV blocks, but each worker has only {blocks}"
         ));
     }
     Ok(())

@@ -241,7 +241,7 @@ fn disconnected_draining_or_stalled_worker_is_unhealthy() {
             },
         )
         .expect("current token");
-    assert!(!is_healthy(&writer), "stuck");
+    assert!(!is_healthy(&writer), "a stalled worker is unhealthy");
 }
 
 #[test]
@@ -378,11 +378,11 @@ fn buckets(seq: u64, cached: &HashSet<BlockHash>, request: ResyncRequest) -> Vec
 #[test]
 fn digest_mismatch_resyncs_only_the_affected_bucket() {
     let (mut writer, token) = connected_writer();
-    let high = 9u128 << 122;
+    let other_bucket_hash = 9u128 << 122;
     writer
-        .apply_snapshot(&worker(), token, part(0, &[1, 2, high]))
+        .apply_snapshot(&worker(), token, part(0, &[1, 2, other_bucket_hash]))
         .expect("current token");
-    let mut cached: HashSet<BlockHash> = [1, 2, high].map(BlockHash).into();
+    let mut cached: HashSet<BlockHash> = [1, 2, other_bucket_hash].map(BlockHash).into();
     assert_eq!(
         writer.compare_digests(&worker(), token, &digests(0, &cached)),
         Ok(None),
@@ -417,7 +417,7 @@ fn digest_mismatch_resyncs_only_the_affected_bucket() {
         (
             hits(&writer, &[1]),
             hits(&writer, &[1, 2]),
-            hits(&writer, &[high])
+            hits(&writer, &[other_bucket_hash])
         ),
         (Some(1), Some(1), Some(1))
     );

@@ -9,8 +9,8 @@ use starling_protocol::endpoints;
 
 use super::status::ModelScalingStatus;
 use super::*;
+use crate::supervision_tree::NodeOptions;
 use crate::test_harness::{TestModel, TestNode, eventually, prompt, spec, with_timeout};
-use crate::tree::NodeOptions;
 use crate::worker::config::WorkerConfig;
 
 async fn fetch_statuses(fixture: &TestNode) -> Vec<ModelScalingStatus> {
@@ -24,12 +24,12 @@ async fn fetch_statuses(fixture: &TestNode) -> Vec<ModelScalingStatus> {
             Duration::from_secs(5),
         )
         .await;
-    rmp_serde::from_slice(&response.expect("status response")).expect("rows")
+    rmp_serde::from_slice(&response.expect("status request succeeds")).expect("statuses decode")
 }
 
 fn options(workers: u16, router: bool) -> NodeOptions {
     let model = Arc::new(TestModel::slow(2));
-    let role = WorkerConfig {
+    let worker_config = WorkerConfig {
         model,
         engine: "test".to_owned(),
         count: workers,
@@ -46,7 +46,7 @@ fn options(workers: u16, router: bool) -> NodeOptions {
     };
     let planner = PlannerOptions { config, hook: None };
     NodeOptions {
-        worker: (workers > 0).then_some(role),
+        worker: (workers > 0).then_some(worker_config),
         router,
         planner,
         ..NodeOptions::default()

@@ -21,7 +21,7 @@ fn write_script(dir: &tempfile::TempDir, body: &str) -> PathBuf {
 }
 
 async fn run(body: &str, time_limit: Duration) -> Result<(), String> {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("create temp dir");
     ScalingHook {
         path: write_script(&dir, body),
         time_limit,
@@ -95,7 +95,7 @@ fn scale_request_json_is_stable() {
 
 #[tokio::test]
 async fn hook_receives_json_on_stdin_and_no_arguments() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let out = dir.path().join("received");
     let path = write_script(&dir, &format!("cat > {0}; echo $# >> {0}", out.display()));
     let hook = ScalingHook {
@@ -114,16 +114,22 @@ async fn hook_receives_json_on_stdin_and_no_arguments() {
 
 #[tokio::test]
 async fn hook_errors_report_exit_status_and_last_stderr_line() {
-    let long = Duration::from_secs(20);
-    assert_eq!(run("exit 0", long).await, Ok(()), "a hook may ignore stdin");
-    let error = run("echo first >&2; echo no capacity >&2; exit 3", long)
+    let time_limit = Duration::from_secs(20);
+    assert_eq!(
+        run("exit 0", time_limit).await,
+        Ok(()),
+        "a hook may ignore stdin"
+    );
+    let error = run("echo first >&2; echo no capacity >&2; exit 3", time_limit)
         .await
         .expect_err("nonzero exit");
     assert!(
         error.contains("exited with code 3") && error.ends_with("no capacity"),
         "{error}"
     );
-    let error = run("kill -9 $$", long).await.expect_err("hook is killed");
+    let error = run("kill -9 $$", time_limit)
+        .await
+        .expect_err("hook is killed");
     assert!(error.contains("signal"), "{error}");
     let error = run("exec sleep 1000", Duration::from_millis(300))
         .await
@@ -131,7 +137,7 @@ async fn hook_errors_report_exit_status_and_last_stderr_line() {
     assert!(error.contains("timed out"), "{error}");
     let missing = ScalingHook {
         path: "/nowhere/hook".into(),
-        time_limit: long,
+        time_limit,
     };
     assert!(
         missing
@@ -144,20 +150,20 @@ async fn hook_errors_report_exit_status_and_last_stderr_line() {
 
 #[tokio::test]
 async fn background_child_does_not_block_hook_completion() {
-    let dir = tempfile::tempdir().expect("a folder");
-    let id = dir.path().join("id");
+    let dir = tempfile::tempdir().expect("create temp dir");
+    let pid_file = dir.path().join("id");
     let path = write_script(
         &dir,
-        &format!("sleep 1000 & echo $! > {}; exit 0", id.display()),
+        &format!("sleep 1000 & echo $! > {}; exit 0", pid_file.display()),
     );
     let hook = ScalingHook {
         path,
         time_limit: Duration::from_secs(20),
     };
     assert_eq!(hook.run(Ok("{}".to_owned())).await, Ok(()));
-    let id = std::fs::read_to_string(id).expect("written");
+    let pid = std::fs::read_to_string(pid_file).expect("written");
     std::process::Command::new("kill")
-        .arg(id.trim())
+        .arg(pid.trim())
         .status()
-        .expect("ended");
+        .expect("kill the background process");
 }

@@ -87,16 +87,16 @@ async fn breaker_opens_on_failures_and_closes_after_recovery() {
     );
     switch.send(false).expect("the handler is alive");
     wait_for_open_breakers(&harness, 0).await;
-    let mut served = std::collections::BTreeSet::new();
+    let mut used_workers = std::collections::BTreeSet::new();
     for seed in 0..20 {
         let stream = harness
             .generate(spec(prompt(seed * 9 + 5, 40), 2))
             .await
             .expect("served");
-        served.insert(stream.worker.index);
+        used_workers.insert(stream.worker.index);
         collect_frames(stream).await.expect("completed");
     }
-    assert_eq!(served.len(), 2, "both workers serve again");
+    assert_eq!(used_workers.len(), 2, "both workers serve again");
     harness.shutdown().await;
 }
 

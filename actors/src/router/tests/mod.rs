@@ -119,7 +119,7 @@ async fn shard_or_indexer_panic_fails_no_request() {
                 harness
                     .complete(spec(prompt(seed, 60), 2))
                     .await
-                    .expect("served meanwhile")
+                    .expect("request succeeds during the restart")
                     .len(),
                 2
             );

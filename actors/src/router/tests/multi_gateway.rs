@@ -70,8 +70,8 @@ async fn simultaneous_gateways_do_not_herd() {
         counts[usize::from(stream.worker.index)] += 1;
         streams.push(stream);
     }
-    let max = counts.iter().max().expect("four");
-    let min = counts.iter().min().expect("four");
+    let max = counts.iter().max().expect("counts is not empty");
+    let min = counts.iter().min().expect("counts is not empty");
     assert!(max - min <= 2, "{counts:?}");
     drop(streams);
     shutdown(backend, gateways).await;

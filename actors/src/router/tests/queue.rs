@@ -233,7 +233,8 @@ async fn full_queue_enforces_tenant_limit_and_evicts_lower_priority() {
     let running = saturate(&harness).await;
     let mut tasks = JoinSet::new();
     for (tenant, priority, waiting) in [("greedy", 0, 1), ("greedy", 5, 2), ("modest", 5, 3)] {
-        let (harness, call) = (harness.clone(), call(&harness, tenant, priority));
+        let call = call(&harness, tenant, priority);
+        let harness = harness.clone();
         let client = harness.node.client().clone();
         tasks.spawn(async move { (tenant, priority, client.generate(call).await.map(drop)) });
         eventually("the request is queued", || {
@@ -272,7 +273,7 @@ async fn full_queue_enforces_tenant_limit_and_evicts_lower_priority() {
     tasks.spawn(async move { ("third", 0, high.0.generate(high.1).await.map(drop)) });
     let (tenant, priority, displaced) = with_timeout("a request is evicted", tasks.join_next())
         .await
-        .expect("one")
+        .expect("a request task is pending")
         .expect("no panic");
     assert_eq!((priority, harness.node.num_queued()), (5, 3), "{tenant}");
     assert!(
@@ -281,8 +282,8 @@ async fn full_queue_enforces_tenant_limit_and_evicts_lower_priority() {
     );
     drop(running);
     while let Some(result) = with_timeout("the others are served", tasks.join_next()).await {
-        let (tenant, _, served) = result.expect("no panic");
-        assert_eq!(served, Ok(()), "{tenant}");
+        let (tenant, _, outcome) = result.expect("no panic");
+        assert_eq!(outcome, Ok(()), "{tenant}");
     }
     Arc::into_inner(harness)
         .expect("sole reference")

@@ -1,5 +1,5 @@
-//! Tests of slot ownership under traffic, hot model partitioning, approximate indexing and LoRA
-//! routing.
+//! Tests of partition ownership under traffic, hot model partitioning, approximate indexing and
+//! LoRA routing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,13 +13,14 @@ use starling_router::sharding::partitioning::PartitionConfig;
 use starling_router::sharding::rendezvous::rank_routers;
 
 use crate::client::GenerateCall;
+use crate::supervision_tree::NodeOptions;
 use crate::test_harness::{
     TestModel, TestNode, collect_frames, eventually, prompt, spec, with_timeout,
 };
-use crate::tree::NodeOptions;
 use crate::worker::config::{EngineOptions, WorkerConfig};
 
-/// Returns a node name starting with `prefix` that outranks `others` for the model's only slot.
+/// Returns a node name starting with `prefix` that outranks `others` for the model's only
+/// partition.
 fn top_ranked_name(others: &[&str], prefix: &str) -> String {
     let model = ModelId::new("test").expect("name");
     let ranks_first = |name: &String| {

@@ -136,7 +136,7 @@ impl KvConnector {
         self.agent.call(open).await?
     }
 
-    /// Opens a consumer lease. `reserved` must hold the slots listed in `spec`.
+    /// Opens a consumer lease. `reserved` must hold the blocks listed in `spec`.
     pub(crate) async fn open_consumer_lease(
         self: &Arc<Self>,
         spec: ConsumerLeaseSpec,

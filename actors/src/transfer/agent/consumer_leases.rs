@@ -202,7 +202,7 @@ impl ConsumerLeases {
                         continue;
                     };
                     let received = reserved.split_front(received.len());
-                    debug_assert_eq!(reserved.slots(), unused);
+                    debug_assert_eq!(reserved.block_ids(), unused);
                     drop(reserved);
                     let event = LeaseEvent::Settled { outcome, received };
                     entry.events.try_send(event).ok();

@@ -20,7 +20,7 @@ const MAX_SESSIONS: usize = 1_024;
 pub(super) struct DataPlane {
     pub(super) fabric: Arc<Fabric>,
     regions: Vec<(Region, RegionId)>,
-    /// Opens that wait for their pool to be registered. Each holds a lease permit.
+    /// Lease requests waiting for their pool to be registered. Each holds a lease permit.
     deferred: Vec<OpenProducer>,
     sessions: HashMap<(HostId, RegionId), Arc<Session>>,
 }
@@ -73,7 +73,8 @@ impl DataPlane {
         }
     }
 
-    /// Records a pool's ID, or `None` if registration failed, and returns the deferred opens.
+    /// Records a pool's ID, or `None` if registration failed, and returns the deferred lease
+    /// requests.
     pub(super) fn finish_registration(
         &mut self,
         region: &Region,

@@ -66,7 +66,8 @@ impl InflightTransfer {
 
 impl Drop for InflightTransfer {
     fn drop(&mut self) {
-        // Release first: the agent needs sole ownership of the blocks to settle the lease.
+        // Drop this reference first: the agent needs sole ownership to deliver or release the
+        // blocks.
         drop(self.reserved.take());
         let result = self.result.take().unwrap_or(Err(LeaseOutcome::Failed));
         let op = ConsumerOp::TransferFinished {
@@ -161,7 +162,7 @@ fn build_batches(inflight: &Arc<InflightTransfer>, source: &TransferSource) -> V
         let (pages, checksums) = by_grant.entry(copy.granted.grant_index).or_default();
         pages.push(Page {
             local: u64::from(copy.destination.0) * len,
-            remote: u64::from(copy.granted.slot.0) * len,
+            remote: u64::from(copy.granted.block_id.0) * len,
             len: u32::try_from(len).unwrap_or(u32::MAX),
         });
         checksums.push(copy.granted.checksum);

@@ -1,6 +1,6 @@
 //! In-place conversion of received KV blocks to the local dimension order.
 
-use starling_engine::backend::{BlockSlot, KvMemory};
+use starling_engine::backend::{BlockId, KvMemory};
 use starling_kv::layout::{BlockView, KvLayout, convert};
 use starling_kv_transport::TransferError;
 
@@ -25,15 +25,15 @@ impl<'a> LayoutConverter<'a> {
         }
     }
 
-    /// The caller must have exclusive access to `slot`.
-    pub(super) fn convert_block(&mut self, slot: BlockSlot) -> Result<(), TransferError> {
+    /// The caller must have exclusive access to the block.
+    pub(super) fn convert_block(&mut self, block_id: BlockId) -> Result<(), TransferError> {
         let region = &self.memory.region;
         let local_error = |message: &str| TransferError::Local(message.to_owned());
         let out_of_range = || local_error("block is outside the KV pool");
         if [self.input.len() as u64, self.output.len() as u64] != [self.memory.block_bytes; 2] {
             return Err(local_error("KV block size does not match its layout"));
         }
-        let offset = u64::from(slot.0) * self.memory.block_bytes;
+        let offset = u64::from(block_id.0) * self.memory.block_bytes;
         region
             .read(offset, &mut self.input)
             .ok_or_else(out_of_range)?;
@@ -89,7 +89,7 @@ mod tests {
         memory.region.write(0, &before).expect("in bounds");
         let mut after = vec![0; 3 * bytes];
         LayoutConverter::new(&memory, from, to)
-            .convert_block(BlockSlot(1))
+            .convert_block(BlockId(1))
             .expect("converts");
         memory.region.read(0, &mut after).expect("in bounds");
         assert_eq!(
@@ -98,13 +98,13 @@ mod tests {
         );
         assert_ne!(after[bytes..2 * bytes], before[bytes..2 * bytes]);
         LayoutConverter::new(&memory, to, from)
-            .convert_block(BlockSlot(1))
+            .convert_block(BlockId(1))
             .expect("converts back");
         memory.region.read(0, &mut after).expect("in bounds");
         assert_eq!(after, before);
         assert!(
             LayoutConverter::new(&memory, from, to)
-                .convert_block(BlockSlot(3))
+                .convert_block(BlockId(3))
                 .is_err(),
             "out of bounds"
         );
@@ -117,7 +117,7 @@ mod tests {
                     ..to
                 }
             )
-            .convert_block(BlockSlot(0))
+            .convert_block(BlockId(0))
             .is_err()
         );
     }

@@ -38,7 +38,7 @@ impl TableId {
 pub(crate) enum AgentMsg {
     /// Opens a lease on local blocks for a peer.
     OpenProducer(OpenProducer),
-    /// Completes the opens that waited for a pool's registration with the transports.
+    /// Opens the leases that were waiting for a pool's registration with the transports.
     PoolRegistered {
         region: Region,
         result: Result<RegionId, TransferError>,
@@ -139,7 +139,8 @@ pub(crate) enum ConsumerOp {
         copies: Vec<BlockCopy>,
         result: Result<(), LeaseOutcome>,
     },
-    /// Cancels outstanding transfers. The lease settles when the last one has finished.
+    /// Cancels outstanding transfers. [`LeaseEvent::Settled`] follows when the last one has
+    /// finished.
     Close {
         outcome: LeaseOutcome,
         _permit: OwnedSemaphorePermit,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
-use starling_engine::backend::BlockSlot;
+use starling_engine::backend::BlockId;
 use starling_kv_transport::{Direction, Grant, GrantTable, GrantToken, RegionDescriptor, RegionId};
 use starling_metrics::Metric;
 use tokio::sync::{OwnedSemaphorePermit, watch};
@@ -89,10 +89,10 @@ impl ProducerLeases {
     pub(super) fn handle(&mut self, now: Duration, lease_id: ProducerLeaseId, op: ProducerOp) {
         match op {
             ProducerOp::Grant { pins, reply } => {
-                let Some(token) = self.issue_grant(lease_id, pins.slots()) else {
+                let Some(token) = self.issue_grant(lease_id, pins.block_ids()) else {
                     return;
                 };
-                let effects = self.leases.add_pins(lease_id, &pins.into_slots());
+                let effects = self.leases.add_pins(lease_id, &pins.into_block_ids());
                 self.apply(effects);
                 reply.send(token).ok();
             }
@@ -121,11 +121,13 @@ impl ProducerLeases {
     fn issue_grant(
         &mut self,
         lease_id: ProducerLeaseId,
-        slots: &[BlockSlot],
+        block_ids: &[BlockId],
     ) -> Option<GrantToken> {
         let entry = self.entries.get_mut(&lease_id)?;
         let bytes = self.kv.pool.memory.block_bytes;
-        let offsets = slots.iter().map(|slot| u64::from(slot.0) * bytes);
+        let offsets = block_ids
+            .iter()
+            .map(|block_id| u64::from(block_id.0) * bytes);
         let token = GrantToken(rand::random());
         let grant = Grant {
             token,
@@ -169,8 +171,8 @@ impl ProducerLeases {
                     in_use.retain(|token| self.grants.revoke(*token) > 0);
                     entry.outcome.send_replace(Some(outcome));
                 }
-                ProducerEffect::Release { slots, .. } => {
-                    self.unpin(slots, std::mem::take(&mut in_use))
+                ProducerEffect::Release { block_ids, .. } => {
+                    self.unpin(block_ids, std::mem::take(&mut in_use))
                 }
             }
         }
@@ -179,8 +181,8 @@ impl ProducerLeases {
     /// Unpins blocks once the reads under the revoked grants `in_use` have finished. A frozen peer
     /// delays this by at most one lease period; by then its own lease has expired, and it verifies
     /// checksums in any case.
-    fn unpin(&self, slots: Vec<BlockSlot>, in_use: Vec<GrantToken>) {
-        let pins = BlockGuard::new(slots, &self.kv.engine.release_queue);
+    fn unpin(&self, block_ids: Vec<BlockId>, in_use: Vec<GrantToken>) {
+        let pins = BlockGuard::new(block_ids, &self.kv.engine.release_queue);
         if in_use.is_empty() {
             return;
         }

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-use starling_kv::pool::BlockSlot;
+use starling_kv::pool::BlockId;
 
 use super::deficit_round_robin::DeficitRoundRobin;
 use super::{
@@ -20,8 +20,8 @@ pub(crate) struct ConsumerLeaseSpec {
     pub(crate) producer: TransferPeer,
     /// Index of the first block that is not cached locally.
     pub(crate) first_block: u32,
-    /// Destination slots, in order from `first_block`.
-    pub(crate) reserved: Vec<BlockSlot>,
+    /// Destination block IDs, in order from `first_block`.
+    pub(crate) reserved: Vec<BlockId>,
     pub(crate) block_bytes: u64,
 }
 
@@ -29,7 +29,7 @@ pub(crate) struct ConsumerLeaseSpec {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct BlockCopy {
     pub(crate) granted: GrantedBlock,
-    pub(crate) destination: BlockSlot,
+    pub(crate) destination: BlockId,
 }
 
 /// An action for the transfer agent to perform.
@@ -46,9 +46,9 @@ pub(crate) enum ConsumerEffect {
     Settled {
         lease_id: ConsumerLeaseId,
         outcome: LeaseOutcome,
-        /// The contiguous verified prefix as `(block index, slot)` pairs.
-        received: Vec<(u32, BlockSlot)>,
-        unused: Vec<BlockSlot>,
+        /// The contiguous verified prefix as `(index in the sequence, block ID)` pairs.
+        received: Vec<(u32, BlockId)>,
+        unused: Vec<BlockId>,
     },
 }
 
@@ -292,7 +292,7 @@ impl ConsumerCore {
         effects
     }
 
-    /// Counts unsettled leases.
+    /// Counts the leases that still hold reserved blocks.
     pub(crate) fn num_leases(&self) -> usize {
         self.leases.len()
     }

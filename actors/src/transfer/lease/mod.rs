@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use starling_ids::{Incarnation, WorkerId};
-use starling_kv::pool::BlockSlot;
+use starling_kv::pool::BlockId;
 
 /// Identifies a lease on the producer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -42,8 +42,8 @@ pub(crate) struct TransferPeer {
 pub(crate) struct GrantedBlock {
     /// Zero-based block index in the sequence.
     pub(crate) index: u32,
-    /// Slot in the producer's pool.
-    pub(crate) slot: BlockSlot,
+    /// Block ID in the producer's pool.
+    pub(crate) block_id: BlockId,
     /// xxh3-64 of the block's bytes.
     pub(crate) checksum: u64,
     /// Index of the lease's grant that covers this block.

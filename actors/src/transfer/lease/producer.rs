@@ -8,7 +8,7 @@ use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 use starling_ids::{AttemptId, RequestId};
 use starling_kv::layout::{KvLayout, LayoutCompatibility, LayoutMismatch};
-use starling_kv::pool::BlockSlot;
+use starling_kv::pool::BlockId;
 
 use super::{
     ConsumerLeaseId, LeaseClosed, LeaseLimits, LeaseOutcome, ProducerLeaseId, TransferPeer,
@@ -45,7 +45,7 @@ pub(crate) enum LeaseRejection {
     },
     /// The KV layouts are incompatible.
     #[error(
-        "KV layout {local:016x} with blocks of {local_bytes} bytes here, {remote:016x} with {remote_bytes} there{details}"
+        "KV layout mismatch (local {local:016x}, {local_bytes} bytes per block; remote {remote:016x}, {remote_bytes} bytes per block){details}"
     )]
     LayoutMismatch {
         /// The producer's layout digest.
@@ -101,7 +101,7 @@ pub(crate) enum ProducerEffect {
     Release {
         lease_id: ProducerLeaseId,
         /// One entry per pin.
-        slots: Vec<BlockSlot>,
+        block_ids: Vec<BlockId>,
     },
     /// Stop serving the lease and notify the consumer.
     Ended {
@@ -114,7 +114,7 @@ pub(crate) enum ProducerEffect {
 #[derive(Debug)]
 struct LeaseState {
     request: LeaseRequest,
-    pins: Vec<BlockSlot>,
+    pins: Vec<BlockId>,
     expires_at: Duration,
 }
 
@@ -234,16 +234,16 @@ impl ProducerCore {
     pub(crate) fn add_pins(
         &mut self,
         lease_id: ProducerLeaseId,
-        slots: &[BlockSlot],
+        block_ids: &[BlockId],
     ) -> Vec<ProducerEffect> {
         match self.leases.get_mut(&lease_id) {
             Some(lease) => {
-                lease.pins.extend_from_slice(slots);
+                lease.pins.extend_from_slice(block_ids);
                 Vec::new()
             }
             None => vec![ProducerEffect::Release {
                 lease_id,
-                slots: slots.to_vec(),
+                block_ids: block_ids.to_vec(),
             }],
         }
     }
@@ -292,7 +292,7 @@ impl ProducerCore {
         if !lease.pins.is_empty() {
             effects.push(ProducerEffect::Release {
                 lease_id,
-                slots: lease.pins,
+                block_ids: lease.pins,
             });
         }
         effects

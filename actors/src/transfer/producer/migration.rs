@@ -78,7 +78,7 @@ pub(super) async fn serve(
                     trailer => trailer.is_some(),
                 };
                 let first_block = next_block;
-                next_block += pins.slots().len();
+                next_block += pins.block_ids().len();
                 match checksum_and_grant(task, first_block, pins).await {
                     Some(messages) => messages.into_iter().chain(trailer).collect(),
                     // After cutover the tokens must be sent regardless; the consumer recomputes

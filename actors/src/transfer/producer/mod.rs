@@ -16,7 +16,7 @@ use starling_cluster::transport::stream::{Context, RpcError, StreamError, Stream
 use starling_engine::backend::KvMemory;
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
-use starling_kv::pool::BlockSlot;
+use starling_kv::pool::BlockId;
 use starling_kv_transport::page_checksum;
 use starling_protocol::model::ModelCard;
 use tokio::sync::{mpsc, oneshot};
@@ -31,7 +31,7 @@ use super::wire::{ConsumerMsg, KvTransferAccepted, KvTransferRequest, ProducerMs
 use crate::engine_handle::blocks::BlockGuard;
 use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::handle::CancelGuard;
-use crate::engine_handle::request::{AdmissionReceiver, ChoiceInput, RequestOutput, Submission};
+use crate::engine_handle::request::{AdmissionReceiver, ChoiceInput, EngineRequest, RequestOutput};
 
 /// Lease heartbeats stop when the engine has made no progress for this long.
 const STALL_THRESHOLD: Duration = Duration::from_secs(10);
@@ -106,10 +106,10 @@ impl PrefillRequest {
     /// Submits the prompt to the local engine.
     fn submit(task: &ProducerTask) -> Result<Self, LeaseOutcome> {
         let spec = &task.request.spec;
-        let key = task.kv.engine.allocate_key();
+        let key = task.kv.engine.allocate_request_id();
         let (sender, outbox) = mpsc::channel(4);
         let (admission, admission_rx) = oneshot::channel();
-        let submission = Submission {
+        let engine_request = EngineRequest {
             key,
             hash_seed: task.seed,
             choices: vec![ChoiceInput {
@@ -130,7 +130,7 @@ impl PrefillRequest {
             key,
             finished: false,
         };
-        task.send_to_engine(EngineCommand::Submit(Box::new(submission)))?;
+        task.send_to_engine(EngineCommand::Submit(Box::new(engine_request)))?;
         Ok(Self {
             outbox,
             admission: Some(admission_rx),
@@ -240,12 +240,15 @@ async fn checksum_and_grant(
     first_block: usize,
     pins: BlockGuard,
 ) -> Option<Vec<ProducerMsg>> {
-    if pins.slots().is_empty() {
+    if pins.block_ids().is_empty() {
         return Some(Vec::new());
     }
     let memory = task.kv.pool.memory.clone();
     let (granted, pins) = tokio::task::spawn_blocking(move || {
-        (checksum_blocks(&memory, first_block, pins.slots()), pins)
+        (
+            checksum_blocks(&memory, first_block, pins.block_ids()),
+            pins,
+        )
     })
     .await
     .ok()?;
@@ -266,17 +269,17 @@ async fn issue_grant(
 fn checksum_blocks(
     memory: &KvMemory,
     first_block: usize,
-    slots: &[BlockSlot],
+    block_ids: &[BlockId],
 ) -> Option<Vec<GrantedBlock>> {
     let mut bytes = vec![0; usize::try_from(memory.block_bytes).ok()?];
-    let mut granted = Vec::with_capacity(slots.len());
-    for (index, slot) in (first_block..).zip(slots) {
+    let mut granted = Vec::with_capacity(block_ids.len());
+    for (index, block_id) in (first_block..).zip(block_ids) {
         memory
             .region
-            .read(u64::from(slot.0) * memory.block_bytes, &mut bytes)?;
+            .read(u64::from(block_id.0) * memory.block_bytes, &mut bytes)?;
         granted.push(GrantedBlock {
             index: u32::try_from(index).ok()?,
-            slot: *slot,
+            block_id: *block_id,
             checksum: page_checksum(&bytes),
             grant_index: 0,
         });

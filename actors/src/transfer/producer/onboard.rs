@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_engine::backend::{BlockSlot, KvMemory};
+use starling_engine::backend::{BlockId, KvMemory};
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::index::Tier;
 use starling_kv::offload::{BlockReadStream, OffloadedBlock};
@@ -66,13 +66,13 @@ struct OnboardJob {
 }
 
 impl OnboardJob {
-    /// Copies `block` into `slot` if its hash, parent and tokens match position `index` of the
-    /// prefix.
+    /// Copies `block` into device block `block_id` if its hash, parent and tokens match position
+    /// `index` of the prefix.
     fn write_block(
         &self,
         index: usize,
         block: &OffloadedBlock,
-        slot: BlockSlot,
+        block_id: BlockId,
     ) -> Option<GrantedBlock> {
         let parent = index
             .checked_sub(1)
@@ -90,10 +90,10 @@ impl OnboardJob {
         }
         self.memory
             .region
-            .write(u64::from(slot.0) * self.memory.block_bytes, bytes)?;
+            .write(u64::from(block_id.0) * self.memory.block_bytes, bytes)?;
         Some(GrantedBlock {
             index: u32::try_from(index).ok()?,
-            slot,
+            block_id,
             checksum: page_checksum(bytes),
             grant_index: 0,
         })
@@ -142,13 +142,13 @@ fn copy_to_device(
     mut reserved: BlockGuard,
     sender: &mpsc::Sender<OnboardedBlocks>,
 ) {
-    let total = reader.num_blocks().min(reserved.slots().len());
+    let total = reader.num_blocks().min(reserved.block_ids().len());
     let mut copied = 0;
     let mut batch = Vec::with_capacity(MAX_BATCH_BLOCKS);
     while copied < total {
-        let slot = reserved.slots()[batch.len()];
+        let block_id = reserved.block_ids()[batch.len()];
         let next = reader.next_block().and_then(|(tier, block)| {
-            let granted = job.write_block(job.first_block + copied, &block, slot)?;
+            let granted = job.write_block(job.first_block + copied, &block, block_id)?;
             Some((tier, granted))
         });
         let Some((tier, granted)) = next else { break };

@@ -50,7 +50,10 @@ impl BlockSource {
             BlockBatch::Device(pins) => {
                 let pins = pins?;
                 // Onboarding skips blocks that the consumer already has.
-                let next = pins.slots().len().max(task.request.first_block as usize);
+                let next = pins
+                    .block_ids()
+                    .len()
+                    .max(task.request.first_block as usize);
                 let mut messages = checksum_and_grant(task, 0, pins).await?;
                 if task.kv.pool.tier_reader.is_some() && next < hashes.len() {
                     *self = Self::Offload(start_onboarding(task, hashes, next));

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use starling_backend_cpu::{CpuOptions, EmbeddedModel};
-use starling_engine::backend::{BlockSlot, KvMemory};
+use starling_engine::backend::{BlockId, KvMemory};
 use starling_engine::{
     Engine, IncomingBlocks, MigratedSequence, SequenceId, SequenceRequest, SubmitError,
 };
@@ -79,14 +79,14 @@ struct ReorderedEngine {
 fn convert_blocks(
     (from, from_layout): &(KvMemory, KvLayout),
     (to, to_layout): &(KvMemory, KvLayout),
-    slots: &[BlockSlot],
+    block_ids: &[BlockId],
 ) {
     let mut bytes = (
         vec![0; from_layout.block_bytes()],
         vec![0; to_layout.block_bytes()],
     );
-    for slot in slots {
-        let offset = u64::from(slot.0) * from.block_bytes;
+    for block_id in block_ids {
+        let offset = u64::from(block_id.0) * from.block_bytes;
         from.region.read(offset, &mut bytes.0).expect("in bounds");
         let source = BlockView {
             layout: from_layout,
@@ -121,10 +121,10 @@ impl Engine for ReorderedEngine {
         hashes: &[BlockHash],
         tokens: &[TokenId],
         from: usize,
-    ) -> Vec<BlockSlot> {
-        let slots = self.inner.pin_prefix(hashes, tokens, from);
-        convert_blocks(&self.inner_pool, &self.exposed_pool, &slots);
-        slots
+    ) -> Vec<BlockId> {
+        let block_ids = self.inner.pin_prefix(hashes, tokens, from);
+        convert_blocks(&self.inner_pool, &self.exposed_pool, &block_ids);
+        block_ids
     }
 
     fn commit_blocks(
@@ -132,21 +132,21 @@ impl Engine for ReorderedEngine {
         seed: HashSeed,
         tokens: &[TokenId],
         first: usize,
-        slots: &[BlockSlot],
+        block_ids: &[BlockId],
     ) {
-        convert_blocks(&self.exposed_pool, &self.inner_pool, slots);
-        self.inner.commit_blocks(seed, tokens, first, slots);
+        convert_blocks(&self.exposed_pool, &self.inner_pool, block_ids);
+        self.inner.commit_blocks(seed, tokens, first, block_ids);
     }
 
-    fn pin_sequence_blocks(&mut self, id: SequenceId, from: usize) -> Option<Vec<BlockSlot>> {
-        let slots = self.inner.pin_sequence_blocks(id, from)?;
-        convert_blocks(&self.inner_pool, &self.exposed_pool, &slots);
-        Some(slots)
+    fn pin_sequence_blocks(&mut self, id: SequenceId, from: usize) -> Option<Vec<BlockId>> {
+        let block_ids = self.inner.pin_sequence_blocks(id, from)?;
+        convert_blocks(&self.inner_pool, &self.exposed_pool, &block_ids);
+        Some(block_ids)
     }
 
     fn migrate_out(&mut self, id: SequenceId, from: usize) -> Option<MigratedSequence> {
         let exported = self.inner.migrate_out(id, from)?;
-        convert_blocks(&self.inner_pool, &self.exposed_pool, &exported.slots);
+        convert_blocks(&self.inner_pool, &self.exposed_pool, &exported.block_ids);
         Some(exported)
     }
 
@@ -343,12 +343,12 @@ async fn layout_conversion_preserves_real_model_output() {
         .join(".cache/huggingface/hub");
     let name = "HuggingFaceTB/SmolLM2-135M-Instruct"
         .parse()
-        .expect("a name");
+        .expect("valid repository name");
     let fetched = || RepoCache::new(&cache, &name).cached_snapshot("main");
     let path = env_path
         .or_else(fetched)
         .filter(|path| path.exists())
-        .expect("the default model: run `make model`");
+        .expect("test model not found; run `make model`");
     let options = ModelOptions {
         path: Some(path),
         served_name: None,

@@ -165,7 +165,7 @@ async fn expiry_revokes_grants_and_stale_attempt_cannot_close_lease() {
     let local = Region::private(4_096).expect("memory");
     let page = Page {
         local: 0,
-        remote: u64::from(blocks[0].slot.0) * consumer.memory().block_bytes,
+        remote: u64::from(blocks[0].block_id.0) * consumer.memory().block_bytes,
         len: 64,
     };
     let session = fabric.connect_fastest(&accepted.memory).expect("a session");
@@ -176,12 +176,12 @@ async fn expiry_revokes_grants_and_stale_attempt_cannot_close_lease() {
         vec![page],
         token,
     );
-    let late = tokio::task::spawn_blocking(move || session.submit(batch).wait())
+    let pull_result = tokio::task::spawn_blocking(move || session.submit(batch).wait())
         .await
-        .expect("waited");
+        .expect("transfer task does not panic");
     let rejections = [PeerRejection::Expired, PeerRejection::UnknownGrant]
         .map(|rejection| Err(TransferError::Rejected(rejection)));
-    assert!(rejections.contains(&late), "{late:?}");
+    assert!(rejections.contains(&pull_result), "{pull_result:?}");
 
     // Messages from a superseded attempt must not close the new lease.
     let (first, mut first_stream) = consumer
@@ -311,7 +311,8 @@ async fn layout_mismatch_is_rejected_and_worker_keeps_serving() {
             .expect_err("rejected");
         assert_eq!(kind, RpcErrorKind::Invalid, "{reason}");
         assert!(
-            reason.contains("KV layout") && reason.contains(&format!("{block_bytes} there")),
+            reason.contains("KV layout")
+                && reason.contains(&format!("{block_bytes} bytes per block)")),
             "{reason}"
         );
         assert_eq!(lease_counts(&harness), (0, 0));
@@ -353,11 +354,11 @@ async fn open_consumer(kv: &std::sync::Arc<KvConnector>) -> impl Future<Output =
         .unwrap()
         .unwrap()
         .reserved;
-    let slots = reserved.slots().to_vec();
+    let block_ids = reserved.block_ids().to_vec();
     let spec = ConsumerLeaseSpec {
         producer: kv.peer_id.clone(),
         first_block: 0,
-        reserved: slots,
+        reserved: block_ids,
         block_bytes: kv.pool.memory.block_bytes,
     };
     kv.open_consumer_lease(spec, reserved).map(Result::unwrap)

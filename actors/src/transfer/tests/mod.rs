@@ -32,7 +32,7 @@ fn simulated_model() -> Arc<dyn LoadedModel> {
         max_num_batched_tokens: 256,
         identity: Default::default(),
     };
-    Arc::new(SimulatedModel::load(&options).expect("a model"))
+    Arc::new(SimulatedModel::load(&options).expect("simulated model loads"))
 }
 
 /// Builds a request with a long prompt. Different salts share no cached blocks.
@@ -134,7 +134,7 @@ async fn wait_until_released(harness: &TestNode) {
             .map(|engine| engine.load.borrow().load.blocks_pinned)
             .sum::<u32>()
     };
-    eventually("no pins", || pinned() == 0).await;
+    eventually("all blocks are unpinned", || pinned() == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -18,7 +18,7 @@ use starling_protocol::load::EngineLoad;
 
 use super::*;
 use crate::engine_handle::handle::EngineHandle;
-use crate::tree::NodeOptions;
+use crate::supervision_tree::NodeOptions;
 use crate::worker::config::WorkerConfig;
 
 /// Full blocks in a prompt of [`TOKENS`] tokens.
@@ -38,7 +38,7 @@ fn small_model() -> Arc<dyn LoadedModel> {
         max_num_batched_tokens: 256,
         identity: Default::default(),
     };
-    Arc::new(SimulatedModel::load(&options).expect("a model"))
+    Arc::new(SimulatedModel::load(&options).expect("simulated model loads"))
 }
 
 /// A consumer node that runs the router, and a producer node with offload tiers.
@@ -144,7 +144,7 @@ impl NodePair {
         generate_on_worker(&self.consumer, spec, Some(source)).await
     }
 
-    async fn end(self) {
+    async fn shutdown(self) {
         wait_until_released(&self.consumer).await;
         wait_until_released(&self.producer).await;
         eventually("tier reads finish", || self.stats().pending_reads == 0).await;
@@ -203,9 +203,9 @@ fn host_tier() -> OffloadOptions {
     }
 }
 
-fn disk_tier(folder: &Path, file: Option<Arc<dyn BlockFile>>) -> OffloadOptions {
+fn disk_tier(dir: &Path, file: Option<Arc<dyn BlockFile>>) -> OffloadOptions {
     let disk = DiskOptions {
-        dir: folder.to_owned(),
+        dir: dir.to_owned(),
         bytes: DISK_BYTES,
         file,
     };
@@ -233,13 +233,13 @@ async fn pulls_blocks_from_peer_host_memory() {
         })
         .await;
     }
-    nodes.end().await;
+    nodes.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pulls_blocks_from_peer_disk() {
-    let folder = tempfile::tempdir().expect("folder");
-    let nodes = NodePair::new("onboard-disk", disk_tier(folder.path(), None)).await;
+    let dir = tempfile::tempdir().expect("create temp dir");
+    let nodes = NodePair::new("onboard-disk", disk_tier(dir.path(), None)).await;
     let (spec, expected) = nodes.offload_prompt(40, "disk").await;
     let (tokens, computed) = nodes.pull(&spec).await;
     assert_eq!(
@@ -250,7 +250,7 @@ async fn pulls_blocks_from_peer_disk() {
         nodes.stats().disk.fetched == u64::from(BLOCKS)
     })
     .await;
-    nodes.end().await;
+    nodes.shutdown().await;
 }
 
 /// A block file that fails or hangs after `reads_left` successful reads.
@@ -300,11 +300,11 @@ impl BlockFile for FailingFile {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recomputes_from_first_unreadable_or_corrupt_block() {
-    let folder = tempfile::tempdir().expect("folder");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let file = FailingFile::new(false);
     let nodes = NodePair::new(
         "onboard-unreadable",
-        disk_tier(folder.path(), Some(file.clone())),
+        disk_tier(dir.path(), Some(file.clone())),
     )
     .await;
     let (spec, expected) = nodes.offload_prompt(50, "unreadable").await;
@@ -330,18 +330,14 @@ async fn recomputes_from_first_unreadable_or_corrupt_block() {
         .for_each(|byte| *byte ^= 1);
     assert_eq!(nodes.pull(&spec).await, (expected, u64::from(TOKENS)));
     eventually("tier statistics update", || nodes.stats().disk.corrupt > 0).await;
-    nodes.end().await;
+    nodes.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hung_peer_disk_times_out_and_request_succeeds() {
-    let folder = tempfile::tempdir().expect("folder");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let file = FailingFile::new(true);
-    let nodes = NodePair::new(
-        "onboard-hangs",
-        disk_tier(folder.path(), Some(file.clone())),
-    )
-    .await;
+    let nodes = NodePair::new("onboard-hangs", disk_tier(dir.path(), Some(file.clone()))).await;
     let (spec, expected) = nodes.offload_prompt(70, "hangs").await;
     file.reads_left.store(9, Ordering::Relaxed);
     let (tokens, computed) = nodes.pull(&spec).await;
@@ -357,13 +353,13 @@ async fn hung_peer_disk_times_out_and_request_succeeds() {
     assert_eq!((other.len(), computed), (40, u64::from(TOKENS)));
     *file.hang.lock().expect("lock") = false;
     file.released.notify_all();
-    nodes.end().await;
+    nodes.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn consumer_disconnect_during_onboarding_leaks_no_blocks() {
-    let folder = tempfile::tempdir().expect("folder");
-    let nodes = NodePair::new("onboard-left", disk_tier(folder.path(), None)).await;
+    let dir = tempfile::tempdir().expect("create temp dir");
+    let nodes = NodePair::new("onboard-left", disk_tier(dir.path(), None)).await;
     let (spec, expected) = nodes.offload_prompt(80, "left").await;
     let worker = nodes.producer.node.workers()[0].id.clone();
     let source = KvSource {
@@ -390,5 +386,5 @@ async fn consumer_disconnect_during_onboarding_leaks_no_blocks() {
     .await;
     wait_until_released(&nodes.producer).await;
     assert_eq!(nodes.pull(&spec).await.0, expected);
-    nodes.end().await;
+    nodes.shutdown().await;
 }

@@ -18,7 +18,7 @@ use super::pull_policy::PullCostModel;
 use crate::engine_handle::blocks::BlockGuard;
 use crate::engine_handle::command::{BlockImport, BlockReservation, EngineCommand};
 use crate::engine_handle::migration::{InboundMigration, MigratedBlocks};
-use crate::engine_handle::request::{ChoiceInput, RequestOutput, Submission};
+use crate::engine_handle::request::{ChoiceInput, EngineRequest, RequestOutput};
 use crate::transfer::{LeaseOutcome, PullEvent, pull_blocks};
 use crate::worker::context::WorkerContext;
 use crate::worker::remote_kv::{RemoteKvRequest, send_command, wait_for_admission};
@@ -85,17 +85,17 @@ async fn pull_prefix(
         return PulledPrefix::default();
     };
     let mut pulled = PulledPrefix {
-        first_block: cached.slots().len(),
+        first_block: cached.block_ids().len(),
         cached: Some(cached),
         ..PulledPrefix::default()
     };
     let mut pull = request.pull_from(source, pulled.first_block..max_blocks);
     if !source.compute {
-        if reserved.slots().is_empty() {
+        if reserved.block_ids().is_empty() {
             // The whole prefix is already cached locally.
             return pulled;
         }
-        let num_blocks = u32::try_from(reserved.slots().len()).unwrap_or(u32::MAX);
+        let num_blocks = u32::try_from(reserved.block_ids().len()).unwrap_or(u32::MAX);
         let Some(timeout) = pull_cost_model(request, source).pull_timeout(num_blocks) else {
             record_outcome(source, "recompute_faster");
             return pulled;
@@ -170,7 +170,7 @@ async fn submit_to_engine(
         tokens,
         num_output_tokens: u32::from(first_token.is_some()),
     };
-    let (submission, admission) = Submission::new(
+    let (engine_request, admission) = EngineRequest::new(
         request.key,
         request.seed,
         vec![choice],
@@ -182,7 +182,7 @@ async fn submit_to_engine(
         // Resume after the last token that the source computed.
         (Some((_, num_computed_tokens)), Some(cached)) => {
             EngineCommand::MigrateIn(Box::new(InboundMigration {
-                submission,
+                engine_request,
                 migrated_blocks: vec![MigratedBlocks {
                     cached,
                     received: pulled.received,
@@ -198,7 +198,7 @@ async fn submit_to_engine(
             received: pulled.received,
             seed: request.seed,
             tokens: prompt,
-            submission: (!finished).then(|| Box::new(submission)),
+            engine_request: (!finished).then(|| Box::new(engine_request)),
         })),
     };
     send_command(&request.kv.engine, command)?;

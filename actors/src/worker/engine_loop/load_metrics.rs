@@ -62,7 +62,7 @@ impl LoadMetrics {
             let worker = || self.gauges.worker.clone();
             let blocks =
                 metrics::gauge!(Metric::KvTierBlocks.name(), "worker" => worker(), "tier" => tier);
-            // Below 2^53, so exact.
+            // The count is below 2^53, so the cast is exact.
             blocks.set(current.blocks as f64);
             let increment = |metric: Metric, field: fn(&TierUsage) -> u64| {
                 let delta = field(current).saturating_sub(field(previous));

@@ -1,7 +1,7 @@
 //! The engine thread's loop: applies commands, runs a step and delivers its outputs.
 //!
-//! The loop never blocks on a client or subscriber. If it fails, all outboxes close, streams end
-//! with a typed error and the worker actor restarts.
+//! The loop never blocks on a client or subscriber. If it fails, all output channels close, streams
+//! end with a typed error and the worker actor restarts.
 
 mod load_metrics;
 pub(crate) mod thread;
@@ -38,7 +38,7 @@ use crate::engine_handle::blocks::{BlockGuard, BlockReleaser, KvPoolInfo};
 use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::handle::CancelQueue;
 use crate::engine_handle::migration::{InboundMigration, PendingMigrations};
-use crate::engine_handle::request::{ChoiceInput, RequestKey, RequestOutput, Submission};
+use crate::engine_handle::request::{ChoiceInput, EngineRequest, EngineRequestId, RequestOutput};
 use crate::engine_handle::watchdog::Watchdog;
 
 /// Poll interval while the engine reports idle but still has requests.
@@ -110,7 +110,7 @@ struct EngineLoop<'a> {
     transfer_blocks: TransferBlocks,
     outbound: OutboundMigrations,
     /// When each migrated request stopped on its source. Removed at its first local output.
-    paused_at: HashMap<RequestKey, Instant>,
+    paused_at: HashMap<EngineRequestId, Instant>,
     /// Total number of admitted requests.
     admitted: u64,
     /// The availability last reported to the actor.
@@ -316,7 +316,7 @@ impl<'a> EngineLoop<'a> {
 
     fn apply(&mut self, command: EngineCommand) {
         match command {
-            EngineCommand::Submit(submission) => self.submit(*submission),
+            EngineCommand::Submit(engine_request) => self.submit(*engine_request),
             EngineCommand::Subscribe(options, reply) => {
                 let queue = self.publisher.resume(options).or_else(|| {
                     let device = self.engine.inventory();
@@ -343,8 +343,8 @@ impl<'a> EngineLoop<'a> {
                 self.transfer_blocks
                     .import_blocks(&mut *self.engine, &mut import);
                 self.publisher.publish(self.engine.take_events());
-                if let Some(submission) = import.submission {
-                    self.submit(*submission);
+                if let Some(engine_request) = import.engine_request {
+                    self.submit(*engine_request);
                 }
             }
             EngineCommand::MigrateOut(migration) => self.outbound.add(*migration),
@@ -361,32 +361,32 @@ impl<'a> EngineLoop<'a> {
     }
 
     /// Admits either all choices of a request or none.
-    fn submit(&mut self, submission: Submission) {
-        let ids = self.register_request(&submission);
-        let rejection = zip(ids, &submission.choices).find_map(|(id, input)| {
-            let request = build_sequence_request(&submission, id, input);
+    fn submit(&mut self, engine_request: EngineRequest) {
+        let ids = self.register_request(&engine_request);
+        let rejection = zip(ids, &engine_request.choices).find_map(|(id, input)| {
+            let request = build_sequence_request(&engine_request, id, input);
             self.engine.submit(request).err()
         });
-        self.finish_admission(submission, rejection);
+        self.finish_admission(engine_request, rejection);
     }
 
     /// Adds a request to the table and returns one sequence ID per choice.
-    fn register_request(&mut self, submission: &Submission) -> Vec<SequenceId> {
-        let choices = submission.choices.iter().map(|input| input.choice);
+    fn register_request(&mut self, engine_request: &EngineRequest) -> Vec<SequenceId> {
+        let choices = engine_request.choices.iter().map(|input| input.choice);
         self.requests
-            .insert(submission.key, choices, submission.outbox.clone())
+            .insert(engine_request.key, choices, engine_request.outbox.clone())
     }
 
     /// Reports the admission result. Aborts the request if it was rejected or its caller was
     /// canceled.
-    fn finish_admission(&mut self, submission: Submission, rejection: Option<SubmitError>) {
-        let key = submission.key;
+    fn finish_admission(&mut self, engine_request: EngineRequest, rejection: Option<SubmitError>) {
+        let key = engine_request.key;
         if let Some(error) = rejection {
             self.abort_request(key, None);
-            submission.admission.send(Err(error)).ok();
+            engine_request.admission.send(Err(error)).ok();
         } else {
             self.admitted += 1;
-            if submission.admission.send(Ok(self.admitted)).is_err() {
+            if engine_request.admission.send(Ok(self.admitted)).is_err() {
                 self.abort_request(key, None);
             }
         }
@@ -395,29 +395,30 @@ impl<'a> EngineLoop<'a> {
     /// Resumes a request migrated from another worker.
     fn migrate_in(&mut self, migration: InboundMigration) {
         drop(migration.pending);
-        let submission = migration.submission;
+        let engine_request = migration.engine_request;
         if let Some(paused_at) = migration.paused_at {
-            self.paused_at.insert(submission.key, paused_at);
+            self.paused_at.insert(engine_request.key, paused_at);
         }
-        let ids = self.register_request(&submission);
+        let ids = self.register_request(&engine_request);
         let mut rejection = (ids.len() != migration.migrated_blocks.len() || ids.is_empty())
             .then_some(SubmitError::EmptyPrompt);
-        for (id, input, migrated) in izip!(ids, &submission.choices, migration.migrated_blocks) {
+        for (id, input, migrated) in izip!(ids, &engine_request.choices, migration.migrated_blocks)
+        {
             if rejection.is_some() {
                 // The remaining guards release their blocks on drop.
                 break;
             }
-            let received = migrated.received.map(BlockGuard::into_slots);
+            let received = migrated.received.map(BlockGuard::into_block_ids);
             let blocks = IncomingBlocks {
-                local: migrated.cached.into_slots(),
+                local: migrated.cached.into_block_ids(),
                 received: received.unwrap_or_default(),
                 num_computed_tokens: migrated.num_computed_tokens,
             };
-            let request = build_sequence_request(&submission, id, input);
+            let request = build_sequence_request(&engine_request, id, input);
             rejection = self.engine.migrate_in(request, blocks).err();
         }
         self.publisher.publish(self.engine.take_events());
-        self.finish_admission(submission, rejection);
+        self.finish_admission(engine_request, rejection);
     }
 
     /// Sends a sequence's step output to its response stream.
@@ -450,7 +451,7 @@ impl<'a> EngineLoop<'a> {
     }
 
     /// Cancels a request's sequences, which releases their blocks, and sends `error` to the client.
-    fn abort_request(&mut self, key: RequestKey, error: Option<RpcError>) {
+    fn abort_request(&mut self, key: EngineRequestId, error: Option<RpcError>) {
         self.paused_at.remove(&key);
         let Some((outbox, unfinished)) = self.requests.remove(key) else {
             return;
@@ -478,24 +479,24 @@ fn to_rpc_error(error: &SequenceError) -> RpcError {
 
 /// Builds the sequence for one choice, with its own seed and its remaining token budget.
 fn build_sequence_request(
-    submission: &Submission,
+    engine_request: &EngineRequest,
     id: SequenceId,
     input: &ChoiceInput,
 ) -> SequenceRequest {
-    let mut sampling = submission.sampling.clone();
+    let mut sampling = engine_request.sampling.clone();
     sampling.seed = sampling.seed.wrapping_add(u64::from(input.choice));
-    let mut stop = submission.stop.clone();
+    let mut stop = engine_request.stop.clone();
     let remaining = stop.max_tokens.saturating_sub(input.num_output_tokens);
     stop.max_tokens = remaining.max(1);
     SequenceRequest {
         id,
         prompt: input.tokens.clone(),
         resumed_tokens: input.num_output_tokens,
-        hash_seed: submission.hash_seed,
+        hash_seed: engine_request.hash_seed,
         sampling,
         stop,
-        logprobs: submission.logprobs,
-        priority: submission.priority,
-        structured_output: submission.structured_output.clone(),
+        logprobs: engine_request.logprobs,
+        priority: engine_request.priority,
+        structured_output: engine_request.structured_output.clone(),
     }
 }

@@ -27,11 +27,11 @@ pub(crate) struct EngineThread {
 }
 
 impl EngineThread {
-    /// Starts the thread, named `engine-N`. The engine is built once one of `slots` is free.
+    /// Starts the thread, named `engine-N`. The engine is built once one of `permits` is available.
     pub(crate) fn start(
         args: EngineArgs,
         wake: SyncSender<EngineCommand>,
-        slots: Arc<Semaphore>,
+        permits: Arc<Semaphore>,
     ) -> std::io::Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         let (running, exited) = sync_channel(0);
@@ -45,7 +45,7 @@ impl EngineThread {
             .name(format!("engine-{}", args.worker.index))
             .spawn(move || {
                 let _running = running;
-                let Some(_slot) = acquire_slot(&args, &slots, &stop) else {
+                let Some(_permit) = acquire_permit(&args, &permits, &stop) else {
                     return;
                 };
                 run(args, &stop);
@@ -54,18 +54,19 @@ impl EngineThread {
     }
 }
 
-/// Waits for a free engine slot. Returns `None` if the worker stops first.
-fn acquire_slot(
+/// Waits until the worker has fewer than `MAX_ENGINES` engines. Returns `None` if the worker stops
+/// first.
+fn acquire_permit(
     args: &EngineArgs,
-    slots: &Arc<Semaphore>,
+    permits: &Arc<Semaphore>,
     stop: &AtomicBool,
 ) -> Option<OwnedSemaphorePermit> {
-    if slots.available_permits() == 0 {
+    if permits.available_permits() == 0 {
         tracing::error!(worker = %args.worker, "{MAX_ENGINES} engine threads are hung; restart the process");
     }
     while !stop.load(Ordering::Acquire) {
-        if let Ok(slot) = slots.clone().try_acquire_owned() {
-            return Some(slot);
+        if let Ok(permit) = permits.clone().try_acquire_owned() {
+            return Some(permit);
         }
         // Dropping a command rejects it as unavailable.
         drop(args.commands.recv_timeout(CHECK_INTERVAL));

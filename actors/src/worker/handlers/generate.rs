@@ -24,7 +24,7 @@ use tokio::time::{Instant, timeout};
 use super::response_stream::{MigrationTrigger, RequestStream, StreamTxGuard, forward_outputs};
 use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::handle::{CancelGuard, EngineHandle};
-use crate::engine_handle::request::{AdmissionReceiver, ChoiceInput, RequestOutput, Submission};
+use crate::engine_handle::request::{AdmissionReceiver, ChoiceInput, EngineRequest, RequestOutput};
 use crate::worker::context::{InFlightGuard, WorkerContext};
 use crate::worker::disagg::remote_prefill;
 use crate::worker::errors::{admission_error, draining, invalid, overloaded, restarting};
@@ -105,7 +105,7 @@ async fn admit(
     if shared.draining.load(Ordering::SeqCst) {
         return Err(draining(shared));
     }
-    let key = engine.allocate_key();
+    let key = engine.allocate_request_id();
     let (sender, outbox) = mpsc::channel(outbox_capacity(shared, &request.spec));
     let cancel = CancelGuard {
         engine: engine.clone(),
@@ -136,9 +136,9 @@ async fn admit(
         defer_admission(&engine, task.boxed())?
     } else {
         let choices = choice_inputs(&spec);
-        let (submission, admission) =
-            Submission::new(key, seed, choices, spec, context.priority, sender);
-        submit(&engine, submission, admission).await?
+        let (engine_request, admission) =
+            EngineRequest::new(key, seed, choices, spec, context.priority, sender);
+        submit(&engine, engine_request, admission).await?
     };
     Ok(AdmittedRequest {
         outbox,
@@ -149,16 +149,17 @@ async fn admit(
     })
 }
 
-/// Submits a request for local prefill and returns its admission sequence number.
+/// Submits a request for local prefill. Returns its 1-based position in the engine's admission
+/// order, or 0 if admission is still pending.
 async fn submit(
     engine: &EngineHandle,
-    submission: Submission,
+    engine_request: EngineRequest,
     mut admission: AdmissionReceiver,
 ) -> Result<u64, RpcError> {
-    let outbox = submission.outbox.clone();
+    let outbox = engine_request.outbox.clone();
     engine
         .commands
-        .try_send(EngineCommand::Submit(Box::new(submission)))
+        .try_send(EngineCommand::Submit(Box::new(engine_request)))
         .map_err(|error| match error {
             TrySendError::Full(_) => overloaded("engine command queue is full"),
             TrySendError::Disconnected(_) => restarting(),
@@ -171,8 +172,8 @@ async fn submit(
     }
 }
 
-/// Spawns a task that completes admission after the stream is accepted. Returns sequence number 0,
-/// so the router counts the request until a load report is due to include it.
+/// Spawns a task that completes admission after the stream is accepted. Returns 0 for "not admitted
+/// yet", so the router counts the request itself until a load report is expected to include it.
 fn defer_admission(engine: &EngineHandle, task: BoxFuture<'static, ()>) -> Result<u64, RpcError> {
     engine.tasks.spawn(task).then_some(0).ok_or_else(restarting)
 }
@@ -226,14 +227,19 @@ fn validate_request(
 ) -> Result<Arc<EngineHandle>, RpcError> {
     let worker = &shared.id;
     if request.worker != *worker {
-        let message = format!("this is worker {worker}, not {}", request.worker);
+        let message = format!(
+            "request for worker {} was sent to worker {worker}",
+            request.worker
+        );
         return Err(RpcError::not_found(message));
     }
     if request.incarnation != shared.incarnation {
         metrics::counter!(Metric::StaleIncarnationRejected.name(), "kind" => "worker").increment(1);
         let requested = request.incarnation;
         let current = shared.incarnation;
-        let message = format!("addressed to incarnation {requested}, this is {current}");
+        let message = format!(
+            "request is for node incarnation {requested}, but the current one is {current}"
+        );
         return Err(RpcError::new(RpcErrorKind::StaleIncarnation, message));
     }
     let spec = &request.spec;

@@ -1,4 +1,5 @@
-//! Forwards a request's outputs from its outbox to the client, with one task per request.
+//! Forwards a request's outputs from its outbox (the engine's output channel) to the client, with
+//! one task per request.
 //!
 //! Backpressure from a slow client blocks only that task, because the outbox can hold the entire
 //! output. When the task ends, unfinished sequences are canceled and the client receives a typed
@@ -90,7 +91,7 @@ impl MigrationTrigger {
 pub(crate) struct RequestStream {
     pub(crate) outbox: mpsc::Receiver<RequestOutput>,
     pub(crate) tx: StreamTxGuard,
-    /// Kept so that the opener's half is not cancelled; nothing is read from it.
+    /// Never read, but dropping it would cancel the client's sending half.
     pub(crate) rx: StreamRx,
     pub(crate) cancel: CancelGuard,
     pub(crate) in_flight: InFlightGuard,

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use crate::engine_handle::command::{BlockImport, BlockReservation, EngineCommand};
 use crate::engine_handle::handle::EngineHandle;
 use crate::engine_handle::migration::{InboundMigration, MigratedBlocks, PendingMigrationGuard};
-use crate::engine_handle::request::{ChoiceInput, RequestOutput, Submission};
+use crate::engine_handle::request::{ChoiceInput, EngineRequest, RequestOutput};
 use crate::transfer::{LeaseOutcome, PullEvent, PullRequest, pull_blocks};
 use crate::worker::remote_kv::{RemoteKvRequest, send_command, wait_for_admission};
 
@@ -91,11 +91,11 @@ async fn pull_shared_prefix(request: &RemoteKvRequest, migration: &MigrationSour
     let max_blocks = hashes.len();
     let BlockReservation { cached, reserved } =
         reserve_with_retry(engine, hashes, &prompt, 0).await?;
-    if reserved.slots().is_empty() {
+    if reserved.block_ids().is_empty() {
         return None;
     }
     let source = kv_source(migration, max_blocks);
-    let first_block = cached.slots().len();
+    let first_block = cached.block_ids().len();
     let pull = PullRequest {
         spec: &spec,
         // A sentinel keeps this lease distinct from the per-choice leases.
@@ -109,7 +109,7 @@ async fn pull_shared_prefix(request: &RemoteKvRequest, migration: &MigrationSour
         received,
         seed: request.seed,
         tokens: prompt,
-        submission: None,
+        engine_request: None,
     };
     send_command(engine, EngineCommand::ImportBlocks(Box::new(import))).ok()
 }
@@ -146,7 +146,7 @@ async fn pull_sequence(
     let pull = PullRequest {
         migrating_attempt: Some(migration.attempt),
         choice,
-        ..request.pull_from(&source, cached.slots().len()..max_blocks)
+        ..request.pull_from(&source, cached.block_ids().len()..max_blocks)
     };
     let mut cutover = None;
     let mut pending = None::<PendingMigrationGuard>;
@@ -235,7 +235,7 @@ async fn resume(
     let resumed = RequestOutput::MigratedIn(output_lengths.fold(0, u32::saturating_add));
     // The outbox capacity includes this message.
     request.outbox.try_send(resumed).ok();
-    let (submission, admission) = Submission::new(
+    let (engine_request, admission) = EngineRequest::new(
         request.key,
         request.seed,
         choices,
@@ -244,7 +244,7 @@ async fn resume(
         request.outbox,
     );
     let inbound = Box::new(InboundMigration {
-        submission,
+        engine_request,
         migrated_blocks,
         paused_at,
         pending,

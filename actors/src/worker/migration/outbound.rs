@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 
 use crate::engine_handle::blocks::{BlockGuard, BlockReleaser};
 use crate::engine_handle::migration::{MigrationUpdate, OutboundMigration};
-use crate::engine_handle::request::{RequestKey, RequestOutput};
+use crate::engine_handle::request::{EngineRequestId, RequestOutput};
 use crate::worker::request_table::RequestTable;
 
 #[derive(Debug)]
@@ -66,7 +66,7 @@ impl OutboundMigrations {
     fn requests_ready_for_cutover(
         &self,
         requests: &RequestTable<mpsc::Sender<RequestOutput>>,
-    ) -> Vec<RequestKey> {
+    ) -> Vec<EngineRequestId> {
         let requested = self.migrations.iter().filter(|migration| {
             let cutover = migration.cutover.as_ref();
             cutover.is_some_and(|requested| requested.load(Ordering::Acquire))
@@ -124,7 +124,7 @@ impl OutboundMigrations {
                     outbox.try_send(RequestOutput::MigratedOut).ok();
                 }
                 let update = MigrationUpdate::Cutover {
-                    pins: BlockGuard::new(exported.slots, release_queue),
+                    pins: BlockGuard::new(exported.block_ids, release_queue),
                     tokens: exported.tokens,
                     num_computed_tokens: exported.num_computed_tokens,
                     paused_at: step_end,
@@ -134,15 +134,15 @@ impl OutboundMigrations {
                 migration.updates.try_send(update).ok();
                 return false;
             }
-            let Some(slots) = engine.pin_sequence_blocks(id, migration.next_block) else {
+            let Some(block_ids) = engine.pin_sequence_blocks(id, migration.next_block) else {
                 return false;
             };
-            migration.next_block += slots.len();
+            migration.next_block += block_ids.len();
             let initial = !std::mem::replace(&mut migration.started, true);
-            if slots.is_empty() && !initial {
+            if block_ids.is_empty() && !initial {
                 return true;
             }
-            let pins = BlockGuard::new(slots, release_queue);
+            let pins = BlockGuard::new(block_ids, release_queue);
             let update = MigrationUpdate::FullBlocks { pins, initial };
             migration.updates.try_send(update).is_ok()
         });

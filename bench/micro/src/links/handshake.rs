@@ -23,7 +23,7 @@ pub(crate) async fn measure_handshakes(
     let server = tls("server")?;
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?;
-    let serving = tokio::spawn(async move {
+    let server_task = tokio::spawn(async move {
         loop {
             let (stream, _) = listener.accept().await?;
             let (mut connection, _) = server.accept(stream).await?;
@@ -43,7 +43,7 @@ pub(crate) async fn measure_handshakes(
     connect_once(&resuming_client, address).await?;
     let full = median_timing(fresh_clients.iter(), address).await?;
     let resumed = median_timing((0..samples).map(|_| &resuming_client), address).await?;
-    serving.abort();
+    server_task.abort();
     Ok((full, resumed))
 }
 

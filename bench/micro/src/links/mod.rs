@@ -124,14 +124,14 @@ async fn sink(args: ChildArgs) -> Result<Report, BoxError> {
                 interval_us: 0,
             };
             let baseline_rss = combined_rss(args.pid);
-            let counting = tokio::spawn(raw_tcp::consume_all_streams(
+            let consumer_task = tokio::spawn(raw_tcp::consume_all_streams(
                 reader,
                 writer,
                 spec,
                 Arc::clone(&stats),
             ));
             let report = measure(&stats, args.config, args.pid, baseline_rss).await;
-            counting.abort();
+            consumer_task.abort();
             report
         }
         _ => {

@@ -199,7 +199,9 @@ impl Actor for Collector {
                 state.streams.insert(stream, queue);
             }
             RawMessage::Cast(bytes) => {
-                let (stream, payload) = bytes.split_first_chunk::<4>().ok_or("too short")?;
+                let (stream, payload) = bytes
+                    .split_first_chunk::<4>()
+                    .ok_or("message is too short for a stream ID")?;
                 if let Some(queue) = state.streams.get(&u32::from_be_bytes(*stream)) {
                     queue.send(Bytes::copy_from_slice(payload))?;
                 }
@@ -207,7 +209,7 @@ impl Actor for Collector {
                 if state.unacknowledged == ACK_INTERVAL {
                     state.unacknowledged = 0;
                     first_member(SOURCE)
-                        .ok_or("no source")?
+                        .ok_or("source actor not found")?
                         .cast(RawMessage::Cast(Vec::new()))?;
                 }
             }

@@ -204,7 +204,7 @@ fn spawn_child(
         .stdout(Stdio::piped())
         .stdin(Stdio::null());
     let mut child = command.spawn()?;
-    let stdout = child.stdout.take().ok_or("no output")?;
+    let stdout = child.stdout.take().ok_or("child stdout is not piped")?;
     Ok((ChildGuard(child), BufReader::new(stdout)))
 }
 

@@ -13,7 +13,7 @@ use starling_router::core::model_router::ModelRouter;
 use starling_router::policy::{PolicyConfig, PolicyName};
 use starling_router::request::SchedulingRequest;
 use starling_router::workers::admission::AdmissionThresholds;
-use starling_router::workers::table::{ReportedLoad, Slot, WorkerHealth, WorkerLimits};
+use starling_router::workers::table::{ReportedLoad, WorkerHealth, WorkerLimits, WorkerSlot};
 
 pub(super) const BLOCK_SIZE: u32 = 16;
 pub(super) const INCARNATION: Incarnation = Incarnation(1);
@@ -30,7 +30,7 @@ pub(super) enum CacheDistribution {
 /// A model router and a prompt to route.
 pub(super) struct RouterFixture {
     pub(super) router: ModelRouter,
-    pub(super) hits: Vec<(Slot, u32)>,
+    pub(super) hits: Vec<(WorkerSlot, u32)>,
     tokens: u32,
     hashes: Vec<BlockHash>,
 }

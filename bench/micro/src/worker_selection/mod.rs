@@ -90,14 +90,14 @@ fn row(
 }
 
 fn measure_policy(policy: PolicyName, workers: usize, samples: usize) -> Result<Vec<u64>, String> {
-    let shard = RouterFixture::dynamo_workload(PolicyName::Starling, workers)?;
+    let fixture = RouterFixture::dynamo_workload(PolicyName::Starling, workers)?;
     let mut policy = PolicyConfig::named(policy)
         .build()
         .map_err(|error| error.to_string())?;
     let mut scratch = ScoringBuffers::default();
-    let hits = shard.hits_by_slot();
+    let hits = fixture.hits_by_slot();
     let eligible: Vec<usize> = (0..workers).collect();
-    let request = shard.request(0);
+    let request = fixture.request(0);
     // With few workers, a single call is too short to time, so time batches.
     let batch_size = (2_000 / workers).clamp(1, 64) as u64;
     let mut times = Vec::with_capacity(samples);
@@ -106,7 +106,7 @@ fn measure_policy(policy: PolicyName, workers: usize, samples: usize) -> Result<
         for random in sample * batch_size..(sample + 1) * batch_size {
             let context = ScoringContext {
                 request: &request,
-                workers: shard.router.workers(),
+                workers: fixture.router.workers(),
                 hits: &hits,
                 offloaded: &[],
                 seed: random,
@@ -123,16 +123,16 @@ fn measure_decision(
     workers: usize,
     samples: usize,
 ) -> Result<Vec<u64>, String> {
-    let mut shard = RouterFixture::dynamo_workload(policy, workers)?;
-    let hits = shard.hits.clone();
+    let mut fixture = RouterFixture::dynamo_workload(policy, workers)?;
+    let hits = fixture.hits.clone();
     let mut times = Vec::with_capacity(samples);
     for sample in 0..samples {
         let start = Instant::now();
-        let decision = shard.decide(sample, |router, request, now| {
+        let decision = fixture.decide(sample, |router, request, now| {
             router.select_worker(request, black_box(&hits), now)
         });
         let reservation = decision.ok_or("no worker selected")?.reservation;
-        let released = shard.router.release(reservation);
+        let released = fixture.router.release(reservation);
         times.push(elapsed_ns(start));
         if !released {
             return Err("reservation not found".to_owned());
@@ -148,21 +148,21 @@ fn measure_end_to_end(
     distribution: CacheDistribution,
     samples: usize,
 ) -> Result<(Vec<u64>, Vec<u64>), String> {
-    let (mut shard, index) = RouterFixture::with_index(policy, workers, distribution)?;
+    let (mut fixture, index) = RouterFixture::with_index(policy, workers, distribution)?;
     let mut overlaps = Vec::new();
     let mut lookups = Vec::new();
     let mut times = Vec::with_capacity(samples);
     for sample in 0..samples {
         let start = Instant::now();
-        index.overlaps(shard.prompt(), &mut overlaps);
+        index.overlaps(fixture.prompt(), &mut overlaps);
         lookups.push(elapsed_ns(start));
         let resolve_worker = |owner| index.resolve_owner(owner).map(|(worker, ..)| worker);
-        let decision = shard.decide(sample, |router, request, now| {
+        let decision = fixture.decide(sample, |router, request, now| {
             router.select_from_overlaps(request, &overlaps, resolve_worker, now)
         });
         times.push(elapsed_ns(start));
         let reservation = decision.ok_or("no worker selected")?.reservation;
-        shard.router.release(reservation);
+        fixture.router.release(reservation);
     }
     Ok((lookups, times))
 }

@@ -111,7 +111,7 @@ fn enqueue(
     let prefill_time = Duration::from_millis(400);
     let deadline = now + Duration::from_secs(60);
     let cost_tokens = u64::from(PROMPT_TOKENS);
-    let claim = QueueAttributes {
+    let attrs = QueueAttributes {
         weight: 1,
         deadline,
         uncached_tokens: cost_tokens,
@@ -120,7 +120,7 @@ fn enqueue(
         ..QueueAttributes::default()
     };
     queue
-        .enqueue(claim, request, now)
+        .enqueue(attrs, request, now)
         .map(|_| ())
         .map_err(|(reason, _)| format!("{reason:?}"))
 }

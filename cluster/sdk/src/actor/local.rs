@@ -276,8 +276,13 @@ impl<A: Actor> Mailbox<A> {
         request: A::Request,
         call: Option<Arc<CallInfo>>,
     ) -> Result<(), RpcError> {
-        let closed = |_| RpcError::unavailable("actor mailbox is closed");
-        let permit = self.permits.clone().acquire_owned().await.map_err(closed)?;
+        let closed_error = |_| RpcError::unavailable("actor mailbox is closed");
+        let permit = self
+            .permits
+            .clone()
+            .acquire_owned()
+            .await
+            .map_err(closed_error)?;
         self.handle.cast(Envelope {
             request,
             reply: None,
@@ -292,8 +297,12 @@ impl<A: Actor> Mailbox<A> {
         request: A::Request,
         reply: Option<oneshot::Sender<Result<A::Reply, RpcError>>>,
     ) -> Result<(), RpcError> {
-        let full = |_| RpcError::overloaded("actor mailbox is full").retry_after_ms(100);
-        let permit = self.permits.clone().try_acquire_owned().map_err(full)?;
+        let full_error = |_| RpcError::overloaded("actor mailbox is full").retry_after_ms(100);
+        let permit = self
+            .permits
+            .clone()
+            .try_acquire_owned()
+            .map_err(full_error)?;
         self.handle.cast(Envelope {
             request,
             reply,

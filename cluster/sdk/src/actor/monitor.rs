@@ -1,8 +1,8 @@
 //! Monitors, which report an actor's starts, restarts and termination to any node.
 //!
-//! Each monitor holds one subscription to the actor's node and resubscribes if the link breaks.
-//! Only the directory declares a node down. A slow reader skips to the latest status, which
-//! includes the total restart count.
+//! Each monitor holds one subscription to the actor's node and resubscribes if the connection
+//! breaks. A node counts as down only once the service directory drops it. A slow reader skips to
+//! the latest status, which includes the total restart count.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -114,7 +114,7 @@ struct MonitorState {
     done: bool,
 }
 
-/// Waits until the given epoch of an actor has ended, for any reason.
+/// Waits until the actor's run number `epoch` has ended, for any reason.
 pub(crate) async fn wait_for_exit(
     mesh: &Mesh,
     node: &NodeId,

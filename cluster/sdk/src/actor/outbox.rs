@@ -53,7 +53,7 @@ pub enum SendError {
     Full,
     /// A recent delivery failed because the actor does not exist.
     #[error("actor {name:?} not found on node {node}")]
-    NoActor {
+    ActorNotFound {
         /// The destination node.
         node: NodeId,
         /// The actor's name.
@@ -69,11 +69,11 @@ pub enum SendError {
 
 impl SendError {
     /// Returns whether and how to retry.
-    pub fn advice(&self) -> RetryAdvice {
+    pub fn retry_advice(&self) -> RetryAdvice {
         match self {
-            Self::Directory(error) => CallError::Directory(error.clone()).advice(),
+            Self::Directory(error) => CallError::Directory(error.clone()).retry_advice(),
             Self::Full => RetryAdvice::RetryAfter(100),
-            Self::NoActor { .. } | Self::Message(_) | Self::Closed => RetryAdvice::GiveUp,
+            Self::ActorNotFound { .. } | Self::Message(_) | Self::Closed => RetryAdvice::DoNotRetry,
         }
     }
 }
@@ -159,7 +159,7 @@ impl Outbox {
     fn to_send_error(&self, error: &StreamError) -> SendError {
         match CallError::from(error.clone()) {
             CallError::Directory(error) => error.into(),
-            CallError::Request(_) => SendError::NoActor {
+            CallError::Request(_) => SendError::ActorNotFound {
                 node: self.destination.node.clone(),
                 name: self.name.clone(),
             },
@@ -348,7 +348,8 @@ async fn deliver<A: Actor>(
     let WireMessage { context, body } = decode_request(frame)?;
     let request: A::Request = decode_request(&body)?;
     let call = context.map(|context| CallInfo::new(peer.clone(), context));
-    // Wait out a restart. The sender's queues are bounded.
+    // If the actor is restarting, wait for it. This cannot exhaust memory, because the sender's
+    // queues are bounded.
     let settled = status.wait_for(|status| status.running || status.terminated);
     if !settled.await.is_ok_and(|status| status.running) {
         return Err(RpcError::not_found("actor has terminated"));

@@ -15,7 +15,7 @@ tokio::task_local! {
     static CURRENT_ACTOR: Arc<ActorIdentity>;
 }
 
-/// Identifies one epoch of an actor.
+/// Identifies one run of an actor. `epoch` increases on every restart.
 #[derive(Debug)]
 pub(crate) struct ActorIdentity {
     pub(crate) node: NodeId,

@@ -1,8 +1,8 @@
 //! Stops linked actors when their owner exits.
 //!
-//! The child's node monitors the owner, so cleanup does not depend on a message from a dead node. A
-//! broken link alone stops nothing. The watcher runs under the root supervisor with one task per
-//! owner, and reloads the owners from the registry after a restart.
+//! The linked actor's node monitors the owner, so cleanup does not depend on a message from a dead
+//! node. A dropped connection alone stops nothing. The watcher runs under the root supervisor with
+//! one task per owner, and reloads the owners from the registry after a restart.
 
 use std::collections::BTreeMap;
 
@@ -44,8 +44,10 @@ async fn reconcile_watches(mesh: WeakMesh, signal: FailureSignal) {
     let mut tasks = JoinSet::new();
     let mut watches: BTreeMap<Owner, AbortHandle> = BTreeMap::new();
     loop {
-        let Some(strong) = mesh.upgrade() else { return };
-        let owners = SdkRegistry::from_mesh(&strong).owners();
+        let Some(live_mesh) = mesh.upgrade() else {
+            return;
+        };
+        let owners = SdkRegistry::from_mesh(&live_mesh).owners();
         watches.retain(|owner, task| {
             let has_children = owners.contains(owner);
             if !has_children {
@@ -55,12 +57,12 @@ async fn reconcile_watches(mesh: WeakMesh, signal: FailureSignal) {
         });
         for owner in owners {
             let spawn_watch = |owner: &Owner| {
-                tasks.spawn(signal.monitor(stop_children_on_exit(strong.clone(), owner.clone())))
+                tasks.spawn(signal.monitor(stop_children_on_exit(live_mesh.clone(), owner.clone())))
             };
             watches.entry(owner).or_insert_with_key(spawn_watch);
         }
-        let owners_changed = SdkRegistry::from_mesh(&strong).owners_changed.clone();
-        drop(strong);
+        let owners_changed = SdkRegistry::from_mesh(&live_mesh).owners_changed.clone();
+        drop(live_mesh);
         tokio::select! {
             () = owners_changed.notified() => {}
             Some(_) = tasks.join_next() => {}
@@ -95,9 +97,15 @@ async fn stop_children_on_exit(mesh: Mesh, owner: Owner) {
 pub(crate) async fn watch_owners(mesh: &Mesh) -> Result<(), SupervisorError> {
     let start = || {
         let weak = mesh.downgrade();
-        let make = move || (OwnerWatcher, weak.clone());
+        let factory = move || (OwnerWatcher, weak.clone());
         let handle = Handle::new();
-        let spec = child("owner-watch", "owners", Restart::Permanent, &handle, make);
+        let spec = child(
+            "owner-watch",
+            "owners",
+            Restart::Permanent,
+            &handle,
+            factory,
+        );
         mesh.supervisor().add(spec)
     };
     let registry = SdkRegistry::from_mesh(mesh);

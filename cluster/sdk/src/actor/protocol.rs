@@ -63,7 +63,7 @@ pub(crate) fn actor_endpoint(name: &str) -> Result<EndpointName, NameError> {
     EndpointName::new(&format!("{ACTOR_ENDPOINT_PREFIX}{name}")).map_err(|_| NameError {
         field: "actor name",
         value: name.chars().take(80).collect(),
-        rule: "1 to 48 of a-z 0-9 . _ -, beginning with a letter or digit",
+        rule: "1 to 48 characters from a-z 0-9 . _ -, starting with a letter or digit",
     })
 }
 

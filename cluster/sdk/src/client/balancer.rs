@@ -127,7 +127,7 @@ fn unknown_endpoint_error(snapshot: &Snapshot, endpoint: &EndpointName) -> Direc
     } else {
         "; the cluster has no application endpoints yet (use `Client::wait_for` to wait for an instance)"
     };
-    DirectoryError::Unknown {
+    DirectoryError::UnknownEndpoint {
         endpoint: endpoint.clone(),
         hint: suggest::hint(endpoint.as_str(), names, fallback_hint),
     }

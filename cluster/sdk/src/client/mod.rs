@@ -179,10 +179,10 @@ impl<Req, Resp> Client<Req, Resp> {
     #[must_use = "returns false on timeout"]
     pub async fn wait_for(&self, count: usize, timeout: Duration) -> bool {
         let mut snapshots = self.mesh.watch();
-        let enough = |snapshot: &Arc<Snapshot>| {
+        let has_enough_instances = |snapshot: &Arc<Snapshot>| {
             filter_callable(instances::for_endpoint(snapshot, &self.endpoint).iter()).len() >= count
         };
-        let result = tokio::time::timeout(timeout, snapshots.wait_for(enough)).await;
+        let result = tokio::time::timeout(timeout, snapshots.wait_for(has_enough_instances)).await;
         matches!(result, Ok(Ok(_)))
     }
 
@@ -304,14 +304,14 @@ where
 
     fn should_retry(&self, error: &CallError) -> bool {
         let retryable = matches!(
-            error.advice(),
+            error.retry_advice(),
             RetryAdvice::RetryElsewhere | RetryAdvice::RetrySame
         );
         retryable && (self.idempotent || !error.may_have_executed())
     }
 
     fn select_instance(&self, tried: &[InstanceId]) -> Result<InstanceId, DirectoryError> {
-        let direct = match &self.target {
+        let pinned_instance = match &self.target {
             Target::Any => {
                 return self.balancer.select_instance(
                     &self.mesh.current_snapshot(),
@@ -329,10 +329,10 @@ where
             },
         };
         if tried.is_empty() {
-            return Ok(direct);
+            return Ok(pinned_instance);
         }
         Err(DirectoryError::NoneServing {
-            endpoint: direct.endpoint,
+            endpoint: pinned_instance.endpoint,
             listed: 1,
         })
     }

@@ -10,13 +10,13 @@ async fn monitor_reports_start_restart_and_stop() {
     let cluster = TestCluster::new(2).await;
     let starts = Arc::new(AtomicU32::new(0));
     let start_counter = starts.clone();
-    let make = move || {
+    let constructor = move || {
         start_counter.fetch_add(1, Ordering::SeqCst);
         Counter { sum: 0 }
     };
     let counter = cluster
         .a()
-        .spawn("counter", Restart::Permanent, make)
+        .spawn("counter", Restart::Permanent, constructor)
         .await
         .unwrap();
     let mut monitor = counter.monitor();
@@ -208,10 +208,10 @@ async fn hanging_stop_hook_does_not_block_shutdown() {
         .spawn("parent", Restart::Permanent, || Counter { sum: 0 })
         .await
         .unwrap();
-    let make = move || HangsOnStop(Some(parent.clone()));
+    let constructor = move || HangsOnStop(Some(parent.clone()));
     let child = cluster
         .a()
-        .spawn("child", Restart::Permanent, make)
+        .spawn("child", Restart::Permanent, constructor)
         .await
         .unwrap();
     child.call(()).await.unwrap();

@@ -69,7 +69,7 @@ async fn unary_call_works_locally_and_remotely() {
         assert_eq!(client.unary(&"hello".to_owned()).await.unwrap(), "hello");
         let rejection = client.unary(&String::new()).await.unwrap_err();
         assert_eq!(rejection.rpc_error().unwrap().message, "empty request");
-        assert_eq!(rejection.advice(), RetryAdvice::GiveUp);
+        assert_eq!(rejection.retry_advice(), RetryAdvice::DoNotRetry);
     }
     cluster.leave().await;
 }
@@ -164,7 +164,7 @@ async fn duplex_call_can_be_rejected_before_accept() {
         let client = endpoint::<String, String>(mesh, "restricted").client();
         wait_for_instances(&client, 1).await;
         let rejection = client.duplex().await.unwrap_err();
-        assert_eq!(rejection.advice(), RetryAdvice::GiveUp);
+        assert_eq!(rejection.retry_advice(), RetryAdvice::DoNotRetry);
         let CallError::Request(RequestError::Rejected(error)) = rejection else {
             panic!("{rejection}")
         };
@@ -231,24 +231,24 @@ async fn rejected_duplex_call_is_retried_on_another_instance() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn handlers_are_dropped_at_the_deadline() {
     let cluster = TestCluster::new(2).await;
-    let token = Arc::new(());
-    let handler_token = token.clone();
+    let drop_tracker = Arc::new(());
+    let handler_drop_tracker = drop_tracker.clone();
     let _never = endpoint::<u32, u32>(cluster.b(), "never").serve_duplex(
         move |_numbers, _responses: Sender<u32>| {
-            let token = handler_token.clone();
+            let drop_tracker = handler_drop_tracker.clone();
             async move {
                 std::future::pending::<()>().await;
-                drop(token);
+                drop(drop_tracker);
                 Ok(())
             }
         },
     );
-    let handler_token = token.clone();
+    let handler_drop_tracker = drop_tracker.clone();
     let undecided = endpoint::<u32, u32>(cluster.b(), "undecided").serve_stream(move |_: u32| {
-        let token = handler_token.clone();
+        let drop_tracker = handler_drop_tracker.clone();
         async move {
             std::future::pending::<()>().await;
-            drop(token);
+            drop(drop_tracker);
             Ok(futures::stream::empty())
         }
     });
@@ -272,7 +272,7 @@ async fn handlers_are_dropped_at_the_deadline() {
         CallError::Request(RequestError::Deadline)
     );
     wait_until("both handlers are dropped", || {
-        Arc::strong_count(&token) == 3
+        Arc::strong_count(&drop_tracker) == 3
     })
     .await;
     cluster.leave().await;
@@ -281,22 +281,23 @@ async fn handlers_are_dropped_at_the_deadline() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_unary_handler_runs_until_the_deadline() {
     let cluster = TestCluster::new(2).await;
-    let token = Arc::new(());
-    let handler_token = token.clone();
+    let drop_tracker = Arc::new(());
+    let handler_drop_tracker = drop_tracker.clone();
     let slow: Endpoint<u64, u64> = endpoint(cluster.b(), "slow");
     let _served = slow
         .serve(move |ms: u64| {
-            let token = handler_token.clone();
+            let drop_tracker = handler_drop_tracker.clone();
             async move {
                 tokio::time::sleep(Duration::from_millis(ms)).await;
-                drop(token);
+                drop(drop_tracker);
                 Ok(ms)
             }
         })
         .unwrap();
     let client = endpoint::<u64, u64>(cluster.a(), "slow").client();
     wait_for_instances(&client, 1).await;
-    // Exceeds `INLINE_RESPONSE_TIMEOUT`.
+    // The handler takes longer than `INLINE_RESPONSE_TIMEOUT`, so the response arrives in a data
+    // frame.
     assert_eq!(client.unary(&1_300).await.unwrap(), 1_300);
     let error = client
         .clone()
@@ -305,7 +306,10 @@ async fn slow_unary_handler_runs_until_the_deadline() {
         .await
         .unwrap_err();
     assert_eq!(error, CallError::Request(RequestError::Deadline));
-    wait_until("handler is dropped", || Arc::strong_count(&token) == 2).await;
+    wait_until("handler is dropped", || {
+        Arc::strong_count(&drop_tracker) == 2
+    })
+    .await;
     cluster.leave().await;
 }
 
@@ -318,66 +322,69 @@ async fn unknown_name_errors_suggest_alternatives() {
         let client = endpoint::<String, String>(cluster.a(), name).client();
         async move { client.unary(&"x".to_owned()).await.unwrap_err() }
     };
-    let typo = call_error("ecko").await;
+    let typo_error = call_error("ecko").await;
     assert_eq!(
-        typo.to_string(),
+        typo_error.to_string(),
         "no instances found for endpoint test/t/ecko; did you mean \"test/t/echo\"?"
     );
     assert!(matches!(
-        typo,
-        CallError::Directory(DirectoryError::Unknown { .. })
+        typo_error,
+        CallError::Directory(DirectoryError::UnknownEndpoint { .. })
     ));
     assert!(
         call_error("nothing-alike")
             .await
             .to_string()
-            .ends_with("; there is \"test/t/echo\"")
+            .ends_with("; available: \"test/t/echo\"")
     );
     let id = InstanceId {
         endpoint: endpoint::<(), ()>(cluster.a(), "ecko").name().clone(),
         node: cluster.b().node().clone(),
         incarnation: cluster.b().incarnation(),
     };
-    let direct = endpoint::<(), ()>(cluster.a(), "ecko")
+    let direct_error = endpoint::<(), ()>(cluster.a(), "ecko")
         .client()
         .direct(&id)
         .unary(&())
         .await
         .unwrap_err();
     let expected = "no endpoint test/t/ecko on this node; did you mean \"test/t/echo\"?";
-    assert_eq!(direct.rpc_error().unwrap().message, expected);
-    let factory = cluster
+    assert_eq!(direct_error.rpc_error().unwrap().message, expected);
+    let factory_error = cluster
         .a()
         .spawn_on::<Counter>(cluster.b().node(), "countr", &())
         .await
         .unwrap_err();
     assert!(
-        factory.to_string().contains("no factories are registered"),
-        "{factory}"
+        factory_error
+            .to_string()
+            .contains("no factories are registered"),
+        "{factory_error}"
     );
     cluster
         .b()
         .register_factory("counter", |sum: i64| Ok(Counter { sum }));
-    let factory = cluster
+    let factory_error = cluster
         .a()
         .spawn_on::<Counter>(cluster.b().node(), "countr", &())
         .await
         .unwrap_err();
     assert!(
-        factory
+        factory_error
             .to_string()
             .ends_with("on this node; did you mean \"counter\"?"),
-        "{factory}"
+        "{factory_error}"
     );
-    let name = cluster
+    let name_error = cluster
         .a()
         .spawn("Bad name", Restart::Permanent, || Counter { sum: 0 })
         .await
         .unwrap_err();
     assert!(
-        name.to_string()
-            .starts_with("actor name: \"Bad name\" is not allowed: 1 to 48 of"),
-        "{name}"
+        name_error
+            .to_string()
+            .starts_with("actor name: \"Bad name\" is invalid: must be 1 to 48 characters from"),
+        "{name_error}"
     );
     cluster.leave().await;
 }
@@ -428,9 +435,15 @@ async fn request_that_crashes_an_actor_is_retried_only_if_idempotent() {
         let handle = Handle::new();
         let started = Arc::new(AtomicUsize::new(0));
         let counter = started.clone();
-        let make = move || (Doubler, counter.clone());
+        let factory = move || (Doubler, counter.clone());
         mesh.supervisor()
-            .add(child("plain", "plain", Restart::Permanent, &handle, make))
+            .add(child(
+                "plain",
+                "plain",
+                Restart::Permanent,
+                &handle,
+                factory,
+            ))
             .await
             .unwrap();
         let double = endpoint::<u32, u32>(mesh, "double").serve_actor(
@@ -456,13 +469,13 @@ async fn request_that_crashes_an_actor_is_retried_only_if_idempotent() {
     );
     let error = double.unary(&13).await.unwrap_err();
     assert!(error.may_have_executed(), "{error}");
-    let sum = || {
+    let total_starts = || {
         starts
             .iter()
             .map(|starts| starts.load(Ordering::SeqCst))
             .sum::<usize>()
     };
-    wait_until("crashed actor restarts", || sum() == 3).await;
+    wait_until("crashed actor restarts", || total_starts() == 3).await;
     // An idempotent request is retried and crashes both actors.
     double
         .clone()
@@ -471,7 +484,7 @@ async fn request_that_crashes_an_actor_is_retried_only_if_idempotent() {
         .unary(&13)
         .await
         .unwrap_err();
-    wait_until("both actors restart", || sum() == 5).await;
+    wait_until("both actors restart", || total_starts() == 5).await;
     cluster.leave().await;
 }
 

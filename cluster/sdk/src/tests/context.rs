@@ -92,7 +92,7 @@ async fn context_and_deadline_propagate_across_three_hops() {
                 time_left: Duration::ZERO,
                 ..context.clone()
             },
-            expected(&calls[0].1),
+            expected_context(&calls[0].1),
             "call from {peer}"
         );
         assert!(
@@ -105,7 +105,7 @@ async fn context_and_deadline_propagate_across_three_hops() {
     cluster.leave().await;
 }
 
-fn expected(first: &Context) -> Context {
+fn expected_context(first: &Context) -> Context {
     let mut expected = Context::new(first.request, Duration::ZERO);
     customize_context(&mut expected);
     Context {

@@ -10,13 +10,13 @@ use super::*;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn drain_is_visible_to_watchers_and_waits_for_requests() {
     let cluster = TestCluster::new(2).await;
-    let hold: Endpoint<(), u32> = endpoint(cluster.b(), "hold");
+    let blocking_endpoint: Endpoint<(), u32> = endpoint(cluster.b(), "hold");
     let release = Arc::new(tokio::sync::Notify::new());
-    let wait = release.clone();
+    let handler_release = release.clone();
     let mut watch = endpoint::<(), u32>(cluster.a(), "hold").watch();
     assert_eq!(watch.next().await, Some(InstanceEvent::Resync(Vec::new())));
     let handler = move |()| {
-        let wait = wait.clone();
+        let wait = handler_release.clone();
         async move {
             Ok(emit(move |out| async move {
                 out.send(1).await?;
@@ -25,7 +25,7 @@ async fn drain_is_visible_to_watchers_and_waits_for_requests() {
             }))
         }
     };
-    let served = hold.serve_stream(handler).unwrap();
+    let served = blocking_endpoint.serve_stream(handler).unwrap();
     let id = served.id();
     let added = with_timeout("added", watch.next()).await;
     assert!(
@@ -140,7 +140,7 @@ async fn unlisted_endpoint_is_reachable_only_by_node() {
         let client = endpoint::<u32, u32>(caller, "double").client();
         assert!(matches!(
             client.unary(&1).await,
-            Err(CallError::Directory(DirectoryError::Unknown { .. }))
+            Err(CallError::Directory(DirectoryError::UnknownEndpoint { .. }))
         ));
         assert_eq!(
             client.clone().on_node(cluster.a().node()).unary(&21).await,

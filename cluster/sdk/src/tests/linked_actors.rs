@@ -68,16 +68,16 @@ async fn spawns_remote_actor_from_factory() {
     );
 
     let kind = |error: SpawnError| RpcError::from(error).kind;
-    let unknown = a
+    let unknown_factory_error = a
         .spawn_on::<Counter>(b.node(), "adder", &())
         .await
         .unwrap_err();
-    assert_eq!(kind(unknown), RpcErrorKind::NotFound);
-    let bad_args = a
+    assert_eq!(kind(unknown_factory_error), RpcErrorKind::NotFound);
+    let bad_args_error = a
         .spawn_on::<Counter>(b.node(), "counter", &"text")
         .await
         .unwrap_err();
-    assert_eq!(kind(bad_args), RpcErrorKind::Invalid);
+    assert_eq!(kind(bad_args_error), RpcErrorKind::Invalid);
     let rejection = a
         .spawn_on::<Counter>(b.node(), "counter", &CounterArgs { start: -1 })
         .await
@@ -158,17 +158,17 @@ async fn owner_node_failure_stops_linked_but_not_detached_actors() {
     spawn("detached", Lifetime::Detached).await.unwrap();
     // The restart policy applies while the owner is alive.
     linked.call(&-1).await.unwrap_err();
-    let watcher = cluster
+    let linked_from_a = cluster
         .a()
         .actor_on::<Counter>(cluster.b().node(), "linked")
         .unwrap();
-    let mut monitor = watcher.monitor();
+    let mut monitor = linked_from_a.monitor();
     assert_eq!(
         with_timeout("started", monitor.next()).await,
         Some(ActorEvent::Started)
     );
     with_timeout("actor restarts", async {
-        while watcher.call(&1).await.is_err() {}
+        while linked_from_a.call(&1).await.is_err() {}
     })
     .await;
     kill(cluster.c()).await;

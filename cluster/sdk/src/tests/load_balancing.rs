@@ -131,8 +131,11 @@ async fn only_retryable_errors_fail_over() {
         );
     }
     *injected.lock().unwrap() = Some(RpcErrorKind::Draining);
-    let direct = client.clone().direct(&b.id()).unary(&()).await.unwrap_err();
-    assert_eq!(direct.rpc_error().unwrap().kind, RpcErrorKind::Draining);
+    let direct_error = client.clone().direct(&b.id()).unary(&()).await.unwrap_err();
+    assert_eq!(
+        direct_error.rpc_error().unwrap().kind,
+        RpcErrorKind::Draining
+    );
     cluster.leave().await;
 }
 
@@ -151,7 +154,7 @@ async fn stale_or_unknown_node_fails_before_sending() {
         error,
         CallError::Directory(DirectoryError::Stale { .. })
     ));
-    assert_eq!(error.advice(), RetryAdvice::RetrySame);
+    assert_eq!(error.retry_advice(), RetryAdvice::RetrySame);
     let absent = InstanceId {
         node: NodeId::new("z").unwrap(),
         ..b.id()

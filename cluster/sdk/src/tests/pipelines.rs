@@ -170,7 +170,7 @@ async fn pipeline_behaves_the_same_locally_and_remotely() {
         3,
         "short-circuited requests do not reach the server"
     );
-    // Two operators run in the server on a, and one in the client on b.
+    // Two operators run in the server on node `a`, and one in the client on node `b`.
     let server_side = endpoint::<String, String>(cluster.a(), "behind")
         .serve_service(RecoverInvalid.layer(PingResponder.layer(client)));
     let _server_side = server_side.unwrap();
@@ -203,7 +203,7 @@ impl Operator for RetryForever {
     ) -> Result<ResponseStream<u32>, CallError> {
         loop {
             match inner.call(request).await {
-                Err(error) if error.advice() != RetryAdvice::GiveUp => {}
+                Err(error) if error.retry_advice() != RetryAdvice::DoNotRetry => {}
                 outcome => return outcome,
             }
         }

@@ -34,13 +34,13 @@ async fn spawn(
     let permits = Arc::new(Semaphore::new(permits));
     let actor_received = received.clone();
     let actor_permits = permits.clone();
-    let make = move || SlowActor {
+    let constructor = move || SlowActor {
         received: actor_received.clone(),
         permits: actor_permits.clone(),
     };
     cluster
         .b()
-        .spawn("slow", Restart::Permanent, make)
+        .spawn("slow", Restart::Permanent, constructor)
         .await
         .unwrap();
     (
@@ -62,7 +62,7 @@ async fn messages_arrive_in_order_and_outbox_is_bounded() {
                 Ok(()) => sent += 1,
                 Err(error) => {
                     assert_eq!(
-                        (&error, error.advice()),
+                        (&error, error.retry_advice()),
                         (&SendError::Full, RetryAdvice::RetryAfter(100))
                     );
                     if sent >= 2_112 {
@@ -139,9 +139,12 @@ async fn send_fails_for_missing_actor_or_dead_node() {
     let node = cluster.b().node().clone();
     kill(cluster.b()).await;
     wait_until("b is down", || cluster.a().snapshot().node(&node).is_none()).await;
-    let down = slow.send(&1).unwrap_err();
-    assert_eq!(down, SendError::Directory(DirectoryError::Down(node)));
-    assert_eq!(down.advice(), RetryAdvice::RetryElsewhere);
+    let node_down_error = slow.send(&1).unwrap_err();
+    assert_eq!(
+        node_down_error,
+        SendError::Directory(DirectoryError::Down(node))
+    );
+    assert_eq!(node_down_error.retry_advice(), RetryAdvice::RetryElsewhere);
     with_timeout(
         "outboxes are empty",
         crate::server::drain::DrainState::from_mesh(cluster.a())
@@ -173,10 +176,10 @@ async fn messages_carry_the_call_context() {
     let cluster = TestCluster::new(2).await;
     let observed_user = Arc::<Mutex<Option<Option<String>>>>::default();
     let actor_user = observed_user.clone();
-    let make = move || Listener(actor_user.clone());
+    let constructor = move || Listener(actor_user.clone());
     cluster
         .b()
-        .spawn("listener", Restart::Permanent, make)
+        .spawn("listener", Restart::Permanent, constructor)
         .await
         .unwrap();
     let listener = cluster

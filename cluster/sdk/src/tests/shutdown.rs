@@ -48,8 +48,8 @@ async fn leave_finishes_in_flight_requests_and_rejects_new_ones() {
     wait_for_instances(&client, 2).await;
     let b = cluster.b().clone();
     let id = served_id(cluster.b(), "hold");
-    let direct = client.clone().direct(&id);
-    let results = tokio::join!(direct.unary(&true), async {
+    let direct_client = client.clone().direct(&id);
+    let results = tokio::join!(direct_client.unary(&true), async {
         with_timeout("a request runs", entered.notified()).await;
         let mut leaving = Box::pin(b.leave());
         tokio::select! {
@@ -62,7 +62,7 @@ async fn leave_finishes_in_flight_requests_and_rejects_new_ones() {
         let rejection = client.clone().direct(&id).unary(&false).await.unwrap_err();
         assert_eq!(rejection.rpc_error().unwrap().kind, RpcErrorKind::Draining);
         assert_eq!(
-            (rejection.advice(), rejection.may_have_executed()),
+            (rejection.retry_advice(), rejection.may_have_executed()),
             (RetryAdvice::RetryElsewhere, false)
         );
         for _ in 0..4 {
@@ -113,14 +113,14 @@ async fn leave_aborts_stuck_handlers_after_timeout() {
         cluster.b().leave_with_timeout(Duration::from_millis(200)),
     )
     .await;
-    let broken = with_timeout("the stream ends", responses.next())
+    let error = with_timeout("the stream ends", responses.next())
         .await
         .unwrap()
         .unwrap_err();
     assert!(
-        matches!(broken, CallError::Request(RequestError::Broken(_))),
-        "{broken}"
+        matches!(error, CallError::Request(RequestError::Broken(_))),
+        "{error}"
     );
-    assert!(broken.may_have_executed());
+    assert!(error.may_have_executed());
     cluster.leave().await;
 }

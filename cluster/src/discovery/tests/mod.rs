@@ -379,13 +379,13 @@ async fn dead_node_record_is_removed_permanently() {
                         .iter()
                         .all(|view| view.record.software.ends_with(&round.to_string()))
             };
-            wait_for(member, "a round", is_updated).await;
+            wait_for(member, "record updates from all nodes", is_updated).await;
         }
     }
     assert!(
         all.iter()
             .all(|member| member.directory.snapshot().node(&node).is_none()),
-        "{node} {incarnation} is back"
+        "dead node {node} (incarnation {incarnation}) reappeared"
     );
 }
 

@@ -27,7 +27,7 @@ fn summary_and_delta_sizes_are_bounded() {
     let before = local.get();
     local
         .update(|record| record.instances[3].lifecycle = Lifecycle::Draining)
-        .expect("legal");
+        .expect("update should be valid");
     let (updated, delta) = local.get_with_delta();
     let diff_bytes = rmp_serde::to_vec(&RecordPatch::full(&updated, before.version))
         .expect("encodes")
@@ -80,7 +80,7 @@ fn measure_join(workers: usize, instances: usize) {
     }
     net.messages = 0;
     net.bytes = 0;
-    net.largest = 0;
+    net.max_message_bytes = 0;
     net.join(workers);
     let summary_latency = net.run_until(Duration::from_secs(60), "summaries", |net| {
         let store = net.machines[workers].store();
@@ -104,16 +104,16 @@ fn measure_join(workers: usize, instances: usize) {
         .unwrap_or_default();
     println!(
         "{workers} x {instances}: full records {details_latency:?} later: {} messages, {} B, largest {} B, busiest node sent {busiest} B",
-        net.messages, net.bytes, net.largest
+        net.messages, net.bytes, net.max_message_bytes
     );
     assert!(
         summary_latency + details_latency < Duration::from_secs(10),
         "ready within ten seconds"
     );
     assert!(
-        net.largest <= MAX_PULL_RESPONSE_BYTES + 8 * 1024,
+        net.max_message_bytes <= MAX_PULL_RESPONSE_BYTES + 8 * 1024,
         "one message of {} bytes",
-        net.largest
+        net.max_message_bytes
     );
 }
 

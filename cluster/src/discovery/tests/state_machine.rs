@@ -371,7 +371,7 @@ fn lifecycle_change_is_piggybacked_on_broadcast() {
     for lifecycle in [Lifecycle::Draining, Lifecycle::Drained] {
         local
             .update(|record| record.instances[4].lifecycle = lifecycle)
-            .expect("legal");
+            .expect("update should be valid");
     }
     local
         .update(|record| {
@@ -381,9 +381,9 @@ fn lifecycle_change_is_piggybacked_on_broadcast() {
                     .insert("epoch".into(), "2".into()),
             )
         })
-        .expect("legal");
+        .expect("update should be valid");
     let (latest, delta) = local.get_with_delta();
-    let delta = delta.expect("small");
+    let delta = delta.expect("changes should fit in a delta");
     assert_eq!(
         (delta.base_version, delta.changes.len()),
         (1, 2),
@@ -406,11 +406,11 @@ fn lifecycle_change_is_piggybacked_on_broadcast() {
     // deltas.
     local
         .update(|record| record.instances.push(worker(30, Lifecycle::Warming)))
-        .expect("legal");
+        .expect("update should be valid");
     assert_eq!(local.get_with_delta().1, None);
     local
         .update(|record| record.instances[0].lifecycle = Lifecycle::Draining)
-        .expect("legal");
+        .expect("update should be valid");
     let (latest, delta) = local.get_with_delta();
     assert_eq!(delta.as_ref().map(|delta| delta.base_version), Some(5));
     assert_eq!(
@@ -421,7 +421,7 @@ fn lifecycle_change_is_piggybacked_on_broadcast() {
     let patch = RecordPatch::full(&latest, since);
     assert!(
         patch.base_version == since && rmp_serde::to_vec(&patch).expect("encodes").len() < 700,
-        "only what changed"
+        "patch should contain only the changes"
     );
     assert_eq!(store.apply_patch(patch), Ok(true));
     assert_eq!(
@@ -457,7 +457,7 @@ fn update_increments_version_unless_rejected() {
             worker(1, Lifecycle::Gone),
         ];
     });
-    let changed = changed.expect("fits");
+    let changed = changed.expect("record should be within the size limit");
     assert_eq!((changed.version, changed.incarnation), (2, Incarnation(3)));
     assert_eq!(changed.roles, ["gateway", "worker"]);
     assert_eq!(
@@ -524,7 +524,7 @@ fn apply_mutation(local: &LocalRecord, mutation: &Mutation) {
         Mutation::SetLifecycle(id, state) => {
             if let Some(index) = find(record, *id) {
                 record.instances[index].lifecycle =
-                    Lifecycle::try_from(*state).expect("a lifecycle");
+                    Lifecycle::try_from(*state).expect("valid lifecycle state");
             }
         }
         Mutation::Label(id, value) => {
@@ -588,14 +588,14 @@ pub(super) struct SimNetwork {
     local_records: Vec<LocalRecord>,
     now: Duration,
     inflight: BTreeMap<(Duration, u64), SimMessage>,
-    sent: u64,
+    last_seq: u64,
     ticks: Vec<Duration>,
     rng: StdRng,
     loss: f64,
-    gossip: bool,
+    gossip_enabled: bool,
     pub(super) messages: usize,
     pub(super) bytes: usize,
-    pub(super) largest: usize,
+    pub(super) max_message_bytes: usize,
     /// Response bytes sent, by node index.
     pub(super) response_bytes: BTreeMap<usize, usize>,
 }
@@ -619,14 +619,14 @@ impl SimNetwork {
             local_records,
             now: Duration::ZERO,
             inflight: BTreeMap::new(),
-            sent: 0,
+            last_seq: 0,
             ticks: vec![Duration::ZERO; nodes],
             rng: StdRng::seed_from_u64(seed),
             loss,
-            gossip: true,
+            gossip_enabled: true,
             messages: 0,
             bytes: 0,
-            largest: 0,
+            max_message_bytes: 0,
             response_bytes: BTreeMap::new(),
         }
     }
@@ -675,7 +675,8 @@ impl SimNetwork {
                 RecordPatch::full(&self.local_records[Self::node_index(&query.node)].get(), 0)
             };
             let patches: Vec<RecordPatch> = queries.iter().map(to_patch).collect();
-            let num_processed = u32::try_from(patches.len()).expect("few");
+            let num_processed =
+                u32::try_from(patches.len()).expect("patch count should fit in u32");
             self.machines[index].on_response(
                 request_id,
                 Some(DirectoryResponse::Patches {
@@ -702,13 +703,13 @@ impl SimNetwork {
         node.as_str()
             .trim_start_matches('n')
             .parse()
-            .expect("a number")
+            .expect("node name should end in an index")
     }
 
     fn send(&mut self, message: SimMessage, length: usize) {
         self.messages += 1;
         self.bytes += length;
-        self.largest = self.largest.max(length);
+        self.max_message_bytes = self.max_message_bytes.max(length);
         if self.rng.random_bool(self.loss) {
             // Simulate the requester's RPC timeout.
             if let SimMessage::Request(from, _, request_id, _)
@@ -726,8 +727,8 @@ impl SimNetwork {
     }
 
     fn enqueue(&mut self, deliver_at: Duration, message: SimMessage) {
-        self.sent += 1;
-        self.inflight.insert((deliver_at, self.sent), message);
+        self.last_seq += 1;
+        self.inflight.insert((deliver_at, self.last_seq), message);
     }
 
     fn apply_effects(&mut self, index: usize) {
@@ -745,7 +746,7 @@ impl SimNetwork {
                         length,
                     );
                 }
-                DirectoryEffect::Announce(version, delta) if self.gossip => {
+                DirectoryEffect::Announce(version, delta) if self.gossip_enabled => {
                     let update = RecordBroadcast {
                         sender: Some(name(index)),
                         ..broadcast(name(index), 1, version, delta)
@@ -888,7 +889,7 @@ fn converges_despite_loss_and_reordering() {
 #[test]
 fn anti_entropy_converges_without_broadcasts() {
     let mut net = SimNetwork::new(20, 1, 7, 0.1);
-    net.gossip = false;
+    net.gossip_enabled = false;
     net.connect_all();
     net.run_until(120 * SECOND, "first records", SimNetwork::is_converged);
     for index in [3, 11] {
@@ -899,9 +900,10 @@ fn anti_entropy_converges_without_broadcasts() {
         net.apply_effects(index);
     }
     let has_updates = |net: &SimNetwork| {
-        net.machines.iter().all(|e| {
+        net.machines.iter().all(|machine| {
             [3, 11].iter().all(|index| {
-                e.store()
+                machine
+                    .store()
                     .record(&name(*index))
                     .is_some_and(|stored| stored.version == 2)
             })
@@ -923,7 +925,7 @@ fn pull_load_is_spread_across_relays() {
     apply_mutation(&local, &Mutation::Add(9));
     let now = net.now;
     let (record, _) = local.get_with_delta();
-    net.gossip = false;
+    net.gossip_enabled = false;
     net.machines[0].set_local_record(record.clone(), None, now);
     net.apply_effects(0);
     // Model gossip as a broadcast tree with a fan-out of 3.

@@ -26,7 +26,7 @@ struct DownReport {
     next_ping: Duration,
 }
 
-/// Unconfirmed down reports, by name key.
+/// Unconfirmed down reports, keyed by node name hash.
 #[derive(Debug, Default)]
 pub(super) struct PendingDownReports(BTreeMap<u64, DownReport>);
 

@@ -36,7 +36,8 @@ pub enum SwimEffect {
     MembersChanged(Vec<NodeId>),
     /// A peer's record has a new version.
     RecordBroadcast(RecordBroadcast),
-    /// This node lost its name to another process. The driver has stopped permanently.
+    /// Another process with the same node name took precedence. The SWIM driver has stopped
+    /// permanently.
     NameConflict(NameConflict),
     /// Run a push/pull sync with this peer; see [`super::SwimDriver::start_push_pull`].
     PushPull(Peer),
@@ -58,7 +59,7 @@ pub struct Peer {
     pub address: SocketAddr,
 }
 
-/// Returns `None` for a wildcard identity.
+/// Returns `None` if the identity has no node ID.
 pub(super) fn to_peer(id: &Identity) -> Option<Peer> {
     Some(Peer {
         node: id.node.clone()?,
@@ -94,9 +95,9 @@ pub const TCP_PROBE_TIMEOUT: Duration = Duration::from_millis(1200);
 /// A name conflict that this node lost.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NameConflict {
-    /// Owner of the name, if known.
+    /// The process that keeps the node name, if known.
     pub owner: Option<Identity>,
-    /// Whether the owner is down. If so, it was an earlier run of this node, whose boot counter was
-    /// lost.
+    /// Whether that process is down. If so, it was an earlier run of this node, whose boot counter
+    /// was lost.
     pub down: bool,
 }

@@ -31,7 +31,8 @@ use crate::membership::{Identity, message, tuning};
 
 /// Limit on concurrent liveness checks. Later probes find the rest of a mass failure.
 pub(super) const MAX_CHECKS: usize = 64;
-/// Allows nine retries within the shortest suspicion timeout.
+/// Ping interval during a liveness check. Allows nine retries within the shortest suspicion
+/// timeout.
 const PING_INTERVAL: Duration = Duration::from_millis(200);
 /// Time from the first missed ack until the suspicion is broadcast.
 const SUSPECT_DELAY: Duration = Duration::from_secs(1);
@@ -50,7 +51,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 const SWEEP_FANOUT: usize = 8;
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_SWEEP_PROBES: usize = 32;
-/// Minimum interval between checks of one member triggered by hints.
+/// Minimum interval between checks of one member triggered by link failure reports.
 const HINT_COOLDOWN: Duration = Duration::from_secs(1);
 const MAX_HINTS: usize = 64;
 
@@ -69,7 +70,7 @@ struct LivenessCheck {
     healthy_since: Option<Duration>,
     suspected: bool,
     packet_received: bool,
-    extended: bool,
+    deadline_extended: bool,
 }
 
 /// An extra probe outside foca's probe schedule.
@@ -225,7 +226,7 @@ impl SwimDriver {
             healthy_since: None,
             suspected: entry.state() == State::Suspect,
             packet_received: false,
-            extended: false,
+            deadline_extended: false,
             id,
         };
         self.detector.checks.insert(key, check);
@@ -240,8 +241,8 @@ impl SwimDriver {
     }
 
     pub(super) fn run_checks(&mut self) {
-        let due: Vec<u64> = self.detector.checks.keys().copied().collect();
-        for key in due {
+        let keys: Vec<u64> = self.detector.checks.keys().copied().collect();
+        for key in keys {
             self.run_check(key);
         }
         self.run_sweep();
@@ -267,8 +268,8 @@ impl SwimDriver {
             return self.declare_down(key, Rebroadcast::Yes);
         }
         if now >= check.deadline {
-            if check.packet_received && !check.extended {
-                check.extended = true;
+            if check.packet_received && !check.deadline_extended {
+                check.deadline_extended = true;
                 check.deadline = now + suspicion_timeout;
             } else if healthy_for.is_some_and(|healthy_for| healthy_for >= MIN_HEALTHY_FOR_DOWN) {
                 return self.declare_down(key, Rebroadcast::Yes);

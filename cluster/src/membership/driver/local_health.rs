@@ -1,4 +1,4 @@
-//! Local health awareness, after Lifeguard: failed probes and late timers lengthen this node's
+//! Local health awareness, as in Lifeguard: failed probes and late timers lengthen this node's
 //! suspicion timeout.
 
 use std::collections::VecDeque;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 /// A node without an ack for this long (four probe periods) considers itself disconnected.
 pub(super) const CONNECTIVITY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Window over which detected failures count toward starting a sweep.
+/// Window in which multiple detected failures trigger extra probes of random members.
 const FAILURE_WINDOW: Duration = Duration::from_secs(3);
 /// Cap on the health penalty. At the cap, timeouts are doubled.
 const MAX_PENALTY: u32 = 4;

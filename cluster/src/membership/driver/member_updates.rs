@@ -1,4 +1,5 @@
-//! Applies member updates: new ones go to foca and are rebroadcast, stale ones are dropped.
+//! Applies member updates: new ones go to the `foca` SWIM library and are rebroadcast, stale ones
+//! are dropped.
 
 use foca::{Header, Member, Message, State, Timer};
 
@@ -137,8 +138,8 @@ impl SwimDriver {
         }
     }
 
-    /// Handles an update about this node: foca refutes it or rejoins. Earlier generations are
-    /// ignored.
+    /// Handles an update about this node: foca refutes it or rejoins. Updates from before the last
+    /// rejoin are ignored.
     fn apply_self_update(&mut self, update: Member<Identity>) {
         let local = self.foca.identity();
         if update.id() == local {
@@ -239,7 +240,8 @@ impl SwimDriver {
         }
     }
 
-    /// Handles a graceful leave. Ignores messages from another process or an earlier generation.
+    /// Handles a graceful leave. Ignores messages from another process or from before the member's
+    /// last rejoin.
     pub(super) fn on_leave(&mut self, id: &Identity) {
         if let Some(current) = self.find_member(id.key())
             && current.id().same_process(id)

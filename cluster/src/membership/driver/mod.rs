@@ -1,4 +1,5 @@
-//! I/O-free SWIM state machine built on foca: consumes packets and time, and emits effects.
+//! I/O-free SWIM state machine built on the `foca` crate: consumes packets and time, and emits
+//! effects.
 //!
 //! `now` is measured from an arbitrary origin and all randomness comes from one seed, so the driver
 //! also runs in deterministic simulations.
@@ -223,12 +224,13 @@ impl SwimDriver {
             GossipPayload::Swim {
                 header,
                 updates,
-                head,
-                tail,
+                header_bytes,
+                broadcast_bytes,
             } => {
                 if self.check_name_claims(from, &header.src, &updates) {
                     self.handle_swim_packet(&header, updates);
-                    let stripped = message::without_updates(head, tail, &header.message);
+                    let stripped =
+                        message::without_updates(header_bytes, broadcast_bytes, &header.message);
                     let result = self.foca.handle_data(&stripped, &mut self.outbox);
                     Self::log_foca_error("packet", result);
                 }
@@ -278,6 +280,9 @@ impl SwimDriver {
     }
 
     /// Leaves the cluster gracefully. The driver sends nothing afterwards.
+    ///
+    /// Notifies members directly, because the random members that foca gossips to may all have just
+    /// failed.
     pub fn leave(&mut self, now: Duration) {
         self.advance_clock(now);
         let members = self.foca.iter_members();
@@ -374,7 +379,7 @@ impl SwimDriver {
         }
         if std::mem::take(&mut self.outbox.members_changed) {
             self.on_cluster_size_changed();
-            let changed = std::mem::take(&mut self.outbox.changed);
+            let changed = std::mem::take(&mut self.outbox.changed_nodes);
             self.effects.push(SwimEffect::MembersChanged(changed));
         }
         for broadcast in self.record_broadcasts.try_iter() {

@@ -1,4 +1,6 @@
 //! Detects and resolves conflicts between processes that use the same node name.
+//!
+//! The process whose identity takes precedence is the *owner* and keeps the name. The other stops.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -26,7 +28,7 @@ impl SwimDriver {
                 let owner = self.name_owner(&node);
                 self.send_control(from, &ControlMessage::NameOwner(node, owner));
             }
-            ControlMessage::NameTaken(owner, down) => self.yield_name_to(&owner, down),
+            ControlMessage::NameClaimRejected(owner, down) => self.yield_name_to(&owner, down),
             ControlMessage::Leave(id) => self.on_leave(&id),
             ControlMessage::DuplicateName(duplicate) => self.on_duplicate_name(duplicate),
             // Lookup responses matter only before joining.
@@ -41,7 +43,7 @@ impl SwimDriver {
         }
     }
 
-    /// Returns the identity that owns a name, and whether it is down.
+    /// Returns the process registered under a node name, and whether it is down.
     pub(super) fn name_owner(&self, node: &NodeId) -> Option<(Identity, bool)> {
         let local = self.foca.identity();
         if local.node.as_ref() == Some(node) {
@@ -80,7 +82,7 @@ impl SwimDriver {
         match owner {
             Some((owner, down)) if !owner.same_process(src) && owner.supersedes(src) => {
                 self.notify_name_owner(&owner, down, src);
-                self.send_control(from, &ControlMessage::NameTaken(owner, down));
+                self.send_control(from, &ControlMessage::NameClaimRejected(owner, down));
                 false
             }
             _ => true,
@@ -102,8 +104,8 @@ impl SwimDriver {
         }
     }
 
-    /// Reports a rejected duplicate. Precedence is not checked, because the startup claim can
-    /// reject a process that would win.
+    /// Reports that a process with this node's name was rejected. Precedence is not checked,
+    /// because the name check at startup can reject a process that has precedence.
     fn on_duplicate_name(&mut self, duplicate: Identity) {
         let local = self.foca.identity();
         if duplicate.key() == local.key() && duplicate.address() != local.address() {
@@ -161,7 +163,7 @@ impl SwimDriver {
             .extend(down.map(|member| member.id().key()));
     }
 
-    /// Handles rejoining with the next generation after being declared down.
+    /// Handles this node rejoining the cluster after being declared down.
     pub(super) fn on_rejoin(&mut self) {
         self.announcer.schedule_seeds(self.now);
         self.outbox.swim_incarnation = 0;

@@ -1,8 +1,8 @@
-//! Retransmission state for foca's current probe.
+//! Retransmission state for the current SWIM probe.
 //!
-//! foca would broadcast a suspicion after every failed probe, which fills every packet at 20% loss.
-//! The driver instead retransmits the ping and, on timeout, gives foca a synthetic ack and starts a
-//! liveness check.
+//! The `foca` SWIM library would broadcast a suspicion after every failed probe, which fills every
+//! packet at 20% loss. The SWIM driver instead retransmits the ping and, on timeout, gives foca a
+//! synthetic ack and starts a liveness check.
 
 use std::time::Duration;
 

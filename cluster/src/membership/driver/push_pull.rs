@@ -43,23 +43,23 @@ const EARLY_SYNC_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(super) struct PushPullSchedule {
-    next: Option<Duration>,
+    next_sync: Option<Duration>,
     joined_at: Duration,
     early_syncs: u8,
 }
 
 impl PushPullSchedule {
     pub(super) fn next_deadline(&self) -> Option<Duration> {
-        self.next
+        self.next_sync
     }
 
     /// Starts the schedule when the first peer appears and resets it when none is left.
     pub(super) fn set_member_count(&mut self, count: usize, now: Duration) {
         if count == 0 {
             *self = Self::default();
-        } else if self.next.is_none() {
+        } else if self.next_sync.is_none() {
             *self = Self {
-                next: Some(now),
+                next_sync: Some(now),
                 joined_at: now,
                 early_syncs: 0,
             };
@@ -67,13 +67,13 @@ impl PushPullSchedule {
     }
 
     fn expedite(&mut self, now: Duration) {
-        self.next = self.next.map(|next| next.min(now + EARLY_SYNC_DELAY));
+        self.next_sync = self.next_sync.map(|next| next.min(now + EARLY_SYNC_DELAY));
     }
 }
 
 struct PushPullRequest {
     from: Member<Identity>,
-    /// Bucket, digest, size.
+    /// `(bucket index, digest, member count)` for each bucket to compare.
     digests: Vec<(u8, u32, u16)>,
     pushed: Vec<Member<Identity>>,
 }
@@ -124,14 +124,14 @@ impl SwimDriver {
         let local = self.local_member();
         let mut included = Vec::new();
         let mut deferred = Vec::new();
-        let mut planned = 0;
+        let mut num_members = 0;
         for (index, digest, remote_size) in request.digests {
             let (local_digest, size) = self.index.bucket_digest(usize::from(index), &local);
             if local_digest == digest {
                 continue;
             }
-            planned += size.max(usize::from(remote_size));
-            if included.is_empty() || planned <= MAX_MEMBERS_PER_MESSAGE {
+            num_members += size.max(usize::from(remote_size));
+            if included.is_empty() || num_members <= MAX_MEMBERS_PER_MESSAGE {
                 included.push(index)
             } else {
                 deferred.push(index)
@@ -211,12 +211,12 @@ impl SwimDriver {
             // Jitter desynchronizes nodes that started together.
             let wait = EARLY_SYNC_DELAY.mul_f64(self.rng.random_range(0.5..1.5));
             let deadline = self.now + wait;
-            self.push_pull.next = self.push_pull.next.map(|next| next.min(deadline));
+            self.push_pull.next_sync = self.push_pull.next_sync.map(|next| next.min(deadline));
         }
     }
 
     pub(super) fn push_pull_when_due(&mut self) {
-        if self.push_pull.next.is_none_or(|next| next > self.now) {
+        if self.push_pull.next_sync.is_none_or(|next| next > self.now) {
             return;
         }
         let joined_at = self.push_pull.joined_at;
@@ -224,7 +224,7 @@ impl SwimDriver {
             .iter()
             .map(|after| joined_at + *after)
             .find(|deadline| *deadline > self.now);
-        self.push_pull.next = Some(match next {
+        self.push_pull.next_sync = Some(match next {
             Some(deadline) => deadline + EARLY_SYNC_DELAY.mul_f64(self.rng.random_range(0.0..1.0)),
             None => {
                 let interval = tuning::settings(self.size_class).push_pull_interval;

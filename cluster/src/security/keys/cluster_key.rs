@@ -22,7 +22,7 @@ pub struct KeyId(u32);
 
 /// Failure to parse a [`KeyId`].
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("a key id is 8 hex digits; `starling keys list` shows them")]
+#[error("key ID must be 8 hex digits; run `starling keys list` to see the IDs")]
 pub struct KeyIdError;
 
 impl FromStr for KeyId {
@@ -74,7 +74,7 @@ impl ClusterKey {
             .expand(label.as_bytes(), &mut derived);
         debug_assert!(
             expanded.is_ok(),
-            "32 bytes are within what HKDF-SHA256 yields"
+            "32 bytes is a valid HKDF-SHA256 output length"
         );
         derived
     }
@@ -101,7 +101,7 @@ impl ClusterKey {
 pub(crate) struct SecretText(pub(super) String);
 
 impl SecretText {
-    /// Copies of the returned text are not zeroized.
+    /// Borrows the secret. Copies made from it are not zeroized.
     pub(crate) fn as_str(&self) -> &str {
         &self.0
     }

@@ -65,7 +65,8 @@ pub struct KeyRing {
     pub(super) file: Option<Arc<Path>>,
 }
 
-/// `v3 1a2b3c4d* 9f8e7d6c`: version, ids, the primary marked.
+/// Formats as `v3 1a2b3c4d* 9f8e7d6c`: the version, then the key IDs, with `*` after the primary
+/// key.
 impl fmt::Display for KeyRing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "v{} {}*", self.version, self.primary().id())?;

@@ -39,7 +39,7 @@ impl NodeNameHasher {
         let result = Hkdf::<Sha256>::new(None, &self.0).expand(local_name.as_bytes(), &mut hash);
         debug_assert!(
             result.is_ok(),
-            "16 bytes are within what HKDF-SHA256 yields"
+            "16 bytes is a valid HKDF-SHA256 output length"
         );
         format!("{}.{ANY_NODE}", hex::encode(hash))
     }

@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio::time::sleep;
 
 const MAX_ATTEMPTS: u32 = 4;
-/// Matches the initial SYN retransmission timeout.
+/// Delay between attempts, equal to the kernel's initial SYN retransmission timeout.
 const HEDGE_DELAY: Duration = Duration::from_secs(1);
 
 /// Connects to `address`, failing immediately on `ConnectionRefused`.
@@ -45,8 +45,10 @@ mod tests {
     async fn connects_to_listener_and_fails_on_closed_port() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
             .await
-            .expect("binds");
-        let address = listener.local_addr().expect("address");
+            .expect("listener should bind");
+        let address = listener
+            .local_addr()
+            .expect("listener should have an address");
         assert!(connect_hedged(address).await.is_ok());
         drop(listener);
         assert_eq!(

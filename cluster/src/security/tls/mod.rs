@@ -237,7 +237,8 @@ impl ClusterTls {
 }
 
 impl TlsConfigs {
-    /// Starts with empty session caches, so that no session resumes across a ring change.
+    /// Builds the configurations with empty session caches, so that no TLS session resumes across a
+    /// key ring change.
     fn build(ring: Arc<KeyRing>, node: &NodeId) -> Result<Self, TlsError> {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let authorities = ring
@@ -270,7 +271,8 @@ impl TlsConfigs {
         })
     }
 
-    /// A peer signals that there is no shared key with an `AccessDenied` alert.
+    /// Maps an `AccessDenied` alert, which a peer sends when it shares no key with this node, to
+    /// [`TlsError::NoSharedKey`].
     fn classify_error(&self, error: TlsError) -> TlsError {
         if let TlsError::Handshake(io) = &error
             && let Some(inner) = io.get_ref()

@@ -1,7 +1,7 @@
 //! The Link actor owns one connection and its reader, writer, keepalive and key revocation tasks.
 //!
 //! The actor is never restarted. On any exit the socket closes, all streams fail and
-//! [`super::pool`] is notified. The next open redials.
+//! [`super::pool`] is notified. Opening another stream reconnects.
 
 use std::sync::Arc;
 

@@ -125,7 +125,7 @@ impl ControlClient {
     }
 }
 
-/// Layout: `name length u8 | name | body`.
+/// Encodes a request as `operation name length (1 B) | operation name | body`.
 fn encode_request(op: &str, body: &[u8]) -> Result<Bytes, RpcError> {
     let Ok(length) = u8::try_from(op.len()) else {
         return Err(RpcError::invalid("operation name exceeds 255 bytes"));

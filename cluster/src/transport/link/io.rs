@@ -139,8 +139,8 @@ async fn write_batch(
 /// Pings a quiet link that has streams, fails the link if the peer is unresponsive, and closes it
 /// when idle.
 ///
-/// The dialer closes an idle link first, because its own opens cannot race with its `Goodbye`. The
-/// acceptor waits twice as long.
+/// The side that dialed closes an idle link first, because its own `Open` frames cannot race with
+/// its `Goodbye`. The accepting side waits twice as long.
 async fn keepalive_loop(mux: Arc<Mux>, timeouts: LinkTimeouts) -> LinkExit {
     let idle_timeout = if mux.is_dialer {
         timeouts.idle_timeout

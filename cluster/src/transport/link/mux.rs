@@ -37,7 +37,7 @@ use crate::transport::wire::{
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct LinkExit {
     pub(crate) reason: Arc<str>,
-    /// After a graceful close, pending opens can be retried on another link.
+    /// After a graceful close, streams that were not yet accepted can be retried on another link.
     pub(crate) graceful: bool,
 }
 
@@ -60,7 +60,7 @@ impl LinkExit {
 #[derive(Debug)]
 pub(crate) enum OpenError {
     Stream(StreamError),
-    /// The link closed gracefully before handling the open. Retry on another link.
+    /// The link closed gracefully before the stream was accepted. Retry on another link.
     Closed,
 }
 
@@ -68,7 +68,7 @@ pub(crate) enum OpenError {
 #[derive(derive_more::Debug)]
 #[debug("Mux({} {} #{})", self.peer, self.incarnation, self.id)]
 pub(crate) struct Mux {
-    /// Monotonically increasing within the process.
+    /// Link ID, monotonically increasing within the process.
     pub(crate) id: u64,
     pub(crate) peer: NodeId,
     pub(crate) incarnation: Incarnation,
@@ -288,8 +288,8 @@ impl Mux {
         }
     }
 
-    /// Sends `Goodbye` and stops accepting opens. If streams are active, `Idle` is ignored and
-    /// `Duplicate` is deferred until they finish.
+    /// Sends `Goodbye` and stops accepting new streams. If streams are active, `Idle` is ignored
+    /// and `Duplicate` is deferred until they finish.
     pub(crate) fn close(&self, reason: CloseReason) {
         let mut table = self.table();
         let wait_for_streams = matches!(reason, CloseReason::Idle | CloseReason::Duplicate);
@@ -464,9 +464,9 @@ impl Mux {
         header: OpenHeader,
         body: Bytes,
     ) -> Result<(), ProtocolViolation> {
-        let is_peer_id = stream.is_multiple_of(2) == self.is_dialer && stream != 0;
+        let is_allocated_by_peer = stream.is_multiple_of(2) == self.is_dialer && stream != 0;
         let mut table = self.table();
-        if !is_peer_id || table.streams.contains_key(&stream) {
+        if !is_allocated_by_peer || table.streams.contains_key(&stream) {
             return Err(ProtocolViolation(
                 "open with an invalid or duplicate stream ID",
             ));

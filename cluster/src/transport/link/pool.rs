@@ -52,7 +52,7 @@ pub(crate) enum LinkPoolMsg {
 
 impl ractor::Message for LinkPoolMsg {}
 
-/// Live links by peer. Shared so that opens on an existing link bypass the actor.
+/// Live links by peer. Shared so that opening a stream on an existing link bypasses the pool actor.
 #[derive(Clone, Default)]
 pub(crate) struct LinkRegistry(Arc<RwLock<HashMap<NodeId, Vec<Arc<Mux>>>>>);
 
@@ -331,7 +331,7 @@ impl State {
             // Queue `Goodbye` first, because a terminated link sends nothing. The old incarnation
             // may only be frozen and would otherwise keep waiting for credits.
             stale.close(CloseReason::Leaving);
-            let reason = format!("the node is in incarnation {} now", current.incarnation);
+            let reason = format!("peer restarted as incarnation {}", current.incarnation);
             stale.terminate(&LinkExit::error(reason));
             return;
         }

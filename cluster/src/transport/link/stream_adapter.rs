@@ -112,7 +112,7 @@ impl ReceiverFeedback for LinkStream {
     }
 }
 
-/// Frame limits keep `len` far below `u32::MAX`.
+/// Converts a payload length to semaphore permits. Frame limits keep `len` far below `u32::MAX`.
 fn permits_for(len: usize) -> u32 {
     u32::try_from(len).unwrap_or(u32::MAX)
 }

@@ -16,7 +16,7 @@ use crate::transport::wire::{CloseReason, Frame, StreamId, encode_data_header, e
 
 /// Payloads of at least this size are queued without copying.
 const ZERO_COPY_THRESHOLD: usize = 8 << 10;
-/// Capacity kept for small control frames once opens and accepts are being rejected.
+/// Capacity kept for small control frames once `Open` and `Accept` frames are being rejected.
 const CONTROL_HEADROOM: usize = 1 << 20;
 const MAX_SPARE_BUFFERS: usize = 2;
 
@@ -45,6 +45,7 @@ struct State {
 /// A FIFO of encoded frames.
 #[derive(Default)]
 struct FrameBuffer {
+    /// Completed chunks, which precede `current` and are no longer appended to.
     sealed: VecDeque<Chunk>,
     current: BytesMut,
     /// Write capacity reserved for the payloads in `current`.

@@ -59,7 +59,8 @@ impl CreditGauge {
         }
     }
 
-    /// Saturates at zero because credits can arrive after [`Self::release_all`].
+    /// Subtracts returned credits. Saturates at zero because credits can arrive after
+    /// [`Self::release_all`].
     pub(crate) fn record_credit(&self, amount: usize) {
         if self.gauge.is_none() {
             return;

@@ -61,7 +61,8 @@ struct State {
 
 /// An empty queue with more capacity than this frees its allocation.
 const MAX_IDLE_CAPACITY: usize = 8;
-/// One step per minimum-cost frame in a credit update.
+/// Number of distinct offsets for the first credit update, equal to the number of small frames that
+/// one update covers.
 const STAGGER_STEPS: u32 = limits::STREAM_WINDOW_FRAMES as u32 / 4;
 
 impl ReceiveQueue {
@@ -199,7 +200,7 @@ mod tests {
         assert_eq!(queue.unread_bytes(), 64);
         for n in 1..=16 {
             let Poll::Ready(QueueItem::Frame(_, credit)) = next(&queue) else {
-                panic!("a frame")
+                panic!("expected a data frame")
             };
             assert_eq!(
                 credit,

@@ -150,7 +150,7 @@ impl Drop for StreamTx {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TrySendError {
     /// Credits or transport capacity are exhausted. Contains the unsent frame.
-    #[error("no credit")]
+    #[error("flow-control window or write queue is full")]
     Full(Bytes),
     /// The stream is closed or the frame is too large.
     #[error(transparent)]

@@ -295,8 +295,8 @@ async fn inactivity_and_deadline_end_stream() {
     assert_eq!(client.rx.recv().await, None);
     assert_eq!(tx.cancelled().await, StreamError::Cancelled);
 
-    let short = Context::new(RequestId(1), Duration::from_millis(200));
-    let (mut client, (tx, mut rx)) = fixture.pair(short.clone()).await;
+    let short_deadline_context = Context::new(RequestId(1), Duration::from_millis(200));
+    let (mut client, (tx, mut rx)) = fixture.pair(short_deadline_context.clone()).await;
     assert_eq!(client.rx.recv().await, Some(Err(StreamError::Deadline)));
     assert_eq!(
         rx.recv().await,
@@ -305,7 +305,7 @@ async fn inactivity_and_deadline_end_stream() {
     );
     drop(tx);
 
-    let (_client, (tx, _rx)) = fixture.pair(short).await;
+    let (_client, (tx, _rx)) = fixture.pair(short_deadline_context).await;
     while tx.try_send(frame(0)).is_ok() {}
     assert_eq!(tx.send(frame(0)).await, Err(StreamError::Deadline));
 

@@ -1,5 +1,5 @@
-//! Frame codec. The layout is `length u32 | kind u8 | stream u32 | body`, big-endian, with
-//! MessagePack headers.
+//! Frame codec. The layout is `length (4 B) | kind (1 B) | stream ID (4 B) | body`, big-endian,
+//! with MessagePack headers.
 //!
 //! [`limits::MAX_FRAME_BYTES`] and [`limits::MAX_FRAME_HEADER`] are checked before allocating.
 //! Payloads above [`limits::COPY_THRESHOLD`] are zero-copy slices of the read buffer.
@@ -42,7 +42,7 @@ mod kind {
     pub(super) const GOODBYE: u8 = 12;
 }
 
-/// Kind and stream id.
+/// Size of the frame kind (1 B) and stream ID (4 B).
 const FIXED_HEADER_LEN: usize = 5;
 
 /// Appends a frame to `out`.

@@ -100,7 +100,7 @@ pub enum CloseReason {
     Duplicate,
     /// The node is shutting down.
     Leaving,
-    /// The dialer's own or target incarnation is not current.
+    /// The dialing node's incarnation, or the one that it expected to reach, is not current.
     Stale {
         /// The current incarnation.
         current: Incarnation,

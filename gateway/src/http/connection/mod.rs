@@ -154,8 +154,8 @@ impl Connections {
     /// Shuts all connections down gracefully, and aborts those still open after `timeout`.
     pub(crate) async fn close(mut self, timeout: Duration) {
         self.server.closing.send_replace(true);
-        let all = async { while self.tasks.join_next().await.is_some() {} };
-        if tokio::time::timeout(timeout, all).await.is_err() {
+        let join_all = async { while self.tasks.join_next().await.is_some() {} };
+        if tokio::time::timeout(timeout, join_all).await.is_err() {
             self.tasks.shutdown().await;
         }
     }
@@ -208,26 +208,26 @@ impl Server {
         connection: Arc<Connection>,
         request: Request<Incoming>,
     ) -> io::Result<Response<MonitoredBody>> {
-        let open = connection.open_request();
+        let open_request = connection.open_request();
         let (mut head, body) = request.into_parts();
         let version = head.version;
         let body = RequestBody::new(body, &head.headers);
-        head.extensions.insert(open.clone());
+        head.extensions.insert(open_request.clone());
         let request = Request::from_parts(head, Body::new(body.clone()));
         let Ok(mut response) = self.router.clone().oneshot(request).await;
-        if version == Version::HTTP_2 && !open.reserve_stream() {
+        if version == Version::HTTP_2 && !open_request.reserve_stream() {
             return Err(io::Error::other(
                 "too many pending responses to requests without a permit",
             ));
         }
-        let complete = response.status() != StatusCode::REQUEST_TIMEOUT
+        let body_fully_read = response.status() != StatusCode::REQUEST_TIMEOUT
             && body.discard_rest(&self.limits).await;
-        if !complete && version != Version::HTTP_2 {
+        if !body_fully_read && version != Version::HTTP_2 {
             response
                 .headers_mut()
                 .insert(CONNECTION, HeaderValue::from_static("close"));
         }
-        Ok(response.map(|body| MonitoredBody::new(body, open, version)))
+        Ok(response.map(|body| MonitoredBody::new(body, open_request, version)))
     }
 }
 

@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::Limits;
 
-/// The most that is discarded, as a multiple of the body size limit.
+/// Maximum bytes to discard, as a multiple of the body size limit.
 const DISCARD_FACTOR: usize = 4;
 /// A client that pauses this long gets its response without further delay.
 const DISCARD_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -53,8 +53,8 @@ impl RequestBody {
         Self(Arc::new(Mutex::new(State { body, progress })))
     }
 
-    /// Reads what the handler left. Returns true if the body ended, so that the connection can be
-    /// reused.
+    /// Discards the unread rest of the body. Returns true if the body ended, so that the connection
+    /// can be reused.
     pub(super) async fn discard_rest(mut self, limits: &Limits) -> bool {
         let deadline = Instant::now() + limits.body_timeout;
         let mut discarded = 0;

@@ -27,8 +27,8 @@ const MAX_UNADMITTED_STREAMS: usize = 1024;
 pub(super) struct ConnectionTable {
     capacity: usize,
     headroom: usize,
-    open: AtomicUsize,
-    busy: Arc<Quota>,
+    num_open: AtomicUsize,
+    busy_quota: Arc<Quota>,
     unadmitted_streams: Arc<Semaphore>,
     /// Locked after [`Connection::state`], never before.
     queues: Mutex<EvictionQueues>,
@@ -123,8 +123,8 @@ impl ConnectionTable {
         Arc::new(Self {
             capacity: max_connections + headroom,
             headroom,
-            open: AtomicUsize::new(0),
-            busy: Quota::new(Resource {
+            num_open: AtomicUsize::new(0),
+            busy_quota: Quota::new(Resource {
                 capacity: max_connections,
                 unit: "connections",
                 flag: "max-connections",
@@ -136,7 +136,7 @@ impl ConnectionTable {
 
     /// Adds an unauthenticated connection.
     pub(super) fn register(self: &Arc<Self>) -> Registration {
-        self.open.fetch_add(1, Ordering::Relaxed);
+        self.num_open.fetch_add(1, Ordering::Relaxed);
         let eviction = Arc::new(Notify::new());
         let phase = Phase::Evictable(self.queues.lock().push(None, eviction.clone()));
         let state = ConnectionState {
@@ -153,7 +153,7 @@ impl ConnectionTable {
     }
 
     pub(super) fn is_over_capacity(&self) -> bool {
-        self.open.load(Ordering::Relaxed) > self.capacity
+        self.num_open.load(Ordering::Relaxed) > self.capacity
     }
 
     /// Signals one connection to close. Returns false if none is eligible.
@@ -187,7 +187,7 @@ impl Drop for Registration {
         {
             table.queues.lock().remove(&position);
         }
-        table.open.fetch_sub(1, Ordering::Relaxed);
+        table.num_open.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -215,19 +215,21 @@ impl Connection {
         self.eviction.notified().await;
     }
 
-    /// Resolves once no request has been open for `before_first` on a new connection, or `between`
-    /// on a used one.
-    pub(super) async fn idle_for(&self, before_first: Duration, between: Duration) {
+    /// Resolves once the connection has had no open request for `first_request_timeout` (before its
+    /// first request) or `idle_timeout` (afterwards).
+    pub(super) async fn idle_for(&self, first_request_timeout: Duration, idle_timeout: Duration) {
         loop {
             let remaining = match &*self.state.lock() {
-                state if state.open_requests > 0 => between,
-                state if state.has_served => between.saturating_sub(state.idle_since.elapsed()),
-                state => before_first.saturating_sub(state.idle_since.elapsed()),
+                state if state.open_requests > 0 => idle_timeout,
+                state if state.has_served => {
+                    idle_timeout.saturating_sub(state.idle_since.elapsed())
+                }
+                state => first_request_timeout.saturating_sub(state.idle_since.elapsed()),
             };
             if remaining.is_zero() {
                 return;
             }
-            tokio::time::sleep(remaining.min(between)).await;
+            tokio::time::sleep(remaining.min(idle_timeout)).await;
         }
     }
 }
@@ -239,7 +241,7 @@ impl OpenRequest {
         let mut state = self.connection.state.lock();
         match &mut state.phase {
             Phase::Evictable(position) => {
-                let reservation = table.busy.reserve(tenant, 1)?;
+                let reservation = table.busy_quota.reserve(tenant, 1)?;
                 table.queues.lock().remove(position);
                 state.phase = Phase::Busy {
                     reservation,

@@ -83,7 +83,7 @@ fn token_limit_is_positive_and_max_completion_tokens_takes_precedence() {
         }
         assert_eq!(
             chat(json!({ field: null }))
-                .expect("default")
+                .expect("null should select the default")
                 .params
                 .max_tokens,
             None
@@ -110,7 +110,7 @@ fn stop_strings_are_bounded() {
     );
     assert_eq!(
         chat(json!({"stop": null}))
-            .expect("none")
+            .expect("null should mean no stop strings")
             .params
             .stop_strings
             .len(),
@@ -192,7 +192,7 @@ fn unsupported_fields_are_rejected_by_name() {
     }
     assert_eq!(
         chat(json!({"stream_options": {"include_usage": true}}))
-            .expect_err("no stream")
+            .expect_err("stream_options should require stream")
             .param(),
         Some("stream_options")
     );

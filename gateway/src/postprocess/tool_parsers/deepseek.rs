@@ -28,7 +28,7 @@ enum ParserState {
     BetweenCalls,
     Header,
     Name,
-    /// Before or after the arguments.
+    /// Skipping the optional Markdown code fence before or after the arguments.
     Fence,
     Arguments(JsonValueScanner),
 }

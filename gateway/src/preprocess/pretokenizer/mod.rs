@@ -22,10 +22,10 @@ use tokenizers::{Model as _, ModelWrapper, Tokenizer};
 use super::PromptError;
 use crate::postprocess::token_table::byte_to_char;
 
-/// A full cache is cleared.
+/// Capacity of one word cache. A full cache is cleared.
 const MAX_CACHED_WORDS: usize = 1 << 15;
 const MAX_CACHED_WORD_BYTES: usize = 64;
-/// Further concurrent calls use a temporary cache.
+/// Word caches kept for reuse. Concurrent calls beyond this number use a temporary cache.
 const MAX_POOLED_CACHES: usize = 16;
 
 /// The fast path must encode this text exactly as the `tokenizers` crate does.
@@ -359,7 +359,7 @@ mod tests {
     #[test]
     fn cache_overflow_does_not_change_output() {
         let tokenizer = &families()[0];
-        let encoder = CachedBpeEncoder::new(tokenizer).expect("known");
+        let encoder = CachedBpeEncoder::new(tokenizer).expect("tokenizer should be supported");
         let text: String = (0..MAX_CACHED_WORDS + 10)
             .map(|number| format!(" {number}"))
             .collect();
@@ -378,7 +378,7 @@ mod tests {
         // The regex engine alone fails on this input.
         let families = families();
         for tokenizer in [&families[0], &families[3]] {
-            let encoder = CachedBpeEncoder::new(tokenizer).expect("known");
+            let encoder = CachedBpeEncoder::new(tokenizer).expect("tokenizer should be supported");
             for whitespace in [" ", "\u{a0}"] {
                 let ids = encoder.encode(tokenizer, &(whitespace.repeat(1_100_000) + "x"));
                 assert!(ids.is_ok_and(|ids| ids.len() > 10_000));
@@ -398,7 +398,7 @@ mod tests {
         ) {
             thread_local!(static FAMILIES: Vec<(Tokenizer, CachedBpeEncoder)> = families()
                 .into_iter()
-                .map(|tokenizer| { let encoder = CachedBpeEncoder::new(&tokenizer).expect("known"); (tokenizer, encoder) })
+                .map(|tokenizer| { let encoder = CachedBpeEncoder::new(&tokenizer).expect("tokenizer should be supported"); (tokenizer, encoder) })
                 .collect());
             FAMILIES.with(|families| {
                 for (tokenizer, encoder) in families {

@@ -76,8 +76,8 @@ fn options(dir: &Path, host_blocks: u64, disk_blocks: u64) -> OffloadOptions {
 
 fn open(options: &OffloadOptions) -> OffloadStore {
     OffloadStore::open(options, SPEC)
-        .expect("opens")
-        .expect("there is a tier")
+        .expect("open offload store")
+        .expect("offloading is enabled")
 }
 
 fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
@@ -118,12 +118,12 @@ fn fetch(
         found.extend(
             results
                 .filter(|result| result.fetch_id == FetchId(fetch_id))
-                .map(|a| (a.index, a.block)),
+                .map(|result| (result.index, result.block)),
         );
         found.len() == chain.len()
     });
     (0..chain.len())
-        .map(|index| found.remove(&index).expect("arrived"))
+        .map(|index| found.remove(&index).expect("every block has a result"))
         .collect()
 }
 
@@ -146,7 +146,7 @@ fn host_spills_to_disk_and_both_serve_fetches() {
         (2, 4, 4)
     );
     let hashes = chain(0, 6);
-    assert_eq!(store.plan_fetch(&hashes).map(|worth| worth.blocks), Some(6));
+    assert_eq!(store.plan_fetch(&hashes).map(|plan| plan.blocks), Some(6));
     assert_intact(&fetch(&store, 1, &hashes), 0);
     wait_idle(&store);
     assert!(store.stats().disk.bytes_per_second > 0.0);
@@ -194,7 +194,12 @@ fn disk_tier_persists_and_respects_capacity() {
         (store.stats().disk.blocks, store.stats().disk.evicted),
         (8, 4)
     );
-    assert!(fs::metadata(dir.path().join("blocks")).expect("file").len() <= 8 * SLOT_BYTES);
+    assert!(
+        fs::metadata(dir.path().join("blocks"))
+            .expect("stat block file")
+            .len()
+            <= 8 * SLOT_BYTES
+    );
     assert_intact(&fetch(&store, 2, &chain(100, 6)), 100);
     drop(store);
     let store = open(&options(dir.path(), 0, 2));
@@ -203,7 +208,12 @@ fn disk_tier_persists_and_respects_capacity() {
         2,
         "a shrunken tier keeps the slots still in range"
     );
-    assert!(fs::metadata(dir.path().join("blocks")).expect("file").len() <= 2 * SLOT_BYTES);
+    assert!(
+        fs::metadata(dir.path().join("blocks"))
+            .expect("stat block file")
+            .len()
+            <= 2 * SLOT_BYTES
+    );
     store.clear();
     drop(store);
     assert_eq!(
@@ -246,8 +256,8 @@ fn open_checks_lock_capacity_and_spec() {
         ..SPEC
     };
     let store = OffloadStore::open(&settings, other)
-        .expect("opens")
-        .expect("there");
+        .expect("open offload store")
+        .expect("offloading is enabled");
     assert_eq!(
         store.stats().disk.blocks,
         0,
@@ -255,7 +265,7 @@ fn open_checks_lock_capacity_and_spec() {
     );
     assert!(
         OffloadStore::open(&OffloadOptions::default(), SPEC)
-            .expect("nothing to open")
+            .expect("open with offloading disabled")
             .is_none()
     );
 }
@@ -286,12 +296,12 @@ fn torn_index_and_corrupt_blocks_are_misses() {
     let index = dir.path().join("index");
     let blocks = dir.path().join("blocks");
     // Tear the last index record, which belongs to block 0.
-    let bytes = fs::read(&index).expect("index");
-    fs::write(&index, &bytes[..bytes.len() - 10]).expect("torn");
+    let bytes = fs::read(&index).expect("index file exists");
+    fs::write(&index, &bytes[..bytes.len() - 10]).expect("write truncated index");
     // Flip a bit in the second slot, which stores block 2.
-    let mut content = fs::read(&blocks).expect("blocks");
+    let mut content = fs::read(&blocks).expect("read block file");
     content[SLOT_BYTES as usize + 300] ^= 1;
-    fs::write(&blocks, &content).expect("changed");
+    fs::write(&blocks, &content).expect("write corrupted block file");
     let store = open(&settings);
     assert_eq!(store.stats().disk.blocks, 3);
     let found = fetch(&store, 1, &chain(0, 4));
@@ -304,7 +314,7 @@ fn torn_index_and_corrupt_blocks_are_misses() {
     assert_eq!(store.stats().disk.blocks, 2, "the corrupt block is removed");
     drop(store);
     // Truncate the block file in the middle of a slot.
-    fs::write(&blocks, &content[..SLOT_BYTES as usize / 2]).expect("truncated");
+    fs::write(&blocks, &content[..SLOT_BYTES as usize / 2]).expect("write truncated block file");
     let store = open(&settings);
     assert!(fetch(&store, 1, &chain(0, 4)).iter().all(Option::is_none));
     assert_eq!(
@@ -434,7 +444,7 @@ fn full_disk_drops_blocks_and_backs_off() {
     wait_until("the write failed", || store.stats().disk.write_errors == 1);
     assert!(
         !store.should_offload(block(50, 0).hash),
-        "no write is tried for a while"
+        "writes are paused after a write error"
     );
     wait_idle(&store);
     assert_eq!(
@@ -456,6 +466,8 @@ fn hung_disk_does_not_block_callers() {
     assert!(store.plan_fetch(&hashes).is_some());
     store.fetch(FetchId(1), &hashes);
     wait_until("readers hang", || store.stats().pending_reads == 8);
+    // Queued reads also count as pending. The wait estimate grows only once a read is in flight.
+    wait_until("a read is in flight", || store.stats().disk_wait_ms > 100.0);
     assert!(store.poll_results(Duration::from_millis(1)).is_empty());
     // A timeout cancels the queued reads. Only those in flight remain.
     store.finish_fetch(FetchId(1), true, &[]);
@@ -506,7 +518,10 @@ fn index_log_is_compacted() {
         wait_idle(&store);
     }
     store.close(TIMEOUT);
-    let records = fs::metadata(dir.path().join("index")).expect("index").len() / 64;
+    let records = fs::metadata(dir.path().join("index"))
+        .expect("index file exists")
+        .len()
+        / 64;
     assert!(records < 4_200, "{records} records for 2 blocks");
     assert_eq!(open(&settings).stats().disk.blocks, 2);
 }

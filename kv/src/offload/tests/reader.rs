@@ -34,7 +34,7 @@ fn stream_reads_both_tiers_concurrently_with_engine_fetch() {
     // Engine fetch 1 must not collide with stream 1.
     let reader_thread = std::thread::spawn(move || (read_to_end(&mut stream, 0), stream));
     assert_intact(&fetch(&store, 1, &chain(0, 40)), 0);
-    let (source_tiers, stream) = reader_thread.join().expect("read");
+    let (source_tiers, stream) = reader_thread.join().expect("reader thread panicked");
     assert_eq!((source_tiers.len(), stream.num_blocks()), (40, 40));
     let host = source_tiers
         .iter()
@@ -106,7 +106,7 @@ fn stream_ends_at_unreadable_or_corrupt_block() {
         store
             .reader()
             .read(&chain(0, 12), READ_TIMEOUT)
-            .expect("listed")
+            .expect("corrupt blocks are still indexed")
             .next_block()
             .is_none()
     );

@@ -9,13 +9,13 @@ fn assert_matches_reference(len: usize, from: usize, to: usize) {
     let mut bytes: Vec<u8> = (0..from.max(to) + len + 64)
         .map(|offset| (offset * offset + offset / 7) as u8)
         .collect();
-    let skew = bytes.as_ptr().align_offset(32);
+    let align_offset = bytes.as_ptr().align_offset(32);
     let mut expected = bytes.clone();
-    expected.copy_within(from..from + len, to + skew);
+    expected.copy_within(from..from + len, to + align_offset);
     for checksum in [false, true] {
         let mut copied = bytes.clone();
         let expected_checksum = page_checksum(&bytes[from..from + len]);
-        let source = if from.abs_diff(to + skew) >= len {
+        let source = if from.abs_diff(to + align_offset) >= len {
             copied.as_ptr().wrapping_add(from)
         } else {
             bytes.as_ptr().wrapping_add(from)
@@ -24,7 +24,7 @@ fn assert_matches_reference(len: usize, from: usize, to: usize) {
         let actual = unsafe {
             copy_page(
                 source,
-                copied.as_mut_ptr().wrapping_add(to + skew),
+                copied.as_mut_ptr().wrapping_add(to + align_offset),
                 len,
                 checksum,
             )
@@ -42,7 +42,7 @@ fn assert_matches_reference(len: usize, from: usize, to: usize) {
     unsafe {
         copy_page(
             bytes.as_ptr().wrapping_add(from),
-            bytes.as_mut_ptr().wrapping_add(to + skew),
+            bytes.as_mut_ptr().wrapping_add(to + align_offset),
             len,
             true,
         )

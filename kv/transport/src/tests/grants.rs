@@ -32,7 +32,7 @@ proptest! {
         let expires = now + Duration::from_secs(1);
         let direction = Direction::Pull;
         let region = RegionId(0);
-        grants.issue(Grant { token: token(1), direction, region, ranges: granted_ranges, expires }).expect("issued");
+        grants.issue(Grant { token: token(1), direction, region, ranges: granted_ranges, expires }).expect("issue grant");
         let is_granted = |offset: u64| ranges.iter().any(|(start, len)| (*start..start + len).contains(&offset));
         let expected = page.1 > 0 && (page.0..page.0 + u64::from(page.1)).all(is_granted);
         prop_assert_eq!(grants.authorize(pull_access(), [page], now).is_ok(), expected);
@@ -80,7 +80,7 @@ fn grant_expires_renews_and_is_removed_after_last_use() {
     );
     let guard = grants
         .authorize(pull_access(), [(0, 100)], now)
-        .expect("granted");
+        .expect("access is authorized");
     assert_eq!(guard.check_valid(now), Ok(()));
     assert_eq!(guard.check_valid(expiry), Err(PeerRejection::Expired));
     assert!(grants.renew(token(1), expiry + Duration::from_millis(10), now));
@@ -92,7 +92,7 @@ fn grant_expires_renews_and_is_removed_after_last_use() {
     assert_eq!(
         grants.remove_expired(expiry + Duration::from_secs(1)),
         vec![],
-        "in use"
+        "an expired grant is kept while in use"
     );
     assert_eq!(grants.revoke(token(1)), 1);
     assert_eq!(guard.check_valid(now), Err(PeerRejection::UnknownGrant));

@@ -87,8 +87,8 @@ impl Fixture {
         let peer = Peer::start(case);
         let session = fabric
             .connect(&peer.descriptor, case.kind)
-            .expect("a session");
-        let local = Region::shared("local", SPARSE_BYTES).expect("memory");
+            .expect("connect to peer");
+        let local = Region::shared("local", SPARSE_BYTES).expect("allocate region");
         Self {
             case,
             fabric,
@@ -398,7 +398,7 @@ fn check_peer_crash(case: TransportCase, direction: Direction) {
     fixture.session = fixture
         .fabric
         .connect(&fixture.peer.descriptor, case.kind)
-        .expect("a session");
+        .expect("connect to peer");
     fixture
         .peer
         .grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
@@ -653,11 +653,11 @@ fn ucx_over_tcp_round_trips() {
 fn in_process_pair() -> (Fabric, Fabric, Region, RegionDescriptor) {
     let client = fabric(31);
     let server = fabric(32);
-    let remote = Region::private(REGION_BYTES).expect("memory");
+    let remote = Region::private(REGION_BYTES).expect("allocate region");
     remote
         .write(0, &pattern(7, REGION_BYTES))
         .expect("in bounds");
-    let id = server.register(&remote).expect("registered");
+    let id = server.register(&remote).expect("register memory");
     let expires = Instant::now() + Duration::from_millis(LONG_LEASE_MS);
     for (direction, number) in [(Direction::Pull, 1), (Direction::Push, 2)] {
         let ranges = std::iter::once(0..REGION_BYTES as u64).collect();
@@ -670,18 +670,20 @@ fn in_process_pair() -> (Fabric, Fabric, Region, RegionDescriptor) {
                 ranges,
                 expires,
             })
-            .expect("issued");
+            .expect("issue grant");
     }
-    let descriptor = server.describe(id, 9).expect("described");
+    let descriptor = server.describe(id, 9).expect("build region descriptor");
     (client, server, remote, descriptor)
 }
 
 #[test]
 fn mem_round_trips_and_detects_peer_shutdown() {
     let (client, server, remote, descriptor) = in_process_pair();
-    let session = client.connect_fastest(&descriptor).expect("a session");
+    let session = client
+        .connect_fastest(&descriptor)
+        .expect("connect to peer");
     assert_eq!(session.kind(), TransportKind::Mem);
-    let local = Region::shared("local", SPARSE_BYTES).expect("memory");
+    let local = Region::shared("local", SPARSE_BYTES).expect("allocate region");
     let pages = scattered_pages(NUM_PAGES);
     let expected = Checksums::Pages(page_checksums(&pattern(7, REGION_BYTES), &pages, |page| {
         page.remote
@@ -782,9 +784,9 @@ fn shm_is_offered_only_for_shared_regions() {
     let (_client, server, _, descriptor) = in_process_pair();
     assert_eq!(descriptor.address(TransportKind::Shm), None);
     let shared = server
-        .register(&Region::shared("s", 4096).expect("memory"))
-        .expect("registered");
-    let shared = server.describe(shared, 0).expect("described");
+        .register(&Region::shared("s", 4096).expect("allocate region"))
+        .expect("register memory");
+    let shared = server.describe(shared, 0).expect("build region descriptor");
     assert!(shared.address(TransportKind::Shm).is_some());
     let text = serde_json::to_string(&shared).expect("json");
     assert_eq!(
@@ -805,7 +807,9 @@ fn selects_shm_locally_and_tcp_across_machines() {
         ucx_transports: None,
         one_sided: false,
     });
-    let local_session = fabric.connect_fastest(&peer.descriptor).expect("a session");
+    let local_session = fabric
+        .connect_fastest(&peer.descriptor)
+        .expect("connect to peer");
     assert_eq!(local_session.kind(), TransportKind::Shm);
     assert!(
         local_session.bandwidth().is_some(),
@@ -828,7 +832,7 @@ fn selects_shm_locally_and_tcp_across_machines() {
     assert_eq!(
         fabric
             .connect_fastest(&remote_peer)
-            .expect("a session")
+            .expect("connect to peer")
             .kind(),
         TransportKind::Tcp
     );
@@ -836,7 +840,9 @@ fn selects_shm_locally_and_tcp_across_machines() {
         version: PROTOCOL_VERSION + 1,
         ..peer.descriptor.clone()
     };
-    let rejected = fabric.connect_fastest(&other).expect_err("another version");
+    let rejected = fabric
+        .connect_fastest(&other)
+        .expect_err("protocol versions differ");
     assert_eq!(
         rejected,
         TransferError::Rejected(PeerRejection::VersionMismatch)
@@ -850,8 +856,8 @@ fn reports_partial_progress_and_rejects_when_queue_is_full() {
     let (client, _server, _, descriptor) = in_process_pair();
     let session = client
         .connect(&descriptor, TransportKind::Mem)
-        .expect("a session");
-    let local = Region::shared("local", SPARSE_BYTES).expect("memory");
+        .expect("connect to peer");
+    let local = Region::shared("local", SPARSE_BYTES).expect("allocate region");
     let transfer = session.submit(long_batch(&local, &descriptor, Direction::Pull, token(1)));
     struct Unpark(std::thread::Thread);
     impl task::Wake for Unpark {

@@ -109,19 +109,23 @@ fn fabric_from_env(id: u128) -> Fabric {
 #[ignore = "child process entry point"]
 fn peer_process() {
     let fabric = fabric_from_env(2);
-    let region = Region::shared("peer", SPARSE_BYTES).expect("memory");
+    let region = Region::shared("peer", SPARSE_BYTES).expect("allocate region");
     region
         .write(0, &pattern(7, REGION_BYTES))
         .expect("in bounds");
-    let id = fabric.register(&region).expect("registered");
-    let descriptor = fabric.describe(id, 0).expect("described");
+    let id = fabric.register(&region).expect("register memory");
+    let descriptor = fabric.describe(id, 0).expect("build region descriptor");
     println!(
         "\nPEER {}",
         serde_json::to_string(&descriptor).expect("json")
     );
     for line in std::io::stdin().lines().map_while(Result::ok) {
         let args: Vec<&str> = line.split(' ').collect();
-        let number = |index: usize| args[index].parse::<u64>().expect("a number");
+        let number = |index: usize| {
+            args[index]
+                .parse::<u64>()
+                .expect("numeric command argument")
+        };
         match args[0] {
             "pull" | "push" => {
                 let direction = if args[0] == "pull" {
@@ -159,13 +163,17 @@ const PRODUCER_ENV: &str = "STARLING_TEST_PRODUCER";
 #[test]
 #[ignore = "child process entry point"]
 fn consumer_process() {
-    let descriptor = std::env::var_os(PRODUCER_ENV).expect("a descriptor");
+    let descriptor = std::env::var_os(PRODUCER_ENV).expect("read region descriptor");
     let descriptor: RegionDescriptor =
-        serde_json::from_str(descriptor.to_str().expect("text")).expect("json");
+        serde_json::from_str(descriptor.to_str().expect("descriptor is UTF-8")).expect("json");
     let fabric = fabric_from_env(3);
-    let kind = descriptor.offers.last().expect("an offer").kind;
-    let session = fabric.connect(&descriptor, kind).expect("a session");
-    let local = Region::shared("local", SPARSE_BYTES).expect("memory");
+    let kind = descriptor
+        .offers
+        .last()
+        .expect("descriptor offers a transport")
+        .kind;
+    let session = fabric.connect(&descriptor, kind).expect("connect to peer");
+    let local = Region::shared("local", SPARSE_BYTES).expect("allocate region");
     let transfer = session.submit(super::long_batch(
         &local,
         &descriptor,
@@ -208,7 +216,7 @@ pub(super) fn kill_consumer_mid_transfer(case: TransportCase, producer: &RegionD
 
 /// Builds a command that runs `test` in a copy of this test binary.
 fn child_command(test: &str, case: TransportCase) -> Command {
-    let mut command = Command::new(std::env::current_exe().expect("own path"));
+    let mut command = Command::new(std::env::current_exe().expect("locate test binary"));
     command.args([
         "--exact",
         &format!("tests::peer_process::{test}"),
@@ -242,7 +250,8 @@ impl Peer {
         let mut child = command.spawn().expect("the peer starts");
         let stdin = child.stdin.take().expect("piped");
         let mut stdout = BufReader::new(child.stdout.take().expect("piped"));
-        let descriptor = serde_json::from_str(&read_response(&mut stdout)).expect("a descriptor");
+        let descriptor =
+            serde_json::from_str(&read_response(&mut stdout)).expect("read region descriptor");
         Self {
             child,
             stdin,
@@ -310,7 +319,7 @@ fn read_response(reader: &mut impl BufRead) -> String {
     loop {
         line.clear();
         assert!(
-            reader.read_line(&mut line).expect("readable") > 0,
+            reader.read_line(&mut line).expect("read peer stdout") > 0,
             "peer exited unexpectedly"
         );
         if let Some((_, response)) = line.trim_end().split_once("PEER ") {

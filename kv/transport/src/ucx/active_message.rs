@@ -19,8 +19,8 @@ use crate::error::{PeerRejection, TransferError};
 use crate::page_io::PageList;
 use crate::region::{Region, RegionGuard};
 
-/// A message and its header fit one shared-memory segment ([`super::SHM_SEGMENT_BYTES`]), which
-/// avoids a reassembly copy.
+/// Maximum payload per message. With its header it fits one shared-memory segment
+/// ([`super::SHM_SEGMENT_BYTES`]), which avoids a reassembly copy.
 pub(super) const MAX_MESSAGE_BYTES: u32 = 16 << 10;
 
 /// Static one-byte headers. Sequence numbers wrap at 256, four times the in-flight limit.

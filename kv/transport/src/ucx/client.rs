@@ -22,17 +22,16 @@ use super::{MAX_INFLIGHT_OPS, UcxBackend, classify_error, local_error};
 use crate::batch::{Batch, Checksums, Direction, RegionId, Segment};
 use crate::error::{PeerRejection, TransferError};
 use crate::grant::GrantToken;
-use crate::host::PROBE_REGION;
 use crate::page_io::PageReceiver;
 use crate::poll::{is_closed, is_readable, receive, send};
-use crate::protocol;
 use crate::protocol::{MAX_ADDRESS_BYTES, Op};
 use crate::region::RegionGuard;
+use crate::server_state::PROBE_REGION;
 use crate::session::TransportClient;
 use crate::shm::OneSidedTransfer;
-use crate::sockets;
 use crate::tcp::read_response;
 use crate::transfer::TransferProgress;
+use crate::{protocol, sockets};
 
 /// Operations or worker polls between deadline, cancellation, lease and peer checks.
 pub(super) const CHECK_INTERVAL_STEPS: usize = 32;
@@ -103,7 +102,8 @@ impl UcxClient {
         })?;
         let mut keys = HashMap::new();
         for (id, _, window) in windows {
-            // SAFETY: the key comes from that descriptor.
+            // SAFETY: the key comes from the peer's descriptor, received over the authenticated
+            // link.
             let key = unsafe { endpoint.unpack_rkey(&window.key) };
             keys.insert(*id, key.map_err(local_error)?);
         }

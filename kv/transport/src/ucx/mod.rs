@@ -35,16 +35,17 @@ use crate::Transport;
 use crate::batch::RegionId;
 use crate::descriptor::{RegionDescriptor, TransportKind};
 use crate::error::TransferError;
-use crate::host::{Host, PROBE_BYTES, PROBE_REGION};
 use crate::region::Region;
 use crate::server_backend::ServerBackend;
+use crate::server_state::{Host, PROBE_BYTES, PROBE_REGION};
 use crate::session::Session;
 
-/// Excludes TCP, and cross-memory attach, which is slower than UCX's shared memory.
+/// Default `UCX_TLS` value. Excludes TCP (see the module docs) and cross-memory attach, which is
+/// slower than UCX's shared memory.
 const DEFAULT_TRANSPORTS: &str = "^tcp,cma";
 
-/// Fits [`active_message::MAX_MESSAGE_BYTES`] plus UCX headers. The 8 KiB default would split a 16
-/// KiB page in three.
+/// UCX shared-memory segment size, which fits [`active_message::MAX_MESSAGE_BYTES`] plus UCX
+/// headers. The 8 KiB default would split a 16 KiB page in three.
 const SHM_SEGMENT_BYTES: &str = "16640";
 
 const MAX_INFLIGHT_OPS: usize = 64;

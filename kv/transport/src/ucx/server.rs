@@ -13,10 +13,10 @@ use super::active_message::{MessageReceiver, send_pages};
 use super::progress::{PollOutcome, WorkerPoller};
 use super::{UcxBackend, classify_error, local_error};
 use crate::error::{PeerRejection, TransferError};
-use crate::host::ServerWaitContext;
 use crate::poll::{WaitContext, is_readable};
 use crate::region::RegionGuard;
 use crate::server_backend::{MessageTransfer, PeerWorker, ServerBackend};
+use crate::server_state::ServerWaitContext;
 
 /// Worker polls between checks of the control connection.
 const CHECK_INTERVAL_STEPS: usize = 16;

@@ -4,7 +4,7 @@ use super::{Measurement, ScenarioOptions, ScenarioOutcome, traffic_target};
 use crate::{SECOND, seconds};
 
 /// The target allows one false positive per this many node-hours.
-const NODE_HOURS: f64 = 1_000.0;
+const NODE_HOURS_PER_FALSE_POSITIVE: f64 = 1_000.0;
 
 pub(super) fn steady(options: &ScenarioOptions) -> ScenarioOutcome {
     let mut world = options.converged_world();
@@ -27,12 +27,12 @@ pub(super) fn steady(options: &ScenarioOptions) -> ScenarioOutcome {
     let node_hours = options.nodes as f64 * options.minutes as f64 / 60.0;
     options.converge(&mut world, "the end");
     // Always allow one false positive, since a single event in a short run is not significant.
-    let target = (node_hours / NODE_HOURS).max(1.0);
+    let target = (node_hours / NODE_HOURS_PER_FALSE_POSITIVE).max(1.0);
     let measurements = vec![
         Measurement::at_most("false positives", false_positives, "", target.floor()),
         Measurement::informational(
             "false positives per 1,000 node-hours",
-            false_positives * NODE_HOURS / node_hours,
+            false_positives * NODE_HOURS_PER_FALSE_POSITIVE / node_hours,
             "",
         ),
         Measurement::informational(

@@ -1,4 +1,6 @@
 //! Node lifecycle, fault injection and traffic measurement for scenarios.
+//!
+//! A `slot` is the index of a simulated process, and a `name` is the index of a node name.
 
 use rand::RngExt;
 use starling_cluster::membership::{Identity, NameConflict, SwimDriver};
@@ -6,7 +8,7 @@ use starling_ids::{Incarnation, NodeId};
 
 use super::node::Node;
 use super::{World, address};
-use crate::views::SimIncarnation;
+use crate::convergence::SimIncarnation;
 use crate::{Micros, SECOND};
 
 const NUM_SEEDS: usize = 3;
@@ -227,7 +229,7 @@ impl World {
             sent: self
                 .nodes
                 .iter()
-                .map(|node| (node.traffic.sent, node.traffic.tcp))
+                .map(|node| (node.traffic.udp_bytes, node.traffic.tcp_bytes))
                 .collect(),
         }
     }
@@ -240,10 +242,10 @@ impl World {
             let traffic = &self.nodes[slot].traffic;
             let (sent, tcp) = snapshot.sent.get(slot).copied().unwrap_or_default();
             // A restart resets the counters.
-            let udp = traffic.sent.saturating_sub(sent) as f64 / time;
+            let udp = traffic.udp_bytes.saturating_sub(sent) as f64 / time;
             rates.udp += udp;
             rates.max_udp = rates.max_udp.max(udp);
-            rates.tcp += traffic.tcp.saturating_sub(tcp) as f64 / time;
+            rates.tcp += traffic.tcp_bytes.saturating_sub(tcp) as f64 / time;
             rates.peak = rates.peak.max(traffic.peak as f64);
         }
         let live = self.live().count().max(1) as f64;

@@ -18,10 +18,10 @@ const REQUEST_TIMEOUT: Micros = 2 * SECOND;
 
 /// Directory state of one node.
 pub(crate) struct Directory {
-    engine: DirectoryStateMachine,
+    machine: DirectoryStateMachine,
     local_record: LocalRecord,
     tick_at: Option<Micros>,
-    pub(crate) published: u64,
+    pub(crate) snapshots_published: u64,
 }
 
 impl World {
@@ -39,16 +39,16 @@ impl World {
         init(&mut record);
         let local_record = LocalRecord::new(record);
         let seed = self.random_index(usize::MAX) as u64;
-        let engine = DirectoryStateMachine::new(
+        let machine = DirectoryStateMachine::new(
             local_record.get(),
             seed,
             self.nodes[slot].local_time(self.now),
         );
         self.nodes[slot].directory = Some(Box::new(Directory {
-            engine,
+            machine,
             local_record,
             tick_at: None,
-            published: 0,
+            snapshots_published: 0,
         }));
         self.sync_directory_members(slot);
     }
@@ -65,8 +65,8 @@ impl World {
         }
         let (record, delta) = local_record.get_with_delta();
         let version = record.version;
-        self.with_directory(slot, |engine, now| {
-            engine.set_local_record(record, delta, now)
+        self.with_directory(slot, |machine, now| {
+            machine.set_local_record(record, delta, now)
         });
         version
     }
@@ -74,13 +74,13 @@ impl World {
     /// Number of live nodes that hold the complete record of `name` at `version` or later.
     pub fn replica_count(&self, name: usize, version: u64) -> usize {
         let node = &self.names[name];
-        let holds = |slot: usize| {
+        let has_replica = |slot: usize| {
             let directory = self.nodes[slot].directory.as_ref();
-            let record = directory.and_then(|directory| directory.engine.store().record(node));
+            let record = directory.and_then(|directory| directory.machine.store().record(node));
             record.is_some_and(|record| record.version >= version && !record.partial)
         };
         self.live()
-            .filter(|slot| self.nodes[*slot].name == name || holds(*slot))
+            .filter(|slot| self.nodes[*slot].name == name || has_replica(*slot))
             .count()
     }
 
@@ -89,16 +89,19 @@ impl World {
         let mut directories = self
             .live()
             .filter_map(|slot| self.nodes[slot].directory.as_ref());
-        let Some(first) = directories.next().map(|directory| directory.engine.store()) else {
+        let Some(first) = directories
+            .next()
+            .map(|directory| directory.machine.store())
+        else {
             return true;
         };
         let num_live = self.live().count();
-        let same = |directory: &Directory| {
-            directory.engine.store().digest().root() == first.digest().root()
+        let has_same_digest = |directory: &Directory| {
+            directory.machine.store().digest().root() == first.digest().root()
         };
         first.digest().len() == num_live
             && first.outdated().is_empty()
-            && directories.all(|directory| same(directory))
+            && directories.all(|directory| has_same_digest(directory))
     }
 
     pub(super) fn sync_directory_members(&mut self, slot: usize) {
@@ -107,11 +110,11 @@ impl World {
             return;
         };
         let members = driver.members();
-        self.with_directory(slot, |engine, now| engine.set_members(&members, now));
+        self.with_directory(slot, |machine, now| machine.set_members(&members, now));
     }
 
     pub(super) fn on_record_broadcast(&mut self, slot: usize, broadcast: &RecordBroadcast) {
-        self.with_directory(slot, |engine, now| engine.on_broadcast(broadcast, now));
+        self.with_directory(slot, |machine, now| machine.on_broadcast(broadcast, now));
     }
 
     pub(super) fn tick_directory(&mut self, slot: usize) {
@@ -122,7 +125,7 @@ impl World {
             return;
         }
         directory.tick_at = None;
-        self.with_directory(slot, |engine, now| engine.tick(now));
+        self.with_directory(slot, |machine, now| machine.tick(now));
     }
 
     pub(super) fn serve_directory_request(
@@ -132,8 +135,8 @@ impl World {
         request: &DirectoryRequest,
     ) -> Option<DirectoryResponse> {
         let mut response = None;
-        self.with_directory(slot, |engine, now| {
-            response = Some(engine.handle_request(from, request, now))
+        self.with_directory(slot, |machine, now| {
+            response = Some(machine.handle_request(from, request, now))
         });
         response
     }
@@ -144,8 +147,8 @@ impl World {
         request_id: u64,
         response: Option<DirectoryResponse>,
     ) {
-        self.with_directory(slot, |engine, now| {
-            engine.on_response(request_id, response, now)
+        self.with_directory(slot, |machine, now| {
+            machine.on_response(request_id, response, now)
         });
     }
 
@@ -162,16 +165,16 @@ impl World {
             node.directory = Some(directory);
             return;
         }
-        action(&mut directory.engine, node.local_time(self.now));
-        let effects = directory.engine.take_effects();
+        action(&mut directory.machine, node.local_time(self.now));
+        let effects = directory.machine.take_effects();
         let at = node
-            .wake_time(directory.engine.next_tick(), self.now)
+            .wake_time(directory.machine.next_tick(), self.now)
             .max(self.now + 1);
         if directory.tick_at.is_none_or(|queued| at < queued) {
             directory.tick_at = Some(at);
             self.queue.push(at, Event::DirectoryTick(slot));
         }
-        directory.published += effects
+        directory.snapshots_published += effects
             .iter()
             .filter(|effect| matches!(effect, DirectoryEffect::Publish(_)))
             .count() as u64;
@@ -202,11 +205,11 @@ impl World {
         to: &NodeId,
         request: DirectoryRequest,
     ) {
-        let core = self.nodes[slot]
+        let store = self.nodes[slot]
             .directory
             .as_ref()
-            .map(|directory| directory.engine.store());
-        let member = core.and_then(|core| core.member(to)).cloned();
+            .map(|directory| directory.machine.store());
+        let member = store.and_then(|store| store.member(to)).cloned();
         let Some(member) = member else {
             self.on_directory_response(slot, request_id, None);
             return;

@@ -1,9 +1,9 @@
-//! Mirrors the drivers' member changes into the view tracker and checks invariants on them.
+//! Mirrors the SWIM drivers' member changes into the view tracker and checks invariants on them.
 
 use starling_ids::{Incarnation, NodeId};
 
 use super::World;
-use crate::views::{SimIncarnation, ViewChange};
+use crate::convergence::{SimIncarnation, ViewChange};
 
 impl World {
     /// Parses `k` from the node name `nk`.
@@ -32,13 +32,13 @@ impl World {
                 continue;
             };
             let members = driver.members();
-            let same = |name: usize| {
+            let incarnation_matches = |name: usize| {
                 members.get(&self.names[name]).is_some_and(|member| {
                     member.incarnation.0 == u64::from(self.views.listed_incarnation(slot, name))
                 })
             };
             if members.len() != self.views.num_listed(slot)
-                || !self.views.names_listed(slot).all(same)
+                || !self.views.names_listed(slot).all(incarnation_matches)
             {
                 self.invariants.record_violation(self.now, || {
                     format!("member list of node {slot} differs from its reported changes")

@@ -1,7 +1,8 @@
-//! Simulation event loop: fires timers, delivers packets and applies driver effects.
+//! Simulation event loop: fires timers, delivers packets and applies SWIM driver effects.
 //!
-//! As on the real gossip thread, a driver is ticked after every input. By default node `k` is named
-//! `nk`, runs in slot `k` and listens at address `k`.
+//! As on the real gossip thread, a driver is ticked after every input. A `slot` is the index of a
+//! simulated process. By default node `k` is named `n{k}`, runs in slot `k` and listens at address
+//! index `k`.
 
 mod actions;
 mod directory;
@@ -21,8 +22,8 @@ use starling_cluster::security::{MAX_DATAGRAM_BYTES, SEAL_OVERHEAD};
 use starling_ids::NodeId;
 pub(super) use tcp::TcpEvent;
 
-use super::views::SimIncarnation;
 use super::{Invariants, LatencyModel, MS, Micros, Network, ViewTracker, seconds};
+use crate::convergence::SimIncarnation;
 use crate::event_queue::EventQueue;
 
 /// Interval between invariant checks.
@@ -299,11 +300,11 @@ impl World {
         };
         let mut at = node.wake_time(driver.next_tick(), self.now);
         if at > self.now {
-            node.overdue = 0;
+            node.overdue_ticks = 0;
         } else {
             at = node.next_run_time(self.now + 1);
-            node.overdue += 1;
-            if node.overdue == MAX_OVERDUE_TICKS {
+            node.overdue_ticks += 1;
+            if node.overdue_ticks == MAX_OVERDUE_TICKS {
                 self.invariants.record_violation(self.now, || {
                     format!("node {slot} has overdue timers after every tick")
                 });

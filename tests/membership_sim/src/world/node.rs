@@ -1,4 +1,4 @@
-//! A simulated process: its driver, local clock, socket buffer and traffic counters.
+//! A simulated process: its SWIM driver, local clock, socket buffer and traffic counters.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use starling_cluster::membership::{NameConflict, SwimDriver};
 
 use super::{Directory, TcpEvent};
-use crate::views::SimIncarnation;
+use crate::convergence::SimIncarnation;
 use crate::{Micros, SECOND};
 
 /// Packets that the kernel buffers for a frozen process.
@@ -34,7 +34,7 @@ pub(crate) struct Node {
     /// Time of the current tick. Other queued ticks are stale.
     pub(crate) tick_at: Option<Micros>,
     /// Consecutive ticks that left work due.
-    pub(crate) overdue: u32,
+    pub(crate) overdue_ticks: u32,
     /// Whether the node counts in false positive accounting.
     pub(crate) healthy: bool,
     pub(crate) name_conflict: Option<NameConflict>,
@@ -58,7 +58,7 @@ impl Node {
             clock_offset: 0,
             run_interval: 0,
             tick_at: None,
-            overdue: 0,
+            overdue_ticks: 0,
             healthy: true,
             name_conflict: None,
             record_versions: BTreeMap::new(),
@@ -99,9 +99,9 @@ impl Node {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct TrafficStats {
     /// UDP bytes sent, including encryption overhead.
-    pub(crate) sent: u64,
+    pub(crate) udp_bytes: u64,
     /// Bytes sent in TCP exchanges.
-    pub(crate) tcp: u64,
+    pub(crate) tcp_bytes: u64,
     pub(crate) packets: u64,
     /// The one-second window that the following counters cover.
     second: u64,
@@ -122,7 +122,7 @@ impl TrafficStats {
     /// Counts a sent datagram. Returns `false` if the amplification limit is exceeded.
     pub(crate) fn record_send(&mut self, bytes: usize, now: Micros) -> bool {
         self.advance_window(now);
-        self.sent += bytes as u64;
+        self.udp_bytes += bytes as u64;
         self.packets += 1;
         self.window_packets += 1;
         self.window_bytes += bytes as u64;

@@ -13,7 +13,7 @@ use starling_cluster::membership::{
 
 use super::directory::directory_failure;
 use super::{Event, World, address_index};
-use crate::views::SimIncarnation;
+use crate::convergence::SimIncarnation;
 use crate::{Micros, SECOND};
 
 /// Timeout for all rounds of one sync.
@@ -199,9 +199,9 @@ impl World {
             TcpRequest::Probe(TcpProbeKind::Connect) => TcpResponse::Inconclusive,
             TcpRequest::Probe(TcpProbeKind::Ping) => {
                 let node = &self.nodes[slot];
-                let same = self.name_index(&connection.peer.node) == Some(node.name)
+                let is_expected_peer = self.name_index(&connection.peer.node) == Some(node.name)
                     && connection.peer.incarnation.0 == u64::from(node.incarnation);
-                TcpResponse::Probe(if same {
+                TcpResponse::Probe(if is_expected_peer {
                     TcpProbeResult::Alive
                 } else {
                     TcpProbeResult::Refused
@@ -284,7 +284,7 @@ impl World {
                 format!("node {slot} sent an oversized TCP message of {bytes} bytes")
             });
         }
-        self.nodes[slot].traffic.tcp += (bytes + MESSAGE_OVERHEAD) as u64;
+        self.nodes[slot].traffic.tcp_bytes += (bytes + MESSAGE_OVERHEAD) as u64;
     }
 
     fn server(&self, address: &SocketAddr) -> Option<usize> {

@@ -31,7 +31,8 @@ impl VirtualHost {
     }
 }
 
-/// Virtual hosts, the fabric that connects them and the cluster directory. All are removed on drop.
+/// Virtual hosts, the packet forwarder that connects them and the cluster's temporary directory.
+/// All are removed on drop.
 #[derive(Debug)]
 pub(crate) struct NetworkCluster {
     // Field order matters: kill the hosts' processes before stopping the fabric.

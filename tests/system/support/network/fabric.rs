@@ -123,7 +123,7 @@ impl Fabric {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
-                .expect("a runtime");
+                .expect("failed to build the runtime");
             runtime.block_on(run(&shared, device_rx));
         });
         Self {
@@ -167,27 +167,29 @@ impl Drop for Fabric {
     }
 }
 
-type Ports = std::cell::RefCell<std::collections::HashMap<Ipv4Addr, std::rc::Rc<AsyncFd<File>>>>;
+type DeviceMap =
+    std::cell::RefCell<std::collections::HashMap<Ipv4Addr, std::rc::Rc<AsyncFd<File>>>>;
 
 async fn run(
     state: &Arc<Mutex<FabricState>>,
     mut device_rx: mpsc::UnboundedReceiver<(Ipv4Addr, File)>,
 ) {
-    let ports = std::rc::Rc::new(Ports::default());
+    let devices = std::rc::Rc::new(DeviceMap::default());
     let local_set = tokio::task::LocalSet::new();
     local_set
         .run_until(async {
             let mut tasks = JoinSet::new();
             while let Some((address, device)) = device_rx.recv().await {
-                // SAFETY: `File` keeps its descriptor open and the same until the `AsyncFd` that owns
-                // it is dropped.
+                // SAFETY: `File` keeps its descriptor open and the same until the `AsyncFd` that
+                // owns it is dropped.
                 let registered =
                     unsafe { AsyncFd::register_with_interest(device, Interest::READABLE) };
-                let device = std::rc::Rc::new(registered.expect("a device"));
-                ports.borrow_mut().insert(address, device.clone());
+                let device =
+                    std::rc::Rc::new(registered.expect("failed to register the TUN device"));
+                devices.borrow_mut().insert(address, device.clone());
                 tasks.spawn_local(forward_packets(
                     state.clone(),
-                    ports.clone(),
+                    devices.clone(),
                     address,
                     device,
                 ));
@@ -199,7 +201,7 @@ async fn run(
 /// Forwards packets from one device until it is removed.
 async fn forward_packets(
     state: Arc<Mutex<FabricState>>,
-    ports: std::rc::Rc<Ports>,
+    devices: std::rc::Rc<DeviceMap>,
     address: Ipv4Addr,
     device: std::rc::Rc<AsyncFd<File>>,
 ) {
@@ -219,7 +221,7 @@ async fn forward_packets(
         let Some((destination, delay)) = route else {
             continue;
         };
-        let Some(target) = ports.borrow().get(&destination).cloned() else {
+        let Some(target) = devices.borrow().get(&destination).cloned() else {
             continue;
         };
         if delay.is_zero() {

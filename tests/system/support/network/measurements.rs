@@ -20,8 +20,8 @@ fn append(path: impl AsRef<std::path::Path>, line: &str) {
     }
 }
 
-/// Fails if `value` exceeds `target`. `name` should include the unit. If `STARLING_MEASUREMENTS` names a
-/// file, records the value there instead of failing.
+/// Fails if `value` exceeds `target`. `name` should include the unit. If `STARLING_MEASUREMENTS`
+/// names a file, records the value there instead of failing.
 pub(crate) fn check_target(name: &str, value: f64, target: f64) {
     check(name, value, target, target);
 }

@@ -1,4 +1,5 @@
-//! Queries nodes' membership and directory views over control links, without joining the cluster.
+//! Queries each node's member list and service directory over admin connections, without joining
+//! the cluster.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -19,7 +20,7 @@ use crate::support::harness::Node;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// A pool of control links. Cheap to clone.
+/// A pool of admin connections, one per node. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct ClusterObserver {
     /// Reloaded for each new link, because keys may have been rotated.
@@ -184,7 +185,10 @@ impl ClusterObserver {
 }
 
 fn link_key(node: &Node) -> LinkKey {
-    (node.address.parse().expect("an address"), node.pid)
+    (
+        node.address.parse().expect("valid socket address"),
+        node.pid,
+    )
 }
 
 /// Records that `observer` saw `subject` in a state other than alive.

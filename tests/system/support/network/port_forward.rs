@@ -12,6 +12,7 @@ use tokio::task::JoinSet;
 #[derive(Debug)]
 pub(crate) struct PortForwarder {
     pub(crate) address: SocketAddr,
+    /// Numbers of TCP connections and UDP datagrams received.
     counters: Arc<(AtomicU64, AtomicU64)>,
     _tasks: JoinSet<()>,
 }

@@ -15,9 +15,9 @@ use crate::repack::{
     PANEL_ROWS, Q4_QUANT_BYTES, Q8_QUANT_BYTES, QuantFormat, STEP_COLUMNS, VECTOR_BYTES,
 };
 
-/// Steps of four columns in a block.
+/// Inner-loop steps per quantization block with i8 activations, four weight columns each.
 const I8_STEPS: usize = QUANT_BLOCK / STEP_COLUMNS;
-/// Steps of two columns in a block, for sixteen-bit activations.
+/// Inner-loop steps per quantization block with i16 activations, two weight columns each.
 const I16_STEPS: usize = 2 * I8_STEPS;
 const TILE_COLUMNS: usize = 8;
 

@@ -99,7 +99,7 @@ impl QuantizedActivations {
 
 /// Quantizes blocks of f32 into one column: `(x, out, first block, column)`.
 type QuantizeFn = unsafe fn(&[f32], &ActivationWriter, usize, usize);
-/// Overwrites `acc[column][row]` with one panel times columns `first..first + acc.len() / 16`.
+/// Multiplies one panel (16 weight rows) by activation columns. See [`Kernels::matmul_panel`].
 type PanelFn = unsafe fn(&[u8], &QuantizedActivations, usize, &mut [f32]);
 
 /// Kernel dispatch table for one instruction set.

@@ -24,7 +24,7 @@ use crate::weights::{TensorId, TensorProvider};
 
 /// Location and shape of a tensor in a safetensors shard.
 struct TensorEntry {
-    file: usize,
+    shard_index: usize,
     kind: TensorType,
     shape: Vec<usize>,
     bytes: Range<usize>,
@@ -177,7 +177,7 @@ impl HfTensors {
             let start = tensor.data().as_ptr() as usize - file.as_ptr() as usize;
             let bytes = start..start + tensor.data().len();
             let entry = TensorEntry {
-                file: self.files.len(),
+                shard_index: self.files.len(),
                 kind,
                 shape: tensor.shape().to_vec(),
                 bytes,
@@ -230,14 +230,14 @@ impl TensorProvider for HfTensors {
             [rows, cols] => (rows, cols),
             _ => {
                 return Err(format!(
-                    "tensor {name:?} has shape {:?}, one or two dimensions are needed",
+                    "tensor {name:?} has shape {:?}, expected one or two dimensions",
                     entry.shape
                 ));
             }
         };
         let rope_head_dim =
             matches!(id, TensorId::Query(_) | TensorId::Key(_)).then_some(self.head_dim);
-        let data = &self.files[entry.file][entry.bytes.clone()];
+        let data = &self.files[entry.shard_index][entry.bytes.clone()];
         Ok(Some(SourceTensor {
             dtype: entry.kind,
             cols,

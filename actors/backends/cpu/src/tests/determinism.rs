@@ -4,7 +4,7 @@ use starling_engine::backend::{Backend, Batch, BatchItem};
 use starling_ids::TokenId;
 
 use super::tiny_model::{TinyModel, VOCAB, WeightFormat};
-use super::{bits, dense_logits, prefill, slots};
+use super::{bits, block_ids, dense_logits, prefill};
 use crate::options::{ActivationPrecision, KernelChoice};
 
 fn prompt(seed: u32, len: usize) -> Vec<TokenId> {
@@ -24,7 +24,7 @@ fn logits_are_identical_across_chunk_sizes_threads_and_kernels() {
         let model = tiny.load_with(format, 1, KernelChoice::Auto, precision);
         let expected = bits(&prefill(
             &mut model.backend().unwrap().0,
-            &slots(0, 34),
+            &block_ids(0, 34),
             &tokens,
             0,
             512,
@@ -33,7 +33,7 @@ fn logits_are_identical_across_chunk_sizes_threads_and_kernels() {
             let model = tiny.load_with(format, threads, KernelChoice::Auto, precision);
             let (mut backend, _) = model.backend().unwrap();
             for chunk in [1, 7, 16, 100, 512, 4096] {
-                let blocks: Vec<_> = slots(threads as u32, 34).into_iter().rev().collect();
+                let blocks: Vec<_> = block_ids(threads as u32, 34).into_iter().rev().collect();
                 let logits = prefill(&mut backend, &blocks, &tokens, 0, chunk);
                 assert_eq!(
                     bits(&logits),
@@ -45,7 +45,7 @@ fn logits_are_identical_across_chunk_sizes_threads_and_kernels() {
         let model = tiny.load_with(format, 2, KernelChoice::Portable, precision);
         let logits = prefill(
             &mut model.backend().unwrap().0,
-            &slots(0, 34),
+            &block_ids(0, 34),
             &tokens,
             0,
             100,
@@ -67,7 +67,7 @@ fn batched_logits_match_unbatched() {
         let (mut backend, _) = model.backend().unwrap();
         unbatched.push(bits(&prefill(
             &mut backend,
-            &slots(3, 9),
+            &block_ids(3, 9),
             &prompt(index as u32, len),
             0,
             4096,
@@ -80,7 +80,7 @@ fn batched_logits_match_unbatched() {
         .map(|(index, len)| prompt(index as u32, *len))
         .collect();
     let blocks: Vec<_> = (0..lengths.len() as u32)
-        .map(|index| slots(index * 10, 9))
+        .map(|index| block_ids(index * 10, 9))
         .collect();
     // Prefill part of each prompt, then finish all of them in one mixed prefill and decode batch.
     for (index, prompt) in prompts.iter().enumerate() {
@@ -132,19 +132,19 @@ fn transferred_kv_blocks_give_identical_logits() {
     let model = TinyModel::new(3).load(WeightFormat::Q4_1, 2, KernelChoice::Auto);
     let tokens = prompt(9, 200);
     let (mut first, _) = model.backend().unwrap();
-    let expected = bits(&prefill(&mut first, &slots(0, 13), &tokens, 0, 64));
+    let expected = bits(&prefill(&mut first, &block_ids(0, 13), &tokens, 0, 64));
     let (mut second, _) = model.backend().unwrap();
-    let target_slots: Vec<_> = slots(20, 13).into_iter().rev().collect();
+    let target_block_ids: Vec<_> = block_ids(20, 13).into_iter().rev().collect();
     // Only the tokens after the full blocks are recomputed, as after a prefix cache hit.
-    for (from, to) in slots(0, 12).iter().zip(&target_slots) {
+    for (from, to) in block_ids(0, 12).iter().zip(&target_block_ids) {
         let bytes = first.read_block(*from);
         assert_eq!(bytes.len(), model.block_bytes());
         second.write_block(*to, &bytes).unwrap();
         assert_eq!(second.read_block(*to), bytes);
     }
-    let logits = prefill(&mut second, &target_slots, &tokens[192..], 192, 5);
+    let logits = prefill(&mut second, &target_block_ids, &tokens[192..], 192, 5);
     assert_eq!(bits(&logits), expected);
-    assert!(second.write_block(target_slots[0], &[0; 12]).is_err());
+    assert!(second.write_block(target_block_ids[0], &[0; 12]).is_err());
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn out_of_range_batch_items_are_rejected() {
     let model = TinyModel::new(4).load(WeightFormat::Q4_1, 1, KernelChoice::Auto);
     let (mut backend, blocks) = model.backend().unwrap();
     let mut assert_rejected = |tokens: &[TokenId], start: usize, from: u32| {
-        let blocks = slots(from, 2);
+        let blocks = block_ids(from, 2);
         let item = BatchItem {
             tokens,
             start,

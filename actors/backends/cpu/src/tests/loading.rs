@@ -9,7 +9,7 @@ use super::tiny_model::{
     CONTEXT, EPSILON, FFN, HEAD_DIM, HEADS, HIDDEN, KV_HEADS, LAYERS, ROPE_THETA, Tensor,
     TinyModel, VOCAB, WeightFormat, load,
 };
-use super::{bits, prefill, slots};
+use super::{bits, block_ids, prefill};
 use crate::llama_config::{RopeScaling, compute_inv_freq};
 use crate::options::KernelChoice;
 
@@ -28,7 +28,7 @@ fn gguf_and_safetensors_give_identical_logits() {
     let logits = |model: &super::super::EmbeddedModel| {
         bits(&prefill(
             &mut model.backend().unwrap().0,
-            &slots(0, 3),
+            &block_ids(0, 3),
             &TOKENS,
             0,
             64,
@@ -162,7 +162,7 @@ fn logits_approximate_f64_reference() {
         let model = tiny.load(format, 1, KernelChoice::Auto);
         let logits = prefill(
             &mut model.backend().unwrap().0,
-            &slots(0, 3),
+            &block_ids(0, 3),
             &TOKENS,
             0,
             64,

@@ -7,14 +7,14 @@ mod resumption;
 mod structured_output;
 mod tiny_model;
 
-use starling_engine::backend::{Backend, Batch, BatchItem, BlockSlot, LogitsRow};
+use starling_engine::backend::{Backend, Batch, BatchItem, BlockId, LogitsRow};
 use starling_ids::TokenId;
 
 /// Feeds `tokens` in chunks of `chunk`, starting at position `start`; returns the logits after the
 /// last one.
 fn prefill(
     backend: &mut impl Backend,
-    blocks: &[BlockSlot],
+    blocks: &[BlockId],
     tokens: &[TokenId],
     start: usize,
     chunk: usize,
@@ -44,6 +44,6 @@ fn bits(logits: &[f32]) -> Vec<u32> {
     logits.iter().map(|x| x.to_bits()).collect()
 }
 
-fn slots(from: u32, count: u32) -> Vec<BlockSlot> {
-    (from..from + count).map(BlockSlot).collect()
+fn block_ids(from: u32, count: u32) -> Vec<BlockId> {
+    (from..from + count).map(BlockId).collect()
 }

@@ -15,7 +15,7 @@ use tokenizers::Tokenizer;
 
 use super::super::EmbeddedModel;
 use super::tiny_model::tokenizer_gguf;
-use super::{bits, dense_logits, prefill, slots};
+use super::{bits, block_ids, dense_logits, prefill};
 use crate::CpuOptions;
 use crate::options::{ActivationPrecision, KernelChoice};
 
@@ -205,7 +205,7 @@ fn first_differences(model: &EmbeddedModel, cases: &[GreedyCase]) -> Vec<Option<
     let mut differences = Vec::new();
     for case in cases {
         let count = (case.prompt.len() + case.tokens.len()).div_ceil(16) as u32;
-        let blocks = slots(first, count);
+        let blocks = block_ids(first, count);
         let token = argmax(&prefill(&mut backend, &blocks, &case.prompt, 0, 256));
         differences.push((token != case.tokens[0]).then_some(0));
         block_tables.push(blocks);
@@ -284,7 +284,7 @@ fn greedy_output_matches_reference_except_at_near_ties() {
 #[test]
 fn logits_are_identical_across_chunk_sizes_and_threads() {
     let tokens: Vec<TokenId> = (0..150u32).map(|i| 100 + i * 7919 % 40_000).collect();
-    let blocks = slots(2, 10);
+    let blocks = block_ids(2, 10);
     let expected = bits(&prefill(
         &mut model(1).backend().unwrap().0,
         &blocks,

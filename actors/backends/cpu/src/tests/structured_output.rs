@@ -61,11 +61,15 @@ fn constrained_request(
 fn assert_matches_schema(text: &str) {
     let person: Value =
         serde_json::from_str(text).unwrap_or_else(|error| panic!("{text}: {error}"));
-    let fields: Vec<&String> = person.as_object().expect("an object").keys().collect();
+    let fields: Vec<&String> = person
+        .as_object()
+        .expect("output should be an object")
+        .keys()
+        .collect();
     assert_eq!(
         fields,
         ["name", "age", "likes", "home"],
-        "in the schema's order"
+        "fields must follow the schema's order"
     );
     assert!(
         person["name"]
@@ -77,7 +81,9 @@ fn assert_matches_schema(text: &str) {
         person["age"].as_u64().is_some_and(|age| age <= 130),
         "{text}"
     );
-    let likes = person["likes"].as_array().expect("a list");
+    let likes = person["likes"]
+        .as_array()
+        .expect("field should be an array");
     assert!(
         likes.len() <= 3
             && likes
@@ -124,7 +130,10 @@ fn output_matches_schema_for_every_seed() {
             |token: &starling_protocol::sampling::SampledToken| token.top[0].id == token.id;
         assert!(tokens.iter().any(|token| !is_top_token(token)) && tokens.iter().any(is_top_token));
     }
-    assert!(texts.len() as u64 > SEEDS / 2, "seeds differ: {texts:?}");
+    assert!(
+        texts.len() as u64 > SEEDS / 2,
+        "different seeds should give different outputs: {texts:?}"
+    );
 }
 
 #[test]

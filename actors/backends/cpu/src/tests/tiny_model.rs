@@ -303,13 +303,13 @@ pub(super) fn tokenizer_gguf(tokenizer: &Value) -> Vec<u8> {
     file.put_strings("tokenizer.ggml.tokens", &tokens);
     file.put_strings("tokenizer.ggml.merges", &merges);
     file.put_u32s("tokenizer.ggml.token_type", &types);
-    let head = [
+    let header = [
         &b"GGUF\x03\0\0\0"[..],
         &0u64.to_le_bytes(),
         &file.entries.to_le_bytes(),
     ]
     .concat();
-    [head, file.bytes].concat()
+    [header, file.bytes].concat()
 }
 
 #[derive(Default)]

@@ -221,8 +221,8 @@ impl<'a> Subscriber<'a> {
             self.replay = None;
             // A gap detected during this replay may lie beyond its end and needs another replay.
             if self.pending_replay_from.is_none() {
-                let step = self.sequencer.finish_replay()?;
-                self.apply_step(step).await;
+                let output = self.sequencer.finish_replay()?;
+                self.apply_sequencer_output(output).await;
             }
         }
         Ok(())
@@ -241,8 +241,8 @@ impl<'a> Subscriber<'a> {
         };
         match decode(payload) {
             Ok(batch) => {
-                let step = self.sequencer.handle_message(seq, batch.events, source)?;
-                self.apply_step(step).await;
+                let output = self.sequencer.handle_message(seq, batch.events, source)?;
+                self.apply_sequencer_output(output).await;
             }
             Err(error) => self.record_malformed(&error.to_string()),
         }
@@ -257,18 +257,18 @@ impl<'a> Subscriber<'a> {
         metrics::counter!(Metric::EngineEventsLost.name(), "reason" => "unreadable").increment(1);
     }
 
-    async fn apply_step(&mut self, step: SequencerOutput) {
+    async fn apply_sequencer_output(&mut self, output: SequencerOutput) {
         let lost = self.sequencer.gaps().saturating_sub(self.gaps);
         if lost > 0 {
             self.gaps = self.sequencer.gaps();
             metrics::counter!(Metric::EngineEventsLost.name(), "reason" => "gap").increment(lost);
             tracing::warn!("unrecoverable gap in KV events; clearing the block inventory");
         }
-        if step.replay_from.is_some() {
-            self.pending_replay_from = step.replay_from;
+        if output.replay_from.is_some() {
+            self.pending_replay_from = output.replay_from;
         }
-        if !step.events.is_empty() {
-            self.sender.send(IoEvent::KvEvents(step.events)).await;
+        if !output.events.is_empty() {
+            self.sender.send(IoEvent::KvEvents(output.events)).await;
         }
     }
 
@@ -282,8 +282,8 @@ impl<'a> Subscriber<'a> {
         };
         self.replay_deadline = Instant::now() + REPLAY_TIMEOUT;
         let Some(endpoint) = &self.context.options.replay else {
-            let step = self.sequencer.finish_replay()?;
-            self.apply_step(step).await;
+            let output = self.sequencer.finish_replay()?;
+            self.apply_sequencer_output(output).await;
             return Ok(());
         };
         let request = async {
@@ -296,8 +296,8 @@ impl<'a> Subscriber<'a> {
             Ok(socket) => self.replay = Some(socket),
             Err(error) => {
                 tracing::warn!(%endpoint, %error, "failed to request KV event replay");
-                let step = self.sequencer.finish_replay()?;
-                self.apply_step(step).await;
+                let output = self.sequencer.finish_replay()?;
+                self.apply_sequencer_output(output).await;
             }
         }
         Ok(())

@@ -115,7 +115,7 @@ impl Decoder {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// The next whole item, if there is one.
+    /// Decodes the next item. Returns `None` if more bytes are needed.
     pub(super) fn next(&mut self) -> Result<Option<ZmtpItem>, ZmtpError> {
         if !self.greeting_received && !self.read_greeting()? {
             return Ok(None);
@@ -160,14 +160,14 @@ impl Decoder {
         Ok(true)
     }
 
-    /// Flags and body of the next frame, if it is whole.
+    /// Reads the next frame's flags and body. Returns `None` if more bytes are needed.
     fn read_frame(&mut self) -> Result<Option<(u8, Vec<u8>)>, ZmtpError> {
         let rest = &self.bytes[self.read_pos..];
         let Some(flags) = rest.first().copied() else {
             return Ok(None);
         };
-        let head = if flags & FLAG_LONG == 0 { 2 } else { 9 };
-        let Some(size) = rest.get(1..head) else {
+        let header_len = if flags & FLAG_LONG == 0 { 2 } else { 9 };
+        let Some(size) = rest.get(1..header_len) else {
             return Ok(None);
         };
         let size = size
@@ -177,11 +177,11 @@ impl Decoder {
             .ok()
             .filter(|size| *size <= MAX_MESSAGE_BYTES)
             .ok_or(ZmtpError::TooLong)?;
-        let Some(body) = rest.get(head..head + size) else {
+        let Some(body) = rest.get(header_len..header_len + size) else {
             return Ok(None);
         };
         let body = body.to_vec();
-        self.read_pos += head + size;
+        self.read_pos += header_len + size;
         Ok(Some((flags, body)))
     }
 }

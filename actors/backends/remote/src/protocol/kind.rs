@@ -6,9 +6,9 @@ use std::str::FromStr;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 #[display("{}", self.label())]
 pub enum EngineProtocol {
-    /// vLLM: `/v1/completions` with token ids both ways.
+    /// vLLM: `/v1/completions` with token IDs in requests and responses.
     Vllm,
-    /// SGLang: `/generate` with token ids both ways.
+    /// SGLang: `/generate` with token IDs in requests and responses.
     Sglang,
     /// llama.cpp: `/completion` with token IDs. Multi-token characters are retokenized locally.
     LlamaCpp,

@@ -17,7 +17,7 @@ use crate::tests::{request, simulated};
 const SEED: HashSeed = HashSeed(5);
 
 fn codec() -> Arc<TextCodec> {
-    Arc::new(TextCodec::new(simulated().bundle(), &[257], 258).expect("a tokenizer"))
+    Arc::new(TextCodec::new(simulated().bundle(), &[257], 258).expect("tokenizer should load"))
 }
 
 fn body(protocol: EngineProtocol, request: &SequenceRequest) -> Value {
@@ -190,7 +190,9 @@ fn llama_cpp_and_openai_accept_only_supported_params() {
         Some("stop_token_ids")
     );
     let codec = codec();
-    let prompt = codec.encode("Hello, <|im_start|>é").expect("tokens");
+    let prompt = codec
+        .encode("Hello, <|im_start|>é")
+        .expect("text should encode");
     assert_eq!(
         body(EngineProtocol::OpenAi, &request(1, &prompt))["prompt"],
         "Hello, <|im_start|>é"
@@ -226,7 +228,7 @@ fn model_sampling_defaults_do_not_cause_rejection() {
 
 #[test]
 fn cache_salt_round_trips_hash_seed() {
-    let salt = cache_salt(&full_request(), SEED).expect("salted");
+    let salt = cache_salt(&full_request(), SEED).expect("request should have a cache salt");
     assert_eq!(seed_from_salt(&salt), Some(HashSeed(6)));
     assert!(
         [None, seed_from_salt("tenant"), seed_from_salt("starling-6")]
@@ -250,7 +252,7 @@ fn vllm_final_chunk_waits_for_usage() {
     });
     let chunk = parser
         .parse_event(&event(json!([7, 8]), logprobs, Value::Null))
-        .expect("read");
+        .expect("event should parse");
     assert_eq!(ids(&chunk), [7, 8]);
     assert_eq!(
         (chunk.tokens[1].logprob, chunk.tokens[1].top[0]),
@@ -264,7 +266,7 @@ fn vllm_final_chunk_waits_for_usage() {
     );
     let last = parser
         .parse_event(&event(json!([257]), Value::Null, json!("stop")))
-        .expect("read");
+        .expect("event should parse");
     assert_eq!(last, ResponseChunk::default());
     let usage = json!({"choices": [], "usage": {"prompt_tokens": 1, "prompt_tokens_details": {"cached_tokens": 48}}});
     assert_eq!(parser.parse_event(&usage), Ok(ResponseChunk::default()));
@@ -297,7 +299,7 @@ fn vllm_invalid_events_are_reported() {
     assert!(parser.parse_event(&aborted).unwrap_err().contains("abort"));
     let error =
         json!({"error": {"message": "out of memory", "type": "InternalServerError", "code": 500}});
-    let end = parser.parse_event(&error).expect("read").end;
+    let end = parser.parse_event(&error).expect("event should parse").end;
     assert_eq!(
         end,
         Some(StreamEnd::Error(SequenceError::Unavailable(
@@ -317,16 +319,18 @@ fn sglang_parses_cumulative_and_incremental_streams() {
         };
         let first = parser
             .parse_event(&event(&[7], 1, Value::Null))
-            .expect("read");
+            .expect("event should parse");
         assert_eq!((ids(&first), first.cached_tokens), (vec![7], Some(16)));
         let more: &[u32] = if cumulative { &[7, 8, 9] } else { &[8, 9] };
         let second = parser
             .parse_event(&event(more, 3, Value::Null))
-            .expect("read");
+            .expect("event should parse");
         assert_eq!((ids(&second), second.cached_tokens), (vec![8, 9], None));
         let stop = json!({"type": "stop", "matched": 257});
         let last: &[u32] = if cumulative { &[7, 8, 9] } else { &[] };
-        let end = parser.parse_event(&event(last, 3, stop)).expect("read");
+        let end = parser
+            .parse_event(&event(last, 3, stop))
+            .expect("event should parse");
         assert_eq!(
             (ids(&end), end.end),
             (
@@ -340,7 +344,7 @@ fn sglang_parses_cumulative_and_incremental_streams() {
     let mut parser = response_parser(EngineProtocol::Sglang, &request(1, &[3]), &codec());
     let abort = json!({"type": "abort", "message": "too long", "status_code": 400});
     let event = json!({"text": "", "output_ids": [], "meta_info": {"finish_reason": abort, "completion_tokens": 0}});
-    let end = parser.parse_event(&event).expect("read").end;
+    let end = parser.parse_event(&event).expect("event should parse").end;
     assert_eq!(
         end,
         Some(StreamEnd::Error(SequenceError::Rejected(
@@ -356,21 +360,25 @@ fn llama_cpp_recovers_tokens_of_multi_token_characters() {
     let codec = codec();
     let mut parser = response_parser(EngineProtocol::LlamaCpp, &request(1, &[3]), &codec);
     let event = |text: &str, ids: &[u32], total: usize| json!({"content": text, "tokens": ids, "stop": false, "tokens_predicted": total, "timings": {"cache_n": 3}});
-    let emoji_tokens = codec.encode("🌟").expect("tokens");
+    let emoji_tokens = codec.encode("🌟").expect("text should encode");
     assert_eq!(emoji_tokens.len(), 4);
     let star = parser
         .parse_event(&event("🌟", &emoji_tokens[3..], 4))
-        .expect("read");
+        .expect("event should parse");
     assert_eq!((ids(&star), star.cached_tokens), (emoji_tokens, Some(3)));
-    let ascii = parser.parse_event(&event("x", &[88], 5)).expect("read");
+    let ascii = parser
+        .parse_event(&event("x", &[88], 5))
+        .expect("event should parse");
     assert_eq!((ids(&ascii), ascii.cached_tokens), (vec![88], None));
     // The EOS token is buffered until the stop event.
     assert_eq!(
-        ids(&parser.parse_event(&event("", &[257], 6)).expect("read")),
+        ids(&parser
+            .parse_event(&event("", &[257], 6))
+            .expect("event should parse")),
         Vec::<u32>::new()
     );
     let last = json!({"content": "", "tokens": [], "stop": true, "stop_type": "eos", "tokens_predicted": 6});
-    let end = parser.parse_event(&last).expect("read");
+    let end = parser.parse_event(&last).expect("event should parse");
     assert_eq!(
         (ids(&end), end.end),
         (
@@ -390,17 +398,19 @@ fn llama_cpp_emits_buffered_token_with_next_chunk() {
     assert!(
         parser
             .parse_event(&event("", 256, 1))
-            .expect("read")
+            .expect("event should parse")
             .tokens
             .is_empty()
     );
     assert_eq!(
-        ids(&parser.parse_event(&event("x", 88, 2)).expect("read")),
+        ids(&parser
+            .parse_event(&event("x", 88, 2))
+            .expect("event should parse")),
         [256, 88]
     );
     let last = json!({"content": "", "tokens": [], "stop": true, "stop_type": "limit", "tokens_predicted": 2});
     assert_eq!(
-        parser.parse_event(&last).expect("read").end,
+        parser.parse_event(&last).expect("event should parse").end,
         Some(StreamEnd::Length)
     );
 }
@@ -412,9 +422,14 @@ fn openai_text_is_retokenized_locally() {
     let event = |text: &str, reason: Value| json!({"choices": [{"index": 0, "text": text, "finish_reason": reason}]});
     let chunk = parser
         .parse_event(&event(" naïve", Value::Null))
-        .expect("read");
-    assert_eq!(ids(&chunk), codec.encode(" naïve").expect("tokens"));
-    let end = parser.parse_event(&event("", json!("stop"))).expect("read");
+        .expect("event should parse");
+    assert_eq!(
+        ids(&chunk),
+        codec.encode(" naïve").expect("text should encode")
+    );
+    let end = parser
+        .parse_event(&event("", json!("stop")))
+        .expect("event should parse");
     assert_eq!(
         end.end,
         Some(StreamEnd::Stop {

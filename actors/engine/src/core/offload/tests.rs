@@ -13,8 +13,7 @@ use starling_protocol::model::{EngineLimits, ModelCard};
 use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
 
 use super::super::*;
-use crate::backend::BlockSlot;
-use crate::backend::ForwardOutput;
+use crate::backend::{BlockId, ForwardOutput};
 
 const BLOCK_SIZE: usize = 4;
 /// KV bytes per token: previous digest, token, next digest and a fill pattern.
@@ -107,19 +106,19 @@ impl Backend for VerifyingBackend {
         })
     }
 
-    fn read_block(&self, slot: BlockSlot) -> Vec<u8> {
-        self.memory[slot.0 as usize * BLOCK_BYTES..][..BLOCK_BYTES].to_vec()
+    fn read_block(&self, block_id: BlockId) -> Vec<u8> {
+        self.memory[block_id.0 as usize * BLOCK_BYTES..][..BLOCK_BYTES].to_vec()
     }
 
-    fn write_block(&mut self, slot: BlockSlot, bytes: &[u8]) -> Result<(), EngineError> {
-        self.memory[slot.0 as usize * BLOCK_BYTES..][..BLOCK_BYTES].copy_from_slice(bytes);
+    fn write_block(&mut self, block_id: BlockId, bytes: &[u8]) -> Result<(), EngineError> {
+        self.memory[block_id.0 as usize * BLOCK_BYTES..][..BLOCK_BYTES].copy_from_slice(bytes);
         Ok(())
     }
 }
 
 fn engine(kv_blocks: u32, options: &OffloadOptions) -> CoreEngine<VerifyingBackend> {
     let card = ModelCard {
-        id: ModelId::new("m").expect("name"),
+        id: ModelId::new("m").expect("valid model name"),
         architecture: "test".into(),
         checkpoint: String::new(),
         context_length: 120,
@@ -146,7 +145,9 @@ fn engine(kv_blocks: u32, options: &OffloadOptions) -> CoreEngine<VerifyingBacke
             limits,
         },
     );
-    engine.open_tiers(options).expect("opens");
+    engine
+        .open_tiers(options)
+        .expect("offload tiers should open");
     engine
 }
 
@@ -213,7 +214,7 @@ fn run(
                 assert_eq!(
                     results.cached.insert(delta.id.0, cached),
                     None,
-                    "reported once"
+                    "cached tokens must be reported only once"
                 );
             }
         }
@@ -252,7 +253,7 @@ fn prompt(family: u32, length: usize) -> Vec<TokenId> {
 /// Waits for tier I/O to finish, then checks for leaks.
 fn assert_idle(engine: &CoreEngine<VerifyingBackend>) {
     let started_at = Instant::now();
-    let stats = || engine.tier_stats().expect("tiers");
+    let stats = || engine.tier_stats().expect("offloading is enabled");
     while stats().pending_writes + stats().pending_reads > 0 {
         assert!(
             started_at.elapsed() < Duration::from_secs(30),
@@ -281,7 +282,7 @@ fn assert_idle(engine: &CoreEngine<VerifyingBackend>) {
         .offloader
         .tiers
         .as_ref()
-        .expect("tiers")
+        .expect("offloading is enabled")
         .check_invariants()
         .expect("tier invariants hold");
 }
@@ -318,7 +319,7 @@ fn onboarded_blocks_match_offloaded_blocks() {
         );
     }
     assert_idle(&engine);
-    let stats = engine.tier_stats().expect("tiers");
+    let stats = engine.tier_stats().expect("offloading is enabled");
     assert!(
         stats.host.fetched > 0 && stats.disk.fetched > 0,
         "{stats:?}"
@@ -373,14 +374,14 @@ fn cancellations_under_load_leak_no_blocks() {
         );
     }
     assert_idle(&engine);
-    assert!(engine.tier_stats().expect("tiers").fetched > 0);
+    assert!(engine.tier_stats().expect("offloading is enabled").fetched > 0);
     engine.clear_cache();
     assert_eq!(
         engine.scheduler.pool().counts().free,
         48,
         "all blocks are free"
     );
-    let stats = engine.tier_stats().expect("tiers");
+    let stats = engine.tier_stats().expect("offloading is enabled");
     assert_eq!((stats.host.blocks, stats.disk.blocks), (0, 0));
 }
 
@@ -395,7 +396,11 @@ fn disk_cache_survives_restart() {
         (expected_output(&long_prompt, 3), 0)
     );
     assert_eq!(
-        first.tier_stats().expect("tiers").disk.stored,
+        first
+            .tier_stats()
+            .expect("offloading is enabled")
+            .disk
+            .stored,
         0,
         "nothing was evicted"
     );
@@ -413,7 +418,11 @@ fn disk_cache_survives_restart() {
     assert_eq!(second.load().tokens_prefilled, 2);
     assert_idle(&second);
     // Blocks already on disk are not rewritten.
-    let before = second.tier_stats().expect("tiers").disk.stored;
+    let before = second
+        .tier_stats()
+        .expect("offloading is enabled")
+        .disk
+        .stored;
     second.close(Duration::from_secs(30));
     assert_eq!(before, 0);
 }
@@ -429,15 +438,15 @@ fn corrupt_disk_block_is_recomputed() {
     drop(first);
     // Blocks were written in chain order, so this corrupts the seventh.
     let path = dir.path().join("blocks");
-    let mut bytes = std::fs::read(&path).expect("blocks");
+    let mut bytes = std::fs::read(&path).expect("block file should exist");
     bytes[6 * DISK_SLOT_BYTES as usize + 500] ^= 1;
-    std::fs::write(&path, &bytes).expect("changed");
+    std::fs::write(&path, &bytes).expect("block file should be writable");
     let mut second = engine(64, &options);
     assert_eq!(
         run_one(&mut second, 1, &long_prompt),
         (expected_output(&long_prompt, 3), 6 * BLOCK_SIZE as u32)
     );
-    let stats = second.tier_stats().expect("tiers");
+    let stats = second.tier_stats().expect("offloading is enabled");
     assert_eq!((stats.disk.corrupt, stats.fetched), (1, 6));
     assert_idle(&second);
 }
@@ -479,7 +488,7 @@ fn hung_disk_times_out_without_failing_requests() {
     let dir = tempfile::tempdir().expect("temp dir");
     let file = Arc::new(BlockingFile::default());
     let mut options = tiers(dir.path(), 0, 200);
-    options.disk.as_mut().expect("disk").file = Some(file.clone());
+    options.disk.as_mut().expect("disk tier is configured").file = Some(file.clone());
     let mut engine = engine(16, &options);
     let prompts: Vec<Vec<TokenId>> = (0..6).map(|family| prompt(family, 40)).collect();
     for (id, prompt) in prompts.iter().enumerate() {
@@ -506,7 +515,7 @@ fn hung_disk_times_out_without_failing_requests() {
         "{:?}",
         started_at.elapsed()
     );
-    let timeouts = engine.tier_stats().expect("tiers").timeouts;
+    let timeouts = engine.tier_stats().expect("offloading is enabled").timeouts;
     assert!(
         (1..=6).contains(&timeouts),
         "{timeouts} timeouts: the disk should be skipped once it hangs"

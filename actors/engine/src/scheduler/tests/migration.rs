@@ -5,8 +5,8 @@ use crate::interface::IncomingBlocks;
 
 struct Migration {
     id: SequenceId,
-    /// Source slots pinned so far.
-    pinned: Vec<BlockSlot>,
+    /// Source blocks pinned so far.
+    pinned: Vec<BlockId>,
 }
 
 impl Migration {
@@ -34,7 +34,7 @@ impl Migration {
             source.scheduler.release_blocks(&self.pinned);
             return false;
         };
-        self.pinned.extend(migrated.slots);
+        self.pinned.extend(migrated.block_ids);
         source
             .scheduler
             .check_invariants()

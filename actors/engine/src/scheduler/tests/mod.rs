@@ -8,7 +8,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 use starling_kv::hash::HashSeed;
 use starling_kv::offload::FetchPlan;
-use starling_kv::pool::BlockSlot;
+use starling_kv::pool::BlockId;
 use starling_protocol::model::{EngineLimits, ModelCard};
 use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
 
@@ -22,7 +22,7 @@ const VOCAB: u32 = 100;
 
 fn capabilities(limits: EngineLimits) -> Capabilities {
     let card = ModelCard {
-        id: starling_ids::ModelId::new("m").expect("name"),
+        id: starling_ids::ModelId::new("m").expect("valid model name"),
         architecture: "simulated".into(),
         checkpoint: String::new(),
         context_length: 64,
@@ -154,14 +154,17 @@ impl Harness {
         let mut outcomes = Vec::new();
         let mut written = std::collections::HashSet::new();
         for item in &scheduled.items {
-            let sequence = self.scheduler.sequence(item.id).expect("live");
+            let sequence = self
+                .scheduler
+                .sequence(item.id)
+                .expect("scheduled sequence exists");
             let offset = |position: usize| {
                 sequence.blocks()[position / BLOCK_SIZE].0 as usize * BLOCK_SIZE
                     + position % BLOCK_SIZE
             };
             let mut state = match item.start {
                 0 => 7,
-                start => self.memory[offset(start - 1)].expect("read after write"),
+                start => self.memory[offset(start - 1)].expect("previous position was computed"),
             };
             for position in item.start..item.start + item.num_tokens {
                 state = digest(state, sequence.tokens()[position]);
@@ -181,7 +184,7 @@ impl Harness {
 
     fn offload_and_start_fetches(&mut self, scheduled: &SchedulerOutput) {
         for evicted in self.scheduler.pool_mut().take_evicted() {
-            let offset = evicted.slot.0 as usize * BLOCK_SIZE;
+            let offset = evicted.block_id.0 as usize * BLOCK_SIZE;
             self.tier.blocks.insert(
                 evicted.hash,
                 self.memory[offset..offset + BLOCK_SIZE].to_vec(),
@@ -215,7 +218,7 @@ impl Harness {
                     .scheduler
                     .onboard_target(fetch.fetch_id, index)
                     .expect("fetch pending");
-                let offset = target.slot.0 as usize * BLOCK_SIZE;
+                let offset = target.block_id.0 as usize * BLOCK_SIZE;
                 self.memory[offset..offset + BLOCK_SIZE].copy_from_slice(&self.tier.blocks[hash]);
             }
             self.tier.fetched += num_loaded;
@@ -267,7 +270,11 @@ impl Harness {
             self.finished
                 .extend(update.finish.map(|reason| (update.id, reason)));
             if let Some(cached) = update.cached_tokens {
-                assert_eq!(self.cached.insert(update.id, cached), None, "reported once");
+                assert_eq!(
+                    self.cached.insert(update.id, cached),
+                    None,
+                    "cached tokens must be reported only once"
+                );
             }
         }
         self.scheduler.check_invariants().expect("invariants hold");
@@ -488,8 +495,12 @@ fn rejected_requests_leave_no_state() {
         Err(SubmitError::PoolTooSmall { blocks: 5, pool: 4 })
     );
     assert!(scheduler.is_idle());
-    scheduler.submit(&request(1, &[1; 3], 1)).expect("batch");
-    scheduler.submit(&request(2, &[1; 3], 1)).expect("queue");
+    scheduler
+        .submit(&request(1, &[1; 3], 1))
+        .expect("batch has capacity");
+    scheduler
+        .submit(&request(2, &[1; 3], 1))
+        .expect("queue has capacity");
     assert_eq!(
         scheduler.submit(&request(3, &[1; 3], 1)),
         Err(SubmitError::QueueFull {
@@ -626,7 +637,7 @@ proptest! {
                 let sequence_id = SequenceId(id as u64);
                 if job.arrival_step == step {
                     let request = SequenceRequest { priority: job.priority, ..request(sequence_id.0, &job.prompt, job.max_tokens) };
-                    harness.scheduler.submit(&request).expect("fits");
+                    harness.scheduler.submit(&request).expect("has capacity");
                 }
                 if job.cancelled == Some(step) && harness.scheduler.cancel(sequence_id) {
                     cancelled.insert(sequence_id);
@@ -659,7 +670,7 @@ proptest! {
         for (id, length) in lengths.iter().enumerate() {
             // Distinct first tokens avoid waiting on in-flight prefixes.
             let prompt: Vec<TokenId> = std::iter::once(id as TokenId + 1).chain((0..*length as TokenId).map(|t| t % 7)).collect();
-            harness.scheduler.submit(&request(id as u64, &prompt, 4)).expect("fits");
+            harness.scheduler.submit(&request(id as u64, &prompt, 4)).expect("has capacity");
         }
         let mut first = Vec::new();
         while !harness.scheduler.is_idle() {

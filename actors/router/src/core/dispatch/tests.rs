@@ -22,7 +22,7 @@ fn ms(value: u64) -> Duration {
 
 fn worker(index: u16) -> WorkerId {
     WorkerId {
-        node: NodeId::new("n").expect("name"),
+        node: NodeId::new("n").expect("valid name"),
         index,
     }
 }
@@ -85,7 +85,7 @@ impl TestIndex {
         };
         self.index
             .apply(&worker(index), INCARNATION, &event)
-            .expect("applied");
+            .expect("event applies");
     }
 }
 
@@ -125,7 +125,7 @@ impl Fixture {
             caches
                 .index
                 .add_worker(worker(index), INCARNATION)
-                .expect("new");
+                .expect("worker is added");
             let limits = WorkerLimits {
                 max_num_seqs: 64,
                 max_waiting: 64,
@@ -320,7 +320,7 @@ fn evicted_prefix_loses_its_priority() {
         .caches
         .index
         .apply(&worker(0), INCARNATION, &removed)
-        .expect("applied");
+        .expect("event applies");
     fixture.report_load([1_535, 1_536], 0, ms(10));
     assert_eq!(fixture.dispatch(ms(10)), [(1, 0, 0)]);
 }

@@ -11,13 +11,13 @@ use crate::request::{ReservationId, SchedulingRequest};
 use crate::workers::admission::{QueueReason, best_effort_limit};
 use crate::workers::offloaded_hits::OffloadedHits;
 use crate::workers::prefix_hits::PrefixHits;
-use crate::workers::table::Slot;
+use crate::workers::table::WorkerSlot;
 
 /// The KV blocks each worker can offer to a request. Computing this scans all workers, so requests
 /// with equal constraints share it.
 #[derive(Debug, Default)]
 pub struct AvailableBlocks {
-    /// Indexed by slot; negative for unavailable workers.
+    /// Indexed by worker slot; negative for unavailable workers.
     free_blocks: Vec<f64>,
     /// `free_blocks` restricted to workers that decode; empty if all workers are aggregated.
     decode_free_blocks: Vec<f64>,
@@ -103,17 +103,17 @@ impl ModelRouter {
         resolve_owner: impl Fn(CacheOwner) -> Option<WorkerId>,
     ) -> PrefixHits {
         let slot_hits = self.resolve_overlaps(overlaps, resolve_owner);
-        let narrow = |slot: Slot| u32::try_from(slot).unwrap_or(u32::MAX);
+        let slot_to_u32 = |slot: WorkerSlot| u32::try_from(slot).unwrap_or(u32::MAX);
         let device = slot_hits
             .iter()
-            .map(|(slot, depth)| (narrow(*slot), *depth))
+            .map(|(slot, depth)| (slot_to_u32(*slot), *depth))
             .collect();
         let offloaded = self
             .offloaded
             .drain(..)
             .enumerate()
             .filter(|(_, offloaded)| offloaded.has_blocks())
-            .map(|(slot, offloaded)| (narrow(slot), offloaded))
+            .map(|(slot, offloaded)| (slot_to_u32(slot), offloaded))
             .collect();
         self.slot_hits = slot_hits;
         PrefixHits { device, offloaded }
@@ -130,12 +130,12 @@ impl ModelRouter {
         let mut slot_hits = std::mem::take(&mut self.slot_hits);
         slot_hits.clear();
         let device_hits = snapshot.device.iter();
-        slot_hits.extend(device_hits.map(|(slot, depth)| (*slot as Slot, *depth)));
+        slot_hits.extend(device_hits.map(|(slot, depth)| (*slot as WorkerSlot, *depth)));
         if !snapshot.offloaded.is_empty() {
             self.offloaded
                 .resize(self.workers.num_slots(), OffloadedHits::default());
             for (slot, offloaded) in &snapshot.offloaded {
-                if let Some(entry) = self.offloaded.get_mut(*slot as Slot) {
+                if let Some(entry) = self.offloaded.get_mut(*slot as WorkerSlot) {
                     *entry = *offloaded;
                 }
             }
@@ -183,7 +183,7 @@ fn min_prefill_ms(ctx: &ScoringContext<'_>, free_blocks: &[f64]) -> Option<f64> 
     let columns = &ctx.workers.columns;
     let compute_only_ms = columns.min_prefill_ms(free_blocks, ctx.hits, tokens, block_size);
     // Onboarding can only lower the time, so the few workers with offloaded hits get a second pass.
-    let with_onboarding_ms = |slot: Slot| {
+    let with_onboarding_ms = |slot: WorkerSlot| {
         let fits = ctx.offloaded[slot].has_blocks()
             && f64::from(ctx.uncached_tokens(slot)) <= free_blocks.get(slot)? * block_size;
         let rate = ctx.workers.rates[slot].prefill_ms_per_token;
@@ -221,7 +221,7 @@ mod tests {
                 .with_thresholds(AdmissionThresholds::default());
         for (index, (running, queued, free, role, speed, ..)) in specs.iter().enumerate() {
             let worker = WorkerId {
-                node: NodeId::new("n").expect("name"),
+                node: NodeId::new("n").expect("valid name"),
                 index: index as u16,
             };
             let role = [
@@ -271,7 +271,7 @@ mod tests {
             offloaded: &router.offloaded,
             seed: 0,
         };
-        let ms = |slot: &Slot| {
+        let ms = |slot: &WorkerSlot| {
             let rate = router.workers.rates[*slot].prefill_ms_per_token;
             f64::from(ctx.prefill_tokens(*slot)) * rate + ctx.onboard_plan(*slot).duration_ms
         };
@@ -286,7 +286,7 @@ mod tests {
             (prompt_tokens, num_choices, overdue) in (1u32..1_500, 1u32..3, any::<bool>()),
         ) {
             let mut router = new_router(&specs);
-            let hits: Vec<(Slot, u32)> = specs.iter().enumerate().map(|(index, spec)| (index, spec.5)).collect();
+            let hits: Vec<(WorkerSlot, u32)> = specs.iter().enumerate().map(|(index, spec)| (index, spec.5)).collect();
             let request = SchedulingRequest { prompt_tokens, num_choices, overdue, ..SchedulingRequest::default() };
             router.set_hits(&request, &hits);
             router.offloaded = specs.iter().map(|spec| OffloadedHits { device: spec.5, host: spec.6, disk: 0 }).collect();

@@ -27,15 +27,15 @@ use crate::explain::regret::{PrefillWork, RegretEstimator, RegretStats, SAMPLE_I
 use crate::hash::mix;
 use crate::policy::{LatencyScorer, Policy, ScoringBuffers, ScoringContext, Selection};
 use crate::request::{ReservationId, SchedulingRequest};
-use crate::tenant_slots::TenantSlots;
+use crate::tenant_concurrency::TenantSlots;
 use crate::workers::admission::AdmissionThresholds;
 use crate::workers::circuit_breaker::BreakerState;
-use crate::workers::cost_columns::OwnerSlotCache;
+use crate::workers::cost_coefficients::OwnerSlotCache;
 use crate::workers::eligibility::Eligibility;
 use crate::workers::inflight_prefixes::InflightPrefixes;
 use crate::workers::offloaded_hits::OffloadedHits;
 use crate::workers::rebalance::Rebalancer;
-use crate::workers::table::{Slot, WorkerHealth, WorkerLimits, WorkerTable};
+use crate::workers::table::{WorkerHealth, WorkerLimits, WorkerSlot, WorkerTable};
 
 /// The assumed output length until a request completes.
 const INITIAL_OUTPUT_TOKENS: f64 = 128.0;
@@ -50,18 +50,19 @@ pub struct ModelRouter {
     reservations: HashMap<ReservationId, Reservation>,
     /// Reservations not yet included in a load report, per slot and oldest first.
     unreported: Vec<VecDeque<UnreportedReservation>>,
+    /// The current request's cached prefix length in blocks, indexed by worker slot.
     hits: Vec<u32>,
     owner_slots: OwnerSlotCache,
-    slot_hits: Vec<(Slot, u32)>,
+    slot_hits: Vec<(WorkerSlot, u32)>,
     /// Offload-tier hits of the current request, per slot; empty if there are none.
     offloaded: Vec<OffloadedHits>,
     inflight: InflightPrefixes,
     /// The previous values of the `hits` entries that in-flight prefixes raised.
-    indexed_hits: Vec<(Slot, u32)>,
-    eligible: Vec<Slot>,
+    indexed_hits: Vec<(WorkerSlot, u32)>,
+    eligible: Vec<WorkerSlot>,
     scratch: ScoringBuffers,
     /// Slots and costs for the current decision record.
-    top_candidates: Vec<(Slot, f64)>,
+    top_candidates: Vec<(WorkerSlot, f64)>,
     decision_log: DecisionLog,
     eligibility: Eligibility,
     tenant_slots: TenantSlots,
@@ -134,7 +135,7 @@ impl ModelRouter {
         incarnation: Incarnation,
         limits: WorkerLimits,
         health: WorkerHealth,
-    ) -> Slot {
+    ) -> WorkerSlot {
         let previous = self
             .workers
             .slot(worker)
@@ -176,7 +177,7 @@ impl ModelRouter {
     pub fn select_worker(
         &mut self,
         request: &SchedulingRequest<'_>,
-        hits: &[(Slot, u32)],
+        hits: &[(WorkerSlot, u32)],
         now: Duration,
     ) -> Option<RoutingDecision> {
         let request = SchedulingRequest {
@@ -206,10 +207,10 @@ impl ModelRouter {
     }
 
     /// Fills `self.hits` with the indexed and in-flight hits of the current request.
-    fn set_hits(&mut self, request: &SchedulingRequest<'_>, hits: &[(Slot, u32)]) {
+    fn set_hits(&mut self, request: &SchedulingRequest<'_>, hits: &[(WorkerSlot, u32)]) {
         for (slot, depth) in hits {
             if let Some(hit) = self.hits.get_mut(*slot) {
-                // A worker with several ranks counts its best hit.
+                // A worker with several caches (one per rank) is credited with its longest hit.
                 *hit = (*hit).max(*depth);
             }
         }
@@ -218,7 +219,7 @@ impl ModelRouter {
         }
     }
 
-    fn clear_hits(&mut self, hits: &[(Slot, u32)]) {
+    fn clear_hits(&mut self, hits: &[(WorkerSlot, u32)]) {
         if hits.len() * 4 > self.hits.len() {
             self.hits.fill(0);
             return self.indexed_hits.clear();
@@ -233,7 +234,7 @@ impl ModelRouter {
 
     /// Counts the prefixes that running requests are about to cache as hits.
     fn add_inflight_hits(&mut self, request: &SchedulingRequest<'_>) {
-        let blocks_per_step = |slot: Slot| {
+        let blocks_per_step = |slot: WorkerSlot| {
             let step_tokens = self.workers.limits[slot].max_num_batched_tokens;
             step_tokens.div_ceil(request.block_size.max(1)) as usize
         };
@@ -255,7 +256,7 @@ impl ModelRouter {
         request: &SchedulingRequest<'_>,
         selection: Selection,
         seed: u64,
-    ) -> (Slot, Option<disagg::KvSourcePlan>) {
+    ) -> (WorkerSlot, Option<disagg::KvSourcePlan>) {
         let mut relies_on_inflight = false;
         for (slot, saved_depth) in self.indexed_hits.iter_mut().rev() {
             if *slot == selection.slot {
@@ -289,9 +290,9 @@ impl ModelRouter {
             now,
             &mut self.eligible,
         );
-        let decodes = |slot: &Slot| workers.limits[*slot].role.can_decode();
-        if workers.has_dedicated_roles() && self.eligible.iter().any(decodes) {
-            self.eligible.retain(decodes);
+        let can_decode = |slot: &WorkerSlot| workers.limits[*slot].role.can_decode();
+        if workers.has_dedicated_roles() && self.eligible.iter().any(can_decode) {
+            self.eligible.retain(can_decode);
         }
     }
 
@@ -348,7 +349,7 @@ impl ModelRouter {
         &mut self,
         overlaps: &[Overlap],
         resolve_owner: impl Fn(CacheOwner) -> Option<WorkerId>,
-    ) -> Vec<(Slot, u32)> {
+    ) -> Vec<(WorkerSlot, u32)> {
         let mut slot_hits = std::mem::take(&mut self.slot_hits);
         slot_hits.clear();
         for overlap in overlaps {
@@ -430,7 +431,7 @@ impl ModelRouter {
         let ctx = ScoringContext::new(request, workers, &self.hits, &self.offloaded, seed);
         let candidates = &mut self.top_candidates;
         self.scratch.cheapest(MAX_RECORDED_CANDIDATES, candidates);
-        let is_selected = |(slot, _): &(Slot, f64)| *slot == selection.slot;
+        let is_selected = |(slot, _): &(WorkerSlot, f64)| *slot == selection.slot;
         let selected_index = candidates.iter().position(is_selected).unwrap_or_else(|| {
             candidates.truncate(MAX_RECORDED_CANDIDATES - 1);
             candidates.push((selection.slot, selection.cost));
@@ -447,7 +448,7 @@ impl ModelRouter {
             selected_index,
         };
         let predicted_ttft_ms =
-            |slot: Slot| LatencyScorer::default().cost_terms(&ctx, slot).ttft_ms();
+            |slot: WorkerSlot| LatencyScorer::default().cost_terms(&ctx, slot).ttft_ms();
         let entry = self.decision_log.push(reservation, header);
         for (slot, state) in self.eligibility.open_breakers(now) {
             if let Some(worker) = workers.worker_id(slot) {
@@ -490,7 +491,7 @@ impl ModelRouter {
 }
 
 /// Summarizes a candidate's offload-tier hits for the decision record.
-fn offload_summary(ctx: &ScoringContext<'_>, slot: Slot) -> Option<OffloadEstimate> {
+fn offload_summary(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> Option<OffloadEstimate> {
     let offloaded = ctx
         .offloaded
         .get(slot)

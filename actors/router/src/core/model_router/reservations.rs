@@ -16,7 +16,7 @@ use crate::policy::{ScoringContext, Selection, ttft_from_report};
 use crate::request::{ReservationId, SchedulingRequest, uncached_demand};
 use crate::workers::offloaded_hits::OffloadedHits;
 use crate::workers::rebalance::{RebalancePlan, StepEstimate};
-use crate::workers::table::{ReportedLoad, Slot, WorkerHealth};
+use crate::workers::table::{ReportedLoad, WorkerHealth, WorkerSlot};
 
 /// How long a request must run on a worker before it may be migrated.
 const MIN_AGE_FOR_MIGRATION: Duration = Duration::from_secs(3);
@@ -27,7 +27,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(super) struct Reservation {
     request_id: RequestId,
-    slot: Slot,
+    slot: WorkerSlot,
     sequences: u32,
     /// Prompt tokens and KV blocks not yet included in a load report.
     unreported: Option<(u64, u64)>,
@@ -36,7 +36,7 @@ pub(super) struct Reservation {
     created_at: Duration,
     /// Set at the first token and cleared when a migration is requested.
     can_migrate: bool,
-    /// The tenant whose slot cap this reservation counts against.
+    /// The tenant whose concurrent sequence cap this reservation counts against.
     tenant: Option<Arc<str>>,
 }
 
@@ -44,7 +44,8 @@ pub(super) struct Reservation {
 pub(super) struct UnreportedReservation {
     id: ReservationId,
     created_at: Duration,
-    /// The worker's admission sequence number, once confirmed.
+    /// The worker's admission count at this request, once confirmed. Load reports with at least
+    /// this count include the request.
     admission_seq: Option<u64>,
 }
 
@@ -115,7 +116,8 @@ impl ModelRouter {
         self.unreported[slot] = unreported;
     }
 
-    /// Records that the worker admitted the request with the given sequence number.
+    /// Records that the worker admitted the request. `admission_seq` is the worker's count of
+    /// admitted requests, including this one.
     pub fn confirm(&mut self, id: ReservationId, admission_seq: u64) {
         let Some(&Reservation { slot, .. }) = self.reservations.get(&id) else {
             return;
@@ -137,8 +139,8 @@ impl ModelRouter {
         reservation.can_migrate = true;
         let slot = reservation.slot;
         let remote_prefill = reservation.remote_prefill.take();
-        // Requests with transferred KV blocks get no sequence number, but the next report includes
-        // them.
+        // Requests with transferred KV blocks get no `admission_seq`. Using 0 treats them as
+        // included in the next load report.
         let unreported = &mut self.unreported[slot];
         if let Some(pending) = unreported.iter_mut().find(|pending| pending.id == id) {
             pending.admission_seq.get_or_insert(0);
@@ -187,7 +189,7 @@ impl ModelRouter {
     }
 
     /// Estimates a worker's step time from its last load report, if any.
-    fn estimate_step(&self, slot: Slot) -> Option<StepEstimate> {
+    fn estimate_step(&self, slot: WorkerSlot) -> Option<StepEstimate> {
         let workers = &self.workers;
         if workers.identity(slot).is_none() || !workers.has_reported[slot] {
             return None;
@@ -201,7 +203,7 @@ impl ModelRouter {
         let base_ms = rates.step_ms + prefill_tokens as f64 * rates.prefill_ms_per_token;
         let step = |running: u32| base_ms + f64::from(running) * rates.decode_ms_per_sequence;
         let can_receive =
-            workers.health[slot] == WorkerHealth::Healthy && report.link.block_bytes > 0;
+            workers.health[slot] == WorkerHealth::Healthy && report.transfer_rate.block_bytes > 0;
         Some(StepEstimate {
             slot,
             step_ms: step(report.running),
@@ -251,7 +253,7 @@ impl ModelRouter {
     }
 
     /// Subtracts a reservation from the worker's unreported load.
-    fn clear_unreported(&mut self, slot: Slot, id: ReservationId) {
+    fn clear_unreported(&mut self, slot: WorkerSlot, id: ReservationId) {
         let Some(reservation) = self.reservations.get_mut(&id) else {
             return;
         };
@@ -342,7 +344,7 @@ impl ModelRouter {
     fn add_reservation(
         &mut self,
         request_id: RequestId,
-        slot: Slot,
+        slot: WorkerSlot,
         sequences: u32,
         tokens: u64,
         blocks: u64,

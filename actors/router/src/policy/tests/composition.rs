@@ -15,7 +15,7 @@ fn presets_parse_and_build() {
     }
     let error = "nope"
         .parse::<PolicyName>()
-        .expect_err("unknown")
+        .expect_err("unknown policy name")
         .to_string();
     assert!(
         error.contains("nope") && error.contains("round-robin"),
@@ -27,7 +27,7 @@ fn presets_parse_and_build() {
 fn config_composes_policy_and_errors_name_the_key() {
     let text = "scorers = [{ name = 'latency', interference = 0 }, { name = 'load', weight = 2.5 }, 'kv']\npicker = 'lowest'";
     let config = parse_config(text).expect("valid config");
-    let policy = config.build().expect("a policy");
+    let policy = config.build().expect("valid policy");
     let scorers: Vec<_> = policy
         .scorers
         .iter()
@@ -38,8 +38,8 @@ fn config_composes_policy_and_errors_name_the_key() {
     let filtered = parse_config("name = 'dynamo'\nfilters = ['topology']")
         .expect("valid config")
         .build()
-        .expect("a policy");
-    assert_eq!((filtered.name, filtered.filters.len()), ("dynamo", 8));
+        .expect("valid policy");
+    assert_eq!((filtered.name, filtered.filters.len()), ("dynamo", 5));
     for (text, key, hint) in [
         (
             "scorers = [{ name = 'luck' }]",
@@ -114,7 +114,7 @@ fn custom_scorer_is_resolved_by_name() {
         fn name(&self) -> &'static str {
             "late"
         }
-        fn cost(&self, _ctx: &ScoringContext<'_>, slot: Slot) -> f64 {
+        fn cost(&self, _ctx: &ScoringContext<'_>, slot: WorkerSlot) -> f64 {
             self.0 * (3.0 - slot as f64)
         }
     }
@@ -122,14 +122,14 @@ fn custom_scorer_is_resolved_by_name() {
     assert!(
         config
             .build()
-            .expect_err("not known yet")
+            .expect_err("scorer is not registered yet")
             .to_string()
             .contains("late")
     );
     let config = config.with_scorer("late", |params| {
         Ok(HighSlotScorer(params.number("by", 0.0..=9.0, 1.0)?))
     });
-    let mut fixture = Fixture::with_policy(config.build().expect("a policy"), 3);
+    let mut fixture = Fixture::with_policy(config.build().expect("valid policy"), 3);
     assert_eq!(fixture.route(&hashes(1, 4), &[], None).worker, worker(2));
     let record = &fixture.router.explain(RequestId(1))[0];
     assert_eq!(
@@ -148,7 +148,7 @@ fn softmin_favors_cheaper_workers() {
             parse_config(&text)
                 .expect("valid config")
                 .build()
-                .expect("a policy"),
+                .expect("valid policy"),
             2,
         );
         let busy = ReportedLoad {
@@ -173,7 +173,7 @@ fn hard_session_moves_only_when_worker_is_removed() {
         parse_config(hard)
             .expect("valid config")
             .build()
-            .expect("a policy"),
+            .expect("valid policy"),
         4,
     );
     let first = fixture.route(&hashes(1, 4), &[], Some("s")).worker;

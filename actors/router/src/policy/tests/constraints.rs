@@ -121,7 +121,7 @@ fn configured_filters_are_hard_or_soft() {
             parse_config(text)
                 .expect("valid config")
                 .build()
-                .expect("a policy"),
+                .expect("valid policy"),
             3,
         );
         set_labels(&mut fixture, 0, &[("zone", "north"), ("gpu", "a")]);
@@ -189,7 +189,7 @@ fn hard_constraint_waits_and_soft_filter_spills_over() {
         parse_config(text)
             .expect("valid config")
             .build()
-            .expect("a policy"),
+            .expect("valid policy"),
         2,
     );
     let thresholds = crate::workers::admission::AdmissionThresholds::default();
@@ -205,7 +205,7 @@ fn hard_constraint_waits_and_soft_filter_spills_over() {
     };
     let unconstrained = RoutingConstraints::default();
     let north = Labels::from([("zone".to_owned(), "north".to_owned())]);
-    // Ten requests fill the batch and its lookahead.
+    // Ten requests saturate a worker: eight in the batch and two waiting.
     let mut route = |constraints| {
         let request = SchedulingRequest {
             prompt_tokens: 16,

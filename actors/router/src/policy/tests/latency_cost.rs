@@ -97,8 +97,8 @@ fn shared_system_prompt_spreads_to_all_workers() {
     }
     // Only interference spreads the load, so the first workers to cache the prefix get a larger
     // share.
-    let min = assigned.iter().min().expect("eight");
-    let max = assigned.iter().max().expect("eight");
+    let min = assigned.iter().min().expect("there are workers");
+    let max = assigned.iter().max().expect("there are workers");
     assert!(*min >= 4 && *max <= 60, "{assigned:?}");
 }
 

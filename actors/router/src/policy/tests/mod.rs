@@ -22,7 +22,7 @@ mod vectorized;
 
 fn worker(index: usize) -> WorkerId {
     WorkerId {
-        node: NodeId::new(&format!("n{index}")).expect("name"),
+        node: NodeId::new(&format!("n{index}")).expect("valid name"),
         index: 0,
     }
 }
@@ -42,7 +42,7 @@ struct Fixture {
 impl Fixture {
     fn new(name: PolicyName, workers: usize) -> Self {
         Self::with_policy(
-            PolicyConfig::named(name).build().expect("a policy"),
+            PolicyConfig::named(name).build().expect("valid policy"),
             workers,
         )
     }
@@ -139,7 +139,7 @@ impl Fixture {
             let decision = self.route(&make_prompt(request_index), &[], None);
             let index = (0..counts.len())
                 .find(|index| worker(*index) == decision.worker)
-                .expect("known");
+                .expect("worker is registered");
             counts[index] += 1;
         }
         counts

@@ -35,7 +35,7 @@ impl IndexedFixture {
         for (worker_index, tiers) in tiers.into_iter().enumerate() {
             index
                 .add_worker(worker(worker_index), Incarnation(1))
-                .expect("added");
+                .expect("worker is added");
             let report = ReportedLoad {
                 received_at: base.now,
                 rates: Some(RATES),
@@ -63,7 +63,7 @@ impl IndexedFixture {
         };
         self.index
             .apply(&worker(worker_index), Incarnation(1), &event)
-            .expect("known");
+            .expect("worker is registered");
     }
 
     /// Routes a prompt and returns the decision with the candidate record of `worker_index`.
@@ -123,14 +123,19 @@ fn offloaded_hit_attracts_request() {
             );
             // The last block is always recomputed.
             assert!(
-                (term(&candidate, "load").expect("recorded") - onboard_ms).abs() < 1e-9,
+                (term(&candidate, "load").expect("present in the decision record") - onboard_ms)
+                    .abs()
+                    < 1e-9,
                 "{candidate:?}"
             );
             assert!(
-                (term(&candidate, "prefill").expect("recorded") - (4.0 + 2.0)).abs() < 1e-9,
+                (term(&candidate, "prefill").expect("present in the decision record")
+                    - (4.0 + 2.0))
+                    .abs()
+                    < 1e-9,
                 "{candidate:?}"
             );
-            let offloaded = candidate.offloaded.expect("recorded");
+            let offloaded = candidate.offloaded.expect("present in the decision record");
             assert_eq!(
                 (
                     offloaded.host_blocks + offloaded.disk_blocks,
@@ -164,7 +169,7 @@ fn device_hit_beats_disk_hit() {
     fixture.store(0, Tier::Host, &longer[..96]);
     let (decision, candidate) = fixture.route(&longer, 0);
     assert_eq!((decision.worker, decision.hit_blocks), (worker(0), 32));
-    let offloaded = candidate.offloaded.expect("recorded");
+    let offloaded = candidate.offloaded.expect("present in the decision record");
     assert_eq!(
         (
             offloaded.host_blocks,
@@ -262,7 +267,7 @@ fn onboarded_tokens_are_not_counted_as_queued() {
 #[test]
 fn local_host_hit_beats_peer_pull() {
     let chain = hashes(7, 64);
-    let link = KvTransferRate {
+    let transfer_rate = KvTransferRate {
         block_bytes: 1 << 20,
         bytes_per_ms: 1.0e6,
     };
@@ -276,7 +281,7 @@ fn local_host_hit_beats_peer_pull() {
                 received_at: fixture.base.now,
                 rates: Some(RATES),
                 prefill_tokens: queued,
-                link,
+                transfer_rate,
                 tiers,
                 ..ReportedLoad::default()
             };
@@ -296,7 +301,7 @@ fn local_host_hit_beats_peer_pull() {
 #[test]
 fn pull_includes_only_tiers_faster_than_prefill() {
     let chain = hashes(8, 64);
-    let link = KvTransferRate {
+    let transfer_rate = KvTransferRate {
         block_bytes: 1 << 20,
         bytes_per_ms: 1.0e6,
     };
@@ -340,7 +345,7 @@ fn pull_includes_only_tiers_faster_than_prefill() {
                 received_at,
                 rates,
                 prefill_tokens,
-                link,
+                transfer_rate,
                 tiers,
                 ..ReportedLoad::default()
             };
@@ -378,7 +383,7 @@ fn disk_only_prefix_is_pulled_over_fast_link() {
         block_bytes: 1 << 20,
         bytes_per_ms: 1.0e5,
     };
-    for (link, pulls) in [
+    for (transfer_rate, pulls) in [
         (
             KvTransferRate {
                 bytes_per_ms: 1.0e6,
@@ -399,7 +404,7 @@ fn disk_only_prefix_is_pulled_over_fast_link() {
                 received_at,
                 rates,
                 prefill_tokens,
-                link,
+                transfer_rate,
                 tiers,
                 ..ReportedLoad::default()
             };

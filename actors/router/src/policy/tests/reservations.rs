@@ -134,7 +134,7 @@ fn load_report_does_not_double_count_reservations() {
 fn tenant_slots_are_returned_on_release_and_when_a_worker_leaves() {
     let mut fixture = Fixture::new(PolicyName::RoundRobin, 2);
     let tenant = "greedy".into();
-    let tenant_cap = Some(crate::tenant_slots::TenantCap {
+    let tenant_cap = Some(crate::tenant_concurrency::TenantCap {
         tenant: &tenant,
         percent: 50,
     });

@@ -14,7 +14,7 @@ fn new_router(specs: &[WorkerSpec]) -> ModelRouter {
     let mut router = ModelRouter::new(
         PolicyConfig::named(PolicyName::Starling)
             .build()
-            .expect("a policy"),
+            .expect("valid policy"),
         7,
     );
     for (index, (running, waiting, queued, used_blocks, speed, max_num_seqs)) in

@@ -9,7 +9,7 @@ use crate::workers::admission::reference::ResourceDemand;
 fn worker_saturates_on_sequences_and_prefill_backlog() {
     use crate::workers::table::{ReportedLoad, WorkerLimits, WorkerTable};
     let worker = starling_ids::WorkerId {
-        node: starling_ids::NodeId::new("n").expect("name"),
+        node: starling_ids::NodeId::new("n").expect("valid name"),
         index: 0,
     };
     let mut workers = WorkerTable::default();
@@ -66,7 +66,7 @@ fn worker_saturates_on_sequences_and_prefill_backlog() {
 fn worker_saturates_on_pinned_and_queued_blocks() {
     use crate::workers::table::{ReportedLoad, WorkerLimits, WorkerTable};
     let worker = starling_ids::WorkerId {
-        node: starling_ids::NodeId::new("n").expect("name"),
+        node: starling_ids::NodeId::new("n").expect("valid name"),
         index: 0,
     };
     let mut workers = WorkerTable::default();
@@ -145,7 +145,7 @@ proptest! {
         let policy = PolicyConfig::default().build().expect("valid policy");
         let thresholds = AdmissionThresholds { kv_percent: 100, lookahead_percent: 1_000, prefill_steps: 0 };
         let mut router = ModelRouter::new(policy, 3).with_thresholds(thresholds);
-        let worker = |index| starling_ids::WorkerId { node: starling_ids::NodeId::new("n").expect("name"), index };
+                let worker = |index| starling_ids::WorkerId { node: starling_ids::NodeId::new("n").expect("valid name"), index };
         let incarnation = starling_ids::Incarnation(1);
         let limits = WorkerLimits { max_num_seqs: 512, max_waiting: 512, max_num_batched_tokens: 512, kv_blocks: pool, ..WorkerLimits::default() };
         for index in 0..3 {
@@ -194,7 +194,7 @@ fn migrations_do_not_count_as_prefill_backlog() {
     use crate::request::SchedulingRequest;
     use crate::workers::table::{ReportedLoad, WorkerHealth, WorkerLimits};
     let worker = |index| starling_ids::WorkerId {
-        node: starling_ids::NodeId::new("n").expect("name"),
+        node: starling_ids::NodeId::new("n").expect("valid name"),
         index,
     };
     let incarnation = starling_ids::Incarnation(1);
@@ -245,7 +245,7 @@ fn migrations_do_not_count_as_prefill_backlog() {
         (8, 8 * 30),
         "migrated blocks need KV capacity"
     );
-    // A migration has no admission sequence number; the report after its first token includes it.
+    // A migration has no `admission_seq`; the load report after its first token includes it.
     router.record_first_token(migrated[0].reservation);
     let blocks_pinned = 30;
     let now = Duration::from_millis(5);

@@ -84,10 +84,14 @@ fn suspended_tenant_is_skipped_except_for_aging() {
     queue.suspend_tenant(first);
     enqueue(&mut queue, new_attrs("a", 0, 10), "a-3", ms(900));
     let order: Vec<_> = (0..7)
-        .map(|_| pop(&mut queue, ms(1_500)).expect("b waits"))
+        .map(|_| pop(&mut queue, ms(1_500)).expect("queue is not empty"))
         .collect();
     assert_eq!(order, ["b"; 7]);
-    assert_eq!(pop(&mut queue, ms(1_500)), Some("a-1"), "the oldest");
+    assert_eq!(
+        pop(&mut queue, ms(1_500)),
+        Some("a-1"),
+        "aging should dispatch the oldest request"
+    );
     let rest: Vec<_> = std::iter::from_fn(|| pop(&mut queue, ms(1_500))).collect();
     assert_eq!(
         rest,

@@ -59,7 +59,7 @@ fn largest_tenant_is_displaced_and_tenant_capacity_is_enforced() {
             .expect("admitted");
         assert_eq!(displaced.map(|entry| entry.payload), Some("greedy"));
     }
-    // Two each now.
+    // Each tenant now has two queued requests.
     assert_eq!(
         expect_rejection(&mut queue, new_attrs("greedy", 0, 10), ms(7)).reason,
         ShedReason::Full
@@ -135,7 +135,11 @@ fn predicted_timeout_is_rejected_with_retry_after() {
         retry_after >= secs(1) && retry_after <= secs(3),
         "{retry_after:?}"
     );
-    assert!((90..130).contains(&queue.len()), "{} wait", queue.len());
+    assert!(
+        (90..130).contains(&queue.len()),
+        "{} requests queued",
+        queue.len()
+    );
     // Another tenant waits only briefly, and a higher priority not at all.
     assert!(queue.estimate_wait(&new_attrs("b", 0, 100)) < secs(1));
     assert_eq!(

@@ -353,7 +353,7 @@ fn delta_tracker_handles_restarts_and_missing_routers() {
     );
     let observation = tracker
         .update(snapshot(1, 520, 9_400), at(20))
-        .expect("a window");
+        .expect("an interval has elapsed");
     assert_eq!(
         (
             observation.traffic.arrivals,
@@ -369,7 +369,7 @@ fn delta_tracker_handles_restarts_and_missing_routers() {
     );
     let observation = tracker
         .update(snapshot(2, 7, 30), at(30))
-        .expect("a window");
+        .expect("an interval has elapsed");
     assert_eq!(
         (
             observation.traffic.arrivals,
@@ -385,7 +385,7 @@ fn delta_tracker_handles_restarts_and_missing_routers() {
     assert_eq!(
         tracker
             .update(unresponsive, at(40))
-            .expect("a window")
+            .expect("an interval has elapsed")
             .missing
             .len(),
         1
@@ -398,7 +398,9 @@ fn delta_tracker_handles_restarts_and_missing_routers() {
             ..TrafficCounters::default()
         }),
     );
-    let observation = tracker.update(two_routers, at(50)).expect("a window");
+    let observation = tracker
+        .update(two_routers, at(50))
+        .expect("an interval has elapsed");
     assert_eq!(
         (observation.traffic.arrivals, observation.missing.len()),
         (0, 2),

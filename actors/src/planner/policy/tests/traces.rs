@@ -150,7 +150,7 @@ fn waits_for_slow_starting_replicas() {
     let times: Vec<_> = scales.map(|(at, _)| at.as_secs()).collect();
     assert!(
         times.windows(2).all(|pair| pair[1] - pair[0] >= 100),
-        "one at a time: {times:?}"
+        "scaling actions must not overlap: {times:?}"
     );
 }
 
@@ -291,7 +291,7 @@ proptest! {
         cluster.startup_intervals = startup_intervals;
         let meets_minimum = |replicas: ReplicaCounts| replicas.meets_minimum(1);
         let mut met_minimum = meets_minimum(cluster.replicas());
-        let steady = load_phases.last().map(|(_, load)| *load).expect("one");
+        let steady = load_phases.last().map(|(_, load)| *load).expect("at least one load phase");
         let mut counts = Vec::new();
         for (intervals, load) in load_phases.into_iter().chain([(900, steady)]) {
             counts.clear();

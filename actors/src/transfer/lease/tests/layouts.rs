@@ -23,7 +23,9 @@ fn rejects_layout_mismatch_and_stale_incarnation() {
             "{error:?}"
         );
         assert!(
-            error.to_string().contains(&format!("{bytes} there")),
+            error
+                .to_string()
+                .contains(&format!("{bytes} bytes per block)")),
             "{error}"
         );
     }
@@ -71,14 +73,14 @@ fn rejection_lists_differing_layout_fields() {
                 block_size: 32,
                 ..local
             },
-            "there: block_size 16 here, 32 there (these could be converted)",
+            "): block_size (local 16, remote 32) (these could be converted)",
         ),
         (
             KvLayout {
                 dtype: KvDtype::Bf16,
                 ..local
             },
-            "there: dtype F16 here, Bf16 there",
+            "): dtype (local F16, remote Bf16)",
         ),
         (
             KvLayout {
@@ -86,7 +88,7 @@ fn rejection_lists_differing_layout_fields() {
                 block_size: 32,
                 ..local
             },
-            "there: layers 2 here, 3 there",
+            "): layers (local 2, remote 3)",
         ),
         (
             KvLayout {
@@ -94,15 +96,15 @@ fn rejection_lists_differing_layout_fields() {
                 tp_size: 2,
                 ..local
             },
-            "kv_heads 4 here, 2 there; tp_size 1 here, 2 there (these could be",
+            "kv_heads (local 4, remote 2); tp_size (local 1, remote 2) (these could be",
         ),
-        (local, "there: same layout, different numerics"),
+        (local, "): same layout, different numerics"),
     ];
     for (remote, reason) in cases {
         let message = rejection(Some(remote));
         assert!(message.contains(reason), "{message}");
     }
-    assert!(rejection(None).ends_with("with 100 there"));
+    assert!(rejection(None).ends_with("100 bytes per block)"));
     let order = KvOrder::LayerHeadKeysTransposed;
     assert!(
         rejection(Some(KvLayout { order, ..local })).contains("(these could be converted)"),

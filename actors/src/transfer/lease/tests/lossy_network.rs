@@ -15,8 +15,8 @@ struct Simulation {
     /// Pin counts of the producer's pool; cleared on restart.
     pins: BTreeMap<ProducerLeaseId, usize>,
     /// Blocks reserved in the consumer's pool.
-    reserved: HashSet<BlockSlot>,
-    free: Vec<BlockSlot>,
+    reserved: HashSet<BlockId>,
+    free: Vec<BlockId>,
     to_producer: VecDeque<ConsumerMessage>,
     to_consumer: VecDeque<ProducerMessage>,
     inflight: Vec<(ConsumerLeaseId, Vec<BlockCopy>)>,
@@ -105,7 +105,7 @@ impl Simulation {
             consumer: ConsumerCore::new(limits()),
             pins: BTreeMap::new(),
             reserved: HashSet::new(),
-            free: (0..64).map(BlockSlot).collect(),
+            free: (0..64).map(BlockId).collect(),
             to_producer: VecDeque::new(),
             to_consumer: VecDeque::new(),
             inflight: Vec::new(),
@@ -117,10 +117,13 @@ impl Simulation {
     fn apply_producer_effects(&mut self, effects: Vec<ProducerEffect>) {
         for effect in effects {
             match effect {
-                ProducerEffect::Release { lease_id, slots } => {
+                ProducerEffect::Release {
+                    lease_id,
+                    block_ids,
+                } => {
                     let pins = self.pins.get_mut(&lease_id).expect("the lease has pins");
                     *pins = pins
-                        .checked_sub(slots.len())
+                        .checked_sub(block_ids.len())
                         .expect("pin count does not underflow");
                 }
                 ProducerEffect::Ended { consumer_id, .. } => self
@@ -163,9 +166,16 @@ impl Simulation {
                                 .map(|(index, _)| *index)
                                 .eq(0..received.len() as u32)
                     );
-                    for slot in received.into_iter().map(|(_, slot)| slot).chain(unused) {
-                        assert!(self.reserved.remove(&slot), "each block is released once");
-                        self.free.push(slot);
+                    for block_id in received
+                        .into_iter()
+                        .map(|(_, block_id)| block_id)
+                        .chain(unused)
+                    {
+                        assert!(
+                            self.reserved.remove(&block_id),
+                            "each block is released once"
+                        );
+                        self.free.push(block_id);
                     }
                 }
             }
@@ -326,10 +336,10 @@ impl Simulation {
         let pins = self.pins.entry(lease_id).or_default();
         let from = *pins as u32;
         *pins += count as usize;
-        let slots: Vec<BlockSlot> = (from..from + count)
-            .map(|index| BlockSlot(1_000 + index))
+        let block_ids: Vec<BlockId> = (from..from + count)
+            .map(|index| BlockId(1_000 + index))
             .collect();
-        let effects = producer.add_pins(lease_id, &slots);
+        let effects = producer.add_pins(lease_id, &block_ids);
         if effects.is_empty() {
             self.to_consumer.push_back(ProducerMessage::Granted(
                 ConsumerLeaseId(lease_id.0),

@@ -55,7 +55,7 @@ fn lease_spec(blocks: u32) -> ConsumerLeaseSpec {
     ConsumerLeaseSpec {
         producer: transfer_peer("p", 1),
         first_block: 0,
-        reserved: (0..blocks).map(BlockSlot).collect(),
+        reserved: (0..blocks).map(BlockId).collect(),
         block_bytes: LAYOUT.1,
     }
 }
@@ -64,7 +64,7 @@ fn granted_blocks(indices: std::ops::Range<u32>) -> Vec<GrantedBlock> {
     indices
         .map(|index| GrantedBlock {
             index,
-            slot: BlockSlot(100 + index),
+            block_id: BlockId(100 + index),
             checksum: 0,
             grant_index: 0,
         })
@@ -73,7 +73,7 @@ fn granted_blocks(indices: std::ops::Range<u32>) -> Vec<GrantedBlock> {
 
 fn count_released(effects: &[ProducerEffect]) -> usize {
     let count = |effect: &ProducerEffect| match effect {
-        ProducerEffect::Release { slots, .. } => slots.len(),
+        ProducerEffect::Release { block_ids, .. } => block_ids.len(),
         ProducerEffect::Ended { .. } => 0,
     };
     effects.iter().map(count).sum()
@@ -83,7 +83,7 @@ fn count_released(effects: &[ProducerEffect]) -> usize {
 fn lease_expires_and_stale_attempt_is_rejected() {
     let mut producer = ProducerCore::new(transfer_peer("p", 1), LAYOUT.0, LAYOUT.1, limits());
     let (first, _) = producer.open(ms(0), lease_request(1, 1, 1)).expect("open");
-    producer.add_pins(first, &[BlockSlot(3), BlockSlot(4)]);
+    producer.add_pins(first, &[BlockId(3), BlockId(4)]);
     let (second, effects) = producer
         .open(ms(10), lease_request(1, 2, 2))
         .expect("a later attempt");
@@ -151,7 +151,7 @@ fn lease_expires_and_stale_attempt_is_rejected() {
 fn renewals_extend_lease_until_consumer_pauses() {
     let mut producer = ProducerCore::new(transfer_peer("p", 1), LAYOUT.0, LAYOUT.1, limits());
     let (lease_id, _) = producer.open(ms(0), lease_request(1, 1, 1)).expect("open");
-    producer.add_pins(lease_id, &[BlockSlot(1)]);
+    producer.add_pins(lease_id, &[BlockId(1)]);
     for index in 1..20 {
         let renewed = producer.apply_op(ms(index * 300), lease_id, AttemptId(1), LeaseOp::Renew);
         assert_eq!(renewed, Ok(Vec::new()), "at {}", index * 300);
@@ -217,7 +217,7 @@ fn each_side_uses_its_own_lease_id() {
     let mut producer = ProducerCore::new(transfer_peer("p", 1), LAYOUT.0, LAYOUT.1, limits());
     let (first, _) = producer.open(ms(0), lease_request(1, 1, 70)).expect("open");
     let (second, _) = producer.open(ms(0), lease_request(2, 1, 71)).expect("open");
-    producer.add_pins(second, &[BlockSlot(9)]);
+    producer.add_pins(second, &[BlockId(9)]);
     let effects = producer
         .apply_op(ms(1), second, AttemptId(1), LeaseOp::Complete)
         .expect("open");

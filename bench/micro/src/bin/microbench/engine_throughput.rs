@@ -33,9 +33,10 @@ const PROMPT_LENS: [usize; 3] = [128, 512, 2000];
 struct Measurement {
     name: String,
     unit: &'static str,
-    /// Based on wall-clock time.
+    /// The result measured by wall-clock time.
     value: f64,
-    /// Based on CPU time, which keeps single-threaded runs comparable on a busy machine.
+    /// The result measured by CPU time, which keeps single-threaded runs comparable on a busy
+    /// machine.
     per_cpu_second: f64,
 }
 

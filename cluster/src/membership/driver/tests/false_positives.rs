@@ -38,7 +38,7 @@ fn healed_partition_causes_no_false_positives() {
                 assert_eq!(
                     all_listed(&sim, &others),
                     Ok(()),
-                    "seed {seed}, mute {outbound}, step {step}"
+                    "seed {seed}, outbound blocked {outbound}, step {step}"
                 );
             }
             sim.run_until(10 * SECOND, "healed", Sim::is_converged);

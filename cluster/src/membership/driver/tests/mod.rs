@@ -1,4 +1,4 @@
-//! Cluster-level driver tests on a virtual clock. Failures report their random seed.
+//! Cluster-level SWIM driver tests on a virtual clock. Failures report their random seed.
 
 mod false_positives;
 mod simulator;
@@ -306,9 +306,9 @@ fn total_rejoins(sim: &Sim) -> u32 {
 /// Mean bytes per second sent by a node, including encryption overhead and UDP/IP headers.
 fn measure_traffic(sim: &mut Sim, time: Duration) -> f64 {
     let packets = sim.sent;
-    let bytes = sim.nodes.iter().map(|node| node.bytes).sum::<u64>();
+    let bytes = sim.nodes.iter().map(|node| node.bytes_sent).sum::<u64>();
     sim.run(time);
-    let bytes = sim.nodes.iter().map(|node| node.bytes).sum::<u64>() - bytes;
+    let bytes = sim.nodes.iter().map(|node| node.bytes_sent).sum::<u64>() - bytes;
     let overhead = (crate::security::SEAL_OVERHEAD as u64 + 28) * (sim.sent - packets);
     (bytes + overhead) as f64 / time.as_secs_f64() / sim.nodes.len() as f64
 }
@@ -334,10 +334,14 @@ fn process_and_host_failures_are_detected_in_time() {
     ] {
         let mut sim = Sim::joined(seed, loss, n);
         sim.kill(n - 1);
-        let killed = sim.run_until(limit * SECOND, "kill known", Sim::is_converged);
+        let killed = sim.run_until(
+            limit * SECOND,
+            "process failure detected",
+            Sim::is_converged,
+        );
         sim.run(5 * SECOND);
         sim.power_off(n - 2);
-        let unplugged = sim.run_until(limit * SECOND, "loss of power known", Sim::is_converged);
+        let unplugged = sim.run_until(limit * SECOND, "host failure detected", Sim::is_converged);
         println!("seed {seed}: {n} nodes, loss {loss}: killed {killed:?}, unplugged {unplugged:?}");
         assert_eq!(total_rejoins(&sim), 0, "seed {seed}");
     }
@@ -349,7 +353,7 @@ fn hundred_nodes_converge_and_detect_failure_at_20_percent_loss() {
     let joined = sim.run_until(10 * SECOND, "joined", Sim::is_converged);
     sim.run(5 * SECOND);
     sim.power_off(50);
-    let elapsed = sim.run_until(6 * SECOND, "death known", Sim::is_converged);
+    let elapsed = sim.run_until(6 * SECOND, "host failure detected", Sim::is_converged);
     println!("seed 9: joined {joined:?}, death known {elapsed:?}");
     assert_eq!(total_rejoins(&sim), 0);
 }
@@ -364,7 +368,7 @@ fn link_failure_hint_detects_crash_within_a_second() {
             .driver
             .suspect_hint(&name("n0"), Incarnation(1), now);
         sim.apply_effects(1);
-        let elapsed = sim.run_until(SECOND, "kill known", Sim::is_converged);
+        let elapsed = sim.run_until(SECOND, "process failure detected", Sim::is_converged);
         println!("seed {seed}: {n} nodes: known after {elapsed:?}");
         // Hints about a healthy node or another incarnation are harmless.
         for incarnation in [1, 7] {
@@ -391,7 +395,7 @@ fn mass_failure_is_detected() {
                     sim.power_off(node)
                 }
             }
-            let elapsed = sim.run_until(limit * SECOND, "deaths known", Sim::is_converged);
+            let elapsed = sim.run_until(limit * SECOND, "all failures detected", Sim::is_converged);
             println!(
                 "seed {seed}: {dead} of {n} failed, host up {host_up}: detected after {elapsed:?}"
             );
@@ -463,7 +467,7 @@ fn frozen_node_keeps_members_and_causes_no_false_positives() {
         sim.run(60 * SECOND);
         assert_eq!(sim.nodes[4].driver.member_count(), 9);
         sim.thaw(4);
-        let elapsed = sim.run_until(5 * SECOND, "back", Sim::is_converged);
+        let elapsed = sim.run_until(5 * SECOND, "resumed node rejoined", Sim::is_converged);
         for _ in 0..40 {
             sim.run(SECOND / 2);
             assert!(sim.is_converged(), "seed {seed}");
@@ -637,7 +641,7 @@ fn joining_node_syncs_immediately() {
     let mut sim = Sim::joined(91, 0.0, 40);
     let joiner = sim.start("late", 60, 1, &[0]);
     let knows_all = |sim: &Sim| sim.nodes[joiner].driver.member_count() == 40;
-    let elapsed = sim.run_until(SECOND / 2, "the joiner knows all", knows_all);
+    let elapsed = sim.run_until(SECOND / 2, "joining node lists all members", knows_all);
     let propagated = sim.run_until(2 * SECOND, "joiner known", Sim::is_converged);
     println!("the joiner knew all after {elapsed:?} and was known after {propagated:?}");
     assert!(sim.push_pull_bytes > 0);

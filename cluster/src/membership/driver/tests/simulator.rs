@@ -1,5 +1,5 @@
-//! Simulates a cluster of drivers on a virtual clock, with packet loss, partitions, freezes and
-//! crashes.
+//! Simulates a cluster of SWIM drivers on a virtual clock, with packet loss, partitions, freezes
+//! and crashes.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -20,7 +20,7 @@ pub(super) struct Node {
     pub(super) broadcasts: Vec<RecordBroadcast>,
     pub(super) duplicates: Vec<Identity>,
     pub(super) next_tick: Duration,
-    pub(super) bytes: u64,
+    pub(super) bytes_sent: u64,
 }
 
 pub(super) enum Event {
@@ -104,8 +104,14 @@ impl Sim {
         sim
     }
 
-    pub(super) fn start(&mut self, node: &str, port: usize, boot: u64, seeds: &[usize]) -> usize {
-        let identity = Identity::new(name(node), address(port), Incarnation(boot));
+    pub(super) fn start(
+        &mut self,
+        node: &str,
+        port: usize,
+        incarnation: u64,
+        seeds: &[usize],
+    ) -> usize {
+        let identity = Identity::new(name(node), address(port), Incarnation(incarnation));
         let mut driver = SwimDriver::new(identity, self.rng.random(), self.now);
         driver.set_seeds(seeds.iter().map(|seed| address(*seed)).collect());
         let index = self.nodes.len();
@@ -119,7 +125,7 @@ impl Sim {
             broadcasts: Vec::new(),
             duplicates: Vec::new(),
             next_tick: self.now,
-            bytes: 0,
+            bytes_sent: 0,
         });
         self.ticks.insert((self.now, index));
         self.by_address.insert(address(port), index);
@@ -266,7 +272,7 @@ impl Sim {
                         "{} bytes",
                         payload.len()
                     );
-                    self.nodes[node].bytes += payload.len() as u64;
+                    self.nodes[node].bytes_sent += payload.len() as u64;
                     if self.rng.random::<f64>() >= self.loss {
                         self.schedule(latency, Event::Packet { from, to, payload });
                     }
@@ -417,7 +423,13 @@ impl Sim {
 
 pub(super) fn name_and_incarnation(node: &Node) -> (NodeId, Incarnation) {
     let identity = node.driver.identity();
-    (identity.node.clone().expect("named"), identity.incarnation)
+    (
+        identity
+            .node
+            .clone()
+            .expect("identity should have a node ID"),
+        identity.incarnation,
+    )
 }
 
 pub(super) fn listed_incarnation(node: &Node, other: &str) -> Option<Incarnation> {

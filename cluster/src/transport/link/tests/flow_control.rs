@@ -117,8 +117,11 @@ async fn cancellation_affects_only_one_direction() {
 #[tokio::test]
 async fn deadline_and_inactivity_end_a_remote_stream_on_both_sides() {
     let (a, mut b) = node_pair(LinkTimeouts::default()).await;
-    let short = Context::new(RequestId(1), Duration::from_secs(2));
-    let mut client = a.open(&b, "t/t/yes", short, Bytes::new()).await.unwrap();
+    let short_deadline_context = Context::new(RequestId(1), Duration::from_secs(2));
+    let mut client = a
+        .open(&b, "t/t/yes", short_deadline_context, Bytes::new())
+        .await
+        .unwrap();
     let (tx, mut rx) = b.accepted.recv().await.unwrap();
     let both = with_timeout(async { tokio::join!(client.rx.recv(), rx.recv()) }).await;
     assert_eq!(

@@ -116,7 +116,10 @@ async fn gauges_return_to_zero_on_every_exit_path() {
     tx.end();
     assert_eq!((client_rx.recv().await, rx.recv().await), (None, None));
     drop((client_rx, rx));
-    wait_until("ended", || stream_gauges_are_zero(&recorder)).await;
+    wait_until("gauges are zero after a clean end", || {
+        stream_gauges_are_zero(&recorder)
+    })
+    .await;
 
     // Cancellation with a full window in flight.
     let (client, (tx, rx)) = a.stream(&mut b).await;
@@ -128,7 +131,10 @@ async fn gauges_return_to_zero_on_every_exit_path() {
     drop(client);
     with_timeout(tx.cancelled()).await;
     drop((tx, rx));
-    wait_until("cancelled", || stream_gauges_are_zero(&recorder)).await;
+    wait_until("gauges are zero after cancellation", || {
+        stream_gauges_are_zero(&recorder)
+    })
+    .await;
 
     // Link failure.
     let (mut client, (tx, rx)) = a.stream(&mut b).await;
@@ -147,14 +153,17 @@ async fn gauges_return_to_zero_on_every_exit_path() {
     assert!(recorder.get(Metric::StreamsBroken) > 0.0);
     let mut a = a;
     drop((client, tx, rx, subscribed, a.accepted.recv().await));
-    wait_until("broken", || stream_gauges_are_zero(&recorder)).await;
+    wait_until("gauges are zero after a link failure", || {
+        stream_gauges_are_zero(&recorder)
+    })
+    .await;
 
     // Rejected, timed-out and stale opens.
     a.open(&b, "t/t/no", context(), Bytes::new())
         .await
         .unwrap_err();
-    let short = Context::new(RequestId(1), Duration::from_millis(20));
-    a.open(&b, "t/t/defer", short, Bytes::new())
+    let short_deadline_context = Context::new(RequestId(1), Duration::from_millis(20));
+    a.open(&b, "t/t/defer", short_deadline_context, Bytes::new())
         .await
         .unwrap_err();
     a.set_peers(&[(&b.name, Incarnation(9), b.address)]);
@@ -168,7 +177,10 @@ async fn gauges_return_to_zero_on_every_exit_path() {
         .await;
     assert!(matches!(stale, Err(StreamError::Stale { .. })));
     assert_eq!(recorder.get(Metric::StaleIncarnationRejected), 1.0);
-    wait_until("rejected", || stream_gauges_are_zero(&recorder)).await;
+    wait_until("gauges are zero after rejections", || {
+        stream_gauges_are_zero(&recorder)
+    })
+    .await;
 
     a.stop().await;
     b.stop().await;

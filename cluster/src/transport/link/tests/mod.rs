@@ -3,7 +3,7 @@
 mod flow_control;
 mod gauges;
 mod harness;
-mod model;
+mod model_based;
 
 use std::time::Duration;
 
@@ -77,12 +77,12 @@ async fn rejections_failures_and_panics_return_typed_errors() {
         StreamError::Rejected(rpc_error) => rpc_error.kind,
         other => panic!("{other}"),
     };
-    let full = RpcError::overloaded("full").retry_after_ms(5);
+    let overloaded_error = RpcError::overloaded("full").retry_after_ms(5);
     let rejected = a
         .open(&b, "t/t/no", context(), Bytes::new())
         .await
         .unwrap_err();
-    assert_eq!(rejected, StreamError::Rejected(full));
+    assert_eq!(rejected, StreamError::Rejected(overloaded_error));
     for (endpoint_name, expected) in [
         ("t/t/missing", RpcErrorKind::NotFound),
         ("t/t/panic", RpcErrorKind::Internal),
@@ -151,9 +151,9 @@ async fn cancellation_reaches_sender_and_clears_pending_open() {
     })
     .await;
     assert!(acceptor.accept(Bytes::new()).is_none());
-    let short = Context::new(RequestId(1), Duration::from_millis(50));
+    let short_deadline_context = Context::new(RequestId(1), Duration::from_millis(50));
     assert_eq!(
-        a.open(&b, "t/t/defer", short, Bytes::new())
+        a.open(&b, "t/t/defer", short_deadline_context, Bytes::new())
             .await
             .unwrap_err(),
         StreamError::Deadline
@@ -215,7 +215,7 @@ async fn link_panic_breaks_streams_and_reconnects() {
         with_timeout(tx.cancelled()).await,
         StreamError::Broken(_)
     ));
-    wait_until("reported", || {
+    wait_until("peer is reported unreachable", || {
         a.reachability.lock().unwrap().contains(&(id("b"), false))
     })
     .await;
@@ -359,11 +359,11 @@ async fn malformed_frames_close_only_the_link() {
     ];
     for (n, bytes) in bad.into_iter().enumerate() {
         let mut connection = dial().await;
-        wait_until("linked", || !b.links().is_empty()).await;
+        wait_until("link is established", || !b.links().is_empty()).await;
         connection.write_all(bytes).await.unwrap();
         connection.flush().await.unwrap();
         if n < 2 {
-            wait_until("unlinked", || b.links().is_empty()).await;
+            wait_until("link is closed", || b.links().is_empty()).await;
         }
     }
     assert_eq!(
@@ -383,14 +383,14 @@ async fn stale_incarnation_is_rejected_at_either_end() {
         endpoint: endpoint("t/t/yes"),
         context: context(),
     };
-    let stale = a
+    let stale_target_error = a
         .layer
         .open(&b.name, Incarnation(9), header(), Bytes::new())
         .await
         .unwrap_err();
     let requested = Incarnation(9);
     assert_eq!(
-        stale,
+        stale_target_error,
         StreamError::Stale {
             node: id("b"),
             requested,
@@ -400,19 +400,19 @@ async fn stale_incarnation_is_rejected_at_either_end() {
     // `b` knows a newer incarnation of `a`.
     b.set_peers(&[(&a.name, Incarnation(2), a.address)]);
     a.set_peers(&[(&b.name, b.incarnation, b.address)]);
-    let stale_dialer = a
+    let stale_dialer_error = a
         .open(&b, "t/t/yes", context(), Bytes::new())
         .await
         .unwrap_err();
     assert!(
         matches!(
-            stale_dialer,
+            stale_dialer_error,
             StreamError::Stale {
                 current: Incarnation(2),
                 ..
             }
         ),
-        "{stale_dialer}"
+        "{stale_dialer_error}"
     );
     b.set_peers(&[(&a.name, a.incarnation, a.address)]);
     with_timeout(a.stream(&mut b)).await;
@@ -421,18 +421,21 @@ async fn stale_incarnation_is_rejected_at_either_end() {
     let c = start_node(&key, "c", LinkTimeouts::default()).await;
     let d = start_node(&key, "d", LinkTimeouts::default()).await;
     c.set_peers(&[(&id("x"), Incarnation(1), d.address)]);
-    let wrong = c
+    let wrong_node_error = c
         .layer
         .open(&id("x"), Incarnation(1), header(), Bytes::new())
         .await
         .unwrap_err();
-    assert!(matches!(wrong, StreamError::Connect { .. }), "{wrong}");
-    let unknown = c
+    assert!(
+        matches!(wrong_node_error, StreamError::Connect { .. }),
+        "{wrong_node_error}"
+    );
+    let unknown_node_error = c
         .layer
         .open(&id("y"), Incarnation(1), header(), Bytes::new())
         .await
         .unwrap_err();
-    assert_eq!(unknown, StreamError::UnknownNode(id("y")));
+    assert_eq!(unknown_node_error, StreamError::UnknownNode(id("y")));
     for node in [a, b, c, d] {
         node.stop().await;
     }
@@ -463,7 +466,7 @@ async fn idle_link_closes_and_reconnects_transparently() {
             .unwrap()
             .iter()
             .all(|(_, reachable)| *reachable),
-        "idle is not unreachable"
+        "an idle close must not mark the peer unreachable"
     );
     a.stop().await;
     b.stop().await;
@@ -543,12 +546,12 @@ async fn killed_peer_is_reported_as_connection_closed() {
 async fn unreachable_node_fails_fast_and_is_redialed() {
     let key = ClusterKey::generate();
     let a = start_node(&key, "a", LinkTimeouts::default()).await;
-    let closed = TcpListener::bind("127.0.0.1:0")
+    let closed_address = TcpListener::bind("127.0.0.1:0")
         .await
         .unwrap()
         .local_addr()
         .unwrap();
-    a.set_peers(&[(&id("b"), Incarnation(1), closed)]);
+    a.set_peers(&[(&id("b"), Incarnation(1), closed_address)]);
     let header = || OpenHeader {
         endpoint: endpoint("t/t/yes"),
         context: context(),
@@ -568,7 +571,7 @@ async fn unreachable_node_fails_fast_and_is_redialed() {
     // The background redial finds the node at its new address.
     let b = start_node(&key, "b", LinkTimeouts::default()).await;
     a.set_peers(&[(&b.name, b.incarnation, b.address)]);
-    wait_until("reached", || {
+    wait_until("peer is reported reachable", || {
         a.reachability.lock().unwrap().last() == Some(&(id("b"), true))
     })
     .await;
@@ -592,12 +595,12 @@ async fn non_member_client_calls_operations_and_opens_streams() {
             .await,
         Ok(Bytes::from_static(b"x"))
     );
-    let empty = client
+    let empty_body_error = client
         .call("test/echo", Bytes::new(), timeout)
         .await
         .unwrap_err();
     assert_eq!(
-        (empty.kind, empty.message.as_str()),
+        (empty_body_error.kind, empty_body_error.message.as_str()),
         (RpcErrorKind::Invalid, "empty body from client")
     );
     assert_eq!(

@@ -11,12 +11,12 @@ use crate::options::ActivationPrecision;
 use crate::quantization::QUANT_BLOCK;
 use crate::repack::{PANEL_ROWS, Q4_QUANT_BYTES, QuantFormat, STEP_COLUMNS, VECTOR_BYTES};
 
-/// Steps of four columns in a block.
+/// Inner-loop steps per quantization block. Each step covers four weight columns.
 pub(super) const STEPS_PER_BLOCK: usize = QUANT_BLOCK / STEP_COLUMNS;
 /// The accumulators of one tile fill eight of the sixteen registers.
 pub(super) const TILE_COLUMNS: usize = 4;
 
-/// One panel block, ready to be multiplied.
+/// A block of 16 x 32 weights, unpacked for multiplication.
 #[repr(align(64))]
 pub(super) struct UnpackedBlock {
     /// A vector of 64 bytes for each four bytes of activations.

@@ -7,10 +7,10 @@ use starling_ids::WorkerId;
 use starling_kv::index::CacheOwner;
 use starling_protocol::load::StepRates;
 
-use super::table::{Slot, WorkerLimits, WorkerTable};
+use super::table::{WorkerLimits, WorkerSlot, WorkerTable};
 
-/// Caches the slot of each prefix index owner, by index lane. One lookup can return thousands of
-/// owners, and workers rarely change.
+/// Maps the prefix index's cache owners to worker slots, indexed by each owner's dense index.
+/// Caching pays off because one lookup can return thousands of owners and workers rarely change.
 #[derive(Debug, Default)]
 pub(crate) struct OwnerSlotCache {
     owners: Vec<Option<CacheOwner>>,
@@ -35,7 +35,7 @@ impl OwnerSlotCache {
         owner: CacheOwner,
         resolve_owner: impl Fn(CacheOwner) -> Option<WorkerId>,
         workers: &WorkerTable,
-    ) -> Option<Slot> {
+    ) -> Option<WorkerSlot> {
         let lane = owner.lane();
         if self.owners.get(lane) != Some(&Some(owner)) {
             let slot = resolve_owner(owner).and_then(|worker| workers.slot(&worker));
@@ -51,7 +51,7 @@ impl OwnerSlotCache {
         self.slots
             .get(lane)
             .filter(|slot| **slot != NO_SLOT)
-            .map(|slot| *slot as Slot)
+            .map(|slot| *slot as WorkerSlot)
     }
 }
 
@@ -67,7 +67,7 @@ fn fast_min(a: f64, b: f64) -> f64 {
     if a < b { a } else { b }
 }
 
-/// Cost and capacity columns, indexed by slot.
+/// Cost and capacity columns, indexed by worker slot.
 #[derive(Debug, Default)]
 pub(crate) struct CostColumns {
     /// Time to clear the prefill backlog.
@@ -114,7 +114,7 @@ pub(crate) struct WorkerCosts {
 }
 
 impl CostColumns {
-    pub(crate) fn worker(&self, slot: Slot) -> WorkerCosts {
+    pub(crate) fn worker(&self, slot: WorkerSlot) -> WorkerCosts {
         WorkerCosts {
             queue_ms: self.queue_ms[slot],
             prefill_ms_per_token: self.prefill_ms_per_token[slot],
@@ -208,7 +208,12 @@ impl CostColumns {
             .fold(f64::INFINITY, fast_min)
     }
 
-    pub(crate) fn set_capacity(&mut self, slot: Slot, available_blocks: u64, has_capacity: bool) {
+    pub(crate) fn set_capacity(
+        &mut self,
+        slot: WorkerSlot,
+        available_blocks: u64,
+        has_capacity: bool,
+    ) {
         let is_unlimited = self.free_seqs[slot] == u32::MAX;
         // Real counts convert exactly. `u64::MAX` rounds, but still exceeds any demand.
         self.available_blocks[slot] = if is_unlimited {
@@ -254,7 +259,7 @@ impl CostColumns {
     /// Recomputes a worker's coefficients from its load.
     pub(crate) fn refresh(
         &mut self,
-        slot: Slot,
+        slot: WorkerSlot,
         rates: StepRates,
         limits: WorkerLimits,
         in_flight: u32,

@@ -8,12 +8,12 @@ use futures::future::join_all;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::generate::GenerateError;
 use starling_router::policy::{ComponentConfig, PolicyConfig, Scorer, ScoringContext};
-use starling_router::workers::table::Slot;
+use starling_router::workers::table::WorkerSlot;
 
+use crate::supervision_tree::NodeOptions;
 use crate::test_harness::{
     LONG_STEP_TOKEN, TestModel, TestNode, collect_frames, eventually, prompt, spec, with_timeout,
 };
-use crate::tree::NodeOptions;
 use crate::worker::config::WorkerConfig;
 
 /// Panics until its counter reaches zero.
@@ -25,7 +25,7 @@ impl Scorer for PanickingScorer {
         "panicking"
     }
 
-    fn cost(&self, _context: &ScoringContext<'_>, _slot: Slot) -> f64 {
+    fn cost(&self, _context: &ScoringContext<'_>, _slot: WorkerSlot) -> f64 {
         let remaining = self
             .0
             .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |count| {
@@ -78,8 +78,8 @@ async fn scorer_panic_restarts_the_shard_and_queued_requests_complete() {
     };
     let harness = start("scorer-once", model, with_panicking_scorer(panics.clone())).await;
     let running =
-        join_all((0..2).map(|kind| harness.generate(spec(prompt(kind, 40), 4_000)))).await;
-    let queued = join_all((2..6).map(|kind| harness.complete(spec(prompt(kind, 40), 3))));
+        join_all((0..2).map(|seed| harness.generate(spec(prompt(seed, 40), 4_000)))).await;
+    let queued = join_all((2..6).map(|seed| harness.complete(spec(prompt(seed, 40), 3))));
     let trigger = async {
         eventually("four requests are queued", || {
             harness.node.num_queued() == 4

@@ -1,7 +1,8 @@
 //! Incrementally compares every node's member list with the ground truth.
 //!
-//! Names and incarnations are small integers, so 10,000 views of 10,000 names fit in 200 MB and a
-//! view update is O(1).
+//! A `slot` is the index of a simulated process, and a `name` is the index of a node name.
+//! Incarnations are small integers, so 10,000 views of 10,000 names fit in 200 MB and a view update
+//! is O(1).
 //!
 //! An entry is *correct* if it lists the true incarnation, *incorrect* if it lists another or a
 //! dead one, and *dropped* if it no longer lists a true incarnation that it once did (a false

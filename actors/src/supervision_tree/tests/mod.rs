@@ -54,16 +54,16 @@ impl TestCluster {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn remote_workers_serve_requests_and_tokenizers() {
     let cluster = TestCluster::start("tree-remote", TestModel::new()).await;
-    let mut served = HashSet::new();
+    let mut used_workers = HashSet::new();
     let mut seed = 0;
     // A briefly suspected worker receives no requests, so loop until both have served one.
-    while served.len() < 2 {
+    while used_workers.len() < 2 {
         let stream = cluster
             .frontend
             .generate(spec(prompt(seed * 100, 320), 20))
             .await
             .expect("accepted");
-        served.insert(stream.worker.clone());
+        used_workers.insert(stream.worker.clone());
         let frames = collect_frames(stream).await.expect("completed");
         let tokens: Vec<_> = frames
             .iter()
@@ -193,7 +193,7 @@ async fn next_ranked_router_replaces_departed_router() {
         second.node.num_synced_workers() == 2
     })
     .await;
-    with_timeout("served through either", async {
+    with_timeout("requests complete with two routers", async {
         for seed in 0..5 {
             assert_eq!(
                 second
@@ -232,7 +232,7 @@ fn simulated_model() -> Arc<dyn LoadedModel> {
         max_num_batched_tokens: 512,
         identity: Default::default(),
     };
-    Arc::new(SimulatedModel::load(&options).expect("a model"))
+    Arc::new(SimulatedModel::load(&options).expect("simulated model loads"))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

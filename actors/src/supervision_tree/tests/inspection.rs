@@ -5,7 +5,7 @@ use std::sync::Arc;
 use starling_ids::{BlockHash, ModelId, RequestId, WorkerId};
 use starling_protocol::decision::DecisionRecord;
 
-use crate::tree::Node;
+use crate::supervision_tree::Node;
 use crate::worker::context::WorkerContext;
 
 impl Node {

@@ -72,7 +72,7 @@ enum SenderExit {
     Dropped,
 }
 
-/// Expected state of a flow.
+/// Expected state of one direction of a stream.
 #[derive(Debug, Default)]
 struct FlowModel {
     sent: Vec<(u32, usize)>,
@@ -109,7 +109,7 @@ struct Simulation<'a> {
     pending: Vec<PendingOpen>,
     accepted: Vec<AcceptedStream>,
     rejected: Vec<u32>,
-    /// Two for each stream.
+    /// Two entries per stream, one for each direction.
     flows: Vec<Flow>,
     next_tag: u32,
     next_number: u32,

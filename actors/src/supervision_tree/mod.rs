@@ -75,8 +75,8 @@ pub struct NodeOptions {
     pub partitioning: PartitionConfig,
     /// Autoscaling options.
     pub planner: PlannerOptions,
-    /// Whether the node is joining an existing cluster. If so, its shard warms up before owning
-    /// slots.
+    /// Whether the node is joining an existing cluster. If so, its router shard builds its KV index
+    /// before receiving traffic.
     pub expects_peers: bool,
 }
 

@@ -1,8 +1,9 @@
-//! Tracks a shard's readiness to own slots and its desired partition count for each hot model.
+//! Tracks a shard's readiness to own partitions of model traffic, and its desired partition count
+//! for each hot model.
 //!
 //! A joining shard advertises `Warming` until it has indexed every routable worker or
 //! [`WARMUP_TIMEOUT`] elapses, so clients keep using shards with a complete index. A draining shard
-//! loses its slots immediately but still serves requests.
+//! loses its partitions immediately but still serves requests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -73,7 +74,7 @@ impl OwnershipState {
     }
 }
 
-/// Returns whether the shard knows the cluster well enough to own slots.
+/// Returns whether the shard's catalog and index are complete enough to own partitions.
 pub(super) fn is_ready(
     catalog_cache: &Arc<CatalogCache>,
     index: &IndexHandle,
@@ -83,13 +84,13 @@ pub(super) fn is_ready(
     let is_isolated = expects_peers && catalog_cache.mesh().snapshot().nodes.len() < 2;
     // Suspect workers cannot be expected to send a snapshot.
     let workers = catalog.workers().filter(|(_, worker)| !worker.suspect);
-    should_own_slots(&catalog, catalog_cache.mesh().node(), is_isolated, || {
+    should_own_partitions(&catalog, catalog_cache.mesh().node(), is_isolated, || {
         index.is_synced_with(workers.map(|(_, worker)| (&worker.id, worker.incarnation)))
     })
 }
 
 /// Requires a complete catalog, and also a complete index unless this is the only router.
-fn should_own_slots(
+fn should_own_partitions(
     catalog: &Catalog,
     local_node: &NodeId,
     is_isolated: bool,
@@ -112,11 +113,11 @@ mod tests {
         let other = NodeId::new("other").expect("name");
         let first = Catalog::default();
         assert!(
-            should_own_slots(&first, &local_node, false, || false),
+            should_own_partitions(&first, &local_node, false, || false),
             "no other router exists"
         );
         assert!(
-            !should_own_slots(&first, &local_node, true, || true),
+            !should_own_partitions(&first, &local_node, true, || true),
             "the node has not found its peers"
         );
         let second = Catalog {
@@ -124,15 +125,15 @@ mod tests {
             ..Catalog::default()
         };
         assert!(
-            !should_own_slots(&second, &local_node, false, || false)
-                && should_own_slots(&second, &local_node, false, || true)
+            !should_own_partitions(&second, &local_node, false, || false)
+                && should_own_partitions(&second, &local_node, false, || true)
         );
         let unsynced = Catalog {
             is_syncing: true,
             ..Catalog::default()
         };
         assert!(
-            !should_own_slots(&unsynced, &local_node, false, || true),
+            !should_own_partitions(&unsynced, &local_node, false, || true),
             "node records have not arrived"
         );
     }

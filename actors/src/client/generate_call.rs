@@ -25,7 +25,7 @@ pub struct GenerateCall {
     pub baggage: Baggage,
     /// Tenant name for fair queueing and rate limiting.
     pub tenant: String,
-    /// Lower runs first.
+    /// Scheduling priority; lower values run first.
     pub priority: i32,
     /// The tenant's fair-share weight, 1 to 1,000; 0 is treated as 1.
     pub weight: u32,

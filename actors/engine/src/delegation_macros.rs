@@ -59,17 +59,17 @@ macro_rules! delegate_engine_method {
             hashes: &[::starling_ids::BlockHash],
             tokens: &[::starling_ids::TokenId],
             from: usize,
-        ) -> Vec<$crate::backend::BlockSlot> {
+        ) -> Vec<$crate::backend::BlockId> {
             self.inner.pin_prefix(hashes, tokens, from)
         }
     };
     (release_blocks) => {
-        fn release_blocks(&mut self, slots: &[$crate::backend::BlockSlot]) {
-            self.inner.release_blocks(slots);
+        fn release_blocks(&mut self, block_ids: &[$crate::backend::BlockId]) {
+            self.inner.release_blocks(block_ids);
         }
     };
     (reserve) => {
-        fn reserve(&mut self, blocks: usize) -> Option<Vec<$crate::backend::BlockSlot>> {
+        fn reserve(&mut self, blocks: usize) -> Option<Vec<$crate::backend::BlockId>> {
             self.inner.reserve(blocks)
         }
     };
@@ -79,9 +79,9 @@ macro_rules! delegate_engine_method {
             seed: ::starling_kv::hash::HashSeed,
             tokens: &[::starling_ids::TokenId],
             first: usize,
-            slots: &[$crate::backend::BlockSlot],
+            block_ids: &[$crate::backend::BlockId],
         ) {
-            self.inner.commit_blocks(seed, tokens, first, slots);
+            self.inner.commit_blocks(seed, tokens, first, block_ids);
         }
     };
     (pin_sequence_blocks) => {
@@ -89,7 +89,7 @@ macro_rules! delegate_engine_method {
             &mut self,
             id: $crate::SequenceId,
             from: usize,
-        ) -> Option<Vec<$crate::backend::BlockSlot>> {
+        ) -> Option<Vec<$crate::backend::BlockId>> {
             self.inner.pin_sequence_blocks(id, from)
         }
     };
