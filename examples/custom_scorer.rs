@@ -3,10 +3,9 @@
 //! Run `cargo run --example custom_scorer -- HOST:PORT KEY_FILE`.
 #![allow(clippy::print_stdout)]
 
-use starling::routing::{Scorer, ScoringContext};
+use starling::routing::{Scorer, ScoringContext, WorkerSlot};
+use starling::worker::{Node, NodeOptions};
 use starling::{JoinConfig, Mesh, routing};
-use starling_actors::supervision_tree::{Node, NodeOptions};
-use starling_router::workers::table::WorkerSlot;
 
 /// Penalty in milliseconds for workers without solar power.
 #[derive(Debug)]

@@ -8,11 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling::worker::{
-    Backend, Batch, BlockId, EngineError, ForwardOutput, LogitsRow, TextModel, TokenId,
-    WorkerConfig, WorkerRole,
+    Backend, Batch, BlockId, EngineError, ForwardOutput, LogitsRow, Node, NodeOptions, TextModel,
+    TokenId, WorkerConfig, WorkerRole,
 };
 use starling::{JoinConfig, Mesh};
-use starling_actors::supervision_tree::{Node, NodeOptions};
 
 /// Predicts the next letter. The engine handles scheduling, caching, streaming and cancellation.
 struct Alphabet;
