@@ -76,7 +76,7 @@ impl AdminArgs {
             admin::AdminError::Rejected(error) => CliError::Failed(format!("{address}: {error}")),
             admin::AdminError::Key(reason) => CliError::Usage(reason),
             admin::AdminError::Unreachable(reason) => {
-                CliError::Unreachable(format!("no response from {address}: {reason}"))
+                CliError::Unreachable(format!("request to {address} failed: {reason}"))
             }
         })?;
         rmp_serde::from_slice(&bytes).map_err(|e| {

@@ -41,7 +41,7 @@ impl FaultArgs {
         if self.admin.json {
             return print_json(&previous);
         }
-        println!("{}: {previous} before, {} now", self.worker, self.fault);
+        println!("{}: changed from {previous} to {}", self.worker, self.fault);
         Ok(())
     }
 }

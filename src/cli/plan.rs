@@ -20,7 +20,7 @@ Examples:
 One router is the planner leader for each model, with automatic failover. REQUIRED
 is the number of workers needed to meet the latency targets. UTIL is utilization:
 of worker time for prefill, and of the largest batch within the target for decode.
-TTFT and ITL are shown as p50/p99.
+Aggregated workers show prefill + decode. TTFT and ITL are shown as p50/p99.
 
 --planner advise (the default) only reports decisions. --planner act switches
 workers between prefill and decode, and scales them through --planner-hook.

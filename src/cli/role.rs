@@ -38,7 +38,7 @@ impl RoleArgs {
         if self.admin.json {
             return print_json(&previous);
         }
-        println!("{}: {previous} before, {} now", self.worker, self.role);
+        println!("{}: changed from {previous} to {}", self.worker, self.role);
         Ok(())
     }
 }

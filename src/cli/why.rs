@@ -54,7 +54,7 @@ impl WhyArgs {
 
 fn print_decision(router: &str, record: &DecisionRecord) {
     println!(
-        "router {router}, policy {}: {} workers, {} prompt tokens, {} candidates near the lowest cost",
+        "router {router}, policy {}: {} workers, {} prompt tokens, {} near the lowest cost",
         record.policy, record.workers, record.prompt_tokens, record.num_ties
     );
     let terms = term_names(record);

@@ -178,7 +178,7 @@ impl Node {
             () = self.run_metrics_upkeep() => ExitReason::Fatal,
         };
         tracing::info!(
-            drain_secs = self.drain_timeout.as_secs(),
+            drain_timeout_secs = self.drain_timeout.as_secs(),
             "shutting down gracefully; send a second signal to exit immediately"
         );
         tokio::select! {

@@ -56,7 +56,7 @@ async fn index_is_repaired_per_bucket_after_incorrect_kv_events() {
     .await;
     assert_eq!(
         inject_fault(&cluster, &node, ["one/0", "none"]).await,
-        "one/0: wrong-events before, none now\n"
+        "one/0: changed from wrong-events to none\n"
     );
     assert_eq!(
         node.metric("starling_index_resyncs_total", "").await,
@@ -87,7 +87,7 @@ async fn engine_crash_and_rejection_fail_no_request() {
     }
     assert_eq!(
         inject_fault(&cluster, &node, ["two/1", "crash"]).await,
-        "two/1: none before, crash now\n"
+        "two/1: changed from none to crash\n"
     );
     let outputs =
         futures::future::join_all(streams.into_iter().map(|events| events.read_to_end())).await;
@@ -104,7 +104,7 @@ async fn engine_crash_and_rejection_fail_no_request() {
     // The crash fault clears itself after firing once.
     assert_eq!(
         inject_fault(&cluster, &node, ["two/0", "reject"]).await,
-        "two/0: none before, reject now\n"
+        "two/0: changed from none to reject\n"
     );
     for n in 0..6 {
         let (status, body) = node
@@ -114,7 +114,7 @@ async fn engine_crash_and_rejection_fail_no_request() {
     }
     assert_eq!(
         inject_fault(&cluster, &node, ["two/1", "slow=2"]).await,
-        "two/1: none before, slow=2 now\n"
+        "two/1: changed from none to slow=2\n"
     );
     // Three byte tokens followed by EOS must decode to a single character.
     inject_fault(&cluster, &node, ["two/1", "output=158,224,105"]).await;

@@ -149,7 +149,7 @@ impl WorkerContext {
     /// Injects a fault and returns the previous one, or `None` if the engine is not simulated.
     pub(crate) fn set_fault(&self, fault: InjectedFault) -> Option<InjectedFault> {
         let previous = self.faults.as_ref()?.set(fault.clone());
-        tracing::warn!(worker = %self.id, %fault, "engine fault injected");
+        tracing::warn!(worker = %self.id, %fault, "injected engine fault changed");
         Some(previous)
     }
 

@@ -198,7 +198,7 @@ function actorRow(actor) {
 function createDecision([router, record]) {
   const title =
     `router ${router}, policy ${record.policy}: ${record.workers} workers, ${record.prompt_tokens} prompt tokens, ` +
-    `${record.num_ties} candidates near the lowest cost`;
+    `${record.num_ties} near the lowest cost`;
   // A cost term may apply to only some candidates.
   const termNames = [...new Set(record.candidates.flatMap(({ terms }) => terms.map(([name]) => name)))];
   const rows = record.candidates.map((candidate, index) => ({

@@ -36,9 +36,9 @@ pub(crate) enum HandshakeError {
     Timeout,
     #[error("node was declared down, restarted or changed address")]
     TargetChanged,
-    #[error("handshake rejected by peer: {0:?}")]
+    #[error("handshake rejected by peer: {0}")]
     RejectedByPeer(CloseReason),
-    #[error("handshake rejected: {0:?}")]
+    #[error("handshake rejected: {0}")]
     Rejected(CloseReason),
     #[error("expected a hello frame")]
     UnexpectedFrame,

@@ -237,6 +237,12 @@ impl State {
         }
         let failures = self.unreachable.entry(node.clone()).or_insert(0);
         *failures = failures.saturating_add(1);
+        // Retrying does not fix a rejection such as a protocol mismatch, so warn once per outage.
+        if *failures == 1
+            && let HandshakeError::RejectedByPeer(CloseReason::Rejected(reason)) = &error
+        {
+            tracing::warn!(%node, %reason, "peer rejected the link");
+        }
         let delay = INITIAL_BACKOFF
             .saturating_mul(1 << failures.saturating_sub(1).min(16))
             .min(MAX_BACKOFF);

@@ -92,15 +92,19 @@ pub enum FailReason {
 }
 
 /// Reason for closing a link or rejecting a handshake.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
 pub enum CloseReason {
     /// The idle timeout expired. The peer may redial.
+    #[display("idle timeout")]
     Idle,
     /// Another link between the two nodes supersedes this one.
+    #[display("duplicate link")]
     Duplicate,
     /// The node is shutting down.
+    #[display("node is shutting down")]
     Leaving,
     /// The dialing node's incarnation, or the one that it expected to reach, is not current.
+    #[display("stale incarnation; the current one is {current}")]
     Stale {
         /// The current incarnation.
         current: Incarnation,
