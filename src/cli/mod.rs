@@ -9,10 +9,10 @@
 
 mod actors;
 mod admin_args;
-mod bench;
+mod bench_replay;
 mod chat;
 mod config;
-mod debug;
+mod debug_panic;
 mod drain;
 mod error;
 mod fault;
@@ -88,13 +88,13 @@ enum CliCommand {
     Why(why::WhyArgs),
     Chat(chat::ChatArgs),
     Fetch(fetch::FetchArgs),
-    Bench(bench::BenchArgs),
+    Bench(bench_replay::BenchArgs),
     Config(config::ConfigArgs),
     Keys(keys::KeysArgs),
     Kv(kv::KvArgs),
     Plan(plan::PlanArgs),
     #[command(hide = true)]
-    Debug(debug::DebugArgs),
+    Debug(debug_panic::DebugArgs),
 }
 
 /// Parses the command line, runs the subcommand and returns its exit code.

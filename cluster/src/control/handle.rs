@@ -13,9 +13,9 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::envelope::check_body_size;
+use super::peer_sessions::SessionsMsg;
 use super::rpc::PendingCall;
 use super::session_table::PeerId;
-use super::sessions::SessionsMsg;
 use super::{OpRegistry, SessionStream};
 use crate::error::{RpcError, RpcErrorKind};
 use crate::record::Snapshot;

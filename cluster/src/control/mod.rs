@@ -16,10 +16,10 @@
 mod envelope;
 mod handle;
 mod ops;
+mod peer_sessions;
 mod rpc;
 mod server;
 mod session_table;
-mod sessions;
 mod transport;
 
 #[cfg(test)]
@@ -30,6 +30,6 @@ mod tls_tests;
 pub use envelope::MAX_BODY_BYTES;
 pub use handle::{ControlCaller, SessionsHandle};
 pub use ops::{OpHandler, OpRegistry};
+pub use peer_sessions::{SessionDialer, sessions_child};
 pub use server::control_child;
-pub use sessions::{SessionDialer, sessions_child};
 pub use transport::{Duplex, SessionStream};
