@@ -7,7 +7,7 @@ use starling::routing::{Scorer, ScoringContext, WorkerSlot};
 use starling::worker::{Node, NodeOptions};
 use starling::{JoinConfig, Mesh, routing};
 
-/// Penalty in milliseconds for workers without solar power.
+/// Routing cost, in milliseconds, added to workers without solar power.
 #[derive(Debug)]
 struct GridPenalty(f64);
 

@@ -322,9 +322,10 @@
 //!
 //! To serve raw byte streams, register a [`StreamHandler`] with
 //! [`Mesh::endpoints`](starling_cluster::mesh::Mesh::endpoints).
-//! [`Mesh::open`](starling_cluster::mesh::Mesh::open) opens a stream to a specific node
-//! incarnation. [`Mesh::publish`](starling_cluster::mesh::Mesh::publish) and
-//! [`Mesh::snapshot`](starling_cluster::mesh::Mesh::snapshot) write and read the service directory.
+//! [`Mesh::open`](starling_cluster::mesh::Mesh::open) opens a stream to a specific incarnation
+//! (process start) of a node. [`Mesh::publish`](starling_cluster::mesh::Mesh::publish) and
+//! [`Mesh::snapshot`](starling_cluster::mesh::Mesh::snapshot) write and read service discovery
+//! records.
 //!
 //! # Embedding a node
 //!

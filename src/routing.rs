@@ -16,8 +16,8 @@ pub use starling_router::workers::table::{
 
 /// Parses the contents of a `[policy]` TOML table.
 ///
-/// Names are resolved when the policy is built, so custom components can be registered afterwards
-/// with [`PolicyConfig::with_scorer`] and [`PolicyConfig::with_filter`].
+/// Scorer and filter names are resolved only when the policy is built, so custom ones can still be
+/// registered on the result with [`PolicyConfig::with_scorer`] and [`PolicyConfig::with_filter`].
 ///
 /// # Errors
 /// Fails on malformed TOML or an invalid key.

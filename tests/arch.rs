@@ -62,7 +62,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("membership-sim", &["ids", "cluster"]),
 ];
 
-/// The router and every workspace crate that it may depend on.
+/// Crates that must not depend on `RUNTIME_CRATES`: the router and its workspace dependencies.
 const RUNTIME_FREE_CRATES: &[&str] = &["router", "protocol", "kv", "balance", "metrics", "ids"];
 const RUNTIME_CRATES: &[&str] = &[
     "tokio",
@@ -125,7 +125,7 @@ const IO_FREE: &[&str] = &[
 const IO_FREE_EXCEPTIONS: &[&str] = &[
     // Owns the ZeroMQ sockets.
     "actors/backends/remote/src/kv_events/subscriber.rs",
-    // Own the files and threads of the offload tiers.
+    // These two do the file I/O and run the threads for KV cache offloading.
     "kv/src/offload/disk.rs",
     "kv/src/offload/store.rs",
 ];

@@ -140,7 +140,7 @@ async fn word_count_streams_between_two_processes() {
         "1 owns",
     ];
     assert_eq!(output, expected);
-    // Exceed the flow control window.
+    // Send more lines than the stream's flow control window holds, to exercise backpressure.
     let long_input = "a b c\n".repeat(5_000);
     let output = run(&words, dir.path(), &["feed", &server.address], &long_input).await;
     assert_eq!(output.len(), 5_003);
@@ -358,7 +358,8 @@ async fn custom_scorer_determines_routing() {
         let records: serde_json::Value = record.map_or(serde_json::Value::Null, |line| {
             serde_json::from_slice(line.as_bytes()).expect("JSON")
         });
-        // Null while the gateway routes locally because it has not discovered the router yet.
+        // The routing decision is null until the gateway discovers the router. Until then, the
+        // gateway picks workers itself.
         records[0].clone()
     };
     let both_discovered = async {

@@ -20,8 +20,8 @@ pub struct CacheTierStats {
     pub max_blocks: u64,
     /// Size of one block; 0 if unknown.
     pub block_bytes: u64,
-    /// Lookups: prompt tokens for the device tier, blocks missing from the device for offload
-    /// tiers.
+    /// For the device tier, prompt tokens looked up. For offload tiers, blocks looked up after a
+    /// device miss.
     pub lookups: u64,
     /// Lookups served from this tier.
     pub hits: u64,
@@ -35,7 +35,7 @@ pub struct CacheTierStats {
     pub errors: u64,
     /// Requests that timed out waiting for offloaded blocks and recomputed them.
     pub timeouts: u64,
-    /// Onboarding bandwidth; 0 until measured.
+    /// Bandwidth of loading blocks from this tier to the device; 0 until measured.
     pub bytes_per_second: f64,
 }
 

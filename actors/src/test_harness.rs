@@ -33,8 +33,8 @@ use crate::worker::config::WorkerConfig;
 pub(crate) const PANIC_TOKEN: TokenId = 6_666;
 /// A prompt with this token makes the engine end that sequence with an error.
 pub(crate) const ERROR_TOKEN: TokenId = 4_444;
-/// A prompt with this token blocks the engine's step, reporting progress, while
-/// [`TestModel::long_step`] is set.
+/// A prompt with this token blocks the engine's step while [`TestModel::long_step`] is set. The
+/// step keeps reporting progress to the watchdog.
 pub(crate) const LONG_STEP_TOKEN: TokenId = 5_555;
 const BLOCK_SIZE: usize = 16;
 const CONTEXT_LENGTH: u32 = 4_096;

@@ -41,7 +41,7 @@ pub struct ClusterConfig {
     pub labels: BTreeMap<String, String>,
     /// Software name and version, for display.
     pub software: String,
-    /// Link timeouts and keepalive interval.
+    /// Timeouts and keepalive interval of connections to other nodes.
     pub timeouts: LinkTimeouts,
 }
 

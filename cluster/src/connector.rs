@@ -1,4 +1,5 @@
-//! Opens a stream to any node: in process for the local node, otherwise over a link.
+//! Opens a stream to any node: in process for the local node, otherwise over the multiplexed
+//! connection (link) to the peer.
 
 use bytes::Bytes;
 use starling_ids::{EndpointName, Incarnation, NodeId};
@@ -11,7 +12,8 @@ use crate::transport::link::LinkLayer;
 use crate::transport::stream::{Context, Endpoints, OpenedStream, StreamError, local};
 use crate::transport::wire::OpenHeader;
 
-/// Resolves a stream's target through discovery and rejects stale incarnations.
+/// Looks up a stream's target node in service discovery. Rejects streams addressed to an earlier
+/// incarnation, meaning that the node has restarted since.
 #[derive(derive_more::Debug)]
 #[debug("Connector({})", self.node)]
 pub(crate) struct Connector {

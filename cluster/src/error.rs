@@ -18,7 +18,8 @@ pub enum RpcErrorKind {
     Overloaded,
     /// The target is shutting down. Retry on another node.
     Draining,
-    /// The request targeted an earlier incarnation of the node or worker.
+    /// The request targeted an earlier incarnation of the node or worker, which has restarted
+    /// since.
     StaleIncarnation,
     /// The request's deadline expired.
     DeadlineExceeded,
@@ -173,7 +174,7 @@ pub enum StreamError {
         /// Latest known incarnation.
         current: Incarnation,
     },
-    /// A link to the node could not be established.
+    /// A connection to the node could not be established.
     #[error("no link to {node}: {reason}")]
     Connect {
         /// Target node.
@@ -187,7 +188,7 @@ pub enum StreamError {
     /// The stream was accepted and later ended with an error.
     #[error("failed: {0}")]
     Failed(RpcError),
-    /// The link or the sender was lost before the end frame arrived.
+    /// The connection or the sender was lost before the stream ended.
     #[error("stream broken: {0}")]
     Broken(String),
     /// The inactivity timeout, in milliseconds, expired.

@@ -2,8 +2,8 @@
 //!
 //! - [`membership`] tracks live nodes through gossip.
 //! - [`discovery`] replicates the services that each node offers.
-//! - [`transport`] multiplexes request streams over TLS links.
-//! - [`control`] carries control-plane RPCs over actor sessions.
+//! - [`transport`] multiplexes request streams over TLS connections between nodes, called links.
+//! - [`control`] carries control-plane RPCs over `ractor_cluster` sessions.
 //! - [`security`] authenticates nodes, and [`key_rotation`] rotates the cluster key.
 //!
 //! [`mesh::Mesh`] is the entry point, and `starling-sdk` adds a typed API on top. This crate

@@ -1,4 +1,4 @@
-//! Transport size limits and timeouts.
+//! Size limits and timeouts of links, the TLS connections that multiplex streams between two nodes.
 //!
 //! Sizes are in bytes. Compile-time assertions verify that the limits are mutually consistent.
 
@@ -15,8 +15,9 @@ pub const MAX_FRAME_BYTES: usize = MAX_FRAME_PAYLOAD + MAX_FRAME_HEADER + 16;
 pub const COPY_THRESHOLD: usize = 4 << 10;
 /// Flow-control window per stream direction, in frames.
 pub const STREAM_WINDOW_FRAMES: usize = 64;
-/// Flow-control window per stream direction, in bytes. Each frame uses between 1/64 and 3/4 of the
-/// window. The receiver returns credits each time it has consumed a quarter of the window.
+/// Flow-control window per stream direction, in bytes. Each frame is charged its size, clamped to
+/// between 1/64 and 3/4 of the window. The receiver returns credits each time it has consumed a
+/// quarter of the window.
 pub const STREAM_WINDOW_BYTES: usize = 1 << 20;
 /// Maximum open streams per link, inbound and outbound combined.
 pub const MAX_STREAMS_PER_LINK: usize = 16_384;
@@ -43,7 +44,8 @@ pub const WRITE_BATCH_BYTES: usize = 64 << 10;
 pub const READ_BUFFER_BYTES: usize = 256 << 10;
 /// Maximum concurrent inbound handshakes.
 pub const MAX_HANDSHAKES: usize = 128;
-/// Timeout for the TLS handshake and, separately, for the hello exchange.
+/// Timeout for the TLS handshake and, separately, for the exchange of `Hello` frames that follows
+/// it.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum age at which a pending handshake can be evicted for a new connection.
 pub const HANDSHAKE_GRACE: Duration = Duration::from_secs(1);
@@ -52,7 +54,8 @@ pub const HANDSHAKE_GRACE: Duration = Duration::from_secs(1);
 pub const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time that data may stay unacknowledged before the kernel closes the connection.
 pub const TCP_USER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time allowed for a link's streams to finish after its key is removed from the cluster.
+/// Time allowed for a link's streams to finish after the cluster key that authenticated the link is
+/// removed.
 pub const KEY_REMOVED_GRACE: Duration = Duration::from_secs(60);
 /// Default inactivity timeout on the client side of a request stream.
 pub const STREAM_INACTIVITY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -62,7 +65,7 @@ pub const MAX_LABEL_BYTES: usize = 1024;
 
 const _: () = {
     assert!(MAX_FRAME_PAYLOAD < MAX_FRAME_BYTES);
-    // The length prefix and the window in the hello are 32-bit fields.
+    // The frame length prefix and the window size in the `Hello` frame are 32-bit fields.
     assert!(MAX_FRAME_BYTES <= u32::MAX as usize);
     assert!(STREAM_WINDOW_BYTES <= u32::MAX as usize);
     // A copied payload fits one coalesced write, which fits one read.

@@ -15,8 +15,8 @@ use crate::error::HttpError;
 use crate::metrics::{GatewayMetrics, Route, StatusClass};
 use crate::quota::{Quota, Reservation, Resource, Tenant};
 
-/// Memory is charged in multiples of this size, rounded down, so small requests are served even
-/// when large ones exhaust the budget.
+/// Memory use is rounded down to a multiple of this size before it is charged. Smaller requests
+/// therefore cost nothing and are served even when large ones exhaust the budget.
 const MEMORY_CHARGE_UNIT_BYTES: usize = 16 << 10;
 
 /// The gateway's concurrency and memory quotas.
@@ -137,7 +137,8 @@ impl AdmissionPermit {
     /// Accounts `bytes` to the request, replacing the previous amount.
     pub(crate) fn set_memory(&mut self, bytes: usize) -> Result<(), HttpError> {
         if let Some(memory) = &mut self.memory {
-            // Rounding down leaves the first unit free and keeps most calls off the quota's lock.
+            // After rounding, most updates leave the reservation unchanged and skip the quota's
+            // lock.
             let total = bytes + self.body_bytes;
             memory.resize(total - total % MEMORY_CHARGE_UNIT_BYTES)?;
         }
@@ -145,7 +146,8 @@ impl AdmissionPermit {
         Ok(())
     }
 
-    /// Keeps a body of `bytes` accounted, on top of later [`Self::set_memory`] calls.
+    /// Keeps charging `bytes` for a request body that stays in memory, in addition to the amounts
+    /// that later [`Self::set_memory`] calls set.
     pub(crate) fn retain_body(&mut self, bytes: usize) {
         self.body_bytes = bytes;
     }
@@ -155,7 +157,7 @@ impl AdmissionPermit {
         self.body_bytes
     }
 
-    /// Returns the retained body's share of the memory budget.
+    /// Stops charging the retained request body to the memory budget.
     pub(crate) fn release_body(&mut self) {
         self.body_bytes = 0;
         // Shrinking a reservation cannot fail.

@@ -17,8 +17,8 @@ use starling_protocol::tokenizer::TokenizerBundle;
 
 use crate::auth::identity::RequestIdentity;
 
-/// The ordered frames of one request. Ending before every choice has finished is an error. Dropping
-/// the stream cancels the request.
+/// The output of one request, as frames that each carry new tokens of one choice. It is an error
+/// for the stream to end before every choice has finished. Dropping it cancels the request.
 pub type GenerationStream = BoxStream<'static, Result<GenerateFrame, GenerateError>>;
 
 /// One prompt to complete.
@@ -28,14 +28,14 @@ pub struct BackendRequest {
     pub request: RequestId,
     /// Prompt tokens and generation parameters.
     pub spec: GenerateSpec,
-    /// Position of this request among those that one HTTP request is split into, and whether it is
-    /// best-effort.
+    /// Identifies this sub-request within an HTTP request with several prompts or `n > 1`, and
+    /// whether it may only use spare worker capacity.
     pub part: BatchPart,
     /// Time left until the total timeout, or [`starling_protocol::generate::NO_DEADLINE`].
     pub deadline: Duration,
     /// The client's validated W3C `traceparent`.
     pub trace_parent: Option<String>,
-    /// The client's W3C baggage, truncated to the limits.
+    /// The client's W3C `baggage` header, truncated if it is too large.
     pub baggage: Baggage,
     /// Tenant, priority and rate limit.
     pub identity: RequestIdentity,
@@ -43,7 +43,7 @@ pub struct BackendRequest {
     pub session: Option<String>,
     /// Constraints on worker selection.
     pub constraints: RoutingConstraints,
-    /// Collects routing decision records, if the client requested them.
+    /// Collects the router's explanations of its worker choices, if the client requested them.
     pub decision_trace: Option<DecisionTrace>,
 }
 
@@ -61,7 +61,7 @@ pub enum Readiness {
 pub enum InspectionQuery {
     /// Cluster membership (`starling nodes`).
     Nodes,
-    /// Instances in the service directory (`starling instances`).
+    /// Instances registered in service discovery (`starling instances`).
     Instances,
     /// Running actors (`starling actors`).
     Actors,

@@ -90,7 +90,8 @@ pub(crate) enum RequestError {
 /// An error as reported to the client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ApiError {
-    /// Not sent if streaming has started; the stream then ends with an error event.
+    /// The HTTP status. Unused once streaming has started, when the error is sent as a final SSE
+    /// event.
     pub(crate) status: StatusCode,
     /// Machine-readable error code.
     pub(crate) code: &'static str,

@@ -23,8 +23,8 @@ pub struct Limits {
     pub max_body_size: usize,
     /// Bytes that all requests in flight may hold in bodies, prompts and buffered responses.
     pub request_memory: usize,
-    /// Percentage of the capacity left by other tenants that one tenant may use. Ignored with a
-    /// single tenant.
+    /// Caps one tenant's requests, connections and memory at this percentage of what other tenants
+    /// are not using. Ignored with a single tenant.
     pub tenant_share_percent: usize,
     /// Percentage of a model's total `max_num_seqs` that one tenant may occupy. Ignored with a
     /// single tenant.

@@ -186,7 +186,7 @@ pub(crate) fn router(app: Arc<AppState>) -> Router {
     with_admin(api, app)
 }
 
-/// The routes of a node without the gateway role.
+/// Health, metrics and UI routes only, for a node that does not serve the inference API.
 fn admin_router(app: Arc<AppState>) -> Router {
     with_admin(Router::new(), app)
 }

@@ -56,7 +56,8 @@ pub enum KvEvent {
 pub struct EventBatch {
     /// The publishing worker.
     pub worker: WorkerId,
-    /// The worker's incarnation. Batches from an earlier one are rejected.
+    /// The worker's incarnation, which changes on restart. Batches from an earlier one are
+    /// rejected.
     pub incarnation: Incarnation,
     /// Sequence number of the first event.
     pub seq: u64,
@@ -64,7 +65,8 @@ pub struct EventBatch {
     pub events: Vec<KvEvent>,
 }
 
-/// Maximum batches buffered behind a gap. Further batches are dropped and covered by the resync.
+/// Maximum batches buffered while earlier events are missing. Further batches are dropped; a later
+/// inventory includes their changes.
 pub const MAX_BUFFERED_BATCHES: usize = 64;
 
 /// The result of passing a batch or an inventory to an [`EventCursor`].
@@ -163,7 +165,8 @@ impl EventCursor {
         self.next_seq = next_seq;
         let mut output = CursorOutput::default();
         self.drain(&mut output);
-        // Batches still buffered are behind a gap that is newer than the inventory.
+        // If batches remain buffered, events sent after the inventory are also missing, so request
+        // another one.
         self.resyncing = !self.buffered.is_empty();
         output.resync = self.resyncing;
         Ok(Some(output))

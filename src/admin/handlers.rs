@@ -114,7 +114,8 @@ pub(super) async fn collect_actors(mesh: &Mesh) -> ActorsResponse {
     ActorsResponse { actors, missing }
 }
 
-/// Collects KV cache statistics. The stable sort preserves each worker's tier order.
+/// Collects KV cache statistics from all workers. The sort is stable, so each worker's rows stay in
+/// cache tier order.
 pub(super) async fn collect_caches(mesh: &Mesh) -> CachesResponse {
     let nodes = nodes_hosting(mesh, InstanceKind::Worker);
     let (rows, missing) = fan_out(mesh, nodes, OP_CACHES, Bytes::new()).await;
@@ -131,7 +132,7 @@ pub(super) async fn collect_plans(mesh: &Mesh) -> PlansResponse {
     PlansResponse { plans, missing }
 }
 
-/// Collects a request's decision records from all routers.
+/// Queries every router for the routing decisions it recorded for the request with this ID.
 pub(super) async fn explain_request(mesh: &Mesh, request: Bytes) -> ExplainResponse {
     let nodes = nodes_hosting(mesh, InstanceKind::Router);
     let (rows, missing) = fan_out(mesh, nodes, OP_EXPLAIN, request).await;
@@ -198,7 +199,8 @@ async fn fan_out<T: DeserializeOwned>(
     (rows, missing)
 }
 
-/// Forwards `("NODE/INDEX", argument)` to the worker's node as `(index, argument)`.
+/// Decodes `body` as `("NODE/INDEX", argument)` and sends `command` with that argument to worker
+/// `INDEX` on node `NODE`.
 async fn forward_to_worker<T, A>(command: WorkerCommand<T, A>, body: &[u8]) -> Result<A, RpcError>
 where
     T: Serialize + DeserializeOwned,

@@ -22,7 +22,7 @@ pub enum KeysRequest {
     Remove(String),
 }
 
-/// One node's key ring.
+/// One node's key ring (the cluster keys it accepts) before and after an operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyRow {
     /// Node name.

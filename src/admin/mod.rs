@@ -19,7 +19,7 @@ pub(crate) use ui_data::dashboard_json;
 pub mod op {
     /// Lists cluster members. Returns `Vec<NodeRow>`.
     pub const NODES: &str = "node/nodes";
-    /// Lists instances. Returns `Vec<InstanceRow>`.
+    /// Lists the endpoint instances registered in service discovery. Returns `Vec<InstanceRow>`.
     pub const INSTANCES: &str = "node/instances";
     /// Lists the actors of all nodes. Returns [`super::ActorsResponse`].
     pub const ACTORS: &str = "node/actors";
@@ -34,7 +34,8 @@ pub mod op {
     pub const PLAN: &str = "node/plan";
     /// Returns the KV cache statistics of every worker as [`super::CachesResponse`].
     pub const CACHES: &str = "node/caches";
-    /// Sets a worker's role. Takes `("NODE/INDEX", role)` and returns the previous role.
+    /// Sets a worker's role (prefill, decode or both). Takes `("NODE/INDEX", role)` and returns the
+    /// previous role.
     pub const ROLE: &str = "node/role";
     /// Drains a worker. Takes `("NODE/INDEX", ())` and returns its in-flight request count.
     pub const DRAIN: &str = "node/drain";

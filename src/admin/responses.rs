@@ -36,8 +36,8 @@ pub struct NodeRow {
     pub instances: usize,
     /// Software name and version.
     pub software: String,
-    /// Lifecycle state of the node's most available instance, or `joining` until the node's service
-    /// directory record arrives.
+    /// Lifecycle state of the node's instance that is closest to serving, or `joining` until the
+    /// node's service discovery record arrives.
     pub lifecycle: String,
     /// User-defined node labels.
     pub labels: BTreeMap<String, String>,
@@ -45,7 +45,7 @@ pub struct NodeRow {
     pub name_conflict: Option<String>,
 }
 
-/// An instance in the service directory.
+/// One endpoint served by one node, as registered in service discovery.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InstanceRow {
     /// `namespace/component/endpoint`.
@@ -62,7 +62,7 @@ pub struct InstanceRow {
     pub node_state: String,
     /// Served model, if any.
     pub model: Option<String>,
-    /// Instance labels, plus the node's revision label for workers.
+    /// Instance labels. For a worker, also includes its node's deployment revision label.
     pub labels: BTreeMap<String, String>,
     /// Maximum number of concurrent requests.
     pub capacity: Option<u32>,
@@ -150,7 +150,8 @@ pub struct CachesResponse {
 /// Planner status across models.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PlansResponse {
-    /// One row per model, reported by the router that leads its autoscaling. Sorted by model.
+    /// One row per model, reported by the router responsible for autoscaling that model. Sorted by
+    /// model.
     pub plans: Vec<ModelScalingStatus>,
     /// Routers that failed to respond.
     pub missing: Vec<NodeFailure>,
@@ -196,7 +197,8 @@ pub struct ActorsResponse {
     pub missing: Vec<NodeFailure>,
 }
 
-/// Lists members by name. `name_conflict` applies to the local node only.
+/// Lists cluster members, sorted by name. `name_conflict` is the address of another process that
+/// claims the local node's name.
 pub(super) fn node_rows(
     snapshot: &Snapshot,
     local_node: &NodeId,

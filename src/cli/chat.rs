@@ -143,7 +143,8 @@ impl ChatSession {
             .no_proxy()
             .connect_timeout(Duration::from_secs(5))
             .default_headers(options.auth_headers()?);
-        // Plain HTTP skips loading the system certificates, which may be missing.
+        // Plain HTTP needs no root certificates, so skip loading the system's, which may be
+        // missing.
         if !url.starts_with("https:") {
             http = http.tls_certs_only([]);
         }
@@ -335,7 +336,7 @@ impl ResponseStats {
 
 /// Reads a line, or returns `None` on Ctrl-D. Ctrl-C prints a new prompt.
 async fn read_input_line() -> Result<Option<String>, CliError> {
-    // The blocking read cannot be canceled, so it continues across Ctrl-C.
+    // A blocking read cannot be canceled, so start it once and keep awaiting it after Ctrl-C.
     let mut line = tokio::task::spawn_blocking(|| {
         let mut text = String::new();
         std::io::stdin()
@@ -363,7 +364,8 @@ async fn first_model(http: &reqwest::Client, url: &str) -> Result<String, CliErr
     first.ok_or_else(|| CliError::failed("the gateway serves no model yet: no worker is ready"))
 }
 
-/// Sends a request to the gateway at `url`. An error status fails with the response's message.
+/// Sends a request to the gateway at `url`. Turns a non-2xx response into an error with the message
+/// from its body.
 async fn send_request(request: RequestBuilder, url: &str) -> Result<Response, CliError> {
     let unreachable_error =
         |error| CliError::Unreachable(format!("{url}: {}", format_error_chain(&error)));

@@ -45,11 +45,12 @@ pub(super) struct ConfigArgs {
     flags: NodeFlags<false>,
 }
 
-/// One setting in JSON.
+/// One row of the output: a setting, its value and the source of that value.
 #[derive(Debug, Serialize)]
 struct SettingRow {
     name: &'static str,
-    /// `None` if the value is derived at startup, as described by `derived`.
+    /// `None` if the setting is unset and has no fixed default. `derived` then describes what the
+    /// node uses.
     value: Option<String>,
     source: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -60,8 +61,8 @@ struct SettingRow {
 impl ConfigArgs {
     pub(super) fn run(self) -> Result<(), CliError> {
         let merged = Config::layers(self.join, self.flags.file, &self.flags.values)?;
-        // Validate individual values only. The remaining checks depend on the machine that runs the
-        // node.
+        // Check only that each value parses. Skip the other startup checks, because they depend on
+        // the machine that will run the node.
         Config::from_layers(self.join, &merged)?;
         let rows = SETTINGS.iter().map(|setting| {
             let configured = merged.get(setting.name);

@@ -34,7 +34,8 @@ pub(super) struct FetchArgs {
 
 impl FetchArgs {
     pub(super) async fn run(self) -> Result<(), CliError> {
-        // The simulated engine needs the same files as a remote engine but requires no URL.
+        // Substitute `simulated` for remote engines such as vLLM: it downloads the same files, and
+        // its configuration is valid without an engine URL.
         let engine = if self.engine == "embedded" {
             "embedded"
         } else {

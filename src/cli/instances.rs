@@ -1,4 +1,4 @@
-//! `starling instances`: lists the service directory.
+//! `starling instances`: lists the endpoint instances registered in service discovery.
 
 use clap::Args;
 

@@ -108,7 +108,8 @@ pub fn run() -> ExitCode {
         }
     };
     let result = runtime.block_on(dispatch(cli.subcommand));
-    // A blocking read of standard input must not delay exit.
+    // Dropping the runtime would wait for blocking tasks, and a read of standard input may never
+    // return.
     runtime.shutdown_background();
     match result {
         Ok(()) => ExitCode::SUCCESS,

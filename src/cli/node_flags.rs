@@ -7,7 +7,8 @@ use itertools::Itertools;
 
 use crate::config::settings::{SETTINGS, Setting};
 
-/// Parsed flags as `(setting, value)` pairs. `JOIN` selects the defaults shown in the help.
+/// Parsed flags as `(setting, value)` pairs. The help shows the defaults of `starling join` if
+/// `JOIN` is set, and those of `starling up` otherwise.
 #[derive(Debug, Default)]
 pub(super) struct NodeFlags<const JOIN: bool> {
     pub(super) file: Option<PathBuf>,

@@ -116,7 +116,8 @@ fn role_demand(evaluation: &Evaluation, role: WorkerRole) -> (f64, String) {
             let required = evaluation.demand.prefill + evaluation.demand.decode;
             (required, format!("{prefill} + {decode}"))
         }
-        // Aggregated workers cover the demand that dedicated workers cannot.
+        // In a disaggregated deployment, `Both` workers cover the demand that exceeds the capacity
+        // of the prefill-only and decode-only workers.
         WorkerRole::Both => {
             let shortfall =
                 |required: f64, dedicated: u32| (required - f64::from(dedicated)).max(0.0);

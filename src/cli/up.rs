@@ -50,8 +50,9 @@ impl UpArgs {
     }
 }
 
-/// Maximum number of node starts. A node that lost its persisted boot counter looks outdated to its
-/// peers and must restart with a higher one. One restart normally suffices.
+/// Maximum number of times that one process starts its node. A node that lost its persisted boot
+/// counter (its incarnation) looks to its peers like an older process, so it must restart with a
+/// higher counter. One restart normally suffices.
 const MAX_START_ATTEMPTS: usize = 3;
 
 /// Runs a node until shutdown.

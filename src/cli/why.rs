@@ -126,7 +126,8 @@ fn print_decision(router: &str, record: &DecisionRecord) {
     }
 }
 
-/// Returns the distinct cost term names in order of first appearance.
+/// Returns the names of the terms that make up the candidates' routing costs, in order of first
+/// appearance.
 fn term_names(record: &DecisionRecord) -> Vec<&str> {
     let terms = record.candidates.iter().flat_map(|worker| &worker.terms);
     terms.map(|(name, _)| name.as_str()).unique().collect()
@@ -151,7 +152,8 @@ fn format_kv_source(source: &KvSource) -> String {
     format!("prefix pulled from {worker} ({blocks} blocks{tier_details})")
 }
 
-/// Describes a candidate's offloaded blocks and their estimated load cost.
+/// Describes the prefix blocks that a candidate worker has offloaded to host memory or disk, and
+/// whether loading them is faster than recomputing them.
 fn format_offloaded_hits(worker: &str, offloaded: &OffloadEstimate) -> String {
     let OffloadEstimate {
         host_blocks,

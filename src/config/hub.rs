@@ -10,8 +10,8 @@ use starling_hub::{AccessToken, HubOptions};
 const DEFAULT_ENDPOINT: &str = "https://huggingface.co";
 const MAX_TIMEOUT_SECS: f64 = 86_400.0;
 
-/// Settings override environment variables, which override the `huggingface_hub` defaults. Returns
-/// `None` if no cache directory can be determined.
+/// Builds the Hub options. `endpoint` and `cache` override environment variables, which override
+/// the `huggingface_hub` defaults. Returns `None` if no cache directory can be determined.
 pub(super) fn resolve_options(
     endpoint: Option<String>,
     cache: Option<PathBuf>,

@@ -35,7 +35,7 @@ pub struct SettingValue {
     pub source: SettingSource,
 }
 
-/// Effective values by setting name. Absent settings are derived at startup.
+/// Effective values by setting name. A setting is absent if it is unset and has no fixed default.
 pub type MergedSettings = BTreeMap<&'static str, SettingValue>;
 
 /// Merges all layers. `file` holds the path and contents of the configuration file. Empty

@@ -43,9 +43,9 @@ pub const DEFAULT_MODEL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
 pub enum EngineKind {
     /// The in-process CPU backend.
     Embedded,
-    /// A timing model with synthetic output.
+    /// A mock engine that produces synthetic output with modeled step latency.
     Simulated,
-    /// An external server that uses this protocol.
+    /// An external inference server, such as vLLM, reached through the given protocol.
     Remote(EngineProtocol),
 }
 
@@ -88,7 +88,7 @@ pub enum ConfigError {
         name: &'static str,
         /// The value, truncated to 120 characters.
         text: String,
-        /// The layer that supplied the value.
+        /// Where the value was set: a flag, an environment variable, the file or the default.
         origin: String,
         /// Description of the valid values.
         rule: &'static str,
@@ -96,7 +96,7 @@ pub enum ConfigError {
     /// The routing policy is invalid.
     #[error("{reason} ({origin})")]
     Policy {
-        /// The layer that supplied the policy.
+        /// Where the policy was set: a flag, an environment variable, the file or the default.
         origin: String,
         /// The invalid key and its expected value.
         reason: String,
@@ -111,7 +111,7 @@ pub enum ConfigError {
 pub struct NodeRoles {
     /// Runs inference engines.
     pub worker: bool,
-    /// Runs a router shard and the KV indexer.
+    /// Routes requests to workers and indexes their KV caches.
     pub router: bool,
     /// Serves the OpenAI API.
     pub gateway: bool,
@@ -153,7 +153,8 @@ pub struct Config {
     /// UDP and TCP listen address for cluster traffic. `None` uses the local address that routes to
     /// the first seed.
     pub bind: Option<SocketAddr>,
-    /// Address advertised to peers. `None` uses the bind address, and port 0 the bound port.
+    /// Address advertised to peers. `None` uses the bind address. Port 0 is replaced by the port
+    /// actually bound.
     pub advertise: Option<SocketAddr>,
     /// HTTP listen address for health, metrics and, on gateways, the API. Port 0 picks a free port.
     pub http: Option<SocketAddr>,
@@ -219,9 +220,9 @@ pub struct Config {
     pub limits: Limits,
     /// Router queue limits and ordering.
     pub queue: QueueConfig,
-    /// Autoscaling targets and hook.
+    /// Autoscaler settings: latency targets, replica limits and the executable that scales workers.
     pub planner: PlannerOptions,
-    /// Thresholds for sharding a model across routers.
+    /// Thresholds for splitting one model's routing across several routers.
     pub sharding: PartitionConfig,
     /// Initial role of this node's workers in disaggregated serving.
     pub worker_role: WorkerRole,
@@ -240,9 +241,10 @@ pub struct Config {
 }
 
 impl Config {
-    /// Merges, parses and validates all configuration layers.
+    /// Merges the defaults, file, environment and flags, then parses and validates the result.
     ///
-    /// `flags` holds `(setting, value)` pairs. `file` overrides `STARLING_CONFIG`.
+    /// `join` selects the defaults of `starling join` instead of `starling up`. `flags` holds
+    /// `(setting, value)` pairs. `file` overrides `STARLING_CONFIG`.
     pub fn load(
         join: bool,
         file: Option<PathBuf>,

@@ -78,7 +78,7 @@ impl SettingsParser<'_> {
             .ok_or_else(|| self.invalid(name))
     }
 
-    /// Parses a preset name or an inline TOML table.
+    /// Parses the routing policy, given as a preset name or an inline TOML table.
     pub(super) fn policy(&self) -> Result<PolicyConfig> {
         let text = self.text("policy");
         let read = || -> Result<PolicyConfig, String> {
@@ -466,7 +466,8 @@ impl SettingsParser<'_> {
         }
     }
 
-    /// Accepts a log level or an `EnvFilter` expression, but not a bare target name.
+    /// Accepts a log level or an `EnvFilter` expression. Rejects any other single word, because
+    /// `EnvFilter` would read a misspelled level as a target name.
     pub(super) fn log_level(&self) -> Result<String> {
         let text = self
             .value("log-level")

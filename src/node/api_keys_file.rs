@@ -101,7 +101,8 @@ async fn reload_on_change(path: &Path, keys: &ApiKeys, mut hangup: Signal) {
 async fn reread(path: &Path) -> Result<Vec<ApiKey>, String> {
     let path = path.to_owned();
     let reading = tokio::task::spawn_blocking(move || {
-        // Opening a pipe a second time could block forever.
+        // The path may be a pipe that was already consumed at startup. Opening it again could block
+        // forever.
         if path.exists() && !path.is_file() {
             return Err("is not a regular file".to_owned());
         }

@@ -58,7 +58,7 @@ pub enum DataDirError {
     Locked {
         /// The locked directory.
         path: PathBuf,
-        /// Node name and PID from `node.json`, or empty if unavailable.
+        /// Node name and PID of the process holding the lock, or empty if unknown.
         owner: String,
     },
     /// The default directory cannot be determined.
@@ -98,8 +98,8 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Locks the configured directory. Without one, `up` uses the default directory and `join` a
-    /// free subdirectory of `nodes/`.
+    /// Locks the configured data directory. If none is configured, `starling up` uses the default
+    /// directory, and `starling join` uses an unlocked directory under its `nodes/` subdirectory.
     pub fn acquire(config: &Config) -> Result<Self, DataDirError> {
         let default_dir = || default_data_dir().ok_or(DataDirError::NoDefaultDir);
         let (dir, lock) = match (&config.data_dir, config.join) {
@@ -166,7 +166,8 @@ pub fn find_running_nodes(dir: Option<&Path>) -> Result<Vec<(PathBuf, NodeFile)>
     }
 }
 
-/// Reads `node.json` if a process holds the directory's lock.
+/// Reads `node.json` if a process holds the directory's lock. Otherwise the file is left over from
+/// a crash.
 fn read_running_node(dir: &Path) -> Option<NodeFile> {
     let text = std::fs::read_to_string(dir.join(NODE_FILE)).ok()?;
     let file = serde_json::from_str(&text).ok()?;
@@ -197,7 +198,8 @@ fn lock_dir(dir: &Path) -> Result<File, DataDirError> {
     }
 }
 
-/// Locks `nodes/NAME`. An unnamed node reuses the first free directory or creates one.
+/// Locks `nodes/NAME`. Without a `name`, reuses the first unlocked directory or creates one with a
+/// random name.
 fn acquire_node_dir(nodes: &Path, name: Option<&NodeId>) -> Result<(PathBuf, File), DataDirError> {
     if let Some(name) = name {
         let dir = nodes.join(name.as_str());
@@ -223,8 +225,8 @@ fn list_node_dirs(nodes: &Path) -> Vec<PathBuf> {
     paths.filter(|path| path.is_dir()).sorted().collect()
 }
 
-/// Loads the node name, or stores a new one: the host name for `up`, plus a random suffix for
-/// `join`.
+/// Loads the node name, or generates and stores one. `starling up` uses the host name, and
+/// `starling join` adds a random suffix to it.
 fn load_or_create_name(dir: &Path, join: bool) -> Result<NodeId, DataDirError> {
     let path = dir.join(NAME_FILE);
     if let Ok(text) = std::fs::read_to_string(&path)
@@ -266,7 +268,8 @@ fn sanitize_host_name(host: &str) -> String {
     }
 }
 
-/// Appends four random letters to the host name, so that machines cloned from one image differ.
+/// Appends four random letters to the host name, so that nodes with the same host name get distinct
+/// names.
 fn random_node_name() -> String {
     let mut random = RandomState::new().hash_one(std::process::id());
     let mut name = host_name() + "-";

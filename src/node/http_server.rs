@@ -71,7 +71,8 @@ impl HttpServer {
     ) -> Result<Self, HttpError> {
         let gateway = settings.bind().await?;
         let address = gateway.local_addr();
-        // Pin the resolved port so that a restart reuses it.
+        // Replace a configured port 0 with the bound port, so that a restarted actor listens on the
+        // same address.
         settings.config.http = address;
         let drain_timeout = settings.config.drain_timeout();
         let actor = HttpActor {
@@ -94,7 +95,8 @@ impl HttpServer {
 
     /// Stops accepting requests and waits up to the drain timeout for in-flight ones.
     pub(crate) async fn drain(&self) {
-        // The server enforces the timeout. The margin allows for closing connections.
+        // The server enforces `drain_timeout` itself. Wait slightly longer so that it can close its
+        // connections and reply.
         let timeout = self.drain_timeout + Duration::from_secs(5);
         match self.handle.call(HttpMsg::Drain, timeout).await {
             Ok(DrainReport { aborted: 0 }) => tracing::info!("gateway drained"),
@@ -117,7 +119,8 @@ pub(crate) enum HttpError {
 
 #[derive(Clone)]
 struct HttpActor {
-    /// Bound before the actor first starts, so that a bind error fails node startup.
+    /// The server for the actor's first start, bound in advance so that a bind error fails node
+    /// startup. Restarts find `None` and bind again.
     prebound: Arc<Mutex<Option<Gateway>>>,
 }
 
@@ -149,7 +152,8 @@ impl Actor for HttpActor {
         let mut server_task = JoinSet::new();
         server_task.spawn(FailureSignal::new(&myself).monitor(async move {
             let shutdown = async move {
-                // The sender is dropped only with the actor, which also aborts this task.
+                // Only a stop request ends this wait: `reload_keys` never completes, and `stop` is
+                // dropped only with the actor's state, which also aborts this task.
                 tokio::select! {
                     _ = stopped.wait_for(|stop| *stop) => {}
                     () = reload_keys => {}

@@ -1,8 +1,9 @@
 //! Node startup and graceful shutdown.
 //!
-//! The startup order is metrics, data directory, cluster key, model, mesh, actor tree, HTTP server
-//! and `node.json`. A failed step releases what earlier steps acquired. Shutdown runs in reverse
-//! and drains for at most [`Config::drain_timeout`].
+//! Startup installs the metrics recorder, locks the data directory, loads the cluster key and the
+//! model, joins the cluster, starts the actors and the HTTP server, and writes `node.json` so that
+//! the CLI can find the node. A failed step releases what earlier steps acquired. Shutdown runs in
+//! reverse and drains for at most [`Config::drain_timeout`].
 
 pub(crate) mod api_keys_file;
 pub mod data_dir;
@@ -84,7 +85,7 @@ pub enum StartError {
     /// A supervised actor failed to start.
     #[error(transparent)]
     Actor(#[from] SupervisorError),
-    /// The disk tier's directory could not be created.
+    /// The directory for offloading KV blocks to disk could not be created.
     #[error("kv-disk-dir: {0}: {1}")]
     Disk(PathBuf, std::io::Error),
     /// The HTTP server failed to start.
@@ -93,8 +94,8 @@ pub enum StartError {
     /// A fatal error occurred before the node was ready.
     #[error("node failed during startup: {0}")]
     Aborted(String),
-    /// Peers know a later incarnation of this node because its persisted boot counter was lost. The
-    /// counter has been advanced, so a restart recovers.
+    /// The node lost its persisted boot counter (its incarnation), so peers remember a higher value
+    /// and treat this process as outdated. The counter has now been raised, so a restart recovers.
     #[error("{0}; the boot counter has been advanced, restart the node")]
     StaleIncarnation(FatalError),
 }
@@ -108,8 +109,8 @@ pub enum ExitReason {
     Forced,
     /// A fatal error occurred, such as too many actor restarts or a name conflict.
     Fatal,
-    /// Peers know a later incarnation of this node because its persisted boot counter was lost. The
-    /// counter has been advanced, so a restart recovers.
+    /// The node lost its persisted boot counter, so peers treat this process as outdated. The
+    /// counter has now been raised, so a restart recovers.
     StaleIncarnation,
 }
 
@@ -165,7 +166,8 @@ impl Node {
         &self.summary
     }
 
-    /// Returns the mesh handle, on which applications can spawn their own actors.
+    /// Returns the node's handle to the cluster, through which applications can spawn their own
+    /// actors.
     pub fn mesh(&self) -> &Mesh {
         &self.mesh
     }
@@ -269,8 +271,8 @@ impl Node {
     }
 }
 
-/// Advances the boot counter past the incarnation known to the cluster. Returns `false` if the
-/// error has another cause or the update fails.
+/// If `fatal_error` is `StaleIncarnation`, raises the persisted boot counter above the value that
+/// peers remember, so that they accept the next start. Returns whether the counter was raised.
 fn recover_stale_incarnation(data_dir: &DataDir, fatal_error: &FatalError) -> bool {
     let FatalError::StaleIncarnation {
         last_incarnation, ..
@@ -305,13 +307,13 @@ fn load_keys(data_dir: &DataDir) -> Result<KeyRing, KeyFileError> {
     KeyRing::load(&data_dir.key_file)
 }
 
-/// Builds the offload tier options. Creates the disk directory eagerly so that a bad path fails
-/// startup.
+/// Builds the options for offloading KV blocks to host memory and disk. Creates the disk directory
+/// now, so that a bad path fails startup.
 fn tier_options(config: &Config, mesh: &Mesh) -> Result<OffloadOptions, StartError> {
     let disk = match config.kv_disk_dir.as_ref().filter(|_| config.roles.worker) {
         None => None,
         Some(path) => {
-            // Nodes on one machine may share the directory.
+            // Use a subdirectory per node, because nodes on one machine may be given the same path.
             let dir = path.join(mesh.node().as_str());
             std::fs::create_dir_all(&dir).map_err(|error| StartError::Disk(dir.clone(), error))?;
             Some(DiskOptions {
@@ -335,7 +337,7 @@ async fn start_mesh(
     let bind = match (config.bind, Seeds::new(&config.seeds)) {
         (Some(bind), _) => bind,
         (None, Ok(seeds)) => default_bind_address(&seeds.resolve().await),
-        // `Mesh::join` reports the invalid seed.
+        // Ignore the error here: `Mesh::join` below parses the seeds again and reports it.
         (None, Err(_)) => default_bind_address(&[]),
     };
     Mesh::join(ClusterConfig {
@@ -354,8 +356,9 @@ async fn start_mesh(
     .await
 }
 
-/// Returns the local address that routes to the first routable seed, with port 0. Prefers
-/// non-loopback addresses, which remote peers can reach, and falls back to `0.0.0.0`.
+/// Returns the local IP address that the OS would use to reach a seed, with port 0. Prefers
+/// non-loopback addresses, which remote peers can reach. Returns `0.0.0.0` if there is no route to
+/// any seed.
 fn default_bind_address(seeds: &[SocketAddr]) -> SocketAddr {
     let source = |seed: &SocketAddr| {
         let wildcard = if seed.is_ipv4() {
@@ -439,7 +442,8 @@ async fn start_http(
     Ok(Some(server))
 }
 
-/// Publishes the HTTP address and, for gateways, the lifecycle state to the service directory.
+/// Publishes the node's HTTP address to service discovery. A gateway node also registers its
+/// gateway in state `lifecycle`.
 fn publish_gateway(mesh: &Mesh, http: Option<&HttpServer>, lifecycle: Lifecycle) {
     let Some(http) = http.map(HttpServer::address) else {
         return;

@@ -61,7 +61,7 @@ pub(crate) fn display_name(config: &Config) -> String {
     name.unwrap_or_else(|| engine_label(config.engine).to_owned())
 }
 
-/// Loads the model on a blocking thread. Returns `None` without the worker role.
+/// Loads the model on a blocking thread. Returns `None` if this node runs no workers.
 pub(crate) async fn load(
     config: &Config,
     data_dir: &Path,

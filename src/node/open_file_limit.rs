@@ -20,7 +20,8 @@ pub(crate) fn raise() {
     }
 }
 
-/// Lowers `requested` if necessary to leave descriptors for peers and files.
+/// Returns the client connection limit: `requested`, lowered if necessary to leave file descriptors
+/// for cluster connections and files.
 pub(crate) fn max_connections(requested: usize) -> usize {
     let connections = cap_connections(requested, getrlimit(Resource::Nofile).current);
     if connections < requested {
@@ -33,8 +34,9 @@ pub(crate) fn max_connections(requested: usize) -> usize {
     connections
 }
 
-/// Caps connections at two thirds of the file descriptors that an idle node leaves free. With the
-/// gateway's headroom for new connections, clients hold up to three quarters.
+/// Caps connections at two thirds of the file descriptors that an idle node leaves free. The
+/// gateway accepts about an eighth more than the cap, to serve health checks and 503s, so clients
+/// can hold up to three quarters.
 fn cap_connections(requested: usize, limit: Option<u64>) -> usize {
     const IDLE_NODE_FILES: u64 = 32;
     let available = limit.map_or(usize::MAX, |limit| {

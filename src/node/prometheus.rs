@@ -10,8 +10,8 @@ use starling_metrics::{Metric, MetricKind};
 const TTFT_BUCKETS: &[f64] = &[
     0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0,
 ];
-/// Buckets in seconds for the output pause during a request migration, with finer resolution around
-/// the 60 ms target.
+/// Buckets in seconds for the gap in output while a request migrates to another worker. Finer
+/// around 60 ms, the target for that gap.
 const MIGRATION_PAUSE_BUCKETS: &[f64] = &[
     0.002_5, 0.005, 0.01, 0.02, 0.03, 0.04, 0.05, 0.06, 0.08, 0.1, 0.15, 0.25, 0.5, 1.0, 5.0,
 ];
@@ -58,7 +58,8 @@ fn describe() {
             MetricKind::Histogram => metrics::describe_histogram!(metric.name(), metric.help()),
             MetricKind::Gauge => {
                 metrics::describe_gauge!(metric.name(), metric.help());
-                // Export untouched gauges as 0. Alerts and idle-state tests rely on their presence.
+                // A gauge is exported only once it is set. Start at 0, because alerts and tests
+                // expect every gauge to be present on an idle node.
                 metrics::gauge!(metric.name()).set(0.0);
             }
         }

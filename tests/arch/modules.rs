@@ -12,7 +12,7 @@ use syn::{Attribute, Item, UseTree, Visibility};
 /// The segments of a Rust path. The crate root is the empty path.
 pub(crate) type Segments = Vec<String>;
 
-/// Bounds resolution, because glob imports may be cyclic.
+/// Maximum number of re-exports followed to resolve one path. Glob imports may be cyclic.
 const MAX_REEXPORT_DEPTH: usize = 8;
 
 struct Import {
@@ -188,8 +188,9 @@ impl ModuleTree {
         self.walk(scope, path, 0, false)
     }
 
-    /// `is_local` is set once a segment has named a module of this crate. An unknown name, such as
-    /// one that a macro defines, is then attributed to that module.
+    /// Resolves `path` from `scope`, one segment at a time. `is_local` is set once a segment has
+    /// named a module of this crate. An unknown name, such as one that a macro defines, is then
+    /// attributed to that module.
     fn walk(
         &self,
         scope: &[String],

@@ -1,4 +1,5 @@
-//! Planner tests: prefill/decode rebalancing, the scaling hook and leader failover.
+//! Tests of the autoscaler (the planner): switching workers between prefill and decode, the hook
+//! script that starts and stops workers, and leader failover.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
@@ -21,7 +22,7 @@ const PLANNER_ARGS: [&str; 6] = [
     "1",
 ];
 
-/// Returns the planner status of the only model, or null if there is no leader.
+/// Returns the planner status of the only model, or null if no router is running its planner yet.
 async fn planner_status(cluster: &Cluster, node: &Node) -> Value {
     cluster.inspect("plan", node).await["plans"][0].clone()
 }
@@ -61,7 +62,8 @@ async fn planner_rebalances_prefill_and_decode_workers_as_load_shifts() {
     let mut frontend = cluster
         .up("front", &[&PLANNER_ARGS[..], &targets].concat())
         .await;
-    // Keep the workers the bottleneck even on a busy machine: 0.7 s per prompt, 0.14 s per token.
+    // Slow the workers to 0.7 s per prompt and 0.14 s per token, so that they are the bottleneck
+    // even on a busy machine.
     let common = [
         "--role",
         "worker",
@@ -118,7 +120,8 @@ async fn planner_rebalances_prefill_and_decode_workers_as_load_shifts() {
         "at least one decode worker should remain"
     );
     let status = planner_status(&cluster, &frontend).await;
-    // The history is newest first and may also hold scaling advice.
+    // Find the earliest applied decision. The history is newest first and includes `advised`
+    // entries, which were only reported.
     let first = status["history"]
         .as_array()
         .and_then(|history| history.iter().rfind(|row| row["outcome"] != "advised"))

@@ -65,7 +65,7 @@ async fn long_batch_leaves_a_slot_for_other_clients() {
 async fn unread_stream_releases_its_reservation_when_the_engine_finishes() {
     let cluster = Cluster::new().await;
     let node = fast_node(&cluster, &["--write-timeout-secs", "600"]).await;
-    // The echo fills the socket buffers before the first token.
+    // Echoing these long prompts fills the socket buffers before the first generated token is sent.
     let prompt = "\u{1}".repeat(30_000);
     let body = json!({
         "model": node.model, "prompt": vec![prompt; 8], "n": 16, "echo": true, "max_tokens": 200, "ignore_eos": true,

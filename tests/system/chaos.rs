@@ -1,4 +1,4 @@
-//! Seeded process faults under streaming load.
+//! Chaos test: injects seeded random process faults while clients stream completions.
 //!
 //! Two gateways, two routers and four simulated workers. Routers and workers are killed, terminated
 //! or frozen and then recover; one router and one aggregated worker are always healthy. Every
@@ -27,8 +27,8 @@ const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_RSS_GROWTH_KIB: u64 = 150 << 10;
 const MAX_FD_GROWTH: usize = 40;
 
-/// Node names and flags. Each pair after the gateways is a fault domain, in which one node at a
-/// time is faulty.
+/// Node names and flags. The nodes after the gateways form pairs (fault domains), and at most one
+/// node of each pair is faulty at a time.
 const TOPOLOGY: [(&str, &[&str]); 8] = [
     ("g0", &["--role", "gateway"]),
     ("g1", &["--role", "gateway"]),
@@ -62,7 +62,7 @@ enum Fault {
 
 struct Deployment {
     cluster: Cluster,
-    /// Mesh addresses, in the order of `TOPOLOGY`.
+    /// Each node's address for cluster traffic, in the order of `TOPOLOGY`.
     addresses: Vec<String>,
 }
 
@@ -74,8 +74,8 @@ impl Deployment {
             format!("{API_KEY} scopes=pin\n"),
         )
         .unwrap();
-        // Below the ephemeral range, so that no outgoing connection takes the port of a node that
-        // is restarting.
+        // Pick ports below the ephemeral range, so that no outgoing connection takes the port of a
+        // restarting node.
         let addresses = (10_000 + std::process::id() % 1_000 * 10..32_768)
             .map(|port| format!("127.0.0.1:{port}"))
             .filter(|address| {

@@ -12,7 +12,7 @@ use crate::support::harness::{Cluster, Node, WAIT_TIMEOUT, client, wait_until};
 
 const ALICE: &str = "test-key-of-alice";
 const BOB: &str = "test-key-of-bob";
-/// Limited to 6,000 tokens per minute, with a burst of 1,500.
+/// API key of a tenant limited to 6,000 tokens per minute, with a burst of 1,500.
 const LIMITED: &str = "test-key-with-a-limit";
 
 /// Starts a node with three tenants, whose simulated engine runs `speedup` times faster than real

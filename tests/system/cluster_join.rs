@@ -113,7 +113,8 @@ async fn request_is_routed_to_worker_with_cached_prefix() {
             turn == 0 || cached * 10 > prompt * 8,
             "turn {turn}: {cached} of {prompt} tokens were cached"
         );
-        // KV events are asynchronous, so wait for the index before the next turn.
+        // KV events are asynchronous, so wait until the router has indexed this turn's blocks
+        // before sending the next turn.
         let indexed = async || {
             gateway.metric("starling_index_blocks", "").await * 16.0 >= prompt as f64 * 0.8
         };

@@ -61,7 +61,7 @@ async fn latest_request(cluster: &Cluster, node: &Node) -> Value {
     cluster.inspect("requests", node).await["requests"][0].clone()
 }
 
-/// Waits until the latest request has an outcome and returns its ID.
+/// Waits until the router has recorded the latest request's completion, and returns the request ID.
 async fn wait_for_request_outcome(cluster: &Cluster, node: &Node) -> String {
     wait_until("the request outcome is recorded", WAIT_TIMEOUT, || async {
         latest_request(cluster, node).await["outcome"]["output_tokens"] == 4

@@ -116,7 +116,8 @@ async fn engine_crash_and_rejection_fail_no_request() {
         inject_fault(&cluster, &node, ["two/1", "slow=2"]).await,
         "two/1: changed from none to slow=2\n"
     );
-    // Three byte tokens followed by EOS must decode to a single character.
+    // Force the engines to emit the three UTF-8 bytes of the euro sign as separate tokens. They
+    // must decode to one character.
     inject_fault(&cluster, &node, ["two/1", "output=158,224,105"]).await;
     inject_fault(&cluster, &node, ["two/0", "output=158,224,105"]).await;
     let (status, body) = node.chat(&chat_request(&node.model, "say it", 9)).await;

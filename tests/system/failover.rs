@@ -185,7 +185,8 @@ async fn set_worker_role(cluster: &Cluster, name: &str, role: &str, observer: &N
     wait_until("the role change propagates", WAIT_TIMEOUT, role_visible).await;
 }
 
-/// Requests that depend on sampler state: penalties, `min_tokens` and the RNG position.
+/// Returns requests whose output depends on sampler state that a failover must restore: penalties,
+/// `min_tokens` and the RNG position.
 fn stateful_sampling_requests(model: &str) -> Vec<Value> {
     let merge = |mut body: Value, extra: Value| {
         body.as_object_mut()
@@ -299,7 +300,7 @@ async fn failover_preserves_output_with_greedy_and_stateful_sampling() {
     );
 }
 
-/// Prints the failover stall next to the prefill time of comparable prompts.
+/// Prints how long the failover paused the streams, next to the prefill time of comparable prompts.
 async fn report_stalls(
     gateway: &Node,
     model: &str,

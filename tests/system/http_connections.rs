@@ -77,7 +77,7 @@ async fn client_disconnect_cancels_request_in_every_phase() {
     drop(socket);
     wait_until_idle(&node, "a disconnect during upload").await;
 
-    // Occupy the only slot so that later requests wait.
+    // Fill the worker's batch, which holds one sequence, so that later requests wait.
     let mut slot_occupant = connect(&node).await;
     slot_occupant
         .write_all(raw_request.as_bytes())
@@ -121,8 +121,9 @@ async fn client_disconnect_cancels_request_in_every_phase() {
     drop(socket);
     wait_until_idle(&node, "a disconnect during a unary request").await;
 
-    // A half-close is indistinguishable from a disconnect until the server writes, so it also
-    // cancels. Otherwise an abandoned unary request would run to completion.
+    // The server cannot distinguish a half-close from a disconnect until it writes, so a half-close
+    // also cancels the request. Otherwise an abandoned non-streaming request would run to
+    // completion.
     for body in [
         streamed(fixed_length_request(&node.model, "half", 1500)),
         fixed_length_request(&node.model, "half, unary", 1500),
@@ -348,7 +349,8 @@ async fn late_completions_from_old_incarnation_do_not_affect_new_one() {
         cluster.serving_workers("w2", &gateway).await == 1
     })
     .await;
-    // Freeze the old incarnation so that its requests end after the new one has started.
+    // Freeze the old `w1` process so that its requests end only after a new process has joined
+    // under the same name.
     old.signal("STOP").await;
     let is_down = async || cluster.serving_workers("w1", &gateway).await == 0;
     wait_until("the frozen worker is marked down", WAIT_TIMEOUT, is_down).await;
@@ -378,7 +380,8 @@ async fn late_completions_from_old_incarnation_do_not_affect_new_one() {
             .await;
         assert_eq!(status, 200, "{body}");
         assert!(gateway.metric("starling_router_reservations", "").await >= 0.0);
-        // Completions from the old incarnation must not change the load tracked for the new one.
+        // Requests that ended on the old `w1` process must not change the load that the router
+        // tracks for the new one.
         let workers = latest_candidates(&cluster, &gateway).await;
         let idle =
             |candidate: &Value| candidate["in_flight"] == 0 && candidate["queued_tokens"] == 0;
@@ -407,7 +410,7 @@ async fn late_completions_from_old_incarnation_do_not_affect_new_one() {
     );
 }
 
-/// Returns the routing candidates of the latest request.
+/// Returns the workers that the router considered for the latest request.
 async fn latest_candidates(cluster: &Cluster, node: &Node) -> Vec<Value> {
     let newest = cluster.inspect("requests", node).await["requests"][0]["request"]
         .as_str()

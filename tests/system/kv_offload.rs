@@ -1,4 +1,5 @@
-//! Pulling KV blocks from another worker's offload tiers.
+//! Tests in which one worker (the consumer) pulls KV blocks that another (the producer) has
+//! offloaded to host memory or disk.
 //!
 //! The simulated engine's output depends on its KV bytes, so a corrupt block changes the text.
 
@@ -10,7 +11,7 @@ use crate::support::harness::{
     Cluster, Node, SseStream, WAIT_TIMEOUT, fixed_length_request, post, wait_until,
 };
 
-/// One sequence slot and a KV cache of about 4,000 tokens.
+/// Flags for a worker that runs one sequence at a time and caches about 4,000 tokens.
 const SMALL_WORKER_ARGS: [&str; 6] = [
     "--workers",
     "1",

@@ -1,4 +1,5 @@
-//! Migration between nodes with the real model: identical output and no recomputation.
+//! Migrates running requests between nodes with the real model. The output must be identical, with
+//! no KV blocks recomputed.
 
 use futures::future::join_all;
 use serde_json::Value;

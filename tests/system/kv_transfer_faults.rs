@@ -23,7 +23,8 @@ const ZERO_WHEN_IDLE: [&str; 6] = [
     "starling_router_reservations",
     "starling_gateway_requests_in_flight",
 ];
-/// Lease duration plus the expiry check interval and slack for a busy machine.
+/// Time within which a node should release an abandoned transfer's blocks: the lease that pins
+/// them, plus the expiry check interval and slack for a busy machine.
 const LEASE_RELEASE_TARGET: Duration = Duration::from_secs(5);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const WORKERS: [(&str, &str); 2] = [("producer", "prefill"), ("consumer", "decode")];
@@ -239,8 +240,8 @@ impl Fixture {
         .await
     }
 
-    /// Runs one request with a fault. Returns the resource release times of the healthy nodes (from
-    /// the response) and of the faulted node (from its recovery).
+    /// Runs one request with a fault. Returns how long the healthy nodes took to release its
+    /// resources after the response, and how long the faulted node took after recovering.
     #[expect(
         clippy::disallowed_methods,
         reason = "the request task is joined after the fault is injected"

@@ -65,7 +65,8 @@ async fn name_conflict_after_partition_heals_leaves_one_node() {
         net.observer.check_membership(&gateways, &["g1", "g2"])
     })
     .await;
-    // Each side of the partition admits its own w1.
+    // Start a node named `w1` on each side of a partition, so that the names conflict when it
+    // heals.
     net.partition(&[0, 2], &[1, 3]);
     let mut left = net.start(2, "here", &[0], &["--name", "w1"]).await;
     let mut right = net.start(3, "there", &[1], &["--name", "w1"]).await;
@@ -209,7 +210,7 @@ async fn wildcard_bind_advertises_a_routable_address_or_fails() {
             == 200
     };
     wait_until("the worker is serving", WAIT_TIMEOUT, is_serving).await;
-    // A machine with loopback and nothing else.
+    // Leave machine 2 with only loopback, so that a wildcard bind has no address to advertise.
     net.disconnect(2);
     for args in [vec!["--bind", "0.0.0.0:7400"], vec!["--bind", "[::]:7400"]] {
         let args: Vec<&str> = args.into_iter().chain(["--http", "127.0.0.1:0"]).collect();

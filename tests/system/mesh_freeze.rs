@@ -59,8 +59,8 @@ async fn frozen_node_rejoins_soon_after_resuming() {
     let freeze_duration = fault_duration(20, 60);
     tokio::time::sleep(freeze_duration.saturating_sub(frozen_at.elapsed())).await;
     nodes[2].signal("CONT").await;
-    // The state must be stable: stale down broadcasts are still circulating, and the node's timers
-    // fire late.
+    // Require membership to stay correct for a while: gossip that declares the node down is still
+    // circulating, and the resumed node's overdue timers are firing.
     let rejoin_time = wait_until_stable(
         "all members see the node alive",
         WAIT_TIMEOUT,

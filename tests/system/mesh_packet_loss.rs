@@ -23,7 +23,8 @@ impl Failures {
     }
 }
 
-/// Measures false positives, failed requests and failure detection time on eight nodes.
+/// Runs eight nodes with packet loss. Measures how often healthy nodes are declared down, how many
+/// requests fail and how long detecting a real failure takes.
 async fn run_with_packet_loss(loss: f64, max_false_positives: f64) {
     let net = NetworkCluster::new(8).await;
     let gateway: &[&str] = &["--role", "router,gateway"];

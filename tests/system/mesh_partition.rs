@@ -187,7 +187,7 @@ async fn isolated_node_fails_readiness_and_rejoins_after_being_marked_down() {
     net.finish();
 }
 
-/// Drops all outbound or all inbound packets of one node in ten.
+/// Drops all outbound or all inbound packets of one node in a ten-node cluster.
 async fn run_one_way_partition(block_outbound: bool) {
     let net = NetworkCluster::new(10).await;
     let mut nodes = vec![net.start(0, "n0", &[], GATEWAY_ARGS).await];

@@ -25,7 +25,8 @@ async fn start_nodes(net: &NetworkCluster) -> [Node; 3] {
     nodes
 }
 
-/// Checks that all `nodes` see `name` alive at `address` with a newer incarnation.
+/// Checks that all `nodes` see `name` alive at `address`, with a boot counter above
+/// `old_incarnation`.
 async fn check_rejoined(
     net: &NetworkCluster,
     nodes: &[&Node],

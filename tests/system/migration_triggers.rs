@@ -1,5 +1,5 @@
-//! Migration triggered by a slow worker or a role change. Outputs must match the baseline, with no
-//! recomputation.
+//! Migration of running requests, triggered by a slow worker or a role change. Outputs must match
+//! those without migration, with no KV blocks recomputed.
 
 use std::time::Duration;
 
@@ -12,9 +12,11 @@ use crate::support::harness::{
 };
 
 const STREAMS: usize = 8;
-/// At 0.14 s per step, far longer than detecting a slow worker takes.
+/// Output length for the slow-worker test. At 0.14 s per token, the streams last far longer than
+/// the router needs to detect the slow worker.
 const SLOW_WORKER_TOKENS: u32 = 600;
-/// Streams for at least 10 s, which outlasts a role change on a busy machine.
+/// Output length for the role-change test. The streams last at least 10 s, longer than a role
+/// change takes on a busy machine.
 const ROLE_CHANGE_TOKENS: u32 = 1_500;
 
 /// A frontend and two nodes with one simulated worker each.
@@ -188,7 +190,8 @@ async fn requests_migrate_off_a_slow_worker() {
             .metric("starling_router_rebalanced_total", "")
             .await
     };
-    // 20x stays well above the 2x migration threshold even if the machine slows the other worker.
+    // The router migrates requests off a worker that is 2x slower than another. A 20x slowdown
+    // exceeds that even if a busy machine also slows the other worker.
     fixture.run_cli(&["fault", "one/0", "slow=20"]).await;
     wait_until("two requests migrate", WAIT_TIMEOUT, async || {
         fixture.migration_count().await >= 2.0

@@ -1,4 +1,5 @@
-//! The model list and the KV index when workers die or links break.
+//! Tests the model list and the router's KV cache index when workers die or connections between
+//! nodes break.
 
 use serde_json::Value;
 

@@ -140,8 +140,9 @@ async fn rate_limit_holds_under_parallel_requests_with_and_without_max_tokens() 
             .iter()
             .filter_map(|reply| reply["usage"]["total_tokens"].as_u64())
             .collect();
-        // Allow one minute's quota, the refill since the start, and a second burst in case the
-        // gateway's request for quota timed out.
+        // Allow one minute's quota (1,200 tokens), the refill since the start (20 per second) and
+        // 600 tokens of burst. The gateway may admit a second burst if its call to the cluster's
+        // quota server times out.
         let bound = 1_200 + 20 * started.elapsed().as_secs() + 600;
         assert!(
             !tokens_used.is_empty() && tokens_used.iter().sum::<u64>() <= bound,

@@ -19,7 +19,8 @@ async fn start_worker(cluster: &Cluster, name: &str, seed: &Node) -> Node {
     node
 }
 
-/// Returns the state and incarnation of `name` as seen by `observer`.
+/// Returns the membership state and incarnation (boot counter) of node `name`, as seen by
+/// `observer`.
 async fn member_state(cluster: &Cluster, name: &str, observer: &Node) -> Option<(String, u64)> {
     let rows = cluster.inspect("nodes", observer).await;
     let row = rows
@@ -63,8 +64,9 @@ async fn bootstrap_node_rejoins_with_higher_incarnation_after_data_loss() {
     second.child.kill().await.unwrap();
     let down = async || member_state(&cluster, "first", &other).await.is_none();
     wait_until("the first node is down", WAIT_TIMEOUT, down).await;
-    // Without seeds or a persisted counter, the node restarts at incarnation 1, which its peer
-    // knows is stale.
+    // Deleting the data directory resets the node's incarnation (boot counter) to 1, below the
+    // value its peer remembers. The node has no seeds, so it learns this only when the peer
+    // contacts it.
     std::fs::remove_dir_all(cluster.data_dir("first")).unwrap();
     let third = cluster
         .launch("first", &args, &["--role", "router"])

@@ -70,7 +70,8 @@ async fn rate_limit_is_shared_across_gateways() {
     let started = Instant::now();
     let (first, rejection) = exhaust_quota(&one, &one.model, "key-of-search").await;
     let (second, _) = exhaust_quota(&two, &one.model, "key-of-search").await;
-    // Refill and burst for at most two quota servers, plus one request per gateway.
+    // Allow the refill and burst of two token buckets, in case the gateways do not yet share one.
+    // Each gateway may also overshoot by one request (200 tokens).
     let bound = 2.0
         * (TOKENS_PER_MINUTE / 60.0 * started.elapsed().as_secs_f64() + TOKENS_PER_MINUTE / 4.0)
         + 2.0 * 200.0;

@@ -148,7 +148,8 @@ async fn stream_fails_over_when_remote_engine_dies() {
                 .position(|server| server.active_requests() > 0)
                 .expect("one engine should be streaming");
             let ports = fixture.servers[busy].ports();
-            // The placeholder uses other ports, so the worker cannot reach it.
+            // Kill the engine by dropping it. Its replacement listens on other ports, so the worker
+            // cannot reach it.
             drop(std::mem::replace(
                 &mut fixture.servers[busy],
                 FakeEngine::start(),
@@ -162,7 +163,8 @@ async fn stream_fails_over_when_remote_engine_dies() {
         fixture.count_requests_with_prefix(1 - busy, &prompt(1, 40)) > 1,
         "the other engine should continue the stream"
     );
-    // The first engine died before reporting usage, and cache hits after failover do not count.
+    // Expect no cached tokens: the first engine died before reporting usage, and cache hits on the
+    // failover target are not reported to the client.
     assert_eq!(
         (
             &usage["prompt_tokens"],
@@ -192,7 +194,8 @@ async fn kv_events_route_requests_to_the_cached_prefix() {
         )
         .await;
     }
-    // Long enough that prefill costs more than queueing.
+    // Use a prompt long enough that the router prefers queueing at the engine that has it cached to
+    // prefilling it on the other.
     let shared = prompt(3, 640);
     let (status, first) = post(&fixture.url(), &fixture.completion_request(&shared, 4)).await;
     assert_eq!(status, 200, "{first}");

@@ -31,8 +31,8 @@ fn copy_model(cluster: &Cluster, name: &str, with_weights: bool) -> PathBuf {
     directory
 }
 
-/// Negates the BF16 value and output projections. The model computes the same function from
-/// different KV bytes, so any block taken from the original produces garbage.
+/// Negates the BF16 value and output projections. The two signs cancel, so the output is unchanged,
+/// but the cached values differ: reusing a KV block of the original model produces garbage.
 fn negate_value_projections(directory: &Path) {
     let path = directory.join("model.safetensors");
     let mut bytes = fs::read(&path).unwrap();
@@ -57,8 +57,8 @@ fn edit_json(path: &Path, edit: impl FnOnce(&mut Value)) {
     fs::write(path, value.to_string()).unwrap();
 }
 
-/// Changes only the end of the rendered prompt, so that both templates yield the same leading
-/// blocks.
+/// Appends text to the chat template. Only the end of the rendered prompt changes, so the old and
+/// new templates yield the same leading blocks.
 fn edit_template(directory: &Path) {
     edit_json(&directory.join("tokenizer_config.json"), |config| {
         config["chat_template"] =

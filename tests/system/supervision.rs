@@ -36,8 +36,8 @@ async fn panicked_actors_restart_and_node_keeps_serving() {
     for row in rows {
         let path = row["path"].as_str().unwrap().to_owned();
         let kind = row["kind"].as_str().unwrap().to_owned();
-        // Test one actor of each kind. Supervisors have their own tests, and the CLI's link has
-        // already closed.
+        // Test one actor of each kind. Skip supervisors, which have their own tests, and the actor
+        // for the CLI's connection, which has already closed.
         if kind == "supervisor" || kinds.contains(&kind) || path.contains("client") {
             continue;
         }
@@ -59,7 +59,8 @@ async fn panicked_actors_restart_and_node_keeps_serving() {
         let restarted = async || {
             let rows = actors(&cluster, &node).await;
             let row = rows.iter().find(|row| row["path"] == path.as_str());
-            // A link is redialed on demand instead of restarted, so its restart count stays zero.
+            // A `link` actor (the connection to a peer) is recreated on demand instead of
+            // restarted, so it may be absent and its restart count stays zero.
             let was_restarted = |row: &Value| kind == "link" || row["restarts"].as_u64() > Some(0);
             row.map_or(kind == "link", |row| {
                 was_restarted(row) && row["state"] == "running"
@@ -230,7 +231,8 @@ async fn suspended_process_does_not_restart_its_engine() {
         .await;
     stream.first_text().await;
     node.signal("STOP").await;
-    // The injected fault: a suspension longer than the stall timeout.
+    // Keep the process suspended for longer than the engine stall timeout. This must not be
+    // mistaken for a hung engine.
     tokio::time::sleep(Duration::from_secs(3)).await;
     node.signal("CONT").await;
     let rest = stream.read_to_end().await;

@@ -107,7 +107,7 @@ async fn killed_worker_fails_over_with_identical_output_and_rejoins() {
         .iter()
         .zip(futures::future::join_all(baseline).await)
     {
-        // The first chunk was consumed before the kill.
+        // The first chunk was read before the kill, so `output` holds only the rest of the text.
         assert!(
             output.text.len() > 100 && baseline.ends_with(&output.text),
             "{:?} is not the end of {baseline:?}",

@@ -45,7 +45,8 @@ pub enum LogitsRow<'a> {
 pub struct ForwardOutput<'a> {
     /// One row per item with `needs_logits`, in item order.
     pub rows: Vec<LogitsRow<'a>>,
-    /// How long the caller must wait before delivering the output. Zero for a real backend.
+    /// Simulated duration of the pass, which the caller waits out before delivering the output.
+    /// Zero for a real backend.
     pub simulated_time: Duration,
 }
 
@@ -71,8 +72,8 @@ pub trait Backend: Send {
     }
     /// Copies out all layers of one block in the model's KV layout.
     fn read_block(&self, block_id: BlockId) -> Vec<u8>;
-    /// Returns the KV memory for direct access by transports, or `None` if blocks are only
-    /// accessible through [`Backend::read_block`] and [`Backend::write_block`].
+    /// Returns the KV memory so that KV transfers can access it directly, or `None` if blocks are
+    /// only accessible through [`Backend::read_block`] and [`Backend::write_block`].
     fn memory(&self) -> Option<KvMemory> {
         None
     }

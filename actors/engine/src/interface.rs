@@ -67,7 +67,8 @@ pub struct SequenceDelta {
     pub finish: Option<FinishReason>,
 }
 
-/// A remote engine's step, as observed from this process.
+/// Size and duration of one step of a remote server such as vLLM, estimated from token arrival
+/// times.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StepMeasurement {
     /// Wall-clock time of the step.
@@ -85,12 +86,13 @@ pub struct StepOutput {
     pub deltas: Vec<SequenceDelta>,
     /// Blocks stored and removed by this step, in order.
     pub events: Vec<KvEvent>,
-    /// How long the caller must wait before delivering this output. Zero for a real engine.
+    /// Simulated duration of the step, which the caller waits out before delivering this output.
+    /// Zero for a real engine.
     pub simulated_time: Duration,
     /// True when there was nothing to do: the caller waits for a command instead of stepping again.
     pub idle: bool,
-    /// Observed steps of a remote engine, for estimating its speed. `None` if this call ran the
-    /// step itself.
+    /// Step timings of a remote server, for estimating its speed. `None` for an in-process engine,
+    /// whose steps the caller can time directly.
     pub measurements: Option<Vec<StepMeasurement>>,
 }
 
@@ -119,7 +121,8 @@ pub trait Engine: Send {
     fn check_available(&self) -> Result<(), String> {
         Ok(())
     }
-    /// Sets the callback that signals asynchronous output. Called once, before the first step.
+    /// Sets the callback with which an idle engine requests another step, for example when a remote
+    /// server sends tokens. Called once, before the first step.
     fn set_waker(&mut self, _waker: Waker) {}
     /// Takes the error details of a failed sequence, if there are any.
     fn take_error(&mut self, _id: SequenceId) -> Option<SequenceError> {
@@ -127,14 +130,14 @@ pub trait Engine: Send {
     }
     /// Lists all cached blocks as `(parent, hash)`, parents first.
     fn inventory(&self) -> Vec<(Option<BlockHash>, BlockHash)>;
-    /// Returns the KV memory, or `None` if transfers are unsupported. Transports read pinned blocks
-    /// and write reserved blocks directly.
+    /// Returns the KV memory, or `None` if KV transfers are unsupported. Outgoing transfers read
+    /// pinned blocks from it, and incoming transfers write to reserved blocks.
     fn memory(&self) -> Option<KvMemory> {
         None
     }
-    /// Pins the cached prefix of `tokens` until [`Engine::release_blocks`], skipping the first
-    /// `from` blocks, which the caller has already pinned. Both `hashes` (one per full block) and
-    /// tokens must match.
+    /// Returns the cached blocks of the prefix of `tokens` and pins them against eviction until
+    /// [`Engine::release_blocks`]. Skips the first `from` blocks, which the caller has already
+    /// pinned. A block matches only if both its tokens and its entry in `hashes` do.
     fn pin_prefix(
         &mut self,
         _hashes: &[BlockHash],
@@ -151,9 +154,9 @@ pub trait Engine: Send {
     fn reserve(&mut self, _blocks: usize) -> Option<Vec<BlockId>> {
         None
     }
-    /// Adds received and verified blocks to the prefix cache. The reserved `block_ids` hold the
-    /// blocks of `tokens` starting at index `first`. Takes ownership of all blocks, including those
-    /// not committed.
+    /// Adds received and verified blocks to the prefix cache. The reserved `block_ids` hold the KV
+    /// data of `tokens`, starting at block number `first`. The caller must not release them
+    /// afterwards, even those that were not added.
     fn commit_blocks(
         &mut self,
         _seed: HashSeed,
@@ -192,8 +195,9 @@ pub trait Engine: Send {
     }
     /// Evicts all unpinned blocks and returns the resulting events.
     fn clear_cache(&mut self) -> Vec<KvEvent>;
-    /// Enables KV offloading, if supported. Evicted blocks are onboarded again when that is faster
-    /// than recomputing them. Called once, before the first sequence.
+    /// Enables offloading of evicted KV blocks to host memory and disk, if supported. They are
+    /// copied back when that is faster than recomputing them. Called once, before the first
+    /// sequence.
     ///
     /// # Errors
     /// Fails if the disk tier is unusable. The engine continues without it.
@@ -220,8 +224,8 @@ pub trait Engine: Send {
 /// State of a sequence removed by [`Engine::migrate_out`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MigratedSequence {
-    /// Blocks following those pinned earlier; the last may be partial. The caller must release
-    /// them.
+    /// The sequence's blocks after the first `from`, which the caller pinned earlier. The last may
+    /// be partial. The caller must release them.
     pub block_ids: Vec<BlockId>,
     /// Prompt followed by output.
     pub tokens: Vec<TokenId>,
@@ -233,7 +237,8 @@ pub struct MigratedSequence {
 /// The blocks of a sequence passed to [`Engine::migrate_in`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct IncomingBlocks {
-    /// Leading blocks already cached on the target, pinned with [`Engine::pin_prefix`].
+    /// Leading blocks that the receiving engine already had cached, pinned with
+    /// [`Engine::pin_prefix`].
     pub local: Vec<BlockId>,
     /// Subsequent blocks, allocated with [`Engine::reserve`], then received and verified.
     pub received: Vec<BlockId>,

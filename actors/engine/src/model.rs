@@ -75,7 +75,7 @@ pub trait LoadedModel: Send + Sync {
     fn compile_grammar(&self, _constraint: &StructuredOutput) -> Result<(), SubmitError> {
         Ok(())
     }
-    /// Returns the KV block layout, if known, so that peers can identify mismatches.
+    /// Returns the KV block layout, if known. Workers compare layouts before transferring blocks.
     fn layout(&self) -> Option<KvLayout> {
         None
     }

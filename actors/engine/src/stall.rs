@@ -8,11 +8,13 @@ use std::time::Duration;
 /// How often a [`StallTimer`] is ticked.
 pub const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Only work submitted within this window after the last progress extends the stall timeout.
+/// Prompts extend the stall timeout only if they are pending within this long after the last
+/// progress. Otherwise, new requests to a hung engine would keep postponing detection.
 const ALLOWANCE_WINDOW: Duration = Duration::from_secs(1);
 
-/// Keeps detection below the gateway's default stream idle timeout, so that streams fail over
-/// instead of timing out.
+/// Maximum extension of the stall timeout for prefill. A stall must be detected before the
+/// gateway's default stream idle timeout, so that requests move to another worker instead of timing
+/// out.
 const MAX_ALLOWANCE: Duration = Duration::from_secs(480);
 
 /// Thresholds for declaring an engine hung.
@@ -41,8 +43,8 @@ impl StallConfig {
     }
 }
 
-/// Time without progress, counted in ticks so that a suspension of this process counts as a single
-/// tick.
+/// Measures time without progress. It counts ticks instead of reading a clock, so that suspending
+/// this process does not look like a stall.
 #[derive(Debug, Default)]
 pub struct StallTimer {
     time_since_progress: Duration,

@@ -1,7 +1,8 @@
 //! HTTP client for the Hub's `/ORG/NAME/resolve/REVISION/FILE` endpoint.
 //!
-//! The official Rust client would add a second transfer protocol and 122 crates. Redirects are
-//! followed manually so that the token is sent only to the endpoint's origin.
+//! The official Rust client is not used because it would add 122 crates and a second download
+//! protocol. Redirects are followed manually so that the access token is sent only to the
+//! endpoint's origin.
 
 use std::time::Duration;
 
@@ -83,7 +84,7 @@ impl<'a> HubClient<'a> {
             |name, fallback: &str| header(headers, name).or_else(|| header(headers, fallback));
         let digest = header_or("x-linked-etag", ETAG.as_str());
         let digest = digest.map(|tag| tag.trim_start_matches("W/").trim_matches('"').to_owned());
-        // The digest is used as a file name.
+        // The digest becomes a file name in the cache, so reject anything that could be a path.
         let digest = digest.filter(|digest| {
             !digest.is_empty() && digest.bytes().all(|b| b.is_ascii_alphanumeric())
         });
@@ -150,7 +151,8 @@ impl<'a> HubClient<'a> {
                 .filter(|_| response.status().is_redirection());
             let next = next.and_then(|next| url.join(next.to_str().ok()?).ok());
             match next {
-                // Metadata headers come from the Hub, not from the storage server it redirects to.
+                // A HEAD request does not follow the redirect to the storage server, because the
+                // digest and size headers are on the Hub's own response.
                 Some(next) if is_download || next.origin() == url.origin() => url = next,
                 _ => return self.check_status(response),
             }
@@ -214,7 +216,8 @@ fn header(headers: &HeaderMap, name: &str) -> Option<String> {
     Some(headers.get(name)?.to_str().ok()?.to_owned())
 }
 
-/// Returns the innermost error message, which omits the possibly signed URL.
+/// Returns the innermost error message. The outer ones include the URL, which may contain a
+/// signature that must not be logged.
 pub(super) fn root_cause(error: &reqwest::Error) -> String {
     let mut cause: &dyn std::error::Error = error;
     while let Some(inner) = cause.source() {

@@ -143,7 +143,7 @@ impl PartialFile {
             if read == 0 {
                 return Ok(partial);
             }
-            // Keeps the task responsive to shutdown signals.
+            // Hashing a large file takes a while, so yield to let a shutdown cancel this task.
             tokio::task::yield_now().await;
         }
     }

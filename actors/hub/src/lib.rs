@@ -30,8 +30,8 @@ const METADATA_FILES: [&str; 5] = [
     "chat_template.jinja",
     "tokenizer.json",
 ];
-/// A cached snapshot counts as complete without this file: any tool that fetched
-/// `tokenizer_config.json` is assumed to have checked for it.
+/// A cached snapshot counts as complete even if this optional file was never looked up. Whichever
+/// tool downloaded `tokenizer_config.json` is assumed to have fetched it too if it exists.
 const TEMPLATE_FILE: &str = "chat_template.jinja";
 /// Lists the shards of a sharded checkpoint.
 const INDEX_FILE: &str = "model.safetensors.index.json";

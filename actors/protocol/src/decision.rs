@@ -17,7 +17,7 @@ pub const MAX_RECORDED_CANDIDATES: usize = 8;
 pub struct CandidateScore {
     /// Candidate worker.
     pub worker: WorkerId,
-    /// Incarnation of the worker's node.
+    /// Incarnation (restart identifier) of the worker's node.
     pub incarnation: Incarnation,
     /// Prefix blocks expected in the worker's cache.
     pub hit_blocks: u32,
@@ -42,13 +42,13 @@ pub struct OffloadEstimate {
     pub host_blocks: u32,
     /// Blocks on disk that extend the prefix further.
     pub disk_blocks: u32,
-    /// Host and disk blocks that the worker is expected to onboard.
+    /// How many of the host and disk blocks the worker is expected to load back onto the device.
     pub loaded: u32,
     /// Tier read times reported by the worker.
     pub rates: TierRates,
 }
 
-/// The result of a routed request, as measured by the client.
+/// The result of a routed request, as measured by the router's client (usually a gateway).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct RequestOutcome {
     /// Prompt tokens taken from the cache.
@@ -88,13 +88,14 @@ pub struct DecisionRecord {
     pub open_breakers: Vec<(WorkerId, String)>,
     /// Time spent in the router queue.
     pub waited_ms: f64,
-    /// The decode worker and the remote source of its KV blocks, if there is one.
+    /// Set if prefix KV blocks come from another worker: the worker that decodes, and the source of
+    /// those blocks.
     pub source: Option<(WorkerId, KvSource)>,
     /// How much faster the best candidate would have been in hindsight. Set only for sampled
     /// decisions.
     pub regret_ms: Option<f64>,
-    /// Set if rebalancing requested a migration: the best target, then the step times in
-    /// milliseconds on the source and the target.
+    /// Set if the router asked to migrate the request to even out load: `(best target, step time on
+    /// the current worker, step time on the target)`, in milliseconds.
     pub migration: Option<(WorkerId, f64, f64)>,
     /// Why the request was queued; empty if it was not.
     pub queue_reason: String,

@@ -1,5 +1,5 @@
-//! Collects the routing decisions of one request, one per worker that accepted it. Local to a
-//! process.
+//! Collects the routing decisions of one request within a process. Failover and migration each add
+//! a decision.
 
 use std::sync::Arc;
 

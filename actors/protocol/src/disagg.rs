@@ -64,7 +64,7 @@ impl KvTransferRate {
     /// Estimates the time to transfer `blocks` blocks. Returns `None` if transfers are unavailable.
     pub fn transfer_ms(&self, blocks: u32) -> Option<f64> {
         let can_transfer = self.block_bytes > 0 && self.bytes_per_ms > 0.0;
-        // Below 2^52 bytes, so exact.
+        // Block sizes are far below 2^52 bytes, so the cast to `f64` is exact.
         can_transfer.then(|| self.block_bytes as f64 * f64::from(blocks) / self.bytes_per_ms)
     }
 }
@@ -74,7 +74,7 @@ impl KvTransferRate {
 pub struct KvSource {
     /// The KV producer.
     pub worker: WorkerId,
-    /// Incarnation of the producer's node.
+    /// Incarnation (restart identifier) of the producer's node.
     pub incarnation: Incarnation,
     /// If set, the producer prefills the prompt and samples the first token. Otherwise it sends
     /// only cached blocks.

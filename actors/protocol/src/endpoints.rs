@@ -28,7 +28,7 @@ pub fn router_route() -> EndpointName {
     endpoint_name("starling/router/route")
 }
 
-/// Grants leases on a tenant's token quota.
+/// Leases portions of a tenant's token rate limit to gateways, which spend them locally.
 pub fn router_quota() -> EndpointName {
     endpoint_name("starling/router/quota")
 }

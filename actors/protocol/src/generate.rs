@@ -83,7 +83,8 @@ pub struct WorkerRequest {
     pub spec: GenerateSpec,
     /// Target worker.
     pub worker: WorkerId,
-    /// Expected incarnation of the worker's node. A mismatch is rejected.
+    /// Expected incarnation (restart identifier) of the worker's node. A node that has restarted
+    /// since rejects the request.
     pub incarnation: Incarnation,
     /// Remote source of prefix blocks. The worker falls back to local prefill if the transfer
     /// fails.
@@ -101,16 +102,17 @@ pub struct MigrationSource {
     pub worker: WorkerId,
     /// Incarnation of the source's node.
     pub incarnation: Incarnation,
-    /// The attempt running on the source.
+    /// Identifies the dispatch of the request that is running on the source worker.
     pub attempt: AttemptId,
 }
 
 /// Migration progress, interleaved with a worker's output frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MigrationEvent {
-    /// The source requests that the client find a target. Generation continues until the cutover.
+    /// The current worker asks the client to find another worker for the request. It keeps
+    /// generating until that worker takes over.
     Requested,
-    /// The cutover is complete and the source sends nothing further.
+    /// The target worker has taken over, and the source worker sends nothing further.
     Completed,
     /// The target has resumed after this many output tokens, summed over unfinished choices.
     ResumedAt(u32),
@@ -213,7 +215,7 @@ pub enum GenerateError {
     /// Every candidate worker was unreachable or failed.
     #[error("no worker could take the request: {0}")]
     Unavailable(String),
-    /// The worker died or its link broke after the first token.
+    /// The worker died or the connection to it broke after the first token.
     #[error("the worker {worker} was lost: {reason}")]
     WorkerLost {
         /// The failed worker.
@@ -229,16 +231,17 @@ pub enum GenerateError {
     Internal(String),
 }
 
-/// Describes one call of a request with several prompts or choices. The default is a standalone
+/// One sub-request of an API request with several prompts or `n > 1`. The default is a standalone
 /// request.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct BatchPart {
-    /// Unique among the calls of the request.
+    /// Unique among the sub-requests of one API request.
     pub index: u32,
     /// Run only on spare capacity: never queue, and fail with [`GenerateError::Overloaded`] when
     /// there is none.
     pub best_effort: bool,
-    /// The prompt tokens are charged to the rate limit by another call with the same prompt.
+    /// Whether another sub-request with the same prompt already counts the prompt tokens against
+    /// the rate limit.
     pub prompt_charged: bool,
 }
 

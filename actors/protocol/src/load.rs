@@ -93,7 +93,7 @@ impl StepRates {
 pub struct LoadReport {
     /// Reporting worker.
     pub worker: WorkerId,
-    /// Incarnation of the worker's node.
+    /// Incarnation (restart identifier) of the worker's node.
     pub incarnation: Incarnation,
     /// Whether the worker has stopped admitting requests.
     pub draining: bool,

@@ -68,7 +68,7 @@ pub struct ModelVersion(pub u64);
 impl ModelVersion {
     /// Computes the version of `card`.
     pub fn from_card(card: &ModelCard) -> Self {
-        // Exhaustive, so that a new field cannot be left out by accident.
+        // Destructure without `..`, so that a new field cannot be left out of the hash by accident.
         let ModelCard {
             id,
             architecture,
@@ -136,7 +136,7 @@ pub struct ServedModel {
     pub workers: usize,
     /// Digest of `card`.
     pub version: ModelVersion,
-    /// Concurrent sequences that its workers can decode. Suspect and prefill-only workers do not
-    /// count.
+    /// Concurrent sequences that its workers can decode. Excludes prefill-only workers and those
+    /// whose node is suspected to have failed.
     pub capacity: u32,
 }

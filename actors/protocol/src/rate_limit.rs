@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// One client's view of a tenant's rate limit. Excludes quota leased to other clients since the
-/// last response from the quota server.
+/// One gateway's view of a tenant's rate limit. Gateways lease quota from a shared server, so this
+/// view misses what others have leased since the server's last response.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RateLimitStatus {
     /// Tokens per minute.

@@ -42,7 +42,8 @@ pub struct RouteRequest {
     pub weight: u32,
     /// Restrictions on worker selection.
     pub constraints: RoutingConstraints,
-    /// The migration source, which is excluded without being penalized.
+    /// The worker that the request is migrating from. It is excluded, but not counted as having
+    /// failed.
     pub migrate_from: Option<WorkerId>,
     /// See [`crate::generate::BatchPart::best_effort`].
     pub best_effort: bool,
@@ -74,7 +75,7 @@ pub enum RequestProgress {
 pub struct RouteReply {
     /// Selected worker.
     pub worker: WorkerId,
-    /// Expected incarnation of the worker's node.
+    /// Expected incarnation (restart identifier) of the worker's node.
     pub incarnation: Incarnation,
     /// Prefix blocks expected in the worker's cache.
     pub hit_blocks: u32,

@@ -98,7 +98,7 @@ pub enum FinishReason {
     Stop,
     /// The output limit or context length was reached.
     Length,
-    /// Cancelled by the caller; no delta follows.
+    /// Cancelled by the caller; no further output follows.
     Cancelled,
     /// The engine failed. The client receives an error rather than truncated output.
     Error,

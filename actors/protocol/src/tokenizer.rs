@@ -43,7 +43,8 @@ impl TokenizerBundle {
         }
         hasher.update([u8::from(self.add_bos)]);
         if self.sampling_defaults != SamplingDefaults::default() {
-            // Values only, so that renaming a type or field does not change model versions.
+            // This encoding omits type and field names, so renaming them changes neither the digest
+            // nor the model version derived from it.
             let encoded = rmp_serde::to_vec(&self.sampling_defaults);
             hasher.update(encoded.expect("numbers serialize"));
         }

@@ -9,10 +9,10 @@ use starling_kv::index::Tier;
 
 use crate::load::LoadReport;
 
-/// Maximum blocks per snapshot part, which keeps a frame below 64 KiB.
+/// Maximum blocks per chunk of a snapshot, which keeps a frame below 64 KiB.
 pub const SNAPSHOT_PART_BLOCKS: usize = 1_024;
 
-/// Maximum blocks per bucket part, which keeps a frame below 64 KiB.
+/// Maximum blocks per chunk of a resynced hash bucket, which keeps a frame below 64 KiB.
 pub const BUCKET_PART_BLOCKS: usize = 2_048;
 
 /// One frame of a worker's event stream. A stream starts with a full snapshot unless it resumes an
@@ -69,7 +69,7 @@ pub struct EventPosition {
 pub struct CacheDigests {
     /// Reporting worker.
     pub worker: WorkerId,
-    /// Incarnation of the worker's node.
+    /// Incarnation (restart identifier) of the worker's node.
     pub incarnation: Incarnation,
     /// Sequence number of the first event not reflected in the digests.
     pub seq: u64,

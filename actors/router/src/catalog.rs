@@ -1,4 +1,4 @@
-//! A snapshot of the routable models and their workers, derived from the service directory.
+//! A snapshot of the routable models and their workers, derived from service discovery.
 //!
 //! Model listing, indexing and routing share this view. A worker is included once it is routable
 //! and its model card has been fetched. Workers are grouped by model version.
@@ -19,7 +19,8 @@ pub const KV_EVENTS_LABEL: &str = "kv-events";
 /// The worker label that holds its [`ModelVersion`].
 pub const MODEL_VERSION_LABEL: &str = "model-version";
 
-/// Prefix of the router label `parts.<model>`, which holds the model's desired partition count.
+/// Prefix of the router label `parts.<model>`, which holds the desired number of partitions for
+/// spreading the model's requests over router shards.
 pub const PARTITIONS_LABEL_PREFIX: &str = "parts.";
 
 /// The SHA-256 digest that addresses a blob in the cluster's blob store.
@@ -110,14 +111,13 @@ pub struct Catalog {
     pub partitions: BTreeMap<ModelId, u32>,
     /// Models advertised by any worker, routable or not.
     pub announced: BTreeSet<ModelId>,
-    /// Models with a serving worker that should become routable within seconds, once its link,
-    /// directory record or model card is available.
+    /// Models with a serving worker that should become routable within seconds, once this node has
+    /// a connection to it, its discovery record and its model card.
     pub pending_models: BTreeSet<ModelId>,
-    /// Serving workers that are unroutable only because their link is down. Their state is retained
-    /// until the directory changes.
+    /// Serving workers that are unroutable only because the connection to their node is down. Their
+    /// state is retained until service discovery reports a change.
     pub disconnected: BTreeSet<(WorkerId, Incarnation)>,
-    /// Whether this node is still fetching its peers' service directory records and knows no model
-    /// yet.
+    /// Whether this node is still fetching its peers' discovery records and knows no model yet.
     pub is_syncing: bool,
     /// Model cards that have not been fetched. Their workers are excluded meanwhile.
     pub missing_cards: BTreeSet<Sha256Digest>,

@@ -40,13 +40,13 @@ pub struct SchedulingRequest<'a> {
     /// Whether the request has queued long enough to go to a worker that is short of KV blocks.
     /// This keeps large prompts from starving.
     pub overdue: bool,
-    /// Limits the sequence slots of the request's tenant.
+    /// Caps the concurrent sequences of the request's tenant.
     pub tenant_cap: Option<TenantCap<'a>>,
 }
 
 impl SchedulingRequest<'_> {
-    /// Returns the tokens to prefill without cache hits. A migrating request brings its KV blocks
-    /// and needs only one.
+    /// Returns the tokens to prefill without cache hits. A migrating request brings its KV blocks,
+    /// so only its last token is computed.
     pub fn max_prefill_tokens(&self) -> u32 {
         if self.migration_source.is_some() {
             1
@@ -80,7 +80,8 @@ impl Default for SchedulingRequest<'_> {
     }
 }
 
-/// Identifies a reservation within one model router.
+/// Identifies the capacity reserved on a worker for one routed request. Unique within one model
+/// router.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReservationId(pub(super) u64);
 

@@ -1,4 +1,5 @@
-//! Caps the share of a model's sequence slots that one tenant holds.
+//! Caps one tenant's share of a model's sequence slots (`max_num_seqs` summed over its decoding
+//! workers).
 //!
 //! Fair queueing decides only who gets the next free slot. Running requests are never preempted, so
 //! without a cap one tenant's long generations could occupy every slot for minutes.

@@ -18,9 +18,9 @@ pub struct SimConfig {
     pub gateways: usize,
     /// Routing policy.
     pub policy: PolicyConfig,
-    /// Whether each gateway routes independently instead of through a shared shard.
+    /// Whether each gateway routes independently instead of through one shared router.
     pub per_gateway_routing: bool,
-    /// The shared shard's queue. With `None`, requests queue at the workers.
+    /// The shared router's queue. With `None`, requests queue at the workers.
     pub queue: Option<QueueConfig>,
     /// KV blocks per worker, each of [`BLOCK_SIZE`] tokens.
     pub kv_blocks: u32,

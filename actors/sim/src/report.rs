@@ -58,7 +58,7 @@ pub struct SimSummary {
     pub requests: usize,
     /// Requests that never completed.
     pub failed: usize,
-    /// Requests routed by a gateway because no shard was available.
+    /// Requests for which the gateway picked a worker itself, because no router was available.
     pub fallbacks: usize,
     /// Throughput in requests per virtual second.
     pub per_second: f64,
@@ -76,9 +76,9 @@ pub struct SimSummary {
     pub hit_rate: f64,
     /// Hit rate predicted by the router.
     pub predicted_rate: f64,
-    /// Hit rate of follow-up requests; 0 if there are none.
+    /// Hit rate of follow-up requests (later turns of a conversation); 0 if there are none.
     pub follow_up_share: f64,
-    /// Follow-up hit rate if every full block of the parent request were cached.
+    /// Follow-up hit rate if every full block of the previous turn were cached.
     pub follow_up_ideal: f64,
     /// Fraction of completed requests that met the SLO.
     pub goodput: f64,

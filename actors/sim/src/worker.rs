@@ -106,8 +106,8 @@ impl SimWorker {
         self.current_step.take()
     }
 
-    /// Returns the engine load. Steps execute eagerly, so the running step's prefill tokens are
-    /// added back as pending.
+    /// Returns the engine load. The engine executes a step as soon as it begins, so its prefill
+    /// tokens are added back as pending until the step ends in virtual time.
     pub fn load(&self) -> EngineLoad {
         let mut load = self.engine.load();
         load.prefill_tokens += self.inflight_prefill_tokens;

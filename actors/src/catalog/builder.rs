@@ -67,7 +67,8 @@ fn worker_id(view: &NodeView, instance: &Instance) -> Option<WorkerId> {
     })
 }
 
-/// Merges a router's desired partition counts into the catalog. The highest count for a model wins.
+/// Reads from a router's labels how many partitions it wants each model's routing sharded into. If
+/// routers disagree, the highest count wins.
 fn add_partition_counts(catalog: &mut Catalog, router: &Instance) {
     for (key, value) in &router.labels {
         if let Some(name) = key.strip_prefix(PARTITIONS_LABEL_PREFIX)
@@ -128,7 +129,8 @@ fn add_worker(
     model.workers.push(worker);
 }
 
-/// Overlays instance labels on node labels, omitting `epoch`, which changes on every restart.
+/// Overlays the worker's labels on its node's labels. Omits `epoch`, the worker actor's start
+/// count, so that a restart does not change the result.
 fn merge_labels(view: &NodeView, instance: &Instance) -> Labels {
     let instance_labels = instance.labels.iter().filter(|(key, _)| *key != "epoch");
     view.record

@@ -1,4 +1,5 @@
-//! Caches the routing catalog and rebuilds it when the directory changes or a model card arrives.
+//! Caches the routing catalog and rebuilds it when the directory (this node's service discovery
+//! snapshot) changes or a model card arrives.
 //!
 //! Background tasks watch the directory and fetch missing cards. Dropping the cache stops them.
 
@@ -22,8 +23,8 @@ use tokio::time::{Instant, timeout_at};
 use super::builder::build_catalog;
 use super::model_cards::ModelCardCache;
 
-/// How long a request waits for temporarily unreachable workers. Long enough for links to reconnect
-/// or gossip to declare the node dead.
+/// How long a request waits for temporarily unreachable workers. Long enough to reconnect to their
+/// node or for gossip to declare it dead.
 pub(crate) const MODEL_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 const MAX_CONCURRENT_FETCHES: usize = 32;
@@ -86,8 +87,8 @@ impl CatalogCache {
         for digest in &catalog.missing_cards {
             self.spawn_fetch(BlobDigest(*digest));
         }
-        // Recorded before the new catalog is visible, so that a departing model is never briefly
-        // unknown.
+        // Remember removed models before publishing the new catalog. Otherwise `is_known_model`
+        // could briefly find them in neither place.
         if let Some(previous) = self.cached.load().as_ref() {
             for model in previous.catalog.announced.difference(&catalog.announced) {
                 let now = Instant::now().into_std();
@@ -113,7 +114,8 @@ impl CatalogCache {
         self.changes.subscribe()
     }
 
-    /// Waits until the model is routable, no worker for it is pending, or `deadline` passes.
+    /// Waits while the model's workers are only temporarily unroutable, for example while
+    /// reconnecting, but no later than `deadline`.
     pub async fn wait_for_model(self: &Arc<Self>, model: &ModelId, deadline: Instant) {
         let mut changes = self.watch();
         let settled =
@@ -149,8 +151,8 @@ impl CatalogCache {
 async fn watch_directory(cache: Weak<CatalogCache>, mut snapshots: watch::Receiver<Arc<Snapshot>>) {
     while let Some(strong) = cache.upgrade() {
         strong.invalidate();
-        // No actor restarts this task. The catalog is rebuilt from each snapshot, so a panic leaves
-        // no partial state.
+        // Catch panics, because no supervisor restarts this task. Continuing is safe: each catalog
+        // is built from scratch.
         drop(catch_unwind(AssertUnwindSafe(|| strong.catalog())));
         drop(strong);
         if snapshots.changed().await.is_err() {
@@ -159,8 +161,8 @@ async fn watch_directory(cache: Weak<CatalogCache>, mut snapshots: watch::Receiv
     }
 }
 
-/// Fetches one card and rebuilds the catalog. After a failure, the delayed rebuild triggers a
-/// retry.
+/// Fetches one card and rebuilds the catalog. After a failure, the rebuild is delayed, finds the
+/// card still missing and fetches it again.
 async fn fetch_card(cache: Weak<CatalogCache>, digest: BlobDigest) {
     let Some(blobs) = cache.upgrade().map(|cache| cache.mesh.blobs()) else {
         return;

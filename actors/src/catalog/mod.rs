@@ -1,7 +1,8 @@
 //! The catalog of models and workers, built on service discovery.
 //!
-//! Workers register their endpoints in the directory and publish a model card as a
-//! content-addressed blob. Every node joins the two into a cached catalog for routing.
+//! Workers register their endpoints with service discovery and publish a model card as a
+//! content-addressed blob. Every node combines the registrations and cards into a cached catalog
+//! for routing.
 
 pub mod builder;
 pub mod cache;

@@ -1,4 +1,4 @@
-//! Registers this node's instances in the service directory.
+//! Registers this node's service instances, such as workers and routers, with service discovery.
 
 use starling_cluster::discovery::Instance;
 use starling_cluster::mesh::Mesh;

@@ -32,7 +32,8 @@ use crate::catalog::cache::MODEL_WAIT_TIMEOUT;
 /// Maximum number of workers tried per dispatch.
 const MAX_ATTEMPTS: u32 = 3;
 
-/// Overload rejections that return the request to the router queue without counting as an attempt.
+/// How many times an overloaded worker may send the request back to the router queue before such
+/// rejections count toward `MAX_ATTEMPTS`.
 const MAX_REQUEUES: u32 = 16;
 
 /// Workers accept or reject between engine steps, so a longer delay indicates a hung worker.
@@ -105,13 +106,14 @@ impl RequestDispatcher {
         self.client.failures.record_request();
         let dispatched = timeout_at(self.deadline, self.dispatch_or_wait()).await;
         let dispatched = dispatched.map_err(|_| GenerateError::Deadline)??;
-        // Failover and migration of an accepted request may queue.
+        // Best-effort requests are rejected instead of queued. Once accepted, a request must be
+        // able to queue for failover or migration.
         self.route_request.best_effort = false;
         Ok(dispatched)
     }
 
-    /// Dispatches the request, waiting briefly for links to reconnect if all of the model's workers
-    /// are unreachable.
+    /// Dispatches the request. If all of the model's workers are unreachable, waits briefly for
+    /// their nodes to reconnect.
     async fn dispatch_or_wait(&mut self) -> Result<Attempt, GenerateError> {
         let wait_deadline = Instant::now() + MODEL_WAIT_TIMEOUT;
         loop {
@@ -270,8 +272,8 @@ impl RequestDispatcher {
             if is_worker_failure(&error) && Instant::now() < self.deadline {
                 self.record_worker_failure(worker, reply.incarnation, Some(&reservation));
             }
-            // An overload rejection means the shard's load view was stale, so the request queues
-            // again.
+            // If a router shard picked an overloaded worker, its view of the load was stale. Queue
+            // at the router again without using up an attempt.
             if let StreamError::Rejected(rejection) = &error
                 && rejection.kind == RpcErrorKind::Overloaded
                 && reservation.is_from_shard()
@@ -321,8 +323,9 @@ impl RequestDispatcher {
         }
     }
 
-    /// Restricts failover and migration to workers with the same revision label as `worker`. Two
-    /// revisions of a custom model may have identical model cards.
+    /// Restricts failover and migration to workers with the same revision label as `worker`.
+    /// Matching on the model card is not enough, because two revisions of a custom model may have
+    /// identical cards.
     fn pin_revision(&mut self, worker: &WorkerId) {
         let catalog = self.client.catalog_cache.catalog();
         if let Some(model) = catalog.models.get(&self.route_request.model)
@@ -333,7 +336,8 @@ impl RequestDispatcher {
         }
     }
 
-    /// Reports a failure before the first token to the shard's and the client's circuit breakers.
+    /// Reports a worker that failed before its first token to the circuit breakers of the router
+    /// shard and of this client.
     pub(super) fn record_worker_failure(
         &self,
         worker: &WorkerId,

@@ -102,8 +102,8 @@ impl AttemptHistory {
                     Some(self.retry_after_ms.map_or(ms, |previous| previous.min(ms)));
             }
             RpcErrorKind::Draining | RpcErrorKind::StaleIncarnation => {}
-            // `NotFound` means the directory is stale, so other requests should avoid the worker
-            // too.
+            // `NotFound` means that service discovery lists a worker that no longer exists, so
+            // other requests should avoid it too.
             RpcErrorKind::NotFound | RpcErrorKind::Unavailable | RpcErrorKind::Internal => {
                 self.failed.push(worker.clone())
             }

@@ -1,6 +1,7 @@
 //! The client's retry budget and per-worker circuit breakers.
 //!
-//! Router shards keep their own breakers. The client's breakers apply only to fallback routing.
+//! Router shards keep their own breakers. The client's breakers apply only when no shard responds
+//! and the client selects a worker itself.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};

@@ -43,8 +43,8 @@ pub(super) async fn generate(
     let charge = charged.map_err(|_| GenerateError::Deadline)??;
     let route_builder = RouteRequestBuilder::new(&call.spec, &card);
     let route_request = route_builder.build(&call);
-    // Workers identify migrations and KV transfers by this id, so each call of a batch needs its
-    // own.
+    // The sub-requests of an API request (several prompts or `n > 1`) share a request ID. Make it
+    // unique, because workers identify migrations and KV transfers by it.
     let id = RequestId(call.request.0 ^ (u128::from(call.part.index) << 96));
     let mut context = Context::new(id, call.time_left);
     context.trace_parent = call.trace_parent;
@@ -64,7 +64,7 @@ pub(super) async fn generate(
     Ok(GenerateStream::new(attempt, dispatcher, charge))
 }
 
-/// Selects the model version for a call: the one it names, or else one whose context fits the
+/// Selects the model version that the request specifies, or else one whose context length fits the
 /// prompt.
 fn select_version(client: &ClientState, call: &GenerateCall) -> Result<ServedModel, GenerateError> {
     let spec = &call.spec;

@@ -11,11 +11,12 @@ use starling_protocol::generate::{BatchPart, GenerateSpec};
 /// One prompt to complete.
 #[derive(Debug, Clone)]
 pub struct GenerateCall {
-    /// Request ID, shared by all calls of a batch.
+    /// ID of the API request. With several prompts or `n > 1`, all of its sub-requests share the
+    /// ID.
     pub request: RequestId,
     /// Prompt and generation parameters.
     pub spec: GenerateSpec,
-    /// This call's position and scheduling class within its batch.
+    /// This sub-request's position within the API request, and its scheduling class.
     pub part: BatchPart,
     /// Time left until the total timeout, or [`starling_protocol::generate::NO_DEADLINE`].
     pub time_left: Duration,

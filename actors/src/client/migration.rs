@@ -1,7 +1,8 @@
 //! The client side of live request migration.
 //!
-//! The client opens a stream to a target while the source keeps generating. The source stream stays
-//! open until it reports the cutover. A request has at most one migration in progress.
+//! The client opens a stream to a target worker while the source worker keeps generating. The
+//! source stream stays open until it reports the cutover, the point at which the target takes over.
+//! A request has at most one migration in progress.
 
 use std::time::Duration;
 
@@ -63,7 +64,8 @@ impl MigrationState {
                 Some(Ok(bytes)) if bytes.is_empty() => {}
                 Some(Ok(bytes)) => {
                     let position = match WorkerMessage::decode(&bytes) {
-                        // The target is draining too. It repeats the event after the cutover.
+                        // The target is draining and requests another migration. Ignore this for
+                        // now: it repeats the request after the cutover.
                         Ok(WorkerMessage::Migration(MigrationEvent::Requested)) => return,
                         Ok(WorkerMessage::Migration(MigrationEvent::ResumedAt(position))) => {
                             Some(position as usize)

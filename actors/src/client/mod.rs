@@ -1,8 +1,8 @@
 //! The inference client: routes a tokenized request to a local or remote worker and streams its
 //! output.
 //!
-//! A [`GenerateStream`] owns the request's router reservation, worker stream and in-flight count,
-//! and releases them on drop.
+//! A [`GenerateStream`] owns the request's stream from the worker, the load that the router
+//! reserved for it and its entry in the client's in-flight counts. It releases them on drop.
 
 mod attempt;
 mod dispatcher;

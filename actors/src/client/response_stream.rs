@@ -94,11 +94,12 @@ impl Drop for ResponseReader {
     }
 }
 
-/// Measures the gap between the source's last token and the target's first.
+/// Measures the pause that a migration causes: the gap between the old worker's last token and the
+/// new worker's first.
 #[derive(Debug, Default)]
 struct MigrationPause {
     last_token: Option<Instant>,
-    /// Set from the cutover until the next token arrives.
+    /// Set from the switch to the new worker until its first token arrives.
     migrated: bool,
 }
 
@@ -194,8 +195,8 @@ impl ResponseReader {
 
     /// Resumes on another worker, or returns the error to report to the caller.
     async fn fail_over(&mut self, error: StreamError) -> Result<(), GenerateError> {
-        // A remote engine may validate the request only after its worker accepted it. Retrying
-        // cannot help.
+        // A remote engine (such as a vLLM server) may find the request invalid after its worker has
+        // accepted it. Failing over would not help.
         if let StreamError::Failed(rpc_error) = &error
             && rpc_error.kind == RpcErrorKind::Invalid
         {
@@ -228,9 +229,10 @@ impl ResponseReader {
         Ok(())
     }
 
-    /// Switches to a new attempt. Its cached token counts are ignored for choices that already have
-    /// output, since they would include this request's own blocks. That also applies if the first
-    /// worker never reported a count, as remote engines do so only at the end.
+    /// Switches to a new worker's stream. For choices that already have output, that worker's
+    /// `cached_tokens` is ignored, because it could count blocks that this request computed itself.
+    /// This holds even if the previous worker reported no count, as remote engines report it only
+    /// at the end.
     fn switch_to(&mut self, attempt: Attempt) {
         let outputs = &self.dispatcher.spec.partial_outputs;
         for (reported, output) in self.cached_tokens_reported.iter_mut().zip(outputs) {

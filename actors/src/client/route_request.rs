@@ -66,7 +66,8 @@ impl RouteRequestBuilder {
         let Some(output) = longest.filter(|output| !output.is_empty()) else {
             return;
         };
-        // Keep only the prompt's full blocks, since a different choice may now be the longest.
+        // Drop the output hashes added by an earlier resume, since a different choice may now be
+        // the longest.
         request.hashes.truncate(spec.prompt.len() / self.block_size);
         let rest = &spec.prompt[request.hashes.len() * self.block_size..];
         let tail = [rest, output].concat();

@@ -1,7 +1,8 @@
 //! Routes a request through the router shard that owns its partition of the model's traffic,
 //! falling back to local routing if no shard responds.
 //!
-//! The open route stream is the reservation. Dropping the [`WorkerAssignment`] releases it.
+//! The shard reserves capacity on the selected worker for as long as the stream to the shard stays
+//! open. Dropping the [`WorkerAssignment`] closes the stream.
 
 use std::time::Duration;
 
@@ -105,8 +106,8 @@ impl ReservationGuard {
         self.stream.is_some()
     }
 
-    /// Sends progress to the shard. Best effort: the message is dropped if the stream has no send
-    /// credit.
+    /// Reports the request's progress to the shard. The message is dropped if the stream's
+    /// flow-control window is full.
     pub(super) fn report_progress(&self, progress: RequestProgress) {
         if let Some(tx) = self.stream.as_ref().and_then(|stream| stream.tx.as_ref())
             && let Ok(bytes) = rmp_serde::to_vec(&progress)
@@ -131,8 +132,8 @@ pub(super) async fn route(
             {
                 break;
             }
-            // Wait for the shard to restart. Routing locally would send its whole queue to
-            // saturated workers.
+            // Wait for the shard to restart. The request was queued because the workers are
+            // saturated, so routing all such requests locally would overload them.
             ShardOutcome::QueueEntryLost if num_resubmits < MAX_RESUBMITS => {
                 tokio::time::sleep(RESUBMIT_DELAY).await
             }
@@ -239,8 +240,8 @@ async fn query_shard(
     Ok((reply, stream))
 }
 
-/// Fallback routing by power of two choices. Suspect workers and those with open breakers are a
-/// last resort.
+/// Fallback routing by power of two choices. Workers whose node is suspected to have failed or
+/// whose circuit breaker is open are a last resort.
 fn route_locally(
     client: &ClientState,
     catalog: &Catalog,

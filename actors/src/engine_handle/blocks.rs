@@ -29,7 +29,8 @@ impl BlockReleaser {
 
     /// Queues blocks for release before the next step.
     pub(crate) fn push(&self, block_ids: &[BlockId]) {
-        // A full channel also wakes the thread; a closed one means the pool no longer exists.
+        // Send errors are harmless. If the channel is full, the queued commands will wake the
+        // engine thread. If it is closed, the pool no longer exists.
         self.queue
             .push(block_ids, || drop(self.wake.try_send(EngineCommand::Wake)));
     }
@@ -37,7 +38,7 @@ impl BlockReleaser {
     /// Returns a callback that wakes the engine thread.
     pub(crate) fn waker(&self) -> Waker {
         let wake = self.wake.clone();
-        // A full channel also wakes the thread.
+        // If the channel is full, the queued commands will wake the engine thread.
         Arc::new(move || drop(wake.try_send(EngineCommand::Wake)))
     }
 

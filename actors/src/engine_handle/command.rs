@@ -23,7 +23,8 @@ pub(crate) enum EngineCommand {
     Submit(Box<EngineRequest>),
     /// Subscribes to KV events, starting with a replay or a cache snapshot.
     Subscribe(SubscribeRequest, oneshot::Sender<Option<SubscriberChannel>>),
-    /// Sends a subscriber the block hashes in the requested digest buckets.
+    /// Repairs a subscriber's view of the cache by resending the block hashes in the hash buckets
+    /// whose checksums did not match.
     ResyncBuckets(SubscriberId, ResyncRequest),
     /// Pins the cached part of a prefix.
     PinPrefix(Box<PinRequest>),

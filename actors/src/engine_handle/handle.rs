@@ -54,7 +54,7 @@ impl EngineHandle {
         extra: usize,
     ) -> Result<Option<BlockReservation>, oneshot::error::RecvError> {
         let (reply, response) = oneshot::channel();
-        // A rejected command drops `reply`, which fails the receiver.
+        // If the send fails, `reply` is dropped with the command and `response` returns an error.
         self.commands
             .try_send(EngineCommand::ReserveBlocks(Box::new(ReserveRequest {
                 hashes,
@@ -107,7 +107,8 @@ impl Drop for CancelGuard {
     fn drop(&mut self) {
         if !self.finished {
             self.engine.cancels.push(self.key);
-            // A full channel wakes the thread as well; a closed one has nothing left to cancel.
+            // Send errors are harmless. If the channel is full, the queued commands will wake the
+            // engine thread. If it is closed, the engine has stopped.
             self.engine.commands.try_send(EngineCommand::Wake).ok();
         }
     }

@@ -70,7 +70,7 @@ pub(crate) struct OutboundMigration {
     /// Set when the target has received the initial blocks and requests cutover. `None` for
     /// disaggregated prefill, which cuts over after the first token.
     pub(crate) cutover: Option<Arc<AtomicBool>>,
-    /// Has capacity for one message per block, plus two.
+    /// Sized for one update per block plus two, so that the engine thread never finds it full.
     pub(crate) updates: mpsc::Sender<MigrationUpdate>,
     /// Whether the initial blocks have been sent.
     pub(crate) started: bool,
@@ -117,8 +117,8 @@ pub(crate) struct InboundMigration {
     pub(crate) pending: Vec<PendingMigrationGuard>,
 }
 
-/// Inbound migrations in cutover. The engine briefly delays its next step so that they can join the
-/// batch.
+/// Tracks sequences that are about to resume on this worker. The engine briefly delays its next
+/// step so that they can join that batch instead of waiting a whole step.
 #[derive(Debug, Default)]
 pub(crate) struct PendingMigrations {
     state: Mutex<PendingState>,
@@ -128,12 +128,13 @@ pub(crate) struct PendingMigrations {
 struct PendingState {
     /// Sequences that have started cutover but not yet resumed.
     count: usize,
-    /// When the first of them was reported stopped on its source.
+    /// When this worker first learned that a source had stopped one of these sequences.
     paused_since: Option<Instant>,
 }
 
 impl PendingMigrations {
-    /// Returns when the next step should stop waiting, or `None` if no sequence is paused.
+    /// Returns how late the engine may delay its next step, or `None` if no incoming sequence has
+    /// been stopped by its source.
     pub(crate) fn deadline(&self, timeout: Duration) -> Option<Instant> {
         let mut state = self.state.lock();
         if state.count == 0 {

@@ -42,8 +42,9 @@ impl Watchdog {
                 timer.reset();
             } else {
                 if timer.time_since_progress().is_zero() {
-                    // An idle thread responds by running an empty step. A full channel also wakes
-                    // the thread.
+                    // The thread may just be idle: wake it, so that it runs an empty step and
+                    // advances the heartbeat. If the channel is full, the queued commands will wake
+                    // it.
                     commands.try_send(EngineCommand::Wake).ok();
                 }
                 timer.tick(Duration::ZERO);

@@ -50,7 +50,7 @@ pub(super) struct PublishedStatus {
     pub(super) synced: bool,
     /// Whether the worker's cache is estimated from routing decisions instead of KV events.
     pub(super) approximate: bool,
-    /// No approximate entry expires before this time.
+    /// When the next estimated block may expire, if `approximate` is set. A lower bound.
     pub(super) next_expiry: Option<Duration>,
 }
 
@@ -144,7 +144,8 @@ impl IndexHandle {
         unread.into_iter().filter_map(latest_report).collect()
     }
 
-    /// Makes every worker's latest report available again, for a restarted shard.
+    /// Marks every worker's latest load report unread, so that a restarted router shard receives it
+    /// again.
     pub(crate) fn mark_reports_unread(&self) {
         let workers: Vec<_> = self.statuses.borrow().keys().cloned().collect();
         self.unread_reports.lock().extend(workers);
@@ -160,7 +161,8 @@ impl IndexHandle {
             .collect()
     }
 
-    /// Returns the caches that hold a prefix of `chain`, with the prefix lengths.
+    /// Returns the caches that hold a prefix of `chain`, a prompt's block hashes, with the length
+    /// of each match.
     pub(crate) fn overlaps(&self, chain: &[BlockHash]) -> Vec<Overlap> {
         let mut overlaps = Vec::new();
         self.index.overlaps(chain, &mut overlaps);
@@ -233,7 +235,8 @@ impl IndexHandle {
         }
     }
 
-    /// Requests removal of expired approximate entries, if there are any.
+    /// Makes the indexer remove expired blocks from its cache estimates for workers that publish no
+    /// KV events.
     pub(crate) fn expire_approximate(&self) {
         let now = self.now();
         let has_expired = |status: &PublishedStatus| status.next_expiry.is_some_and(|at| at <= now);

@@ -24,7 +24,8 @@ pub(crate) enum IndexerMsg {
         token: SubscriptionToken,
         sender: StreamTx,
     },
-    /// Apply a snapshot part, KV event batch, load report, digest set or resynced bucket.
+    /// Apply one message from a worker's event stream, such as KV events, a load report or a chunk
+    /// of a cache snapshot.
     Event {
         worker: WorkerId,
         token: SubscriptionToken,
@@ -60,7 +61,8 @@ pub(crate) struct IndexerEnvelope {
 
 impl ractor::Message for IndexerEnvelope {}
 
-/// Sends to the indexer until it restarts, with a limit on unhandled messages.
+/// Sends to one instance of the indexer actor, with a limit on unhandled messages. Messages sent
+/// after that instance stops are dropped.
 #[derive(Debug)]
 pub(super) struct IndexerSender {
     actor: ActorRef<IndexerEnvelope>,

@@ -167,8 +167,8 @@ impl IndexerState {
             .map(|(_, worker)| (&worker.id, worker))
             .collect();
         self.subscriptions.retain(|id, subscription| {
-            // An unreachable worker keeps its blocks: within seconds it either reconnects or is
-            // declared dead.
+            // Keep an unreachable worker's blocks in the index: within seconds it either reconnects
+            // or is declared dead.
             let incarnation = subscription.incarnation;
             let keep = routable.get(id).map(|worker| worker.incarnation) == Some(incarnation)
                 || catalog.disconnected.contains(&(id.clone(), incarnation));
@@ -209,7 +209,8 @@ impl IndexerState {
                     && let Some(sender) = &subscription.sender
                     && let Ok(bytes) = rmp_serde::to_vec(&request)
                 {
-                    // If the stream has no send credit, the next digests trigger the same request.
+                    // A dropped resync request is harmless: the worker's next cache checksums
+                    // reveal the same mismatch and trigger it again.
                     sender.try_send(bytes.into()).ok();
                 }
             }

@@ -2,8 +2,9 @@
 //!
 //! A stream starts with a snapshot of the worker's cache and continues with sequenced KV events. A
 //! sequence gap is repaired by replaying the missing range, or by a new snapshot if replay fails.
-//! Periodic per-bucket digests detect any remaining drift, and only the buckets that differ are
-//! resynced.
+//! To detect any remaining drift, workers group their block hashes into buckets and periodically
+//! send a digest of each. Only the buckets that differ are resynced. Snapshots and buckets may span
+//! several messages, called parts.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,7 +24,8 @@ use super::approx_index::ApproxIndex;
 use super::handle::{IndexHandle, PublishedStatus};
 use super::message::SubscriptionToken;
 
-/// Why an event could not be applied. The subscription must be restarted unless it is stale.
+/// Why an event could not be applied. Every error except `StaleSubscription` requires
+/// resubscribing.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ApplyError {
     #[error("the subscription was replaced or the worker was removed")]
@@ -53,7 +55,7 @@ struct TrackedWorker {
     replay_requested: bool,
     /// Blocks of a partially received bucket.
     bucket_blocks: Vec<BlockHash>,
-    /// Set if the worker publishes no KV events.
+    /// Cache contents estimated from routed prompts. Set only if the worker publishes no KV events.
     approx_index: Option<ApproxIndex>,
 }
 
@@ -262,7 +264,8 @@ impl IndexWriter {
         let cursor = tracked.cursor.as_ref().ok_or(ApplyError::MissingSnapshot)?;
         let next_seq = cursor.next_seq();
         let incarnation = tracked.incarnation;
-        // A full index evicts blocks deliberately. Resyncing them would only evict others.
+        // A full index evicts blocks, so its digests are expected to differ. Resyncing those blocks
+        // would only evict others.
         let is_full =
             self.handle.index.num_entries() >= IndexLimits::default().max_entries / 100 * 99;
         if reported.incarnation != incarnation || reported.seq != next_seq || is_full {

@@ -1,8 +1,9 @@
 //! Autoscaling planner actor: evaluates the [`policy`] once per interval and applies its decisions.
 //!
-//! A model's leader is the router ranked first by rendezvous hashing. The leader makes one change
-//! at a time, through worker RPCs or the [`scaling_hook`], and always drains a worker before
-//! removing it. The actor has its own supervisor so that a crash loop cannot stop the router.
+//! Each router node can run a planner, but only one leads a given model: the node ranked first by
+//! rendezvous hashing. The leader makes one change at a time, through worker RPCs or the
+//! [`scaling_hook`] (an operator-supplied executable), and always drains a worker before removing
+//! it. The actor has its own supervisor so that a crash loop cannot stop the router.
 //!
 //! After a restart or failover, the planner starts with a cooldown and no history. Workers already
 //! drained for removal stay drained and are not passed to the hook again.
@@ -113,7 +114,7 @@ pub(crate) struct PlannerState {
     models: BTreeMap<ModelId, ModelState>,
     /// Set while a tick is queued or running, so ticks never accumulate in the mailbox.
     tick_pending: Arc<AtomicBool>,
-    /// At most one per model. The hook runs for the front entry.
+    /// Pending scaling hook invocations, at most one per model. The hook runs for the front entry.
     scale_requests: VecDeque<(ModelId, ScaleRequest)>,
     tasks: TaskOwner,
 }
@@ -361,7 +362,8 @@ impl PlannerState {
     }
 }
 
-/// Returns the leader candidates: healthy routers, or suspect ones if none is healthy.
+/// Returns the leader candidates: healthy routers or, if there are none, those suspected to have
+/// failed.
 fn live_routers(catalog: &Catalog) -> Vec<NodeId> {
     if catalog.routers.is_empty() {
         catalog.suspect_routers.clone()

@@ -131,7 +131,8 @@ fn observe_worker(
     }
 }
 
-/// Returns whether the worker's node runs no other worker or role.
+/// Returns whether the worker's node runs nothing else, such as another worker, a router or a
+/// gateway.
 fn has_dedicated_process(snapshot: &Snapshot, worker: &WorkerId) -> bool {
     snapshot.node(&worker.node).is_some_and(|view| {
         let instances = view.record.instances.iter();

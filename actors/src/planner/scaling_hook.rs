@@ -1,6 +1,6 @@
 //! Runs the operator's scaling hook, an executable that starts and stops workers.
 //!
-//! The hook runs once per request, without a shell or arguments, and inherits the node's
+//! The hook runs once per scaling request, without a shell or arguments, and inherits the node's
 //! environment. It reads one JSON document from stdin and should exit with 0 after applying or
 //! forwarding the desired replica counts. Its stderr is logged. Requests may repeat, so the hook
 //! must be idempotent.

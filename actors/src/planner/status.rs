@@ -11,7 +11,7 @@ use super::policy::{AutoscalerConfig, Evaluation, PlannerMode, ScalingAction};
 /// Maximum decisions retained per model.
 pub const MAX_HISTORY: usize = 16;
 
-/// A model's autoscaling status, as reported by its leader.
+/// A model's autoscaling status, as reported by its leader (the node that runs its autoscaler).
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ModelScalingStatus {
     /// Model name.
@@ -40,7 +40,7 @@ pub struct ModelScalingStatus {
     pub hook: bool,
     /// Latest evaluation.
     pub evaluation: Option<Evaluation>,
-    /// Recent decisions other than holds, newest first.
+    /// Recent decisions that called for a change, newest first.
     pub history: Vec<ScalingEvent>,
 }
 
@@ -99,8 +99,8 @@ impl PlannerStatus {
         self.last_request_id
     }
 
-    /// Stores an evaluation and returns whether it entered the history. Holds and repeated
-    /// recommendations do not.
+    /// Stores an evaluation and returns whether it entered the history. Decisions to change nothing
+    /// and repeats of an unapplied recommendation do not.
     pub(super) fn record_evaluation(
         &mut self,
         model: &ModelId,

@@ -1,8 +1,8 @@
-//! Actor that grants quota leases for the tenants this node owns.
+//! Actor that keeps tenants' token buckets and leases batches of tokens to gateways.
 //!
-//! Clients select the owner by rendezvous hashing; the actor does not check ownership. A restart
-//! refills all buckets, adding one burst to the bound in [`super::quota`]. Clients fall back to
-//! their local share while the actor is down.
+//! Gateways choose a tenant's node by rendezvous hashing; the actor does not verify the choice. A
+//! restart refills all buckets, so each tenant may spend one extra burst (see [`super::quota`]).
+//! While the actor is down, the gateways split each tenant's rate evenly among themselves.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -70,7 +70,8 @@ impl Actor for QuotaActor {
         };
         metrics::counter!(Metric::RateLimitLeases.name(), "outcome" => outcome).increment(1);
         metrics::counter!(Metric::RateLimitGrantedTokens.name()).increment(lease.tokens);
-        // An undelivered lease is forfeited, which errs toward admitting too little.
+        // If the caller has timed out, the granted tokens are lost. That can only keep the tenant
+        // below its limit.
         reply.send(lease).ok();
         Ok(())
     }

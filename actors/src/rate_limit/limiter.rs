@@ -1,7 +1,8 @@
-//! Gateway-side rate limiter that charges requests against leased quota before routing.
+//! Gateway-side rate limiter. Before routing, it charges each request against a lease: a batch of
+//! tokens taken from the router node that keeps the tenant's token bucket.
 //!
 //! This module adds the clock, locking and RPCs to [`super::quota::client`]. Each tenant has at
-//! most one renewal in flight, which concurrent requests wait for.
+//! most one lease renewal in flight, which concurrent requests wait for.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
@@ -22,9 +23,11 @@ use super::quota::client::{ChargeOutcome, OutputLimit, QuotaClient};
 use crate::catalog::cache::CatalogCache;
 use crate::rate_limit::quota::{LeaseRequest, QuotaLease, burst_capacity, rank_owners};
 
-/// On timeout, the gateway falls back to its local share of the quota.
+/// On timeout, the gateway falls back to its local share: the tenant's rate divided by the number
+/// of gateways.
 const LEASE_RPC_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Renewals per request. Concurrent requests may consume a fresh lease first.
+/// Maximum lease renewals per request. One may not suffice, because concurrent requests can spend
+/// the new lease first.
 const MAX_RENEWALS: u32 = 3;
 const RETRY_AFTER_MS: u64 = 1_000;
 
@@ -66,7 +69,8 @@ pub(crate) struct QuotaCharge {
     generated: Option<u64>,
     /// Choices without a finish reason yet.
     unfinished: Vec<u32>,
-    /// Gateways that share the tenant's overdraft; counted on first use.
+    /// Number of gateways, counted on first use. They share the tenant's overdraft: the amount by
+    /// which running requests may exceed the limit.
     gateways: Option<usize>,
 }
 
@@ -201,8 +205,8 @@ impl RateLimiter {
             && spec.choices > 1
             && reserved as f64 > burst_capacity(per_minute as f64)
         {
-            // The gateway then dispatches the choices one by one, each with its own admission
-            // check.
+            // The choices together exceed the tenant's burst. This error makes the gateway resubmit
+            // them one by one, each with its own admission check.
             return Err(GenerateError::Overloaded {
                 retry_after_ms: RETRY_AFTER_MS,
             });
@@ -245,7 +249,8 @@ impl RateLimiter {
         }))
     }
 
-    /// Renews the lease, falling back to the local share if the owner is unreachable.
+    /// Renews the lease, falling back to the local share if the tenant's router node is
+    /// unreachable.
     async fn renew(&self, request: &LeaseRequest) {
         let requested_at = self.now();
         if let Some(lease) = self.request_lease(request).await {

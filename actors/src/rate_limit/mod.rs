@@ -1,8 +1,8 @@
 //! Cluster-wide rate limiting in tokens per minute per tenant.
 //!
-//! Each gateway's [`limiter`] charges requests against a local lease, which it renews from the
-//! [`actor`] on the router node that owns the tenant. [`quota`] contains the I/O-free token buckets
-//! of both sides.
+//! One router node keeps each tenant's token bucket, in its [`actor`]. Each gateway's [`limiter`]
+//! leases batches of tokens from that bucket and charges requests against them locally. [`quota`]
+//! contains the I/O-free logic of both sides.
 
 pub(crate) mod actor;
 pub(crate) mod limiter;

@@ -27,7 +27,8 @@ fn call(fixture: &TestNode, tenant: &str, seed: u32) -> GenerateCall {
 struct Usage {
     tokens: f64,
     started_at: Instant,
-    /// A request was slow enough that its gateway may have used the local fallback.
+    /// Whether a request was so slow that its gateway may have given up on the quota server and
+    /// granted itself tokens.
     may_have_timed_out: bool,
     retry_after_ms: u64,
 }

@@ -39,8 +39,8 @@ pub(crate) struct ShardState {
     core: RouterCore,
     streams: RouteStreams,
     shared: Arc<ShardHandle>,
-    /// Addresses only this actor instance, so that its guards and timers cannot reach a restarted
-    /// actor.
+    /// Sends to this actor instance only, so that messages from its timers and closing streams
+    /// cannot reach a restarted actor.
     mailbox: Handle<ShardMsg>,
     tasks: TaskOwner,
     is_queue_timer_armed: bool,
@@ -59,7 +59,8 @@ impl Actor for RouterShard {
         myself: ActorRef<ShardMsg>,
         shared: Arc<ShardHandle>,
     ) -> Result<ShardState, ActorProcessingErr> {
-        // Route permits already bound the task count, and spawning a timer must not fail.
+        // No task limit: `ShardHandle` already bounds the number of streams, each of which has one
+        // task, and spawning a timer must not fail.
         let tasks = TaskOwner::new(usize::MAX, &myself);
         let mailbox = shared.handle().pinned_to(myself);
         shared.index.mark_reports_unread();

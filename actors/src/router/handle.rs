@@ -1,5 +1,5 @@
-//! The router shard's interface to the rest of the node: the route endpoint, queries and the
-//! directory entry.
+//! The router shard's interface to the rest of the node: the route endpoint, queries and its
+//! service discovery entry.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -211,13 +211,13 @@ impl ShardHandle {
         }
     }
 
-    /// Marks the shard as draining, which moves its partitions to other shards.
+    /// Marks the shard as draining, so that clients send its share of the traffic to other shards.
     pub(crate) fn drain(&self) {
         self.ownership.drain();
         self.publish();
     }
 
-    /// Publishes the shard's directory entry.
+    /// Publishes the shard's lifecycle state and labels to service discovery.
     pub(super) fn publish(&self) {
         let (lifecycle, labels) = self.ownership.directory_entry();
         let entry = Instance {
@@ -227,7 +227,7 @@ impl ShardHandle {
         register_instance(self.catalog_cache.mesh(), entry);
     }
 
-    /// Removes the route endpoint and the directory entry.
+    /// Removes the route endpoint and the service discovery entry.
     pub(crate) fn close(&self) {
         let mesh = self.catalog_cache.mesh();
         mesh.endpoints().remove(&endpoints::router_route());

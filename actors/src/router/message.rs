@@ -1,9 +1,9 @@
 //! The router shard's messages.
 //!
-//! The mailbox is unbounded, so senders are bounded instead. A route stream holds one permit from
-//! `Route` until its `Release` is handled, with at most three `Progress` messages in between. A
-//! query holds a permit until it is handled. A timer is rearmed only when its previous tick is
-//! handled.
+//! The mailbox is unbounded, so senders are bounded instead. A route stream (a client's stream for
+//! one routing attempt) holds a semaphore permit from `Route` until its `Release` is handled, with
+//! at most three `Progress` messages in between. A query holds a permit until it is handled. A
+//! timer is rearmed only when its previous tick is handled.
 
 use std::time::Duration;
 
@@ -39,7 +39,8 @@ pub(crate) enum ShardMsg {
     TickQueues,
     /// Timer: migrates running requests off overloaded workers.
     Rebalance,
-    /// Timer: advertises the shard's readiness to route and its desired partition counts.
+    /// Timer: advertises whether the shard is ready to route, and into how many partitions it wants
+    /// each model's traffic split.
     UpdateOwnership,
     /// Reads routing state.
     Query(ShardQuery, OwnedSemaphorePermit),

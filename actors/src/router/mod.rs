@@ -1,9 +1,9 @@
 //! The router shard: an actor that owns a [`RouterCore`](starling_router::core::RouterCore) and
 //! serves route streams.
 //!
-//! A client opens one stream per routing attempt. The open stream is the request's queue entry and
-//! then its reservation, so ending, canceling or losing the stream releases both. The `message`
-//! module lists the actor's operations.
+//! A client opens one route stream per routing attempt. While the stream is open, the request keeps
+//! its position in the queue or, once routed, its reserved capacity on a worker. Ending, canceling
+//! or losing the stream releases either. The `message` module lists the actor's operations.
 //!
 //! A restart breaks all route streams. Running requests continue and queued requests are
 //! resubmitted by their clients. The new actor learns about the existing load from the workers'

@@ -6,8 +6,8 @@ use starling_protocol::routing::{CONSTRAINTS_PARAM, TENANT_PARAM};
 use starling_router::core::RouteRejection;
 use starling_router::queue::{QueueRejection, ShedReason};
 
-/// Marks the rejection of a best-effort request. The gateway dispatches it again, so it is not
-/// counted as overload.
+/// Error `param` for a best-effort request (one that may not queue) that found no spare capacity.
+/// The gateway resubmits such requests, so metrics do not count this as overload.
 pub(super) const NO_SPARE_CAPACITY: &str = "no_spare_capacity";
 
 pub(super) fn to_rpc_error(rejection: RouteRejection) -> RpcError {

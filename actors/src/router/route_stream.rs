@@ -1,4 +1,5 @@
-//! The server side of route streams.
+//! The server side of route streams. A client opens one per routing attempt and keeps it open to
+//! hold its queue entry or its reservation on a worker.
 //!
 //! The actor keeps each stream's sending half and writes to it without blocking. One task per
 //! stream reads the other half and turns frames and the end of the stream into messages.
@@ -56,8 +57,8 @@ impl RouteStreams {
         id
     }
 
-    /// Sends a frame, accepting the stream with it if necessary. An empty frame means that the
-    /// request is queued. Returns `false` if the client is gone or not reading.
+    /// Sends a frame. The first frame also accepts the stream. An empty frame means that the
+    /// request is queued. Returns `false` if the client has disconnected or is not reading.
     pub(super) fn send(&mut self, id: RouteId, frame: Bytes) -> bool {
         let Some(stream) = self.take_pending(id) else {
             let tx = self.open.get(&id);

@@ -1,5 +1,6 @@
-//! Tracks a shard's readiness to own partitions of model traffic, and its desired partition count
-//! for each hot model.
+//! Tracks what a router shard advertises to clients: whether it is ready for traffic, and into how
+//! many partitions it wants each busy model's traffic split. Clients assign each partition to one
+//! ready shard, its owner.
 //!
 //! A joining shard advertises `Warming` until it has indexed every routable worker or
 //! [`WARMUP_TIMEOUT`] elapses, so clients keep using shards with a complete index. A draining shard
@@ -21,7 +22,7 @@ pub(super) const WARMUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) const WARMUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The state that a shard advertises in the directory. Survives actor restarts.
+/// The state that a shard advertises through service discovery. Survives actor restarts.
 #[derive(Debug, Default)]
 pub(super) struct OwnershipState(Mutex<Inner>);
 
@@ -82,7 +83,7 @@ pub(super) fn is_ready(
 ) -> bool {
     let catalog = catalog_cache.catalog();
     let is_isolated = expects_peers && catalog_cache.mesh().snapshot().nodes.len() < 2;
-    // Suspect workers cannot be expected to send a snapshot.
+    // Do not wait for cache snapshots from workers whose node is suspected to have failed.
     let workers = catalog.workers().filter(|(_, worker)| !worker.suspect);
     should_own_partitions(&catalog, catalog_cache.mesh().node(), is_isolated, || {
         index.is_synced_with(workers.map(|(_, worker)| (&worker.id, worker.incarnation)))

@@ -71,7 +71,7 @@ pub struct NodeOptions {
     pub transport: TransportPreference,
     /// Limits for queueing requests while all workers are saturated.
     pub queue: QueueConfig,
-    /// Thresholds for partitioning a hot model across shards.
+    /// Thresholds for splitting a busy model's traffic across router shards.
     pub partitioning: PartitionConfig,
     /// Autoscaling options.
     pub planner: PlannerOptions,
@@ -146,7 +146,7 @@ impl Node {
         &self.client
     }
 
-    /// Waits until the local directory lists every worker of this node as serving.
+    /// Waits until this node's service discovery snapshot lists all of its workers as serving.
     pub async fn ready(&self) {
         let mut directory = self.mesh.watch();
         for worker in &self.workers {
@@ -246,8 +246,8 @@ impl Node {
         index: &Arc<IndexHandle>,
         config: ShardConfig,
     ) -> Result<Arc<ShardHandle>, NodeError> {
-        // Clients can route without a shard, so requests that keep crashing a scorer must not shut
-        // the node down.
+        // Never escalate repeated crashes, such as from a panicking routing policy, to a node
+        // shutdown: clients can route without a shard.
         let policy = RestartPolicy::without_escalation();
         let supervisor = self.add_supervisor("router", policy).await?;
         let args = IndexerArgs {
@@ -293,7 +293,7 @@ impl Node {
     }
 }
 
-/// Registers the control operations that return the shard's decision records.
+/// Registers the admin RPCs that return the shard's recorded routing decisions.
 fn serve_decision_log(mesh: &Mesh, shard: &Arc<ShardHandle>) {
     let handle = shard.clone();
     let handler = move |_from, body| explain(handle.clone(), body).boxed();

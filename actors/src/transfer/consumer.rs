@@ -1,4 +1,5 @@
-//! The consumer side of a transfer: opens a lease on another worker and pulls the granted blocks.
+//! The receiving (consumer) side of a KV transfer: opens a lease on the producer worker, which pins
+//! blocks and grants read access to them, then pulls those blocks.
 //!
 //! A failed pull returns the prefix received so far, and the caller recomputes the rest. The lease
 //! is renewed while the producer is responsive; the caller enforces the request deadline.
@@ -37,7 +38,7 @@ pub(crate) struct PullRequest<'a> {
     pub(crate) first_block: usize,
     /// Maximum prefix length in blocks, including the cached ones.
     pub(crate) max_blocks: usize,
-    /// For a migration, the attempt that is running on the producer.
+    /// For a migration, identifies which dispatch of the request is running on the producer.
     pub(crate) migrating_attempt: Option<AttemptId>,
     pub(crate) choice: u32,
     /// When to stop waiting and recompute instead.
@@ -59,7 +60,8 @@ impl PullRequest<'_> {
 pub(crate) enum PullEvent {
     /// Output from the producer's engine.
     Frame(GenerateFrame),
-    /// The consumer has caught up and requested cutover.
+    /// The initial blocks have arrived, and the consumer has requested cutover: that the producer
+    /// stop the sequence so that it can resume here.
     CutoverRequested,
     /// The choice finished on the producer, which has notified the client.
     Finished,
@@ -115,8 +117,8 @@ struct LeaseStream {
 }
 
 impl LeaseStream {
-    /// Drops the message if the stream has no flow-control credit; the next renewal or lease expiry
-    /// covers the loss.
+    /// Sends `op` unless the stream's flow-control window is full. A lost message is harmless:
+    /// renewals repeat, and an unclosed lease expires.
     fn send(&self, op: LeaseOp) {
         let message = ConsumerMsg {
             lease_id: self.remote_id,
@@ -217,7 +219,8 @@ fn layout_to_convert(
     if opened.memory.layout_digest == kv.pool.layout_digest {
         return Ok(None);
     }
-    // The producer accepts a different layout only if the numerics digests match.
+    // Only the layouts need checking: before accepting the lease, the producer verified that both
+    // engines compute the same KV values.
     match (kv.pool.kv_layout, opened.kv_layout) {
         (Some(local), Some(remote)) if local.differs_only_in_order(&remote) => Ok(Some(remote)),
         _ => Err(LeaseOutcome::Failed),
@@ -289,8 +292,8 @@ async fn receive_blocks(
             },
             Ok(()) = lease.progress.changed() => {}
             event = lease.events.recv() => match event {
-                // Repeat the cutover request, which may have been dropped for lack of flow-control
-                // credit.
+                // `Cutover` also renews the lease. Keep sending it, because the first one is
+                // dropped if the flow-control window is full.
                 Some(LeaseEvent::Renew) => lease_stream.send(if cutover_at.is_some() { LeaseOp::Cutover } else { LeaseOp::Renew }),
                 // A transfer failed or the lease expired; `Settled` follows.
                 _ => break LeaseOutcome::Failed,
@@ -309,9 +312,9 @@ async fn receive_blocks(
 
 /// Estimates, on the local clock, when the producer stopped the sequence.
 ///
-/// Adding the producer's reported delay to the time of the cutover request gives a lower bound that
-/// accounts for network latency. Without a cutover request, the reported pause is subtracted from
-/// the current time.
+/// `cutover_at` holds when this side requested cutover and how long after receiving the request the
+/// producer stopped. Their sum omits the request's network latency, so it is a lower bound. Without
+/// a cutover request, the producer's reported pause is subtracted from the current time.
 fn estimate_pause_start(cutover_at: Option<(Instant, i64)>, paused_for_us: u64) -> Instant {
     let subtract_us = |instant: Instant, us: u64| {
         instant

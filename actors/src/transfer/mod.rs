@@ -1,9 +1,10 @@
 //! KV block transfer between workers.
 //!
-//! A [`consumer`] reserves blocks and opens a lease on a [`producer`], which pins its blocks and
-//! grants read access. Each side runs one task per lease, and the two exchange [`wire`] messages.
-//! The node's [`agent`] owns all lease state and drives the I/O-free state machines in [`lease`].
-//! Engines are reached only through [`crate::engine_handle`].
+//! A [`consumer`] reserves destination blocks and opens a lease on a [`producer`], which keeps its
+//! blocks pinned and readable until the lease is closed or expires. Each side runs one task per
+//! lease, and the two exchange [`wire`] messages. The node's [`agent`] owns all lease state and
+//! drives the I/O-free state machines in [`lease`]. Engines are reached only through
+//! [`crate::engine_handle`].
 
 mod agent;
 mod consumer;

@@ -1,5 +1,6 @@
-//! Control messages of a KV lease, sent on one authenticated stream between the two workers. Block
-//! data uses a separate transport.
+//! Control messages of a KV transfer, sent on one authenticated stream between the sending worker
+//! (producer) and the receiving worker (consumer). The producer keeps the blocks pinned under a
+//! lease, which both sides keep alive. Block data uses a separate transport.
 //!
 //! The encoding is MessagePack. New fields must be appended and have a default.
 
@@ -12,7 +13,7 @@ use starling_protocol::generate::{GenerateFrame, GenerateSpec};
 use super::lease::producer::{LeaseOp, LeaseRequest};
 use super::lease::{GrantedBlock, ProducerLeaseId};
 
-/// Opens a stream to a worker's KV endpoint.
+/// The consumer's first message, which opens the stream and requests a lease.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct KvTransferRequest {
     pub(crate) lease_request: LeaseRequest,
@@ -24,7 +25,7 @@ pub(crate) struct KvTransferRequest {
     /// Maximum prefix length in blocks.
     pub(crate) max_blocks: u32,
     pub(crate) priority: i32,
-    /// For a migration, the attempt that is running on the producer.
+    /// For a migration, identifies which dispatch of the request is running on the producer.
     pub(crate) migrating_attempt: Option<AttemptId>,
     /// Number of leading blocks that the consumer already has.
     pub(crate) first_block: u32,
@@ -43,7 +44,7 @@ pub(crate) struct KvTransferAccepted {
 /// A message from producer to consumer.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum ProducerMsg {
-    /// Blocks that may be pulled under a grant.
+    /// Grants blocks: the consumer may now pull them using this access token.
     Blocks(GrantToken, Vec<GrantedBlock>),
     /// Prefill output with the first token.
     Frame(GenerateFrame),
@@ -51,7 +52,8 @@ pub(crate) enum ProducerMsg {
     EndOfBlocks,
     /// Extends the consumer's lease.
     Heartbeat,
-    /// The producer has stopped the sequence. `tokens` holds its prompt and output.
+    /// The producer has stopped the sequence so that the consumer can resume it. `tokens` holds its
+    /// prompt and output.
     Cutover {
         tokens: Vec<TokenId>,
         num_computed_tokens: u32,

@@ -30,7 +30,8 @@ use crate::kv_cache_stats;
 use crate::kv_cache_stats::CacheTierStats;
 use crate::transfer::{KvConnector, TransferAgentHandle};
 
-/// Engines per worker, including abandoned ones. Each holds a KV pool until its thread exits.
+/// Maximum engines per worker: the current one plus hung ones that restarts have abandoned. Each
+/// holds a KV pool until its thread exits.
 pub(crate) const MAX_ENGINES: usize = 3;
 
 /// Name of the only engine that supports fault injection.
@@ -135,8 +136,8 @@ impl WorkerContext {
         *self.role.borrow()
     }
 
-    /// Changes the role and publishes it to the directory. If the new role does not decode, running
-    /// requests migrate when a target is available.
+    /// Changes the role and publishes it to service discovery. If the new role does not decode,
+    /// running requests migrate as soon as another worker can take them.
     pub fn set_role(&self, role: WorkerRole) {
         if self.role.send_replace(role) != role {
             tracing::info!(worker = %self.id, %role, "worker role changed");
@@ -153,8 +154,8 @@ impl WorkerContext {
         Some(previous)
     }
 
-    /// Returns whether `spec` is for this worker's model version. A sender with a stale catalog may
-    /// name another.
+    /// Returns whether `spec` is for this worker's model and version. A client with stale discovery
+    /// data may request a different one.
     pub(crate) fn serves(&self, spec: &GenerateSpec) -> bool {
         let served_version = ModelVersion(self.version.load(Ordering::SeqCst));
         spec.model == self.model.card().id
@@ -201,7 +202,7 @@ impl WorkerContext {
         self.publish(Lifecycle::Drained, None);
     }
 
-    /// Unregisters the worker's endpoints and directory entry.
+    /// Unregisters the worker's endpoints and service discovery entry.
     pub(crate) fn close(&self) {
         let registry = self.mesh.endpoints();
         registry.remove(&endpoints::worker_generate(self.id.index));
@@ -215,7 +216,8 @@ impl WorkerContext {
         self.lifecycle.send_replace(Lifecycle::Gone);
     }
 
-    /// Updates the directory entry. If `capabilities` is `None`, the published ones are kept.
+    /// Updates the worker's service discovery entry. If `capabilities` is `None`, the previously
+    /// published capabilities are kept.
     pub(super) fn publish(&self, lifecycle: Lifecycle, capabilities: Option<&Capabilities>) {
         let mut labels = BTreeMap::new();
         labels.insert("engine".to_owned(), self.engine_name.clone());

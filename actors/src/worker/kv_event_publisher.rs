@@ -3,7 +3,8 @@
 //!
 //! A subscriber whose queue overflows is disconnected, so events are never dropped silently. On
 //! resubscribing it resumes from the replay buffer or receives a new snapshot. For anti-entropy,
-//! the publisher sends periodic cache digests and, on request, the contents of mismatched buckets.
+//! the publisher groups the cached block hashes into buckets and periodically sends a digest of
+//! each. A subscriber can then request the contents of the buckets that differ from its index.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -25,14 +26,14 @@ use crate::engine_handle::command::{SubscriberChannel, SubscriberId};
 /// Queue capacity beyond the initial snapshot. At one frame per step, this covers several seconds.
 pub(crate) const MAX_QUEUED_FRAMES: usize = 1_024;
 
-/// Each router node subscribes once.
+/// Maximum subscribers per worker. Each router node subscribes once.
 pub(crate) const MAX_SUBSCRIBERS: usize = 256;
 
 /// Base interval between digests while the engine is active.
 pub(crate) const DIGEST_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Digests are computed on the engine thread, so each multiple of this cache size adds one
-/// [`DIGEST_INTERVAL`].
+/// The time between digests grows by one [`DIGEST_INTERVAL`] per this many cached blocks, because
+/// computing them takes time away from the engine thread.
 const BLOCKS_PER_DIGEST_INTERVAL: usize = 65_536;
 
 pub(crate) const MAX_REPLAY_BYTES: usize = 1 << 20;
@@ -57,6 +58,8 @@ pub(crate) struct KvEventPublisher {
     dirty: bool,
     last_digest_at: Option<Instant>,
     digest_interval: Duration,
+    /// The worker actor's start count. Sequence numbers restart with the actor, so a subscription
+    /// can resume only within one epoch.
     epoch: u64,
     /// Contiguous recent batches with their first sequence numbers, oldest first.
     replay_buffer: VecDeque<(u64, Bytes)>,
@@ -206,8 +209,8 @@ impl KvEventPublisher {
         self.dirty = true;
     }
 
-    /// Returns `None` if no subscriber requested digests or the engine has been idle since the last
-    /// ones.
+    /// Returns the time until the next digests are due, or `None` if no subscriber requested
+    /// digests or the engine has been idle since the last ones.
     pub(crate) fn time_until_digests(&self, now: Instant) -> Option<Duration> {
         let needed = self.dirty && self.subscribers.iter().any(|subscriber| subscriber.digests);
         let elapsed = self.last_digest_at.map_or(Duration::MAX, |sent_at| {

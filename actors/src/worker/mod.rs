@@ -82,8 +82,9 @@ impl ractor::Message for WorkerMsg {}
 
 pub(crate) struct Worker;
 
-/// Drop order matters: the handles are unpublished first, then stopping the engine closes the
-/// requests' output channels, and finally the remaining stream tasks are aborted.
+/// The worker actor's state. Field order sets the drop order: the shared handles are withdrawn
+/// first, then stopping the engine closes the requests' output channels, and finally the remaining
+/// stream tasks are aborted.
 pub(crate) struct WorkerState {
     _handle_guard: SlotGuard<EngineHandle>,
     _connector: Option<SlotGuard<KvConnector>>,

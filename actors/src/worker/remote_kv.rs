@@ -1,7 +1,7 @@
 //! Requests that pull KV blocks from another worker before they are submitted to the engine.
 //!
-//! Their streams are already accepted, so overload is reported as `Unavailable` to trigger
-//! failover.
+//! The client's stream is accepted before the pull, so it is too late to reject such a request as
+//! overloaded. A full engine queue is reported as `Unavailable`, which makes the client fail over.
 
 use std::ops::Range;
 use std::sync::Arc;

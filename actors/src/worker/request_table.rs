@@ -30,7 +30,8 @@ pub(crate) enum DeltaOutcome {
     Failed { key: EngineRequestId },
 }
 
-/// The active requests of one engine. `O` is the outbox type.
+/// The active requests of one engine. `O` is the type of a request's outbox, the channel that
+/// carries its output.
 #[derive(Debug)]
 pub(crate) struct RequestTable<O> {
     next_id: u64,

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::context::WorkerContext;
 use super::errors::{admission_error, overloaded};
 
-/// Must be well below the client's accept timeout.
+/// Must be well below the time a client waits for the worker to accept its request.
 const COMPILE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Compiles the grammar unless it is cached. An invalid or unsupported grammar is a client error.

@@ -1,4 +1,5 @@
-//! Measures paged copy bandwidth against contiguous driver copies, and fence wakeup latency.
+//! Compares the bandwidth of the paged copy kernel with contiguous driver copies, and measures how
+//! quickly a fence (a copy's completion future) wakes its task.
 
 use std::pin::pin;
 use std::sync::Arc;

@@ -133,7 +133,8 @@ impl LoadGenerator {
                 return None;
             }
             tokio::time::sleep_until(scheduled.into()).await;
-            // Exclude timer jitter from the latency.
+            // Measure from the scheduled time only if all connections were busy then. Otherwise
+            // measure from the wakeup, so that timer jitter does not count as latency.
             due = if late { scheduled } else { Instant::now() };
         }
         if index >= self.max_requests || due >= self.deadline {

@@ -154,7 +154,7 @@ pub(crate) fn serve() -> Result<(), BoxError> {
     loop {
         let (socket, _) = listener.accept()?;
         socket.set_nodelay(true)?;
-        // The client disconnects after each workload.
+        // The client disconnects after each workload, so an error here is expected.
         let _closed = serve_connection(socket, &memory);
     }
 }

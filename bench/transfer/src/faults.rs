@@ -95,7 +95,7 @@ fn start_transfer(session: &Session, batch: Batch) -> starling_kv_transport::Tra
         thread::yield_now();
     }
     if !pull {
-        // Pushes do not report progress.
+        // Pushes do not report progress, so wait a fixed time instead.
         sleep(Duration::from_millis(50));
     }
     transfer

@@ -1,5 +1,5 @@
-//! The peer process, which serves a memory region until its stdin closes and so exits with its
-//! parent.
+//! The remote side of the transfer benchmarks: a child process that serves a memory region. It
+//! exits when its stdin closes, so it cannot outlive its parent.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -13,7 +13,7 @@ use starling_kv_transport::{
 use crate::BoxError;
 use crate::workloads::REGION_BYTES;
 
-/// Returns the fixed grant token for a direction.
+/// Returns the hard-coded token that authorizes transfers in `direction`.
 pub(crate) fn token(direction: Direction) -> GrantToken {
     GrantToken([if direction == Direction::Pull { 1 } else { 2 }; 16])
 }
@@ -22,7 +22,7 @@ pub(crate) fn token(direction: Direction) -> GrantToken {
 pub(crate) const DIRECTIONS: [(Direction, &str); 2] =
     [(Direction::Pull, "pull"), (Direction::Push, "push")];
 
-/// Starts a data plane with a unique host ID.
+/// Starts a `Fabric`, the KV transfer engine, with a unique host ID.
 pub(crate) fn start_fabric() -> Result<Fabric, BoxError> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_nanos();
     let id = HostId((u128::from(std::process::id()) << 96) | now);

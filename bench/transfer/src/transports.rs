@@ -17,7 +17,7 @@ const WARMUP_PAGE_BYTES: usize = 1 << 20;
 struct TransferFixture {
     session: Session,
     pull_target: Region,
-    /// Never modified.
+    /// Never modified, so checksums computed from `bytes` stay valid for pushes.
     push_source: Region,
     remote: RegionId,
     /// A private copy of the initial region contents, for computing checksums.
@@ -60,7 +60,8 @@ pub(crate) fn measure(only: &[String]) -> Result<(), BoxError> {
     Ok(())
 }
 
-/// Calls `run` with a session to a peer process, or to a second in-process data plane for `mem`.
+/// Calls `run` with a session to a peer process. The in-process `mem` transport connects to a
+/// second `Fabric` in this process instead.
 fn with_peer(
     local_fabric: &Fabric,
     kind: TransportKind,

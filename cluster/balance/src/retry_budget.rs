@@ -11,13 +11,15 @@ pub struct RetryBudgetConfig {
 }
 
 impl RetryBudgetConfig {
-    /// For inference requests, with one deposit per request: 20% of requests plus 5/s, burst 50.
+    /// For inference, with one deposit per request. Allows retries for 20% of requests plus 5 per
+    /// second, in bursts of up to 50.
     pub const INFERENCE: Self = Self {
         deposits_per_retry: 5.0,
         retries_per_second: 5.0,
         burst: 50.0,
     };
-    /// For endpoint calls, with one deposit per success: 10% of successes, burst 10.
+    /// For endpoint calls, with one deposit per success. Allows one retry per 10 successes, in
+    /// bursts of up to 10.
     pub const RPC: Self = Self {
         deposits_per_retry: 10.0,
         retries_per_second: 0.0,
@@ -29,7 +31,8 @@ impl RetryBudgetConfig {
 #[derive(Debug, Clone)]
 pub struct RetryBudget {
     config: RetryBudgetConfig,
-    /// Measured in deposits, so that deposits add up without rounding error.
+    /// Counted in deposits rather than in fractions of a retry, to avoid rounding error. One retry
+    /// costs `deposits_per_retry`.
     balance: f64,
     refilled_at: Duration,
 }

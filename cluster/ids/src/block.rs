@@ -8,8 +8,8 @@ pub type TokenId = u32;
 
 /// Chained 128-bit hash of a full token block and its prefix.
 ///
-/// Under the same seed, equal hashes identify equal prefixes. Token IDs are still compared before a
-/// block is reused.
+/// Two hashes computed with the same seed are equal if their prefixes are. To rule out collisions,
+/// token IDs are also compared before a block is reused.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Display, Debug,
 )]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-/// Bounds the cost of a hint in large clusters.
+/// Maximum number of names compared with the input, which bounds the cost in large clusters.
 const MAX_CANDIDATES: usize = 512;
 const MAX_SUGGESTIONS: usize = 3;
 

@@ -95,8 +95,8 @@ impl JoinConfig {
         self
     }
 
-    /// Sets the directory for the boot counter, which numbers the node's incarnations and must
-    /// persist across restarts.
+    /// Sets the directory that stores the node's boot counter. Peers use the counter to detect
+    /// restarts, so the directory must be persistent.
     #[must_use]
     pub fn data_dir(mut self, dir: impl Into<PathBuf>) -> Self {
         self.data_dir = Some(dir.into());

@@ -13,7 +13,7 @@ tokio::task_local! {
     static CURRENT_CALL: Arc<CallInfo>;
 }
 
-/// Metadata of the call being handled.
+/// Metadata of the inbound request being handled.
 #[derive(Debug)]
 pub struct CallInfo {
     /// The calling node, which may be the local one.
@@ -53,12 +53,13 @@ impl CallInfo {
     }
 }
 
-/// Returns the call being handled, or `None` outside a handler.
+/// Returns the inbound request being handled, or `None` outside a handler.
 pub fn current_call() -> Option<Arc<CallInfo>> {
     CURRENT_CALL.try_with(Arc::clone).ok()
 }
 
-/// Derives a context from the current call or creates a new one, capped at `timeout`.
+/// Builds the context for an outbound request, inheriting from the inbound request being handled,
+/// if any. The deadline is at most `timeout` from now.
 pub(crate) fn outgoing_context(timeout: Duration) -> Context {
     let Some(call) = current_call() else {
         return Context::new(RequestId(rand::random()), timeout);

@@ -163,8 +163,8 @@ where
         self.register(handlers::unary(handler))
     }
 
-    /// Serves unary requests until the node starts to leave, without a directory entry. Replaces
-    /// any handler of the same name.
+    /// Serves unary requests until the node starts to shut down, without advertising the endpoint
+    /// in service discovery. Replaces any handler of the same name.
     ///
     /// The endpoint adds no gossip traffic and does not affect the node's lifecycle state. Callers
     /// address it with [`Client::on_node`].

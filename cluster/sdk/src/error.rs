@@ -4,7 +4,7 @@ use starling_cluster::transport::stream::{RetryAdvice, RpcError, RpcErrorKind, S
 use starling_ids::{EndpointName, Incarnation, NodeId};
 use thiserror::Error;
 
-/// Time for gossip to update the directory before a retry.
+/// Retry delay that gives gossip time to update this node's service discovery snapshot.
 const GOSSIP_RETRY_DELAY_MS: u64 = 200;
 
 /// The service directory has no usable instance for a call. Nothing was sent.
@@ -29,14 +29,15 @@ pub enum DirectoryError {
     /// The node is not a cluster member.
     #[error("node {0} is down")]
     Down(NodeId),
-    /// The call addressed a different incarnation of the node.
+    /// The call addressed a different incarnation of the node. The incarnation increases each time
+    /// the node restarts.
     #[error("node {node} has incarnation {current}, expected {wanted}")]
     Stale {
         /// The destination node.
         node: NodeId,
         /// The incarnation that the call addressed.
         wanted: Incarnation,
-        /// The incarnation in the local directory.
+        /// The incarnation in this node's service discovery snapshot.
         current: Incarnation,
     },
 }
@@ -148,8 +149,8 @@ impl RequestError {
     pub fn may_have_executed(&self) -> bool {
         match self {
             Self::Connect { .. } | Self::TooLarge { .. } | Self::Encode(_) => false,
-            // A unary handler that fails quickly also appears as a rejection; `Internal` means that
-            // it ran.
+            // A unary handler that fails before the stream is accepted is also reported as a
+            // rejection, so an `Internal` rejection may come from a handler that ran.
             Self::Rejected(rpc_error) => rpc_error.kind == RpcErrorKind::Internal,
             Self::Failed(_) | Self::Broken(_) | Self::Inactive(_) | Self::Decode(_) => true,
             Self::Deadline | Self::Cancelled => true,

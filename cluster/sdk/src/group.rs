@@ -154,7 +154,7 @@ impl Drop for GroupMember {
         }
         let has_no_groups =
             |instance: &Instance| instance.endpoint == self.endpoint && instance.labels.is_empty();
-        // Actors are listed in the directory only while they belong to a group.
+        // Actors are advertised in service discovery only while they belong to a group.
         if self.endpoint.as_str().starts_with(ACTOR_ENDPOINT_PREFIX)
             && self.mesh.local_record().instances.iter().any(has_no_groups)
         {

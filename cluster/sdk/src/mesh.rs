@@ -40,8 +40,8 @@ impl Mesh {
     ///
     /// Idempotent: all handles to one node share their actors, factories and drain state.
     pub fn attach(core: &CoreMesh) -> Self {
-        // Created eagerly, so that a node that leaves before serving anything still rejects later
-        // registrations.
+        // Create the drain state now, so that registering an endpoint after `leave()` fails even if
+        // none was registered before.
         DrainState::from_mesh(core);
         install(core);
         Self(core.clone())
@@ -79,7 +79,8 @@ impl Mesh {
         })
     }
 
-    /// Returns all instances in the local directory, sorted by (endpoint, node).
+    /// Returns all endpoint instances in this node's service discovery snapshot, sorted by
+    /// (endpoint, node).
     pub fn list_instances(&self) -> Vec<InstanceView> {
         instances::list(&self.current_snapshot(), |_| true)
     }
@@ -95,7 +96,7 @@ impl Mesh {
         Ok(Group::new(self, name))
     }
 
-    /// Spawns a supervised actor at `sdk/NAME`, calling `constructor` on every start and
+    /// Spawns an actor under the `sdk` supervisor, calling `constructor` on every start and
     /// restart.
     ///
     /// The name must be unique on this node and have 1 to 48 characters from `a-z 0-9 . _ -`. Other
@@ -147,7 +148,8 @@ impl Mesh {
     }
 
     /// Spawns an actor from a factory registered on `node`, which may be the local node. Resolves
-    /// once the actor is running. The actor is [linked](Lifetime::Linked) to the caller.
+    /// once the actor is running. The actor is [linked](Lifetime::Linked): it stops when the
+    /// calling actor or node exits.
     pub async fn spawn_on<A: Actor>(
         &self,
         node: &NodeId,
@@ -172,8 +174,8 @@ impl Mesh {
             .unwrap_or_else(|| format!("{factory}-{:08x}", id >> 32));
         actor_endpoint(&name)?;
         let owner = Owner::current(self);
-        // If the owner is the node that hosts the actor, the two stop together without being
-        // linked.
+        // An actor spawned locally by non-actor code needs no link: it already stops with this
+        // node.
         let linked =
             options.lifetime == Lifetime::Linked && (owner.actor.is_some() || node != self.node());
         let request = encode_reply(&SpawnRequest {
@@ -212,8 +214,8 @@ impl Mesh {
         }
     }
 
-    /// Returns a handle to the named actor on the current incarnation of `node`, without checking
-    /// that the actor exists. Fails with `NotFound` if the node is not a member.
+    /// Returns a handle to the named actor on `node`, without checking that the actor exists. The
+    /// handle is valid until that node restarts. Fails with `NotFound` if the node is not a member.
     pub fn actor_on<A: Actor>(
         &self,
         node: &NodeId,

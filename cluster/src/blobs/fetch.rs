@@ -23,7 +23,8 @@ use crate::transport::stream::{Context, OpenedStream};
 const PEER_FETCH_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of peers per round to try even though they do not advertise the blob.
 const MAX_FALLBACK_PEERS: usize = 8;
-/// `NotFound` is retried because the record that advertises the blob may still be propagating.
+/// Number of rounds in which every peer reports `NotFound` before the fetch fails. One round is not
+/// conclusive, because this node may not have discovered the blob's publisher yet.
 const MAX_NOT_FOUND_ROUNDS: u32 = 3;
 /// Time without progress before hedging. Well above connection setup time on a local network.
 const HEDGE_DELAY: Duration = Duration::from_millis(500);
@@ -148,7 +149,7 @@ fn select_candidates(blobs: &Blobs, digest: BlobDigest) -> Vec<Candidate> {
         peers.partition(advertises_blob);
     advertisers.shuffle(&mut rand::rng());
     fallbacks.shuffle(&mut rand::rng());
-    // Suspect nodes may be slow, so they sort last.
+    // Try nodes that the failure detector suspects last, because they may not respond.
     advertisers.sort_by_key(|view| view.state);
     fallbacks.truncate(MAX_FALLBACK_PEERS);
     advertisers

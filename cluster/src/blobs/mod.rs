@@ -31,7 +31,8 @@ pub use crate::record::BlobDigest;
 
 /// Maximum size of one blob.
 pub const MAX_BLOB_BYTES: usize = 64 << 20;
-/// Per-node store capacity. Local blobs are pinned; fetched blobs are evicted in LRU order.
+/// Per-node store capacity. Blobs added with `put` are never evicted; blobs fetched from peers are
+/// evicted in LRU order.
 pub const MAX_STORE_BYTES: usize = 512 << 20;
 /// Maximum number of outgoing blob streams. Further requests are rejected as overloaded.
 pub const MAX_CONCURRENT_UPLOADS: usize = 16;
@@ -96,7 +97,7 @@ impl BlobCache {
     fn insert(&self, digest: BlobDigest, bytes: Bytes, pinned: bool) -> Result<(), BlobError> {
         let mut store = self.store.lock();
         let result = store.put(digest, bytes, pinned);
-        #[allow(clippy::cast_precision_loss)] // below 2^29
+        #[allow(clippy::cast_precision_loss)] // the store holds at most 2^29 bytes
         metrics::gauge!(Metric::BlobBytes.name()).set(store.used_bytes() as f64);
         result
     }
@@ -114,8 +115,8 @@ impl Blobs {
         Self { connector, cache }
     }
 
-    /// Pins a blob until the node stops. To advertise the blob, publish its digest as an instance's
-    /// `card` or `bundle`.
+    /// Stores a blob and keeps it until the node stops. To advertise it to peers, publish its
+    /// digest in the `card` or `bundle` field of an `Instance` in this node's discovery record.
     pub fn put(&self, bytes: impl Into<Bytes>) -> Result<BlobDigest, BlobError> {
         let bytes = bytes.into();
         let digest = BlobDigest::compute(&bytes);

@@ -16,7 +16,8 @@ pub const MAX_BODY_BYTES: usize = 256 << 10;
 /// A control-plane request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Envelope {
-    /// Target node. Any other incarnation rejects the request.
+    /// Target node and its incarnation (boot count). The node rejects the request if it has
+    /// restarted since.
     pub(super) to: (NodeId, Incarnation),
     pub(super) from: (NodeId, Incarnation),
     pub(super) op: String,
@@ -87,7 +88,8 @@ pub(super) fn encode_response(mut response: ControlResponse) -> Vec<u8> {
     {
         response = ControlResponse::Error(error);
     }
-    // An empty reply fails to decode, so the caller gets an error instead of a timeout.
+    // If encoding fails, send an empty reply. The caller then gets a decode error instead of
+    // waiting for a timeout.
     rmp_serde::to_vec(&response).unwrap_or_default()
 }
 
@@ -104,8 +106,9 @@ pub(super) fn check_body_size(length: usize, kind: RpcErrorKind) -> Result<(), R
     Err(RpcError::new(kind, message))
 }
 
-/// Returns the two parts of the session name `NAME.INCARNATION@NAME`. The host part keeps
-/// `ractor_cluster` from conflating nodes whose unused listeners chose the same port.
+/// Returns the name and host that identify this node to `ractor_cluster`, as
+/// `NAME.INCARNATION@NAME`. The host is unique per node because `ractor_cluster` would otherwise
+/// confuse nodes whose built-in listeners, which are unused, have the same port.
 pub(super) fn session_name(node: &NodeId, incarnation: Incarnation) -> (String, String) {
     (format!("{node}.{incarnation}"), node.to_string())
 }

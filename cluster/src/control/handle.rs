@@ -1,4 +1,5 @@
-//! Client handle for control-plane RPCs. Calls to the local node bypass the session layer.
+//! Client handle for control-plane RPCs. Calls to a peer use a session, which is a `ractor_cluster`
+//! connection. Calls to the local node are dispatched directly.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -28,10 +29,11 @@ pub type ControlCaller = Arc<
         + Sync,
 >;
 
-/// A node just discovered through gossip may briefly be missing from the directory snapshot.
+/// How long a call waits for its target to appear in the service discovery snapshot, which can
+/// briefly lag behind gossip.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Handle to the Sessions actor. Cheap to clone.
+/// Handle to the actor that manages this node's sessions. Cheap to clone.
 #[derive(Clone, derive_more::Debug)]
 #[debug("SessionsHandle({})", self.inner.local_id.0)]
 pub struct SessionsHandle {
@@ -48,7 +50,7 @@ struct Inner {
 }
 
 impl SessionsHandle {
-    /// Creates a handle that serves `ops` and resolves peers through the directory's `snapshots`.
+    /// Creates a handle that serves `ops` and looks up peers in the service discovery `snapshots`.
     pub fn new(
         node: NodeId,
         incarnation: Incarnation,

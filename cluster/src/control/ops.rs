@@ -1,4 +1,5 @@
-//! Registry of control operations, shared by actor sessions and the control endpoint on links.
+//! Registry of control-plane RPC handlers. It serves requests that arrive over `ractor_cluster`
+//! sessions as well as over data-plane connections.
 //!
 //! Callers are responsible for limiting concurrency.
 

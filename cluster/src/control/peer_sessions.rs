@@ -1,5 +1,5 @@
-//! The Sessions actor opens control sessions on demand, sends requests over them and closes unused
-//! ones.
+//! The Sessions actor manages sessions, the `ractor_cluster` connections that carry control-plane
+//! RPCs. It opens them on demand, sends requests over them and closes unused ones.
 //!
 //! It owns the `ractor_cluster` node server and one task per dial or request, up to [`MAX_TASKS`].
 //! A restart closes all sessions and fails in-flight requests as unavailable. Later requests
@@ -38,8 +38,8 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 pub type SessionDialer =
     Arc<dyn Fn(NodeId, SocketAddr) -> BoxFuture<'static, io::Result<SessionStream>> + Send + Sync>;
 
-/// Returns the child specification of the Sessions actor. `cookie` only detects misconfiguration;
-/// the streams must already be authenticated.
+/// Returns the child specification of the Sessions actor. `cookie` is `ractor_cluster`'s shared
+/// secret. It only detects misconfiguration: the streams must already be authenticated.
 #[must_use]
 pub fn sessions_child(handle: &SessionsHandle, cookie: String, dial: SessionDialer) -> ChildSpec {
     let args = SessionsArgs {
@@ -100,7 +100,8 @@ impl Actor for Sessions {
         let (node, incarnation) = args.sessions.local_id();
         let (name, host) = session_name(node, incarnation);
         let mode = Some(NodeConnectionMode::Isolated);
-        // The built-in listener is unused, so bind it to an unadvertised loopback port.
+        // `NodeServer` always opens a listener, but all connections are passed in from outside, so
+        // bind it to an unadvertised loopback port.
         let server = NodeServer::new(0, args.cookie.clone(), name, host, None, mode)
             .with_listen_addr(std::net::Ipv4Addr::LOCALHOST.into())
             .with_max_inbound_frame_size(MAX_FRAME_BYTES);
@@ -188,7 +189,7 @@ impl State {
     }
 
     fn spawn_call(&self, session: ActorRef<NodeSessionMessage>, request: PendingCall) {
-        // A rejected spawn drops the request, which fails the call.
+        // If the task limit is reached, the request is dropped, which fails the call.
         if !self.tasks.spawner().spawn(execute_call(session, request)) {
             tracing::warn!("control request rejected: too many in flight");
         }

@@ -1,4 +1,5 @@
-//! Executes one control RPC over an established session, within the request's deadline.
+//! Executes one control-plane RPC over an established `ractor_cluster` session, within the
+//! request's deadline.
 
 use std::time::Duration;
 
@@ -13,7 +14,8 @@ use super::envelope::{ControlMsg, ControlResponse, Envelope, decode_response, en
 use super::session_table::PeerId;
 use crate::error::RpcError;
 
-/// Makes our deadline fire before ractor's timeout, which is indistinguishable from a lost peer.
+/// Added to ractor's call timeout so that the request's own deadline expires first. A ractor
+/// timeout is indistinguishable from a lost peer.
 const TIMEOUT_MARGIN: Duration = Duration::from_millis(500);
 /// Interval for polling while the peer's Control actor restarts.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -54,8 +56,8 @@ pub(super) async fn execute_call(session: ActorRef<NodeSessionMessage>, request:
     respond(request.response_tx, result);
 }
 
-/// Tries each Control actor of the peer process. There are several only if that process hosts
-/// several nodes.
+/// Sends the request to each Control actor (RPC server) of the peer process until it reaches the
+/// target node's. There are several only if that process hosts several nodes.
 async fn call_control_actors(
     session: &ActorRef<NodeSessionMessage>,
     envelope: &[u8],
@@ -75,8 +77,8 @@ async fn call_control_actors(
                 Ok(ControlResponse::Success(body)) => return Ok(Bytes::from(body.into_vec())),
                 Ok(ControlResponse::Error(error)) => return Err(error),
                 Ok(ControlResponse::Misrouted) => {}
-                // This actor may have executed the request. Try the remaining actors, but do not
-                // resend to a restarted one.
+                // This actor may have executed the request. Try the other control actors, then fail
+                // instead of waiting for a restart: a retry could execute the request twice.
                 Err(_) => failed = true,
             }
         }

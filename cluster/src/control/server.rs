@@ -1,8 +1,9 @@
-//! The Control actor serves control operations. It is the only actor visible to other nodes.
+//! The Control actor serves control-plane RPCs. It is the only actor that `ractor_cluster` exposes
+//! to other nodes.
 //!
 //! Requests beyond [`MAX_INFLIGHT_REQUESTS`] are rejected as overloaded. A restart loses in-flight
-//! requests, which time out at the caller. The new actor is announced to all sessions
-//! automatically.
+//! requests, which time out at the caller. `ractor_cluster` announces the restarted actor to all
+//! connected peers.
 
 use std::sync::Arc;
 use std::time::Duration;

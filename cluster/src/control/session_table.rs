@@ -1,7 +1,8 @@
-//! Per-peer session state: connection progress, queued requests, exponential backoff and idle
-//! expiry.
+//! Per-peer state of control-plane connections (sessions): connection progress, queued requests,
+//! exponential backoff and idle expiry.
 //!
-//! The table is I/O-free and generic over the session type `S` and the waiter type `W`.
+//! The table is I/O-free. `S` is the session type, and `W` is a waiter: a request queued until its
+//! session is ready.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -9,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use starling_ids::{Incarnation, NodeId};
 
-/// Identifies one incarnation of a node.
+/// A node and its incarnation (boot count), so that a restarted node counts as a different peer.
 pub(super) type PeerId = (NodeId, Incarnation);
 
 const MAX_PEERS: usize = 4096;
@@ -20,7 +21,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const DIAL_TIMEOUT: Duration = Duration::from_secs(16);
 /// Time allowed for a session to become ready after a successful dial.
 const READY_TIMEOUT: Duration = Duration::from_secs(5);
-/// A session to a non-member is closed after this time.
+/// A session is closed once its peer has been absent from the cluster membership for this long.
 const NON_MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(10);

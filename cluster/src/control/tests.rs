@@ -32,7 +32,7 @@ fn name(text: &str) -> NodeId {
     NodeId::new(text).unwrap()
 }
 
-/// Starts nodes that share a directory snapshot and listen on plain TCP.
+/// Starts nodes that share a service discovery snapshot and listen on plain TCP.
 async fn start_nodes(names: &[(&str, u64)]) -> (Vec<TestNode>, watch::Sender<Arc<Snapshot>>) {
     let (snapshot_tx, snapshots) = watch::channel(Arc::new(Snapshot::default()));
     let mut nodes = Vec::new();

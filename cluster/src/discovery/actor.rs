@@ -1,8 +1,9 @@
-//! The directory actor: drives the discovery state machine and publishes snapshots.
+//! The directory actor, which maintains this node's replica of every node's service discovery
+//! record. It drives the discovery state machine and publishes snapshots.
 //!
-//! The gossip thread rate-limits membership messages, and the `rpc` module limits concurrent
-//! requests. After a restart the actor pulls all remote records again. The local record and the
-//! last snapshot survive in [`DirectoryHandle`].
+//! The mailbox stays bounded because the gossip thread rate-limits membership messages and the
+//! `rpc` module limits concurrent requests. After a restart the actor pulls all remote records
+//! again. The local record and the last snapshot survive in [`DirectoryHandle`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +23,7 @@ use crate::control::{ControlCaller, OpRegistry};
 use crate::membership::{MembershipHandle, MembershipListener, MembershipView, RecordBroadcast};
 use crate::supervision::{ChildSpec, Handle, TaskOwner, permanent_child};
 
-/// Name of the RPC operation between directories.
+/// Name of the RPC that nodes use to exchange discovery records.
 pub const OP_DIRECTORY: &str = "directory/sync";
 
 /// Arguments of the directory actor, reused on every restart.
@@ -103,12 +104,13 @@ impl DirectoryHandle {
         self.tombstones.age(node, std::time::Instant::now())
     }
 
-    /// Reports whether the link layer can reach this incarnation of `node`.
+    /// Records whether this node can connect to the given incarnation (process start) of `node`.
     pub fn set_reachable(&self, node: NodeId, incarnation: Incarnation, reachable: bool) {
         self.notify(DirectoryMsg::Reachable(node, incarnation, reachable));
     }
 
-    /// Best effort: a restarting actor reloads the local record and the membership.
+    /// Sends `message` to the actor. Losing it during a restart is acceptable, because the new
+    /// actor reloads the local record and the membership.
     fn notify(&self, message: DirectoryMsg) {
         if let Err(error) = self.handle.cast(message) {
             tracing::debug!(%error, "directory actor is not running; dropping message");
@@ -151,7 +153,8 @@ struct DirectoryState {
     args: DirectoryArgs,
     started_at: Instant,
     deadline: watch::Sender<Instant>,
-    /// Throttles membership reads to the snapshot rate in large clusters.
+    /// When the membership was last read. Large clusters read it at most once per
+    /// `COALESCE_INTERVAL`.
     members_refreshed_at: Option<Instant>,
     members_stale: bool,
     tasks: TaskOwner,
@@ -196,7 +199,8 @@ impl Actor for DirectoryActor {
         state: &mut DirectoryState,
     ) -> Result<(), ActorProcessingErr> {
         let now = state.started_at.elapsed();
-        // Check on every message, because notifications sent during a restart are lost.
+        // Check for a new local record on every message, because a `LocalRecordChanged` sent while
+        // the actor restarts is lost.
         if state.directory.local_record.get().version
             != state.machine.store().local_record().version
         {

@@ -1,4 +1,5 @@
-//! Validates and versions updates to the local node's record.
+//! Validates and versions updates to this node's service discovery record, which lists its
+//! addresses and its instances (the endpoints it serves).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -65,7 +66,8 @@ impl LocalRecord {
         self.shared.lock().record.clone()
     }
 
-    /// Returns the current record and, if the recent changes are small enough, their delta.
+    /// Returns the current record, plus a delta of its recent changes if that fits in a gossip
+    /// message.
     pub fn get_with_delta(&self) -> (Arc<NodeRecord>, Option<RecordDelta>) {
         let shared = self.shared.lock();
         (shared.record.clone(), shared.recent.delta())

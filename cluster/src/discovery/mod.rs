@@ -1,4 +1,5 @@
-//! Service discovery: replicates one versioned record per node and publishes cluster snapshots.
+//! Service discovery. Each node publishes a versioned record of its addresses and endpoints. Its
+//! directory replicates the records of all other nodes and exposes them as snapshots.
 //!
 //! Gossip broadcasts each new record version. A small change is piggybacked on the broadcast as a
 //! [`RecordDelta`]; otherwise each node pulls a [`RecordPatch`] from the peer that relayed the

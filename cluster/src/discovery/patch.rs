@@ -1,4 +1,5 @@
-//! Wire format of record updates: a full record, a summary, or the changes since a version.
+//! Wire format of updates to a node's service discovery record: the full record, a summary, or the
+//! changes since a version.
 //!
 //! Any node with a replica of a record can produce patches for it.
 
@@ -13,7 +14,7 @@ use super::{Instance, InstanceKind, Lifecycle, NodeRecord};
 use crate::record::delta::encoded_len;
 use crate::record::{BlobDigest, RemovalLog, endpoint_hash};
 
-/// Maximum encoded record size, chosen so that a patch always fits in one session message.
+/// Maximum encoded record size, chosen so that a patch always fits in one RPC message.
 pub const MAX_RECORD_BYTES: usize = 192 * 1024;
 
 /// An update to one node's record.
@@ -27,7 +28,7 @@ pub struct RecordPatch {
     pub version: u64,
     /// Oldest version the patch applies to, or 0 if the patch is self-contained.
     pub base_version: u64,
-    /// Number of instances in the resulting record.
+    /// Number of instances (served endpoints) in the resulting record.
     pub num_instances: u32,
     pub(super) address: SocketAddr,
     http: Option<SocketAddr>,

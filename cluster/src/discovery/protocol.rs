@@ -1,4 +1,6 @@
-//! Size-bounded request and response messages for anti-entropy and record pulls.
+//! Size-bounded messages with which nodes synchronize their replicas of service discovery records.
+//! Nodes compare a two-level hash tree of record versions (root, then buckets) and pull the records
+//! that differ.
 //!
 //! ```text
 //! CompareRoot  -> InSync | BucketSums   periodic, with a random peer; 12 bytes when in sync
@@ -22,7 +24,7 @@ pub const MAX_RECORDS_PER_PULL: usize = 128;
 /// reach [`super::MAX_RECORD_BYTES`].
 pub const MAX_PULL_RESPONSE_BYTES: usize = 48 * 1024;
 
-/// Request from one directory to another.
+/// Service discovery request from one node to another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DirectoryRequest {
     /// Compares the sender's root hash with the receiver's.
@@ -51,7 +53,8 @@ pub struct RecordQuery {
     pub node: NodeId,
     /// Expected incarnation of that node.
     pub incarnation: Incarnation,
-    /// Version of the requester's full replica, or 0 if there is none.
+    /// Version of the full record that the requester already has, or 0 if it has none. The
+    /// responder may send only the changes since this version.
     pub base_version: u64,
 }
 

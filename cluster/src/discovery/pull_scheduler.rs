@@ -1,8 +1,8 @@
-//! Schedules record pulls: peer selection, batching and retries.
+//! Schedules pulls of other nodes' service discovery records: peer selection, batching and retries.
 //!
 //! A record is pulled from the peer that reported the new version, which spreads load along the
-//! gossip path. Without such a peer, attempts alternate between a random member and the record's
-//! owner. Missing records take priority over stale ones.
+//! gossip path. Without such a peer, attempts alternate between a random member and the node that
+//! the record describes. Missing records take priority over stale ones.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,9 +16,11 @@ use super::protocol::{DirectoryRequest, MAX_RECORDS_PER_PULL, RecordQuery};
 
 /// Maximum number of in-flight pull requests.
 pub const MAX_CONCURRENT_PULLS: usize = 8;
-/// Summaries are pulled first when more records than this are missing.
+/// When more records than this are missing, their summaries (addresses and endpoints only) are
+/// pulled first and the full records afterward.
 pub(super) const SUMMARY_THRESHOLD: usize = 8;
-/// Clusters this small can pull directly from a record's owner without overloading it.
+/// With at most this many peers, every node can pull a record directly from its publisher without
+/// overloading it.
 const MAX_PEERS_FOR_DIRECT_PULL: usize = 16;
 const PULL_TIMEOUT: Duration = Duration::from_secs(5);
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
@@ -248,7 +250,8 @@ impl PullScheduler {
             pull.inflight = false;
             let summary_received = request.summary_only && store.record(node).is_some();
             if summary_received || (index >= num_processed && num_processed > 0) {
-                // The details are still missing or the response was full, so skip the backoff.
+                // The peer did not fail: only the summary was requested, or this record did not fit
+                // in the response. Pull again without a backoff.
                 pull.not_before = now;
             } else {
                 pull.back_off(rng, now);

@@ -1,4 +1,4 @@
-//! RPC client, RPC handler and timer of the directory actor.
+//! RPC client, RPC handler and timer of the service discovery (directory) actor.
 
 use std::sync::Arc;
 use std::time::Duration;

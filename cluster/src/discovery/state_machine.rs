@@ -24,14 +24,15 @@ use crate::membership::{MemberView, RecordBroadcast};
 pub const COALESCE_THRESHOLD: usize = 256;
 /// Minimum time between snapshots in a large cluster.
 pub const COALESCE_INTERVAL: Duration = Duration::from_millis(25);
-/// Time to wait for a new member's broadcast, which identifies a peer to pull from.
+/// Delay before pulling a new member's record. If gossip announces the record in the meantime, it
+/// is pulled from the peer that relayed the announcement.
 const BROADCAST_GRACE_PERIOD: Duration = Duration::from_millis(100);
 /// Page limit per anti-entropy round, sufficient for 16,000 differing records.
 const MAX_SYNC_PAGES: u32 = 64;
 /// An anti-entropy round is abandoned after this long without progress.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Side effect that the state machine's owner must perform.
+/// Side effect that the caller must perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DirectoryEffect {
     /// Send a request and pass the result to [`DirectoryStateMachine::on_response`].
@@ -148,7 +149,8 @@ impl DirectoryStateMachine {
             self.effects.push(DirectoryEffect::Announce(version, None));
             self.next_sync = now;
         }
-        // Small clusters and joining nodes do not need the delay to spread load.
+        // The grace period only serves to spread pulls across peers. Skip it in a small cluster, or
+        // if this node has just joined and needs every record.
         let wait = if just_joined || self.store.num_peers() <= 16 {
             Duration::ZERO
         } else {
@@ -171,7 +173,7 @@ impl DirectoryStateMachine {
         self.flush(now);
     }
 
-    /// Records whether the link layer can reach this incarnation of `node`.
+    /// Records whether this node can connect to the given incarnation (process start) of `node`.
     pub fn set_reachable(
         &mut self,
         node: &NodeId,
@@ -317,7 +319,8 @@ impl DirectoryStateMachine {
         }
     }
 
-    /// Queues a pull from `peer` if its digest entry improves on the local replica.
+    /// Queues a pull from `peer` if `entry` shows that it has a newer or more complete copy of the
+    /// record.
     fn on_remote_entry(&mut self, entry: &DigestEntry, peer: &NodeId, now: Duration) {
         let broadcast = RecordBroadcast {
             node: entry.node.clone(),
@@ -373,7 +376,8 @@ impl DirectoryStateMachine {
         }
     }
 
-    /// Spreads out pulls of one record: up to 1 ms with 5 peers, 2 s with 10,000.
+    /// Returns a random delay, so that nodes do not all pull a changed record at once. The maximum
+    /// grows from 1 ms with 5 peers to 2 s with 10,000.
     fn jitter(&mut self) -> Duration {
         let max_jitter =
             Duration::from_micros(200 * self.store.num_peers() as u64).min(Duration::from_secs(2));

@@ -1,7 +1,9 @@
-//! Stores one record replica per member and tracks which replicas are outdated.
+//! Stores a replica of each member's service discovery record and tracks which replicas are
+//! outdated.
 //!
-//! A replica belongs to the process that gossip currently identifies by node ID, incarnation and
-//! address. It is dropped when that process goes down or loses a name conflict.
+//! A replica describes one process, identified by node ID, incarnation (boot counter) and address.
+//! It is dropped when gossip reports that the process is down or that another process has taken
+//! over its node ID.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +18,7 @@ use crate::membership::{MemberView, RecordBroadcast, address_hash};
 /// Reason why the store rejected a patch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum PatchRejectReason {
-    /// The record's owner is unknown or down.
+    /// The node that the record describes is unknown or down.
     #[error("not a member")]
     NotMember,
     /// The patch is from another incarnation or address, or is older than the replica.
@@ -47,7 +49,7 @@ struct PeerState {
     record: Arc<NodeRecord>,
     /// Highest version reported by a broadcast or digest.
     latest_version: u64,
-    /// Last report from the link layer: the incarnation and whether it was reachable.
+    /// Last connectivity report for this peer: its incarnation and whether it was reachable.
     link: Option<(Incarnation, bool)>,
 }
 
@@ -207,7 +209,7 @@ impl RecordStore {
         self.member(&broadcast.node).is_some_and(same_process)
     }
 
-    /// Returns the nodes whose record is missing, partial or stale.
+    /// Returns the nodes whose record is missing, stale or only a summary.
     pub const fn outdated(&self) -> &BTreeSet<NodeId> {
         &self.outdated
     }
@@ -265,8 +267,9 @@ impl RecordStore {
         self.upsert_view(view);
     }
 
-    /// Records link reachability and returns whether the node's state changed. Nodes start out
-    /// reachable. A link to a newer incarnation marks the gossiped incarnation unreachable.
+    /// Records whether this node can connect to `node`, and returns whether `node`'s state changed.
+    /// Nodes start out reachable. A report about a newer incarnation than gossip knows means that
+    /// the node restarted, so the old incarnation is marked unreachable.
     pub fn set_reachable(
         &mut self,
         node: &NodeId,

@@ -1,4 +1,5 @@
-//! Two-level hash tree over record versions, used for anti-entropy.
+//! Two-level hash tree over the versions of service discovery records. Two nodes compare their
+//! trees to find the records that differ (anti-entropy).
 //!
 //! Node IDs hash into [`NUM_BUCKETS`] buckets. A bucket's checksum is the wrapping sum of its entry
 //! hashes, so updates are incremental and order-independent.
@@ -17,13 +18,13 @@ pub const NUM_BUCKETS: usize = 256;
 /// between processes that share a name and incarnation; gossip decides which process is valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct VersionStamp {
-    /// Incarnation of the record's owner.
+    /// Incarnation (boot counter) of the node that the record describes.
     pub incarnation: Incarnation,
-    /// Hash of the owner's address; see [`crate::membership::address_hash`].
+    /// Hash of that node's address; see [`crate::membership::address_hash`].
     pub address_hash: u32,
     /// The record's version.
     pub version: u64,
-    /// `false` if only the summary is stored.
+    /// `false` if only a summary of the record (addresses and endpoints) is stored.
     pub is_full: bool,
 }
 

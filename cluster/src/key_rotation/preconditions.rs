@@ -10,7 +10,7 @@ use crate::security::{ClusterKey, KeyId, KeyRing, KeyRingError};
 pub(super) enum RotationStep {
     /// Start accepting a key.
     Add(ClusterKey),
-    /// Make a key the primary.
+    /// Make a key the primary, which secures outgoing traffic.
     Promote(KeyId),
     /// Stop accepting a key.
     Remove(KeyId),
@@ -19,7 +19,7 @@ pub(super) enum RotationStep {
 /// A failed rotation step. The step was not applied on any node.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum RotationError {
-    /// The step is invalid for the current ring.
+    /// The step is invalid for the current key ring (the list of accepted keys).
     #[error(transparent)]
     Ring(#[from] KeyRingError),
     /// A member lacks the key and would be locked out.
@@ -86,8 +86,8 @@ impl RotationStep {
         Ok(())
     }
 
-    /// Returns the updated ring, or `None` if the step was already applied and only needs to be
-    /// pushed again.
+    /// Returns the updated ring, or `None` if `ring` already reflects the step and only needs to be
+    /// sent to the peers again.
     pub(super) fn apply(
         &self,
         ring: &KeyRing,
@@ -112,7 +112,8 @@ impl RotationStep {
     }
 }
 
-/// Builds a member's status after `target` was pushed to it.
+/// Builds a member's status after it was sent the `target` ring. Reports an error unless the member
+/// adopted and persisted that ring.
 pub(super) fn node_status(
     node: NodeId,
     target: &KeyRingSummary,

@@ -1,4 +1,5 @@
-//! Key ring exchange: two nodes compare rings and adopt the newer one.
+//! Key ring exchange: two nodes compare their versioned lists of cluster keys and adopt the newer
+//! one.
 //!
 //! Rings are sent only over mutually authenticated TLS. The ring parser limits their size.
 
@@ -115,7 +116,8 @@ async fn handle_response(keys: &LiveKeyRing, response: &[u8]) -> Result<Exchange
     })
 }
 
-/// Exchanges rings over an actor session.
+/// Exchanges rings with a member through a control-plane RPC. The local secret keys are sent only
+/// if `push` is set.
 pub(super) async fn exchange_with_member(
     keys: &LiveKeyRing,
     caller: &ControlCaller,

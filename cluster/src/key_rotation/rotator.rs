@@ -102,8 +102,8 @@ impl KeyRotator {
         self.step(RotationStep::Promote(key)).await
     }
 
-    /// Removes `key`, which must not be any member's primary. Links and sessions authenticated with
-    /// it are replaced.
+    /// Removes `key`, which must not be any member's primary. Connections authenticated with it are
+    /// replaced.
     pub async fn remove(&self, key: KeyId) -> Result<RotationReport, RotationError> {
         self.step(RotationStep::Remove(key)).await
     }
@@ -128,7 +128,8 @@ impl KeyRotator {
         let target = self.ring();
         let peers = self.exchange_with_peers(true).await;
         let peers = peers.into_iter().map(|peer| {
-            // After a retry, the peer's `before` may already include this step.
+            // Prefer the ring that the peer reported before the push. If the push was retried, its
+            // `before` may already include this step.
             let before = previous_rings.get(&peer.node).cloned().or(peer.before);
             match (before, peer.after) {
                 (Some(before), Some(after)) => {
@@ -154,7 +155,8 @@ impl KeyRotator {
         peers: Vec<NodeKeyStatus>,
     ) -> Result<KeyRingUpdate, RotationError> {
         let keys = self.0.keys.clone();
-        // Reapply the step under the lock, because the ring may have changed since the check.
+        // Recompute the step under the key ring's lock, because the ring may have changed since the
+        // preconditions were checked.
         let modify =
             move |ring: &KeyRing| Ok(step.apply(ring, &peers)?.unwrap_or_else(|| ring.clone()));
         let updated = spawn_blocking(move || keys.update(modify)).await;

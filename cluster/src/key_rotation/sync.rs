@@ -44,8 +44,8 @@ pub(crate) struct KeySyncArgs {
     pub(crate) snapshots: watch::Receiver<Arc<Snapshot>>,
 }
 
-/// Syncs with the seeds before gossip starts, since a stale ring cannot decrypt gossip. Returns
-/// after the first successful exchange or [`CATCH_UP_TIMEOUT`].
+/// Fetches the latest key ring from the seeds before gossip starts, since outdated keys cannot
+/// decrypt gossip. Returns after the first successful exchange or [`CATCH_UP_TIMEOUT`].
 pub(crate) async fn catch_up(keys: &LiveKeyRing, seeds: &[SocketAddr], local_address: SocketAddr) {
     let remote_seeds = seeds
         .iter()
@@ -202,7 +202,7 @@ impl KeySyncLoop {
             let outcome = exchange_with_address(&self.args.keys, from).await;
             self.rejections.record(&self.args.keys, from, &outcome);
         }
-        // Rate-limit exchanges triggered by packets.
+        // Pause, so that a flood of gossip packets cannot trigger a flood of exchanges.
         tokio::time::sleep(POLL_INTERVAL / 4).await;
     }
 

@@ -1,5 +1,5 @@
-//! Key rotation tests with in-process nodes. Node names are unique across tests because sessions in
-//! one process are keyed by name and incarnation.
+//! Key rotation tests with in-process nodes. Node names are unique across tests because
+//! `ractor_cluster` sessions in one process are keyed by node name and boot count.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -177,7 +177,8 @@ async fn rotation_preserves_streams_and_membership() {
             "ring is persisted"
         );
     }
-    // The old link drains: its existing stream continues, but it accepts no new streams.
+    // The connection authenticated with the removed key drains: its existing stream continues, but
+    // it accepts no new streams.
     assert_echo(&mut stream, 3).await;
     for (from, to) in [(&a, &b), (&b, &c), (&c, &a), (&b, &a)] {
         assert_echo(&mut open(from, to).await.unwrap(), 9).await;

@@ -1,7 +1,8 @@
-//! Membership actor: owns the gossip thread and runs its TCP probes and push/pull syncs as tasks.
+//! Membership actor: owns the SWIM gossip thread and runs tasks for its TCP work, namely fallback
+//! probes and push/pull (exchanging the full member list with one peer).
 //!
-//! Gossip pauses during a restart, and the new thread refutes any resulting suspicion. The
-//! published member list and the rejoin counter survive a restart.
+//! Gossip pauses while the actor restarts. If peers suspect this node as a result, the new thread
+//! refutes the suspicion. The published member list and the rejoin counter survive a restart.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -34,7 +35,7 @@ pub trait MembershipListener: Send + Sync {
     /// The published [`MembershipView`] changed.
     fn on_members_changed(&self);
 
-    /// A member broadcast a new version of its record.
+    /// A member broadcast a new version of its service discovery record.
     fn on_record_broadcast(&self, broadcast: RecordBroadcast);
 }
 
@@ -71,12 +72,14 @@ pub struct MembershipArgs {
 #[derive(Debug, Clone, Default)]
 pub struct MembershipHandle {
     handle: Handle<MembershipMsg>,
-    /// Rejoin counter with which the next gossip thread starts.
+    /// Counts this node's rejoins after being declared down. Kept here so that a restarted gossip
+    /// thread continues the count.
     pub(super) generation: Arc<AtomicU32>,
 }
 
 impl MembershipHandle {
-    /// Broadcasts a new version of this node's record, with the delta if it is small.
+    /// Broadcasts a new version of this node's service discovery record, with the changes (`delta`)
+    /// if they fit in a gossip message.
     pub fn announce_version(
         &self,
         version: u64,
@@ -86,8 +89,8 @@ impl MembershipHandle {
         self.handle.cast(MembershipMsg::Command(command))
     }
 
-    /// Triggers an immediate liveness check after a link to the member failed. Best effort:
-    /// periodic probes cover a lost report.
+    /// Triggers an immediate liveness check after a connection to the member failed. If the report
+    /// is lost, periodic probes still detect a dead member.
     pub fn report_link_failure(&self, node: &NodeId, incarnation: Incarnation) {
         let command = GossipCommand::LinkFailed(node.clone(), incarnation);
         if let Err(error) = self.handle.cast(MembershipMsg::Command(command)) {
@@ -192,8 +195,8 @@ impl Actor for Membership {
 }
 
 impl State {
-    /// Drops the command if the thread is stalled and its queue is full. Anti-entropy repairs the
-    /// loss.
+    /// Forwards `command` to the gossip thread, or drops it if the thread's queue is full. Periodic
+    /// probes and syncs make up for a dropped command.
     fn send_command(&self, command: GossipCommand) {
         let stopped = self.has_left || self.args.view.borrow().name_conflict.is_some();
         if self.thread.commands().try_send(command).is_err() && !stopped {
@@ -217,7 +220,8 @@ impl State {
         }
     }
 
-    /// At the task limit `reply` is dropped, which fails the request.
+    /// Spawns a task to serve a peer's push/pull request. At the task limit, `reply` is dropped,
+    /// which fails the request.
     fn serve_push_pull(&self, request: Bytes, reply: oneshot::Sender<Result<Bytes, RpcError>>) {
         let commands = self.thread.commands();
         let local_address = self.args.address;
@@ -247,7 +251,8 @@ impl State {
 
     /// Fails the actor if the thread exited unexpectedly, so that the supervisor restarts both.
     fn on_thread_ended(&self) -> Result<(), ActorProcessingErr> {
-        // The mesh reports name conflicts to the application, which exits or restarts the node.
+        // The thread stops on purpose when another process takes over this node's name. The
+        // application handles that by exiting or restarting the node.
         let name_lost = self.args.view.borrow().name_conflict.is_some();
         if name_lost || self.has_left {
             Ok(())

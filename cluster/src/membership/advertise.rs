@@ -40,7 +40,8 @@ pub fn choose(
     select_address(bound, advertise, seeds, route_source)
 }
 
-/// `source` maps a destination to the source address of its route.
+/// Implements `choose` with an injectable routing table: `source` returns the local IP used to
+/// reach a destination.
 fn select_address(
     bound: SocketAddr,
     advertise: Option<SocketAddr>,
@@ -82,7 +83,8 @@ fn select_address(
         .ok_or(AdvertiseError::NoRoute(bound))
 }
 
-/// Link-local addresses need an interface scope, which peers do not know.
+/// Returns whether other machines can use `ip`. Link-local addresses are excluded because they need
+/// an interface scope, which peers do not know.
 fn is_routable(ip: &IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => !ip.is_loopback() && !ip.is_link_local(),

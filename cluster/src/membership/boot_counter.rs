@@ -1,4 +1,5 @@
-//! Persistent boot counter that provides the node's incarnation, independent of the wall clock.
+//! Persistent counter of a node's process starts. Its value, the incarnation, lets peers
+//! distinguish a restarted node from its previous process without relying on the wall clock.
 
 use std::fs::File;
 use std::io::Write;

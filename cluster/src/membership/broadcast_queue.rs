@@ -10,7 +10,8 @@ use foca::{Codec, Member, PostcardCodec, State};
 
 use super::Identity;
 
-/// Queue capacity. If more nodes join at once, push/pull sync delivers the evicted updates.
+/// Queue capacity. If more nodes join at once, evicted updates still spread through the periodic
+/// exchange of full member lists (push/pull).
 const MAX_BROADCASTS: usize = 4096;
 /// Updates vary in size, so a packet counts as full only after this many did not fit.
 const MAX_MISSES: usize = 3;
@@ -44,7 +45,8 @@ impl BroadcastQueue {
         self.items.len()
     }
 
-    /// Queues an update for `limit` transmissions, replacing any earlier update for the member.
+    /// Queues an update to be sent `max_transmits` times, replacing any earlier update for the
+    /// member.
     pub(super) fn add(&mut self, member: &Member<Identity>, max_transmits: u8) {
         let mut bytes = Vec::with_capacity(48);
         if let Err(error) = PostcardCodec.encode_member(member, &mut bytes) {

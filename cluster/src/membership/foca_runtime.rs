@@ -22,11 +22,13 @@ pub(super) struct Outbox {
     pub(super) rejoined: bool,
     /// Member updates to piggyback on outgoing packets.
     pub(super) broadcasts: BroadcastQueue,
-    /// This node's SWIM incarnation, read from its outgoing packets.
+    /// This node's SWIM incarnation (the counter that it increments to refute a suspicion), read
+    /// from foca's outgoing packets.
     pub(super) swim_incarnation: u16,
     /// Target and sequence number of the probe that foca just started.
     pub(super) probe: Option<(Identity, u8)>,
-    /// Members whose foca suspicion timer is replaced by a liveness check.
+    /// Members for which foca requested a suspicion timer. The timer is never set: the driver's own
+    /// failure detector decides whether they are down.
     pub(super) suspects: Vec<Identity>,
 }
 
@@ -111,7 +113,7 @@ impl Timers {
         self.due.pop_first().map(|(_, timer)| timer)
     }
 
-    /// Moves all timers by the length of a pause.
+    /// Delays all timers by `delay`, after the process was paused for that long.
     pub(super) fn postpone(&mut self, delay: Duration) {
         let due = std::mem::take(&mut self.due);
         self.due = due

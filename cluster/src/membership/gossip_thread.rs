@@ -28,8 +28,9 @@ const RESOLVE_INTERVAL: Duration = Duration::from_secs(30);
 /// Time without peers before the first warning that no seed responds.
 const ISOLATION_WARNING_DELAY: Duration = Duration::from_secs(5);
 const ISOLATION_WARNING_INTERVAL: Duration = Duration::from_secs(60);
-/// Larger clusters publish the member list at most once per [`PUBLISH_INTERVAL`]. A list of 10,000
-/// members takes about 1 ms to build, plus the watchers' work.
+/// Clusters with more members than this publish the member list at most once per
+/// [`PUBLISH_INTERVAL`]. A list of 10,000 members takes about 1 ms to build, plus the subscribers'
+/// work.
 const MAX_UNTHROTTLED_MEMBERS: usize = 200;
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -76,7 +77,7 @@ impl GossipThread {
                     Ok(run) => runtime.block_on(run),
                     Err(error) => tracing::error!(%error, "failed to open gossip socket"),
                 }
-                // A resolver that hangs in the C library must not hold up a leaving node.
+                // Do not wait for blocking tasks: a hung DNS lookup must not delay shutdown.
                 runtime.shutdown_background();
             })?;
         let handle = Self {
@@ -152,7 +153,7 @@ impl GossipLoop {
         })
     }
 
-    /// Runs until the node leaves or loses a name conflict, or the actor stops.
+    /// Runs until the node leaves, another process takes over its name, or the actor stops.
     async fn run(
         mut self,
         mut inbox: mpsc::Receiver<GossipCommand>,
@@ -289,12 +290,14 @@ impl GossipLoop {
         if self.unpublished && (is_small_cluster || Instant::now() >= self.next_publish) {
             self.publish();
         }
-        // A restarted thread must use a higher rejoin counter than this one.
+        // Save the next rejoin counter, so that a restarted thread's identity supersedes the one
+        // that peers know.
         let next = self.driver.identity().generation.saturating_add(1);
         self.actor.generation.fetch_max(next, Ordering::Relaxed);
     }
 
-    /// Counts a rejected claim to this node's name, and warns once per process.
+    /// Records that another process was rejected for using this node's name. Warns once for each
+    /// such process.
     fn on_duplicate_name(&mut self, duplicate: Identity) {
         metrics::counter!(Metric::NameConflicts.name()).increment(1);
         if self

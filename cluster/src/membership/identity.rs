@@ -21,7 +21,8 @@ use twox_hash::XxHash3_64;
 #[serde(from = "Wire", into = "Wire")]
 pub struct Identity {
     key: NameKey,
-    /// Node name. `None` is a wildcard, used only to announce to seeds.
+    /// Node name. `None` matches any node, and is used only to contact a seed whose name is not yet
+    /// known.
     pub node: Option<NodeId>,
     address: CompactAddr,
     /// Boot counter of the process.
@@ -188,7 +189,7 @@ impl Identity {
         Self { generation, ..self }
     }
 
-    /// Advertised address for gossip, links and sessions.
+    /// Advertised address, used for both UDP gossip and TCP connections.
     pub fn address(&self) -> SocketAddr {
         match &self.address {
             CompactAddr::V4(address) => SocketAddr::V4(*address),

@@ -1,5 +1,5 @@
-//! O(1) index over the member list of the `foca` SWIM library, with incremental digests for
-//! push/pull sync.
+//! O(1) index over the member list of the `foca` SWIM library. Also maintains per-bucket digests,
+//! which two nodes compare to find where their member lists differ (push/pull sync).
 //!
 //! The index filters stale updates before they reach foca's linear search. It holds one 16-byte
 //! entry per member, including down members.
@@ -15,7 +15,8 @@ use super::{Identity, identity};
 /// Number of push/pull digest buckets. The digests take a few hundred bytes, and one differing
 /// bucket in a 10,000-node cluster transfers about 160 members.
 pub(super) const NUM_BUCKETS: usize = 64;
-/// Maximum rejoin counter. It is packed into 30 bits, enough for 10^9 rejoins per incarnation.
+/// Maximum generation, the number of times that one process has rejoined after being declared down.
+/// It is packed into 30 bits.
 pub(super) const MAX_GENERATION: u32 = (1 << 30) - 1;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,8 +72,8 @@ impl MemberEntry {
         self.version() == version(id) && self.addr_hash == addr_hash(id)
     }
 
-    /// Includes the address so that push/pull reveals name conflicts. Excludes suspicion, which
-    /// lasts only seconds.
+    /// Hashes the entry for its bucket's digest. Includes the address, so that a sync reveals two
+    /// processes using one name. Excludes the suspect state, which lasts only seconds.
     fn digest(&self, key: u64) -> u64 {
         let (incarnation, generation) = self.version();
         mix(
@@ -92,7 +93,8 @@ pub(super) enum UpdateStatus {
     New,
     /// Already applied or superseded.
     Stale,
-    /// Same name and version at another address. The full addresses break the tie.
+    /// Same name, incarnation and generation, but another address. The caller must compare the full
+    /// addresses, since the index stores only a hash.
     Conflict,
 }
 
@@ -138,7 +140,8 @@ impl MemberIndex {
         self.num_active
     }
 
-    /// Compares by incarnation and generation, then by SWIM's override rules.
+    /// Determines whether `update` is newer than the indexed state. Compares incarnation (boot
+    /// counter) and generation first, then applies SWIM's override rules.
     pub(super) fn classify(&self, update: &Member<Identity>) -> UpdateStatus {
         let Some(entry) = self.get(update.id().key()) else {
             return UpdateStatus::New;
@@ -200,7 +203,7 @@ impl MemberIndex {
             digest = digest.wrapping_add(MemberEntry::new(local).digest(key));
             size += 1;
         }
-        // Truncating to 32 bits misses one difference in 4 * 10^9.
+        // After truncation to 32 bits, differing buckets look equal with probability 2^-32.
         ((digest >> 32) as u32, size)
     }
 

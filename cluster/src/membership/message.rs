@@ -30,7 +30,8 @@ pub(super) enum ControlMessage {
     DuplicateName(Identity),
 }
 
-/// Notice that a node's record changed, piggybacked on SWIM packets. Anti-entropy repairs losses.
+/// Notice that a node's service discovery record changed, piggybacked on SWIM packets. A node that
+/// misses it catches up in the next periodic record sync.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordBroadcast {
     /// Node whose record changed.

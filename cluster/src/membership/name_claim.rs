@@ -1,9 +1,9 @@
 //! Claims the node's name before joining, by asking the seeds whether another process (the *owner*)
 //! already uses it.
 //!
-//! If an owner with an equal or higher incarnation is down, or goes down during the wait, the boot
-//! counter is raised above it. This recovers from a lost data directory. If that owner stays alive,
-//! the claim fails.
+//! An owner whose incarnation (boot counter) is at least this process's may be an earlier process
+//! of this node, if the data directory was lost. If such an owner is down, or goes down during the
+//! wait, the boot counter is raised above its incarnation. If it stays alive, the claim fails.
 
 use std::io;
 use std::net::SocketAddr;
@@ -113,7 +113,8 @@ pub async fn claim(claim: NameClaim<'_>) -> Result<Incarnation, NameClaimError> 
     })
 }
 
-/// Notifies the owner of the duplicate. Sends three copies to tolerate packet loss.
+/// Notifies `owner` that this process tried to use its name. Sends three copies to tolerate packet
+/// loss.
 fn notify_owner(socket: &mut SealedSocket, owner: &Identity, duplicate: Identity) {
     match message::encode_control(&ControlMessage::DuplicateName(duplicate)) {
         Ok(payload) => (0..3).for_each(|_| socket.send(owner.address(), &payload)),
@@ -121,8 +122,8 @@ fn notify_owner(socket: &mut SealedSocket, owner: &Identity, duplicate: Identity
     }
 }
 
-/// Queries all seeds once and returns the owner with the highest precedence. The outer `None` means
-/// that no seed responded.
+/// Queries all seeds once and returns the owner with the highest precedence and whether it is down.
+/// Returns `Some(None)` if the name is unused and `None` if no seed responded.
 async fn query_owner(
     socket: &mut SealedSocket,
     seeds: &[SocketAddr],

@@ -1,4 +1,5 @@
-//! Deduplicates record broadcasts so that gossip forwards only new versions.
+//! Deduplicates gossiped notices of service discovery record changes, so that only new versions are
+//! forwarded.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc;
@@ -10,7 +11,8 @@ use super::Identity;
 use super::message::RecordBroadcast;
 use crate::record::MAX_DELTA_BYTES;
 
-/// The version table is cleared at this size, which only causes some redundant packets.
+/// The table of latest versions is cleared at this size. At worst, some known broadcasts are then
+/// forwarded again.
 const MAX_TRACKED_NODES: usize = 65_536;
 /// Maximum encoded size: the fixed fields plus a delta.
 const MAX_BROADCAST_BYTES: usize = 100 + MAX_DELTA_BYTES;

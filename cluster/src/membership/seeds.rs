@@ -380,7 +380,7 @@ mod tests {
             ["10.0.0.1:7", "10.0.0.2:7", "10.0.0.9:7"].map(addr)
         );
         assert!(!seeds.errors().contains_key("pods:7"));
-        // Pods come and go.
+        // The name now resolves to a different pod.
         set(&zone, "pods", &["10.0.0.3"]);
         assert_eq!(
             seeds.resolve().await,

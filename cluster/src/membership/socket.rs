@@ -148,8 +148,8 @@ impl SealedSocket {
         }
     }
 
-    /// Logs a rate-limited warning. The sender gets no response, so only this side can diagnose a
-    /// key mismatch.
+    /// Logs a rate-limited warning about a packet encrypted with an unknown key. The sender gets no
+    /// response, so only this side can diagnose the mismatch.
     fn report_unknown_key(&mut self, from: SocketAddr, reason: DropReason) {
         if reason != DropReason::UnknownKey {
             return;

@@ -1,8 +1,8 @@
 //! TCP fallback probes for members that do not ack over UDP.
 //!
-//! A connect probe only tests whether the port is open. A ping uses an existing link or session,
-//! and otherwise a TLS handshake. Handshakes cost CPU on both sides, and CPU starvation causes
-//! false positives, so they have a concurrency limit and exponential backoff.
+//! A connect probe only tests whether the port is open. A ping uses an existing connection, or else
+//! a TLS handshake. Handshakes have a concurrency limit and exponential backoff, because they cost
+//! CPU on both sides and a CPU-starved node can be mistaken for a failed one.
 
 use std::io;
 use std::net::SocketAddr;
@@ -103,7 +103,8 @@ async fn probe_handshake(tls: &ClusterTls, peer: &Peer) -> TcpProbeResult {
     }
 }
 
-/// Creates a pinger that uses the peer's actor session if one is open.
+/// Creates a pinger that uses the session (the connection for actor messages and control RPCs) to
+/// the peer, if one is open.
 pub fn session_pinger(
     caller: ControlCaller,
     is_open: Arc<dyn Fn(&Peer) -> bool + Send + Sync>,

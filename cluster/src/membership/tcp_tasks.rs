@@ -1,4 +1,5 @@
-//! Tasks that perform TCP probes and push/pull syncs for the gossip thread.
+//! Tasks that perform the gossip thread's TCP work: fallback probes, and push/pull syncs that
+//! reconcile the member list with one peer.
 //!
 //! The SWIM driver makes progress even if a task never reports its result.
 
@@ -17,9 +18,10 @@ use crate::error::RpcError;
 
 /// RPC operation for one push/pull round trip.
 pub const OP_PUSH_PULL: &str = "membership/exchange";
-/// Timeout per round trip. Allows for opening a session and transferring a few hundred kilobytes.
+/// Timeout per round trip. Allows for connecting and transferring a few hundred kilobytes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// Round trips per sync. Each one reconciles at least one of the 64 buckets.
+/// Maximum round trips per sync. The member list is hashed into 64 buckets, and each round trip
+/// reconciles at least one.
 const MAX_ROUNDS: usize = 80;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(1);
 

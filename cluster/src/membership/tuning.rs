@@ -14,12 +14,13 @@ pub(super) const PROBE_PERIOD: Duration = Duration::from_millis(500);
 pub(super) const PROBE_RTT: Duration = Duration::from_millis(150);
 /// Datagram size minus the encryption overhead and the tag byte.
 pub(super) const MAX_PACKET_BYTES: usize = MAX_DATAGRAM_BYTES - SEAL_OVERHEAD - 1;
-/// Space that foca may fill, including record broadcasts. The rest is reserved for member updates.
+/// Bytes of a packet that foca may fill, including service discovery broadcasts. The rest is
+/// reserved for the member updates that the SWIM driver appends.
 const MAX_FOCA_PACKET_BYTES: usize = MAX_PACKET_BYTES * 2 / 3;
 /// How long down members are retained in order to recognize stale updates.
 pub(super) const TOMBSTONE_TTL: Duration = Duration::from_secs(24 * 3600);
-/// A cluster moves to a smaller class only below this fraction of the boundary, to prevent
-/// flapping.
+/// A shrinking cluster switches to a smaller size class only at this fraction of that class's
+/// `max_members`, to prevent flapping.
 const HYSTERESIS: (usize, usize) = (4, 5);
 
 /// Parameters for one range of cluster sizes.
@@ -29,19 +30,20 @@ pub(super) struct SizeClass {
     /// Time from the first missed ack until a member is declared down. Shorter pauses are
     /// tolerated.
     pub(super) suspicion_timeout: Duration,
-    /// Transmissions per node of a down report, suspicion or refutation: about 4 log10(n), as in
-    /// SWIM, plus a margin for loss.
+    /// How many times each node gossips a down report, suspicion or refutation: about 4 log10(n),
+    /// as in SWIM, plus a margin for loss.
     pub(super) max_transmits: u8,
-    /// Transmissions per node of a join. Lower in large clusters, where joins come in bursts and
-    /// push/pull fills the gaps.
+    /// How many times each node gossips a join. Lower in large clusters, where joins come in bursts
+    /// and member list syncs deliver any that are missed.
     pub(super) max_join_transmits: u8,
-    /// Interval between gossip rounds while updates are pending. Transmit limits bound the bytes,
-    /// so a shorter interval only adds packets.
+    /// Interval between gossip rounds while updates are pending. Each update is sent a fixed number
+    /// of times, so a shorter interval spreads the same updates over more packets.
     pub(super) gossip_interval: Duration,
-    /// Mean interval between syncs, which bounds how long a missed update stays missing. Misses are
-    /// rare: of 10,000 nodes joining within 100 s, three missed one join each.
+    /// Mean interval between member list syncs with a random peer, which repair updates that gossip
+    /// missed. Misses are rare: of 10,000 nodes joining within 100 s, three missed one join each.
     pub(super) push_pull_interval: Duration,
-    /// Interval between announcements to a random member, which merge diverged views.
+    /// Interval between SWIM announcements to a random member. It replies with members that it
+    /// knows, which helps diverged member lists converge.
     announce_interval: Duration,
 }
 

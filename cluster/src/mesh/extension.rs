@@ -53,7 +53,8 @@ impl Mesh {
         WeakMesh(Arc::downgrade(&self.inner))
     }
 
-    /// Returns a directory snapshot with read-your-writes consistency for this node's record.
+    /// Returns the service discovery snapshot, including changes to this node's own record that
+    /// `snapshot()` does not reflect yet.
     pub fn current_snapshot(&self) -> Arc<Snapshot> {
         let snapshot = self.snapshot();
         let local = self.inner.directory.local_record();
@@ -69,12 +70,13 @@ impl Mesh {
         Arc::new(current)
     }
 
-    /// Returns this node's latest record.
+    /// Returns this node's latest service discovery record.
     pub fn local_record(&self) -> Arc<NodeRecord> {
         self.inner.directory.local_record()
     }
 
-    /// Checks against the local directory that `node` is a member and `incarnation` is not stale.
+    /// Checks in this node's service discovery snapshot that `node` is a member and has not
+    /// restarted since `incarnation`.
     pub fn check_alive(&self, node: &NodeId, incarnation: Incarnation) -> Result<(), StreamError> {
         let local = (*node == self.inner.node).then_some(self.inner.incarnation);
         match local.or_else(|| self.inner.connector.known_incarnation(node)) {
@@ -93,7 +95,8 @@ impl Mesh {
         self.inner.root.stopped().await;
     }
 
-    /// Spawns a task in the node's handler set. Returns `false` if the set is full or closed.
+    /// Spawns a task in the bounded task set that runs this node's stream handlers. Returns `false`
+    /// if the set is full or closed.
     pub fn spawn_handler(&self, task: impl Future<Output = ()> + Send + 'static) -> bool {
         self.inner.connector.handlers.spawn(task)
     }

@@ -22,8 +22,9 @@ pub enum FatalError {
         /// Address of the other node, if known.
         owner: Option<SocketAddr>,
     },
-    /// The cluster knows a newer incarnation of this node that is down, so the local boot counter
-    /// was lost. The node can rejoin after [`crate::membership::boot_counter::raise_above`].
+    /// The cluster remembers a dead process with this node's name and a higher incarnation (boot
+    /// count), which means that the local boot counter was lost. The node can rejoin after
+    /// [`crate::membership::boot_counter::raise_above`].
     #[error(
         "boot counter of {node} was lost: the cluster has already seen incarnation {last_incarnation}"
     )]
@@ -57,7 +58,8 @@ impl Mesh {
         let name_lost = async {
             match view.wait_for(|view| view.name_conflict.is_some()).await {
                 Ok(view) => view.name_conflict.clone(),
-                // The channel closes only on shutdown, which the other branch reports.
+                // The channel closes only on shutdown, which the `select!` below reports as
+                // `SupervisorStopped`.
                 Err(_) => std::future::pending().await,
             }
         };

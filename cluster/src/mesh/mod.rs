@@ -6,7 +6,8 @@
 //! handlers, links, connection-pool, sessions, control, directory, membership, keys, listener, roles...
 //! ```
 //!
-//! Children stop in reverse order, so gossip stops while links can still flush remaining traffic.
+//! Children stop in reverse order, so gossip stops while links (multiplexed connections to peers)
+//! can still flush remaining traffic.
 
 mod extension;
 mod fatal_error;
@@ -134,8 +135,8 @@ impl Mesh {
         let listener =
             TcpListener::from_std(listener).map_err(|error| ClusterError::Bind(bound, error))?;
         let tls = ClusterTls::new(&keys, &config.name)?;
-        // All root children share this limit. A single crash-looping child is throttled by its
-        // backoff instead.
+        // `max_failures` counts the failures of all root children together. A single crash-looping
+        // child is throttled by its restart backoff instead.
         let policy = RestartPolicy {
             max_failures: 20,
             ..RestartPolicy::default()
@@ -161,7 +162,7 @@ impl Mesh {
         &self.inner.node
     }
 
-    /// Returns the incarnation of this process.
+    /// Returns this node's incarnation, a number that increases each time the node starts.
     pub fn incarnation(&self) -> Incarnation {
         self.inner.incarnation
     }
@@ -191,17 +192,18 @@ impl Mesh {
         self.inner.root.registry()
     }
 
-    /// Returns the latest directory snapshot, which includes this node.
+    /// Returns the latest service discovery snapshot, which includes this node.
     pub fn snapshot(&self) -> Arc<Snapshot> {
         self.inner.directory.snapshot()
     }
 
-    /// Subscribes to directory snapshots.
+    /// Subscribes to service discovery snapshots.
     pub fn watch(&self) -> watch::Receiver<Arc<Snapshot>> {
         self.inner.directory.watch()
     }
 
-    /// Updates this node's record, increments its version and announces the change.
+    /// Updates this node's service discovery record, increments its version and announces the
+    /// change to peers.
     ///
     /// # Errors
     /// Fails without applying the change if the record would exceed the control message limit or an

@@ -65,7 +65,8 @@ impl NodeStartup {
         let handlers = start_handlers(&root).await?;
         let setup = self.link_setup(&endpoints, &handlers, &directory, &membership, &sessions);
         let links = LinkLayer::start(&root, setup).await?;
-        // The cookie only detects misconfiguration. TLS has already authenticated both ends.
+        // The cluster name serves as `ractor_cluster`'s cookie. It need not be secret, because TLS
+        // has already authenticated both ends.
         let spec = sessions_child(&sessions, CLUSTER_NAME.to_owned(), self.session_dialer());
         root.add(spec).await?;
         root.add(control_child(&sessions)).await?;

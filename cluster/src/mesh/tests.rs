@@ -101,7 +101,8 @@ async fn echo(from: &Mesh, to: &Mesh) -> Result<(), StreamError> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_join_communicate_and_leave() {
-    // Names must be unique across tests because sessions see every node in the process.
+    // Node names must be unique across tests because `ractor_cluster` sessions see every node in
+    // the process.
     let key = ClusterKey::generate();
     let dir = tempfile::tempdir().unwrap();
     let a = start(&key, "mesh-a", dir.path(), &[]).await;
@@ -188,7 +189,8 @@ async fn nodes_join_communicate_and_leave() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_recovers_from_actor_panics() {
-    // Names must be unique across tests because sessions see every node in the process.
+    // Node names must be unique across tests because `ractor_cluster` sessions see every node in
+    // the process.
     let key = ClusterKey::generate();
     let dir = tempfile::tempdir().unwrap();
     let a = start(&key, "actors-a", dir.path(), &[]).await;

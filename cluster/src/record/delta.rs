@@ -1,6 +1,7 @@
-//! Record deltas small enough to piggyback on gossip broadcasts.
+//! Changes to a node's service discovery record that are small enough to piggyback on gossip.
 //!
-//! Deltas cover instance lifecycle and label updates. Peers must pull all other changes.
+//! Deltas cover lifecycle and label updates of existing instances (served endpoints). For any other
+//! change, peers must pull the record.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -53,7 +54,7 @@ impl RecordDelta {
                 InstanceChange::Label(_, key, value) if !current.partial => {
                     target.labels.insert(key.clone(), value.clone());
                 }
-                // A summary-only replica receives its labels later, with the full record.
+                // A partial record has no labels yet. They arrive with the full record.
                 InstanceChange::Label(..) => {}
             }
             target.modified_version = version;

@@ -1,4 +1,4 @@
-//! Instance lifecycle states and their valid transitions.
+//! Lifecycle states of an instance (an endpoint served by a node) and their valid transitions.
 
 use std::fmt;
 
@@ -27,7 +27,7 @@ pub enum Lifecycle {
     Draining,
     /// No in-flight requests remain.
     Drained,
-    /// About to be removed from the record.
+    /// About to be removed from service discovery.
     Gone,
 }
 

@@ -1,4 +1,5 @@
-//! Node records: the versioned description of a node and its instances that discovery replicates.
+//! Node records, which service discovery replicates: the versioned description of a node and its
+//! instances (the endpoints it serves).
 
 mod blob_digest;
 pub(crate) mod delta;

@@ -46,8 +46,8 @@ impl TryFrom<u8> for InstanceKind {
     }
 }
 
-/// A service endpoint on a node. The endpoint, kind, lifecycle and model form the summary, which is
-/// replicated first.
+/// A service endpoint on a node. The endpoint, kind, lifecycle and model form its summary, which a
+/// joining node fetches before the other fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Instance {
     /// Endpoint name, unique within the node.
@@ -58,7 +58,8 @@ pub struct Instance {
     pub lifecycle: Lifecycle,
     /// Served model, for workers.
     pub model: Option<ModelId>,
-    /// Record version at which the instance last changed. Set by the directory.
+    /// Record version at which the instance last changed. Set automatically when the record is
+    /// published.
     pub modified_version: u64,
     /// Free-form labels, such as `engine`.
     pub labels: BTreeMap<String, String>,
@@ -95,12 +96,13 @@ pub fn endpoint_hash(endpoint: &EndpointName) -> u64 {
     XxHash3_64::oneshot(endpoint.as_str().as_bytes())
 }
 
-/// Recently removed instances, which lets a diff express removals.
+/// Recently removed instances, kept so that an incremental record update can list what to delete.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemovalLog {
     /// Up to [`Self::MAX_ENTRIES`] pairs of endpoint hash and removal version, oldest first.
     pub recent: Vec<(u64, u64)>,
-    /// Highest version dropped from the log. Older replicas must fetch the entire record.
+    /// Highest version dropped from the log. A peer whose copy of the record is older may have
+    /// missed a removal, so it must fetch the entire record.
     pub truncated_version: u64,
 }
 
@@ -126,7 +128,7 @@ pub struct NodeRecord {
     pub incarnation: Incarnation,
     /// Incremented on every change within an incarnation; 0 until the record has been received.
     pub version: u64,
-    /// Advertised address for gossip, sessions and links.
+    /// Advertised address, used for both UDP gossip and TCP connections.
     pub address: SocketAddr,
     /// Gateway address, if the node runs one.
     pub http: Option<SocketAddr>,
@@ -196,14 +198,14 @@ impl NodeRecord {
     }
 }
 
-/// Health of a member according to gossip and the local link layer.
+/// Health of a member according to gossip and this node's own connection to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum NodeState {
     /// No failure has been detected.
     Alive,
     /// Failed a SWIM probe and may still refute the suspicion.
     Suspect,
-    /// The link failed, or reached a newer incarnation than gossip reports.
+    /// The connection to the member failed, or revealed a restart that gossip has not reported yet.
     Unreachable,
 }
 
@@ -253,7 +255,8 @@ pub struct NodeView {
 }
 
 impl NodeView {
-    /// Classifies one of this node's instances; see [`Routability::from_state`].
+    /// Returns whether requests may be routed to one of this member's instances; see
+    /// [`Routability::from_state`].
     pub const fn routable(&self, instance: &Instance) -> Routability {
         Routability::from_state(instance.lifecycle, self.state)
     }

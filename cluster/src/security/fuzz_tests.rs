@@ -13,7 +13,8 @@ use super::*;
 use crate::membership::{Identity, SwimDriver, SwimEffect};
 
 const CLUSTER: &str = "fuzz";
-/// Limits how many fake members an attacker with a valid key can create.
+/// The victim is recreated after this many rounds, to bound the fake members that fuzzed packets
+/// add to it.
 const ROUNDS_PER_RESET: u64 = 2_000;
 
 fn address(port: u16) -> SocketAddr {

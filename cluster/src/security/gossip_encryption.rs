@@ -9,7 +9,7 @@
 //! per-process random salt, so a restarted node never reuses a key, even without a data directory.
 //!
 //! A receiver that just started has no replay state and accepts a previously captured packet once.
-//! Gossip tolerates this because later incarnations override stale messages.
+//! Gossip tolerates this because member updates are versioned, so newer ones override the replay.
 
 use std::collections::HashMap;
 
@@ -127,7 +127,8 @@ impl GossipKey {
     }
 }
 
-/// Per-sender AEAD key. Always `Some` in practice; `None` fails closed.
+/// Per-sender AEAD key. Key construction cannot fail in practice; if it did (`None`), every
+/// datagram would be dropped.
 struct Cipher(Option<LessSafeKey>);
 
 impl Cipher {

@@ -1,4 +1,4 @@
-//! Cluster keys, gossip encryption, and mutual TLS for links and sessions.
+//! Cluster keys, gossip encryption, and mutual TLS for connections between nodes.
 //!
 //! A node without an accepted key can neither read nor modify cluster state. Keys are never logged
 //! and leave the process only in the key file or over TLS.

@@ -10,8 +10,8 @@ use ractor::ActorCell;
 
 use super::child::panic_message;
 
-/// Fails one instance of an actor. A signal that outlives a restart does not affect the new
-/// instance.
+/// Kills an actor when a monitored task panics. Once the actor has restarted, older signals no
+/// longer affect it.
 #[derive(Debug, Clone)]
 pub struct FailureSignal(Option<ActorCell>);
 

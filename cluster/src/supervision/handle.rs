@@ -38,7 +38,8 @@ impl From<ActorUnavailable> for RpcError {
     }
 }
 
-/// Cloneable actor address. It is bound each time the actor's [`super::ChildSpec`] starts.
+/// Cloneable actor address. It is pointed at the new instance each time the actor is started from
+/// its [`super::ChildSpec`].
 pub struct Handle<M> {
     inner: Arc<Inner<M>>,
 }
@@ -69,7 +70,7 @@ impl<M: Message> Default for Handle<M> {
 }
 
 impl<M: Message> Handle<M> {
-    /// Creates an unbound handle.
+    /// Creates a handle that does not point at an actor yet.
     pub fn new() -> Self {
         Self {
             inner: Arc::new(Inner {

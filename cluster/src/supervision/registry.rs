@@ -84,7 +84,7 @@ impl ActorStats {
         self.path.get_or_init(|| Arc::from(path));
     }
 
-    /// Records the owner whose termination also stops this actor.
+    /// Records, for display, the node or actor whose termination also stops this actor.
     pub fn set_owner(&self, owner: &str) {
         self.owner.get_or_init(|| Arc::from(owner));
     }
@@ -186,8 +186,8 @@ impl ActorRegistry {
             return false;
         };
         stats.panic_next.store(true, Ordering::Relaxed);
-        // Spawning a child wakes the target with a supervision event, regardless of its message
-        // type.
+        // An idle actor must be woken to panic, but its message type is unknown here. Spawning a
+        // short-lived child sends it a supervision event instead.
         let spawned = Actor::spawn_linked(None, PassiveActor(|_: &ActorCell| ()), (), cell).await;
         spawned.map(|(wakeup, _)| wakeup.stop(None)).is_ok()
     }

@@ -43,7 +43,8 @@ pub(super) type Reply = RpcReplyPort<Result<(), SupervisorError>>;
 pub(crate) enum SupervisorMsg {
     Add(Box<ChildSpec>, Reply),
     Remove(String, Reply),
-    /// A child's backoff expired. `epoch` identifies stale timers.
+    /// A child's restart backoff expired. `epoch` numbers the child's scheduled restarts, so that
+    /// an outdated timer can be ignored.
     Restart {
         name: String,
         epoch: u64,

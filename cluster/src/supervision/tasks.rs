@@ -45,7 +45,8 @@ impl TaskOwner {
         self.tasks.clone()
     }
 
-    /// Opens the set behind `tasks`, aborting any tasks of a previous owner.
+    /// Takes ownership of the set that `tasks` spawns into and lets it accept tasks. Aborts any
+    /// tasks of a previous owner.
     pub fn open(tasks: &TaskSpawner) -> Self {
         let previous = tasks.set.lock().replace(JoinSet::new());
         drop(previous);
@@ -58,7 +59,8 @@ impl TaskOwner {
 impl Drop for TaskOwner {
     fn drop(&mut self) {
         let set = self.tasks.set.lock().take();
-        // Dropped outside the lock: an aborted task may hold a handle to this very set.
+        // Drop the tasks outside the lock: a task may hold a handle to this set and lock it while
+        // being dropped.
         drop(set);
     }
 }

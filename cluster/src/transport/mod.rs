@@ -1,4 +1,5 @@
-//! Request transport: flow-controlled streams multiplexed over one TLS link per peer.
+//! Request transport: flow-controlled streams multiplexed over one TLS connection (a link) per
+//! peer.
 
 mod context;
 pub mod link;

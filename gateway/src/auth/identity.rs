@@ -11,10 +11,11 @@ use crate::error::HttpError;
 use crate::limits::{MAX_PRIORITY, MIN_PRIORITY};
 use crate::openai::validate::{ValidationError, invalid_value};
 
-/// The body's `priority` field takes precedence over this header.
+/// Sets a request's scheduling priority. The body's `priority` field takes precedence.
 pub(crate) const PRIORITY_HEADER: &str = "x-starling-priority";
 
-/// The cache group that shares the unsalted prefix cache of keys without a tenant.
+/// Reserved cache group name. API keys in this group use the unsalted prefix cache, as keys without
+/// a tenant do.
 const PUBLIC_CACHE_GROUP: &str = "public";
 
 const MAX_TOKENS_PER_MINUTE: u64 = 1_000_000_000_000;
@@ -129,10 +130,11 @@ impl Caller {
         })
     }
 
-    /// Combines the key's cache namespace with the client's `cache_salt`.
+    /// Derives the prefix cache salt from the API key's namespace (its cache group, or else its
+    /// tenant) and the client's `cache_salt`.
     ///
-    /// The encoding is injective, and SHA-256 keeps client-chosen bytes out of the
-    /// non-cryptographic block hash, so no `cache_salt` reaches another namespace.
+    /// A client cannot craft a salt that hits another namespace's cache: distinct pairs are encoded
+    /// differently, and SHA-256 prevents forcing a collision in the non-cryptographic block hash.
     pub(crate) fn cache_salt(&self, client_salt: Option<&str>) -> Option<String> {
         let namespace = match self.cache_group.as_deref() {
             Some(PUBLIC_CACHE_GROUP) => None,
@@ -145,14 +147,14 @@ impl Caller {
         }
         let mut digest = Sha256::new_with_prefix(namespace.unwrap_or_default());
         if let Some(salt) = client_salt {
-            // Names are visible ASCII, so the first zero byte ends the namespace.
+            // A namespace never contains a zero byte, so this separator is unambiguous.
             digest.update([0]);
             digest.update(salt);
         }
         Some(hex::encode(&digest.finalize()[..16]))
     }
 
-    /// Fails, naming `header`, if the caller lacks `scope`.
+    /// Checks that the caller has `scope`, which using `header` requires.
     pub(crate) fn require_scope(
         &self,
         scope: Scope,

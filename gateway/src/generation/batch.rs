@@ -1,14 +1,16 @@
-//! Splits the prompts × `n` sequences of one HTTP request into *calls* to [`Backend::generate`].
+//! Splits an HTTP request with several prompts or `n > 1` into sub-requests. Each is one *call* to
+//! [`Backend::generate`].
 //!
-//! Every call is read as soon as a worker accepts it, so no call holds worker capacity while it
-//! waits for another. Up to four sequences at a time wait in the router queue like those of any
-//! other client, which guarantees progress even with `max_num_seqs` of 1. All further calls are
-//! *best-effort*: the router accepts them only while workers have spare capacity, so a large batch
-//! cannot crowd out other clients. The choices of a prompt are sent in one call when they fit,
-//! otherwise one by one with the same seeds.
+//! A call's output is read as soon as a worker accepts it, so no call holds worker capacity while
+//! waiting for another. Up to four sequences at a time may wait in the router queue like ordinary
+//! requests, which guarantees progress even with `max_num_seqs` of 1. All further calls are
+//! *best-effort*: the router rejects them unless a worker has spare capacity, so a large batch
+//! cannot crowd out other clients. The `n` choices of a prompt are first tried as one call. If that
+//! is rejected, they are sent one by one, and choice `i` still samples with `seed + i`.
 //!
-//! Concurrency grows as in TCP slow start: an accepted call permits [`SLOW_START_GROWTH`] more and
-//! a finished call one more. A rejection stops growth until an exponential backoff expires.
+//! Concurrency grows as in TCP slow start: each accepted call allows sending [`SLOW_START_GROWTH`]
+//! more, and each finished call one more. A rejection stops growth until an exponential backoff
+//! expires.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -34,11 +36,11 @@ const MAX_QUEUED_SEQUENCES: usize = 4;
 const MAX_PENDING_CALLS: usize = 16;
 const MIN_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
-/// Lets an admitted batch wait about 15 seconds for a restarting worker, as a running sequence
-/// does.
+/// Retries of a partly accepted batch while no worker is available. With backoff they last about 15
+/// seconds, as long as a running sequence waits for a worker to restart.
 const MAX_UNAVAILABLE_RETRIES: u32 = 20;
 
-/// Progress of one call: acceptance, then its frames.
+/// An item of a call's stream: `Accepted` once a worker takes the call, then its output frames.
 pub(crate) enum CallEvent {
     Accepted,
     Frame(GenerateFrame),
@@ -62,10 +64,11 @@ struct InFlightCall {
 /// The calls of one HTTP request.
 pub(crate) struct BatchDispatcher {
     backend: Arc<dyn Backend>,
-    /// One call per prompt, with all its choices.
+    /// One request per prompt, covering all `n` choices. Calls are cloned from these.
     prompts: Vec<BackendRequest>,
     deadline: Option<Instant>,
-    /// Set for streamed responses, whose client may stop reading.
+    /// Memory budget for buffering output that the client has not read yet. `None` unless
+    /// streaming.
     buffer: Option<BufferBudget>,
     unsent: VecDeque<SequenceRange>,
     pending: Vec<InFlightCall>,
@@ -154,8 +157,8 @@ impl BatchDispatcher {
         }
     }
 
-    /// Drops the calls of `prompt` whose choices have all finished. After a stop string, this
-    /// cancels the sequences.
+    /// Drops the calls of `prompt` whose choices have all finished. If the gateway ended a choice
+    /// at a stop string, the worker is still generating, and dropping the call cancels it.
     pub(crate) fn remove_finished(&mut self, prompt: usize, is_finished: impl Fn(u32) -> bool) {
         let before = self.running.len();
         self.running.retain(|part| {
@@ -277,7 +280,8 @@ impl BatchDispatcher {
                 choices: choice..choice + 1,
             });
         }
-        // Retry at once if the next call can join the router queue.
+        // Skip the backoff if a rejected best-effort call can be resent as one that waits in the
+        // router queue.
         self.credits = usize::from(part.best_effort && self.may_queue());
         if self.credits == 0 && self.retry_timer.is_none() {
             self.retry_timer = Some(Box::pin(sleep(self.backoff)));

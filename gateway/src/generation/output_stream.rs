@@ -41,7 +41,8 @@ pub(crate) struct OutputStream {
     prompt_field: &'static str,
     permit: AdmissionPermit,
     last_token_at: Option<std::time::Instant>,
-    /// One per prompt if the client requested decision records, otherwise empty.
+    /// Collectors of the router's decisions: one per prompt if the client requested them, otherwise
+    /// empty.
     decision_traces: Vec<DecisionTrace>,
     structured_output_field: Option<&'static str>,
 }
@@ -67,7 +68,8 @@ pub(crate) struct OutputStreamParams<'a> {
 }
 
 impl OutputStream {
-    /// Starts dispatching. Resolves when a worker has accepted the first call.
+    /// Starts sending the prompts to the backend. Resolves once a worker has accepted the first
+    /// sub-request.
     pub(crate) async fn start(
         permit: AdmissionPermit,
         params: OutputStreamParams<'_>,
@@ -244,8 +246,8 @@ struct Timeouts {
     /// When the wait for the next frame began. Time in which the client does not read pending
     /// output is not idle time.
     idle_since: Option<Instant>,
-    /// Fires no later than either timeout. It is moved only when it fires, which saves a timer
-    /// update per token.
+    /// Fires no later than either timeout. Tokens do not reset it, which saves a timer update per
+    /// token; if it fires too early, it is rearmed.
     timer: Pin<Box<Sleep>>,
 }
 
@@ -277,7 +279,8 @@ impl Timeouts {
     }
 }
 
-/// An error that returns the request's permit to the caller.
+/// A request error together with the admission permit, so that the caller can retry or record the
+/// outcome.
 pub(crate) struct FailedRequest {
     pub(crate) error: RequestError,
     pub(crate) permit: AdmissionPermit,

@@ -1,9 +1,10 @@
 //! Decouples a worker's stream from the client's socket.
 //!
-//! hyper stops polling a response body when the client stops reading, which would hold the router
-//! reservation after the engine has finished. A [`ReadAhead`] therefore owns a task that takes over
-//! when its consumer lags and buffers the output. A consumer that keeps up polls the source
-//! directly, without a task switch per token.
+//! hyper stops polling a response body when the client stops reading. The worker's stream would
+//! then never be read to its end, and the router would count the request as load after the engine
+//! has finished it. A [`ReadAhead`] therefore owns a task that reads the worker's stream (the
+//! source) into a buffer whenever the response body (the consumer) lags. A consumer that keeps up
+//! polls the source directly, without a task switch per token.
 //!
 //! Buffers are charged to a per-tenant [`Quota`]. A stream whose buffer outgrows the quota is
 //! cancelled.
@@ -26,8 +27,8 @@ use crate::quota::{Quota, Reservation, Tenant};
 
 /// How often the task checks whether the consumer lags.
 const LAG_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Buffers are charged in whole units, rounded down, so a stream that lags briefly is never
-/// cancelled.
+/// A buffer's size is rounded down to a multiple of this before it is charged to the quota. Small
+/// buffers are thus free, and a stream that lags briefly is never cancelled.
 const CHARGE_UNIT_BYTES: usize = 32 << 10;
 
 type Item = Result<CallEvent, RequestError>;
@@ -54,7 +55,8 @@ struct State {
     buffered_bytes: usize,
     reservation: Reservation,
     consumer_waker: Waker,
-    /// The consumer has read everything available since the last tick.
+    /// Set when the consumer has read everything available, and cleared every `LAG_CHECK_INTERVAL`.
+    /// The task buffers only while this is false.
     caught_up: bool,
 }
 

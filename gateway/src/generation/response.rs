@@ -19,11 +19,12 @@ use crate::postprocess::{MessageParserConfig, PostprocessConfig};
 use crate::preprocess::ModelTokenizer;
 use crate::state::{AppState, unix_time_secs};
 
-/// Candidates per decision record in a response header. Proxies limit headers to a few kilobytes.
+/// Candidate workers listed per routing decision in the response header. Kept low because proxies
+/// limit headers to a few kilobytes.
 const MAX_HEADER_CANDIDATES: usize = 3;
 
-/// Roughly how much faster a byte is serialized than tokenized; scales the size of a tokenizer pool
-/// job.
+/// Roughly how many times faster a byte is serialized than tokenized. Serialization runs on the
+/// tokenizer pool, which measures job cost in bytes to tokenize.
 const SERIALIZE_SPEEDUP: usize = 32;
 
 /// A request that was tokenized and validated for one model version.
@@ -127,7 +128,7 @@ async fn respond_unary(
         Ok(document) => json_response::ok(document, permit),
         Err(error) => return Err(FailedRequest { error, permit }),
     };
-    // Node names are ASCII, so the conversion to a header value cannot fail.
+    // The JSON is all ASCII, including its node names, so it is always a valid header value.
     if let Some(value) = decision_records.and_then(|line| HeaderValue::try_from(line).ok()) {
         response.headers_mut().insert(DECISION_RECORD_HEADER, value);
     }

@@ -28,7 +28,7 @@ use crate::state::response_buffer;
 /// Coalescing stops once the buffer reaches this size.
 const MAX_WRITE_BYTES: usize = 32 * 1024;
 
-/// A streaming response body. Dropping it cancels generation and releases the permit.
+/// A streaming response body. Dropping it cancels generation and releases the admission permit.
 pub(crate) struct SseBody {
     stream: OutputStream,
     writer: ResponseWriter,
@@ -116,7 +116,8 @@ impl SseBody {
         self.stream.finish(StatusClass::Ok);
     }
 
-    /// Writes the records as an SSE comment, which clients ignore.
+    /// Writes the routing decision records, if requested, as an SSE comment, which ordinary clients
+    /// ignore.
     fn write_decision_records(&mut self) {
         if let Some(line) = self.stream.decision_records(MAX_RECORDED_CANDIDATES) {
             for part in [": ", DECISION_RECORD_HEADER, " ", &line, "\n\n"] {

@@ -14,11 +14,12 @@ use crate::error::{ADAPTER_HEADER, HttpError};
 pub(crate) const WORKER_HEADER: &str = "x-starling-worker";
 /// A worker label selector.
 pub(crate) const SELECT_HEADER: &str = "x-starling-select";
-/// Comma-separated taints to tolerate.
+/// Comma-separated worker taints that the request tolerates, as in Kubernetes.
 pub(crate) const TOLERATE_HEADER: &str = "x-starling-tolerate";
 /// Selects workers by their `revision` label.
 pub(crate) const REVISION_HEADER: &str = "x-starling-revision";
-/// `1` requests routing decision records, which are returned under the same name.
+/// Set to `1` to get records of how the router chose a worker. They are returned in a response
+/// header or SSE comment of the same name.
 pub(crate) const DECISION_RECORD_HEADER: &str = "x-starling-receipt";
 
 const MAX_SESSION_BYTES: usize = 256;
@@ -84,7 +85,7 @@ fn header_str<'a>(headers: &'a HeaderMap, name: &str) -> Result<Option<&'a str>,
         .map_err(|_| invalid_header(name, "must be ASCII text"))
 }
 
-/// Parses a revision or adapter name. Requires no scope.
+/// Parses a revision or adapter name. Any API key may set these headers.
 fn parse_name(headers: &HeaderMap, header: &'static str) -> Result<Option<String>, HttpError> {
     let name = header_str(headers, header)?;
     check_length(header, name.map(str::as_bytes), MAX_NAME_BYTES)?;

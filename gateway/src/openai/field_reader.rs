@@ -14,7 +14,7 @@ pub struct FieldReader {
     /// Path of the object with a trailing dot; empty at the top level.
     path: String,
     map: Map<String, Value>,
-    /// See [`ParsedBody::prompt`].
+    /// The top-level `prompt` array, kept outside `map` in a form that stores token IDs compactly.
     prompt: Option<JsonNode>,
 }
 

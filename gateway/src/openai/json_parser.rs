@@ -13,7 +13,8 @@ use starling_ids::TokenId;
 
 use crate::openai::validate::ValidationError;
 
-/// Counts the array elements and object members of one request, including JSON nested in strings.
+/// Limits the total number of JSON array elements and object members in one request, including JSON
+/// nested in strings.
 #[derive(Debug)]
 pub struct ValueBudget {
     limit: usize,
@@ -23,7 +24,7 @@ pub struct ValueBudget {
 /// A JSON value in which the arrays of `prompt` are stored compactly.
 #[derive(Debug)]
 pub enum JsonNode {
-    /// Any other value.
+    /// Any value other than an array within `prompt`.
     Value(Value),
     /// An array within `prompt`.
     List {

@@ -44,7 +44,7 @@ fn parse_message(param: &str, item: Value, budget: &ValueBudget) -> Result<Value
         return Err(fields.invalid("tool_calls", "is only allowed in assistant messages"));
     }
     let reasoning = fields.string("reasoning_content")?;
-    // Output that was truncated during reasoning also has no content.
+    // An assistant message has no content if it only calls tools or was cut off while reasoning.
     let may_lack_content = role == "assistant" && (tool_calls.is_some() || reasoning.is_some());
     if content.is_none() && !may_lack_content {
         return Err(ValidationError::Missing(fields.field_path("content")));
@@ -105,8 +105,9 @@ fn parse_content(fields: &mut FieldReader) -> Result<Option<String>, ValidationE
     Ok(Some(texts.join("\n")))
 }
 
-/// Parses the arguments into objects, as templates expect. An empty string becomes `{}`, and any
-/// other string that is not a JSON object is kept as is.
+/// Parses a message's `tool_calls`, decoding each `arguments` string into the object that chat
+/// templates expect. An empty string becomes `{}`, and any other string that is not a JSON object
+/// is kept as is.
 fn parse_tool_calls(
     fields: &mut FieldReader,
     budget: &ValueBudget,
@@ -134,7 +135,8 @@ fn parse_tool_calls(
             },
         };
         function.finish(&[])?;
-        // `index` comes from streaming deltas and is implied by the order.
+        // Ignore `index`, which clients copy from streaming deltas. The list order already gives
+        // it.
         call.integer("index", 0, i64::MAX)?;
         call.finish(&[])?;
         let mut normalized = Map::new();

@@ -358,8 +358,8 @@ fn parse_common_params(
     })
 }
 
-/// Type-checks fields that do not affect the output. Prefix caching does not depend on
-/// `prompt_cache_key`.
+/// Type-checks fields that are accepted but ignored. That includes `prompt_cache_key`, because
+/// prefix caching is automatic.
 fn check_metadata_fields(fields: &mut FieldReader) -> Result<(), ValidationError> {
     for field in ["user", "safety_identifier", "prompt_cache_key"] {
         fields.string(field)?;
@@ -385,7 +385,7 @@ fn parse_response_mode(fields: &mut FieldReader) -> Result<ResponseMode, Validat
         return Err(invalid_value("stream_options", "needs `stream` to be true"));
     }
     let include_usage = options.boolean("include_usage")?.unwrap_or(false);
-    // Padding against traffic analysis is not implemented.
+    // Obfuscation, which pads chunks to hide token lengths from eavesdroppers, is not implemented.
     if options.boolean("include_obfuscation")? == Some(true) {
         return Err(ValidationError::Unsupported {
             param: "stream_options.include_obfuscation".into(),

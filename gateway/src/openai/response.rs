@@ -50,7 +50,7 @@ pub struct ResponseWriter {
     chunk_prefix: Bytes,
     /// Everything after the last field of a choice.
     chunk_suffix: &'static [u8],
-    /// Indexed by choice.
+    /// Whether each choice has sent its initial `role` chunk.
     role_sent: Vec<bool>,
 }
 
@@ -354,7 +354,7 @@ pub fn buffered_bytes(delta: &ChoiceDelta) -> usize {
     texts.chain(entries).sum()
 }
 
-/// `id_and_name` is set for the first delta of a call.
+/// Writes a `delta` for one tool call. `id_and_name` is set only for that call's first delta.
 fn write_call_delta(
     out: &mut BytesMut,
     index: u32,
@@ -381,7 +381,7 @@ fn write_call(out: &mut BytesMut, id: &str, name: &str, arguments: &str) {
     out.extend_from_slice(b"}}");
 }
 
-/// Leaves the `function` object open for the arguments.
+/// Writes a tool call's ID, type and name, leaving the `function` object open for the arguments.
 fn write_call_fields(out: &mut BytesMut, id: &str, name: &str) {
     out.extend_from_slice(b"\"id\":");
     json_writer::write_string(out, id);
@@ -397,7 +397,7 @@ fn escape_bytes(bytes: &[u8]) -> String {
     })
 }
 
-/// Engines always report this value when logprobs are requested.
+/// Returns the sampled token's logprob, which engines always report when logprobs are requested.
 fn sampled_logprob(token: &SampledToken) -> f32 {
     token.logprob.unwrap_or(f32::NEG_INFINITY)
 }

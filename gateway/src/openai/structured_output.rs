@@ -12,7 +12,8 @@ use super::json_parser::ValueBudget;
 use crate::openai::validate::{ValidationError, invalid_value};
 
 const MAX_SCHEMA_NAME_LEN: usize = 64;
-/// More JSON values than fit in the largest schema that workers accept.
+/// Bounds the parsing of a schema sent as a string. Any schema small enough for workers to accept
+/// has fewer JSON values than this.
 const MAX_SCHEMA_VALUES: usize = 32 << 10;
 
 /// A structured output constraint and the request field that set it.
@@ -143,7 +144,8 @@ enum ConstraintKind {
     Grammar,
 }
 
-/// `field` is the dotted path of a member of `fields`.
+/// Takes one constraint from `fields`. `field` is its full dotted path, whose last segment is the
+/// key.
 fn parse_constraint(
     fields: &mut FieldReader,
     field: &'static str,

@@ -16,9 +16,9 @@ pub struct ToolParams {
     pub definitions: Vec<Value>,
     /// The same tools, for the tool call parser.
     pub available: Arc<[Tool]>,
-    /// Whether a choice may contain several calls.
+    /// Whether the model may make several tool calls in one message (`parallel_tool_calls`).
     pub parallel: bool,
-    /// Whether a call is required.
+    /// Whether the model must call a tool, and which.
     pub choice: ToolChoice,
 }
 
@@ -41,7 +41,8 @@ impl ToolParams {
         definitions + self.available.iter().map(tool_bytes).sum::<usize>()
     }
 
-    /// Returns the tools that satisfy a forced choice; empty for `auto`.
+    /// Returns the tools of which the model must call one: all for `required`, the named one for a
+    /// named choice, and none for `auto`.
     pub fn forced_tools(&self) -> Vec<&Tool> {
         let is_forced = |tool: &&Tool| match &self.choice {
             ToolChoice::Auto => false,
@@ -87,12 +88,13 @@ fn parse_tool(param: &str, item: Value) -> Result<(Value, Tool), ValidationError
     let mut function = fields.required("function", FieldReader::object)?;
     fields.finish(&[])?;
     let name = function.required("name", FieldReader::bounded_string)?;
-    // Names appear unescaped inside tags and quotes.
+    // Restrict the characters, because tool names appear unescaped inside the tags and quotes of
+    // prompts and tool calls.
     let is_allowed = |c: char| c.is_alphanumeric() || "_-.:/".contains(c);
     if !name.chars().all(is_allowed) {
         return Err(function.invalid("name", "may contain only letters, digits and _ - . : /"));
     }
-    // Some templates concatenate the description without a null check.
+    // Default to an empty string, because some chat templates fail on a null description.
     let description = function.string("description")?.unwrap_or_default();
     let parameters = match function.take("parameters") {
         None => json!({"type": "object", "properties": {}}),
@@ -102,7 +104,8 @@ fn parse_tool(param: &str, item: Value) -> Result<(Value, Tool), ValidationError
             return Err(type_error(&param, "an object", &other));
         }
     };
-    // Ignored: the schema is enforced if and only if the tool choice is forced.
+    // `strict` is ignored. The parameter schema is enforced exactly when `tool_choice` is
+    // `required` or names a tool.
     function.boolean("strict")?;
     function.finish(&[])?;
     let definition = json!({

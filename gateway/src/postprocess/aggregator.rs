@@ -1,4 +1,5 @@
-//! Decodes worker frames into per-choice deltas and aggregates them.
+//! Decodes a worker's frames, which each carry new tokens of one choice, into text deltas and
+//! aggregates them.
 //!
 //! Streaming responses serialize the deltas; non-streaming responses aggregate the same deltas.
 
@@ -55,7 +56,8 @@ impl FrameDecoder {
         let Some(choice) = self.choices.get_mut(frame.choice as usize) else {
             return Err(FrameError::UnknownChoice(frame.choice));
         };
-        // Later choices hit the blocks cached by the first, so only its count is meaningful.
+        // Report only choice 0's prefix cache hits. With `n > 1`, the other choices reuse the
+        // blocks that it computed, which would inflate the count.
         if frame.choice == 0 && self.cached_tokens.is_none() {
             self.cached_tokens = frame.cached_tokens;
         }

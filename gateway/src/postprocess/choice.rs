@@ -46,7 +46,7 @@ pub struct ChoiceDecoder {
     detokenizer: Detokenizer,
     stop_matcher: StopMatcher,
     parser: MessageParser,
-    /// Includes text that the stop matcher still buffers.
+    /// Bytes detokenized so far, including text that the stop matcher still holds back.
     decoded_bytes: usize,
     decoded_chars: usize,
     emitted_bytes: usize,

@@ -11,7 +11,8 @@ use tokenizers::Tokenizer;
 
 use super::token_table::{TokenDecoder, TokenTable};
 
-/// Maximum tokens buffered while the window's text ends in U+FFFD; enough for any character.
+/// Maximum tokens that `DecodeWindow` holds back while their text ends in U+FFFD, which may be an
+/// incomplete character. Enough to complete any character.
 const MAX_WINDOW_TOKENS: usize = 16;
 
 /// Detokenization state of one choice.
@@ -27,7 +28,8 @@ pub struct Detokenizer {
     window: DecodeWindow,
 }
 
-/// The sliding window of a context-dependent decoder.
+/// The most recent tokens, decoded together for tokenizers in which a token's text depends on its
+/// neighbors.
 #[derive(Debug, Default)]
 struct DecodeWindow {
     ids: Vec<TokenId>,
@@ -48,8 +50,8 @@ impl Detokenizer {
         }
     }
 
-    /// Exempts these special tokens from skipping. A window decoder cannot skip selectively and
-    /// then keeps all special tokens.
+    /// Keeps these special tokens in the text despite `skip_special_tokens`. `TokenDecoder::Window`
+    /// can skip only all or none, so with it a non-empty list keeps every special token.
     #[must_use]
     pub fn with_preserved_tokens(self, preserved_tokens: Arc<[TokenId]>) -> Self {
         let preserve_all =
@@ -117,7 +119,8 @@ impl DecodeWindow {
         is_final: bool,
         out: &mut String,
     ) {
-        // The IDs are valid, so a decoder error yields no text instead of failing the request.
+        // Decoding should not fail for IDs that the model sampled. If it does, emit no text rather
+        // than fail the request.
         let decode = |ids| tokenizer.decode(ids, skip_special_tokens);
         let prefix_text = decode(&self.ids[..self.read_offset]).unwrap_or_default();
         let full_text = decode(&self.ids).unwrap_or_default();

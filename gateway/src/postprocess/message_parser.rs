@@ -49,14 +49,16 @@ impl MessageParser {
             .map_or(0, ReasoningParser::num_tokens)
     }
 
-    /// Records a token that starts at byte offset `start`.
+    /// Records that a token starts at byte offset `start` of the output, for counting reasoning
+    /// tokens.
     pub(super) fn record_token(&mut self, start: usize) {
         if let Some(reasoning) = &mut self.reasoning {
             reasoning.record_token(start);
         }
     }
 
-    /// Returns true if the choice must end because its only allowed tool call is complete.
+    /// Parses `text` into `delta`. Returns true if generation must stop because only one tool call
+    /// is allowed and it is complete.
     pub(super) fn push(&mut self, text: &str, delta: &mut ChoiceDelta) -> bool {
         let Some(reasoning) = self.reasoning.as_mut().filter(|parser| !parser.is_done()) else {
             return self.push_content(text, delta);

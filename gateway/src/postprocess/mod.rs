@@ -1,7 +1,7 @@
 //! Converts output tokens into text, reasoning and tool calls.
 //!
-//! Invariant: text, logprobs, finish reasons and token counts do not depend on how the tokens are
-//! split into frames.
+//! Invariant: text, logprobs, finish reasons and token counts do not depend on how the worker
+//! groups tokens into stream messages (frames).
 
 pub mod aggregator;
 pub mod choice;

@@ -112,7 +112,8 @@ impl ReasoningParser {
         self.counter.count
     }
 
-    /// Records a token that starts at byte offset `start`.
+    /// Records that a token starts at byte offset `start` of the output, for counting reasoning
+    /// tokens.
     pub(super) fn record_token(&mut self, start: usize) {
         if matches!(
             self.state,
@@ -180,7 +181,8 @@ impl ReasoningParser {
         }
     }
 
-    /// Replays the buffered text as reasoning or content.
+    /// Handles output that does not begin with the opening tag: the buffered text is reasoning if
+    /// `starts_in_reasoning` is set, and content otherwise.
     fn start_without_tag(&mut self, delta: &mut ChoiceDelta, content: &mut String) {
         let pending = std::mem::take(&mut self.pending);
         if self.starts_in_reasoning {

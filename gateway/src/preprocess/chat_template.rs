@@ -19,8 +19,8 @@ use crate::Limits;
 
 const TEMPLATE_NAME: &str = "chat";
 
-/// Widest indentation that `tojson` writes. Fuel is charged only after a filter has allocated its
-/// result.
+/// Widest indentation that `tojson` writes. MiniJinja's instruction budget cannot bound this,
+/// because it is charged only after a filter has allocated its result.
 const MAX_INDENT: usize = 16;
 
 /// Bounds on one rendering.
@@ -167,7 +167,7 @@ impl ChatTemplate {
     }
 }
 
-/// Omits the source location, since the client cannot see the template.
+/// Formats a template error without its source location, since the client cannot see the template.
 fn error_message(error: &Error) -> String {
     error.detail().map_or_else(
         || error.kind().to_string(),

@@ -52,8 +52,8 @@ pub fn render_tool_call(format: ToolFormat, name: &str, arguments: &Json) -> Str
 
 /// Returns the format in which `text` parses as exactly the given call.
 ///
-/// Llama's untagged format also matches inside other formats, so it is tried only with
-/// `allow_untagged`.
+/// Llama 3's tool calls are bare JSON, which also occurs inside the other formats' tags, so that
+/// format is tried only with `allow_untagged`.
 pub fn detect_tool_format(
     text: &str,
     name: &str,

@@ -22,7 +22,8 @@ const PLACEHOLDER_RANGE: std::ops::Range<u32> = 0xF_0000..0xF_FFFE;
 pub struct AddedToken {
     text: String,
     id: TokenId,
-    /// The token absorbs adjacent whitespace on that side.
+    /// Whether the token absorbs whitespace to its left (`lstrip`), or for the next field its right
+    /// (`rstrip`).
     strips_left: bool,
     strips_right: bool,
 }

@@ -31,10 +31,10 @@ struct ToolCallStyle {
     requires_content: bool,
 }
 
-/// A name that occurs in no template.
+/// Tool name used in the probe conversations, chosen to occur in no template.
 const PROBE_NAME: &str = "starling_probe";
 const PROBE_MESSAGE: &str = "starling user message";
-/// Mistral's templates require nine alphanumeric characters.
+/// Tool call ID used in the probes. Mistral's templates require nine alphanumeric characters.
 const PROBE_ID: &str = "a1b2c3d4e";
 
 impl TemplateCapabilities {
@@ -153,8 +153,8 @@ fn inline_tool_calls(message: &mut Json, format: ToolFormat) {
     message["content"] = parts.join("\n").into();
 }
 
-/// Converts a tool result to a user message. Consecutive results are merged, since roles may have
-/// to alternate.
+/// Converts a tool result to a user message. Consecutive results are merged, since some templates
+/// require user and assistant turns to alternate.
 fn inline_tool_result(messages: &mut Vec<Json>, message: &Json) {
     let result = message["content"].as_str().unwrap_or_default();
     let text = format!("{TOOL_RESPONSE_OPEN}\n{result}\n{TOOL_RESPONSE_CLOSE}");

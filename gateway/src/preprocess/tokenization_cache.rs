@@ -11,7 +11,8 @@ use foldhash::quality::RandomState;
 use parking_lot::Mutex;
 use starling_ids::TokenId;
 
-/// Shorter segments encode as fast as a lookup; longer ones would evict too much.
+/// Sizes of the segments worth caching. Shorter ones encode as fast as a lookup, and longer ones
+/// would evict too much.
 const CACHEABLE_BYTES: RangeInclusive<usize> = 256..=1 << 20;
 /// Size of the young generation, counting keys and tokens, at which it replaces the old one.
 const GENERATION_BYTES: usize = 32 << 20;
@@ -29,7 +30,8 @@ struct Generations {
 }
 
 impl TokenizationCache {
-    /// Returns the cached tokens of `text` under `salt`, calling `encode` on a miss.
+    /// Returns the cached tokens of `text`, calling `encode` on a miss. Requests with different
+    /// cache salts share no entries.
     pub(super) fn get_or_encode<E>(
         &self,
         salt: &str,
@@ -40,7 +42,8 @@ impl TokenizationCache {
             return encode();
         }
         let key = [&salt.len().to_string(), ":", salt, text].concat();
-        // The evicted generation is dropped outside the lock.
+        // A hit can evict the old generation. `get` returns it so that it is freed after the lock
+        // is released.
         let hit = self.0.lock().get(&key);
         if let Some((ids, _evicted)) = hit {
             return Ok(ids);
@@ -62,7 +65,8 @@ impl Generations {
         Some((ids.to_vec(), self.insert(text, ids)))
     }
 
-    /// Returns any evicted entries.
+    /// Adds an entry to the young generation. If that fills it, it replaces the old generation,
+    /// which is returned.
     fn insert(&mut self, text: Box<str>, ids: Box<[TokenId]>) -> SegmentMap {
         self.young_bytes += text.len() + size_of_val(&*ids);
         self.young.insert(text, ids);

@@ -17,14 +17,15 @@ use crate::postprocess::TokenDecoder;
 use crate::postprocess::reasoning_parser::ReasoningFormat;
 use crate::postprocess::tool_parsers::ToolFormat;
 
-/// Bytes tokenized at a time by the length check.
+/// Bytes tokenized at a time by `check_length`, which rejects oversize prompts early.
 const CHUNK_BYTES: usize = 8 << 10;
-/// Tokens discounted per chunk boundary, since cutting a word can add tokens.
+/// Subtracted from `check_length`'s token count at each chunk boundary, since cutting a word can
+/// add tokens.
 const CHUNK_SLACK_TOKENS: usize = 16;
-/// Text below this many bytes per token of context skips the length check, so ordinary prompts are
-/// tokenized once.
+/// Text of up to this many bytes times the context length skips `check_length`, so that ordinary
+/// prompts are not tokenized twice.
 const UNCHECKED_BYTES_PER_TOKEN: usize = 6;
-/// Text above this size is checked whatever the context length.
+/// Text above this size always goes through `check_length`, however long the context.
 const MAX_UNCHECKED_BYTES: usize = 1 << 20;
 
 /// A model's tokenizer, chat template and sampling defaults.
@@ -58,7 +59,8 @@ pub struct EncodeOptions {
 }
 
 impl ModelTokenizer {
-    /// Loads a bundle. Takes about 100 ms for a typical vocabulary.
+    /// Parses the tokenizer and compiles the chat template. Takes about 100 ms for a typical
+    /// vocabulary.
     pub fn new(bundle: &TokenizerBundle, limits: TemplateLimits) -> Result<Self, PromptError> {
         let parsed = bundle.tokenizer_json.parse::<Tokenizer>();
         let mut tokenizer = parsed.map_err(PromptError::invalid_tokenizer)?;
@@ -138,8 +140,9 @@ impl ModelTokenizer {
 
     /// Renders and tokenizes a conversation, including the generation prompt.
     ///
-    /// `format` applies if the template has no tool support. `unix_s` is the template's current
-    /// time. A prompt far longer than the context is rejected before it is fully tokenized.
+    /// If the template has no tool support, tools and tool calls are written into the messages in
+    /// `format`. `unix_s` is the current time for templates that print the date. A prompt far
+    /// longer than the context is rejected before it is fully tokenized.
     pub fn encode_chat(
         &self,
         mut conversation: Conversation,
@@ -277,7 +280,7 @@ impl ModelTokenizer {
         Ok(ids)
     }
 
-    /// Encodes special tokens as ordinary text.
+    /// Encodes `text` through the cache, treating special token strings in it as ordinary text.
     fn encode_plain(
         &self,
         text: &str,
@@ -333,7 +336,8 @@ fn ceil_char_boundary(text: &str, offset: usize) -> usize {
     boundary.unwrap_or(text.len())
 }
 
-/// Enough for a reasoning tag and trailing whitespace.
+/// Bytes kept from the end of the rendered prompt: enough to detect a final `<think>` tag followed
+/// by whitespace.
 const SUFFIX_BYTES: usize = 64;
 
 fn build_chat_prompt(ids: Vec<TokenId>, rendered: &str) -> Result<ChatPrompt, PromptError> {

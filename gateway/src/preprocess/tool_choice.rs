@@ -1,7 +1,7 @@
-//! Builds the grammar that enforces a forced `tool_choice`.
+//! Builds the grammar that forces a tool call when `tool_choice` is `required` or names a tool.
 //!
-//! Hermes models keep their format; all others are constrained to Llama's untagged JSON. Arguments
-//! always follow the tool's schema, regardless of `strict`.
+//! Models that use the Hermes `<tool_call>` format keep it. All others are constrained to Llama 3's
+//! bare JSON format. Arguments always follow the tool's schema, regardless of `strict`.
 
 use itertools::Itertools;
 use serde_json::Value as Json;

@@ -74,8 +74,8 @@ impl ApiRequest for ChatRequest {
             format,
             starts_in_reasoning: format.starts_in_reasoning(&prompt.suffix),
         });
-        // With a forced tool choice, a model not trained for tool calling would emit calls until
-        // `max_tokens`.
+        // If a tool call is forced on a model not trained for tool calling, allow only one. It
+        // would otherwise keep emitting calls until `max_tokens`.
         tools.parallel &= tools.choice == ToolChoice::Auto || tokenizer.supports_tools();
         let tools_bytes = tools.heap_bytes();
         let parser_config = configure_parsers(format, reasoning, tools, &mut params)?;

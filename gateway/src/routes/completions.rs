@@ -55,8 +55,8 @@ impl ApiRequest for CompletionRequest {
         let mut specs = Vec::with_capacity(prompts.len());
         for prompt in prompts {
             specs.push(build_spec(&params, &card, prompt, PROMPT_FIELD, seed)?);
-            // Each prompt gets a distinct sampling seed. A client-provided seed overrides it for
-            // every prompt.
+            // Choice `i` samples with `seed + i`, so advance by `n` to keep all seeds distinct. If
+            // the client set `seed`, `build_spec` uses that for every prompt instead.
             seed = seed.wrapping_add(params.choices.into());
         }
         Ok(PreprocessedRequest {

@@ -1,7 +1,8 @@
 //! The path shared by the generation endpoints: admit, parse, select a model version, preprocess,
 //! respond.
 //!
-//! Tokenization depends on the model version. The request body is therefore kept until the response
+//! Workers may serve several versions of one model name, for example during a rolling update, and
+//! tokenization depends on the version. The request body is therefore kept until the response
 //! starts, so that a request which one version cannot serve can be preprocessed again for another.
 
 use std::sync::Arc;
@@ -38,6 +39,7 @@ const MAX_VERSIONS_TRIED: usize = 8;
 pub(crate) trait ApiRequest: ParsedRequest + Send + 'static {
     const ROUTE: Route;
 
+    /// Identifies the conversation, so that its later turns prefer the same model version.
     fn conversation_key(&self, tenant: &str) -> ConversationKey;
 
     /// Renders, tokenizes and validates the request for one model version.
@@ -161,8 +163,8 @@ impl<R: ApiRequest> AdmittedRequest<R> {
                 Err(failure) => return json_response::reject(&failure.error, failure.permit),
             }
         }
-        // A retryable error takes precedence, then the error of the version with the longest
-        // context.
+        // No version served the request. Report a retryable error if there is one, otherwise the
+        // error of the version with the longest context.
         let best = failures
             .into_iter()
             .max_by_key(|(error, length)| (error.to_api_error().retry_after.is_some(), *length));

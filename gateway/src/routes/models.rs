@@ -24,7 +24,8 @@ pub(crate) async fn list(State(app): State<Arc<AppState>>, headers: HeaderMap) -
     }
     let mut out = response_buffer();
     out.extend_from_slice(b"{\"object\":\"list\",\"data\":[");
-    // Each model is listed once, with its longest context.
+    // A model may be served in several versions. List it once, with the longest context length
+    // among them.
     let mut models = app.backend.models();
     models.sort_by_key(|served| (served.card.id.clone(), Reverse(served.card.context_length)));
     models.dedup_by(|a, b| a.card.id == b.card.id);

@@ -57,7 +57,7 @@ pub(crate) struct RequestContext {
     pub(crate) response_header: HeaderValue,
     /// The client's W3C `traceparent`, if well formed.
     pub(crate) trace_parent: Option<String>,
-    /// The client's W3C baggage, truncated to the limits.
+    /// The client's W3C `baggage` headers, without malformed or excess entries.
     pub(crate) baggage: Baggage,
 }
 
@@ -140,7 +140,8 @@ impl AppState {
         matched.cloned().ok_or(HttpError::Unauthorized)
     }
 
-    /// Parses the routing headers and applies the tenant's limit on concurrent sequences.
+    /// Parses the routing headers. With several tenants, also adds the cap on this tenant's share
+    /// of concurrent sequences, which the router enforces.
     pub(crate) fn parse_routing_headers(
         &self,
         headers: &HeaderMap,
@@ -158,7 +159,8 @@ impl AppState {
         keys.iter().any(|key| key.caller.tenant != caller.tenant)
     }
 
-    /// Returns the card of a model's routable version with the longest context.
+    /// Returns the metadata of model `name`. If several versions are served, picks the one with the
+    /// longest context.
     pub(crate) fn model_card(&self, name: &str) -> Result<ModelCard, RequestError> {
         let cards = self.backend.models().into_iter().map(|served| served.card);
         cards
@@ -181,8 +183,8 @@ impl AppState {
         }
     }
 
-    /// Bounds a step before generation by the idle timeout and by what is left of the request's
-    /// total timeout.
+    /// Runs `work`, a step before generation such as tokenization, with the stream idle timeout or
+    /// the rest of the request's total timeout, whichever is shorter.
     pub(crate) async fn with_timeout<T>(
         &self,
         arrival: Instant,
@@ -196,7 +198,8 @@ impl AppState {
         result.unwrap_or(Err(RequestError::Generate(GenerateError::Deadline)))
     }
 
-    /// Takes a permit for the caller's tenant and protects the request's connection from eviction.
+    /// Counts the request against its tenant's concurrency and connection quotas, and keeps its
+    /// connection from being closed to make space for new ones.
     pub(crate) fn admit(
         &self,
         permit: &mut AdmissionPermit,
@@ -290,7 +293,7 @@ fn bearer_token(value: &[u8]) -> Option<&[u8]> {
         .then(|| key.trim_ascii())
 }
 
-/// The running time depends only on the lengths.
+/// Compares two keys in a time that depends only on their lengths.
 fn constant_time_eq(key: &[u8], provided: &[u8]) -> bool {
     let diff = key.iter().enumerate().fold(0, |sum, (index, byte)| {
         sum | (byte ^ provided.get(index).copied().unwrap_or(0))

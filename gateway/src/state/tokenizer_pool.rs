@@ -39,7 +39,8 @@ impl TokenizerPool {
         }
     }
 
-    /// Runs a job that processes about `bytes` of data. The gateway's own jobs have no tenant.
+    /// Runs a job that processes about `bytes` of data. `tenant` is `None` for shared work such as
+    /// loading a tokenizer.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         tenant: Option<&Tenant>,

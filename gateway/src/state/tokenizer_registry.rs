@@ -1,4 +1,4 @@
-//! Cache of loaded tokenizers and chat templates, keyed by bundle digest.
+//! Cache of loaded tokenizers and chat templates, keyed by a digest of their contents.
 //!
 //! Concurrent requests share one load, and failures are not cached.
 
@@ -25,7 +25,7 @@ pub(crate) struct TokenizerRegistry {
 }
 
 impl TokenizerRegistry {
-    /// An empty cache that loads models in `pool`.
+    /// Creates an empty cache that loads tokenizers on the threads of `pool`.
     pub(crate) fn new(pool: Arc<TokenizerPool>, limits: TemplateLimits) -> Self {
         Self {
             cells: Mutex::default(),

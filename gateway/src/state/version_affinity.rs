@@ -1,12 +1,12 @@
-//! Keeps a conversation on one model version.
+//! Keeps a conversation on one model version while several are served under the same name.
 //!
-//! A new conversation is assigned by rendezvous hashing of its first turn, so gateways agree
-//! without shared state. Because capacities shift during a rollout, each gateway also remembers the
-//! version of recent conversations.
+//! A new conversation is assigned by rendezvous hashing of its first turn, weighted by each
+//! version's capacity, so gateways agree without shared state. Those weights shift during a
+//! rollout, so each gateway also remembers the version of recent conversations.
 //!
-//! Unrelated requests can have the same first turn, such as a few-shot preamble. Once a prefix has
-//! been continued too often to be one conversation, its requests are hashed by their full content,
-//! so they cannot overload one version.
+//! Unrelated requests can start with the same messages, such as a few-shot preamble, and would all
+//! land on one version. Once too many requests have continued a prefix for it to be a single
+//! conversation, they are hashed by their full content instead.
 
 use std::collections::HashMap;
 use std::hash::{Hash, Hasher};
@@ -18,7 +18,8 @@ use twox_hash::XxHash3_64;
 
 /// Maximum entries in each of the `young` and `old` maps of [`VersionAffinity`].
 const GENERATION_SIZE: usize = 100_000;
-/// Continuations after which a prefix counts as shared by unrelated conversations.
+/// Once this many requests have repeated or extended a message prefix, it is assumed to be shared
+/// by unrelated conversations.
 const MAX_CONTINUATIONS: u32 = 16;
 
 /// Identifies the conversation that a request belongs to, within one tenant and model.
@@ -28,8 +29,8 @@ pub(crate) enum ConversationKey {
     Session(u64),
     /// Hash of a text prompt, or of a chat without an assistant message.
     FirstTurn(u64),
-    /// Hashes of the messages before the first assistant message, before the last one, and of all
-    /// messages.
+    /// A chat with assistant messages. `first` hashes the messages before the first of them,
+    /// `previous` those before the last, and `current` the whole chat.
     FollowUp {
         first: u64,
         previous: u64,
@@ -52,8 +53,8 @@ impl ConversationKey {
         let mut previous = 0;
         for message in messages {
             if message["role"] == "assistant" {
-                // Not hashed: clients rewrite earlier assistant messages, for example to drop
-                // reasoning.
+                // Leave assistant messages out of the hash, because clients rewrite them between
+                // turns, for example to drop reasoning.
                 previous = hasher.finish();
                 first.get_or_insert(previous);
             } else {

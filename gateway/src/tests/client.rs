@@ -101,7 +101,7 @@ impl TestResponse {
     }
 }
 
-/// Calls the router in process.
+/// A gateway whose axum router is called directly, without a socket.
 pub(super) struct TestGateway {
     pub(super) app: Arc<AppState>,
     router: Router,

@@ -72,7 +72,7 @@ async fn serve_data(
     }
 }
 
-/// Always succeeds if authentication is disabled.
+/// Checks that the API key has the `view` scope. Always succeeds if authentication is disabled.
 fn require_view_scope(app: &AppState, headers: &HeaderMap) -> Result<(), RequestError> {
     let caller = app.authenticate(headers)?;
     let allowed = app.config.api_keys.load().is_empty() || caller.scopes.contains(&Scope::View);

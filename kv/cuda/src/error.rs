@@ -19,7 +19,7 @@ pub enum CudaError {
         /// The driver's error message.
         message: String,
     },
-    /// A page is out of bounds. Nothing was copied.
+    /// A page (one contiguous byte range of a copy) is out of bounds. Nothing was copied.
     #[error("page {page} is out of bounds")]
     OutOfBounds {
         /// Index of the page in the span list.

@@ -118,7 +118,8 @@ impl Gpu {
             .operation("binding the GPU to a thread")
     }
 
-    /// Runs a destructor's driver call. A failure is recorded on the context for a later call.
+    /// Runs a driver call from a `Drop` impl, which cannot return an error. A failure is recorded
+    /// on the context, so that a later call reports it.
     pub(crate) fn release(&self, call: impl FnOnce() -> Result<(), DriverError>) {
         if self.bind().is_err() || call().is_err() {
             let error = DriverError(sys::CUresult::CUDA_ERROR_UNKNOWN);

@@ -1,7 +1,7 @@
 //! Maps another process's GPU memory through CUDA IPC.
 //!
-//! The mapping is closed once no handle or kernel uses it. The exporter must keep the memory
-//! allocated for the duration of the transfer lease.
+//! The mapping is closed once no handle or kernel uses it. The exporting process must keep the
+//! memory allocated until the KV transfer ends.
 
 use std::any::Any;
 use std::sync::Arc;

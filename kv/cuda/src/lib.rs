@@ -5,9 +5,9 @@
 //!
 //! Blocks leave a GPU by three paths:
 //!
-//! - **To host memory, disk or another machine:** [`Stream::copy`] gathers scattered pages into a
-//!   [`StagingPool`] with one kernel. The pool is also a [`starling_kv_transport::Region`], so any
-//!   transport can send from it.
+//! - **To host memory, disk or another machine:** [`Stream::copy`] gathers pages (contiguous byte
+//!   ranges) into a [`StagingPool`] with one kernel. The pool is also a
+//!   [`starling_kv_transport::Region`], so any transport can send from it.
 //! - **To another local process:** [`DeviceMemory::export_ipc`] returns a handle that
 //!   [`PeerMemory::open`] maps for device-to-device copies. The importing process gains access to
 //!   the whole allocation.

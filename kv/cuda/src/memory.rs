@@ -1,7 +1,7 @@
 //! Device memory allocations and their CUDA IPC handles.
 //!
-//! Allocations use `cuMemAlloc`, because memory from the driver's pools cannot be shared this way.
-//! They are freed once no handle or kernel uses them.
+//! Allocations use `cuMemAlloc`, because `cuIpcGetMemHandle` cannot export memory from the driver's
+//! memory pools. An allocation is freed once no handle or kernel uses it.
 
 use std::any::Any;
 use std::fmt;
@@ -96,7 +96,7 @@ impl DeviceMemory {
     }
 
     /// Exports a handle that gives a local process read-write access to the whole allocation. Send
-    /// it only over authenticated links.
+    /// it only over authenticated connections.
     pub fn export_ipc(&self) -> Result<IpcHandle, CudaError> {
         self.inner.gpu.bind()?;
         let mut handle = sys::CUipcMemHandle { reserved: [0; 64] };

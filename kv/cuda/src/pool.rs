@@ -10,7 +10,7 @@ use crate::memory::DeviceMemory;
 use crate::spans::Span;
 
 /// Fixed-size blocks in one device allocation. Block `n` starts at `n * block_bytes` and stores its
-/// layers contiguously, so offloading a block copies one page.
+/// layers contiguously, so offloading a block takes a single contiguous copy.
 #[derive(Debug, Clone)]
 pub struct DevicePool {
     memory: DeviceMemory,

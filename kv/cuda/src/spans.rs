@@ -118,8 +118,9 @@ fn check_page_count(spans: &[Span]) -> Result<(), CudaError> {
     }
 }
 
-/// Splits pages across thread blocks so that a few large pages also saturate the GPU. Aims for
-/// `min_grid_size` blocks in total, each copying at least 4 KiB (one iteration).
+/// Returns how many thread blocks share the copy of each page, so that even a few large pages
+/// saturate the GPU. Aims for `min_grid_size` thread blocks in total, each copying at least 4 KiB
+/// (one iteration of the kernel's loop).
 pub(crate) fn slices_per_page(list: &[KernelPage], min_grid_size: u32) -> u32 {
     let largest = list.iter().map(|page| page.bytes).max().unwrap_or(0);
     let max_slices = u32::try_from(largest.div_ceil(4096))

@@ -1,7 +1,8 @@
 //! CUDA stream for scatter-gather page copies and checksums.
 //!
-//! Operations on one stream run in order. The page lists of in-flight operations share
-//! `SCRATCH_BYTES` of pinned memory; an operation that does not fit fails immediately.
+//! Operations on one stream run in order. Each kernel takes a list of pages (contiguous byte
+//! ranges). The lists of in-flight operations share `SCRATCH_BYTES` of pinned memory; an operation
+//! whose list does not fit fails immediately.
 
 use std::fmt;
 use std::future::Future;

@@ -29,8 +29,9 @@ fn extra_keys(stored: &StoredBlocks, index: usize) -> impl Iterator<Item = Optio
         .filter(move |key| key.is_none() || *key != adapter)
 }
 
-/// Returns the explicit salt, or else the first block's only extra key. If that key is really an
-/// image digest, the resulting hash harmlessly matches no prompt.
+/// Returns the event's cache salt: the `salt` field, or else the first block's extra key if it has
+/// exactly one, which is where vLLM puts the salt. Mistaking an image digest for a salt is
+/// harmless: the resulting block hashes match no prompt.
 pub(super) fn cache_salt(stored: &StoredBlocks) -> Option<&str> {
     let mut first_block_keys = extra_keys(stored, 0);
     stored.salt.as_deref().or_else(|| {

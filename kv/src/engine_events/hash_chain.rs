@@ -1,4 +1,6 @@
-//! Incrementally rehashes engine tokens into router blocks and batches them into store events.
+//! Computes the router's block hashes from the tokens in an engine's KV events and batches them
+//! into store events. A *router block* has the router's block size, which may differ from the
+//! engine's.
 
 use starling_ids::{BlockHash, TokenId};
 

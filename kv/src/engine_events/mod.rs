@@ -1,9 +1,10 @@
 //! Translates the KV events of a remote engine (vLLM, SGLang) to Starling's block hashes.
 //!
-//! Engines identify blocks by their own hashes. A store event also carries the parent and tokens,
-//! from which [`EventTranslator`] recomputes the hash that the router derives from a prompt. One
-//! engine block may span several router blocks, or the reverse, in which case the router block is
-//! cached only while all its parts are. [`EventSequencer`] orders the incoming messages.
+//! An *engine block* has the engine's own block size and hash; a *router block* has those that
+//! Starling's router uses for prompts. [`EventTranslator`] computes the router hashes from the
+//! parent and tokens in each store event. If the block sizes differ, a block of one kind spans
+//! several of the other, and a router block counts as cached only while all its engine blocks are.
+//! [`EventSequencer`] orders the incoming messages.
 //!
 //! Blocks with unknown hash inputs (multimodal data, an unnamed LoRA adapter) are skipped along
 //! with their descendants, so a published hash never aliases other content. At most `max_blocks`
@@ -75,7 +76,8 @@ struct EngineBlock {
     partial_hashes: Vec<BlockHash>,
     /// Copies per tier. An engine may store the same block more than once.
     ref_counts: [u32; NUM_TIERS],
-    /// Per tier, whether this block holds a reference on its `completed_hashes`.
+    /// Per tier, whether this block is included in the `router_blocks` reference counts of its
+    /// `completed_hashes`.
     published: [bool; NUM_TIERS],
 }
 
@@ -90,8 +92,8 @@ pub struct EventTranslator {
     /// The tracked KV cache group, set by the first eligible event.
     group: Option<u32>,
     engine_blocks: HashMap<EngineHash, EngineBlock>,
-    /// Per-tier reference counts of published router blocks. Larger engine blocks with a common
-    /// prefix share router blocks.
+    /// Per-tier reference counts of the router blocks reported as stored. If engine blocks are
+    /// larger than router blocks, two that start with the same tokens share a router block.
     router_blocks: HashMap<BlockHash, [u32; NUM_TIERS], BuildFoldHasher>,
     skipped: SkipCounts,
 }
@@ -112,8 +114,9 @@ impl EventTranslator {
         }
     }
 
-    /// Interprets cache salts as encoded seeds. Blocks whose salt does not resolve are skipped, so
-    /// other tenants' prompts cannot match them.
+    /// Uses `resolve_salt` to decode each event's `cache_salt` into the seed of its block hashes.
+    /// Blocks whose salt cannot be decoded are skipped, so other tenants' prompts cannot match
+    /// them.
     #[must_use]
     pub fn with_salt_resolver(mut self, resolve_salt: fn(&str) -> Option<HashSeed>) -> Self {
         self.salt_resolver = Some(resolve_salt);
@@ -217,7 +220,8 @@ impl EventTranslator {
         Ok(())
     }
 
-    /// Returns whether events of this KV cache group apply. The first full-attention group wins.
+    /// Returns whether to translate events of this KV cache group. Only the first full-attention
+    /// group seen is tracked.
     fn tracks_group(&mut self, group: Option<u32>, kind: Option<&str>) -> bool {
         if kind.is_some_and(|kind| !FULL_ATTENTION_KINDS.contains(&kind)) {
             return false;
@@ -299,7 +303,8 @@ impl EventTranslator {
         }
     }
 
-    /// Appends to `chain` the router blocks that this engine block newly completes on the tier.
+    /// Adds the router blocks that become fully cached with engine block `hash` to `chain`, the
+    /// store event being built.
     fn publish(
         &mut self,
         hash: &EngineHash,
@@ -331,7 +336,8 @@ impl EventTranslator {
         }
     }
 
-    /// Returns whether every part of the router block ending in `hash` is on `tier`.
+    /// Returns whether `tier` holds all engine blocks of the router block that ends in engine block
+    /// `hash`.
     fn is_complete(&self, hash: &EngineHash, tier: Tier, engine_block_size: usize) -> bool {
         let mut next = Some(*hash);
         for _ in 0..(self.block_size / engine_block_size).max(1) {

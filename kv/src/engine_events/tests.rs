@@ -224,7 +224,8 @@ fn router_block_requires_all_single_token_pages() {
         apply(&mut translator, store(&[6, 7, 8], Some(5), &[15, 16, 17])),
         [second]
     );
-    // Removing one page removes the block. Removing the rest emits nothing.
+    // Removing one single-token engine block removes the 4-token router block that contains it.
+    // Removing the others then emits nothing.
     let removed = KvEvent::Removed {
         blocks: vec![router_hashes[1]],
     };
@@ -258,7 +259,9 @@ fn duplicate_engine_blocks_are_reference_counted() {
     );
 }
 
-/// On CPU, vLLM uses 32-token blocks, and many chat prompts share their first 16 tokens.
+/// Engine blocks that differ only in their second half share the router block for their first half.
+/// This is common with vLLM on CPU: its blocks have 32 tokens, and many chat prompts share the
+/// first 16.
 #[test]
 fn shared_prefix_of_larger_engine_blocks_is_reference_counted() {
     let mut translator = EventTranslator::new(SEED, 2, 100);
@@ -340,7 +343,8 @@ fn media_map_to_tiers_and_unknown_media_are_skipped() {
         ),
         [removed]
     );
-    // The device chain can be extended even though its root is only on the host.
+    // A block can be stored on the device even though its sequence's first block is now only on the
+    // host.
     let more = serde_json::json!(["BlockStored", [3], 2, [14, 15], 2, null, "GPU"]);
     assert_eq!(apply(&mut translator, more).len(), 1);
     let cleared = apply(&mut translator, serde_json::json!(["AllBlocksCleared"]));

@@ -168,7 +168,8 @@ impl SetDigest {
     }
 }
 
-/// One [`SetDigest`] per hash bucket, so a resync can be limited to the buckets that differ.
+/// One [`SetDigest`] per range of block hashes (bucket), so that two copies of a set can be
+/// reconciled by resending only the buckets that differ.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BucketDigests(Box<[SetDigest; Self::BUCKETS]>);
 

@@ -1,8 +1,10 @@
-//! Block storage of a prefix index shard: one page slot per block, plus a hash table that locates
-//! the first block of each contiguous run.
+//! Block storage of a prefix index shard. Each block hash occupies one slot of a 64-slot page, and
+//! new blocks are appended to the *open* page.
 //!
-//! A block is *linked* if its slot directly follows its parent's; otherwise it is a *head*. A
-//! lookup moves either to the adjacent slot or to a head, so only heads need a table entry here.
+//! A block is *linked* if its slot directly follows its parent's in the same page; otherwise it is
+//! a *head*. A head and the linked blocks after it form a *run*. A lookup walks a prompt's block
+//! hashes (its *chain*) by moving either to the adjacent slot or to a head, so only heads need a
+//! hash table entry here.
 
 use starling_ids::BlockHash;
 
@@ -33,7 +35,7 @@ pub(super) fn fingerprint_batch(
 /// Prefetch distance in pages. Loading a page takes about five times as long as scanning it.
 const PREFETCH_PAGES: usize = 6;
 
-/// Chain positions up to which a lookup has issued prefetches.
+/// Indices into the chain up to which a lookup has prefetched `heads` buckets and pages.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct PrefetchCursor {
     buckets: usize,
@@ -70,7 +72,8 @@ impl BlockStore {
     }
 
     /// Prefetches upcoming pages, assuming that `chain[from..]` fills whole pages. The first block
-    /// of a page is always a head, so the pages are found without pointer chasing.
+    /// of a page is always a head, so every 64th hash locates a page through `heads`, without
+    /// waiting for the previous page to load.
     #[inline]
     pub(super) fn prefetch_pages(
         &self,
@@ -100,9 +103,11 @@ impl BlockStore {
         }
     }
 
-    /// Appends blocks after `parent` until the open page is full or a block may be an existing
-    /// head. Returns the number appended. `parent` is new, so its descendants can only exist as
-    /// heads.
+    /// Appends blocks after `parent` until the open page is full or a block may already be stored.
+    /// Returns the number appended.
+    ///
+    /// `parent` was just added, so nothing is linked to it. If its child is already stored, that
+    /// child is a head, and checking `heads` is enough.
     #[inline]
     pub(super) fn append_run(
         &mut self,
@@ -124,7 +129,7 @@ impl BlockStore {
         len
     }
 
-    /// Looks up a live block in a lane's table.
+    /// Looks up a live block in `table`, which indexes all blocks of one worker rank.
     #[inline]
     pub(super) fn find_in_table(
         &self,
@@ -138,7 +143,8 @@ impl BlockStore {
         })
     }
 
-    /// Finds a live block next to `parent` or among the heads. An adjacent head becomes linked.
+    /// Finds a live block in the slot after `parent` or among the heads. A head that turns out to
+    /// directly follow `parent` is converted to a linked block.
     #[inline]
     pub(super) fn find_child(
         &mut self,
@@ -199,7 +205,8 @@ impl BlockStore {
         slot
     }
 
-    /// Frees the unowned slots in the mask `slots`. Their linked successors become heads.
+    /// Frees the slots in the mask `slots`, whose blocks no worker caches anymore. A block linked
+    /// to a freed one becomes a head.
     pub(super) fn free_slots(&mut self, page_id: u32, slots: u64) {
         if slots == 0 {
             return;

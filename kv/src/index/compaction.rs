@@ -1,5 +1,8 @@
-//! Incremental shard maintenance: sweeping retired lanes (clearing the owner bits of removed worker
-//! ranks), compacting pages and evicting blocks.
+//! Incremental maintenance of a prefix index shard: sweeping, page compaction and eviction.
+//!
+//! A shard stores block hashes in 64-slot pages, each hash with a bitmask of the worker ranks that
+//! cache (*own*) it. A rank's bit is its *lane*. Removing a rank only marks the lane as *retired*;
+//! a *sweep* then clears that bit from every page so that the lane can be reused.
 //!
 //! The work per call is proportional to the write that triggered it. Compaction keeps overall page
 //! occupancy at 60% or more, with four pages of slack.
@@ -49,7 +52,7 @@ impl Shard {
         }
     }
 
-    /// Returns whether slot occupancy is under 60%, with four pages of slack.
+    /// Returns whether under 60% of the slots are in use, not counting four pages' worth of slots.
     fn is_sparse(&self) -> bool {
         let slots = self.blocks.pages.count().saturating_sub(4) * PAGE_SLOTS;
         self.blocks.pages.blocks * 10 < slots * 6
@@ -77,7 +80,8 @@ impl Shard {
         }
     }
 
-    /// Moves a page's owned blocks to the open page and frees the page.
+    /// Moves the blocks that some rank still caches to the page currently being filled, then frees
+    /// page `page_id`.
     fn evacuate_page(&mut self, page_id: u32) {
         let retired_lanes = self.retired_lanes();
         let live_lanes = self.live_lanes();
@@ -166,7 +170,8 @@ impl Shard {
     }
 
     /// Evicts about `max_entries` entries of `lane` by CLOCK (second chance): oldest page first,
-    /// deepest block first within a page. Returns the number evicted.
+    /// and last slot first within a page, so children go before their parents. Returns the number
+    /// evicted.
     pub(super) fn evict(&mut self, lane: usize, max_entries: usize) -> usize {
         if self.eviction_queue.len() > 2 * self.blocks.pages.count()
             || self.eviction_queue.is_empty()

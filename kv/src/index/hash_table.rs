@@ -1,12 +1,14 @@
-//! Extendible hash table from block hash to page slot, with cache-line buckets.
+//! Extendible hash table from block hash to *slot*, the block's position in the prefix index's
+//! storage.
 //!
-//! A directory indexed by the fingerprint's top bits points to segments of 32 buckets, so a resize
-//! touches at most two segments (a merge also scans the directory). A bucket has ten entries, each
-//! with an 8-bit tag, an 8-bit fingerprint prefix and a slot. The caller verifies the full hash at
-//! that slot.
+//! Keys are reduced to 64-bit fingerprints. An array indexed by their top bits (the directory)
+//! points to segments of 32 buckets, so a resize touches at most two segments (a merge also scans
+//! the directory). A bucket is one cache line with ten entries (*ways*), each with an 8-bit tag, an
+//! 8-bit fingerprint prefix and a slot. The caller verifies the full hash stored at that slot.
 //!
-//! Collisions use linear probing with per-bucket overflow counts, so there are no tombstones and a
-//! miss usually reads one cache line. With multiple segments, an entry takes 10 to 23 bytes.
+//! An entry whose *home* bucket is full is *displaced* to a later one by linear probing. Each
+//! bucket counts the entries that probed past it, so there are no tombstones and a miss usually
+//! reads one cache line. With multiple segments, an entry takes 10 to 23 bytes.
 
 use starling_ids::BlockHash;
 
@@ -22,7 +24,8 @@ const MIN_BUCKETS: usize = 8;
 const SPLIT_LOAD: usize = 6;
 /// Maximum average entries per bucket after a merge.
 const MERGE_LOAD: usize = 4;
-/// A segment with fewer entries tries to merge with its buddy.
+/// A segment with fewer entries than this tries to merge with its buddy, the other half of the
+/// split that created it.
 const SPARSE_SEGMENT_LEN: usize = MERGE_LOAD / 2 * SEGMENT_BUCKETS;
 /// Maximum segment depth. Entries that would need a deeper split go to the overflow list `stash`.
 const MAX_DEPTH: u32 = 22;
@@ -85,8 +88,8 @@ impl Bucket {
         (0..WAYS).filter(move |way| bytes[*way] != 0)
     }
 
-    /// Reconstructs an entry's partial fingerprint given this bucket's `index`. Returns `None` for
-    /// a displaced entry.
+    /// Reconstructs the prefix, tag and bucket bits of an entry's fingerprint, given this bucket's
+    /// `index`. Returns `None` for a displaced entry, whose home bucket is unknown.
     fn fingerprint(&self, way: usize, index: usize) -> Option<Fingerprint> {
         let tag = u64::from(self.bytes[way]);
         let prefix = u64::from(self.bytes[PREFIX_OFFSET + way]);
@@ -495,12 +498,14 @@ impl SlotTable {
         self.stash.iter().position(|entry| *entry == wanted)
     }
 
-    /// Splits a full segment, or doubles an undersized one. Returns `false` if the segment is
-    /// already improbably deep for the table's size.
+    /// Splits a full segment, or doubles it if it has fewer than `SEGMENT_BUCKETS` buckets. Returns
+    /// `false` if the segment has split far more often than the table's size explains, which
+    /// indicates colliding hashes.
     #[cold]
     fn grow(&mut self, segment: usize, fingerprint: Fingerprint, hashes: &impl HashSource) -> bool {
         if self.mask + 1 < SEGMENT_BUCKETS {
-            // The bucket index gains a bit, which requires full fingerprints.
+            // Doubling adds a bit to the bucket index. Entries do not store that bit, so recompute
+            // their fingerprints from the full hashes.
             let entries = self.drain_segment(segment, false, hashes);
             self.mask = 2 * self.mask + 1;
             self.segments[segment] = Segment::new(self.mask + 1, 0);

@@ -1,8 +1,9 @@
 //! Prefix lookup within a shard: walks a prompt's block hashes while narrowing a bitmask of the
 //! lanes (worker ranks) that still match.
 //!
-//! The cost depends on the number of contiguous runs and 16-block segments in the chain, not on the
-//! number of workers.
+//! The hashes (the *chain*) are matched one *run* at a time: consecutive blocks that are stored
+//! next to each other in a 64-slot page. Within a run, 16 blocks are skipped at once if every
+//! remaining lane caches them all. The cost of the walk does not depend on the number of workers.
 
 use starling_ids::BlockHash;
 
@@ -133,8 +134,8 @@ impl Shard {
     }
 }
 
-/// Returns the lanes that own all `offsets`. Reports the others to `end_match` with their match
-/// length.
+/// Returns the lanes of `matching` that cache every block in `offsets` on the device. Passes the
+/// other lanes to `end_match`, with the number of these blocks they matched.
 fn match_run(
     page: &Page,
     offsets: std::ops::Range<usize>,

@@ -1,17 +1,19 @@
 //! Prefix index for KV-aware routing: how many leading blocks of a prompt each worker caches, and
 //! on which tier.
 //!
-//! Block hashes are chained, so walking a request's hashes yields exact match depths. Events from
-//! stale incarnations are rejected. Store events are trusted to be valid chains; an invalid one can
-//! corrupt the depths of the blocks it lists.
+//! Each block hash covers its parent's, so walking a prompt's hashes in order (its *chain*) yields
+//! the exact number of matching blocks (the *depth*). Events from an earlier *incarnation* of a
+//! worker, that is, from before it restarted, are rejected. Store events are trusted to list each
+//! block after its real parent; otherwise the depths of those blocks can be wrong.
 //!
-//! Each worker rank occupies a *lane*: one bit in the 64-bit owner masks of a shard. Shards are
-//! independent and have one writer at a time, which yields to waiting readers within about 2 µs.
-//! Lookups run on the calling thread and visit every shard.
+//! A shard records which ranks cache each block in a 64-bit *owner mask*. The bit assigned to a
+//! worker's data-parallel rank is its *lane*, and is *retired* when the rank stops using it. Shards
+//! are independent and have one writer at a time, which yields to waiting readers within about 2
+//! µs. Lookups run on the calling thread and visit every shard.
 //!
 //! The index holds at most 61,440 ranks and `max_entries` *entries*, one per rank, tier and block.
-//! Over that limit, the largest rank loses its oldest blocks that were not recently matched. An
-//! entry takes 36 to 65 bytes, or 10 to 23 if the block is shared within the shard.
+//! Over that limit, the rank with the most entries loses its oldest blocks that were not recently
+//! matched. An entry takes 36 to 65 bytes, or 10 to 23 if another rank in the shard has the block.
 
 mod blocks;
 mod compaction;
@@ -128,7 +130,8 @@ pub struct PrefixIndex {
     num_entries: AtomicUsize,
 }
 
-/// The blocks of one digest bucket, as reported by a worker.
+/// A worker's report of the blocks it caches in one bucket, a range of block hashes with its own
+/// digest.
 #[derive(Debug, Clone, Copy)]
 pub struct BucketContents<'a> {
     /// Bucket index, less than [`BucketDigests::BUCKETS`].
@@ -320,8 +323,8 @@ impl PrefixIndex {
 
     /// Returns the number of (rank, tier, block) entries.
     pub fn num_entries(&self) -> usize {
-        // A store is counted on completion, so a concurrent removal can briefly underflow the
-        // counter.
+        // A store adds to the counter only after writing all its blocks. A concurrent removal of
+        // those blocks can subtract first and briefly wrap the counter below zero.
         (self.num_entries.load(Ordering::Relaxed) as isize).max(0) as usize
     }
 
@@ -407,7 +410,8 @@ impl PrefixIndex {
         Ok(stats)
     }
 
-    /// Replaces one bucket of `cache` after a digest mismatch.
+    /// Replaces the blocks in one hash bucket of `cache`, for use when the bucket's digest differs
+    /// from the worker's.
     pub fn repair(
         &self,
         id: &WorkerId,
@@ -520,7 +524,7 @@ impl PrefixIndex {
                 new
             }
             None => {
-                // At worst this reuses the lane just retired.
+                // If no other lane is free, `open_lane` reuses the one retired above.
                 let (lane, generation) = shard.open_lane(true).ok_or(IndexError::TooManyWorkers)?;
                 CacheOwner::new(shard_index, lane, generation)
             }
@@ -530,7 +534,8 @@ impl PrefixIndex {
         Ok(removed)
     }
 
-    /// Removes `stale`, then stores `inventory`, batching consecutive parent-child runs.
+    /// Removes `stale`, then stores `inventory`. Consecutive pairs that form a chain are stored
+    /// together.
     fn replace(
         &self,
         owner: CacheOwner,
@@ -705,7 +710,8 @@ impl PrefixIndex {
         result.unwrap_or(());
     }
 
-    /// Evicts from the largest rank down to slightly under the limit, which amortizes the cost.
+    /// If the index is over `max_entries`, evicts from the rank with the most entries. Evicts about
+    /// 0.1% extra so that the next stores need not evict again. Returns the number evicted.
     fn enforce_limit(&self) -> usize {
         let limit = self.limits.max_entries;
         if self.num_entries() <= limit {
@@ -737,8 +743,8 @@ fn unknown_worker(id: &WorkerId) -> IndexError {
     IndexError::UnknownWorker(id.clone())
 }
 
-/// Prefetches the start of `chain` in each shard to overlap cache misses. Skips write-locked
-/// shards.
+/// Prefetches the start of `chain` in each shard, so that the CPU cache misses of different shards
+/// overlap. Skips write-locked shards.
 fn prefetch_shards(locks: &[OnceLock<Box<SpinRwLock<Shard>>>], chain: &[BlockHash]) {
     let Some(first) = chain.first().filter(|_| locks.len() > 1) else {
         return;

@@ -17,11 +17,12 @@ pub struct CacheId {
     pub tier: Tier,
 }
 
-/// Generational handle to one rank of a worker incarnation.
+/// Handle to one data-parallel rank of a worker in the index. It becomes stale when the worker
+/// restarts or is removed, or when the rank moves to another lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CacheOwner {
-    /// Global lane number, `shard * LANES + lane`. A lane is the rank's bit in its shard's owner
-    /// masks.
+    /// Global lane number, `shard * LANES + lane`. A lane is the rank's bit in the masks with which
+    /// an index shard records who caches each block.
     pub(super) lane: u32,
     /// Distinguishes successive owners of the lane.
     pub(super) generation: u32,
@@ -60,7 +61,7 @@ pub struct Overlap {
 pub struct PrefixMatch {
     /// The worker that caches the prefix.
     pub worker: WorkerId,
-    /// The worker's incarnation.
+    /// The worker's incarnation, which changes on restart.
     pub incarnation: Incarnation,
     /// Data-parallel rank.
     pub rank: u16,

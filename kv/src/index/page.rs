@@ -1,7 +1,11 @@
-//! Pages of 64 block slots, each with a hash, per-tier owner masks and a parent link.
+//! Storage of a prefix index shard: pages of 64 slots, each holding one block hash.
 //!
-//! Slots are allocated in arrival order, so chains are mostly contiguous. A page is freed with its
-//! last block. A full page takes 26 bytes per block, plus 16 if any block is offloaded.
+//! Per tier, a slot has an *owner mask* of the worker ranks that cache its block. A rank's bit in
+//! these masks is its *lane*. A slot is *linked* if the previous slot holds the block's parent.
+//!
+//! New blocks are appended to the *open* page, so a prompt's blocks (its *chain*) are mostly
+//! contiguous. A page is freed with its last block. A full page takes 26 bytes per block, plus 16
+//! if any block is offloaded.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -17,7 +21,8 @@ pub(super) const SEGMENT_SLOTS: usize = 16;
 const MAX_SPARE_PAGES: usize = 64;
 /// Pages preallocated at a time (25 KiB).
 const ALLOC_BATCH_PAGES: usize = 16;
-/// Heap growth requested before each batch, for pages and hash table segments.
+/// Size of a throwaway allocation that grows the heap before each batch of pages is allocated. Also
+/// leaves space for hash table growth.
 const HEAP_RESERVE_BYTES: usize = 64 << 10;
 /// Sentinel for a missing page or slot.
 pub(super) const INVALID_ID: u32 = u32::MAX;
@@ -44,19 +49,20 @@ pub(super) struct OffloadOwners {
 /// A page of block slots. Sets of slots and sets of lanes (worker ranks) are both `u64` bitmasks.
 #[derive(Debug)]
 pub(super) struct Page {
-    /// A freed slot keeps its last hash.
+    /// Block hash of each slot. A freed slot keeps its last hash.
     pub(super) hashes: [BlockHash; PAGE_SLOTS],
     /// Per slot, the lanes that cache the block on the device.
     pub(super) device: [u64; PAGE_SLOTS],
-    /// Per segment, a subset of the lanes that cache all 16 blocks on the device.
+    /// Per 16-slot segment, lanes known to cache all 16 blocks on the device, which lets lookups
+    /// skip the segment. May omit lanes that qualify.
     pub(super) common_owners: [u64; PAGE_SLOTS / SEGMENT_SLOTS],
-    /// Slots whose block is the child of the previous slot's.
+    /// Bit `i` is set if slot `i - 1` holds the parent of the block in slot `i`.
     pub(super) links: u64,
     /// Slots in use.
     pub(super) live: u64,
     /// CLOCK reference bits, set by lookups.
     pub(super) referenced: AtomicU64,
-    /// Number of slots allocated so far, in order.
+    /// Slots `0..allocated` have been assigned a block, though some may have been freed since.
     pub(super) allocated: u32,
     /// The page opened after this one. May be stale.
     pub(super) next: u32,
@@ -133,9 +139,11 @@ impl Page {
         self.hashes[offset] == hash && self.live >> offset & 1 == 1
     }
 
-    /// Returns how many slots from `offset` match a prefix of `chain`. The first must match.
+    /// Returns how many slots from `offset` match a prefix of `chain`. Slot `offset` must hold
+    /// `chain[0]`.
     ///
-    /// Hashes are chained, so within a linked run one match implies that all earlier slots match.
+    /// A block's hash covers its ancestors, so among consecutive linked slots, one match implies
+    /// that all earlier slots match.
     pub(super) fn match_len(&self, offset: usize, chain: &[BlockHash]) -> usize {
         let linked = if offset + 1 < PAGE_SLOTS {
             (!(self.links >> (offset + 1))).trailing_zeros() as usize
@@ -234,8 +242,8 @@ impl Page {
         removed
     }
 
-    /// Returns how many live slots match `hashes`, going backward from `offset`. The first must
-    /// match.
+    /// Returns how many live slots match `hashes`, going backward from `offset`. Slot `offset` must
+    /// hold `hashes[0]`.
     #[inline]
     pub(super) fn match_len_backward(&self, offset: usize, hashes: &[BlockHash]) -> usize {
         let matching = self.hashes[..=offset]
@@ -360,7 +368,8 @@ pub(super) struct PageArena {
     /// Live slot count per page.
     live: Vec<u8>,
     free: Vec<u32>,
-    /// Preallocated and recycled pages. An allocation takes as long as a whole critical section.
+    /// Preallocated and recycled pages. Allocating a page under the shard lock would roughly double
+    /// the lock hold time.
     spare: PageBatch,
     /// The page that new blocks go to.
     pub(super) open_page_id: u32,
@@ -401,7 +410,7 @@ impl PageArena {
         self.get(page).hashes[offset]
     }
 
-    /// Appends an unowned, unlinked block.
+    /// Appends a block with empty owner masks and no parent link.
     pub(super) fn append(&mut self, hash: BlockHash) -> SlotId {
         if self.open_page_id == INVALID_ID
             || self.get(self.open_page_id).allocated as usize == PAGE_SLOTS
@@ -421,7 +430,8 @@ impl PageArena {
         join_slot(open, offset)
     }
 
-    /// Appends linked blocks at `offset`, the end of the open page. They must fit.
+    /// Appends blocks, each the child of the one before it, at `offset`, the first unallocated slot
+    /// of the open page. They must fit in the page.
     #[inline]
     pub(super) fn append_run(&mut self, offset: usize, hashes: &[BlockHash]) {
         let open = self.open_page_id;

@@ -1,4 +1,9 @@
-//! One shard of the prefix index: up to 64 lanes, one per worker rank, and their blocks.
+//! One shard of the prefix index: the cached blocks of up to 64 worker ranks.
+//!
+//! Each block hash occupies a slot in a 64-slot page, with a per-tier *owner mask* of the ranks
+//! that cache it. A rank's bit in these masks is its *lane*, and each set bit is an *entry*. A lane
+//! that is no longer used is *retired*, and can be reused once a *sweep* has cleared its bit from
+//! all pages.
 //!
 //! Writes keep each lane's counts and digests consistent with the pages. Their cost, including
 //! maintenance, is linear in the number of blocks.
@@ -41,7 +46,8 @@ impl Lane {
 pub(super) struct Shard {
     pub(super) blocks: BlockStore,
     pub(super) lanes: Vec<Lane>,
-    /// Generation of each lane, stored contiguously because a lookup reads many.
+    /// Per-lane counter, incremented on retirement to invalidate old handles. Kept outside `Lane`
+    /// because a lookup reads many of them.
     pub(super) generations: Vec<u32>,
     /// Lanes visible to lookups.
     pub(super) active: u64,
@@ -266,15 +272,16 @@ impl Shard {
         fingerprint: Fingerprint,
     ) -> Option<SlotId> {
         let existing = self.blocks.find_child(parent_slot, hash, fingerprint);
-        // A linked block is adjacent to its parent, so search the lanes only if the parent is
-        // unknown.
+        // `find_child` checks the slot after the parent and the table of blocks stored apart from
+        // their parents. It can miss a stored block only if the parent's slot is unknown.
         if existing.is_some() || parent_slot.is_some() {
             return existing;
         }
         self.find_linked(hash, fingerprint)
     }
 
-    /// Finds a non-head block by searching the tables of all lanes, including retired ones.
+    /// Finds a block stored directly after its parent. The shard-wide table omits such blocks, so
+    /// this searches the tables of all lanes, including retired ones.
     #[cold]
     fn find_linked(&self, hash: BlockHash, fingerprint: Fingerprint) -> Option<SlotId> {
         set_bits(self.live_lanes() | self.retired_lanes())
@@ -361,8 +368,9 @@ impl Shard {
         Ok(progress)
     }
 
-    /// `pending_free` collects one page's unowned slots, which are freed together when the page
-    /// changes.
+    /// Removes `hashes` from the lane and returns the number of entries removed. `pending_free` is
+    /// a page ID and a mask of its slots left without an owner, which are freed together when
+    /// removal moves on to another page.
     fn remove_batch(
         &mut self,
         target: LaneTarget,
@@ -392,7 +400,8 @@ impl Shard {
             if last.is_none_or(|last| split_slot(last).0 != page_id) {
                 let page = blocks.pages.get(page_id);
                 page.prefetch_for_removal();
-                // Chains are evicted tail first, so the previous page is usually next.
+                // Workers evict a sequence from its last block backward, so the previous page is
+                // usually needed next.
                 blocks.pages.get(page.prev).prefetch_for_removal();
                 blocks.free_slots(pending_free.0, pending_free.1);
                 *pending_free = (page_id, 0);
@@ -439,7 +448,8 @@ impl Shard {
     }
 }
 
-/// Looks for `hash` on either side of `last`. Removals come in runs, usually tail first.
+/// Looks for `hash` in the slots next to `last`, the slot of the previous removal. Workers tend to
+/// evict consecutive blocks, usually in reverse order.
 #[inline]
 fn find_adjacent(blocks: &BlockStore, last: SlotId, hash: BlockHash) -> Option<SlotId> {
     let (page_id, offset) = split_slot(last);

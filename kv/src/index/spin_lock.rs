@@ -1,6 +1,7 @@
 //! A spin-then-park reader-writer lock for microsecond critical sections.
 //!
-//! Writers poll for waiting readers and yield to them between batches.
+//! The lock counts waiting readers, so that a long write can check for them and release the lock
+//! between batches.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, TryLockError};
@@ -8,8 +9,9 @@ use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, TryLockE
 /// Spins before a reader parks. About 30 µs: several critical sections, but less than the cost of
 /// parking and waking.
 const MAX_READ_SPINS: usize = 2_000;
-/// Spins before a writer parks, enough to outlast the longest lookup. A parked writer blocks all
-/// readers until it wakes, and a reader pays for the wake-up call.
+/// Spins before a writer parks, enough to outlast the longest read. Parking is costly: new readers
+/// are blocked until the writer has woken up, and the last reader must make the system call that
+/// wakes it.
 const MAX_WRITE_SPINS: usize = 2_000;
 /// Spins for which a writer yields: enough for spinning readers to acquire the lock, but not for
 /// parked ones.

@@ -100,7 +100,8 @@ fn lost_clear_event_causes_digest_mismatch() {
         3
     );
     assert_eq!(index.depth(&worker(0), &blocks), 0);
-    // Worker 1's clear event was lost, so the index disagrees with its empty heartbeat digest.
+    // Worker 1 also cleared its cache, but the event was lost. Its heartbeat would report the
+    // digest of an empty set, which differs from the index's.
     assert_ne!(index.digest(&worker(1)), SetDigest::default());
     index
         .reset(&worker(1), INCARNATION, &[])
@@ -140,7 +141,8 @@ fn gap_triggers_one_resync_and_preserves_sequence_numbers() {
         apply(&index, &output.events);
     }
     assert_eq!((resyncs, cursor.next_seq(), cursor.has_gap()), (1, 4, true));
-    // The inventory covers events before 8. Later events are still buffered.
+    // The worker's inventory (cache snapshot) reflects events 0 to 7. The cursor still buffers
+    // events 8 and 9.
     let snapshot = index_with_workers(1);
     apply(&snapshot, &events[..8]);
     let inventory: Vec<_> = snapshot
@@ -456,7 +458,8 @@ proptest! {
                 _ => order.swap(position, 0),
             }
         }
-        // Always deliver the last event. In production, the heartbeat reveals its loss.
+        // Always deliver the last event: the cursor detects a loss only from a later event. In
+        // production, the worker's heartbeat covers this case.
         order.push(events.len() - 1);
         let reference = index_with_workers(1);
         apply(&reference, &events);
@@ -585,7 +588,8 @@ fn repair_resyncs_only_mismatched_buckets() {
     index.check_invariants();
 }
 
-/// Uses enough workers and blocks to trigger sweeps and compaction.
+/// Uses enough workers and blocks to trigger compaction and the cleanup of removed workers'
+/// entries.
 #[test]
 fn churn_preserves_matches_and_reclaims_memory() {
     let index = PrefixIndex::new(IndexLimits {
@@ -684,7 +688,8 @@ fn churn_preserves_matches_and_reclaims_memory() {
     );
 }
 
-/// Every event leaves a depth that is a multiple of 4, so any other depth is a torn read.
+/// After every event, a worker caches a multiple of 4 blocks of each prompt, so any other match
+/// length means a reader saw a half-applied event.
 #[test]
 fn concurrent_readers_see_consistent_depths() {
     use std::sync::atomic::{AtomicBool, Ordering};
@@ -697,7 +702,7 @@ fn concurrent_readers_see_consistent_depths() {
             .add_worker(worker(w), INCARNATION)
             .expect("add worker")
     });
-    // Each chain fits in one write batch, so events apply atomically.
+    // The index writes 16 blocks without releasing its lock, so these events apply atomically.
     let chains: Vec<Vec<BlockHash>> = (0..40).map(|id| chain(id, 16)).collect();
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {

@@ -1,4 +1,7 @@
-//! Two-way mapping between worker ranks and lanes, their bit positions in the index's owner masks.
+//! Two-way mapping between workers' data-parallel ranks and their lanes in the prefix index.
+//!
+//! Each index shard records which ranks cache a block in a bitmask; a rank's bit is its *lane*. A
+//! `CacheOwner` is a handle to a lane.
 
 use std::collections::HashMap;
 
@@ -33,9 +36,9 @@ impl WorkerEntry {
 #[derive(Debug, Default)]
 pub(super) struct WorkerRegistry {
     by_id: HashMap<WorkerId, WorkerEntry>,
-    /// Indexed by global lane number.
+    /// The rank in each lane, indexed by `shard * LANES + lane`.
     identities: Vec<Option<RankIdentity>>,
-    /// Indexed by shard.
+    /// Number of assigned lanes in each shard.
     pub(super) lanes_in_use: Vec<usize>,
 }
 
@@ -57,7 +60,8 @@ impl WorkerRegistry {
         self.by_id.get(id)?.owner(rank)
     }
 
-    /// Validates the incarnation and returns the rank's lane, if any.
+    /// Returns the rank's lane, if any. Fails unless `received` is the worker's registered
+    /// incarnation, which changes on restart.
     pub(super) fn find(
         &self,
         id: &WorkerId,
@@ -128,7 +132,8 @@ impl WorkerRegistry {
         Some(lanes)
     }
 
-    /// Returns `None` if the handle is stale.
+    /// Returns the rank that `owner` refers to, or `None` if its lane has since been released or
+    /// reassigned.
     pub(super) fn resolve_owner(&self, owner: CacheOwner) -> Option<&RankIdentity> {
         self.identities
             .get(owner.lane as usize)?

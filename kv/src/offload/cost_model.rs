@@ -35,7 +35,7 @@ impl CostEwma {
 /// Candidate blocks for a fetch, and the current disk backlog.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct FetchQuery<'a> {
-    /// Tier of each block, in chain order.
+    /// Tier of each block, in prompt order.
     pub(super) chain: &'a [Tier],
     pub(super) block_bytes: usize,
     pub(super) block_size: usize,
@@ -179,7 +179,8 @@ impl FetchCostModel {
                 blocks = index + 1;
             }
         }
-        // Probe periodically, or a pessimistic estimate would never be corrected.
+        // The disk is measured only when it is read, so a too-slow estimate would never be
+        // corrected. Occasionally fetch every block regardless of cost.
         if blocks < query.chain.len()
             && query.oldest_read_age.is_zero()
             && query.now.saturating_sub(self.last_disk_probe) > DISK_PROBE_INTERVAL

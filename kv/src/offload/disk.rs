@@ -87,7 +87,8 @@ pub(super) struct DiskTier {
 #[derive(Debug)]
 struct IndexLog {
     dir: PathBuf,
-    /// `None` after a failed append, because later records would follow a gap.
+    /// `None` after a failed append. Appends are then skipped until the next rewrite, because the
+    /// log is missing records.
     file: Option<File>,
     records: usize,
 }
@@ -163,7 +164,8 @@ impl DiskTier {
         self.slot_bytes as usize
     }
 
-    /// Appends `records` to the index, or rewrites it from `live` if compaction is due.
+    /// Appends `records` to the index. If the log is due for compaction, rewrites it instead from
+    /// `live`, which lists the `live_count` blocks currently stored.
     pub(super) fn append(
         &self,
         spec: &OffloadBlockSpec,

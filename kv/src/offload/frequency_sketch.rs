@@ -45,7 +45,8 @@ impl FrequencySketch {
         }
     }
 
-    /// Estimates recent accesses. Returns at least 1, for the request that computed the block.
+    /// Estimates how often a block was accessed recently. Returns at least 1, because the request
+    /// that computed the block counts as an access.
     pub(super) fn estimate(&self, hash: BlockHash) -> u8 {
         let counts = self
             .rows

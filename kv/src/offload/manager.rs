@@ -1,7 +1,7 @@
 //! I/O-free offloading state: block placement, disk queues and fetch decisions.
 //!
-//! The write queue is bounded by [`MAX_WRITE_QUEUE_BYTES`]. Reads are bounded by the destination
-//! blocks that callers have available.
+//! The write queue is bounded by [`MAX_WRITE_QUEUE_BYTES`]. The read queue has no limit of its own,
+//! because callers request only as many blocks as they have space for.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -121,7 +121,8 @@ impl OffloadManager {
         self.disk.get(hash).map(|_| Tier::Disk)
     }
 
-    /// Decides how much of `chain` to fetch and updates the lookup statistics.
+    /// Decides how many leading blocks of `chain` (consecutive blocks of a prompt) are faster to
+    /// fetch than to recompute, and updates the lookup statistics.
     pub(super) fn plan_fetch(&mut self, chain: &[BlockHash], now: Duration) -> Option<FetchPlan> {
         self.stats.lookups += chain.len() as u64;
         let tiers: Vec<Tier> = chain.iter().map_while(|hash| self.tier_of(*hash)).collect();
@@ -168,8 +169,8 @@ impl OffloadManager {
         self.host_blocks.get(slot as usize)?.clone()
     }
 
-    /// Starts a fetch, numbering blocks from `first`. Returns memory hits and misses immediately
-    /// and queues disk reads for [`Self::next_read`].
+    /// Starts fetching `chain`; result indices start at `first`. Returns the results for blocks
+    /// that are in memory or on no tier, and queues the rest as disk reads for [`Self::next_read`].
     pub(super) fn fetch(
         &mut self,
         fetch_id: FetchId,
@@ -253,7 +254,8 @@ impl OffloadManager {
                 ReadError::Unreadable => self.stats.disk.read_errors += 1,
                 ReadError::Corrupt => self.stats.disk.corrupt += 1,
             }
-            // The block may have been rewritten during the read.
+            // Remove only the copy that failed: the block may have been written again during the
+            // read.
             if self.disk.get(job.hash) == Some(job.entry) {
                 self.disk.remove(job.hash);
                 self.emit_removed(Tier::Disk, job.hash);
@@ -389,8 +391,8 @@ impl OffloadManager {
         None
     }
 
-    /// Completes a write and returns its index records. `written` is the checksum, or `None` on
-    /// failure.
+    /// Completes a write and returns the records to append to the on-disk index. `written` is the
+    /// block's checksum, or `None` if the write failed.
     pub(super) fn complete_write(
         &mut self,
         job: &WriteJob,

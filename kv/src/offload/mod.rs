@@ -1,8 +1,9 @@
 //! KV cache offloading to host memory and disk.
 //!
-//! Blocks evicted from the device are offloaded, then onboarded when that is predicted to be faster
-//! than recomputing them. Engines call [`OffloadStore`] between steps, and background threads do
-//! the block I/O. Any read error or corruption is counted and treated as a cache miss.
+//! Blocks evicted from the device are offloaded, then onboarded (copied back to the device) when
+//! that is predicted to be faster than recomputing them. Engines call [`OffloadStore`] between
+//! steps, and background threads do the block I/O. Any read error or corruption is counted and
+//! treated as a cache miss.
 //!
 //! Tiers are inclusive: an onboarded block keeps its offloaded copy, so evicting it again needs no
 //! write. Usage is bounded by each tier's capacity plus [`MAX_WRITE_QUEUE_BYTES`] queued for disk.
@@ -99,7 +100,7 @@ pub struct FetchId(pub u64);
 pub struct FetchResult {
     /// The fetch that requested the block.
     pub fetch_id: FetchId,
-    /// Position in the requested chain.
+    /// Index of the block in the list of hashes that the fetch requested.
     pub index: usize,
     /// Source tier.
     pub tier: Tier,

@@ -27,8 +27,9 @@ impl TierReader {
         Self { shared }
     }
 
-    /// Opens a stream over the offloaded prefix of `chain`, bypassing the cost model. Blocks on a
-    /// stalled disk are excluded. Returns `None` if no block is available.
+    /// Opens a stream over the offloaded prefix of `chain` (consecutive blocks of a prompt), even
+    /// if recomputing would be faster. Blocks on a stalled disk are excluded. Returns `None` if no
+    /// block is available.
     pub fn read(&self, chain: &[BlockHash], timeout: Duration) -> Option<BlockReadStream> {
         let now = self.shared.now();
         let (sender, results) = channel();

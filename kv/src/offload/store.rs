@@ -28,7 +28,8 @@ use crate::tier::Tier;
 /// Number of disk reader threads. A single reader would leave the disk idle between reads.
 const READER_THREADS: usize = 4;
 
-/// How long `drop` waits for the I/O threads, which keep the directory locked.
+/// How long `drop` waits for the I/O threads to exit. The disk tier's directory stays locked until
+/// they do.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Distinguishes fetch IDs of [`TierReader`] streams from the engine's.
@@ -110,7 +111,8 @@ impl OffloadStore {
         Ok(Some(store))
     }
 
-    /// A spawn failure is only logged: fetches then time out, as with a slow disk.
+    /// Spawns the disk I/O threads. A spawn failure is only logged: fetches then time out, as with
+    /// a slow disk.
     fn start_threads(&self) {
         let start = |name: String, run: Box<dyn FnOnce(&SharedStore) + Send>| {
             let shared = Arc::clone(&self.shared);
@@ -138,7 +140,7 @@ impl OffloadStore {
         self.shared.now()
     }
 
-    /// Updates the frequency and recency of a request's blocks.
+    /// Updates the frequency and recency of `chain`, a request's block hashes in prompt order.
     pub fn record_access(&self, chain: &[BlockHash]) {
         self.shared.lock().manager.record_access(chain);
     }
@@ -256,7 +258,8 @@ impl OffloadStore {
         self.shared.lock().manager.stats(now)
     }
 
-    /// Whether an I/O thread panicked or a panic poisoned the state. Failed tiers must be reopened.
+    /// Returns whether an I/O thread panicked or the state's mutex is poisoned. If so, the store
+    /// must be reopened.
     pub fn has_failed(&self) -> bool {
         self.shared
             .state
@@ -417,7 +420,8 @@ fn write_loop(shared: &SharedStore) {
             if let Some(job) = state.manager.next_write() {
                 break job;
             }
-            // Rejected blocks also free queue capacity.
+            // `next_write` may have emptied the queue by discarding blocks that the disk tier did
+            // not admit, so wake callers waiting for queue capacity.
             shared.progress.notify_all();
             state = shared
                 .write_ready

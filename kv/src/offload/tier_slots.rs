@@ -1,7 +1,8 @@
 //! Slot allocator for one offload tier, with LRU eviction and TinyLFU admission.
 //!
-//! A slot is never reused while it is being read or written. Removing a pinned block defers freeing
-//! its slot until the last reader unpins it.
+//! A slot is the storage for one KV block. It is never reused while it is being written or is
+//! pinned by a reader. Removing a pinned block defers freeing its slot until the last reader unpins
+//! it.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -62,7 +63,8 @@ pub(super) enum SlotAllocation {
     Free(SlotId),
     /// The slot was obtained by evicting the given block.
     Replaced(SlotId, BlockHash),
-    /// The block is already stored, the victim is more popular, or all candidates are pinned.
+    /// The block is already stored, the block it would evict is accessed more often, or all
+    /// eviction candidates are pinned.
     Rejected,
 }
 
@@ -150,8 +152,8 @@ impl TierSlots {
         self.iter().map(|(hash, _)| hash)
     }
 
-    /// Marks a block as most recently used. Touch chains tail first so children are evicted before
-    /// parents.
+    /// Marks a block as most recently used. Touch a prompt's blocks from last to first, so that
+    /// later blocks are evicted before the prefix they depend on.
     pub(super) fn touch(&mut self, hash: BlockHash) {
         let Some(slot) = self.by_hash.get(&hash).copied() else {
             return;
@@ -165,8 +167,9 @@ impl TierSlots {
         }
     }
 
-    /// Reserves a slot for a new block, evicting the LRU block if none is free. A victim with a
-    /// higher access frequency is touched instead, and the new block is rejected.
+    /// Reserves a slot for a new block, evicting the LRU block if none is free. If the LRU block is
+    /// accessed more often than the new one, it becomes most recently used instead and the new
+    /// block is rejected.
     pub(super) fn allocate(&mut self, hash: BlockHash, sketch: &FrequencySketch) -> SlotAllocation {
         if self.by_hash.contains_key(&hash) {
             return SlotAllocation::Rejected;

@@ -1,4 +1,5 @@
-//! Eviction and invariant checks for the block pool. Only unpinned leaves are evicted.
+//! Eviction and invariant checks for the block pool. Only unpinned *leaves*, blocks with no cached
+//! child, are evicted.
 
 use starling_ids::{BlockHash, TokenId};
 
@@ -118,7 +119,8 @@ impl BlockPool {
         }
     }
 
-    /// Must be called before changing a block's state, children, hits or last-use time.
+    /// Removes the block from the eviction order. Call this before changing its state, children,
+    /// hits or last-use time, which determine whether and under which key it is listed.
     pub(super) fn unmark_evictable(&mut self, block_id: BlockId) {
         if let Some(block) = self.blocks.get(block_id.0 as usize) {
             self.evictable.remove(&(self.eviction_key(block), block_id));

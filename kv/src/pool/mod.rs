@@ -2,12 +2,13 @@
 //!
 //! The pool manages block IDs only, not KV data, at O(log n) per block. A block has either one
 //! writer or any number of readers, and cache hits are verified against the parent and tokens. A
-//! sequence pins its whole prefix and only leaves are evicted, so cached chains never have gaps.
+//! sequence pins its whole prefix and only *leaves* (blocks with no cached child) are evicted, so a
+//! cached block's ancestors are always cached.
 //!
 //! Eviction is LRU with a frequency bonus, measured in *turnovers*: the time it takes to release as
-//! many blocks as the pool holds. A block's last use is advanced by one turnover for its first
-//! cache hit and one more per doubling of hits, up to three. This resists scans of one-off prompts
-//! while letting past popularity expire.
+//! many blocks as the pool holds. A block with 1, 3 or 7 cache hits is treated as if it was last
+//! used one, two or (at most) three turnovers later. A burst of one-off prompts therefore does not
+//! flush popular blocks, but past popularity still expires.
 
 mod block_state;
 mod eviction;
@@ -142,7 +143,8 @@ impl BlockPool {
         self.counts.free + self.counts.ready
     }
 
-    /// Returns the digest of the cached blocks, which an up-to-date prefix index matches.
+    /// Returns the digest of the set of cached blocks. Routers compare it with their prefix index
+    /// to detect lost events.
     pub fn digest(&self) -> SetDigest {
         self.digest
     }
@@ -193,7 +195,7 @@ impl BlockPool {
         Some((parent, self.tokens_of(block_id)))
     }
 
-    /// Pins a cached block and counts a hit. Chains must be pinned root first.
+    /// Pins a cached block and counts a hit. Pin a block's parent before the block itself.
     pub fn pin(&mut self, block_id: BlockId) {
         self.unmark_evictable(block_id);
         self.transition(block_id, BlockTransition::Pin);
@@ -251,8 +253,8 @@ impl BlockPool {
         }
     }
 
-    /// Like [`BlockPool::release_all`], but also evicts unshared blocks because their data may be
-    /// invalid.
+    /// Like [`BlockPool::release_all`], but also evicts the blocks that nothing else uses. Call
+    /// this when their KV data may be invalid.
     pub fn discard_all(&mut self, block_ids: &[BlockId]) {
         self.tick += block_ids.len().max(1) as u64;
         for block_id in block_ids.iter().rev() {

@@ -1,7 +1,8 @@
 //! Queue through which other threads release blocks to the thread that owns the pool.
 //!
-//! Each release is delivered exactly once, and the length is bounded by the outstanding pins and
-//! reservations. Primitives come from [`super::sync`] so that loom can model-check this file.
+//! Each release is delivered exactly once. The queue cannot grow beyond the number of block
+//! references that other threads hold. Primitives come from [`super::sync`] so that loom can
+//! model-check this file.
 
 use super::BlockId;
 use super::sync::{AtomicBool, Mutex, MutexGuard, Ordering, PoisonError};

@@ -130,7 +130,8 @@ fn cache_hits_delay_eviction_by_up_to_three_turnovers() {
             let (_, block_ids) = run_sequence(&mut pool, &tokens).expect("pool has capacity");
             pool.release_all(&block_ids);
         }
-        // Eight prompts make one pool turnover. The first turnover only uses up free blocks.
+        // A turnover is 16 block releases (the pool size), or eight prompts. The first turnover
+        // only uses up free blocks.
         let mut turnovers = 0;
         for id in 0..80 {
             run_unique_prompt(&mut pool, id);

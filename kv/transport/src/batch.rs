@@ -28,7 +28,8 @@ pub enum Direction {
     Push,
 }
 
-/// Index of a region on its host, in registration order.
+/// Index of a region (a memory area registered for transfers) in the process that owns it, in
+/// registration order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RegionId(pub u32);
 
@@ -74,7 +75,7 @@ pub struct Batch {
     pub pages: Vec<Page>,
     /// Checksums verified before the transfer succeeds.
     pub checksums: Checksums,
-    /// Token of the peer's grant for these pages.
+    /// Token of the *grant*, the peer's time-limited permission to access these pages.
     pub grant: GrantToken,
     /// Time limit, measured from submission.
     pub timeout: Duration,
@@ -279,7 +280,8 @@ pub(crate) struct Segment {
     pub(crate) ends_page: bool,
 }
 
-/// Keeps operations short so that timeouts, cancellation and lease expiry are noticed promptly.
+/// Keeps each I/O operation short so that timeouts, cancellation and grant expiry are noticed
+/// promptly.
 const MAX_SEGMENT_BYTES: u32 = 1 << 20;
 
 /// Splits pages into segments. `can_extend(first, next)` decides whether page `next` may join the

@@ -1,4 +1,4 @@
-//! XXH3-64 checksums of transferred pages.
+//! XXH3-64 checksums of pages, the contiguous byte ranges that make up a transfer.
 
 use twox_hash::XxHash3_64;
 
@@ -7,7 +7,8 @@ pub fn page_checksum(bytes: &[u8]) -> u64 {
     XxHash3_64::oneshot(bytes)
 }
 
-/// Returns a group's checksum: XXH3-64 over its page checksums in little-endian order.
+/// Returns one checksum for a group of pages: XXH3-64 over their checksums, each encoded
+/// little-endian.
 pub fn combine_checksums(checksums: &[u64]) -> u64 {
     let bytes: Vec<u8> = checksums
         .iter()

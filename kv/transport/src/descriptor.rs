@@ -1,7 +1,8 @@
-//! Region descriptors: the addresses and credentials a peer needs to access a region.
+//! Region descriptors: the addresses and credentials a peer needs to access a region, a memory area
+//! registered for KV transfers.
 //!
 //! A descriptor (about 1 KiB) contains the connect token and UCX keys, so it must be sent only over
-//! authenticated links.
+//! authenticated connections.
 
 use std::net::SocketAddr;
 
@@ -13,7 +14,8 @@ use crate::grant::GrantToken;
 /// Data plane protocol version. Peers must match exactly.
 pub const PROTOCOL_VERSION: u16 = 2;
 
-/// Random 128-bit ID of a data plane instance, regenerated on every start.
+/// Random 128-bit ID of a *host*: one running instance of the KV transfer data plane, not a
+/// machine. Regenerated on every start.
 #[derive(derive_more::Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[debug("HostId({_0:032x})")]
 pub struct HostId(pub u128);
@@ -80,7 +82,8 @@ pub struct RegionDescriptor {
     pub len: u64,
     /// Digest of the block layout ([`starling_kv::layout::KvLayout::digest`]).
     pub layout_digest: u64,
-    /// Authorizes data connections. Grants access only to the probe region.
+    /// Authorizes data connections. By itself, it gives access only to the scratch region used to
+    /// benchmark transports.
     pub connect_token: GrantToken,
     /// Available transports, in order of preference.
     pub offers: Vec<TransportOffer>,

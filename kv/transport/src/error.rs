@@ -1,4 +1,7 @@
-//! Transfer errors. They never contain block data or tokens.
+//! KV transfer errors. They never contain block data or tokens.
+//!
+//! A transfer copies a batch of *pages* (byte ranges) to or from a peer's memory *region*. It needs
+//! a *grant*, the peer's time-limited permission to access those ranges.
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -6,7 +9,7 @@ use thiserror::Error;
 /// The reason a data plane request was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum PeerRejection {
-    /// The token was never issued or has been revoked.
+    /// The grant was never issued or has been revoked.
     #[error("unknown grant")]
     UnknownGrant,
     /// The grant expired before the transfer completed. Received data must be discarded.

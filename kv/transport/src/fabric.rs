@@ -1,4 +1,5 @@
-//! Data plane entry point: owns a process's regions, listeners and transports.
+//! Entry point of the KV transfer data plane: owns a process's registered memory regions, listeners
+//! and transports.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr, TcpListener};
@@ -26,7 +27,7 @@ pub struct FabricConfig {
     pub host: HostId,
     /// Random token that authorizes data connections.
     pub connect_token: GrantToken,
-    /// This node's incarnation, advertised in region descriptors.
+    /// This node's incarnation, which changes on restart. Advertised in region descriptors.
     pub epoch: u64,
     /// Listen address. `None` disables incoming TCP, and UCX, which needs a TCP control connection.
     pub listen: Option<SocketAddr>,
@@ -137,7 +138,8 @@ impl Fabric {
             .is_some_and(std::thread::JoinHandle::is_finished)
     }
 
-    /// The grants that control peer access to registered regions.
+    /// The table of grants: time-limited permissions for peers to access byte ranges of registered
+    /// regions.
     pub fn grants(&self) -> &Arc<GrantTable> {
         &self.host.grants
     }

@@ -1,4 +1,5 @@
-//! Access control for regions: time-limited grants on byte ranges, checked for every transport.
+//! Access control for KV memory regions. On every transport, a peer needs a *grant*: a time-limited
+//! permission to read or write specific byte ranges.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -16,7 +17,7 @@ use crate::range_lock::RangeSet;
 /// Maximum grants per host, including expired or revoked grants that are still in use.
 pub const MAX_GRANTS: usize = 65_536;
 
-/// Random 128-bit bearer token for a grant. Distribute it only over authenticated links.
+/// Random 128-bit bearer token for a grant. Distribute it only over authenticated connections.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct GrantToken(pub [u8; 16]);
 
@@ -53,7 +54,7 @@ struct GrantEntry {
     revoked: bool,
 }
 
-/// The grants of one host.
+/// The grants that one data plane instance has issued.
 #[derive(Debug, Default)]
 pub struct GrantTable {
     table: Mutex<HashMap<GrantToken, GrantEntry>>,
@@ -105,8 +106,8 @@ impl GrantTable {
         }
     }
 
-    /// Revokes a grant and returns the number of transfers still using it. The pages must not be
-    /// reused until [`GrantTable::in_flight`] returns 0.
+    /// Revokes a grant and returns the number of transfers still using it. The granted memory must
+    /// not be reused until [`GrantTable::in_flight`] returns 0.
     pub fn revoke(&self, token: GrantToken) -> usize {
         let mut table = self.table.lock();
         let Some(entry) = table.get_mut(&token) else {

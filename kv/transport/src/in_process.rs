@@ -1,4 +1,7 @@
-//! In-process transport. Enforces grants like the other transports.
+//! In-process transport: copies pages (byte ranges) directly between two memory regions.
+//!
+//! As on the other transports, access to the peer's region needs a *grant*, a permission that lasts
+//! for a limited time (its *lease*).
 
 use std::borrow::Cow;
 use std::sync::{Arc, Weak};
@@ -17,7 +20,7 @@ use crate::{Transport, copy};
 /// Pages copied between deadline, cancellation and lease checks.
 const CHECK_INTERVAL_PAGES: usize = 16;
 
-/// Transport between hosts in the same process.
+/// Transport between data plane instances in the same process.
 #[derive(Debug)]
 pub struct InProcessTransport;
 
@@ -71,7 +74,8 @@ pub(crate) fn copy_pages(
     progress: &TransferProgress,
     mut check_lease: impl FnMut() -> Result<(), TransferError>,
 ) -> Result<(), TransferError> {
-    // Two transfers can deadlock only if a lease has ended, which `check_lease` detects.
+    // Two transfers can wait on each other's locks only if one's pages were reused after its lease
+    // ended. `check_lease` then fails, which breaks the deadlock.
     let mut keep_waiting = || progress.check_active().and_then(|()| check_lease());
     let _guards = match batch.direction {
         Direction::Pull => [

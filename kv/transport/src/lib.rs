@@ -1,11 +1,13 @@
-//! KV transfer data plane: copies pages within a process, between processes and between machines.
+//! KV transfer data plane: copies *pages* (contiguous byte ranges of KV memory) within a process,
+//! between processes and between machines.
 //!
 //! # Transfer flow
 //!
 //! 1. Each process starts a [`Fabric`], registers its KV memory as a [`Region`] and sends the
-//!    [`RegionDescriptor`] to its peer over the authenticated link.
-//! 2. The owner pins the blocks and issues a [`Grant`], a time-limited permission to read or write
-//!    byte ranges. It sends the token and offsets over the link.
+//!    [`RegionDescriptor`] to its peer over their *link*, the authenticated node-to-node
+//!    connection.
+//! 2. The region's owner pins the blocks and issues a [`Grant`], a time-limited permission to read
+//!    or write byte ranges. It sends the grant's token and the offsets over the link.
 //! 3. The peer connects once ([`Fabric::connect_fastest`]) and submits a [`Batch`] of [`Page`]s to
 //!    the [`Session`]. The owner checks every range against the grant on all transports.
 //! 4. Once the [`Transfer`] resolves, its local pages are no longer accessed. The owner checks

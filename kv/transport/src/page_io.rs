@@ -1,4 +1,7 @@
-//! Vectored socket I/O directly from and into region pages, with no user-space copy.
+//! Vectored socket I/O directly from and into KV memory, with no user-space copy.
+//!
+//! A transfer is a list of *pages* (byte ranges of a memory region), sent in *segments* of up to 1
+//! MiB.
 
 use std::borrow::Cow;
 use std::hash::Hasher;

@@ -1,4 +1,8 @@
-//! Data plane wire format. Integers are little-endian, and lengths are validated on decode.
+//! Wire format of KV transfers. Integers are little-endian, and lengths are validated on decode.
+//!
+//! A request lists *pages* (byte ranges of a server memory region) and carries the token of a
+//! *grant*, the permission to access them for a limited time (the *lease*). In a *one-sided*
+//! transfer, the client accesses the memory itself, through shared memory or UCX.
 //!
 //! A request has a zero-padded 64-byte header: magic u32, version u16, operation u8, zero u8,
 //! region u32, page count u32, token (16 bytes), timeout in ms u32, checksum count u32, pages per

@@ -1,8 +1,8 @@
 //! Readers-writer lock over byte ranges.
 //!
-//! A [`Claim`] acquires all of its ranges at once, so a batch or an engine step locks once, not
-//! once per page. Two claims conflict if one writes a byte that the other reads or writes. The lock
-//! is not fair: conflicts are rare and short.
+//! A [`Claim`] acquires all of its ranges at once, so a KV transfer or an engine step locks once,
+//! not once per range. Two claims conflict if one writes a byte that the other reads or writes. The
+//! lock is not fair, which is acceptable because conflicts are rare and short.
 
 use std::ops::Range;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -128,8 +128,8 @@ impl RangeLock {
         }
     }
 
-    /// Runs a very short `access` under the table's mutex if no claim overlaps `range`. Does not
-    /// allocate.
+    /// Runs `access` and returns `true` if no claim overlaps `range`. Holds the `state` mutex
+    /// instead of allocating a claim, so `access` must be very short.
     pub(crate) fn run_if_unclaimed(&self, range: &Range<u64>, access: impl FnOnce()) -> bool {
         let state = self.state();
         let unclaimed = !state

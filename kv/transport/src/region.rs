@@ -1,15 +1,16 @@
 //! KV memory shared by an engine and the transports.
 //!
-//! The block pool keeps accesses apart in normal operation, but memory safety does not depend on
-//! it: Rust code accesses the bytes only under the region's byte-range lock ([`RegionGuard`]).
+//! The engine's block pool normally prevents conflicting accesses, but memory safety does not
+//! depend on it: Rust code accesses the bytes only under the region's byte-range lock
+//! ([`RegionGuard`]).
 //!
-//! - A transfer write-locks its destination until it ends. For a one-sided push the owner locks on
-//!   the peer's behalf.
-//! - A source is never read-locked while waiting for the peer that pulls it, so a frozen peer
-//!   cannot stall the engine.
+//! - A transfer write-locks its destination until it ends. If a peer writes directly into the
+//!   region (a one-sided push), this process holds the lock on the peer's behalf.
+//! - A transfer's source is never read-locked while waiting for the peer that pulls it, so a frozen
+//!   peer cannot stall the engine.
 //! - Readers outside Rust or outside this process (UCX, a peer's `shm` mapping) use raw pointers
-//!   and do not take the owner's lock. After their lease ends they may copy stale bytes, which the
-//!   lease check and the checksums reject.
+//!   and do not take the lock. After their access permission expires they may copy stale bytes,
+//!   which the transfer's expiry check and checksums reject.
 //!
 //! A process or device that was given write access to the mapping is trusted to write only the
 //! ranges it was granted.
@@ -28,8 +29,8 @@ use crate::copy;
 use crate::error::TransferError;
 use crate::range_lock::{Claim, RangeLock, RangeSet};
 
-/// Longest wait for a conflicting guard. Reaching it means that two owners were given the same
-/// block.
+/// Longest wait for a conflicting guard. Reaching it indicates a bug: the same KV block was handed
+/// to two users.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Copies up to this size are cheaper than creating a guard.
 const INLINE_COPY_BYTES: u64 = 1024;
@@ -193,7 +194,8 @@ impl Region {
             .then(|| self.map.base.wrapping_add(offset as usize))
     }
 
-    /// Like [`Region::ptr_at`], but returns an out-of-bounds error with the page index `page`.
+    /// Like [`Region::ptr_at`], but fails with an error that names `page`, the index of this byte
+    /// range in its transfer.
     pub(crate) fn page_ptr(
         &self,
         page: usize,
@@ -344,7 +346,8 @@ impl RegionGuard {
 
 impl Drop for RegionGuard {
     fn drop(&mut self) {
-        // Unlocking a mutex does not order non-temporal stores.
+        // Copies into the region may use non-temporal stores, which unlocking a mutex does not
+        // order. Fence so that the next lock holder sees them.
         copy::fence();
         self.region.map.lock.release(&self.claim);
     }

@@ -19,8 +19,8 @@ const READS_PER_ROUND: usize = 4;
 /// Measurement rounds per transport. The fastest is used, because contention can only slow a round
 /// down.
 const PROBE_ROUNDS: usize = 3;
-/// Speedup required to displace a preferred transport. Smaller differences are noise, and preferred
-/// transports put less load on the peer.
+/// How much faster a transport must be to be chosen over one earlier in the preference order.
+/// Smaller differences are noise, and earlier transports put less load on the peer.
 const MIN_SPEEDUP: f64 = 1.25;
 
 /// Selects the transports that a process enables.

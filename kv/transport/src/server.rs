@@ -1,7 +1,9 @@
-//! Data plane server, with one accept thread and one thread per connection.
+//! KV transfer server, with one accept thread and one thread per connection.
 //!
-//! Every request is authorized before memory is accessed. A connection is closed if it presents an
-//! unknown token or sends no request within `FIRST_REQUEST_TIMEOUT`.
+//! A client pulls or pushes *pages* (byte ranges of a registered memory region). Before memory is
+//! accessed, each request's token must match a *grant*, a permission that lasts for a limited time
+//! (its *lease*). A connection is closed if it presents an unknown token or sends no request within
+//! `FIRST_REQUEST_TIMEOUT`.
 
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::{AsFd, OwnedFd};
@@ -140,7 +142,8 @@ impl Connection {
     fn serve(&self) -> Result<(), TransferError> {
         let mut timeout = Some(FIRST_REQUEST_TIMEOUT);
         let mut one_sided: Option<OneSidedAccess> = None;
-        // Dropped before `one_sided`, so that late writes from the peer cannot hit reused pages.
+        // Dropping the UCX worker stops the peer's writes. It is declared after `one_sided` so that
+        // this happens before the pages are unlocked and reused.
         let mut worker: Option<Box<dyn PeerWorker>> = None;
         loop {
             if let Some(worker) = &worker {
@@ -351,7 +354,8 @@ impl Connection {
             let header = encode_response(Ok(()), segment.bytes);
             send_segment(fd, &header, &region, &request.pages, &segment, &wait)?;
         }
-        // The last segment is valid only if the lease outlasted the read.
+        // If the lease expired while the last segment was being sent, its pages may have been
+        // reused, so the client must discard the data.
         match grant.check_valid(Instant::now()) {
             Ok(()) => send(fd, &encode_response(Ok(()), 0), &wait),
             Err(reason) => send(fd, &encode_response(Err(&reason.into()), 0), &wait),

@@ -19,7 +19,7 @@ pub(crate) trait ServerBackend: Send + Sync + 'static {
     ) -> Result<Box<dyn PeerWorker>, TransferError>;
 }
 
-/// An authorized transfer of pages as active messages.
+/// An authorized transfer of pages (byte ranges of `region`) as UCX active messages.
 pub(crate) struct MessageTransfer<'a> {
     pub(crate) region: &'a Region,
     pub(crate) pages: PageList<'a>,
@@ -28,6 +28,7 @@ pub(crate) struct MessageTransfer<'a> {
     /// The control connection. Any input during the transfer is treated as a disconnect.
     pub(crate) fd: BorrowedFd<'a>,
     pub(crate) wait: &'a ServerWaitContext<'a>,
+    /// Fails once the peer's permission to access the pages has expired or been revoked.
     pub(crate) check_lease: &'a dyn Fn() -> Result<(), TransferError>,
 }
 

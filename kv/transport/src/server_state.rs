@@ -1,7 +1,8 @@
-//! Server-side data plane state: regions, grants and the shutdown signal.
+//! State of one KV transfer server (a *host*): its registered memory regions, the grants that let
+//! peers access them, and the shutdown signal.
 //!
-//! Peers refer to regions by index, so regions stay registered for the host's lifetime. The `mem`
-//! transport finds its peers in a process-wide host registry.
+//! Peers refer to regions by index, so regions stay registered for the host's lifetime. The
+//! in-process transport finds its peers in a process-wide host registry.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,14 +20,15 @@ use crate::region::Region;
 
 /// Maximum number of regions per host.
 pub const MAX_REGIONS: usize = 256;
-/// Region for bandwidth probes, readable with the connect token.
+/// Scratch region that peers read to measure bandwidth. The token that authorizes connections is
+/// enough to read it.
 pub const PROBE_REGION: RegionId = RegionId(u32::MAX);
 /// Size of the probe region in bytes.
 pub const PROBE_BYTES: usize = 1 << 20;
 
 static HOSTS: LazyLock<Mutex<HashMap<u128, Weak<Host>>>> = LazyLock::new(Mutex::default);
 
-/// State shared by a fabric's server threads.
+/// State shared by the server's accept and connection threads.
 #[derive(Debug)]
 pub(crate) struct Host {
     pub(crate) id: HostId,

@@ -1,7 +1,8 @@
 //! Client session with one peer over one transport.
 //!
-//! A dedicated thread runs batches in submission order, so large copies never block an async
-//! runtime. Each batch has its own timeout, and a failed batch does not affect the next.
+//! A dedicated thread runs *batches* (lists of byte ranges, or *pages*, to copy) in submission
+//! order, so large copies never block an async runtime. Each batch has its own timeout, and a
+//! failed batch does not affect the next.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -84,8 +85,9 @@ impl Session {
         });
         let thread = thread::Builder::new().name(format!("kv-{kind}"));
         let thread_state = Arc::clone(&shared);
-        // The thread is detached and exits when the queue closes. Batch guards keep pages reserved
-        // until then.
+        // The thread is detached and exits when the queue closes. It can safely outlive the
+        // session, because each batch's `guard` keeps its pages reserved until the batch is
+        // dropped.
         thread.spawn(move || {
             let run = AssertUnwindSafe(|| run_session(make_client(), &queue, &thread_state));
             if catch_unwind(run).is_err() {
@@ -186,7 +188,8 @@ fn run_session(
             shared.bandwidth.record(bytes, elapsed);
         }
         *shared.current.lock() = None;
-        // Drop the guard before publishing the result: the caller may reuse the pages immediately.
+        // Drop the batch, and with it the caller's `guard` on the pages, before publishing the
+        // result: the caller may reuse the pages immediately.
         drop(batch);
         progress.finish(outcome.map(|()| TransferStats { bytes, elapsed }));
         client.after_batch();

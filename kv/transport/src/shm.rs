@@ -1,13 +1,16 @@
-//! Shared-memory transport: the client maps the peer's region and copies the pages itself.
+//! Shared-memory transport: the client maps a memory region of the peer (the *owner*) and copies
+//! each batch of pages (byte ranges) itself.
 //!
-//! A Unix socket passes the region's memfd once (read-only for pulls) and carries a control message
-//! before and after each batch. These authorize the batch, mark the grant as in use and detect a
-//! dead or stalled owner. A mapping exposes the whole region, so peers must run as the same user or
-//! root (`SO_PEERCRED`).
+//! A batch needs a *grant* from the owner, a permission that lasts for a limited time (its
+//! *lease*). A Unix socket passes the region's memfd once (read-only for pulls) and carries a
+//! control message before and after each batch. These authorize the batch, mark the grant as in use
+//! and detect a dead or stalled owner. A mapping exposes the whole region, so peers must run as the
+//! same user or root (`SO_PEERCRED`).
 //!
 //! Small pulls with checksums are copied speculatively while authorization is pending, and succeed
-//! only once authorized. The checksums replace the final lease check, so `End` is sent after
-//! completion without waiting for its response.
+//! only once authorized. Matching checksums prove that the pages were not overwritten, so no final
+//! lease check is needed: the closing `End` message is sent after completion, without waiting for
+//! its response.
 
 use std::collections::HashMap;
 use std::os::fd::{AsFd, OwnedFd};
@@ -93,7 +96,8 @@ struct ShmClient {
     deferred_end: Option<Vec<u8>>,
     /// Whether the response to a deferred `End` is still unread.
     response_pending: bool,
-    /// Cached mappings of the peer's regions. Host IDs are never reused, so entries stay valid.
+    /// Cached mappings of the peer's regions. They stay valid across reconnects, because a
+    /// restarted peer gets a new socket name and needs a new client.
     mappings: HashMap<(RegionId, Direction), Region>,
 }
 
@@ -108,7 +112,8 @@ impl TransportClient for ShmClient {
                 sockets::connect_unix(&self.socket_name, progress)?
             }
         };
-        // An error drops the socket, which releases the grant on the owner.
+        // Returning an error closes the socket, and the owner then marks the grant as no longer in
+        // use.
         let cached = self.mappings.get(&(batch.remote, batch.direction)).cloned();
         let is_small_pull =
             batch.direction == Direction::Pull && batch.bytes() <= MAX_SPECULATIVE_BYTES;

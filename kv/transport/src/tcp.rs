@@ -1,8 +1,9 @@
 //! TCP transport, the universal fallback.
 //!
-//! Every request carries a grant token. **Traffic is not encrypted**: an eavesdropper can read KV
-//! data and grant tokens, so use a trusted network. After any error the connection is dropped and
-//! the next batch reconnects.
+//! Every request carries a *grant* token, which authorizes access to specific pages (byte ranges)
+//! of the peer's memory. **Traffic is not encrypted**: an eavesdropper can read KV data and grant
+//! tokens, so use a trusted network. After any error the connection is dropped and the next batch
+//! reconnects.
 
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
@@ -143,7 +144,7 @@ fn push(
     for segment in split_segments(local) {
         send_segment(socket.as_fd(), &[], &batch.local, local, &segment, progress)?;
         if is_readable(socket.as_fd()) {
-            // An early response reports an error.
+            // The server responds before the last segment only to report an error, so stop sending.
             break;
         }
     }

@@ -1,7 +1,7 @@
 //! Handle for awaiting, monitoring and canceling a transfer.
 //!
-//! Supports async and blocking waits on any runtime. A transfer resolves only after all access to
-//! its pages has stopped.
+//! Supports async and blocking waits on any runtime. A transfer copies a list of *pages* (byte
+//! ranges) and resolves only after all access to them has stopped.
 
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -103,8 +103,8 @@ impl TransferProgress {
     }
 }
 
-/// A submitted transfer. Dropping it cancels the transfer; the batch's guard is held until page
-/// access stops.
+/// A submitted transfer. Dropping it cancels the transfer, but the resource in `Batch::guard` is
+/// kept alive until the pages are no longer accessed.
 #[derive(Debug)]
 #[must_use = "a dropped transfer is cancelled"]
 pub struct Transfer {

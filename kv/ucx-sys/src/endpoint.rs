@@ -131,7 +131,8 @@ impl Endpoint {
     ) -> Result<Request, UcxError> {
         let mut params = default_params();
         params.op_attr_mask = UCP_OP_ATTR_FIELD_FLAGS;
-        // The rendezvous protocol defers the read, and its requests hang if the peer dies.
+        // Force an eager send. With the rendezvous protocol the peer fetches the payload later, and
+        // the request hangs if the peer dies first.
         params.flags = UCP_AM_SEND_FLAG_EAGER;
         let api = &self.inner.worker.library().api;
         // SAFETY: the endpoint and parameters are valid, the header is static, and the caller

@@ -1,8 +1,8 @@
-//! Incrementally compares every node's member list with the ground truth.
+//! Incrementally compares every node's member list (its *view*) with the ground truth.
 //!
 //! A `slot` is the index of a simulated process, and a `name` is the index of a node name.
-//! Incarnations are small integers, so 10,000 views of 10,000 names fit in 200 MB and a view update
-//! is O(1).
+//! Incarnations (boot counters) are stored as single bytes, so 10,000 views of 10,000 names fit in
+//! 200 MB. A view update is O(1).
 //!
 //! An entry is *correct* if it lists the true incarnation, *incorrect* if it lists another or a
 //! dead one, and *dropped* if it no longer lists a true incarnation that it once did (a false
@@ -248,7 +248,7 @@ impl ViewTracker {
         self.views[slot].num_listed
     }
 
-    /// Returns 0 if `slot` does not list `name`.
+    /// Returns the incarnation of `name` in the view of `slot`, or 0 if it is not listed.
     pub(super) fn listed_incarnation(&self, slot: usize, name: usize) -> SimIncarnation {
         self.views[slot]
             .entries

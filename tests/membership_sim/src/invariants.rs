@@ -1,9 +1,10 @@
-//! Records invariant violations and failure detector false positives.
+//! Records failure detector false positives and violations of these invariants:
 //!
-//! 1. A node never lists itself.
-//! 2. A node never lists an incarnation that has not started, or one older than it listed before.
-//! 3. A view converges within [`Invariants::convergence_timeout`] of diverging or of the last
-//!    disturbance, whichever is later.
+//! 1. A node's member list (its *view*) never contains the node itself.
+//! 2. A view never contains an incarnation (process start) that has not happened, or one older than
+//!    it contained before.
+//! 3. A view becomes correct within [`Invariants::convergence_timeout`] of diverging or of the last
+//!    fault or membership change, whichever is later.
 //! 4. Datagrams are at most 1,400 bytes, and traffic amplification is bounded.
 //! 5. A tick leaves no timer overdue.
 
@@ -95,7 +96,8 @@ impl Invariants {
         }
     }
 
-    /// Records that the healthy node in `slot` marked the healthy node `name` down.
+    /// Records that the healthy process with index `slot` marked the healthy node with index `name`
+    /// down.
     pub(super) fn record_false_positive(&mut self, slot: usize, name: usize, now: Micros) {
         if self.log.len() < MAX_LOG_ENTRIES {
             self.log.push(format!(

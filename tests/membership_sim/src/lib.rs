@@ -1,7 +1,7 @@
 //! Deterministic discrete-event simulator for membership and discovery, with 3 to 10,000 nodes.
 //!
-//! Runs the production SWIM driver and directory against simulated time, networks and processes.
-//! The same seed reproduces the same run. Start with [`World`] and [`SCENARIOS`].
+//! Runs the production SWIM and service discovery state machines against simulated time, networks
+//! and processes. The same seed reproduces the same run. Start with [`World`] and [`SCENARIOS`].
 
 mod convergence;
 mod event_queue;

@@ -86,7 +86,7 @@ fn run_scenario(arguments: &[String]) -> Result<bool, Box<dyn Error>> {
     Ok(print_report(&run_seeds(scenario, options, seeds)))
 }
 
-/// Runs the target cases, printing each result as it completes.
+/// Runs every scenario configuration in `TARGETS`, printing each result as it completes.
 fn run_targets(long: bool, only: &str) -> bool {
     let mut ok = true;
     print!("{TABLE_HEADER}");

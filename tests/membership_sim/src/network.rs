@@ -5,7 +5,7 @@ use rand::rngs::StdRng;
 
 use super::{MS, Micros};
 
-/// Groups that a node can belong to. Nodes start in group 0.
+/// Number of node groups, between which traffic can be blocked. Nodes start in group 0.
 pub(super) const MAX_GROUPS: usize = 8;
 
 /// One-way latency: a uniform base plus occasional queueing delay.

@@ -1,5 +1,5 @@
-//! Matrix of scenarios, cluster sizes and loss rates run by `--all`. Each scenario defines its own
-//! targets.
+//! Matrix of scenarios, cluster sizes and loss rates run by `membership-sim --all`. Each scenario
+//! defines its own pass thresholds (targets).
 
 /// A scenario and the parameters to run it with.
 #[derive(Debug, Clone, Copy, PartialEq)]

@@ -130,14 +130,15 @@ impl FakeEngine {
             cumulative_output: AtomicUsize::new(1),
         });
         let runtime_guard = runtime.enter();
-        // Must not block: the caller may be inside a runtime.
+        // Convert std listeners instead of binding with `block_on`, which panics if the caller is
+        // inside a runtime.
         let [http, events, replay] = listeners.map(|listener| {
             listener.set_nonblocking(true).unwrap();
             TcpListener::from_std(listener).unwrap()
         });
         let addresses = [&http, &events, &replay].map(|listener| listener.local_addr().unwrap());
         let app = router().with_state(shared.clone());
-        // Dropped with the runtime.
+        // Detach the tasks. They stop when the runtime shuts down.
         drop(runtime.spawn(async move { axum::serve(http, app).await }));
         drop(runtime.spawn(accept(events, shared.clone(), serve_subscriber)));
         drop(runtime.spawn(accept(replay, shared.clone(), serve_replay)));
@@ -195,7 +196,8 @@ impl FakeEngineState {
         self.publish_bytes(rmp_serde::to_vec(&json!([1.5, events, 0])).unwrap());
     }
 
-    /// Publishes a payload.
+    /// Appends an encoded KV event batch to the replay log and sends it to subscribers, unless
+    /// `messages_to_drop` is nonzero.
     pub(crate) fn publish_bytes(&self, payload: Vec<u8>) {
         let mut replay_log = lock(&self.replay_log);
         let sequence = replay_log.len() as u64;

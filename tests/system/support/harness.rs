@@ -17,7 +17,8 @@ use tokio::process::{Child, ChildStdout, Command};
 /// Default timeout, generous for slow machines. Latency targets are checked separately.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Serializes clusters within a process so that timings are meaningful under plain `cargo test`.
+/// Lets only one test cluster run at a time, so that the parallel tests of `cargo test` do not
+/// distort each other's timings.
 static CLUSTER_LOCK: Mutex<()> = Mutex::new(());
 
 /// Returns the path of the binary under test.
@@ -98,7 +99,8 @@ impl Cluster {
         self.command_in(None, args)
     }
 
-    /// `ip netns exec` execs the binary, so the child's PID is the node's even in a namespace.
+    /// Builds a command that runs in `namespace`, if given. `ip netns exec` replaces itself with
+    /// the binary, so the child's PID is still the node's.
     fn command_in(&self, namespace: Option<&str>, args: &[&str]) -> Command {
         let mut command = match namespace {
             Some(namespace) => {
@@ -224,7 +226,8 @@ impl Cluster {
         serde_json::from_slice(&out.stdout).expect("--json prints JSON")
     }
 
-    /// Returns whether `observer` lists any instance of `node_name`. A failed query counts as true.
+    /// Returns whether `observer` lists any endpoint instance on `node_name`. A failed query
+    /// returns `true`, so that it is not mistaken for the node's removal.
     pub(crate) async fn lists_instances_of(&self, node_name: &str, observer: &Node) -> bool {
         let rows = self.inspect("instances", observer).await;
         rows.as_array()

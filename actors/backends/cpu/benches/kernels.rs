@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 
 use starling_backend_cpu::measure_kernel_speedups;
 
-/// The measured speedup is 28-41x regardless of load. It fell to 4x when a closure in attention was
-/// not inlined and lost the enclosing kernel's target features.
+/// Minimum speedup of AVX2 over the portable kernels. The measured speedup is 28-41x regardless of
+/// load. It fell to 4x when a closure in attention was not inlined and so was compiled without
+/// AVX2.
 const MIN_SPEEDUP: f64 = 10.0;
 const MAX_ATTEMPTS: usize = 5;
 

@@ -23,7 +23,8 @@ use crate::options::ActivationPrecision;
 use crate::thread_pool::ReplaceablePool;
 use crate::weights::Weights;
 
-/// Large enough to amortize weight unpacking, small enough to stay in the CPU cache.
+/// Maximum tokens run through the layers at once: large enough to amortize weight unpacking, small
+/// enough to keep the activations in the CPU cache.
 const CHUNK_TOKENS: usize = 256;
 
 /// State shared by all engines of a loaded model.
@@ -56,9 +57,9 @@ pub(crate) struct ThreadScratch {
 pub(crate) struct ChunkBuffers {
     /// Residual stream, `[column][hidden]`.
     pub(crate) hidden_states: Vec<f32>,
-    /// Queries, keys, values, `[column][q + 2 kv]`.
+    /// Concatenated queries, keys and values, `[column][q_size + 2 * kv_size]`.
     pub(crate) qkv: Vec<f32>,
-    /// Attention's output, `[column][q]`.
+    /// Attention output, `[column][q_size]`.
     pub(crate) attention_output: Vec<f32>,
     /// Cosine and sine of each rotary pair, `[column][head_dim]`.
     pub(crate) angles: Vec<f32>,

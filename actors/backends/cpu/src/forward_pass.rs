@@ -1,4 +1,6 @@
-//! Each phase is a fork-join job on the thread pool. The backend owns all buffers. A column holds
+//! Llama forward pass over one chunk of a batch's tokens.
+//!
+//! Each operation (norm, matmul, attention) is a fork-join job on the thread pool. A column holds
 //! one token's activations, and a panel is 16 rows of a weight matrix.
 
 use parking_lot::Mutex;
@@ -15,14 +17,15 @@ use crate::repack::{PANEL_ROWS, PackedMatrix};
 use crate::thread_pool::PoolGuard;
 use crate::weights::LayerWeights;
 
-/// Query rows of one attention task.
+/// Target number of query rows (tokens times query heads per KV head) in one attention task.
 const ATTENTION_TILE_ROWS: usize = 24;
-/// Smaller loops run on the calling thread because waking the pool costs more.
+/// Loops over fewer columns run on the calling thread, because waking the pool would cost more than
+/// it saves.
 const MIN_PARALLEL_COLUMNS: usize = 8;
 /// Size of the stack buffer for normalized values.
 const NORM_CHUNK_SIZE: usize = 8 * QUANT_BLOCK;
 
-/// Consecutive tokens of one sequence that attend together.
+/// Consecutive tokens of one sequence whose attention is computed in one task per KV head.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct AttentionTile {
     first_column: usize,
@@ -162,7 +165,8 @@ impl<'a> ForwardPass<'a> {
         let hidden = self.model.config.hidden_size;
         out.resize(x.len() / hidden, hidden / QUANT_BLOCK);
         let columns = ActivationWriter::new(out);
-        // The scale needs the whole row. Scaling then proceeds in stack-sized chunks.
+        // The RMSNorm factor depends on the whole row. It is then applied in pieces that fit a
+        // stack buffer.
         for_each_column(&mut self.pool, out.num_columns, &|column| {
             let row = &x[column * hidden..][..hidden];
             let scale = kernels.norm_scale(row, self.model.config.rms_norm_eps);
@@ -211,8 +215,8 @@ impl<'a> ForwardPass<'a> {
             let block_id =
                 self.batch.items[token.item_index].blocks[token.position / KV_BLOCK_SIZE];
             let offset = token.position % KV_BLOCK_SIZE;
-            // SAFETY: each token is written by one task, and the lock rejects two items that write
-            // the same block.
+            // SAFETY: each token is written by one task, and `KvCache::lock` rejects a batch in
+            // which two sequences write the same block.
             unsafe { writer.write_token(block_id, layer_index, offset, &rotated[q..], value) };
         })
     }
@@ -233,7 +237,8 @@ impl<'a> ForwardPass<'a> {
         let qkv = &buffers.qkv;
         let tiles = &buffers.tiles;
         let task = |worker: usize, task: usize| {
-            // Later tiles attend to the most keys, so they are scheduled first.
+            // Later tiles attend to more keys and take longer, so start them first to balance the
+            // threads.
             let tile = tiles[tiles.len() - 1 - task / kv_heads];
             let head = task % kv_heads;
             let blocks = self.batch.items[tile.item_index].blocks;

@@ -3,8 +3,8 @@
 //! A block holds 16 tokens as little-endian f16. For each layer and KV head it stores the keys as
 //! `[dim][16]`, so that scores vectorize across tokens, then the values as `[16][dim]`.
 //!
-//! The cache is one lazily committed memory region. Transports also access it, so a step locks the
-//! blocks it uses ([`KvCache::lock`]).
+//! The cache is one lazily committed memory region. KV transfers access it concurrently, so each
+//! forward pass locks the blocks it uses ([`KvCache::lock`]).
 
 use starling_engine::backend::{BatchItem, BlockId};
 use starling_kv::layout::{KvDtype, KvLayout, KvOrder};
@@ -110,7 +110,7 @@ impl KvCache {
         self.num_blocks
     }
 
-    /// The backing memory, for registration with transports.
+    /// The backing memory, which KV transfers read and write directly.
     pub(crate) fn region(&self) -> Option<&Region> {
         self.region.as_ref()
     }

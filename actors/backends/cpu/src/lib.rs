@@ -158,7 +158,8 @@ impl EmbeddedModel {
         Ok((backend, blocks as u32))
     }
 
-    /// Digest of the block layout and precision. The weights are covered by the block hashes.
+    /// Digest of the KV block layout and precision. It omits the weights, because the checkpoint
+    /// digest already seeds the block hashes.
     fn layout_digest(&self) -> u64 {
         self.format_digest("layer, head, keys [dim][16], values [16][dim]; ")
     }

@@ -10,15 +10,16 @@ use crate::kernels::{Kernels, QuantizedActivations};
 use crate::repack::{PANEL_ROWS, PackedMatrix, WeightArena};
 use crate::thread_pool::PoolGuard;
 
-/// Panels per interleaved group of gate and up rows.
+/// The fused MLP matrix alternates two panels of the gate projection with two of the up projection.
+/// Each such group is multiplied together.
 pub(crate) const GATE_UP_PANELS: usize = 4;
-/// Chosen so that one panel's accumulators stay in the L1 cache.
+/// Maximum columns per task, chosen so that one panel's accumulators stay in the L1 cache.
 const TILE_COLUMNS: usize = 64;
 /// Several tasks per thread balance the load.
 const MIN_TASKS_PER_THREAD: usize = 4;
-/// Limit on weight bytes times columns for a task with several groups, about 5 to 10 µs. Short
-/// enough for threads to finish together, long enough to amortize dispatch and read memory
-/// sequentially.
+/// Caps the work in one task, measured as weight bytes times columns, at about 5 to 10 µs. That is
+/// short enough for threads to finish together, and long enough to amortize dispatch. A task always
+/// gets at least one group of panels.
 const MAX_TASK_BYTES: usize = 128 << 10;
 
 /// Per-thread accumulators.

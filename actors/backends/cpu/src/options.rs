@@ -3,7 +3,8 @@
 /// Kernel implementation. All choices produce bit-identical results.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum KernelChoice {
-    /// The fastest supported implementation that passes the self-check.
+    /// The fastest implementation that this CPU supports and that matches `Portable` in a load-time
+    /// check.
     #[default]
     Auto,
     /// AVX-512 with VNNI.
@@ -19,7 +20,8 @@ pub enum KernelChoice {
 pub enum ActivationPrecision {
     /// 8 bits, as in llama.cpp. Faster, but may change the top token when logits are close.
     Int8,
-    /// 16 bits. Output matches unquantized activations unless the top logits are within 0.05.
+    /// 16 bits. Picks the same top token as unquantized activations, unless the top two logits are
+    /// within 0.05.
     #[default]
     Int16,
 }

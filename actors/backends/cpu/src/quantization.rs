@@ -87,7 +87,8 @@ pub(crate) fn to_q4_block(dtype: TensorType, row: &[u8], index: usize) -> Q4Bloc
         _ => {
             let raw = &row[index * 18..][..18];
             let scale = read_f16(raw, 0);
-            // Eight times an f16 is exact short of overflow, which no real weight comes near.
+            // Q4_0 encodes `scale * (quant - 8)`, so the offset is `-8 * scale`. That is exact in
+            // f16 unless it overflows, which real weights never cause.
             let offset = f16::from_f32(scale.to_f32() * -8.0);
             Q4Block {
                 scale,

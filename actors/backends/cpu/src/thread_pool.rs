@@ -14,9 +14,11 @@ use parking_lot::{Condvar, Mutex};
 use starling_engine::stall::{CHECK_INTERVAL, report_progress};
 use thiserror::Error;
 
-/// Spins of an idle thread before it parks: about 50 µs, longer than any gap within a step.
+/// Spins of an idle thread before it parks: about 50 µs, longer than any pause between the jobs of
+/// one engine step.
 const SPINS_BEFORE_PARK: u32 = 3_000;
-/// The caller yields this often while waiting, in case a worker thread was descheduled.
+/// Spins between yields while the calling thread waits for a job to finish. Yielding lets a
+/// descheduled worker thread run.
 const SPINS_BEFORE_YIELD: u32 = 500;
 
 /// A task panicked, so the job's results are invalid.
@@ -24,7 +26,7 @@ const SPINS_BEFORE_YIELD: u32 = 500;
 #[error("a compute task panicked")]
 pub(crate) struct TaskPanicked;
 
-/// A job: `(thread index, task index)`.
+/// Closure called once per task with `(thread index, task index)`.
 type Job<'a> = dyn Fn(usize, usize) + Sync + 'a;
 
 /// State shared with the worker threads, which may wake after a job has finished.
@@ -78,7 +80,7 @@ impl ThreadPool {
         Self { shared, threads }
     }
 
-    /// Includes the calling thread.
+    /// Number of threads that run tasks, including the calling thread.
     pub(crate) fn num_threads(&self) -> usize {
         self.threads.len() + 1
     }
@@ -91,7 +93,8 @@ impl ThreadPool {
         while queue.serving != position {
             let jobs_before = self.shared.jobs_started.load(Ordering::Relaxed);
             self.shared.released.wait_for(&mut queue, CHECK_INTERVAL);
-            // Waiting behind another engine's long step is not a stall.
+            // The engine that holds the pool is still starting jobs. Report progress so that the
+            // stall watchdog does not treat this waiting engine as hung.
             if self.shared.jobs_started.load(Ordering::Relaxed) != jobs_before {
                 report_progress();
             }
@@ -153,8 +156,8 @@ impl PoolGuard<'_> {
     /// Runs `job` once for every task index below `tasks`, each on some thread; returns when all
     /// are done.
     ///
-    /// Takes `&mut self` because the pool has one job slot: a nested or concurrent call would leave
-    /// it dangling.
+    /// Takes `&mut self` because the pool stores a single job pointer: a nested or concurrent call
+    /// would overwrite it and leave it dangling.
     pub(crate) fn run(&mut self, tasks: usize, job: &Job<'_>) -> Result<(), TaskPanicked> {
         let shared = &*self.pool.shared;
         shared.jobs_started.fetch_add(1, Ordering::Relaxed);

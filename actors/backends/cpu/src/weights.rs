@@ -37,7 +37,7 @@ pub(crate) struct LayerWeights {
     pub(crate) qkv: PackedMatrix,
     pub(crate) attention_out: PackedMatrix,
     pub(crate) ffn_norm: Vec<f32>,
-    /// Groups of 32 gate rows and 32 up rows.
+    /// Fused gate and up projections, alternating 32 rows of each.
     pub(crate) gate_up: PackedMatrix,
     pub(crate) down: PackedMatrix,
 }

@@ -82,8 +82,8 @@ fn commit_or_digest(
     progress: &mut dyn FnMut(f32),
 ) -> Result<String, LoadError> {
     match hub_commit(path) {
-        // Weights in the hub cache are ignored: they are present only if the engine shares that
-        // cache.
+        // Use the commit instead of hashing the files. The local Hugging Face cache has the weights
+        // only if the engine shares it, so a digest would differ between machines.
         Some(commit) => Ok(commit),
         None => Checkpoint::list(path)?.digest(
             options.digest_cache.as_deref(),

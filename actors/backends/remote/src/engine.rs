@@ -1,8 +1,8 @@
 //! [`Engine`] implementation that forwards requests to a remote server and tracks their load.
 //!
 //! Steps never block: the I/O thread wakes the engine when events arrive. Requests beyond the
-//! concurrency limit wait in a bounded local queue, lowest priority value first, because servers
-//! interpret priorities differently.
+//! concurrency limit wait in a bounded local queue, lowest priority value first. Priorities are
+//! applied here because each kind of server interprets them differently.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -35,7 +35,8 @@ use crate::tokenizer::TextCodec;
 use crate::watchdog::{PROBE_ID, ServerWatchdog, WatchdogAction};
 use crate::{RemoteModel, protocol};
 
-/// Output tokens of a probe request: enough to exercise both prefill and decode.
+/// Output tokens of the probe request that checks whether a stalled server has recovered: enough to
+/// exercise both prefill and decode.
 const PROBE_TOKENS: u32 = 4;
 
 /// A request running on the server. Dropping it cancels the HTTP request.
@@ -61,11 +62,12 @@ pub(crate) struct RemoteEngine {
     arrival_counter: u64,
     running: BTreeMap<SequenceId, InflightRequest>,
     errors: HashMap<SequenceId, SequenceError>,
-    /// Cumulative counters. `load` computes the other fields on demand.
+    /// Only the cumulative token counters are kept here. `load` computes the other fields on
+    /// demand.
     totals: EngineLoad,
-    /// When any sequence last received its first token.
+    /// The last time a sequence received its first token, which marks the end of its prefill.
     last_prefill_end: Option<Instant>,
-    /// See [`RemoteModel::has_salted_prompts`].
+    /// Whether a request with a cache salt (tenant isolation) has been sent to the server.
     has_salted_prompts: Arc<AtomicBool>,
     watchdog: ServerWatchdog,
     /// Cancels the latest probe request when dropped.
@@ -178,8 +180,8 @@ impl RemoteEngine {
         }
     }
 
-    /// Sends a short completion request to a stalled server. The watchdog retries a probe that
-    /// fails or is not sent.
+    /// Sends a short completion request to check whether a stalled server has recovered. The
+    /// watchdog retries a probe that fails or is not sent.
     fn send_probe(&mut self) {
         self.update_up_gauge();
         let request = SequenceRequest {
@@ -287,8 +289,9 @@ impl RemoteEngine {
         output.deltas.push(delta);
     }
 
-    /// Infers a step time from token arrivals. A first token measures prefill. The oldest
-    /// sequence's inter-token latency measures decode, provided no prefill is pending.
+    /// Estimates the duration of a server step from token arrival times. A sequence's first token
+    /// gives a prefill time. The gap between tokens of the oldest sequence gives a decode time,
+    /// provided no sequence is still prefilling.
     fn estimate_step_time(
         &mut self,
         id: SequenceId,
@@ -383,7 +386,7 @@ impl RemoteEngine {
             return 0;
         }
         let hashes = block_hashes(request.hash_seed, &request.prompt, BLOCK_SIZE as usize);
-        // A server computes at least the last token.
+        // Even on a full cache hit, the server recomputes the last prompt token to get logits.
         let max_cached = request.prompt.len().saturating_sub(1);
         let cached = self.inventory.cached_prefix_len(&hashes) * BLOCK_SIZE as usize;
         u32::try_from(cached.min(max_cached)).unwrap_or(u32::MAX)
@@ -475,7 +478,7 @@ impl Engine for RemoteEngine {
         let to_u32 = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
         let num_inflight = self.running.len() as u64;
         let queued = u64::from(self.server_load.waiting.unwrap_or(0));
-        // The server may have other clients.
+        // The server may have other clients, so its request count can exceed `num_inflight`.
         let server_requests = u64::from(self.server_load.running.unwrap_or(0)) + queued;
         let blocks_total = self
             .server_kv_blocks()

@@ -166,8 +166,9 @@ async fn identify_checkpoint(context: &TaskContext, engine_path: &Value) -> Resu
     result.map_err(|error| error.to_string())
 }
 
-/// Returns null if the server has no such endpoint. Other failures are errors, since missing
-/// metadata would change the model version.
+/// Fetches a JSON endpoint, returning null if the server does not implement it. Other failures are
+/// errors: continuing without the metadata could make this worker advertise a different model
+/// version.
 async fn get_metadata(context: &TaskContext, path: &str) -> Result<Value, String> {
     let response = context.client.get(path, REQUEST_TIMEOUT).await;
     match response.map_err(|error| format!("{path}: {error}"))? {
@@ -181,7 +182,8 @@ async fn get_metadata(context: &TaskContext, path: &str) -> Result<Value, String
     }
 }
 
-/// Tokenizes the probe text on the server. Returns `None` if that fails or is unsupported.
+/// Tokenizes `TOKENIZER_PROBE` on the server, for comparison with the local tokenizer. Returns
+/// `None` if that fails or is unsupported.
 async fn tokenize_on_server(context: &TaskContext, model: Option<&str>) -> Option<Vec<TokenId>> {
     let request = tokenize_request(context.protocol, model, TOKENIZER_PROBE)?;
     let fetch = async {

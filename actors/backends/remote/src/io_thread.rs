@@ -1,7 +1,7 @@
 //! The I/O thread: a single-threaded runtime for HTTP requests, health checks and KV events.
 //!
-//! Both channels to the engine are bounded. A full event channel applies backpressure to the
-//! server.
+//! The channels to and from the engine thread are bounded. When the event channel is full, tasks
+//! stop reading their sockets, which applies backpressure to the server.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -56,7 +56,8 @@ impl IoThread {
 
     /// Sets the callback that signals pending events.
     pub(crate) fn set_waker(&self, waker: Waker) {
-        // Only the first waker is kept. The first step drains any earlier events.
+        // Only the first waker is kept. Events that arrived before it was set are drained by the
+        // engine's first step.
         drop(self.notifier.waker.set(waker));
     }
 
@@ -73,7 +74,7 @@ impl IoThread {
         self.thread.as_ref().is_some_and(JoinHandle::is_finished)
     }
 
-    /// Returns pending events and re-arms the notifier.
+    /// Returns pending events. The next event to arrive wakes the engine thread again.
     pub(crate) fn drain_events(&mut self) -> Vec<IoEvent> {
         self.notifier.notified.store(false, Ordering::SeqCst);
         let pending = std::iter::from_fn(|| self.events.try_recv().ok());

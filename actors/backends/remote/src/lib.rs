@@ -5,8 +5,8 @@
 //! requests, health checks and the KV event subscription, so [`Engine`] steps never block.
 //!
 //! The server owns its KV cache, so KV transfer and disaggregated prefill are unsupported. If the
-//! server goes down, its requests fail, the worker becomes unavailable and its block inventory is
-//! cleared.
+//! server goes down, its requests fail, and the worker reports itself unavailable and its prefix
+//! cache empty.
 
 #![forbid(unsafe_code)]
 
@@ -47,7 +47,8 @@ use self::engine::RemoteEngine;
 use self::http::HttpClient;
 use self::options::BLOCK_SIZE;
 
-/// A model served by a remote engine. All its engines would share one server, so create only one.
+/// A model served by a remote engine. Call `create_engine` for only one worker, because every
+/// engine it returns uses the same server.
 #[derive(derive_more::Debug)]
 #[debug("RemoteModel({} at {})", options.protocol, options.url)]
 pub struct RemoteModel {
@@ -58,8 +59,8 @@ pub struct RemoteModel {
     codec: Arc<TextCodec>,
     options: ServerOptions,
     source: CheckpointSource,
-    /// Whether the server's cache may hold a salted prompt. Kept here to survive restarts of the
-    /// worker actor.
+    /// Whether a request with a cache salt (tenant isolation) has been sent to the server. Stored
+    /// in the model so that it survives worker restarts, as the server's cache does.
     has_salted_prompts: Arc<AtomicBool>,
 }
 
@@ -112,9 +113,9 @@ impl RemoteModel {
         };
         let source = CheckpointSource::load(path, &options.identity, &mut on_hashed)?;
         let checkpoint = source.loaded_id.clone();
-        // What the engine reports later changes the model version but not this seed. That is safe
-        // because a remote engine's block hashes are only routing hints: its KV is never
-        // transferred.
+        // The block hash seed depends only on the local files, even if the server later reports a
+        // different checkpoint. That is safe because these hashes are only routing hints: a remote
+        // engine's KV blocks are never transferred.
         let identity = KvIdentity {
             model: &id,
             checkpoint: &checkpoint,

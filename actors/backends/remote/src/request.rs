@@ -1,4 +1,5 @@
-//! Sends one completion request and streams the response to the engine.
+//! Sends one completion request to the remote server and forwards the response chunks to the engine
+//! thread.
 //!
 //! Unless canceled, the task always sends a final chunk. [`super::watchdog`] enforces the timeouts.
 

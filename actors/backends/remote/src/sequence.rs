@@ -21,7 +21,7 @@ pub(crate) struct RemoteSequence {
     pub(crate) num_cached_tokens: u32,
     /// Whether the server reported `num_cached_tokens`.
     pub(crate) cached_reported: bool,
-    /// A reported count to include in the next delta.
+    /// Cached token count that the server has reported but that no `SequenceDelta` has carried yet.
     pending_cached_tokens: Option<u32>,
     pub(crate) sent_at: Instant,
     /// `None` until the first token arrives.
@@ -77,7 +77,8 @@ impl RemoteSequence {
                 None => None,
                 Some(StreamEnd::Length) => Some(FinishReason::Length),
                 Some(StreamEnd::Stop { has_stop_token }) => {
-                    // A stopped output must end with a stop token.
+                    // Callers expect `FinishReason::Stop` to follow a stop token, so append EOS if
+                    // the server omitted it.
                     if !has_stop_token && let Some(eos) = codec.eos_ids.first() {
                         tokens.push(SampledToken::without_logprobs(*eos));
                     }

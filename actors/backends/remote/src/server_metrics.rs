@@ -23,7 +23,8 @@ pub(crate) struct ServerLoad {
     pub(crate) progress: Option<u64>,
 }
 
-/// Reads the samples of vLLM, SGLang and llama.cpp.
+/// Extracts the load from `/metrics` text, accepting the metric names of vLLM, SGLang and
+/// llama.cpp.
 pub(crate) fn parse(text: &str) -> ServerLoad {
     let samples: Vec<Sample<'_>> = text.lines().filter_map(Sample::parse).collect();
     let values = |names: &[&str]| -> Vec<f64> {

@@ -49,7 +49,7 @@ pub(crate) struct TaskContext {
     pub(crate) protocol: EngineProtocol,
     pub(crate) client: Arc<HttpClient>,
     pub(crate) codec: Arc<TextCodec>,
-    /// The model's default hash seed.
+    /// Seed of the KV block hashes for requests without a cache salt.
     pub(crate) hash_seed: HashSeed,
     pub(crate) options: ServerOptions,
     pub(crate) checkpoint: CheckpointSource,

@@ -302,7 +302,8 @@ fn text_output_is_retokenized_and_eos_is_appended() {
         to_u64(&codec.encode(" word").expect("text should encode")).repeat(4);
     expected.push(257);
     assert_eq!(fixture.tokens(1), expected);
-    // The limit counts local tokens, and each text chunk encodes to several.
+    // `max_tokens` applies to the locally retokenized output, in which each text chunk becomes
+    // several tokens.
     assert_eq!(
         fixture.run_request(request(2, &prompt(20))),
         FinishReason::Length
@@ -734,7 +735,7 @@ fn recorded_payloads() -> Vec<Vec<u8>> {
     payloads
 }
 
-/// The server would restart the grammar in the middle of the output.
+/// Resuming is rejected because the server would restart the grammar in the middle of the output.
 #[test]
 fn structured_output_is_forwarded_but_cannot_be_resumed() {
     let server = FakeEngine::start();

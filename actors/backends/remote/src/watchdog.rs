@@ -1,6 +1,7 @@
 //! Detects a remote server that passes health checks but makes no progress. I/O-free.
 //!
-//! A stalled server stays out of service until a probe request completes.
+//! A stalled server stays out of service until it completes a probe, a short test completion
+//! request.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +18,8 @@ pub(crate) const PROBE_ID: SequenceId = SequenceId(u64::MAX);
 const FIRST_TOKEN_TIMEOUT: Duration = Duration::from_secs(300);
 const NEXT_TOKEN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Tokens of other prompts that a server may prefill in the same steps as the longest one.
+/// Allowance for tokens of other prompts that the server may batch with the longest pending prompt,
+/// delaying its first token.
 const CO_SCHEDULED_TOKENS: u64 = 2_048;
 
 /// What the engine must do after a check.
@@ -27,7 +29,7 @@ pub(crate) enum WatchdogAction {
     FailAll,
     /// Fail these requests, which timed out individually.
     Fail(Vec<SequenceId>),
-    /// Replace the previous probe request.
+    /// The last probe did not complete in time: cancel it and send another.
     Probe,
 }
 
@@ -38,8 +40,9 @@ pub(crate) struct ServerWatchdog {
     timer: StallTimer,
     last_check: Option<Instant>,
     stalled: bool,
-    /// Remaining timeout extension for prefill. It outlives the request, because a server may keep
-    /// computing a canceled prompt.
+    /// Extra time added to the stall timeout because a prefill produces no output. It keeps
+    /// counting down after a request is canceled, because the server may still be computing that
+    /// prompt.
     residual_allowance: Duration,
     /// Doubles with every probe, so that a server which is slow to start can finish one.
     probe_timeout: Duration,
@@ -108,8 +111,9 @@ impl ServerWatchdog {
             .filter(|sequence| sequence.last_token_at.is_none())
             .map(|sequence| sequence.request.prompt.len() as u64);
         let backlog = pending.clone().sum::<u64>();
-        // The server shows progress once any prompt is done, while a single request may wait behind
-        // all of them.
+        // Any finished prefill shows that the server is alive, so the server-wide timeout allows
+        // only for the longest prompt. The per-request timeouts below allow for the whole backlog,
+        // because a request may be served last.
         let tokens_until_progress = backlog.min(pending.max().unwrap_or(0) + CO_SCHEDULED_TOKENS);
         self.residual_allowance = self
             .residual_allowance
@@ -153,8 +157,8 @@ mod tests {
     use super::*;
     use crate::tests::request;
 
-    /// Checks one silent request every `interval`; returns the first action and the number of
-    /// checks before it.
+    /// Runs the watchdog every `interval` on one request that never gets a token. Returns the first
+    /// action and the number of checks before it.
     fn first_action(
         prompt_tokens: usize,
         interval: Duration,

@@ -70,8 +70,9 @@ impl<B: Backend> CoreEngine<B> {
         &self.scheduler
     }
 
-    /// Builds the sampling state. With structured output, the grammar decides when the output may
-    /// end, so `request` is changed to make the scheduler honor every EOS token.
+    /// Builds the sampling state. With structured output, also clears `min_tokens` and `ignore_eos`
+    /// in `request`: the grammar decides when the output may end, so the scheduler must stop at any
+    /// EOS token.
     fn prepare_sampling(
         &self,
         request: &mut SequenceRequest,
@@ -235,8 +236,9 @@ impl<B: Backend> Engine for CoreEngine<B> {
             if is_fetching {
                 self.poll_fetches(offload::FETCH_POLL_TIMEOUT);
             } else if !self.scheduler.is_idle() && self.scheduler.num_transfer_blocks() == 0 {
-                // With no blocks held by transfers, the highest-priority sequence must be
-                // schedulable. That invariant is broken, and restarting is better than stalling.
+                // Sequences are pending and no KV transfer is holding blocks, so at least one
+                // should have been scheduled. This is a scheduler bug: fail the step so that the
+                // worker restarts instead of hanging.
                 return Err(EngineError::Step(
                     "no pending sequence can be scheduled".to_owned(),
                 ));
@@ -287,7 +289,8 @@ impl<B: Backend> Engine for CoreEngine<B> {
 
     fn reserve(&mut self, blocks: usize) -> Option<Vec<BlockId>> {
         let block_ids = self.scheduler.reserve(blocks);
-        // Offload the evicted blocks before a transport overwrites them.
+        // Reserving may have evicted cached blocks. Offload them before the incoming KV transfer
+        // overwrites their memory.
         self.offload_evicted();
         block_ids
     }

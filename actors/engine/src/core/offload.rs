@@ -1,5 +1,5 @@
-//! Offloads evicted blocks to host memory and disk, and onboards them when the scheduler requests
-//! it.
+//! Offloads evicted KV blocks to host memory and disk (the offload tiers), and copies them back to
+//! device memory ("onboards" them) when the scheduler requests a fetch.
 //!
 //! An evicted block is copied out after scheduling and before the forward pass overwrites it. A
 //! fetched block is written to device memory only if a sequence still waits for it and its tokens
@@ -53,7 +53,7 @@ impl Offloader {
         }
     }
 
-    /// Returns the tiers' clock, or zero if offloading is disabled.
+    /// Returns the current time on the offload store's clock, or zero if offloading is disabled.
     pub(super) fn now(&self) -> Duration {
         self.tiers
             .as_ref()
@@ -69,7 +69,8 @@ impl Offloader {
         }
     }
 
-    /// Updates the estimated prefill time per token. Steps dominated by decode are ignored.
+    /// Updates the estimated prefill time per token, which decides whether fetching a block is
+    /// faster than recomputing it. Steps dominated by decode are ignored.
     pub(super) fn record_step(
         &self,
         scheduled: &SchedulerOutput,
@@ -115,7 +116,8 @@ impl Offloader {
         self.tiers.as_ref().map(OffloadStore::stats)
     }
 
-    /// Records one block's status. Returns true once the length of the loaded prefix is final.
+    /// Records one block's status. Returns true if the fetch can end: every block is loaded, or
+    /// every block before the first failed one is.
     fn record_status(&mut self, fetch_id: FetchId, index: usize, status: FetchStatus) -> bool {
         let Some(blocks) = self.pending.get_mut(&fetch_id) else {
             return false;
@@ -123,7 +125,7 @@ impl Offloader {
         if let Some(block) = blocks.get_mut(index) {
             *block = status;
         }
-        // Blocks after a failed block are unusable.
+        // Only a contiguous prefix is usable, so do not wait for blocks after a failed one.
         blocks
             .iter()
             .find(|block| !matches!(block, FetchStatus::Loaded(_)))
@@ -179,8 +181,8 @@ impl<B: Backend> CoreEngine<B> {
         result
     }
 
-    /// Discards evictions that were not offloaded immediately, because their memory may have been
-    /// overwritten.
+    /// Forgets blocks that were evicted before this step but not offloaded then. Their memory may
+    /// have been overwritten since.
     pub(super) fn discard_stale_evictions(&mut self) {
         drop(self.scheduler.pool_mut().take_evicted());
     }

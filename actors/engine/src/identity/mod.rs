@@ -2,8 +2,8 @@
 //!
 //! A served name does not identify a model, because weights and templates change under the same
 //! name. [`KvIdentity`] seeds the block hashes, so blocks computed by different models never match.
-//! A model version adds the remaining fields of the model card and partitions a model's workers
-//! for routing.
+//! Routers group workers by model version, which covers this identity and the rest of the model
+//! card.
 
 mod checkpoint;
 #[cfg(test)]
@@ -28,8 +28,8 @@ pub struct IdentityOptions {
     pub digest_cache: Option<PathBuf>,
 }
 
-/// Everything that determines a model's KV bytes. Requests add their adapter and salt with
-/// [`HashSeed::scoped`].
+/// Everything that determines the contents of a model's KV blocks. A request's LoRA adapter and
+/// cache salt are mixed into the resulting seed with [`HashSeed::scoped`].
 #[derive(Debug, Clone, Copy)]
 pub struct KvIdentity<'a> {
     /// Served model name.
@@ -46,7 +46,7 @@ pub struct KvIdentity<'a> {
 }
 
 impl KvIdentity<'_> {
-    /// Returns the seed of the model's block hash chains.
+    /// Returns the seed from which the model's KV block hashes are computed.
     pub fn hash_seed(&self) -> HashSeed {
         HashSeed(hash_fields([
             self.model.as_str(),

@@ -15,8 +15,8 @@ fn model_directory(config: &str, weights: &str) -> TempDir {
     directory
 }
 
-/// Returns the digest and whether any file was read. Runs "an hour from now", when every file is
-/// cacheable.
+/// Returns the digest and whether any file was read. Passes a time one hour ahead, because digests
+/// of recently modified files are not cached.
 fn digest(model: &TempDir, cache: Option<&Path>) -> (String, bool) {
     let later = SystemTime::now() + Duration::from_secs(3_600);
     let mut read = false;
@@ -60,7 +60,7 @@ fn overwrite_that_preserves_size_and_mtime_invalidates_the_cache() {
     let listing = Checkpoint::list(model.path()).unwrap();
     let weights = model.path().join("model.safetensors");
     let mtime = fs::metadata(&weights).unwrap().modified().unwrap();
-    // Repeats until the file system's clock has ticked.
+    // File timestamps are coarse, so rewrite the file until its ctime changes.
     let detected = (0..1_000_000).any(|_| {
         fs::write(&weights, "bbbb").unwrap();
         File::options()

@@ -121,7 +121,8 @@ impl GgufTokenizer {
             chat_template: gguf.text("tokenizer.chat_template").map(str::to_owned),
             bos_token: bos.map(|id| tokens[id].clone()),
             eos_token: eos.map(|id| tokens[id].clone()),
-            // Llama 3 files omit this key but require a BOS token.
+            // Llama 3 files omit this key but require a BOS token. `ignore_merges` is true only for
+            // Llama 3.
             add_bos: gguf
                 .bool("tokenizer.ggml.add_bos_token")
                 .unwrap_or(ignore_merges),

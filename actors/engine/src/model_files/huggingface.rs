@@ -64,7 +64,8 @@ pub(super) fn read_metadata(path: &Path) -> Result<ModelMetadata, LoadError> {
     })
 }
 
-/// A special token is a string, or an object with its text.
+/// Reads a special token from `tokenizer_config.json`, where it is either a string or an object
+/// with a `content` field.
 fn token_text(value: &Value) -> Option<String> {
     value
         .as_str()

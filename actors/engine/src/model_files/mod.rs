@@ -63,7 +63,8 @@ pub fn default_model_name(path: &Path) -> Result<ModelId, LoadError> {
     if let Some(id) = repo_from_snapshot(path).and_then(|repo| ModelId::new(&repo).ok()) {
         return Ok(id);
     }
-    // Resolve paths like `.`, but not symlinks, whose target may be named by a hash.
+    // Canonicalize only paths without a file name, such as `.`. Doing so always would follow
+    // symlinks, whose targets may be named by a content hash.
     let full = match path.file_name() {
         Some(_) => path.to_owned(),
         None => path.canonicalize().unwrap_or_else(|_| path.to_owned()),

@@ -1,7 +1,8 @@
 //! Temperature, top-k, top-p and min-p sampling.
 //!
-//! To avoid sorting the vocabulary, candidates are gathered above a weight threshold, which is
-//! lowered only if the filters need more tokens.
+//! To avoid sorting the whole vocabulary, only tokens whose weight (probability relative to the top
+//! token) exceeds a threshold become candidates. The threshold is lowered if top-k or top-p needs
+//! more tokens.
 
 use std::cmp::Ordering;
 
@@ -82,7 +83,8 @@ impl Scratch {
                 .extend(logits.iter().map(|logit| filter.weight(*logit)));
             return sample_unsorted(&self.weights, params.min_p, quantile);
         }
-        // Top-p applies to the probability mass remaining after top-k.
+        // Top-p is relative to the mass that remains after top-k. Without top-k that is the whole
+        // vocabulary's mass. With it, `gather` sums the kept candidates.
         let total_mass =
             (top_k == logits.len()).then(|| math::exp_sum(logits, max, 1.0 / temperature));
         for threshold in WEIGHT_THRESHOLDS {

@@ -47,7 +47,7 @@ fn top_token_ids(logits: &[f32], count: usize) -> Vec<TokenId> {
     };
     let (chunks, rest) = logits.as_chunks::<{ math::BLOCK }>();
     for (chunk_index, chunk) in chunks.iter().enumerate() {
-        // Once the list is full, most blocks can be skipped.
+        // Once `best` is full, skip any chunk whose maximum cannot displace its last entry.
         let worst = best.get(count - 1);
         if worst.is_none_or(|(worst, _)| math::block_max(chunk) > *worst) {
             chunk.iter().enumerate().for_each(|(lane, logit)| {

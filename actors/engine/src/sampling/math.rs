@@ -7,7 +7,7 @@ const LANES: usize = 16;
 /// Number of logits that a scan can skip with one comparison.
 pub(super) const BLOCK: usize = 64;
 
-/// Compiles to one vector instruction, unlike `f32::max`, which handles NaN.
+/// Maximum without NaN handling. Unlike `f32::max`, it compiles to one vector instruction.
 #[inline(always)]
 fn fast_max(a: f32, b: f32) -> f32 {
     if b > a { b } else { a }
@@ -81,7 +81,7 @@ pub(super) fn exp(x: f32) -> f32 {
     // ln 2 in two parts: the high one has few bits, so that its multiples are exact.
     const LN2_HIGH: f32 = 0.693_359_4;
     const LN2_LOW: f32 = -2.121_944_4e-4;
-    // Adding this rounds to a whole number, which is then in the low bits.
+    // 1.5 * 2^23. Adding it rounds an f32 to an integer, which ends up in the low mantissa bits.
     const ROUND: f32 = 12_582_912.0;
     let clamped = if x > -87.0 { x } else { -87.0 };
     let shifted = clamped * LOG2_E + ROUND;

@@ -26,7 +26,8 @@ pub struct SamplingState {
 }
 
 impl SamplingState {
-    /// Creates the state for `request`, replaying any resumed output.
+    /// Creates the state for `request`. If the request resumes earlier output, those tokens count
+    /// as already sampled.
     pub fn new(request: &SequenceRequest, eos_ids: &[TokenId], vocab_size: u32) -> Self {
         let mut stop_token_ids = request.stop.token_ids.clone();
         let mut ignored_eos_ids = Vec::new();

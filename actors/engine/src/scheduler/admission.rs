@@ -61,7 +61,8 @@ impl Scheduler {
             return Admission::PrefixInFlight;
         }
         if !sequence.blocks().is_empty() {
-            // A migrated sequence already holds its blocks.
+            // Only a sequence migrated from another worker holds blocks while waiting. It needs no
+            // prefix cache lookup.
             if self.num_active() > 0 && !self.can_allocate(sequence, &[]) {
                 return Admission::NoCapacity;
             }
@@ -91,7 +92,8 @@ impl Scheduler {
         }
     }
 
-    /// Pins the cached prefix and marks the remaining full blocks as in flight.
+    /// Moves a sequence to the running set and pins its cached prefix. Marks its remaining full
+    /// blocks as in flight, so that sequences with the same prefix wait for them.
     fn start_running(&mut self, key: PriorityKey, matched: Vec<BlockId>) {
         let Some(sequence) = self.sequences.get_mut(&key.id) else {
             return;
@@ -123,8 +125,8 @@ impl Scheduler {
             .match_prefix(sequence.reusable_hashes(), sequence.tokens())
     }
 
-    /// Returns whether the sequence and one more token fit, after the needs of active sequences and
-    /// a 1% watermark.
+    /// Returns whether the pool can hold the sequence plus one output token, after setting aside
+    /// the blocks that active sequences still need and 1% of the pool.
     fn can_allocate(&self, sequence: &Sequence, matched: &[BlockId]) -> bool {
         let evictable_hits = matched
             .iter()

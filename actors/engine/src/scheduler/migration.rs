@@ -1,12 +1,12 @@
 //! Live migration of sequences and their KV blocks between engines.
 //!
-//! The source keeps decoding while its full blocks are pinned and copied. At cutover it removes the
-//! sequence and yields the remaining blocks, including the partial one. The target resumes
-//! immediately, or queues the sequence with its blocks if the batch is full. Running sequences can
-//! reclaim those blocks.
+//! The source engine keeps decoding while the sequence's full blocks are pinned and copied. It then
+//! removes the sequence and sends the remaining blocks, including the partial one. The target
+//! engine resumes it immediately, or queues it if the batch is full. A queued sequence keeps its
+//! blocks unless running sequences need them.
 //!
-//! Migration pins count toward the transfer block limit but are not capped by it, because the
-//! sequence already holds the blocks.
+//! Blocks pinned for migration count toward the limit on blocks held by KV transfers, but may
+//! exceed it: the sequence already holds them, so pinning uses no extra memory.
 
 use starling_kv::pool::BlockId;
 
@@ -46,7 +46,8 @@ impl Scheduler {
         self.num_transfer_blocks += block_ids.len();
         self.pool.release_all(&unused_blocks);
         self.pool.release_all(&prefix);
-        // A preempted sequence has lost its blocks, but those pinned earlier are still valid.
+        // Preemption resets `num_computed_tokens`, but the first `from` blocks are pinned by the
+        // caller and still hold valid KV data.
         let num_computed_tokens = sequence.num_computed_tokens.max(from * block_size);
         Some(MigratedSequence {
             block_ids,
@@ -125,7 +126,8 @@ impl Scheduler {
         let key = sequence.key();
         let has_batch_slot = self.free_batch_slots() > 0;
         if !has_batch_slot && sequence.blocks().is_empty() {
-            // Without blocks, the prefix cache lookup happens at admission.
+            // The sequence has no blocks, so treat it like a new request, whose prefix cache hit is
+            // determined at admission.
             sequence.cache_hit_blocks = None;
             sequence.partial_block_tokens = 0;
         }

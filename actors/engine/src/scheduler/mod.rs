@@ -5,8 +5,8 @@
 //! [`Scheduler::update_from_output`]. Sequences are submitted and canceled between steps.
 //! [`EngineLimits`] bounds the queue and the sequences and tokens per step.
 //!
-//! Sequences are ordered by priority (lowest value first), then by arrival. The first running
-//! sequence may preempt all others, which guarantees progress.
+//! Sequences are ordered by priority (lowest value first), then by arrival. The running sequence
+//! that comes first in this order may preempt all others, which guarantees progress.
 
 mod admission;
 mod commit;
@@ -57,13 +57,13 @@ pub struct Scheduler {
     sequences: HashMap<SequenceId, Sequence>,
     waiting: BTreeSet<PriorityKey>,
     running: BTreeSet<PriorityKey>,
-    /// Admitted sequences waiting for blocks from an offload tier.
+    /// Admitted sequences waiting for offloaded KV blocks to be fetched from host memory or disk.
     fetching: BTreeMap<PriorityKey, PendingFetch>,
-    /// Canceled fetches that the engine has not collected yet.
+    /// Fetches whose sequence was removed or preempted. The engine drains this list to abort them.
     canceled_fetches: Vec<FetchId>,
     last_fetch_id: u64,
-    /// Full blocks that an admitted sequence is about to fill. Other sequences with the same prefix
-    /// wait for them.
+    /// Prompt blocks that an admitted sequence has yet to compute, mapped to that sequence. Other
+    /// sequences with the same prefix wait for them instead of computing them too.
     inflight_blocks: HashMap<BlockHash, SequenceId>,
     arrival_counter: u64,
     stats: SchedulerStats,

@@ -1,8 +1,9 @@
-//! Tracks sequences that onboard blocks from an offload tier instead of recomputing them.
+//! Tracks sequences that fetch ("onboard") offloaded KV blocks from host memory or disk instead of
+//! recomputing them.
 //!
-//! A fetching sequence holds its destination blocks and marks their hashes as in flight. It is not
-//! scheduled, but occupies a batch slot and can be preempted. Every fetch has a deadline, and only
-//! a contiguous prefix of its blocks is cached.
+//! A fetching sequence holds its destination blocks, and other sequences with the same prefix wait
+//! for them. It is not scheduled, but occupies a batch slot and can be preempted. If a fetch fails
+//! or times out, only the blocks before the first missing one are kept.
 
 use std::time::Duration;
 
@@ -15,8 +16,8 @@ use super::{Scheduler, SchedulerOutput};
 
 /// The scheduler's view of the offload tiers.
 pub trait OffloadLookup {
-    /// Returns how many leading blocks are faster to fetch than to recompute, and the fetch
-    /// deadline.
+    /// Given the hashes of consecutive prompt blocks, returns how many leading ones are faster to
+    /// fetch than to recompute, and the fetch deadline.
     fn plan_fetch(&mut self, chain: &[BlockHash]) -> Option<FetchPlan>;
 }
 

@@ -53,7 +53,8 @@ impl Scheduler {
                 self.schedule_sequence(key, &mut output);
             }
         }
-        // Blocks freed by preemption must not go to new sequences.
+        // A preemption means that running sequences are short of blocks, so admit no new ones in
+        // this step.
         if output.preempted.is_empty() {
             self.schedule_waiting(&mut output, offload);
         }
@@ -86,8 +87,8 @@ impl Scheduler {
     /// Allocates blocks for up to `num_new_tokens` and returns how many tokens fit. With 0, the
     /// sequence skips this step and keeps its blocks.
     ///
-    /// Uses free blocks first, then evicts cached blocks, then reclaims from waiting sequences,
-    /// then preempts lower-priority sequences.
+    /// Uses free blocks first, then evicts cached blocks, then takes the blocks of migrated
+    /// sequences that are still queued, then preempts lower-priority sequences.
     fn allocate_slots(
         &mut self,
         key: PriorityKey,

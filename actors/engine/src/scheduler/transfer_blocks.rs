@@ -49,8 +49,8 @@ impl Scheduler {
         Some(block_ids)
     }
 
-    /// Caches the received blocks of `tokens` starting at index `first`. All earlier blocks must
-    /// already be cached.
+    /// Adds received blocks to the prefix cache. `block_ids` hold the KV data of `tokens`, starting
+    /// at block number `first`. They are discarded unless all earlier blocks are cached.
     pub fn commit_blocks(
         &mut self,
         seed: HashSeed,
@@ -83,7 +83,8 @@ impl Scheduler {
             }
             committed += 1;
         }
-        // After a hash collision, the remaining blocks have no cached parent.
+        // A hash collision ends the loop early. Release the remaining blocks, which cannot be
+        // cached without their predecessor.
         self.pool.release_all(&block_ids[committed..]);
         self.pool.release_all(&pinned);
     }

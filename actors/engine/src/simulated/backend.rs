@@ -1,7 +1,8 @@
-//! Simulated backend that stores a 32-byte generator state per token as its KV data.
+//! Simulated backend. In place of keys and values, it stores the 32-byte state of the text
+//! generator after each token.
 //!
 //! As with a real model, an uninitialized or misplaced block changes the output or fails the step.
-//! Transports can access the memory directly.
+//! KV transfers can access the memory directly.
 
 use std::sync::Arc;
 

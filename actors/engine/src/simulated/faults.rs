@@ -139,7 +139,7 @@ impl FaultSwitch {
 pub struct FaultyEngine {
     inner: Box<dyn Engine>,
     switch: FaultSwitch,
-    /// Fixed-output tokens emitted per sequence.
+    /// Number of `FixedOutput` tokens that each sequence has emitted so far.
     emitted: HashMap<SequenceId, usize>,
 }
 

@@ -36,7 +36,8 @@ use crate::structured_output::GrammarCache;
 const BLOCK_SIZE: u32 = 16;
 /// Context length with the built-in byte-level tokenizer.
 const CONTEXT_LENGTH: u32 = 32_768;
-/// Converts `kv_bytes` to a realistic pool size. A token actually uses 32 bytes.
+/// Assumed KV size per token when converting `kv_bytes` to a block count, so that the count is
+/// realistic. The simulation stores only 32 bytes per token.
 const NOMINAL_BYTES_PER_TOKEN: usize = 4_096;
 /// Smallest pool that fits a conversation.
 const MIN_BLOCKS: usize = 64;
@@ -177,7 +178,8 @@ impl LoadedModel for SimulatedModel {
     }
 
     fn numerics_digest(&self) -> u64 {
-        // Simulated KV data depends only on the tokens.
+        // Simulated KV data depends only on the tokens, so any constant works except 0, which means
+        // unknown.
         1
     }
 

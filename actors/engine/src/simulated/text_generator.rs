@@ -1,8 +1,8 @@
 //! Deterministic text generator for the simulated model.
 //!
-//! The state after each token depends only on the prefix, so it can be cached, transferred and
-//! recomputed like real KV data. The prompt boundary is inferred: the output is the trailing run of
-//! tokens that match the generator's own predictions.
+//! The state after each token depends only on the tokens so far, so it can be cached, transferred
+//! and recomputed like real KV data. The generator does not know where the prompt ends: it treats
+//! everything up to the last token that it did not predict as prompt, and the rest as output.
 
 use bytes::{Buf, BufMut};
 use starling_ids::TokenId;
@@ -17,7 +17,7 @@ const WORDS: [&str; 48] = [
     "south", "spring", "starling", "stone", "summer", "valley", "wind",
 ];
 
-/// Includes the EOS token.
+/// Shortest output length, including the EOS token.
 const MIN_OUTPUT_TOKENS: u64 = 16;
 /// Number of possible target lengths, starting at `MIN_OUTPUT_TOKENS`. Completing the last word can
 /// add up to 9 tokens.
@@ -33,9 +33,10 @@ pub(super) struct TextGenerator {
 /// The state after one token.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct GeneratorState {
-    /// Digest of all tokens so far; never 0 once there is one.
+    /// Digest of all tokens so far. It is 0 only before the first token, which makes uninitialized
+    /// KV memory detectable.
     pub(super) digest: u64,
-    /// Derived from the digest at the start of the output.
+    /// Determines the output's words and length. Derived from `digest` at the end of the prompt.
     pub(super) seed: u64,
     pub(super) output_len: u32,
     /// Index of the current word.

@@ -6,8 +6,8 @@ use llguidance::api::TopLevelGrammar;
 use serde_json::{Value, json};
 use starling_protocol::structured_output::{StructuredOutput, StructuredOutputError};
 
-/// Allows one space, or a newline with indentation. With unrestricted whitespace, models sometimes
-/// generate nothing else.
+/// Whitespace allowed between JSON tokens: one space, or a newline with indentation. Without a
+/// limit, models sometimes generate endless whitespace.
 const JSON_WHITESPACE: &str = r"\x20|\r?\n[\x20\t]{0,20}";
 
 /// Schema key for llguidance options.

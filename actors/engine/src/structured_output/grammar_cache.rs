@@ -27,7 +27,8 @@ const MAX_WAITERS: usize = 16;
 /// Total source size of the cached grammars. The compiled form can be 1,000 times larger.
 const MAX_SOURCE_BYTES: usize = 4 * starling_protocol::structured_output::MAX_CONSTRAINT_BYTES;
 
-/// Virtual size; only touched pages are committed. A maximum-size grammar needs up to 60 MB.
+/// Stack size of the compiler thread. Only touched pages use memory, and a maximum-size grammar
+/// touches up to 60 MB.
 const STACK_BYTES: usize = 512 << 20;
 
 /// Tighter than llguidance's defaults, which allow a single mask to take 0.5 s.
@@ -61,7 +62,7 @@ pub struct GrammarCache {
 
 /// Matchers in a grammar's start state.
 pub(super) struct CompiledGrammar {
-    /// Never advanced, so its lazily built lexer tables stay minimal.
+    /// Kept for `reset`. It never consumes tokens, so its lazily built lexer tables stay minimal.
     pristine: Mutex<Matcher>,
     /// Cloned for each sequence. Clones share lexer tables.
     shared: Mutex<Matcher>,

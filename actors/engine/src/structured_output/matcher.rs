@@ -12,7 +12,7 @@ use starling_protocol::structured_output::StructuredOutputError;
 
 use super::grammar_cache::{CompiledGrammar, to_client_error};
 
-/// Output length at which the simulated engine starts closing open structures.
+/// Output length after which `simulate_token` starts closing open JSON strings, arrays and objects.
 const SIMULATED_OUTPUT_TOKENS: usize = 48;
 
 /// Tracks a sequence's position in a grammar and the tokens allowed next.
@@ -141,8 +141,8 @@ impl GrammarMatcher {
                 .or(allowed_proposal)
                 .or_else(eos)
         } else {
-            // If an arbitrary letter is allowed, the output is inside a string, where brackets
-            // close nothing.
+            // JSON allows the letter `q` only inside a string, where a bracket or comma would be
+            // plain text and would not end anything.
             let in_string = allowed_token(b"q").is_some();
             let closing_token = || {
                 [b"}", b"]", b","]

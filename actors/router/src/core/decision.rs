@@ -13,7 +13,7 @@ pub struct RoutingDecision {
     pub reservation: ReservationId,
     /// The worker that generates the output.
     pub worker: WorkerId,
-    /// The worker's incarnation at selection time.
+    /// The worker's incarnation (restart identifier) at selection time.
     pub incarnation: Incarnation,
     /// Prefix blocks expected in the worker's cache.
     pub hit_blocks: u32,

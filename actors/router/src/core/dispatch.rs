@@ -1,8 +1,9 @@
 //! Dispatches queued requests to workers while capacity is available.
 //!
-//! Binding is late: a worker is selected at dispatch time, using current cache contents and load.
-//! Requests that no available worker can serve are skipped to avoid head-of-line blocking. Skips
-//! are bounded per pass, and a tenant that exceeds its bound is suspended for the rest of the pass.
+//! A worker is selected at dispatch time rather than on arrival, using current cache contents and
+//! load. Requests that no available worker can serve are skipped to avoid head-of-line blocking.
+//! Skips are bounded per pass (one call of `dispatch_queued`), and a tenant that reaches its bound
+//! is suspended for the rest of the pass.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,20 +23,22 @@ pub const KV_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Requests of one tenant that a pass may skip for lack of an available worker.
 const MAX_SKIPS_PER_TENANT: u32 = 8;
-/// Skipped requests of all tenants after which the pass ends.
+/// A pass ends once it has skipped this many requests across all tenants.
 const MAX_SKIPS: u32 = 32;
-/// Blocked constraint groups tracked per tenant and pass. Requests with equal constraints form a
-/// group and share one capacity check.
+/// Maximum blocked constraint groups tracked per tenant in one pass. Requests with equal
+/// constraints form a group and share one capacity check; a group is blocked if all its eligible
+/// workers are saturated.
 const MAX_GROUPS_PER_TENANT: usize = 64;
 /// Maximum blocked constraint groups across all tenants. A tenant with no tracked group may still
 /// add one until the total reaches twice this limit.
 const MAX_GROUPS: usize = 128;
 
-/// Rescoring scans all workers, so above this count proportionally fewer requests and groups are
-/// rescored.
+/// Rescoring a queued request (re-estimating its prefill time) scans all workers, so above this
+/// worker count proportionally fewer requests and groups are rescored.
 const MAX_WORKERS_FOR_FULL_RESCORE: usize = 1_024;
 
-/// Below this worker count dispatches are infrequent enough to query the index every time.
+/// Worker count from which a queued request's prefix index lookup is cached. With fewer workers,
+/// dispatches are infrequent enough to query the index every time.
 const MIN_WORKERS_FOR_HIT_CACHE: usize = 64;
 
 /// A queue payload that can be routed.
@@ -138,7 +141,7 @@ impl SkipTracker {
         self.tenants.entry(tenant.clone()).or_default().groups += 1;
     }
 
-    /// Returns whether the tenant has reached its skip limit.
+    /// Counts a skipped request and returns whether its tenant has reached the skip limit.
     fn record_skip(&mut self, tenant: &Arc<str>) -> bool {
         self.num_skipped += 1;
         let tenant_count = &mut self.tenants.entry(tenant.clone()).or_default().requests;
@@ -197,8 +200,8 @@ pub fn dispatch_queued<T: Schedulable>(
     dispatched
 }
 
-/// Parks the request and returns `true` if its tenant is suspended or its constraints match only
-/// saturated workers.
+/// Parks the request (hides it for the rest of this pass) and returns `true` if its tenant is
+/// suspended or its constraints match only saturated workers.
 fn skip_if_blocked<T: Schedulable>(
     queue: &mut FairQueue<T>,
     router: &mut ModelRouter,
@@ -210,7 +213,8 @@ fn skip_if_blocked<T: Schedulable>(
         return false;
     };
     let tenant = entry.attrs.tenant.clone();
-    // A suspended tenant can still come up through another priority class or through aging.
+    // The queue can still return a suspended tenant's request, if it is in another priority class
+    // or has been promoted for waiting too long.
     if skips.tenant_counts(&tenant).requests >= MAX_SKIPS_PER_TENANT {
         queue.suspend_tenant(entry_id);
         queue.park(entry_id);

@@ -28,7 +28,8 @@ pub enum Effect {
     BreakerOpened,
     /// A worker's circuit breaker closed.
     BreakerClosed,
-    /// A completed request updated the model's regret estimate.
+    /// A completed request updated the model's regret estimate: how much faster the best worker
+    /// would have been than the selected one.
     RegretUpdated(ModelId, RegretStats),
 }
 

@@ -16,7 +16,7 @@ use crate::tenant_concurrency::TenantCap;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RouteId(pub u64);
 
-/// A route request and its call context.
+/// A route request with the caller's tenant, priority, deadline and location.
 #[derive(Debug)]
 pub struct RouteInput {
     /// The request as sent by the client.

@@ -1,4 +1,5 @@
-//! The state machine of one router shard.
+//! The state machine of one router shard (one of the router instances that share a cluster's
+//! requests).
 //!
 //! A driver (the shard actor or the trace simulator) feeds [`RouterCore`] requests, load reports
 //! and timer ticks, then drains the resulting [`Effect`]s. Time is an argument and the prefix index
@@ -52,6 +53,7 @@ pub struct RouterCore {
     routes: RouteTable,
     partitions: HashMap<ModelId, PartitionScaler>,
     traffic: HashMap<ModelId, TrafficCounters>,
+    /// Identifies this instance in traffic snapshots, so that readers can detect a counter reset.
     epoch: u64,
 }
 
@@ -214,7 +216,8 @@ impl RouterCore {
                 .routes
                 .reject(id, RouteRejection::ModelNotServed(model));
         };
-        // Workers that were only full may have capacity by the time the request is dispatched.
+        // Keep excluding only the workers that failed. Those that rejected the request because they
+        // were full may have capacity by the time it is dispatched.
         request.exclude.clone_from(&request.failed);
         let scheduling_request = route.scheduling_request();
         let base = route.base_attributes();
@@ -243,7 +246,7 @@ impl RouterCore {
         }
     }
 
-    /// Records a request's progress. Ignored unless the route holds a reservation.
+    /// Records a request's progress. Ignored unless the request currently has a worker reserved.
     pub fn record_progress(&mut self, id: RouteId, progress: RequestProgress, now: Duration) {
         let Some(&RouteState::Reserved(ref model, reservation)) = self.routes.states.get(&id)
         else {
@@ -302,8 +305,8 @@ impl RouterCore {
                     .reject(entry.payload.id, RouteRejection::Queue(rejection));
             }
             let is_known = self.models.router_mut(model).is_some();
-            // Requests queued for a superseded version are rejected, so that the gateway can try
-            // another version.
+            // If this model version has lost all its workers to another version, reject its queued
+            // requests so that the gateway can retry them there.
             if !is_known || self.catalog.is_superseded(model) {
                 while let Some(entry) = queue.peek(now).and_then(|id| queue.dequeue(id, now)) {
                     let rejection = RouteRejection::ModelNotServed(model.clone());
@@ -353,8 +356,9 @@ impl RouterCore {
         }
     }
 
-    /// Returns the partition count that each model's request rate calls for, and drops the counters
-    /// of departed models. Call once per [`WINDOW`](crate::sharding::partitioning::WINDOW).
+    /// Returns how many partitions each model's requests should be split into across router shards,
+    /// given its request rate, and drops the counters of models that no worker advertises. Call
+    /// once per [`WINDOW`](crate::sharding::partitioning::WINDOW).
     pub fn update_partitions(
         &mut self,
         config: PartitionConfig,

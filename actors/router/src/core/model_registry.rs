@@ -1,7 +1,7 @@
 //! Maintains one [`ModelRouter`] per model version, in sync with the catalog.
 //!
-//! A version that loses its last worker keeps its decision records while the model is still
-//! announced, up to [`MAX_RETIRED_VERSIONS`].
+//! Up to [`MAX_RETIRED_VERSIONS`] versions that have lost their last worker keep their decision
+//! records, as long as some worker still advertises the model.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -14,8 +14,8 @@ use crate::policy::{PolicyConfig, PolicyError};
 use crate::workers::admission::AdmissionThresholds;
 use crate::workers::table::{WorkerHealth, WorkerLimits};
 
-/// Versions without workers whose state is kept, for `starling why` and for requests that are still
-/// draining.
+/// Maximum number of model versions whose state is kept after their last worker leaves, for the
+/// `starling why` command and for requests that are still draining.
 const MAX_RETIRED_VERSIONS: usize = 64;
 
 #[derive(Debug, Default)]
@@ -94,7 +94,8 @@ impl ModelRegistry {
         }
     }
 
-    /// A worker on a suspect node stays suspect regardless of `is_healthy`.
+    /// Sets a worker's health. If its node is suspected to have failed, the worker stays `Suspect`
+    /// regardless of `is_healthy`.
     pub(super) fn update_health(&mut self, worker: &WorkerId, is_healthy: bool) {
         let health = if is_healthy && !self.suspects.contains(worker) {
             WorkerHealth::Healthy

@@ -1,4 +1,5 @@
-//! Tracks the state of each route and emits an effect when a route is assigned or rejected.
+//! Tracks whether each route (one request's routing attempt) is queued or has a worker reserved,
+//! and emits an effect when it is assigned or rejected.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;

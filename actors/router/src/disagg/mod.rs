@@ -1,7 +1,7 @@
 //! Plans disaggregated prefill and peer KV pulls after the policy has selected a worker.
 //!
-//! Remote prefill requires a dedicated role on at least one of the two workers. It is used if, in
-//! milliseconds:
+//! Remote prefill requires at least one of the two workers to have a dedicated prefill or decode
+//! role. It is used if the following holds, with all costs in milliseconds:
 //!
 //! ```text
 //! remote = cost(prefill worker) + slot and KV wait(decode worker) + transfer + OVERHEAD_MS
@@ -21,7 +21,8 @@ use crate::workers::table::{WorkerHealth, WorkerSlot};
 
 /// Prefills of fewer tokens always run locally.
 pub const MIN_TRANSFER_TOKENS: u32 = 256;
-/// Fixed cost of a transfer: messages, leases and recomputing the last tokens.
+/// Fixed cost of a transfer: control messages, pinning the blocks on the producer and recomputing
+/// the last tokens.
 const OVERHEAD_MS: f64 = 5.0;
 /// Disaggregation is preferred up to this multiple of the local cost.
 const DISAGG_COST_TOLERANCE: f64 = 1.5;
@@ -51,11 +52,12 @@ pub fn plan_kv_source(
     selected: WorkerSlot,
     may_reselect: bool,
 ) -> (WorkerSlot, Option<KvSourcePlan>) {
-    // A migrating request brings its own blocks.
+    // Multi-choice requests never use a KV source, and a migrating request gets its blocks from the
+    // worker it is leaving.
     if ctx.request.num_choices > 1 || ctx.request.migration_source.is_some() {
         return (selected, None);
     }
-    // Aggregated workers never prefill for each other.
+    // Workers that do both prefill and decode never prefill for each other.
     if ctx.workers.has_dedicated_roles()
         && let Some((decode, source)) = plan_remote_prefill(ctx, eligible, selected)
     {

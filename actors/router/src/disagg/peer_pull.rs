@@ -1,8 +1,8 @@
 //! Decides whether to pull a cached prefix from a peer instead of recomputing it.
 //!
 //! Reads from the peer's offload tiers are pipelined with the transfer, so a pull takes
-//! `max(transfer, read) + disk wait + OVERHEAD_MS` milliseconds. The prefix lengths considered end
-//! at the peer's device, host and disk tiers.
+//! `max(transfer, read) + disk wait + OVERHEAD_MS` milliseconds. Three prefix lengths are
+//! considered per peer: its device blocks only, those plus host memory, and those plus disk.
 
 use super::{KvSourcePlan, MIN_TRANSFER_TOKENS, OVERHEAD_MS, can_transfer};
 use crate::policy::{LatencyScorer, ScoringContext};
@@ -71,7 +71,8 @@ fn top_two(ctx: &ScoringContext<'_>, depth: impl Fn(WorkerSlot) -> u32) -> [Opti
     best
 }
 
-/// Returns a worker's hits, without its offload tiers unless it serves them to peers.
+/// Returns the prefix hits that a worker can send to peers. Offloaded blocks count only if the
+/// worker serves its offload tiers.
 fn exportable_hits(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> OffloadedHits {
     let tiers = ctx.workers.reports[slot].tiers;
     let serves_peers = tiers.is_some_and(|tiers| tiers.serves_peers);
@@ -144,7 +145,8 @@ pub(super) fn plan_pull(
     best.map(|(_, option)| option)
 }
 
-/// Returns the time to build a prefix of `blocks` locally, by prefill and onboarding.
+/// Returns the time to build a prefix of `blocks` locally, by prefilling and by loading offloaded
+/// blocks.
 fn local_prefill_ms(ctx: &ScoringContext<'_>, selected: WorkerSlot, blocks: u32) -> f64 {
     let workers = ctx.workers;
     let extra_blocks = blocks.saturating_sub(ctx.hits[selected]);
@@ -173,7 +175,8 @@ pub(super) fn plan_pull_to_alternative(
     let scorer = LatencyScorer::default();
     let workers = ctx.workers;
     let selected_ms = scorer.cost_terms(ctx, selected).total();
-    // No pull can be fast enough.
+    // Even a pull that costs only the fixed overhead and one step would not reach the required
+    // speedup.
     if selected_ms <= (OVERHEAD_MS + workers.rates[selected].step_ms) * MIN_PULL_SPEEDUP {
         return None;
     }

@@ -247,7 +247,7 @@ fn non_latency_policy_keeps_its_selection() {
     } else {
         (1, 0)
     };
-    // The session's worker pulls the blocks.
+    // The request stays on its session's worker, which pulls the prefix from the other worker.
     let second = router
         .select_worker(&session, &[(other, 93)], Duration::ZERO)
         .expect("a worker is available");

@@ -1,4 +1,4 @@
-//! A ring buffer of routing decisions and their outcomes, for `starling why`.
+//! A ring buffer of routing decisions and their outcomes, read by the `starling why` command.
 //!
 //! New entries reuse the buffers of evicted ones, so a full log does not allocate.
 

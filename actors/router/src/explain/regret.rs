@@ -1,7 +1,8 @@
 //! Estimates routing regret: the TTFT that a better choice of worker would have saved.
 //!
-//! One in [`SAMPLE_INTERVAL`] decisions is tracked. Each unselected candidate gets a hindsight TTFT
-//! from its first load report after the decision. When the request completes, in milliseconds:
+//! One in [`SAMPLE_INTERVAL`] decisions is tracked. Each unselected candidate gets a hindsight
+//! TTFT: what the request would have seen there, predicted from that worker's first load report
+//! after the decision. When the request completes, in milliseconds:
 //!
 //! ```text
 //! error  = actual TTFT - predicted TTFT
@@ -9,9 +10,10 @@
 //! regret = max(0, actual TTFT - bias - lowest hindsight TTFT)
 //! ```
 //!
-//! The bias removes delays that no choice affects, such as the network. The result is approximate:
-//! the report includes later arrivals, cache hits and onboarding times date from the decision, and
-//! candidates that do not report in time are ignored.
+//! Subtracting the bias removes delays that are the same on every worker, such as the network. The
+//! result is approximate, for three reasons: the load report includes requests that arrived later;
+//! cache hits and onboarding times (for loading offloaded blocks) are as of the decision; and
+//! candidates that do not report before the request completes are ignored.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -63,7 +65,8 @@ struct TrackedDecision {
 #[derive(Debug, Default)]
 pub(crate) struct RegretEstimator {
     tracked: VecDeque<TrackedDecision>,
-    /// The number of alternatives awaiting a load report, per slot.
+    /// For each worker slot, the number of tracked alternatives that await that worker's next load
+    /// report.
     pending_reports: Vec<u32>,
     stats: RegretStats,
 }

@@ -20,8 +20,8 @@ pub(super) enum Affinity {
     Prefix { blocks: usize },
 }
 
-/// `session` and `prefix-hash`: routes requests with the same key to the same worker unless that
-/// worker is overloaded. Requests without a key go to the least loaded worker.
+/// The `session` and `prefix-hash` scorers: route requests with the same key to the same worker
+/// unless that worker is overloaded. Requests without a key go to the least loaded worker.
 #[derive(Debug, Clone, Copy)]
 pub struct AffinityScorer {
     affinity: Affinity,
@@ -29,7 +29,7 @@ pub struct AffinityScorer {
     load_factor: f64,
     /// The current request's affinity key.
     key: Option<u64>,
-    /// The current request's load bound.
+    /// In-flight sequences above which a worker counts as overloaded for the current request.
     max_load: f64,
 }
 

@@ -1,4 +1,5 @@
 //! Baseline scorers and pickers: load, cache misses, utilization, topology, round robin and random.
+//! Each type's description starts with its name in the configuration.
 
 use super::filters::LabelMatches;
 use super::{Params, Picker, PolicyError, Scorer, ScoringContext};
@@ -67,8 +68,8 @@ impl Scorer for KvUtilizationScorer {
     }
 }
 
-/// `topology`: 0 if the worker shares the request origin's topology label, otherwise 1. The weight
-/// sets the penalty.
+/// `topology`: 0 if the worker has the same value of `label` (by default `zone`) as the node that
+/// received the request, otherwise 1. The scorer's weight sets the penalty.
 #[derive(Debug, Clone)]
 pub struct TopologyScorer {
     label: String,
@@ -111,7 +112,8 @@ impl Picker for RoundRobin {
         slots: &[WorkerSlot],
         _costs: &[f64],
     ) -> (WorkerSlot, usize) {
-        // Unlike a cursor, this stays fair when workers join and leave.
+        // Unlike a rotating index, picking by last selection stays fair when workers join and
+        // leave.
         let oldest = slots
             .iter()
             .min_by_key(|slot| (ctx.workers.last_selected[**slot], **slot));

@@ -32,7 +32,8 @@ impl LabelMatches {
     }
 }
 
-/// Excludes the migration source and workers that already rejected or failed the request.
+/// Excludes the worker that the request is migrating from and workers that already rejected or
+/// failed it.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ExclusionFilter;
 

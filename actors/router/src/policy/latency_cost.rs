@@ -58,7 +58,7 @@ pub struct CostTerms {
     pub queue: f64,
     /// Time to prefill the tokens that are neither cached nor onboarded.
     pub prefill: f64,
-    /// Time to onboard blocks from the worker's offload tiers.
+    /// Time to load cached blocks from the worker's host memory or disk onto the device.
     pub onboard: f64,
     /// Wait for a sequence slot in a full batch.
     pub slot_wait: f64,
@@ -150,8 +150,8 @@ impl RequestFactors {
         }
     }
 
-    /// `hits` is in blocks. This must stay branch-free, call-free and inlined for the loop over
-    /// workers to vectorize.
+    /// Computes the cost on one worker that has `hits` prefix blocks cached. The loop over workers
+    /// vectorizes only if this is inlined and has no branches or function calls.
     #[inline(always)]
     fn cost_terms(self, worker: WorkerCosts, prefill_tokens: f64, hits: f64) -> CostTerms {
         let block_shortfall = fast_max(self.blocks - hits, 0.0) - worker.free_blocks;
@@ -214,7 +214,8 @@ impl LatencyScorer {
         let worker = ctx.workers.columns.worker(slot);
         let discounted_tokens = self.popular_prefix.discount_blocks(hits + onboard.blocks)
             * f64::from(ctx.request.block_size);
-        // Onboarded blocks need KV capacity, so only device hits are subtracted.
+        // Pass only the device hits: blocks loaded from host memory or disk still need free KV
+        // blocks.
         let terms = factors.cost_terms(worker, f64::from(prefill_tokens), f64::from(hits));
         CostTerms {
             onboard: onboard.duration_ms,
@@ -268,7 +269,8 @@ impl Scorer for LatencyScorer {
                 *cost -= weight * self.popular_prefix.discount_blocks(*hits) * block_size * prefill;
             }
         }
-        // Rescore the few workers with offloaded hits on the scalar path.
+        // The vectorized loop ignores offloaded blocks, so recompute the cost of the few workers
+        // that have some.
         for (slot, base_cost) in onboarding {
             costs[slot] = base_cost + weight * self.cost(ctx, slot);
         }

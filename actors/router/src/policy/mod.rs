@@ -46,7 +46,7 @@ pub struct ScoringContext<'a> {
     pub request: &'a SchedulingRequest<'a>,
     /// Load, limits and labels of the model's workers.
     pub workers: &'a WorkerTable,
-    /// The cached prefix length in blocks, indexed by worker slot.
+    /// The cached prefix length in blocks, indexed by worker slot (the worker's row in `workers`).
     pub hits: &'a [u32],
     /// Offload-tier hits beyond that prefix, per slot; empty if there are none.
     pub offloaded: &'a [OffloadedHits],
@@ -71,8 +71,8 @@ impl<'a> ScoringContext<'a> {
         }
     }
 
-    /// Returns whether a slot is vacant, or holds the migration source or a worker that already
-    /// rejected or failed the request.
+    /// Returns whether a slot is vacant, or holds a worker that the request is migrating from or
+    /// that already rejected or failed it.
     pub(crate) fn is_excluded(&self, slot: WorkerSlot) -> bool {
         self.workers.worker_id(slot).is_none_or(|worker| {
             self.request.exclude.contains(worker) || self.request.migration_source == Some(worker)
@@ -87,7 +87,8 @@ impl<'a> ScoringContext<'a> {
         tokens.saturating_sub(hit_tokens).max(1)
     }
 
-    /// Returns the uncached tokens that remain to be computed after onboarding; at least 1.
+    /// Returns the tokens left to compute after onboarding (loading blocks from host memory or
+    /// disk); at least 1.
     pub fn prefill_tokens(&self, slot: WorkerSlot) -> u32 {
         let blocks = self.onboard_plan(slot).blocks;
         let onboarded = blocks.saturating_mul(self.request.block_size);

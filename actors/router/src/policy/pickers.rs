@@ -1,4 +1,5 @@
-//! Pickers that select a worker by cost.
+//! Pickers that select a worker by cost. Workers are identified by slot, their row in the worker
+//! table. Each picker's description starts with its name in the configuration.
 
 use super::{Params, Picker, PolicyError, ScoringContext};
 use crate::hash::mix;
@@ -23,12 +24,13 @@ impl Picker for LowestCostPicker {
     }
 }
 
-/// `balanced`: among the workers within a tolerance of the lowest cost, picks the one with the
-/// least recently assigned work. This spreads light traffic and offsets long conversations.
+/// `balanced`: among the workers within a tolerance of the lowest cost, picks the one that has been
+/// assigned the least work lately. This spreads light traffic and steers new requests away from
+/// workers that host long conversations.
 ///
-/// The tolerance is `max(tolerance_ms, tolerance * prefill_ms)` and absorbs noise in the learned
-/// rates. It does not scale with queueing time, or a loaded cluster would treat every cache hit as
-/// a tie.
+/// The tolerance is `max(tolerance_ms, tolerance * prefill_ms)` and absorbs noise in the workers'
+/// measured speeds. It does not scale with queueing time: under load it would then exceed the time
+/// that a cache hit saves, and hits would be ignored.
 #[derive(Debug, Clone, Copy)]
 pub struct BalancedPicker {
     /// A fraction of the request's prefill time on the cheapest worker, from 0 to 1.

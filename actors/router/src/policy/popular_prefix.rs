@@ -2,8 +2,9 @@
 //!
 //! Without a discount, the first workers to cache such a prefix would attract all its traffic. A
 //! new replica also serves future requests, so a block cached on `n > 2` workers is charged only
-//! `2 / n` of its prefill time and no recompute penalty. Blocks on one or two workers, typically
-//! conversations, are charged in full.
+//! `2 / n` of its prefill time, and is exempt from the latency scorer's extra penalty for
+//! recomputing cached blocks. Blocks on one or two workers, typically conversations, are charged in
+//! full.
 
 use super::pickers::SCAN_CHUNK_SIZE;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 const TIME_CONSTANT_SECS: f64 = 10.0;
 
-/// The backlog duration required before the estimate is used.
+/// How long the queue must have been non-empty before the estimate is used.
 const WARMUP_SECS: f64 = 1.0;
 
 #[derive(Debug, Default)]
@@ -32,7 +32,7 @@ impl DrainRate {
         self.tokens += tokens as f64;
     }
 
-    /// Returns zero while the rate is unknown.
+    /// Estimates the time to dispatch `tokens`. Returns zero while the rate is unknown.
     pub(super) fn time_to_drain(&self, tokens: u64) -> Duration {
         if self.total_secs < WARMUP_SECS || self.tokens <= 0.0 {
             return Duration::ZERO;

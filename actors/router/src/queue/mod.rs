@@ -28,7 +28,8 @@ use shedding::TenantUsage;
 
 use crate::workers::admission::{AdmissionThresholds, QueueReason};
 
-/// One in this many dispatches goes to the oldest overdue request, regardless of priority.
+/// Aging: one in this many dispatches goes to the oldest request, regardless of priority, if it has
+/// waited at least `aging_threshold_ms`.
 pub const AGING_INTERVAL: u32 = 8;
 
 const MIN_RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -169,7 +170,7 @@ impl<T> FairQueue<T> {
         Ok((self.insert(attrs, queue_reason, payload, now), displaced))
     }
 
-    /// Returns the next request to dispatch, skipping parked ones.
+    /// Returns the next request to dispatch, skipping those set aside by `park`.
     pub fn peek(&self, now: Duration) -> Option<EntryId> {
         let next_by_priority = self.classes.values().find_map(PriorityClass::peek)?;
         if self.dispatches_since_aging + 1 < AGING_INTERVAL {
@@ -201,8 +202,8 @@ impl<T> FairQueue<T> {
             let output_tokens = attrs.cost_tokens.saturating_sub(attrs.uncached_tokens);
             class.charge(attrs, output_tokens + prefill_tokens);
         }
-        // The backlog sums the costs estimated on arrival, so the drain rate must use the same
-        // costs.
+        // Wait estimates divide the queued tokens, as estimated on arrival, by the drain rate. So
+        // record the arrival estimate here too, not the updated cost.
         self.drain_rate.record(attrs.cost_tokens, now);
         self.remove(entry_id, now)
     }
@@ -245,8 +246,8 @@ impl<T> FairQueue<T> {
         self.parked.push(entry_id);
     }
 
-    /// Skips this entry's tenant in its priority class until [`Self::unpark_all`]. Aging still
-    /// applies.
+    /// Skips all requests of this entry's tenant in its priority class until [`Self::unpark_all`].
+    /// Aging can still select an overdue one.
     pub fn suspend_tenant(&mut self, entry_id: EntryId) {
         let Some(attrs) = self.entries.get(&entry_id).map(|entry| &entry.attrs) else {
             return;

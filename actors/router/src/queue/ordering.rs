@@ -1,8 +1,9 @@
 //! Cache-aware ordering of the requests within a tenant.
 //!
 //! Cache contents change while requests wait. Before each dispatch, the first [`RESCORE_HEAD`]
-//! requests and a rotating window of [`RESCORE_WINDOW`] others are rescored. Prefix lookups are
-//! cached briefly to bound the load on the index.
+//! requests and a rotating window of [`RESCORE_WINDOW`] others are rescored: their prefill time is
+//! estimated again and their position updated. Prefix lookups are cached briefly to bound the load
+//! on the index.
 
 use std::time::Duration;
 
@@ -16,9 +17,11 @@ pub const RESCORE_HEAD: usize = 8;
 /// Additional requests rescored per dispatch, in rotation.
 pub const RESCORE_WINDOW: usize = 16;
 
-/// Roughly one engine step, the granularity at which caches change and KV events arrive.
+/// How long a prefix index lookup is reused. Roughly one engine step, the granularity at which
+/// caches change and KV events arrive.
 pub(crate) const HIT_CACHE_TTL: Duration = Duration::from_millis(20);
-/// Lookups that hit more workers are not cached. Each hit takes 8 bytes.
+/// A lookup with hits on more than this many workers is not cached, to bound memory (8 bytes per
+/// worker).
 const MAX_CACHED_HITS: usize = 2_048;
 
 /// The order of requests within a tenant. Ties are FIFO.
@@ -44,7 +47,8 @@ impl QueueConfig {
             QueueOrder::Deadline => micros(attrs.deadline),
             QueueOrder::ShortestMiss => attrs.uncached_tokens,
             QueueOrder::Cached => {
-                // Keep the penalty from making the request expire.
+                // Cap the penalty, so that moving the request back does not make it time out in the
+                // queue.
                 let max_penalty = self.max_wait(attrs, enqueued_at) / 4;
                 let penalty = attrs.prefill_time.saturating_mul(self.prefill_penalty);
                 let penalty = penalty.min(self.reorder_window()).min(max_penalty);
@@ -70,7 +74,8 @@ impl QueueConfig {
 
 impl<T> FairQueue<T> {
     /// Returns up to `max_entries` requests of `head`'s tenant to rescore. Returns none if the
-    /// order is not cache-aware or aging promoted `head`.
+    /// order is not cache-aware, or if `head` is being dispatched out of order because it has
+    /// waited too long.
     pub(crate) fn rescore_candidates(&mut self, head: EntryId, max_entries: usize) -> Vec<EntryId> {
         if self.config.order != QueueOrder::Cached {
             return Vec::new();

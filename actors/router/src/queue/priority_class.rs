@@ -1,9 +1,10 @@
 //! Weighted fair queueing among the tenants of one priority class.
 //!
-//! A tenant's virtual time is its served tokens divided by its weight, and the lowest goes next.
-//! This equals deficit round robin with a one-token quantum: two backlogged tenants never differ by
-//! more than one request each. A returning tenant resumes at the later of its own and the class's
-//! virtual time, so sending one request at a time gains nothing.
+//! A tenant's virtual time is its served tokens divided by its weight, and the tenant with the
+//! lowest goes next. This equals deficit round robin with a one-token quantum: the service of two
+//! backlogged tenants never differs by more than one request of each. A tenant whose queue was
+//! empty resumes at the later of its own and the class's virtual time, so it cannot reset its usage
+//! by sending one request at a time.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -20,12 +21,13 @@ const VIRTUAL_TIME_SCALE: u64 = 1_024;
 pub(super) struct TenantQueue {
     virtual_time: u64,
     weight: u32,
-    /// Unparked entries by sort key.
+    /// Entries by sort key, except those that are parked (skipped for the current dispatch pass).
     entries: BTreeSet<(u64, EntryId)>,
     num_parked: usize,
     /// The total cost of all entries, including parked ones.
     tokens: u64,
-    /// The end of the last rescore window, or `None` at the start of a rotation.
+    /// Where the rotating window of `rescore_candidates` last ended, or `None` at the start of a
+    /// rotation.
     rescore_cursor: Option<(u64, EntryId)>,
     suspended: bool,
 }
@@ -39,8 +41,8 @@ impl TenantQueue {
         !self.suspended && !self.entries.is_empty()
     }
 
-    /// Returns the first `head_len` entries and a rotating window of `window_len` more whose keys
-    /// are within `key_span` of the first.
+    /// Selects entries whose sort keys should be recomputed: the first `head_len`, and a rotating
+    /// window of `window_len` more whose keys are within `key_span` of the first.
     pub(super) fn rescore_candidates(
         &mut self,
         head: EntryId,
@@ -49,7 +51,8 @@ impl TenantQueue {
         key_span: u64,
     ) -> Vec<EntryId> {
         let entries = &self.entries;
-        // If `head` is not first, aging promoted it and the order is irrelevant.
+        // If `head` is not first, it was promoted for waiting too long and goes next regardless of
+        // the order.
         let Some((first_key, _)) = entries.first().filter(|(_, id)| *id == head) else {
             return Vec::new();
         };
@@ -57,7 +60,8 @@ impl TenantQueue {
         let Some(last) = entries.iter().nth(head_len - 1).copied() else {
             return candidates;
         };
-        // Resume at the cursor and stop at entries too far back to reach the head.
+        // Resume at the cursor. Rescoring changes a key by at most `key_span`, so entries further
+        // back cannot become first.
         let from = self.rescore_cursor.map_or(last, |cursor| last.max(cursor));
         let max_key = first_key.saturating_add(key_span);
         let rest = entries
@@ -157,7 +161,8 @@ impl PriorityClass {
         let Some(tenant) = self.tenants.get_mut(&attrs.tenant) else {
             return;
         };
-        // Use the first ready tenant's time, because aging may have promoted a different tenant.
+        // Advance the class to the lowest virtual time among ready tenants. That may not be this
+        // tenant's, if its request was promoted for waiting too long.
         let min_time = self
             .ready
             .first()

@@ -72,7 +72,8 @@ impl<T> FairQueue<T> {
         self.classes.get(&lowest_priority)?.last_of_tenant(tenant)
     }
 
-    /// Failovers do not count, because they were admitted before.
+    /// Adds a request to its tenant's occupancy, or removes it. Failover requests do not count,
+    /// because they were admitted before their worker failed.
     pub(super) fn update_usage(&mut self, attrs: &QueueAttributes, is_insert: bool) {
         if attrs.is_failover {
             return;

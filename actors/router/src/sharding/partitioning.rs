@@ -1,9 +1,10 @@
-//! Scales a model's partition count with its request rate.
+//! Scales the number of partitions that spread a model's requests over router shards, following the
+//! request rate.
 //!
-//! Each shard publishes a desired count and the maximum applies, so one hot shard can split but all
-//! must agree to merge. A shard doubles the count above the rate limit and halves it after staying
-//! below a quarter of the limit. Merged partitions thus stay below half the limit, which prevents
-//! oscillation.
+//! Each shard publishes a desired count and the maximum applies, so one busy shard can raise the
+//! count but all must agree to lower it. A shard doubles the count when its rate exceeds
+//! `max_rate`, and halves it after staying below a quarter of `max_rate`. Merged partitions thus
+//! stay below half of `max_rate`, which prevents oscillation.
 
 use std::time::Duration;
 
@@ -78,7 +79,8 @@ impl PartitionScaler {
             self.low_rate_since = None;
             partitions / 2
         } else {
-            // Do not adopt a higher count from other shards; they decide when to lower it.
+            // Do not repeat a higher count published by another shard, which would keep it in force
+            // after that shard lowers it.
             previous.min(partitions)
         };
         if busy {
@@ -88,7 +90,7 @@ impl PartitionScaler {
     }
 }
 
-/// Allows one or two partitions per router.
+/// Rounds the router count up to a power of two, which gives one to two partitions per router.
 fn max_useful_partitions(routers: usize) -> u32 {
     routers
         .clamp(1, MAX_PARTITIONS as usize)

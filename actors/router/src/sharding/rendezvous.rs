@@ -1,8 +1,8 @@
-//! Assigns partitions to router nodes by rendezvous hashing.
+//! Assigns each partition of a model's requests to a router node by rendezvous hashing.
 //!
-//! Clients with the same membership view choose the same shard, and a node that joins or leaves
+//! Clients with the same membership view choose the same router, and a node that joins or leaves
 //! moves only its own partitions. Failover needs no state transfer: every router indexes all
-//! workers, and load reports cover the previous owner's reservations.
+//! workers, and the workers' load reports include the requests that the previous router sent them.
 
 use std::cmp::Reverse;
 use std::hash::Hasher;

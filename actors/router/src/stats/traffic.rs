@@ -84,7 +84,7 @@ impl TrafficCounters {
         }
     }
 
-    /// Returns the increase since `before`, or the full counts if the epoch changed.
+    /// Returns the increase since `before`, or the full counts if the shard restarted in between.
     #[must_use]
     pub fn since(&self, before: &Self) -> Self {
         if self.epoch != before.epoch {

@@ -3,7 +3,8 @@
 //! Requests are routed immediately while any worker is below the soft thresholds. Otherwise they
 //! wait in the router's queue, where they are ordered fairly and not yet bound to a worker. The
 //! selected worker must also be within its hard limits, beyond which it would reject the request or
-//! stall it for KV blocks. Both checks use reported load plus unreported reservations.
+//! stall it for KV blocks. Both checks use the worker's last load report plus the routed requests
+//! that it does not include yet.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,12 +14,13 @@ use super::table::{WorkerSlot, WorkerTable};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct AdmissionThresholds {
-    /// Sequences allowed beyond a full batch, as a percentage of `max_num_seqs`; at least one. They
-    /// hide dispatch latency.
+    /// Sequences allowed to wait on the worker beyond a full batch, as a percentage of
+    /// `max_num_seqs`; at least one. They let the engine refill its batch without waiting for the
+    /// router.
     pub lookahead_percent: u32,
     /// The maximum prefill backlog in engine steps; 0 is unlimited. A worker below it accepts a
-    /// prompt of any length. A value of 1 idles the engine between steps, while large values bind
-    /// requests on stale cache state.
+    /// prompt of any length. A value of 1 idles the engine between steps, while large values assign
+    /// requests so early that the caches may change before they run.
     pub prefill_steps: u32,
     /// Reservable KV blocks as a percentage of the pool; 0 is unlimited. Values above 100 keep the
     /// pool full by letting some requests wait on the worker.

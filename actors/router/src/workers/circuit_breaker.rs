@@ -1,9 +1,10 @@
 //! A per-worker circuit breaker with exponential backoff.
 //!
-//! The breaker opens after [`FAILURE_THRESHOLD`] consecutive failures before the first token: link
-//! errors, internal errors, broken streams or timeouts. Overload, draining, client errors and
-//! cancellations do not count. While it is open, the worker is a last resort. When half-open, it
-//! allows one probe at a time: a first token closes it, and a failure reopens it for twice as long.
+//! The breaker opens after [`FAILURE_THRESHOLD`] consecutive failures before the first token:
+//! connection errors, internal errors, broken streams or timeouts. Overload, draining, client
+//! errors and cancellations do not count. While it is open, the worker is selected only if no other
+//! is eligible. When half-open, it allows one probe request at a time: a first token closes it, and
+//! a failure reopens it for twice as long.
 
 use std::time::Duration;
 
@@ -38,7 +39,7 @@ impl BreakerState {
     }
 }
 
-/// Tracks the failures of one worker incarnation.
+/// Tracks the failures of one worker since it last started.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CircuitBreaker {
     consecutive_failures: u32,

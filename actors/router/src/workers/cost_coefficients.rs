@@ -9,8 +9,9 @@ use starling_protocol::load::StepRates;
 
 use super::table::{WorkerLimits, WorkerSlot, WorkerTable};
 
-/// Maps the prefix index's cache owners to worker slots, indexed by each owner's dense index.
-/// Caching pays off because one lookup can return thousands of owners and workers rarely change.
+/// Maps each `CacheOwner` (the prefix index's handle for one worker's cache) to the worker's slot
+/// (its row in the worker table). Indexed by `CacheOwner::lane`, a small dense integer. Caching
+/// pays off because one lookup can return thousands of owners and workers rarely change.
 #[derive(Debug, Default)]
 pub(crate) struct OwnerSlotCache {
     owners: Vec<Option<CacheOwner>>,
@@ -194,7 +195,8 @@ impl CostColumns {
         let (blocks, blocks_rest) = available_blocks[..num_slots].as_chunks::<8>();
         let (hits, hits_rest) = hits[..num_slots].as_chunks::<8>();
         let (rates, rates_rest) = rates[..num_slots].as_chunks::<8>();
-        // Eight accumulators break the dependency chain.
+        // Eight independent minima let the CPU overlap comparisons instead of waiting for the
+        // previous result.
         let mut minima = [f64::INFINITY; 8];
         for ((blocks, hits), rates) in blocks.iter().zip(hits).zip(rates) {
             for index in 0..8 {
@@ -230,7 +232,7 @@ impl CostColumns {
     pub(crate) fn all_fit(&self, sequences: u32, tokens: f64, block_size: f64) -> bool {
         let lacks_seqs = |free: &&u32| **free < sequences;
         let lacks_blocks = |available: &&f64| **available * block_size < tokens;
-        // `count` vectorizes, and an early exit would rarely be taken.
+        // Use `count` rather than `any`: it vectorizes, and an early exit would rarely be taken.
         self.free_seqs.iter().filter(lacks_seqs).count() == 0
             && self.available_blocks.iter().filter(lacks_blocks).count() == 0
     }

@@ -1,7 +1,7 @@
 //! An exponentially decayed sum of the work assigned to each worker.
 //!
-//! The default picker breaks ties with it, which evens out imbalance from long conversations and
-//! cache affinity that instantaneous load does not show.
+//! The default routing policy uses it to choose among workers of similar cost. This evens out
+//! imbalance from long conversations and cache affinity that instantaneous load does not show.
 
 use std::time::Duration;
 
@@ -15,16 +15,18 @@ const MAX_DECODE_COST_RATIO: f64 = 100.0;
 /// Sums are renormalized when the weight of new work exceeds this.
 const MAX_WEIGHT: f64 = 1e9;
 
-/// Returns a request's work in prefill-token equivalents. Milliseconds would overstate work
-/// assigned before the rates are learned by about 100 times.
+/// Returns a request's work in prefill-token equivalents. Milliseconds are not used because the
+/// default rates, which apply until a worker is measured, would overstate early work by about 100
+/// times.
 pub(crate) fn work_tokens(rates: StepRates, prefill_tokens: u64, output_tokens: f64) -> f64 {
     let ratio = rates.decode_ms_per_sequence / rates.prefill_ms_per_token.max(1e-9);
-    // Prompts stay far below 2^52.
+    // Token counts stay far below 2^52, so the cast is exact.
     prefill_tokens as f64 + output_tokens * ratio.min(MAX_DECODE_COST_RATIO)
 }
 
-/// Uses forward decay: new work gets a growing weight, which preserves the ranking without updating
-/// idle workers.
+/// Decayed work per worker slot (row in the worker table). Uses forward decay: instead of shrinking
+/// old sums, new work gets a weight that grows with time. The ranking is the same, and idle workers
+/// need no updates.
 #[derive(Debug, Default)]
 pub(crate) struct DecayedLoad {
     sums: Vec<f64>,

@@ -19,13 +19,13 @@ const FAILURE_COOLDOWN: Duration = Duration::from_millis(500);
 /// How long a worker that rejected a request counts as saturated, unless it reports its load first.
 const REJECTION_BACKOFF: Duration = Duration::from_millis(250);
 
-/// Circuit breakers and rejection backoffs, indexed by worker slot.
+/// Circuit breakers and rejection backoffs, indexed by worker slot (row in the worker table).
 #[derive(Debug, Default)]
 pub(crate) struct Eligibility {
     breakers: Vec<CircuitBreaker>,
     /// Sorted slots whose breaker is not closed. Usually empty, which skips all breaker checks.
     tripped: Vec<WorkerSlot>,
-    /// The reservation probing each half-open breaker.
+    /// For each half-open breaker, the reservation of the trial request that is testing the worker.
     probes: Vec<Option<ReservationId>>,
     backoff_until: Vec<Duration>,
     latest_backoff_end: Duration,
@@ -110,7 +110,8 @@ impl Eligibility {
         }));
     }
 
-    /// Retains the workers on which the request fits, or none if all exceed the soft thresholds.
+    /// Retains the workers on which the request fits, or none if all have reached the admission
+    /// thresholds.
     pub(crate) fn retain_with_capacity(
         &self,
         request: &SchedulingRequest<'_>,
@@ -137,7 +138,8 @@ impl Eligibility {
             let hit_tokens = f64::from(hits.get(slot).copied().unwrap_or(0)) * block_size;
             // The last token is always computed to produce logits.
             let uncached = fast_max(tokens - hit_tokens, 1.0);
-            // An overdue request may wait for blocks on any unsaturated worker.
+            // A request that has queued too long may go to any unsaturated worker and wait for KV
+            // blocks there, so that large prompts do not starve.
             let fits = uncached <= columns.available_blocks[slot] * block_size
                 || request.overdue && columns.has_capacity[slot];
             columns.free_seqs[slot] >= sequences

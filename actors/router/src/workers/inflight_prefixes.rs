@@ -1,9 +1,10 @@
 //! Predicts cache hits from in-flight prompts before their KV events reach the index.
 //!
-//! Requests that share a prefix often arrive together. A prompt is tracked from reservation to
-//! release, while its blocks are being computed or pinned. Until the first token, its last prefill
-//! chunk does not count, because the next prompt may start in the same step. Prompts with
-//! transferred blocks are not tracked, since workers do not wait for those.
+//! Requests that share a prefix often arrive together. A prompt is tracked from routing until its
+//! request ends, while its blocks are being computed or pinned. Until the first token, its last
+//! prefill chunk does not count, because the next prompt may start in the same step, before those
+//! blocks are cached. Prompts whose blocks come from another worker are not tracked, because
+//! workers do not hold back other requests until that transfer completes.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -21,6 +22,7 @@ pub(crate) const MAX_ROOTS: usize = 8_192;
 struct InflightPrompt {
     reservation: ReservationId,
     slot: WorkerSlot,
+    /// The prompt's block hashes, in order.
     chain: Box<[BlockHash]>,
     is_prefilled: bool,
 }
@@ -81,8 +83,8 @@ impl InflightPrefixes {
         }
     }
 
-    /// Calls `on_hit` with the slot and predicted hit blocks of each matching prompt. A slot may
-    /// repeat.
+    /// Calls `on_hit` with the worker slot and predicted hit blocks of each in-flight prompt that
+    /// shares a prefix with the block hashes in `chain`. A worker may appear more than once.
     pub(crate) fn for_each_hit(
         &self,
         chain: &[BlockHash],
@@ -263,7 +265,7 @@ mod tests {
             )
             .expect("a worker is available");
         assert_eq!((&third.worker, third.hit_blocks), (&first.worker, 199));
-        // Blocks that are not yet indexed are never pulled.
+        // Another worker cannot fetch these blocks, because no KV event has confirmed them yet.
         let excluded = [first.worker.clone()];
         let elsewhere = router
             .select_worker(

@@ -1,4 +1,4 @@
-//! The mean of the step rates that workers report.
+//! The mean of the step rates (prefill, decode and fixed step times) that workers report.
 
 use starling_protocol::load::StepRates;
 

@@ -1,9 +1,9 @@
 //! Prefix hits in a worker's offload tiers and the time to read them.
 //!
 //! Reading `n` blocks takes `n * host_ms` milliseconds from host memory and
-//! `disk_wait_ms + n * disk_ms` from disk. A tier is onboarded only if that beats recomputation;
-//! workers apply the same rule. Prefixes are evicted tail first, so blocks are assumed to be in
-//! device, host, disk order.
+//! `disk_wait_ms + n * disk_ms` from disk. A tier's blocks are onboarded (loaded onto the device)
+//! only if that beats recomputing them; workers apply the same rule. Prefixes are evicted tail
+//! first, so a prefix is assumed to start on the device, continue in host memory and end on disk.
 
 use starling_protocol::load::TierRates;
 
@@ -27,7 +27,7 @@ pub struct OnboardPlan {
     pub duration_ms: f64,
 }
 
-/// The offload-tier reads needed to serve a peer's pull.
+/// The offload-tier reads that a worker needs in order to send a prefix to another worker.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct TierReads {
     /// Blocks from host memory.
@@ -97,7 +97,7 @@ impl OffloadedHits {
         let disk = self.disk.min(max_blocks - host);
         let mut plan = OnboardPlan::default();
         let mut add_if_faster = |blocks: u32, duration_ms: f64| {
-            // A NaN rate fails the comparison.
+            // A NaN rate fails these comparisons, so its tier is skipped.
             if blocks > 0 && duration_ms >= 0.0 && duration_ms < f64::from(blocks) * block_ms {
                 plan.blocks += blocks;
                 plan.duration_ms += duration_ms;
@@ -282,7 +282,8 @@ mod tests {
             prop_assert!(saved(offloaded, faster, max_blocks) >= baseline - 1e-9);
             let promoted = offloaded.with_device_hits(device + extra);
             prop_assert!(promoted.device + promoted.host + promoted.disk == (device + host + disk).max(device + extra));
-            // Splitting a read or promoting its first part does not change which blocks are read.
+            // Splitting a read does not change the blocks read, and moving its first part to the
+            // device leaves the second part unchanged.
             let end = offloaded.depths()[2];
             let split = (device + extra).min(offloaded.depths()[2]);
             let whole = offloaded.plan_reads(rates, 0, end);

@@ -7,10 +7,10 @@
 //! prefill = overhead + prefill_ms_per_token * p    (0 if p = 0)
 //! ```
 //!
-//! Decode-only steps fit the first line, and the residuals of the other steps fit the second.
-//! `overhead` is not reported because every worker pays it, but without it short prompts would
-//! inflate the per-token rate tenfold. The fit converges within tens of steps, so busy workers do
-//! not look faster than identical idle ones.
+//! Decode-only steps fit the first line. The other steps fit the second, after subtracting their
+//! predicted decode time. `overhead` is not reported because every worker pays it, but omitting it
+//! from the fit would let short prompts inflate the per-token rate tenfold. The fit converges
+//! within tens of steps, so a lightly used worker reports the same rates as an identical busy one.
 
 use std::time::Duration;
 
@@ -63,7 +63,8 @@ impl LinearRegression {
         let y = self.y / self.weight;
         let variance = (self.xx / self.weight - x * x).max(0.0);
         let covariance = self.xy / self.weight - x * y;
-        // The prior weighs as much as a standard deviation of 5% of the mean.
+        // The prior and the data have equal weight when the standard deviation of `x` is 5% of its
+        // mean.
         let prior_weight = (x / 20.0).powi(2).max(1e-9);
         let slope =
             ((covariance + prior_weight * prior_slope(x, y)) / (variance + prior_weight)).max(0.0);

@@ -30,7 +30,8 @@ pub enum WorkerHealth {
     Vacant,
     /// The worker accepts requests.
     Healthy,
-    /// The worker is suspect, unresponsive or disconnected, and is selected only as a last resort.
+    /// The worker is unresponsive, disconnected or on a node suspected to have failed. It is
+    /// selected only as a last resort.
     Suspect,
     /// The worker accepts no new requests.
     Draining,
@@ -54,7 +55,7 @@ pub struct WorkerLimits {
 /// The parts of a worker's load report that routing uses.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct ReportedLoad {
-    /// The arrival time on the shard's clock.
+    /// When the report arrived, on the router's clock.
     pub received_at: Duration,
     /// Sequences in the batch.
     pub running: u32,
@@ -64,8 +65,8 @@ pub struct ReportedLoad {
     pub prefill_tokens: u64,
     /// KV blocks held by live sequences.
     pub blocks_pinned: u32,
-    /// Requests admitted since the worker started. The report includes every request whose
-    /// `admission_seq` is at most this count.
+    /// Requests admitted since the worker started. Workers number their admissions, so the report
+    /// includes every request numbered up to this count.
     pub admitted: u64,
     /// Learned step rates; `None` during warmup.
     pub rates: Option<StepRates>,
@@ -89,7 +90,8 @@ pub struct WorkerTable {
     /// The rates used for scoring. Missing rates and rates close to the mean are replaced by the
     /// mean.
     pub rates: Vec<StepRates>,
-    /// Active reservations made by this shard.
+    /// Active reservations: requests that this router has sent to the worker and that have not
+    /// ended.
     pub requests: Vec<u32>,
     /// Sequences of the active reservations.
     pub sequences: Vec<u32>,
@@ -147,7 +149,8 @@ impl WorkerTable {
         self.slots.get(worker).copied()
     }
 
-    /// Returns the worker and incarnation in a slot, or `None` if it is vacant.
+    /// Returns the worker in a slot and its incarnation (restart identifier), or `None` if the slot
+    /// is vacant.
     pub fn identity(&self, slot: WorkerSlot) -> Option<&(WorkerId, Incarnation)> {
         self.identities.get(slot).and_then(Option::as_ref)
     }
@@ -166,7 +169,8 @@ impl WorkerTable {
         (0..self.num_slots()).filter(|slot| self.identity(*slot).is_some())
     }
 
-    /// Returns a worker's reported plus unreported sequences.
+    /// Returns the sequences in a worker's last load report plus those routed to it that the report
+    /// does not include yet.
     pub fn in_flight(&self, slot: WorkerSlot) -> u32 {
         self.columns.in_flight[slot]
     }
@@ -218,7 +222,8 @@ impl WorkerTable {
     /// change.
     pub(crate) fn refresh(&mut self, slot: WorkerSlot) {
         let report = &self.reports[slot];
-        // Reservations undercount after a shard restart, and reports undercount when they are late.
+        // Take the larger of two estimates: the router's own reservations miss requests from before
+        // it restarted, and a load report may be out of date.
         let in_flight = (report.running + report.waiting + self.unreported_seqs[slot])
             .max(self.sequences[slot]);
         self.columns.refresh(
@@ -336,7 +341,8 @@ impl WorkerTable {
         }
     }
 
-    /// Adds or updates a worker. A new incarnation keeps the slot but resets its state.
+    /// Adds or updates a worker. A restarted worker (new `incarnation`) keeps its slot, but its
+    /// state is reset.
     pub(crate) fn insert(
         &mut self,
         worker: &WorkerId,
@@ -381,9 +387,10 @@ impl WorkerTable {
         if report.rates != old_rates {
             self.mean_rates.replace(old_rates, report.rates);
             self.updates_since_smoothing += 1;
-            // One report barely moves the mean, so the full pass is amortized over one update per
-            // reporting worker. The first report applies immediately, or its worker would look far
-            // faster than peers on the default rates.
+            // One report barely moves the mean, so rescan all workers only once per `n` updates,
+            // where `n` workers have reported rates. The very first report therefore triggers a
+            // rescan; otherwise its worker would look far faster than peers still on the default
+            // rates.
             if self.updates_since_smoothing >= self.mean_rates.count() {
                 self.smooth_all_rates();
             }

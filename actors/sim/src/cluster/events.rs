@@ -7,7 +7,7 @@ use starling_protocol::load::LoadReport;
 #[derive(Debug)]
 pub(super) enum Event {
     Arrive(usize),
-    /// The gateway queries the router at index `attempt` of its ranking.
+    /// The gateway sends a route request to the router at index `attempt` of its preference order.
     SendRouteRequest {
         request: usize,
         attempt: usize,
@@ -44,7 +44,7 @@ pub(super) enum Event {
         gateway: usize,
         router: usize,
     },
-    /// The next-ranked router starts rebuilding the index.
+    /// The successor of a failed router starts rebuilding the KV index.
     StartFailover {
         router: usize,
     },

@@ -1,7 +1,8 @@
 //! Fault injection and router failover.
 //!
-//! Production routers always subscribe to all workers. Simulated standbys do not, which models the
-//! worst case: the new shard owner must fetch every worker's KV snapshot before routing.
+//! Production routers always subscribe to all workers' KV events. Simulated standby routers do not,
+//! which models the worst case: the router that takes over must fetch every worker's KV snapshot
+//! before routing.
 
 use std::time::Duration;
 
@@ -26,7 +27,8 @@ impl SimCluster<'_> {
             self.schedule(at, Event::KillActiveRouter);
         }
         if let Some((from, duration)) = self.config.faults.freeze_gateway {
-            // The lowest-ranked node is the least likely to own the shard.
+            // Freeze the node that ranks last as a router, so that the active router is unlikely to
+            // be on it.
             let gateway = self.ranked_routers(0).last().copied().unwrap_or_default();
             self.frozen = Some((gateway, from..from + duration));
         }
@@ -96,7 +98,7 @@ impl SimCluster<'_> {
                 self.index.apply(&id, WORKER_INCARNATION, event)?;
             }
         }
-        // The new owner starts routing once all snapshots have arrived.
+        // The router that takes over starts routing once all snapshots have arrived.
         let is_synced = |state: &SubscriptionState| matches!(state, SubscriptionState::Synced);
         let is_rebuilding = |state: &RouterState| *state == RouterState::Rebuilding;
         if self.subscriptions.iter().all(is_synced)

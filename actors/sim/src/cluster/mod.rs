@@ -1,4 +1,7 @@
 //! Simulated cluster state and the event loop that advances its virtual clock.
+//!
+//! A shard is a running `RouterCore`. Either one active router holds the shard for all gateways, or
+//! each gateway has its own.
 
 mod events;
 mod failover;
@@ -76,7 +79,7 @@ pub struct RequestStats {
     pub cached_tokens: u32,
     /// Prompt tokens the router expected to be cached.
     pub predicted_cached_tokens: u32,
-    /// Prompt tokens inherited from the parent request's prompt and output.
+    /// Prompt tokens repeated from the prompt and output of the conversation's previous turn.
     pub parent_tokens: u32,
     /// Tokens generated.
     pub output_tokens: u32,
@@ -93,7 +96,7 @@ pub struct SimResult {
     pub completed: Vec<RequestStats>,
     /// Number of requests that never completed.
     pub failed: usize,
-    /// Requests routed by a gateway because no shard was available.
+    /// Requests for which the gateway picked a worker itself, because no router was available.
     pub fallbacks: usize,
     /// Number of times a request entered the router queue.
     pub num_queued: usize,
@@ -134,7 +137,7 @@ struct Gateway {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RouterState {
-    /// Owns no shard and receives no KV events.
+    /// Does not route and receives no KV events until it takes over from a failed router.
     Standby,
     /// Waiting for the workers' KV snapshots.
     Rebuilding,

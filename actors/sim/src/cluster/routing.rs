@@ -21,7 +21,7 @@ const VOCAB_SIZE: u32 = 256;
 const MAX_ROUTE_ATTEMPTS: usize = 2;
 /// Time until the load balancer stops sending requests to a frozen gateway.
 const GATEWAY_EJECTION_DELAY: Duration = Duration::from_secs(2);
-/// Regret is measured for one in this many requests.
+/// Regret (TTFT lost by not choosing the best worker) is measured for one in this many requests.
 const REGRET_SAMPLE_INTERVAL: usize = 8;
 
 impl SimCluster<'_> {
@@ -60,7 +60,7 @@ impl SimCluster<'_> {
         self.schedule(delay, event);
     }
 
-    /// Concatenates the parent's prompt and output with the request's own segments.
+    /// Concatenates the previous turn's prompt and output with the request's own prompt segments.
     fn build_prompt(&mut self, request: usize) -> Arc<[TokenId]> {
         let spec = &self.trace[request];
         let mut tokens = Vec::with_capacity(spec.prompt_tokens as usize);
@@ -135,7 +135,8 @@ impl SimCluster<'_> {
     pub(super) fn on_route_request(&mut self, request: usize, router: usize, attempt: usize) {
         match self.routers[router] {
             RouterState::Active(shard) => self.route(request, shard),
-            // These routers fail fast, so the gateway retries without a timeout.
+            // Requests to these routers fail immediately, so the gateway tries the next one without
+            // waiting for a timeout.
             RouterState::Dead | RouterState::Standby | RouterState::Rebuilding => {
                 let hops = u32::from(router != self.requests[request].gateway);
                 let attempt = attempt + 1;

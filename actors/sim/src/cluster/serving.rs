@@ -63,7 +63,8 @@ impl SimCluster<'_> {
         self.send_worker_update(worker, output.events);
     }
 
-    /// Delivers tokens to the gateway, delayed until it resumes if frozen.
+    /// Delivers tokens to the request's gateway. If fault injection has frozen the gateway, they
+    /// arrive when it resumes.
     fn deliver(&mut self, delta: &SequenceDelta) {
         let request = delta.id.0 as usize;
         let gateway = self.requests[request].gateway;

@@ -1,4 +1,4 @@
-//! Drives the production [`RouterCore`] on the virtual clock.
+//! Drives router shards, each an instance of the production [`RouterCore`], on the virtual clock.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -32,7 +32,8 @@ impl CacheIndex for IndexLookup<'_> {
         self.0.resolve_owner(owner).map(|(worker, ..)| worker)
     }
 
-    /// No approximate indexing is needed: all simulated workers publish KV events.
+    /// Does nothing: all simulated workers publish KV events, so cache contents need not be
+    /// inferred from routing decisions.
     fn record_dispatch(&self, _: &RoutingDecision, _: &[BlockHash], _: u32) {}
 }
 

@@ -560,7 +560,8 @@ mod streams {
                 if is_unreported {
                     continue;
                 }
-                // A block hash determines its parent, so each block is stored as a separate chain.
+                // Store each block without a parent: a block must always have the same parent,
+                // which random batches would violate.
                 let event = |hash: &BlockHash| match is_store {
                     true => KvEvent::Stored { parent: None, blocks: vec![*hash] },
                     false => KvEvent::Removed { blocks: vec![*hash] },

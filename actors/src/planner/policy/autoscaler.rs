@@ -1,9 +1,9 @@
 //! Per-model autoscaler with stabilization windows, as in the Kubernetes HPA.
 //!
 //! Scale-up uses the minimum demand over a short window and scale-down the maximum over a long one.
-//! Every replica change, including an external one, starts a cooldown. A role switch is preferred
-//! to a scale-up if it meets demand. No action is taken while another is pending or router metrics
-//! are missing.
+//! Every replica change, including an external one, starts a cooldown. Switching an existing
+//! worker's role (prefill, decode or both) is preferred to a scale-up if it meets demand. No action
+//! is taken while another is pending or router metrics are missing.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use super::observation::{Observation, WorkerObservation};
 use super::replica_estimate;
 use super::replica_estimate::{ReplicaEstimate, RequestProfile};
 
-/// Load ratio above which capacity is added.
+/// Load ratio (demand divided by capacity) above which capacity is added.
 const SCALE_UP_THRESHOLD: f64 = 1.05;
 /// Maximum projected load ratio after a scale-down.
 const SCALE_DOWN_THRESHOLD: f64 = 0.85;
@@ -48,7 +48,8 @@ struct DemandSample {
 struct PendingAction {
     action: ScalingAction,
     started_at: Duration,
-    /// The hook or worker RPC succeeded.
+    /// Whether the scaling hook (the executable that starts and stops workers) or the worker RPC
+    /// succeeded.
     acknowledged: bool,
 }
 
@@ -68,7 +69,7 @@ pub struct Autoscaler {
     last_replicas: Option<ReplicaCounts>,
     cooldown_until: Duration,
     pending: Option<PendingAction>,
-    /// Old role, new role and start time.
+    /// The last role switch: old role, new role and start time.
     last_switch: Option<(WorkerRole, WorkerRole, Duration)>,
     /// Drained workers awaiting removal.
     drained: Vec<(WorkerId, Incarnation)>,
@@ -78,7 +79,8 @@ pub struct Autoscaler {
 }
 
 impl Autoscaler {
-    /// Creates an autoscaler in cooldown, because the previous leader may have just made a change.
+    /// Creates an autoscaler in cooldown, because the node that previously scaled this model may
+    /// have just made a change.
     pub fn new(config: AutoscalerConfig, now: Duration) -> Self {
         Self {
             config,
@@ -280,7 +282,7 @@ impl Autoscaler {
             ScalingAction::Scale { desired, .. } => Some(*desired),
             ScalingAction::Drain { role, .. } => current.with_removed(*role),
         };
-        // On hold, keep reporting the pending action's target.
+        // If the new action is `Hold`, keep reporting the pending action's target.
         target_of(action)
             .or_else(|| target_of(&self.pending.as_ref()?.action))
             .unwrap_or(current)
@@ -474,8 +476,8 @@ impl Autoscaler {
             (WorkerRole::Decode, WorkerRole::Prefill),
             (WorkerRole::Prefill, WorkerRole::Decode),
         ];
-        // An aggregated worker never scores worse but weakens phase isolation, so it is the
-        // fallback.
+        // Switching a worker to run both phases never gives a worse load ratio, but it lets prefill
+        // delay decodes. So try it only if no dedicated role qualifies.
         let to_aggregated = [
             (WorkerRole::Decode, WorkerRole::Both),
             (WorkerRole::Prefill, WorkerRole::Both),
@@ -607,7 +609,7 @@ fn scale_up_reason(
     )
 }
 
-/// JSON cannot represent an infinite load ratio.
+/// Replaces a non-finite load ratio, which JSON cannot represent, with a large number.
 fn clamp_finite(load_ratio: f64) -> f64 {
     if load_ratio.is_finite() {
         load_ratio

@@ -1,7 +1,7 @@
 //! Compares prefill and decode demand with the current replicas.
 //!
-//! Aggregated workers are divided fractionally between the phases. If one phase has no workers, the
-//! other phase's workers count as aggregated.
+//! Aggregated workers, which run both phases, are divided fractionally between them. If one phase
+//! has no workers, the other phase's workers count as aggregated.
 
 use serde::{Deserialize, Serialize};
 use starling_protocol::disagg::WorkerRole;
@@ -102,8 +102,8 @@ impl ReplicaCounts {
         }
     }
 
-    /// Returns whether each phase has at least `min` dedicated or aggregated workers. Fallback to
-    /// the other phase's workers does not count.
+    /// Returns whether each phase has at least `min` dedicated or aggregated workers. Workers
+    /// dedicated to the other phase do not count, even if they would run both as a fallback.
     pub fn meets_minimum(self, min: u32) -> bool {
         self.decode + self.both >= min && self.prefill + self.both >= min
     }

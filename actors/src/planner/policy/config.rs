@@ -60,9 +60,9 @@ pub struct AutoscalerConfig {
     pub predictor: PredictorKind,
     /// Target worker utilization, 0 to 1. The remainder is headroom for bursts.
     pub target_utilization: f64,
-    /// Length of the scale-up stabilization window.
+    /// Intervals for which demand must stay high before a scale-up.
     pub scale_up_intervals: usize,
-    /// Length of the scale-down stabilization window.
+    /// Intervals for which demand must stay low before a scale-down.
     pub scale_down_intervals: usize,
     /// Intervals without action after a replica change.
     pub cooldown_intervals: u32,

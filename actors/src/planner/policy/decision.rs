@@ -30,7 +30,7 @@ pub enum ScalingAction {
         /// New role.
         to: WorkerRole,
     },
-    /// Set the replica counts through the scaling hook.
+    /// Set the replica counts by running the scaling hook, an operator-supplied executable.
     Scale {
         /// Desired replicas, excluding drained workers.
         desired: ReplicaCounts,

@@ -8,7 +8,7 @@ use starling_protocol::disagg::WorkerRole;
 use starling_protocol::load::StepRates;
 use starling_router::stats::traffic::TrafficCounters;
 
-/// A worker's state, from its latest load report and the service directory.
+/// A worker's state, from its latest load report and service discovery.
 #[derive(Debug, Clone, PartialEq)]
 pub struct WorkerObservation {
     /// Worker identity.
@@ -118,8 +118,8 @@ impl DeltaTracker {
         })
     }
 
-    /// Replaces cumulative counters with deltas, handling counter resets. A new incarnation yields
-    /// zero.
+    /// Replaces cumulative counters with deltas, handling counter resets. A new or restarted worker
+    /// has no baseline and yields zero.
     fn convert_to_deltas(&mut self, worker: &mut WorkerObservation) {
         let counters = (worker.incarnation, worker.prefilled, worker.generated);
         let previous = self.workers.insert(worker.id.clone(), counters);

@@ -19,13 +19,14 @@ const MAX_BACKLOG_FACTOR: f64 = 1.25;
 const PROFILE_EWMA_ALPHA: f64 = 0.5;
 /// KV cache utilization above which more replicas are needed.
 const MAX_KV_UTILIZATION: f64 = 0.9;
-/// SLO violations are not attributed to a phase with lower utilization.
+/// A phase whose utilization is below this is not considered the cause of an SLO violation.
 const MIN_BOTTLENECK_UTILIZATION: f64 = 0.5;
 /// Latency samples required to detect an SLO violation.
 const MIN_SAMPLES: u64 = 10;
 /// With fewer samples, the median is compared with the target instead of p99.
 const MIN_P99_SAMPLES: u64 = 200;
-/// Load ratio imposed by a sustained SLO violation, just enough to trigger a scale-up.
+/// Ratio of demand to capacity assumed during a sustained SLO violation, just enough to trigger a
+/// scale-up.
 pub(super) const VIOLATION_LOAD_RATIO: f64 = 1.1;
 
 /// An EWMA of per-interval means, seeded with the first one.
@@ -202,7 +203,8 @@ impl ReplicaEstimate {
 
     /// Raises the bottleneck phase's demand to trigger a scale-up.
     fn boost_for_violations(&mut self, replicas: ReplicaCounts) {
-        // TTFT also includes waiting for a decode slot.
+        // A missed TTFT target can also come from waiting for space in the decode batch, so
+        // attribute it to the busier phase.
         let is_prefill_bound = self.prefill_utilization >= self.decode_utilization;
         if self.ttft_missed && is_prefill_bound {
             let available =
@@ -309,7 +311,8 @@ impl DecodeModel {
         }
     }
 
-    /// Falls back to the running sequences until the output length is known.
+    /// Returns the decode replicas needed at `rate` requests per second. Until the output length is
+    /// known, estimates them from the running sequences instead.
     fn replicas_for_rate(&self, rate: f64, profile: &RequestProfile) -> f64 {
         if profile.output_tokens.mean > 0.0 {
             rate * profile.output_tokens.mean / self.tokens_per_second / self.target_utilization

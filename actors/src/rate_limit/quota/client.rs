@@ -1,4 +1,7 @@
-//! Client side of the quota protocol: per-tenant balances, debt and lease sizing.
+//! The gateway's side of the distributed token bucket.
+//!
+//! A gateway leases batches of tokens from the tenant's quota server and spends them locally. A
+//! balance may go negative, and the next lease repays that debt.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -40,7 +43,8 @@ pub enum ChargeOutcome {
 pub struct OutputLimit {
     /// The request's `max_tokens`.
     pub tokens: u64,
-    /// The limit is the rest of the context, as when the client omits `max_tokens`.
+    /// Whether `tokens` is all that remains of the context window, as when the request omits
+    /// `max_tokens`.
     pub fills_context: bool,
 }
 
@@ -60,8 +64,8 @@ struct Account {
     last_lease: Option<(Duration, u64)>,
     /// Tokens charged since the last lease.
     spent: u64,
-    /// Used while the server is unreachable. Kept across outages so a flapping server cannot refill
-    /// it.
+    /// Replaces the server's bucket while the server is unreachable. Kept between outages, because
+    /// otherwise each outage would start with a full bucket.
     fallback_bucket: Option<TokenBucket>,
     mean_output_tokens: f64,
     last_used: Duration,
@@ -144,7 +148,8 @@ impl QuotaClient {
         account.overdraft = account.overdraft.saturating_sub(lease.tokens);
         account.balance = account.balance.saturating_add_unsigned(lease.tokens);
         account.server_remaining = Some((requested_at, lease.remaining));
-        // Measuring from the request is conservative, because the server deducted the tokens later.
+        // Time the lease from when it was requested, so that it never lasts more than `LEASE_TTL`
+        // after the server granted it.
         account.expires_at = requested_at + LEASE_TTL;
         account.last_lease = Some((requested_at, lease.tokens));
         account.spent = 0;
@@ -218,9 +223,10 @@ impl QuotaClient {
         (self.account(tenant, now).mean_output_tokens.ceil() as u64).min(max_tokens)
     }
 
-    /// Output tokens to reserve for one choice at admission: its limit, or an estimate if that is
-    /// open-ended or more than a minute's budget. The estimate is capped so that eight requests fit
-    /// a burst.
+    /// Returns the output tokens to reserve for one choice at admission. This is `max_tokens`,
+    /// unless that fills the context or exceeds the per-minute limit. In that case it is the
+    /// tenant's average output length, capped at an eighth of the bucket so that several requests
+    /// can run at once.
     pub fn reservation(
         &mut self,
         tenant: &str,
@@ -243,15 +249,16 @@ impl QuotaClient {
         account.overdraft = account.overdraft.saturating_add(tokens).min(account.debt());
     }
 
-    /// Whether running requests have exhausted the overdraft; `share` is this gateway's part of the
-    /// tokens per minute.
+    /// Returns whether running requests have exceeded the limit by so much that they must be
+    /// truncated. `share` is this gateway's part of the tenant's tokens per minute.
     pub fn is_overdrawn(&self, tenant: &str, share: u64) -> bool {
         self.accounts
             .get(tenant)
             .is_some_and(|account| account.overdraft as f64 > share as f64 * OVERDRAFT_SECS / 60.0)
     }
 
-    /// Whether to repay the overdraft now: once a second, and before truncating a response.
+    /// Returns whether to request a lease to pay for output generated beyond reservations. That is
+    /// due once a second, and before truncating a response.
     pub fn is_renewal_due(&self, tenant: &str, share: u64, now: Duration) -> bool {
         self.accounts.get(tenant).is_some_and(|account| {
             let interval_elapsed = account
@@ -285,8 +292,8 @@ impl QuotaClient {
         self.refund(tenant, reserved.saturating_sub(actual), now);
     }
 
-    /// Returns unused tokens. They stay valid for a lease period, even if the request outlived its
-    /// own lease.
+    /// Credits unused tokens back to the balance. They stay valid for `LEASE_TTL`, even if the
+    /// lease they came from has expired.
     pub fn refund(&mut self, tenant: &str, tokens: u64, now: Duration) {
         if tokens == 0 {
             return;

@@ -1,4 +1,5 @@
-//! Distributed token bucket: one server per tenant grants leases that clients spend locally.
+//! Distributed token bucket: one server per tenant grants leases (batches of tokens) that clients,
+//! the gateways, spend locally.
 //!
 //! Rendezvous hashing assigns each tenant to a router node, whose bucket holds up to [`BURST_SECS`]
 //! seconds of the tenant's rate. Tokens are deducted when leased and expire with the lease. A
@@ -38,8 +39,8 @@ use twox_hash::XxHash3_64;
 /// Seconds of a tenant's rate that may be spent at once.
 pub const BURST_SECS: f64 = 15.0;
 
-/// Seconds of a tenant's rate that running requests may overdraw. With the burst, this makes one
-/// minute.
+/// How far running requests may exceed the limit, in seconds of the tenant's rate. Together with
+/// `BURST_SECS`, this allows one minute's worth of tokens.
 pub const OVERDRAFT_SECS: f64 = 45.0;
 
 /// Time after which unspent leased tokens expire.
@@ -79,7 +80,8 @@ pub struct LeaseRequest {
 pub struct QuotaLease {
     /// Tokens granted, at most the number requested.
     pub tokens: u64,
-    /// Milliseconds until refill exceeds the remaining debt; 0 if this grant already does.
+    /// Milliseconds until the bucket has refilled enough to make the client's balance positive; 0
+    /// if this lease already does.
     pub retry_after_ms: u64,
     /// Tokens left in the server's bucket.
     pub remaining: u64,

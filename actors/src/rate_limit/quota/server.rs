@@ -1,4 +1,5 @@
-//! Server side of the quota protocol.
+//! The server side of the distributed token bucket. It grants leases: batches of tokens that a
+//! gateway spends locally.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -26,8 +27,9 @@ impl QuotaServer {
             .buckets
             .entry(request.tenant.clone())
             .or_insert_with(|| TokenBucket::new(per_minute, now));
-        // Refill that overflowed while the debt was outstanding repays it, so debt does not outlast
-        // an idle period.
+        // The debt (tokens spent beyond earlier leases) is reported only now. Refill that the full
+        // bucket discarded in the meantime would have covered it, so count that as repayment.
+        // Otherwise an idle tenant would stay in debt.
         let overflow = bucket
             .refill(per_minute, now)
             .min(request.debt_age.as_secs_f64() * per_minute / 60.0);

@@ -99,7 +99,7 @@ struct Simulation<'a> {
     clients: Vec<(QuotaClient, bool)>,
     servers: [(QuotaServer, usize); 2],
     messages: Vec<Message>,
-    /// Completion time, client, client epoch, expected tokens and actual tokens.
+    /// Completion time, client, that client's restart count, expected tokens and actual tokens.
     pending_outputs: Vec<(u64, usize, usize, u64, u64)>,
     client_epochs: Vec<usize>,
     history: History,
@@ -465,7 +465,8 @@ fn debt_is_repaid_before_admission() {
     };
     assert_eq!(requested, 2_200);
     lease(&mut quota, 2_000, requested, ms(20));
-    // The server grants half of its 1,400 tokens. The other 1,301 take 13 s at 100 tokens/s.
+    // The server grants half of its 1,400 tokens. A positive balance needs about 1,300 more, which
+    // take 13 s at 100 tokens/s.
     let ChargeOutcome::Denied(wait) = quota.try_charge("t", 100, ms(20)) else {
         panic!("expected the quota to be exhausted")
     };

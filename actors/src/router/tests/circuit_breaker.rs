@@ -68,8 +68,8 @@ async fn breaker_opens_on_failures_and_closes_after_recovery() {
         assert_eq!(stream.worker.index, 1, "the failing worker must not serve");
         collect_frames(stream).await.expect("completed");
     }
-    // The cooldown is 500 ms per failure and longer after three, so the count depends on machine
-    // speed.
+    // The router avoids a worker for 500 ms after each failure, and for longer after three, so the
+    // number of requests that reach it depends on machine speed.
     assert!(
         (1..=30).contains(&*num_failures.borrow()),
         "{} of 60 requests reached the failing worker",

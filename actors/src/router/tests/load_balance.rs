@@ -52,8 +52,8 @@ async fn policy_sees_earlier_reservations() {
             .iter()
             .map(|candidate| candidate.in_flight)
             .sum();
-        // A request may briefly count both as reported load and as an unconfirmed reservation, but
-        // is never missed.
+        // A request may briefly count twice, in the worker's load report and as a router
+        // reservation, but it always counts at least once.
         assert!(
             (num_routed..=2 * num_routed).contains(&in_flight),
             "{in_flight} in flight, {num_routed} routed"

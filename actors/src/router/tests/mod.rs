@@ -63,8 +63,8 @@ async fn request_is_routed_to_worker_with_cached_prefix() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn burst_is_balanced_evenly() {
     let harness = TestNode::start_ready("shard-burst", TestModel::slow(20), 4).await;
-    // Prompts are short so that queued tokens in a mid-burst load report cannot outweigh a
-    // sequence.
+    // Keep prompts short, so that the router balances by sequence count even if a load report with
+    // queued prefill tokens arrives mid-burst.
     let calls = (0..64).map(|seed| harness.generate(spec(prompt(seed * 40, 4), 30)));
     let streams: Vec<_> = join_all(calls)
         .await

@@ -16,8 +16,8 @@ use crate::test_harness::{
     TestModel, TestNode, collect_frames, eventually, prompt, spec, with_timeout,
 };
 
-/// The router gives this model one running and one waiting sequence. The engine queue is larger
-/// because canceled sequences may linger.
+/// A model whose workers the router fills with two sequences: one running and one waiting. The
+/// engine's own queue is larger because canceled sequences may linger in it.
 fn single_sequence_model(step_ms: u64) -> TestModel {
     TestModel {
         max_num_seqs: 1,
@@ -26,7 +26,8 @@ fn single_sequence_model(step_ms: u64) -> TestModel {
     }
 }
 
-/// Fills both slots of a single-sequence worker until the returned streams are dropped.
+/// Occupies a worker with one running and one waiting request until the returned streams are
+/// dropped.
 async fn saturate(harness: &TestNode) -> Vec<GenerateStream> {
     let running =
         join_all((0..2).map(|seed| harness.generate(spec(prompt(seed, 40), 4_000)))).await;

@@ -19,8 +19,8 @@ use crate::test_harness::{
 };
 use crate::worker::config::{EngineOptions, WorkerConfig};
 
-/// Returns a node name starting with `prefix` that outranks `others` for the model's only
-/// partition.
+/// Returns a node name starting with `prefix` that beats `others` in rendezvous hashing, so that
+/// its shard receives the model's traffic.
 fn top_ranked_name(others: &[&str], prefix: &str) -> String {
     let model = ModelId::new("test").expect("name");
     let ranks_first = |name: &String| {
@@ -153,7 +153,7 @@ async fn hot_model_is_partitioned_until_traffic_drops() {
         partitioning,
         ..NodeOptions::default()
     };
-    // Find a node name that gives the two partitions different owners.
+    // Find a node name for which the model's two traffic partitions hash to different shards.
     let model = ModelId::new("test").expect("name");
     let has_distinct_owners = |name: &String| {
         let nodes = || {

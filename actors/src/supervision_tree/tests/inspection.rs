@@ -55,7 +55,7 @@ impl Node {
             .map_or(0, |shard| shard.index.num_entries())
     }
 
-    /// Returns how many leading blocks of `chain` are indexed for `worker`.
+    /// Returns how many leading block hashes of `chain` are indexed for `worker`.
     pub(crate) fn hit_blocks(&self, worker: &WorkerId, chain: &[BlockHash]) -> usize {
         self.shard
             .as_ref()

@@ -56,7 +56,8 @@ async fn remote_workers_serve_requests_and_tokenizers() {
     let cluster = TestCluster::start("tree-remote", TestModel::new()).await;
     let mut used_workers = HashSet::new();
     let mut seed = 0;
-    // A briefly suspected worker receives no requests, so loop until both have served one.
+    // The failure detector may briefly suspect a node, and the router then skips its worker. Loop
+    // until both workers have served a request.
     while used_workers.len() < 2 {
         let stream = cluster
             .frontend
@@ -77,7 +78,8 @@ async fn remote_workers_serve_requests_and_tokenizers() {
         cluster.frontend.node.indexed_blocks() == 20 * seed as usize
     })
     .await;
-    // Retry in case the prefix's worker is briefly suspected and skipped.
+    // Retry, because the router skips the worker that caches the prefix if its node is briefly
+    // suspected to have failed.
     let mut max_cached = 0;
     for _ in 0..3 {
         let frames = cluster

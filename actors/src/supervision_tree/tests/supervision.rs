@@ -1,4 +1,4 @@
-//! Panics outside message handlers, and engines that are slow but not hung.
+//! Tests supervision of panics outside message handlers, and of engines that are slow but not hung.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -181,7 +181,8 @@ async fn step_longer_than_the_stall_timeout_is_not_a_hang_and_admission_continue
         .generate(spec(vec![LONG_STEP_TOKEN], 2))
         .await
         .unwrap();
-    // Both are accepted only after the admission wait, which is longer than the stall timeout.
+    // The engine is mid-step, so the worker accepts these requests only when its wait for the
+    // engine times out. By then the step has outlasted the stall timeout.
     let (valid, empty) = tokio::join!(
         harness.generate(spec(prompt(1, 40), 2)),
         harness.generate(spec(Vec::new(), 2))

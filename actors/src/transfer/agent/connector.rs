@@ -23,7 +23,8 @@ use crate::transfer::lease::producer::LeaseRequest;
 /// Assumed bandwidth before the first transfer, in bytes per second: about 10 Gbit/s.
 const DEFAULT_BANDWIDTH: f64 = 1e9;
 
-/// Leases per KV pool, including those whose open or close message is still queued.
+/// Maximum concurrent leases (one per inbound or outbound transfer) per KV pool, including those
+/// whose open or close message is still in the agent's mailbox.
 const MAX_LEASES: usize = 4_096;
 
 /// Concurrent reads of offloaded prefixes per KV pool.
@@ -119,7 +120,7 @@ impl KvConnector {
         }
     }
 
-    /// Opens a producer lease for a peer's request.
+    /// Opens a lease under which a peer reads blocks from this pool.
     pub(crate) async fn open_producer_lease(
         self: &Arc<Self>,
         request: LeaseRequest,
@@ -136,7 +137,8 @@ impl KvConnector {
         self.agent.call(open).await?
     }
 
-    /// Opens a consumer lease. `reserved` must hold the blocks listed in `spec`.
+    /// Opens a lease for pulling a peer's blocks into this pool. `reserved` must hold the
+    /// destination blocks listed in `spec`.
     pub(crate) async fn open_consumer_lease(
         self: &Arc<Self>,
         spec: ConsumerLeaseSpec,

@@ -1,4 +1,5 @@
-//! The consumer leases of one KV pool: reserved blocks and the transfers that fill them.
+//! Tracks the inbound KV transfers of one pool. Each has a consumer lease, which keeps its
+//! destination blocks reserved while they are filled from the producer, the sending worker.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -166,8 +167,8 @@ impl ConsumerLeases {
         }
     }
 
-    /// Sending an event fails only if the lease guard was dropped. Undelivered blocks then return
-    /// to the engine.
+    /// Performs the state machine's effects. Sending an event fails only if the `ConsumerLease` was
+    /// dropped, in which case any blocks in the event return to the engine.
     fn apply(&mut self, effects: Vec<ConsumerEffect>) {
         for effect in effects {
             match effect {
@@ -197,7 +198,8 @@ impl ConsumerLeases {
                         continue;
                     };
                     record_outcome(outcome);
-                    // Every transfer released its reference before reporting its result.
+                    // This is the last reference: each transfer drops its clone before reporting
+                    // its result, and a lease settles only after all have reported.
                     let Some(mut reserved) = Arc::into_inner(entry.reserved) else {
                         continue;
                     };

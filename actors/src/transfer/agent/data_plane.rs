@@ -1,4 +1,5 @@
-//! The agent's transports, registered KV pools and cached sessions.
+//! The transfer agent's transports, the local KV pools registered with them, and cached sessions to
+//! peers.
 
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -14,13 +15,14 @@ use starling_kv_transport::{
 
 use super::message::{AgentMsg, OpenProducer};
 
-/// Size at which the session cache is cleared. Leases keep the sessions that they are using.
+/// Size at which the session cache is cleared. Transfers in progress keep their sessions.
 const MAX_SESSIONS: usize = 1_024;
 
 pub(super) struct DataPlane {
     pub(super) fabric: Arc<Fabric>,
     regions: Vec<(Region, RegionId)>,
-    /// Lease requests waiting for their pool to be registered. Each holds a lease permit.
+    /// Peers' read requests that are waiting for a local pool to be registered. Bounded by the
+    /// semaphore permit that each holds.
     deferred: Vec<OpenProducer>,
     sessions: HashMap<(HostId, RegionId), Arc<Session>>,
 }
@@ -67,7 +69,8 @@ impl DataPlane {
                 .send_message(AgentMsg::PoolRegistered { region, result })
                 .ok();
         };
-        // At the task limit, dropping `open` fails the call.
+        // If the task limit prevents spawning, `open` is dropped with its reply port, so its caller
+        // gets an error.
         if in_progress || tasks.spawn(register) {
             self.deferred.push(open);
         }

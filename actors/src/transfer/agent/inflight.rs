@@ -1,4 +1,4 @@
-//! Copies granted blocks from a producer's pool into locally reserved blocks.
+//! Copies KV blocks from another worker's pool into locally reserved blocks.
 //!
 //! The transfer task and its batches share an [`InflightTransfer`], which reports the result when
 //! the last reference is dropped. An aborted task therefore releases no block that a transport is
@@ -25,7 +25,7 @@ use crate::transfer::lease::{ConsumerLeaseId, LeaseOutcome};
 /// A batch times out after this period plus its transfer time at 64 MiB/s.
 const BASE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// The remote side of a lease's transfers.
+/// The remote pool to read from, and the access tokens (grants) that its worker has issued.
 #[derive(Debug, Clone)]
 pub(super) struct TransferSource {
     pub(super) route: TransferRoute,
@@ -154,7 +154,8 @@ async fn convert_layout(
         .unwrap_or_else(|error| Err(TransferError::Local(error.to_string())))
 }
 
-/// Builds one batch per grant.
+/// Groups the copies into one transport batch per grant, because a batch carries a single access
+/// token.
 fn build_batches(inflight: &Arc<InflightTransfer>, source: &TransferSource) -> Vec<Batch> {
     let len = inflight.kv.pool.memory.block_bytes;
     let mut by_grant: BTreeMap<u32, (Vec<Page>, Vec<u64>)> = BTreeMap::new();

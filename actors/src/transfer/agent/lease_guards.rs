@@ -1,4 +1,5 @@
-//! Guards for leases owned by the transfer agent. Dropping a guard closes its lease.
+//! Guards for the transfer agent's leases, which keep KV blocks pinned or reserved during a
+//! transfer. Dropping a guard closes its lease.
 
 use std::sync::Arc;
 

@@ -1,8 +1,12 @@
-//! Messages to and from the transfer agent.
+//! Messages to and from the KV transfer agent.
 //!
-//! The mailbox is bounded by its senders. A lease holds a permit from its open message until its
-//! close message is handled, and awaits each reply before sending the next request. Transfers and
-//! connection attempts are started by the agent itself and report only their outcome.
+//! A lease keeps a transfer's blocks pinned on the sending worker (producer) and reserved on the
+//! receiving worker (consumer). A grant is an access token for reading some of those blocks.
+//!
+//! The mailbox is bounded by its senders. Each lease's task holds a semaphore permit from its open
+//! message until its close message is handled, and awaits each reply before sending the next
+//! request. Transfers and connection attempts are started by the agent itself and report only their
+//! outcome.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,8 +27,8 @@ use crate::transfer::lease::consumer::{BlockCopy, ConsumerLeaseSpec};
 use crate::transfer::lease::producer::{LeaseOp, LeaseRequest};
 use crate::transfer::lease::{ConsumerLeaseId, GrantedBlock, LeaseOutcome, ProducerLeaseId};
 
-/// Identifies a lease table. IDs are never reused, so messages from before an agent restart match
-/// no table.
+/// Identifies the table of one KV pool's producer or consumer leases. IDs are never reused, so
+/// messages from before an agent restart match no table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct TableId(u64);
 
@@ -38,7 +42,8 @@ impl TableId {
 pub(crate) enum AgentMsg {
     /// Opens a lease on local blocks for a peer.
     OpenProducer(OpenProducer),
-    /// Opens the leases that were waiting for a pool's registration with the transports.
+    /// Reports that registering a local pool with the transports has finished, so the leases
+    /// waiting for it can be opened.
     PoolRegistered {
         region: Region,
         result: Result<RegionId, TransferError>,

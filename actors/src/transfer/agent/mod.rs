@@ -1,4 +1,6 @@
-//! The transfer agent: one actor per node that owns all KV leases and transport sessions.
+//! The transfer agent: one actor per node that owns all transport sessions and KV leases. A lease
+//! keeps a transfer's blocks pinned on the sending worker (producer) and reserved on the receiving
+//! worker (consumer).
 //!
 //! [`AgentMsg`] lists its operations. Block data never passes through the mailbox: transports copy
 //! it directly between KV pools.
@@ -37,7 +39,8 @@ const MAX_TASKS: usize = 16_384;
 
 pub(crate) struct TransferAgent;
 
-/// Each KV pool with open leases has its own lease tables. Empty tables are removed by the sweep.
+/// The agent's state. Each KV pool with open leases has its own lease tables; the periodic sweep
+/// removes empty ones.
 pub(crate) struct AgentState {
     producers: HashMap<TableId, ProducerLeases>,
     consumers: HashMap<TableId, ConsumerLeases>,
@@ -129,8 +132,8 @@ impl Actor for TransferAgent {
         state: &mut AgentState,
     ) -> Result<(), ActorProcessingErr> {
         let now = state.started.elapsed();
-        // If a caller was cancelled, its undelivered reply is dropped, and the guard inside closes
-        // the lease.
+        // Failed replies leak nothing: a reply that opens a lease holds a guard, which closes the
+        // lease when dropped.
         match message {
             AgentMsg::OpenProducer(open) => match state.data_plane.region_id(open.region()) {
                 Some(id) => state.open_producer(now, open, Ok(id)),

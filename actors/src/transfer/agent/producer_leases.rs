@@ -1,4 +1,5 @@
-//! The producer leases of one KV pool: pinned blocks and the grants that let peers read them.
+//! Tracks the outbound KV transfers of one pool. Each has a producer lease, which keeps its blocks
+//! pinned, and grants: access tokens that let the peer read those blocks.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -153,8 +154,8 @@ impl ProducerLeases {
     }
 
     fn apply(&mut self, effects: Vec<ProducerEffect>) {
-        // A lease's `Release` directly follows its `Ended`, so grants are revoked before blocks are
-        // unpinned.
+        // Revoked grants with reads still in progress. `Ended` fills this in for the same lease's
+        // `Release`, which directly follows it.
         let mut in_use = Vec::new();
         for effect in effects {
             match effect {
@@ -178,9 +179,9 @@ impl ProducerLeases {
         }
     }
 
-    /// Unpins blocks once the reads under the revoked grants `in_use` have finished. A frozen peer
-    /// delays this by at most one lease period; by then its own lease has expired, and it verifies
-    /// checksums in any case.
+    /// Unpins blocks once the reads under the revoked grants `in_use` have finished, waiting at
+    /// most one lease TTL. Giving up then is safe: the peer discards data that arrives after its
+    /// lease has expired, and also verifies checksums.
     fn unpin(&self, block_ids: Vec<BlockId>, in_use: Vec<GrantToken>) {
         let pins = BlockGuard::new(block_ids, &self.kv.engine.release_queue);
         if in_use.is_empty() {

@@ -1,4 +1,5 @@
-//! Consumer lease state machine: tracks reserved, in-flight and verified blocks of one KV pool.
+//! Lease state machine for the receiving (consumer) side of KV transfers. Each lease tracks one
+//! request's destination blocks from reservation to checksum verification.
 //!
 //! Only verified blocks count as received. A lease that ends with transfers in flight discards
 //! their results and settles (releases its blocks) when the last one finishes.
@@ -56,7 +57,7 @@ pub(crate) enum ConsumerEffect {
 enum BlockState {
     /// No data is queued or verified.
     Empty,
-    /// Granted and waiting to be scheduled.
+    /// Readable on the producer and waiting for a transfer to be scheduled.
     Queued,
     /// Being written by a transport.
     InFlight,
@@ -247,7 +248,8 @@ impl ConsumerCore {
         }
     }
 
-    /// Returns the length of the verified prefix and whether it fills the reservation.
+    /// Returns the number of leading blocks verified, and whether that is all of the reserved
+    /// blocks.
     pub(crate) fn progress(&self, lease_id: ConsumerLeaseId) -> Option<(usize, bool)> {
         let lease = self.leases.get(&lease_id)?;
         let num_verified = lease.num_verified();

@@ -1,4 +1,5 @@
-//! I/O-free state machines for KV transfer leases.
+//! I/O-free state machines for KV transfer leases. A lease holds a transfer's blocks on both
+//! workers and expires unless renewed.
 //!
 //! The [`producer`] pins blocks. The [`consumer`] reserves destination blocks and schedules
 //! transfers by [`deficit_round_robin`]. Both take the current time as an argument and return
@@ -30,7 +31,7 @@ pub(crate) struct ProducerLeaseId(pub u64);
 #[serde(transparent)]
 pub(crate) struct ConsumerLeaseId(pub u64);
 
-/// One incarnation of a worker.
+/// A worker and its node's incarnation, which changes when the node restarts.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct TransferPeer {
     pub(crate) worker: WorkerId,
@@ -46,7 +47,7 @@ pub(crate) struct GrantedBlock {
     pub(crate) block_id: BlockId,
     /// xxh3-64 of the block's bytes.
     pub(crate) checksum: u64,
-    /// Index of the lease's grant that covers this block.
+    /// Which of the lease's access tokens (grants) permits reading this block, in order of issue.
     pub(crate) grant_index: u32,
 }
 
@@ -62,7 +63,7 @@ pub(crate) enum LeaseOutcome {
     Expired,
     /// The peer disconnected or is unreachable.
     PeerLost,
-    /// A later attempt replaced the lease.
+    /// A retry of the same request opened a new lease.
     Superseded,
     /// A block failed checksum verification.
     Corrupt,

@@ -1,5 +1,5 @@
-//! Producer lease state machine: tracks which blocks of one KV pool are pinned for which consumer,
-//! and until when.
+//! Lease state machine for the sending (producer) side of KV transfers. A lease records which
+//! blocks are pinned for a receiving worker (consumer), and until when.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,7 +21,7 @@ pub(crate) struct LeaseRequest {
     pub(crate) lease_id: ConsumerLeaseId,
     pub(crate) producer: TransferPeer,
     pub(crate) request: RequestId,
-    /// A later attempt supersedes an earlier one.
+    /// Increases with each retry of the request. A later attempt's lease replaces an earlier one's.
     pub(crate) attempt: AttemptId,
     pub(crate) layout_digest: u64,
     pub(crate) block_bytes: u64,
@@ -65,8 +65,8 @@ pub(crate) enum LeaseRejection {
     TooManyLeases { limit: usize },
 }
 
-/// Describes how two layouts differ. Transfers convert only the dimension order, so other
-/// convertible differences are also rejected.
+/// Describes how two layouts differ, for the rejection message. Even `Convertible` layouts can be
+/// rejected, because transfers convert only the dimension order.
 fn describe_layout_mismatch(local: Option<&KvLayout>, remote: Option<&KvLayout>) -> String {
     let (Some(local), Some(remote)) = (local, remote) else {
         return String::new();
@@ -90,7 +90,8 @@ pub(crate) enum LeaseOp {
     Complete,
     /// Closes the lease early.
     Abort,
-    /// Extends the lease and requests migration cutover.
+    /// Extends the lease and makes the producer stop a migrating sequence, so that the consumer can
+    /// resume it.
     Cutover,
 }
 

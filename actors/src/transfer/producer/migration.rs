@@ -1,9 +1,10 @@
 //! The source side of a pre-copy live migration.
 //!
-//! Blocks are granted as they fill while the request keeps running. When the consumer requests
-//! cutover, the sequence stops and its tokens and remaining blocks are sent. A failure before
-//! cutover leaves the request running on this worker. Disaggregated prefill uses the same path,
-//! with automatic cutover after the first token.
+//! While the request keeps running, the target worker (consumer) is granted read access to each
+//! block as it fills. Once it has caught up, it requests cutover: the sequence stops here, and its
+//! tokens and remaining blocks are sent. A failure before cutover leaves the request running on
+//! this worker. Disaggregated prefill uses the same path, with automatic cutover after the first
+//! token.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -64,7 +65,7 @@ pub(super) async fn serve(
                 if handle_consumer_message(task, incoming).await? == LeaseOp::Cutover {
                     cutover_at.get_or_insert_with(Instant::now);
                     cutover.store(true, Ordering::Release);
-                    // A full channel wakes the thread as well.
+                    // If the channel is full, the queued commands will wake the engine thread.
                     engine.commands.try_send(EngineCommand::Wake).ok();
                 }
                 continue;
@@ -81,8 +82,8 @@ pub(super) async fn serve(
                 next_block += pins.block_ids().len();
                 match checksum_and_grant(task, first_block, pins).await {
                     Some(messages) => messages.into_iter().chain(trailer).collect(),
-                    // After cutover the tokens must be sent regardless; the consumer recomputes
-                    // missing blocks.
+                    // Granting failed, but the sequence has already stopped here. Send its tokens
+                    // anyway; the consumer recomputes the missing blocks.
                     None if done => trailer.into_iter().collect(),
                     None => return Err(LeaseOutcome::Failed),
                 }

@@ -1,8 +1,8 @@
-//! The producer side of a transfer: runs prefill if requested and grants blocks as they become
-//! ready.
+//! The sending (producer) side of a KV transfer: runs prefill if requested and grants the receiving
+//! worker (consumer) read access to blocks as they become ready.
 //!
-//! Each lease is served by one task owned by the worker. Dropping the task closes the lease and
-//! cancels the prefill.
+//! A lease keeps those blocks pinned for as long as the consumer renews it. Each lease is served by
+//! one task owned by the worker. Dropping the task closes the lease and cancels the prefill.
 
 mod migration;
 mod onboard;
@@ -33,7 +33,8 @@ use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::handle::CancelGuard;
 use crate::engine_handle::request::{AdmissionReceiver, ChoiceInput, EngineRequest, RequestOutput};
 
-/// Lease heartbeats stop when the engine has made no progress for this long.
+/// Heartbeats stop when the engine has made no progress for this long, so that the consumer's lease
+/// expires and it recomputes the blocks.
 const STALL_THRESHOLD: Duration = Duration::from_secs(10);
 
 /// An open producer lease and the request that it serves.
@@ -206,8 +207,8 @@ async fn send_to_consumer(tx: &StreamTx, messages: Vec<ProducerMsg>) -> Result<(
     Ok(())
 }
 
-/// Applies a consumer message; `Err` ends the lease. Malformed or stale messages return `Renew`
-/// without extending the lease.
+/// Applies a consumer message and returns its operation, or `Err` if the lease has ended. Malformed
+/// or stale messages are ignored and reported as `Renew`, which needs no action from the caller.
 async fn handle_consumer_message(
     task: &ProducerTask,
     incoming: Option<Result<Bytes, StreamError>>,
@@ -265,7 +266,7 @@ async fn issue_grant(
     Some(ProducerMsg::Blocks(token.await.ok()?, granted))
 }
 
-/// Pinned blocks are not written to, so the checksums stay valid.
+/// Computes each block's checksum. Pinned blocks are not written to, so the checksums stay valid.
 fn checksum_blocks(
     memory: &KvMemory,
     first_block: usize,

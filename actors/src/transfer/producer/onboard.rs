@@ -1,8 +1,9 @@
-//! Onboards offloaded blocks into the device pool so that a consumer can pull them.
+//! Onboards offloaded blocks (copies them from host memory or disk into the device pool) so that
+//! another worker, the consumer, can pull them.
 //!
 //! The engine thread only reserves blocks. A blocking thread checks each block against the
-//! requested prefix, copies it and computes its checksum. The device copies are released with the
-//! lease. On any failure onboarding stops and the consumer recomputes the rest.
+//! requested prefix, copies it and computes its checksum. The device copies are released when the
+//! transfer ends. On any failure onboarding stops and the consumer recomputes the rest.
 //! [`KvConnector::onboard_permits`] limits concurrency.
 
 use std::sync::Arc;
@@ -22,14 +23,15 @@ use crate::engine_handle::handle::EngineHandle;
 use crate::transfer::agent::connector::KvConnector;
 use crate::transfer::lease::GrantedBlock;
 
-/// Time limit for reading one prefix. The consumer may close its lease earlier.
+/// Time limit for reading one prefix. The consumer may give up earlier.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_QUEUED_BATCHES: usize = 4;
-/// Maximum blocks per grant. Smaller batches are sent when the next block is not yet available.
+/// Maximum blocks offered to the consumer at once. Smaller batches are sent when the next block is
+/// not yet available.
 const MAX_BATCH_BLOCKS: usize = 8;
 const MAX_RESERVE_ATTEMPTS: u32 = 3;
 
-/// Blocks copied to the device pool, ready for one grant.
+/// A batch of blocks copied to the device pool, ready to be offered to the consumer.
 #[derive(Debug)]
 pub(super) struct OnboardedBlocks {
     pub(super) pins: BlockGuard,
@@ -161,7 +163,7 @@ fn copy_to_device(
             let pins = reserved.split_front(granted.len());
             let blocks = OnboardedBlocks { pins, granted };
             if sender.blocking_send(blocks).is_err() {
-                // The lease has ended.
+                // The transfer has ended.
                 return;
             }
         }

@@ -1,4 +1,5 @@
-//! Grants the blocks of a prefix in order: first from the device pool, then from the offload tiers.
+//! Serves a cached prefix to another worker (the consumer) by granting it read access to the blocks
+//! in order: first those in the device pool, then those in the offload tiers.
 
 use std::convert::Infallible;
 
@@ -49,7 +50,8 @@ impl BlockSource {
         match batch {
             BlockBatch::Device(pins) => {
                 let pins = pins?;
-                // Onboarding skips blocks that the consumer already has.
+                // The first block to load from the offload tiers. Earlier ones are on the device or
+                // already cached by the consumer.
                 let next = pins
                     .block_ids()
                     .len()
@@ -74,7 +76,7 @@ impl BlockSource {
     }
 }
 
-/// Serves a lease until it ends.
+/// Serves the prefix until the transfer ends. Always returns the outcome as `Err`, even on success.
 pub(super) async fn serve(
     task: &ProducerTask,
     tx: &StreamTx,

@@ -1,4 +1,5 @@
-//! Lease failures against a running worker: expiry, stale attempts, disconnects and restarts.
+//! Failures of KV transfer leases, which pin a worker's blocks while a peer reads them: expiry,
+//! stale attempts, disconnects and restarts.
 
 use std::time::{Duration, Instant};
 
@@ -28,7 +29,8 @@ use crate::transfer::lease::{
 };
 use crate::transfer::wire::{ConsumerMsg, KvTransferAccepted, KvTransferRequest, ProducerMsg};
 
-/// Drives the lease protocol of worker 0 manually, including invalid sequences.
+/// Acts as a peer that pulls blocks from worker 0, sending lease messages by hand, including
+/// invalid ones.
 struct TestConsumer<'a> {
     harness: &'a TestNode,
     kv: std::sync::Arc<KvConnector>,
@@ -153,7 +155,7 @@ async fn expiry_revokes_grants_and_stale_attempt_cannot_close_lease() {
         .expect("accepted");
     let (token, blocks) = recv_grant(&mut old).await;
     assert_eq!((blocks.len(), lease_counts(&harness)), (8, (1, 0)));
-    // Without renewals the lease expires and its grants are revoked.
+    // Without renewals, the lease expires and its access tokens stop working.
     while recv_message(&mut old).await.is_some() {}
     assert!(
         start.elapsed() >= LeaseLimits::default().ttl,
@@ -375,7 +377,8 @@ async fn cancelled_open_closes_the_lease_without_waiting_for_expiry() {
                 .now_or_never(),
         );
         drop(open_consumer(&peer.kv).await.now_or_never());
-        // After one round trip the opens have been handled and the closes are queued.
+        // The first query is a barrier: when it returns, the transfer agent has handled the opens
+        // and queued the resulting closes.
         lease_counts(&harness);
         assert_eq!(lease_counts(&harness), (0, 0));
     }

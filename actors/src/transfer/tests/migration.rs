@@ -342,7 +342,8 @@ async fn router_shard_can_trigger_migration() {
     assert_eq!(harness.node.migrate_all(), 4);
     assert_eq!(finish_requests(streams).await, expected);
     wait_until_released(&harness).await;
-    // Swapping two requests leaves token counts unchanged, so count admissions instead.
+    // Requests may migrate in both directions and leave per-worker token counts unchanged. Count
+    // admissions instead: each migration adds one.
     assert!(admitted() > before, "no request migrated");
     assert!(
         workers
@@ -370,7 +371,7 @@ async fn queued_migration_never_targets_its_source() {
         harness.node.num_synced_workers() == 2
     })
     .await;
-    // Every other request finishes early and frees a slot.
+    // Half of the requests finish early, which frees capacity for the migrations.
     let request = |variant: TokenId, salt: &str| {
         let mut spec = request(variant, salt);
         spec.stop.max_tokens = if variant.is_multiple_of(2) { 60 } else { 250 };

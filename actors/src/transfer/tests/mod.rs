@@ -301,7 +301,8 @@ async fn pulled_prefix_produces_same_output() {
         router.node.hit_blocks(&producer, &hashes) == hashes.len()
     })
     .await;
-    // Exceed the capacity of the worker that caches the prefix.
+    // Overload the worker that caches the prefix, so that some requests go to the other worker,
+    // which pulls it.
     let all = futures::future::join_all(
         (0..24).map(|_| generate_with_record(&router, long_spec(7, 900, "pull"))),
     )

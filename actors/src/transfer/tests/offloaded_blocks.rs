@@ -1,4 +1,5 @@
-//! Pulls of blocks that the producer has offloaded to host memory or disk.
+//! One worker (the consumer) pulls KV blocks that another (the producer) has offloaded to host
+//! memory or disk.
 //!
 //! The simulated engine's output depends on block contents, so a corrupt block changes the output.
 

@@ -83,7 +83,8 @@ async fn count_prefilled(
     prefilled() - before
 }
 
-/// Runs requests until worker 1 has measured its step rates.
+/// Runs requests until worker 1 has measured its prefill speed, which it needs to compare pulling
+/// with recomputing.
 async fn calibrate(harness: &TestNode) {
     let engine = harness.node.workers()[1]
         .engine_handle
@@ -111,7 +112,8 @@ async fn pulls_only_when_faster_than_recomputing() {
         prefilled <= 700 - u64::from(BLOCKS) * 16 + 16,
         "{prefilled} tokens prefilled; the blocks should be pulled"
     );
-    // The worker's own estimate of 1 byte/s overrides the router's decision.
+    // The request names a worker to pull from, but at a measured 1 byte/s worker 1 decides to
+    // recompute.
     let kv = harness.node.workers()[1].kv.get().expect("KV connector");
     let spec = cache_on_peer("slow").await;
     kv.agent.record_bandwidth(1.0);
@@ -148,7 +150,7 @@ async fn pull_from_hung_peer_times_out() {
     harness.shutdown().await;
 }
 
-/// Accepts every lease and advertises the given KV pool.
+/// Accepts every KV transfer request and advertises the given KV pool.
 struct StubProducer(RegionDescriptor);
 
 impl StreamHandler for StubProducer {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use starling_protocol::disagg::KvTransferRate;
 use starling_protocol::load::StepRates;
 
+/// Fixed cost of setting up a transfer with the peer.
 const LEASE_OVERHEAD_MS: f64 = 5.0;
 const MIN_TIMEOUT: Duration = Duration::from_millis(500);
 const MAX_TIMEOUT: Duration = Duration::from_secs(3);
@@ -35,7 +36,8 @@ impl PullCostModel {
         let tokens = f64::from(blocks) * f64::from(self.block_size);
         let steps = (tokens / f64::from(self.max_num_batched_tokens.max(1))).ceil();
         let compute_ms = tokens * rates.prefill_ms_per_token + steps * rates.step_ms;
-        // NaN rates fail this comparison and so count as unknown.
+        // With NaN rates this comparison is false, so the pull proceeds as if there were no
+        // estimates.
         if transfer_ms.max(f64::from(self.onboard_ms)) + LEASE_OVERHEAD_MS >= compute_ms {
             return None;
         }

@@ -1,8 +1,8 @@
 //! Serves a request whose prefix KV comes from another worker.
 //!
-//! The source either runs prefill and samples the first token, or provides a cached prefix. Missing
-//! blocks are recomputed locally, so a source failure never fails the request or duplicates a
-//! token.
+//! That worker, the source, either runs prefill and samples the first token, or provides a cached
+//! prefix. Missing blocks are recomputed locally, so a source failure never fails the request or
+//! duplicates a token.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -141,7 +141,8 @@ fn forward_first_token(
     let card = request.shared.model.card();
     let at_length_limit = request.spec.stop.max_tokens <= 1
         || request.spec.prompt.len() + 1 >= card.context_length as usize;
-    // Keep `Length` only if the request's own limit is reached, not a limit of the source.
+    // If the source stopped at a length limit of its own rather than the request's, clear the
+    // finish reason so that decoding continues here.
     if frame.finish == Some(FinishReason::Length) && !at_length_limit {
         frame.finish = None;
     }

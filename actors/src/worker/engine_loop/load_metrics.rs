@@ -98,8 +98,8 @@ impl LoadMetrics {
         });
     }
 
-    /// Records the current load. `elapsed` is the step time, if a step ran, and `admitted` is
-    /// cumulative.
+    /// Records the current load. `elapsed` is the step time, if a step ran. `admitted` is the total
+    /// number of requests that the engine has admitted.
     pub(crate) fn observe(
         &mut self,
         report: &watch::Sender<LoadReport>,
@@ -142,7 +142,8 @@ impl LoadMetrics {
                 ..published.clone()
             };
             let significant = current.differs_significantly(published);
-            // Small changes are stored for the next heartbeat without notifying subscribers.
+            // Small changes do not notify subscribers, but are stored for the next periodic load
+            // report.
             if significant
                 || current.load != published.load
                 || current.admitted != published.admitted

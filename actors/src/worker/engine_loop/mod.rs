@@ -44,8 +44,8 @@ use crate::engine_handle::watchdog::Watchdog;
 /// Poll interval while the engine reports idle but still has requests.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Maximum delay of a step for pending migrations. Also capped at half the previous step's
-/// duration.
+/// How long a step may be delayed so that sequences migrating to this worker can join it. Also
+/// capped at half the previous step's duration.
 const MAX_MIGRATION_WAIT: Duration = Duration::from_millis(40);
 
 /// Time allowed for flushing persistent state on graceful shutdown.
@@ -177,8 +177,8 @@ impl<'a> EngineLoop<'a> {
 
     fn run(mut self, stop: &AtomicBool) -> Result<(), String> {
         self.args.watchdog.heartbeat.attach_to_current_thread();
-        // A restarted engine must complete a step first, so that one that hangs again never becomes
-        // routable.
+        // Only the first engine is reported ready at once. After a restart it must complete a step
+        // first, so that an engine that hangs again never becomes routable.
         if self.args.epoch == 1 {
             self.report_availability();
         }
@@ -191,7 +191,7 @@ impl<'a> EngineLoop<'a> {
         let mut step_end = Instant::now();
         let mut step_time = Duration::ZERO;
         while self.drain_commands(stop) {
-            // Cutover must happen between steps.
+            // Sequences can be handed to another worker only between steps.
             self.outbound
                 .advance(&mut *self.engine, &mut self.requests, step_end);
             self.wait_for_migrations(step_time, stop);
@@ -280,7 +280,8 @@ impl<'a> EngineLoop<'a> {
         true
     }
 
-    /// Briefly waits for migrations in cutover, which would otherwise stay paused for a whole step.
+    /// Briefly waits for migrating sequences that their source worker has already stopped. If they
+    /// missed this step, they would stay paused until the next.
     fn wait_for_migrations(&mut self, step_time: Duration, stop: &AtomicBool) {
         let pending_migrations = &self.args.pending_migrations;
         let timeout = if step_time.is_zero() {
@@ -323,7 +324,8 @@ impl<'a> EngineLoop<'a> {
                     let offloaded = self.engine.tier_inventory();
                     self.publisher.subscribe(&device, &offloaded, options)
                 });
-                // If the subscriber has disconnected, the next batch removes its queue.
+                // If the subscriber has disconnected, publishing the next KV events removes its
+                // queue.
                 reply.send(queue).ok();
             }
             EngineCommand::ResyncBuckets(subscriber, request) => {

@@ -54,8 +54,8 @@ impl EngineThread {
     }
 }
 
-/// Waits until the worker has fewer than `MAX_ENGINES` engines. Returns `None` if the worker stops
-/// first.
+/// Waits until the worker has fewer than `MAX_ENGINES` engine threads, counting hung ones. Returns
+/// `None` if the worker stops first.
 fn acquire_permit(
     args: &EngineArgs,
     permits: &Arc<Semaphore>,
@@ -68,7 +68,8 @@ fn acquire_permit(
         if let Ok(permit) = permits.clone().try_acquire_owned() {
             return Some(permit);
         }
-        // Dropping a command rejects it as unavailable.
+        // Discard commands while waiting. Their senders see a closed reply channel and report the
+        // worker as unavailable.
         drop(args.commands.recv_timeout(CHECK_INTERVAL));
     }
     None
@@ -77,7 +78,8 @@ fn acquire_permit(
 impl Drop for EngineThread {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Release);
-        // A full channel also wakes the thread; a closed one means the thread has exited.
+        // Send errors are harmless. If the channel is full, the queued commands will wake the
+        // engine thread. If it is closed, the thread has exited.
         self.wake.try_send(EngineCommand::Wake).ok();
         if self.watchdog.is_stalled()
             || self.exited.recv_timeout(STOP_TIMEOUT) == Err(RecvTimeoutError::Timeout)

@@ -34,7 +34,8 @@ use crate::worker::structured_output::compile_grammar;
 
 const MAX_CHOICES: u32 = 16;
 
-/// How long admission waits for the current engine step to end; below the client's accept timeout.
+/// How long to wait for the engine, which admits requests only between steps. Must be shorter than
+/// the time a client waits for the stream to be accepted.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct GenerateHandler(pub(crate) Arc<WorkerContext>);
@@ -101,7 +102,8 @@ async fn admit(
     }
     compile_grammar(shared, request.spec.structured_output.as_ref()).await?;
     let in_flight = InFlightGuard::new(shared);
-    // Recheck after incrementing: a concurrent drain either sees the count or is detected here.
+    // Check again now that the request counts as in flight, so that a concurrent drain either waits
+    // for it or rejects it here.
     if shared.draining.load(Ordering::SeqCst) {
         return Err(draining(shared));
     }
@@ -172,8 +174,9 @@ async fn submit(
     }
 }
 
-/// Spawns a task that completes admission after the stream is accepted. Returns 0 for "not admitted
-/// yet", so the router counts the request itself until a load report is expected to include it.
+/// Spawns a task that completes admission after the stream is accepted. Returns admission position
+/// 0, meaning "not admitted yet", so the router keeps adding this request to the worker's reported
+/// load until a report is expected to include it.
 fn defer_admission(engine: &EngineHandle, task: BoxFuture<'static, ()>) -> Result<u64, RpcError> {
     engine.tasks.spawn(task).then_some(0).ok_or_else(restarting)
 }
@@ -278,15 +281,16 @@ fn validate_request(
     Ok(engine)
 }
 
-/// Rejects a salted request that the engine cannot isolate.
+/// Rejects a request with a `cache_salt` if the engine cannot keep its prefix cache entries
+/// separate.
 fn check_cache_isolation(
     engine: &str,
     isolation: CacheIsolation,
     tenant: &str,
 ) -> Result<(), RpcError> {
     let remedy = match isolation {
-        // llama.cpp isolates by disabling its cache for all requests, which an anonymous client
-        // must not trigger.
+        // llama.cpp can honor a salt only by disabling its prefix cache for all requests, which a
+        // client without a tenant must not be able to trigger.
         CacheIsolation::DisablesCache | CacheIsolation::Unsupported if tenant.is_empty() => {
             "omit `cache_salt`"
         }

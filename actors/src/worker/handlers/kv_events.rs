@@ -120,7 +120,8 @@ async fn forward_events(
     drop(rx);
 }
 
-/// Handles a subscriber's request for buckets whose digests did not match.
+/// Handles a request to resend block hashes. A subscriber sends one for the hash buckets in which
+/// its index disagrees with the worker's periodic checksums (digests).
 fn handle_resync_request(engine: &EngineHandle, id: SubscriberId, frame: &[u8]) {
     match rmp_serde::from_slice(frame) {
         // If the channel is full, the next digest mismatch triggers a retry.

@@ -1,4 +1,5 @@
-//! The KV transfer endpoint: admits lease requests from other workers.
+//! The KV transfer endpoint, where another worker (the consumer) requests a lease: temporary read
+//! access to pinned KV blocks.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -65,7 +66,8 @@ async fn admit(
             "KV transfer requires a matching model, a new or migrating request, and n=1 for prefill",
         ));
     }
-    // A drain must wait for prefills and migrations to reach their consumer.
+    // Count prefills and migrations as in flight, so that a drain waits until the consumer has
+    // their blocks.
     let in_flight = (request.run_prefill || request.migrating_attempt.is_some())
         .then(|| InFlightGuard::new(shared));
     if request.run_prefill && shared.draining.load(Ordering::SeqCst) {

@@ -54,7 +54,8 @@ impl Drop for StreamTxGuard {
 const INITIAL_MIGRATION_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_MIGRATION_BACKOFF: Duration = Duration::from_secs(16);
 
-/// Schedules migration requests to a client, with exponential backoff.
+/// Decides when to prompt the client to migrate its request off this worker. Repeats with
+/// exponential backoff.
 #[derive(Debug)]
 pub(crate) struct MigrationTrigger {
     should_migrate: watch::Receiver<bool>,
@@ -149,13 +150,15 @@ pub(crate) async fn forward_outputs(stream: RequestStream) {
             },
             () = MigrationTrigger::wait(&mut trigger) => {
                 if let Ok(bytes) = rmp_serde::to_vec(&MigrationEvent::Requested) {
-                    // Without flow-control credit, the message is retried after the backoff.
+                    // If the flow-control window is full, the message is dropped and sent again
+                    // after the backoff.
                     sender.try_send(bytes.into()).ok();
                 }
             }
             _ = keep_alive.tick() => {
-                // The watchdog ends this stream if the engine hangs. Without flow-control credit
-                // the keep-alive is unnecessary: the reader still has unread frames.
+                // Keep-alives cannot hide a hung engine, because the watchdog then restarts the
+                // worker. If the flow-control window is full, the client still has unread frames
+                // and needs no keep-alive.
                 sender.try_send(Bytes::new()).ok();
             }
         }

@@ -1,7 +1,9 @@
-//! The engine thread's part of outbound migration: pins blocks as they fill and performs cutover.
+//! The engine thread's part of migrating sequences to another worker: pins their blocks for
+//! transfer as they fill, then performs cutover, which stops a sequence here so that the target can
+//! resume it.
 //!
 //! Cutover happens at most once per sequence, between steps, after all its tokens were sent to the
-//! client's outbox.
+//! request's output channel.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,7 +26,8 @@ pub(crate) struct OutboundMigrations {
     batching_since: Option<Instant>,
 }
 
-/// How long a cutover waits for other migrations to catch up.
+/// How long a requested cutover waits for the other migrations to request theirs, so that they
+/// happen together.
 const CUTOVER_BATCH_WINDOW: Duration = Duration::from_millis(250);
 
 impl OutboundMigrations {
@@ -62,7 +65,7 @@ impl OutboundMigrations {
         self.migrations.push(migration);
     }
 
-    /// Returns the requests whose unfinished choices have all requested cutover.
+    /// Returns the requests for which the target has requested cutover of every unfinished choice.
     fn requests_ready_for_cutover(
         &self,
         requests: &RequestTable<mpsc::Sender<RequestOutput>>,
@@ -94,7 +97,8 @@ impl OutboundMigrations {
         };
         let release_queue = &self.release_queue;
         self.migrations.retain_mut(|migration| {
-            // Removing a migration closes its channel, which notifies the producer task.
+            // Returning `false` drops the migration and closes its channel, which notifies the task
+            // that serves the transfer.
             if migration.updates.is_closed() {
                 return false;
             }
@@ -113,7 +117,9 @@ impl OutboundMigrations {
                 None => requests.num_output_tokens(key) > 0,
             };
             if at_capacity && !cut_over && migration.cutover.is_some() {
-                // Other choices have not caught up. Abandon this migration; it is retried later.
+                // This choice is about to outgrow the blocks reserved on the target, but cannot cut
+                // over without the request's other choices. Abandon the migration; it is retried
+                // later.
                 return false;
             }
             if cut_over {

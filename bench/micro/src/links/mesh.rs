@@ -1,4 +1,4 @@
-//! The `mesh` transport: streams over a link between two Starling nodes.
+//! The `mesh` transport: streams multiplexed over the TLS connection between two Starling nodes.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;

@@ -1,4 +1,5 @@
-//! Compares token streaming over mesh links with raw TCP and other libraries.
+//! Compares token streaming over mesh links (Starling's multiplexed node-to-node connections) with
+//! raw TCP and other libraries.
 //!
 //! Each measurement starts two processes: a source on core 0 and a sink, which opens the streams,
 //! on core 1.
@@ -51,7 +52,7 @@ pub fn run_child(arguments: &[String]) -> Result<(), BoxError> {
     } else {
         let report = runtime.block_on(async { tokio::spawn(sink(args)).await? })?;
         println!("{}", serde_json::to_string(&report)?);
-        // Skip graceful shutdown, because the source is about to be killed.
+        // Skip graceful shutdown: the parent process kills the source once this sink exits.
         std::process::exit(0);
     }
 }

@@ -1,7 +1,7 @@
 //! The `actors` transport: one `ractor_cluster` cast per token.
 //!
-//! Its write queue is unbounded, so this module adds credit-based flow control to keep unpaced runs
-//! from exhausting memory.
+//! `ractor_cluster`'s write queue is unbounded, so this module adds credit-based flow control to
+//! keep full-speed senders from exhausting memory.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;

@@ -26,7 +26,7 @@ const OPEN: u8 = 1;
 const DATA: u8 = 2;
 const CALL: u8 = 3;
 const REPLY: u8 = 4;
-/// Requests all streams from a single loop, without tasks or queues.
+/// Asks the server to write all token streams from a single loop, without tasks or queues.
 const LOOP: u8 = 5;
 
 struct OutgoingFrame {
@@ -102,7 +102,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     }
 }
 
-/// Runs the source side of one connection.
+/// Runs the server side of one connection: produces token streams and echoes unary calls.
 pub(crate) async fn serve(
     reader: impl AsyncRead + Unpin + Send + 'static,
     writer: impl AsyncWrite + Unpin + Send + 'static,

@@ -9,14 +9,15 @@ use super::handshake::measure_handshakes;
 use super::workload::{BoxError, Report, runtime};
 use crate::{RunMetadata, median, parse_flag};
 
-/// Reported only: this benchmark uses no randomness.
+/// Printed in the report header only. This benchmark uses no randomness.
 const SEED: u64 = 0;
 
 struct Scenario {
     name: &'static str,
     transports: &'static [&'static str],
     arguments: &'static [&'static str],
-    /// Rounds for `mesh` and `bare`. Other transports run at most three.
+    /// Rounds for `mesh` (Starling) and `bare` (the raw TCP baseline). Other transports run at most
+    /// three.
     rounds: usize,
 }
 

@@ -1,5 +1,6 @@
 //! Workload and measurement code shared by all transports, which implement [`Client`], [`Rx`] and
-//! [`Tx`].
+//! [`Tx`]. A source process produces tokens, and a sink process opens the streams and measures
+//! them.
 //!
 //! `bench/peers/velo` includes this file by path, so it must not depend on Starling crates.
 
@@ -162,7 +163,7 @@ pub struct SinkStats {
     /// Histogram of send-to-receive latency.
     latency_buckets: Vec<AtomicU32>,
     track_latency: AtomicBool,
-    /// Per-stream arrival time in nanoseconds, or 0 before the first token.
+    /// Arrival time of each stream's latest token in nanoseconds, or 0 before the first one.
     last_token_at: Vec<AtomicU64>,
     longest_gap: AtomicU64,
     track_gaps: AtomicBool,

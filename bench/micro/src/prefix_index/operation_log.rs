@@ -18,11 +18,11 @@ pub enum Op {
         /// The prompt's blocks.
         chain: Range<usize>,
     },
-    /// A worker stored a chain.
+    /// A worker cached consecutive blocks of a prompt.
     Store {
         /// Worker index.
         worker: u32,
-        /// The block before the chain, `None` at the beginning of a prompt.
+        /// The block preceding the stored blocks, or `None` at the start of a prompt.
         parent: Option<u32>,
         /// The stored blocks, in prefix order.
         chain: Range<usize>,

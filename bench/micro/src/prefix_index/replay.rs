@@ -51,7 +51,7 @@ fn prepare_ops<S: IndexUnderTest>(index: &S, log: &OperationLog) -> Vec<Prepared
 /// Timings of an unpaced replay.
 #[derive(Debug, Clone, Copy)]
 pub struct ClosedLoopResult {
-    /// Block operations.
+    /// Total number of blocks looked up, stored or removed.
     pub blocks: usize,
     /// Wall-clock time until the last event was applied.
     pub elapsed: Duration,
@@ -145,7 +145,7 @@ pub fn run_paced<S: IndexUnderTest>(index: &mut S, log: &OperationLog, rate: f64
 }
 
 /// Runs all lookups against an idle index. Returns sorted latencies in nanoseconds, and the total
-/// time of a second pass.
+/// time of a second pass that has no per-lookup timer overhead.
 pub fn run_idle_lookups<S: IndexUnderTest>(
     index: &mut S,
     log: &OperationLog,
@@ -247,8 +247,8 @@ pub fn measure_memory<S: IndexUnderTest>(
     }
 }
 
-/// Compares about `samples` lookups with the oracle. Returns the numbers of lookups checked and of
-/// mismatches.
+/// Compares about `samples` lookups with a naive reference index. Returns
+/// `(lookups checked, mismatches)`.
 pub fn check<S: IndexUnderTest>(
     index: &mut S,
     log: &OperationLog,

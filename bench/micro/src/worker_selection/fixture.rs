@@ -145,7 +145,8 @@ impl RouterFixture {
         &self.hashes
     }
 
-    /// Returns the number of cached blocks per worker slot.
+    /// Returns the number of cached prompt blocks per worker, indexed like the router's worker
+    /// table.
     pub(super) fn hits_by_slot(&self) -> Vec<u32> {
         let mut hits = vec![0; self.router.workers().num_slots()];
         self.hits.iter().for_each(|(slot, hit)| hits[*slot] = *hit);

@@ -2,8 +2,8 @@
 //!
 //! - `choose`: filters, scorers and picker only, on the fixture of `dynamo-kv-router`'s
 //!   `worker_selection` benchmark (a 2,048-token prompt, partly cached on 31 of every 32 workers).
-//! - `decide`: adds eligibility checks, the decision record, and making and releasing the
-//!   reservation.
+//! - `decide`: `choose` plus eligibility checks, recording the decision, and reserving and
+//!   releasing capacity on the selected worker.
 //! - `lookup-few`, `lookup-all`: index lookup for a 10,000-token prompt that is partly cached on
 //!   eight or on all workers.
 //! - `e2e-few`, `e2e-all`: that lookup plus the routing decision.

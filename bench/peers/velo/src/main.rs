@@ -1,4 +1,5 @@
-//! The `velo` transport for the links benchmark, using velo's default batched TCP multiplexing.
+//! The `velo` transport for the token streaming benchmark (`microbench links`), using velo's
+//! default batched TCP multiplexing.
 //!
 //! This is a separate workspace to keep its dependencies out of Starling's lock file. Build it
 //! with:

@@ -30,7 +30,8 @@ impl ActorStatus {
 pub enum StopReason {
     /// `stop` was called on a handle.
     Requested,
-    /// The actor's owner exited, or the owner's node is down.
+    /// The actor was linked to the actor or node that spawned it, and that owner exited or went
+    /// down.
     OwnerExited,
     /// The actor's node shut down gracefully.
     NodeLeaving,

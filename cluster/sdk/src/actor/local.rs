@@ -23,7 +23,7 @@ use crate::actor::registry::SdkRegistry;
 use crate::context::{CallInfo, current_call};
 
 const MAILBOX_CAPACITY: usize = 1_024;
-/// Timeout of [`ActorHandle::call`], unless the current call has an earlier deadline.
+/// Timeout of [`ActorHandle::call`], capped by the deadline of the inbound request being handled.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A stateful actor that handles one request at a time, like an OTP `gen_server`.
@@ -83,7 +83,7 @@ pub(crate) struct HostState<A> {
     epoch_guard: EpochGuard,
 }
 
-/// Publishes the end of an epoch when dropped, including on panic.
+/// Marks the actor as exited on drop, including on panic. `epoch` counts the actor's starts.
 struct EpochGuard {
     status: Arc<watch::Sender<ActorStatus>>,
     epoch: u64,
@@ -221,7 +221,8 @@ impl<A: Actor> ActorHandle<A> {
     /// - `Unavailable`: the actor is stopped or restarting.
     /// - `Internal`: the actor exited while the request was queued or running.
     /// - `Overloaded`: the mailbox is full.
-    /// - `DeadlineExceeded`: the timeout or the current call's deadline expired.
+    /// - `DeadlineExceeded`: the timeout or the deadline of the inbound request being handled
+    ///   expired.
     pub async fn call(&self, request: A::Request) -> Result<A::Reply, RpcError> {
         self.mailbox.call(request).await
     }
@@ -320,7 +321,8 @@ impl<A: Actor> Mailbox<A> {
         self.try_enqueue(request, Some(reply))?;
         match tokio::time::timeout(remaining, reply_rx).await {
             Ok(Ok(result)) => result,
-            // Not `Unavailable`: the request may have had side effects.
+            // `Unavailable` would invite a retry, but the request may already have had side
+            // effects.
             Ok(Err(_)) => Err(RpcError::internal("actor exited before replying")),
             Err(_) => Err(RpcError::deadline_exceeded("actor call timed out")),
         }

@@ -114,7 +114,7 @@ struct MonitorState {
     done: bool,
 }
 
-/// Waits until the actor's run number `epoch` has ended, for any reason.
+/// Waits until the actor has exited, for any reason, after its `epoch`-th start.
 pub(crate) async fn wait_for_exit(
     mesh: &Mesh,
     node: &NodeId,
@@ -151,7 +151,7 @@ impl MonitorState {
         self.pending.pop_front()
     }
 
-    /// Processes one update from the actor's node or from the directory.
+    /// Processes one status update from the actor's node or one service discovery change.
     async fn step(&mut self) {
         if self.is_node_down() {
             self.done = true;

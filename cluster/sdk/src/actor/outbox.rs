@@ -80,7 +80,7 @@ impl SendError {
 
 #[derive(Serialize, Deserialize)]
 struct WireMessage {
-    /// Context of the sender's current call, if any.
+    /// Context of the inbound request that the sender was handling, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     context: Option<Context>,
     body: ByteBuf,

@@ -1,4 +1,5 @@
-//! Identifies the actor or node that a linked actor stops with.
+//! Tracks the owners of linked actors. A linked actor is stopped when its owner, the actor or node
+//! that spawned it, exits.
 
 use std::fmt;
 use std::sync::Arc;
@@ -83,7 +84,8 @@ impl Owner {
                 let message = format!("{node} is in incarnation {current}, not {claimed}");
                 Err(RpcError::new(RpcErrorKind::StaleIncarnation, message))
             }
-            // The requester is alive, but gossip has not caught up.
+            // The requester is evidently alive, but its incarnation has not reached this node
+            // through gossip yet.
             _ => Err(RpcError::unavailable(format!(
                 "node {node} is not in the local directory yet"
             ))),

@@ -1,4 +1,4 @@
-//! Stops linked actors when their owner exits.
+//! Stops each linked actor when its owner, the actor or node that spawned it, exits.
 //!
 //! The linked actor's node monitors the owner, so cleanup does not depend on a message from a dead
 //! node. A dropped connection alone stops nothing. The watcher runs under the root supervisor with

@@ -45,7 +45,8 @@ pub(crate) struct SpawnRequest {
     #[serde(with = "WireRestart")]
     pub(crate) restart: Restart,
     pub(crate) args: ByteBuf,
-    /// `None` for a detached actor.
+    /// The actor or node whose exit stops the new actor. `None` if the new actor outlives its
+    /// spawner.
     pub(crate) owner: Option<Owner>,
 }
 

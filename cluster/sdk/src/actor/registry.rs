@@ -54,7 +54,7 @@ impl SdkRegistry {
         &self,
         mesh: &Mesh,
     ) -> Result<&SupervisorHandle, SupervisorError> {
-        // Never escalate: that would stop unrelated actors.
+        // Never escalate failures to the parent supervisor: that would stop unrelated actors.
         let policy = RestartPolicy {
             max_failures: usize::MAX,
             window: Duration::ZERO,
@@ -73,7 +73,7 @@ impl SdkRegistry {
         Some(self.actors().get(name)?.status.subscribe())
     }
 
-    /// Returns the owners of all local linked actors.
+    /// Returns every actor or node whose exit must stop an actor on this node.
     pub(crate) fn owners(&self) -> BTreeSet<Owner> {
         self.actors()
             .values()
@@ -120,7 +120,8 @@ impl SdkRegistry {
             Err(error) => return Err(SpawnError::from(error).into()),
         }
         if let Some(status) = status {
-            // The supervisor replies just before it drops the child spec, which releases the name.
+            // The actor's name is freed when the supervisor drops the child spec, just after it
+            // replies. Wait for that, so that the caller can reuse the name.
             let mut status = status.subscribe();
             let terminated = status.wait_for(|status| status.terminated);
             drop(tokio::time::timeout(Duration::from_secs(1), terminated).await);
@@ -184,7 +185,7 @@ impl Drop for RegistrationGuard {
     }
 }
 
-/// Removes an actor from the directory, and thereby from all groups.
+/// Removes an actor from service discovery, and thereby from all process groups.
 pub(crate) fn unpublish_actor(mesh: &Mesh, endpoint: &EndpointName) {
     let record = mesh.local_record();
     let mut instances = record.instances.iter();

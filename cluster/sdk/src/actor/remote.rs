@@ -1,7 +1,7 @@
 //! Handles and spawn options for remote actors.
 //!
-//! Spawning and stopping are control operations. Messages use streams to the actor's endpoint and
-//! are pinned to one incarnation of its node.
+//! Spawning and stopping are control-plane RPCs. Messages use streams to the actor's endpoint and
+//! are rejected once its node has restarted.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -80,7 +80,8 @@ pub(crate) async fn spawn_named<A: Actor>(
     });
     let node: NodeId = mesh.node().clone();
     let actor_name: Arc<str> = name.into();
-    // Publish the start only once the mailbox is open, so that a monitor can call immediately.
+    // Publish the start only once the mailbox is open, so that the actor can be called as soon as a
+    // monitor reports `Started`.
     let status_tx = status.clone();
     let on_ready = move || {
         status_tx.send_modify(|status| {
@@ -127,7 +128,8 @@ fn register_actor(registry: &SdkRegistry, name: &str, entry: ActorEntry) -> Resu
     Ok(())
 }
 
-/// Dispatches on the opening frame: a body is a call, and no body is a stream of one-way messages.
+/// Builds the actor's endpoint handler. A stream opened with a body is a request that expects a
+/// reply; one opened without a body carries one-way messages.
 fn actor_handler<A: Actor>(
     mailbox: &Mailbox<A>,
     status: &Arc<watch::Sender<ActorStatus>>,

@@ -19,13 +19,13 @@ pub(crate) type InFlight = InFlightGuard<InstanceId>;
 #[derive(Debug)]
 pub(crate) struct LoadBalancer {
     counts: InFlightCounts<InstanceId>,
-    /// Has no time-based refill, so it needs no clock.
+    /// This budget does not refill over time, so its methods are passed a constant time of zero.
     budget: Mutex<RetryBudget>,
     counter: AtomicUsize,
     cache: Mutex<Option<InstanceCache>>,
 }
 
-/// The endpoint's instances, cached per directory snapshot.
+/// The endpoint's instances, cached until the service discovery snapshot changes.
 #[derive(Debug, Clone)]
 struct InstanceCache {
     snapshot: Arc<Snapshot>,

@@ -107,8 +107,8 @@ impl<Req, Resp> Client<Req, Resp> {
         self
     }
 
-    /// Sends every call to the current incarnation of `node`, whether or not the directory lists
-    /// the endpoint there. Calls are not retried.
+    /// Sends every call to `node`, even after it restarts and even if it does not advertise the
+    /// endpoint in service discovery. Calls are not retried.
     #[must_use]
     pub fn on_node(mut self, node: &NodeId) -> Self {
         self.target = Target::Node(node.clone());
@@ -133,7 +133,7 @@ impl<Req, Resp> Client<Req, Resp> {
     }
 
     /// Sets the time allowed for a whole call, including retries and streamed responses. Defaults
-    /// to 30 s. Inside a handler, the inherited deadline also applies.
+    /// to 30 s. Inside a handler, it is capped by the deadline of the inbound request.
     #[must_use]
     pub fn deadline(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
@@ -170,7 +170,7 @@ impl<Req, Resp> Client<Req, Resp> {
         self
     }
 
-    /// Returns the endpoint's instances in the local directory, sorted by node.
+    /// Returns the endpoint's instances in this node's service discovery snapshot, sorted by node.
     pub fn instances(&self) -> Vec<InstanceView> {
         instances::for_endpoint(&self.mesh.current_snapshot(), &self.endpoint)
     }
@@ -223,7 +223,8 @@ where
             let OpenedStream { reply, tx, mut rx } = opened;
             tx.end();
             if !reply.is_empty() {
-                // A unary endpoint replied in the accept frame.
+                // The endpoint is unary and sent its only response in the frame that accepted the
+                // stream.
                 return Ok(ResponseStream::once(decode(&reply)?));
             }
             if idle_timeout.is_some() {
@@ -338,7 +339,8 @@ where
     }
 }
 
-/// Reads the response from the accept frame, or else from the stream's only data frame.
+/// Reads a unary response, which arrives either in the frame that accepts the stream or as the
+/// stream's only data frame.
 async fn read_unary_response<Resp: DeserializeOwned>(
     opened: OpenedStream,
 ) -> Result<Resp, CallError> {
@@ -347,7 +349,8 @@ async fn read_unary_response<Resp: DeserializeOwned>(
     if !reply.is_empty() {
         return Ok(decode(&reply)?);
     }
-    // A slow unary handler is not an idle stream. The deadline and link keepalives bound the wait.
+    // A slow unary handler sends nothing until it finishes, so disable the idle timeout. The
+    // deadline and connection keepalives still bound the wait.
     rx.set_inactivity_timeout(None);
     let invalid = |reason: &str| Err(RequestError::Decode(reason.to_owned()).into());
     let Some(frame) = rx.recv().await.transpose()? else {

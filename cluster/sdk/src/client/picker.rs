@@ -56,7 +56,8 @@ impl Picker {
     }
 }
 
-/// Keeps serving instances on healthy nodes, falling back to suspect nodes if there are none.
+/// Keeps serving instances on healthy nodes. If there are none, keeps those on nodes that are
+/// suspected of having failed.
 pub(crate) fn filter_callable<V: Deref<Target = InstanceView>>(
     instances: impl Iterator<Item = V>,
 ) -> Vec<V> {

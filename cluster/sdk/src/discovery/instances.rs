@@ -1,4 +1,4 @@
-//! Lists the instances in a directory snapshot and diffs two such lists.
+//! Lists the endpoint instances in a service discovery snapshot and diffs two such lists.
 
 use std::collections::BTreeMap;
 
@@ -43,7 +43,7 @@ pub(crate) fn node_incarnation(snapshot: &Snapshot, node: &NodeId) -> Option<Inc
     snapshot.node(node).map(|view| view.record.incarnation)
 }
 
-/// An instance as recorded in the local directory.
+/// An instance as recorded in this node's service discovery snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InstanceView {
     /// Endpoint, node and incarnation.
@@ -52,7 +52,7 @@ pub struct InstanceView {
     pub kind: InstanceKind,
     /// Published state, such as serving or draining.
     pub lifecycle: Lifecycle,
-    /// Health of the hosting node, according to membership and local links.
+    /// Health of the hosting node, according to gossip and this node's connections to it.
     pub state: NodeState,
     /// Labels published by the instance.
     pub labels: BTreeMap<String, String>,
@@ -93,7 +93,7 @@ pub(crate) fn list(
     list
 }
 
-/// Instances of one endpoint, sorted by node; cheaper than [`list`] on a large directory.
+/// Returns the instances of one endpoint, sorted by node. Cheaper than [`list`] in a large cluster.
 pub(crate) fn for_endpoint(snapshot: &Snapshot, endpoint: &EndpointName) -> Vec<InstanceView> {
     let find_instance = |node: &NodeView| {
         let instances = &node.record.instances;

@@ -1,4 +1,4 @@
-//! Lists and watches endpoint instances in the cluster directory.
+//! Service discovery: lists and watches the instances of endpoints.
 
 pub(crate) mod instances;
 pub(crate) mod watch;

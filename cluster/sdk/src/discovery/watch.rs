@@ -1,4 +1,4 @@
-//! Streams instance changes by diffing directory snapshots.
+//! Streams instance changes by diffing service discovery snapshots.
 
 use std::collections::VecDeque;
 use std::pin::Pin;

@@ -15,7 +15,7 @@ use super::handlers::{EndpointHandler, HandlerFn};
 pub(crate) struct DrainState {
     /// Requests running in handlers. Closed when the node starts to leave.
     limiter: Arc<ConcurrencyLimiter>,
-    /// Outboxes that still hold messages for remote actors.
+    /// Counts the send queues that still hold messages for remote actors.
     pub(crate) outgoing: Arc<ConcurrencyLimiter>,
 }
 

@@ -1,8 +1,9 @@
 //! Adapts unary, server-streaming and duplex handlers to raw streams.
 //!
-//! A unary response that is ready within [`INLINE_RESPONSE_TIMEOUT`] is sent in the accept frame.
-//! Otherwise the stream is accepted first, so that a slow handler outlasts the accept timeout and
-//! can be canceled by the caller.
+//! The server must accept or reject each stream within a timeout. A unary response that is ready
+//! within [`INLINE_RESPONSE_TIMEOUT`] is sent in the frame that accepts the stream. Otherwise the
+//! stream is accepted first and the response follows, so that a slow handler does not hit the
+//! accept timeout and the caller can cancel it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -215,7 +216,8 @@ async fn forward_responses<Resp: Serialize>(
             Err(error) => return tx.fail(error),
         };
         if let Err(error) = tx.send(frame).await {
-            // The caller already knows about cancellations and timeouts.
+            // Report only oversized responses: the caller detects cancellations and timeouts
+            // itself.
             if matches!(error, StreamError::TooLarge { .. }) {
                 tx.fail(RpcError::internal(error.to_string()));
             }

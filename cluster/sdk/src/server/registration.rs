@@ -1,4 +1,4 @@
-//! Registers served endpoints in the directory and manages their lifecycle.
+//! Registers served endpoints with service discovery and manages their lifecycle.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ pub enum ServeError {
     /// The node is leaving the cluster.
     #[error("this node is leaving the cluster")]
     Leaving,
-    /// The node's directory record could not be updated.
+    /// The node's service discovery record could not be updated.
     #[error(transparent)]
     Publish(#[from] PublishError),
 }
@@ -85,7 +85,7 @@ impl ServedEndpoint {
         self.update(|instance| instance.lifecycle = lifecycle)
     }
 
-    /// Sets a label that callers and pickers see.
+    /// Publishes a label that clients and their load-balancing policies can read.
     pub fn set_label(
         &self,
         key: impl Into<String>,
@@ -143,7 +143,7 @@ pub(crate) fn update_instance(
     })
 }
 
-/// Removes this node's instance of an endpoint from the directory.
+/// Removes this node's instance of an endpoint from service discovery.
 pub(crate) fn remove_instance(mesh: &Mesh, endpoint: &EndpointName) -> Result<(), PublishError> {
     mesh.publish(|record| record.instances.retain(|other| other.endpoint != *endpoint))
 }

@@ -1,4 +1,5 @@
-//! Tests for remote spawning and for linked and detached lifetimes.
+//! Tests for remote spawning. A linked actor stops with its owner (the actor or node that spawned
+//! it); a detached one does not.
 
 use serde::{Deserialize, Serialize};
 
@@ -179,7 +180,7 @@ async fn owner_node_failure_stops_linked_but_not_detached_actors() {
         }
     }
     assert_eq!(sdk_actor_paths(cluster.b()), ["sdk/detached"]);
-    // A new incarnation does not own the actors spawned by the previous one.
+    // A restarted node does not own the actors that it spawned before the restart.
     let restarted = cluster.join("c").await;
     let joined = restarted
         .wait_for_node(cluster.b().node(), TEST_TIMEOUT)

@@ -54,7 +54,8 @@ async fn spawn(
 async fn messages_arrive_in_order_and_outbox_is_bounded() {
     let cluster = TestCluster::new(2).await;
     let (slow, received, permits) = spawn(&cluster, 0).await;
-    // Total capacity: the message being handled, the mailbox, the stream window and the outbox.
+    // Send until every buffer is full: the actor's mailbox, the stream's flow-control window and
+    // the sender's outbox.
     let mut sent = 0;
     let fill = async {
         loop {

@@ -25,7 +25,7 @@ fn new_machine() -> DirectoryStateMachine {
 /// Decodes `bytes` as every message type, delivers the results and checks the invariants.
 fn feed(machine: &mut DirectoryStateMachine, bytes: &[u8], now: Duration) {
     if let Ok(patch) = rmp_serde::from_slice::<RecordPatch>(bytes) {
-        // Deliver the patch in response to any in-flight request.
+        // The IDs of in-flight requests are not known here, so deliver the patch to the first 40.
         let response = DirectoryResponse::Patches {
             num_processed: u32::MAX,
             patches: vec![patch; 3],
@@ -78,7 +78,7 @@ fn feed(machine: &mut DirectoryStateMachine, bytes: &[u8], now: Duration) {
     }
 }
 
-/// Valid seed messages.
+/// Returns valid encoded messages for the fuzzer to mutate.
 fn corpus() -> Vec<Vec<u8>> {
     let full = record(name(3), 1, 9, 4);
     let newer = record(name(3), 1, 12, 2);

@@ -163,7 +163,8 @@ fn dial() -> SessionDialer {
     })
 }
 
-/// Without TLS, any listener at the address counts as the member.
+/// Returns a prober that treats any accepted connection as proof that the member is alive, since
+/// these tests have no TLS to verify its identity.
 fn tcp_probe() -> TcpProber {
     Arc::new(|peer, _probe| {
         Box::pin(async move {

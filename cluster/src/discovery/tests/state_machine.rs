@@ -339,7 +339,7 @@ fn gossip_and_links_must_agree_on_incarnation() {
     assert_eq!(state(&store), Some(NodeState::Unreachable));
     assert!(store.set_reachable(&name(3), Incarnation(1), true));
     assert_eq!(state(&store), Some(NodeState::Alive));
-    // The link layer discovers a new incarnation before gossip does.
+    // A direct connection reveals that the node restarted before gossip does.
     store.set_reachable(&name(3), Incarnation(2), true);
     assert_eq!(state(&store), Some(NodeState::Unreachable));
     assert!(
@@ -402,8 +402,8 @@ fn lifecycle_change_is_piggybacked_on_broadcast() {
     assert_eq!(stored.instances[5].labels["epoch"], "2");
     assert!(store.outdated().is_empty());
 
-    // Adding an instance has no delta, and a node that missed that version cannot apply later
-    // deltas.
+    // A delta cannot express a new instance, so this version must be pulled. A node that has not
+    // pulled it cannot apply later deltas either.
     local
         .update(|record| record.instances.push(worker(30, Lifecycle::Warming)))
         .expect("update should be valid");
@@ -434,7 +434,8 @@ fn stored_version(store: &RecordStore) -> u64 {
     store.record(&name(3)).map_or(0, |record| record.version)
 }
 
-/// Clears per-instance versions, which a delta rounds up to the broadcast's version.
+/// Clears each instance's `modified_version` for comparisons. A replica updated by a delta stores
+/// the broadcast's version there, which may be later than the original.
 fn without_versions(record: &NodeRecord) -> NodeRecord {
     let mut record = record.clone();
     record

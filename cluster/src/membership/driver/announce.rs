@@ -1,4 +1,5 @@
-//! Periodic announcements to down members and to seeds that are not active members.
+//! Schedules SWIM announcements (join requests) to down members and to seeds that are not active
+//! members.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -13,8 +14,8 @@ use crate::membership::message::is_active;
 
 /// Announcement interval while this node has no peers.
 const ISOLATED_INTERVAL: Duration = Duration::from_secs(1);
-/// Announcement interval after joining. Rediscovers a seed that restarted under another name and
-/// knows no peers.
+/// Announcement interval after joining. Announcements continue so that a seed that restarted under
+/// another name, and knows no peers, is brought back into the cluster.
 const JOINED_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_DOWN_TARGETS: usize = 3;
 

@@ -15,9 +15,9 @@ pub struct MemberView {
     pub node: NodeId,
     /// Boot counter of the member's process.
     pub incarnation: Incarnation,
-    /// Advertised address for gossip, links and sessions.
+    /// Advertised address, used for both UDP gossip and TCP connections.
     pub address: SocketAddr,
-    /// Whether the member has an unrefuted suspicion.
+    /// Whether the member is suspected of having failed and has not yet refuted that.
     pub suspect: bool,
 }
 
@@ -34,12 +34,12 @@ pub enum SwimEffect {
     /// The member list changed. Lists the nodes that joined or went down, but not changes in
     /// suspicion.
     MembersChanged(Vec<NodeId>),
-    /// A peer's record has a new version.
+    /// A peer's service discovery record has a new version.
     RecordBroadcast(RecordBroadcast),
     /// Another process with the same node name took precedence. The SWIM driver has stopped
     /// permanently.
     NameConflict(NameConflict),
-    /// Run a push/pull sync with this peer; see [`super::SwimDriver::start_push_pull`].
+    /// Exchange full member lists with this peer; see [`super::SwimDriver::start_push_pull`].
     PushPull(Peer),
     /// Probe this peer and call [`super::SwimDriver::on_tcp_probe_result`] within
     /// [`TCP_PROBE_TIMEOUT`]. The caller may skip the probe.
@@ -92,12 +92,12 @@ pub enum TcpProbeResult {
 /// suspicion timeout.
 pub const TCP_PROBE_TIMEOUT: Duration = Duration::from_millis(1200);
 
-/// A name conflict that this node lost.
+/// Reports that another process with the same node name took precedence over this one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NameConflict {
     /// The process that keeps the node name, if known.
     pub owner: Option<Identity>,
-    /// Whether that process is down. If so, it was an earlier run of this node, whose boot counter
-    /// was lost.
+    /// Whether that process is down. If so, it was an earlier process of this node, and takes
+    /// precedence only because the node's boot counter was lost and started over.
     pub down: bool,
 }

@@ -1,15 +1,17 @@
 //! Failure detector: decides when an unresponsive member becomes suspect or down.
 //!
-//! A failed probe or link starts a liveness check, which pings the member repeatedly and probes it
-//! over TCP. Any ack ends the check. Otherwise a suspicion is broadcast for the member to refute,
-//! and the member is declared down one suspicion timeout after the first missed ack. A refused
-//! connection ends the check early. Other traffic from the member extends the timeout once.
+//! A failed probe or connection starts a liveness check, which pings the member repeatedly and
+//! probes it over TCP. Any ack ends the check. Otherwise a suspicion is broadcast for the member to
+//! refute, and the member is declared down one suspicion timeout after the first missed ack, or
+//! sooner if its host refuses the TCP connection. Other traffic from the member extends the timeout
+//! once.
 //!
-//! In the spirit of Lifeguard, only a healthy node broadcasts failures: other members must have
-//! kept acking since the check began. One ack is not enough, because a partition may have only just
-//! healed. A node that receives packets but no acks waits. A node that receives nothing marks the
-//! member down locally and reverts that on contact. A lagging node skips TCP probes, which cost CPU
-//! on both sides.
+//! Missing acks may be this node's own fault. As in Lifeguard, it therefore broadcasts failures
+//! only while *healthy*: other members must have kept acking since the check began. One ack is not
+//! enough, because a partition may have only just healed. If this node receives packets but no
+//! acks, it waits. If it receives nothing, it marks the member down without gossiping that, and
+//! reverts the mark on contact. If its timers fire late, it skips TCP probes, which cost CPU on
+//! both sides.
 //!
 //! When several members fail together, a *sweep* probes extra random members to find the rest
 //! sooner.
@@ -36,7 +38,8 @@ pub(super) const MAX_CHECKS: usize = 64;
 const PING_INTERVAL: Duration = Duration::from_millis(200);
 /// Time from the first missed ack until the suspicion is broadcast.
 const SUSPECT_DELAY: Duration = Duration::from_secs(1);
-/// Time from the first missed ack until the TCP ping. Busy hosts ack late, and TCP pings add load.
+/// Time from the first missed ack until the TCP ping. The delay avoids adding load to a host that
+/// is merely busy and acks late.
 const TCP_PING_DELAY: Duration = Duration::from_millis(700);
 /// How long other members must have been acking before this node broadcasts a down report.
 const MIN_HEALTHY_FOR_DOWN: Duration = Duration::from_secs(1);
@@ -45,13 +48,14 @@ const MIN_HEALTHY_FOR_SUSPECT: Duration = Duration::from_millis(300);
 /// A node that receives nothing for this long is isolated. Exceeds the interval at which peers
 /// announce to down members.
 const ISOLATION_TIMEOUT: Duration = Duration::from_secs(6);
-/// Deadline extension while this node is neither healthy nor isolated.
+/// Time by which a check is extended while it is unclear whether the member or this node's own
+/// connectivity has failed.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Members probed per sweep.
 const SWEEP_FANOUT: usize = 8;
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_SWEEP_PROBES: usize = 32;
-/// Minimum interval between checks of one member triggered by link failure reports.
+/// Minimum interval between checks of one member triggered by `suspect_hint`.
 const HINT_COOLDOWN: Duration = Duration::from_secs(1);
 const MAX_HINTS: usize = 64;
 
@@ -73,7 +77,7 @@ struct LivenessCheck {
     deadline_extended: bool,
 }
 
-/// An extra probe outside foca's probe schedule.
+/// An extra probe outside the regular schedule of the `foca` SWIM library.
 #[derive(Debug)]
 struct SweepProbe {
     id: Identity,
@@ -154,8 +158,8 @@ impl FailureDetector {
 }
 
 impl SwimDriver {
-    /// Starts a liveness check on evidence from outside gossip, such as a broken link or a failed
-    /// dial.
+    /// Starts a liveness check on evidence from outside gossip, such as a broken connection or a
+    /// failed dial.
     pub fn suspect_hint(&mut self, node: &NodeId, incarnation: Incarnation, now: Duration) {
         self.advance_clock(now);
         let key = NameKey::from_name(node).as_u64();
@@ -263,8 +267,9 @@ impl SwimDriver {
         if check.tcp_result == Some(TcpProbeResult::Refused)
             && now >= check.started_at + PROBE_TIMEOUT
         {
-            // The refusal proves that this node is connected. Firewalls also refuse connections, so
-            // the member first gets time to ack a ping.
+            // A refused connection proves that this node's network works, so the failure can be
+            // broadcast. The `PROBE_TIMEOUT` wait above lets a live member ack a ping first, in
+            // case a firewall caused the refusal.
             return self.declare_down(key, Rebroadcast::Yes);
         }
         if now >= check.deadline {
@@ -425,8 +430,8 @@ impl SwimDriver {
         }
     }
 
-    /// Ends the protocol period. A failed probe gets a synthetic ack so that foca raises no
-    /// suspicion.
+    /// Ends the SWIM protocol period. If the probe is still unacked, a liveness check takes over,
+    /// and foca is given a fake ack so that it does not raise a suspicion itself.
     pub(super) fn end_probe_period(&mut self) {
         self.fail_probe();
         self.probe = None;

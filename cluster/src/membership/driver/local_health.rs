@@ -11,7 +11,8 @@ const FAILURE_WINDOW: Duration = Duration::from_secs(3);
 /// Cap on the health penalty. At the cap, timeouts are doubled.
 const MAX_PENALTY: u32 = 4;
 
-/// The two most recent distinct peers, with timestamps.
+/// The last two distinct peers seen, as `(name hash, time)`. Two suffice to find the latest peer
+/// other than a given one.
 #[derive(Debug, Default)]
 struct RecentPeers([Option<(u64, Duration)>; 2]);
 
@@ -94,8 +95,8 @@ impl LocalHealth {
         self.packets.latest_excluding(key)
     }
 
-    /// Applies the local health multiplier (1 to 2). A single failed probe is attributed to its
-    /// target.
+    /// Multiplies `timeout` by 1 to 2, depending on this node's stalls and consecutive failed
+    /// probes. The first failed probe does not count, since its target is the likelier cause.
     pub(super) fn scale_timeout(&self, timeout: Duration) -> Duration {
         let penalty =
             (self.consecutive_failed_probes.saturating_sub(1) + self.stalls).min(MAX_PENALTY);

@@ -10,8 +10,8 @@ use crate::membership::member_index::UpdateStatus;
 use crate::membership::message::is_active;
 use crate::membership::{Identity, tuning};
 
-/// Largest push/pull batch that is rebroadcast. A larger batch means that this node was the one
-/// behind.
+/// Maximum number of new updates from one member list exchange (push/pull) that are rebroadcast.
+/// More suggest that only this node was out of date, so peers do not need them.
 const MAX_REBROADCAST_BATCH: usize = 32;
 
 /// Whether applied updates are gossiped to other members.
@@ -24,7 +24,7 @@ pub(super) enum Rebroadcast {
 }
 
 impl SwimDriver {
-    /// Applies a packet's liveness evidence and piggybacked updates.
+    /// Records that a packet's sender is alive and applies the piggybacked member updates.
     pub(super) fn handle_swim_packet(
         &mut self,
         header: &Header<Identity>,
@@ -138,8 +138,8 @@ impl SwimDriver {
         }
     }
 
-    /// Handles an update about this node: foca refutes it or rejoins. Updates from before the last
-    /// rejoin are ignored.
+    /// Handles an update about this node: foca refutes a suspicion, or rejoins if declared down.
+    /// Updates from before the last rejoin are ignored.
     fn apply_self_update(&mut self, update: Member<Identity>) {
         let local = self.foca.identity();
         if update.id() == local {
@@ -173,7 +173,8 @@ impl SwimDriver {
         }
     }
 
-    /// Reverts the local down state of members that a peer reports as active.
+    /// Reverts down states that this node assigned while isolated, for members that a peer reports
+    /// as active.
     pub(super) fn reconcile_local_down(&mut self, updates: &[Member<Identity>]) {
         if !self.locally_down.is_empty() {
             updates
@@ -193,7 +194,8 @@ impl SwimDriver {
         }
     }
 
-    /// Defers the down reports that need confirmation and returns the remaining updates.
+    /// Holds back reports that a member is down until this node has pinged that member itself.
+    /// Returns the updates to apply now.
     pub(super) fn defer_down_reports(
         &mut self,
         sender: u64,

@@ -52,17 +52,21 @@ use crate::record::RecordDelta;
 use crate::security::DropReason;
 
 const MAX_TICK_INTERVAL: Duration = Duration::from_millis(100);
-/// A gap between ticks this long is a pause: acks may have been lost, so liveness checks restart.
+/// A gap between ticks this long means that the process was paused. Acks may have been lost
+/// meanwhile, so checks of unresponsive members start over.
 const PAUSE_THRESHOLD: Duration =
     Duration::from_millis(2 * tuning::PROBE_PERIOD.as_millis() as u64);
-/// A gap between ticks this long is a stall: deadlines are extended by the gap.
+/// A gap between ticks this long means that the thread briefly stalled. Failure detection deadlines
+/// are extended by the gap.
 const STALL_THRESHOLD: Duration = Duration::from_millis(3 * MAX_TICK_INTERVAL.as_millis() as u64);
-/// A tick this late marks the node as lagging for [`LAG_COOLDOWN`].
+/// If a tick is this late, the node assumes that it is overloaded and skips TCP probes for
+/// [`LAG_COOLDOWN`].
 const LAG_THRESHOLD: Duration = Duration::from_millis(50);
 const LAG_COOLDOWN: Duration = Duration::from_secs(1);
 /// Maximum number of members notified directly of a graceful leave.
 const LEAVE_FANOUT: usize = 256;
-/// Gossip rounds, of three packets each, that notify the remaining members.
+/// Gossip rounds, of three packets each, that spread a graceful leave to the members not notified
+/// directly.
 const LEAVE_GOSSIP_ROUNDS: usize = 3;
 
 /// SWIM state machine of one node.
@@ -75,7 +79,8 @@ pub struct SwimDriver {
     rng: StdRng,
     announcer: Announcer,
     index: MemberIndex,
-    /// Members marked down while this node was isolated. Their state is not gossiped.
+    /// Name hashes of members that this node marked down while it was isolated. They may well be
+    /// alive, so their state is not gossiped.
     locally_down: BTreeSet<u64>,
     probe: Option<Probe>,
     detector: FailureDetector,
@@ -129,7 +134,8 @@ impl SwimDriver {
         }
     }
 
-    /// This node's current identity. The generation increases on each rejoin.
+    /// This node's current identity, which changes whenever the node rejoins after being declared
+    /// down.
     pub fn identity(&self) -> &Identity {
         self.foca.identity()
     }
@@ -240,7 +246,8 @@ impl SwimDriver {
         Ok(())
     }
 
-    /// Broadcasts a new version of this node's record, with the delta if it is small.
+    /// Broadcasts a new version of this node's service discovery record, with the changes (`delta`)
+    /// if they fit in a gossip message.
     pub fn announce_version(&mut self, version: u64, delta: Option<RecordDelta>) {
         let local = self.foca.identity();
         let Some(node) = local.node.clone() else {
@@ -261,7 +268,7 @@ impl SwimDriver {
             ),
             Err(error) => tracing::error!(%error, "failed to encode record broadcast"),
         }
-        // Discard the local echo of the broadcast.
+        // foca also delivers the broadcast to this node's own handler. Discard that copy.
         while self.record_broadcasts.try_recv().is_ok() {}
         // Send to the first three peers without waiting for the next gossip round.
         let result = self.foca.broadcast(&mut self.outbox);

@@ -89,8 +89,8 @@ impl SwimDriver {
         }
     }
 
-    /// Notifies a name's owner of a duplicate. A claim from the owner's address is only a late
-    /// packet from an earlier incarnation.
+    /// Notifies `owner` that `duplicate` tried to use its name. Skipped if both have the same
+    /// address: that is only a delayed packet from before the owner restarted.
     fn notify_name_owner(&mut self, owner: &Identity, down: bool, duplicate: &Identity) {
         if down || owner.address() == duplicate.address() {
             return;
@@ -104,8 +104,9 @@ impl SwimDriver {
         }
     }
 
-    /// Reports that a process with this node's name was rejected. Precedence is not checked,
-    /// because the name check at startup can reject a process that has precedence.
+    /// Reports that another process was rejected for using this node's name. Precedence is not
+    /// checked, because a starting process that finds its name in use gives up even if it has
+    /// precedence.
     fn on_duplicate_name(&mut self, duplicate: Identity) {
         let local = self.foca.identity();
         if duplicate.key() == local.key() && duplicate.address() != local.address() {
@@ -171,7 +172,8 @@ impl SwimDriver {
         self.discard_failure_reports();
         self.restart_checks();
         self.expedite_push_pull();
-        // foca updates its connection state only when it applies updates.
+        // Apply an empty batch, because foca re-evaluates whether it has peers only when applying
+        // updates.
         let result = self
             .foca
             .apply_many(std::iter::empty(), false, &mut self.outbox);

@@ -1,8 +1,8 @@
 //! Retransmission state for the current SWIM probe.
 //!
-//! The `foca` SWIM library would broadcast a suspicion after every failed probe, which fills every
-//! packet at 20% loss. The SWIM driver instead retransmits the ping and, on timeout, gives foca a
-//! synthetic ack and starts a liveness check.
+//! The `foca` SWIM library would broadcast a suspicion after every failed probe. At 20% packet
+//! loss, those false suspicions fill every gossip packet. The SWIM driver instead retransmits the
+//! ping and, on timeout, gives foca a fake ack and hands the member to its own failure detector.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ const RETRANSMIT_OFFSETS: [Duration; 3] = [
     Duration::from_millis(150),
     Duration::from_millis(225),
 ];
-/// Time until a liveness check starts. foca sends indirect probes halfway through.
+/// Time without an ack after which the probe fails. foca sends indirect probes halfway through.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
 #[derive(Debug)]

@@ -1,4 +1,5 @@
-//! Push/pull anti-entropy over TCP, which repairs updates that gossip missed.
+//! Push/pull sync: two nodes reconcile their member lists over TCP to repair updates that gossip
+//! missed.
 //!
 //! Members are hashed by name into buckets. A request carries bucket digests, the response carries
 //! the members of the buckets that differ, and the next request pushes what the responder lacks.
@@ -22,20 +23,21 @@ use crate::membership::message::{is_active, is_valid_member};
 use crate::membership::{Identity, tuning};
 use crate::security::DropReason;
 
-/// Maximum size of a push/pull message. Fits in one session message.
+/// Maximum size of a push/pull message, chosen to fit in one RPC message.
 pub const MAX_PUSH_PULL_BYTES: usize = 240 << 10;
-/// Members per message, up to about 100 bytes each. A single larger bucket may exceed the limit.
+/// Maximum members per message, at up to about 100 bytes each. Buckets are never split, so one
+/// oversized bucket may exceed the limit.
 const MAX_MEMBERS_PER_MESSAGE: usize = 2000;
-/// Sync times after joining, to pick up the tail of a mass join. The regular interval applies
-/// afterwards.
+/// Times after joining at which extra syncs run, to discover nodes that joined at about the same
+/// time. The regular interval applies afterward.
 const JOIN_SYNC_OFFSETS: [Duration; 4] = [
     Duration::from_secs(5),
     Duration::from_secs(10),
     Duration::from_secs(15),
     Duration::from_secs(20),
 ];
-/// `(divisor, base)`: a sync with at least `members / divisor + base` new updates is repeated
-/// early.
+/// `(divisor, base)`: if a sync yields at least `members / divisor + base` new updates, this node
+/// was far behind, so the next sync runs early.
 const RESYNC_THRESHOLD: (usize, usize) = (50, 3);
 /// Limit on consecutive early syncs.
 const MAX_EARLY_SYNCS: u8 = 8;
@@ -166,7 +168,8 @@ impl SwimDriver {
         self.local_health.record_ack(from.id().key(), self.now);
         let from_key = from.id().key();
         self.apply_updates(vec![from], Rebroadcast::IfFew);
-        // Updates that are new to a joining node are already known to the cluster.
+        // A node that has just joined is only catching up with what the cluster already knows, so
+        // it does not rebroadcast these updates.
         let joining =
             self.now < self.push_pull.joined_at + JOIN_SYNC_OFFSETS[JOIN_SYNC_OFFSETS.len() - 1];
         let rebroadcast = if joining {
@@ -249,7 +252,7 @@ impl SwimDriver {
             .foca
             .iter_membership_state()
             .filter(|member| selected[bucket_index(member.id().key())]);
-        // Do not share down states assigned while this node was isolated.
+        // Omit members that this node marked down while it was isolated: they may well be alive.
         let candidates =
             candidates.filter(|member| !self.locally_down.contains(&member.id().key()));
         let (mut members, down): (Vec<_>, Vec<_>) = candidates

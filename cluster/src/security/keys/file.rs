@@ -1,4 +1,4 @@
-//! Loads and stores key files.
+//! Loads and stores key files, which hold one cluster key or a key ring (a versioned set of keys).
 //!
 //! Key files must be private to their owner. Writes are atomic and are skipped if the file already
 //! contains a newer ring.

@@ -1,4 +1,4 @@
-//! The shared, updatable key ring of a running node.
+//! The shared, updatable key ring (the set of accepted cluster keys) of a running node.
 //!
 //! Updates are serialized and never revert to an older ring. They write the key file, so they must
 //! run on a thread that may block.
@@ -64,7 +64,7 @@ impl LiveKeyRing {
 
     /// Resolves once `key` is no longer in the ring.
     pub async fn wait_for_removal(&self, key: KeyId) {
-        // The sender lives as long as `self`.
+        // `wait_for` cannot fail, because `self` keeps the watch sender alive.
         self.watch().wait_for(|ring| !ring.contains(key)).await.ok();
     }
 
@@ -107,7 +107,7 @@ impl LiveKeyRing {
         )
     }
 
-    /// Reports gossip encrypted with a key that is not in the ring.
+    /// Records that `from` sent gossip encrypted with a key that is not in the ring.
     pub(crate) fn report_unknown_key(&self, from: SocketAddr) {
         self.0.unknown_key_senders.send_replace(Some(from));
     }

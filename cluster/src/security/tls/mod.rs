@@ -2,14 +2,15 @@
 //!
 //! Any process with a key can issue a certificate for any node, so keys are the security boundary
 //! and node names only prevent misdirected connections. Clients verify the expected name during the
-//! handshake; servers check the name in the hello with [`ClusterTls::is_node`]. Node names are
-//! never sent in plaintext.
+//! handshake. Servers use [`ClusterTls::is_node`] to check the name that a client claims after the
+//! handshake. Node names are never sent in plaintext.
 //!
-//! Reconnects use session resumption with a fresh key exchange, which skips the signatures and
+//! Reconnects use TLS session resumption with a fresh key exchange, which skips the signatures and
 //! retains the original certificates. Session state is kept in memory, keyed by node name on the
-//! client, and is discarded on every ring change, so a session under a removed key cannot resume.
+//! client. It is discarded whenever the key ring (the set of accepted cluster keys) changes, so a
+//! session under a removed key cannot resume.
 //!
-//! Ring changes affect only new handshakes. The owner of a connection must close it when
+//! Ring changes affect only new handshakes. Code that holds a connection must close it when
 //! [`ClusterTls::wait_for_revocation`] resolves. No process-wide crypto provider is installed.
 
 pub(crate) mod certificates;
@@ -54,9 +55,9 @@ const SESSION_CACHE_SIZE: usize = 1024;
 /// Application protocol of a connection. Both protocols share one port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Alpn {
-    /// Streams: `starling-link/1`.
+    /// A connection that multiplexes request and data streams: `starling-link/1`.
     Link,
-    /// Actor messages: `starling-session/1`.
+    /// A connection for actor messages and control RPCs: `starling-session/1`.
     Session,
 }
 

@@ -1,8 +1,8 @@
-//! Ends a connection after the peer's key is removed from the ring.
+//! Ends a connection after the peer's cluster key is revoked (removed from this node's key ring).
 //!
-//! Actor sessions cannot be closed gracefully by their owner. After revocation, reads return EOF
-//! once the stream is idle for [`IDLE_INTERVAL`], or after [`MAX_IDLE_CHECKS`] intervals at the
-//! latest.
+//! Connections that carry actor messages offer no way to close them gracefully, so this wrapper
+//! ends them by returning EOF from reads. To let in-flight responses arrive, it waits until the
+//! stream is idle for [`IDLE_INTERVAL`], or for [`MAX_IDLE_CHECKS`] intervals at most.
 
 use std::io;
 use std::pin::Pin;
@@ -17,7 +17,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::security::{ClusterTls, Connection};
 
-/// Upper bound on the expected gap between in-flight responses.
+/// After this long without I/O, no more responses are assumed to be in flight.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_IDLE_CHECKS: u32 = 10;
 

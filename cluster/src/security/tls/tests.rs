@@ -156,7 +156,7 @@ async fn promotion_affects_new_handshakes_and_removal_signals_revocation() {
     removed.await;
     server.wait_for_revocation(&early_accepted).await;
     assert_eq!(server.peer_key_id(&early_accepted), None);
-    // The connection keeps working until its owner closes it.
+    // Revoking the key does not itself close the connection.
     early_accepted.write_all(b"z").await.unwrap();
     assert_eq!(early_connected.read_u8().await.unwrap(), b'z');
     let (accepted, connected) = handshake(&server, &client, Some(&a)).await;

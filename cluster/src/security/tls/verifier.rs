@@ -1,8 +1,9 @@
-//! Certificate verification and selection for a key ring.
+//! Certificate verification and selection for a key ring, the set of cluster keys that a node
+//! accepts. Each key has its own certificate authority (CA).
 //!
-//! Both peers advertise the certificate authorities they accept. Each presents the first acceptable
-//! leaf, preferring its primary key, so a handshake succeeds if the rings share any key. Otherwise
-//! the handshake fails before a certificate is sent.
+//! Both peers advertise the CAs they accept. Each presents its first leaf certificate that the
+//! other accepts, preferring its primary key, so a handshake succeeds if the rings share any key.
+//! Otherwise the handshake fails before a certificate is sent.
 
 use std::sync::Arc;
 
@@ -81,7 +82,8 @@ impl RingVerifier {
         self.find_verifier(leaf).map(|verifier| verifier.id)
     }
 
-    /// Returns whether `leaf`, which must already be verified, was issued for `local_name`.
+    /// Returns whether `leaf`, which must already be verified, was issued for the node whose TLS
+    /// server name is `local_name`.
     pub(super) fn is_node(&self, leaf: &CertificateDer<'_>, local_name: &str) -> bool {
         self.find_verifier(leaf)
             .is_some_and(|verifier| verifier.is_node(leaf, local_name).is_ok())
@@ -115,7 +117,8 @@ impl ServerCertVerifier for RingVerifier {
     ) -> Result<ServerCertVerified, Error> {
         let mut last_error = Error::InvalidCertificate(CertificateError::UnknownIssuer);
         for verifier in &self.keys {
-            // Verifying `key_name` ensures that the leaf names the key that issued it.
+            // Use `key_name` as the expected server name. This proves that the key ID in the
+            // certificate is that of its real issuer, which `issuer_key_id` relies on.
             match verifier.server_verifier.verify_server_cert(
                 leaf,
                 intermediates,

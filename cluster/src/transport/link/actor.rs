@@ -1,4 +1,5 @@
-//! The Link actor owns one connection and its reader, writer, keepalive and key revocation tasks.
+//! The Link actor owns one link (a TLS connection that multiplexes streams to a peer) and its
+//! reader, writer, keepalive and key revocation tasks.
 //!
 //! The actor is never restarted. On any exit the socket closes, all streams fail and
 //! [`super::pool`] is notified. Opening another stream reconnects.
@@ -40,12 +41,13 @@ pub(crate) struct LinkArgs {
 pub(crate) struct Link;
 
 pub(crate) struct State {
-    /// Dropped first: streams break before the socket closes.
+    /// Declared first so that it drops first: streams fail before the socket closes.
     guard: LinkGuard,
     tasks: JoinSet<()>,
 }
 
-/// Drains the link once the peer's key is removed, and aborts it after a grace period.
+/// Drains the link once the cluster key that authenticated the peer is removed, and aborts it after
+/// a grace period.
 async fn close_on_key_removal(mux: Arc<Mux>, key_removed: BoxFuture<'static, ()>) -> LinkExit {
     key_removed.await;
     tracing::debug!(peer = %mux.peer, "the link's key was removed");

@@ -1,7 +1,8 @@
 //! Control-plane access for non-member clients such as the CLI.
 //!
-//! [`ControlClient`] opens a link to any node, where [`ControlEndpoint`] serves the same operations
-//! as actor sessions.
+//! [`ControlClient`] opens a link (a multiplexed TLS connection) to any node. There,
+//! [`ControlEndpoint`] serves the same control-plane RPCs that members call over `ractor_cluster`
+//! sessions.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -37,7 +38,7 @@ pub enum ClientError {
     /// The TLS connection failed.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The hello exchange failed.
+    /// The exchange of `Hello` frames after the TLS handshake failed.
     #[error("{0}")]
     Handshake(String),
 }

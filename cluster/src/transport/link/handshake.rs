@@ -1,4 +1,5 @@
-//! Link handshake: both ends exchange `Hello` frames and verify protocol version and identity.
+//! Handshake of a link (a multiplexed connection between nodes). After TLS, both ends exchange
+//! `Hello` frames and verify protocol version and identity.
 //!
 //! A rejected dialer receives the reason in a `Goodbye` frame. The exchange must finish within
 //! [`limits::HANDSHAKE_TIMEOUT`].

@@ -1,4 +1,5 @@
-//! Read, write and keepalive loops of a link. Each returns its exit reason.
+//! Read, write and keepalive loops of a link (a multiplexed connection to a peer). Each loop
+//! returns its exit reason.
 //!
 //! An idle writer writes immediately. A busy writer first yields to runnable tasks so that frames
 //! coalesce (see [`super::write_batching`]), but never waits on a timer.
@@ -20,7 +21,8 @@ use super::write_queue::WriteBatch;
 use crate::security::Connection;
 use crate::transport::wire::{CloseReason, Decoder, Frame};
 
-/// Number of keepalive timeouts that a slow but responsive peer gets to drain a closing link.
+/// A closing link waits up to this multiple of the keepalive timeout for a slow but responsive peer
+/// to read the remaining frames.
 const CLOSE_TIMEOUT_FACTOR: u32 = 6;
 
 const MAX_IO_SLICES: usize = 32;
@@ -139,8 +141,8 @@ async fn write_batch(
 /// Pings a quiet link that has streams, fails the link if the peer is unresponsive, and closes it
 /// when idle.
 ///
-/// The side that dialed closes an idle link first, because its own `Open` frames cannot race with
-/// its `Goodbye`. The accepting side waits twice as long.
+/// The accepting side uses twice the idle timeout, so the side that dialed closes an idle link
+/// first. That way, the dialer's `Open` frames cannot race with the `Goodbye`.
 async fn keepalive_loop(mux: Arc<Mux>, timeouts: LinkTimeouts) -> LinkExit {
     let idle_timeout = if mux.is_dialer {
         timeouts.idle_timeout

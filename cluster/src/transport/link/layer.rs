@@ -1,4 +1,4 @@
-//! Entry point of the link transport.
+//! Entry point for links, the TLS connections that multiplex streams between nodes.
 //!
 //! Starts the `links` supervisor, the connection pool and the `listener`, and opens
 //! streams to remote nodes.
@@ -27,7 +27,8 @@ use crate::supervision::{
 use crate::transport::stream::{Endpoints, OpenedStream};
 use crate::transport::wire::{CloseReason, Hello, OpenHeader, PeerKind};
 
-/// Receives connections that negotiated the control session ALPN protocol.
+/// Receives accepted connections whose ALPN protocol marks them as control-plane (`ractor_cluster`)
+/// sessions rather than links.
 pub(crate) type SessionSink = Arc<dyn Fn(Connection, SocketAddr) + Send + Sync>;
 
 pub(crate) struct LinkLayerArgs {
@@ -98,7 +99,8 @@ impl LinkLayer {
             match mux.open(header.clone(), body.clone()).await {
                 Ok(opened) => return Ok(opened),
                 Err(OpenError::Stream(error)) => return Err(error),
-                // The open raced with an idle or duplicate close and is safe to retry.
+                // The link was closed as idle or redundant before the peer accepted the stream, so
+                // retrying is safe.
                 Err(OpenError::Closed) => {}
             }
         }
@@ -164,7 +166,8 @@ impl LinkLayer {
         }
     }
 
-    /// Rejects a peer whose incarnation is older than the one in the directory.
+    /// Rejects a peer if service discovery already knows a later incarnation (a restart) of that
+    /// node.
     fn admit(&self, peer: &Hello) -> Result<(), CloseReason> {
         let snapshot = self.args.snapshots.borrow();
         match snapshot.node(&peer.node) {

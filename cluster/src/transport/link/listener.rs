@@ -41,8 +41,9 @@ struct PendingHandshakes {
 }
 
 impl PendingHandshakes {
-    /// Waits for a free slot, evicting the oldest handshake after [`limits::HANDSHAKE_GRACE`].
-    /// Legitimate handshakes take milliseconds, so stalled connections cannot lock out peers.
+    /// Waits until another handshake may start. At the limit, aborts the oldest one once it has run
+    /// for [`limits::HANDSHAKE_GRACE`], so that stalled connections cannot lock out peers.
+    /// Legitimate handshakes take milliseconds.
     async fn wait_for_capacity(&mut self) {
         loop {
             while self.tasks.try_join_next().is_some() {}

@@ -1,4 +1,4 @@
-//! Stream multiplexer for one link.
+//! Stream multiplexer for one link (a TLS connection to a peer).
 //!
 //! The multiplexer is I/O-free: [`super::io`] feeds it inbound frames and drains its
 //! [`super::write_queue`]. Data and credit frames dominate the traffic and are processed in batches
@@ -251,8 +251,8 @@ impl Mux {
             return;
         }
         let entry = table.streams.remove(&stream);
-        // An accept may be in flight: `Cancel` stops the peer's sender and `Fail` stops its
-        // receiver.
+        // The peer may already have accepted the stream, so close both directions: `Cancel` stops
+        // the peer's sender and `Fail` stops its receiver.
         self.write_queue.push_control(&Frame::Cancel { stream });
         let reason = Box::new(FailReason::Dropped("caller canceled the open".to_owned()));
         self.write_queue
@@ -288,8 +288,8 @@ impl Mux {
         }
     }
 
-    /// Sends `Goodbye` and stops accepting new streams. If streams are active, `Idle` is ignored
-    /// and `Duplicate` is deferred until they finish.
+    /// Sends `Goodbye` and stops accepting new streams. If streams are active, a close with reason
+    /// `Idle` is skipped, and one with reason `Duplicate` is deferred until they finish.
     pub(crate) fn close(&self, reason: CloseReason) {
         let mut table = self.table();
         let wait_for_streams = matches!(reason, CloseReason::Idle | CloseReason::Duplicate);
@@ -412,7 +412,8 @@ impl Mux {
         Ok(None)
     }
 
-    /// Aborts the streams with the largest backlog if the link is near its unread limit.
+    /// Aborts the streams with the largest backlog if the data received but not yet read on this
+    /// link is near its limit.
     pub(super) fn abort_slow_streams(&self, table: &mut StreamTable) {
         for stream in table.select_streams_to_abort() {
             let entry = table.streams.get_mut(&stream);
@@ -544,7 +545,8 @@ impl Mux {
             }
             queue_full = true;
         }
-        // The open was canceled or is about to be rejected, so the peer ignores frames for this ID.
+        // Dropping the stream halves queues closing frames. The peer ignores them, because the open
+        // was canceled or is about to be rejected.
         drop((tx, rx));
         if queue_full {
             self.reject(stream, RpcError::overloaded("link control queue is full"));
@@ -586,8 +588,8 @@ impl Mux {
         drop(table);
         let rx = rx.with_default_inactivity_timeout(&pending.context);
         let opened = OpenedStream { reply, tx, rx };
-        // If the caller is gone, dropping the halves cancels the stream. This must happen outside
-        // the lock.
+        // If the caller is gone, the failed send drops `tx` and `rx`, which cancels the stream.
+        // Their `Drop` locks the stream table, so the lock must already be released.
         pending.response_tx.send(Ok(opened)).ok();
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! Connection pool actor: dials peers on demand, deduplicates links and tracks reachability.
+//! Actor that pools links, the TLS connections that multiplex streams to peers. It dials on demand,
+//! closes duplicate links and tracks reachability.
 //!
 //! At most one dial per node is in flight, and unreachable nodes are redialed with exponential
 //! backoff. A restart keeps established links, fails callers waiting for a dial and suspends
@@ -35,7 +36,7 @@ pub(crate) type DialResult = Result<Arc<Mux>, StreamError>;
 pub(crate) type ReachabilityCallback = Arc<dyn Fn(&NodeId, Incarnation, bool) + Send + Sync>;
 
 pub(crate) enum LinkPoolMsg {
-    /// Requests a link to a node incarnation, dialing if necessary.
+    /// Requests a link to a node with the given incarnation (boot count), dialing if necessary.
     Acquire(NodeId, Incarnation, oneshot::Sender<DialResult>),
     /// An outbound dial finished.
     Dialed(
@@ -224,8 +225,8 @@ impl State {
         error: HandshakeError,
     ) {
         if let HandshakeError::RejectedByPeer(CloseReason::Stale { current }) = error {
-            // The node is reachable but the incarnations disagree. Gossip will update the
-            // directory.
+            // The node is reachable, but the two sides disagree on an incarnation after a restart.
+            // Gossip will update service discovery, so do not redial.
             self.unreachable.remove(&node);
             let error = StreamError::Stale {
                 node: node.clone(),
@@ -334,15 +335,16 @@ impl State {
             };
             metrics::counter!(Metric::StaleIncarnationRejected.name(), "kind" => "link")
                 .increment(1);
-            // Queue `Goodbye` first, because a terminated link sends nothing. The old incarnation
-            // may only be frozen and would otherwise keep waiting for credits.
+            // Queue `Goodbye` first, because a terminated link sends nothing. The peer's old
+            // process may be frozen rather than dead, and would otherwise keep waiting for
+            // flow-control credits when it resumes.
             stale.close(CloseReason::Leaving);
             let reason = format!("peer restarted as incarnation {}", current.incarnation);
             stale.terminate(&LinkExit::error(reason));
             return;
         }
-        // After a simultaneous dial, keep the link dialed by the node with the lower name.
-        // Otherwise the redial implies that the old link is half-open.
+        // If both nodes dialed at once, keep the link dialed by the node whose name sorts first.
+        // Otherwise keep the new link: a node redials only if it considers the old one dead.
         let simultaneous = old.is_dialer != new.is_dialer && old.age() < limits::HANDSHAKE_TIMEOUT;
         let old_dialed_by_lower = old.is_dialer == (self.layer.args.hello.node < old.peer);
         if simultaneous && old_dialed_by_lower {

@@ -1,4 +1,4 @@
-//! Connects a stream's sender and receiver to the link that carries it.
+//! Connects a stream's sender and receiver to the link (multiplexed connection) that carries it.
 
 use std::sync::Arc;
 
@@ -25,7 +25,8 @@ pub(super) fn create_stream(
     context: &Context,
     deadline: Option<Instant>,
 ) -> (StreamTx, StreamRx, StreamEntry) {
-    // Each side allocates stream IDs in steps of two.
+    // Stagger streams so that they do not all return credits at once. Each side allocates IDs in
+    // steps of two, so halving gives consecutive offsets.
     let queue = ReceiveQueue::staggered(stream / 2);
     let credits = SendCredits::new(context, mux.window);
     let open_guard = OpenGuard::new(context);

@@ -1,4 +1,5 @@
-//! Per-link table of stream states, guarded by the lock in [`super::mux`].
+//! States of the streams multiplexed over one link (a connection to a peer), guarded by the lock in
+//! [`super::mux`].
 //!
 //! Callers enforce [`limits::MAX_STREAMS_PER_LINK`] on insertion.
 //! [`StreamTable::select_streams_to_abort`] keeps unread data below [`limits::LINK_UNREAD_BYTES`].
@@ -27,7 +28,8 @@ pub(super) type Deadline = Option<tokio::time::Instant>;
 #[error("protocol violation: {0}")]
 pub(crate) struct ProtocolViolation(pub(crate) &'static str);
 
-/// Unread data is recounted each time this many bytes have arrived.
+/// The bytes that receivers have not read yet are totaled over all streams each time this many
+/// bytes have arrived.
 const RECOUNT_INTERVAL_BYTES: usize = limits::LINK_UNREAD_BYTES / 4;
 
 pub(super) enum StreamState {
@@ -93,7 +95,8 @@ impl StreamTable {
         self.streams.get(&stream).map(|entry| &entry.state)
     }
 
-    /// Queues a frame for its receiver. Returns whether unread data is due for a recount.
+    /// Queues a frame for its receiver. Returns whether the caller should now check the link's
+    /// unread data with `select_streams_to_abort`.
     pub(super) fn deliver(
         &mut self,
         stream: StreamId,
@@ -138,7 +141,8 @@ impl StreamTable {
             self.streams.iter().filter_map(backlog).collect();
         let mut total: usize = backlogs.iter().map(|(bytes, _)| bytes).sum();
         backlogs.sort_unstable_by(|a, b| b.cmp(a));
-        // Leave headroom for one recount interval plus one frame.
+        // Leave headroom for the data that can arrive before the next check: one recount interval
+        // plus one frame.
         let target_bytes =
             limits::LINK_UNREAD_BYTES - RECOUNT_INTERVAL_BYTES - limits::MAX_FRAME_PAYLOAD;
         let mut victims = Vec::new();

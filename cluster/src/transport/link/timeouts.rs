@@ -1,4 +1,4 @@
-//! Link timeouts and keepalive interval.
+//! Timeouts and keepalive interval of links, the multiplexed connections between nodes.
 
 use std::time::Duration;
 

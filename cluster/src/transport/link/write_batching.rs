@@ -1,4 +1,4 @@
-//! Adaptive write batching for a link.
+//! Adaptive write batching for a link (a multiplexed connection to a peer).
 //!
 //! A quiet link writes each frame immediately. On a busy link, per-write overhead dominates, so the
 //! target batch size grows with the cube of the recent frame rate. No timer is involved: the writer
@@ -8,10 +8,11 @@ use std::time::{Duration, Instant};
 
 /// A link is busy if its last write was more recent than this.
 const BUSY_THRESHOLD: Duration = Duration::from_micros(30);
-/// Minimum rate measurement window. Longer than a timer tick, which wakes many senders at once.
+/// Minimum window for measuring the frame rate. It spans several timer ticks, because each tick
+/// wakes many senders at once and that burst would inflate the rate.
 const RATE_WINDOW: Duration = Duration::from_millis(4);
-/// Rate up to which frames are written individually, half of what one core sustains. Twice this
-/// rate gives batches of 8, and ten times gives 1,000.
+/// Frame rate up to which frames are written individually. It is half of what one core sustains
+/// without batching. Twice this rate gives batches of 8, and ten times gives 1,000.
 const UNBATCHED_FRAMES_PER_MS: f64 = 48.0;
 
 #[derive(Debug)]

@@ -1,4 +1,5 @@
-//! Queue of encoded frames for a link's writer. Control frames have priority over data.
+//! Queue of encoded frames to write to a link (a multiplexed connection to a peer). Control frames
+//! have priority over data.
 //!
 //! Senders encode frames under a short lock, and [`super::io`] drains them in batches. Data is
 //! bounded by the capacity that senders reserve in [`super::mux`], and control frames by
@@ -16,7 +17,8 @@ use crate::transport::wire::{CloseReason, Frame, StreamId, encode_data_header, e
 
 /// Payloads of at least this size are queued without copying.
 const ZERO_COPY_THRESHOLD: usize = 8 << 10;
-/// Capacity kept for small control frames once `Open` and `Accept` frames are being rejected.
+/// Part of the control queue that `Open` and `Accept` frames may not use, so that small control
+/// frames still fit.
 const CONTROL_HEADROOM: usize = 1 << 20;
 const MAX_SPARE_BUFFERS: usize = 2;
 
@@ -29,7 +31,8 @@ pub(super) struct WriteQueue {
 struct State {
     control: FrameBuffer,
     data: FrameBuffer,
-    /// Control bytes queued or being written, excluding reserved payload bytes.
+    /// Bytes of control frames queued or being written. Excludes `Open` payloads, for which senders
+    /// reserve data capacity instead.
     control_bytes: usize,
     goodbye: Option<CloseReason>,
     closed: bool,
@@ -203,7 +206,8 @@ impl WriteQueue {
         Poll::Pending
     }
 
-    /// Wakes the writer once `frames` frames are queued or a data chunk is sealed.
+    /// Defers waking the writer until `frames` frames, a full batch of data or a zero-copy payload
+    /// is queued.
     pub(super) fn set_wake_threshold(&self, frames: usize, cx: &Context<'_>) {
         let mut state = self.lock();
         state.wake_threshold = frames;

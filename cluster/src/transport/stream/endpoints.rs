@@ -74,7 +74,7 @@ impl Drop for Acceptor {
     }
 }
 
-/// The endpoints of this node, shared by links and local opens. Cheap to clone.
+/// The endpoints of this node, for both remote and in-process callers. Cheap to clone.
 #[derive(Clone, Default, derive_more::Debug)]
 #[debug("Endpoints")]
 pub struct Endpoints {

@@ -32,7 +32,8 @@ impl Drop for OpenGuard {
     }
 }
 
-/// Tracks a sender's outstanding credits in bytes. Subscriptions are excluded.
+/// Tracks the flow-control credit, in bytes, that a sender has spent and not yet regained.
+/// Subscriptions (long-lived internal streams) are excluded.
 #[derive(derive_more::Debug)]
 #[debug("CreditGauge({})", self.outstanding.load(Ordering::Relaxed))]
 pub(crate) struct CreditGauge {

@@ -1,7 +1,9 @@
 //! Receive queue and flow-control accounting for one stream direction.
 //!
-//! A link or local sender pushes frames and [`super::StreamRx`] pops them. The receive window
-//! bounds the queue. Wakeups are coalesced until the receiver runs.
+//! The connection's reader or an in-process sender pushes frames, and [`super::StreamRx`] pops
+//! them. The sender spends credit on each frame, so the receive window bounds the queue. Credit for
+//! consumed frames is returned in batches, called credit updates. Wakeups are coalesced until the
+//! receiver runs.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,9 +20,10 @@ use crate::limits;
 pub(crate) enum StreamEnd {
     /// The sender finished normally.
     Complete,
-    /// The sender reported an error, or the local link aborted the stream.
+    /// The sender reported an error, or this node aborted the stream because its receiver was too
+    /// slow.
     Failed(RpcError),
-    /// The sender was dropped or the link was lost.
+    /// The sender was dropped or the connection was lost.
     Broken(Arc<str>),
 }
 
@@ -55,7 +58,8 @@ struct State {
     window_used: u32,
     /// The part of `window_used` that the receiver has consumed.
     pending_credit: u32,
-    /// Amount by which the first credit update's threshold is lowered.
+    /// The first credit update is sent this many bytes early, so that streams do not all send
+    /// updates at once.
     stagger: u32,
 }
 

@@ -36,7 +36,8 @@ pub struct StreamRx {
     feedback: Arc<dyn ReceiverFeedback>,
     deadline: Option<Instant>,
     inactivity_timeout: Option<Duration>,
-    /// The current wait was already restarted once after a suspension.
+    /// The inactivity timeout was already restarted once for the awaited frame because this process
+    /// was suspended.
     wait_restarted: bool,
     /// Start of the current wait for a frame.
     waiting_since: Option<Instant>,
@@ -73,7 +74,8 @@ impl StreamRx {
         }
     }
 
-    /// Applies the client-side default, which exempts subscriptions.
+    /// Applies the default client-side inactivity timeout, unless the stream is a subscription (a
+    /// long-lived internal stream).
     pub(crate) fn with_default_inactivity_timeout(mut self, context: &Context) -> Self {
         self.inactivity_timeout = (!context.subscription).then_some(STREAM_INACTIVITY_TIMEOUT);
         self

@@ -14,7 +14,7 @@ use super::receive_queue::StreamEnd;
 use super::send_credits::SendCredits;
 use super::{RpcError, StreamError};
 
-/// Destination of a sender's frames: a link or a local queue.
+/// Destination of a sender's frames: a connection to a peer or an in-process queue.
 pub(crate) trait FrameSink: Send + Sync + std::fmt::Debug {
     /// Returns the largest payload that the receiver accepts, in bytes.
     fn max_payload(&self) -> usize;
@@ -22,7 +22,8 @@ pub(crate) trait FrameSink: Send + Sync + std::fmt::Debug {
     fn reserve(&self, len: usize) -> futures::future::BoxFuture<'_, Result<(), StreamError>>;
     /// Reserves capacity if it is available immediately.
     fn try_reserve(&self, len: usize) -> bool;
-    /// Queues a frame. The caller must hold credits and a reservation.
+    /// Queues a frame. The caller must already have acquired flow-control credits and reserved
+    /// transport capacity.
     fn push(&self, frame: Bytes);
     /// Ends the stream after all queued frames. Called exactly once.
     fn finish(&self, end: StreamEnd);
@@ -58,7 +59,7 @@ impl StreamTx {
     ///
     /// # Errors
     /// Fails if the frame exceeds [`crate::limits::MAX_FRAME_PAYLOAD`], the receiver cancels, the
-    /// link breaks or the deadline expires while waiting.
+    /// connection breaks or the deadline expires while waiting.
     pub async fn send(&self, frame: Bytes) -> Result<(), StreamError> {
         // Yield periodically even if credits are always available.
         tokio::task::coop::consume_budget().await;
@@ -112,12 +113,12 @@ impl StreamTx {
         self.sink.finish(StreamEnd::Failed(error));
     }
 
-    /// Resolves with the reason when the receiver cancels or the link breaks.
+    /// Resolves with the reason when the receiver cancels or the connection breaks.
     pub async fn cancelled(&self) -> StreamError {
         self.credits.wait_stopped().await
     }
 
-    /// Returns the reason if the receiver has canceled or the link has broken.
+    /// Returns the reason if the receiver has canceled or the connection has broken.
     pub fn is_cancelled(&self) -> Option<StreamError> {
         self.credits.stop_reason().cloned()
     }

@@ -1,9 +1,9 @@
 //! Flow-control window arithmetic shared by senders and receivers.
 //!
 //! A frame costs its length in bytes, clamped between 1/[`limits::STREAM_WINDOW_FRAMES`] and 3/4 of
-//! the window. The receiver returns credits once it has consumed 1/4 of the window. A caught-up
-//! receiver therefore withholds less than 1/4, and even a frame larger than the window cannot
-//! deadlock.
+//! the window. The receiver returns credits once it has consumed 1/4 of the window. Once it has
+//! read everything, the sender therefore has more than 3/4 of the window available. That covers any
+//! frame, so even one larger than the window cannot deadlock the stream.
 
 use crate::limits;
 
@@ -79,7 +79,7 @@ mod tests {
             len in 0usize..(9 << 20),
         ) {
             let window = FlowWindow::new(frames, bytes);
-            // A caught-up receiver withholds less than the update threshold.
+            // A receiver that has read everything holds back less credit than the update threshold.
             prop_assert!(window.cost(len) + window.update_threshold().saturating_sub(1) <= window.size());
             prop_assert!(window.cost(len) > 0);
         }

@@ -13,7 +13,7 @@ use super::Frame;
 use super::frame::StreamId;
 use crate::limits;
 
-/// Frame decoding error. Fatal to the link.
+/// Frame decoding error, which closes the connection.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum WireError {
     /// The length prefix is out of range.

@@ -1,4 +1,5 @@
-//! Link frame types and protocol version negotiation.
+//! Frame types and protocol version negotiation for links, the connections that multiplex streams
+//! between two nodes.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -103,7 +104,8 @@ pub enum CloseReason {
     /// The node is shutting down.
     #[display("node is shutting down")]
     Leaving,
-    /// The dialing node's incarnation, or the one that it expected to reach, is not current.
+    /// The dialer's own incarnation (boot count), or the one that it expected its target to have,
+    /// is not current.
     #[display("stale incarnation; the current one is {current}")]
     Stale {
         /// The current incarnation.

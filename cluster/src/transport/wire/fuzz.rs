@@ -1,4 +1,5 @@
-//! Seeds for fuzz tests: fixed by default, random for as long as `STARLING_FUZZ_SECONDS` specifies.
+//! Seeds for fuzz tests. They are fixed by default. If `STARLING_FUZZ_SECONDS` is set, tests run
+//! with random seeds for that long.
 //!
 //! A failing run prints its seed. Set `STARLING_FUZZ_SEED` to reproduce it.
 

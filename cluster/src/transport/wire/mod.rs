@@ -1,4 +1,5 @@
-//! Link wire protocol: frame types, codec and version negotiation.
+//! Wire protocol of links (multiplexed connections between nodes): frame types, codec and version
+//! negotiation.
 
 mod codec;
 mod frame;

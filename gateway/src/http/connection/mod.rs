@@ -36,7 +36,7 @@ use crate::Limits;
 
 /// Deep enough that a burst of connections does not make the kernel drop other clients' handshakes.
 const LISTEN_BACKLOG: u32 = 4096;
-/// Backoff after an `accept` error that eviction cannot resolve.
+/// Backoff after an `accept` error that closing an idle connection cannot resolve.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// Minimum interval between warnings about `accept` errors.
 const ACCEPT_WARNING_INTERVAL: Duration = Duration::from_secs(5);
@@ -121,8 +121,9 @@ impl Connections {
                 Err(error) => self.recover(&error).await,
             };
             if evicted {
-                // An evicted task ends at its next poll. Joining a task keeps the number of
-                // descriptors bounded.
+                // Wait for a connection task to end before accepting again, so that open file
+                // descriptors stay bounded. The wait is short: the evicted task ends at its next
+                // poll.
                 self.tasks.join_next().await;
             }
         }
@@ -146,7 +147,7 @@ impl Connections {
         if out_of_descriptors && self.table.evict() {
             return true;
         }
-        // The backoff also gives the newest connections time to send their requests.
+        // The backoff also lets the newest connections authenticate before one is evicted below.
         tokio::time::sleep(ACCEPT_BACKOFF).await;
         out_of_descriptors && self.table.evict_unauthenticated()
     }
@@ -232,8 +233,9 @@ impl Server {
 }
 
 fn configure_socket(stream: &TcpStream) -> io::Result<()> {
-    // Otherwise the kernel queues megabytes for a stalled client, and hides a slow reader's
-    // progress until a third of that queue has drained.
+    // Limit unsent bytes in the socket. By default the kernel queues megabytes and reports the
+    // socket writable only after a third has drained, so a slow reader would look stalled to the
+    // write timeout.
     #[cfg(target_os = "linux")]
     socket2::SockRef::from(stream).set_tcp_notsent_lowat(128 << 10)?;
     stream.set_nodelay(true)

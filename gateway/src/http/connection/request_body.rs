@@ -20,7 +20,7 @@ use crate::Limits;
 
 /// Maximum bytes to discard, as a multiple of the body size limit.
 const DISCARD_FACTOR: usize = 4;
-/// A client that pauses this long gets its response without further delay.
+/// Discarding stops, and the response is sent, once the client has sent nothing for this long.
 const DISCARD_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A request body shared between the handler and the connection.

@@ -5,9 +5,9 @@
 //! [`Quota`] bounds their number. The table has headroom beyond that quota, so a new connection
 //! always gets in to send a health check or receive a 503.
 //!
-//! Eviction takes the least recently used unauthenticated connection. The newest ones, as many as
-//! the headroom, are spared because their requests may still be in transit; then the tenant with
-//! the most idle connections loses one.
+//! Eviction closes the least recently used unauthenticated connection, but spares the newest
+//! `headroom` of them because their requests may still be in transit. If only those remain, it
+//! closes the oldest idle connection of the tenant that has the most.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -20,7 +20,8 @@ use tokio::time::Instant;
 
 use crate::quota::{Quota, QuotaError, Reservation, Resource, Tenant};
 
-/// Pending HTTP/2 responses to requests without a permit, not counting one per connection.
+/// Maximum pending HTTP/2 responses, over all connections, to requests that were not admitted (such
+/// as rejections and health checks). A connection's only open request is exempt.
 const MAX_UNADMITTED_STREAMS: usize = 1024;
 
 /// The open connections of one listener.
@@ -255,8 +256,9 @@ impl OpenRequest {
         Ok(())
     }
 
-    /// Whether an HTTP/2 stream may stay open for its response. Without this bound, a client with
-    /// no API key could pin an unread response on every stream of every connection.
+    /// Returns whether this HTTP/2 stream may stay open for its response, enforcing
+    /// `MAX_UNADMITTED_STREAMS`. Without that limit, a client with no API key could leave a
+    /// response unread on every stream of every connection.
     pub(super) fn reserve_stream(&self) -> bool {
         if self.admitted.load(Ordering::Relaxed) || self.connection.state.lock().open_requests == 1
         {

@@ -25,14 +25,16 @@ use super::OpenRequest;
 const SAMPLES_PER_TIMEOUT: u32 = 8;
 
 tokio::task_local! {
-    /// Task-local because hyper offers no other link between a stream's task and its response.
+    /// Write progress of the current connection or HTTP/2 stream. Task-local because hyper offers
+    /// no other way to pass state from a stream's task to its response body.
     static PROGRESS: Arc<WriteProgress>;
 }
 
 #[derive(Default)]
 struct WriteProgress {
     pending_chunks: AtomicUsize,
-    /// Set when bytes are written or a chunk enters an empty queue; cleared by each sample.
+    /// Set when bytes are written or `pending_chunks` rises from 0. The watchdog clears it at each
+    /// check.
     advanced: AtomicBool,
     flushed: AtomicWaker,
 }
@@ -78,8 +80,8 @@ pub(super) struct MonitoredBody {
     ended: bool,
     progress: Arc<WriteProgress>,
     request: Arc<OpenRequest>,
-    /// An HTTP/2 stream cannot be reset once its end is queued, so the end waits until all data is
-    /// written.
+    /// Delays the end of the body until all data is written. Once an HTTP/2 stream's end is queued,
+    /// the write timeout can no longer reset the stream.
     flush_before_end: bool,
 }
 
@@ -148,7 +150,8 @@ impl Body for MonitoredBody {
 pub(super) struct Chunk {
     bytes: Bytes,
     progress: Arc<WriteProgress>,
-    /// The connection is not idle until the last chunk is written.
+    /// Keeps the request open, so that the connection does not count as idle while a chunk is
+    /// unwritten.
     _request: Arc<OpenRequest>,
 }
 

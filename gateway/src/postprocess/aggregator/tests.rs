@@ -263,7 +263,8 @@ const FRAGMENTS: [&str; 29] = [
     "f<｜tool▁sep｜>",
 ];
 
-/// The last frame is never empty, because the final token is sent with the finish reason.
+/// Splits `ids` into frames at `splits`. The last frame is never empty, because workers send the
+/// final token together with the finish reason.
 fn split_frames(ids: &[TokenId], splits: Vec<usize>, finish: FinishReason) -> Vec<GenerateFrame> {
     let mut boundaries: Vec<usize> = splits
         .into_iter()

@@ -84,7 +84,8 @@ impl ToolParser for DeepSeekParser {
 }
 
 impl DeepSeekParser {
-    /// Returns `None` while more input is needed.
+    /// Returns the state to enter after `c`, or `None` to stay in the current one and keep
+    /// buffering.
     fn next_state(&self, c: char, out: &mut ToolCallSink<'_>) -> Option<ParserState> {
         match &self.state {
             ParserState::BetweenCalls if self.pending.ends_with(CALL) => Some(ParserState::Header),

@@ -192,7 +192,7 @@ impl ArgumentsParser {
 pub(super) enum ParseStatus {
     Incomplete,
     Complete,
-    /// [`JsonCallParser::into_raw`] returns the consumed text.
+    /// The object is not a tool call. [`JsonCallParser::into_raw`] recovers its text.
     NotACall,
 }
 
@@ -206,11 +206,13 @@ pub(super) struct JsonCallParser {
     started: bool,
     /// Arguments that came before the name.
     buffered_arguments: String,
-    /// The consumed input, kept until the call has started.
+    /// The input consumed before the name is emitted, kept in case the object turns out to be plain
+    /// content.
     raw: String,
     /// Nesting around the name, as in `{"function": {"name": …`.
     wrapper_depth: u32,
-    /// For untagged formats: the object is a call only if it starts with one of these names.
+    /// Set for formats with no tag that marks a tool call. The object then counts as a call only if
+    /// it starts with the name of one of these tools.
     allowed_tools: Option<Arc<[Tool]>>,
 }
 
@@ -321,7 +323,8 @@ impl JsonCallParser {
         ParseStatus::Incomplete
     }
 
-    /// Unexpected characters are skipped once the call has started.
+    /// Skips an unexpected character if the tool name was already emitted, which cannot be undone.
+    /// Otherwise the object is not a call.
     fn on_unexpected_char(&mut self) -> ParseStatus {
         self.state = ParserState::Key;
         if self.started {

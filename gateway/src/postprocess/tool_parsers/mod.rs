@@ -77,7 +77,7 @@ pub struct ToolParserConfig {
     pub format: ToolFormat,
     /// The tools of the request.
     pub tools: Arc<[Tool]>,
-    /// End the choice after its first call.
+    /// Stop generating after the first tool call.
     pub single_call: bool,
 }
 
@@ -98,7 +98,8 @@ impl ToolCallExtractor {
         }
     }
 
-    /// Returns true if `single_call` is set and that call is complete.
+    /// Parses `text` into `delta`. Returns true if `single_call` is set and the first tool call is
+    /// complete.
     pub(crate) fn push(&mut self, text: &str, delta: &mut ChoiceDelta) -> bool {
         for c in text.chars() {
             let calls = &mut self.calls;

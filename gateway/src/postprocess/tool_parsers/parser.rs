@@ -29,7 +29,8 @@ pub(super) struct ToolCallState {
     pub(super) in_call: bool,
     /// The current call has no arguments yet.
     needs_arguments: bool,
-    /// Emitted only if text follows; whitespace next to a call is dropped.
+    /// Trailing whitespace of the content, held back so that it can be dropped if it adjoins a tool
+    /// call.
     pub(super) pending_whitespace: String,
 }
 

@@ -120,7 +120,8 @@ impl QwenCoderParser {
         }
     }
 
-    /// `tag` is an index into the current state's tags.
+    /// Advances the state after a complete tag. `tag` indexes the current state's list in
+    /// `ParserState::scanner`.
     fn on_tag(&mut self, tag: usize, out: &mut ToolCallSink<'_>) {
         let next = match (self.state, tag) {
             (ParserState::Text, 0) => ParserState::AfterOpenTag,

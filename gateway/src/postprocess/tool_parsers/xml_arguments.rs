@@ -26,7 +26,7 @@ enum PendingValue {
     /// Streamed as it arrives.
     String {
         at_start: bool,
-        /// Buffered because the newline before the closing tag is not part of the value.
+        /// A newline is held back, because it is not part of the value if the closing tag follows.
         pending_newline: bool,
     },
     /// Buffered until complete.

@@ -54,9 +54,10 @@ struct WordCache {
 #[derive(Debug)]
 pub struct CachedBpeEncoder {
     splitters: Vec<Splitter>,
-    /// Set for NFC normalization, which can be skipped only for ASCII text.
+    /// Set if the tokenizer normalizes to NFC. This encoder does not normalize, so it then accepts
+    /// only ASCII text, which NFC leaves unchanged.
     ascii_only: bool,
-    /// The byte-level character of every byte.
+    /// The character that stands for each byte in a byte-level BPE vocabulary.
     alphabet: [char; 256],
     caches: Mutex<Vec<WordCache>>,
 }

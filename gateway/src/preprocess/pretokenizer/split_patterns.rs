@@ -14,9 +14,10 @@ const CONTRACTIONS: [&[u8]; 7] = [b"s", b"t", b"re", b"ve", b"m", b"ll", b"d"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PatternFamily {
-    /// A space attaches to the following piece.
+    /// GPT-2's regex, in which a space is matched together with the word that follows it.
     Gpt2,
-    /// Also covers Qwen 2. Newlines match first, and one symbol may prefix a word.
+    /// The regexes of Llama 3 and Qwen 2. Whitespace is split after its last newline, and a word
+    /// may include one leading symbol.
     Llama3 { max_digits: usize },
 }
 
@@ -110,7 +111,8 @@ impl PatternFamily {
         Some(end + text[end..].iter().take_while(is_newline).count())
     }
 
-    /// Spaces are handled separately by the caller.
+    /// Whether `byte` is matched together with the letters after it, as `(` is in `(foo`. The
+    /// caller handles a leading space itself.
     fn can_prefix_word(self, byte: u8) -> bool {
         let class = ByteClass::from_byte(byte);
         self != Self::Gpt2
@@ -138,7 +140,8 @@ impl PatternFamily {
             (Self::Llama3 { .. }, _) if line_end.is_some() => line_end,
             (_, None) => Some(end),
             _ if count > 1 => Some(last),
-            // A single whitespace character is a piece unless it attaches to the next one.
+            // A lone whitespace character is its own match, unless it may be the prefix of what
+            // follows. The regex decides that case.
             (Self::Gpt2, _) => (!text[offset..].starts_with(' ')).then_some(end),
             (Self::Llama3 { .. }, Some(next)) => next.is_ascii_digit().then_some(end),
         }

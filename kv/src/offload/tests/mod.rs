@@ -39,7 +39,7 @@ fn content(n: u32) -> Vec<u8> {
         .collect()
 }
 
-/// The first `count` blocks of one chain.
+/// Hashes of the first `count` blocks (a *chain*) of the test prompt identified by `from`.
 fn chain(from: u32, count: u32) -> Vec<BlockHash> {
     let mut hashes: Vec<BlockHash> = Vec::new();
     for n in from..from + count {

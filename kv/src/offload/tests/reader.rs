@@ -31,7 +31,8 @@ fn stream_reads_both_tiers_concurrently_with_engine_fetch() {
         .read(&hashes, READ_TIMEOUT)
         .expect("chain is offloaded");
     assert_eq!(stream.num_blocks(), 40);
-    // Engine fetch 1 must not collide with stream 1.
+    // This engine fetch and the stream are both numbered 1, but must not receive each other's
+    // results.
     let reader_thread = std::thread::spawn(move || (read_to_end(&mut stream, 0), stream));
     assert_intact(&fetch(&store, 1, &chain(0, 40)), 0);
     let (source_tiers, stream) = reader_thread.join().expect("reader thread panicked");

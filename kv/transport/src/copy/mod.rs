@@ -1,4 +1,4 @@
-//! Fused page copy and checksum.
+//! Fused copy and checksum of a page, one contiguous byte range of a transfer.
 //!
 //! With AVX2, the source is read once: each register is hashed and written with a non-temporal
 //! store, which avoids loading the destination's cache lines. Other CPUs, and short or misaligned

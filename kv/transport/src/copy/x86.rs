@@ -117,7 +117,7 @@ unsafe fn load(from: *const u8) -> (__m256i, __m256i) {
     }
 }
 
-/// Copies up to 16 stripes from the start of a block, hashing them if `CHECKSUM` is set.
+/// Copies up to 16 stripes from the start of a 1 KiB XXH3 block, hashing them if `CHECKSUM` is set.
 ///
 /// # Safety
 /// As for [`copy`], for `64 * stripes` bytes.

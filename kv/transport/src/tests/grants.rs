@@ -1,4 +1,5 @@
-//! Tests for grants, segmentation and checksum groups.
+//! Tests for grants (time-limited access permissions), splitting transfers into I/O segments, and
+//! group checksums.
 
 use std::borrow::Cow;
 use std::sync::Arc;

@@ -21,7 +21,8 @@ fn try_lock(
 #[test]
 fn concurrent_reads_and_writes_never_tear() {
     let rounds = if cfg!(miri) { 5 } else { 2_000 };
-    // One length for the inline path, one for the guard path.
+    // Copies of up to 1 KiB run under the range lock's mutex, and larger ones take a `RegionGuard`.
+    // Test both.
     for len in [200, 64 << 10] {
         let region = &Region::private(len).unwrap();
         thread::scope(|scope| {

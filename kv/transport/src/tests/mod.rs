@@ -1,4 +1,8 @@
-//! Conformance suite for all transports. The peer is a child process, except for `mem`.
+//! Conformance suite for all transports. The peer is a child process, except for the in-process
+//! `mem` transport.
+//!
+//! Tests copy *pages* (byte ranges) under numbered *grants*: access permissions that the peer
+//! issues for a limited time (the *lease*).
 
 mod grants;
 mod memory;
@@ -160,7 +164,7 @@ fn check_round_trip(case: TransportCase) {
     }));
     assert!(fixture.session.bandwidth().is_some_and(|bytes| bytes > 1e6));
 
-    // Odd offsets and lengths, and one page that is larger than a segment.
+    // Odd offsets and lengths, and one page that exceeds the 1 MiB limit of a single I/O operation.
     let new_data = pattern(8, REGION_BYTES);
     fixture.local.write(0, &new_data).expect("in bounds");
     let pages = vec![
@@ -511,7 +515,7 @@ fn check_lease_expiry(case: TransportCase, direction: Direction) {
         .local
         .write(0, &pattern(7, REGION_BYTES))
         .expect("in bounds");
-    // Faulting in 4 GB takes much longer than the lease.
+    // The batch writes 4 GB of untouched memory, which takes much longer than the 150 ms lease.
     let transfer = fixture.session.submit(long_batch(
         &fixture.local,
         &fixture.peer.descriptor,

@@ -59,7 +59,7 @@ fn config(id: u128) -> FabricConfig {
     }
 }
 
-/// A fabric without UCX, which takes a while to start.
+/// Starts a data plane (`Fabric`) without UCX, because UCX is slow to start.
 pub(super) fn fabric(id: u128) -> Fabric {
     Fabric::start(config(id)).expect("the fabric starts")
 }
@@ -159,7 +159,7 @@ fn peer_process() {
 /// The producer's descriptor, as JSON.
 const PRODUCER_ENV: &str = "STARLING_TEST_PRODUCER";
 
-/// Child entry point: runs a long pull from the producer with grant 1.
+/// Child entry point: runs a long pull from the producer, authorized by `token(1)`.
 #[test]
 #[ignore = "child process entry point"]
 fn consumer_process() {
@@ -265,7 +265,8 @@ impl Peer {
         read_response(&mut self.stdout)
     }
 
-    /// Waits until the grants have no in-flight transfers. The peer releases them asynchronously.
+    /// Waits until no transfer uses the numbered grants (access permissions). The peer may notice
+    /// the end of a transfer later than the client.
     pub(super) fn wait_until_released(&mut self, grants: &[u8]) {
         let deadline = Instant::now() + Duration::from_secs(20);
         while grants

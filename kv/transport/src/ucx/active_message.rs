@@ -1,4 +1,5 @@
-//! Page transfer as UCX active messages between processes on one machine.
+//! Transfers pages (byte ranges of KV memory) as UCX active messages between processes on one
+//! machine.
 //!
 //! Without hardware support, UCX emulates RMA with messages, and verification needs a second pass
 //! over the data. Explicit messages let the receiver copy and hash from UCX's buffer in one pass.
@@ -23,7 +24,8 @@ use crate::region::{Region, RegionGuard};
 /// ([`super::SHM_SEGMENT_BYTES`]), which avoids a reassembly copy.
 pub(super) const MAX_MESSAGE_BYTES: u32 = 16 << 10;
 
-/// Static one-byte headers. Sequence numbers wrap at 256, four times the in-flight limit.
+/// One-byte message headers, one per sequence number. They are static because UCX may read a header
+/// after its request is dropped. Sequence numbers wrap at 256, four times the in-flight limit.
 static SEQUENCE_HEADERS: [u8; 256] = {
     let mut numbers = [0; 256];
     let mut index = 0;

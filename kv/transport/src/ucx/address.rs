@@ -1,7 +1,8 @@
 //! Text encoding of a UCX address in a region descriptor.
 //!
-//! The format is `<control address>/<base>/<key>/<probe base>/<probe key>`, with bases and keys in
-//! hex. A typical address has a few hundred bytes.
+//! The format is `<control address>/<base>/<key>/<probe base>/<probe key>`. Each base address and
+//! UCX remote key, in hex, locates a memory region: first the KV memory, then the scratch region
+//! for bandwidth probes. A typical address has a few hundred bytes.
 
 use std::net::SocketAddr;
 use std::str::FromStr;

@@ -1,9 +1,9 @@
 //! UCX client: connection setup and one-sided transfers. See [`super::two_sided`] for active
 //! messages.
 //!
-//! After a transfer fails, its requests, endpoint and worker are destroyed before the call returns.
-//! The control connection closes last, because closing it lets the owner reuse the pages. The next
-//! batch reconnects.
+//! After a transfer fails, its UCX requests, endpoint and worker are destroyed before `run`
+//! returns. The TCP control connection closes last, because closing it lets the peer reuse the
+//! memory being transferred. The next transfer reconnects.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
@@ -33,7 +33,8 @@ use crate::tcp::read_response;
 use crate::transfer::TransferProgress;
 use crate::{protocol, sockets};
 
-/// Operations or worker polls between deadline, cancellation, lease and peer checks.
+/// Operations or worker polls between checks for timeout, cancellation, expired access permission
+/// and peer failure.
 pub(super) const CHECK_INTERVAL_STEPS: usize = 32;
 
 pub(super) struct UcxClient {
@@ -94,16 +95,16 @@ impl UcxClient {
             (Vec::new(), &self.windows[..])
         };
         let peer_address = self.open_remote_worker(&socket, &local_address, progress)?;
-        // SAFETY: the address comes from the process whose descriptor arrived over the
-        // authenticated link.
+        // SAFETY: the address comes from the process whose region descriptor arrived over the
+        // authenticated node-to-node connection.
         let endpoint = unsafe { worker.connect(&peer_address) };
         let endpoint = endpoint.map_err(|error| {
             TransferError::Unreachable(format!("failed to create UCX endpoint: {error}"))
         })?;
         let mut keys = HashMap::new();
         for (id, _, window) in windows {
-            // SAFETY: the key comes from the peer's descriptor, received over the authenticated
-            // link.
+            // SAFETY: the key comes from the peer's region descriptor, received over the
+            // authenticated node-to-node connection.
             let key = unsafe { endpoint.unpack_rkey(&window.key) };
             keys.insert(*id, key.map_err(local_error)?);
         }
@@ -332,7 +333,8 @@ impl RmaTransfer<'_> {
             return self.check_periodically(steps, control);
         }
         self.check_liveness(control)?;
-        // No request is outstanding, so any input means the connection is unusable.
+        // No response is expected on the control socket now, so if it is readable, the peer has
+        // closed it or violated the protocol.
         if is_readable(socket) {
             Err(TransferError::PeerDisconnected)
         } else {

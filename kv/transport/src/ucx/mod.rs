@@ -1,16 +1,18 @@
 //! UCX transport: one-sided RMA between machines, and active messages within one machine.
 //!
-//! As with `shm`, a control connection carries a message before and after each batch. It authorizes
-//! the batch, marks the grant as in use and detects peer failure, which UCX alone reports late or
-//! never. Each connection has its own worker on both sides, and a failed endpoint is never reused.
+//! A TCP control connection carries a message before and after each batch of copies. These let the
+//! memory's owner authorize the batch and track that the memory is in use. The connection also
+//! detects peer failure, which UCX alone reports late or never. Each connection has its own UCX
+//! worker on both sides, and a failed endpoint is never reused.
 //!
 //! # Security
 //!
-//! UCX has no authentication. A remote key exposes its whole region, so keys are sent only in the
-//! descriptor. A process that can reach a worker can write anywhere in that worker's process. UCX
-//! over TCP is therefore disabled unless [`UcxConfig::transports`] enables it: any machine on the
-//! network could connect, and UCX 1.13 and 1.22 abort the owner's process if a peer resets the
-//! connection mid-read. The `tcp` transport has neither problem.
+//! UCX has no authentication. A remote key exposes its whole memory region, so keys are sent only
+//! in the `RegionDescriptor`, over an authenticated connection. A process that can reach a worker
+//! can write anywhere in that worker's process. UCX over TCP is therefore disabled unless
+//! [`UcxConfig::transports`] enables it: any machine on the network could connect, and UCX 1.13 and
+//! 1.22 abort the owner's process if a peer resets the connection mid-read. The `tcp` transport has
+//! neither problem.
 
 mod active_message;
 mod address;
@@ -73,7 +75,8 @@ pub struct UcxConfig {
 pub struct UcxTransport {
     backend: Arc<UcxBackend>,
     control: SocketAddr,
-    /// Peers with this boot ID use active messages. Empty if one-sided mode is forced.
+    /// This machine's kernel boot ID. Peers with the same ID are local and use active messages.
+    /// Empty if one-sided mode is forced.
     boot_id: String,
 }
 

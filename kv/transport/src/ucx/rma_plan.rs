@@ -1,4 +1,5 @@
-//! Plans the RMA operations for a batch by coalescing adjacent pages and splitting large ones.
+//! Plans the one-sided (RMA) operations of a transfer by coalescing adjacent pages (byte ranges)
+//! and splitting large ones.
 
 use crate::batch::{Page, Segment, segments};
 

@@ -1,7 +1,8 @@
 //! Server-side UCX workers, each driven by its connection's thread.
 //!
-//! UCX never discards operations pending for a dead peer, so a shared worker would spin and leak. A
-//! per-connection worker is destroyed together with that state and any late writes.
+//! UCX never discards operations pending for a dead peer, so a worker shared by all peers would
+//! spin on them and leak memory. Destroying a per-connection worker discards those operations and
+//! any writes from the peer that have not been applied yet.
 
 use std::os::fd::BorrowedFd;
 use std::rc::Rc;
@@ -34,8 +35,8 @@ impl ServerBackend for UcxBackend {
             .map_err(local_error)?;
         let endpoint = match peer_address.is_empty() {
             true => None,
-            // SAFETY: the sender presented the connect token, which it obtained over the
-            // authenticated link.
+            // SAFETY: the sender is trusted: it presented the connect token, which is shared only
+            // over authenticated node-to-node connections.
             false => Some(unsafe { worker.connect(peer_address) }.map_err(local_error)?),
         };
         let address = worker.address().map_err(local_error)?;
@@ -108,8 +109,8 @@ impl PeerWorker for UcxPeerWorker {
         let mut poller = WorkerPoller::new();
         let mut busy_polls = 0_usize;
         loop {
-            // Polling the socket is a syscall, which costs more than copying a page through shared
-            // memory.
+            // While the worker is busy, check the socket only occasionally: the syscall costs more
+            // than copying a message through shared memory.
             if busy_polls.is_multiple_of(CHECK_INTERVAL_STEPS) {
                 wait.check_active()?;
                 if is_readable(fd) {

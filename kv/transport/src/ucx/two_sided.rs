@@ -1,7 +1,8 @@
 //! Client side of a two-sided (active message) transfer.
 //!
-//! The control flow matches `tcp`: the server authorizes the request, the pages are sent, and the
-//! server reports the final status. The caller must drop the connection after a mid-transfer error.
+//! The server authorizes the request on the control socket, the pages (byte ranges) are sent as UCX
+//! messages, and the server reports the final status on the socket. The caller must drop the
+//! connection after a mid-transfer error.
 
 use std::os::fd::AsFd;
 
@@ -70,7 +71,8 @@ impl TwoSidedTransfer<'_> {
                 reported = verified;
             }
             if complete {
-                // The final response confirms that the lease was valid while the pages were read.
+                // The final response confirms that this client's access permission did not expire
+                // while the server read the pages.
                 return if server_done {
                     Ok(())
                 } else {
@@ -100,7 +102,7 @@ impl TwoSidedTransfer<'_> {
                 self.check_periodically(&mut steps)?
             };
             if check_socket && is_readable(socket) {
-                // An early response reports an error.
+                // The server responds before all pages are sent only to report an error.
                 return read_response(&self.connection.socket, self.progress)
                     .and(Err(TransferError::PeerDisconnected));
             }

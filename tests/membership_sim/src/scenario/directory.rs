@@ -1,4 +1,5 @@
-//! Directory scenario: record propagation with many nodes and many models per node.
+//! Service discovery scenario: measures how fast node records propagate with many nodes and many
+//! models per node.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Scenario options and results. Each scenario drives a [`World`] and must end with converged
-//! views.
+//! Scenario options and results. Each scenario drives a simulated cluster ([`World`]) and must end
+//! converged, with every live node's member list correct.
 
 mod directory;
 mod faults;

@@ -158,7 +158,8 @@ impl World {
         self.nodes[slot].group = group;
     }
 
-    /// Excludes the node from false positive accounting, both as observer and as target.
+    /// Marks the node as deliberately impaired: it is not a false positive if this node declares a
+    /// peer down or is declared down.
     pub fn mark_faulty(&mut self, slot: usize) {
         self.nodes[slot].healthy = false;
     }
@@ -169,7 +170,7 @@ impl World {
         self.invariants.record_disturbance(self.now);
     }
 
-    /// Broadcasts a new version of a node's record.
+    /// Broadcasts a new version of a node's service discovery record.
     pub fn announce(&mut self, slot: usize, version: u64) {
         self.with_driver(slot, |driver, _| driver.announce_version(version, None));
     }
@@ -256,7 +257,8 @@ impl World {
         }
     }
 
-    /// Recomputes the true incarnation of `name`.
+    /// Recomputes the incarnation that every node should list for `name`: the newest live one, or 0
+    /// if there is none.
     fn update_ground_truth(&mut self, name: usize) {
         let incarnations = self
             .nodes

@@ -1,5 +1,7 @@
-//! Runs the production service directory on simulated nodes, over simulated TCP. Scenarios enable
-//! it per node.
+//! Runs the production service discovery state machine (the *directory*) on simulated nodes, over
+//! simulated TCP. Scenarios enable it per node.
+//!
+//! A `slot` is the index of a simulated process, and a `name` is the index of a node name.
 
 use std::time::Duration;
 

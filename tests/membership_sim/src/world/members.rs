@@ -1,4 +1,7 @@
-//! Mirrors the SWIM drivers' member changes into the view tracker and checks invariants on them.
+//! Copies changes to each simulated node's member list (its *view*) into the view tracker, and
+//! checks invariants on them.
+//!
+//! A `slot` is the index of a simulated process, and a `name` is the index of a node name.
 
 use starling_ids::{Incarnation, NodeId};
 
@@ -6,7 +9,7 @@ use super::World;
 use crate::convergence::{SimIncarnation, ViewChange};
 
 impl World {
-    /// Parses `k` from the node name `nk`.
+    /// Returns the index in a node's name, such as 7 for `n7`.
     pub(super) fn name_index(&self, node: &NodeId) -> Option<usize> {
         let name: usize = node.as_str().strip_prefix('n')?.parse().ok()?;
         (name < self.names.len()).then_some(name)

@@ -28,8 +28,8 @@ use crate::event_queue::EventQueue;
 
 /// Interval between invariant checks.
 const CHECK_INTERVAL: Micros = 100 * MS;
-/// Limit on consecutive ticks that leave work due. Some are normal, since a tick can schedule
-/// immediate work.
+/// After this many consecutive ticks that each request another tick immediately, the driver is
+/// reported as busy-looping. A few such ticks are normal.
 const MAX_OVERDUE_TICKS: u32 = 50;
 
 /// Parameters of a simulation.
@@ -69,11 +69,11 @@ pub struct World {
     pub invariants: Invariants,
     /// Number of events processed.
     pub events: u64,
-    /// Number of push/pull syncs started.
+    /// Number of member list syncs (push/pull) started.
     pub push_pulls: u64,
     /// Number of TCP probes started.
     pub tcp_probes: u64,
-    /// Number of duplicate-name notices received.
+    /// Number of times that a node was notified of another process using its name.
     pub duplicate_notices: u64,
     now: Micros,
     rng: StdRng,
@@ -310,7 +310,7 @@ impl World {
                 });
             }
         }
-        // An earlier queued tick reschedules itself when it fires.
+        // If an earlier tick is already queued, it schedules this one when it fires.
         if node.tick_at.is_none_or(|queued| at < queued) {
             node.tick_at = Some(at);
             self.queue.push(at, Event::Tick(slot));

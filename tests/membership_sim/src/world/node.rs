@@ -19,7 +19,7 @@ pub(crate) struct Node {
     pub(crate) name: usize,
     pub(crate) incarnation: SimIncarnation,
     pub(crate) address: usize,
-    /// Partition group.
+    /// Group that determines which side of a network partition the process is on.
     pub(crate) group: usize,
     /// `None` once the process has ended.
     pub(crate) driver: Option<SwimDriver>,
@@ -31,14 +31,15 @@ pub(crate) struct Node {
     pub(crate) clock_offset: i64,
     /// The process runs only at multiples of this interval; 0 means no delay.
     pub(crate) run_interval: Micros,
-    /// Time of the current tick. Other queued ticks are stale.
+    /// Time of the next scheduled tick. Tick events queued for any other time are ignored.
     pub(crate) tick_at: Option<Micros>,
-    /// Consecutive ticks that left work due.
+    /// Consecutive ticks after which the driver requested another tick immediately.
     pub(crate) overdue_ticks: u32,
-    /// Whether the node counts in false positive accounting.
+    /// `false` if a scenario deliberately impairs the node. Down reports by or about it then do not
+    /// count as false positives.
     pub(crate) healthy: bool,
     pub(crate) name_conflict: Option<NameConflict>,
-    /// Latest record version received by broadcast, per name.
+    /// Latest service discovery record version received by gossip, keyed by node name index.
     pub(crate) record_versions: BTreeMap<usize, u64>,
     pub(crate) directory: Option<Box<Directory>>,
     pub(crate) traffic: TrafficStats,

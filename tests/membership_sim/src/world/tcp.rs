@@ -1,4 +1,5 @@
-//! Simulated TCP for push/pull syncs, fallback probes and directory requests.
+//! Simulated TCP for member list syncs (push/pull), fallback probes and service discovery
+//! (directory) requests.
 //!
 //! Connecting takes one round trip for TCP and one for TLS, and lost segments are retransmitted. A
 //! frozen process accepts connections but does not respond. Connections to a dead process are
@@ -326,7 +327,7 @@ impl World {
     }
 }
 
-/// Size of a message in MessagePack, the session encoding.
+/// Size of a message in MessagePack, which real nodes use on the wire.
 fn encoded_len<T: serde::Serialize>(message: &T) -> usize {
     rmp_serde::to_vec(message).map_or(0, |bytes| bytes.len())
 }

@@ -35,7 +35,8 @@ impl VirtualHost {
 /// All are removed on drop.
 #[derive(Debug)]
 pub(crate) struct NetworkCluster {
-    // Field order matters: kill the hosts' processes before stopping the fabric.
+    // Fields drop in order: `hosts` must kill its processes before `fabric` stops forwarding their
+    // packets.
     hosts: Vec<VirtualHost>,
     pub(crate) fabric: Fabric,
     pub(crate) cluster: Cluster,
@@ -56,7 +57,7 @@ impl NetworkCluster {
         }
         namespace::delete_stale();
         let pid = std::process::id();
-        // Two runs on one machine take different subnets.
+        // Derive the subnet from the PID, so that concurrent test processes do not collide.
         let subnet = [10, 128 + (pid % 100) as u8, (pid / 100 % 256) as u8];
         let [a, b, c] = subnet;
         let harness_ip = Ipv4Addr::new(a, b, c, HARNESS_OCTET);
@@ -112,7 +113,7 @@ impl NetworkCluster {
         &self.hosts[index]
     }
 
-    /// Returns the mesh addresses of the given hosts.
+    /// Returns the addresses on which the given hosts listen for cluster traffic.
     pub(crate) fn seeds(&self, indices: &[usize]) -> Vec<String> {
         indices
             .iter()

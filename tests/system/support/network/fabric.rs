@@ -133,7 +133,7 @@ impl Fabric {
         }
     }
 
-    /// Connects a device.
+    /// Starts forwarding packets to and from the TUN device of the host at `address`.
     pub(crate) fn attach(&self, address: Ipv4Addr, device: File) {
         let device_tx = self
             .device_tx

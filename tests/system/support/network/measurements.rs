@@ -5,8 +5,8 @@ use std::fs::File;
 use std::io::Write;
 use std::time::Duration;
 
-/// Factor by which a duration may exceed its target before a test fails. Benchmarks record the
-/// exact target.
+/// Factor by which a duration may exceed its target before a test fails. Measurements recorded for
+/// benchmarks carry the target without this slack.
 const TIMING_SLACK: f64 = 3.0;
 
 fn append(path: impl AsRef<std::path::Path>, line: &str) {

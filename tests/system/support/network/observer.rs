@@ -1,5 +1,5 @@
-//! Queries each node's member list and service directory over admin connections, without joining
-//! the cluster.
+//! Queries each node's view of cluster membership and service discovery over admin connections,
+//! without joining the cluster.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -23,12 +23,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// A pool of admin connections, one per node. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct ClusterObserver {
-    /// Reloaded for each new link, because keys may have been rotated.
+    /// The cluster key file. It is read again for each new connection, because keys may have been
+    /// rotated.
     key_path: Arc<Path>,
     links: Arc<AsyncMutex<HashMap<LinkKey, Arc<ControlClient>>>>,
 }
 
-/// Address and PID: a new process at the same address needs a new link.
+/// Identifies a pooled connection by node address and PID, because a new process at the same
+/// address needs a new connection.
 type LinkKey = (SocketAddr, u32);
 
 impl ClusterObserver {

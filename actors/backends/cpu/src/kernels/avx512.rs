@@ -1,9 +1,9 @@
 //! Kernels for AVX-512 with VNNI.
 //!
-//! A register holds all 16 rows of a panel, and a tile has up to eight columns. One instruction
-//! accumulates four i8 or two i16 products per row. `vpdpbusd` needs unsigned weights, so Q8
-//! weights are biased by 128 and 128 times the activation sum is subtracted afterwards, which is
-//! exact.
+//! Matmul multiplies a panel (16 weight rows, one per register lane) by up to eight activation
+//! columns (one per token) at a time. One instruction accumulates four i8 or two i16 products per
+//! row. `vpdpbusd` needs unsigned weights, so 128 is added to each Q8 weight, and 128 times the
+//! activation sum is subtracted from the result.
 
 use std::arch::x86_64::*;
 
@@ -37,7 +37,7 @@ pub(super) fn kernels() -> Kernels {
     }
 }
 
-/// One panel block, with a register for every four bytes of activations.
+/// A block of 16 x 32 weights, unpacked into one register for each of the `N` inner-loop steps.
 struct UnpackedBlock<const N: usize> {
     /// u8 weights for i8 activations, or i16 weights for i16 activations.
     steps: [__m512i; N],
@@ -248,7 +248,7 @@ unsafe fn matmul_q8<const N: usize>(
 }
 
 /// # Safety
-/// As for `generic::quantize_column`, on a CPU with the features.
+/// See `generic::quantize_column`. The CPU must also support the target features listed below.
 #[target_feature(enable = "avx512f,avx512bw,avx512vl,avx512dq,avx512vnni,avx2,fma,f16c")]
 unsafe fn quantize(x: &[f32], out: &ActivationWriter, first: usize, column: usize) {
     // SAFETY: the caller upholds this function's contract.

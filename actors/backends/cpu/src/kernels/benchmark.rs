@@ -15,7 +15,8 @@ use crate::options::ActivationPrecision;
 use crate::quantization::QUANT_BLOCK;
 use crate::repack::{PANEL_ROWS, Panel, QuantFormat};
 
-/// Number of interleaved runs. Taking the minimum time filters out noise.
+/// Number of times each kernel is timed, alternating with the portable one. Taking the minimum
+/// filters out noise.
 const ROUNDS: usize = 9;
 
 /// Benchmark result for one SIMD kernel.
@@ -64,7 +65,7 @@ fn measure_speedup(
     baseline_time.as_secs_f64() / candidate_time.as_secs_f64().max(1e-9)
 }
 
-/// Benchmarks one prefill tile with a 512-token context.
+/// Benchmarks attention for the last 16 tokens of a 512-token prompt.
 fn attention_speedup(
     candidate: &Kernels,
     baseline: &Kernels,
@@ -103,7 +104,7 @@ fn attention_speedup(
     measure_speedup(time, work(candidate), work(baseline))
 }
 
-/// Benchmarks one weight panel times one prefill tile.
+/// Benchmarks multiplying 16 weight rows by the activations of 16 tokens.
 fn matmul_speedup(
     candidate: &Kernels,
     baseline: &Kernels,

@@ -10,10 +10,10 @@ use crate::quantization::QUANT_BLOCK;
 
 /// Number of partial sums in a reduction.
 pub(crate) const LANES: usize = 16;
-/// KV block size in tokens, fixed by the key layout.
+/// KV block size in tokens. The attention kernels score exactly one block of keys at a time.
 pub(crate) const KEYS_PER_BLOCK: usize = 16;
-/// Keys per online softmax update. Boundaries are absolute positions, so batching does not affect
-/// them.
+/// Keys per online softmax update. Chunks start at fixed sequence positions, so rounding does not
+/// depend on how tokens are batched.
 const SOFTMAX_CHUNK: usize = 8 * KEYS_PER_BLOCK;
 /// Query rows per inner kernel call.
 const MAX_QUERY_ROWS: usize = 4;
@@ -161,7 +161,7 @@ pub(super) fn quantize_i16(x: &[f32; QUANT_BLOCK]) -> QuantizedBlock<i16> {
     }
 }
 
-/// Quantizes `x` into one column, starting at block `first`.
+/// Quantizes `x` into one token's activations (`column`), starting at its 32-value block `first`.
 ///
 /// # Safety
 /// The buffers behind `out` are alive and unmoved, no other thread accesses these blocks, and the

@@ -38,8 +38,8 @@ pub(crate) struct QuantizedActivations {
     pub(crate) num_columns: usize,
 }
 
-/// Software prefetch distance in bytes. Weights are read sequentially, but the hardware prefetcher
-/// stops at page boundaries and reached only two thirds of the throughput.
+/// Software prefetch distance in bytes. The hardware prefetcher stops at page boundaries, so
+/// relying on it alone loses a third of the throughput.
 #[cfg(target_arch = "x86_64")]
 const PREFETCH_DISTANCE: usize = 2048;
 

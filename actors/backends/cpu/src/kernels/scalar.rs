@@ -1,7 +1,9 @@
 //! Portable scalar kernels, the reference for the SIMD implementations.
 //!
-//! For each block in order, matmul computes `acc = fma(dot * x.scale, w.scale, acc)` and, for Q4
-//! weights, `acc = fma(w.offset, x.scaled_sum, acc)`. `dot` is exact in 32 bits.
+//! For each block of 32 weights `w` and activations `x`, in order, matmul computes
+//! `acc = fma(dot * x.scale, w.scale, acc)` and, for Q4 weights,
+//! `acc = fma(w.offset, x.scaled_sum, acc)`. `dot` is their integer dot product, which is exact in
+//! 32 bits.
 
 use super::generic::Simd;
 use super::{Kernels, QuantizedActivations, generic, interleaved_index};

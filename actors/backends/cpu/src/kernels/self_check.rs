@@ -31,7 +31,7 @@ impl Lcg {
         (0..len).map(|_| self.float(scale)).collect()
     }
 
-    /// Returns a panel with random quants and small finite scales.
+    /// Returns 16 packed weight rows with random quantized values and small finite scales.
     pub(super) fn panel(&mut self, format: QuantFormat, blocks: usize) -> Vec<u8> {
         let quant_bytes = format.quant_bytes();
         let mut panel = Vec::new();

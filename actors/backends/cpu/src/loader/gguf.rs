@@ -104,7 +104,7 @@ impl GgufModel {
         };
         let base = float_or("llama.rope.freq_base", 10_000.0);
         let mut inv_freq = compute_inv_freq(head_dim, base, scaling);
-        // Llama 3's scaling comes as one divisor per pair.
+        // GGUF stores Llama 3 RoPE scaling as a tensor with one divisor per frequency.
         if let Some(info) = self.header.tensors.get("rope_freqs.weight") {
             if info.kind != TensorType::F32 || (info.rows, info.cols) != (1, inv_freq.len()) {
                 return Err("tensor \"rope_freqs.weight\" does not match the head size".to_owned());

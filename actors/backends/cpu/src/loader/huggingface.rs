@@ -122,7 +122,8 @@ fn parse_config(json: &Value) -> Result<LlamaConfig, String> {
     Ok(config)
 }
 
-/// Newer configs group the RoPE base and scaling under `rope_parameters`.
+/// Computes the RoPE frequencies from `rope_parameters`, or from `rope_theta` and `rope_scaling` in
+/// older configs.
 fn rope_inv_freq(json: &Value, head_dim: usize) -> Result<Vec<f64>, String> {
     let rope_parameters = &json["rope_parameters"];
     let scaling = if rope_parameters.is_null() {
@@ -171,7 +172,8 @@ impl HfTensors {
                 Dtype::F32 => TensorType::F32,
                 Dtype::F16 => TensorType::F16,
                 Dtype::BF16 => TensorType::Bf16,
-                // If the model needs this tensor, the lookup fails later.
+                // Skip unsupported dtypes. If the model needs this tensor, loading later reports it
+                // as missing.
                 _ => continue,
             };
             let start = tensor.data().as_ptr() as usize - file.as_ptr() as usize;

@@ -186,8 +186,8 @@ struct GreedyCase {
 
 /// End-of-text and end-of-message tokens, which the reference suppresses.
 const EOS_TOKENS: [usize; 2] = [0, 2];
-/// Logit margin below which outputs may diverge: this backend quantizes the 16-bit weights to 8
-/// bits.
+/// This backend may pick a different token where the reference's top two logits are closer than
+/// this, because it quantizes the 16-bit weights to 8 bits.
 const MAX_TIE_GAP: f32 = 0.25;
 
 /// Returns the first position at which greedy decoding diverges from each reference output, using

@@ -21,7 +21,7 @@ fn generate(
 ) -> (Vec<TokenId>, FinishReason) {
     let mut sampling = sampling.clone();
     let mut stop = stop.clone();
-    // Use the seed of the request's second choice.
+    // Emulate choice 1 of an `n > 1` request, which samples with `seed + 1`.
     sampling.seed = sampling.seed.wrapping_add(1);
     stop.max_tokens -= prior_output.len() as u32;
     let request = SequenceRequest {

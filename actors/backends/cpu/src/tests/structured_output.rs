@@ -32,7 +32,7 @@ fn tokenizer(model: &EmbeddedModel) -> Tokenizer {
     model.bundle().tokenizer_json.parse().unwrap()
 }
 
-/// Samples from the model's constrained distribution at temperature 1.
+/// Builds a request that samples at temperature 1 under `constraint`.
 fn constrained_request(
     engine: &dyn Engine,
     model: &EmbeddedModel,

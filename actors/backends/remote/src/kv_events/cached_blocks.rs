@@ -1,6 +1,6 @@
 //! Mirror of the server's cached blocks, built from KV events and keyed by Starling block hashes.
 //!
-//! The event translator's block limit bounds its size.
+//! Its size is bounded because the event subscriber tracks at most `MAX_TRACKED_BLOCKS` blocks.
 
 use std::collections::{HashMap, HashSet};
 
@@ -11,7 +11,7 @@ use starling_kv::offload::TierInventory;
 
 type ParentMap = HashMap<BlockHash, Option<BlockHash>>;
 
-/// Cached blocks and their parents, per tier.
+/// Cached blocks per storage tier. Each maps to its parent, the preceding block of the prompt.
 #[derive(Debug, Default)]
 pub(crate) struct BlockInventory {
     device: ParentMap,
@@ -43,7 +43,7 @@ impl BlockInventory {
         }
     }
 
-    /// Blocks on the device.
+    /// Number of blocks in device memory, excluding the offload tiers.
     pub(crate) fn len(&self) -> usize {
         self.device.len()
     }

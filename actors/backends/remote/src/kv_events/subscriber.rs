@@ -1,8 +1,9 @@
 //! Subscribes to the server's KV events, orders them and translates them to Starling block hashes.
 //!
-//! Sequence gaps are filled from the replay socket. An unrecoverable gap or a disconnect clears the
-//! inventory, so routers may miss cache hits but do not rely on stale blocks. The subscriber
-//! reconnects with exponential backoff and then requests a full replay.
+//! Missed events are fetched from the server's replay socket. After an unrecoverable gap or a
+//! disconnect, the cache is reported as empty, so routers may miss cache hits but do not rely on
+//! evicted blocks. The subscriber reconnects with exponential backoff and then requests a full
+//! replay.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -48,12 +49,13 @@ pub(crate) async fn run(context: Arc<TaskContext>, sender: EventSender) {
             Ok(socket) => {
                 backoff = MIN_RECONNECT_DELAY;
                 tracing::info!(%endpoint, "subscribed to the engine's KV events");
-                // Wait for the subscription, so that no event falls between the replay and the live
-                // stream.
+                // ZeroMQ does not acknowledge subscriptions. Wait for this one to take effect
+                // before requesting the replay, or events published in between would be missed.
                 sleep(SUBSCRIBE_DELAY).await;
                 let mut subscriber = Subscriber::new(&context, &sender);
                 let Err(error) = subscriber.run(socket).await;
-                // The cache may change while disconnected.
+                // The server may evict blocks while this subscriber is disconnected, so report its
+                // cache as empty.
                 sender.send(IoEvent::KvEvents(clear_all_events())).await;
                 tracing::warn!(%endpoint, %error, "KV event stream ended; clearing the block inventory");
                 if matches!(error, SubscriberError::BlockSizeMismatch(_)) {
@@ -219,7 +221,8 @@ impl<'a> Subscriber<'a> {
         };
         if is_finished {
             self.replay = None;
-            // A gap detected during this replay may lie beyond its end and needs another replay.
+            // If the live stream skipped events during this replay, the replay may not have covered
+            // them. Run the pending replay before declaring them lost.
             if self.pending_replay_from.is_none() {
                 let output = self.sequencer.finish_replay()?;
                 self.apply_sequencer_output(output).await;

@@ -6,8 +6,9 @@ use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
 use starling_protocol::sampling::SampledToken;
 
-/// Returns the cache salt for a request with a non-default hash seed. The salt encodes the seed so
-/// that KV events can be mapped back to block hashes.
+/// Returns a cache salt if the request's block hash seed differs from the model's default `seed`,
+/// as it does for an isolated tenant. The salt encodes the request's seed, so that block hashes can
+/// be recomputed from the server's KV events.
 pub(crate) fn cache_salt(request: &SequenceRequest, seed: HashSeed) -> Option<String> {
     (request.hash_seed != seed).then(|| format!("{SALT_PREFIX}{:032x}", request.hash_seed.0))
 }
@@ -31,7 +32,8 @@ pub(super) fn remaining_min_tokens(request: &SequenceRequest) -> u32 {
 
 /// Returns a 63-bit sampling seed, or `None` for greedy decoding.
 pub(super) fn sampling_seed(request: &SequenceRequest) -> Option<u64> {
-    // A resumed request must not reuse the random numbers of its earlier output.
+    // The server restarts its RNG for a resumed request. Offset the seed so that it does not repeat
+    // the random numbers used for the earlier output.
     let offset = u64::from(request.resumed_tokens).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let seed = request.sampling.seed.wrapping_add(offset);
     (request.sampling.temperature > 0.0).then_some(seed & (u64::MAX >> 1))

@@ -32,14 +32,15 @@ pub(super) fn build_request(
         "top_k": sampling.top_k,
         "min_p": sampling.min_p,
         "repeat_penalty": sampling.repetition_penalty,
-        // Cover the whole sequence explicitly, because newer servers reject the sentinel value.
+        // Apply penalties to the whole sequence. Pass its length, because newer servers reject the
+        // `-1` shorthand.
         "repeat_last_n": request.prompt.len() + stop.max_tokens as usize,
         "presence_penalty": sampling.presence_penalty,
         "frequency_penalty": sampling.frequency_penalty,
         "logit_bias": sampling.logit_bias,
         "samplers": ["penalties", "top_k", "top_p", "min_p", "temperature"],
-        // llama.cpp cannot partition its cache, so prefix caching is disabled after the first
-        // salted prompt.
+        // llama.cpp has no `cache_salt`. To keep tenants isolated, prefix caching is disabled for
+        // all requests once any request has had a salt.
         "cache_prompt": !context.has_salted_prompts,
         "stream": true,
         "return_tokens": true,

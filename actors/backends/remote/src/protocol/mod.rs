@@ -2,10 +2,11 @@
 //!
 //! Parameters that a protocol cannot express are rejected before sending ([`unsupported_param`]).
 //!
-//! A resumed request is sent as a longer prompt with reduced token limits. The server cannot
-//! distinguish earlier output from the prompt, so seeded sampling and the presence and frequency
-//! penalties restart (llama.cpp's penalties also count the prompt). Greedy decoding and the
-//! repetition penalty resume exactly. Structured output cannot be resumed.
+//! A request that resumes after a failure is sent with its earlier output appended to the prompt
+//! and its token limits reduced. The server treats that output as prompt, so seeded sampling and
+//! the presence and frequency penalties start over (except llama.cpp's penalties, which also count
+//! the prompt). Greedy decoding and the repetition penalty resume exactly. Structured output cannot
+//! be resumed.
 
 pub(crate) mod fields;
 mod kind;
@@ -27,8 +28,9 @@ use types::{HttpRequest, RequestContext, ResponseParser};
 
 use crate::tokenizer::TextCodec;
 
-/// Clears sampling parameters that the protocol cannot express if they equal the model's defaults.
-/// The server reads the same `generation_config.json`.
+/// Clears sampling parameters that the protocol cannot express if they equal the model's defaults,
+/// so that the request is not rejected. The server applies the same defaults from its own
+/// `generation_config.json`.
 pub(crate) fn strip_model_defaults(
     protocol: EngineProtocol,
     request: &mut SequenceRequest,

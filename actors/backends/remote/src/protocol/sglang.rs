@@ -1,8 +1,9 @@
 //! SGLang protocol: `/generate` with `input_ids` and `output_ids`.
 //!
-//! Events are cumulative, or incremental with `--incremental-streaming-output`. The total token
-//! count identifies the new tokens in both modes. Priority is not sent because servers without
-//! priority scheduling reject it.
+//! Each event carries all output tokens so far, or only the new ones with
+//! `--incremental-streaming-output`. In both modes, the increase in `completion_tokens` gives the
+//! number of new tokens. Priority is not sent because servers without priority scheduling reject
+//! it.
 
 use serde_json::{Value, json};
 use starling_engine::{SequenceError, SequenceRequest};
@@ -51,8 +52,8 @@ pub(super) fn build_request(
         body["top_logprobs_num"] = json!(top);
     }
     if let Some(salt) = cache_salt(request, context.seed) {
-        // KV events carry only `cache_salt`, while older releases partition the cache only by
-        // `extra_key`.
+        // Set both fields: KV events report only `cache_salt`, while older SGLang releases
+        // partition the cache only by `extra_key`.
         body["cache_salt"] = json!(salt);
         body["extra_key"] = json!(salt);
     }

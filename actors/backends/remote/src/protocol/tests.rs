@@ -72,7 +72,7 @@ fn vllm_request_includes_all_params() {
         ("prompt", json!([3, 4, 5])),
         ("model", json!("server-model")),
         ("max_tokens", json!(20)),
-        // Two output tokens are already in the prompt.
+        // The request resumes after 2 output tokens, which count toward its `min_tokens` of 6.
         ("min_tokens", json!(4)),
         ("stop_token_ids", json!([11])),
         ("ignore_eos", json!(true)),

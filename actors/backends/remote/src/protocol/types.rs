@@ -65,7 +65,8 @@ pub(crate) struct RequestContext<'a> {
     /// The server's model name, if the protocol requires one.
     pub(crate) model: Option<&'a str>,
     pub(crate) codec: &'a Arc<TextCodec>,
-    /// The model's default hash seed. Requests with another seed get a cache salt.
+    /// The model's default seed for KV block hashes. A request with another seed needs an isolated
+    /// prefix cache, so it is sent with a cache salt.
     pub(crate) seed: HashSeed,
     /// Whether this sequence or an earlier one has a cache salt.
     pub(crate) has_salted_prompts: bool,

@@ -51,7 +51,7 @@ pub(super) fn build_request(
     }
     if let Some(top) = request.logprobs {
         body["logprobs"] = json!(top);
-        // Distinguishes tokens that decode to the same text.
+        // Key `top_logprobs` by token ID, because different tokens can decode to the same text.
         body["return_tokens_as_token_ids"] = json!(true);
     }
     if !sampling.logit_bias.is_empty() {
@@ -63,7 +63,8 @@ pub(super) fn build_request(
     }
 }
 
-/// Buffers the final chunk until the usage event has arrived.
+/// Response parser that holds back the final chunk until the trailing usage event has supplied the
+/// cached token count.
 #[derive(Debug, Default)]
 pub(super) struct VllmParser {
     final_chunk: Option<ResponseChunk>,

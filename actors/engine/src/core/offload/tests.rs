@@ -290,7 +290,7 @@ fn assert_idle(engine: &CoreEngine<VerifyingBackend>) {
 #[test]
 fn onboarded_blocks_match_offloaded_blocks() {
     let dir = tempfile::tempdir().expect("temp dir");
-    // 16 prompt families of 12 blocks each thrash the 32-block pool.
+    // 16 distinct prefixes of up to 12 blocks each overflow the 32-block pool, forcing evictions.
     let mut engine = engine(32, &tiers(dir.path(), 40, 400));
     let mut results = RunResults::default();
     let prompts: Vec<Vec<TokenId>> = (0..192)
@@ -436,7 +436,7 @@ fn corrupt_disk_block_is_recomputed() {
     run_one(&mut first, 1, &long_prompt);
     first.close(Duration::from_secs(30));
     drop(first);
-    // Blocks were written in chain order, so this corrupts the seventh.
+    // Blocks were written to disk in prompt order, so this corrupts the prompt's seventh block.
     let path = dir.path().join("blocks");
     let mut bytes = std::fs::read(&path).expect("block file should exist");
     bytes[6 * DISK_SLOT_BYTES as usize + 500] ^= 1;

@@ -329,7 +329,7 @@ fn queued_migration_without_blocks_counts_cache_hits_at_admission() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
-    /// Covers arbitrary cutover times under preemption and prefix sharing.
+    /// Migrates sequences at arbitrary steps, with preemption and prefix sharing.
     #[test]
     fn migration_preserves_output_and_leaks_no_blocks(
         jobs in proptest::collection::vec((1usize..20, 0u32..3, 1u32..24, 0usize..30, any::<bool>()), 1..6),

@@ -390,7 +390,7 @@ fn index_lookups_are_bounded_and_skipped_when_saturated() {
 #[test]
 fn prefix_hits_of_queued_requests_are_cached() {
     let mut fixture = Fixture::new();
-    // Add enough draining workers to enable the hit cache.
+    // Add draining workers to reach `MIN_WORKERS_FOR_HIT_CACHE` without adding capacity.
     for index in 2..64 {
         fixture.router.add_worker(
             &worker(index),

@@ -17,9 +17,10 @@ use crate::workers::table::WorkerSlot;
 /// with equal constraints share it.
 #[derive(Debug, Default)]
 pub struct AvailableBlocks {
-    /// Indexed by worker slot; negative for unavailable workers.
+    /// Indexed by worker slot (row in the worker table); negative for unavailable workers.
     free_blocks: Vec<f64>,
-    /// `free_blocks` restricted to workers that decode; empty if all workers are aggregated.
+    /// `free_blocks` restricted to workers that decode; empty if every worker does both prefill and
+    /// decode.
     decode_free_blocks: Vec<f64>,
 }
 
@@ -96,7 +97,7 @@ impl ModelRouter {
         }
     }
 
-    /// Converts prefix index results to per-slot hits.
+    /// Converts prefix index results to cached prefix lengths per worker slot.
     pub fn snapshot_hits(
         &mut self,
         overlaps: &[Overlap],
@@ -119,8 +120,9 @@ impl ModelRouter {
         PrefixHits { device, offloaded }
     }
 
-    /// Returns the shortest prefill plus onboarding time among available workers, or `None` if the
-    /// prompt fits on none.
+    /// Returns the shortest time among available workers to prefill the prompt, including
+    /// onboarding (loading offloaded blocks onto the device). Returns `None` if the prompt fits on
+    /// no worker.
     pub fn min_prefill_time(
         &mut self,
         available: &AvailableBlocks,

@@ -48,7 +48,8 @@ pub struct ModelRouter {
     policy: Policy,
     uses_latency_cost: bool,
     reservations: HashMap<ReservationId, Reservation>,
-    /// Reservations not yet included in a load report, per slot and oldest first.
+    /// Reservations not yet included in a load report, oldest first. Indexed by worker slot (the
+    /// worker's row in `workers`).
     unreported: Vec<VecDeque<UnreportedReservation>>,
     /// The current request's cached prefix length in blocks, indexed by worker slot.
     hits: Vec<u32>,
@@ -57,11 +58,12 @@ pub struct ModelRouter {
     /// Offload-tier hits of the current request, per slot; empty if there are none.
     offloaded: Vec<OffloadedHits>,
     inflight: InflightPrefixes,
-    /// The previous values of the `hits` entries that in-flight prefixes raised.
+    /// The original values of the `hits` entries that `add_inflight_hits` raised, so that they can
+    /// be restored.
     indexed_hits: Vec<(WorkerSlot, u32)>,
     eligible: Vec<WorkerSlot>,
     scratch: ScoringBuffers,
-    /// Slots and costs for the current decision record.
+    /// Worker slots and costs of the candidates to list in the current decision record.
     top_candidates: Vec<(WorkerSlot, f64)>,
     decision_log: DecisionLog,
     eligibility: Eligibility,
@@ -128,7 +130,8 @@ impl ModelRouter {
         self.reservations.len()
     }
 
-    /// Adds or updates a worker. A new incarnation drops the state of the previous one.
+    /// Adds or updates a worker. If `incarnation` changed, the worker has restarted and its old
+    /// state is dropped.
     pub fn add_worker(
         &mut self,
         worker: &WorkerId,
@@ -206,7 +209,8 @@ impl ModelRouter {
         decision
     }
 
-    /// Fills `self.hits` with the indexed and in-flight hits of the current request.
+    /// Fills `self.hits` for the current request, from the prefix index and from the prefixes that
+    /// running requests are about to cache.
     fn set_hits(&mut self, request: &SchedulingRequest<'_>, hits: &[(WorkerSlot, u32)]) {
         for (slot, depth) in hits {
             if let Some(hit) = self.hits.get_mut(*slot) {
@@ -249,8 +253,9 @@ impl ModelRouter {
             });
     }
 
-    /// Returns the decode worker and its KV source. In-flight blocks cannot be transferred yet, so
-    /// they count only for the selected worker.
+    /// Returns the decode worker and its KV source. Blocks that running requests have yet to
+    /// compute cannot be transferred, so during planning they count as hits only on the selected
+    /// worker.
     fn plan_kv_source(
         &mut self,
         request: &SchedulingRequest<'_>,
@@ -296,7 +301,8 @@ impl ModelRouter {
         }
     }
 
-    /// Migration and failover are exempt, because they replace a reservation.
+    /// Returns whether the request would take its tenant over its cap on concurrent sequences.
+    /// Migration and failover are exempt, because they replace an existing reservation.
     fn exceeds_tenant_cap(&self, request: &SchedulingRequest<'_>) -> bool {
         let Some(cap) = request.tenant_cap else {
             return false;
@@ -309,8 +315,8 @@ impl ModelRouter {
         !is_exempt && !self.tenant_slots.allows(cap, sequences, total_slots)
     }
 
-    /// Fills `self.eligible` regardless of capacity. Workers that are suspect, in cooldown or
-    /// behind an open breaker are a last resort.
+    /// Fills `self.eligible` regardless of capacity. Workers that are suspected to have failed, are
+    /// in cooldown or have an open circuit breaker are included only if no other worker qualifies.
     fn collect_eligible(&mut self, request: &SchedulingRequest<'_>, seed: u64, now: Duration) {
         let ctx = ScoringContext::new(request, &self.workers, &self.hits, &self.offloaded, seed);
         for last_resort in [false, true] {
@@ -402,7 +408,8 @@ impl ModelRouter {
         self.decision_log.get(reservation)
     }
 
-    /// Returns the regret statistics of sampled decisions.
+    /// Returns regret statistics for sampled decisions: how much faster the best worker would have
+    /// been than the selected one.
     pub fn regret(&self) -> RegretStats {
         self.regret_estimator.stats()
     }
@@ -472,7 +479,8 @@ impl ModelRouter {
             };
             entry.add_candidate(candidate, |emit| self.policy.explain(&ctx, *slot, emit));
         }
-        // The TTFT prediction does not cover KV transfers.
+        // Sample decisions for the regret estimate, except those with a KV transfer, which the TTFT
+        // prediction does not cover.
         if !has_kv_source && reservation.0.is_multiple_of(SAMPLE_INTERVAL) {
             let others = candidates.iter().filter(|other| !is_selected(other));
             let work = |slot| PrefillWork {

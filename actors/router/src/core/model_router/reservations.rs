@@ -1,7 +1,8 @@
 //! Tracks reservations and reconciles them with load reports.
 //!
-//! A reservation is added to its worker's reported load until a report includes the request, so
-//! each request is counted once.
+//! A reservation is the load that the router expects a routed request to put on its worker. It is
+//! added to the worker's reported load until a report includes the request, so each request is
+//! counted once.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +22,8 @@ use crate::workers::table::{ReportedLoad, WorkerHealth, WorkerSlot};
 /// How long a request must run on a worker before it may be migrated.
 const MIN_AGE_FOR_MIGRATION: Duration = Duration::from_secs(3);
 
-/// How long an unconfirmed reservation is added to the reported load before it is presumed lost.
+/// If the worker's admission of a request is not confirmed within this time, the request is
+/// presumed lost and no longer added to the reported load.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
@@ -44,8 +46,8 @@ pub(super) struct Reservation {
 pub(super) struct UnreportedReservation {
     id: ReservationId,
     created_at: Duration,
-    /// The worker's admission count at this request, once confirmed. Load reports with at least
-    /// this count include the request.
+    /// How many requests the worker had admitted, including this one; `None` until the admission is
+    /// confirmed. Load reports with at least this count include the request.
     admission_seq: Option<u64>,
 }
 
@@ -63,7 +65,8 @@ impl ModelRouter {
                 self.tenant_slots.release(tenant, reservation.sequences);
             }
         }
-        // A remote prefill ends with its decode worker.
+        // The removed worker will not decode these requests, so release their reservations on
+        // prefill workers too.
         for remote_prefill in remote_prefills {
             self.release(remote_prefill);
         }
@@ -77,7 +80,7 @@ impl ModelRouter {
     }
 
     /// Applies a load report. Reservations that the report includes, or whose confirmation timed
-    /// out, stop counting on top of it.
+    /// out, are no longer added to the reported load.
     pub fn update_load(
         &mut self,
         worker: &WorkerId,
@@ -154,7 +157,8 @@ impl ModelRouter {
         }
         let breaker_closed = self.eligibility.record_success(slot);
         if breaker_closed {
-            // Otherwise the recovered worker would look underused and attract a burst.
+            // The worker received no work while its breaker was open, so it would otherwise look
+            // underused and attract a burst.
             self.workers.mark_recovered(slot);
         }
         breaker_closed
@@ -279,7 +283,7 @@ impl ModelRouter {
         let (mut tokens, blocks) = uncached_demand(request, hit_blocks);
         let offloaded = self.offloaded.get(slot);
         if self.uses_latency_cost && offloaded.is_some_and(OffloadedHits::has_blocks) {
-            // Onboarded blocks need KV capacity but no prefill.
+            // Blocks loaded from host memory or disk need KV capacity but no prefill.
             let ctx = ScoringContext::new(request, &self.workers, &self.hits, &self.offloaded, 0);
             tokens = u64::from(ctx.prefill_tokens(slot));
         }

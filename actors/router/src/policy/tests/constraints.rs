@@ -91,7 +91,8 @@ fn constraints_and_taints_exclude_workers() {
     // A suspect worker is selected if no other is eligible.
     fixture.router.set_health(&worker(2), WorkerHealth::Suspect);
     assert_eq!(selected_workers(&mut fixture, &pinned(2), None), [2]);
-    // Label changes apply immediately, and a reused slot starts without labels.
+    // Label changes apply immediately, and a new worker does not inherit the labels of the removed
+    // worker whose table slot it reuses.
     set_labels(&mut fixture, 0, &[("zone", "south")]);
     assert_eq!(
         selected_workers(&mut fixture, &select("zone=south"), None),

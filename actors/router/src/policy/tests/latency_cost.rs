@@ -95,15 +95,15 @@ fn shared_system_prompt_spreads_to_all_workers() {
             .router
             .update_load(&decision.worker, Incarnation(1), report);
     }
-    // Only interference spreads the load, so the first workers to cache the prefix get a larger
-    // share.
+    // With empty queues, only the cost of delaying running decodes spreads the load, so the first
+    // workers to cache the prefix get a larger share.
     let min = assigned.iter().min().expect("there are workers");
     let max = assigned.iter().max().expect("there are workers");
     assert!(*min >= 4 && *max <= 60, "{assigned:?}");
 }
 
-/// Against the default rates, the first worker to report would look 60 times faster than identical
-/// peers.
+/// If the other workers kept the default rates, the first worker to report would look 60 times
+/// faster than its identical peers.
 #[test]
 fn first_reported_rates_apply_to_all_workers() {
     let mut fixture = Fixture::new(PolicyName::Starling, 8);
@@ -125,7 +125,7 @@ fn first_reported_rates_apply_to_all_workers() {
     );
 }
 
-/// The other workers are less loaded and cache the system prompt.
+/// The conversation stays although the other workers are less loaded and cache its system prompt.
 #[test]
 fn conversation_stays_on_its_worker() {
     let mut fixture = Fixture::new(PolicyName::Starling, 8);

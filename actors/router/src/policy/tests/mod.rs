@@ -200,8 +200,8 @@ fn dynamo_cost_matches_published_formula() {
     let first = fixture.route(&hashes(1, 10), &[], None);
     assert!((first.selection.cost - 20.0).abs() < 1e-9, "{first:?}");
     let other = worker(usize::from(first.worker == worker(0)));
-    // First worker: 10 pending + 10 new - 10 cached, plus 10 shared decode blocks. Other worker:
-    // 20.
+    // The first worker costs 10 for prefill (10 pending + 10 new - 10 cached) plus 10 shared decode
+    // blocks. The other worker also costs 20.
     let second = fixture.route(&hashes(1, 10), &[((other == worker(0)) as usize, 10)], None);
     assert!((second.selection.cost - 20.0).abs() < 1e-9, "{second:?}");
     fixture.router.record_first_token(first.reservation);

@@ -15,7 +15,7 @@ const RATES: StepRates = StepRates {
     decode_ms_per_sequence: 0.1,
     step_ms: 2.0,
 };
-/// For comparison, recomputing a block takes 4 ms.
+/// Both tiers are faster than recomputing a block, which takes 4 ms at `RATES`.
 const TIERS: TierRates = TierRates {
     host_ms: 0.1,
     disk_ms: 1.0,

@@ -12,7 +12,7 @@ fn reservations_are_released_once_across_worker_restart() {
         max_num_seqs: 8,
         ..WorkerLimits::default()
     };
-    // A new incarnation starts empty and ignores events for old reservations.
+    // A restarted worker starts without load, and events for its old reservations are ignored.
     fixture
         .router
         .add_worker(&worker(0), Incarnation(2), limits, WorkerHealth::Healthy);
@@ -72,7 +72,8 @@ fn load_report_does_not_double_count_reservations() {
     let first = fixture.route(&hashes(1, 4), &[], None);
     let second = fixture.route(&hashes(2, 4), &[], None);
     assert_eq!(fixture.router.workers().queued_tokens(slot), 128);
-    // The report arrives before the confirmation.
+    // A load report that includes the first request arrives before that request's admission is
+    // confirmed.
     let report = ReportedLoad {
         received_at: fixture.now,
         running: 1,

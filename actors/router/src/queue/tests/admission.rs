@@ -135,7 +135,8 @@ fn worker_saturates_on_pinned_and_queued_blocks() {
 }
 
 proptest! {
-    /// Holds for busy workers under any interleaving of arrivals, load reports and completions.
+    /// The blocks reserved on a worker stay within its pool under any interleaving of arrivals,
+    /// load reports and completions. Only an idle worker may accept a larger prompt.
     #[test]
     fn reserved_blocks_never_exceed_pool(
         arrivals in prop::collection::vec((1u32..1_200, 0u8..4), 1..120),
@@ -185,8 +186,8 @@ proptest! {
     }
 }
 
-/// Regression test: requests leaving a draining worker queued for 2 s behind prompts that needed no
-/// prefill.
+/// Regression test: requests migrating off a draining worker queued for 2 s, because earlier
+/// migrations counted as prefill backlog although they need no prefill.
 #[test]
 fn migrations_do_not_count_as_prefill_backlog() {
     use crate::core::model_router::ModelRouter;
@@ -245,7 +246,8 @@ fn migrations_do_not_count_as_prefill_backlog() {
         (8, 8 * 30),
         "migrated blocks need KV capacity"
     );
-    // A migration has no `admission_seq`; the load report after its first token includes it.
+    // Workers do not confirm the admission of a migrated request, so the router assumes that the
+    // load report after its first token includes it.
     router.record_first_token(migrated[0].reservation);
     let blocks_pinned = 30;
     let now = Duration::from_millis(5);

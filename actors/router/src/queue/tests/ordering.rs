@@ -119,7 +119,7 @@ fn head_is_always_rescored_and_tail_in_rotation() {
             .enqueue(attrs_with_prefill("t", index as u64, 50), index, ms(0))
             .expect("queue has capacity");
     }
-    // Outside the reorder window.
+    // This deadline is beyond the reorder window, so the request is never rescored.
     queue
         .enqueue(attrs_with_prefill("t", 60_000, 50), usize::MAX, ms(0))
         .expect("queue has capacity");
@@ -192,7 +192,8 @@ fn rescore_cursor_is_per_tenant_and_class() {
         })
         .collect();
     let mut rescore_counts: HashMap<(usize, usize), usize> = HashMap::new();
-    // Interleave exactly one full rotation of each flow.
+    // Three rounds move the rescore window once over each flow (tenant and priority pair), with the
+    // flows interleaved.
     for _ in 0..3 {
         for first in &heads {
             for entry_id in queue.rescore_candidates(*first, RESCORE_HEAD + RESCORE_WINDOW) {

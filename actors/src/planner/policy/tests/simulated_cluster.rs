@@ -1,4 +1,4 @@
-//! Fluid model of a cluster controlled by the autoscaler.
+//! Fluid model (requests as continuous quantities) of a cluster controlled by the autoscaler.
 
 use std::time::Duration;
 
@@ -102,7 +102,7 @@ impl FluidCluster {
         })
     }
 
-    /// Includes starting and draining workers.
+    /// Counts all workers, including starting and draining ones.
     pub(super) fn num_processes(&self) -> u32 {
         self.workers.len() as u32
     }

@@ -246,8 +246,8 @@ fn compensates_for_workers_slower_than_reported() {
     let mut cluster = FluidCluster::new(TWO_AGGREGATED, FluidCluster::act_config());
     cluster.slowdown = 1.7;
     let counts = run(&mut cluster, std::iter::repeat_n(load(12.0), 500));
-    // The optimistic estimate removes a replica; the resulting SLO violation restores it
-    // permanently.
+    // Trusting the reported speed, the autoscaler removes a replica. The resulting SLO violation
+    // makes it add the replica back and keep it.
     assert!(count_reversals(&counts) <= 2, "{counts:?}");
     assert!(
         counts[200..].windows(2).all(|pair| pair[0] == pair[1]),
@@ -308,7 +308,8 @@ proptest! {
         // A drain and the stop that follows it are one change.
         let actions: Vec<_> = cluster.changes.iter().filter(|(_, action)| !matches!(action, ScalingAction::Scale { remove, .. } if !remove.is_empty())).collect();
         prop_assert!(actions.windows(2).all(|pair| pair[1].0 - pair[0].0 >= cooldown), "{:?}", cluster.changes);
-        // A pending scale-up and the backlog may each cause one reversal.
+        // The scaling direction may reverse twice: after a scale-up left pending by the previous
+        // load phase, and after the backlog clears.
         prop_assert!(count_reversals(&counts) <= 2, "{:?} {:?}", counts, cluster.last_evaluation);
         let late = |(at, action): &&(Duration, ScalingAction)| {
             let is_scale_down = matches!(action, ScalingAction::Drain { .. }) || matches!(action, ScalingAction::Scale { remove, .. } if !remove.is_empty());

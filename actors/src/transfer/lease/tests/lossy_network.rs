@@ -235,7 +235,7 @@ impl Simulation {
                 ));
             }
             Action::Disconnect => {
-                // The link fails, which breaks the stream of every lease.
+                // The connection between the nodes fails, which breaks the stream of every lease.
                 for id in 1..=u64::from(self.attempts.values().sum::<u32>()) {
                     let effects = self
                         .consumer

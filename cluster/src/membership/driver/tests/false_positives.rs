@@ -17,7 +17,8 @@ fn all_listed(sim: &Sim, others: &[usize]) -> Result<(), (usize, usize)> {
     Ok(())
 }
 
-/// After a partition heals, the first ack arrives while all other liveness checks are overdue.
+/// When a partition heals, the cut-off node gets its first ack while its checks of all other
+/// members are overdue. It must not take that ack as grounds to declare them down.
 #[test]
 fn healed_partition_causes_no_false_positives() {
     for seed in 100..103 {

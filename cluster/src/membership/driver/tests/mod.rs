@@ -370,7 +370,8 @@ fn link_failure_hint_detects_crash_within_a_second() {
         sim.apply_effects(1);
         let elapsed = sim.run_until(SECOND, "process failure detected", Sim::is_converged);
         println!("seed {seed}: {n} nodes: known after {elapsed:?}");
-        // Hints about a healthy node or another incarnation are harmless.
+        // Reporting a connection failure for a healthy node, or for the wrong incarnation of it,
+        // must not get that node declared down.
         for incarnation in [1, 7] {
             let now = sim.now;
             sim.nodes[1]

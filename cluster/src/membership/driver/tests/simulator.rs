@@ -40,7 +40,8 @@ pub(super) enum Event {
     },
 }
 
-/// A network of nodes; node `i` is `n{i}` at 10.0.0.1, port 1000 + i, unless moved.
+/// A simulated network. By default, node `i` is named `n{i}` and listens on 10.0.0.1, port
+/// `1000 + i`.
 pub(super) struct Sim {
     pub(super) seed: u64,
     pub(super) rng: StdRng,

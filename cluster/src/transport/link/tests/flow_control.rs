@@ -1,4 +1,5 @@
-//! Tests flow control, half-close, cancellation and limits on links.
+//! Tests flow control, half-close, cancellation and limits on links (multiplexed connections
+//! between nodes).
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Test node with a link layer but no gossip. Tests set its directory snapshot directly.
+//! Test node that can connect to peers but runs no gossip. Tests set its service discovery snapshot
+//! directly.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! Link tests with two in-process nodes over loopback.
+//! Tests links (multiplexed TLS connections) between two in-process nodes over loopback.
 
 mod flow_control;
 mod gauges;
@@ -377,7 +377,7 @@ async fn malformed_frames_close_only_the_link() {
 #[tokio::test]
 async fn stale_incarnation_is_rejected_at_either_end() {
     let (a, mut b) = node_pair(LinkTimeouts::default()).await;
-    // The directory of `a` has the wrong incarnation for `b`.
+    // The service discovery snapshot of `a` has the wrong incarnation (boot count) for `b`.
     a.set_peers(&[(&b.name, Incarnation(9), b.address)]);
     let header = || OpenHeader {
         endpoint: endpoint("t/t/yes"),

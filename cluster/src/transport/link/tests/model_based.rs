@@ -186,7 +186,7 @@ impl Simulation<'_> {
         }
     }
 
-    /// Turns completed opens into flows.
+    /// Polls the pending opens and adds two `Flow`s, one per direction, for each accepted stream.
     fn poll_opens(&mut self) {
         let mut index = 0;
         while index < self.pending.len() {

@@ -1,4 +1,5 @@
-//! AVX2 matmul for Q4 weights, and the 16x4 tile kernel that Q8 x i16 also uses.
+//! AVX2 matmul of a panel (16 rows of Q4 weights) with activation columns (one per token). The
+//! kernel for Q8 weights and i16 activations reuses the 16x4 tile code.
 //!
 //! A register holds eight rows. With i8 activations, a block's partial sums fit in 16 bits because
 //! weights are below 16, so they are widened once per block. With i16 activations, even and odd
@@ -13,13 +14,13 @@ use crate::repack::{PANEL_ROWS, Q4_QUANT_BYTES, QuantFormat, STEP_COLUMNS, VECTO
 
 /// Inner-loop steps per quantization block. Each step covers four weight columns.
 pub(super) const STEPS_PER_BLOCK: usize = QUANT_BLOCK / STEP_COLUMNS;
-/// The accumulators of one tile fill eight of the sixteen registers.
+/// Activation columns multiplied at once. Their accumulators fill eight of the sixteen registers.
 pub(super) const TILE_COLUMNS: usize = 4;
 
 /// A block of 16 x 32 weights, unpacked for multiplication.
 #[repr(align(64))]
 pub(super) struct UnpackedBlock {
-    /// A vector of 64 bytes for each four bytes of activations.
+    /// One 64-byte vector per inner-loop step: four bytes of weights for each of the 16 rows.
     pub(super) quants: [u8; 2 * QUANT_BLOCK * PANEL_ROWS],
     pub(super) scales: [f32; PANEL_ROWS],
     pub(super) offsets: [f32; PANEL_ROWS],

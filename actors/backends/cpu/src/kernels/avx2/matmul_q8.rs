@@ -124,7 +124,8 @@ pub(super) unsafe fn matmul_q8_i8(
 }
 
 /// # Safety
-/// `acc` has `C` columns, `pos + C <= x.quants_i8.len()`, and `block` is one panel block.
+/// `acc` has `C` columns, `pos + C <= x.quants_i8.len()`, and `block` holds 16 x 32 packed Q8
+/// weights followed by their scales.
 #[target_feature(enable = "avx2,fma,f16c")]
 #[inline]
 unsafe fn accumulate_tile_i8<const C: usize>(

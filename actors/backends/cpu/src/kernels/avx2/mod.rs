@@ -25,7 +25,7 @@ pub(super) fn kernels() -> Kernels {
 }
 
 /// # Safety
-/// As for `generic::quantize_column`, on a CPU with the features.
+/// See `generic::quantize_column`. The CPU must also support AVX2, FMA and F16C.
 #[target_feature(enable = "avx2,fma,f16c")]
 unsafe fn quantize(x: &[f32], out: &ActivationWriter, first: usize, column: usize) {
     // SAFETY: the caller upholds this function's contract.
@@ -54,6 +54,6 @@ fn apply_rope(heads: &mut [f32], angles: &[f32], dim: usize) {
 
 #[target_feature(enable = "avx2,fma,f16c")]
 fn attention(task: &AttentionTask<'_>, scratch: &mut AttentionScratch, out: &mut [f32]) {
-    // SAFETY: this function runs on CPUs with the features of `Avx2` only.
+    // SAFETY: this function's `target_feature` list covers everything `Avx2` requires.
     unsafe { generic::attention::<Avx2>(task, scratch, out) }
 }
