@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use crate::Limits;
 use crate::error::HttpError;
 use crate::metrics::{GatewayMetrics, Route, StatusClass};
-use crate::quota::{Quota, Reservation, Resource, Tenant};
+use crate::tenant_capacity::{Quota, Reservation, Resource, Tenant};
 
 /// Memory use is rounded down to a multiple of this size before it is charged. Smaller requests
 /// therefore cost nothing and are served even when large ones exhaust the budget.

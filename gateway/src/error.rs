@@ -16,7 +16,7 @@ use crate::openai::json_writer;
 use crate::openai::validate::ValidationError;
 use crate::postprocess::FrameError;
 use crate::preprocess::PromptError;
-use crate::quota::QuotaError;
+use crate::tenant_capacity::QuotaError;
 
 /// An HTTP, authentication or admission error.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]

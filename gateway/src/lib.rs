@@ -22,9 +22,9 @@ mod error;
 mod fixtures;
 mod limits;
 mod metrics;
-mod quota;
 mod server;
 mod state;
+mod tenant_capacity;
 #[cfg(test)]
 mod tests;
 mod ui;

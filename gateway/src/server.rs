@@ -27,11 +27,11 @@ use crate::http::{connection, json_response};
 use crate::metrics::{MetricsRenderer, Route};
 use crate::openai::request::{ChatRequest, CompletionRequest};
 use crate::preprocess::chat_template::TemplateLimits;
-use crate::quota::{Quota, Resource};
 use crate::routes::{dispatch, models};
 use crate::state::tokenizer_pool::TokenizerPool;
 use crate::state::tokenizer_registry::TokenizerRegistry;
 use crate::state::{AppState, REQUEST_ID_HEADER, RequestContext};
+use crate::tenant_capacity::{Quota, Resource};
 use crate::{Backend, ConfigError, GatewayConfig, Readiness, ui};
 
 /// Time for idle connections to close after the drain.

@@ -5,7 +5,7 @@ use clap::Args;
 use super::error::CliError;
 use super::node_flags::NodeFlags;
 use crate::config::Config;
-use crate::node::shutdown::ShutdownSignals;
+use crate::node::shutdown_signals::ShutdownSignals;
 use crate::node::{ExitReason, Node, StartError};
 
 const EXAMPLES: &str = "\

@@ -23,7 +23,7 @@ use starling_kv_transport::TransportKind;
 use starling_router::policy::{PolicyConfig, PolicyError, Table};
 use starling_router::queue::{QueueConfig, QueueOrder};
 use starling_router::sharding::partitioning::PartitionConfig;
-use starling_router::workers::admission::AdmissionThresholds;
+use starling_router::workers::saturation_thresholds::AdmissionThresholds;
 use tracing_subscriber::EnvFilter;
 
 use super::layers::{MergedSettings, SettingSource, SettingValue};

@@ -14,7 +14,7 @@ pub mod logging;
 pub(crate) mod model_loader;
 pub(crate) mod open_file_limit;
 pub mod prometheus;
-pub mod shutdown;
+pub mod shutdown_signals;
 pub mod startup_summary;
 
 use std::net::{SocketAddr, UdpSocket};
@@ -28,7 +28,7 @@ use data_dir::{DataDir, DataDirError, NodeFile};
 use gateway_backend::{AdminBackend, ClusterBackend};
 use http_server::{HttpServer, HttpSettings};
 use metrics_exporter_prometheus::PrometheusHandle;
-use shutdown::ShutdownSignals;
+use shutdown_signals::ShutdownSignals;
 use starling_actors::supervision_tree;
 use starling_actors::supervision_tree::NodeOptions;
 use starling_actors::worker::config::WorkerConfig;

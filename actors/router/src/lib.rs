@@ -9,7 +9,7 @@ pub mod catalog;
 pub mod core;
 pub mod disagg;
 pub mod explain;
-mod hash;
+mod integer_hash;
 pub mod policy;
 pub mod queue;
 pub mod recent_models;

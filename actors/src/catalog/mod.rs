@@ -6,5 +6,5 @@
 
 pub mod builder;
 pub mod cache;
+pub(crate) mod instance_registration;
 pub(crate) mod model_cards;
-pub(crate) mod registration;

@@ -17,7 +17,7 @@ use starling_protocol::endpoints;
 use starling_protocol::routing::{CONSTRAINTS_PARAM, RequestProgress, RouteReply, RouteRequest};
 use starling_router::catalog::{Catalog, CatalogWorker};
 use starling_router::sharding::rendezvous::{partition_for, rank_routers};
-use starling_router::workers::admission::best_effort_limit;
+use starling_router::workers::saturation_thresholds::best_effort_limit;
 use tokio::time::timeout;
 
 use super::state::ClientState;

@@ -8,7 +8,7 @@ use starling_kv::hash::HashSeed;
 use starling_protocol::worker_events::{ResyncRequest, SubscribeRequest};
 use tokio::sync::{mpsc, oneshot};
 
-use super::blocks::BlockGuard;
+use super::block_guards::BlockGuard;
 use super::migration::{InboundMigration, OutboundMigration};
 use super::request::EngineRequest;
 

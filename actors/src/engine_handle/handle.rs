@@ -15,7 +15,7 @@ use starling_protocol::load::LoadReport;
 use starling_protocol::model::EngineLimits;
 use tokio::sync::{oneshot, watch};
 
-use super::blocks::BlockReleaser;
+use super::block_guards::BlockReleaser;
 use super::command::{BlockReservation, EngineCommand, ReserveRequest};
 use super::migration::{ActiveRequests, PendingMigrations};
 use super::request::EngineRequestId;

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use starling_ids::{AttemptId, RequestId, TokenId};
 use tokio::sync::mpsc;
 
-use super::blocks::BlockGuard;
+use super::block_guards::BlockGuard;
 use super::request::{EngineRequest, EngineRequestId};
 
 /// Maps cluster-wide request and attempt IDs to engine-local request IDs.

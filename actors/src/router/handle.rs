@@ -28,7 +28,7 @@ use super::message::{PendingStream, ShardMsg, ShardQuery};
 use super::route_stream::reject;
 use super::shard_ownership::OwnershipState;
 use crate::catalog::cache::CatalogCache;
-use crate::catalog::registration::{deregister_instance, register_instance};
+use crate::catalog::instance_registration::{deregister_instance, register_instance};
 use crate::indexer::handle::IndexHandle;
 
 const MAX_ROUTE_STREAMS: usize = 65_536;

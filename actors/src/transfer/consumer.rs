@@ -23,7 +23,7 @@ use super::lease::consumer::ConsumerLeaseSpec;
 use super::lease::producer::{LeaseOp, LeaseRequest};
 use super::lease::{LeaseOutcome, ProducerLeaseId, TransferPeer};
 use super::wire::{ConsumerMsg, KvTransferAccepted, KvTransferRequest, ProducerMsg};
-use crate::engine_handle::blocks::BlockGuard;
+use crate::engine_handle::block_guards::BlockGuard;
 
 /// A healthy producer accepts or rejects a lease immediately, so a longer wait means it is frozen.
 const OPEN_TIMEOUT: Duration = Duration::from_millis(1_500);

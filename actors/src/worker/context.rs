@@ -22,8 +22,8 @@ use starling_router::catalog::{KV_EVENTS_LABEL, MODEL_VERSION_LABEL};
 use tokio::sync::{Semaphore, watch};
 
 use super::config::{EngineOptions, WorkerConfig};
+use crate::catalog::instance_registration::{deregister_instance, register_instance};
 use crate::catalog::model_cards;
-use crate::catalog::registration::{deregister_instance, register_instance};
 use crate::engine_handle::handle::EngineHandle;
 use crate::handle_slot::HandleSlot;
 use crate::kv_cache_stats;

@@ -43,7 +43,7 @@ use starling_protocol::load::{EngineLoad, LoadReport};
 use starling_protocol::model::ModelVersion;
 use tokio::sync::watch;
 
-use crate::engine_handle::blocks::BlockReleaser;
+use crate::engine_handle::block_guards::BlockReleaser;
 use crate::engine_handle::command::MAX_QUEUED_COMMANDS;
 use crate::engine_handle::handle::{CancelQueue, EngineHandle};
 use crate::handle_slot::SlotGuard;

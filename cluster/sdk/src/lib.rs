@@ -21,16 +21,16 @@
 #![forbid(unsafe_code)]
 
 mod actor;
+mod call_context;
 mod client;
 mod codec;
 mod config;
-mod context;
 mod discovery;
 mod endpoint;
 mod error;
-mod group;
 mod mesh;
-mod pipeline;
+mod middleware;
+mod process_group;
 mod server;
 mod typed_stream;
 
@@ -41,21 +41,21 @@ pub use actor::lifecycle::StopReason;
 pub use actor::local::{Actor, ActorHandle};
 pub use actor::monitor::{ActorEvent, Monitor};
 pub use actor::outbox::SendError;
-pub use actor::protocol::SpawnError;
 pub use actor::remote::{Lifetime, RemoteActor, SpawnOptions};
+pub use actor::spawn_protocol::SpawnError;
+pub use call_context::{CallInfo, current_call};
 pub use client::Client;
 pub use client::picker::{Candidate, Picker};
 pub use client::response_stream::{Duplex, ResponseStream};
 pub use config::JoinConfig;
-pub use context::{CallInfo, current_call};
 pub use discovery::instances::{InstanceEvent, InstanceId, InstanceView};
 pub use discovery::watch::InstanceWatch;
 pub use endpoint::{Component, Endpoint, Namespace};
 pub use error::{CallError, DirectoryError, RequestError};
-pub use group::{Group, GroupMember};
 pub use mesh::Mesh;
-pub use pipeline::{InnerService, Operator, Pipeline, Service, ServiceFn, service_fn};
+pub use middleware::{InnerService, Operator, Pipeline, Service, ServiceFn, service_fn};
+pub use process_group::{Group, GroupMember};
 pub use server::duplex::IncomingDuplex;
-pub use server::emitter::{Emitter, emit};
 pub use server::registration::{ServeError, ServedEndpoint};
+pub use server::stream_generator::{Emitter, emit};
 pub use typed_stream::{Receiver, Sender};

@@ -14,17 +14,17 @@ use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_ids::{EndpointName, NameError, NodeId};
 use tokio::time::Instant;
 
+use crate::actor::link_owners::Owner;
 use crate::actor::local::{Actor, ActorHandle};
-use crate::actor::owner::Owner;
-use crate::actor::protocol::{OP_SPAWN, SpawnError, SpawnRequest, actor_endpoint};
 use crate::actor::registry::SdkRegistry;
 use crate::actor::remote::{Lifetime, RemoteActor, SpawnOptions};
 use crate::actor::spawn::{SpawnParams, install, spawn_named};
+use crate::actor::spawn_protocol::{OP_SPAWN, SpawnError, SpawnRequest, actor_endpoint};
 use crate::codec::{decode_request, encode_reply};
 use crate::discovery::instances::{self, InstanceView, RESERVED_NAMESPACE};
 use crate::discovery::watch::InstanceWatch;
 use crate::endpoint::Namespace;
-use crate::group::Group;
+use crate::process_group::Group;
 use crate::server::drain::DrainState;
 
 /// A running node with the SDK attached. Cheap to clone.

@@ -15,12 +15,12 @@
 
 mod envelope;
 mod handle;
-mod ops;
+mod handler_registry;
 mod peer_sessions;
+mod ractor_adapter;
 mod rpc;
 mod server;
 mod session_table;
-mod transport;
 
 #[cfg(test)]
 mod tests;
@@ -29,7 +29,7 @@ mod tls_tests;
 
 pub use envelope::MAX_BODY_BYTES;
 pub use handle::{ControlCaller, SessionsHandle};
-pub use ops::{OpHandler, OpRegistry};
+pub use handler_registry::{OpHandler, OpRegistry};
 pub use peer_sessions::{SessionDialer, sessions_child};
+pub use ractor_adapter::{Duplex, SessionStream};
 pub use server::control_child;
-pub use transport::{Duplex, SessionStream};

@@ -20,9 +20,9 @@ use starling_metrics::Metric;
 
 use super::SessionsHandle;
 use super::envelope::{parse_session_name, session_name};
+use super::ractor_adapter::{SessionStream, SessionTransport};
 use super::rpc::{PendingCall, execute_call, reject};
 use super::session_table::{PeerId, SessionAction, SessionTable};
-use super::transport::{SessionStream, SessionTransport};
 use crate::error::RpcError;
 use crate::supervision::{ChildSpec, TaskOwner, permanent_child};
 

@@ -3,12 +3,12 @@
 
 mod blob_digest;
 pub(crate) mod delta;
-mod lifecycle;
+mod instance_lifecycle;
 mod node;
 
 pub use blob_digest::BlobDigest;
 pub use delta::{InstanceChange, MAX_DELTA_BYTES, RecordDelta};
-pub use lifecycle::{InvalidTransition, Lifecycle};
+pub use instance_lifecycle::{InvalidTransition, Lifecycle};
 pub use node::{
     Instance, InstanceKind, NodeRecord, NodeState, NodeView, RemovalLog, Routability, Snapshot,
     endpoint_hash,

@@ -6,8 +6,8 @@
 //! state, which is dropped on every exit path.
 
 mod child;
-mod failure;
 mod handle;
+mod panic_propagation;
 mod registry;
 mod restart_policy;
 mod supervisor;
@@ -19,8 +19,8 @@ mod tests;
 
 pub use child::{ChildSpec, Restart, child};
 pub(crate) use child::{PassiveActor, permanent_child, task_child};
-pub use failure::FailureSignal;
 pub use handle::{ActorUnavailable, Handle};
+pub use panic_propagation::FailureSignal;
 pub use registry::{ActorInfo, ActorRegistry, ActorState, ActorStats};
 pub use restart_policy::RestartPolicy;
 pub use supervisor_handle::{SupervisorError, SupervisorHandle};

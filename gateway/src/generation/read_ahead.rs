@@ -23,7 +23,7 @@ use tokio::time::timeout;
 
 use super::batch::{CallEvent, CallStream};
 use crate::error::RequestError;
-use crate::quota::{Quota, Reservation, Tenant};
+use crate::tenant_capacity::{Quota, Reservation, Tenant};
 
 /// How often the task checks whether the consumer lags.
 const LAG_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -173,7 +173,7 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::quota::Resource;
+    use crate::tenant_capacity::Resource;
 
     const CAPACITY: usize = 1 << 20;
 

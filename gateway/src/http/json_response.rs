@@ -12,7 +12,7 @@ use hyper::body::{Frame, SizeHint};
 use crate::admission::AdmissionPermit;
 use crate::error::{JSON_CONTENT_TYPE, RequestError};
 use crate::metrics::StatusClass;
-use crate::quota::Reservation;
+use crate::tenant_capacity::Reservation;
 
 /// Holds the admission permit until the body is dropped.
 struct PermitBody {

@@ -28,8 +28,8 @@ use crate::error::{HttpError, RequestError};
 use crate::http::connection::OpenRequest;
 use crate::http::routing_headers::RoutingHeaders;
 use crate::openai::validate::invalid_value;
-use crate::quota::{Quota, Tenant};
 use crate::state::tokenizer_registry::TokenizerRegistry;
+use crate::tenant_capacity::{Quota, Tenant};
 use crate::{Backend, GatewayConfig};
 
 pub(crate) const REQUEST_ID_HEADER: &str = "x-request-id";

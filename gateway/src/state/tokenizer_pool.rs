@@ -13,7 +13,7 @@ use starling_protocol::generate::GenerateError;
 use tokio::sync::Semaphore;
 
 use crate::error::RequestError;
-use crate::quota::Tenant;
+use crate::tenant_capacity::Tenant;
 
 /// Jobs up to this size run on the calling task, because a thread handoff would cost more than the
 /// job.

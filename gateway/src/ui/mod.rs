@@ -1,7 +1,8 @@
 //! `GET /ui`: the cluster dashboard and its JSON endpoints.
 //!
-//! The assets are embedded in the binary and load nothing from other hosts. The data matches the
-//! inspection subcommands and requires the `view` scope if authentication is enabled.
+//! The assets are embedded in the binary and load nothing from other hosts. The JSON endpoints
+//! return the same cluster state as the CLI. With authentication enabled, the API key needs the
+//! `view` scope.
 
 use std::sync::Arc;
 

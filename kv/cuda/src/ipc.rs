@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use cudarc::driver::sys;
 
+use crate::copy_spans::DeviceRange;
 use crate::error::{CudaError, DriverResultExt};
 use crate::gpu::Gpu;
 use crate::memory::{DeviceAccessible, IpcHandle, boot_id};
-use crate::spans::DeviceRange;
 
 /// Reference-counted mapping of another process's GPU memory.
 #[derive(Debug, Clone)]

@@ -17,6 +17,7 @@
 //! [`Stream::checksums`] computes [`starling_kv_transport::page_checksum`] on the GPU, so blocks
 //! can be verified without a host copy. Completion is reported through the [`Fence`] future.
 
+mod copy_spans;
 mod error;
 mod fence;
 mod gpu;
@@ -24,10 +25,10 @@ mod ipc;
 mod kernels;
 mod memory;
 mod pool;
-mod spans;
 mod staging;
 mod stream;
 
+pub use copy_spans::{DeviceRange, MAX_GPU_PAGES, MIN_CHECKSUM_BYTES, PAGE_ALIGN, Span};
 pub use error::CudaError;
 pub use fence::Fence;
 pub use gpu::Gpu;
@@ -35,6 +36,5 @@ pub use ipc::PeerMemory;
 pub use kernels::{PTX, SOURCE, compile};
 pub use memory::{DeviceMemory, IpcHandle};
 pub use pool::DevicePool;
-pub use spans::{DeviceRange, MAX_GPU_PAGES, MIN_CHECKSUM_BYTES, PAGE_ALIGN, Span};
 pub use staging::{StagingBuffer, StagingPool};
 pub use stream::{BufferRef, ChecksumFuture, Stream};

@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use cudarc::driver::{result, sys};
 
+use crate::copy_spans::DeviceRange;
 use crate::error::{CudaError, DriverResultExt};
 use crate::gpu::Gpu;
-use crate::spans::DeviceRange;
 
 /// Memory that kernels can access.
 pub(crate) trait DeviceAccessible {

@@ -4,10 +4,10 @@
 
 use starling_kv::pool::BlockId;
 
+use crate::copy_spans::Span;
 use crate::error::CudaError;
 use crate::gpu::Gpu;
 use crate::memory::DeviceMemory;
-use crate::spans::Span;
 
 /// Fixed-size blocks in one device allocation. Block `n` starts at `n * block_bytes` and stores its
 /// layers contiguously, so offloading a block takes a single contiguous copy.

@@ -12,10 +12,10 @@ use cudarc::driver::sys;
 use parking_lot::Mutex;
 use starling_kv_transport::Region;
 
+use crate::copy_spans::DeviceRange;
 use crate::error::{CudaError, DriverResultExt};
 use crate::gpu::Gpu;
 use crate::memory::DeviceAccessible;
-use crate::spans::DeviceRange;
 
 /// Keeps buffers from sharing an OS page.
 const BUFFER_ALIGN: usize = 4096;

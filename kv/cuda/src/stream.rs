@@ -14,13 +14,13 @@ use std::time::Duration;
 use cudarc::driver::{CudaStream, LaunchConfig, PushKernelArg, sys};
 use parking_lot::Mutex;
 
+use crate::copy_spans;
+use crate::copy_spans::{KernelPage, MAX_GPU_PAGES, Span};
 use crate::error::{CudaError, DriverResultExt};
 use crate::fence::{Fence, GpuWork};
 use crate::gpu::Gpu;
 use crate::ipc::PeerMemory;
 use crate::memory::{DeviceAccessible, DeviceMemory};
-use crate::spans;
-use crate::spans::{KernelPage, MAX_GPU_PAGES, Span};
 use crate::staging::{StagingBuffer, StagingPool};
 
 /// Pinned memory for the page lists and checksums of four maximum-size calls.
@@ -108,8 +108,8 @@ impl Stream {
     ) -> Result<Fence, CudaError> {
         let from = from.memory();
         let to = to.memory();
-        let list = spans::copy_list(from.range(), to.range(), spans)?;
-        let slices = spans::slices_per_page(&list, self.gpu.min_grid_size());
+        let list = copy_spans::copy_list(from.range(), to.range(), spans)?;
+        let slices = copy_spans::slices_per_page(&list, self.gpu.min_grid_size());
         self.gpu.bind()?;
         let work = self.new_work(&[from, to]);
         if !list.is_empty() {
@@ -153,7 +153,7 @@ impl Stream {
         spans: &[Span],
     ) -> Result<ChecksumFuture, CudaError> {
         let memory = memory.memory();
-        let list = spans::checksum_list(memory.range(), spans)?;
+        let list = copy_spans::checksum_list(memory.range(), spans)?;
         let result = self.scratch.allocate(list.len() * size_of::<u64>())?;
         let work = self.new_work(&[memory, &result]);
         if !list.is_empty() {

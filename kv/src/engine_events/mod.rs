@@ -12,8 +12,8 @@
 
 mod decode;
 mod dynamic_value;
-mod fields;
 mod hash_chain;
+mod medium_and_extra_keys;
 mod sequencer;
 
 use std::collections::HashMap;
@@ -22,8 +22,8 @@ pub use decode::{
     EngineBatch, EngineEvent, EngineHash, EventDecodeError, MAX_BLOCK_SIZE, MAX_PAYLOAD_BYTES,
     RemovedBlocks, StoredBlocks, UnnamedAdapter, decode,
 };
-use fields::{cache_salt, is_hashable, tier_for_medium};
 use hash_chain::{ChainCursor, ChainParent, StoredEventBuilder, advance_cursor};
+use medium_and_extra_keys::{cache_salt, is_hashable, tier_for_medium};
 pub use sequencer::{EventSequencer, MAX_BUFFERED_MESSAGES, MessageSource, SequencerOutput};
 use starling_ids::{BlockHash, TokenId};
 

@@ -1,15 +1,16 @@
 //! Prefix index for KV-aware routing: how many leading blocks of a prompt each worker caches, and
 //! on which tier.
 //!
-//! Each block hash covers its parent's, so walking a prompt's hashes in order (its *chain*) yields
-//! the exact number of matching blocks (the *depth*). Events from an earlier *incarnation* of a
-//! worker, that is, from before it restarted, are rejected. Store events are trusted to list each
-//! block after its real parent; otherwise the depths of those blocks can be wrong.
+//! Each block hash includes the parent block's hash, so looking up a prompt's hashes in order (its
+//! *chain*) yields the exact number of matching blocks (the *depth*). Events from an earlier
+//! *incarnation* of a worker, that is, from before it restarted, are rejected. Parent hashes in
+//! `Stored` events are not validated; a wrong parent can give wrong match lengths.
 //!
-//! A shard records which ranks cache each block in a 64-bit *owner mask*. The bit assigned to a
-//! worker's data-parallel rank is its *lane*, and is *retired* when the rank stops using it. Shards
-//! are independent and have one writer at a time, which yields to waiting readers within about 2
-//! µs. Lookups run on the calling thread and visit every shard.
+//! A shard records which ranks cache each block in a 64-bit *owner mask*. Each data-parallel rank
+//! of a worker has one mask bit and one block table in a shard, together called a *lane*. Removing
+//! or rebuilding the rank *retires* its lane. Shards are independent and have one writer at a time,
+//! which yields to waiting readers within about 2 µs. Lookups run on the calling thread and visit
+//! every shard.
 //!
 //! The index holds at most 61,440 ranks and `max_entries` *entries*, one per rank, tier and block.
 //! Over that limit, the rank with the most entries loses its oldest blocks that were not recently
@@ -183,8 +184,7 @@ impl PrefixIndex {
         self.remove_worker_lanes(&mut self.registry.write(), id)
     }
 
-    /// Removes every worker without reading the old contents, so it also recovers from an
-    /// interrupted update.
+    /// Removes all workers. Safe even if an interrupted update left the index inconsistent.
     pub fn clear(&self) {
         let mut registry = self.registry.write();
         *registry = WorkerRegistry::default();
@@ -270,7 +270,8 @@ impl PrefixIndex {
         Some((identity.worker.clone(), identity.incarnation, identity.rank))
     }
 
-    /// Returns the best `limit` prefix matches, ordered by device depth, total depth and worker ID.
+    /// Returns the best `limit` prefix matches, ordered by matched blocks on the device, then
+    /// across all tiers, then by worker ID.
     pub fn matches(&self, chain: &[BlockHash], limit: usize) -> Vec<PrefixMatch> {
         let mut overlaps = Vec::new();
         self.overlaps(chain, &mut overlaps);

@@ -14,7 +14,7 @@ use crate::grant::AccessRequest;
 use crate::region::Region;
 use crate::server_state::Host;
 use crate::session::{Session, TransportClient};
-use crate::transfer::TransferProgress;
+use crate::transfer_handle::TransferProgress;
 use crate::{Transport, copy};
 
 /// Pages copied between deadline, cancellation and lease checks.

@@ -25,13 +25,13 @@
 mod batch;
 mod checksum;
 mod copy;
+mod deadline_io;
 mod descriptor;
 mod error;
 mod fabric;
 mod grant;
 mod in_process;
 mod page_io;
-mod poll;
 mod protocol;
 mod range_lock;
 mod region;
@@ -45,7 +45,7 @@ mod sockets;
 mod tcp;
 #[cfg(test)]
 mod tests;
-mod transfer;
+mod transfer_handle;
 mod ucx;
 
 use std::fmt;
@@ -64,7 +64,7 @@ pub use server_state::{MAX_REGIONS, PROBE_BYTES, PROBE_REGION};
 pub use session::{MAX_QUEUED_BATCHES, Session};
 pub use shm::ShmTransport;
 pub use tcp::TcpTransport;
-pub use transfer::{Transfer, TransferStats};
+pub use transfer_handle::{Transfer, TransferStats};
 pub use ucx::{UcxConfig, UcxTransport};
 
 /// A mechanism for accessing a peer's memory.

@@ -13,8 +13,8 @@ use twox_hash::XxHash3_64;
 
 use crate::batch::{ChecksumVerifier, Checksums, Segment, segments};
 use crate::checksum::page_checksum;
+use crate::deadline_io::{WaitContext, receive, receive_vectored, send_with};
 use crate::error::TransferError;
-use crate::poll::{WaitContext, receive, receive_vectored, send_with};
 use crate::region::{Region, RegionGuard, page_range};
 
 /// Pages as (offset, length), in stream order.

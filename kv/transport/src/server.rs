@@ -17,10 +17,10 @@ use std::time::{Duration, Instant};
 use rustix::event::PollFlags;
 
 use crate::batch::{Checksums, Direction};
+use crate::deadline_io::{WaitContext, receive, send, wait_any};
 use crate::error::{PeerRejection, TransferError};
 use crate::grant::{AccessRequest, GrantGuard};
 use crate::page_io::{PageReceiver, drain, send_segment, split_segments};
-use crate::poll::{WaitContext, receive, send, wait_any};
 use crate::protocol::{HEADER_BYTES, Header, MAX_ADDRESS_BYTES, Op, Request, encode_response};
 use crate::region::{Region, RegionGuard};
 use crate::server_backend::{MessageTransfer, PeerWorker, ServerBackend};

@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, RwLock};
 
 use crate::batch::{Direction, RegionId};
+use crate::deadline_io::{WaitContext, WakeEvent};
 use crate::descriptor::HostId;
 use crate::error::{PeerRejection, TransferError};
 use crate::grant::{AccessRequest, Grant, GrantGuard, GrantTable, GrantToken};
-use crate::poll::{WaitContext, WakeEvent};
 use crate::region::Region;
 
 /// Maximum number of regions per host.

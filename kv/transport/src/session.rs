@@ -14,10 +14,10 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use crate::batch::Batch;
+use crate::deadline_io::{WakeEvent, spin_until};
 use crate::descriptor::{HostId, TransportKind};
 use crate::error::{PeerRejection, TransferError};
-use crate::poll::{WakeEvent, spin_until};
-use crate::transfer::{Transfer, TransferProgress, TransferStats};
+use crate::transfer_handle::{Transfer, TransferProgress, TransferStats};
 
 /// Maximum number of queued batches per session.
 pub const MAX_QUEUED_BATCHES: usize = 64;

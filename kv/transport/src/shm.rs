@@ -20,15 +20,15 @@ use parking_lot::Mutex;
 use rustix::io;
 
 use crate::batch::{Batch, Checksums, Direction, RegionId};
+use crate::deadline_io::{is_closed, receive, send};
 use crate::descriptor::{HostId, RegionDescriptor, TransportKind};
 use crate::error::{PeerRejection, TransferError};
 use crate::in_process::copy_pages;
-use crate::poll::{is_closed, receive, send};
 use crate::protocol::{Op, RESPONSE_BYTES, decode_response};
 use crate::region::Region;
 use crate::session::{Session, TransportClient};
 use crate::tcp::{control_request, read_response, send_request};
-use crate::transfer::TransferProgress;
+use crate::transfer_handle::TransferProgress;
 use crate::{Transport, sockets};
 
 /// Transport between processes of the same user on one machine.

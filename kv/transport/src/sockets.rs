@@ -16,9 +16,9 @@ use rustix::net::{
     SocketType, sockopt,
 };
 
+use crate::deadline_io::{WaitContext, receive, wait_ready};
 use crate::descriptor::HostId;
 use crate::error::TransferError;
-use crate::poll::{WaitContext, receive, wait_ready};
 use crate::protocol::RESPONSE_BYTES;
 
 /// Requested send and receive buffer size. The kernel may cap it.

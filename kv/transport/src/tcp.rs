@@ -9,13 +9,13 @@ use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
 
 use crate::batch::{Batch, Checksums, Direction, RegionId};
+use crate::deadline_io::{WaitContext, is_closed, is_readable, receive, send};
 use crate::descriptor::{RegionDescriptor, TransportKind};
 use crate::error::{PeerRejection, TransferError};
 use crate::page_io::{PageList, PageReceiver, send_segment, split_segments};
-use crate::poll::{WaitContext, is_closed, is_readable, receive, send};
 use crate::protocol::{Op, RESPONSE_BYTES, Request, decode_response};
 use crate::session::{Session, TransportClient};
-use crate::transfer::TransferProgress;
+use crate::transfer_handle::TransferProgress;
 use crate::{Transport, sockets};
 
 /// Transport that streams pages over TCP.

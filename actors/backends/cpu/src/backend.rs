@@ -14,7 +14,7 @@ use starling_engine::backend::{
 };
 
 use crate::forward_pass::{AttentionTile, ForwardPass};
-use crate::kernels::generic::AttentionScratch;
+use crate::kernels::float_ops::AttentionScratch;
 use crate::kernels::{Kernels, QuantizedActivations};
 use crate::kv_cache::{KV_BLOCK_SIZE, KvCache, KvShape};
 use crate::llama_config::LlamaConfig;

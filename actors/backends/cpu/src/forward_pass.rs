@@ -8,7 +8,7 @@ use starling_engine::EngineError;
 use starling_engine::backend::Batch;
 
 use crate::backend::{BatchToken, ChunkBuffers, Model, ThreadScratch, step_error};
-use crate::kernels::generic::AttentionTask;
+use crate::kernels::float_ops::AttentionTask;
 use crate::kernels::{ActivationWriter, QuantizedActivations};
 use crate::kv_cache::{KV_BLOCK_SIZE, KvCache};
 use crate::matmul::{GATE_UP_PANELS, Matmul, MatmulScratch, RowWriter};

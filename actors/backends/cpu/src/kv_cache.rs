@@ -10,7 +10,7 @@ use starling_engine::backend::{BatchItem, BlockId};
 use starling_kv::layout::{KvDtype, KvLayout, KvOrder};
 use starling_kv_transport::{Region, RegionGuard, TransferError};
 
-use crate::kernels::generic::KEYS_PER_BLOCK;
+use crate::kernels::float_ops::KEYS_PER_BLOCK;
 use crate::llama_config::LlamaConfig;
 
 /// Tokens per KV block.

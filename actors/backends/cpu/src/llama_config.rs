@@ -1,6 +1,6 @@
 //! Llama hyperparameters, their validation against kernel constraints, and RoPE frequencies.
 
-use crate::kernels::generic::LANES;
+use crate::kernels::float_ops::LANES;
 use crate::quantization::QUANT_BLOCK;
 
 /// Hyper-parameters of a Llama-architecture model.

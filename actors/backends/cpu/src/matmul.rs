@@ -11,13 +11,13 @@ use crate::repack::{PANEL_ROWS, PackedMatrix, WeightArena};
 use crate::thread_pool::PoolGuard;
 
 /// The fused MLP matrix alternates two panels of the gate projection with two of the up projection.
-/// Each such group is multiplied together.
+/// One task multiplies the whole group by the activations.
 pub(crate) const GATE_UP_PANELS: usize = 4;
 /// Maximum columns per task, chosen so that one panel's accumulators stay in the L1 cache.
 const TILE_COLUMNS: usize = 64;
 /// Several tasks per thread balance the load.
 const MIN_TASKS_PER_THREAD: usize = 4;
-/// Caps the work in one task, measured as weight bytes times columns, at about 5 to 10 µs. That is
+/// Maximum task size in weight bytes times columns. Such a task takes about 5 to 10 µs. That is
 /// short enough for threads to finish together, and long enough to amortize dispatch. A task always
 /// gets at least one group of panels.
 const MAX_TASK_BYTES: usize = 128 << 10;

@@ -13,7 +13,7 @@ use starling_metrics::Metric;
 use tokio::time::timeout;
 
 use crate::http::{HttpError, read_body};
-use crate::protocol::fields::{array_items, parse_count};
+use crate::protocol::json_fields::{array_items, parse_count};
 use crate::protocol::{EngineProtocol, tokenize_request};
 use crate::server_metrics;
 use crate::task_context::{EventSender, IoEvent, ServerInfo, TaskContext};

@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 
 use crate::kv_events::subscriber;
 use crate::task_context::{EngineNotifier, EventSender, IoEvent, IoRequest, TaskContext};
-use crate::{health, request};
+use crate::{completion_call, health};
 
 const MAX_PENDING_EVENTS: usize = 4_096;
 const MAX_PENDING_REQUESTS: usize = 1_024;
@@ -122,7 +122,7 @@ async fn serve(
             tokio::select! {
                 biased;
                 _ = canceled => {}
-                () = request::run(&context, request, &event_sender) => {}
+                () = completion_call::run(&context, request, &event_sender) => {}
             }
         });
     }

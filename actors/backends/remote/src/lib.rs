@@ -10,7 +10,8 @@
 
 #![forbid(unsafe_code)]
 
-mod checkpoint;
+mod checkpoint_identity;
+mod completion_call;
 mod engine;
 mod health;
 mod http;
@@ -18,7 +19,6 @@ mod io_thread;
 mod kv_events;
 mod options;
 mod protocol;
-mod request;
 mod sequence;
 mod server_metrics;
 pub mod sse;
@@ -31,6 +31,7 @@ mod watchdog;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use checkpoint_identity::CheckpointSource;
 pub use http::{ServerUrl, UrlError};
 pub use options::{EndpointError, ServerOptions, ZmqEndpoint};
 pub use protocol::EngineProtocol;
@@ -42,7 +43,6 @@ use starling_protocol::model::{Capabilities, EngineLimits, ModelCard};
 use starling_protocol::tokenizer::TokenizerBundle;
 use tokenizer::TextCodec;
 
-use self::checkpoint::CheckpointSource;
 use self::engine::RemoteEngine;
 use self::http::HttpClient;
 use self::options::BLOCK_SIZE;

@@ -8,7 +8,7 @@ use starling_kv::events::KvEvent;
 use starling_kv::hash::HashSeed;
 use tokio::sync::{Notify, mpsc};
 
-use crate::checkpoint::CheckpointSource;
+use crate::checkpoint_identity::CheckpointSource;
 use crate::http::HttpClient;
 use crate::options::ServerOptions;
 use crate::protocol::EngineProtocol;

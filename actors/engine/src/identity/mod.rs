@@ -5,17 +5,16 @@
 //! Routers group workers by model version, which covers this identity and the rest of the model
 //! card.
 
-mod checkpoint;
+mod checkpoint_digest;
 #[cfg(test)]
 mod tests;
 
 use std::path::PathBuf;
 
+pub use checkpoint_digest::Checkpoint;
 use starling_ids::ModelId;
 use starling_kv::hash::HashSeed;
 use starling_protocol::model::hash_fields;
-
-pub use self::checkpoint::Checkpoint;
 
 /// Operator-provided inputs for identifying a model.
 #[derive(Debug, Clone, Default)]

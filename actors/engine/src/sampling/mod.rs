@@ -4,19 +4,19 @@
 //! masks; temperature; top-k; top-p; min-p. Log probabilities use the raw logits. Randomness
 //! depends only on the seed and token position.
 
-mod filter;
 mod logprobs;
 mod math;
 mod rng;
 mod state;
 #[cfg(test)]
 mod tests;
+mod top_k_top_p;
 
-use filter::Scratch;
 pub use rng::uniform;
 use starling_protocol::sampling::SampledToken;
 pub use state::SamplingState;
 use thiserror::Error;
+use top_k_top_p::Scratch;
 
 /// The logits contain NaN or +∞, or are all -∞.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -41,7 +41,8 @@ impl Sampler {
         position: u64,
     ) -> Result<SampledToken, NonFiniteLogits> {
         let params = state.params();
-        let greedy = params.temperature.is_nan() || params.temperature < filter::MIN_TEMPERATURE;
+        let greedy =
+            params.temperature.is_nan() || params.temperature < top_k_top_p::MIN_TEMPERATURE;
         let raw_max = math::finite_max(logits).ok_or(NonFiniteLogits)?;
         let id = if state.changes_logits() {
             let processed = self.scratch.copy_logits(logits);

@@ -9,7 +9,6 @@
 //! that comes first in this order may preempt all others, which guarantees progress.
 
 mod admission;
-mod commit;
 mod migration;
 mod onboard;
 mod schedule;
@@ -17,10 +16,10 @@ mod sequence;
 #[cfg(test)]
 mod tests;
 mod transfer_blocks;
+mod update_from_output;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-pub use commit::{SampleOutcome, SequenceUpdate};
 use itertools::chain;
 use onboard::PendingFetch;
 pub use onboard::{FetchRequest, OffloadLookup, OnboardTarget};
@@ -32,6 +31,7 @@ use starling_kv::offload::FetchId;
 use starling_kv::pool::BlockPool;
 use starling_protocol::load::EngineLoad;
 use starling_protocol::model::{Capabilities, EngineLimits};
+pub use update_from_output::{SampleOutcome, SequenceUpdate};
 
 use crate::error::SubmitError;
 use crate::interface::{SequenceId, SequenceRequest};

@@ -1,7 +1,7 @@
 //! Structured output constraints, with the size and complexity checks that run before grammar
 //! compilation.
 
-pub(crate) mod complexity;
+pub(crate) mod regex_limits;
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -63,8 +63,8 @@ impl StructuredOutput {
             )));
         }
         match self {
-            Self::Schema(text) | Self::Regex(text) => complexity::check(text, false),
-            Self::Grammar(text) => complexity::check(text, true),
+            Self::Schema(text) | Self::Regex(text) => regex_limits::check(text, false),
+            Self::Grammar(text) => regex_limits::check(text, true),
             Self::Choice(_) | Self::Object => Ok(()),
         }
     }

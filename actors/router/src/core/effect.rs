@@ -7,7 +7,7 @@ use starling_protocol::decision::DecisionRecord;
 use starling_protocol::model::VersionedModel;
 
 use super::decision::RoutingDecision;
-use super::input::RouteId;
+use super::route_request::RouteId;
 use crate::explain::regret::RegretStats;
 use crate::queue::QueueRejection;
 use crate::workers::rebalance::RebalancePlan;

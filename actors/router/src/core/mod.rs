@@ -8,9 +8,9 @@
 pub mod decision;
 pub mod dispatch;
 mod effect;
-mod input;
 mod model_registry;
 pub mod model_router;
+mod route_request;
 mod route_table;
 
 use std::cmp::Reverse;
@@ -20,10 +20,10 @@ use std::time::Duration;
 
 use dispatch::{CacheIndex, Schedulable, estimate_attributes, select_worker};
 pub use effect::{Assignment, Effect, RouteRejection};
-use input::PendingRoute;
-pub use input::{RouteId, RouteInput};
 use model_registry::ModelRegistry;
 use model_router::ModelRouter;
+use route_request::PendingRoute;
+pub use route_request::{RouteId, RouteInput};
 use route_table::{RouteState, RouteTable};
 use starling_ids::{Incarnation, ModelId, RequestId, WorkerId};
 use starling_kv::index::Overlap;
@@ -37,7 +37,7 @@ use crate::policy::{PolicyConfig, PolicyError};
 use crate::queue::{FairQueue, QueueConfig, ShedReason};
 use crate::sharding::partitioning::{PartitionConfig, PartitionScaler};
 use crate::stats::traffic::{TrafficCounters, TrafficSnapshot};
-use crate::workers::admission::QueueReason;
+use crate::workers::saturation_thresholds::QueueReason;
 use crate::workers::table::ReportedLoad;
 
 /// The interval at which to call [`RouterCore::tick_queues`] while requests are queued.

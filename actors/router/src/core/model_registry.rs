@@ -11,7 +11,7 @@ use starling_protocol::model::VersionedModel;
 use super::model_router::ModelRouter;
 use crate::catalog::{Catalog, CatalogWorker};
 use crate::policy::{PolicyConfig, PolicyError};
-use crate::workers::admission::AdmissionThresholds;
+use crate::workers::saturation_thresholds::AdmissionThresholds;
 use crate::workers::table::{WorkerHealth, WorkerLimits};
 
 /// Maximum number of model versions whose state is kept after their last worker leaves, for the

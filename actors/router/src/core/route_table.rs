@@ -8,8 +8,8 @@ use starling_protocol::model::VersionedModel;
 
 use super::decision::RoutingDecision;
 use super::effect::{Assignment, Effect, RouteRejection};
-use super::input::{PendingRoute, RouteId};
 use super::model_router::ModelRouter;
+use super::route_request::{PendingRoute, RouteId};
 use crate::queue::EntryId;
 use crate::request::ReservationId;
 

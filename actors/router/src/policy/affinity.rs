@@ -4,7 +4,7 @@
 use twox_hash::XxHash3_64;
 
 use super::{Params, PolicyError, Scorer, ScoringContext, prefix_key};
-use crate::hash::mix;
+use crate::integer_hash::mix;
 use crate::workers::table::WorkerSlot;
 
 /// A worker with at most this many sequences is never considered overloaded.

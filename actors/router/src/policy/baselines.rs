@@ -3,7 +3,7 @@
 
 use super::filters::LabelMatches;
 use super::{Params, Picker, PolicyError, Scorer, ScoringContext};
-use crate::hash::mix;
+use crate::integer_hash::mix;
 use crate::workers::table::WorkerSlot;
 
 /// `load`: the number of in-flight sequences.

@@ -2,7 +2,7 @@
 //! table. Each picker's description starts with its name in the configuration.
 
 use super::{Params, Picker, PolicyError, ScoringContext};
-use crate::hash::mix;
+use crate::integer_hash::mix;
 use crate::workers::table::WorkerSlot;
 
 /// Elements per vectorized comparison.

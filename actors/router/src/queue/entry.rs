@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::workers::admission::QueueReason;
 use crate::workers::prefix_hits::PrefixHits;
+use crate::workers::saturation_thresholds::QueueReason;
 
 /// The attributes that determine a request's admission and position in the queue.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

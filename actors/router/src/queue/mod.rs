@@ -26,7 +26,7 @@ use priority_class::PriorityClass;
 use serde::{Deserialize, Serialize};
 use shedding::TenantUsage;
 
-use crate::workers::admission::{AdmissionThresholds, QueueReason};
+use crate::workers::saturation_thresholds::{AdmissionThresholds, QueueReason};
 
 /// Aging: one in this many dispatches goes to the oldest request, regardless of priority, if it has
 /// waited at least `aging_threshold_ms`.

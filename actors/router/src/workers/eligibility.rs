@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use starling_ids::WorkerId;
 
-use super::admission::QueueReason;
 use super::circuit_breaker::{BreakerState, CircuitBreaker};
 use super::cost_coefficients::fast_max;
+use super::saturation_thresholds::QueueReason;
 use super::table::{WorkerHealth, WorkerSlot, WorkerTable};
 use crate::request::{ReservationId, SchedulingRequest};
 

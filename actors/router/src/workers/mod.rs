@@ -1,7 +1,6 @@
 //! The router's view of a model's workers: load, speed, cached prefixes, health and admission
 //! thresholds.
 
-pub mod admission;
 pub mod circuit_breaker;
 pub(crate) mod cost_coefficients;
 pub(crate) mod decayed_load;
@@ -11,5 +10,6 @@ mod mean_step_rates;
 pub mod offloaded_hits;
 pub mod prefix_hits;
 pub mod rebalance;
+pub mod saturation_thresholds;
 pub mod step_time_model;
 pub mod table;

@@ -13,11 +13,11 @@ use starling_protocol::disagg::{KvTransferRate, WorkerRole};
 use starling_protocol::load::{StepRates, TierRates};
 use twox_hash::XxHash3_64;
 
-use super::admission::AdmissionThresholds;
 use super::cost_coefficients::CostColumns;
 use super::decayed_load::{DecayedLoad, work_tokens};
 use super::mean_step_rates::MeanRates;
-use crate::hash::mix;
+use super::saturation_thresholds::AdmissionThresholds;
+use crate::integer_hash::mix;
 
 /// A worker's index in the columns of a [`WorkerTable`].
 pub type WorkerSlot = usize;

@@ -3,10 +3,10 @@
 //! A shard is a running `RouterCore`. Either one active router holds the shard for all gateways, or
 //! each gateway has its own.
 
+mod engine_steps;
 mod events;
 mod failover;
 mod routing;
-mod serving;
 mod shard;
 
 use std::collections::BTreeMap;

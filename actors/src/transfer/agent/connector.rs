@@ -14,7 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::lease_guards::{ConsumerLease, ProducerLease};
 use super::message::{AgentMsg, OpenProducer};
-use crate::engine_handle::blocks::{BlockGuard, KvPoolInfo};
+use crate::engine_handle::block_guards::{BlockGuard, KvPoolInfo};
 use crate::engine_handle::handle::EngineHandle;
 use crate::transfer::lease::TransferPeer;
 use crate::transfer::lease::consumer::ConsumerLeaseSpec;

@@ -9,11 +9,11 @@ use starling_cluster::supervision::TaskSpawner;
 use starling_metrics::Metric;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
 
+use super::block_copy::{InflightTransfer, TransferSource, run_transfer};
 use super::connector::KvConnector;
-use super::inflight::{InflightTransfer, TransferSource, run_transfer};
 use super::lease_guards::ConsumerLease;
 use super::message::{ConsumerOp, LeaseEvent, TableId};
-use crate::engine_handle::blocks::BlockGuard;
+use crate::engine_handle::block_guards::BlockGuard;
 use crate::transfer::lease::consumer::{ConsumerCore, ConsumerEffect, ConsumerLeaseSpec};
 use crate::transfer::lease::{ConsumerLeaseId, LeaseLimits, LeaseOutcome, TransferPeer};
 

@@ -22,7 +22,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::connector::KvConnector;
 use super::lease_guards::{ConsumerLease, ProducerLease};
-use crate::engine_handle::blocks::BlockGuard;
+use crate::engine_handle::block_guards::BlockGuard;
 use crate::transfer::lease::consumer::{BlockCopy, ConsumerLeaseSpec};
 use crate::transfer::lease::producer::{LeaseOp, LeaseRequest};
 use crate::transfer::lease::{ConsumerLeaseId, GrantedBlock, LeaseOutcome, ProducerLeaseId};

@@ -8,10 +8,10 @@
 //! If the agent fails, all leases end and requests recompute the missing blocks. Pinned and
 //! reserved blocks return to their engines once the transports have stopped using them.
 
+mod block_copy;
 pub(super) mod connector;
 mod consumer_leases;
 mod data_plane;
-mod inflight;
 mod layout_conversion;
 pub(super) mod lease_guards;
 pub(super) mod message;

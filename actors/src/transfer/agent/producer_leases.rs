@@ -14,7 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, watch};
 use super::connector::KvConnector;
 use super::lease_guards::ProducerLease;
 use super::message::{ProducerOp, TableId};
-use crate::engine_handle::blocks::BlockGuard;
+use crate::engine_handle::block_guards::BlockGuard;
 use crate::transfer::lease::producer::{
     LeaseRejection, LeaseRequest, ProducerCore, ProducerEffect,
 };

@@ -47,7 +47,8 @@ pub(crate) struct GrantedBlock {
     pub(crate) block_id: BlockId,
     /// xxh3-64 of the block's bytes.
     pub(crate) checksum: u64,
-    /// Which of the lease's access tokens (grants) permits reading this block, in order of issue.
+    /// Index of the access token (grant) for this block. A lease's tokens are numbered in issue
+    /// order.
     pub(crate) grant_index: u32,
 }
 
@@ -69,7 +70,7 @@ pub(crate) enum LeaseOutcome {
     Corrupt,
     /// A transport, the engine or the agent failed.
     Failed,
-    /// The pull deadline passed; recomputing would have been faster.
+    /// The transfer exceeded its deadline, which is based on the estimated local prefill time.
     #[strum(serialize = "timeout")]
     TimedOut,
 }

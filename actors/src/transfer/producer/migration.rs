@@ -18,7 +18,7 @@ use super::{
     PrefillRequest, ProducerTask, checksum_and_grant, handle_consumer_message, heartbeat_interval,
     send_to_consumer,
 };
-use crate::engine_handle::blocks::BlockGuard;
+use crate::engine_handle::block_guards::BlockGuard;
 use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::migration::{MigrationUpdate, OutboundMigration};
 use crate::transfer::lease::LeaseOutcome;

@@ -28,7 +28,7 @@ use super::agent::message::ProducerOp;
 use super::lease::producer::LeaseOp;
 use super::lease::{GrantedBlock, LeaseLimits, LeaseOutcome};
 use super::wire::{ConsumerMsg, KvTransferAccepted, KvTransferRequest, ProducerMsg};
-use crate::engine_handle::blocks::BlockGuard;
+use crate::engine_handle::block_guards::BlockGuard;
 use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::handle::CancelGuard;
 use crate::engine_handle::request::{AdmissionReceiver, ChoiceInput, EngineRequest, RequestOutput};

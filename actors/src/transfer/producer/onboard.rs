@@ -18,7 +18,7 @@ use starling_metrics::Metric;
 use tokio::sync::{SemaphorePermit, mpsc};
 
 use super::ProducerTask;
-use crate::engine_handle::blocks::BlockGuard;
+use crate::engine_handle::block_guards::BlockGuard;
 use crate::engine_handle::handle::EngineHandle;
 use crate::transfer::agent::connector::KvConnector;
 use crate::transfer::lease::GrantedBlock;

@@ -13,7 +13,7 @@ use super::{
     ProducerTask, checksum_and_grant, handle_consumer_message, heartbeat_interval, issue_grant,
     send_to_consumer,
 };
-use crate::engine_handle::blocks::BlockGuard;
+use crate::engine_handle::block_guards::BlockGuard;
 use crate::engine_handle::command::{EngineCommand, PinRequest};
 use crate::transfer::lease::LeaseOutcome;
 use crate::transfer::wire::ProducerMsg;

@@ -18,7 +18,7 @@ use starling_protocol::endpoints;
 use starling_protocol::generate::{GenerateSpec, WorkerRequest};
 
 use super::{lease_counts, long_spec, simulated_model, wait_until_released};
-use crate::engine_handle::blocks::BlockGuard;
+use crate::engine_handle::block_guards::BlockGuard;
 use crate::test_harness::{TestNode, eventually, with_timeout};
 use crate::transfer::lease::{LeaseLimits, LeaseOutcome, ProducerLeaseId};
 use crate::transfer::wire::KvTransferAccepted;

@@ -34,7 +34,7 @@ use transfer_blocks::TransferBlocks;
 use super::kv_event_publisher::KvEventPublisher;
 use super::migration::outbound::OutboundMigrations;
 use super::request_table::{DeltaOutcome, RequestTable};
-use crate::engine_handle::blocks::{BlockGuard, BlockReleaser, KvPoolInfo};
+use crate::engine_handle::block_guards::{BlockGuard, BlockReleaser, KvPoolInfo};
 use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::handle::CancelQueue;
 use crate::engine_handle::migration::{InboundMigration, PendingMigrations};

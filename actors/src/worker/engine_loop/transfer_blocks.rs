@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use starling_engine::Engine;
 
-use crate::engine_handle::blocks::{BlockGuard, BlockReleaser};
+use crate::engine_handle::block_guards::{BlockGuard, BlockReleaser};
 use crate::engine_handle::command::{BlockImport, BlockReservation, PinRequest, ReserveRequest};
 
 /// Hands out an engine's blocks in guards that return them on drop.

@@ -13,7 +13,7 @@ use itertools::Itertools;
 use starling_engine::Engine;
 use tokio::sync::mpsc;
 
-use crate::engine_handle::blocks::{BlockGuard, BlockReleaser};
+use crate::engine_handle::block_guards::{BlockGuard, BlockReleaser};
 use crate::engine_handle::migration::{MigrationUpdate, OutboundMigration};
 use crate::engine_handle::request::{EngineRequestId, RequestOutput};
 use crate::worker::request_table::RequestTable;

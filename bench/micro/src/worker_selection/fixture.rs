@@ -12,7 +12,7 @@ use starling_router::core::decision::RoutingDecision;
 use starling_router::core::model_router::ModelRouter;
 use starling_router::policy::{PolicyConfig, PolicyName};
 use starling_router::request::SchedulingRequest;
-use starling_router::workers::admission::AdmissionThresholds;
+use starling_router::workers::saturation_thresholds::AdmissionThresholds;
 use starling_router::workers::table::{ReportedLoad, WorkerHealth, WorkerLimits, WorkerSlot};
 
 pub(super) const BLOCK_SIZE: u32 = 16;
@@ -23,7 +23,7 @@ pub(super) const INCARNATION: Incarnation = Incarnation(1);
 pub(super) enum CacheDistribution {
     /// Eight workers, each with a different prefix length.
     EightWorkers,
-    /// Every worker, with up to 125 blocks.
+    /// Every worker caches a prompt prefix of up to 125 blocks.
     AllWorkers,
 }
 

@@ -17,10 +17,10 @@ use starling_ids::NodeId;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 
 use super::lifecycle::{ActorStatus, StopReason};
+use super::link_owners::{ActorIdentity, with_actor_identity};
 use crate::actor::monitor::Monitor;
-use crate::actor::owner::{ActorIdentity, with_actor_identity};
 use crate::actor::registry::SdkRegistry;
-use crate::context::{CallInfo, current_call};
+use crate::call_context::{CallInfo, current_call};
 
 const MAILBOX_CAPACITY: usize = 1_024;
 /// Timeout of [`ActorHandle::call`], capped by the deadline of the inbound request being handled.

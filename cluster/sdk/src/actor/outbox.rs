@@ -27,11 +27,11 @@ use tokio::time::{Instant, sleep};
 
 use super::lifecycle::ActorStatus;
 use crate::actor::local::{Actor, Mailbox};
+use crate::call_context::{CallInfo, current_call};
 use crate::codec::{decode_request, encode};
-use crate::context::{CallInfo, current_call};
 use crate::discovery::instances::InstanceId;
 use crate::error::{CallError, DirectoryError, RequestError};
-use crate::server::admission::RequestPermit;
+use crate::server::concurrency_limit::RequestPermit;
 use crate::server::drain::DrainState;
 use crate::server::handlers::{AdmittedRequest, HandlerFn};
 

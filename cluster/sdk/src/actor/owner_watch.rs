@@ -12,8 +12,8 @@ use starling_cluster::supervision::{FailureSignal, Handle, Restart, SupervisorEr
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::lifecycle::StopReason;
+use super::link_owners::Owner;
 use super::monitor::wait_for_exit;
-use super::owner::Owner;
 use super::registry::SdkRegistry;
 
 pub(crate) struct OwnerWatcher;

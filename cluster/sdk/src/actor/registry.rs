@@ -16,8 +16,8 @@ use starling_ids::{EndpointName, suggest};
 use tokio::sync::{Notify, OnceCell, watch};
 
 use super::lifecycle::{ActorStatus, StopReason};
-use super::protocol::{SpawnError, SpawnRequest};
-use crate::actor::owner::Owner;
+use super::link_owners::Owner;
+use super::spawn_protocol::{SpawnError, SpawnRequest};
 use crate::server::drain::DrainState;
 use crate::server::registration::remove_instance;
 

@@ -11,7 +11,7 @@ use starling_cluster::supervision::Restart;
 use starling_cluster::transport::stream::RpcError;
 use starling_ids::{Incarnation, NodeId};
 
-use super::protocol::{OP_STOP, actor_endpoint};
+use super::spawn_protocol::{OP_STOP, actor_endpoint};
 use crate::actor::local::Actor;
 use crate::actor::monitor::Monitor;
 use crate::actor::outbox::{Outbox, SendError};

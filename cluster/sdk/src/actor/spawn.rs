@@ -13,14 +13,16 @@ use starling_ids::NodeId;
 use tokio::sync::watch;
 
 use super::lifecycle::{ActorStatus, StopReason};
+use super::link_owners::Owner;
 use super::owner_watch::watch_owners;
-use super::protocol::{MAX_ACTORS, OP_SPAWN, OP_STOP, SpawnError, SpawnRequest, actor_endpoint};
+use super::spawn_protocol::{
+    MAX_ACTORS, OP_SPAWN, OP_STOP, SpawnError, SpawnRequest, actor_endpoint,
+};
 use crate::actor::local::{Actor, ActorConstructor, ActorHandle, ActorHost, HostArgs, Mailbox};
-use crate::actor::owner::Owner;
 use crate::actor::registry::{ActorEntry, SdkRegistry};
 use crate::actor::{monitor, outbox};
 use crate::codec::{decode_request, encode_reply};
-use crate::server::admission::ConcurrencyLimiter;
+use crate::server::concurrency_limit::ConcurrencyLimiter;
 use crate::server::drain::DrainState;
 use crate::server::handlers::{self, AdmittedRequest, HandlerFn};
 

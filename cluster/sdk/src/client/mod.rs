@@ -22,11 +22,11 @@ use starling_ids::{AttemptId, EndpointName, NodeId};
 use starling_metrics::Metric;
 use tokio::time::Instant;
 
+use crate::call_context::outgoing_context;
 use crate::client::balancer::{InFlight, LoadBalancer};
 use crate::client::picker::{Candidate, Picker, filter_callable};
 use crate::client::response_stream::{Duplex, ResponseStream, from_receiver};
 use crate::codec::{decode, encode};
-use crate::context::outgoing_context;
 use crate::discovery::instances::{self, InstanceId, InstanceView};
 use crate::error::{CallError, DirectoryError, RequestError};
 use crate::typed_stream::{Receiver, Sender};

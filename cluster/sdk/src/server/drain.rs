@@ -8,7 +8,7 @@ use starling_cluster::discovery::{Instance, InstanceKind, Lifecycle};
 use starling_cluster::mesh::{Extension, Mesh};
 use starling_cluster::transport::stream::RpcError;
 
-use super::admission::ConcurrencyLimiter;
+use super::concurrency_limit::ConcurrencyLimiter;
 use super::handlers::{EndpointHandler, HandlerFn};
 
 /// In-flight requests and undelivered messages of one node.

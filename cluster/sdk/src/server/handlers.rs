@@ -21,9 +21,9 @@ use starling_ids::NodeId;
 use starling_metrics::Metric;
 use tokio::time::{Instant, timeout_at};
 
+use super::concurrency_limit::{ConcurrencyLimiter, RequestPermit};
+use crate::call_context::CallInfo;
 use crate::codec::{decode_request, encode_reply};
-use crate::context::CallInfo;
-use crate::server::admission::{ConcurrencyLimiter, RequestPermit};
 use crate::server::duplex::IncomingDuplex;
 
 const INLINE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -8,8 +8,8 @@ use starling_cluster::mesh::Mesh;
 use starling_ids::{EndpointName, NameError};
 use thiserror::Error;
 
+use super::concurrency_limit::ConcurrencyLimiter;
 use crate::discovery::instances::InstanceId;
-use crate::server::admission::ConcurrencyLimiter;
 use crate::server::drain::DrainState;
 use crate::server::handlers::HandlerFn;
 

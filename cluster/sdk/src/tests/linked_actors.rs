@@ -322,14 +322,14 @@ async fn linked_actor_stops_when_its_owner_exits() {
 async fn rejects_forged_stale_and_unknown_owners() {
     let cluster = TestCluster::new(2).await;
     register(cluster.b());
-    let owner = crate::actor::owner::Owner {
+    let owner = crate::actor::link_owners::Owner {
         node: cluster.b().node().clone(),
         incarnation: cluster.b().incarnation(),
         actor: None,
     };
     let error = owner.validate(cluster.b(), cluster.a().node()).unwrap_err();
     assert_eq!(error.kind, RpcErrorKind::Invalid);
-    let stale = crate::actor::owner::Owner {
+    let stale = crate::actor::link_owners::Owner {
         incarnation: starling_ids::Incarnation(0),
         ..owner.clone()
     };
@@ -340,7 +340,7 @@ async fn rejects_forged_stale_and_unknown_owners() {
             .kind,
         RpcErrorKind::StaleIncarnation
     );
-    let unknown = crate::actor::owner::Owner {
+    let unknown = crate::actor::link_owners::Owner {
         node: starling_ids::NodeId::new("z").unwrap(),
         ..owner
     };

@@ -151,7 +151,7 @@ fn fuzz_discovery_messages() {
     let seconds = std::env::var_os("STARLING_FUZZ_SECONDS")
         .and_then(|text| text.to_str()?.parse::<u64>().ok());
     let end = Instant::now() + Duration::from_secs(seconds.unwrap_or(1));
-    let seed = crate::transport::wire::fuzz::initial_seed();
+    let seed = crate::transport::wire::fuzz_seeds::initial_seed();
     let mut rng = StdRng::seed_from_u64(seed);
     let corpus = corpus();
     let mut rounds = 0_u64;

@@ -1,9 +1,9 @@
 //! Verifies a peer's report that a member is down by pinging that member.
 //!
 //! The reporter may have been partitioned or overloaded. A report is therefore forwarded
-//! immediately but applied only after a timeout. Meanwhile, pings carry the report to the member,
-//! which overrides it by rejoining if it is alive. Graceful leaves, and reports about a member that
-//! this node also finds unresponsive, apply immediately.
+//! immediately but applied only after a timeout. Meanwhile, this node piggybacks the report on
+//! pings to the member. A live member refutes the report by rejoining. Graceful leaves, and reports
+//! about a member that this node also finds unresponsive, apply immediately.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -69,8 +69,8 @@ pub(crate) async fn client_handshake(
     })
 }
 
-/// Validates the peer's `Hello`, then replies. `admit` performs checks that need the service
-/// directory.
+/// Validates the peer's `Hello`, then replies. `admit` can reject the peer based on service
+/// discovery state.
 pub(crate) async fn server_handshake(
     mut connection: Connection,
     tls: &ClusterTls,

@@ -4,7 +4,7 @@
 mod codec;
 mod frame;
 #[cfg(test)]
-pub(crate) mod fuzz;
+pub(crate) mod fuzz_seeds;
 
 pub use codec::{Decoder, WireError, encode, encode_data_header, encode_header};
 pub use frame::{

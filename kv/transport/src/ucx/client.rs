@@ -20,17 +20,17 @@ use super::rma_plan::rma_segments;
 use super::two_sided::{TwoSidedError, TwoSidedTransfer};
 use super::{MAX_INFLIGHT_OPS, UcxBackend, classify_error, local_error};
 use crate::batch::{Batch, Checksums, Direction, RegionId, Segment};
+use crate::deadline_io::{is_closed, is_readable, receive, send};
 use crate::error::{PeerRejection, TransferError};
 use crate::grant::GrantToken;
 use crate::page_io::PageReceiver;
-use crate::poll::{is_closed, is_readable, receive, send};
 use crate::protocol::{MAX_ADDRESS_BYTES, Op};
 use crate::region::RegionGuard;
 use crate::server_state::PROBE_REGION;
 use crate::session::TransportClient;
 use crate::shm::OneSidedTransfer;
 use crate::tcp::read_response;
-use crate::transfer::TransferProgress;
+use crate::transfer_handle::TransferProgress;
 use crate::{protocol, sockets};
 
 /// Operations or worker polls between checks for timeout, cancellation, expired access permission

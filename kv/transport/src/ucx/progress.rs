@@ -10,8 +10,8 @@ use rustix::event::PollFlags;
 use ucx_sys::Worker;
 
 use super::local_error;
+use crate::deadline_io::{SPIN_DURATION, WaitContext, wait_any};
 use crate::error::TransferError;
-use crate::poll::{SPIN_DURATION, WaitContext, wait_any};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PollOutcome {

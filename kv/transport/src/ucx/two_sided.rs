@@ -10,11 +10,11 @@ use super::active_message::send_pages;
 use super::client::{CHECK_INTERVAL_STEPS, UcxConnection};
 use super::progress::{PollOutcome, WorkerPoller};
 use crate::batch::{Batch, Direction};
+use crate::deadline_io::{is_closed, is_readable};
 use crate::error::TransferError;
-use crate::poll::{is_closed, is_readable};
 use crate::protocol::Op;
 use crate::tcp::{read_response, send_request};
-use crate::transfer::TransferProgress;
+use crate::transfer_handle::TransferProgress;
 
 pub(super) struct TwoSidedTransfer<'a> {
     pub(super) batch: &'a Batch,

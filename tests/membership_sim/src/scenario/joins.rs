@@ -14,7 +14,7 @@ pub(super) fn start(options: &ScenarioOptions) -> ScenarioOutcome {
     world.run(10 * SECOND);
     options.converge(&mut world, "the idle period");
     let measurements = vec![
-        Measurement::at_most("convergence since the first start", elapsed, "s", 10.0),
+        Measurement::at_most("time from first startup to convergence", elapsed, "s", 10.0),
         Measurement::at_most(
             "false positives",
             world.invariants.false_positives() as f64,

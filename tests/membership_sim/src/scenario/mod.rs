@@ -1,7 +1,7 @@
 //! Scenario options and results. Each scenario drives a simulated cluster ([`World`]) and must end
 //! converged, with every live node's member list correct.
 
-mod directory;
+mod discovery;
 mod faults;
 mod joins;
 mod node_failures;

@@ -1,7 +1,7 @@
 //! The list of scenarios, by command-line name.
 
 use super::{
-    ScenarioOptions, ScenarioOutcome, directory, faults, joins, node_failures, steady_state,
+    ScenarioOptions, ScenarioOutcome, discovery, faults, joins, node_failures, steady_state,
 };
 
 /// A named simulation scenario.
@@ -83,7 +83,7 @@ pub const SCENARIOS: &[Scenario] = &[
         "directory",
         "each node offers 20 models; then records change",
         500,
-        directory::directory,
+        discovery::directory,
     ),
     scenario(
         "split",

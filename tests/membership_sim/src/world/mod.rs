@@ -5,7 +5,7 @@
 //! index `k`.
 
 mod actions;
-mod directory;
+mod discovery;
 mod members;
 pub(crate) mod node;
 mod tcp;
@@ -13,7 +13,7 @@ mod tcp;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-pub(super) use directory::Directory;
+pub(super) use discovery::Directory;
 use node::{Node, SOCKET_BUFFER};
 use rand::SeedableRng;
 use rand::rngs::StdRng;

@@ -12,7 +12,7 @@ use starling_cluster::membership::{
     MAX_PUSH_PULL_BYTES, Peer, TCP_PROBE_TIMEOUT, TcpProbeKind, TcpProbeResult,
 };
 
-use super::directory::directory_failure;
+use super::discovery::directory_failure;
 use super::{Event, World, address_index};
 use crate::convergence::SimIncarnation;
 use crate::{Micros, SECOND};

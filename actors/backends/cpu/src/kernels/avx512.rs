@@ -7,8 +7,8 @@
 
 use std::arch::x86_64::*;
 
-use super::generic::{AttentionScratch, AttentionTask};
-use super::{ActivationWriter, Kernels, QuantizedActivations, avx2, generic, prefetch};
+use super::float_ops::{AttentionScratch, AttentionTask};
+use super::{ActivationWriter, Kernels, QuantizedActivations, avx2, float_ops, prefetch};
 use crate::options::ActivationPrecision;
 use crate::quantization::QUANT_BLOCK;
 use crate::repack::{
@@ -248,35 +248,35 @@ unsafe fn matmul_q8<const N: usize>(
 }
 
 /// # Safety
-/// See `generic::quantize_column`. The CPU must also support the target features listed below.
+/// See `float_ops::quantize_column`. The CPU must also support the target features listed below.
 #[target_feature(enable = "avx512f,avx512bw,avx512vl,avx512dq,avx512vnni,avx2,fma,f16c")]
 unsafe fn quantize(x: &[f32], out: &ActivationWriter, first: usize, column: usize) {
     // SAFETY: the caller upholds this function's contract.
-    unsafe { generic::quantize_column::<avx2::Avx2>(x, out, first, column) }
+    unsafe { float_ops::quantize_column::<avx2::Avx2>(x, out, first, column) }
 }
 
 #[target_feature(enable = "avx512f,avx512bw,avx512vl,avx512dq,avx512vnni,avx2,fma,f16c")]
 fn norm_scale(x: &[f32], epsilon: f32) -> f32 {
-    generic::norm_scale(x, epsilon)
+    float_ops::norm_scale(x, epsilon)
 }
 
 #[target_feature(enable = "avx512f,avx512bw,avx512vl,avx512dq,avx512vnni,avx2,fma,f16c")]
 fn apply_norm(x: &[f32], weight: &[f32], scale: f32, out: &mut [f32]) {
-    generic::apply_norm(x, weight, scale, out);
+    float_ops::apply_norm(x, weight, scale, out);
 }
 
 #[target_feature(enable = "avx512f,avx512bw,avx512vl,avx512dq,avx512vnni,avx2,fma,f16c")]
 fn silu_mul(gate: &mut [f32], up: &[f32]) {
-    generic::silu_mul(gate, up);
+    float_ops::silu_mul(gate, up);
 }
 
 #[target_feature(enable = "avx512f,avx512bw,avx512vl,avx512dq,avx512vnni,avx2,fma,f16c")]
 fn apply_rope(heads: &mut [f32], angles: &[f32], dim: usize) {
-    generic::apply_rope(heads, angles, dim);
+    float_ops::apply_rope(heads, angles, dim);
 }
 
 #[target_feature(enable = "avx512f,avx512bw,avx512vl,avx512dq,avx512vnni,avx2,fma,f16c")]
 fn attention(task: &AttentionTask<'_>, scratch: &mut AttentionScratch, out: &mut [f32]) {
     // SAFETY: this function runs on CPUs with AVX-512, which have AVX2, FMA and F16C.
-    unsafe { generic::attention::<avx2::Avx2>(task, scratch, out) }
+    unsafe { float_ops::attention::<avx2::Avx2>(task, scratch, out) }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use half::f16;
 
-use super::generic::{AttentionScratch, AttentionTask};
+use super::float_ops::{AttentionScratch, AttentionTask};
 use super::self_check::{Lcg, quantize_columns};
 use super::{Kernels, dispatch, scalar};
 use crate::options::ActivationPrecision;

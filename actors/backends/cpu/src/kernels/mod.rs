@@ -9,11 +9,12 @@ mod avx2;
 mod avx512;
 pub(crate) mod benchmark;
 pub(crate) mod dispatch;
-pub(crate) mod generic;
+pub(crate) mod float_ops;
 mod scalar;
 mod self_check;
 
-use self::generic::{AttentionScratch, AttentionTask, QuantizedBlock};
+use float_ops::{AttentionScratch, AttentionTask, QuantizedBlock};
+
 use super::options::ActivationPrecision;
 use super::repack::{PANEL_ROWS, Panel, QuantFormat, STEP_COLUMNS};
 use crate::quantization::QUANT_BLOCK;

@@ -5,8 +5,8 @@
 //! `acc = fma(w.offset, x.scaled_sum, acc)`. `dot` is their integer dot product, which is exact in
 //! 32 bits.
 
-use super::generic::Simd;
-use super::{Kernels, QuantizedActivations, generic, interleaved_index};
+use super::float_ops::Simd;
+use super::{Kernels, QuantizedActivations, float_ops, interleaved_index};
 use crate::options::ActivationPrecision;
 use crate::quantization::QUANT_BLOCK;
 use crate::repack::{PANEL_ROWS, QuantFormat};
@@ -21,12 +21,12 @@ pub(super) fn kernels() -> Kernels {
         q8x8: matmul::<false>,
         q4x16: matmul::<true>,
         q8x16: matmul::<false>,
-        quantize: generic::quantize_column::<Portable>,
-        norm_scale: generic::norm_scale,
-        apply_norm: generic::apply_norm,
-        silu_mul: generic::silu_mul,
-        apply_rope: generic::apply_rope,
-        attention: generic::attention::<Portable>,
+        quantize: float_ops::quantize_column::<Portable>,
+        norm_scale: float_ops::norm_scale,
+        apply_norm: float_ops::apply_norm,
+        silu_mul: float_ops::silu_mul,
+        apply_rope: float_ops::apply_rope,
+        attention: float_ops::attention::<Portable>,
     }
 }
 

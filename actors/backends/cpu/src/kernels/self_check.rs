@@ -4,7 +4,7 @@
 
 use half::f16;
 
-use super::generic::{AttentionScratch, AttentionTask};
+use super::float_ops::{AttentionScratch, AttentionTask};
 use super::{ActivationWriter, Kernels, QuantizedActivations};
 use crate::options::ActivationPrecision;
 use crate::quantization::QUANT_BLOCK;

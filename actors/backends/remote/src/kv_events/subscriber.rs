@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::zmtp;
 use super::zmtp::{Decoder, SocketType, ZmtpItem};
 use crate::options::{BLOCK_SIZE, ZmqEndpoint};
-use crate::protocol::fields::seed_from_salt;
+use crate::protocol::json_fields::seed_from_salt;
 use crate::task_context::{EventSender, IoEvent, TaskContext};
 
 const MAX_TRACKED_BLOCKS: usize = 1 << 20;

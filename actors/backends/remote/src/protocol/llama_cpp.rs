@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use starling_engine::SequenceRequest;
 use starling_protocol::sampling::{SampledToken, TokenLogprob};
 
-use super::fields::{
+use super::json_fields::{
     array_items, parse_count, parse_error_event, parse_token_id, parse_token_ids, sampling_seed,
     without_logprobs,
 };

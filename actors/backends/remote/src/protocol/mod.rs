@@ -8,7 +8,7 @@
 //! the prompt). Greedy decoding and the repetition penalty resume exactly. Structured output cannot
 //! be resumed.
 
-pub(crate) mod fields;
+pub(crate) mod json_fields;
 mod kind;
 mod llama_cpp;
 mod openai;

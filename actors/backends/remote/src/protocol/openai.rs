@@ -9,7 +9,7 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 use starling_engine::SequenceRequest;
 
-use super::fields::{parse_count, parse_error_event, sampling_seed, without_logprobs};
+use super::json_fields::{parse_count, parse_error_event, sampling_seed, without_logprobs};
 use super::types::{HttpRequest, RequestContext, ResponseChunk, ResponseParser, StreamEnd};
 use crate::tokenizer::TextCodec;
 

@@ -10,7 +10,7 @@ use starling_engine::{SequenceError, SequenceRequest};
 use starling_ids::TokenId;
 use starling_protocol::sampling::{SampledToken, TokenLogprob};
 
-use super::fields::{
+use super::json_fields::{
     array_items, cache_salt, logit_bias_object, parse_count, parse_error_event, parse_token_id,
     parse_token_ids, remaining_min_tokens, sampling_seed,
 };

@@ -9,7 +9,7 @@ use starling_kv::hash::HashSeed;
 use starling_protocol::sampling::{SamplingParams, StopParams, TokenLogprob};
 use starling_protocol::structured_output::StructuredOutput;
 
-use super::fields::{cache_salt, error_message, seed_from_salt};
+use super::json_fields::{cache_salt, error_message, seed_from_salt};
 use super::types::{ResponseChunk, StreamEnd};
 use super::*;
 use crate::tests::{request, simulated};

@@ -9,7 +9,7 @@ use starling_engine::SequenceRequest;
 use starling_ids::TokenId;
 use starling_protocol::sampling::{SampledToken, TokenLogprob};
 
-use super::fields::{
+use super::json_fields::{
     cache_salt, logit_bias_object, parse_count, parse_error_event, parse_token_ids,
     remaining_min_tokens, sampling_seed,
 };

@@ -10,7 +10,7 @@ use starling_protocol::load::StepRates;
 use super::*;
 use crate::policy::PolicyConfig;
 use crate::queue::QueueConfig;
-use crate::workers::admission::QueueReason;
+use crate::workers::saturation_thresholds::QueueReason;
 use crate::workers::table::{ReportedLoad, WorkerHealth, WorkerLimits};
 
 const INCARNATION: Incarnation = Incarnation(1);

@@ -8,9 +8,9 @@ use starling_kv::index::{CacheOwner, Overlap};
 use super::ModelRouter;
 use crate::policy::ScoringContext;
 use crate::request::{ReservationId, SchedulingRequest};
-use crate::workers::admission::{QueueReason, best_effort_limit};
 use crate::workers::offloaded_hits::OffloadedHits;
 use crate::workers::prefix_hits::PrefixHits;
+use crate::workers::saturation_thresholds::{QueueReason, best_effort_limit};
 use crate::workers::table::WorkerSlot;
 
 /// The KV blocks each worker can offer to a request. Computing this scans all workers, so requests
@@ -208,7 +208,7 @@ mod tests {
 
     use super::*;
     use crate::policy::PolicyConfig;
-    use crate::workers::admission::AdmissionThresholds;
+    use crate::workers::saturation_thresholds::AdmissionThresholds;
     use crate::workers::table::{ReportedLoad, WorkerHealth, WorkerLimits};
 
     const NOW: Duration = Duration::from_secs(9);

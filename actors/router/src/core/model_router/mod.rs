@@ -24,17 +24,17 @@ use super::decision::RoutingDecision;
 use crate::disagg;
 use crate::explain::decision_log::{DecisionHeader, DecisionLog};
 use crate::explain::regret::{PrefillWork, RegretEstimator, RegretStats, SAMPLE_INTERVAL};
-use crate::hash::mix;
+use crate::integer_hash::mix;
 use crate::policy::{LatencyScorer, Policy, ScoringBuffers, ScoringContext, Selection};
 use crate::request::{ReservationId, SchedulingRequest};
 use crate::tenant_concurrency::TenantSlots;
-use crate::workers::admission::AdmissionThresholds;
 use crate::workers::circuit_breaker::BreakerState;
 use crate::workers::cost_coefficients::OwnerSlotCache;
 use crate::workers::eligibility::Eligibility;
 use crate::workers::inflight_prefixes::InflightPrefixes;
 use crate::workers::offloaded_hits::OffloadedHits;
 use crate::workers::rebalance::Rebalancer;
+use crate::workers::saturation_thresholds::AdmissionThresholds;
 use crate::workers::table::{WorkerHealth, WorkerLimits, WorkerSlot, WorkerTable};
 
 /// The assumed output length until a request completes.

@@ -193,7 +193,7 @@ fn hard_constraint_waits_and_soft_filter_spills_over() {
             .expect("valid policy"),
         2,
     );
-    let thresholds = crate::workers::admission::AdmissionThresholds::default();
+    let thresholds = crate::workers::saturation_thresholds::AdmissionThresholds::default();
     fixture.router = std::mem::replace(
         &mut fixture.router,
         ModelRouter::new(PolicyConfig::default().build().expect("valid policy"), 1),

@@ -4,8 +4,8 @@ use proptest::prelude::*;
 
 use super::super::pickers;
 use super::*;
-use crate::workers::admission::AdmissionThresholds;
-use crate::workers::admission::reference::ResourceDemand;
+use crate::workers::saturation_thresholds::AdmissionThresholds;
+use crate::workers::saturation_thresholds::reference::ResourceDemand;
 
 /// Running, waiting, queued tokens, used blocks, step time and `max_num_seqs`.
 type WorkerSpec = (u32, u32, u64, u32, u32, u32);

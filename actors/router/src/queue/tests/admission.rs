@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::workers::admission::reference::ResourceDemand;
+use crate::workers::saturation_thresholds::reference::ResourceDemand;
 
 #[test]
 fn worker_saturates_on_sequences_and_prefill_backlog() {

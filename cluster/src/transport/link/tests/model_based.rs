@@ -25,7 +25,7 @@ use crate::transport::stream::{
     TrySendError,
 };
 use crate::transport::wire::{
-    CloseReason, Decoder, FailReason, Frame, Hello, OpenHeader, PeerKind, encode, fuzz,
+    CloseReason, Decoder, FailReason, Frame, Hello, OpenHeader, PeerKind, encode, fuzz_seeds,
 };
 
 /// Queues incoming streams for the test to accept or reject.
@@ -104,7 +104,7 @@ struct AcceptedStream {
 }
 
 struct Simulation<'a> {
-    rng: &'a mut fuzz::FuzzRng,
+    rng: &'a mut fuzz_seeds::FuzzRng,
     peers: [TestPeer; 2],
     pending: Vec<PendingOpen>,
     accepted: Vec<AcceptedStream>,
@@ -465,7 +465,7 @@ fn runtime() -> tokio::runtime::Runtime {
 
 #[test]
 fn random_stream_lifecycles_match_model() {
-    fuzz::run_seeds("stream lifecycles", 60, |rng| {
+    fuzz_seeds::run_seeds("stream lifecycles", 60, |rng| {
         runtime().block_on(async {
             let steps = 50 + rng.below(600);
             let mut simulation = Simulation {
@@ -490,7 +490,7 @@ fn random_stream_lifecycles_match_model() {
 }
 
 /// Generates a frame, biased toward existing stream IDs.
-fn random_frame(rng: &mut fuzz::FuzzRng) -> Frame {
+fn random_frame(rng: &mut fuzz_seeds::FuzzRng) -> Frame {
     let stream = match rng.below(10) {
         0 => rng.next() as u32,
         _ => rng.below(12) as u32,
@@ -556,7 +556,7 @@ fn random_frame(rng: &mut fuzz::FuzzRng) -> Frame {
 /// not be reading.
 #[test]
 fn hostile_frames_never_panic_or_exceed_limits() {
-    fuzz::run_seeds("hostile frames", 100, |rng| {
+    fuzz_seeds::run_seeds("hostile frames", 100, |rng| {
         runtime().block_on(tokio::task::unconstrained(async {
             let is_dialer = rng.below(2) == 0;
             let mut victim = new_peer(is_dialer);

@@ -9,7 +9,7 @@ use starling_ids::{EndpointName, Incarnation, NodeId, RequestId};
 use super::*;
 use crate::error::RpcError;
 use crate::transport::context::Context;
-use crate::transport::wire::{CloseReason, FailReason, Hello, OpenHeader, PeerKind, fuzz};
+use crate::transport::wire::{CloseReason, FailReason, Hello, OpenHeader, PeerKind, fuzz_seeds};
 
 fn rpc_error() -> impl Strategy<Value = RpcError> {
     (
@@ -175,7 +175,7 @@ fn only_large_payloads_are_zero_copy() {
 
 #[test]
 fn corrupt_frames_never_panic_or_exceed_buffer_limit() {
-    fuzz::run_seeds("frames", 200, |random| {
+    fuzz_seeds::run_seeds("frames", 200, |random| {
         let seed: Vec<u8> = (0..4).flat_map(|_| random.next().to_be_bytes()).collect();
         let rng = proptest::test_runner::TestRng::from_seed(
             proptest::test_runner::RngAlgorithm::ChaCha,
@@ -208,7 +208,7 @@ fn corrupt_frames_never_panic_or_exceed_buffer_limit() {
     });
 }
 
-fn corrupt(random: &mut fuzz::FuzzRng, wire: &mut BytesMut, frame_start: usize) {
+fn corrupt(random: &mut fuzz_seeds::FuzzRng, wire: &mut BytesMut, frame_start: usize) {
     let offset = frame_start + random.below(wire.len() - frame_start);
     match random.below(8) {
         0 => wire[offset] = random.next() as u8,

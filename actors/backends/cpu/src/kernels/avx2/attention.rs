@@ -2,8 +2,8 @@
 
 use std::arch::x86_64::*;
 
-use super::super::generic;
-use super::super::generic::{KEYS_PER_BLOCK, QuantizedBlock, SCORE_STRIDE, Simd};
+use crate::kernels::float_ops;
+use crate::kernels::float_ops::{KEYS_PER_BLOCK, QuantizedBlock, SCORE_STRIDE, Simd};
 use crate::quantization::QUANT_BLOCK;
 
 /// Quantizes a block to `-max_quant..=max_quant`. Returns the integers, the scale and their sum.
@@ -28,7 +28,7 @@ unsafe fn quantize_block(x: &[f32; QUANT_BLOCK], max_quant: f32) -> ([__m256i; 4
         );
         let lanes2 = _mm_max_ps(_mm_movehl_ps(lanes4, lanes4), lanes4);
         let max_abs = _mm_cvtss_f32(_mm_max_ss(_mm_movehdup_ps(lanes2), lanes2));
-        let (scale, inverse) = generic::scale_and_inverse(max_abs, max_quant);
+        let (scale, inverse) = float_ops::scale_and_inverse(max_abs, max_quant);
         let inverse = _mm256_set1_ps(inverse);
         // The conversion rounds ties to even, like the portable kernel.
         let rounded = x.map(|x| _mm256_cvtps_epi32(_mm256_mul_ps(x, inverse)));
@@ -58,7 +58,7 @@ impl Simd for Avx2 {
     unsafe fn quantize_i8(x: &[f32; QUANT_BLOCK]) -> QuantizedBlock<i8> {
         // SAFETY: the caller guarantees AVX2.
         unsafe {
-            let (rounded, scale, sum) = quantize_block(x, generic::MAX_QUANT_I8);
+            let (rounded, scale, sum) = quantize_block(x, float_ops::MAX_QUANT_I8);
             let low = _mm256_packs_epi32(rounded[0], rounded[1]);
             let high = _mm256_packs_epi32(rounded[2], rounded[3]);
             // Packing works within 128-bit lanes, so the groups of four need reordering.
@@ -74,7 +74,7 @@ impl Simd for Avx2 {
     unsafe fn quantize_i16(x: &[f32; QUANT_BLOCK]) -> QuantizedBlock<i16> {
         // SAFETY: the caller guarantees AVX2, and 32 i16 values fill two registers.
         unsafe {
-            let (rounded, scale, sum) = quantize_block(x, generic::MAX_QUANT_I16);
+            let (rounded, scale, sum) = quantize_block(x, float_ops::MAX_QUANT_I16);
             let mut quants = [0i16; QUANT_BLOCK];
             for half in 0..2 {
                 let packed = _mm256_packs_epi32(rounded[2 * half], rounded[2 * half + 1]);

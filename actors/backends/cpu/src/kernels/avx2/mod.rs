@@ -5,8 +5,8 @@ mod matmul_q4;
 mod matmul_q8;
 
 pub(super) use self::attention::Avx2;
-use super::generic::{AttentionScratch, AttentionTask};
-use super::{ActivationWriter, Kernels, generic};
+use super::float_ops::{AttentionScratch, AttentionTask};
+use super::{ActivationWriter, Kernels, float_ops};
 
 pub(super) fn kernels() -> Kernels {
     Kernels {
@@ -25,35 +25,35 @@ pub(super) fn kernels() -> Kernels {
 }
 
 /// # Safety
-/// See `generic::quantize_column`. The CPU must also support AVX2, FMA and F16C.
+/// See `float_ops::quantize_column`. The CPU must also support AVX2, FMA and F16C.
 #[target_feature(enable = "avx2,fma,f16c")]
 unsafe fn quantize(x: &[f32], out: &ActivationWriter, first: usize, column: usize) {
     // SAFETY: the caller upholds this function's contract.
-    unsafe { generic::quantize_column::<Avx2>(x, out, first, column) }
+    unsafe { float_ops::quantize_column::<Avx2>(x, out, first, column) }
 }
 
 #[target_feature(enable = "avx2,fma,f16c")]
 fn norm_scale(x: &[f32], epsilon: f32) -> f32 {
-    generic::norm_scale(x, epsilon)
+    float_ops::norm_scale(x, epsilon)
 }
 
 #[target_feature(enable = "avx2,fma,f16c")]
 fn apply_norm(x: &[f32], weight: &[f32], scale: f32, out: &mut [f32]) {
-    generic::apply_norm(x, weight, scale, out);
+    float_ops::apply_norm(x, weight, scale, out);
 }
 
 #[target_feature(enable = "avx2,fma,f16c")]
 fn silu_mul(gate: &mut [f32], up: &[f32]) {
-    generic::silu_mul(gate, up);
+    float_ops::silu_mul(gate, up);
 }
 
 #[target_feature(enable = "avx2,fma,f16c")]
 fn apply_rope(heads: &mut [f32], angles: &[f32], dim: usize) {
-    generic::apply_rope(heads, angles, dim);
+    float_ops::apply_rope(heads, angles, dim);
 }
 
 #[target_feature(enable = "avx2,fma,f16c")]
 fn attention(task: &AttentionTask<'_>, scratch: &mut AttentionScratch, out: &mut [f32]) {
     // SAFETY: this function's `target_feature` list covers everything `Avx2` requires.
-    unsafe { generic::attention::<Avx2>(task, scratch, out) }
+    unsafe { float_ops::attention::<Avx2>(task, scratch, out) }
 }

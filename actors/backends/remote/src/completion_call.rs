@@ -12,7 +12,7 @@ use starling_metrics::Metric;
 use tokio::time::timeout;
 
 use crate::http::{HttpError, read_body};
-use crate::protocol::fields::{classify_error, error_message};
+use crate::protocol::json_fields::{classify_error, error_message};
 use crate::protocol::types::{HttpRequest, ResponseChunk, StreamEnd};
 use crate::sse::SseDecoder;
 use crate::task_context::{EventSender, IoEvent, IoRequest, TaskContext};

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
+use crate::deadline_io::{WakeEvent, spin_until};
 use crate::error::TransferError;
-use crate::poll::{WakeEvent, spin_until};
 
 /// Statistics of a successful transfer.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -181,7 +181,7 @@ impl Drop for Transfer {
     }
 }
 
-impl crate::poll::WaitContext for TransferProgress {
+impl crate::deadline_io::WaitContext for TransferProgress {
     fn wake_event(&self) -> &WakeEvent {
         &self.wake_event
     }

@@ -14,8 +14,8 @@ use starling_cluster::mesh::Mesh;
 use starling_ids::EndpointName;
 
 use crate::actor::local::{Actor, ActorHandle};
-use crate::actor::protocol::{ACTOR_ENDPOINT_PREFIX, actor_endpoint};
 use crate::actor::registry::{SdkRegistry, unpublish_actor};
+use crate::actor::spawn_protocol::{ACTOR_ENDPOINT_PREFIX, actor_endpoint};
 use crate::client::Client;
 use crate::client::balancer::LoadBalancer;
 use crate::discovery::instances::{self, InstanceId, InstanceView};

@@ -7,7 +7,7 @@ use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_ids::{EndpointName, NameError};
 use thiserror::Error;
 
-use super::owner::Owner;
+use super::link_owners::Owner;
 
 pub(crate) const OP_SPAWN: &str = "sdk/spawn";
 

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use super::connector::KvConnector;
 use super::layout_conversion::LayoutConverter;
 use super::message::{AgentMsg, ConsumerOp, TableId, TransferRoute};
-use crate::engine_handle::blocks::BlockGuard;
+use crate::engine_handle::block_guards::BlockGuard;
 use crate::transfer::lease::consumer::BlockCopy;
 use crate::transfer::lease::{ConsumerLeaseId, LeaseOutcome};
 
