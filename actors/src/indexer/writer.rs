@@ -391,7 +391,7 @@ impl IndexWriter {
         Ok(())
     }
 
-    /// Like [`Self::worker_mut`], and also publishes that the worker is responsive.
+    /// Like [`Self::worker_mut`], but also updates the worker's published `last_event_at`.
     fn record_activity(
         &mut self,
         worker: &WorkerId,

@@ -1,8 +1,9 @@
 //! Actor that keeps tenants' token buckets and leases batches of tokens to gateways.
 //!
-//! Gateways choose a tenant's node by rendezvous hashing; the actor does not verify the choice. A
-//! restart refills all buckets, so each tenant may spend one extra burst (see [`super::quota`]).
-//! While the actor is down, the gateways split each tenant's rate evenly among themselves.
+//! Gateways find the node that owns a tenant's token bucket by rendezvous hashing; the actor does
+//! not check that it is the owner. A restart refills all buckets, so each tenant may spend one
+//! extra burst (see [`super::quota`]). While the actor is down, the gateways split each tenant's
+//! rate evenly among themselves.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -70,8 +71,8 @@ impl Actor for QuotaActor {
         };
         metrics::counter!(Metric::RateLimitLeases.name(), "outcome" => outcome).increment(1);
         metrics::counter!(Metric::RateLimitGrantedTokens.name()).increment(lease.tokens);
-        // If the caller has timed out, the granted tokens are lost. That can only keep the tenant
-        // below its limit.
+        // If the caller has timed out, the granted tokens are lost. Lost tokens may throttle the
+        // tenant early, but never let it exceed its limit.
         reply.send(lease).ok();
         Ok(())
     }

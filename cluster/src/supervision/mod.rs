@@ -12,7 +12,7 @@ mod registry;
 mod restart_policy;
 mod supervisor;
 mod supervisor_handle;
-mod tasks;
+mod task_set;
 
 #[cfg(test)]
 mod tests;
@@ -24,4 +24,4 @@ pub use panic_propagation::FailureSignal;
 pub use registry::{ActorInfo, ActorRegistry, ActorState, ActorStats};
 pub use restart_policy::RestartPolicy;
 pub use supervisor_handle::{SupervisorError, SupervisorHandle};
-pub use tasks::{TaskOwner, TaskSpawner};
+pub use task_set::{TaskOwner, TaskSpawner};

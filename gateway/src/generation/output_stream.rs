@@ -68,8 +68,8 @@ pub(crate) struct OutputStreamParams<'a> {
 }
 
 impl OutputStream {
-    /// Starts sending the prompts to the backend. Resolves once a worker has accepted the first
-    /// sub-request.
+    /// Starts sending the prompts to the backend. The request may be split into several backend
+    /// requests; resolves once a worker has admitted the first.
     pub(crate) async fn start(
         permit: AdmissionPermit,
         params: OutputStreamParams<'_>,
@@ -232,7 +232,8 @@ impl OutputStream {
         self.permit
     }
 
-    /// Cancels remaining work and sets the outcome. The permit is held until the stream is dropped.
+    /// Cancels generation and sets the outcome reported in the request metrics. The permit is held
+    /// until the stream is dropped.
     pub(crate) fn finish(&mut self, outcome: StatusClass) {
         self.batch.cancel();
         self.permit.set_outcome(outcome);
@@ -243,8 +244,8 @@ impl OutputStream {
 struct Timeouts {
     deadline: Option<Instant>,
     idle_timeout: Duration,
-    /// When the wait for the next frame began. Time in which the client does not read pending
-    /// output is not idle time.
+    /// When the wait for the next frame began. Client backpressure does not count toward the idle
+    /// timeout.
     idle_since: Option<Instant>,
     /// Fires no later than either timeout. Tokens do not reset it, which saves a timer update per
     /// token; if it fires too early, it is rearmed.
@@ -303,7 +304,7 @@ mod tests {
     async fn progress_postpones_the_idle_timeout_but_not_the_deadline() {
         let now = tokio::time::Instant::now();
         let mut timeouts = Timeouts::new(None, Duration::from_secs(3_600));
-        // The timer set for an earlier wait fires after a token has arrived.
+        // Simulate a stale idle timer firing after a new token has arrived.
         timeouts.timer.as_mut().reset(now);
         timeouts.timer.as_mut().await;
         assert!(

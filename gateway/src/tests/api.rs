@@ -8,7 +8,7 @@ use starling_ids::ModelId;
 use starling_protocol::generate::{GenerateError, GenerateFrame};
 use starling_protocol::sampling::FinishReason;
 
-use super::client::TestGateway;
+use super::harness::TestGateway;
 use crate::fixtures::cluster::{AcceptBehavior, MockCluster, MockFrames, MockResponse, card};
 use crate::fixtures::{IM_END, IM_START, byte_token, frame};
 use crate::{ApiKey, Caller, GatewayConfig, RequestIdentity};
@@ -454,7 +454,7 @@ async fn api_key_determines_tenant_and_allowed_priority() {
         gateway
             .send(
                 request
-                    .body(Body::from(super::client::chat_body(extra)))
+                    .body(Body::from(super::harness::chat_body(extra)))
                     .expect("valid"),
             )
             .await
@@ -498,7 +498,7 @@ async fn request_id_is_propagated() {
     let response = gateway
         .send(
             request
-                .body(Body::from(super::client::chat_body(json!({}))))
+                .body(Body::from(super::harness::chat_body(json!({}))))
                 .expect("valid"),
         )
         .await;
@@ -525,7 +525,7 @@ async fn trace_context_is_propagated_and_excess_baggage_is_dropped() {
     let response = gateway
         .send(
             request
-                .body(Body::from(super::client::chat_body(json!({}))))
+                .body(Body::from(super::harness::chat_body(json!({}))))
                 .expect("valid"),
         )
         .await;

@@ -6,7 +6,7 @@ use serde_json::json;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::sampling::FinishReason;
 
-use super::client::TestGateway;
+use super::harness::TestGateway;
 use crate::fixtures::cluster::{AcceptBehavior, MockCluster, MockFrames, MockResponse};
 
 fn overloaded() -> MockResponse {

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use starling_protocol::sampling::FinishReason;
 use tokio::net::TcpStream;
 
-use super::client::{TestGateway, TestServer, read_until};
+use super::harness::{TestGateway, TestServer, read_until};
 use crate::fixtures::cluster::{AcceptBehavior, MockCluster, MockFrames, MockResponse};
 use crate::fixtures::{byte_token, frame};
 use crate::{GatewayConfig, Limits};

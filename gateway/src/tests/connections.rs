@@ -8,7 +8,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::client::{TestServer, chat_body, read_to_end, read_until};
+use super::harness::{TestServer, chat_body, read_to_end, read_until};
 use crate::fixtures::cluster::{MockCluster, MockResponse};
 use crate::fixtures::{byte_token, frame};
 use crate::{GatewayConfig, Limits};

@@ -4,7 +4,7 @@ use serde_json::json;
 use starling_protocol::sampling::FinishReason;
 use tokio::sync::mpsc;
 
-use super::client::{TestServer, read_to_end, read_until};
+use super::harness::{TestServer, read_to_end, read_until};
 use crate::fixtures::cluster::{AcceptBehavior, MockCluster, MockFrames, MockResponse};
 use crate::fixtures::{IM_END, byte_token, frame};
 use crate::{DrainReport, GatewayConfig};

@@ -3,7 +3,7 @@
 use serde_json::json;
 use starling_protocol::sampling::FinishReason;
 
-use super::client::{TestGateway, chat_body};
+use super::harness::{TestGateway, chat_body};
 use crate::fixtures::cluster::{MockCluster, MockResponse};
 
 #[tokio::test]

@@ -12,7 +12,7 @@ use starling_metrics::Metric;
 use starling_protocol::sampling::FinishReason;
 use tokio::sync::mpsc;
 
-use super::client::TestGateway;
+use super::harness::TestGateway;
 use crate::fixtures::cluster::{AcceptBehavior, MockCluster, MockFrames, MockResponse};
 use crate::fixtures::{IM_END, byte_token, frame};
 

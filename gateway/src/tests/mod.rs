@@ -3,9 +3,9 @@
 mod api;
 mod batches;
 mod cancel;
-mod client;
 mod connections;
 mod drain;
+mod harness;
 mod malformed;
 mod metrics;
 mod model_versions;

@@ -5,7 +5,7 @@ use starling_protocol::generate::GenerateError;
 use starling_protocol::model::ModelVersion;
 use starling_protocol::sampling::FinishReason;
 
-use super::client::TestGateway;
+use super::harness::TestGateway;
 use crate::fixtures::cluster::{AcceptBehavior, MockCluster, MockFrames, MockResponse, card};
 
 const SHORT_CONTEXT: u32 = 100;

@@ -7,7 +7,7 @@ use hyper::Request;
 use serde_json::json;
 use starling_protocol::sampling::FinishReason;
 
-use super::client::{TestGateway, TestServer, chat_body, read_until};
+use super::harness::{TestGateway, TestServer, chat_body, read_until};
 use crate::fixtures::cluster::{MockCluster, MockResponse, card};
 use crate::{GatewayConfig, Limits};
 

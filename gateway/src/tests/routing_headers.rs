@@ -11,7 +11,7 @@ use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::decision::{CandidateScore, DecisionRecord, RequestOutcome};
 use starling_protocol::sampling::FinishReason;
 
-use super::client::{TestGateway, TestResponse, chat_body};
+use super::harness::{TestGateway, TestResponse, chat_body};
 use crate::fixtures::cluster::{MockCluster, MockResponse};
 use crate::{ApiKey, BackendRequest, Caller, GatewayConfig, Scope};
 

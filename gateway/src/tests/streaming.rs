@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use starling_protocol::generate::GenerateFrame;
 use starling_protocol::sampling::{FinishReason, SampledToken, TokenLogprob};
 
-use super::client::{TestGateway, TestServer, read_to_end};
+use super::harness::{TestGateway, TestServer, read_to_end};
 use crate::fixtures::cluster::{MockCluster, MockResponse};
 use crate::fixtures::{IM_END, byte_token, frame};
 use crate::{GatewayConfig, Limits};

@@ -16,7 +16,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 
-use super::client::{TestGateway, TestServer, chat_body, read_to_end, read_until};
+use super::harness::{TestGateway, TestServer, chat_body, read_to_end, read_until};
 use crate::fixtures::cluster::{MockCluster, MockResponse, card};
 use crate::fixtures::{byte_token, frame};
 use crate::{ApiKey, Caller, GatewayConfig, Limits, RequestLimits};

@@ -4,7 +4,7 @@ use serde_json::json;
 use starling_protocol::generate::NO_DEADLINE;
 use starling_protocol::sampling::FinishReason;
 
-use super::client::TestGateway;
+use super::harness::TestGateway;
 use crate::GatewayConfig;
 use crate::fixtures::cluster::{MockCluster, MockResponse};
 use crate::fixtures::{byte_token, frame};

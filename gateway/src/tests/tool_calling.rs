@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use starling_protocol::sampling::FinishReason;
 use starling_protocol::structured_output::StructuredOutput;
 
-use super::client::{TestGateway, TestResponse};
+use super::harness::{TestGateway, TestResponse};
 use crate::fixtures::cluster::{MockCluster, MockResponse};
 use crate::fixtures::{IM_END, byte_token, frame};
 use crate::{GatewayConfig, ParserChoice};

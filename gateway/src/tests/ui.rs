@@ -3,7 +3,7 @@
 use axum::body::Body;
 use hyper::Request;
 
-use super::client::TestGateway;
+use super::harness::TestGateway;
 use crate::fixtures::cluster::{MockCluster, MockResponse};
 use crate::{ApiKey, Caller, GatewayConfig, Scope};
 

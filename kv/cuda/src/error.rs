@@ -20,16 +20,16 @@ pub enum CudaError {
         message: String,
     },
     /// A page (one contiguous byte range of a copy) is out of bounds. Nothing was copied.
-    #[error("page {page} is out of bounds")]
+    #[error("GPU copy range {page} is out of bounds")]
     OutOfBounds {
-        /// Index of the page in the span list.
+        /// Index of the page among the byte ranges passed to the copy.
         page: usize,
     },
     /// A page is too short or not aligned to [`PAGE_ALIGN`](crate::PAGE_ALIGN) bytes. Nothing was
     /// copied.
-    #[error("page {page} is empty, too short to hash, or not 16-byte aligned")]
+    #[error("GPU copy range {page} is empty, too short to checksum, or not 16-byte aligned")]
     Misaligned {
-        /// Index of the page in the span list.
+        /// Index of the page among the byte ranges passed to the copy.
         page: usize,
     },
     /// The call exceeds the page limit. Nothing was copied.
