@@ -189,7 +189,7 @@ mod tests {
             ),
             (
                 JoinConfig::new("shop-1").key(key()).seed("nowhere"),
-                "seeds: \"nowhere\"",
+                "seeds: invalid seed \"nowhere\"",
             ),
             (
                 JoinConfig::new("shop-1")
