@@ -47,7 +47,7 @@ def start_node(binary, data_dir, *args):
     command += ["--data-dir", data_dir, "--workers", "1", "--log-level", "warn"]
     node = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     watchdog = threading.Timer(STARTUP_TIMEOUT_S, node.kill)
-    watchdog.start_node()
+    watchdog.start()
     for line in node.stdout:
         if line.startswith("ready "):
             watchdog.cancel()
@@ -213,7 +213,7 @@ def run_checks(binary, args, checks):
         def inject_fault(fault):
             key = os.path.join(data_dir, "cluster.key")
             command = [binary, "fault", "sdk/0", fault, "--node", ready["node"], "--key-file", key]
-            subprocess.run_checks(command, check=True, stdout=subprocess.DEVNULL, timeout=60)
+            subprocess.run(command, check=True, stdout=subprocess.DEVNULL, timeout=60)
 
         try:
             client = openai.OpenAI(base_url=f"http://{ready['http']}/v1", api_key="none", max_retries=0, timeout=60)
