@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Usage: run_tests.py BINARY [NEXTEST ARGUMENTS...]
 
-Sets up test prerequisites, then runs nextest and the OpenAI SDK test. A test fails if its prerequisite is missing,
+Sets up test prerequisites, then runs nextest and the Python tests. A test fails if its prerequisite is missing,
 so this script filters such tests out and reports them as skipped. With CI set, an unlisted skip is a failure.
 """
 
@@ -176,9 +176,12 @@ def main(binary, *nextest_arguments):
     runnable = " & ".join(["all()", *(f"!({tests})" for tests in missing.values())])
     nextest = ["cargo", "nextest", "run", "--locked", "--workspace", "--no-fail-fast", "-E", runnable]
     status = subprocess.call([*nextest, *nextest_arguments])
-    if status == 0 and "model" not in missing and not nextest_arguments:
+    if status == 0 and not nextest_arguments:
         python = subprocess.check_output(["scripts/venv.sh"], text=True).strip()
-        status = subprocess.call([python, "tests/e2e/openai_sdk.py", binary, os.environ["STARLING_TEST_MODEL"]])
+        os.environ["STARLING_TEST_BINARY"] = binary
+        status = subprocess.call([python, "-m", "pytest", "--quiet", "python/tests"])
+        if status == 0 and "model" not in missing:
+            status = subprocess.call([python, "tests/e2e/openai_sdk.py", binary, os.environ["STARLING_TEST_MODEL"]])
     for test in expected + unexpected:
         print(f"SKIPPED {test}")
     print("FAILED" if status else "PASSED", *(f"(skipped tests that need {name})" for name in missing))

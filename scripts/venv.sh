@@ -1,17 +1,19 @@
 #!/bin/sh
-# Creates .venv with the OpenAI SDK if needed, and prints the path of its interpreter.
+# Creates .venv with the Python test tools and an editable install of python/, and prints the path of its interpreter.
 set -eu
 
 root=$(cd "$(dirname "$0")/.." && pwd)
-requirement="openai==3.57.0"
+requirements=$root/python/requirements-dev.txt
+digest=$(cksum "$requirements" "$root/python/pyproject.toml")
 stamp=$root/.venv/ready
 
-if [ ! -f "$stamp" ] || [ "$(cat "$stamp")" != "$requirement" ]; then
+if [ ! -f "$stamp" ] || [ "$(cat "$stamp")" != "$digest" ]; then
     "$root/scripts/need.sh" python3 venv
     rm -rf "$root/.venv"
-    echo "creating .venv with $requirement" >&2
+    echo "creating .venv" >&2
     python3 -m venv "$root/.venv" >&2
-    "$root/.venv/bin/python" -m pip install --quiet --disable-pip-version-check "$requirement" >&2
-    echo "$requirement" >"$stamp"
+    "$root/.venv/bin/python" -m pip install --quiet --disable-pip-version-check --no-compile \
+        --requirement "$requirements" --editable "$root/python" >&2
+    echo "$digest" >"$stamp"
 fi
 echo "$root/.venv/bin/python"

@@ -1,0 +1,1 @@
+"""Python workers and the vLLM KV connector for Starling."""
