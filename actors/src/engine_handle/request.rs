@@ -34,6 +34,7 @@ pub(crate) enum RequestOutput {
 #[derive(Debug)]
 pub(crate) struct EngineRequest {
     pub(crate) key: EngineRequestId,
+    pub(crate) adapter: Option<String>,
     pub(crate) hash_seed: HashSeed,
     /// The unfinished choices.
     pub(crate) choices: Vec<ChoiceInput>,
@@ -66,6 +67,7 @@ impl EngineRequest {
         let (admission, admission_rx) = oneshot::channel();
         let engine_request = Self {
             key,
+            adapter: spec.adapter,
             hash_seed,
             choices,
             sampling: spec.sampling,

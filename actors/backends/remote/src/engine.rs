@@ -188,6 +188,7 @@ impl RemoteEngine {
             id: PROBE_ID,
             prompt: self.codec.encode("1, 2, 3,").unwrap_or_default().into(),
             resumed_tokens: 0,
+            adapter: None,
             hash_seed: self.capabilities.card.hash_seed,
             sampling: SamplingParams::greedy(),
             stop: StopParams {

@@ -49,6 +49,7 @@ pub(crate) fn request(id: u64, prompt: &[TokenId]) -> SequenceRequest {
         id: SequenceId(id),
         prompt: prompt.into(),
         resumed_tokens: 0,
+        adapter: None,
         hash_seed: HashSeed(5),
         sampling: SamplingParams::greedy(),
         stop: StopParams {

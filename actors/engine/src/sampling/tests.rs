@@ -18,6 +18,7 @@ fn request(prompt: &[TokenId], sampling: SamplingParams) -> SequenceRequest {
         id: SequenceId(1),
         prompt: Arc::from(prompt),
         resumed_tokens: 0,
+        adapter: None,
         hash_seed: HashSeed(0),
         sampling,
         stop: StopParams {

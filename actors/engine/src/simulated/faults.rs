@@ -273,6 +273,7 @@ mod tests {
             id: SequenceId(1),
             prompt: (0..64).map(|index| 40 + index % 50).collect(),
             resumed_tokens: 0,
+            adapter: None,
             hash_seed: model.card().hash_seed,
             sampling: SamplingParams::greedy(),
             stop: StopParams {

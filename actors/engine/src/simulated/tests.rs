@@ -41,6 +41,7 @@ fn request(model: &SimulatedModel, id: u64, prompt: &[TokenId]) -> SequenceReque
         id: SequenceId(id),
         prompt: prompt.into(),
         resumed_tokens: 0,
+        adapter: None,
         hash_seed: model.card().hash_seed,
         sampling: SamplingParams::greedy(),
         stop: StopParams {

@@ -23,6 +23,7 @@ impl SimCluster<'_> {
             id: SequenceId(request as u64),
             prompt,
             resumed_tokens: 0,
+            adapter: None,
             hash_seed: self.seed,
             sampling: SamplingParams::greedy(),
             stop: StopParams {

@@ -112,6 +112,7 @@ impl PrefillRequest {
         let (admission, admission_rx) = oneshot::channel();
         let engine_request = EngineRequest {
             key,
+            adapter: spec.adapter.clone(),
             hash_seed: task.seed,
             choices: vec![ChoiceInput {
                 choice: 0,

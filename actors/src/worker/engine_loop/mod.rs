@@ -494,6 +494,7 @@ fn build_sequence_request(
         id,
         prompt: input.tokens.clone(),
         resumed_tokens: input.num_output_tokens,
+        adapter: engine_request.adapter.clone(),
         hash_seed: engine_request.hash_seed,
         sampling,
         stop,

@@ -67,6 +67,7 @@ pub(super) fn request(
         id: SequenceId(id),
         prompt: prompt.into(),
         resumed_tokens: 0,
+        adapter: None,
         hash_seed: engine.capabilities().card.hash_seed,
         sampling: SamplingParams::greedy(),
         stop: StopParams {

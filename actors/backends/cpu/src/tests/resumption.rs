@@ -28,6 +28,7 @@ fn generate(
         id: SequenceId(1 + prior_output.len() as u64),
         prompt: [&PROMPT[..], prior_output].concat().into(),
         resumed_tokens: prior_output.len() as u32,
+        adapter: None,
         hash_seed: engine.capabilities().card.hash_seed,
         sampling,
         stop,

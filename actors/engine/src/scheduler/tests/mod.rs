@@ -53,6 +53,7 @@ fn request(id: u64, prompt: &[TokenId], max_tokens: u32) -> SequenceRequest {
         id: SequenceId(id),
         prompt: Arc::from(prompt),
         resumed_tokens: 0,
+        adapter: None,
         hash_seed: HashSeed(1),
         sampling: SamplingParams::greedy(),
         stop: StopParams {

@@ -76,6 +76,7 @@ impl Runner {
             id: SequenceId(self.next_id),
             prompt,
             resumed_tokens: 0,
+            adapter: None,
             hash_seed,
             sampling: SamplingParams::greedy(),
             stop: StopParams {

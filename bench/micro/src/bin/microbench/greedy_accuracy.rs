@@ -41,6 +41,7 @@ fn generate(
         id: SequenceId(id),
         prompt: case.prompt.as_slice().into(),
         resumed_tokens: 0,
+        adapter: None,
         hash_seed: card.hash_seed,
         sampling: SamplingParams {
             logit_bias: eos_bias,
