@@ -1,0 +1,33 @@
+"""Cluster fixtures, and process logs in failure reports."""
+
+from collections.abc import Generator, Iterator
+
+import pytest
+
+from harness import Cluster
+
+LOG_TAIL_LINES = 60
+
+
+@pytest.fixture
+def cluster() -> Iterator[Cluster]:
+    with Cluster() as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def module_cluster() -> Iterator[Cluster]:
+    """Owns the processes that the tests of a module share."""
+    with Cluster() as cluster:
+        yield cluster
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    report = yield
+    if report.failed:
+        for cluster in Cluster.active:
+            for process in cluster.processes:
+                lines = process.log_file.read_text(errors="replace").splitlines()
+                report.sections.append((process.log_file.name, "\n".join(lines[-LOG_TAIL_LINES:])))
+    return report

@@ -1,0 +1,148 @@
+"""Inference servers, sized to run the test model on one CPU core."""
+
+import json
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from .client import Client, HttpError
+from .paths import MODEL, ROOT, gguf_file, installed, model_dir
+from .process import Process, free_port
+
+SERVED_NAME = "smol"
+CONTEXT_LENGTH = 2048
+
+
+class Engine(Process, Client, ABC):
+    """An inference server. `flags` come last on the command line, so they override defaults."""
+
+    kind: str
+    """The value of `starling --engine`."""
+
+    def __init__(self, flags: Sequence[object], env: Mapping[str, str], log_file: Path) -> None:
+        Client.__init__(self, free_port())
+        self.events_port = free_port()
+        self.replay_port = free_port()
+        command = [*self.base_command(), "--host", "127.0.0.1", "--port", self.port]
+        command += [*self.event_flags(), *flags]
+        Process.__init__(self, command, {**self.base_env(), **env}, log_file)
+
+    @classmethod
+    @abstractmethod
+    def base_command(cls) -> list[str]:
+        """Returns the command line without the address and KV event flags."""
+
+    @classmethod
+    def base_env(cls) -> dict[str, str]:
+        return {"PYTHONPATH": str(ROOT / "python/src"), "OMP_NUM_THREADS": "1"}
+
+    def event_flags(self) -> list[str]:
+        return []
+
+    @property
+    def node_flags(self) -> list[str]:
+        """The flags that connect a Starling node to this server."""
+        flags = ["--engine", self.kind, "--engine-url", self.url, "--model", MODEL]
+        if self.event_flags():
+            flags += ["--kv-events-endpoint", f"tcp://127.0.0.1:{self.events_port}"]
+            flags += ["--kv-events-replay-endpoint", f"tcp://127.0.0.1:{self.replay_port}"]
+        return flags
+
+    def is_ready(self) -> bool:
+        try:
+            self.request("/health").close()
+        except (OSError, HttpError):
+            return False
+        return True
+
+    def _zmq_flags(self, **config: object) -> list[str]:
+        config["publisher"] = "zmq"
+        config["endpoint"] = f"tcp://*:{self.events_port}"
+        config["replay_endpoint"] = f"tcp://*:{self.replay_port}"
+        return ["--kv-events-config", json.dumps(config)]
+
+
+class Vllm(Engine):
+    """STARLING_TEST_VLLM_PYTHON selects another installation, such as an official CUDA build."""
+
+    kind = "vllm"
+    block_size = 32
+    custom_python = os.environ.get("STARLING_TEST_VLLM_PYTHON")
+
+    @classmethod
+    def base_command(cls) -> list[str]:
+        python = cls.custom_python or str(installed(cls.kind, "bin/python"))
+        flags = (
+            f"--served-model-name {SERVED_NAME} --max-model-len {CONTEXT_LENGTH} "
+            f"--block-size {cls.block_size} --dtype float32 --enforce-eager "
+            "--max-num-batched-tokens 512 --max-num-seqs 8 --kv-cache-memory-bytes 200000000 "
+            "--gpu-memory-utilization 0.05 --enable-prompt-tokens-details"
+        )
+        return [
+            python,
+            "-m",
+            "vllm.entrypoints.cli.main",
+            "serve",
+            str(model_dir()),
+            *flags.split(),
+        ]
+
+    @classmethod
+    def base_env(cls) -> dict[str, str]:
+        env = {**super().base_env(), "VLLM_NO_USAGE_STATS": "1"}
+        if not cls.custom_python:
+            env["LD_PRELOAD"] = str(installed(cls.kind, "lib/libiomp5.so"))
+            env["VLLM_CPU_OMP_THREADS_BIND"] = "nobind"
+        return env
+
+    def event_flags(self) -> list[str]:
+        return self._zmq_flags(enable_kv_cache_events=True)
+
+
+class Sglang(Engine):
+    """STARLING_TEST_SGLANG_PYTHON selects another installation, such as an official CUDA build."""
+
+    kind = "sglang"
+    block_size = 16
+    custom_python = os.environ.get("STARLING_TEST_SGLANG_PYTHON")
+
+    @classmethod
+    def base_command(cls) -> list[str]:
+        python = cls.custom_python or str(installed(cls.kind, "bin/python"))
+        flags = (
+            f"--served-model-name {SERVED_NAME} --context-length {CONTEXT_LENGTH} "
+            f"--page-size {cls.block_size} --max-total-tokens 4096 --skip-server-warmup "
+            "--enable-metrics --enable-cache-report"
+        )
+        if not cls.custom_python:
+            flags += " --device cpu --dtype float32 --attention-backend torch_native"
+            flags += " --disable-overlap-schedule"
+        return [
+            python,
+            "-m",
+            "sglang.launch_server",
+            "--model-path",
+            str(model_dir()),
+            *flags.split(),
+        ]
+
+    @classmethod
+    def base_env(cls) -> dict[str, str]:
+        env = super().base_env()
+        if not cls.custom_python:
+            env |= {"SGLANG_USE_CPU_ENGINE": "1", "TORCHDYNAMO_DISABLE": "1"}
+        return env
+
+    def event_flags(self) -> list[str]:
+        return self._zmq_flags()
+
+
+class LlamaCpp(Engine):
+    kind = "llama.cpp"
+
+    @classmethod
+    def base_command(cls) -> list[str]:
+        server = str(installed(cls.kind, "bin/llama-server"))
+        flags = f"--alias {SERVED_NAME} --ctx-size {CONTEXT_LENGTH} --threads 1 --metrics"
+        return [server, "--model", str(gguf_file()), *flags.split()]

@@ -1,0 +1,55 @@
+"""A Starling node and its command-line interface."""
+
+import json
+import re
+import subprocess
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from .client import Client
+from .paths import starling_binary
+from .process import WAIT_TIMEOUT_S, Process, free_port
+
+
+class Node(Process, Client):
+    """Every node serves /metrics; only a gateway serves completions."""
+
+    def __init__(self, arguments: Sequence[object], env: Mapping[str, str], log_file: Path) -> None:
+        Client.__init__(self, free_port())
+        self.name = log_file.stem
+        self.worker = f"{self.name}/0"
+        self.address = f"127.0.0.1:{free_port()}"
+        self.data_dir = log_file.with_suffix("")
+        self.key_file = log_file.with_name("cluster.key")
+        # Defaults go in the environment, so that flags override them.
+        defaults = {
+            "STARLING_NAME": self.name,
+            "STARLING_BIND": self.address,
+            "STARLING_HTTP": f"127.0.0.1:{self.port}",
+            "STARLING_DATA_DIR": str(self.data_dir),
+            "STARLING_KEY_FILE": str(self.key_file),
+            "STARLING_API_KEYS_FILE": str(log_file.with_name("api.keys")),
+            # A CPU engine on a busy machine is slow enough to look hung.
+            "STARLING_ENGINE_STALL_TIMEOUT_SECS": str(WAIT_TIMEOUT_S),
+        }
+        Process.__init__(self, [starling_binary(), *arguments], {**defaults, **env}, log_file)
+
+    @property
+    def pin(self) -> dict[str, str]:
+        """The request header that selects this node's first worker."""
+        return {"x-starling-worker": self.worker}
+
+    def is_ready(self) -> bool:
+        return re.search("^ready name=", self.log(), re.MULTILINE) is not None
+
+    def cli(self, *arguments: str) -> str:
+        """Runs a subcommand such as `drain` against this node and returns its output."""
+        return subprocess.check_output(
+            [starling_binary(), *arguments, "--node", self.address, "--key-file", self.key_file],
+            text=True,
+            timeout=WAIT_TIMEOUT_S,
+        )
+
+    def cli_json(self, *arguments: str) -> Any:
+        return json.loads(self.cli(*arguments, "--json"))

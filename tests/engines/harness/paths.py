@@ -1,0 +1,41 @@
+"""Locations of the binary, the model and the installed engines."""
+
+import functools
+import os
+import subprocess
+from pathlib import Path
+
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+ROOT = Path(__file__).resolve().parents[3]
+ENGINES = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "starling/engines"
+
+
+def starling_binary() -> Path:
+    return Path(os.environ.get("STARLING_TEST_BINARY", ROOT / "target/debug/starling")).absolute()
+
+
+@functools.cache
+def model_dir() -> Path:
+    """Returns the test model's directory, downloading the model if necessary."""
+    if directory := os.environ.get("STARLING_TEST_MODEL"):
+        return Path(directory)
+    return Path(subprocess.check_output([starling_binary(), "fetch", MODEL], text=True).strip())
+
+
+def installed(engine: str, file: str) -> Path:
+    """Returns the path of a file in an engine's pinned environment."""
+    path = ENGINES / engine / file
+    if not path.exists():
+        raise FileNotFoundError(f"{path} is missing; run scripts/install_engine.sh {engine}")
+    return path
+
+
+def gguf_file() -> Path:
+    """Returns the test model in GGUF format, converting the model on first use."""
+    path = ENGINES / "llama.cpp/model.gguf"
+    if not path.exists():
+        python = installed("llama.cpp", "bin/python")
+        subprocess.run(
+            [python, "-m", "tools.to_gguf", model_dir(), path], cwd=ROOT / "bench", check=True
+        )
+    return path
