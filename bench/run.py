@@ -54,7 +54,6 @@ GROUPS = {
         "links": native("node-to-node streams against raw TCP", "microbench", "links"),
         "index": native("prefix index throughput and memory", "prefix-index"),
         "transfer": native("KV transfer bandwidth and failure detection", "transfer"),
-        "gpu": native("KV copies in GPU memory", "starling-gpu-check"),
     },
     "Simulations": {
         "replay": native("routing policies on a request trace", "starling", "bench", "replay"),

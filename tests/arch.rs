@@ -27,7 +27,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("sdk", &["ids", "metrics", "balance", "cluster"]),
     ("kv", &["ids"]),
     ("kv-transport", &["kv", "ucx-sys"]),
-    ("cuda", &["kv", "kv-transport"]),
+    ("cuda", &["kv-transport"]),
     ("protocol", &["ids", "kv"]),
     ("router", &["ids", "metrics", "balance", "kv", "protocol"]),
     ("engine", &["ids", "kv", "kv-transport", "protocol"]),
@@ -37,7 +37,15 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
     (
         "backend-remote",
-        &["ids", "metrics", "kv", "protocol", "engine"],
+        &[
+            "ids",
+            "metrics",
+            "kv",
+            "kv-transport",
+            "cuda",
+            "protocol",
+            "engine",
+        ],
     ),
     (
         "actors",

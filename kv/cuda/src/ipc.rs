@@ -1,86 +1,96 @@
 //! Maps another process's GPU memory through CUDA IPC.
-//!
-//! The mapping is closed once no handle or kernel uses it. The exporting process must keep the
-//! memory allocated until the KV transfer ends.
 
-use std::any::Any;
+use std::ffi::c_char;
 use std::sync::Arc;
 
-use cudarc::driver::sys;
+use cudarc::driver::{CudaContext, sys};
+use serde::{Deserialize, Serialize};
 
-use crate::copy_spans::DeviceRange;
 use crate::error::{CudaError, DriverResultExt};
-use crate::gpu::Gpu;
-use crate::memory::{DeviceAccessible, IpcHandle, boot_id};
+use crate::registry::{Registry, ResourceRef};
 
-/// Reference-counted mapping of another process's GPU memory.
-#[derive(Debug, Clone)]
-pub struct PeerMemory {
-    inner: Arc<Inner>,
+pub(crate) type IpcHandle = [u8; 64];
+
+static MAPPINGS: Registry<IpcHandle, IpcMapping> = Registry::new();
+
+/// A range of GPU memory exported by an engine. PyTorch places several tensors in one `cudaMalloc`
+/// allocation, so ranges may share a handle.
+#[derive(derive_more::Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CudaAllocation {
+    /// The GPU's UUID, as 32 lowercase hex digits.
+    pub device_uuid: String,
+    /// The `CUipcMemHandle` in hex. It grants access to the memory, so `Debug` omits it.
+    #[debug(skip)]
+    pub ipc_handle: String,
+    /// Start of the range within the `cudaMalloc` allocation, in bytes.
+    pub offset: u64,
+    /// Size of the range in bytes.
+    pub size: u64,
 }
 
-#[derive(Debug)]
-struct Inner {
-    gpu: Gpu,
-    range: DeviceRange,
+/// A whole `cudaMalloc` allocation of another process, mapped into this one.
+pub(crate) struct IpcMapping {
+    context: Arc<CudaContext>,
+    base: sys::CUdeviceptr,
 }
 
-impl Drop for Inner {
-    fn drop(&mut self) {
-        // SAFETY: `open` created this mapping, and no handle or kernel still uses it.
-        let close = || unsafe { sys::cuIpcCloseMemHandle(self.range.base) }.result();
-        self.gpu.release(close);
-    }
-}
-
-impl PeerMemory {
-    /// Maps exported memory. Fails with [`CudaError::InvalidIpcHandle`] if the handle comes from
-    /// another machine or from this process.
-    pub fn open(gpu: &Gpu, ipc_handle: &IpcHandle) -> Result<Self, CudaError> {
-        if ipc_handle.boot_id != boot_id()? {
-            return Err(CudaError::InvalidIpcHandle(
-                "exported on another machine or before a reboot".to_owned(),
-            ));
-        }
-        if ipc_handle.pid == std::process::id() {
-            return Err(CudaError::InvalidIpcHandle(
-                "exported by this process; use the allocation directly".to_owned(),
-            ));
-        }
-        gpu.bind()?;
-        let handle = sys::CUipcMemHandle {
-            reserved: ipc_handle.handle.map(u8::cast_signed),
-        };
-        let flags = sys::CUipcMem_flags_enum::CU_IPC_MEM_LAZY_ENABLE_PEER_ACCESS as u32;
-        let mut base = 0;
-        // SAFETY: the exporter's driver created the handle, and the driver rejects unknown handles.
-        let opened = unsafe { sys::cuIpcOpenMemHandle_v2(&raw mut base, handle, flags) };
-        opened.result().operation("opening an IPC memory handle")?;
-        let range = DeviceRange {
-            base,
-            len: ipc_handle.len,
-        };
-        Ok(Self {
-            inner: Arc::new(Inner {
-                gpu: gpu.clone(),
-                range,
-            }),
+impl IpcMapping {
+    /// Opens the hex-encoded `ipc_handle`, or shares its existing mapping.
+    pub(crate) fn acquire(
+        context: &Arc<CudaContext>,
+        ipc_handle: &str,
+    ) -> Result<ResourceRef<IpcHandle, Self>, CudaError> {
+        let mut bytes = [0; 64];
+        hex::decode_to_slice(ipc_handle, &mut bytes)
+            .map_err(|_| CudaError::InvalidAllocation("`ipc_handle` must be 128 hex digits"))?;
+        MAPPINGS.acquire(bytes, || {
+            context
+                .bind_to_thread()
+                .operation("bind the CUDA context")?;
+            let handle = sys::CUipcMemHandle {
+                reserved: bytes.map(|byte| c_char::from_ne_bytes([byte])),
+            };
+            let flags = sys::CUipcMem_flags::CU_IPC_MEM_LAZY_ENABLE_PEER_ACCESS as u32;
+            let mut base = 0;
+            // SAFETY: `base` is writable, and the driver rejects unknown handles.
+            unsafe { sys::cuIpcOpenMemHandle_v2(&raw mut base, handle, flags) }
+                .result()
+                .operation("open the engine's CUDA IPC handle")?;
+            Ok(Self {
+                context: Arc::clone(context),
+                base,
+            })
         })
     }
 
-    /// Size in bytes.
-    #[allow(clippy::len_without_is_empty, reason = "a mapping is never empty")]
-    pub fn len(&self) -> u64 {
-        self.inner.range.len
+    /// Returns the device address of `size` bytes at `offset`, after checking the range against the
+    /// size that the driver reports.
+    pub(crate) fn address(&self, offset: u64, size: u64) -> Result<sys::CUdeviceptr, CudaError> {
+        self.context
+            .bind_to_thread()
+            .operation("bind the CUDA context")?;
+        let mut start = 0;
+        let mut len = 0;
+        // SAFETY: both outputs are writable.
+        unsafe { sys::cuMemGetAddressRange_v2(&raw mut start, &raw mut len, self.base) }
+            .result()
+            .operation("query the size of the engine's allocation")?;
+        let address = self.base.saturating_add(offset);
+        if address.saturating_add(size) > start + len as u64 {
+            return Err(CudaError::InvalidAllocation(
+                "`offset` + `size` exceeds the exported memory",
+            ));
+        }
+        Ok(address)
     }
 }
 
-impl DeviceAccessible for PeerMemory {
-    fn range(&self) -> DeviceRange {
-        self.inner.range
-    }
-
-    fn keep_alive(&self) -> Arc<dyn Any + Send + Sync> {
-        Arc::clone(&self.inner) as Arc<dyn Any + Send + Sync>
+impl Drop for IpcMapping {
+    fn drop(&mut self) {
+        // SAFETY: `acquire` created the mapping, and no copy outlives its reference.
+        let close = |()| unsafe { sys::cuIpcCloseMemHandle(self.base) }.result();
+        if let Err(error) = self.context.bind_to_thread().and_then(close) {
+            tracing::warn!(code = ?error.0, "failed to close a CUDA IPC handle");
+        }
     }
 }

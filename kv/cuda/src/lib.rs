@@ -1,40 +1,22 @@
-//! KV block storage and copies in NVIDIA GPU memory.
+//! Access to an inference engine's KV cache in NVIDIA GPU memory.
 //!
-//! The CUDA driver is loaded at run time. Without one, the crate still builds and [`Gpu::open`]
-//! returns [`CudaError::Unavailable`].
+//! The engine exports its cache as a [`CudaAllocation`]. [`CudaEngineMemory`] maps the allocation
+//! through CUDA IPC and copies pages to and from the node's page-locked host pool, which the
+//! transports and offload tiers work on.
 //!
-//! Blocks leave a GPU by three paths:
+//! Copies use the GPU's copy engines. A gather kernel would need fewer driver calls, but kernels of
+//! different processes are time-sliced, so it would stall the engine's forward pass.
 //!
-//! - **To host memory, disk or another machine:** [`Stream::copy`] gathers pages (contiguous byte
-//!   ranges) into a [`StagingPool`] with one kernel. The pool is also a
-//!   [`starling_kv_transport::Region`], so any transport can send from it.
-//! - **To another local process:** [`DeviceMemory::export_ipc`] returns a handle that
-//!   [`PeerMemory::open`] maps for device-to-device copies. The importing process gains access to
-//!   the whole allocation.
-//! - **To an offload tier:** blocks that [`starling_kv::pool::BlockPool`] evicts from a
-//!   [`DevicePool`] are gathered for the host tier.
-//!
-//! [`Stream::checksums`] computes [`starling_kv_transport::page_checksum`] on the GPU, so blocks
-//! can be verified without a host copy. Completion is reported through the [`Fence`] future.
+//! The driver is loaded at run time, so the crate builds without CUDA. **The crate is tested against
+//! a stub driver and has never run on a GPU**; see `docs/gpu.md`.
 
-mod copy_spans;
+mod device;
+mod engine_memory;
 mod error;
-mod fence;
-mod gpu;
 mod ipc;
-mod kernels;
-mod memory;
-mod pool;
-mod staging;
-mod stream;
+mod pinned;
+mod registry;
 
-pub use copy_spans::{DeviceRange, MAX_GPU_PAGES, MIN_CHECKSUM_BYTES, PAGE_ALIGN, Span};
+pub use engine_memory::CudaEngineMemory;
 pub use error::CudaError;
-pub use fence::Fence;
-pub use gpu::Gpu;
-pub use ipc::PeerMemory;
-pub use kernels::{PTX, SOURCE, compile};
-pub use memory::{DeviceMemory, IpcHandle};
-pub use pool::DevicePool;
-pub use staging::{StagingBuffer, StagingPool};
-pub use stream::{BufferRef, ChecksumFuture, Stream};
+pub use ipc::CudaAllocation;

@@ -25,6 +25,7 @@ use std::{ptr, slice};
 
 use rustix::{fs, mm};
 
+use crate::checksum::page_checksum;
 use crate::copy;
 use crate::error::TransferError;
 use crate::range_lock::{Claim, RangeLock, RangeSet};
@@ -279,6 +280,14 @@ impl Region {
             copy();
         }
         Some(())
+    }
+
+    /// Returns the [`page_checksum`] of a range without copying it, or `None` if the range is out of
+    /// bounds or cannot be [locked](Region::lock).
+    pub fn checksum(&self, offset: u64, len: u64) -> Option<u64> {
+        let range = offset..offset.checked_add(len)?;
+        let guard = self.lock(vec![range.clone()], Vec::new()).ok()?;
+        guard.bytes(&range).map(page_checksum)
     }
 
     /// Copies into the region. Returns `None` if the range is out of bounds or cannot be
