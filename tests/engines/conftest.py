@@ -9,6 +9,10 @@ from harness import Cluster
 LOG_TAIL_LINES = 60
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--record", action="store_true", help="rewrite recordings/ from real engines")
+
+
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
     with Cluster() as cluster:

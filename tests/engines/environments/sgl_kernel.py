@@ -1,15 +1,16 @@
 """Stands in for SGLang's compiled kernels, which are published only for GPUs.
 
-SGLang imports the kernels unconditionally, but its PyTorch-native code path calls none of them.
-Every kernel raises, so a test cannot pass on made-up results.
+SGLang imports the kernels unconditionally, but its PyTorch-native code path calls only the random
+number generator for seeded sampling. Every other kernel raises.
 """
 
 import sys
 from collections.abc import Callable
 from importlib.machinery import ModuleSpec
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any, NoReturn
 
+import numpy
 import torch
 
 __path__: list[str] = []
@@ -39,7 +40,16 @@ class _SubmoduleImporter:
         vars(module)["__getattr__"] = __getattr__
 
 
+def _random_bits(seeds: torch.Tensor, positions: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
+    """Returns 32 bits for each sequence and token ID, determined by the seed and the position."""
+    keys = zip(seeds.tolist(), positions.tolist(), strict=True)
+    rows = [numpy.random.default_rng(key).integers(2**32, size=len(ids)) for key in keys]
+    return torch.from_numpy(numpy.stack(rows))
+
+
 class _Operators:
+    murmur_hash32_cpu = SimpleNamespace(default=_random_bits)
+
     def __getattr__(self, name: str) -> Callable[..., None]:
         if name in ("init_cpu_threads_env", "initialize"):
             return lambda *_: None

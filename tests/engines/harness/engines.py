@@ -19,6 +19,8 @@ class Engine(Process, Client, ABC):
 
     kind: str
     """The value of `starling --engine`."""
+    running_metric: str
+    generated_metric: str
 
     def __init__(self, flags: Sequence[object], env: Mapping[str, str], log_file: Path) -> None:
         Client.__init__(self, free_port())
@@ -67,6 +69,8 @@ class Vllm(Engine):
     """STARLING_TEST_VLLM_PYTHON selects another installation, such as an official CUDA build."""
 
     kind = "vllm"
+    running_metric = "vllm:num_requests_running"
+    generated_metric = "vllm:generation_tokens_total"
     block_size = 32
     custom_python = os.environ.get("STARLING_TEST_VLLM_PYTHON")
 
@@ -104,6 +108,8 @@ class Sglang(Engine):
     """STARLING_TEST_SGLANG_PYTHON selects another installation, such as an official CUDA build."""
 
     kind = "sglang"
+    running_metric = "sglang:num_running_reqs"
+    generated_metric = "sglang:generation_tokens_total"
     block_size = 16
     custom_python = os.environ.get("STARLING_TEST_SGLANG_PYTHON")
 
@@ -113,7 +119,7 @@ class Sglang(Engine):
         flags = (
             f"--served-model-name {SERVED_NAME} --context-length {CONTEXT_LENGTH} "
             f"--page-size {cls.block_size} --max-total-tokens 4096 --skip-server-warmup "
-            "--enable-metrics --enable-cache-report"
+            "--enable-metrics --enable-cache-report --decode-log-interval 1"
         )
         if not cls.custom_python:
             flags += " --device cpu --dtype float32 --attention-backend torch_native"
@@ -140,6 +146,8 @@ class Sglang(Engine):
 
 class LlamaCpp(Engine):
     kind = "llama.cpp"
+    running_metric = "llamacpp:requests_processing"
+    generated_metric = "llamacpp:n_decode_total"
 
     @classmethod
     def base_command(cls) -> list[str]:

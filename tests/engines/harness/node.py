@@ -15,6 +15,9 @@ from .process import WAIT_TIMEOUT_S, Process, free_port
 class Node(Process, Client):
     """Every node serves /metrics; only a gateway serves completions."""
 
+    running_metric = "starling_worker_sequences_running"
+    generated_metric = "starling_worker_tokens_generated_total"
+
     def __init__(self, arguments: Sequence[object], env: Mapping[str, str], log_file: Path) -> None:
         Client.__init__(self, free_port())
         self.name = log_file.stem
