@@ -35,6 +35,8 @@ pub struct SequencerOutput {
 pub struct EventSequencer {
     translator: EventTranslator,
     next_seq: u64,
+    /// Tracked apart from `next_seq`, because a replay can overtake the live stream.
+    last_live_seq: Option<u64>,
     buffered: BTreeMap<u64, Vec<EngineEvent>>,
     replay_requested: bool,
     gaps: u64,
@@ -46,6 +48,7 @@ impl EventSequencer {
         Self {
             translator,
             next_seq: 0,
+            last_live_seq: None,
             buffered: BTreeMap::new(),
             replay_requested: false,
             gaps: 0,
@@ -62,7 +65,7 @@ impl EventSequencer {
         self.gaps
     }
 
-    /// Processes a message. Replayed duplicates are ignored.
+    /// Processes a message. A message that arrives on both sockets is applied once.
     ///
     /// # Errors
     /// Fails and skips the message if the block sizes are incompatible.
@@ -73,15 +76,20 @@ impl EventSequencer {
         source: MessageSource,
     ) -> Result<SequencerOutput, BlockSizeMismatch> {
         let mut output = SequencerOutput::default();
-        if seq < self.next_seq {
-            if source == MessageSource::Replayed {
-                return Ok(output);
-            }
+        if source == MessageSource::Live
+            && self
+                .last_live_seq
+                .replace(seq)
+                .is_some_and(|last| seq <= last)
+        {
             // The engine restarted with an empty cache.
             self.translator.clear(&mut output.events);
             self.buffered.clear();
             self.next_seq = 0;
             self.replay_requested = false;
+        }
+        if seq < self.next_seq {
+            return Ok(output);
         }
         self.buffered.entry(seq).or_insert(events);
         self.drain(&mut output.events)?;

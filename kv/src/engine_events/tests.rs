@@ -569,6 +569,21 @@ fn unrecovered_gap_clears_tracked_blocks() {
 }
 
 #[test]
+fn live_message_already_delivered_by_replay_is_not_a_restart() {
+    let mut sequencer = EventSequencer::new(EventTranslator::new(SEED, 2, 100));
+    for seq in 0..3 {
+        sequencer
+            .handle_message(seq, message(seq as u32), MessageSource::Replayed)
+            .unwrap();
+    }
+    for seq in 1..3 {
+        let output = sequencer.handle_message(seq, message(seq as u32), MessageSource::Live);
+        assert_eq!(output, Ok(SequencerOutput::default()));
+    }
+    assert_eq!(sequencer.translator().blocks(Tier::Device).count(), 3);
+}
+
+#[test]
 fn engine_restart_clears_tracked_blocks() {
     let mut sequencer = EventSequencer::new(EventTranslator::new(SEED, 2, 100));
     for seq in 0..3 {
