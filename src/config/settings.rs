@@ -156,10 +156,10 @@ settings! {
             "a path to a file with one key";
         "kv-events-endpoint" "ENDPOINT" default "<none: routers approximate cache contents>"
             "ZeroMQ endpoint on which vLLM or SGLang publishes KV cache events"
-            "an address such as tcp://127.0.0.1:5557";
+            "an address such as tcp://127.0.0.1:5557 or ipc:///run/kv-events";
         "kv-events-replay-endpoint" "ENDPOINT" default "<none: an event gap clears the worker's index entries>"
             "ZeroMQ endpoint from which vLLM or SGLang replays missed KV cache events"
-            "an address such as tcp://127.0.0.1:5558";
+            "an address such as tcp://127.0.0.1:5657 or ipc:///run/kv-replay";
         "engine-min-prefill-rate" "N" default "50"
             "Lowest expected prefill throughput in tokens per second; pending prompts extend the stall timeout at this rate"
             "an integer from 1 to 10000000";

@@ -13,21 +13,36 @@ pub(crate) const BLOCK_SIZE: u32 = 16;
 
 /// An invalid ZeroMQ endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("expected an address such as tcp://127.0.0.1:5557")]
+#[error("expected an address such as tcp://127.0.0.1:5557 or ipc:///run/kv-events")]
 pub struct EndpointError;
 
-/// A ZeroMQ endpoint of the form `tcp://HOST:PORT`.
+/// The address of a ZeroMQ socket.
 #[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
-#[display("tcp://{host}:{port}")]
-pub struct ZmqEndpoint {
-    pub(crate) host: String,
-    pub(crate) port: u16,
+pub enum ZmqEndpoint {
+    /// `tcp://HOST:PORT`.
+    #[display("tcp://{host}:{port}")]
+    Tcp {
+        /// Host name or IP address, in brackets for IPv6.
+        host: String,
+        /// Nonzero port.
+        port: u16,
+    },
+    /// `ipc://PATH`, a Unix socket in the file system.
+    #[display("ipc://{_0}")]
+    Ipc(String),
 }
 
 impl FromStr for ZmqEndpoint {
     type Err = EndpointError;
 
     fn from_str(text: &str) -> Result<Self, EndpointError> {
+        if let Some(path) = text.trim().strip_prefix("ipc://") {
+            // ZeroMQ reads `*` as a wildcard and `@` as the abstract namespace.
+            if path.is_empty() || path.starts_with(['*', '@']) {
+                return Err(EndpointError);
+            }
+            return Ok(Self::Ipc(path.to_owned()));
+        }
         let address = text.trim().strip_prefix("tcp://").ok_or(EndpointError)?;
         let (host, port) = address.rsplit_once(':').ok_or(EndpointError)?;
         let port = port.parse().map_err(|_| EndpointError)?;
@@ -35,7 +50,7 @@ impl FromStr for ZmqEndpoint {
             return Err(EndpointError);
         }
         let host = host.to_owned();
-        Ok(Self { host, port })
+        Ok(Self::Tcp { host, port })
     }
 }
 
@@ -61,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoint_requires_tcp_scheme_and_port() {
+    fn endpoint_requires_a_tcp_port_or_an_ipc_path() {
         let parse = |text: &str| {
             text.parse::<ZmqEndpoint>()
                 .map(|endpoint| endpoint.to_string())
@@ -71,9 +86,11 @@ mod tests {
             "tcp://127.0.0.1:5557"
         );
         assert_eq!(parse("tcp://[::1]:5557").unwrap(), "tcp://[::1]:5557");
+        assert_eq!(parse("ipc:///run/kv").unwrap(), "ipc:///run/kv");
         for invalid in [
             "tcp://*:5557",
-            "ipc:///tmp/x",
+            "ipc://",
+            "ipc://*",
             "127.0.0.1:5557",
             "tcp://host",
             "tcp://host:0",

@@ -15,8 +15,8 @@ use starling_kv::engine_events::{
 use starling_kv::events::KvEvent;
 use starling_kv::index::Tier;
 use starling_metrics::Metric;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::{TcpStream, UnixStream};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::zmtp;
@@ -26,7 +26,7 @@ use crate::protocol::json_fields::seed_from_salt;
 use crate::task_context::{EventSender, IoEvent, TaskContext};
 
 const MAX_TRACKED_BLOCKS: usize = 1 << 20;
-/// Covers the TCP connection and the ZMTP handshake.
+/// Covers the connection and the ZMTP handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Idle timeout during a replay.
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -92,8 +92,13 @@ enum SubscriberError {
     BlockSizeMismatch(#[from] BlockSizeMismatch),
 }
 
+/// A TCP or Unix stream.
+trait ByteStream: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> ByteStream for T {}
+
 struct ZmtpSocket {
-    stream: TcpStream,
+    stream: Box<dyn ByteStream>,
     decoder: Decoder,
     buffer: Vec<u8>,
 }
@@ -104,8 +109,12 @@ impl ZmtpSocket {
         socket_type: SocketType,
     ) -> Result<Self, SubscriberError> {
         let open = async {
-            let host = endpoint.host.trim_start_matches('[').trim_end_matches(']');
-            let mut stream = TcpStream::connect((host, endpoint.port)).await?;
+            let mut stream: Box<dyn ByteStream> = match endpoint {
+                ZmqEndpoint::Tcp { host, port } => {
+                    Box::new(TcpStream::connect((host.trim_matches(['[', ']']), *port)).await?)
+                }
+                ZmqEndpoint::Ipc(path) => Box::new(UnixStream::connect(path).await?),
+            };
             stream.write_all(&zmtp::greeting()).await?;
             stream.write_all(&zmtp::ready(socket_type)).await?;
             let mut socket = Self {
@@ -318,4 +327,33 @@ async fn recv_replayed(socket: &mut Option<ZmtpSocket>, deadline: Instant) -> Op
 
 fn parse_sequence_number(frame: &[u8]) -> Option<u64> {
     frame.try_into().ok().map(u64::from_be_bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::UnixListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn messages_arrive_over_an_ipc_endpoint() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("events");
+        let listener = UnixListener::bind(&path).unwrap();
+        let endpoint = format!("ipc://{}", path.display()).parse().unwrap();
+        let publish = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let parts = [
+                zmtp::greeting().to_vec(),
+                zmtp::ready(SocketType::Dealer),
+                zmtp::message(&[b"event"]),
+            ];
+            stream.write_all(&parts.concat()).await.unwrap();
+            stream
+        };
+        let (socket, _peer) =
+            tokio::join!(ZmtpSocket::connect(&endpoint, SocketType::Sub), publish);
+        let item = socket.unwrap().recv().await.unwrap();
+        assert_eq!(item, ZmtpItem::Message(vec![b"event".to_vec()]));
+    }
 }

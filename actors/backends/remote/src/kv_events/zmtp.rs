@@ -108,10 +108,8 @@ pub(super) struct Decoder {
 
 impl Decoder {
     pub(super) fn push(&mut self, bytes: &[u8]) {
-        if self.read_pos == self.bytes.len() {
-            self.bytes.clear();
-            self.read_pos = 0;
-        }
+        self.bytes.drain(..self.read_pos);
+        self.read_pos = 0;
         self.bytes.extend_from_slice(bytes);
     }
 
@@ -268,6 +266,19 @@ mod tests {
                 b"\x04PONGxyz"
             ))])
         );
+    }
+
+    #[test]
+    fn buffer_stays_bounded_when_reads_end_mid_frame() {
+        let frame = message(&[b"payload"]);
+        let (head, tail) = frame.split_at(4);
+        let mut decoder = Decoder::default();
+        decoder.push(&[&greeting()[..], head].concat());
+        for _ in 0..100 {
+            decoder.push(&[tail, head].concat());
+            assert!(decoder.next().unwrap().is_some());
+        }
+        assert!(decoder.bytes.len() < 2 * frame.len());
     }
 
     proptest! {
