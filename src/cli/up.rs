@@ -18,8 +18,8 @@ Examples:
   starling up --model ~/models/Llama-3.2-1B.gguf --workers 1 --kv-cache-memory-mib 2048
   starling up --kv-host-size 1GiB --kv-disk-dir /var/cache/starling --kv-disk-size 50GiB
       offload the KV cache to host memory and disk
-  starling up --engine vllm --engine-url http://127.0.0.1:8001 --model ORG/NAME \\
-      --kv-events-endpoint tcp://127.0.0.1:5557 --kv-events-replay-endpoint tcp://127.0.0.1:5558
+  starling up --engine-url http://127.0.0.1:8001 \\
+      --kv-events-endpoint tcp://127.0.0.1:5557 --kv-events-replay-endpoint tcp://127.0.0.1:5657
       route to a running vLLM server
   starling up --engine simulated --http 127.0.0.1:0
       run without a model, on a free port

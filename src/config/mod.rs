@@ -47,6 +47,8 @@ pub enum EngineKind {
     Simulated,
     /// An external inference server, such as vLLM, reached through the given protocol.
     Remote(EngineProtocol),
+    /// An external inference server whose protocol is detected at startup.
+    Auto,
 }
 
 /// The location of a model.
@@ -190,12 +192,12 @@ pub struct Config {
     pub kv_transport: Option<TransportKind>,
     /// Path to a UCX library that overrides the system one.
     pub ucx_lib: Option<PathBuf>,
-    /// Maximum sequences per batch, 1 to 1024.
-    pub max_num_seqs: u32,
+    /// Maximum sequences per batch, 1 to 1024. `None` uses the engine's default.
+    pub max_num_seqs: Option<u32>,
     /// Maximum queued sequences per worker, 1 to 65,536.
     pub max_num_waiting_seqs: u32,
-    /// Maximum tokens per engine step, 16 to 65,536.
-    pub max_num_batched_tokens: u32,
+    /// Maximum tokens per engine step, 16 to 65,536. `None` uses the engine's default.
+    pub max_num_batched_tokens: Option<u32>,
     /// Grace period for in-flight requests at shutdown, up to one day.
     pub drain_timeout: Duration,
     /// Total timeout of a request; 0 for none.
@@ -282,7 +284,7 @@ impl Config {
         let kv_mib = parser.number("kv-cache-memory-mib", 8..=1_048_576)?;
         let remote_engine = parser.remote_engine(engine)?;
         let workers = parser.workers(remote_engine.is_some())?;
-        let (max_num_seqs, max_num_batched_tokens) = parser.batch_limits(engine)?;
+        let (max_num_seqs, max_num_batched_tokens) = parser.batch_limits()?;
         let no_event_source = remote_engine
             .as_ref()
             .is_some_and(|server| server.events.is_none());
@@ -353,7 +355,16 @@ impl Config {
         if self.roles.gateway && self.http.is_none() {
             return invalid("the gateway role requires an HTTP address; pass --http ADDR");
         }
-        if self.max_num_batched_tokens < self.max_num_seqs {
+        if let (EngineKind::Remote(protocol), Some(server)) = (self.engine, &self.remote_engine)
+            && server.events.is_some()
+            && !protocol.supports_kv_events()
+        {
+            return invalid(&format!(
+                "kv-events-endpoint is not supported: engine {protocol} does not publish KV events"
+            ));
+        }
+        let (max_num_seqs, max_num_batched_tokens) = self.batch_limits();
+        if self.engine != EngineKind::Auto && max_num_batched_tokens < max_num_seqs {
             return invalid("max-num-batched-tokens must be at least max-num-seqs");
         }
         if let (Some(bind), Some(advertise)) = (self.bind, self.advertise)
@@ -377,18 +388,26 @@ impl Config {
         Ok(self)
     }
 
+    /// Returns `(max_num_seqs, max_num_batched_tokens)`, with larger defaults for vLLM and SGLang.
+    pub fn batch_limits(&self) -> (u32, u32) {
+        let (sequences, tokens) = match self.engine {
+            EngineKind::Remote(EngineProtocol::Vllm | EngineProtocol::Sglang) => (256, 8_192),
+            _ => (16, 512),
+        };
+        (
+            self.max_num_seqs.unwrap_or(sequences),
+            self.max_num_batched_tokens.unwrap_or(tokens),
+        )
+    }
+
     fn check_model(&self) -> Result<(), ConfigError> {
         let invalid = |text: String| Err(ConfigError::Invalid(text));
-        match (&self.model, &self.remote_engine) {
-            (None, Some(server)) => invalid(format!(
-                "engine {} requires a tokenizer; pass --model with a Hugging Face model ID, directory or GGUF file",
-                server.protocol
-            )),
-            (Some(ModelSource::Path(path)), _) if !path.exists() => invalid(format!(
+        match &self.model {
+            Some(ModelSource::Path(path)) if !path.exists() => invalid(format!(
                 "model: {} does not exist; expected a .gguf file, a directory or a Hugging Face model ID (ORG/NAME)",
                 path.display()
             )),
-            (Some(ModelSource::Hub(model)), _) if self.hub.is_none() => invalid(format!(
+            Some(ModelSource::Hub(model)) if self.hub.is_none() => invalid(format!(
                 "model: no cache directory for {model}; set HOME or HF_HOME, or pass --download-dir DIR"
             )),
             _ => Ok(()),
@@ -630,7 +649,7 @@ mod tests {
     }
 
     #[test]
-    fn remote_engine_requires_url_and_tokenizer() {
+    fn remote_engine_requires_only_a_url() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().to_str().unwrap();
         let vllm = ("engine", "vllm");
@@ -653,8 +672,11 @@ mod tests {
         let error =
             |flags: &[(&'static str, &str)]| parse_config(false, flags).unwrap_err().to_string();
         assert!(error(&[vllm, ("model", path)]).contains("--engine-url"));
-        assert!(error(&[vllm, url]).contains("--model"));
-        assert!(error(&[url]).contains("engine-url requires a remote engine"));
+        let config = parse_config(false, &[url, events]).unwrap();
+        assert_eq!((config.engine, config.model), (EngineKind::Auto, None));
+        assert!(
+            error(&[("engine", "embedded"), url]).contains("engine-url requires a remote engine")
+        );
         assert!(error(&[vllm, url, ("workers", "2"), ("model", path)]).contains("workers"));
         assert!(
             error(&[
@@ -682,7 +704,7 @@ mod tests {
                 ("model", path),
             ];
             let config = parse_config(false, &[&common[..], extra_flags].concat()).unwrap();
-            (config.max_num_seqs, config.max_num_batched_tokens)
+            config.batch_limits()
         };
         assert_eq!(
             [

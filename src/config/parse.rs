@@ -346,6 +346,12 @@ impl SettingsParser<'_> {
     }
 
     pub(super) fn engine(&self) -> Result<EngineKind> {
+        if self.value("engine").is_none() {
+            return Ok(match self.value("engine-url") {
+                Some(_) => EngineKind::Auto,
+                None => EngineKind::Embedded,
+            });
+        }
         match self.text("engine") {
             "embedded" => Ok(EngineKind::Embedded),
             "simulated" => Ok(EngineKind::Simulated),
@@ -362,7 +368,13 @@ impl SettingsParser<'_> {
         let events = self.parse_optional("kv-events-endpoint")?;
         let replay = self.parse_optional("kv-events-replay-endpoint")?;
         let key_file = self.path("engine-api-key-file")?;
-        let EngineKind::Remote(protocol) = engine else {
+        let protocol = match engine {
+            EngineKind::Remote(protocol) => Some(protocol),
+            // Discovery replaces the generic protocol if it recognizes the server.
+            EngineKind::Auto => Some(EngineProtocol::OpenAi),
+            _ => None,
+        };
+        let Some(protocol) = protocol else {
             let remote_settings = [
                 "engine-url",
                 "kv-events-endpoint",
@@ -373,19 +385,13 @@ impl SettingsParser<'_> {
             return match remote_settings.into_iter().find(is_set) {
                 None => Ok(None),
                 Some(name) => Err(ConfigError::Invalid(format!(
-                    "{name} requires a remote engine; pass --engine vllm, sglang, llama.cpp or openai"
+                    "{name} requires a remote engine; pass --engine-url and omit --engine"
                 ))),
             };
         };
         let url = url.ok_or_else(|| {
             ConfigError::Invalid(format!("engine {protocol} requires --engine-url URL"))
         })?;
-        if events.is_some() && !protocol.supports_kv_events() {
-            let text = format!(
-                "kv-events-endpoint is not supported: engine {protocol} does not publish KV events"
-            );
-            return Err(ConfigError::Invalid(text));
-        }
         if replay.is_some() && events.is_none() {
             let text = "kv-events-replay-endpoint requires --kv-events-endpoint".to_owned();
             return Err(ConfigError::Invalid(text));
@@ -393,6 +399,7 @@ impl SettingsParser<'_> {
         Ok(Some(ServerOptions {
             protocol,
             url,
+            rank: None,
             events,
             replay,
             key_file,
@@ -400,8 +407,8 @@ impl SettingsParser<'_> {
         }))
     }
 
-    /// Returns the worker count. A remote engine has one worker, since more would share the same
-    /// server.
+    /// Returns the worker count. For a remote engine, discovery replaces it with the number of
+    /// data-parallel ranks.
     pub(super) fn workers(&self, is_remote: bool) -> Result<u64> {
         let count = self.number("workers", 1..=64)?;
         let is_explicit = self
@@ -411,25 +418,21 @@ impl SettingsParser<'_> {
             (false, _) => Ok(count),
             (true, false) => Ok(1),
             (true, true) => Err(ConfigError::Invalid(
-                "workers must be 1 with a remote engine; start one process per engine server"
-                    .to_owned(),
+                "a remote engine has one worker per data-parallel rank; omit --workers".to_owned(),
             )),
         }
     }
 
-    /// Returns `(max_num_seqs, max_num_batched_tokens)`, with larger defaults for vLLM and SGLang.
-    pub(super) fn batch_limits(&self, engine: EngineKind) -> Result<(u32, u32)> {
-        let (sequences, tokens) = match engine {
-            EngineKind::Remote(EngineProtocol::Vllm | EngineProtocol::Sglang) => (256, 8_192),
-            _ => (16, 512),
-        };
-        let read = |name, range, fallback| match self.value(name) {
-            Some(_) => self.number(name, range).map(narrow),
-            None => Ok(fallback),
+    /// Returns `(max_num_seqs, max_num_batched_tokens)`, where set.
+    pub(super) fn batch_limits(&self) -> Result<(Option<u32>, Option<u32>)> {
+        let read = |name, range| {
+            self.value(name)
+                .map(|_| self.number(name, range).map(narrow))
+                .transpose()
         };
         Ok((
-            read("max-num-seqs", 1..=1024, sequences)?,
-            read("max-num-batched-tokens", 16..=65_536, tokens)?,
+            read("max-num-seqs", 1..=1024)?,
+            read("max-num-batched-tokens", 16..=65_536)?,
         ))
     }
 

@@ -111,10 +111,10 @@ settings! {
             "a path to a key file";
     }
     "Model" {
-        "model" "MODEL" default "<HuggingFaceTB/SmolLM2-135M-Instruct>"
+        "model" "MODEL" default "<the remote engine's model, else HuggingFaceTB/SmolLM2-135M-Instruct>"
             "Hugging Face model ID, safetensors directory or GGUF file; the embedded engine requires the Llama architecture, and remote engines load only the tokenizer"
             "a path to a .gguf file or to a directory, or ORG/NAME or ORG/NAME@REVISION on the hub";
-        "served-model-name" "NAME" default "<derived from --model>"
+        "served-model-name" "NAME" default "<the remote engine's name, else derived from --model>"
             "Model name exposed by the API"
             "1 to 256 bytes, no control characters, no leading or trailing spaces";
         "hub-endpoint" "URL" default "<HF_ENDPOINT, else https://huggingface.co>"
@@ -125,11 +125,11 @@ settings! {
             "a writable directory";
     }
     "Engine" {
-        "engine" "KIND" default "embedded"
+        "engine" "KIND" default "<detected from --engine-url, else embedded>"
             "Inference engine: embedded (CPU), simulated, or a remote vllm, sglang, llama.cpp or openai-compatible server"
             "embedded, simulated, vllm, sglang, llama.cpp or openai";
         "workers" "N" default "2" join "1"
-            "Number of workers in this process; workers share weights and have separate KV caches, and a remote engine has one worker"
+            "Number of workers in this process; workers share weights and have separate KV caches, and a remote engine has one worker per data-parallel rank"
             "an integer from 1 to 64";
         "worker-role" "ROLE" default "both"
             "Role in disaggregated serving: prefill, decode or both (aggregated)"
@@ -155,7 +155,7 @@ settings! {
             "File containing the bearer token for the remote engine"
             "a path to a file with one key";
         "kv-events-endpoint" "ENDPOINT" default "<none: routers approximate cache contents>"
-            "ZeroMQ endpoint on which vLLM or SGLang publishes KV cache events"
+            "ZeroMQ endpoint on which vLLM or SGLang publishes KV cache events; data-parallel rank N adds N to the port"
             "an address such as tcp://127.0.0.1:5557 or ipc:///run/kv-events";
         "kv-events-replay-endpoint" "ENDPOINT" default "<none: an event gap clears the worker's index entries>"
             "ZeroMQ endpoint from which vLLM or SGLang replays missed KV cache events"

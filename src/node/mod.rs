@@ -7,6 +7,7 @@
 
 pub(crate) mod api_keys_file;
 pub mod data_dir;
+mod engine_discovery;
 pub(crate) mod gateway_backend;
 pub(crate) mod http_server;
 pub mod load_progress;
@@ -70,6 +71,9 @@ pub enum StartError {
     /// The cluster key could not be loaded or generated.
     #[error(transparent)]
     Key(#[from] KeyFileError),
+    /// The remote engine does not match the configuration.
+    #[error("engine: {0}")]
+    Discovery(String),
     /// The model failed to load.
     #[error("model: {0}")]
     Model(#[from] LoadError),
@@ -128,12 +132,12 @@ pub struct Node {
 
 impl Node {
     /// Starts the configured roles and waits until the node is ready.
-    pub async fn start(config: Config) -> Result<Self, StartError> {
+    pub async fn start(mut config: Config) -> Result<Self, StartError> {
         let metrics = prometheus::install()?;
         open_file_limit::raise();
         let data_dir = DataDir::acquire(&config)?;
         let keys = load_keys(&data_dir)?;
-        let loading = Box::pin(model_loader::load(&config, &data_dir.dir));
+        let loading = Box::pin(model_loader::load(&mut config, &data_dir.dir));
         let model = timed_step("model", loading).await?;
         let model_name = model.as_ref().map(|model| model.card().id.to_string());
         let mesh = timed_step("mesh", Box::pin(start_mesh(&config, &data_dir, keys))).await?;

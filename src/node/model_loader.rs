@@ -4,12 +4,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use starling_backend_cpu::{CpuOptions, EmbeddedModel};
-use starling_backend_remote::RemoteModel;
+use starling_backend_remote::{RemoteModel, ServerMetadata};
 use starling_engine::simulated::SimulatedModel;
 use starling_engine::{IdentityOptions, LoadError, LoadedModel, ModelOptions, ProgressUpdate};
 use starling_hub::{DownloadScope, Hub};
 use starling_protocol::constraints::REVISION_LABEL;
 
+use super::engine_discovery;
 use super::load_progress::LoadProgress;
 use crate::config::{Config, EngineKind, ModelSource};
 use crate::node::StartError;
@@ -19,6 +20,7 @@ pub(crate) fn engine_label(engine: EngineKind) -> &'static str {
         EngineKind::Embedded => "embedded",
         EngineKind::Simulated => "simulated",
         EngineKind::Remote(protocol) => protocol.label(),
+        EngineKind::Auto => "auto",
     }
 }
 
@@ -61,23 +63,45 @@ pub(crate) fn display_name(config: &Config) -> String {
     name.unwrap_or_else(|| engine_label(config.engine).to_owned())
 }
 
-/// Loads the model on a blocking thread. Returns `None` if this node runs no workers.
+/// Loads the model, after waiting for a remote engine and completing `config` from its metadata.
+/// Returns `None` if this node runs no workers.
 pub(crate) async fn load(
-    config: &Config,
+    config: &mut Config,
     data_dir: &Path,
 ) -> Result<Option<Arc<dyn LoadedModel>>, StartError> {
     if !config.roles.worker {
         return Ok(None);
     }
+    let is_model_detected = config.remote_engine.is_some() && config.model.is_none();
+    let reported = engine_discovery::discover(config)
+        .await
+        .map_err(StartError::Discovery)?;
+    let ask_for_model =
+        |reason: String| StartError::Discovery(engine_discovery::tokenizer_error(reason));
+    match load_files(config, reported, data_dir).await {
+        Err(error @ StartError::Model(LoadError::Options(_))) => Err(error),
+        Err(StartError::Model(error)) if is_model_detected => Err(ask_for_model(error.to_string())),
+        Err(StartError::Hub(error)) if is_model_detected => Err(ask_for_model(error.to_string())),
+        result => result.map(Some),
+    }
+}
+
+/// Downloads the model's files if necessary and loads them on a blocking thread.
+async fn load_files(
+    config: &Config,
+    reported: Option<ServerMetadata>,
+    data_dir: &Path,
+) -> Result<Arc<dyn LoadedModel>, StartError> {
     let mut progress = LoadProgress::start(&display_name(config));
     let path = resolve_path(config, &mut progress).await?;
+    let (max_num_seqs, max_num_batched_tokens) = config.batch_limits();
     let options = ModelOptions {
         path,
         served_name: config.served_model_name.clone(),
         kv_bytes: config.kv_cache_bytes,
-        max_num_seqs: config.max_num_seqs,
+        max_num_seqs,
         max_waiting: config.max_num_waiting_seqs,
-        max_num_batched_tokens: config.max_num_batched_tokens,
+        max_num_batched_tokens,
         identity: IdentityOptions {
             revision: config.labels.get(REVISION_LABEL).cloned(),
             digest_cache: Some(data_dir.join("weight-digests")),
@@ -88,18 +112,23 @@ pub(crate) async fn load(
         kernel: config.kernel,
         activations: config.activations,
     };
-    let server = config.remote_engine.clone();
+    let server = config.remote_engine.clone().zip(reported);
     let timing = config.timing;
     let is_simulated = config.engine == EngineKind::Simulated;
     let load = move || -> Result<Arc<dyn LoadedModel>, LoadError> {
         let mut on_progress = |update| progress.report(&update);
         Ok(match &server {
-            Some(server) => Arc::new(RemoteModel::load(&options, server, &mut on_progress)?),
+            Some((server, reported)) => Arc::new(RemoteModel::load(
+                &options,
+                server,
+                reported,
+                &mut on_progress,
+            )?),
             None if is_simulated => Arc::new(SimulatedModel::with_timing(&options, timing)?),
             None => Arc::new(EmbeddedModel::load(&options, cpu, &mut on_progress)?),
         })
     };
     let loaded = tokio::task::spawn_blocking(load).await;
     let model = loaded.map_err(|error| StartError::Aborted(error.to_string()))??;
-    Ok(Some(model))
+    Ok(model)
 }

@@ -60,6 +60,11 @@ pub trait LoadedModel: Send + Sync {
     fn bundle(&self) -> &TokenizerBundle;
     /// Creates an engine with its own KV cache.
     fn create_engine(&self) -> Box<dyn Engine>;
+    /// Creates the engine of the node's worker `index`. Override this if the engines differ, as the
+    /// data-parallel ranks of a remote server do.
+    fn create_worker_engine(&self, _index: u16) -> Box<dyn Engine> {
+        self.create_engine()
+    }
     /// Returns how the engines handle a cache salt.
     fn cache_isolation(&self) -> CacheIsolation {
         CacheIsolation::Salted

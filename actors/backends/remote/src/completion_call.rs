@@ -13,6 +13,7 @@ use tokio::time::timeout;
 
 use crate::http::{HttpError, read_body};
 use crate::protocol::json_fields::{classify_error, error_message};
+use crate::protocol::pin_rank;
 use crate::protocol::types::{HttpRequest, ResponseChunk, StreamEnd};
 use crate::sse::SseDecoder;
 use crate::task_context::{EventSender, IoEvent, IoRequest, TaskContext};
@@ -48,6 +49,9 @@ async fn stream_response(
     mut request: IoRequest,
     sender: &EventSender,
 ) -> Result<ResponseChunk, HttpError> {
+    if let Some(rank) = context.options.rank {
+        pin_rank(context.protocol, &mut request.http_request, rank.index);
+    }
     let HttpRequest { path, body } = &request.http_request;
     let mut response = context.client.post(path, body).await?;
     if response.status() != 200 {

@@ -25,7 +25,6 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::io_thread::IoThread;
 use crate::kv_events::cached_blocks::BlockInventory;
-use crate::options::BLOCK_SIZE;
 use crate::protocol::EngineProtocol;
 use crate::protocol::types::{RequestContext, ResponseChunk};
 use crate::sequence::RemoteSequence;
@@ -33,7 +32,7 @@ use crate::server_metrics::ServerLoad;
 use crate::task_context::{IoEvent, IoRequest, ServerInfo, TaskContext};
 use crate::tokenizer::TextCodec;
 use crate::watchdog::{PROBE_ID, ServerWatchdog, WatchdogAction};
-use crate::{RemoteModel, protocol};
+use crate::{RankConnection, RemoteModel, protocol};
 
 /// Output tokens of the probe request that checks whether a stalled server has recovered: enough to
 /// exercise both prefill and decode.
@@ -53,8 +52,6 @@ pub(crate) struct RemoteEngine {
     /// `None` while the server is healthy.
     unavailable_reason: Option<String>,
     server_info: ServerInfo,
-    /// Context length from the model configuration. The server may be started with a shorter one.
-    model_context: u32,
     server_load: ServerLoad,
     inventory: BlockInventory,
     /// Keyed by priority, then arrival order.
@@ -76,15 +73,20 @@ pub(crate) struct RemoteEngine {
 
 impl RemoteEngine {
     /// Starts the I/O thread, which begins health checks immediately.
-    pub(crate) fn start(capabilities: Capabilities, model: &RemoteModel) -> Self {
-        let options = &model.options;
+    pub(crate) fn start(
+        capabilities: Capabilities,
+        model: &RemoteModel,
+        rank: &RankConnection,
+    ) -> Self {
+        let options = &rank.options;
         let card = &capabilities.card;
         let context = TaskContext {
             protocol: options.protocol,
-            client: model.client.clone(),
+            client: rank.client.clone(),
             codec: model.codec.clone(),
             hash_seed: card.hash_seed,
             options: options.clone(),
+            expected: model.expected.clone(),
             checkpoint: model.source.clone(),
             health_check_trigger: Notify::new(),
         };
@@ -98,7 +100,6 @@ impl RemoteEngine {
                 options.url
             )),
             server_info: ServerInfo::default(),
-            model_context: card.context_length,
             server_load: ServerLoad::default(),
             inventory: BlockInventory::default(),
             waiting: BTreeMap::new(),
@@ -142,8 +143,7 @@ impl RemoteEngine {
             }
             IoEvent::Available(server_info) => {
                 let card = &mut self.capabilities.card;
-                let server_context = server_info.context_length.unwrap_or(u32::MAX);
-                card.context_length = server_context.min(self.model_context);
+                card.context_length = server_info.context_length.unwrap_or(card.context_length);
                 card.checkpoint.clone_from(&server_info.checkpoint);
                 self.server_info = server_info;
                 self.unavailable_reason = None;
@@ -228,10 +228,10 @@ impl RemoteEngine {
             .set(f64::from(self.check_available().is_ok()));
     }
 
-    /// Returns the server's KV capacity in blocks of `BLOCK_SIZE` tokens.
+    /// Returns the server's KV capacity in blocks.
     fn server_kv_blocks(&self) -> Option<u32> {
         let tokens = self.server_load.kv_capacity_tokens?;
-        let blocks = tokens.div_ceil(BLOCK_SIZE.into());
+        let blocks = tokens.div_ceil(self.capabilities.card.block_size.into());
         Some(u32::try_from(blocks).unwrap_or(u32::MAX))
     }
 
@@ -386,10 +386,11 @@ impl RemoteEngine {
         if self.inventory.len() == 0 {
             return 0;
         }
-        let hashes = block_hashes(request.hash_seed, &request.prompt, BLOCK_SIZE as usize);
+        let block_size = self.capabilities.card.block_size as usize;
+        let hashes = block_hashes(request.hash_seed, &request.prompt, block_size);
         // Even on a full cache hit, the server recomputes the last prompt token to get logits.
         let max_cached = request.prompt.len().saturating_sub(1);
-        let cached = self.inventory.cached_prefix_len(&hashes) * BLOCK_SIZE as usize;
+        let cached = self.inventory.cached_prefix_len(&hashes) * block_size;
         u32::try_from(cached.min(max_cached)).unwrap_or(u32::MAX)
     }
 }
@@ -490,7 +491,9 @@ impl Engine for RemoteEngine {
             .zip(self.server_kv_blocks())
             .map(|(usage, total)| (usage * f64::from(total)) as u32);
         let running = || self.running.values().map(|inflight| &inflight.sequence);
-        let estimate_blocks = || to_u32(running().map(RemoteSequence::num_blocks).sum());
+        let num_blocks =
+            |sequence: &RemoteSequence| sequence.num_blocks(self.capabilities.card.block_size);
+        let estimate_blocks = || to_u32(running().map(num_blocks).sum());
         let prefilling = running().filter(|sequence| sequence.last_token_at.is_none());
         let pending_prefill: u64 = prefilling.map(RemoteSequence::num_prefill_tokens).sum();
         let queued_tokens: u64 = self

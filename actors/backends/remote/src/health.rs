@@ -2,7 +2,7 @@
 //!
 //! A connection or authentication failure marks the server unavailable at once. Other errors do so
 //! after [`MAX_CONSECUTIVE_FAILURES`] checks. When the server comes up, its model metadata is
-//! fetched, and it is used only if its tokenizer matches the local one.
+//! fetched, and it is used only if its tokenizer and configuration still match the worker's.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +12,8 @@ use starling_ids::TokenId;
 use starling_metrics::Metric;
 use tokio::time::timeout;
 
+use crate::discovery::ServerMetadata;
 use crate::http::{HttpError, read_body};
-use crate::protocol::json_fields::{array_items, parse_count};
 use crate::protocol::{EngineProtocol, tokenize_request};
 use crate::server_metrics;
 use crate::task_context::{EventSender, IoEvent, ServerInfo, TaskContext};
@@ -117,38 +117,14 @@ async fn check_health(context: &TaskContext) -> Result<(), HealthError> {
 
 /// Fetches model metadata and verifies the server's tokenizer.
 async fn fetch_server_info(context: &TaskContext) -> Result<ServerInfo, String> {
-    let server_info = match context.protocol {
-        EngineProtocol::Vllm | EngineProtocol::OpenAi => {
-            let models = get_metadata(context, "/v1/models").await?;
-            // LoRA adapters are listed too, with their base model as `parent`.
-            let base_model = array_items(&models["data"])
-                .iter()
-                .find(|model| model["parent"].is_null())
-                .ok_or("/v1/models lists no model")?;
-            ServerInfo {
-                model: base_model["id"].as_str().map(str::to_owned),
-                context_length: parse_count(&base_model["max_model_len"]),
-                checkpoint: identify_checkpoint(context, &base_model["root"]).await?,
-            }
-        }
-        EngineProtocol::LlamaCpp => {
-            let props = get_metadata(context, "/props").await?;
-            ServerInfo {
-                model: None,
-                context_length: parse_count(&props["default_generation_settings"]["n_ctx"]),
-                checkpoint: identify_checkpoint(context, &props["model_path"]).await?,
-            }
-        }
-        EngineProtocol::Sglang => {
-            let info = get_metadata(context, "/get_model_info").await?;
-            let models = get_metadata(context, "/v1/models").await?;
-            let checkpoint = identify_checkpoint(context, &info["model_path"]).await?;
-            ServerInfo {
-                model: None,
-                context_length: parse_count(&models["data"][0]["max_model_len"]),
-                checkpoint,
-            }
-        }
+    let metadata = ServerMetadata::fetch(&context.client, Some(context.protocol))
+        .await
+        .map_err(|error| error.to_string())?;
+    context.expected.check_compatible(&metadata)?;
+    let server_info = ServerInfo {
+        model: metadata.served_name,
+        context_length: metadata.context_length,
+        checkpoint: identify_checkpoint(context, metadata.model_path).await?,
     };
     match tokenize_on_server(context, server_info.model.as_deref()).await {
         Some(server_tokens) if server_tokens != context.codec.encode(TOKENIZER_PROBE)? => {
@@ -158,28 +134,14 @@ async fn fetch_server_info(context: &TaskContext) -> Result<ServerInfo, String> 
     }
 }
 
-async fn identify_checkpoint(context: &TaskContext, engine_path: &Value) -> Result<String, String> {
+async fn identify_checkpoint(
+    context: &TaskContext,
+    engine_path: Option<String>,
+) -> Result<String, String> {
     let source = context.checkpoint.clone();
-    let engine_path = engine_path.as_str().map(str::to_owned);
     let hashing = tokio::task::spawn_blocking(move || source.identify(engine_path.as_deref()));
     let result = hashing.await.map_err(|error| error.to_string())?;
     result.map_err(|error| error.to_string())
-}
-
-/// Fetches a JSON endpoint, returning null if the server does not implement it. Other failures are
-/// errors: continuing without the metadata could make this worker advertise a different model
-/// version.
-async fn get_metadata(context: &TaskContext, path: &str) -> Result<Value, String> {
-    let response = context.client.get(path, REQUEST_TIMEOUT).await;
-    match response.map_err(|error| format!("{path}: {error}"))? {
-        (200, body) => serde_json::from_slice(&body)
-            .map_err(|error| format!("{path} returned invalid JSON: {error}")),
-        (404 | 405 | 501, _) => Ok(Value::Null),
-        (status @ (401 | 403), _) => Err(format!(
-            "{path} returned status {status}; check --engine-api-key-file"
-        )),
-        (status, _) => Err(format!("{path} returned status {status}")),
-    }
 }
 
 /// Tokenizes `TOKENIZER_PROBE` on the server, for comparison with the local tokenizer. Returns
@@ -202,5 +164,6 @@ async fn fetch_load(context: &TaskContext) -> Option<server_metrics::ServerLoad>
         return None;
     }
     let (status, body) = context.client.get("/metrics", REQUEST_TIMEOUT).await.ok()?;
-    (status == 200).then(|| server_metrics::parse(&String::from_utf8_lossy(&body)))
+    let rank = context.options.rank.map(|rank| rank.id);
+    (status == 200).then(|| server_metrics::parse(&String::from_utf8_lossy(&body), rank))
 }

@@ -91,6 +91,7 @@ impl From<reqwest::Error> for HttpError {
 pub(crate) struct HttpClient {
     base_url: ServerUrl,
     client: Client,
+    rank: Option<u16>,
 }
 
 /// Reads the remaining body, up to [`MAX_BODY_BYTES`].
@@ -119,7 +120,16 @@ impl HttpClient {
             .tls_certs_only([])
             .default_headers(key.into_iter().map(|key| (AUTHORIZATION, key)).collect())
             .build()?;
-        Ok(Self { base_url, client })
+        Ok(Self {
+            base_url,
+            client,
+            rank: None,
+        })
+    }
+
+    /// Pins POST requests to a data-parallel rank with vLLM's header.
+    pub(crate) fn with_rank(self, rank: Option<u16>) -> Self {
+        Self { rank, ..self }
     }
 
     /// Sends a GET request with timeout `limit` and returns the status and body.
@@ -141,7 +151,11 @@ impl HttpClient {
     /// Sends a POST request and returns once the response headers arrive.
     pub(crate) async fn post(&self, path: &str, body: &Value) -> Result<Response, HttpError> {
         let url = format!("{}{path}", self.base_url);
-        Ok(self.client.post(url).json(body).send().await?)
+        let mut request = self.client.post(url).json(body);
+        if let Some(rank) = self.rank {
+            request = request.header("x-data-parallel-rank", rank);
+        }
+        Ok(request.send().await?)
     }
 }
 

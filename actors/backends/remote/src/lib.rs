@@ -12,6 +12,8 @@
 
 mod checkpoint_identity;
 mod completion_call;
+mod data_parallel;
+mod discovery;
 mod engine;
 mod health;
 mod http;
@@ -28,34 +30,44 @@ mod tests;
 mod tokenizer;
 mod watchdog;
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use checkpoint_identity::CheckpointSource;
+pub use discovery::{DiscoveryError, ServerMetadata};
 pub use http::{ServerUrl, UrlError};
-pub use options::{EndpointError, ServerOptions, ZmqEndpoint};
+pub use options::{DataParallelRank, EndpointError, ServerOptions, ZmqEndpoint};
 pub use protocol::EngineProtocol;
 use starling_engine::identity::KvIdentity;
 use starling_engine::{
     CacheIsolation, Engine, LoadError, LoadedModel, ModelOptions, ProgressUpdate, model_files,
 };
+use starling_ids::ModelId;
 use starling_protocol::model::{Capabilities, EngineLimits, ModelCard};
 use starling_protocol::tokenizer::TokenizerBundle;
 use tokenizer::TextCodec;
 
 use self::engine::RemoteEngine;
 use self::http::HttpClient;
-use self::options::BLOCK_SIZE;
 
-/// A model served by a remote engine. Call `create_engine` for only one worker, because every
-/// engine it returns uses the same server.
+/// A worker's connection to one data-parallel rank.
+struct RankConnection {
+    options: ServerOptions,
+    client: Arc<HttpClient>,
+}
+
+/// A model served by a remote engine. Run exactly one worker per data-parallel rank.
 #[derive(derive_more::Debug)]
 #[debug("RemoteModel({} at {})", options.protocol, options.url)]
 pub struct RemoteModel {
     card: ModelCard,
     bundle: TokenizerBundle,
     limits: EngineLimits,
-    client: Arc<HttpClient>,
+    /// Indexed by worker.
+    ranks: Vec<RankConnection>,
+    /// What the server reported at startup, without its model name if that is overridden.
+    expected: ServerMetadata,
     codec: Arc<TextCodec>,
     options: ServerOptions,
     source: CheckpointSource,
@@ -66,14 +78,16 @@ pub struct RemoteModel {
 
 impl RemoteModel {
     /// Loads the tokenizer from `options.path`, a GGUF file or a Hugging Face directory with or
-    /// without weights. The server need not be running yet.
+    /// without weights. The values in `reported` take precedence over those files.
     ///
     /// # Errors
     /// Fails if the files cannot be read. Returns [`LoadError::Options`] for a missing path, an
-    /// invalid API key file, or a tokenizer that is incompatible with a text-only server.
+    /// invalid API key file, colliding event sockets, or a tokenizer that is incompatible with a
+    /// text-only server.
     pub fn load(
         options: &ModelOptions,
         server: &ServerOptions,
+        reported: &ServerMetadata,
         progress: &mut dyn FnMut(ProgressUpdate),
     ) -> Result<Self, LoadError> {
         let Some(path) = &options.path else {
@@ -83,10 +97,7 @@ impl RemoteModel {
             )));
         };
         let metadata = model_files::read_metadata(path)?;
-        let id = options
-            .served_name
-            .clone()
-            .map_or_else(|| model_files::default_model_name(path), Ok)?;
+        let id = served_name(options, reported, path)?;
         let codec = TextCodec::new(&metadata.bundle, &metadata.eos_ids, metadata.vocab_size)
             .map_err(|reason| LoadError::malformed(path, reason))?;
         if server.protocol == EngineProtocol::OpenAi && !codec.supports_chunked_encoding() {
@@ -95,15 +106,7 @@ impl RemoteModel {
                 path.display()
             )));
         }
-        let key = server
-            .key_file
-            .as_deref()
-            .map(http::read_api_key)
-            .transpose()
-            .map_err(LoadError::Options)?;
-        let client = HttpClient::new(server.url.clone(), key).map_err(|error| {
-            LoadError::Options(format!("failed to create the HTTP client: {error}"))
-        })?;
+        let ranks = connect_ranks(server, &reported.ranks).map_err(LoadError::Options)?;
         let bundle_digest = metadata.bundle.digest();
         let mut on_hashed = |fraction| {
             progress(ProgressUpdate {
@@ -112,10 +115,7 @@ impl RemoteModel {
             })
         };
         let source = CheckpointSource::load(path, &options.identity, &mut on_hashed)?;
-        let checkpoint = source.loaded_id.clone();
-        // The block hash seed depends only on the local files, even if the server later reports a
-        // different checkpoint. That is safe because these hashes are only routing hints: a remote
-        // engine's KV blocks are never transferred.
+        let checkpoint = source.identify(reported.model_path.as_deref())?;
         let identity = KvIdentity {
             model: &id,
             checkpoint: &checkpoint,
@@ -123,10 +123,14 @@ impl RemoteModel {
             bundle_digest: &bundle_digest,
             revision: options.identity.revision.as_deref(),
         };
+        let mut expected = reported.clone();
+        if options.served_name.is_some() {
+            expected.served_name = None;
+        }
+        let context_length = reported.context_length.unwrap_or(metadata.context_length);
         // Until the server reports its capacity, assume that every sequence fits at full length.
-        let blocks = metadata
-            .context_length
-            .div_ceil(BLOCK_SIZE)
+        let blocks = context_length
+            .div_ceil(reported.block_size)
             .saturating_mul(options.max_num_seqs);
         Ok(Self {
             card: ModelCard {
@@ -134,21 +138,47 @@ impl RemoteModel {
                 id,
                 architecture: server.protocol.label().to_owned(),
                 checkpoint,
-                context_length: metadata.context_length,
+                context_length,
                 vocab_size: metadata.vocab_size,
-                block_size: BLOCK_SIZE,
+                block_size: reported.block_size,
                 bundle_digest,
                 eos_ids: metadata.eos_ids,
             },
             bundle: metadata.bundle,
             limits: options.limits(blocks),
-            client: Arc::new(client),
+            ranks,
+            expected,
             codec: Arc::new(codec),
             options: server.clone(),
             source,
             has_salted_prompts: Arc::default(),
         })
     }
+}
+
+/// Returns `--served-model-name`, or else the server's name for the model.
+fn served_name(
+    options: &ModelOptions,
+    reported: &ServerMetadata,
+    path: &Path,
+) -> Result<ModelId, LoadError> {
+    match (&options.served_name, &reported.served_name) {
+        (Some(name), _) => Ok(name.clone()),
+        (None, Some(name)) => ModelId::new(name)
+            .map_err(|error| LoadError::Options(format!("{error}; pass --served-model-name"))),
+        (None, None) => model_files::default_model_name(path),
+    }
+}
+
+fn connect_ranks(server: &ServerOptions, ranks: &[u32]) -> Result<Vec<RankConnection>, String> {
+    let connect = |options: ServerOptions| {
+        let client = Arc::new(options.http_client()?);
+        Ok(RankConnection { options, client })
+    };
+    data_parallel::split_by_rank(server, ranks)?
+        .into_iter()
+        .map(connect)
+        .collect()
 }
 
 impl LoadedModel for RemoteModel {
@@ -169,12 +199,17 @@ impl LoadedModel for RemoteModel {
     }
 
     fn create_engine(&self) -> Box<dyn Engine> {
+        self.create_worker_engine(0)
+    }
+
+    fn create_worker_engine(&self, index: u16) -> Box<dyn Engine> {
+        let rank = &self.ranks[usize::from(index)];
         // The layout digest is unused because blocks are never transferred.
         let capabilities = Capabilities {
             card: self.card.clone(),
             layout_digest: 0,
             limits: self.limits.clone(),
         };
-        Box::new(RemoteEngine::start(capabilities, self))
+        Box::new(RemoteEngine::start(capabilities, self, rank))
     }
 }

@@ -5,11 +5,8 @@ use std::str::FromStr;
 
 use starling_engine::stall::StallConfig;
 
-use crate::http::ServerUrl;
+use crate::http::{HttpClient, ServerUrl, read_api_key};
 use crate::protocol::EngineProtocol;
-
-/// Block size for routing, in tokens. The server's block size may be a multiple or a divisor of it.
-pub(crate) const BLOCK_SIZE: u32 = 16;
 
 /// An invalid ZeroMQ endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -54,6 +51,15 @@ impl FromStr for ZmqEndpoint {
     }
 }
 
+/// One of several data-parallel ranks behind a server's HTTP API.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DataParallelRank {
+    /// Position among this server's ranks, by which requests select the rank.
+    pub index: u16,
+    /// Rank in the whole deployment, by which metrics are labeled.
+    pub id: u32,
+}
+
 /// Connection settings for a remote engine.
 #[derive(Debug, Clone)]
 pub struct ServerOptions {
@@ -61,6 +67,8 @@ pub struct ServerOptions {
     pub protocol: EngineProtocol,
     /// Base URL of the HTTP API.
     pub url: ServerUrl,
+    /// The rank to which requests are pinned. Set per worker when the model is loaded.
+    pub rank: Option<DataParallelRank>,
     /// KV event publisher. `None` disables the subscription.
     pub events: Option<ZmqEndpoint>,
     /// Replay socket for recovering missed KV events.
@@ -69,6 +77,16 @@ pub struct ServerOptions {
     pub key_file: Option<PathBuf>,
     /// Stall detection thresholds.
     pub stall: StallConfig,
+}
+
+impl ServerOptions {
+    /// Reads the credentials and creates a client for the server.
+    pub(crate) fn http_client(&self) -> Result<HttpClient, String> {
+        let key = self.key_file.as_deref().map(read_api_key).transpose()?;
+        let client = HttpClient::new(self.url.clone(), key)
+            .map_err(|error| format!("failed to create the HTTP client: {error}"))?;
+        Ok(client.with_rank(self.rank.map(|rank| rank.index)))
+    }
 }
 
 #[cfg(test)]

@@ -9,7 +9,6 @@ use starling_engine::stall::StallTimer;
 use starling_engine::{SequenceDelta, SequenceError, SequenceRequest};
 use starling_protocol::sampling::{FinishReason, SampledToken};
 
-use crate::options::BLOCK_SIZE;
 use crate::protocol::types::{ResponseChunk, StreamEnd};
 use crate::tokenizer::TextCodec;
 
@@ -44,9 +43,9 @@ impl RemoteSequence {
         }
     }
 
-    pub(crate) fn num_blocks(&self) -> u64 {
+    pub(crate) fn num_blocks(&self, block_size: u32) -> u64 {
         let tokens = self.request.prompt.len() as u64 + u64::from(self.num_output_tokens);
-        tokens.div_ceil(BLOCK_SIZE.into())
+        tokens.div_ceil(block_size.into())
     }
 
     /// Prompt tokens that were not served from the server's cache.

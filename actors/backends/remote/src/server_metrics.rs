@@ -1,6 +1,10 @@
-//! Parses a server's load from its Prometheus `/metrics` output.
+//! Parses a server's load and cache configuration from its Prometheus `/metrics` output.
 //!
-//! If a server runs several engines, counts are summed and utilization is averaged.
+//! If several series match, counts are summed and utilization is averaged.
+
+use itertools::Itertools;
+
+const VLLM_CACHE_CONFIG: &str = "vllm:cache_config_info";
 
 /// Counters that advance only when the server computes.
 const PROGRESS_COUNTERS: &[&str] = &[
@@ -24,9 +28,16 @@ pub(crate) struct ServerLoad {
 }
 
 /// Extracts the load from `/metrics` text, accepting the metric names of vLLM, SGLang and
-/// llama.cpp.
-pub(crate) fn parse(text: &str) -> ServerLoad {
-    let samples: Vec<Sample<'_>> = text.lines().filter_map(Sample::parse).collect();
+/// llama.cpp. If `rank` is set, the series of other data-parallel ranks are ignored.
+pub(crate) fn parse(text: &str, rank: Option<u32>) -> ServerLoad {
+    let mut samples: Vec<Sample<'_>> = text.lines().filter_map(Sample::parse).collect();
+    let num_ranks = samples
+        .iter()
+        .filter(|sample| sample.name == VLLM_CACHE_CONFIG)
+        .count();
+    if let Some(rank) = rank {
+        samples.retain(|sample| sample.rank().is_none_or(|label| label == rank));
+    }
     let values = |names: &[&str]| -> Vec<f64> {
         samples
             .iter()
@@ -46,7 +57,10 @@ pub(crate) fn parse(text: &str) -> ServerLoad {
         "sglang:token_usage",
     ]);
     let usage = (!usages.is_empty()).then(|| usages.iter().sum::<f64>() / usages.len() as f64);
-    let vllm_capacity: u64 = samples.iter().filter_map(Sample::vllm_kv_capacity).sum();
+    let vllm_capacity: u64 = samples
+        .iter()
+        .filter_map(|sample| sample.vllm_kv_capacity(num_ranks))
+        .sum();
     ServerLoad {
         running: sum(&[
             "vllm:num_requests_running",
@@ -66,6 +80,24 @@ pub(crate) fn parse(text: &str) -> ServerLoad {
             .map(|value| value as u64)
             .or((vllm_capacity > 0).then_some(vllm_capacity)),
     }
+}
+
+/// Returns vLLM's block size in tokens.
+pub(crate) fn vllm_block_size(text: &str) -> Option<u32> {
+    vllm_cache_configs(text).find_map(|sample| sample.label("block_size")?.try_into().ok())
+}
+
+/// Returns vLLM's data-parallel ranks in ascending order, or rank 0 if it reports none.
+pub(crate) fn vllm_ranks(text: &str) -> Vec<u32> {
+    let labels = vllm_cache_configs(text).filter_map(|sample| sample.rank());
+    let ranks: Vec<u32> = labels.sorted().dedup().collect();
+    if ranks.is_empty() { vec![0] } else { ranks }
+}
+
+fn vllm_cache_configs(text: &str) -> impl Iterator<Item = Sample<'_>> {
+    text.lines()
+        .filter_map(Sample::parse)
+        .filter(|sample| sample.name == VLLM_CACHE_CONFIG)
 }
 
 /// One line: `name{label="value",…} value`.
@@ -99,14 +131,21 @@ impl<'a> Sample<'a> {
         value.trim_end_matches('"').parse().ok()
     }
 
-    /// KV capacity in tokens, from the labels of vLLM's info metric. Older versions report only
-    /// blocks.
-    fn vllm_kv_capacity(&self) -> Option<u64> {
-        if self.name != "vllm:cache_config_info" {
+    /// The data-parallel rank, from vLLM's or SGLang's label.
+    fn rank(&self) -> Option<u32> {
+        let rank = self.label("engine").or_else(|| self.label("dp_rank"))?;
+        rank.try_into().ok()
+    }
+
+    /// One rank's KV capacity in tokens, from the labels of vLLM's info metric. Older versions
+    /// report only the total blocks of all ranks.
+    fn vllm_kv_capacity(&self, num_ranks: usize) -> Option<u64> {
+        if self.name != VLLM_CACHE_CONFIG {
             return None;
         }
         let blocks = || {
             self.label("num_gpu_blocks")?
+                .checked_div(num_ranks as u64)?
                 .checked_mul(self.label("block_size")?)
         };
         self.label("kv_cache_size_tokens").or_else(blocks)
@@ -116,6 +155,23 @@ impl<'a> Sample<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn parse(text: &str) -> ServerLoad {
+        super::parse(text, None)
+    }
+
+    #[test]
+    fn rank_sees_only_its_own_load() {
+        let text = "vllm:num_requests_running{engine=\"0\"} 3\nvllm:num_requests_running{engine=\"1\"} 2\n\
+            sglang:num_queue_reqs{dp_rank=\"0\"} 5\nsglang:num_queue_reqs{dp_rank=\"1\"} 7\n\
+            vllm:cache_config_info{block_size=\"16\",engine=\"0\",num_gpu_blocks=\"20\"} 1\n\
+            vllm:cache_config_info{block_size=\"16\",engine=\"1\",num_gpu_blocks=\"20\"} 1\n";
+        let load = super::parse(text, Some(1));
+        assert_eq!(
+            (load.running, load.waiting, load.kv_capacity_tokens),
+            (Some(2), Some(7), Some(160))
+        );
+    }
 
     #[test]
     fn parses_vllm_metrics() {

@@ -9,6 +9,7 @@ use starling_kv::hash::HashSeed;
 use tokio::sync::{Notify, mpsc};
 
 use crate::checkpoint_identity::CheckpointSource;
+use crate::discovery::ServerMetadata;
 use crate::http::HttpClient;
 use crate::options::ServerOptions;
 use crate::protocol::EngineProtocol;
@@ -52,6 +53,8 @@ pub(crate) struct TaskContext {
     /// Seed of the KV block hashes for requests without a cache salt.
     pub(crate) hash_seed: HashSeed,
     pub(crate) options: ServerOptions,
+    /// What the server reported when the model was loaded.
+    pub(crate) expected: ServerMetadata,
     pub(crate) checkpoint: CheckpointSource,
     /// Requests an immediate health check after a transport error.
     pub(crate) health_check_trigger: Notify,

@@ -80,6 +80,26 @@ fn model_dir() -> tempfile::TempDir {
     folder
 }
 
+pub(crate) fn server_options(protocol: EngineProtocol, url: &str) -> ServerOptions {
+    ServerOptions {
+        protocol,
+        url: url.parse().expect("valid URL"),
+        rank: None,
+        events: None,
+        replay: None,
+        key_file: None,
+        stall: starling_engine::stall::StallConfig::default(),
+    }
+}
+
+fn discover(server: &ServerOptions) -> ServerMetadata {
+    let runtime = tokio::runtime::Runtime::new().expect("runtime should start");
+    let discovery = ServerMetadata::discover(server, Some(server.protocol), |reason| {
+        panic!("server is not ready: {reason}")
+    });
+    runtime.block_on(discovery).expect("settings are valid")
+}
+
 /// A remote engine and the outputs collected from its steps.
 struct Fixture {
     engine: Box<dyn Engine>,
@@ -98,15 +118,13 @@ impl Fixture {
             format!("tcp://{address}").parse().expect("valid endpoint")
         };
         let server = ServerOptions {
-            protocol,
-            url: server.url().parse().expect("valid URL"),
             events: events.then(|| endpoint(server.events)),
             replay: replay.then(|| endpoint(server.replay)),
-            key_file: None,
-            stall: starling_engine::stall::StallConfig::default(),
+            ..server_options(protocol, &server.url())
         };
         let options = options(Some(folder.path().to_owned()));
-        let model = RemoteModel::load(&options, &server, &mut |_| {}).expect("model should load");
+        let model = RemoteModel::load(&options, &server, &discover(&server), &mut |_| {})
+            .expect("model should load");
         let mut engine = model.create_engine();
         let (wake_tx, wake_rx) = sync_channel(1);
         // A full channel means that a wakeup is already pending.

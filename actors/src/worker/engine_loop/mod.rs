@@ -119,7 +119,7 @@ struct EngineLoop<'a> {
 
 impl<'a> EngineLoop<'a> {
     fn new(args: &'a EngineArgs) -> Self {
-        let mut engine = args.model.create_engine();
+        let mut engine = args.model.create_worker_engine(args.worker.index);
         if let Some(switch) = &args.faults {
             engine = Box::new(FaultyEngine::new(engine, switch.clone()));
         }

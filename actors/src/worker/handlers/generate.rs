@@ -108,7 +108,7 @@ async fn admit(
         return Err(draining(shared));
     }
     let key = engine.allocate_request_id();
-    let (sender, outbox) = mpsc::channel(outbox_capacity(shared, &request.spec));
+    let (sender, outbox) = mpsc::channel(outbox_capacity(&request.spec));
     let cancel = CancelGuard {
         engine: engine.clone(),
         key,
@@ -304,8 +304,10 @@ fn check_cache_isolation(
 }
 
 /// Returns an upper bound on a request's outputs: one per token, plus a finish frame per choice.
-fn outbox_capacity(shared: &WorkerContext, spec: &GenerateSpec) -> usize {
-    let tokens = spec.stop.max_tokens.min(shared.model.card().context_length) as usize;
+fn outbox_capacity(spec: &GenerateSpec) -> usize {
+    // The context length is no bound, because a remote engine may restart with a longer one. Unused
+    // capacity is never allocated.
+    let tokens = spec.stop.max_tokens as usize;
     // The extra slots cover migration and end-of-stream messages.
     spec.choices as usize * (tokens + 2) + 3
 }

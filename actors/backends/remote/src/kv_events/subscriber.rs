@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::zmtp;
 use super::zmtp::{Decoder, SocketType, ZmtpItem};
-use crate::options::{BLOCK_SIZE, ZmqEndpoint};
+use crate::options::ZmqEndpoint;
 use crate::protocol::json_fields::seed_from_salt;
 use crate::task_context::{EventSender, IoEvent, TaskContext};
 
@@ -164,8 +164,9 @@ struct Subscriber<'a> {
 
 impl<'a> Subscriber<'a> {
     fn new(context: &'a TaskContext, sender: &'a EventSender) -> Self {
+        let block_size = context.expected.block_size as usize;
         let sequencer = EventSequencer::new(
-            EventTranslator::new(context.hash_seed, BLOCK_SIZE as usize, MAX_TRACKED_BLOCKS)
+            EventTranslator::new(context.hash_seed, block_size, MAX_TRACKED_BLOCKS)
                 .with_salt_resolver(seed_from_salt),
         );
         // Start with a full replay to learn the existing cache contents.

@@ -114,6 +114,15 @@ pub(crate) fn build_request(
     Ok(http_request)
 }
 
+/// Selects a data-parallel rank in the request body, unless the protocol uses a header for that.
+pub(crate) fn pin_rank(protocol: EngineProtocol, request: &mut HttpRequest, rank: u16) {
+    if protocol == EngineProtocol::Sglang {
+        request.body["routed_dp_rank"] = json!(rank);
+        // The field's name in older releases.
+        request.body["data_parallel_rank"] = json!(rank);
+    }
+}
+
 pub(crate) fn response_parser(
     protocol: EngineProtocol,
     request: &SequenceRequest,

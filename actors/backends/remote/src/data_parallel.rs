@@ -1,0 +1,103 @@
+//! Derives the connection settings of each data-parallel rank of a server.
+//!
+//! Ranks share the HTTP API but have separate KV caches, so each is a worker with its own event
+//! sockets. The configured endpoints are those of the server's first rank.
+
+use crate::options::{DataParallelRank, ServerOptions, ZmqEndpoint};
+use crate::protocol::EngineProtocol;
+
+/// Returns one set of options per rank. Fails unless every rank gets distinct event sockets.
+pub(crate) fn split_by_rank(
+    server: &ServerOptions,
+    ranks: &[u32],
+) -> Result<Vec<ServerOptions>, String> {
+    let mut workers = Vec::new();
+    for (index, id) in (0..).zip(ranks.iter().copied()) {
+        let offset = |endpoint| offset_endpoint(server.protocol, endpoint, index);
+        workers.push(ServerOptions {
+            events: server.events.as_ref().map(offset).transpose()?,
+            replay: server.replay.as_ref().map(offset).transpose()?,
+            rank: (ranks.len() > 1).then_some(DataParallelRank { index, id }),
+            ..server.clone()
+        });
+    }
+    for events in workers.iter().filter_map(|worker| worker.events.as_ref()) {
+        if workers
+            .iter()
+            .any(|worker| worker.replay.as_ref() == Some(events))
+        {
+            return Err(format!(
+                "--kv-events-endpoint and --kv-events-replay-endpoint collide at {events}: data-parallel \
+                 rank N adds N to both ports, so choose ports at least {} apart",
+                ranks.len()
+            ));
+        }
+    }
+    Ok(workers)
+}
+
+/// Applies the engine's rule for deriving a rank's endpoint from that of the first rank.
+fn offset_endpoint(
+    protocol: EngineProtocol,
+    first: &ZmqEndpoint,
+    index: u16,
+) -> Result<ZmqEndpoint, String> {
+    match first {
+        _ if index == 0 => Ok(first.clone()),
+        ZmqEndpoint::Tcp { host, port } => Ok(ZmqEndpoint::Tcp {
+            host: host.clone(),
+            port: port.checked_add(index).ok_or_else(|| {
+                format!("{first} leaves no port for data-parallel rank {index}; use a lower port")
+            })?,
+        }),
+        // vLLM adds the suffix to any endpoint that contains `inproc`, and rejects other paths.
+        ZmqEndpoint::Ipc(path) if protocol == EngineProtocol::Sglang || path.contains("inproc") => {
+            Ok(ZmqEndpoint::Ipc(format!("{path}_dp{index}")))
+        }
+        ZmqEndpoint::Ipc(_) => Err(format!(
+            "{protocol} cannot use {first} with data parallelism; pass tcp:// addresses to \
+             --kv-events-endpoint and --kv-events-replay-endpoint"
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::EngineProtocol::{Sglang, Vllm};
+    use crate::tests::server_options;
+
+    fn second_rank(
+        protocol: EngineProtocol,
+        events: &str,
+        replay: &str,
+    ) -> Result<ServerOptions, String> {
+        let server = ServerOptions {
+            events: events.parse().ok(),
+            replay: replay.parse().ok(),
+            ..server_options(protocol, "http://a")
+        };
+        Ok(split_by_rank(&server, &[4, 5])?.remove(1))
+    }
+
+    #[test]
+    fn each_rank_has_its_own_event_sockets() {
+        let worker = second_rank(Sglang, "tcp://a:5557", "ipc:///replay").unwrap();
+        assert_eq!(worker.rank, Some(DataParallelRank { index: 1, id: 5 }));
+        assert_eq!(worker.events.unwrap().to_string(), "tcp://a:5558");
+        assert_eq!(worker.replay.unwrap().to_string(), "ipc:///replay_dp1");
+    }
+
+    #[test]
+    fn endpoints_that_cannot_serve_every_rank_are_rejected() {
+        for (events, remedy) in [
+            ("tcp://a:5557", "at least 2 apart"),
+            ("tcp://a:5559", "at least 2 apart"),
+            ("tcp://a:65535", "lower port"),
+            ("ipc:///events", "pass tcp://"),
+        ] {
+            let error = second_rank(Vllm, events, "tcp://a:5558").unwrap_err();
+            assert!(error.contains(remedy), "{error}");
+        }
+    }
+}

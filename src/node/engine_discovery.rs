@@ -1,0 +1,111 @@
+//! Waits for a remote engine at startup and completes the configuration from what it reports.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use starling_backend_remote::ServerMetadata;
+use starling_engine::model_files::repo_from_snapshot;
+
+use crate::config::{Config, EngineKind, ModelSource};
+
+/// Interval between progress messages while the reason for waiting stays the same.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Waits for the remote engine, if there is one, and fills in the engine kind, the worker count and
+/// a missing `--model`. There is no deadline, because an engine may download weights for hours.
+pub(super) async fn discover(config: &mut Config) -> Result<Option<ServerMetadata>, String> {
+    let Some(server) = &mut config.remote_engine else {
+        return Ok(None);
+    };
+    let protocol = (config.engine != EngineKind::Auto).then_some(server.protocol);
+    let url = server.url.clone();
+    let started = Instant::now();
+    let mut last_logged = started;
+    let mut last_reason = String::new();
+    let log_progress = |reason: &str| {
+        if reason != last_reason || last_logged.elapsed() >= PROGRESS_INTERVAL {
+            let elapsed_secs = started.elapsed().as_secs();
+            tracing::info!(%url, elapsed_secs, reason, "waiting for the engine");
+            last_logged = Instant::now();
+            reason.clone_into(&mut last_reason);
+        }
+    };
+    let metadata = ServerMetadata::discover(server, protocol, log_progress)
+        .await
+        .map_err(|error| format!("{url}: {error}"))?;
+    tracing::info!(
+        engine = %metadata.protocol,
+        model = metadata.served_name.as_deref(),
+        context_length = metadata.context_length,
+        block_size = metadata.block_size,
+        data_parallel_size = metadata.ranks.len(),
+        "discovered the engine"
+    );
+    server.protocol = metadata.protocol;
+    config.engine = EngineKind::Remote(metadata.protocol);
+    config.workers = metadata.ranks.len() as u16;
+    if config.model.is_none() {
+        let reported = metadata
+            .model_path
+            .as_ref()
+            .or(metadata.served_name.as_ref());
+        config.model = Some(locate_model(reported.map_or("", String::as_str))?);
+    }
+    // Some constraints depend on the engine kind.
+    config
+        .clone()
+        .validate()
+        .map_err(|error| error.to_string())?;
+    Ok(Some(metadata))
+}
+
+/// Resolves the path or Hugging Face ID that an engine reports, possibly from another machine.
+fn locate_model(reported: &str) -> Result<ModelSource, String> {
+    match ModelSource::resolve(reported) {
+        ModelSource::Path(path) if !path.exists() => hub_revision(&path)
+            .ok_or_else(|| tokenizer_error(format!("{reported:?} does not exist on this machine"))),
+        source => Ok(source),
+    }
+}
+
+/// Converts a snapshot directory of a Hugging Face cache to `ORG/NAME@COMMIT`.
+fn hub_revision(path: &Path) -> Option<ModelSource> {
+    let id = format!(
+        "{}@{}",
+        repo_from_snapshot(path)?,
+        path.file_name()?.display()
+    );
+    id.parse().ok().map(ModelSource::Hub)
+}
+
+/// Describes a failure to read the model that the engine reported.
+pub(super) fn tokenizer_error(reason: impl std::fmt::Display) -> String {
+    format!(
+        "cannot load the tokenizer of the engine's model: {reason}; pass --model with its Hugging Face ID, directory or GGUF file"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reported_model_resolves_to_a_local_path_or_the_hub() {
+        let hub = |id: &str| Ok(ModelSource::Hub(id.parse().unwrap()));
+        assert_eq!(locate_model("src"), Ok(ModelSource::Path("src".into())));
+        assert_eq!(locate_model("org/name"), hub("org/name"));
+        assert_eq!(
+            locate_model("/nowhere/models--org--name/snapshots/abc"),
+            hub("org/name@abc")
+        );
+    }
+
+    #[test]
+    fn unreachable_model_asks_for_the_model_flag() {
+        assert!(
+            locate_model("/nowhere/llama")
+                .unwrap_err()
+                .contains("pass --model")
+        );
+    }
+}
