@@ -28,7 +28,7 @@ pub(super) struct FetchArgs {
     #[arg(default_value = DEFAULT_MODEL)]
     model: String,
     /// Target engine; weights are downloaded only for the embedded engine
-    #[arg(long, default_value = "embedded", value_parser = ["embedded", "simulated", "vllm", "sglang", "llama.cpp", "openai"])]
+    #[arg(long, default_value = "embedded", value_parser = ["embedded", "simulated", "vllm", "sglang", "trtllm", "llama.cpp", "openai"])]
     engine: String,
 }
 

@@ -285,9 +285,6 @@ impl Config {
         let remote_engine = parser.remote_engine(engine)?;
         let workers = parser.workers(remote_engine.is_some())?;
         let (max_num_seqs, max_num_batched_tokens) = parser.batch_limits()?;
-        let no_event_source = remote_engine
-            .as_ref()
-            .is_some_and(|server| server.events.is_none());
         Ok(Self {
             join,
             name: parser.parse_optional("name")?,
@@ -335,7 +332,7 @@ impl Config {
             planner: parser.planner()?,
             sharding: parser.sharding()?,
             worker_role: parser.parse_or_default("worker-role")?,
-            engine_options: parser.engine_options(no_event_source)?,
+            engine_options: parser.engine_options()?,
             api_keys_file: parser.path("api-keys-file")?,
             seeds: parser.seeds()?,
             labels: parser.labels()?,
@@ -360,7 +357,7 @@ impl Config {
             && !protocol.supports_kv_events()
         {
             return invalid(&format!(
-                "kv-events-endpoint is not supported: engine {protocol} does not publish KV events"
+                "kv-events-endpoint is not supported: engine {protocol} does not publish KV events over ZeroMQ"
             ));
         }
         let (max_num_seqs, max_num_batched_tokens) = self.batch_limits();
@@ -391,7 +388,9 @@ impl Config {
     /// Returns `(max_num_seqs, max_num_batched_tokens)`, with larger defaults for vLLM and SGLang.
     pub fn batch_limits(&self) -> (u32, u32) {
         let (sequences, tokens) = match self.engine {
-            EngineKind::Remote(EngineProtocol::Vllm | EngineProtocol::Sglang) => (256, 8_192),
+            EngineKind::Remote(
+                EngineProtocol::Vllm | EngineProtocol::Sglang | EngineProtocol::Trtllm,
+            ) => (256, 8_192),
             _ => (16, 512),
         };
         (
@@ -655,10 +654,7 @@ mod tests {
         let vllm = ("engine", "vllm");
         let url = ("engine-url", "http://127.0.0.1:8001");
         let config = parse_config(false, &[vllm, url, ("model", path)]).unwrap();
-        assert_eq!(
-            (config.workers, config.engine_options.kv_events_disabled),
-            (1, true)
-        );
+        assert_eq!(config.workers, 1);
         assert_eq!(
             config.remote_engine.unwrap().url.to_string(),
             "http://127.0.0.1:8001"

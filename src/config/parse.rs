@@ -299,9 +299,7 @@ impl SettingsParser<'_> {
         Ok(PlannerOptions { config, hook })
     }
 
-    /// Parses the engine options. `no_event_source` is set for a remote engine without a KV events
-    /// endpoint.
-    pub(super) fn engine_options(&self, no_event_source: bool) -> Result<EngineOptions> {
+    pub(super) fn engine_options(&self) -> Result<EngineOptions> {
         let events_disabled = match self.value("kv-events").map_or("on", |value| &value.text) {
             "on" => false,
             "off" => true,
@@ -318,7 +316,7 @@ impl SettingsParser<'_> {
             return Err(self.invalid("adapters"));
         }
         Ok(EngineOptions {
-            kv_events_disabled: events_disabled || no_event_source,
+            kv_events_disabled: events_disabled,
             fault: self.parse_or_default("fault")?,
             adapters,
             stall: self.stall_config()?,

@@ -126,18 +126,18 @@ settings! {
     }
     "Engine" {
         "engine" "KIND" default "<detected from --engine-url, else embedded>"
-            "Inference engine: embedded (CPU), simulated, or a remote vllm, sglang, llama.cpp or openai-compatible server"
-            "embedded, simulated, vllm, sglang, llama.cpp or openai";
+            "Inference engine: embedded (CPU), simulated, or a remote vllm, sglang, trtllm, llama.cpp or openai-compatible server"
+            "embedded, simulated, vllm, sglang, trtllm, llama.cpp or openai";
         "workers" "N" default "2" join "1"
             "Number of workers in this process; workers share weights and have separate KV caches, and a remote engine has one worker per data-parallel rank"
             "an integer from 1 to 64";
         "worker-role" "ROLE" default "both"
             "Role in disaggregated serving: prefill, decode or both (aggregated)"
             "prefill, decode or both";
-        "max-num-seqs" "N" default "<16; 256 for vLLM and SGLang>"
+        "max-num-seqs" "N" default "<16; 256 for vLLM, SGLang and TensorRT-LLM>"
             "Maximum number of sequences in a worker's batch"
             "an integer from 1 to 1024";
-        "max-num-batched-tokens" "N" default "<512; 8192 for vLLM and SGLang>"
+        "max-num-batched-tokens" "N" default "<512; 8192 for vLLM, SGLang and TensorRT-LLM>"
             "Maximum number of prefill and decode tokens per engine step"
             "an integer from 16 to 65536";
         "max-num-waiting-seqs" "N" default "256"

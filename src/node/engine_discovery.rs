@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use starling_backend_remote::ServerMetadata;
+use starling_backend_remote::{EngineProtocol, ServerMetadata};
 use starling_engine::model_files::repo_from_snapshot;
 
 use crate::config::{Config, EngineKind, ModelSource};
@@ -43,6 +43,9 @@ pub(super) async fn discover(config: &mut Config) -> Result<Option<ServerMetadat
     );
     server.protocol = metadata.protocol;
     config.engine = EngineKind::Remote(metadata.protocol);
+    // TensorRT-LLM serves its KV events over HTTP.
+    let has_event_source = server.events.is_some() || server.protocol == EngineProtocol::Trtllm;
+    config.engine_options.kv_events_disabled |= !has_event_source;
     config.workers = metadata.ranks.len() as u16;
     if config.model.is_none() {
         let reported = metadata

@@ -114,6 +114,10 @@ impl ServerMetadata {
                 metadata.model_path = text(&props["model_path"]);
                 metadata.context_length = positive(&props["default_generation_settings"]["n_ctx"]);
             }
+            EngineProtocol::Trtllm => {
+                let server = get_json(client, "/server_info").await?;
+                metadata.block_size = routing_block_size(positive(&server["tokens_per_block"]));
+            }
             EngineProtocol::OpenAi => {}
         }
         if metadata.ranks.len() > MAX_RANKS as usize {
@@ -157,6 +161,7 @@ fn select_protocol(
     let detected = match owner {
         Some("vllm") => EngineProtocol::Vllm,
         Some("sglang") => EngineProtocol::Sglang,
+        Some("tensorrt_llm") => EngineProtocol::Trtllm,
         Some("llamacpp") => EngineProtocol::LlamaCpp,
         _ => return Ok(configured.unwrap_or(EngineProtocol::OpenAi)),
     };

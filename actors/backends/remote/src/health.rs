@@ -160,7 +160,11 @@ async fn tokenize_on_server(context: &TaskContext, model: Option<&str>) -> Optio
 
 /// Scrapes `/metrics`. Returns `None` if the endpoint is unavailable.
 async fn fetch_load(context: &TaskContext) -> Option<server_metrics::ServerLoad> {
-    if context.protocol == EngineProtocol::OpenAi {
+    // TensorRT-LLM's `/metrics` is a queue of iteration statistics that each request drains.
+    if matches!(
+        context.protocol,
+        EngineProtocol::Trtllm | EngineProtocol::OpenAi
+    ) {
         return None;
     }
     let (status, body) = context.client.get("/metrics", REQUEST_TIMEOUT).await.ok()?;

@@ -11,7 +11,8 @@ use starling_engine::Waker;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
-use crate::kv_events::subscriber;
+use crate::kv_events::{subscriber, trtllm};
+use crate::protocol::EngineProtocol;
 use crate::task_context::{EngineNotifier, EventSender, IoEvent, IoRequest, TaskContext};
 use crate::{completion_call, health};
 
@@ -103,6 +104,9 @@ async fn serve(
     let mut tasks = JoinSet::new();
     tasks.spawn(health::monitor(context.clone(), event_sender.clone()));
     tasks.spawn(subscriber::run(context.clone(), event_sender.clone()));
+    if context.protocol == EngineProtocol::Trtllm {
+        tasks.spawn(trtllm::poll(context.clone(), event_sender.clone()));
+    }
     loop {
         let received = tokio::select! {
             received = requests.recv() => received,

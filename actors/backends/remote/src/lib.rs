@@ -194,7 +194,7 @@ impl LoadedModel for RemoteModel {
         match self.options.protocol {
             EngineProtocol::Vllm | EngineProtocol::Sglang => CacheIsolation::Salted,
             EngineProtocol::LlamaCpp => CacheIsolation::DisablesCache,
-            EngineProtocol::OpenAi => CacheIsolation::Unsupported,
+            EngineProtocol::Trtllm | EngineProtocol::OpenAi => CacheIsolation::Unsupported,
         }
     }
 

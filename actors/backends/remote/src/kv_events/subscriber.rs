@@ -25,7 +25,7 @@ use crate::options::ZmqEndpoint;
 use crate::protocol::json_fields::seed_from_salt;
 use crate::task_context::{EventSender, IoEvent, TaskContext};
 
-const MAX_TRACKED_BLOCKS: usize = 1 << 20;
+pub(super) const MAX_TRACKED_BLOCKS: usize = 1 << 20;
 /// Covers the connection and the ZMTP handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Idle timeout during a replay.

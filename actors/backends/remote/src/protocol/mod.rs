@@ -14,6 +14,7 @@ mod llama_cpp;
 mod openai;
 mod sglang;
 mod structured_output;
+mod trtllm;
 pub(crate) mod types;
 mod vllm;
 
@@ -67,6 +68,10 @@ pub(crate) fn unsupported_param(
     }
     let params: &[(bool, &'static str)] = match protocol {
         EngineProtocol::Vllm | EngineProtocol::Sglang => &[],
+        EngineProtocol::Trtllm => &[
+            (salted, "cache_salt"),
+            (request.logprobs.is_some(), "logprobs"),
+        ],
         EngineProtocol::LlamaCpp => &[(stop.min_tokens > 0, "min_tokens")],
         EngineProtocol::OpenAi => &[
             (salted, "cache_salt"),
@@ -98,6 +103,7 @@ pub(crate) fn build_request(
     let mut http_request = match protocol {
         EngineProtocol::Vllm => vllm::build_request(request, context),
         EngineProtocol::Sglang => sglang::build_request(request, context),
+        EngineProtocol::Trtllm => trtllm::build_request(request, context),
         EngineProtocol::LlamaCpp => llama_cpp::build_request(request, context),
         EngineProtocol::OpenAi => openai::build_request(request, context)?,
     };
@@ -135,6 +141,7 @@ pub(crate) fn response_parser(
             codec.clone(),
             request.logprobs,
         )),
+        EngineProtocol::Trtllm => Box::new(trtllm::TrtllmParser::new(codec.clone())),
         EngineProtocol::OpenAi => Box::new(openai::OpenAiParser::new(codec.clone())),
     }
 }
@@ -151,7 +158,7 @@ pub(crate) fn tokenize_request(
         }
         EngineProtocol::Sglang => json!({"prompt": text, "add_special_tokens": false}),
         EngineProtocol::LlamaCpp => json!({"content": text, "add_special": false}),
-        EngineProtocol::OpenAi => return None,
+        EngineProtocol::Trtllm | EngineProtocol::OpenAi => return None,
     };
     Some(HttpRequest {
         path: "/tokenize",

@@ -23,12 +23,10 @@ pub(super) fn request_field(
             StructuredOutput::Schema(text) => ("json_schema", json!(text)),
             StructuredOutput::Object => ("json_schema", json!(ANY_OBJECT)),
             StructuredOutput::Regex(expression) => ("regex", json!(expression)),
-            StructuredOutput::Choice(choices) => {
-                let pattern = choices.iter().map(|text| escape_regex(text)).join("|");
-                ("regex", json!(format!("({pattern})")))
-            }
+            StructuredOutput::Choice(choices) => ("regex", json!(choice_regex(choices))),
             StructuredOutput::Grammar(_) => return None,
         }),
+        EngineProtocol::Trtllm => Some(("response_format", trtllm_value(constraint)?)),
         EngineProtocol::LlamaCpp => Some(match constraint {
             StructuredOutput::Schema(text) => ("json_schema", serde_json::from_str(text).ok()?),
             StructuredOutput::Object => ("json_schema", serde_json::from_str(ANY_OBJECT).ok()?),
@@ -54,6 +52,25 @@ fn vllm_value(constraint: &StructuredOutput) -> Option<Value> {
         StructuredOutput::Choice(choices) => json!({"choice": choices}),
         StructuredOutput::Grammar(text) => json!({"grammar": text}),
     })
+}
+
+fn trtllm_value(constraint: &StructuredOutput) -> Option<Value> {
+    Some(match constraint {
+        StructuredOutput::Schema(text) => {
+            json!({"type": "json", "schema": serde_json::from_str::<Value>(text).ok()?})
+        }
+        StructuredOutput::Object => json!({"type": "json_object"}),
+        StructuredOutput::Regex(expression) => json!({"type": "regex", "regex": expression}),
+        StructuredOutput::Choice(choices) => {
+            json!({"type": "regex", "regex": choice_regex(choices)})
+        }
+        StructuredOutput::Grammar(_) => return None,
+    })
+}
+
+fn choice_regex(choices: &[String]) -> String {
+    let pattern = choices.iter().map(|text| escape_regex(text)).join("|");
+    format!("({pattern})")
 }
 
 /// Escapes `text` in a way that is portable across regex engines.
