@@ -553,6 +553,7 @@ pub(crate) fn spec(prompt: Vec<TokenId>, max_tokens: u32) -> GenerateSpec {
         logprobs: None,
         cache_salt: None,
         adapter: None,
+        adapter_digest: None,
         partial_outputs: Vec::new(),
         structured_output: None,
         version: None,

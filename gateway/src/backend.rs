@@ -88,6 +88,16 @@ pub trait Backend: Send + Sync + 'static {
             .collect()
     }
 
+    /// Returns the routable LoRA adapters of `model`, sorted by name.
+    fn adapters(&self, _model: &ModelId) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Returns the base models that have a LoRA adapter of this name, routable or not.
+    fn adapter_parents(&self, _adapter: &str) -> Vec<ModelId> {
+        Vec::new()
+    }
+
     /// Returns whether a worker announces this model or recently did, even if none is routable now.
     fn is_known_model(&self, _model: &ModelId) -> bool {
         false

@@ -373,7 +373,9 @@ impl Config {
             return invalid("planner-min-replicas must not exceed planner-max-replicas");
         }
         if !self.engine_options.adapters.is_empty() && self.engine != EngineKind::Simulated {
-            return invalid("--adapters requires --engine simulated");
+            return invalid(
+                "--adapters requires --engine simulated; vLLM and SGLang report their own adapters",
+            );
         }
         if self.engine_options.fault != InjectedFault::None && self.engine != EngineKind::Simulated
         {

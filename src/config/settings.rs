@@ -180,7 +180,7 @@ settings! {
             "Step latency model: analytical (an 8B model on one large GPU), dynamo (the polynomial of Dynamo's mock engine) or a TOML file"
             "analytical, dynamo or a TOML file with `speedup` and a table of coefficients";
         "adapters" "NAMES" default "<none>"
-            "Comma-separated LoRA adapters to advertise; requests select one with x-starling-adapter"
+            "Comma-separated LoRA adapters of the simulated engine; vLLM and SGLang report their own"
             "1 to 64 names of 1 to 128 visible ASCII characters, without commas";
         "fault" "FAULT" default "none"
             "Fault to inject at startup; see `starling fault`"

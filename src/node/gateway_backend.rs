@@ -1,5 +1,6 @@
 //! Adapts the cluster client to the gateway's [`Backend`] trait.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -37,6 +38,19 @@ impl Backend for ClusterBackend {
 
     fn versions(&self, model: &ModelId, constraints: &RoutingConstraints) -> Vec<ServedModel> {
         self.client.catalog().eligible_versions(model, constraints)
+    }
+
+    fn adapters(&self, model: &ModelId) -> Vec<String> {
+        let catalog = self.client.catalog();
+        let versions = catalog.versions(model);
+        let names: BTreeSet<_> = versions.flat_map(|(_, model)| model.adapters()).collect();
+        names.into_iter().map(str::to_owned).collect()
+    }
+
+    fn adapter_parents(&self, adapter: &str) -> Vec<ModelId> {
+        let catalog = self.client.catalog();
+        let parents = catalog.adapter_parents.get(adapter);
+        parents.into_iter().flatten().cloned().collect()
     }
 
     fn is_known_model(&self, model: &ModelId) -> bool {

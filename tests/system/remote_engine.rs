@@ -184,6 +184,38 @@ async fn stream_fails_over_when_remote_engine_dies() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn adapters_follow_the_engine_at_run_time() {
+    let fixture = Fixture::new().await;
+    let server = &fixture.servers[1];
+    let mut request = fixture.completion_request(&prompt(1, 40), 2);
+    request["model"] = json!("law");
+    let status = async || post(&fixture.url(), &request).await.0;
+    let last_body = || server.calls().pop().unwrap().1;
+
+    server.set_adapters(&[("law", "org/law-1")]);
+    wait_until("the adapter is served", WAIT_TIMEOUT, async || {
+        status().await == 200
+    })
+    .await;
+    let first = last_body();
+    assert_eq!(first["model"], "law");
+
+    // The salt encodes the seed of the block hashes.
+    server.set_adapters(&[("law", "org/law-2")]);
+    wait_until("new weights get new hashes", WAIT_TIMEOUT, async || {
+        status().await == 200 && last_body()["cache_salt"] != first["cache_salt"]
+    })
+    .await;
+
+    server.set_adapters(&[]);
+    wait_until("the adapter is unknown", WAIT_TIMEOUT, async || {
+        status().await == 404
+    })
+    .await;
+    assert_eq!(fixture.servers[0].calls(), []);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn kv_events_route_requests_to_the_cached_prefix() {
     let fixture = Fixture::new().await;
     for server in &fixture.servers {

@@ -8,7 +8,7 @@ use starling_kv::events::KvEvent;
 use starling_kv::hash::HashSeed;
 use starling_kv::offload::{DiskError, OffloadOptions, OffloadStats, TierInventory, TierReader};
 use starling_protocol::load::EngineLoad;
-use starling_protocol::model::Capabilities;
+use starling_protocol::model::{Capabilities, LoraAdapters};
 use starling_protocol::sampling::{FinishReason, SampledToken, SamplingParams, StopParams};
 use starling_protocol::structured_output::StructuredOutput;
 
@@ -96,6 +96,8 @@ pub struct StepOutput {
     /// Step timings of a remote server, for estimating its speed. `None` for an in-process engine,
     /// whose steps the caller can time directly.
     pub measurements: Option<Vec<StepMeasurement>>,
+    /// All of the engine's LoRA adapters, if they may have changed since the last step.
+    pub adapters: Option<LoraAdapters>,
 }
 
 /// Wakes the thread that steps an engine.

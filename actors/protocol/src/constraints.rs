@@ -15,10 +15,17 @@ pub const MAX_SELECTOR_TERMS: usize = 16;
 pub const MAX_SELECTOR_BYTES: usize = 512;
 /// Label holding the revision of a worker's model weights.
 pub const REVISION_LABEL: &str = "revision";
-/// A label `adapter.NAME` advertises the LoRA adapter `NAME`.
+/// A label `adapter.NAME=DIGEST` advertises the LoRA adapter `NAME`.
 pub const ADAPTER_LABEL_PREFIX: &str = "adapter.";
 /// A label `taint.NAME` excludes requests that do not tolerate `NAME`.
 pub const TAINT_LABEL_PREFIX: &str = "taint.";
+
+/// Iterates over the names and digests of the LoRA adapters that `labels` advertise.
+pub fn advertised_adapters(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
+    labels.iter().filter_map(|(key, digest)| {
+        Some((key.strip_prefix(ADAPTER_LABEL_PREFIX)?, digest.as_str()))
+    })
+}
 
 /// Restricts which workers may serve a request. The default allows any untainted worker.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,6 +42,8 @@ pub struct RoutingConstraints {
     pub revision: Option<String>,
     /// LoRA adapter that the worker must advertise.
     pub adapter: Option<String>,
+    /// Required digest of `adapter`; `None` accepts any.
+    pub adapter_digest: Option<String>,
     /// Maximum percentage of the model's concurrent sequences that the tenant may hold. The request
     /// queues while the tenant is at this cap.
     pub tenant_slots_percent: Option<u8>,
@@ -85,11 +94,13 @@ impl RoutingConstraints {
 
     /// Returns whether `labels` advertise the required adapter, if any.
     pub fn matches_adapter(&self, labels: &Labels) -> bool {
-        let mut advertised = labels
-            .keys()
-            .filter_map(|key| key.strip_prefix(ADAPTER_LABEL_PREFIX));
-        let required = self.adapter.as_deref();
-        required.is_none_or(|required| advertised.any(|name| name == required))
+        let Some(adapter) = &self.adapter else {
+            return true;
+        };
+        let required_digest = self.adapter_digest.as_deref();
+        advertised_adapters(labels).any(|(name, digest)| {
+            name == adapter && required_digest.is_none_or(|required| required == digest)
+        })
     }
 
     /// Returns whether every taint in `labels` is tolerated.
@@ -261,6 +272,14 @@ mod tests {
             .allows(&worker(0), &tainted)
         );
         let adapter = labels(&[("adapter.law", "yes"), ("adapterless", "yes")]);
+        for (digest, is_allowed) in [("yes", true), ("other", false)] {
+            let pinned = RoutingConstraints {
+                adapter: Some("law".to_owned()),
+                adapter_digest: Some(digest.to_owned()),
+                ..RoutingConstraints::default()
+            };
+            assert_eq!(pinned.allows(&worker(0), &adapter), is_allowed);
+        }
         let with_adapter = |name: &str| RoutingConstraints {
             adapter: Some(name.to_owned()),
             ..unconstrained.clone()

@@ -35,6 +35,9 @@ pub struct GenerateSpec {
     /// LoRA adapter, or `None` for the base model. Requests with different adapters never share KV
     /// blocks.
     pub adapter: Option<String>,
+    /// Identifies the weights of `adapter`; workers with other weights under that name reject the
+    /// request. Set by the client.
+    pub adapter_digest: Option<String>,
     /// Output already generated for each choice of a resumed request; empty for a new request.
     pub partial_outputs: Vec<PartialOutput>,
     /// Constraint on each output. A worker that cannot enforce it rejects the request with
@@ -61,7 +64,9 @@ pub struct PartialOutput {
 impl GenerateSpec {
     /// Derives the block hash seed from the model's seed, the adapter and the cache salt.
     pub fn hash_seed(&self, model_seed: HashSeed) -> HashSeed {
-        model_seed.scoped(self.adapter.as_deref(), self.cache_salt.as_deref())
+        model_seed
+            .scoped(self.adapter_digest.as_deref(), None)
+            .scoped(self.adapter.as_deref(), self.cache_salt.as_deref())
     }
 
     /// Returns the tokens already generated for `choice` and whether it needs more.
@@ -160,7 +165,8 @@ pub struct GenerateFrame {
     pub choice: u32,
     /// New tokens, in order.
     pub tokens: Vec<SampledToken>,
-    /// Prompt tokens served from the prefix cache; set on the choice's first frame.
+    /// Prompt tokens served from the prefix cache; set on the choice's first or last frame. If
+    /// both have a count, the first is an estimate and the last replaces it.
     pub cached_tokens: Option<u32>,
     /// Set on the choice's last frame. `Cancelled` and `Error` are sent as stream errors instead.
     pub finish: Option<FinishReason>,

@@ -1,11 +1,16 @@
 //! Model cards, engine limits and capabilities, and the content hash that identifies a model
 //! version.
 
+use std::collections::BTreeMap;
+
 use derive_more::Display;
 use serde::{Deserialize, Serialize};
 use starling_ids::{ModelId, TokenId};
 use starling_kv::hash::HashSeed;
 use twox_hash::XxHash3_128;
+
+/// The LoRA adapters of an engine: each name with a digest that identifies its weights.
+pub type LoraAdapters = BTreeMap<String, String>;
 
 /// Model metadata that workers publish for gateways and routers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

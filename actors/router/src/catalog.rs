@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use starling_ids::{Incarnation, ModelId, NodeId, WorkerId};
-use starling_protocol::constraints::{ADAPTER_LABEL_PREFIX, Labels, RoutingConstraints};
+use starling_protocol::constraints::{Labels, RoutingConstraints, advertised_adapters};
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::model::{
     EngineLimits, ModelCard, ModelVersion, ServedModel, VersionedModel,
@@ -89,10 +89,33 @@ impl CatalogModel {
 
     /// Returns the LoRA adapters that at least one worker has loaded.
     pub fn adapters(&self) -> BTreeSet<&str> {
-        let labels = self.workers.iter().flat_map(|worker| worker.labels.keys());
-        labels
-            .filter_map(|key| key.strip_prefix(ADAPTER_LABEL_PREFIX))
+        self.workers
+            .iter()
+            .flat_map(|worker| advertised_adapters(&worker.labels))
+            .map(|(name, _)| name)
             .collect()
+    }
+
+    /// Returns the digest of the adapter that `constraints` require. If eligible workers have
+    /// different weights under that name, `key` selects a digest in proportion to its workers.
+    pub fn select_adapter_digest(
+        &self,
+        constraints: &RoutingConstraints,
+        key: u64,
+    ) -> Option<&str> {
+        let adapter = constraints.adapter.as_deref()?;
+        let mut workers: Vec<_> = self
+            .workers
+            .iter()
+            .filter(|worker| constraints.allows(&worker.id, &worker.labels))
+            .collect();
+        let is_preferred = |worker: &&CatalogWorker| !worker.suspect && worker.role.can_decode();
+        if workers.iter().any(is_preferred) {
+            workers.retain(is_preferred);
+        }
+        let worker = workers[key.checked_rem(workers.len() as u64)? as usize];
+        advertised_adapters(&worker.labels)
+            .find_map(|(name, digest)| (name == adapter).then_some(digest))
     }
 }
 
@@ -111,6 +134,8 @@ pub struct Catalog {
     pub partitions: BTreeMap<ModelId, u32>,
     /// Models advertised by any worker, routable or not.
     pub announced: BTreeSet<ModelId>,
+    /// LoRA adapters advertised by any worker, routable or not, with their base models.
+    pub adapter_parents: BTreeMap<String, BTreeSet<ModelId>>,
     /// Models with a serving worker that should become routable within seconds, once this node has
     /// a connection to it, its discovery record and its model card.
     pub pending_models: BTreeSet<ModelId>,

@@ -10,7 +10,7 @@ use starling_cluster::discovery::{
     Instance, InstanceKind, Lifecycle, NodeState, NodeView, Routability, Snapshot,
 };
 use starling_ids::{ModelId, WorkerId};
-use starling_protocol::constraints::Labels;
+use starling_protocol::constraints::{Labels, advertised_adapters};
 use starling_protocol::endpoints;
 use starling_protocol::model::{Capabilities, VersionedModel};
 use starling_router::catalog::{Catalog, CatalogModel, CatalogWorker, PARTITIONS_LABEL_PREFIX};
@@ -35,6 +35,10 @@ pub fn build_catalog(snapshot: &Snapshot, cards: impl Fn(BlobDigest) -> CardStat
     }
     for (view, instance) in snapshot.instances(InstanceKind::Worker) {
         catalog.announced.extend(instance.model.clone());
+        for (name, _) in advertised_adapters(&instance.labels) {
+            let parents = catalog.adapter_parents.entry(name.to_owned()).or_default();
+            parents.extend(instance.model.clone());
+        }
         if instance.lifecycle != Lifecycle::Serving {
             continue;
         }

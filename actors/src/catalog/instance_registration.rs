@@ -3,6 +3,7 @@
 use starling_cluster::discovery::Instance;
 use starling_cluster::mesh::Mesh;
 use starling_ids::EndpointName;
+use starling_protocol::constraints::Labels;
 
 /// Adds or updates an instance, keeping its previous card, bundle, capacity, layout and labels
 /// where unset.
@@ -22,6 +23,18 @@ pub(crate) fn register_instance(mesh: &Mesh, mut instance: Instance) {
                 *existing = instance;
             }
             Err(index) => instances.insert(index, instance),
+        }
+    });
+    log_publish_error(published);
+}
+
+/// Replaces the labels of a registered instance that start with `prefix`.
+pub(crate) fn replace_labels(mesh: &Mesh, endpoint: &EndpointName, prefix: &str, labels: Labels) {
+    let published = mesh.publish(|record| {
+        let mut instances = record.instances.iter_mut();
+        if let Some(instance) = instances.find(|instance| instance.endpoint == *endpoint) {
+            instance.labels.retain(|key, _| !key.starts_with(prefix));
+            instance.labels.extend(labels);
         }
     });
     log_publish_error(published);

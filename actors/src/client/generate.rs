@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use starling_cluster::transport::stream::Context;
-use starling_ids::RequestId;
-use starling_protocol::constraints::RoutingConstraints;
+use starling_ids::{ModelId, RequestId};
+use starling_protocol::constraints::{ADAPTER_LABEL_PREFIX, RoutingConstraints};
 use starling_protocol::generate::{GenerateError, NO_DEADLINE};
-use starling_protocol::model::ServedModel;
+use starling_protocol::model::{ModelCard, ServedModel};
 use starling_protocol::version_selection;
+use starling_router::catalog::Catalog;
 use tokio::time::{Instant, timeout_at};
 use twox_hash::XxHash3_64;
 
@@ -30,8 +31,7 @@ pub(super) async fn generate(
         .catalog_cache
         .wait_for_model(&call.spec.model, wait_deadline)
         .await;
-    let ServedModel { card, version, .. } = select_version(client, &call)?;
-    call.spec.version = Some(version);
+    let card = pin_version(client, &mut call)?;
     let request = ChargeRequest {
         tenant: &call.tenant,
         per_minute: call.tokens_per_minute,
@@ -65,8 +65,8 @@ pub(super) async fn generate(
 }
 
 /// Selects the model version that the request specifies, or else one whose context length fits the
-/// prompt.
-fn select_version(client: &ClientState, call: &GenerateCall) -> Result<ServedModel, GenerateError> {
+/// prompt. Pins the request to that version and to one digest of its adapter.
+fn pin_version(client: &ClientState, call: &mut GenerateCall) -> Result<ModelCard, GenerateError> {
     let spec = &call.spec;
     let name = &spec.model;
     let catalog = client.catalog_cache.catalog();
@@ -87,18 +87,7 @@ fn select_version(client: &ClientState, call: &GenerateCall) -> Result<ServedMod
         });
     };
     if let Some(adapter) = &spec.adapter {
-        let available: BTreeSet<&str> = catalog
-            .versions(name)
-            .flat_map(|(_, model)| model.adapters())
-            .collect();
-        if !available.contains(adapter.as_str()) {
-            let available = available.into_iter().map(str::to_owned).collect();
-            return Err(GenerateError::UnknownAdapter {
-                model: name.clone(),
-                adapter: adapter.clone(),
-                available,
-            });
-        }
+        check_adapter(&catalog, name, adapter)?;
     }
     let key = match &call.session {
         Some(session) => XxHash3_64::oneshot(session.as_bytes()),
@@ -106,11 +95,43 @@ fn select_version(client: &ClientState, call: &GenerateCall) -> Result<ServedMod
     };
     version_selection::rank(&mut candidates, key);
     let prompt_len = spec.prompt.len();
-    candidates
+    let ServedModel { card, version, .. } = candidates
         .into_iter()
         .find(|served| prompt_len < context_length(served))
         .ok_or(GenerateError::ContextLength {
             prompt: prompt_len,
             context: max_context_length,
-        })
+        })?;
+    call.spec.adapter_digest = catalog
+        .versions(name)
+        .find(|(other, _)| *other == version)
+        .and_then(|(_, model)| model.select_adapter_digest(&constraints, key))
+        .map(str::to_owned);
+    call.spec.version = Some(version);
+    Ok(card)
+}
+
+/// Checks that a routable worker of `model` has `adapter`.
+fn check_adapter(catalog: &Catalog, model: &ModelId, adapter: &str) -> Result<(), GenerateError> {
+    let mut workers = catalog
+        .versions(model)
+        .flat_map(|(_, version)| &version.workers);
+    let label = format!("{ADAPTER_LABEL_PREFIX}{adapter}");
+    if workers.any(|worker| worker.labels.contains_key(&label)) {
+        return Ok(());
+    }
+    let parents = catalog.adapter_parents.get(adapter);
+    if parents.is_some_and(|parents| parents.contains(model)) {
+        let reason = format!("adapter `{adapter}` has no available worker");
+        return Err(GenerateError::Unavailable(reason));
+    }
+    let available: BTreeSet<&str> = catalog
+        .versions(model)
+        .flat_map(|(_, version)| version.adapters())
+        .collect();
+    Err(GenerateError::UnknownAdapter {
+        model: model.clone(),
+        adapter: adapter.to_owned(),
+        available: available.into_iter().map(str::to_owned).collect(),
+    })
 }

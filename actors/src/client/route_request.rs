@@ -51,6 +51,7 @@ impl RouteRequestBuilder {
             constraints: RoutingConstraints {
                 explain: call.trace.is_some(),
                 adapter: spec.adapter.clone(),
+                adapter_digest: spec.adapter_digest.clone(),
                 ..call.constraints.clone()
             },
         }

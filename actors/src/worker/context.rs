@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use parking_lot::RwLock;
 use starling_cluster::blobs::BlobDigest;
 use starling_cluster::discovery::{Instance, InstanceKind, Lifecycle};
 use starling_cluster::mesh::Mesh;
@@ -13,16 +14,18 @@ use starling_engine::LoadedModel;
 use starling_engine::simulated::faults::{FaultSwitch, InjectedFault};
 use starling_ids::{Incarnation, WorkerId};
 use starling_kv::offload::OffloadOptions;
-use starling_protocol::constraints::ADAPTER_LABEL_PREFIX;
+use starling_protocol::constraints::{ADAPTER_LABEL_PREFIX, Labels};
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::endpoints;
 use starling_protocol::generate::GenerateSpec;
-use starling_protocol::model::{Capabilities, ModelVersion};
+use starling_protocol::model::{Capabilities, LoraAdapters, ModelVersion};
 use starling_router::catalog::{KV_EVENTS_LABEL, MODEL_VERSION_LABEL};
 use tokio::sync::{Semaphore, watch};
 
 use super::config::{EngineOptions, WorkerConfig};
-use crate::catalog::instance_registration::{deregister_instance, register_instance};
+use crate::catalog::instance_registration::{
+    deregister_instance, register_instance, replace_labels,
+};
 use crate::catalog::model_cards;
 use crate::engine_handle::handle::EngineHandle;
 use crate::handle_slot::HandleSlot;
@@ -53,8 +56,8 @@ pub struct WorkerContext {
     /// Offload tiers. Each worker has its own disk directory.
     pub(super) tiers: OffloadOptions,
     pub(super) kv_events_disabled: bool,
-    /// Available LoRA adapters.
-    pub(super) adapters: Vec<String>,
+    /// Available LoRA adapters. Held while publishing them, so that updates stay in order.
+    adapters: RwLock<LoraAdapters>,
     /// Fault injection; `None` unless the engine is simulated.
     pub(super) faults: Option<FaultSwitch>,
     pub(crate) engine_handle: Arc<HandleSlot<EngineHandle>>,
@@ -97,6 +100,12 @@ impl WorkerContext {
         if let Some(switch) = &faults {
             switch.set(options.fault);
         }
+        // Simulated adapters have no weights to digest.
+        let adapters = options
+            .adapters
+            .into_iter()
+            .map(|name| (name, SIMULATED_ENGINE.to_owned()))
+            .collect();
         Arc::new(Self {
             id: WorkerId {
                 node: mesh.node().clone(),
@@ -110,7 +119,7 @@ impl WorkerContext {
             engine_name: config.engine.clone(),
             tiers,
             kv_events_disabled: options.kv_events_disabled,
-            adapters: options.adapters,
+            adapters: RwLock::new(adapters),
             faults,
             engine_handle: Arc::default(),
             kv: Arc::default(),
@@ -154,12 +163,37 @@ impl WorkerContext {
         Some(previous)
     }
 
-    /// Returns whether `spec` is for this worker's model and version. A client with stale discovery
-    /// data may request a different one.
+    /// Returns whether `spec` is for this worker's model version and adapters. A client with stale
+    /// discovery data may request a different one.
     pub(crate) fn serves(&self, spec: &GenerateSpec) -> bool {
         let served_version = ModelVersion(self.version.load(Ordering::SeqCst));
         spec.model == self.model.card().id
             && spec.version.is_none_or(|version| version == served_version)
+            && self.has_adapter(spec)
+    }
+
+    /// Returns whether the engine has the adapter weights that `spec` requires, if any.
+    fn has_adapter(&self, spec: &GenerateSpec) -> bool {
+        let Some(name) = &spec.adapter else {
+            return true;
+        };
+        let adapters = self.adapters.read();
+        adapters
+            .get(name)
+            .is_some_and(|digest| spec.adapter_digest.as_ref() == Some(digest))
+    }
+
+    /// Replaces the LoRA adapters and publishes them to service discovery.
+    pub(super) fn set_adapters(&self, adapters: LoraAdapters) {
+        let mut current = self.adapters.write();
+        if *current == adapters {
+            return;
+        }
+        tracing::info!(worker = %self.id, ?adapters, "LoRA adapters changed");
+        *current = adapters;
+        let endpoint = endpoints::worker_generate(self.id.index);
+        let labels = adapter_labels(&current);
+        replace_labels(&self.mesh, &endpoint, ADAPTER_LABEL_PREFIX, labels);
     }
 
     fn update_should_migrate(&self) {
@@ -224,9 +258,8 @@ impl WorkerContext {
         labels.insert("role".to_owned(), self.role().to_string());
         let epoch = self.epoch.load(Ordering::Relaxed);
         labels.insert("epoch".to_owned(), epoch.to_string());
-        for name in &self.adapters {
-            labels.insert(format!("{ADAPTER_LABEL_PREFIX}{name}"), "yes".to_owned());
-        }
+        let adapters = self.adapters.read();
+        labels.extend(adapter_labels(&adapters));
         if let Some(capabilities) = capabilities {
             let version = ModelVersion::from_card(&capabilities.card);
             self.version.store(version.0, Ordering::SeqCst);
@@ -249,6 +282,13 @@ impl WorkerContext {
         register_instance(&self.mesh, instance);
         self.lifecycle.send_replace(lifecycle);
     }
+}
+
+fn adapter_labels(adapters: &LoraAdapters) -> Labels {
+    adapters
+        .iter()
+        .map(|(name, digest)| (format!("{ADAPTER_LABEL_PREFIX}{name}"), digest.clone()))
+        .collect()
 }
 
 /// Counts a request as in flight until dropped.

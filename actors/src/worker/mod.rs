@@ -211,6 +211,10 @@ impl Actor for Worker {
                 tracing::info!(worker = %shared.id, reason, "worker is waiting for its engine");
                 Ok(())
             }
+            WorkerMsg::Engine(EngineLoopEvent::Adapters(adapters)) => {
+                shared.set_adapters(adapters);
+                Ok(())
+            }
             WorkerMsg::Stalled => {
                 shared.model.recover_from_stall();
                 let timeout = shared.stall_timeout;

@@ -6,7 +6,6 @@ use axum::response::Response;
 use bytes::BytesMut;
 use hyper::header::HeaderValue;
 use starling_protocol::generate::GenerateSpec;
-use starling_protocol::model::ModelCard;
 
 use super::output_stream::{FailedRequest, OutputStream, OutputStreamParams, RequestMeta};
 use super::sse;
@@ -29,7 +28,6 @@ const SERIALIZE_SPEEDUP: usize = 32;
 
 /// A request that was tokenized and validated for one model version.
 pub(crate) struct PreprocessedRequest {
-    pub(crate) card: ModelCard,
     pub(crate) tokenizer: Arc<ModelTokenizer>,
     pub(crate) params: CommonParams,
     pub(crate) specs: Vec<GenerateSpec>,
@@ -62,7 +60,7 @@ pub(crate) async fn respond(
     let metadata = ResponseMetadata {
         request_id: meta.context.request_id,
         created_s: unix_time_secs(),
-        model: job.card.id.as_str().to_owned(),
+        model: job.params.model,
         kind: job.kind,
         logprobs: postprocess.logprobs,
         decoder: postprocess.decoder.clone(),

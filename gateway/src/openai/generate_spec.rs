@@ -50,6 +50,7 @@ pub fn build_spec(
     Ok(GenerateSpec {
         partial_outputs: Vec::new(),
         adapter: None,
+        adapter_digest: None,
         model: card.id.clone(),
         version: Some(ModelVersion::from_card(card)),
         prompt,

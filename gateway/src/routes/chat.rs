@@ -82,7 +82,6 @@ impl ApiRequest for ChatRequest {
         permit.set_memory(tools_bytes + params.generation_bytes(prompt.ids.len()))?;
         let spec = build_spec(&params, &card, prompt.ids, PROMPT_FIELD, rand::random())?;
         Ok(PreprocessedRequest {
-            card,
             tokenizer,
             params,
             specs: vec![spec],

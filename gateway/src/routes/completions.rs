@@ -60,7 +60,6 @@ impl ApiRequest for CompletionRequest {
             seed = seed.wrapping_add(params.choices.into());
         }
         Ok(PreprocessedRequest {
-            card,
             tokenizer,
             params,
             specs,

@@ -21,13 +21,14 @@ use starling_protocol::model::{ModelCard, ModelVersion, ServedModel};
 
 use crate::admission::AdmissionPermit;
 use crate::auth::identity::{RequestIdentity, header_priority};
-use crate::error::RequestError;
+use crate::error::{ADAPTER_HEADER, RequestError};
 use crate::generation::output_stream::{FailedRequest, RequestMeta};
 use crate::generation::response::{PreprocessedRequest, respond};
 use crate::http::routing_headers::RoutingHeaders;
 use crate::http::{json_response, rate_limit_headers};
 use crate::metrics::Route;
 use crate::openai::request::ParsedRequest;
+use crate::openai::validate::invalid_value;
 use crate::state::version_affinity::ConversationKey;
 use crate::state::{AppState, RequestContext};
 
@@ -92,7 +93,7 @@ impl<R: ApiRequest> AdmittedRequest<R> {
     ) -> Result<Self, RequestError> {
         let caller = app.authenticate(request.headers())?;
         let priority = header_priority(request.headers())?;
-        let routing = app.parse_routing_headers(request.headers(), &caller)?;
+        let mut routing = app.parse_routing_headers(request.headers(), &caller)?;
         app.admit(permit, &caller, &request)?;
         let body = Bytes::from(app.read_body(permit, request).await?);
         permit.retain_body(body.len());
@@ -100,9 +101,7 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         let params = parsed.params_mut();
         let identity = caller.request_identity(priority, params.priority)?;
         let cache_salt = caller.cache_salt(params.cache_salt.as_deref());
-        let model =
-            ModelId::new(&params.model).map_err(|_| app.unserved_model_error(&params.model))?;
-        app.backend.wait_until_routable(&model).await;
+        let model = resolve_model(app, &params.model, &mut routing).await?;
         let conversation = match &routing.session {
             Some(session) => ConversationKey::from_session((&identity.tenant, &model), session),
             None => parsed.conversation_key(&identity.tenant),
@@ -204,6 +203,26 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         request.params_mut().cache_salt.clone_from(&self.cache_salt);
         request.preprocess(app, permit, card).await
     }
+}
+
+/// Resolves a request's `model` field to a base model. If the field names a LoRA adapter, selects
+/// the adapter in `routing`.
+async fn resolve_model(
+    app: &AppState,
+    name: &str,
+    routing: &mut RoutingHeaders,
+) -> Result<ModelId, RequestError> {
+    let model = ModelId::new(name).map_err(|_| app.unserved_model_error(name))?;
+    app.backend.wait_until_routable(&model).await;
+    let Some(parent) = app.adapter_parent(name)? else {
+        return Ok(model);
+    };
+    if routing.adapter.get_or_insert_with(|| name.to_owned()) != name {
+        let rule = format!("names a different adapter than {ADAPTER_HEADER}; omit the header");
+        return Err(invalid_value("model", rule).into());
+    }
+    app.backend.wait_until_routable(&parent).await;
+    Ok(parent)
 }
 
 async fn parse<R: ApiRequest>(

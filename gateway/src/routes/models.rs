@@ -10,13 +10,20 @@ use bytes::BytesMut;
 use hyper::HeaderMap;
 use starling_protocol::model::ModelCard;
 
+use crate::error::RequestError;
 use crate::http::json_response;
 use crate::metrics::Route;
 use crate::openai::json_writer;
 use crate::openai::response::write_comma_separated;
 use crate::state::{AppState, response_buffer};
 
-/// Lists the routable models.
+/// A base model or one of its LoRA adapters.
+struct ModelEntry {
+    card: ModelCard,
+    adapter: Option<String>,
+}
+
+/// Lists the routable models, each followed by its adapters.
 pub(crate) async fn list(State(app): State<Arc<AppState>>, headers: HeaderMap) -> Response {
     let permit = app.admission.begin_request(Route::Models);
     if let Err(error) = app.authenticate(&headers) {
@@ -29,8 +36,17 @@ pub(crate) async fn list(State(app): State<Arc<AppState>>, headers: HeaderMap) -
     let mut models = app.backend.models();
     models.sort_by_key(|served| (served.card.id.clone(), Reverse(served.card.context_length)));
     models.dedup_by(|a, b| a.card.id == b.card.id);
-    let cards = models.iter().map(|served| &served.card);
-    write_comma_separated(&mut out, cards, write_model);
+    let entries = models.iter().flat_map(|served| {
+        let mut adapters = app.backend.adapters(&served.card.id);
+        // Omit adapters that `model` cannot select, because their name is taken or ambiguous.
+        adapters.retain(|name| matches!(app.adapter_parent(name), Ok(Some(_))));
+        let variants = std::iter::once(None).chain(adapters.into_iter().map(Some));
+        variants.map(|adapter| ModelEntry {
+            card: served.card.clone(),
+            adapter,
+        })
+    });
+    write_comma_separated(&mut out, entries, |out, entry| write_model(out, &entry));
     out.extend_from_slice(b"]}");
     json_response::ok(out.freeze(), permit)
 }
@@ -47,18 +63,35 @@ pub(crate) async fn retrieve(
     if let Err(error) = app.authenticate(&headers) {
         return json_response::reject(&error.into(), permit);
     }
-    match app.model_card(&name) {
-        Ok(card) => {
+    match find_model(&app, name) {
+        Ok(entry) => {
             let mut out = response_buffer();
-            write_model(&mut out, &card);
+            write_model(&mut out, &entry);
             json_response::ok(out.freeze(), permit)
         }
         Err(error) => json_response::reject(&error, permit),
     }
 }
 
-fn write_model(out: &mut BytesMut, card: &ModelCard) {
+fn find_model(app: &AppState, name: String) -> Result<ModelEntry, RequestError> {
+    Ok(match app.adapter_parent(&name)? {
+        Some(parent) => ModelEntry {
+            card: app.model_card(parent.as_str())?,
+            adapter: Some(name),
+        },
+        None => ModelEntry {
+            card: app.model_card(&name)?,
+            adapter: None,
+        },
+    })
+}
+
+fn write_model(out: &mut BytesMut, ModelEntry { card, adapter }: &ModelEntry) {
     out.extend_from_slice(b"{\"id\":");
+    if let Some(adapter) = adapter {
+        json_writer::write_string(out, adapter);
+        out.extend_from_slice(b",\"parent\":");
+    }
     json_writer::write_string(out, card.id.as_str());
     // Models have no creation time, but clients require the field.
     out.extend_from_slice(

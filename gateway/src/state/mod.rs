@@ -24,7 +24,7 @@ use version_affinity::VersionAffinity;
 
 use crate::admission::{AdmissionController, AdmissionPermit};
 use crate::auth::identity::{Caller, is_visible_ascii};
-use crate::error::{HttpError, RequestError};
+use crate::error::{ADAPTER_HEADER, HttpError, RequestError};
 use crate::http::connection::OpenRequest;
 use crate::http::routing_headers::RoutingHeaders;
 use crate::openai::validate::invalid_value;
@@ -157,6 +157,23 @@ impl AppState {
     fn has_other_tenants(&self, caller: &Caller) -> bool {
         let keys = self.config.api_keys.load();
         keys.iter().any(|key| key.caller.tenant != caller.tenant)
+    }
+
+    /// Returns the base model if `name` is a LoRA adapter. A base model takes precedence over an
+    /// adapter of the same name, so that loading an adapter cannot redirect a model's traffic.
+    pub(crate) fn adapter_parent(&self, name: &str) -> Result<Option<ModelId>, RequestError> {
+        let mut parents = self.backend.adapter_parents(name);
+        if parents.is_empty() || ModelId::new(name).is_ok_and(|id| self.backend.is_known_model(&id))
+        {
+            return Ok(None);
+        }
+        if parents.len() > 1 {
+            let rule = format!(
+                "names an adapter of several models; set it to the base model and name the adapter in {ADAPTER_HEADER}"
+            );
+            return Err(invalid_value("model", rule).into());
+        }
+        Ok(parents.pop())
     }
 
     /// Returns the metadata of model `name`. If several versions are served, picks the one with the

@@ -1,5 +1,6 @@
 //! HTTP-level tests against a mock backend.
 
+mod adapters;
 mod api;
 mod batches;
 mod cancel;

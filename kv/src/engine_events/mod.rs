@@ -115,8 +115,8 @@ impl EventTranslator {
     }
 
     /// Uses `resolve_salt` to decode each event's `cache_salt` into the seed of its block hashes.
-    /// Blocks whose salt cannot be decoded are skipped, so other tenants' prompts cannot match
-    /// them.
+    /// That seed must already cover the LoRA adapter. Blocks whose salt cannot be decoded are
+    /// skipped, so other tenants' prompts cannot match them.
     #[must_use]
     pub fn with_salt_resolver(mut self, resolve_salt: fn(&str) -> Option<HashSeed>) -> Self {
         self.salt_resolver = Some(resolve_salt);
@@ -243,7 +243,7 @@ impl EventTranslator {
             return None;
         };
         let seed = match (self.salt_resolver, cache_salt(stored)) {
-            (Some(resolve_salt), Some(salt)) => resolve_salt(salt).filter(|_| adapter.is_none()),
+            (Some(resolve_salt), Some(salt)) => resolve_salt(salt),
             (_, salt) => Some(self.seed.scoped(adapter.as_deref(), salt)),
         };
         let Some(seed) = seed else {

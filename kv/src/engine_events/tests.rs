@@ -358,6 +358,25 @@ fn media_map_to_tiers_and_unknown_media_are_skipped() {
 }
 
 #[test]
+fn resolved_salt_seeds_adapter_blocks_of_vllm_and_sglang() {
+    let vllm = ("extra_keys", serde_json::json!([["sql", "9"], ["sql"]]));
+    let sglang = ("cache_salt", serde_json::json!("9"));
+    for (field, salt) in [vllm, sglang] {
+        let mut translator = EventTranslator::new(SEED, 2, 100)
+            .with_salt_resolver(|salt| salt.parse().ok().map(HashSeed));
+        let event = serde_json::json!({
+            "type": "BlockStored", "block_hashes": [1, 2], "token_ids": [10, 11, 12, 13],
+            "block_size": 2, "lora_name": "sql", field: salt,
+        });
+        let expected = KvEvent::Stored {
+            parent: None,
+            blocks: block_hashes(HashSeed(9), &[10, 11, 12, 13], 2),
+        };
+        assert_eq!(apply(&mut translator, event), [expected], "{field}");
+    }
+}
+
+#[test]
 fn hashes_include_adapter_and_salt_and_skip_multimodal_blocks() {
     let stored = |extra: serde_json::Value, lora: serde_json::Value, hash: u64| {
         serde_json::json!([

@@ -66,6 +66,8 @@ pub(crate) struct FakeEngineState {
     fault: Mutex<InjectedFault>,
     calls: Mutex<Vec<(String, Value)>>,
     token_delay: Mutex<Duration>,
+    /// The LoRA entries of `/v1/models`.
+    adapters: Mutex<Vec<Value>>,
     pub(crate) active_requests: AtomicUsize,
     /// Prefix hashes of the cached blocks.
     cached_hashes: Mutex<Vec<u64>>,
@@ -122,6 +124,7 @@ impl FakeEngine {
             fault: Mutex::new(InjectedFault::None),
             calls: Mutex::default(),
             token_delay: Mutex::default(),
+            adapters: Mutex::default(),
             active_requests: AtomicUsize::new(0),
             cached_hashes: Mutex::default(),
             replay_log: Mutex::default(),
@@ -163,6 +166,14 @@ impl FakeEngine {
 
     pub(crate) fn set_fault(&self, fault: InjectedFault) {
         *lock(&self.shared.fault) = fault;
+    }
+
+    /// Replaces the LoRA adapters, given as names and paths.
+    pub(crate) fn set_adapters(&self, adapters: &[(&str, &str)]) {
+        let entries = adapters
+            .iter()
+            .map(|(name, path)| json!({"id": name, "root": path, "parent": "theirs"}));
+        *lock(&self.shared.adapters) = entries.collect();
     }
 
     pub(crate) fn set_token_delay(&self, token_delay: Duration) {
@@ -263,10 +274,7 @@ fn router() -> Router<Arc<FakeEngineState>> {
     Router::new()
         .route("/health", get(health))
         .route("/metrics", get(move || async move { metrics }))
-        .route(
-            "/v1/models",
-            get(|| async { Json(json!({"data": [{"id": "theirs", "max_model_len": 4_096}]})) }),
-        )
+        .route("/v1/models", get(list_models))
         .route(
             "/v1/completions",
             post(|state, body| handle_generate(state, "/v1/completions", body)),
@@ -279,6 +287,12 @@ fn router() -> Router<Arc<FakeEngineState>> {
             "/completion",
             post(|state, body| handle_generate(state, "/completion", body)),
         )
+}
+
+async fn list_models(State(shared): State<Arc<FakeEngineState>>) -> Json<Value> {
+    let mut models = vec![json!({"id": "theirs", "max_model_len": 4_096})];
+    models.extend_from_slice(&lock(&shared.adapters));
+    Json(json!({"data": models}))
 }
 
 async fn health(State(shared): State<Arc<FakeEngineState>>) -> StatusCode {

@@ -54,6 +54,11 @@ async fn stream_response(
     }
     let HttpRequest { path, body } = &request.http_request;
     let mut response = context.client.post(path, body).await?;
+    if request.has_adapter && response.status() == 404 {
+        // Try another worker without counting a failure against this one.
+        let reason = "the server has unloaded the LoRA adapter".to_owned();
+        return Ok(ResponseChunk::error(SequenceError::Busy(reason)));
+    }
     if response.status() != 200 {
         return Ok(ResponseChunk::error(parse_error_response(response).await));
     }

@@ -132,6 +132,7 @@ impl RemoteEngine {
                 }
                 output.events.extend(events);
             }
+            IoEvent::Adapters(adapters) => output.adapters = Some(adapters),
             IoEvent::Load(load) => {
                 if load.progress != self.server_load.progress {
                     self.watchdog.record_activity();
@@ -217,6 +218,7 @@ impl RemoteEngine {
         };
         let request = IoRequest {
             id: request.id,
+            has_adapter: request.adapter.is_some(),
             http_request: protocol::build_request(self.protocol, request, &context)?,
             parser: protocol::response_parser(self.protocol, request, &self.codec),
         };

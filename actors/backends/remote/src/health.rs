@@ -12,6 +12,7 @@ use starling_ids::TokenId;
 use starling_metrics::Metric;
 use tokio::time::timeout;
 
+use crate::adapters::AdapterTracker;
 use crate::discovery::ServerMetadata;
 use crate::http::{HttpError, read_body};
 use crate::protocol::{EngineProtocol, tokenize_request};
@@ -40,6 +41,7 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
     let mut failures = 0;
     let mut checks_while_down = 0u32;
     let mut last_reason = String::new();
+    let mut adapters = AdapterTracker::default();
     loop {
         let result = match check_health(&context).await {
             Ok(()) if !is_up => fetch_server_info(&context)
@@ -58,6 +60,9 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
                 // available.
                 if let Some(load) = fetch_load(&context).await {
                     sender.send(IoEvent::Load(load)).await;
+                }
+                if let Some(adapters) = adapters.poll(&context).await {
+                    sender.send(IoEvent::Adapters(adapters)).await;
                 }
                 if let Some(server_info) = server_info {
                     tracing::info!(engine = %context.protocol, url = %context.options.url, model = ?server_info.model, "remote engine is available");
@@ -78,6 +83,8 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
                     tracing::warn!(engine = %context.protocol, url = %context.options.url, reason, "remote engine is unavailable");
                 }
                 gauge.set(0.0);
+                // A restarted server reads its adapters again.
+                adapters = AdapterTracker::default();
                 failures = 0;
                 checks_while_down = checks_while_down.wrapping_add(1);
                 let reason = context.describe_error(reason);

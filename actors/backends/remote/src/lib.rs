@@ -10,6 +10,7 @@
 
 #![forbid(unsafe_code)]
 
+mod adapters;
 mod checkpoint_identity;
 mod completion_call;
 mod data_parallel;

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use starling_engine::{SequenceId, Waker};
 use starling_kv::events::KvEvent;
 use starling_kv::hash::HashSeed;
+use starling_protocol::model::LoraAdapters;
 use tokio::sync::{Notify, mpsc};
 
 use crate::checkpoint_identity::CheckpointSource;
@@ -35,6 +36,7 @@ pub(crate) enum IoEvent {
     /// Holds the reason the health check failed.
     Unavailable(String),
     Load(ServerLoad),
+    Adapters(LoraAdapters),
     /// KV events, translated to Starling block hashes.
     KvEvents(Vec<KvEvent>),
 }
@@ -42,6 +44,7 @@ pub(crate) enum IoEvent {
 /// A completion request for the I/O thread to run.
 pub(crate) struct IoRequest {
     pub(crate) id: SequenceId,
+    pub(crate) has_adapter: bool,
     pub(crate) http_request: HttpRequest,
     pub(crate) parser: Box<dyn ResponseParser>,
 }

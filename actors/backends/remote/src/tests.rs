@@ -430,6 +430,19 @@ fn server_failures_map_to_typed_errors() {
 }
 
 #[test]
+fn unloaded_adapter_is_not_a_worker_failure() {
+    let server = FakeEngine::start();
+    server.set_fault(InjectedFault::Status(404));
+    let mut fixture = Fixture::connect(EngineProtocol::Vllm, &server);
+    fixture.run_request(SequenceRequest {
+        adapter: Some("law".to_owned()),
+        ..request(1, &prompt(5))
+    });
+    let error = &fixture.errors[&SequenceId(1)];
+    assert!(matches!(error, SequenceError::Busy(_)), "{error:?}");
+}
+
+#[test]
 fn cancellation_closes_http_request() {
     let server = FakeEngine::start();
     server.set_fault(InjectedFault::Hang(2));

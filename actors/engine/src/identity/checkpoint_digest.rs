@@ -17,7 +17,8 @@ use crate::error::LoadError;
 
 const WEIGHT_EXTENSIONS: [&str; 5] = ["safetensors", "gguf", "bin", "pt", "pth"];
 /// Files that determine how the weights are interpreted.
-const CONFIG_FILES: [&str; 6] = [
+const CONFIG_FILES: [&str; 7] = [
+    "adapter_config.json",
     "config.json",
     "params.json",
     "hf_quant_config.json",

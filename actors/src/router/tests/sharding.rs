@@ -312,7 +312,7 @@ async fn lora_requests_route_by_adapter_and_use_separate_blocks() {
     );
     adapter_node.shutdown().await;
     eventually("the adapter's worker is removed", || {
-        harness.node.num_synced_workers() == 2
+        harness.node.client().catalog().adapter_parents.is_empty()
     })
     .await;
     let error = harness

@@ -27,7 +27,7 @@ use starling_engine::{
 use starling_ids::{Incarnation, WorkerId};
 use starling_kv::offload::{OffloadOptions, OffloadStats};
 use starling_protocol::load::LoadReport;
-use starling_protocol::model::{Capabilities, EngineLimits};
+use starling_protocol::model::{Capabilities, EngineLimits, LoraAdapters};
 use tokio::sync::{mpsc, watch};
 use transfer_blocks::TransferBlocks;
 
@@ -58,6 +58,8 @@ pub(crate) enum EngineLoopEvent {
     KvPool(Box<KvPoolInfo>),
     /// The engine has started or recovered and accepts requests.
     Ready(Box<Capabilities>),
+    /// The engine's current LoRA adapters.
+    Adapters(LoraAdapters),
     /// The remote engine is unavailable.
     Unavailable(String),
     /// The thread failed or panicked.
@@ -199,6 +201,9 @@ impl<'a> EngineLoop<'a> {
             let output = self.engine.step().map_err(|error| error.to_string())?;
             let idle = output.idle;
             let simulated_time = output.simulated_time;
+            if let Some(adapters) = output.adapters {
+                (self.args.notify)(EngineLoopEvent::Adapters(adapters));
+            }
             self.report_availability();
             self.publisher.publish(output.events);
             if !idle {

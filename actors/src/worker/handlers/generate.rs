@@ -247,14 +247,8 @@ fn validate_request(
     }
     let spec = &request.spec;
     if !shared.serves(spec) {
-        let model = &spec.model;
+        let model = spec.adapter.as_deref().unwrap_or(spec.model.as_str());
         let message = format!("worker {worker} does not serve the requested version of `{model}`");
-        return Err(RpcError::not_found(message));
-    }
-    if let Some(adapter) = &spec.adapter
-        && !shared.adapters.contains(adapter)
-    {
-        let message = format!("worker {worker} has no adapter `{adapter}`");
         return Err(RpcError::not_found(message));
     }
     let choices = spec.choices;

@@ -7,8 +7,8 @@ use starling_kv::hash::HashSeed;
 use starling_protocol::sampling::SampledToken;
 
 /// Returns a cache salt if the request's block hash seed differs from the model's default `seed`,
-/// as it does for an isolated tenant. The salt encodes the request's seed, so that block hashes can
-/// be recomputed from the server's KV events.
+/// as it does for an isolated tenant or a LoRA adapter. The salt encodes the request's seed, so
+/// that block hashes can be recomputed from the server's KV events.
 pub(crate) fn cache_salt(request: &SequenceRequest, seed: HashSeed) -> Option<String> {
     (request.hash_seed != seed).then(|| format!("{SALT_PREFIX}{:032x}", request.hash_seed.0))
 }

@@ -51,6 +51,10 @@ pub(super) fn build_request(
         body["logprob_start_len"] = json!(-1);
         body["top_logprobs_num"] = json!(top);
     }
+    if let Some(adapter) = &request.adapter {
+        // Despite its name, the field takes the adapter's name.
+        body["lora_path"] = json!(adapter);
+    }
     if let Some(salt) = cache_salt(request, context.seed) {
         // Set both fields: KV events report only `cache_salt`, while older SGLang releases
         // partition the cache only by `extra_key`.

@@ -227,6 +227,16 @@ fn model_sampling_defaults_do_not_cause_rejection() {
 }
 
 #[test]
+fn adapter_is_selected_by_name() {
+    let request = SequenceRequest {
+        adapter: Some("law".to_owned()),
+        ..full_request()
+    };
+    assert_eq!(body(EngineProtocol::Vllm, &request)["model"], "law");
+    assert_eq!(body(EngineProtocol::Sglang, &request)["lora_path"], "law");
+}
+
+#[test]
 fn cache_salt_round_trips_hash_seed() {
     let salt = cache_salt(&full_request(), SEED).expect("request should have a cache salt");
     assert_eq!(seed_from_salt(&salt), Some(HashSeed(6)));

@@ -40,7 +40,7 @@ pub(super) fn build_request(
         "skip_special_tokens": false,
         "add_special_tokens": false,
     });
-    if let Some(model) = context.model {
+    if let Some(model) = request.adapter.as_deref().or(context.model) {
         body["model"] = json!(model);
     }
     if let Some(seed) = sampling_seed(request) {
