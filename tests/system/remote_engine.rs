@@ -216,6 +216,24 @@ async fn adapters_follow_the_engine_at_run_time() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn cached_tokens_are_reported_when_a_stop_string_ends_the_response() {
+    let fixture = Fixture::new().await;
+    let (_, response) = post(&fixture.url(), &fixture.completion_request(&[10; 100], 1)).await;
+    let mut request = fixture.completion_request(&[10; 100], 50);
+    request["stop"] = response["choices"][0]["text"].clone();
+    wait_until(
+        "the prompt is reported as cached",
+        WAIT_TIMEOUT,
+        async || {
+            let (_, response) = post(&fixture.url(), &request).await;
+            assert_eq!(response["choices"][0]["finish_reason"], "stop");
+            response["usage"]["prompt_tokens_details"]["cached_tokens"] == 96
+        },
+    )
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn kv_events_route_requests_to_the_cached_prefix() {
     let fixture = Fixture::new().await;
     for server in &fixture.servers {

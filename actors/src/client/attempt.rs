@@ -12,6 +12,8 @@ pub(super) struct Attempt {
     pub(super) id: AttemptId,
     /// Prefix blocks that the router expected in the worker's cache.
     pub(super) hit_blocks: u32,
+    /// Prompt tokens that the worker has cached according to its KV events.
+    pub(super) predicted_cached_tokens: u32,
     pub(super) reservation: Option<ReservationGuard>,
     pub(super) has_first_token: bool,
 }

@@ -300,6 +300,7 @@ impl RequestDispatcher {
         reservation: ReservationGuard,
     ) -> Attempt {
         self.pin_revision(&routed.worker);
+        let predicted_cached_tokens = self.predict_cached_tokens(&routed).unwrap_or(0);
         if let (Some(trace), Some(record)) = (&self.trace, routed.record) {
             trace.push(record);
         }
@@ -318,9 +319,29 @@ impl RequestDispatcher {
             incarnation: routed.incarnation,
             id,
             hit_blocks: routed.hit_blocks,
+            predicted_cached_tokens,
             reservation: Some(reservation),
             has_first_token: false,
         }
+    }
+
+    /// Converts the router's prefix match to tokens. Returns `None` without a match, or if the
+    /// worker publishes no KV events: an approximate match may have been evicted.
+    fn predict_cached_tokens(&self, routed: &RouteReply) -> Option<u32> {
+        if routed.hit_blocks == 0 {
+            return None;
+        }
+        let catalog = self.client.catalog_cache.catalog();
+        let model = catalog.models.get(&self.route_request.model)?;
+        let index = model
+            .workers
+            .binary_search_by(|other| other.id.cmp(&routed.worker))
+            .ok()?;
+        let block_size = model.card.block_size;
+        // An engine always computes the last prompt token, to get its logits.
+        let max_tokens = self.route_request.prompt_tokens.saturating_sub(1);
+        let blocks = routed.hit_blocks.min(max_tokens.checked_div(block_size)?);
+        (!model.workers[index].kv_events_disabled()).then_some(blocks * block_size)
     }
 
     /// Restricts failover and migration to workers with the same revision label as `worker`.

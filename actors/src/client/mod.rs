@@ -5,6 +5,7 @@
 //! reserved for it and its entry in the client's in-flight counts. It releases them on drop.
 
 mod attempt;
+mod cached_tokens;
 mod dispatcher;
 mod error_classification;
 mod failure_tracker;

@@ -17,6 +17,7 @@ use starling_protocol::routing::RequestProgress;
 use tokio::time::Instant;
 
 use super::attempt::Attempt;
+use super::cached_tokens::CachedTokens;
 use super::dispatcher::RequestDispatcher;
 use super::error_classification::{is_worker_failure, to_generate_error};
 use super::migration::{MigrationState, count_migration};
@@ -65,7 +66,7 @@ impl GenerateStream {
             pause: MigrationPause::default(),
             dispatcher,
             num_unfinished,
-            cached_tokens_reported: vec![false; num_unfinished as usize],
+            cached_tokens: vec![CachedTokens::default(); num_unfinished as usize],
             outcome: RequestOutcome::default(),
             failed: false,
         };
@@ -110,7 +111,7 @@ struct ResponseReader {
     dispatcher: RequestDispatcher,
     num_unfinished: u32,
     /// Indexed by choice.
-    cached_tokens_reported: Vec<bool>,
+    cached_tokens: Vec<CachedTokens>,
     outcome: RequestOutcome,
     failed: bool,
 }
@@ -235,19 +236,18 @@ impl ResponseReader {
     /// at the end.
     fn switch_to(&mut self, attempt: Attempt) {
         let outputs = &self.dispatcher.spec.partial_outputs;
-        for (reported, output) in self.cached_tokens_reported.iter_mut().zip(outputs) {
-            *reported |= !output.tokens.is_empty();
+        for (cached, output) in self.cached_tokens.iter_mut().zip(outputs) {
+            if !output.tokens.is_empty() {
+                cached.ignore_reports();
+            }
         }
         self.attempt = attempt;
     }
 
     fn handle_frame(&mut self, mut frame: GenerateFrame) -> GenerateFrame {
         self.dispatcher.record_output(&frame);
-        // Report cached tokens at most once per choice.
-        if let Some(reported) = self.cached_tokens_reported.get_mut(frame.choice as usize)
-            && std::mem::replace(reported, *reported || frame.cached_tokens.is_some())
-        {
-            frame.cached_tokens = None;
+        if let Some(cached) = self.cached_tokens.get_mut(frame.choice as usize) {
+            cached.apply(&mut frame, self.attempt.predicted_cached_tokens);
         }
         self.record_progress(&frame);
         if frame.finish.is_some() {
@@ -263,7 +263,6 @@ impl ResponseReader {
 
     /// Updates the outcome and reports an attempt's first token to the router.
     fn record_progress(&mut self, frame: &GenerateFrame) {
-        self.outcome.cached_tokens += frame.cached_tokens.unwrap_or(0);
         if frame.tokens.is_empty() {
             return;
         }
@@ -295,6 +294,7 @@ impl ResponseReader {
             let outcome = RequestOutcome {
                 total_ms: elapsed_ms(self.dispatcher.started_at),
                 resumed: self.dispatcher.num_failovers,
+                cached_tokens: self.cached_tokens.iter().map(CachedTokens::count).sum(),
                 ..self.outcome
             };
             reservation.report_progress(RequestProgress::Completed(outcome));

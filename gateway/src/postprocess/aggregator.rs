@@ -58,7 +58,7 @@ impl FrameDecoder {
         };
         // Report only choice 0's prefix cache hits. With `n > 1`, the other choices reuse the
         // blocks that it computed, which would inflate the count.
-        if frame.choice == 0 && self.cached_tokens.is_none() {
+        if frame.choice == 0 && frame.cached_tokens.is_some() {
             self.cached_tokens = frame.cached_tokens;
         }
         choice.push(&frame.tokens, frame.finish, out);

@@ -17,6 +17,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
+use axum::serve::ListenerExt;
 use axum::{Json, Router};
 use futures::stream;
 use serde_json::{Value, json};
@@ -69,6 +70,10 @@ pub(crate) struct FakeEngineState {
     /// The LoRA entries of `/v1/models`.
     adapters: Mutex<Vec<Value>>,
     pub(crate) active_requests: AtomicUsize,
+    /// Number of requests to `/health`.
+    pub(crate) health_checks: AtomicUsize,
+    /// Number of accepted HTTP connections.
+    pub(crate) connections: AtomicUsize,
     /// Prefix hashes of the cached blocks.
     cached_hashes: Mutex<Vec<u64>>,
     replay_log: Mutex<Vec<Vec<u8>>>,
@@ -126,6 +131,8 @@ impl FakeEngine {
             token_delay: Mutex::default(),
             adapters: Mutex::default(),
             active_requests: AtomicUsize::new(0),
+            health_checks: AtomicUsize::new(0),
+            connections: AtomicUsize::new(0),
             cached_hashes: Mutex::default(),
             replay_log: Mutex::default(),
             messages_to_drop: AtomicUsize::new(0),
@@ -141,6 +148,11 @@ impl FakeEngine {
         });
         let addresses = [&http, &events, &replay].map(|listener| listener.local_addr().unwrap());
         let app = router().with_state(shared.clone());
+        let state = shared.clone();
+        let http = http.tap_io(move |stream| {
+            stream.set_nodelay(true).ok();
+            state.connections.fetch_add(1, Ordering::SeqCst);
+        });
         // Detach the tasks. They stop when the runtime shuts down.
         drop(runtime.spawn(async move { axum::serve(http, app).await }));
         drop(runtime.spawn(accept(events, shared.clone(), serve_subscriber)));
@@ -296,6 +308,7 @@ async fn list_models(State(shared): State<Arc<FakeEngineState>>) -> Json<Value> 
 }
 
 async fn health(State(shared): State<Arc<FakeEngineState>>) -> StatusCode {
+    shared.health_checks.fetch_add(1, Ordering::SeqCst);
     if *lock(&shared.fault) == InjectedFault::Unhealthy {
         StatusCode::SERVICE_UNAVAILABLE
     } else {

@@ -23,6 +23,8 @@ use crate::tokenizer::TOKENIZER_PROBE;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// SGLang's `/health` generates a token and waits up to 20 s for it.
+const SGLANG_HEALTH_TIMEOUT: Duration = Duration::from_secs(25);
 /// Number of transient failures that marks the server unavailable.
 const MAX_CONSECUTIVE_FAILURES: u32 = 3;
 /// Limits repeated warnings while the server is down.
@@ -43,7 +45,7 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
     let mut last_reason = String::new();
     let mut adapters = AdapterTracker::default();
     loop {
-        let result = match check_health(&context).await {
+        let result = match check_health(&context, is_up).await {
             Ok(()) if !is_up => fetch_server_info(&context)
                 .await
                 .map(Some)
@@ -103,14 +105,18 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
     }
 }
 
-async fn check_health(context: &TaskContext) -> Result<(), HealthError> {
-    let path = if context.protocol == EngineProtocol::OpenAi {
-        "/v1/models"
-    } else {
-        "/health"
+async fn check_health(context: &TaskContext, is_up: bool) -> Result<(), HealthError> {
+    let (path, limit) = match context.protocol {
+        EngineProtocol::OpenAi => ("/v1/models", REQUEST_TIMEOUT),
+        // SGLang's `/health` fails during a long prefill. The watchdog detects a real stall.
+        EngineProtocol::Sglang if is_up => ("/ready", REQUEST_TIMEOUT),
+        EngineProtocol::Sglang => ("/health", SGLANG_HEALTH_TIMEOUT),
+        _ => ("/health", REQUEST_TIMEOUT),
     };
-    match context.client.get(path, REQUEST_TIMEOUT).await {
+    match context.client.get(path, limit).await {
         Ok((200, _)) => Ok(()),
+        // Older SGLang releases lack the endpoint, but the response shows that the server is up.
+        Ok((404, _)) if path == "/ready" => Ok(()),
         Ok((status @ (401 | 403), _)) => Err(HealthError::Unavailable(format!(
             "{path} returned status {status}; check --engine-api-key-file"
         ))),

@@ -70,6 +70,12 @@ impl RemoteSequence {
             );
             return Err(SequenceError::Unavailable(reason));
         }
+        // vLLM also lists the sampled token if it is not among the most likely ones.
+        for token in &mut tokens {
+            token
+                .top
+                .truncate(self.request.logprobs.unwrap_or(0).into());
+        }
         let finish = match self.truncate_at_stop(&mut tokens) {
             Some(finish) => Some(finish),
             None => match chunk.end {

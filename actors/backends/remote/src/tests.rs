@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::{Duration, Instant};
 
@@ -14,6 +15,7 @@ use starling_kv::events::KvEvent;
 use starling_kv::hash::{HashSeed, block_hashes};
 use starling_kv::index::Tier;
 use starling_kv::offload::TierInventory;
+use starling_protocol::model::LoraAdapters;
 use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
 use starling_protocol::structured_output::StructuredOutput;
 
@@ -108,6 +110,7 @@ struct Fixture {
     deltas: Vec<SequenceDelta>,
     events: Vec<KvEvent>,
     errors: HashMap<SequenceId, SequenceError>,
+    adapters: LoraAdapters,
     _folder: tempfile::TempDir,
 }
 
@@ -140,6 +143,7 @@ impl Fixture {
             deltas,
             events,
             errors,
+            adapters: LoraAdapters::new(),
             _folder: folder,
         }
     }
@@ -158,6 +162,9 @@ impl Fixture {
             if let Some(error) = self.engine.take_error(delta.id) {
                 self.errors.insert(delta.id, error);
             }
+        }
+        if let Some(adapters) = output.adapters {
+            self.adapters = adapters;
         }
         self.deltas.extend(output.deltas);
         self.events.extend(output.events);
@@ -295,10 +302,7 @@ fn token_protocols_relay_server_output() {
 #[test]
 fn sglang_incremental_streaming_is_supported() {
     let server = FakeEngine::start();
-    server
-        .shared
-        .cumulative_output
-        .store(0, std::sync::atomic::Ordering::SeqCst);
+    server.shared.cumulative_output.store(0, Ordering::SeqCst);
     let mut fixture = Fixture::connect(EngineProtocol::Sglang, &server);
     assert_eq!(
         fixture.run_request(request(1, &prompt(20))),
@@ -383,6 +387,32 @@ fn logprobs_are_attached_to_tokens() {
         .expect("output should have a token");
     assert_eq!((token.logprob, token.top[0].id), (Some(-0.5), token.id));
     assert_eq!((token.top.len(), token.top[1].id), (2, 1));
+}
+
+#[test]
+fn top_logprobs_are_limited_to_the_requested_count() {
+    let server = FakeEngine::start();
+    let mut fixture = Fixture::connect(EngineProtocol::Vllm, &server);
+    fixture.run_request(SequenceRequest {
+        logprobs: Some(1),
+        ..request(1, &prompt(5))
+    });
+    let top = &fixture.deltas[0].tokens[0].top;
+    assert_eq!((top.len(), top[0].logprob), (1, -0.5));
+}
+
+#[test]
+fn serving_sglang_is_not_asked_to_generate_for_health_checks() {
+    let server = FakeEngine::start();
+    let mut fixture = Fixture::connect(EngineProtocol::Sglang, &server);
+    let health_checks = || server.shared.health_checks.load(Ordering::SeqCst);
+    let at_startup = health_checks();
+    // Adapters are listed after each successful check.
+    server.set_adapters(&[("law", "org/law")]);
+    fixture.step_until("another check passes", |fixture| {
+        fixture.adapters.contains_key("law")
+    });
+    assert_eq!(health_checks(), at_startup);
 }
 
 #[test]
@@ -653,10 +683,7 @@ fn kv_events_update_inventory() {
     fixture.step_until("first prompt is cached", |fixture| {
         is_cached(fixture, &first)
     });
-    server
-        .shared
-        .messages_to_drop
-        .store(2, std::sync::atomic::Ordering::SeqCst);
+    server.shared.messages_to_drop.store(2, Ordering::SeqCst);
     fixture.step_until("subscriber is connected", |_| {
         server.subscriber_count() == 1
     });
@@ -685,10 +712,7 @@ fn gap_without_replay_or_disconnect_clears_inventory() {
     fixture.step_until("prompt is cached", |fixture| {
         is_cached(fixture, &prompt(40))
     });
-    server
-        .shared
-        .messages_to_drop
-        .store(1, std::sync::atomic::Ordering::SeqCst);
+    server.shared.messages_to_drop.store(1, Ordering::SeqCst);
     fixture.run_request(request(2, &prompt(20)));
     fixture.run_request(request(3, &prompt(50)));
     fixture.step_until("only blocks stored after the gap remain", |fixture| {

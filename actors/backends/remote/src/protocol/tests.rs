@@ -237,6 +237,26 @@ fn adapter_is_selected_by_name() {
 }
 
 #[test]
+fn resumed_request_does_not_repeat_the_random_stream() {
+    for (protocol, field) in [
+        (EngineProtocol::Vllm, "/seed"),
+        (EngineProtocol::Sglang, "/sampling_params/sampling_seed"),
+        (EngineProtocol::LlamaCpp, "/seed"),
+        (EngineProtocol::OpenAi, "/seed"),
+    ] {
+        let seed = |resumed_tokens| {
+            let request = SequenceRequest {
+                resumed_tokens,
+                ..full_request()
+            };
+            body(protocol, &request).pointer(field).cloned()
+        };
+        assert_ne!(seed(0), seed(1), "{protocol}");
+        assert_ne!(seed(1), seed(2), "{protocol}");
+    }
+}
+
+#[test]
 fn cache_salt_round_trips_hash_seed() {
     let salt = cache_salt(&full_request(), SEED).expect("request should have a cache salt");
     assert_eq!(seed_from_salt(&salt), Some(HashSeed(6)));

@@ -1,0 +1,86 @@
+//! Decides which `cached_tokens` counts of a choice reach the caller.
+//!
+//! vLLM reports the count only with its last token, which a caller never reads if it ends the
+//! response at a stop string or tool call. The first frame therefore carries the router's
+//! prediction, and the last frame replaces it.
+
+use starling_protocol::generate::GenerateFrame;
+
+/// The cached token count of one choice.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct CachedTokens {
+    /// The latest count passed to the caller.
+    count: u32,
+    is_estimate: bool,
+    ignores_reports: bool,
+}
+
+impl CachedTokens {
+    pub(super) fn count(&self) -> u32 {
+        self.count
+    }
+
+    /// Discards the counts that workers report from now on.
+    pub(super) fn ignore_reports(&mut self) {
+        self.ignores_reports = true;
+    }
+
+    /// Sets the count of the choice's next frame. Only the first report of a worker is kept,
+    /// because a later one includes the blocks of a remote prefill.
+    pub(super) fn apply(&mut self, frame: &mut GenerateFrame, predicted: u32) {
+        let reported = frame.cached_tokens.filter(|_| !self.ignores_reports);
+        frame.cached_tokens = if reported.is_some() {
+            self.ignores_reports = true;
+            self.is_estimate = false;
+            reported
+        } else if frame.finish.is_some() {
+            // A complete response has only counts that an engine confirmed.
+            self.is_estimate.then_some(0)
+        } else if predicted > 0 && !self.is_estimate && !self.ignores_reports {
+            self.is_estimate = true;
+            Some(predicted)
+        } else {
+            None
+        };
+        self.count = frame.cached_tokens.unwrap_or(self.count);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_protocol::sampling::FinishReason;
+
+    use super::*;
+
+    /// Applies a response of three frames, for which the router predicted 96 cached tokens.
+    fn apply_all(reports: [Option<u32>; 3]) -> [Option<u32>; 3] {
+        let mut cached = CachedTokens::default();
+        std::array::from_fn(|index| {
+            let mut frame = GenerateFrame {
+                choice: 0,
+                tokens: Vec::new(),
+                cached_tokens: reports[index],
+                finish: (index == 2).then_some(FinishReason::Length),
+            };
+            cached.apply(&mut frame, 96);
+            frame.cached_tokens
+        })
+    }
+
+    #[test]
+    fn prediction_applies_until_the_last_frame() {
+        assert_eq!(
+            apply_all([None, None, Some(64)]),
+            [Some(96), None, Some(64)]
+        );
+        assert_eq!(apply_all([None; 3]), [Some(96), None, Some(0)]);
+    }
+
+    #[test]
+    fn first_report_is_final() {
+        assert_eq!(
+            apply_all([Some(16), None, Some(64)]),
+            [Some(16), None, None]
+        );
+    }
+}
