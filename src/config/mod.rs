@@ -670,6 +670,7 @@ mod tests {
         let error =
             |flags: &[(&'static str, &str)]| parse_config(false, flags).unwrap_err().to_string();
         assert!(error(&[vllm, ("model", path)]).contains("--engine-url"));
+        assert!(error(&[vllm, url, ("engine-ca-file", "ca.pem")]).contains("https://"));
         let config = parse_config(false, &[url, events]).unwrap();
         assert_eq!((config.engine, config.model), (EngineKind::Auto, None));
         assert!(
@@ -729,7 +730,7 @@ mod tests {
             ("bind", "localhost"),
             ("advertise", "0.0.0.0:7400"),
             ("engine", "tgi"),
-            ("engine-url", "https://a:1"),
+            ("engine-url", "ftp://a:1"),
             ("kv-events-endpoint", "tcp://*:5557"),
             ("kv-events-replay-endpoint", "5558"),
             ("role", "boss"),

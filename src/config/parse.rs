@@ -13,7 +13,7 @@ use starling_actors::planner::policy::AutoscalerConfig;
 use starling_actors::planner::scaling_hook::ScalingHook;
 use starling_actors::worker::config::EngineOptions;
 use starling_backend_cpu::{ActivationPrecision, KernelChoice};
-use starling_backend_remote::{EngineProtocol, ServerOptions};
+use starling_backend_remote::{EngineProtocol, ServerOptions, ServerUrl};
 use starling_cluster::discovery::MAX_LABEL_BYTES;
 use starling_cluster::membership::Seeds;
 use starling_engine::simulated::TimingModel;
@@ -378,6 +378,7 @@ impl SettingsParser<'_> {
                 "kv-events-endpoint",
                 "kv-events-replay-endpoint",
                 "engine-api-key-file",
+                "engine-ca-file",
             ];
             let is_set = |name: &&str| self.value(name).is_some();
             return match remote_settings.into_iter().find(is_set) {
@@ -387,11 +388,16 @@ impl SettingsParser<'_> {
                 ))),
             };
         };
-        let url = url.ok_or_else(|| {
+        let url: ServerUrl = url.ok_or_else(|| {
             ConfigError::Invalid(format!("engine {protocol} requires --engine-url URL"))
         })?;
         if replay.is_some() && events.is_none() {
             let text = "kv-events-replay-endpoint requires --kv-events-endpoint".to_owned();
+            return Err(ConfigError::Invalid(text));
+        }
+        let ca_file = self.path("engine-ca-file")?;
+        if ca_file.is_some() && !url.is_https() {
+            let text = "engine-ca-file requires an https:// address in --engine-url".to_owned();
             return Err(ConfigError::Invalid(text));
         }
         Ok(Some(ServerOptions {
@@ -401,6 +407,7 @@ impl SettingsParser<'_> {
             events,
             replay,
             key_file,
+            ca_file,
             stall: self.stall_config()?,
         }))
     }

@@ -150,10 +150,13 @@ settings! {
     "Remote engine" {
         "engine-url" "URL" default "<none>"
             "Base URL of the vLLM, SGLang, llama.cpp or OpenAI-compatible server"
-            "an address such as http://127.0.0.1:8001 (no HTTPS, query or credentials)";
+            "an HTTP or HTTPS address such as http://127.0.0.1:8001 (no query or credentials)";
         "engine-api-key-file" "FILE" default "<none>"
             "File containing the bearer token for the remote engine"
             "a path to a file with one key";
+        "engine-ca-file" "FILE" default "<the system's CA certificates>"
+            "CA certificates to trust for an HTTPS --engine-url"
+            "a path to a PEM file";
         "kv-events-endpoint" "ENDPOINT" default "<none: routers approximate cache contents>"
             "ZeroMQ endpoint on which vLLM or SGLang publishes KV cache events; data-parallel rank N adds N to the port"
             "an address such as tcp://127.0.0.1:5557 or ipc:///run/kv-events";

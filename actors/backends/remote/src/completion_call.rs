@@ -21,9 +21,22 @@ use crate::task_context::{EventSender, IoEvent, IoRequest, TaskContext};
 /// Timeout for reading the body of an error response.
 const ERROR_BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(crate) async fn run(context: &TaskContext, request: IoRequest, sender: &EventSender) {
+/// Runs a request. If the server finished generating, returns the response for draining.
+pub(crate) async fn run(
+    context: &TaskContext,
+    mut request: IoRequest,
+    sender: &EventSender,
+) -> Option<Response> {
     let id = request.id;
-    let result = stream_response(context, request, sender).await;
+    if let Some(rank) = context.options.rank {
+        pin_rank(context.protocol, &mut request.http_request, rank.index);
+    }
+    let HttpRequest { path, body } = &request.http_request;
+    let mut response = context.client.post(path, body).await;
+    let result = match &mut response {
+        Ok(response) => stream_response(response, request, sender).await,
+        Err(error) => Err(error.clone()),
+    };
     let final_chunk = result.unwrap_or_else(|error| {
         context.health_check_trigger.notify_one();
         unavailable(context.describe_error(error))
@@ -36,24 +49,21 @@ pub(crate) async fn run(context: &TaskContext, request: IoRequest, sender: &Even
     };
     metrics::counter!(Metric::EngineRequests.name(), "engine" => context.protocol.label(), "outcome" => outcome)
         .increment(1);
+    let has_failed = matches!(final_chunk.end, Some(StreamEnd::Error(_)));
     sender.send(IoEvent::Chunk(id, final_chunk)).await;
+    response.ok().filter(|_| !has_failed)
 }
 
 fn unavailable(reason: impl Into<String>) -> ResponseChunk {
     ResponseChunk::error(SequenceError::Unavailable(reason.into()))
 }
 
-/// Sends the request, forwards intermediate chunks to the engine and returns the final chunk.
+/// Forwards intermediate chunks to the engine and returns the final chunk.
 async fn stream_response(
-    context: &TaskContext,
+    response: &mut Response,
     mut request: IoRequest,
     sender: &EventSender,
 ) -> Result<ResponseChunk, HttpError> {
-    if let Some(rank) = context.options.rank {
-        pin_rank(context.protocol, &mut request.http_request, rank.index);
-    }
-    let HttpRequest { path, body } = &request.http_request;
-    let mut response = context.client.post(path, body).await?;
     if request.has_adapter && response.status() == 404 {
         // Try another worker without counting a failure against this one.
         let reason = "the server has unloaded the LoRA adapter".to_owned();
@@ -96,7 +106,7 @@ async fn stream_response(
 }
 
 /// Classifies a non-200 response.
-async fn parse_error_response(response: Response) -> SequenceError {
+async fn parse_error_response(response: &mut Response) -> SequenceError {
     let status = response.status().as_u16();
     let body = timeout(ERROR_BODY_TIMEOUT, read_body(response))
         .await

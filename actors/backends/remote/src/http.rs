@@ -1,8 +1,10 @@
 //! HTTP/1.1 client for one engine server.
 //!
-//! Dropping a request or response closes its connection, which makes the server abort the
-//! generation. The API key is never logged.
+//! Dropping a request or an unfinished response closes its connection, which makes the server abort
+//! the generation. A connection is reused only after its response was read to the end. The API key
+//! is never logged.
 
+use std::borrow::BorrowMut;
 use std::error::Error;
 use std::path::Path;
 use std::str::FromStr;
@@ -10,34 +12,50 @@ use std::time::Duration;
 
 use reqwest::header::{AUTHORIZATION, HeaderValue};
 use reqwest::redirect::Policy;
-use reqwest::{Client, Response, Url};
+use reqwest::{Certificate, Client, ClientBuilder, RequestBuilder, Response, Url};
 use serde_json::Value;
 use tokio::time::timeout;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Below the 5 s after which uvicorn, the HTTP server of vLLM and SGLang, closes idle connections.
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_IDLE_CONNECTIONS: usize = 256;
+/// How long the end of a response may lag behind its last event.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_BODY_BYTES: usize = 4 << 20;
 
 /// An invalid server URL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("expected a URL such as http://127.0.0.1:8000 (no HTTPS, query or credentials)")]
+#[error("expected an HTTP or HTTPS URL such as http://127.0.0.1:8000 (no query or credentials)")]
 pub struct UrlError;
 
-/// A server's base URL: `http://HOST:PORT` and an optional path prefix, without a trailing slash.
+/// A server's base URL: `SCHEME://HOST:PORT` and an optional path prefix, with no trailing slash.
 #[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
 pub struct ServerUrl(String);
+
+impl ServerUrl {
+    /// Returns whether connections use TLS.
+    pub fn is_https(&self) -> bool {
+        self.0.starts_with("https:")
+    }
+}
 
 impl FromStr for ServerUrl {
     type Err = UrlError;
 
     fn from_str(text: &str) -> Result<Self, UrlError> {
         let url = Url::parse(text.trim()).map_err(|_| UrlError)?;
-        if url.scheme() != "http" || url.query().is_some() || url.authority().contains('@') {
+        let scheme = url.scheme();
+        if !matches!(scheme, "http" | "https")
+            || url.query().is_some()
+            || url.authority().contains('@')
+        {
             return Err(UrlError);
         }
         let host = url.host_str().ok_or(UrlError)?;
-        let port = url.port().unwrap_or(80);
+        let port = url.port_or_known_default().ok_or(UrlError)?;
         let prefix = url.path().trim_end_matches('/');
-        Ok(Self(format!("http://{host}:{port}{prefix}")))
+        Ok(Self(format!("{scheme}://{host}:{port}{prefix}")))
     }
 }
 
@@ -56,6 +74,16 @@ pub(crate) fn read_api_key(path: &Path) -> Result<HeaderValue, String> {
     })?;
     value.set_sensitive(true);
     Ok(value)
+}
+
+/// Reads the CA certificates in a PEM file.
+pub(crate) fn read_ca_file(path: &Path) -> Result<Vec<Certificate>, String> {
+    let with_path = |reason: String| format!("engine-ca-file: {}: {reason}", path.display());
+    let pem = std::fs::read(path).map_err(|error| with_path(error.to_string()))?;
+    Certificate::from_pem_bundle(&pem)
+        .ok()
+        .filter(|roots| !roots.is_empty())
+        .ok_or_else(|| with_path("expected CA certificates in PEM format".to_owned()))
 }
 
 /// A transport-level request failure.
@@ -78,26 +106,36 @@ impl From<reqwest::Error> for HttpError {
         while let Some(source) = cause.source() {
             cause = source;
         }
-        if error.is_connect() {
-            Self::Connect(cause.to_string())
+        let cause = cause.to_string();
+        if !error.is_connect() {
+            Self::Broken(cause)
+        } else if cause.contains("certificate") {
+            Self::Connect(format!("{cause}; check --engine-ca-file"))
         } else {
-            Self::Broken(cause.to_string())
+            Self::Connect(cause)
         }
     }
 }
 
 /// A client bound to one base URL and API key.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct HttpClient {
     base_url: ServerUrl,
-    client: Client,
+    key: Option<HeaderValue>,
+    /// `None` trusts the system's CA certificates.
+    roots: Option<Vec<Certificate>>,
+    /// Opens a connection for each request.
+    unpooled: Client,
+    pooled: Option<Client>,
     rank: Option<u16>,
 }
 
 /// Reads the remaining body, up to [`MAX_BODY_BYTES`].
-pub(crate) async fn read_body(mut response: Response) -> Result<Vec<u8>, HttpError> {
+pub(crate) async fn read_body(
+    mut response: impl BorrowMut<Response>,
+) -> Result<Vec<u8>, HttpError> {
     let mut body = Vec::new();
-    while let Some(bytes) = response.chunk().await? {
+    while let Some(bytes) = response.borrow_mut().chunk().await? {
         if body.len() + bytes.len() > MAX_BODY_BYTES {
             return Err(HttpError::BodyTooLarge);
         }
@@ -106,24 +144,44 @@ pub(crate) async fn read_body(mut response: Response) -> Result<Vec<u8>, HttpErr
     Ok(body)
 }
 
+/// Reads the end of a finished response, so that its connection returns to the pool.
+pub(crate) async fn drain(response: Response) {
+    // On failure, the connection is closed instead.
+    drop(timeout(DRAIN_TIMEOUT, read_body(response)).await);
+}
+
 impl HttpClient {
-    pub(crate) fn new(base_url: ServerUrl, key: Option<HeaderValue>) -> reqwest::Result<Self> {
-        let client = Client::builder()
-            .no_proxy()
-            .redirect(Policy::none())
-            .connect_timeout(CONNECT_TIMEOUT)
-            // Reusing a connection races with the server's keep-alive timeout, and a POST is not
-            // safe to retry.
+    /// Creates a client without a connection pool. `roots` replaces the system's CA certificates.
+    pub(crate) fn new(
+        base_url: ServerUrl,
+        key: Option<HeaderValue>,
+        roots: Option<Vec<Certificate>>,
+    ) -> reqwest::Result<Self> {
+        // Plain HTTP needs no CA certificates, and loading them fails on machines that have none.
+        let roots = roots.or_else(|| (!base_url.is_https()).then(Vec::new));
+        let unpooled = client_builder(key.clone(), roots.clone())
             .pool_max_idle_per_host(0)
-            // URLs are plain HTTP, and loading the system's CA certificates fails on machines that
-            // have none.
-            .tls_certs_only([])
-            .default_headers(key.into_iter().map(|key| (AUTHORIZATION, key)).collect())
             .build()?;
         Ok(Self {
             base_url,
-            client,
             rank: None,
+            key,
+            roots,
+            unpooled,
+            pooled: None,
+        })
+    }
+
+    /// Returns a client with its own connection pool. Use it on one runtime only, because a
+    /// connection is driven by the runtime that opened it.
+    pub(crate) fn with_pool(&self) -> reqwest::Result<Self> {
+        let pooled = client_builder(self.key.clone(), self.roots.clone())
+            .pool_idle_timeout(POOL_IDLE_TIMEOUT)
+            .pool_max_idle_per_host(MAX_IDLE_CONNECTIONS)
+            .build()?;
+        Ok(Self {
+            pooled: Some(pooled),
+            ..self.clone()
         })
     }
 
@@ -140,7 +198,7 @@ impl HttpClient {
     ) -> Result<(u16, Vec<u8>), HttpError> {
         let fetch = async {
             let url = format!("{}{path}", self.base_url);
-            let response = self.client.get(url).send().await?;
+            let response = self.send(|client| client.get(&url)).await?;
             Ok((response.status().as_u16(), read_body(response).await?))
         };
         timeout(limit, fetch)
@@ -151,22 +209,70 @@ impl HttpClient {
     /// Sends a POST request and returns once the response headers arrive.
     pub(crate) async fn post(&self, path: &str, body: &Value) -> Result<Response, HttpError> {
         let url = format!("{}{path}", self.base_url);
-        let mut request = self.client.post(url).json(body);
-        if let Some(rank) = self.rank {
-            request = request.header("x-data-parallel-rank", rank);
+        let build = |client: &Client| {
+            let request = client.post(&url).json(body);
+            match self.rank {
+                Some(rank) => request.header("x-data-parallel-rank", rank),
+                None => request,
+            }
+        };
+        if is_single_use(body) {
+            return Ok(build(&self.unpooled).send().await?);
         }
-        Ok(request.send().await?)
+        self.send(build).await
+    }
+
+    /// Sends a request. The server may close a pooled connection at any time, so a request that
+    /// gets no response on one is repeated on a new connection. If the server did receive the first
+    /// request, it has aborted it.
+    async fn send(&self, build: impl Fn(&Client) -> RequestBuilder) -> Result<Response, HttpError> {
+        if let Some(pooled) = &self.pooled {
+            match build(pooled).send().await.map_err(HttpError::from) {
+                Err(HttpError::Broken(reason)) => {
+                    tracing::debug!(reason, "retrying on a new connection")
+                }
+                result => return result,
+            }
+        }
+        Ok(build(&self.unpooled).send().await?)
+    }
+}
+
+/// Returns whether a request belongs to a KV handoff between two engines. Repeating it could read
+/// blocks that the prefill engine has already freed.
+fn is_single_use(body: &Value) -> bool {
+    body["kv_transfer_params"]["do_remote_prefill"] == true
+        || !body["bootstrap_room"].is_null()
+        || !body["disaggregated_params"].is_null()
+}
+
+fn client_builder(key: Option<HeaderValue>, roots: Option<Vec<Certificate>>) -> ClientBuilder {
+    let builder = Client::builder()
+        .no_proxy()
+        .http1_only()
+        .redirect(Policy::none())
+        .connect_timeout(CONNECT_TIMEOUT)
+        .default_headers(key.into_iter().map(|key| (AUTHORIZATION, key)).collect());
+    match roots {
+        Some(roots) => builder.tls_certs_only(roots),
+        None => builder,
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use std::sync::Arc;
+
+    use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
     use tokio::net::{TcpListener, TcpStream};
+    use tokio_rustls::TlsAcceptor;
+    use tokio_rustls::rustls::ServerConfig;
+    use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 
     use super::*;
 
     const TIMEOUT: Duration = Duration::from_secs(30);
+    const OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n";
 
     async fn listen() -> (TcpListener, HttpClient) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -174,12 +280,19 @@ mod tests {
         let key = HeaderValue::from_static("Bearer key");
         (
             listener,
-            HttpClient::new(url.parse().unwrap(), Some(key)).unwrap(),
+            HttpClient::new(url.parse().unwrap(), Some(key), None)
+                .unwrap()
+                .with_pool()
+                .unwrap(),
         )
     }
 
     async fn respond(listener: &TcpListener, response: &str) -> TcpStream {
-        let (mut stream, _) = listener.accept().await.unwrap();
+        let (stream, _) = listener.accept().await.unwrap();
+        respond_on(stream, response).await
+    }
+
+    async fn respond_on<S: AsyncRead + AsyncWrite + Unpin>(mut stream: S, response: &str) -> S {
         let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
             head.push(stream.read_u8().await.unwrap().into());
@@ -189,6 +302,7 @@ mod tests {
             "{head}"
         );
         stream.write_all(response.as_bytes()).await.unwrap();
+        stream.flush().await.unwrap();
         stream
     }
 
@@ -210,21 +324,76 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn redirects_are_not_followed_and_connections_are_not_pooled() {
+    async fn redirects_are_not_followed() {
         let (listener, client) = listen().await;
         let redirect =
             "HTTP/1.1 307 Temporary Redirect\r\nlocation: /other\r\ncontent-length: 0\r\n\r\n";
-        let (result, stream) =
+        let (result, _stream) =
             tokio::join!(client.get("/path", TIMEOUT), respond(&listener, redirect));
         assert_eq!(result, Ok((307, Vec::new())));
-        assert_closed(stream).await;
+    }
+
+    #[tokio::test]
+    async fn request_on_a_closed_connection_is_repeated() {
+        let (listener, client) = listen().await;
+        let (result, _stream) = tokio::join!(client.post("/path", &Value::Null), async {
+            drop(respond(&listener, "").await);
+            respond(&listener, OK).await
+        });
+        assert_eq!(result.unwrap().status(), 200);
+    }
+
+    #[tokio::test]
+    async fn kv_handoff_is_never_repeated() {
+        let (listener, client) = listen().await;
+        let body = serde_json::json!({"kv_transfer_params": {"do_remote_prefill": true}});
+        let (result, ()) = tokio::join!(client.post("/path", &body), async move {
+            // With the listener closed, a second attempt would fail to connect.
+            let _stream = respond(&listener, "").await;
+            drop(listener);
+        });
+        assert!(matches!(result, Err(HttpError::Broken(_))), "{result:?}");
+    }
+
+    #[tokio::test]
+    async fn https_requires_a_trusted_certificate() {
+        let generate = || rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+        let identity = generate();
+        let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
+        let config = ServerConfig::builder()
+            .with_no_client_auth()
+            .with_single_cert(vec![identity.cert.der().clone()], key);
+        let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("https://{}/prefix", listener.local_addr().unwrap());
+        let get_trusting = async |root: &rcgen::Certificate| {
+            let roots = vec![Certificate::from_der(root.der()).unwrap()];
+            let key = HeaderValue::from_static("Bearer key");
+            let client = HttpClient::new(url.parse().unwrap(), Some(key), Some(roots)).unwrap();
+            let serve = async {
+                let (stream, _) = listener.accept().await.unwrap();
+                Some(respond_on(acceptor.accept(stream).await.ok()?, OK).await)
+            };
+            tokio::join!(client.get("/path", TIMEOUT), serve).0
+        };
+        assert_eq!(get_trusting(&identity.cert).await, Ok((200, Vec::new())));
+        let error = get_trusting(&generate().cert).await.unwrap_err();
+        assert!(error.to_string().contains("--engine-ca-file"), "{error}");
+    }
+
+    #[test]
+    fn ca_file_without_certificates_is_rejected() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let error = read_ca_file(file.path()).unwrap_err();
+        assert!(error.contains("engine-ca-file"), "{error}");
     }
 
     #[tokio::test]
     async fn connect_errors_are_distinguished_from_broken_connections() {
         let (listener, client) = listen().await;
         let (result, ()) = tokio::join!(client.get("/path", TIMEOUT), async {
-            drop(respond(&listener, "").await)
+            drop(respond(&listener, "").await);
+            drop(respond(&listener, "").await);
         });
         assert!(matches!(result, Err(HttpError::Broken(_))), "{result:?}");
         drop(listener);
@@ -243,8 +412,8 @@ mod tests {
         );
         assert_eq!(parse("http://gpu-3/vllm/").unwrap(), "http://gpu-3:80/vllm");
         assert_eq!(parse("http://[::1]:9/").unwrap(), "http://[::1]:9");
+        assert_eq!(parse("https://gpu-3").unwrap(), "https://gpu-3:443");
         for invalid in [
-            "https://a:1",
             "127.0.0.1:8001",
             "http://",
             "http://a/?x=1",

@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use crate::kv_events::{subscriber, trtllm};
 use crate::protocol::EngineProtocol;
 use crate::task_context::{EngineNotifier, EventSender, IoEvent, IoRequest, TaskContext};
-use crate::{completion_call, health};
+use crate::{completion_call, health, http};
 
 const MAX_PENDING_EVENTS: usize = 4_096;
 const MAX_PENDING_REQUESTS: usize = 1_024;
@@ -28,7 +28,11 @@ pub(crate) struct IoThread {
 }
 
 impl IoThread {
-    pub(crate) fn start(context: TaskContext) -> std::io::Result<Self> {
+    pub(crate) fn start(mut context: TaskContext) -> std::io::Result<Self> {
+        // An idle connection would occupy one of llama.cpp's few HTTP threads.
+        if context.protocol != EngineProtocol::LlamaCpp {
+            context.client = Arc::new(context.client.with_pool().map_err(std::io::Error::other)?);
+        }
         let (requests, request_rx) = mpsc::channel(MAX_PENDING_REQUESTS);
         let (sender, events) = mpsc::channel(MAX_PENDING_EVENTS);
         let notifier = Arc::<EngineNotifier>::default();
@@ -126,7 +130,11 @@ async fn serve(
             tokio::select! {
                 biased;
                 _ = canceled => {}
-                () = completion_call::run(&context, request, &event_sender) => {}
+                finished = completion_call::run(&context, request, &event_sender) => {
+                    if let Some(response) = finished {
+                        http::drain(response).await;
+                    }
+                }
             }
         });
     }

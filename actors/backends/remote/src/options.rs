@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use starling_engine::stall::StallConfig;
 
-use crate::http::{HttpClient, ServerUrl, read_api_key};
+use crate::http::{HttpClient, ServerUrl, read_api_key, read_ca_file};
 use crate::protocol::EngineProtocol;
 
 /// An invalid ZeroMQ endpoint.
@@ -75,6 +75,8 @@ pub struct ServerOptions {
     pub replay: Option<ZmqEndpoint>,
     /// File with the API key, sent as `Authorization: Bearer KEY`. Read once and never logged.
     pub key_file: Option<PathBuf>,
+    /// PEM file with the CA certificates to trust for HTTPS, instead of the system's.
+    pub ca_file: Option<PathBuf>,
     /// Stall detection thresholds.
     pub stall: StallConfig,
 }
@@ -83,7 +85,8 @@ impl ServerOptions {
     /// Reads the credentials and creates a client for the server.
     pub(crate) fn http_client(&self) -> Result<HttpClient, String> {
         let key = self.key_file.as_deref().map(read_api_key).transpose()?;
-        let client = HttpClient::new(self.url.clone(), key)
+        let roots = self.ca_file.as_deref().map(read_ca_file).transpose()?;
+        let client = HttpClient::new(self.url.clone(), key, roots)
             .map_err(|error| format!("failed to create the HTTP client: {error}"))?;
         Ok(client.with_rank(self.rank.map(|rank| rank.index)))
     }

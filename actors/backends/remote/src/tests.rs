@@ -90,6 +90,7 @@ pub(crate) fn server_options(protocol: EngineProtocol, url: &str) -> ServerOptio
         events: None,
         replay: None,
         key_file: None,
+        ca_file: None,
         stall: starling_engine::stall::StallConfig::default(),
     }
 }
@@ -470,6 +471,22 @@ fn unloaded_adapter_is_not_a_worker_failure() {
     });
     let error = &fixture.errors[&SequenceId(1)];
     assert!(matches!(error, SequenceError::Busy(_)), "{error:?}");
+}
+
+#[test]
+fn connections_are_reused() {
+    for protocol in [EngineProtocol::Vllm, EngineProtocol::Sglang] {
+        let server = FakeEngine::start();
+        let mut fixture = Fixture::connect(protocol, &server);
+        let connections = || server.shared.connections.load(Ordering::SeqCst);
+        let at_startup = connections();
+        for id in 0..20 {
+            fixture.run_request(request(id, &prompt(5)));
+        }
+        // A request may overlap with a health check or with the end of the previous response.
+        let opened = connections() - at_startup;
+        assert!(opened < 10, "{protocol}: {opened} connections");
+    }
 }
 
 #[test]
