@@ -210,7 +210,6 @@ async fn requests_migrate_when_worker_role_changes() {
     let fixture = Fixture::start(ROLE_CHANGE_TOKENS).await;
     let baseline = fixture.baseline().await;
     let streams = fixture.start_streams().await;
-    let running_before = fixture.running_sequences(&fixture.workers[0]).await;
     fixture.run_cli(&["role", "one/0", "prefill"]).await;
     wait_until(
         "the prefill worker has no running sequences",
@@ -218,10 +217,11 @@ async fn requests_migrate_when_worker_role_changes() {
         async || fixture.running_sequences(&fixture.workers[0]).await == 0.0,
     )
     .await;
-    assert!(
-        fixture.migration_count().await > 0.0,
-        "none of {running_before} running requests migrated"
-    );
+    // The gateway counts a migration when the target resumes, after the source has stopped.
+    wait_until("a request migrates", WAIT_TIMEOUT, async || {
+        fixture.migration_count().await > 0.0
+    })
+    .await;
     fixture.run_cli(&["role", "one/0", "both"]).await;
     fixture.assert_streams_complete(streams, &baseline).await;
 }
